@@ -16,7 +16,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [lint, rust, seeds, mutations, fuzz, protocol, clients, faults, stores, tools, features, soak]
+        part: [lint, rust, simulator, seeds, mutations, fuzz, protocol, clients, faults, stores, tools, features, soak]
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-go@v5

@@ -131,7 +131,8 @@ pub struct LogConfig {
     pub flush_age: Option<Duration>,
     /// Whether records remain available after their local segments are deleted.
     pub deleted_records: DeletedRecords,
-    /// Whether local segments are deleted only after they have been copied to tiered storage.
+    /// Whether local segments are deleted only after they have been copied to tiered storage. If not, deleting one
+    /// advances the log start offset past it.
     pub deletes_copied_only: bool,
 }
 

@@ -278,6 +278,10 @@ impl Log {
                 DeletedRecords::InTieredStorage => {
                     let start = state.log_start_offset.min(next);
                     state.epochs.truncate_from_start(start);
+                    if !config.deletes_copied_only {
+                        // The segments may not have been copied. A log has no holes, so earlier records go with them.
+                        state.log_start_offset = state.log_start_offset.max(next);
+                    }
                 }
             }
             state.open_finalized.retain(|(base, _)| *base >= next);

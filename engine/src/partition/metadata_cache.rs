@@ -11,7 +11,8 @@ use std::sync::Arc;
 use sakia_config::internal_topics::{OFFSETS_TOPIC, TRANSACTION_STATE_TOPIC, WAL_METADATA_TOPIC, is_internal};
 use sakia_config::{BrokerConfig, CORDONED_LOG_DIRS, CleanupPolicy, DynamicBrokerConfig, TopicConfig};
 use sakia_io::Signal;
-use sakia_metadata::image::{BrokerImage, BrokerState, TopicImage};
+use sakia_metadata::event::ConfigsSet;
+use sakia_metadata::image::{BrokerImage, BrokerState, ConfigResource, TopicImage, WalAck};
 use sakia_metadata::{Event, Image};
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, LeaderEpoch, MetadataIndex, TopicId, TopicIdPartition};
 use sakia_remote::cost::ZoneRelation;
@@ -29,6 +30,8 @@ pub(crate) struct MetadataCache {
     loaded: Signal,
     /// Parsed topic configs. Cleared whenever any config changes.
     topic_configs: RefCell<BTreeMap<TopicId, Rc<TopicConfig>>>,
+    /// Whether any topic has had `remote.wal.ack=object` since this process started.
+    has_object_acks: Cell<bool>,
     /// The latest registration that was reported for lacking the inter-broker listener.
     warned_epoch: Cell<Option<BrokerEpoch>>,
 }
@@ -42,12 +45,16 @@ impl MetadataCache {
             index: Cell::new(None),
             loaded: Signal::new(),
             topic_configs: RefCell::default(),
+            has_object_acks: Cell::new(false),
             warned_epoch: Cell::new(None),
         }
     }
 
     /// Replaces the image and returns the previous one.
     pub(crate) fn replace_image(&self, index: MetadataIndex, image: Image) -> Image {
+        if image.topics().any(|topic| topic.wal_ack() == WalAck::Object) {
+            self.has_object_acks.set(true);
+        }
         let previous = self.image.replace(image);
         self.topic_configs.borrow_mut().clear();
         self.index.set(Some(index));
@@ -61,6 +68,23 @@ impl MetadataCache {
         if matches!(event, Event::ConfigsSet(_) | Event::TopicDeleted(_)) {
             self.topic_configs.borrow_mut().clear();
         }
+        let configured = match event {
+            Event::TopicCreated(event) => event.topic.id,
+            Event::ConfigsSet(ConfigsSet { resource: ConfigResource::Topic(id), .. }) => *id,
+            _ => return,
+        };
+        let wal_ack = self.with_image(|image| image.topic(&configured).map(|topic| topic.wal_ack()));
+        if wal_ack == Some(WalAck::Object) && !self.has_object_acks.replace(true) {
+            self.topic_configs.borrow_mut().clear();
+        }
+    }
+
+    /// Returns whether the topics of the coordinators are synced by default.
+    ///
+    /// Records with `remote.wal.ack=object` survive a power loss of all nodes, so the transactions that commit them and
+    /// the offsets that refer to them must survive it too.
+    pub(crate) fn syncs_coordinator_topics(&self) -> bool {
+        self.has_object_acks.get()
     }
 
     /// Derives the broker's config from the image, and returns whether its dynamic values have changed.
@@ -116,14 +140,19 @@ impl MetadataCache {
             // `log.cleanup.policy` must not compact the metadata topics, whose records are not keyed for it.
             defaults.cleanup_policy = CleanupPolicy::Delete;
         }
-        let compacted =
-            |segment_bytes| TopicConfig { cleanup_policy: CleanupPolicy::Compact, segment_bytes, ..defaults.clone() };
+        let flush_messages = if self.syncs_coordinator_topics() { 1 } else { defaults.flush_messages };
+        let coordinator_topic = |segment_bytes| TopicConfig {
+            cleanup_policy: CleanupPolicy::Compact,
+            segment_bytes,
+            flush_messages,
+            ..defaults.clone()
+        };
         let defaults = match topic.name.as_str() {
             // WAL metadata records are useful only as long as the objects that they describe exist.
             WAL_METADATA_TOPIC => defaults.with_retention(self.config.wal.retention),
-            // These are the topics' own configs too, unless an earlier version or an operator has created them.
-            OFFSETS_TOPIC => compacted(self.config.groups.segment_bytes),
-            TRANSACTION_STATE_TOPIC => compacted(self.config.transactions.segment_bytes),
+            // The policy and the segment size are also these topics' own configs, unless an operator has created them.
+            OFFSETS_TOPIC => coordinator_topic(self.config.groups.segment_bytes),
+            TRANSACTION_STATE_TOPIC => coordinator_topic(self.config.transactions.segment_bytes),
             // Remote segments cannot be found without their events, so only the topic's own config may expire them.
             TIER_METADATA_TOPIC => TopicConfig { retention: None, retention_bytes: None, ..defaults },
             _ => defaults,

@@ -161,8 +161,6 @@ impl Partition {
     /// Prepares for a change of the topic config. If tiering is disabled, the log start offset advances to the local
     /// log start offset.
     pub(crate) fn prepare_tiering_config_change(&self, next: &TopicConfig) {
-        // A retention pass may still be deleting segments that were not copied, and would finish under the new config.
-        self.on_retention_applied();
         if self.is_tiered() && !next.remote_storage_enabled && !self.log.needs_backfill() {
             self.advance_log_start(self.log.local_log_start_offset());
         }
@@ -171,21 +169,6 @@ impl Partition {
             && let Some(reader) = self.remote_reader()
         {
             reader.invalidate_metadata(self);
-        }
-    }
-
-    /// Advances the log start offset if local retention deleted segments that were never copied, which happens with
-    /// `remote.log.copy.disable=true`. A log has no holes, so all earlier records are deleted with them.
-    pub(crate) fn on_retention_applied(&self) {
-        let is_read_only = self.is_tiered() && !self.config.borrow().is_remote_copy_enabled();
-        let local_start = self.log.local_log_start_offset();
-        if is_read_only
-            && !self.log.needs_backfill()
-            && self.log.log_start_offset() < local_start
-            && self.is_remote_metadata_loaded()
-            && self.copied_end() < Some(local_start)
-        {
-            self.advance_log_start(local_start);
         }
     }
 

@@ -108,7 +108,6 @@ async fn apply_retention(partition: &Partition) -> Result<(), LogError> {
         partition.mark_fetches();
     }
     applied?;
-    partition.on_retention_applied();
     if extent() != before {
         partition.mark_changed();
     }

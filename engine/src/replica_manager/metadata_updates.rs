@@ -67,6 +67,7 @@ impl ReplicaManager {
     }
 
     fn apply_delta(&self, index: MetadataIndex, events: &[Event]) {
+        let synced_coordinator_topics = self.metadata().syncs_coordinator_topics();
         for event in events {
             // A deletion's partitions are only in the old image, and a creation's only in the new one.
             let affected_before = self.affected_partitions(event);
@@ -97,6 +98,9 @@ impl ReplicaManager {
             if matches!(event, Event::BrokerRegistered(_) | Event::BrokerStateChanged(_) | Event::BrokerRemoved(_)) {
                 self.on_brokers_changed();
             }
+        }
+        if self.metadata().syncs_coordinator_topics() != synced_coordinator_topics {
+            self.queue_owned(self.keys_in_image().into_iter());
         }
         self.metadata().set_index(index);
         self.reconcile_queue.wake();

@@ -367,6 +367,10 @@ mutation_tests! {
         SkipTierEventSync within 10 seeds of Random(power_outages::run_random),
         expected_failures [DIFFERS, PRODUCERS_STALLED, "is stuck at offset", "did not rejoin the ISR"];
 
+    detects_unsynced_coordinator_topics:
+        SkipCoordinatorSync within 20 seeds of Random(power_outages::run_random_with_transactions),
+        expected_failures [DIFFERS, TWO_VALUES, HANGING, ABORTED_READ];
+
     detects_stalled_retention:
         IgnoreModificationTime within 10 seeds of Random(odd_timestamps::run_random),
         expected_failures ["retention has stalled"];

@@ -92,6 +92,8 @@ pub enum Mutation {
     ScanFillObjects,
     /// R22: Events of tiered storage are committed without a sync, and leaders do not repair the resulting gaps.
     SkipTierEventSync,
+    /// R22: The topics of the coordinators are not synced although a topic has object acknowledgement.
+    SkipCoordinatorSync,
     /// I6: A segment whose records have no timestamps never expires.
     IgnoreModificationTime,
     /// R1: Startup deletes the journal without writing its entries to the segments.

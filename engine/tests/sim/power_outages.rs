@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use sakia_io::sim::{Random, run_seeds, sample_seeds};
 
+use crate::generator::random_txn_loads;
 use crate::scenario::{self, COORDINATOR_TOPICS, Fault, Scenario, Step, TIERED_TOPIC, Topic};
 
 /// Separates the random stream of outages from that of the rest of a seed's scenario.
@@ -51,17 +52,24 @@ impl Scenario {
         self
     }
 
-    /// Sets `flush.messages=1` wherever replicas acknowledge writes, which includes the topics of the coordinators.
+    /// Sets `flush.messages=1` wherever replicas acknowledge writes. That includes the topics of the coordinators, unless
+    /// the brokers sync them because a topic has object acknowledgement.
     fn with_synced_replicas(mut self) -> Self {
         if self.internal_topics.is_empty() && (self.commits || self.group.is_some() || !self.transactions.is_empty()) {
             let topic = |name: &str| Topic { name: name.to_owned(), partitions: 2, replicas: 2, configs: Vec::new() };
             self.internal_topics = COORDINATOR_TOPICS.map(topic).into();
             self.internal_topics.iter_mut().for_each(|topic| topic.set("cleanup.policy", "compact"));
         }
-        for topic in self.topics.iter_mut().chain(&mut self.internal_topics) {
-            if !topic.uses_object_acks() || self.ack_switch_topic.as_ref() == Some(&topic.name) {
+        let mut has_object_acks = false;
+        for topic in &mut self.topics {
+            if topic.uses_object_acks() && self.ack_switch_topic.as_ref() != Some(&topic.name) {
+                has_object_acks = true;
+            } else {
                 topic.set("flush.messages", "1");
             }
+        }
+        if !has_object_acks {
+            self.internal_topics.iter_mut().for_each(|topic| topic.set("flush.messages", "1"));
         }
         // The topics that this workload creates are not synced.
         self.churn = None;
@@ -76,16 +84,32 @@ impl Topic {
     }
 }
 
-/// Runs a random scenario that has outages. Each `number` selects another one.
-pub fn run_random(number: u64) {
+/// Returns a seed whose scenario has outages. Each `number` selects another one.
+fn seed_with_outages(number: u64) -> u64 {
     let has_outages = |seed: &u64| {
         Scenario::generate(&mut Random::seeded(*seed).fork()).with_random_power_outages(*seed).has_power_outage()
     };
-    let seed = (number * 100..).find(has_outages).expect("some seeds have outages");
+    (number * 100..).find(has_outages).expect("some seeds have outages")
+}
+
+pub fn run_random(number: u64) {
+    let seed = seed_with_outages(number);
     scenario::run(seed, |scenario, _| scenario.with_random_power_outages(seed));
+}
+
+pub fn run_random_with_transactions(number: u64) {
+    let seed = seed_with_outages(number);
+    scenario::run(seed, |scenario, random| {
+        scenario.with_transactions(random_txn_loads(random)).with_random_power_outages(seed)
+    });
 }
 
 #[test]
 fn tiered_records_survive_power_outages() {
     run_seeds(sample_seeds(1..=3), run_random);
+}
+
+#[test]
+fn transactions_survive_power_outages() {
+    run_seeds(sample_seeds(1..=3), run_random_with_transactions);
 }

@@ -214,6 +214,21 @@ fn leader_rebuilds_lost_events_from_the_store() {
 }
 
 #[test]
+fn lost_events_are_rebuilt_while_copying_is_disabled() {
+    let mut fixture = Fixture::with_replicas(1, (2, 2), &[], &SINGLE_METADATA_REPLICA);
+    fixture.wait_for_local_start(1000);
+    fixture.cluster.stop_clients(&fixture.history);
+    fixture.alter("local.retention.bytes", "-2");
+    fixture.alter("remote.log.copy.disable", "true");
+    let metadata_leader = checks::leader_of(&fixture.cluster, &(TIER_METADATA_TOPIC.to_owned(), 0));
+    lose_newest_events(&mut fixture, metadata_leader);
+    fixture.cluster.start_broker(metadata_leader);
+    fixture.cluster.world.run_for(MINUTE + 10 * SECOND);
+    assert_eq!((partitions_with_gaps(&fixture), fixture.offset(EARLIEST)), (0, 0));
+    fixture.read_all(FetchSource::Follower);
+}
+
+#[test]
 fn gap_that_the_store_cannot_fill_is_an_error() {
     let fixture = with_gap(|fixture| {
         for key in fixture.cluster.tiered_objects() {

@@ -43,7 +43,7 @@ fn run_target(host: &str, target: &str, minutes: u64) -> Option<String> {
     let corpus = target_dir().join("fuzz-corpus").join(target);
     let fuzzer = Step::new(target_dir().join(host).join("fuzz/examples/fuzz"))
         .env("SAKIA_FUZZ_TARGET", target)
-        .args(["-timeout=20", "-max_len=8192", "-verbosity=0", "-print_final_stats=1"])
+        .args(["-timeout=20", "-max_len=8192", "-verbosity=0", "-print_funcs=0", "-print_final_stats=1"])
         .arg(format!("-max_total_time={}", minutes * 60))
         .arg(format!("-artifact_prefix={}-", corpus.display()))
         .arg(&corpus);

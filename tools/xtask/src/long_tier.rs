@@ -23,8 +23,10 @@ const SEEDS: u64 = 1000;
 pub(crate) enum Part {
     /// The licenses and sources of the dependencies, and the GitHub workflows.
     Lint,
-    /// The Rust tests with all their seeds and cases.
+    /// The Rust tests outside the simulator, with all their seeds and cases.
     Rust,
+    /// The directed simulator tests, with all their seeds and cases.
+    Simulator,
     /// 1,000 random scenarios in the simulator.
     Seeds,
     /// Known bugs that the simulator must detect.
@@ -76,6 +78,7 @@ impl Part {
                 run_linter(steps, "actionlint", &[]);
             }
             Self::Rust => rust_tests::full_length(steps),
+            Self::Simulator => rust_tests::directed_scenarios(steps),
             Self::Seeds => rust_tests::simulate(steps, 1, SEEDS),
             Self::Mutations => mutations::run(steps),
             Self::Fuzz => fuzz::run(steps, fuzz::MINUTES),

@@ -6,7 +6,7 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use crate::rust_tests::{LONG_TEST_TIMEOUT, cargo_test};
+use crate::rust_tests::{LONG_TEST_TIMEOUT, optimized_simulator};
 use crate::steps::{Step, Steps, root, target_dir};
 
 const PATCH_DIR: &str = "engine/tests/mutations";
@@ -42,7 +42,7 @@ pub(crate) fn run(steps: &mut Steps) {
         git_apply().args(patches()).current_dir(&scratch).env("GIT_CEILING_DIRECTORIES", target_dir().display());
     if steps.run("apply mutations", apply) {
         // The patches enable a cargo feature in the lowest crate, so the mutated artifacts never replace regular ones.
-        let tests = cargo_test().args(["--features", "sakia-protocol/mutations", "--test", "sim"]);
+        let tests = optimized_simulator().args(["--features", "sakia-protocol/mutations"]);
         let tests = tests.args(["--", "mutations::", "--nocapture"]).env("CARGO_TARGET_DIR", target_dir().display());
         steps.tests("mutation tests", tests.current_dir(&scratch).test_timeout(LONG_TEST_TIMEOUT));
     }

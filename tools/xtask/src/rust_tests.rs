@@ -1,6 +1,7 @@
 //! Builds and runs the Rust tests: unit tests, integration tests of single crates, and the simulator.
 //!
-//! Every command selects the whole workspace, so that cargo resolves the same features and all of them share one build.
+//! The commands select the whole workspace, so that cargo resolves the same features and all of them share one build.
+//! Only long runs of the simulator have a second build, which is optimized.
 
 use std::time::Duration;
 
@@ -39,10 +40,22 @@ const SEED_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns `cargo test` for the whole workspace.
 pub(crate) fn cargo_test() -> Step {
+    keep_freed_memory(cargo(["test", "--workspace", "--no-fail-fast"]))
+}
+
+/// Returns `cargo test` for the simulator in the release profile, with debug assertions and overflow checks.
+pub(crate) fn optimized_simulator() -> Step {
+    // With `sakia` selected, the dependencies have the features of the release binary and are built once for both.
+    let test = cargo(["test", "--release", "--package", "sakia", "--package", "sakia-engine", "--test", "sim"]);
+    keep_freed_memory(test)
+        .env("CARGO_PROFILE_RELEASE_DEBUG_ASSERTIONS", true)
+        .env("CARGO_PROFILE_RELEASE_OVERFLOW_CHECKS", true)
+}
+
+fn keep_freed_memory(step: Step) -> Step {
     // Each simulated cluster allocates and frees all of its memory. Keeping that memory in the process avoids page
     // faults and saves about a tenth of the run time.
-    cargo(["test", "--workspace", "--no-fail-fast"])
-        .env("MALLOC_TRIM_THRESHOLD_", 2_000_000_000)
+    step.env("MALLOC_TRIM_THRESHOLD_", 2_000_000_000)
         .env("MALLOC_TOP_PAD_", 64 << 20)
         .env("MALLOC_MMAP_THRESHOLD_", 1_000_000_000)
 }
@@ -67,11 +80,20 @@ pub(crate) fn gate(steps: &mut Steps) {
     steps.tests("Rust tests", tests.test_timeout(GATE_TEST_TIMEOUT));
 }
 
-/// Runs every test except the random scenarios, with all of its seeds and cases.
+/// Runs every test except those of the simulator, with all of its seeds and cases.
 pub(crate) fn full_length(steps: &mut Steps) {
-    let tests = cargo_test().args(["--tests", "--", "--skip", RANDOM_SCENARIOS]);
-    let tests = tests.env("SAKIA_SIM_ALL", 1).env("SAKIA_FUZZ_FRAMES", FULL_FUZZ_FRAMES);
-    steps.tests("Rust tests", tests.test_timeout(LONG_TEST_TIMEOUT));
+    let unit_tests = cargo_test().args(["--lib", "--bins"]);
+    let crate_tests = cargo_test().args(["--exclude", "sakia-engine", "--test", "*"]);
+    for (name, tests) in [("unit tests", unit_tests), ("tests of single crates", crate_tests)] {
+        let tests = tests.env("SAKIA_SIM_ALL", 1).env("SAKIA_FUZZ_FRAMES", FULL_FUZZ_FRAMES);
+        steps.tests(name, tests.test_timeout(LONG_TEST_TIMEOUT));
+    }
+}
+
+/// Runs every simulator test except the random scenarios, with all of its seeds and cases.
+pub(crate) fn directed_scenarios(steps: &mut Steps) {
+    let tests = optimized_simulator().args(["--", "--skip", RANDOM_SCENARIOS]).env("SAKIA_SIM_ALL", 1);
+    steps.tests("simulator tests", tests.test_timeout(LONG_TEST_TIMEOUT));
 }
 
 /// Runs `count` random scenarios, beginning with seed `start`.
@@ -87,7 +109,7 @@ pub(crate) fn replay_seed(steps: &mut Steps, seed: u64, trace: bool) {
 }
 
 fn random_scenarios() -> Step {
-    cargo_test().args(["--test", "sim", "--", RANDOM_SCENARIOS, "--nocapture"])
+    optimized_simulator().args(["--", RANDOM_SCENARIOS, "--nocapture"])
 }
 
 /// Selects the seeds of the random scenarios, and runs all of them even if one fails.

@@ -70,7 +70,7 @@ pub(crate) async fn replay(log_dir: &Path, last_shutdown: ShutdownKind) -> io::R
 
 /// Returns the valid live records in sequence order, and the number of live records that are missing before the last
 /// valid one. A torn final record does not count, because it was never acknowledged.
-async fn read_live_records(dir: &Path, journal: JournalId) -> io::Result<(Vec<Record>, usize)> {
+async fn read_live_records(dir: &Path, journal: JournalId) -> io::Result<(Vec<Record>, u64)> {
     let mut records = Vec::new();
     for file in fs::list_dir(dir).await?.iter().filter(|entry| !entry.is_dir) {
         records.extend(valid_records(&fs::read_file(&dir.join(&file.name)).await?.into(), journal));
@@ -79,7 +79,8 @@ async fn read_live_records(dir: &Path, journal: JournalId) -> io::Result<(Vec<Re
     records.dedup_by_key(|record| record.header.sequence);
     let Some(newest) = records.last().map(|record| record.header) else { return Ok((records, 0)) };
     records.retain(|record| record.header.sequence >= newest.first_live);
-    let missing = (newest.first_live..=newest.sequence).count() - records.len();
+    let live = newest.sequence.checked_sub(newest.first_live).map_or(0, |older| older.saturating_add(1));
+    let missing = live - u64::try_from(records.len()).expect("a usize fits in a u64");
     Ok((records, missing))
 }
 
@@ -179,4 +180,29 @@ async fn skip_unidentified(dir: &Path) -> io::Result<()> {
 async fn mark_records_lost(dir: &Path) -> io::Result<()> {
     let text = "The journal could not be replayed completely, so this log may be missing its newest records.\n";
     fs::replace_file(&dir.join(RECORDS_LOST_FILE), text.into()).await
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use sakia_io::sim::World;
+
+    use super::super::format::{RecordBuilder, RecordHeader};
+    use super::*;
+
+    #[test]
+    fn missing_records_are_counted_for_any_sequence_numbers() {
+        let world = World::new(1);
+        let test = async {
+            let (dir, journal) = (Path::new("/journal"), JournalId(1));
+            fs::create_dir_all(dir).await.unwrap();
+            for (first_live, sequence, expected) in [(3, 3, 0), (3, 5, 2), (5, 3, 0), (0, u64::MAX, u64::MAX - 1)] {
+                let record = RecordBuilder::default().finish(RecordHeader { journal, sequence, first_live });
+                fs::replace_file(&dir.join("0"), record.to_vec()).await.unwrap();
+                assert_eq!(read_live_records(dir, journal).await.unwrap().1, expected, "{first_live}..={sequence}");
+            }
+        };
+        world.block_on(&world.machine("broker"), Duration::from_secs(60), test).unwrap();
+    }
 }

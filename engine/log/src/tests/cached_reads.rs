@@ -311,7 +311,8 @@ fn memory_is_released_by_truncation_deletion_close_and_expiry() {
 fn segment_deleted_while_a_read_waits_is_reported_as_tiered() {
     with_cache(64 * MIB, |fixture| async move {
         let roll = RollConfig { bytes: 16 << 10, age: Duration::MAX };
-        let config = LogConfig { roll, deleted_records: DeletedRecords::InTieredStorage, ..LogConfig::default() };
+        let deleted_records = DeletedRecords::InTieredStorage;
+        let config = LogConfig { roll, deleted_records, deletes_copied_only: true, ..LogConfig::default() };
         let log = fixture.cold_log_with(0, config, 3, 10_000).await;
         let (other, mut permits) = (LogCache::new(fixture.cache.clone()), Vec::new());
         for _ in 0..DISK_READS_MAX {
