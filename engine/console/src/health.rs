@@ -41,12 +41,18 @@ pub(crate) struct ControllerContact {
     pub(crate) disconnected: Vec<i32>,
 }
 
+/// The numbers of partitions whose leaders report a problem that the metadata does not show.
+#[derive(Default)]
+pub(crate) struct LeaderReports {
+    pub(crate) late_transactions: f64,
+    pub(crate) tiered_log_gaps: f64,
+}
+
 const BROKERS_PAGE: &str = "/brokers";
 const PARTITIONS_PAGE: &str = "/topics?unhealthy=1&internal=1";
 
 impl Health {
-    /// `late_transactions` is the number of partitions whose leaders report one.
-    pub(crate) fn assess(topology: &Topology, controller: &ControllerContact, late_transactions: f64) -> Self {
+    pub(crate) fn assess(topology: &Topology, controller: &ControllerContact, reports: &LeaderReports) -> Self {
         let mut health = Self { verdict: Verdict::Healthy, reasons: Vec::new() };
         health.check_controller(controller);
         health.check_brokers(topology);
@@ -62,13 +68,16 @@ impl Health {
                 health.add(verdict, format!("{} {subject} {problem}.", format::count(count as f64)), PARTITIONS_PAGE);
             }
         }
-        if late_transactions > 0.0 {
-            let subject = if late_transactions < 2.0 { "partition has" } else { "partitions have" };
-            let text = format!(
-                "{} {subject} a hanging transaction, which holds back read_committed consumers.",
-                format::count(late_transactions)
-            );
-            health.add(Verdict::Degraded, text, "/groups");
+        let gap = "a gap in tiered storage, which consumers cannot read";
+        let hanging = "a hanging transaction, which holds back read_committed consumers";
+        for (count, verdict, problem, page) in [
+            (reports.tiered_log_gaps, Verdict::Unhealthy, gap, "/topics"),
+            (reports.late_transactions, Verdict::Degraded, hanging, "/groups"),
+        ] {
+            let subject = if count < 2.0 { "partition has" } else { "partitions have" };
+            if count > 0.0 {
+                health.add(verdict, format!("{} {subject} {problem}.", format::count(count)), page);
+            }
         }
         health.reasons.sort_by_key(|reason| std::cmp::Reverse(reason.verdict));
         health
@@ -141,8 +150,9 @@ mod tests {
 
     #[test]
     fn verdict_is_that_of_the_most_severe_reason() {
-        let verdict =
-            |statuses: &[_], counts| Health::assess(&topology(statuses, counts), &Default::default(), 0.0).verdict;
+        let verdict = |statuses: &[_], counts| {
+            Health::assess(&topology(statuses, counts), &Default::default(), &Default::default()).verdict
+        };
         let none = Counts::default();
         assert_eq!(verdict(&[Active], Counts { reassigning: 1, ..none }), Verdict::Healthy);
         assert_eq!(verdict(&[Active, Impaired], none), Verdict::Degraded);
@@ -152,16 +162,28 @@ mod tests {
         assert_eq!(verdict(&[], none), Verdict::Unhealthy);
 
         let topology = topology(&[Fenced, Active, Fenced], Counts { offline: 1, ..none });
-        let reasons = Health::assess(&topology, &ControllerContact::default(), 0.0).reasons;
+        let reasons = Health::assess(&topology, &ControllerContact::default(), &LeaderReports::default()).reasons;
         assert!(reasons[0].text.starts_with("1 partition is offline"), "{}", reasons[0].text);
         assert!(reasons[1].text.starts_with("Brokers 1 and 3 are fenced"), "{}", reasons[1].text);
+    }
+
+    #[test]
+    fn intact_metadata_does_not_hide_what_leaders_report() {
+        let topology = topology(&[Active], Counts::default());
+        let verdict = |late_transactions, tiered_log_gaps| {
+            let reports = LeaderReports { late_transactions, tiered_log_gaps };
+            Health::assess(&topology, &ControllerContact::default(), &reports).verdict
+        };
+        assert_eq!(verdict(1.0, 0.0), Verdict::Degraded);
+        assert_eq!(verdict(0.0, 1.0), Verdict::Unhealthy);
     }
 
     #[test]
     fn intact_metadata_does_not_hide_a_lost_controller() {
         let topology = topology(&[Active, Active], Counts::default());
         let verdict = |is_leaderless, connected, disconnected| {
-            Health::assess(&topology, &ControllerContact { is_leaderless, connected, disconnected }, 0.0).verdict
+            let controller = ControllerContact { is_leaderless, connected, disconnected };
+            Health::assess(&topology, &controller, &LeaderReports::default()).verdict
         };
         assert_eq!(verdict(false, 0, vec![1, 2]), Verdict::Unhealthy);
         assert_eq!(verdict(true, 0, vec![]), Verdict::Unhealthy);

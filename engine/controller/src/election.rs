@@ -403,7 +403,8 @@ fn unclean_leader(
     let live = |broker: &BrokerId| brokers.candidate_for(after, *broker);
     let is_intact = |broker: &&BrokerId| !after.wiped_replicas.contains(broker);
     let intact = || after.replicas.iter().filter(is_intact).find_map(live);
-    let any = || after.replicas.iter().find_map(live);
+    // The log of the last known leader is certainly missing, whereas that of another wiped replica may have returned.
+    let any = || after.replicas.iter().filter_map(live).min_by_key(|member| Some(member.broker) == last_known);
     let has_no_eligible_replica = after.isr.is_empty() && after.elr.is_empty();
     let chosen = match last_known {
         _ if !has_no_eligible_replica => None,

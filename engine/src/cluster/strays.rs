@@ -185,7 +185,9 @@ impl StrayCleaner {
     /// Makes every log directory list the logs that the broker has, and those that it may have lost (R3).
     async fn update_inventories(&self, image: &Image) {
         let log_dirs = &self.context.log_dirs;
+        let config = self.context.dynamic_config.snapshot();
         let found = log_dirs.all().iter().flat_map(|dir| &dir.at_startup.topic_ids);
+        let found = found.filter(|(dir, topic_id)| !is_stray(image, &config, dir, **topic_id));
         let mut logs: BTreeSet<_> =
             found.map(|(dir, &topic_id)| TopicIdPartition { topic_id, partition: dir.partition }).collect();
         let assigned = image.partitions().filter(|(_, record)| record.replicas.contains(&self.context.broker_id()));

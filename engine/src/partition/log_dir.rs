@@ -50,13 +50,6 @@ pub struct LogDirContents {
     pub strays: BTreeMap<TopicId, Vec<StrayDir>>,
 }
 
-impl LogDirContents {
-    /// Returns the stray directory that holds a partition's log.
-    pub(crate) fn stray(&self, dir: &PartitionDir, topic_id: TopicId) -> Option<&StrayDir> {
-        self.strays.get(&topic_id)?.iter().find(|stray| stray.belongs_to(dir))
-    }
-}
-
 /// The state that all threads share about one log directory.
 pub struct LogDirState {
     pub path: PathBuf,
@@ -162,9 +155,24 @@ impl LogDirs {
         self.dirs.iter().filter(|dir| !dir.has_failed())
     }
 
-    /// Returns whether the inventories show that no earlier process has had a log for the replica (R3).
+    /// Returns whether the inventories show that no earlier process has left a log for the replica, except perhaps a
+    /// stray one (R3).
     pub(crate) fn has_never_had_log(&self, key: &TopicIdPartition) -> bool {
         self.dirs.iter().all(|dir| dir.at_startup.inventory.as_ref().is_some_and(|logs| !logs.contains(key)))
+    }
+
+    /// Returns the position of the log directory with a stray log of the replica, and that log's directory.
+    ///
+    /// Returns `None` if the replica may have had another log since, because the stray one would then lack acknowledged
+    /// records (R3).
+    pub(crate) fn restorable_stray(&self, key: &TopicIdPartition, name: &PartitionDir) -> Option<(usize, &StrayDir)> {
+        if !self.has_never_had_log(key) {
+            return None;
+        }
+        self.dirs.iter().enumerate().find_map(|(index, dir)| {
+            let strays = dir.at_startup.strays.get(&key.topic_id)?;
+            Some((index, strays.iter().find(|stray| stray.belongs_to(name))?))
+        })
     }
 
     /// Adds a new log to the inventories. If that fails, the next start adds it.

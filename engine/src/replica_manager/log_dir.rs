@@ -19,17 +19,17 @@ use tracing::{info, warn};
 use super::ReplicaManager;
 use super::messages::ReplicaMessage;
 use crate::partition::Partition;
-use crate::partition::log_dir::{LogDirHandle, LogDirState};
+use crate::partition::log_dir::{LogDirHandle, LogDirState, LogDirs};
 
 const TIERED_STORAGE_DISABLED: &str =
     "the topic is tiered: set remote.log.storage.system.enable=true and remote.log.storage.url on this broker";
 
 /// Restores a stray directory whose topic exists again, which happens after the controller was restored from an
 /// outdated backup.
-async fn restore_stray_of(log_dir: &LogDirState, dir: &PartitionDir, key: TopicIdPartition) -> io::Result<()> {
-    let Some(stray) = log_dir.at_startup.stray(dir, key.topic_id) else { return Ok(()) };
+async fn restore_stray_of(log_dirs: &LogDirs, dir: &PartitionDir, key: TopicIdPartition) -> io::Result<()> {
+    let Some((index, stray)) = log_dirs.restorable_stray(&key, dir) else { return Ok(()) };
     warn!(dir = stray.name, "restoring a stray partition directory because its topic exists again");
-    restore_stray(&log_dir.path, stray, dir).await
+    restore_stray(&log_dirs.all()[index].path, stray, dir).await
 }
 
 /// Returns whether the checkpoint files may have an entry that an earlier topic left under this directory's name.
@@ -115,7 +115,7 @@ impl ReplicaManager {
                 None
             }
             None => {
-                restore_stray_of(log_dir, dir, key).await.map_err(open_error)?;
+                restore_stray_of(&self.log_dirs, dir, key).await.map_err(open_error)?;
                 None
             }
         };

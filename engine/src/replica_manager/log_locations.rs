@@ -140,7 +140,7 @@ impl LogLocations {
         };
         with_topic_id(Some(&key.topic_id))
             .or_else(|| with_topic_id(None))
-            .or_else(|| dirs().position(|dir| dir.at_startup.stray(name, key.topic_id).is_some()))
+            .or_else(|| self.dirs.restorable_stray(&key, name).map(|(index, _)| index))
     }
 
     /// Returns the usable directory with the fewest partitions of this shard, so that every shard writes to every

@@ -273,6 +273,34 @@ fn partition_is_offline_until_its_only_complete_copy_returns() {
 }
 
 #[test]
+fn superseded_log_does_not_stand_in_for_a_missing_one() {
+    let mut cluster = Cluster::new(7, &ClusterSpec::default());
+    cluster.brokers[0].set_log_dirs(&["/one", "/two"]);
+    let mut test = Fixture::new(cluster, &[1, 2], "1");
+    test.produce();
+    test.cluster.stop_broker(0);
+    let is_in_second = test.cluster.brokers[0].partition_dir(&test.tp).is_some_and(|path| path.starts_with("/two"));
+    let (older, newer) = if is_in_second { ("/two", "/one") } else { ("/one", "/two") };
+    unmount(&test.cluster, &test.cluster.brokers[0], older);
+    test.cluster.brokers[0].set_log_dirs(&[newer]);
+    test.cluster.start_broker(0);
+    checks::wait_full_isr(&test.cluster, std::slice::from_ref(&test.tp));
+    test.cluster.stop_broker(0);
+    mount(&test.cluster, &test.cluster.brokers[0], older);
+    test.cluster.brokers[0].set_log_dirs(&["/one", "/two"]);
+    test.cluster.start_broker(0);
+    checks::wait_full_isr(&test.cluster, std::slice::from_ref(&test.tp));
+    test.cluster.stop_broker(1);
+    test.cluster.stop_broker(0);
+    unmount(&test.cluster, &test.cluster.brokers[0], newer);
+    test.cluster.start_broker(1);
+    test.start_and_assert_offline();
+    test.cluster.crash_broker(0, Crash::Kill);
+    mount(&test.cluster, &test.cluster.brokers[0], newer);
+    test.finish();
+}
+
+#[test]
 fn operator_accepts_the_loss_of_the_only_copy() {
     for missing in [LOG_DIR, "/data/orders-0"] {
         let mut test = Fixture::new(Cluster::new(3, &ClusterSpec::default()), &[1], "1");

@@ -280,6 +280,21 @@ tests:
 
   - interval: 1m
     input_series:
+      - series: sakia_tier_partitions_with_gaps{job="sakia",instance="a"}
+        values: 1x99
+      - series: sakia_tier_partitions_with_gaps{job="sakia-healthy",instance="a"}
+        values: 0x99
+    alert_rule_test:
+      - alertname: SakiaTieredLogGap
+        eval_time: 95m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: sakia, instance: a}
+            exp_annotations:
+              summary: a leads a partition with a gap in tiered storage.
+              runbook: docs/operations/alerts.md#sakiatieredloggap
+
+  - interval: 1m
+    input_series:
       - series: kafka_server_replicamanager_partitionswithlatetransactionscount{job="sakia",instance="a"}
         values: 1x99
       - series: kafka_server_replicamanager_partitionswithlatetransactionscount{job="sakia-healthy",instance="a"}

@@ -11,12 +11,13 @@ use serde::Serialize;
 use crate::advice::{self, Advice};
 use crate::chart::{Chart, ChartView, TimeRange, Unit};
 use crate::cluster_metrics::ClusterMetrics;
-use crate::health::{ControllerContact, Health};
+use crate::health::{ControllerContact, Health, LeaderReports};
 use crate::topology::{Broker, BrokerStatus, Counts, Topology};
 use crate::{Page, PageContext, PageError};
 
 const HEARTBEAT_FAILING: &str = "sakia_broker_heartbeat_failing";
 const LATE_TRANSACTIONS: &str = "kafka_server_replicamanager_partitionswithlatetransactionscount";
+const TIERED_LOG_GAPS: &str = "sakia_tier_partitions_with_gaps";
 
 /// The series of [`traffic_charts`].
 pub(super) const TRAFFIC_PREFIXES: [&str; 3] = ["broker:bytes_", "broker:records_in", "broker:produce_seconds"];
@@ -73,14 +74,16 @@ pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
     let is_leaderless = context.leadership().is_some_and(|leadership| leadership.leader.is_none());
     let mut controller = ControllerContact { is_leaderless, ..ControllerContact::default() };
     let mut measured = None;
-    let mut late_transactions = 0.0;
+    let mut reports = LeaderReports::default();
     if context.can_describe_cluster() {
-        let own = [HEARTBEAT_FAILING, LATE_TRANSACTIONS, "broker:cost_avoided_dollars", "broker:cost_wal_dollars"];
-        let prefixes = [&own[..], &TRAFFIC_PREFIXES, METRIC_PREFIXES].concat();
+        let health = [HEARTBEAT_FAILING, LATE_TRANSACTIONS, TIERED_LOG_GAPS];
+        let cost = ["broker:cost_avoided_dollars", "broker:cost_wal_dollars"];
+        let prefixes = [&health[..], &cost, &TRAFFIC_PREFIXES, METRIC_PREFIXES].concat();
         let metrics = ClusterMetrics::gather(context, &prefixes, range.length()).await;
         topology.mark_unresponsive(context);
         for broker in &metrics.brokers {
-            late_transactions += broker.sum(LATE_TRANSACTIONS).unwrap_or(0.0);
+            reports.late_transactions += broker.sum(LATE_TRANSACTIONS).unwrap_or(0.0);
+            reports.tiered_log_gaps += broker.sum(TIERED_LOG_GAPS).unwrap_or(0.0);
             match broker.sum(HEARTBEAT_FAILING) {
                 Some(failing) if failing > 0.0 => controller.disconnected.push(broker.id),
                 _ => controller.connected += 1,
@@ -90,7 +93,7 @@ pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
         measured = Some(Measured { saving, charts, caveat: metrics.caveat() });
     }
     let view = View {
-        health: Health::assess(&topology, &controller, late_transactions),
+        health: Health::assess(&topology, &controller, &reports),
         advice: advice::gather(context).await?,
         counts: topology.counts,
         broker_count: topology.brokers.len(),

@@ -493,6 +493,19 @@ fn unclean_election_prefers_intact_replica_over_wiped_last_leader() {
 }
 
 #[test]
+fn unclean_election_prefers_replica_whose_volume_has_returned_over_wiped_last_leader() {
+    let mut cluster = with_both_replicas_fenced();
+    cluster.restart(2, with_new_log_dir);
+    cluster.restart(1, with_new_log_dir);
+    cluster.restart(2, |command| command.incarnation = Uuid::from_bytes([200; 16]));
+    cluster.unfence(1);
+    cluster.unfence(2);
+    assert_eq!(cluster.leader(), None);
+    cluster.elect_uncleanly();
+    assert_eq!(cluster.leader(), Some(2));
+}
+
+#[test]
 fn replica_wiped_outside_isr_is_not_treated_as_intact() {
     let mut cluster = with_both_replicas_fenced();
     cluster.restart(2, with_new_log_dir);

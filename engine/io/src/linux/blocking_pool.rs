@@ -3,8 +3,8 @@
 //! A driver queues a call with its operation ID. A pool thread runs the call, puts the result in the driver's inbox and
 //! signals the driver's eventfd.
 //!
-//! File system calls, DNS lookups and the closures of `blocking` each have a pool of up to [`MAX_THREADS`] threads, so
-//! that neither a slow name server nor a long computation can delay a file system call.
+//! File system calls, deletions of directories, DNS lookups and the closures of `blocking` each have a pool of up to
+//! [`MAX_THREADS`] threads. A file system call that had to wait for the others would look like a disk that hangs.
 
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs};
@@ -69,6 +69,7 @@ pub(super) struct Inbox {
 
 static BLOCKING_POOL: LazyLock<ThreadPool> = LazyLock::new(|| ThreadPool::new("blocking", *MAX_THREADS));
 static FILE_SYSTEM_POOL: LazyLock<ThreadPool> = LazyLock::new(|| ThreadPool::new("file-system", *MAX_THREADS));
+static DELETION_POOL: LazyLock<ThreadPool> = LazyLock::new(|| ThreadPool::new("deleting", *MAX_THREADS));
 static RESOLVER_POOL: LazyLock<ThreadPool> = LazyLock::new(|| ThreadPool::new("resolving", *MAX_THREADS));
 
 impl Inbox {
@@ -119,6 +120,11 @@ impl Inbox {
 /// Queues a file system call.
 pub(super) fn submit_file_call(inbox: &Arc<Inbox>, id: OpId, run: impl FnOnce() -> BlockingResult + Send + 'static) {
     FILE_SYSTEM_POOL.submit(inbox.track(id, OnShutdown::Wait, run));
+}
+
+/// Queues the deletion of a directory.
+pub(super) fn submit_deletion(inbox: &Arc<Inbox>, id: OpId, run: impl FnOnce() -> BlockingResult + Send + 'static) {
+    DELETION_POOL.submit(inbox.track(id, OnShutdown::Wait, run));
 }
 
 /// Queues a closure of `blocking`.

@@ -28,7 +28,7 @@ use std::os::unix::fs::FileExt;
 use std::sync::{Arc, OnceLock};
 use std::time::{Instant as StdInstant, SystemTime, UNIX_EPOCH};
 
-use crate::driver::{Completion, Driver, Handle, Op, OpId, Outcome, ThreadUsage, Unpark, Wait, cancelled};
+use crate::driver::{Completion, Driver, FsCall, Handle, Op, OpId, Outcome, ThreadUsage, Unpark, Wait, cancelled};
 use crate::instant::Instant;
 use crate::memory::{Arena, BLOCK};
 
@@ -393,6 +393,9 @@ impl<B: Backend> Driver for LinuxDriver<B> {
                 self.run_file_call(id, move || BlockingResult::Opened(fs_calls::open(&path, options)))
             }
             Op::Close { number } => self.close(id, number),
+            Op::Fs(call @ FsCall::RemoveDirAll(_)) => {
+                blocking_pool::submit_deletion(&self.inbox, id, move || fs_calls::call(call));
+            }
             Op::Fs(call) => self.run_file_call(id, move || fs_calls::call(call)),
             Op::Blocking(call) => blocking_pool::submit_closure(&self.inbox, id, call),
             Op::Size { .. } | Op::Read { .. } | Op::Write { .. } | Op::WriteBuffered { .. } => {

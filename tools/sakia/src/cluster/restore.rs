@@ -211,7 +211,7 @@ fn to_text(outcome: RestoreOutcome, report: &RestoreReport) -> String {
     }));
     lines.extend(report.warnings.iter().map(|warning| format!("warning: {warning}")));
     let summary = if report.is_lossless() {
-        "all records with acks=all are recovered"
+        "no record with acks=all is known to be lost"
     } else {
         "records are lost or may be lost:"
     };

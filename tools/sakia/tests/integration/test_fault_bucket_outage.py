@@ -160,7 +160,8 @@ def test_broker_starts_and_catches_up_during_an_outage(cluster, acks_1_logs):
         cluster.wait_for_isr(ACKS_BY_TOPIC)
         before, seconds = count_requests(), scaled(10, gate=2)
         time.sleep(seconds)
-        assert count_requests() - before < 200, "the brokers do not back off"
+        # Each broker checks both stores with three attempts per second. Without backoff, it would upload 100 objects.
+        assert (count_requests() - before) / seconds < 40, "the brokers do not back off"
     wait_for_remote_wal(cluster, RECOVERY_TIME)
 
 

@@ -178,6 +178,14 @@ groups:
           summary: "Shard {{ $labels.shard }} of {{ $labels.instance }} is more than 90% busy."
           runbook: docs/operations/alerts.md#sakiashardsaturated
 
+      - alert: SakiaTieredLogGap
+        expr: sakia_tier_partitions_with_gaps{job=~"sakia.*"} > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} leads a partition with a gap in tiered storage."
+          runbook: docs/operations/alerts.md#sakiatieredloggap
+
       - alert: SakiaHangingTransaction
         expr: kafka_server_replicamanager_partitionswithlatetransactionscount{job=~"sakia.*"} > 0
         for: 5m
