@@ -35,8 +35,10 @@ use crate::producer;
 use crate::txn_client::{TRANSACTION_CONFIGS, TxnClient};
 
 const SECOND: Duration = Duration::from_secs(1);
-const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 const GROUP: &str = "group";
+
+/// A step sends five requests in turn, each of which may wait for the longest upload interval of one second.
+const STEP_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// An idle cluster takes fewer steps per second than this even with timers of a millisecond. A busy loop takes more.
 const IDLE_STEPS_MAX: u32 = 20_000;
