@@ -4,7 +4,8 @@
 //! acknowledged nothing and may start empty, whereas a partition has to wait for a log that has disappeared.
 //!
 //! Every log directory lists the logs of the whole broker, as empty files `sakia-inventory/<topic id>-<partition>`.
-//! The files are not synced. An entry matters only if its log is missing, and the next start adds it again otherwise.
+//! The inventory is synced at startup. Later entries are not: one matters only if its log is missing, and the next start
+//! adds it again otherwise.
 //!
 //! A directory that was offline misses the logs that were created in the others meanwhile. The file `log-dirs.<count>`
 //! therefore makes an inventory invalid once a directory has been removed from `log.dirs`.
@@ -17,6 +18,7 @@ use sakia_io::{File, OpenOptions, fs};
 use sakia_protocol::ids::{PartitionIndex, TopicIdPartition, Uuid};
 
 use crate::maintenance::remove_if_exists;
+use crate::recovery::create_dir_durably;
 
 const DIR: &str = "sakia-inventory";
 
@@ -35,14 +37,14 @@ pub async fn read(log_dir: &Path, log_dir_count: usize) -> io::Result<Option<BTr
     Ok(Some(entries.iter().filter_map(|entry| parse(&entry.name)).collect()))
 }
 
-/// Makes `logs` the entries in one of `log_dir_count` log directories, and creates the inventory if necessary.
+/// Durably makes `logs` the entries in one of `log_dir_count` log directories, and creates the inventory if necessary.
 ///
 /// # Errors
 /// Returns an I/O error if a file system operation fails.
 pub async fn replace(log_dir: &Path, log_dir_count: usize, logs: &BTreeSet<TopicIdPartition>) -> io::Result<()> {
     let dir = log_dir.join(DIR);
     let count_file = count_file(log_dir_count);
-    fs::create_dir_all(&dir).await?;
+    create_dir_durably(&dir).await?;
     let mut unlisted = logs.clone();
     for entry in fs::list_dir(&dir).await? {
         let is_current = parse(&entry.name).is_some_and(|key| unlisted.remove(&key));
@@ -53,7 +55,8 @@ pub async fn replace(log_dir: &Path, log_dir_count: usize, logs: &BTreeSet<Topic
     for key in unlisted {
         add(log_dir, key).await?;
     }
-    create(&dir.join(count_file)).await
+    create(&dir.join(count_file)).await?;
+    fs::sync_dir(&dir).await
 }
 
 /// Adds an entry unless it exists.
@@ -94,7 +97,7 @@ fn parse(name: &str) -> Option<TopicIdPartition> {
 mod tests {
     use std::time::Duration;
 
-    use sakia_io::sim::World;
+    use sakia_io::sim::{Crash, World};
 
     use super::*;
 
@@ -112,6 +115,23 @@ mod tests {
             assert_eq!(read(log_dir, 2).await.unwrap(), None);
         };
         world.block_on(&world.machine("broker"), Duration::from_secs(60), test).unwrap();
+    }
+
+    #[test]
+    fn inventory_survives_a_power_loss() {
+        for seed in 1..=20 {
+            let world = World::new(seed);
+            let (machine, log_dir) = (world.machine("broker"), Path::new("/data"));
+            let write = async {
+                create_dir_durably(log_dir).await.unwrap();
+                replace(log_dir, 1, &BTreeSet::new()).await.unwrap();
+            };
+            world.block_on(&machine, Duration::from_secs(60), write).unwrap();
+            machine.crash(Crash::PowerLoss);
+            machine.power_on();
+            let found = world.block_on(&machine, Duration::from_secs(60), read(log_dir, 1)).unwrap();
+            assert_eq!(found.unwrap(), Some(BTreeSet::new()), "seed {seed}");
+        }
     }
 
     #[test]

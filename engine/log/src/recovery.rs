@@ -137,7 +137,7 @@ pub(super) async fn recover(
 
 /// Creates a directory and syncs its parent. Otherwise a power loss could remove the directory along with the files
 /// synced inside it.
-pub(super) async fn create_dir_durably(dir: &Path) -> io::Result<()> {
+pub(crate) async fn create_dir_durably(dir: &Path) -> io::Result<()> {
     fs::create_dir_all(dir).await?;
     sync_parent_dir(dir).await
 }
