@@ -41,7 +41,7 @@ pub(crate) struct ControllerContact {
     pub(crate) disconnected: Vec<i32>,
 }
 
-/// The numbers of partitions whose leaders report a problem that the metadata does not show.
+/// The numbers of partitions whose brokers report a problem that the metadata does not show.
 #[derive(Default)]
 pub(crate) struct LeaderReports {
     pub(crate) late_transactions: f64,

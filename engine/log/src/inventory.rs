@@ -4,15 +4,16 @@
 //! acknowledged nothing and may start empty, whereas a partition has to wait for a log that has disappeared.
 //!
 //! Every log directory lists the logs of the whole broker, as empty files `sakia-inventory/<topic id>-<partition>`.
-//! The inventory is synced at startup. Later entries are not: one matters only if its log is missing, and the next start
-//! adds it again otherwise.
 //!
 //! A directory that was offline misses the logs that were created in the others meanwhile. The file `log-dirs.<count>`
 //! therefore makes an inventory invalid once a directory has been removed from `log.dirs`.
+//!
+//! A log that replaces a missing one has the next *generation*, which the file `<topic id>-<partition>.<generation>`
+//! records. If the missing log returns, the other directories thus show that it is superseded.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use sakia_io::{File, OpenOptions, fs};
 use sakia_protocol::ids::{PartitionIndex, TopicIdPartition, Uuid};
@@ -22,49 +23,84 @@ use crate::recovery::create_dir_durably;
 
 const DIR: &str = "sakia-inventory";
 
-/// Returns the entries in a log directory, or `None` unless they were written for `log_dir_count` log directories.
+/// What one log directory knows about the logs in all directories of its broker.
+#[derive(Clone, Default, PartialEq, Eq, Debug)]
+pub struct Inventory {
+    /// The logs that the broker should have, or `None` if the directory has no valid list.
+    pub logs: Option<BTreeSet<TopicIdPartition>>,
+    /// The latest generation of each log that has replaced another.
+    pub generations: BTreeMap<TopicIdPartition, u64>,
+}
+
+impl Inventory {
+    /// Returns the latest generation of a log, which is 0 unless it has replaced another.
+    #[must_use]
+    pub fn generation(&self, key: &TopicIdPartition) -> u64 {
+        self.generations.get(key).copied().unwrap_or(0)
+    }
+}
+
+/// Reads the inventory of one of `log_dir_count` log directories.
 ///
 /// # Errors
 /// Returns an I/O error if the inventory exists but cannot be read.
-pub async fn read(log_dir: &Path, log_dir_count: usize) -> io::Result<Option<BTreeSet<TopicIdPartition>>> {
+pub async fn read(log_dir: &Path, log_dir_count: usize) -> io::Result<Inventory> {
     let entries = match fs::list_dir(&log_dir.join(DIR)).await {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Inventory::default()),
         entries => entries?,
     };
-    if entries.iter().all(|entry| entry.name != count_file(log_dir_count)) {
-        return Ok(None);
+    let names = || entries.iter().map(|entry| entry.name.as_str());
+    let count_file = count_file(log_dir_count);
+    let logs = names().any(|name| name == count_file).then(|| names().filter_map(parse).collect());
+    let mut generations = BTreeMap::new();
+    for (key, generation) in names().filter_map(parse_generation) {
+        let latest = generations.entry(key).or_default();
+        *latest = generation.max(*latest);
     }
-    Ok(Some(entries.iter().filter_map(|entry| parse(&entry.name)).collect()))
+    Ok(Inventory { logs, generations })
 }
 
-/// Durably makes `logs` the entries in one of `log_dir_count` log directories, and creates the inventory if necessary.
+/// Durably replaces the inventory of one of `log_dir_count` log directories.
 ///
 /// # Errors
 /// Returns an I/O error if a file system operation fails.
-pub async fn replace(log_dir: &Path, log_dir_count: usize, logs: &BTreeSet<TopicIdPartition>) -> io::Result<()> {
+pub async fn replace(log_dir: &Path, log_dir_count: usize, inventory: &Inventory) -> io::Result<()> {
     let dir = log_dir.join(DIR);
-    let count_file = count_file(log_dir_count);
     create_dir_durably(&dir).await?;
-    let mut unlisted = logs.clone();
-    for entry in fs::list_dir(&dir).await? {
-        let is_current = parse(&entry.name).is_some_and(|key| unlisted.remove(&key));
-        if !is_current && entry.name != count_file {
-            remove_if_exists(&dir.join(&entry.name)).await?;
-        }
+    let existing: BTreeSet<String> = fs::list_dir(&dir).await?.into_iter().map(|entry| entry.name).collect();
+    let logs = inventory.logs.iter().flatten().map(|key| log_file(*key));
+    let generations = inventory.generations.iter().map(|(key, generation)| generation_file(*key, *generation));
+    let mut names: BTreeSet<String> = logs.chain(generations).collect();
+    for name in names.difference(&existing) {
+        create(&dir.join(name)).await?;
     }
-    for key in unlisted {
-        add(log_dir, key).await?;
+    // The list becomes valid only once it is complete.
+    fs::sync_dir(&dir).await?;
+    if inventory.logs.is_some() {
+        create(&dir.join(count_file(log_dir_count))).await?;
+        names.insert(count_file(log_dir_count));
     }
-    create(&dir.join(count_file)).await?;
+    for name in existing.difference(&names) {
+        remove_if_exists(&dir.join(name)).await?;
+    }
     fs::sync_dir(&dir).await
 }
 
-/// Adds an entry unless it exists.
+/// Adds a log of this generation to the inventory of one of `log_dir_count` log directories.
 ///
 /// # Errors
-/// Returns an I/O error if the file cannot be created.
-pub async fn add(log_dir: &Path, key: TopicIdPartition) -> io::Result<()> {
-    create(&path(log_dir, key)).await
+/// Returns an I/O error if a file system operation fails.
+pub async fn add(log_dir: &Path, log_dir_count: usize, key: TopicIdPartition, generation: u64) -> io::Result<()> {
+    let dir = log_dir.join(DIR);
+    create(&dir.join(log_file(key))).await?;
+    // A sole directory that goes missing takes its inventory with it.
+    if log_dir_count == 1 {
+        return Ok(());
+    }
+    if generation > 0 {
+        create(&dir.join(generation_file(key, generation))).await?;
+    }
+    fs::sync_dir(&dir).await
 }
 
 /// Removes an entry if it exists.
@@ -72,7 +108,7 @@ pub async fn add(log_dir: &Path, key: TopicIdPartition) -> io::Result<()> {
 /// # Errors
 /// Returns an I/O error if the file cannot be removed.
 pub async fn remove(log_dir: &Path, key: TopicIdPartition) -> io::Result<()> {
-    remove_if_exists(&path(log_dir, key)).await
+    remove_if_exists(&log_dir.join(DIR).join(log_file(key))).await
 }
 
 async fn create(path: &Path) -> io::Result<()> {
@@ -83,8 +119,17 @@ fn count_file(log_dir_count: usize) -> String {
     format!("log-dirs.{log_dir_count}")
 }
 
-fn path(log_dir: &Path, key: TopicIdPartition) -> PathBuf {
-    log_dir.join(DIR).join(format!("{}-{}", key.topic_id, key.partition))
+fn log_file(key: TopicIdPartition) -> String {
+    format!("{}-{}", key.topic_id, key.partition)
+}
+
+fn generation_file(key: TopicIdPartition, generation: u64) -> String {
+    format!("{}.{generation}", log_file(key))
+}
+
+fn parse_generation(name: &str) -> Option<(TopicIdPartition, u64)> {
+    let (log, generation) = name.rsplit_once('.')?;
+    Some((parse(log)?, generation.parse().ok()?))
 }
 
 fn parse(name: &str) -> Option<TopicIdPartition> {
@@ -101,20 +146,29 @@ mod tests {
 
     use super::*;
 
+    const TIMEOUT: Duration = Duration::from_secs(60);
+
+    fn key(partition: i32) -> TopicIdPartition {
+        parse(&format!("AAECAwQFBgcICQoLDA0-Dw-{partition}")).unwrap()
+    }
+
+    fn with_log(partition: i32, generation: u64) -> Inventory {
+        Inventory { logs: Some([key(partition)].into()), generations: [(key(partition), generation)].into() }
+    }
+
     #[test]
-    fn inventory_is_valid_only_for_the_same_number_of_log_dirs() {
+    fn list_is_valid_only_for_the_same_number_of_log_dirs() {
         let world = World::new(1);
         let test = async {
             let log_dir = Path::new("/data");
-            let logs = |partition| BTreeSet::from([parse(&format!("AAECAwQFBgcICQoLDA0-Dw-{partition}")).unwrap()]);
-            replace(log_dir, 2, &logs(0)).await.unwrap();
-            assert_eq!(read(log_dir, 2).await.unwrap(), Some(logs(0)));
-            assert_eq!(read(log_dir, 1).await.unwrap(), None);
-            replace(log_dir, 1, &logs(1)).await.unwrap();
-            assert_eq!(read(log_dir, 1).await.unwrap(), Some(logs(1)));
-            assert_eq!(read(log_dir, 2).await.unwrap(), None);
+            replace(log_dir, 2, &with_log(0, 1)).await.unwrap();
+            assert_eq!(read(log_dir, 2).await.unwrap(), with_log(0, 1));
+            assert_eq!(read(log_dir, 1).await.unwrap(), Inventory { logs: None, ..with_log(0, 1) });
+            replace(log_dir, 1, &with_log(1, 2)).await.unwrap();
+            assert_eq!(read(log_dir, 1).await.unwrap(), with_log(1, 2));
+            assert_eq!(read(log_dir, 2).await.unwrap().logs, None);
         };
-        world.block_on(&world.machine("broker"), Duration::from_secs(60), test).unwrap();
+        world.block_on(&world.machine("broker"), TIMEOUT, test).unwrap();
     }
 
     #[test]
@@ -124,21 +178,24 @@ mod tests {
             let (machine, log_dir) = (world.machine("broker"), Path::new("/data"));
             let write = async {
                 create_dir_durably(log_dir).await.unwrap();
-                replace(log_dir, 1, &BTreeSet::new()).await.unwrap();
+                let empty = Inventory { logs: Some(BTreeSet::new()), ..Inventory::default() };
+                replace(log_dir, 2, &empty).await.unwrap();
+                add(log_dir, 2, key(0), 9).await.unwrap();
+                add(log_dir, 2, key(0), 10).await.unwrap();
             };
-            world.block_on(&machine, Duration::from_secs(60), write).unwrap();
+            world.block_on(&machine, TIMEOUT, write).unwrap();
             machine.crash(Crash::PowerLoss);
             machine.power_on();
-            let found = world.block_on(&machine, Duration::from_secs(60), read(log_dir, 1)).unwrap();
-            assert_eq!(found.unwrap(), Some(BTreeSet::new()), "seed {seed}");
+            let found = world.block_on(&machine, TIMEOUT, read(log_dir, 2)).unwrap();
+            assert_eq!(found.unwrap(), with_log(0, 10), "seed {seed}");
         }
     }
 
     #[test]
     fn entry_is_named_after_topic_id_and_partition() {
-        let name = "AAECAwQFBgcICQoLDA0-Dw-12";
-        assert_eq!(path("/data".as_ref(), parse(name).unwrap()), Path::new("/data/sakia-inventory").join(name));
-        for other in ["orders-12", "AAECAwQFBgcICQoLDA0-Dw", "AAECAwQFBgcICQoLDA0-Dw--1"] {
+        assert_eq!(generation_file(key(12), 3), "AAECAwQFBgcICQoLDA0-Dw-12.3");
+        for other in ["orders-12", "AAECAwQFBgcICQoLDA0-Dw", "AAECAwQFBgcICQoLDA0-Dw--1", "AAECAwQFBgcICQoLDA0-Dw-1.3"]
+        {
             assert_eq!(parse(other), None, "{other}");
         }
     }

@@ -110,6 +110,8 @@ pub struct ClusterParams {
     pub store_monitor: StoreMonitor,
     /// Updated with the latest metadata image, for other tasks on the control thread.
     pub image: Rc<RefCell<Image>>,
+    /// Updated with whether the broker is stalled, for the readiness probe.
+    pub is_stalled: Rc<Cell<bool>>,
     /// Shared with the other tasks on the control thread that address all shards.
     pub handoff_lock: HandoffLock,
     pub placement_metrics: PlacementMetrics,
@@ -177,7 +179,7 @@ pub async fn run(params: ClusterParams) -> ClusterExit {
         spawn(TaskPriority::Background, strays.run()),
         spawn(TaskPriority::Foreground, placement.clone().run_log_dir_mover()),
         spawn(TaskPriority::Foreground, params.store_monitor.run(context.clone(), lifecycle.clone())),
-        spawn(TaskPriority::Foreground, stalls::run(context.clone(), lifecycle.clone())),
+        spawn(TaskPriority::Foreground, stalls::run(context.clone(), lifecycle.clone(), params.is_stalled)),
         spawn(TaskPriority::Background, placement.run_balancer()),
     ];
     let mut session = Box::pin(lifecycle.run());

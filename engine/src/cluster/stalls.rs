@@ -26,8 +26,8 @@ const CHECK_GAP_MAX: Duration = Duration::from_secs(1);
 /// The time for which a thread has made no progress.
 type StallTime = Rc<Cell<Duration>>;
 
-/// Reports stalls to `lifecycle` until the task is dropped.
-pub(super) async fn run(context: Rc<ClusterContext>, lifecycle: Rc<BrokerLifecycle>) {
+/// Reports stalls to `lifecycle` and in `is_stalled` until the task is dropped.
+pub(super) async fn run(context: Rc<ClusterContext>, lifecycle: Rc<BrokerLifecycle>, is_stalled: Rc<Cell<bool>>) {
     // The control thread writes checkpoints, for which role changes wait.
     let control = StallTime::default();
     let mut threads = vec![("control".to_owned(), control.clone())];
@@ -49,6 +49,7 @@ pub(super) async fn run(context: Rc<ClusterContext>, lifecycle: Rc<BrokerLifecyc
         }
         let (thread, longest) = threads.iter().max_by_key(|(_, time)| time.get()).expect("there is a control thread");
         let stall = Some(longest.get()).filter(|stall| *stall >= STALL_TIMEOUT);
+        is_stalled.set(stall.is_some());
         match (lifecycle.report_stall(stall), stall) {
             (None, Some(_)) => error!(
                 thread, log_dirs = ?context.config.log_dirs,

@@ -15,7 +15,7 @@
 //! nothing is deleted immediately.
 
 use std::cell::Cell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
 use std::rc::Rc;
@@ -26,9 +26,10 @@ use sakia_config::internal_topics::wal_metadata_partition_of;
 use sakia_io::sync::local_mutex::LocalMutex;
 use sakia_io::sync::notify::Notify;
 use sakia_io::{fs, random_u64, sleep, wall_clock_ms};
+use sakia_log::DISK_FULL_RETRY_INTERVAL;
 use sakia_log::checkpoint::{METADATA_SEEN_FILE, MetadataCheckpoint};
+use sakia_log::inventory::{self, Inventory};
 use sakia_log::log_dir::{PartitionDir, delete_partition, mark_stray, strays};
-use sakia_log::{DISK_FULL_RETRY_INTERVAL, inventory};
 use sakia_metadata::Image;
 use sakia_protocol::ids::{MetadataIndex, TopicId, TopicIdPartition};
 use tracing::{error, info, warn};
@@ -192,8 +193,19 @@ impl StrayCleaner {
             found.map(|(dir, &topic_id)| TopicIdPartition { topic_id, partition: dir.partition }).collect();
         let assigned = image.partitions().filter(|(_, record)| record.replicas.contains(&self.context.broker_id()));
         logs.extend(assigned.map(|(key, _)| key).filter(|key| !log_dirs.has_never_had_log(key)));
+        let latest = logs.iter().map(|key| (*key, log_dirs.latest_generation(key)));
+        let latest: BTreeMap<_, _> = latest.filter(|(_, generation)| *generation > 0).collect();
         for log_dir in log_dirs.online() {
-            if let Err(error) = inventory::replace(&log_dir.path, log_dirs.all().len(), &logs).await {
+            let mut generations = latest.clone();
+            // A superseded log stays so until a shard has opened it.
+            for (dir, &topic_id) in &log_dir.at_startup.topic_ids {
+                let key = TopicIdPartition { topic_id, partition: dir.partition };
+                if log_dirs.is_superseded(log_dir, &key, dir) {
+                    generations.remove(&key);
+                }
+            }
+            let inventory = Inventory { logs: Some(logs.clone()), generations };
+            if let Err(error) = inventory::replace(&log_dir.path, log_dirs.all().len(), &inventory).await {
                 warn!(log_dir = %log_dir.path.display(), %error, "failed to update the inventory of logs");
             }
         }

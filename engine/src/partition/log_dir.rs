@@ -11,8 +11,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use sakia_io::{OneshotSender, Sender, Signal, oneshot};
 use sakia_log::checkpoint::MetadataCheckpoint;
+use sakia_log::inventory::{self, Inventory};
 use sakia_log::log_dir::{PartitionDir, StrayDir};
-use sakia_log::{DiskFullFlag, Journal, JournalRegistry, LogError, RecoveryInfo, inventory};
+use sakia_log::{DiskFullFlag, Journal, JournalRegistry, LogError, RecoveryInfo};
 use sakia_protocol::ids::{TopicId, TopicIdPartition, Uuid};
 use tracing::{error, warn};
 
@@ -44,8 +45,8 @@ pub struct LogDirContents {
     pub partitions: BTreeMap<PartitionDir, RecoveryInfo>,
     /// The topic id of each partition directory that has a valid `partition.metadata`.
     pub topic_ids: BTreeMap<PartitionDir, TopicId>,
-    /// The logs that the broker should have in any of its directories, or `None` if this one has no valid inventory.
-    pub inventory: Option<BTreeSet<TopicIdPartition>>,
+    /// What the directory knows about the logs in all directories.
+    pub inventory: Inventory,
     /// The directories that an earlier process marked as stray, by topic id.
     pub strays: BTreeMap<TopicId, Vec<StrayDir>>,
 }
@@ -158,7 +159,18 @@ impl LogDirs {
     /// Returns whether the inventories show that no earlier process has left a log for the replica, except perhaps a
     /// stray one (R3).
     pub(crate) fn has_never_had_log(&self, key: &TopicIdPartition) -> bool {
-        self.dirs.iter().all(|dir| dir.at_startup.inventory.as_ref().is_some_and(|logs| !logs.contains(key)))
+        self.dirs.iter().all(|dir| dir.at_startup.inventory.logs.as_ref().is_some_and(|logs| !logs.contains(key)))
+    }
+
+    /// Returns the latest generation of a replica's log that any directory knew of at startup.
+    pub(crate) fn latest_generation(&self, key: &TopicIdPartition) -> u64 {
+        self.dirs.iter().map(|dir| dir.at_startup.inventory.generation(key)).max().unwrap_or(0)
+    }
+
+    /// Returns whether `dir` had a log of the replica at startup that the broker had replaced while `dir` was missing.
+    pub(crate) fn is_superseded(&self, dir: &LogDirState, key: &TopicIdPartition, name: &PartitionDir) -> bool {
+        dir.at_startup.topic_ids.get(name) == Some(&key.topic_id)
+            && dir.at_startup.inventory.generation(key) < self.latest_generation(key)
     }
 
     /// Returns the position of the log directory with a stray log of the replica, and that log's directory.
@@ -175,11 +187,17 @@ impl LogDirs {
         })
     }
 
-    /// Adds a new log to the inventories. If that fails, the next start adds it.
-    pub(crate) async fn add_to_inventory(&self, key: TopicIdPartition) {
-        for dir in self.online() {
-            if let Err(error) = inventory::add(&dir.path, key).await {
+    /// Records that the log in `owner` is now the replica's current one. If that fails, the next start lists the log.
+    pub(crate) async fn add_to_inventory(&self, owner: &LogDirState, key: TopicIdPartition) {
+        let is_listed = |dir: &LogDirState| dir.at_startup.inventory.logs.as_ref().is_some_and(|it| it.contains(&key));
+        let generation = self.latest_generation(&key) + u64::from(self.dirs.iter().any(is_listed));
+        // The owner comes first, because a later generation in another directory would supersede its log.
+        for dir in [owner].into_iter().chain(self.online().filter(|dir| dir.path != owner.path)) {
+            if let Err(error) = inventory::add(&dir.path, self.dirs.len(), key, generation).await {
                 warn!(log_dir = %dir.path.display(), partition = %key, %error, "failed to add a log to the inventory");
+                if dir.path == owner.path {
+                    return;
+                }
             }
         }
     }

@@ -24,7 +24,7 @@ enum Location {
     Dir(usize),
     /// The log was not found, but may be in a directory that could not be read.
     Unknown,
-    /// The log is in no directory.
+    /// The log is in no directory, although a superseded one may be.
     Lost,
 }
 
@@ -45,6 +45,7 @@ impl LogLocations {
     pub(super) fn locate_existing(&self, key: TopicIdPartition, name: &PartitionDir) {
         let has_dir = |origin| self.dirs.all().iter().any(|dir| dir.at_startup.origin == origin);
         let location = match self.find(key, name) {
+            Some(index) if self.dirs.is_superseded(&self.dirs.all()[index], &key, name) => Location::Lost,
             Some(index) => Location::Dir(index),
             None if has_dir(LogDirOrigin::Unreadable) => Location::Unknown,
             None if self.dirs.has_never_had_log(&key) => return,

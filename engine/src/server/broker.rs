@@ -95,6 +95,7 @@ pub(super) async fn run_on_log_dirs(
         store_capabilities,
         store_monitor: StoreMonitor::new(monitored, bucket_state.clone(), metrics.stores.clone()),
         image: status.image.clone(),
+        is_stalled: status.is_stalled.clone(),
         handoff_lock: HandoffLock::default(),
         placement_metrics: metrics.placement.clone(),
     };

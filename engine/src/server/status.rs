@@ -30,6 +30,8 @@ pub(super) enum NotReady {
     LoadingLogs,
     #[error("fenced by the controller")]
     Fenced,
+    #[error("stalled by a blocked thread or a drive that does not respond")]
+    Stalled,
     #[error("checking the buckets of the remote WAL")]
     ProbingStores,
     #[error("catching up with the leaders of its partitions")]
@@ -64,6 +66,8 @@ pub(super) struct BrokerStatus {
     /// Whether a probe has found all replicas in sync. A replica that falls behind later does not reset it.
     has_joined_isrs: Cell<bool>,
     pub(super) image: Rc<RefCell<Image>>,
+    /// A stalled broker may be unable to apply the metadata that shows it as fenced.
+    pub(super) is_stalled: Rc<Cell<bool>>,
     /// The last index that was published to the shards. It is negative until the image has this process's registration.
     pub(super) published_index: Arc<AtomicI64>,
     /// The index that each shard has applied, which includes opening the logs. It is negative at first.
@@ -78,6 +82,7 @@ impl BrokerStatus {
             phase: Cell::new(BrokerPhase::OpeningLogDirs),
             has_joined_isrs: Cell::new(false),
             image: Rc::default(),
+            is_stalled: Rc::default(),
             published_index: Arc::new(AtomicI64::new(-1)),
             applied_indexes: (0..config.shards).map(|_| Arc::new(AtomicI64::new(-1))).collect(),
         })
@@ -133,6 +138,7 @@ impl NodeStatus for BrokerStatus {
             (BrokerPhase::OpeningLogDirs, _) => Err(NotReady::OpeningLogDirs),
             (BrokerPhase::ShuttingDown, _) | (_, Some(BrokerState::ShuttingDown)) => Err(NotReady::ShuttingDown),
             (_, None) => Err(NotReady::Registering),
+            _ if self.is_stalled.get() => Err(NotReady::Stalled),
             _ if is_loading => Err(NotReady::LoadingLogs),
             (_, Some(BrokerState::Fenced)) => Err(NotReady::Fenced),
             _ if self.is_probing_stores() => Err(NotReady::ProbingStores),

@@ -29,8 +29,8 @@ impl TieredStorageMetrics {
     pub fn new(registry: &Registry) -> Self {
         let partitions_with_gaps = Description::new(
             "sakia_tier_partitions_with_gaps",
-            "Partitions that this broker leads and that have offsets which are neither local nor in a known remote \
-             segment. Consumers cannot read those offsets.",
+            "Partitions with tiered offsets that consumers cannot read, because the leader knows no segment for them \
+             or a read has found its object missing or corrupt.",
         );
         Self {
             clients: ClientCostMetrics::new(registry),

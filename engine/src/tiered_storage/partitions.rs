@@ -9,7 +9,7 @@ use std::rc::Rc;
 
 use sakia_io::{Instant, now};
 use sakia_log::Log;
-use sakia_protocol::ids::{LeaderEpoch, Offset, TopicIdPartition};
+use sakia_protocol::ids::{LeaderEpoch, Offset, TopicIdPartition, Uuid};
 
 use super::metrics::{RemoteLogStats, saturating_i64};
 use super::segment_catalog::{RemoteSegment, SegmentCatalog, matching_end_offset};
@@ -32,6 +32,7 @@ impl TieredPartitions {
             last_orphan_scan: Cell::default(),
             gap_free_end: Cell::default(),
             unrepairable_gap: Cell::default(),
+            unreadable: Cell::default(),
             published_stats: Cell::default(),
         };
         self.all.borrow_mut().insert(partition.key(), Rc::new(state));
@@ -75,6 +76,8 @@ pub(super) struct TieredPartition {
     gap_free_end: Cell<Option<(u64, Offset)>>,
     /// A generation, and the first offset of a gap for which a search of the store has found nothing in it.
     pub(super) unrepairable_gap: Cell<Option<(u64, Offset)>>,
+    /// The segment and the offset of the last read that found an object missing or corrupt, until it succeeds.
+    pub(super) unreadable: Cell<Option<(Uuid, Offset)>>,
     /// This partition's current contribution to its topic's gauges.
     pub(super) published_stats: Cell<Option<RemoteLogStats>>,
 }
@@ -121,6 +124,15 @@ impl TieredPartition {
     pub(super) fn reset_catalog(&self) {
         self.catalog.take();
         self.gap_free_end.take();
+    }
+
+    /// Returns whether some tiered offsets are known to have no segment, or one that cannot be read.
+    pub(super) fn has_gap(&self) -> bool {
+        let is_still_needed = |(id, offset): (Uuid, Offset)| {
+            offset >= self.log().log_start_offset()
+                && self.segment_at(offset).is_some_and(|(remote, _)| remote.metadata.id == id)
+        };
+        self.first_missing_offset().is_some() || self.unreadable.get().is_some_and(is_still_needed)
     }
 
     /// Returns the first offset of the log that is not local, is in no known remote segment and was not deleted. Only a

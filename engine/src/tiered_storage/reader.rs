@@ -139,10 +139,14 @@ impl<'a> SegmentReader<'a> {
     fn find_part(&self, offset: Offset) -> PartLookup {
         let key = &self.state.key();
         let Some((remote, valid_end)) = self.state.segment_at(offset) else { return self.without_segment() };
+        let lost = || {
+            self.state.unreadable.set(Some((remote.metadata.id, offset)));
+            PartLookup::Lost
+        };
         let manifest = match self.cache.manifest(key, &remote, &self.attribution, self.waker()) {
             CacheLookup::Hit(manifest) => manifest,
             CacheLookup::Pending => return PartLookup::Pending,
-            CacheLookup::Lost => return PartLookup::Lost,
+            CacheLookup::Lost => return lost(),
         };
         let Some(number) = manifest.part_at(offset) else { return PartLookup::Gap(valid_end) };
         let location = PartLocation { key, remote: &remote, manifest: &manifest, number };
@@ -150,6 +154,10 @@ impl<'a> SegmentReader<'a> {
         prefetch(self, location, valid_end);
         match part {
             CacheLookup::Hit(bytes) => {
+                let is_this_part = |(id, at)| id == remote.metadata.id && manifest.part_at(at) == Some(number);
+                if self.state.unreadable.get().is_some_and(is_this_part) {
+                    self.state.unreadable.set(None);
+                }
                 let end = manifest.parts[number].next.min(valid_end);
                 PartLookup::Cached(CachedPart {
                     bytes,
@@ -161,7 +169,7 @@ impl<'a> SegmentReader<'a> {
                 })
             }
             CacheLookup::Pending => PartLookup::Pending,
-            CacheLookup::Lost => PartLookup::Lost,
+            CacheLookup::Lost => lost(),
         }
     }
 

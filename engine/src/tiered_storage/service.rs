@@ -210,7 +210,7 @@ impl TieredStorage {
         for states in self.partitions.using_tiered_storage().chunks(PARTITIONS_PER_YIELD) {
             // A partition may have been removed while this task had yielded.
             let current = states.iter().filter(|state| self.partitions.get(&state.partition).is_some());
-            count += current.filter(|state| state.first_missing_offset().is_some()).count();
+            count += current.filter(|state| state.has_gap()).count();
             yield_to_io().await;
         }
         count

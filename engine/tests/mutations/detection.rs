@@ -260,7 +260,7 @@ mutation_tests! {
 
     detects_ignored_pending_isr_member:
         IgnorePendingIsrMember within 120 seeds of Scenario(targeted_scenarios::leader_crash_during_isr_expansion),
-        expected_failures [BATCH_LOST, TWO_VALUES, COMMITTED_AS, RECORD_LOST, "is out of range"];
+        expected_failures [BATCH_LOST, TWO_VALUES, COMMITTED_AS, RECORD_LOST, ENDS_BELOW, "is out of range"];
 
     detects_trusted_stale_broker_epoch:
         TrustStaleBrokerEpoch within 60 seeds of Scenario(targeted_scenarios::follower_loses_data_while_disconnected),

@@ -256,6 +256,30 @@ fn gap_that_the_store_cannot_fill_is_an_error() {
     fixture.cluster.world.block_on(&fixture.cluster.client_machine, MINUTE, reading).expect("read timed out");
 }
 
+#[test]
+fn missing_object_counts_as_a_gap_once_a_consumer_has_needed_it() {
+    let fixture = Fixture::new(1, 2, &[]);
+    fixture.wait_for_local_start(1000);
+    fixture.cluster.stop_clients(&fixture.history);
+    for key in fixture.cluster.tiered_objects() {
+        fixture.cluster.tier.remove(&key);
+    }
+    let kafka = KafkaClient::new("reading", &fixture.cluster.hosts());
+    let reading = async move {
+        let (id, view) = kafka.partition("cold", 0).await.expect("metadata should be available");
+        let leader_epoch = view.leader_epoch;
+        let read = || FetchParams { id, partition: 0, offset: 0, leader_epoch, bytes_max: 1, rack: "" };
+        let leader = view.leader.expect("the partition should have a leader");
+        while kafka.fetch(leader, read()).await.expect("request should complete").error_code == 0 {}
+    };
+    fixture.cluster.world.block_on(&fixture.cluster.client_machine, MINUTE, reading).expect("no read failed");
+    fixture.cluster.world.run_for(10 * SECOND);
+    assert_eq!(partitions_with_gaps(&fixture), 1);
+    fixture.alter("retention.bytes", "1");
+    fixture.cluster.world.run_for(10 * SECOND);
+    assert_eq!(partitions_with_gaps(&fixture), 0);
+}
+
 /// Waits until the metadata partition's high watermark exceeds `end`.
 fn wait_for_events(fixture: &Fixture, events: &TopicPartition, end: i64) {
     for _ in 0..120 {

@@ -300,6 +300,38 @@ fn superseded_log_does_not_stand_in_for_a_missing_one() {
     test.finish();
 }
 
+/// The volume hides the only complete copy, which the broker has written to the mount point.
+#[test]
+fn log_on_a_returning_volume_does_not_truncate_a_newer_replica() {
+    let mut cluster = Cluster::new(8, &ClusterSpec::default());
+    cluster.brokers[0].set_log_dirs(&["/one", "/two"]);
+    let mut test = Fixture::new(cluster, &[1, 2], "1");
+    test.produce();
+    test.cluster.stop_broker(0);
+    let is_in_second = test.cluster.brokers[0].partition_dir(&test.tp).is_some_and(|path| path.starts_with("/two"));
+    let volume = if is_in_second { "/two" } else { "/one" };
+    unmount(&test.cluster, &test.cluster.brokers[0], volume);
+    test.cluster.start_broker(0);
+    checks::wait_full_isr(&test.cluster, std::slice::from_ref(&test.tp));
+    assert!(test.cluster.brokers[0].partition_dir(&test.tp).is_some_and(|path| path.starts_with(volume)));
+    test.cluster.stop_clients(&test.history);
+    test.cluster.stop_broker(1);
+    test.cluster.stop_broker(0);
+    mount(&test.cluster, &test.cluster.brokers[0], volume);
+    test.cluster.start_broker(1);
+    for _ in 0..2 {
+        test.start_and_assert_offline();
+        test.cluster.stop_broker(0);
+    }
+    test.cluster.start_broker(0);
+    accept_loss(&test.cluster, &test.tp);
+    checks::wait_full_isr(&test.cluster, std::slice::from_ref(&test.tp));
+    // The log has caught up, so it counts as complete again.
+    test.cluster.stop_broker(1);
+    test.cluster.stop_broker(0);
+    test.finish();
+}
+
 #[test]
 fn operator_accepts_the_loss_of_the_only_copy() {
     for missing in [LOG_DIR, "/data/orders-0"] {

@@ -290,7 +290,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: sakia, instance: a}
             exp_annotations:
-              summary: a leads a partition with a gap in tiered storage.
+              summary: a has a partition with a gap in tiered storage.
               runbook: docs/operations/alerts.md#sakiatieredloggap
 
   - interval: 1m

@@ -344,6 +344,7 @@ async fn run_broker(config: Arc<BrokerConfig>, inbox: Receiver<ControlMessage>, 
             StoreHealthMetrics::new(&sakia_metrics::Registry::new()),
         ),
         image: Rc::new(RefCell::new(Image::default())),
+        is_stalled: Rc::default(),
         handoff_lock: HandoffLock::default(),
         placement_metrics: PlacementMetrics::new(&sakia_metrics::Registry::new()),
     })

@@ -183,7 +183,7 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} leads a partition with a gap in tiered storage."
+          summary: "{{ $labels.instance }} has a partition with a gap in tiered storage."
           runbook: docs/operations/alerts.md#sakiatieredloggap
 
       - alert: SakiaHangingTransaction
