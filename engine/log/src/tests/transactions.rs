@@ -64,6 +64,24 @@ async fn aborted(log: &Log, range: Range<i64>) -> Vec<(i64, i64, i64)> {
 }
 
 #[test]
+fn batch_is_no_duplicate_of_an_aborted_one() {
+    for (result, is_duplicate) in [(TxnResult::Commit, true), (TxnResult::Abort, false)] {
+        TestMachine::new(1).run(async move {
+            let log = open(LogConfig::default(), closed()).await;
+            let append = |sequence| log.append_as_leader(&records(producer(7, 0), Some(sequence), 10), epoch(0), 0);
+            append(0).unwrap();
+            log.append_as_leader(&marker(7, result), epoch(0), 0).unwrap();
+            let is_out_of_order = matches!(append(0), Err(AppendError::Producer(ProducerError::OutOfOrder { .. })));
+            assert_eq!(is_out_of_order, !is_duplicate, "{result:?}");
+            // A batch of the next transaction can be retried.
+            append(1).unwrap();
+            append(1).unwrap();
+            assert_eq!(log.log_end_offset(), offset(3));
+        });
+    }
+}
+
+#[test]
 fn first_batch_of_a_transaction_needs_a_current_guard() {
     TestMachine::new(1).run(async {
         let log = open(small_segments(), crashed()).await;
