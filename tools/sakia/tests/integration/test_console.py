@@ -88,7 +88,7 @@ def test_hostile_parameters_neither_fail_nor_inflate_a_page(cluster):
     for prefix, names in parameters.items():
         for link in (f"{prefix}{name}={value}" for name in names for value in values):
             response = client.request("GET", link)
-            assert response.status in (200, 400, 404, 414) and "<img src=\"http" not in response.text, link
+            assert response.status in (200, 400, 404, 414) and '<img src="http' not in response.text, link
             assert len(response.text.encode()) < PAGE_BYTES_MAX / 2, link
 
 
