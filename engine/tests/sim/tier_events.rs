@@ -275,7 +275,7 @@ fn missing_object_counts_as_a_gap_once_a_consumer_has_needed_it() {
     fixture.cluster.world.block_on(&fixture.cluster.client_machine, MINUTE, reading).expect("no read failed");
     fixture.cluster.world.run_for(10 * SECOND);
     assert_eq!(partitions_with_gaps(&fixture), 1);
-    fixture.alter("retention.bytes", "1");
+    fixture.alter("retention.bytes", "40000");
     fixture.cluster.world.run_for(10 * SECOND);
     assert_eq!(partitions_with_gaps(&fixture), 0);
 }
