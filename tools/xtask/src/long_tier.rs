@@ -14,14 +14,14 @@ use std::time::{Instant, SystemTime};
 use clap::ValueEnum;
 
 use crate::steps::{Counts, Step, Steps, target_dir};
-use crate::{fuzz, integration, mutations, rust_tests};
+use crate::{clippy, fuzz, integration, mutations, rust_tests};
 
 /// The `seeds` part runs the random scenarios from seed 1 to this one.
 const SEEDS: u64 = 1000;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 pub(crate) enum Part {
-    /// The licenses and sources of the dependencies, and the GitHub workflows.
+    /// Clippy, the licenses and sources of the dependencies, and the GitHub workflows.
     Lint,
     /// The Rust tests outside the simulator, with all their seeds and cases.
     Rust,
@@ -74,6 +74,7 @@ impl Part {
     fn run(self, steps: &mut Steps) {
         match self {
             Self::Lint => {
+                clippy(steps);
                 run_linter(steps, "cargo-deny", &["--workspace", "check", "licenses", "sources"]);
                 run_linter(steps, "actionlint", &[]);
             }

@@ -26,7 +26,7 @@ use crate::steps::{Step, Steps, cargo, root, target_dir};
 enum Task {
     /// Run tidy, rustfmt, clippy and the unit tests. Use this before a commit.
     Check,
-    /// Run the test gate: `check`, the simulator, and real clients against real processes.
+    /// Run the test gate: tidy, rustfmt, the Rust tests, the simulator, and real clients against real processes.
     Test {
         /// Instead, run these parts of the long tier, or all of them.
         #[arg(long, num_args = 0.., value_name = "PART")]
@@ -94,11 +94,12 @@ fn main() -> ExitCode {
     match Task::parse() {
         Task::Status => return long_tier::print_status(),
         Task::Check => {
-            lint(steps);
+            check_sources(steps);
+            clippy(steps);
             rust_tests::unit_tests(steps);
         }
         Task::Test { full: None } => {
-            lint(steps);
+            check_sources(steps);
             if rust_tests::build(steps) {
                 rust_tests::gate(steps);
                 integration::smoke_tests(steps);
@@ -130,9 +131,13 @@ fn main() -> ExitCode {
     steps.finish()
 }
 
-fn lint(steps: &mut Steps) {
+fn check_sources(steps: &mut Steps) {
     steps.check("tidy", tidy::violations);
     steps.check("mutation patches", mutations::check_patches_apply);
     steps.run("rustfmt", cargo(["fmt", "--all", "--check"]));
+}
+
+/// Clippy shares almost nothing with the test build, so the gate leaves it to `check` and the long tier.
+fn clippy(steps: &mut Steps) {
     steps.run("clippy", cargo(["clippy", "--workspace", "--all-targets", "--quiet", "--", "-Dwarnings"]));
 }

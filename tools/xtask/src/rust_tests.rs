@@ -19,15 +19,17 @@ const FULL_FUZZ_FRAMES: u64 = 1_000_000;
 /// The name of the simulator test that runs one random scenario per seed.
 const RANDOM_SCENARIOS: &str = "seeds::random_scenarios";
 
-/// The simulator tests that cover minutes or hours of virtual time. Only the long tier runs them.
+/// The slowest simulator tests and modules. Only the long tier runs them, but every fourth random scenario is a case of
+/// the failover matrix.
 const SLOW_TESTS: &[&str] = &[
     "backfill::objects_of_lost_leader_are_kept_until_their_records_are_deleted",
+    "failover_matrix::",
     "follower_catch_up::follower_catches_up_on_ten_minutes_in_seconds_and_reads_each_object_once",
     "follower_catch_up::follower_down_for_an_hour_fetches_only_oldest_records_directly",
-    "liveness::put_rate_limit_is_respected_without_fallback",
-    "liveness::record_after_two_idle_minutes_commits_without_delay",
+    "liveness::",
     "read_replicas::consumers_fall_back_to_leader_while_read_replica_is_unavailable",
     "read_replicas::late_read_replica_skips_old_records",
+    "targeted_scenarios::",
     "tier::failed_copy_keeps_local_segment_and_is_logged_and_retried",
 ];
 
