@@ -45,7 +45,8 @@ def test_transaction_after_an_abort_is_stored_or_fails(sandbox):
         producer.commit_transaction(TIMEOUT)
         committed.append(b"last")
     except KafkaException as error:
-        assert error.args[0].code() == KafkaError.OUT_OF_ORDER_SEQUENCE_NUMBER
+        # A commit that is waiting for the rejected batch may time out instead of reporting its error.
+        assert error.args[0].code() in (KafkaError.OUT_OF_ORDER_SEQUENCE_NUMBER, KafkaError._TIMED_OUT)
 
     consumer = Consumer({"bootstrap.servers": cluster.bootstrap, "group.id": "reader"})
     sandbox.callback(close_consumer, consumer)
