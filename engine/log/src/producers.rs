@@ -6,7 +6,7 @@
 //!
 //! The rules are the same as in Kafka:
 //! - A retry of one of a producer's last five batches gets the original offsets, once the original is acknowledged
-//!   (R4). Unlike in Kafka, it is out of order if the producer has aborted a transaction since.
+//!   (R4). Unlike in Kafka, it is out of order if the original's transaction has ended.
 //! - A batch with an older producer epoch is fenced.
 //! - Sequence numbers are consecutive within an epoch and wrap from 2^31-1 to 0. A new epoch starts at 0.
 //! - An unknown producer may start at any sequence number, except in a transaction of version 2.
@@ -73,8 +73,6 @@ pub struct ProducerEntry {
     pub open_transaction: Option<Offset>,
     /// The offset of the last marker. Snapshots omit it, because it is needed only within one leader epoch.
     pub last_marker: Option<Offset>,
-    /// The offset of the last abort marker. Snapshots omit it, because Kafka's format has no field for it.
-    pub last_abort: Option<Offset>,
 }
 
 impl ProducerEntry {
@@ -86,7 +84,6 @@ impl ProducerEntry {
             coordinator_epoch: -1,
             open_transaction: None,
             last_marker: None,
-            last_abort: None,
         }
     }
 
@@ -201,9 +198,13 @@ impl ProducerState {
             let repeated =
                 |old: &&BatchMetadata| old.first_sequence() == sequence && old.last_sequence == last_sequence;
             // After an abort, librdkafka reuses the sequence numbers of batches whose response it has missed. New
-            // records that were acknowledged as duplicates of aborted ones would be lost.
-            let follows_abort = |old: &&BatchMetadata| Some(old.last_offset) > known.last_abort;
-            if let Some(original) = window.iter().find(repeated).filter(follows_abort) {
+            // records that were acknowledged as duplicates of aborted ones would be lost. Snapshots do not show how a
+            // transaction has ended, but no client retries a batch after a commit either.
+            let is_current = |old: &&BatchMetadata| {
+                !batch.attributes.is_transactional()
+                    || known.open_transaction.is_some_and(|first| first <= old.last_offset)
+            };
+            if let Some(original) = window.iter().find(repeated).filter(is_current) {
                 return Ok(SequenceCheck::Duplicate(*original));
             }
             check_sequence(id, sequence, window.last().map_or(0, |last| last_sequence_next(last.last_sequence)))?;
@@ -296,11 +297,7 @@ impl ProducerState {
         entry.update_epoch(producer.epoch);
         entry.last_timestamp_ms = batch.max_timestamp_ms;
         if batch.attributes.is_control() {
-            let is_aborted = marker.is_some_and(|marker| marker.result == TxnResult::Abort);
             entry.last_marker = Some(batch.base_offset);
-            if is_aborted {
-                entry.last_abort = Some(batch.base_offset);
-            }
             entry.coordinator_epoch = marker.map_or(entry.coordinator_epoch, |marker| marker.coordinator_epoch);
             let first = entry.open_transaction.take()?;
             self.open.remove(&first);
@@ -309,7 +306,7 @@ impl ProducerState {
                 first,
                 marker: batch.base_offset,
                 last_stable: self.stable_end(batch.next_offset()),
-                is_aborted,
+                is_aborted: marker.is_some_and(|marker| marker.result == TxnResult::Abort),
             });
         }
         if batch.attributes.is_transactional() && entry.open_transaction.is_none() {

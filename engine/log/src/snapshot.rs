@@ -138,7 +138,6 @@ fn decode_entry(entry: &[u8; ENTRY_BYTES]) -> Option<(ProducerId, ProducerEntry)
             coordinator_epoch,
             open_transaction,
             last_marker: None,
-            last_abort: None,
         },
     ))
 }
@@ -169,7 +168,6 @@ mod tests {
                 coordinator_epoch: -1,
                 open_transaction: (id > 0).then_some(Offset::new(100)),
                 last_marker: None,
-                last_abort: None,
             };
             assert!(producers.restore(ProducerId::new(id), producer));
         }
@@ -193,7 +191,6 @@ mod tests {
                 coordinator_epoch: -1,
                 open_transaction: None,
                 last_marker: None,
-                last_abort: None,
             };
             producers.restore(ProducerId::new(7), producer);
         }

@@ -64,18 +64,23 @@ async fn aborted(log: &Log, range: Range<i64>) -> Vec<(i64, i64, i64)> {
 }
 
 #[test]
-fn batch_is_no_duplicate_of_an_aborted_one() {
-    for (result, is_duplicate) in [(TxnResult::Commit, true), (TxnResult::Abort, false)] {
+fn batch_is_no_duplicate_of_one_whose_transaction_has_ended() {
+    for (result, restarts) in [(Commit, false), (Abort, false), (Abort, true)] {
         TestMachine::new(1).run(async move {
-            let log = open(LogConfig::default(), closed()).await;
-            let append = |sequence| log.append_as_leader(&records(producer(7, 0), Some(sequence), 10), epoch(0), 0);
-            append(0).unwrap();
+            let mut log = open(LogConfig::default(), closed()).await;
+            let batch = |sequence| records(producer(7, 0), Some(sequence), 10);
+            log.append_as_leader(&batch(0), epoch(0), 0).unwrap();
             log.append_as_leader(&marker(7, result), epoch(0), 0).unwrap();
-            let is_out_of_order = matches!(append(0), Err(AppendError::Producer(ProducerError::OutOfOrder { .. })));
-            assert_eq!(is_out_of_order, !is_duplicate, "{result:?}");
-            // A batch of the next transaction can be retried.
+            if restarts {
+                log.close().await.unwrap();
+                log = open(LogConfig::default(), closed()).await;
+            }
+            let append = |sequence| log.append_as_leader(&batch(sequence), epoch(0), 0);
+            assert!(matches!(append(0), Err(AppendError::Producer(ProducerError::OutOfOrder { .. }))), "{result:?}");
+            // A batch of the next transaction can be retried, and one of the previous transaction still cannot.
             append(1).unwrap();
             append(1).unwrap();
+            append(0).unwrap_err();
             assert_eq!(log.log_end_offset(), offset(3));
         });
     }

@@ -2,9 +2,9 @@
 
 import time
 
-from confluent_kafka import Consumer, KafkaError, KafkaException, Producer, TopicPartition
+from confluent_kafka import KafkaError, KafkaException, Producer, TopicPartition
 
-from support.confluent import close_consumer
+from support.confluent import open_consumer
 from support.three_zones import ThreeZoneCluster
 
 TIMEOUT = 60
@@ -48,7 +48,6 @@ def test_transaction_after_an_abort_is_stored_or_fails(sandbox):
         # A commit that is waiting for the rejected batch may time out instead of reporting its error.
         assert error.args[0].code() in (KafkaError.OUT_OF_ORDER_SEQUENCE_NUMBER, KafkaError._TIMED_OUT)
 
-    consumer = Consumer({"bootstrap.servers": cluster.bootstrap, "group.id": "reader"})
-    sandbox.callback(close_consumer, consumer)
-    consumer.assign([TopicPartition("orders", 0, 0)])
-    assert [message.value() for message in consumer.consume(len(committed), timeout=10)] == committed
+    with open_consumer(cluster.bootstrap, "reader") as consumer:
+        consumer.assign([TopicPartition("orders", 0, 0)])
+        assert [message.value() for message in consumer.consume(len(committed), timeout=10)] == committed
