@@ -147,6 +147,31 @@ impl Log {
         }
     }
 
+    /// Advances the log start offset past the expired segments of a tiered log that no longer copies its segments.
+    /// Returns whether the offset has moved. Segments with records at or above `below` do not expire.
+    ///
+    /// A log has no holes, so the tiered records before these segments expire with them. The caller checkpoints the
+    /// offset before `apply_retention` deletes the files. After a crash, they would otherwise look like a gap.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`Log::apply_retention`].
+    pub async fn expire_uncopied_segments(&self, now_ms: i64, below: Offset) -> Result<bool, LogError> {
+        let config = self.0.config.get();
+        if config.deleted_records != DeletedRecords::InTieredStorage || config.deletes_copied_only {
+            return Ok(false);
+        }
+        let _maintenance = self.0.maintenance_lock.lock().await;
+        self.check_open()?;
+        let expired = self.decide_retention(now_ms, below.min(self.written_offset())).await?.segments;
+        if expired == 0 || self.needs_backfill() || self.0.config.get() != config {
+            return Ok(false);
+        }
+        let end = self.0.state.borrow().segments.get(expired).map_or_else(|| self.log_end_offset(), |next| next.base);
+        let has_moved = end > self.log_start_offset();
+        self.advance_log_start_offset(end);
+        Ok(has_moved)
+    }
+
     /// Deletes segments that have exceeded the retention limits and returns the log start offset.
     ///
     /// Segments with records at or above `below` are kept. The caller passes the high watermark, or the first offset
@@ -278,10 +303,6 @@ impl Log {
                 DeletedRecords::InTieredStorage => {
                     let start = state.log_start_offset.min(next);
                     state.epochs.truncate_from_start(start);
-                    if !config.deletes_copied_only {
-                        // The segments may not have been copied. A log has no holes, so earlier records go with them.
-                        state.log_start_offset = state.log_start_offset.max(next);
-                    }
                 }
             }
             state.open_finalized.retain(|(base, _)| *base >= next);

@@ -215,7 +215,7 @@ impl Partition {
     /// The offset below which retention may delete local segments.
     #[must_use]
     pub(crate) fn local_deletion_limit(&self) -> Offset {
-        if !self.config.borrow().is_remote_copy_enabled() {
+        if !self.is_tiered() {
             return self.high_watermark.get();
         }
         self.confirmed_copied_end().min(self.high_watermark.get()).max(self.log.log_start_offset())

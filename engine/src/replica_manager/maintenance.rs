@@ -7,7 +7,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use sakia_io::{TaskPriority, now, sleep, spawn, wall_clock_ms, yield_to_io};
+use sakia_io::{TaskPriority, now, sleep, spawn, timeout, wall_clock_ms, yield_to_io};
 use sakia_log::LogError;
 use sakia_protocol::ids::TopicIdPartition;
 use sakia_replication::limits::REFERENCE_READ_MAX;
@@ -24,6 +24,9 @@ const SWEEP_INTERVAL: Duration = Duration::from_mins(1);
 
 /// The minimum time between two expirations of the WAL index. Each of them may visit all of the index's partitions.
 const WAL_INDEX_EXPIRY_INTERVAL_MIN: Duration = Duration::from_millis(100);
+
+/// How long retention waits for a checkpoint. On a full disk, the checkpoint needs the space that retention frees.
+const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl ReplicaManager {
     /// Spawns the maintenance tasks, which run for as long as the shard does.
@@ -102,6 +105,10 @@ async fn apply_retention(partition: &Partition) -> Result<(), LogError> {
     let extent = || (log.first_segment_base_offset(), log.segments());
     let before = extent();
     let log_start_offset = log.log_start_offset();
+    if log.expire_uncopied_segments(wall_clock_ms(), partition.high_watermark()).await? {
+        partition.mark_changed();
+        let _ = timeout(CHECKPOINT_TIMEOUT, partition.log_dir().write_checkpoint()).await;
+    }
     let applied = log.apply_retention(wall_clock_ms(), partition.local_deletion_limit()).await;
     // A pass that fails may still have deleted segments.
     if log.log_start_offset() != log_start_offset {

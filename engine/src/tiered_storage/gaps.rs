@@ -30,12 +30,7 @@ pub(super) async fn repair(task: &LeaderTask) -> Result<(), TieringError> {
             topic, %partition, %offset, segments = missing.segments.len(),
             "no remote segment metadata for tiered offsets; rebuilding it from the store"
         );
-    } else if state.first_missing_offset() != Some(offset) {
-        return Ok(());
-    } else if !state.partition.config().is_remote_copy_enabled() && state.copied_end() <= Some(offset) {
-        // Retention deleted segments that were never copied, and a crash has rolled back the log start offset.
-        state.advance_log_start(log.local_log_start_offset());
-    } else {
+    } else if state.first_missing_offset() == Some(offset) {
         error!(
             topic, %partition, %offset,
             "tiered storage has no complete segment for tiered offsets, so consumers cannot read them. Restore the \

@@ -10,7 +10,7 @@ use sakia_io::wall_clock_ms;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::batch::headers;
 use sakia_protocol::ids::{BrokerId, Offset};
-use sakia_protocol::list_offsets::{EARLIEST, EARLIEST_LOCAL, LATEST};
+use sakia_protocol::list_offsets::{EARLIEST, EARLIEST_LOCAL, LATEST, LATEST_TIERED};
 use sakia_remote::tiered::event::{EventPartition, decode, encode, metadata_partition_for, produce_request};
 use sakia_remote::tiered::{RemoteLogEvent, RemoteSegmentMetadata, SegmentState, SegmentUpdate, TIER_METADATA_TOPIC};
 
@@ -226,6 +226,24 @@ fn lost_events_are_rebuilt_while_copying_is_disabled() {
     fixture.cluster.world.run_for(MINUTE + 10 * SECOND);
     assert_eq!((partitions_with_gaps(&fixture), fixture.offset(EARLIEST)), (0, 0));
     fixture.read_all(FetchSource::Follower);
+}
+
+#[test]
+fn segments_that_expired_without_a_copy_are_no_gap_after_a_power_loss() {
+    let mut fixture = Fixture::with_replicas(1, (1, 1), &[], &SINGLE_METADATA_REPLICA);
+    fixture.wait_for_local_start(100);
+    fixture.alter("local.retention.bytes", "-2");
+    fixture.alter("remote.log.copy.disable", "true");
+    fixture.cluster.world.run_for(10 * SECOND);
+    fixture.cluster.stop_clients(&fixture.history);
+    let tiered = fixture.offset(LATEST_TIERED);
+    fixture.alter("retention.bytes", "60000");
+    fixture.wait_for_local_start(tiered + 1);
+    let (start, leader) = (fixture.offset(EARLIEST), checks::leader_of(&fixture.cluster, &fixture.tp));
+    fixture.cluster.crash_broker(leader, Crash::PowerLoss);
+    fixture.cluster.start_broker(leader);
+    fixture.cluster.world.run_for(MINUTE);
+    assert_eq!((partitions_with_gaps(&fixture), fixture.offset(EARLIEST)), (0, start));
 }
 
 #[test]
