@@ -54,9 +54,7 @@ impl LogPlan {
         while segments.pop_if(|last| matching_end_offset(&last.metadata, &history).is_none()).is_some() {}
         let start = segments.first().map_or(log_start, |first| first.metadata.base.max(log_start));
         let end = segments.last().and_then(|last| matching_end_offset(&last.metadata, &history)).unwrap_or(start);
-        // Only in object mode is the log start offset recorded whenever retention advances it.
-        let known_start = if record.wal_ack == WalAck::Object { log_start } else { start };
-        let (log, lost) = (start..end.max(start), missing_ranges(&segments, known_start..end));
+        let (log, lost) = (start..end.max(start), missing_ranges(&segments, start..end));
         let mut plan = Self { wal_start: log.end, log, segments, wal_epochs: Vec::new(), plain: None, lost };
 
         let has_expired = |is_collected: bool| is_collected && collected == CollectedRecords::Expired;

@@ -68,13 +68,7 @@ fn wal_epochs_are_derived_from_the_streams_in_any_order() {
 fn wal_continues_after_the_remote_segments() {
     let segments = vec![segment(10..40, &[(0, 0)]), segment(40..70, &[(0, 0), (1, 50)])];
     let ranges = vec![sequenced(1, &[(0, 0)], 20), sequenced(2, &[(1, 60)], 80)];
-    let newest = Some((LeaderEpoch::new(1), Offset::new(80), Offset::new(10)));
-    assert_eq!(object(segments, PartitionWal { newest, ..with_sequenced(ranges) }), "10..80 | 2:70..80 | ");
-}
-
-#[test]
-fn oldest_remote_segment_is_lost_unless_the_log_is_known_to_start_after_it() {
-    assert_eq!(object(vec![segment(10..40, &[(0, 0)])], PartitionWal::default()), "10..40 |  | 0..10");
+    assert_eq!(object(segments, with_sequenced(ranges)), "10..80 | 2:70..80 | ");
 }
 
 #[test]
