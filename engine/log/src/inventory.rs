@@ -33,6 +33,12 @@ pub struct Inventory {
 }
 
 impl Inventory {
+    /// Returns whether the list is valid and does not have the log.
+    #[must_use]
+    pub fn rules_out(&self, key: &TopicIdPartition) -> bool {
+        self.logs.as_ref().is_some_and(|logs| !logs.contains(key))
+    }
+
     /// Returns the latest generation of a log, which is 0 unless it has replaced another.
     #[must_use]
     pub fn generation(&self, key: &TopicIdPartition) -> u64 {

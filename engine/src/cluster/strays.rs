@@ -193,8 +193,10 @@ impl StrayCleaner {
             found.map(|(dir, &topic_id)| TopicIdPartition { topic_id, partition: dir.partition }).collect();
         let assigned = image.partitions().filter(|(_, record)| record.replicas.contains(&self.context.broker_id()));
         logs.extend(assigned.map(|(key, _)| key).filter(|key| !log_dirs.has_never_had_log(key)));
-        let latest = logs.iter().map(|key| (*key, log_dirs.latest_generation(key)));
-        let latest: BTreeMap<_, _> = latest.filter(|(_, generation)| *generation > 0).collect();
+        // A generation outlives its log, because the replica may be assigned again before a missing directory returns.
+        let replaced = log_dirs.all().iter().flat_map(|dir| dir.at_startup.inventory.generations.keys());
+        let replaced = replaced.filter(|key| logs.contains(key) || image.partition(key).is_some());
+        let latest: BTreeMap<_, _> = replaced.map(|key| (*key, log_dirs.latest_generation(key))).collect();
         for log_dir in log_dirs.online() {
             let mut generations = latest.clone();
             // A superseded log stays so until a shard has opened it.

@@ -159,7 +159,7 @@ impl LogDirs {
     /// Returns whether the inventories show that no earlier process has left a log for the replica, except perhaps a
     /// stray one (R3).
     pub(crate) fn has_never_had_log(&self, key: &TopicIdPartition) -> bool {
-        self.dirs.iter().all(|dir| dir.at_startup.inventory.logs.as_ref().is_some_and(|logs| !logs.contains(key)))
+        self.dirs.iter().all(|dir| dir.at_startup.inventory.rules_out(key))
     }
 
     /// Returns the latest generation of a replica's log that any directory knew of at startup.
@@ -189,8 +189,10 @@ impl LogDirs {
 
     /// Records that the log in `owner` is now the replica's current one. If that fails, the next start lists the log.
     pub(crate) async fn add_to_inventory(&self, owner: &LogDirState, key: TopicIdPartition) {
-        let is_listed = |dir: &LogDirState| dir.at_startup.inventory.logs.as_ref().is_some_and(|it| it.contains(&key));
-        let generation = self.latest_generation(&key) + u64::from(self.dirs.iter().any(is_listed));
+        let may_have_listed = |LogDirState { at_startup, .. }: &LogDirState| {
+            at_startup.origin == LogDirOrigin::Existing && !at_startup.inventory.rules_out(&key)
+        };
+        let generation = self.latest_generation(&key) + u64::from(self.dirs.iter().any(may_have_listed));
         // The owner comes first, because a later generation in another directory would supersede its log.
         for dir in [owner].into_iter().chain(self.online().filter(|dir| dir.path != owner.path)) {
             if let Err(error) = inventory::add(&dir.path, self.dirs.len(), key, generation).await {

@@ -45,9 +45,9 @@ impl LogLocations {
     pub(super) fn locate_existing(&self, key: TopicIdPartition, name: &PartitionDir) {
         let has_dir = |origin| self.dirs.all().iter().any(|dir| dir.at_startup.origin == origin);
         let location = match self.find(key, name) {
-            Some(index) if self.dirs.is_superseded(&self.dirs.all()[index], &key, name) => Location::Lost,
-            Some(index) => Location::Dir(index),
-            None if has_dir(LogDirOrigin::Unreadable) => Location::Unknown,
+            Some(index) if !self.dirs.is_superseded(&self.dirs.all()[index], &key, name) => Location::Dir(index),
+            _ if has_dir(LogDirOrigin::Unreadable) => Location::Unknown,
+            Some(_) => Location::Lost,
             None if self.dirs.has_never_had_log(&key) => return,
             None if has_dir(LogDirOrigin::Existing) => Location::Lost,
             // The controller saw from the registration that every directory is new.

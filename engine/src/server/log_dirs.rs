@@ -16,7 +16,7 @@ use sakia_log::checkpoint::MetadataCheckpoint;
 use sakia_log::future_log::{apply_move_checkpoint, recover_future_logs};
 use sakia_log::inventory;
 use sakia_log::log_dir::{self, LogDir, PartitionDir};
-use sakia_protocol::ids::{BrokerEpoch, Uuid};
+use sakia_protocol::ids::{BrokerEpoch, TopicIdPartition, Uuid};
 use tracing::{error, warn};
 
 use super::error::ServerError;
@@ -186,11 +186,15 @@ async fn read_partitions(dir: &LogDir, contents: &mut LogDirContents) -> io::Res
 
 /// Marks as stray the logs that the broker has created again elsewhere while their log directory was missing.
 async fn set_aside_superseded_logs(states: &mut [LogDirState]) -> Result<(), ServerError> {
-    let seen = |state: &LogDirState| state.at_startup.metadata_checkpoint.map(|checkpoint| checkpoint.index);
     for index in 0..states.len() {
         for (name, topic_id) in states[index].at_startup.topic_ids.clone() {
             let has_log = |state: &&LogDirState| state.at_startup.topic_ids.get(&name) == Some(&topic_id);
-            if states.iter().filter(has_log).all(|other| seen(other) <= seen(&states[index])) {
+            // The generation decides, because a directory with an older log may have been online more recently.
+            let recency = |LogDirState { at_startup, .. }: &LogDirState| {
+                let key = TopicIdPartition { topic_id, partition: name.partition };
+                (at_startup.inventory.generation(&key), at_startup.metadata_checkpoint.map(|seen| seen.index))
+            };
+            if states.iter().filter(has_log).all(|other| recency(other) <= recency(&states[index])) {
                 continue;
             }
             let LogDirState { path, at_startup, .. } = &mut states[index];

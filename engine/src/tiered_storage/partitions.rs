@@ -76,8 +76,8 @@ pub(super) struct TieredPartition {
     gap_free_end: Cell<Option<(u64, Offset)>>,
     /// A generation, and the first offset of a gap for which a search of the store has found nothing in it.
     pub(super) unrepairable_gap: Cell<Option<(u64, Offset)>>,
-    /// The segment and the offset of the last read that found an object missing or corrupt, until it succeeds.
-    pub(super) unreadable: Cell<Option<(Uuid, Offset)>>,
+    /// The generation, segment and offset of the last read that found an object missing or corrupt, until it succeeds.
+    pub(super) unreadable: Cell<Option<(u64, Uuid, Offset)>>,
     /// This partition's current contribution to its topic's gauges.
     pub(super) published_stats: Cell<Option<RemoteLogStats>>,
 }
@@ -128,8 +128,10 @@ impl TieredPartition {
 
     /// Returns whether some tiered offsets are known to have no segment, or one that cannot be read.
     pub(super) fn has_gap(&self) -> bool {
-        let is_still_needed = |(id, offset): (Uuid, Offset)| {
-            offset >= self.log().log_start_offset()
+        let is_still_needed = |(generation, id, offset): (u64, Uuid, Offset)| {
+            // After a role change, the read that would clear the mark goes to another broker.
+            generation == self.generation()
+                && offset >= self.log().log_start_offset()
                 && self.segment_at(offset).is_some_and(|(remote, _)| remote.metadata.id == id)
         };
         self.first_missing_offset().is_some() || self.unreadable.get().is_some_and(is_still_needed)

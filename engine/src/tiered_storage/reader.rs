@@ -140,7 +140,7 @@ impl<'a> SegmentReader<'a> {
         let key = &self.state.key();
         let Some((remote, valid_end)) = self.state.segment_at(offset) else { return self.without_segment() };
         let lost = || {
-            self.state.unreadable.set(Some((remote.metadata.id, offset)));
+            self.state.unreadable.set(Some((self.state.generation(), remote.metadata.id, offset)));
             PartLookup::Lost
         };
         let manifest = match self.cache.manifest(key, &remote, &self.attribution, self.waker()) {
@@ -154,7 +154,7 @@ impl<'a> SegmentReader<'a> {
         prefetch(self, location, valid_end);
         match part {
             CacheLookup::Hit(bytes) => {
-                let is_this_part = |(id, at)| id == remote.metadata.id && manifest.part_at(at) == Some(number);
+                let is_this_part = |(_, id, at)| id == remote.metadata.id && manifest.part_at(at) == Some(number);
                 if self.state.unreadable.get().is_some_and(is_this_part) {
                     self.state.unreadable.set(None);
                 }

@@ -21,6 +21,7 @@ const SECOND: Duration = Duration::from_secs(1);
 /// Separates the random stream of these faults from that of the rest of a seed's scenario.
 const STREAM: u64 = 0x76_6f6c_756d_6573;
 
+const VOLUMES: [&str; 3] = ["/one", "/two", "/three"];
 /// Where a volume is while it is not mounted.
 const UNMOUNTED: &str = "/unmounted";
 
@@ -111,12 +112,16 @@ fn wait_until_in_sync_or_offline(cluster: &mut Cluster) {
     // The metadata shows the effects of the last faults only after the sessions have expired.
     cluster.world.run_for(2 * SECOND);
     let kafka = KafkaClient::new("waiting", &cluster.hosts());
+    // Metadata lists a read replica in the ISR even of an offline partition.
+    let read_replicas: Vec<i32> =
+        cluster.brokers.iter().filter(|node| node.is_read_replica).map(|node| node.id).collect();
     let waited = cluster.world.block_on(&cluster.client_machine, RECOVERY_TIMEOUT, async move {
+        let is_offline = |isr: &[i32]| isr.iter().all(|id| read_replicas.contains(id));
         let request = MetadataRequest { topics: None, ..Default::default() };
         loop {
             if let Ok(metadata) = kafka.any_peer().call(&request, 9, SECOND).await {
                 let mut partitions = metadata.topics.iter().flat_map(|topic| &topic.partitions);
-                if partitions.all(|it| it.isr_nodes.is_empty() || it.isr_nodes.len() == it.replica_nodes.len()) {
+                if partitions.all(|it| is_offline(&it.isr_nodes) || it.isr_nodes.len() == it.replica_nodes.len()) {
                     return;
                 }
             }
@@ -183,6 +188,12 @@ impl Fixture {
         let (kafka, workload) = (KafkaClient::new("w", &cluster.hosts()), Workload::steady(&self.tp, "w", Acks::All));
         cluster.spawn_awaited(history, producer::run(kafka, history.clone(), workload, cluster.world.random()));
         cluster.world.run_for(SECOND / 2);
+    }
+
+    /// Returns the one of `VOLUMES` in which the first broker has the partition.
+    fn volume(&self) -> &'static str {
+        let path = self.cluster.brokers[0].partition_dir(&self.tp).expect("the broker has the partition");
+        VOLUMES.into_iter().find(|volume| path.starts_with(volume)).expect("the broker uses these log directories")
     }
 
     /// Starts the first broker, and asserts that the partition remains without a leader.
@@ -256,8 +267,8 @@ fn partition_is_offline_until_its_only_complete_copy_returns() {
         test.cluster.stop_broker(1);
         test.produce();
         test.cluster.stop_broker(0);
-        if test.cluster.brokers[0].partition_dir(&test.tp).is_some_and(|path| path.starts_with("/two")) {
-            missing = "/two";
+        if log_dirs.len() > 1 {
+            missing = test.volume();
         }
         unmount(&test.cluster, &test.cluster.brokers[0], missing);
         test.cluster.start_broker(1);
@@ -279,8 +290,8 @@ fn superseded_log_does_not_stand_in_for_a_missing_one() {
     let mut test = Fixture::new(cluster, &[1, 2], "1");
     test.produce();
     test.cluster.stop_broker(0);
-    let is_in_second = test.cluster.brokers[0].partition_dir(&test.tp).is_some_and(|path| path.starts_with("/two"));
-    let (older, newer) = if is_in_second { ("/two", "/one") } else { ("/one", "/two") };
+    let older = test.volume();
+    let newer = if older == "/one" { "/two" } else { "/one" };
     unmount(&test.cluster, &test.cluster.brokers[0], older);
     test.cluster.brokers[0].set_log_dirs(&[newer]);
     test.cluster.start_broker(0);
@@ -300,6 +311,30 @@ fn superseded_log_does_not_stand_in_for_a_missing_one() {
     test.finish();
 }
 
+/// The directory with the superseded log is online while the other is missing, so it sees later metadata.
+#[test]
+fn later_generation_wins_when_both_volumes_have_returned() {
+    let mut cluster = Cluster::new(9, &ClusterSpec::default());
+    cluster.brokers[0].set_log_dirs(&VOLUMES);
+    let mut test = Fixture::new(cluster, &[1], "1");
+    test.cluster.world.run_for(SECOND);
+    test.cluster.stop_broker(0);
+    let older = test.volume();
+    let others: Vec<&str> = VOLUMES.into_iter().filter(|volume| *volume != older).collect();
+    test.cluster.brokers[0].set_log_dirs(&others);
+    test.start_and_assert_offline();
+    accept_loss(&test.cluster, &test.tp);
+    test.produce();
+    test.cluster.stop_broker(0);
+    let newer = test.volume();
+    test.cluster.brokers[0].set_log_dirs(&VOLUMES);
+    unmount(&test.cluster, &test.cluster.brokers[0], newer);
+    test.start_and_assert_offline();
+    test.cluster.stop_broker(0);
+    mount(&test.cluster, &test.cluster.brokers[0], newer);
+    test.finish();
+}
+
 /// The volume hides the only complete copy, which the broker has written to the mount point.
 #[test]
 fn log_on_a_returning_volume_does_not_truncate_a_newer_replica() {
@@ -308,12 +343,11 @@ fn log_on_a_returning_volume_does_not_truncate_a_newer_replica() {
     let mut test = Fixture::new(cluster, &[1, 2], "1");
     test.produce();
     test.cluster.stop_broker(0);
-    let is_in_second = test.cluster.brokers[0].partition_dir(&test.tp).is_some_and(|path| path.starts_with("/two"));
-    let volume = if is_in_second { "/two" } else { "/one" };
+    let volume = test.volume();
     unmount(&test.cluster, &test.cluster.brokers[0], volume);
     test.cluster.start_broker(0);
     checks::wait_full_isr(&test.cluster, std::slice::from_ref(&test.tp));
-    assert!(test.cluster.brokers[0].partition_dir(&test.tp).is_some_and(|path| path.starts_with(volume)));
+    assert_eq!(test.volume(), volume);
     test.cluster.stop_clients(&test.history);
     test.cluster.stop_broker(1);
     test.cluster.stop_broker(0);

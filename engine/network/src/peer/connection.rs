@@ -252,8 +252,8 @@ impl Shared {
 /// The connection is no longer usable.
 struct Closed;
 
-/// Reserves space for the `needed` bytes of the current frame and for a read of `read_bytes`. A partly received large
-/// frame is never moved just to make space for the data after it.
+/// Reserves space for the `needed` bytes of the current frame and for a read of `read_bytes`. A partly received frame
+/// of up to 64 MiB is never moved just to make space for the data after it.
 fn reserve_for_read(buffer: &mut BytesMut, needed: usize, read_bytes: usize) {
     // A server of another protocol seems to announce a gigabyte, so the buffer of a huge frame grows with its data.
     const RESERVED_BYTES_MAX: usize = 64 << 20;
