@@ -16,7 +16,7 @@ use clap::ValueEnum;
 use crate::steps::{Counts, Step, Steps, target_dir};
 use crate::{clippy, fuzz, integration, mutations, rust_tests};
 
-/// The `seeds` part runs the random scenarios from seed 1 to this one.
+/// The number of random scenarios in the `seeds` part.
 const SEEDS: u64 = 1000;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
@@ -27,7 +27,7 @@ pub(crate) enum Part {
     Rust,
     /// The directed simulator tests, with all their seeds and cases.
     Simulator,
-    /// 1,000 random scenarios in the simulator.
+    /// 1,000 random scenarios in the simulator, which are different for each commit.
     Seeds,
     /// Known bugs that the simulator must detect.
     Mutations,
@@ -80,7 +80,7 @@ impl Part {
             }
             Self::Rust => rust_tests::full_length(steps),
             Self::Simulator => rust_tests::directed_scenarios(steps),
-            Self::Seeds => rust_tests::simulate(steps, 1, SEEDS),
+            Self::Seeds => rust_tests::simulate(steps, 1 + rust_tests::commit_number(), SEEDS),
             Self::Mutations => mutations::run(steps),
             Self::Fuzz => fuzz::run(steps, fuzz::MINUTES),
             Self::Protocol | Self::Clients | Self::Faults | Self::Stores | Self::Tools | Self::Features => {

@@ -100,6 +100,7 @@ pub(crate) fn directed_scenarios(steps: &mut Steps) {
 
 /// Runs `count` random scenarios, beginning with seed `start`.
 pub(crate) fn simulate(steps: &mut Steps, start: u64, count: u64) {
+    println!("random scenarios use seeds {start}..{}", start + count);
     let timeout = GATE_TEST_TIMEOUT + SEED_TIMEOUT * u32::try_from(count).unwrap_or(u32::MAX);
     steps.tests("random scenarios", with_seeds(random_scenarios(), start, count).test_timeout(timeout));
 }
@@ -121,7 +122,7 @@ fn with_seeds(step: Step, start: u64, count: u64) -> Step {
 
 /// Derives a number from the current commit, so that each commit tests other seeds and a rerun tests the same ones.
 /// Returns 0 outside a Git checkout.
-fn commit_number() -> u64 {
+pub(crate) fn commit_number() -> u64 {
     let hash = Step::new("git").args(["rev-parse", "HEAD"]).output().unwrap_or_default();
     hash.get(..8).and_then(|digits| u64::from_str_radix(digits, 16).ok()).unwrap_or(0)
 }
