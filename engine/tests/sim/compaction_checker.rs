@@ -45,12 +45,13 @@ pub fn expire_tombstones(cluster: &Cluster, history: &History, partitions: &[Top
     cluster.advance_clocks(TOMBSTONE_RETENTION + CLOCK_SKEW_MAX);
 }
 
-/// Returns the highest offset at which an active segment begins, if all replicas have the same history up to there.
+/// Returns the lowest log end offset, if all replicas have the same history up to the start of every active segment.
+/// Records up to there may have been cleaned, because an empty active segment has no file yet.
 fn replicated_cleanable_end(cluster: &Cluster, tp: &TopicPartition) -> Option<i64> {
     let logs: Vec<ReplicaLog> = cluster.brokers.iter().filter_map(|node| checks::read_replica_log(node, tp)).collect();
     let last_epoch = |log: &ReplicaLog| scan(&log.bytes).last().map(|batch| batch.header.leader_epoch);
-    let bound = logs.iter().map(|log| log.active_segment).max()?;
-    logs.iter().all(|log| log.end >= bound && last_epoch(log) == last_epoch(&logs[0])).then_some(bound)
+    let end = logs.iter().map(|log| log.end).min()?;
+    logs.iter().all(|log| log.active_segment <= end && last_epoch(log) == last_epoch(&logs[0])).then_some(end)
 }
 
 /// Checks a compacted partition. `txn_checker` must have settled which transactions are visible.

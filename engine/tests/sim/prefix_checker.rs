@@ -56,8 +56,8 @@ pub struct PrefixChecker {
     compacted_topics: BTreeSet<String>,
     /// The highest high watermark that each broker has returned to a client.
     reported: RefCell<BTreeMap<(i32, TopicPartition), i64>>,
-    /// Brokers that may have lost unsynced data.
-    lost_power: RefCell<BTreeSet<i32>>,
+    /// Brokers that may have lost unsynced data, or deleted logs as read replicas.
+    lost_data: RefCell<BTreeSet<i32>>,
     /// Replicas that a reassignment may have removed.
     removed: RefCell<BTreeSet<(i32, TopicPartition)>>,
     replicas: RefCell<BTreeMap<(i32, TopicPartition), Cursor>>,
@@ -95,8 +95,8 @@ struct CheckedReplica<'a> {
 
 impl PrefixChecker {
     pub fn new(disks: Vec<(i32, Machine)>, permanent_topics: BTreeSet<String>) -> Self {
-        let (compacted_topics, reported, lost_power, removed, replicas, histories) = Default::default();
-        Self { disks, permanent_topics, compacted_topics, reported, lost_power, removed, replicas, histories }
+        let (compacted_topics, reported, lost_data, removed, replicas, histories) = Default::default();
+        Self { disks, permanent_topics, compacted_topics, reported, lost_data, removed, replicas, histories }
     }
 
     /// Allows the cleaner to remove records from these topics.
@@ -116,9 +116,9 @@ impl PrefixChecker {
         self.replicas.borrow_mut().retain(|(id, _), _| *id != broker);
     }
 
-    /// Records that the broker may have lost unsynced data.
-    pub fn on_power_loss(&self, broker: i32) {
-        self.lost_power.borrow_mut().insert(broker);
+    /// Records that any log of the broker may lose records.
+    pub fn on_data_loss(&self, broker: i32) {
+        self.lost_data.borrow_mut().insert(broker);
         self.rewind(broker);
     }
 
@@ -135,7 +135,7 @@ impl PrefixChecker {
 
     /// Returns whether a replica may end below the high watermark that its broker has exposed.
     fn may_have_lost_records(&self, broker: i32, tp: &TopicPartition) -> bool {
-        self.lost_power.borrow().contains(&broker) || self.removed.borrow().contains(&(broker, tp.clone()))
+        self.lost_data.borrow().contains(&broker) || self.removed.borrow().contains(&(broker, tp.clone()))
     }
 
     /// Checks all logs again from the start.

@@ -244,6 +244,9 @@ pub fn run_and_keep_cluster(seed: u64, scenario: &Scenario, start_load: impl FnO
             Step::StartBroker(number) => run.cluster.start_if_down(*number),
             Step::AlterConfig(name, value) => run.alter(name, value),
             Step::AlterBrokerConfig(change) => {
+                if change.name == "log.remote.wal.storage.enable" {
+                    run.allow_read_replicas_to_delete_logs();
+                }
                 let kafka = KafkaClient::new("configuring", &run.cluster.hosts());
                 run.cluster.spawn_awaited(&run.history, change.attempt(kafka));
             }
@@ -361,6 +364,14 @@ impl Simulation {
         };
         let topics = scenario.topics.iter().filter(is_checkable).map(|topic| topic.name.clone());
         self.history.wal_checker.replace(Some(WalChecker::new(&self.cluster, topics.collect())));
+    }
+
+    /// A read replica deletes the logs of topics that stop using the remote WAL, and starts again if they resume.
+    fn allow_read_replicas_to_delete_logs(&self) {
+        let Some(prefixes) = &*self.history.prefix_checker.borrow() else { return };
+        for node in self.cluster.brokers.iter().filter(|node| node.is_read_replica) {
+            prefixes.on_data_loss(node.id);
+        }
     }
 
     /// Installs the checker that compares the replicas' logs, and runs it periodically.
@@ -540,7 +551,7 @@ impl Simulation {
         self.history.check_prefixes();
         if let Some(prefixes) = &*self.history.prefix_checker.borrow() {
             match crash {
-                Crash::PowerLoss => prefixes.on_power_loss(id),
+                Crash::PowerLoss => prefixes.on_data_loss(id),
                 Crash::Kill => prefixes.rewind(id),
             }
         }

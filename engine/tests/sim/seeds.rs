@@ -12,8 +12,9 @@ use crate::{failover_matrix, scenario};
 /// Seeds that run in addition to the configured range. Add every seed that exposes a bug.
 ///
 /// The initial entries did not expose a bug. They cover each kind of scenario once: random faults (1), the failover
-/// matrix (4) and tiered storage (6). Seed 773 expires tombstones twice, the second time with a lower bound.
-const REGRESSION_SEEDS: &[u64] = &[1, 4, 6, 773];
+/// matrix (4) and tiered storage (6). Seed 773 expires tombstones twice, the second time with a lower bound, and seed
+/// 100290 just after a roll. In seed 101653, a read replica deletes a log and creates it again.
+const REGRESSION_SEEDS: &[u64] = &[1, 4, 6, 773, 100_290, 101_653];
 
 /// Returns all `cases` in the long tier. The gate runs one of them, which it selects like a seed.
 pub fn sample_cases<T>(cases: impl IntoIterator<Item = T>) -> impl Iterator<Item = T> {
