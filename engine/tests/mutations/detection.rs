@@ -414,5 +414,7 @@ mutation_tests! {
 
     detects_skipped_swap_recovery:
         SkipSwapRecovery within 60 seeds of Targeted(compaction_scenarios::interrupted_cleaning_of_only_replica),
-        expected_failures [VALUE_LOST, KEY_RETURNED, TOMBSTONE_LOST, ENDS_BELOW, "is out of range"];
+        expected_failures [
+            VALUE_LOST, KEY_RETURNED, TOMBSTONE_LOST, ENDS_BELOW, "is out of range", "an acknowledged batch was lost"
+        ];
 }

@@ -17,6 +17,14 @@ area.deliberate(
     "markers.topics.partitions.error_code",
     case="(producer_id|producer_epoch)=-2|transaction_version=-1",
 )
+area.deliberate(
+    "duplicate-of-ended-transaction",
+    "Produce",
+    "responses.partition_responses.error_code",
+    case="next transaction at sequence 0",
+    kafka=0,
+    sakia=45,
+)
 
 # The first version of Produce that adds its partitions to the transaction.
 PRODUCE_V2 = 12
