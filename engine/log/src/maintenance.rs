@@ -163,10 +163,12 @@ impl Log {
         let _maintenance = self.0.maintenance_lock.lock().await;
         self.check_open()?;
         let expired = self.decide_retention(now_ms, below.min(self.written_offset())).await?.segments;
+        // Recovery distrusts a log start offset above the recovery point, so the segments must have been synced.
+        let expired = self.count_finalized_segments().min(expired);
         if expired == 0 || self.needs_backfill() || self.0.config.get() != config {
             return Ok(false);
         }
-        let end = self.0.state.borrow().segments.get(expired).map_or_else(|| self.log_end_offset(), |next| next.base);
+        let end = self.0.state.borrow().segments[expired].base;
         let has_moved = end > self.log_start_offset();
         self.advance_log_start_offset(end);
         Ok(has_moved)
@@ -190,9 +192,9 @@ impl Log {
             // backfill.
             return Ok(self.log_start_offset());
         }
-        let LogConfig { retention, deletes_copied_only, .. } = self.0.config.get();
-        if deletes_copied_only {
-            // Only closed segments are uploaded, so an idle log must roll or its last records would never be deleted.
+        let LogConfig { retention, deleted_records, deletes_copied_only, .. } = self.0.config.get();
+        if deleted_records == DeletedRecords::InTieredStorage {
+            // A tiered log deletes only closed segments, so it must roll while idle or its last records would remain.
             let end = self.log_end_offset();
             let is_expired = |active: &Segment| active.summary(end, deletes_copied_only).is_expired(retention, now_ms);
             match self.roll_if(now_ms, is_expired).await {
@@ -214,13 +216,7 @@ impl Log {
         if self.0.config.get().deleted_records == DeletedRecords::InTieredStorage {
             // Delete only finalized segments. The epochs and producer state of the others are not persisted and could
             // not be rebuilt.
-            let state = self.0.state.borrow();
-            segments = state
-                .segments
-                .iter()
-                .take(segments)
-                .take_while(|segment| segment.stage == SegmentStage::Finalized)
-                .count();
+            segments = segments.min(self.count_finalized_segments());
         }
         if segments == 0 {
             return Ok(self.log_start_offset());
@@ -234,6 +230,11 @@ impl Log {
             deleted => deleted?,
         }
         Ok(self.log_start_offset())
+    }
+
+    /// Returns the number of oldest segments that are finalized.
+    fn count_finalized_segments(&self) -> usize {
+        self.0.state.borrow().segments.iter().take_while(|segment| segment.stage == SegmentStage::Finalized).count()
     }
 
     /// Returns the number of oldest segments whose successor already has batches in its file.

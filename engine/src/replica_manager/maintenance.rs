@@ -4,6 +4,8 @@
 //! the partitions that have changed or have a deadline (see `partition::maintenance`). Retention and a rare sweep are
 //! the only tasks that visit every partition. All of them yield regularly, so that they do not delay requests.
 
+use std::collections::BTreeSet;
+use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -25,8 +27,8 @@ const SWEEP_INTERVAL: Duration = Duration::from_mins(1);
 /// The minimum time between two expirations of the WAL index. Each of them may visit all of the index's partitions.
 const WAL_INDEX_EXPIRY_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
-/// How long retention waits for a checkpoint. On a full disk, the checkpoint needs the space that retention frees.
-const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long retention waits for a checkpoint on a full disk, where it may need the space that retention frees.
+const FULL_DISK_CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl ReplicaManager {
     /// Spawns the maintenance tasks, which run for as long as the shard does.
@@ -85,6 +87,7 @@ impl ReplicaManager {
         loop {
             sleep(self.config.retention_check_interval).await;
             for keys in self.open_keys().chunks(PARTITIONS_PER_YIELD) {
+                self.expire_uncopied_segments(keys).await;
                 // Each partition is looked up in its turn, because it may have been removed in the meantime.
                 for partition in keys.iter().filter_map(|key| self.partition(key)) {
                     let expiration = self.current_config().transactions.producer_id_expiration;
@@ -98,17 +101,42 @@ impl ReplicaManager {
             self.listeners.notify(|listener| listener.on_retention_applied());
         }
     }
+
+    /// Advances and checkpoints the log start offsets of the tiered partitions that no longer copy their segments.
+    async fn expire_uncopied_segments(&self, keys: &[TopicIdPartition]) {
+        let mut log_dirs = BTreeSet::new();
+        for partition in keys.iter().filter_map(|key| self.partition(key)) {
+            match partition.log().expire_uncopied_segments(wall_clock_ms(), partition.high_watermark()).await {
+                Ok(false) => {}
+                Ok(true) => {
+                    partition.mark_changed();
+                    partition.mark_fetches();
+                    log_dirs.insert(partition.log_dir().index);
+                }
+                Err(error) => partition.log_dir().report_error(partition.key(), &error),
+            }
+        }
+        for index in log_dirs {
+            let log_dir = &self.log_dir_handles[index];
+            let mut checkpoint = pin!(log_dir.write_checkpoint());
+            while timeout(FULL_DISK_CHECKPOINT_TIMEOUT, &mut checkpoint).await.is_err() {
+                if log_dir.state().full.is_raised() {
+                    break;
+                }
+            }
+        }
+    }
 }
 
 async fn apply_retention(partition: &Partition) -> Result<(), LogError> {
+    if partition.log_dir().state().has_failed() {
+        // The checkpoint that permits a deletion may not have been written.
+        return Ok(());
+    }
     let log = partition.log();
     let extent = || (log.first_segment_base_offset(), log.segments());
     let before = extent();
     let log_start_offset = log.log_start_offset();
-    if log.expire_uncopied_segments(wall_clock_ms(), partition.high_watermark()).await? {
-        partition.mark_changed();
-        let _ = timeout(CHECKPOINT_TIMEOUT, partition.log_dir().write_checkpoint()).await;
-    }
     let applied = log.apply_retention(wall_clock_ms(), partition.local_deletion_limit()).await;
     // A pass that fails may still have deleted segments.
     if log.log_start_offset() != log_start_offset {

@@ -380,6 +380,22 @@ fn idle_active_segment_is_rolled_and_deleted_after_upload() {
 }
 
 #[test]
+fn uncopied_segment_expires_only_after_it_has_been_synced() {
+    TestMachine::new(44).run(async {
+        let retention = RetentionConfig { bytes: None, age: Some(Duration::from_secs(5)) };
+        let config = LogConfig { retention, deleted_records: DeletedRecords::InTieredStorage, ..small_segments() };
+        let log = open(config, closed()).await;
+        append(&log, &batch(3, 10, 1000)).await;
+        assert!(!log.expire_uncopied_segments(6003, offset(3)).await.unwrap());
+        log.apply_retention(6003, Offset::ZERO).await.unwrap();
+        assert_eq!(log.segments(), 2, "the expired active segment is rolled");
+        log.flush().await.unwrap();
+        assert!(log.expire_uncopied_segments(6003, offset(3)).await.unwrap());
+        assert_eq!((log.log_start_offset(), log.recovery_point()), (offset(3), offset(3)));
+    });
+}
+
+#[test]
 fn active_segment_with_future_timestamp_is_deleted_after_upload() {
     TestMachine::new(45).run(async {
         let retention = RetentionConfig { bytes: None, age: Some(Duration::from_secs(5)) };
