@@ -11,7 +11,7 @@ permissions:
 jobs:
   test:
     runs-on: ubuntu-24.04
-    # A part takes at most 30 minutes after its build.
+    # A part takes at most 30 minutes after its build, and the soak 35.
     timeout-minutes: 75
     strategy:
       fail-fast: false

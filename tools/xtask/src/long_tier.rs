@@ -1,4 +1,5 @@
-//! The long tier, in parts that each take at most 30 minutes on two cores once the tests and the binary are built.
+//! The long tier, in parts that each take at most 30 minutes on two cores once the tests and the binary are built. The
+//! soak can take a few minutes more, because it ends with a wait for the bucket to become empty.
 //!
 //! Every run of a part appends one line to `target/xtask/full.log`, with these fields:
 //! ```text
