@@ -169,7 +169,9 @@ impl LogDirs {
 
     /// Returns whether `dir` had a log of the replica at startup that the broker had replaced while `dir` was missing.
     pub(crate) fn is_superseded(&self, dir: &LogDirState, key: &TopicIdPartition, name: &PartitionDir) -> bool {
-        dir.at_startup.topic_ids.get(name) == Some(&key.topic_id)
+        // A new directory has received its logs from an operator.
+        dir.at_startup.origin == LogDirOrigin::Existing
+            && dir.at_startup.topic_ids.get(name) == Some(&key.topic_id)
             && dir.at_startup.inventory.generation(key) < self.latest_generation(key)
     }
 

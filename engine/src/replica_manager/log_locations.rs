@@ -209,4 +209,19 @@ mod tests {
             assert_eq!(locations.failure(&missing.0), Some(failure));
         }
     }
+
+    #[test]
+    fn superseded_log_is_lost_only_if_every_directory_could_be_read() {
+        for (origin, failure) in
+            [(LogDirOrigin::New, ReplicaFailure::Lost), (LogDirOrigin::Unreadable, ReplicaFailure::Offline)]
+        {
+            let (key, name) = replica(1, 0);
+            let superseded = dir(LogDirOrigin::Existing, &[(key, name.clone())]);
+            let mut witness = dir(LogDirOrigin::Existing, &[]);
+            witness.at_startup.inventory.generations.insert(key, 1);
+            let locations = LogLocations::new(LogDirs::new(vec![superseded, witness, dir(origin, &[])], Signal::new()));
+            locations.locate_existing(key, &name);
+            assert_eq!(locations.failure(&key), Some(failure));
+        }
+    }
 }

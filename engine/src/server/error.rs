@@ -54,7 +54,8 @@ pub(super) enum ServerError {
     #[error("log directories {} and {} belong to different clusters; remove one from log.dirs", first.display(), second.display())]
     LogDirsOfDifferentClusters { first: PathBuf, second: PathBuf },
     #[error(
-        "partition {partition} has a log in both {} and {}; remove the outdated one",
+        "partition {partition} has a log in both {} and {}, and either may have the latest records; move the outdated \
+         one out of its log directory. `sakia log dump` shows their records",
         first.display(), second.display()
     )]
     DuplicatePartition { partition: String, first: PathBuf, second: PathBuf },

@@ -188,13 +188,9 @@ async fn read_partitions(dir: &LogDir, contents: &mut LogDirContents) -> io::Res
 async fn set_aside_superseded_logs(states: &mut [LogDirState]) -> Result<(), ServerError> {
     for index in 0..states.len() {
         for (name, topic_id) in states[index].at_startup.topic_ids.clone() {
-            let has_log = |state: &&LogDirState| state.at_startup.topic_ids.get(&name) == Some(&topic_id);
-            // The generation decides, because a directory with an older log may have been online more recently.
-            let recency = |LogDirState { at_startup, .. }: &LogDirState| {
-                let key = TopicIdPartition { topic_id, partition: name.partition };
-                (at_startup.inventory.generation(&key), at_startup.metadata_checkpoint.map(|seen| seen.index))
-            };
-            if states.iter().filter(has_log).all(|other| recency(other) <= recency(&states[index])) {
+            let key = TopicIdPartition { topic_id, partition: name.partition };
+            let mut with_log = states.iter().filter(|state| state.at_startup.topic_ids.get(&name) == Some(&topic_id));
+            if !with_log.any(|other| has_newer_log(&other.at_startup, &states[index].at_startup, &key)) {
                 continue;
             }
             let LogDirState { path, at_startup, .. } = &mut states[index];
@@ -209,6 +205,17 @@ async fn set_aside_superseded_logs(states: &mut [LogDirState]) -> Result<(), Ser
         }
     }
     Ok(())
+}
+
+/// Returns whether the log in `dir` is certain to be newer than the one in `other`.
+///
+/// A log of an earlier generation can have been used again, and a directory that has seen later metadata can have left
+/// its log unused. If the two criteria disagree, neither log is newer, and the operator has to choose.
+fn has_newer_log(dir: &LogDirContents, other: &LogDirContents, key: &TopicIdPartition) -> bool {
+    let metadata_index = |dir: &LogDirContents| dir.metadata_checkpoint.map(|checkpoint| checkpoint.index);
+    let by_generation = dir.inventory.generation(key).cmp(&other.inventory.generation(key));
+    let by_metadata = metadata_index(dir).cmp(&metadata_index(other));
+    by_generation.then(by_metadata).is_gt() && by_metadata.is_ge()
 }
 
 /// Checks that no partition has a log in two directories. Equal names with different topic ids are no conflict, because

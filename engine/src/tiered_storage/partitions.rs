@@ -76,7 +76,8 @@ pub(super) struct TieredPartition {
     gap_free_end: Cell<Option<(u64, Offset)>>,
     /// A generation, and the first offset of a gap for which a search of the store has found nothing in it.
     pub(super) unrepairable_gap: Cell<Option<(u64, Offset)>>,
-    /// The generation, segment and offset of the last read that found an object missing or corrupt, until it succeeds.
+    /// The partition generation (R7), segment and offset of the last read that found an object missing or corrupt. It
+    /// is cleared when that read succeeds.
     pub(super) unreadable: Cell<Option<(u64, Uuid, Offset)>>,
     /// This partition's current contribution to its topic's gauges.
     pub(super) published_stats: Cell<Option<RemoteLogStats>>,

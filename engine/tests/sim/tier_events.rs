@@ -274,8 +274,8 @@ fn gap_that_the_store_cannot_fill_is_an_error() {
     fixture.cluster.world.block_on(&fixture.cluster.client_machine, MINUTE, reading).expect("read timed out");
 }
 
-#[test]
-fn missing_object_counts_as_a_gap_once_a_consumer_has_needed_it() {
+/// Returns a cluster whose leader has failed to read a segment that is missing from the store.
+fn with_missing_object() -> Fixture {
     let fixture = Fixture::new(1, 2, &[]);
     fixture.wait_for_local_start(1000);
     fixture.cluster.stop_clients(&fixture.history);
@@ -293,7 +293,24 @@ fn missing_object_counts_as_a_gap_once_a_consumer_has_needed_it() {
     fixture.cluster.world.block_on(&fixture.cluster.client_machine, MINUTE, reading).expect("no read failed");
     fixture.cluster.world.run_for(10 * SECOND);
     assert_eq!(partitions_with_gaps(&fixture), 1);
+    fixture
+}
+
+#[test]
+fn missing_object_counts_as_a_gap_until_its_records_expire() {
+    let fixture = with_missing_object();
     fixture.alter("retention.bytes", "40000");
+    fixture.cluster.world.run_for(10 * SECOND);
+    assert_eq!(partitions_with_gaps(&fixture), 0);
+}
+
+#[test]
+fn former_leader_does_not_report_a_missing_object() {
+    let fixture = with_missing_object();
+    let leader = checks::leader_of(&fixture.cluster, &fixture.tp);
+    fixture.cluster.world.network().isolate(&fixture.cluster.brokers[leader].machine);
+    fixture.cluster.world.run_for(5 * SECOND);
+    fixture.cluster.world.network().heal_all();
     fixture.cluster.world.run_for(10 * SECOND);
     assert_eq!(partitions_with_gaps(&fixture), 0);
 }

@@ -196,6 +196,21 @@ impl Fixture {
         VOLUMES.into_iter().find(|volume| path.starts_with(volume)).expect("the broker uses these log directories")
     }
 
+    fn move_to(&self, broker: i32) {
+        let (kafka, tp) = (KafkaClient::new("admin", &self.cluster.hosts()), self.tp.clone());
+        let moving = async move {
+            assert_eq!(kafka.reassign(&tp, Some(vec![broker])).await, ErrorCode::None);
+            while !kafka.reassignments().await.is_empty() {
+                sleep(SECOND / 10).await;
+            }
+        };
+        self.cluster
+            .world
+            .block_on(&self.cluster.client_machine, RECOVERY_TIMEOUT, moving)
+            .expect("the move timed out");
+        self.cluster.world.run_for(SECOND);
+    }
+
     /// Starts the first broker, and asserts that the partition remains without a leader.
     fn start_and_assert_offline(&mut self) {
         self.cluster.start_broker(0);
@@ -204,6 +219,16 @@ impl Fixture {
         let asking = async move { kafka.partition("orders", 0).await };
         let view = self.cluster.world.block_on(&self.cluster.client_machine, RECOVERY_TIMEOUT, asking);
         assert_eq!(view.expect("request timed out").expect("the topic exists").1.leader, None);
+    }
+
+    /// Starts the first broker with two logs that it cannot choose between, and then removes the one in `outdated`.
+    fn start_and_remove_duplicate(&mut self, outdated: &str) {
+        self.cluster.start_broker(0);
+        self.cluster.world.run_for(SECOND);
+        assert!(self.cluster.brokers[0].is_dead());
+        self.cluster.crash_broker(0, Crash::Kill);
+        let dir = format!("{outdated}/orders-0");
+        on_disk(&self.cluster, &self.cluster.brokers[0], async move { fs::remove_dir_all(dir.as_ref()).await });
     }
 
     fn finish(mut self) {
@@ -313,7 +338,7 @@ fn superseded_log_does_not_stand_in_for_a_missing_one() {
 
 /// The directory with the superseded log is online while the other is missing, so it sees later metadata.
 #[test]
-fn later_generation_wins_when_both_volumes_have_returned() {
+fn later_metadata_does_not_decide_between_two_logs() {
     let mut cluster = Cluster::new(9, &ClusterSpec::default());
     cluster.brokers[0].set_log_dirs(&VOLUMES);
     let mut test = Fixture::new(cluster, &[1], "1");
@@ -332,6 +357,84 @@ fn later_generation_wins_when_both_volumes_have_returned() {
     test.start_and_assert_offline();
     test.cluster.stop_broker(0);
     mount(&test.cluster, &test.cluster.brokers[0], newer);
+    test.start_and_remove_duplicate(older);
+    test.finish();
+}
+
+/// No directory tells the broker that the log which returns has been replaced, so it uses that log again.
+#[test]
+fn later_generation_does_not_decide_between_two_logs() {
+    let mut cluster = Cluster::new(11, &ClusterSpec::default());
+    cluster.brokers[0].set_log_dirs(&VOLUMES);
+    let mut test = Fixture::new(cluster, &[1, 2], "1");
+    test.produce();
+    test.cluster.stop_broker(0);
+    let first = test.volume();
+    let others: Vec<&str> = VOLUMES.into_iter().filter(|volume| *volume != first).collect();
+    test.cluster.brokers[0].set_log_dirs(&others);
+    test.cluster.start_broker(0);
+    checks::wait_full_isr(&test.cluster, std::slice::from_ref(&test.tp));
+    test.cluster.stop_broker(0);
+    let second = test.volume();
+    test.cluster.brokers[0].set_log_dirs(&[first]);
+    test.cluster.start_broker(0);
+    checks::wait_full_isr(&test.cluster, std::slice::from_ref(&test.tp));
+    test.cluster.stop_broker(1);
+    test.cluster.world.run_for(SECOND);
+    test.cluster.stop_broker(0);
+    test.cluster.brokers[0].set_log_dirs(&VOLUMES);
+    test.start_and_remove_duplicate(second);
+    test.start_and_assert_offline();
+    accept_loss(&test.cluster, &test.tp);
+    test.finish();
+}
+
+#[test]
+fn log_that_an_operator_has_moved_to_a_new_drive_is_not_superseded() {
+    let mut cluster = Cluster::new(12, &ClusterSpec::default());
+    cluster.start_missing();
+    cluster.world.run_for(3 * SECOND);
+    cluster.stop_broker(0);
+    // The inventory is invalid after this change, so the new log gets a later generation.
+    cluster.brokers[0].set_log_dirs(&[LOG_DIR, "/one"]);
+    let mut test = Fixture::new(cluster, &[1], "1");
+    test.produce();
+    test.cluster.stop_broker(0);
+    let dir = test.cluster.brokers[0].partition_dir(&test.tp).expect("the broker has the partition");
+    on_disk(&test.cluster, &test.cluster.brokers[0], async move {
+        fs::create_dir_all("/two".as_ref()).await?;
+        fs::rename(dir.as_ref(), "/two/orders-0".as_ref()).await
+    });
+    test.cluster.brokers[0].set_log_dirs(&[LOG_DIR, "/one", "/two"]);
+    test.finish();
+}
+
+/// The broker restarts while it has no replica of the partition.
+#[test]
+fn log_stays_superseded_after_the_replica_has_moved_away_and_back() {
+    let mut cluster = Cluster::new(10, &ClusterSpec::default());
+    cluster.brokers[0].set_log_dirs(&VOLUMES);
+    let mut test = Fixture::new(cluster, &[1, 2], "1");
+    test.produce();
+    test.cluster.stop_broker(0);
+    let older = test.volume();
+    let others: Vec<&str> = VOLUMES.into_iter().filter(|volume| *volume != older).collect();
+    test.cluster.brokers[0].set_log_dirs(&others);
+    test.cluster.start_broker(0);
+    checks::wait_full_isr(&test.cluster, std::slice::from_ref(&test.tp));
+    test.move_to(2);
+    test.cluster.stop_broker(0);
+    test.cluster.start_broker(0);
+    test.cluster.world.run_for(3 * SECOND);
+    test.move_to(1);
+    test.cluster.stop_broker(0);
+    let newer = test.volume();
+    test.cluster.brokers[0].set_log_dirs(&VOLUMES);
+    unmount(&test.cluster, &test.cluster.brokers[0], newer);
+    test.start_and_assert_offline();
+    test.cluster.stop_broker(0);
+    mount(&test.cluster, &test.cluster.brokers[0], newer);
+    test.start_and_remove_duplicate(older);
     test.finish();
 }
 
