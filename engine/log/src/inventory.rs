@@ -99,12 +99,11 @@ pub async fn replace(log_dir: &Path, log_dir_count: usize, inventory: &Inventory
 pub async fn add(log_dir: &Path, log_dir_count: usize, key: TopicIdPartition, generation: u64) -> io::Result<()> {
     let dir = log_dir.join(DIR);
     create(&dir.join(log_file(key))).await?;
-    // A sole directory that goes missing takes its inventory with it.
-    if log_dir_count == 1 {
-        return Ok(());
-    }
     if generation > 0 {
         create(&dir.join(generation_file(key, generation))).await?;
+    } else if log_dir_count == 1 {
+        // A sole directory that goes missing takes its inventory with it.
+        return Ok(());
     }
     fs::sync_dir(&dir).await
 }

@@ -55,7 +55,8 @@ pub(super) enum ServerError {
     LogDirsOfDifferentClusters { first: PathBuf, second: PathBuf },
     #[error(
         "partition {partition} has a log in both {} and {}, and either may have the latest records; move the outdated \
-         one out of its log directory. `sakia log dump` shows their records",
+         one out of its log directory. Run `sakia log dump` on the last segment of each: the outdated log ends with \
+         the lower leader epoch, even if it is longer",
         first.display(), second.display()
     )]
     DuplicatePartition { partition: String, first: PathBuf, second: PathBuf },

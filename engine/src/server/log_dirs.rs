@@ -210,12 +210,10 @@ async fn set_aside_superseded_logs(states: &mut [LogDirState]) -> Result<(), Ser
 /// Returns whether the log in `dir` is certain to be newer than the one in `other`.
 ///
 /// A log of an earlier generation can have been used again, and a directory that has seen later metadata can have left
-/// its log unused. If the two criteria disagree, neither log is newer, and the operator has to choose.
+/// its log unused. Unless both criteria agree, the operator has to choose.
 fn has_newer_log(dir: &LogDirContents, other: &LogDirContents, key: &TopicIdPartition) -> bool {
     let metadata_index = |dir: &LogDirContents| dir.metadata_checkpoint.map(|checkpoint| checkpoint.index);
-    let by_generation = dir.inventory.generation(key).cmp(&other.inventory.generation(key));
-    let by_metadata = metadata_index(dir).cmp(&metadata_index(other));
-    by_generation.then(by_metadata).is_gt() && by_metadata.is_ge()
+    dir.inventory.generation(key) > other.inventory.generation(key) && metadata_index(dir) >= metadata_index(other)
 }
 
 /// Checks that no partition has a log in two directories. Equal names with different topic ids are no conflict, because

@@ -389,6 +389,33 @@ fn later_generation_does_not_decide_between_two_logs() {
     test.finish();
 }
 
+/// The log is replaced in a directory that the broker has used before, or in a new one.
+#[test]
+fn log_that_was_replaced_in_a_sole_directory_is_not_discarded() {
+    for is_new in [false, true] {
+        let mut cluster = Cluster::new(13, &ClusterSpec::default());
+        cluster.brokers[0].set_log_dirs(&["/one", "/two"]);
+        let mut test = Fixture::new(cluster, &[1, 2], "1");
+        test.produce();
+        test.cluster.stop_broker(0);
+        let older = test.volume();
+        let used = if older == "/one" { "/two" } else { "/one" };
+        let newer = if is_new { "/three" } else { used };
+        test.cluster.brokers[0].set_log_dirs(&[newer]);
+        test.cluster.start_broker(0);
+        checks::wait_full_isr(&test.cluster, std::slice::from_ref(&test.tp));
+        test.cluster.stop_clients(&test.history);
+        test.cluster.stop_broker(0);
+        test.cluster.stop_broker(1);
+        test.cluster.brokers[0].set_log_dirs(&[older]);
+        test.start_and_assert_offline();
+        test.cluster.stop_broker(0);
+        test.cluster.brokers[0].set_log_dirs(&[older, newer]);
+        test.start_and_remove_duplicate(older);
+        test.finish();
+    }
+}
+
 #[test]
 fn log_that_an_operator_has_moved_to_a_new_drive_is_not_superseded() {
     let mut cluster = Cluster::new(12, &ClusterSpec::default());
