@@ -106,7 +106,8 @@ fn log_missing_logs(image: &Image, events: &[Event]) {
         error!(
             %broker, partitions = 1 + waiting.count(), first = %format_args!("{topic}-{partition}"),
             "partitions are offline because the broker is missing the only complete copy of their logs. Mount its \
-             volume and restart it. If the data is gone for good, accept the loss with `sakia cluster elect --unclean`"
+             volume and restart it. If it last ran without that volume, the copy is under the mount point, so restart \
+             it without the volume. If the data is gone for good, accept the loss with `sakia cluster elect --unclean`"
         );
     }
 }

@@ -121,6 +121,7 @@ impl Controller {
             _lock: lock,
         };
         let controller = Self(Rc::new(node));
+        controller.load_cluster_evidence().await.map_err(disk)?;
         controller.update_candidacy().await;
         controller.start_tasks();
         Ok(controller)

@@ -8,8 +8,9 @@
 //! A directory that was offline misses the logs that were created in the others meanwhile. The file `log-dirs.<count>`
 //! therefore makes an inventory invalid once a directory has been removed from `log.dirs`.
 //!
-//! A log that replaces a missing one has the next *generation*, which the file `<topic id>-<partition>.<generation>`
-//! records. If the missing log returns, the other directories thus show that it is superseded.
+//! A log that replaces a missing one has a later *generation*, which the file `<topic id>-<partition>.<generation>`
+//! records. If the missing log returns, the other directories thus show that it is superseded. A generation is the
+//! metadata index at which the log was put in use, so it can be compared with a directory's `metadata-seen`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

@@ -14,7 +14,7 @@ use sakia_log::checkpoint::MetadataCheckpoint;
 use sakia_log::inventory::{self, Inventory};
 use sakia_log::log_dir::{PartitionDir, StrayDir};
 use sakia_log::{DiskFullFlag, Journal, JournalRegistry, LogError, RecoveryInfo};
-use sakia_protocol::ids::{TopicId, TopicIdPartition, Uuid};
+use sakia_protocol::ids::{MetadataIndex, TopicId, TopicIdPartition, Uuid};
 use tracing::{error, warn};
 
 use super::log_dir_moves::LogDirMoves;
@@ -168,8 +168,11 @@ impl LogDirs {
     }
 
     /// Returns whether `dir` had a log of the replica at startup that the broker had replaced while `dir` was missing.
+    ///
+    /// The generation alone decides, because such a log is kept and only stops counting as a complete copy. The choice
+    /// between two logs at startup (`has_newer_log`) needs more evidence.
     pub(crate) fn is_superseded(&self, dir: &LogDirState, key: &TopicIdPartition, name: &PartitionDir) -> bool {
-        // A new directory has received its logs from an operator.
+        // A new directory has no generations. If it has a log, an operator has moved the current one there.
         dir.at_startup.origin == LogDirOrigin::Existing
             && dir.at_startup.topic_ids.get(name) == Some(&key.topic_id)
             && dir.at_startup.inventory.generation(key) < self.latest_generation(key)
@@ -189,12 +192,19 @@ impl LogDirs {
         })
     }
 
-    /// Records that the log in `owner` is now the replica's current one. If that fails, the next start lists the log.
-    pub(crate) async fn add_to_inventory(&self, owner: &LogDirState, key: TopicIdPartition) {
+    /// Records that the log in `owner` is the replica's current one from the metadata at `index` on. If that fails, the
+    /// next start lists the log.
+    pub(crate) async fn add_to_inventory(&self, owner: &LogDirState, key: TopicIdPartition, index: MetadataIndex) {
         let may_have_listed = |LogDirState { at_startup, .. }: &LogDirState| {
             at_startup.origin == LogDirOrigin::Existing && !at_startup.inventory.rules_out(&key)
         };
-        let generation = self.latest_generation(&key) + u64::from(self.dirs.iter().any(may_have_listed));
+        let latest = self.latest_generation(&key);
+        let generation = if self.dirs.iter().any(may_have_listed) {
+            // The metadata index can go backwards when a controller is restored from an older copy.
+            index.get().cast_unsigned().max(latest + 1)
+        } else {
+            latest
+        };
         // The owner comes first, because a later generation in another directory would supersede its log.
         for dir in [owner].into_iter().chain(self.online().filter(|dir| dir.path != owner.path)) {
             if let Err(error) = inventory::add(&dir.path, self.dirs.len(), key, generation).await {

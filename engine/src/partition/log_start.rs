@@ -63,9 +63,13 @@ impl Partition {
         timeout(max_wait, replicated).await.unwrap_or_else(|_| Err(PartitionError::code(ErrorCode::RequestTimedOut)))
     }
 
-    /// Advances the log start offset and wakes replica fetches, so that followers learn about it.
     pub(crate) fn advance_log_start(&self, offset: Offset) {
         self.log.advance_log_start_offset(offset);
+        self.on_log_start_advanced();
+    }
+
+    /// Schedules maintenance and wakes replica fetches, so that followers learn about the new log start offset.
+    pub(crate) fn on_log_start_advanced(&self) {
         self.mark_changed();
         self.mark_fetches();
         self.wake_replica_fetches();

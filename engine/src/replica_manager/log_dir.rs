@@ -68,7 +68,8 @@ impl ReplicaManager {
         let opened = self.open_log(log_dir, &dir, key, &config).await;
         let (log, recovery_info) = opened.inspect_err(|error| report_disk_failure(log_dir, key, error))?;
         if recovery_info.is_none() || self.log_dirs.is_superseded(log_dir.state(), &key, &dir) {
-            self.log_dirs.add_to_inventory(log_dir.state(), key).await;
+            let index = self.with_image(|image| image.index);
+            self.log_dirs.add_to_inventory(log_dir.state(), key, index).await;
         }
         let high_watermark = recovery_info.and_then(|info| info.high_watermark).unwrap_or(Offset::ZERO);
         let partition = Partition::new(self.context.clone(), key, config, log, log_dir.clone(), high_watermark);

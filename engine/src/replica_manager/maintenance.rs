@@ -109,13 +109,13 @@ impl ReplicaManager {
             match partition.log().expire_uncopied_segments(wall_clock_ms(), partition.high_watermark()).await {
                 Ok(false) => {}
                 Ok(true) => {
-                    partition.mark_changed();
-                    partition.mark_fetches();
+                    partition.on_log_start_advanced();
                     log_dirs.insert(partition.log_dir().index);
                 }
                 Err(error) => partition.log_dir().report_error(partition.key(), &error),
             }
         }
+        // Unlike `write_checkpoints`, this continues after a directory has failed, and stops waiting for a full one.
         for index in log_dirs {
             let log_dir = &self.log_dir_handles[index];
             let mut checkpoint = pin!(log_dir.write_checkpoint());

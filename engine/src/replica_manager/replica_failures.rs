@@ -70,7 +70,11 @@ impl ReplicaManager {
         let mut unreported = self.unreported_failures.replicas.borrow_mut();
         if is_unreported {
             if unreported.insert(key, failure).is_none() && failure == ReplicaFailure::Lost {
-                warn!(partition = %key, "found no log for an assigned replica; check that its volume is mounted");
+                let topic = self.with_image(|image| image.topic(&key.topic_id).map(|topic| topic.name.to_string()));
+                warn!(
+                    topic, partition = %key,
+                    "found no log for an assigned replica; check that its volume is mounted"
+                );
             }
             self.unreported_failures.added.notify();
             return true;

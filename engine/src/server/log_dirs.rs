@@ -209,11 +209,17 @@ async fn set_aside_superseded_logs(states: &mut [LogDirState]) -> Result<(), Ser
 
 /// Returns whether the log in `dir` is certain to be newer than the one in `other`.
 ///
-/// A log of an earlier generation can have been used again, and a directory that has seen later metadata can have left
-/// its log unused. Unless both criteria agree, the operator has to choose.
+/// A later generation is not enough, because the broker may have used the earlier log again while `dir` was missing.
+/// `other` must therefore also have seen no metadata since that generation began. This is stricter than
+/// [`LogDirs::is_superseded`], because the other log is set aside.
 fn has_newer_log(dir: &LogDirContents, other: &LogDirContents, key: &TopicIdPartition) -> bool {
-    let metadata_index = |dir: &LogDirContents| dir.metadata_checkpoint.map(|checkpoint| checkpoint.index);
-    dir.inventory.generation(key) > other.inventory.generation(key) && metadata_index(dir) >= metadata_index(other)
+    let (Some(dir_seen), Some(other_seen)) = (dir.metadata_checkpoint, other.metadata_checkpoint) else { return false };
+    // Metadata indexes cannot be compared once a controller has been restored from an older copy.
+    if other_seen.is_lost || other_seen.incarnation != dir_seen.incarnation {
+        return false;
+    }
+    let generation = dir.inventory.generation(key);
+    generation > other.inventory.generation(key) && other_seen.index.get().cast_unsigned() <= generation
 }
 
 /// Checks that no partition has a log in two directories. Equal names with different topic ids are no conflict, because

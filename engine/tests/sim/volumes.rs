@@ -223,8 +223,11 @@ impl Fixture {
 
     /// Starts the first broker with two logs that it cannot choose between, and then removes the one in `outdated`.
     fn start_and_remove_duplicate(&mut self, outdated: &str) {
-        self.cluster.start_broker(0);
-        self.cluster.world.run_for(SECOND);
+        let errors = trace::capture_warnings(|| {
+            self.cluster.start_broker(0);
+            self.cluster.world.run_for(SECOND);
+        });
+        assert!(errors.iter().any(|(_, line)| line.contains("has a log in both")), "{errors:?}");
         assert!(self.cluster.brokers[0].is_dead());
         self.cluster.crash_broker(0, Crash::Kill);
         let dir = format!("{outdated}/orders-0");
@@ -361,32 +364,47 @@ fn later_metadata_does_not_decide_between_two_logs() {
     test.finish();
 }
 
-/// No directory tells the broker that the log which returns has been replaced, so it uses that log again.
+/// No directory tells the broker that the log which returns has been replaced, so it uses that log again. The
+/// directory with the replacement may be online once more after that, and then has the later metadata too.
 #[test]
 fn later_generation_does_not_decide_between_two_logs() {
-    let mut cluster = Cluster::new(11, &ClusterSpec::default());
-    cluster.brokers[0].set_log_dirs(&VOLUMES);
-    let mut test = Fixture::new(cluster, &[1, 2], "1");
-    test.produce();
-    test.cluster.stop_broker(0);
-    let first = test.volume();
-    let others: Vec<&str> = VOLUMES.into_iter().filter(|volume| *volume != first).collect();
-    test.cluster.brokers[0].set_log_dirs(&others);
-    test.cluster.start_broker(0);
-    checks::wait_full_isr(&test.cluster, std::slice::from_ref(&test.tp));
-    test.cluster.stop_broker(0);
-    let second = test.volume();
-    test.cluster.brokers[0].set_log_dirs(&[first]);
-    test.cluster.start_broker(0);
-    checks::wait_full_isr(&test.cluster, std::slice::from_ref(&test.tp));
-    test.cluster.stop_broker(1);
-    test.cluster.world.run_for(SECOND);
-    test.cluster.stop_broker(0);
-    test.cluster.brokers[0].set_log_dirs(&VOLUMES);
-    test.start_and_remove_duplicate(second);
-    test.start_and_assert_offline();
-    accept_loss(&test.cluster, &test.tp);
-    test.finish();
+    for has_later_metadata in [false, true] {
+        let mut cluster = Cluster::new(11, &ClusterSpec::default());
+        cluster.brokers[0].set_log_dirs(&VOLUMES);
+        let mut test = Fixture::new(cluster, &[1, 2], "1");
+        test.produce();
+        test.cluster.stop_broker(0);
+        let first = test.volume();
+        let others: Vec<&str> = VOLUMES.into_iter().filter(|volume| *volume != first).collect();
+        test.cluster.brokers[0].set_log_dirs(&others);
+        test.cluster.start_broker(0);
+        checks::wait_full_isr(&test.cluster, std::slice::from_ref(&test.tp));
+        test.cluster.stop_broker(0);
+        let second = test.volume();
+        test.cluster.brokers[0].set_log_dirs(&[first]);
+        test.cluster.start_broker(0);
+        checks::wait_full_isr(&test.cluster, std::slice::from_ref(&test.tp));
+        test.cluster.stop_broker(1);
+        test.cluster.world.run_for(SECOND);
+        test.cluster.stop_broker(0);
+        if has_later_metadata {
+            test.cluster.brokers[0].set_log_dirs(&others);
+            test.start_and_assert_offline();
+            test.cluster.stop_broker(0);
+            // The internal partitions have two logs as well, and the operator keeps the ones that were used last.
+            on_disk(&test.cluster, &test.cluster.brokers[0], async move {
+                for entry in fs::list_dir(first.as_ref()).await?.iter().filter(|entry| entry.name.starts_with("__")) {
+                    fs::remove_dir_all(format!("{first}/{}", entry.name).as_ref()).await?;
+                }
+                Ok(())
+            });
+        }
+        test.cluster.brokers[0].set_log_dirs(&VOLUMES);
+        test.start_and_remove_duplicate(second);
+        test.start_and_assert_offline();
+        accept_loss(&test.cluster, &test.tp);
+        test.finish();
+    }
 }
 
 /// The log is replaced in a directory that the broker has used before, or in a new one.
@@ -497,6 +515,27 @@ fn log_on_a_returning_volume_does_not_truncate_a_newer_replica() {
 }
 
 #[test]
+fn records_under_a_mount_point_are_recovered_by_unmounting_the_volume_again() {
+    let mut test = Fixture::new(Cluster::new(15, &ClusterSpec::default()), &[1, 2], "1");
+    test.produce();
+    test.cluster.stop_broker(0);
+    unmount(&test.cluster, &test.cluster.brokers[0], LOG_DIR);
+    test.cluster.start_broker(0);
+    checks::wait_full_isr(&test.cluster, std::slice::from_ref(&test.tp));
+    test.cluster.stop_broker(1);
+    test.cluster.world.run_for(2 * SECOND);
+    test.cluster.stop_broker(0);
+    on_disk(&test.cluster, &test.cluster.brokers[0], fs::rename(LOG_DIR.as_ref(), "/hidden".as_ref()));
+    mount(&test.cluster, &test.cluster.brokers[0], LOG_DIR);
+    test.cluster.start_broker(1);
+    test.start_and_assert_offline();
+    test.cluster.stop_broker(0);
+    unmount(&test.cluster, &test.cluster.brokers[0], LOG_DIR);
+    on_disk(&test.cluster, &test.cluster.brokers[0], fs::rename("/hidden".as_ref(), LOG_DIR.as_ref()));
+    test.finish();
+}
+
+#[test]
 fn operator_accepts_the_loss_of_the_only_copy() {
     for missing in [LOG_DIR, "/data/orders-0"] {
         let mut test = Fixture::new(Cluster::new(3, &ClusterSpec::default()), &[1], "1");
@@ -537,6 +576,32 @@ fn sole_controller_without_its_volume_founds_no_cluster_while_brokers_know_one()
         assert!(test.cluster.brokers.iter().all(|broker| !broker.is_dead()));
         test.cluster.crash_controller(0, Crash::Kill);
         mount(&test.cluster, &test.cluster.controllers[0], LOG_DIR);
+        test.finish();
+    }
+}
+
+/// Only the last voter is contacted by a broker, and it restarts before the others are up.
+#[test]
+fn controllers_without_their_volumes_remember_that_a_cluster_exists() {
+    for controllers in [1, 3] {
+        let cluster = Cluster::new(14, &ClusterSpec { controllers, ..ClusterSpec::default() });
+        let mut test = Fixture::new(cluster, &[1, 2], "1");
+        test.produce();
+        for number in 0..controllers {
+            test.cluster.crash_controller(number, Crash::Kill);
+            unmount(&test.cluster, &test.cluster.controllers[number], LOG_DIR);
+        }
+        test.cluster.start_controller(controllers - 1);
+        test.cluster.world.run_for(5 * SECOND);
+        (0..2).for_each(|broker| test.cluster.crash_broker(broker, Crash::Kill));
+        test.cluster.crash_controller(controllers - 1, Crash::PowerLoss);
+        (0..controllers).for_each(|number| test.cluster.start_controller(number));
+        test.cluster.world.run_for(5 * SECOND);
+        assert_eq!(test.cluster.active_controller(), None);
+        for number in 0..controllers {
+            test.cluster.crash_controller(number, Crash::Kill);
+            mount(&test.cluster, &test.cluster.controllers[number], LOG_DIR);
+        }
         test.finish();
     }
 }

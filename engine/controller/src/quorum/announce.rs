@@ -7,10 +7,11 @@
 //! such need, so they never send this message to each other once their log has a cluster ID.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::io;
 
 use bytes::Bytes;
 use sakia_io::sync::select::either;
-use sakia_io::{now, sleep};
+use sakia_io::{fs, now, sleep};
 use sakia_metadata::feature::FormatLevel;
 use sakia_protocol::ids::BrokerId;
 use serde::{Deserialize, Serialize};
@@ -27,6 +28,10 @@ use crate::node_types::ProposeError;
 use crate::peers::{PeerDecodeError, PeerMessage};
 use crate::raft_types::raft_id;
 use crate::restored_image::LogOrigin;
+
+/// An empty file next to the metadata log. It records that a cluster existed while this log was empty, because the
+/// nodes that showed this may be down at the next start.
+const CLUSTER_EXISTS_FILE: &str = "cluster-exists";
 
 /// A controller's description of itself. The field names are part of the wire format, as are those of the response.
 #[derive(Serialize, Deserialize)]
@@ -46,10 +51,10 @@ struct Announcement {
 #[derive(Serialize, Deserialize)]
 struct AnnouncementResponse {
     cluster: String,
-    /// Whether a leader has ever appended to the responder's log. After a restart, the responder may not know its
-    /// cluster ID until a quorum has formed.
-    #[serde(default)]
-    has_entries: bool,
+    /// Whether a leader has ever appended to the responder's log, or the responder has other evidence of a cluster.
+    /// After a restart, the responder may not know its cluster ID until a quorum has formed.
+    #[serde(default, rename = "has_entries")]
+    knows_of_cluster: bool,
     /// The endpoints of the voters, starting with the leader's if it is known.
     voters: Vec<Endpoint>,
     /// `None` unless the responder is the active controller.
@@ -96,6 +101,11 @@ impl Controller {
         if self.0.voters.is_founding() {
             self.found_quorum(&mut announcer).await;
         }
+        if self.0.voters.knows_of_cluster()
+            && let Err(error) = fs::replace_file(&self.0.config.dir.join(CLUSTER_EXISTS_FILE), Vec::new()).await
+        {
+            warn!(%error, "failed to record that a cluster exists; after a restart, this node may found another one");
+        }
         let mut warn_at = Some(now() + LEADER_SEARCH_WARNING_DELAY);
         loop {
             if self.0.raft.is_leader() {
@@ -121,13 +131,21 @@ impl Controller {
     /// Prevents this node from founding a quorum, because `evidence` shows that its cluster exists already.
     pub(crate) fn forbid_founding(&self, evidence: &str) {
         if self.0.voters.is_founding() {
-            self.0.voters.end_founding();
+            self.0.voters.forbid_founding();
             warn!(
                 "the metadata log is empty, but {evidence}; waiting for its other controllers instead of founding a \
                  second cluster. If there are none, mount the volume of metadata.log.dir and restart this node, or see \
                  docs/operations/controllers.md"
             );
         }
+    }
+
+    /// Prevents this node from founding a quorum if an earlier process has found that its cluster exists.
+    pub(crate) async fn load_cluster_evidence(&self) -> io::Result<()> {
+        if fs::exists(&self.0.config.dir.join(CLUSTER_EXISTS_FILE)).await? {
+            self.forbid_founding("an earlier start of this node has found that its cluster exists");
+        }
+        Ok(())
     }
 
     /// Initializes an empty log with the initial voters, unless a cluster turns out to exist already.
@@ -167,7 +185,7 @@ impl Controller {
                 warn!(
                     voters = ?pending,
                     "the metadata log is empty, and a new cluster is founded only when all initial voters have \
-                     reported an empty log; start these voters, or correct their addresses"
+                     reported an empty log; start these voters, or check their addresses and their warnings"
                 );
             }
             sleep(ANNOUNCE_INTERVAL).await;
@@ -211,7 +229,9 @@ impl Controller {
                 continue;
             };
             if response.cluster.is_empty() {
-                if voters.is_founding() && !response.has_entries {
+                if response.knows_of_cluster {
+                    announcer.empty_logs.remove(&endpoint);
+                } else if voters.is_founding() {
                     announcer.empty_logs.insert(endpoint);
                 }
                 continue;
@@ -279,7 +299,8 @@ impl Controller {
         let status = if is_own_cluster { self.accept(request) } else { None };
         // The entry at index 0 only lists the initial voters.
         let has_entries = self.last_index(self.0.config.node_id).is_some_and(|index| index.get() > 0);
-        Ok(encode(&AnnouncementResponse { cluster, has_entries, voters: self.voter_endpoints(), status }))
+        let knows_of_cluster = has_entries || self.0.voters.knows_of_cluster();
+        Ok(encode(&AnnouncementResponse { cluster, knows_of_cluster, voters: self.voter_endpoints(), status }))
     }
 
     fn accept(&self, request: Announcement) -> Option<MemberStatus> {

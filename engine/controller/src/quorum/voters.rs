@@ -150,6 +150,8 @@ struct PeerState {
     leader_endpoint: Option<Endpoint>,
     /// The cluster ID that another controller reported while this node's log had none.
     reported_cluster_id: Option<String>,
+    /// Whether a broker or a file has shown that a cluster exists, while this node's log was empty.
+    is_founding_forbidden: bool,
     /// The members that are tried at their configured address, because the recorded one failed.
     use_configured_address: BTreeSet<BrokerId>,
     /// The time of the last warning of each kind about each member.
@@ -216,6 +218,17 @@ impl Voters {
 
     pub(crate) fn end_founding(&self) {
         self.is_founding.send_replace(false);
+    }
+
+    pub(crate) fn forbid_founding(&self) {
+        self.state.borrow_mut().is_founding_forbidden = true;
+        self.end_founding();
+    }
+
+    /// Returns whether anything other than this node's own log shows that a cluster exists.
+    pub(crate) fn knows_of_cluster(&self) -> bool {
+        let state = self.state.borrow();
+        state.is_founding_forbidden || state.reported_cluster_id.is_some()
     }
 
     /// Waits until this node has founded a quorum or knows that it will not.

@@ -111,8 +111,9 @@ const OFFLINE_PARTITIONS: Check = check(
     "offline_partitions",
     Severity::Unhealthy,
     "Partitions have no leader",
-    "Start the brokers of their replicas, with all their volumes mounted. If the data is gone for good, accept the \
-     loss with `sakia cluster elect --unclean`.",
+    "Start the brokers of their replicas, with all their volumes mounted. If a broker last ran without a volume, its \
+     latest records are under the mount point: start it that way again until the other replicas are in sync. If the \
+     data is gone for good, accept the loss with `sakia cluster elect --unclean`.",
 );
 const UNDER_MIN_ISR: Check = check(
     "under_min_isr_partitions",
