@@ -412,9 +412,10 @@ mutation_tests! {
         DropTombstoneAtOnce within 20 seeds of Targeted(compaction_scenarios::transactions),
         expected_failures [KEY_RETURNED, TOMBSTONE_LOST];
 
+    // The checkers read a swap file in place of its segments, so one that is left behind also shows obsolete records.
     detects_skipped_swap_recovery:
         SkipSwapRecovery within 60 seeds of Targeted(compaction_scenarios::interrupted_cleaning_of_only_replica),
         expected_failures [
-            VALUE_LOST, KEY_RETURNED, TOMBSTONE_LOST, ENDS_BELOW, "is out of range", "an acknowledged batch was lost"
+            VALUE_LOST, KEY_RETURNED, TOMBSTONE_LOST, ENDS_BELOW, "is out of range", BATCH_LOST, "was not compacted"
         ];
 }
