@@ -117,16 +117,26 @@ struct SelectedController {
     connections: Rc<ControllerConnections>,
     /// Raised when the client fails over to another controller. It stays raised.
     deselected: Signal,
+    /// Like `deselected`, but raised only if the client fails over because this controller has not responded.
+    unresponsive: Signal,
 }
 
 impl SelectedController {
-    /// Waits for `call`, or fails with [`RpcError::Disconnected`] as soon as the client fails over.
-    async fn abort_on_failover<T>(&self, call: impl Future<Output = Result<T, RpcError>>) -> Result<T, RpcError> {
-        match either(call, self.deselected.wait()).await {
+    fn new(connections: Rc<ControllerConnections>) -> Self {
+        Self { connections, deselected: Signal::new(), unresponsive: Signal::new() }
+    }
+
+    /// Waits for `call`, or fails with [`RpcError::Disconnected`] as soon as `signal` is raised.
+    async fn abort_on<T>(
+        &self,
+        signal: &Signal,
+        call: impl Future<Output = Result<T, RpcError>>,
+    ) -> Result<T, RpcError> {
+        match either(call, signal.wait()).await {
             Either::Left(result) => result,
             Either::Right(()) => {
                 // Waiting clears the signal, so raise it again for the other requests in flight.
-                self.deselected.raise();
+                signal.raise();
                 let ControllerAddress { host, port } = self.connections.address.clone();
                 Err(RpcError::Disconnected { host, port })
             }
@@ -175,7 +185,7 @@ impl ControllerClient {
             configured,
             voters: RefCell::default(),
             cluster_id: RefCell::default(),
-            selected: RefCell::new(SelectedController { connections, deselected: Signal::new() }),
+            selected: RefCell::new(SelectedController::new(connections)),
             failovers: Cell::new(0),
             unanswered: Cell::new(0),
         }
@@ -231,7 +241,7 @@ impl ControllerClient {
     }
 
     fn select(&self, connections: Rc<ControllerConnections>) {
-        self.selected.replace(SelectedController { connections, deselected: Signal::new() }).deselected.raise();
+        self.selected.replace(SelectedController::new(connections)).deselected.raise();
     }
 
     /// Sends a request to the selected controller. If that controller is inactive or unreachable, selects the next one
@@ -253,7 +263,7 @@ impl ControllerClient {
     {
         let selected = self.selected.borrow().clone();
         let call = selected.connections.peer(channel).call(request, version, timeout);
-        let result = selected.abort_on_failover(call).await;
+        let result = selected.abort_on(&selected.deselected, call).await;
         let is_not_controller = result.as_ref().map(ControllerResponse::is_not_controller);
         self.maybe_fail_over(&selected, channel, is_not_controller);
         let is_refused = channel == Channel::Heartbeat && matches!(is_not_controller, Ok(true));
@@ -266,7 +276,7 @@ impl ControllerClient {
     /// Forwards a client's request frame to the selected controller, in an Envelope if `client` is given.
     ///
     /// # Errors
-    /// The same as for [`Self::call`].
+    /// The same as for [`Self::call`], except that a failover aborts the request only if the controller is unresponsive.
     pub(super) async fn forward(
         &self,
         request: Bytes,
@@ -282,7 +292,9 @@ impl ControllerClient {
                 Some(Err(_)) => Ok(ForwardOutcome::Rejected(ErrorCode::PrincipalDeserializationFailure)),
             }
         };
-        let result = selected.abort_on_failover(exchange).await;
+        // A client's request cannot be repeated once its outcome is unknown. It therefore outlasts the rejections of
+        // other requests during an election, which this controller may still win.
+        let result = selected.abort_on(&selected.unresponsive, exchange).await;
         let is_not_controller = result.as_ref().map(|outcome| match outcome {
             ForwardOutcome::Response(frame) => is_not_controller_frame(prefix, frame).unwrap_or(false),
             ForwardOutcome::NotController => true,
@@ -320,6 +332,9 @@ impl ControllerClient {
             let next = &candidates[position.map_or(0, |position| (position + 1) % candidates.len())];
             if !Rc::ptr_eq(next, &used.connections) {
                 self.select(next.clone());
+                if is_not_controller.is_err() {
+                    used.unresponsive.raise();
+                }
             }
         }
     }

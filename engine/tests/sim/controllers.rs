@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use sakia_io::sim::{Crash, World, sample_seeds};
+use sakia_protocol::messages::create_topics::{CreatableTopic, CreateTopicsRequest};
 
 use crate::checks;
 use crate::client::KafkaClient;
@@ -33,6 +34,25 @@ fn topic_creation_resumes_within_seconds_of_controller_failover() {
         create(&cluster, next, Duration::from_secs(1));
     }
     checks::finish(&mut cluster, &History::new(), &[]);
+}
+
+#[test]
+fn admin_request_during_an_election_succeeds_without_a_retry() {
+    let mut cluster = Cluster::started(3, &ClusterSpec { controllers: 3, ..ClusterSpec::default() });
+    for delay_ms in (100..1500).step_by(150) {
+        cluster.world.run_for(Duration::from_secs(2));
+        let active = cluster.active_controller().expect("a controller should be active");
+        cluster.crash_controller(active, Crash::Kill);
+        cluster.world.run_for(Duration::from_millis(delay_ms));
+        let name = format!("after-{delay_ms}-ms");
+        let topic = CreatableTopic { name, num_partitions: 1, replication_factor: 1, ..Default::default() };
+        let request = CreateTopicsRequest { topics: vec![topic], timeout_ms: 30_000, validate_only: false };
+        let kafka = KafkaClient::new("admin", &cluster.hosts());
+        let call = async move { kafka.any_peer().call(&request, 7, Duration::from_secs(10)).await.unwrap() };
+        let response = cluster.world.block_on(&cluster.client_machine, Duration::from_secs(10), call).unwrap();
+        assert_eq!(response.topics[0].error_code, 0, "{:?}", response.topics[0]);
+        cluster.start_controller(active);
+    }
 }
 
 #[test]
