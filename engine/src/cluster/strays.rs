@@ -262,17 +262,26 @@ impl StrayCleaner {
         let seen = log_dir.at_startup.metadata_checkpoint.map(|checkpoint| checkpoint.index);
         for (dir, &topic_id) in &log_dir.at_startup.topic_ids {
             let key = TopicIdPartition { topic_id, partition: dir.partition };
-            if is_removed_replica(image, &self.context.config, &key, seen) {
+            let is_stray = is_stray(image, &self.context.dynamic_config.current(), dir, topic_id);
+            let result = if is_removed_replica(image, &self.context.config, &key, seen) {
                 info!(dir = dir.name(), "deleting the log of a replica that was moved to another broker");
-                delete_partition(&log_dir.path, dir, random_u64()).await?;
-                log_dir.on_dir_removed(dir);
-            } else if is_stray(image, &self.context.dynamic_config.current(), dir, topic_id) {
+                delete_partition(&log_dir.path, dir, random_u64()).await.inspect(|()| log_dir.on_dir_removed(dir))
+            } else if is_stray {
                 let retention_days = STRAY_RETENTION.as_secs() / 86_400;
                 warn!(
                     dir = dir.name(), %topic_id, retention_days,
                     "marking partition as stray because it is not assigned to this broker"
                 );
-                mark_stray(&log_dir.path, dir, wall_clock_ms()).await?;
+                mark_stray(&log_dir.path, dir, wall_clock_ms()).await
+            } else {
+                continue;
+            };
+            match result {
+                // A longer name may need space. No shard opens a stray log, so it can wait for the next startup.
+                Err(error) if is_stray && log_dir.full.raise_on(&error) => {
+                    warn!(dir = dir.name(), %error, "failed to rename a stray partition directory; keeping it");
+                }
+                result => result?,
             }
         }
         Ok(())

@@ -215,6 +215,30 @@ fn directory_of_topic_deleted_while_down_becomes_stray_and_expires() {
     assert_eq!(list_log_dir(&cluster, 1, "orders"), ["orders-0"]);
 }
 
+#[test]
+fn broker_starts_although_its_disk_is_too_full_to_rename_a_stray_directory() {
+    let mut cluster = Cluster::started(5, &ClusterSpec::default());
+    create(&cluster, "orders");
+    create(&cluster, "kept");
+    let kept = ("kept".to_owned(), 0);
+    checks::wait_full_isr(&cluster, &[("orders".to_owned(), 0), kept.clone()]);
+    cluster.crash_broker(1, Crash::Kill);
+    let kafka = KafkaClient::new("admin", &cluster.hosts());
+    let deleting = async move { kafka.delete_topic("orders").await };
+    cluster.world.block_on(&cluster.client_machine, MINUTE, deleting).expect("topic deletion timed out");
+    // Error 28 is `ENOSPC`.
+    cluster.brokers[1].machine.disk().fail_writes(DiskFault::all().on("-stray").with(28));
+    cluster.start_broker(1);
+    cluster.world.run_for(Duration::from_secs(20));
+    checks::wait_full_isr(&cluster, std::slice::from_ref(&kept));
+    assert_eq!(list_log_dir(&cluster, 1, "orders"), ["orders-0"]);
+
+    cluster.brokers[1].machine.disk().heal();
+    restart(&mut cluster, 1);
+    cluster.world.run_for(Duration::from_secs(20));
+    assert!(list_log_dir(&cluster, 1, "orders")[0].ends_with("-stray"));
+}
+
 /// Copies a directory recursively.
 pub fn copy_dir(cluster: &Cluster, machine: &Machine, from: &'static str, to: &'static str) {
     let copying = async move {

@@ -84,7 +84,8 @@ pub struct DiskControl {
 }
 
 impl DiskControl {
-    /// Makes writes, truncations and file replacements fail. A failed write may be partially applied.
+    /// Makes writes, truncations and file replacements fail. A failed write may be partially applied. A rename
+    /// fails if only its new name matches the fault.
     pub fn fail_writes(&self, fault: DiskFault) {
         self.with(|disk| disk.write_fault = Some(fault));
     }

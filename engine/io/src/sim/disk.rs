@@ -326,6 +326,9 @@ impl Disk {
         if to != from && to.starts_with(from) {
             return Err(os_error(libc::EINVAL));
         }
+        if self.write_fault.as_ref().is_some_and(|fault| !from.to_string_lossy().contains(&fault.path_contains)) {
+            injected_error(&mut self.write_fault, Some(&to.to_string_lossy().into_owned())).map_or(Ok(()), Err)?;
+        }
         let (from_dir, from_name) = self.parent_and_name(from)?;
         let (to_dir, to_name) = self.parent_and_name(to)?;
         if let Some(replaced) = self.dirs[&to_dir].get(&to_name).copied() {
