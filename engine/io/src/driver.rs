@@ -147,13 +147,13 @@ pub enum Op {
 }
 
 /// A path-based file system call.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub enum FsCall {
     /// Reads a whole file. Returns `Content`.
     ReadFile(PathBuf),
     /// Replaces a file atomically, even across a power loss: writes `<name>.new`, syncs it, renames it and syncs the
     /// directory. Returns `Done`.
-    ReplaceFile(PathBuf, Vec<u8>),
+    ReplaceFile(PathBuf, Bytes),
     /// Renames a file or directory. The rename is durable only after `SyncDir` on the affected directories. Returns
     /// `Done`.
     Rename {

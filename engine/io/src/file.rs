@@ -12,6 +12,7 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 
+use crate::descriptors::{NO_DESCRIPTOR, NO_DESCRIPTOR_OR_MEMORY, retry_while_exhausted};
 use crate::driver::{Handle, InFlightGuard, Op, Outcome};
 use crate::executor::current;
 use crate::limits::READ_BYTES_MAX;
@@ -49,17 +50,19 @@ fn expect_done(outcome: Outcome) -> io::Result<()> {
 }
 
 impl File {
-    /// Opens the file at `path`.
+    /// Opens the file at `path`, waiting for a free file descriptor if there is none.
     ///
     /// # Errors
     /// Returns the OS error, or `IsADirectory` if `path` is a directory.
     pub async fn open(path: &Path, options: OpenOptions) -> io::Result<File> {
-        match submit(Op::Open { path: path.to_owned(), options }).await {
-            Outcome::Opened(number) => {
-                Ok(File { handle: Handle::new(number?, &current()), writes: Rc::new(RefCell::new(Vec::new())) })
+        let attempt = || async {
+            match submit(Op::Open { path: path.to_owned(), options }).await {
+                Outcome::Opened(number) => number,
+                _ => unreachable!("open must complete with Outcome::Opened"),
             }
-            _ => unreachable!("open must complete with Outcome::Opened"),
-        }
+        };
+        let number = retry_while_exhausted(NO_DESCRIPTOR_OR_MEMORY, attempt).await?;
+        Ok(File { handle: Handle::new(number, &current()), writes: Rc::new(RefCell::new(Vec::new())) })
     }
 
     /// Returns the file size in bytes.
@@ -162,7 +165,9 @@ impl File {
     pub async fn truncate(&self, len: u64) -> io::Result<()> {
         let beyond = self.writes.borrow().iter().find(|write| write.end > len).cloned();
         assert!(beyond.is_none(), "truncation to {len} while a write of {beyond:?} is in flight");
-        expect_done(submit(Op::Truncate { file: self.handle.clone(), len }).await)
+        // The driver passes a duplicate of the descriptor to the blocking pool.
+        let attempt = || async { expect_done(submit(Op::Truncate { file: self.handle.clone(), len }).await) };
+        retry_while_exhausted(NO_DESCRIPTOR, attempt).await
     }
 
     /// Preallocates disk space up to `len` without changing the file size.

@@ -1,10 +1,12 @@
 //! Path-based file system operations: atomic replacement of small files, directory listing and syncing, and locks.
 //!
-//! Every call runs on the blocking pool, so none of them belongs on the data path.
+//! Every call runs on the blocking pool, so none of them belongs on the data path. A call that finds no free file
+//! descriptor waits for one.
 
 use std::io;
 use std::path::{Path, PathBuf};
 
+use crate::descriptors::{NO_DESCRIPTOR, NO_DESCRIPTOR_OR_MEMORY, retry_while_exhausted};
 use crate::driver::{FsCall, FsResponse, Handle, Op, Outcome};
 use crate::executor::current;
 use crate::operation::submit;
@@ -43,10 +45,14 @@ pub fn is_disk_full(error: &io::Error) -> bool {
 }
 
 async fn call(call: FsCall) -> io::Result<FsResponse> {
-    match submit(Op::Fs(call)).await {
-        Outcome::Fs(response) => response,
-        _ => unreachable!("file system call must complete with Outcome::Fs"),
-    }
+    let attempt = || async {
+        match submit(Op::Fs(call.clone())).await {
+            Outcome::Fs(response) => response,
+            _ => unreachable!("file system call must complete with Outcome::Fs"),
+        }
+    };
+    let shortages = if matches!(call, FsCall::SyncDir(_)) { NO_DESCRIPTOR_OR_MEMORY } else { NO_DESCRIPTOR };
+    retry_while_exhausted(shortages, attempt).await
 }
 
 async fn call_expecting_done(request: FsCall) -> io::Result<()> {
@@ -72,7 +78,7 @@ pub async fn read_file(path: &Path) -> io::Result<Vec<u8>> {
 /// # Errors
 /// Returns the OS error of the step that failed. The file then has either its old or its new content.
 pub async fn replace_file(path: &Path, content: Vec<u8>) -> io::Result<()> {
-    call_expecting_done(FsCall::ReplaceFile(path.to_owned(), content)).await
+    call_expecting_done(FsCall::ReplaceFile(path.to_owned(), content.into())).await
 }
 
 /// Returns the path of the temporary file that [`replace_file`] writes.

@@ -14,6 +14,7 @@
 //! simulation can therefore be replayed from its seed. `unsafe` is allowed only in `memory` and `linux`.
 
 mod blocking;
+mod descriptors;
 mod disk_progress;
 pub mod driver;
 mod executor;

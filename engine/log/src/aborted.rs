@@ -171,10 +171,7 @@ impl Log {
             let _maintenance = self.0.maintenance_lock.lock().await;
             let is_unchanged = self.0.state.borrow().missing_txn_index(base).as_ref() == Some(missing);
             if is_unchanged && self.check_open().is_ok() {
-                match self.offline_on_error(store_rebuilt(&self.0.dir, base..end, &index, &replay).await) {
-                    Ok(()) | Err(LogError::DiskFull(_)) => {}
-                    Err(error) => return Err(error),
-                }
+                self.warn_if_index_not_stored(store_rebuilt(&self.0.dir, base..end, &index, &replay).await);
             }
         }
         Ok(index)

@@ -11,14 +11,10 @@ use thiserror::Error;
 use crate::producers::ProducerError;
 use crate::tail::TailFull;
 
-/// Linux error numbers for transient resource exhaustion: memory, system file table and process file descriptors.
-const ENOMEM: i32 = 12;
-const ENFILE: i32 = 23;
-const EMFILE: i32 = 24;
-
-/// Returns whether the error is a transient shortage of memory or file descriptors rather than a disk failure.
+/// Returns whether the error is a transient shortage of memory rather than a disk failure. A shortage of file descriptors
+/// is never an error, because `sakia_io` waits for one.
 pub fn is_resource_exhausted(error: &io::Error) -> bool {
-    matches!(error.raw_os_error(), Some(ENOMEM | ENFILE | EMFILE))
+    error.kind() == ErrorKind::OutOfMemory
 }
 
 /// The reason that a leader append was rejected. The log is unchanged.

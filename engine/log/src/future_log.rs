@@ -23,7 +23,6 @@ use crate::cleaner::SegmentWriter;
 use crate::limits::SCAN_BYTES;
 use crate::log_dir::{DELETE_SUFFIX, PartitionDir, list_dirs, read_topic_id, rename_and_remove, suffixed_name};
 use crate::maintenance::remove_segment;
-use crate::open_files::retry_while_exhausted;
 use crate::recovery::create_dir_durably;
 use crate::segment::{FileKind, Position, SegmentStage};
 use crate::{DetachedLog, Journal, Log, RecoveryInfo};
@@ -181,7 +180,7 @@ impl FutureLog {
             true => SwitchError::Aborted(error),
             false => SwitchError::SourceFailed(error),
         })?;
-        retry_while_exhausted(source, || fs::sync_dir(source)).await.map_err(SwitchError::SourceFailed)?;
+        fs::sync_dir(source).await.map_err(SwitchError::SourceFailed)?;
         (log.dir, log.has_journal_entries) = (self.log_dir.join(self.partition.name()), false);
         promote(&self.log_dir, &self.name, &self.partition).await.map_err(SwitchError::DestinationFailed)?;
         Ok(original)
@@ -274,7 +273,7 @@ fn stable_segments(log: &Log) -> Vec<(Offset, CopiedSegment)> {
 
 async fn promote(log_dir: &Path, name: &str, partition: &PartitionDir) -> io::Result<()> {
     fs::rename(&log_dir.join(name), &log_dir.join(partition.name())).await?;
-    retry_while_exhausted(log_dir, || fs::sync_dir(log_dir)).await
+    fs::sync_dir(log_dir).await
 }
 
 /// The file that marks a copy as complete. It stays in the log's directory, and supplies the offsets that the

@@ -311,7 +311,7 @@ impl Log {
     /// - [`LogError::Offline`] if the disk fails.
     /// - [`LogError::DiskFull`] if the disk has no space for the log's files.
     /// - [`LogError::TopicIdMismatch`] if the directory belongs to another topic.
-    /// - [`LogError::Unreadable`] if memory or file descriptors are exhausted.
+    /// - [`LogError::Unreadable`] if memory is exhausted.
     /// - [`LogError::DataLoss`] if records are missing that the last shutdown cannot explain. Nothing is modified (R3).
     /// - [`LogError::Corrupt`] if a file cannot have been written by Sakia. Other corruption is repaired.
     pub async fn open(

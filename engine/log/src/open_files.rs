@@ -5,17 +5,11 @@
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
-use std::io;
-use std::path::Path;
-use std::time::Duration;
 
-use sakia_io::{Backoff, File, sleep};
+use sakia_io::File;
 use sakia_protocol::ids::Offset;
 
-use crate::{Log, WeakLog, is_resource_exhausted};
-
-const RETRY_BACKOFF_MIN: Duration = Duration::from_millis(10);
-const RETRY_BACKOFF_MAX: Duration = Duration::from_secs(1);
+use crate::{Log, WeakLog};
 
 /// The open segment files of one shard.
 pub struct OpenFiles {
@@ -56,27 +50,5 @@ impl Log {
         self.0.resources.open_files.add(self, base);
         self.mark_active();
         opened
-    }
-}
-
-/// Repeats an operation on `path` for as long as it fails for lack of file descriptors or memory. That is a temporary
-/// condition, often caused by client connections, and must not take a log directory offline.
-pub(super) async fn retry_while_exhausted<T, F: Future<Output = io::Result<T>>>(
-    path: &Path,
-    mut operation: impl FnMut() -> F,
-) -> io::Result<T> {
-    let mut backoff = None;
-    loop {
-        match operation().await {
-            Err(error) if is_resource_exhausted(&error) => {
-                let backoff = backoff.get_or_insert_with(|| {
-                    let path = path.display();
-                    tracing::warn!(%path, %error, "failed to open a file; retrying. Raise `ulimit -n` if this recurs");
-                    Backoff::new(RETRY_BACKOFF_MIN, RETRY_BACKOFF_MAX)
-                });
-                sleep(backoff.next_delay()).await;
-            }
-            result => return result,
-        }
     }
 }

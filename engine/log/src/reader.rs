@@ -13,7 +13,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use bytes::Bytes;
-use sakia_io::{File, LogRateLimiter, OpenOptions, fs, now};
+use sakia_io::{File, LogRateLimiter, OpenOptions, TaskPriority, fs, now, spawn};
 use sakia_protocol::batch::{BatchHeader, HEADER_LEN, HeaderError};
 use sakia_protocol::ids::Offset;
 
@@ -213,6 +213,8 @@ impl Log {
                     }
                     // Boxing keeps the state of a disk read out of every future that only reads the tail.
                     let found = Box::pin(self.read_segment(base, bounds, access)).await;
+                    // The directory of a closed log may belong to another log by now.
+                    self.check_open()?;
                     let is_deleted = self.0.state.borrow().segment(base).is_none();
                     if is_deleted || self.0.state.borrow().rewrites() != rewrites {
                         return Ok(None);
@@ -365,6 +367,7 @@ impl Log {
             Some(file) => file,
             None => {
                 let _opening = self.0.disk_reads.open_lock.lock().await;
+                self.check_open()?;
                 let file = match self.file_of(base)? {
                     Some(file) => file,
                     None => self.open_segment(base).await?,
@@ -400,6 +403,7 @@ impl Log {
 
     /// Loads the indexes of a finalized segment, rebuilding them if they are missing or corrupt.
     async fn load_index(&self, base: Offset, file: &File) -> Result<(), LogError> {
+        let version = SegmentVersion { rewrites: self.0.state.borrow().rewrites(), base };
         let end = self.0.state.borrow().segment(base).map_or(Position::ZERO, |segment| segment.end);
         let read = read_index(&self.0.dir, base, end).await.map_err(|error| self.read_error(base, &error))?;
         let index = match read {
@@ -408,21 +412,40 @@ impl Log {
                 let (rebuilt, corruption) = self.rebuild_index(base, file, end).await?;
                 // An index that stops at corruption serves the batches before it, but is not persisted.
                 if corruption.is_none() {
-                    write_index(&self.0.dir, base, &rebuilt)
-                        .await
-                        .map_err(|error| self.fail("write of the index", &self.segment_path(base), &error))?;
+                    let store = self.clone().store_rebuilt_index(version, end, rebuilt.clone());
+                    spawn(TaskPriority::Background, store).detach();
                 }
                 rebuilt
             }
         };
-        if let Some(segment) = self.0.state.borrow_mut().segment_mut(base) {
+        // After a truncation, a new segment with an index of its own can have the same base offset.
+        if let Some(segment) = self.0.state.borrow_mut().segment_mut(base).filter(|segment| segment.index.is_none()) {
             segment.max_timestamp = index.max_timestamp();
             segment.max_timestamp_known = true;
-            if segment.index.is_none() {
-                segment.index = Some(index);
-            }
+            segment.index = Some(index);
         }
         Ok(())
+    }
+
+    /// Writes a rebuilt index, unless its segment has been deleted or rewritten, or the log closed, in the meantime.
+    ///
+    /// This needs a task of its own, because a reader may be cancelled and may hold the maintenance lock.
+    async fn store_rebuilt_index(self, version: SegmentVersion, end: Position, index: SegmentIndex) {
+        let _maintenance = self.0.maintenance_lock.lock().await;
+        let is_unchanged = {
+            let state = self.0.state.borrow();
+            state.rewrites() == version.rewrites && state.segment(version.base).is_some_and(|it| it.end == end)
+        };
+        if is_unchanged && self.check_open().is_ok() {
+            self.warn_if_index_not_stored(write_index(&self.0.dir, version.base, &index).await);
+        }
+    }
+
+    /// Logs a failed write of a rebuilt index. The log stays online, because the index can be rebuilt again.
+    pub(super) fn warn_if_index_not_stored(&self, written: io::Result<()>) {
+        if let Err(error) = written {
+            tracing::warn!(dir = %self.0.dir.display(), %error, "failed to write a rebuilt index");
+        }
     }
 
     /// Rebuilds a segment's index by scanning its batches. The scan stops at the first corruption, which is also

@@ -23,7 +23,7 @@ impl Log {
     /// Returns the offset after the segment's written data, where normal reads can resume.
     ///
     /// # Errors
-    /// [`LogError::Unreadable`] if memory or file descriptors are exhausted; the caller should retry.
+    /// [`LogError::Unreadable`] if memory is exhausted; the caller should retry.
     /// [`LogError::Closed`] or [`LogError::Offline`] if the log is closed or offline.
     pub async fn salvage_batches(
         &self,

@@ -12,7 +12,6 @@ use std::cell::Cell;
 use sakia_io::{File, OpenOptions, TaskPriority, fs, now, sleep, spawn};
 use sakia_protocol::ids::Offset;
 
-use crate::open_files::retry_while_exhausted;
 use crate::segment::SegmentStage;
 use crate::state::{LogPosition, LogState};
 use crate::write_queue::WritePriority;
@@ -235,7 +234,7 @@ impl Log {
         }
         let path = self.segment_path(base);
         let options = OpenOptions { create: true, direct: true, write: true };
-        let opened = retry_while_exhausted(&path, || File::open(&path, options)).await;
+        let opened = File::open(&path, options).await;
         Ok(self.keep_open(base, opened.map_err(|error| self.on_write_error("open", &path, &error))?))
     }
 
@@ -254,7 +253,7 @@ impl Log {
     }
 
     pub(super) async fn sync_dir(&self) -> Result<(), LogError> {
-        let synced = retry_while_exhausted(&self.0.dir, || fs::sync_dir(&self.0.dir)).await;
+        let synced = fs::sync_dir(&self.0.dir).await;
         synced.map_err(|error| self.fail("sync", &self.0.dir, &error))
     }
 }

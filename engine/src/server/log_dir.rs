@@ -34,7 +34,7 @@ use crate::server::SHUTDOWN_TIMEOUT;
 /// Capacity of the queue of checkpoint requests. Shards wait when it is full. One write completes all queued requests.
 pub(super) const MAX_CHECKPOINT_REQUESTS: usize = 256;
 
-/// Delay before a checkpoint write is retried when the system is out of file descriptors, memory or disk space.
+/// Delay before a checkpoint write is retried when the system is out of memory or disk space.
 const CHECKPOINT_RETRY_BACKOFF: Duration = Duration::from_secs(1);
 
 /// A locked log directory.
@@ -297,10 +297,11 @@ mod tests {
     }
 
     #[test]
-    fn checkpoint_request_completes_after_file_descriptor_exhaustion() {
+    fn checkpoint_request_completes_after_memory_exhaustion() {
         let world = World::new(1);
         let machine = world.machine("broker");
-        machine.disk().fail_writes(DiskFault::next().on("checkpoint").with(24));
+        // Error 12 is `ENOMEM`.
+        machine.disk().fail_writes(DiskFault::next().on("checkpoint").with(12));
         let requester = async {
             let (_log_dir, _task, requester) = start_checkpoint_loop().await;
             let (reply, response) = oneshot();

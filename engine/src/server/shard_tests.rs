@@ -624,8 +624,8 @@ fn failed_log_open_is_retried_while_other_logs_are_served() {
         let topic = TopicImage { id: key.topic_id, name: name.to_owned(), configs: BTreeMap::default(), partitions };
         Event::from(TopicCreated { topic: Arc::new(topic) })
     };
-    // Error 24 is `EMFILE` (too many open files).
-    disk.fail_writes(sakia_io::sim::DiskFault::all().on("/bad-0").with(24));
+    // Error 12 is `ENOMEM`.
+    disk.fail_writes(sakia_io::sim::DiskFault::all().on("/bad-0").with(12));
     harness.run(async move {
         broker.send_image(&[1], &[named(bad, "bad"), named(good, "good")]).await;
         broker.produce(good, 2, Acks::All).await.expect("produce failed");

@@ -138,7 +138,7 @@ impl State {
     }
 
     /// Simulates a crash between any two steps of a file replacement: write, sync, rename and directory sync.
-    fn abandon_replace(&mut self, site: MachineId, shard: usize, path: PathBuf, content: Vec<u8>) {
+    fn abandon_replace(&mut self, site: MachineId, shard: usize, path: PathBuf, content: bytes::Bytes) {
         match self.random.below(4) {
             0 => {}
             1 => {

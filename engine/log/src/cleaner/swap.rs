@@ -17,7 +17,6 @@ use sakia_protocol::ids::Offset;
 
 use super::filter::CleanedSegment;
 use crate::maintenance::remove_if_exists;
-use crate::open_files::retry_while_exhausted;
 use crate::segment::{FileKind, Position, Segment};
 use crate::state::{LogPosition, LogState};
 use crate::txn_index::{self, TxnIndex};
@@ -60,7 +59,7 @@ pub(crate) async fn complete_swap(dir: &Path, offsets: &Range<Offset>) -> io::Re
     }
     fs::sync_dir(dir).await?;
     fs::rename(&swap_path(dir, offsets), &FileKind::Log.path(dir, offsets.start)).await?;
-    retry_while_exhausted(dir, || fs::sync_dir(dir)).await
+    fs::sync_dir(dir).await
 }
 
 impl Log {
@@ -80,7 +79,7 @@ impl Log {
         self.check_open()?;
         let (path, swap) = (cleaned_path(dir, offsets.start, FileKind::Log), swap_path(dir, &offsets));
         fs::rename(&path, &swap).await.map_err(|error| self.on_cleaner_error(&swap, &error))?;
-        let completed = retry_while_exhausted(dir, || complete_swap(dir, &offsets)).await;
+        let completed = complete_swap(dir, &offsets).await;
         completed.map_err(|error| self.fail("completion", &swap, &error))?;
         self.0.state.borrow_mut().replace_segments(cleaned);
         self.0.disk_reads.invalidate_all();

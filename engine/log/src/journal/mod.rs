@@ -45,7 +45,6 @@ use crate::commit::{Commit, JournalPin};
 use crate::limits::{JOURNAL_BYPASS_BYTES, JOURNAL_FILES_MAX, JOURNAL_RECORD_BYTES};
 use crate::log_dir::delete_dir;
 use crate::metrics::LogMetrics;
-use crate::open_files::retry_while_exhausted;
 use crate::write_queue::WriteQueue;
 use crate::{DISK_FULL_RETRY_INTERVAL, DiskFullFlag, Log, WeakLog};
 use fence::NextSequence;
@@ -265,7 +264,7 @@ impl Journal {
         let path = dir.join(format!("{:02}.journal", self.files.borrow().count()));
         self.retry_while_disk_full(|| fs::create_dir_all(&dir)).await?;
         let options = OpenOptions { create: true, direct: false, write: true };
-        let file = self.retry_while_disk_full(|| retry_while_exhausted(&path, || File::open(&path, options))).await?;
+        let file = self.retry_while_disk_full(|| File::open(&path, options)).await?;
         self.has_unsynced_dir.set(true);
         Ok(file)
     }
@@ -319,7 +318,7 @@ impl Journal {
         let files = self.files.borrow_mut().take_unsynced();
         if !files.is_empty() && self.has_unsynced_dir.replace(false) {
             for dir in [&self.dir(), &self.log_dir] {
-                retry_while_exhausted(dir, || fs::sync_dir(dir)).await?;
+                fs::sync_dir(dir).await?;
             }
         }
         for file in files {
