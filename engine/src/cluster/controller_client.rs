@@ -117,7 +117,8 @@ struct SelectedController {
     connections: Rc<ControllerConnections>,
     /// Raised when the client fails over to another controller. It stays raised.
     deselected: Signal,
-    /// Like `deselected`, but raised only if the client fails over because this controller has not responded.
+    /// Like `deselected`, but raised only if a heartbeat has timed out. After a refused or closed connection, other
+    /// requests fail by themselves, with an error that shows whether they were sent.
     unresponsive: Signal,
 }
 
@@ -332,7 +333,7 @@ impl ControllerClient {
             let next = &candidates[position.map_or(0, |position| (position + 1) % candidates.len())];
             if !Rc::ptr_eq(next, &used.connections) {
                 self.select(next.clone());
-                if is_not_controller.is_err() {
+                if matches!(is_not_controller, Err(RpcError::TimedOut { .. })) {
                     used.unresponsive.raise();
                 }
             }
