@@ -21,7 +21,7 @@ def test_broker_survives_running_out_of_descriptors(sandbox):
     rng = random.Random(sandbox.seed)
     cluster = ThreeZoneCluster(sandbox).start_all()
     cluster.create_topic("load", PARTITIONS, {"internal.segment.bytes": 20_000})
-    producer = BackgroundProducer(cluster, "load", PARTITIONS, RATE)
+    producer = BackgroundProducer(cluster, "load", PARTITIONS, RATE, config={"batch.size": 8000})
     producer.wait_for_acks(RATE)
 
     # Short shortages interrupt a segment roll between any two of its steps.
