@@ -53,7 +53,7 @@ impl Log {
         &self,
         from: Offset,
         below: Offset,
-        bytes_max: usize,
+        mut bytes_max: usize,
         at_least_one: AtLeastOne,
     ) -> Result<(LogRead, Vec<AbortedTxn>), LogError> {
         loop {
@@ -66,6 +66,8 @@ impl Log {
             if self.0.state.borrow().rewrites() == rewrites {
                 return Ok((read, aborted));
             }
+            // A shorter read is more likely to end before the next swap.
+            bytes_max /= 2;
         }
     }
 

@@ -4,8 +4,8 @@
 //! reads lease the chunk without copying. `segment_reader` supplies the bytes of segment files.
 //!
 //! Nothing at or above the written offset is returned (R1), and a read that overlaps a truncation or a swap of
-//! the cleaner is restarted. Corruption affects only nearby offsets: earlier batches are still returned, and reading
-//! resumes at the next index entry. Cancelling a read is safe and at most leaves a file open.
+//! the cleaner is restarted with half its size limit. Corruption affects only nearby offsets: earlier batches are still
+//! returned, and reading resumes at the next index entry. Cancelling a read is safe and at most leaves a file open.
 
 use std::io;
 use std::ops::Range;
@@ -165,11 +165,13 @@ impl Log {
         self.read_for(Some(reader), ReadBounds { from, below, bytes_max, at_least_one }).await
     }
 
-    async fn read_for(&self, reader: Option<ReaderKind>, bounds: ReadBounds) -> Result<LogRead, LogError> {
+    async fn read_for(&self, reader: Option<ReaderKind>, mut bounds: ReadBounds) -> Result<LogRead, LogError> {
         loop {
             if let Some(read) = self.read_once(reader, bounds).await? {
                 return Ok(read);
             }
+            // A read of many segments might never fit between two swaps of a busy cleaner.
+            bounds.bytes_max /= 2;
         }
     }
 

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use sakia_io::sim::{Crash, Random};
-use sakia_io::{TaskPriority, now, sleep, spawn, wall_clock_ms};
+use sakia_io::{TaskPriority, now, sleep, spawn, timeout, wall_clock_ms};
 use sakia_protocol::batch::{
     BatchBuilder, BatchProducer, BatchRecords, CheckedBatch, Compression, NewRecord, ScanEnd, headers, scan,
 };
@@ -563,6 +563,34 @@ fn readers_see_valid_batches_while_segments_are_swapped() {
             assert_eq!(committed(&read_all(&log).await).len(), 1, "the read cache has no replaced batches");
         });
     }
+}
+
+#[test]
+fn reads_complete_although_segments_are_swapped_faster_than_the_log_can_be_read() {
+    let site = TestMachine::new(1);
+    let disk = site.machine.disk();
+    site.run(async move {
+        let log = open(config(), crashed()).await;
+        for _ in 0..100 {
+            let pairs = format!("a={}", "v".repeat(330));
+            append_in(&log, 0, &keyed_with(from_producer(1, None).transactional(), &pairs, 0)).await;
+        }
+        append_in(&log, 0, &marker(1, TxnResult::Commit)).await;
+        roll(&log).await;
+        release(&log).await;
+        disk.slow(Duration::from_millis(1));
+        let swapped = log.clone();
+        let _cleaner = spawn(TaskPriority::Background, async move {
+            loop {
+                sleep(Duration::from_millis(10)).await;
+                swapped.0.state.borrow_mut().cleaner.swaps += 1;
+            }
+        });
+        let read = timeout(SECOND, log.read(Offset::ZERO, offset(101), 1 << 20, AtLeastOne::Yes)).await;
+        assert!(!read.expect("the read starved").unwrap().is_empty());
+        let read = timeout(SECOND, log.read_committed(Offset::ZERO, offset(101), 1 << 20, AtLeastOne::Yes)).await;
+        assert!(!read.expect("the read of committed records starved").unwrap().0.is_empty());
+    });
 }
 
 #[test]
