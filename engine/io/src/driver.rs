@@ -13,7 +13,7 @@ use std::fmt;
 use std::io;
 use std::net::SocketAddr;
 use std::ops::Range;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::time::Duration;
@@ -178,6 +178,28 @@ pub enum FsCall {
     SetMountMark(PathBuf),
     /// Checks whether `<dir>/.lock` is marked. Returns `Exists`.
     HasMountMark(PathBuf),
+}
+
+impl FsCall {
+    /// Returns the path that the call works on. For a rename, that is the old path.
+    pub(crate) fn path(&self) -> &Path {
+        match self {
+            Self::ReadFile(path)
+            | Self::ReplaceFile(path, _)
+            | Self::Rename { from: path, .. }
+            | Self::RemoveFile(path)
+            | Self::RemoveDirAll(path)
+            | Self::CreateDirAll(path)
+            | Self::ListDir(path)
+            | Self::SyncDir(path)
+            | Self::SyncFileSystem(path)
+            | Self::Exists(path)
+            | Self::Space(path)
+            | Self::Lock(path)
+            | Self::SetMountMark(path)
+            | Self::HasMountMark(path) => path,
+        }
+    }
 }
 
 #[derive(Debug)]

@@ -12,12 +12,12 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 
-use crate::descriptors::{NO_DESCRIPTOR, NO_DESCRIPTOR_OR_MEMORY, retry_while_exhausted};
 use crate::driver::{Handle, InFlightGuard, Op, Outcome};
 use crate::executor::current;
 use crate::limits::READ_BYTES_MAX;
 use crate::memory::{BLOCK, BlockLease, ReadBuffer, covering_len, offset_in_block};
 use crate::operation::submit;
+use crate::shortages::{WaitFor, retry_while_exhausted};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct OpenOptions {
@@ -50,7 +50,7 @@ fn expect_done(outcome: Outcome) -> io::Result<()> {
 }
 
 impl File {
-    /// Opens the file at `path`, waiting for a free file descriptor if there is none.
+    /// Opens the file at `path`, waiting out a shortage of file descriptors or memory.
     ///
     /// # Errors
     /// Returns the OS error, or `IsADirectory` if `path` is a directory.
@@ -61,7 +61,7 @@ impl File {
                 _ => unreachable!("open must complete with Outcome::Opened"),
             }
         };
-        let number = retry_while_exhausted(NO_DESCRIPTOR_OR_MEMORY, attempt).await?;
+        let number = retry_while_exhausted(WaitFor::DescriptorOrMemory, Some(path), attempt).await?;
         Ok(File { handle: Handle::new(number, &current()), writes: Rc::new(RefCell::new(Vec::new())) })
     }
 
@@ -167,7 +167,7 @@ impl File {
         assert!(beyond.is_none(), "truncation to {len} while a write of {beyond:?} is in flight");
         // The driver passes a duplicate of the descriptor to the blocking pool.
         let attempt = || async { expect_done(submit(Op::Truncate { file: self.handle.clone(), len }).await) };
-        retry_while_exhausted(NO_DESCRIPTOR, attempt).await
+        retry_while_exhausted(WaitFor::Descriptor, None, attempt).await
     }
 
     /// Preallocates disk space up to `len` without changing the file size.

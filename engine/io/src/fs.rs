@@ -6,10 +6,10 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::descriptors::{NO_DESCRIPTOR, NO_DESCRIPTOR_OR_MEMORY, retry_while_exhausted};
 use crate::driver::{FsCall, FsResponse, Handle, Op, Outcome};
 use crate::executor::current;
 use crate::operation::submit;
+use crate::shortages::{WaitFor, retry_while_exhausted};
 
 /// The suffix of the temporary file that [`replace_file`] writes. A file with this suffix at startup is left over from
 /// a crash.
@@ -51,8 +51,11 @@ async fn call(call: FsCall) -> io::Result<FsResponse> {
             _ => unreachable!("file system call must complete with Outcome::Fs"),
         }
     };
-    let shortages = if matches!(call, FsCall::SyncDir(_)) { NO_DESCRIPTOR_OR_MEMORY } else { NO_DESCRIPTOR };
-    retry_while_exhausted(shortages, attempt).await
+    let resources = match call {
+        FsCall::ReadFile(_) | FsCall::ReplaceFile(..) | FsCall::SyncFileSystem(_) => WaitFor::Descriptor,
+        _ => WaitFor::DescriptorOrMemory,
+    };
+    retry_while_exhausted(resources, Some(call.path()), attempt).await
 }
 
 async fn call_expecting_done(request: FsCall) -> io::Result<()> {

@@ -14,7 +14,6 @@
 //! simulation can therefore be replayed from its seed. `unsafe` is allowed only in `memory` and `linux`.
 
 mod blocking;
-mod descriptors;
 mod disk_progress;
 pub mod driver;
 mod executor;
@@ -31,6 +30,7 @@ mod oneshot;
 mod operation;
 mod preflight;
 mod shard;
+mod shortages;
 mod signal;
 #[cfg(feature = "sim")]
 pub mod sim;

@@ -11,8 +11,8 @@ use thiserror::Error;
 use crate::producers::ProducerError;
 use crate::tail::TailFull;
 
-/// Returns whether the error is a transient shortage of memory rather than a disk failure. A shortage of file descriptors
-/// is never an error, because `sakia_io` waits for one.
+/// Returns whether the error is a transient shortage of memory rather than a disk failure. Only reads and writes report
+/// one, because `sakia_io` waits out all other shortages.
 pub fn is_resource_exhausted(error: &io::Error) -> bool {
     error.kind() == ErrorKind::OutOfMemory
 }

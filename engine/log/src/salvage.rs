@@ -42,11 +42,9 @@ impl Log {
         };
         let path = self.segment_path(base);
         let read_error = |error: io::Error| LogError::Unreadable { file: path.clone(), reason: error.to_string() };
-        let file = match File::open(&path, OpenOptions { direct: true, ..OpenOptions::default() }).await {
-            Ok(file) => file,
-            Err(error) if is_resource_exhausted(&error) => return Err(read_error(error)),
+        let Ok(file) = File::open(&path, OpenOptions { direct: true, ..OpenOptions::default() }).await else {
             // The file cannot be opened, so there is nothing to salvage.
-            Err(_) => return Ok(next),
+            return Ok(next);
         };
         drop(opening);
         let (mut offsets, mut len) = (base..next, SCAN_BYTES);

@@ -277,7 +277,7 @@ impl ControllerClient {
     /// Forwards a client's request frame to the selected controller, in an Envelope if `client` is given.
     ///
     /// # Errors
-    /// The same as for [`Self::call`], except that a failover aborts the request only if the controller is unresponsive.
+    /// The same as for [`Self::call`], but a failover aborts the request only if the controller is unresponsive.
     pub(super) async fn forward(
         &self,
         request: Bytes,

@@ -32,7 +32,7 @@ def test_broker_survives_running_out_of_descriptors(sandbox):
             resource.prlimit(pid, resource.RLIMIT_NOFILE, (limit, hard_limit))
             time.sleep(rng.uniform(0, 0.01))
 
-    assert "failed to open a file; retrying" in cluster.log(VICTIM)
+    assert "failed to access a file; retrying" in cluster.log(VICTIM)
     assert "log directory failed" not in cluster.log(VICTIM)
     cluster.wait_until_in_sync(["load"])
     verify_producer(cluster, producer)
