@@ -9,7 +9,7 @@ use std::io;
 use std::ops::Range;
 use std::path::Path;
 
-use sakia_io::fs;
+use sakia_io::{TaskPriority, fs, oneshot, spawn};
 use sakia_protocol::ids::Offset;
 
 use crate::checkpoint::read_or_warn;
@@ -167,16 +167,32 @@ impl Log {
         let stable_end = Some(replay.producers.stable_end(end));
         let index = TxnIndex { stable_end, ..TxnIndex::complete(base, replay.aborted_in(base..end).to_vec()) };
         tracing::info!(%topic, %partition, %base, aborted = index.entries.len(), "rebuilt the transaction index");
-        // A crash can lower the log start offset again, so an index that omits deleted records is not stored. The
-        // caller may hold the maintenance lock, so this must not wait for it.
-        if missing.is_finalized && start <= base && !self.0.maintenance_lock.is_locked() {
-            let _maintenance = self.0.maintenance_lock.lock().await;
-            let is_unchanged = self.0.state.borrow().missing_txn_index(base).as_ref() == Some(missing);
-            if is_unchanged && self.check_open().is_ok() {
-                self.warn_if_index_not_stored(store_rebuilt(&self.0.dir, base..end, &index, &replay).await);
-            }
+        // A crash can lower the log start offset again, so an index that omits deleted records is not stored.
+        if missing.is_finalized && start <= base {
+            // The write has a task of its own, so that it keeps the maintenance lock if the reader is cancelled.
+            let (log, missing, index) = (self.clone(), missing.clone(), index.clone());
+            let (done, finished) = oneshot::<()>();
+            let store = async move {
+                log.store_rebuilt_txn_index(&missing, &index, &replay).await;
+                drop(done);
+            };
+            spawn(TaskPriority::Foreground, store).detach();
+            finished.await;
         }
         Ok(index)
+    }
+
+    /// Writes a rebuilt index, unless its segment has changed or the log is busy or closed.
+    async fn store_rebuilt_txn_index(&self, missing: &MissingIndex, index: &TxnIndex, replay: &Replay) {
+        // The reader may hold the maintenance lock, so this must not wait for it.
+        if self.0.maintenance_lock.is_locked() {
+            return;
+        }
+        let _maintenance = self.0.maintenance_lock.lock().await;
+        let is_unchanged = self.0.state.borrow().missing_txn_index(missing.offsets.start).as_ref() == Some(missing);
+        if is_unchanged && self.check_open().is_ok() {
+            self.warn_if_index_not_stored(store_rebuilt(&self.0.dir, missing.offsets.clone(), index, replay).await);
+        }
     }
 
     /// Writes the index file of a segment that is not finalized yet, if it needs one.

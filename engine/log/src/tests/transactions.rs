@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use sakia_io::sim::{Crash, Random};
+use sakia_io::{TaskPriority, fs, sleep, spawn};
 use sakia_protocol::batch::{BatchBuilder, BatchProducer, CheckedBatch, Compression, NewRecord, headers};
 use sakia_protocol::ids::Offset;
 use sakia_protocol::transaction::TransactionVersion::{V1, V2};
@@ -245,6 +246,34 @@ fn missing_or_corrupt_index_is_rebuilt_from_the_log() {
 }
 
 #[test]
+fn index_of_a_cancelled_reader_is_not_stored_after_a_reset() {
+    let name = format!("{:020}.txnindex", 2);
+    for delay in (0..100).map(|step| Duration::from_micros(50) * step) {
+        let machine = TestMachine::new(1);
+        let (disk, path) = (machine.machine.disk(), TestMachine::path(&name));
+        machine.run(async move {
+            let log = open(small_segments(), crashed()).await;
+            write_spanning_transaction(&log).await;
+            log.close().await.unwrap();
+            fs::remove_file(&path).await.unwrap();
+            let log = open(small_segments(), closed()).await;
+            let reader = log.clone();
+            let read = async move { reader.aborted_transactions(offset(0)..offset(9)).await };
+            let read = spawn(TaskPriority::Foreground, read);
+            sleep(delay).await;
+            // The last operation that the reader starts outlasts the reset.
+            disk.slow(Duration::from_secs(1));
+            sleep(Duration::from_millis(10)).await;
+            drop(read);
+            disk.heal();
+            log.truncate_fully_and_start_at(offset(100)).await.unwrap();
+            sleep(Duration::from_secs(5)).await;
+        });
+        assert!(!machine.names().contains(&name), "after {delay:?}");
+    }
+}
+
+#[test]
 fn search_stops_at_the_first_segment_that_leaves_no_transaction_of_the_range_open() {
     let machine = TestMachine::new(1);
     machine.run(async {
@@ -312,7 +341,7 @@ async fn step(log: Log, history: &Shared<History>, random: &mut Random) -> Log {
         }
         3 => {
             while !log.prepare_detach() {
-                sakia_io::sleep(Duration::from_millis(1)).await;
+                sleep(Duration::from_millis(1)).await;
             }
             let resources = log.0.resources.clone();
             return log.detach().attach(resources);
