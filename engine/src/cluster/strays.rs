@@ -29,7 +29,7 @@ use sakia_io::{fs, random_u64, sleep, wall_clock_ms};
 use sakia_log::DISK_FULL_RETRY_INTERVAL;
 use sakia_log::checkpoint::{METADATA_SEEN_FILE, MetadataCheckpoint};
 use sakia_log::inventory::{self, Inventory};
-use sakia_log::log_dir::{PartitionDir, delete_partition, mark_stray, strays};
+use sakia_log::log_dir::{PartitionDir, delete_partition, delete_partition_in_place, mark_stray, strays};
 use sakia_metadata::Image;
 use sakia_protocol::ids::{MetadataIndex, TopicId, TopicIdPartition};
 use tracing::{error, info, warn};
@@ -262,26 +262,28 @@ impl StrayCleaner {
         let seen = log_dir.at_startup.metadata_checkpoint.map(|checkpoint| checkpoint.index);
         for (dir, &topic_id) in &log_dir.at_startup.topic_ids {
             let key = TopicIdPartition { topic_id, partition: dir.partition };
-            let is_stray = is_stray(image, &self.context.dynamic_config.current(), dir, topic_id);
-            let result = if is_removed_replica(image, &self.context.config, &key, seen) {
+            if is_removed_replica(image, &self.context.config, &key, seen) {
                 info!(dir = dir.name(), "deleting the log of a replica that was moved to another broker");
-                delete_partition(&log_dir.path, dir, random_u64()).await.inspect(|()| log_dir.on_dir_removed(dir))
-            } else if is_stray {
+                match delete_partition(&log_dir.path, dir, random_u64()).await {
+                    // The metadata checkpoint advances only afterwards, so a startup after a crash gets here again.
+                    Err(error) if fs::is_disk_full(&error) => delete_partition_in_place(&log_dir.path, dir).await?,
+                    deleted => deleted?,
+                }
+                log_dir.on_dir_removed(dir);
+            } else if is_stray(image, &self.context.dynamic_config.current(), dir, topic_id) {
                 let retention_days = STRAY_RETENTION.as_secs() / 86_400;
                 warn!(
                     dir = dir.name(), %topic_id, retention_days,
                     "marking partition as stray because it is not assigned to this broker"
                 );
-                mark_stray(&log_dir.path, dir, wall_clock_ms()).await
-            } else {
-                continue;
-            };
-            match result {
-                // A longer name may need space. No shard opens a stray log, so it can wait for the next startup.
-                Err(error) if is_stray && log_dir.full.raise_on(&error) => {
-                    warn!(dir = dir.name(), %error, "failed to rename a stray partition directory; keeping it");
+                match mark_stray(&log_dir.path, dir, wall_clock_ms()).await {
+                    // A longer name may need space. The rename can wait until the name is needed or the next startup.
+                    Err(error) if log_dir.full.raise_on(&error) => {
+                        warn!(dir = dir.name(), %error, "failed to rename a stray partition directory; keeping it");
+                        log_dir.add_unmarked_stray(dir);
+                    }
+                    marked => marked?,
                 }
-                result => result?,
             }
         }
         Ok(())

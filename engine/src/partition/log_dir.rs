@@ -61,6 +61,8 @@ pub struct LogDirState {
     pub(crate) deleted_dirs: AtomicU64,
     /// The partition directories in `at_startup` that have been deleted or moved since.
     removed_since_startup: Mutex<BTreeSet<PartitionDir>>,
+    /// The stray directories that still have their live names, because the disk was too full to rename them.
+    unmarked_strays: Mutex<BTreeSet<PartitionDir>>,
     /// How many of the deleted directories no longer have entries in the checkpoint files.
     pub(crate) deleted_dirs_checkpointed: AtomicU64,
     /// Raised while the directory has no space. Only internal topics are appended to meanwhile.
@@ -90,6 +92,7 @@ impl LogDirState {
             deleted_dirs: AtomicU64::new(1),
             deleted_dirs_checkpointed: AtomicU64::new(0),
             removed_since_startup: Mutex::default(),
+            unmarked_strays: Mutex::default(),
             journals: JournalRegistry::default(),
             full: DiskFullFlag::default(),
             failed: Signal::new(),
@@ -101,7 +104,17 @@ impl LogDirState {
         self.deleted_dirs.fetch_add(1, Ordering::AcqRel);
         if self.at_startup.partitions.contains_key(dir) {
             self.removed_since_startup.lock().unwrap_or_else(PoisonError::into_inner).insert(dir.clone());
+            self.unmarked_strays.lock().unwrap_or_else(PoisonError::into_inner).remove(dir);
         }
+    }
+
+    /// Records that a stray directory could not be renamed, so that its log is not opened if it is assigned again.
+    pub(crate) fn add_unmarked_stray(&self, dir: &PartitionDir) {
+        self.unmarked_strays.lock().unwrap_or_else(PoisonError::into_inner).insert(dir.clone());
+    }
+
+    pub(crate) fn is_unmarked_stray(&self, dir: &PartitionDir) -> bool {
+        self.unmarked_strays.lock().unwrap_or_else(PoisonError::into_inner).contains(dir)
     }
 
     /// Returns whether a partition directory existed at startup and has not been removed since.
