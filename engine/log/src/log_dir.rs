@@ -6,7 +6,7 @@
 //! the cluster. In a stray name, `<hex>` is the time of the rename in milliseconds.
 //!
 //! A partition directory is renamed before its files are deleted, so a crash never leaves a partial log under a live
-//! name. The exception is [`delete_partition_in_place`].
+//! name.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -325,25 +325,6 @@ pub struct Checkpoints {
 /// Returns an I/O error if the disk fails. The next startup removes what remains of a renamed directory.
 pub async fn delete_partition(log_dir: &Path, partition: &PartitionDir, unique: u64) -> io::Result<()> {
     rename_and_remove(log_dir, &partition.name(), &suffixed_name(partition, unique, DELETE_SUFFIX)).await
-}
-
-/// Removes a partition directory without the rename of [`delete_partition`], which can need disk space.
-///
-/// A crash can leave part of the log, so the caller must be sure to delete it again at the next startup.
-/// `partition.metadata` is removed last and still identifies such a log.
-///
-/// # Errors
-/// Returns an I/O error if the disk fails.
-pub async fn delete_partition_in_place(log_dir: &Path, partition: &PartitionDir) -> io::Result<()> {
-    let dir = log_dir.join(partition.name());
-    for entry in fs::list_dir(&dir).await? {
-        if !entry.is_dir && entry.name != PARTITION_FILE {
-            fs::remove_file(&dir.join(entry.name)).await?;
-        }
-    }
-    fs::sync_dir(&dir).await?;
-    fs::remove_dir_all(&dir).await?;
-    fs::sync_dir(log_dir).await
 }
 
 /// Removes a directory whose name is never used again. A crash leaves either all of it or nothing under that name.

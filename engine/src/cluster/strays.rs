@@ -29,7 +29,7 @@ use sakia_io::{fs, random_u64, sleep, wall_clock_ms};
 use sakia_log::DISK_FULL_RETRY_INTERVAL;
 use sakia_log::checkpoint::{METADATA_SEEN_FILE, MetadataCheckpoint};
 use sakia_log::inventory::{self, Inventory};
-use sakia_log::log_dir::{PartitionDir, delete_partition, delete_partition_in_place, mark_stray, strays};
+use sakia_log::log_dir::{PartitionDir, delete_partition, mark_stray, strays};
 use sakia_metadata::Image;
 use sakia_protocol::ids::{MetadataIndex, TopicId, TopicIdPartition};
 use tracing::{error, info, warn};
@@ -250,7 +250,7 @@ impl StrayCleaner {
         let log_dirs = &self.context.log_dirs;
         for log_dir in log_dirs.online() {
             // A full disk must not hold up metadata, because deleting a topic or lowering its retention frees space.
-            match checkpoint.write(&log_dir.path).await {
+            match write_after_renames(log_dir, checkpoint).await {
                 Ok(()) => {}
                 Err(error) if log_dir.full.raise_on(&error) => self.was_skipped.notify(),
                 Err(error) => log_dirs.fail(log_dir, &format_args!("failed to write {METADATA_SEEN_FILE}: {error}")),
@@ -262,28 +262,26 @@ impl StrayCleaner {
         let seen = log_dir.at_startup.metadata_checkpoint.map(|checkpoint| checkpoint.index);
         for (dir, &topic_id) in &log_dir.at_startup.topic_ids {
             let key = TopicIdPartition { topic_id, partition: dir.partition };
-            if is_removed_replica(image, &self.context.config, &key, seen) {
+            let result = if is_removed_replica(image, &self.context.config, &key, seen) {
                 info!(dir = dir.name(), "deleting the log of a replica that was moved to another broker");
-                match delete_partition(&log_dir.path, dir, random_u64()).await {
-                    // The metadata checkpoint advances only afterwards, so a startup after a crash gets here again.
-                    Err(error) if fs::is_disk_full(&error) => delete_partition_in_place(&log_dir.path, dir).await?,
-                    deleted => deleted?,
-                }
-                log_dir.on_dir_removed(dir);
+                delete_partition(&log_dir.path, dir, random_u64()).await.inspect(|()| log_dir.on_dir_removed(dir))
             } else if is_stray(image, &self.context.dynamic_config.current(), dir, topic_id) {
                 let retention_days = STRAY_RETENTION.as_secs() / 86_400;
                 warn!(
                     dir = dir.name(), %topic_id, retention_days,
                     "marking partition as stray because it is not assigned to this broker"
                 );
-                match mark_stray(&log_dir.path, dir, wall_clock_ms()).await {
-                    // A longer name may need space. The rename can wait until the name is needed or the next startup.
-                    Err(error) if log_dir.full.raise_on(&error) => {
-                        warn!(dir = dir.name(), %error, "failed to rename a stray partition directory; keeping it");
-                        log_dir.add_unmarked_stray(dir);
-                    }
-                    marked => marked?,
+                mark_stray(&log_dir.path, dir, wall_clock_ms()).await
+            } else {
+                continue;
+            };
+            match result {
+                // A longer name may need space.
+                Err(error) if log_dir.full.raise_on(&error) => {
+                    warn!(dir = dir.name(), %error, "failed to rename a stray partition directory; retrying");
+                    log_dir.unmarked_strays().insert(dir.clone());
                 }
+                result => result?,
             }
         }
         Ok(())
@@ -304,6 +302,18 @@ impl StrayCleaner {
             sleep(STRAY_CHECK_INTERVAL).await;
         }
     }
+}
+
+/// Renames the strays that a full disk has left in place, and then writes the checkpoint. In the other order, a restart
+/// could take the old log of a replica that has been assigned again for its current one.
+async fn write_after_renames(log_dir: &LogDirState, checkpoint: MetadataCheckpoint) -> io::Result<()> {
+    let unmarked = log_dir.unmarked_strays().clone();
+    for dir in &unmarked {
+        mark_stray(&log_dir.path, dir, wall_clock_ms()).await?;
+        log_dir.on_dir_removed(dir);
+        log_dir.unmarked_strays().remove(dir);
+    }
+    checkpoint.write(&log_dir.path).await
 }
 
 async fn delete_strays_before(log_dir: &Path, cutoff_ms: i64) -> io::Result<()> {

@@ -7,7 +7,7 @@ use std::fmt::Display;
 use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use sakia_io::{OneshotSender, Sender, Signal, oneshot};
 use sakia_log::checkpoint::MetadataCheckpoint;
@@ -61,7 +61,6 @@ pub struct LogDirState {
     pub(crate) deleted_dirs: AtomicU64,
     /// The partition directories in `at_startup` that have been deleted or moved since.
     removed_since_startup: Mutex<BTreeSet<PartitionDir>>,
-    /// The stray directories that still have their live names, because the disk was too full to rename them.
     unmarked_strays: Mutex<BTreeSet<PartitionDir>>,
     /// How many of the deleted directories no longer have entries in the checkpoint files.
     pub(crate) deleted_dirs_checkpointed: AtomicU64,
@@ -104,17 +103,13 @@ impl LogDirState {
         self.deleted_dirs.fetch_add(1, Ordering::AcqRel);
         if self.at_startup.partitions.contains_key(dir) {
             self.removed_since_startup.lock().unwrap_or_else(PoisonError::into_inner).insert(dir.clone());
-            self.unmarked_strays.lock().unwrap_or_else(PoisonError::into_inner).remove(dir);
         }
     }
 
-    /// Records that a stray directory could not be renamed, so that its log is not opened if it is assigned again.
-    pub(crate) fn add_unmarked_stray(&self, dir: &PartitionDir) {
-        self.unmarked_strays.lock().unwrap_or_else(PoisonError::into_inner).insert(dir.clone());
-    }
-
-    pub(crate) fn is_unmarked_stray(&self, dir: &PartitionDir) -> bool {
-        self.unmarked_strays.lock().unwrap_or_else(PoisonError::into_inner).contains(dir)
+    /// Locks the set of stray directories that a full disk has left under their live names. Only the control thread
+    /// changes it, and no shard opens a log under such a name.
+    pub(crate) fn unmarked_strays(&self) -> MutexGuard<'_, BTreeSet<PartitionDir>> {
+        self.unmarked_strays.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns whether a partition directory existed at startup and has not been removed since.

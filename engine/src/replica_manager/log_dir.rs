@@ -96,9 +96,8 @@ impl ReplicaManager {
         let log_dir = handle.state();
         let path = log_dir.path.join(dir.name());
         let open_error = |error| LogError::from_open_error(&path, &error);
-        if log_dir.is_unmarked_stray(dir) {
-            mark_stray(&log_dir.path, dir, wall_clock_ms()).await.map_err(open_error)?;
-            log_dir.on_dir_removed(dir);
+        if log_dir.unmarked_strays().contains(dir) {
+            return Err(LogError::DiskFull(format!("{} is a stray log that could not be renamed yet", path.display())));
         }
         let recovery_info = match read_topic_id(&path).await.map_err(open_error)? {
             Some(topic_id) if topic_id == key.topic_id => Some(self.recovery_info(log_dir, dir, key)),

@@ -207,17 +207,13 @@ fn move_to_a_stopped_broker_is_listed_and_can_be_cancelled() {
 
 #[test]
 fn log_of_a_replica_that_was_removed_while_down_is_deleted() {
-    for (is_added_again, is_disk_full) in [(false, false), (true, false), (false, true), (true, true)] {
+    for is_added_again in [false, true] {
         let mut fixture = Fixture::start(2, ClusterSpec::default());
         let has_old_log = fixture.mark_log(1);
         fixture.cluster.crash_broker(1, Crash::Kill);
         fixture.move_to(&[1, 3]);
         if is_added_again {
             assert_eq!(fixture.request(Some(&[1, 2])), ErrorCode::None);
-        }
-        if is_disk_full {
-            // The rename to a longer name fails with `ENOSPC`.
-            fixture.cluster.brokers[1].machine.disk().fail_writes(DiskFault::all().on("steered-0.").with(28));
         }
         fixture.cluster.start_broker(1);
         wait_until_reassigned(&fixture.cluster, std::slice::from_ref(&fixture.tp));
@@ -229,25 +225,34 @@ fn log_of_a_replica_that_was_removed_while_down_is_deleted() {
 }
 
 #[test]
-fn stray_log_that_a_full_disk_left_in_place_is_not_reused() {
-    let mut fixture = Fixture::start(2, ClusterSpec::default());
-    let has_old_log = fixture.mark_log(1);
-    fixture.cluster.crash_broker(1, Crash::Kill);
-    fixture.move_to(&[3]);
-    // The log of a removed replica is kept as a stray while its partition is offline.
-    fixture.cluster.stop_broker(2);
-    fixture.cluster.world.run_for(20 * SECOND);
-    fixture.cluster.brokers[1].machine.disk().fail_writes(DiskFault::all().on("-stray").with(28));
-    fixture.cluster.start_broker(1);
-    fixture.cluster.world.run_for(20 * SECOND);
-    assert!(has_old_log(&fixture));
-
-    fixture.cluster.brokers[1].machine.disk().heal();
-    fixture.cluster.start_broker(2);
-    fixture.cluster.world.run_for(20 * SECOND);
-    fixture.move_to(&[3, 2]);
-    assert!(!has_old_log(&fixture));
-    fixture.finish();
+fn log_of_a_removed_replica_is_not_reused_if_a_full_disk_leaves_it_in_place() {
+    for (is_added_while_down, is_restarted) in [(false, false), (false, true), (true, false), (true, true)] {
+        let mut fixture = Fixture::start(2, ClusterSpec::default());
+        let has_old_log = fixture.mark_log(1);
+        fixture.cluster.crash_broker(1, Crash::Kill);
+        fixture.move_to(&[1, 3]);
+        if is_added_while_down {
+            assert_eq!(fixture.request(Some(&[1, 2])), ErrorCode::None);
+        }
+        // Each rename of the directory fails with `ENOSPC`.
+        let disk = fixture.cluster.brokers[1].machine.disk();
+        disk.fail_writes(DiskFault::all().on("steered-0.").with(28));
+        fixture.cluster.start_broker(1);
+        fixture.cluster.world.run_for(10 * SECOND);
+        if !is_added_while_down {
+            assert_eq!(fixture.request(Some(&[1, 2])), ErrorCode::None);
+        }
+        fixture.cluster.world.run_for(10 * SECOND);
+        assert!(has_old_log(&fixture));
+        if is_restarted {
+            fixture.cluster.crash_broker(1, Crash::Kill);
+            fixture.cluster.start_broker(1);
+        }
+        disk.heal();
+        wait_until_reassigned(&fixture.cluster, std::slice::from_ref(&fixture.tp));
+        assert!(!has_old_log(&fixture));
+        fixture.finish();
+    }
 }
 
 #[test]

@@ -234,7 +234,6 @@ fn broker_starts_although_its_disk_is_too_full_to_rename_a_stray_directory() {
     assert_eq!(list_log_dir(&cluster, 1, "orders"), ["orders-0"]);
 
     cluster.brokers[1].machine.disk().heal();
-    restart(&mut cluster, 1);
     cluster.world.run_for(Duration::from_secs(20));
     assert!(list_log_dir(&cluster, 1, "orders")[0].ends_with("-stray"));
 }
