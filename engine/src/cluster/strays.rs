@@ -37,7 +37,7 @@ use tracing::{error, info, warn};
 use super::context::ClusterContext;
 use super::error::FatalError;
 use crate::partition::has_read_replicas;
-use crate::partition::log_dir::{LogDirState, LogDirs};
+use crate::partition::log_dir::{LogDirState, LogDirs, StrayAction};
 
 /// The interval between checks for expired stray directories.
 const STRAY_CHECK_INTERVAL: Duration = Duration::from_hours(1);
@@ -262,24 +262,24 @@ impl StrayCleaner {
         let seen = log_dir.at_startup.metadata_checkpoint.map(|checkpoint| checkpoint.index);
         for (dir, &topic_id) in &log_dir.at_startup.topic_ids {
             let key = TopicIdPartition { topic_id, partition: dir.partition };
-            let result = if is_removed_replica(image, &self.context.config, &key, seen) {
+            let action = if is_removed_replica(image, &self.context.config, &key, seen) {
                 info!(dir = dir.name(), "deleting the log of a replica that was moved to another broker");
-                delete_partition(&log_dir.path, dir, random_u64()).await.inspect(|()| log_dir.on_dir_removed(dir))
+                StrayAction::Delete
             } else if is_stray(image, &self.context.dynamic_config.current(), dir, topic_id) {
                 let retention_days = STRAY_RETENTION.as_secs() / 86_400;
                 warn!(
                     dir = dir.name(), %topic_id, retention_days,
                     "marking partition as stray because it is not assigned to this broker"
                 );
-                mark_stray(&log_dir.path, dir, wall_clock_ms()).await
+                StrayAction::Mark
             } else {
                 continue;
             };
-            match result {
+            match apply(action, log_dir, dir).await {
                 // A longer name may need space.
                 Err(error) if log_dir.full.raise_on(&error) => {
                     warn!(dir = dir.name(), %error, "failed to rename a stray partition directory; retrying");
-                    log_dir.unmarked_strays().insert(dir.clone());
+                    log_dir.pending_strays().insert(dir.clone(), action);
                 }
                 result => result?,
             }
@@ -304,14 +304,24 @@ impl StrayCleaner {
     }
 }
 
+async fn apply(action: StrayAction, log_dir: &LogDirState, dir: &PartitionDir) -> io::Result<()> {
+    match action {
+        StrayAction::Delete => {
+            delete_partition(&log_dir.path, dir, random_u64()).await?;
+            log_dir.on_dir_removed(dir);
+            Ok(())
+        }
+        StrayAction::Mark => mark_stray(&log_dir.path, dir, wall_clock_ms()).await,
+    }
+}
+
 /// Renames the strays that a full disk has left in place, and then writes the checkpoint. In the other order, a restart
 /// could take the old log of a replica that has been assigned again for its current one.
 async fn write_after_renames(log_dir: &LogDirState, checkpoint: MetadataCheckpoint) -> io::Result<()> {
-    let unmarked = log_dir.unmarked_strays().clone();
-    for dir in &unmarked {
-        mark_stray(&log_dir.path, dir, wall_clock_ms()).await?;
-        log_dir.on_dir_removed(dir);
-        log_dir.unmarked_strays().remove(dir);
+    let pending = log_dir.pending_strays().clone();
+    for (dir, action) in &pending {
+        apply(*action, log_dir, dir).await?;
+        log_dir.pending_strays().remove(dir);
     }
     checkpoint.write(&log_dir.path).await
 }

@@ -51,6 +51,14 @@ pub struct LogDirContents {
     pub strays: BTreeMap<TopicId, Vec<StrayDir>>,
 }
 
+/// What happens to a partition directory that no longer belongs to this broker.
+#[derive(Clone, Copy)]
+pub(crate) enum StrayAction {
+    Delete,
+    /// The directory is renamed, and deleted later.
+    Mark,
+}
+
 /// The state that all threads share about one log directory.
 pub struct LogDirState {
     pub path: PathBuf,
@@ -61,7 +69,7 @@ pub struct LogDirState {
     pub(crate) deleted_dirs: AtomicU64,
     /// The partition directories in `at_startup` that have been deleted or moved since.
     removed_since_startup: Mutex<BTreeSet<PartitionDir>>,
-    unmarked_strays: Mutex<BTreeSet<PartitionDir>>,
+    pending_strays: Mutex<BTreeMap<PartitionDir, StrayAction>>,
     /// How many of the deleted directories no longer have entries in the checkpoint files.
     pub(crate) deleted_dirs_checkpointed: AtomicU64,
     /// Raised while the directory has no space. Only internal topics are appended to meanwhile.
@@ -91,7 +99,7 @@ impl LogDirState {
             deleted_dirs: AtomicU64::new(1),
             deleted_dirs_checkpointed: AtomicU64::new(0),
             removed_since_startup: Mutex::default(),
-            unmarked_strays: Mutex::default(),
+            pending_strays: Mutex::default(),
             journals: JournalRegistry::default(),
             full: DiskFullFlag::default(),
             failed: Signal::new(),
@@ -106,10 +114,10 @@ impl LogDirState {
         }
     }
 
-    /// Locks the set of stray directories that a full disk has left under their live names. Only the control thread
-    /// changes it, and no shard opens a log under such a name.
-    pub(crate) fn unmarked_strays(&self) -> MutexGuard<'_, BTreeSet<PartitionDir>> {
-        self.unmarked_strays.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Locks the stray directories that a full disk has left under their live names. Only the control thread changes
+    /// the map, and no shard may put a log under such a name.
+    pub(crate) fn pending_strays(&self) -> MutexGuard<'_, BTreeMap<PartitionDir, StrayAction>> {
+        self.pending_strays.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns whether a partition directory existed at startup and has not been removed since.

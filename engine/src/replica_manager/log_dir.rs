@@ -96,7 +96,7 @@ impl ReplicaManager {
         let log_dir = handle.state();
         let path = log_dir.path.join(dir.name());
         let open_error = |error| LogError::from_open_error(&path, &error);
-        if log_dir.unmarked_strays().contains(dir) {
+        if log_dir.pending_strays().contains_key(dir) {
             return Err(LogError::DiskFull(format!("{} is a stray log that could not be renamed yet", path.display())));
         }
         let recovery_info = match read_topic_id(&path).await.map_err(open_error)? {

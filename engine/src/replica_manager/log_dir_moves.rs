@@ -26,7 +26,9 @@ impl ReplicaManager {
         };
         if destination.state().has_failed() {
             return LogCopyOutcome::Failed(io::Error::other("the log directory is offline"));
-        } else if destination.state().full.is_raised() {
+        }
+        let is_name_taken = destination.state().pending_strays().contains_key(copy.future.partition());
+        if is_name_taken || destination.state().full.is_raised() {
             return LogCopyOutcome::Failed(io::ErrorKind::StorageFull.into());
         }
         // The checkpoint files must not keep an entry of an earlier log with this name.

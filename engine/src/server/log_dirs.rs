@@ -111,31 +111,58 @@ async fn read_all(
         states.push(LogDirState::with_contents(path.clone(), contents));
     }
     let fatal = if locked.is_empty() { failures.pop() } else { None };
-    for reason in failures {
-        error!(
-            %reason,
-            "log directory failed; its partitions are offline until you repair it, or free space on it, and restart \
-             the broker. Remove a lost drive from log.dirs"
-        );
-    }
+    failures.iter().for_each(log_failure);
     fatal.map_or(Ok(()), Err)?;
-    recover_moves(locked, &mut states).await?;
-    set_aside_superseded_logs(&mut states).await?;
+    for index in 0..states.len() {
+        if let Err(error) = recover_moves(index, locked, &mut states).await {
+            take_offline(index, error, locked, &mut states)?;
+        }
+    }
+    for index in 0..states.len() {
+        if let Err(error) = set_aside_superseded_logs(index, &mut states).await {
+            take_offline(index, error, locked, &mut states)?;
+        }
+    }
     check_duplicate_partitions(&states)?;
     Ok(states)
 }
 
-/// Completes or cancels the moves between log directories that the previous process did not finish.
-async fn recover_moves(locked: &[(usize, LogDir)], states: &mut [LogDirState]) -> Result<(), ServerError> {
-    for (index, dir) in locked {
-        let has_original = |partition: &PartitionDir, topic_id| {
-            let is_found = states.iter().any(|state| state.at_startup.topic_ids.get(partition) == Some(&topic_id));
-            (is_found || locked.len() == states.len()).then_some(is_found)
-        };
-        let read_error = |source| ServerError::ReadLogDir { path: dir.path().to_owned(), source };
-        if recover_future_logs(dir.path(), has_original).await.map_err(read_error)? {
-            read_partitions(dir, &mut states[*index].at_startup).await.map_err(read_error)?;
-        }
+fn log_failure(reason: &ServerError) {
+    error!(
+        %reason,
+        "log directory failed; its partitions are offline until you repair it, or free space on it, and restart the \
+         broker. Remove a lost drive from log.dirs"
+    );
+}
+
+/// Treats a locked directory like one that could not be opened. Returns the error if no other directory is left.
+fn take_offline(
+    index: usize,
+    source: io::Error,
+    locked: &mut Vec<(usize, LogDir)>,
+    states: &mut [LogDirState],
+) -> Result<(), ServerError> {
+    let path = states[index].path.clone();
+    let error = ServerError::ReadLogDir { path: path.clone(), source };
+    if locked.len() == 1 {
+        return Err(error);
+    }
+    log_failure(&error);
+    locked.retain(|(position, _)| *position != index);
+    let contents = LogDirContents { origin: LogDirOrigin::Unreadable, ..LogDirContents::default() };
+    states[index] = LogDirState::with_contents(path, contents);
+    Ok(())
+}
+
+/// Completes or cancels the moves to a log directory that the previous process did not finish.
+async fn recover_moves(index: usize, locked: &[(usize, LogDir)], states: &mut [LogDirState]) -> io::Result<()> {
+    let Some((_, dir)) = locked.iter().find(|(position, _)| *position == index) else { return Ok(()) };
+    let has_original = |partition: &PartitionDir, topic_id| {
+        let is_found = states.iter().any(|state| state.at_startup.topic_ids.get(partition) == Some(&topic_id));
+        (is_found || locked.len() == states.len()).then_some(is_found)
+    };
+    if recover_future_logs(dir.path(), has_original).await? {
+        read_partitions(dir, &mut states[index].at_startup).await?;
     }
     Ok(())
 }
@@ -185,24 +212,21 @@ async fn read_partitions(dir: &LogDir, contents: &mut LogDirContents) -> io::Res
 }
 
 /// Marks as stray the logs that the broker has created again elsewhere while their log directory was missing.
-async fn set_aside_superseded_logs(states: &mut [LogDirState]) -> Result<(), ServerError> {
-    for index in 0..states.len() {
-        for (name, topic_id) in states[index].at_startup.topic_ids.clone() {
-            let key = TopicIdPartition { topic_id, partition: name.partition };
-            let mut with_log = states.iter().filter(|state| state.at_startup.topic_ids.get(&name) == Some(&topic_id));
-            if !with_log.any(|other| has_newer_log(&other.at_startup, &states[index].at_startup, &key)) {
-                continue;
-            }
-            let LogDirState { path, at_startup, .. } = &mut states[index];
-            warn!(
-                log_dir = %path.display(), dir = name.name(),
-                "marking partition as stray because another log directory has a newer log of it"
-            );
-            let marked = log_dir::mark_stray(path, &name, wall_clock_ms()).await;
-            marked.map_err(|source| ServerError::ReadLogDir { path: path.clone(), source })?;
-            at_startup.topic_ids.remove(&name);
-            at_startup.partitions.remove(&name);
+async fn set_aside_superseded_logs(index: usize, states: &mut [LogDirState]) -> io::Result<()> {
+    for (name, topic_id) in states[index].at_startup.topic_ids.clone() {
+        let key = TopicIdPartition { topic_id, partition: name.partition };
+        let mut with_log = states.iter().filter(|state| state.at_startup.topic_ids.get(&name) == Some(&topic_id));
+        if !with_log.any(|other| has_newer_log(&other.at_startup, &states[index].at_startup, &key)) {
+            continue;
         }
+        let LogDirState { path, at_startup, .. } = &mut states[index];
+        warn!(
+            log_dir = %path.display(), dir = name.name(),
+            "marking partition as stray because another log directory has a newer log of it"
+        );
+        log_dir::mark_stray(path, &name, wall_clock_ms()).await?;
+        at_startup.topic_ids.remove(&name);
+        at_startup.partitions.remove(&name);
     }
     Ok(())
 }

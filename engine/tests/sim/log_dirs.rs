@@ -272,6 +272,26 @@ fn directory_that_returns_gives_up_the_logs_that_were_replicated_again() {
 }
 
 #[test]
+fn directory_that_returns_too_full_to_give_up_its_logs_does_not_stop_the_broker() {
+    let (mut cluster, partitions) = start(13, 1, 2, &[]);
+    let history = produce(&cluster, &partitions);
+    let disk = cluster.brokers[0].machine.disk();
+    disk.fail_writes(DiskFault::all().on("-stray").with(28));
+    for log_dirs in [&DIRS[..1], &DIRS] {
+        cluster.stop_broker(0);
+        cluster.brokers[0].set_log_dirs(log_dirs);
+        cluster.start_broker(0);
+        checks::wait_full_isr(&cluster, &partitions);
+    }
+    disk.heal();
+    cluster.stop_broker(0);
+    cluster.start_broker(0);
+    checks::wait_full_isr(&cluster, &partitions);
+    assert!(partitions.iter().all(|tp| dir_of(&cluster, 0, tp) == Some(DIRS[0])));
+    checks::finish(&mut cluster, &history, &[]);
+}
+
+#[test]
 fn added_directory_receives_new_partitions_and_keeps_the_restart_clean() {
     let (mut cluster, partitions) = start(9, 1, 2, &[]);
     let sizes: Vec<_> = describe_log_dirs(&cluster, 0).into_iter().map(|(.., partitions)| partitions).collect();

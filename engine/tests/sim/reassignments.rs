@@ -251,6 +251,8 @@ fn log_of_a_removed_replica_is_not_reused_if_a_full_disk_leaves_it_in_place() {
         disk.heal();
         wait_until_reassigned(&fixture.cluster, std::slice::from_ref(&fixture.tp));
         assert!(!has_old_log(&fixture));
+        let files = disk.list_dir(crate::cluster::LOG_DIR).expect("it exists");
+        assert!(!files.iter().any(|name| name.ends_with("-stray")), "{files:?}");
         fixture.finish();
     }
 }
