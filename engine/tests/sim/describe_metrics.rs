@@ -83,6 +83,11 @@ fn broker_reports_that_it_cannot_reach_a_controller() {
     assert!(!is_failing(&cluster));
     (0..cluster.controllers.len()).for_each(|number| cluster.crash_controller(number, Crash::Kill));
     assert!(cluster.poll_until(MINUTE, || is_failing(&cluster)));
+    // A broker that is registering sends no heartbeats at all.
+    cluster.crash_broker(0, Crash::Kill);
+    cluster.start_broker(0);
+    cluster.world.run_for(10 * SECOND);
+    assert!(is_failing(&cluster));
     cluster.start_missing();
     assert!(cluster.poll_until(MINUTE, || !is_failing(&cluster)));
 }
