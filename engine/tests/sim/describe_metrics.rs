@@ -80,6 +80,8 @@ fn history_survives_deleted_topics_and_clock_steps_and_begins_again_after_a_rest
 fn broker_reports_that_it_cannot_reach_a_controller() {
     let mut cluster = start();
     let is_failing = |cluster: &Cluster| cluster.metric("sakia_broker_heartbeat_failing", "") == 1;
+    // The broker may have started before the controller, and the gauge is updated periodically.
+    cluster.world.run_for(SECOND);
     assert!(!is_failing(&cluster));
     (0..cluster.controllers.len()).for_each(|number| cluster.crash_controller(number, Crash::Kill));
     assert!(cluster.poll_until(MINUTE, || is_failing(&cluster)));
