@@ -70,7 +70,8 @@ pub struct Image {
     pub metadata_partitions: BTreeMap<BrokerId, PartitionIndex>,
     /// The first producer ID that has not been allocated.
     pub next_producer_id: i64,
-    /// For each sequenced WAL stream, the sequence number below which objects may be deleted at any time (R16).
+    /// For each sequenced WAL stream, the sequence number below which objects may be deleted at any time (R16). A
+    /// stream gets its entry with its first WAL epoch.
     pub stream_floors: BTreeMap<(BrokerId, BrokerEpoch), u64>,
     /// The finalized level of each feature. It is empty at [`FormatLevel::V1`].
     pub features: BTreeMap<String, i16>,

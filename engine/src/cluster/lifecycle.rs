@@ -122,7 +122,8 @@ pub(super) struct BrokerLifecycle {
     stall: Cell<Option<Duration>>,
     /// The registered brokers that the replica fetchers cannot reach. Heartbeats report them.
     unreachable_leaders: RefCell<BTreeSet<BrokerId>>,
-    /// Whether a heartbeat or registration has failed since the last successful heartbeat.
+    /// Whether a heartbeat has failed, or a registration has reached no active controller, since the last successful
+    /// heartbeat.
     is_heartbeat_failing: Cell<bool>,
     /// The broker epoch and URL of each ownership marker that this broker has written. Heartbeats propose them.
     store_claims: RefCell<BTreeMap<StoreId, (BrokerEpoch, String)>>,
@@ -382,7 +383,9 @@ impl BrokerLifecycle {
                 },
                 Err(error) => error.into(),
             };
-            self.is_heartbeat_failing.set(true);
+            if matches!(error, RequestError::Rpc(_) | RequestError::Rejected(ErrorCode::NotController)) {
+                self.is_heartbeat_failing.set(true);
+            }
             // The attempts rotate among the controllers, so comparing with the last error alone would log every one.
             if logged.len() < LOGGED_ERRORS_MAX && logged.insert(error.to_string()) {
                 let advice = match error {

@@ -275,7 +275,7 @@ impl StrayCleaner {
             } else {
                 continue;
             };
-            match apply(action, log_dir, dir).await {
+            match delete_or_mark(action, log_dir, dir).await {
                 // A longer name may need space.
                 Err(error) if log_dir.full.raise_on(&error) => {
                     warn!(dir = dir.name(), %error, "failed to rename a stray partition directory; retrying");
@@ -304,7 +304,7 @@ impl StrayCleaner {
     }
 }
 
-async fn apply(action: StrayAction, log_dir: &LogDirState, dir: &PartitionDir) -> io::Result<()> {
+async fn delete_or_mark(action: StrayAction, log_dir: &LogDirState, dir: &PartitionDir) -> io::Result<()> {
     match action {
         StrayAction::Delete => {
             delete_partition(&log_dir.path, dir, random_u64()).await?;
@@ -320,7 +320,7 @@ async fn apply(action: StrayAction, log_dir: &LogDirState, dir: &PartitionDir) -
 async fn write_after_renames(log_dir: &LogDirState, checkpoint: MetadataCheckpoint) -> io::Result<()> {
     let pending = log_dir.pending_strays().clone();
     for (dir, action) in &pending {
-        apply(*action, log_dir, dir).await?;
+        delete_or_mark(*action, log_dir, dir).await?;
         log_dir.pending_strays().remove(dir);
     }
     checkpoint.write(&log_dir.path).await

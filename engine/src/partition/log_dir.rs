@@ -114,7 +114,7 @@ impl LogDirState {
         }
     }
 
-    /// Locks the stray directories that a full disk has left under their live names. Only the control thread changes
+    /// Returns the stray directories that a full disk has left under their live names. Only the control thread changes
     /// the map, and no shard may put a log under such a name.
     pub(crate) fn pending_strays(&self) -> MutexGuard<'_, BTreeMap<PartitionDir, StrayAction>> {
         self.pending_strays.lock().unwrap_or_else(PoisonError::into_inner)

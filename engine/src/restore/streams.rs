@@ -173,6 +173,8 @@ impl Scanner<'_> {
     async fn scan_sequenced(&mut self, id: StreamId, listed: ListedStream) -> Result<(), RestoreError> {
         let (stream, ListedStream { mut entries, checkpoints }) = (self.address(id), listed);
         let covers = checkpoints.last().map_or(0, |(covers, _)| *covers);
+        // A seal that a checkpoint covers was written late, in place of a collected object, and ends nothing.
+        entries.retain(|entry| entry.length != SEAL_LENGTH || entry.number >= covers);
         let lowest_seal = entries.iter().find(|entry| entry.length == SEAL_LENGTH).map(|entry| entry.number);
         let end = lowest_seal.unwrap_or_else(|| first_seal_position(covers, &entries));
         if lowest_seal.is_none() {

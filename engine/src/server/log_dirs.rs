@@ -104,7 +104,7 @@ async fn read_all(
             }
             Err(error @ (ServerError::OpenLogDir { .. } | ServerError::ReadLogDir { .. })) => {
                 failures.push(error);
-                LogDirContents { origin: LogDirOrigin::Unreadable, ..LogDirContents::default() }
+                unreadable_contents()
             }
             Err(error) => return Err(error),
         };
@@ -125,6 +125,10 @@ async fn read_all(
     }
     check_duplicate_partitions(&states)?;
     Ok(states)
+}
+
+fn unreadable_contents() -> LogDirContents {
+    LogDirContents { origin: LogDirOrigin::Unreadable, ..LogDirContents::default() }
 }
 
 fn log_failure(reason: &ServerError) {
@@ -149,8 +153,7 @@ fn take_offline(
     }
     log_failure(&error);
     locked.retain(|(position, _)| *position != index);
-    let contents = LogDirContents { origin: LogDirOrigin::Unreadable, ..LogDirContents::default() };
-    states[index] = LogDirState::with_contents(path, contents);
+    states[index] = LogDirState::with_contents(path, unreadable_contents());
     Ok(())
 }
 

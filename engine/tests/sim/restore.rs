@@ -15,6 +15,7 @@ use sakia_protocol::ids::{BrokerId, Uuid};
 use sakia_protocol::list_offsets::{EARLIEST, LATEST};
 use sakia_protocol::transaction::{TransactionVersion, TxnResult};
 use sakia_remote::ObjectKey;
+use sakia_remote::wal::seal::seal;
 use sakia_store::simulated::Availability;
 
 use crate::checks;
@@ -22,6 +23,7 @@ use crate::client::{IsolationLevel, KafkaClient};
 use crate::cluster::{Cluster, ClusterSpec, Node, TWO_BUCKETS};
 use crate::consumer::{Consumer, FetchSource};
 use crate::history::{Acks, History, TopicPartition};
+use crate::object_ack::count_objects;
 use crate::producer::{self, Workload};
 use crate::security_admin::{AUTHORIZER, SecurityMetadata};
 use crate::tier::TIERED_TOPIC_CONFIGS;
@@ -670,4 +672,99 @@ fn backups_follow_changes_and_are_bounded() {
     fixture.cluster.heal();
     fixture.cluster.world.run_for(15 * SECOND);
     assert_eq!(age(&fixture), 0.0);
+}
+
+/// The stream has no checkpoint, so only its first missing object marks its end. If the objects of the deleted topic
+/// were collected, the stream would appear to end before the records of the other topic (R16).
+#[test]
+fn records_after_unneeded_objects_of_a_closed_stream_are_restored() {
+    // The longer stream takes more than one listing.
+    for (seed, unneeded_objects) in [(1, 20), (2, 1100)] {
+        let mut fixture = stream_with_unneeded_prefix(seed, unneeded_objects);
+        fixture.lose_everything();
+        let report = fixture.restore_and_start();
+        fixture.assert_complete(report_of(&report, "kept"));
+    }
+}
+
+#[test]
+fn closed_stream_without_a_checkpoint_is_collected_once_no_object_is_needed() {
+    for (seed, unneeded_objects) in [(1, 20), (2, 1100)] {
+        let fixture = stream_with_unneeded_prefix(seed, unneeded_objects);
+        fixture.run(|kafka| async move { kafka.delete_topic("kept").await });
+        let is_collected = || count_objects(&fixture.cluster, "/gapless/1/") == 0;
+        assert!(fixture.cluster.poll_until(5 * MINUTE, is_collected), "{unneeded_objects} objects");
+    }
+}
+
+/// Another broker collects the stream of a fenced broker whose topics are gone. If the broker continued that stream,
+/// the gap before its new objects would look like the end (R15).
+#[test]
+fn broker_whose_stream_was_collected_while_it_was_fenced_starts_a_new_stream() {
+    let configs = vec![("remote.wal.retention.ms", "20000".to_owned())];
+    let mut fixture = Fixture::new(1, ClusterSpec { configs, ..ClusterSpec::default() });
+    write_on_first_broker(&fixture, "deleted", &[1], 5);
+    let old_keys = fixture.keys("/gapless/1/");
+    let (old_stream, _) = old_keys[0].as_str().rsplit_once('/').expect("a stream is a directory");
+    let cluster = &fixture.cluster;
+    cluster.world.network().partition(&cluster.brokers[0].machine, &cluster.controllers[0].machine);
+    cluster.world.run_for(5 * SECOND);
+    let kafka = KafkaClient::new("admin", &cluster.hosts()[1..]);
+    let deleting = async move { kafka.delete_topic("deleted").await };
+    cluster.world.block_on(&cluster.client_machine, MINUTE, deleting).expect("the other broker is available");
+    assert!(cluster.poll_until(2 * MINUTE, || count_objects(cluster, old_stream) == 0));
+
+    fixture.cluster.heal();
+    fixture.cluster.world.run_for(5 * SECOND);
+    write_on_first_broker(&fixture, "kept", &[1, 2], 5);
+    assert_eq!(count_objects(&fixture.cluster, old_stream), 0);
+    fixture.lose_everything();
+    let report = fixture.restore_and_start();
+    fixture.assert_complete(report_of(&report, "kept"));
+}
+
+/// A successor that was itself replaced can still write its seals, long after the objects at those positions were
+/// collected (R16).
+#[test]
+fn seal_in_place_of_a_collected_object_does_not_end_the_stream() {
+    let mut fixture = Fixture::new(1, ClusterSpec::default());
+    fixture.add_topic("tiered", 2, &[&[OBJECT_ACK], TIERED_TOPIC_CONFIGS]);
+    fixture.wait_for_records("tiered", 20);
+    let oldest = fixture.keys("/gapless/").remove(0);
+    let is_collected = || fixture.cluster.bucket.object(&oldest).is_none();
+    assert!(fixture.cluster.poll_until(MINUTE, is_collected), "{oldest} should be collected");
+    fixture.lose_everything();
+    let bucket = fixture.cluster.bucket.clone();
+    fixture.run(|_| async move { bucket.overwrite(&oldest, seal()) });
+    let report = fixture.restore_and_start();
+    fixture.assert_complete(report_of(&report, "tiered"));
+}
+
+/// Returns a cluster in which broker 1 has left a stream with neither a seal nor a checkpoint. Its first objects belong
+/// to a deleted topic, and its last ones to the topic `kept`. Garbage collection has had time to visit it.
+fn stream_with_unneeded_prefix(seed: u64, unneeded_objects: u64) -> Fixture {
+    let configs = vec![("remote.wal.retention.ms", "20000".to_owned())];
+    let mut fixture = Fixture::new(seed, ClusterSpec { configs, ..ClusterSpec::default() });
+    write_on_first_broker(&fixture, "deleted", &[1, 2], unneeded_objects);
+    write_on_first_broker(&fixture, "kept", &[1, 2], 5);
+    fixture.cluster.stop_broker(0);
+    fixture.keys("/checkpoint-").iter().for_each(|key| fixture.cluster.bucket.remove(key));
+    fixture.cluster.start_broker(0);
+    fixture.run(|kafka| async move { kafka.delete_topic("deleted").await });
+    fixture.cluster.world.run_for(MINUTE);
+    fixture
+}
+
+/// Creates a topic in object mode and writes `records_max` records to it, each of which gets its own object.
+fn write_on_first_broker(fixture: &Fixture, topic: &'static str, replicas: &'static [i32], records_max: u64) {
+    let workload = Workload { records: 1..2, records_max, ..Workload::steady(&partition(topic), topic, Acks::All) };
+    let history = fixture.history.clone();
+    let random = fixture.cluster.world.random();
+    let kafka = KafkaClient::new(topic, &fixture.cluster.hosts());
+    let producing = async move {
+        kafka.create_assigned_topic(topic, vec![replicas.to_vec()], &[OBJECT_ACK]).await;
+        producer::run(kafka, history, workload, random).await;
+    };
+    let produced = fixture.cluster.world.block_on(&fixture.cluster.client_machine, 5 * MINUTE, producing);
+    produced.expect("the records are acknowledged");
 }

@@ -4,7 +4,7 @@
 //! shows a fenced leader, or a restarted broker that leads in its old leader epoch. This module performs no I/O.
 
 use sakia_metadata::event::{BrokerRegistered, BrokerRemoved, BrokerStateChanged, Event};
-use sakia_metadata::image::{BrokerImage, BrokerState, Image, IsrMember, WalEpoch};
+use sakia_metadata::image::{BrokerImage, BrokerState, Image, IsrMember};
 use sakia_metadata::read_replica::is_read_replica;
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, MetadataIndex, Uuid};
 
@@ -155,12 +155,10 @@ impl<'a> Restart<'a> {
 
 /// Returns whether the broker's current epoch can never be unfenced (R15).
 ///
-/// When a broker with WAL epochs is fenced, the next leader seals its WAL stream. The broker must register again to get
-/// a new broker epoch and a new stream.
+/// When a broker that has used its sequenced stream is fenced, the next leader seals the stream or another broker
+/// collects it. The broker must register again to get a new broker epoch and a new stream.
 fn is_epoch_retired(image: &Image, broker: BrokerId, existing: &BrokerImage) -> bool {
-    let belongs_to_broker =
-        |wal_epoch: &WalEpoch| wal_epoch.broker == broker && wal_epoch.broker_epoch == existing.epoch;
-    existing.is_fenced() && image.partitions().any(|(_, partition)| partition.wal_epochs.iter().any(belongs_to_broker))
+    existing.is_fenced() && image.stream_floors.contains_key(&(broker, existing.epoch))
 }
 
 fn deactivate_broker(image: &Image, broker: BrokerId, epoch: BrokerEpoch, to: BrokerState) -> Vec<Event> {

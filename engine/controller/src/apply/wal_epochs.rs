@@ -31,7 +31,13 @@ pub(super) fn open(image: &Image, command: &OpenWalEpoch) -> Result<Decision, Co
         return Err(CommandError::InvalidRequest { reason: "the WAL stream belongs to a different incarnation" });
     }
     let keys = wal_epochs.iter().map(|wal_epoch| wal_epoch.key);
-    Ok(decide_each(keys, |index| open_one(image, command, wal_epochs.get(index).expect("one WAL epoch per key"))))
+    let mut decision =
+        decide_each(keys, |index| open_one(image, command, wal_epochs.get(index).expect("one WAL epoch per key")));
+    // The floor records that the stream is in use, even after all of its WAL epochs are gone (R15).
+    if !decision.events.is_empty() && !image.stream_floors.contains_key(&(broker, broker_epoch)) {
+        decision.events.push(Event::StreamFloorSet(StreamFloorSet { broker, broker_epoch, floor: 0 }));
+    }
+    Ok(decision)
 }
 
 pub(super) fn switch(image: &Image, command: &SwitchAckMode) -> Result<Decision, CommandError> {

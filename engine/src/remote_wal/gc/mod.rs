@@ -29,6 +29,7 @@ use super::combiner::bucket::Bucket;
 use super::combiner::context::CombinerContext;
 use super::combiner::plain_stream::PlainStream;
 use super::object_ack::stream::SequencedStream;
+use super::recovery::WalReadError;
 use super::recovery::reader::HeadReadError;
 use crate::remote_wal::messages::{WalMetadataRecord, WalObjectEvent};
 
@@ -37,6 +38,8 @@ use crate::remote_wal::messages::{WalMetadataRecord, WalObjectEvent};
 enum GcError {
     #[error(transparent)]
     Store(#[from] StoreError),
+    #[error(transparent)]
+    Stream(#[from] WalReadError),
     #[error("failed to read {key}: {error}")]
     Head { key: ObjectKey, error: HeadReadError },
     #[error("failed to advance the stream floor on the controller: {}", .0.name())]
@@ -90,7 +93,7 @@ impl WalGc {
                 self.context.buckets.iter().any(|bucket| bucket.handle.is_unusable())
             }
             GcError::Store(_) => true,
-            GcError::Head { .. } | GcError::FloorRejected(_) | GcError::ShuttingDown => false,
+            GcError::Stream(_) | GcError::Head { .. } | GcError::FloorRejected(_) | GcError::ShuttingDown => false,
         };
         if is_outage {
             debug!(%error, "failed to delete old WAL objects; retrying later");

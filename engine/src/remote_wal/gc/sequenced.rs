@@ -9,6 +9,8 @@
 //! - Objects are deleted in order, so only a prefix of a stream is ever missing.
 //! - An object of the open stream is deleted only if a checkpoint covers it and it is below the floor that the
 //!   controller has committed. A broker that seals the stream can therefore always find its end.
+//! - The objects of a closed stream that no checkpoint covers are deleted only when none of them is needed. Above the
+//!   last checkpoint, a restore or a late seal takes the first missing object for the end of the stream.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -239,7 +241,7 @@ impl WalGc {
             objects.iter().filter(|object| object.length != SEAL_LENGTH).filter_map(parse).collect();
         if !data.is_empty() {
             let deletable = self.deletable_prefix(stream, data).await?;
-            return self.delete_objects(stream, &deletable).await.map(|()| deletable.len());
+            return self.delete_from_closed_stream(stream, &deletable).await;
         }
         // The age is measured by the store's clock (R23). A wrong local clock must not unfence a paused writer.
         let now_ms = modified_ms(&*bucket.gc_store, space).await?;
@@ -249,6 +251,26 @@ impl WalGc {
             bucket.gc_store.delete(objects.iter().map(|object| object.key.clone()).collect()).await?;
         }
         Ok(0)
+    }
+
+    /// Deletes those objects of the unneeded prefix `deletable` that a checkpoint covers. If the prefix extends to the
+    /// end of the stream, it deletes all other objects too. Returns the number of deleted objects.
+    async fn delete_from_closed_stream(&self, stream: &StreamLocation, deletable: &[u64]) -> Result<usize, GcError> {
+        let Some(last) = deletable.last() else { return Ok(0) };
+        let (covers, _) = stream.latest_checkpoint().await?;
+        let (covered, uncovered) = deletable.split_at(deletable.partition_point(|number| *number < covers));
+        self.delete_objects(stream, covered).await?;
+        if uncovered.is_empty() {
+            return Ok(covered.len());
+        }
+        let rest = stream.list(last + 1..u64::MAX).await?;
+        let unneeded_rest =
+            self.deletable_prefix(stream, rest.iter().map(|entry| (entry.number, entry.length)).collect()).await?;
+        if unneeded_rest.len() < rest.len() {
+            return Ok(covered.len());
+        }
+        self.delete_objects(stream, &[uncovered, &unneeded_rest].concat()).await?;
+        Ok(deletable.len() + rest.len())
     }
 
     /// Takes objects as (number, length) pairs, and returns the numbers of those before the first object that is still
@@ -306,7 +328,7 @@ impl WalGc {
         Ok(())
     }
 
-    /// Returns whether no partition has its latest WAL epoch in the stream, so that no broker will seal it any more.
+    /// Returns whether no broker will write to the stream, or depend on sealing it, any more.
     async fn is_stream_closed(&self, stream: StreamId) -> bool {
         let (reply, response) = oneshot();
         let sent = self.context.shards[0].send(RemoteWalMessage::IsStreamSuperseded { stream, reply }).await;
@@ -514,6 +536,7 @@ mod tests {
         let test = async move {
             let closed = ClosedStream::new(&bucket, 5);
             bucket.overwrite(&closed.object(2), Bytes::new());
+            bucket.overwrite(&closed.space.checkpoint(closed.id, 5), encode(&Default::default()));
             let mut harness = Harness::start(&bucket, 1).await;
             harness.spawn_shard(|_| true);
             sleep(CLOSED_STREAMS_INTERVAL * 3).await;

@@ -241,16 +241,17 @@ impl WalRecovery {
 
         // Read the objects that the checkpoint does not cover.
         let mut recent = stream.list(covers..u64::MAX).await?;
-        recent.retain(|entry| sealed_at.is_none_or(|end| entry.number < end) && entry.length != SEAL_LENGTH);
+        recent.retain(|entry| sealed_at.is_none_or(|end| entry.number < end));
         if let Some(number) = sealed_at.and_then(|end| first_missing(covers..end, &recent)) {
             handle_missing(policy, MissingData::Object(stream.object_key(number)))?;
         }
         let mut pending: BTreeSet<TopicIdPartition> = replays.keys().copied().collect();
-        let is_start_deleted =
-            covers == 0 && sealed_at.is_none() && recent.first().is_none_or(|first| first.number > 0);
+        let is_start_deleted = sealed_at.is_none()
+            && recent.first().is_none_or(|first| first.number > covers)
+            && (covers == 0 || stream.has_nothing_below(covers).await?);
         let mut objects = stream.read_heads(recent, replays, &mut pending, policy).await?;
         if is_start_deleted {
-            // The stream has ended, and it either was too short to get a checkpoint or has been deleted entirely.
+            // The stream has ended, and garbage collection has gone beyond its last checkpoint.
             mark_older_deleted(replays, &pending);
         }
 
@@ -377,7 +378,7 @@ impl StreamLocation {
     ///
     /// A corrupt checkpoint can be skipped, because the objects hold the same information unless they have been
     /// deleted.
-    async fn latest_checkpoint(&self) -> Result<(u64, Checkpoint), WalReadError> {
+    pub(in crate::remote_wal) async fn latest_checkpoint(&self) -> Result<(u64, Checkpoint), WalReadError> {
         let prefix = self.space.checkpoint_prefix(self.id);
         let (mut checkpoints, mut pages) = (Vec::new(), Pages::new(&*self.bucket.recovery_store, &prefix));
         // The deletion of an old checkpoint is not retried, so there may be several pages of them.
@@ -408,14 +409,18 @@ impl StreamLocation {
         Ok(None)
     }
 
-    /// Lists the objects and seals in `numbers`, in ascending order.
-    async fn list(&self, numbers: Range<u64>) -> Result<Vec<StreamEntry>, WalReadError> {
+    /// Lists the objects in `numbers`, in ascending order.
+    ///
+    /// Seals are left out. They can be anywhere, because a successor that has itself been replaced may still write them
+    /// in place of objects that have been collected since.
+    pub(in crate::remote_wal) async fn list(&self, numbers: Range<u64>) -> Result<Vec<StreamEntry>, WalReadError> {
         let (mut entries, mut from) = (Vec::new(), numbers.start);
         loop {
             let (page, more) = self.list_page(from).await?;
             from = page.last().map_or(from, |last| last.number + 1);
             let is_last = page.is_empty() || more == More::No || from >= numbers.end;
-            entries.extend(page.into_iter().filter(|entry| numbers.contains(&entry.number)));
+            let objects = page.into_iter().filter(|entry| entry.length != SEAL_LENGTH);
+            entries.extend(objects.filter(|entry| numbers.contains(&entry.number)));
             if is_last {
                 return Ok(entries);
             }
@@ -425,8 +430,17 @@ impl StreamLocation {
     /// Returns whether the stream has no objects below `number`. Garbage collection deletes only from the start of a
     /// stream, so it cannot explain a gap that has older objects below it.
     async fn has_nothing_below(&self, number: u64) -> Result<bool, WalReadError> {
-        let (oldest, _) = self.list_page(0).await?;
-        Ok(oldest.first().is_none_or(|oldest| oldest.number >= number))
+        let mut from = 0;
+        loop {
+            let (page, more) = self.list_page(from).await?;
+            if let Some(oldest) = page.iter().find(|entry| entry.length != SEAL_LENGTH) {
+                return Ok(oldest.number >= number);
+            }
+            match page.last() {
+                Some(last) if more == More::Yes => from = last.number + 1,
+                _ => return Ok(true),
+            }
+        }
     }
 
     async fn list_page(&self, from: u64) -> Result<(Vec<StreamEntry>, More), WalReadError> {

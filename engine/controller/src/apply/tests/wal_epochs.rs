@@ -83,7 +83,7 @@ fn only_current_leader_opens_wal_epoch_and_only_once() {
     assert!(matches!(other_incarnation, Err(CommandError::InvalidRequest { .. })));
     assert_eq!(cluster.starts(), []);
 
-    assert_eq!(cluster.open(0).events.len(), 1);
+    assert!(matches!(cluster.open(0).events[..], [Event::PartitionChanged(_), Event::StreamFloorSet(_)]));
     let again = cluster.open(5);
     assert_eq!((again.events.len(), again.rejected.len()), (0, 0), "a retry does not change the open WAL epoch");
     assert_eq!(cluster.starts(), [(0, 0)]);
