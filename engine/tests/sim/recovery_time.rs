@@ -16,8 +16,8 @@ use crate::{checks, producer, trace};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// The successor of a fenced leader drops that leader's WAL epoch if it is empty. The broker then returns in the same
-/// broker epoch, and finds the seal only when it leads again and uploads a record.
+/// The successor of a fenced leader seals that leader's stream, and drops its WAL epoch if it is empty. The broker must
+/// still return in a new broker epoch. Otherwise it would find the seal only when it leads again and uploads a record.
 #[test]
 fn writes_resume_as_promptly_after_many_seals_as_after_one() {
     let cluster = Cluster::started(1, &ClusterSpec::default());
@@ -50,10 +50,10 @@ fn writes_resume_as_promptly_after_many_seals_as_after_one() {
             kafka.send("orders", &batch).await
         };
         let warnings = trace::capture_warnings(|| {
-            let sent = world.block_on(&cluster.client_machine, 15 * SECOND, sending);
+            let sent = world.block_on(&cluster.client_machine, 2 * SECOND, sending);
             assert!(sent.is_ok(), "no write was acknowledged after seal {seals}");
         });
-        assert!(warnings.iter().any(|(_, line)| line.contains("stream was fenced")), "{warnings:?}");
+        assert!(!warnings.iter().any(|(_, line)| line.contains("stream was fenced")), "{warnings:?}");
     }
 }
 

@@ -302,6 +302,12 @@ fn ended_wal_stream_causes_reregistration_with_backoff() {
     );
     cluster.world.run_for(SECOND * 2);
     assert!(leader.epoch() > second);
+    for renewal in 3..8 {
+        let epoch = leader.epoch();
+        stream_over(epoch);
+        cluster.world.run_for(SECOND * 11);
+        assert!(leader.epoch() > epoch, "the backoff has grown before renewal {renewal}");
+    }
     assert!(!leader.failure.is_raised(), "the broker must not be mistaken for another process");
 }
 
