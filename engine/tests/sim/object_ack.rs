@@ -597,14 +597,17 @@ pub fn lagging_replica_leads_after_retention_deleted_objects() {
         left.unwrap_or_else(|_| {
             panic!("seed {seed}: {} of {most} objects are left", count_sequenced_objects(&cluster))
         });
+        // No checkpoint covers these records, so a seal in place of a deleted object would cut them off.
+        write(&cluster, "w2", 20);
+        cluster.world.run_until(MINUTE, |_| history.running.get() == 0).expect("the leader should still acknowledge");
         cluster.crash_broker(leader, Crash::Kill);
         cluster.start_broker(1 - leader);
         // The history fails the run if an acknowledged offset is reused for another record.
-        write(&cluster, "w2", 100);
+        write(&cluster, "w3", 100);
         let wrote = cluster.world.run_until(MINUTE, |_| history.running.get() == 0);
         wrote.unwrap_or_else(|_| panic!("seed {seed}: the lagging replica did not become leader"));
         let last = history.with(&tp, |partition| partition.committed.keys().next_back().copied());
-        assert!(last >= Some(2399), "seed {seed}: the last record is at {last:?}");
+        assert!(last >= Some(2419), "seed {seed}: the last record is at {last:?}");
     }
 }
 
