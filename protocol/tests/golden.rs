@@ -24,7 +24,7 @@ fn metadata_stream_matches_golden_bytes() {
         0,
         &[&[0, 0, 0, 1], &[0, 0, 0, 0, 0, 0, 0, 2], &[0, 0, 0, 0, 0, 0, 0, 3], &[0, 0, 1, 0xf4], &[0]],
     );
-    let event = MetadataEvent { index: 8, kind: 2, version: 1, body: Bytes::from_static(b"xy") };
+    let event = MetadataEvent { index: 8, body: Bytes::from_static(b"xy") };
     let response = MetadataStreamResponse {
         controller_epoch: 7,
         commit_index: 9,
@@ -43,7 +43,7 @@ fn metadata_stream_matches_golden_bytes() {
             &[0, 0, 0, 0, 0, 0, 0, 9],
             &[2, b'i'],
             &[0, 0, 0, 0, 0, 0, 0, 6],
-            &[2, 0, 0, 0, 0, 0, 0, 0, 8, 0, 2, 0, 1, 3, b'x', b'y', 0],
+            &[2, 0, 0, 0, 0, 0, 0, 0, 8, 3, b'x', b'y', 0],
             &[0],
         ],
     );

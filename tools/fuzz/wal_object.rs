@@ -55,7 +55,7 @@ fn read_object(mut bytes: Vec<u8>) -> Option<()> {
 
 fn read_checkpoint(input: &[u8]) -> Option<()> {
     let (body, _) = input.split_last_chunk::<4>()?;
-    let checkpoint = stream_checkpoint::decode(&[body, &crc32c::crc32c(body).to_le_bytes()].concat())?;
+    let checkpoint = stream_checkpoint::decode(&[body, &crc32c::crc32c(body).to_be_bytes()].concat())?;
     assert_eq!(stream_checkpoint::decode(&stream_checkpoint::encode(&checkpoint)), Some(checkpoint));
     Some(())
 }

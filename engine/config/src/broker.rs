@@ -124,8 +124,7 @@ pub struct BrokerConfig {
     pub rack: Option<String>,
     /// The entries of `listeners` that serve clients and other brokers.
     pub listeners: Vec<Listener>,
-    /// The addresses that the broker registers, which may omit some of `listeners`. The inter-broker listener is first,
-    /// because brokers of releases without named listeners connect to the first one.
+    /// The addresses that the broker registers, which may omit some of `listeners`. The inter-broker listener is first.
     pub advertised_listeners: Vec<Listener>,
     /// The name of the listener through which this broker connects to other brokers.
     pub inter_broker_listener: String,

@@ -2,7 +2,8 @@
 //!
 //! These keys only get a node started. Once a quorum exists, its voters and their addresses come from the metadata log.
 
-use sakia_metadata::feature::FormatLevel;
+use sakia_metadata::feature::FORMAT_LEVELS;
+use sakia_metadata::image::FeatureRange;
 use sakia_protocol::ids::BrokerId;
 use sakia_security::sasl::scram::InitialScramUser;
 
@@ -44,8 +45,8 @@ pub struct QuorumConfig {
     pub is_standalone: bool,
     /// `controller.quorum.auto.join.enable`.
     pub auto_join: bool,
-    /// `initial.sakia.version`.
-    pub initial_format_level: FormatLevel,
+    /// The levels of `sakia.version` that this node supports. No key sets them, but a test can act as another release.
+    pub format_levels: FeatureRange,
     /// `initial.scram.users`.
     pub initial_scram_users: Vec<InitialScramUser>,
 }
@@ -57,7 +58,7 @@ impl Default for QuorumConfig {
             bootstrap_servers: Vec::new(),
             is_standalone: false,
             auto_join: false,
-            initial_format_level: FormatLevel::LATEST,
+            format_levels: FORMAT_LEVELS,
             initial_scram_users: Vec::new(),
         }
     }

@@ -5,27 +5,26 @@
 //! command.
 //!
 //! ```text
-//! magic u8 = 1 · command id u16 · version u16 · proposer's controller epoch i32 · wall clock time i64 (ms)
-//! body · crc32c u32 over all preceding bytes
+//! magic "SKCM" · version u16 = 1 · proposer's controller epoch i32 · wall clock time i64 (ms)
+//! command kind u8 · fields of the command · crc32c u32 over all preceding bytes
 //! ```
 
 use std::collections::BTreeMap;
 
 use sakia_metadata::acl::AclBinding;
 use sakia_metadata::client_quota::QuotaChange;
-use sakia_metadata::feature::FormatLevel;
 use sakia_metadata::image::{ConfigResource, Configs, FeatureRange, IsrMember, LeaderRecovery, Listener, WalAck};
 use sakia_metadata::impairment::Impairments;
-use sakia_metadata::leader_ranking::PREFERRED_LEADER_RACKS;
 use sakia_metadata::scram::ScramChange;
 use sakia_metadata::store_claim::StoreId;
-use sakia_metadata::wire::{Cursor, Wire, WireError, malformed, wire_choice, wire_kinds, wire_struct};
+use sakia_metadata::wire::{Cursor, Wire, WireError, malformed, take_exact, wire_choice, wire_kinds, wire_struct};
 use sakia_protocol::ids::{
     BrokerEpoch, BrokerId, ControllerEpoch, LeaderEpoch, Offset, PartitionEpoch, PartitionIndex, TopicId,
     TopicIdPartition, Uuid,
 };
 
-const MAGIC: u8 = 1;
+const MAGIC: [u8; 4] = *b"SKCM";
+const VERSION: u16 = 1;
 
 /// A command with its envelope, which together form one entry of the metadata log.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -655,74 +654,47 @@ wire_struct!(AlterScramCredentials { changes });
 wire_struct!(CreateInitialScramUsers { changes });
 wire_struct!(AlterClientQuotas { changes });
 
-wire_kinds!(Command, "command", {
-    ActivateController = 1 v 1,
-    RegisterBroker = 2 v 1,
-    FenceBroker = 3 v 1,
-    UnfenceBroker = 4 v 1,
-    ControlledShutdown = 5 v 1,
-    RemoveBroker = 6 v 1,
-    CreateTopic = 7 v 1,
-    DeleteTopic = 8 v 1,
-    CreatePartitions = 9 v 1,
-    AlterPartition = 10 v 1,
-    ElectLeaders = 11 v 1,
-    TransferLeadership = 12 v 2,
-    SetConfigs = 13 v 1,
-    AllocateProducerIds = 14 v 1,
-    AssignMetadataPartition = 15 v 1,
-    BeginIncarnation = 16 v 1,
-    OpenWalEpoch = 17 v 2,
-    SetStreamFloor = 18 v 1,
-    SwitchAckMode = 19 v 1,
-    ReassignOfflinePartitions = 20 v 1,
-    FailReplicas = 21 v 1,
-    UpdateFeatures = 22 v 1,
-    ReassignPartitions = 23 v 1,
-    ClaimStore = 38 v 1,
-    SetImpairments = 39 v 1,
-    ReplaceImpairedLeaders = 40 v 1,
-    AlterAcls = 45 v 1,
-    AlterScramCredentials = 46 v 1,
-    CreateInitialScramUsers = 47 v 1,
-    AlterClientQuotas = 48 v 1,
+wire_kinds!(Command {
+    ActivateController = 1,
+    RegisterBroker = 2,
+    FenceBroker = 3,
+    UnfenceBroker = 4,
+    ControlledShutdown = 5,
+    RemoveBroker = 6,
+    CreateTopic = 7,
+    DeleteTopic = 8,
+    CreatePartitions = 9,
+    AlterPartition = 10,
+    ElectLeaders = 11,
+    TransferLeadership = 12,
+    SetConfigs = 13,
+    AllocateProducerIds = 14,
+    AssignMetadataPartition = 15,
+    BeginIncarnation = 16,
+    OpenWalEpoch = 17,
+    SetStreamFloor = 18,
+    SwitchAckMode = 19,
+    ReassignOfflinePartitions = 20,
+    FailReplicas = 21,
+    UpdateFeatures = 22,
+    ReassignPartitions = 23,
+    ClaimStore = 24,
+    SetImpairments = 25,
+    ReplaceImpairedLeaders = 26,
+    AlterAcls = 27,
+    AlterScramCredentials = 28,
+    CreateInitialScramUsers = 29,
+    AlterClientQuotas = 30,
 });
-
-impl Command {
-    /// Returns the lowest format level at which the command may be written to the log.
-    #[must_use]
-    pub fn format_level(&self) -> FormatLevel {
-        // The previous release would ignore the key, and would therefore elect other leaders than this one.
-        let sets_leader_racks = match self {
-            Self::CreateTopic(command) => command.configs.contains_key(PREFERRED_LEADER_RACKS),
-            Self::SetConfigs(command) => command
-                .changes
-                .iter()
-                .any(|change| change.name == PREFERRED_LEADER_RACKS && change.operation != ConfigOperation::Delete),
-            _ => false,
-        };
-        if sets_leader_racks {
-            return FormatLevel::V2;
-        }
-        match self.kind() {
-            // `UpdateFeatures` is the command that leaves level 1.
-            ..=22 => FormatLevel::V1,
-            23..=40 => FormatLevel::V2,
-            _ => FormatLevel::V3,
-        }
-    }
-}
+wire_struct!(Proposal { controller_epoch, wall_clock_ms, command });
 
 impl Proposal {
     /// Encodes the proposal as the payload of a log entry.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        let mut out = vec![MAGIC];
-        self.command.kind().put(&mut out);
-        self.command.version().put(&mut out);
-        self.controller_epoch.put(&mut out);
-        self.wall_clock_ms.put(&mut out);
-        self.command.encode_body(&mut out);
+        let mut out = MAGIC.to_vec();
+        VERSION.put(&mut out);
+        self.put(&mut out);
         let crc = crc32c::crc32c(&out);
         crc.put(&mut out);
         out
@@ -739,14 +711,10 @@ impl Proposal {
         if found != expected {
             return Err(WireError::Checksum { type_name: "command", found, expected });
         }
-        let mut cursor = Cursor::new(head);
-        if u8::take(&mut cursor)? != MAGIC {
-            return Err(malformed("command magic"));
+        let mut input = Cursor::new(head.strip_prefix(&MAGIC).ok_or(malformed("command magic"))?);
+        match u16::take(&mut input)? {
+            VERSION => take_exact(input.remaining()),
+            version => Err(WireError::Unknown { type_name: "command", kind: 0, version }),
         }
-        let (kind, version) = <(u16, u16)>::take(&mut cursor)?;
-        let controller_epoch = Wire::take(&mut cursor)?;
-        let wall_clock_ms = Wire::take(&mut cursor)?;
-        let command = Command::decode_body(kind, version, cursor.remaining())?;
-        Ok(Self { controller_epoch, wall_clock_ms, command })
     }
 }

@@ -20,7 +20,6 @@ use sakia_io::{
     Instant, Signal, Task, TaskPriority, fs, now, poll_disk_progress, sleep, spawn, timeout, wall_clock_ms,
 };
 use sakia_metadata::event::Event;
-use sakia_metadata::feature::FormatLevel;
 use sakia_metadata::image::{BrokerImage, Image};
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, ControllerEpoch, MetadataIndex, Uuid};
 
@@ -95,7 +94,7 @@ impl Controller {
         })?;
         let (store, writer_task) = LogStore::open(&dir, raft_id(config.node_id), config.segment_bytes).await?;
         crate::restored_image::convert_to_snapshot(&config).await.map_err(disk)?;
-        let machine = StateMachine::open(&dir).await.map_err(disk)?;
+        let machine = StateMachine::open(&dir, config.format_levels).await.map_err(disk)?;
         if let Some(purged) = store.purged().filter(|purged| machine.applied() < Some(*purged)) {
             return Err(OpenError::SnapshotMissing { purged: purged.index });
         }
@@ -133,12 +132,7 @@ impl Controller {
     /// A [`ProposeError`] if this node is not active, the command is rejected or the outcome is unknown.
     pub async fn propose(&self, command: impl Into<Command>) -> Result<Committed, ProposeError> {
         let epoch = self.active_epoch().ok_or_else(|| self.not_active())?;
-        let command = command.into();
-        // This is checked before the append, because a controller of the previous release stops at an unknown command.
-        if command.format_level() > self.image().format_level() {
-            return Err(CommandError::FormatLevelTooLow { required: command.format_level().number() }.into());
-        }
-        self.write(epoch, command).await
+        self.write(epoch, command.into()).await
     }
 
     /// Registers a broker process and fences the previous process with the same ID.
@@ -337,9 +331,9 @@ impl Controller {
         let fencing = spawn(TaskPriority::Foreground, self.clone().run_session_expiry_loop());
         let announcements = spawn(TaskPriority::Foreground, self.clone().run_announcement_loop());
         let membership = spawn(TaskPriority::Background, self.clone().run_membership_loop());
-        let admission = spawn(TaskPriority::Background, self.clone().run_admission_loop());
+        let candidacy = spawn(TaskPriority::Background, self.clone().run_candidacy_loop());
         let disk = spawn(TaskPriority::Foreground, self.clone().run_disk_stall_loop());
-        self.0.tasks.borrow_mut().extend([activation, fencing, announcements, membership, admission, disk]);
+        self.0.tasks.borrow_mut().extend([activation, fencing, announcements, membership, candidacy, disk]);
     }
 
     /// Gives up Raft leadership while the disk hangs. Raft's heartbeats need no disk, so the other voters would not
@@ -523,7 +517,7 @@ async fn start_raft(
     let log = raft.with_raft_state(|state| state.membership_state.effective().voter_ids().collect::<Vec<u64>>());
     let log = log.await.map_err(|error| raft_error(&error))?;
     let configured: Vec<u64> = config.initial_voters.keys().copied().map(raft_id).collect();
-    let is_static = config.is_static_voter && machine.image().format_level() == FormatLevel::V1;
+    let is_static = config.is_static_voter && machine.image().cluster_id.is_empty();
     if is_static && log.contains(&id) && log != configured {
         return Err(OpenError::Voters { dir: config.dir.clone(), configured, log });
     }

@@ -14,7 +14,6 @@ use std::collections::BTreeMap;
 
 use sakia_config::internal_topics::WAL_METADATA_TOPIC;
 use sakia_config::{MIN_INSYNC_REPLICAS, UNCLEAN_ELECTION};
-use sakia_metadata::feature::FormatLevel;
 use sakia_metadata::image::{
     BrokerImage, BrokerState, Image, IsrMember, LeaderRecovery, PartitionImage, TopicImage, WalAck, WalEpoch,
 };
@@ -93,8 +92,6 @@ pub(crate) struct ElectionConfig<'a> {
     pub(crate) min_insync: usize,
     pub(crate) unclean: UncleanElection,
     pub(crate) is_tiered: bool,
-    /// Whether the removal of a replica waits until the leader has ended its WAL epoch (R27).
-    pub(crate) defers_removals: bool,
 }
 
 /// Whether a replica that may be missing acknowledged records can be elected.
@@ -114,13 +111,7 @@ impl<'a> ElectionConfig<'a> {
         // Nothing depends on the records of the WAL metadata topic, so it never waits for a missing log (R24).
         let allowed = allowed || topic.name == WAL_METADATA_TOPIC;
         let unclean = if allowed { UncleanElection::Enabled } else { UncleanElection::Disabled };
-        Self {
-            ranking: LeaderRanking::new(image, &topic.configs),
-            min_insync,
-            unclean,
-            is_tiered: topic.is_tiered(),
-            defers_removals: image.format_level() >= FormatLevel::V3,
-        }
+        Self { ranking: LeaderRanking::new(image, &topic.configs), min_insync, unclean, is_tiered: topic.is_tiered() }
     }
 }
 
@@ -234,7 +225,7 @@ pub(crate) fn next_partition_state(
     after.last_known_leader = last_known.filter(|_| after.leader.is_none());
     update_restart_state(&mut after, lost_log, rules);
     let keeps_leader_epoch = after.leader == before.leader && before.unsealed_wal_epoch().is_some();
-    reassignments::complete_if_ready(&mut after, !(keeps_leader_epoch && rules.defers_removals));
+    reassignments::complete_if_ready(&mut after, !keeps_leader_epoch);
     if after == *before && !is_isr_proposal {
         return None;
     }

@@ -124,15 +124,6 @@ pub enum CommandError {
         /// The format level.
         level: i16,
     },
-    /// The cluster has not finalized the format level that the command needs.
-    #[error(
-        "this operation requires {FORMAT_FEATURE}={required}; upgrade all nodes, then run `kafka-features upgrade \
-         --feature {FORMAT_FEATURE}={required}`"
-    )]
-    FormatLevelTooLow {
-        /// The lowest sufficient level.
-        required: i16,
-    },
     /// The command would exceed one of the [`crate::limits`].
     #[error("too many {resource}; the limit is {max}")]
     TooMany {
@@ -150,7 +141,7 @@ impl CommandError {
         match self {
             Self::UnknownPartition => 3,
             Self::InvalidTopic { .. } => 17,
-            Self::FormatLevelTooLow { .. } | Self::FormatLevelUnsupported { .. } => 35,
+            Self::FormatLevelUnsupported { .. } => 35,
             Self::TopicExists { .. } => 36,
             Self::InvalidPartitions => 37,
             Self::InvalidReplicationFactor { .. } | Self::ReplicationFactorChanged { .. } => 38,

@@ -88,10 +88,8 @@ pub const PEER_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 pub const PEER_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// How long a stopping controller waits for its Raft leadership transfer to complete.
 pub const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
-/// How often the active controller checks for voters with a replaced directory.
-pub const ADMISSION_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// How long each attempt to admit a replaced directory waits for the other voters to acknowledge an entry.
-pub const ADMISSION_TIMEOUT: Duration = Duration::from_secs(2);
+/// How often a controller checks again whether it may stand for election.
+pub const CANDIDACY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The maximum number of voters and observers. Further controllers cannot join.
 pub const QUORUM_MEMBERS_MAX: usize = 32;

@@ -9,6 +9,8 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use sakia_metadata::event::Event;
+use sakia_metadata::feature::FORMAT_LEVELS;
+use sakia_metadata::image::FeatureRange;
 use sakia_protocol::ids::{BrokerId, ControllerEpoch, MetadataIndex, Uuid};
 
 use crate::error::CommandError;
@@ -40,6 +42,8 @@ pub struct ControllerConfig {
     pub auto_join: bool,
     /// Whether `controller.quorum.voters` lists this node. After losing its disk, it then asks for its vote back.
     pub is_static_voter: bool,
+    /// The levels of `sakia.version` that this node supports.
+    pub format_levels: FeatureRange,
     /// How long a node with an empty log waits for a message from an existing cluster before it founds one.
     pub founding_delay: Duration,
     /// The directory for the metadata log, its snapshots and a lock file (`metadata.log.dir`).
@@ -78,6 +82,7 @@ impl ControllerConfig {
             directory_id: Uuid::ZERO,
             auto_join: false,
             is_static_voter: true,
+            format_levels: FORMAT_LEVELS,
             founding_delay: Duration::ZERO,
             dir,
             cluster_id: None,
@@ -118,10 +123,10 @@ pub enum OpenError {
         /// The last purged index.
         purged: u64,
     },
-    /// The configured voters differ from those in a log at format level 1.
+    /// The configured voters have changed after the log was initialized, but before the quorum first formed.
     #[error(
         "controller.quorum.voters lists nodes {configured:?}, but the metadata log in {dir} was created with \
-             voters {log:?}; restore that list, finalize sakia.version=2, and use `sakia cluster quorum add`"
+             voters {log:?}; restore that list, and use `sakia cluster quorum add` once the cluster runs"
     )]
     Voters {
         /// The metadata directory.

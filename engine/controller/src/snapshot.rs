@@ -118,6 +118,7 @@ mod tests {
 
     use sakia_io::sim::World;
     use sakia_io::{TaskPriority, spawn};
+    use sakia_metadata::feature::FORMAT_LEVELS;
 
     use super::*;
     use crate::raft_types::Term;
@@ -157,7 +158,7 @@ mod tests {
             for name in ["snapshot-00000000000000000007.new", "snapshot-of-june.new", "known-voters"] {
                 fs::replace_file(&dir.join(name), vec![7; 100]).await.unwrap();
             }
-            StateMachine::open(dir).await.unwrap();
+            StateMachine::open(dir, FORMAT_LEVELS).await.unwrap();
             fs::list_dir(dir).await.unwrap().into_iter().map(|entry| entry.name).collect::<Vec<_>>()
         };
         let left = world.block_on(&machine, Duration::from_secs(1), opening).unwrap();

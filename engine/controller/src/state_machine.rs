@@ -1,7 +1,7 @@
 //! The Raft state machine, which applies committed entries to the metadata image.
 //!
 //! The image, the recent events and the applied index change together, with no `.await` between them. A published image
-//! is immutable. An entry that this release cannot decode stops the node and is never skipped.
+//! is immutable. An entry that this release cannot decode, or a format level that it does not support, stops the node.
 
 use std::cell::RefCell;
 use std::future::poll_fn;
@@ -19,8 +19,8 @@ use openraft::{EntryPayload, OptionalSend};
 use sakia_config::internal_topics::WAL_METADATA_TOPIC;
 use sakia_io::wall_clock_ms;
 use sakia_metadata::event::{Event, VotersChanged};
-use sakia_metadata::feature::{FORMAT_FEATURE, FORMAT_LEVELS, FormatLevel};
-use sakia_metadata::image::Image;
+use sakia_metadata::feature::FORMAT_FEATURE;
+use sakia_metadata::image::{FeatureRange, Image};
 use sakia_protocol::ids::MetadataIndex;
 
 use crate::apply::{Decision, decide_proposal};
@@ -42,6 +42,7 @@ struct AppliedState {
     recent: RecentEvents,
     /// Election statistics. They are `None` until this node first becomes active, so log replay is not counted.
     elections: Option<ElectionStats>,
+    format_levels: FeatureRange,
 }
 
 /// Statistics for partition leader elections.
@@ -77,15 +78,17 @@ pub(crate) struct StateMachine {
 
 impl StateMachine {
     /// Loads the newest snapshot in `dir`, or starts with an empty image.
-    pub(crate) async fn open(dir: &Path) -> io::Result<Self> {
+    pub(crate) async fn open(dir: &Path, format_levels: FeatureRange) -> io::Result<Self> {
         snapshot::remove_unfinished(dir).await?;
         let (image, applied, membership) = match snapshot::load(dir).await? {
             Some(loaded) => (loaded.image, loaded.meta.last_log_id, loaded.meta.last_membership),
             None => (Image::default(), None, Membership::default()),
         };
+        check_format_level(format_levels, image.format_level())?;
         let index = image.index;
         let recent = RecentEvents::new(index);
-        let machine = AppliedState { image: Arc::new(image), applied, membership, recent, elections: None };
+        let machine =
+            AppliedState { image: Arc::new(image), applied, membership, recent, elections: None, format_levels };
         let applied_index = Rc::new(watch::Sender::new(index));
         Ok(Self { machine: Rc::new(RefCell::new(machine)), applied_index, dir: dir.into() })
     }
@@ -145,7 +148,7 @@ impl AppliedState {
     /// Copies the voters' endpoints from the membership into the image, from which brokers learn them.
     fn update_voters(&mut self, index: MetadataIndex) -> Option<Event> {
         let voters = Members::of(&self.membership).voter_listeners();
-        if self.image.format_level() == FormatLevel::V1 || voters == self.image.voters {
+        if voters == self.image.voters {
             return None;
         }
         let event = VotersChanged { voters }.into();
@@ -161,10 +164,9 @@ impl AppliedState {
         let proposal = Proposal::decode(&bytes.0).map_err(io::Error::other)?;
         let result = decide_proposal(&self.image, index, &proposal);
         if let (Command::UpdateFeatures(command), Ok(_)) = (&proposal.command, &result)
-            && let Some(level) = command.levels.get(FORMAT_FEATURE).filter(|level| !FORMAT_LEVELS.contains(**level))
+            && let Some(&level) = command.levels.get(FORMAT_FEATURE)
         {
-            let reason = format!("this release does not support {FORMAT_FEATURE}={level}; upgrade this controller");
-            return Err(io::Error::other(reason));
+            check_format_level(self.format_levels, level)?;
         }
         match &result {
             Ok(decision) => {
@@ -182,6 +184,13 @@ impl AppliedState {
         }
         Ok(result)
     }
+}
+
+fn check_format_level(supported: FeatureRange, level: i16) -> io::Result<()> {
+    if supported.contains(level) {
+        return Ok(());
+    }
+    Err(io::Error::other(format!("this release does not support {FORMAT_FEATURE}={level}; upgrade this controller")))
 }
 
 /// Returns whether the event elects a new partition leader.
@@ -254,6 +263,7 @@ impl RaftStateMachine<Quorum> for StateMachine {
         if found.last_log_id != meta.last_log_id {
             return Err(io::Error::other("the snapshot's last log ID does not match its metadata"));
         }
+        check_format_level(self.machine.borrow().format_levels, image.format_level())?;
         snapshot::save(&self.dir, meta.last_log_id, data.to_vec()).await?;
         let index = image.index;
         {

@@ -3,8 +3,7 @@
 //! The controller produces events by applying commands, and brokers pass them to `Image::apply`. An event carries the
 //! new state instead of a difference, so applying it twice is harmless.
 //!
-//! In the metadata stream an event is encoded as `index i64, kind u16, version u16, body`. All events with the same
-//! index form one atomic change.
+//! In the metadata stream each event has the index of its entry. All events with the same index form one atomic change.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,7 +18,7 @@ use crate::image::{BrokerImage, BrokerState, ConfigResource, Configs, Listener, 
 use crate::impairment::Impairments;
 use crate::scram::ScramChange;
 use crate::store_claim::{StoreClaim, StoreId};
-use crate::wire::{wire_kinds, wire_struct};
+use crate::wire::{Wire, WireError, take_exact, wire_kinds, wire_struct};
 
 /// A single change to the metadata image.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -256,6 +255,25 @@ pub struct ClientQuotasChanged {
     pub changes: Vec<QuotaChange>,
 }
 
+impl Event {
+    /// Encodes the event as its kind and its fields.
+    #[must_use]
+    pub fn encode(&self) -> Vec<u8> {
+        let mut out = Vec::new();
+        self.put(&mut out);
+        out
+    }
+
+    /// Decodes the output of [`Event::encode`].
+    ///
+    /// # Errors
+    /// Fails if the bytes are malformed or the kind is unknown. The caller must stop instead of skipping the event,
+    /// because a newer release may have written it.
+    pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
+        take_exact(bytes)
+    }
+}
+
 impl AclsChanged {
     /// Applies the deletions and then the creations.
     pub fn apply_to(&self, acls: &mut Acls) {
@@ -307,25 +325,25 @@ wire_struct!(AclsChanged { deleted, created });
 wire_struct!(ScramCredentialsChanged { changes });
 wire_struct!(ClientQuotasChanged { changes });
 
-wire_kinds!(Event, "event", {
-    ControllerActivated = 1 v 1,
-    BrokerRegistered = 2 v 1,
-    BrokerStateChanged = 3 v 1,
-    BrokerRemoved = 4 v 1,
-    TopicCreated = 5 v 1,
-    TopicDeleted = 6 v 1,
-    PartitionsAdded = 7 v 1,
-    PartitionChanged = 8 v 1,
-    ConfigsSet = 9 v 1,
-    MetadataPartitionAssigned = 10 v 1,
-    ProducerIdsAllocated = 11 v 1,
-    LeaderTransferRequested = 12 v 1,
-    StreamFloorSet = 13 v 1,
-    FeatureLevelSet = 14 v 1,
-    VotersChanged = 17 v 1,
-    StoreClaimed = 24 v 1,
-    ImpairmentsChanged = 25 v 1,
-    AclsChanged = 27 v 1,
-    ScramCredentialsChanged = 28 v 1,
-    ClientQuotasChanged = 29 v 1,
+wire_kinds!(Event {
+    ControllerActivated = 1,
+    BrokerRegistered = 2,
+    BrokerStateChanged = 3,
+    BrokerRemoved = 4,
+    TopicCreated = 5,
+    TopicDeleted = 6,
+    PartitionsAdded = 7,
+    PartitionChanged = 8,
+    ConfigsSet = 9,
+    MetadataPartitionAssigned = 10,
+    ProducerIdsAllocated = 11,
+    LeaderTransferRequested = 12,
+    StreamFloorSet = 13,
+    FeatureLevelSet = 14,
+    VotersChanged = 15,
+    StoreClaimed = 16,
+    ImpairmentsChanged = 17,
+    AclsChanged = 18,
+    ScramCredentialsChanged = 19,
+    ClientQuotasChanged = 20,
 });

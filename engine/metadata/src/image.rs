@@ -5,11 +5,8 @@
 //! encodings.
 //!
 //! ```text
-//! magic "SKIM" · format version u16 · body (fields in the order of `Image`) · crc32c u32 over all preceding bytes
+//! magic "SKIM" · version u16 = 1 · body (fields in the order of `Image`) · crc32c u32 over all preceding bytes
 //! ```
-//!
-//! The format version is 1 until a feature level is finalized. Version 2 appends the fields from `features`
-//! to `restore`. Version 3, which is written from [`FormatLevel::V3`] on, appends the ACLs and all later fields.
 //!
 //! This module performs no I/O.
 
@@ -25,7 +22,6 @@ use sakia_protocol::ids::{
 use crate::acl::Acls;
 use crate::client_quota::{ClientQuotas, QuotaChange};
 use crate::event::{ConfigsSet, Event};
-use crate::feature::FormatLevel;
 use crate::impairment::Impairments;
 use crate::restore::RestorePoint;
 use crate::scram::{ScramChange, ScramCredentials};
@@ -33,7 +29,7 @@ use crate::store_claim::{StoreClaim, StoreId};
 use crate::wire::{Cursor, Wire, WireError, malformed, take_exact, wire_choice, wire_struct};
 
 const MAGIC: [u8; 4] = *b"SKIM";
-const FORMAT_MAX: u16 = 3;
+const VERSION: u16 = 1;
 
 /// The topic configuration key that selects the acknowledgement mode for `acks=all`.
 const WAL_ACK: &str = "remote.wal.ack";
@@ -73,13 +69,13 @@ pub struct Image {
     /// For each sequenced WAL stream, the sequence number below which objects may be deleted at any time (R16). A
     /// stream gets its entry with its first WAL epoch.
     pub stream_floors: BTreeMap<(BrokerId, BrokerEpoch), u64>,
-    /// The finalized level of each feature. It is empty at [`FormatLevel::V1`].
+    /// The features for which a level has been finalized. See [`Image::format_level`].
     pub features: BTreeMap<String, i16>,
     /// The object stores that the cluster has claimed.
     pub stores: BTreeMap<StoreId, StoreClaim>,
     /// The brokers that have reported impairments in their current broker epoch.
     pub impairments: BTreeMap<BrokerId, Impairments>,
-    /// The controller listener of each voter. It is empty at format level 1.
+    /// The controller listener of each voter.
     pub voters: BTreeMap<BrokerId, Listener>,
     /// The latest restore from the object store, if the cluster has had one. No event changes it.
     pub restore: Option<RestorePoint>,
@@ -433,10 +429,7 @@ impl Image {
                 self.brokers.remove(&event.broker);
                 self.configs.remove(&ConfigResource::Broker(event.broker));
                 self.impairments.remove(&event.broker);
-                // The previous release keeps the floors, and all controllers must reach the same image.
-                if self.format_level() >= FormatLevel::V2 {
-                    self.prune_stream_floors(event.broker);
-                }
+                self.prune_stream_floors(event.broker);
             }
             Event::TopicCreated(event) => self.insert_topic(Arc::clone(&event.topic)),
             Event::TopicDeleted(event) => {
@@ -492,11 +485,10 @@ impl Image {
     }
 
     /// Removes the floors of the broker's old streams that hold no partition's latest WAL epoch. Such streams will
-    /// never be sealed, so their floors are not needed. From V2 on, this includes the streams of unregistered brokers.
+    /// never be sealed, so their floors are not needed. This includes the streams of unregistered brokers.
     fn prune_stream_floors(&mut self, broker: BrokerId) {
         let current_epoch = self.brokers.get(&broker).map(|broker| broker.epoch);
         let mut retained = std::mem::take(&mut self.stream_floors);
-        let is_gone = |id| self.format_level() >= FormatLevel::V2 && !self.brokers.contains_key(&id);
         retained.retain(|stream, _| {
             let is_last = |partition: &PartitionImage| {
                 partition
@@ -504,7 +496,7 @@ impl Image {
                     .last()
                     .is_some_and(|wal_epoch| (wal_epoch.broker, wal_epoch.broker_epoch) == *stream)
             };
-            (stream.0 != broker && !is_gone(stream.0))
+            (stream.0 != broker && self.brokers.contains_key(&stream.0))
                 || Some(stream.1) == current_epoch
                 || self.partitions().any(|(_, partition)| is_last(partition))
         });
@@ -546,19 +538,11 @@ impl Image {
         }
     }
 
-    fn encoding_version(&self) -> u16 {
-        match self.format_level() {
-            _ if self.features.is_empty() => 1,
-            FormatLevel::V1 | FormatLevel::V2 => 2,
-            FormatLevel::V3 => FORMAT_MAX,
-        }
-    }
-
     /// Encodes the whole image.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut out = MAGIC.to_vec();
-        self.encoding_version().put(&mut out);
+        VERSION.put(&mut out);
         self.put(&mut out);
         let crc = crc32c::crc32c(&out);
         crc.put(&mut out);
@@ -575,7 +559,7 @@ impl Image {
         let body = head.strip_prefix(&MAGIC).ok_or(malformed("image magic"))?;
         let (version, body) = body.split_first_chunk::<2>().ok_or(malformed("image"))?;
         let version = u16::from_be_bytes(*version);
-        if !(1..=FORMAT_MAX).contains(&version) {
+        if version != VERSION {
             return Err(WireError::Unknown { type_name: "image", kind: 0, version });
         }
         if found != expected {
@@ -780,138 +764,46 @@ wire_struct!(Reassignment { adding, removing, original, added_at });
 wire_struct!(TopicImage { id, name, configs, partitions });
 wire_choice!(WalAck { Replica = 0, Object = 1 });
 wire_struct!(WalEpoch { bucket, broker, broker_epoch, incarnation, first_object, leader_epoch, start, end });
-
-/// A flag in the `recovery` byte which indicates that `wiped_replicas` follows. An empty list is omitted.
-const HAS_WIPED_REPLICAS: u8 = 0x80;
-
-/// A flag in the `recovery` byte which indicates that `wal_epochs` follows, after `wiped_replicas`.
-const HAS_WAL_EPOCHS: u8 = 0x40;
-
-/// A flag in the `recovery` byte which indicates object acknowledgement.
-const OBJECT_ACK: u8 = 0x20;
-
-/// A flag in the `recovery` byte which indicates that `log_start` follows, after `wal_epochs`.
-const HAS_LOG_START: u8 = 0x10;
-
-/// A flag in the `recovery` byte which indicates that `offline_replicas` follows, after `log_start`.
-const HAS_OFFLINE_REPLICAS: u8 = 0x08;
-
-/// A flag in the `recovery` byte which indicates that `reassignment` follows, after `offline_replicas`.
-const HAS_REASSIGNMENT: u8 = 0x04;
-
-/// A flag in the `recovery` byte which indicates that `crashed_replicas` and `awaited_log_dirs` follow, after
-/// `reassignment`.
-const HAS_RESTARTS: u8 = 0x02;
-
-const FLAGS: u8 = HAS_WIPED_REPLICAS
-    | HAS_WAL_EPOCHS
-    | OBJECT_ACK
-    | HAS_LOG_START
-    | HAS_OFFLINE_REPLICAS
-    | HAS_REASSIGNMENT
-    | HAS_RESTARTS;
-
-impl Wire for PartitionImage {
-    fn put(&self, out: &mut Vec<u8>) {
-        self.replicas.put(out);
-        self.isr.put(out);
-        self.elr.put(out);
-        self.last_known_leader.put(out);
-        self.leader.put(out);
-        self.leader_epoch.put(out);
-        self.partition_epoch.put(out);
-        self.recovery.put(out);
-        let wiped_replicas = if self.wiped_replicas.is_empty() { 0 } else { HAS_WIPED_REPLICAS };
-        let wal_epochs = if self.wal_epochs.is_empty() { 0 } else { HAS_WAL_EPOCHS };
-        let objects = if self.wal_ack == WalAck::Object { OBJECT_ACK } else { 0 };
-        let log_start = if self.log_start == Offset::ZERO { 0 } else { HAS_LOG_START };
-        let offline_replicas = if self.offline_replicas.is_empty() { 0 } else { HAS_OFFLINE_REPLICAS };
-        let reassignment = if self.reassignment.is_none() { 0 } else { HAS_REASSIGNMENT };
-        let restarts =
-            if self.crashed_replicas.is_empty() && self.awaited_log_dirs.is_empty() { 0 } else { HAS_RESTARTS };
-        *out.last_mut().expect("the recovery byte was just written") |=
-            wiped_replicas | wal_epochs | objects | log_start | offline_replicas | reassignment | restarts;
-        if wiped_replicas != 0 {
-            self.wiped_replicas.put(out);
-        }
-        if wal_epochs != 0 {
-            self.wal_epochs.put(out);
-        }
-        if log_start != 0 {
-            self.log_start.put(out);
-        }
-        if offline_replicas != 0 {
-            self.offline_replicas.put(out);
-        }
-        if let Some(reassignment) = &self.reassignment {
-            reassignment.put(out);
-        }
-        if restarts != 0 {
-            self.crashed_replicas.put(out);
-            self.awaited_log_dirs.put(out);
-        }
-    }
-    fn take(input: &mut Cursor<'_>) -> Result<Self, WireError> {
-        let mut partition = Self {
-            replicas: Wire::take(input)?,
-            isr: Wire::take(input)?,
-            elr: Wire::take(input)?,
-            last_known_leader: Wire::take(input)?,
-            leader: Wire::take(input)?,
-            leader_epoch: Wire::take(input)?,
-            partition_epoch: Wire::take(input)?,
-            recovery: LeaderRecovery::Recovered,
-            wiped_replicas: Vec::new(),
-            offline_replicas: Vec::new(),
-            crashed_replicas: Vec::new(),
-            awaited_log_dirs: Vec::new(),
-            reassignment: None,
-            wal_epochs: Vec::new(),
-            wal_ack: WalAck::Replica,
-            log_start: Offset::ZERO,
-        };
-        let byte = u8::take(input)?;
-        partition.recovery = take_exact(&[byte & !FLAGS])?;
-        if byte & OBJECT_ACK != 0 {
-            partition.wal_ack = WalAck::Object;
-        }
-        if byte & HAS_WIPED_REPLICAS != 0 {
-            partition.wiped_replicas = Wire::take(input)?;
-            if partition.wiped_replicas.is_empty() {
-                return Err(malformed("wiped replicas"));
-            }
-        }
-        if byte & HAS_WAL_EPOCHS != 0 {
-            partition.wal_epochs = Wire::take(input)?;
-            if partition.wal_epochs.is_empty() {
-                return Err(malformed("WAL epochs"));
-            }
-        }
-        if byte & HAS_LOG_START != 0 {
-            partition.log_start = Wire::take(input)?;
-            if partition.log_start == Offset::ZERO {
-                return Err(malformed("log start"));
-            }
-        }
-        if byte & HAS_OFFLINE_REPLICAS != 0 {
-            partition.offline_replicas = Wire::take(input)?;
-            if partition.offline_replicas.is_empty() {
-                return Err(malformed("offline replicas"));
-            }
-        }
-        if byte & HAS_REASSIGNMENT != 0 {
-            partition.reassignment = Some(Box::new(Wire::take(input)?));
-        }
-        if byte & HAS_RESTARTS != 0 {
-            partition.crashed_replicas = Wire::take(input)?;
-            partition.awaited_log_dirs = Wire::take(input)?;
-            if partition.crashed_replicas.is_empty() && partition.awaited_log_dirs.is_empty() {
-                return Err(malformed("crashed replicas"));
-            }
-        }
-        Ok(partition)
-    }
-}
+wire_struct!(PartitionImage {
+    replicas,
+    isr,
+    elr,
+    last_known_leader,
+    leader,
+    leader_epoch,
+    partition_epoch,
+    recovery,
+    wiped_replicas,
+    offline_replicas,
+    crashed_replicas,
+    awaited_log_dirs,
+    wal_epochs,
+    wal_ack,
+    log_start,
+    reassignment
+});
+wire_struct!(Image {
+    index,
+    cluster_id,
+    incarnation,
+    controller_id,
+    controller_epoch,
+    brokers,
+    configs,
+    metadata_partitions,
+    next_producer_id,
+    stream_floors,
+    features,
+    stores,
+    impairments,
+    voters,
+    restore,
+    acls,
+    scram_credentials,
+    client_quotas,
+    has_had_scram_users,
+    topics
+});
 
 impl Wire for ConfigResource {
     fn put(&self, out: &mut Vec<u8>) {
@@ -942,73 +834,18 @@ impl Wire for ConfigResource {
     }
 }
 
-impl Wire for Image {
+impl Wire for TopicIndex {
     fn put(&self, out: &mut Vec<u8>) {
-        self.index.put(out);
-        self.cluster_id.put(out);
-        self.incarnation.put(out);
-        self.controller_id.put(out);
-        self.controller_epoch.put(out);
-        self.brokers.put(out);
-        self.configs.put(out);
-        self.metadata_partitions.put(out);
-        self.next_producer_id.put(out);
-        self.topics.by_id.put(out);
-        // An empty map is omitted, which keeps the encoding compatible with earlier releases.
-        let is_version_2 = self.encoding_version() >= 2;
-        if is_version_2 || !self.stream_floors.is_empty() {
-            self.stream_floors.put(out);
-        }
-        if is_version_2 {
-            self.features.put(out);
-            self.stores.put(out);
-            self.impairments.put(out);
-            self.voters.put(out);
-            self.restore.put(out);
-        }
-        if self.encoding_version() >= 3 {
-            self.acls.put(out);
-            self.scram_credentials.put(out);
-            self.client_quotas.put(out);
-            self.has_had_scram_users.put(out);
-        }
+        self.by_id.put(out);
     }
 
     fn take(input: &mut Cursor<'_>) -> Result<Self, WireError> {
-        let mut image = Self {
-            index: Wire::take(input)?,
-            cluster_id: Wire::take(input)?,
-            incarnation: Wire::take(input)?,
-            controller_id: Wire::take(input)?,
-            controller_epoch: Wire::take(input)?,
-            brokers: Wire::take(input)?,
-            configs: Wire::take(input)?,
-            metadata_partitions: Wire::take(input)?,
-            next_producer_id: Wire::take(input)?,
-            topics: TopicIndex { by_id: Wire::take(input)?, ids_by_name: BTreeMap::new() },
-            ..Self::default()
-        };
-        if !input.is_empty() {
-            image.stream_floors = Wire::take(input)?;
-        }
-        if !input.is_empty() {
-            image.features = Wire::take(input)?;
-            image.stores = Wire::take(input)?;
-            image.impairments = Wire::take(input)?;
-            image.voters = Wire::take(input)?;
-            image.restore = Wire::take(input)?;
-        }
-        if image.encoding_version() >= 3 {
-            image.acls = Wire::take(input)?;
-            image.scram_credentials = Wire::take(input)?;
-            image.client_quotas = Wire::take(input)?;
-            image.has_had_scram_users = Wire::take(input)?;
-        }
-        for (id, topic) in &image.topics.by_id {
-            if topic.id != *id || image.topics.ids_by_name.insert(topic.name.clone(), *id).is_some() {
+        let mut index = Self { by_id: Wire::take(input)?, ids_by_name: BTreeMap::new() };
+        for (id, topic) in &index.by_id {
+            if topic.id != *id || index.ids_by_name.insert(topic.name.clone(), *id).is_some() {
                 return Err(malformed("topic identity"));
             }
         }
-        Ok(image)
+        Ok(index)
     }
 }

@@ -27,6 +27,14 @@ pub enum WireError {
         /// The encoded version.
         version: u16,
     },
+    /// The kind of a command or event is unknown, probably because a newer release wrote it.
+    #[error("unknown kind {kind} of {type_name}")]
+    UnknownKind {
+        /// The type being decoded.
+        type_name: &'static str,
+        /// The encoded kind.
+        kind: u8,
+    },
     /// The checksum does not match.
     #[error("checksum of {type_name} is {found:#x}, expected {expected:#x}")]
     Checksum {
@@ -259,6 +267,15 @@ impl<T: Wire> Wire for Arc<T> {
     }
 }
 
+impl<T: Wire> Wire for Box<T> {
+    fn put(&self, out: &mut Vec<u8>) {
+        self.as_ref().put(out);
+    }
+    fn take(input: &mut Cursor<'_>) -> Result<Self, WireError> {
+        T::take(input).map(Self::new)
+    }
+}
+
 impl Wire for TopicIdPartition {
     fn put(&self, out: &mut Vec<u8>) {
         self.topic_id.put(out);
@@ -304,37 +321,23 @@ macro_rules! wire_choice {
 }
 pub use wire_choice;
 
-/// Assigns a kind and version to each variant of an enum, and generates methods that encode and decode its body.
+/// Implements `Wire` for an enum whose variants each wrap the struct of the same name, as a kind `u8` and that struct.
 #[macro_export]
 macro_rules! wire_kinds {
-    ($name:ident, $type_name:literal, { $($variant:ident = $kind:literal v $version:literal),* $(,)? }) => {
-        impl $name {
-            /// Returns the number that identifies the variant in the encoding.
-            #[must_use]
-            pub const fn kind(&self) -> u16 {
-                match self { $( Self::$variant(_) => $kind ),* }
+    ($name:ident { $($variant:ident = $kind:literal),* $(,)? }) => {
+        impl $crate::wire::Wire for $name {
+            fn put(&self, out: &mut Vec<u8>) {
+                match self {
+                    $( Self::$variant(body) => {
+                        out.push($kind);
+                        $crate::wire::Wire::put(body, out);
+                    } )*
+                }
             }
-
-            /// Returns the version of the variant's encoding.
-            #[must_use]
-            pub const fn version(&self) -> u16 {
-                match self { $( Self::$variant(_) => $version ),* }
-            }
-
-            /// Appends the encoded body, without the kind and version.
-            pub fn encode_body(&self, out: &mut Vec<u8>) {
-                match self { $( Self::$variant(body) => $crate::wire::Wire::put(body, out) ),* }
-            }
-
-            /// Decodes a body of the given kind and version, which must consume all of `body`.
-            ///
-            /// # Errors
-            /// An error if the bytes are malformed or the kind or version is unknown. The caller must not skip an
-            /// unknown kind, because a newer release may have written it.
-            pub fn decode_body(kind: u16, version: u16, body: &[u8]) -> Result<Self, $crate::wire::WireError> {
-                match (kind, version) {
-                    $( ($kind, $version) => $crate::wire::take_exact(body).map(Self::$variant), )*
-                    _ => Err($crate::wire::WireError::Unknown { type_name: $type_name, kind, version }),
+            fn take(input: &mut $crate::wire::Cursor<'_>) -> Result<Self, $crate::wire::WireError> {
+                match <u8 as $crate::wire::Wire>::take(input)? {
+                    $( $kind => $crate::wire::Wire::take(input).map(Self::$variant), )*
+                    kind => Err($crate::wire::WireError::UnknownKind { type_name: stringify!($name), kind }),
                 }
             }
         }

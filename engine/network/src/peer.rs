@@ -18,7 +18,7 @@ mod tests;
 use std::cell::Cell;
 use std::time::Duration;
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 use sakia_io::{
     Backoff, Instant, OneshotSender, Receiver, Sender, Stream, TaskPriority, mailbox, now, oneshot, sleep_until, spawn,
     timeout,
@@ -178,27 +178,6 @@ impl PeerClient {
         let mut reader = Reader::new(&response);
         decode_response_header(&mut reader, key, version).map_err(|error| self.malformed(error))?;
         Ok(response.slice(reader.position()..))
-    }
-
-    /// Forwards a client's request, given as header and body without the length prefix.
-    ///
-    /// The request is sent with a correlation ID of this connection. The returned response frame includes its length
-    /// prefix and has the original correlation ID. Neither the request nor the response is copied.
-    ///
-    /// # Errors
-    /// The [`RpcError`] indicates whether the peer may have processed the request.
-    pub async fn forward(&self, request: Bytes, limit: Duration) -> Result<Bytes, RpcError> {
-        let original = request.get(4..8).ok_or_else(|| self.malformed(WireError::Short))?;
-        let original = Bytes::copy_from_slice(original);
-        let correlation_id = self.allocate_correlation_id();
-        let len = i32::try_from(request.len()).map_err(|_| self.malformed(WireError::TooLarge(request.len())))?;
-        let mut head = BytesMut::with_capacity(LENGTH_BYTES + 8);
-        head.put_i32(len);
-        head.put_slice(&request.slice(..4));
-        head.put_i32(correlation_id);
-        let mut response = self.exchange(correlation_id, vec![head.freeze(), request.slice(8..)], limit).await?;
-        response[LENGTH_BYTES..LENGTH_BYTES + 4].copy_from_slice(&original);
-        Ok(response.freeze())
     }
 
     async fn exchange(&self, correlation_id: i32, parts: Vec<Bytes>, limit: Duration) -> Result<BytesMut, RpcError> {

@@ -8,7 +8,6 @@ use std::rc::Rc;
 use sakia_controller::apply::check_topic_name;
 use sakia_log::log_dir::PartitionDir;
 use sakia_metadata::Image;
-use sakia_metadata::feature::FormatLevel;
 use sakia_network::connection::Request;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{PartitionIndex, TopicIdPartition};
@@ -59,9 +58,6 @@ fn find_destination(context: &ApiContext, path: &str) -> Result<usize, ErrorCode
         Err(ErrorCode::KafkaStorageError)
     } else if metadata.is_log_dir_cordoned(&dirs[index].path) {
         Err(ErrorCode::InvalidReplicaAssignment)
-    } else if metadata.with_image(Image::format_level) < FormatLevel::V2 {
-        // The previous release would not find a log whose move was interrupted.
-        Err(ErrorCode::UnsupportedVersion)
     } else {
         Ok(index)
     }

@@ -2,7 +2,6 @@
 //!
 //! Unlike other requests, it gets a response even if its version is unsupported. This module performs no I/O.
 
-use sakia_metadata::Image;
 use sakia_network::connection::{Request, Response};
 use sakia_protocol::api::ApiKey;
 use sakia_protocol::api::error::ErrorCode;
@@ -18,18 +17,20 @@ pub(super) fn handle(context: &ApiContext, request: &Request) -> Response {
     }
     match decode::<ApiVersionsRequest>(request) {
         Ok(body) => {
-            respond(request, &context.replicas.with_image(|image| describe_broker(image, &body, request.api_version)))
+            let format_levels = context.config.quorum.format_levels;
+            let features = context.replicas.with_image(|image| image.describe_features(format_levels));
+            respond(request, &describe_broker(features, &body, request.api_version))
         }
         Err(close) => close,
     }
 }
 
-fn describe_broker(image: &Image, body: &ApiVersionsRequest, version: i16) -> ApiVersionsResponse {
+fn describe_broker(features: ApiVersionsResponse, body: &ApiVersionsRequest, version: i16) -> ApiVersionsResponse {
     if version >= 3 && !(is_valid_label(&body.client_software_name) && is_valid_label(&body.client_software_version)) {
         return build_response(std::iter::empty(), ErrorCode::InvalidRequest);
     }
     let api_keys = build_response(SUPPORTED.iter().copied(), ErrorCode::None).api_keys;
-    ApiVersionsResponse { api_keys, ..image.describe_features(version) }
+    ApiVersionsResponse { api_keys, ..features }
 }
 
 /// Returns whether a client's software name or version consists of letters and digits, with `-` and `.` only between
@@ -67,12 +68,15 @@ fn build_response(apis: impl Iterator<Item = (ApiKey, i16, i16)>, error: ErrorCo
 
 #[cfg(test)]
 mod tests {
+    use sakia_metadata::Image;
+    use sakia_metadata::feature::FORMAT_LEVELS;
+
     use super::*;
 
     fn response(name: &str, version: i16) -> ApiVersionsResponse {
         let (client_software_name, client_software_version) = (name.to_owned(), "1.0".to_owned());
         describe_broker(
-            &Image::default(),
+            Image::default().describe_features(FORMAT_LEVELS),
             &ApiVersionsRequest { client_software_name, client_software_version },
             version,
         )
@@ -80,8 +84,9 @@ mod tests {
 
     #[test]
     fn version_3_has_all_finalized_levels_but_no_supported_range_that_starts_at_zero() {
-        let (old, new) = (response("client", 3), response("client", 4));
-        assert_eq!((old.supported_features.len(), new.supported_features.len()), (5, 6));
+        let old = response("client", 3);
+        assert_eq!(old.supported_features.len(), 6);
+        // Clients that send version 3 fail on such a range (KAFKA-17011).
         assert!(old.supported_features.iter().all(|feature| feature.min_version > 0));
         assert!(old.finalized_features_epoch >= 0);
         let transactions = old.finalized_features.iter().find(|feature| feature.name == "transaction.version");

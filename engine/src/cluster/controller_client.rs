@@ -64,7 +64,7 @@ const DISCOVERY_TIMEOUT: Duration = Duration::from_millis(250);
 const RESPONSE_BYTES_MAX: usize = 64 << 20;
 
 /// The maximum size of a metadata response. The image of a cluster with `CLUSTER_PARTITIONS_MAX` partitions takes about
-/// 100 MB. A larger response closes the connection.
+/// 130 MB. A larger response closes the connection.
 const METADATA_RESPONSE_BYTES_MAX: usize = 512 << 20;
 
 /// Selects one of the connections to a controller. Requests on different channels do not delay each other.
@@ -231,7 +231,7 @@ impl ControllerClient {
     /// Asks an inactive controller for the leader, and selects the leader if this client would not otherwise try it.
     async fn discover_leader(&self, asked: &ControllerAddress) -> Option<()> {
         let request = DescribeClusterRequest { endpoint_type: ENDPOINT_CONTROLLERS, ..Default::default() };
-        // A controller of an older release closes the connection, so no other request may share it.
+        // A timeout closes the connection, so no other request may share it.
         let peer = connect(&self.connector, self.broker, asked, RESPONSE_BYTES_MAX);
         let response = peer.call(&request, 1, DISCOVERY_TIMEOUT).await.ok()?;
         let leader = response.brokers.into_iter().find(|node| node.broker_id == response.controller_id)?;
@@ -274,23 +274,22 @@ impl ControllerClient {
         result
     }
 
-    /// Forwards a client's request frame to the selected controller, in an Envelope if `client` is given.
+    /// Forwards a client's request frame to the selected controller in an Envelope.
     ///
     /// # Errors
     /// The same as for [`Self::call`], but a failover aborts the request only if the controller is unresponsive.
     pub(super) async fn forward(
         &self,
         request: Bytes,
-        client: Option<&ForwardedClient>,
+        client: &ForwardedClient,
         timeout: Duration,
     ) -> Result<ForwardOutcome, RpcError> {
         let selected = self.selected.borrow().clone();
         let (peer, prefix) = (&selected.connections.admin, request.first_chunk::<4>().copied().unwrap_or_default());
         let exchange = async {
-            match client.map(|client| client.wrap(request.clone())) {
-                None => peer.forward(request.clone(), timeout).await.map(ForwardOutcome::Response),
-                Some(Ok(envelope)) => peer.call(&envelope, 0, timeout).await.map(ForwardOutcome::from_envelope),
-                Some(Err(_)) => Ok(ForwardOutcome::Rejected(ErrorCode::PrincipalDeserializationFailure)),
+            match client.wrap(request.clone()) {
+                Ok(envelope) => peer.call(&envelope, 0, timeout).await.map(ForwardOutcome::from_envelope),
+                Err(_) => Ok(ForwardOutcome::Rejected(ErrorCode::PrincipalDeserializationFailure)),
             }
         };
         // A client's request cannot be repeated once its outcome is unknown. It therefore outlasts the rejections of

@@ -1,15 +1,12 @@
 //! Forwards clients' admin requests to the active controller. Requests and responses pass through unchanged.
 //!
-//! A request travels in an Envelope with the identity of its client (KIP-590). The previous release does not know that
-//! API, so below format level 3 a broker without an authorizer sends the bare request. A broker with an authorizer
-//! never does, because the request would run with the broker's permissions.
+//! A request travels in an Envelope with the identity of its client (KIP-590).
 
 use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use sakia_io::{OneshotSender, TaskPriority, now, sleep, spawn};
-use sakia_metadata::feature::FormatLevel;
 use sakia_network::forwarded_client::ForwardedClient;
 use sakia_network::peer::RpcError;
 use tracing::debug;
@@ -63,10 +60,9 @@ pub(super) async fn forward_with_retry(
 ) -> Option<Bytes> {
     let (controller, deadline) = (&context.controller, now() + timeout);
     let has_authorizer = context.config.security.authorizer.is_some();
-    let has_envelope = has_authorizer || context.image.borrow().format_level() >= FormatLevel::V3;
     let client = &client.clone().with_needs_authorizer(has_authorizer);
     loop {
-        match controller.forward(frame.clone(), has_envelope.then_some(client), deadline - now()).await {
+        match controller.forward(frame.clone(), client, deadline - now()).await {
             Ok(ForwardOutcome::Response(response)) => return Some(response),
             Ok(ForwardOutcome::NotController) if now() < deadline => {
                 sleep(controller.retry_delay(NOT_CONTROLLER_RETRY_DELAY)).await;

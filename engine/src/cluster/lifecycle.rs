@@ -16,7 +16,7 @@ use sakia_io::sync::select::{Either, either};
 use sakia_io::{Instant, Signal, now, random_bytes, sleep, with_jitter};
 use sakia_metadata::READ_REPLICA_FEATURE;
 use sakia_metadata::cordon::{CORDONED_FEATURE, CORDONED_LOG_DIRS, covers_all_log_dirs};
-use sakia_metadata::feature::{FORMAT_FEATURE, FORMAT_LEVELS, FormatLevel};
+use sakia_metadata::feature::FORMAT_FEATURE;
 use sakia_metadata::image::BrokerState;
 use sakia_metadata::impairment::Impairments;
 use sakia_metadata::store_capability::{OBJECT_ACK_FEATURE, STORE_PROBE_FEATURE};
@@ -57,9 +57,6 @@ const FAST_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The minimum timeout of one BrokerHeartbeat request.
 const HEARTBEAT_TIMEOUT_MIN: Duration = Duration::from_millis(500);
-
-/// The feature which advertises that this broker accepts references to WAL objects in replica fetch responses.
-const WAL_FEATURE: &str = "sakia.wal";
 
 /// Whether the process is meant to keep running. This is independent of the registration state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -464,8 +461,6 @@ impl BrokerLifecycle {
         let is_cordoned =
             config.value(CORDONED_LOG_DIRS).is_some_and(|it| covers_all_log_dirs(it, config.log_dirs.len()));
         let levels = [
-            (FORMAT_FEATURE, FORMAT_LEVELS.max),
-            (WAL_FEATURE, 1),
             (OBJECT_ACK_FEATURE, capability_level.unwrap_or(0)),
             (STORE_PROBE_FEATURE, i16::from(capability_level.is_none())),
             (READ_REPLICA_FEATURE, read_replica_level),
@@ -476,7 +471,12 @@ impl BrokerLifecycle {
             min_supported_version: 1,
             max_supported_version: level,
         };
-        levels.into_iter().filter(|(_, level)| *level > 0).map(feature).collect()
+        let formats = Feature {
+            name: FORMAT_FEATURE.to_owned(),
+            min_supported_version: config.quorum.format_levels.min,
+            max_supported_version: config.quorum.format_levels.max,
+        };
+        levels.into_iter().filter(|(_, level)| *level > 0).map(feature).chain([formats]).collect()
     }
 
     /// Returns the cluster incarnation and index of the latest metadata that this broker has seen. Until the first
@@ -555,8 +555,6 @@ impl BrokerLifecycle {
     fn heartbeat_request(&self, epoch: BrokerEpoch) -> BrokerHeartbeatRequest {
         let (image, claims) = (self.context.image.borrow(), self.store_claims.borrow());
         let claims = claims.iter().filter(|(store, claim)| claim.0 == epoch && !image.stores.contains_key(store));
-        let impairments =
-            if image.format_level() < FormatLevel::V2 { Impairments::NONE } else { self.impairments.get() };
         let mut unreachable_leaders = self.unreachable_leaders.borrow_mut();
         // Nothing probes a broker after it has been unregistered.
         unreachable_leaders.retain(|leader| image.brokers.contains_key(leader));
@@ -567,7 +565,7 @@ impl BrokerLifecycle {
             want_fence: false,
             want_shut_down: self.wants_shutdown(),
             offline_log_dirs: Vec::new(),
-            impairments: impairments.to_wire(),
+            impairments: self.impairments.get().to_wire(),
             store_claims: claims
                 .map(|(store, (_, url))| StoreClaim { store: store.to_wire(), url: url.clone() })
                 .collect(),

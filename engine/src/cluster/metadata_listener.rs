@@ -420,8 +420,7 @@ fn decode_entries(events: &[MetadataEvent]) -> Result<VecDeque<MetadataEntry>, M
     let mut entries: VecDeque<MetadataEntry> = VecDeque::new();
     for event in events {
         let index = MetadataIndex::from_wire(event.index).ok_or(MetadataFetchError::NegativeIndex)?;
-        let (kind, version) = (event.kind.cast_unsigned(), event.version.cast_unsigned());
-        let body = Event::decode_body(kind, version, &event.body).map_err(FatalError::UndecodableMetadata)?;
+        let body = Event::decode(&event.body).map_err(FatalError::UndecodableMetadata)?;
         match entries.back_mut() {
             Some((last, events)) if *last == index => events.push(body),
             Some((last, _)) if *last > index => return Err(MetadataFetchError::IndexOutOfOrder),
@@ -441,11 +440,7 @@ mod tests {
 
     fn encoded_event(index: i64) -> MetadataEvent {
         let event = MetadataPartitionAssigned { broker: BrokerId::new(1), partition: PartitionIndex::new(0) };
-        let event = Event::from(event);
-        let mut body = Vec::new();
-        event.encode_body(&mut body);
-        let (kind, version) = (event.kind().cast_signed(), event.version().cast_signed());
-        MetadataEvent { index, kind, version, body: Bytes::from(body) }
+        MetadataEvent { index, body: Event::from(event).encode().into() }
     }
 
     #[test]
@@ -459,7 +454,7 @@ mod tests {
 
     #[test]
     fn unknown_event_is_fatal_but_out_of_order_index_is_retriable() {
-        let unknown = MetadataEvent { kind: 900, ..encoded_event(4) };
+        let unknown = MetadataEvent { index: 4, body: Bytes::from_static(&[200]) };
         assert!(matches!(decode_entries(&[unknown]), Err(MetadataFetchError::Fatal(_))));
         assert!(matches!(
             decode_entries(&[encoded_event(4), encoded_event(3)]),

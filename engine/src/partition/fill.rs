@@ -8,7 +8,6 @@ use std::ops::Range;
 use std::time::Duration;
 
 use sakia_log::LeasedBatches;
-use sakia_metadata::feature::FormatLevel;
 use sakia_metadata::image::PartitionImage;
 use sakia_protocol::ids::{BrokerId, Offset, TopicIdPartition};
 use sakia_remote::wal::fetch_tags::FetchPreference;
@@ -64,12 +63,10 @@ pub(super) struct ReplicaFills(Vec<ReplicaFill>);
 
 impl ReplicaFills {
     /// Starts and ends fills according to a partition record.
-    pub(super) fn update(&mut self, partition: &Partition, record: &PartitionImage) {
+    pub(super) fn update(&mut self, record: &PartitionImage) {
         self.0.retain(|fill| is_new_replica(record, fill.broker));
-        // The previous release can neither skip ahead nor read fill objects.
-        let is_supported = || partition.context.metadata.with_image(|image| image.format_level() >= FormatLevel::V2);
         for &broker in &record.wiped_replicas {
-            if is_new_replica(record, broker) && !self.contains(broker) && is_supported() {
+            if is_new_replica(record, broker) && !self.contains(broker) {
                 self.0.push(ReplicaFill::new(broker));
             }
         }

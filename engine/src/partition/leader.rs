@@ -94,7 +94,7 @@ impl Leader {
             ack_rule: ack_rule(wal_epoch, record, &partition.config.borrow()),
         };
         let mut fills = ReplicaFills::default();
-        fills.update(partition, record);
+        fills.update(record);
         Self {
             state: LeaderState::new(leadership, clock()),
             must_retry_proposal: false,
@@ -134,7 +134,7 @@ impl Leader {
         }
         partition.advance_high_watermark(self.state.set_ack_rule(rule, clock()).or(after_isr_change));
         self.start_or_stop_uploads(partition);
-        self.fills.update(partition, record);
+        self.fills.update(record);
         self.has_throttled_replica = partition.has_throttled_replica(record);
         self.schedule_wal_epoch_backlog(partition);
         // A follower that was removed from the ISR may rejoin it, and consumers may have a new preferred replica.

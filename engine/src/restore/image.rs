@@ -11,7 +11,7 @@ use sakia_config::internal_topics::WAL_METADATA_TOPIC;
 use sakia_controller::limits::{LOST_EPOCHS_MAX, PRODUCER_ID_BLOCK};
 use sakia_controller::placement::{PlacementRequest, assign_replicas, seed};
 use sakia_metadata::event::TopicCreated;
-use sakia_metadata::feature::{FORMAT_FEATURE, FormatLevel};
+use sakia_metadata::feature::{FORMAT_FEATURE, FORMAT_LEVELS};
 use sakia_metadata::image::{BrokerImage, BrokerState, Configs, LeaderRecovery, PartitionImage, TopicImage, WalAck};
 use sakia_metadata::restore::RestorePoint;
 use sakia_metadata::{Event, Image};
@@ -53,7 +53,7 @@ impl ImageBuilder {
         // A broker with a mistyped URL must not claim another location.
         image.stores.clone_from(&backup.stores);
         image.features.clone_from(&backup.features);
-        image.features.insert(FORMAT_FEATURE.to_owned(), FormatLevel::LATEST.number());
+        image.features.insert(FORMAT_FEATURE.to_owned(), FORMAT_LEVELS.max);
         image.restore = Some(RestorePoint {
             id: restore_id,
             source_incarnation: backup.incarnation,

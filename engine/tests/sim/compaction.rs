@@ -216,7 +216,7 @@ fn existing_offsets_topic_shrinks_and_reloads() {
     let offsets = (OFFSETS_TOPIC.to_owned(), 0);
     let policy = run(&cluster, async |kafka| {
         kafka.create_topic("orders", 1, 2, &[]).await;
-        // These are the configs with which earlier versions created the topic.
+        // An operator has created the topic, without a cleanup policy.
         kafka.create_topic(OFFSETS_TOPIC, 1, 2, &[("retention.ms", "-1"), ("retention.bytes", "-1")]).await;
         for (group, offset) in std::iter::once(("idle", 42)).chain((0..300).map(|offset| ("busy", offset))) {
             while kafka.commit(group, &("orders".to_owned(), 0), offset).await.is_err() {

@@ -139,17 +139,6 @@ fn min_insync_default_replaces_the_static_value_of_every_node_for_good() {
 }
 
 #[test]
-fn min_insync_default_follows_the_file_of_the_controller_at_format_level_1() {
-    let mut cluster = start(&[(MIN_INSYNC, "2"), ("initial.sakia.version", "1")], &[]);
-    cluster.stop_broker(1);
-    cluster.world.run_for(SECOND);
-    assert_eq!(produce(&cluster, 1), ErrorCode::NotEnoughReplicas);
-    cluster.controllers[0].set_properties(&[(MIN_INSYNC, "1")]);
-    restart_controller(&mut cluster);
-    assert_eq!(produce(&cluster, 1), ErrorCode::None);
-}
-
-#[test]
 fn default_that_conflicts_with_the_file_of_one_broker_is_skipped_only_there() {
     let mut cluster = start(&[], &[]);
     cluster.stop_broker(1);

@@ -108,7 +108,7 @@ impl SecurityMetadata {
     }
 }
 
-pub fn default_user_quota() -> QuotaAlteration {
+fn default_user_quota() -> QuotaAlteration {
     QuotaAlteration {
         entity: vec![AlteredEntity { entity_type: "user".to_owned(), entity_name: None }],
         ops: vec![QuotaOperation { key: "consumer_byte_rate".to_owned(), value: 1e9, remove: false }],
@@ -216,18 +216,6 @@ fn forwarded_request_has_the_principal_and_the_address_of_the_client() {
         assert_eq!(created.topic_config_error_code, ErrorCode::TopicAuthorizationFailed.code());
         assert_eq!((created.error_code, created.configs), (0, Some(Vec::new())));
     });
-}
-
-#[test]
-fn broker_with_an_authorizer_does_not_lend_its_identity_below_level_3() {
-    let overrides = [
-        ("initial.sakia.version", "2"),
-        ("listener.security.protocol.map", "PLAINTEXT:PLAINTEXT,CONTROLLER:SASL_PLAINTEXT"),
-    ];
-    let cluster = start(&spec(1, &overrides));
-    let kafka = crate::client::KafkaClient::new("anonymous", &cluster.hosts());
-    let created = run(&cluster, async move { create_topic(&kafka.any_peer(), "orders").await });
-    assert_eq!(created, ErrorCode::TopicAuthorizationFailed);
 }
 
 #[test]

@@ -104,18 +104,14 @@ pub struct MetadataEvent {
     /// Present in all versions.
     pub index: i64,
     /// Present in all versions.
-    pub kind: i16,
-    /// Present in all versions.
-    pub version: i16,
-    /// Present in all versions.
     pub body: Bytes,
 }
 
 impl Decode for MetadataEvent {
-    const SIZE_MIN: usize = 14;
+    const SIZE_MIN: usize = 10;
 
     fn decode(r: &mut Reader<'_>, _version: i16) -> Result<Self, WireError> {
-        let out = Self { index: r.i64()?, kind: r.i16()?, version: r.i16()?, body: r.bytes()? };
+        let out = Self { index: r.i64()?, body: r.bytes()? };
         r.skip_tagged()?;
         Ok(out)
     }
@@ -124,8 +120,6 @@ impl Decode for MetadataEvent {
 impl Encode for MetadataEvent {
     fn encode(&self, w: &mut Writer, _version: i16) -> Result<(), WireError> {
         w.i64(self.index);
-        w.i16(self.kind);
-        w.i16(self.version);
         w.bytes(&self.body)?;
         w.no_tagged();
         Ok(())

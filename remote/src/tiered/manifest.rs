@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!  0  magic      8 bytes  "SAKIATIR"
-//!  8  version    u16 = 2
+//!  8  version    u16 = 1
 //! 10  first offset i64
 //! 18  parts      u32, each: next offset i64 · length u32 · CRC-32C u32 · largest timestamp (ms) i64
 //!     epochs     u32, each: leader epoch i32 · first offset i64     all epochs of the log up to the segment's end
@@ -10,8 +10,7 @@
 //!     aborted    u32, each: producer id i64 · first offset in this segment i64 · offset of the abort marker i64
 //!     crc32c     u32 over all preceding bytes
 //! ```
-//! Integers are big-endian. Version 1 has no list of aborted transactions. The parts are contiguous and contain whole
-//! batches.
+//! Integers are big-endian. The parts are contiguous and contain whole batches.
 //!
 //! The list includes every aborted transaction with records in this segment, even if its marker is in a later one, so a
 //! reader needs no other segment to filter them.
@@ -25,8 +24,7 @@ use sakia_protocol::ids::{LeaderEpoch, Offset, ProducerId};
 use crate::wal::stream_checkpoint::are_epochs_increasing;
 
 const MAGIC: &[u8; 8] = b"SAKIATIR";
-const VERSION: u16 = 2;
-const VERSION_WITHOUT_ABORTED: u16 = 1;
+const VERSION: u16 = 1;
 const CRC_LENGTH: usize = 4;
 
 /// One part of a remote segment, stored as an object of whole batches.
@@ -102,7 +100,7 @@ impl SegmentManifest {
         self.aborted.iter().copied().filter(move |one| one.first < offsets.end && one.marker >= offsets.start)
     }
 
-    /// Encodes the manifest in the current format version.
+    /// Encodes the manifest.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let count = |len: usize| u32::try_from(len).expect("a segment is below 2 GiB");
@@ -148,7 +146,7 @@ impl SegmentManifest {
         if r.take(MAGIC.len()).ok()? != MAGIC {
             return None;
         }
-        let version = r.u16().ok().filter(|version| [VERSION_WITHOUT_ABORTED, VERSION].contains(version))?;
+        r.u16().ok().filter(|version| *version == VERSION)?;
         let base = Offset::from_wire(r.i64().ok()?)?;
         let mut parts = Vec::new();
         for _ in 0..r.u32().ok()? {
@@ -166,8 +164,7 @@ impl SegmentManifest {
         let producers = usize::try_from(r.u32().ok()?).ok()?;
         let producers = r.slice(producers).ok()?;
         let mut aborted = Vec::new();
-        let count = if version == VERSION_WITHOUT_ABORTED { 0 } else { r.u32().ok()? };
-        for _ in 0..count {
+        for _ in 0..r.u32().ok()? {
             aborted.push(AbortedTxn {
                 producer_id: ProducerId::from_wire(r.i64().ok()?)?,
                 first: Offset::from_wire(r.i64().ok()?)?,
@@ -225,14 +222,8 @@ mod tests {
     }
 
     #[test]
-    fn manifest_matches_golden_bytes_and_version_1_is_decoded() {
-        let golden = |name: &str| {
-            let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata").join(name);
-            Bytes::from(std::fs::read(&path).unwrap_or_else(|e| panic!("{}: {e}", path.display())))
-        };
-        assert_eq!(contents().encode(), golden("tier-contents-2.bin"));
-        let before = SegmentManifest { aborted: Vec::new(), ..contents() };
-        assert_eq!(SegmentManifest::decode(&golden("tier-contents-1.bin")), Some(before));
+    fn manifest_matches_golden_bytes() {
+        assert_eq!(contents().encode(), include_bytes!("../../testdata/tier-contents-1.bin")[..]);
     }
 
     #[test]

@@ -7,10 +7,10 @@
 //!
 //! The encoding is big-endian, like the Kafka protocol. `indexes` is an [`IndexSet`]:
 //! ```text
-//! request:  version u8 = 2 · flags u8 (1 = wants references) · session u64 · number u64 ·
+//! request:  version u8 = 1 · flags u8 (1 = wants references) · session u64 · number u64 ·
 //!           changes: indexes, each { written offset delta·2 + (1 if state follows) uvarint · state:
 //!             flags u8 (1 = paused, 2 = fallback) · last epoch i32 · log start i64 · if 2: fallback until i64 }
-//! response: version u8 = 2 · mode u8 (0 references, 1 fallback) · objects: count uvarint, each a reference ·
+//! response: version u8 = 1 · mode u8 (0 references, 1 fallback) · objects: count uvarint, each a reference ·
 //!           referenced: indexes · updates: indexes, each { high watermark delta·2 + (1 if log start follows)
 //!             uvarint · log start delta uvarint }
 //! ```
@@ -26,7 +26,7 @@ use crate::wal::reference::{REFERENCE_LENGTH_MIN, ReferencedObject};
 pub use crate::wal::wire::WalTagError;
 use crate::wal::wire::{Cursor, put_count, put_uvarint};
 
-const VERSION: u8 = 2;
+const VERSION: u8 = 1;
 const FLAG_WANTS_REFERENCES: u8 = 1;
 const FLAG_PAUSED: u8 = 1;
 const FLAG_FALLBACK_UNTIL: u8 = 2;
@@ -361,8 +361,8 @@ mod tests {
 
     #[test]
     fn tags_match_golden_bytes_and_round_trip() {
-        golden("fetch-request-tag-2.bin", &request().encode());
-        golden("fetch-response-tag-2.bin", &response().encode());
+        golden("fetch-request-tag-1.bin", &request().encode());
+        golden("fetch-response-tag-1.bin", &response().encode());
         assert_eq!(WalRequest::decode(&request().encode()), Ok(request()));
         assert_eq!(WalResponse::decode(&response().encode()), Ok(response()));
     }
@@ -430,12 +430,12 @@ mod tests {
 
     #[test]
     fn rejects_huge_count_before_allocating() {
-        assert!(WalResponse::decode(&[2, 0, 0xff, 0xff, 0xff, 0xff, 0x0f]).is_err());
+        assert!(WalResponse::decode(&[1, 0, 0xff, 0xff, 0xff, 0xff, 0x0f]).is_err());
         // This encodes one run of 200,000 indexes, with no entry for any of them.
         let run = [1, 1, 0xbe, 0x9a, 0x0c];
-        let request_tag = [&[2, 1][..], &[0; 16], &run].concat();
+        let request_tag = [&[1, 1][..], &[0; 16], &run].concat();
         assert_eq!(WalRequest::decode(&request_tag), Err(WalTagError::Truncated { field: "changes" }));
-        let response_tag = [&[2, 0, 0][..], &run, &run].concat();
+        let response_tag = [&[1, 0, 0][..], &run, &run].concat();
         assert_eq!(WalResponse::decode(&response_tag), Err(WalTagError::Truncated { field: "watermark updates" }));
     }
 }

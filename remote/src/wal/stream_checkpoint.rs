@@ -4,15 +4,17 @@
 //!
 //! ```text
 //!  0  magic    8 bytes  "SAKIAEND"
-//!  8  version  u16 = 2      little-endian
+//!  8  version  u16 = 1
 //! 10  count    u32
 //! 14  slices   topic id 16 bytes · partition i32 · last object u64 · end i64   36 bytes each, sorted by partition
-//!     count    u32                                                             this and logs: since version 2
+//!     count    u32
 //!     logs     topic id 16 bytes · partition i32 · log end offset i64 · log start offset i64
 //!              epochs u32, each: leader epoch i32 · first offset i64
 //!              length u32 · producer state snapshot in Kafka's format
 //!     crc32c   u32 over all preceding bytes
 //! ```
+//! Integers are big-endian.
+//!
 //! The key of a checkpoint ends with the number of objects that it covers, all of which were uploaded successfully.
 //! Recovery reads the newest checkpoint and the objects after it instead of the whole stream. A checkpoint preserves a
 //! partition's end offset after all of its objects have been deleted, and lets a broker without a local log resume from
@@ -23,10 +25,7 @@ use sakia_protocol::ids::{LeaderEpoch, Offset, PartitionIndex, TopicIdPartition,
 use std::collections::BTreeMap;
 
 const MAGIC: &[u8; 8] = b"SAKIAEND";
-const VERSION: u16 = 2;
-
-/// The first format version, which has no log states.
-const VERSION_WITHOUT_LOGS: u16 = 1;
+const VERSION: u16 = 1;
 
 /// The last slice of a partition in a stream.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -74,66 +73,61 @@ impl LogState {
     }
 }
 
-/// Encodes a checkpoint in the current format version.
+/// Encodes a checkpoint.
 #[must_use]
 pub fn encode(checkpoint: &Checkpoint) -> Bytes {
     let count = |len: usize| u32::try_from(len).expect("checkpoint counts and lengths fit in u32");
     let mut out = BytesMut::new();
     out.extend_from_slice(MAGIC);
-    out.put_u16_le(VERSION);
-    out.put_u32_le(count(checkpoint.last.len()));
+    out.put_u16(VERSION);
+    out.put_u32(count(checkpoint.last.len()));
     for (key, last) in &checkpoint.last {
         put_key(&mut out, key);
-        out.put_u64_le(last.object);
-        out.put_i64_le(last.end.get());
+        out.put_u64(last.object);
+        out.put_i64(last.end.get());
     }
-    out.put_u32_le(count(checkpoint.logs.len()));
+    out.put_u32(count(checkpoint.logs.len()));
     for (key, log) in &checkpoint.logs {
         put_key(&mut out, key);
-        out.put_i64_le(log.end.get());
-        out.put_i64_le(log.start.get());
-        out.put_u32_le(count(log.epochs.len()));
+        out.put_i64(log.end.get());
+        out.put_i64(log.start.get());
+        out.put_u32(count(log.epochs.len()));
         for (epoch, start) in &log.epochs {
-            out.put_i32_le(epoch.get());
-            out.put_i64_le(start.get());
+            out.put_i32(epoch.get());
+            out.put_i64(start.get());
         }
-        out.put_u32_le(count(log.producers.len()));
+        out.put_u32(count(log.producers.len()));
         out.extend_from_slice(&log.producers);
     }
     let crc = crc32c::crc32c(&out);
-    out.put_u32_le(crc);
+    out.put_u32(crc);
     out.freeze()
 }
 
 fn put_key(out: &mut BytesMut, key: &TopicIdPartition) {
     out.extend_from_slice(key.topic_id.as_bytes());
-    out.put_i32_le(key.partition.get());
+    out.put_i32(key.partition.get());
 }
 
-/// Decodes a checkpoint of the current or an earlier version. Returns `None` if it is corrupt or has an unknown
-/// version.
+/// Decodes a checkpoint. Returns `None` if it is corrupt or has an unknown version.
 #[must_use]
 pub fn decode(bytes: &[u8]) -> Option<Checkpoint> {
     let (body, crc) = bytes.split_last_chunk::<4>()?;
     let mut rest = body.strip_prefix(MAGIC)?;
-    if crc32c::crc32c(body) != u32::from_le_bytes(*crc) {
+    if crc32c::crc32c(body) != u32::from_be_bytes(*crc) {
         return None;
     }
-    let version = u16::from_le_bytes(take(&mut rest)?);
+    if u16::from_be_bytes(take(&mut rest)?) != VERSION {
+        return None;
+    }
     let mut checkpoint = Checkpoint::default();
-    for _ in 0..u32::from_le_bytes(take(&mut rest)?) {
+    for _ in 0..u32::from_be_bytes(take(&mut rest)?) {
         let key = take_key(&mut rest)?;
-        let object = u64::from_le_bytes(take(&mut rest)?);
+        let object = u64::from_be_bytes(take(&mut rest)?);
         checkpoint.last.insert(key, LastSlice { object, end: take_offset(&mut rest)? });
     }
-    match version {
-        VERSION_WITHOUT_LOGS => {}
-        VERSION => {
-            for _ in 0..u32::from_le_bytes(take(&mut rest)?) {
-                checkpoint.logs.insert(take_key(&mut rest)?, take_log(&mut rest)?);
-            }
-        }
-        _ => return None,
+    for _ in 0..u32::from_be_bytes(take(&mut rest)?) {
+        checkpoint.logs.insert(take_key(&mut rest)?, take_log(&mut rest)?);
     }
     rest.is_empty().then_some(checkpoint)
 }
@@ -141,10 +135,10 @@ pub fn decode(bytes: &[u8]) -> Option<Checkpoint> {
 fn take_log(rest: &mut &[u8]) -> Option<LogState> {
     let (end, start) = (take_offset(rest)?, take_offset(rest)?);
     let mut epochs = Vec::new();
-    for _ in 0..u32::from_le_bytes(take(rest)?) {
-        epochs.push((LeaderEpoch::from_wire(i32::from_le_bytes(take(rest)?))?, take_offset(rest)?));
+    for _ in 0..u32::from_be_bytes(take(rest)?) {
+        epochs.push((LeaderEpoch::from_wire(i32::from_be_bytes(take(rest)?))?, take_offset(rest)?));
     }
-    let length = usize::try_from(u32::from_le_bytes(take(rest)?)).ok()?;
+    let length = usize::try_from(u32::from_be_bytes(take(rest)?)).ok()?;
     let (producers, remainder) = rest.split_at_checked(length)?;
     *rest = remainder;
     are_epochs_increasing(&epochs).then(|| LogState {
@@ -162,12 +156,12 @@ pub(crate) fn are_epochs_increasing(epochs: &[(LeaderEpoch, Offset)]) -> bool {
 
 fn take_key(rest: &mut &[u8]) -> Option<TopicIdPartition> {
     let topic_id = Uuid::from_bytes(take(rest)?);
-    let partition = PartitionIndex::from_wire(i32::from_le_bytes(take(rest)?))?;
+    let partition = PartitionIndex::from_wire(i32::from_be_bytes(take(rest)?))?;
     Some(TopicIdPartition { topic_id, partition })
 }
 
 fn take_offset(rest: &mut &[u8]) -> Option<Offset> {
-    Offset::from_wire(i64::from_le_bytes(take(rest)?))
+    Offset::from_wire(i64::from_be_bytes(take(rest)?))
 }
 
 fn take<const N: usize>(rest: &mut &[u8]) -> Option<[u8; N]> {
@@ -195,18 +189,9 @@ mod tests {
         Checkpoint { last: [(key(0), last(7, 100)), (key(3), last(2, 5))].into(), logs: [(key(0), log)].into() }
     }
 
-    /// Returns the encoded magic, version and last slices of the sample checkpoint.
-    fn encoded_prefix(version: u8) -> Vec<u8> {
-        let mut bytes = [b"SAKIAEND".as_slice(), &[version, 0, 2, 0, 0, 0]].concat();
-        bytes.extend([[1; 16].as_slice(), &[0; 4], &[7, 0, 0, 0, 0, 0, 0, 0], &[100, 0, 0, 0, 0, 0, 0, 0]].concat());
-        bytes
-            .extend([[1; 16].as_slice(), &[3, 0, 0, 0], &[2, 0, 0, 0, 0, 0, 0, 0], &[5, 0, 0, 0, 0, 0, 0, 0]].concat());
-        bytes
-    }
-
     fn with_crc(mut bytes: Vec<u8>) -> Vec<u8> {
         let crc = crc32c::crc32c(&bytes);
-        bytes.extend(crc.to_le_bytes());
+        bytes.extend(crc.to_be_bytes());
         bytes
     }
 
@@ -236,20 +221,22 @@ mod tests {
 
     #[test]
     fn checkpoint_matches_golden_bytes() {
-        let mut expected = encoded_prefix(2);
-        expected.extend([1, 0, 0, 0]);
-        let log = expected.len();
-        expected.extend([[1; 16].as_slice(), &[0; 4], &[90, 0, 0, 0, 0, 0, 0, 0], &[4, 0, 0, 0, 0, 0, 0, 0]].concat());
-        expected.extend([[2, 0, 0, 0].as_slice(), &[0; 12], &[6, 0, 0, 0, 50, 0, 0, 0, 0, 0, 0, 0]].concat());
-        expected.extend([[8, 0, 0, 0].as_slice(), b"snapshot"].concat());
-        assert_eq!(checkpoint().logs[&key(0)].encoded_length(), expected.len() - log);
+        let number = |value: u64| value.to_be_bytes();
+        let head: &[&[u8]] = &[b"SAKIAEND", &[0, 1], &[0, 0, 0, 2]];
+        let first: &[&[u8]] = &[&[1; 16], &[0; 4], &number(7), &number(100)];
+        let second: &[&[u8]] = &[&[1; 16], &[0, 0, 0, 3], &number(2), &number(5)];
+        let offsets: &[&[u8]] = &[&[1; 16], &[0; 4], &number(90), &number(4)];
+        let epochs: &[&[u8]] = &[&[0, 0, 0, 2], &[0; 12], &[0, 0, 0, 6], &number(50)];
+        let log = [offsets, epochs, &[&[0, 0, 0, 8], b"snapshot"]].concat().concat();
+        assert_eq!(checkpoint().logs[&key(0)].encoded_length(), log.len());
+        let expected = [head, first, second, &[&[0, 0, 0, 1], &log]].concat().concat();
         assert_eq!(encode(&checkpoint()), with_crc(expected));
     }
 
     #[test]
-    fn decodes_version_1_and_rejects_unknown_version() {
-        let known = Checkpoint { logs: LogStates::new(), ..checkpoint() };
-        assert_eq!(decode(&with_crc(encoded_prefix(1))), Some(known));
-        assert_eq!(decode(&with_crc(encoded_prefix(3))), None);
+    fn rejects_unknown_version() {
+        let empty = |version| with_crc([b"SAKIAEND".as_slice(), &[0, version], &[0; 8]].concat());
+        assert_eq!(decode(&empty(1)), Some(Checkpoint::default()));
+        assert_eq!(decode(&empty(2)), None);
     }
 }

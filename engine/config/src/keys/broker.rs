@@ -1,6 +1,5 @@
 //! The keys of `server.properties`, for both brokers and controllers.
 
-use sakia_metadata::feature::{FORMAT_LEVELS, FormatLevel};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -140,18 +139,6 @@ pub(super) const GENERAL_KEYS: &[ConfigKey] = &[
          `controller.quorum.voters` is not set. Directory IDs are ignored, because Sakia generates its own.",
     )
     .on_any_node(),
-    key(
-        "initial.sakia.version",
-        int(FORMAT_LEVELS.min as i64, FORMAT_LEVELS.max as i64),
-        "3",
-        Effect::Set(|config, value| {
-            config.quorum.initial_format_level =
-                FormatLevel::from_number(value.integer()).expect("the range is checked");
-        }),
-        "The level of the feature `sakia.version` at which controllers create a new cluster. At level 2, the previous \
-         release can run the cluster too. Set the same value on all controllers. An existing cluster ignores it.",
-    )
-    .on_controllers(),
     key(
         "initial.scram.users",
         ConfigType::Password,

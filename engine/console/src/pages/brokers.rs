@@ -94,7 +94,7 @@ struct Quorum {
     /// The controller that became active last.
     active: Option<i32>,
     epoch: i32,
-    /// The id and the address of each voter. Clusters at feature level 1 do not record them.
+    /// The id and the address of each voter.
     voters: Vec<(i32, String)>,
 }
 

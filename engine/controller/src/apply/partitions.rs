@@ -83,8 +83,7 @@ fn transfer_one(image: &Image, broker: BrokerId, transfer: &LeadershipTransfer) 
     check_epochs(broker, (leader_epoch, partition_epoch), before)?;
     let (brokers, rules) = (Brokers::current(image), ElectionConfig::of(image, topic));
     // A leader may succeed itself only to complete the removal of followers, which starts a new leader epoch (R27).
-    let completes_removal = rules.defers_removals
-        && before.is_reassignment_caught_up()
+    let completes_removal = before.is_reassignment_caught_up()
         && before.replicas.iter().any(|replica| before.is_removing(*replica))
         && !before.is_removing(broker);
     if (to == broker && !completes_removal) || !before.in_isr(to) || brokers.candidate(to).is_none() {

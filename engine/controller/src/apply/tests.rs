@@ -18,6 +18,7 @@ use crate::error::CommandError;
 use crate::limits::{GROUP_CONFIG_BYTES_MAX, PRODUCER_ID_BLOCK, TEXT_BYTES_MAX};
 
 mod broker_health;
+mod features;
 mod leader_racks;
 mod reassignments;
 mod restarts;
@@ -1116,9 +1117,7 @@ fn random_commands_keep_the_invariants_and_give_equal_bytes_on_every_node() {
             assert_eq!(result, decide(&follower, index, &proposal.command));
             for event in result.iter().flat_map(|decision| &decision.events) {
                 one.apply(index, event);
-                let mut body = Vec::new();
-                event.encode_body(&mut body);
-                let received = Event::decode_body(event.kind(), event.version(), &body).unwrap();
+                let received = Event::decode(&event.encode()).unwrap();
                 follower.apply(index, &received);
                 follower.apply(index, &received);
             }
@@ -1145,7 +1144,7 @@ fn corrupt_image_is_rejected() {
 }
 
 #[test]
-fn corrupt_proposal_and_unknown_version_are_rejected() {
+fn corrupt_proposal_and_unknown_kind_are_rejected() {
     let proposal = Proposal {
         controller_epoch: sakia_protocol::ids::ControllerEpoch::new(3),
         wall_clock_ms: 5,
@@ -1158,10 +1157,10 @@ fn corrupt_proposal_and_unknown_version_are_rejected() {
         assert!(Proposal::decode(&corrupt).is_err(), "byte {position}");
     }
     let mut newer = bytes[..bytes.len() - 4].to_vec();
-    newer[4] = 9;
+    newer[18] = 200;
     newer.extend_from_slice(&crc32c::crc32c(&newer).to_be_bytes());
     let error = Proposal::decode(&newer).unwrap_err();
-    assert_eq!(error, sakia_metadata::WireError::Unknown { type_name: "command", kind: 8, version: 9 });
+    assert_eq!(error, sakia_metadata::WireError::UnknownKind { type_name: "Command", kind: 200 });
 }
 
 #[test]
@@ -1169,7 +1168,7 @@ fn golden_bytes_of_a_proposal() {
     let command = FenceBroker { broker: id(1), broker_epoch: BrokerEpoch::new(2) }.into();
     let epoch = sakia_protocol::ids::ControllerEpoch::new(3);
     let bytes = Proposal { controller_epoch: epoch, wall_clock_ms: 4, command }.encode();
-    let head = [1, 0, 3, 0, 1, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0, 4, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 2];
+    let head = *b"SKCM\0\x01\0\0\0\x03\0\0\0\0\0\0\0\x04\x03\0\0\0\x01\0\0\0\0\0\0\0\x02";
     assert_eq!(bytes[..bytes.len() - 4], head);
     assert_eq!(bytes[bytes.len() - 4..], crc32c::crc32c(&head).to_be_bytes());
 }
@@ -1217,7 +1216,7 @@ fn populated_cluster() -> (Cluster, Vec<Event>) {
 fn golden_bytes_of_an_image() {
     let (cluster, _) = populated_cluster();
     let golden = include_str!("../../testdata/image-1.hex").trim();
-    assert_eq!(hex(&cluster.image.encode()), golden, "a format change requires a new version");
+    assert_eq!(hex(&cluster.image.encode()), golden);
 }
 
 #[test]
@@ -1226,17 +1225,16 @@ fn golden_bytes_of_every_event() {
     let lines: Vec<String> = events
         .iter()
         .map(|event| {
-            let mut body = Vec::new();
-            event.encode_body(&mut body);
-            assert_eq!(Event::decode_body(event.kind(), event.version(), &body).as_ref(), Ok(event));
-            assert!(Event::decode_body(event.kind(), event.version(), &body[1..]).is_err());
-            format!("{} {} {}", event.kind(), event.version(), hex(&body))
+            let bytes = event.encode();
+            assert_eq!(Event::decode(&bytes).as_ref(), Ok(event));
+            assert!(Event::decode(&bytes[..bytes.len() - 1]).is_err());
+            hex(&bytes)
         })
         .collect();
-    let kinds: std::collections::BTreeSet<u16> = events.iter().map(Event::kind).collect();
-    assert_eq!(kinds.len(), 12, "every event kind except StreamFloorSet");
+    let kinds: std::collections::BTreeSet<u8> = events.iter().map(|event| event.encode()[0]).collect();
+    assert_eq!(kinds.len(), 12, "the kinds up to LeaderTransferRequested");
     let golden: Vec<&str> = include_str!("../../testdata/events-1.txt").lines().collect();
-    assert_eq!(lines, golden, "a format change requires a new version");
+    assert_eq!(lines, golden);
 }
 
 #[test]

@@ -8,7 +8,6 @@ use std::collections::BTreeSet;
 
 use sakia_config::internal_topics::WAL_METADATA_TOPIC;
 use sakia_metadata::event::{Event, MetadataPartitionAssigned};
-use sakia_metadata::feature::{FORMAT_FEATURE, FormatLevel};
 use sakia_metadata::image::{Image, IsrMember, LeaderRecovery, PartitionImage};
 use sakia_protocol::ids::{BrokerId, PartitionIndex, TopicIdPartition};
 
@@ -19,8 +18,8 @@ use crate::limits::BROKER_IDS_MAX;
 
 /// Assigns the broker a partition unless it has one.
 ///
-/// Partition numbers are consecutive even if broker IDs have gaps. From V2 on, a new broker takes over the partition of
-/// an unregistered one, so the topic does not grow when brokers are replaced.
+/// Partition numbers are consecutive even if broker IDs have gaps. A new broker takes over the partition of an
+/// unregistered one, so the topic does not grow when brokers are replaced.
 pub(super) fn assign_partition(image: &Image, broker: BrokerId) -> Option<Event> {
     if image.metadata_partitions.contains_key(&broker) {
         return None;
@@ -41,7 +40,7 @@ pub(super) fn check_capacity(image: &Image, broker: BrokerId) -> Result<(), Comm
 
 fn reusable_partition(image: &Image) -> Option<PartitionIndex> {
     let unowned = image.metadata_partitions.iter().filter(|(owner, _)| !image.brokers.contains_key(owner));
-    unowned.map(|(_, partition)| *partition).min().filter(|_| image.format_level() >= FormatLevel::V2)
+    unowned.map(|(_, partition)| *partition).min()
 }
 
 /// Adds the moves of partitions that the entry with these `events` makes necessary.
@@ -69,18 +68,10 @@ pub(super) fn move_partitions(image: &Image, events: &mut Vec<Event>) {
 }
 
 /// Returns the brokers as they are after `events`, or `None` if the events cannot require a move.
-///
-/// The entry that finalizes V2 moves the partitions that the previous release left without a leader.
 fn brokers_after<'a>(image: &'a Image, events: &[Event]) -> Option<Brokers<'a>> {
-    let is_enabled = image.format_level() >= FormatLevel::V2;
     events.iter().find_map(|event| match event {
-        Event::BrokerStateChanged(event) if is_enabled => {
-            Some(Brokers::with(image, event.broker, event.broker_epoch, event.state))
-        }
-        Event::BrokerRemoved(event) if is_enabled => Some(Brokers::without(image, event.broker)),
-        Event::FeatureLevelSet(event) if event.name == FORMAT_FEATURE && event.level >= FormatLevel::V2.number() => {
-            Some(Brokers::current(image))
-        }
+        Event::BrokerStateChanged(event) => Some(Brokers::with(image, event.broker, event.broker_epoch, event.state)),
+        Event::BrokerRemoved(event) => Some(Brokers::without(image, event.broker)),
         _ => None,
     })
 }

@@ -3,8 +3,7 @@
 //! Any controller responds to an announcement with its cluster ID and the addresses that it knows, so one reachable
 //! controller is enough to find the leader. The leader also records the announcement, and `changes` acts on it.
 //!
-//! A node announces itself only while it needs something from the leader. Voters of a cluster at format level 1 have no
-//! such need, so they never send this message to each other once their log has a cluster ID.
+//! A node announces itself only while it needs something from the leader.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
@@ -12,7 +11,6 @@ use std::io;
 use bytes::Bytes;
 use sakia_io::sync::select::either;
 use sakia_io::{fs, now, sleep};
-use sakia_metadata::feature::FormatLevel;
 use sakia_protocol::ids::BrokerId;
 use serde::{Deserialize, Serialize};
 use tracing::{debug, info, warn};
@@ -24,7 +22,6 @@ use crate::controller::Controller;
 use crate::limits::{
     ANNOUNCE_INTERVAL, ANNOUNCE_TIMEOUT, LEADER_SEARCH_WARNING_DELAY, QUORUM_MEMBERS_MAX, TEXT_BYTES_MAX,
 };
-use crate::node_types::ProposeError;
 use crate::peers::{PeerDecodeError, PeerMessage};
 use crate::raft_types::raft_id;
 use crate::restored_image::LogOrigin;
@@ -39,8 +36,7 @@ struct Announcement {
     node: i32,
     /// The sender's cluster ID, or empty if it has none yet.
     cluster: String,
-    /// `None` if the sender has no cluster ID, or runs an earlier release.
-    #[serde(default)]
+    /// `None` if the sender has no cluster ID.
     origin: Option<LogOrigin>,
     /// The highest format level that the sender supports.
     max_level: i16,
@@ -53,7 +49,6 @@ struct AnnouncementResponse {
     cluster: String,
     /// Whether a leader has ever appended to the responder's log, or the responder has other evidence of a cluster.
     /// After a restart, the responder may not know its cluster ID until a quorum has formed.
-    #[serde(default, rename = "has_entries")]
     knows_of_cluster: bool,
     /// The endpoints of the voters, starting with the leader's if it is known.
     voters: Vec<Endpoint>,
@@ -193,13 +188,9 @@ impl Controller {
     }
 
     fn should_announce(&self, wants_vote: bool) -> bool {
-        let (image, voters) = (self.image(), &self.0.voters);
+        let voters = &self.0.voters;
         let membership = voters.membership();
         let recorded = membership.get_node(&raft_id(self.0.config.node_id));
-        if image.format_level() == FormatLevel::V1 && !image.cluster_id.is_empty() {
-            // A joining node passes through this level as it replays the log, and its leader may fail meanwhile.
-            return !voters.has_leader_contact() && (!self.is_voter() || membership.voter_ids().count() == 1);
-        }
         wants_vote || !voters.has_leader_contact() || recorded != Some(&self.own_member())
     }
 
@@ -211,7 +202,7 @@ impl Controller {
             node: config.node_id.get(),
             cluster: cluster.clone(),
             origin: (!cluster.is_empty()).then(|| LogOrigin::of(&self.image())),
-            max_level: FormatLevel::LATEST.number(),
+            max_level: config.format_levels.max,
             member: self.own_member(),
             wants_vote: announcer.wants_vote,
         });
@@ -317,22 +308,17 @@ impl Controller {
             Some(_) => MemberStatus::Displaced,
             None => MemberStatus::Observer,
         };
-        let level = self.image().format_level().number();
-        match self.check_may_change_membership() {
-            Ok(()) if max_level < level => {
-                Some(MemberStatus::Rejected(format!("the cluster uses sakia.version={level}; upgrade this controller")))
-            }
-            Ok(()) if !all.contains_key(&id) && all.len() >= QUORUM_MEMBERS_MAX => {
-                Some(MemberStatus::Rejected(format!("the quorum already has {QUORUM_MEMBERS_MAX} members")))
-            }
-            Ok(()) => {
-                let wants_vote = wants_vote && status != MemberStatus::Voter;
-                self.0.applicants.borrow_mut().insert(id, Applicant { member, wants_vote });
-                Some(status)
-            }
-            Err(ProposeError::Rejected(_)) if status == MemberStatus::Voter => Some(status),
-            Err(ProposeError::Rejected(error)) => Some(MemberStatus::Rejected(error.to_string())),
-            Err(_) => None,
+        self.check_may_change_membership().ok()?;
+        let level = self.image().format_level();
+        if max_level < level {
+            let reason = format!("the cluster uses sakia.version={level}; upgrade this controller");
+            return Some(MemberStatus::Rejected(reason));
         }
+        if !all.contains_key(&id) && all.len() >= QUORUM_MEMBERS_MAX {
+            return Some(MemberStatus::Rejected(format!("the quorum already has {QUORUM_MEMBERS_MAX} members")));
+        }
+        let wants_vote = wants_vote && status != MemberStatus::Voter;
+        self.0.applicants.borrow_mut().insert(id, Applicant { member, wants_vote });
+        Some(status)
     }
 }

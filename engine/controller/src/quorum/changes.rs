@@ -9,7 +9,6 @@ use openraft::errors::{ClientWriteError, RaftError};
 use openraft::raft::Precondition;
 use openraft::{ChangeMembers, EntryPayload};
 use sakia_io::{Instant, now, sleep, timeout};
-use sakia_metadata::feature::FormatLevel;
 use sakia_protocol::ids::{BrokerId, Uuid};
 use tracing::{debug, info, warn};
 
@@ -17,7 +16,6 @@ use super::member::{Member, Members};
 pub use super::plan::VoterChangeError;
 use super::plan::{Applicant, MembershipChange, QuorumView};
 use crate::controller::Controller;
-use crate::error::CommandError;
 use crate::limits::{
     MEMBER_LIVENESS_TIMEOUT, MEMBERSHIP_CHECK_INTERVAL, OBSERVER_EXPIRATION, QUORUM_MEMBERS_MAX,
     VOTER_CHANGE_RETRY_DELAY,
@@ -116,10 +114,7 @@ impl Controller {
         if !self.is_active() || !self.is_voter() {
             return Err(ProposeError::NotActive { leader: self.leader() });
         }
-        match self.image().format_level() {
-            FormatLevel::V1 => Err(CommandError::FormatLevelTooLow { required: FormatLevel::V2.number() }.into()),
-            _ => Ok(()),
-        }
+        Ok(())
     }
 
     /// Returns the latest membership if it is committed.

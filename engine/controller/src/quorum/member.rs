@@ -29,26 +29,20 @@ impl fmt::Display for Endpoint {
 
 /// A controller's entry in the Raft membership. Its field names are part of the log format.
 ///
-/// Initial voters start with the default entry, which is the only one at format level 1. From level 2, the leader fills
-/// in the fields as it learns them.
+/// Initial voters start with the default entry, and the leader fills in the fields as it learns them.
 #[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Member {
-    /// Always empty. Level 1 requires the field.
-    addr: String,
     /// The only copy of the metadata log whose votes and acknowledgements count for this member.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) storage: Option<StorageId>,
     /// The `directory.id` in the controller's `meta.properties`, by which Kafka's tools name the member.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     directory: Option<u128>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) endpoint: Option<Endpoint>,
 }
 
 impl Member {
     pub(crate) fn new(storage: StorageId, directory_id: Uuid, endpoint: Endpoint) -> Self {
         let directory = Some(u128::from_be_bytes(*directory_id.as_bytes()));
-        Self { addr: String::new(), storage: Some(storage), directory, endpoint: Some(endpoint) }
+        Self { storage: Some(storage), directory, endpoint: Some(endpoint) }
     }
 
     pub(crate) fn directory_id(&self) -> Option<Uuid> {
@@ -103,17 +97,11 @@ mod tests {
     }
 
     #[test]
-    fn initial_member_has_the_encoding_of_level_1() {
-        assert_eq!(encode(&Member::default()), b"\xa1\x64addr\x60");
-        assert_eq!(ciborium::from_reader::<Member, _>(&b"\xa1\x64addr\x60"[..]).unwrap(), Member::default());
-    }
-
-    #[test]
     fn recorded_member_has_golden_bytes() {
         let endpoint = Endpoint { listener: "C".to_owned(), host: "h".to_owned(), port: 9093 };
         let member = Member::new(StorageId(7), Uuid::from_bytes([1; 16]), endpoint);
         let bytes = [
-            &b"\xa4\x64addr\x60\x67storage\x07\x69directory\xc2\x50"[..],
+            &b"\xa3\x67storage\x07\x69directory\xc2\x50"[..],
             &[1; 16],
             b"\x68endpoint\xa3\x68listener\x61C\x64host\x61h\x64port\x19\x23\x85",
         ];

@@ -20,7 +20,6 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::metrics::RaftServerMetrics;
 use openraft::type_config::alias::WatchReceiverOf;
 use sakia_io::{Instant, now};
-use sakia_metadata::feature::FormatLevel;
 use sakia_protocol::ids::BrokerId;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -41,30 +40,18 @@ struct Envelope<B> {
     to: i32,
     /// The cluster ID. It is empty until the first controller becomes active.
     cluster: String,
-    /// Earlier releases omit this field, and their origin is not checked.
-    #[serde(default)]
-    origin: Option<LogOrigin>,
-    /// The configured voters at format level 1, where they cannot change. Otherwise it is empty.
+    origin: LogOrigin,
+    /// The configured voters, which must agree while the quorum is founded. It is empty once there is a cluster ID.
     voters: Vec<i32>,
-    #[serde(rename = "folder")]
     storage: StorageId,
     known: VoterDirectories,
-    /// The highest format level that the sender supports. A sender that omits it supports only level 1.
-    #[serde(default)]
-    max_level: Option<i16>,
+    /// The highest format level that the sender supports.
+    max_level: i16,
     /// The recipient's storage ID in the sender's membership.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     to_storage: Option<StorageId>,
     /// The sender's endpoint. It accompanies `to_storage`, for a recipient that has lost its log.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     endpoint: Option<Endpoint>,
     body: B,
-}
-
-impl<B> Envelope<B> {
-    fn max_level(&self) -> i16 {
-        self.max_level.unwrap_or(FormatLevel::V1.number())
-    }
 }
 
 /// The reason why a peer's message is rejected.
@@ -80,11 +67,6 @@ pub(crate) enum PeerRejection {
     OriginMismatch(#[from] OriginMismatch),
     #[error("controller {0} runs a release that does not support sakia.version={1}; upgrade it")]
     UnsupportedLevel(i32, i16),
-    #[error(
-        "controller {0} has lost its metadata log directory; it rejoins the quorum when the active controller \
-             admits the new directory, which requires all other controllers to be running"
-    )]
-    DirectoryReplaced(i32),
     #[error("controller {0} has lost its metadata log directory; it must be removed from the quorum and added again")]
     StorageMismatch(i32),
     #[error("failed to write to the controller's metadata log directory: {0}")]
@@ -156,14 +138,14 @@ struct PeerState {
     use_configured_address: BTreeSet<BrokerId>,
     /// The time of the last warning of each kind about each member.
     last_warned: BTreeMap<(BrokerId, Warning), Instant>,
-    /// The voters without a recorded storage ID that responded with one other than their admitted one.
-    replaced: BTreeMap<BrokerId, StorageId>,
 }
 
 /// One node's view of the quorum.
 pub(crate) struct Voters {
     local_id: BrokerId,
     local_endpoint: Endpoint,
+    /// The highest format level that this node supports.
+    max_level: i16,
     initial_voters: BTreeMap<BrokerId, Endpoint>,
     pub(crate) peers: Rc<dyn Peers>,
     machine: StateMachine,
@@ -185,6 +167,7 @@ impl Voters {
         Self {
             local_id: config.node_id,
             local_endpoint: config.endpoint.clone(),
+            max_level: config.format_levels.max,
             initial_voters: config.initial_voters.clone(),
             peers,
             machine,
@@ -249,7 +232,7 @@ impl Voters {
 
     pub(crate) fn contact(&self, id: BrokerId) -> Option<Contact> {
         match id == self.local_id {
-            true => Some(Contact { at: now(), caught_up_at: Some(now()), max_level: FormatLevel::LATEST.number() }),
+            true => Some(Contact { at: now(), caught_up_at: Some(now()), max_level: self.max_level }),
             false => self.state.borrow().contacts.get(&id).copied(),
         }
     }
@@ -314,7 +297,7 @@ impl Voters {
         let contacts = &mut self.state.borrow_mut().contacts;
         contacts.retain(|id, _| membership.get_node(&raft_id(*id)).is_some());
         let caught_up_at = contacts.get(&id).and_then(|contact| contact.caught_up_at);
-        contacts.insert(id, Contact { at: now(), caught_up_at, max_level: response.max_level() });
+        contacts.insert(id, Contact { at: now(), caught_up_at, max_level: response.max_level });
         Ok(response.body?)
     }
 
@@ -345,17 +328,12 @@ impl Voters {
         Ok(self.encode_envelope(from, None, &response))
     }
 
-    /// Returns the voters that responded with a new storage ID since the last call.
-    pub(crate) fn take_replaced(&self) -> BTreeMap<BrokerId, StorageId> {
-        std::mem::take(&mut self.state.borrow_mut().replaced)
-    }
-
-    /// Returns the voters that all controllers must agree on, which is required only at format level 1.
-    fn static_voters(&self) -> Vec<i32> {
-        match self.machine.image().format_level() {
-            FormatLevel::V1 => self.initial_voters.keys().map(|id| id.get()).collect(),
-            _ => Vec::new(),
+    /// Returns the configured voters until the quorum has formed. From then on, only the membership counts.
+    fn founding_voters(&self) -> Vec<i32> {
+        if !self.machine.image().cluster_id.is_empty() {
+            return Vec::new();
         }
+        self.initial_voters.keys().map(|id| id.get()).collect()
     }
 
     fn encode_envelope<B: Serialize>(&self, to: i32, to_storage: Option<StorageId>, body: &B) -> Bytes {
@@ -363,11 +341,11 @@ impl Voters {
             from: self.local_id.get(),
             to,
             cluster: self.machine.image().cluster_id.clone(),
-            origin: Some(LogOrigin::of(&self.machine.image())),
-            voters: self.static_voters(),
+            origin: LogOrigin::of(&self.machine.image()),
+            voters: self.founding_voters(),
             storage: self.directories.own(),
             known: self.directories.known(),
-            max_level: Some(FormatLevel::LATEST.number()),
+            max_level: self.max_level,
             to_storage,
             endpoint: to_storage.map(|_| self.local_endpoint.clone()),
             body,
@@ -377,7 +355,7 @@ impl Voters {
     async fn validate_request<B>(&self, request: &Envelope<B>, is_from_leader: bool) -> Result<(), PeerRejection> {
         self.validate_cluster(request)?;
         // A node that stands for election or leads has founded a log, even if that log has no cluster ID yet.
-        LogOrigin::check(&self.machine.image(), request.origin.as_ref())?;
+        LogOrigin::check(&self.machine.image(), Some(&request.origin))?;
         if !request.cluster.is_empty() {
             self.on_cluster_reported(&request.cluster);
         }
@@ -408,15 +386,13 @@ impl Voters {
         }
         self.validate_cluster(response)?;
         // A node without a cluster ID has yet to receive the log.
-        LogOrigin::check(&self.machine.image(), response.origin.as_ref().filter(|_| !response.cluster.is_empty()))?;
+        if !response.cluster.is_empty() {
+            LogOrigin::check(&self.machine.image(), Some(&response.origin))?;
+        }
         match storage {
             Some(storage) if storage == response.storage => {}
             Some(_) => return Err(PeerRejection::StorageMismatch(id.get())),
-            None => self.validate_directories(response).await.inspect_err(|rejection| {
-                if matches!(rejection, PeerRejection::DirectoryReplaced(_)) {
-                    self.state.borrow_mut().replaced.insert(id, response.storage);
-                }
-            })?,
+            None => self.validate_directories(response).await?,
         }
         if let Err(error) = &response.body {
             self.warn(id, error);
@@ -426,31 +402,28 @@ impl Voters {
 
     fn validate_cluster<B>(&self, envelope: &Envelope<B>) -> Result<(), PeerRejection> {
         let Envelope { from, to, cluster, voters, .. } = envelope;
-        let (image, static_voters) = (self.machine.image(), self.static_voters());
+        let (image, founding_voters) = (self.machine.image(), self.founding_voters());
         if *to != self.local_id.get() {
             return Err(PeerRejection::WrongAddress(*to, self.local_id.get()));
         }
-        if !voters.is_empty() && !static_voters.is_empty() && *voters != static_voters {
-            return Err(PeerRejection::VoterMismatch(voters.clone(), static_voters));
+        if !voters.is_empty() && !founding_voters.is_empty() && *voters != founding_voters {
+            return Err(PeerRejection::VoterMismatch(voters.clone(), founding_voters));
         }
         if !cluster.is_empty() && !image.cluster_id.is_empty() && *cluster != image.cluster_id {
             return Err(PeerRejection::ClusterMismatch(cluster.clone(), image.cluster_id.clone()));
         }
-        let level = image.format_level().number();
-        if envelope.max_level() < level { Err(PeerRejection::UnsupportedLevel(*from, level)) } else { Ok(()) }
+        let level = image.format_level();
+        if envelope.max_level < level { Err(PeerRejection::UnsupportedLevel(*from, level)) } else { Ok(()) }
     }
 
-    /// Checks the storage IDs of both sides against those that the voters have reported to each other.
+    /// Checks the sender's storage ID against those that the voters have reported to each other.
     async fn validate_directories<B>(&self, envelope: &Envelope<B>) -> Result<(), PeerRejection> {
         self.directories.merge(&envelope.known).await?;
-        if self.directories.is_replaced() {
-            return Err(PeerRejection::DirectoryReplaced(self.local_id.get()));
+        let known = BrokerId::from_wire(envelope.from).and_then(|sender| self.directories.get(sender));
+        if known != Some(envelope.storage) {
+            return Err(PeerRejection::StorageMismatch(envelope.from));
         }
-        let sender = BrokerId::from_wire(envelope.from);
-        match sender.is_some_and(|sender| self.directories.is_known(sender, envelope.storage)) {
-            true => Ok(()),
-            false => Err(PeerRejection::DirectoryReplaced(envelope.from)),
-        }
+        Ok(())
     }
 
     /// Logs a rate-limited warning about a member and returns `reason`.
@@ -480,30 +453,4 @@ pub(super) fn encode(message: &impl Serialize) -> Bytes {
 
 pub(super) fn decode<T: DeserializeOwned>(message: &[u8]) -> Result<T, PeerDecodeError> {
     ciborium::from_reader(message).map_err(PeerDecodeError)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// The envelope of a release that supports only format level 1.
-    #[derive(PartialEq, Debug, Serialize, Deserialize)]
-    struct Level1Envelope {
-        from: i32,
-        to: i32,
-        cluster: String,
-        voters: Vec<i32>,
-        folder: StorageId,
-        known: VoterDirectories,
-        body: u8,
-    }
-
-    #[test]
-    fn envelope_is_compatible_with_level_1_in_both_directions() {
-        let (cluster, known) = ("c".to_owned(), VoterDirectories::default());
-        let old = Level1Envelope { from: 1, to: 2, cluster, voters: vec![1, 2], folder: StorageId(7), known, body: 9 };
-        let new: Envelope<u8> = decode(&encode(&old)).unwrap();
-        assert_eq!((new.max_level(), new.to_storage), (1, None));
-        assert_eq!(decode::<Level1Envelope>(&encode(&Envelope { max_level: Some(2), ..new })).unwrap(), old);
-    }
 }

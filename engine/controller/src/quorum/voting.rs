@@ -1,10 +1,9 @@
 //! The parts of a controller that deal with other voters.
 //!
 //! This module handles peer messages, decides whether this node may stand for election, reports the quorum's state,
-//! transfers Raft leadership on shutdown, and admits initial voters that lost their metadata directory.
+//! and transfers Raft leadership on shutdown.
 
 use std::cell::Cell;
-use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use openraft::async_runtime::WatchReceiver;
@@ -15,10 +14,9 @@ use sakia_io::{Instant, sleep, timeout};
 use sakia_protocol::ids::{BrokerId, MetadataIndex, Uuid};
 
 use super::member::{Endpoint, Member, Members};
-use super::voter_directories::StorageId;
 use super::voters::HandlerError;
 use crate::controller::Controller;
-use crate::limits::{ADMISSION_CHECK_INTERVAL, ADMISSION_TIMEOUT, CAUGHT_UP_LAG_MAX, LEADERSHIP_TRANSFER_TIMEOUT};
+use crate::limits::{CANDIDACY_CHECK_INTERVAL, CAUGHT_UP_LAG_MAX, LEADERSHIP_TRANSFER_TIMEOUT};
 use crate::node_types::{Leadership, RaftFuture};
 use crate::peers::{PeerDecodeError, PeerMessage};
 use crate::raft_types::{LogId, Quorum, node_id, raft_id};
@@ -33,7 +31,7 @@ pub struct ControllerState {
     pub id: BrokerId,
     /// Whether the controller is a voter rather than an observer.
     pub is_voter: bool,
-    /// The controller's `directory.id`. It is unknown at format level 1.
+    /// The controller's `directory.id`. It is unknown until an initial voter has announced itself.
     pub directory_id: Option<Uuid>,
     /// The address of the controller's listener.
     pub endpoint: Option<Endpoint>,
@@ -306,44 +304,12 @@ impl Controller {
         }
     }
 
-    /// Periodically admits voters whose metadata directory was replaced before the membership recorded it.
-    ///
-    /// Such a voter has forgotten its votes and the entries that it acknowledged. It can count towards a majority again
-    /// once every other voter has acknowledged an entry written after the loss. All other voters then have every
-    /// committed entry and follow this leader, so nothing depends on the lost directory.
-    pub(crate) async fn run_admission_loop(self) {
+    /// Corrects the candidacy after a membership was truncated, or after the handler of a message was cancelled.
+    pub(crate) async fn run_candidacy_loop(self) {
         loop {
-            sleep(ADMISSION_CHECK_INTERVAL).await;
-            // This covers a truncated membership, and a message whose handler was cancelled.
+            sleep(CANDIDACY_CHECK_INTERVAL).await;
             self.update_candidacy().await;
-            let replaced = self.0.voters.take_replaced();
-            if replaced.is_empty() || !self.is_active() || !self.replicate_to_intact_voters(&replaced).await {
-                continue;
-            }
-            for (voter, directory) in replaced {
-                match self.0.voters.directories.admit(voter, directory).await {
-                    Ok(()) => {
-                        tracing::warn!(%voter, "admitted a controller with a new metadata log directory to the quorum")
-                    }
-                    Err(error) => tracing::error!(%error, %voter, "failed to persist a controller's new storage ID"),
-                }
-            }
         }
-    }
-
-    /// Writes a blank entry and returns whether every voter that kept its directory acknowledged it in time.
-    async fn replicate_to_intact_voters(&self, replaced: &BTreeMap<BrokerId, StorageId>) -> bool {
-        let raft = &self.0.raft;
-        let others: Vec<BrokerId> = self.other_voters().filter(|voter| !replaced.contains_key(voter)).collect();
-        let replicated = async {
-            let written = raft.write_blank().await.ok()?;
-            let mut metrics = raft.data_metrics();
-            while others.iter().any(|voter| last_replicated(raft, *voter) < Some(written.log_id)) {
-                metrics.changed().await.ok()?;
-            }
-            Some(())
-        };
-        matches!(timeout(ADMISSION_TIMEOUT, replicated).await, Ok(Some(())))
     }
 }
 

@@ -5,8 +5,7 @@
 //!
 //! - `min.insync.replicas` is copied from `server.properties` only while it is absent, as Kafka does with eligible
 //!   leader replicas. It then overrides the file on every node, so leaders and controllers agree. While it is absent,
-//!   elections assume 1, which is safe whatever the leaders use. At `sakia.version` 1, operators cannot alter cluster
-//!   defaults, so the value keeps following the file.
+//!   elections assume 1, which is safe whatever the leaders use.
 //! - `unclean.leader.election.enable` always follows the active controller's effective value. An operator's cluster
 //!   default is one of its sources, and is stored under another name.
 
@@ -16,7 +15,6 @@ use std::time::Duration;
 
 use sakia_config::{BrokerConfig, MIN_INSYNC_REPLICAS, ProcessRole, SkippedValue, UNCLEAN_ELECTION};
 use sakia_io::sleep;
-use sakia_metadata::feature::FormatLevel;
 use sakia_metadata::image::ConfigResource;
 use sakia_network::node_security::NodeSecurity;
 use tracing::{info, warn};
@@ -93,10 +91,9 @@ impl ControllerApi {
         let (config, image) = (self.current_config(), self.controller.image());
         let published = |name: &str| image.configs.get(&ConfigResource::Cluster)?.get(name).map(String::as_str);
         let min_insync = self.config.topic_defaults.min_insync_replicas.to_string();
-        let follows_file = published(MIN_INSYNC_REPLICAS).is_none() || image.format_level() == FormatLevel::V1;
         let unclean = config.unclean_election_enabled.to_string();
         let changes = [
-            (follows_file && published(MIN_INSYNC_REPLICAS).unwrap_or("1") != min_insync)
+            (published(MIN_INSYNC_REPLICAS).is_none() && min_insync != "1")
                 .then_some((MIN_INSYNC_REPLICAS, min_insync)),
             (published(UNCLEAN_ELECTION).unwrap_or("false") != unclean).then_some((UNCLEAN_ELECTION, unclean)),
         ];

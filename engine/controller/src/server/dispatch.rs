@@ -104,13 +104,9 @@ impl ControllerApi {
         if let Err(close) = decode::<ApiVersionsRequest>(request) {
             return close;
         }
-        let version = request.api_version;
         let api_keys = api_versions_response(APIS, ErrorCode::None).api_keys;
-        respond(
-            request,
-            version,
-            &ApiVersionsResponse { api_keys, ..self.controller.image().describe_features(version) },
-        )
+        let features = self.controller.image().describe_features(self.config.quorum.format_levels);
+        respond(request, request.api_version, &ApiVersionsResponse { api_keys, ..features })
     }
 }
 

@@ -1,7 +1,7 @@
 //! Handles UpdateFeatures (KIP-584), and finalizes the format level of a new cluster.
 //!
 //! Only `sakia.version` can change, and only upwards. A request for any other feature succeeds if it names the level
-//! that the feature has afterwards. As in Kafka, either all updates of a request succeed or none does.
+//! that the feature has. As in Kafka, either all updates of a request succeed or none does.
 //!
 //! `kafka-features upgrade --release-version` cannot know `sakia.version`, and names features that Sakia does not have.
 //! Its request finalizes the latest level, and those features are skipped.
@@ -9,7 +9,8 @@
 use std::time::Duration;
 
 use sakia_io::sleep;
-use sakia_metadata::feature::{FEATURES, FORMAT_FEATURE, FormatLevel, KRAFT_FEATURE, METADATA_FEATURE};
+use sakia_metadata::feature::{FIXED_FEATURES, FORMAT_FEATURE, KRAFT_FEATURE, METADATA_FEATURE};
+use sakia_metadata::image::FeatureRange;
 use sakia_network::connection::Request;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::messages::update_features::{
@@ -44,7 +45,8 @@ impl ControllerApi {
                 sleep(INITIALIZATION_RETRY_DELAY).await;
                 continue;
             }
-            let (level, latest) = (self.controller.image().format_level().number(), FormatLevel::LATEST.number());
+            let level = self.controller.image().format_level();
+            let latest = self.config.quorum.format_levels.max;
             if level == latest {
                 return;
             }
@@ -56,11 +58,12 @@ impl ControllerApi {
         }
     }
 
-    /// Finalizes `initial.sakia.version` if no broker has ever registered. Broker registration waits for this.
+    /// Finalizes the latest level if no broker has ever registered. Broker registration waits for this.
     pub(super) async fn initialize_features(&self) -> Result<(), ProposeError> {
-        let (image, level) = (self.controller.image(), self.config.quorum.initial_format_level);
+        let image = self.controller.image();
+        let level = self.config.quorum.format_levels.max;
         let is_new = image.brokers.is_empty() && image.metadata_partitions.is_empty() && image.topics().len() == 0;
-        let is_older = |controller: &ControllerState| controller.max_level.is_some_and(|max| max < level.number());
+        let is_older = |controller: &ControllerState| controller.max_level.is_some_and(|max| max < level);
         if !is_new || image.format_level() >= level || self.controller.controllers().iter().any(is_older) {
             return Ok(());
         }
@@ -96,11 +99,11 @@ impl ControllerApi {
     async fn try_update_features(&self, request: &Request, body: &UpdateFeaturesRequest) -> Result<(), ApiError> {
         self.wait_until_active().await.map_err(|error| propose_error(&error))?;
         let current = self.controller.image().format_level();
-        let target = target_level(current, &body.feature_updates, request.api_version)?;
-        if target == current {
+        let level =
+            target_level(current, self.config.quorum.format_levels, &body.feature_updates, request.api_version)?;
+        if level == current {
             return Ok(());
         }
-        let level = target.number();
         let reject = |reason: &str| invalid_update(FORMAT_FEATURE, level, reason);
         for ControllerState { id, is_voter, max_level, .. } in self.controller.controllers() {
             match max_level {
@@ -111,7 +114,7 @@ impl ControllerApi {
                 _ => {}
             }
         }
-        let command = finalize(target);
+        let command = finalize(level);
         let reject_broker = |error| reject(&format!("Cannot finalize it, because {error} or unregister it."));
         self.check(&command).map_err(reject_broker)?;
         if body.validate_only {
@@ -129,54 +132,64 @@ impl ControllerApi {
     }
 }
 
-fn finalize(level: FormatLevel) -> Command {
-    UpdateFeatures { levels: [(FORMAT_FEATURE.to_owned(), level.number())].into() }.into()
+fn finalize(level: i16) -> Command {
+    UpdateFeatures { levels: [(FORMAT_FEATURE.to_owned(), level)].into() }.into()
 }
 
 /// Validates the updates of a request, and returns the format level that results from them.
-fn target_level(current: FormatLevel, updates: &[FeatureUpdateKey], version: i16) -> Result<FormatLevel, ApiError> {
-    let requested = updates.iter().filter(|update| update.feature == FORMAT_FEATURE);
-    let target = requested.filter_map(|update| FormatLevel::from_number(update.max_version_level)).max();
+fn target_level(
+    current: i16,
+    supported: FeatureRange,
+    updates: &[FeatureUpdateKey],
+    version: i16,
+) -> Result<i16, ApiError> {
     let is_raised = |name| updates.iter().any(|update| update.feature == name && update.max_version_level > 0);
     let is_upgrade = |update: &FeatureUpdateKey| update.upgrade_type == UPGRADE && !update.allow_downgrade;
     let is_release_upgrade = is_raised(METADATA_FEATURE) && is_raised(KRAFT_FEATURE) && updates.iter().all(is_upgrade);
-    let target = target.unwrap_or(if is_release_upgrade { FormatLevel::LATEST } else { current }).max(current);
-    let is_skipped = |update: &FeatureUpdateKey| is_release_upgrade && MISSING_FEATURES.contains(&&*update.feature);
-    for update in updates.iter().filter(|update| !is_skipped(update)) {
+    let mut requested = None;
+    for update in updates {
+        let name = update.feature.as_str();
+        let level = update.max_version_level;
         let upgrade_type = match (version, update.allow_downgrade) {
             (0, true) => SAFE_DOWNGRADE,
             (0, false) => UPGRADE,
             _ => update.upgrade_type,
         };
-        check_update(&update.feature, update.max_version_level, upgrade_type, (current, target))
-            .map_err(|reason| invalid_update(&update.feature, update.max_version_level, &reason))?;
+        let checked = if is_release_upgrade && MISSING_FEATURES.contains(&name) {
+            Ok(())
+        } else if !matches!(upgrade_type, UPGRADE | SAFE_DOWNGRADE | UNSAFE_DOWNGRADE) {
+            Err(format!("Upgrade type {upgrade_type} is unknown."))
+        } else if level < 0 {
+            Err("A level cannot be negative.".to_owned())
+        } else if name == FORMAT_FEATURE {
+            requested = requested.max(Some(level));
+            check_format_update(current, supported, level, upgrade_type)
+        } else {
+            check_fixed_update(name, level)
+        };
+        checked.map_err(|reason| invalid_update(name, level, &reason))?;
     }
-    Ok(target)
+    Ok(requested.unwrap_or(if is_release_upgrade { supported.max } else { current }))
 }
 
-fn check_update(name: &str, level: i16, upgrade_type: i8, formats: (FormatLevel, FormatLevel)) -> Result<(), String> {
-    let (before, after) = (formats.0.feature_level(name), formats.1.feature_level(name));
-    let supported = FEATURES.iter().find(|(known, _)| *known == name).map(|(_, range)| *range);
-    Err(match supported {
-        _ if !matches!(upgrade_type, UPGRADE | SAFE_DOWNGRADE | UNSAFE_DOWNGRADE) => {
-            format!("Upgrade type {upgrade_type} is unknown.")
-        }
-        _ if level < 0 => "A level cannot be negative.".to_owned(),
-        _ if level == before => return Ok(()),
-        None => "Sakia does not implement this feature.".to_owned(),
-        Some(range) if range.min == range.max => format!("In Sakia this feature is always at level {before}."),
-        Some(range) if !range.contains(level) => {
-            format!("This release supports levels {} to {}.", range.min, range.max)
-        }
-        Some(_) if level < before => {
-            format!("It cannot be downgraded from level {before}, because that might delete metadata.")
-        }
-        Some(_) if upgrade_type != UPGRADE => format!("A downgrade cannot raise the level from {before}."),
-        Some(_) if name == KRAFT_FEATURE && level != after => {
-            format!("This feature follows {FORMAT_FEATURE}; upgrade that feature instead.")
-        }
-        Some(_) => return Ok(()),
-    })
+fn check_format_update(current: i16, supported: FeatureRange, level: i16, upgrade_type: i8) -> Result<(), String> {
+    if !supported.contains(level) {
+        Err(format!("This release supports levels {} to {}.", supported.min, supported.max))
+    } else if level < current {
+        Err(format!("It cannot be downgraded from level {current}, because that might delete metadata."))
+    } else if level > current && upgrade_type != UPGRADE {
+        Err(format!("A downgrade cannot raise the level from {current}."))
+    } else {
+        Ok(())
+    }
+}
+
+fn check_fixed_update(name: &str, level: i16) -> Result<(), String> {
+    match FIXED_FEATURES.into_iter().find(|(known, _)| *known == name) {
+        Some((_, fixed)) if level != fixed => Err(format!("In Sakia this feature is always at level {fixed}.")),
+        None if level != 0 => Err("Sakia does not implement this feature.".to_owned()),
+        _ => Ok(()),
+    }
 }
 
 fn invalid_update(name: &str, level: i16, reason: &str) -> ApiError {
@@ -186,32 +199,33 @@ fn invalid_update(name: &str, level: i16, reason: &str) -> ApiError {
 
 #[cfg(test)]
 mod tests {
-    use FormatLevel::{V1, V2, V3};
-
     use super::*;
 
-    fn target(current: FormatLevel, upgrade_type: i8, levels: &[(&str, i16)]) -> Option<FormatLevel> {
+    /// The levels of a future release.
+    const SUPPORTED: FeatureRange = FeatureRange { min: 1, max: 3 };
+
+    fn target(current: i16, upgrade_type: i8, levels: &[(&str, i16)]) -> Option<i16> {
         let update = |&(name, max_version_level): &(&str, i16)| FeatureUpdateKey {
             feature: name.to_owned(),
             max_version_level,
             allow_downgrade: false,
             upgrade_type,
         };
-        target_level(current, &levels.iter().map(update).collect::<Vec<_>>(), 2).ok()
+        target_level(current, SUPPORTED, &levels.iter().map(update).collect::<Vec<_>>(), 2).ok()
     }
 
     #[test]
     fn format_level_only_rises() {
-        assert_eq!(target(V1, UPGRADE, &[(FORMAT_FEATURE, 2)]), Some(V2));
-        assert_eq!(target(V2, UPGRADE, &[(FORMAT_FEATURE, 2)]), Some(V2));
-        assert_eq!(target(V1, UPGRADE, &[(FORMAT_FEATURE, 3)]), Some(V3));
-        assert_eq!(target(V2, UPGRADE, &[(FORMAT_FEATURE, 3)]), Some(V3));
-        assert_eq!(target(V3, UNSAFE_DOWNGRADE, &[(FORMAT_FEATURE, 2)]), None);
-        assert_eq!(target(V1, SAFE_DOWNGRADE, &[(FORMAT_FEATURE, 2)]), None);
-        assert_eq!(target(V1, 0, &[(FORMAT_FEATURE, 2)]), None);
+        assert_eq!(target(1, UPGRADE, &[(FORMAT_FEATURE, 2)]), Some(2));
+        assert_eq!(target(2, UPGRADE, &[(FORMAT_FEATURE, 2)]), Some(2));
+        assert_eq!(target(1, UPGRADE, &[(FORMAT_FEATURE, 3)]), Some(3));
+        assert_eq!(target(2, UPGRADE, &[(FORMAT_FEATURE, 3)]), Some(3));
+        assert_eq!(target(3, UNSAFE_DOWNGRADE, &[(FORMAT_FEATURE, 2)]), None);
+        assert_eq!(target(1, SAFE_DOWNGRADE, &[(FORMAT_FEATURE, 2)]), None);
+        assert_eq!(target(1, 0, &[(FORMAT_FEATURE, 2)]), None);
         for upgrade_type in [UPGRADE, SAFE_DOWNGRADE, UNSAFE_DOWNGRADE] {
             for level in [-1, 0, 1, 4] {
-                assert_eq!(target(V2, upgrade_type, &[(FORMAT_FEATURE, level)]), None, "{upgrade_type} to {level}");
+                assert_eq!(target(2, upgrade_type, &[(FORMAT_FEATURE, level)]), None, "{upgrade_type} to {level}");
             }
         }
     }
@@ -219,20 +233,19 @@ mod tests {
     #[test]
     fn release_upgrade_finalizes_the_latest_level() {
         let release = |metadata| [(METADATA_FEATURE, metadata), (KRAFT_FEATURE, 1), ("share.version", 1)];
-        assert_eq!(target(V1, UPGRADE, &release(30)), Some(V3));
-        assert_eq!(target(V2, UPGRADE, &release(30)), Some(V3));
-        assert_eq!(target(V1, UPGRADE, &release(29)), None);
+        assert_eq!(target(1, UPGRADE, &release(30)), Some(3));
+        assert_eq!(target(2, UPGRADE, &release(30)), Some(3));
+        assert_eq!(target(1, UPGRADE, &release(29)), None);
     }
 
     #[test]
-    fn kafka_features_accept_only_the_level_that_they_have_afterwards() {
-        assert_eq!(target(V1, UPGRADE, &[("metadata.version", 30), ("group.version", 1)]), Some(V1));
-        assert_eq!(target(V2, SAFE_DOWNGRADE, &[("share.version", 0)]), Some(V2));
-        assert_eq!(target(V1, UPGRADE, &[(KRAFT_FEATURE, 1), (FORMAT_FEATURE, 2)]), Some(V2));
-        assert_eq!(target(V1, UPGRADE, &[(KRAFT_FEATURE, 1)]), None);
-        assert_eq!(target(V1, UPGRADE, &[(FORMAT_FEATURE, 2), ("share.version", 1)]), None);
+    fn kafka_features_accept_only_the_level_that_they_have() {
+        assert_eq!(target(1, UPGRADE, &[("metadata.version", 30), ("group.version", 1)]), Some(1));
+        assert_eq!(target(2, SAFE_DOWNGRADE, &[("share.version", 0)]), Some(2));
+        assert_eq!(target(1, UPGRADE, &[(KRAFT_FEATURE, 1), (FORMAT_FEATURE, 2)]), Some(2));
+        assert_eq!(target(1, UPGRADE, &[(FORMAT_FEATURE, 2), ("share.version", 1)]), None);
         for change in [("transaction.version", 1), ("group.version", 0), ("metadata.version", 29), (KRAFT_FEATURE, 0)] {
-            assert_eq!(target(V2, UNSAFE_DOWNGRADE, &[change]), None, "{change:?}");
+            assert_eq!(target(2, UNSAFE_DOWNGRADE, &[change]), None, "{change:?}");
         }
     }
 }

@@ -89,11 +89,9 @@ fn encode_events(events: &[(MetadataIndex, Event)], commit: MetadataIndex) -> (V
         {
             return (encoded, MetadataIndex::new(last));
         }
-        let mut body = Vec::new();
-        event.encode_body(&mut body);
+        let body = event.encode();
         bytes += body.len();
-        let (kind, version) = (event.kind().cast_signed(), event.version().cast_signed());
-        encoded.push(MetadataEvent { index: index.get(), kind, version, body: Bytes::from(body) });
+        encoded.push(MetadataEvent { index: index.get(), body: Bytes::from(body) });
     }
     (encoded, commit)
 }

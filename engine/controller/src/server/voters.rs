@@ -40,6 +40,7 @@ pub(super) fn with_quorum_config(config: ControllerConfig, process: &BrokerConfi
         endpoint: own_endpoint,
         auto_join: quorum.auto_join,
         is_static_voter: static_endpoint.is_some(),
+        format_levels: quorum.format_levels,
         founding_delay: FOUNDING_DELAY,
         ..config
     }

@@ -7,9 +7,8 @@
 //! that reading continues at the next block or, at the start of a block, that nothing was written. The 8-byte frame
 //! header never straddles two blocks, because it could not be distinguished from padding.
 //!
-//! Every write except the first in a segment starts with a [`WriteMark`]. Logs from earlier releases have no marks and
-//! remain readable. Integers are big-endian, and memberships use openraft's serde form in CBOR. This module performs no
-//! I/O.
+//! Every write except the first in a segment starts with a [`WriteMark`]. Integers are big-endian, and memberships use
+//! openraft's serde form in CBOR. This module performs no I/O.
 
 use openraft::EntryPayload;
 use openraft::impls::leader_id_std::LeaderId;

@@ -62,7 +62,7 @@ impl StoreBuilder<Quorum, LogStore, StateMachine> for Builder {
         let dir = self.dir().await;
         let (store, writing) = LogStore::open(&dir, 0, SEGMENT).await.unwrap();
         writing.detach();
-        Ok(((), store, StateMachine::open(&dir).await.unwrap()))
+        Ok(((), store, StateMachine::open(&dir, sakia_metadata::feature::FORMAT_LEVELS).await.unwrap()))
     }
 }
 
@@ -93,7 +93,7 @@ struct ReopeningBuilder(Builder);
 impl StoreBuilder<Quorum, Reopened, StateMachine> for ReopeningBuilder {
     async fn build(&self) -> Result<((), Reopened, StateMachine), StorageError<Quorum>> {
         let dir = self.0.dir().await;
-        let machine = StateMachine::open(&dir).await.unwrap();
+        let machine = StateMachine::open(&dir, sakia_metadata::feature::FORMAT_LEVELS).await.unwrap();
         Ok(((), Reopened { open: Rc::default(), dir }, machine))
     }
 }

@@ -7,13 +7,14 @@ use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
 
-use sakia_controller::command::{CreateTopic, DeleteTopic, RegisterBroker};
+use sakia_controller::command::{CreateTopic, DeleteTopic, RegisterBroker, UpdateFeatures};
 use sakia_controller::{
     CommandError, Controller, ControllerConfig, Heartbeat, NoPeers, OpenError, ProposeError, TargetState,
 };
 use sakia_io::sim::{Crash, DiskFault, Machine, World, run_seeds};
 use sakia_io::{ShardSpec, Spawner, TaskPriority, ThreadSpawner, now, sleep, spawn};
-use sakia_metadata::image::{BrokerState, Configs, Image};
+use sakia_metadata::feature::FORMAT_FEATURE;
+use sakia_metadata::image::{BrokerState, Configs, FeatureRange, Image};
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, MetadataIndex, TopicId, Uuid};
 
 const MINUTE: Duration = Duration::from_secs(60);
@@ -422,4 +423,22 @@ fn crashes_lose_no_acknowledged_command() {
 #[test]
 fn a_simulated_controller_replays_from_its_seed() {
     assert_eq!(crash_run(200), crash_run(200));
+}
+
+#[test]
+fn log_or_snapshot_at_a_newer_format_level_is_refused() {
+    for entries_per_snapshot in [1, 1_000] {
+        let world = World::new(1);
+        let opened = world.block_on(&world.machine("controller"), MINUTE, async move {
+            let format_levels = FeatureRange { min: 1, max: 2 };
+            let newer = active_with(ControllerConfig { format_levels, entries_per_snapshot, ..config() }).await;
+            newer.propose(UpdateFeatures { levels: [(FORMAT_FEATURE.to_owned(), 2)].into() }).await.unwrap();
+            sleep(Duration::from_secs(1)).await;
+            newer.shutdown().await;
+            drop(newer);
+            Controller::open(config(), Rc::new(NoPeers)).await.err()
+        });
+        let error = opened.unwrap().expect("the older release must not start").to_string();
+        assert!(error.contains("does not support sakia.version=2"), "{error}");
+    }
 }

@@ -397,6 +397,20 @@ fn wiped_controller_rejoins_when_all_others_are_up() {
 }
 
 #[test]
+fn controller_that_is_wiped_right_after_founding_is_replaced() {
+    let mut quorum = Quorum::started(9);
+    let active = quorum.active(5 * SECOND).unwrap();
+    let lost = (3..6).find(|node| *node != active).unwrap();
+    quorum.crash(lost, Crash::PowerLoss);
+    wipe(&quorum, lost);
+    quorum.start(lost);
+    quorum.world.run_for(5 * SECOND);
+    quorum.crash(active, Crash::Kill);
+    quorum.progress(20, 3 * SECOND);
+    quorum.finish();
+}
+
+#[test]
 fn wiped_controller_cannot_elect_node_missing_committed_entries() {
     let mut quorum = Quorum::started(7);
     quorum.progress(20, 5 * SECOND);
@@ -416,13 +430,15 @@ fn wiped_controller_cannot_elect_node_missing_committed_entries() {
 }
 
 #[test]
-fn changed_voter_list_is_rejected_at_format_level_1() {
+fn changed_voter_list_is_rejected_before_the_quorum_has_formed() {
     let world = World::new(8);
     let machine = world.machine(&name(3));
     let opened = world.block_on(&machine, 10 * SECOND, async {
         let alone = ControllerConfig { initial_voters: [(BrokerId::new(3), config(3).endpoint)].into(), ..config(3) };
         let controller = Controller::open(alone, Rc::new(TestPeers)).await.unwrap();
-        controller.wait_active().await;
+        while !controller.is_voter() {
+            sleep(Duration::from_micros(10)).await;
+        }
         controller.shutdown().await;
         drop(controller);
         Controller::open(config(3), Rc::new(TestPeers)).await.err()

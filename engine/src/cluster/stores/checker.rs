@@ -11,16 +11,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use sakia_io::sync::select::{Either, either};
 use sakia_io::{TaskPriority, now, sleep, spawn, timeout};
-use sakia_metadata::feature::FormatLevel;
 use sakia_metadata::impairment::Impairments;
-use sakia_metadata::store_claim::{StoreClaim, StoreId};
+use sakia_metadata::store_claim::StoreClaim;
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, Uuid};
-use sakia_remote::key::{KeySpace, normalize_prefix};
+use sakia_remote::key::normalize_prefix;
 use sakia_remote::owner::{MARKER_CONTENTS, marker_key, marker_name};
 use sakia_remote::request::{CreateOnly, Put};
 use sakia_remote::{ObjectKey, StoreError};
 use sakia_store::StoreFuture;
-use sakia_store::label::{self, LABEL_LENGTH, LabelError};
 
 use super::handle::Ownership;
 use super::problem_log::{Problem, ProblemLog};
@@ -48,8 +46,6 @@ enum Expectation {
     Unknown,
     /// No broker has claimed the store, and this registration may do so.
     Unclaimed(BrokerEpoch),
-    /// The cluster's format level does not allow claims.
-    Unclaimable,
     Claimed(StoreClaim),
 }
 
@@ -106,7 +102,6 @@ impl StoreChecker {
         }
         match self.context.broker_epoch().filter(|epoch| image.index.get() >= epoch.get()) {
             None => Expectation::Unknown,
-            Some(_) if image.format_level() < FormatLevel::V2 => Expectation::Unclaimable,
             Some(epoch) => Expectation::Unclaimed(epoch),
         }
     }
@@ -126,7 +121,7 @@ impl StoreChecker {
         let ownership = match &result {
             Ok(ownership) => *ownership,
             Err(Problem::Unavailable(_)) => Ownership::Unknown,
-            Err(Problem::NoMarker { .. } | Problem::WrongLabel(_)) => Ownership::Foreign,
+            Err(Problem::NoMarker { .. }) => Ownership::Foreign,
         };
         if ownership != Ownership::Unknown {
             self.store.handle.update(|status| status.ownership = ownership);
@@ -144,9 +139,7 @@ impl StoreChecker {
     async fn check_ownership(&mut self, expectation: &Expectation) -> Result<Ownership, Problem> {
         match expectation {
             Expectation::Unknown => Ok(Ownership::Unknown),
-            Expectation::Unclaimable => self.check_label().await.map(|()| Ownership::Owned),
             Expectation::Unclaimed(epoch) => {
-                self.check_label().await?;
                 let incarnation = self.context.image.borrow().incarnation;
                 let key = marker_key(&self.store.prefix, &self.marker(incarnation, *epoch));
                 self.put(&key).await?;
@@ -166,24 +159,6 @@ impl StoreChecker {
                     Err(error) => Err(error.into()),
                 }
             }
-        }
-    }
-
-    /// Recognizes a WAL bucket that the cluster used before it could claim stores. If a WAL epoch refers to the bucket,
-    /// the writer of that epoch has labelled it.
-    async fn check_label(&self) -> Result<(), Problem> {
-        let StoreId::Wal(index) = self.store.id else { return Ok(()) };
-        let incarnation = {
-            let image = self.context.image.borrow();
-            let mut epochs = image.partitions().flat_map(|(_, partition)| &partition.wal_epochs);
-            epochs.find(|epoch| epoch.bucket == index).map(|epoch| epoch.incarnation)
-        };
-        let Some(incarnation) = incarnation else { return Ok(()) };
-        let key = KeySpace::new(&self.store.prefix, &incarnation.to_string()).label();
-        match label::verify(request(|| self.store.client.get(&key, 0..LABEL_LENGTH)).await, index) {
-            Ok(()) => Ok(()),
-            Err(LabelError::Store(error)) => Err(error.into()),
-            Err(error) => Err(Problem::WrongLabel(error)),
         }
     }
 

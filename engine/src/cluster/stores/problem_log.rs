@@ -7,7 +7,6 @@ use std::time::Duration;
 use sakia_io::{LogRateLimiter, now};
 use sakia_metadata::store_claim::StoreId;
 use sakia_remote::StoreError;
-use sakia_store::label::LabelError;
 use tracing::{error, info, warn};
 
 use super::MonitoredStore;
@@ -24,8 +23,6 @@ pub(super) enum Problem {
         marker: String,
         claimed_url: String,
     },
-    /// The location does not have the label of the bucket that the cluster's WAL epochs refer to.
-    WrongLabel(LabelError),
 }
 
 impl From<StoreError> for Problem {
@@ -97,7 +94,6 @@ impl ProblemLog {
                 "{subject} does not belong to this cluster, because it lacks the cluster's ownership marker. {effect}. \
                  Correct {key}. To move the cluster to this location instead, run `sakia store claim '{url}' {marker}`"
             ),
-            Problem::WrongLabel(error) => error!(url, "{subject} does not belong to this cluster: {error}. {effect}"),
         }
     }
 }

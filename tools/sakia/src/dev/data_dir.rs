@@ -6,7 +6,7 @@ use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, Write as _};
 use std::path::Path;
 
-use super::layout::{ClusterProcess, Layout};
+use super::layout::Layout;
 use crate::error::CliError;
 
 /// The content of `dev.lock`, which marks a directory as owned by `sakia dev`.
@@ -34,14 +34,10 @@ pub(super) fn claim(layout: &Layout) -> Result<File, CliError> {
     }
 }
 
-/// Returns whether the directory is marked or empty. A directory with both the lock file and the controller's config
-/// file also counts, because earlier versions wrote no marker or a different one.
+/// Returns whether the directory is marked or empty.
 fn is_ours(layout: &Layout) -> io::Result<bool> {
     let lock = layout.lock_file();
     if fs::read(&lock).is_ok_and(|bytes| bytes == OWNER_MARKER.as_bytes()) {
-        return Ok(true);
-    }
-    if lock.exists() && layout.properties_file(ClusterProcess::Controller).exists() {
         return Ok(true);
     }
     for entry in fs::read_dir(&layout.data)? {

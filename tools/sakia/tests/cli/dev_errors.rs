@@ -49,10 +49,10 @@ fn port_in_use_is_reported_with_its_process() {
 #[test]
 fn rejected_fresh_start_deletes_nothing() {
     let dir = test_dir("dev-fresh");
-    // Recreate a data directory without the owner marker.
     let kept = ["dev.lock", "controller-3.properties", "broker-1/kept"].map(|name| dir.join(name));
     std::fs::create_dir(dir.join("broker-1")).expect("created");
-    kept.iter().for_each(|path| std::fs::write(path, "").expect("written"));
+    let marker = "this directory belongs to `sakia dev`; --fresh deletes the cluster's data\n";
+    kept.iter().for_each(|path| std::fs::write(path, marker).expect("written"));
     let (base, _other) = base_with_a_taken_port();
     let args = ["--fresh", "--data", dir.to_str().expect("text"), "--port-base", &base.to_string()];
     assert!(rejection_message(&dev(&args)).contains("in use"));

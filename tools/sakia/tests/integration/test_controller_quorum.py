@@ -99,8 +99,8 @@ def test_controller_with_a_lost_disk_is_replaced(sandbox):
     cluster.assert_controller_works("with-the-new-disk")
 
 
-def test_upgrade_is_finalized_with_kafka_features(sandbox, kafka_tools):
-    cluster = StandaloneControllerCluster(sandbox, {"initial.sakia.version": 1}).start_all()
+def test_levels_are_shown_and_checked_by_kafka_features(sandbox, kafka_tools):
+    cluster = StandaloneControllerCluster(sandbox).start_all()
     tool = kafka_tools.connected_to(cluster.address(1))
 
     def levels():
@@ -108,10 +108,7 @@ def test_upgrade_is_finalized_with_kafka_features(sandbox, kafka_tools):
         finalized = dict(re.findall(r"Feature: (\S+).*FinalizedVersionLevel: (\S+)", output))
         return finalized["sakia.version"], finalized["kraft.version"]
 
-    assert levels() == ("1", "0")
-    assert "the cluster runs at sakia.version=1" in cluster.log(FIRST)
-    assert "can be upgraded" in tool("FeatureCommand", "upgrade", "--feature", "sakia.version=2", "--dry-run")
     tool("FeatureCommand", "upgrade", "--release-version", "4.3")
-    assert levels() == ("3", "1")
-    with pytest.raises(CommandError, match="might delete metadata"):
-        tool("FeatureCommand", "downgrade", "--unsafe", "--feature", "sakia.version=1")
+    assert levels() == ("1", "1")
+    with pytest.raises(CommandError, match="supports levels 1 to 1"):
+        tool("FeatureCommand", "upgrade", "--feature", "sakia.version=2")

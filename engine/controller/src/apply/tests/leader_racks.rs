@@ -1,6 +1,5 @@
 //! Tests of `preferred.leader.racks`. Broker N is in rack `azN`.
 
-use sakia_metadata::feature::FormatLevel;
 use sakia_metadata::leader_ranking::PREFERRED_LEADER_RACKS;
 
 use super::*;
@@ -43,17 +42,4 @@ fn replica_in_a_preferred_rack_leads_only_if_it_is_in_sync() {
     assert_eq!(preferred_election(&mut cluster), Ok(3));
     cluster.apply(cluster.change(&[1, 2, 3, 4])).unwrap();
     assert_eq!(preferred_election(&mut cluster), Ok(4));
-}
-
-#[test]
-fn preferred_racks_cannot_be_set_before_the_upgrade_is_finalized() {
-    let set = |operation| {
-        let change = ConfigChange { name: PREFERRED_LEADER_RACKS.to_owned(), operation, value: "az1".to_owned() };
-        Command::from(SetConfigs { resource: ConfigResource::Topic(topic_id(1)), changes: vec![change] })
-    };
-    let configs = Configs::from([(PREFERRED_LEADER_RACKS.to_owned(), "az1".to_owned())]);
-    let create = CreateTopic { topic_id: topic_id(1), name: "t".to_owned(), configs, assignments: Vec::new() };
-    let commands = [create.into(), set(ConfigOperation::Set), set(ConfigOperation::Append)];
-    assert!(commands.iter().all(|command| command.format_level() == FormatLevel::V2));
-    assert_eq!(set(ConfigOperation::Delete).format_level(), FormatLevel::V1);
 }

@@ -1,7 +1,5 @@
 //! Tests for partition reassignments.
 
-use sakia_metadata::feature::{FORMAT_FEATURE, FormatLevel};
-
 use super::*;
 
 fn numbers(brokers: &[BrokerId]) -> Vec<i32> {
@@ -143,18 +141,8 @@ fn new_replica_is_not_elected_in_place_of_one_that_has_the_records() {
 }
 
 #[test]
-fn open_wal_epoch_survives_the_removal_of_a_follower_below_level_3() {
-    let mut cluster = with_replicas(&[1, 2], &[("remote.wal.ack", "object")]);
-    cluster.open(0);
-    cluster.reassign(&[1]);
-    cluster.assert_replicas(&[1], &[], &[]);
-    assert!(cluster.partition().unsealed_wal_epoch().is_some());
-}
-
-#[test]
 fn removal_of_a_follower_waits_until_the_leader_has_ended_its_wal_epoch() {
     let mut cluster = with_replicas(&[1, 2], &[("remote.wal.ack", "object")]);
-    cluster.image.features.insert(FORMAT_FEATURE.to_owned(), FormatLevel::V3.number());
     cluster.open(0);
     let needless = cluster.apply(cluster.transfer_leadership(1)).unwrap();
     assert!(matches!(needless.rejected[..], [(0, CommandError::IneligibleReplica { .. })]));

@@ -2,18 +2,11 @@
 
 use sakia_metadata::acl::{AclBinding, AclOperation, PatternType, Permission, ResourceType};
 use sakia_metadata::client_quota::{EntityName, QuotaChange, QuotaEntity, QuotaKind, QuotaValue};
-use sakia_metadata::feature::{FORMAT_FEATURE, FormatLevel};
 use sakia_metadata::scram::{ScramChange, ScramCredential, ScramMechanism};
 use sakia_protocol::ids::ControllerEpoch;
 
 use super::*;
 use crate::limits::{SECURITY_CHANGE_BYTES_MAX, SECURITY_ENTRIES_MAX};
-
-fn cluster_at(level: i16) -> Cluster {
-    let mut cluster = Cluster::with_brokers(0);
-    cluster.apply(UpdateFeatures { levels: [(FORMAT_FEATURE.to_owned(), level)].into() }).unwrap();
-    cluster
-}
 
 fn acl(name: &str) -> AclBinding {
     AclBinding {
@@ -46,52 +39,41 @@ fn golden_bytes_of_security_commands_events_and_image() {
     let acl_hex = "02 0000000174 04 00000003553a61 000000012a 08 03";
     let credential_hex = "0000000101 0000000102 0000000103 00001000";
     let (user_hex, entity_hex) = (format!("00000001 0000000161 02 01 {credential_hex}"), "02 01 0000000161 00");
-    let cases: [(Command, u16, u16, String); 4] = [
-        (create([acl("t")]).into(), 45, 27, format!("00000000 00000001 {acl_hex}")),
-        (CreateInitialScramUsers { changes: vec![set_user("a")] }.into(), 47, 28, user_hex.clone()),
-        (AlterScramCredentials { changes: vec![set_user("a")] }.into(), 46, 28, user_hex),
+    let cases: [(Command, u8, u8, String); 4] = [
+        (create([acl("t")]).into(), 27, 18, format!("00000000 00000001 {acl_hex}")),
+        (CreateInitialScramUsers { changes: vec![set_user("a")] }.into(), 29, 19, user_hex.clone()),
+        (AlterScramCredentials { changes: vec![set_user("a")] }.into(), 28, 19, user_hex),
         (
             AlterClientQuotas { changes: vec![set_quota()] }.into(),
-            48,
-            29,
+            30,
+            20,
             format!("00000001 {entity_hex} 04 01 4000000000000000"),
         ),
     ];
-    let mut cluster = cluster_at(3);
+    let mut cluster = Cluster::with_brokers(0);
     for (command, command_kind, event_kind, golden) in cases {
-        assert_eq!((command.kind(), command.version(), command.format_level()), (command_kind, 1, FormatLevel::V3));
+        let golden = golden.replace(' ', "");
         let event = cluster.apply(command.clone()).unwrap().events.remove(0);
-        let (mut command_body, mut event_body) = (Vec::new(), Vec::new());
-        command.encode_body(&mut command_body);
-        event.encode_body(&mut event_body);
-        assert_eq!([hex(&command_body), hex(&event_body)], [golden.replace(' ', ""), golden.replace(' ', "")]);
-        assert_eq!(Event::decode_body(event_kind, 1, &event_body), Ok(event));
-        assert!((0..event_body.len()).all(|len| Event::decode_body(event_kind, 1, &event_body[..len]).is_err()));
+        let bytes = event.encode();
+        assert_eq!(hex(&bytes), format!("{event_kind:02x}{golden}"));
+        assert_eq!(Event::decode(&bytes), Ok(event));
+        assert!((0..bytes.len()).all(|len| Event::decode(&bytes[..len]).is_err()));
         let proposal = Proposal { controller_epoch: ControllerEpoch::ZERO, wall_clock_ms: 0, command };
+        assert!(hex(&proposal.encode()).contains(&format!("{command_kind:02x}{golden}")));
         assert_eq!(Proposal::decode(&proposal.encode()), Ok(proposal));
     }
     let encoded = cluster.image.encode();
     let tail = format!(
         "00000001 {acl_hex} 00000001 0000000161 00000001 02 {credential_hex} \
-         00000001 {entity_hex} 00000001 04 4000000000000000 01"
+         00000001 {entity_hex} 00000001 04 4000000000000000 01 00000000"
     );
-    assert_eq!(encoded[..6], *b"SKIM\0\x03");
     assert!(hex(&encoded[..encoded.len() - 4]).ends_with(&tail.replace(' ', "")), "{}", hex(&encoded));
     assert_eq!(Image::decode(&encoded), Ok(cluster.image));
 }
 
 #[test]
-fn image_at_level_2_has_the_format_of_the_previous_release() {
-    let (previous, latest) = (cluster_at(2).image.encode(), cluster_at(3).image.encode());
-    assert_eq!(previous[..6], *b"SKIM\0\x02");
-    // Version 3 appends three empty collections and a flag.
-    assert_eq!(previous.len() + 13, latest.len());
-    assert_eq!(Image::decode(&previous), Ok(cluster_at(2).image));
-}
-
-#[test]
 fn only_the_changed_collection_is_copied() {
-    let mut cluster = cluster_at(3);
+    let mut cluster = Cluster::with_brokers(0);
     cluster.apply(create([acl("a")])).unwrap();
     let before = cluster.image.clone();
     let unchanged = AlterAcls { deleted: vec![acl("b")], created: vec![acl("a")] };
@@ -104,7 +86,7 @@ fn only_the_changed_collection_is_copied() {
 
 #[test]
 fn initial_users_do_not_return_after_the_last_user_is_deleted() {
-    let mut cluster = cluster_at(3);
+    let mut cluster = Cluster::with_brokers(0);
     let initial = CreateInitialScramUsers { changes: vec![set_user("a")] };
     cluster.apply(initial.clone()).unwrap();
     assert_eq!(cluster.image.scram_credentials.len(), 1);
@@ -117,14 +99,14 @@ fn initial_users_do_not_return_after_the_last_user_is_deleted() {
 #[test]
 fn number_and_size_of_acls_are_bounded() {
     let is_too_many = |result| matches!(result, Err(CommandError::TooMany { .. }));
-    let mut cluster = cluster_at(3);
+    let mut cluster = Cluster::with_brokers(0);
     let large = |name: &str| create([acl(&name.repeat(SECURITY_CHANGE_BYTES_MAX - 100))]);
     assert!(is_too_many(cluster.apply(large("aa"))));
     cluster.apply(large("a")).unwrap();
     cluster.apply(large("b")).unwrap();
     assert!(is_too_many(cluster.apply(large("c"))));
 
-    let mut cluster = cluster_at(3);
+    let mut cluster = Cluster::with_brokers(0);
     cluster.image.acls = Arc::new((0..SECURITY_ENTRIES_MAX).map(|number| acl(&format!("{number:06}"))).collect());
     assert!(is_too_many(cluster.apply(create([acl("a")]))));
     cluster.apply(AlterAcls { deleted: vec![acl("000000")], created: vec![acl("a")] }).unwrap();

@@ -235,9 +235,7 @@ fn stream_floor_is_monotonic_frozen_by_fencing_and_removed_with_last_wal_epoch()
     let set = cluster.apply(floor(5)).unwrap().events;
     cluster.apply(floor(3)).unwrap();
     assert_eq!(known(&cluster), Some(5));
-    let mut body = Vec::new();
-    set[0].encode_body(&mut body);
-    assert_eq!((set[0].kind(), hex(&body)), (13, format!("00000001{:016x}{:016x}", broker_epoch.get(), 5)));
+    assert_eq!(hex(&set[0].encode()), format!("0d00000001{:016x}{:016x}", broker_epoch.get(), 5));
     cluster.fence(1);
     assert_eq!(cluster.apply(floor(9)), Err(CommandError::StaleBrokerEpoch { broker }));
     cluster.apply(registration(1, 8)).unwrap();

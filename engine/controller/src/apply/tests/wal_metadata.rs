@@ -1,29 +1,16 @@
 //! Tests of the placement of the partitions of the WAL metadata topic (R24).
 
 use sakia_config::internal_topics::WAL_METADATA_TOPIC;
-use sakia_metadata::feature::{FORMAT_FEATURE, FORMAT_LEVELS};
 
 use super::*;
 
-/// Returns a V1 cluster with three brokers and a WAL metadata topic with these replicas.
+/// Returns a cluster with three brokers and a WAL metadata topic with these replicas.
 fn cluster_with_topic(replicas: [&[i32]; 3]) -> Cluster {
     let mut cluster = Cluster::with_brokers(3);
     let assignments = replicas.iter().map(|replicas| replicas.iter().copied().map(id).collect()).collect();
     let name = WAL_METADATA_TOPIC.to_owned();
     cluster.apply(CreateTopic { topic_id: topic_id(1), name, configs: Configs::new(), assignments }).unwrap();
     cluster
-}
-
-fn upgraded_registration(broker: i32, process: u8) -> RegisterBroker {
-    RegisterBroker { features: [(FORMAT_FEATURE.to_owned(), FORMAT_LEVELS)].into(), ..registration(broker, process) }
-}
-
-/// Finalizes level 2 as if all brokers had been upgraded.
-fn finalize(cluster: &mut Cluster) {
-    for broker in cluster.image.brokers.values_mut() {
-        broker.features.insert(FORMAT_FEATURE.to_owned(), FORMAT_LEVELS);
-    }
-    cluster.apply(UpdateFeatures { levels: [(FORMAT_FEATURE.to_owned(), 2)].into() }).unwrap();
 }
 
 /// Returns the leader of each partition, with 0 for none.
@@ -34,7 +21,6 @@ fn leaders(cluster: &Cluster) -> Vec<i32> {
 #[test]
 fn stand_in_hosts_the_partition_from_the_shutdown_until_the_owner_is_unfenced() {
     let mut cluster = cluster_with_topic([&[1], &[2], &[3]]);
-    finalize(&mut cluster);
     let before = cluster.image.clone();
     cluster.apply(ControlledShutdown { broker: id(1), broker_epoch: cluster.epoch(1) }).unwrap();
     check_invariants(&before, &cluster.image, cluster.image.index);
@@ -44,7 +30,7 @@ fn stand_in_hosts_the_partition_from_the_shutdown_until_the_owner_is_unfenced() 
     );
     cluster.fence(1);
     cluster.fence(2);
-    cluster.apply(upgraded_registration(1, 7)).unwrap();
+    cluster.apply(registration(1, 7)).unwrap();
     assert_eq!(leaders(&cluster), [3, 3, 3]);
     cluster.unfence(1);
     assert_eq!(leaders(&cluster), [1, 3, 3]);
@@ -53,7 +39,6 @@ fn stand_in_hosts_the_partition_from_the_shutdown_until_the_owner_is_unfenced() 
 #[test]
 fn first_broker_to_return_after_an_outage_hosts_all_partitions() {
     let mut cluster = cluster_with_topic([&[1], &[2], &[3]]);
-    finalize(&mut cluster);
     (1..=3).for_each(|broker| drop(cluster.fence(broker)));
     assert_eq!(leaders(&cluster), [0, 0, 0]);
     cluster.unfence(2);
@@ -61,20 +46,8 @@ fn first_broker_to_return_after_an_outage_hosts_all_partitions() {
 }
 
 #[test]
-fn finalizing_the_upgrade_repairs_what_the_previous_release_left_offline_or_misplaced() {
-    let mut cluster = cluster_with_topic([&[1], &[3], &[3]]);
-    cluster.apply(SetStreamFloor { broker: id(1), broker_epoch: cluster.epoch(1), floor: 5 }).unwrap();
-    cluster.apply(RemoveBroker { broker: id(1) }).unwrap();
-    assert_eq!(leaders(&cluster), [0, 3, 3], "V1 must decide like the previous release");
-    assert_eq!(cluster.image.stream_floors.len(), 1, "V1 must apply events like the previous release");
-    finalize(&mut cluster);
-    assert_eq!(leaders(&cluster), [2, 2, 3]);
-}
-
-#[test]
 fn replicated_partitions_keep_their_replicas() {
     let mut cluster = cluster_with_topic([&[1, 3], &[2, 1], &[3, 2]]);
-    finalize(&mut cluster);
     cluster.fence(1);
     assert_eq!((cluster.leader(), &cluster.partition().replicas), (Some(3), &vec![id(1), id(3)]));
 }
@@ -82,11 +55,10 @@ fn replicated_partitions_keep_their_replicas() {
 #[test]
 fn nothing_of_an_unregistered_broker_remains_after_another_has_joined() {
     let mut cluster = cluster_with_topic([&[1], &[2], &[3]]);
-    finalize(&mut cluster);
     cluster.apply(SetStreamFloor { broker: id(2), broker_epoch: cluster.epoch(2), floor: 5 }).unwrap();
     cluster.apply(RemoveBroker { broker: id(2) }).unwrap();
     assert_eq!((leaders(&cluster), cluster.image.stream_floors.len()), (vec![1, 3, 3], 0));
-    cluster.apply(upgraded_registration(8, 8)).unwrap();
+    cluster.apply(registration(8, 8)).unwrap();
     cluster.unfence(8);
     assert_eq!(leaders(&cluster), [1, 8, 3]);
     assert_eq!(Vec::from_iter(cluster.image.metadata_partitions.keys().map(|broker| broker.get())), [1, 3, 8]);

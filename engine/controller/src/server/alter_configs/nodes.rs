@@ -9,7 +9,6 @@ use sakia_config::{
 };
 use sakia_metadata::Image;
 use sakia_metadata::acl::{self, AclOperation};
-use sakia_metadata::feature::FormatLevel;
 use sakia_metadata::image::Configs;
 use sakia_network::node_security::NodeSecurity;
 use sakia_protocol::api::error::ErrorCode;
@@ -18,11 +17,10 @@ use sakia_protocol::messages::incremental_alter_configs::{AlterConfigsResource, 
 use tracing::warn;
 
 use super::{AlterConfigsBody, DELETE, OtherKeys, SET, check_entries, parse_changes, resource_key, result};
-use crate::CommandError;
 use crate::apply::apply_changes;
 use crate::command::{ConfigChange, ConfigOperation, SetConfigs};
 use crate::server::security::authorize_config_resource;
-use crate::server::{ApiError, TOPICS_PER_REQUEST_MAX, command_error, duplicates, invalid_config, invalid_request};
+use crate::server::{ApiError, TOPICS_PER_REQUEST_MAX, duplicates, invalid_config, invalid_request};
 
 /// Does a broker's part of a request, and removes the resources that this settles from `body`. `stored` returns the
 /// values that the metadata log has for a scope, and `authorize` checks a permission of the client.
@@ -127,10 +125,6 @@ pub(super) fn plan(
     {
         return Err(ApiError::with_message(ErrorCode::BrokerIdNotRegistered, format!("no node has the ID {id}")));
     }
-    // The previous release would report the values without applying them, and overwrite some of them.
-    if !changes.is_empty() && image.format_level() < FormatLevel::V2 {
-        return Err(command_error(&CommandError::FormatLevelTooLow { required: FormatLevel::V2.number() }));
-    }
     changes.iter_mut().for_each(|change| change.name = scope.stored_name(&change.name).to_owned());
     Ok(SetConfigs { resource: scope.resource(), changes })
 }
@@ -174,7 +168,6 @@ mod tests {
     use std::task::{Context, Poll, Waker};
 
     use sakia_config::UNCLEAN_ELECTION;
-    use sakia_metadata::feature::FORMAT_FEATURE;
     use sakia_protocol::messages::incremental_alter_configs::{AlterableConfig, IncrementalAlterConfigsRequest};
 
     use super::super::APPEND;
@@ -191,14 +184,12 @@ mod tests {
     }
 
     #[test]
-    fn controller_stores_valid_values_of_known_nodes_once_the_upgrade_is_finalized() {
-        let (mut image, retention) = (Image::default(), ("log.retention.ms", SET, "1"));
+    fn controller_stores_valid_values_of_known_nodes() {
+        let (image, retention) = (Image::default(), ("log.retention.ms", SET, "1"));
         let stored_name = |image: &Image, name, entry, other_keys| {
             let planned = plan(image, |id| id.get() == 9, &resource(ResourceType::Broker, name, entry), other_keys);
             planned.map(|command| command.changes[0].name.clone()).map_err(|error| error.code)
         };
-        assert_eq!(stored_name(&image, "", retention, OtherKeys::Kept), Err(ErrorCode::UnsupportedVersion));
-        image.features.insert(FORMAT_FEATURE.to_owned(), FormatLevel::V2.number());
         assert_eq!(stored_name(&image, "9", retention, OtherKeys::Kept).unwrap(), retention.0);
         assert_ne!(
             stored_name(&image, "", (UNCLEAN_ELECTION, SET, "true"), OtherKeys::Kept).unwrap(),

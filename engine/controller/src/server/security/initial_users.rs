@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sakia_io::random_bytes;
-use sakia_metadata::feature::FormatLevel;
 use sakia_metadata::scram::{ScramChange, ScramCredentials};
 use sakia_security::sasl::scram::InitialScramUser;
 use tracing::info;
@@ -45,7 +44,7 @@ impl ControllerApi {
         if image.has_had_scram_users { image.scram_credentials.clone() } else { self.initial_users.credentials.clone() }
     }
 
-    /// Creates the users as soon as this controller is active and the format level permits it.
+    /// Creates the users as soon as this controller is active.
     pub(in crate::server) async fn run_initial_users_loop(self: Rc<Self>) {
         while self.has_pending_initial_users() {
             // A failure means that this controller is not active, and the next round tries again.
@@ -56,7 +55,7 @@ impl ControllerApi {
 
     /// Creates the users if they are due. Broker registration waits for this, so a broker's first image has them.
     pub(in crate::server) async fn create_initial_users(&self) -> Result<(), ProposeError> {
-        if !self.has_pending_initial_users() || self.controller.image().format_level() < FormatLevel::V3 {
+        if !self.has_pending_initial_users() {
             return Ok(());
         }
         let changes = self.initial_users.changes.clone();
