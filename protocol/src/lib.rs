@@ -2,6 +2,7 @@
 //!
 //! - [`ids`] defines typed offsets, epochs and IDs.
 //! - [`codec`] encodes and decodes fields, and [`header`] adds message headers and framing.
+//! - [`binary`] encodes and decodes the formats of files and objects, and Sakia's extensions of the protocol.
 //! - [`api`] lists the API keys and error codes.
 //! - [`messages`] has one module per API, generated from `schema/`. [`list_offsets`] defines the special timestamps of
 //!   ListOffsets.
@@ -12,6 +13,7 @@
 
 pub mod api;
 pub mod batch;
+pub mod binary;
 pub mod codec;
 pub mod consumer;
 pub mod epoch_cache;

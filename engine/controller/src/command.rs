@@ -3,11 +3,6 @@
 //! A command is validated when it is applied, in `apply`. The proposer resolves everything that needs a clock,
 //! randomness or a choice of brokers, so applying a command is a pure function of the image, the log index and the
 //! command.
-//!
-//! ```text
-//! magic "SKCM" · version u16 = 1 · proposer's controller epoch i32 · wall clock time i64 (ms)
-//! command kind u8 · fields of the command · crc32c u32 over all preceding bytes
-//! ```
 
 use std::collections::BTreeMap;
 
@@ -17,14 +12,13 @@ use sakia_metadata::image::{ConfigResource, Configs, FeatureRange, IsrMember, Le
 use sakia_metadata::impairment::Impairments;
 use sakia_metadata::scram::ScramChange;
 use sakia_metadata::store_claim::StoreId;
-use sakia_metadata::wire::{Cursor, Wire, WireError, malformed, take_exact, wire_choice, wire_kinds, wire_struct};
+use sakia_protocol::binary::{Binary, DecodeError, Format, binary_enum, binary_kinds, binary_struct};
 use sakia_protocol::ids::{
     BrokerEpoch, BrokerId, ControllerEpoch, LeaderEpoch, Offset, PartitionEpoch, PartitionIndex, TopicId,
     TopicIdPartition, Uuid,
 };
 
-const MAGIC: [u8; 4] = *b"SKCM";
-const VERSION: u16 = 1;
+const FORMAT: Format = Format { name: "metadata command", magic: b"SKCM", version: 1 };
 
 /// A command with its envelope, which together form one entry of the metadata log.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -601,19 +595,19 @@ impl ReplicaFailure {
     }
 }
 
-wire_choice!(ReplicaFailure { Offline = 1, Lost = 2 });
-wire_choice!(ElectionType { Preferred = 0, Unclean = 1 });
-wire_choice!(ConfigOperation { Set = 0, Delete = 1, Append = 2, Subtract = 3 });
-wire_struct!(ClaimStore { broker, broker_epoch, store, url });
-wire_struct!(SetImpairments { broker, broker_epoch, impairments });
-wire_struct!(LeaderReplacement { key, leader_epoch, to });
-wire_struct!(ReplaceImpairedLeaders { partitions });
-wire_struct!(ConfigChange { name, operation, value });
-wire_struct!(IsrChange { key, leader_epoch, partition_epoch, isr, recovery });
-wire_struct!(ActivateController { node, cluster_id, incarnation });
-wire_struct!(UpdateFeatures { levels });
-wire_struct!(BeginIncarnation { before, incarnation });
-wire_struct!(RegisterBroker {
+binary_enum!(ReplicaFailure { Offline = 1, Lost = 2 });
+binary_enum!(ElectionType { Preferred = 0, Unclean = 1 });
+binary_enum!(ConfigOperation { Set = 0, Delete = 1, Append = 2, Subtract = 3 });
+binary_struct!(ClaimStore { broker, broker_epoch, store, url });
+binary_struct!(SetImpairments { broker, broker_epoch, impairments });
+binary_struct!(LeaderReplacement { key, leader_epoch, to });
+binary_struct!(ReplaceImpairedLeaders { partitions });
+binary_struct!(ConfigChange { name, operation, value });
+binary_struct!(IsrChange { key, leader_epoch, partition_epoch, isr, recovery });
+binary_struct!(ActivateController { node, cluster_id, incarnation });
+binary_struct!(UpdateFeatures { levels });
+binary_struct!(BeginIncarnation { before, incarnation });
+binary_struct!(RegisterBroker {
     broker,
     incarnation,
     previous_broker_epoch,
@@ -623,38 +617,38 @@ wire_struct!(RegisterBroker {
     listeners,
     features
 });
-wire_struct!(FenceBroker { broker, broker_epoch });
-wire_struct!(UnfenceBroker { broker, broker_epoch });
-wire_struct!(ControlledShutdown { broker, broker_epoch });
-wire_struct!(RemoveBroker { broker });
-wire_struct!(CreateTopic { topic_id, name, configs, assignments });
-wire_struct!(DeleteTopic { topic_id });
-wire_struct!(CreatePartitions { topic_id, first, assignments });
-wire_struct!(AlterPartition { broker, broker_epoch, changes });
-wire_struct!(ElectLeaders { election, partitions });
-wire_struct!(LeadershipTransfer { key, leader_epoch, partition_epoch, end, to });
-wire_struct!(TransferLeadership { broker, broker_epoch, partitions });
-wire_struct!(SetConfigs { resource, changes });
-wire_struct!(AllocateProducerIds { broker, broker_epoch });
-wire_struct!(AssignMetadataPartition { broker });
-wire_struct!(NewWalEpoch { key, leader_epoch, first_object, start, log_start, tiered_end_offset });
-wire_struct!(AckModeSwitch { key, leader_epoch, partition_epoch, to, log_start });
-wire_struct!(SwitchAckMode { broker, broker_epoch, switches });
-wire_choice!(ReplicationFactorChange { Rejected = 0, Allowed = 1 });
-wire_struct!(PartitionReassignment { key, replicas });
-wire_struct!(ReassignPartitions { replication_factor_change, partitions });
-wire_struct!(OfflineReassignment { key, partition_epoch, replicas });
-wire_struct!(ReassignOfflinePartitions { partitions });
-wire_struct!(FailedReplica { key, partition_epoch, failure });
-wire_struct!(FailReplicas { broker, broker_epoch, replicas });
-wire_struct!(SetStreamFloor { broker, broker_epoch, floor });
-wire_struct!(OpenWalEpoch { broker, broker_epoch, incarnation, bucket, wal_epochs });
-wire_struct!(AlterAcls { deleted, created });
-wire_struct!(AlterScramCredentials { changes });
-wire_struct!(CreateInitialScramUsers { changes });
-wire_struct!(AlterClientQuotas { changes });
+binary_struct!(FenceBroker { broker, broker_epoch });
+binary_struct!(UnfenceBroker { broker, broker_epoch });
+binary_struct!(ControlledShutdown { broker, broker_epoch });
+binary_struct!(RemoveBroker { broker });
+binary_struct!(CreateTopic { topic_id, name, configs, assignments });
+binary_struct!(DeleteTopic { topic_id });
+binary_struct!(CreatePartitions { topic_id, first, assignments });
+binary_struct!(AlterPartition { broker, broker_epoch, changes });
+binary_struct!(ElectLeaders { election, partitions });
+binary_struct!(LeadershipTransfer { key, leader_epoch, partition_epoch, end, to });
+binary_struct!(TransferLeadership { broker, broker_epoch, partitions });
+binary_struct!(SetConfigs { resource, changes });
+binary_struct!(AllocateProducerIds { broker, broker_epoch });
+binary_struct!(AssignMetadataPartition { broker });
+binary_struct!(NewWalEpoch { key, leader_epoch, first_object, start, log_start, tiered_end_offset });
+binary_struct!(AckModeSwitch { key, leader_epoch, partition_epoch, to, log_start });
+binary_struct!(SwitchAckMode { broker, broker_epoch, switches });
+binary_enum!(ReplicationFactorChange { Rejected = 0, Allowed = 1 });
+binary_struct!(PartitionReassignment { key, replicas });
+binary_struct!(ReassignPartitions { replication_factor_change, partitions });
+binary_struct!(OfflineReassignment { key, partition_epoch, replicas });
+binary_struct!(ReassignOfflinePartitions { partitions });
+binary_struct!(FailedReplica { key, partition_epoch, failure });
+binary_struct!(FailReplicas { broker, broker_epoch, replicas });
+binary_struct!(SetStreamFloor { broker, broker_epoch, floor });
+binary_struct!(OpenWalEpoch { broker, broker_epoch, incarnation, bucket, wal_epochs });
+binary_struct!(AlterAcls { deleted, created });
+binary_struct!(AlterScramCredentials { changes });
+binary_struct!(CreateInitialScramUsers { changes });
+binary_struct!(AlterClientQuotas { changes });
 
-wire_kinds!(Command {
+binary_kinds!(Command {
     ActivateController = 1,
     RegisterBroker = 2,
     FenceBroker = 3,
@@ -686,35 +680,21 @@ wire_kinds!(Command {
     CreateInitialScramUsers = 29,
     AlterClientQuotas = 30,
 });
-wire_struct!(Proposal { controller_epoch, wall_clock_ms, command });
+binary_struct!(Proposal { controller_epoch, wall_clock_ms, command });
 
 impl Proposal {
     /// Encodes the proposal as the payload of a log entry.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        let mut out = MAGIC.to_vec();
-        VERSION.put(&mut out);
-        self.put(&mut out);
-        let crc = crc32c::crc32c(&out);
-        crc.put(&mut out);
-        out
+        FORMAT.encode(|out| self.put(out))
     }
 
     /// Decodes the output of [`Proposal::encode`].
     ///
     /// # Errors
-    /// A [`WireError`] if the bytes are corrupt or have an unknown magic, command or version. The caller must stop
+    /// A [`DecodeError`] if the bytes are corrupt or have an unknown magic, command or version. The caller must stop
     /// instead of skipping the entry, because a newer release may have written it.
-    pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
-        let (head, crc) = bytes.split_last_chunk::<4>().ok_or(malformed("command"))?;
-        let (found, expected) = (crc32c::crc32c(head), u32::from_be_bytes(*crc));
-        if found != expected {
-            return Err(WireError::Checksum { type_name: "command", found, expected });
-        }
-        let mut input = Cursor::new(head.strip_prefix(&MAGIC).ok_or(malformed("command magic"))?);
-        match u16::take(&mut input)? {
-            VERSION => take_exact(input.remaining()),
-            version => Err(WireError::Unknown { type_name: "command", kind: 0, version }),
-        }
+    pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
+        FORMAT.decode(bytes, Self::take)
     }
 }

@@ -12,13 +12,12 @@ use std::path::{Path, PathBuf};
 
 use sakia_io::fs;
 use sakia_metadata::image::Image;
-use sakia_metadata::wire::{Cursor, Wire, WireError, malformed};
+use sakia_protocol::binary::{Binary, DecodeError, Format};
 
 use crate::limits::RETAINED_SNAPSHOTS;
 use crate::raft_types::LogId;
 
-const MAGIC: [u8; 4] = *b"SKSN";
-const FORMAT: u16 = 1;
+const FORMAT: Format = Format { name: "metadata snapshot", magic: b"SKSN", version: 1 };
 const PREFIX: &str = "snapshot-";
 
 /// A snapshot's last log ID and the voters at that point.
@@ -26,32 +25,21 @@ pub(crate) type SnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<crat
 
 /// Encodes a snapshot file.
 pub(crate) fn encode(meta: &SnapshotMeta, image: &Image) -> Vec<u8> {
-    let mut out = MAGIC.to_vec();
-    FORMAT.put(&mut out);
     let mut meta_bytes = Vec::new();
     ciborium::into_writer(meta, &mut meta_bytes).expect("serializing snapshot metadata to a Vec cannot fail");
-    u32::try_from(meta_bytes.len()).expect("snapshot metadata is smaller than 4 GiB").put(&mut out);
-    out.extend_from_slice(&meta_bytes);
-    out.extend_from_slice(&image.encode());
-    let crc = crc32c::crc32c(&out);
-    crc.put(&mut out);
-    out
+    FORMAT.encode(|out| {
+        meta_bytes.put(out);
+        out.extend_from_slice(&image.encode());
+    })
 }
 
 /// Decodes the output of [`encode`].
-pub(crate) fn decode(bytes: &[u8]) -> Result<(SnapshotMeta, Image), WireError> {
-    let (head, crc) = bytes.split_last_chunk::<4>().ok_or(malformed("snapshot"))?;
-    let (found, expected) = (crc32c::crc32c(head), u32::from_be_bytes(*crc));
-    if found != expected {
-        return Err(WireError::Checksum { type_name: "snapshot", found, expected });
-    }
-    let mut input = Cursor::new(head);
-    if input.bytes(4, "snapshot magic")? != MAGIC || u16::take(&mut input)? != FORMAT {
-        return Err(malformed("snapshot format"));
-    }
-    let len = input.count()?;
-    let meta = ciborium::from_reader(input.bytes(len, "snapshot meta")?).map_err(|_| malformed("snapshot meta"))?;
-    Ok((meta, Image::decode(input.remaining())?))
+pub(crate) fn decode(bytes: &[u8]) -> Result<(SnapshotMeta, Image), DecodeError> {
+    FORMAT.decode(bytes, |input| {
+        let meta_bytes: Vec<u8> = input.read()?;
+        let meta = ciborium::from_reader(&meta_bytes[..]).map_err(|_| DecodeError::Invalid("snapshot metadata"))?;
+        Ok((meta, Image::decode(input.rest())?))
+    })
 }
 
 /// Returns the file names of the snapshots in `dir`, oldest first.

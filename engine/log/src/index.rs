@@ -11,6 +11,7 @@
 //! o)` means that no batch up to the one ending at `o` has a timestamp above `t`. Offsets are strictly increasing, and
 //! positions and timestamps never decrease.
 
+use sakia_protocol::binary::{Binary, Cursor};
 use sakia_protocol::ids::Offset;
 
 use crate::limits::{INDEX_BYTES_MAX, INDEX_INTERVAL_BYTES};
@@ -233,8 +234,7 @@ impl SegmentIndex {
     pub fn encode_offsets(&self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(self.offsets.len() * OFFSET_ENTRY_BYTES);
         for entry in &self.offsets {
-            bytes.extend_from_slice(&entry.relative.to_be_bytes());
-            bytes.extend_from_slice(&entry.position.to_be_bytes());
+            (entry.relative, entry.position).put(&mut bytes);
         }
         bytes
     }
@@ -251,8 +251,7 @@ impl SegmentIndex {
         }
         let mut bytes = Vec::with_capacity(complete.len() * TIME_ENTRY_BYTES);
         for entry in &complete {
-            bytes.extend_from_slice(&{ entry.timestamp_ms }.to_be_bytes());
-            bytes.extend_from_slice(&{ entry.relative }.to_be_bytes());
+            (entry.timestamp_ms, entry.relative).put(&mut bytes);
         }
         bytes
     }
@@ -305,14 +304,11 @@ impl SegmentIndex {
 }
 
 fn decode_offsets(bytes: &[u8], len: u32) -> Result<Vec<OffsetEntry>, IndexError> {
-    let (entries, rest) = bytes.as_chunks::<OFFSET_ENTRY_BYTES>();
-    if !rest.is_empty() {
-        return Err(IndexError::Length);
-    }
-    let mut decoded: Vec<OffsetEntry> = Vec::with_capacity(entries.len());
-    for &[a, b, c, d, e, f, g, h] in entries {
-        let entry =
-            OffsetEntry { relative: u32::from_be_bytes([a, b, c, d]), position: u32::from_be_bytes([e, f, g, h]) };
+    let mut input = Cursor::new(bytes);
+    let mut decoded: Vec<OffsetEntry> = Vec::with_capacity(bytes.len() / OFFSET_ENTRY_BYTES);
+    while !input.is_empty() {
+        let (relative, position) = input.read().map_err(|_| IndexError::Length)?;
+        let entry = OffsetEntry { relative, position };
         let is_increasing =
             decoded.last().is_none_or(|last| last.relative < entry.relative && last.position < entry.position);
         if !is_increasing || entry.relative > i32::MAX.unsigned_abs() {
@@ -327,16 +323,11 @@ fn decode_offsets(bytes: &[u8], len: u32) -> Result<Vec<OffsetEntry>, IndexError
 }
 
 fn decode_times(bytes: &[u8]) -> Result<Vec<TimeEntry>, IndexError> {
-    let (entries, rest) = bytes.as_chunks::<TIME_ENTRY_BYTES>();
-    if !rest.is_empty() {
-        return Err(IndexError::Length);
-    }
-    let mut decoded: Vec<TimeEntry> = Vec::with_capacity(entries.len());
-    for &[a, b, c, d, e, f, g, h, i, j, k, l] in entries {
-        let entry = TimeEntry {
-            timestamp_ms: i64::from_be_bytes([a, b, c, d, e, f, g, h]),
-            relative: u32::from_be_bytes([i, j, k, l]),
-        };
+    let mut input = Cursor::new(bytes);
+    let mut decoded: Vec<TimeEntry> = Vec::with_capacity(bytes.len() / TIME_ENTRY_BYTES);
+    while !input.is_empty() {
+        let (timestamp_ms, relative) = input.read().map_err(|_| IndexError::Length)?;
+        let entry = TimeEntry { timestamp_ms, relative };
         let is_increasing =
             decoded.last().is_none_or(|last| last.timestamp_ms <= entry.timestamp_ms && last.relative < entry.relative);
         if !is_increasing || entry.timestamp_ms < 0 || entry.relative > i32::MAX.unsigned_abs() {

@@ -14,7 +14,9 @@
 //! several. Sakia writes every retained batch, so that a retry is still detected as a duplicate after recovery or
 //! truncation.
 
-use sakia_protocol::ids::{Offset, OffsetDelta, ProducerEpoch, ProducerId};
+use sakia_protocol::batch::crc::crc32c;
+use sakia_protocol::binary::{Binary, Cursor, DecodeError, binary_struct};
+use sakia_protocol::ids::{Offset, OffsetDelta, ProducerId};
 use smallvec::SmallVec;
 
 use crate::limits::{PRODUCER_IDS_MAX, PRODUCER_WINDOW_BATCHES};
@@ -24,6 +26,14 @@ const VERSION: i16 = 1;
 const HEADER_BYTES: usize = 10;
 const CRC_START: usize = 6;
 const ENTRY_BYTES: usize = 46;
+
+struct Header {
+    version: i16,
+    crc: u32,
+    count: i32,
+}
+
+binary_struct!(Header { version, crc, count });
 
 /// The reason that a producer snapshot failed validation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
@@ -57,7 +67,7 @@ pub fn encode(producers: &ProducerState) -> Vec<u8> {
         count += i32::try_from(earlier.len() + 1).expect("batch count fits in i32");
     }
     bytes[6..10].copy_from_slice(&count.to_be_bytes());
-    let crc = crc32c::crc32c(&bytes[CRC_START..]);
+    let crc = crc32c(&bytes[CRC_START..]);
     bytes[..2].copy_from_slice(&VERSION.to_be_bytes());
     bytes[2..6].copy_from_slice(&crc.to_be_bytes());
     bytes
@@ -72,14 +82,14 @@ fn push_entry(
 ) {
     let delta =
         batch.map_or(0, |batch| i32::try_from(batch.offset_delta.get()).expect("offset delta of a batch fits in i32"));
-    bytes.extend_from_slice(&id.get().to_be_bytes());
-    bytes.extend_from_slice(&producer.epoch.get().to_be_bytes());
-    bytes.extend_from_slice(&batch.map_or(-1, |batch| batch.last_sequence).to_be_bytes());
-    bytes.extend_from_slice(&Offset::to_wire(batch.map(|batch| batch.last_offset)).to_be_bytes());
-    bytes.extend_from_slice(&delta.to_be_bytes());
-    bytes.extend_from_slice(&timestamp_ms.to_be_bytes());
-    bytes.extend_from_slice(&producer.coordinator_epoch.to_be_bytes());
-    bytes.extend_from_slice(&Offset::to_wire(producer.open_transaction).to_be_bytes());
+    id.put(bytes);
+    producer.epoch.put(bytes);
+    batch.map_or(-1, |batch| batch.last_sequence).put(bytes);
+    Offset::to_wire(batch.map(|batch| batch.last_offset)).put(bytes);
+    delta.put(bytes);
+    timestamp_ms.put(bytes);
+    producer.coordinator_epoch.put(bytes);
+    Offset::to_wire(producer.open_transaction).put(bytes);
 }
 
 /// Parses a snapshot taken at offset `end`. A snapshot that refers to later offsets belongs to another log and is
@@ -88,25 +98,23 @@ fn push_entry(
 /// # Errors
 /// Returns the failed check. The caller then uses an older snapshot and replays more of the log.
 pub fn decode(bytes: &[u8], end: Offset) -> Result<ProducerState, SnapshotError> {
-    let Some((head, entries)) = bytes.split_first_chunk::<HEADER_BYTES>() else {
-        return Err(SnapshotError::Length(bytes.len()));
-    };
-    let &[v0, v1, c0, c1, c2, c3, n0, n1, n2, n3] = head;
-    let version = i16::from_be_bytes([v0, v1]);
+    let wrong_length = SnapshotError::Length(bytes.len());
+    let mut input = Cursor::new(bytes);
+    let Header { version, crc, count } = input.read().map_err(|_| wrong_length)?;
     if version != VERSION {
         return Err(SnapshotError::Version(version));
     }
-    if crc32c::crc32c(&bytes[CRC_START..]) != u32::from_be_bytes([c0, c1, c2, c3]) {
+    if crc32c(&bytes[CRC_START..]) != crc {
         return Err(SnapshotError::Checksum);
     }
-    let (entries, rest) = entries.as_chunks::<ENTRY_BYTES>();
-    let count = usize::try_from(i32::from_be_bytes([n0, n1, n2, n3])).unwrap_or(usize::MAX);
+    let (entries, rest) = input.rest().as_chunks::<ENTRY_BYTES>();
+    let count = usize::try_from(count).unwrap_or(usize::MAX);
     if !rest.is_empty() || entries.len() != count || count > PRODUCER_IDS_MAX * PRODUCER_WINDOW_BATCHES {
-        return Err(SnapshotError::Length(bytes.len()));
+        return Err(wrong_length);
     }
     let mut producers = ProducerState::default();
     for (at, entry) in entries.iter().enumerate() {
-        let (id, producer) = decode_entry(entry).ok_or(SnapshotError::Entry(at))?;
+        let (id, producer) = decode_entry(&mut Cursor::new(entry)).map_err(|_| SnapshotError::Entry(at))?;
         let last = producer.window.last().map(|batch| batch.last_offset).max(producer.open_transaction);
         if last >= Some(end) || !producers.restore(id, producer) {
             return Err(SnapshotError::Entry(at));
@@ -115,39 +123,36 @@ pub fn decode(bytes: &[u8], end: Offset) -> Result<ProducerState, SnapshotError>
     Ok(producers)
 }
 
-fn decode_entry(entry: &[u8; ENTRY_BYTES]) -> Option<(ProducerId, ProducerEntry)> {
-    let id = ProducerId::from_wire(i64::from_be_bytes(field(entry, 0)))?;
-    let epoch = ProducerEpoch::from_wire(i16::from_be_bytes(field(entry, 8)))?;
-    let last_sequence = i32::from_be_bytes(field(entry, 10));
-    let last_offset = Offset::from_wire(i64::from_be_bytes(field(entry, 14)));
-    let offset_delta = OffsetDelta::from_wire(i64::from(i32::from_be_bytes(field(entry, 22))))?;
-    let timestamp_ms = i64::from_be_bytes(field(entry, 26));
+fn decode_entry(input: &mut Cursor<'_>) -> Result<(ProducerId, ProducerEntry), DecodeError> {
+    let invalid_delta = DecodeError::Invalid("offset delta");
+    let id = input.read()?;
+    let epoch = input.read()?;
+    let last_sequence = input.read()?;
+    let last_offset = Offset::from_wire(input.read()?);
+    let offset_delta = OffsetDelta::from_wire(input.read::<i32>()?.into()).ok_or(invalid_delta)?;
+    let timestamp_ms = input.read()?;
     let mut window = SmallVec::new();
-    if let (Some(last_offset), true) = (last_offset, last_sequence >= 0) {
-        last_offset.since(Offset::new(offset_delta.get()))?;
+    if let Some(last_offset) = last_offset
+        && last_sequence >= 0
+    {
+        last_offset.since(Offset::new(offset_delta.get())).ok_or(invalid_delta)?;
         window.push(BatchMetadata { last_sequence, last_offset, offset_delta, timestamp_ms });
     }
-    let coordinator_epoch = i32::from_be_bytes(field(entry, 34));
-    let open_transaction = Offset::from_wire(i64::from_be_bytes(field(entry, 38)));
-    Some((
-        id,
-        ProducerEntry {
-            epoch,
-            window,
-            last_timestamp_ms: timestamp_ms,
-            coordinator_epoch,
-            open_transaction,
-            last_marker: None,
-        },
-    ))
-}
-
-fn field<const N: usize>(entry: &[u8; ENTRY_BYTES], at: usize) -> [u8; N] {
-    *entry[at..].first_chunk().expect("field must be within the entry")
+    let producer = ProducerEntry {
+        epoch,
+        window,
+        last_timestamp_ms: timestamp_ms,
+        coordinator_epoch: input.read()?,
+        open_transaction: Offset::from_wire(input.read()?),
+        last_marker: None,
+    };
+    Ok((id, producer))
 }
 
 #[cfg(test)]
 mod tests {
+    use sakia_protocol::ids::ProducerEpoch;
+
     use super::*;
 
     const END: Offset = Offset::new(150);
@@ -216,7 +221,7 @@ mod tests {
         let mut bytes = encode(&with_window(2));
         let (first, second) = bytes[HEADER_BYTES..].split_at_mut(ENTRY_BYTES);
         first.swap_with_slice(second);
-        let crc = crc32c::crc32c(&bytes[CRC_START..]);
+        let crc = crc32c(&bytes[CRC_START..]);
         bytes[2..6].copy_from_slice(&crc.to_be_bytes());
         assert_eq!(decode(&bytes, END), Err(SnapshotError::Entry(1)));
     }

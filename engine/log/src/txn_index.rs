@@ -11,6 +11,7 @@
 
 use std::ops::{ControlFlow, Range};
 
+use sakia_protocol::binary::{self, Binary, binary_struct};
 use sakia_protocol::ids::{Offset, ProducerId};
 
 use crate::limits::SEGMENT_ABORTED_TXNS_MAX;
@@ -34,6 +35,8 @@ pub struct AbortedTxn {
     pub last_stable: Offset,
 }
 
+binary_struct!(AbortedTxn { producer_id, first, marker, last_stable });
+
 /// The reason that a transaction index failed validation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum TxnIndexError {
@@ -50,10 +53,8 @@ pub enum TxnIndexError {
 pub fn encode(entries: &[AbortedTxn]) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(entries.len() * ENTRY_BYTES);
     for txn in entries {
-        bytes.extend_from_slice(&VERSION.to_be_bytes());
-        for field in [txn.producer_id.get(), txn.first.get(), txn.marker.get(), txn.last_stable.get()] {
-            bytes.extend_from_slice(&field.to_be_bytes());
-        }
+        VERSION.put(&mut bytes);
+        txn.put(&mut bytes);
     }
     bytes
 }
@@ -73,15 +74,9 @@ pub fn decode(bytes: &[u8], mut offsets: Range<Offset>) -> Result<Vec<AbortedTxn
 }
 
 fn decode_entry(entry: &[u8; ENTRY_BYTES]) -> Option<AbortedTxn> {
-    let field = |at: usize| i64::from_be_bytes(*entry[at..].first_chunk().expect("field must be within the entry"));
-    let txn = AbortedTxn {
-        producer_id: ProducerId::from_wire(field(2))?,
-        first: Offset::from_wire(field(10))?,
-        marker: Offset::from_wire(field(18))?,
-        last_stable: Offset::from_wire(field(26))?,
-    };
+    let (version, txn): (i16, AbortedTxn) = binary::decode(entry).ok()?;
     let is_possible = txn.first < txn.marker && txn.last_stable.previous() <= Some(txn.marker);
-    (entry[..2] == VERSION.to_be_bytes() && is_possible).then_some(txn)
+    (version == VERSION && is_possible).then_some(txn)
 }
 
 /// The part of a segment's transaction index that is in memory.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::wire::{wire_choice, wire_struct};
+use sakia_protocol::binary::{binary_enum, binary_struct};
 
 /// The name of the only cluster resource.
 pub const CLUSTER_NAME: &str = "kafka-cluster";
@@ -138,11 +138,11 @@ impl Permission {
     }
 }
 
-wire_struct!(AclBinding { resource_type, resource_name, pattern_type, principal, host, operation, permission });
-wire_choice!(ResourceType { Topic = 2, Group = 3, Cluster = 4, TransactionalId = 5, DelegationToken = 6, User = 7 });
-wire_choice!(PatternType { Literal = 3, Prefixed = 4 });
-wire_choice!(Permission { Deny = 2, Allow = 3 });
-wire_choice!(AclOperation {
+binary_struct!(AclBinding { resource_type, resource_name, pattern_type, principal, host, operation, permission });
+binary_enum!(ResourceType { Topic = 2, Group = 3, Cluster = 4, TransactionalId = 5, DelegationToken = 6, User = 7 });
+binary_enum!(PatternType { Literal = 3, Prefixed = 4 });
+binary_enum!(Permission { Deny = 2, Allow = 3 });
+binary_enum!(AclOperation {
     All = 2,
     Read = 3,
     Write = 4,

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::wire::{Cursor, Wire, WireError, malformed, wire_choice, wire_struct};
+use sakia_protocol::binary::{binary_as, binary_enum, binary_struct};
 
 /// The quotas of each entity that has any.
 pub type ClientQuotas = BTreeMap<QuotaEntity, BTreeMap<QuotaKind, QuotaValue>>;
@@ -145,8 +145,8 @@ impl QuotaChange {
     }
 }
 
-wire_struct!(QuotaChange { entity, kind, value });
-wire_choice!(QuotaKind {
+binary_struct!(QuotaChange { entity, kind, value });
+binary_enum!(QuotaKind {
     Produce = 0,
     Fetch = 1,
     RequestTime = 2,
@@ -155,51 +155,6 @@ wire_choice!(QuotaKind {
     ConnectionRate = 5,
 });
 
-impl Wire for QuotaValue {
-    fn put(&self, out: &mut Vec<u8>) {
-        self.0.to_bits().put(out);
-    }
-    fn take(input: &mut Cursor<'_>) -> Result<Self, WireError> {
-        Self::new(f64::from_bits(u64::take(input)?)).ok_or(malformed("quota value"))
-    }
-}
-
-impl Wire for EntityName {
-    fn put(&self, out: &mut Vec<u8>) {
-        match self {
-            Self::Default => out.push(0),
-            Self::Exact(name) => {
-                out.push(1);
-                name.put(out);
-            }
-        }
-    }
-    fn take(input: &mut Cursor<'_>) -> Result<Self, WireError> {
-        Ok(<Option<String> as Wire>::take(input)?.map_or(Self::Default, Self::Exact))
-    }
-}
-
-impl Wire for QuotaEntity {
-    fn put(&self, out: &mut Vec<u8>) {
-        let (tag, first, second) = match self {
-            Self::User(user) => (0, user, None),
-            Self::ClientId(client_id) => (1, client_id, None),
-            Self::UserAndClientId(user, client_id) => (2, user, Some(client_id)),
-            Self::Ip(address) => (3, address, None),
-        };
-        out.push(tag);
-        first.put(out);
-        if let Some(second) = second {
-            second.put(out);
-        }
-    }
-    fn take(input: &mut Cursor<'_>) -> Result<Self, WireError> {
-        match u8::take(input)? {
-            0 => Wire::take(input).map(Self::User),
-            1 => Wire::take(input).map(Self::ClientId),
-            2 => Ok(Self::UserAndClientId(Wire::take(input)?, Wire::take(input)?)),
-            3 => Wire::take(input).map(Self::Ip),
-            _ => Err(malformed("quota entity")),
-        }
-    }
-}
+binary_as!(QuotaValue => u64, |value| value.0.to_bits(), |bits| Self::new(f64::from_bits(bits)));
+binary_enum!(EntityName { Default = 0, Exact(name) = 1 });
+binary_enum!(QuotaEntity { User(user) = 0, ClientId(client) = 1, UserAndClientId(user, client) = 2, Ip(address) = 3 });

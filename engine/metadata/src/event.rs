@@ -8,6 +8,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use sakia_protocol::binary::{self, DecodeError, binary_kinds, binary_struct};
 use sakia_protocol::ids::{
     BrokerEpoch, BrokerId, ControllerEpoch, LeaderEpoch, PartitionIndex, TopicId, TopicIdPartition, Uuid,
 };
@@ -18,7 +19,6 @@ use crate::image::{BrokerImage, BrokerState, ConfigResource, Configs, Listener, 
 use crate::impairment::Impairments;
 use crate::scram::ScramChange;
 use crate::store_claim::{StoreClaim, StoreId};
-use crate::wire::{Wire, WireError, take_exact, wire_kinds, wire_struct};
 
 /// A single change to the metadata image.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -259,9 +259,7 @@ impl Event {
     /// Encodes the event as its kind and its fields.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        let mut out = Vec::new();
-        self.put(&mut out);
-        out
+        binary::encode(self)
     }
 
     /// Decodes the output of [`Event::encode`].
@@ -269,8 +267,8 @@ impl Event {
     /// # Errors
     /// Fails if the bytes are malformed or the kind is unknown. The caller must stop instead of skipping the event,
     /// because a newer release may have written it.
-    pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
-        take_exact(bytes)
+    pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
+        binary::decode(bytes)
     }
 }
 
@@ -304,28 +302,28 @@ impl ProducerIdsAllocated {
     }
 }
 
-wire_struct!(ControllerActivated { controller, controller_epoch, cluster_id, incarnation });
-wire_struct!(BrokerRegistered { broker, registration });
-wire_struct!(BrokerStateChanged { broker, broker_epoch, state });
-wire_struct!(BrokerRemoved { broker, broker_epoch });
-wire_struct!(TopicCreated { topic });
-wire_struct!(TopicDeleted { topic_id, name });
-wire_struct!(PartitionsAdded { topic_id, first, partitions });
-wire_struct!(PartitionChanged { key, partition });
-wire_struct!(LeaderTransferRequested { key, leader_epoch, to });
-wire_struct!(ConfigsSet { resource, changes });
-wire_struct!(MetadataPartitionAssigned { broker, partition });
-wire_struct!(ProducerIdsAllocated { broker, broker_epoch, first, count });
-wire_struct!(StoreClaimed { store, claim });
-wire_struct!(ImpairmentsChanged { broker, impairments });
-wire_struct!(StreamFloorSet { broker, broker_epoch, floor });
-wire_struct!(FeatureLevelSet { name, level });
-wire_struct!(VotersChanged { voters });
-wire_struct!(AclsChanged { deleted, created });
-wire_struct!(ScramCredentialsChanged { changes });
-wire_struct!(ClientQuotasChanged { changes });
+binary_struct!(ControllerActivated { controller, controller_epoch, cluster_id, incarnation });
+binary_struct!(BrokerRegistered { broker, registration });
+binary_struct!(BrokerStateChanged { broker, broker_epoch, state });
+binary_struct!(BrokerRemoved { broker, broker_epoch });
+binary_struct!(TopicCreated { topic });
+binary_struct!(TopicDeleted { topic_id, name });
+binary_struct!(PartitionsAdded { topic_id, first, partitions });
+binary_struct!(PartitionChanged { key, partition });
+binary_struct!(LeaderTransferRequested { key, leader_epoch, to });
+binary_struct!(ConfigsSet { resource, changes });
+binary_struct!(MetadataPartitionAssigned { broker, partition });
+binary_struct!(ProducerIdsAllocated { broker, broker_epoch, first, count });
+binary_struct!(StoreClaimed { store, claim });
+binary_struct!(ImpairmentsChanged { broker, impairments });
+binary_struct!(StreamFloorSet { broker, broker_epoch, floor });
+binary_struct!(FeatureLevelSet { name, level });
+binary_struct!(VotersChanged { voters });
+binary_struct!(AclsChanged { deleted, created });
+binary_struct!(ScramCredentialsChanged { changes });
+binary_struct!(ClientQuotasChanged { changes });
 
-wire_kinds!(Event {
+binary_kinds!(Event {
     ControllerActivated = 1,
     BrokerRegistered = 2,
     BrokerStateChanged = 3,

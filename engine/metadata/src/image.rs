@@ -4,16 +4,13 @@
 //! of an index twice has no effect, so a reader that reconnects may repeat the last index. Equal images have identical
 //! encodings.
 //!
-//! ```text
-//! magic "SKIM" · version u16 = 1 · body (fields in the order of `Image`) · crc32c u32 over all preceding bytes
-//! ```
-//!
 //! This module performs no I/O.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use sakia_protocol::binary::{Binary, Cursor, DecodeError, Format, binary_enum, binary_struct};
 use sakia_protocol::ids::{
     BrokerEpoch, BrokerId, ControllerEpoch, LeaderEpoch, MetadataIndex, Offset, PartitionEpoch, PartitionIndex,
     TopicId, TopicIdPartition, Uuid,
@@ -26,10 +23,8 @@ use crate::impairment::Impairments;
 use crate::restore::RestorePoint;
 use crate::scram::{ScramChange, ScramCredentials};
 use crate::store_claim::{StoreClaim, StoreId};
-use crate::wire::{Cursor, Wire, WireError, malformed, take_exact, wire_choice, wire_struct};
 
-const MAGIC: [u8; 4] = *b"SKIM";
-const VERSION: u16 = 1;
+const FORMAT: Format = Format { name: "metadata image", magic: b"SKIM", version: 1 };
 
 /// The topic configuration key that selects the acknowledgement mode for `acks=all`.
 const WAL_ACK: &str = "remote.wal.ack";
@@ -541,31 +536,15 @@ impl Image {
     /// Encodes the whole image.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        let mut out = MAGIC.to_vec();
-        VERSION.put(&mut out);
-        self.put(&mut out);
-        let crc = crc32c::crc32c(&out);
-        crc.put(&mut out);
-        out
+        FORMAT.encode(|out| self.put(out))
     }
 
     /// Decodes the output of [`Image::encode`].
     ///
     /// # Errors
-    /// A [`WireError`] if the format version is unknown, the checksum does not match or the bytes are malformed.
-    pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
-        let (head, crc) = bytes.split_last_chunk::<4>().ok_or(malformed("image"))?;
-        let (found, expected) = (crc32c::crc32c(head), u32::from_be_bytes(*crc));
-        let body = head.strip_prefix(&MAGIC).ok_or(malformed("image magic"))?;
-        let (version, body) = body.split_first_chunk::<2>().ok_or(malformed("image"))?;
-        let version = u16::from_be_bytes(*version);
-        if version != VERSION {
-            return Err(WireError::Unknown { type_name: "image", kind: 0, version });
-        }
-        if found != expected {
-            return Err(WireError::Checksum { type_name: "image", found, expected });
-        }
-        take_exact(body)
+    /// A [`DecodeError`] if the format version is unknown, the checksum does not match or the bytes are malformed.
+    pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
+        FORMAT.decode(bytes, Self::take)
     }
 }
 
@@ -753,18 +732,18 @@ impl SecurityProtocol {
     }
 }
 
-wire_choice!(BrokerState { Fenced = 0, Active = 1, ShuttingDown = 2 });
-wire_choice!(SecurityProtocol { Plaintext = 0, Tls = 1, SaslPlaintext = 2, SaslTls = 3 });
-wire_choice!(LeaderRecovery { Recovered = 0, Recovering = 1 });
-wire_struct!(FeatureRange { min, max });
-wire_struct!(Listener { name, host, port, protocol });
-wire_struct!(BrokerImage { epoch, incarnation, boot_id, log_dirs, rack, listeners, features, state });
-wire_struct!(IsrMember { broker, broker_epoch });
-wire_struct!(Reassignment { adding, removing, original, added_at });
-wire_struct!(TopicImage { id, name, configs, partitions });
-wire_choice!(WalAck { Replica = 0, Object = 1 });
-wire_struct!(WalEpoch { bucket, broker, broker_epoch, incarnation, first_object, leader_epoch, start, end });
-wire_struct!(PartitionImage {
+binary_enum!(BrokerState { Fenced = 0, Active = 1, ShuttingDown = 2 });
+binary_enum!(SecurityProtocol { Plaintext = 0, Tls = 1, SaslPlaintext = 2, SaslTls = 3 });
+binary_enum!(LeaderRecovery { Recovered = 0, Recovering = 1 });
+binary_struct!(FeatureRange { min, max });
+binary_struct!(Listener { name, host, port, protocol });
+binary_struct!(BrokerImage { epoch, incarnation, boot_id, log_dirs, rack, listeners, features, state });
+binary_struct!(IsrMember { broker, broker_epoch });
+binary_struct!(Reassignment { adding, removing, original, added_at });
+binary_struct!(TopicImage { id, name, configs, partitions });
+binary_enum!(WalAck { Replica = 0, Object = 1 });
+binary_struct!(WalEpoch { bucket, broker, broker_epoch, incarnation, first_object, leader_epoch, start, end });
+binary_struct!(PartitionImage {
     replicas,
     isr,
     elr,
@@ -782,7 +761,7 @@ wire_struct!(PartitionImage {
     log_start,
     reassignment
 });
-wire_struct!(Image {
+binary_struct!(Image {
     index,
     cluster_id,
     incarnation,
@@ -804,46 +783,18 @@ wire_struct!(Image {
     has_had_scram_users,
     topics
 });
+binary_enum!(ConfigResource { Cluster = 0, Broker(id) = 1, Topic(id) = 2, Group(name) = 3 });
 
-impl Wire for ConfigResource {
-    fn put(&self, out: &mut Vec<u8>) {
-        match self {
-            Self::Cluster => out.push(0),
-            Self::Broker(id) => {
-                out.push(1);
-                id.put(out);
-            }
-            Self::Topic(id) => {
-                out.push(2);
-                id.put(out);
-            }
-            Self::Group(name) => {
-                out.push(3);
-                name.put(out);
-            }
-        }
-    }
-    fn take(input: &mut Cursor<'_>) -> Result<Self, WireError> {
-        match u8::take(input)? {
-            0 => Ok(Self::Cluster),
-            1 => Wire::take(input).map(Self::Broker),
-            2 => Wire::take(input).map(Self::Topic),
-            3 => Wire::take(input).map(Self::Group),
-            _ => Err(malformed("configuration resource")),
-        }
-    }
-}
-
-impl Wire for TopicIndex {
+impl Binary for TopicIndex {
     fn put(&self, out: &mut Vec<u8>) {
         self.by_id.put(out);
     }
 
-    fn take(input: &mut Cursor<'_>) -> Result<Self, WireError> {
-        let mut index = Self { by_id: Wire::take(input)?, ids_by_name: BTreeMap::new() };
+    fn take(input: &mut Cursor<'_>) -> Result<Self, DecodeError> {
+        let mut index = Self { by_id: input.read()?, ids_by_name: BTreeMap::new() };
         for (id, topic) in &index.by_id {
             if topic.id != *id || index.ids_by_name.insert(topic.name.clone(), *id).is_some() {
-                return Err(malformed("topic identity"));
+                return Err(DecodeError::Invalid("topic identity"));
             }
         }
         Ok(index)

@@ -7,11 +7,11 @@
 use std::fmt;
 use std::ops::BitOr;
 
+use sakia_protocol::binary::binary_as;
 use sakia_protocol::ids::BrokerId;
 
 use crate::image::{Image, TopicImage, WalAck};
 use crate::store_claim::StoreId;
-use crate::wire::{Cursor, Wire, WireError};
 
 /// A set of conditions of one broker. Bits 0 to 15 stand for the WAL buckets that it cannot use.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
@@ -112,15 +112,7 @@ impl fmt::Display for Impairments {
     }
 }
 
-impl Wire for Impairments {
-    fn put(&self, out: &mut Vec<u8>) {
-        self.0.put(out);
-    }
-
-    fn take(input: &mut Cursor<'_>) -> Result<Self, WireError> {
-        i32::take(input).map(Self)
-    }
-}
+binary_as!(Impairments => i32, |impairments| impairments.0, |bits| Some(Self(bits)));
 
 impl Image {
     /// Returns what the broker has reported in its current broker epoch.

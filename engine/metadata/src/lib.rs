@@ -1,7 +1,7 @@
 //! The cluster metadata image and the events that change it.
 //!
-//! The controller produces [`Event`]s, and every broker applies them to its own [`Image`]. [`wire`] is the encoding
-//! that both use. This crate performs no I/O and knows nothing about Raft.
+//! The controller produces [`Event`]s, and every broker applies them to its own [`Image`]. This crate performs no
+//! I/O and knows nothing about Raft.
 
 pub mod acl;
 pub mod client_quota;
@@ -17,9 +17,7 @@ pub mod restore;
 pub mod scram;
 pub mod store_capability;
 pub mod store_claim;
-pub mod wire;
 
 pub use event::Event;
 pub use image::Image;
 pub use read_replica::READ_REPLICA_FEATURE;
-pub use wire::WireError;

@@ -1,8 +1,7 @@
 //! What the metadata records about a restore from the object store.
 
+use sakia_protocol::binary::binary_struct;
 use sakia_protocol::ids::{LeaderEpoch, MetadataIndex, Uuid};
-
-use crate::wire::wire_struct;
 
 /// The boundary between a lost cluster and the cluster that was restored from its backups.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -19,4 +18,4 @@ pub struct RestorePoint {
     pub first_producer_id: i64,
 }
 
-wire_struct!(RestorePoint { id, source_incarnation, source_index, first_leader_epoch, first_producer_id });
+binary_struct!(RestorePoint { id, source_incarnation, source_index, first_leader_epoch, first_producer_id });

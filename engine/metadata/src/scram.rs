@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use crate::wire::{wire_choice, wire_struct};
+use sakia_protocol::binary::{binary_enum, binary_struct};
 
 /// The credentials of each user, by mechanism.
 pub type ScramCredentials = BTreeMap<String, BTreeMap<ScramMechanism, ScramCredential>>;
@@ -87,6 +87,6 @@ impl ScramChange {
     }
 }
 
-wire_choice!(ScramMechanism { Sha256 = 1, Sha512 = 2 });
-wire_struct!(ScramCredential { salt, stored_key, server_key, iterations });
-wire_struct!(ScramChange { user, mechanism, credential });
+binary_enum!(ScramMechanism { Sha256 = 1, Sha512 = 2 });
+binary_struct!(ScramCredential { salt, stored_key, server_key, iterations });
+binary_struct!(ScramChange { user, mechanism, credential });

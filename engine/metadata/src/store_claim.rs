@@ -6,9 +6,8 @@
 
 use std::fmt;
 
+use sakia_protocol::binary::{binary_as, binary_struct};
 use sakia_protocol::ids::{BrokerEpoch, Uuid};
-
-use crate::wire::{Cursor, Wire, WireError, wire_struct};
 
 /// One of the object stores of a cluster.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -74,14 +73,5 @@ impl fmt::Display for StoreId {
     }
 }
 
-impl Wire for StoreId {
-    fn put(&self, out: &mut Vec<u8>) {
-        self.to_wire().cast_unsigned().put(out);
-    }
-
-    fn take(input: &mut Cursor<'_>) -> Result<Self, WireError> {
-        u8::take(input).map(|number| Self::from_wire(number.cast_signed()))
-    }
-}
-
-wire_struct!(StoreClaim { incarnation, broker_epoch, url });
+binary_as!(StoreId => i8, Self::to_wire, |number| Some(Self::from_wire(number)));
+binary_struct!(StoreClaim { incarnation, broker_epoch, url });

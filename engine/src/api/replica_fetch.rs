@@ -15,11 +15,12 @@ use std::time::Duration;
 use sakia_io::sync::select::{Either, either};
 use sakia_io::{now, sleep_until};
 use sakia_network::connection::{Request, Response};
+use sakia_protocol::binary::DecodeError;
 use sakia_protocol::fetch_view::{FetchReplica, FetchView};
 use sakia_protocol::ids::{Offset, PartitionIndex, TopicIdPartition};
 use sakia_protocol::topic_ref::TopicRef;
 use sakia_remote::cost::ZoneRelation;
-use sakia_remote::wal::fetch_tags::{FollowerFetchState, ResponseMode, WalRequest, WalResponse, WalTagError};
+use sakia_remote::wal::fetch_tags::{FollowerFetchState, ResponseMode, WalRequest, WalResponse};
 use sakia_remote::{ObjectReference, ReferencedObject};
 use sakia_replication::fetch_session::{FetchSessionError, ReplicaFetchSession, SessionPartition};
 use sakia_replication::read_ahead::{LimitChange, ReadAheadLimit};
@@ -38,8 +39,8 @@ const HIGH_WATERMARK_UPDATE_DELAY: Duration = Duration::from_millis(5);
 enum InvalidReplicaFetch {
     #[error("the remote WAL field is missing")]
     MissingWalField,
-    #[error(transparent)]
-    InvalidWalField(#[from] WalTagError),
+    #[error("invalid remote WAL field in the fetch request: {0}")]
+    InvalidWalField(#[from] DecodeError),
     #[error("a partition entry has no topic id, or has a negative partition index or fetch offset")]
     InvalidPartitionEntry,
     #[error(transparent)]

@@ -4,72 +4,47 @@
 //!  0  magic    8 bytes  "SAKIABAK"
 //!  8  version  u16 = 1
 //! 10  kind     u8
-//! 11  body              in the encoding of `sakia_metadata::wire`
+//! 11  body              in the encoding of `sakia_protocol::binary`
 //!     crc32c   u32      over all preceding bytes
 //! ```
 
 use bytes::Bytes;
 use sakia_metadata::Image;
-use sakia_metadata::wire::{Cursor, Wire, WireError, malformed, put_count, take_exact, wire_struct};
+use sakia_protocol::binary::{Binary, Cursor, DecodeError, Format, binary_struct};
 
-const MAGIC: &[u8; 8] = b"SAKIABAK";
-const VERSION: u16 = 1;
+const FORMAT: Format = Format { name: "backup", magic: b"SAKIABAK", version: 1 };
 
 /// The body of an object in the backup key space.
-pub trait BackupObject: Wire {
+pub trait BackupObject: Binary {
     /// The number that identifies the type of the body.
     const KIND: u8;
 
     /// Encodes the whole object.
     fn encode(&self) -> Bytes {
-        let mut out = MAGIC.to_vec();
-        VERSION.put(&mut out);
-        Self::KIND.put(&mut out);
-        self.put(&mut out);
-        crc32c::crc32c(&out).put(&mut out);
-        out.into()
+        let bytes = FORMAT.encode(|out| {
+            Self::KIND.put(out);
+            self.put(out);
+        });
+        bytes.into()
     }
 
     /// Decodes the output of [`Self::encode`].
     ///
     /// # Errors
-    /// A [`WireError`] if the object is corrupt, or has another kind or an unknown version.
-    fn decode(bytes: &[u8]) -> Result<Self, WireError> {
-        let (checked, crc) = bytes.split_last_chunk::<4>().ok_or(malformed("backup"))?;
-        let (found, expected) = (crc32c::crc32c(checked), u32::from_be_bytes(*crc));
-        if found != expected {
-            return Err(WireError::Checksum { type_name: "backup", found, expected });
-        }
-        let mut input = Cursor::new(checked.strip_prefix(MAGIC).ok_or(malformed("backup magic"))?);
-        let (version, kind) = (u16::take(&mut input)?, u8::take(&mut input)?);
-        if (version, kind) != (VERSION, Self::KIND) {
-            return Err(WireError::Unknown { type_name: "backup", kind: kind.into(), version });
-        }
-        take_exact(input.remaining())
-    }
-}
-
-/// Bytes that are encoded with a `u32` length.
-#[derive(Clone, Default, PartialEq, Eq, Debug)]
-pub struct Blob(pub Bytes);
-
-impl Wire for Blob {
-    fn put(&self, out: &mut Vec<u8>) {
-        put_count(self.0.len(), out);
-        out.extend_from_slice(&self.0);
-    }
-
-    fn take(input: &mut Cursor<'_>) -> Result<Self, WireError> {
-        let length = input.count()?;
-        Ok(Self(Bytes::copy_from_slice(input.bytes(length, "bytes")?)))
+    /// A [`DecodeError`] if the object is corrupt, or has another kind or an unknown version.
+    fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
+        FORMAT.decode(bytes, |input| match input.read()? {
+            kind if kind == Self::KIND => input.read(),
+            kind => Err(DecodeError::UnknownKind("backup", kind)),
+        })
     }
 }
 
 /// A record of an internal topic, in that topic's format.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct StoredRecord {
-    pub key: Option<Blob>,
-    pub value: Blob,
+    pub key: Option<Bytes>,
+    pub value: Bytes,
 }
 
 /// A backup of the cluster metadata.
@@ -80,14 +55,14 @@ pub struct MetadataBackup {
     pub image: Image,
 }
 
-impl Wire for MetadataBackup {
+impl Binary for MetadataBackup {
     fn put(&self, out: &mut Vec<u8>) {
         self.wal_buckets.put(out);
-        Blob(self.image.encode().into()).put(out);
+        Bytes::from(self.image.encode()).put(out);
     }
 
-    fn take(input: &mut Cursor<'_>) -> Result<Self, WireError> {
-        Ok(Self { wal_buckets: Wire::take(input)?, image: Image::decode(&Blob::take(input)?.0)? })
+    fn take(input: &mut Cursor<'_>) -> Result<Self, DecodeError> {
+        Ok(Self { wal_buckets: input.read()?, image: Image::decode(&Bytes::take(input)?)? })
     }
 }
 
@@ -106,8 +81,8 @@ impl BackupObject for OffsetsBackup {
     const KIND: u8 = 2;
 }
 
-wire_struct!(StoredRecord { key, value });
-wire_struct!(OffsetsBackup { records });
+binary_struct!(StoredRecord { key, value });
+binary_struct!(OffsetsBackup { records });
 
 #[cfg(test)]
 pub(crate) mod tests {
@@ -143,7 +118,7 @@ pub(crate) mod tests {
 
     #[test]
     fn offsets_backup_has_a_stable_format() {
-        let record = StoredRecord { key: Some(Blob("key".into())), value: Blob("value".into()) };
+        let record = StoredRecord { key: Some("key".into()), value: "value".into() };
         assert_format(
             &OffsetsBackup { records: vec![record] },
             "53414b494142414b0001020000000101000000036b65790000000576616c756574774b17",
@@ -153,10 +128,10 @@ pub(crate) mod tests {
     #[test]
     fn other_kinds_and_later_versions_are_rejected() {
         let offsets = OffsetsBackup { records: Vec::new() }.encode();
-        assert!(matches!(MetadataBackup::decode(&offsets), Err(WireError::Unknown { kind: 2, version: 1, .. })));
+        assert!(matches!(MetadataBackup::decode(&offsets), Err(DecodeError::UnknownKind(_, 2))));
         let mut later = offsets[..offsets.len() - 4].to_vec();
         later[9] = 2;
         crc32c::crc32c(&later).put(&mut later);
-        assert!(matches!(OffsetsBackup::decode(&later), Err(WireError::Unknown { kind: 2, version: 2, .. })));
+        assert!(matches!(OffsetsBackup::decode(&later), Err(DecodeError::UnknownVersion(_, 2))));
     }
 }

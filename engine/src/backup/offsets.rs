@@ -11,7 +11,7 @@ use sakia_protocol::ids::{Offset, TopicIdPartition};
 use sakia_remote::StoreError;
 use tracing::warn;
 
-use super::format::{BackupObject, Blob, OffsetsBackup, StoredRecord};
+use super::format::{BackupObject, OffsetsBackup, StoredRecord};
 use super::metrics::WriterMetrics;
 use super::pacer::{CHECK_INTERVAL, Pacer};
 use super::store::Retention;
@@ -138,6 +138,6 @@ impl StoredRecord {
     /// Encodes a record of `__consumer_offsets`. Returns `None` for a tombstone, and for a record that is too large to
     /// be in the log.
     pub(crate) fn of(record: &GroupRecord) -> Option<Self> {
-        Some(Self { key: Some(Blob(record.key().ok()?)), value: Blob(record.value().ok()??) })
+        Some(Self { key: Some(record.key().ok()?), value: record.value().ok()?? })
     }
 }

@@ -1,8 +1,8 @@
 //! Errors of the control thread.
 
-use sakia_metadata::WireError;
 use sakia_network::peer::RpcError;
 use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::binary::DecodeError;
 
 /// The reason why a request to the controller failed.
 #[derive(Debug, thiserror::Error)]
@@ -43,7 +43,7 @@ pub(super) enum FatalError {
     #[error("the controller has lost metadata that this broker has already applied; restart this broker to report it")]
     ControllerLostMetadata,
     #[error("failed to decode cluster metadata; the controller may run a newer version: {0}")]
-    UndecodableMetadata(#[from] WireError),
+    UndecodableMetadata(#[from] DecodeError),
     #[error(
         "topic {topic} uses tiered storage, but remote.log.storage.system.enable=false; set it to true and configure \
          remote.log.storage.url, or first delete all topics with remote.storage.enable=true"

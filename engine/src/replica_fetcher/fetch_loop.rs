@@ -17,11 +17,12 @@ use sakia_io::sync::select::{Either, either};
 use sakia_io::{Instant, Task, TaskPriority, now, sleep, sleep_until, spawn, timeout, with_jitter};
 use sakia_network::peer::{PeerAddress, PeerClient, RpcError};
 use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::binary::DecodeError;
 use sakia_protocol::ids::{LeaderEpoch, Offset, PartitionIndex, TopicIdPartition};
 use sakia_protocol::list_offsets::{EARLIEST, EARLIEST_LOCAL, LATEST, LATEST_TIERED};
 use sakia_protocol::messages::fetch::{FetchRequest, FetchResponse, PartitionData, ReplicaState};
 use sakia_protocol::messages::list_offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic};
-use sakia_remote::wal::fetch_tags::{FetchPreference, FetchSequence, WalRequest, WalResponse, WalTagError};
+use sakia_remote::wal::fetch_tags::{FetchPreference, FetchSequence, WalRequest, WalResponse};
 use tracing::{debug, info, warn};
 
 use super::Fetcher;
@@ -164,7 +165,7 @@ enum SessionError {
     #[error("the leader rejected the fetch: {}", .0.name())]
     Rejected(ErrorCode),
     #[error("invalid remote WAL field in the fetch response: {0}")]
-    InvalidWalField(#[from] WalTagError),
+    InvalidWalField(#[from] DecodeError),
     #[error("invalid watermark update for partition entry {entry}")]
     InvalidWatermarkUpdate { entry: u32 },
 }

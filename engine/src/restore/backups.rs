@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use sakia_config::internal_topics::{OFFSETS_TOPIC, is_internal};
 use sakia_io::wall_clock_ms;
 use sakia_metadata::Image;
-use sakia_metadata::wire::WireError;
+use sakia_protocol::binary::DecodeError;
 use sakia_protocol::ids::{PartitionIndex, Uuid};
 use sakia_remote::request::ListedObject;
 use sakia_remote::{ObjectKey, StoreError};
@@ -199,7 +199,7 @@ async fn read_newest<T: BackupObject>(
 pub(super) async fn read<T: BackupObject>(
     store: &dyn ObjectStore,
     object: &ListedObject,
-) -> Result<Result<T, WireError>, RestoreError> {
+) -> Result<Result<T, DecodeError>, RestoreError> {
     let attempt = async || {
         let bytes = with_retry(async || store.get(&object.key, 0..object.length).await).await;
         Ok(T::decode(&bytes.map_err(RestoreError::store(&object.key))?))

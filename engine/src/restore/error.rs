@@ -3,8 +3,8 @@
 use std::io;
 use std::path::PathBuf;
 
-use sakia_metadata::wire::WireError;
 use sakia_network::node_security::NodeSecurityError;
+use sakia_protocol::binary::DecodeError;
 use sakia_remote::{ObjectKey, StoreError};
 use sakia_store::label::LabelError;
 
@@ -52,7 +52,7 @@ pub enum RestoreError {
     )]
     OtherBrokers { planned: String, key: ObjectKey },
     #[error("failed to decode {key}: {error}. Delete it from the bucket and restore every controller again")]
-    CorruptPlan { key: ObjectKey, error: WireError },
+    CorruptPlan { key: ObjectKey, error: DecodeError },
     #[error("a request for {key} failed: {error}")]
     Store { key: String, error: StoreError },
 }

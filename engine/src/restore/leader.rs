@@ -16,8 +16,8 @@ use sakia_log::{AppendOrigin, LogError, LogReset, snapshot};
 use sakia_metadata::image::{LeaderRecovery, PartitionImage, WalAck};
 use sakia_metadata::restore::RestorePoint;
 use sakia_metadata::store_claim::StoreId;
-use sakia_metadata::wire::WireError;
 use sakia_protocol::batch::{BatchBuilder, Compression, NewRecord, TimestampSource};
+use sakia_protocol::binary::DecodeError;
 use sakia_protocol::ids::{LeaderEpoch, Offset, TopicIdPartition};
 use sakia_protocol::transaction::{TransactionVersion, TxnMarker, TxnProducer, TxnResult};
 use sakia_remote::ObjectKey;
@@ -53,7 +53,7 @@ enum SeedError {
     #[error("the bucket has nothing under {0}; check that this broker has the bucket URLs of the lost cluster")]
     NoPlan(String),
     #[error("failed to decode {key}: {error}; delete it to start the partition empty")]
-    Corrupt { key: ObjectKey, error: WireError },
+    Corrupt { key: ObjectKey, error: DecodeError },
     #[error(transparent)]
     Store(#[from] RestoreError),
     #[error(transparent)]
@@ -135,7 +135,7 @@ impl RestoredLeaders {
         // Without remote segments, the log start offset can lie inside the first slice.
         let inside = slices.first().map(|first| first.header.base).filter(|_| seed.log_start == seed.local_start);
         let (at, start) = inside.map_or((seed.local_start, seed.log_start), |base| (base, base));
-        let producers = snapshot::decode(&seed.producers.0, at).ok();
+        let producers = snapshot::decode(&seed.producers, at).ok();
         let reset = LogReset { at, start, epochs: seed.epochs.iter().copied().collect(), producers };
         partition.truncate_for_recovery(Truncation::Reset(Box::new(reset))).await?;
         self.wal.append_slices(partition, slices, is_leader).await?;
@@ -265,8 +265,8 @@ async fn append_records(
     while records.peek().is_some() {
         let mut batch = BatchBuilder::new(Compression::None);
         while let Some(StoredRecord { key, value }) = records.next_if(|_| batch.records_len() < BATCH_BYTES) {
-            let key = key.as_ref().map(|key| &key.0[..]);
-            batch.push(NewRecord { timestamp_ms: wall_clock_ms(), key, value: Some(&value.0), headers: &[] });
+            let key = key.as_deref();
+            batch.push(NewRecord { timestamp_ms: wall_clock_ms(), key, value: Some(value), headers: &[] });
         }
         let batch = batch.build();
         let placed = batch.place(partition.log().log_end_offset(), epoch, TimestampSource::FromRecords);

@@ -153,7 +153,7 @@ pub async fn restore(
     }
     // The scan may have taken a long time.
     check_empty(&options.config, &metadata_log).await?;
-    let installed = restored_image::install(&metadata_log, plan.image.0.to_vec()).await;
+    let installed = restored_image::install(&metadata_log, plan.image.to_vec()).await;
     installed.map_err(|source| RestoreError::Disk { path: metadata_log, source })?;
     Ok((RestoreOutcome::Restored, plan.report))
 }

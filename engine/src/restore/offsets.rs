@@ -24,7 +24,7 @@ pub(super) fn restore_offsets(
         report.partitions.iter().map(|log| ((log.topic.as_str(), log.partition.get()), log)).collect();
     let mut restored = Vec::new();
     for StoredRecord { key, value } in records {
-        let record = key.and_then(|key| GroupRecord::decode(&key.0, Some(&value.0)).ok().flatten());
+        let record = key.and_then(|key| GroupRecord::decode(&key, Some(&value)).ok().flatten());
         let Some(GroupRecord::Offset { group_id, topic, partition, committed: Some(mut committed) }) = record else {
             continue;
         };

@@ -7,11 +7,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
+use bytes::Bytes;
 use sakia_config::internal_topics::{OFFSETS_TOPIC, is_internal};
 use sakia_coordinator::partition_for;
 use sakia_io::{TaskPriority, random_bytes, try_join_bounded, wall_clock_ms};
 use sakia_metadata::image::{LeaderRecovery, PartitionImage, TIERED, TopicImage, WalAck, WalEpoch};
-use sakia_metadata::wire::wire_struct;
+use sakia_protocol::binary::binary_struct;
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, LeaderEpoch, Offset, PartitionIndex, TopicIdPartition, Uuid};
 use sakia_remote::request::{CreateOnly, Put};
 use sakia_remote::tiered::event::{EventPartition, encode, metadata_partition_for};
@@ -25,7 +26,7 @@ use super::offsets::restore_offsets;
 use super::seed::Seed;
 use super::streams::{self, WalContents};
 use super::{BucketLocation, NewBroker, PartitionReport, RestoreBuckets, RestoreError, RestoreOptions, RestoreReport};
-use crate::backup::format::{BackupObject, Blob, StoredRecord};
+use crate::backup::format::{BackupObject, StoredRecord};
 use crate::tiered_storage::rebuild::{SegmentFinder, copy_events, deletion_events};
 use crate::tiered_storage::with_retry;
 
@@ -38,7 +39,7 @@ pub(super) struct Plan {
     /// The brokers that the operator has named, in order.
     brokers: Vec<NewBroker>,
     /// The encoded metadata image.
-    pub(super) image: Blob,
+    pub(super) image: Bytes,
     pub(super) report: RestoreReport,
 }
 
@@ -87,7 +88,7 @@ pub(super) async fn draft(
     let segment_events = std::mem::take(&mut planner.segment_events);
     planner.seed_internal_topic(TIER_METADATA_TOPIC, segment_events, options, metadata_partition_for)?;
     let Planner { wal, image, seeds, report, .. } = planner;
-    let plan = Plan { brokers: sorted(&options.brokers), image: Blob(image.image().encode().into()), report };
+    let plan = Plan { brokers: sorted(&options.brokers), image: image.image().encode().into(), report };
     Ok(Draft { plan, seeds, wal })
 }
 
@@ -186,7 +187,7 @@ impl<'a> Planner<'a> {
             plan.segments.iter().flat_map(copy_events).chain(plan.gaps().into_iter().flat_map(deletion_events));
         // A segment that is too large for its event cannot have been copied.
         let values = events.filter_map(|event| encode(&subject, &event, wall_clock_ms()).ok());
-        self.segment_events.extend(values.map(|value| (subject.key, StoredRecord { key: None, value: Blob(value) })));
+        self.segment_events.extend(values.map(|value| (subject.key, StoredRecord { key: None, value })));
     }
 
     /// Makes the partition's leader recover the offsets `log` from tiered storage and `wal_epochs`.
@@ -222,7 +223,7 @@ impl<'a> Planner<'a> {
         if let Some(((finder, _), last)) = self.tiered.as_ref().zip(plan.segments.last()) {
             let manifest = finder.manifest(key, last).await.and_then(|manifest| manifest.ok_or(StoreError::NotFound));
             let manifest = manifest.map_err(RestoreError::store(finder.space.manifest(key, &last.metadata)))?;
-            (seed.epochs, seed.producers) = (manifest.epochs, Blob(manifest.producers));
+            (seed.epochs, seed.producers) = (manifest.epochs, manifest.producers);
         }
         Ok(seed)
     }
@@ -293,8 +294,8 @@ impl BackupObject for Plan {
     const KIND: u8 = 3;
 }
 
-wire_struct!(NewBroker { id, rack });
-wire_struct!(Plan { brokers, image, report });
+binary_struct!(NewBroker { id, rack });
+binary_struct!(Plan { brokers, image, report });
 
 #[cfg(test)]
 mod tests {
@@ -338,7 +339,7 @@ mod tests {
         };
         let brokers = vec![NewBroker { id: BrokerId::new(8), rack: Some("r".to_owned()) }];
         assert_format(
-            &Plan { brokers, image: Blob("image".into()), report },
+            &Plan { brokers, image: "image".into(), report },
             "53414b494142414b000103000000010000000801000000017200000005696d616765aaaaaaaaaaaaaaaaaaaaaaaaaaaa
              aaaa000000026964bbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbb000000000000000400000000000000050000000100000001
              740000000301000000000000000100000000000000020000000100000000000000010000000000000002010000000100

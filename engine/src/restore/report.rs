@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use sakia_metadata::image::WalAck;
-use sakia_metadata::wire::{wire_choice, wire_struct};
+use sakia_protocol::binary::{binary_enum, binary_struct};
 use sakia_protocol::ids::{MetadataIndex, Offset, PartitionIndex, Uuid};
 
 /// The result of a restore.
@@ -116,11 +116,11 @@ impl From<Range<Offset>> for OffsetRange {
     }
 }
 
-wire_struct!(OffsetRange { start, end });
-wire_choice!(RecordSource { TieredStorage = 0, RemoteWal = 1 });
-wire_struct!(ClampedOffset { group, topic, partition, committed, restored });
-wire_struct!(PartitionReport { topic, partition, ack, log, recovered, lost });
-wire_struct!(RestoreReport {
+binary_struct!(OffsetRange { start, end });
+binary_enum!(RecordSource { TieredStorage = 0, RemoteWal = 1 });
+binary_struct!(ClampedOffset { group, topic, partition, committed, restored });
+binary_struct!(PartitionReport { topic, partition, ack, log, recovered, lost });
+binary_struct!(RestoreReport {
     restore_id,
     cluster_id,
     incarnation,

@@ -1,14 +1,15 @@
 //! The object from which the leader of a restored partition starts its log, unless WAL epochs locate its records. This
 //! module performs no I/O.
 
-use sakia_metadata::wire::wire_struct;
+use bytes::Bytes;
 use sakia_protocol::batch::Compression;
+use sakia_protocol::binary::binary_struct;
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, LeaderEpoch, Offset, OffsetDelta, TopicIdPartition, Uuid};
 use sakia_remote::key::{KeySpace, ObjectLocation, StreamId};
 use sakia_remote::wal::object::SliceHeader;
 use sakia_remote::wal::scan::LocatedSlice;
 
-use crate::backup::format::{BackupObject, Blob, StoredRecord};
+use crate::backup::format::{BackupObject, StoredRecord};
 
 /// The initial contents of a restored log. It has either `records` or `wal`, or neither.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -19,7 +20,7 @@ pub(super) struct Seed {
     /// The leader epochs of the records in tiered storage.
     pub(super) epochs: Vec<(LeaderEpoch, Offset)>,
     /// A producer snapshot as of `local_start`, or nothing.
-    pub(super) producers: Blob,
+    pub(super) producers: Bytes,
     /// The records of an internal topic.
     pub(super) records: Vec<StoredRecord>,
     /// The records that follow `local_start` in a plain WAL stream.
@@ -118,10 +119,10 @@ impl BackupObject for Seed {
     const KIND: u8 = 4;
 }
 
-wire_struct!(Seed { log_start, local_start, epochs, producers, records, wal });
-wire_struct!(StreamAddress { bucket, incarnation, broker, broker_epoch });
-wire_struct!(WalSlices { stream, leader_epoch, slices });
-wire_struct!(SliceLocation { object, index, base, next, start, end, crc32c, codec, raw_length });
+binary_struct!(Seed { log_start, local_start, epochs, producers, records, wal });
+binary_struct!(StreamAddress { bucket, incarnation, broker, broker_epoch });
+binary_struct!(WalSlices { stream, leader_epoch, slices });
+binary_struct!(SliceLocation { object, index, base, next, start, end, crc32c, codec, raw_length });
 
 #[cfg(test)]
 mod tests {
@@ -143,8 +144,8 @@ mod tests {
             log_start: Offset::new(10),
             local_start: base,
             epochs: vec![(LeaderEpoch::new(6), Offset::new(8))],
-            producers: Blob("p".into()),
-            records: vec![StoredRecord { key: None, value: Blob("v".into()) }],
+            producers: "p".into(),
+            records: vec![StoredRecord { key: None, value: "v".into() }],
             wal: Some(WalSlices { stream, leader_epoch: LeaderEpoch::new(6), slices: vec![slice] }),
         };
         assert_format(

@@ -20,6 +20,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use sakia_protocol::batch::{BatchBuilder, Compression, NewRecord};
+use sakia_protocol::binary::{self, Cursor, binary_struct};
 use sakia_protocol::codec::{Form, Reader, WireError, Writer};
 use sakia_protocol::ids::{BrokerId, LeaderEpoch, Offset, PartitionIndex, TopicIdPartition, Uuid};
 use sakia_protocol::messages::produce::{PartitionProduceData, ProduceRequest, TopicProduceData};
@@ -85,6 +86,8 @@ pub struct CopiedSizes {
     /// The length of the segment's manifest object in bytes.
     pub manifest_length: u32,
 }
+
+binary_struct!(CopiedSizes { length, manifest_length });
 
 /// A state transition of a remote segment.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -204,8 +207,7 @@ pub fn encode(subject: &EventPartition, event: &RemoteLogEvent, now_ms: i64) -> 
             write_id(&mut w, subject, change.id)?;
             w.i32(change.broker.get());
             w.i64(now_ms);
-            let custom =
-                change.copied.map(|copied| [copied.length, copied.manifest_length].map(u32::to_be_bytes).concat());
+            let custom = change.copied.as_ref().map(binary::encode);
             w.nullable_bytes(custom.as_deref())?;
             w.i8(change.state.number());
         }
@@ -302,11 +304,7 @@ fn read_segment_update(r: &mut Reader<'_>) -> Option<(EventPartition, RemoteLogE
     let broker = BrokerId::from_wire(r.i32().ok()?)?;
     let _time = r.i64().ok()?;
     let custom = r.nullable_bytes().ok()?;
-    let copied = custom.and_then(|bytes| {
-        let (length, contents) = bytes.split_first_chunk()?;
-        let manifest_length = u32::from_be_bytes(*contents.first_chunk()?);
-        Some(CopiedSizes { length: u32::from_be_bytes(*length), manifest_length })
-    });
+    let copied = custom.and_then(|bytes| Cursor::new(&bytes).read::<CopiedSizes>().ok());
     if copied.is_some_and(|copied| copied.length == 0 || copied.manifest_length == 0) {
         return None;
     }

@@ -17,15 +17,13 @@
 
 use std::ops::Range;
 
-use bytes::{BufMut, Bytes, BytesMut};
-use sakia_protocol::codec::Reader;
+use bytes::Bytes;
+use sakia_protocol::binary::{Binary, Format, binary_struct};
 use sakia_protocol::ids::{LeaderEpoch, Offset, ProducerId};
 
 use crate::wal::stream_checkpoint::are_epochs_increasing;
 
-const MAGIC: &[u8; 8] = b"SAKIATIR";
-const VERSION: u16 = 1;
-const CRC_LENGTH: usize = 4;
+const FORMAT: Format = Format { name: "segment manifest", magic: b"SAKIATIR", version: 1 };
 
 /// One part of a remote segment, stored as an object of whole batches.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -66,6 +64,10 @@ pub struct SegmentManifest {
     pub aborted: Vec<AbortedTxn>,
 }
 
+binary_struct!(SegmentPart { next, length, crc32c, max_timestamp_ms });
+binary_struct!(AbortedTxn { producer_id, first, marker });
+binary_struct!(SegmentManifest { base, parts, epochs, producers, aborted });
+
 impl SegmentPart {
     /// Returns whether `bytes` matches the checksum of this part.
     #[must_use]
@@ -103,82 +105,20 @@ impl SegmentManifest {
     /// Encodes the manifest.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        let count = |len: usize| u32::try_from(len).expect("a segment is below 2 GiB");
-        let mut out = BytesMut::new();
-        out.extend_from_slice(MAGIC);
-        out.put_u16(VERSION);
-        out.put_i64(self.base.get());
-        out.put_u32(count(self.parts.len()));
-        for part in &self.parts {
-            out.put_i64(part.next.get());
-            out.put_u32(part.length);
-            out.put_u32(part.crc32c);
-            out.put_i64(part.max_timestamp_ms);
-        }
-        out.put_u32(count(self.epochs.len()));
-        for (epoch, start) in &self.epochs {
-            out.put_i32(epoch.get());
-            out.put_i64(start.get());
-        }
-        out.put_u32(count(self.producers.len()));
-        out.extend_from_slice(&self.producers);
-        out.put_u32(count(self.aborted.len()));
-        for AbortedTxn { producer_id, first, marker } in &self.aborted {
-            out.put_i64(producer_id.get());
-            out.put_i64(first.get());
-            out.put_i64(marker.get());
-        }
-        let crc = crc32c::crc32c(&out);
-        out.put_u32(crc);
-        out.freeze()
+        FORMAT.encode(|out| self.put(out)).into()
     }
 
     /// Decodes a manifest. Returns `None` if it is corrupt, is inconsistent or has an unknown version.
     #[must_use]
     pub fn decode(bytes: &Bytes) -> Option<Self> {
-        let body = bytes.len().checked_sub(CRC_LENGTH)?;
-        let crc = u32::from_be_bytes(*bytes[body..].first_chunk()?);
-        if crc32c::crc32c(&bytes[..body]) != crc {
-            return None;
-        }
-        let body = bytes.slice(..body);
-        let mut r = Reader::new(&body);
-        if r.take(MAGIC.len()).ok()? != MAGIC {
-            return None;
-        }
-        r.u16().ok().filter(|version| *version == VERSION)?;
-        let base = Offset::from_wire(r.i64().ok()?)?;
-        let mut parts = Vec::new();
-        for _ in 0..r.u32().ok()? {
-            parts.push(SegmentPart {
-                next: Offset::from_wire(r.i64().ok()?)?,
-                length: r.u32().ok()?,
-                crc32c: r.u32().ok()?,
-                max_timestamp_ms: r.i64().ok()?,
-            });
-        }
-        let mut epochs = Vec::new();
-        for _ in 0..r.u32().ok()? {
-            epochs.push((LeaderEpoch::from_wire(r.i32().ok()?)?, Offset::from_wire(r.i64().ok()?)?));
-        }
-        let producers = usize::try_from(r.u32().ok()?).ok()?;
-        let producers = r.slice(producers).ok()?;
-        let mut aborted = Vec::new();
-        for _ in 0..r.u32().ok()? {
-            aborted.push(AbortedTxn {
-                producer_id: ProducerId::from_wire(r.i64().ok()?)?,
-                first: Offset::from_wire(r.i64().ok()?)?,
-                marker: Offset::from_wire(r.i64().ok()?)?,
-            });
-        }
-        let mut increases = parts.iter().scan(base, |end, part| Some(std::mem::replace(end, part.next) < part.next));
-        let has_bytes = parts.iter().all(|part| part.length > 0);
-        let is_valid = r.end().is_ok()
-            && !parts.is_empty()
-            && has_bytes
-            && increases.all(|one| one)
-            && are_epochs_increasing(&epochs);
-        is_valid.then_some(Self { base, parts, epochs, producers, aborted })
+        FORMAT.decode(bytes, Self::take).ok().filter(Self::is_consistent)
+    }
+
+    fn is_consistent(&self) -> bool {
+        self.parts.first().is_some_and(|first| self.base < first.next)
+            && self.parts.is_sorted_by(|part, later| part.next < later.next)
+            && self.parts.iter().all(|part| part.length > 0)
+            && are_epochs_increasing(&self.epochs)
     }
 }
 

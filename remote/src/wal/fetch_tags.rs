@@ -17,17 +17,15 @@
 //! Deltas are relative to the previous value in the session. The high watermark and the log start offset start at 0.
 //! Decoding malformed input returns an error and never panics.
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
+use sakia_protocol::binary::{Binary, Cursor, DecodeError, binary_enum, binary_struct, put_uvarint, put_varint_count};
 use sakia_protocol::ids::{LeaderEpoch, Offset, OffsetDelta};
 
 use crate::limits::RESPONSE_OBJECTS_MAX;
 use crate::wal::index_set::IndexSet;
 use crate::wal::reference::{REFERENCE_LENGTH_MIN, ReferencedObject};
-pub use crate::wal::wire::WalTagError;
-use crate::wal::wire::{Cursor, put_count, put_uvarint};
 
 const VERSION: u8 = 1;
-const FLAG_WANTS_REFERENCES: u8 = 1;
 const FLAG_PAUSED: u8 = 1;
 const FLAG_FALLBACK_UNTIL: u8 = 2;
 
@@ -120,126 +118,68 @@ pub struct WalResponse {
     pub updates: Vec<WatermarkUpdate>,
 }
 
+binary_enum!(FetchPreference { Bytes = 0, References = 1 });
+binary_enum!(ResponseMode { References = 0, Fallback = 1 });
+binary_struct!(FetchSequence { session, number });
+
 impl WalRequest {
     /// Encodes the value of the tagged field, without the tag number and length.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        let mut out = BytesMut::with_capacity(32 + self.changes.len() * 2);
-        out.put_u8(VERSION);
-        out.put_u8(match self.wants {
-            FetchPreference::Bytes => 0,
-            FetchPreference::References => FLAG_WANTS_REFERENCES,
-        });
-        out.put_u64(self.sequence.session);
-        out.put_u64(self.sequence.number);
-        self.changes.iter().map(|change| change.index).collect::<IndexSet>().encode(&mut out);
+        let mut out = Vec::with_capacity(32 + self.changes.len() * 2);
+        VERSION.put(&mut out);
+        self.wants.put(&mut out);
+        self.sequence.put(&mut out);
+        self.changes.iter().map(|change| change.index).collect::<IndexSet>().put(&mut out);
         for change in &self.changes {
-            match &change.state {
-                None => put_delta(&mut out, change.offset_delta, Follows::Nothing),
-                Some(state) => {
-                    put_delta(&mut out, change.offset_delta, Follows::More);
-                    state.encode(&mut out);
-                }
+            put_flagged_delta(change.offset_delta, change.state.is_some(), &mut out);
+            if let Some(state) = &change.state {
+                state.put(&mut out);
             }
         }
-        out.freeze()
+        out.into()
     }
 
     /// Decodes the value of the tagged field.
     ///
     /// # Errors
-    /// [`WalTagError`] if the value is malformed or has an unsupported version.
-    pub fn decode(bytes: &[u8]) -> Result<Self, WalTagError> {
-        let mut cursor = Cursor::new(bytes);
-        check_version(&mut cursor)?;
-        let wants = match cursor.u8("flags")? {
-            0 => FetchPreference::Bytes,
-            FLAG_WANTS_REFERENCES => FetchPreference::References,
-            _ => return Err(WalTagError::Invalid { field: "flags" }),
-        };
-        let sequence = FetchSequence { session: cursor.u64("session")?, number: cursor.u64("number")? };
-        let indexes = IndexSet::decode(&mut cursor, "changed partitions")?;
-        cursor.ensure_remaining("changes", indexes.len(), 1)?;
-        let changes =
-            indexes.iter().map(|index| PartitionDelta::decode(index, &mut cursor)).collect::<Result<Vec<_>, _>>()?;
-        cursor.finish()?;
-        Ok(Self { sequence, wants, changes })
+    /// [`DecodeError`] if the value is malformed or has an unsupported version.
+    pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
+        Cursor::new(bytes).read_to_end(|input| {
+            check_version(input)?;
+            let wants = input.read()?;
+            let sequence = input.read()?;
+            let mut changes = Vec::new();
+            for index in input.read::<IndexSet>()?.iter() {
+                let (offset_delta, has_state) = take_flagged_delta(input)?;
+                let state = if has_state { Some(input.read()?) } else { None };
+                changes.push(PartitionDelta { index, offset_delta, state });
+            }
+            Ok(Self { sequence, wants, changes })
+        })
     }
 }
 
-fn check_version(cursor: &mut Cursor<'_>) -> Result<(), WalTagError> {
-    match cursor.u8("version")? {
-        VERSION => Ok(()),
-        version => Err(WalTagError::Version { version }),
-    }
-}
-
-fn put_delta(out: &mut BytesMut, offset_delta: OffsetDelta, follows: Follows) {
-    let offset_delta = u64::try_from(offset_delta.get()).expect("an offset delta is never negative");
-    put_uvarint(out, offset_delta * 2 + u64::from(follows == Follows::More));
-}
-
-/// Indicates whether more fields follow an encoded delta.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Follows {
-    Nothing,
-    More,
-}
-
-fn growth(cursor: &mut Cursor<'_>, field: &'static str) -> Result<(OffsetDelta, Follows), WalTagError> {
-    let value = cursor.uvarint(field)?;
-    Ok((delta(value / 2, field)?, if value % 2 == 0 { Follows::Nothing } else { Follows::More }))
-}
-
-fn delta(value: u64, field: &'static str) -> Result<OffsetDelta, WalTagError> {
-    i64::try_from(value).map(OffsetDelta::new).map_err(|_| WalTagError::Invalid { field })
-}
-
-impl PartitionDelta {
-    fn decode(index: u32, cursor: &mut Cursor<'_>) -> Result<Self, WalTagError> {
-        let (offset_delta, follows) = growth(cursor, "written offset")?;
-        let state = (follows == Follows::More).then(|| FollowerFetchState::decode(cursor)).transpose()?;
-        Ok(Self { index, offset_delta, state })
-    }
-}
-
-impl FollowerFetchState {
-    fn encode(&self, out: &mut BytesMut) {
+impl Binary for FollowerFetchState {
+    fn put(&self, out: &mut Vec<u8>) {
         let is_paused = if self.is_paused { FLAG_PAUSED } else { 0 };
-        out.put_u8(is_paused | self.fallback_until.map_or(0, |_| FLAG_FALLBACK_UNTIL));
-        out.put_i32(LeaderEpoch::to_wire(self.last_epoch));
-        out.put_i64(Offset::to_wire(self.log_start));
+        out.push(is_paused | self.fallback_until.map_or(0, |_| FLAG_FALLBACK_UNTIL));
+        LeaderEpoch::to_wire(self.last_epoch).put(out);
+        Offset::to_wire(self.log_start).put(out);
         if let Some(until) = self.fallback_until {
-            out.put_i64(until.get());
+            until.put(out);
         }
     }
 
-    fn decode(cursor: &mut Cursor<'_>) -> Result<Self, WalTagError> {
-        let flags = cursor.u8("partition flags")?;
+    fn take(input: &mut Cursor<'_>) -> Result<Self, DecodeError> {
+        let flags: u8 = input.read()?;
         if flags & !(FLAG_PAUSED | FLAG_FALLBACK_UNTIL) != 0 {
-            return Err(WalTagError::Invalid { field: "partition flags" });
+            return Err(DecodeError::Invalid("partition flags"));
         }
-        let last_epoch = LeaderEpoch::from_wire(cursor.i32("last epoch")?);
-        let log_start = Offset::from_wire(cursor.i64("log start")?);
-        let fallback_until = match flags & FLAG_FALLBACK_UNTIL {
-            0 => None,
-            _ => Some(
-                Offset::from_wire(cursor.i64("fallback offset")?)
-                    .ok_or(WalTagError::Invalid { field: "fallback offset" })?,
-            ),
-        };
+        let last_epoch = LeaderEpoch::from_wire(input.read()?);
+        let log_start = Offset::from_wire(input.read()?);
+        let fallback_until = if flags & FLAG_FALLBACK_UNTIL == 0 { None } else { Some(input.read()?) };
         Ok(Self { is_paused: flags & FLAG_PAUSED != 0, last_epoch, log_start, fallback_until })
-    }
-}
-
-impl WatermarkUpdate {
-    fn decode(index: u32, cursor: &mut Cursor<'_>) -> Result<Self, WalTagError> {
-        let (high_watermark, follows) = growth(cursor, "high watermark")?;
-        let log_start = match follows {
-            Follows::Nothing => OffsetDelta::ZERO,
-            Follows::More => delta(cursor.uvarint("log start")?, "log start")?,
-        };
-        Ok(Self { index, high_watermark, log_start })
     }
 }
 
@@ -248,53 +188,69 @@ impl WalResponse {
     #[must_use]
     pub fn encode(&self) -> Bytes {
         assert!(self.objects.len() <= RESPONSE_OBJECTS_MAX, "too many object references in one response");
-        let capacity = 16 + self.objects.len() * REFERENCE_LENGTH_MIN + self.updates.len() * 2;
-        let mut out = BytesMut::with_capacity(capacity);
-        out.put_u8(VERSION);
-        out.put_u8(match self.mode {
-            ResponseMode::References => 0,
-            ResponseMode::Fallback => 1,
-        });
-        put_count(&mut out, self.objects.len());
+        let mut out = Vec::with_capacity(16 + self.objects.len() * REFERENCE_LENGTH_MIN + self.updates.len() * 2);
+        VERSION.put(&mut out);
+        self.mode.put(&mut out);
+        put_varint_count(self.objects.len(), &mut out);
         for object in &self.objects {
-            object.encode(&mut out);
+            object.put(&mut out);
         }
-        self.referenced.encode(&mut out);
-        self.updates.iter().map(|update| update.index).collect::<IndexSet>().encode(&mut out);
+        self.referenced.put(&mut out);
+        self.updates.iter().map(|update| update.index).collect::<IndexSet>().put(&mut out);
         for update in &self.updates {
-            match u64::try_from(update.log_start.get()).expect("an offset delta is never negative") {
-                0 => put_delta(&mut out, update.high_watermark, Follows::Nothing),
-                log_start => {
-                    put_delta(&mut out, update.high_watermark, Follows::More);
-                    put_uvarint(&mut out, log_start);
-                }
+            let has_log_start = update.log_start != OffsetDelta::ZERO;
+            put_flagged_delta(update.high_watermark, has_log_start, &mut out);
+            if has_log_start {
+                put_uvarint(update.log_start.get().unsigned_abs(), &mut out);
             }
         }
-        out.freeze()
+        out.into()
     }
 
     /// Decodes the value of the tagged field.
     ///
     /// # Errors
-    /// [`WalTagError`] if the value is malformed or has an unsupported version.
-    pub fn decode(bytes: &[u8]) -> Result<Self, WalTagError> {
-        let mut cursor = Cursor::new(bytes);
-        check_version(&mut cursor)?;
-        let mode = match cursor.u8("mode")? {
-            0 => ResponseMode::References,
-            1 => ResponseMode::Fallback,
-            _ => return Err(WalTagError::Invalid { field: "mode" }),
-        };
-        let count = cursor.count("objects", REFERENCE_LENGTH_MIN, RESPONSE_OBJECTS_MAX)?;
-        let objects = (0..count).map(|_| ReferencedObject::decode(&mut cursor)).collect::<Result<Vec<_>, _>>()?;
-        let referenced = IndexSet::decode(&mut cursor, "referenced partitions")?;
-        let indexes = IndexSet::decode(&mut cursor, "updated partitions")?;
-        cursor.ensure_remaining("watermark updates", indexes.len(), 1)?;
-        let updates =
-            indexes.iter().map(|index| WatermarkUpdate::decode(index, &mut cursor)).collect::<Result<Vec<_>, _>>()?;
-        cursor.finish()?;
-        Ok(Self { mode, objects, referenced, updates })
+    /// [`DecodeError`] if the value is malformed or has an unsupported version.
+    pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
+        Cursor::new(bytes).read_to_end(|input| {
+            check_version(input)?;
+            let mode = input.read()?;
+            let count = input.varint_count()?;
+            if count > RESPONSE_OBJECTS_MAX {
+                return Err(DecodeError::Invalid("number of objects"));
+            }
+            let objects = (0..count).map(|_| input.read()).collect::<Result<_, _>>()?;
+            let referenced = input.read()?;
+            let mut updates = Vec::new();
+            for index in input.read::<IndexSet>()?.iter() {
+                let (high_watermark, has_log_start) = take_flagged_delta(input)?;
+                let log_start = if has_log_start { delta(input.uvarint()?)? } else { OffsetDelta::ZERO };
+                updates.push(WatermarkUpdate { index, high_watermark, log_start });
+            }
+            Ok(Self { mode, objects, referenced, updates })
+        })
     }
+}
+
+fn check_version(input: &mut Cursor<'_>) -> Result<(), DecodeError> {
+    match input.read::<u8>()? {
+        VERSION => Ok(()),
+        version => Err(DecodeError::UnknownVersion("remote WAL fetch tag", version.into())),
+    }
+}
+
+/// Appends a varint that holds a delta and, in its lowest bit, whether more fields follow.
+fn put_flagged_delta(delta: OffsetDelta, has_more: bool, out: &mut Vec<u8>) {
+    put_uvarint(delta.get().unsigned_abs() * 2 + u64::from(has_more), out);
+}
+
+fn take_flagged_delta(input: &mut Cursor<'_>) -> Result<(OffsetDelta, bool), DecodeError> {
+    let value = input.uvarint()?;
+    Ok((delta(value / 2)?, value % 2 == 1))
+}
+
+fn delta(value: u64) -> Result<OffsetDelta, DecodeError> {
+    i64::try_from(value).map(OffsetDelta::new).map_err(|_| DecodeError::Invalid("offset delta"))
 }
 
 #[cfg(test)]
@@ -387,7 +343,7 @@ mod tests {
         }
         let mut long = request().encode().to_vec();
         long.push(0);
-        assert_eq!(WalRequest::decode(&long), Err(WalTagError::Trailing { count: 1 }));
+        assert_eq!(WalRequest::decode(&long), Err(DecodeError::Trailing(1)));
     }
 
     #[test]
@@ -425,7 +381,7 @@ mod tests {
     fn distinguishes_unsupported_version_from_corruption() {
         let mut bytes = request().encode().to_vec();
         bytes[0] = 3;
-        assert_eq!(WalRequest::decode(&bytes), Err(WalTagError::Version { version: 3 }));
+        assert_eq!(WalRequest::decode(&bytes), Err(DecodeError::UnknownVersion("remote WAL fetch tag", 3)));
     }
 
     #[test]
@@ -434,8 +390,8 @@ mod tests {
         // This encodes one run of 200,000 indexes, with no entry for any of them.
         let run = [1, 1, 0xbe, 0x9a, 0x0c];
         let request_tag = [&[1, 1][..], &[0; 16], &run].concat();
-        assert_eq!(WalRequest::decode(&request_tag), Err(WalTagError::Truncated { field: "changes" }));
+        assert_eq!(WalRequest::decode(&request_tag), Err(DecodeError::Truncated));
         let response_tag = [&[1, 0, 0][..], &run, &run].concat();
-        assert_eq!(WalResponse::decode(&response_tag), Err(WalTagError::Truncated { field: "watermark updates" }));
+        assert_eq!(WalResponse::decode(&response_tag), Err(DecodeError::Truncated));
     }
 }

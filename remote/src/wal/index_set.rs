@@ -9,10 +9,9 @@
 
 use std::ops::Range;
 
-use bytes::BytesMut;
+use sakia_protocol::binary::{Binary, Cursor, DecodeError, put_uvarint, put_varint_count};
 
 use crate::limits::SESSION_PARTITIONS_MAX;
-use crate::wal::wire::{Cursor, WalTagError, put_count, put_uvarint};
 
 /// A run-length encoded set of session partition indexes.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
@@ -53,37 +52,37 @@ impl IndexSet {
     pub fn is_empty(&self) -> bool {
         self.ranges.is_empty()
     }
+}
 
-    pub(crate) fn encode(&self, out: &mut BytesMut) {
-        put_count(out, self.ranges.len());
+impl Binary for IndexSet {
+    fn put(&self, out: &mut Vec<u8>) {
+        put_varint_count(self.ranges.len(), out);
         let mut end = 0;
         for run in &self.ranges {
             let skipped = u64::from(run.start - end) * 2;
             match run.end - run.start {
-                1 => put_uvarint(out, skipped),
+                1 => put_uvarint(skipped, out),
                 len => {
-                    put_uvarint(out, skipped + 1);
-                    put_uvarint(out, u64::from(len - 2));
+                    put_uvarint(skipped + 1, out);
+                    put_uvarint(u64::from(len - 2), out);
                 }
             }
             end = run.end;
         }
     }
 
-    pub(crate) fn decode(cursor: &mut Cursor<'_>, field: &'static str) -> Result<Self, WalTagError> {
-        let bound = usize::try_from(SESSION_PARTITIONS_MAX).expect("18 bits fit");
-        let count = cursor.count(field, 1, bound)?;
-        let mut ranges: Vec<Range<u32>> = Vec::with_capacity(count);
-        for _ in 0..count {
-            let head = cursor.uvarint(field)?;
-            let len = if head % 2 == 0 { 1 } else { cursor.uvarint(field)?.saturating_add(2) };
+    fn take(input: &mut Cursor<'_>) -> Result<Self, DecodeError> {
+        let mut ranges: Vec<Range<u32>> = Vec::new();
+        for _ in 0..input.varint_count()? {
+            let head = input.uvarint()?;
+            let len = if head % 2 == 0 { 1 } else { input.uvarint()?.saturating_add(2) };
             let before = ranges.last().map_or(0, |run| run.end);
             let start = (head / 2).saturating_add(u64::from(before));
             let end = start.saturating_add(len);
             let touches = !ranges.is_empty() && head < 2;
             match (u32::try_from(start), u32::try_from(end)) {
                 (Ok(start), Ok(end)) if end <= SESSION_PARTITIONS_MAX && !touches => ranges.push(start..end),
-                _ => return Err(WalTagError::Invalid { field }),
+                _ => return Err(DecodeError::Invalid("partition indexes")),
             }
         }
         Ok(Self { ranges })
@@ -100,19 +99,16 @@ impl FromIterator<u32> for IndexSet {
 
 #[cfg(test)]
 mod tests {
+    use sakia_protocol::binary;
+
     use super::*;
 
     fn encoded(indexes: &IndexSet) -> Vec<u8> {
-        let mut out = BytesMut::new();
-        indexes.encode(&mut out);
-        out.to_vec()
+        binary::encode(indexes)
     }
 
-    fn decoded(bytes: &[u8]) -> Result<IndexSet, WalTagError> {
-        let mut cursor = Cursor::new(bytes);
-        let indexes = IndexSet::decode(&mut cursor, "rows")?;
-        cursor.finish()?;
-        Ok(indexes)
+    fn decoded(bytes: &[u8]) -> Result<IndexSet, DecodeError> {
+        binary::decode(bytes)
     }
 
     #[test]
@@ -138,15 +134,15 @@ mod tests {
         let all = decoded(&encoded(&(0..=last).collect())).unwrap();
         assert_eq!((all.ranges.len(), all.iter().last()), (1, Some(last)));
         let beyond = [1, 1, 0xff, 0xff, 0xff, 0xff, 0x7f];
-        assert_eq!(decoded(&beyond), Err(WalTagError::Invalid { field: "rows" }));
+        assert_eq!(decoded(&beyond), Err(DecodeError::Invalid("partition indexes")));
         let widest = [&[1][..], &[0xff; 9], &[1], &[0xff; 9], &[1]].concat();
-        assert_eq!(decoded(&widest), Err(WalTagError::Invalid { field: "rows" }));
-        assert_eq!(decoded(&[0xff, 0xff, 0x03]), Err(WalTagError::Truncated { field: "rows" }));
+        assert_eq!(decoded(&widest), Err(DecodeError::Invalid("partition indexes")));
+        assert_eq!(decoded(&[0xff, 0xff, 0x03]), Err(DecodeError::Truncated));
     }
 
     #[test]
     fn rejects_adjacent_runs() {
-        assert_eq!(decoded(&[2, 0, 0]), Err(WalTagError::Invalid { field: "rows" }));
+        assert_eq!(decoded(&[2, 0, 0]), Err(DecodeError::Invalid("partition indexes")));
         assert_eq!(decoded(&[2, 0, 2]).unwrap().iter().collect::<Vec<_>>(), [0, 2]);
     }
 }

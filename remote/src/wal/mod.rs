@@ -26,4 +26,3 @@ pub mod reference;
 pub mod scan;
 pub mod seal;
 pub mod stream_checkpoint;
-pub(crate) mod wire;

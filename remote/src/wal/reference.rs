@@ -9,13 +9,12 @@
 //! Decoding guarantees that `get_end` lies after the head and within the object, and that the bucket index is below
 //! `BUCKETS_MAX`.
 
-use bytes::{BufMut, BytesMut};
+use sakia_protocol::binary::{Binary, Cursor, DecodeError, put_varint_count};
 use sakia_protocol::ids::{BrokerEpoch, BrokerId};
 
 use crate::key::{KeySpace, ObjectKey, SEQUENCED_BASE, StreamId};
 use crate::limits::{BUCKETS_MAX, EXCLUDED_SLICES_MAX, OBJECT_LENGTH_MAX, OBJECT_SLICES_MAX};
 use crate::wal::object::{PRELUDE_LENGTH, head_length};
-use crate::wal::wire::{Cursor, WalTagError, put_count};
 
 /// Identifies a WAL object and carries the values that are needed to verify its head.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -76,54 +75,52 @@ pub struct ReferencedObject {
 /// The encoded length of a reference without excluded slices.
 pub const REFERENCE_LENGTH_MIN: usize = 38;
 
-impl ReferencedObject {
-    pub(crate) fn encode(&self, out: &mut BytesMut) {
+impl Binary for ReferencedObject {
+    fn put(&self, out: &mut Vec<u8>) {
         assert!(self.excluded.len() <= EXCLUDED_SLICES_MAX, "too many excluded slices");
         assert!(self.excluded.is_sorted(), "excluded slices must be sorted");
         assert!(self.get_end > self.object.head_length(), "the referenced range must include at least one slice");
         assert!(self.get_end <= self.object.object_length, "the referenced range must lie within the object");
-        out.put_u8(self.object.bucket);
-        out.put_i32(self.object.broker.get());
-        out.put_i64(self.object.broker_epoch.get());
-        out.put_u64(self.object.sequence);
-        out.put_u32(self.object.object_length);
-        out.put_u32(self.object.manifest_length);
-        out.put_u32(self.get_end);
-        out.put_u32(self.object.manifest_crc32c);
-        put_count(out, self.excluded.len());
+        self.object.bucket.put(out);
+        self.object.broker.put(out);
+        self.object.broker_epoch.put(out);
+        self.object.sequence.put(out);
+        self.object.object_length.put(out);
+        self.object.manifest_length.put(out);
+        self.get_end.put(out);
+        self.object.manifest_crc32c.put(out);
+        put_varint_count(self.excluded.len(), out);
         for slice in &self.excluded {
-            out.put_u32(*slice);
+            slice.put(out);
         }
     }
 
-    pub(crate) fn decode(cursor: &mut Cursor<'_>) -> Result<Self, WalTagError> {
-        let bucket = cursor.u8("bucket")?;
+    fn take(input: &mut Cursor<'_>) -> Result<Self, DecodeError> {
+        let bucket: u8 = input.read()?;
+        let broker = input.read()?;
+        let broker_epoch = input.read()?;
+        let sequence = input.read()?;
+        let object_length: u32 = input.read()?;
+        let manifest_length: u32 = input.read()?;
+        let get_end: u32 = input.read()?;
+        let manifest_crc32c = input.read()?;
         if usize::from(bucket) >= BUCKETS_MAX {
-            return Err(WalTagError::Invalid { field: "bucket" });
+            return Err(DecodeError::Invalid("bucket"));
         }
-        let broker = BrokerId::from_wire(cursor.i32("broker")?).ok_or(WalTagError::Invalid { field: "broker" })?;
-        let broker_epoch = BrokerEpoch::from_wire(cursor.i64("broker epoch")?)
-            .ok_or(WalTagError::Invalid { field: "broker epoch" })?;
-        let sequence = cursor.u64("sequence")?;
-        let object_length = cursor.u32("object length")?;
-        let manifest_length = cursor.u32("manifest length")?;
-        let get_end = cursor.u32("get end")?;
-        let manifest_crc32c = cursor.u32("manifest checksum")?;
         if manifest_length > head_length(OBJECT_SLICES_MAX) {
-            return Err(WalTagError::Invalid { field: "manifest length" });
+            return Err(DecodeError::Invalid("manifest length"));
         }
         if u64::from(object_length) > OBJECT_LENGTH_MAX {
-            return Err(WalTagError::Invalid { field: "object length" });
+            return Err(DecodeError::Invalid("object length"));
         }
         let object =
             ObjectReference { bucket, broker, broker_epoch, sequence, object_length, manifest_length, manifest_crc32c };
         if get_end <= object.head_length() || get_end > object_length {
-            return Err(WalTagError::Invalid { field: "get end" });
+            return Err(DecodeError::Invalid("get end"));
         }
-        let count = cursor.count("excluded slices", 4, EXCLUDED_SLICES_MAX)?;
-        let excluded = (0..count).map(|_| cursor.u32("excluded slices")).collect::<Result<Vec<_>, _>>()?;
-        if !excluded.is_sorted() {
-            return Err(WalTagError::Invalid { field: "excluded slices" });
+        let excluded = (0..input.varint_count()?).map(|_| input.read()).collect::<Result<Vec<u32>, _>>()?;
+        if excluded.len() > EXCLUDED_SLICES_MAX || !excluded.is_sorted() {
+            return Err(DecodeError::Invalid("excluded slices"));
         }
         Ok(Self { object, get_end, excluded })
     }

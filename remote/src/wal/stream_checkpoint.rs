@@ -20,12 +20,13 @@
 //! partition's end offset after all of its objects have been deleted, and lets a broker without a local log resume from
 //! the recorded log state.
 
-use bytes::{BufMut, Bytes, BytesMut};
-use sakia_protocol::ids::{LeaderEpoch, Offset, PartitionIndex, TopicIdPartition, Uuid};
 use std::collections::BTreeMap;
 
-const MAGIC: &[u8; 8] = b"SAKIAEND";
-const VERSION: u16 = 1;
+use bytes::Bytes;
+use sakia_protocol::binary::{Binary, Format, binary_struct};
+use sakia_protocol::ids::{LeaderEpoch, Offset, TopicIdPartition};
+
+const FORMAT: Format = Format { name: "WAL checkpoint", magic: b"SAKIAEND", version: 1 };
 
 /// The last slice of a partition in a stream.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -65,6 +66,10 @@ pub struct Checkpoint {
     pub logs: LogStates,
 }
 
+binary_struct!(LastSlice { object, end });
+binary_struct!(LogState { end, start, epochs, producers });
+binary_struct!(Checkpoint { last, logs });
+
 impl LogState {
     /// Returns the number of bytes that this state occupies in a checkpoint.
     #[must_use]
@@ -76,77 +81,14 @@ impl LogState {
 /// Encodes a checkpoint.
 #[must_use]
 pub fn encode(checkpoint: &Checkpoint) -> Bytes {
-    let count = |len: usize| u32::try_from(len).expect("checkpoint counts and lengths fit in u32");
-    let mut out = BytesMut::new();
-    out.extend_from_slice(MAGIC);
-    out.put_u16(VERSION);
-    out.put_u32(count(checkpoint.last.len()));
-    for (key, last) in &checkpoint.last {
-        put_key(&mut out, key);
-        out.put_u64(last.object);
-        out.put_i64(last.end.get());
-    }
-    out.put_u32(count(checkpoint.logs.len()));
-    for (key, log) in &checkpoint.logs {
-        put_key(&mut out, key);
-        out.put_i64(log.end.get());
-        out.put_i64(log.start.get());
-        out.put_u32(count(log.epochs.len()));
-        for (epoch, start) in &log.epochs {
-            out.put_i32(epoch.get());
-            out.put_i64(start.get());
-        }
-        out.put_u32(count(log.producers.len()));
-        out.extend_from_slice(&log.producers);
-    }
-    let crc = crc32c::crc32c(&out);
-    out.put_u32(crc);
-    out.freeze()
-}
-
-fn put_key(out: &mut BytesMut, key: &TopicIdPartition) {
-    out.extend_from_slice(key.topic_id.as_bytes());
-    out.put_i32(key.partition.get());
+    FORMAT.encode(|out| checkpoint.put(out)).into()
 }
 
 /// Decodes a checkpoint. Returns `None` if it is corrupt or has an unknown version.
 #[must_use]
 pub fn decode(bytes: &[u8]) -> Option<Checkpoint> {
-    let (body, crc) = bytes.split_last_chunk::<4>()?;
-    let mut rest = body.strip_prefix(MAGIC)?;
-    if crc32c::crc32c(body) != u32::from_be_bytes(*crc) {
-        return None;
-    }
-    if u16::from_be_bytes(take(&mut rest)?) != VERSION {
-        return None;
-    }
-    let mut checkpoint = Checkpoint::default();
-    for _ in 0..u32::from_be_bytes(take(&mut rest)?) {
-        let key = take_key(&mut rest)?;
-        let object = u64::from_be_bytes(take(&mut rest)?);
-        checkpoint.last.insert(key, LastSlice { object, end: take_offset(&mut rest)? });
-    }
-    for _ in 0..u32::from_be_bytes(take(&mut rest)?) {
-        checkpoint.logs.insert(take_key(&mut rest)?, take_log(&mut rest)?);
-    }
-    rest.is_empty().then_some(checkpoint)
-}
-
-fn take_log(rest: &mut &[u8]) -> Option<LogState> {
-    let (end, start) = (take_offset(rest)?, take_offset(rest)?);
-    let mut epochs = Vec::new();
-    for _ in 0..u32::from_be_bytes(take(rest)?) {
-        epochs.push((LeaderEpoch::from_wire(i32::from_be_bytes(take(rest)?))?, take_offset(rest)?));
-    }
-    let length = usize::try_from(u32::from_be_bytes(take(rest)?)).ok()?;
-    let (producers, remainder) = rest.split_at_checked(length)?;
-    *rest = remainder;
-    are_epochs_increasing(&epochs).then(|| LogState {
-        end,
-        start,
-        epochs,
-        producers: Bytes::copy_from_slice(producers),
-    })
+    let checkpoint = FORMAT.decode(bytes, Checkpoint::take).ok()?;
+    checkpoint.logs.values().all(|log| are_epochs_increasing(&log.epochs)).then_some(checkpoint)
 }
 
 /// Returns whether both the leader epochs and their start offsets are strictly increasing, as the log requires.
@@ -154,24 +96,10 @@ pub(crate) fn are_epochs_increasing(epochs: &[(LeaderEpoch, Offset)]) -> bool {
     epochs.is_sorted_by(|(epoch, start), (later, next)| epoch < later && start < next)
 }
 
-fn take_key(rest: &mut &[u8]) -> Option<TopicIdPartition> {
-    let topic_id = Uuid::from_bytes(take(rest)?);
-    let partition = PartitionIndex::from_wire(i32::from_be_bytes(take(rest)?))?;
-    Some(TopicIdPartition { topic_id, partition })
-}
-
-fn take_offset(rest: &mut &[u8]) -> Option<Offset> {
-    Offset::from_wire(i64::from_be_bytes(take(rest)?))
-}
-
-fn take<const N: usize>(rest: &mut &[u8]) -> Option<[u8; N]> {
-    let (taken, remainder) = rest.split_first_chunk::<N>()?;
-    *rest = remainder;
-    Some(*taken)
-}
-
 #[cfg(test)]
 mod tests {
+    use sakia_protocol::ids::{PartitionIndex, Uuid};
+
     use super::*;
 
     fn key(number: i32) -> TopicIdPartition {

@@ -7,6 +7,8 @@ use sakia_config::UNCLEAN_ELECTION;
 use sakia_metadata::event::{Event, LeaderTransferRequested};
 use sakia_metadata::image::*;
 use sakia_metadata::read_replica::READ_REPLICA_FEATURE;
+use sakia_protocol::batch::crc::crc32c;
+use sakia_protocol::binary::DecodeError;
 use sakia_protocol::ids::{
     BrokerEpoch, BrokerId, LeaderEpoch, MetadataIndex, Offset, PartitionEpoch, PartitionIndex, TopicId,
     TopicIdPartition, Uuid,
@@ -1158,9 +1160,9 @@ fn corrupt_proposal_and_unknown_kind_are_rejected() {
     }
     let mut newer = bytes[..bytes.len() - 4].to_vec();
     newer[18] = 200;
-    newer.extend_from_slice(&crc32c::crc32c(&newer).to_be_bytes());
+    newer.extend_from_slice(&crc32c(&newer).to_be_bytes());
     let error = Proposal::decode(&newer).unwrap_err();
-    assert_eq!(error, sakia_metadata::WireError::UnknownKind { type_name: "Command", kind: 200 });
+    assert_eq!(error, DecodeError::UnknownKind("Command", 200));
 }
 
 #[test]
@@ -1170,7 +1172,7 @@ fn golden_bytes_of_a_proposal() {
     let bytes = Proposal { controller_epoch: epoch, wall_clock_ms: 4, command }.encode();
     let head = *b"SKCM\0\x01\0\0\0\x03\0\0\0\0\0\0\0\x04\x03\0\0\0\x01\0\0\0\0\0\0\0\x02";
     assert_eq!(bytes[..bytes.len() - 4], head);
-    assert_eq!(bytes[bytes.len() - 4..], crc32c::crc32c(&head).to_be_bytes());
+    assert_eq!(bytes[bytes.len() - 4..], crc32c(&head).to_be_bytes());
 }
 
 fn hex(bytes: &[u8]) -> String {

@@ -12,7 +12,8 @@
 
 use openraft::EntryPayload;
 use openraft::impls::leader_id_std::LeaderId;
-use sakia_metadata::wire::{Cursor, Wire, WireError, malformed};
+use sakia_protocol::batch::crc::crc32c;
+use sakia_protocol::binary::{Binary, Cursor, DecodeError, binary_struct};
 
 use super::replay::BLOCK;
 use crate::limits::LOG_RECORD_BYTES_MAX;
@@ -63,6 +64,8 @@ pub(crate) struct WriteMark {
     pub(crate) len: u64,
 }
 
+binary_struct!(WriteMark { position, synced, len });
+
 /// The size of a write mark in bytes, including its frame header.
 pub(crate) const MARK_LEN: usize = FRAME_HEAD + 1 + 3 * size_of::<u64>();
 
@@ -86,7 +89,7 @@ pub(crate) fn encode_record(record: &Record, out: &mut Vec<u8>) {
     let body = out.get(start + FRAME_HEAD..).expect("the frame header was just written");
     assert!(body.len() <= LOG_RECORD_BYTES_MAX, "metadata log record of {} bytes exceeds the limit", body.len());
     let len = u32::try_from(body.len()).expect("bounded by LOG_RECORD_BYTES_MAX");
-    let crc = crc32c::crc32c(body);
+    let crc = crc32c(body);
     let head = out.get_mut(start..start + FRAME_HEAD).expect("reserved above");
     head[..4].copy_from_slice(&len.to_be_bytes());
     head[4..].copy_from_slice(&crc.to_be_bytes());
@@ -94,15 +97,14 @@ pub(crate) fn encode_record(record: &Record, out: &mut Vec<u8>) {
 
 /// Returns the frame at `position` and the position after it, or `None` if there is no valid frame.
 pub(crate) fn frame_at(bytes: &[u8], position: usize) -> Option<(Frame<'_>, usize)> {
-    let rest = bytes.get(position..)?;
-    let (len, rest) = rest.split_first_chunk::<4>()?;
-    let len = usize::try_from(u32::from_be_bytes(*len)).ok()?;
+    let mut input = Cursor::new(bytes.get(position..)?);
+    let len = input.count().ok()?;
     if len == 0 {
         return Some((Frame::Padding, position.checked_add(1)?));
     }
-    let (crc, rest) = rest.split_first_chunk::<4>()?;
-    let body = rest.get(..len)?;
-    let valid = len <= LOG_RECORD_BYTES_MAX && crc32c::crc32c(body) == u32::from_be_bytes(*crc);
+    let crc: u32 = input.read().ok()?;
+    let body = input.bytes(len).ok()?;
+    let valid = len <= LOG_RECORD_BYTES_MAX && crc32c(body) == crc;
     valid.then_some((Frame::Record(body), position + FRAME_HEAD + len))
 }
 
@@ -119,31 +121,25 @@ pub(crate) fn mark_at(bytes: &[u8], position: usize) -> Option<WriteMark> {
 }
 
 /// Decodes a record from a frame whose checksum has been verified.
-pub(crate) fn decode_record(body: &[u8]) -> Result<Record, WireError> {
-    let mut input = Cursor::new(body);
-    let record = match u8::take(&mut input)? {
-        1 => decode_segment_header(&mut input)?,
-        2 => Record::Vote(decode_vote(&mut input)?),
-        3 => Record::Entry(decode_entry(&mut input)?),
-        4 => Record::Truncate { from: u64::take(&mut input)? },
-        5 => Record::Purge(decode_log_id(&mut input)?),
-        6 => Record::Committed(decode_log_id(&mut input)?),
-        7 => Record::End,
-        8 => Record::Write(WriteMark {
-            position: u64::take(&mut input)?,
-            synced: u64::take(&mut input)?,
-            len: u64::take(&mut input)?,
-        }),
-        _ => return Err(malformed("log record kind")),
-    };
-    if input.is_empty() { Ok(record) } else { Err(malformed("log record length")) }
+pub(crate) fn decode_record(body: &[u8]) -> Result<Record, DecodeError> {
+    Cursor::new(body).read_to_end(|input| match input.read::<u8>()? {
+        1 => decode_segment_header(input),
+        2 => decode_vote(input).map(Record::Vote),
+        3 => decode_entry(input).map(Record::Entry),
+        4 => Ok(Record::Truncate { from: input.read()? }),
+        5 => decode_log_id(input).map(Record::Purge),
+        6 => decode_log_id(input).map(Record::Committed),
+        7 => Ok(Record::End),
+        8 => input.read().map(Record::Write),
+        kind => Err(DecodeError::UnknownKind("log record", kind)),
+    })
 }
 
 fn encode_body(record: &Record, out: &mut Vec<u8>) {
     match record {
         Record::Segment { number, node } => {
             out.push(1);
-            out.extend_from_slice(&SEGMENT_MAGIC);
+            SEGMENT_MAGIC.put(out);
             SEGMENT_FORMAT.put(out);
             number.put(out);
             node.put(out);
@@ -152,7 +148,7 @@ fn encode_body(record: &Record, out: &mut Vec<u8>) {
             out.push(2);
             vote.leader_id.term.put(out);
             vote.leader_id.voted_for.put(out);
-            u8::from(vote.committed).put(out);
+            vote.committed.put(out);
         }
         Record::Entry(entry) => {
             out.push(3);
@@ -174,9 +170,7 @@ fn encode_body(record: &Record, out: &mut Vec<u8>) {
         Record::End => out.push(7),
         Record::Write(mark) => {
             out.push(8);
-            mark.position.put(out);
-            mark.synced.put(out);
-            mark.len.put(out);
+            mark.put(out);
         }
     }
 }
@@ -195,30 +189,27 @@ fn encode_payload(entry: &Entry, out: &mut Vec<u8>) {
     }
 }
 
-fn decode_segment_header(input: &mut Cursor<'_>) -> Result<Record, WireError> {
-    if input.bytes(4, "segment magic")? != SEGMENT_MAGIC || u16::take(input)? != SEGMENT_FORMAT {
-        return Err(malformed("segment format"));
+fn decode_segment_header(input: &mut Cursor<'_>) -> Result<Record, DecodeError> {
+    if (SEGMENT_MAGIC, SEGMENT_FORMAT) != input.read()? {
+        return Err(DecodeError::Invalid("segment format"));
     }
-    Ok(Record::Segment { number: u64::take(input)?, node: u64::take(input)? })
+    Ok(Record::Segment { number: input.read()?, node: input.read()? })
 }
 
-fn decode_vote(input: &mut Cursor<'_>) -> Result<Vote, WireError> {
-    let leader_id = LeaderId { term: u64::take(input)?, voted_for: u64::take(input)? };
-    match u8::take(input)? {
-        committed @ 0..=1 => Ok(Vote { leader_id, committed: committed == 1 }),
-        _ => Err(malformed("vote")),
-    }
+fn decode_vote(input: &mut Cursor<'_>) -> Result<Vote, DecodeError> {
+    let leader_id = LeaderId { term: input.read()?, voted_for: input.read()? };
+    Ok(Vote { leader_id, committed: input.read()? })
 }
 
-fn decode_entry(input: &mut Cursor<'_>) -> Result<Entry, WireError> {
+fn decode_entry(input: &mut Cursor<'_>) -> Result<Entry, DecodeError> {
     let log_id = decode_log_id(input)?;
-    let kind = u8::take(input)?;
-    let rest = input.bytes(input.remaining().len(), "entry")?;
+    let kind: u8 = input.read()?;
+    let rest = input.rest();
     let payload = match kind {
         0 if rest.is_empty() => EntryPayload::Blank,
         1 => EntryPayload::Normal(ProposalBytes(rest.to_vec())),
-        2 => EntryPayload::Membership(ciborium::from_reader(rest).map_err(|_| malformed("membership"))?),
-        _ => return Err(malformed("entry payload")),
+        2 => EntryPayload::Membership(ciborium::from_reader(rest).map_err(|_| DecodeError::Invalid("membership"))?),
+        _ => return Err(DecodeError::Invalid("entry payload")),
     };
     Ok(Entry { log_id, payload })
 }
@@ -228,8 +219,8 @@ fn encode_log_id(id: &LogId, out: &mut Vec<u8>) {
     id.index.put(out);
 }
 
-fn decode_log_id(input: &mut Cursor<'_>) -> Result<LogId, WireError> {
-    Ok(LogId { leader_id: Term::new(u64::take(input)?), index: u64::take(input)? })
+fn decode_log_id(input: &mut Cursor<'_>) -> Result<LogId, DecodeError> {
+    Ok(LogId { leader_id: Term::new(input.read()?), index: input.read()? })
 }
 
 #[cfg(test)]
@@ -313,7 +304,7 @@ mod tests {
         );
         let body = [2, 0, 0, 0, 0, 0, 0, 0, 4, 0, 0, 0, 0, 0, 0, 0, 2, 1];
         assert_eq!(bytes[..4], [0, 0, 0, 18]);
-        assert_eq!(bytes[4..8], crc32c::crc32c(&body).to_be_bytes());
+        assert_eq!(bytes[4..8], crc32c(&body).to_be_bytes());
         assert_eq!(bytes[8..], body);
     }
 }

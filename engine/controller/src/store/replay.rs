@@ -8,7 +8,7 @@
 
 use std::collections::BTreeMap;
 
-use sakia_metadata::wire::WireError;
+use sakia_protocol::binary::DecodeError;
 
 use super::record::{FRAME_HEAD, Frame, Record, WriteMark, decode_record, frame_at, mark_at};
 use crate::raft_types::{Entry, LogId, Vote};
@@ -40,7 +40,7 @@ pub enum ReplayError {
         /// The byte position in the segment.
         position: usize,
         /// The decoding error.
-        source: WireError,
+        source: DecodeError,
     },
     /// The log belongs to another node.
     #[error("the metadata log belongs to node {found}, not to node {expected}")]

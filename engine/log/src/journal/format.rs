@@ -9,9 +9,10 @@
 //! `length` is the size of the entries, and the checksum covers everything after itself. Files are overwritten in
 //! place, so the records of an earlier use can follow the current ones. `first_live` tells them apart.
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
+use bytes::{BufMut, Bytes, BytesMut};
 use sakia_protocol::batch::crc::crc32c;
-use sakia_protocol::ids::{Offset, PartitionIndex, TopicIdPartition, Uuid};
+use sakia_protocol::binary::{Cursor, DecodeError};
+use sakia_protocol::ids::{Offset, TopicIdPartition};
 
 use crate::segment::Position;
 
@@ -139,9 +140,10 @@ impl Record {
         if self.version != VERSION {
             return Err(unsupported);
         }
-        let (mut rest, mut entries) = (&self.body[..], Vec::new());
-        while !rest.is_empty() {
-            entries.push(decode_entry(&mut rest).ok_or(unsupported)?);
+        let mut input = Cursor::new(&self.body);
+        let mut entries = Vec::new();
+        while !input.is_empty() {
+            entries.push(decode_entry(&mut input).map_err(|_| unsupported)?);
         }
         Ok(entries)
     }
@@ -154,39 +156,45 @@ pub(super) fn valid_records(file: &Bytes, journal: JournalId) -> Vec<Record> {
     while let Some(skipped) = file[at..].windows(marker.len()).position(|window| window == marker) {
         at += skipped;
         match decode_record(&file.slice(at..)) {
-            Some(record) => {
+            Ok(record) => {
                 at += HEADER_BYTES + record.body.len();
                 records.push(record);
             }
-            None => at += 1,
+            Err(_) => at += 1,
         }
     }
     records
 }
 
-fn decode_record(bytes: &Bytes) -> Option<Record> {
-    let mut fields = bytes.get(..HEADER_BYTES)?;
-    let (journal, crc, version) = (JournalId(fields.get_u64()), fields.get_u32(), fields.get_u8());
-    let end = HEADER_BYTES + usize::try_from(fields.get_u32()).ok()?;
-    let header = RecordHeader { journal, sequence: fields.get_u64(), first_live: fields.get_u64() };
-    (crc32c(bytes.get(CRC_END..end)?) == crc).then(|| Record { header, version, body: bytes.slice(HEADER_BYTES..end) })
+fn decode_record(bytes: &Bytes) -> Result<Record, DecodeError> {
+    let mut input = Cursor::new(bytes);
+    let journal = JournalId(input.read()?);
+    let crc: u32 = input.read()?;
+    let version = input.read()?;
+    let len = input.count()?;
+    let header = RecordHeader { journal, sequence: input.read()?, first_live: input.read()? };
+    let body = bytes.slice_ref(input.bytes(len)?);
+    if crc32c(&bytes[CRC_END..HEADER_BYTES + len]) != crc {
+        return Err(DecodeError::Checksum("journal record"));
+    }
+    Ok(Record { header, version, body })
 }
 
-fn decode_entry<'a>(rest: &mut &'a [u8]) -> Option<Entry<'a>> {
-    let topic_id = Uuid::from_bytes(rest.try_get_u128().ok()?.to_be_bytes());
-    let partition = PartitionIndex::from_wire(rest.try_get_i32().ok()?)?;
-    let segment = Offset::from_wire(rest.try_get_i64().ok()?)?;
-    let position = Position::from_len(rest.try_get_u32().ok()?.into())?;
-    let is_durable = rest.try_get_u8().ok()? != 0;
-    let topic_len = usize::from(rest.try_get_u8().ok()?);
-    let batches_len = usize::try_from(rest.try_get_u32().ok()?).ok()?;
-    let topic = std::str::from_utf8(rest.split_off(..topic_len)?).ok()?;
-    let batches = rest.split_off(..batches_len)?;
-    Some(Entry { key: TopicIdPartition { topic_id, partition }, topic, segment, position, is_durable, batches })
+fn decode_entry<'a>(input: &mut Cursor<'a>) -> Result<Entry<'a>, DecodeError> {
+    let key = input.read()?;
+    let segment = input.read()?;
+    let position = Position::from_len(input.read::<u32>()?.into()).ok_or(DecodeError::Invalid("position"))?;
+    let is_durable = input.read()?;
+    let topic_len: u8 = input.read()?;
+    let batches_len = input.count()?;
+    let topic = str::from_utf8(input.bytes(topic_len.into())?).map_err(|_| DecodeError::Invalid("topic"))?;
+    Ok(Entry { key, topic, segment, position, is_durable, batches: input.bytes(batches_len)? })
 }
 
 #[cfg(test)]
 mod tests {
+    use sakia_protocol::ids::{PartitionIndex, Uuid};
+
     use super::*;
 
     const JOURNAL: JournalId = JournalId(0x0102_0304_0506_0708);
@@ -220,7 +228,7 @@ mod tests {
             b"tabc",
         ];
         let checked = checked.concat();
-        let expected = [&[1, 2, 3, 4, 5, 6, 7, 8], &crc32c::crc32c(&checked).to_be_bytes()[..], &checked].concat();
+        let expected = [&[1, 2, 3, 4, 5, 6, 7, 8], &crc32c(&checked).to_be_bytes()[..], &checked].concat();
         assert_eq!(record(5, &[entry(b"abc")]), expected);
     }
 

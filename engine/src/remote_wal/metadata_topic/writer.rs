@@ -13,11 +13,12 @@
 //! waits for the append. No safety rule depends on this topic, so records that cannot be written at once are dropped
 //! and counted.
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use sakia_config::internal_topics::wal_metadata_partition_of;
 use sakia_io::{TrySendError, wall_clock_ms};
 use sakia_log::AppendOrigin;
 use sakia_protocol::batch::{BatchBuilder, Compression, NewRecord};
+use sakia_protocol::binary::{self, Binary};
 use sakia_protocol::ids::TopicIdPartition;
 use sakia_replication::IndexedSlice;
 
@@ -69,9 +70,7 @@ pub(crate) fn append(wal: &RemoteWal, key: TopicIdPartition, records: &[WalMetad
         let (kind, value) = match &record.event {
             WalObjectEvent::Created(head) => (KIND_CREATED, head.clone()),
             WalObjectEvent::Deleted => (KIND_DELETED, Bytes::from_static(&WHOLE_OBJECT)),
-            WalObjectEvent::SliceDiscarded(end) => {
-                (KIND_DELETED, [1u32.to_be_bytes(), end.to_be_bytes()].concat().into())
-            }
+            WalObjectEvent::SliceDiscarded(end) => (KIND_DELETED, binary::encode(&vec![*end]).into()),
         };
         let key = record_key(kind, record);
         batch.push(NewRecord { timestamp_ms, key: Some(&key), value: Some(&value), headers: &[] });
@@ -88,10 +87,8 @@ pub(crate) fn append(wal: &RemoteWal, key: TopicIdPartition, records: &[WalMetad
 }
 
 fn record_key(kind: u8, record: &WalMetadataRecord) -> Bytes {
-    let mut key = BytesMut::with_capacity(18);
-    key.put_u8(kind);
-    key.put_u8(record.bucket);
-    key.put_i64(record.broker_epoch.get());
-    key.put_u64(record.sequence);
-    key.freeze()
+    let mut key = vec![kind, record.bucket];
+    record.broker_epoch.put(&mut key);
+    record.sequence.put(&mut key);
+    key.into()
 }
