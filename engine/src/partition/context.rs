@@ -44,9 +44,9 @@ struct LogLimits {
 
 /// What the partitions of one shard share.
 pub(crate) struct PartitionContext {
-    pub(super) shard_id: ShardId,
-    pub(super) config: Arc<BrokerConfig>,
-    pub(super) metrics: Arc<ReplicaMetrics>,
+    pub(crate) shard_id: ShardId,
+    pub(crate) config: Arc<BrokerConfig>,
+    pub(crate) metrics: Arc<ReplicaMetrics>,
     pub(super) wal_totals: WalTotals,
     pub(crate) metadata: MetadataCache,
     pub(crate) lifecycle: Lifecycle,
@@ -227,6 +227,11 @@ impl Lifecycle {
     /// Returns whether the shard is stopping, in which case no partition takes a new role.
     pub(crate) fn is_stopping(&self) -> bool {
         self.is_stopping.get()
+    }
+
+    /// Returns whether the shard is stopping or transferring its leaderships.
+    pub(crate) fn is_shutting_down(&self) -> bool {
+        self.is_stopping() || self.is_transferring_leadership()
     }
 
     pub(crate) fn begin_stop(&self) {

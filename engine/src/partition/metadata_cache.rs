@@ -124,6 +124,10 @@ impl MetadataCache {
         read(&self.image.borrow())
     }
 
+    pub(crate) fn topic_name(&self, id: &TopicId) -> Option<String> {
+        self.with_image(|image| image.topic(id).map(|topic| topic.name.clone()))
+    }
+
     /// Returns the effective config of a topic: its overrides on top of the broker's defaults.
     pub(crate) fn topic_config(&self, topic: &TopicImage) -> Rc<TopicConfig> {
         if let Some(cached) = self.topic_configs.borrow().get(&topic.id) {

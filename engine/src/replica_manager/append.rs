@@ -1,4 +1,5 @@
-//! Appends the batches of a produce request to this shard's leader partitions.
+//! Appends the batches of a produce request to this shard's leader partitions, and finds the transactional batches
+//! that must be verified first.
 //!
 //! A batch is appended at once unless its partition has no space for it. It is then *blocked*: it waits in a queue of
 //! that partition, and so do all later batches for the partition, which preserves their order. Other partitions are not
@@ -12,17 +13,19 @@ use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 use std::time::Duration;
 
-use sakia_io::{TaskPriority, now, spawn, timeout, wall_clock_ms};
+use sakia_io::{TaskPriority, now, oneshot, spawn, timeout, wall_clock_ms};
 use sakia_log::AppendOrigin;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::batch::CheckedBatch;
 use sakia_protocol::ids::TopicIdPartition;
+use sakia_protocol::transaction::TxnProducer;
 
 use super::ReplicaManager;
 use super::delayed_produce::DelayedProduce;
-use super::messages::{AppendBatch, AppendRequest};
+use super::messages::{AppendBatch, AppendRequest, ReplicaMessage, TxnBatch, VerificationResult};
 use crate::partition::messages::{Acks, PartitionError};
 use crate::partition::{AckListener, Backpressure, LeaderAppendError, Partition};
+use crate::placement::{Access, ShardId};
 
 /// How often a queue of blocked batches is checked for expired requests and for the end of the leadership.
 const BLOCKED_CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -60,7 +63,8 @@ impl ReplicaManager {
         // As in Kafka, the timeout does not apply to the leader's own write.
         let is_local = |batch: &AppendBatch| self.partition(&batch.key).is_some_and(|found| found.commits_locally());
         let needs_timer = acks == Acks::All && !batches.iter().all(is_local);
-        let (produce, now_ms) = (self.produce_purgatory.begin(&batches, acks, timeout, reply), wall_clock_ms());
+        let produce = self.produce_purgatory.begin(&batches, acks, timeout, reply);
+        let now_ms = wall_clock_ms();
         for (index, AppendBatch { key, batch, origin, .. }) in batches.into_iter().enumerate() {
             self.append_or_block(PendingBatch { produce: produce.clone(), index, key, batch, origin }, now_ms);
         }
@@ -161,7 +165,8 @@ impl ReplicaManager {
         if self.producer_order.is_empty() {
             return false;
         }
-        let (producer, is_in_log) = (pending.batch.header().producer, |batch| partition.log().has_sequence(batch));
+        let producer = pending.batch.header().producer;
+        let is_in_log = |batch| partition.log().has_sequence(batch);
         let Some(code) = self.producer_order.check(pending.key, producer, now(), is_in_log) else { return false };
         pending.produce.set_result(pending.index, Err(self.error_with_leader(&pending.key, code)));
         true
@@ -169,7 +174,7 @@ impl ReplicaManager {
 
     /// Rejects a batch whose leader replica is not on this shard, or no longer is.
     fn reject_as_not_leader(&self, pending: &PendingBatch) {
-        self.reject(pending, self.error_with_leader(&pending.key, self.missing_partition_error(&pending.key)));
+        self.reject(pending, self.error_with_leader(&pending.key, self.logs.missing_partition_error(&pending.key)));
     }
 
     fn reject(&self, pending: &PendingBatch, error: PartitionError) {
@@ -177,9 +182,60 @@ impl ReplicaManager {
         pending.produce.set_result(pending.index, Err(error));
     }
 
+    /// Asks the leaders of partitions on any shard which batches need verification. Returns one result per batch.
+    ///
+    /// Each shard responds after it has handled the earlier requests of this shard, so a batch that continues the
+    /// transaction of a pipelined predecessor needs no verification of its own.
+    pub(crate) async fn begin_verification(self: &Rc<Self>, batches: &[TxnBatch]) -> Vec<VerificationResult> {
+        let mut pending = Vec::new();
+        {
+            let includes = |key: &TopicIdPartition| batches.iter().any(|batch| batch.key == *key);
+            let _route = self.placement.enter(Access::Append, includes).await;
+            let mut by_shard: BTreeMap<ShardId, Vec<usize>> = BTreeMap::new();
+            for (index, batch) in batches.iter().enumerate() {
+                by_shard.entry(self.placement.owner(&batch.key)).or_default().push(index);
+            }
+            for (owner, indexes) in by_shard {
+                let batches = indexes.iter().map(|index| batches[*index]).collect();
+                let (reply, response) = oneshot();
+                if self.deliver(owner, ReplicaMessage::BeginVerification { batches, reply }).await {
+                    pending.push((indexes, response));
+                }
+            }
+        }
+        // A stopping shard does not respond.
+        let mut results = vec![Err(PartitionError::code(ErrorCode::NotLeaderOrFollower)); batches.len()];
+        for (indexes, response) in pending {
+            for (index, result) in indexes.into_iter().zip(response.await.unwrap_or_default()) {
+                results[index] = result;
+            }
+        }
+        results
+    }
+
+    pub(super) fn begin_local_verification(&self, batch: TxnBatch) -> VerificationResult {
+        let TxnBatch { key, producer } = batch;
+        let partition = self.logs.partition_or_error(&key);
+        let guard = partition.and_then(|partition| {
+            let guard = partition.begin_verification(TxnProducer { id: producer.id, epoch: producer.epoch })?;
+            // The order is checked before the verification too, because that can outlast the memory of a rejection.
+            let is_in_log = |rejected| partition.log().has_sequence(rejected);
+            let rejection = guard.and_then(|_| self.producer_order.check(key, Some(producer), now(), is_in_log));
+            rejection.map_or(Ok(guard), Err)
+        });
+        guard.map_err(|code| {
+            self.on_verification_failed(batch, code);
+            self.error_with_leader(&key, code)
+        })
+    }
+
+    pub(super) fn on_verification_failed(&self, batch: TxnBatch, code: ErrorCode) {
+        self.producer_order.record_rejection(batch.key, Some(batch.producer), code, now());
+    }
+
     /// Returns an error that names the current leader if it sends the producer to another broker (KIP-951).
-    pub(super) fn error_with_leader(&self, key: &TopicIdPartition, code: ErrorCode) -> PartitionError {
-        let current_leader = self.metadata().leader_of(key).filter(|_| code == ErrorCode::NotLeaderOrFollower);
+    fn error_with_leader(&self, key: &TopicIdPartition, code: ErrorCode) -> PartitionError {
+        let current_leader = if code == ErrorCode::NotLeaderOrFollower { self.metadata().leader_of(key) } else { None };
         PartitionError { current_leader, ..PartitionError::code(code) }
     }
 }

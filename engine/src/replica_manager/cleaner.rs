@@ -6,9 +6,10 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
-use sakia_config::CleanerConfig;
+use sakia_config::{BrokerConfig, CleanerConfig};
 use sakia_io::sync::notify::Notify;
 use sakia_io::{Backoff, Instant, now, timeout, wall_clock_ms, yield_to_io};
 use sakia_log::LogError;
@@ -18,8 +19,10 @@ use sakia_metrics::Gauges;
 use sakia_protocol::ids::TopicIdPartition;
 use tracing::{debug, info, warn};
 
-use super::{PARTITIONS_PER_YIELD, ReplicaManager};
-use crate::partition::Partition;
+use super::registry::PartitionRegistry;
+use super::{PARTITIONS_PER_YIELD, ReplicaListener};
+use crate::partition::log_dir::LogDirs;
+use crate::partition::{Partition, PartitionContext};
 
 /// The shortest wait between two rounds that find nothing to clean, whatever `log.cleaner.backoff.ms` is.
 const BACKOFF_MIN: Duration = Duration::from_millis(1);
@@ -29,8 +32,13 @@ const BACKOFF_MIN: Duration = Duration::from_millis(1);
 const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
 const RETRY_DELAY_MAX: Duration = Duration::from_hours(1);
 
-/// The partitions that the cleaner examines. A partition has at most one entry.
-pub(super) struct CleanerQueue {
+/// Chooses the logs of a shard that are compacted, and runs the passes.
+pub(super) struct LogCleaner {
+    context: Rc<PartitionContext>,
+    partitions: Rc<PartitionRegistry>,
+    log_dirs: Arc<LogDirs>,
+    /// The number of shards, which share the configured memory and I/O rate.
+    shard_count: usize,
     /// Each candidate with the failure of its last pass.
     candidates: RefCell<BTreeMap<TopicIdPartition, Option<Failure>>>,
     added: Notify,
@@ -47,11 +55,19 @@ struct Failure {
     dirty_bytes: u64,
 }
 
-impl CleanerQueue {
-    /// Creates the queue of one of `shards` shards.
-    pub(super) fn new(config: &CleanerConfig, shards: usize) -> Self {
-        let (key_map_bytes, bytes_per_second) = limits_per_shard(config, shards);
+impl LogCleaner {
+    pub(super) fn new(
+        context: Rc<PartitionContext>,
+        partitions: Rc<PartitionRegistry>,
+        log_dirs: Arc<LogDirs>,
+        shard_count: usize,
+    ) -> Self {
+        let (key_map_bytes, bytes_per_second) = limits_per_shard(&context.config.cleaner, shard_count);
         Self {
+            context,
+            partitions,
+            log_dirs,
+            shard_count,
             candidates: RefCell::default(),
             added: Notify::default(),
             cleaner: Cleaner::new(key_map_bytes, bytes_per_second),
@@ -67,22 +83,9 @@ impl CleanerQueue {
             self.added.notify();
         }
     }
-}
 
-/// Returns one shard's share of the key map memory and of the I/O rate.
-fn limits_per_shard(config: &CleanerConfig, shards: usize) -> (usize, f64) {
-    (config.key_map_bytes / shards, config.max_bytes_per_second / f64::from(u32::try_from(shards).unwrap_or(u32::MAX)))
-}
-
-impl ReplicaManager {
-    pub(super) fn reconfigure_cleaner(&self, config: &CleanerConfig) {
-        let (key_map_bytes, bytes_per_second) = limits_per_shard(config, self.shards.len());
-        self.cleaner.cleaner.set_limits(key_map_bytes, bytes_per_second);
-        self.cleaner.reconfigured.notify();
-    }
-
-    pub(super) async fn run_cleaner_loop(self: Rc<Self>) {
-        if !self.config.cleaner.enabled {
+    pub(super) async fn run(self: Rc<Self>) {
+        if !self.context.config.cleaner.enabled {
             return;
         }
         loop {
@@ -90,21 +93,23 @@ impl ReplicaManager {
             for key in self.find_due_logs().await {
                 has_cleaned |= self.clean(key).await;
             }
-            if self.cleaner.candidates.borrow().is_empty() {
-                self.cleaner.examined_at.set(None);
-                self.cleaner.added.wait().await;
+            if self.candidates.borrow().is_empty() {
+                self.examined_at.set(None);
+                self.added.wait().await;
             } else if !has_cleaned {
-                let backoff = self.current_config().cleaner.backoff.max(BACKOFF_MIN);
-                let _ = timeout(backoff, self.cleaner.reconfigured.wait()).await;
+                let backoff = self.context.metadata.broker_config().current().cleaner.backoff.max(BACKOFF_MIN);
+                let _ = timeout(backoff, self.reconfigured.wait()).await;
             }
         }
     }
 
     /// Examines the candidates, and returns those that are due for a pass, dirtiest first.
     async fn find_due_logs(&self) -> Vec<TopicIdPartition> {
-        self.cleaner.examined_at.set(Some(now()));
-        let keys: Vec<TopicIdPartition> = self.cleaner.candidates.borrow().keys().copied().collect();
-        let (mut due, mut dirty_percent, mut overdue) = (Vec::new(), 0, Duration::ZERO);
+        self.examined_at.set(Some(now()));
+        let keys: Vec<TopicIdPartition> = self.candidates.borrow().keys().copied().collect();
+        let mut due = Vec::new();
+        let mut dirty_percent = 0;
+        let mut overdue = Duration::ZERO;
         for keys in keys.chunks(PARTITIONS_PER_YIELD) {
             for key in keys {
                 let Some((_, cleanable)) = self.find_cleanable(*key).await else { continue };
@@ -116,21 +121,21 @@ impl ReplicaManager {
             }
             yield_to_io().await;
         }
-        self.set_cleaner_gauge(&self.metrics.cleaner.dirty_percent, dirty_percent);
-        self.set_cleaner_gauge(&self.metrics.cleaner.compaction_delay_secs, overdue.as_secs());
+        self.set_gauge(&self.context.metrics.cleaner.dirty_percent, dirty_percent);
+        self.set_gauge(&self.context.metrics.cleaner.compaction_delay_secs, overdue.as_secs());
         due.sort_unstable();
         due.into_iter().rev().map(|(_, key)| key).collect()
     }
 
     /// Returns what may be cleaned of a candidate now. Removes a candidate that has nothing left to clean.
     async fn find_cleanable(&self, key: TopicIdPartition) -> Option<(Rc<Partition>, CleanableRange)> {
-        let Some(partition) = self.partition(&key).filter(|partition| partition.log().has_dirty_segments()) else {
-            self.cleaner.candidates.borrow_mut().remove(&key);
+        let Some(partition) = self.partitions.get(&key).filter(|partition| partition.log().has_dirty_segments()) else {
+            self.candidates.borrow_mut().remove(&key);
             return None;
         };
-        let failure = self.cleaner.candidates.borrow().get(&key).copied().flatten();
+        let failure = self.candidates.borrow().get(&key).copied().flatten();
         // The bucket must have an exact copy of the log until the switch to `remote.wal.ack=replica` is complete.
-        let has_wal_epoch = self.with_image(|image| {
+        let has_wal_epoch = self.context.metadata.with_image(|image| {
             let record = image.partition(&key);
             record.is_some_and(|record| record.wal_ack == WalAck::Object || record.current_wal_epoch().is_some())
         });
@@ -138,7 +143,7 @@ impl ReplicaManager {
         let is_being_copied = self.log_dirs.moves.get(&key).is_some_and(|requested| requested.copied.is_some());
         if has_wal_epoch
             || is_being_copied
-            || self.is_shutting_down()
+            || self.context.lifecycle.is_shutting_down()
             || failure.is_some_and(|failure| now() < failure.retry_at)
         {
             return None;
@@ -147,6 +152,8 @@ impl ReplicaManager {
         let mut cleanable = found.inspect_err(|error| self.on_cleaning_failed(&partition, 0, error)).ok()??;
         // A replica that missed an abort marker would apply the producer's next commit to the aborted records.
         cleanable.retains_expired = self
+            .context
+            .metadata
             .with_image(|image| image.partition(&key).is_none_or(|record| record.isr.len() < record.replicas.len()));
         Some((partition, cleanable))
     }
@@ -156,7 +163,7 @@ impl ReplicaManager {
         let found = self.find_cleanable(key).await;
         let Some((partition, cleanable)) = found.filter(|(_, cleanable)| cleanable.is_due()) else { return false };
         let started = now();
-        let result = self.cleaner.cleaner.clean(partition.log(), &cleanable).await;
+        let result = self.cleaner.clean(partition.log(), &cleanable).await;
         // Even an abandoned pass may have changed the size of the log.
         partition.mark_changed();
         match &result {
@@ -169,20 +176,20 @@ impl ReplicaManager {
 
     fn on_cleaned(&self, partition: &Partition, stats: &CleanerStats, elapsed: Duration) {
         let &CleanerStats { first_dirty, bytes_before, bytes_after, key_map_percent } = stats;
-        self.cleaner.candidates.borrow_mut().insert(partition.key(), None);
-        let metrics = &self.metrics.cleaner;
+        self.candidates.borrow_mut().insert(partition.key(), None);
+        let metrics = &self.context.metrics.cleaner;
         metrics.passes.increment();
         metrics.removed_bytes.add(bytes_before.saturating_sub(bytes_after));
-        self.set_cleaner_gauge(&metrics.buffer_utilization_percent, key_map_percent);
-        self.set_cleaner_gauge(&metrics.recopy_percent, 100 * bytes_after / bytes_before.max(1));
-        self.set_cleaner_gauge(&metrics.clean_time_secs, elapsed.as_secs());
+        self.set_gauge(&metrics.buffer_utilization_percent, key_map_percent);
+        self.set_gauge(&metrics.recopy_percent, 100 * bytes_after / bytes_before.max(1));
+        self.set_gauge(&metrics.clean_time_secs, elapsed.as_secs());
         let (topic, partition) = (partition.topic(), partition.key().partition);
         info!(topic, %partition, %first_dirty, bytes_before, bytes_after, key_map_percent, ?elapsed, "compacted log");
     }
 
     /// Postpones the next pass. If the failure has taken the log offline, the log has already reported that.
     fn on_cleaning_failed(&self, partition: &Partition, dirty_bytes: u64, error: &LogError) {
-        let mut candidates = self.cleaner.candidates.borrow_mut();
+        let mut candidates = self.candidates.borrow_mut();
         let failure = candidates.entry(partition.key()).or_default();
         let mut backoff = failure.map_or(Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX), |failure| failure.backoff);
         let retry_in = backoff.next_delay();
@@ -197,16 +204,30 @@ impl ReplicaManager {
     }
 
     /// Publishes the gauges that change between passes.
-    pub(super) fn publish_cleaner_gauges(&self) {
-        let (metrics, candidates) = (&self.metrics.cleaner, self.cleaner.candidates.borrow());
+    pub(super) fn publish_gauges(&self) {
+        let metrics = &self.context.metrics.cleaner;
+        let candidates = self.candidates.borrow();
         let failures = || candidates.values().flatten();
-        self.set_cleaner_gauge(&metrics.uncleanable_partitions, failures().count());
-        self.set_cleaner_gauge(&metrics.uncleanable_bytes, failures().map(|failure| failure.dirty_bytes).sum::<u64>());
-        let since_examined = self.cleaner.examined_at.get().map_or(Duration::ZERO, |at| now() - at);
-        self.set_cleaner_gauge(&metrics.time_since_last_run_seconds, since_examined.as_secs());
+        self.set_gauge(&metrics.uncleanable_partitions, failures().count());
+        self.set_gauge(&metrics.uncleanable_bytes, failures().map(|failure| failure.dirty_bytes).sum::<u64>());
+        let since_examined = self.examined_at.get().map_or(Duration::ZERO, |at| now() - at);
+        self.set_gauge(&metrics.time_since_last_run_seconds, since_examined.as_secs());
     }
 
-    fn set_cleaner_gauge(&self, gauges: &Gauges, value: impl TryInto<i64>) {
-        gauges.with(&[&self.id.index().to_string()]).set(value.try_into().unwrap_or(i64::MAX));
+    fn set_gauge(&self, gauges: &Gauges, value: impl TryInto<i64>) {
+        gauges.with(&[&self.context.shard_id.index().to_string()]).set(value.try_into().unwrap_or(i64::MAX));
     }
+}
+
+impl ReplicaListener for LogCleaner {
+    fn on_broker_config_changed(self: Rc<Self>, config: &BrokerConfig) {
+        let (key_map_bytes, bytes_per_second) = limits_per_shard(&config.cleaner, self.shard_count);
+        self.cleaner.set_limits(key_map_bytes, bytes_per_second);
+        self.reconfigured.notify();
+    }
+}
+
+/// Returns one shard's share of the key map memory and of the I/O rate.
+fn limits_per_shard(config: &CleanerConfig, shards: usize) -> (usize, f64) {
+    (config.key_map_bytes / shards, config.max_bytes_per_second / f64::from(u32::try_from(shards).unwrap_or(u32::MAX)))
 }

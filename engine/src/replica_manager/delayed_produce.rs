@@ -15,8 +15,8 @@ use sakia_io::{Instant, OneshotSender, now, sleep_until};
 use sakia_metrics::{Gauge, LocalGauge};
 use sakia_protocol::api::error::ErrorCode;
 
-use super::ReplicaManager;
 use super::messages::{AppendBatch, AppendResult};
+use super::registry::PartitionRegistry;
 use crate::partition::AckListener;
 use crate::partition::messages::{Acks, PartitionError, ProduceAck};
 
@@ -164,34 +164,32 @@ impl ProducePurgatory {
             }
         }
     }
-}
 
-impl ReplicaManager {
     /// Expires produce requests, and responds to those with acks=all.
-    pub(super) async fn run_produce_purgatory(self: Rc<Self>) {
-        let (purgatory, mut completed) = (&self.produce_purgatory, Vec::new());
+    pub(super) async fn run(self: Rc<Self>, partitions: Rc<PartitionRegistry>) {
+        let mut completed = Vec::new();
         loop {
-            match purgatory.next_check.get() {
-                Some(next_check) => drop(either(purgatory.changed.wait(), sleep_until(next_check)).await),
-                None => purgatory.changed.wait().await,
+            match self.next_check.get() {
+                Some(next_check) => drop(either(self.changed.wait(), sleep_until(next_check)).await),
+                None => self.changed.wait().await,
             }
             let now = now();
-            if purgatory.next_check.get().is_some_and(|next_check| next_check <= now) {
-                purgatory.expire(now);
+            if self.next_check.get().is_some_and(|next_check| next_check <= now) {
+                self.expire(now);
             }
-            std::mem::swap(&mut completed, &mut purgatory.completed.borrow_mut());
+            std::mem::swap(&mut completed, &mut self.completed.borrow_mut());
             for mut response in completed.drain(..) {
-                response.results.iter_mut().for_each(|result| self.check_isr_after_append(result));
+                response.results.iter_mut().for_each(|result| check_isr_after_append(&partitions, result));
                 response.send();
             }
         }
     }
+}
 
-    fn check_isr_after_append(&self, result: &mut AppendResult) {
-        if let Ok(ack) = &result.outcome
-            && self.partition(&result.key).is_some_and(|partition| partition.has_too_few_replicas_for(ack))
-        {
-            result.outcome = Err(PartitionError::code(ErrorCode::NotEnoughReplicasAfterAppend));
-        }
+fn check_isr_after_append(partitions: &PartitionRegistry, result: &mut AppendResult) {
+    if let Ok(ack) = &result.outcome
+        && partitions.get(&result.key).is_some_and(|partition| partition.has_too_few_replicas_for(ack))
+    {
+        result.outcome = Err(PartitionError::code(ErrorCode::NotEnoughReplicasAfterAppend));
     }
 }

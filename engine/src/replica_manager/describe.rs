@@ -1,4 +1,4 @@
-//! Collects a shard's part of a DescribeReplicas response.
+//! Collects a shard's part of the DescribeReplicas and DescribeProducers responses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -6,11 +6,15 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use sakia_io::yield_to_io;
-use sakia_protocol::ids::{PartitionIndex, TopicId, TopicIdPartition};
+use sakia_log::producers::ProducerEntry;
+use sakia_protocol::ids::{Offset, PartitionIndex, ProducerId, TopicId, TopicIdPartition};
+use sakia_protocol::messages::describe_producers::ProducerState;
 use sakia_protocol::messages::describe_replicas::{ReplicaDescription, TopicReplicas};
 
-use super::{PARTITIONS_PER_YIELD, ReplicaManager};
+use super::PARTITIONS_PER_YIELD;
+use super::registry::PartitionRegistry;
 use crate::partition::Partition;
+use crate::placement::ShardId;
 
 /// The value of `tiered_bytes` while a leader has not loaded the metadata of its remote segments.
 const UNKNOWN_BYTES: i64 = -1;
@@ -54,54 +58,55 @@ pub(crate) fn merge_topic_replicas(sum: &mut TopicReplicas, part: TopicReplicas)
     sum.partitions.extend(part.partitions);
 }
 
-impl ReplicaManager {
-    /// Returns the totals of the selected topics and the first selected partitions, in the order of their keys.
-    pub(super) async fn describe_replicas(
-        self: Rc<Self>,
-        query: Arc<ReplicaQuery>,
-    ) -> BTreeMap<TopicId, TopicReplicas> {
-        let mut topics: BTreeMap<TopicId, TopicReplicas> = BTreeMap::new();
-        let (mut from, mut listed) = (Bound::Unbounded, 0);
-        for step in 1usize.. {
-            if step.is_multiple_of(PARTITIONS_PER_YIELD) {
-                yield_to_io().await;
-            }
-            let partitions = self.partitions.borrow();
-            let Some((key, partition)) = partitions.range((from, Bound::Unbounded)).next() else { break };
-            if !query.has_topic(&key.topic_id) {
-                let Some(next) = query.next_topic_start(key.topic_id) else { break };
-                from = Bound::Included(next);
-                continue;
-            }
-            from = Bound::Excluded(*key);
-            let replica = self.describe_replica(partition);
-            let topic = topics
-                .entry(key.topic_id)
-                .or_insert_with(|| TopicReplicas { name: partition.topic().to_owned(), ..TopicReplicas::default() });
-            merge_topic_replicas(topic, totals_of(&replica));
-            if listed < query.max_partitions && query.lists(&key.topic_id, &replica) {
-                topic.partitions.push(replica);
-                listed += 1;
-            }
+/// Returns the totals of the selected topics and the first selected partitions, in the order of their keys.
+pub(super) async fn describe_replicas(
+    registry: Rc<PartitionRegistry>,
+    shard: ShardId,
+    query: Arc<ReplicaQuery>,
+) -> BTreeMap<TopicId, TopicReplicas> {
+    let mut topics: BTreeMap<TopicId, TopicReplicas> = BTreeMap::new();
+    let mut from = Bound::Unbounded;
+    let mut listed = 0;
+    for step in 1usize.. {
+        if step.is_multiple_of(PARTITIONS_PER_YIELD) {
+            yield_to_io().await;
         }
-        topics
+        let partitions = registry.ordered();
+        let Some((key, partition)) = partitions.range((from, Bound::Unbounded)).next() else { break };
+        if !query.has_topic(&key.topic_id) {
+            let Some(next) = query.next_topic_start(key.topic_id) else { break };
+            from = Bound::Included(next);
+            continue;
+        }
+        from = Bound::Excluded(*key);
+        let replica = describe_replica(partition, shard);
+        let topic = topics
+            .entry(key.topic_id)
+            .or_insert_with(|| TopicReplicas { name: partition.topic().to_owned(), ..TopicReplicas::default() });
+        merge_topic_replicas(topic, totals_of(&replica));
+        if listed < query.max_partitions && query.lists(&key.topic_id, &replica) {
+            topic.partitions.push(replica);
+            listed += 1;
+        }
     }
+    topics
+}
 
-    fn describe_replica(&self, partition: &Partition) -> ReplicaDescription {
-        let (log, is_leader) = (partition.log(), partition.is_leader());
-        let to_wire = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
-        ReplicaDescription {
-            partition_index: partition.key().partition.get(),
-            shard: i32::try_from(self.id.index()).unwrap_or(i32::MAX),
-            is_leader,
-            log_start_offset: log.log_start_offset().get(),
-            local_log_start_offset: log.local_log_start_offset().get(),
-            high_watermark: partition.high_watermark().get(),
-            log_end_offset: log.written_offset().get(),
-            local_bytes: to_wire(log.bytes()),
-            tiered_bytes: if is_leader { partition.remote_bytes().map_or(UNKNOWN_BYTES, to_wire) } else { 0 },
-            direct_replication_reason: partition.direct_replication_reason().map(|reason| reason.id().to_owned()),
-        }
+fn describe_replica(partition: &Partition, shard: ShardId) -> ReplicaDescription {
+    let log = partition.log();
+    let is_leader = partition.is_leader();
+    let to_wire = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
+    ReplicaDescription {
+        partition_index: partition.key().partition.get(),
+        shard: i32::try_from(shard.index()).unwrap_or(i32::MAX),
+        is_leader,
+        log_start_offset: log.log_start_offset().get(),
+        local_log_start_offset: log.local_log_start_offset().get(),
+        high_watermark: partition.high_watermark().get(),
+        log_end_offset: log.written_offset().get(),
+        local_bytes: to_wire(log.bytes()),
+        tiered_bytes: if is_leader { partition.remote_bytes().map_or(UNKNOWN_BYTES, to_wire) } else { 0 },
+        direct_replication_reason: partition.direct_replication_reason().map(|reason| reason.id().to_owned()),
     }
 }
 
@@ -113,6 +118,22 @@ fn totals_of(replica: &ReplicaDescription) -> TopicReplicas {
         record_count: if replica.is_leader { (replica.high_watermark - replica.log_start_offset).max(0) } else { 0 },
         direct_replication_count: i32::from(replica.direct_replication_reason.is_some()),
         ..TopicReplicas::default()
+    }
+}
+
+/// Lists the producers of a replica. As in Kafka, the replica need not be the leader.
+pub(super) fn describe_producers(partition: &Partition) -> Vec<ProducerState> {
+    partition.log().with_producers(|producers| producers.iter().map(describe_producer).collect())
+}
+
+fn describe_producer((id, producer): (ProducerId, &ProducerEntry)) -> ProducerState {
+    ProducerState {
+        producer_id: id.get(),
+        producer_epoch: producer.epoch.get().into(),
+        last_sequence: producer.window.last().map_or(-1, |batch| batch.last_sequence),
+        last_timestamp: producer.last_timestamp_ms,
+        coordinator_epoch: producer.coordinator_epoch,
+        current_txn_start_offset: Offset::to_wire(producer.open_transaction),
     }
 }
 

@@ -27,14 +27,14 @@ impl ReplicaManager {
         let mut prefetches = PrefetchWindow::default();
         for (index, read) in reads.iter().enumerate() {
             let Some(partition) = self.partition(&read.key) else {
-                results.push(self.context.fetch_error(read, self.missing_partition_error(&read.key)).into());
+                results.push(self.context.fetch_error(read, self.logs.missing_partition_error(&read.key)).into());
                 continue;
             };
             if let Some(waiter) = &waiter {
                 partition.add_consumer_waiter(waiter, read.request_index);
             }
             if partition.is_cold_read(read) {
-                prefetches.advance_to(index, &reads, bytes_max, &self).await;
+                prefetches.advance_to(index, &reads, bytes_max, &self.partitions).await;
             }
             let limit = read.bytes_max.min(bytes_max);
             let result = self.read_for_consumer(&partition, read, &consumer, limit, at_least_one).await;
@@ -59,7 +59,7 @@ impl ReplicaManager {
         let mut results = Vec::with_capacity(reads.len());
         for read in &reads {
             let Some(partition) = self.partition(&read.key) else {
-                results.push(self.context.fetch_error(read, self.missing_partition_error(&read.key)).into());
+                results.push(self.context.fetch_error(read, self.logs.missing_partition_error(&read.key)).into());
                 continue;
             };
             let result = partition.read_for_replica(read, &replica, &waiter, &mut budget).await;

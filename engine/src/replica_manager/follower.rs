@@ -2,19 +2,17 @@
 
 use std::rc::Rc;
 
-use super::ReplicaManager;
+use super::registry::PartitionRegistry;
 use crate::partition::messages::FollowerFetchResult;
 use crate::partition::remote_reader::RemoteAuxState;
 use crate::partition::{BehindLeaderLog, Partition, Truncation};
 
-impl ReplicaManager {
-    pub(super) fn apply_fetch_results(&self, results: Vec<FollowerFetchResult>) {
-        for result in results {
-            if let Some(partition) = self.partition(&result.key)
-                && let Some(behind) = partition.on_fetch_result(result)
-            {
-                reset_follower(&partition, behind);
-            }
+pub(super) fn apply_fetch_results(partitions: &PartitionRegistry, results: Vec<FollowerFetchResult>) {
+    for result in results {
+        if let Some(partition) = partitions.get(&result.key)
+            && let Some(behind) = partition.on_fetch_result(result)
+        {
+            reset_follower(&partition, behind);
         }
     }
 }

@@ -2,17 +2,20 @@
 //!
 //! The sums per shard and per topic are updated incrementally: only partitions that have changed are read again.
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
 use std::time::Duration;
 
 use sakia_io::{Instant, now, wall_clock_ms, yield_to_io};
 use sakia_metadata::image::WAL_RECOVERY_GRACE_PERIOD;
 use sakia_protocol::ids::{Offset, PartitionIndex, TopicId, TopicIdPartition};
 
-use super::{PARTITIONS_PER_YIELD, ReplicaManager};
+use super::registry::PartitionRegistry;
+use super::{PARTITIONS_PER_YIELD, ReplicaListener};
 use crate::metrics::to_gauge_value;
-use crate::partition::Partition;
 use crate::partition::metrics::{LeaderStats, LogStats};
+use crate::partition::{Partition, PartitionContext};
 
 /// How long a coordinator may take to abort a transaction that has timed out, even if it fails over.
 const LATE_TRANSACTION_MARGIN: Duration = Duration::from_secs(30);
@@ -73,7 +76,7 @@ impl Totals {
 
 /// The sums behind a shard's gauges. Each collection has at most one entry per open partition.
 #[derive(Default)]
-pub(super) struct GaugeState {
+struct GaugeState {
     /// The partitions that may have changed since they were last published.
     stale: BTreeSet<TopicIdPartition>,
     partitions: BTreeMap<TopicIdPartition, Totals>,
@@ -112,50 +115,55 @@ impl GaugeState {
     }
 }
 
-impl ReplicaManager {
-    /// Has the next call of [`Self::publish_metrics`] read an open partition again.
-    pub(super) fn invalidate_gauges(&self, key: TopicIdPartition) {
-        self.stats.gauges.borrow_mut().stale.insert(key);
+/// Publishes the gauges of a shard's partitions, and their sums.
+pub(super) struct ShardGauges {
+    context: Rc<PartitionContext>,
+    partitions: Rc<PartitionRegistry>,
+    state: RefCell<GaugeState>,
+}
+
+impl ShardGauges {
+    pub(super) fn new(context: Rc<PartitionContext>, partitions: Rc<PartitionRegistry>) -> Self {
+        Self { context, partitions, state: RefCell::default() }
     }
 
-    /// Publishes the gauges of the partitions that have changed, and the sums. The server calls this periodically.
-    pub(crate) async fn publish_metrics(&self) {
-        let stale: Vec<TopicIdPartition> =
-            std::mem::take(&mut self.stats.gauges.borrow_mut().stale).into_iter().collect();
+    /// Has the next call of [`Self::publish_stale_partitions`] read an open partition again.
+    pub(super) fn invalidate(&self, key: TopicIdPartition) {
+        self.state.borrow_mut().stale.insert(key);
+    }
+
+    /// Returns how many partitions were leaders when they were last read.
+    pub(super) fn leader_count(&self) -> i64 {
+        self.state.borrow().shard.leaders
+    }
+
+    pub(super) async fn publish_stale_partitions(&self) {
+        let stale = Vec::from_iter(std::mem::take(&mut self.state.borrow_mut().stale));
         for keys in stale.chunks(PARTITIONS_PER_YIELD) {
             keys.chunk_by(|a, b| a.topic_id == b.topic_id).for_each(|keys| self.publish_partitions_of_topic(keys));
             yield_to_io().await;
         }
-        self.publish_role_gauges();
-        self.publish_cleaner_gauges();
-        let metrics = &self.metrics.replication;
-        let max_lag = self.stats.gauges.borrow().lags.values().copied().max().unwrap_or(0);
-        metrics.max_lag.with(&[&self.id.index().to_string()]).set(max_lag);
-        metrics.late_transactions.with(&[&self.id.index().to_string()]).set(self.count_late_transactions());
-        if self.id.index() == 0 {
-            metrics.offline_log_dirs.set(to_gauge_value(self.log_dirs.all().len() - self.log_dirs.online().count()));
-            metrics
-                .full_log_dirs
-                .set(to_gauge_value(self.log_dirs.online().filter(|dir| dir.full.is_raised()).count()));
-        }
     }
 
-    fn count_late_transactions(&self) -> i64 {
-        let (max_timeout, now, now_ms) = (self.config.transactions.max_timeout, now(), wall_clock_ms());
-        let gauges = self.stats.gauges.borrow();
-        to_gauge_value(gauges.open_transactions.values().filter(|open| open.is_late(max_timeout, now, now_ms)).count())
-    }
-
-    /// Returns the number of open partitions, and how many of them were leaders when they were last read.
-    pub(crate) fn partition_counts(&self) -> (i64, i64) {
-        (to_gauge_value(self.partitions.borrow().len()), self.stats.gauges.borrow().shard.leaders)
+    /// Publishes the largest replica lag, and the number of transactions that should have ended.
+    pub(super) fn publish_delays(&self) {
+        let metrics = &self.context.metrics.replication;
+        let shard = self.context.shard_id.index().to_string();
+        let state = self.state.borrow();
+        metrics.max_lag.with(&[&shard]).set(state.lags.values().copied().max().unwrap_or(0));
+        let max_timeout = self.context.config.transactions.max_timeout;
+        let now = now();
+        let now_ms = wall_clock_ms();
+        let late = state.open_transactions.values().filter(|open| open.is_late(max_timeout, now, now_ms));
+        metrics.late_transactions.with(&[&shard]).set(to_gauge_value(late.count()));
     }
 
     fn publish_partitions_of_topic(&self, keys: &[TopicIdPartition]) {
-        let (gauges, mut last) = (&self.metrics.replication.per_partition, None);
-        for partition in keys.iter().filter_map(|key| self.partition(key)) {
+        let gauges = &self.context.metrics.replication.per_partition;
+        let mut last = None;
+        for partition in keys.iter().filter_map(|key| self.partitions.get(key)) {
             self.update_totals(&partition);
-            if self.config.partition_metrics_enabled {
+            if self.context.config.partition_metrics_enabled {
                 let label = partition.key().partition.to_string();
                 gauges.set(partition.topic(), &label, &log_stats(&partition));
                 gauges.set_leader(partition.topic(), &label, leader_stats(&partition));
@@ -169,7 +177,7 @@ impl ReplicaManager {
 
     /// Reads a partition's contribution to the sums again.
     pub(super) fn update_totals(&self, partition: &Partition) {
-        let mut gauges = self.stats.gauges.borrow_mut();
+        let mut gauges = self.state.borrow_mut();
         gauges.set(partition.key(), Totals::of(partition), partition.lag());
         if partition.is_recovering() && !partition.log().is_offline() {
             gauges.recovering.entry(partition.key()).or_insert_with(now);
@@ -180,7 +188,9 @@ impl ReplicaManager {
             Some((producers.first_open_transaction()?, producers.oldest_open_producer()?.last_timestamp_ms))
         });
         let previous = gauges.open_transactions.remove(&partition.key());
-        if let Some((first_offset, last_timestamp_ms)) = oldest.filter(|_| partition.is_leader()) {
+        if let Some((first_offset, last_timestamp_ms)) = oldest
+            && partition.is_leader()
+        {
             let seen_at = previous.filter(|it| it.first_offset == first_offset).map_or_else(now, |it| it.seen_at);
             let open = OpenTransaction { first_offset, seen_at, last_timestamp_ms };
             gauges.open_transactions.insert(partition.key(), open);
@@ -189,11 +199,12 @@ impl ReplicaManager {
 
     /// Publishes the sums of a partition's topic, or removes their series if the shard has none of its partitions left.
     fn publish_topic(&self, partition: &Partition) {
-        if self.config.partition_metrics_enabled {
+        if self.context.config.partition_metrics_enabled {
             return;
         }
-        let (gauges, label) = (&self.metrics.replication.per_partition, format!("shard-{}", self.id.index()));
-        match self.stats.gauges.borrow().topics.get(&partition.key().topic_id) {
+        let gauges = &self.context.metrics.replication.per_partition;
+        let label = format!("shard-{}", self.context.shard_id.index());
+        match self.state.borrow().topics.get(&partition.key().topic_id) {
             Some(totals) => {
                 gauges.set_bytes(partition.topic(), &label, totals.bytes);
                 gauges.set_leader(partition.topic(), &label, totals.leader);
@@ -202,16 +213,14 @@ impl ReplicaManager {
         }
     }
 
-    /// Publishes the gauges that change with roles. This also runs after each reconciliation.
-    pub(super) fn publish_role_gauges(&self) {
-        let (partitions, metrics) = (self.partitions.borrow(), &self.metrics.replication);
-        let is_closed = |key: &TopicIdPartition| !partitions.contains_key(key);
-        let unopened = self.reconcile_queue.count_failed(is_closed)
-            + self.locations.offline().into_iter().filter(is_closed).count();
+    /// Publishes the gauges that change with roles. `unopened` counts the replicas whose logs cannot be opened.
+    pub(super) fn publish_roles(&self, unopened: usize) {
+        let metrics = &self.context.metrics.replication;
         let is_overdue = |since: &&Instant| now() - **since >= WAL_RECOVERY_GRACE_PERIOD;
-        let recovering = self.stats.gauges.borrow().recovering.values().filter(is_overdue).count();
-        let (shard, totals) = (self.id.index().to_string(), self.stats.gauges.borrow().shard);
-        metrics.partitions.with(&[&shard]).set(to_gauge_value(partitions.len()));
+        let recovering = self.state.borrow().recovering.values().filter(is_overdue).count();
+        let shard = self.context.shard_id.index().to_string();
+        let totals = self.state.borrow().shard;
+        metrics.partitions.with(&[&shard]).set(to_gauge_value(self.partitions.ordered().len()));
         metrics.leaders.with(&[&shard]).set(totals.leaders);
         metrics.under_replicated.with(&[&shard]).set(totals.leader.under_replicated);
         metrics.reassigning.with(&[&shard]).set(totals.reassigning);
@@ -219,11 +228,17 @@ impl ReplicaManager {
         metrics.at_min_isr.with(&[&shard]).set(totals.leader.at_min_isr);
         metrics.offline.with(&[&shard]).set(totals.offline + to_gauge_value(unopened + recovering));
     }
+}
 
-    /// Removes the series of a removed partition, and those of its topic if it was the last one on this shard.
-    pub(super) fn remove_gauges(&self, partition: &Partition) {
-        self.stats.gauges.borrow_mut().remove(partition.key());
-        self.metrics.replication.per_partition.remove(partition.topic(), &partition.key().partition.to_string());
+impl ReplicaListener for ShardGauges {
+    /// Removes the series of the partition, and those of its topic if it was the last one on this shard.
+    fn on_partition_removed(self: Rc<Self>, partition: &Rc<Partition>) {
+        self.state.borrow_mut().remove(partition.key());
+        self.context
+            .metrics
+            .replication
+            .per_partition
+            .remove(partition.topic(), &partition.key().partition.to_string());
         self.publish_topic(partition);
     }
 }

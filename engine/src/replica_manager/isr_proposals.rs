@@ -6,35 +6,41 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use sakia_io::{TaskPriority, oneshot, spawn};
+use sakia_io::{Sender, TaskPriority, oneshot, spawn};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::TopicIdPartition;
 use sakia_replication::IsrProposal;
 
-use super::ReplicaManager;
+use super::registry::PartitionRegistry;
 use crate::cluster::messages::ControlMessage;
-use crate::partition::ProposalOutcome;
+use crate::partition::{PartitionContext, ProposalOutcome};
 
-impl ReplicaManager {
-    /// Sends all queued proposals as one batch, without waiting for the response to the previous batch.
-    pub(super) async fn run_isr_proposal_loop(self: Rc<Self>) {
-        loop {
-            let proposals = self.context.isr_proposals.drain().await;
-            spawn(TaskPriority::Foreground, self.clone().alter_partitions(proposals)).detach();
-        }
+/// Sends all queued proposals as one batch, without waiting for the response to the previous batch.
+pub(super) async fn run_send_loop(
+    context: Rc<PartitionContext>,
+    partitions: Rc<PartitionRegistry>,
+    control: Sender<ControlMessage>,
+) {
+    loop {
+        let proposals = context.isr_proposals.drain().await;
+        spawn(TaskPriority::Foreground, alter_partitions(proposals, partitions.clone(), control.clone())).detach();
     }
+}
 
-    async fn alter_partitions(self: Rc<Self>, proposals: Vec<(TopicIdPartition, IsrProposal)>) {
-        let (reply, response) = oneshot();
-        let message = ControlMessage::AlterPartition { proposals: proposals.clone(), reply };
-        let codes: BTreeMap<TopicIdPartition, ErrorCode> = match self.control.send(message).await {
-            Ok(()) => response.await.unwrap_or_default().into_iter().collect(),
-            Err(_) => BTreeMap::new(),
-        };
-        for (key, proposal) in proposals {
-            if let Some(partition) = self.partition(&key) {
-                partition.on_proposal_outcome(&proposal, outcome(codes.get(&key).copied()));
-            }
+async fn alter_partitions(
+    proposals: Vec<(TopicIdPartition, IsrProposal)>,
+    partitions: Rc<PartitionRegistry>,
+    control: Sender<ControlMessage>,
+) {
+    let (reply, response) = oneshot();
+    let message = ControlMessage::AlterPartition { proposals: proposals.clone(), reply };
+    let codes: BTreeMap<TopicIdPartition, ErrorCode> = match control.send(message).await {
+        Ok(()) => response.await.unwrap_or_default().into_iter().collect(),
+        Err(_) => BTreeMap::new(),
+    };
+    for (key, proposal) in proposals {
+        if let Some(partition) = partitions.get(&key) {
+            partition.on_proposal_outcome(&proposal, outcome(codes.get(&key).copied()));
         }
     }
 }

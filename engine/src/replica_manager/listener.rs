@@ -1,4 +1,4 @@
-//! Notifications from the replica manager to the services above it.
+//! Notifications from the replica manager to its own parts and to the services above it.
 
 use std::cell::RefCell;
 use std::rc::{Rc, Weak};
@@ -60,13 +60,13 @@ pub trait ReplicaListener {
     fn on_brokers_changed(self: Rc<Self>) {}
 }
 
-/// The listeners of a shard. They are held weakly, because each of them holds the replica manager.
+/// The listeners of a shard. They are held weakly, because they hold the registry that holds them.
 #[derive(Default)]
 pub(super) struct Listeners(RefCell<Vec<Weak<dyn ReplicaListener>>>);
 
 impl Listeners {
-    pub(super) fn add(&self, listener: Weak<dyn ReplicaListener>) {
-        self.0.borrow_mut().push(listener);
+    pub(super) fn add<L: ReplicaListener + 'static>(&self, listener: &Rc<L>) {
+        self.0.borrow_mut().push(Rc::<L>::downgrade(listener));
     }
 
     /// Returns whether `holds` is true of every listener.

@@ -14,8 +14,11 @@ use sakia_log::LogError;
 use sakia_protocol::ids::TopicIdPartition;
 use sakia_replication::limits::REFERENCE_READ_MAX;
 
-use super::ReplicaManager;
-use crate::partition::{Partition, VisitReason};
+use super::cleaner::LogCleaner;
+use super::gauges::ShardGauges;
+use super::registry::PartitionRegistry;
+use crate::partition::log_dir::LogDirHandle;
+use crate::partition::{Partition, PartitionContext, VisitReason};
 
 /// The number of partitions that a background task visits before it yields to the shard's requests.
 pub(crate) const PARTITIONS_PER_YIELD: usize = 128;
@@ -30,14 +33,23 @@ const WAL_INDEX_EXPIRY_INTERVAL_MIN: Duration = Duration::from_millis(100);
 /// How long retention waits for a checkpoint on a full disk, where it may need the space that retention frees.
 const FULL_DISK_CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(5);
 
-impl ReplicaManager {
+/// Visits partitions when they are due, applies retention, and passes on what it finds to the cleaner and the gauges.
+pub(super) struct Maintenance {
+    pub(super) context: Rc<PartitionContext>,
+    pub(super) partitions: Rc<PartitionRegistry>,
+    pub(super) log_dirs: Vec<Rc<LogDirHandle>>,
+    pub(super) cleaner: Rc<LogCleaner>,
+    pub(super) gauges: Rc<ShardGauges>,
+}
+
+impl Maintenance {
     /// Spawns the maintenance tasks, which run for as long as the shard does.
-    pub(super) fn start_maintenance(self: &Rc<Self>) {
+    pub(super) fn start(self: Rc<Self>) {
         spawn(TaskPriority::Background, self.clone().run_maintenance_loop()).detach();
         spawn(TaskPriority::Background, self.clone().run_sweep_loop()).detach();
         spawn(TaskPriority::Background, self.clone().run_wal_index_expiry_loop()).detach();
         spawn(TaskPriority::Background, self.clone().run_retention_loop()).detach();
-        spawn(TaskPriority::Background, self.clone().run_cleaner_loop()).detach();
+        spawn(TaskPriority::Background, self.cleaner.clone().run()).detach();
     }
 
     async fn run_maintenance_loop(self: Rc<Self>) {
@@ -52,7 +64,7 @@ impl ReplicaManager {
     async fn run_sweep_loop(self: Rc<Self>) {
         loop {
             sleep(SWEEP_INTERVAL).await;
-            for keys in self.open_keys().chunks(PARTITIONS_PER_YIELD) {
+            for keys in self.partitions.keys().chunks(PARTITIONS_PER_YIELD) {
                 self.visit(keys.iter().map(|key| (*key, VisitReason::Sweep)));
                 yield_to_io().await;
             }
@@ -60,19 +72,19 @@ impl ReplicaManager {
     }
 
     fn visit(&self, due: impl ExactSizeIterator<Item = (TopicIdPartition, VisitReason)>) {
-        self.metrics.replication.maintenance_visits.add(u64::try_from(due.len()).unwrap_or(u64::MAX));
+        self.context.metrics.replication.maintenance_visits.add(u64::try_from(due.len()).unwrap_or(u64::MAX));
         for (key, reason) in due {
-            if let Some(partition) = self.partition(&key) {
+            if let Some(partition) = self.partitions.get(&key) {
                 partition.run_maintenance(reason);
                 self.cleaner.offer(&partition);
-                self.invalidate_gauges(key);
+                self.gauges.invalidate(key);
             }
         }
     }
 
     /// Removes slices from the WAL index early enough that a follower can still read their objects.
     async fn run_wal_index_expiry_loop(self: Rc<Self>) {
-        let retention = self.config.wal.retention;
+        let retention = self.context.config.wal.retention;
         let time_to_read = REFERENCE_READ_MAX.min(retention / 2);
         let max_age = retention - time_to_read;
         loop {
@@ -85,12 +97,13 @@ impl ReplicaManager {
 
     async fn run_retention_loop(self: Rc<Self>) {
         loop {
-            sleep(self.config.retention_check_interval).await;
-            for keys in self.open_keys().chunks(PARTITIONS_PER_YIELD) {
+            sleep(self.context.config.retention_check_interval).await;
+            for keys in self.partitions.keys().chunks(PARTITIONS_PER_YIELD) {
                 self.expire_uncopied_segments(keys).await;
                 // Each partition is looked up in its turn, because it may have been removed in the meantime.
-                for partition in keys.iter().filter_map(|key| self.partition(key)) {
-                    let expiration = self.current_config().transactions.producer_id_expiration;
+                for partition in keys.iter().filter_map(|key| self.partitions.get(key)) {
+                    let expiration =
+                        self.context.metadata.broker_config().current().transactions.producer_id_expiration;
                     partition.log().expire_producers(wall_clock_ms(), expiration);
                     if let Err(error) = apply_retention(&partition).await {
                         partition.log_dir().report_error(partition.key(), &error);
@@ -98,14 +111,14 @@ impl ReplicaManager {
                 }
                 yield_to_io().await;
             }
-            self.listeners.notify(|listener| listener.on_retention_applied());
+            self.partitions.listeners.notify(|listener| listener.on_retention_applied());
         }
     }
 
     /// Advances and checkpoints the log start offsets of the tiered partitions that no longer copy their segments.
     async fn expire_uncopied_segments(&self, keys: &[TopicIdPartition]) {
         let mut log_dirs = BTreeSet::new();
-        for partition in keys.iter().filter_map(|key| self.partition(key)) {
+        for partition in keys.iter().filter_map(|key| self.partitions.get(key)) {
             match partition.log().expire_uncopied_segments(wall_clock_ms(), partition.high_watermark()).await {
                 Ok(false) => {}
                 Ok(true) => {
@@ -115,9 +128,9 @@ impl ReplicaManager {
                 Err(error) => partition.log_dir().report_error(partition.key(), &error),
             }
         }
-        // Unlike `write_checkpoints`, this continues after a directory has failed, and stops waiting for a full one.
+        // This continues after a directory has failed, and stops waiting for a full one.
         for index in log_dirs {
-            let log_dir = &self.log_dir_handles[index];
+            let log_dir = &self.log_dirs[index];
             let mut checkpoint = pin!(log_dir.write_checkpoint());
             while timeout(FULL_DISK_CHECKPOINT_TIMEOUT, &mut checkpoint).await.is_err() {
                 if log_dir.state().full.is_raised() {

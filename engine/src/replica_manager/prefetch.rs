@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 
 use sakia_io::Task;
 
-use super::ReplicaManager;
+use super::registry::PartitionRegistry;
 use crate::partition::messages::PartitionRead;
 
 /// The maximum number of partitions that one fetch has prefetched and not yet read.
@@ -38,7 +38,7 @@ impl PrefetchWindow {
         current: usize,
         reads: &[PartitionRead],
         bytes_left: usize,
-        replicas: &ReplicaManager,
+        partitions: &PartitionRegistry,
     ) {
         self.started.retain(|prefetch| prefetch.index >= current);
         self.next = self.next.max(current);
@@ -47,7 +47,7 @@ impl PrefetchWindow {
             && self.started.len() < PREFETCHED_PARTITIONS_MAX
             && let Some(read) = reads.get(self.next)
         {
-            if let Some(partition) = replicas.partition(&read.key).filter(|partition| partition.is_cold_read(read)) {
+            if let Some(partition) = partitions.get(&read.key).filter(|partition| partition.is_cold_read(read)) {
                 let bytes_max = read.bytes_max.min(unreserved);
                 unreserved -= bytes_max;
                 let opening = partition.prefetch(read, bytes_max);

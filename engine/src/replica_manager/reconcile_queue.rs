@@ -10,6 +10,8 @@ use sakia_io::sync::notify::Notify;
 use sakia_io::{Backoff, OneshotSender};
 use sakia_protocol::ids::TopicIdPartition;
 
+use super::target_role::TargetRole;
+
 /// The maximum number of partitions per shard that are reconciled at once. Opening a log mostly waits for the disk.
 const CONCURRENCY_MAX: usize = 8;
 
@@ -40,16 +42,21 @@ pub(super) struct ReconcileQueue {
 }
 
 impl ReconcileQueue {
-    /// Queues a removal, which replaces a queued role change.
-    pub(super) fn push_removal(&self, key: TopicIdPartition) {
-        self.role_changes.borrow_mut().remove(&key);
-        self.removals.borrow_mut().insert(key);
+    /// Queues a removal or a role change, each of which replaces the other. This does not wake the reconcile loop.
+    pub(super) fn push(&self, key: TopicIdPartition, target: &TargetRole) {
+        if target.is_assigned() {
+            self.removals.borrow_mut().remove(&key);
+            self.role_changes.borrow_mut().insert(key);
+        } else {
+            self.role_changes.borrow_mut().remove(&key);
+            self.removals.borrow_mut().insert(key);
+        }
     }
 
-    /// Queues a role change, which replaces a queued removal.
-    pub(super) fn push_role_change(&self, key: TopicIdPartition) {
-        self.removals.borrow_mut().remove(&key);
-        self.role_changes.borrow_mut().insert(key);
+    /// Queues a partition, and wakes the reconcile loop.
+    pub(super) fn request(&self, key: TopicIdPartition, target: &TargetRole) {
+        self.push(key, target);
+        self.wake();
     }
 
     /// Wakes the reconcile loop.

@@ -1,4 +1,4 @@
-//! Takes the replicas of a failed log directory offline, and reports offline and lost replicas to the controller.
+//! Reports offline and lost replicas to the controller.
 //!
 //! A failure is reported until the metadata shows it. Until then the shard reports no metadata as applied, so a broker
 //! that has just registered stays fenced and cannot be elected for a replica that it does not have (R3, R6).
@@ -10,55 +10,41 @@ use std::time::Duration;
 
 use sakia_controller::command::{FailedReplica, ReplicaFailure};
 use sakia_io::sync::notify::Notify;
-use sakia_io::{oneshot, sleep};
-use sakia_protocol::api::error::ErrorCode;
+use sakia_io::{Sender, oneshot, sleep};
+
 use sakia_protocol::ids::TopicIdPartition;
 use tracing::warn;
 
-use super::ReplicaManager;
+use super::log_locations::LogLocations;
 use crate::cluster::messages::ControlMessage;
+use crate::partition::PartitionContext;
 
 /// How long the shard waits for its reports to appear in the metadata before it repeats them.
 const REPORT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// The failures that the metadata does not show yet, with at most one per replica.
-#[derive(Default)]
-pub(super) struct UnreportedFailures {
-    replicas: RefCell<BTreeMap<TopicIdPartition, ReplicaFailure>>,
+/// Repeats the failures of a shard's replicas to the controller until it has recorded them.
+pub(super) struct FailureReporter {
+    context: Rc<PartitionContext>,
+    locations: Rc<LogLocations>,
+    /// The failures that the metadata does not show yet, with at most one per replica.
+    unreported: RefCell<BTreeMap<TopicIdPartition, ReplicaFailure>>,
     added: Notify,
 }
 
-impl UnreportedFailures {
-    pub(super) fn is_empty(&self) -> bool {
-        self.replicas.borrow().is_empty()
-    }
-}
-
-impl ReplicaManager {
-    /// Stops the replicas of a directory that has just failed, and queues them to be closed and reported.
-    pub(super) fn on_log_dir_failed(&self) {
-        for key in self.locations.offline() {
-            if let Some(partition) = self.partition(&key) {
-                partition.log().take_offline();
-                partition.go_offline();
-            }
-            self.request_reconcile(key);
-        }
+impl FailureReporter {
+    pub(super) fn new(context: Rc<PartitionContext>, locations: Rc<LogLocations>) -> Self {
+        Self { context, locations, unreported: RefCell::default(), added: Notify::default() }
     }
 
-    /// Returns the error for a request to a partition that is not open on this shard.
-    pub(crate) fn missing_partition_error(&self, key: &TopicIdPartition) -> ErrorCode {
-        match self.locations.failure(key) {
-            Some(ReplicaFailure::Offline) => ErrorCode::KafkaStorageError,
-            Some(ReplicaFailure::Lost) | None => ErrorCode::NotLeaderOrFollower,
-        }
+    pub(super) fn has_unreported(&self) -> bool {
+        !self.unreported.borrow().is_empty()
     }
 
     /// Returns whether a replica's log must not be opened, and keeps its failure queued until the metadata shows it.
-    pub(super) fn check_replica_failure(&self, key: TopicIdPartition) -> bool {
+    pub(super) fn check(&self, key: TopicIdPartition) -> bool {
         let Some(failure) = self.locations.failure(&key) else { return false };
-        let node_id = self.config.node_id;
-        let is_unreported = self.with_image(|image| {
+        let node_id = self.context.config.node_id;
+        let is_unreported = self.context.metadata.with_image(|image| {
             // The controller relies neither on a read replica nor on a replica that it has removed.
             let record = image.partition(&key).filter(|record| record.replicas.contains(&node_id));
             record.is_some_and(|record| match failure {
@@ -67,22 +53,24 @@ impl ReplicaManager {
                 ReplicaFailure::Lost => !record.wiped_replicas.contains(&node_id) && record.leader != Some(node_id),
             })
         });
-        let mut unreported = self.unreported_failures.replicas.borrow_mut();
+        let mut unreported = self.unreported.borrow_mut();
         if is_unreported {
             if unreported.insert(key, failure).is_none() && failure == ReplicaFailure::Lost {
-                let topic = self.with_image(|image| image.topic(&key.topic_id).map(|topic| topic.name.to_string()));
+                let topic = self.context.metadata.topic_name(&key.topic_id);
                 warn!(
                     topic, partition = %key,
                     "found no log for an assigned replica; check that its volume is mounted"
                 );
             }
-            self.unreported_failures.added.notify();
+            self.added.notify();
             return true;
         }
         unreported.remove(&key);
         // While the partition waits for the log, the controller expects a new report after each registration.
-        let is_leaderless =
-            self.with_image(|image| image.partition(&key).is_some_and(|record| record.leader.is_none()));
+        let is_leaderless = self
+            .context
+            .metadata
+            .with_image(|image| image.partition(&key).is_some_and(|record| record.leader.is_none()));
         if failure == ReplicaFailure::Lost && !is_leaderless {
             self.locations.remove(&key);
         }
@@ -90,19 +78,19 @@ impl ReplicaManager {
     }
 
     /// Sends the unreported failures to the controller, with one report in flight.
-    pub(super) async fn run_failure_report_loop(self: Rc<Self>) {
+    pub(super) async fn run(self: Rc<Self>, control: Sender<ControlMessage>) {
         let mut renewed_epoch = None;
         loop {
-            while self.unreported_failures.is_empty() {
-                self.unreported_failures.added.wait().await;
+            while !self.has_unreported() {
+                self.added.wait().await;
             }
-            if let Some(broker_epoch) = self.metadata().broker_epoch() {
+            if let Some(broker_epoch) = self.context.metadata.broker_epoch() {
                 let (replicas, has_open_wal_epoch) = self.failure_report();
                 if has_open_wal_epoch && renewed_epoch.replace(broker_epoch) != Some(broker_epoch) {
-                    let _ = self.control.send(ControlMessage::AbandonWalEpoch { broker_epoch }).await;
+                    let _ = control.send(ControlMessage::AbandonWalEpoch { broker_epoch }).await;
                 }
                 let (reply, response) = oneshot();
-                if self.control.send(ControlMessage::FailReplicas { broker_epoch, replicas, reply }).await.is_ok() {
+                if control.send(ControlMessage::FailReplicas { broker_epoch, replicas, reply }).await.is_ok() {
                     response.await;
                 }
             }
@@ -113,11 +101,12 @@ impl ReplicaManager {
     /// Returns the failures that the controller can accept, and whether others were left out because this broker leads
     /// them in an open WAL epoch. Such a leadership ends only with the broker epoch (R15).
     fn failure_report(&self) -> (Vec<FailedReplica>, bool) {
-        let (mut replicas, mut has_open_wal_epoch) = (Vec::new(), false);
-        self.with_image(|image| {
-            for (&key, &failure) in self.unreported_failures.replicas.borrow().iter() {
+        let mut replicas = Vec::new();
+        let mut has_open_wal_epoch = false;
+        self.context.metadata.with_image(|image| {
+            for (&key, &failure) in self.unreported.borrow().iter() {
                 let Some(record) = image.partition(&key) else { continue };
-                if record.leader == Some(self.config.node_id) && record.unsealed_wal_epoch().is_some() {
+                if record.leader == Some(self.context.config.node_id) && record.unsealed_wal_epoch().is_some() {
                     has_open_wal_epoch = true;
                 } else {
                     replicas.push(FailedReplica { key, partition_epoch: record.partition_epoch, failure });

@@ -215,7 +215,7 @@ impl Shard {
                 self.publish_costs(&mut costs);
                 metrics.set_request_memory_used(self.request_memory.used_bytes());
                 metrics.set_state(match self.replicas.metadata().unfenced_broker_epoch() {
-                    _ if self.replicas.is_shutting_down() => ReportedState::ShuttingDown,
+                    _ if self.replicas.context().lifecycle.is_shutting_down() => ReportedState::ShuttingDown,
                     Some(_) => ReportedState::Running,
                     None => ReportedState::Starting,
                 });

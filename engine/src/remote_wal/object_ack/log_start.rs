@@ -61,7 +61,7 @@ pub(in crate::remote_wal) fn expire_epochs(wal: Rc<RemoteWal>) {
     spawn(TaskPriority::Background, async move {
         let mut partitions = wal.replicas.partitions();
         partitions.retain(|partition| can_expire_epoch(&wal, partition));
-        if !partitions.is_empty() && wal.replicas.write_checkpoints(&partitions).await {
+        if !partitions.is_empty() && wal.replicas.logs.write_checkpoints(&partitions).await {
             // A failed broker leaves many WAL epochs behind. Concurrent requests share one metadata log entry.
             let spawn_commit = |partition| spawn(TaskPriority::Background, commit(wal.clone(), partition));
             for task in partitions.into_iter().map(spawn_commit).collect::<Vec<_>>() {
