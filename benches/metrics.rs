@@ -31,7 +31,8 @@ fn add_to_counter(bencher: Bencher) {
 #[divan::bench]
 fn record_in_histogram(bencher: Bencher) {
     let registry = Registry::new();
-    let latency = registry.histograms(Description::new("bench_seconds", "Time.").unit(Unit::Millionth), LATENCY_MICROS);
+    let latency =
+        registry.histograms(Description::new("bench_seconds", "Time.").unit(Unit::Millionth).buckets(LATENCY_MICROS));
     let histogram = latency.with(&[]);
     let mut micros = 1;
     bencher.bench_local(|| {

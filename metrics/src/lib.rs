@@ -1,9 +1,9 @@
 //! A metrics registry with Prometheus and OpenMetrics text exposition.
 //!
 //! A [`Registry`] contains metric families. A family has a name, a help text, a type and label names, and contains one
-//! series per combination of label values. Instrumented code looks up a handle to a series ([`Counter`], [`Gauge`] or
-//! [`Histogram`]) and keeps it. A [`Scrape`] renders all families incrementally, and [`samples`]
-//! parses the result.
+//! series per combination of label values. Each module declares its families with [`declare_metrics!`], and keeps
+//! handles to their series ([`Counter`], [`Gauge`] or [`Histogram`]). A [`Scrape`] renders all families incrementally,
+//! and [`samples`] parses the result.
 //!
 //! - Recording never fails and costs one atomic addition, or two for a histogram. It takes no lock, except that a
 //!   [precise](Description::precise) histogram has its own lock, which a scrape holds while copying it.
@@ -15,6 +15,7 @@
 //! - Each family has a series limit. Updates for further label values go to one overflow series whose labels are all
 //!   [`OTHER`], so sums over the family remain exact.
 
+mod declare;
 mod gauge_guard;
 mod label;
 mod local;
@@ -26,11 +27,12 @@ mod text;
 mod totals;
 mod window;
 
+pub use declare::{Declaration, Series, Summary};
 pub use gauge_guard::GaugeGuard;
 pub use label::{LABEL_BYTES_MAX, NONE, OTHER, label_value};
 pub use local::{LocalCounter, LocalGauge, LocalHistogram};
 pub use parse::{Sample, samples};
-pub use registry::{Aggregation, Counters, Description, FamilyInfo, Gauges, Histograms, Registry, SERIES_MAX};
+pub use registry::{Aggregation, Counters, Description, FamilyInfo, Gauges, Histograms, Registry, SERIES_MAX, metric};
 pub use series::{Counter, Gauge, Histogram, LATENCY_MICROS, STORE_MICROS, Unit};
 pub use summary::WINDOW_TICKS;
 pub use text::{Format, Scrape};

@@ -52,8 +52,16 @@ pub struct Description {
     pub(crate) unit: Unit,
     pub(crate) aggregation: Option<Aggregation>,
     pub(crate) is_precise: bool,
+    pub(crate) bounds: &'static [u64],
+    is_quantiles_only: bool,
+    summary_of: Option<&'static str>,
     series_max: usize,
     kafka: Option<&'static str>,
+}
+
+/// Begins the description of a field in [`declare_metrics!`](crate::declare_metrics), which adds the help text.
+pub const fn metric(name: &'static str) -> Description {
+    Description::new(name, "")
 }
 
 impl Description {
@@ -67,9 +75,17 @@ impl Description {
             unit: Unit::One,
             aggregation: None,
             is_precise: false,
+            bounds: &[],
+            is_quantiles_only: false,
+            summary_of: None,
             series_max: SERIES_MAX,
             kafka: None,
         }
+    }
+
+    pub(crate) const fn help(mut self, help: &'static str) -> Self {
+        self.help = help;
+        self
     }
 
     /// Sets the label names. Label values must later be passed in the same order.
@@ -90,6 +106,28 @@ impl Description {
     #[must_use]
     pub const fn aggregation(mut self, aggregation: Aggregation) -> Self {
         self.aggregation = Some(aggregation);
+        self
+    }
+
+    /// Sets the upper bounds of the buckets of a histogram family, in the recorded unit and in ascending order.
+    #[must_use]
+    pub const fn buckets(mut self, bounds: &'static [u64]) -> Self {
+        self.bounds = bounds;
+        self
+    }
+
+    /// Like [`Self::buckets`], but the family is exported as a summary of sliding-window quantiles, without buckets.
+    #[must_use]
+    pub const fn quantiles(mut self, bounds: &'static [u64]) -> Self {
+        self.is_quantiles_only = true;
+        self.buckets(bounds)
+    }
+
+    /// Exports the sliding-window quantiles of the histogram family called `histograms`, which must be registered
+    /// first. The summary has the labels of that family.
+    #[must_use]
+    pub const fn summary_of(mut self, histograms: &'static str) -> Self {
+        self.summary_of = Some(histograms);
         self
     }
 
@@ -146,7 +184,6 @@ fn key(values: &[&str]) -> LabelValues {
 /// The series of one metric family, keyed by label values.
 pub(crate) struct Family<S> {
     pub(crate) description: Description,
-    pub(crate) bounds: &'static [u64],
     series: Mutex<BTreeMap<LabelValues, S>>,
     /// The number of counters and histograms that were removed or retired. It changes only while `series` is locked.
     pub(crate) removals: AtomicU64,
@@ -155,9 +192,9 @@ pub(crate) struct Family<S> {
 }
 
 impl<S: Clone> Family<S> {
-    fn new(description: Description, bounds: &'static [u64]) -> Arc<Self> {
+    fn new(description: Description) -> Arc<Self> {
         let (removals, removed_total) = (AtomicU64::new(0), AtomicU64::new(0));
-        Arc::new(Self { description, bounds, series: Mutex::new(BTreeMap::new()), removals, removed_total })
+        Arc::new(Self { description, series: Mutex::new(BTreeMap::new()), removals, removed_total })
     }
 
     /// Returns the series for `values`, creating it if necessary. At the series limit, returns the overflow series
@@ -311,7 +348,7 @@ impl Histograms {
     }
 
     fn empty(&self) -> Histogram {
-        Histogram::new(self.0.bounds, self.0.description.is_precise.then(SlidingWindow::new))
+        Histogram::new(self.0.description.bounds, self.0.description.is_precise.then(SlidingWindow::new))
     }
 
     /// Removes the series for `values` and merges it into the [`OTHER`] series, like [`Counters::retire`].
@@ -385,7 +422,7 @@ impl Registry {
     /// Registers a counter family. Panics unless its name ends in `_total`.
     pub fn counters(&self, description: Description) -> Counters {
         assert!(description.name.ends_with("_total"), "{}: counter names must end in _total", description.name);
-        match self.register(&description, || AnyFamily::Counters(Counters(Family::new(description, &[])))) {
+        match self.register(&description, || AnyFamily::Counters(Counters(Family::new(description)))) {
             AnyFamily::Counters(family) if family.0.description == description => family,
             _ => panic!("{} is already registered with a different definition", description.name),
         }
@@ -393,18 +430,27 @@ impl Registry {
 
     /// Registers a gauge family, or returns the existing one with the same description.
     pub fn gauges(&self, description: Description) -> Gauges {
-        match self.register(&description, || AnyFamily::Gauges(Gauges(Family::new(description, &[])))) {
+        match self.register(&description, || AnyFamily::Gauges(Gauges(Family::new(description)))) {
             AnyFamily::Gauges(family) if family.0.description == description => family,
             _ => panic!("{} is already registered with a different definition", description.name),
         }
     }
 
-    /// Registers a histogram family. `bounds` are the upper bounds of the buckets in the recorded unit, in ascending
-    /// order.
-    pub fn histograms(&self, description: Description, bounds: &'static [u64]) -> Histograms {
-        assert!(bounds.is_sorted_by(|a, b| a < b), "{}: bucket bounds must be strictly ascending", description.name);
-        match self.register(&description, || AnyFamily::Histograms(Histograms(Family::new(description, bounds)))) {
-            AnyFamily::Histograms(family) if family.0.description == description && family.0.bounds == bounds => family,
+    /// Registers a histogram family, or returns the existing one with the same description.
+    pub fn histograms(&self, description: Description) -> Histograms {
+        let is_ascending = description.bounds.is_sorted_by(|a, b| a < b);
+        assert!(is_ascending, "{}: bucket bounds must be strictly ascending", description.name);
+        let new = || {
+            let family = Histograms(Family::new(description));
+            if description.is_quantiles_only {
+                AnyFamily::Summaries(Arc::new(Summaries::new(description, &family)))
+            } else {
+                AnyFamily::Histograms(family)
+            }
+        };
+        match self.register(&description, new) {
+            AnyFamily::Histograms(family) if family.0.description == description => family,
+            AnyFamily::Summaries(family) if family.description == description => family.histograms.clone(),
             _ => panic!("{} is already registered with a different definition", description.name),
         }
     }
@@ -415,30 +461,19 @@ impl Registry {
         self.0.scrape_callbacks.lock().unwrap_or_else(PoisonError::into_inner).push(Box::new(callback));
     }
 
-    /// Registers a summary that exports sliding-window quantiles of the histograms in `of`. [`Registry::tick`] must be
-    /// called every 30 seconds to advance the window.
-    pub fn summaries(&self, description: Description, of: &Histograms) {
+    /// Registers a [summary of a histogram family](Description::summary_of).
+    pub fn summaries(&self, description: Description) {
+        let Some(AnyFamily::Histograms(of)) = description.summary_of.and_then(|name| self.family(name)) else {
+            panic!("{} must be the summary of a registered histogram family", description.name);
+        };
         let description = description.labels(of.0.description.labels);
-        match self.register(&description, || AnyFamily::Summaries(Arc::new(Summaries::new(description, of)))) {
+        match self.register(&description, || AnyFamily::Summaries(Arc::new(Summaries::new(description, &of)))) {
             AnyFamily::Summaries(family) if family.description == description => {}
             _ => panic!("{} is already registered with a different definition", description.name),
         }
     }
 
-    /// Registers a histogram family that is exported only as a summary, without buckets.
-    pub fn quantiles(&self, description: Description, bounds: &'static [u64]) -> Histograms {
-        let of = Histograms(Family::new(description, bounds));
-        match self.register(&description, || AnyFamily::Summaries(Arc::new(Summaries::new(description, &of)))) {
-            AnyFamily::Summaries(family)
-                if family.description == description && family.histograms.0.bounds == bounds =>
-            {
-                family.histograms.clone()
-            }
-            _ => panic!("{} is already registered with a different definition", description.name),
-        }
-    }
-
-    /// Advances the sliding window of every summary.
+    /// Advances the sliding window of every summary. It must be called every 30 seconds.
     pub fn tick(&self) {
         for family in self.families() {
             if let AnyFamily::Summaries(summaries) = family {
@@ -570,7 +605,8 @@ mod tests {
 
     #[test]
     fn retired_histogram_keeps_its_counts() {
-        let family = Registry::new().histograms(Description::new("wait", "Wait.").labels(&["client_id"]), &[1, 2]);
+        let family =
+            Registry::new().histograms(Description::new("wait", "Wait.").labels(&["client_id"]).buckets(&[1, 2]));
         let a = family.with(&["a"]);
         a.record(2);
         family.retire(&["a"], a).expect("the only handle");

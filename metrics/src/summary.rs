@@ -108,8 +108,8 @@ impl Summaries {
                 None => now.cumulative.clone(),
             };
             let is_idle = recent.last() == Some(&0);
-            let quantiles =
-                (!is_idle).then(|| QUANTILES.map(|(_, level)| quantile(&recent, self.histograms.0.bounds, level)));
+            let quantiles = (!is_idle)
+                .then(|| QUANTILES.map(|(_, level)| quantile(&recent, self.histograms.0.description.bounds, level)));
             (values, (now, quantiles))
         };
         (chunk.into_iter().map(summary).collect(), last)
@@ -148,8 +148,9 @@ mod tests {
 
     fn recorded() -> (Registry, crate::Histogram) {
         let registry = Registry::new();
-        let waits = registry.histograms(Description::new("wait_seconds", "Wait.").unit(Unit::Millionth), &[1000, 2000]);
-        registry.summaries(Description::new("waitms", "Wait.").unit(Unit::Thousandth), &waits);
+        let waits =
+            registry.histograms(Description::new("wait_seconds", "Wait.").unit(Unit::Millionth).buckets(&[1000, 2000]));
+        registry.summaries(Description::new("waitms", "Wait.").unit(Unit::Thousandth).summary_of("wait_seconds"));
         (registry, waits.with(&[]))
     }
 
@@ -188,8 +189,8 @@ mod tests {
     fn histogram_can_be_exported_as_summary_only() {
         let registry = Registry::new();
         let phase = Description::new("phasems", "Phase.").labels(&["request"]).unit(Unit::Thousandth);
-        registry.quantiles(phase, &[1000, 2000]).with(&["Fetch"]).record(1500);
-        registry.quantiles(phase, &[1000, 2000]).with(&["Fetch"]).record(500);
+        registry.histograms(phase.quantiles(&[1000, 2000])).with(&["Fetch"]).record(1500);
+        registry.histograms(phase.quantiles(&[1000, 2000])).with(&["Fetch"]).record(500);
         let mut output = String::new();
         registry.render(&mut output);
         assert!(output.contains("phasems_count{request=\"Fetch\"} 2\n") && !output.contains("_bucket"), "{output}");
@@ -199,7 +200,7 @@ mod tests {
     fn estimated_quantiles_are_within_five_percent() {
         let registry = Registry::new();
         let description = Description::new("get_seconds", "Time.").unit(Unit::Millionth);
-        let times = registry.histograms(description, crate::STORE_MICROS).with(&[]);
+        let times = registry.histograms(description.buckets(crate::STORE_MICROS)).with(&[]);
         // Simulate object store latencies: most are between 60 and 160 ms, with a tail up to 600 ms.
         let all: Vec<u64> = (0..1000_u64).map(|n| 60_000 + n * 100 + n.saturating_sub(950) * 9_000).collect();
         all.iter().for_each(|micros| times.record(*micros));
@@ -212,8 +213,9 @@ mod tests {
     #[test]
     fn precise_quantiles_merge_threads_survive_retirement_and_expire() {
         let registry = Registry::new();
-        let waits = registry.histograms(Description::new("wait", "Wait.").labels(&["client_id"]).precise(), &[250]);
-        registry.summaries(Description::new("waitms", "Wait."), &waits);
+        let waits =
+            registry.histograms(Description::new("wait", "Wait.").labels(&["client_id"]).precise().buckets(&[250]));
+        registry.summaries(Description::new("waitms", "Wait.").summary_of("wait"));
         let record = |values: std::ops::Range<u64>| values.for_each(|value| waits.with(&["a"]).record(value));
         std::thread::scope(|threads| {
             threads.spawn(|| record(1..51));
@@ -237,8 +239,8 @@ mod tests {
     #[test]
     fn recreated_series_ignores_baseline_of_predecessor() {
         let registry = Registry::new();
-        let waits = registry.histograms(Description::new("wait", "Wait.").labels(&["client_id"]), &[1000]);
-        registry.summaries(Description::new("waits", "Wait."), &waits);
+        let waits = registry.histograms(Description::new("wait", "Wait.").labels(&["client_id"]).buckets(&[1000]));
+        registry.summaries(Description::new("waits", "Wait.").summary_of("wait"));
         let first = waits.with(&["a"]);
         (0..9).for_each(|_| first.record(1));
         registry.tick();

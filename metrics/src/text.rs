@@ -146,7 +146,8 @@ fn write_aggregate(family: &Family<Gauge>, aggregation: Aggregation, out: &mut S
 
 fn write_histograms(family: &Family<Histogram>, after: Option<&LabelValues>, out: &mut String) -> Option<LabelValues> {
     let description = &family.description;
-    let mut bounds: Vec<String> = family.bounds.iter().map(|&bound| bound_text(description, bound)).collect();
+    let mut bounds: Vec<String> =
+        family.description.bounds.iter().map(|&bound| bound_text(description, bound)).collect();
     bounds.push("+Inf".to_owned());
     let (chunk, last) = family.read_chunk(after, HISTOGRAMS_PER_CHUNK, Histogram::snapshot);
     for (values, snapshot) in &chunk {
@@ -300,7 +301,7 @@ mod tests {
     fn histograms_are_cumulative_and_a_scrape_resets_nothing() {
         let registry = Registry::new();
         let description = Description::new("wait_seconds", "Wait.").labels(&["api"]).unit(Unit::Millionth);
-        let histogram = registry.histograms(description, &[500, 2_000_000]).with(&["Fetch"]);
+        let histogram = registry.histograms(description.buckets(&[500, 2_000_000])).with(&["Fetch"]);
         for micros in [400, 600, 3_000_000] {
             histogram.record(micros);
         }

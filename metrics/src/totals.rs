@@ -52,7 +52,8 @@ impl Registry {
         let family = &histograms.0;
         let key: Vec<Box<str>> = values.iter().map(|value| Box::from(*value)).collect();
         let snapshot = family.lock().get(key.as_slice()).map(Histogram::snapshot)?;
-        let bounds = family.bounds.iter().map(|bound| family.description.unit.scale(*bound)).chain([f64::INFINITY]);
+        let bounds =
+            family.description.bounds.iter().map(|bound| family.description.unit.scale(*bound)).chain([f64::INFINITY]);
         let counts: Vec<f64> = snapshot.buckets().map(|count| Unit::One.scale(count)).collect();
         Some(bounds.zip(counts).collect())
     }
@@ -111,7 +112,7 @@ mod tests {
         let by_shard = vec![(vec!["0".to_owned()], 1.0), (vec!["1".to_owned()], 0.5)];
         assert_eq!(registry.totals("time_total", &["shard"]), Some(by_shard));
         let wait = Description::new("wait_seconds", "Wait.").labels(&["api"]).unit(Unit::Thousandth);
-        let histogram = registry.histograms(wait, &[500, 2_000]).with(&["Fetch"]);
+        let histogram = registry.histograms(wait.buckets(&[500, 2_000])).with(&["Fetch"]);
         [400, 600, 3_000].into_iter().for_each(|millis| histogram.record(millis));
         let buckets = vec![(0.5, 1.0), (2.0, 2.0), (f64::INFINITY, 3.0)];
         assert_eq!(registry.buckets("wait_seconds", &["Fetch"]), Some(buckets));

@@ -23,7 +23,7 @@ use bytes::Bytes;
 use sakia_io::sync::local_mutex::BroadcastNotify;
 use sakia_io::sync::semaphore::{Permit, Semaphore};
 use sakia_io::{Arena, File, Instant, ReadBuffer, TaskPriority, now, sleep, spawn};
-use sakia_metrics::{Counter, Description, Gauge, Registry};
+use sakia_metrics::{Counter, Gauge, declare_metrics, metric};
 use sakia_protocol::batch::HEADER_LEN;
 use sakia_protocol::ids::Offset;
 
@@ -58,33 +58,18 @@ pub enum ReaderKind {
     Follower,
 }
 
-/// The metrics of the read caches of all shards.
-#[derive(Clone)]
-pub struct ReadCacheMetrics {
-    pub(super) hits: Counter,
-    pub(super) misses: Counter,
-    disk_bytes: Counter,
-    pub(super) size: Gauge,
-}
-
-impl ReadCacheMetrics {
-    /// Registers the metrics.
-    #[must_use]
-    pub fn new(registry: &Registry) -> Self {
-        let counter = |name, help| registry.counters(Description::new(name, help)).with(&[]);
-        let size = Description::new("sakia_read_cache_bytes", "Memory that holds cached ranges of local segments.");
-        Self {
-            hits: counter(
-                "sakia_read_cache_hits_total",
-                "Reads of local segments whose range was cached or already being read from disk.",
-            ),
-            misses: counter("sakia_read_cache_misses_total", "Reads of local segments that had to start a disk read."),
-            disk_bytes: counter(
-                "sakia_read_cache_disk_bytes_total",
-                "Bytes read from local segments for consumers and followers, including read-ahead.",
-            ),
-            size: registry.gauges(size).with(&[]),
-        }
+declare_metrics! {
+    /// The metrics of the read caches of all shards.
+    #[derive(Clone)]
+    pub struct ReadCacheMetrics {
+        /// Reads of local segments whose range was cached or already being read from disk.
+        pub(super) hits: Counter = metric("sakia_read_cache_hits_total"),
+        /// Reads of local segments that had to start a disk read.
+        pub(super) misses: Counter = metric("sakia_read_cache_misses_total"),
+        /// Bytes read from local segments for consumers and followers, including read-ahead.
+        disk_bytes: Counter = metric("sakia_read_cache_disk_bytes_total"),
+        /// Memory that holds cached ranges of local segments.
+        pub(super) size: Gauge = metric("sakia_read_cache_bytes"),
     }
 }
 

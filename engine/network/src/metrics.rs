@@ -1,63 +1,39 @@
 //! Connection and byte counts, per broker under the names of Kafka's socket server metrics, and per shard.
 
-use sakia_metrics::{Counter, Counters, Description, Gauge, Gauges, LocalCounter, Registry};
+use sakia_metrics::{Counter, Counters, Description, Gauge, Gauges, LocalCounter, declare_metrics, metric};
 
 use crate::connection::CompletedRequest;
 
-/// The metrics of all connections from clients and other brokers.
-#[derive(Clone)]
-pub struct SocketMetrics {
-    open: Gauge,
-    opened: Counter,
-    closed: Counter,
-    received_bytes: Counter,
-    sent_bytes: Counter,
-    open_by_shard: Gauges,
-    received_bytes_by_shard: Counters,
-    sent_bytes_by_shard: Counters,
+declare_metrics! {
+    /// The metrics of all connections from clients and other brokers.
+    #[derive(Clone)]
+    pub struct SocketMetrics {
+        /// Open connections.
+        open: Gauge = metric("kafka_server_socket_server_metrics_connection_count")
+            .kafka("kafka.server:type=socket-server-metrics,name=connection-count,listener=*,networkProcessor=*"),
+        /// Connections opened.
+        opened: Counter = metric("kafka_server_socket_server_metrics_connection_creation_total")
+            .kafka("kafka.server:type=socket-server-metrics,name=connection-creation-total,listener=*,\
+                    networkProcessor=*"),
+        /// Connections closed.
+        closed: Counter = metric("kafka_server_socket_server_metrics_connection_close_total")
+            .kafka("kafka.server:type=socket-server-metrics,name=connection-close-total,listener=*,networkProcessor=*"),
+        /// Bytes of completed requests from clients and other brokers.
+        received_bytes: Counter = metric("kafka_server_socket_server_metrics_incoming_byte_total")
+            .kafka("kafka.server:type=socket-server-metrics,name=incoming-byte-total,listener=*,networkProcessor=*"),
+        /// Bytes of responses to clients and other brokers.
+        sent_bytes: Counter = metric("kafka_server_socket_server_metrics_outgoing_byte_total")
+            .kafka("kafka.server:type=socket-server-metrics,name=outgoing-byte-total,listener=*,networkProcessor=*"),
+        /// Open connections that the shard has accepted.
+        open_by_shard: Gauges = metric("sakia_shard_connections").labels(&["shard"]),
+        /// Bytes of completed requests on the shard's connections.
+        received_bytes_by_shard: Counters = metric("sakia_shard_received_bytes_total").labels(&["shard"]),
+        /// Bytes of responses on the shard's connections.
+        sent_bytes_by_shard: Counters = metric("sakia_shard_sent_bytes_total").labels(&["shard"]),
+    }
 }
 
 impl SocketMetrics {
-    /// Registers the metrics in `registry`.
-    #[must_use]
-    pub fn new(registry: &Registry) -> Self {
-        let open = Description::new("kafka_server_socket_server_metrics_connection_count", "Open connections.")
-            .kafka("kafka.server:type=socket-server-metrics,name=connection-count,listener=*,networkProcessor=*");
-        let counter = |name, kafka, help| registry.counters(Description::new(name, help).kafka(kafka)).with(&[]);
-        let by_shard = |name, help| Description::new(name, help).labels(&["shard"]);
-        Self {
-            open: registry.gauges(open).with(&[]),
-            opened: counter(
-                "kafka_server_socket_server_metrics_connection_creation_total",
-                "kafka.server:type=socket-server-metrics,name=connection-creation-total,listener=*,networkProcessor=*",
-                "Connections opened.",
-            ),
-            closed: counter(
-                "kafka_server_socket_server_metrics_connection_close_total",
-                "kafka.server:type=socket-server-metrics,name=connection-close-total,listener=*,networkProcessor=*",
-                "Connections closed.",
-            ),
-            received_bytes: counter(
-                "kafka_server_socket_server_metrics_incoming_byte_total",
-                "kafka.server:type=socket-server-metrics,name=incoming-byte-total,listener=*,networkProcessor=*",
-                "Bytes of completed requests from clients and other brokers.",
-            ),
-            sent_bytes: counter(
-                "kafka_server_socket_server_metrics_outgoing_byte_total",
-                "kafka.server:type=socket-server-metrics,name=outgoing-byte-total,listener=*,networkProcessor=*",
-                "Bytes of responses to clients and other brokers.",
-            ),
-            open_by_shard: registry
-                .gauges(by_shard("sakia_shard_connections", "Open connections that the shard has accepted.")),
-            received_bytes_by_shard: registry.counters(by_shard(
-                "sakia_shard_received_bytes_total",
-                "Bytes of completed requests on the shard's connections.",
-            )),
-            sent_bytes_by_shard: registry
-                .counters(by_shard("sakia_shard_sent_bytes_total", "Bytes of responses on the shard's connections.")),
-        }
-    }
-
     /// Returns the handles with which one shard counts its connections.
     #[must_use]
     pub fn connections(&self, shard: &str) -> ConnectionMetrics {
@@ -113,87 +89,65 @@ impl SocketTraffic {
     }
 }
 
-/// The metrics of authentication and certificates, which brokers and controllers share.
-pub struct SecurityMetrics {
-    successes: Counters,
-    failures: Counters,
-    successes_without_reauthentication: Counters,
-    reauthentications: Counters,
-    failed_reauthentications: Counters,
-    expired_sessions: Counters,
-    pub(crate) certificate_expiry: Gauges,
+declare_metrics! {
+    /// The metrics of authentication and certificates, which brokers and controllers share.
+    pub struct SecurityMetrics {
+        authentication: AuthenticationFamilies,
+        /// When the certificate of a listener, or that for connections to other nodes, expires.
+        pub(crate) certificate_expiry: Gauges = metric("sakia_tls_certificate_expiry_timestamp_seconds")
+            .labels(&["endpoint"]),
+    }
 }
 
 impl SecurityMetrics {
-    /// Registers the metrics in `registry`.
-    #[must_use]
-    pub fn new(registry: &Registry) -> Self {
-        let by_listener =
-            |name, kafka, help| registry.counters(Description::new(name, help).labels(&["listener"]).kafka(kafka));
-        let expiry = Description::new(
-            "sakia_tls_certificate_expiry_timestamp_seconds",
-            "When the certificate of a listener, or that for connections to other nodes, expires.",
-        );
-        Self {
-            successes: by_listener(
-                "kafka_server_socket_server_metrics_successful_authentication_total",
-                "kafka.server:type=socket-server-metrics,name=successful-authentication-total,listener=*,\
-                 networkProcessor=*",
-                "Connections that completed the TLS handshake and SASL, as far as the listener uses them.",
-            ),
-            failures: by_listener(
-                "kafka_server_socket_server_metrics_failed_authentication_total",
-                "kafka.server:type=socket-server-metrics,name=failed-authentication-total,listener=*,\
-                 networkProcessor=*",
-                "Connections that failed the TLS handshake or SASL, or did not complete them in time.",
-            ),
-            successes_without_reauthentication: by_listener(
-                "kafka_server_socket_server_metrics_successful_authentication_no_reauth_total",
-                "kafka.server:type=socket-server-metrics,name=successful-authentication-no-reauth-total,listener=*,\
-                 networkProcessor=*",
-                "SASL authentications of clients that are too old to re-authenticate.",
-            ),
-            reauthentications: by_listener(
-                "kafka_server_socket_server_metrics_successful_reauthentication_total",
-                "kafka.server:type=socket-server-metrics,name=successful-reauthentication-total,listener=*,\
-                 networkProcessor=*",
-                "SASL sessions that were renewed.",
-            ),
-            failed_reauthentications: by_listener(
-                "kafka_server_socket_server_metrics_failed_reauthentication_total",
-                "kafka.server:type=socket-server-metrics,name=failed-reauthentication-total,listener=*,\
-                 networkProcessor=*",
-                "Connections that were closed because a SASL re-authentication failed.",
-            ),
-            expired_sessions: by_listener(
-                "kafka_server_socket_server_metrics_expired_connections_killed_count_total",
-                "kafka.server:type=socket-server-metrics,name=expired-connections-killed-count,listener=*,\
-                 networkProcessor=*",
-                "Connections that were closed because they sent a request after their SASL session had expired.",
-            ),
-            certificate_expiry: registry.gauges(expiry.labels(&["endpoint"])),
-        }
-    }
-
     pub(crate) fn listener(&self, name: &str) -> AuthenticationMetrics {
-        AuthenticationMetrics {
-            successes: self.successes.with(&[name]),
-            failures: self.failures.with(&[name]),
-            successes_without_reauthentication: self.successes_without_reauthentication.with(&[name]),
-            reauthentications: self.reauthentications.with(&[name]),
-            failed_reauthentications: self.failed_reauthentications.with(&[name]),
-            expired_sessions: self.expired_sessions.with(&[name]),
-        }
+        self.authentication.with(&[name])
     }
 }
 
-/// One listener's handles to the counters of [`SecurityMetrics`].
-#[derive(Clone)]
-pub struct AuthenticationMetrics {
-    pub(crate) successes: Counter,
-    pub(crate) failures: Counter,
-    pub(crate) successes_without_reauthentication: Counter,
-    pub(crate) reauthentications: Counter,
-    pub(crate) failed_reauthentications: Counter,
-    pub(crate) expired_sessions: Counter,
+const fn per_listener(name: &'static str) -> Description {
+    metric(name).labels(&["listener"])
+}
+
+declare_metrics! {
+    /// The counters of one listener.
+    #[derive(Clone)]
+    pub struct AuthenticationMetrics in AuthenticationFamilies {
+        /// Connections that completed the TLS handshake and SASL, as far as the listener uses them.
+        pub(crate) successes: Counter =
+            per_listener("kafka_server_socket_server_metrics_successful_authentication_total")
+                .kafka("kafka.server:type=socket-server-metrics,name=successful-authentication-total,listener=*,\
+                        networkProcessor=*"),
+        /// Connections that failed the TLS handshake or SASL, or did not complete them in time.
+        pub(crate) failures: Counter = per_listener("kafka_server_socket_server_metrics_failed_authentication_total")
+            .kafka("kafka.server:type=socket-server-metrics,name=failed-authentication-total,listener=*,\
+                    networkProcessor=*"),
+        /// SASL authentications of clients that are too old to re-authenticate.
+        pub(crate) successes_without_reauthentication: Counter =
+            per_listener("kafka_server_socket_server_metrics_successful_authentication_no_reauth_total")
+                .kafka("kafka.server:type=socket-server-metrics,name=successful-authentication-no-reauth-total,\
+                        listener=*,networkProcessor=*"),
+        /// SASL sessions that were renewed.
+        pub(crate) reauthentications: Counter =
+            per_listener("kafka_server_socket_server_metrics_successful_reauthentication_total")
+                .kafka("kafka.server:type=socket-server-metrics,name=successful-reauthentication-total,listener=*,\
+                        networkProcessor=*"),
+        /// Connections that were closed because a SASL re-authentication failed.
+        pub(crate) failed_reauthentications: Counter =
+            per_listener("kafka_server_socket_server_metrics_failed_reauthentication_total")
+                .kafka("kafka.server:type=socket-server-metrics,name=failed-reauthentication-total,listener=*,\
+                        networkProcessor=*"),
+        /// Connections that were closed because they sent a request after their SASL session had expired.
+        pub(crate) expired_sessions: Counter =
+            per_listener("kafka_server_socket_server_metrics_expired_connections_killed_count_total")
+                .kafka("kafka.server:type=socket-server-metrics,name=expired-connections-killed-count,listener=*,\
+                        networkProcessor=*"),
+    }
+}
+
+declare_metrics! {
+    pub(crate) struct AuthorizationMetrics {
+        /// Operations that the authorizer denied, including those that the audit log suppressed.
+        pub(crate) denials: Counters = metric("sakia_authorization_denials_total").labels(&["request"]),
+    }
 }

@@ -199,8 +199,9 @@ mod tests {
         for values in [["open", "0"], ["secret", "0"], ["secret", "1"], [OTHER, OTHER]] {
             bytes.with(&values).add(2);
         }
-        let wait = registry.histograms(Description::new("wait", "Wait.").labels(&["client", "topic"]), &[5, 10]);
-        registry.summaries(Description::new("wait_recent", "Wait."), &wait);
+        let wait =
+            registry.histograms(Description::new("wait", "Wait.").labels(&["client", "topic"]).buckets(&[5, 10]));
+        registry.summaries(Description::new("wait_recent", "Wait.").summary_of("wait"));
         wait.with(&["a\"b", "secret"]).record(7);
         let page = render(&registry, |_| true).expect("the page is small");
         assert_eq!(topics_in(&page), ["open".to_owned(), "secret".to_owned()].into());

@@ -10,7 +10,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use sakia_io::{Instant, TaskPriority, now, sleep, spawn};
-use sakia_metrics::{Description, Gauges, Registry, Unit, label_value};
+use sakia_metrics::{Description, Gauge, Unit, declare_metrics, label_value, metric};
+
+use crate::metrics::to_gauge_value;
 
 /// The period that the gauges describe.
 const WINDOW: Duration = Duration::from_secs(10);
@@ -27,32 +29,27 @@ const CLIENT_IN_FLIGHT_MAX: u64 = 5;
 /// A smaller batch is assumed to have been sent before it was full. Java's default `batch.size` is 16 KiB.
 const FULL_BATCH_BYTES_MIN: u64 = 8 << 10;
 
-/// The gauge families of the producers, by shard and client ID.
-#[derive(Clone)]
-pub(super) struct ProducerFamilies([Gauges; 7]);
+const fn per_client(name: &'static str) -> Description {
+    metric(name).labels(&["shard", "client_id"])
+}
 
-impl ProducerFamilies {
-    pub(super) fn new(registry: &Registry) -> Self {
-        let family = |name, help| Description::new(name, help).labels(&["shard", "client_id"]);
-        // The order is that of `ClientTotals::values`.
-        let families = [
-            family(
-                "sakia_producer_connections",
-                "Connections that produced in the last 10 seconds, for the 20 busiest client IDs of each shard.",
-            ),
-            family(
-                "sakia_producer_limited_connections",
-                "Connections that sent full batches and were waiting at their limit of requests in flight.",
-            ),
-            family("sakia_producer_requests_in_flight", "The most produce requests in flight on one connection."),
-            family("sakia_producer_bytes_per_second", "Bytes of produce requests per second in the last 10 seconds."),
-            family("sakia_producer_requests_per_second", "Produce requests per second in the last 10 seconds.")
-                .unit(Unit::Thousandth),
-            family("sakia_producer_batch_bytes", "The mean size of a batch in the last 10 seconds."),
-            family("sakia_producer_latency_seconds", "The mean time of a produce request in the last 10 seconds.")
-                .unit(Unit::Millionth),
-        ];
-        Self(families.map(|description| registry.gauges(description)))
+declare_metrics! {
+    /// The gauges of one client ID on one shard.
+    pub(super) struct ProducerGauges in ProducerFamilies {
+        /// Connections that produced in the last 10 seconds, for the 20 busiest client IDs of each shard.
+        connections: Gauge = per_client("sakia_producer_connections"),
+        /// Connections that sent full batches and were waiting at their limit of requests in flight.
+        limited_connections: Gauge = per_client("sakia_producer_limited_connections"),
+        /// The most produce requests in flight on one connection.
+        in_flight: Gauge = per_client("sakia_producer_requests_in_flight"),
+        /// Bytes of produce requests per second in the last 10 seconds.
+        byte_rate: Gauge = per_client("sakia_producer_bytes_per_second"),
+        /// Produce requests per second in the last 10 seconds.
+        request_rate: Gauge = per_client("sakia_producer_requests_per_second").unit(Unit::Thousandth),
+        /// The mean size of a batch in the last 10 seconds.
+        batch_bytes: Gauge = per_client("sakia_producer_batch_bytes"),
+        /// The mean time of a produce request in the last 10 seconds.
+        latency_micros: Gauge = per_client("sakia_producer_latency_seconds").unit(Unit::Millionth),
     }
 }
 
@@ -106,18 +103,16 @@ struct ClientTotals {
 }
 
 impl ClientTotals {
-    fn values(&self, elapsed_micros: u64) -> [u64; 7] {
+    fn publish(&self, gauges: &ProducerGauges, elapsed_micros: u64) {
         let counts = &self.counts;
         let per_second = |count: u64| count.saturating_mul(1_000_000) / elapsed_micros;
-        [
-            self.connections,
-            self.limited_connections,
-            counts.in_flight_max,
-            per_second(counts.bytes),
-            per_second(counts.requests * 1000),
-            counts.batch_bytes(),
-            counts.latency_micros / counts.requests.max(1),
-        ]
+        gauges.connections.set(to_gauge_value(self.connections));
+        gauges.limited_connections.set(to_gauge_value(self.limited_connections));
+        gauges.in_flight.set(to_gauge_value(counts.in_flight_max));
+        gauges.byte_rate.set(to_gauge_value(per_second(counts.bytes)));
+        gauges.request_rate.set(to_gauge_value(per_second(counts.requests * 1000)));
+        gauges.batch_bytes.set(to_gauge_value(counts.batch_bytes()));
+        gauges.latency_micros.set(to_gauge_value(counts.latency_micros / counts.requests.max(1)));
     }
 }
 
@@ -197,7 +192,7 @@ impl ProducerMetrics {
             sleep(WINDOW).await;
             let current = self.publish(micros_since(started_at).max(1));
             for client_id in published.iter().filter(|client_id| !current.contains(client_id)) {
-                self.families.0.iter().for_each(|family| family.remove(&[&self.shard, client_id]));
+                self.families.remove(&[&self.shard, client_id]);
             }
             if current.is_empty() {
                 return self.is_publishing.set(false);
@@ -219,9 +214,7 @@ impl ProducerMetrics {
         clients.sort_by_key(|(_, totals)| Reverse(totals.counts.bytes));
         clients.truncate(CLIENTS_MAX);
         for (client_id, totals) in &clients {
-            for (family, value) in self.families.0.iter().zip(totals.values(elapsed_micros)) {
-                family.with(&[&self.shard, client_id]).set(i64::try_from(value).unwrap_or(i64::MAX));
-            }
+            totals.publish(&self.families.with(&[&self.shard, client_id]), elapsed_micros);
         }
         clients.into_iter().map(|(client_id, _)| client_id).collect()
     }
@@ -234,6 +227,7 @@ fn micros_since(start: Instant) -> u64 {
 #[cfg(test)]
 mod tests {
     use sakia_io::sim::World;
+    use sakia_metrics::Registry;
 
     use super::*;
 

@@ -1,29 +1,22 @@
 //! Metrics of backups.
 
 use sakia_io::{Instant, now};
-use sakia_metrics::{Aggregation, Counter, Counters, Description, Gauge, Gauges, Registry, Unit};
+use sakia_metrics::{Aggregation, Counter, Counters, Gauge, Gauges, Unit, declare_metrics, metric};
 
-/// The age and the failures of a broker's backups, by kind.
-pub(crate) struct BackupMetrics {
-    age: Gauges,
-    failures: Counters,
+declare_metrics! {
+    pub(crate) struct BackupMetrics {
+        /// Time since the latest backup of the `metadata` or the `offsets` became outdated, or 0 if it is current. A
+        /// restore would lose the changes of this period.
+        age: Gauges = metric("sakia_backup_age_seconds")
+            .labels(&["kind", "shard"])
+            .aggregation(Aggregation::Max)
+            .unit(Unit::Thousandth),
+        /// Backups that no bucket accepted.
+        failures: Counters = metric("sakia_backup_failures_total").labels(&["kind"]),
+    }
 }
 
 impl BackupMetrics {
-    /// Registers the metrics.
-    pub(crate) fn new(registry: &Registry) -> Self {
-        let age = Description::new(
-            "sakia_backup_age_seconds",
-            "Time since the latest backup of the `metadata` or the `offsets` became outdated, or 0 if it is current. \
-             A restore would lose the changes of this period.",
-        );
-        let failures = Description::new("sakia_backup_failures_total", "Backups that no bucket accepted.");
-        Self {
-            age: registry.gauges(age.labels(&["kind", "shard"]).aggregation(Aggregation::Max).unit(Unit::Thousandth)),
-            failures: registry.counters(failures.labels(&["kind"])),
-        }
-    }
-
     pub(super) fn for_writer(&self, kind: &str, shard: usize) -> WriterMetrics {
         WriterMetrics { age_ms: self.age.with(&[kind, &shard.to_string()]), failures: self.failures.with(&[kind]) }
     }

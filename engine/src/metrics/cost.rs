@@ -6,130 +6,85 @@
 
 use sakia_config::BrokerConfig;
 use sakia_io::{Instant, now};
-use sakia_metrics::{Counter, Counters, Description, Gauge, Gauges, Registry, Unit};
+use sakia_metrics::{Counter, Counters, Description, Gauge, Gauges, Registry, Unit, declare_metrics, metric};
 use sakia_remote::cost::{
     CostCategory, PricedStore, Prices, Purpose, StatusClass, StoreMetrics, Usage, Verb, ZoneRelation, to_nanodollars,
 };
 
-/// The cost metrics of one broker.
-pub struct CostMetrics {
-    /// One family per HTTP method, labelled by purpose and status class.
-    requests: [(Verb, Counters); 5],
-    sent_bytes: Counters,
-    received_bytes: Counters,
-    /// The bytes of fetch requests and responses exchanged with followers in other zones, excluding records.
-    pub control_bytes: Counter,
-    /// The record bytes sent to followers in other zones.
-    pub record_bytes: Counter,
-    dollars: Counters,
-    /// The part of `dollars` that the remote WAL causes.
-    wal_dollars: Counter,
-    /// The record bytes that replicas in other zones have read from the remote WAL, and what they would have cost.
-    avoided_bytes: Counter,
-    avoided_dollars: Counter,
-    measured_micros: Counter,
-    /// An info metric whose label names the source of the prices.
-    price_sources: Gauges,
-    prices: Gauges,
-    tracking: Gauges,
-    /// The effective batching window of WAL uploads under continuous load, in microseconds.
-    pub batching_window: Gauge,
-    /// PUT requests that exceeded the rate limit or the budget.
-    pub puts_over_limit: Counter,
+use super::SharedMetrics;
+
+declare_metrics! {
+    /// The cost metrics of one broker.
+    pub struct CostMetrics {
+        /// PUT requests to WAL buckets, including retries.
+        put_requests: Counters = requests("kafka_server_remote_wal_put_requests_total"),
+        /// GET requests to WAL buckets, including retries.
+        get_requests: Counters = requests("kafka_server_remote_wal_get_requests_total"),
+        /// HEAD requests to WAL buckets, including retries.
+        head_requests: Counters = requests("sakia_wal_head_requests_total"),
+        /// Delete requests to WAL buckets, including retries.
+        delete_requests: Counters = requests("sakia_wal_delete_requests_total"),
+        /// LIST requests to WAL buckets, including retries.
+        list_requests: Counters = requests("sakia_wal_list_requests_total"),
+        /// Object bytes uploaded to WAL buckets.
+        sent_bytes: Counters = metric("sakia_wal_store_sent_bytes_total").labels(&["purpose"]),
+        /// Object bytes downloaded from WAL buckets.
+        received_bytes: Counters = metric("sakia_wal_store_received_bytes_total").labels(&["purpose"]),
+        /// The bytes of fetch requests and responses exchanged with followers in other zones, excluding records.
+        pub control_bytes: Counter => |registry| cross_zone_bytes(registry, CostCategory::Control),
+        /// The record bytes sent to followers in other zones.
+        pub record_bytes: Counter => |registry| cross_zone_bytes(registry, CostCategory::Records),
+        /// Estimated cumulative cost in US dollars at the configured prices.
+        dollars: Counters = dollars("sakia_cost_dollars_total").labels(&["cause"]),
+        /// The part of `sakia_cost_dollars_total` that would not exist without the remote WAL.
+        wal_dollars: Counter = dollars("sakia_cost_wal_dollars_total"),
+        /// The record bytes that replicas in other zones have read from the remote WAL.
+        avoided_bytes: Counter => |registry| wal_replicated_bytes(registry, ZoneRelation::Other),
+        /// What direct replication would have cost for the records that replicas in other zones have read from the
+        /// remote WAL. The saving is this minus `sakia_cost_wal_dollars_total`, summed over all brokers.
+        avoided_dollars: Counter = dollars("sakia_cost_avoided_dollars_total"),
+        /// Length of the period that the cost counters cover.
+        measured_micros: Counter = metric("sakia_cost_measured_seconds_total").unit(Unit::Millionth),
+        /// Always 1. The label names the source of the prices of a store: `wal`, `tiered`, or `network` for cross-zone
+        /// traffic on a broker without the remote WAL.
+        price_sources: Gauges = metric("sakia_cost_prices").labels(&["store", "source"]),
+        /// The prices in use. The item is the last part of the config key, such as `puts.1000`.
+        prices: Gauges = dollars("sakia_cost_price_dollars").labels(&["store", "item"]),
+        /// 1 if the broker can tell `zones` apart, which needs `broker.rack`, or attributes reads to `clients`.
+        tracking: Gauges = metric("sakia_cost_tracking").labels(&["item"]),
+        /// Interval between WAL uploads under load, after the PUT rate limit and the budget are applied.
+        pub batching_window: Gauge = metric("sakia_wal_window_seconds").unit(Unit::Millionth),
+        /// PUT requests that exceeded the rate limit or the budget because objects were full or could not wait longer.
+        pub puts_over_limit: Counter = metric("sakia_wal_puts_over_limit_total"),
+    }
 }
 
-/// Describes the request counter of one HTTP method.
-const fn requests(verb: Verb) -> Description {
-    let (name, help) = match verb {
-        Verb::Put => ("kafka_server_remote_wal_put_requests_total", "PUT requests to WAL buckets, including retries."),
-        Verb::Get => ("kafka_server_remote_wal_get_requests_total", "GET requests to WAL buckets, including retries."),
-        Verb::Head => ("sakia_wal_head_requests_total", "HEAD requests to WAL buckets, including retries."),
-        Verb::Delete => ("sakia_wal_delete_requests_total", "Delete requests to WAL buckets, including retries."),
-        Verb::List => ("sakia_wal_list_requests_total", "LIST requests to WAL buckets, including retries."),
-    };
-    Description::new(name, help).labels(&["purpose", "status"])
+const fn requests(name: &'static str) -> Description {
+    metric(name).labels(&["purpose", "status"])
+}
+
+/// Describes an amount that is recorded in nanodollars.
+const fn dollars(name: &'static str) -> Description {
+    metric(name).unit(Unit::Billionth)
+}
+
+fn cross_zone_bytes(registry: &Registry, cause: CostCategory) -> Counter {
+    SharedMetrics::new(registry).cross_zone_bytes.with(&[cause.name()])
 }
 
 /// Returns the counter of the record bytes that replicas in `zone` have read from the remote WAL.
 pub(crate) fn wal_replicated_bytes(registry: &Registry, zone: ZoneRelation) -> Counter {
-    let description = Description::new(
-        "sakia_wal_replicated_bytes_total",
-        "Bytes of record batches that followers and read replicas of this leader have confirmed reading from the \
-         remote WAL, before WAL compression. The replica is in the `same` zone, in an `other` one, or its zone is \
-         `unknown` because either broker has no `broker.rack`.",
-    );
-    registry.counters(description.labels(&["zone"])).with(&[zone.name()])
+    SharedMetrics::new(registry).wal_replicated_bytes.with(&[zone.name()])
 }
 
 impl CostMetrics {
-    /// Registers the metrics.
-    #[must_use]
-    pub fn new(registry: &Registry) -> Self {
-        let by_purpose = |name, help| registry.counters(Description::new(name, help).labels(&["purpose"]));
-        let cross_zone = registry.counters(
-            Description::new("sakia_cross_zone_bytes_total", "Bytes exchanged with followers in other zones.")
-                .labels(&["cause"]),
-        );
-        let window = Description::new(
-            "sakia_wal_window_seconds",
-            "Interval between WAL uploads under load, after the PUT rate limit and the budget are applied.",
-        );
-        let over_limit = Description::new(
-            "sakia_wal_puts_over_limit_total",
-            "PUT requests that exceeded the rate limit or the budget because objects were full or could not \
-                 wait longer.",
-        );
-        let dollars = |name, help| Description::new(name, help).unit(Unit::Billionth);
-        let wal_dollars = dollars(
-            "sakia_cost_wal_dollars_total",
-            "The part of `sakia_cost_dollars_total` that would not exist without the remote WAL.",
-        );
-        let avoided_dollars = dollars(
-            "sakia_cost_avoided_dollars_total",
-            "What direct replication would have cost for the records that replicas in other zones have read from the \
-             remote WAL. The saving is this minus `sakia_cost_wal_dollars_total`, summed over all brokers.",
-        );
-        let measured =
-            Description::new("sakia_cost_measured_seconds_total", "Length of the period that the cost counters cover.");
-        let prices = dollars(
-            "sakia_cost_price_dollars",
-            "The prices in use. The item is the last part of the config key, such as `puts.1000`.",
-        );
-        let sources = Description::new(
-            "sakia_cost_prices",
-            "Always 1. The label names the source of the prices of a store: `wal`, `tiered`, or `network` for \
-             cross-zone traffic on a broker without the remote WAL.",
-        );
-        let tracking = Description::new(
-            "sakia_cost_tracking",
-            "1 if the broker can tell `zones` apart, which needs `broker.rack`, or attributes reads to `clients`.",
-        );
-        Self {
-            requests: Verb::ALL.map(|verb| (verb, registry.counters(requests(verb)))),
-            sent_bytes: by_purpose("sakia_wal_store_sent_bytes_total", "Object bytes uploaded to WAL buckets."),
-            received_bytes: by_purpose(
-                "sakia_wal_store_received_bytes_total",
-                "Object bytes downloaded from WAL buckets.",
-            ),
-            control_bytes: cross_zone.with(&[CostCategory::Control.name()]),
-            record_bytes: cross_zone.with(&[CostCategory::Records.name()]),
-            dollars: registry.counters(
-                Description::new(
-                    "sakia_cost_dollars_total",
-                    "Estimated cumulative cost in US dollars at the configured prices.",
-                )
-                .labels(&["cause"])
-                .unit(Unit::Billionth),
-            ),
-            wal_dollars: registry.counters(wal_dollars).with(&[]),
-            avoided_bytes: wal_replicated_bytes(registry, ZoneRelation::Other),
-            avoided_dollars: registry.counters(avoided_dollars).with(&[]),
-            measured_micros: registry.counters(measured.unit(Unit::Millionth)).with(&[]),
-            price_sources: registry.gauges(sources.labels(&["store", "source"])),
-            prices: registry.gauges(prices.labels(&["store", "item"])),
-            tracking: registry.gauges(tracking.labels(&["item"])),
-            batching_window: registry.gauges(window.unit(Unit::Millionth)).with(&[]),
-            puts_over_limit: registry.counters(over_limit).with(&[]),
+    fn requests(&self, verb: Verb) -> &Counters {
+        match verb {
+            Verb::Put => &self.put_requests,
+            Verb::Get => &self.get_requests,
+            Verb::Head => &self.head_requests,
+            Verb::Delete => &self.delete_requests,
+            Verb::List => &self.list_requests,
         }
     }
 
@@ -138,9 +93,9 @@ impl CostMetrics {
     pub fn publish_requests(&self, store: &StoreMetrics) {
         for purpose in Purpose::ALL {
             let counts = store.counts_for(purpose);
-            for (verb, family) in self.requests.iter().filter(|(verb, _)| counts.attempts(*verb) > 0) {
+            for verb in Verb::ALL.into_iter().filter(|verb| counts.attempts(*verb) > 0) {
                 for class in StatusClass::ALL {
-                    advance_to(&family.with(&[purpose.name(), class.name()]), counts.of(*verb, class));
+                    advance_to(&self.requests(verb).with(&[purpose.name(), class.name()]), counts.of(verb, class));
                 }
             }
             advance_to(&self.sent_bytes.with(&[purpose.name()]), counts.sent_bytes);

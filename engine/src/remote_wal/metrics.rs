@@ -1,6 +1,6 @@
 //! Metrics of WAL uploads and downloads.
 
-use sakia_metrics::{Counter, Counters, Description, Gauge, Gauges, Histogram, Registry, Unit};
+use sakia_metrics::{Counter, Counters, Description, Gauge, Gauges, Histogram, Unit, declare_metrics, metric};
 
 use crate::metrics::cost::CostMetrics;
 
@@ -16,99 +16,45 @@ const LATENCY_BOUNDS_MICROS: &[u64] = &[
 /// Histogram bounds for object sizes, in bytes.
 const SIZE_BOUNDS: &[u64] = &[4 << 10, 16 << 10, 64 << 10, 256 << 10, 512 << 10, 1 << 20, 4 << 20, 16 << 20];
 
-/// The metrics of the remote WAL.
-pub struct RemoteWalMetrics {
-    /// Record bytes that are waiting to be uploaded, by stream.
-    pub queued_bytes: Gauges,
-    /// Contiguous ranges of record batches that are waiting to be uploaded, by stream.
-    pub queued_ranges: Gauges,
-    /// Objects uploaded.
-    pub objects: Counter,
-    /// Uploaded objects with slices of more than one partition.
-    pub multi_partition_objects: Counter,
-    pub object_bytes: Counter,
-    pub object_sizes: Histogram,
-    /// 1 while adaptive topics are uploaded, and 0 while they are replicated directly.
-    pub adaptive_uploading: Gauge,
-    pub adaptive_switches: Counter,
-    /// Records that could not be written to the WAL metadata topic.
-    pub metadata_records_dropped: Counter,
-    /// Successful downloads for followers.
-    pub object_gets: Counter,
-    /// Failed download attempts, by reason.
-    pub get_failures: Counters,
-    /// Hedged requests, by HTTP method.
-    pub hedged_requests: Counters,
-    pub put_micros: Histogram,
-    pub get_micros: Histogram,
-    /// The age of an object's oldest record when its PUT completed.
-    pub publish_micros: Histogram,
-    pub cost: CostMetrics,
+const fn latency(name: &'static str) -> Description {
+    metric(name).unit(Unit::Millionth).buckets(LATENCY_BOUNDS_MICROS)
 }
 
-impl RemoteWalMetrics {
-    /// Registers the metrics.
-    #[must_use]
-    pub fn new(registry: &Registry) -> Self {
-        let counter = |name, help| registry.counters(Description::new(name, help)).with(&[]);
-        let by_stream = |name, help| registry.gauges(Description::new(name, help).labels(&["stream"]));
-        let micros = |name, help| {
-            registry.histograms(Description::new(name, help).unit(Unit::Millionth), LATENCY_BOUNDS_MICROS).with(&[])
-        };
-        Self {
-            queued_bytes: by_stream("sakia_wal_queued_bytes", "Record bytes waiting to be uploaded to the remote WAL."),
-            queued_ranges: by_stream(
-                "sakia_wal_queued_ranges",
-                "Contiguous ranges of record batches that are waiting to be uploaded.",
-            ),
-            objects: counter("sakia_wal_objects_total", "WAL objects uploaded."),
-            multi_partition_objects: counter(
-                "sakia_wal_multi_partition_objects_total",
-                "Uploaded WAL objects that contain more than one partition.",
-            ),
-            object_bytes: counter("sakia_wal_object_bytes_total", "Total size of the uploaded WAL objects."),
-            object_sizes: registry
-                .histograms(
-                    Description::new("sakia_wal_object_size_bytes", "Size of uploaded WAL objects."),
-                    SIZE_BOUNDS,
-                )
-                .with(&[]),
-            adaptive_uploading: registry
-                .gauges(Description::new(
-                    "sakia_wal_adaptive_uploading",
-                    "1 while topics with `remote.wal.adaptive.enable` use the remote WAL, and 0 while direct \
-                     replication is cheaper.",
-                ))
-                .with(&[]),
-            adaptive_switches: counter(
-                "sakia_wal_adaptive_switches_total",
-                "Switches of adaptive topics between the remote WAL and direct replication.",
-            ),
-            metadata_records_dropped: counter(
-                "sakia_wal_metadata_dropped_total",
-                "WAL metadata records that could not be written to __remote_wal_log_metadata.",
-            ),
-            object_gets: counter("sakia_wal_object_gets_total", "WAL objects downloaded for followers."),
-            get_failures: registry.counters(
-                Description::new(
-                    "sakia_wal_get_failures_total",
-                    "Failed attempts to download a WAL object: the store was unreachable (`unavailable`) or rejected \
-                     the request (`rejected`), the object did not exist (`missing`), or the response was invalid \
-                     (`corrupt`, `truncated`, `invalid_response`).",
-                )
-                .labels(&["reason"]),
-            ),
-            hedged_requests: registry.counters(
-                Description::new("sakia_wal_hedged_requests_total", "Slow requests that were sent a second time.")
-                    .labels(&["verb"]),
-            ),
-            put_micros: micros("kafka_server_remote_wal_put_seconds", "Latency of WAL object uploads."),
-            get_micros: micros("kafka_server_remote_wal_get_seconds", "Latency of WAL object downloads."),
-            publish_micros: micros(
-                "sakia_wal_publish_age_seconds",
-                "Age of a WAL object's oldest record when its upload completed.",
-            ),
-            cost: CostMetrics::new(registry),
-        }
+declare_metrics! {
+    pub struct RemoteWalMetrics {
+        /// Record bytes waiting to be uploaded to the remote WAL.
+        pub queued_bytes: Gauges = metric("sakia_wal_queued_bytes").labels(&["stream"]),
+        /// Contiguous ranges of record batches that are waiting to be uploaded.
+        pub queued_ranges: Gauges = metric("sakia_wal_queued_ranges").labels(&["stream"]),
+        /// WAL objects uploaded.
+        pub objects: Counter = metric("sakia_wal_objects_total"),
+        /// Uploaded WAL objects that contain more than one partition.
+        pub multi_partition_objects: Counter = metric("sakia_wal_multi_partition_objects_total"),
+        /// Total size of the uploaded WAL objects.
+        pub object_bytes: Counter = metric("sakia_wal_object_bytes_total"),
+        /// Size of uploaded WAL objects.
+        pub object_sizes: Histogram = metric("sakia_wal_object_size_bytes").buckets(SIZE_BOUNDS),
+        /// 1 while topics with `remote.wal.adaptive.enable` use the remote WAL, and 0 while direct replication is
+        /// cheaper.
+        pub adaptive_uploading: Gauge = metric("sakia_wal_adaptive_uploading"),
+        /// Switches of adaptive topics between the remote WAL and direct replication.
+        pub adaptive_switches: Counter = metric("sakia_wal_adaptive_switches_total"),
+        /// WAL metadata records that could not be written to __remote_wal_log_metadata.
+        pub metadata_records_dropped: Counter = metric("sakia_wal_metadata_dropped_total"),
+        /// WAL objects downloaded for followers.
+        pub object_gets: Counter = metric("sakia_wal_object_gets_total"),
+        /// Failed attempts to download a WAL object: the store was unreachable (`unavailable`) or rejected the request
+        /// (`rejected`), the object did not exist (`missing`), or the response was invalid (`corrupt`, `truncated`,
+        /// `invalid_response`).
+        pub get_failures: Counters = metric("sakia_wal_get_failures_total").labels(&["reason"]),
+        /// Slow requests that were sent a second time.
+        pub hedged_requests: Counters = metric("sakia_wal_hedged_requests_total").labels(&["verb"]),
+        /// Latency of WAL object uploads.
+        pub put_micros: Histogram = latency("kafka_server_remote_wal_put_seconds"),
+        /// Latency of WAL object downloads.
+        pub get_micros: Histogram = latency("kafka_server_remote_wal_get_seconds"),
+        /// Age of a WAL object's oldest record when its upload completed.
+        pub publish_micros: Histogram = latency("sakia_wal_publish_age_seconds"),
+        pub cost: CostMetrics,
     }
 }

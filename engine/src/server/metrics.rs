@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use sakia_metrics::{Aggregation, Counter, Description, Gauge, Gauges, Registry, Unit};
+use sakia_metrics::{Aggregation, Counter, Description, Gauge, Gauges, Unit, declare_metrics, metric};
 
 use super::shard_metrics::ShardMetrics;
 use crate::api::metrics::ApiMetrics;
@@ -15,38 +15,21 @@ use crate::partition::metrics::ReplicaMetrics;
 use crate::remote_wal::metrics::RemoteWalMetrics;
 use crate::tiered_storage::TieredStorageMetrics;
 
-/// The metrics of a broker process, by module.
-pub struct BrokerMetrics {
-    pub(super) api: Arc<ApiMetrics>,
-    pub(super) backups: BackupMetrics,
-    pub(super) coordinators: CoordinatorMetrics,
-    pub(super) fetcher_sent_bytes: Counter,
-    pub placement: PlacementMetrics,
-    pub remote_wal: Arc<RemoteWalMetrics>,
-    pub replicas: Arc<ReplicaMetrics>,
-    pub(super) server: ServerMetrics,
-    pub(super) shards: ShardMetrics,
-    pub(super) stores: StoreHealthMetrics,
-    pub(super) tiered_storage: Arc<TieredStorageMetrics>,
-}
-
-impl BrokerMetrics {
-    /// Registers every broker metric, including those of disabled features.
-    #[must_use]
-    pub fn new(registry: &Registry) -> Self {
-        Self {
-            api: Arc::new(ApiMetrics::new(registry)),
-            backups: BackupMetrics::new(registry),
-            coordinators: CoordinatorMetrics::new(registry),
-            fetcher_sent_bytes: replication_control_bytes_out(registry),
-            placement: PlacementMetrics::new(registry),
-            remote_wal: Arc::new(RemoteWalMetrics::new(registry)),
-            replicas: Arc::new(ReplicaMetrics::new(registry)),
-            server: ServerMetrics::new(registry),
-            shards: ShardMetrics::new(registry),
-            stores: StoreHealthMetrics::new(registry),
-            tiered_storage: Arc::new(TieredStorageMetrics::new(registry)),
-        }
+declare_metrics! {
+    /// The metrics of a broker process, by module, including those of disabled features.
+    pub struct BrokerMetrics {
+        pub(super) api: Arc<ApiMetrics> => |registry| Arc::new(ApiMetrics::new(registry)),
+        pub(super) backups: BackupMetrics,
+        pub(super) coordinators: CoordinatorMetrics,
+        pub(super) fetcher_sent_bytes: Counter => replication_control_bytes_out,
+        pub placement: PlacementMetrics,
+        pub remote_wal: Arc<RemoteWalMetrics> => |registry| Arc::new(RemoteWalMetrics::new(registry)),
+        pub replicas: Arc<ReplicaMetrics> => |registry| Arc::new(ReplicaMetrics::new(registry)),
+        pub(super) server: ServerMetrics,
+        pub(super) shards: ShardMetrics,
+        pub(super) stores: StoreHealthMetrics,
+        pub(super) tiered_storage: Arc<TieredStorageMetrics> =>
+            |registry| Arc::new(TieredStorageMetrics::new(registry)),
     }
 }
 
@@ -58,56 +41,37 @@ pub(super) enum ReportedState {
     ShuttingDown = 6,
 }
 
-/// The broker's state and the load of its shards.
-pub(super) struct ServerMetrics {
-    state: Gauge,
-    /// The bytes that are reserved from the request memory budget.
-    request_memory_used: Gauge,
-    /// Messages in each shard's mailbox.
-    mailbox_size: Gauges,
-    /// Each shard's idle ratio in millionths: averaged under both of Kafka's names, and per shard under Sakia's.
-    idle: [Gauges; 3],
+const fn idle_ratio(name: &'static str) -> Description {
+    metric(name).labels(&["shard"]).unit(Unit::Millionth)
+}
+
+declare_metrics! {
+    /// The broker's state and the load of its shards.
+    pub(super) struct ServerMetrics {
+        /// Broker state: 1 while starting, 3 while running, 6 while shutting down.
+        state: Gauge = metric("kafka_server_kafkaserver_brokerstate")
+            .kafka("kafka.server:type=KafkaServer,name=BrokerState"),
+        /// Bytes of `queued.max.request.bytes` that are reserved for receive buffers.
+        request_memory_used: Gauge = metric("kafka_network_socketserver_memorypoolused")
+            .kafka("kafka.network:type=SocketServer,name=MemoryPoolUsed"),
+        /// Messages waiting in the shard's mailbox, including requests.
+        mailbox_size: Gauges = metric("kafka_network_requestchannel_requestqueuesize")
+            .labels(&["shard"])
+            .kafka("kafka.network:type=RequestChannel,name=RequestQueueSize"),
+        /// Fraction of the last second for which shards were idle, from 0 to 1.
+        idle: [Gauges; 3] = [
+            idle_ratio("kafka_server_kafkarequesthandlerpool_requesthandleravgidle_percent")
+                .aggregation(Aggregation::Mean)
+                .kafka("kafka.server:type=KafkaRequestHandlerPool,name=RequestHandlerAvgIdlePercent"),
+            idle_ratio("kafka_network_socketserver_networkprocessoravgidle_percent")
+                .aggregation(Aggregation::Mean)
+                .kafka("kafka.network:type=SocketServer,name=NetworkProcessorAvgIdlePercent"),
+            idle_ratio("sakia_shard_idle_ratio"),
+        ],
+    }
 }
 
 impl ServerMetrics {
-    fn new(registry: &Registry) -> Self {
-        let state = Description::new(
-            "kafka_server_kafkaserver_brokerstate",
-            "Broker state: 1 while starting, 3 while running, 6 while shutting down.",
-        );
-        let queue = Description::new(
-            "kafka_network_requestchannel_requestqueuesize",
-            "Messages waiting in the shard's mailbox, including requests.",
-        );
-        let queue = queue.labels(&["shard"]).kafka("kafka.network:type=RequestChannel,name=RequestQueueSize");
-        let request_memory = Description::new(
-            "kafka_network_socketserver_memorypoolused",
-            "Bytes of `queued.max.request.bytes` that are reserved for receive buffers.",
-        );
-        let request_memory = request_memory.kafka("kafka.network:type=SocketServer,name=MemoryPoolUsed");
-        let idle = |name| {
-            let help = "Fraction of the last second for which shards were idle, from 0 to 1.";
-            Description::new(name, help).labels(&["shard"]).unit(Unit::Millionth)
-        };
-        let idle_together = |name, kafka| registry.gauges(idle(name).aggregation(Aggregation::Mean).kafka(kafka));
-        Self {
-            state: registry.gauges(state.kafka("kafka.server:type=KafkaServer,name=BrokerState")).with(&[]),
-            request_memory_used: registry.gauges(request_memory).with(&[]),
-            mailbox_size: registry.gauges(queue),
-            idle: [
-                idle_together(
-                    "kafka_server_kafkarequesthandlerpool_requesthandleravgidle_percent",
-                    "kafka.server:type=KafkaRequestHandlerPool,name=RequestHandlerAvgIdlePercent",
-                ),
-                idle_together(
-                    "kafka_network_socketserver_networkprocessoravgidle_percent",
-                    "kafka.network:type=SocketServer,name=NetworkProcessorAvgIdlePercent",
-                ),
-                registry.gauges(idle("sakia_shard_idle_ratio")),
-            ],
-        }
-    }
-
     pub(super) fn set_state(&self, state: ReportedState) {
         self.state.set(state as i64);
     }
@@ -131,6 +95,8 @@ impl ServerMetrics {
 
 #[cfg(test)]
 mod tests {
+    use sakia_metrics::Registry;
+
     use super::*;
 
     #[test]

@@ -7,20 +7,31 @@ use std::time::Duration;
 
 use sakia_io::driver::ThreadUsage;
 use sakia_io::{Instant, idle_time, now, thread_usage};
-use sakia_metrics::{Counters, Description, Gauges, Registry, Unit};
+use sakia_metrics::{Counters, Gauges, Unit, declare_metrics, metric};
 
 use crate::metrics::to_gauge_value;
 
-/// The metric families with one series per shard.
-pub(super) struct ShardMetrics {
-    time: Counters,
-    cpu_time: Counters,
-    cpu: Gauges,
-    pinned: Gauges,
-    partitions: Gauges,
-    leaders: Gauges,
-    mailbox_peak: Gauges,
-    memory: Gauges,
+declare_metrics! {
+    /// The metric families with one series per shard.
+    pub(super) struct ShardMetrics {
+        /// Time for which the shard was `busy` with work or waiting for a CPU, or `idle` without work.
+        time: Counters = metric("sakia_shard_time_seconds_total").labels(&["shard", "state"]).unit(Unit::Millionth),
+        /// User and system CPU time of the shard's thread.
+        cpu_time: Counters = metric("sakia_shard_cpu_seconds_total").labels(&["shard"]).unit(Unit::Millionth),
+        /// The number of the CPU on which the shard was last seen running.
+        cpu: Gauges = metric("sakia_shard_cpu").labels(&["shard"]),
+        /// 1 if the shard is pinned to its CPU, and 0 otherwise.
+        pinned: Gauges = metric("sakia_shard_pinned").labels(&["shard"]),
+        /// Replicas that the shard owns.
+        partitions: Gauges = metric("sakia_shard_partitions").labels(&["shard"]),
+        /// Replicas of the shard that are leaders.
+        leaders: Gauges = metric("sakia_shard_leaders").labels(&["shard"]),
+        /// The highest number of messages that waited in the shard's mailbox during the last second.
+        mailbox_peak: Gauges = metric("sakia_shard_mailbox_peak_messages").labels(&["shard"]),
+        /// Memory that the shard uses in each pool: `tail`, `read_cache`, `tiered_cache`, `wal_index`, `requests` and
+        /// `responses`.
+        memory: Gauges = metric("sakia_shard_memory_bytes").labels(&["shard", "pool"]),
+    }
 }
 
 /// The values of one shard's gauges.
@@ -34,34 +45,6 @@ pub(super) struct ShardState {
 }
 
 impl ShardMetrics {
-    pub(super) fn new(registry: &Registry) -> Self {
-        let by_shard = |name, help| Description::new(name, help).labels(&["shard"]);
-        let gauges = |name, help| registry.gauges(by_shard(name, help));
-        let time = Description::new(
-            "sakia_shard_time_seconds_total",
-            "Time for which the shard was `busy` with work or waiting for a CPU, or `idle` without work.",
-        );
-        let cpu_time = by_shard("sakia_shard_cpu_seconds_total", "User and system CPU time of the shard's thread.");
-        let memory = Description::new(
-            "sakia_shard_memory_bytes",
-            "Memory that the shard uses in each pool: `tail`, `read_cache`, `tiered_cache`, `wal_index`, `requests` \
-             and `responses`.",
-        );
-        Self {
-            time: registry.counters(time.labels(&["shard", "state"]).unit(Unit::Millionth)),
-            cpu_time: registry.counters(cpu_time.unit(Unit::Millionth)),
-            cpu: gauges("sakia_shard_cpu", "The number of the CPU on which the shard was last seen running."),
-            pinned: gauges("sakia_shard_pinned", "1 if the shard is pinned to its CPU, and 0 otherwise."),
-            partitions: gauges("sakia_shard_partitions", "Replicas that the shard owns."),
-            leaders: gauges("sakia_shard_leaders", "Replicas of the shard that are leaders."),
-            mailbox_peak: gauges(
-                "sakia_shard_mailbox_peak_messages",
-                "The highest number of messages that waited in the shard's mailbox during the last second.",
-            ),
-            memory: registry.gauges(memory.labels(&["shard", "pool"])),
-        }
-    }
-
     /// Adds the times of the last period to a shard's counters, and sets its gauges.
     pub(super) fn publish(&self, shard: &str, times: ShardTimes, state: &ShardState) {
         let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);

@@ -11,7 +11,9 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use sakia_metrics::{Counter, Counters, Description, Histogram, Histograms, Registry, STORE_MICROS, Unit};
+use sakia_metrics::{
+    Counter, Counters, Description, Histogram, Histograms, STORE_MICROS, Summary, Unit, declare_metrics, metric,
+};
 use sakia_remote::StoreError;
 use sakia_remote::cost::{GIB, Prices, to_nanodollars};
 
@@ -22,90 +24,53 @@ use crate::partition::messages::RemoteClient;
 /// remote segments. With it, the series add up to all reads.
 pub(super) const BROKER_CLIENT_ID: &str = "__broker__";
 
-/// The metric families that are labelled by principal, client ID and topic, or by principal alone.
-#[derive(Clone)]
-pub struct ClientCostMetrics {
-    requests: Counters,
-    bytes: Counters,
-    errors: Counters,
-    dollars: Counters,
-    latency: Histograms,
-    principal_requests: Counters,
-    principal_bytes: Counters,
-    principal_dollars: Counters,
-}
-
-const fn by_client(name: &'static str, help: &'static str) -> Description {
+const fn by_client(name: &'static str) -> Description {
     // `CostAttribution` enforces its own limit on the number of series.
-    Description::new(name, help).labels(&["principal", "client_id", "topic"]).series_max(usize::MAX)
+    metric(name).labels(&["principal", "client_id", "topic"]).series_max(usize::MAX)
 }
 
-const fn by_principal(name: &'static str, help: &'static str) -> Description {
-    Description::new(name, help).labels(&["principal"])
+declare_metrics! {
+    /// The metric families that are labelled by principal, client ID and topic, or by principal alone.
+    #[derive(Clone)]
+    pub struct ClientCostMetrics {
+        /// GETs to tiered storage for fetches and timestamp lookups, including retries. The client ID `__broker__`
+        /// counts reads by replicas that rebuild their state.
+        requests: Counters = by_client("kafka_server_remote_fetch_requests_total")
+            .kafka("kafka.server:type=RemoteFetchMetrics,name=RemoteFetchRequestsPerSec,client-id=*,topic=*"),
+        /// Bytes downloaded from tiered storage on behalf of a client.
+        bytes: Counters = by_client("kafka_server_remote_fetch_bytes_total")
+            .kafka("kafka.server:type=RemoteFetchMetrics,name=RemoteFetchBytesPerSec,client-id=*,topic=*"),
+        /// Failed GETs to tiered storage on behalf of a client, by type: `timeout`, `not_found`, `throttled` or
+        /// `storage_error`.
+        errors: Counters = by_client("kafka_server_remote_fetch_errors_total")
+            .labels(&["principal", "client_id", "topic", "error_type"])
+            .kafka("kafka.server:type=RemoteFetchMetrics,name=RemoteFetchErrorsPerSec,client-id=*,topic=*"),
+        /// Cost of a client's reads from tiered storage, priced by `remote.log.price.gets.1000` and
+        /// `remote.log.price.read.gib`.
+        dollars: Counters = by_client("kafka_server_remote_fetch_cost_usd_total").unit(Unit::Billionth),
+        /// Latency of GETs to tiered storage on behalf of a client.
+        latency: Histograms = by_client("kafka_server_remote_fetch_latency_seconds")
+            .unit(Unit::Millionth)
+            .buckets(STORE_MICROS)
+            .precise(),
+        /// Latency quantiles of GETs to tiered storage on behalf of a client, across all shards for the last 2.5 to 5
+        /// minutes, accurate to 1%.
+        _recent_latency: Summary = by_client("kafka_server_remote_fetch_recent_latency_seconds")
+            .summary_of("kafka_server_remote_fetch_latency_seconds")
+            .unit(Unit::Millionth)
+            .kafka("kafka.server:type=RemoteFetchMetrics,name=RemoteFetchLatency,client-id=*,topic=*"),
+        principals: PrincipalFamilies,
+    }
 }
 
-impl ClientCostMetrics {
-    /// Registers the families.
-    #[must_use]
-    pub fn new(registry: &Registry) -> Self {
-        let counter = |name, help, kafka| registry.counters(by_client(name, help).kafka(kafka));
-        let errors = by_client(
-            "kafka_server_remote_fetch_errors_total",
-            "Failed GETs to tiered storage on behalf of a client, by type: `timeout`, `not_found`, \
-                 `throttled` or `storage_error`.",
-        );
-        let dollars = by_client(
-            "kafka_server_remote_fetch_cost_usd_total",
-            "Cost of a client's reads from tiered storage, priced by `remote.log.price.gets.1000` and \
-                 `remote.log.price.read.gib`.",
-        );
-        let latency = by_client(
-            "kafka_server_remote_fetch_latency_seconds",
-            "Latency of GETs to tiered storage on behalf of a client.",
-        );
-        let latency = registry.histograms(latency.unit(Unit::Millionth).precise(), STORE_MICROS);
-        let recent = by_client(
-            "kafka_server_remote_fetch_recent_latency_seconds",
-            "Latency quantiles of GETs to tiered storage on behalf of a client, across all shards for the \
-                 last 2.5 to 5 minutes, accurate to 1%.",
-        );
-        let recent = recent.kafka("kafka.server:type=RemoteFetchMetrics,name=RemoteFetchLatency,client-id=*,topic=*");
-        registry.summaries(recent.unit(Unit::Millionth), &latency);
-        Self {
-            requests: counter(
-                "kafka_server_remote_fetch_requests_total",
-                "GETs to tiered storage for fetches and timestamp lookups, including retries. The client ID \
-                     `__broker__` counts reads by replicas that rebuild their state.",
-                "kafka.server:type=RemoteFetchMetrics,name=RemoteFetchRequestsPerSec,client-id=*,topic=*",
-            ),
-            bytes: counter(
-                "kafka_server_remote_fetch_bytes_total",
-                "Bytes downloaded from tiered storage on behalf of a client.",
-                "kafka.server:type=RemoteFetchMetrics,name=RemoteFetchBytesPerSec,client-id=*,topic=*",
-            ),
-            errors: registry.counters(
-                errors
-                    .labels(&["principal", "client_id", "topic", "error_type"])
-                    .kafka("kafka.server:type=RemoteFetchMetrics,name=RemoteFetchErrorsPerSec,client-id=*,topic=*"),
-            ),
-            dollars: registry.counters(dollars.unit(Unit::Billionth)),
-            latency,
-            principal_requests: registry.counters(by_principal(
-                "sakia_principal_tiered_requests_total",
-                "GETs to tiered storage on behalf of a principal, with any client ID.",
-            )),
-            principal_bytes: registry.counters(by_principal(
-                "sakia_principal_tiered_bytes_total",
-                "Bytes downloaded from tiered storage on behalf of a principal, with any client ID.",
-            )),
-            principal_dollars: registry.counters(
-                by_principal(
-                    "sakia_principal_tiered_cost_usd_total",
-                    "Cost of a principal's reads from tiered storage, with any client ID.",
-                )
-                .unit(Unit::Billionth),
-            ),
-        }
+declare_metrics! {
+    struct PrincipalCounters in PrincipalFamilies {
+        /// GETs to tiered storage on behalf of a principal, with any client ID.
+        requests: Counter = metric("sakia_principal_tiered_requests_total").labels(&["principal"]),
+        /// Bytes downloaded from tiered storage on behalf of a principal, with any client ID.
+        bytes: Counter = metric("sakia_principal_tiered_bytes_total").labels(&["principal"]),
+        /// Cost of a principal's reads from tiered storage, with any client ID.
+        dollars: Counter = metric("sakia_principal_tiered_cost_usd_total").labels(&["principal"]).unit(Unit::Billionth),
     }
 }
 
@@ -119,15 +84,13 @@ struct ClientSeries {
     dollars: Counter,
     latency: Histogram,
     errors: BTreeMap<&'static str, Counter>,
-    principal_requests: Counter,
-    principal_bytes: Counter,
-    principal_dollars: Counter,
+    principal: PrincipalCounters,
 }
 
 impl ClientSeries {
     fn add_cost(&self, dollars: f64) {
         self.dollars.add(to_nanodollars(dollars));
-        self.principal_dollars.add(to_nanodollars(dollars));
+        self.principal.dollars.add(to_nanodollars(dollars));
     }
 }
 
@@ -215,7 +178,7 @@ impl CostAttribution {
     pub fn record_request(&self, client: &RemoteClient, topic: &str) {
         self.count(client, topic, None, |series| {
             series.requests.increment();
-            series.principal_requests.increment();
+            series.principal.requests.increment();
             series.add_cost(self.prices().gets_1000 / 1000.0);
         });
     }
@@ -233,7 +196,7 @@ impl CostAttribution {
             match outcome {
                 Ok(bytes) => {
                     series.bytes.add(bytes);
-                    series.principal_bytes.add(bytes);
+                    series.principal.bytes.add(bytes);
                     #[expect(clippy::cast_precision_loss, reason = "the size of one part is far below 2^53")]
                     series.add_cost(bytes as f64 / GIB * self.prices().read_gib);
                 }
@@ -287,9 +250,7 @@ impl CostAttribution {
                 dollars: self.families.dollars.with(&labels),
                 latency: self.families.latency.with(&labels),
                 errors: BTreeMap::new(),
-                principal_requests: self.families.principal_requests.with(&labels[..1]),
-                principal_bytes: self.families.principal_bytes.with(&labels[..1]),
-                principal_dollars: self.families.principal_dollars.with(&labels[..1]),
+                principal: self.families.principals.with(&labels[..1]),
             };
             self.table().add(reader, series);
         }
@@ -329,6 +290,7 @@ fn error_type(error: &StoreError) -> &'static str {
 mod tests {
     use std::sync::{Arc, mpsc};
 
+    use sakia_metrics::Registry;
     use sakia_remote::cost::S3_STANDARD;
 
     use super::*;

@@ -4,42 +4,25 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use sakia_metrics::{Description, Gauge, Gauges, Registry, Unit};
+use sakia_metrics::{Gauge, Unit, declare_metrics, metric};
 
 use super::cost_attribution::ClientCostMetrics;
 use super::task_metrics::TaskMetrics;
 use crate::metrics::cost::CostMetrics;
 use crate::metrics::{per_topic, purgatory_size};
 
-/// The tiered storage metrics of a broker, shared by its shards. They are registered even if tiered storage is
-/// disabled.
-pub struct TieredStorageMetrics {
-    pub(super) clients: ClientCostMetrics,
-    pub(super) topics: RemoteLogGauges,
-    pub(super) tasks: Arc<TaskMetrics>,
-    pub(super) cost: CostMetrics,
-    /// `ListOffsets` requests that are waiting for a search in tiered storage.
-    pub(super) delayed_searches: Gauge,
-    pub(super) partitions_with_gaps: Gauge,
-}
-
-impl TieredStorageMetrics {
-    /// Registers the metrics.
-    #[must_use]
-    pub fn new(registry: &Registry) -> Self {
-        let partitions_with_gaps = Description::new(
-            "sakia_tier_partitions_with_gaps",
-            "Partitions with tiered offsets that consumers cannot read, because the leader knows no segment for them \
-             or a read has found its object missing or corrupt.",
-        );
-        Self {
-            clients: ClientCostMetrics::new(registry),
-            topics: RemoteLogGauges::new(registry),
-            tasks: Arc::new(TaskMetrics::new(registry)),
-            cost: CostMetrics::new(registry),
-            delayed_searches: purgatory_size(registry, "RemoteListOffsets"),
-            partitions_with_gaps: registry.gauges(partitions_with_gaps).with(&[]),
-        }
+declare_metrics! {
+    /// The tiered storage metrics of a broker, shared by its shards.
+    pub struct TieredStorageMetrics {
+        pub(super) clients: ClientCostMetrics,
+        pub(super) topics: RemoteLogGauges,
+        pub(super) tasks: Arc<TaskMetrics> => |registry| Arc::new(TaskMetrics::new(registry)),
+        pub(super) cost: CostMetrics,
+        /// `ListOffsets` requests that are waiting for a search in tiered storage.
+        pub(super) delayed_searches: Gauge => |registry| purgatory_size(registry, "RemoteListOffsets"),
+        /// Partitions with tiered offsets that consumers cannot read, because the leader knows no segment for them or a
+        /// read has found its object missing or corrupt.
+        pub(super) partitions_with_gaps: Gauge = metric("sakia_tier_partitions_with_gaps"),
     }
 }
 
@@ -62,69 +45,52 @@ pub(super) struct RemoteLogStats {
     pub computation_micros: i64,
 }
 
+declare_metrics! {
+    struct TopicGauges in TopicFamilies {
+        /// Bytes in closed segments that this broker, as leader, has yet to copy to tiered storage.
+        copy_lag_bytes: Gauge = per_topic("kafka_server_brokertopicmetrics_remotecopylagbytes")
+            .kafka("kafka.server:type=BrokerTopicMetrics,name=RemoteCopyLagBytes,topic=*"),
+        /// Closed segments that this broker, as leader, has yet to copy to tiered storage.
+        copy_lag_segments: Gauge = per_topic("kafka_server_brokertopicmetrics_remotecopylagsegments")
+            .kafka("kafka.server:type=BrokerTopicMetrics,name=RemoteCopyLagSegments,topic=*"),
+        /// Bytes in tiered storage for the partitions that this broker leads.
+        bytes: Gauge = per_topic("kafka_server_brokertopicmetrics_remotelogsizebytes")
+            .kafka("kafka.server:type=BrokerTopicMetrics,name=RemoteLogSizeBytes,topic=*"),
+        /// Remote segments in the metadata of the partitions that this broker leads.
+        segments: Gauge = per_topic("kafka_server_brokertopicmetrics_remotelogmetadatacount")
+            .kafka("kafka.server:type=BrokerTopicMetrics,name=RemoteLogMetadataCount,topic=*"),
+        /// Bytes in remote segments that this broker, as leader, has yet to delete.
+        delete_lag_bytes: Gauge = per_topic("kafka_server_brokertopicmetrics_remotedeletelagbytes")
+            .kafka("kafka.server:type=BrokerTopicMetrics,name=RemoteDeleteLagBytes,topic=*"),
+        /// Remote segments that this broker, as leader, has yet to delete.
+        delete_lag_segments: Gauge = per_topic("kafka_server_brokertopicmetrics_remotedeletelagsegments")
+            .kafka("kafka.server:type=BrokerTopicMetrics,name=RemoteDeleteLagSegments,topic=*"),
+        /// Milliseconds spent computing the remote size and lag of the partitions that this broker leads.
+        computation_micros: Gauge = per_topic("kafka_server_brokertopicmetrics_remotelogsizecomputationtime")
+            .unit(Unit::Thousandth)
+            .kafka("kafka.server:type=BrokerTopicMetrics,name=RemoteLogSizeComputationTime,topic=*"),
+    }
+}
+
 /// The series of one topic. The handles are kept because a family at its series limit may later map the same topic to a
 /// different series.
-struct TopicGauges {
-    gauges: [Gauge; 7],
+struct TopicSeries {
+    gauges: TopicGauges,
     /// The number of partitions that contribute to the gauges.
     partitions: usize,
 }
 
-/// Sums [`RemoteLogStats`] by topic. A topic has series while this broker leads one of its tiered partitions.
-pub(super) struct RemoteLogGauges {
-    families: [Gauges; 7],
-    topics: Mutex<BTreeMap<String, TopicGauges>>,
-    /// The remote size of all topics.
-    bytes: AtomicI64,
+declare_metrics! {
+    /// Sums [`RemoteLogStats`] by topic. A topic has series while this broker leads one of its tiered partitions.
+    pub(super) struct RemoteLogGauges {
+        families: TopicFamilies,
+        topics: Mutex<BTreeMap<String, TopicSeries>> => |_| Mutex::default(),
+        /// The remote size of all topics.
+        bytes: AtomicI64 => |_| AtomicI64::default(),
+    }
 }
 
 impl RemoteLogGauges {
-    /// Registers the families.
-    #[must_use]
-    pub fn new(registry: &Registry) -> Self {
-        let gauge = |name, help, kafka| registry.gauges(per_topic(name, help).kafka(kafka));
-        let time = per_topic(
-            "kafka_server_brokertopicmetrics_remotelogsizecomputationtime",
-            "Milliseconds spent computing the remote size and lag of the partitions that this broker leads.",
-        );
-        let time = time.kafka("kafka.server:type=BrokerTopicMetrics,name=RemoteLogSizeComputationTime,topic=*");
-        let families = [
-            gauge(
-                "kafka_server_brokertopicmetrics_remotecopylagbytes",
-                "Bytes in closed segments that this broker, as leader, has yet to copy to tiered storage.",
-                "kafka.server:type=BrokerTopicMetrics,name=RemoteCopyLagBytes,topic=*",
-            ),
-            gauge(
-                "kafka_server_brokertopicmetrics_remotecopylagsegments",
-                "Closed segments that this broker, as leader, has yet to copy to tiered storage.",
-                "kafka.server:type=BrokerTopicMetrics,name=RemoteCopyLagSegments,topic=*",
-            ),
-            gauge(
-                "kafka_server_brokertopicmetrics_remotelogsizebytes",
-                "Bytes in tiered storage for the partitions that this broker leads.",
-                "kafka.server:type=BrokerTopicMetrics,name=RemoteLogSizeBytes,topic=*",
-            ),
-            gauge(
-                "kafka_server_brokertopicmetrics_remotelogmetadatacount",
-                "Remote segments in the metadata of the partitions that this broker leads.",
-                "kafka.server:type=BrokerTopicMetrics,name=RemoteLogMetadataCount,topic=*",
-            ),
-            gauge(
-                "kafka_server_brokertopicmetrics_remotedeletelagbytes",
-                "Bytes in remote segments that this broker, as leader, has yet to delete.",
-                "kafka.server:type=BrokerTopicMetrics,name=RemoteDeleteLagBytes,topic=*",
-            ),
-            gauge(
-                "kafka_server_brokertopicmetrics_remotedeletelagsegments",
-                "Remote segments that this broker, as leader, has yet to delete.",
-                "kafka.server:type=BrokerTopicMetrics,name=RemoteDeleteLagSegments,topic=*",
-            ),
-            // The value is recorded in microseconds and exposed in milliseconds.
-            registry.gauges(time.unit(Unit::Thousandth)),
-        ];
-        Self { families, topics: Mutex::default(), bytes: AtomicI64::default() }
-    }
-
     /// Returns the remote size of all partitions that this broker leads.
     #[must_use]
     pub fn bytes(&self) -> i64 {
@@ -138,30 +104,22 @@ impl RemoteLogGauges {
             return;
         }
         let mut topics = self.topics.lock().unwrap_or_else(PoisonError::into_inner);
-        let series = topics.entry(topic.to_owned()).or_insert_with(|| TopicGauges {
-            gauges: self.families.each_ref().map(|family| family.with(&[topic])),
-            partitions: 0,
-        });
+        let series = topics
+            .entry(topic.to_owned())
+            .or_insert_with(|| TopicSeries { gauges: self.families.with(&[topic]), partitions: 0 });
         series.partitions = series.partitions + usize::from(to.is_some()) - usize::from(from.is_some());
         let (from, to) = (from.unwrap_or_default(), to.unwrap_or_default());
-        let values = |stats: RemoteLogStats| {
-            [
-                stats.copy_lag_bytes,
-                stats.copy_lag_segments,
-                stats.bytes,
-                stats.segments,
-                stats.delete_lag_bytes,
-                stats.delete_lag_segments,
-                stats.computation_micros,
-            ]
-        };
         self.bytes.fetch_add(to.bytes - from.bytes, Ordering::Relaxed);
-        for ((gauge, from), to) in series.gauges.iter().zip(values(from)).zip(values(to)) {
-            gauge.add(to - from);
-        }
+        series.gauges.copy_lag_bytes.add(to.copy_lag_bytes - from.copy_lag_bytes);
+        series.gauges.copy_lag_segments.add(to.copy_lag_segments - from.copy_lag_segments);
+        series.gauges.bytes.add(to.bytes - from.bytes);
+        series.gauges.segments.add(to.segments - from.segments);
+        series.gauges.delete_lag_bytes.add(to.delete_lag_bytes - from.delete_lag_bytes);
+        series.gauges.delete_lag_segments.add(to.delete_lag_segments - from.delete_lag_segments);
+        series.gauges.computation_micros.add(to.computation_micros - from.computation_micros);
         if series.partitions == 0 {
             topics.remove(topic);
-            self.families.iter().for_each(|family| family.remove(&[topic]));
+            self.families.remove(&[topic]);
         }
     }
 }
@@ -180,6 +138,8 @@ pub(super) fn millionths(ratio: f64) -> i64 {
 
 #[cfg(test)]
 mod tests {
+    use sakia_metrics::Registry;
+
     use super::*;
 
     fn scrape(registry: &Registry) -> String {

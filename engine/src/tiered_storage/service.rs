@@ -224,8 +224,7 @@ impl TieredStorage {
         metrics.read_idle_ratio.with(&[&shard]).set(millionths(read_idle_ratio));
         metrics.copy_idle_ratio.with(&[&shard]).set(millionths(self.idle_copy_fraction()));
         let at = now().as_duration();
-        metrics.copy_throttle.publish(at);
-        metrics.read_throttle.publish(at);
+        metrics.publish_throttle_times(at);
     }
 
     /// Returns the share of this shard's limit on concurrent copies that is not in use.

@@ -4,136 +4,89 @@
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use sakia_metrics::{Aggregation, Counter, Description, Gauge, Gauges, Histogram, Registry, STORE_MICROS, Unit};
+use sakia_metrics::{
+    Aggregation, Counter, Description, Gauge, Gauges, Histogram, STORE_MICROS, Summary, Unit, declare_metrics, metric,
+};
+
+use crate::metrics::to_gauge_value;
 
 /// The length of one sample window. Averages and maxima cover the current and the previous window.
 const SAMPLE_WINDOW: Duration = Duration::from_secs(30);
 
-/// The copy and read activity of one broker.
-pub(super) struct TaskMetrics {
-    /// The latency of GETs for remote reads.
-    pub read_micros: Histogram,
-    /// The number of downloads that wait for cache space or quota, by shard.
-    pub queued_reads: Gauges,
-    /// The fraction of the read cache that downloads in flight have not reserved, by shard, in millionths.
-    pub read_idle_ratio: Gauges,
-    /// The fraction of the copy permits that is free, by shard, in millionths.
-    pub copy_idle_ratio: Gauges,
-    /// The delays that the copy quota imposes.
-    pub copy_throttle: ThrottleTime,
-    /// The delays that the fetch quota imposes.
-    pub read_throttle: ThrottleTime,
-    /// The number of remote timestamp lookups that timed out.
-    pub expired_lookups: Counter,
+const fn idle_ratio(name: &'static str) -> Description {
+    metric(name).labels(&["shard"]).unit(Unit::Millionth).aggregation(Aggregation::Mean)
 }
 
-impl TaskMetrics {
-    /// Registers the metrics.
-    #[must_use]
-    pub fn new(registry: &Registry) -> Self {
-        let by_shard = |name, kafka, help| Description::new(name, help).labels(&["shard"]).kafka(kafka);
-        let idle = |name, kafka, help| {
-            registry.gauges(by_shard(name, kafka, help).unit(Unit::Millionth).aggregation(Aggregation::Mean))
-        };
-        let counter = |name, kafka, help| registry.counters(Description::new(name, help).kafka(kafka)).with(&[]);
-        let reads = registry.histograms(
-            Description::new(
-                "kafka_log_remote_remotelogmanager_remotelogreaderfetchtime_seconds",
-                "Latency of GETs to tiered storage for remote reads.",
-            )
-            .unit(Unit::Millionth),
-            STORE_MICROS,
-        );
-        let reads_ms = Description::new(
-            "kafka_log_remote_remotelogmanager_remotelogreaderfetchrateandtimems",
-            "Latency of GETs to tiered storage for remote reads, in milliseconds.",
-        );
-        let reads_ms = reads_ms.kafka("kafka.log.remote:type=RemoteLogManager,name=RemoteLogReaderFetchRateAndTimeMs");
-        registry.summaries(reads_ms.unit(Unit::Thousandth), &reads);
-        Self {
-            read_micros: reads.with(&[]),
-            queued_reads: registry.gauges(by_shard(
-                "kafka_log_remote_remotestoragethreadpool_remotelogreadertaskqueuesize",
-                "kafka.log.remote:type=RemoteStorageThreadPool,name=RemoteLogReaderTaskQueueSize",
-                "Downloads from tiered storage that are waiting for cache space or quota.",
-            )),
-            read_idle_ratio: idle(
-                "kafka_log_remote_remotestoragethreadpool_remotelogreaderavgidle_percent",
-                "kafka.log.remote:type=RemoteStorageThreadPool,name=RemoteLogReaderAvgIdlePercent",
-                "Fraction of the remote read cache that is not reserved by GETs in flight, from 0 to 1.",
-            ),
-            copy_idle_ratio: idle(
-                "kafka_log_remote_remotelogmanager_remotelogmanagertasksavgidle_percent",
-                "kafka.log.remote:type=RemoteLogManager,name=RemoteLogManagerTasksAvgIdlePercent",
-                "Fraction of `remote.log.manager.copier.thread.pool.size` that is not in use for copies or \
-                     deletions, from 0 to 1.",
-            ),
-            copy_throttle: ThrottleTime::new(registry, &COPY_THROTTLE),
-            read_throttle: ThrottleTime::new(registry, &READ_THROTTLE),
-            expired_lookups: counter(
-                "kafka_server_delayedremotelistoffsetsmetrics_expires_total",
-                "kafka.server:type=DelayedRemoteListOffsetsMetrics,name=ExpiresPerSec",
-                "Timestamp lookups in tiered storage that exceeded `remote.list.offsets.request.timeout.ms` \
-                     or the client's timeout.",
-            ),
-        }
+declare_metrics! {
+    /// The copy and read activity of one broker.
+    pub(super) struct TaskMetrics {
+        /// Latency of GETs to tiered storage for remote reads.
+        pub read_micros: Histogram = metric("kafka_log_remote_remotelogmanager_remotelogreaderfetchtime_seconds")
+            .unit(Unit::Millionth)
+            .buckets(STORE_MICROS),
+        /// Latency of GETs to tiered storage for remote reads, in milliseconds.
+        _read_summary: Summary = metric("kafka_log_remote_remotelogmanager_remotelogreaderfetchrateandtimems")
+            .summary_of("kafka_log_remote_remotelogmanager_remotelogreaderfetchtime_seconds")
+            .unit(Unit::Thousandth)
+            .kafka("kafka.log.remote:type=RemoteLogManager,name=RemoteLogReaderFetchRateAndTimeMs"),
+        /// Downloads from tiered storage that are waiting for cache space or quota.
+        pub queued_reads: Gauges = metric("kafka_log_remote_remotestoragethreadpool_remotelogreadertaskqueuesize")
+            .labels(&["shard"])
+            .kafka("kafka.log.remote:type=RemoteStorageThreadPool,name=RemoteLogReaderTaskQueueSize"),
+        /// Fraction of the remote read cache that is not reserved by GETs in flight, from 0 to 1.
+        pub read_idle_ratio: Gauges =
+            idle_ratio("kafka_log_remote_remotestoragethreadpool_remotelogreaderavgidle_percent")
+                .kafka("kafka.log.remote:type=RemoteStorageThreadPool,name=RemoteLogReaderAvgIdlePercent"),
+        /// Fraction of `remote.log.manager.copier.thread.pool.size` that is not in use for copies or deletions, from 0
+        /// to 1.
+        pub copy_idle_ratio: Gauges =
+            idle_ratio("kafka_log_remote_remotelogmanager_remotelogmanagertasksavgidle_percent")
+                .kafka("kafka.log.remote:type=RemoteLogManager,name=RemoteLogManagerTasksAvgIdlePercent"),
+        pub copy_throttle: ThrottleTime => |_| ThrottleTime::default(),
+        /// Average time in milliseconds that the quota delayed copies to tiered storage in the last minute.
+        copy_throttle_average: Gauge = metric("kafka_server_remotelogmanager_remote_copy_throttle_time_avg")
+            .kafka("kafka.server:type=RemoteLogManager,name=remote-copy-throttle-time-avg"),
+        /// Maximum time in milliseconds that the quota delayed a copy to tiered storage in the last minute.
+        copy_throttle_max: Gauge = metric("kafka_server_remotelogmanager_remote_copy_throttle_time_max")
+            .kafka("kafka.server:type=RemoteLogManager,name=remote-copy-throttle-time-max"),
+        pub read_throttle: ThrottleTime => |_| ThrottleTime::default(),
+        /// Average time in milliseconds that the quota delayed reads from tiered storage in the last minute.
+        read_throttle_average: Gauge = metric("kafka_server_remotelogmanager_remote_fetch_throttle_time_avg")
+            .kafka("kafka.server:type=RemoteLogManager,name=remote-fetch-throttle-time-avg"),
+        /// Maximum time in milliseconds that the quota delayed a read from tiered storage in the last minute.
+        read_throttle_max: Gauge = metric("kafka_server_remotelogmanager_remote_fetch_throttle_time_max")
+            .kafka("kafka.server:type=RemoteLogManager,name=remote-fetch-throttle-time-max"),
+        /// Timestamp lookups in tiered storage that exceeded `remote.list.offsets.request.timeout.ms` or the client's
+        /// timeout.
+        pub expired_lookups: Counter = metric("kafka_server_delayedremotelistoffsetsmetrics_expires_total")
+            .kafka("kafka.server:type=DelayedRemoteListOffsetsMetrics,name=ExpiresPerSec"),
     }
 }
 
-/// The metric name, Kafka's JMX name and the help text, first for the average and then for the maximum.
-type ThrottleNames = [(&'static str, &'static str, &'static str); 2];
+impl TaskMetrics {
+    /// Updates the gauges of the throttle times. They are 0 if nothing was delayed recently.
+    pub fn publish_throttle_times(&self, now: Duration) {
+        self.copy_throttle.publish(&self.copy_throttle_average, &self.copy_throttle_max, now);
+        self.read_throttle.publish(&self.read_throttle_average, &self.read_throttle_max, now);
+    }
+}
 
-const COPY_THROTTLE: ThrottleNames = [
-    (
-        "kafka_server_remotelogmanager_remote_copy_throttle_time_avg",
-        "kafka.server:type=RemoteLogManager,name=remote-copy-throttle-time-avg",
-        "Average time in milliseconds that the quota delayed copies to tiered storage in the last minute.",
-    ),
-    (
-        "kafka_server_remotelogmanager_remote_copy_throttle_time_max",
-        "kafka.server:type=RemoteLogManager,name=remote-copy-throttle-time-max",
-        "Maximum time in milliseconds that the quota delayed a copy to tiered storage in the last minute.",
-    ),
-];
-
-const READ_THROTTLE: ThrottleNames = [
-    (
-        "kafka_server_remotelogmanager_remote_fetch_throttle_time_avg",
-        "kafka.server:type=RemoteLogManager,name=remote-fetch-throttle-time-avg",
-        "Average time in milliseconds that the quota delayed reads from tiered storage in the last minute.",
-    ),
-    (
-        "kafka_server_remotelogmanager_remote_fetch_throttle_time_max",
-        "kafka.server:type=RemoteLogManager,name=remote-fetch-throttle-time-max",
-        "Maximum time in milliseconds that the quota delayed a read from tiered storage in the last minute.",
-    ),
-];
-
-/// The average and maximum delay that a quota has recently imposed.
+/// The delays that a quota has recently imposed.
+#[derive(Default)]
 pub(super) struct ThrottleTime {
-    average: Gauge,
-    max: Gauge,
     recent: Mutex<RecentDelays>,
 }
 
 impl ThrottleTime {
-    fn new(registry: &Registry, names: &ThrottleNames) -> Self {
-        let [average, max] =
-            names.map(|(name, kafka, help)| registry.gauges(Description::new(name, help).kafka(kafka)).with(&[]));
-        Self { average, max, recent: Mutex::default() }
-    }
-
     /// Records that a transfer was delayed by `wait`.
     pub fn record(&self, wait: Duration, now: Duration) {
         self.recent.lock().unwrap_or_else(PoisonError::into_inner).record(wait, now);
     }
 
-    /// Updates the gauges. They are 0 if nothing was delayed recently.
-    pub fn publish(&self, now: Duration) {
+    fn publish(&self, average_millis: &Gauge, max_millis: &Gauge, now: Duration) {
         let (average, max) = self.recent.lock().unwrap_or_else(PoisonError::into_inner).average_and_max(now);
-        let millis = |time: Duration| i64::try_from(time.as_millis()).unwrap_or(i64::MAX);
-        self.average.set(millis(average));
-        self.max.set(millis(max));
+        average_millis.set(to_gauge_value(average.as_millis()));
+        max_millis.set(to_gauge_value(max.as_millis()));
     }
 }
 

@@ -2,7 +2,7 @@
 
 use sakia_config::{BrokerConfig, IoDriverChoice};
 use sakia_io::DriverKind;
-use sakia_metrics::{Description, Registry};
+use sakia_metrics::{Gauges, Registry, declare_metrics, metric};
 
 use crate::error::CliError;
 
@@ -18,9 +18,15 @@ pub(crate) fn select(config: &BrokerConfig) -> Result<DriverKind, CliError> {
     })
 }
 
+declare_metrics! {
+    struct DriverMetrics {
+        /// 1 for the I/O driver that the process uses, and 0 for the other. `epoll` is the slower fallback.
+        in_use: Gauges = metric("sakia_io_driver").labels(&["driver"]),
+    }
+}
+
 pub(crate) fn register_metric(registry: &Registry) {
-    let help = "1 for the I/O driver that the process uses, and 0 for the other. `epoll` is the slower fallback.";
-    let family = registry.gauges(Description::new("sakia_io_driver", help).labels(&["driver"]));
+    let family = DriverMetrics::new(registry).in_use;
     let gauges = DriverKind::ALL.map(|kind| (kind, family.with(&[kind.name()])));
     // A shard that starts later can still fall back.
     registry.before_scrape(move || {

@@ -3,52 +3,45 @@
 use std::fs;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use sakia_metrics::{Counter, Description, Gauge, Registry, Unit};
+use sakia_metrics::{Counter, Gauge, Gauges, Registry, Unit, declare_metrics, metric};
 
 /// The length of a clock tick. `CLK_TCK` is 100 on all supported Linux systems.
 const TICK_MICROS: u64 = 10_000;
 
-struct ProcessMetrics {
-    cpu: Counter,
-    resident: Gauge,
-    virtual_memory: Gauge,
-    files: Gauge,
-    files_max: Gauge,
-    threads: Gauge,
-    disk_read: Gauge,
-    disk_written: Gauge,
+declare_metrics! {
+    struct ProcessMetrics {
+        /// Always 1. The label is the version of Sakia.
+        build: Gauges = metric("sakia_build_info").labels(&["version"]),
+        /// Start time of the process, in seconds since the Unix epoch.
+        start_time: Gauge = metric("process_start_time_seconds"),
+        /// User and system CPU time of the process.
+        cpu: Counter = metric("process_cpu_seconds_total").unit(Unit::Millionth),
+        /// Resident memory of the process.
+        resident: Gauge = metric("process_resident_memory_bytes"),
+        /// Virtual memory of the process.
+        virtual_memory: Gauge = metric("process_virtual_memory_bytes"),
+        /// Number of open file descriptors.
+        files: Gauge = metric("process_open_fds"),
+        /// Maximum number of open file descriptors.
+        files_max: Gauge = metric("process_max_fds"),
+        /// Number of threads in the process.
+        threads: Gauge = metric("process_threads"),
+        /// Bytes that the process has read from storage devices.
+        disk_read: Gauge = metric("kafka_server_kafkaserver_linux_disk_read_bytes")
+            .kafka("kafka.server:type=KafkaServer,name=linux-disk-read-bytes"),
+        /// Bytes that the process has written to storage devices.
+        disk_written: Gauge = metric("kafka_server_kafkaserver_linux_disk_write_bytes")
+            .kafka("kafka.server:type=KafkaServer,name=linux-disk-write-bytes"),
+    }
 }
 
 /// Registers the process metrics.
 pub fn register(registry: &Registry) {
-    let gauge = |name, help| registry.gauges(Description::new(name, help)).with(&[]);
-    let disk = |name, kafka, help| registry.gauges(Description::new(name, help).kafka(kafka)).with(&[]);
-    let build = Description::new("sakia_build_info", "Always 1. The label is the version of Sakia.");
-    registry.gauges(build.labels(&["version"])).with(&[env!("CARGO_PKG_VERSION")]).set(1);
     crate::io_driver::register_metric(registry);
+    let metrics = ProcessMetrics::new(registry);
+    metrics.build.with(&[env!("CARGO_PKG_VERSION")]).set(1);
     let started = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    gauge("process_start_time_seconds", "Start time of the process, in seconds since the Unix epoch.")
-        .set(i64::try_from(started.as_secs()).unwrap_or(i64::MAX));
-    let cpu =
-        Description::new("process_cpu_seconds_total", "User and system CPU time of the process.").unit(Unit::Millionth);
-    let metrics = ProcessMetrics {
-        cpu: registry.counters(cpu).with(&[]),
-        resident: gauge("process_resident_memory_bytes", "Resident memory of the process."),
-        virtual_memory: gauge("process_virtual_memory_bytes", "Virtual memory of the process."),
-        files: gauge("process_open_fds", "Number of open file descriptors."),
-        files_max: gauge("process_max_fds", "Maximum number of open file descriptors."),
-        threads: gauge("process_threads", "Number of threads in the process."),
-        disk_read: disk(
-            "kafka_server_kafkaserver_linux_disk_read_bytes",
-            "kafka.server:type=KafkaServer,name=linux-disk-read-bytes",
-            "Bytes that the process has read from storage devices.",
-        ),
-        disk_written: disk(
-            "kafka_server_kafkaserver_linux_disk_write_bytes",
-            "kafka.server:type=KafkaServer,name=linux-disk-write-bytes",
-            "Bytes that the process has written to storage devices.",
-        ),
-    };
+    metrics.start_time.set(i64::try_from(started.as_secs()).unwrap_or(i64::MAX));
     registry.before_scrape(move || metrics.read());
 }
 

@@ -6,7 +6,10 @@ use std::time::Duration;
 use sakia_io::{Instant, now};
 use sakia_metadata::Image;
 use sakia_metadata::image::WAL_RECOVERY_GRACE_PERIOD;
-use sakia_metrics::{Counter, Description, Gauge, Gauges, Histogram, LATENCY_MICROS, Registry, Unit};
+use sakia_metrics::{
+    Counter, Declaration, Description, Gauge, Gauges, Histogram, LATENCY_MICROS, Registry, Unit, declare_metrics,
+    metric,
+};
 use sakia_protocol::ids::{BrokerId, TopicIdPartition};
 
 use crate::{CommitStats, Controller, ElectionStats};
@@ -17,87 +20,47 @@ const IDLE_UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 /// The minimum interval between updates.
 const MIN_UPDATE_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The metrics of a controller process.
-pub(super) struct ControllerMetrics {
-    active: Gauge,
-    raft: RaftMetrics,
-    active_brokers: Gauge,
-    fenced_brokers: Gauge,
-    topics: Gauge,
-    partitions: Gauge,
-    offline_partitions: Gauge,
-    imbalance: Gauge,
-    applied_index: Gauge,
-    unclean_elections: Counter,
-    election_micros: Histogram,
+declare_metrics! {
+    /// The metrics of a controller process.
+    pub(super) struct ControllerMetrics {
+        /// 1 if this is the active controller, otherwise 0
+        active: Gauge = metric("kafka_controller_kafkacontroller_activecontrollercount")
+            .kafka("kafka.controller:type=KafkaController,name=ActiveControllerCount"),
+        raft: RaftMetrics,
+        /// Registered brokers that are not fenced
+        active_brokers: Gauge = metric("kafka_controller_kafkacontroller_activebrokercount")
+            .kafka("kafka.controller:type=KafkaController,name=ActiveBrokerCount"),
+        /// Registered brokers that are fenced
+        fenced_brokers: Gauge = metric("kafka_controller_kafkacontroller_fencedbrokercount")
+            .kafka("kafka.controller:type=KafkaController,name=FencedBrokerCount"),
+        /// Topics in the cluster
+        topics: Gauge = metric("kafka_controller_kafkacontroller_globaltopiccount")
+            .kafka("kafka.controller:type=KafkaController,name=GlobalTopicCount"),
+        /// Partitions in the cluster
+        partitions: Gauge = metric("kafka_controller_kafkacontroller_globalpartitioncount")
+            .kafka("kafka.controller:type=KafkaController,name=GlobalPartitionCount"),
+        /// Partitions that have no leader, or whose leader has been recovering its log from the remote WAL for more
+        /// than 10 seconds
+        offline_partitions: Gauge = metric("kafka_controller_kafkacontroller_offlinepartitionscount")
+            .kafka("kafka.controller:type=KafkaController,name=OfflinePartitionsCount"),
+        /// Partitions that are not led by their preferred replica
+        imbalance: Gauge = metric("kafka_controller_kafkacontroller_preferredreplicaimbalancecount")
+            .kafka("kafka.controller:type=KafkaController,name=PreferredReplicaImbalanceCount"),
+        /// Index of the last applied entry in the metadata log
+        applied_index: Gauge = metric("kafka_controller_kafkacontroller_lastappliedrecordoffset")
+            .kafka("kafka.controller:type=KafkaController,name=LastAppliedRecordOffset"),
+        /// Elections of a leader that may be missing acknowledged records
+        unclean_elections: Counter = metric("kafka_controller_controllerstats_uncleanleaderelections_total")
+            .kafka("kafka.controller:type=ControllerStats,name=UncleanLeaderElectionsPerSec"),
+        /// Time from proposing a partition leader election to applying it, in milliseconds
+        election_micros: Histogram = metric("kafka_controller_controllerstats_leaderelectionrateandtimems")
+            .unit(Unit::Thousandth)
+            .quantiles(LATENCY_MICROS)
+            .kafka("kafka.controller:type=ControllerStats,name=LeaderElectionRateAndTimeMs"),
+    }
 }
 
 impl ControllerMetrics {
-    pub(super) fn new(registry: &Registry) -> Self {
-        let gauge = |name: &'static str, kafka: &'static str, help: &'static str| {
-            registry.gauges(Description::new(name, help).kafka(kafka)).with(&[])
-        };
-        let elections = Description::new(
-            "kafka_controller_controllerstats_leaderelectionrateandtimems",
-            "Time from proposing a partition leader election to applying it, in milliseconds",
-        );
-        let elections = elections.kafka("kafka.controller:type=ControllerStats,name=LeaderElectionRateAndTimeMs");
-        Self {
-            election_micros: registry.quantiles(elections.unit(Unit::Thousandth), LATENCY_MICROS).with(&[]),
-            active: gauge(
-                "kafka_controller_kafkacontroller_activecontrollercount",
-                "kafka.controller:type=KafkaController,name=ActiveControllerCount",
-                "1 if this is the active controller, otherwise 0",
-            ),
-            raft: RaftMetrics::new(registry),
-            active_brokers: gauge(
-                "kafka_controller_kafkacontroller_activebrokercount",
-                "kafka.controller:type=KafkaController,name=ActiveBrokerCount",
-                "Registered brokers that are not fenced",
-            ),
-            fenced_brokers: gauge(
-                "kafka_controller_kafkacontroller_fencedbrokercount",
-                "kafka.controller:type=KafkaController,name=FencedBrokerCount",
-                "Registered brokers that are fenced",
-            ),
-            topics: gauge(
-                "kafka_controller_kafkacontroller_globaltopiccount",
-                "kafka.controller:type=KafkaController,name=GlobalTopicCount",
-                "Topics in the cluster",
-            ),
-            partitions: gauge(
-                "kafka_controller_kafkacontroller_globalpartitioncount",
-                "kafka.controller:type=KafkaController,name=GlobalPartitionCount",
-                "Partitions in the cluster",
-            ),
-            offline_partitions: gauge(
-                "kafka_controller_kafkacontroller_offlinepartitionscount",
-                "kafka.controller:type=KafkaController,name=OfflinePartitionsCount",
-                "Partitions that have no leader, or whose leader has been recovering its log from the remote WAL for \
-                 more than 10 seconds",
-            ),
-            imbalance: gauge(
-                "kafka_controller_kafkacontroller_preferredreplicaimbalancecount",
-                "kafka.controller:type=KafkaController,name=PreferredReplicaImbalanceCount",
-                "Partitions that are not led by their preferred replica",
-            ),
-            applied_index: gauge(
-                "kafka_controller_kafkacontroller_lastappliedrecordoffset",
-                "kafka.controller:type=KafkaController,name=LastAppliedRecordOffset",
-                "Index of the last applied entry in the metadata log",
-            ),
-            unclean_elections: registry
-                .counters(
-                    Description::new(
-                        "kafka_controller_controllerstats_uncleanleaderelections_total",
-                        "Elections of a leader that may be missing acknowledged records",
-                    )
-                    .kafka("kafka.controller:type=ControllerStats,name=UncleanLeaderElectionsPerSec"),
-                )
-                .with(&[]),
-        }
-    }
-
     /// Updates the metrics from the controller's state until the future is dropped.
     pub(super) async fn run(mut self, controller: Controller, node: BrokerId) {
         let (mut recorded, mut published_index) = (ElectionStats::default(), None);
@@ -185,70 +148,48 @@ impl AliasedGauge {
     }
 }
 
-/// The metrics of the Raft quorum.
-struct RaftMetrics {
-    leader: AliasedGauge,
-    term: AliasedGauge,
-    high_watermark: AliasedGauge,
-    log_end: AliasedGauge,
-    commit_micros: AliasedGauge,
-    state: Gauges,
-    last_state: &'static str,
-    last_commits: CommitStats,
+impl Declaration<AliasedGauge> for [Description; 2] {
+    fn register(self, registry: &Registry, help: &'static str) -> AliasedGauge {
+        AliasedGauge(self.map(|description| description.register(registry, help)))
+    }
+}
+
+declare_metrics! {
+    /// The metrics of the Raft quorum.
+    struct RaftMetrics {
+        /// The node.id of the Raft leader as known to this controller, or -1 if none is known
+        leader: AliasedGauge =
+            ["kafka_server_raftmetrics_current_leader", "kafka_server_raft_metrics_current_leader"]
+                .map(|name| metric(name).kafka("kafka.server:type=raft-metrics,name=current-leader")),
+        /// The current Raft term
+        term: AliasedGauge =
+            ["kafka_server_raftmetrics_current_epoch", "kafka_server_raft_metrics_current_epoch"]
+                .map(|name| metric(name).kafka("kafka.server:type=raft-metrics,name=current-epoch")),
+        /// The end offset of the metadata log entries that this controller has committed and applied
+        high_watermark: AliasedGauge =
+            ["kafka_server_raftmetrics_high_watermark", "kafka_server_raft_metrics_high_watermark"]
+                .map(|name| metric(name).kafka("kafka.server:type=raft-metrics,name=high-watermark")),
+        /// The end offset of this controller's metadata log
+        log_end: AliasedGauge =
+            ["kafka_server_raftmetrics_log_end_offset", "kafka_server_raft_metrics_log_end_offset"]
+                .map(|name| metric(name).kafka("kafka.server:type=raft-metrics,name=log-end-offset")),
+        /// Mean commit latency of the most recent entries in milliseconds, or 0 if this controller is not the leader
+        commit_micros: AliasedGauge =
+            ["kafka_server_raftmetrics_commit_latency_avg", "kafka_server_raft_metrics_commit_latency_avg"]
+                .map(|name| metric(name).kafka("kafka.server:type=raft-metrics,name=commit-latency-avg"))
+                .map(|description| description.unit(Unit::Thousandth)),
+        /// 1 for this controller's Raft state: `leader`, `follower`, `observer`, or `unattached` if no leader is known
+        state: Gauges = metric("kafka_server_raftmetrics_current_state")
+            .labels(&["current_state"])
+            .kafka("kafka.server:type=raft-metrics,name=current-state"),
+        last_state: &'static str => |_| "",
+        last_commits: CommitStats => |_| CommitStats::default(),
+    }
 }
 
 const LEADER: &str = "leader";
 
 impl RaftMetrics {
-    fn new(registry: &Registry) -> Self {
-        let aliased = |names: [&'static str; 2], unit, kafka, help| {
-            AliasedGauge(
-                names.map(|name| registry.gauges(Description::new(name, help).unit(unit).kafka(kafka)).with(&[])),
-            )
-        };
-        let state = Description::new(
-            "kafka_server_raftmetrics_current_state",
-            "1 for this controller's Raft state: `leader`, `follower`, `observer`, or `unattached` if no leader is known",
-        );
-        let state = state.labels(&["current_state"]).kafka("kafka.server:type=raft-metrics,name=current-state");
-        Self {
-            leader: aliased(
-                ["kafka_server_raftmetrics_current_leader", "kafka_server_raft_metrics_current_leader"],
-                Unit::One,
-                "kafka.server:type=raft-metrics,name=current-leader",
-                "The node.id of the Raft leader as known to this controller, or -1 if none is known",
-            ),
-            term: aliased(
-                ["kafka_server_raftmetrics_current_epoch", "kafka_server_raft_metrics_current_epoch"],
-                Unit::One,
-                "kafka.server:type=raft-metrics,name=current-epoch",
-                "The current Raft term",
-            ),
-            high_watermark: aliased(
-                ["kafka_server_raftmetrics_high_watermark", "kafka_server_raft_metrics_high_watermark"],
-                Unit::One,
-                "kafka.server:type=raft-metrics,name=high-watermark",
-                "The end offset of the metadata log entries that this controller has committed and applied",
-            ),
-            log_end: aliased(
-                ["kafka_server_raftmetrics_log_end_offset", "kafka_server_raft_metrics_log_end_offset"],
-                Unit::One,
-                "kafka.server:type=raft-metrics,name=log-end-offset",
-                "The end offset of this controller's metadata log",
-            ),
-            commit_micros: aliased(
-                ["kafka_server_raftmetrics_commit_latency_avg", "kafka_server_raft_metrics_commit_latency_avg"],
-                Unit::Thousandth,
-                "kafka.server:type=raft-metrics,name=commit-latency-avg",
-                "Mean commit latency of the most recent entries in milliseconds, or 0 if this controller is \
-                     not the leader",
-            ),
-            state: registry.gauges(state),
-            last_state: "",
-            last_commits: CommitStats::default(),
-        }
-    }
-
     fn update(&mut self, controller: &Controller, node: BrokerId) {
         let leadership = controller.leadership();
         self.leader.set(i64::from(BrokerId::to_wire(leadership.leader)));

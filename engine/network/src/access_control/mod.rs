@@ -9,12 +9,13 @@ use std::sync::Arc;
 
 use sakia_io::now;
 use sakia_metadata::acl::{AclOperation, Acls, CLUSTER_NAME, ResourceType};
-use sakia_metrics::{Counters, Description, Registry};
+use sakia_metrics::{Counters, Registry};
 use sakia_security::authorizer::{Authorizer, OperationSet, Requester};
 use sakia_security::config::AuthorizerConfig;
 use tracing::info;
 
 use crate::connection::Request;
+use crate::metrics::AuthorizationMetrics;
 use audit::{AuditLimiter, Quoted};
 
 /// The authorizer and the audit log of one thread.
@@ -46,8 +47,7 @@ impl AccessControl {
 
     /// Registers the counter of denials, or returns the existing one.
     pub fn register_metrics(registry: &Registry) -> Counters {
-        let help = "Operations that the authorizer denied, including those that the audit log suppressed.";
-        registry.counters(Description::new("sakia_authorization_denials_total", help).labels(&["request"]))
+        AuthorizationMetrics::new(registry).denials
     }
 
     /// Returns whether there is an authorizer.

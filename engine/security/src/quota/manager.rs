@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use sakia_metadata::client_quota::{ClientQuotas, EntityName, QuotaKind};
-use sakia_metrics::{Counter, Counters, Description, Registry, Unit, label_value};
+use sakia_metrics::{Counter, Counters, Description, Unit, declare_metrics, label_value, metric};
 
 use super::rule::QuotaRule;
 use super::{QuotaWindow, RateLimiter};
@@ -41,27 +41,18 @@ const DEFAULT_LABEL: &str = "<default>";
 /// The microseconds of request time per second that one percent of `request_percentage` allows.
 const MICROS_PER_PERCENT: f64 = 10_000.0;
 
-/// The metrics of all quotas.
-#[derive(Clone)]
-pub struct QuotaMetrics {
-    usage: Counters,
-    throttle_time: Counters,
+const fn per_quota(name: &'static str) -> Description {
+    metric(name).labels(&["quota", "user", "client"]).series_max(SERIES_MAX)
 }
 
-impl QuotaMetrics {
-    /// Registers the metrics.
-    #[must_use]
-    pub fn new(registry: &Registry) -> Self {
-        let family =
-            |name, help| Description::new(name, help).labels(&["quota", "user", "client"]).series_max(SERIES_MAX);
-        let usage = family(
-            "sakia_quota_usage_total",
-            "Usage that was charged to a quota: bytes, microseconds of request time, partitions or connections. \
-             `client` is the client ID or the address that the quota names, or `<default>`.",
-        );
-        let throttle_time =
-            family("sakia_quota_throttle_seconds_total", "Time for which clients were throttled because of a quota.");
-        Self { usage: registry.counters(usage), throttle_time: registry.counters(throttle_time.unit(Unit::Millionth)) }
+declare_metrics! {
+    #[derive(Clone)]
+    pub struct QuotaMetrics {
+        /// Usage that was charged to a quota: bytes, microseconds of request time, partitions or connections. `client`
+        /// is the client ID or the address that the quota names, or `<default>`.
+        usage: Counters = per_quota("sakia_quota_usage_total"),
+        /// Time for which clients were throttled because of a quota.
+        throttle_time: Counters = per_quota("sakia_quota_throttle_seconds_total").unit(Unit::Millionth),
     }
 }
 

@@ -20,7 +20,7 @@ use sakia_io::sync::semaphore::{Permit, Semaphore};
 use sakia_io::{OneshotReceiver, OneshotSender, Sender, oneshot};
 use sakia_metadata::image::TopicImage;
 use sakia_metadata::{Event, Image};
-use sakia_metrics::{Counter, Description, Histogram, LATENCY_MICROS, Registry, Unit};
+use sakia_metrics::{Counter, Counters, Histogram, LATENCY_MICROS, Unit, declare_metrics, metric};
 use sakia_protocol::ids::{TopicId, TopicIdPartition};
 
 use super::context::ClusterContext;
@@ -53,32 +53,23 @@ impl HandoffLock {
     }
 }
 
-/// The metrics of moves between shards.
-#[derive(Clone)]
-pub struct PlacementMetrics {
-    moved: Counter,
-    abandoned: Counter,
-    pause_micros: Histogram,
+declare_metrics! {
+    /// The metrics of moves between shards.
+    #[derive(Clone)]
+    pub struct PlacementMetrics {
+        moved: Counter => |registry| MoveAttempts::new(registry).by_result.with(&["moved"]),
+        abandoned: Counter => |registry| MoveAttempts::new(registry).by_result.with(&["abandoned"]),
+        /// Time for which appends to a partition were paused in order to move it to another shard.
+        pause_micros: Histogram = metric("sakia_shard_move_pause_seconds")
+            .unit(Unit::Millionth)
+            .quantiles(LATENCY_MICROS),
+    }
 }
 
-impl PlacementMetrics {
-    /// Registers the metrics.
-    #[must_use]
-    pub fn new(registry: &Registry) -> Self {
-        let moves = Description::new(
-            "sakia_shard_moves_total",
-            "Attempts to move a partition to another shard that paused the partition, by result.",
-        );
-        let moves = registry.counters(moves.labels(&["result"]));
-        let pause = Description::new(
-            "sakia_shard_move_pause_seconds",
-            "Time for which appends to a partition were paused in order to move it to another shard.",
-        );
-        Self {
-            moved: moves.with(&["moved"]),
-            abandoned: moves.with(&["abandoned"]),
-            pause_micros: registry.quantiles(pause.unit(Unit::Millionth), LATENCY_MICROS).with(&[]),
-        }
+declare_metrics! {
+    struct MoveAttempts {
+        /// Attempts to move a partition to another shard that paused the partition, by result.
+        by_result: Counters = metric("sakia_shard_moves_total").labels(&["result"]),
     }
 }
 

@@ -15,7 +15,7 @@ use sakia_config::BrokerConfig;
 use sakia_io::{Instant, TaskPriority, now, sleep, spawn};
 use sakia_metadata::impairment::Impairments;
 use sakia_metadata::store_claim::StoreId;
-use sakia_metrics::{Description, Gauge, Gauges, Registry};
+use sakia_metrics::{Gauge, Gauges, declare_metrics, metric};
 use sakia_remote::cost::Purpose;
 use sakia_remote::url::zones;
 use sakia_store::ObjectStore;
@@ -61,55 +61,25 @@ impl MonitoredStore {
     }
 }
 
-/// The metrics of the store monitor.
-#[derive(Clone)]
-pub struct StoreHealthMetrics {
-    unavailable: Gauges,
-    foreign: Gauges,
-    impaired: Gauge,
-    heartbeat_failing: Gauge,
-    stalled: Gauge,
-    unreachable_brokers: Gauge,
-}
-
-impl StoreHealthMetrics {
-    /// Registers the metrics.
-    #[must_use]
-    pub fn new(registry: &Registry) -> Self {
-        let by_store = |name, help| registry.gauges(Description::new(name, help).labels(&["store"]));
-        let impaired = Description::new(
-            "sakia_broker_impaired",
-            "1 while the broker cannot use an object store or has a full log directory. It then leads the affected \
-             partitions only if no other replica can.",
-        );
-        let heartbeat_failing = Description::new(
-            "sakia_broker_heartbeat_failing",
-            "1 while the broker's heartbeats fail, because it cannot reach an active controller.",
-        );
-        let stalled = Description::new(
-            "sakia_broker_stalled",
-            "1 while a shard is blocked or disk operations do not complete. Other replicas take over if this lasts for \
-             the session timeout.",
-        );
-        let unreachable_brokers = Description::new(
-            "sakia_unreachable_brokers",
-            "Unfenced brokers from which this broker has failed to fetch, and that it still cannot reach.",
-        );
-        Self {
-            stalled: registry.gauges(stalled).with(&[]),
-            unreachable_brokers: registry.gauges(unreachable_brokers).with(&[]),
-            heartbeat_failing: registry.gauges(heartbeat_failing).with(&[]),
-            unavailable: by_store(
-                "sakia_store_unavailable",
-                "1 while this broker's requests to a WAL bucket (`wal0`, `wal1`, ...) or to tiered storage (`tiered`) \
-                 fail or hang.",
-            ),
-            foreign: by_store(
-                "sakia_store_foreign",
-                "1 while this broker's URL for a store points to a location that does not belong to the cluster.",
-            ),
-            impaired: registry.gauges(impaired).with(&[]),
-        }
+declare_metrics! {
+    /// The metrics of the store monitor.
+    #[derive(Clone)]
+    pub struct StoreHealthMetrics {
+        /// 1 while this broker's requests to a WAL bucket (`wal0`, `wal1`, ...) or to tiered storage (`tiered`) fail or
+        /// hang.
+        unavailable: Gauges = metric("sakia_store_unavailable").labels(&["store"]),
+        /// 1 while this broker's URL for a store points to a location that does not belong to the cluster.
+        foreign: Gauges = metric("sakia_store_foreign").labels(&["store"]),
+        /// 1 while the broker cannot use an object store or has a full log directory. It then leads the affected
+        /// partitions only if no other replica can.
+        impaired: Gauge = metric("sakia_broker_impaired"),
+        /// 1 while the broker's heartbeats fail, because it cannot reach an active controller.
+        heartbeat_failing: Gauge = metric("sakia_broker_heartbeat_failing"),
+        /// 1 while a shard is blocked or disk operations do not complete. Other replicas take over if this lasts for
+        /// the session timeout.
+        stalled: Gauge = metric("sakia_broker_stalled"),
+        /// Unfenced brokers from which this broker has failed to fetch, and that it still cannot reach.
+        unreachable_brokers: Gauge = metric("sakia_unreachable_brokers"),
     }
 }
 
