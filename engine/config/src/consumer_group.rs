@@ -148,12 +148,6 @@ impl ConsumerGroupConfig {
         members >= self.max_size
     }
 
-    /// Returns the enabled assignor with the given name.
-    #[must_use]
-    pub fn assignor_named(&self, name: &str) -> Option<AssignorKind> {
-        self.assignors.iter().copied().find(|assignor| assignor.name() == name)
-    }
-
     /// Parses an override, and returns its value together with the field that it sets.
     fn setting_for(&mut self, name: &str, value: &str) -> Result<(Duration, Setting<'_>), ConfigError> {
         let Some(key) = find_key(GROUP_KEYS, name) else {

@@ -203,7 +203,9 @@ fn check_roles(config: &BrokerConfig, values: &ConfigValues, controller_names: &
     }
     let is_bound = |name: &&String| config.controller_listeners.iter().any(|listener| listener.name == **name);
     let unbound = controller_names.iter().find(|name| !is_bound(name));
-    if let Some(name) = unbound.filter(|_| config.has_role(ProcessRole::Controller)) {
+    if let Some(name) = unbound
+        && config.has_role(ProcessRole::Controller)
+    {
         return reject(&format!("a controller needs every listener in {CONTROLLER_NAMES}; add `{name}://:9093`"));
     }
     if config.has_role(ProcessRole::Broker) && config.listeners.is_empty() {

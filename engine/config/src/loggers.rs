@@ -98,9 +98,9 @@ impl Loggers {
             let (name, level) = directive.split_once('=').unwrap_or((ROOT, directive));
             let name = name.replace("::", ".");
             let level = if level.eq_ignore_ascii_case("off") { "FATAL" } else { level };
-            match LEVELS.into_iter().find(|known| known.eq_ignore_ascii_case(level)).filter(|_| is_module_path(&name)) {
-                Some(level) => drop(levels.insert(name, level)),
-                None => other_directives.push(directive.to_owned()),
+            match LEVELS.into_iter().find(|known| known.eq_ignore_ascii_case(level)) {
+                Some(level) if is_module_path(&name) => drop(levels.insert(name, level)),
+                _ => other_directives.push(directive.to_owned()),
             }
         }
         Self { levels, other_directives, reload: Some(Box::new(reload)) }

@@ -18,7 +18,7 @@ const UNLIMITED: u32 = i32::MAX.unsigned_abs();
 
 /// Returns `None` for Kafka's default, which means unlimited.
 pub(crate) fn limit<T: TryFrom<u32>>(value: u32) -> Option<T> {
-    T::try_from(value).ok().filter(|_| value < UNLIMITED)
+    if value < UNLIMITED { T::try_from(value).ok() } else { None }
 }
 
 /// Splits `listener.name.<listener>.<key>` if the key is a connection limit that a listener can have.

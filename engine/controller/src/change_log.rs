@@ -100,7 +100,10 @@ fn log_missing_logs(image: &Image, events: &[Event]) {
     let mut waiting = events.iter().filter_map(|event| {
         let Event::PartitionChanged(PartitionChanged { key, partition: after }) = event else { return None };
         let is_new = image.partition(key)?.awaited_log_dirs.is_empty() && !after.awaited_log_dirs.is_empty();
-        Some((&image.topic(&key.topic_id)?.name, key.partition, after.last_known_leader?)).filter(|_| is_new)
+        if !is_new {
+            return None;
+        }
+        Some((&image.topic(&key.topic_id)?.name, key.partition, after.last_known_leader?))
     });
     if let Some((topic, partition, broker)) = waiting.next() {
         error!(

@@ -16,6 +16,7 @@ use std::time::Duration;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, RaftError};
 use openraft::{Config, Raft, SnapshotPolicy};
+use sakia_io::sync::select::{Either, either};
 use sakia_io::{
     Instant, Signal, Task, TaskPriority, fs, now, poll_disk_progress, sleep, spawn, timeout, wall_clock_ms,
 };
@@ -23,6 +24,7 @@ use sakia_metadata::event::Event;
 use sakia_metadata::image::{BrokerImage, Image};
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, ControllerEpoch, MetadataIndex, Uuid};
 
+use crate::apply::{Decision, decide};
 use crate::command::{ActivateController, Command, FenceBroker, Proposal, RegisterBroker};
 use crate::error::CommandError;
 use crate::limits::CONCURRENT_FENCES_MAX;
@@ -44,6 +46,9 @@ const SESSION_CHECK_INTERVAL_MAX: Duration = Duration::from_millis(100);
 
 /// How long the Raft leader's disk may make no progress before another voter takes over.
 const DISK_STALL_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long a request waits for a newly started controller to become active.
+const ACTIVATION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A handle to a running controller node. Clones refer to the same node.
 #[derive(Clone)]
@@ -133,6 +138,19 @@ impl Controller {
     pub async fn propose(&self, command: impl Into<Command>) -> Result<Committed, ProposeError> {
         let epoch = self.active_epoch().ok_or_else(|| self.not_active())?;
         self.write(epoch, command.into()).await
+    }
+
+    /// Evaluates a command against the current image without proposing it.
+    pub(crate) fn dry_run(&self, command: &Command) -> Result<Decision, CommandError> {
+        let image = self.image();
+        decide(&image, MetadataIndex::new(image.index.get() + 1), command)
+    }
+
+    /// Like [`Self::propose`], but keeps a command out of the log if the current image already rejects it.
+    pub(crate) async fn propose_if_valid(&self, command: impl Into<Command>) -> Result<(), ProposeError> {
+        let command = command.into();
+        self.dry_run(&command)?;
+        self.propose(command).await.map(drop)
     }
 
     /// Registers a broker process and fences the previous process with the same ID.
@@ -252,8 +270,17 @@ impl Controller {
         let _ = active.wait_for(Option::is_some).await;
     }
 
-    /// Waits until another node is known to be the Raft leader.
-    pub async fn wait_other_leader(&self) {
+    /// Waits up to [`ACTIVATION_TIMEOUT`] for this node to become the active controller, which covers the first
+    /// election after startup. Fails as soon as another node is known to be the leader.
+    pub(crate) async fn ensure_active(&self) -> Result<(), ProposeError> {
+        match timeout(ACTIVATION_TIMEOUT, either(self.wait_active(), self.wait_other_leader())).await {
+            // A leader that has lost contact with the quorum may have stale metadata, so it does not count as active.
+            Ok(Either::Left(())) if self.is_active() => Ok(()),
+            _ => Err(self.not_active()),
+        }
+    }
+
+    async fn wait_other_leader(&self) {
         let mut seen = self.0.raft.server_metrics();
         let me = raft_id(self.0.config.node_id);
         while seen.borrow_and_update().current_leader.is_none_or(|leader| leader == me) {
@@ -293,7 +320,7 @@ impl Controller {
         }
     }
 
-    fn not_active(&self) -> ProposeError {
+    pub(crate) fn not_active(&self) -> ProposeError {
         ProposeError::NotActive { leader: self.leader() }
     }
 

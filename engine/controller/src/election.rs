@@ -81,7 +81,7 @@ impl<'a> Brokers<'a> {
 
     /// Like [`Self::candidate`], but also requires that the broker's replica of `partition` is not offline.
     pub(crate) fn candidate_for(&self, partition: &PartitionImage, broker: BrokerId) -> Option<IsrMember> {
-        self.candidate(broker).filter(|_| !partition.offline_replicas.contains(&broker))
+        if partition.offline_replicas.contains(&broker) { None } else { self.candidate(broker) }
     }
 }
 
@@ -222,7 +222,7 @@ pub(crate) fn next_partition_state(
     after.elr = next_elr(before, &after.isr, unclean_broker, rules);
     let last_known = last_known_leader(before, &after, unclean_broker);
     elect(before, &mut after, LeaderPreference { target, last_known }, brokers, rules);
-    after.last_known_leader = last_known.filter(|_| after.leader.is_none());
+    after.last_known_leader = if after.leader.is_none() { last_known } else { None };
     update_restart_state(&mut after, lost_log, rules);
     let keeps_leader_epoch = after.leader == before.leader && before.unsealed_wal_epoch().is_some();
     reassignments::complete_if_ready(&mut after, !keeps_leader_epoch);
@@ -335,7 +335,7 @@ fn elect(
         return;
     }
     let offline = after.offline_replicas.clone();
-    let live = |broker: &BrokerId| brokers.candidate(*broker).filter(|_| !offline.contains(broker));
+    let live = |broker: &BrokerId| if offline.contains(broker) { None } else { brokers.candidate(*broker) };
     if before.wal_ack == WalAck::Object {
         let rank = |member: &IsrMember| (handicap(&member.broker), after.wiped_replicas.contains(&member.broker));
         let member = ranked.iter().filter_map(live).min_by_key(rank);
@@ -404,7 +404,7 @@ fn unclean_leader(
         // The partition was restored, and has had no leader since.
         None => any(),
     };
-    chosen.or_else(|| intact().or_else(any).filter(|_| rules.unclean == UncleanElection::Enabled))
+    if rules.unclean == UncleanElection::Enabled { chosen.or_else(intact).or_else(any) } else { chosen }
 }
 
 /// Returns whether the leader of `after` was elected although it may be missing acknowledged records.

@@ -3,6 +3,7 @@
 //! A rejected command remains in the metadata log like any other entry, but does not change the image.
 
 use sakia_metadata::feature::FORMAT_FEATURE;
+use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{BrokerId, TopicId};
 
 /// The reason why a command was rejected. Variants are grouped by how the sender should react.
@@ -135,32 +136,33 @@ pub enum CommandError {
 }
 
 impl CommandError {
-    /// Returns the Kafka error code.
     #[must_use]
-    pub const fn code(&self) -> i16 {
+    pub const fn code(&self) -> ErrorCode {
         match self {
-            Self::UnknownPartition => 3,
-            Self::InvalidTopic { .. } => 17,
-            Self::FormatLevelUnsupported { .. } => 35,
-            Self::TopicExists { .. } => 36,
-            Self::InvalidPartitions => 37,
-            Self::InvalidReplicationFactor { .. } | Self::ReplicationFactorChanged { .. } => 38,
-            Self::InvalidAssignment { .. } => 39,
-            Self::InvalidConfig { .. } => 40,
-            Self::NotController => 41,
-            Self::InvalidRequest { .. } => 42,
-            Self::TooMany { .. } => 44,
-            Self::FencedLeaderEpoch => 74,
-            Self::StaleBrokerEpoch { .. } => 77,
-            Self::PreferredLeaderNotAvailable => 80,
-            Self::EligibleLeadersNotAvailable => 83,
-            Self::ElectionNotNeeded => 84,
-            Self::NoReassignmentInProgress => 85,
-            Self::InvalidUpdateVersion => 95,
-            Self::UnknownTopicId { .. } => 100,
-            Self::DuplicateRegistration { .. } => 101,
-            Self::BrokerNotRegistered { .. } => 102,
-            Self::IneligibleReplica { .. } => 107,
+            Self::UnknownPartition => ErrorCode::UnknownTopicOrPartition,
+            Self::InvalidTopic { .. } => ErrorCode::InvalidTopicException,
+            Self::FormatLevelUnsupported { .. } => ErrorCode::UnsupportedVersion,
+            Self::TopicExists { .. } => ErrorCode::TopicAlreadyExists,
+            Self::InvalidPartitions => ErrorCode::InvalidPartitions,
+            Self::InvalidReplicationFactor { .. } | Self::ReplicationFactorChanged { .. } => {
+                ErrorCode::InvalidReplicationFactor
+            }
+            Self::InvalidAssignment { .. } => ErrorCode::InvalidReplicaAssignment,
+            Self::InvalidConfig { .. } => ErrorCode::InvalidConfig,
+            Self::NotController => ErrorCode::NotController,
+            Self::InvalidRequest { .. } => ErrorCode::InvalidRequest,
+            Self::TooMany { .. } => ErrorCode::PolicyViolation,
+            Self::FencedLeaderEpoch => ErrorCode::FencedLeaderEpoch,
+            Self::StaleBrokerEpoch { .. } => ErrorCode::StaleBrokerEpoch,
+            Self::PreferredLeaderNotAvailable => ErrorCode::PreferredLeaderNotAvailable,
+            Self::EligibleLeadersNotAvailable => ErrorCode::EligibleLeadersNotAvailable,
+            Self::ElectionNotNeeded => ErrorCode::ElectionNotNeeded,
+            Self::NoReassignmentInProgress => ErrorCode::NoReassignmentInProgress,
+            Self::InvalidUpdateVersion => ErrorCode::InvalidUpdateVersion,
+            Self::UnknownTopicId { .. } => ErrorCode::UnknownTopicId,
+            Self::DuplicateRegistration { .. } => ErrorCode::DuplicateBrokerRegistration,
+            Self::BrokerNotRegistered { .. } => ErrorCode::BrokerIdNotRegistered,
+            Self::IneligibleReplica { .. } => ErrorCode::IneligibleReplica,
         }
     }
 }

@@ -11,6 +11,7 @@ use std::time::Duration;
 use sakia_metadata::event::Event;
 use sakia_metadata::feature::FORMAT_LEVELS;
 use sakia_metadata::image::FeatureRange;
+use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{BrokerId, ControllerEpoch, MetadataIndex, Uuid};
 
 use crate::error::CommandError;
@@ -197,12 +198,11 @@ pub enum ProposeError {
 }
 
 impl ProposeError {
-    /// Returns the Kafka error code: `NOT_CONTROLLER` (41), `REQUEST_TIMED_OUT` (7) or the code of the rejection.
     #[must_use]
-    pub const fn code(&self) -> i16 {
+    pub const fn code(&self) -> ErrorCode {
         match self {
-            Self::NotActive { .. } | Self::Stopped => 41,
-            Self::Unknown => 7,
+            Self::NotActive { .. } | Self::Stopped => ErrorCode::NotController,
+            Self::Unknown => ErrorCode::RequestTimedOut,
             Self::Rejected(error) => error.code(),
         }
     }

@@ -131,6 +131,19 @@ pub enum AppendKind {
     Marker { marker: TxnMarker, version: TransactionVersion },
 }
 
+/// Maps the error from writing a record to the error that the client receives.
+pub(crate) fn append_error(error: ErrorCode) -> ErrorCode {
+    match error {
+        ErrorCode::NotLeaderOrFollower | ErrorCode::KafkaStorageError => ErrorCode::NotCoordinator,
+        ErrorCode::MessageTooLarge | ErrorCode::RecordListTooLarge => ErrorCode::UnknownServerError,
+        ErrorCode::RequestTimedOut
+        | ErrorCode::NotEnoughReplicas
+        | ErrorCode::NotEnoughReplicasAfterAppend
+        | ErrorCode::UnknownTopicOrPartition => ErrorCode::CoordinatorNotAvailable,
+        other => other,
+    }
+}
+
 /// The actions that the runtime must perform after a call.
 #[derive(Debug)]
 pub struct Effects<M: StateMachine> {

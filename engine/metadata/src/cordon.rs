@@ -2,10 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use sakia_protocol::ids::BrokerId;
-
-use crate::image::Image;
-
 /// The broker configuration key that lists the log directories that get no new replicas.
 pub const CORDONED_LOG_DIRS: &str = "cordoned.log.dirs";
 
@@ -19,15 +15,4 @@ pub const CORDONED_FEATURE: &str = "sakia.cordoned";
 pub fn covers_all_log_dirs(value: &str, log_dir_count: usize) -> bool {
     let entries: BTreeSet<&str> = value.split(',').map(str::trim).filter(|entry| !entry.is_empty()).collect();
     entries.contains("*") || entries.len() >= log_dir_count.max(1)
-}
-
-impl Image {
-    /// Returns whether the broker is registered and all of its log directories are cordoned.
-    #[must_use]
-    pub fn is_cordoned(&self, id: BrokerId) -> bool {
-        self.brokers.get(&id).is_some_and(|broker| match self.broker_config(id, CORDONED_LOG_DIRS) {
-            Some(value) => covers_all_log_dirs(value, broker.log_dirs.len()),
-            None => broker.features.contains_key(CORDONED_FEATURE),
-        })
-    }
 }

@@ -18,8 +18,10 @@ use sakia_protocol::ids::{
 
 use crate::acl::Acls;
 use crate::client_quota::{ClientQuotas, QuotaChange};
+use crate::cordon::{CORDONED_FEATURE, CORDONED_LOG_DIRS, covers_all_log_dirs};
 use crate::event::{ConfigsSet, Event};
-use crate::impairment::Impairments;
+use crate::impairment::{Handicap, Impairments};
+use crate::read_replica::is_read_replica;
 use crate::restore::RestorePoint;
 use crate::scram::{ScramChange, ScramCredentials};
 use crate::store_claim::{StoreClaim, StoreId};
@@ -367,6 +369,33 @@ impl Image {
         self.brokers.iter().filter(|(_, broker)| broker.is_active() && !broker.is_read_replica()).map(|(id, _)| *id)
     }
 
+    /// Returns the active read replicas, ordered by ID.
+    pub fn read_replicas(&self) -> impl Iterator<Item = BrokerId> {
+        let active = self.brokers.iter().filter(|(_, broker)| broker.is_active() && broker.is_read_replica());
+        active.map(|(id, _)| *id)
+    }
+
+    /// Returns whether the broker is registered and all of its log directories are cordoned.
+    #[must_use]
+    pub fn is_cordoned(&self, id: BrokerId) -> bool {
+        self.brokers.get(&id).is_some_and(|broker| match self.broker_config(id, CORDONED_LOG_DIRS) {
+            Some(value) => covers_all_log_dirs(value, broker.log_dirs.len()),
+            None => broker.features.contains_key(CORDONED_FEATURE),
+        })
+    }
+
+    /// Returns what the broker has reported in its current broker epoch.
+    #[must_use]
+    pub fn impairments_of(&self, broker: BrokerId) -> Impairments {
+        self.impairments.get(&broker).copied().unwrap_or_default()
+    }
+
+    /// Returns the broker's handicap as the leader of a partition of `topic` whose acknowledgement mode is `wal_ack`.
+    #[must_use]
+    pub fn handicap(&self, broker: BrokerId, topic: &TopicImage, wal_ack: WalAck) -> Handicap {
+        self.impairments.get(&broker).map_or(Handicap::None, |found| found.handicap(wal_ack, topic.is_tiered()))
+    }
+
     /// Returns the topic's override for `name`, or else the dynamic cluster default.
     #[must_use]
     pub fn topic_config<'a>(&'a self, topic: &'a TopicImage, name: &str) -> Option<&'a str> {
@@ -668,7 +697,12 @@ impl BrokerImage {
         self.state == BrokerState::Active
     }
 
-    /// Returns whether the broker is fenced.
+    /// Returns whether the broker is a read replica, which is never assigned partitions.
+    #[must_use]
+    pub fn is_read_replica(&self) -> bool {
+        is_read_replica(&self.features)
+    }
+
     #[must_use]
     pub fn is_fenced(&self) -> bool {
         self.state == BrokerState::Fenced

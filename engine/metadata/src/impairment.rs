@@ -8,9 +8,8 @@ use std::fmt;
 use std::ops::BitOr;
 
 use sakia_protocol::binary::binary_as;
-use sakia_protocol::ids::BrokerId;
 
-use crate::image::{Image, TopicImage, WalAck};
+use crate::image::WalAck;
 use crate::store_claim::StoreId;
 
 /// A set of conditions of one broker. Bits 0 to 15 stand for the WAL buckets that it cannot use.
@@ -113,20 +112,6 @@ impl fmt::Display for Impairments {
 }
 
 binary_as!(Impairments => i32, |impairments| impairments.0, |bits| Some(Self(bits)));
-
-impl Image {
-    /// Returns what the broker has reported in its current broker epoch.
-    #[must_use]
-    pub fn impairments_of(&self, broker: BrokerId) -> Impairments {
-        self.impairments.get(&broker).copied().unwrap_or_default()
-    }
-
-    /// Returns the broker's handicap as the leader of a partition of `topic` whose acknowledgement mode is `wal_ack`.
-    #[must_use]
-    pub fn handicap(&self, broker: BrokerId, topic: &TopicImage, wal_ack: WalAck) -> Handicap {
-        self.impairments.get(&broker).map_or(Handicap::None, |found| found.handicap(wal_ack, topic.is_tiered()))
-    }
-}
 
 #[cfg(test)]
 mod tests {

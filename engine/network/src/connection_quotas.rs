@@ -107,7 +107,7 @@ impl ConnectionQuotas {
         }
         let node_rate = policy.config.max_creation_rate;
         let listener_rate = policy.listener_limits(listener).max_creation_rate.or(node_rate);
-        let node_rate = node_rate.filter(|_| !policy.is_protected(listener));
+        let node_rate = if policy.is_protected(listener) { None } else { node_rate };
         let mut delay = Duration::ZERO;
         for (scope, rate) in [(None, node_rate), (Some(listener), listener_rate)] {
             let Some(rate) = rate else { continue };

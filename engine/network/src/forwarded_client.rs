@@ -121,9 +121,12 @@ impl ForwardedClient {
 fn decode_principal(bytes: &Bytes) -> Option<(Principal, bool)> {
     let mut reader = Reader::new(bytes);
     let version = reader.i16().ok()?;
+    if version != 0 {
+        return None;
+    }
     reader.set_form(Form::Compact);
     let (principal_type, name, _is_token) = (reader.str().ok()?, reader.str().ok()?, reader.bool().ok()?);
-    let principal = Principal::parse(&format!("{principal_type}:{name}")).filter(|_| version == 0)?;
+    let principal = Principal::parse(&format!("{principal_type}:{name}"))?;
     let mut needs_authorizer = false;
     let read_field = |tag, _: &mut Reader<'_>| {
         needs_authorizer |= tag == NEEDS_AUTHORIZER_TAG;

@@ -185,7 +185,8 @@ pub fn plan(fetch: &CheckedFetch, context: FetchPlanContext<'_>, budget: &mut Re
     let written_offset = context.leader.written_offset();
     let Some(progress) = context.follower else { return FetchPlan::Empty { until: None } };
     let is_compacted = fetch.fetch_offset < context.compacted_end;
-    let Some(upload) = context.upload.filter(|_| fetch.wants == FetchPreference::References && !is_compacted) else {
+    let upload = if fetch.wants == FetchPreference::References && !is_compacted { context.upload } else { None };
+    let Some(upload) = upload else {
         let reason = if is_compacted { FallbackReason::Compacted } else { FallbackReason::NoReferences };
         return match sent_status(fetch.fetch_offset, progress, context) {
             // The follower fetched again before writing the previous batches. Resending them would double the traffic.

@@ -69,7 +69,9 @@ impl LeaderState {
         let followers = self.followers().iter().map(|follower| follower.broker);
         let successor =
             followers.filter(|broker| self.is_eligible_successor(*broker)).min_by_key(|broker| rank(*broker));
-        if let Some(to) = successor.filter(|_| !self.is_draining()) {
+        if let Some(to) = successor
+            && !self.is_draining()
+        {
             self.transfer =
                 Some(TransferState { to, stage: TransferStage::Draining, since: now, skips_uploads: false });
         }

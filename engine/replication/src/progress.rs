@@ -199,7 +199,9 @@ impl FollowerProgress {
     /// Records that the leader's written offset advances from `previous`. A follower that had everything until now was
     /// caught up at the last fetch of its session, whether or not that fetch read this partition (R10).
     pub(super) fn on_leader_write(&mut self, previous: Offset, now: Duration) {
-        if let Some(session) = self.session.as_ref().filter(|_| self.end.is_some_and(|end| end >= previous)) {
+        if let Some(session) = &self.session
+            && self.end.is_some_and(|end| end >= previous)
+        {
             self.last_caught_up = self.last_caught_up.max(Some(session.last_fetch().min(now)));
         }
     }

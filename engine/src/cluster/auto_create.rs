@@ -197,7 +197,7 @@ fn validate_name(name: &str, config: &BrokerConfig) -> ErrorCode {
     let is_created_on_demand =
         is_coordinator_topic(name) || (name == TIER_METADATA_TOPIC && config.tiered_storage.enabled);
     match check_topic_name(name) {
-        Err(error) => ErrorCode::from_wire(error.code()),
+        Err(error) => error.code(),
         Ok(()) if is_internal(name) && !is_created_on_demand => ErrorCode::UnknownTopicOrPartition,
         Ok(()) => ErrorCode::None,
     }

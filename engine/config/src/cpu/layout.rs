@@ -161,7 +161,7 @@ fn select_automatically(config: &BrokerConfig, usable: &CpuTopology) -> Result<C
     if shards > cpus {
         return Err(LayoutWarning::TooFewCpusToPin { shards, cpus });
     }
-    let combiner_cpu = config.combiner_cpu.filter(|_| shards < cpus);
+    let combiner_cpu = if shards < cpus { config.combiner_cpu } else { None };
     Ok(usable.restricted_to(&cpus_except(usable, combiner_cpu.as_slice())).select(shards))
 }
 

@@ -47,8 +47,8 @@ pub(crate) fn check(config: &BrokerConfig, values: &ConfigValues, problems: &mut
         let key = find_scoped_key(name).map_or("", |key| key.name);
         let prefix = name.strip_suffix(key).unwrap_or_default();
         let is_known = protocols.keys().any(|listener| is_prefix_of_listener(prefix, listener));
-        problems.push(match find_intended(name, &report.keys_read).filter(|_| !is_known) {
-            Some(intended) => {
+        problems.push(match find_intended(name, &report.keys_read) {
+            Some(intended) if !is_known => {
                 let message = format!(
                     "config key `{name}` names no listener or mechanism; did you mean `{intended}`? In the name of a \
                      variable, write `_` as `__` and `-` as `___`"
@@ -65,7 +65,7 @@ pub(crate) fn check(config: &BrokerConfig, values: &ConfigValues, problems: &mut
                 );
                 ConfigProblem::new(Severity::Error, name, message)
             }
-            None => ConfigProblem::no_effect(name, unread_reason(name)),
+            _ => ConfigProblem::no_effect(name, unread_reason(name)),
         });
     }
 }

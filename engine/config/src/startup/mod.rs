@@ -112,7 +112,9 @@ pub fn check_config(
     config.properties.set_provided(provided);
     errors.extend(check_store_urls(&config));
     security::check(&config, &values, problems);
-    problems.extend(security::check_anonymous_nodes(&config).filter(|_| errors.is_empty()));
+    if errors.is_empty() {
+        problems.extend(security::check_anonymous_nodes(&config));
+    }
     for error in errors {
         let has_error = |key: &str| {
             problems.iter().any(|problem| problem.severity == Severity::Error && problem.key.as_deref() == Some(key))

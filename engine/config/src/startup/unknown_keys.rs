@@ -86,7 +86,9 @@ pub(super) fn judge(name: &str, value: &str) -> ConfigProblem {
     let spellings: Vec<String> =
         scoped_keys().chain([name]).map(|key| key.to_ascii_lowercase().replace(['_', '-'], ".")).collect();
     let near_miss = spellings.iter().find_map(|key| find_near_miss(key));
-    if let Some(intended) = near_miss.filter(|_| !LOOKALIKES.contains(&name)) {
+    if let Some(intended) = near_miss
+        && !LOOKALIKES.contains(&name)
+    {
         let message = format!(
             "unknown config key `{name}`; did you mean `{intended}`? Correct or remove it, because that key affects \
              security, durability or a bucket"

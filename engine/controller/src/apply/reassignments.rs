@@ -55,7 +55,7 @@ pub(crate) fn set_target(partition: &mut PartitionImage, target: Vec<BrokerId>, 
     let original = partition.original_replicas().to_vec();
     let (adding, removing) = (difference(&target, &original), difference(&partition.replicas, &target));
     let new = difference(&target, &partition.replicas);
-    let previous = partition.reassignment.as_ref().filter(|_| new.is_empty());
+    let previous = if new.is_empty() { partition.reassignment.as_ref() } else { None };
     let added_at = previous.map_or(index, |previous| previous.added_at);
     // A new replica has no records, so an election outside the ISR must prefer any other.
     partition.wiped_replicas.extend(new);

@@ -44,7 +44,7 @@ fn replace_one(image: &Image, replacement: &LeaderReplacement) -> Result<Option<
         return Err(CommandError::FencedLeaderEpoch);
     }
     let brokers = Brokers::current(image);
-    let successor = brokers.candidate_for(before, to).filter(|_| before.replicas.contains(&to));
+    let successor = if before.replicas.contains(&to) { brokers.candidate_for(before, to) } else { None };
     let successor = successor.ok_or(CommandError::IneligibleReplica { broker: to })?;
     if !before.is_offline() {
         // The leader performs the transfer, because only it knows which records it has acknowledged (R15).

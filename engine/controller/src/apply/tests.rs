@@ -7,6 +7,7 @@ use sakia_config::UNCLEAN_ELECTION;
 use sakia_metadata::event::{Event, LeaderTransferRequested};
 use sakia_metadata::image::*;
 use sakia_metadata::read_replica::READ_REPLICA_FEATURE;
+use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::batch::crc::crc32c;
 use sakia_protocol::binary::DecodeError;
 use sakia_protocol::ids::{
@@ -203,7 +204,7 @@ fn new_incarnation_skips_epochs_and_producer_ids_that_may_have_been_issued() {
     assert_eq!((cluster.leader_epoch(), cluster.leader()), (old + 65_536, leader));
     assert_eq!(cluster.image.next_producer_id, producer_id + 65_536_000);
     let again = cluster.apply(BeginIncarnation { before, incarnation: Uuid::from_bytes([78; 16]) });
-    assert_eq!(again.unwrap_err().code(), 42, "concurrent requests start only one incarnation");
+    assert_eq!(again.unwrap_err().code(), ErrorCode::InvalidRequest, "concurrent requests start only one incarnation");
     assert_eq!(cluster.image.incarnation, after);
 }
 
@@ -219,10 +220,10 @@ fn read_replica_and_partition_assignment_are_mutually_exclusive() {
     let assignments = vec![vec![id(1), id(3)]];
     let (topic_id, name, configs) = (topic_id(1), "orders".to_owned(), BTreeMap::new());
     let rejected = cluster.apply(CreateTopic { topic_id, name, configs, assignments });
-    assert_eq!(rejected.unwrap_err().code(), 39);
+    assert_eq!(rejected.unwrap_err().code(), ErrorCode::InvalidReplicaAssignment);
     cluster.create(&[&[1, 2]]);
     cluster.fence(2);
-    assert_eq!(cluster.apply(reader(2, 100)).unwrap_err().code(), 42);
+    assert_eq!(cluster.apply(reader(2, 100)).unwrap_err().code(), ErrorCode::InvalidRequest);
     cluster.fence(3);
     assert_eq!(cluster.image.read_replicas().count(), 0);
     cluster.apply(registration(3, 101)).unwrap();
@@ -265,7 +266,7 @@ fn duplicate_registration_is_rejected_while_broker_is_unfenced() {
     let mut cluster = Cluster::with_brokers(1);
     let rejected = cluster.apply(registration(1, 2));
     assert_eq!(rejected, Err(CommandError::DuplicateRegistration { broker: id(1) }));
-    assert_eq!(rejected.unwrap_err().code(), 101);
+    assert_eq!(rejected.unwrap_err().code(), ErrorCode::DuplicateBrokerRegistration);
 }
 
 #[test]
@@ -675,7 +676,7 @@ fn invalid_isr_changes_are_rejected_as_in_kafka() {
     cluster.create(&[&[1, 2, 3]]);
     let good = cluster.change(&[1, 2]);
     cluster.apply(good.clone()).unwrap();
-    let invalid = |error: CommandError| assert_eq!(error.code(), 42, "{error}");
+    let invalid = |error: CommandError| assert_eq!(error.code(), ErrorCode::InvalidRequest, "{error}");
     assert_eq!(cluster.rejection(good), CommandError::InvalidUpdateVersion);
     let with = |cluster: &Cluster, isr: &[i32], change: &dyn Fn(&mut IsrChange)| {
         let mut command = cluster.change(isr);
@@ -792,7 +793,7 @@ fn leadership_transfer_requires_active_isr_member_and_current_epochs() {
 fn topic_names_follow_kafkas_rules() {
     let long = "x".repeat(250);
     for name in ["", ".", "..", "a b", "ä", "a/b", long.as_str()] {
-        assert_eq!(super::check_topic_name(name).unwrap_err().code(), 17, "{name}");
+        assert_eq!(super::check_topic_name(name).unwrap_err().code(), ErrorCode::InvalidTopicException, "{name}");
     }
     let longest = "x".repeat(249);
     for name in ["a", "...", "__consumer_offsets", "A-1_b.c", longest.as_str()] {
@@ -811,16 +812,20 @@ fn create_topic_rejects_name_conflicts_and_invalid_assignments() {
     };
     cluster.apply(create("a.b", 1, &[&[1, 2]])).unwrap();
     let mut code = |command| cluster.apply(command).unwrap_err().code();
-    assert_eq!(code(create("a.b", 2, &[&[1]])), 36);
-    assert_eq!(code(create("a_b", 2, &[&[1]])), 17);
-    assert_eq!(code(create("c", 1, &[&[1]])), 42, "the id is in use");
-    assert_eq!(code(create("c", 2, &[])), 37);
-    assert_eq!(code(create("c", 2, &[&[]])), 39);
-    assert_eq!(code(create("c", 2, &[&[1, 1]])), 39);
-    assert_eq!(code(create("c", 2, &[&[1], &[1, 2]])), 39);
-    assert_eq!(code(create("c", 2, &[&[3]])), 39, "not registered");
+    assert_eq!(code(create("a.b", 2, &[&[1]])), ErrorCode::TopicAlreadyExists);
+    assert_eq!(code(create("a_b", 2, &[&[1]])), ErrorCode::InvalidTopicException);
+    assert_eq!(code(create("c", 1, &[&[1]])), ErrorCode::InvalidRequest, "the id is in use");
+    assert_eq!(code(create("c", 2, &[])), ErrorCode::InvalidPartitions);
+    assert_eq!(code(create("c", 2, &[&[]])), ErrorCode::InvalidReplicaAssignment);
+    assert_eq!(code(create("c", 2, &[&[1, 1]])), ErrorCode::InvalidReplicaAssignment);
+    assert_eq!(code(create("c", 2, &[&[1], &[1, 2]])), ErrorCode::InvalidReplicaAssignment);
+    assert_eq!(code(create("c", 2, &[&[3]])), ErrorCode::InvalidReplicaAssignment, "not registered");
     cluster.fence(2);
-    assert_eq!(cluster.apply(create("c", 2, &[&[2]])).unwrap_err().code(), 39, "not live");
+    assert_eq!(
+        cluster.apply(create("c", 2, &[&[2]])).unwrap_err().code(),
+        ErrorCode::InvalidReplicaAssignment,
+        "not live"
+    );
     cluster.apply(create("c", 2, &[&[2, 1]])).unwrap();
     let partition = &cluster.image.topic_named("c").unwrap().partitions[0];
     assert_eq!((partition.leader, partition.isr.len()), (Some(id(1)), 1), "the active replica is the leader");
@@ -832,7 +837,7 @@ fn a_deleted_topic_frees_its_name() {
     cluster.create(&[&[1]]);
     cluster.apply(DeleteTopic { topic_id: topic_id(1) }).unwrap();
     assert!(cluster.image.topic_named("orders").is_none());
-    assert_eq!(cluster.apply(DeleteTopic { topic_id: topic_id(1) }).unwrap_err().code(), 100);
+    assert_eq!(cluster.apply(DeleteTopic { topic_id: topic_id(1) }).unwrap_err().code(), ErrorCode::UnknownTopicId);
     cluster.create(&[&[1]]);
 }
 
@@ -850,7 +855,7 @@ fn create_partitions_requires_current_partition_count() {
     assert_eq!(cluster.apply(add(1, &[2, 1])), Err(CommandError::InvalidPartitions));
     assert_eq!(
         cluster.apply(add(2, &[2])).unwrap_err().code(),
-        39,
+        ErrorCode::InvalidReplicaAssignment,
         "a different replication factor should be rejected"
     );
 }
@@ -886,7 +891,7 @@ fn a_lower_min_insync_empties_the_elr_in_the_same_entry() {
             value: "1".to_owned(),
         }],
     };
-    assert_eq!(cluster.apply(set(ConfigResource::Broker(id(1)))).unwrap_err().code(), 40);
+    assert_eq!(cluster.apply(set(ConfigResource::Broker(id(1)))).unwrap_err().code(), ErrorCode::InvalidConfig);
     let decision = cluster.apply(set(ConfigResource::Topic(topic_id(1)))).unwrap();
     assert_eq!(decision.events.len(), 2);
     assert_eq!(cluster.partition().elr, []);
@@ -907,7 +912,7 @@ fn producer_id_blocks_do_not_overlap() {
     assert_eq!(first(cluster.apply(request.clone()).unwrap()), 0);
     assert_eq!(first(cluster.apply(request).unwrap()), PRODUCER_ID_BLOCK);
     let stale = AllocateProducerIds { broker: id(1), broker_epoch: BrokerEpoch::new(1) };
-    assert_eq!(cluster.apply(stale).unwrap_err().code(), 77);
+    assert_eq!(cluster.apply(stale).unwrap_err().code(), ErrorCode::StaleBrokerEpoch);
 }
 
 #[test]
@@ -917,7 +922,7 @@ fn removed_broker_loses_leadership_and_registration() {
     cluster.apply(RemoveBroker { broker: id(1) }).unwrap();
     assert_eq!((cluster.leader(), cluster.isr()), (Some(2), vec![2]));
     assert!(!cluster.image.brokers.contains_key(&id(1)));
-    assert_eq!(cluster.apply(RemoveBroker { broker: id(1) }).unwrap_err().code(), 102);
+    assert_eq!(cluster.apply(RemoveBroker { broker: id(1) }).unwrap_err().code(), ErrorCode::BrokerIdNotRegistered);
 }
 
 /// A deterministic pseudorandom number generator.

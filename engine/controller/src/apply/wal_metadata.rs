@@ -50,7 +50,7 @@ pub(super) fn move_partitions(image: &Image, events: &mut Vec<Event>) {
     let Some(topic) = image.topic_named(WAL_METADATA_TOPIC) else { return };
     let Some(brokers) = brokers_after(image, events) else { return };
     let is_candidate = |id: &BrokerId| image.brokers.get(id).is_some_and(|broker| !broker.is_read_replica());
-    let active = |id: BrokerId| brokers.candidate(id).filter(|_| is_candidate(&id));
+    let active = |id: BrokerId| if is_candidate(&id) { brokers.candidate(id) } else { None };
     let stand_ins: Vec<IsrMember> = image.brokers.keys().copied().filter_map(active).collect();
     let (mut moved, mut moves) = (BTreeSet::new(), Vec::new());
     for (&owner, &partition) in &image.metadata_partitions {

@@ -210,7 +210,9 @@ impl Controller {
         let known = voters.leader_endpoint().into_iter().chain(announcer.reported_voters.clone());
         let mut queue: VecDeque<Endpoint> = known.chain(self.voter_endpoints()).chain(configured).collect();
         let mut tried = BTreeSet::from([config.endpoint.clone()]);
-        while let Some(endpoint) = queue.pop_front().filter(|_| tried.len() <= 2 * QUORUM_MEMBERS_MAX) {
+        while let Some(endpoint) = queue.pop_front()
+            && tried.len() <= 2 * QUORUM_MEMBERS_MAX
+        {
             if !tried.insert(endpoint.clone()) {
                 continue;
             }
@@ -300,10 +302,13 @@ impl Controller {
             return Some(MemberStatus::Rejected(mismatch.to_string()));
         }
         let is_valid = |endpoint: &Endpoint| endpoint.host.len() + endpoint.listener.len() <= TEXT_BYTES_MAX;
-        let id = BrokerId::from_wire(node).filter(|_| member.storage.is_some())?;
-        member.endpoint.as_ref().filter(|endpoint| is_valid(endpoint))?;
+        if member.storage.is_none() || !member.endpoint.as_ref().is_some_and(is_valid) {
+            return None;
+        }
+        let id = BrokerId::from_wire(node)?;
         let Members { voters, all } = self.members();
-        let status = match all.get(&id).filter(|_| voters.contains(&id)) {
+        let status = match all.get(&id) {
+            Some(_) if !voters.contains(&id) => MemberStatus::Observer,
             Some(voter) if voter.storage.is_none() || voter.storage == member.storage => MemberStatus::Voter,
             Some(_) => MemberStatus::Displaced,
             None => MemberStatus::Observer,

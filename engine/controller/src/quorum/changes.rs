@@ -96,8 +96,8 @@ impl Controller {
     pub(crate) async fn run_membership_loop(self) {
         loop {
             self.record_progress();
-            let membership = self.committed_membership().filter(|_| self.check_may_change_membership().is_ok());
-            if let Some(membership) = membership
+            if let Some(membership) = self.committed_membership()
+                && self.check_may_change_membership().is_ok()
                 && let Some(change) = self.quorum_view(&membership).automatic_change()
             {
                 match self.change_membership(&membership, change).await {
@@ -112,7 +112,7 @@ impl Controller {
     /// A leader that has removed itself makes no further changes. As an observer, Raft would let it keep leading.
     pub(super) fn check_may_change_membership(&self) -> Result<(), ProposeError> {
         if !self.is_active() || !self.is_voter() {
-            return Err(ProposeError::NotActive { leader: self.leader() });
+            return Err(self.not_active());
         }
         Ok(())
     }
@@ -178,9 +178,7 @@ impl Controller {
                 self.on_membership_changed(&change, &voters_before, &members.voters);
                 Ok(())
             }
-            Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_))) => {
-                Err(ProposeError::NotActive { leader: self.leader() }.into())
-            }
+            Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_))) => Err(self.not_active().into()),
             Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(_)))
             | Err(RaftError::APIError(ClientWriteError::PreconditionFailed(_))) => Err(VoterChangeError::InProgress),
             Err(RaftError::APIError(_)) => Err(ProposeError::Unknown.into()),

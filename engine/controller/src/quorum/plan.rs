@@ -89,7 +89,7 @@ impl VoterChangeError {
                 ErrorCode::RequestTimedOut
             }
             Self::Propose(ProposeError::NotActive { .. } | ProposeError::Stopped) => ErrorCode::NotLeaderOrFollower,
-            Self::Propose(error) => ErrorCode::from_wire(error.code()),
+            Self::Propose(error) => error.code(),
         }
     }
 }
@@ -154,7 +154,7 @@ impl QuorumView {
     /// Checks an operator's request to remove a voter. An initial voter that has never reported its directory ID is
     /// identified by its node ID alone.
     pub(super) fn remove_voter(&self, id: BrokerId, directory_id: Uuid) -> Result<MembershipChange, VoterChangeError> {
-        let voter = self.members.all.get(&id).filter(|_| self.members.voters.contains(&id));
+        let voter = if self.members.voters.contains(&id) { self.members.all.get(&id) } else { None };
         match voter.filter(|voter| voter.directory_id().is_none_or(|recorded| recorded == directory_id)) {
             Some(_) => self.remove(id),
             None => Err(VoterChangeError::VoterNotFound(id, directory_id)),

@@ -190,7 +190,7 @@ impl Controller {
             last_index: self.last_index(id),
             last_contact: voters.contact(id).map(|contact| contact.at),
             last_caught_up: voters.contact(id).and_then(|contact| contact.caught_up_at),
-            max_level: voters.contact(id).filter(|_| voters.is_live(id)).map(|contact| contact.max_level),
+            max_level: if voters.is_live(id) { voters.contact(id).map(|contact| contact.max_level) } else { None },
             ..unreached(id, member)
         };
         let mut states: Vec<_> = members.all.iter().map(state).collect();

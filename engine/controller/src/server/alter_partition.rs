@@ -14,12 +14,12 @@ use sakia_protocol::messages::alter_partition::{
 };
 use tracing::debug;
 
-use super::ControllerApi;
+use super::{ApiError, parse_sender};
 use crate::command::{
     AckModeSwitch, AlterPartition, FailReplicas, FailedReplica, IsrChange, LeadershipTransfer, ReplicaFailure,
     SwitchAckMode, TransferLeadership,
 };
-use crate::{Command, ProposeError};
+use crate::{Command, Controller, ProposeError};
 
 /// A partition index from the request, with the requested change or the reason that it is invalid.
 type PartitionEntry = (i32, Result<RequestedChange, ErrorCode>);
@@ -27,111 +27,101 @@ type PartitionEntry = (i32, Result<RequestedChange, ErrorCode>);
 /// The kind of change that a partition requests, with its index in the command for that kind.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum RequestedChange {
-    /// An ISR change.
     Isr(usize),
-    /// A leadership transfer.
     LeaderTransfer(usize),
-    /// A switch of the acknowledgement mode.
     AckMode(usize),
     /// A failure of the sender's replica.
     ReplicaFailure(usize),
 }
 
-impl ControllerApi {
-    pub(super) async fn alter_partition(&self, body: AlterPartitionRequest, version: i16) -> AlterPartitionResponse {
-        match self.try_alter_partition(body, version).await {
-            Ok(topics) => AlterPartitionResponse { topics, ..AlterPartitionResponse::default() },
-            Err(error_code) => AlterPartitionResponse { error_code, ..AlterPartitionResponse::default() },
+pub(super) async fn handle(
+    controller: &Controller,
+    body: &AlterPartitionRequest,
+    version: i16,
+) -> Result<AlterPartitionResponse, ApiError> {
+    let (broker, broker_epoch) = parse_sender(body.broker_id, body.broker_epoch)?;
+    controller.ensure_active().await?;
+    let before = controller.image();
+    let mut changes: Vec<IsrChange> = Vec::new();
+    let mut partitions: Vec<LeadershipTransfer> = Vec::new();
+    let mut switches: Vec<AckModeSwitch> = Vec::new();
+    let mut replicas: Vec<FailedReplica> = Vec::new();
+    let mut topics: Vec<(TopicId, Vec<PartitionEntry>)> = Vec::new();
+    for topic in &body.topics {
+        let mut entries = Vec::new();
+        for entry in &topic.partitions {
+            let requested = change(&before, topic.topic_id, entry, version).map(|change| {
+                let IsrChange { key, leader_epoch, partition_epoch, .. } = change;
+                if let Some(failure) = ReplicaFailure::from_number(entry.replica_failure) {
+                    replicas.push(FailedReplica { key, partition_epoch, failure });
+                    return RequestedChange::ReplicaFailure(replicas.len() - 1);
+                }
+                if let Some((to, end)) = parse_leader_transfer(entry) {
+                    partitions.push(LeadershipTransfer { key, leader_epoch, partition_epoch, end, to });
+                    return RequestedChange::LeaderTransfer(partitions.len() - 1);
+                }
+                if let Some((to, log_start)) = switch(entry) {
+                    switches.push(AckModeSwitch { key, leader_epoch, partition_epoch, to, log_start });
+                    return RequestedChange::AckMode(switches.len() - 1);
+                }
+                changes.push(change);
+                RequestedChange::Isr(changes.len() - 1)
+            });
+            entries.push((entry.partition_index, requested));
         }
+        topics.push((topic.topic_id, entries));
     }
-
-    async fn try_alter_partition(&self, body: AlterPartitionRequest, version: i16) -> Result<Vec<TopicResult>, i16> {
-        let ids = (BrokerId::from_wire(body.broker_id), BrokerEpoch::from_wire(body.broker_epoch));
-        let (Some(broker), Some(broker_epoch)) = ids else { return Err(ErrorCode::StaleBrokerEpoch.code()) };
-        self.wait_until_active().await.map_err(|error| error.code())?;
-        let before = self.controller.image();
-        let mut changes: Vec<IsrChange> = Vec::new();
-        let mut partitions: Vec<LeadershipTransfer> = Vec::new();
-        let mut switches: Vec<AckModeSwitch> = Vec::new();
-        let mut replicas: Vec<FailedReplica> = Vec::new();
-        let mut topics: Vec<(TopicId, Vec<PartitionEntry>)> = Vec::new();
-        for topic in body.topics {
-            let mut entries = Vec::new();
-            for entry in topic.partitions {
-                let requested = change(&before, topic.topic_id, &entry, version).map(|change| {
-                    let IsrChange { key, leader_epoch, partition_epoch, .. } = change;
-                    if let Some(failure) = ReplicaFailure::from_number(entry.replica_failure) {
-                        replicas.push(FailedReplica { key, partition_epoch, failure });
-                        return RequestedChange::ReplicaFailure(replicas.len() - 1);
-                    }
-                    if let Some((to, end)) = parse_leader_transfer(&entry) {
-                        partitions.push(LeadershipTransfer { key, leader_epoch, partition_epoch, end, to });
-                        return RequestedChange::LeaderTransfer(partitions.len() - 1);
-                    }
-                    if let Some((to, log_start)) = switch(&entry) {
-                        switches.push(AckModeSwitch { key, leader_epoch, partition_epoch, to, log_start });
-                        return RequestedChange::AckMode(switches.len() - 1);
-                    }
-                    changes.push(change);
-                    RequestedChange::Isr(changes.len() - 1)
-                });
-                entries.push((entry.partition_index, requested));
-            }
-            topics.push((topic.topic_id, entries));
-        }
-        let mut rejected: Vec<(RequestedChange, ProposeError)> = Vec::new();
-        if !changes.is_empty() {
-            let committed = self.controller.propose(AlterPartition { broker, broker_epoch, changes }).await;
-            let entries = committed.map_err(|error| error.code())?.rejected.into_iter();
-            rejected.extend(entries.map(|(index, error)| (RequestedChange::Isr(index), error.into())));
-        }
-        let (transfer_count, switch_count) = (partitions.len(), switches.len());
-        let transfer = TransferLeadership { broker, broker_epoch, partitions };
-        rejected.extend(self.propose_entries(transfer, transfer_count, RequestedChange::LeaderTransfer).await);
-        let switch = SwitchAckMode { broker, broker_epoch, switches };
-        rejected.extend(self.propose_entries(switch, switch_count, RequestedChange::AckMode).await);
-        let failure_count = replicas.len();
-        let failures = FailReplicas { broker, broker_epoch, replicas };
-        rejected.extend(self.propose_entries(failures, failure_count, RequestedChange::ReplicaFailure).await);
-        let after = self.controller.image();
-        let result = |topic_id: TopicId, (number, change): PartitionEntry| {
-            let code = match change {
-                Err(code) => Some(code.code()),
-                Ok(requested) => rejected.iter().find(|(rejected, _)| *rejected == requested).map(|(_, error)| {
-                    debug!(%broker, topic = %topic_id, partition = number, "rejected AlterPartition change: {error}");
-                    error.code()
-                }),
-            };
-            partition_result(&after, topic_id, number, code)
-        };
-        let topic_result = |(topic_id, entries): (TopicId, Vec<PartitionEntry>)| TopicResult {
-            topic_id,
-            partitions: entries.into_iter().map(|entry| result(topic_id, entry)).collect(),
-        };
-        Ok(topics.into_iter().map(topic_result).collect())
+    let mut rejected: Vec<(RequestedChange, ProposeError)> = Vec::new();
+    if !changes.is_empty() {
+        let committed = controller.propose(AlterPartition { broker, broker_epoch, changes }).await?;
+        let entries = committed.rejected.into_iter();
+        rejected.extend(entries.map(|(index, error)| (RequestedChange::Isr(index), error.into())));
     }
+    let transfer_count = partitions.len();
+    let transfer = TransferLeadership { broker, broker_epoch, partitions };
+    rejected.extend(propose_entries(controller, transfer, transfer_count, RequestedChange::LeaderTransfer).await);
+    let switch_count = switches.len();
+    let switch = SwitchAckMode { broker, broker_epoch, switches };
+    rejected.extend(propose_entries(controller, switch, switch_count, RequestedChange::AckMode).await);
+    let failure_count = replicas.len();
+    let failures = FailReplicas { broker, broker_epoch, replicas };
+    rejected.extend(propose_entries(controller, failures, failure_count, RequestedChange::ReplicaFailure).await);
+    let after = controller.image();
+    let result = |topic_id: TopicId, (number, change): PartitionEntry| {
+        let code = match change {
+            Err(code) => Some(code),
+            Ok(requested) => rejected.iter().find(|(rejected, _)| *rejected == requested).map(|(_, error)| {
+                debug!(%broker, topic = %topic_id, partition = number, "rejected AlterPartition change: {error}");
+                error.code()
+            }),
+        };
+        partition_result(&after, topic_id, number, code)
+    };
+    let topic_result = |(topic_id, entries): (TopicId, Vec<PartitionEntry>)| TopicResult {
+        topic_id,
+        partitions: entries.into_iter().map(|entry| result(topic_id, entry)).collect(),
+    };
+    Ok(AlterPartitionResponse { topics: topics.into_iter().map(topic_result).collect(), ..Default::default() })
 }
 
-impl ControllerApi {
-    /// Proposes a command unless it has no entries, and returns the entries that failed.
-    ///
-    /// If the proposal itself fails, all of its entries fail. The request as a whole does not, because its ISR changes
-    /// have already been committed.
-    async fn propose_entries(
-        &self,
-        command: impl Into<Command>,
-        entries: usize,
-        requested: fn(usize) -> RequestedChange,
-    ) -> Vec<(RequestedChange, ProposeError)> {
-        if entries == 0 {
-            return Vec::new();
+/// Proposes a command unless it has no entries, and returns the entries that failed.
+///
+/// If the proposal itself fails, all of its entries fail. The request as a whole does not, because its ISR changes
+/// have already been committed.
+async fn propose_entries(
+    controller: &Controller,
+    command: impl Into<Command>,
+    entries: usize,
+    requested: fn(usize) -> RequestedChange,
+) -> Vec<(RequestedChange, ProposeError)> {
+    if entries == 0 {
+        return Vec::new();
+    }
+    match controller.propose(command).await {
+        Ok(committed) => {
+            committed.rejected.into_iter().map(|(index, error)| (requested(index), error.into())).collect()
         }
-        match self.controller.propose(command).await {
-            Ok(committed) => {
-                committed.rejected.into_iter().map(|(index, error)| (requested(index), error.into())).collect()
-            }
-            Err(error) => (0..entries).map(|index| (requested(index), error.clone())).collect(),
-        }
+        Err(error) => (0..entries).map(|index| (requested(index), error.clone())).collect(),
     }
 }
 
@@ -178,7 +168,7 @@ fn switch(entry: &PartitionData) -> Option<(WalAck, Offset)> {
     Some((WalAck::from_number(entry.ack_switch.wal_ack)?, Offset::from_wire(entry.ack_switch.log_start_offset)?))
 }
 
-fn partition_result(image: &Image, topic_id: TopicId, number: i32, rejected: Option<i16>) -> PartitionResult {
+fn partition_result(image: &Image, topic_id: TopicId, number: i32, rejected: Option<ErrorCode>) -> PartitionResult {
     let partition = PartitionIndex::from_wire(number);
     let record = partition.and_then(|partition| image.partition(&TopicIdPartition { topic_id, partition }));
     match (rejected, record) {
@@ -193,7 +183,7 @@ fn partition_result(image: &Image, topic_id: TopicId, number: i32, rejected: Opt
         },
         (rejected, _) => PartitionResult {
             partition_index: number,
-            error_code: rejected.unwrap_or(ErrorCode::UnknownTopicOrPartition.code()),
+            error_code: rejected.unwrap_or(ErrorCode::UnknownTopicOrPartition).code(),
             ..PartitionResult::default()
         },
     }

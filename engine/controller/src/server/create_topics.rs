@@ -13,7 +13,6 @@ use sakia_metadata::Image;
 use sakia_metadata::acl::{AclOperation, CLUSTER_NAME, ResourceType};
 use sakia_metadata::image::{Configs, WalAck};
 use sakia_metadata::store_capability::{OBJECT_ACK_FEATURE, STORE_PROBE_FEATURE, required_level};
-use sakia_network::connection::Request;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{BrokerId, Uuid};
 use sakia_protocol::messages::create_topics::{
@@ -24,14 +23,14 @@ use tracing::info;
 use super::describe_quorum::METADATA_TOPIC;
 use super::mutation_quota::MutationQuota;
 use super::{
-    ApiError, ControllerApi, command_error, duplicates, invalid_config, invalid_request, propose_error, random_uuid,
+    AdminContext, ApiError, ConfigManager, TOPICS_PER_REQUEST_MAX, duplicates, invalid_assignment, invalid_config,
+    invalid_request, random_uuid,
 };
 use crate::CommandError;
 use crate::apply::check_topic_name;
 use crate::command::CreateTopic;
 use crate::limits::TOPIC_PARTITIONS_MAX;
 use crate::placement::{PlacementRequest, assign_replicas};
-use crate::server::TOPICS_PER_REQUEST_MAX;
 
 /// The lower bound on a request's timeout.
 const TIMEOUT_MIN: Duration = Duration::from_secs(1);
@@ -43,81 +42,81 @@ struct TopicPlan {
     config: TopicConfig,
 }
 
-impl ControllerApi {
-    pub(super) async fn create_topics(&self, request: &Request, body: CreateTopicsRequest) -> CreateTopicsResponse {
-        let quota = self.mutation_quota(request);
-        let CreateTopicsRequest { topics, timeout_ms, validate_only } = body;
-        let active = self.wait_until_active().await.map_err(|error| propose_error(&error));
-        let active = active.and_then(|()| check_request_size(&topics));
-        let deadline = now() + Duration::from_millis(u64::try_from(timeout_ms).unwrap_or(0)).max(TIMEOUT_MIN);
-        let duplicated = duplicates(topics.iter().map(|topic| topic.name.clone()));
-        let config = self.current_config();
-        let describer = ConfigDescriber::new(&config);
-        let mut responded = BTreeSet::new();
-        let mut results = Vec::with_capacity(topics.len());
-        for topic in topics {
-            // Rejected and validate-only topics never wait, so yield to keep a large request from delaying broker
-            // heartbeats.
-            yield_now().await;
-            let created = match &active {
-                Err(rejection) => Err(rejection.clone()),
-                Ok(()) if duplicated.contains(&topic.name) => Err(invalid_request("duplicate topic in request")),
-                Ok(()) if !self.may_create_topic(request, &topic.name) => {
-                    Err(ApiError::with_message(ErrorCode::TopicAuthorizationFailed, "Authorization failed."))
-                }
-                Ok(()) if now() >= deadline => Err(ApiError::code(ErrorCode::RequestTimedOut)),
-                Ok(()) if validate_only => self.validate_topic(&topic),
-                Ok(()) => self.create_topic(request, &topic, &quota).await,
-            };
-            if responded.insert(topic.name.clone()) {
-                let may_describe = self.with_access(request, |access| {
-                    access.is_allowed(AclOperation::DescribeConfigs, ResourceType::Topic, &topic.name)
-                });
-                results.push(result(may_describe.then_some(&describer), topic.name, created));
+pub(super) async fn handle(
+    context: &AdminContext<'_>,
+    configs: &ConfigManager,
+    quota: MutationQuota,
+    body: CreateTopicsRequest,
+) -> CreateTopicsResponse {
+    let CreateTopicsRequest { topics, timeout_ms, validate_only } = body;
+    let active = context.controller.ensure_active().await.map_err(ApiError::from);
+    let active = active.and_then(|()| check_request_size(&topics));
+    let deadline = now() + Duration::from_millis(u64::try_from(timeout_ms).unwrap_or(0)).max(TIMEOUT_MIN);
+    let duplicated = duplicates(topics.iter().map(|topic| topic.name.clone()));
+    let config = configs.current();
+    let describer = ConfigDescriber::new(&config);
+    let mut responded = BTreeSet::new();
+    let mut results = Vec::with_capacity(topics.len());
+    for topic in topics {
+        // Rejected and validate-only topics never wait, so yield to keep a large request from delaying broker
+        // heartbeats.
+        yield_now().await;
+        let created = match &active {
+            Err(rejection) => Err(rejection.clone()),
+            Ok(()) if duplicated.contains(&topic.name) => Err(invalid_request("duplicate topic in request")),
+            Ok(()) if !may_create_topic(context, &topic.name) => {
+                Err(ApiError::with_message(ErrorCode::TopicAuthorizationFailed, "Authorization failed."))
             }
+            Ok(()) if now() >= deadline => Err(ErrorCode::RequestTimedOut.into()),
+            Ok(()) => create_topic(context, configs, &quota, &topic, validate_only).await,
+        };
+        if responded.insert(topic.name.clone()) {
+            let may_describe = context.with_access(|access| {
+                access.is_allowed(AclOperation::DescribeConfigs, ResourceType::Topic, &topic.name)
+            });
+            results.push(result(may_describe.then_some(&describer), topic.name, created));
         }
-        CreateTopicsResponse { throttle_time_ms: quota.into_throttle_time_ms(), topics: results }
     }
+    CreateTopicsResponse { throttle_time_ms: quota.into_throttle_time_ms(), topics: results }
+}
 
-    fn may_create_topic(&self, request: &Request, name: &str) -> bool {
-        self.with_access(request, |access| {
-            let on_cluster = |operation| access.is_allowed(operation, ResourceType::Cluster, CLUSTER_NAME);
-            // The name of the metadata log is rejected as invalid for every principal.
-            name == METADATA_TOPIC
-                || on_cluster(AclOperation::Create)
-                // Brokers create internal topics in their own name.
-                || (is_internal(name) && on_cluster(AclOperation::ClusterAction))
-                || access.authorize(AclOperation::Create, ResourceType::Topic, name)
-        })
-    }
+fn may_create_topic(context: &AdminContext<'_>, name: &str) -> bool {
+    context.with_access(|access| {
+        let on_cluster = |operation| access.is_allowed(operation, ResourceType::Cluster, CLUSTER_NAME);
+        // The name of the metadata log is rejected as invalid for every principal.
+        name == METADATA_TOPIC
+            || on_cluster(AclOperation::Create)
+            // Brokers create internal topics in their own name.
+            || (is_internal(name) && on_cluster(AclOperation::ClusterAction))
+            || access.authorize(AclOperation::Create, ResourceType::Topic, name)
+    })
+}
 
-    fn validate_topic(&self, topic: &CreatableTopic) -> Result<TopicPlan, ApiError> {
-        let plan = plan_topic(&self.controller.image(), &self.current_config(), topic, random_uuid(), random_u64())?;
-        self.check(&plan.command.clone().into()).map_err(|error| command_error(&error))?;
-        Ok(plan)
+async fn create_topic(
+    context: &AdminContext<'_>,
+    configs: &ConfigManager,
+    quota: &MutationQuota,
+    topic: &CreatableTopic,
+    validate_only: bool,
+) -> Result<TopicPlan, ApiError> {
+    let plan = plan_topic(&context.controller.image(), &configs.current(), topic, random_uuid(), random_u64())?;
+    if validate_only {
+        context.controller.dry_run(&plan.command.clone().into())?;
+        return Ok(plan);
     }
-
-    async fn create_topic(
-        &self,
-        request: &Request,
-        topic: &CreatableTopic,
-        quota: &MutationQuota,
-    ) -> Result<TopicPlan, ApiError> {
-        let plan = plan_topic(&self.controller.image(), &self.current_config(), topic, random_uuid(), random_u64())?;
-        // Brokers create the internal topics on demand, and a default quota must not keep them from it.
-        let partitions = if is_internal(&topic.name) { 0 } else { plan.command.assignments.len() };
-        if let Err(rejection) = self.propose_mutation(plan.command.clone(), partitions, quota).await {
-            // If the controller chose the replicas, this error means that those brokers have been fenced since.
-            let chosen_brokers_fenced =
-                topic.assignments.is_empty() && rejection.code == ErrorCode::InvalidReplicaAssignment;
-            return Err(if chosen_brokers_fenced { no_brokers_available() } else { rejection });
-        }
-        let CreateTopic { topic_id, name, assignments, .. } = &plan.command;
-        info!(topic = name, id = %topic_id, partitions = assignments.len(), "created topic");
-        let plural = if assignments.len() == 1 { "" } else { "s" };
-        self.audit(request, format_args!("created topic {name} with {} partition{plural}", assignments.len()));
-        Ok(plan)
+    // Brokers create the internal topics on demand, and a default quota must not keep them from it.
+    let partitions = if is_internal(&topic.name) { 0 } else { plan.command.assignments.len() };
+    if let Err(rejection) = quota.propose(context.controller, plan.command.clone(), partitions).await {
+        // If the controller chose the replicas, this error means that those brokers have been fenced since.
+        let chosen_brokers_fenced =
+            topic.assignments.is_empty() && rejection.code == ErrorCode::InvalidReplicaAssignment;
+        return Err(if chosen_brokers_fenced { no_brokers_available() } else { rejection });
     }
+    let CreateTopic { topic_id, name, assignments, .. } = &plan.command;
+    info!(topic = name, id = %topic_id, partitions = assignments.len(), "created topic");
+    let plural = if assignments.len() == 1 { "" } else { "s" };
+    context.audit(format_args!("created topic {name} with {} partition{plural}", assignments.len()));
+    Ok(plan)
 }
 
 /// Enforces the limits on topics and, as in Kafka, on the total number of partitions in one request.
@@ -133,10 +132,7 @@ fn check_request_size(topics: &[CreatableTopic]) -> Result<(), ApiError> {
         assigned => assigned,
     });
     if counts.sum::<usize>() > TOPIC_PARTITIONS_MAX {
-        return Err(command_error(&CommandError::TooMany {
-            resource: "partitions in one request",
-            max: TOPIC_PARTITIONS_MAX,
-        }));
+        return Err(CommandError::TooMany { resource: "partitions in one request", max: TOPIC_PARTITIONS_MAX }.into());
     }
     Ok(())
 }
@@ -149,20 +145,20 @@ fn plan_topic(
     topic_id: Uuid,
     seed: u64,
 ) -> Result<TopicPlan, ApiError> {
-    check_topic_name(&topic.name).map_err(|error| command_error(&error))?;
+    check_topic_name(&topic.name)?;
     if topic.name == METADATA_TOPIC {
         return Err(invalid_request("this name is reserved for the metadata log"));
     }
     if image.topic_named(&topic.name).is_some() {
-        return Err(command_error(&CommandError::TopicExists { name: topic.name.clone() }));
+        return Err(CommandError::TopicExists { name: topic.name.clone() }.into());
     }
-    let configs = configs(topic)?;
+    let configs = parse_configs(topic)?;
     let effective =
         defaults.topic_defaults.with_overrides(&configs).map_err(|error| invalid_config(error.to_string()))?;
     TopicConfig::validate_overrides(&configs).map_err(|error| invalid_config(error.to_string()))?;
     let assignments = if topic.assignments.is_empty() {
         let request = placement_request(defaults, topic)?;
-        assign_replicas(image, request, &configs, seed).map_err(|error| placement_error(request, &error))?
+        assign_replicas(image, request, &configs, seed).map_err(|error| placement_error(request, error))?
     } else {
         manual_assignments(topic)?
     };
@@ -249,12 +245,11 @@ pub(super) fn check_object_ack_is_tiered(topic: &TopicConfig, wal: &WalConfig) -
     ))
 }
 
-fn configs(topic: &CreatableTopic) -> Result<Configs, ApiError> {
+fn parse_configs(topic: &CreatableTopic) -> Result<Configs, ApiError> {
     let mut configs = BTreeMap::new();
     for config in &topic.configs {
         let Some(value) = &config.value else {
-            let message = format!("null value not supported for topic configs: {}", config.name);
-            return Err(ApiError::with_message(ErrorCode::InvalidConfig, message));
+            return Err(invalid_config(format!("null value not supported for topic configs: {}", config.name)));
         };
         configs.insert(config.name.clone(), value.clone());
     }
@@ -275,16 +270,18 @@ fn placement_request(defaults: &BrokerConfig, topic: &CreatableTopic) -> Result<
     let count = count.ok_or_else(|| {
         reject(ErrorCode::InvalidPartitions, "number of partitions was set to an invalid non-positive value")
     })?;
-    if count > TOPIC_PARTITIONS_MAX {
-        return Err(command_error(&CommandError::TooMany {
-            resource: "partitions per topic",
-            max: TOPIC_PARTITIONS_MAX,
-        }));
-    }
+    check_partition_count(count)?;
     let replication = replication.ok_or_else(|| {
         reject(ErrorCode::InvalidReplicationFactor, "replication factor was set to an invalid non-positive value")
     })?;
     Ok(PlacementRequest { first: 0, count, replication })
+}
+
+pub(super) fn check_partition_count(count: usize) -> Result<(), CommandError> {
+    if count > TOPIC_PARTITIONS_MAX {
+        return Err(CommandError::TooMany { resource: "partitions per topic", max: TOPIC_PARTITIONS_MAX });
+    }
+    Ok(())
 }
 
 fn no_brokers_available() -> ApiError {
@@ -292,18 +289,15 @@ fn no_brokers_available() -> ApiError {
     ApiError::with_message(ErrorCode::InvalidReplicationFactor, message)
 }
 
-pub(super) fn placement_error(request: PlacementRequest, error: &CommandError) -> ApiError {
-    let CommandError::InvalidReplicationFactor { known } = error else { return command_error(error) };
-    let replication = request.replication;
-    let message = match known {
-        0 => return no_brokers_available(),
-        known => {
-            format!(
-                "unable to replicate the partition {replication} time(s): only {known} broker(s) are registered and \
-                 not cordoned"
-            )
-        }
-    };
+pub(super) fn placement_error(request: PlacementRequest, error: CommandError) -> ApiError {
+    let CommandError::InvalidReplicationFactor { known } = error else { return error.into() };
+    if known == 0 {
+        return no_brokers_available();
+    }
+    let message = format!(
+        "unable to replicate the partition {} time(s): only {known} broker(s) are registered and not cordoned",
+        request.replication
+    );
     ApiError::with_message(ErrorCode::InvalidReplicationFactor, message)
 }
 
@@ -320,20 +314,15 @@ fn manual_assignments(topic: &CreatableTopic) -> Result<Vec<Vec<BrokerId>>, ApiE
     }
     entries.sort();
     if entries.iter().zip(0i32..).any(|((index, _), expected)| *index != expected) {
-        let message = "partitions should be a consecutive 0-based integer sequence";
-        return Err(ApiError::with_message(ErrorCode::InvalidReplicaAssignment, message));
+        return Err(invalid_assignment("partitions should be a consecutive 0-based integer sequence"));
     }
     Ok(entries.into_iter().map(|(_, brokers)| brokers).collect())
 }
 
 /// Parses the broker IDs of a manual assignment.
 pub(super) fn parse_broker_ids(ids: &[i32]) -> Result<Vec<BrokerId>, ApiError> {
-    let read = |id: &i32| {
-        let invalid =
-            || ApiError::with_message(ErrorCode::InvalidReplicaAssignment, format!("{id} is not a valid broker ID"));
-        BrokerId::from_wire(*id).ok_or_else(invalid)
-    };
-    ids.iter().map(read).collect()
+    let invalid = |id| invalid_assignment(format!("{id} is not a valid broker ID"));
+    ids.iter().map(|&id| BrokerId::from_wire(id).ok_or_else(|| invalid(id))).collect()
 }
 
 /// Builds the result of one topic. `describer` is `None` if the client may not see the topic's configs.
@@ -394,7 +383,7 @@ pub(super) mod tests {
 
     use super::*;
 
-    pub(in crate::server) fn broker_config() -> BrokerConfig {
+    pub(crate) fn broker_config() -> BrokerConfig {
         let properties = [
             ("process.roles", "controller"),
             ("node.id", "3"),

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use sakia_config::BrokerConfig;
 use sakia_config::internal_topics::is_internal;
 use sakia_metadata::Image;
 use sakia_metadata::acl::{AclOperation, CLUSTER_NAME, ResourceType};
 use sakia_network::access_control::Access;
-use sakia_network::connection::Request;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{TopicId, Uuid};
 use sakia_protocol::messages::delete_topics::{
@@ -15,64 +15,62 @@ use sakia_protocol::messages::delete_topics::{
 use tracing::info;
 
 use super::mutation_quota::MutationQuota;
-use super::{ApiError, ControllerApi, command_error, duplicates, invalid_request, propose_error};
+use super::{AdminContext, ApiError, TOPICS_PER_REQUEST_MAX, duplicates, invalid_request};
 use crate::CommandError;
 use crate::command::DeleteTopic;
-use crate::server::TOPICS_PER_REQUEST_MAX;
 
 /// The ID and name of a topic, or the reason why it is not deleted.
 type Resolved = Result<(TopicId, String), ApiError>;
 
-impl ControllerApi {
-    pub(super) async fn delete_topics(&self, request: &Request, body: DeleteTopicsRequest) -> DeleteTopicsResponse {
-        let (version, quota) = (request.api_version, self.mutation_quota(request));
-        let named = |name: String| DeleteTopicState { name: Some(name), topic_id: Uuid::ZERO };
-        let topics: Vec<DeleteTopicState> = match version {
-            ..6 => body.topic_names.into_iter().map(named).collect(),
-            _ => body.topics,
+pub(super) async fn handle(
+    context: &AdminContext<'_>,
+    config: &BrokerConfig,
+    quota: MutationQuota,
+    body: DeleteTopicsRequest,
+) -> DeleteTopicsResponse {
+    let version = context.request.api_version;
+    let named = |name: String| DeleteTopicState { name: Some(name), topic_id: Uuid::ZERO };
+    let topics: Vec<DeleteTopicState> = match version {
+        ..6 => body.topic_names.into_iter().map(named).collect(),
+        _ => body.topics,
+    };
+    let admitted = match context.controller.ensure_active().await {
+        Err(error) => Err(error.into()),
+        Ok(()) if topics.len() > TOPICS_PER_REQUEST_MAX => Err(invalid_request("too many topics in one request")),
+        Ok(()) if config.topic_deletion_enabled => Ok(()),
+        // Older clients do not know the error code.
+        Ok(()) if version < 3 => Err(invalid_request("topic deletion is disabled")),
+        Ok(()) => Err(ApiError::with_message(ErrorCode::TopicDeletionDisabled, "Topic deletion is disabled.")),
+    };
+    let planned = match admitted {
+        Ok(()) => context.with_access(|access| plan_deletions(&context.controller.image(), access, topics)),
+        Err(rejection) => topics.into_iter().map(|topic| (topic, Err(rejection.clone()))).collect(),
+    };
+    let mut responses = Vec::with_capacity(planned.len());
+    for (topic, resolved) in planned {
+        let deleted = match resolved {
+            Ok((id, name)) => match delete_topic(context, id, &name, &quota).await {
+                Ok(()) => Ok((id, name)),
+                Err(rejection) => Err(map_unknown_topic_id(&topic, rejection)),
+            },
+            Err(rejection) => Err(rejection),
         };
-        let active = self.wait_until_active().await.map_err(|error| propose_error(&error));
-        let active = active.and_then(|()| match topics.len() > TOPICS_PER_REQUEST_MAX {
-            true => Err(invalid_request("too many topics in one request")),
-            false => Ok(()),
-        });
-        let active = active.and_then(|()| match version {
-            _ if self.config.topic_deletion_enabled => Ok(()),
-            // Older clients do not know the error code.
-            ..3 => Err(invalid_request("topic deletion is disabled")),
-            _ => Err(ApiError::with_message(ErrorCode::TopicDeletionDisabled, "Topic deletion is disabled.")),
-        });
-        let planned = match active {
-            Ok(()) => self.with_access(request, |access| plan_deletions(&self.controller.image(), access, topics)),
-            Err(rejection) => topics.into_iter().map(|topic| (topic, Err(rejection.clone()))).collect(),
-        };
-        let mut responses = Vec::with_capacity(planned.len());
-        for (topic, resolved) in planned {
-            let deleted = match resolved {
-                Ok((id, name)) => match self.delete_topic(request, id, &name, &quota).await {
-                    Ok(()) => Ok((id, name)),
-                    Err(rejection) => Err(map_unknown_topic_id(&topic, rejection)),
-                },
-                Err(rejection) => Err(rejection),
-            };
-            responses.push(result(topic, deleted));
-        }
-        DeleteTopicsResponse { throttle_time_ms: quota.into_throttle_time_ms(), responses }
+        responses.push(result(topic, deleted));
     }
+    DeleteTopicsResponse { throttle_time_ms: quota.into_throttle_time_ms(), responses }
+}
 
-    async fn delete_topic(
-        &self,
-        request: &Request,
-        topic_id: TopicId,
-        name: &str,
-        quota: &MutationQuota,
-    ) -> Result<(), ApiError> {
-        let partitions = self.controller.image().topic(&topic_id).map_or(0, |topic| topic.partitions.len());
-        self.propose_mutation(DeleteTopic { topic_id }, partitions, quota).await?;
-        info!(topic = name, id = %topic_id, "deleted topic");
-        self.audit(request, format_args!("deleted topic {name}"));
-        Ok(())
-    }
+async fn delete_topic(
+    context: &AdminContext<'_>,
+    topic_id: TopicId,
+    name: &str,
+    quota: &MutationQuota,
+) -> Result<(), ApiError> {
+    let partitions = context.controller.image().topic(&topic_id).map_or(0, |topic| topic.partitions.len());
+    quota.propose(context.controller, DeleteTopic { topic_id }, partitions).await?;
+    info!(topic = name, id = %topic_id, "deleted topic");
+    context.audit(format_args!("deleted topic {name}"));
+    Ok(())
 }
 
 /// Resolves the entries of a request. As in Kafka, a name or an ID that is repeated gets one entry with an error, and
@@ -139,10 +137,10 @@ fn find_denial(image: &Image, access: Access<'_>, topic: &DeleteTopicState) -> O
 /// Returns the ID and name of the requested topic if it exists and may be deleted.
 fn resolve_topic(image: &Image, topic: &DeleteTopicState) -> Resolved {
     let resolved = match (&topic.name, topic.topic_id.is_zero()) {
-        (Some(name), true) => image.topic_named(name).ok_or_else(unknown_topic)?,
+        (Some(name), true) => image.topic_named(name).ok_or(CommandError::UnknownPartition)?,
         (None, false) => {
             let topic_id = topic.topic_id;
-            image.topic(&topic_id).ok_or_else(|| command_error(&CommandError::UnknownTopicId { topic_id }))?
+            image.topic(&topic_id).ok_or(CommandError::UnknownTopicId { topic_id })?
         }
         (Some(_), false) => return Err(invalid_request("specify either the topic name or the topic ID, not both")),
         (None, true) => return Err(invalid_request("neither a topic name nor a topic ID was specified")),
@@ -155,11 +153,11 @@ fn resolve_topic(image: &Image, topic: &DeleteTopicState) -> Resolved {
 
 /// Reports a concurrently deleted topic as `UNKNOWN_TOPIC_OR_PARTITION` if the client identified it by name.
 fn map_unknown_topic_id(topic: &DeleteTopicState, rejection: ApiError) -> ApiError {
-    if topic.name.is_some() && rejection.code == ErrorCode::UnknownTopicId { unknown_topic() } else { rejection }
-}
-
-fn unknown_topic() -> ApiError {
-    command_error(&CommandError::UnknownPartition)
+    if topic.name.is_some() && rejection.code == ErrorCode::UnknownTopicId {
+        CommandError::UnknownPartition.into()
+    } else {
+        rejection
+    }
 }
 
 fn result(topic: DeleteTopicState, deleted: Resolved) -> DeletableTopicResult {
@@ -191,7 +189,7 @@ mod tests {
         assert_eq!(code(Some("t"), 0), ErrorCode::UnknownTopicOrPartition);
         assert_eq!(code(None, 1), ErrorCode::UnknownTopicId);
         let by = |name: Option<&str>| DeleteTopicState { name: name.map(str::to_owned), topic_id: Uuid::ZERO };
-        let unknown = || ApiError::code(ErrorCode::UnknownTopicId);
+        let unknown = || ApiError::from(ErrorCode::UnknownTopicId);
         assert_eq!(map_unknown_topic_id(&by(Some("t")), unknown()).code, ErrorCode::UnknownTopicOrPartition);
         assert_eq!(map_unknown_topic_id(&by(None), unknown()).code, ErrorCode::UnknownTopicId);
     }

@@ -19,8 +19,8 @@ use sakia_protocol::messages::describe_configs::{
     DescribeConfigsResult, DescribeConfigsSynonym,
 };
 
-use super::ControllerApi;
 use super::security::authorize_config_resource;
+use super::{ApiError, invalid_request};
 use crate::apply::check_topic_name;
 
 /// The maximum number of configs that one request can describe, apart from those of distinct topics.
@@ -37,7 +37,7 @@ const UNKNOWN_TYPE: &str = "This most likely occurs because of a request being m
      message was sent to an incompatible broker. See the broker logs for more details. The request contains an unknown \
      resource type.";
 
-type Described = Result<Vec<ConfigEntry>, (ErrorCode, String)>;
+type Described = Result<Vec<ConfigEntry>, ApiError>;
 
 /// A node's view of the configs of topics and groups.
 pub trait ConfigRepository {
@@ -46,18 +46,6 @@ pub trait ConfigRepository {
 
     /// Returns the overrides of a group, or `None` if it has none.
     fn group(&self, group_id: &str) -> Option<Configs>;
-}
-
-impl ConfigRepository for ControllerApi {
-    fn topic(&self, name: &str) -> Option<(Configs, Rc<TopicConfig>)> {
-        let overrides = self.controller.image().topic_named(name)?.configs.clone();
-        let (effective, _) = self.dynamic_config.current().topic_defaults.with_committed_overrides(&overrides);
-        Some((overrides, Rc::new(effective)))
-    }
-
-    fn group(&self, group_id: &str) -> Option<Configs> {
-        self.controller.image().group_configs(group_id).cloned()
-    }
 }
 
 /// Builds the response of the node whose current config is `config`. `authorize` checks a permission of the client.
@@ -77,17 +65,17 @@ pub async fn describe_configs(
             yield_now().await;
         }
         let name = resource.resource_name.as_str();
-        let resource_type = ResourceType::from_wire(resource.resource_type).filter(|_| !has_unknown_type);
+        let resource_type = if has_unknown_type { None } else { ResourceType::from_wire(resource.resource_type) };
         let check = |kind| authorize_config_resource(&authorize, AclOperation::DescribeConfigs, kind, name);
         if let Some(Err(error)) = resource_type.map(check) {
-            denied.push(build_result(&body, resource, Err((error.code, error.message.unwrap_or_default()))));
+            denied.push(build_result(&body, resource, Err(error)));
             continue;
         }
         let described = match resource_type {
-            None => invalid_request(UNKNOWN_TYPE),
+            None => Err(invalid_request(UNKNOWN_TYPE)),
             Some(ResourceType::Topic) if topics.insert(name) => describe_topic(repository, &describer, name),
             Some(_) if extra_configs >= EXTRA_CONFIGS_MAX => {
-                invalid_request("The request describes too many configs. Split it into several requests.")
+                Err(invalid_request("The request describes too many configs. Split it into several requests."))
             }
             Some(resource_type) => describe(config.node_id, repository, &describer, resource_type, name)
                 .inspect(|entries| extra_configs += entries.len()),
@@ -108,11 +96,11 @@ fn describe(
 ) -> Described {
     match resource_type {
         ResourceType::Topic => describe_topic(repository, describer, name),
-        ResourceType::Group if name.is_empty() => invalid_request("The group name must not be empty."),
+        ResourceType::Group if name.is_empty() => Err(invalid_request("The group name must not be empty.")),
         ResourceType::Group => Ok(describer.group(repository.group(name).as_ref())),
         ResourceType::Broker if name.is_empty() => Ok(describer.cluster()),
         ResourceType::Broker | ResourceType::BrokerLogger if name.parse() != Ok(node_id.get()) => {
-            invalid_request(&format!("This is node {node_id}. Send the request to the node that it names."))
+            Err(invalid_request(format!("This is node {node_id}. Send the request to the node that it names.")))
         }
         ResourceType::Broker => Ok(describer.broker()),
         ResourceType::BrokerLogger => Ok(Loggers::of_process()
@@ -120,19 +108,16 @@ fn describe(
             .into_iter()
             .map(|(name, level)| ConfigEntry::logger(name, level))
             .collect()),
-        ResourceType::ClientMetrics => invalid_request("Client metrics subscriptions (KIP-714) are not supported."),
+        ResourceType::ClientMetrics => {
+            Err(invalid_request("Client metrics subscriptions (KIP-714) are not supported."))
+        }
     }
 }
 
 fn describe_topic(repository: &impl ConfigRepository, describer: &ConfigDescriber<'_>, name: &str) -> Described {
-    check_topic_name(name).map_err(|error| (ErrorCode::InvalidTopicException, error.to_string()))?;
-    // As in Kafka, this error has an empty message.
-    let (overrides, effective) = repository.topic(name).ok_or((ErrorCode::UnknownTopicOrPartition, String::new()))?;
+    check_topic_name(name)?;
+    let (overrides, effective) = repository.topic(name).ok_or(ErrorCode::UnknownTopicOrPartition)?;
     Ok(describer.topic(&overrides, &effective))
-}
-
-fn invalid_request(message: &str) -> Described {
-    Err((ErrorCode::InvalidRequest, message.to_owned()))
 }
 
 fn build_result(
@@ -142,7 +127,8 @@ fn build_result(
 ) -> DescribeConfigsResult {
     let (error, message, mut entries) = match described {
         Ok(entries) => (ErrorCode::None, String::new(), entries),
-        Err((error, message)) => (error, message, Vec::new()),
+        // As in Kafka, a missing message is empty rather than null.
+        Err(ApiError { code, message }) => (code, message.unwrap_or_default(), Vec::new()),
     };
     // An empty list selects all keys, as a null list does.
     if let Some(keys) = resource.configuration_keys.as_ref().filter(|keys| !keys.is_empty()) {
@@ -160,7 +146,7 @@ fn build_result(
         read_only: entry.is_read_only,
         config_source: entry.source.to_wire(),
         is_sensitive: entry.is_sensitive,
-        synonyms: entry.synonyms.into_iter().filter(|_| request.include_synonyms).map(synonym).collect(),
+        synonyms: if request.include_synonyms { entry.synonyms.into_iter().map(synonym).collect() } else { Vec::new() },
         config_type: entry.value_type.to_wire(),
         documentation: (entry.source == ConfigSource::BrokerLogger
             || (request.include_documentation && entry.value_type != ValueType::Unknown))

@@ -10,89 +10,91 @@ use sakia_protocol::messages::describe_quorum::{
     TopicData, TopicResult,
 };
 
-use super::ControllerApi;
-use crate::{CommandError, ControllerState, Endpoint, ProposeError};
+use super::ApiError;
+use crate::{CommandError, Controller, ControllerState, Endpoint, ProposeError};
 
 /// Kafka's topic name for the metadata log, whose only partition is 0.
 pub(super) const METADATA_TOPIC: &str = "__cluster_metadata";
 
 const UNKNOWN: i64 = -1;
 
-impl ControllerApi {
-    pub(super) async fn describe_quorum(&self, body: DescribeQuorumRequest) -> DescribeQuorumResponse {
-        // Kafka's tool expects the leader among the voters, which it is not while it steps down after its removal.
-        let is_voter = |()| self.controller.is_voter().then_some(()).ok_or(ProposeError::NotActive { leader: None });
-        if let Err(error) = self.wait_until_active().await.and_then(is_voter) {
-            let (error_code, error_message) = (error.code(), Some(error.to_string()));
-            return DescribeQuorumResponse { error_code, error_message, ..DescribeQuorumResponse::default() };
-        }
-        let is_known = is_metadata_log(&body.topics);
-        let topics = body.topics.into_iter().map(|topic| {
-            let partitions = topic.partitions.iter().map(|partition| match is_known {
-                true => self.quorum(),
-                false => PartitionResult {
-                    partition_index: partition.partition_index,
-                    error_code: ErrorCode::UnknownTopicOrPartition.code(),
-                    error_message: Some(CommandError::UnknownPartition.to_string()),
-                    ..PartitionResult::default()
-                },
-            });
-            TopicResult { partitions: partitions.collect(), topic_name: topic.topic_name }
-        });
-        let nodes = if is_known { self.nodes() } else { Vec::new() };
-        DescribeQuorumResponse { error_code: 0, error_message: Some(String::new()), topics: topics.collect(), nodes }
+pub(super) async fn handle(
+    controller: &Controller,
+    body: &DescribeQuorumRequest,
+) -> Result<DescribeQuorumResponse, ApiError> {
+    controller.ensure_active().await?;
+    // Kafka's tool expects the leader among the voters, which it is not while it steps down after its removal.
+    if !controller.is_voter() {
+        return Err(ProposeError::NotActive { leader: None }.into());
     }
-
-    fn quorum(&self) -> PartitionResult {
-        let (leadership, image) = (self.controller.leadership(), self.controller.image());
-        let (controllers, now_ms) = (self.controller.controllers(), wall_clock_ms());
-        let now = now();
-        let timestamp = |at: Option<Instant>| {
-            at.and_then(|at| i64::try_from((now.max(at) - at).as_millis()).ok())
-                .map_or(UNKNOWN, |age_ms| now_ms - age_ms)
-        };
-        let controller = |it: &ControllerState| ReplicaState {
-            replica_id: it.id.get(),
-            replica_directory_id: it.directory_id.unwrap_or(Uuid::ZERO),
-            log_end_offset: it.last_index.map_or(UNKNOWN, end_offset),
-            last_fetch_timestamp: timestamp(it.last_contact),
-            last_caught_up_timestamp: timestamp(it.last_caught_up),
-        };
-        // A node with both roles is listed once, as a controller. A broker that has stopped is not listed.
-        let brokers = self.controller.followers().into_iter().filter_map(|(id, progress)| {
-            let broker = image.brokers.get(&id).filter(|broker| progress.is_some() || !broker.is_fenced())?;
-            let (last, seen) = progress.unzip();
-            controllers.iter().all(|it| it.id != id).then(|| ReplicaState {
-                replica_id: id.get(),
-                replica_directory_id: broker.log_dirs.first().copied().unwrap_or(Uuid::ZERO),
-                log_end_offset: last.map_or(UNKNOWN, end_offset),
-                last_fetch_timestamp: timestamp(seen),
-                last_caught_up_timestamp: timestamp(seen.filter(|_| last >= Some(image.index))),
-            })
-        });
+    let is_known = is_metadata_log(&body.topics);
+    let describe = |partition: &PartitionData| {
+        if is_known {
+            return describe_metadata_log(controller);
+        }
         PartitionResult {
-            error_message: Some(String::new()),
-            leader_id: BrokerId::to_wire(leadership.leader),
-            leader_epoch: i32::try_from(leadership.term).unwrap_or(i32::MAX),
-            high_watermark: end_offset(image.index),
-            current_voters: controllers.iter().filter(|it| it.is_voter).map(controller).collect(),
-            observers: controllers.iter().filter(|it| !it.is_voter).map(controller).chain(brokers).collect(),
+            partition_index: partition.partition_index,
+            error_code: ErrorCode::UnknownTopicOrPartition.code(),
+            error_message: Some(CommandError::UnknownPartition.to_string()),
             ..PartitionResult::default()
         }
-    }
+    };
+    let topics = body.topics.iter().map(|topic| TopicResult {
+        topic_name: topic.topic_name.clone(),
+        partitions: topic.partitions.iter().map(describe).collect(),
+    });
+    let nodes = if is_known { nodes(controller) } else { Vec::new() };
+    Ok(DescribeQuorumResponse { error_code: 0, error_message: Some(String::new()), topics: topics.collect(), nodes })
+}
 
-    fn nodes(&self) -> Vec<Node> {
-        let node = |(id, Endpoint { listener: name, host, port }): (BrokerId, Endpoint)| Node {
-            node_id: id.get(),
-            listeners: vec![Listener { name, host, port }],
-        };
-        self.controller_endpoints().into_iter().map(node).collect()
+fn describe_metadata_log(controller: &Controller) -> PartitionResult {
+    let (leadership, image) = (controller.leadership(), controller.image());
+    let (controllers, now_ms) = (controller.controllers(), wall_clock_ms());
+    let now = now();
+    let timestamp = |at: Option<Instant>| {
+        at.and_then(|at| i64::try_from((now.max(at) - at).as_millis()).ok()).map_or(UNKNOWN, |age_ms| now_ms - age_ms)
+    };
+    let replica_state = |it: &ControllerState| ReplicaState {
+        replica_id: it.id.get(),
+        replica_directory_id: it.directory_id.unwrap_or(Uuid::ZERO),
+        log_end_offset: it.last_index.map_or(UNKNOWN, end_offset),
+        last_fetch_timestamp: timestamp(it.last_contact),
+        last_caught_up_timestamp: timestamp(it.last_caught_up),
+    };
+    // A node with both roles is listed once, as a controller. A broker that has stopped is not listed.
+    let brokers = controller.followers().into_iter().filter_map(|(id, progress)| {
+        let broker = image.brokers.get(&id).filter(|broker| progress.is_some() || !broker.is_fenced())?;
+        let (last, seen) = progress.unzip();
+        controllers.iter().all(|it| it.id != id).then(|| ReplicaState {
+            replica_id: id.get(),
+            replica_directory_id: broker.log_dirs.first().copied().unwrap_or(Uuid::ZERO),
+            log_end_offset: last.map_or(UNKNOWN, end_offset),
+            last_fetch_timestamp: timestamp(seen),
+            last_caught_up_timestamp: if last >= Some(image.index) { timestamp(seen) } else { UNKNOWN },
+        })
+    });
+    PartitionResult {
+        error_message: Some(String::new()),
+        leader_id: BrokerId::to_wire(leadership.leader),
+        leader_epoch: i32::try_from(leadership.term).unwrap_or(i32::MAX),
+        high_watermark: end_offset(image.index),
+        current_voters: controllers.iter().filter(|it| it.is_voter).map(replica_state).collect(),
+        observers: controllers.iter().filter(|it| !it.is_voter).map(replica_state).chain(brokers).collect(),
+        ..PartitionResult::default()
     }
+}
 
-    /// Returns the endpoint of each voter and observer. A member takes precedence over an applicant with its ID.
-    pub(super) fn controller_endpoints(&self) -> BTreeMap<BrokerId, Endpoint> {
-        self.controller.controllers().into_iter().rev().filter_map(|it| Some((it.id, it.endpoint?))).collect()
-    }
+fn nodes(controller: &Controller) -> Vec<Node> {
+    let node = |(id, Endpoint { listener: name, host, port }): (BrokerId, Endpoint)| Node {
+        node_id: id.get(),
+        listeners: vec![Listener { name, host, port }],
+    };
+    controller_endpoints(controller).into_iter().map(node).collect()
+}
+
+/// Returns the endpoint of each voter and observer. A member takes precedence over an applicant with its ID.
+pub(super) fn controller_endpoints(controller: &Controller) -> BTreeMap<BrokerId, Endpoint> {
+    controller.controllers().into_iter().rev().filter_map(|it| Some((it.id, it.endpoint?))).collect()
 }
 
 /// Returns whether the request names exactly the metadata log's partition, as Kafka requires. Repeating it would

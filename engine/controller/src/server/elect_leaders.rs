@@ -5,13 +5,11 @@
 //! `ReplicationControlManager`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::rc::Rc;
 use std::time::Duration;
 
 use sakia_io::{Instant, now, sleep};
 use sakia_metadata::event::LeaderTransferRequested;
 use sakia_metadata::{Event, Image};
-use sakia_network::connection::Request;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{PartitionIndex, TopicIdPartition};
 use sakia_protocol::messages::elect_leaders::{
@@ -19,10 +17,10 @@ use sakia_protocol::messages::elect_leaders::{
 };
 use tracing::{info, warn};
 
-use super::{ApiError, ControllerApi, command_error, invalid_request, propose_error};
-use crate::CommandError;
+use super::{AdminContext, ApiError, error_fields, invalid_request};
 use crate::command::{ElectLeaders, ElectionType};
 use crate::limits::CLUSTER_PARTITIONS_MAX;
+use crate::{CommandError, Controller};
 
 /// The maximum time that a response waits for leadership transfers, regardless of the client's timeout.
 const ELECTION_WAIT_MAX: Duration = Duration::from_secs(15);
@@ -41,126 +39,116 @@ struct TopicElections {
     partitions: Vec<(i32, Result<TopicIdPartition, ApiError>)>,
 }
 
-impl ControllerApi {
-    pub(super) async fn elect_leaders(&self, request: &Request, body: ElectLeadersRequest) -> ElectLeadersResponse {
-        let named = body.topic_partitions.as_deref().unwrap_or_default();
-        if named.iter().map(|topic| topic.partitions.len()).sum::<usize>() > CLUSTER_PARTITIONS_MAX {
-            // Omit the per-partition results, which would be as large as the request.
-            let error_code = ErrorCode::InvalidRequest.code();
-            return ElectLeadersResponse { error_code, ..Default::default() };
-        }
-        match self.try_elect_leaders(&body).await {
-            Ok(elections) => {
-                let kind = if body.election_type == 0 { "preferred" } else { "unclean" };
-                for TopicElections { topic, partitions } in &elections {
-                    let elected: Vec<_> = partitions.iter().filter(|it| it.1.is_ok()).map(|it| it.0).collect();
-                    if !elected.is_empty() {
-                        self.audit(request, format_args!("ran {kind} elections in topic {topic} for {elected:?}"));
-                    }
-                }
-                ElectLeadersResponse { replica_election_results: results(elections), ..Default::default() }
-            }
-            Err(rejection) => {
-                // Version 0 has no top-level error code, so each partition reports the error too.
-                let elections = requested_elections(named, |_, _| Err(rejection.clone()));
-                let (error_code, replica_election_results) = (rejection.code.code(), results(elections));
-                ElectLeadersResponse { error_code, replica_election_results, ..Default::default() }
-            }
+pub(super) async fn handle(
+    context: &AdminContext<'_>,
+    body: &ElectLeadersRequest,
+) -> Result<ElectLeadersResponse, ApiError> {
+    let named = body.topic_partitions.as_deref().unwrap_or_default();
+    if named.iter().map(|topic| topic.partitions.len()).sum::<usize>() > CLUSTER_PARTITIONS_MAX {
+        // Omit the per-partition results, which would be as large as the request.
+        return Ok(ElectLeadersResponse { error_code: ErrorCode::InvalidRequest.code(), ..Default::default() });
+    }
+    let elections = run_elections(context.controller, body).await?;
+    let kind = if body.election_type == 0 { "preferred" } else { "unclean" };
+    for TopicElections { topic, partitions } in &elections {
+        let elected: Vec<_> = partitions.iter().filter(|it| it.1.is_ok()).map(|it| it.0).collect();
+        if !elected.is_empty() {
+            context.audit(format_args!("ran {kind} elections in topic {topic} for {elected:?}"));
         }
     }
+    Ok(ElectLeadersResponse { replica_election_results: results(elections), ..Default::default() })
+}
 
-    async fn try_elect_leaders(&self, body: &ElectLeadersRequest) -> Result<Vec<TopicElections>, ApiError> {
-        let election = match body.election_type {
-            0 => ElectionType::Preferred,
-            1 => ElectionType::Unclean,
-            other => return Err(invalid_request(&format!("unknown election type {other}"))),
-        };
-        self.wait_until_active().await.map_err(|error| propose_error(&error))?;
-        let limit = Duration::from_millis(u64::try_from(body.timeout_ms).unwrap_or(0));
-        // Respond before the broker that forwarded the request times out.
-        let deadline = now() + (limit / 2).min(ELECTION_WAIT_MAX);
-        let image = self.controller.image();
-        let is_for_all = body.topic_partitions.is_none();
-        let mut elections = match &body.topic_partitions {
-            Some(topics) => requested_elections(topics, |topic, partition| resolve_partition(&image, topic, partition)),
-            None => elections_for_all_partitions(&image),
-        };
-        // A partition that is listed twice is elected once, and both entries report the outcome.
-        let outcomes = elections.iter().flat_map(|topic| &topic.partitions);
-        let keys: BTreeSet<_> = outcomes.filter_map(|(_, outcome)| outcome.as_ref().ok().copied()).collect();
-        let (mut transfer, mut errors) = (BTreeMap::new(), BTreeMap::new());
-        for keys in Vec::from_iter(keys).chunks(ELECTIONS_PER_ENTRY_MAX) {
-            let (requested, rejected) = self.elect(election, keys.to_vec()).await?;
-            transfer.extend(requested.into_iter().map(|requested| (requested.key, requested)));
-            errors.extend(rejected.iter().map(|(index, error)| (keys[*index], map_unknown_topic_id(error))));
-        }
-        self.wait_for_transfers(&transfer, deadline).await;
-        let image = self.controller.image();
-        let failed =
-            transfer.iter().filter_map(|(key, transfer)| Some((*key, check_transferred(&image, transfer).err()?)));
-        errors.extend(failed);
-        for topic in &mut elections {
-            topic.partitions.retain_mut(|(_, outcome)| {
-                let Some(error) = outcome.as_ref().ok().and_then(|key| errors.get(key)) else { return true };
-                *outcome = Err(error.clone());
-                !(is_for_all && error.code == ErrorCode::ElectionNotNeeded)
-            });
-        }
-        Ok(elections)
+async fn run_elections(controller: &Controller, body: &ElectLeadersRequest) -> Result<Vec<TopicElections>, ApiError> {
+    let election = match body.election_type {
+        0 => ElectionType::Preferred,
+        1 => ElectionType::Unclean,
+        other => return Err(invalid_request(format!("unknown election type {other}"))),
+    };
+    controller.ensure_active().await?;
+    let limit = Duration::from_millis(u64::try_from(body.timeout_ms).unwrap_or(0));
+    // Respond before the broker that forwarded the request times out.
+    let deadline = now() + (limit / 2).min(ELECTION_WAIT_MAX);
+    let image = controller.image();
+    let is_for_all = body.topic_partitions.is_none();
+    let mut elections = match &body.topic_partitions {
+        Some(topics) => requested_elections(&image, topics),
+        None => elections_for_all_partitions(&image),
+    };
+    // A partition that is listed twice is elected once, and both entries report the outcome.
+    let outcomes = elections.iter().flat_map(|topic| &topic.partitions);
+    let keys: BTreeSet<_> = outcomes.filter_map(|(_, outcome)| outcome.as_ref().ok().copied()).collect();
+    let (mut transfer, mut errors) = (BTreeMap::new(), BTreeMap::new());
+    for keys in Vec::from_iter(keys).chunks(ELECTIONS_PER_ENTRY_MAX) {
+        let (requested, rejected) = elect(controller, election, keys.to_vec()).await?;
+        transfer.extend(requested.into_iter().map(|requested| (requested.key, requested)));
+        errors.extend(rejected.iter().map(|(index, error)| (keys[*index], map_unknown_topic_id(error))));
     }
-
-    /// Proposes elections. Returns the requested leadership transfers and the rejected partitions by index.
-    async fn elect(
-        &self,
-        election: ElectionType,
-        partitions: Vec<TopicIdPartition>,
-    ) -> Result<(Vec<LeaderTransferRequested>, Vec<(usize, CommandError)>), ApiError> {
-        let command = ElectLeaders { election, partitions }.into();
-        let decision = self.dry_run(&command).map_err(|error| command_error(&error))?;
-        if decision.events.is_empty() {
-            return Ok((Vec::new(), decision.rejected));
-        }
-        let committed = self.controller.propose(command).await.map_err(|error| propose_error(&error))?;
-        let transfer = committed.events.into_iter().filter_map(|event| match event {
-            Event::LeaderTransferRequested(transfer) => Some(transfer),
-            _ => None,
+    wait_for_transfers(controller, &transfer, deadline).await;
+    let image = controller.image();
+    let failed = transfer.iter().filter_map(|(key, transfer)| Some((*key, check_transferred(&image, transfer).err()?)));
+    errors.extend(failed);
+    for topic in &mut elections {
+        topic.partitions.retain_mut(|(_, outcome)| {
+            let Some(error) = outcome.as_ref().ok().and_then(|key| errors.get(key)) else { return true };
+            *outcome = Err(error.clone());
+            !(is_for_all && error.code == ErrorCode::ElectionNotNeeded)
         });
-        Ok((transfer.collect(), committed.rejected))
     }
+    Ok(elections)
+}
 
-    async fn wait_for_transfers(
-        &self,
-        transfer: &BTreeMap<TopicIdPartition, LeaderTransferRequested>,
-        deadline: Instant,
-    ) {
-        loop {
-            let image = self.controller.image();
-            let is_pending = |transfer: &LeaderTransferRequested| {
-                image.partition(&transfer.key).is_some_and(|record| record.leader_epoch == transfer.leader_epoch)
-            };
-            let remaining = deadline - now();
-            if remaining.is_zero() || !transfer.values().any(is_pending) || !self.controller.is_active() {
-                return;
-            }
-            self.controller.wait_for_entry_after(image.index, remaining).await;
+/// Proposes elections. Returns the requested leadership transfers and the rejected partitions by index.
+async fn elect(
+    controller: &Controller,
+    election: ElectionType,
+    partitions: Vec<TopicIdPartition>,
+) -> Result<(Vec<LeaderTransferRequested>, Vec<(usize, CommandError)>), ApiError> {
+    let command = ElectLeaders { election, partitions }.into();
+    let decision = controller.dry_run(&command)?;
+    if decision.events.is_empty() {
+        return Ok((Vec::new(), decision.rejected));
+    }
+    let committed = controller.propose(command).await?;
+    let transfer = committed.events.into_iter().filter_map(|event| match event {
+        Event::LeaderTransferRequested(transfer) => Some(transfer),
+        _ => None,
+    });
+    Ok((transfer.collect(), committed.rejected))
+}
+
+async fn wait_for_transfers(
+    controller: &Controller,
+    transfer: &BTreeMap<TopicIdPartition, LeaderTransferRequested>,
+    deadline: Instant,
+) {
+    loop {
+        let image = controller.image();
+        let is_pending = |transfer: &LeaderTransferRequested| {
+            image.partition(&transfer.key).is_some_and(|record| record.leader_epoch == transfer.leader_epoch)
+        };
+        let remaining = deadline - now();
+        if remaining.is_zero() || !transfer.values().any(is_pending) || !controller.is_active() {
+            return;
         }
+        controller.wait_for_entry_after(image.index, remaining).await;
     }
+}
 
-    /// Runs preferred leader elections at the given interval while this controller is active.
-    pub(super) async fn run_leader_rebalance_loop(self: Rc<Self>, interval: Duration) {
-        loop {
-            sleep(interval).await;
-            if !self.controller.is_active() {
-                continue;
+/// Runs preferred leader elections at the given interval while this controller is active.
+pub(super) async fn run_rebalance_loop(controller: Controller, interval: Duration) {
+    loop {
+        sleep(interval).await;
+        if !controller.is_active() {
+            continue;
+        }
+        let partitions = imbalanced_partitions(&controller.image());
+        for partitions in partitions.chunks(ELECTIONS_PER_ENTRY_MAX) {
+            match elect(&controller, ElectionType::Preferred, partitions.to_vec()).await {
+                Ok((transfer, _)) => info!(partitions = transfer.len(), "started preferred leader elections"),
+                Err(error) => warn!(code = error.code.name(), "failed to start preferred leader elections"),
             }
-            let partitions = imbalanced_partitions(&self.controller.image());
-            for partitions in partitions.chunks(ELECTIONS_PER_ENTRY_MAX) {
-                match self.elect(ElectionType::Preferred, partitions.to_vec()).await {
-                    Ok((transfer, _)) => info!(partitions = transfer.len(), "started preferred leader elections"),
-                    Err(error) => warn!(code = error.code.name(), "failed to start preferred leader elections"),
-                }
-                sleep(REBALANCE_BATCH_DELAY).await;
-            }
+            sleep(REBALANCE_BATCH_DELAY).await;
         }
     }
 }
@@ -182,21 +170,21 @@ fn imbalanced_partitions(image: &Image) -> Vec<TopicIdPartition> {
 /// Reports a concurrently deleted topic as an unknown partition, because the client identified it by name.
 pub(super) fn map_unknown_topic_id(error: &CommandError) -> ApiError {
     match error {
-        CommandError::UnknownTopicId { .. } => command_error(&CommandError::UnknownPartition),
-        error => command_error(error),
+        CommandError::UnknownTopicId { .. } => CommandError::UnknownPartition.into(),
+        error => error.clone().into(),
     }
 }
 
 /// Checks that the requested leadership transfer has completed.
 fn check_transferred(image: &Image, transfer: &LeaderTransferRequested) -> Result<(), ApiError> {
     match image.partition(&transfer.key) {
-        None => Err(command_error(&CommandError::UnknownPartition)),
+        None => Err(CommandError::UnknownPartition.into()),
         Some(record) if record.leader == Some(transfer.to) => Ok(()),
         Some(record) if record.leader_epoch == transfer.leader_epoch => {
             let error = "timed out waiting for the current leader to transfer leadership";
             Err(ApiError::with_message(ErrorCode::RequestTimedOut, error))
         }
-        Some(_) => Err(command_error(&CommandError::PreferredLeaderNotAvailable)),
+        Some(_) => Err(CommandError::PreferredLeaderNotAvailable.into()),
     }
 }
 
@@ -204,16 +192,13 @@ fn resolve_partition(image: &Image, topic: &str, partition: i32) -> Result<Topic
     let key = image.topic_named(topic).zip(PartitionIndex::from_wire(partition));
     let key = key.map(|(topic, partition)| TopicIdPartition { topic_id: topic.id, partition });
     let key = key.filter(|key| image.partition(key).is_some());
-    key.ok_or_else(|| command_error(&CommandError::UnknownPartition))
+    key.ok_or_else(|| CommandError::UnknownPartition.into())
 }
 
-fn requested_elections(
-    topics: &[TopicPartitions],
-    outcome: impl Fn(&str, i32) -> Result<TopicIdPartition, ApiError>,
-) -> Vec<TopicElections> {
+fn requested_elections(image: &Image, topics: &[TopicPartitions]) -> Vec<TopicElections> {
     let entry = |TopicPartitions { topic, partitions }: &TopicPartitions| TopicElections {
         topic: topic.clone(),
-        partitions: partitions.iter().map(|partition| (*partition, outcome(topic, *partition))).collect(),
+        partitions: partitions.iter().map(|&index| (index, resolve_partition(image, topic, index))).collect(),
     };
     topics.iter().map(entry).collect()
 }
@@ -228,8 +213,8 @@ fn elections_for_all_partitions(image: &Image) -> Vec<TopicElections> {
 
 fn results(elections: Vec<TopicElections>) -> Vec<ReplicaElectionResult> {
     let partition = |(partition_id, outcome): (i32, Result<_, ApiError>)| {
-        let ApiError { code, message } = outcome.err().unwrap_or(ApiError::code(ErrorCode::None));
-        PartitionResult { partition_id, error_code: code.code(), error_message: message }
+        let (error_code, error_message) = error_fields(outcome);
+        PartitionResult { partition_id, error_code, error_message }
     };
     let topic = |TopicElections { topic, partitions }| ReplicaElectionResult {
         topic,
@@ -245,9 +230,7 @@ mod tests {
     #[test]
     fn topic_name_is_shared_by_all_its_partitions() {
         let requested = TopicPartitions { topic: "x".repeat(32_000), partitions: vec![0; 100] };
-        let elections = requested_elections(&[requested], |topic, partition| {
-            resolve_partition(&Image::default(), topic, partition)
-        });
+        let elections = requested_elections(&Image::default(), &[requested]);
         let results = results(elections);
         assert_eq!((results.len(), results[0].topic.len(), results[0].partition_result.len()), (1, 32_000, 100));
         let first = &results[0].partition_result[0];

@@ -1,34 +1,74 @@
-//! The error that a request handler returns for one topic, partition or config resource.
+//! The error that a request handler returns for a whole request, or for one topic, partition or config resource.
 
 use sakia_protocol::api::error::ErrorCode;
 
 use super::ErrorResponse;
+use crate::{CommandError, ProposeError, VoterChangeError};
 
 /// Longer error messages are truncated, because they can quote input from the client.
 const MAX_MESSAGE_BYTES: usize = 1024;
 
 /// A Kafka error code with an optional explanation for the client.
 #[derive(Clone, Debug)]
-pub(super) struct ApiError {
-    pub(super) code: ErrorCode,
-    pub(super) message: Option<String>,
+pub(crate) struct ApiError {
+    pub(crate) code: ErrorCode,
+    pub(crate) message: Option<String>,
 }
 
 impl ApiError {
-    /// Creates an error without a message.
-    pub(super) fn code(code: ErrorCode) -> Self {
-        Self { code, message: None }
-    }
-
     /// Creates an error whose message is truncated to [`MAX_MESSAGE_BYTES`].
-    pub(super) fn with_message(code: ErrorCode, message: impl Into<String>) -> Self {
+    pub(crate) fn with_message(code: ErrorCode, message: impl Into<String>) -> Self {
         let mut message = message.into();
         message.truncate(message.floor_char_boundary(MAX_MESSAGE_BYTES));
         Self { code, message: Some(message) }
     }
 
     /// Returns the response to a request that has failed as a whole with this error.
-    pub(super) fn response_to<R: ErrorResponse>(&self, request: R) -> R::Response {
+    pub(crate) fn response_to<R: ErrorResponse>(&self, request: R) -> R::Response {
         request.error_response(self.code.code(), self.message.as_deref())
+    }
+}
+
+impl From<ErrorCode> for ApiError {
+    fn from(code: ErrorCode) -> Self {
+        Self { code, message: None }
+    }
+}
+
+impl From<CommandError> for ApiError {
+    fn from(error: CommandError) -> Self {
+        Self::with_message(error.code(), error.to_string())
+    }
+}
+
+impl From<ProposeError> for ApiError {
+    fn from(error: ProposeError) -> Self {
+        Self::with_message(error.code(), error.to_string())
+    }
+}
+
+impl From<VoterChangeError> for ApiError {
+    fn from(error: VoterChangeError) -> Self {
+        Self::with_message(error.code(), error.to_string())
+    }
+}
+
+pub(super) fn invalid_request(message: impl Into<String>) -> ApiError {
+    ApiError::with_message(ErrorCode::InvalidRequest, message)
+}
+
+pub(super) fn invalid_config(message: impl Into<String>) -> ApiError {
+    ApiError::with_message(ErrorCode::InvalidConfig, message)
+}
+
+pub(super) fn invalid_assignment(message: impl Into<String>) -> ApiError {
+    ApiError::with_message(ErrorCode::InvalidReplicaAssignment, message)
+}
+
+/// Returns the `error_code` and `error_message` fields that report `result`.
+pub(super) fn error_fields<T>(result: Result<T, ApiError>) -> (i16, Option<String>) {
+    match result {
+        Ok(_) => (ErrorCode::None.code(), None),
+        Err(error) => (error.code.code(), error.message),
     }
 }

@@ -6,21 +6,22 @@
 //! `kafka-features upgrade --release-version` cannot know `sakia.version`, and names features that Sakia does not have.
 //! Its request finalizes the latest level, and those features are skipped.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use sakia_config::BrokerConfig;
 use sakia_io::sleep;
 use sakia_metadata::feature::{FIXED_FEATURES, FORMAT_FEATURE, KRAFT_FEATURE, METADATA_FEATURE};
 use sakia_metadata::image::FeatureRange;
-use sakia_network::connection::Request;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::messages::update_features::{
     FeatureUpdateKey, UpdatableFeatureResult, UpdateFeaturesRequest, UpdateFeaturesResponse,
 };
 use tracing::{info, warn};
 
-use super::{ApiError, ControllerApi, propose_error};
+use super::{AdminContext, ApiError};
 use crate::command::UpdateFeatures;
-use crate::{Command, ControllerState, ProposeError};
+use crate::{Command, Controller, ControllerState, ProposeError};
 
 /// Kafka's upgrade types.
 const UPGRADE: i8 = 1;
@@ -36,100 +37,96 @@ const INITIALIZATION_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How often the active controller repeats that the cluster runs below the latest level.
 const REMINDER_INTERVAL: Duration = Duration::from_secs(3600);
 
-impl ControllerApi {
-    /// Finalizes the level of a new cluster, and reminds the operator of an upgrade that has not been finalized.
-    pub(super) async fn run_format_level_loop(self: std::rc::Rc<Self>) {
-        loop {
-            self.controller.wait_active().await;
-            if self.initialize_features().await.is_err() {
-                sleep(INITIALIZATION_RETRY_DELAY).await;
-                continue;
-            }
-            let level = self.controller.image().format_level();
-            let latest = self.config.quorum.format_levels.max;
-            if level == latest {
-                return;
-            }
-            warn!(
-                "the cluster runs at {FORMAT_FEATURE}={level}, so newer features are disabled and nodes can be rolled \
-                 back. Once all nodes are upgraded, run `kafka-features upgrade --feature {FORMAT_FEATURE}={latest}`"
-            );
-            sleep(REMINDER_INTERVAL).await;
+/// Finalizes the level of a new cluster, and reminds the operator of an upgrade that has not been finalized.
+pub(super) async fn run_format_level_loop(controller: Controller, config: Arc<BrokerConfig>) {
+    loop {
+        controller.wait_active().await;
+        if initialize_features(&controller, &config).await.is_err() {
+            sleep(INITIALIZATION_RETRY_DELAY).await;
+            continue;
         }
+        let level = controller.image().format_level();
+        let latest = config.quorum.format_levels.max;
+        if level == latest {
+            return;
+        }
+        warn!(
+            "the cluster runs at {FORMAT_FEATURE}={level}, so newer features are disabled and nodes can be rolled \
+             back. Once all nodes are upgraded, run `kafka-features upgrade --feature {FORMAT_FEATURE}={latest}`"
+        );
+        sleep(REMINDER_INTERVAL).await;
     }
+}
 
-    /// Finalizes the latest level if no broker has ever registered. Broker registration waits for this.
-    pub(super) async fn initialize_features(&self) -> Result<(), ProposeError> {
-        let image = self.controller.image();
-        let level = self.config.quorum.format_levels.max;
-        let is_new = image.brokers.is_empty() && image.metadata_partitions.is_empty() && image.topics().len() == 0;
-        let is_older = |controller: &ControllerState| controller.max_level.is_some_and(|max| max < level);
-        if !is_new || image.format_level() >= level || self.controller.controllers().iter().any(is_older) {
-            return Ok(());
-        }
-        // The image is copied on write, so it must not be held while the entry is applied.
-        drop(image);
-        self.controller.propose(finalize(level)).await.map(drop)
+/// Finalizes the latest level if no broker has ever registered. Broker registration waits for this.
+pub(super) async fn initialize_features(controller: &Controller, config: &BrokerConfig) -> Result<(), ProposeError> {
+    let image = controller.image();
+    let level = config.quorum.format_levels.max;
+    let is_new = image.brokers.is_empty() && image.metadata_partitions.is_empty() && image.topics().len() == 0;
+    let is_older = |controller: &ControllerState| controller.max_level.is_some_and(|max| max < level);
+    if !is_new || image.format_level() >= level || controller.controllers().iter().any(is_older) {
+        return Ok(());
     }
+    // The image is copied on write, so it must not be held while the entry is applied.
+    drop(image);
+    controller.propose(finalize(level)).await.map(drop)
+}
 
-    pub(super) async fn update_features(
-        &self,
-        request: &Request,
-        body: UpdateFeaturesRequest,
-    ) -> UpdateFeaturesResponse {
-        let version = request.api_version;
-        match self.try_update_features(request, &body).await {
-            Ok(()) => {
-                let result = |update: FeatureUpdateKey| UpdatableFeatureResult {
-                    feature: update.feature,
-                    error_code: 0,
-                    error_message: Some(ErrorCode::None.name().to_owned()),
-                };
-                let results = body.feature_updates.into_iter().filter(|_| version <= 1).map(result).collect();
-                UpdateFeaturesResponse { results, error_message: None, ..UpdateFeaturesResponse::default() }
-            }
-            Err(ApiError { code, message }) => UpdateFeaturesResponse {
-                error_code: code.code(),
-                error_message: message,
-                ..UpdateFeaturesResponse::default()
-            },
-        }
+pub(super) async fn update(
+    context: &AdminContext<'_>,
+    config: &BrokerConfig,
+    body: &UpdateFeaturesRequest,
+) -> Result<UpdateFeaturesResponse, ApiError> {
+    apply_updates(context, config.quorum.format_levels, body).await?;
+    let mut response = UpdateFeaturesResponse { error_message: None, ..Default::default() };
+    if context.request.api_version <= 1 {
+        let result = |update: &FeatureUpdateKey| UpdatableFeatureResult {
+            feature: update.feature.clone(),
+            error_code: 0,
+            error_message: Some(ErrorCode::None.name().to_owned()),
+        };
+        response.results = body.feature_updates.iter().map(result).collect();
     }
+    Ok(response)
+}
 
-    async fn try_update_features(&self, request: &Request, body: &UpdateFeaturesRequest) -> Result<(), ApiError> {
-        self.wait_until_active().await.map_err(|error| propose_error(&error))?;
-        let current = self.controller.image().format_level();
-        let level =
-            target_level(current, self.config.quorum.format_levels, &body.feature_updates, request.api_version)?;
-        if level == current {
-            return Ok(());
-        }
-        let reject = |reason: &str| invalid_update(FORMAT_FEATURE, level, reason);
-        for ControllerState { id, is_voter, max_level, .. } in self.controller.controllers() {
-            match max_level {
-                Some(max) if max < level => return Err(reject(&format!("Controller {id} supports only level {max}."))),
-                None if is_voter => {
-                    return Err(reject(&format!("Controller {id} is unreachable and may not support this level.")));
-                }
-                _ => {}
-            }
-        }
-        let command = finalize(level);
-        let reject_broker = |error| reject(&format!("Cannot finalize it, because {error} or unregister it."));
-        self.check(&command).map_err(reject_broker)?;
-        if body.validate_only {
-            return Ok(());
-        }
-        match self.controller.propose(command).await {
-            Ok(_) => info!("finalized {FORMAT_FEATURE}={level}; nodes can no longer be rolled back"),
-            Err(ProposeError::Rejected(error @ crate::CommandError::FormatLevelUnsupported { .. })) => {
-                return Err(reject_broker(error));
-            }
-            Err(error) => return Err(propose_error(&error)),
-        }
-        self.audit(request, format_args!("finalized {FORMAT_FEATURE}={level}"));
-        Ok(())
+async fn apply_updates(
+    context: &AdminContext<'_>,
+    supported: FeatureRange,
+    body: &UpdateFeaturesRequest,
+) -> Result<(), ApiError> {
+    let controller = context.controller;
+    controller.ensure_active().await?;
+    let current = controller.image().format_level();
+    let level = target_level(current, supported, &body.feature_updates, context.request.api_version)?;
+    if level == current {
+        return Ok(());
     }
+    let reject = |reason: &str| invalid_update(FORMAT_FEATURE, level, reason);
+    for ControllerState { id, is_voter, max_level, .. } in controller.controllers() {
+        match max_level {
+            Some(max) if max < level => return Err(reject(&format!("Controller {id} supports only level {max}."))),
+            None if is_voter => {
+                return Err(reject(&format!("Controller {id} is unreachable and may not support this level.")));
+            }
+            _ => {}
+        }
+    }
+    let command = finalize(level);
+    let reject_broker = |error| reject(&format!("Cannot finalize it, because {error} or unregister it."));
+    controller.dry_run(&command).map_err(reject_broker)?;
+    if body.validate_only {
+        return Ok(());
+    }
+    match controller.propose(command).await {
+        Ok(_) => info!("finalized {FORMAT_FEATURE}={level}; nodes can no longer be rolled back"),
+        Err(ProposeError::Rejected(error @ crate::CommandError::FormatLevelUnsupported { .. })) => {
+            return Err(reject_broker(error));
+        }
+        Err(error) => return Err(error.into()),
+    }
+    context.audit(format_args!("finalized {FORMAT_FEATURE}={level}"));
+    Ok(())
 }
 
 fn finalize(level: i16) -> Command {

@@ -5,7 +5,6 @@
 //! affects all of them moves nothing, and neither does its end. See docs/design/store-failures.md.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::rc::Rc;
 use std::time::Duration;
 
 use sakia_io::{Instant, now, sleep};
@@ -16,8 +15,8 @@ use sakia_metadata::store_claim::StoreId;
 use sakia_protocol::ids::{BrokerEpoch, BrokerId};
 use tracing::{debug, info};
 
-use super::ControllerApi;
 use super::elect_leaders::ELECTIONS_PER_ENTRY_MAX;
+use crate::Controller;
 use crate::command::{LeaderReplacement, ReplaceImpairedLeaders};
 
 /// How long a broker's impairments must be unchanged before the controller acts on them. It exceeds the time in which
@@ -33,45 +32,49 @@ const SEARCH_INTERVAL: Duration = Duration::from_secs(2);
 /// What an active broker has reported, and since when.
 type Report = ((BrokerEpoch, Impairments), Instant);
 
-impl ControllerApi {
-    /// Replaces impaired leaders while this controller is active.
-    pub(super) async fn run_impaired_leader_loop(self: Rc<Self>) {
-        let mut reports: BTreeMap<BrokerId, Report> = BTreeMap::new();
-        let mut next_search = now();
-        loop {
-            sleep(CHECK_INTERVAL).await;
-            if !self.controller.is_active() {
-                reports.clear();
-                continue;
-            }
-            let (image, at) = (self.controller.image(), now());
-            reports = update_reports(&reports, &image, at);
-            let settled = reports.iter().filter(|(_, (_, since))| at - *since >= SETTLE_TIME);
-            let settled: BTreeSet<BrokerId> = settled.map(|(broker, _)| *broker).collect();
-            if at < next_search || !image.impairments.keys().any(|broker| settled.contains(broker)) {
-                continue;
-            }
-            next_search = at + SEARCH_INTERVAL;
-            let replacements = plan_replacements(&image, &settled);
-            // The image is copied on write, so it must not be held while entries are applied.
-            drop(image);
-            for partitions in replacements.chunks(ELECTIONS_PER_ENTRY_MAX) {
-                match self.controller.propose(ReplaceImpairedLeaders { partitions: partitions.to_vec() }).await {
-                    Ok(_) => info!(partitions = partitions.len(), "moving leadership away from impaired brokers"),
-                    Err(error) => debug!(%error, "failed to move leadership away from impaired brokers"),
-                }
+/// Replaces impaired leaders while this controller is active.
+pub(super) async fn run(controller: Controller) {
+    let mut tracker = ImpairmentTracker { reports: BTreeMap::new(), next_search: now() };
+    loop {
+        sleep(CHECK_INTERVAL).await;
+        if !controller.is_active() {
+            tracker.reports.clear();
+            continue;
+        }
+        let replacements = tracker.check(&controller.image(), now());
+        for partitions in replacements.chunks(ELECTIONS_PER_ENTRY_MAX) {
+            match controller.propose(ReplaceImpairedLeaders { partitions: partitions.to_vec() }).await {
+                Ok(_) => info!(partitions = partitions.len(), "moving leadership away from impaired brokers"),
+                Err(error) => debug!(%error, "failed to move leadership away from impaired brokers"),
             }
         }
     }
 }
 
-fn update_reports(previous: &BTreeMap<BrokerId, Report>, image: &Image, at: Instant) -> BTreeMap<BrokerId, Report> {
-    let active = image.brokers.iter().filter(|(_, broker)| broker.is_active());
-    let reports = active.map(|(&id, broker)| {
-        let state = (broker.epoch, image.impairments_of(id));
-        (id, previous.get(&id).copied().filter(|(known, _)| *known == state).unwrap_or((state, at)))
-    });
-    reports.collect()
+struct ImpairmentTracker {
+    reports: BTreeMap<BrokerId, Report>,
+    next_search: Instant,
+}
+
+impl ImpairmentTracker {
+    /// Records the impairments in `image`, and returns the replacements that are due.
+    fn check(&mut self, image: &Image, now: Instant) -> Vec<LeaderReplacement> {
+        let previous = std::mem::take(&mut self.reports);
+        let mut settled = BTreeSet::new();
+        for (&id, broker) in image.brokers.iter().filter(|(_, broker)| broker.is_active()) {
+            let state = (broker.epoch, image.impairments_of(id));
+            let since = previous.get(&id).filter(|(known, _)| *known == state).map_or(now, |(_, since)| *since);
+            self.reports.insert(id, (state, since));
+            if now - since >= SETTLE_TIME {
+                settled.insert(id);
+            }
+        }
+        if now < self.next_search || !image.impairments.keys().any(|broker| settled.contains(broker)) {
+            return Vec::new();
+        }
+        self.next_search = now + SEARCH_INTERVAL;
+        plan_replacements(image, &settled)
+    }
 }
 
 /// Returns the partitions for which one of the `settled` brokers leads and another one has less of a handicap.
@@ -103,9 +106,10 @@ fn plan_replacements(image: &Image, settled: &BTreeSet<BrokerId>) -> Vec<LeaderR
 
 /// Like [`Image::handicap`], but a leader that has yet to open its WAL epoch also needs its predecessor's bucket.
 fn handicap(image: &Image, broker: BrokerId, topic: &TopicImage, partition: &PartitionImage) -> Handicap {
-    let needed = partition.wal_epochs.last().filter(|_| partition.is_offline());
-    let bucket = needed.map_or(Impairments::NONE, |epoch| Impairments::of_store(StoreId::Wal(epoch.bucket)));
-    if image.impairments_of(broker).intersects(bucket) {
+    if partition.is_offline()
+        && let Some(epoch) = partition.wal_epochs.last()
+        && image.impairments_of(broker).intersects(Impairments::of_store(StoreId::Wal(epoch.bucket)))
+    {
         return Handicap::NoWrites;
     }
     image.handicap(broker, topic, partition.wal_ack)

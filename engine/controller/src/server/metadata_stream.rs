@@ -8,74 +8,69 @@ use std::time::Duration;
 use bytes::Bytes;
 use sakia_metadata::Event;
 use sakia_protocol::api::error::ErrorCode;
-use sakia_protocol::ids::{BrokerEpoch, BrokerId, MetadataIndex};
+use sakia_protocol::ids::MetadataIndex;
 use sakia_protocol::messages::metadata_stream::{MetadataEvent, MetadataStreamRequest, MetadataStreamResponse};
 
-use super::{ApiError, ControllerApi};
+use super::{ApiError, parse_sender};
+use crate::Controller;
 use crate::limits::STREAM_WAIT_MAX;
 
 /// A response ends at the first entry boundary at which its events have reached this size.
 const STREAM_EVENT_BYTES_SOFT_MAX: usize = 8 << 20;
 
-impl ControllerApi {
-    pub(super) async fn metadata_stream(&self, body: MetadataStreamRequest) -> MetadataStreamResponse {
-        self.try_metadata_stream(&body).await.unwrap_or_else(|rejection| MetadataStreamResponse {
-            error_code: rejection.code.code(),
-            error_message: rejection.message,
-            ..MetadataStreamResponse::default()
-        })
-    }
-
-    async fn try_metadata_stream(&self, body: &MetadataStreamRequest) -> Result<MetadataStreamResponse, ApiError> {
-        self.check_requester(body)?;
-        let from = MetadataIndex::from_wire(body.from_index);
-        if let Some(from) = from {
-            if from > self.controller.commit_index() && !self.controller.verify_leadership().await {
-                // Another controller has become the leader, and this one has not noticed yet.
-                return Err(ApiError::code(ErrorCode::NotController));
-            }
-            let commit = self.controller.commit_index();
-            if from > commit {
-                return Err(ApiError::with_message(
-                    ErrorCode::OffsetOutOfRange,
-                    format!("the metadata log ends at index {commit}"),
-                ));
-            }
-            let wait = Duration::from_millis(u64::try_from(body.max_wait_ms).unwrap_or(0)).min(STREAM_WAIT_MAX);
-            self.controller.wait_for_entry_after(from, wait).await;
-            self.check_requester(body)?;
+pub(super) async fn handle(
+    controller: &Controller,
+    body: &MetadataStreamRequest,
+) -> Result<MetadataStreamResponse, ApiError> {
+    check_requester(controller, body)?;
+    let from = MetadataIndex::from_wire(body.from_index);
+    if let Some(from) = from {
+        if from > controller.commit_index() && !controller.verify_leadership().await {
+            // Another controller has become the leader, and this one has not noticed yet.
+            return Err(ErrorCode::NotController.into());
         }
-        let image = self.controller.image();
-        let (controller_epoch, commit) = (image.controller_epoch.get(), image.index);
-        let base = MetadataStreamResponse { controller_epoch, ..MetadataStreamResponse::default() };
-        Ok(match from.and_then(|from| self.controller.events_after(from)) {
-            Some(events) => {
-                let (events, last_index) = encode_events(&events, commit);
-                MetadataStreamResponse { commit_index: last_index.get(), events, ..base }
-            }
-            None => MetadataStreamResponse {
-                commit_index: commit.get(),
-                image: Some(Bytes::from(image.encode())),
-                image_index: commit.get(),
-                ..base
-            },
-        })
-    }
-
-    /// Checks that this controller is active, so that its image is current, and that the broker is registered with the
-    /// given epoch. A broker that was unregistered while it runs is served too, so that it gives up its leaderships and
-    /// directs its clients to the new leaders.
-    fn check_requester(&self, body: &MetadataStreamRequest) -> Result<(), ApiError> {
-        if !self.controller.is_active() {
-            return Err(ApiError::code(ErrorCode::NotController));
+        let commit = controller.commit_index();
+        if from > commit {
+            return Err(ApiError::with_message(
+                ErrorCode::OffsetOutOfRange,
+                format!("the metadata log ends at index {commit}"),
+            ));
         }
-        let image = self.controller.image();
-        let ids = (BrokerId::from_wire(body.broker_id), BrokerEpoch::from_wire(body.broker_epoch));
-        let was_unregistered = |id| !image.brokers.contains_key(&id) && image.metadata_partitions.contains_key(&id);
-        let is_known =
-            matches!(ids, (Some(id), Some(epoch)) if image.broker_at(id, epoch).is_some() || was_unregistered(id));
-        if is_known { Ok(()) } else { Err(ApiError::code(ErrorCode::StaleBrokerEpoch)) }
+        let wait = Duration::from_millis(u64::try_from(body.max_wait_ms).unwrap_or(0)).min(STREAM_WAIT_MAX);
+        controller.wait_for_entry_after(from, wait).await;
+        check_requester(controller, body)?;
     }
+    let image = controller.image();
+    let (controller_epoch, commit) = (image.controller_epoch.get(), image.index);
+    let base = MetadataStreamResponse { controller_epoch, ..MetadataStreamResponse::default() };
+    Ok(match from.and_then(|from| controller.events_after(from)) {
+        Some(events) => {
+            let (events, last_index) = encode_events(&events, commit);
+            MetadataStreamResponse { commit_index: last_index.get(), events, ..base }
+        }
+        None => MetadataStreamResponse {
+            commit_index: commit.get(),
+            image: Some(Bytes::from(image.encode())),
+            image_index: commit.get(),
+            ..base
+        },
+    })
+}
+
+/// Checks that this controller is active, so that its image is current, and that the broker is registered with the
+/// given epoch. A broker that was unregistered while it runs is served too, so that it gives up its leaderships and
+/// directs its clients to the new leaders.
+fn check_requester(controller: &Controller, body: &MetadataStreamRequest) -> Result<(), ApiError> {
+    if !controller.is_active() {
+        return Err(ErrorCode::NotController.into());
+    }
+    let image = controller.image();
+    let (id, epoch) = parse_sender(body.broker_id, body.broker_epoch)?;
+    let was_unregistered = !image.brokers.contains_key(&id) && image.metadata_partitions.contains_key(&id);
+    if image.broker_at(id, epoch).is_none() && !was_unregistered {
+        return Err(ErrorCode::StaleBrokerEpoch.into());
+    }
+    Ok(())
 }
 
 /// Encodes whole entries up to the size limit. Also returns the index up to which the result is complete.

@@ -11,13 +11,18 @@
 //!   `security`.
 //! - Raft messages from other controllers: `peers`.
 //!
+//! A handler is a function that receives the [`Controller`], or an `AdminContext` if it acts for a client. State that
+//! outlives a request belongs to a type of its own, such as `ConfigManager` or `InitialUsers`, and only the handlers
+//! that use it receive it. `impaired_leaders` and `offline_reassignment` are background tasks.
+//!
 //! A change is acknowledged only after it has been committed and applied, so it survives a controller crash. The
 //! requests of one connection are processed concurrently, and their responses are sent in request order.
 
 mod alter_configs;
 mod alter_partition;
 mod apis;
-mod cluster_defaults;
+mod config_manager;
+mod context;
 mod create_partitions;
 mod create_topics;
 mod delete_topics;
@@ -48,36 +53,34 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Duration;
 
-use sakia_config::{BrokerConfig, DynamicBrokerConfig};
-use sakia_io::sync::local_mutex::LocalMutex;
+use sakia_config::BrokerConfig;
+use sakia_io::TaskPriority::{Background, Foreground};
 use sakia_io::sync::select::{Either, either};
-use sakia_io::{Listener, Signal, Task, TaskPriority, random_bytes, spawn, timeout};
-use sakia_metadata::image::TopicImage;
-use sakia_metadata::scram::ScramCredentials;
-use sakia_metadata::{Event, Image};
+use sakia_io::{Listener, Signal, Task, random_bytes, spawn};
 use sakia_metrics::Registry;
 use sakia_network::acceptor::{Acceptor, AcceptorConfig};
 use sakia_network::access_control::AccessControl;
-use sakia_network::connection::{ConnectionLimits, LocalFuture, Request, RequestHandler, Response};
+use sakia_network::connection::ConnectionLimits;
 use sakia_network::connection_quotas::{ConnectionPolicy, ConnectionQuotas};
 use sakia_network::node_security::NodeSecurity;
 use sakia_network::request_memory::RequestMemory;
 use sakia_protocol::api::error::ErrorCode;
-use sakia_protocol::ids::{MetadataIndex, Uuid};
+use sakia_protocol::ids::{BrokerEpoch, BrokerId, Uuid};
 use sakia_security::quota::{QuotaManager, QuotaMetrics};
 use tracing::{info, warn};
 
 use crate::broker_health::BrokerHealth;
 use crate::limits::PEER_MESSAGE_BYTES_MAX;
-use crate::{Command, CommandError, Controller, ControllerConfig, Decision, OpenError, ProposeError, decide};
+use crate::{Controller, ControllerConfig, OpenError};
 pub use alter_configs::{AlterConfigsBody, preprocess_alter_configs};
 pub use apis::FORWARDED_APIS;
+use config_manager::ConfigManager;
+use context::AdminContext;
 pub use describe_cluster::ENDPOINT_CONTROLLERS;
 pub use describe_configs::{ConfigRepository, describe_configs};
-use dispatch::{decode, handle_unsupported, respond};
-use error::ApiError;
+use dispatch::{ControllerApi, decode, handle_unsupported, respond};
+use error::{ApiError, error_fields, invalid_assignment, invalid_config, invalid_request};
 pub use error_responses::ErrorResponse;
 use metrics::ControllerMetrics;
 use peers::VoterTransport;
@@ -86,9 +89,6 @@ pub use security::{check_acl_codes, describe_acls, describe_client_quotas, descr
 
 /// The maximum number of open connections to a controller. Further connections are closed.
 const CONTROLLER_CONNECTIONS_MAX: usize = 4_000;
-
-/// How long a request waits for a newly started controller to become active.
-const ACTIVATION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The maximum number of topics in one admin request. A larger request is rejected.
 const TOPICS_PER_REQUEST_MAX: usize = 10_000;
@@ -172,30 +172,30 @@ pub async fn run(process: ControllerProcess) -> Result<(), ControllerError> {
     }
     *running_controller.borrow_mut() = Some(controller.clone());
     let gauges = ControllerMetrics::new(&registry);
-    let metrics_task = spawn(TaskPriority::Background, gauges.run(controller.clone(), process_config.node_id));
-    let (balance_interval, move_after) =
-        (process_config.leader_rebalance_interval, process_config.wal.offline_reassignment_delay);
+    let metrics_task = spawn(Background, gauges.run(controller.clone(), process_config.node_id));
+    let configs = Rc::new(ConfigManager::new(controller.clone(), process_config.clone()));
     let api = Rc::new(ControllerApi {
         controller: controller.clone(),
-        dynamic_config: DynamicBrokerConfig::new(process_config.clone()),
+        configs: configs.clone(),
         mutation_quotas: QuotaManager::new(process_config.controller_quota_window, QuotaMetrics::new(&registry)),
         authorization: Authorization::new(&process_config.security, &registry),
-        initial_users: InitialUsers::new(&process_config.quorum.initial_scram_users),
+        initial_users: Rc::new(InitialUsers::new(&process_config.quorum.initial_scram_users)),
         broker_health: RefCell::new(BrokerHealth::new(process_config.session_timeout)),
-        config: process_config,
-        alter_configs_lock: LocalMutex::default(),
     });
-    let rebalance_task = balance_interval
-        .map(|interval| spawn(TaskPriority::Background, api.clone().run_leader_rebalance_loop(interval)));
-    let reassignment_task =
-        move_after.map(|after| spawn(TaskPriority::Background, api.clone().run_offline_reassignment_loop(after)));
-    let impairment_task = spawn(TaskPriority::Background, api.clone().run_impaired_leader_loop());
-    let defaults_task = spawn(TaskPriority::Background, api.clone().run_cluster_defaults_loop());
+    let rebalance_task = process_config
+        .leader_rebalance_interval
+        .map(|interval| spawn(Background, elect_leaders::run_rebalance_loop(controller.clone(), interval)));
+    let reassignment_task = process_config
+        .wal
+        .offline_reassignment_delay
+        .map(|delay| spawn(Background, offline_reassignment::run(controller.clone(), delay)));
+    let impairment_task = spawn(Background, impaired_leaders::run(controller.clone()));
+    let defaults_task = spawn(Background, configs.clone().run_cluster_defaults_loop());
     let quorum_tasks = [
-        spawn(TaskPriority::Foreground, api.clone().run_format_level_loop()),
-        spawn(TaskPriority::Foreground, api.clone().run_initial_users_loop()),
-        spawn(TaskPriority::Background, api.clone().run_store_config_loop(security.clone())),
-        spawn(TaskPriority::Background, api.clone().warn_about_founding_config()),
+        spawn(Foreground, features::run_format_level_loop(controller.clone(), process_config.clone())),
+        spawn(Foreground, api.initial_users.clone().run(controller.clone())),
+        spawn(Background, configs.run_store_config_loop(security.clone())),
+        spawn(Background, voters::warn_about_founding_config(controller.clone(), process_config)),
     ];
     let result = match listen(&security, &api, &registry) {
         Ok(accept_tasks) => {
@@ -222,7 +222,7 @@ fn connection_policy(api: Rc<ControllerApi>) -> Box<dyn Fn() -> ConnectionPolicy
         max_connections: CONTROLLER_CONNECTIONS_MAX,
         max_connections_with_protected: CONTROLLER_CONNECTIONS_MAX,
         protected_listener: None,
-        config: api.current_config().connection_quotas.clone(),
+        config: api.configs.current().connection_quotas.clone(),
         client_quotas: api.controller.image().client_quotas.clone(),
     })
 }
@@ -232,14 +232,15 @@ fn listen(
     api: &Rc<ControllerApi>,
     registry: &Registry,
 ) -> Result<Vec<Task<()>>, ControllerError> {
+    let process_config = api.configs.at_startup();
     let limits = ConnectionLimits {
-        max_request_bytes: api.config.max_request_bytes.max(PEER_MESSAGE_BYTES_MAX),
-        idle_timeout: api.config.connection_idle_timeout,
+        max_request_bytes: process_config.max_request_bytes.max(PEER_MESSAGE_BYTES_MAX),
+        idle_timeout: process_config.connection_idle_timeout,
     };
-    let quotas = QuotaManager::new(api.config.quota_window, QuotaMetrics::new(registry));
+    let quotas = QuotaManager::new(process_config.quota_window, QuotaMetrics::new(registry));
     let config = AcceptorConfig {
         limits,
-        request_memory: RequestMemory::new(api.config.memory.request_bytes),
+        request_memory: RequestMemory::new(process_config.memory.request_bytes),
         connection_policy: connection_policy(api.clone()),
         connection_quotas: ConnectionQuotas::new(Arc::new(quotas)),
         next_connection_id: Arc::default(),
@@ -247,91 +248,13 @@ fn listen(
     };
     let acceptor = Acceptor::new(api.clone(), config);
     let mut accept_tasks = Vec::new();
-    for configured in &api.config.controller_listeners {
+    for configured in &process_config.controller_listeners {
         let address = configured.socket_address().ok_or_else(|| ControllerError::Address(configured.clone()))?;
         let listener = Listener::bind(address).map_err(|source| ControllerError::Listen { address, source })?;
         info!(address = %listener.local_addr(), "controller is listening");
-        accept_tasks
-            .push(spawn(TaskPriority::Foreground, acceptor.clone().run(listener, security.listener(&configured.name))));
+        accept_tasks.push(spawn(Foreground, acceptor.clone().run(listener, security.listener(&configured.name))));
     }
     Ok(accept_tasks)
-}
-
-/// The request handler of the CONTROLLER listener.
-struct ControllerApi {
-    controller: Controller,
-    config: Arc<BrokerConfig>,
-    /// Read this through [`Self::current_config`], which updates it.
-    dynamic_config: DynamicBrokerConfig,
-    /// Held from the validation of a config change until the change has been applied.
-    alter_configs_lock: LocalMutex,
-    mutation_quotas: QuotaManager,
-    authorization: Authorization,
-    initial_users: InitialUsers,
-    broker_health: RefCell<BrokerHealth>,
-}
-
-impl RequestHandler for ControllerApi {
-    type ConnectionState = ();
-
-    const IS_CONCURRENT: bool = true;
-
-    async fn start(self: &Rc<Self>, request: Request, (): &()) -> LocalFuture<Response> {
-        // Each request runs in its own task, so one that waits for a commit does not delay the connection's next
-        // request.
-        Box::pin(spawn(TaskPriority::Foreground, self.clone().handle(request)))
-    }
-
-    fn api_versions(&self, request: &Request) -> Response {
-        self.handle_api_versions(request)
-    }
-
-    fn scram_credentials(&self) -> Option<Arc<ScramCredentials>> {
-        Some(self.current_scram_credentials())
-    }
-}
-
-impl ControllerApi {
-    /// Waits up to `ACTIVATION_TIMEOUT` for this node to become the active controller, which covers the first election
-    /// after startup. Fails as soon as another node is known to be the leader.
-    async fn wait_until_active(&self) -> Result<(), ProposeError> {
-        let decided = either(self.controller.wait_active(), self.controller.wait_other_leader());
-        match timeout(ACTIVATION_TIMEOUT, decided).await {
-            // A leader that has lost contact with the quorum may have stale metadata, so it does not count as active.
-            Ok(Either::Left(())) if self.controller.is_active() => Ok(()),
-            _ => Err(ProposeError::NotActive { leader: self.controller.leader() }),
-        }
-    }
-
-    /// Evaluates a command against the current image without proposing it, which keeps invalid commands out of the log.
-    fn dry_run(&self, command: &Command) -> Result<Decision, CommandError> {
-        let image = self.controller.image();
-        decide(&image, MetadataIndex::new(image.index.get() + 1), command)
-    }
-
-    fn dry_run_events(&self, command: &Command) -> Result<Vec<Event>, CommandError> {
-        self.dry_run(command).map(|decision| decision.events)
-    }
-
-    /// Checks that the command would be accepted in the current image.
-    fn check(&self, command: &Command) -> Result<(), CommandError> {
-        self.dry_run_events(command).map(drop)
-    }
-
-    /// Validates and proposes an admin command, and waits until it has been applied.
-    async fn propose(&self, command: impl Into<Command>) -> Result<(), ApiError> {
-        let command = command.into();
-        self.check(&command).map_err(|error| command_error(&error))?;
-        self.controller.propose(command).await.map(|_| ()).map_err(|error| propose_error(&error))
-    }
-}
-
-fn command_error(error: &CommandError) -> ApiError {
-    ApiError::with_message(ErrorCode::from_wire(error.code()), error.to_string())
-}
-
-fn propose_error(error: &ProposeError) -> ApiError {
-    ApiError::with_message(ErrorCode::from_wire(error.code()), error.to_string())
 }
 
 /// Returns a random non-zero ID whose string form does not start with a dash, which a command line would parse as an
@@ -351,16 +274,7 @@ fn duplicates<N: Ord + Clone>(names: impl Iterator<Item = N>) -> BTreeSet<N> {
     names.filter(|name| !seen.insert(name.clone())).collect()
 }
 
-/// Looks up a topic by name, or returns `UNKNOWN_TOPIC_OR_PARTITION`.
-fn find_topic<'a>(image: &'a Image, name: &str) -> Result<&'a Arc<TopicImage>, ApiError> {
-    let unknown = || ApiError::with_message(ErrorCode::UnknownTopicOrPartition, format!("unknown topic {name}"));
-    image.topic_named(name).ok_or_else(unknown)
-}
-
-fn invalid_request(message: &str) -> ApiError {
-    ApiError::with_message(ErrorCode::InvalidRequest, message)
-}
-
-fn invalid_config(message: impl Into<String>) -> ApiError {
-    ApiError::with_message(ErrorCode::InvalidConfig, message)
+/// Parses the ID and the epoch of the broker that has sent a request.
+fn parse_sender(id: i32, epoch: i64) -> Result<(BrokerId, BrokerEpoch), ErrorCode> {
+    BrokerId::from_wire(id).zip(BrokerEpoch::from_wire(epoch)).ok_or(ErrorCode::StaleBrokerEpoch)
 }

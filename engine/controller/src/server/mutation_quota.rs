@@ -7,14 +7,15 @@
 use std::cell::Cell;
 
 use sakia_io::now;
+use sakia_metadata::Image;
 use sakia_metadata::client_quota::QuotaKind;
 use sakia_network::connection::Request;
 use sakia_protocol::api::ApiKey;
 use sakia_protocol::api::error::ErrorCode;
-use sakia_security::quota::Quota;
+use sakia_security::quota::{Quota, QuotaManager};
 
-use super::{ApiError, ControllerApi, command_error};
-use crate::Command;
+use super::ApiError;
+use crate::{Command, Controller};
 
 /// The `controller_mutation_rate` quota of one request.
 pub(super) struct MutationQuota {
@@ -25,6 +26,34 @@ pub(super) struct MutationQuota {
 }
 
 impl MutationQuota {
+    /// Returns the quota of a CreateTopics, CreatePartitions or DeleteTopics request.
+    pub(super) fn new(quotas: &QuotaManager, image: &Image, request: &Request) -> Self {
+        let strict_from = match request.api_key {
+            ApiKey::CreateTopics => 6,
+            ApiKey::DeleteTopics => 5,
+            _ => 3,
+        };
+        let client_id = request.client_id.as_deref().unwrap_or_default();
+        let kind = QuotaKind::ControllerMutations;
+        let quota = quotas.client_quota(&image.client_quotas, kind, &request.principal, client_id, now().as_duration());
+        Self { quota, is_strict: request.api_version >= strict_from, is_throttled: Cell::new(false) }
+    }
+
+    /// Like [`Controller::propose_if_valid`], but charges a valid command's `partitions` to the quota first.
+    pub(super) async fn propose(
+        &self,
+        controller: &Controller,
+        command: impl Into<Command>,
+        partitions: usize,
+    ) -> Result<(), ApiError> {
+        let command = command.into();
+        if self.quota.is_some() && partitions > 0 {
+            controller.dry_run(&command)?;
+            self.charge(partitions)?;
+        }
+        Ok(controller.propose_if_valid(command).await?)
+    }
+
     fn charge(&self, partitions: usize) -> Result<(), ApiError> {
         let Some(quota) = &self.quota else { return Ok(()) };
         let at = now().as_duration();
@@ -41,39 +70,12 @@ impl MutationQuota {
 
     /// Returns the `throttle_time_ms` of the response.
     pub(super) fn into_throttle_time_ms(self) -> i32 {
-        let Some(quota) = self.quota.filter(|_| self.is_throttled.get()) else { return 0 };
+        if !self.is_throttled.get() {
+            return 0;
+        }
+        let Some(quota) = self.quota else { return 0 };
         let time = quota.limiter().throttle_time(now().as_duration());
         quota.count_throttle(time);
         i32::try_from(time.as_nanos().div_ceil(1_000_000)).unwrap_or(i32::MAX)
-    }
-}
-
-impl ControllerApi {
-    /// Returns the quota of a CreateTopics, CreatePartitions or DeleteTopics request.
-    pub(super) fn mutation_quota(&self, request: &Request) -> MutationQuota {
-        let strict_from = match request.api_key {
-            ApiKey::CreateTopics => 6,
-            ApiKey::DeleteTopics => 5,
-            _ => 3,
-        };
-        let (image, client_id) = (self.controller.image(), request.client_id.as_deref().unwrap_or_default());
-        let (kind, at) = (QuotaKind::ControllerMutations, now().as_duration());
-        let quota = self.mutation_quotas.client_quota(&image.client_quotas, kind, &request.principal, client_id, at);
-        MutationQuota { quota, is_strict: request.api_version >= strict_from, is_throttled: Cell::new(false) }
-    }
-
-    /// Like [`Self::propose`], but charges a valid command's `partitions` to the quota first.
-    pub(super) async fn propose_mutation(
-        &self,
-        command: impl Into<Command>,
-        partitions: usize,
-        quota: &MutationQuota,
-    ) -> Result<(), ApiError> {
-        let command: Command = command.into();
-        if quota.quota.is_some() && partitions > 0 {
-            self.check(&command).map_err(|error| command_error(&error))?;
-            quota.charge(partitions)?;
-        }
-        self.propose(command).await
     }
 }

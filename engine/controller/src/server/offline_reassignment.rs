@@ -5,7 +5,6 @@
 //! store. If the replaced broker returns, it is no longer a replica and deletes its copy of the partition.
 
 use std::collections::BTreeMap;
-use std::rc::Rc;
 use std::time::Duration;
 
 use sakia_io::{Instant, now, sleep};
@@ -16,7 +15,7 @@ use sakia_metadata::store_capability::{OBJECT_ACK_FEATURE, required_level};
 use sakia_protocol::ids::TopicIdPartition;
 use tracing::{info, warn};
 
-use super::ControllerApi;
+use crate::Controller;
 use crate::command::{OfflineReassignment, ReassignOfflinePartitions};
 use crate::placement::{PlacementRequest, assign_replicas, seed};
 use crate::server::elect_leaders::ELECTIONS_PER_ENTRY_MAX;
@@ -24,42 +23,39 @@ use crate::server::elect_leaders::ELECTIONS_PER_ENTRY_MAX;
 /// The maximum interval between checks for offline partitions.
 const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(10);
 
-impl ControllerApi {
-    /// Periodically reassigns the partitions that have been offline for `after`, while this controller is active.
-    pub(super) async fn run_offline_reassignment_loop(self: Rc<Self>, after: Duration) {
-        let mut since: BTreeMap<TopicIdPartition, Instant> = BTreeMap::new();
-        loop {
-            sleep((after / 2).clamp(Duration::from_secs(1), CHECK_INTERVAL_MAX)).await;
-            let image = self.controller.image();
-            // If all brokers are down, the timers restart when the first one returns, so that the others have time to
-            // follow.
-            if !self.controller.is_active() || image.active_brokers().next().is_none() {
-                since.clear();
-                continue;
+/// Periodically reassigns the partitions that have been offline for `after`, while this controller is active.
+pub(super) async fn run(controller: Controller, after: Duration) {
+    let mut since: BTreeMap<TopicIdPartition, Instant> = BTreeMap::new();
+    loop {
+        sleep((after / 2).clamp(Duration::from_secs(1), CHECK_INTERVAL_MAX)).await;
+        let image = controller.image();
+        // If all brokers are down, the timers restart when the first one returns, so that the others have time to
+        // follow.
+        if !controller.is_active() || image.active_brokers().next().is_none() {
+            since.clear();
+            continue;
+        }
+        let at = now();
+        since =
+            recoverable_offline_partitions(&image).map(|key| (key, since.get(&key).copied().unwrap_or(at))).collect();
+        let overdue = since.iter().filter(|(_, since)| at - **since >= after).map(|(key, _)| *key);
+        let partitions: Vec<OfflineReassignment> =
+            overdue.filter_map(|key| plan_reassignment(&image, key)).take(ELECTIONS_PER_ENTRY_MAX).collect();
+        if partitions.is_empty() {
+            continue;
+        }
+        let count = partitions.len();
+        match controller.propose(ReassignOfflinePartitions { partitions }).await {
+            Ok(committed) => {
+                let moved = count - committed.rejected.len();
+                warn!(
+                    partitions = moved,
+                    ?after,
+                    "reassigned offline partitions to other brokers, which will recover them from the \
+                     remote WAL"
+                );
             }
-            let at = now();
-            since = recoverable_offline_partitions(&image)
-                .map(|key| (key, since.get(&key).copied().unwrap_or(at)))
-                .collect();
-            let overdue = since.iter().filter(|(_, since)| at - **since >= after).map(|(key, _)| *key);
-            let partitions: Vec<OfflineReassignment> =
-                overdue.filter_map(|key| plan_reassignment(&image, key)).take(ELECTIONS_PER_ENTRY_MAX).collect();
-            if partitions.is_empty() {
-                continue;
-            }
-            let count = partitions.len();
-            match self.controller.propose(ReassignOfflinePartitions { partitions }).await {
-                Ok(committed) => {
-                    let moved = count - committed.rejected.len();
-                    warn!(
-                        partitions = moved,
-                        ?after,
-                        "reassigned offline partitions to other brokers, which will recover them from the \
-                             remote WAL"
-                    );
-                }
-                Err(error) => info!(%error, partitions = count, "failed to reassign offline partitions"),
-            }
+            Err(error) => info!(%error, partitions = count, "failed to reassign offline partitions"),
         }
     }
 }
@@ -104,7 +100,7 @@ mod tests {
 
     fn broker(state: BrokerState, level: i16) -> BrokerImage {
         let feature = (OBJECT_ACK_FEATURE.to_owned(), FeatureRange { min: 1, max: level });
-        let features = Some(feature).filter(|_| level > 0).into_iter().collect();
+        let features = (level > 0).then_some(feature).into_iter().collect();
         BrokerImage {
             epoch: sakia_protocol::ids::BrokerEpoch::new(1),
             incarnation: sakia_protocol::ids::Uuid::ZERO,

@@ -14,9 +14,9 @@ use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::BrokerId;
 use tracing::warn;
 
-use super::{ControllerApi, respond};
+use super::respond;
 use crate::limits::{PEER_MESSAGE_BYTES_MAX, QUORUM_MEMBERS_MAX};
-use crate::{Endpoint, PeerError, PeerMessage, PeerResponseFuture, Peers};
+use crate::{Controller, Endpoint, PeerError, PeerMessage, PeerResponseFuture, Peers};
 
 /// The maximum number of cached connections. At the limit, all are dropped and reopened on demand.
 const CONNECTIONS_MAX: usize = 8 * QUORUM_MEMBERS_MAX;
@@ -103,11 +103,9 @@ pub(super) fn reject_raft_message(request: &Request, _: ErrorCode, _: &str) -> R
     respond(request, request.api_version, &RawBody(Bytes::new()))
 }
 
-impl ControllerApi {
-    pub(super) async fn handle_raft_message(&self, request: &Request, message: PeerMessage) -> Response {
-        match self.controller.handle_peer_message(message, &request.body()).await {
-            Ok(body) => respond(request, request.api_version, &RawBody(body)),
-            Err(error) => Response::Close(error.to_string()),
-        }
+pub(super) async fn handle_raft_message(controller: &Controller, request: &Request, message: PeerMessage) -> Response {
+    match controller.handle_peer_message(message, &request.body()).await {
+        Ok(body) => respond(request, request.api_version, &RawBody(body)),
+        Err(error) => Response::Close(error.to_string()),
     }
 }

@@ -7,7 +7,6 @@ use sakia_io::yield_now;
 use sakia_metadata::Image;
 use sakia_metadata::image::{PartitionImage, TopicImage, WalAck};
 use sakia_metadata::store_capability::{OBJECT_ACK_FEATURE, required_level};
-use sakia_network::connection::Request;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{BrokerId, PartitionIndex, TopicIdPartition};
 use sakia_protocol::messages::alter_partition_reassignments::{
@@ -21,104 +20,102 @@ use sakia_protocol::messages::list_partition_reassignments::{
 
 use super::create_topics::{check_stores_are_probed, parse_broker_ids};
 use super::elect_leaders::{ELECTIONS_PER_ENTRY_MAX, map_unknown_topic_id};
-use super::{ApiError, ControllerApi, command_error, propose_error};
+use super::{AdminContext, ApiError, error_fields, invalid_assignment};
 use crate::command::{PartitionReassignment, ReassignPartitions, ReplicationFactorChange};
-use crate::{Command, CommandError};
+use crate::{Command, CommandError, Controller};
 
-impl ControllerApi {
-    pub(super) async fn alter_partition_reassignments(
-        &self,
-        request: &Request,
-        body: AlterPartitionReassignmentsRequest,
-    ) -> AlterPartitionReassignmentsResponse {
-        let (error, errors) = match self.try_reassign(&body).await {
-            // Kafka's message is empty rather than null in this case.
-            Ok(errors) if body.topics.is_empty() => (ApiError::with_message(ErrorCode::None, ""), errors),
-            Ok(errors) => (ApiError::code(ErrorCode::None), errors),
-            Err(error) => (error, Vec::new()),
-        };
-        let requested = body.topics.iter().flat_map(|topic| topic.partitions.iter().map(move |it| (&topic.name, it)));
-        for ((topic, partition), _) in requested.zip(&errors).filter(|(_, error)| error.is_none()) {
-            let index = partition.partition_index;
-            match &partition.replicas {
-                Some(replicas) => self.audit(request, format_args!("reassigned {topic}-{index} to {replicas:?}")),
-                None => self.audit(request, format_args!("cancelled the reassignment of {topic}-{index}")),
-            }
+pub(super) async fn alter(
+    context: &AdminContext<'_>,
+    body: AlterPartitionReassignmentsRequest,
+) -> AlterPartitionReassignmentsResponse {
+    let allow_replication_factor_change = body.allow_replication_factor_change;
+    let mut outcomes = match reassign(context.controller, &body).await {
+        Ok(outcomes) => outcomes.into_iter(),
+        Err(error) => {
+            return AlterPartitionReassignmentsResponse { allow_replication_factor_change, ..error.response_to(body) };
         }
-        let mut errors = errors.into_iter();
-        let mut partition = |requested: ReassignablePartition| {
-            let ApiError { code, message } = errors.next().flatten().unwrap_or_else(|| error.clone());
-            let partition_index = requested.partition_index;
-            ReassignablePartitionResponse { partition_index, error_code: code.code(), error_message: message }
-        };
-        let topic = |ReassignableTopic { name, partitions }| ReassignableTopicResponse {
-            name,
-            partitions: partitions.into_iter().map(&mut partition).collect(),
-        };
-        let responses = body.topics.into_iter().map(topic).collect();
-        AlterPartitionReassignmentsResponse {
-            throttle_time_ms: 0,
-            allow_replication_factor_change: body.allow_replication_factor_change,
-            error_code: error.code.code(),
-            error_message: error.message,
-            responses,
-        }
-    }
-
-    /// Proposes the valid reassignments, and returns the error of each requested partition in request order.
-    async fn try_reassign(&self, body: &AlterPartitionReassignmentsRequest) -> Result<Vec<Option<ApiError>>, ApiError> {
-        self.wait_until_active().await.map_err(|error| propose_error(&error))?;
-        let replication_factor_change = match body.allow_replication_factor_change {
-            true => ReplicationFactorChange::Allowed,
-            false => ReplicationFactorChange::Rejected,
-        };
-        let command = |partitions| Command::from(ReassignPartitions { replication_factor_change, partitions });
-        // As in Kafka, every entry is checked against the current state, and the last change of a partition applies.
-        let (mut errors, mut changes) = (Vec::new(), BTreeMap::new());
-        for topic in &body.topics {
-            for partition in &topic.partitions {
-                let checked = parse_reassignment(&self.controller.image(), &topic.name, partition).and_then(|change| {
-                    let decision = self.dry_run(&command(vec![change.clone()])).map_err(|error| api_error(&error))?;
-                    if !decision.events.is_empty() {
-                        changes.insert(change.key, (errors.len(), change));
+    };
+    let mut responses = Vec::with_capacity(body.topics.len());
+    for ReassignableTopic { name, partitions: requested } in body.topics {
+        let mut partitions = Vec::with_capacity(requested.len());
+        for (ReassignablePartition { partition_index, replicas }, outcome) in requested.into_iter().zip(&mut outcomes) {
+            if outcome.is_ok() {
+                match replicas {
+                    Some(replicas) => {
+                        context.audit(format_args!("reassigned {name}-{partition_index} to {replicas:?}"))
                     }
-                    decision.rejected.first().map_or(Ok(()), |(_, error)| Err(api_error(error)))
-                });
-                errors.push(checked.err());
-                // A large request must not delay broker heartbeats.
-                yield_now().await;
+                    None => context.audit(format_args!("cancelled the reassignment of {name}-{partition_index}")),
+                }
             }
+            let (error_code, error_message) = error_fields(outcome);
+            partitions.push(ReassignablePartitionResponse { partition_index, error_code, error_message });
         }
-        for chunk in Vec::from_iter(changes.into_values()).chunks(ELECTIONS_PER_ENTRY_MAX) {
-            let proposed = self.controller.propose(command(chunk.iter().map(|(_, change)| change.clone()).collect()));
-            for (index, error) in proposed.await.map_err(|error| propose_error(&error))?.rejected {
-                errors[chunk[index].0] = Some(api_error(&error));
-            }
-        }
-        Ok(errors)
+        responses.push(ReassignableTopicResponse { name, partitions });
     }
+    // Kafka's message is empty rather than null if there are no topics.
+    let error_message = responses.is_empty().then(String::new);
+    AlterPartitionReassignmentsResponse {
+        allow_replication_factor_change,
+        error_message,
+        responses,
+        ..Default::default()
+    }
+}
 
-    pub(super) async fn list_partition_reassignments(
-        &self,
-        body: ListPartitionReassignmentsRequest,
-    ) -> ListPartitionReassignmentsResponse {
-        if let Err(error) = self.wait_until_active().await {
-            let (error_code, error_message) = (error.code(), Some(error.to_string()));
-            return ListPartitionReassignmentsResponse { error_code, error_message, ..Default::default() };
+/// Proposes the valid reassignments, and returns the outcome of each requested partition in request order.
+async fn reassign(
+    controller: &Controller,
+    body: &AlterPartitionReassignmentsRequest,
+) -> Result<Vec<Result<(), ApiError>>, ApiError> {
+    controller.ensure_active().await?;
+    let replication_factor_change = match body.allow_replication_factor_change {
+        true => ReplicationFactorChange::Allowed,
+        false => ReplicationFactorChange::Rejected,
+    };
+    let command = |partitions| Command::from(ReassignPartitions { replication_factor_change, partitions });
+    // As in Kafka, every entry is checked against the current state, and the last change of a partition applies.
+    let mut outcomes = Vec::new();
+    let mut changes = BTreeMap::new();
+    for topic in &body.topics {
+        for partition in &topic.partitions {
+            let checked = parse_reassignment(&controller.image(), &topic.name, partition).and_then(|change| {
+                let decision = controller.dry_run(&command(vec![change.clone()])).map_err(|error| api_error(&error))?;
+                if !decision.events.is_empty() {
+                    changes.insert(change.key, (outcomes.len(), change));
+                }
+                decision.rejected.first().map_or(Ok(()), |(_, error)| Err(api_error(error)))
+            });
+            outcomes.push(checked);
+            // A large request must not delay broker heartbeats.
+            yield_now().await;
         }
-        let image = self.controller.image();
-        let topics = match body.topics {
-            None => {
-                let all = |topic: &TopicImage| ongoing(topic, topic.keys().map(|key| key.partition.get()));
-                image.topics_by_name().filter_map(|topic| all(topic)).collect()
-            }
-            Some(topics) => topics
-                .into_iter()
-                .filter_map(|topic| ongoing(image.topic_named(&topic.name)?, topic.partition_indexes))
-                .collect(),
-        };
-        ListPartitionReassignmentsResponse { topics, ..Default::default() }
     }
+    for chunk in Vec::from_iter(changes.into_values()).chunks(ELECTIONS_PER_ENTRY_MAX) {
+        let proposed = controller.propose(command(chunk.iter().map(|(_, change)| change.clone()).collect()));
+        for (index, error) in proposed.await?.rejected {
+            outcomes[chunk[index].0] = Err(api_error(&error));
+        }
+    }
+    Ok(outcomes)
+}
+
+pub(super) async fn list(
+    controller: &Controller,
+    body: &ListPartitionReassignmentsRequest,
+) -> Result<ListPartitionReassignmentsResponse, ApiError> {
+    controller.ensure_active().await?;
+    let image = controller.image();
+    let topics = match &body.topics {
+        None => {
+            let all = |topic: &TopicImage| ongoing(topic, topic.keys().map(|key| key.partition.get()));
+            image.topics_by_name().filter_map(|topic| all(topic)).collect()
+        }
+        Some(topics) => topics
+            .iter()
+            .filter_map(|topic| ongoing(image.topic_named(&topic.name)?, topic.partition_indexes.iter().copied()))
+            .collect(),
+    };
+    Ok(ListPartitionReassignmentsResponse { topics, ..Default::default() })
 }
 
 /// Resolves one partition of a request. The checks that depend on other commands are made when it is applied.
@@ -129,7 +126,7 @@ fn parse_reassignment(
 ) -> Result<PartitionReassignment, ApiError> {
     let found = image.topic_named(name).zip(PartitionIndex::from_wire(requested.partition_index));
     let found = found.and_then(|(topic, index)| Some((topic, index, topic.partitions.get(index.index())?)));
-    let (topic, partition, record) = found.ok_or_else(|| command_error(&CommandError::UnknownPartition))?;
+    let (topic, partition, record) = found.ok_or(CommandError::UnknownPartition)?;
     let replicas = requested.replicas.as_deref().map(parse_broker_ids).transpose()?;
     if let Some(target) = replicas.as_ref().filter(|target| **target != record.replicas) {
         if name == WAL_METADATA_TOPIC {
@@ -169,13 +166,9 @@ fn check_object_stores(image: &Image, record: &PartitionImage, target: &[BrokerI
 fn api_error(error: &CommandError) -> ApiError {
     match error {
         // Kafka sends no message with this code.
-        CommandError::NoReassignmentInProgress => ApiError::code(ErrorCode::NoReassignmentInProgress),
+        CommandError::NoReassignmentInProgress => ApiError::from(ErrorCode::NoReassignmentInProgress),
         error => map_unknown_topic_id(error),
     }
-}
-
-fn invalid_assignment(message: String) -> ApiError {
-    ApiError::with_message(ErrorCode::InvalidReplicaAssignment, message)
 }
 
 /// Returns those of the topic's partitions at `indexes` that are being reassigned, or `None` if there are none.

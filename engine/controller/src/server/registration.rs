@@ -4,116 +4,115 @@ use std::collections::BTreeMap;
 
 use sakia_metadata::Image;
 use sakia_metadata::image::{FeatureRange, Listener, SecurityProtocol};
-use sakia_network::connection::Request;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, MetadataIndex, Uuid};
 use sakia_protocol::messages::broker_registration::{BrokerRegistrationRequest, BrokerRegistrationResponse};
 use sakia_protocol::messages::unregister_broker::{UnregisterBrokerRequest, UnregisterBrokerResponse};
 use tracing::{error, info, warn};
 
-use super::{ApiError, ControllerApi, propose_error, random_uuid};
+use super::features::initialize_features;
+use super::{AdminContext, ApiError, ConfigManager, InitialUsers, random_uuid};
 use crate::command::{BeginIncarnation, RegisterBroker, RemoveBroker};
-use crate::{CommandError, ProposeError};
+use crate::{CommandError, Controller, ProposeError};
 
-impl ControllerApi {
-    pub(super) async fn register_broker(&self, body: BrokerRegistrationRequest) -> BrokerRegistrationResponse {
-        let broker = body.broker_id;
-        let (error, epoch) = match self.try_register_broker(body).await {
-            Ok(epoch) => (ErrorCode::None, Some(epoch)),
-            Err(code) => {
-                info!(broker, code = code.name(), "rejected broker registration");
-                (code, None)
-            }
-        };
-        let (error_code, broker_epoch) = (error.code(), BrokerEpoch::to_wire(epoch));
-        BrokerRegistrationResponse { error_code, broker_epoch, ..BrokerRegistrationResponse::default() }
+pub(super) async fn register(
+    controller: &Controller,
+    configs: &ConfigManager,
+    initial_users: &InitialUsers,
+    body: BrokerRegistrationRequest,
+) -> BrokerRegistrationResponse {
+    let broker = body.broker_id;
+    match try_register(controller, configs, initial_users, body).await {
+        Ok(epoch) => BrokerRegistrationResponse { broker_epoch: epoch.get(), ..Default::default() },
+        Err(ApiError { code, .. }) => {
+            info!(broker, code = code.name(), "rejected broker registration");
+            BrokerRegistrationResponse { error_code: code.code(), ..Default::default() }
+        }
     }
+}
 
-    async fn try_register_broker(&self, body: BrokerRegistrationRequest) -> Result<BrokerEpoch, ErrorCode> {
-        let code = |error: ProposeError| ErrorCode::from_wire(error.code());
-        let (incarnation, index) = (body.metadata_incarnation, MetadataIndex::from_wire(body.metadata_index));
-        if index.is_some() {
-            self.controller.forbid_founding("a broker has the log directories of an existing cluster");
-        }
-        self.wait_until_active().await.map_err(code)?;
-        let cluster_id = self.controller.image().cluster_id.clone();
-        if !body.cluster_id.is_empty() && body.cluster_id != cluster_id {
-            warn!(
-                broker = body.broker_id,
-                broker_cluster_id = body.cluster_id,
-                cluster_id,
-                "broker belongs to another cluster"
-            );
-            return Err(ErrorCode::InconsistentClusterId);
-        }
-        let command = command(body)?;
-        if index.is_some() && is_from_unrelated_log(&self.controller.image(), command.broker, incarnation) {
-            error!(
-                broker = %command.broker,
-                "the broker has followed another metadata log with this cluster ID. If this controller started without \
-                 its volume, mount it and restart. To let the broker join anyway, delete its metadata-seen files"
-            );
-            return Err(ErrorCode::InconsistentClusterId);
-        }
-        let is_outdated = |seen: &MetadataIndex| is_outdated_image(&self.controller.image(), incarnation, *seen);
-        if index.is_some_and(|seen| is_outdated(&seen)) && !self.controller.verify_leadership().await {
-            // Another controller has become the leader, and this one has not noticed yet.
-            return Err(ErrorCode::NotController);
-        }
-        if let Some(seen) = index.filter(is_outdated) {
-            self.begin_incarnation(command.broker, seen).await.map_err(code)?;
-        }
-        self.initialize_features().await.map_err(code)?;
-        self.create_initial_users().await.map_err(code)?;
-        self.publish_cluster_defaults().await.map_err(code)?;
-        let registered = self.controller.register(command).await;
-        if let Err(ProposeError::Rejected(error @ CommandError::FormatLevelUnsupported { .. })) = &registered {
-            warn!("{error}");
-        }
-        registered.map_err(code)
+async fn try_register(
+    controller: &Controller,
+    configs: &ConfigManager,
+    initial_users: &InitialUsers,
+    body: BrokerRegistrationRequest,
+) -> Result<BrokerEpoch, ApiError> {
+    let incarnation = body.metadata_incarnation;
+    let index = MetadataIndex::from_wire(body.metadata_index);
+    if index.is_some() {
+        controller.forbid_founding("a broker has the log directories of an existing cluster");
     }
-
-    pub(super) async fn unregister_broker(
-        &self,
-        request: &Request,
-        body: UnregisterBrokerRequest,
-    ) -> UnregisterBrokerResponse {
-        let result = self.try_unregister_broker(request, body.broker_id).await;
-        let ApiError { code, message } = result.err().unwrap_or(ApiError::code(ErrorCode::None));
-        UnregisterBrokerResponse { throttle_time_ms: 0, error_code: code.code(), error_message: message }
-    }
-
-    /// As in Kafka, the broker may be running and may have replicas, which stay assigned to its ID.
-    async fn try_unregister_broker(&self, request: &Request, id: i32) -> Result<(), ApiError> {
-        self.wait_until_active().await.map_err(|error| propose_error(&error))?;
-        let unknown =
-            || ApiError::with_message(ErrorCode::BrokerIdNotRegistered, format!("broker {id} is not registered"));
-        let broker = BrokerId::from_wire(id).ok_or_else(unknown)?;
-        self.propose(RemoveBroker { broker }).await?;
-        info!(%broker, "unregistered broker");
-        self.audit(request, format_args!("unregistered broker {broker}"));
-        Ok(())
-    }
-
-    /// Starts a new incarnation because a broker has seen entries that this metadata log does not contain (R13).
-    ///
-    /// The log was restored from an older copy or lost its tail. The lost entries are unknown, so no identifier that
-    /// they may have assigned can be reused.
-    async fn begin_incarnation(&self, broker: BrokerId, seen: MetadataIndex) -> Result<(), ProposeError> {
-        let image = self.controller.image();
-        error!(
-            %broker, %seen, index = %image.index,
-            "the metadata log ends before an entry that a broker has seen, so it is an older copy. Later \
-                 topics and ISR changes are lost, but brokers keep all their partition directories. To recover \
-                 them, stop the controller and all brokers, and restore the newest copy of the metadata log"
+    controller.ensure_active().await?;
+    let cluster_id = controller.image().cluster_id.clone();
+    if !body.cluster_id.is_empty() && body.cluster_id != cluster_id {
+        warn!(
+            broker = body.broker_id,
+            broker_cluster_id = body.cluster_id,
+            cluster_id,
+            "broker belongs to another cluster"
         );
-        let command = BeginIncarnation { before: image.incarnation, incarnation: random_uuid() };
-        match self.controller.propose(command).await {
-            Ok(_) => Ok(()),
-            // A concurrent registration has already started the new incarnation.
-            Err(_) if self.controller.image().incarnation != image.incarnation => Ok(()),
-            Err(error) => Err(error),
-        }
+        return Err(ErrorCode::InconsistentClusterId.into());
+    }
+    let command = command(body)?;
+    if index.is_some() && is_from_unrelated_log(&controller.image(), command.broker, incarnation) {
+        error!(
+            broker = %command.broker,
+            "the broker has followed another metadata log with this cluster ID. If this controller started without \
+             its volume, mount it and restart. To let the broker join anyway, delete its metadata-seen files"
+        );
+        return Err(ErrorCode::InconsistentClusterId.into());
+    }
+    let is_outdated = |seen: &MetadataIndex| is_outdated_image(&controller.image(), incarnation, *seen);
+    if index.is_some_and(|seen| is_outdated(&seen)) && !controller.verify_leadership().await {
+        // Another controller has become the leader, and this one has not noticed yet.
+        return Err(ErrorCode::NotController.into());
+    }
+    if let Some(seen) = index.filter(is_outdated) {
+        begin_incarnation(controller, command.broker, seen).await?;
+    }
+    initialize_features(controller, configs.at_startup()).await?;
+    initial_users.create(controller).await?;
+    configs.publish_cluster_defaults().await?;
+    let registered = controller.register(command).await;
+    if let Err(ProposeError::Rejected(error @ CommandError::FormatLevelUnsupported { .. })) = &registered {
+        warn!("{error}");
+    }
+    Ok(registered?)
+}
+
+/// As in Kafka, the broker may be running and may have replicas, which stay assigned to its ID.
+pub(super) async fn unregister(
+    context: &AdminContext<'_>,
+    body: &UnregisterBrokerRequest,
+) -> Result<UnregisterBrokerResponse, ApiError> {
+    context.controller.ensure_active().await?;
+    let id = body.broker_id;
+    let unknown = || ApiError::with_message(ErrorCode::BrokerIdNotRegistered, format!("broker {id} is not registered"));
+    let broker = BrokerId::from_wire(id).ok_or_else(unknown)?;
+    context.controller.propose_if_valid(RemoveBroker { broker }).await?;
+    info!(%broker, "unregistered broker");
+    context.audit(format_args!("unregistered broker {broker}"));
+    Ok(UnregisterBrokerResponse { throttle_time_ms: 0, error_code: 0, error_message: None })
+}
+
+/// Starts a new incarnation because a broker has seen entries that this metadata log does not contain (R13).
+///
+/// The log was restored from an older copy or lost its tail. The lost entries are unknown, so no identifier that
+/// they may have assigned can be reused.
+async fn begin_incarnation(controller: &Controller, broker: BrokerId, seen: MetadataIndex) -> Result<(), ProposeError> {
+    let image = controller.image();
+    error!(
+        %broker, %seen, index = %image.index,
+        "the metadata log ends before an entry that a broker has seen, so it is an older copy. Later \
+         topics and ISR changes are lost, but brokers keep all their partition directories. To recover \
+         them, stop the controller and all brokers, and restore the newest copy of the metadata log"
+    );
+    let command = BeginIncarnation { before: image.incarnation, incarnation: random_uuid() };
+    match controller.propose(command).await {
+        Ok(_) => Ok(()),
+        // A concurrent registration has already started the new incarnation.
+        Err(_) if controller.image().incarnation != image.incarnation => Ok(()),
+        Err(error) => Err(error),
     }
 }
 

@@ -1,17 +1,17 @@
 //! Handles AddRaftVoter and RemoveRaftVoter (KIP-853), and derives a node's part in the quorum from its configuration.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use sakia_config::{BrokerConfig, ControllerAddress};
-use sakia_network::connection::Request;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::BrokerId;
 use sakia_protocol::messages::add_raft_voter::{AddRaftVoterRequest, AddRaftVoterResponse};
 use sakia_protocol::messages::remove_raft_voter::{RemoveRaftVoterRequest, RemoveRaftVoterResponse};
 use tracing::warn;
 
-use super::{ApiError, ControllerApi, invalid_request};
-use crate::{ControllerConfig, Endpoint, VoterChangeError};
+use super::{AdminContext, ApiError, invalid_request};
+use crate::{Controller, ControllerConfig, Endpoint, VoterChangeError};
 
 /// The longest time that a request waits for an observer to catch up or for another change to be committed.
 const VOTER_CHANGE_WAIT_MAX: Duration = Duration::from_secs(5);
@@ -46,89 +46,71 @@ pub(super) fn with_quorum_config(config: ControllerConfig, process: &BrokerConfi
     }
 }
 
-impl ControllerApi {
-    /// Warns once if this node was the only initial voter of a quorum that has grown, and cannot ask the others.
-    pub(super) async fn warn_about_founding_config(self: std::rc::Rc<Self>) {
-        let quorum = &self.config.quorum;
-        let is_sole_static_voter = quorum.voters.len() == 1 && quorum.bootstrap_servers.is_empty();
-        if !quorum.is_standalone && !is_sole_static_voter {
-            return;
-        }
-        while self.controller.image().voters.keys().all(|id| *id == self.config.node_id) {
-            self.controller.wait_for_entry_after(self.controller.commit_index(), Duration::from_secs(60)).await;
-        }
-        warn!(
-            "the quorum has other voters, but this controller's configuration names only itself. If it loses its disk \
-             and no other node reaches it at startup, it founds a second cluster. List all controllers in \
-             controller.quorum.bootstrap.servers, and remove controller.quorum.voters"
-        );
+/// Warns once if this node was the only initial voter of a quorum that has grown, and cannot ask the others.
+pub(super) async fn warn_about_founding_config(controller: Controller, config: Arc<BrokerConfig>) {
+    let quorum = &config.quorum;
+    let is_sole_static_voter = quorum.voters.len() == 1 && quorum.bootstrap_servers.is_empty();
+    if !quorum.is_standalone && !is_sole_static_voter {
+        return;
     }
-
-    pub(super) async fn add_raft_voter(&self, request: &Request, body: AddRaftVoterRequest) -> AddRaftVoterResponse {
-        let result = self.try_add_raft_voter(&body).await;
-        if result.is_ok() {
-            self.audit(request, format_args!("added voter {}", body.voter_id));
-        }
-        let (error_code, error_message) = to_wire(result);
-        AddRaftVoterResponse { throttle_time_ms: 0, error_code, error_message }
+    while controller.image().voters.keys().all(|id| *id == config.node_id) {
+        controller.wait_for_entry_after(controller.commit_index(), Duration::from_secs(60)).await;
     }
-
-    pub(super) async fn remove_raft_voter(
-        &self,
-        request: &Request,
-        body: RemoveRaftVoterRequest,
-    ) -> RemoveRaftVoterResponse {
-        let result = self.try_remove_raft_voter(&body).await;
-        if result.is_ok() {
-            self.audit(request, format_args!("removed voter {}", body.voter_id));
-        }
-        let (error_code, error_message) = to_wire(result);
-        RemoveRaftVoterResponse { throttle_time_ms: 0, error_code, error_message }
-    }
-
-    /// The voter keeps the endpoint at which it has been replicating as an observer, which is known to work.
-    async fn try_add_raft_voter(&self, body: &AddRaftVoterRequest) -> Result<(), ApiError> {
-        let id = self.check_voter_request(body.cluster_id.as_deref(), body.voter_id).await?;
-        if body.voter_directory_id.is_zero() {
-            return Err(invalid_request("The request has no directory ID."));
-        }
-        let name = self.config.advertised_controller_listeners.first().map_or("", |listener| &listener.name);
-        if !body.listeners.iter().any(|listener| listener.name.eq_ignore_ascii_case(name)) {
-            return Err(invalid_request(&format!("The request has no endpoint for the listener {name}.")));
-        }
-        // Half of the client's timeout remains for the commit.
-        let max_wait = Duration::from_millis(u64::try_from(body.timeout_ms / 2).unwrap_or(0));
-        let added = self.controller.add_voter(id, body.voter_directory_id, max_wait.min(VOTER_CHANGE_WAIT_MAX));
-        added.await.map_err(|error| voter_error(&error))
-    }
-
-    async fn try_remove_raft_voter(&self, body: &RemoveRaftVoterRequest) -> Result<(), ApiError> {
-        let id = self.check_voter_request(body.cluster_id.as_deref(), body.voter_id).await?;
-        // DescribeQuorum reports zero for a voter that has never reported its directory ID.
-        let has_no_directory =
-            || self.controller.controllers().iter().any(|it| it.id == id && it.directory_id.is_none());
-        if body.voter_directory_id.is_zero() && !has_no_directory() {
-            return Err(invalid_request("The request has no directory ID."));
-        }
-        let removed = self.controller.remove_voter(id, body.voter_directory_id, VOTER_CHANGE_WAIT_MAX);
-        removed.await.map_err(|error| voter_error(&error))
-    }
-
-    async fn check_voter_request(&self, cluster_id: Option<&str>, voter_id: i32) -> Result<BrokerId, ApiError> {
-        self.wait_until_active().await.map_err(|error| voter_error(&error.into()))?;
-        let own = self.controller.image().cluster_id.clone();
-        if let Some(other) = cluster_id.filter(|id| *id != own) {
-            let message = format!("The request is for cluster {other}, but this is cluster {own}.");
-            return Err(ApiError::with_message(ErrorCode::InconsistentClusterId, message));
-        }
-        BrokerId::from_wire(voter_id).ok_or_else(|| invalid_request("The voter ID is negative."))
-    }
+    warn!(
+        "the quorum has other voters, but this controller's configuration names only itself. If it loses its disk \
+         and no other node reaches it at startup, it founds a second cluster. List all controllers in \
+         controller.quorum.bootstrap.servers, and remove controller.quorum.voters"
+    );
 }
 
-fn voter_error(error: &VoterChangeError) -> ApiError {
-    ApiError::with_message(error.code(), error.to_string())
+/// The voter keeps the endpoint at which it has been replicating as an observer, which is known to work.
+pub(super) async fn add(
+    context: &AdminContext<'_>,
+    config: &BrokerConfig,
+    body: &AddRaftVoterRequest,
+) -> Result<AddRaftVoterResponse, ApiError> {
+    let controller = context.controller;
+    let id = check_voter_request(controller, body.cluster_id.as_deref(), body.voter_id).await?;
+    if body.voter_directory_id.is_zero() {
+        return Err(invalid_request("The request has no directory ID."));
+    }
+    let name = config.advertised_controller_listeners.first().map_or("", |listener| &listener.name);
+    if !body.listeners.iter().any(|listener| listener.name.eq_ignore_ascii_case(name)) {
+        return Err(invalid_request(format!("The request has no endpoint for the listener {name}.")));
+    }
+    // Half of the client's timeout remains for the commit.
+    let max_wait = Duration::from_millis(u64::try_from(body.timeout_ms / 2).unwrap_or(0));
+    controller.add_voter(id, body.voter_directory_id, max_wait.min(VOTER_CHANGE_WAIT_MAX)).await?;
+    context.audit(format_args!("added voter {id}"));
+    Ok(AddRaftVoterResponse { throttle_time_ms: 0, error_code: 0, error_message: None })
 }
 
-fn to_wire(result: Result<(), ApiError>) -> (i16, Option<String>) {
-    result.map_or_else(|error| (error.code.code(), error.message), |()| (ErrorCode::None.code(), None))
+pub(super) async fn remove(
+    context: &AdminContext<'_>,
+    body: &RemoveRaftVoterRequest,
+) -> Result<RemoveRaftVoterResponse, ApiError> {
+    let controller = context.controller;
+    let id = check_voter_request(controller, body.cluster_id.as_deref(), body.voter_id).await?;
+    // DescribeQuorum reports zero for a voter that has never reported its directory ID.
+    let has_no_directory = || controller.controllers().iter().any(|it| it.id == id && it.directory_id.is_none());
+    if body.voter_directory_id.is_zero() && !has_no_directory() {
+        return Err(invalid_request("The request has no directory ID."));
+    }
+    controller.remove_voter(id, body.voter_directory_id, VOTER_CHANGE_WAIT_MAX).await?;
+    context.audit(format_args!("removed voter {id}"));
+    Ok(RemoveRaftVoterResponse { throttle_time_ms: 0, error_code: 0, error_message: None })
+}
+
+async fn check_voter_request(
+    controller: &Controller,
+    cluster_id: Option<&str>,
+    voter_id: i32,
+) -> Result<BrokerId, ApiError> {
+    controller.ensure_active().await.map_err(VoterChangeError::from)?;
+    let own = controller.image().cluster_id.clone();
+    if let Some(other) = cluster_id.filter(|id| *id != own) {
+        let message = format!("The request is for cluster {other}, but this is cluster {own}.");
+        return Err(ApiError::with_message(ErrorCode::InconsistentClusterId, message));
+    }
+    BrokerId::from_wire(voter_id).ok_or_else(|| invalid_request("The voter ID is negative."))
 }

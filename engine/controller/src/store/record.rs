@@ -113,7 +113,10 @@ pub(crate) fn mark_at(bytes: &[u8], position: usize) -> Option<WriteMark> {
     let frame = bytes.get(position..position.checked_add(MARK_LEN)?)?;
     // Check the length first to avoid computing checksums over unrelated data.
     let is_long_enough = frame.first_chunk::<4>().is_some_and(|len| *len == MARK_BODY_LEN.to_be_bytes());
-    let (Frame::Record(body), _) = frame_at(frame, 0).filter(|_| is_long_enough)? else { return None };
+    if !is_long_enough {
+        return None;
+    }
+    let (Frame::Record(body), _) = frame_at(frame, 0)? else { return None };
     match decode_record(body) {
         Ok(Record::Write(mark)) if usize::try_from(mark.position) == Ok(position) => Some(mark),
         _ => None,

@@ -228,7 +228,7 @@ fn was_synced(bytes: &[u8], position: usize) -> bool {
 /// Returns the end position of the write whose mark is at `position`, or `None` if the mark is misplaced.
 fn end_of_write(mark: WriteMark, position: usize) -> Option<usize> {
     let is_at_marked_position = usize::try_from(mark.position) == Ok(position) && position.is_multiple_of(BLOCK);
-    position.checked_add(usize::try_from(mark.len).ok()?).filter(|_| is_at_marked_position)
+    if is_at_marked_position { position.checked_add(usize::try_from(mark.len).ok()?) } else { None }
 }
 
 /// Checks after replay that there is no gap between the purged entries and the first remaining entry.

@@ -15,6 +15,7 @@ use sakia_io::sim::{Crash, DiskFault, Machine, World, run_seeds};
 use sakia_io::{ShardSpec, Spawner, TaskPriority, ThreadSpawner, now, sleep, spawn};
 use sakia_metadata::feature::FORMAT_FEATURE;
 use sakia_metadata::image::{BrokerState, Configs, FeatureRange, Image};
+use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, MetadataIndex, TopicId, Uuid};
 
 const MINUTE: Duration = Duration::from_secs(60);
@@ -270,7 +271,7 @@ fn duplicate_registration_waits_for_session_expiry() {
         let second = controller.register(registration(1, 2)).await.unwrap();
         assert!(second > first);
         let stale = send_heartbeat(&controller, 1, first, TargetState::Active).await.unwrap_err();
-        assert_eq!(stale.code(), 77);
+        assert_eq!(stale.code(), ErrorCode::StaleBrokerEpoch);
     });
 }
 

@@ -88,9 +88,7 @@ impl GroupCoordinator {
                     response: GroupResponse::Delete(ErrorCode::None),
                     request: Box::new(body),
                 };
-                let effects = self.with_group(&group_id, Uuid::ZERO, clock, |_, context| {
-                    context.append(records, completion);
-                });
+                let effects = self.append(&group_id, records, completion, clock);
                 self.remove_group(&group_id);
                 effects
             }
@@ -133,16 +131,14 @@ impl GroupCoordinator {
             response: GroupResponse::DeleteOffsets(response),
             request: Box::new(GroupRequestBody::DeleteOffsets(request)),
         };
-        self.with_group(&group_id, Uuid::ZERO, clock, |_, context| {
-            context.append(records, completion);
-        })
+        self.append(&group_id, records, completion, clock)
     }
 
     /// Deletes expired offsets, offsets of deleted topics, and groups that have neither members nor offsets.
     ///
     /// The broker calls this every `offsets.retention.check.interval.ms`.
     pub fn expire_offsets(&mut self, clock: Clock) -> Effects {
-        let retention = self.config().offsets_retention;
+        let retention = self.config.offsets_retention;
         let in_flight = self.pending.offsets();
         let mut effects = self.delete_orphaned_offsets(clock.wall_ms.saturating_sub(UNKNOWN_TOPIC_GRACE_MS), clock);
         for group_id in self.groups.keys().cloned().collect::<Vec<_>>() {
@@ -157,10 +153,7 @@ impl GroupCoordinator {
                 records.extend(group.membership.tombstones(&group_id));
             }
             if !records.is_empty() {
-                let more = self.with_group(&group_id, Uuid::ZERO, clock, |_, context| {
-                    context.append(records, AppendCompletion::Tombstones);
-                });
-                effects.appends.extend(more.appends);
+                effects.extend(self.append(&group_id, records, AppendCompletion::Tombstones, clock));
             }
             if is_unused {
                 self.remove_group(&group_id);
@@ -179,9 +172,12 @@ impl GroupCoordinator {
             let mut removed = group.offsets.remove_orphans(|name| self.topics.topic_id(name), committed_until_ms);
             removed.retain(|(topic, partition)| !in_flight.contains(&(group_id.clone(), topic.clone(), *partition)));
             if !removed.is_empty() {
-                effects.extend(self.with_group(&group_id, Uuid::ZERO, clock, |_, context| {
-                    context.append(tombstones(&group_id, removed), AppendCompletion::Tombstones);
-                }));
+                effects.extend(self.append(
+                    &group_id,
+                    tombstones(&group_id, removed),
+                    AppendCompletion::Tombstones,
+                    clock,
+                ));
             }
         }
         effects
@@ -200,12 +196,15 @@ impl GroupCoordinator {
                 continue;
             }
             let records = remove_offsets(group, &group_id, removed);
-            let more = self.with_group(&group_id, Uuid::ZERO, clock, |_, context| {
-                context.append(records, AppendCompletion::Tombstones);
-            });
-            effects.appends.extend(more.appends);
+            effects.extend(self.append(&group_id, records, AppendCompletion::Tombstones, clock));
         }
         effects
+    }
+
+    fn append(&mut self, group_id: &str, records: Vec<GroupRecord>, then: AppendCompletion, clock: Clock) -> Effects {
+        self.with_group(group_id, Uuid::ZERO, clock, |_, context| {
+            context.append(records, then);
+        })
     }
 }
 

@@ -25,6 +25,7 @@ use super::membership::{CommitApi, Group, GroupState, Membership};
 use super::offsets::{OffsetQuery, OpenTransactions};
 use super::records::GroupRecord;
 use super::request::{Effects, GroupConfig, GroupRequest, GroupRequestBody, GroupResponse, join_error_response};
+use crate::state_machine::append_error;
 use crate::{AppendKind, AppendNumber, Clock, RecordError, StateMachine, Ticket};
 
 /// The numbers of groups and committed offsets.
@@ -58,12 +59,11 @@ impl GroupCoordinator {
     /// Creates a coordinator without groups.
     #[must_use]
     pub fn new(config: GroupConfig, metadata: Rc<dyn MetadataSource>) -> Self {
-        let (groups, timers) = (BTreeMap::new(), BTreeSet::new());
         Self {
             config,
             topics: TopicCatalog::new(metadata),
-            groups,
-            timers,
+            groups: BTreeMap::new(),
+            timers: BTreeSet::new(),
             pending: PendingAppends::default(),
             transactions: OpenTransactions::default(),
             replayed: ReplayedGroups::default(),
@@ -202,10 +202,6 @@ impl GroupCoordinator {
             self.timers.remove(&(timer, group_id.to_owned()));
         }
     }
-
-    pub(super) fn config(&self) -> &GroupConfig {
-        &self.config
-    }
 }
 
 impl StateMachine for GroupCoordinator {
@@ -241,7 +237,7 @@ impl StateMachine for GroupCoordinator {
 
     fn replay_marker(&mut self, marker: TxnMarker) {
         let position = self.pending.next_number();
-        self.apply_marker(marker, position);
+        self.transactions.apply_marker(marker, position, &mut self.groups, &mut self.pending);
     }
 
     /// Every member gets a full session timeout, and the offsets of topics that no longer exist are deleted.
@@ -269,7 +265,7 @@ impl StateMachine for GroupCoordinator {
             return Effects::respond(ticket, self.list(states));
         }
         if let GroupRequestBody::CompleteTxn { marker, version } = request.body {
-            return self.write_marker(ticket, marker, version);
+            return self.transactions.write_marker(self.pending.next_number(), ticket, marker, version);
         }
         if self.is_consumer_request(&request.body) {
             return self.handle_consumer_request(ticket, request, clock);
@@ -288,7 +284,11 @@ impl StateMachine for GroupCoordinator {
                 self.commit(ticket, &request, CommitApi::TxnOffsetCommit, kind, clock)
             }
             GroupRequestBody::FetchOffsets { request, require_stable } => {
-                self.fetch_offsets(OffsetQuery { ticket, request, require_stable })
+                OffsetQuery { ticket, request, require_stable }.run(
+                    &self.groups,
+                    &mut self.pending,
+                    AppendNumber(u64::MAX),
+                )
             }
             GroupRequestBody::Describe { version, .. } => Effects::respond(ticket, self.describe(&group_id, version)),
             body @ (GroupRequestBody::Delete { .. } | GroupRequestBody::DeleteOffsets(_)) => {
@@ -445,16 +445,8 @@ fn complete_without_group(completion: AppendCompletion, result: Result<(), Error
 #[must_use]
 pub fn group_error(error: ErrorCode) -> ErrorCode {
     match error {
-        ErrorCode::NotLeaderOrFollower | ErrorCode::KafkaStorageError | ErrorCode::NotCoordinator => {
-            ErrorCode::NotCoordinator
-        }
-        ErrorCode::MessageTooLarge | ErrorCode::RecordListTooLarge => ErrorCode::UnknownServerError,
-        ErrorCode::RequestTimedOut
-        | ErrorCode::NotEnoughReplicas
-        | ErrorCode::NotEnoughReplicasAfterAppend
-        | ErrorCode::UnknownTopicOrPartition => ErrorCode::CoordinatorNotAvailable,
         // Clients retry this code without looking up the coordinator again.
         ErrorCode::NetworkException => ErrorCode::CoordinatorLoadInProgress,
-        other => other,
+        other => append_error(other),
     }
 }

@@ -14,6 +14,7 @@ use super::entry::{PartitionAddition, TransactionContext, TransactionEntry};
 use super::metadata::{EndDecision, TransactionMetadata, TransactionState};
 use super::records::TransactionRecord;
 use super::request::{TransactionCoordinatorConfig, TransactionRequest, TransactionResponse, WriteMarkers};
+use crate::state_machine::append_error;
 use crate::{Append, AppendKind, AppendNumber, Clock, RecordError, StateMachine, Ticket};
 
 /// The maximum number of transactional IDs per partition. Further IDs get `COORDINATOR_NOT_AVAILABLE`.
@@ -301,18 +302,5 @@ fn dispatch(
         entry.start_transition(next, vec![(ticket, response)], context);
     } else {
         context.respond(ticket, response);
-    }
-}
-
-/// Maps the error from writing a record to the error that the client receives.
-fn append_error(error: ErrorCode) -> ErrorCode {
-    match error {
-        ErrorCode::NotLeaderOrFollower | ErrorCode::KafkaStorageError => ErrorCode::NotCoordinator,
-        ErrorCode::MessageTooLarge | ErrorCode::RecordListTooLarge => ErrorCode::UnknownServerError,
-        ErrorCode::RequestTimedOut
-        | ErrorCode::NotEnoughReplicas
-        | ErrorCode::NotEnoughReplicasAfterAppend
-        | ErrorCode::UnknownTopicOrPartition => ErrorCode::CoordinatorNotAvailable,
-        other => other,
     }
 }

@@ -145,7 +145,10 @@ impl TransactionEntry {
             // The producer may already have the epoch or the ID that only the next state has.
             TransactionVersion::V2 => self.metadata.as_ref(),
         };
-        let metadata = metadata.filter(|_| !self.is_busy()).ok_or(ErrorCode::ConcurrentTransactions)?;
+        if self.is_busy() {
+            return Err(ErrorCode::ConcurrentTransactions);
+        }
+        let metadata = metadata.ok_or(ErrorCode::ConcurrentTransactions)?;
         match version {
             TransactionVersion::V1 => metadata.end_v1(result, now_ms),
             TransactionVersion::V2 => metadata.end_v2(producer, result, unused_producer_id, now_ms),
@@ -286,7 +289,10 @@ impl TransactionEntry {
     ///
     /// Timeouts count from the wall-clock times in the record, so a change of coordinator does not extend them.
     fn transition_deadline(&self, context: &TransactionContext) -> Option<Duration> {
-        let metadata = self.metadata.as_ref().filter(|_| self.transition.is_none())?;
+        if self.transition.is_some() {
+            return None;
+        }
+        let metadata = self.metadata.as_ref()?;
         let Clock { now, wall_ms } = context.clock;
         let remaining =
             |since_ms: i64, period: Duration| period.saturating_sub(millis(wall_ms.saturating_sub(since_ms)));

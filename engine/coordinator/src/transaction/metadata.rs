@@ -195,7 +195,7 @@ impl TransactionMetadata {
         let epoch = if is_retry { self.producer.epoch } else { bump(self.producer.epoch) };
         let next = Self {
             producer: TxnProducer { epoch, ..self.producer },
-            previous_producer_id: self.previous_producer_id.filter(|_| is_retry),
+            previous_producer_id: if is_retry { self.previous_producer_id } else { None },
             timeout_ms,
             started_ms: -1,
             last_epoch,

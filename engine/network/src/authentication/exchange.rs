@@ -155,10 +155,8 @@ impl Exchange {
             let reason = format!("the client requested the mechanism {requested}, but the listener enables {enabled}");
             let response = SaslHandshakeResponse { error_code: ErrorCode::UnsupportedSaslMechanism.code(), mechanisms };
             // Kafka sends no response during a re-authentication.
-            return Err(Rejection {
-                reason,
-                response: request.respond(&response).ok().filter(|_| self.previous.is_none()),
-            });
+            let response = if self.previous.is_none() { request.respond(&response).ok() } else { None };
+            return Err(Rejection { reason, response });
         };
         let (server, is_raw) = (SaslServer::new(mechanism), request.version == 0);
         self.state = State::Negotiated(Negotiation { mechanism, server, is_raw, reported_error: None });

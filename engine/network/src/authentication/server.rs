@@ -205,7 +205,10 @@ impl<H: RequestHandler> Driver<'_, H> {
         };
         let before = exchange.clone();
         let step = on_frame(exchange);
-        let Some(jwks) = self.listener.jwks.as_ref().filter(|_| exchange.is_signing_key_unknown()) else { return step };
+        if !exchange.is_signing_key_unknown() {
+            return step;
+        }
+        let Some(jwks) = &self.listener.jwks else { return step };
         jwks.refresh().await;
         *exchange = before;
         on_frame(exchange)

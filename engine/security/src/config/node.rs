@@ -98,7 +98,7 @@ fn read_authorizer(root: &Scope<'_>) -> Option<AuthorizerConfig> {
     }
     let entries = root.text(SUPER_USERS).unwrap_or_default().split(';').map(str::trim).filter(|it| !it.is_empty());
     // A distinguished name contains commas, but `,User:` can only be a mistaken separator.
-    let parse = |entry: &str| Principal::parse(entry).filter(|_| !entry.replace(' ', "").contains(",User:"));
+    let parse = |entry: &str| if entry.replace(' ', "").contains(",User:") { None } else { Principal::parse(entry) };
     let super_users: Option<BTreeSet<Principal>> = entries.map(parse).collect();
     if super_users.is_none() {
         root.reject(SUPER_USERS, "must be principals that are separated by semicolons, such as `User:a;User:b`");

@@ -13,7 +13,6 @@ use sakia_io::yield_now;
 use sakia_metadata::Image;
 use sakia_metadata::acl::AclOperation;
 use sakia_metadata::image::{ConfigResource, Configs, PartitionImage, TopicImage, WalAck};
-use sakia_network::connection::Request;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::messages::incremental_alter_configs::{
     AlterConfigsResource, AlterConfigsResourceResponse, AlterableConfig,
@@ -25,8 +24,8 @@ use super::create_topics::{
 };
 use super::security::authorize_config_resource;
 use super::{
-    ApiError, ControllerApi, TOPICS_PER_REQUEST_MAX, command_error, duplicates, find_topic, invalid_config,
-    invalid_request, propose_error,
+    AdminContext, ApiError, ConfigManager, TOPICS_PER_REQUEST_MAX, duplicates, error_fields, invalid_config,
+    invalid_request,
 };
 use crate::apply::{apply_changes, check_topic_name};
 use crate::command::{ConfigChange, ConfigOperation, SetConfigs};
@@ -55,80 +54,78 @@ impl OtherKeys {
     }
 }
 
-impl ControllerApi {
-    pub(super) async fn alter_configs<R: AlterConfigsBody>(&self, request: &Request, body: R) -> R::Response {
-        let (resources, other_keys, validate_only) = (body.resources(), OtherKeys::of::<R>(), body.is_validate_only());
-        drop(body);
-        // Log levels belong to the process, so a controller alters them even without a quorum.
-        let is_logger =
-            |resource: &AlterConfigsResource| resource.resource_type == ResourceType::BrokerLogger.to_wire();
-        let active = match resources.iter().all(is_logger) {
-            true => Ok(()),
-            false => self.wait_until_active().await.map_err(|error| propose_error(&error)),
+pub(super) async fn handle<R: AlterConfigsBody>(
+    context: &AdminContext<'_>,
+    configs: &ConfigManager,
+    body: R,
+) -> R::Response {
+    let resources = body.resources();
+    let other_keys = OtherKeys::of::<R>();
+    let validate_only = body.is_validate_only();
+    drop(body);
+    // Log levels belong to the process, so a controller alters them even without a quorum.
+    let is_logger = |resource: &AlterConfigsResource| resource.resource_type == ResourceType::BrokerLogger.to_wire();
+    let active = if resources.iter().all(is_logger) { Ok(()) } else { context.controller.ensure_active().await };
+    let too_many = resources.len() > TOPICS_PER_REQUEST_MAX;
+    let duplicated = duplicates(resources.iter().map(resource_key));
+    let mut responses = Vec::with_capacity(resources.len());
+    for resource in resources {
+        // An unchanged resource never waits, so yield to keep a large request from delaying broker heartbeats.
+        yield_now().await;
+        let altered = match &active {
+            Err(rejection) if !is_logger(&resource) => Err(rejection.clone().into()),
+            _ if too_many => Err(invalid_request("too many resources in one request")),
+            _ if duplicated.contains(&resource_key(&resource)) => Err(invalid_request("duplicate resource in request")),
+            _ => alter_resource(context, configs, &resource, other_keys, validate_only).await,
         };
-        let too_many = resources.len() > TOPICS_PER_REQUEST_MAX;
-        let duplicated = duplicates(resources.iter().map(resource_key));
-        let mut responses = Vec::with_capacity(resources.len());
-        for resource in resources {
-            // An unchanged resource never waits, so yield to keep a large request from delaying broker heartbeats.
-            yield_now().await;
-            let altered = match &active {
-                Err(rejection) if !is_logger(&resource) => Err(rejection.clone()),
-                _ if too_many => Err(invalid_request("too many resources in one request")),
-                _ if duplicated.contains(&resource_key(&resource)) => {
-                    Err(invalid_request("duplicate resource in request"))
-                }
-                _ => self.alter(request, &resource, other_keys, validate_only).await,
-            };
-            responses.push(result(resource, altered));
-        }
-        R::response(responses)
+        responses.push(result(resource, altered));
     }
+    R::response(responses)
+}
 
-    async fn alter(
-        &self,
-        request: &Request,
-        resource: &AlterConfigsResource,
-        other_keys: OtherKeys,
-        validate_only: bool,
-    ) -> Result<(), ApiError> {
-        let name = &resource.resource_name;
-        let authorize = |operation, kind, name: &str| self.authorize(request, operation, kind, name);
-        match ResourceType::from_wire(resource.resource_type) {
-            // As in Kafka, the log levels of a controller need ClusterAction.
-            Some(kind @ ResourceType::BrokerLogger) => {
-                authorize_config_resource(&authorize, AclOperation::ClusterAction, kind, name)?;
-                nodes::alter_loggers(self.config.node_id, resource, other_keys, validate_only)?;
-                if !validate_only {
-                    self.audit(request, format_args!("altered the log levels of node {name}"));
-                }
-                return Ok(());
+async fn alter_resource(
+    context: &AdminContext<'_>,
+    configs: &ConfigManager,
+    resource: &AlterConfigsResource,
+    other_keys: OtherKeys,
+    validate_only: bool,
+) -> Result<(), ApiError> {
+    let name = &resource.resource_name;
+    let authorize = |operation, kind, name: &str| context.authorize(operation, kind, name);
+    match ResourceType::from_wire(resource.resource_type) {
+        // As in Kafka, the log levels of a controller need ClusterAction.
+        Some(kind @ ResourceType::BrokerLogger) => {
+            authorize_config_resource(&authorize, AclOperation::ClusterAction, kind, name)?;
+            nodes::alter_loggers(configs.at_startup().node_id, resource, other_keys, validate_only)?;
+            if !validate_only {
+                context.audit(format_args!("altered the log levels of node {name}"));
             }
-            Some(kind) => authorize_config_resource(&authorize, AclOperation::AlterConfigs, kind, name)?,
-            None => return Err(invalid_request(&format!("unknown resource type {}", resource.resource_type))),
-        }
-        let guard = self.alter_configs_lock.lock().await;
-        let command = plan(&self.current_config(), &self.controller.image(), resource, other_keys)?;
-        let events = self.dry_run_events(&command.clone().into()).map_err(|error| command_error(&error))?;
-        // MirrorMaker periodically sends the unchanged configs of all its topics. They stay out of the log, but only a
-        // controller that still leads the quorum can know that nothing changes.
-        if validate_only || (events.is_empty() && self.controller.verify_leadership().await) {
             return Ok(());
         }
-        let target = match command.resource {
-            ConfigResource::Cluster => "cluster default",
-            ConfigResource::Broker(_) => "broker",
-            ConfigResource::Topic(_) => "topic",
-            ConfigResource::Group(_) => "group",
-        };
-        let changes: Vec<_> = command.changes.iter().map(describe_change).collect();
-        self.propose(command).await?;
-        info!(name, changes = changes.len(), "altered {target} config");
-        self.audit(request, format_args!("altered the config of {target} {name}: {}", changes.join(", ")));
-        drop(guard);
-        // Elections must follow a new default by the time that the client gets its response.
-        self.publish_cluster_defaults().await.map_err(|error| propose_error(&error))
+        Some(kind) => authorize_config_resource(&authorize, AclOperation::AlterConfigs, kind, name)?,
+        None => return Err(invalid_request(format!("unknown resource type {}", resource.resource_type))),
     }
+    let guard = configs.lock().await;
+    let command = plan(&configs.current(), &context.controller.image(), resource, other_keys)?;
+    let events = context.controller.dry_run(&command.clone().into())?.events;
+    // MirrorMaker periodically sends the unchanged configs of all its topics. They stay out of the log, but only a
+    // controller that still leads the quorum can know that nothing changes.
+    if validate_only || (events.is_empty() && context.controller.verify_leadership().await) {
+        return Ok(());
+    }
+    let target = match command.resource {
+        ConfigResource::Cluster => "cluster default",
+        ConfigResource::Broker(_) => "broker",
+        ConfigResource::Topic(_) => "topic",
+        ConfigResource::Group(_) => "group",
+    };
+    let changes: Vec<_> = command.changes.iter().map(describe_change).collect();
+    context.controller.propose_if_valid(command).await?;
+    info!(name, changes = changes.len(), "altered {target} config");
+    context.audit(format_args!("altered the config of {target} {name}: {}", changes.join(", ")));
+    drop(guard);
+    // Elections must follow a new default by the time that the client gets its response.
+    Ok(configs.publish_cluster_defaults().await?)
 }
 
 /// Describes a change for the audit log, without a sensitive value.
@@ -163,12 +160,14 @@ fn plan(
         Some(ResourceType::Topic) => {
             let current = image.topic_named(name).map_or(&none, |topic| &topic.configs);
             let changes = parse_changes(configs, current, other_keys, topic_list_default)?;
-            check_topic_name(name).map_err(|error| command_error(&error))?;
+            check_topic_name(name)?;
             let next = apply_changes(current, &changes);
             TopicConfig::validate_overrides(&next).map_err(|error| invalid_config(error.to_string()))?;
             let config =
                 defaults.topic_defaults.with_overrides(&next).map_err(|error| invalid_config(error.to_string()))?;
-            let topic = find_topic(image, name)?;
+            let unknown =
+                || ApiError::with_message(ErrorCode::UnknownTopicOrPartition, format!("unknown topic {name}"));
+            let topic = image.topic_named(name).ok_or_else(unknown)?;
             check_transition(defaults, image, topic, &config)?;
             Ok(SetConfigs { resource: ConfigResource::Topic(topic.id), changes })
         }
@@ -190,7 +189,7 @@ fn plan(
             Err(invalid_request("client metrics subscriptions (KIP-714) are not supported"))
         }
         Some(ResourceType::BrokerLogger) | None => {
-            Err(invalid_request(&format!("unknown resource type {}", resource.resource_type)))
+            Err(invalid_request(format!("unknown resource type {}", resource.resource_type)))
         }
     }
 }
@@ -201,10 +200,10 @@ fn check_entries(configs: &[AlterableConfig]) -> Result<(), ApiError> {
         return Err(invalid_request("too many config entries in one request"));
     }
     if let Some(name) = duplicates(configs.iter().map(|config| &config.name)).first() {
-        return Err(invalid_request(&format!("duplicate config key {name}")));
+        return Err(invalid_request(format!("duplicate config key {name}")));
     }
     match configs.iter().find(|config| config.value.is_none() && config.config_operation != DELETE) {
-        Some(config) => Err(invalid_request(&format!("null value not supported for {}", config.name))),
+        Some(config) => Err(invalid_request(format!("null value not supported for {}", config.name))),
         None => Ok(()),
     }
 }
@@ -230,7 +229,7 @@ fn parse_changes(
             DELETE => ConfigOperation::Delete,
             APPEND => ConfigOperation::Append,
             SUBTRACT => ConfigOperation::Subtract,
-            other => return Err(invalid_request(&format!("unknown config operation {other} for {name}"))),
+            other => return Err(invalid_request(format!("unknown config operation {other} for {name}"))),
         };
         changes.push(match operation {
             ConfigOperation::Set => ConfigChange { name, operation, value },
@@ -296,12 +295,9 @@ fn check_transition(
 }
 
 fn result(resource: AlterConfigsResource, altered: Result<(), ApiError>) -> AlterConfigsResourceResponse {
-    let (error_code, error_message) = match altered {
-        Ok(()) => (ErrorCode::None, None),
-        Err(ApiError { code, message, .. }) => (code, message),
-    };
+    let (error_code, error_message) = error_fields(altered);
     AlterConfigsResourceResponse {
-        error_code: error_code.code(),
+        error_code,
         error_message,
         resource_type: resource.resource_type,
         resource_name: resource.resource_name,

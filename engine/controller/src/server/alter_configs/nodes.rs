@@ -47,11 +47,11 @@ pub async fn preprocess_alter_configs<R: AlterConfigsBody>(
         let current = stored(scope);
         let changes = parse_node_changes(resource, scope, &current, other_keys)?;
         let next = config.validate(scope, apply_changes(&current, &changes));
-        let security = next.map_err(|error| invalid_request(&error.to_string()))?.security;
+        let security = next.map_err(|error| invalid_request(error.to_string()))?.security;
         if security == config.snapshot().security {
             return Ok(());
         }
-        NodeSecurity::check_stores(&security).await.map_err(|error| invalid_request(&error.to_string()))
+        NodeSecurity::check_stores(&security).await.map_err(|error| invalid_request(error.to_string()))
     };
     let mut results = Vec::with_capacity(resources.len());
     for resource in resources {
@@ -92,11 +92,13 @@ pub(super) fn alter_loggers(
         });
     }
     Loggers::of_process().alter(&changes, validate_only).map_err(|error| match error {
-        LoggerError::RootRemoved => invalid_request(&error.to_string()),
+        LoggerError::RootRemoved => invalid_request(error.to_string()),
         _ => invalid_config(error.to_string()),
     })?;
-    for (logger, level) in changes.into_iter().filter(|_| !validate_only) {
-        warn!(logger, level = level.unwrap_or("inherited"), "changed a log level");
+    if !validate_only {
+        for (logger, level) in changes {
+            warn!(logger, level = level.unwrap_or("inherited"), "changed a log level");
+        }
     }
     Ok(())
 }
@@ -140,7 +142,7 @@ fn parse_node_changes(
     let changes = parse_changes(&resource.configs, current, other_keys, broker_list_default)?;
     let next = apply_changes(current, &changes);
     for (name, value) in changes.iter().filter_map(|change| next.get_key_value(&change.name)) {
-        scope.validate(name, value).map_err(|error| invalid_request(&error.to_string()))?;
+        scope.validate(name, value).map_err(|error| invalid_request(error.to_string()))?;
     }
     Ok(changes)
 }
@@ -151,14 +153,14 @@ fn parse_scope(name: &str) -> Result<DynamicScope, ApiError> {
 
 fn parse_node_id(name: &str) -> Result<BrokerId, ApiError> {
     let id = name.parse().ok().and_then(BrokerId::from_wire);
-    id.ok_or_else(|| invalid_request(&format!("`{name}` is not a node ID")))
+    id.ok_or_else(|| invalid_request(format!("`{name}` is not a node ID")))
 }
 
 fn check_is_this_node(node_id: BrokerId, name: &str) -> Result<(), ApiError> {
     if parse_node_id(name)? == node_id {
         return Ok(());
     }
-    Err(invalid_request(&format!("this is node {node_id}; send the request to node {name}")))
+    Err(invalid_request(format!("this is node {node_id}; send the request to node {name}")))
 }
 
 #[cfg(test)]

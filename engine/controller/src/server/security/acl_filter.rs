@@ -33,8 +33,11 @@ impl<'a> AclFilter<'a> {
 
     /// Returns the matching ACLs in order. A filter for one resource reads only the ACLs of that resource.
     pub(super) fn select(self, acls: &'a Acls) -> impl Iterator<Item = &'a AclBinding> {
-        let resource = ResourceType::from_code(self.resource_type).zip(self.resource_name);
-        let resource = resource.filter(|_| self.pattern_type != MATCH);
+        let resource = if self.pattern_type == MATCH {
+            None
+        } else {
+            ResourceType::from_code(self.resource_type).zip(self.resource_name)
+        };
         let candidates = match resource {
             Some((resource_type, name)) => acls.range(first_acl_of(resource_type, name)..),
             None => acls.range::<AclBinding, _>(..),

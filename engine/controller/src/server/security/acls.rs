@@ -22,7 +22,7 @@ use super::acl_filter::{ANY, AclFilter, MATCH};
 use super::{check_change_count, check_name_length};
 use crate::command::AlterAcls;
 use crate::limits::SECURITY_CHANGES_MAX;
-use crate::server::{ApiError, ControllerApi, ErrorResponse, invalid_request, propose_error};
+use crate::server::{AdminContext, ApiError, ErrorResponse, invalid_request};
 
 /// The maximum size of the ACLs in a DeleteAcls response. Many filters can match the same ACLs, and each lists them.
 const MATCHED_BYTES_MAX: usize = 32 << 20;
@@ -83,121 +83,92 @@ pub fn describe_acls(body: DescribeAclsRequest, config: &SecurityConfig, image: 
     DescribeAclsResponse { error_message: Some(String::new()), resources, ..Default::default() }
 }
 
-impl ControllerApi {
-    pub(in crate::server) async fn create_acls(
-        &self,
-        request: &Request,
-        body: CreateAclsRequest,
-    ) -> CreateAclsResponse {
-        match self.try_create_acls(request, &body.creations).await {
-            Ok(results) => CreateAclsResponse { throttle_time_ms: 0, results },
-            Err(error) => error.response_to(body),
-        }
+pub(crate) async fn create(
+    context: &AdminContext<'_>,
+    body: &CreateAclsRequest,
+) -> Result<CreateAclsResponse, ApiError> {
+    check_acls_can_change(context).await?;
+    let creations = &body.creations;
+    let is_filter = |it: &AclCreation| {
+        [it.resource_type, it.resource_pattern_type, it.operation, it.permission_type].contains(&ANY)
+            || it.resource_pattern_type == MATCH
+    };
+    if creations.iter().any(is_filter) {
+        // Kafka fails the whole request with this code.
+        return Err(ErrorCode::UnknownServerError.into());
     }
-
-    pub(in crate::server) async fn delete_acls(
-        &self,
-        request: &Request,
-        body: DeleteAclsRequest,
-    ) -> DeleteAclsResponse {
-        match self.try_delete_acls(request, &body.filters).await {
-            Ok(filter_results) => DeleteAclsResponse { throttle_time_ms: 0, filter_results },
-            Err(error) => error.response_to(body),
-        }
-    }
-
-    async fn try_create_acls(
-        &self,
-        request: &Request,
-        creations: &[AclCreation],
-    ) -> Result<Vec<AclCreationResult>, ApiError> {
-        self.check_acls_can_change().await?;
-        let is_filter = |it: &AclCreation| {
-            [it.resource_type, it.resource_pattern_type, it.operation, it.permission_type].contains(&ANY)
-                || it.resource_pattern_type == MATCH
-        };
-        if creations.iter().any(is_filter) {
-            // Kafka fails the whole request with this code.
-            return Err(ApiError::code(ErrorCode::UnknownServerError));
-        }
-        let (existing, mut created) = (self.controller.image().acls.clone(), BTreeSet::new());
-        let mut results = Vec::with_capacity(creations.len());
-        for creation in creations {
-            results.push(match parse_creation(creation) {
-                Ok(acl) => {
-                    created.extend((!existing.contains(&acl)).then_some(acl));
-                    AclCreationResult { error_code: 0, error_message: Some(String::new()) }
-                }
-                Err(ApiError { code, message }) => {
-                    AclCreationResult { error_code: code.code(), error_message: message }
-                }
-            });
-            check_change_count(created.len())?;
-        }
-        drop(existing);
-        self.alter_acls(request, AlterAcls { deleted: Vec::new(), created: created.into_iter().collect() }).await?;
-        Ok(results)
-    }
-
-    async fn try_delete_acls(
-        &self,
-        request: &Request,
-        filters: &[DeleteAclsFilter],
-    ) -> Result<Vec<DeleteAclsFilterResult>, ApiError> {
-        self.check_acls_can_change().await?;
-        let acls = self.controller.image().acls.clone();
-        let (mut deletions, mut results) = (Deletions::default(), Vec::with_capacity(filters.len()));
-        for filter in filters {
-            results.push(deletions.add(deletion_filter(filter), &acls)?);
-            // A filter can read all ACLs, and a large request must not delay broker heartbeats.
-            yield_now().await;
-        }
-        drop(acls);
-        let deleted = deletions.acls.into_iter().collect();
-        self.alter_acls(request, AlterAcls { deleted, created: Vec::new() }).await?;
-        Ok(results)
-    }
-
-    async fn check_acls_can_change(&self) -> Result<(), ApiError> {
-        if self.config.security.authorizer.is_none() {
-            return Err(ApiError::with_message(ErrorCode::SecurityDisabled, "No Authorizer is configured."));
-        }
-        self.wait_until_active().await.map_err(|error| propose_error(&error))
-    }
-
-    async fn alter_acls(&self, request: &Request, command: AlterAcls) -> Result<(), ApiError> {
-        // Only a controller that still leads the quorum can know that nothing changes.
-        if command.created.is_empty() && command.deleted.is_empty() {
-            let is_leader = self.controller.verify_leadership().await;
-            return if is_leader { Ok(()) } else { Err(ApiError::code(ErrorCode::NotController)) };
-        }
-        self.propose(command.clone()).await?;
-        for (verb, acls) in [("created", &command.created), ("deleted", &command.deleted)] {
-            for acl in acls {
-                let AclBinding { resource_type, resource_name, pattern_type, principal, host, operation, .. } = acl;
-                self.audit(
-                    request,
-                    format_args!(
-                        "{verb} ACL: {:?} {operation:?} for {principal} from {host} on {pattern_type:?} \
-                         {resource_type:?} {resource_name}",
-                        acl.permission
-                    ),
-                );
+    let (existing, mut created) = (context.controller.image().acls.clone(), BTreeSet::new());
+    let mut results = Vec::with_capacity(creations.len());
+    for creation in creations {
+        results.push(match parse_creation(creation) {
+            Ok(acl) => {
+                created.extend((!existing.contains(&acl)).then_some(acl));
+                AclCreationResult { error_code: 0, error_message: Some(String::new()) }
             }
-        }
-        Ok(())
+            Err(ApiError { code, message }) => AclCreationResult { error_code: code.code(), error_message: message },
+        });
+        check_change_count(created.len())?;
     }
+    drop(existing);
+    alter_acls(context, AlterAcls { deleted: Vec::new(), created: created.into_iter().collect() }).await?;
+    Ok(CreateAclsResponse { throttle_time_ms: 0, results })
+}
+
+pub(crate) async fn delete(
+    context: &AdminContext<'_>,
+    body: &DeleteAclsRequest,
+) -> Result<DeleteAclsResponse, ApiError> {
+    check_acls_can_change(context).await?;
+    let acls = context.controller.image().acls.clone();
+    let mut deletions = Deletions::default();
+    let mut filter_results = Vec::with_capacity(body.filters.len());
+    for filter in &body.filters {
+        filter_results.push(deletions.add(deletion_filter(filter), &acls)?);
+        // A filter can read all ACLs, and a large request must not delay broker heartbeats.
+        yield_now().await;
+    }
+    drop(acls);
+    let deleted = deletions.acls.into_iter().collect();
+    alter_acls(context, AlterAcls { deleted, created: Vec::new() }).await?;
+    Ok(DeleteAclsResponse { throttle_time_ms: 0, filter_results })
+}
+
+async fn check_acls_can_change(context: &AdminContext<'_>) -> Result<(), ApiError> {
+    if !context.access_control.is_enabled() {
+        return Err(ApiError::with_message(ErrorCode::SecurityDisabled, "No Authorizer is configured."));
+    }
+    Ok(context.controller.ensure_active().await?)
+}
+
+async fn alter_acls(context: &AdminContext<'_>, command: AlterAcls) -> Result<(), ApiError> {
+    // Only a controller that still leads the quorum can know that nothing changes.
+    if command.created.is_empty() && command.deleted.is_empty() {
+        let is_leader = context.controller.verify_leadership().await;
+        return if is_leader { Ok(()) } else { Err(ErrorCode::NotController.into()) };
+    }
+    context.controller.propose_if_valid(command.clone()).await?;
+    for (verb, acls) in [("created", &command.created), ("deleted", &command.deleted)] {
+        for acl in acls {
+            let AclBinding { resource_type, resource_name, pattern_type, principal, host, operation, .. } = acl;
+            context.audit(format_args!(
+                "{verb} ACL: {:?} {operation:?} for {principal} from {host} on {pattern_type:?} \
+                 {resource_type:?} {resource_name}",
+                acl.permission
+            ));
+        }
+    }
+    Ok(())
 }
 
 fn parse_creation(creation: &AclCreation) -> Result<AclBinding, ApiError> {
     let AclCreation { resource_name, principal, host, .. } = creation;
     if creation.resource_type == ResourceType::Cluster as i8 && resource_name != CLUSTER_NAME {
-        return Err(invalid_request(&format!("The only valid name for the CLUSTER resource is {CLUSTER_NAME}")));
+        return Err(invalid_request(format!("The only valid name for the CLUSTER resource is {CLUSTER_NAME}")));
     }
     if resource_name.is_empty() {
         return Err(invalid_request("Invalid empty resource name"));
     }
-    let unknown = |field: &str| invalid_request(&format!("Invalid {field} UNKNOWN"));
+    let unknown = |field: &str| invalid_request(format!("Invalid {field} UNKNOWN"));
     let acl = AclBinding {
         resource_type: ResourceType::from_code(creation.resource_type).ok_or_else(|| unknown("resourceType"))?,
         resource_name: resource_name.clone(),
@@ -211,7 +182,7 @@ fn parse_creation(creation: &AclCreation) -> Result<AclBinding, ApiError> {
     if !principal.contains(':') {
         let message =
             format!("Could not parse principal from `{principal}`. Use the form type:name, as in User:alice.");
-        return Err(invalid_request(&message));
+        return Err(invalid_request(message));
     }
     Ok(acl)
 }
@@ -238,7 +209,7 @@ impl Deletions {
             if self.acls.len() > SECURITY_CHANGES_MAX || self.response_bytes > MATCHED_BYTES_MAX {
                 let message =
                     format!("Cannot remove more than {SECURITY_CHANGES_MAX} acls in a single delete operation.");
-                return Err(invalid_request(&message));
+                return Err(invalid_request(message));
             }
             result.matching_acls.push(DeleteAclsMatchingAcl {
                 error_code: 0,

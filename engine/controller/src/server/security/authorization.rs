@@ -3,20 +3,22 @@
 //! Until a controller has caught up with the metadata log, its ACLs may be outdated, so it admits only super users.
 //! Controllers must therefore be super users: they could otherwise not elect the leader from which they catch up.
 
-use std::fmt;
+use std::collections::BTreeSet;
 
 use sakia_config::ResourceType as ConfigResourceType;
 use sakia_io::{LogRateLimiter, now};
 use sakia_metadata::acl::{AclOperation, CLUSTER_NAME, ResourceType};
 use sakia_metrics::Registry;
-use sakia_network::access_control::{Access, AccessControl};
+use sakia_network::access_control::AccessControl;
 use sakia_network::connection::{Request, Response};
 use sakia_protocol::api::error::ErrorCode;
+use sakia_security::Principal;
 use sakia_security::config::SecurityConfig;
 use tracing::warn;
 
+use crate::Controller;
 use crate::server::apis::{Api, Rule};
-use crate::server::{ApiError, ControllerApi, handle_unsupported};
+use crate::server::{ApiError, handle_unsupported};
 
 const CLUSTER_DENIED: &str = "Cluster authorization failed.";
 
@@ -24,31 +26,40 @@ const NO_AUTHORIZER: &str =
     "The broker has an authorizer, but the controller has none. Set authorizer.class.name on the controllers too.";
 
 /// The state of the authorization step.
-pub(in crate::server) struct Authorization {
+pub(crate) struct Authorization {
     control: AccessControl,
+    super_users: BTreeSet<Principal>,
     /// Limits the warnings about peers that claim to be nodes of the cluster.
     node_denials: LogRateLimiter,
 }
 
 impl Authorization {
-    pub(in crate::server) fn new(config: &SecurityConfig, registry: &Registry) -> Self {
-        let control = AccessControl::new(config.authorizer.as_ref(), registry);
-        Self { control, node_denials: LogRateLimiter::default() }
+    pub(crate) fn new(config: &SecurityConfig, registry: &Registry) -> Self {
+        Self {
+            control: AccessControl::new(config.authorizer.as_ref(), registry),
+            super_users: config.authorizer.as_ref().map(|it| it.super_users.clone()).unwrap_or_default(),
+            node_denials: LogRateLimiter::default(),
+        }
     }
-}
 
-impl ControllerApi {
+    pub(crate) fn access_control(&self) -> &AccessControl {
+        &self.control
+    }
+
     /// Checks that the controller serves the request and that its sender may use the API. The error is the response.
-    pub(in crate::server) fn admit(&self, request: &Request) -> Result<(), Response> {
+    pub(crate) fn admit(&self, controller: &Controller, request: &Request) -> Result<(), Response> {
         let api = Api::of(request).ok_or_else(|| handle_unsupported(request))?;
-        let Some(authorizer) = &self.config.security.authorizer else { return Ok(()) };
+        if !self.control.is_enabled() {
+            return Ok(());
+        }
         let (operation, reject) = match api.rule {
             Rule::Open => return Ok(()),
             Rule::Cluster(operation, reject) => (Some(operation), reject),
             Rule::PerEntry(reject) => (None, reject),
         };
-        let is_ready = self.controller.has_loaded_metadata() || authorizer.super_users.contains(&*request.principal);
-        let is_allowed = |operation| self.with_access(request, |access| access.authorize_cluster(operation));
+        let is_ready = controller.has_loaded_metadata() || self.super_users.contains(&*request.principal);
+        let is_allowed =
+            |operation| self.control.access(&controller.image().acls, request).authorize_cluster(operation);
         if is_ready && operation.is_none_or(is_allowed) {
             return Ok(());
         }
@@ -63,7 +74,7 @@ impl ControllerApi {
 
     /// Rejects a request that a broker with an authorizer has forwarded to this controller, which has none.
     pub(super) fn reject_without_authorizer(&self, request: &Request) -> Response {
-        if let Some(requests) = self.authorization.node_denials.record(1, now().as_duration()) {
+        if let Some(requests) = self.node_denials.record(1, now().as_duration()) {
             warn!(api = request.api_key.name(), requests, "rejected a forwarded request. {NO_AUTHORIZER}");
         }
         match Api::of(request).map(|api| api.rule) {
@@ -75,7 +86,7 @@ impl ControllerApi {
     }
 
     fn warn_about_node(&self, request: &Request, is_ready: bool) {
-        let Some(requests) = self.authorization.node_denials.record(1, now().as_duration()) else { return };
+        let Some(requests) = self.node_denials.record(1, now().as_duration()) else { return };
         let reason = match is_ready {
             true => "its principal lacks ClusterAction",
             false => "only super users are admitted until this controller has loaded its metadata",
@@ -89,32 +100,10 @@ impl ControllerApi {
              this cluster, add its principal to super.users on every node"
         );
     }
-
-    /// Calls `check` with the permissions that the sender of `request` has now.
-    pub(in crate::server) fn with_access<T>(&self, request: &Request, check: impl FnOnce(Access<'_>) -> T) -> T {
-        let image = self.controller.image();
-        check(self.authorization.control.access(&image.acls, request))
-    }
-
-    /// Checks an operation that `request` asks for. A denial goes to the audit log.
-    pub(in crate::server) fn authorize(
-        &self,
-        request: &Request,
-        operation: AclOperation,
-        resource_type: ResourceType,
-        name: &str,
-    ) -> bool {
-        self.with_access(request, |access| access.authorize(operation, resource_type, name))
-    }
-
-    /// Writes a change that `request` has made to the audit log.
-    pub(in crate::server) fn audit(&self, request: &Request, change: fmt::Arguments<'_>) {
-        self.authorization.control.log_change(request, change);
-    }
 }
 
 /// Checks `operation` on the ACL resource that protects a config resource.
-pub(in crate::server) fn authorize_config_resource(
+pub(crate) fn authorize_config_resource(
     authorize: &impl Fn(AclOperation, ResourceType, &str) -> bool,
     operation: AclOperation,
     resource_type: ConfigResourceType,

@@ -14,45 +14,57 @@ use sakia_protocol::header::{LENGTH_BYTES, encode_response};
 use sakia_protocol::messages::envelope::{EnvelopeRequest, EnvelopeResponse};
 use tracing::debug;
 
-use crate::server::{ControllerApi, FORWARDED_APIS, decode};
+use super::Authorization;
+use crate::Controller;
+use crate::server::{FORWARDED_APIS, decode};
 
-impl ControllerApi {
-    pub(in crate::server) async fn handle_envelope(&self, request: Request) -> Response {
-        let (version, correlation_id) = (request.api_version, request.correlation_id);
-        let envelope = match decode(&request) {
-            Ok(envelope) => envelope,
-            Err(close) => return close,
-        };
-        let body = match self.handle_inner_request(request, envelope).await {
-            Ok(response) => EnvelopeResponse { response_data: Some(response), error_code: ErrorCode::None.code() },
-            Err(error) => EnvelopeResponse { response_data: None, error_code: error.code() },
-        };
-        match encode_response(ApiKey::Envelope, version, correlation_id, &body) {
-            Ok(frame) => Response::Frame(vec![frame]),
-            Err(error) => Response::Close(format!("failed to encode the Envelope response: {error}")),
-        }
+/// `handle_inner` handles the forwarded request once it has been admitted.
+pub(crate) async fn handle(
+    controller: &Controller,
+    authorization: &Authorization,
+    request: Request,
+    handle_inner: impl AsyncFnOnce(&Request) -> Response,
+) -> Response {
+    let Request { api_version, correlation_id, .. } = request;
+    let envelope = match decode(&request) {
+        Ok(envelope) => envelope,
+        Err(close) => return close,
+    };
+    let body = match serve_inner(controller, authorization, request, envelope, handle_inner).await {
+        Ok(response) => EnvelopeResponse { response_data: Some(response), error_code: ErrorCode::None.code() },
+        Err(error) => EnvelopeResponse { response_data: None, error_code: error.code() },
+    };
+    match encode_response(ApiKey::Envelope, api_version, correlation_id, &body) {
+        Ok(frame) => Response::Frame(vec![frame]),
+        Err(error) => Response::Close(format!("failed to encode the Envelope response: {error}")),
     }
+}
 
-    /// Returns the header and body of the response.
-    async fn handle_inner_request(&self, outer: Request, envelope: EnvelopeRequest) -> Result<Bytes, ErrorCode> {
-        let client = ForwardedClient::from_envelope(&envelope)?;
-        let lacks_authorizer = client.needs_authorizer() && self.config.security.authorizer.is_none();
-        let request = client.unwrap_request(outer, envelope.request_data, FORWARDED_APIS)?;
-        // Only the active controller is certain to have the latest ACLs.
-        self.wait_until_active().await.map_err(|_| ErrorCode::NotController)?;
-        let response = match self.admit(&request) {
-            Ok(()) if lacks_authorizer => self.reject_without_authorizer(&request),
-            Ok(()) => self.handle_admin_request(&request).await,
-            Err(response) => response,
-        };
-        match response {
-            Response::Frame(parts) => Ok(Bytes::from(parts.concat()).slice(LENGTH_BYTES..)),
-            // The connection stays open, because it carries the requests of all clients of a broker.
-            Response::Close(reason) => {
-                debug!(reason, "rejected a forwarded request");
-                Err(ErrorCode::UnsupportedVersion)
-            }
-            Response::BudgetedFrame(..) | Response::NoResponse => Err(ErrorCode::UnknownServerError),
+/// Returns the header and body of the response.
+async fn serve_inner(
+    controller: &Controller,
+    authorization: &Authorization,
+    outer: Request,
+    envelope: EnvelopeRequest,
+    handle_inner: impl AsyncFnOnce(&Request) -> Response,
+) -> Result<Bytes, ErrorCode> {
+    let client = ForwardedClient::from_envelope(&envelope)?;
+    let lacks_authorizer = client.needs_authorizer() && !authorization.access_control().is_enabled();
+    let request = client.unwrap_request(outer, envelope.request_data, FORWARDED_APIS)?;
+    // Only the active controller is certain to have the latest ACLs.
+    controller.ensure_active().await.map_err(|_| ErrorCode::NotController)?;
+    let response = match authorization.admit(controller, &request) {
+        Ok(()) if lacks_authorizer => authorization.reject_without_authorizer(&request),
+        Ok(()) => handle_inner(&request).await,
+        Err(response) => response,
+    };
+    match response {
+        Response::Frame(parts) => Ok(Bytes::from(parts.concat()).slice(LENGTH_BYTES..)),
+        // The connection stays open, because it carries the requests of all clients of a broker.
+        Response::Close(reason) => {
+            debug!(reason, "rejected a forwarded request");
+            Err(ErrorCode::UnsupportedVersion)
         }
+        Response::BudgetedFrame(..) | Response::NoResponse => Err(ErrorCode::UnknownServerError),
     }
 }

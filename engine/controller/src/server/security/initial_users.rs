@@ -9,25 +9,25 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sakia_io::random_bytes;
+use sakia_metadata::Image;
 use sakia_metadata::scram::{ScramChange, ScramCredentials};
 use sakia_security::sasl::scram::InitialScramUser;
 use tracing::info;
 
-use crate::ProposeError;
 use crate::command::CreateInitialScramUsers;
-use crate::server::ControllerApi;
+use crate::{Controller, ProposeError};
 
 /// The longest interval between two checks of whether this controller can create the users.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The credentials of the configured users.
-pub(in crate::server) struct InitialUsers {
+pub(crate) struct InitialUsers {
     changes: Vec<ScramChange>,
     credentials: Arc<ScramCredentials>,
 }
 
 impl InitialUsers {
-    pub(in crate::server) fn new(users: &[InitialScramUser]) -> Self {
+    pub(crate) fn new(users: &[InitialScramUser]) -> Self {
         let changes: Vec<_> = users.iter().map(|user| user.to_change(&random_bytes::<32>())).collect();
         let mut credentials = ScramCredentials::new();
         for change in &changes {
@@ -35,38 +35,35 @@ impl InitialUsers {
         }
         Self { changes, credentials: Arc::new(credentials) }
     }
-}
 
-impl ControllerApi {
     /// Returns the credentials with which the controller listener authenticates peers.
-    pub(in crate::server) fn current_scram_credentials(&self) -> Arc<ScramCredentials> {
-        let image = self.controller.image();
-        if image.has_had_scram_users { image.scram_credentials.clone() } else { self.initial_users.credentials.clone() }
+    pub(crate) fn credentials(&self, image: &Image) -> Arc<ScramCredentials> {
+        if image.has_had_scram_users { image.scram_credentials.clone() } else { self.credentials.clone() }
     }
 
     /// Creates the users as soon as this controller is active.
-    pub(in crate::server) async fn run_initial_users_loop(self: Rc<Self>) {
-        while self.has_pending_initial_users() {
+    pub(crate) async fn run(self: Rc<Self>, controller: Controller) {
+        while self.is_pending(&controller.image()) {
             // A failure means that this controller is not active, and the next round tries again.
-            let _ = self.create_initial_users().await;
-            self.controller.wait_for_entry_after(self.controller.commit_index(), CHECK_INTERVAL).await;
+            let _ = self.create(&controller).await;
+            controller.wait_for_entry_after(controller.commit_index(), CHECK_INTERVAL).await;
         }
     }
 
     /// Creates the users if they are due. Broker registration waits for this, so a broker's first image has them.
-    pub(in crate::server) async fn create_initial_users(&self) -> Result<(), ProposeError> {
-        if !self.has_pending_initial_users() {
+    pub(crate) async fn create(&self, controller: &Controller) -> Result<(), ProposeError> {
+        if !self.is_pending(&controller.image()) {
             return Ok(());
         }
-        let changes = self.initial_users.changes.clone();
-        if !self.controller.propose(CreateInitialScramUsers { changes }).await?.events.is_empty() {
-            let users: Vec<_> = self.initial_users.credentials.keys().collect();
+        let changes = self.changes.clone();
+        if !controller.propose(CreateInitialScramUsers { changes }).await?.events.is_empty() {
+            let users: Vec<_> = self.credentials.keys().collect();
             info!(?users, "created the users of initial.scram.users");
         }
         Ok(())
     }
 
-    fn has_pending_initial_users(&self) -> bool {
-        !self.initial_users.changes.is_empty() && !self.controller.image().has_had_scram_users
+    fn is_pending(&self, image: &Image) -> bool {
+        !self.changes.is_empty() && !image.has_had_scram_users
     }
 }

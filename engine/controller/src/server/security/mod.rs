@@ -5,12 +5,12 @@
 //! `initial_users` creates the first SCRAM users.
 
 mod acl_filter;
-mod acls;
+pub(super) mod acls;
 mod authorization;
-mod envelope;
+pub(super) mod envelope;
 mod initial_users;
-mod quotas;
-mod scram;
+pub(super) mod quotas;
+pub(super) mod scram;
 
 pub use acls::{check_acl_codes, describe_acls};
 pub(super) use authorization::{Authorization, authorize_config_resource};
@@ -18,18 +18,20 @@ pub(super) use initial_users::InitialUsers;
 pub use quotas::describe_client_quotas;
 pub use scram::describe_user_scram_credentials;
 
-use super::{ApiError, command_error, invalid_request};
+use super::{ApiError, invalid_request};
 use crate::CommandError;
 use crate::limits::{SECURITY_CHANGES_MAX, SECURITY_NAME_BYTES_MAX};
 
 fn check_name_length(name: &str) -> Result<(), ApiError> {
-    match name.len() > SECURITY_NAME_BYTES_MAX {
-        true => Err(invalid_request(&format!("A name cannot be longer than {SECURITY_NAME_BYTES_MAX} bytes."))),
-        false => Ok(()),
+    if name.len() > SECURITY_NAME_BYTES_MAX {
+        return Err(invalid_request(format!("A name cannot be longer than {SECURITY_NAME_BYTES_MAX} bytes.")));
     }
+    Ok(())
 }
 
-fn check_change_count(count: usize) -> Result<(), ApiError> {
-    let too_many = CommandError::TooMany { resource: "changes in one request", max: SECURITY_CHANGES_MAX };
-    if count > SECURITY_CHANGES_MAX { Err(command_error(&too_many)) } else { Ok(()) }
+fn check_change_count(count: usize) -> Result<(), CommandError> {
+    if count > SECURITY_CHANGES_MAX {
+        return Err(CommandError::TooMany { resource: "changes in one request", max: SECURITY_CHANGES_MAX });
+    }
+    Ok(())
 }

@@ -5,7 +5,6 @@ use std::net::IpAddr;
 
 use sakia_metadata::Image;
 use sakia_metadata::client_quota::{EntityName, QuotaChange, QuotaEntity, QuotaKind, QuotaValue};
-use sakia_network::connection::Request;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::messages::alter_client_quotas::{
     AlterClientQuotasRequest, AlterClientQuotasResponse, QuotaAlteration, QuotaAlterationResult, QuotaOperation,
@@ -18,7 +17,7 @@ use sakia_protocol::messages::describe_client_quotas::{
 
 use super::{check_change_count, check_name_length};
 use crate::command::AlterClientQuotas;
-use crate::server::{ApiError, ControllerApi, duplicates, invalid_request, propose_error};
+use crate::server::{AdminContext, ApiError, duplicates, error_fields, invalid_request};
 
 const ENTITY_TYPES: [&str; 3] = [QuotaEntity::USER, QuotaEntity::CLIENT_ID, QuotaEntity::IP];
 
@@ -82,7 +81,7 @@ fn check_filter(components: &[QuotaFilterComponent]) -> Result<(), ApiError> {
         }
         if !types.insert(entity_type.as_str()) {
             let message = format!("Entity type {entity_type} cannot appear more than once in the filter.");
-            return Err(invalid_request(&message));
+            return Err(invalid_request(message));
         }
         if !ENTITY_TYPES.contains(&entity_type.as_str()) {
             let message = format!("Unsupported entity type {entity_type}");
@@ -92,7 +91,7 @@ fn check_filter(components: &[QuotaFilterComponent]) -> Result<(), ApiError> {
             (MATCH_EXACT, Some(_)) | (MATCH_DEFAULT | MATCH_ANY, None) => {}
             (MATCH_EXACT, None) => return Err(invalid_request("An exact match needs a name.")),
             (MATCH_DEFAULT | MATCH_ANY, Some(_)) => return Err(invalid_request("Only an exact match takes a name.")),
-            (other, _) => return Err(invalid_request(&format!("Unknown match type {other}"))),
+            (other, _) => return Err(invalid_request(format!("Unknown match type {other}"))),
         }
     }
     match types.contains(QuotaEntity::IP) && types.len() > 1 {
@@ -101,47 +100,38 @@ fn check_filter(components: &[QuotaFilterComponent]) -> Result<(), ApiError> {
     }
 }
 
-impl ControllerApi {
-    pub(in crate::server) async fn alter_client_quotas(
-        &self,
-        request: &Request,
-        body: AlterClientQuotasRequest,
-    ) -> AlterClientQuotasResponse {
-        let result = |(components, outcome): (Components, Result<Vec<QuotaChange>, ApiError>)| {
-            let ApiError { code, message } = outcome.err().unwrap_or(ApiError::code(ErrorCode::None));
-            let component = |(entity_type, entity_name)| ResultEntity { entity_type, entity_name };
-            let entity = components.into_iter().map(component).collect();
-            QuotaAlterationResult { error_code: code.code(), error_message: message, entity }
-        };
-        match self.try_alter_quotas(request, &body).await {
-            Ok(outcomes) => {
-                AlterClientQuotasResponse { throttle_time_ms: 0, entries: outcomes.into_iter().map(result).collect() }
-            }
-            Err(error) => error.response_to(body),
+pub(crate) async fn alter(
+    context: &AdminContext<'_>,
+    body: &AlterClientQuotasRequest,
+) -> Result<AlterClientQuotasResponse, ApiError> {
+    context.controller.ensure_active().await?;
+    check_change_count(body.entries.iter().map(|entry| entry.ops.len().max(1)).sum())?;
+    let outcomes = parse_alterations(&body.entries);
+    let changes: Vec<_> = outcomes.values().flatten().flatten().cloned().collect();
+    if !body.validate_only && !changes.is_empty() {
+        context.controller.propose_if_valid(AlterClientQuotas { changes }).await?;
+        for change in outcomes.values().flatten().flatten() {
+            audit(context, change);
         }
     }
+    let result = |(components, outcome): (Components, _)| {
+        let (error_code, error_message) = error_fields(outcome);
+        let component = |(entity_type, entity_name)| ResultEntity { entity_type, entity_name };
+        QuotaAlterationResult { error_code, error_message, entity: components.into_iter().map(component).collect() }
+    };
+    Ok(AlterClientQuotasResponse { throttle_time_ms: 0, entries: outcomes.into_iter().map(result).collect() })
+}
 
-    async fn try_alter_quotas(&self, request: &Request, body: &AlterClientQuotasRequest) -> Result<Outcomes, ApiError> {
-        self.wait_until_active().await.map_err(|error| propose_error(&error))?;
-        check_change_count(body.entries.iter().map(|entry| entry.ops.len().max(1)).sum())?;
-        let outcomes = parse_alterations(&body.entries);
-        let changes: Vec<_> = outcomes.values().flatten().flatten().cloned().collect();
-        if body.validate_only || changes.is_empty() {
-            return Ok(outcomes);
-        }
-        self.propose(AlterClientQuotas { changes }).await?;
-        for QuotaChange { entity, kind, value } in outcomes.values().flatten().flatten() {
-            let component = |(entity_type, name): (&str, Option<&str>)| match name {
-                Some(name) => format!("{entity_type} {name}"),
-                None => format!("the default {entity_type}"),
-            };
-            let (key, entity) = (kind.key(), entity.components().map(component).collect::<Vec<_>>().join(" with "));
-            match value {
-                Some(value) => self.audit(request, format_args!("set quota {key}={} for {entity}", value.get())),
-                None => self.audit(request, format_args!("removed quota {key} of {entity}")),
-            }
-        }
-        Ok(outcomes)
+fn audit(context: &AdminContext<'_>, QuotaChange { entity, kind, value }: &QuotaChange) {
+    let component = |(entity_type, name): (&str, Option<&str>)| match name {
+        Some(name) => format!("{entity_type} {name}"),
+        None => format!("the default {entity_type}"),
+    };
+    let key = kind.key();
+    let entity = entity.components().map(component).collect::<Vec<_>>().join(" with ");
+    match value {
+        Some(value) => context.audit(format_args!("set quota {key}={} for {entity}", value.get())),
+        None => context.audit(format_args!("removed quota {key} of {entity}")),
     }
 }
 
@@ -161,10 +151,10 @@ fn parse_alterations(alterations: &[QuotaAlteration]) -> Outcomes {
 fn parse_entity(components: &Components) -> Result<QuotaEntity, ApiError> {
     for (entity_type, name) in components {
         if !ENTITY_TYPES.contains(&entity_type.as_str()) {
-            return Err(invalid_request(&format!("Unhandled client quota entity type: {entity_type}")));
+            return Err(invalid_request(format!("Unhandled client quota entity type: {entity_type}")));
         }
         if name.as_deref() == Some("") {
-            return Err(invalid_request(&format!("Empty {entity_type} not supported")));
+            return Err(invalid_request(format!("Empty {entity_type} not supported")));
         }
         check_name_length(name.as_deref().unwrap_or_default())?;
     }
@@ -177,7 +167,7 @@ fn parse_entity(components: &Components) -> Result<QuotaEntity, ApiError> {
         [None, Some(client_id), None] => Ok(QuotaEntity::ClientId(client_id)),
         [Some(user), Some(client_id), None] => Ok(QuotaEntity::UserAndClientId(user, client_id)),
         [None, None, Some(EntityName::Exact(name))] if name.parse::<IpAddr>().is_err() => {
-            Err(invalid_request(&format!("{name} is not a valid IP address. Host names are not resolved.")))
+            Err(invalid_request(format!("{name} is not a valid IP address. Host names are not resolved.")))
         }
         [None, None, Some(address)] => Ok(QuotaEntity::Ip(address)),
         [_, _, Some(_)] => Err(invalid_request("An entity cannot combine an IP address with a user or a client ID.")),
@@ -186,7 +176,7 @@ fn parse_entity(components: &Components) -> Result<QuotaEntity, ApiError> {
 
 fn parse_operations(entity: &QuotaEntity, operations: &[QuotaOperation]) -> Result<Vec<QuotaChange>, ApiError> {
     if let Some(key) = duplicates(operations.iter().map(|operation| &operation.key)).first() {
-        return Err(invalid_request(&format!("Duplicate quota key {key}")));
+        return Err(invalid_request(format!("Duplicate quota key {key}")));
     }
     let applies = |kind: &QuotaKind| (*kind == QuotaKind::ConnectionRate) == matches!(entity, QuotaEntity::Ip(_));
     let mut changes = Vec::with_capacity(operations.len());
@@ -196,7 +186,7 @@ fn parse_operations(entity: &QuotaEntity, operations: &[QuotaOperation]) -> Resu
             Some(kind) => (kind, Some(parse_value(kind, *value)?)),
             // As in Kafka, removing a quota that cannot exist succeeds.
             None if *remove => continue,
-            None => return Err(invalid_request(&format!("Invalid configuration key {key}"))),
+            None => return Err(invalid_request(format!("Invalid configuration key {key}"))),
         };
         changes.push(QuotaChange { entity: entity.clone(), kind, value });
     }
@@ -217,7 +207,7 @@ fn parse_value(kind: QuotaKind, value: f64) -> Result<QuotaValue, ApiError> {
         (None, _) => format!("Quota {key} must be a finite number."),
         (Some(value), _) => return Ok(value),
     };
-    Err(invalid_request(&message))
+    Err(invalid_request(message))
 }
 
 #[cfg(test)]

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use sakia_io::yield_now;
 use sakia_metadata::Image;
 use sakia_metadata::scram::{ScramChange, ScramCredential, ScramCredentials, ScramMechanism};
-use sakia_network::connection::Request;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::messages::alter_user_scram_credentials::{
     AlterUserScramCredentialsRequest, AlterUserScramCredentialsResponse, AlterUserScramCredentialsResult,
@@ -20,7 +19,7 @@ use sakia_security::sasl::scram::{MAX_ITERATIONS, MIN_ITERATIONS, derive_credent
 use super::{check_change_count, check_name_length};
 use crate::command::AlterScramCredentials;
 use crate::limits::{SCRAM_SALT_BYTES_MAX, SECURITY_ENTRIES_MAX};
-use crate::server::{ApiError, ControllerApi, propose_error};
+use crate::server::{AdminContext, ApiError, error_fields};
 
 /// The change or the error of each user in a request.
 type Outcomes = BTreeMap<String, Result<ScramChange, ApiError>>;
@@ -69,51 +68,34 @@ pub fn describe_user_scram_credentials(
     DescribeUserScramCredentialsResponse { error_message: Some(String::new()), results, ..Default::default() }
 }
 
-impl ControllerApi {
-    pub(in crate::server) async fn alter_user_scram_credentials(
-        &self,
-        request: &Request,
-        body: AlterUserScramCredentialsRequest,
-    ) -> AlterUserScramCredentialsResponse {
-        let result = |(user, outcome): (String, Result<ScramChange, ApiError>)| {
-            let ApiError { code, message } = outcome.err().unwrap_or(ApiError::code(ErrorCode::None));
-            AlterUserScramCredentialsResult { user, error_code: code.code(), error_message: message }
-        };
-        match self.try_alter_credentials(request, &body).await {
-            Ok(outcomes) => AlterUserScramCredentialsResponse {
-                throttle_time_ms: 0,
-                results: outcomes.into_iter().map(result).collect(),
-            },
-            Err(error) => error.response_to(body),
-        }
+pub(crate) async fn alter(
+    context: &AdminContext<'_>,
+    body: &AlterUserScramCredentialsRequest,
+) -> Result<AlterUserScramCredentialsResponse, ApiError> {
+    context.controller.ensure_active().await?;
+    check_change_count(body.deletions.len() + body.upsertions.len())?;
+    let mut outcomes = Outcomes::new();
+    for deletion in &body.deletions {
+        record(&mut outcomes, &deletion.name, parse_deletion(deletion, &context.controller.image().scram_credentials));
     }
-
-    async fn try_alter_credentials(
-        &self,
-        request: &Request,
-        body: &AlterUserScramCredentialsRequest,
-    ) -> Result<Outcomes, ApiError> {
-        self.wait_until_active().await.map_err(|error| propose_error(&error))?;
-        check_change_count(body.deletions.len() + body.upsertions.len())?;
-        let mut outcomes = Outcomes::new();
-        for deletion in &body.deletions {
-            record(&mut outcomes, &deletion.name, parse_deletion(deletion, &self.controller.image().scram_credentials));
-        }
-        for upsertion in &body.upsertions {
-            record(&mut outcomes, &upsertion.name, parse_upsertion(upsertion));
-            // Deriving the keys of many users must not delay broker heartbeats.
-            yield_now().await;
-        }
-        let changes: Vec<_> = outcomes.values().flatten().cloned().collect();
-        if !changes.is_empty() {
-            self.propose(AlterScramCredentials { changes }).await?;
-        }
-        for ScramChange { user, mechanism, credential } in outcomes.values().flatten() {
-            let verb = if credential.is_some() { "set" } else { "deleted" };
-            self.audit(request, format_args!("{verb} the {} credential of user {user}", mechanism.name()));
-        }
-        Ok(outcomes)
+    for upsertion in &body.upsertions {
+        record(&mut outcomes, &upsertion.name, parse_upsertion(upsertion));
+        // Deriving the keys of many users must not delay broker heartbeats.
+        yield_now().await;
     }
+    let changes: Vec<_> = outcomes.values().flatten().cloned().collect();
+    if !changes.is_empty() {
+        context.controller.propose_if_valid(AlterScramCredentials { changes }).await?;
+    }
+    for ScramChange { user, mechanism, credential } in outcomes.values().flatten() {
+        let verb = if credential.is_some() { "set" } else { "deleted" };
+        context.audit(format_args!("{verb} the {} credential of user {user}", mechanism.name()));
+    }
+    let result = |(user, outcome)| {
+        let (error_code, error_message) = error_fields(outcome);
+        AlterUserScramCredentialsResult { user, error_code, error_message }
+    };
+    Ok(AlterUserScramCredentialsResponse { throttle_time_ms: 0, results: outcomes.into_iter().map(result).collect() })
 }
 
 /// Adds the outcome of one entry. As in Kafka, a user's first error stays, and a second entry of a user is an error.

@@ -6,6 +6,7 @@ use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::messages::heartbeat::HeartbeatRequest;
 use sakia_protocol::messages::leave_group::MemberIdentity;
 
+use super::member::Member;
 use super::{ClassicGroup, State};
 use crate::group::context::GroupContext;
 
@@ -74,33 +75,30 @@ impl ClassicGroup {
         let pending_count = self.pending_members.len();
         self.pending_members.retain(|_, until| now < *until);
         let is_expired = |deadline: Option<Duration>| deadline.is_some_and(|deadline| deadline <= now);
-        let expired: Vec<String> =
-            self.members.iter().filter(|(_, m)| is_expired(m.deadline)).map(|(id, _)| id.clone()).collect();
-        for member_id in &expired {
-            self.remove_member(member_id, ErrorCode::UnknownMemberId, context);
-        }
-        if !expired.is_empty() {
-            self.after_removal(context);
-        } else if self.pending_members.len() < pending_count {
+        let has_removed = self.remove_members(|member| is_expired(member.deadline), context);
+        if !has_removed && self.pending_members.len() < pending_count {
             self.complete_if_all_joined(context);
         }
         if self.join_phase.is_some_and(|join_phase| join_phase.deadline <= now) {
             self.on_join_timeout(context);
         }
         if is_expired(self.sync_deadline) {
-            self.remove_unsynced_members(context);
+            self.sync_deadline = None;
+            // Nobody consumes the partitions of a member that never sent `SyncGroup`.
+            self.remove_members(|member| !member.synced, context);
         }
     }
 
-    /// Removes the members that never sent `SyncGroup`, because their partitions are not being consumed.
-    fn remove_unsynced_members(&mut self, context: &mut GroupContext<'_>) {
-        self.sync_deadline = None;
-        let expired: Vec<String> = self.members.iter().filter(|(_, m)| !m.synced).map(|(id, _)| id.clone()).collect();
-        for member_id in &expired {
+    /// Removes the matching members in one rebalance, and returns whether there were any.
+    fn remove_members(&mut self, matches: impl Fn(&Member) -> bool, context: &mut GroupContext<'_>) -> bool {
+        let ids: Vec<String> = self.members.iter().filter(|(_, it)| matches(it)).map(|(id, _)| id.clone()).collect();
+        if ids.is_empty() {
+            return false;
+        }
+        for member_id in &ids {
             self.remove_member(member_id, ErrorCode::UnknownMemberId, context);
         }
-        if !expired.is_empty() {
-            self.after_removal(context);
-        }
+        self.after_removal(context);
+        true
     }
 }

@@ -13,11 +13,9 @@
 //! - Each completed join phase increments the generation, and requests for another generation are rejected.
 //! - Each entry of `static_members` refers to an existing member that has that instance ID.
 
-mod admin;
 mod heartbeat;
 pub(super) mod join;
 pub(super) mod member;
-mod offsets;
 mod sync;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,6 +23,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::messages::describe_groups::{DescribedGroup, DescribedGroupMember};
 use sakia_protocol::messages::join_group::{JoinGroupRequestProtocol, JoinGroupResponse};
 use sakia_protocol::messages::sync_group::SyncGroupResponse;
 
@@ -32,8 +31,12 @@ use self::member::{Member, WaitingJoin};
 use crate::Ticket;
 use crate::group::context::{AppendCompletion, GroupContext};
 use crate::group::limits::EMPTY_JOIN_BACKOFF;
+use crate::group::membership::{CommitApi, Committer, OffsetExpiry};
 use crate::group::records::{GroupMetadata, GroupRecord, MemberMetadata};
 use crate::group::request::{GroupResponse, join_error_response};
+
+/// The protocol type of consumers, whose metadata is a subscription.
+const CONSUMER_PROTOCOL_TYPE: &str = "consumer";
 
 /// The states of a classic group, named as in Kafka.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -378,14 +381,17 @@ impl ClassicGroup {
     pub(crate) fn join_response(&self, member_id: &str, version: i16) -> JoinGroupResponse {
         let protocol = self.protocol.clone().unwrap_or_default();
         let is_leader = self.leader.as_deref() == Some(member_id);
-        let members =
-            self.members.iter().filter(|_| is_leader).map(|(id, member)| member.to_join_response_member(id, &protocol));
+        let members = if is_leader {
+            self.members.iter().map(|(id, member)| member.to_join_response_member(id, &protocol)).collect()
+        } else {
+            Vec::new()
+        };
         JoinGroupResponse {
             generation_id: self.generation,
-            protocol_type: self.protocol_type.clone().filter(|_| version >= 7),
+            protocol_type: if version >= 7 { self.protocol_type.clone() } else { None },
             leader: self.leader.clone().unwrap_or_default(),
             member_id: member_id.to_owned(),
-            members: members.collect(),
+            members,
             protocol_name: Some(protocol).filter(|name| version < 7 || !name.is_empty()),
             ..Default::default()
         }
@@ -451,9 +457,86 @@ impl ClassicGroup {
             }),
         }
     }
+
+    /// Checks that the sender may commit: either it is a current member, or the group is empty and it sent no
+    /// generation. A valid `OffsetCommit` renews the member's session.
+    pub(crate) fn validate_commit(&mut self, committer: &Committer<'_>, now: Duration) -> Result<(), ErrorCode> {
+        let Committer { member_id, instance_id, generation, api } = *committer;
+        let is_transactional = api == CommitApi::TxnOffsetCommit;
+        if generation < 0 && self.state == State::Empty {
+            return Ok(());
+        }
+        if generation < 0 && member_id.is_empty() && instance_id.is_none() {
+            // Before version 3, `TxnOffsetCommit` cannot identify the member.
+            return if is_transactional { Ok(()) } else { Err(ErrorCode::UnknownMemberId) };
+        }
+        self.check_member(member_id, instance_id)?;
+        if generation != self.generation {
+            return Err(ErrorCode::IllegalGeneration);
+        }
+        // As in Kafka, a transactional commit is accepted in any state and does not renew the session.
+        if is_transactional {
+            return Ok(());
+        }
+        // This generation has no assignment yet, so the offsets must belong to the previous one.
+        if self.state == State::CompletingRebalance {
+            return Err(ErrorCode::RebalanceInProgress);
+        }
+        self.touch(member_id, now);
+        Ok(())
+    }
+
+    /// Returns whether the group has members of another protocol type, such as Kafka Connect workers.
+    pub(crate) fn has_non_consumer_members(&self) -> bool {
+        self.state != State::Empty && self.protocol_type.as_deref() != Some(CONSUMER_PROTOCOL_TYPE)
+    }
+
+    /// Returns the topics that the members subscribe to, or `None` if any subscription cannot be decoded.
+    pub(crate) fn subscribed_topics(&self) -> Option<BTreeSet<String>> {
+        if self.state == State::Empty {
+            return Some(BTreeSet::new());
+        }
+        if self.has_non_consumer_members() {
+            return None;
+        }
+        let protocol = self.protocol.as_ref()?;
+        let topics: Option<Vec<Vec<String>>> = self.members.values().map(|member| member.topics(protocol)).collect();
+        Some(topics?.into_iter().flatten().collect())
+    }
+
+    pub(crate) fn offset_expiry(&self) -> OffsetExpiry {
+        match self.state {
+            State::Empty if self.protocol_type.is_none() => OffsetExpiry::SinceCommit { subscribed: BTreeSet::new() },
+            State::Empty => OffsetExpiry::SinceEmpty { empty_since_ms: self.state_since_ms },
+            State::Stable => self
+                .subscribed_topics()
+                .map_or(OffsetExpiry::Never, |subscribed| OffsetExpiry::SinceCommit { subscribed }),
+            State::PreparingRebalance | State::CompletingRebalance => OffsetExpiry::Never,
+        }
+    }
+
+    /// As in Kafka, a rebalancing group has no protocol or metadata, and its members have their previous assignments.
+    pub(crate) fn describe(&self, group_id: &str) -> DescribedGroup {
+        let protocol = if self.state == State::Stable { self.protocol.as_ref() } else { None };
+        let members = self.members.iter().map(|(id, member)| DescribedGroupMember {
+            member_id: id.clone(),
+            group_instance_id: member.instance_id.clone(),
+            client_id: member.client_id.clone(),
+            client_host: member.client_host.clone(),
+            member_metadata: protocol.map(|protocol| member.metadata(protocol)).unwrap_or_default(),
+            member_assignment: member.assignment.clone(),
+        });
+        DescribedGroup {
+            group_id: group_id.to_owned(),
+            group_state: self.state.name().to_owned(),
+            protocol_type: self.protocol_type.clone().unwrap_or_default(),
+            protocol_data: protocol.cloned().unwrap_or_default(),
+            members: members.collect(),
+            ..Default::default()
+        }
+    }
 }
 
-/// Builds a `SyncGroup` error response.
 pub(crate) fn sync_error_response(error: ErrorCode) -> GroupResponse {
     GroupResponse::Sync(SyncGroupResponse { error_code: error.code(), ..Default::default() })
 }

@@ -59,7 +59,7 @@ impl ConsumerGroup {
             read_subscription(&preferred.metadata, update.topics).map_err(|_| ErrorCode::UnknownServerError)?;
 
         update.may_downgrade = instance_id.is_some_and(|instance_id| self.static_members.contains_key(instance_id));
-        self.admit(&member_id, instance_id.filter(|_| is_new), update);
+        self.admit(&member_id, if is_new { instance_id } else { None }, update);
         let known = &self.members[&member_id].metadata;
         // The copies keep the member from holding the whole request buffer in memory.
         let protocols = request.protocols.iter().map(|protocol| JoinGroupRequestProtocol {
@@ -186,7 +186,8 @@ impl ConsumerGroup {
     ) -> LeaveGroupResponse {
         let mut leaving = Vec::new();
         let mut check = |member_id: &str, instance_id: Option<&str>| {
-            let owner = instance_id.filter(|_| member_id.is_empty()).and_then(|id| self.static_members.get(id));
+            let owner =
+                if member_id.is_empty() { instance_id.and_then(|id| self.static_members.get(id)) } else { None };
             let member_id = owner.map_or(member_id, String::as_str);
             let found = self.member(member_id, instance_id, &update.group_id);
             found.map(|_| leaving.push(member_id.to_owned())).map_or_else(ErrorCode::from, |()| ErrorCode::None).code()

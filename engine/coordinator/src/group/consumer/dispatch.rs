@@ -95,7 +95,7 @@ impl GroupCoordinator {
             GroupRequestBody::ConsumerHeartbeat(_) | GroupRequestBody::ConsumerDescribe { .. } => true,
             // An invalid session timeout is rejected for both types of group in the same place.
             GroupRequestBody::Join { request, .. } => {
-                is_consumer_group() && self.config().allows_session_timeout(request.session_timeout_ms)
+                is_consumer_group() && self.config.allows_session_timeout(request.session_timeout_ms)
             }
             GroupRequestBody::Sync(_) | GroupRequestBody::Heartbeat(_) | GroupRequestBody::Leave { .. } => {
                 is_consumer_group()

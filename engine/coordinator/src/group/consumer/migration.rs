@@ -46,7 +46,7 @@ pub(super) fn upgraded(classic: &ClassicGroup, update: &GroupUpdate<'_>) -> Resu
         group.insert_member(member_id.clone(), member, update.topics);
     }
     group.subscriptions.refresh(update.topics);
-    group.metadata_hash = Some(group.subscriptions.hash()).filter(|_| classic.state == State::Stable);
+    group.metadata_hash = (classic.state == State::Stable).then(|| group.subscriptions.hash());
     group.verify_target();
     Ok(group)
 }
@@ -137,7 +137,7 @@ pub(super) fn downgrade(group: &ConsumerGroup, update: &mut GroupUpdate<'_>, max
         protocol_type: CONSUMER.to_owned(),
         generation: group.assignment_epoch,
         protocol: None,
-        leader: group.members.keys().next().filter(|_| is_stable).cloned(),
+        leader: if is_stable { group.members.keys().next().cloned() } else { None },
         state_since_ms: Some(update.clock.wall_ms),
         members: members.collect::<Option<_>>()?,
     });

@@ -87,7 +87,7 @@ impl GroupCoordinator {
         result: Result<(), ErrorCode>,
     ) -> Effects {
         if result.is_ok() && commit.result != Some(TxnResult::Abort) {
-            let transaction = commit.transaction.filter(|_| commit.result.is_none());
+            let transaction = if commit.result.is_none() { commit.transaction } else { None };
             for (topic, partition, value) in std::mem::take(&mut commit.commits) {
                 self.insert_offset(group_id, (topic, partition), LoggedOffset { value, position }, transaction);
             }
@@ -95,10 +95,20 @@ impl GroupCoordinator {
         let waiting_fetches = std::mem::take(&mut commit.waiting_fetches);
         let mut effects = commit.respond(result);
         for query in waiting_fetches {
-            effects.extend(self.fetch_offsets_after(query, position));
+            effects.extend(query.run(&self.groups, &mut self.pending, position));
         }
         self.remove_group_if_unused(group_id);
         effects
+    }
+
+    pub(crate) fn complete_marker(&mut self, number: AppendNumber, result: Result<(), ErrorCode>) -> Effects {
+        let Some((ticket, marker)) = self.transactions.take_marker(number) else { return Effects::default() };
+        if result.is_ok() {
+            for group_id in self.transactions.apply_marker(marker, number, &mut self.groups, &mut self.pending) {
+                self.remove_group_if_unused(&group_id);
+            }
+        }
+        Effects::respond(ticket, GroupResponse::CompleteTxn(result.err().unwrap_or(ErrorCode::None)))
     }
 
     /// Replays an offset record or, if `committed` is `None`, a tombstone.
@@ -133,7 +143,7 @@ impl GroupCoordinator {
         group.offsets.insert(topic, partition, offset, transaction);
     }
 
-    pub(super) fn remove_group_if_unused(&mut self, group_id: &str) {
+    fn remove_group_if_unused(&mut self, group_id: &str) {
         if self.groups.get(group_id).is_some_and(Group::is_unused) && !self.pending.has_group(group_id) {
             self.remove_group(group_id);
         }

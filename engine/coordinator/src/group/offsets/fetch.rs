@@ -14,8 +14,9 @@ use sakia_protocol::messages::offset_fetch::{
 };
 
 use super::{Offsets, PartitionOffsets};
-use crate::group::coordinator::GroupCoordinator;
+use crate::group::context::PendingAppends;
 use crate::group::limits::REPEATED_PARTITIONS_MAX;
+use crate::group::membership::Group;
 use crate::group::request::{Effects, GroupResponse};
 use crate::{AppendNumber, Ticket};
 
@@ -27,24 +28,26 @@ pub(crate) struct OffsetQuery {
     pub(crate) require_stable: bool,
 }
 
-impl GroupCoordinator {
+impl OffsetQuery {
     /// Responds with the offsets of the requested partitions, or with all committed offsets if the topics are null. It
     /// is not an error if the group does not exist.
-    pub(crate) fn fetch_offsets(&mut self, query: OffsetQuery) -> Effects {
-        self.fetch_offsets_after(query, AppendNumber(u64::MAX))
-    }
-
-    /// Like [`Self::fetch_offsets`], but waits only for commits before `position`, so that later ones cannot starve it.
-    pub(super) fn fetch_offsets_after(&mut self, query: OffsetQuery, position: AppendNumber) -> Effects {
-        let group_id = query.request.group_id.clone();
-        if query.require_stable
-            && let Some((_, commit)) = self.pending.commits_before(position).rfind(|(id, _)| *id == group_id)
+    ///
+    /// The query waits only for commits before `position`, so that later ones cannot starve it.
+    pub(in crate::group) fn run(
+        self,
+        groups: &BTreeMap<String, Group>,
+        pending: &mut PendingAppends,
+        position: AppendNumber,
+    ) -> Effects {
+        let group_id = self.request.group_id.clone();
+        if self.require_stable
+            && let Some((_, commit)) = pending.commits_before(position).rfind(|(id, _)| *id == group_id)
         {
-            commit.waiting_fetches.push(query);
+            commit.waiting_fetches.push(self);
             return Effects::default();
         }
-        let OffsetQuery { ticket, request, require_stable } = query;
-        let group = self.groups.get(&group_id);
+        let Self { ticket, request, require_stable } = self;
+        let group = groups.get(&group_id);
         let no_offsets = Offsets::default();
         let offsets = group.map_or(&no_offsets, |group| &group.offsets);
         let validated =

@@ -210,7 +210,10 @@ impl Group {
         let retention_ms = i64::try_from(retention.as_millis()).unwrap_or(i64::MAX);
         let expiry = self.membership.offset_expiry();
         let expired = self.offsets.entries().filter_map(|(topic, partition, offsets)| {
-            let committed = offsets.committed().filter(|_| offsets.pending.is_empty())?;
+            if !offsets.pending.is_empty() {
+                return None;
+            }
+            let committed = offsets.committed()?;
             let since_ms = expiry.retained_since(topic, committed.committed_ms)?;
             let expires_ms = committed.expires_ms.unwrap_or(since_ms.saturating_add(retention_ms));
             (expires_ms <= wall_ms).then(|| (topic.to_owned(), partition))

@@ -10,8 +10,9 @@ use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::ProducerId;
 use sakia_protocol::transaction::{TransactionVersion, TxnMarker};
 
-use crate::group::coordinator::GroupCoordinator;
+use crate::group::context::PendingAppends;
 use crate::group::limits::PENDING_OFFSETS_MAX;
+use crate::group::membership::Group;
 use crate::group::request::{Append, Effects, GroupResponse};
 use crate::{AppendKind, AppendNumber, Ticket};
 
@@ -48,42 +49,45 @@ impl OpenTransactions {
     pub(crate) fn fail_markers(&self) -> impl Iterator<Item = (Ticket, GroupResponse)> {
         self.markers.values().map(|(ticket, _)| (*ticket, GroupResponse::CompleteTxn(ErrorCode::NotCoordinator)))
     }
-}
 
-impl GroupCoordinator {
     /// Writes a marker. The partition needs it to close the transaction even if there are no pending offsets.
-    pub(crate) fn write_marker(&mut self, ticket: Ticket, marker: TxnMarker, version: TransactionVersion) -> Effects {
-        let number = self.pending.next_number();
-        self.transactions.markers.insert(number, (ticket, marker));
+    pub(crate) fn write_marker(
+        &mut self,
+        number: AppendNumber,
+        ticket: Ticket,
+        marker: TxnMarker,
+        version: TransactionVersion,
+    ) -> Effects {
+        self.markers.insert(number, (ticket, marker));
         let append = Append { number, kind: AppendKind::Marker { marker, version }, records: Vec::new() };
         Effects { appends: vec![append], ..Effects::default() }
     }
 
-    /// Completes the append of a marker.
-    pub(crate) fn complete_marker(&mut self, number: AppendNumber, result: Result<(), ErrorCode>) -> Effects {
-        let Some((ticket, marker)) = self.transactions.markers.remove(&number) else { return Effects::default() };
-        if result.is_ok() {
-            for group_id in self.apply_marker(marker, number) {
-                self.remove_group_if_unused(&group_id);
-            }
-        }
-        Effects::respond(ticket, GroupResponse::CompleteTxn(result.err().unwrap_or(ErrorCode::None)))
+    /// Removes the marker that the finished append `number` has written, together with the request that waits for it.
+    pub(super) fn take_marker(&mut self, number: AppendNumber) -> Option<(Ticket, TxnMarker)> {
+        self.markers.remove(&number)
     }
 
     /// Commits or discards the producer's offsets that precede `position` in the log, and returns their groups.
-    pub(crate) fn apply_marker(&mut self, marker: TxnMarker, position: AppendNumber) -> BTreeSet<String> {
+    pub(in crate::group) fn apply_marker(
+        &mut self,
+        marker: TxnMarker,
+        position: AppendNumber,
+        groups: &mut BTreeMap<String, Group>,
+        pending: &mut PendingAppends,
+    ) -> BTreeSet<String> {
         let producer = marker.producer.id;
         // The runtime can report appends that were committed together in any order.
-        for (_, commit) in self.pending.commits_before(position) {
+        for (_, commit) in pending.commits_before(position) {
             if commit.transaction == Some(producer) {
                 commit.result.get_or_insert(marker.result);
             }
         }
         let mut group_ids = BTreeSet::new();
-        for (group_id, topic, partition) in self.transactions.take(producer) {
-            let Some(group) = self.groups.get_mut(&group_id) else { continue };
+        for (group_id, topic, partition) in self.take(producer) {
+            let Some(group) = groups.get_mut(&group_id) else { continue };
             if !group.offsets.apply_marker((&topic, partition), producer, marker.result, position) {
-                self.transactions.insert(producer, &group_id, &topic, partition);
+                self.insert(producer, &group_id, &topic, partition);
             }
             group_ids.insert(group_id);
         }

@@ -51,7 +51,10 @@ impl KeySet {
             Some(id) => {
                 suitable.find(|key| key.id.as_deref() == Some(id)).ok_or_else(|| JwtError::UnknownKey(id.into()))
             }
-            None => suitable.next().filter(|_| suitable.next().is_none()).ok_or(JwtError::MissingKeyId),
+            None => match (suitable.next(), suitable.next()) {
+                (Some(only), None) => Ok(only),
+                _ => Err(JwtError::MissingKeyId),
+            },
         };
         selected.map(|selected| &selected.key)
     }
@@ -72,7 +75,10 @@ impl SigningKey {
             .as_ref()
             .is_none_or(|usage| *usage == PublicKeyUse::Signature)
             && jwk.common.key_operations.as_ref().is_none_or(|operations| operations.contains(&KeyOperations::Verify));
-        let key = DecodingKey::from_jwk(&jwk).ok().filter(|_| is_supported && is_for_signatures)?;
+        if !is_supported || !is_for_signatures {
+            return None;
+        }
+        let key = DecodingKey::from_jwk(&jwk).ok()?;
         Some(Self { id: jwk.common.key_id, algorithm: jwk.common.key_algorithm, key })
     }
 }

@@ -13,15 +13,18 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use sakia_config::{BrokerConfig, MIN_INSYNC_REPLICAS, ProcessRole, SkippedValue, UNCLEAN_ELECTION};
+use sakia_config::{
+    BrokerConfig, DynamicBrokerConfig, MIN_INSYNC_REPLICAS, ProcessRole, SkippedValue, TopicConfig, UNCLEAN_ELECTION,
+};
 use sakia_io::sleep;
-use sakia_metadata::image::ConfigResource;
+use sakia_io::sync::local_mutex::{LocalMutex, LocalMutexGuard};
+use sakia_metadata::image::{ConfigResource, Configs};
 use sakia_network::node_security::NodeSecurity;
 use tracing::{info, warn};
 
-use super::ControllerApi;
-use crate::ProposeError;
+use super::ConfigRepository;
 use crate::command::{ConfigChange, ConfigOperation, SetConfigs};
+use crate::{Controller, ProposeError};
 
 /// The delay after a failed attempt to publish the defaults.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -32,25 +35,48 @@ const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// How often a controller with TLS checks whether its keystores or truststores have been set dynamically.
 const STORE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-impl ControllerApi {
+/// The config of this controller, and the lock that serializes its changes to the configs of the cluster.
+pub(super) struct ConfigManager {
+    controller: Controller,
+    at_startup: Arc<BrokerConfig>,
+    /// Read this through [`Self::current`], which updates it.
+    dynamic: DynamicBrokerConfig,
+    change_lock: LocalMutex,
+}
+
+impl ConfigManager {
+    pub(super) fn new(controller: Controller, at_startup: Arc<BrokerConfig>) -> Self {
+        let dynamic = DynamicBrokerConfig::new(at_startup.clone());
+        Self { controller, at_startup, dynamic, change_lock: LocalMutex::default() }
+    }
+
+    /// Returns the config without dynamic values.
+    pub(super) fn at_startup(&self) -> &BrokerConfig {
+        &self.at_startup
+    }
+
+    /// Returns the guard to hold from the validation of a config change until the change has been applied.
+    pub(super) async fn lock(&self) -> LocalMutexGuard<'_> {
+        self.change_lock.lock().await
+    }
+
     /// Returns this controller's config with the dynamic values of its current image.
-    pub(super) fn current_config(&self) -> Arc<BrokerConfig> {
-        for SkippedValue { scope, name, error } in
-            self.dynamic_config.update(&self.controller.image()).unwrap_or_default()
-        {
+    pub(super) fn current(&self) -> Arc<BrokerConfig> {
+        let skipped = self.dynamic.update(&self.controller.image()).unwrap_or_default();
+        for SkippedValue { scope, name, error } in skipped {
             info!(?scope, name, %error, "this controller does not use a dynamic config");
         }
-        self.dynamic_config.snapshot()
+        self.dynamic.snapshot()
     }
 
     /// Passes dynamic keystores and truststores to the listeners. On a combined node, the broker does that.
     pub(super) async fn run_store_config_loop(self: Rc<Self>, security: NodeSecurity) {
-        let has_tls = self.config.security.listeners.values().any(|listener| listener.tls.is_some());
-        if !has_tls || self.config.has_role(ProcessRole::Broker) {
+        let has_tls = self.at_startup.security.listeners.values().any(|listener| listener.tls.is_some());
+        if !has_tls || self.at_startup.has_role(ProcessRole::Broker) {
             return;
         }
         loop {
-            security.reconfigure(&self.current_config().security);
+            security.reconfigure(&self.current().security);
             sleep(STORE_CHECK_INTERVAL).await;
         }
     }
@@ -76,7 +102,7 @@ impl ControllerApi {
             return Ok(());
         }
         // An operator's change may be in flight, and must not be overwritten.
-        let _guard = self.alter_configs_lock.lock().await;
+        let _guard = self.lock().await;
         let changes = self.unpublished_defaults();
         if changes.is_empty() {
             return Ok(());
@@ -88,9 +114,9 @@ impl ControllerApi {
     }
 
     fn unpublished_defaults(&self) -> Vec<ConfigChange> {
-        let (config, image) = (self.current_config(), self.controller.image());
+        let (config, image) = (self.current(), self.controller.image());
         let published = |name: &str| image.configs.get(&ConfigResource::Cluster)?.get(name).map(String::as_str);
-        let min_insync = self.config.topic_defaults.min_insync_replicas.to_string();
+        let min_insync = self.at_startup.topic_defaults.min_insync_replicas.to_string();
         let unclean = config.unclean_election_enabled.to_string();
         let changes = [
             (published(MIN_INSYNC_REPLICAS).is_none() && min_insync != "1")
@@ -103,9 +129,9 @@ impl ControllerApi {
     }
 
     fn warn_if_min_insync_is_overridden(&self) {
-        let in_file = self.config.topic_defaults.min_insync_replicas;
-        let cluster_default = self.current_config().topic_defaults.min_insync_replicas;
-        if in_file != cluster_default && self.config.properties.contains_key(MIN_INSYNC_REPLICAS) {
+        let in_file = self.at_startup.topic_defaults.min_insync_replicas;
+        let cluster_default = self.current().topic_defaults.min_insync_replicas;
+        if in_file != cluster_default && self.at_startup.properties.contains_key(MIN_INSYNC_REPLICAS) {
             warn!(
                 in_file,
                 cluster_default,
@@ -113,5 +139,17 @@ impl ControllerApi {
                  alter --cluster`"
             );
         }
+    }
+}
+
+impl ConfigRepository for ConfigManager {
+    fn topic(&self, name: &str) -> Option<(Configs, Rc<TopicConfig>)> {
+        let overrides = self.controller.image().topic_named(name)?.configs.clone();
+        let (effective, _) = self.dynamic.current().topic_defaults.with_committed_overrides(&overrides);
+        Some((overrides, Rc::new(effective)))
+    }
+
+    fn group(&self, group_id: &str) -> Option<Configs> {
+        self.controller.image().group_configs(group_id).cloned()
     }
 }
