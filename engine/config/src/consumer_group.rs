@@ -142,12 +142,6 @@ impl ConsumerGroupConfig {
         config.check_heartbeat_interval("consumer.heartbeat.interval.ms")
     }
 
-    /// Returns whether a group with this many members accepts no further member.
-    #[must_use]
-    pub fn is_full(&self, members: usize) -> bool {
-        members >= self.max_size
-    }
-
     /// Parses an override, and returns its value together with the field that it sets.
     fn setting_for(&mut self, name: &str, value: &str) -> Result<(Duration, Setting<'_>), ConfigError> {
         let Some(key) = find_key(GROUP_KEYS, name) else {

@@ -10,14 +10,12 @@
 //! - The ISR and the ELR are disjoint, and contain no offline replica.
 //! - In replica mode, a replica that has lost its log leads only after an unclean election or a restore.
 
-use std::collections::BTreeMap;
-
 use sakia_config::internal_topics::WAL_METADATA_TOPIC;
 use sakia_config::{MIN_INSYNC_REPLICAS, UNCLEAN_ELECTION};
 use sakia_metadata::image::{
-    BrokerImage, BrokerState, Image, IsrMember, LeaderRecovery, PartitionImage, TopicImage, WalAck, WalEpoch,
+    BrokerState, Image, IsrMember, LeaderRecovery, PartitionImage, TopicImage, WalAck, WalEpoch,
 };
-use sakia_metadata::impairment::{Handicap, Impairments};
+use sakia_metadata::impairment::Handicap;
 use sakia_metadata::leader_ranking::LeaderRanking;
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, MetadataIndex, Offset, Uuid};
 
@@ -26,49 +24,38 @@ use crate::apply::reassignments;
 /// A view of the brokers that includes the change made by the entry being applied.
 #[derive(Clone)]
 pub(crate) struct Brokers<'a> {
-    image: &'a BTreeMap<BrokerId, BrokerImage>,
-    impairments: &'a BTreeMap<BrokerId, Impairments>,
+    image: &'a Image,
     changed: Option<(BrokerId, Option<(BrokerEpoch, BrokerState)>)>,
 }
 
 impl<'a> Brokers<'a> {
     pub(crate) const fn current(image: &'a Image) -> Self {
-        Self { image: &image.brokers, impairments: &image.impairments, changed: None }
+        Self { image, changed: None }
     }
 
-    pub(crate) const fn with(
-        image: &'a Image,
-        broker: BrokerId,
-        epoch: BrokerEpoch,
-        broker_state: BrokerState,
-    ) -> Self {
-        Self {
-            image: &image.brokers,
-            impairments: &image.impairments,
-            changed: Some((broker, Some((epoch, broker_state)))),
-        }
+    pub(crate) const fn with(image: &'a Image, broker: BrokerId, epoch: BrokerEpoch, state: BrokerState) -> Self {
+        Self { image, changed: Some((broker, Some((epoch, state)))) }
     }
 
     pub(crate) const fn without(image: &'a Image, broker: BrokerId) -> Self {
-        Self { image: &image.brokers, impairments: &image.impairments, changed: Some((broker, None)) }
+        Self { image, changed: Some((broker, None)) }
     }
 
     fn get(&self, broker: BrokerId) -> Option<(BrokerEpoch, BrokerState)> {
         match self.changed {
             Some((changed, state)) if changed == broker => state,
-            _ => self.image.get(&broker).map(|found| (found.epoch, found.state)),
+            _ => self.image.brokers.get(&broker).map(|found| (found.epoch, found.state)),
         }
     }
 
     /// Returns whether the process that opened `wal_epoch` is unfenced, in which case it keeps the partition (R15).
     fn is_owner_unfenced(&self, wal_epoch: &WalEpoch) -> bool {
         let found = self.get(wal_epoch.broker);
-        found
-            .is_some_and(|(epoch, broker_state)| epoch == wal_epoch.broker_epoch && broker_state != BrokerState::Fenced)
+        found.is_some_and(|(epoch, state)| epoch == wal_epoch.broker_epoch && state != BrokerState::Fenced)
     }
 
     fn handicap(&self, broker: BrokerId, wal_ack: WalAck, is_tiered: bool) -> Handicap {
-        self.impairments.get(&broker).map_or(Handicap::None, |found| found.handicap(wal_ack, is_tiered))
+        self.image.impairments.get(&broker).map_or(Handicap::None, |found| found.handicap(wal_ack, is_tiered))
     }
 
     /// Returns the broker as an ISR member if it is active and can therefore be elected.
@@ -90,15 +77,9 @@ impl<'a> Brokers<'a> {
 pub(crate) struct ElectionConfig<'a> {
     pub(crate) ranking: LeaderRanking<'a>,
     pub(crate) min_insync: usize,
-    pub(crate) unclean: UncleanElection,
+    /// Whether a replica that may be missing acknowledged records can be elected.
+    pub(crate) allows_unclean: bool,
     pub(crate) is_tiered: bool,
-}
-
-/// Whether a replica that may be missing acknowledged records can be elected.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum UncleanElection {
-    Disabled,
-    Enabled,
 }
 
 impl<'a> ElectionConfig<'a> {
@@ -109,9 +90,13 @@ impl<'a> ElectionConfig<'a> {
         let allowed =
             image.topic_config(topic, UNCLEAN_ELECTION).is_some_and(|text| text.trim().eq_ignore_ascii_case("true"));
         // Nothing depends on the records of the WAL metadata topic, so it never waits for a missing log (R24).
-        let allowed = allowed || topic.name == WAL_METADATA_TOPIC;
-        let unclean = if allowed { UncleanElection::Enabled } else { UncleanElection::Disabled };
-        Self { ranking: LeaderRanking::new(image, &topic.configs), min_insync, unclean, is_tiered: topic.is_tiered() }
+        let allows_unclean = allowed || topic.name == WAL_METADATA_TOPIC;
+        Self {
+            ranking: LeaderRanking::new(image, &topic.configs),
+            min_insync,
+            allows_unclean,
+            is_tiered: topic.is_tiered(),
+        }
     }
 }
 
@@ -255,7 +240,7 @@ fn update_restart_state(after: &mut PartitionImage, lost_log: Option<(BrokerId, 
         after.awaited_log_dirs.clear();
     } else if let Some((broker, log_dirs)) = lost_log {
         let was_last_eligible = after.last_known_leader == Some(broker) && after.isr.is_empty() && after.elr.is_empty();
-        if was_last_eligible && after.wal_ack == WalAck::Replica && rules.unclean == UncleanElection::Disabled {
+        if was_last_eligible && after.wal_ack == WalAck::Replica && !rules.allows_unclean {
             after.awaited_log_dirs = log_dirs;
         }
     }
@@ -376,7 +361,7 @@ fn outranked_replicas(after: &PartitionImage, brokers: &Brokers<'_>, rules: Elec
     let may_be_complete = |broker: &BrokerId| {
         after.is_eligible(*broker) && !after.crashed_replicas.contains(broker) && brokers.get(*broker).is_some()
     };
-    let may_wait = after.wal_ack == WalAck::Replica && rules.unclean == UncleanElection::Disabled;
+    let may_wait = after.wal_ack == WalAck::Replica && !rules.allows_unclean;
     if may_wait && after.replicas.iter().any(may_be_complete) { after.crashed_replicas.clone() } else { Vec::new() }
 }
 
@@ -404,7 +389,7 @@ fn unclean_leader(
         // The partition was restored, and has had no leader since.
         None => any(),
     };
-    if rules.unclean == UncleanElection::Enabled { chosen.or_else(intact).or_else(any) } else { chosen }
+    if rules.allows_unclean { chosen.or_else(intact).or_else(any) } else { chosen }
 }
 
 /// Returns whether the leader of `after` was elected although it may be missing acknowledged records.

@@ -1,6 +1,6 @@
 //! The request-response transport between controllers.
 //!
-//! The broker crate implements [`Peers`] and delivers incoming messages to `Controller::handle_peer_message`.
+//! The `server` module implements [`Peers`] and delivers incoming messages to `Controller::handle_peer_message`.
 
 use std::future::Future;
 use std::io;

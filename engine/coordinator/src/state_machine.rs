@@ -185,3 +185,8 @@ impl<M: StateMachine> Effects<M> {
         self.reload |= later.reload;
     }
 }
+
+/// Converts milliseconds, treating a negative number as zero.
+pub(crate) fn millis(value: impl Into<i64>) -> Duration {
+    Duration::from_millis(u64::try_from(value.into()).unwrap_or(0))
+}

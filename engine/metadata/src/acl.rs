@@ -32,6 +32,21 @@ pub struct AclBinding {
     pub permission: Permission,
 }
 
+impl AclBinding {
+    /// Returns the key that sorts at or before all ACLs of a resource.
+    pub fn first_of(resource_type: ResourceType, name: &str) -> Self {
+        Self {
+            resource_type,
+            resource_name: name.to_owned(),
+            pattern_type: PatternType::Literal,
+            principal: String::new(),
+            host: String::new(),
+            operation: AclOperation::All,
+            permission: Permission::Deny,
+        }
+    }
+}
+
 /// The type of a resource. The discriminant is its code in the Kafka protocol.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum ResourceType {

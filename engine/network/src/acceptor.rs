@@ -12,7 +12,7 @@ use tracing::warn;
 
 use crate::authentication;
 use crate::close_log::CloseLog;
-use crate::connection::{Connection, ConnectionLimits, ListenerInfo, ReadEnd, RequestHandler, serve};
+use crate::connection::{CloseReason, Connection, ConnectionLimits, ListenerInfo, RequestHandler, serve};
 use crate::connection_quotas::{ConnectionPermit, ConnectionPolicy, ConnectionQuotas, ConnectionRejection};
 use crate::metrics::ConnectionMetrics;
 use crate::offload::Offload;
@@ -166,8 +166,8 @@ impl<H: RequestHandler> Acceptor<H> {
                 listener.metrics.iter().for_each(|metrics| metrics.successes.increment());
                 return Some(connection);
             }
-            Ok(Err(ReadEnd::Disconnected)) => return None,
-            Ok(Err(ReadEnd::Rejected(cause))) => cause,
+            Ok(Err(CloseReason::Disconnected)) => return None,
+            Ok(Err(CloseReason::Rejected(cause))) => cause,
             Err(reason) => reason.to_string(),
         };
         listener.metrics.iter().for_each(|metrics| metrics.failures.increment());
@@ -176,7 +176,12 @@ impl<H: RequestHandler> Acceptor<H> {
     }
 
     /// Performs the steps that the listener's security protocol requires. The future may be dropped at any time.
-    async fn authenticate(&self, stream: Stream, listener: Rc<ListenerInfo>, id: u64) -> Result<Connection, ReadEnd> {
+    async fn authenticate(
+        &self,
+        stream: Stream,
+        listener: Rc<ListenerInfo>,
+        id: u64,
+    ) -> Result<Connection, CloseReason> {
         let (transport, principal) = match &listener.tls {
             Some(tls) => tls.accept(stream, &self.offload).await?,
             None => (Transport::plain(stream), Principal::anonymous()),
@@ -189,7 +194,7 @@ impl<H: RequestHandler> Acceptor<H> {
     }
 }
 
-impl From<HandshakeError> for ReadEnd {
+impl From<HandshakeError> for CloseReason {
     fn from(error: HandshakeError) -> Self {
         match error {
             HandshakeError::Disconnected => Self::Disconnected,

@@ -339,11 +339,11 @@ pub struct ConnectionLimits {
     pub idle_timeout: Duration,
 }
 
-/// The reason that reading from a connection stopped.
-pub(crate) enum ReadEnd {
+/// The reason that reading from or writing to a connection stopped.
+pub(crate) enum CloseReason {
     /// The connection was closed, failed or timed out. This is not logged.
     Disconnected,
-    /// The peer sent invalid data, failed to authenticate or stalled. The cause is logged.
+    /// The peer sent invalid data, failed to authenticate or stalled, or the handler gave up. The cause is logged.
     Rejected(String),
 }
 
@@ -497,14 +497,14 @@ async fn read_and_write(
             if let Poll::Ready(reason) = writer.as_mut().poll(cx) {
                 return Poll::Ready(Either::Right(reason));
             }
-            idle.as_mut().poll(cx).map(|()| Either::Left(ReadEnd::Disconnected))
+            idle.as_mut().poll(cx).map(|()| Either::Left(CloseReason::Disconnected))
         })
         .await
     };
     match end {
         // The peer is gone, so pending responses are discarded.
-        Either::Left(ReadEnd::Disconnected) => None,
-        Either::Left(ReadEnd::Rejected(reason)) => {
+        Either::Left(CloseReason::Disconnected) => None,
+        Either::Left(CloseReason::Rejected(reason)) => {
             connection.is_draining.set(true);
             Some(timeout(DRAIN_TIMEOUT, writer).await.ok().flatten().unwrap_or(reason))
         }
@@ -516,7 +516,7 @@ async fn read_requests<H: RequestHandler>(
     connection: &Connection,
     handler: &Rc<H>,
     memory: &RequestMemory,
-) -> Result<Infallible, ReadEnd> {
+) -> Result<Infallible, CloseReason> {
     let mut frames = FrameReader::new(connection, memory);
     let mut parser = RequestParser::new(connection);
     let state = H::ConnectionState::default();
@@ -543,7 +543,7 @@ async fn read_requests<H: RequestHandler>(
                     Box::pin(reauthenticate(connection, session, &**handler, &mut frames, request.frame)).await?;
                     continue;
                 }
-                Admission::Close(reason) => return Err(ReadEnd::Rejected(reason)),
+                Admission::Close(reason) => return Err(CloseReason::Rejected(reason)),
             }
         }
         let in_flight = InFlightRequest { api_key: request.api_key, bytes, arrived_at, stats: request.stats.clone() };
@@ -564,13 +564,13 @@ async fn reauthenticate(
     handler: &impl RequestHandler,
     frames: &mut FrameReader<'_>,
     handshake: Bytes,
-) -> Result<(), ReadEnd> {
+) -> Result<(), CloseReason> {
     if handshake.len() > SASL_FRAME_BYTES_MAX {
         return Err(frame_too_large(handshake.len()));
     }
     connection.wait_for_responses().await;
     let mut handshake = Some(handshake);
-    let next_frame = async || -> Result<Bytes, ReadEnd> {
+    let next_frame = async || -> Result<Bytes, CloseReason> {
         if let Some(frame) = handshake.take() {
             return Ok(frame);
         }
@@ -604,12 +604,12 @@ impl<'a> RequestParser<'a> {
         self.arrivals.changed.notify();
     }
 
-    fn parse(&mut self, frame: Bytes) -> Result<Request, ReadEnd> {
+    fn parse(&mut self, frame: Bytes) -> Result<Request, CloseReason> {
         self.announce_next_request();
         self.parsed += 1;
         let mut reader = Reader::new(&frame);
         let header = RequestHeader::decode(&mut reader)
-            .map_err(|error| ReadEnd::Rejected(format!("invalid request header: {error}")))?;
+            .map_err(|error| CloseReason::Rejected(format!("invalid request header: {error}")))?;
         if self.client_id.as_deref() != header.client_id.as_deref() {
             self.client_id = header.client_id.as_deref().map(Rc::from);
         }

@@ -19,7 +19,7 @@ use super::ack_switch::{AckRule, AckSwitch};
 use super::fetch_plan::CheckedFetch;
 use super::leadership_transfer::{LeadershipTransfer, TransferState};
 use super::limits::{ISR_CANDIDATE_LAG_MAX, ISR_PROPOSAL_TIMEOUT, PENDING_ISR_MAX};
-use super::progress::{DeliveryMode, FetchOutcome, FollowerProgress, ProgressUpdate, SessionClock};
+use super::progress::{DeliveryMode, FetchOutcome, FollowerProgress, SessionClock};
 
 /// The initial state of a leader in a new leader epoch.
 #[derive(Clone, Debug)]
@@ -254,20 +254,18 @@ impl LeaderState {
             "fetch must have been validated in this leader epoch"
         );
         let (broker, written_offset) = (fetch.fetch().broker, self.written_offset);
-        let Some(follower) = self.followers.iter_mut().find(|follower| follower.broker == broker) else {
+        let Some(follower) = self.progress_mut(broker) else {
             return FetchOutcome::NotAReplica;
         };
-        match follower.on_fetch(fetch, written_offset, now) {
-            ProgressUpdate::Stale => FetchOutcome::Stale,
-            ProgressUpdate::Accepted => {
-                FetchOutcome::Accepted { high_watermark: self.maybe_advance_high_watermark(now) }
-            }
+        if !follower.on_fetch(fetch, written_offset, now) {
+            return FetchOutcome::Stale;
         }
+        FetchOutcome::Accepted { high_watermark: self.maybe_advance_high_watermark(now) }
     }
 
     /// Records the fetch session in which a follower's fetch was just accepted.
     pub fn set_follower_session(&mut self, broker: BrokerId, clock: &SessionClock) {
-        if let Some(follower) = self.followers.iter_mut().find(|follower| follower.broker == broker) {
+        if let Some(follower) = self.progress_mut(broker) {
             follower.set_session(clock);
         }
     }
@@ -281,16 +279,15 @@ impl LeaderState {
         (next, by): (Offset, DeliveryMode),
         now: Duration,
     ) {
-        let follower = self.followers.iter_mut().find(|follower| follower.broker == broker);
-        if let Some(follower) = follower.filter(|follower| follower.fetch_sequence() == Some(fetch_sequence)) {
-            follower.on_sent(next, by, now);
+        if let Some(follower) = self.progress_mut(broker) {
+            follower.on_sent(fetch_sequence, next, by, now);
         }
     }
 
     /// Updates a follower's broker epoch from the cluster metadata. `None` means that it is fenced, shutting down or
     /// unregistered.
     pub fn on_broker_change(&mut self, broker: BrokerId, registered: Option<BrokerEpoch>) {
-        if let Some(follower) = self.followers.iter_mut().find(|follower| follower.broker == broker) {
+        if let Some(follower) = self.progress_mut(broker) {
             follower.registered = registered;
         }
     }
@@ -488,6 +485,10 @@ impl LeaderState {
                 self.followers.push(FollowerProgress::unknown(broker, caught_up));
             }
         }
+    }
+
+    fn progress_mut(&mut self, broker: BrokerId) -> Option<&mut FollowerProgress> {
+        self.followers.iter_mut().find(|follower| follower.broker == broker)
     }
 
     fn candidate_lag_max(&self) -> Duration {

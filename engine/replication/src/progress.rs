@@ -163,15 +163,15 @@ impl FollowerProgress {
             && self.last_caught_up.is_some_and(|time| now.saturating_sub(time) <= lag_max)
     }
 
-    /// Applies a fetch unless it is stale, given the leader's current written offset.
-    pub(super) fn on_fetch(&mut self, fetch: &CheckedFetch, written_offset: Offset, now: Duration) -> ProgressUpdate {
+    /// Applies a fetch, given the leader's current written offset. Returns `false` if it is stale and was ignored.
+    pub(super) fn on_fetch(&mut self, fetch: &CheckedFetch, written_offset: Offset, now: Duration) -> bool {
         let fetch = fetch.fetch();
         if fetch.broker_epoch < self.broker_epoch {
-            return ProgressUpdate::Stale;
+            return false;
         }
         let same_process = fetch.broker_epoch == self.broker_epoch;
         if same_process && self.fetch_sequence.is_some_and(|seen| fetch.sequence < seen) {
-            return ProgressUpdate::Stale;
+            return false;
         }
         let same_session =
             same_process && self.fetch_sequence.is_some_and(|seen| seen.session == fetch.sequence.session);
@@ -186,7 +186,7 @@ impl FollowerProgress {
         self.fallback_until = fetch.fallback_until;
         self.update_end(fetch.fetch_offset, now);
         self.update_caught_up(fetch.fetch_offset, written_offset, now);
-        ProgressUpdate::Accepted
+        true
     }
 
     /// Records the session of the fetch that was just applied.
@@ -236,21 +236,14 @@ impl FollowerProgress {
         }
     }
 
-    pub(super) fn on_sent(&mut self, next: Offset, mode: DeliveryMode, now: Duration) {
+    /// Records the response to the fetch with `sequence`, unless a later fetch has been applied.
+    pub(super) fn on_sent(&mut self, sequence: FetchSequence, next: Offset, mode: DeliveryMode, now: Duration) {
+        if self.fetch_sequence != Some(sequence) {
+            return;
+        }
         // Sending more references does not restart the timer, so a stalled follower still falls back in time.
         let previous =
             self.in_flight.filter(|previous| previous.mode == DeliveryMode::Reference && mode == previous.mode);
         self.in_flight = Some(InFlightRecords { next, mode, at: previous.map_or(now, |previous| previous.at) });
     }
-
-    pub(super) fn fetch_sequence(&self) -> Option<FetchSequence> {
-        self.fetch_sequence
-    }
-}
-
-/// Whether a fetch was applied or ignored.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum ProgressUpdate {
-    Accepted,
-    Stale,
 }

@@ -15,7 +15,7 @@ use sakia_remote::wal::fetch_tags::FetchSequence;
 
 use super::fetch_plan::CheckedFetch;
 use super::limits::{READ_REPLICA_DIRECT_BYTES_MAX, READ_REPLICA_LAG_MAX};
-use super::progress::{DeliveryMode, FollowerProgress, ProgressUpdate, SessionClock};
+use super::progress::{DeliveryMode, FollowerProgress, SessionClock};
 
 /// The leader's view of a partition's read replicas. It has at most one entry per registered broker.
 #[derive(Default, Debug)]
@@ -26,7 +26,7 @@ impl ReadReplicaTracker {
     pub fn on_fetch(&mut self, fetch: &CheckedFetch, session: &SessionClock, written_offset: Offset, now: Duration) {
         let broker = fetch.fetch().broker;
         let replica = self.0.entry(broker).or_insert_with(|| FollowerProgress::unknown(broker, None));
-        if replica.on_fetch(fetch, written_offset, now) == ProgressUpdate::Accepted {
+        if replica.on_fetch(fetch, written_offset, now) {
             replica.set_session(session);
         }
     }
@@ -56,10 +56,8 @@ impl ReadReplicaTracker {
         (next, by): (Offset, DeliveryMode),
         now: Duration,
     ) {
-        if let Some(replica) =
-            self.0.get_mut(&broker).filter(|replica| replica.fetch_sequence() == Some(fetch_sequence))
-        {
-            replica.on_sent(next, by, now);
+        if let Some(replica) = self.0.get_mut(&broker) {
+            replica.on_sent(fetch_sequence, next, by, now);
         }
     }
 
@@ -109,10 +107,12 @@ pub fn read_replica_action(
     (start, written_offset): (Offset, Offset),
     readable_end: Option<Offset>,
 ) -> ReadReplicaAction {
-    match () {
-        () if fetch_offset < start || fetch_offset > written_offset => ReadReplicaAction::RedirectToLeader,
-        () if readable_end.is_some_and(|below| fetch_offset < below) => ReadReplicaAction::Serve,
-        () => ReadReplicaAction::Wait,
+    if fetch_offset < start || fetch_offset > written_offset {
+        ReadReplicaAction::RedirectToLeader
+    } else if readable_end.is_some_and(|below| fetch_offset < below) {
+        ReadReplicaAction::Serve
+    } else {
+        ReadReplicaAction::Wait
     }
 }
 

@@ -89,10 +89,8 @@ impl UploadProgress {
             _ => self.marks.push_back(EnqueueMark { next, at: now }),
         }
         if self.marks.len() > UPLOAD_MARKS_MAX {
-            let second = self.marks[1];
-            let oldest = self.marks[0].at;
+            self.marks[1].at = self.marks[0].at;
             self.marks.pop_front();
-            self.marks[0] = EnqueueMark { next: second.next, at: oldest };
         }
     }
 

@@ -45,7 +45,7 @@ pub(super) fn register(
     let member = IsrMember { broker: command.broker, broker_epoch: epoch };
     let restart = existing.map_or(Restart::Unclean, |existing| Restart::of(existing, command));
     let brokers = Brokers::with(image, command.broker, epoch, BrokerState::Fenced);
-    events.extend(update_partitions(image, &brokers, |_, partition| {
+    events.extend(update_partitions(image, &brokers, |partition| {
         let broker = command.broker;
         if partition.last_known_leader == Some(broker) && command.has_any_log_dir(&partition.awaited_log_dirs) {
             return Some(PartitionTrigger::LogDirReturned { broker });
@@ -86,7 +86,7 @@ pub(super) fn unfence(image: &Image, command: &UnfenceBroker) -> Result<Vec<Even
     }
     let brokers = Brokers::with(image, command.broker, command.broker_epoch, BrokerState::Active);
     let mut events = vec![state_changed_event(command.broker, command.broker_epoch, BrokerState::Active)];
-    events.extend(update_partitions(image, &brokers, |_, partition| {
+    events.extend(update_partitions(image, &brokers, |partition| {
         let is_leaderless = partition.leader.is_none() && partition.replicas.contains(&command.broker);
         is_leaderless.then_some(PartitionTrigger::BrokersChanged { without: None })
     }));
@@ -175,14 +175,14 @@ fn deactivate_broker(image: &Image, broker: BrokerId, epoch: BrokerEpoch, to: Br
 fn stop_leading(image: &Image, broker: BrokerId, epoch: BrokerEpoch) -> Vec<Event> {
     let brokers = Brokers::with(image, broker, epoch, BrokerState::ShuttingDown);
     let mut events = vec![state_changed_event(broker, epoch, BrokerState::ShuttingDown)];
-    events.extend(update_partitions(image, &brokers, |_, partition| {
+    events.extend(update_partitions(image, &brokers, |partition| {
         (partition.leader == Some(broker)).then_some(PartitionTrigger::BrokersChanged { without: None })
     }));
     events
 }
 
 fn remove_from_isrs(image: &Image, brokers: &Brokers<'_>, broker: BrokerId) -> Vec<Event> {
-    update_partitions(image, brokers, |_, partition| {
+    update_partitions(image, brokers, |partition| {
         // A leaderless partition may have been waiting for this broker, so its election runs again.
         let is_leaderless = partition.leader.is_none() && partition.replicas.contains(&broker);
         let without = partition.in_isr(broker).then_some(broker);
@@ -190,7 +190,11 @@ fn remove_from_isrs(image: &Image, brokers: &Brokers<'_>, broker: BrokerId) -> V
     })
 }
 
-fn require_broker(image: &Image, broker: BrokerId, epoch: BrokerEpoch) -> Result<&BrokerImage, CommandError> {
+pub(super) fn require_broker(
+    image: &Image,
+    broker: BrokerId,
+    epoch: BrokerEpoch,
+) -> Result<&BrokerImage, CommandError> {
     image.broker_at(broker, epoch).ok_or(CommandError::StaleBrokerEpoch { broker })
 }
 

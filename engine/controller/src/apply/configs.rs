@@ -14,9 +14,7 @@ use sakia_protocol::ids::TopicId;
 
 use super::topics::check_configs;
 use crate::command::{ConfigChange, ConfigOperation, SetConfigs};
-use crate::election::{
-    Brokers, ElectionConfig, PartitionTrigger, UncleanElection, affects_elections, next_partition_state,
-};
+use crate::election::{Brokers, ElectionConfig, PartitionTrigger, affects_elections, next_partition_state};
 use crate::error::CommandError;
 use crate::limits::GROUP_CONFIG_BYTES_MAX;
 
@@ -39,12 +37,9 @@ pub(super) fn set(image: &Image, command: &SetConfigs) -> Result<Vec<Event>, Com
     if names.is_empty() {
         return Ok(Vec::new());
     }
-    let mut events = Vec::new();
     let changes = names.iter().map(|&name| (name.clone(), next.get(name).cloned())).collect();
-    let set = Event::ConfigsSet(ConfigsSet { resource: resource.clone(), changes });
-    let affects = names.iter().any(|name| affects_elections(name));
-    events.push(set);
-    if affects {
+    let mut events = vec![Event::ConfigsSet(ConfigsSet { resource: resource.clone(), changes })];
+    if names.iter().any(|name| affects_elections(name)) {
         events.extend(update_partitions(image, resource, &events));
     }
     Ok(events)
@@ -142,7 +137,7 @@ fn update_partitions(image: &Image, resource: &ConfigResource, set: &[Event]) ->
     for topic in next.topics().filter(|topic| is_affected(&topic.id)) {
         let rules = ElectionConfig::of(&next, topic);
         let may_change = |partition: &PartitionImage| {
-            !partition.elr.is_empty() || (partition.leader.is_none() && rules.unclean == UncleanElection::Enabled)
+            !partition.elr.is_empty() || (partition.leader.is_none() && rules.allows_unclean)
         };
         for (key, before) in topic.keys().zip(&topic.partitions).filter(|(_, before)| may_change(before)) {
             let after = next_partition_state(before, PartitionTrigger::ConfigChanged, &brokers, rules);

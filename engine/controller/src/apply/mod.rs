@@ -23,7 +23,7 @@ pub use topics::check_topic_name;
 mod tests;
 
 use sakia_metadata::event::{ControllerActivated, Event, PartitionChanged, ProducerIdsAllocated};
-use sakia_metadata::image::{Image, PartitionImage, TopicImage};
+use sakia_metadata::image::{Image, PartitionImage};
 use sakia_protocol::ids::{BrokerEpoch, ControllerEpoch, LeaderEpoch, MetadataIndex};
 
 use crate::command::{ActivateController, AllocateProducerIds, BeginIncarnation, Command, Proposal};
@@ -154,7 +154,7 @@ fn next_controller_epoch(image: &Image) -> ControllerEpoch {
 
 fn allocate_producer_ids(image: &Image, command: &AllocateProducerIds) -> Result<Vec<Event>, CommandError> {
     let &AllocateProducerIds { broker, broker_epoch } = command;
-    image.broker_at(broker, broker_epoch).ok_or(CommandError::StaleBrokerEpoch { broker })?;
+    brokers::require_broker(image, broker, broker_epoch)?;
     let first = image.next_producer_id;
     Ok(vec![Event::ProducerIdsAllocated(ProducerIdsAllocated {
         broker,
@@ -168,13 +168,13 @@ fn allocate_producer_ids(image: &Image, command: &AllocateProducerIds) -> Result
 fn update_partitions(
     image: &Image,
     brokers: &Brokers<'_>,
-    mut trigger: impl FnMut(&TopicImage, &PartitionImage) -> Option<PartitionTrigger>,
+    trigger: impl Fn(&PartitionImage) -> Option<PartitionTrigger>,
 ) -> Vec<Event> {
     let mut events = Vec::new();
     for topic in image.topics() {
         let rules = ElectionConfig::of(image, topic);
         for (key, before) in topic.keys().zip(&topic.partitions) {
-            let after = trigger(topic, before).and_then(|cause| next_partition_state(before, cause, brokers, rules));
+            let after = trigger(before).and_then(|cause| next_partition_state(before, cause, brokers, rules));
             events.extend(after.map(|partition| Event::PartitionChanged(PartitionChanged { key, partition })));
         }
     }

@@ -8,58 +8,49 @@ use sakia_metadata::image::{BrokerImage, Image, LeaderRecovery, PartitionImage, 
 use sakia_protocol::ids::{BrokerId, LeaderEpoch, PartitionEpoch, TopicIdPartition};
 
 use super::Decision;
+use super::brokers::require_broker;
 use super::wal_epochs::force_unclean_recovery;
 use crate::command::{
     AlterPartition, ElectLeaders, ElectionType, FailReplicas, FailedReplica, IsrChange, LeadershipTransfer,
     ReplicaFailure, TransferLeadership,
 };
-use crate::election::{Brokers, ElectionConfig, PartitionTrigger, UncleanElection, next_partition_state};
+use crate::election::{Brokers, ElectionConfig, PartitionTrigger, next_partition_state};
 use crate::error::CommandError;
 
 pub(super) fn alter(image: &Image, command: &AlterPartition) -> Result<Decision, CommandError> {
-    let AlterPartition { broker, broker_epoch, ref changes } = *command;
-    image.broker_at(broker, broker_epoch).ok_or(CommandError::StaleBrokerEpoch { broker })?;
-    let keys = changes.iter().map(|change| change.key);
-    Ok(decide_each(keys, |index| {
-        alter_one(image, command, changes.get(index).expect("index should be within the ISR changes"))
-    }))
+    require_broker(image, command.broker, command.broker_epoch)?;
+    Ok(decide_each(&command.changes, |change| change.key, |change| alter_one(image, command, change)))
 }
 
 pub(super) fn elect(image: &Image, command: &ElectLeaders) -> Decision {
-    decide_each(command.partitions.iter().copied(), |index| {
-        let key = command.partitions.get(index).expect("index should be within the elections");
-        elect_one(image, key, command.election)
-    })
+    decide_each(&command.partitions, |key| *key, |key| elect_one(image, key, command.election))
 }
 
 pub(super) fn transfer_leadership(image: &Image, command: &TransferLeadership) -> Result<Decision, CommandError> {
     let TransferLeadership { broker, broker_epoch, ref partitions } = *command;
-    image.broker_at(broker, broker_epoch).ok_or(CommandError::StaleBrokerEpoch { broker })?;
-    let keys = partitions.iter().map(|transfer| transfer.key);
-    Ok(decide_each(keys, |index| {
-        transfer_one(image, broker, partitions.get(index).expect("index should be within the transfers"))
-    }))
+    require_broker(image, broker, broker_epoch)?;
+    Ok(decide_each(partitions, |transfer| transfer.key, |transfer| transfer_one(image, broker, transfer)))
 }
 
 pub(super) fn fail_replicas(image: &Image, command: &FailReplicas) -> Result<Decision, CommandError> {
     let FailReplicas { broker, broker_epoch, ref replicas } = *command;
-    image.broker_at(broker, broker_epoch).ok_or(CommandError::StaleBrokerEpoch { broker })?;
-    let keys = replicas.iter().map(|replica| replica.key);
-    Ok(decide_each(keys, |index| fail_one(image, broker, replicas.get(index).expect("one replica per key"))))
+    require_broker(image, broker, broker_epoch)?;
+    Ok(decide_each(replicas, |replica| replica.key, |replica| fail_one(image, broker, replica)))
 }
 
 /// Evaluates each item of a batch independently.
 ///
 /// A second item for the same partition is rejected, because it was built without knowing the result of the first.
-pub(super) fn decide_each(
-    keys: impl Iterator<Item = TopicIdPartition>,
-    mut decide: impl FnMut(usize) -> Result<Option<Event>, CommandError>,
+pub(super) fn decide_each<T>(
+    items: &[T],
+    key: impl Fn(&T) -> TopicIdPartition,
+    decide: impl Fn(&T) -> Result<Option<Event>, CommandError>,
 ) -> Decision {
     let mut decision = Decision::default();
     let mut seen = std::collections::BTreeSet::new();
-    for (index, key) in keys.enumerate() {
+    for (index, item) in items.iter().enumerate() {
         let duplicate = Err(CommandError::InvalidRequest { reason: "duplicate partition in request" });
-        match if seen.insert(key) { decide(index) } else { duplicate } {
+        match if seen.insert(key(item)) { decide(item) } else { duplicate } {
             Ok(event) => decision.events.extend(event),
             Err(error) => decision.rejected.push((index, error)),
         }
@@ -71,9 +62,8 @@ fn alter_one(image: &Image, command: &AlterPartition, change: &IsrChange) -> Res
     let (topic, before) = find_partition(image, &change.key)?;
     check_epochs(command.broker, (change.leader_epoch, change.partition_epoch), before)?;
     check_isr(image, command, change, before)?;
-    let (isr, recovery) = (change.isr.clone(), change.recovery);
-    let happening = PartitionTrigger::AlterIsr { isr, recovery };
-    let after = next_partition_state(before, happening, &Brokers::current(image), ElectionConfig::of(image, topic));
+    let trigger = PartitionTrigger::AlterIsr { isr: change.isr.clone(), recovery: change.recovery };
+    let after = next_partition_state(before, trigger, &Brokers::current(image), ElectionConfig::of(image, topic));
     Ok(after.map(|partition| partition_changed(change.key, partition)))
 }
 
@@ -197,11 +187,10 @@ fn elect_one(image: &Image, key: &TopicIdPartition, election: ElectionType) -> R
             if before.leader.is_some() {
                 return Err(CommandError::ElectionNotNeeded);
             }
-            let rules = ElectionConfig { unclean: UncleanElection::Enabled, ..ElectionConfig::of(image, topic) };
-            let after =
-                next_partition_state(before, PartitionTrigger::BrokersChanged { without: None }, &brokers, rules);
-            let after =
-                after.filter(|after| after.leader.is_some()).ok_or(CommandError::EligibleLeadersNotAvailable)?;
+            let rules = ElectionConfig { allows_unclean: true, ..ElectionConfig::of(image, topic) };
+            let trigger = PartitionTrigger::BrokersChanged { without: None };
+            let after = next_partition_state(before, trigger, &brokers, rules).filter(|after| after.leader.is_some());
+            let after = after.ok_or(CommandError::EligibleLeadersNotAvailable)?;
             Ok(Some(partition_changed(*key, after)))
         }
     }

@@ -16,9 +16,8 @@ use crate::election::{Brokers, ElectionConfig, PartitionTrigger, next_partition_
 use crate::error::CommandError;
 
 pub(super) fn reassign(image: &Image, index: MetadataIndex, command: &ReassignPartitions) -> Decision {
-    decide_each(command.partitions.iter().map(|partition| partition.key), |position| {
-        reassign_one(image, index, &command.partitions[position], command.replication_factor_change)
-    })
+    let factor_change = command.replication_factor_change;
+    decide_each(&command.partitions, |target| target.key, |target| reassign_one(image, index, target, factor_change))
 }
 
 fn reassign_one(

@@ -7,6 +7,7 @@ use sakia_metadata::image::Image;
 use sakia_metadata::store_claim::StoreClaim;
 
 use super::Decision;
+use super::brokers::require_broker;
 use super::partitions::{decide_each, find_partition, partition_changed};
 use crate::command::{ClaimStore, LeaderReplacement, ReplaceImpairedLeaders, SetImpairments};
 use crate::election::{Brokers, ElectionConfig, PartitionTrigger, next_partition_state};
@@ -15,7 +16,7 @@ use crate::limits::TEXT_BYTES_MAX;
 
 pub(super) fn claim(image: &Image, command: &ClaimStore) -> Result<Vec<Event>, CommandError> {
     let ClaimStore { broker, broker_epoch, store, ref url } = *command;
-    image.broker_at(broker, broker_epoch).ok_or(CommandError::StaleBrokerEpoch { broker })?;
+    require_broker(image, broker, broker_epoch)?;
     if image.stores.contains_key(&store) {
         return Ok(Vec::new());
     }
@@ -25,16 +26,13 @@ pub(super) fn claim(image: &Image, command: &ClaimStore) -> Result<Vec<Event>, C
 
 pub(super) fn set_impairments(image: &Image, command: &SetImpairments) -> Result<Vec<Event>, CommandError> {
     let SetImpairments { broker, broker_epoch, impairments } = *command;
-    image.broker_at(broker, broker_epoch).ok_or(CommandError::StaleBrokerEpoch { broker })?;
+    require_broker(image, broker, broker_epoch)?;
     let has_changed = image.impairments_of(broker) != impairments;
     Ok(has_changed.then(|| ImpairmentsChanged { broker, impairments }.into()).into_iter().collect())
 }
 
 pub(super) fn replace_leaders(image: &Image, command: &ReplaceImpairedLeaders) -> Decision {
-    let replacements = &command.partitions;
-    decide_each(replacements.iter().map(|replacement| replacement.key), |index| {
-        replace_one(image, replacements.get(index).expect("one replacement per key"))
-    })
+    decide_each(&command.partitions, |replacement| replacement.key, |replacement| replace_one(image, replacement))
 }
 
 fn replace_one(image: &Image, replacement: &LeaderReplacement) -> Result<Option<Event>, CommandError> {

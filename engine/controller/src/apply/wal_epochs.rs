@@ -13,6 +13,7 @@ use sakia_metadata::image::{Image, LeaderRecovery, PartitionImage, WalAck, WalEp
 use sakia_protocol::ids::{BrokerId, Offset};
 
 use super::Decision;
+use super::brokers::require_broker;
 use super::partitions::{check_epochs, decide_each, find_partition, partition_changed};
 use super::reassignments::replace_replicas;
 use crate::command::{
@@ -30,9 +31,7 @@ pub(super) fn open(image: &Image, command: &OpenWalEpoch) -> Result<Decision, Co
     if incarnation != image.incarnation {
         return Err(CommandError::InvalidRequest { reason: "the WAL stream belongs to a different incarnation" });
     }
-    let keys = wal_epochs.iter().map(|wal_epoch| wal_epoch.key);
-    let mut decision =
-        decide_each(keys, |index| open_one(image, command, wal_epochs.get(index).expect("one WAL epoch per key")));
+    let mut decision = decide_each(wal_epochs, |new| new.key, |new| open_one(image, command, new));
     // The floor records that the stream is in use, even after all of its WAL epochs are gone (R15).
     if !decision.events.is_empty() && !image.stream_floors.contains_key(&(broker, broker_epoch)) {
         decision.events.push(Event::StreamFloorSet(StreamFloorSet { broker, broker_epoch, floor: 0 }));
@@ -42,18 +41,12 @@ pub(super) fn open(image: &Image, command: &OpenWalEpoch) -> Result<Decision, Co
 
 pub(super) fn switch(image: &Image, command: &SwitchAckMode) -> Result<Decision, CommandError> {
     let SwitchAckMode { broker, broker_epoch, ref switches } = *command;
-    image.broker_at(broker, broker_epoch).ok_or(CommandError::StaleBrokerEpoch { broker })?;
-    let keys = switches.iter().map(|switch| switch.key);
-    Ok(decide_each(keys, |index| {
-        switch_one(image, broker, switches.get(index).expect("index should be within the ack mode switches"))
-    }))
+    require_broker(image, broker, broker_epoch)?;
+    Ok(decide_each(switches, |switch| switch.key, |switch| switch_one(image, broker, switch)))
 }
 
 pub(super) fn reassign_offline(image: &Image, command: &ReassignOfflinePartitions) -> Decision {
-    let reassignments = &command.partitions;
-    decide_each(reassignments.iter().map(|reassignment| reassignment.key), |index| {
-        reassign_one(image, reassignments.get(index).expect("one reassignment per key"))
-    })
+    decide_each(&command.partitions, |reassignment| reassignment.key, |reassignment| reassign_one(image, reassignment))
 }
 
 pub(super) fn set_floor(image: &Image, command: &SetStreamFloor) -> Result<Vec<Event>, CommandError> {

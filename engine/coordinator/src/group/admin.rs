@@ -172,12 +172,8 @@ impl GroupCoordinator {
             let mut removed = group.offsets.remove_orphans(|name| self.topics.topic_id(name), committed_until_ms);
             removed.retain(|(topic, partition)| !in_flight.contains(&(group_id.clone(), topic.clone(), *partition)));
             if !removed.is_empty() {
-                effects.extend(self.append(
-                    &group_id,
-                    tombstones(&group_id, removed),
-                    AppendCompletion::Tombstones,
-                    clock,
-                ));
+                let records = tombstones(&group_id, removed);
+                effects.extend(self.append(&group_id, records, AppendCompletion::Tombstones, clock));
             }
         }
         effects

@@ -284,11 +284,8 @@ impl StateMachine for GroupCoordinator {
                 self.commit(ticket, &request, CommitApi::TxnOffsetCommit, kind, clock)
             }
             GroupRequestBody::FetchOffsets { request, require_stable } => {
-                OffsetQuery { ticket, request, require_stable }.run(
-                    &self.groups,
-                    &mut self.pending,
-                    AppendNumber(u64::MAX),
-                )
+                let query = OffsetQuery { ticket, request, require_stable };
+                query.run(&self.groups, &mut self.pending, AppendNumber(u64::MAX))
             }
             GroupRequestBody::Describe { version, .. } => Effects::respond(ticket, self.describe(&group_id, version)),
             body @ (GroupRequestBody::Delete { .. } | GroupRequestBody::DeleteOffsets(_)) => {

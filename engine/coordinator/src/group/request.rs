@@ -24,6 +24,7 @@ use sakia_protocol::transaction::{TransactionVersion, TxnMarker, TxnProducer, Ve
 use super::consumer::metadata::ClientPrincipal;
 use super::membership::GroupState;
 use super::records::GroupRecord;
+use crate::state_machine::millis;
 
 /// A request for one group or, in the case of `List` and `CompleteTxn`, for all groups of a coordinator.
 #[derive(Clone, Debug)]
@@ -223,7 +224,7 @@ pub struct GroupConfig {
 impl GroupConfig {
     /// Returns whether a classic member may ask for the session timeout.
     pub(super) fn allows_session_timeout(&self, timeout_ms: i32) -> bool {
-        let timeout = Duration::from_millis(u64::try_from(timeout_ms).unwrap_or(0));
+        let timeout = millis(timeout_ms);
         (self.session_timeout_min..=self.session_timeout_max).contains(&timeout)
     }
 }

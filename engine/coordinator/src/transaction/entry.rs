@@ -14,6 +14,7 @@ use super::Effects;
 use super::metadata::{EndDecision, TransactionMetadata, TransactionState};
 use super::records::TransactionRecord;
 use super::request::{TransactionResponse, WriteMarkers};
+use crate::state_machine::millis;
 use crate::{Clock, Ticket};
 
 /// The maximum number of parked requests per transactional ID. Further ones get `CONCURRENT_TRANSACTIONS`.
@@ -297,9 +298,7 @@ impl TransactionEntry {
         let remaining =
             |since_ms: i64, period: Duration| period.saturating_sub(millis(wall_ms.saturating_sub(since_ms)));
         let (delay, backoff) = match metadata.state {
-            TransactionState::Ongoing => {
-                (remaining(metadata.started_ms, millis(metadata.timeout_ms.into())), RETRY_BACKOFF)
-            }
+            TransactionState::Ongoing => (remaining(metadata.started_ms, millis(metadata.timeout_ms)), RETRY_BACKOFF),
             TransactionState::Prepare(_) => (self.has_markers.then_some(Duration::ZERO)?, RETRY_BACKOFF),
             TransactionState::Empty | TransactionState::Complete(_) => {
                 (remaining(metadata.updated_ms, context.id_expiration), EXPIRATION_RETRY_BACKOFF)
@@ -325,9 +324,4 @@ fn fail_all(
         TransactionResponse::Partitions(codes) => (ticket, TransactionResponse::Partitions(vec![error; codes.len()])),
         _ => (ticket, TransactionResponse::Producer(Err(error))),
     })
-}
-
-/// Converts milliseconds, treating a negative number as zero.
-fn millis(value: i64) -> Duration {
-    Duration::from_millis(u64::try_from(value).unwrap_or(0))
 }

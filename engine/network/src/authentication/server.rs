@@ -15,7 +15,7 @@ use sakia_security::sasl::{Authenticated, PeerText, ServerContext, jwt};
 
 use super::exchange::{Exchange, Identity, Rejection, Step, Success};
 use super::oauth::Jwks;
-use crate::connection::{Connection, ReadEnd, RequestHandler, Response, describe_foreign_protocol};
+use crate::connection::{CloseReason, Connection, RequestHandler, Response, describe_foreign_protocol};
 use crate::metrics::AuthenticationMetrics;
 use crate::transport::Transport;
 use crate::unauthenticated::AUTHENTICATION_TIMEOUT;
@@ -86,7 +86,7 @@ pub(crate) async fn authenticate(
     listener: &Arc<SaslListener>,
     connection: &mut Connection,
     handler: &impl RequestHandler,
-) -> Result<(), ReadEnd> {
+) -> Result<(), CloseReason> {
     let driver = Driver { listener, connection, handler };
     let success = driver.run(None, async || read_frame(&driver.connection.transport).await).await?;
     if !success.supports_reauthentication {
@@ -122,8 +122,8 @@ impl Session {
         &self,
         connection: &Connection,
         handler: &impl RequestHandler,
-        next_frame: impl AsyncFnMut() -> Result<Bytes, ReadEnd>,
-    ) -> Result<(), ReadEnd> {
+        next_frame: impl AsyncFnMut() -> Result<Bytes, CloseReason>,
+    ) -> Result<(), CloseReason> {
         let driver = Driver { listener: &self.listener, connection, handler };
         let cause = match timeout(AUTHENTICATION_TIMEOUT, driver.run(Some(self.identity.clone()), next_frame)).await {
             Ok(Ok(success)) => {
@@ -132,13 +132,13 @@ impl Session {
                 self.listener.metrics.reauthentications.increment();
                 return Ok(());
             }
-            Ok(Err(ReadEnd::Disconnected)) => return Err(ReadEnd::Disconnected),
-            Ok(Err(ReadEnd::Rejected(cause))) => cause,
+            Ok(Err(CloseReason::Disconnected)) => return Err(CloseReason::Disconnected),
+            Ok(Err(CloseReason::Rejected(cause))) => cause,
             Err(_) => format!("the client did not complete it within {} s", AUTHENTICATION_TIMEOUT.as_secs()),
         };
         self.listener.metrics.failed_reauthentications.increment();
         let (user, listener) = (self.user(), &connection.listener.name);
-        Err(ReadEnd::Rejected(format!("re-authentication of {user} failed on listener {listener}: {cause}")))
+        Err(CloseReason::Rejected(format!("re-authentication of {user} failed on listener {listener}: {cause}")))
     }
 
     fn user(&self) -> PeerText {
@@ -157,14 +157,14 @@ impl<H: RequestHandler> Driver<'_, H> {
     async fn run(
         &self,
         previous: Option<Identity>,
-        mut next_frame: impl AsyncFnMut() -> Result<Bytes, ReadEnd>,
-    ) -> Result<Success, ReadEnd> {
+        mut next_frame: impl AsyncFnMut() -> Result<Bytes, CloseReason>,
+    ) -> Result<Success, CloseReason> {
         let mut exchange = Exchange::new(previous);
         loop {
             // Some clients close the connection instead of acknowledging an error challenge.
             let frame = match next_frame().await {
                 Ok(frame) => frame,
-                Err(failure) => return Err(exchange.reported_reason().map_or(failure, ReadEnd::Rejected)),
+                Err(failure) => return Err(exchange.reported_reason().map_or(failure, CloseReason::Rejected)),
             };
             let mut outcome = None;
             let response = match self.evaluate(&mut exchange, &frame).await {
@@ -176,7 +176,7 @@ impl<H: RequestHandler> Driver<'_, H> {
                     return Err(self.reject(rejection).await);
                 }
             };
-            self.connection.transport.send(response).await.map_err(|_| ReadEnd::Disconnected)?;
+            self.connection.transport.send(response).await.map_err(|_| CloseReason::Disconnected)?;
             if let Some(success) = outcome {
                 return Ok(success);
             }
@@ -223,10 +223,10 @@ impl<H: RequestHandler> Driver<'_, H> {
         }
     }
 
-    fn respond_to_api_versions(&self, exchange: &mut Exchange, frame: Bytes) -> Result<Bytes, ReadEnd> {
+    fn respond_to_api_versions(&self, exchange: &mut Exchange, frame: Bytes) -> Result<Bytes, CloseReason> {
         let response = match self.connection.parse_request(frame).map(|request| self.handler.api_versions(&request)) {
             Some(Response::Frame(parts)) => Bytes::from(parts.concat()),
-            _ => return Err(ReadEnd::Rejected("invalid ApiVersions request".to_owned())),
+            _ => return Err(CloseReason::Rejected("invalid ApiVersions request".to_owned())),
         };
         if response.get(API_VERSIONS_ERROR_AT..).is_some_and(|body| body.starts_with(&[0, 0])) {
             exchange.on_api_versions_sent();
@@ -234,37 +234,37 @@ impl<H: RequestHandler> Driver<'_, H> {
         Ok(response)
     }
 
-    async fn reject(&self, rejection: Rejection) -> ReadEnd {
+    async fn reject(&self, rejection: Rejection) -> CloseReason {
         sleep(self.listener.config.failure_delay.min(FAILURE_DELAY_MAX)).await;
         if let Some(response) = rejection.response
             && self.connection.transport.send(response).await.is_ok()
         {
             self.connection.transport.close_gracefully().await;
         }
-        ReadEnd::Rejected(rejection.reason)
+        CloseReason::Rejected(rejection.reason)
     }
 }
 
 /// Returns the failure for a frame of `length` bytes, which exceeds [`SASL_FRAME_BYTES_MAX`].
-pub(crate) fn frame_too_large(length: usize) -> ReadEnd {
-    ReadEnd::Rejected(format!(
+pub(crate) fn frame_too_large(length: usize) -> CloseReason {
+    CloseReason::Rejected(format!(
         "a frame has {length} bytes, but the limit during authentication is {SASL_FRAME_BYTES_MAX}; check the client's \
          security.protocol and the size of its token"
     ))
 }
 
 /// Reads exactly one frame, outside the request memory budget. Returns it without its length prefix.
-async fn read_frame(transport: &Transport) -> Result<Bytes, ReadEnd> {
+async fn read_frame(transport: &Transport) -> Result<Bytes, CloseReason> {
     let head = read_exact(transport, LENGTH_BYTES).await?;
     let head: [u8; LENGTH_BYTES] = *head.first_chunk().expect("the length prefix has been read");
     match usize::try_from(u32::from_be_bytes(head)).unwrap_or(usize::MAX) {
         length @ 0..=SASL_FRAME_BYTES_MAX => read_exact(transport, length).await,
         length if head[0] == 0 => Err(frame_too_large(length)),
-        _ => Err(ReadEnd::Rejected(describe_foreign_protocol(&head).to_owned())),
+        _ => Err(CloseReason::Rejected(describe_foreign_protocol(&head).to_owned())),
     }
 }
 
-async fn read_exact(transport: &Transport, length: usize) -> Result<Bytes, ReadEnd> {
+async fn read_exact(transport: &Transport, length: usize) -> Result<Bytes, CloseReason> {
     let mut buffer = BytesMut::with_capacity(length);
     // A read fills all spare capacity, so any excess is removed.
     drop(buffer.split_off(length));
@@ -272,9 +272,9 @@ async fn read_exact(transport: &Transport, length: usize) -> Result<Bytes, ReadE
         buffer = match transport.recv(buffer).await {
             (Ok(1..), filled) => filled,
             (Err(error), _) if error.kind() == std::io::ErrorKind::InvalidData => {
-                return Err(ReadEnd::Rejected(error.to_string()));
+                return Err(CloseReason::Rejected(error.to_string()));
             }
-            _ => return Err(ReadEnd::Disconnected),
+            _ => return Err(CloseReason::Disconnected),
         };
     }
     Ok(buffer.freeze())

@@ -18,7 +18,7 @@ use bytes::{Buf, Bytes, BytesMut};
 use sakia_io::{Instant, Sleep, now, sleep_until};
 use sakia_protocol::header::LENGTH_BYTES;
 
-use super::{Connection, ReadEnd};
+use super::{CloseReason, Connection};
 use crate::request_memory::{REGULAR_REQUEST_BYTES_MAX, RequestClass, RequestMemory, Reservation};
 
 /// The size of the buffer that a connection may always have.
@@ -170,7 +170,7 @@ impl<'a> FrameReader<'a> {
     }
 
     /// Returns the size of the next frame, including its length prefix.
-    pub(super) async fn next_frame_bytes(&mut self) -> Result<usize, ReadEnd> {
+    pub(super) async fn next_frame_bytes(&mut self) -> Result<usize, CloseReason> {
         let head = loop {
             match self.buffer.bytes.first_chunk::<LENGTH_BYTES>() {
                 Some(head) => break *head,
@@ -180,12 +180,12 @@ impl<'a> FrameReader<'a> {
         let len = i32::from_be_bytes(head);
         match usize::try_from(len) {
             Ok(len) if (8..=self.connection.limits.max_request_bytes).contains(&len) => Ok(LENGTH_BYTES + len),
-            _ => Err(ReadEnd::Rejected(format!("{}; frame length {len}", describe_foreign_protocol(&head)))),
+            _ => Err(CloseReason::Rejected(format!("{}; frame length {len}", describe_foreign_protocol(&head)))),
         }
     }
 
     /// Returns the API key of the frame whose size [`Self::next_frame_bytes`] has returned.
-    pub(super) async fn next_api_key(&mut self) -> Result<i16, ReadEnd> {
+    pub(super) async fn next_api_key(&mut self) -> Result<i16, CloseReason> {
         loop {
             match self.buffer.bytes[LENGTH_BYTES..].first_chunk() {
                 Some(api_key) => return Ok(i16::from_be_bytes(*api_key)),
@@ -196,7 +196,7 @@ impl<'a> FrameReader<'a> {
 
     /// Reads the frame whose size [`Self::next_frame_bytes`] has returned. Returns it without its length prefix,
     /// together with the time at which its last byte was received.
-    pub(super) async fn read_frame(&mut self, frame_bytes: usize) -> Result<(Bytes, Instant), ReadEnd> {
+    pub(super) async fn read_frame(&mut self, frame_bytes: usize) -> Result<(Bytes, Instant), CloseReason> {
         loop {
             if let Some(api_key) = self.buffer.bytes[LENGTH_BYTES..].first_chunk() {
                 self.class = RequestClass::of(i16::from_be_bytes(*api_key), frame_bytes);
@@ -210,7 +210,7 @@ impl<'a> FrameReader<'a> {
     }
 
     /// Reads from the socket once, with the goal of buffering `needed` bytes. It may return without new bytes.
-    async fn receive(&mut self, needed: usize) -> Result<(), ReadEnd> {
+    async fn receive(&mut self, needed: usize) -> Result<(), CloseReason> {
         if !self.try_prepare_buffer(needed) {
             // The extra space lets the last read fetch the start of the next frame too.
             let bytes = needed + BASE_BUFFER_BYTES;
@@ -235,9 +235,9 @@ impl<'a> FrameReader<'a> {
             }
             Err(error) if is_reserved && error.kind() == std::io::ErrorKind::Interrupted => {}
             Err(error) if error.kind() == std::io::ErrorKind::InvalidData => {
-                return Err(ReadEnd::Rejected(error.to_string()));
+                return Err(CloseReason::Rejected(error.to_string()));
             }
-            Ok(_) | Err(_) => return Err(ReadEnd::Disconnected),
+            Ok(_) | Err(_) => return Err(CloseReason::Disconnected),
         }
         if is_reserved && now >= self.progress.next_check_at { self.check_progress(needed, now) } else { Ok(()) }
     }
@@ -272,7 +272,7 @@ impl<'a> FrameReader<'a> {
     }
 
     /// Gives up a read-ahead buffer that is barely used, and rejects a peer that blocks others with a stalled frame.
-    fn check_progress(&mut self, needed: usize, now: Instant) -> Result<(), ReadEnd> {
+    fn check_progress(&mut self, needed: usize, now: Instant) -> Result<(), CloseReason> {
         let is_quiet = self.progress.start_interval(now) < READ_AHEAD_BYTES_MIN;
         if is_quiet && self.buffer.bytes.len() < BASE_BUFFER_BYTES {
             self.buffer.shrink();
@@ -280,7 +280,7 @@ impl<'a> FrameReader<'a> {
         let received = self.buffer.bytes.len();
         let is_stalled = received < needed && self.progress.checks_since_progress > STALLED_CHECKS_MAX;
         if is_stalled && self.buffer.reservation.as_deref().is_some_and(Reservation::has_waiters) {
-            return Err(ReadEnd::Rejected(format!(
+            return Err(CloseReason::Rejected(format!(
                 "the client stalled after {received} of the {needed} bytes of a request while other connections were \
                  waiting for request memory (queued.max.request.bytes)"
             )));

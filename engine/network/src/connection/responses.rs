@@ -13,7 +13,7 @@ use sakia_io::sync::semaphore::Permit;
 use sakia_io::{Elapsed, Instant, now, sleep_until, timeout, yield_to_io};
 use sakia_protocol::api::ApiKey;
 
-use super::{CompletedRequest, Connection, InFlightRequest, RequestHandler, Response, SendPriority};
+use super::{CloseReason, CompletedRequest, Connection, InFlightRequest, RequestHandler, Response, SendPriority};
 
 /// A client that accepts no chunk of a response for this long is disconnected if other requests are waiting for the
 /// memory that the response holds. Otherwise the limit is `connections.max.idle.ms`, as in Kafka, because a consumer
@@ -30,14 +30,6 @@ pub(super) const SEND_CHUNK_BYTES: usize = 256 << 10;
 /// No further response is added to a send that has reached this size.
 const COMBINED_SEND_BYTES_MAX: usize = 64 << 10;
 
-/// Why the writer stopped.
-enum WriteEnd {
-    /// The connection failed. This is not logged.
-    Disconnected,
-    /// The connection is closed, and the reason is logged.
-    Rejected(String),
-}
-
 /// Sends responses until the connection must be closed, and returns the reason if it is to be logged. It also returns
 /// once the connection is draining and all responses have been sent.
 pub(super) async fn write_responses(connection: &Connection, handler: &impl RequestHandler) -> Option<String> {
@@ -48,8 +40,8 @@ pub(super) async fn write_responses(connection: &Connection, handler: &impl Requ
                 connection.is_sending.set(false);
                 connection.wake_reader();
             }
-            Err(WriteEnd::Disconnected) => return None,
-            Err(WriteEnd::Rejected(reason)) => return Some(reason),
+            Err(CloseReason::Disconnected) => return None,
+            Err(CloseReason::Rejected(reason)) => return Some(reason),
         }
     }
 }
@@ -67,10 +59,10 @@ struct ResponseWriter<'a, H> {
 
 impl<H: RequestHandler> ResponseWriter<'_, H> {
     /// Waits for the next response and sends it, together with any that can be combined with it.
-    async fn write_next(&mut self) -> Result<(), WriteEnd> {
+    async fn write_next(&mut self) -> Result<(), CloseReason> {
         let connection = self.connection;
         let mut next = poll_fn(|cx| match connection.poll_response(cx, |_| true) {
-            Poll::Pending if connection.is_drained() => Poll::Ready(Err(WriteEnd::Disconnected)),
+            Poll::Pending if connection.is_drained() => Poll::Ready(Err(CloseReason::Disconnected)),
             next => next.map(Ok),
         })
         .await?;
@@ -88,7 +80,7 @@ impl<H: RequestHandler> ResponseWriter<'_, H> {
                 }
                 Response::Close(reason) => {
                     self.flush(ready_at).await?;
-                    return Err(WriteEnd::Rejected(reason));
+                    return Err(CloseReason::Rejected(reason));
                 }
             }
             self.unsent.push((request, length));
@@ -104,12 +96,12 @@ impl<H: RequestHandler> ResponseWriter<'_, H> {
     }
 
     /// Sends the collected buffers and reports their requests as completed.
-    async fn flush(&mut self, ready_at: Instant) -> Result<(), WriteEnd> {
+    async fn flush(&mut self, ready_at: Instant) -> Result<(), CloseReason> {
         if self.unsent.is_empty() {
             return Ok(());
         }
         let buffers = std::mem::take(&mut self.buffers);
-        self.connection.transport.send_all(buffers).await.map_err(|_| WriteEnd::Disconnected)?;
+        self.connection.transport.send_all(buffers).await.map_err(|_| CloseReason::Disconnected)?;
         let sent_at = now();
         for (InFlightRequest { api_key, bytes, arrived_at, stats }, length) in self.unsent.drain(..) {
             let remote_time = stats.remote_time.get();
@@ -169,7 +161,7 @@ async fn send_in_chunks(
     buffers: Vec<Bytes>,
     priority: &SendPriority,
     permit: &Permit,
-) -> Result<(), WriteEnd> {
+) -> Result<(), CloseReason> {
     let idle_timeout = connection.limits.idle_timeout;
     let chunk_bytes =
         if matches!(priority, SendPriority::Throttled(_)) { REMOTE_SEND_CHUNK_BYTES } else { SEND_CHUNK_BYTES };
@@ -190,12 +182,12 @@ async fn send_in_chunks(
                     let stalled = now() - started_at;
                     if permit.has_waiters() || stalled >= idle_timeout {
                         let reason = format!("the client did not read its response for {} s", stalled.as_secs());
-                        return Err(WriteEnd::Rejected(reason));
+                        return Err(CloseReason::Rejected(reason));
                     }
                 }
             }
         };
-        sent.map_err(|_| WriteEnd::Disconnected)?;
+        sent.map_err(|_| CloseReason::Disconnected)?;
         connection.last_active_at.set(now());
     }
     Ok(())

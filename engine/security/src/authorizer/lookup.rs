@@ -32,15 +32,7 @@ pub(super) struct AclLookup<'a> {
 
 impl<'a> AclLookup<'a> {
     pub(super) fn new(acls: &'a Acls, requester: Requester<'a>, resource_type: ResourceType) -> Self {
-        let probe = AclBinding {
-            resource_type,
-            resource_name: String::new(),
-            pattern_type: PatternType::Literal,
-            principal: String::new(),
-            host: String::new(),
-            operation: AclOperation::All,
-            permission: Permission::Deny,
-        };
+        let probe = AclBinding::first_of(resource_type, "");
         Self { acls, principal: requester.principal.as_str(), host: host_text(requester.address), probe }
     }
 

@@ -123,14 +123,6 @@ pub fn server_name(host: &str) -> Result<ServerName<'static>, rustls::Error> {
         .map_err(|_| rustls::Error::General(format!("{host} is not a valid host name for TLS")))
 }
 
-/// Builds the config of a server that uses the connection types of rustls.
-///
-/// # Errors
-/// Returns the first problem with the settings or the stores.
-pub fn server_config(config: &TlsConfig, inputs: &TlsInputs) -> Result<ServerConfig, TlsConfigError> {
-    build_server_config(config, inputs, identity(config, inputs)?.ok_or(TlsConfigError::NoKeystore)?)
-}
-
 /// Builds the config of a client that uses the connection types of rustls.
 ///
 /// # Errors

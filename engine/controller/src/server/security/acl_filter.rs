@@ -39,7 +39,7 @@ impl<'a> AclFilter<'a> {
             ResourceType::from_code(self.resource_type).zip(self.resource_name)
         };
         let candidates = match resource {
-            Some((resource_type, name)) => acls.range(first_acl_of(resource_type, name)..),
+            Some((resource_type, name)) => acls.range(AclBinding::first_of(resource_type, name)..),
             None => acls.range::<AclBinding, _>(..),
         };
         candidates
@@ -64,19 +64,6 @@ impl<'a> AclFilter<'a> {
     }
 }
 
-/// Returns the lowest possible ACL of a resource.
-fn first_acl_of(resource_type: ResourceType, name: &str) -> AclBinding {
-    AclBinding {
-        resource_type,
-        resource_name: name.to_owned(),
-        pattern_type: PatternType::Literal,
-        principal: String::new(),
-        host: String::new(),
-        operation: AclOperation::All,
-        permission: Permission::Deny,
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use PatternType::{Literal, Prefixed};
@@ -86,9 +73,10 @@ mod tests {
     #[test]
     fn only_match_selects_wildcards_and_prefixes() {
         let patterns = [("*", Literal), ("or", Literal), ("or", Prefixed), ("orders", Literal), ("orders", Prefixed)];
-        let topic = |(name, pattern_type)| AclBinding { pattern_type, ..first_acl_of(ResourceType::Topic, name) };
+        let topic =
+            |(name, pattern_type)| AclBinding { pattern_type, ..AclBinding::first_of(ResourceType::Topic, name) };
         let mut acls: Acls = patterns.into_iter().chain([("orders2", Prefixed)]).map(topic).collect();
-        acls.insert(first_acl_of(ResourceType::Group, "orders"));
+        acls.insert(AclBinding::first_of(ResourceType::Group, "orders"));
         let select = |pattern_type| {
             let filter = AclFilter {
                 resource_type: ResourceType::Topic as i8,

@@ -16,6 +16,7 @@ use crate::Ticket;
 use crate::group::context::{AppendCompletion, GroupContext, Replacement};
 use crate::group::limits::{MEMBER_ID_PREFIX_BYTES_MAX, MEMBERS_MAX, NEW_MEMBER_JOIN_TIMEOUT, PROTOCOLS_MAX};
 use crate::group::request::{GroupResponse, join_error_response};
+use crate::state_machine::millis;
 
 /// A `JoinGroup` request with the details of its connection.
 pub(crate) struct JoinAttempt {
@@ -63,10 +64,6 @@ fn copy_protocols(mut protocols: Vec<JoinGroupRequestProtocol>) -> Vec<JoinGroup
         protocol.metadata = Bytes::copy_from_slice(&protocol.metadata);
     }
     protocols
-}
-
-fn millis(value: i32) -> Duration {
-    Duration::from_millis(u64::try_from(value).unwrap_or(0))
 }
 
 impl ClassicGroup {

@@ -28,15 +28,13 @@ use sakia_protocol::messages::join_group::{JoinGroupRequestProtocol, JoinGroupRe
 use sakia_protocol::messages::sync_group::SyncGroupResponse;
 
 use self::member::{Member, WaitingJoin};
+use super::consumer::CONSUMER;
 use crate::Ticket;
 use crate::group::context::{AppendCompletion, GroupContext};
 use crate::group::limits::EMPTY_JOIN_BACKOFF;
 use crate::group::membership::{CommitApi, Committer, OffsetExpiry};
 use crate::group::records::{GroupMetadata, GroupRecord, MemberMetadata};
 use crate::group::request::{GroupResponse, join_error_response};
-
-/// The protocol type of consumers, whose metadata is a subscription.
-const CONSUMER_PROTOCOL_TYPE: &str = "consumer";
 
 /// The states of a classic group, named as in Kafka.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -488,7 +486,7 @@ impl ClassicGroup {
 
     /// Returns whether the group has members of another protocol type, such as Kafka Connect workers.
     pub(crate) fn has_non_consumer_members(&self) -> bool {
-        self.state != State::Empty && self.protocol_type.as_deref() != Some(CONSUMER_PROTOCOL_TYPE)
+        self.state != State::Empty && self.protocol_type.as_deref() != Some(CONSUMER)
     }
 
     /// Returns the topics that the members subscribe to, or `None` if any subscription cannot be decoded.

@@ -4,8 +4,6 @@
 //! generation and without a leader. `SyncGroup` returns the assigned partitions. `Heartbeat` responds with
 //! `REBALANCE_IN_PROGRESS` when the member can take its next step, which makes it join again.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::Uuid;
@@ -20,6 +18,7 @@ use super::member::{ClassicMetadata, ConsumerMember, ConsumerMemberMetadata, Mem
 use super::{CONSUMER, ConsumerGroup, GroupUpdate};
 use crate::group::limits::{CONSUMER_ID_BYTES_MAX, MEMBER_METADATA_BYTES_MAX, PROTOCOLS_MAX};
 use crate::group::request::join_error_response;
+use crate::state_machine::millis;
 
 /// The first version of `JoinGroup` in which a dynamic member obtains its ID before it joins.
 const MEMBER_ID_REQUIRED_VERSION: i16 = 4;
@@ -66,7 +65,7 @@ impl ConsumerGroup {
             name: protocol.name.clone(),
             metadata: Bytes::copy_from_slice(&protocol.metadata),
         });
-        let session_timeout = Duration::from_millis(u64::try_from(request.session_timeout_ms).unwrap_or(0));
+        let session_timeout = millis(request.session_timeout_ms);
         let metadata = ConsumerMemberMetadata {
             instance_id: request.group_instance_id.clone().or_else(|| known.instance_id.clone()),
             rack_id: subscription.rack_id.or_else(|| known.rack_id.clone()),

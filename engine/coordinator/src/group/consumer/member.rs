@@ -8,6 +8,7 @@ use sakia_protocol::ids::{PartitionIndex, TopicId, TopicIdPartition};
 use sakia_protocol::messages::join_group::JoinGroupRequestProtocol;
 
 use super::records::ConsumerGroupRecord;
+use crate::state_machine::millis;
 
 /// A set of partitions.
 pub type Partitions = BTreeSet<TopicIdPartition>;
@@ -40,7 +41,7 @@ pub struct ConsumerMemberMetadata {
 
 impl ConsumerMemberMetadata {
     pub(super) fn rebalance_timeout(&self) -> Duration {
-        Duration::from_millis(u64::try_from(self.rebalance_timeout_ms).unwrap_or(0))
+        millis(self.rebalance_timeout_ms)
     }
 }
 
