@@ -26,7 +26,6 @@ pub enum ProcessRole {
     Controller,
 }
 
-/// The configuration of replication between brokers.
 #[derive(Clone, Debug, Default)]
 pub struct ReplicaConfig {
     /// `replica.lag.time.max.ms`.
@@ -45,7 +44,6 @@ pub struct ReplicaConfig {
     pub rack_aware: bool,
 }
 
-/// The configuration of the group coordinator.
 #[derive(Clone, Debug, Default)]
 pub struct GroupConfig {
     /// `offsets.topic.num.partitions`.
@@ -72,7 +70,6 @@ pub struct GroupConfig {
     pub consumer: ConsumerGroupConfig,
 }
 
-/// The configuration of transactions.
 #[derive(Clone, Debug, Default)]
 pub struct TransactionConfig {
     /// `transaction.state.log.num.partitions`.
@@ -97,7 +94,6 @@ pub struct TransactionConfig {
     pub add_partitions_backoff_max: Duration,
 }
 
-/// The configuration of the web console.
 #[derive(Clone, Debug, Default)]
 pub struct ConsoleConfig {
     /// `http.console.enable`.
@@ -140,7 +136,6 @@ pub struct BrokerConfig {
     pub metadata_log_dir: PathBuf,
     /// The host and port of the HTTP listener, or `None` if it is disabled.
     pub http_address: Option<(String, u16)>,
-    /// The console config.
     pub console: ConsoleConfig,
     /// `metrics.partitions.enable`.
     pub partition_metrics_enabled: bool,
@@ -148,13 +143,11 @@ pub struct BrokerConfig {
     pub host: HostResources,
     /// `io.driver`.
     pub io_driver: IoDriverChoice,
-    /// The number of shards.
     pub shards: usize,
     /// `shard.cpus`.
     pub shard_cpus: ShardCpus,
     /// The CPU of the combiner thread, if it is pinned.
     pub combiner_cpu: Option<usize>,
-    /// The memory budget and its pools.
     pub memory: MemoryConfig,
     /// `auto.create.topics.enable`.
     pub auto_create_topics: bool,
@@ -198,19 +191,12 @@ pub struct BrokerConfig {
     pub retention_check_interval: Duration,
     /// `backup.interval.ms`, or `None` if backups are disabled.
     pub backup_interval: Option<Duration>,
-    /// The security config.
     pub security: SecurityConfig,
-    /// The log cleaner config.
     pub cleaner: CleanerConfig,
-    /// The replication config.
     pub replica: ReplicaConfig,
-    /// The group coordinator config.
     pub groups: GroupConfig,
-    /// The transaction config.
     pub transactions: TransactionConfig,
-    /// The remote WAL config.
     pub wal: WalConfig,
-    /// The tiered storage config.
     pub tiered_storage: TieredStorageConfig,
     /// The config of a topic that has no overrides.
     pub topic_defaults: TopicConfig,
@@ -257,7 +243,6 @@ impl BrokerConfig {
         (config, errors)
     }
 
-    /// Returns whether this process has the given role.
     #[must_use]
     pub fn has_role(&self, role: ProcessRole) -> bool {
         self.roles.contains(&role)

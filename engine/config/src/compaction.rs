@@ -22,7 +22,6 @@ pub enum CleanupPolicy {
 }
 
 impl CleanupPolicy {
-    /// The valid items of the list.
     pub(crate) const ITEMS: &[&str] = &["compact", "delete"];
 
     /// Converts a validated list. As in Kafka, repeated items are ignored.
@@ -48,13 +47,11 @@ impl CleanupPolicy {
         }
     }
 
-    /// Returns whether the list contains `compact`.
     #[must_use]
     pub fn has_compact(self) -> bool {
         !matches!(self, Self::Delete | Self::Empty)
     }
 
-    /// Returns whether the list contains `delete`.
     #[must_use]
     pub fn has_delete(self) -> bool {
         !matches!(self, Self::Compact | Self::Empty)

@@ -29,7 +29,6 @@ const EMPTY_DEFAULTS: &[&str] = &["authorizer.class.name", "sasl.oauthbearer.exp
 /// The kinds of resources that have configs in Kafka.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ResourceType {
-    /// A topic.
     Topic,
     /// A broker, or the defaults of all brokers if the name is empty.
     Broker,
@@ -37,7 +36,6 @@ pub enum ResourceType {
     BrokerLogger,
     /// A subscription to client metrics (KIP-714).
     ClientMetrics,
-    /// A group.
     Group,
 }
 
@@ -45,7 +43,6 @@ impl ResourceType {
     /// All types, in the order in which Kafka lists their resources.
     pub const ALL: [Self; 5] = [Self::Group, Self::ClientMetrics, Self::BrokerLogger, Self::Broker, Self::Topic];
 
-    /// Returns Kafka's ID of the type.
     #[must_use]
     pub const fn to_wire(self) -> i8 {
         match self {
@@ -57,7 +54,6 @@ impl ResourceType {
         }
     }
 
-    /// Returns the type with the given ID.
     #[must_use]
     pub fn from_wire(id: i8) -> Option<Self> {
         Self::ALL.into_iter().find(|resource_type| resource_type.to_wire() == id)
@@ -84,7 +80,6 @@ pub enum ConfigSource {
 }
 
 impl ConfigSource {
-    /// Returns Kafka's ID of the source.
     #[must_use]
     pub const fn to_wire(self) -> i8 {
         match self {
@@ -106,7 +101,6 @@ pub enum ValueType {
     Unknown,
     /// `true` or `false`.
     Boolean,
-    /// A string.
     String,
     /// A 32-bit integer.
     Int,
@@ -150,7 +144,6 @@ impl ValueType {
         }
     }
 
-    /// Returns Kafka's ID of the type.
     #[must_use]
     pub const fn to_wire(self) -> i8 {
         match self {
@@ -208,13 +201,11 @@ pub struct ConfigSynonym {
 /// The description of one config of a resource.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ConfigEntry {
-    /// The name of the key.
     pub name: Cow<'static, str>,
     /// The effective value, or `None` if it is sensitive, or if the key is not set and has no default.
     pub value: Option<String>,
     /// Where the value comes from.
     pub source: ConfigSource,
-    /// The type of the value.
     pub value_type: ValueType,
     /// The settings that could supply the value, in order of precedence.
     pub synonyms: Vec<ConfigSynonym>,
@@ -227,7 +218,6 @@ pub struct ConfigEntry {
 }
 
 impl ConfigEntry {
-    /// Creates the entry of a logger.
     #[must_use]
     pub fn logger(name: String, level: &str) -> Self {
         Self { value: Some(level.to_owned()), ..Self::undeclared(name.into(), ConfigSource::BrokerLogger) }
@@ -315,7 +305,6 @@ impl<'a> ConfigDescriber<'a> {
         GROUP_KEYS.iter().map(describe).collect()
     }
 
-    /// Describes this broker.
     #[must_use]
     pub fn broker(&self) -> Vec<ConfigEntry> {
         // Kafka lists a throttle rate only while it is set. The same applies to the keys that Sakia does not implement.

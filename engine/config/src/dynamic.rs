@@ -34,13 +34,10 @@ const STORED_UNCLEAN_ELECTION: &str = "dynamic.unclean.leader.election.enable";
 /// The reason that a dynamic broker config is rejected or skipped.
 #[derive(Debug, Error, PartialEq, Eq)]
 pub enum DynamicConfigError {
-    /// The key is read only at startup.
     #[error("Cannot update these configs dynamically: [{0}]. Set the key in server.properties and restart the node.")]
     ReadOnly(String),
-    /// The key has no cluster default.
     #[error("Cannot update these configs at default cluster level, broker id must be specified: [{0}]")]
     PerBroker(String),
-    /// The key can be changed only for one listener.
     #[error("These security configs can be dynamically updated only per-listener using the listener prefix: [{0}]")]
     PerListener(String),
     /// The key is unsupported, or its value is invalid.
@@ -152,9 +149,7 @@ pub fn broker_list_default(name: &str) -> Option<&'static str> {
 /// The dynamic values that concern one node.
 #[derive(Clone, PartialEq, Eq, Default)]
 pub struct DynamicValues {
-    /// The cluster defaults.
     pub cluster: Configs,
-    /// The node's own values.
     pub node: Configs,
 }
 
@@ -184,7 +179,6 @@ impl DynamicValues {
 pub struct SkippedValue {
     /// Where the value is stored.
     pub scope: DynamicScope,
-    /// The name of the key.
     pub name: String,
     /// Why the value is not used.
     pub error: DynamicConfigError,

@@ -5,7 +5,6 @@
 use crate::values::{Value, invalid};
 use crate::{BrokerConfig, ConfigError, ConfigValues, ShardCpus};
 
-/// The upper bound of `shards`.
 pub(crate) const SHARDS_MAX: u8 = 64;
 
 /// The upper bound of `remote.wal.store.threads`.

@@ -7,7 +7,6 @@ use sakia_remote::tiered::TIER_METADATA_TOPIC;
 /// The topic that stores consumer groups and their committed offsets.
 pub const OFFSETS_TOPIC: &str = "__consumer_offsets";
 
-/// The topic that stores the state of transactions.
 pub const TRANSACTION_STATE_TOPIC: &str = "__transaction_state";
 
 /// The topic that describes uploaded WAL objects for tools and other readers (R24).

@@ -62,10 +62,8 @@ pub enum LoggerError {
         LEVELS.join(", ")
     )]
     UnknownLevel { logger: String, level: String },
-    /// The root logger has nothing to inherit from.
     #[error("Removing the log level of the root logger is not allowed")]
     RootRemoved,
-    /// Too many loggers would have a level.
     #[error("At most {LOGGERS_MAX} loggers can have a level of their own")]
     TooMany,
 }
@@ -73,7 +71,6 @@ pub enum LoggerError {
 /// Installs a filter in the syntax of `RUST_LOG`.
 type FilterReloader = Box<dyn Fn(&str) + Send>;
 
-/// The levels of all loggers.
 pub struct Loggers {
     levels: BTreeMap<String, &'static str>,
     /// The directives of the initial filter that select spans or fields. They stay as they are.

@@ -4,10 +4,8 @@ use std::fmt;
 
 use sakia_protocol::ids::{BrokerId, PartitionIndex};
 
-/// The replicas of a topic to which a replication throttle applies.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ThrottledReplicas {
-    /// Every replica of every partition.
     All,
     /// These pairs of a partition index and a broker ID, in ascending order.
     Listed(Vec<(i32, i32)>),
@@ -35,7 +33,6 @@ impl ThrottledReplicas {
         Self::Listed(pairs)
     }
 
-    /// Returns whether the throttle applies to the replica of `partition` on `broker`.
     #[must_use]
     pub fn contains(&self, partition: PartitionIndex, broker: BrokerId) -> bool {
         match self {

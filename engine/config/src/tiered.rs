@@ -24,7 +24,6 @@ pub struct TieredStorageConfig {
     pub task_interval: Duration,
     /// The maximum number of segments that the broker copies concurrently.
     pub max_concurrent_copies: usize,
-    /// The quota for copying segments.
     pub copy_quota: QuotaConfig,
     /// The quota for reading remote segments on behalf of clients.
     pub fetch_quota: QuotaConfig,
@@ -32,7 +31,6 @@ pub struct TieredStorageConfig {
     pub max_fetch_wait: Duration,
     /// The disk space for cached remote indexes, which all shards share.
     pub index_cache_bytes: u64,
-    /// The number of partitions of `__remote_log_metadata`.
     pub metadata_partitions: usize,
     /// The replication factor of `__remote_log_metadata`.
     pub metadata_replicas: usize,
@@ -43,7 +41,6 @@ pub struct TieredStorageConfig {
     pub max_client_sensors: Option<usize>,
     /// The timeout for looking up an offset by timestamp.
     pub list_offsets_timeout: Duration,
-    /// The prices of the object store.
     pub prices: Prices,
 }
 

@@ -42,9 +42,7 @@ impl<T> LocalRetention<T> {
 /// The limits beyond which old segments are deleted. `None` means unlimited.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct RetentionLimits {
-    /// The size limit of a partition.
     pub bytes: Option<u64>,
-    /// The age limit of a segment.
     pub age: Option<Duration>,
 }
 
@@ -225,7 +223,6 @@ impl TopicConfig {
         self.apply(key.expect("a topic key names this key as its default"), value);
     }
 
-    /// Stores a validated value of a topic key.
     fn apply(&mut self, key: &ConfigKey, value: Value<'_>) {
         if let Effect::Topic { set, .. } = key.effect {
             set(self, value);

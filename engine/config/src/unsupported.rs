@@ -44,7 +44,6 @@ impl UnsupportedKeys {
         Some(if is_default { Verdict::MatchesBehavior } else { Verdict::Rejected(reason) })
     }
 
-    /// Returns the names of all listed keys.
     pub(crate) fn names(&self) -> impl Iterator<Item = &'static str> {
         let ignored = self.ignored.iter().flat_map(|(_, names)| names.iter().copied());
         ignored.chain(self.rejected.iter().flat_map(|(_, keys)| keys.iter().map(|(name, _)| *name)))

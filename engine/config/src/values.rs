@@ -22,7 +22,6 @@ const PLUGIN_PREFIX_KEY_SUFFIX: &str = ".manager.impl.prefix";
 /// The value with which a key of type [`ConfigType::IntegerOrAuto`] leaves the choice to the broker.
 const AUTO: &str = "auto";
 
-/// The reason that a configuration is rejected.
 #[derive(Debug, Error, PartialEq, Eq)]
 pub enum ConfigError {
     /// Neither Sakia nor Kafka has this key. `closest` is a similar supported key, or empty if there is none.
@@ -34,16 +33,13 @@ pub enum ConfigError {
     /// The value has the wrong type, is out of range, or conflicts with another key.
     #[error("invalid value `{value}` for config key `{name}`: {expected}")]
     InvalidValue { name: String, value: String, expected: String },
-    /// A required key is not set.
     #[error("config key `{name}` must be set: {hint}")]
     MissingKey { name: &'static str, hint: &'static str },
-    /// A security key is missing, invalid or unsupported.
     #[error(transparent)]
     Security(#[from] SecurityConfigError),
 }
 
 impl ConfigError {
-    /// Returns the name of the key that is rejected.
     #[must_use]
     pub fn key(&self) -> &str {
         match self {
@@ -53,7 +49,6 @@ impl ConfigError {
         }
     }
 
-    /// Removes the value from the error.
     pub(crate) fn hide_value(&mut self) {
         if let Self::InvalidValue { value, .. } = self {
             HIDDEN.clone_into(value);
@@ -73,7 +68,6 @@ pub(crate) fn missing(name: &'static str, hint: &'static str) -> ConfigError {
 /// A key that was accepted but has no effect.
 #[derive(Debug, PartialEq, Eq)]
 pub struct ConfigWarning {
-    /// The name of the key.
     pub name: String,
     /// Why the key has no effect.
     pub reason: &'static str,
@@ -201,7 +195,6 @@ impl<'a> Value<'a> {
     }
 }
 
-/// A property that is accepted.
 pub(crate) enum CheckedProperty {
     /// The value is in effect. A size has been converted to a plain number.
     Valid(String),

@@ -15,12 +15,9 @@ const VOTERS: &str = "controller.quorum.voters";
 const INITIAL_CONTROLLERS: &str = "initial.controllers";
 const BOOTSTRAP_SERVERS: &str = "controller.quorum.bootstrap.servers";
 
-/// The address of a controller listener.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ControllerAddress {
-    /// The host name or IP address.
     pub host: String,
-    /// The port.
     pub port: u16,
 }
 
@@ -29,7 +26,6 @@ pub struct ControllerAddress {
 pub struct Voter {
     /// The controller's `node.id`.
     pub id: BrokerId,
-    /// The address of the controller's listener.
     pub address: ControllerAddress,
 }
 
@@ -77,7 +73,6 @@ pub(crate) fn parse_initial_scram_users(config: &mut BrokerConfig, values: &Conf
 }
 
 impl QuorumConfig {
-    /// Returns every configured controller address.
     pub fn addresses(&self) -> impl Iterator<Item = &ControllerAddress> {
         self.voters.iter().map(|voter| &voter.address).chain(&self.bootstrap_servers)
     }

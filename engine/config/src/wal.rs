@@ -30,9 +30,7 @@ pub struct WalConfig {
     pub write_order: Vec<u8>,
     /// The number of threads in the client of each object store.
     pub store_threads: usize,
-    /// The maximum percentage of PUT requests that are hedged.
     pub put_hedge_percent: u64,
-    /// The maximum percentage of GET requests that are hedged.
     pub get_hedge_percent: u64,
     /// How long a WAL object accumulates records before it is uploaded.
     pub upload_interval: Duration,

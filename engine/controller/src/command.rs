@@ -27,7 +27,6 @@ pub struct Proposal {
     pub controller_epoch: ControllerEpoch,
     /// The time of the proposal in milliseconds since the Unix epoch. It is used only for diagnostics and metrics.
     pub wall_clock_ms: i64,
-    /// The proposed command.
     pub command: Command,
 }
 
@@ -38,7 +37,6 @@ pub enum Command {
     ActivateController(ActivateController),
     /// Starts a new incarnation because the metadata log was restored from an older copy.
     BeginIncarnation(BeginIncarnation),
-    /// Registers a broker process.
     RegisterBroker(RegisterBroker),
     /// Fences a broker that has stopped or whose session has expired.
     FenceBroker(FenceBroker),
@@ -48,11 +46,8 @@ pub enum Command {
     ControlledShutdown(ControlledShutdown),
     /// Unregisters a broker. Its replicas stay assigned to its ID.
     RemoveBroker(RemoveBroker),
-    /// Creates a topic.
     CreateTopic(CreateTopic),
-    /// Deletes a topic.
     DeleteTopic(DeleteTopic),
-    /// Adds partitions to a topic.
     CreatePartitions(CreatePartitions),
     /// Changes ISRs at the request of their leader.
     AlterPartition(AlterPartition),
@@ -82,17 +77,14 @@ pub enum Command {
     ReplaceImpairedLeaders(ReplaceImpairedLeaders),
     /// Records that some of a broker's replicas are offline or have lost their logs.
     FailReplicas(FailReplicas),
-    /// Finalizes feature levels.
     UpdateFeatures(UpdateFeatures),
     /// Starts, replaces or cancels partition reassignments at the request of an administrator.
     ReassignPartitions(ReassignPartitions),
     /// Creates and deletes ACLs.
     AlterAcls(AlterAcls),
-    /// Sets and deletes SCRAM credentials.
     AlterScramCredentials(AlterScramCredentials),
     /// Creates the first SCRAM users, unless the cluster has ever had one.
     CreateInitialScramUsers(CreateInitialScramUsers),
-    /// Sets and removes client quotas.
     AlterClientQuotas(AlterClientQuotas),
 }
 
@@ -131,9 +123,7 @@ pub struct RegisterBroker {
     pub log_dirs: Vec<Uuid>,
     /// The broker's rack, usually its availability zone.
     pub rack: Option<String>,
-    /// The broker's advertised listeners.
     pub listeners: Vec<Listener>,
-    /// The feature levels that the broker supports.
     pub features: BTreeMap<String, FeatureRange>,
 }
 
@@ -147,38 +137,29 @@ impl RegisterBroker {
 /// Fences a broker and moves its leaderships in the same log entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FenceBroker {
-    /// The broker to fence.
     pub broker: BrokerId,
-    /// The broker's current epoch.
     pub broker_epoch: BrokerEpoch,
 }
 
 /// Unfences a broker and elects it for the leaderless partitions that it is eligible to lead.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UnfenceBroker {
-    /// The broker to unfence.
     pub broker: BrokerId,
-    /// The broker's current epoch.
     pub broker_epoch: BrokerEpoch,
 }
 
 /// Starts a controlled shutdown, which a later [`FenceBroker`] completes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ControlledShutdown {
-    /// The broker that is shutting down.
     pub broker: BrokerId,
-    /// The broker's current epoch.
     pub broker_epoch: BrokerEpoch,
 }
 
-/// Unregisters a broker.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RemoveBroker {
-    /// The broker to unregister.
     pub broker: BrokerId,
 }
 
-/// Creates a topic.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CreateTopic {
     /// A random ID for the new topic.
@@ -191,17 +172,13 @@ pub struct CreateTopic {
     pub assignments: Vec<Vec<BrokerId>>,
 }
 
-/// Deletes a topic.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeleteTopic {
-    /// The topic to delete.
     pub topic_id: TopicId,
 }
 
-/// Adds partitions to a topic.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CreatePartitions {
-    /// The topic to extend.
     pub topic_id: TopicId,
     /// The index of the first new partition, which must equal the current partition count.
     pub first: PartitionIndex,
@@ -214,18 +191,13 @@ pub struct CreatePartitions {
 pub struct AlterPartition {
     /// The leader that sends the request.
     pub broker: BrokerId,
-    /// The leader's broker epoch.
     pub broker_epoch: BrokerEpoch,
-    /// One change per partition.
     pub changes: Vec<IsrChange>,
 }
 
-/// A proposed ISR for one partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct IsrChange {
-    /// The partition to change.
     pub key: TopicIdPartition,
-    /// The sender's leader epoch.
     pub leader_epoch: LeaderEpoch,
     /// The partition epoch on which the change is based.
     pub partition_epoch: PartitionEpoch,
@@ -238,13 +210,10 @@ pub struct IsrChange {
 /// Runs leader elections for an administrator. Each partition succeeds or fails independently.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ElectLeaders {
-    /// The election type.
     pub election: ElectionType,
-    /// The partitions that need an election.
     pub partitions: Vec<TopicIdPartition>,
 }
 
-/// Kafka's election types.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ElectionType {
     /// Type 0 elects the preferred replica if it is in sync. The controller asks the leader to transfer leadership.
@@ -259,44 +228,33 @@ pub enum ElectionType {
 /// Each transfer is accepted or rejected independently.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TransferLeadership {
-    /// The current leader.
     pub broker: BrokerId,
-    /// The leader's broker epoch.
     pub broker_epoch: BrokerEpoch,
-    /// One transfer per partition.
     pub partitions: Vec<LeadershipTransfer>,
 }
 
-/// The leadership transfer of one partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LeadershipTransfer {
-    /// The partition to transfer.
     pub key: TopicIdPartition,
-    /// The sender's leader epoch.
     pub leader_epoch: LeaderEpoch,
     /// The partition epoch on which the transfer is based.
     pub partition_epoch: PartitionEpoch,
     /// The end of the sender's committed records. The sender acknowledges nothing more in this leader epoch.
     pub end: Offset,
-    /// The new leader.
     pub to: BrokerId,
 }
 
 /// Changes dynamic configuration. The proposer has validated the keys and values.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SetConfigs {
-    /// The resource to configure.
     pub resource: ConfigResource,
     /// The changes, with at most one per key.
     pub changes: Vec<ConfigChange>,
 }
 
-/// A change to one configuration key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConfigChange {
-    /// The configuration key.
     pub name: String,
-    /// The operation to apply.
     pub operation: ConfigOperation,
     /// The new value, or the list elements to append or subtract. It is empty for `Delete`.
     pub value: String,
@@ -325,38 +283,30 @@ pub struct ClaimStore {
     pub broker: BrokerId,
     /// The broker's current epoch, which is part of the marker's key.
     pub broker_epoch: BrokerEpoch,
-    /// The store.
     pub store: StoreId,
     /// The broker's URL for the store.
     pub url: String,
 }
 
-/// Replaces the impairments of a broker.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SetImpairments {
-    /// The broker that reported them.
     pub broker: BrokerId,
-    /// The broker's current epoch.
     pub broker_epoch: BrokerEpoch,
-    /// All of its current impairments.
     pub impairments: Impairments,
 }
 
 /// Moves leaderships away from impaired brokers. Each partition succeeds or fails independently.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplaceImpairedLeaders {
-    /// One replacement per partition.
     pub partitions: Vec<LeaderReplacement>,
 }
 
 /// The successor of one impaired leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LeaderReplacement {
-    /// The partition.
     pub key: TopicIdPartition,
     /// The leader epoch of the impaired leader.
     pub leader_epoch: LeaderEpoch,
-    /// The new leader.
     pub to: BrokerId,
 }
 
@@ -365,14 +315,12 @@ pub struct LeaderReplacement {
 pub struct AllocateProducerIds {
     /// The broker that receives the block.
     pub broker: BrokerId,
-    /// The broker's current epoch.
     pub broker_epoch: BrokerEpoch,
 }
 
 /// Assigns a broker a partition of `__remote_wal_log_metadata` unless it already has one (R24).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AssignMetadataPartition {
-    /// The broker that needs a partition.
     pub broker: BrokerId,
 }
 
@@ -389,7 +337,6 @@ pub struct OpenWalEpoch {
     pub incarnation: Uuid,
     /// The number of the bucket that stores the stream.
     pub bucket: u8,
-    /// One new WAL epoch per partition.
     pub wal_epochs: Vec<NewWalEpoch>,
 }
 
@@ -399,27 +346,21 @@ pub struct OpenWalEpoch {
 /// objects from objects that were never written.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SetStreamFloor {
-    /// The broker that writes the stream.
     pub broker: BrokerId,
-    /// The broker epoch that identifies the stream.
     pub broker_epoch: BrokerEpoch,
     /// The sequence number of the first object to retain.
     pub floor: u64,
 }
 
-/// The WAL epoch to open for one partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NewWalEpoch {
-    /// The partition that the WAL epoch belongs to.
     pub key: TopicIdPartition,
-    /// The sender's leader epoch.
     pub leader_epoch: LeaderEpoch,
     /// The sequence number of the next object in the stream.
     pub first_object: u64,
     /// The first offset, which is the end of the previous WAL epoch, or the log end offset if the leader has been
     /// appending without one.
     pub start: Offset,
-    /// The partition's log start offset.
     pub log_start: Offset,
     /// Records below this offset are in tiered storage or no longer readable, so WAL epochs that end at or below it are
     /// pruned.
@@ -434,24 +375,17 @@ pub struct NewWalEpoch {
 pub struct SwitchAckMode {
     /// The leader that sends the request.
     pub broker: BrokerId,
-    /// The leader's broker epoch.
     pub broker_epoch: BrokerEpoch,
-    /// One switch per partition.
     pub switches: Vec<AckModeSwitch>,
 }
 
-/// The acknowledgement mode switch of one partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AckModeSwitch {
-    /// The partition to switch.
     pub key: TopicIdPartition,
-    /// The sender's leader epoch.
     pub leader_epoch: LeaderEpoch,
     /// The partition epoch whose ISR has all records below the high watermark.
     pub partition_epoch: PartitionEpoch,
-    /// The new acknowledgement mode.
     pub to: WalAck,
-    /// The partition's log start offset.
     pub log_start: Offset,
 }
 
@@ -460,7 +394,6 @@ pub struct AckModeSwitch {
 pub struct ReassignPartitions {
     /// Whether a partition may get a different number of replicas.
     pub replication_factor_change: ReplicationFactorChange,
-    /// One reassignment per partition.
     pub partitions: Vec<PartitionReassignment>,
 }
 
@@ -473,10 +406,8 @@ pub enum ReplicationFactorChange {
     Allowed,
 }
 
-/// The requested replicas of one partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PartitionReassignment {
-    /// The partition to reassign.
     pub key: TopicIdPartition,
     /// The new replicas with the preferred leader first, or `None` to cancel the reassignment in progress.
     pub replicas: Option<Vec<BrokerId>>,
@@ -487,14 +418,12 @@ pub struct PartitionReassignment {
 /// The new leader recovers the log from the object store. Each reassignment is accepted or rejected independently.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReassignOfflinePartitions {
-    /// One reassignment per partition.
     pub partitions: Vec<OfflineReassignment>,
 }
 
 /// The new replica assignment of one offline partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OfflineReassignment {
-    /// The partition to reassign.
     pub key: TopicIdPartition,
     /// The partition epoch on which the reassignment is based.
     pub partition_epoch: PartitionEpoch,
@@ -507,23 +436,18 @@ pub struct OfflineReassignment {
 /// Each replica is accepted or rejected independently.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FailReplicas {
-    /// The broker that hosts the replicas.
     pub broker: BrokerId,
-    /// The broker's current epoch.
     pub broker_epoch: BrokerEpoch,
     /// One entry per partition.
     pub replicas: Vec<FailedReplica>,
 }
 
-/// The failure of one replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FailedReplica {
-    /// The partition that the replica belongs to.
     pub key: TopicIdPartition,
     /// The partition epoch on which the report is based. It keeps a delayed report from affecting a replica that has
     /// caught up since.
     pub partition_epoch: PartitionEpoch,
-    /// What happened to the replica.
     pub failure: ReplicaFailure,
 }
 
@@ -540,7 +464,6 @@ pub enum ReplicaFailure {
 /// Finalizes feature levels (KIP-584). The proposer has checked that all controllers support them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UpdateFeatures {
-    /// The new level of each feature that changes.
     pub levels: BTreeMap<String, i16>,
 }
 
@@ -549,14 +472,12 @@ pub struct UpdateFeatures {
 pub struct AlterAcls {
     /// The ACLs to delete. The proposer has evaluated the filters.
     pub deleted: Vec<AclBinding>,
-    /// The ACLs to create.
     pub created: Vec<AclBinding>,
 }
 
 /// Sets and deletes SCRAM credentials atomically.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AlterScramCredentials {
-    /// The changes, in order.
     pub changes: Vec<ScramChange>,
 }
 
@@ -570,7 +491,6 @@ pub struct CreateInitialScramUsers {
 /// Sets and removes client quotas atomically.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AlterClientQuotas {
-    /// The changes, in order.
     pub changes: Vec<QuotaChange>,
 }
 
@@ -584,7 +504,6 @@ impl ReplicaFailure {
         }
     }
 
-    /// Decodes the result of [`ReplicaFailure::number`].
     #[must_use]
     pub const fn from_number(number: i8) -> Option<Self> {
         match number {

@@ -244,7 +244,6 @@ impl Controller {
         self.active_epoch().is_some()
     }
 
-    /// Returns the controller epoch if this node is the active controller.
     #[must_use]
     pub fn active_epoch(&self) -> Option<ControllerEpoch> {
         let image_epoch = self.image().controller_epoch;
@@ -257,7 +256,6 @@ impl Controller {
         self.0.machine.elections()
     }
 
-    /// Returns statistics for the commands that this process has committed.
     #[must_use]
     pub fn commits(&self) -> CommitStats {
         self.0.commits.get()

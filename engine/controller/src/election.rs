@@ -108,27 +108,48 @@ pub(crate) fn affects_elections(config: &str) -> bool {
 /// The cause of a partition update.
 pub(crate) enum PartitionTrigger {
     /// The set of active brokers changed. `without` is removed from the ISR unless it is the last member.
-    BrokersChanged { without: Option<BrokerId> },
+    BrokersChanged {
+        without: Option<BrokerId>,
+    },
     /// A broker restarted and may have lost records. It leaves the ISR and the ELR even as the last member (R3).
-    UncleanRestart { broker: BrokerId },
+    UncleanRestart {
+        broker: BrokerId,
+    },
     /// Like an unclean restart, but the replica's log is missing. It may return with one of `log_dirs` (R3).
-    LogLost { broker: BrokerId, log_dirs: Vec<Uuid> },
+    LogLost {
+        broker: BrokerId,
+        log_dirs: Vec<Uuid>,
+    },
     /// The last known leader has registered with an awaited log directory. If its log is still missing, the broker
     /// reports that before it is unfenced.
-    LogDirReturned { broker: BrokerId },
+    LogDirReturned {
+        broker: BrokerId,
+    },
     /// A replica's log directory has failed, and its latest writes may be lost. It leaves the ISR and the ELR even as
     /// the last member, and is not elected again in this broker epoch (R6).
-    ReplicaOffline { broker: BrokerId },
+    ReplicaOffline {
+        broker: BrokerId,
+    },
     /// A broker restarted, and nothing suggests that it has lost records. If it is the last ISR member, it stays in the
     /// ISR with its new broker epoch.
-    CleanRestart { member: IsrMember, has_crashed: bool },
+    CleanRestart {
+        member: IsrMember,
+        has_crashed: bool,
+    },
     /// The leader proposed this ISR, which has already been validated.
-    AlterIsr { isr: Vec<IsrMember>, recovery: LeaderRecovery },
+    AlterIsr {
+        isr: Vec<IsrMember>,
+        recovery: LeaderRecovery,
+    },
     /// Leadership moves to this broker, which the caller has verified to be an active ISR member.
-    TransferLeader { to: BrokerId },
+    TransferLeader {
+        to: BrokerId,
+    },
     /// The log entry at `index` requests these replicas, which have already been validated.
-    Reassign { target: Vec<BrokerId>, index: MetadataIndex },
-    /// The topic's configuration changed.
+    Reassign {
+        target: Vec<BrokerId>,
+        index: MetadataIndex,
+    },
     ConfigChanged,
 }
 

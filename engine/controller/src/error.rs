@@ -12,127 +12,68 @@ use sakia_protocol::ids::{BrokerId, TopicId};
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CommandError {
     // The sender should retry later or on another controller.
-    /// The proposing controller is no longer active.
     #[error("another controller is active")]
     NotController,
     /// Another process with this broker ID is alive. The sender must wait for that session to expire.
     #[error("broker {broker} is registered by another live process")]
-    DuplicateRegistration {
-        /// The contested broker ID.
-        broker: BrokerId,
-    },
+    DuplicateRegistration { broker: BrokerId },
     /// The preferred replica is not in sync or not active.
     #[error("The preferred leader was not available.")]
     PreferredLeaderNotAvailable,
-    /// No replica can be elected.
     #[error("Eligible topic partition leaders are not available.")]
     EligibleLeadersNotAvailable,
     /// A member of the proposed ISR is fenced, is shutting down or has a different broker epoch.
     #[error("broker {broker} is not eligible to join the ISR")]
-    IneligibleReplica {
-        /// The ineligible broker.
-        broker: BrokerId,
-    },
+    IneligibleReplica { broker: BrokerId },
 
     // The sender has stale metadata and should wait for an update.
     /// The broker has registered again with a newer epoch, or is not registered.
     #[error("broker epoch of broker {broker} is stale")]
-    StaleBrokerEpoch {
-        /// The broker that sent the request.
-        broker: BrokerId,
-    },
-    /// No broker is registered with this ID.
+    StaleBrokerEpoch { broker: BrokerId },
     #[error("broker {broker} is not registered")]
-    BrokerNotRegistered {
-        /// The unknown broker ID.
-        broker: BrokerId,
-    },
-    /// The request's leader epoch is older than the current one.
+    BrokerNotRegistered { broker: BrokerId },
     #[error("leader epoch is fenced")]
     FencedLeaderEpoch,
-    /// The request's partition epoch is older than the current one.
     #[error("partition epoch is stale")]
     InvalidUpdateVersion,
-    /// No topic has this ID.
     #[error("This server does not host this topic ID. The ID is {topic_id}.")]
-    UnknownTopicId {
-        /// The unknown topic ID.
-        topic_id: TopicId,
-    },
-    /// The topic has no such partition.
+    UnknownTopicId { topic_id: TopicId },
     #[error("This server does not host this topic-partition.")]
     UnknownPartition,
     /// The partition already has a suitable leader.
     #[error("Leader election not needed for topic partition.")]
     ElectionNotNeeded,
-    /// The partition has no reassignment that could be cancelled.
     #[error("No partition reassignment is in progress.")]
     NoReassignmentInProgress,
 
     // The request is invalid and should not be retried.
-    /// A topic with this name already exists.
     #[error("topic {name} exists")]
-    TopicExists {
-        /// The requested topic name.
-        name: String,
-    },
-    /// The topic name violates Kafka's naming rules.
+    TopicExists { name: String },
     #[error("invalid topic name: {reason}")]
-    InvalidTopic {
-        /// The rule that the name violates.
-        reason: &'static str,
-    },
+    InvalidTopic { reason: &'static str },
     /// The partition count is zero or does not match the topic.
     #[error("invalid number of partitions")]
     InvalidPartitions,
-    /// The replica assignment is invalid.
     #[error("invalid replica assignment: {reason}")]
-    InvalidAssignment {
-        /// What is wrong with the assignment.
-        reason: &'static str,
-    },
+    InvalidAssignment { reason: &'static str },
     /// The replication factor exceeds the number of brokers, or no broker is active.
     #[error("invalid replication factor: {known} broker(s) are available")]
     InvalidReplicationFactor {
         /// The number of registered brokers, or 0 if none is active.
         known: usize,
     },
-    /// A reassignment changes the number of replicas, and its request does not allow that.
     #[error("the reassignment would change the replication factor from {from} to {to}")]
-    ReplicationFactorChanged {
-        /// The current number of replicas.
-        from: usize,
-        /// The requested number of replicas.
-        to: usize,
-    },
+    ReplicationFactorChanged { from: usize, to: usize },
     /// The configuration key or value is not allowed for this resource.
     #[error("invalid configuration: {reason}")]
-    InvalidConfig {
-        /// What is wrong with the configuration.
-        reason: &'static str,
-    },
-    /// The request is invalid for another reason.
+    InvalidConfig { reason: &'static str },
     #[error("invalid request: {reason}")]
-    InvalidRequest {
-        /// What is wrong with the request.
-        reason: &'static str,
-    },
-    /// A broker does not support the format level that is finalized or is about to be.
+    InvalidRequest { reason: &'static str },
     #[error("broker {broker} runs a release that does not support {FORMAT_FEATURE}={level}; upgrade it")]
-    FormatLevelUnsupported {
-        /// The broker with the older release.
-        broker: BrokerId,
-        /// The format level.
-        level: i16,
-    },
+    FormatLevelUnsupported { broker: BrokerId, level: i16 },
     /// The command would exceed one of the [`crate::limits`].
     #[error("too many {resource}; the limit is {max}")]
-    TooMany {
-        /// The limited resource.
-        resource: &'static str,
-        /// The limit.
-        max: usize,
-    },
+    TooMany { resource: &'static str, max: usize },
 }
 
 impl CommandError {

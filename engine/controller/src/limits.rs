@@ -8,7 +8,6 @@ use std::time::Duration;
 /// The maximum time that a broker's metadata stream request may wait for new events.
 pub const STREAM_WAIT_MAX: Duration = Duration::from_secs(30);
 
-/// The maximum number of registered brokers.
 pub const BROKERS_MAX: usize = 1_000;
 /// The maximum number of distinct broker IDs ever registered. Each keeps a partition of the WAL metadata topic.
 pub const BROKER_IDS_MAX: usize = 10_000;
@@ -22,7 +21,6 @@ pub const CLUSTER_PARTITIONS_MAX: usize = 200_000;
 /// rejected and the partition accepts no writes until retention or tiering frees one, so that records that exist only
 /// in the WAL stay reachable.
 pub const WAL_EPOCHS_MAX: usize = 1_000;
-/// The maximum replication factor.
 pub const REPLICAS_MAX: usize = 32;
 /// The maximum number of configuration overrides per resource.
 pub const CONFIG_ENTRIES_MAX: usize = 500;
@@ -58,7 +56,6 @@ pub const LOST_EPOCHS_MAX: i32 = 1 << 16;
 
 /// The maximum number of events cached for brokers. A broker that is further behind fetches the full image.
 pub const RECENT_EVENTS_MAX: usize = 10_000;
-/// The number of snapshots retained on disk.
 pub const RETAINED_SNAPSHOTS: usize = 2;
 /// The default number of log entries between snapshots.
 pub const ENTRIES_PER_SNAPSHOT: u64 = 20_000;
@@ -73,7 +70,6 @@ pub const LOG_JOBS_PER_WRITE_MAX: usize = 256;
 /// The capacity of the log writer's queue. Raft waits while the queue is full.
 pub const LOG_JOBS_WAITING_MAX: usize = 1_024;
 
-/// The maximum number of concurrent fencing proposals.
 pub const CONCURRENT_FENCES_MAX: usize = 64;
 
 /// The size at which an `AppendEntries` message stops accepting entries.
@@ -105,7 +101,6 @@ pub const MEMBERSHIP_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 pub const VOTER_CHANGE_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// How often a controller announces itself while it needs something from the leader.
 pub const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(250);
-/// The timeout for an announcement to one controller.
 pub const ANNOUNCE_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a new controller looks for the leader before it logs a warning.
 pub const LEADER_SEARCH_WARNING_DELAY: Duration = Duration::from_secs(5);

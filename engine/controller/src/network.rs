@@ -29,7 +29,6 @@ use crate::snapshot_transfer::SnapshotChunk;
 /// Creates Raft clients for the other members.
 pub(crate) struct Network(pub(crate) Rc<Voters>);
 
-/// A Raft client for one member.
 pub(crate) struct RaftClient {
     voters: Rc<Voters>,
     to: BrokerId,

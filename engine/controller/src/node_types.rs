@@ -25,7 +25,6 @@ use crate::store::OpenLogError;
 /// it.
 pub type RaftFuture<'a, T> = Pin<Box<dyn Future<Output = T> + 'a>>;
 
-/// The configuration of a controller node.
 #[derive(Clone, Debug)]
 pub struct ControllerConfig {
     /// This node's `node.id`.
@@ -61,7 +60,6 @@ pub struct ControllerConfig {
     pub propose_timeout: Duration,
     /// The disk space that is preallocated for each log segment.
     pub segment_bytes: usize,
-    /// The number of log entries between snapshots.
     pub entries_per_snapshot: u64,
     /// The number of entries retained below a snapshot, so that a slightly lagging voter needs no snapshot.
     pub retained_entries: u64,
@@ -101,56 +99,30 @@ impl ControllerConfig {
 /// The reason why a controller failed to start.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// Another process has locked the metadata directory.
     #[error("metadata log directory {dir} is in use by another process")]
-    InUse {
-        /// The metadata directory.
-        dir: PathBuf,
-    },
-    /// An I/O operation failed.
+    InUse { dir: PathBuf },
     #[error("failed to access metadata log directory {dir}: {source}")]
-    Disk {
-        /// The metadata directory.
-        dir: PathBuf,
-        /// The underlying I/O error.
-        source: io::Error,
-    },
-    /// The metadata log cannot be read.
+    Disk { dir: PathBuf, source: io::Error },
     #[error(transparent)]
     Log(#[from] OpenLogError),
     /// No readable snapshot covers the entries that were purged from the log.
     #[error("no readable snapshot covers the metadata log up to purged entry {purged}")]
-    SnapshotMissing {
-        /// The last purged index.
-        purged: u64,
-    },
+    SnapshotMissing { purged: u64 },
     /// The configured voters have changed after the log was initialized, but before the quorum first formed.
     #[error(
         "controller.quorum.voters lists nodes {configured:?}, but the metadata log in {dir} was created with \
              voters {log:?}; restore that list, and use `sakia cluster quorum add` once the cluster runs"
     )]
-    Voters {
-        /// The metadata directory.
-        dir: PathBuf,
-        /// The voters in the configuration.
-        configured: Vec<u64>,
-        /// The voters in the log.
-        log: Vec<u64>,
-    },
+    Voters { dir: PathBuf, configured: Vec<u64>, log: Vec<u64> },
     /// The Raft configuration is invalid, or Raft failed to start.
     #[error("failed to start the controller: {reason}")]
-    Raft {
-        /// The error message from openraft.
-        reason: String,
-    },
+    Raft { reason: String },
 }
 
 /// One node's view of the Raft leadership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Leadership {
-    /// The Raft leader, if it is known.
     pub leader: Option<BrokerId>,
-    /// The current Raft term.
     pub term: u64,
     /// The controller epoch, if this node is the active controller.
     pub active: Option<ControllerEpoch>,
@@ -161,7 +133,6 @@ pub struct Leadership {
 pub struct Committed {
     /// The command's index in the metadata log.
     pub index: MetadataIndex,
-    /// The events that the command produced.
     pub events: Vec<Event>,
     /// The rejected items of a batch command, each with its index in the batch.
     pub rejected: Vec<(usize, CommandError)>,
@@ -170,7 +141,6 @@ pub struct Committed {
 /// Statistics for the committed commands that this node proposed.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct CommitStats {
-    /// The number of commands.
     pub count: u64,
     /// The total time from proposing the commands to applying them on this node.
     pub total_latency: Duration,
@@ -181,10 +151,7 @@ pub struct CommitStats {
 pub enum ProposeError {
     /// This node is not the active controller, so the command was not proposed.
     #[error("this node is not the active controller")]
-    NotActive {
-        /// The Raft leader, if it is known.
-        leader: Option<BrokerId>,
-    },
+    NotActive { leader: Option<BrokerId> },
     /// The command may or may not be applied, now or later. The caller can check the image or retry an idempotent
     /// command.
     #[error("the outcome of the command is unknown")]

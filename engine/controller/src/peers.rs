@@ -22,7 +22,6 @@ pub enum PeerMessage {
     Vote,
     /// Checks whether a vote would be granted, before the sender starts an election.
     PreVote,
-    /// Carries one chunk of a snapshot.
     InstallSnapshot,
     /// Asks a voter to take over Raft leadership.
     TransferLeader,
@@ -30,7 +29,6 @@ pub enum PeerMessage {
     Announce,
 }
 
-/// A message from another controller that cannot be decoded.
 #[derive(Debug, thiserror::Error)]
 #[error("failed to decode a message from another controller: {0}")]
 pub struct PeerDecodeError(pub(crate) ciborium::de::Error<io::Error>);
@@ -43,7 +41,6 @@ pub struct PeerError {
     pub reason: String,
 }
 
-/// The future response to a peer request.
 pub type PeerResponseFuture = Pin<Box<dyn Future<Output = Result<Bytes, PeerError>>>>;
 
 /// Connections to the other controllers.

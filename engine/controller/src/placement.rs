@@ -68,9 +68,7 @@ pub fn seed(topic_id: &TopicId) -> u64 {
 pub struct PlacementRequest {
     /// The index of the first new partition.
     pub first: usize,
-    /// The number of new partitions.
     pub count: usize,
-    /// The replication factor.
     pub replication: usize,
 }
 
@@ -80,7 +78,6 @@ struct Candidate {
     id: BrokerId,
     /// A number that identifies the broker's rack.
     rack: usize,
-    /// The number of candidates in that rack.
     rack_size: usize,
 }
 

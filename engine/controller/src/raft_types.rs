@@ -25,7 +25,6 @@ openraft::declare_raft_types!(
         AsyncRuntime = ShardRuntime,
 );
 
-/// An encoded `Proposal`.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProposalBytes(#[serde(with = "byte_string")] pub Vec<u8>);
 
@@ -83,17 +82,14 @@ pub type Term = openraft::type_config::alias::CommittedLeaderIdOf<Quorum>;
 pub type LogId = openraft::type_config::alias::LogIdOf<Quorum>;
 /// A node's persistent Raft vote.
 pub type Vote = openraft::type_config::alias::VoteOf<Quorum>;
-/// A Raft log entry.
 pub type Entry = openraft::type_config::alias::EntryOf<Quorum>;
 /// The voters and observers, with the ID of the log entry that defined it.
 pub type Membership = openraft::type_config::alias::StoredMembershipOf<Quorum>;
 
-/// Converts a node ID to a Raft node ID.
 pub(crate) fn raft_id(node: BrokerId) -> u64 {
     u64::try_from(node.get()).expect("node ids are not negative")
 }
 
-/// Converts a Raft node ID to a node ID.
 pub(crate) fn node_id(raft_id: u64) -> BrokerId {
     BrokerId::new(i32::try_from(raft_id).expect("Raft node IDs are derived from node IDs"))
 }

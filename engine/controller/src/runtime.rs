@@ -120,7 +120,6 @@ impl<F: Future> Future for Deadline<F> {
     }
 }
 
-/// The shard's random number generator.
 #[derive(Clone, Copy, Debug)]
 pub struct ShardRandom;
 
@@ -199,10 +198,8 @@ impl rt::AsyncRuntime for ShardRuntime {
 /// The bounded MPSC channel implementation for openraft.
 pub struct Mailboxes;
 
-/// The sending half of an MPSC channel.
 pub struct MailboxSender<T>(mpsc::Sender<T>);
 
-/// The receiving half of an MPSC channel.
 pub struct MailboxReceiver<T>(mpsc::Receiver<T>);
 
 /// An MPSC sender that does not keep the channel open.
@@ -261,10 +258,8 @@ impl<T> rt::MpscWeakSender<Mailboxes, T> for WeakMailboxSender<T> {
 /// The watch channel implementation for openraft.
 pub struct Watches;
 
-/// The sending half of a watch channel.
 pub struct WatchSender<T>(watch::Sender<T>);
 
-/// The receiving half of a watch channel.
 pub struct WatchReceiver<T>(watch::Receiver<T>);
 
 impl<T> Clone for WatchSender<T> {
@@ -321,7 +316,6 @@ impl<T> rt::WatchReceiver<Watches, T> for WatchReceiver<T> {
 /// The oneshot channel implementation for openraft.
 pub struct Oneshots;
 
-/// The sending half of a oneshot channel.
 pub struct OneshotSender<T>(oneshot::Sender<T>);
 
 impl rt::Oneshot for Oneshots {

@@ -18,16 +18,12 @@ use sakia_protocol::ids::{BrokerEpoch, BrokerId, MetadataIndex};
 use crate::command::{Command, ControlledShutdown, FenceBroker, UnfenceBroker};
 use crate::error::CommandError;
 
-/// A periodic heartbeat from a broker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Heartbeat {
-    /// The broker that sent the heartbeat.
     pub broker: BrokerId,
-    /// The sender's broker epoch.
     pub broker_epoch: BrokerEpoch,
     /// The last metadata index that the broker has applied.
     pub applied: MetadataIndex,
-    /// The state that the broker requests.
     pub target_state: TargetState,
 }
 
@@ -42,12 +38,10 @@ pub enum TargetState {
     Stopped,
 }
 
-/// The controller's response to a heartbeat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HeartbeatOutcome {
     /// Whether the broker has applied the metadata log up to its own registration.
     pub is_caught_up: bool,
-    /// Whether the broker is fenced.
     pub is_fenced: bool,
     /// Whether the broker may stop, because its leaderships have moved and the other brokers know it.
     pub should_shut_down: bool,
@@ -145,10 +139,8 @@ impl Sessions {
     }
 }
 
-/// The action to take for a heartbeat.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum HeartbeatAction {
-    /// Respond immediately.
     Respond(HeartbeatOutcome),
     /// Propose the command, then respond from the updated image.
     Propose(Command),
@@ -203,7 +195,6 @@ pub fn decide_heartbeat(
     })
 }
 
-/// Builds a heartbeat response from the current image.
 #[must_use]
 pub fn heartbeat_outcome(image: &Image, heartbeat: &Heartbeat) -> HeartbeatOutcome {
     let found = image.broker_at(heartbeat.broker, heartbeat.broker_epoch);

@@ -23,7 +23,6 @@ const PREFIX: &str = "snapshot-";
 /// A snapshot's last log ID and the voters at that point.
 pub(crate) type SnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<crate::raft_types::Quorum>;
 
-/// Encodes a snapshot file.
 pub(crate) fn encode(meta: &SnapshotMeta, image: &Image) -> Vec<u8> {
     let mut meta_bytes = Vec::new();
     ciborium::into_writer(meta, &mut meta_bytes).expect("serializing snapshot metadata to a Vec cannot fail");
@@ -33,7 +32,6 @@ pub(crate) fn encode(meta: &SnapshotMeta, image: &Image) -> Vec<u8> {
     })
 }
 
-/// Decodes the output of [`encode`].
 pub(crate) fn decode(bytes: &[u8]) -> Result<(SnapshotMeta, Image), DecodeError> {
     FORMAT.decode(bytes, |input| {
         let meta_bytes: Vec<u8> = input.read()?;
@@ -78,7 +76,6 @@ pub(crate) async fn save(dir: &Path, last: Option<LogId>, bytes: Vec<u8>) -> io:
     Ok(())
 }
 
-/// A snapshot that was loaded from disk.
 pub(crate) struct LoadedSnapshot {
     pub(crate) meta: SnapshotMeta,
     pub(crate) image: Image,

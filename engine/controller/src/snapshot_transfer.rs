@@ -9,7 +9,6 @@ use crate::limits::SNAPSHOT_CHUNK_BYTES;
 use crate::raft_types::{Vote, byte_string};
 use crate::snapshot::SnapshotMeta;
 
-/// One chunk of a snapshot.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct SnapshotChunk {
     /// The vote of the leader that sends the snapshot.
@@ -45,12 +44,10 @@ pub(crate) struct SnapshotAssembler {
     bytes: Vec<u8>,
 }
 
-/// The result of adding a chunk.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum ChunkOutcome {
     /// More chunks are expected.
     Incomplete,
-    /// The snapshot is complete.
     Complete(Vec<u8>),
     /// The chunk does not follow the previous one, so the sender must restart the transfer.
     OutOfOrder,

@@ -45,10 +45,8 @@ struct AppliedState {
     format_levels: FeatureRange,
 }
 
-/// Statistics for partition leader elections.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct ElectionStats {
-    /// The total number of elections.
     pub count: u64,
     /// The number of elections whose leader may be missing acknowledged records.
     pub unclean: u64,
@@ -114,7 +112,6 @@ impl StateMachine {
         self.machine.borrow().recent.after(index)
     }
 
-    /// Waits until an entry after `index` is applied.
     pub(crate) async fn wait_for_entry_after(&self, index: MetadataIndex) {
         let mut applied = self.applied_index.subscribe();
         // `self` owns the sender, so the wait cannot fail.

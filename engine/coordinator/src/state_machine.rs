@@ -19,14 +19,12 @@ use sakia_protocol::transaction::{TransactionVersion, TxnMarker, TxnProducer, Ve
 pub trait StateMachine: Sized + 'static {
     /// A request from a client or another broker.
     type Request: Send + 'static;
-    /// The response to a request.
     type Response: Send + 'static;
     /// A record of the internal topic.
     type Record: CoordinatorRecord;
     /// Work other than an append that the coordinator needs its host to do.
     type Command;
 
-    /// Builds the response that fails a request with `error`.
     fn error_response(request: &Self::Request, error: ErrorCode) -> Self::Response;
 
     /// Replays one record, in log order. `transaction` is the producer ID if the record is part of a transaction.
@@ -41,7 +39,6 @@ pub trait StateMachine: Sized + 'static {
         transaction: Option<ProducerId>,
     ) -> Result<(), RecordError>;
 
-    /// Replays a transaction marker.
     fn replay_marker(&mut self, _marker: TxnMarker) {}
 
     /// Ends the replay.
@@ -87,7 +84,6 @@ pub enum RecordError {
     /// The bytes do not match the schema of their version.
     #[error("corrupt record: {0}")]
     Corrupt(#[from] WireError),
-    /// A field is out of range.
     #[error("invalid {field} {value}")]
     Invalid { field: &'static str, value: i64 },
 }
@@ -147,11 +143,8 @@ pub(crate) fn append_error(error: ErrorCode) -> ErrorCode {
 /// The actions that the runtime must perform after a call.
 #[derive(Debug)]
 pub struct Effects<M: StateMachine> {
-    /// The responses to send.
     pub responses: Vec<(Ticket, M::Response)>,
-    /// The records to write.
     pub appends: Vec<Append<M::Record>>,
-    /// The commands to execute.
     pub commands: Vec<M::Command>,
     /// Whether the coordinator's state may differ from its log. The runtime then sends the responses, discards the
     /// coordinator and loads a new one.

@@ -16,7 +16,6 @@ pub type Acls = BTreeSet<AclBinding>;
 /// One ACL: it allows or denies an operation on the matching resources to a principal that connects from a host.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct AclBinding {
-    /// The type of the resources.
     pub resource_type: ResourceType,
     /// A name, a prefix or [`WILDCARD`].
     pub resource_name: String,
@@ -26,7 +25,6 @@ pub struct AclBinding {
     pub principal: String,
     /// An IP address or [`WILDCARD`].
     pub host: String,
-    /// The operation.
     pub operation: AclOperation,
     /// Whether the operation is allowed or denied.
     pub permission: Permission,
@@ -59,7 +57,6 @@ pub enum ResourceType {
 }
 
 impl ResourceType {
-    /// All values.
     pub const ALL: [Self; 6] =
         [Self::Topic, Self::Group, Self::Cluster, Self::TransactionalId, Self::DelegationToken, Self::User];
 
@@ -80,7 +77,6 @@ pub enum PatternType {
 }
 
 impl PatternType {
-    /// All values.
     pub const ALL: [Self; 2] = [Self::Literal, Self::Prefixed];
 
     /// Looks up a value by its code in the Kafka protocol.
@@ -110,7 +106,6 @@ pub enum AclOperation {
 }
 
 impl AclOperation {
-    /// All values.
     pub const ALL: [Self; 14] = [
         Self::All,
         Self::Read,
@@ -143,7 +138,6 @@ pub enum Permission {
 }
 
 impl Permission {
-    /// All values.
     pub const ALL: [Self; 2] = [Self::Deny, Self::Allow];
 
     /// Looks up a value by its code in the Kafka protocol.

@@ -16,7 +16,6 @@ pub enum QuotaEntity {
     ClientId(EntityName),
     /// A user and a client ID, in that order.
     UserAndClientId(EntityName, EntityName),
-    /// An IP address.
     Ip(EntityName),
 }
 
@@ -48,7 +47,6 @@ impl QuotaEntity {
 pub enum EntityName {
     /// Every name that has no quota of its own.
     Default,
-    /// One name.
     Exact(String),
 }
 
@@ -70,7 +68,6 @@ pub enum QuotaKind {
 }
 
 impl QuotaKind {
-    /// All kinds.
     pub const ALL: [Self; 6] = [
         Self::Produce,
         Self::Fetch,
@@ -93,7 +90,6 @@ impl QuotaKind {
         }
     }
 
-    /// Looks up a kind by its key.
     #[must_use]
     pub fn from_key(key: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|kind| kind.key() == key)
@@ -113,7 +109,6 @@ impl QuotaValue {
         value.is_finite().then_some(Self(value))
     }
 
-    /// Returns the limit.
     #[must_use]
     pub fn get(self) -> f64 {
         self.0
@@ -123,7 +118,6 @@ impl QuotaValue {
 /// The new state of one quota.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct QuotaChange {
-    /// The subject of the quota.
     pub entity: QuotaEntity,
     /// What the quota limits.
     pub kind: QuotaKind,

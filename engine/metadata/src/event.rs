@@ -23,25 +23,19 @@ use crate::store_claim::{StoreClaim, StoreId};
 /// A single change to the metadata image.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// A controller became active.
     ControllerActivated(ControllerActivated),
     /// A broker registered. A new registration starts out fenced.
     BrokerRegistered(BrokerRegistered),
     /// A broker was fenced or unfenced, or began a controlled shutdown.
     BrokerStateChanged(BrokerStateChanged),
-    /// A broker was unregistered.
     BrokerRemoved(BrokerRemoved),
-    /// A topic was created.
     TopicCreated(TopicCreated),
-    /// A topic was deleted.
     TopicDeleted(TopicDeleted),
-    /// Partitions were added to a topic.
     PartitionsAdded(PartitionsAdded),
     /// A partition's leader, ISR or other state changed.
     PartitionChanged(PartitionChanged),
     /// The controller asks a leader to transfer its leadership. This event does not change the image.
     LeaderTransferRequested(LeaderTransferRequested),
-    /// Dynamic configuration changed.
     ConfigsSet(ConfigsSet),
     /// A broker was assigned its partition of `__remote_wal_log_metadata`.
     MetadataPartitionAssigned(MetadataPartitionAssigned),
@@ -49,11 +43,8 @@ pub enum Event {
     ProducerIdsAllocated(ProducerIdsAllocated),
     /// The deletion floor of a sequenced WAL stream was raised.
     StreamFloorSet(StreamFloorSet),
-    /// The cluster claimed an object store.
     StoreClaimed(StoreClaimed),
-    /// The impairments of a broker changed.
     ImpairmentsChanged(ImpairmentsChanged),
-    /// The level of a feature was finalized.
     FeatureLevelSet(FeatureLevelSet),
     /// The voters of the controller quorum or their endpoints changed.
     VotersChanged(VotersChanged),
@@ -68,7 +59,6 @@ pub enum Event {
 /// A controller became active after applying all earlier entries, or the active controller started a new incarnation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ControllerActivated {
-    /// The active controller.
     pub controller: BrokerId,
     /// The controller epoch. An activation increments it, and a new incarnation does not.
     pub controller_epoch: ControllerEpoch,
@@ -81,52 +71,38 @@ pub struct ControllerActivated {
 /// A broker registered. Its epoch is the index of this entry, unless the same process registered again.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BrokerRegistered {
-    /// The broker's ID.
     pub broker: BrokerId,
-    /// The complete registration.
     pub registration: BrokerImage,
 }
 
 /// A broker was fenced or unfenced, or began a controlled shutdown.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BrokerStateChanged {
-    /// The broker's ID.
     pub broker: BrokerId,
-    /// The broker's current epoch.
     pub broker_epoch: BrokerEpoch,
-    /// The broker's new state.
     pub state: BrokerState,
 }
 
-/// A broker was unregistered.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BrokerRemoved {
-    /// The broker's ID.
     pub broker: BrokerId,
-    /// The broker's last epoch.
     pub broker_epoch: BrokerEpoch,
 }
 
-/// A topic was created.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TopicCreated {
-    /// The new topic, including all of its partitions.
     pub topic: Arc<TopicImage>,
 }
 
-/// A topic was deleted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TopicDeleted {
-    /// The ID of the deleted topic.
     pub topic_id: TopicId,
     /// The name of the deleted topic, which can now be reused.
     pub name: String,
 }
 
-/// Partitions were added to a topic.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PartitionsAdded {
-    /// The topic that was extended.
     pub topic_id: TopicId,
     /// The index of the first new partition.
     pub first: PartitionIndex,
@@ -134,10 +110,8 @@ pub struct PartitionsAdded {
     pub partitions: Vec<PartitionImage>,
 }
 
-/// A partition's state changed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PartitionChanged {
-    /// The partition that changed.
     pub key: TopicIdPartition,
     /// The partition's complete new state.
     pub partition: PartitionImage,
@@ -148,7 +122,6 @@ pub struct PartitionChanged {
 /// If the leader cannot complete the transfer or never sees this event, it remains the leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LeaderTransferRequested {
-    /// The partition to transfer.
     pub key: TopicIdPartition,
     /// The leader epoch that the request applies to.
     pub leader_epoch: LeaderEpoch,
@@ -159,7 +132,6 @@ pub struct LeaderTransferRequested {
 /// The dynamic configuration of a resource changed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConfigsSet {
-    /// The resource whose configuration changed.
     pub resource: ConfigResource,
     /// Each changed key with its new value. `None` removes the override.
     pub changes: Vec<(String, Option<String>)>,
@@ -170,7 +142,6 @@ pub struct ConfigsSet {
 pub struct MetadataPartitionAssigned {
     /// The broker that writes to the partition.
     pub broker: BrokerId,
-    /// The assigned partition.
     pub partition: PartitionIndex,
 }
 
@@ -179,11 +150,8 @@ pub struct MetadataPartitionAssigned {
 pub struct ProducerIdsAllocated {
     /// The broker that owns the block.
     pub broker: BrokerId,
-    /// The broker's current epoch.
     pub broker_epoch: BrokerEpoch,
-    /// The first producer ID in the block.
     pub first: i64,
-    /// The number of producer IDs in the block.
     pub count: i64,
 }
 
@@ -198,21 +166,16 @@ pub struct StreamFloorSet {
     pub floor: u64,
 }
 
-/// The cluster claimed an object store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoreClaimed {
-    /// The store.
     pub store: StoreId,
     /// The ownership marker that identifies it from now on.
     pub claim: StoreClaim,
 }
 
-/// The impairments of a broker changed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ImpairmentsChanged {
-    /// The broker's ID.
     pub broker: BrokerId,
-    /// All of its current impairments.
     pub impairments: Impairments,
 }
 
@@ -226,9 +189,7 @@ pub struct VotersChanged {
 /// The level of a feature was finalized (KIP-584).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FeatureLevelSet {
-    /// The name of the feature.
     pub name: String,
-    /// The new level.
     pub level: i16,
 }
 
@@ -237,21 +198,18 @@ pub struct FeatureLevelSet {
 pub struct AclsChanged {
     /// The ACLs that no longer exist.
     pub deleted: Vec<AclBinding>,
-    /// The new ACLs.
     pub created: Vec<AclBinding>,
 }
 
 /// SCRAM credentials were set or deleted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ScramCredentialsChanged {
-    /// The changes, in order.
     pub changes: Vec<ScramChange>,
 }
 
 /// Client quotas were set or removed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClientQuotasChanged {
-    /// The changes, in order.
     pub changes: Vec<QuotaChange>,
 }
 
@@ -283,7 +241,6 @@ impl AclsChanged {
 }
 
 impl ConfigsSet {
-    /// Applies the changes to the resource's configuration.
     pub fn apply_to(&self, configs: &mut Configs) {
         for (name, value) in &self.changes {
             match value {

@@ -50,11 +50,9 @@ pub struct Image {
     pub cluster_id: String,
     /// A random ID for this history of the metadata log. It is part of the object keys in the bucket.
     pub incarnation: Uuid,
-    /// The active controller.
     pub controller_id: Option<BrokerId>,
     /// The number of controller activations so far.
     pub controller_epoch: ControllerEpoch,
-    /// The registered brokers.
     pub brokers: BTreeMap<BrokerId, BrokerImage>,
     /// The dynamic configuration of brokers, groups and the cluster. Topic configuration is in [`TopicImage`].
     pub configs: BTreeMap<ConfigResource, Configs>,
@@ -78,7 +76,6 @@ pub struct Image {
     pub restore: Option<RestorePoint>,
     /// The ACLs. Like the next two fields, they are copied on write, so an unchanged pointer means no change.
     pub acls: Arc<Acls>,
-    /// The SCRAM credentials of users.
     pub scram_credentials: Arc<ScramCredentials>,
     /// The quotas of users, client IDs and IP addresses.
     pub client_quotas: Arc<ClientQuotas>,
@@ -87,7 +84,6 @@ pub struct Image {
     topics: TopicIndex,
 }
 
-/// The topics of an image.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct TopicIndex {
     by_id: BTreeMap<TopicId, Arc<TopicImage>>,
@@ -107,7 +103,6 @@ pub struct BrokerImage {
     pub log_dirs: Vec<Uuid>,
     /// The broker's rack, usually its availability zone.
     pub rack: Option<String>,
-    /// The broker's advertised listeners.
     pub listeners: Vec<Listener>,
     /// The feature levels that the broker supports, such as `sakia.wal`.
     pub features: BTreeMap<String, FeatureRange>,
@@ -133,13 +128,10 @@ pub struct Listener {
     pub name: String,
     /// The host name or address that clients connect to.
     pub host: String,
-    /// The TCP port.
     pub port: u16,
-    /// The listener's security protocol.
     pub protocol: SecurityProtocol,
 }
 
-/// Kafka's security protocols.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SecurityProtocol {
     /// `PLAINTEXT`, with ID 0.
@@ -166,18 +158,14 @@ pub struct FeatureRange {
 pub enum ConfigResource {
     /// The defaults for all brokers, which Kafka models as a broker resource with an empty name.
     Cluster,
-    /// A single broker.
     Broker(BrokerId),
     /// A topic. This variant is never a key in `Image::configs`.
     Topic(TopicId),
-    /// A consumer group.
     Group(String),
 }
 
-/// The metadata of one topic.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TopicImage {
-    /// The topic ID.
     pub id: TopicId,
     /// The topic name, which is unique within an image.
     pub name: String,
@@ -187,7 +175,6 @@ pub struct TopicImage {
     pub partitions: Vec<PartitionImage>,
 }
 
-/// The metadata of one partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PartitionImage {
     /// The assigned replicas, with the preferred leader first.
@@ -279,10 +266,8 @@ pub struct WalEpoch {
     pub end: Option<Offset>,
 }
 
-/// A member of an ISR.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct IsrMember {
-    /// The replica's broker ID.
     pub broker: BrokerId,
     /// The replica's broker epoch when it joined the ISR (KIP-903).
     pub broker_epoch: BrokerEpoch,
@@ -335,13 +320,11 @@ impl Image {
         self.topics.ids_by_name.values().map(|id| self.topics.by_id.get(id).expect("each name belongs to a topic"))
     }
 
-    /// Looks up a topic by ID.
     #[must_use]
     pub fn topic(&self, id: &TopicId) -> Option<&Arc<TopicImage>> {
         self.topics.by_id.get(id)
     }
 
-    /// Looks up a topic by name.
     #[must_use]
     pub fn topic_named(&self, name: &str) -> Option<&Arc<TopicImage>> {
         self.topics.by_id.get(self.topics.ids_by_name.get(name)?)
@@ -562,7 +545,6 @@ impl Image {
         }
     }
 
-    /// Encodes the whole image.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         FORMAT.encode(|out| self.put(out))
@@ -601,7 +583,6 @@ impl TopicImage {
 }
 
 impl PartitionImage {
-    /// Returns whether the broker is in the ISR.
     #[must_use]
     pub fn in_isr(&self, broker: BrokerId) -> bool {
         self.isr.iter().any(|member| member.broker == broker)
@@ -656,7 +637,6 @@ impl WalAck {
         }
     }
 
-    /// Decodes the result of [`WalAck::number`].
     #[must_use]
     pub const fn from_number(number: i8) -> Option<Self> {
         match number {
@@ -677,7 +657,6 @@ impl WalAck {
 }
 
 impl FeatureRange {
-    /// Returns whether `level` is in the range.
     #[must_use]
     pub const fn contains(self, level: i16) -> bool {
         self.min <= level && level <= self.max
@@ -685,7 +664,6 @@ impl FeatureRange {
 }
 
 impl BrokerImage {
-    /// Returns the advertised listener with the given name.
     #[must_use]
     pub fn listener(&self, name: &str) -> Option<&Listener> {
         self.listeners.iter().find(|listener| listener.name == name)
@@ -710,7 +688,6 @@ impl BrokerImage {
 }
 
 impl SecurityProtocol {
-    /// All protocols.
     pub const ALL: [Self; 4] = [Self::Plaintext, Self::Tls, Self::SaslPlaintext, Self::SaslTls];
 
     /// Returns Kafka's name for the protocol.
@@ -730,13 +707,11 @@ impl SecurityProtocol {
         Self::ALL.into_iter().find(|protocol| protocol.name().eq_ignore_ascii_case(name))
     }
 
-    /// Returns whether connections are encrypted.
     #[must_use]
     pub const fn has_tls(self) -> bool {
         matches!(self, Self::Tls | Self::SaslTls)
     }
 
-    /// Returns whether clients authenticate with SASL.
     #[must_use]
     pub const fn has_sasl(self) -> bool {
         matches!(self, Self::SaslPlaintext | Self::SaslTls)

@@ -10,7 +10,6 @@ use crate::image::FeatureRange;
 /// The feature that marks a broker's registration as a read replica.
 pub const READ_REPLICA_FEATURE: &str = "sakia.read.replica";
 
-/// Returns whether the features mark a read replica.
 pub fn is_read_replica(features: &BTreeMap<String, FeatureRange>) -> bool {
     features.contains_key(READ_REPLICA_FEATURE)
 }

@@ -11,14 +11,11 @@ pub type ScramCredentials = BTreeMap<String, BTreeMap<ScramMechanism, ScramCrede
 /// A SCRAM mechanism. The discriminant is its code in the Kafka protocol.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum ScramMechanism {
-    /// `SCRAM-SHA-256`.
     Sha256 = 1,
-    /// `SCRAM-SHA-512`.
     Sha512 = 2,
 }
 
 impl ScramMechanism {
-    /// All mechanisms.
     pub const ALL: [Self; 2] = [Self::Sha256, Self::Sha512];
 
     /// Returns the SASL name of the mechanism.
@@ -46,13 +43,11 @@ impl ScramMechanism {
 /// What a server stores to verify a password (RFC 5802, section 3). The `Debug` output omits the keys.
 #[derive(Clone, PartialEq, Eq)]
 pub struct ScramCredential {
-    /// The salt of the password hash.
     pub salt: Vec<u8>,
     /// `H(ClientKey)`.
     pub stored_key: Vec<u8>,
     /// `HMAC(SaltedPassword, "Server Key")`.
     pub server_key: Vec<u8>,
-    /// The number of iterations of the password hash.
     pub iterations: u32,
 }
 
@@ -65,9 +60,7 @@ impl fmt::Debug for ScramCredential {
 /// The new state of one credential.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ScramChange {
-    /// The name of the user.
     pub user: String,
-    /// The mechanism of the credential.
     pub mechanism: ScramMechanism,
     /// The new credential. `None` deletes it.
     pub credential: Option<ScramCredential>,

@@ -16,7 +16,6 @@ pub enum ObjectAckSupport {
     Unsupported,
     /// Only topics with more than one replica, because a store is in a single zone and could be lost with it.
     ReplicatedTopics,
-    /// All topics.
     AllTopics,
 }
 

@@ -30,7 +30,6 @@ pub struct StoreClaim {
 }
 
 impl StoreId {
-    /// Converts the result of [`StoreId::to_wire`].
     #[must_use]
     pub fn from_wire(number: i8) -> Self {
         u8::try_from(number).map_or(Self::Tiered, Self::Wal)

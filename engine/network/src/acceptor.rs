@@ -29,7 +29,6 @@ const DELAYED_CLOSES_MAX: usize = 64;
 
 /// The limits and the process-wide state of an [`Acceptor`].
 pub struct AcceptorConfig {
-    /// The limits of each connection.
     pub limits: ConnectionLimits,
     /// The memory budget for the requests of all shards.
     pub request_memory: RequestMemory,

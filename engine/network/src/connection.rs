@@ -87,22 +87,18 @@ impl ListenerInfo {
 
 /// A request whose header has been decoded.
 pub struct Request {
-    /// The request type.
     pub api_key: ApiKey,
     /// The request version, which has not been checked against the supported versions.
     pub api_version: i16,
     /// The ID that the response must echo.
     pub correlation_id: i32,
-    /// The client ID from the request header.
     pub client_id: Option<Rc<str>>,
     /// The header and body, without the length prefix.
     ///
     /// The frame counts against the request memory budget until it and all its slices have been dropped. A handler must
     /// therefore call [`Self::release_frame`] before a long wait, and copy any bytes that it stores.
     pub frame: Bytes,
-    /// The position of the body in `frame`.
     pub body_start: usize,
-    /// The client's address.
     pub peer: SocketAddr,
     /// The identity of the client, which is `User:ANONYMOUS` if the listener does not authenticate it.
     pub principal: Rc<Principal>,
@@ -117,7 +113,6 @@ pub struct Request {
 }
 
 impl Request {
-    /// Returns the request body.
     #[must_use]
     pub fn body(&self) -> Bytes {
         self.frame.slice(self.body_start..)
@@ -154,7 +149,6 @@ struct Arrivals {
 }
 
 impl NextRequestSignal {
-    /// Returns whether a later request has arrived.
     #[must_use]
     pub fn is_raised(&self) -> bool {
         self.arrivals.count.get() > self.position
@@ -178,7 +172,6 @@ pub struct RequestStats {
 }
 
 impl RequestStats {
-    /// Marks the request as coming from a follower.
     pub fn mark_from_follower(&self) {
         self.is_from_follower.set(true);
         self.mark_inter_broker();
@@ -294,9 +287,7 @@ pub(crate) use without_sasl;
 
 /// The measurements of a request whose response has been sent.
 pub struct CompletedRequest {
-    /// The request type.
     pub api_key: ApiKey,
-    /// Whether the request came from a follower.
     pub is_from_follower: bool,
     /// The time from the arrival of the request until the response was sent.
     pub total_time: Duration,
@@ -305,11 +296,9 @@ pub struct CompletedRequest {
     pub local_time: Duration,
     /// The time spent in [`Request::wait_for`].
     pub remote_time: Duration,
-    /// The time spent sending the response.
     pub send_time: Duration,
     /// The number of occurrences of each error code in the response.
     pub errors: BTreeMap<ErrorCode, u64>,
-    /// The size of the request frame.
     pub received_bytes: u64,
     /// The size of the response frame.
     pub sent_bytes: u64,
@@ -330,7 +319,6 @@ struct PendingResponse {
     response: LocalFuture<Response>,
 }
 
-/// The limits of one connection.
 #[derive(Clone, Copy, Debug)]
 pub struct ConnectionLimits {
     /// The maximum size of a request frame.
@@ -587,7 +575,6 @@ async fn reauthenticate(
 struct RequestParser<'a> {
     connection: &'a Connection,
     arrivals: Rc<Arrivals>,
-    /// The number of requests that have been parsed.
     parsed: u64,
     /// The client ID of the previous request, which the next one almost always repeats.
     client_id: Option<Rc<str>>,
@@ -598,7 +585,6 @@ impl<'a> RequestParser<'a> {
         Self { connection, arrivals: Rc::default(), parsed: 0, client_id: None }
     }
 
-    /// Raises the [`NextRequestSignal`] of all parsed requests.
     fn announce_next_request(&self) {
         self.arrivals.count.set(self.parsed + 1);
         self.arrivals.changed.notify();

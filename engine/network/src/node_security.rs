@@ -35,10 +35,8 @@ pub enum NodeSecurityError {
     /// The TLS settings of a listener, or of the connections to other nodes, are unusable.
     #[error("invalid TLS configuration for {endpoint}: {source}")]
     Tls { endpoint: String, source: TlsConfigError },
-    /// The keys with which a listener validates OAUTHBEARER tokens cannot be loaded.
     #[error("failed to load the JWKS of listener {listener}: {source}; check sasl.oauthbearer.jwks.endpoint.url")]
     Jwks { listener: String, source: OAuthError },
-    /// The node cannot get the OAUTHBEARER token for its connections to other nodes.
     #[error("failed to get an OAuth token for {endpoint}: {source}; check sasl.oauthbearer.token.endpoint.url")]
     Token { endpoint: String, source: OAuthError },
 }
@@ -109,13 +107,11 @@ impl NodeSecurity {
         self.listeners.get(name).cloned().unwrap_or_else(plaintext)
     }
 
-    /// Returns the connector for brokers.
     #[must_use]
     pub fn inter_broker(&self) -> &PeerConnector {
         &self.inter_broker
     }
 
-    /// Returns the connector for controllers.
     #[must_use]
     pub fn controller(&self) -> &PeerConnector {
         &self.controller

@@ -40,7 +40,6 @@ pub const IN_FLIGHT_MAX: usize = 64;
 /// The maximum number of requests that are queued for sending. Further callers wait, subject to their timeouts.
 const QUEUED_REQUESTS_MAX: usize = 64;
 
-/// The timeout of one connection attempt.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The backoff after the first failed connection attempt. It doubles with each further failure.
@@ -52,9 +51,7 @@ const RECONNECT_BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// The address of a peer and the options for connecting to it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PeerAddress {
-    /// The host name or IP address.
     pub host: String,
-    /// The TCP port.
     pub port: u16,
     /// The client ID to send in request headers.
     pub client_id: String,
@@ -74,7 +71,6 @@ pub enum RpcError {
     /// The request timed out. The peer may have processed it, or may still do so.
     #[error("no response from {host}:{port} within {limit:?}")]
     TimedOut { host: String, port: u16, limit: Duration },
-    /// The request could not be encoded, or the response could not be decoded.
     #[error("invalid request to or response from {host}:{port}: {source}")]
     Malformed { host: String, port: u16, source: WireError },
 }
@@ -101,7 +97,6 @@ pub struct PeerClient {
 /// A request that is queued for sending.
 struct QueuedRequest {
     correlation_id: i32,
-    /// The complete request frame.
     parts: Vec<Bytes>,
     deadline: Instant,
     /// Receives the response frame, including its length prefix.
@@ -136,7 +131,6 @@ impl PeerClient {
         Self { sent_bytes: Some(sent_bytes), ..self }
     }
 
-    /// Returns the address of the peer.
     #[must_use]
     pub fn address(&self) -> &PeerAddress {
         &self.address

@@ -81,7 +81,6 @@ impl RequestMemory {
         self.account.load(Ordering::Relaxed)
     }
 
-    /// Returns the number of bytes that are reserved.
     #[must_use]
     pub fn used_bytes(&self) -> usize {
         [&self.produce, &self.other, &self.large].iter().map(|pool| pool.lock().used_bytes).sum()

@@ -36,7 +36,6 @@ impl Transport {
         Self { stream, tls: Some(Box::new(session)) }
     }
 
-    /// Returns the address of the peer.
     #[must_use]
     pub fn peer(&self) -> SocketAddr {
         self.stream.peer()

@@ -24,10 +24,8 @@ pub(crate) const UNAUTHENTICATED_MAX: usize = 1024;
 /// The reason that a connection was closed before it had authenticated.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum AbortReason {
-    /// The time limit has passed.
     #[error("the client did not complete its authentication within {} s", AUTHENTICATION_TIMEOUT.as_secs())]
     TimedOut,
-    /// A newer connection has taken its place.
     #[error("too many connections are waiting to authenticate, and this was the oldest from the busiest address")]
     Evicted,
 }
@@ -37,7 +35,6 @@ struct Entry {
     evicted: Notify,
 }
 
-/// The connections from one address, by ID.
 type Connections = BTreeMap<u64, Rc<Entry>>;
 
 /// The connections of one shard that are authenticating.
@@ -54,7 +51,6 @@ impl Default for UnauthenticatedConnections {
 }
 
 impl UnauthenticatedConnections {
-    /// Creates a set of at most `capacity` connections.
     #[must_use]
     pub fn with_capacity(capacity: usize) -> Self {
         Self { capacity, by_address: RefCell::default() }

@@ -35,9 +35,7 @@ pub enum AckRule {
 /// A proposed change of the ack mode.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct AckSwitch {
-    /// The new ack mode.
     pub to: WalAck,
-    /// The leader's log start offset.
     pub log_start: Offset,
 }
 
@@ -87,7 +85,6 @@ pub struct UploadTarget {
     pub deadline: Duration,
 }
 
-/// The progress of uploads towards an [`UploadTarget`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum UploadTargetStatus {
     /// Uploads have caught up with the log.

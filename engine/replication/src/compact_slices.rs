@@ -65,7 +65,6 @@ impl CompactObjects {
         Self { me, newest: None, first: 1, entries: VecDeque::new(), blocks: 0 }
     }
 
-    /// Returns the number of objects.
     pub(super) fn count(&self) -> usize {
         self.entries.len()
     }
@@ -80,7 +79,6 @@ impl CompactObjects {
         self.entries.iter().take_while(|object| u64::from(object.seconds) <= before.as_secs()).count()
     }
 
-    /// Evicts the oldest `count` objects.
     pub(super) fn evict(&mut self, count: usize) {
         let count = count.min(self.entries.len());
         self.entries.drain(..count);

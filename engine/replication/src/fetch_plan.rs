@@ -28,9 +28,7 @@ use super::wal_index::{IndexedSlice, WalIndex};
 /// One partition's entry in a follower's fetch request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ReplicaFetch {
-    /// The id of the fetching broker.
     pub broker: BrokerId,
-    /// The broker epoch of the fetching broker.
     pub broker_epoch: Option<BrokerEpoch>,
     /// Orders this fetch relative to the follower's other fetches.
     pub sequence: FetchSequence,
@@ -40,7 +38,6 @@ pub struct ReplicaFetch {
     pub fetch_offset: Offset,
     /// The leader epoch of the follower's last record.
     pub last_fetched_epoch: Option<LeaderEpoch>,
-    /// The follower's log start offset.
     pub log_start: Option<Offset>,
     /// Whether the follower accepts object references.
     pub wants: FetchPreference,
@@ -53,14 +50,12 @@ pub struct ReplicaFetch {
 pub struct CheckedFetch(ReplicaFetch);
 
 impl CheckedFetch {
-    /// Returns the validated fetch.
     #[must_use]
     pub fn fetch(&self) -> &ReplicaFetch {
         &self.0
     }
 }
 
-/// The reason that a replica fetch is rejected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ReplicaFetchError {
     /// `UNKNOWN_LEADER_EPOCH` (75): this broker's metadata is older than the follower's. The follower retries.
@@ -81,7 +76,6 @@ pub struct LeaderLog<'a> {
     pub start: Offset,
     /// The log end offset. A follower may have written records that the leader has appended but not yet written (R1).
     pub log_end_offset: Offset,
-    /// The leader epoch cache.
     pub epochs: &'a EpochCache,
 }
 
@@ -150,12 +144,9 @@ pub enum FetchPlan {
     Empty { until: Option<Duration> },
 }
 
-/// The inputs to [`plan`].
 #[derive(Clone, Copy, Debug)]
 pub struct FetchPlanContext<'a> {
-    /// The partition being fetched.
     pub key: TopicIdPartition,
-    /// The partition's leader state.
     pub leader: &'a LeaderState,
     /// The progress of the fetching replica. If it is `None`, nothing is sent.
     pub follower: Option<&'a FollowerProgress>,
@@ -163,7 +154,6 @@ pub struct FetchPlanContext<'a> {
     pub upload: Option<&'a UploadProgress>,
     /// The offset below which the leader's log is compacted. No references are sent for earlier offsets (R9).
     pub compacted_end: Offset,
-    /// This shard's WAL index.
     pub index: &'a WalIndex,
     /// The size limit for the objects in a response.
     pub bytes_max: u64,
@@ -388,7 +378,6 @@ impl ResponseBudget {
         self.is_empty
     }
 
-    /// Charges record bytes to the budget.
     pub fn consume_bytes(&mut self, bytes: u64) {
         self.bytes_left = self.bytes_left.saturating_sub(bytes);
         self.is_empty &= bytes == 0;

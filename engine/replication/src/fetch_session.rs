@@ -26,7 +26,6 @@ pub struct ReplicaFetchSession {
 /// The cached fetch state of one partition in a session.
 #[derive(Clone, Debug)]
 pub struct SessionPartition {
-    /// The topic id and partition index.
     pub key: TopicIdPartition,
     /// The current leader epoch as known to the follower.
     pub leader_epoch: Option<LeaderEpoch>,
@@ -34,7 +33,6 @@ pub struct SessionPartition {
     pub end: Offset,
     /// The remaining fetch parameters.
     pub state: FollowerFetchState,
-    /// The watermarks last sent to the follower, if any.
     last_sent: Option<SentWatermarks>,
 }
 

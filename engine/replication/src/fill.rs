@@ -56,7 +56,6 @@ struct FillRange {
 /// The leader's state for one new replica.
 #[derive(Clone, Debug)]
 pub struct ReplicaFill {
-    /// The replica's broker ID.
     pub broker: BrokerId,
     /// Whether the fill is in the shard's queue of uploads, or its next records are being read.
     pub is_scheduled: bool,

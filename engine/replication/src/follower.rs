@@ -22,7 +22,6 @@ pub struct FetchedSlice {
     /// The leader epoch of all batches according to the object's manifest, which is verified on append (R5). `None` for
     /// batches from a fetch response or a fill object, which are in the leader's log whatever their epoch.
     pub slice_epoch: Option<LeaderEpoch>,
-    /// The offset of the first record.
     pub base: Offset,
     /// The offset after the last record.
     pub next: Offset,
@@ -52,7 +51,6 @@ pub enum DropReason {
     OtherEpoch,
     /// The log already contains all of its records.
     AlreadyAppended,
-    /// The same slice is already buffered.
     AlreadyBuffered,
 }
 
@@ -79,9 +77,7 @@ pub struct FollowerState {
 /// The initial state of a follower in a new leader epoch.
 #[derive(Clone, Copy, Debug)]
 pub struct FollowerInit {
-    /// The broker that leads the partition.
     pub leader: BrokerId,
-    /// The current leader epoch.
     pub leader_epoch: LeaderEpoch,
     /// The partition's generation, which identifies stale results (R7).
     pub generation: u64,
@@ -94,7 +90,6 @@ pub struct FollowerInit {
 }
 
 impl FollowerState {
-    /// Creates the state for following a new leader.
     #[must_use]
     pub fn new(init: FollowerInit) -> Self {
         assert!(init.written_offset <= init.log_end_offset, "written offset must not exceed the log end offset");
@@ -116,19 +111,16 @@ impl FollowerState {
         }
     }
 
-    /// Returns the broker that leads the partition.
     #[must_use]
     pub fn leader(&self) -> BrokerId {
         self.leader
     }
 
-    /// Returns the leader epoch being followed.
     #[must_use]
     pub fn leader_epoch(&self) -> LeaderEpoch {
         self.leader_epoch
     }
 
-    /// Returns the partition generation of this state.
     #[must_use]
     pub fn generation(&self) -> u64 {
         self.generation
@@ -254,7 +246,6 @@ impl FollowerState {
         true
     }
 
-    /// Records the new log end offset after an append.
     pub fn on_appended(&mut self, log_end_offset: Offset) {
         assert!(
             log_end_offset >= self.log_end_offset,
@@ -335,11 +326,9 @@ impl FollowerState {
 /// The offset range and leader epoch of one batch in a slice.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct BatchSpan {
-    /// The offset of the first record.
     pub base: Offset,
     /// The offset after the last record.
     pub next: Offset,
-    /// The leader epoch in the batch header.
     pub leader_epoch: LeaderEpoch,
 }
 
@@ -347,10 +336,8 @@ pub struct BatchSpan {
 /// missed. The follower falls back to direct replication.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum SliceMismatch {
-    /// A batch does not start at the log end offset.
     #[error("batch {base}..{next} does not start at the log end offset {end}")]
     Base { base: Offset, next: Offset, end: Offset },
-    /// A batch's leader epoch differs from that of its slice (R5).
     #[error("batch at offset {base} has leader epoch {found}, but its slice has {slice}")]
     Epoch { base: Offset, found: LeaderEpoch, slice: LeaderEpoch },
 }

@@ -90,12 +90,10 @@ enum ReturnState {
 /// How the leader responds to a consumer that has a replica in its zone.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum RedirectDecision {
-    /// Redirect the consumer to the replica.
     Redirect,
     /// Respond immediately without records. librdkafka sends one more fetch before it switches, and discards the
     /// result.
     RespondEmpty,
-    /// Serve the consumer from the leader.
     Serve,
 }
 

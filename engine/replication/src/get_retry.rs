@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use super::limits::{GET_RETRY_BACKOFF_MAX, GET_RETRY_MIN};
 
-/// The kind of failure of a GET.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum GetFailure {
     /// The store returned 404, because the object was deleted or is not visible.
@@ -31,7 +30,6 @@ pub enum RetryDecision {
     Fallback,
 }
 
-/// The retry state of one object.
 #[derive(Clone, Copy, Debug)]
 pub struct GetRetry {
     started_at: Duration,

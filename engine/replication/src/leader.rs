@@ -24,11 +24,8 @@ use super::progress::{DeliveryMode, FetchOutcome, FollowerProgress, SessionClock
 /// The initial state of a leader in a new leader epoch.
 #[derive(Clone, Debug)]
 pub struct LeaderInit {
-    /// This broker's id.
     pub me: BrokerId,
-    /// This broker's broker epoch.
     pub my_epoch: BrokerEpoch,
-    /// The new leader epoch.
     pub leader_epoch: LeaderEpoch,
     /// The log end offset at the start of the leader epoch.
     pub epoch_start: Offset,
@@ -48,13 +45,11 @@ pub struct LeaderInit {
     pub lag_max: Duration,
     /// The last high watermark known to this replica.
     pub high_watermark: Offset,
-    /// The written offset of the local log.
     pub written_offset: Offset,
     /// Where records must be written before acks=all is acknowledged.
     pub ack_rule: AckRule,
 }
 
-/// The status of an acks=all produce request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum AcksAllStatus {
     /// The high watermark has not reached the records yet.
@@ -68,24 +63,20 @@ pub enum AcksAllStatus {
 /// A partition change to send to the controller in an AlterPartition request.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct IsrProposal {
-    /// The leader epoch in which the change is proposed.
     pub leader_epoch: LeaderEpoch,
     /// The partition epoch on which the change is based. The controller rejects the change if it is outdated.
     pub partition_epoch: PartitionEpoch,
     /// The proposed ISR in ascending order, with broker epochs.
     pub isr: Vec<(BrokerId, BrokerEpoch)>,
-    /// The kind of change.
     pub kind: ProposalKind,
 }
 
 /// The kind of change that a leader proposes to the controller.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ProposalKind {
-    /// Set the ISR.
     Isr,
     /// Transfer leadership to another ISR member.
     Leader(LeadershipTransfer),
-    /// Switch the ack mode.
     Ack(AckSwitch),
 }
 
@@ -152,19 +143,16 @@ impl LeaderState {
         state
     }
 
-    /// Returns the current leader epoch.
     #[must_use]
     pub fn leader_epoch(&self) -> LeaderEpoch {
         self.leader_epoch
     }
 
-    /// Returns the log end offset at the start of the leader epoch.
     #[must_use]
     pub fn epoch_start(&self) -> Offset {
         self.epoch_start
     }
 
-    /// Returns the partition generation of this state.
     #[must_use]
     pub fn generation(&self) -> u64 {
         self.generation
@@ -176,7 +164,6 @@ impl LeaderState {
         &self.isr
     }
 
-    /// Returns the written offset of the local log.
     #[must_use]
     pub fn written_offset(&self) -> Offset {
         self.written_offset
@@ -194,7 +181,6 @@ impl LeaderState {
         &self.followers
     }
 
-    /// Returns the progress of one follower.
     #[must_use]
     pub fn progress(&self, broker: BrokerId) -> Option<&FollowerProgress> {
         self.followers.iter().find(|follower| follower.broker == broker)

@@ -26,14 +26,12 @@ use super::progress::FollowerProgress;
 /// A leader's proposal of its successor.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LeadershipTransfer {
-    /// The broker that should become the leader.
     pub to: BrokerId,
     /// The end of the committed records, all of which are present on the successor. It is the log end offset unless
     /// uploads are stalled.
     pub end: Offset,
 }
 
-/// The stage of a leadership transfer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum TransferStage {
     /// Appends continue until the followers are nearly caught up, to keep the interruption short.
@@ -44,7 +42,6 @@ enum TransferStage {
     Proposed,
 }
 
-/// A leadership transfer in progress.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct TransferState {
     to: BrokerId,

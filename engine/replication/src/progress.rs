@@ -19,10 +19,11 @@ use super::fetch_plan::CheckedFetch;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum FetchOutcome {
     /// The fetch was applied. Contains the high watermark if it advanced.
-    Accepted { high_watermark: Option<Offset> },
+    Accepted {
+        high_watermark: Option<Offset>,
+    },
     /// The fetch was ignored, because it has an older broker epoch or precedes a fetch that was already applied.
     Stale,
-    /// The fetching broker is not a replica of this partition.
     NotAReplica,
 }
 
@@ -61,7 +62,6 @@ struct CatchUpMark {
 pub struct SessionClock(Arc<AtomicU64>);
 
 impl SessionClock {
-    /// Records that the follower is fetching at `now`.
     pub fn record_fetch(&self, now: Duration) {
         self.0.store(u64::try_from(now.as_nanos()).unwrap_or(u64::MAX), Ordering::Relaxed);
     }
@@ -74,7 +74,6 @@ impl SessionClock {
 /// The progress of one follower in the current leader epoch.
 #[derive(Clone, Debug)]
 pub struct FollowerProgress {
-    /// The follower's broker id.
     pub broker: BrokerId,
     /// The follower's broker epoch in the cluster metadata, or `None` if it is fenced, shutting down or unregistered.
     pub registered: Option<BrokerEpoch>,
@@ -123,7 +122,6 @@ impl FollowerProgress {
         self.end
     }
 
-    /// Returns the follower's log start offset.
     #[must_use]
     pub fn log_start(&self) -> Option<Offset> {
         self.log_start

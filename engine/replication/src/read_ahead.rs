@@ -55,7 +55,6 @@ pub enum LimitChange {
 }
 
 impl ReadAhead {
-    /// Returns the current read-ahead limit.
     #[must_use]
     pub fn limit(&self) -> ReadAheadLimit {
         self.limit

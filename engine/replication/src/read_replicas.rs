@@ -42,7 +42,6 @@ impl ReadReplicaTracker {
         self.0.is_empty()
     }
 
-    /// Returns the progress of the read replica on `broker`.
     #[must_use]
     pub fn progress(&self, broker: BrokerId) -> Option<&FollowerProgress> {
         self.0.get(&broker)

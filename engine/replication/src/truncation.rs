@@ -24,9 +24,7 @@ pub struct EpochEndOffset {
 pub struct EpochHistory<'a> {
     /// The leader epoch cache. The current epoch appears in it only after its first append.
     pub epochs: &'a EpochCache,
-    /// The current leader epoch.
     pub leader_epoch: LeaderEpoch,
-    /// The start offset of the current leader epoch.
     pub epoch_start: Offset,
     /// The written offset for OffsetForLeaderEpoch responses, or the log end offset for validating a replica fetch
     /// (R1).

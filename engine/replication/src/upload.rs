@@ -94,7 +94,6 @@ impl UploadProgress {
         }
     }
 
-    /// Records that `base..next` was uploaded.
     pub fn on_published(&mut self, base: Offset, next: Offset) {
         self.on_finished(base, next);
         if self.fallback_from.is_some_and(|since| base >= since) {
@@ -197,7 +196,6 @@ impl UploadProgress {
 pub enum UploadTimedOut {
     /// The uploads were abandoned, and the caller must reclaim their leases.
     Yes,
-    /// No upload is overdue.
     No,
 }
 

@@ -27,13 +27,11 @@ use super::limits::EXACT_SLICES_DIVISOR;
 /// in the object and the length is an average.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct IndexedSlice {
-    /// The object that contains the slice.
     pub object: ObjectReference,
     /// The position of the slice's first byte in the object.
     pub start: u32,
     /// The position after the slice's last byte. A GET must read at least this far.
     pub end: u32,
-    /// The offset of the first record.
     pub base: Offset,
     /// The offset after the last record.
     pub next: Offset,
@@ -67,7 +65,6 @@ pub struct LocalLogRange<'a> {
     pub local_start: Offset,
     /// The offset after the last appended record. R1 allows unwritten records here.
     pub log_end_offset: Offset,
-    /// The leader epoch cache.
     pub epochs: &'a EpochCache,
 }
 
@@ -89,7 +86,6 @@ impl LocalLogRange<'_> {
 /// The outcome of inserting a slice into the index.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum InsertResult {
-    /// The slice was inserted.
     Inserted,
     /// The partition is not open on this shard, or its generation has changed (R7).
     Stale,

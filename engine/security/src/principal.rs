@@ -9,7 +9,6 @@ const USER_TYPE: &str = "User";
 pub struct Principal(Box<str>);
 
 impl Principal {
-    /// Returns the principal of the user `name`.
     #[must_use]
     pub fn user(name: &str) -> Self {
         Self(format!("{USER_TYPE}:{name}").into())

@@ -20,12 +20,10 @@ pub enum ShardCpus {
     Unpinned,
     /// The CPUs are still to be chosen by [`CpuLayout::plan`].
     Auto,
-    /// One CPU per shard.
     List(CpuList),
 }
 
 impl ShardCpus {
-    /// Returns the CPU to which a shard is pinned.
     #[must_use]
     pub fn of_shard(&self, shard: usize) -> Option<usize> {
         match self {

@@ -6,7 +6,6 @@ use std::path::Path;
 
 use super::CpuList;
 
-/// A logical CPU.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Cpu {
     /// The number by which the kernel identifies the CPU.
@@ -15,7 +14,6 @@ pub struct Cpu {
     pub core: usize,
     /// The package, also called the socket.
     pub package: usize,
-    /// The NUMA node.
     pub node: usize,
 }
 
@@ -83,13 +81,11 @@ impl CpuTopology {
         self.cpus.iter().map(|cpu| cpu.id).collect()
     }
 
-    /// Returns the number of physical cores.
     #[must_use]
     pub fn core_count(&self) -> usize {
         self.count_distinct(|cpu| cpu.core)
     }
 
-    /// Returns the number of packages.
     #[must_use]
     pub fn package_count(&self) -> usize {
         self.count_distinct(|cpu| cpu.package)

@@ -34,21 +34,33 @@ pub const UNCLEAN_ELECTION: &str = "unclean.leader.election.enable";
 /// The type and the valid values of a config key. All bounds are inclusive.
 #[derive(Clone, Copy, Debug)]
 pub enum ConfigType {
-    /// An integer.
-    Integer { min: i64, max: i64 },
+    Integer {
+        min: i64,
+        max: i64,
+    },
     /// An integer, or `auto` for a value that the broker chooses.
-    IntegerOrAuto { min: i64, max: i64 },
-    /// A duration in milliseconds.
-    Milliseconds { min: i64, max: i64 },
+    IntegerOrAuto {
+        min: i64,
+        max: i64,
+    },
+    Milliseconds {
+        min: i64,
+        max: i64,
+    },
     /// A size in bytes. The value of a broker key may have a unit, which is resolved when the properties are validated.
-    Bytes { min: i64, max: i64 },
+    Bytes {
+        min: i64,
+        max: i64,
+    },
     /// A decimal number.
-    Double { min: f64, max: f64 },
+    Double {
+        min: f64,
+        max: f64,
+    },
     /// A non-negative decimal amount of US dollars.
     Dollars,
     /// `true` or `false`, in any letter case.
     Boolean,
-    /// Any string.
     String,
     /// A string that is never shown.
     Password,
@@ -66,7 +78,6 @@ pub enum ConfigType {
     OneOf(&'static [&'static str]),
 }
 
-/// The declaration of a config key.
 #[derive(Clone, Copy, Debug)]
 pub struct ConfigKey {
     /// The name, which is the one that Kafka or the KIP uses if there is one.

@@ -46,7 +46,6 @@ pub struct ConfigProblem {
 }
 
 impl ConfigProblem {
-    /// Creates a problem with one key.
     #[must_use]
     pub fn new(severity: Severity, key: &str, message: String) -> Self {
         Self { severity, key: Some(key.to_owned()), message }

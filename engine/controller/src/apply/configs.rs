@@ -84,7 +84,6 @@ fn check_group_capacity(image: &Image, group_id: &str, current: &Configs, next: 
     Ok(())
 }
 
-/// Returns the configuration that results from the changes.
 pub(crate) fn apply_changes(current: &Configs, changes: &[ConfigChange]) -> Configs {
     let mut next = current.clone();
     for change in changes {

@@ -66,7 +66,6 @@ enum MemberStatus {
     Rejected(String),
 }
 
-/// The state of the announcement loop.
 struct Announcer {
     wants_vote: bool,
     /// The voters in the last response, which may be more recent than this node's log.

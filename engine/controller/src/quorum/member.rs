@@ -13,11 +13,9 @@ use crate::raft_types::{Membership, node_id, raft_id};
 /// The address at which other nodes reach a controller.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct Endpoint {
-    /// The name of the controller listener.
     pub listener: String,
     /// The host name or IP address.
     pub host: String,
-    /// The port.
     pub port: u16,
 }
 

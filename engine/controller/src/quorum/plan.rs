@@ -19,7 +19,6 @@ pub(super) enum MembershipChange {
     AddObserver(BrokerId, Member),
     /// Makes an observer a voter.
     Promote(BrokerId),
-    /// Removes a voter or an observer.
     Remove(BrokerId),
 }
 
@@ -49,16 +48,12 @@ pub(super) struct QuorumView {
 /// The reason why a voter was not added or removed.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum VoterChangeError {
-    /// The node ID belongs to a voter already.
     #[error("controller {0} is already a voter; to replace it, remove it first")]
     DuplicateVoter(BrokerId),
-    /// No voter has this node ID and directory ID.
     #[error("no voter has node ID {0} and directory ID {1}")]
     VoterNotFound(BrokerId, Uuid),
-    /// A quorum needs at least one voter.
     #[error("controller {0} is the only voter and cannot be removed")]
     LastVoter(BrokerId),
-    /// No observer has this node ID and directory ID.
     #[error(
         "no observer has node ID {0} and directory ID {1}; start the controller with \
          controller.quorum.bootstrap.servers set to the addresses of the voters"

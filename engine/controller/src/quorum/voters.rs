@@ -97,10 +97,8 @@ pub(crate) enum CallError {
     Transport(#[from] PeerError),
     #[error(transparent)]
     Decode(#[from] PeerDecodeError),
-    /// This node rejected the response.
     #[error(transparent)]
     Rejected(#[from] PeerRejection),
-    /// The voter responded with an error.
     #[error(transparent)]
     Remote(#[from] RemoteError),
 }

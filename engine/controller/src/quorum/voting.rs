@@ -33,11 +33,9 @@ pub struct ControllerState {
     pub is_voter: bool,
     /// The controller's `directory.id`. It is unknown until an initial voter has announced itself.
     pub directory_id: Option<Uuid>,
-    /// The address of the controller's listener.
     pub endpoint: Option<Endpoint>,
     /// The last entry that the controller is known to have.
     pub last_index: Option<MetadataIndex>,
-    /// When the controller last responded.
     pub last_contact: Option<Instant>,
     /// When the controller was last seen to have all committed entries.
     pub last_caught_up: Option<Instant>,

@@ -80,7 +80,6 @@ pub(super) const APIS: &[Api] = &[
     raft(ApiKey::RaftAnnounce),
 ];
 
-/// One API of the controller listener.
 pub(super) struct Api {
     pub(super) key: ApiKey,
     pub(super) min_version: i16,

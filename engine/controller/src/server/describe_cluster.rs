@@ -10,10 +10,8 @@ use sakia_protocol::messages::describe_cluster::{
 use super::describe_quorum::controller_endpoints;
 use super::{AdminContext, ApiError};
 
-/// Kafka's endpoint type for brokers.
 const ENDPOINT_BROKERS: i8 = 1;
 
-/// Kafka's endpoint type for controllers.
 pub const ENDPOINT_CONTROLLERS: i8 = 2;
 
 pub(super) fn handle(context: &AdminContext<'_>, body: DescribeClusterRequest) -> DescribeClusterResponse {

@@ -15,7 +15,6 @@ use sakia_protocol::messages::{
 
 /// A request to which a node can respond with one error, in the places where Kafka puts it.
 pub trait ErrorResponse: Request {
-    /// Returns the response with the given error.
     fn error_response(self, error_code: i16, error_message: Option<&str>) -> Self::Response;
 }
 

@@ -96,17 +96,13 @@ const TOPICS_PER_REQUEST_MAX: usize = 10_000;
 /// The directory of the metadata log within the log directory. Kafka uses the same name.
 pub const METADATA_LOG_DIR: &str = "__cluster_metadata-0";
 
-/// The inputs of [`run`].
 pub struct ControllerProcess {
-    /// The configuration of the process.
     pub config: Arc<BrokerConfig>,
-    /// The credentials of the process.
     pub security: NodeSecurity,
     /// The `directory.id` in the `meta.properties` of the metadata log directory.
     pub directory_id: Uuid,
     /// Whether any of the node's log directories has been used in a cluster, in which case it founds no other.
     pub has_used_log_dir: bool,
-    /// The registry for the controller's metrics.
     pub registry: Registry,
     /// Holds the controller while it runs, so that the console can read it.
     pub running_controller: Rc<RefCell<Option<Controller>>>,
@@ -117,13 +113,11 @@ pub struct ControllerProcess {
 /// The reason that a controller process failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ControllerError {
-    /// The metadata log could not be opened.
     #[error(transparent)]
     Open(#[from] OpenError),
     /// The caller has not resolved the host name of a listener.
     #[error("the host of listener {0} is not an IP address")]
     Address(sakia_config::Listener),
-    /// A listener could not be bound.
     #[error("failed to listen on {address}: {source}")]
     Listen { address: SocketAddr, source: std::io::Error },
     /// The metadata log failed at run time (R6). No acknowledged change is lost, but no more can be made.

@@ -37,22 +37,11 @@ use crate::raft_types::{Entry, LogId, Quorum, Vote};
 /// The reason why the metadata log cannot be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenLogError {
-    /// An I/O operation failed.
     #[error("failed to open the metadata log in {dir}: {source}")]
-    Disk {
-        /// The log's directory.
-        dir: PathBuf,
-        /// The underlying I/O error.
-        source: io::Error,
-    },
+    Disk { dir: PathBuf, source: io::Error },
     /// The log is corrupt or belongs to another node.
     #[error("{source} (in {dir})")]
-    Replay {
-        /// The log's directory.
-        dir: PathBuf,
-        /// The problem that replay found.
-        source: ReplayError,
-    },
+    Replay { dir: PathBuf, source: ReplayError },
 }
 
 /// A handle to the Raft log. Clones share the same log and serve as openraft's log readers.

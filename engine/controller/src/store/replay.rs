@@ -24,30 +24,14 @@ pub enum ReplayError {
         "metadata log segment {segment:020}.log is corrupt at byte {position}: {reason}; the file was not \
              modified, replace it with an intact copy"
     )]
-    Corrupt {
-        /// The segment number.
-        segment: u64,
-        /// The byte position in the segment.
-        position: usize,
-        /// A description of the corruption.
-        reason: &'static str,
-    },
+    Corrupt { segment: u64, position: usize, reason: &'static str },
     /// A record has a valid checksum but cannot be decoded, probably because a newer release wrote it.
     #[error("failed to decode metadata log segment {segment:020}.log at byte {position}: {source}")]
-    Unreadable {
-        /// The segment number.
-        segment: u64,
-        /// The byte position in the segment.
-        position: usize,
-        /// The decoding error.
-        source: DecodeError,
-    },
-    /// The log belongs to another node.
+    Unreadable { segment: u64, position: usize, source: DecodeError },
     #[error("the metadata log belongs to node {found}, not to node {expected}")]
     OtherNode {
         /// The node ID in the segment header.
         found: u64,
-        /// The configured node ID.
         expected: u64,
     },
 }
@@ -55,11 +39,8 @@ pub enum ReplayError {
 /// The state of the log other than its entries.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(crate) struct LogSummary {
-    /// The latest vote.
     pub(crate) vote: Option<Vote>,
-    /// The ID of the last committed entry.
     pub(crate) committed: Option<LogId>,
-    /// The ID of the last purged entry.
     pub(crate) purged: Option<LogId>,
 }
 
@@ -118,10 +99,8 @@ impl LogContents {
     }
 }
 
-/// The result of replaying one segment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ReplayedSegment {
-    /// The segment number.
     pub(crate) number: u64,
     /// The highest entry index in the segment.
     pub(crate) highest: Option<u64>,
@@ -129,7 +108,6 @@ pub(crate) struct ReplayedSegment {
     pub(crate) partial_block: Vec<u8>,
     /// The position at which that block starts.
     pub(crate) partial_block_start: usize,
-    /// Whether the segment has its end record.
     pub(crate) is_ended: bool,
     /// The size of the torn write, from the last valid record to the last non-zero byte.
     pub(crate) torn_bytes: usize,

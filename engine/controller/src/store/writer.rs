@@ -58,7 +58,6 @@ pub(crate) struct Writer {
     arena: Arena,
     /// All segments, oldest first. The last one is the active segment.
     segments: VecDeque<Segment>,
-    /// The file of the active segment.
     file: File,
     /// The position of the next write, which is a multiple of `BLOCK`.
     position: usize,
@@ -83,7 +82,6 @@ impl From<&ReplayedSegment> for Segment {
     }
 }
 
-/// The configuration of the log writer.
 #[derive(Clone, Debug)]
 pub(crate) struct WriterConfig {
     pub(crate) dir: PathBuf,

@@ -31,9 +31,7 @@ use crate::{AppendKind, AppendNumber, Clock, RecordError, StateMachine, Ticket};
 /// The numbers of groups and committed offsets.
 #[derive(Debug, Default)]
 pub struct GroupCounts {
-    /// The number of groups in each state that has any.
     pub by_state: BTreeMap<GroupState, usize>,
-    /// The number of committed offsets.
     pub offsets: usize,
 }
 
@@ -56,7 +54,6 @@ pub struct GroupCoordinator {
 }
 
 impl GroupCoordinator {
-    /// Creates a coordinator without groups.
     #[must_use]
     pub fn new(config: GroupConfig, metadata: Rc<dyn MetadataSource>) -> Self {
         Self {
@@ -72,19 +69,16 @@ impl GroupCoordinator {
         }
     }
 
-    /// Looks up a group by ID.
     #[must_use]
     pub fn group(&self, group_id: &str) -> Option<&Group> {
         self.groups.get(group_id)
     }
 
-    /// Returns the number of groups.
     #[must_use]
     pub fn len(&self) -> usize {
         self.groups.len()
     }
 
-    /// Returns whether there are no groups.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.groups.is_empty()

@@ -36,22 +36,17 @@ pub(crate) enum Membership {
     Consumer(ConsumerGroup),
 }
 
-/// The type and the state of a group.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum GroupState {
-    /// The state of a classic group.
     Classic(State),
-    /// The state of a consumer group.
     Consumer(ConsumerState),
 }
 
 impl GroupState {
-    /// Returns all states of both types of group.
     pub fn all() -> impl Iterator<Item = Self> {
         State::ALL.map(Self::Classic).into_iter().chain(ConsumerState::ALL.map(Self::Consumer))
     }
 
-    /// Returns Kafka's name for the state.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -60,7 +55,6 @@ impl GroupState {
         }
     }
 
-    /// Returns Kafka's name for the type of group.
     #[must_use]
     pub fn group_type(self) -> &'static str {
         match self {
@@ -86,9 +80,7 @@ pub struct Committer<'a> {
 /// The requests that commit offsets.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum CommitApi {
-    /// `OffsetCommit`.
     OffsetCommit { version: i16 },
-    /// `TxnOffsetCommit`.
     TxnOffsetCommit,
 }
 
@@ -120,7 +112,6 @@ impl Group {
         Self { offsets: Offsets::default(), membership: Membership::Classic(ClassicGroup::new(wall_ms)), timer: None }
     }
 
-    /// Returns the membership if the group is a classic group.
     #[must_use]
     pub fn classic(&self) -> Option<&ClassicGroup> {
         match &self.membership {
@@ -129,7 +120,6 @@ impl Group {
         }
     }
 
-    /// Returns the membership if the group is a consumer group.
     #[must_use]
     pub fn consumer(&self) -> Option<&ConsumerGroup> {
         match &self.membership {

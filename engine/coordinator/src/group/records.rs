@@ -39,11 +39,21 @@ const TOPIC_ID_TAG: u32 = 0;
 #[derive(Clone, PartialEq, Debug)]
 pub enum GroupRecord {
     /// A committed offset, or its tombstone if `committed` is `None`.
-    Offset { group_id: String, topic: String, partition: i32, committed: Option<CommittedOffset> },
+    Offset {
+        group_id: String,
+        topic: String,
+        partition: i32,
+        committed: Option<CommittedOffset>,
+    },
     /// The metadata of a group, or its tombstone if `state` is `None`.
-    Group { group_id: String, state: Option<GroupMetadata> },
-    /// A record of a consumer group.
-    Consumer { group_id: String, record: ConsumerGroupRecord },
+    Group {
+        group_id: String,
+        state: Option<GroupMetadata>,
+    },
+    Consumer {
+        group_id: String,
+        record: ConsumerGroupRecord,
+    },
 }
 
 /// The persistent metadata of a group.
@@ -51,28 +61,21 @@ pub enum GroupRecord {
 pub struct GroupMetadata {
     /// The protocol type, such as `consumer` or `connect`. It is empty for a group that only commits offsets.
     pub protocol_type: String,
-    /// The generation ID.
     pub generation: i32,
-    /// The selected protocol.
     pub protocol: Option<String>,
-    /// The member ID of the leader.
     pub leader: Option<String>,
     /// The time of the last state change, in milliseconds since the Unix epoch.
     pub state_since_ms: Option<i64>,
-    /// The members of the generation.
     pub members: Vec<MemberMetadata>,
 }
 
 /// The persistent metadata of a group member.
 #[derive(Clone, PartialEq, Debug)]
 pub struct MemberMetadata {
-    /// The member ID that the coordinator issued.
     pub member_id: String,
     /// The `group.instance.id` of a static member.
     pub instance_id: Option<String>,
-    /// The client ID of the member's connection.
     pub client_id: String,
-    /// The address from which the member connected.
     pub client_host: String,
     /// The time that the member has to rejoin during a rebalance.
     pub rebalance_timeout: Duration,
@@ -80,7 +83,6 @@ pub struct MemberMetadata {
     pub session_timeout: Duration,
     /// The member's metadata for the selected protocol.
     pub subscription: Bytes,
-    /// The member's assignment.
     pub assignment: Bytes,
 }
 

@@ -45,15 +45,24 @@ pub struct GroupRequest {
 #[derive(Clone, Debug)]
 pub enum GroupRequestBody {
     /// Joins the group or its next generation.
-    Join { version: i16, request: JoinGroupRequest },
+    Join {
+        version: i16,
+        request: JoinGroupRequest,
+    },
     /// Fetches the member's assignment. The leader's request also provides all assignments.
     Sync(SyncGroupRequest),
     /// Renews a member's session.
     Heartbeat(HeartbeatRequest),
     /// Removes a member from the group or, since version 3, a list of members.
-    Leave { version: i16, request: LeaveGroupRequest },
+    Leave {
+        version: i16,
+        request: LeaveGroupRequest,
+    },
     /// Commits offsets. Every topic must have both its name and its ID.
-    Commit { version: i16, request: OffsetCommitRequest },
+    Commit {
+        version: i16,
+        request: OffsetCommitRequest,
+    },
     /// Like `Commit`, but the offsets become visible only when the producer's transaction is committed.
     TxnCommit {
         producer: TxnProducer,
@@ -62,33 +71,40 @@ pub enum GroupRequestBody {
         request: OffsetCommitRequest,
     },
     /// Writes a transaction marker, and commits or discards the transaction's offsets.
-    CompleteTxn { marker: TxnMarker, version: TransactionVersion },
+    CompleteTxn {
+        marker: TxnMarker,
+        version: TransactionVersion,
+    },
     /// Fetches the committed offsets of one group. Every topic must have its name.
-    FetchOffsets { request: OffsetFetchRequestGroup, require_stable: bool },
+    FetchOffsets {
+        request: OffsetFetchRequestGroup,
+        require_stable: bool,
+    },
     /// Joins, stays in or leaves a consumer group. It must have passed [`super::consumer::validate_heartbeat`].
     ConsumerHeartbeat(ConsumerGroupHeartbeatRequest),
-    /// Describes one consumer group.
-    ConsumerDescribe { group_id: String },
-    /// Describes one classic group.
-    Describe { version: i16, group_id: String },
+    ConsumerDescribe {
+        group_id: String,
+    },
+    Describe {
+        version: i16,
+        group_id: String,
+    },
     /// Lists this coordinator's groups that are in one of the given states.
-    List { states: Vec<GroupState> },
-    /// Deletes one group.
-    Delete { group_id: String },
+    List {
+        states: Vec<GroupState>,
+    },
+    Delete {
+        group_id: String,
+    },
     /// Deletes committed offsets of one group.
     DeleteOffsets(OffsetDeleteRequest),
 }
 
-/// The response to a [`GroupRequest`].
 #[derive(Clone, PartialEq, Debug)]
 pub enum GroupResponse {
-    /// The response to `JoinGroup`.
     Join(JoinGroupResponse),
-    /// The response to `SyncGroup`.
     Sync(SyncGroupResponse),
-    /// The response to `Heartbeat`.
     Heartbeat(HeartbeatResponse),
-    /// The response to `LeaveGroup`.
     Leave(LeaveGroupResponse),
     /// The response to `OffsetCommit` or `TxnOffsetCommit`.
     Commit(OffsetCommitResponse),
@@ -96,17 +112,18 @@ pub enum GroupResponse {
     CompleteTxn(ErrorCode),
     /// One group's part of an `OffsetFetch` response.
     FetchOffsets(OffsetFetchResponseGroup),
-    /// The response to `ConsumerGroupHeartbeat`.
     ConsumerHeartbeat(ConsumerGroupHeartbeatResponse),
     /// One group's part of a `ConsumerGroupDescribe` response.
     ConsumerDescribe(consumer_group_describe::DescribedGroup),
     /// One group's part of a `DescribeGroups` response.
     Describe(DescribedGroup),
     /// One coordinator's part of a `ListGroups` response.
-    List { error: ErrorCode, groups: Vec<ListedGroup> },
+    List {
+        error: ErrorCode,
+        groups: Vec<ListedGroup>,
+    },
     /// One group's result in a `DeleteGroups` response.
     Delete(ErrorCode),
-    /// The response to `OffsetDelete`.
     DeleteOffsets(OffsetDeleteResponse),
 }
 
@@ -130,7 +147,6 @@ impl GroupRequestBody {
         })
     }
 
-    /// Builds the response that fails this request with `error`.
     #[must_use]
     pub fn error_response(&self, error: ErrorCode) -> GroupResponse {
         let error_code = error.code();

@@ -37,7 +37,6 @@ pub struct TransactionCoordinator {
     /// The transactional IDs in each append that is in flight.
     appends: BTreeMap<AppendNumber, Vec<String>>,
     next_append: AppendNumber,
-    /// The number of open transactions.
     open: usize,
 }
 

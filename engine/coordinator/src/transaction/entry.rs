@@ -71,7 +71,6 @@ struct Transition {
     responses: Vec<(Ticket, TransactionResponse)>,
 }
 
-/// The coordinator's entry for one transactional ID.
 #[derive(Debug)]
 pub(super) struct TransactionEntry {
     id: String,
@@ -117,7 +116,6 @@ impl TransactionEntry {
         Ok(metadata)
     }
 
-    /// Decides on InitProducerId.
     pub(super) fn init_producer(
         &self,
         expected: Option<TxnProducer>,
@@ -132,7 +130,6 @@ impl TransactionEntry {
         }
     }
 
-    /// Decides on EndTxn.
     pub(super) fn end_transaction(
         &self,
         producer: TxnProducer,

@@ -44,7 +44,6 @@ impl TransactionState {
         Self::Complete(TxnResult::Abort),
     ];
 
-    /// Returns Kafka's name for the state.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -64,7 +63,6 @@ impl TransactionState {
     }
 }
 
-/// The partitions of a transaction, by topic.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct TransactionPartitions {
     by_topic: BTreeMap<String, BTreeSet<i32>>,
@@ -113,7 +111,6 @@ pub struct TransactionMetadata {
     pub next_producer_id: Option<ProducerId>,
     /// The time after its start at which a transaction is aborted.
     pub timeout_ms: i32,
-    /// The state of the latest transaction.
     pub state: TransactionState,
     /// The partitions of the open transaction.
     pub partitions: TransactionPartitions,
@@ -162,7 +159,6 @@ impl TransactionMetadata {
         self.next_producer_id.map_or(self.producer, first_epoch_of)
     }
 
-    /// Checks that a request comes from the current producer.
     pub(super) fn check_producer(&self, producer: TxnProducer) -> Result<(), ErrorCode> {
         if producer.id != self.producer.id {
             Err(ErrorCode::InvalidProducerIdMapping)
@@ -296,7 +292,6 @@ impl TransactionMetadata {
         Self { is_ended_by_producer: false, ..self.prepare_with_bump(TxnResult::Abort, now_ms) }
     }
 
-    /// Completes the prepared transaction.
     pub(super) fn complete(&self, result: TxnResult, now_ms: i64) -> Self {
         let next = Self {
             partitions: TransactionPartitions::default(),

@@ -32,5 +32,4 @@ pub use metadata::{TransactionMetadata, TransactionPartitions, TransactionState}
 pub use records::TransactionRecord;
 pub use request::{TransactionCoordinatorConfig, TransactionRequest, TransactionResponse, WriteMarkers};
 
-/// The effects of a call to a [`TransactionCoordinator`].
 pub type Effects = crate::Effects<TransactionCoordinator>;

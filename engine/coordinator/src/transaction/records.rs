@@ -30,7 +30,6 @@ const V2_FEATURE_LEVEL: i16 = 2;
 /// A record of `__transaction_state`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct TransactionRecord {
-    /// The transactional ID.
     pub transactional_id: String,
     /// The state of the ID, or `None` for a tombstone.
     pub metadata: Option<TransactionMetadata>,

@@ -94,9 +94,7 @@ pub enum TransactionResponse {
     Producer(Result<TxnProducer, ErrorCode>),
     /// The response to `AddPartitions` and `VerifyPartitions`, with one code for each requested partition.
     Partitions(Vec<ErrorCode>),
-    /// The response to `Describe`.
     Describe(describe_transactions::TransactionState),
-    /// The response to `List`.
     List(Result<Vec<ListedTransaction>, ErrorCode>),
 }
 
@@ -106,7 +104,6 @@ pub enum TransactionResponse {
 /// [`markers_written`](super::TransactionCoordinator::markers_written).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct WriteMarkers {
-    /// The transactional ID.
     pub transactional_id: String,
     /// The marker for each partition.
     pub marker: TxnMarker,

@@ -50,7 +50,6 @@ impl AccessControl {
         AuthorizationMetrics::new(registry).denials
     }
 
-    /// Returns whether there is an authorizer.
     #[must_use]
     pub fn is_enabled(&self) -> bool {
         self.authorizer.is_some()

@@ -39,7 +39,6 @@ pub(super) enum Step {
     Continue(Bytes),
     /// Sends the response and serves the client.
     Authenticated(Success),
-    /// Closes the connection.
     Rejected(Rejection),
 }
 

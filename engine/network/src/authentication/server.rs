@@ -46,7 +46,6 @@ pub struct SaslListener {
 }
 
 impl SaslListener {
-    /// Returns the settings.
     #[must_use]
     pub fn config(&self) -> &SaslServerConfig {
         &self.config
@@ -75,7 +74,6 @@ pub(crate) enum Admission {
     Serve,
     /// The request starts a re-authentication.
     Reauthenticate,
-    /// The connection is closed for this reason.
     Close(String),
 }
 

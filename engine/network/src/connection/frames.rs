@@ -143,7 +143,6 @@ impl Progress {
     }
 }
 
-/// Reads request frames from a connection.
 pub(super) struct FrameReader<'a> {
     connection: &'a Connection,
     memory: &'a RequestMemory,

@@ -30,10 +30,8 @@ pub enum HandshakeError {
     /// The peer closed the connection, as a port probe does.
     #[error("the peer closed the connection during the TLS handshake; check the security protocol of its listener")]
     Disconnected,
-    /// The first bytes from the peer are not TLS.
     #[error("the peer sent plaintext on a TLS connection; set its security protocol to SSL or SASL_SSL")]
     Plaintext,
-    /// The peer sent more than this number of bytes.
     #[error("the TLS handshake of the peer exceeds {0} bytes; shorten its certificate chain")]
     TooLarge(usize),
     /// One side rejected the other.

@@ -37,7 +37,6 @@ thread_local! {
     static SPARE_BUFFERS: RefCell<Vec<BytesMut>> = const { RefCell::new(Vec::new()) };
 }
 
-/// The TLS state of a connection.
 pub(crate) struct TlsSession {
     connection: RefCell<TlsConnection>,
     received: RefCell<ReceivedRecords>,

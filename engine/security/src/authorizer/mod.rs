@@ -31,9 +31,7 @@ const PLACEHOLDER_NAME: &str = "hardcode";
 /// The peer whose permissions are checked.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Requester<'a> {
-    /// The identity of the peer.
     pub principal: &'a Principal,
-    /// The address from which the peer connects.
     pub address: IpAddr,
 }
 
@@ -44,7 +42,6 @@ pub struct Authorizer {
 }
 
 impl Authorizer {
-    /// Creates an authorizer.
     #[must_use]
     pub fn new(config: AuthorizerConfig) -> Self {
         Self { config, cache: RefCell::default() }

@@ -7,10 +7,8 @@ use sakia_metadata::acl::{AclOperation, ResourceType};
 pub struct OperationSet(u16);
 
 impl OperationSet {
-    /// The empty set.
     pub const NONE: Self = Self(0);
 
-    /// All operations.
     pub const ALL: Self = Self(u16::MAX);
 
     fn of(operations: &[AclOperation]) -> Self {
@@ -52,7 +50,6 @@ impl OperationSet {
         }
     }
 
-    /// Returns whether the set contains `operation`.
     #[must_use]
     pub fn contains(self, operation: AclOperation) -> bool {
         self.0 & (1 << operation as u16) != 0

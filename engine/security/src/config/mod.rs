@@ -35,7 +35,6 @@ pub struct SecurityConfig {
     pub controller: ClientSecurityConfig,
     /// The settings of the authorizer, if `authorizer.class.name` enables it.
     pub authorizer: Option<AuthorizerConfig>,
-    /// The settings of the HTTP listener.
     pub http: HttpSecurityConfig,
 }
 
@@ -66,7 +65,6 @@ impl SecurityConfig {
 }
 
 impl ListenerSecurityConfig {
-    /// Returns the security protocol.
     #[must_use]
     pub fn protocol(&self) -> SecurityProtocol {
         protocol_with(self.tls.as_ref(), self.sasl.as_ref())
@@ -74,7 +72,6 @@ impl ListenerSecurityConfig {
 }
 
 impl ClientSecurityConfig {
-    /// Returns the security protocol.
     #[must_use]
     pub fn protocol(&self) -> SecurityProtocol {
         protocol_with(self.tls.as_ref(), self.sasl.as_ref())
@@ -90,7 +87,6 @@ fn protocol_with<S>(tls: Option<&TlsConfig>, sasl: Option<&S>) -> SecurityProtoc
     }
 }
 
-/// The settings of the HTTP listener.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct HttpSecurityConfig {
     /// Present if the listener serves HTTPS.
@@ -99,7 +95,6 @@ pub struct HttpSecurityConfig {
     pub token: Option<Secret>,
 }
 
-/// The settings of the authorizer.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct AuthorizerConfig {
     /// `super.users`.
@@ -159,7 +154,6 @@ pub struct SaslServerConfig {
     pub plain: Option<BTreeMap<String, Secret>>,
     /// The enabled SCRAM mechanisms, whose credentials are in the metadata log.
     pub scram: Vec<ScramMechanism>,
-    /// The settings of OAUTHBEARER.
     pub oauthbearer: Option<JwtValidatorConfig>,
     /// `connections.max.reauth.ms` by mechanism name. A mechanism without an entry has no limit.
     pub max_session_lifetimes: BTreeMap<String, Duration>,
@@ -189,12 +183,20 @@ pub struct JwtValidatorConfig {
 /// The mechanism and the credentials with which a client authenticates.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum SaslClientConfig {
-    /// PLAIN.
-    Plain { username: String, password: Secret },
-    /// SCRAM-SHA-256 or SCRAM-SHA-512.
-    Scram { mechanism: ScramMechanism, username: String, password: Secret },
+    Plain {
+        username: String,
+        password: Secret,
+    },
+    Scram {
+        mechanism: ScramMechanism,
+        username: String,
+        password: Secret,
+    },
     /// OAUTHBEARER, with the `extension_<name>` options of `sasl.jaas.config`.
-    OAuthBearer { token: TokenSource, extensions: BTreeMap<String, String> },
+    OAuthBearer {
+        token: TokenSource,
+        extensions: BTreeMap<String, String>,
+    },
 }
 
 /// Where a client gets its OAUTHBEARER token (`sasl.oauthbearer.token.endpoint.url`).

@@ -29,7 +29,6 @@ pub(super) struct Login<'a> {
     jaas_scope: Scope<'a>,
     /// The sections of the JAAS file that apply without `sasl.jaas.config`, in order of precedence.
     sections: Vec<String>,
-    /// The scope without prefixes.
     root: Scope<'a>,
 }
 
@@ -94,7 +93,6 @@ pub(super) fn check_mechanism(scope: &Scope<'_>, key: &str, name: &str) -> bool 
     is_supported
 }
 
-/// Reads the SASL settings of a listener.
 pub(super) fn read_server(root: &Scope<'_>, listener: &str) -> SaslServerConfig {
     const HANDLER: &str = "sasl.server.callback.handler.class";
     let scope = root.listener(listener);

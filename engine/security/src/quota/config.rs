@@ -7,9 +7,7 @@ use std::time::Duration;
 /// `quota.window.num` and `quota.window.size.seconds`, or their counterparts for controller mutations.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct QuotaWindow {
-    /// The number of windows.
     pub count: u32,
-    /// The length of one window.
     pub size: Duration,
 }
 

@@ -161,7 +161,6 @@ pub struct QuotaManager {
 }
 
 impl QuotaManager {
-    /// Creates a manager with no usage.
     #[must_use]
     pub fn new(window: QuotaWindow, metrics: QuotaMetrics) -> Self {
         Self { window, metrics, table: Mutex::default() }

@@ -12,7 +12,6 @@ pub enum SaslClientError {
     /// A message does not follow the grammar of the mechanism, or arrived after the exchange had ended.
     #[error("the server sent a malformed or unexpected SASL message")]
     Malformed,
-    /// The server reported an error within the mechanism.
     #[error("the server rejected the credentials: {0}")]
     Rejected(PeerText),
     /// The server's nonce does not extend the client's.
@@ -21,13 +20,10 @@ pub enum SaslClientError {
     /// The server asked for a weak or an expensive password hash.
     #[error("the server requested {0} SCRAM iterations, but {MIN_ITERATIONS} to {MAX_ITERATIONS} are allowed")]
     Iterations(u32),
-    /// The server did not prove that it has the user's credential.
     #[error("the server's SCRAM signature is wrong, so it does not have this user's credential")]
     WrongSignature,
-    /// The bearer token is missing or cannot be sent.
     #[error("the OAuth token is empty or contains characters that a bearer token cannot have")]
     InvalidToken,
-    /// An OAUTHBEARER extension cannot be sent.
     #[error("the SASL extension {0} needs a name of letters other than 'auth' and a value of printable ASCII")]
     InvalidExtension(PeerText),
 }

@@ -28,7 +28,6 @@ const PEER_TEXT_CHARS_MAX: usize = 128;
 /// Bytes from a cryptographically secure generator, which must not be used for more than one exchange.
 pub type Nonce = [u8; 24];
 
-/// A supported SASL mechanism.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Mechanism {
     /// PLAIN (RFC 4616).
@@ -50,7 +49,6 @@ impl Mechanism {
         }
     }
 
-    /// Returns the mechanisms that a listener enables.
     pub fn enabled_in(config: &SaslServerConfig) -> impl Iterator<Item = Self> {
         let plain = config.plain.is_some().then_some(Self::Plain);
         let oauthbearer = config.oauthbearer.is_some().then_some(Self::OAuthBearer);
@@ -65,7 +63,6 @@ impl fmt::Display for Mechanism {
 }
 
 impl SaslClientConfig {
-    /// Returns the mechanism with which the client authenticates.
     #[must_use]
     pub fn mechanism(&self) -> Mechanism {
         match self {

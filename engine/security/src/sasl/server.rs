@@ -11,9 +11,7 @@ use crate::config::SaslServerConfig;
 /// What a server needs to evaluate one message.
 #[derive(Clone, Copy)]
 pub struct ServerContext<'a> {
-    /// The settings of the listener.
     pub config: &'a SaslServerConfig,
-    /// The current SCRAM credentials.
     pub scram_credentials: &'a ScramCredentials,
     /// The keys that may have signed a bearer token.
     pub signing_keys: &'a KeySet,
@@ -26,7 +24,6 @@ pub struct ServerContext<'a> {
 /// The result of a successful exchange.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Authenticated {
-    /// The identity of the client.
     pub principal: Principal,
     /// When the client's credential expires, in milliseconds since the Unix epoch.
     pub expires_at_ms: Option<i64>,
@@ -56,19 +53,14 @@ pub enum SaslServerError {
     /// A message does not follow the grammar of the mechanism, or arrived after the exchange had ended.
     #[error("malformed or unexpected SASL message")]
     Malformed,
-    /// A PLAIN message does not have three fields.
     #[error("the PLAIN message has {0} fields instead of 3")]
     FieldCount(usize),
-    /// The named field of a PLAIN message is empty.
     #[error("the {0} is empty")]
     EmptyField(&'static str),
-    /// The user has no credential for the mechanism.
     #[error("user {0} does not exist or has no credential for this mechanism")]
     UnknownUser(PeerText),
-    /// The password or the SCRAM proof is wrong.
     #[error("wrong password for user {0}")]
     WrongPassword(PeerText),
-    /// The final SCRAM message does not repeat the server's nonce.
     #[error("user {0} sent the nonce of another exchange")]
     WrongNonce(PeerText),
     /// The client asked to act as another user.
@@ -82,7 +74,6 @@ pub enum SaslServerError {
     /// The client sent the SCRAM extension `tokenauth=true`.
     #[error("the client used a delegation token, which is not supported")]
     DelegationToken,
-    /// The bearer token is not valid.
     #[error(transparent)]
     InvalidToken(#[from] JwtError),
 }

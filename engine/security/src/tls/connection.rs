@@ -11,7 +11,6 @@ use rustls::server::UnbufferedServerConnection;
 use rustls::unbuffered::{ConnectionState, EncodeError, EncryptError, UnbufferedStatus};
 use rustls::{CommonState, Error, InvalidMessage};
 
-/// The maximum number of plaintext bytes in a record.
 pub const PLAINTEXT_BYTES_MAX: usize = 16 << 10;
 
 /// The maximum size of a record, including its header.

@@ -8,31 +8,24 @@ use x509_parser::time::ASN1Time;
 /// The reason that TLS settings cannot be used. No message contains a password or a key.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsConfigError {
-    /// The file of a store could not be read.
     #[error("failed to read {}: {source}", path.display())]
     Unreadable { path: PathBuf, source: std::io::Error },
     /// A store has unusable contents. `name` is its path, or the key that holds its text.
     #[error("cannot use {name}: {source}")]
     Store { name: String, source: StoreError },
-    /// A server has no keystore.
     #[error("no certificate is configured; set ssl.keystore.location")]
     NoKeystore,
-    /// There is no truststore, and the operating system has no certificates either.
     #[error("the operating system provides no trusted certificates; set ssl.truststore.location")]
     NoTrustedCertificates,
-    /// A protocol name is not one of Java's.
     #[error("ssl.enabled.protocols contains the unknown protocol {0}; use TLSv1.2 or TLSv1.3")]
     UnknownProtocol(String),
-    /// No enabled protocol is supported.
     #[error("ssl.enabled.protocols must contain TLSv1.2 or TLSv1.3")]
     NoProtocol,
     /// No enabled cipher suite is supported. The value lists the supported ones.
     #[error("ssl.cipher.suites contains no supported suite for the enabled protocols; use any of {0}")]
     NoCipherSuite(String),
-    /// A principal mapping rule is malformed.
     #[error("ssl.principal.mapping.rules is invalid at `{rule}`: {reason}")]
     MappingRule { rule: String, reason: String },
-    /// rustls rejected the settings.
     #[error("invalid TLS settings: {0}")]
     Rustls(#[from] Error),
 }
@@ -40,13 +33,11 @@ pub enum TlsConfigError {
 /// What is wrong with a keystore or truststore.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum StoreError {
-    /// The store has one of Java's proprietary formats.
     #[error(
         "the {format} format is not supported; convert the store to PKCS12 with: keytool -importkeystore -srckeystore \
          {path} -srcstoretype {format} -destkeystore {converted} -deststoretype PKCS12"
     )]
     JavaFormat { format: &'static str, path: String, converted: String },
-    /// The store is not a valid PEM or PKCS12 file.
     #[error("it is not in PEM or PKCS12 format, or it is corrupt")]
     Malformed,
     /// The integrity check of a PKCS12 store failed.
@@ -55,27 +46,20 @@ pub enum StoreError {
     /// A PKCS12 store could not be decrypted although its password is right.
     #[error("failed to decrypt it ({0}); check ssl.key.password, or export the store again with keytool or openssl")]
     Undecryptable(String),
-    /// An encrypted PEM key could not be decrypted.
     #[error("failed to decrypt the private key; check ssl.key.password")]
     WrongKeyPassword,
-    /// A PEM key uses OpenSSL's traditional encryption.
     #[error(
         "the private key has OpenSSL's traditional encryption; convert it with: openssl pkcs8 -topk8 -in OLD -out NEW"
     )]
     TraditionalEncryption,
-    /// A keystore has no private key.
     #[error("it contains no private key; a keystore needs both the key and its certificate chain")]
     NoKey,
-    /// The store has no certificate.
     #[error("it contains no certificate")]
     NoCertificate,
-    /// The key has an unsupported algorithm or size.
     #[error("the private key is not supported; use RSA with 2048 to 4096 bits, EC with P-256 or P-384, or Ed25519")]
     UnsupportedKey,
-    /// The first certificate is for another key.
     #[error("the private key does not match the first certificate")]
     KeyMismatch,
-    /// The first certificate has expired.
     #[error("the certificate of {subject} expired on {expired_at}; renew it")]
     Expired { subject: String, expired_at: String },
 }

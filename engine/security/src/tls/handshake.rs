@@ -27,7 +27,6 @@ impl Handshake {
         Ok(Self(TlsConnection::new(Side::Client(Box::new(UnbufferedClientConnection::new(config, name)?)))))
     }
 
-    /// Returns whether the handshake has succeeded.
     #[must_use]
     pub fn is_complete(&self) -> bool {
         !self.0.state().is_handshaking()

@@ -24,7 +24,6 @@ const KEYWORDS: &[(&str, &str)] = &[
     ("0.9.2342.19200300.100.1.25", "DC"),
 ];
 
-/// No mapping rule applies to a certificate.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("no rule in ssl.principal.mapping.rules matches the certificate subject {subject:?}")]
 pub struct NoMatchingRule {

@@ -17,16 +17,13 @@ pub trait AlterConfigsBody: Request {
     /// Returns whether the request must not change anything.
     fn is_validate_only(&self) -> bool;
 
-    /// Returns a copy of the resources.
     fn resources(&self) -> Vec<AlterConfigsResource>;
 
     /// Calls `is_kept` once per resource, in order, and removes those for which it returns `false`.
     fn retain(&mut self, is_kept: impl FnMut() -> bool);
 
-    /// Builds the response.
     fn response(results: Vec<AlterConfigsResourceResponse>) -> Self::Response;
 
-    /// Takes a response apart.
     fn results(response: Self::Response) -> Vec<AlterConfigsResourceResponse>;
 }
 

@@ -55,7 +55,6 @@ pub fn check_acl_codes(request: &Request) -> Result<(), Response> {
     }
 }
 
-/// Builds the DescribeAcls response of a node.
 #[must_use]
 pub fn describe_acls(body: DescribeAclsRequest, config: &SecurityConfig, image: &Image) -> DescribeAclsResponse {
     if config.authorizer.is_none() {

@@ -25,7 +25,6 @@ const CLUSTER_DENIED: &str = "Cluster authorization failed.";
 const NO_AUTHORIZER: &str =
     "The broker has an authorizer, but the controller has none. Set authorizer.class.name on the controllers too.";
 
-/// The state of the authorization step.
 pub(crate) struct Authorization {
     control: AccessControl,
     super_users: BTreeSet<Principal>,

@@ -38,7 +38,6 @@ type Components = BTreeMap<String, Option<String>>;
 /// The changes or the error of each entity in a request.
 type Outcomes = BTreeMap<Components, Result<Vec<QuotaChange>, ApiError>>;
 
-/// Builds the DescribeClientQuotas response of a node.
 #[must_use]
 pub fn describe_client_quotas(body: DescribeClientQuotasRequest, image: &Image) -> DescribeClientQuotasResponse {
     if let Err(error) = check_filter(&body.components) {

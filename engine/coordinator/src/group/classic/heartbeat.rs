@@ -11,7 +11,6 @@ use super::{ClassicGroup, State};
 use crate::group::context::GroupContext;
 
 impl ClassicGroup {
-    /// Handles a `Heartbeat` request.
     pub(crate) fn heartbeat(&mut self, request: &HeartbeatRequest, context: &GroupContext<'_>) -> ErrorCode {
         if let Err(error) = self.check_member(&request.member_id, request.group_instance_id.as_deref()) {
             return error;

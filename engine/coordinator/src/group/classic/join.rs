@@ -67,7 +67,6 @@ fn copy_protocols(mut protocols: Vec<JoinGroupRequestProtocol>) -> Vec<JoinGroup
 }
 
 impl ClassicGroup {
-    /// Handles a `JoinGroup` request.
     pub(crate) fn join(&mut self, attempt: JoinAttempt, context: &mut GroupContext<'_>) {
         if !self.has_capacity(&attempt, context) {
             attempt.reject(ErrorCode::GroupMaxSizeReached, context);

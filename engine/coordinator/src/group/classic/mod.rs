@@ -53,7 +53,6 @@ impl State {
     /// All states, in the order in which a group passes through them.
     pub const ALL: [Self; 4] = [Self::Empty, Self::PreparingRebalance, Self::CompletingRebalance, Self::Stable];
 
-    /// Returns Kafka's name for the state.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -84,7 +83,6 @@ pub(crate) struct InitialDelay {
     pub(crate) has_new_member: bool,
 }
 
-/// A classic consumer group.
 #[derive(Clone, Debug)]
 pub struct ClassicGroup {
     pub(crate) state: State,
@@ -178,13 +176,11 @@ impl ClassicGroup {
         }
     }
 
-    /// Returns the group's state.
     #[must_use]
     pub fn state(&self) -> State {
         self.state
     }
 
-    /// Returns the group's generation ID.
     #[must_use]
     pub fn generation(&self) -> i32 {
         self.generation
@@ -395,7 +391,6 @@ impl ClassicGroup {
         }
     }
 
-    /// Fails all pending `SyncGroup` requests with `error`.
     pub(crate) fn fail_syncs(&mut self, error: ErrorCode, context: &mut GroupContext<'_>) {
         for member in self.members.values_mut() {
             if let Some(ticket) = member.waiting_sync.take() {

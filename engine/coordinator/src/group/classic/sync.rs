@@ -14,7 +14,6 @@ use crate::group::context::{AppendCompletion, GroupContext};
 use crate::group::request::GroupResponse;
 
 impl ClassicGroup {
-    /// Handles a `SyncGroup` request.
     pub(crate) fn sync(&mut self, ticket: Ticket, request: SyncGroupRequest, context: &mut GroupContext<'_>) {
         if let Err(error) = self.check_sync(&request) {
             context.respond(ticket, sync_error_response(error));

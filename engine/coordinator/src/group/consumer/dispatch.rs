@@ -50,14 +50,12 @@ pub(crate) struct HeldResponse {
 /// The action to take when an append of a consumer group finishes.
 #[derive(Clone, Debug)]
 pub(crate) enum ConsumerCompletion {
-    /// Sends the responses.
     Change(Vec<HeldResponse>),
     /// Handles the requests that have waited for the barrier.
     Barrier(Vec<(Ticket, GroupRequest)>),
 }
 
 impl ConsumerCompletion {
-    /// Fails the waiting requests.
     pub(crate) fn fail(self, error: ErrorCode) -> Effects {
         match self {
             Self::Change(held) => {
@@ -74,7 +72,6 @@ impl ConsumerCompletion {
 }
 
 impl Rejection {
-    /// Builds the response to a rejected heartbeat.
     #[must_use]
     pub fn into_heartbeat_response(self) -> ConsumerGroupHeartbeatResponse {
         let (error_code, error_message) = (self.code.code(), Some(self.message));

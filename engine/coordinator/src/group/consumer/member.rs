@@ -10,7 +10,6 @@ use sakia_protocol::messages::join_group::JoinGroupRequestProtocol;
 use super::records::ConsumerGroupRecord;
 use crate::state_machine::millis;
 
-/// A set of partitions.
 pub type Partitions = BTreeSet<TopicIdPartition>;
 
 /// Partitions, each with the member epoch in which it was assigned to its owner (KIP-1251).
@@ -23,17 +22,13 @@ pub struct ConsumerMemberMetadata {
     pub instance_id: Option<String>,
     /// The `client.rack` of the member.
     pub rack_id: Option<String>,
-    /// The client ID of the member's connection.
     pub client_id: String,
-    /// The address from which the member connected.
     pub client_host: String,
-    /// The topics that the member subscribes to by name.
     pub topics: BTreeSet<String>,
     /// The regular expression that the member subscribes to, or an empty string.
     pub regex: String,
     /// The time that the member has to revoke partitions or, if it is a classic member, to rejoin.
     pub rebalance_timeout_ms: i32,
-    /// The name of the assignor that the member asks for.
     pub assignor: Option<String>,
     /// Set if the member uses `JoinGroup`, `SyncGroup` and `Heartbeat`.
     pub classic: Option<ClassicMetadata>,
@@ -97,7 +92,6 @@ impl CurrentAssignment {
     }
 }
 
-/// The coordinator's state for one member.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ConsumerMember {
     pub(super) metadata: ConsumerMemberMetadata,

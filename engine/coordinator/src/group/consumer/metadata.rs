@@ -20,13 +20,10 @@ pub(crate) const TOPIC_CHANGES_MAX: usize = 4096;
 ///
 /// The host calls [`crate::group::GroupCoordinator::on_topic_changed`] after a topic was created, extended or deleted.
 pub trait MetadataSource {
-    /// Looks up a topic by name.
     fn topic(&self, name: &str) -> Option<TopicMetadata>;
 
-    /// Returns the name of a topic.
     fn topic_name(&self, id: TopicId) -> Option<String>;
 
-    /// Returns the names of all topics that satisfy `predicate`.
     fn topic_names(&self, predicate: &dyn Fn(&str) -> bool) -> Vec<String>;
 
     /// Returns the broker's config for consumer groups with the overrides of one group.
@@ -44,20 +41,16 @@ pub trait MetadataSource {
 pub struct ClientPrincipal {
     /// The principal, in the form `type:name`.
     pub name: String,
-    /// The address from which the client connects.
     pub address: IpAddr,
 }
 
 /// What an assignment needs to know about a topic.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct TopicMetadata {
-    /// The topic's ID.
     pub id: TopicId,
-    /// The number of partitions.
     pub partitions: i32,
 }
 
-/// The effective config of one consumer group.
 #[derive(Clone, Debug)]
 pub struct EffectiveGroupConfig {
     /// The time without a heartbeat after which a member is removed (`consumer.session.timeout.ms`).

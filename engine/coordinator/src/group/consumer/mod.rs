@@ -68,7 +68,6 @@ impl ConsumerState {
     /// All states, in the order in which a group passes through them.
     pub const ALL: [Self; 4] = [Self::Empty, Self::Assigning, Self::Reconciling, Self::Stable];
 
-    /// Returns Kafka's name for the state.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -94,9 +93,7 @@ pub enum ConsumerEvent {
 /// The error code and message for a rejected request.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Rejection {
-    /// The error code of the response.
     pub code: ErrorCode,
-    /// The message, for the responses that have one.
     pub message: String,
 }
 
@@ -136,7 +133,6 @@ impl GroupUpdate<'_> {
     }
 }
 
-/// A consumer group.
 #[derive(Clone, Debug)]
 pub struct ConsumerGroup {
     epoch: i32,
@@ -174,7 +170,6 @@ impl ConsumerGroup {
         }
     }
 
-    /// Returns the group's state.
     #[must_use]
     pub fn state(&self) -> ConsumerState {
         if self.members.is_empty() {

@@ -16,7 +16,6 @@ use sakia_protocol::ids::{TopicId, TopicIdPartition};
 
 use super::member::{AssignedPartitions, CurrentAssignment, MemberState, Partitions};
 
-/// The inputs of one step.
 pub(super) struct Reconciliation<'a> {
     pub(super) current: &'a CurrentAssignment,
     pub(super) target: &'a Partitions,

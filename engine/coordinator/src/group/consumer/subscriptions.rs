@@ -33,7 +33,6 @@ struct Pattern {
     /// `None` if an expression from the log is not valid for this broker, in which case it matches nothing.
     regex: Option<Regex>,
     members: usize,
-    /// The names of the topics that match.
     matches: BTreeSet<String>,
     /// The matches that the ACLs hide from the group.
     denied: BTreeSet<String>,

@@ -92,7 +92,6 @@ impl Offsets {
         self.count
     }
 
-    /// Returns the committed offset of a partition.
     #[must_use]
     pub fn get(&self, topic: &str, partition: i32) -> Option<&CommittedOffset> {
         self.partition(topic, partition)?.committed()

@@ -27,7 +27,6 @@ pub(super) fn read_file(path: &Path) -> Result<Vec<u8>, OAuthError> {
     std::fs::read(path).map_err(|source| OAuthError::File { path: path.to_owned(), source })
 }
 
-/// Returns the body of the resource at `url`.
 pub(super) fn get(url: &str, tls: &TlsConfig) -> Result<Vec<u8>, OAuthError> {
     read_body(url, new_agent(url, tls)?.get(url).header("Accept", "application/json").call())
 }

@@ -24,13 +24,7 @@ pub use token::TokenProvider;
 pub enum OAuthError {
     /// A token file or a key set file cannot be read.
     #[error("cannot read {}: {source}", path.display())]
-    File {
-        /// The file.
-        path: PathBuf,
-        /// The error of the operating system.
-        source: std::io::Error,
-    },
-    /// The truststore for an `https` URL cannot be used.
+    File { path: PathBuf, source: std::io::Error },
     #[error(transparent)]
     Truststore(#[from] sakia_security::tls::TlsConfigError),
     /// No complete response arrived.
@@ -38,7 +32,6 @@ pub enum OAuthError {
     Request {
         /// The URL without its credentials and query.
         url: String,
-        /// What failed.
         reason: String,
     },
     /// The response has a status other than 2xx. Redirects are not followed.
@@ -46,20 +39,16 @@ pub enum OAuthError {
     Status {
         /// The URL without its credentials and query.
         url: String,
-        /// The HTTP status.
         status: u16,
         /// The `error` member of the response (RFC 6749, section 5.2).
         code: Option<PeerText>,
     },
-    /// The token endpoint at this URL responded without a token.
     #[error("the response of {0} has no access_token")]
     MissingToken(String),
-    /// The key set cannot be used.
     #[error("{url} is not a valid JWKS: {source}")]
     KeySet {
         /// The URL without its credentials and query.
         url: String,
-        /// What is wrong with the document.
         source: KeySetError,
     },
 }

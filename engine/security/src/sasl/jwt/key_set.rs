@@ -9,10 +9,8 @@ use super::JwtError;
 /// The reason that a document is not a usable key set.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum KeySetError {
-    /// The document has the wrong shape.
     #[error("the document is not a JSON object with a 'keys' array")]
     Malformed,
-    /// No key can verify a supported signature.
     #[error("the document has no RSA, P-256, P-384 or Ed25519 signing key")]
     NoSigningKey,
 }

@@ -26,31 +26,24 @@ pub enum JwtError {
     /// The token cannot be parsed, or its algorithm is unknown or `none`.
     #[error("the token is not a JWT that is signed with a supported algorithm")]
     Malformed,
-    /// The token is signed with a shared secret.
     #[error("the token is signed with HMAC, but only public key signatures are accepted")]
     SymmetricAlgorithm,
-    /// The key set has no suitable key with the token's key ID.
     #[error("the JWKS has no key with the ID {0} for the token's algorithm")]
     UnknownKey(PeerText),
-    /// The token has no key ID, and the key set does not have exactly one suitable key.
     #[error("the token has no key ID, and the JWKS does not have exactly one key for its algorithm")]
     MissingKeyId,
-    /// The key did not sign the token.
     #[error("the token's signature is wrong")]
     WrongSignature,
     /// The named claim is missing or has the wrong type.
     #[error("the token's '{0}' claim is missing or invalid")]
     InvalidClaim(String),
-    /// The token expired this many seconds ago.
     #[error("the token expired {0} s ago")]
     Expired(i64),
     /// The token becomes valid in this many seconds.
     #[error("the token is not valid for another {0} s")]
     NotYetValid(i64),
-    /// The token is for another service.
     #[error("the token's audience is not in sasl.oauthbearer.expected.audience")]
     WrongAudience,
-    /// The token is from another issuer.
     #[error("the token's issuer is not sasl.oauthbearer.expected.issuer")]
     WrongIssuer,
 }
