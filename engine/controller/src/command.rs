@@ -292,6 +292,7 @@ pub struct ClaimStore {
 pub struct SetImpairments {
     pub broker: BrokerId,
     pub broker_epoch: BrokerEpoch,
+    /// The complete set, which replaces the previous one.
     pub impairments: Impairments,
 }
 
@@ -478,6 +479,7 @@ pub struct AlterAcls {
 /// Sets and deletes SCRAM credentials atomically.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AlterScramCredentials {
+    /// Applied in order.
     pub changes: Vec<ScramChange>,
 }
 
@@ -485,12 +487,14 @@ pub struct AlterScramCredentials {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CreateInitialScramUsers {
     /// The credentials of the users.
+    /// Applied in order.
     pub changes: Vec<ScramChange>,
 }
 
 /// Sets and removes client quotas atomically.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AlterClientQuotas {
+    /// Applied in order.
     pub changes: Vec<QuotaChange>,
 }
 

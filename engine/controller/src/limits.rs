@@ -13,7 +13,7 @@ pub const BROKERS_MAX: usize = 1_000;
 pub const BROKER_IDS_MAX: usize = 10_000;
 /// The maximum number of partitions in a topic. Kafka has the same limit for one request.
 pub const TOPIC_PARTITIONS_MAX: usize = 10_000;
-/// The maximum number of partitions in the cluster, which keeps an image below about 100 MB.
+/// The maximum number of partitions in the cluster, which keeps an image below about 130 MB.
 pub const CLUSTER_PARTITIONS_MAX: usize = 200_000;
 /// The maximum number of WAL epochs per partition.
 ///

@@ -176,6 +176,7 @@ pub struct StoreClaimed {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ImpairmentsChanged {
     pub broker: BrokerId,
+    /// The complete set, which replaces the previous one.
     pub impairments: Impairments,
 }
 
@@ -204,12 +205,14 @@ pub struct AclsChanged {
 /// SCRAM credentials were set or deleted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ScramCredentialsChanged {
+    /// Applied in order.
     pub changes: Vec<ScramChange>,
 }
 
 /// Client quotas were set or removed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClientQuotasChanged {
+    /// Applied in order.
     pub changes: Vec<QuotaChange>,
 }
 

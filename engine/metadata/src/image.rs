@@ -104,7 +104,7 @@ pub struct BrokerImage {
     /// The broker's rack, usually its availability zone.
     pub rack: Option<String>,
     pub listeners: Vec<Listener>,
-    /// The feature levels that the broker supports, such as `sakia.wal`.
+    /// The feature levels that the broker supports, such as `sakia.version`.
     pub features: BTreeMap<String, FeatureRange>,
     /// Whether the broker is fenced, active or shutting down.
     pub state: BrokerState,

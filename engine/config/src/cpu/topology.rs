@@ -14,6 +14,7 @@ pub struct Cpu {
     pub core: usize,
     /// The package, also called the socket.
     pub package: usize,
+    /// The NUMA node.
     pub node: usize,
 }
 

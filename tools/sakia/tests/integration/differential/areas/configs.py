@@ -58,7 +58,7 @@ area.deliberate("unsupported-apis", "ApiVersions", "api_keys", kafka=PRESENT, sa
 area.deliberate("features", "ApiVersions", r"\w+_features", entry=r"^(share|streams)\.", sakia=ABSENT)
 area.deliberate("features", "ApiVersions", r"\w+_features", entry=r"^(kraft|sakia)\.", kafka=ABSENT)
 area.deliberate("features", "ApiVersions", "supported_features", entry=r"^(eligible|group|transaction)\.", kafka=ABSENT)
-area.deliberate("features", "ApiVersions", r"supported_features\.min_version", entry=r"^(?!kraft)")
+area.deliberate("features", "ApiVersions", r"supported_features\.min_version")
 area.deliberate(
     "additional-keys", "DescribeConfigs|CreateTopics", CONFIGS, entry=r"/(remote\.wal|preferred)\.", kafka=ABSENT
 )
