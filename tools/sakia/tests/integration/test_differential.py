@@ -27,7 +27,7 @@ def runner(module_sandbox, sakia_address, request):
 
 def test_every_deliberate_difference_is_documented():
     page = (REPOSITORY / "docs/COMPATIBILITY.md").read_text()
-    documented = set(re.findall(r"(?m)^\|.*\| `([a-z0-9-]+)` \|$", page))
+    documented = set(re.findall(r"\(`([a-z0-9-]+)`\)", page))
     areas = [*AREAS.values(), authorization.area]
     assert {entry.name for area in areas for entry in area.deliberate_differences} == documented
 

@@ -1,4 +1,4 @@
-"""The procedures of rebalance.md, decommission.md and rolling-restart.md in docs/operations."""
+"""The procedures of rebalance.md and upgrade.md in docs/operations."""
 
 import pytest
 

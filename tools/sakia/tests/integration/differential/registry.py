@@ -25,7 +25,7 @@ class Scenario(NamedTuple):
 
 
 class Deliberate(NamedTuple):
-    """A class of differences that is accepted. `name` is its row in docs/COMPATIBILITY.md."""
+    """A class of differences that is accepted. `name` identifies it in docs/COMPATIBILITY.md."""
 
     name: str
     api: str
