@@ -20,27 +20,18 @@ use sakia_protocol::ids::TopicIdPartition;
 use sakia_replication::{IsrProposal, WalIndex};
 
 use super::fetcher_updates::FetcherUpdateQueue;
-use super::fill::FillQueue;
+use super::fill_queue::FillQueue;
 use super::log_dir::LogDirHandle;
-use super::maintenance::MaintenanceQueue;
+use super::maintenance_queue::MaintenanceQueue;
 use super::metadata_cache::MetadataCache;
 use super::metrics::{ReplicaMetrics, WalTotals};
 use super::outgoing::OutgoingQueue;
-use super::remote_reader::RemoteReaderSlot;
-use super::throttle::ReplicationQuotas;
+use super::replication_quota::ReplicationQuotas;
 use super::upload_queue::UploadQueue;
-use super::wal_hooks::WalHooks;
 use crate::placement::ShardId;
 
 /// The number of open segment files if the process has no limit on descriptors.
 const OPEN_SEGMENTS_DEFAULT: usize = 1 << 19;
-
-/// The limits that the logs of one shard share.
-struct LogLimits {
-    tail_memory: Rc<TailMemory>,
-    open_files: Rc<OpenFiles>,
-    search_permit: Rc<Semaphore>,
-}
 
 /// What the partitions of one shard share.
 pub(crate) struct PartitionContext {
@@ -50,7 +41,9 @@ pub(crate) struct PartitionContext {
     pub(super) wal_totals: WalTotals,
     pub(crate) metadata: MetadataCache,
     pub(crate) lifecycle: Lifecycle,
-    log_limits: LogLimits,
+    tail_memory: Rc<TailMemory>,
+    open_files: Rc<OpenFiles>,
+    search_permit: Rc<Semaphore>,
     pub(super) read_cache: Rc<ReadCache>,
     /// The locations of recent slices in WAL objects, from which leaders hand out references (R8).
     pub(crate) wal_index: RefCell<WalIndex>,
@@ -65,12 +58,7 @@ pub(crate) struct PartitionContext {
     /// Drained by the replica manager. Each leader has at most `PENDING_ISR_MAX` proposals outstanding.
     pub(crate) isr_proposals: OutgoingQueue<(TopicIdPartition, IsrProposal)>,
     /// Drained by the replica manager.
-    pub(crate) maintenance: MaintenanceQueue,
-
-    /// Implemented by the tiered storage service.
-    pub(crate) remote_reader: RemoteReaderSlot,
-    /// Implemented by the remote WAL service.
-    pub(crate) wal_hooks: WalHooks,
+    pub(crate) maintenance: Rc<MaintenanceQueue>,
 
     /// Shared because a bucket outage affects every partition at once. The key is the reason for entering direct
     /// replication.
@@ -95,11 +83,9 @@ impl PartitionContext {
             metrics,
             metadata: MetadataCache::new(config.clone()),
             lifecycle: Lifecycle::default(),
-            log_limits: LogLimits {
-                tail_memory: Rc::new(TailMemory::new(config.memory.tail_bytes / shard_count)),
-                open_files: Rc::new(OpenFiles::new(open_segments_max() / shard_count)),
-                search_permit: Semaphore::new(1),
-            },
+            tail_memory: Rc::new(TailMemory::new(config.memory.tail_bytes / shard_count)),
+            open_files: Rc::new(OpenFiles::new(open_segments_max() / shard_count)),
+            search_permit: Semaphore::new(1),
             read_cache,
             wal_index: RefCell::new(WalIndex::new(config.node_id, config.memory.wal_index_bytes / shard_count)),
             quotas,
@@ -107,9 +93,7 @@ impl PartitionContext {
             fills: FillQueue::default(),
             fetcher_updates: FetcherUpdateQueue::default(),
             isr_proposals: OutgoingQueue::default(),
-            maintenance: MaintenanceQueue::default(),
-            remote_reader: RemoteReaderSlot::default(),
-            wal_hooks: WalHooks::default(),
+            maintenance: Rc::default(),
             direct_replication_log_limiter: LogRateLimiter::default(),
             last_generation: Cell::new(0),
             config,
@@ -135,7 +119,7 @@ impl PartitionContext {
     /// Returns the name of each memory pool of the shard's partitions, with the number of bytes in use.
     pub(crate) fn memory_in_use(&self) -> [(&'static str, usize); 3] {
         [
-            ("tail", self.log_limits.tail_memory.in_use()),
+            ("tail", self.tail_memory.in_use()),
             ("read_cache", self.read_cache.in_use()),
             ("wal_index", self.wal_index.borrow().bytes()),
         ]
@@ -143,9 +127,12 @@ impl PartitionContext {
 
     /// Returns what a log in `log_dir` shares with the shard's other logs.
     pub(crate) fn log_resources(&self, log_dir: &LogDirHandle) -> LogResources {
-        let LogLimits { tail_memory, open_files, search_permit } = &self.log_limits;
-        let (memory, open_files) = (tail_memory.clone(), open_files.clone());
-        LogResources { memory, open_files, journal: log_dir.journal.clone(), search_permit: search_permit.clone() }
+        LogResources {
+            memory: self.tail_memory.clone(),
+            open_files: self.open_files.clone(),
+            journal: log_dir.journal.clone(),
+            search_permit: self.search_permit.clone(),
+        }
     }
 
     /// Derives the config of a local log from that of its topic.

@@ -10,13 +10,52 @@ use std::time::Duration;
 
 use sakia_io::sync::notify::Notify;
 use sakia_io::{Sender, TrySendError, sleep};
-use sakia_protocol::ids::{BrokerId, TopicIdPartition};
+use sakia_protocol::ids::{BrokerId, LeaderEpoch, Offset, TopicIdPartition};
 
-use super::messages::{FetcherMessage, FetcherUpdate};
-use crate::placement::Placement;
+use crate::placement::{Placement, ShardId};
 
 /// The delay before updates are offered again to a mailbox that was full.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
+
+/// An update from a follower partition to the fetcher for its leader.
+pub enum FetcherMessage {
+    /// Starts or continues fetching a partition, and replaces its previous state.
+    Follow(PartitionFetchState),
+    /// Stops fetching a partition.
+    Unfollow { key: TopicIdPartition, generation: u64 },
+    /// Starts a new fetch session. The follower has dropped data that the leader sends only once per session.
+    NewSession,
+    /// Makes the leader send again what was in flight to a partition's previous shard, without reconnecting.
+    Resend,
+}
+
+/// The state of a follower partition from which its fetch request entry is built.
+#[derive(Clone, Debug)]
+pub struct PartitionFetchState {
+    pub key: TopicIdPartition,
+    /// The shard that owns the partition.
+    pub shard: ShardId,
+    /// The partition's generation, which is returned with every result (R7).
+    pub generation: u64,
+    pub leader_epoch: LeaderEpoch,
+    /// The follower's written offset (R1).
+    pub fetch_offset: Offset,
+    /// The leader epoch of the record before the fetch offset.
+    pub last_fetched_epoch: Option<LeaderEpoch>,
+    pub log_start_offset: Offset,
+    /// The offset up to which the follower requests direct replication (R12).
+    pub fallback_until: Option<Offset>,
+    /// Whether more records are being written. Another update follows when that write completes.
+    pub has_pending_write: bool,
+    /// Whether the partition must not be fetched while the broker exceeds `follower.replication.throttled.rate`.
+    pub is_throttled: bool,
+}
+
+/// A [`FetcherMessage`] addressed to the shard that runs the fetcher for `leader`.
+pub struct FetcherUpdate {
+    pub leader: BrokerId,
+    pub message: FetcherMessage,
+}
 
 /// What an update refers to. A newer update with the same subject supersedes an older one.
 ///

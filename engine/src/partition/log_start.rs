@@ -32,28 +32,31 @@ impl Partition {
         offset: Option<Offset>,
         max_wait: Duration,
     ) -> Result<Offset, PartitionError> {
+        let replica = &self.replica;
         let not_leader = || PartitionError::code(ErrorCode::NotLeaderOrFollower);
         let high_watermark = self.leader().ok_or_else(not_leader)?.state.high_watermark();
-        if self.config.borrow().cleanup_policy == CleanupPolicy::Compact {
+        if replica.config().cleanup_policy == CleanupPolicy::Compact {
             return Err(PartitionError::code(ErrorCode::PolicyViolation));
         }
         let offset = offset.unwrap_or(high_watermark);
         if offset > high_watermark {
             return Err(PartitionError::code(ErrorCode::OffsetOutOfRange));
         }
-        if offset > self.log.log_start_offset() {
-            info!(topic = %self.topic, partition = %self.key.partition, log_start_offset = %offset, "deleting records");
-            self.advance_log_start(offset);
+        if offset > replica.log.log_start_offset() {
+            let partition = replica.key.partition;
+            info!(topic = %replica.topic, %partition, log_start_offset = %offset, "deleting records");
+            replica.advance_log_start(offset);
         }
         // Checkpoint even if the offset did not move, because a concurrent request may just have moved it.
-        if !self.log_dir.write_checkpoint().await {
+        if !replica.log_dir.write_checkpoint().await {
             return Err(PartitionError::code(ErrorCode::KafkaStorageError));
         }
         let replicated = async {
-            self.context.wal_hooks.commit_log_start(self).await.map_err(PartitionError::code)?;
+            let commit = replica.hooks.wal.get().ok_or_else(not_leader)?.commit_log_start(self);
+            commit.await.map_err(PartitionError::code)?;
             loop {
                 let low_watermark =
-                    self.leader().ok_or_else(not_leader)?.state.low_watermark(self.log.log_start_offset());
+                    self.leader().ok_or_else(not_leader)?.state.low_watermark(replica.log.log_start_offset());
                 if low_watermark >= offset {
                     return Ok(low_watermark);
                 }
@@ -63,53 +66,38 @@ impl Partition {
         timeout(max_wait, replicated).await.unwrap_or_else(|_| Err(PartitionError::code(ErrorCode::RequestTimedOut)))
     }
 
-    pub(crate) fn advance_log_start(&self, offset: Offset) {
-        self.log.advance_log_start_offset(offset);
-        self.on_log_start_advanced();
-    }
-
-    /// Schedules maintenance and wakes replica fetches, so that followers learn about the new log start offset.
-    pub(crate) fn on_log_start_advanced(&self) {
-        self.mark_changed();
-        self.mark_fetches();
-        self.wake_replica_fetches();
-    }
-
     /// Advances a follower's log start offset to that of its leader, but not beyond its own high watermark.
     pub(super) fn maybe_follow_leader_log_start(self: &Rc<Self>) {
+        let replica = &self.replica;
         // A follower that is truncating does not match here.
         let leader_log_start = match &*self.role.borrow() {
             Role::Follower(follower) => follower.state.leader_log_start(),
             _ => None,
         };
-        let previous = self.log.log_start_offset();
-        let target = leader_log_start.map(|offset| offset.min(self.high_watermark.get()));
+        let previous = replica.log.log_start_offset();
+        let target = leader_log_start.map(|offset| offset.min(replica.high_watermark()));
         let Some(target) = target.filter(|target| *target > previous) else { return };
-        self.log.advance_log_start_offset(target);
-        self.mark_fetches();
-        if self.checkpointed_log_start.get().is_none() {
-            self.checkpointed_log_start.set(Some(previous));
+        replica.log.advance_log_start_offset(target);
+        replica.mark_fetches();
+        if replica.checkpointed_log_start.get().is_none() {
+            replica.checkpointed_log_start.set(Some(previous));
             spawn(TaskPriority::Foreground, self.clone().checkpoint_log_start()).detach();
         }
     }
 
     /// Checkpoints the log start offset, and then reports it to the leader.
     async fn checkpoint_log_start(self: Rc<Self>) {
+        let replica = &self.replica;
         loop {
-            let log_start = self.log.log_start_offset();
-            if !self.log_dir.write_checkpoint().await {
+            let log_start = replica.log.log_start_offset();
+            if !replica.log_dir.write_checkpoint().await {
                 return;
             }
-            if self.log.log_start_offset() == log_start {
+            if replica.log.log_start_offset() == log_start {
                 break;
             }
         }
-        self.checkpointed_log_start.set(None);
+        replica.checkpointed_log_start.set(None);
         self.update_fetcher();
-    }
-
-    /// Returns the log start offset that a follower may report, because it survives a restart.
-    pub(super) fn durable_log_start_offset(&self) -> Offset {
-        self.checkpointed_log_start.get().unwrap_or_else(|| self.log.log_start_offset())
     }
 }

@@ -20,8 +20,7 @@ use sakia_replication::read_ahead::ReadAheadLimit;
 use sakia_replication::{GetFailure, IndexedSlice, SessionClock};
 use sakia_security::quota::Quota;
 
-use super::ReplicationQuota;
-use crate::placement::ShardId;
+use super::{MetadataCache, ReplicationQuota};
 
 pub use sakia_protocol::produce_view::Acks;
 
@@ -54,7 +53,6 @@ pub struct PartitionError {
 }
 
 impl PartitionError {
-    /// Creates an error with only a code.
     #[must_use]
     pub fn code(code: ErrorCode) -> Self {
         Self { code, message: None, record_errors: Vec::new(), current_leader: None }
@@ -144,6 +142,17 @@ pub struct PartitionRead {
     pub fallback_until: Option<Offset>,
 }
 
+impl PartitionRead {
+    /// Returns a fetch error. If the client's metadata is stale, it names the partition's current leader (KIP-951).
+    pub(crate) fn error(&self, code: ErrorCode, metadata: &MetadataCache) -> FetchPartitionData {
+        let mut data = FetchPartitionData::error(self.request_index, code);
+        if matches!(code, ErrorCode::NotLeaderOrFollower | ErrorCode::FencedLeaderEpoch) {
+            data.current_leader = metadata.leader_of(&self.key);
+        }
+        data
+    }
+}
+
 /// The part of a read's result that goes into the partition's entry of a Fetch response.
 #[derive(Clone, Debug)]
 pub struct FetchPartitionData {
@@ -167,7 +176,6 @@ pub struct FetchPartitionData {
 }
 
 impl FetchPartitionData {
-    /// Returns an entry with only an error code.
     #[must_use]
     pub fn error(request_index: usize, error: ErrorCode) -> Self {
         Self {
@@ -379,44 +387,4 @@ pub enum FetchedData {
     DownloadFailed { object: ObjectReference, failure: GetFailure },
     /// The leader does not respond, or says that it is no longer the leader.
     LeaderUnavailable,
-}
-
-/// An update from a follower partition to the fetcher for its leader.
-pub enum FetcherMessage {
-    /// Starts or continues fetching a partition, and replaces its previous state.
-    Follow(PartitionFetchState),
-    /// Stops fetching a partition.
-    Unfollow { key: TopicIdPartition, generation: u64 },
-    /// Starts a new fetch session. The follower has dropped data that the leader sends only once per session.
-    NewSession,
-    /// Makes the leader send again what was in flight to a partition's previous shard, without reconnecting.
-    Resend,
-}
-
-/// The state of a follower partition from which its fetch request entry is built.
-#[derive(Clone, Debug)]
-pub struct PartitionFetchState {
-    pub key: TopicIdPartition,
-    /// The shard that owns the partition.
-    pub shard: ShardId,
-    /// The partition's generation, which is returned with every result (R7).
-    pub generation: u64,
-    pub leader_epoch: LeaderEpoch,
-    /// The follower's written offset (R1).
-    pub fetch_offset: Offset,
-    /// The leader epoch of the record before the fetch offset.
-    pub last_fetched_epoch: Option<LeaderEpoch>,
-    pub log_start_offset: Offset,
-    /// The offset up to which the follower requests direct replication (R12).
-    pub fallback_until: Option<Offset>,
-    /// Whether more records are being written. Another update follows when that write completes.
-    pub has_pending_write: bool,
-    /// Whether the partition must not be fetched while the broker exceeds `follower.replication.throttled.rate`.
-    pub is_throttled: bool,
-}
-
-/// A [`FetcherMessage`] addressed to the shard that runs the fetcher for `leader`.
-pub struct FetcherUpdate {
-    pub leader: BrokerId,
-    pub message: FetcherMessage,
 }

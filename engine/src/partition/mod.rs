@@ -1,29 +1,27 @@
 //! One replica of a partition: its log, its role and its delayed operations.
 //!
-//! A [`Partition`] lives on one shard and is never shared between threads. It calls nothing above this module. It hands
-//! work to higher layers through the queues of its `PartitionContext`, and reaches tiered storage and the remote WAL
-//! through the traits in `remote_reader` and `wal_hooks`.
+//! A [`Partition`] lives on one shard and is never shared between threads. It is a state machine over roles, and each
+//! of its parts owns its state:
 //!
-//! | concern | files |
+//! | type | owns |
 //! | --- | --- |
-//! | roles and transitions | `role`, `leader`, `follower`, `truncation`, `recovery` |
-//! | produce | `append`, `ack_waiters`, `delayed` |
-//! | upload to the remote WAL | `upload`, `upload_queue`, `object_ack` |
-//! | notifying fetches | `fetch_waiter` |
-//! | serving followers | `replica_fetch`, `isr`, `direct_replication`, `leadership_transfer` |
-//! | new and throttled replicas | `fill`, `throttle` |
-//! | serving clients | `read`, `read_replica`, `transactions`, `offset_query`, `log_start` |
-//! | moving to another shard | `handoff` |
-//! | deadlines | `maintenance` |
-//! | shared with other partitions | `context`, `log_dir`, `log_dir_moves` |
+//! | `LocalReplica` | what outlives roles: the log, the high watermark, the generation and the delayed operations |
+//! | `Leader` | one leadership: the ISR, uploads to the remote WAL, and what each follower was sent |
+//! | `Follower` | one leader epoch as a follower: the fetch offset, and the records that wait to be appended |
+//! | `ConsumerRead`, `ReplicaRead`, `OffsetLookup` | one request, for as long as it is being served |
+//!
+//! This file has the transitions between roles. `truncation`, `log_start` and `maintenance` have the operations that
+//! spawn tasks. A partition calls nothing above this module: it hands work to higher layers through the queues of its
+//! context, and reaches tiered storage and the remote WAL through the traits in `hooks`.
 //!
 //! # Invariants
 //! - The log reports each completed write to `on_written`, which performs everything that the write enables.
 //! - Every role change and every follower truncation starts a new generation. An asynchronous result carries the
 //!   generation in which it was requested, and is dropped if that generation has ended (R7).
 //! - Fetches do not poll. Whatever changes the result of a fetch must wake or mark the fetches of the partition.
-//! - The role is never borrowed across an `.await`. Methods of `Leader` and `Follower` run while it is borrowed, so
-//!   they use only those parts of the partition that do not depend on the role.
+//! - The role is never borrowed across an `.await`. `Leader` and `Follower` run while it is borrowed, and cannot borrow
+//!   it again because they see only the `LocalReplica`.
+//! - Every mutable borrow of the role schedules a maintenance visit, because any change may create a deadline.
 
 /// Logs a change of a partition's role or ISR. The first argument is the topic name.
 ///
@@ -42,53 +40,49 @@ macro_rules! log_state_change {
 mod ack_waiters;
 mod append;
 pub(crate) mod bucket_state;
+mod consumer_read;
 mod context;
 mod delayed;
-mod direct_replication;
 mod fetch_waiter;
-mod fetcher_updates;
-pub(crate) mod fill;
+pub mod fetcher_updates;
+pub(crate) mod fill_queue;
 mod follower;
 mod handoff;
-mod isr;
-mod leader;
-mod leadership_transfer;
+pub(crate) mod hooks;
+pub(crate) mod leader;
+mod local_replica;
 pub mod log_dir;
 pub(crate) mod log_dir_moves;
 mod log_start;
 mod maintenance;
+mod maintenance_queue;
 pub mod messages;
 mod metadata_cache;
 pub mod metrics;
-pub(crate) mod object_ack;
 mod offset_query;
 mod outgoing;
-mod read;
-mod read_replica;
-pub(crate) mod recovery;
 pub(crate) mod remote_reader;
-mod replica_fetch;
+mod replica_read;
+mod replication_quota;
 mod role;
-mod throttle;
-mod transactions;
 mod truncation;
-pub(crate) mod upload;
 pub(crate) mod upload_queue;
-mod wal_deliveries;
-pub(crate) mod wal_hooks;
 
 pub(crate) use ack_waiters::AckListener;
 pub(crate) use append::{Backpressure, LeaderAppendError};
+pub(crate) use consumer_read::{ConsumerRead, read_error_code};
 pub(crate) use context::PartitionContext;
 pub use fetch_waiter::FetchWaiter;
-pub(crate) use follower::{BehindLeaderLog, ReplicationError};
+pub use follower::has_read_replicas;
+pub(crate) use follower::{APPEND_RETRY_INTERVAL, BehindLeaderLog, ReplicationError, append_recovered};
 pub use handoff::DetachedPartition;
-pub(crate) use isr::ProposalOutcome;
-pub(crate) use maintenance::VisitReason;
+pub(crate) use leader::{Leader, ProposalOutcome};
+pub(crate) use local_replica::LocalReplica;
+pub(crate) use maintenance_queue::VisitReason;
 pub(crate) use metadata_cache::MetadataCache;
-pub(crate) use read::read_error_code;
-pub use read_replica::has_read_replicas;
-pub use throttle::{ReplicationQuota, ReplicationQuotas};
+pub(crate) use offset_query::OffsetLookup;
+pub(crate) use replica_read::ReplicaRead;
+pub use replication_quota::{ReplicationQuota, ReplicationQuotas};
 pub(crate) use truncation::Truncation;
 
 use std::cell::{Cell, Ref, RefCell, RefMut};
@@ -97,187 +91,126 @@ use std::time::Duration;
 
 use sakia_config::TopicConfig;
 use sakia_io::now;
-use sakia_log::log_dir::PartitionDir;
-use sakia_log::{Log, LogError, LogListener};
-use sakia_protocol::ids::{Offset, TopicIdPartition};
+use sakia_log::{AppendOrigin, Log, LogError, LogListener};
+use sakia_metadata::image::PartitionImage;
+use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::batch::CheckedBatch;
+use sakia_protocol::ids::{BrokerEpoch, BrokerId, LeaderEpoch, Offset, TopicIdPartition};
+use sakia_protocol::transaction::{TxnProducer, VerificationGuard};
 use sakia_replication::IndexedSlice;
-use sakia_replication::wal_index::LocalLogRange;
+use tracing::info;
 
-use delayed::DelayedOperations;
-use follower::Follower;
-use leader::Leader;
+use follower::{Follower, FollowerAction};
 use log_dir::LogDirHandle;
-use maintenance::MaintenanceState;
-use messages::FetcherMessage;
+use messages::{Acks, FollowerFetchResult, PartitionError, PartitionRead, ProduceAck, PublishedSlice};
 use metrics::TopicMetrics;
+use remote_reader::RemoteLog;
 use role::Role;
 
-/// The local replica of one partition.
+/// A partition on this broker: its replica, and the role in which the replica acts.
 pub struct Partition {
-    key: TopicIdPartition,
-    topic: String,
-    log: Log,
-    log_dir: Rc<LogDirHandle>,
-    config: RefCell<Rc<TopicConfig>>,
-    /// Outlives roles: a new leader or follower starts from it.
-    high_watermark: Cell<Offset>,
-    generation: Cell<u64>,
+    replica: LocalReplica,
     role: RefCell<Role>,
-    delayed: RefCell<DelayedOperations>,
-    maintenance: MaintenanceState,
-    /// The log start offset in the checkpoint file, while a higher one is being checkpointed. That may outlast a role.
-    checkpointed_log_start: Cell<Option<Offset>>,
-    /// Grows with every append and read. The balancer derives the partition's load from it.
-    work: Cell<u64>,
-    metrics: TopicMetrics,
-    context: Rc<PartitionContext>,
+    /// Whether a task is flushing the log because of `flush.ms`.
+    is_flushing: Cell<bool>,
+    /// Whether a task is rolling the active segment because of its age.
+    is_rolling: Cell<bool>,
 }
 
 impl Partition {
-    /// Creates an offline partition over an open log.
-    pub(crate) fn new(
-        context: Rc<PartitionContext>,
-        key: TopicIdPartition,
-        config: Rc<TopicConfig>,
-        log: Log,
-        log_dir: Rc<LogDirHandle>,
-        checkpointed_high_watermark: Offset,
-    ) -> Rc<Self> {
-        let topic = log.topic().to_owned();
-        log.set_read_cache(&context.read_cache);
-        let high_watermark = checkpointed_high_watermark.max(log.log_start_offset()).min(log.written_offset());
+    /// Creates an offline partition.
+    pub(crate) fn new(replica: LocalReplica) -> Rc<Self> {
         let partition = Rc::new(Self {
-            key,
-            metrics: context.metrics.for_topic(&topic),
-            topic,
-            log,
-            log_dir,
-            config: RefCell::new(config),
-            high_watermark: Cell::new(high_watermark),
-            generation: Cell::new(0),
+            replica,
             role: RefCell::new(Role::Offline),
-            delayed: RefCell::default(),
-            maintenance: MaintenanceState::default(),
-            checkpointed_log_start: Cell::new(None),
-            work: Cell::new(0),
-            context,
+            is_flushing: Cell::new(false),
+            is_rolling: Cell::new(false),
         });
-        partition.begin_generation();
-        partition.log.set_listener(Rc::<Self>::downgrade(&partition));
+        partition.replica.begin_generation();
+        partition.replica.log.set_listener(Rc::<Self>::downgrade(&partition));
         partition
     }
 
-    /// Returns the topic id and the partition index.
-    #[must_use]
+    /// Returns the state that does not depend on the role.
+    pub(crate) fn replica(&self) -> &LocalReplica {
+        &self.replica
+    }
+
+    pub(crate) fn remote_log(&self) -> RemoteLog<'_> {
+        RemoteLog::of(&self.replica)
+    }
+
     pub fn key(&self) -> TopicIdPartition {
-        self.key
+        self.replica.key
     }
 
-    /// Returns the topic name.
-    #[must_use]
     pub fn topic(&self) -> &str {
-        &self.topic
+        &self.replica.topic
     }
 
-    /// Returns the local log.
-    #[must_use]
     pub fn log(&self) -> &Log {
-        &self.log
+        &self.replica.log
     }
 
-    /// Returns the name of the log's directory.
-    pub(crate) fn dir_name(&self) -> PartitionDir {
-        PartitionDir { topic: self.topic.clone(), partition: self.key.partition }
-    }
-
-    /// Returns the log directory that holds the log.
     pub(crate) fn log_dir(&self) -> &LogDirHandle {
-        &self.log_dir
+        &self.replica.log_dir
     }
 
-    /// Returns the topic's current config.
-    #[must_use]
     pub fn config(&self) -> Rc<TopicConfig> {
-        self.config.borrow().clone()
+        self.replica.config()
     }
 
-    /// Returns the topic's metrics.
-    #[must_use]
     pub fn metrics(&self) -> &TopicMetrics {
-        &self.metrics
+        &self.replica.metrics
     }
 
     /// Returns the offset below which this replica knows all records to be committed.
-    #[must_use]
     pub fn high_watermark(&self) -> Offset {
-        self.high_watermark.get()
-    }
-
-    /// Returns the number of committed records that this replica has not written.
-    #[must_use]
-    pub fn lag(&self) -> i64 {
-        (self.high_watermark.get().get() - self.log.written_offset().get()).max(0)
+        self.replica.high_watermark()
     }
 
     /// Returns the current generation. A task compares it after each `.await` to detect that its role has ended (R7).
     pub(crate) fn generation(&self) -> u64 {
-        self.generation.get()
+        self.replica.generation()
     }
 
-    /// Applies a topic config. Does nothing if the config is unchanged.
-    pub(crate) fn update_config(&self, config: Rc<TopicConfig>) {
-        if *self.config.borrow() == config {
-            return;
-        }
-        self.log.update_config(self.context.log_config(&config));
-        self.prepare_tiering_config_change(&config);
-        let min_insync = config.min_insync_replicas;
-        self.config.replace(config);
-        self.mark_changed();
-        if let Some(mut leader) = self.leader_mut() {
-            self.advance_high_watermark(leader.state.set_min_insync(min_insync, clock()));
-            leader.start_or_stop_uploads(self);
-        }
+    /// Returns whether the topic has `remote.storage.enable=true`.
+    pub fn is_tiered(&self) -> bool {
+        self.config().remote_storage_enabled
     }
 
-    /// Stops leading or following, because the partition has no leader or this broker is fenced or stopping.
-    pub(crate) fn go_offline(&self) {
-        if self.leader().is_some() || self.follower().is_some() {
-            self.step_down();
-            self.begin_generation();
-        }
+    /// Returns whether tiered storage has, or may still have, segments of this partition.
+    pub fn uses_tiered_storage(&self) -> bool {
+        self.config().may_have_remote_segments()
     }
 
-    /// Takes the partition offline for good. Its log may be closed once [`Self::wait_for_truncation`] has returned.
-    pub(crate) fn stop(&self) {
-        self.step_down();
-        self.begin_generation();
-        self.context.wal_index.borrow_mut().close(self.key);
+    pub fn is_leader(&self) -> bool {
+        self.leader().is_some()
     }
 
-    /// Wakes the consumer and replica fetches that wait on this partition.
-    pub(crate) fn wake_fetches(&self) {
-        self.delayed.borrow_mut().wake_fetches();
+    /// Returns the epoch in which this replica leads, or `None` if it is not the leader.
+    pub(crate) fn leader_epoch(&self) -> Option<LeaderEpoch> {
+        Some(self.leader()?.epoch())
     }
 
-    /// Wakes the replica fetches that wait on this partition.
-    pub(crate) fn wake_replica_fetches(&self) {
-        self.delayed.borrow_mut().wake_replica_fetches();
+    pub(crate) fn is_leader_in(&self, epoch: LeaderEpoch) -> bool {
+        self.leader_epoch() == Some(epoch)
     }
 
-    /// Borrows the role in order to change it. Any such change may create a deadline, so it schedules maintenance.
-    fn role_mut(&self) -> RefMut<'_, Role> {
-        self.mark_changed();
-        self.role.borrow_mut()
+    /// Returns whether the log is being recovered from the remote WAL.
+    pub(crate) fn is_recovering(&self) -> bool {
+        self.role.borrow().is_recovering()
     }
 
-    /// Makes consumer and replica fetches read this partition in their next attempt, without waking them.
-    pub(crate) fn mark_fetches(&self) {
-        self.delayed.borrow_mut().mark_fetches();
-    }
-
-    fn leader(&self) -> Option<Ref<'_, Leader>> {
+    /// Borrows the leader state, if this replica is the leader.
+    pub(crate) fn leader(&self) -> Option<Ref<'_, Leader>> {
         Ref::filter_map(self.role.borrow(), Role::leader).ok()
+    }
+
+    /// Changes the leader state. Returns `None` without calling `change` if this replica is not the leader.
+    pub(crate) fn with_leader<T>(&self, change: impl FnOnce(&mut Leader, &LocalReplica) -> T) -> Option<T> {
+        let mut leader = self.leader_mut()?;
+        Some(change(&mut leader, &self.replica))
     }
 
     fn leader_mut(&self) -> Option<RefMut<'_, Leader>> {
@@ -292,60 +225,236 @@ impl Partition {
         RefMut::filter_map(self.role_mut(), Role::follower_mut).ok()
     }
 
+    fn role_mut(&self) -> RefMut<'_, Role> {
+        self.replica.maintenance.mark_changed();
+        self.role.borrow_mut()
+    }
+
+    /// Starts leading in the record's leader epoch, or applies the record if this replica already leads in it.
+    ///
+    /// No recovery or truncation may be in progress.
+    pub(crate) fn become_leader(&self, record: &PartitionImage, broker_epoch: BrokerEpoch) {
+        let replica = &self.replica;
+        if let Some(mut leader) = self.leader_mut()
+            && leader.epoch() == record.leader_epoch
+        {
+            return leader.update(replica, record);
+        }
+        // Slices beyond the end of the log are replaced by what this leader appends.
+        let mut unindexed = self.step_down();
+        unindexed.retain(|slice| slice.next > replica.log.log_end_offset());
+        replica.report_discarded(unindexed);
+
+        let leader = Leader::start(replica, record, broker_epoch);
+        self.role_mut().enter(Role::Leader(Box::new(leader)));
+        replica.wake_fetches();
+    }
+
+    /// Starts following `leader`. If this replica already follows it in that leader epoch, only applies the record.
+    ///
+    /// No recovery or truncation may be in progress.
+    pub(crate) fn become_follower(self: &Rc<Self>, record: &PartitionImage, leader: BrokerId) {
+        let replica = &self.replica;
+        if let Some(mut follower) = self.follower_mut()
+            && follower.state.leader_epoch() == record.leader_epoch
+            && follower.state.leader() == leader
+        {
+            return follower.update(replica, record);
+        }
+        self.step_down();
+        let follower = Follower::start(replica, record, leader);
+        self.role_mut().enter(Role::Follower(Box::new(follower)));
+        if replica.log.is_backfilling() {
+            // Only a leader backfills, so this replica would join the ISR without its older records. Discarding the log
+            // is safe because the remote WAL or the new leader has every acknowledged record. The backfill marker is
+            // removed last, so a follower that crashes meanwhile starts over.
+            info!(
+                topic = %replica.topic, partition = %replica.key.partition,
+                "discarding partly backfilled log and replicating it from the leader"
+            );
+            self.truncate_as_follower(Truncation::FullyAndStartAt(replica.log.log_start_offset()));
+        } else {
+            self.update_fetcher();
+        }
+    }
+
+    /// Leaves the current role, so that a newly elected leader can restore its log from the remote WAL. Until
+    /// [`Self::end_recovery`], no other role begins, and only the caller truncates the log or appends to it.
+    ///
+    /// No recovery or truncation may be in progress.
+    pub(crate) fn begin_recovery(&self) {
+        self.go_offline();
+        self.role_mut().enter(Role::Recovering);
+    }
+
+    /// Allows the partition to take a role again.
+    pub(crate) fn end_recovery(&self) {
+        self.role_mut().end_recovery();
+    }
+
+    /// Waits until the batches that an earlier role left in memory are written, or until the log is closed or offline.
+    pub(crate) async fn wait_until_written(&self) {
+        // A failure is reported through the log's listener.
+        let _ = self.replica.log.wait_until_written().await;
+    }
+
+    /// Stops leading or following, because the partition has no leader or this broker is fenced or stopping.
+    pub(crate) fn go_offline(&self) {
+        if self.leader().is_some() || self.follower().is_some() {
+            self.step_down();
+            self.replica.begin_generation();
+        }
+    }
+
+    /// Takes the partition offline for good. Its log may be closed once [`Self::wait_for_truncation`] has returned.
+    pub(crate) fn stop(&self) {
+        self.step_down();
+        self.replica.begin_generation();
+        self.replica.context.wal_index.borrow_mut().close(self.replica.key);
+    }
+
     /// Drops the leader or follower state and fails the delayed operations. Returns the slices that a follower had
     /// downloaded but not indexed.
     fn step_down(&self) -> Vec<IndexedSlice> {
         let follower = self.role_mut().step_down();
         let unindexed = follower.map_or_else(Vec::new, |mut follower| {
-            let unfollow = FetcherMessage::Unfollow { key: self.key, generation: follower.state.generation() };
-            self.context.fetcher_updates.push(follower.state.leader(), unfollow);
+            follower.unfollow(&self.replica, follower.state.generation());
             follower.discard_pending()
         });
-        self.delayed.borrow_mut().on_leadership_lost(self.not_leader_error());
+        self.replica.delayed.borrow_mut().on_leadership_lost(self.replica.not_leader_error());
         unindexed
     }
 
-    /// Invalidates every outstanding asynchronous result and returns the new generation.
-    fn begin_generation(&self) -> u64 {
-        let generation = self.context.next_generation();
-        self.generation.set(generation);
-        self.mark_changed();
-        self.context.wal_index.borrow_mut().open(self.key, generation);
-        generation
-    }
-
-    /// Publishes a high watermark that the leader or follower state has reached. `None` means that it did not advance.
-    fn advance_high_watermark(&self, high_watermark: Option<Offset>) {
-        if let Some(high_watermark) = high_watermark {
-            self.high_watermark.set(self.high_watermark.get().max(high_watermark));
-            self.log.on_high_watermark(high_watermark);
-            self.delayed.borrow_mut().on_high_watermark(high_watermark);
+    /// Applies a topic config. Does nothing if the config is unchanged.
+    pub(crate) fn update_config(&self, config: Rc<TopicConfig>) {
+        if self.config() != config {
+            self.replica.set_config(config);
+            self.with_leader(Leader::on_config_changed);
         }
     }
 
-    /// Adds a slice to the WAL index, provided that the log contains all of its records in the slice's epoch (R8).
-    fn index_slice(&self, generation: u64, slice: IndexedSlice) {
-        self.log.with_epochs(|epochs| {
-            let log = LocalLogRange {
-                local_start: self.log.local_log_start_offset(),
-                log_end_offset: self.log.log_end_offset(),
-                epochs,
-            };
-            self.context.wal_index.borrow_mut().insert(self.key, generation, slice, log, clock());
-        });
+    /// Appends a batch to the log and schedules it for upload. `now_ms` is the wall clock time.
+    ///
+    /// The producer must not receive the result before [`LocalReplica::notify_when_acknowledged`] allows it.
+    ///
+    /// # Errors
+    /// Fails if this replica is not the leader, cannot satisfy `acks` or has no space for the batch, or if the log
+    /// rejects the batch. Nothing was appended in that case.
+    pub(crate) fn append_as_leader(
+        &self,
+        batch: &CheckedBatch,
+        origin: AppendOrigin,
+        acks: Acks,
+        now_ms: i64,
+    ) -> Result<ProduceAck, LeaderAppendError> {
+        let replica = &self.replica;
+        let Some(mut leader) = self.leader_mut() else {
+            let current_leader = replica.context.metadata.leader_of(&replica.key);
+            let error = PartitionError { current_leader, ..PartitionError::code(replica.not_leader_error()) };
+            return Err(LeaderAppendError::Rejected(error));
+        };
+        leader.append(replica, batch, origin, acks, now_ms)
+    }
+
+    /// Begins to verify that the partition is in a producer's transaction. See [`Leader::begin_verification`].
+    pub(crate) fn begin_verification(&self, producer: TxnProducer) -> Result<Option<VerificationGuard>, ErrorCode> {
+        self.leader().ok_or_else(|| self.replica.not_leader_error())?.begin_verification(&self.replica, producer)
+    }
+
+    /// Handles a slice that is durable in the bucket. Followers may now be sent a reference to it.
+    pub(crate) fn on_slice_published(&self, published: &PublishedSlice) {
+        let replica = &self.replica;
+        let PublishedSlice { generation, slice, .. } = *published;
+        replica.metrics.wal.record_uploaded(&replica.context.wal_totals, u64::from(slice.end - slice.start));
+        match self.leader_mut() {
+            Some(mut leader) => leader.on_slice_published(replica, generation, slice),
+            None => replica.index_slice(generation, slice),
+        }
+    }
+
+    /// Applies a result from the replica fetcher or the downloader, unless it is stale.
+    ///
+    /// If this returns a value, the caller decides where the log restarts and calls [`Self::truncate_as_follower`].
+    #[must_use]
+    pub(crate) fn on_fetch_result(self: &Rc<Self>, result: FollowerFetchResult) -> Option<BehindLeaderLog> {
+        let action = self.follower_mut()?.on_fetch_result(&self.replica, result)?;
+        match action {
+            FollowerAction::FollowLogStart => self.maybe_follow_leader_log_start(),
+            FollowerAction::Truncate(truncation) => self.truncate_as_follower(truncation),
+            FollowerAction::Reset(behind) => return Some(behind),
+        }
+        None
+    }
+
+    /// Sends the fetch offset to the replica fetcher if this replica is a follower.
+    pub(crate) fn update_fetcher(&self) {
+        if let Some(follower) = self.follower() {
+            follower.update_fetcher(&self.replica);
+        }
+    }
+
+    /// Compares a client's `current_leader_epoch` with the epoch of this replica (KIP-320).
+    fn check_leader_epoch(&self, requested: Option<LeaderEpoch>) -> Result<(), ErrorCode> {
+        let current = self.leader_epoch().or_else(|| Some(self.follower()?.state.leader_epoch()));
+        let current = current.ok_or_else(|| self.replica.not_leader_error())?;
+        match requested {
+            Some(requested) if requested < current => Err(ErrorCode::FencedLeaderEpoch),
+            Some(requested) if requested > current => Err(ErrorCode::UnknownLeaderEpoch),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns the offset below which this replica may serve consumers.
+    fn readable_end(&self) -> Offset {
+        match self.follower() {
+            Some(follower) => follower.state.readable_end().unwrap_or(self.replica.log.log_start_offset()),
+            None => self.replica.high_watermark(),
+        }
+    }
+
+    /// Returns whether a consumer's read is valid and starts in a local segment file.
+    pub(crate) fn is_cold_read(&self, read: &PartitionRead) -> bool {
+        Offset::from_wire(read.fetch_offset).is_some_and(|offset| {
+            self.replica.log.is_cold(offset)
+                && self.check_leader_epoch(read.current_leader_epoch).is_ok()
+                && (self.replica.log.local_log_start_offset()..self.readable_end()).contains(&offset)
+        })
+    }
+
+    /// Returns whether no recovery, truncation, checkpoint or other lengthy work is in progress.
+    pub(crate) fn is_background_idle(&self) -> bool {
+        let is_role_idle = match &*self.role.borrow() {
+            Role::Leader(leader) => leader.is_background_idle(),
+            Role::Follower(_) | Role::Offline => true,
+            Role::Recovering | Role::Truncating(_) => false,
+        };
+        is_role_idle
+            && self.replica.checkpointed_log_start.get().is_none()
+            && self.replica.log.is_maintenance_idle()
+            && !self.replica.log.is_backfilling()
+    }
+
+    /// Schedules the writes that must precede [`DetachedPartition::detach`], and returns whether everything that was
+    /// appended has been written, uploaded and acknowledged. Call this repeatedly after appends have stopped.
+    pub(crate) fn prepare_detach(&self) -> bool {
+        let are_uploads_done = self.leader().is_none_or(|leader| leader.are_uploads_done(&self.replica));
+        self.replica.log.prepare_detach()
+            && are_uploads_done
+            && !self.replica.delayed.borrow().has_ack_waiters()
+            && self.is_background_idle()
     }
 }
 
 impl LogListener for Partition {
     /// Completes acks=1 produces, advances the high watermark, and lets a follower fetch from the new offset.
     fn on_written(self: Rc<Self>, written_offset: Offset) {
-        self.delayed.borrow_mut().on_written(written_offset);
+        self.replica.delayed.borrow_mut().on_written(written_offset);
         self.schedule_flush();
         if let Some(mut leader) = self.leader_mut() {
-            return leader.on_written(&self, written_offset);
+            return leader.on_written(&self.replica, written_offset);
         }
         let Some(mut follower) = self.follower_mut() else { return };
-        follower.on_written(&self, written_offset);
+        follower.on_written(&self.replica, written_offset);
         drop(follower);
         self.maybe_follow_leader_log_start();
         self.update_fetcher();
@@ -354,8 +463,8 @@ impl LogListener for Partition {
     /// Nothing may be acknowledged after a failed write (R6).
     fn on_failed(self: Rc<Self>, error: &LogError) {
         self.go_offline();
-        self.mark_changed();
-        self.log_dir.report_error(self.key, error);
+        self.replica.maintenance.mark_changed();
+        self.replica.report_error(error);
     }
 }
 

@@ -10,43 +10,47 @@ use sakia_protocol::list_offsets::{
 
 use super::Partition;
 use super::messages::{OffsetQuery, OffsetQueryResult, PartitionError, RemoteLookupParams};
-use super::read::read_error_code;
+use super::read_error_code;
 
-impl Partition {
-    /// Looks up an offset, after validating the client's `current_leader_epoch`.
-    pub(crate) async fn query_offset(
-        &self,
-        current_leader_epoch: Option<LeaderEpoch>,
-        query: OffsetQuery,
-    ) -> OffsetQueryResult {
-        if !self.is_leader() {
+/// One offset lookup in one partition.
+pub(crate) struct OffsetLookup<'a> {
+    pub(crate) partition: &'a Partition,
+    /// The leader epoch that the client expects (KIP-320).
+    pub(crate) current_leader_epoch: Option<LeaderEpoch>,
+}
+
+impl OffsetLookup<'_> {
+    pub(crate) async fn run(self, query: OffsetQuery) -> OffsetQueryResult {
+        let log = self.partition.log();
+        let remote_log = self.partition.remote_log();
+        if !self.partition.is_leader() {
             return error(ErrorCode::NotLeaderOrFollower);
         }
-        if let Err(code) = self.check_leader_epoch(current_leader_epoch) {
+        if let Err(code) = self.partition.check_leader_epoch(self.current_leader_epoch) {
             return error(code);
         }
         let (timestamp, isolation, search) = match query {
             OffsetQuery::EndOfEpoch { epoch } => {
-                return OffsetQueryResult::Epoch(epoch.and_then(|epoch| self.log.end_offset_for_epoch(epoch)));
+                return OffsetQueryResult::Epoch(epoch.and_then(|epoch| log.end_offset_for_epoch(epoch)));
             }
-            OffsetQuery::LogStart => return self.offset_result(None, Some(self.log.log_start_offset())),
-            OffsetQuery::LogEnd => return self.offset_result(None, Some(self.log.written_offset())),
+            OffsetQuery::LogStart => return self.offset_result(None, Some(log.log_start_offset())),
+            OffsetQuery::LogEnd => return self.offset_result(None, Some(log.written_offset())),
             OffsetQuery::ByTimestamp { timestamp, isolation, remote: search } => (timestamp, isolation, search),
         };
         let offset = match timestamp {
             LATEST => return self.latest_offset(isolation),
-            EARLIEST => Some(self.log.log_start_offset()),
-            EARLIEST_LOCAL => Some(self.log.local_log_start_offset()),
-            LATEST_TIERED | EARLIEST_PENDING_UPLOAD if !self.is_tiered() => None,
+            EARLIEST => Some(log.log_start_offset()),
+            EARLIEST_LOCAL => Some(log.local_log_start_offset()),
+            LATEST_TIERED | EARLIEST_PENDING_UPLOAD if !self.partition.is_tiered() => None,
             // Until the remote segment metadata is loaded, too little would appear to be copied. Clients retry.
-            LATEST_TIERED | EARLIEST_PENDING_UPLOAD if !self.is_remote_metadata_loaded() => {
+            LATEST_TIERED | EARLIEST_PENDING_UPLOAD if !remote_log.is_metadata_loaded() => {
                 return error(ErrorCode::OffsetNotAvailable);
             }
-            LATEST_TIERED => self.copied_end().and_then(Offset::previous),
+            LATEST_TIERED => remote_log.copied_end().and_then(Offset::previous),
             EARLIEST_PENDING_UPLOAD => {
-                let log_start = self.log.log_start_offset();
+                let log_start = log.log_start_offset();
                 let pending =
-                    self.copied_end().or((self.log.local_log_start_offset() == log_start).then_some(log_start));
+                    remote_log.copied_end().or((log.local_log_start_offset() == log_start).then_some(log_start));
                 pending.map(|pending| pending.max(log_start))
             }
             MAX_TIMESTAMP => return self.offset_for_timestamp(TimestampQuery::Max, isolation, &search).await,
@@ -58,15 +62,15 @@ impl Partition {
     /// Returns whether the high watermark is below the start of the leader epoch. It may then be below the one that the
     /// previous leader reported, so results that depend on it must wait (KIP-207).
     fn is_high_watermark_stale(&self) -> bool {
-        self.leader().is_some_and(|leader| leader.state.high_watermark() < leader.state.epoch_start())
+        self.partition.leader().is_some_and(|leader| leader.state.high_watermark() < leader.state.epoch_start())
     }
 
     fn latest_offset(&self, isolation: Isolation) -> OffsetQueryResult {
         if self.is_high_watermark_stale() {
             return error(ErrorCode::OffsetNotAvailable);
         }
-        let Some(leader) = self.leader() else { return error(ErrorCode::NotLeaderOrFollower) };
-        let offset = Some(self.visible_end(leader.state.high_watermark(), isolation));
+        let Some(leader) = self.partition.leader() else { return error(ErrorCode::NotLeaderOrFollower) };
+        let offset = Some(self.partition.replica.visible_end(leader.state.high_watermark(), isolation));
         OffsetQueryResult::Offset { timestamp: None, offset, epoch: Some(leader.state.leader_epoch()) }
     }
 
@@ -76,23 +80,24 @@ impl Partition {
         isolation: Isolation,
         search: &RemoteLookupParams,
     ) -> OffsetQueryResult {
-        if self.log.needs_backfill() {
+        let log = self.partition.log();
+        if log.needs_backfill() {
             // The match may be among the records that are still being backfilled. Clients retry.
             return error(ErrorCode::OffsetNotAvailable);
         }
         // The local log is searched first, so that a segment that is deleted meanwhile is found in tiered storage.
-        let below = self.visible_end(self.high_watermark.get(), isolation);
-        let local = self.log.offset_for_timestamp(query, below).await;
+        let below = self.partition.replica.visible_end(self.partition.high_watermark(), isolation);
+        let local = log.offset_for_timestamp(query, below).await;
         let min_remote_timestamp_ms = match (query, &local) {
             (TimestampQuery::At(timestamp_ms), _) => Some(timestamp_ms),
             // A remote record with the same timestamp comes first and wins.
             (TimestampQuery::Max, Ok(Some((max_timestamp_ms, _)))) => Some(*max_timestamp_ms),
-            (TimestampQuery::Max, Ok(None)) if !self.log.may_have_timestamps() => Some(0),
+            (TimestampQuery::Max, Ok(None)) if !log.may_have_timestamps() => Some(0),
             // As in Kafka, there is no result while the local record with the largest timestamp is uncommitted.
             (TimestampQuery::Max, _) => None,
         };
         let remote = match min_remote_timestamp_ms {
-            Some(timestamp_ms) => self.remote_offset_for_timestamp(query, timestamp_ms, search).await,
+            Some(timestamp_ms) => self.partition.remote_log().offset_for_timestamp(query, timestamp_ms, search).await,
             None => Ok(None),
         };
         match (remote, local) {
@@ -113,9 +118,9 @@ impl Partition {
 
     fn offset_result(&self, timestamp: Option<i64>, offset: Option<Offset>) -> OffsetQueryResult {
         // The next record will have the current epoch.
-        let epoch = offset.and_then(|offset| match offset >= self.log.written_offset() {
-            true => self.leader_epoch(),
-            false => self.log.epoch_at(offset),
+        let log = self.partition.log();
+        let epoch = offset.and_then(|offset| {
+            if offset >= log.written_offset() { self.partition.leader_epoch() } else { log.epoch_at(offset) }
         });
         OffsetQueryResult::Offset { timestamp, offset, epoch }
     }

@@ -13,7 +13,6 @@ use sakia_protocol::ids::Offset;
 use tracing::{error, info, warn};
 
 use super::Partition;
-use super::messages::FetcherMessage;
 
 /// How often a replica with a corrupt log checks whether it is still eligible to lead.
 const ELIGIBILITY_POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -59,22 +58,21 @@ impl Partition {
     pub(crate) fn truncate_as_follower(self: &Rc<Self>, truncation: Truncation) {
         let Some(mut follower) = self.follower_mut() else { return };
         follower.discard_pending();
-        let unfollow = FetcherMessage::Unfollow { key: self.key, generation: self.generation.get() };
-        self.context.fetcher_updates.push(follower.state.leader(), unfollow);
+        follower.unfollow(&self.replica, self.generation());
         drop(follower);
 
-        let generation = self.begin_generation();
+        let generation = self.replica.begin_generation();
         self.role_mut().begin_truncation();
         let partition = self.clone();
         spawn(TaskPriority::Foreground, async move {
             match partition.run_truncation(truncation.clone(), generation).await {
                 Ok(()) => {}
                 Err(error @ (LogError::Closed | LogError::Offline(_))) => {
-                    partition.log_dir.report_error(partition.key, &error);
+                    partition.replica.report_error(&error);
                 }
                 Err(LogError::DiskFull(_)) => {
                     sleep(DISK_FULL_RETRY_INTERVAL).await;
-                    if generation == partition.generation.get() {
+                    if generation == partition.generation() {
                         partition.truncate_as_follower(truncation);
                     }
                 }
@@ -90,7 +88,7 @@ impl Partition {
     /// Returns the log's error, or [`LogError::Closed`] if the broker stops before the checkpoint is written.
     pub(crate) async fn truncate_for_recovery(&self, truncation: Truncation) -> Result<(), LogError> {
         self.role_mut().begin_truncation();
-        self.run_truncation(truncation, self.generation.get()).await
+        self.run_truncation(truncation, self.generation()).await
     }
 
     /// Waits until no truncation is in progress.
@@ -113,36 +111,39 @@ impl Partition {
     }
 
     async fn truncate_log(&self, truncation: Truncation) -> Result<(), LogError> {
+        let log = self.log();
         match truncation {
-            Truncation::To(offset) => self.log.truncate(offset).await?,
+            Truncation::To(offset) => log.truncate(offset).await?,
             Truncation::FullyAndStartAt(offset) => {
-                self.log.truncate_fully_and_start_at(offset).await?;
-                if self.log.is_backfilling() {
-                    self.log.try_finish_backfill().await?;
+                log.truncate_fully_and_start_at(offset).await?;
+                if log.is_backfilling() {
+                    log.try_finish_backfill().await?;
                 }
             }
-            Truncation::Reset(reset) => self.log.reset(*reset).await?,
+            Truncation::Reset(reset) => log.reset(*reset).await?,
         }
         // This applies even if the role has ended, because the next role starts from this high watermark.
-        self.high_watermark
-            .set(self.high_watermark.get().min(self.log.log_end_offset()).max(self.log.log_start_offset()));
-        self.mark_fetches();
+        self.replica.reset_high_watermark(self.high_watermark().min(log.log_end_offset()).max(log.log_start_offset()));
+        self.replica.mark_fetches();
         // The next startup validates the log against the checkpointed high watermark and recovery point, so the lowered
         // values must be on disk before anything is appended.
-        if self.log_dir.write_checkpoint().await { Ok(()) } else { Err(LogError::Closed) }
+        if self.replica.log_dir.write_checkpoint().await { Ok(()) } else { Err(LogError::Closed) }
     }
 
     fn on_truncated(&self, restart_offset: Option<Offset>, generation: u64) {
-        self.mark_fetches();
-        let log_end_offset = self.log.log_end_offset();
-        let removed = self.context.wal_index.borrow_mut().truncate_from_end(self.key, log_end_offset);
-        self.context.wal_hooks.slices_discarded(removed);
-        let Some(mut follower) = self.follower_mut().filter(|_| generation == self.generation.get()) else { return };
+        self.replica.mark_fetches();
+        let log_end_offset = self.log().log_end_offset();
+        let removed = self.replica.context.wal_index.borrow_mut().truncate_from_end(self.replica.key, log_end_offset);
+        self.replica.report_discarded(removed);
+        let Some(mut follower) = self.follower_mut() else { return };
+        if generation != self.generation() {
+            return;
+        }
         match restart_offset {
             None => follower.state.on_truncated(log_end_offset, generation),
-            Some(offset) => self.advance_high_watermark(follower.state.on_reset(offset, generation)),
+            Some(offset) => self.replica.advance_high_watermark(follower.state.on_reset(offset, generation)),
         }
-        follower.update_fetcher(self);
+        follower.update_fetcher(&self.replica);
     }
 
     /// Empties a follower's log that cannot be truncated because the records below the truncation offset are corrupt.
@@ -153,14 +154,15 @@ impl Partition {
     ///
     /// The wait ends with the generation. The next role then encounters the same corruption.
     async fn replace_corrupt_log(self: &Rc<Self>, generation: u64, error: &LogError) {
-        let (topic, partition) = (&self.topic, self.key.partition);
+        let topic = self.topic();
+        let partition = self.key().partition;
         error!(%topic, %partition, %error, "failed to truncate log; replacing it once the replica is out of sync");
         let mut since_logged = Duration::ZERO;
         loop {
-            if generation != self.generation.get() || self.context.lifecycle.is_stopping() {
+            if generation != self.generation() || self.replica.context.lifecycle.is_stopping() {
                 return;
             }
-            if !self.context.metadata.is_eligible_leader(&self.key) {
+            if !self.replica.context.metadata.is_eligible_leader(&self.replica.key) {
                 break;
             }
             if since_logged >= ELIGIBILITY_LOG_INTERVAL {
@@ -171,6 +173,6 @@ impl Partition {
             since_logged += ELIGIBILITY_POLL_INTERVAL;
         }
         info!(%topic, %partition, "discarding corrupt log and replicating the partition from the leader again");
-        self.truncate_as_follower(Truncation::FullyAndStartAt(self.log.log_start_offset()));
+        self.truncate_as_follower(Truncation::FullyAndStartAt(self.log().log_start_offset()));
     }
 }

@@ -8,7 +8,7 @@
 //! | --- | --- | --- |
 //! | `upload_queue` | shard | sends the ranges that leaders have enqueued to the combiner thread |
 //! | [`combiner`] | combiner thread | packs ranges into WAL objects and uploads them |
-//! | `fill` | shard | uploads a leader's log for new replicas |
+//! | `fill_upload` | shard | uploads a leader's log for new replicas |
 //! | `downloader` | combiner thread | downloads WAL objects for followers |
 //! | [`downloaded_slices`] | shard | verifies downloaded slices and passes them to the followers |
 //! | [`object_ack`] | both | `remote.wal.ack=object`: the sequenced stream, leader recovery and backfill |
@@ -23,7 +23,7 @@ pub mod combiner;
 mod cost_meter;
 pub mod downloaded_slices;
 mod downloader;
-mod fill;
+mod fill_upload;
 pub mod gc;
 pub mod messages;
 pub mod metadata_topic;

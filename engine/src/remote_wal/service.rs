@@ -23,15 +23,16 @@ use super::messages::{CombinerMessage, RemoteWalMessage};
 use super::metadata_topic::writer;
 use super::metrics::RemoteWalMetrics;
 use super::object_ack::backfill::Backfill;
-use super::object_ack::{backfill, log_start, recovery};
+use super::object_ack::log_states::LogStateCollector;
+use super::object_ack::{ack_switch, backfill, log_start, recovery};
 use super::slice_reader::{LostSlice, SliceReader, WalRecoveryError};
 use super::tiered_view::TieredView;
 use super::unclean_recovery;
 use crate::backup::MetadataBackupClient;
 use crate::partition::Partition;
+use crate::partition::hooks::{LogStartCommit, WalHooks};
 use crate::partition::messages::ConsumerReadResult;
 use crate::partition::remote_reader::ReadBounds;
-use crate::partition::wal_hooks::{BackfillReader, LeaderRecoveryHandler, LogStartCommit, WalWriter};
 use crate::replica_manager::messages::ReplicaMessage;
 use crate::replica_manager::{ReplicaListener, ReplicaManager};
 use crate::tiered_storage::TieredStorage;
@@ -50,6 +51,7 @@ pub struct RemoteWal {
     pub(super) backfill_permits: Rc<Semaphore>,
     /// Whether a task is expiring WAL epochs. The next retention pass does not start a second one.
     pub(super) is_expiring_epochs: Cell<bool>,
+    log_states: LogStateCollector,
     partitions: RefCell<BTreeMap<TopicIdPartition, Rc<PartitionWalState>>>,
 }
 
@@ -91,12 +93,13 @@ impl RemoteWal {
             backups,
             backfill_permits: Semaphore::new(backfill::MAX_CONCURRENT_BACKFILLS),
             is_expiring_epochs: Cell::default(),
+            log_states: LogStateCollector::default(),
             partitions: RefCell::default(),
             replicas,
             shards,
             metrics,
         });
-        service.replicas.context().wal_hooks.install(&service);
+        service.replicas.hooks().wal.set(Rc::<Self>::downgrade(&service));
         service.replicas.add_listener(&service);
         service
     }
@@ -116,7 +119,7 @@ impl RemoteWal {
             RemoteWalMessage::Returned(ranges) => {
                 for range in ranges {
                     if let Some(partition) = replicas.partition(&range.key) {
-                        partition.on_upload_failed(&range);
+                        partition.with_leader(|leader, replica| leader.on_upload_failed(replica, &range));
                     }
                 }
             }
@@ -134,7 +137,7 @@ impl RemoteWal {
                 let _ = reply.send(shard_queries::referenced_incarnations(replicas));
             }
             RemoteWalMessage::LogStates { reply } => {
-                let _ = reply.send(shard_queries::checkpoint_log_states(replicas));
+                let _ = reply.send(self.log_states.collect(replicas));
             }
             RemoteWalMessage::DeletedPartitions { partitions, reply } => {
                 let _ = reply.send(shard_queries::deleted_partitions(replicas, partitions));
@@ -163,6 +166,11 @@ impl RemoteWal {
         self.partitions.borrow().get(key).cloned()
     }
 
+    /// Returns whether a WAL epoch has been requested from the controller and is not in the metadata image yet.
+    pub(super) fn is_epoch_pending(&self, key: &TopicIdPartition) -> bool {
+        self.state(key).is_some_and(|state| state.is_epoch_pending.get())
+    }
+
     fn notify_metadata_changed(&self, key: &TopicIdPartition) {
         if let Some(state) = self.state(key) {
             state.metadata_changed.notify();
@@ -175,13 +183,34 @@ impl RemoteWal {
     }
 }
 
-impl WalWriter for RemoteWal {
-    fn is_epoch_pending(&self, key: &TopicIdPartition) -> bool {
-        self.state(key).is_some_and(|state| state.is_epoch_pending.get())
+impl WalHooks for RemoteWal {
+    fn needs_recovery(&self, partition: &Partition, record: &PartitionImage) -> bool {
+        recovery::is_needed(record) || unclean_recovery::is_needed(self, partition, record)
     }
 
-    fn open_epoch(self: Rc<Self>, partition: &Rc<Partition>, record: Box<PartitionImage>) {
-        recovery::open_epoch_while_leading(self, partition.clone(), record);
+    fn start_recovery(self: Rc<Self>, partition: &Rc<Partition>, record: Box<PartitionImage>) {
+        if recovery::is_needed(&record) {
+            recovery::start(self, partition.clone(), record);
+        } else {
+            unclean_recovery::start(self, partition.clone(), record);
+        }
+    }
+
+    fn start_backfill(self: Rc<Self>, partition: &Rc<Partition>) {
+        backfill::start(self, partition.clone());
+    }
+
+    fn read_backfill(
+        self: Rc<Self>,
+        partition: &Rc<Partition>,
+        index: usize,
+        bounds: ReadBounds,
+    ) -> ConsumerReadResult {
+        backfill::read(&self, partition, index, bounds)
+    }
+
+    fn maybe_switch_ack_mode(self: Rc<Self>, partition: &Rc<Partition>) {
+        ack_switch::take_next_step(self, partition);
     }
 
     fn commit_log_start(self: Rc<Self>, partition: &Rc<Partition>) -> LogStartCommit {
@@ -217,34 +246,6 @@ impl ReplicaListener for RemoteWal {
 
     fn on_partition_removed(self: Rc<Self>, partition: &Rc<Partition>) {
         self.partitions.borrow_mut().remove(&partition.key());
-    }
-}
-
-impl BackfillReader for RemoteWal {
-    fn start_backfill(self: Rc<Self>, partition: &Rc<Partition>) {
-        backfill::start(self, partition.clone());
-    }
-
-    fn read_backfill(
-        self: Rc<Self>,
-        partition: &Rc<Partition>,
-        request_index: usize,
-        bounds: ReadBounds,
-    ) -> ConsumerReadResult {
-        backfill::read(&self, partition, request_index, bounds)
-    }
-}
-
-impl LeaderRecoveryHandler for RemoteWal {
-    fn needs_recovery(&self, partition: &Partition, record: &PartitionImage) -> bool {
-        recovery::is_needed(record) || unclean_recovery::is_needed(self, partition, record)
-    }
-
-    fn start_recovery(self: Rc<Self>, partition: &Rc<Partition>, record: Box<PartitionImage>) {
-        if recovery::is_needed(&record) {
-            recovery::start(self, partition.clone(), record);
-        } else {
-            unclean_recovery::start(self, partition.clone(), record);
-        }
+        self.log_states.remove(&partition.key());
     }
 }

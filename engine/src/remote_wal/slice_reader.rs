@@ -17,8 +17,7 @@ use sakia_remote::wal::epoch_scan::WalGap;
 use sakia_remote::wal::object::SliceHeader;
 use sakia_remote::wal::scan::LocatedSlice;
 
-use crate::partition::recovery::APPEND_RETRY_INTERVAL;
-use crate::partition::{Partition, ReplicationError};
+use crate::partition::{APPEND_RETRY_INTERVAL, Partition, ReplicationError, append_recovered};
 use crate::remote_wal::messages::{CombinerMessage, SliceReadError};
 use crate::remote_wal::recovery::WalReadError;
 
@@ -153,7 +152,7 @@ async fn append_slice(
         if partition.log().log_end_offset() >= header.next {
             return Ok(());
         }
-        match partition.append_recovered(bytes, header.leader_epoch) {
+        match append_recovered(partition.log(), bytes, header.leader_epoch) {
             Err(ReplicationError::Log(LogError::Busy(_))) => sleep(APPEND_RETRY_INTERVAL).await,
             result => result?,
         }

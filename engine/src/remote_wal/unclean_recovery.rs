@@ -20,17 +20,19 @@ use super::RemoteWal;
 use super::recovery::SCAN_TIMEOUT;
 use super::slice_reader::WalRecoveryError;
 use crate::partition::Partition;
+use crate::partition::leader::upload::should_upload;
 use crate::remote_wal::messages::{CombinerMessage, ScanRequest};
 
 /// Returns whether the leadership that `record` describes must wait for unclean recovery.
 pub(super) fn is_needed(wal: &RemoteWal, partition: &Partition, record: &PartitionImage) -> bool {
     let recovered_epoch = || wal.state(&partition.key()).and_then(|state| state.recovered_epoch.get());
+    let wal_epoch = partition.leader().and_then(|leader| leader.wal_epoch());
     record.recovery == LeaderRecovery::Recovering
         && record.wal_ack == WalAck::Replica
         // A leader that has moved from another shard has no recorded epoch here.
         && !partition.is_leader_in(record.leader_epoch)
         && recovered_epoch() != Some(record.leader_epoch)
-        && partition.is_upload_enabled(record.replicas.len())
+        && should_upload(partition.replica(), wal_epoch, record.replicas.len())
 }
 
 /// Starts unclean recovery. The partition is reconciled again when recovery ends, whether or not it succeeded.

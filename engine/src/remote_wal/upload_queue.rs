@@ -8,11 +8,12 @@ use std::time::Duration;
 use sakia_io::{Instant, Sender, TaskPriority, TrySendError, now, sleep, spawn};
 use sakia_remote::wal::pack::window::BurstDetector;
 
-use super::fill;
+use super::fill_upload;
 use super::messages::{CombinerMessage, UploadBatch};
 use super::object_ack::disk_upload;
 use super::service::RemoteWal;
-use crate::partition::upload::DiskBacklog;
+use crate::partition::Leader;
+use crate::partition::leader::object_ack::DiskBacklog;
 use crate::partition::upload_queue::{UploadQueue, UploadStream};
 
 /// The delay before ranges are offered again to a mailbox that was full.
@@ -22,7 +23,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 pub(crate) fn start(wal: &Rc<RemoteWal>, combiner: Sender<CombinerMessage>) {
     spawn(TaskPriority::Foreground, run_send_loop(wal.clone(), combiner)).detach();
     spawn(TaskPriority::Foreground, run_enqueue_loop(wal.clone())).detach();
-    spawn(TaskPriority::Background, fill::run_upload_loop(wal.clone())).detach();
+    spawn(TaskPriority::Background, fill_upload::run_upload_loop(wal.clone())).detach();
 }
 
 /// Has each scheduled partition turn its new records into ranges.
@@ -30,7 +31,7 @@ async fn run_enqueue_loop(wal: Rc<RemoteWal>) {
     loop {
         for key in wal.replicas.context().uploads.scheduled.drain().await {
             if let Some(partition) = wal.replicas.partition(&key)
-                && partition.enqueue_uploads() == DiskBacklog::Pending
+                && partition.with_leader(Leader::enqueue_uploads) == Some(DiskBacklog::Pending)
             {
                 disk_upload::start(wal.clone(), partition);
             }

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use sakia_protocol::ids::{LeaderEpoch, Offset, TopicIdPartition};
 use sakia_remote::ReferencedObject;
 
-use crate::partition::messages::PartitionFetchState;
+use crate::partition::fetcher_updates::PartitionFetchState;
 use crate::placement::ShardId;
 use crate::replica_fetcher::DownloadPermit;
 

@@ -24,7 +24,7 @@ use sakia_io::{Sender, Task, TaskPriority, spawn};
 use sakia_metrics::Counter;
 use sakia_protocol::ids::{BrokerId, TopicIdPartition};
 
-use crate::partition::messages::{FetcherMessage, FetcherUpdate, PartitionFetchState};
+use crate::partition::fetcher_updates::{FetcherMessage, FetcherUpdate, PartitionFetchState};
 use crate::replica_manager::{ReplicaListener, ReplicaManager};
 use download::DownloadRequest;
 use download_budget::DownloadBudget;

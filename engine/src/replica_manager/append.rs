@@ -61,7 +61,10 @@ impl ReplicaManager {
     pub(crate) fn append_records(self: &Rc<Self>, request: AppendRequest) {
         let AppendRequest { batches, acks, timeout, reply } = request;
         // As in Kafka, the timeout does not apply to the leader's own write.
-        let is_local = |batch: &AppendBatch| self.partition(&batch.key).is_some_and(|found| found.commits_locally());
+        let is_local = |batch: &AppendBatch| {
+            self.partition(&batch.key)
+                .is_some_and(|found| found.leader().is_some_and(|leader| leader.commits_locally()))
+        };
         let needs_timer = acks == Acks::All && !batches.iter().all(is_local);
         let produce = self.produce_purgatory.begin(&batches, acks, timeout, reply);
         let now_ms = wall_clock_ms();
@@ -101,7 +104,7 @@ impl ReplicaManager {
         }
         let PendingBatch { produce, index, batch, origin, .. } = pending;
         match partition.append_as_leader(batch, *origin, produce.acks, now_ms) {
-            Ok(ack) => partition.notify_when_acknowledged(ack, produce.acks, produce.clone(), *index),
+            Ok(ack) => partition.replica().notify_when_acknowledged(ack, produce.acks, produce.clone(), *index),
             Err(LeaderAppendError::Rejected(error)) => {
                 partition.metrics().failed_produce_requests.increment();
                 self.reject(pending, error);
@@ -128,7 +131,7 @@ impl ReplicaManager {
             }
             let Err(cause) = self.append_from_queue(&partition, &mut queue) else { return };
             self.blocked_batches.0.borrow_mut().insert(key, queue);
-            let _ = timeout(BLOCKED_CHECK_INTERVAL, partition.wait_for_space(cause)).await;
+            let _ = timeout(BLOCKED_CHECK_INTERVAL, cause.wait(partition.log())).await;
         }
     }
 

@@ -148,7 +148,7 @@ impl LogCleaner {
         {
             return None;
         }
-        let found = partition.log().find_cleanable(partition.last_stable_offset(), wall_clock_ms()).await;
+        let found = partition.log().find_cleanable(partition.replica().last_stable_offset(), wall_clock_ms()).await;
         let mut cleanable = found.inspect_err(|error| self.on_cleaning_failed(&partition, 0, error)).ok()??;
         // A replica that missed an abort marker would apply the producer's next commit to the aborted records.
         cleanable.retains_expired = self
@@ -165,7 +165,7 @@ impl LogCleaner {
         let started = now();
         let result = self.cleaner.clean(partition.log(), &cleanable).await;
         // Even an abandoned pass may have changed the size of the log.
-        partition.mark_changed();
+        partition.replica().maintenance.mark_changed();
         match &result {
             Ok(stats) => self.on_cleaned(&partition, stats, now() - started),
             Err(CleanError::Interrupted) => debug!(partition = %key, "compaction was interrupted"),

@@ -188,7 +188,9 @@ impl ProducePurgatory {
 
 fn check_isr_after_append(partitions: &PartitionRegistry, result: &mut AppendResult) {
     if let Ok(ack) = &result.outcome
-        && partitions.get(&result.key).is_some_and(|partition| partition.has_too_few_replicas_for(ack))
+        && partitions
+            .get(&result.key)
+            .is_some_and(|partition| partition.leader().is_some_and(|leader| leader.has_too_few_replicas_for(ack)))
     {
         result.outcome = Err(PartitionError::code(ErrorCode::NotEnoughReplicasAfterAppend));
     }

@@ -105,8 +105,11 @@ fn describe_replica(partition: &Partition, shard: ShardId) -> ReplicaDescription
         high_watermark: partition.high_watermark().get(),
         log_end_offset: log.written_offset().get(),
         local_bytes: to_wire(log.bytes()),
-        tiered_bytes: if is_leader { partition.remote_bytes().map_or(UNKNOWN_BYTES, to_wire) } else { 0 },
-        direct_replication_reason: partition.direct_replication_reason().map(|reason| reason.id().to_owned()),
+        tiered_bytes: if is_leader { partition.remote_log().bytes().map_or(UNKNOWN_BYTES, to_wire) } else { 0 },
+        direct_replication_reason: partition
+            .leader()
+            .and_then(|leader| leader.direct_replication_reason(partition.replica()))
+            .map(|reason| reason.id().to_owned()),
     }
 }
 

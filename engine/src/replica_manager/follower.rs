@@ -21,7 +21,7 @@ pub(super) fn apply_fetch_results(partitions: &PartitionRegistry, results: Vec<F
 /// If earlier records are in tiered storage, the follower takes their leader epochs and producer state from there
 /// (KIP-405, KIP-1023).
 fn reset_follower(partition: &Rc<Partition>, behind: BehindLeaderLog) {
-    let lookup = |offset| (offset, partition.remote_aux_state(behind.leader_log_start_offset, offset));
+    let lookup = |offset| (offset, partition.remote_log().aux_state(behind.leader_log_start_offset, offset));
     // The leader still has these records, so the replica skips them only if that loses no state (R29).
     let after_tiered = behind.tiered_end_offset.map(lookup).filter(|(offset, state)| match state {
         RemoteAuxState::Pending => true,

@@ -59,7 +59,7 @@ impl Totals {
             bytes: i64::try_from(partition.log().bytes()).unwrap_or(i64::MAX),
             leaders: i64::from(partition.is_leader()),
             offline: i64::from(partition.log().is_offline()),
-            reassigning: i64::from(partition.replication_status().is_some_and(|status| status.is_reassigning)),
+            reassigning: i64::from(partition.leader().is_some_and(|leader| leader.replication_status().is_reassigning)),
             leader: leader_stats(partition),
         }
     }
@@ -178,7 +178,7 @@ impl ShardGauges {
     /// Reads a partition's contribution to the sums again.
     pub(super) fn update_totals(&self, partition: &Partition) {
         let mut gauges = self.state.borrow_mut();
-        gauges.set(partition.key(), Totals::of(partition), partition.lag());
+        gauges.set(partition.key(), Totals::of(partition), partition.replica().lag());
         if partition.is_recovering() && !partition.log().is_offline() {
             gauges.recovering.entry(partition.key()).or_insert_with(now);
         } else {
@@ -250,17 +250,19 @@ fn log_stats(partition: &Partition) -> LogStats {
         segments: to_gauge_value(log.segments()),
         start: log.log_start_offset().get(),
         end: log.written_offset().get(),
-        last_stable_lag: partition.high_watermark().get() - partition.last_stable_offset().get(),
+        last_stable_lag: partition.high_watermark().get() - partition.replica().last_stable_offset().get(),
     }
 }
 
 /// Returns zeros for a partition that is not led here.
 fn leader_stats(partition: &Partition) -> LeaderStats {
-    partition.replication_status().map_or_else(LeaderStats::default, |status| LeaderStats {
-        replicas: to_gauge_value(status.replicas),
-        at_min_isr: i64::from(status.spare_replicas == Some(0)),
-        under_min_isr: i64::from(status.spare_replicas.is_some_and(|spare| spare < 0)),
-        under_replicated: i64::from(status.is_under_replicated),
+    partition.leader().map(|leader| leader.replication_status()).map_or_else(LeaderStats::default, |status| {
+        LeaderStats {
+            replicas: to_gauge_value(status.replicas),
+            at_min_isr: i64::from(status.spare_replicas == Some(0)),
+            under_min_isr: i64::from(status.spare_replicas.is_some_and(|spare| spare < 0)),
+            under_replicated: i64::from(status.is_under_replicated),
+        }
     })
 }
 

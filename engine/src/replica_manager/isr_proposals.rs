@@ -1,7 +1,7 @@
 //! Sends the leaders' proposals to the controller in AlterPartition requests, and returns the outcomes to them.
 //!
-//! `partition::isr` decides when to expand or shrink an ISR. Leadership transfers and ack mode switches take the same
-//! path.
+//! `partition::leader::isr` decides when to expand or shrink an ISR. Leadership transfers and ack mode switches take
+//! the same path.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -40,7 +40,9 @@ async fn alter_partitions(
     };
     for (key, proposal) in proposals {
         if let Some(partition) = partitions.get(&key) {
-            partition.on_proposal_outcome(&proposal, outcome(codes.get(&key).copied()));
+            partition.with_leader(|leader, replica| {
+                leader.on_proposal_outcome(replica, &proposal, outcome(codes.get(&key).copied()))
+            });
         }
     }
 }

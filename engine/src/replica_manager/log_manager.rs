@@ -28,7 +28,7 @@ use super::target_role::TargetRole;
 use crate::metrics::to_gauge_value;
 use crate::partition::log_dir::{LogDirHandle, LogDirState, LogDirs};
 use crate::partition::log_dir_moves::LogDirMove;
-use crate::partition::{Partition, PartitionContext};
+use crate::partition::{LocalReplica, Partition, PartitionContext};
 
 const TIERED_STORAGE_DISABLED: &str =
     "the topic is tiered: set remote.log.storage.system.enable=true and remote.log.storage.url on this broker";
@@ -110,7 +110,7 @@ impl LogManager {
         let dir = PartitionDir { topic: topic.name.clone(), partition: key.partition };
         let is_cordoned = |path: &Path| self.context.metadata.is_log_dir_cordoned(path);
         let log_dir = &self.handles[self.locations.assign(key, &dir, is_cordoned)];
-        if topic.is_tiered() && !self.context.remote_reader.is_set() {
+        if topic.is_tiered() && !self.partitions.hooks.remote_reader.is_set() {
             // The log would appear to start at its first local segment, and later leaders would adopt that offset.
             let file = log_dir.state().path.join(&topic.name);
             return Err(LogError::Unreadable { file, reason: TIERED_STORAGE_DISABLED.to_owned() });
@@ -128,7 +128,9 @@ impl LogManager {
             self.log_dirs.add_to_inventory(log_dir.state(), key, index).await;
         }
         let high_watermark = recovery_info.and_then(|info| info.high_watermark).unwrap_or(Offset::ZERO);
-        let partition = Partition::new(self.context.clone(), key, config, log, log_dir.clone(), high_watermark);
+        let hooks = self.partitions.hooks.clone();
+        let replica = LocalReplica::new(self.context.clone(), hooks, key, config, log, log_dir.clone(), high_watermark);
+        let partition = Partition::new(replica);
         self.partitions.insert(&partition);
         // A stale checkpoint entry must be overwritten before the log takes a role, or the next startup would apply it.
         if recovery_info.is_none()
@@ -217,7 +219,7 @@ impl LogManager {
             delete_log(&partition).await.inspect_err(|error| report_disk_failure(partition.log_dir(), key, error))?;
             // The partition stays in the map until now, so that its directory counts as in use.
             self.partitions.remove(&partition);
-            partition.log_dir().state().on_dir_removed(&partition.dir_name());
+            partition.log_dir().state().on_dir_removed(&partition.replica().dir_name());
         } else {
             self.delete_unopened_log(key).await?;
         }
@@ -311,7 +313,14 @@ impl LogManager {
                 let lag = (log.log_end_offset().get() - end.get()).max(0);
                 sizes.push(LogSize { log_dir: to, topic: topic.clone(), key, bytes, lag, is_future: true });
             }
-            sizes.push(LogSize { log_dir, topic, key, bytes: log.bytes(), lag: partition.lag(), is_future: false });
+            sizes.push(LogSize {
+                log_dir,
+                topic,
+                key,
+                bytes: log.bytes(),
+                lag: partition.replica().lag(),
+                is_future: false,
+            });
         }
         sizes
     }
@@ -347,7 +356,7 @@ async fn delete_log(partition: &Partition) -> Result<(), LogError> {
         return Ok(());
     }
     partition.log().discard().await;
-    delete_dir(log_dir, &partition.dir_name()).await
+    delete_dir(log_dir, &partition.replica().dir_name()).await
 }
 
 async fn delete_dir(log_dir: &LogDirState, dir: &PartitionDir) -> Result<(), LogError> {

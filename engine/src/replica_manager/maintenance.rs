@@ -122,7 +122,7 @@ impl Maintenance {
             match partition.log().expire_uncopied_segments(wall_clock_ms(), partition.high_watermark()).await {
                 Ok(false) => {}
                 Ok(true) => {
-                    partition.on_log_start_advanced();
+                    partition.replica().on_log_start_advanced();
                     log_dirs.insert(partition.log_dir().index);
                 }
                 Err(error) => partition.log_dir().report_error(partition.key(), &error),
@@ -150,14 +150,14 @@ async fn apply_retention(partition: &Partition) -> Result<(), LogError> {
     let extent = || (log.first_segment_base_offset(), log.segments());
     let before = extent();
     let log_start_offset = log.log_start_offset();
-    let applied = log.apply_retention(wall_clock_ms(), partition.local_deletion_limit()).await;
+    let applied = log.apply_retention(wall_clock_ms(), partition.remote_log().local_deletion_limit()).await;
     // A pass that fails may still have deleted segments.
     if log.log_start_offset() != log_start_offset {
-        partition.mark_fetches();
+        partition.replica().mark_fetches();
     }
     applied?;
     if extent() != before {
-        partition.mark_changed();
+        partition.replica().maintenance.mark_changed();
     }
     Ok(())
 }

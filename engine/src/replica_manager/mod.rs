@@ -57,11 +57,13 @@ use sakia_protocol::ids::{LeaderEpoch, TopicIdPartition};
 
 use crate::cluster::messages::ControlMessage;
 use crate::metrics::to_gauge_value;
+use crate::partition::fetcher_updates::FetcherUpdate;
+use crate::partition::hooks::PartitionHooks;
 use crate::partition::log_dir::LogDirs;
-use crate::partition::messages::{FetcherUpdate, OffsetQuery, OffsetQueryResult, PartitionError};
+use crate::partition::messages::{OffsetQuery, OffsetQueryResult, PartitionError};
 use crate::partition::metrics::ReplicaMetrics;
 use crate::partition::upload_queue::UploadQueue;
-use crate::partition::{MetadataCache, Partition, PartitionContext, ReplicationQuotas};
+use crate::partition::{MetadataCache, OffsetLookup, Partition, PartitionContext, ReplicationQuotas};
 use crate::placement::{Access, Placement, Router, ShardId};
 use append::BlockedBatches;
 use cleaner::LogCleaner;
@@ -221,6 +223,11 @@ impl ReplicaManager {
         &self.context
     }
 
+    /// Returns the references through which this shard's partitions call the services above them.
+    pub(crate) fn hooks(&self) -> &PartitionHooks {
+        &self.partitions.hooks
+    }
+
     /// Returns this shard's copy of the cluster metadata.
     pub(crate) fn metadata(&self) -> &MetadataCache {
         &self.context.metadata
@@ -297,7 +304,7 @@ impl ReplicaManager {
                 let partition = self.logs.partition_or_error(&key).map_err(PartitionError::code);
                 respond_later(reply, async move {
                     match partition {
-                        Ok(partition) => partition.query_offset(current_leader_epoch, query).await,
+                        Ok(partition) => OffsetLookup { partition: &partition, current_leader_epoch }.run(query).await,
                         Err(error) => OffsetQueryResult::Error(error),
                     }
                 });
@@ -320,7 +327,9 @@ impl ReplicaManager {
 
     /// Records that the shard is handling produce or replication traffic, which takes priority over tiered reads.
     pub(crate) fn note_write_traffic(&self) {
-        self.context.remote_reader.on_live_traffic();
+        if let Some(reader) = self.hooks().remote_reader.get() {
+            reader.on_live_traffic();
+        }
     }
 
     /// Returns this shard's part of the checkpoint files of the directory at position `log_dir` of `log.dirs`.

@@ -21,8 +21,8 @@ use super::reconcile_queue::ReconcileQueue;
 use super::registry::PartitionRegistry;
 use super::target_role::TargetRole;
 use crate::cluster::placement::messages::{LogCopy, LogCopyOutcome, MoveError, PartitionWork, PlacementUpdate};
+use crate::partition::fetcher_updates::FetcherMessage;
 use crate::partition::log_dir::LogDirHandle;
-use crate::partition::messages::FetcherMessage;
 use crate::partition::{DetachedPartition, Partition, PartitionContext};
 use crate::placement::Router;
 
@@ -101,7 +101,7 @@ impl PartitionMover {
             key: partition.key(),
             is_leader: partition.is_leader(),
             is_movable: !is_internal(partition.topic()),
-            work: partition.work(),
+            work: partition.replica().work.get(),
         };
         self.partitions.ordered().values().map(work_of).collect()
     }
@@ -165,7 +165,7 @@ impl PartitionMover {
             self.request_reconcile(key);
         })?;
         self.partitions.listeners.notify(|listener| listener.on_partition_removing(&partition));
-        let detached = partition.detach();
+        let detached = DetachedPartition::detach(&partition);
         self.partitions.remove(&partition);
         self.logs.locations.remove(&key);
         Ok(detached)
@@ -179,7 +179,7 @@ impl PartitionMover {
         let config = self.context.metadata.topic_config(&topic.expect("a partition moves only while its topic exists"));
         self.placement.assign(key, self.context.shard_id);
         self.logs.locations.adopt(key, log_dir.index);
-        let partition = detached.attach(&self.context, config, log_dir);
+        let partition = detached.attach(self.context.clone(), self.partitions.hooks.clone(), config, log_dir);
         self.partitions.insert(&partition);
         self.resume_following(&partition);
         self.request_reconcile(key);

@@ -50,7 +50,7 @@ impl PrefetchWindow {
             if let Some(partition) = partitions.get(&read.key).filter(|partition| partition.is_cold_read(read)) {
                 let bytes_max = read.bytes_max.min(unreserved);
                 unreserved -= bytes_max;
-                let opening = partition.prefetch(read, bytes_max);
+                let opening = partition.replica().prefetch(read, bytes_max);
                 self.started.push_back(Prefetch { index: self.next, bytes_max, opening });
             }
             self.next += 1;

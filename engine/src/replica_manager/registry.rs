@@ -9,6 +9,7 @@ use sakia_protocol::ids::TopicIdPartition;
 
 use super::listener::Listeners;
 use crate::partition::Partition;
+use crate::partition::hooks::PartitionHooks;
 
 /// The partitions whose logs are open on this shard, with constant-time lookup and ordered iteration.
 #[derive(Default)]
@@ -18,6 +19,7 @@ pub(super) struct PartitionRegistry {
     /// topic ids, so the hash function needs no random seed.
     hashed: RefCell<HashMap<TopicIdPartition, Rc<Partition>, FixedState>>,
     pub(super) listeners: Listeners,
+    pub(super) hooks: Rc<PartitionHooks>,
 }
 
 impl PartitionRegistry {
@@ -53,7 +55,7 @@ impl PartitionRegistry {
     pub(super) fn remove(&self, partition: &Rc<Partition>) {
         self.hashed.borrow_mut().remove(&partition.key());
         self.ordered.borrow_mut().remove(&partition.key());
-        partition.cancel_maintenance();
+        partition.replica().maintenance.cancel_deadline();
         self.listeners.notify(|listener| listener.on_partition_removed(partition));
     }
 }

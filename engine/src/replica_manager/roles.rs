@@ -85,7 +85,7 @@ impl ReplicaManager {
                 | Event::BrokerRemoved(_) => self.update_broker_config(),
                 Event::LeaderTransferRequested(request) => {
                     if let Some(partition) = self.partition(&request.key) {
-                        partition.transfer_leadership(request);
+                        partition.with_leader(|leader, replica| leader.transfer_leadership(replica, request));
                     }
                 }
                 _ => {}
@@ -159,7 +159,7 @@ impl ReplicaManager {
     fn on_brokers_changed(&self) {
         let live = self.metadata().live_brokers();
         for partition in self.partitions.ordered().values() {
-            partition.on_live_brokers_changed(&live);
+            partition.with_leader(|leader, replica| leader.on_live_brokers_changed(replica, &live));
         }
         self.partitions.listeners.notify(ReplicaListener::on_brokers_changed);
     }
@@ -173,9 +173,10 @@ impl ReplicaManager {
         self.context.lifecycle.begin_leadership_transfer();
         let partitions = self.partitions();
         for partition in &partitions {
-            partition.relinquish_leadership();
+            partition.with_leader(|leader, replica| leader.relinquish_leadership(replica));
         }
-        let commits: Vec<_> = partitions.iter().filter_map(|partition| partition.watch_log_committed()).collect();
+        let leaders = partitions.iter().filter(|partition| partition.is_leader());
+        let commits: Vec<_> = leaders.filter_map(|partition| partition.replica().watch_log_committed()).collect();
         spawn(TaskPriority::Foreground, async move {
             for commit in commits {
                 let _ = commit.await;
@@ -283,13 +284,16 @@ impl ReplicaManager {
     ) -> Result<(), LogError> {
         let Some(partition) = self.open_partition(key).await? else { return Ok(()) };
         partition.wait_for_truncation().await;
+        let wal = self.hooks().wal.get();
         if partition.is_recovering() {
             // The recovery requests another reconciliation when it ends.
         } else if !self.partitions.listeners.all(|listener| listener.is_ready_to_lead(&partition, &record)) {
             self.partitions.listeners.notify(|listener| listener.on_resign_leadership(key));
-        } else if self.context.wal_hooks.needs_recovery(&partition, &record) {
+        } else if wal.as_ref().is_none_or(|wal| wal.needs_recovery(&partition, &record)) {
             self.partitions.listeners.notify(|listener| listener.on_resign_leadership(key));
-            self.context.wal_hooks.start_recovery(&partition, record);
+            if let Some(wal) = wal {
+                wal.start_recovery(&partition, record);
+            }
         } else {
             partition.become_leader(&record, broker_epoch);
             self.partitions.listeners.notify(|listener| listener.on_become_leader(&partition, record.leader_epoch));

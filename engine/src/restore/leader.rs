@@ -29,8 +29,7 @@ use super::seed::Seed;
 use crate::backup::format::StoredRecord;
 use crate::backup::{BackupKeySpace, BackupStores};
 use crate::partition::messages::Acks;
-use crate::partition::recovery::APPEND_RETRY_INTERVAL;
-use crate::partition::{Partition, ReplicationError, Truncation};
+use crate::partition::{APPEND_RETRY_INTERVAL, Partition, ReplicationError, Truncation, append_recovered};
 use crate::remote_wal::{RemoteWal, WalRecoveryError};
 use crate::replica_manager::messages::{AppendBatch, AppendRequest};
 use crate::replica_manager::{ReplicaListener, ReplicaManager};
@@ -272,7 +271,7 @@ async fn append_records(
         let placed = batch.place(partition.log().log_end_offset(), epoch, TimestampSource::FromRecords);
         let bytes = Bytes::from([&placed.header_bytes()[..], placed.body()].concat());
         loop {
-            match partition.append_recovered(&bytes, epoch) {
+            match append_recovered(partition.log(), &bytes, epoch) {
                 Err(ReplicationError::Log(LogError::Busy(_))) => sleep(APPEND_RETRY_INTERVAL).await,
                 result => break result?,
             }

@@ -12,7 +12,7 @@ use sakia_io::{OneshotSender, Receiver, Sender, mailbox};
 use crate::backup::BackupRequest;
 use crate::cluster::messages::{ClusterUpdate, ControlMessage};
 use crate::coordinators::CoordinatorRequest;
-use crate::partition::messages::FetcherUpdate;
+use crate::partition::fetcher_updates::FetcherUpdate;
 use crate::remote_wal::messages::{CombinerMessage, RemoteWalMessage};
 use crate::replica_manager::ShutdownProgress;
 use crate::replica_manager::messages::{ReplicaMessage, ShardCheckpoint};

@@ -69,10 +69,11 @@ use sakia_security::quota::QuotaManager;
 use super::mailboxes::{Mailboxes, ShardMessage};
 use crate::cluster::messages::{ClusterUpdate, ControlMessage};
 use crate::partition::bucket_state::BucketState;
+use crate::partition::fetcher_updates::{FetcherMessage, FetcherUpdate, PartitionFetchState};
 use crate::partition::log_dir::{LogDirContents, LogDirState, LogDirs};
 use crate::partition::messages::{
-    Acks, ConsumerFetchParams, FetchPartitionData, FetchedData, FetcherMessage, FetcherUpdate, FollowerFetchResult,
-    PartitionError, PartitionFetchState, PartitionRead, ProduceAck, ReplicaFetchParams,
+    Acks, ConsumerFetchParams, FetchPartitionData, FetchedData, FollowerFetchResult, PartitionError, PartitionRead,
+    ProduceAck, ReplicaFetchParams,
 };
 use crate::placement::{Placement, ShardId};
 use crate::remote_wal::messages::CombinerMessage;

@@ -62,7 +62,7 @@ fn next_segment(state: &TieredPartition) -> Option<(ClosedSegment, Offset)> {
         return None;
     }
     let from = state.first_uncopied_offset();
-    let last_stable = state.partition.last_stable_offset();
+    let last_stable = state.partition.replica().last_stable_offset();
     state.log().next_closed_segment(from, last_stable).map(|segment| (segment, from.max(segment.base)))
 }
 

@@ -13,7 +13,7 @@ use sakia_protocol::ids::{LeaderEpoch, Offset, TopicIdPartition, Uuid};
 
 use super::metrics::{RemoteLogStats, saturating_i64};
 use super::segment_catalog::{RemoteSegment, SegmentCatalog, matching_end_offset};
-use crate::partition::Partition;
+use crate::partition::{LocalReplica, Partition};
 
 /// The [`TieredPartition`]s of a shard.
 #[derive(Default)]
@@ -55,7 +55,11 @@ impl TieredPartitions {
     /// Returns the partition's state, or `None` if it was removed. A task that outlives its partition never sees the
     /// state of a later replica with the same ID.
     pub(super) fn get(&self, partition: &Partition) -> Option<Rc<TieredPartition>> {
-        self.all.borrow().get(&partition.key()).filter(|state| std::ptr::eq(&*state.partition, partition)).cloned()
+        self.of_replica(partition.replica())
+    }
+
+    pub(super) fn of_replica(&self, replica: &LocalReplica) -> Option<Rc<TieredPartition>> {
+        self.all.borrow().get(&replica.key).filter(|state| std::ptr::eq(state.partition.replica(), replica)).cloned()
     }
 
     /// Returns the partitions that have, or may still have, remote segments.
@@ -108,12 +112,12 @@ impl TieredPartition {
 
     /// Wakes the partition's delayed fetches so that they retry their reads.
     pub(super) fn notify_readers(&self) {
-        self.partition.wake_fetches();
+        self.partition.replica().wake_fetches();
     }
 
     /// Advances the log start offset and wakes delayed replica fetches so that followers learn of it.
     pub(super) fn advance_log_start(&self, offset: Offset) {
-        self.partition.advance_log_start(offset);
+        self.partition.replica().advance_log_start(offset);
     }
 
     /// Whether the catalog has caught up with the metadata topic.

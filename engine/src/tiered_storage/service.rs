@@ -29,11 +29,11 @@ use super::reader::SegmentReader;
 use super::{RemoteSegment, TieredStorageResources, expiration, orphan_cleanup};
 use crate::cluster::stores::StoreHandle;
 use crate::metrics::cost::CostLedger;
-use crate::partition::Partition;
 use crate::partition::messages::RemoteClient;
 use crate::partition::remote_reader::{
     ReadBounds, RemoteAuxState, RemoteOffsetQuery, RemoteOffsetResult, RemoteRead, RemoteReader,
 };
+use crate::partition::{LocalReplica, Partition};
 use crate::replica_manager::{PARTITIONS_PER_YIELD, ReplicaListener, ReplicaManager};
 
 /// The minimum capacity of one shard's read cache, which applies if its share of `memory.tiered.cache.bytes` is less.
@@ -111,7 +111,7 @@ impl TieredStorage {
             shared: shared.clone(),
         });
         let reader: Weak<Self> = Rc::downgrade(&service);
-        service.replicas.context().remote_reader.set(reader);
+        service.replicas.hooks().remote_reader.set(reader);
         service.replicas.add_listener(&service);
         service
     }
@@ -308,47 +308,47 @@ impl RemoteReader for TieredStorage {
         self.throttle.pause(now());
     }
 
-    fn is_metadata_loaded(&self, partition: &Partition) -> bool {
-        self.partitions.get(partition).is_some_and(|state| state.is_metadata_loaded())
+    fn is_metadata_loaded(&self, replica: &LocalReplica) -> bool {
+        self.partitions.of_replica(replica).is_some_and(|state| state.is_metadata_loaded())
     }
 
-    fn invalidate_metadata(&self, partition: &Partition) {
-        if let Some(state) = self.partitions.get(partition) {
+    fn invalidate_metadata(&self, replica: &LocalReplica) {
+        if let Some(state) = self.partitions.of_replica(replica) {
             state.catalog.borrow_mut().mark_incomplete();
         }
     }
 
-    fn is_metadata_replicated(&self, partition: &Partition) -> bool {
-        self.metadata_topic.is_replicated(&partition.key())
+    fn is_metadata_replicated(&self, replica: &LocalReplica) -> bool {
+        self.metadata_topic.is_replicated(&replica.key)
     }
 
-    fn copied_end(&self, partition: &Partition) -> Option<Offset> {
-        self.partitions.get(partition)?.copied_end()
+    fn copied_end(&self, replica: &LocalReplica) -> Option<Offset> {
+        self.partitions.of_replica(replica)?.copied_end()
     }
 
-    fn remote_bytes(&self, partition: &Partition) -> u64 {
-        let Some(state) = self.partitions.get(partition) else { return 0 };
+    fn remote_bytes(&self, replica: &LocalReplica) -> u64 {
+        let Some(state) = self.partitions.of_replica(replica) else { return 0 };
         state.catalog.borrow().readable().map(|remote| u64::from(remote.metadata.length)).sum()
     }
 
-    fn confirmed_copied_end(&self, partition: &Partition) -> Offset {
-        let Some(state) = self.partitions.get(partition) else { return Offset::ZERO };
+    fn confirmed_copied_end(&self, replica: &LocalReplica) -> Offset {
+        let Some(state) = self.partitions.of_replica(replica) else { return Offset::ZERO };
         let written = state.log().written_offset();
         state.log().with_epochs(|epochs| state.catalog.borrow().confirmed_copied_end(epochs, written))
     }
 
-    fn read(&self, partition: &Partition, client: Option<&Arc<RemoteClient>>, bounds: ReadBounds) -> RemoteRead {
-        let Some(state) = self.partitions.get(partition) else { return RemoteRead::Pending };
+    fn read(&self, replica: &LocalReplica, client: Option<&Arc<RemoteClient>>, bounds: ReadBounds) -> RemoteRead {
+        let Some(state) = self.partitions.of_replica(replica) else { return RemoteRead::Pending };
         SegmentReader::for_client(&self.read_cache, &state, client).read(bounds)
     }
 
     fn offset_for_timestamp<'a>(
         &'a self,
-        partition: &'a Partition,
+        replica: &'a LocalReplica,
         query: RemoteOffsetQuery<'a>,
     ) -> Pin<Box<dyn Future<Output = RemoteOffsetResult> + 'a>> {
         Box::pin(async move {
-            let state = self.partitions.get(partition).ok_or(ErrorCode::NotLeaderOrFollower)?;
+            let state = self.partitions.of_replica(replica).ok_or(ErrorCode::NotLeaderOrFollower)?;
             let _waiting = GaugeGuard::new(&self.metrics.delayed_searches);
             let reader = SegmentReader::for_client(&self.read_cache, &state, query.client);
             timeout(query.timeout, reader.offset_for_timestamp(&query, &self.lookup_permits)).await.unwrap_or_else(
@@ -360,14 +360,14 @@ impl RemoteReader for TieredStorage {
         })
     }
 
-    fn aux_state(&self, partition: &Partition, log_start: Offset, local_start: Offset) -> RemoteAuxState {
+    fn aux_state(&self, replica: &LocalReplica, log_start: Offset, local_start: Offset) -> RemoteAuxState {
         // A leader that is still backfilling has a gap that is not in tiered storage. A read replica skips it.
         let may_be_tiered =
-            partition.uses_tiered_storage() || self.replicas.config.wal.read_replica_retention.is_none();
+            replica.config().may_have_remote_segments() || self.replicas.config.wal.read_replica_retention.is_none();
         if log_start >= local_start || !may_be_tiered {
             return RemoteAuxState::NotTiered;
         }
-        let Some(state) = self.partitions.get(partition) else { return RemoteAuxState::Pending };
+        let Some(state) = self.partitions.of_replica(replica) else { return RemoteAuxState::Pending };
         SegmentReader::for_broker(&self.read_cache, &state).aux_state(log_start, local_start)
     }
 }

@@ -1,5 +1,5 @@
 //! Handles the queries that the combiner thread sends to a shard before it deletes objects of a sequenced WAL stream
-//! (R22) and before it writes a WAL checkpoint (R21).
+//! (R22).
 //!
 //! Such objects may be the only copy of acknowledged records. A slice is deletable only if retention has removed its
 //! records, tiered storage holds them, or its topic is deleted. A partition that is absent from the metadata image
@@ -12,7 +12,7 @@ use sakia_metadata::image::{PartitionImage, WalEpoch};
 use sakia_protocol::ids::{TopicIdPartition, Uuid};
 use sakia_remote::key::StreamId;
 
-use crate::remote_wal::messages::{CheckpointLogStates, ObjectSlices};
+use crate::remote_wal::messages::ObjectSlices;
 use crate::replica_manager::ReplicaManager;
 
 /// Returns whether none of the slices is needed any more.
@@ -29,16 +29,13 @@ pub(crate) fn are_deletable(replicas: &ReplicaManager, slices: &ObjectSlices) ->
             None => replicas.with_image(|image| image.index >= slices.metadata_index),
             // A read replica cannot decide, because its log may start later than the leader's.
             Some(is_replica) => {
-                is_replica && replicas.partition(key).is_some_and(|partition| partition.wal_retained_from() >= *end)
+                is_replica
+                    && replicas
+                        .partition(key)
+                        .is_some_and(|partition| partition.remote_log().wal_retained_from() >= *end)
             }
         }
     })
-}
-
-/// Returns the log states for the next WAL checkpoint. It covers the led partitions whose only other copy is the WAL.
-pub(crate) fn checkpoint_log_states(replicas: &ReplicaManager) -> CheckpointLogStates {
-    let partitions = replicas.partitions().into_iter().filter(|partition| partition.is_backed_only_by_wal());
-    partitions.map(|partition| (partition.key(), partition.next_checkpoint_state())).collect()
 }
 
 /// Returns those of `partitions` that have been deleted, or that have left this broker and need none of its streams.

@@ -135,7 +135,7 @@ impl BackfillTask {
             }
         }
         self.state.backfill.take();
-        self.partition.wake_fetches();
+        self.partition.replica().wake_fetches();
     }
 
     fn is_leader(&self) -> bool {
@@ -166,7 +166,7 @@ impl BackfillTask {
             if let Some(backfill) = self.state.backfill.borrow_mut().as_mut() {
                 backfill.slices = slices;
             }
-            self.partition.wake_fetches();
+            self.partition.replica().wake_fetches();
             while let Some(slices) = self.next_segment().filter(|_| log.needs_backfill()) {
                 let count = slices.len();
                 let slice_batches = read_slices(&self.wal, slices, log.first_segment_base_offset()).await?;
@@ -237,7 +237,8 @@ pub(in crate::remote_wal) fn read(
     request_index: usize,
     mut bounds: ReadBounds,
 ) -> ConsumerReadResult {
-    let mut result = partition.empty_result(request_index, ReadStatus::FromOlderSegment);
+    let data = partition.replica().empty_fetch_data(request_index);
+    let mut result = ConsumerReadResult { data, status: ReadStatus::FromOlderSegment };
     let state = wal.state(&partition.key());
     if let Some(state) = &state
         && let Some(backfill) = &*state.backfill.borrow()
@@ -284,7 +285,7 @@ fn fill_cache(wal: &Rc<RemoteWal>, state: Rc<PartitionWalState>, partition: &Rc<
         }
         // After a failure, consumers retry when their fetch times out.
         if has_succeeded {
-            partition.wake_fetches();
+            partition.replica().wake_fetches();
         }
     })
     .detach();

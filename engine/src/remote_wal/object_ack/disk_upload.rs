@@ -7,15 +7,15 @@
 use std::fmt::Display;
 use std::rc::Rc;
 
-use sakia_io::{TaskPriority, now, spawn};
-use sakia_log::{AtLeastOne, LogRead};
-use sakia_protocol::batch::headers;
+use sakia_io::{Lease, TaskPriority, now, spawn};
+use sakia_log::{AtLeastOne, LeasedBatches, LogRead};
+use sakia_protocol::batch::{ScanEnd, headers, scan};
 use sakia_protocol::ids::Offset;
 use tracing::error;
 
-use crate::partition::Partition;
-use crate::partition::object_ack::QueueSpace;
-use crate::partition::upload::UPLOAD_RANGE_BYTES_MAX;
+use crate::partition::leader::object_ack::QueueSpace;
+use crate::partition::leader::upload::UPLOAD_RANGE_BYTES_MAX;
+use crate::partition::{Leader, Partition};
 use crate::remote_wal::service::{PartitionWalState, RemoteWal};
 
 const GAP_ERROR: &str = "compaction has left gaps in the log, so it stays with remote.wal.ack=replica until retention \
@@ -28,18 +28,20 @@ pub(in crate::remote_wal) fn start(wal: Rc<RemoteWal>, partition: Rc<Partition>)
         return;
     }
     let generation = partition.generation();
+    let queue_bytes = wal.replicas.config.wal.queue_bytes;
     spawn(TaskPriority::Background, async move {
         let log = partition.log();
+        let wal_epoch = || partition.leader()?.wal_epoch();
         let mut space = QueueSpace::Available;
         while space == QueueSpace::Available && partition.generation() == generation {
-            let Some(next) = partition.next_cold_upload_offset() else { break };
+            let Some(next) = wal_epoch().and_then(|epoch| epoch.next_cold_offset(log)) else { break };
             let from = next.max(log.local_log_start_offset());
             if state.gap_read.get() == Some((generation, from)) {
                 space = read_failed(&state, &partition, &GAP_ERROR);
                 break;
             }
             let read = log.read(from, log.written_offset(), UPLOAD_RANGE_BYTES_MAX, AtLeastOne::Yes).await;
-            if partition.generation() != generation || partition.next_upload_offset() != Some(next) {
+            if partition.generation() != generation || wal_epoch().is_none_or(|epoch| epoch.enqueued_end != next) {
                 continue;
             }
             space = match read {
@@ -47,10 +49,9 @@ pub(in crate::remote_wal) fn start(wal: Rc<RemoteWal>, partition: Rc<Partition>)
                     state.gap_read.set(Some((generation, from)));
                     continue;
                 }
-                Ok(read) => match partition.skip_deleted_records(read.base().unwrap_or(from)) {
+                Ok(read) => match skip_deleted_records(&partition, read.base().unwrap_or(from)) {
                     QueueSpace::Available if read.is_empty() && next == from => QueueSpace::Blocked,
-                    QueueSpace::Available => partition
-                        .enqueue_from_disk(read.bytes)
+                    QueueSpace::Available => enqueue(&partition, read.bytes, queue_bytes)
                         .unwrap_or_else(|corruption| read_failed(&state, &partition, &corruption)),
                     QueueSpace::Blocked => QueueSpace::Blocked,
                 },
@@ -59,10 +60,39 @@ pub(in crate::remote_wal) fn start(wal: Rc<RemoteWal>, partition: Rc<Partition>)
         }
         state.is_uploading_from_disk.set(false);
         if space == QueueSpace::Available {
-            partition.schedule_upload();
+            partition.with_leader(Leader::schedule_upload);
         }
     })
     .detach();
+}
+
+fn skip_deleted_records(partition: &Partition, offset: Offset) -> QueueSpace {
+    partition.with_leader(|leader, _| leader.skip_deleted_records(offset)).unwrap_or(QueueSpace::Available)
+}
+
+/// Enqueues batches that were read from disk. They fill at most half of the upload queue, so that they never block an
+/// acks=all write.
+///
+/// # Errors
+/// Returns how the scan ended if a buffer does not consist of whole, valid batches.
+fn enqueue(partition: &Partition, buffers: Vec<Lease>, queue_bytes: usize) -> Result<QueueSpace, ScanEnd> {
+    let enqueued = partition.with_leader(|leader, replica| {
+        for mut buffer in buffers {
+            let end = scan(&buffer).finish();
+            if end != ScanEnd::Complete {
+                return Err(end);
+            }
+            while !buffer.is_empty() {
+                let lease = LeasedBatches::of(&buffer, UPLOAD_RANGE_BYTES_MAX);
+                buffer = buffer.slice(lease.bytes.len()..);
+                if leader.try_enqueue(replica, lease, queue_bytes / 2) == QueueSpace::Blocked {
+                    return Ok(QueueSpace::Blocked);
+                }
+            }
+        }
+        Ok(QueueSpace::Available)
+    });
+    enqueued.unwrap_or(Ok(QueueSpace::Blocked))
 }
 
 /// Returns whether a read from `from` skips offsets. A WAL epoch or a fill object must have every one.

@@ -16,7 +16,6 @@ use sakia_protocol::ids::Offset;
 use super::recovery::request_epoch;
 use crate::cluster::messages::WalStreamPosition;
 use crate::partition::Partition;
-use crate::partition::wal_hooks::WalWriter;
 use crate::remote_wal::RemoteWal;
 
 /// How often a commit checks whether a requested WAL epoch has appeared in the metadata image.
@@ -33,7 +32,7 @@ pub(in crate::remote_wal) async fn commit(wal: Rc<RemoteWal>, partition: Rc<Part
     while wal.is_epoch_pending(&key) {
         sleep(PENDING_EPOCH_POLL_INTERVAL).await;
     }
-    let (log_start, retained_from) = (partition.log().log_start_offset(), partition.wal_retained_from());
+    let (log_start, retained_from) = (partition.log().log_start_offset(), partition.remote_log().wal_retained_from());
     let record = wal.replicas.with_image(|image| image.partition(&key).cloned());
     let record = record.filter(|record| partition.is_leader_in(record.leader_epoch));
     let record = record.ok_or(ErrorCode::NotLeaderOrFollower)?;
@@ -75,7 +74,7 @@ pub(in crate::remote_wal) fn expire_epochs(wal: Rc<RemoteWal>) {
 
 /// Returns whether this broker leads the partition and no longer needs its oldest WAL epoch.
 fn can_expire_epoch(wal: &RemoteWal, partition: &Partition) -> bool {
-    let retained_from = partition.wal_retained_from();
+    let retained_from = partition.remote_log().wal_retained_from();
     partition.is_leader()
         && wal.replicas.with_image(|image| {
             image.partition(&partition.key()).is_some_and(|record| has_expired_epoch(record, retained_from))

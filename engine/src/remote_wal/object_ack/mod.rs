@@ -13,8 +13,10 @@
 //!
 //! The per-batch decisions belong to the leader role and are in `partition::object_ack`.
 
+pub(super) mod ack_switch;
 pub(super) mod backfill;
 pub(super) mod disk_upload;
 pub(super) mod log_start;
+pub(super) mod log_states;
 pub(super) mod recovery;
 pub(super) mod stream;

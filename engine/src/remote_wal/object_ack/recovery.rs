@@ -86,11 +86,7 @@ fn epochs_match_below(one: &EpochCache, other: &EpochCache, below: Offset) -> bo
 /// Opens a WAL epoch while replicas still acknowledge writes (R19).
 ///
 /// The epoch starts where the log does, so the object store takes over only after the whole log has been uploaded.
-pub(in crate::remote_wal) fn open_epoch_while_leading(
-    wal: Rc<RemoteWal>,
-    partition: Rc<Partition>,
-    record: Box<PartitionImage>,
-) {
+pub(super) fn open_epoch_while_leading(wal: Rc<RemoteWal>, partition: Rc<Partition>, record: Box<PartitionImage>) {
     let state = wal.state_or_default(&partition);
     if state.is_opening_epoch.replace(true) {
         return;
@@ -203,7 +199,7 @@ impl EpochOpener<'_> {
     /// The log start offset may lie inside that batch. Records in tiered storage need not be in the WAL as well.
     async fn first_required_batch(&self) -> Result<Offset, WalRecoveryError> {
         let log = self.partition.log();
-        let start = self.partition.first_untiered_offset().max(log.local_log_start_offset());
+        let start = self.partition.remote_log().first_untiered_offset().max(log.local_log_start_offset());
         let read = log.read(start, log.written_offset(), 1, AtLeastOne::Yes).await?;
         Ok(read.base().unwrap_or(start))
     }
@@ -240,7 +236,7 @@ impl EpochOpener<'_> {
             first_object: position.first_object,
             start,
             log_start: log.log_start_offset(),
-            tiered_end_offset: self.partition.wal_retained_from(),
+            tiered_end_offset: self.partition.remote_log().wal_retained_from(),
         };
         match request_epoch(self.wal, position, run).await {
             ErrorCode::None => {}
@@ -482,7 +478,7 @@ impl EpochOpener<'_> {
         if !self.partition.is_tiered() {
             return Ok(None);
         }
-        let found = self.await_remote_metadata(|| match self.partition.remote_aux_state(start, at) {
+        let found = self.await_remote_metadata(|| match self.partition.remote_log().aux_state(start, at) {
             RemoteAuxState::NotTiered => Some(None),
             RemoteAuxState::Ready(reset) => Some(Some(reset)),
             RemoteAuxState::Pending => None,
@@ -527,7 +523,8 @@ impl EpochOpener<'_> {
         if log.latest_epoch() >= self.record.wal_epochs.first().map(|run| run.leader_epoch) {
             // A replica with a record of the first WAL epoch followed that leader and matches it below. No remote
             // segment has to be read, so this works while tiered storage is unavailable.
-            let is_known = self.await_remote_metadata(|| self.partition.is_remote_metadata_loaded().then_some(()));
+            let is_known =
+                self.await_remote_metadata(|| self.partition.remote_log().is_metadata_loaded().then_some(()));
             is_known.await?.ok_or(WalRecoveryError::RemoteMetadataIncomplete)?;
             return Ok(if self.wal.tiered.is_deleted_below(self.partition, below) {
                 TieredPrefix::Deleted

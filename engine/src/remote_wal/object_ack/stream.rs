@@ -41,7 +41,7 @@ use crate::remote_wal::messages::{CheckpointLogStates, UploadBatch, WalMetadataR
 /// The maximum total size of the log states in one checkpoint. Partitions that do not fit are omitted, and a new leader
 /// without a local log must then download all of the partition's records before it serves requests.
 const CHECKPOINT_LOGS_BYTES: usize = 4 << 20;
-const _: () = assert!(crate::partition::object_ack::LOG_STATE_BYTES <= CHECKPOINT_LOGS_BYTES);
+const _: () = assert!(super::log_states::LOG_STATE_BYTES <= CHECKPOINT_LOGS_BYTES);
 
 /// The initial delay before an upload starts again after it has exhausted its retries.
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);

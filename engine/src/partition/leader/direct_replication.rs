@@ -10,14 +10,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use sakia_config::internal_topics::is_internal;
 use sakia_metrics::GaugeGuard;
 use sakia_protocol::ids::BrokerId;
 use sakia_remote::wal::direct_replication::DirectReplicationReason;
 use sakia_replication::FallbackReason;
 use tracing::{debug, info};
 
-use super::{Partition, clock};
+use crate::partition::{LocalReplica, clock};
 
 /// How long a follower must replicate through the remote WAL before its episode of direct replication has ended.
 const STABLE_PERIOD: Duration = Duration::from_secs(2);
@@ -38,8 +37,8 @@ pub(super) struct DirectReplication {
 
 impl DirectReplication {
     /// Records that `follower` was sent records instead of references.
-    pub(super) fn enter(&mut self, partition: &Partition, follower: BrokerId, reason: FallbackReason) {
-        let context = &partition.context;
+    pub(super) fn enter(&mut self, replica: &LocalReplica, follower: BrokerId, reason: FallbackReason) {
+        let context = &replica.context;
         let is_new = if reason == FallbackReason::Adaptive {
             self.end_fallback(follower);
             self.adaptive.insert(follower)
@@ -53,7 +52,8 @@ impl DirectReplication {
         let reason = describe_fallback(reason).id();
         context.metrics.fallbacks.with(&[reason]).increment();
         if self.episodes.begin(follower) {
-            let (topic, partition) = (&partition.topic, partition.key.partition);
+            let topic = &replica.topic;
+            let partition = replica.key.partition;
             match context.direct_replication_log_limiter.record_for(reason, 1, clock()) {
                 Some(occurrences) => {
                     self.reported.insert(follower);
@@ -94,14 +94,24 @@ impl DirectReplication {
         offline.into_iter().for_each(|follower| self.leave(follower));
     }
 
+    /// Returns the most severe reason for which a follower receives records, or `None` if all receive references.
+    pub(super) fn reason(&self, is_new_replica: impl Fn(BrokerId) -> bool) -> Option<DirectReplicationReason> {
+        let fallbacks = self.followers.iter().map(|(follower, reason)| match reason {
+            FallbackReason::Behind if is_new_replica(*follower) => DirectReplicationReason::NewReplica,
+            _ => describe_fallback(*reason),
+        });
+        fallbacks.max().or_else(|| (!self.adaptive.is_empty()).then_some(DirectReplicationReason::Adaptive))
+    }
+
     /// Returns the time at which the next episode ends, unless its follower needs records again.
     pub(super) fn next_episode_end(&self) -> Option<Duration> {
         self.episodes.0.values().flatten().min().map(|since| *since + STABLE_PERIOD)
     }
 
     /// Logs the episodes that have ended.
-    pub(super) fn log_ended_episodes(&mut self, partition: &Partition, now: Duration) {
-        let (topic, partition) = (&partition.topic, partition.key.partition);
+    pub(super) fn log_ended_episodes(&mut self, replica: &LocalReplica, now: Duration) {
+        let topic = &replica.topic;
+        let partition = replica.key.partition;
         for follower in self.episodes.take_ended(now) {
             if self.reported.remove(&follower) {
                 info!(%topic, %partition, %follower, "follower left direct replication");
@@ -131,29 +141,6 @@ impl Episodes {
     fn take_ended(&mut self, now: Duration) -> Vec<BrokerId> {
         let has_ended = |since: &Option<Duration>| since.is_some_and(|since| now >= since + STABLE_PERIOD);
         self.0.extract_if(.., |_, since| has_ended(since)).map(|(follower, _)| follower).collect()
-    }
-}
-
-impl Partition {
-    /// Returns why this replica sends records to a follower, or `None` if it sends only references, has no followers
-    /// or is not the leader. If the followers have different reasons, the most severe one is returned.
-    pub(crate) fn direct_replication_reason(&self) -> Option<DirectReplicationReason> {
-        let leader = self.leader().filter(|leader| !leader.state.followers().is_empty())?;
-        if leader.upload.is_none() {
-            return Some(if is_internal(&self.topic) {
-                DirectReplicationReason::InternalTopic
-            } else if self.context.uploads.is_enabled() {
-                DirectReplicationReason::TopicDisabled
-            } else {
-                DirectReplicationReason::BrokerDisabled
-            });
-        }
-        let state = &leader.direct_replication;
-        let fallbacks = state.followers.iter().map(|(follower, reason)| match reason {
-            FallbackReason::Behind if leader.fills.contains(*follower) => DirectReplicationReason::NewReplica,
-            _ => describe_fallback(*reason),
-        });
-        fallbacks.max().or_else(|| (!state.adaptive.is_empty()).then_some(DirectReplicationReason::Adaptive))
     }
 }
 

@@ -6,17 +6,20 @@
 use std::rc::Rc;
 
 use sakia_io::sync::semaphore::{Permit, Semaphore};
-use sakia_io::{TaskPriority, blocking, spawn};
+use sakia_io::{TaskPriority, blocking, now, spawn};
 use sakia_log::{AtLeastOne, LeasedBatches, LogRead};
 use sakia_protocol::batch::{ScanEnd, scan};
 use sakia_protocol::ids::Offset;
 use sakia_remote::wal::pack::ReadyRange;
+use sakia_replication::ReplicaFill;
+use sakia_replication::limits::FILL_TIMEOUT_FACTOR;
 
 use super::messages::CombinerMessage;
 use super::object_ack::disk_upload::has_gap;
 use super::service::RemoteWal;
 use crate::partition::Partition;
-use crate::partition::fill::{FillId, FillRead};
+use crate::partition::fill_queue::FillId;
+use crate::partition::leader::FillRead;
 
 /// The number of fill objects that a broker uploads at once, which bounds their memory. It is divided among the shards.
 const UPLOADS_PER_BROKER: usize = 16;
@@ -41,7 +44,8 @@ pub(super) async fn run_upload_loop(wal: Rc<RemoteWal>) {
 }
 
 async fn read_next_object(partition: &Partition, id: FillId) -> Option<Vec<ReadyRange>> {
-    let FillRead { from, bytes_max } = partition.next_fill_read(id)?;
+    let FillRead { from, bytes_max } =
+        partition.with_leader(|leader, replica| leader.next_fill_read(replica, id))??;
     let log = partition.log();
     // The replica may be missing the batch inside which this log now starts.
     let read = log.read(from.max(log.local_log_start_offset()), log.written_offset(), bytes_max, AtLeastOne::Yes).await;
@@ -52,10 +56,18 @@ async fn read_next_object(partition: &Partition, id: FillId) -> Option<Vec<Ready
         Err(_) => Vec::new(),
     };
     if batches.is_empty() {
-        partition.send_fill_directly(id, end);
+        // The records cannot become a fill object, so the replica receives them directly.
+        update_fill(partition, id, |fill| {
+            fill.is_scheduled = false;
+            fill.send_directly_below(end);
+        });
         return None;
     }
-    partition.begin_fill_upload(id, batches)
+    partition.with_leader(|leader, replica| leader.begin_fill_upload(replica, id, batches))?
+}
+
+fn update_fill(partition: &Partition, id: FillId, update: impl FnOnce(&mut ReplicaFill)) {
+    partition.with_leader(|leader, replica| leader.update_fill(replica, id, update));
 }
 
 /// Returns the leading batches that share a leader epoch (R5). Returns nothing if the read has a gap or is corrupt.
@@ -77,7 +89,13 @@ fn first_epoch_batches(from: Offset, read: &LogRead) -> Vec<LeasedBatches> {
 async fn upload(wal: Rc<RemoteWal>, partition: Rc<Partition>, id: FillId, ranges: Vec<ReadyRange>, _permit: Permit) {
     let base = ranges.first().expect("a fill object has records").base;
     match wal.slice_reader.request(|reply| CombinerMessage::UploadFill { ranges, reply }).await {
-        Ok(Some(slice)) => partition.on_fill_uploaded(id, slice),
-        Ok(None) | Err(_) => partition.on_fill_upload_failed(id, base),
+        Ok(Some(slice)) => update_fill(&partition, id, |fill| fill.on_uploaded(slice)),
+        Ok(None) | Err(_) => {
+            // For twice as long as an upload may take, the shard's new replicas are served like other followers, which
+            // includes direct replication (R12).
+            let pause = wal.replicas.config.wal.fallback_after * FILL_TIMEOUT_FACTOR * 2;
+            wal.replicas.context().fills.suspend_until(now().as_duration() + pause);
+            update_fill(&partition, id, |fill| fill.on_upload_failed(base));
+        }
     }
 }

@@ -1,0 +1,266 @@
+//! Consumer reads from a leader, a follower (KIP-392) or a read replica.
+//!
+//! A consumer never gets an error because a read replica is missing records. It is redirected to the leader instead.
+
+use std::ops::ControlFlow::{self, Break, Continue};
+use std::rc::Rc;
+
+use sakia_log::{AtLeastOne, LogError, LogRead, ReaderKind, has_transactional_batch};
+use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::fetch_response::AbortedTransaction;
+use sakia_protocol::fetch_view::Isolation;
+use sakia_protocol::ids::Offset;
+use sakia_replication::follower_fetching::{FollowerRead, RedirectDecision, follower_read};
+use sakia_replication::read_replicas::{ReadReplicaAction, read_replica_action};
+
+use super::messages::{ConsumerFetchParams, ConsumerReadResult, FetchPartitionData, PartitionRead, ReadStatus};
+use super::remote_reader::{ReadBounds, RemoteRead};
+use super::{Partition, clock};
+
+/// One attempt to read one partition for a consumer.
+pub(crate) struct ConsumerRead<'a> {
+    pub(crate) partition: &'a Rc<Partition>,
+    pub(crate) read: &'a PartitionRead,
+    pub(crate) consumer: &'a ConsumerFetchParams,
+}
+
+impl ConsumerRead<'_> {
+    /// Reads from the local log, or from backfill or tiered storage if the offset is below it. It does not wait for
+    /// new records or for the object store.
+    pub(crate) async fn run(self, bytes_max: usize, at_least_one: AtLeastOne) -> ConsumerReadResult {
+        let log = self.partition.log();
+        let mut bounds = match self.plan(bytes_max, at_least_one) {
+            Continue(bounds) => bounds,
+            Break(result) => return result,
+        };
+        if bounds.from < log.local_log_start_offset() {
+            if log.needs_backfill() {
+                return self.read_backfill(bounds);
+            }
+            match self.read_tiered(bounds) {
+                Continue(local_offset) => bounds.from = local_offset,
+                Break(result) => return result,
+            }
+        }
+        match self.read_local(bounds).await {
+            Ok(result) => result,
+            Err(error) => self.on_local_read_failed(&error),
+        }
+    }
+
+    /// Validates the read. Continues with the range to read, or breaks with a result that needs no records.
+    fn plan(&self, bytes_max: usize, at_least_one: AtLeastOne) -> ControlFlow<ConsumerReadResult, ReadBounds> {
+        let replica = &self.partition.replica;
+        match self.partition.check_leader_epoch(self.read.current_leader_epoch) {
+            Ok(()) => {}
+            // On this error the Java consumer stays with its replica, but a read replica may be cut off from the
+            // controller and never learn the epoch.
+            Err(ErrorCode::UnknownLeaderEpoch) if replica.context.is_read_replica() => {
+                return Break(self.redirect_from_read_replica("unknown_epoch"));
+            }
+            Err(code) => return Break(self.error(code)),
+        }
+        let Some(fetch_offset) = Offset::from_wire(self.read.fetch_offset) else {
+            return Break(self.error(ErrorCode::OffsetOutOfRange));
+        };
+        self.check_preferred_replica(fetch_offset)?;
+        self.check_read_replica_has(fetch_offset)?;
+        self.check_last_fetched_epoch(fetch_offset)?;
+        self.check_fetch_offset(fetch_offset)?;
+        let below = replica.visible_end(self.partition.readable_end(), self.consumer.isolation);
+        if fetch_offset >= below {
+            return Break(self.empty(ReadStatus::CaughtUp));
+        }
+        if bytes_max == 0 && at_least_one == AtLeastOne::No {
+            return Break(self.empty(ReadStatus::Withheld));
+        }
+        Continue(ReadBounds { from: fetch_offset, below, bytes_max, at_least_one })
+    }
+
+    /// Breaks if this is the leader and the consumer should read from a replica in its own rack.
+    fn check_preferred_replica(&self, fetch_offset: Offset) -> ControlFlow<ConsumerReadResult> {
+        let context = &self.partition.replica.context;
+        if let Some(mut leader) = self.partition.leader_mut()
+            && context.config.replica.rack_aware
+            && let Some(rack) = &self.consumer.rack
+            && let Some(preferred) = leader.preferred_replica(context, rack, fetch_offset)
+        {
+            match leader.redirects.decide(self.consumer.connection_id, fetch_offset, clock()) {
+                RedirectDecision::Redirect => {
+                    return Break(FetchPartitionData { preferred_replica: Some(preferred), ..self.offsets() }.into());
+                }
+                RedirectDecision::RespondEmpty => return Break(self.empty(ReadStatus::RespondNow)),
+                RedirectDecision::Serve => {}
+            }
+        }
+        Continue(())
+    }
+
+    /// Breaks if this is a read replica that cannot serve `fetch_offset` now.
+    fn check_read_replica_has(&self, fetch_offset: Offset) -> ControlFlow<ConsumerReadResult> {
+        let replica = &self.partition.replica;
+        let Some(mut follower) = self.partition.follower_mut() else { return Continue(()) };
+        if !replica.context.is_read_replica() {
+            return Continue(());
+        }
+        let readable_end = follower.state.readable_end();
+        let log_range = (replica.log.log_start_offset(), replica.log.written_offset());
+        match read_replica_action(fetch_offset, log_range, readable_end) {
+            ReadReplicaAction::Serve => Continue(()),
+            ReadReplicaAction::RedirectToLeader => Break(self.redirect_from_read_replica("not_in_log")),
+            ReadReplicaAction::Wait => {
+                let committed = follower.state.reported_high_watermark();
+                let target = committed.map_or(fetch_offset, |committed| committed.max(fetch_offset));
+                if follower.read_replica.is_lagging(readable_end, target, clock()) {
+                    return Break(self.redirect_from_read_replica("behind"));
+                }
+                // While records are missing, the fetch must read again to notice that the wait has become too long.
+                Break(self.empty(if readable_end < Some(target) { ReadStatus::Complete } else { ReadStatus::CaughtUp }))
+            }
+        }
+    }
+
+    /// Breaks if the leader's log diverges from what a consumer with a `last_fetched_epoch` has read (KIP-595).
+    fn check_last_fetched_epoch(&self, fetch_offset: Offset) -> ControlFlow<ConsumerReadResult> {
+        let log = self.partition.log();
+        let Some(last_epoch) = self.read.last_fetched_epoch else { return Continue(()) };
+        if !self.partition.is_leader() || fetch_offset < log.log_start_offset() {
+            return Continue(());
+        }
+        match log.end_offset_for_epoch(last_epoch) {
+            None => Break(self.error(ErrorCode::OffsetOutOfRange)),
+            diverging_epoch @ Some((epoch, end)) if epoch < last_epoch || end < fetch_offset => {
+                Break(FetchPartitionData { diverging_epoch, ..self.offsets() }.into())
+            }
+            Some(_) => Continue(()),
+        }
+    }
+
+    fn check_fetch_offset(&self, fetch_offset: Offset) -> ControlFlow<ConsumerReadResult> {
+        let log = self.partition.log();
+        if self.partition.is_leader() {
+            let is_in_log = (log.log_start_offset()..=log.written_offset()).contains(&fetch_offset);
+            return if is_in_log { Continue(()) } else { Break(self.error(ErrorCode::OffsetOutOfRange)) };
+        }
+        match follower_read(fetch_offset, log.log_start_offset(), self.partition.readable_end()) {
+            FollowerRead::Serve => Continue(()),
+            FollowerRead::NotAvailable => Break(self.error(ErrorCode::OffsetNotAvailable)),
+            FollowerRead::OutOfRange => Break(self.error(ErrorCode::OffsetOutOfRange)),
+        }
+    }
+
+    /// Reads records that are not backfilled yet from the remote WAL. The WAL has no transaction index, so a
+    /// `read_committed` consumer that reaches a transaction waits until the backfill has finished.
+    fn read_backfill(&self, bounds: ReadBounds) -> ConsumerReadResult {
+        let Some(wal) = self.partition.replica.hooks.wal.get() else {
+            return FetchPartitionData::error(self.read.request_index, ErrorCode::NotLeaderOrFollower).into();
+        };
+        let result = wal.read_backfill(self.partition, self.read.request_index, bounds);
+        let has_transactions = || result.data.records.iter().any(|batches| has_transactional_batch(batches));
+        if self.consumer.isolation == Isolation::ReadCommitted && has_transactions() {
+            return self.empty(ReadStatus::RemotePending);
+        }
+        result
+    }
+
+    /// Reads from tiered storage. Continues with an offset in the local log if there are no remote records before it.
+    fn read_tiered(&self, bounds: ReadBounds) -> ControlFlow<ConsumerReadResult, Offset> {
+        Break(match self.partition.remote_log().read(self.consumer.client.as_ref(), bounds) {
+            RemoteRead::ContinueLocally(offset) => return Continue(offset),
+            RemoteRead::Records { records, aborted } => ConsumerReadResult {
+                data: FetchPartitionData { records, aborted_transactions: aborted, ..self.offsets() },
+                status: ReadStatus::FromTieredStorage,
+            },
+            RemoteRead::Pending => self.empty(ReadStatus::RemotePending),
+            RemoteRead::Withheld => self.empty(ReadStatus::Withheld),
+            RemoteRead::LeaderOnly => self.redirect_to_leader_or(ErrorCode::KafkaStorageError),
+            RemoteRead::Failed => self.error(ErrorCode::KafkaStorageError),
+        })
+    }
+
+    async fn read_local(&self, bounds: ReadBounds) -> Result<ConsumerReadResult, LogError> {
+        let log = self.partition.log();
+        let ReadBounds { from, below, bytes_max, at_least_one } = bounds;
+        if self.consumer.isolation == Isolation::ReadUncommitted {
+            let records = log.read_cached(ReaderKind::Consumer, from, below, bytes_max, at_least_one).await?;
+            return Ok(self.records_result(bounds, records));
+        }
+        let (records, aborted) = log.read_committed(from, below, bytes_max, at_least_one).await?;
+        let mut result = self.records_result(bounds, records);
+        let aborted =
+            aborted.iter().map(|txn| AbortedTransaction { producer_id: txn.producer_id, first_offset: txn.first });
+        result.data.aborted_transactions = aborted.collect();
+        Ok(result)
+    }
+
+    fn on_local_read_failed(&self, error: &LogError) -> ConsumerReadResult {
+        match error {
+            // The local segment has just been deleted. The next attempt reads it from tiered storage.
+            LogError::InTieredStorage { .. } => self.empty(ReadStatus::RemotePending),
+            // The end of the backfill wakes the fetch.
+            LogError::AwaitingBackfill => self.empty(ReadStatus::RemotePending),
+            // A read replica may delete a segment, or reset its log, during a read.
+            _ if self.partition.replica.context.is_read_replica() => self.redirect_from_read_replica("unreadable"),
+            // No error code moves every client to the leader: librdkafka stays with its replica on all of them except
+            // OFFSET_OUT_OF_RANGE, on which other clients reset their position.
+            LogError::Corrupt { .. } | LogError::Unreadable { .. } if self.partition.follower().is_some() => {
+                self.redirect_to_leader_or(ErrorCode::KafkaStorageError)
+            }
+            _ => FetchPartitionData::error(self.read.request_index, read_error_code(error)).into(),
+        }
+    }
+
+    /// Wraps the result of reading a range that is not empty.
+    fn records_result(&self, bounds: ReadBounds, records: LogRead) -> ConsumerReadResult {
+        let status = if records.is_empty() {
+            ReadStatus::Withheld
+        } else if self.partition.log().spans_segments(bounds.from..bounds.below) {
+            ReadStatus::FromOlderSegment
+        } else if records.next < bounds.below {
+            ReadStatus::Partial
+        } else {
+            ReadStatus::Complete
+        };
+        ConsumerReadResult { data: FetchPartitionData { records: records.bytes, ..self.offsets() }, status }
+    }
+
+    /// Sends the consumer back to the leader. One without a rack gets an error that makes it refresh its metadata.
+    fn redirect_from_read_replica(&self, reason: &'static str) -> ConsumerReadResult {
+        self.partition.replica.context.metrics.read_replica.redirects.with(&[reason]).increment();
+        self.redirect_to_leader_or(ErrorCode::NotLeaderOrFollower)
+    }
+
+    /// Names the leader as the preferred read replica. Fails with `code` if there is no leader, or if the consumer has
+    /// no rack and so was never redirected here.
+    fn redirect_to_leader_or(&self, code: ErrorCode) -> ConsumerReadResult {
+        match self.partition.replica.context.metadata.leader_of(&self.read.key) {
+            Some((leader, _)) if self.consumer.rack.is_some() => {
+                FetchPartitionData { preferred_replica: Some(leader), ..self.offsets() }.into()
+            }
+            _ => self.error(code),
+        }
+    }
+
+    fn offsets(&self) -> FetchPartitionData {
+        self.partition.replica.empty_fetch_data(self.read.request_index)
+    }
+
+    fn empty(&self, status: ReadStatus) -> ConsumerReadResult {
+        ConsumerReadResult { data: self.offsets(), status }
+    }
+
+    fn error(&self, code: ErrorCode) -> ConsumerReadResult {
+        self.read.error(code, &self.partition.replica.context.metadata).into()
+    }
+}
+
+/// Maps a failed log read to the error code for the client.
+pub(crate) fn read_error_code(error: &LogError) -> ErrorCode {
+    match error {
+        LogError::OutOfRange { .. } => ErrorCode::OffsetOutOfRange,
+        LogError::Closed => ErrorCode::NotLeaderOrFollower,
+        // As in Kafka, a corrupt batch is an error for that offset and not for the replica.
+        LogError::Corrupt { .. } => ErrorCode::CorruptMessage,
+        _ => ErrorCode::KafkaStorageError,
+    }
+}

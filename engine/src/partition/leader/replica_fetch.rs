@@ -1,0 +1,231 @@
+//! The leader's decisions about a follower's fetch: record the follower's progress, and choose between references and
+//! records. [`ReplicaRead`](crate::partition::ReplicaRead) carries them out.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use sakia_config::internal_topics::is_internal;
+use sakia_log::LogRead;
+use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::ids::{BrokerId, Offset};
+use sakia_remote::wal::direct_replication::DirectReplicationReason;
+use sakia_remote::wal::fetch_tags::FetchPreference;
+use sakia_replication::fetch_plan::{FetchPlanContext, check_fetch, first_missing_object, plan};
+use sakia_replication::read_ahead::ReadAheadLimit;
+use sakia_replication::{
+    DeliveryMode, FallbackReason, FetchOutcome, FetchPlan, FillStart, FollowerProgress, LeaderLog, ReplicaFetch,
+    ReplicaFetchError, ResponseBudget,
+};
+
+use super::throttle::SendThrottle;
+use super::{Leader, isr};
+use crate::partition::messages::{NextRead, PartitionRead, ReplicaFetchParams};
+use crate::partition::{LocalReplica, clock};
+
+/// How often a partition is read without having changed, while its follower is missing records or is not in the ISR.
+/// Among other things, this repeats an ISR expansion that the controller has rejected.
+pub(crate) const UNSETTLED_READ_INTERVAL: Duration = Duration::from_millis(200);
+
+/// What to send to a follower.
+pub(crate) struct PlannedFetch {
+    pub(crate) fetch_offset: Offset,
+    pub(crate) plan: FetchPlan,
+    pub(crate) first_missing_object: Option<u64>,
+    pub(crate) throttle: SendThrottle,
+    /// Whether the follower is a new or throttled replica, which advances at a pace of its own.
+    pub(crate) is_paced: bool,
+}
+
+/// Why a follower gets no data.
+pub(crate) enum Rejection {
+    Error(ErrorCode),
+    Invalid(ReplicaFetchError),
+}
+
+impl Leader {
+    /// Records the follower's progress, which may advance the high watermark or expand the ISR, and plans the response.
+    pub(in crate::partition) fn plan_replica_fetch(
+        &mut self,
+        replica: &LocalReplica,
+        fetch: ReplicaFetch,
+        read: &PartitionRead,
+        params: &ReplicaFetchParams,
+        budget: &mut ResponseBudget,
+    ) -> Result<PlannedFetch, Rejection> {
+        let log = &replica.log;
+        let context = &replica.context;
+        let now = clock();
+        let is_new = self.fills.contains(params.broker);
+        // A replica that was elected and failed during its recovery is no longer new, but may have as few records.
+        let is_below_local_log =
+            || self.state.progress(params.broker).is_some() && fetch.fetch_offset < log.first_segment_base_offset();
+        if log.needs_backfill() && (is_new || is_below_local_log()) {
+            // The replica would start at the local log start offset, and lose the earlier records if it were elected.
+            return Err(Rejection::Error(ErrorCode::OffsetNotAvailable));
+        }
+        let checked = log.with_epochs(|epochs| {
+            let leader_log =
+                LeaderLog { start: log.first_segment_base_offset(), log_end_offset: log.log_end_offset(), epochs };
+            check_fetch(fetch, &self.state, leader_log).map_err(Rejection::Invalid)
+        })?;
+        match self.state.on_follower_fetch(&checked, now) {
+            FetchOutcome::Accepted { high_watermark } => {
+                self.state.set_follower_session(params.broker, &params.session);
+                replica.advance_high_watermark(high_watermark);
+            }
+            FetchOutcome::Stale => {}
+            FetchOutcome::NotAReplica if context.metadata.is_read_replica(params.broker, params.broker_epoch) => {
+                self.read_replicas.on_fetch(&checked, &params.session, self.state.written_offset(), now);
+            }
+            FetchOutcome::NotAReplica => return Err(Rejection::Error(ErrorCode::UnknownTopicOrPartition)),
+        }
+        let confirmed_bytes = self.wal_deliveries.confirm(params.broker, fetch.fetch_offset);
+        replica.metrics.wal.record_replicated(&context.wal_totals, params.zone, confirmed_bytes);
+        isr::maybe_expand(&mut self.state, replica, now);
+        self.transfers.poll(&mut self.state, replica, now);
+
+        let throttle = self.throttle(replica, params.broker, now);
+        let is_paced = is_new || throttle.is_active();
+        let planned = |plan, first_missing_object| {
+            Ok(PlannedFetch { fetch_offset: fetch.fetch_offset, plan, first_missing_object, throttle, is_paced })
+        };
+        match self.fills.check_start(replica, &fetch, now) {
+            FillStart::Proceed => {}
+            FillStart::Wait => return planned(FetchPlan::Empty { until: None }, None),
+            FillStart::Skip => return Err(Rejection::Invalid(ReplicaFetchError::OutOfRange)),
+        }
+        if let Some(until) = throttle.follower_delay(&params.quota, now) {
+            return planned(FetchPlan::Empty { until: Some(until) }, None);
+        }
+        let situation = FetchPlanContext {
+            key: replica.key,
+            leader: &self.state,
+            follower: self.state.progress(params.broker).or_else(|| self.read_replicas.progress(params.broker)),
+            upload: self.upload.as_ref(),
+            compacted_end: log.compacted_end(),
+            index: &context.wal_index.borrow(),
+            bytes_max: u64::try_from(read.bytes_max).unwrap_or(u64::MAX),
+            partition_bytes_max: u64::try_from(throttle.limit_references(read.bytes_max)).unwrap_or(u64::MAX),
+            read_ahead_limit: if is_paced { ReadAheadLimit::ALL } else { params.read_ahead_limit },
+            fallback_after: context.config.wal.fallback_after,
+            now,
+        };
+        let fill_plan = self.fills.plan(replica, &fetch, situation, budget);
+        let plan = fill_plan.unwrap_or_else(|| plan(&checked, situation, budget));
+        match plan {
+            FetchPlan::Direct { .. } => {
+                if let Some(until) = throttle.leader_delay(replica, now) {
+                    return planned(FetchPlan::Empty { until: Some(until) }, None);
+                }
+            }
+            FetchPlan::References(_) => self.direct_replication.leave(params.broker),
+            FetchPlan::Empty { .. }
+                if fetch.wants == FetchPreference::References
+                    && fetch.fetch_offset >= self.state.written_offset()
+                    && self.upload.as_ref().is_some_and(|upload| !upload.is_in_fallback()) =>
+            {
+                self.direct_replication.on_caught_up(params.broker);
+            }
+            FetchPlan::Empty { .. } => {}
+        }
+        planned(plan, if is_paced { None } else { first_missing_object(&checked, situation) })
+    }
+
+    /// Decides when a follower that has been served must be served again. `replan_at` is the deadline of its plan.
+    pub(in crate::partition) fn next_replica_read(
+        &self,
+        replica: &LocalReplica,
+        broker: BrokerId,
+        fetch_offset: Offset,
+        replan_at: Option<Duration>,
+    ) -> NextRead {
+        let context = &replica.context;
+        let log_end_offset = replica.log.log_end_offset();
+        let follower = self.state.progress(broker);
+        let may_join_isr = follower.is_some() && !self.state.isr().contains(&broker);
+        if fetch_offset >= log_end_offset && !may_join_isr {
+            return NextRead::OnChange;
+        }
+        let in_flight = follower.or_else(|| self.read_replicas.progress(broker)).and_then(FollowerProgress::in_flight);
+        let sent_end = in_flight.map_or(fetch_offset, |in_flight| in_flight.next.max(fetch_offset));
+        if sent_end < log_end_offset
+            && context.wal_index.borrow().references_from(replica.key, sent_end).next().is_some()
+        {
+            // The size of the response or the read-ahead limit has held these slices back.
+            return NextRead::NextAttempt;
+        }
+        let now = clock();
+        let fallback_at = in_flight.map(|in_flight| in_flight.at + context.config.wal.fallback_after);
+        let deadlines = [replan_at, fallback_at].into_iter().flatten().filter(|deadline| *deadline > now);
+        let read_at = deadlines.fold(now + UNSETTLED_READ_INTERVAL, Duration::min);
+        // The shards learn of a new object one after the other, and the first wakes the fetch. A read queues behind the
+        // notification on this shard, so that one response has all slices and the follower sends one GET (R26).
+        let awaits_upload =
+            sent_end < log_end_offset && self.upload.as_ref().is_some_and(|upload| !upload.is_in_fallback());
+        if awaits_upload && context.config.shards > 1 {
+            NextRead::NextAttemptBy(read_at)
+        } else {
+            NextRead::At(read_at)
+        }
+    }
+
+    pub(in crate::partition) fn on_references_sent(
+        &mut self,
+        params: &ReplicaFetchParams,
+        offsets: Range<Offset>,
+        bytes: u64,
+    ) {
+        let end = offsets.end;
+        self.wal_deliveries.on_referenced(params.broker, offsets, bytes);
+        self.on_sent(params, end, DeliveryMode::Reference);
+    }
+
+    /// Records that the follower is sent `records`, which were read from offset `from`.
+    pub(in crate::partition) fn on_records_sent(
+        &mut self,
+        replica: &LocalReplica,
+        params: &ReplicaFetchParams,
+        from: Offset,
+        records: &LogRead,
+        reason: FallbackReason,
+    ) {
+        if self.fills.contains(params.broker) {
+            replica.metrics.reassignment.bytes_out.add(u64::try_from(records.len()).unwrap_or(u64::MAX));
+        }
+        if self.upload.is_some() {
+            self.direct_replication.enter(replica, params.broker, reason);
+        }
+        self.wal_deliveries.discard_from(params.broker, from);
+        self.on_sent(params, records.next, DeliveryMode::Direct);
+    }
+
+    /// Records that the response covers everything below `end`, so that it is not sent again in this fetch session.
+    fn on_sent(&mut self, params: &ReplicaFetchParams, end: Offset, mode: DeliveryMode) {
+        let now = clock();
+        self.state.on_response_sent(params.broker, params.position, (end, mode), now);
+        self.read_replicas.on_response_sent(params.broker, params.position, (end, mode), now);
+    }
+
+    pub(super) fn throttle(&self, replica: &LocalReplica, follower: BrokerId, now: Duration) -> SendThrottle {
+        if self.has_throttled_replica {
+            SendThrottle::of(follower, &self.state, replica, now)
+        } else {
+            SendThrottle::default()
+        }
+    }
+
+    /// Returns why this leader sends records to a follower, or `None` if it sends only references or has no followers.
+    pub(crate) fn direct_replication_reason(&self, replica: &LocalReplica) -> Option<DirectReplicationReason> {
+        if self.state.followers().is_empty() {
+            None
+        } else if self.upload.is_some() {
+            self.direct_replication.reason(|follower| self.fills.contains(follower))
+        } else if is_internal(&replica.topic) {
+            Some(DirectReplicationReason::InternalTopic)
+        } else if replica.context.uploads.is_enabled() {
+            Some(DirectReplicationReason::TopicDisabled)
+        } else {
+            Some(DirectReplicationReason::BrokerDisabled)
+        }
+    }
+}
