@@ -8,8 +8,8 @@ use sakia_remote::testing::{identity, joined, key, plan, range, space};
 use sakia_remote::wal::compress::compress_plan;
 use sakia_remote::wal::get::check_slice;
 use sakia_remote::wal::object::{MAGIC, SliceHeader, read_head};
+use sakia_remote::wal::object_ack::stream_checkpoint::{self, Checkpoint, LastSlice, LogState};
 use sakia_remote::wal::pack::ReadyRange;
-use sakia_remote::wal::stream_checkpoint::{self, Checkpoint, LastSlice, LogState};
 
 pub(crate) fn seeds() -> Vec<Vec<u8>> {
     let mut seeds = Vec::new();

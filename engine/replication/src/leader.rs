@@ -15,10 +15,10 @@ use std::time::Duration;
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, LeaderEpoch, Offset, PartitionEpoch};
 use sakia_remote::wal::fetch_tags::FetchSequence;
 
-use super::ack_switch::{AckRule, AckSwitch};
 use super::fetch_plan::CheckedFetch;
 use super::leadership_transfer::{LeadershipTransfer, TransferState};
 use super::limits::{ISR_CANDIDATE_LAG_MAX, ISR_PROPOSAL_TIMEOUT, PENDING_ISR_MAX};
+use super::object_ack::{AckRule, AckSwitch};
 use super::progress::{DeliveryMode, FetchOutcome, FollowerProgress, SessionClock};
 
 /// The initial state of a leader in a new leader epoch.

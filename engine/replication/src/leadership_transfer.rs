@@ -18,9 +18,9 @@ use std::time::Duration;
 
 use sakia_protocol::ids::{BrokerId, Offset};
 
-use super::ack_switch::AckRule;
 use super::leader::{IsrProposal, LeaderState, ProposalKind};
 use super::limits::{TRANSFER_CATCH_UP_TIMEOUT, TRANSFER_DRAIN_TIMEOUT, TRANSFER_LAG_MAX};
+use super::object_ack::AckRule;
 use super::progress::FollowerProgress;
 
 /// A leader's proposal of its successor.

@@ -22,9 +22,9 @@ use sakia_protocol::ids::{
 use sakia_remote::ObjectReference;
 use sakia_remote::wal::fetch_tags::{FetchPreference, FetchSequence};
 
-use super::ack_switch::AckRule;
 use super::fetch_plan::{CheckedFetch, LeaderLog, ReplicaFetch, check_fetch};
 use super::leader::{LeaderInit, LeaderState};
+use super::object_ack::AckRule;
 use super::progress::FollowerProgress;
 use super::wal_index::IndexedSlice;
 

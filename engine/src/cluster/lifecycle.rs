@@ -31,8 +31,8 @@ use tracing::{error, info, warn};
 use super::context::ClusterContext;
 use super::controller_client::Channel;
 use super::error::{FatalError, RequestError};
+use super::object_ack::store_capabilities::StoreCapabilities;
 use super::registration::Registration;
-use super::store_capabilities::StoreCapabilities;
 use super::strays::{has_outdated_log_dir, latest_checkpoint};
 
 /// How long a controlled shutdown waits for the controller to move leadership away. After that the broker stops anyway,

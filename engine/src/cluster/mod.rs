@@ -11,7 +11,7 @@
 //! | `stores` | Checks the object stores, and reports what limits this broker as a leader. |
 //! | `stalls` | Notices shards and disks that make no progress. |
 //! | `strays` | Renames, and later deletes, partition directories that are no longer assigned to this broker. |
-//! | `alter_partition`, `wal_epochs` | Batch the requests of partition leaders. |
+//! | `alter_partition`, `object_ack` | Batch the requests of partition leaders. |
 //! | `forward`, `auto_create`, `producer_ids` | Serve the client requests that need the controller. |
 //! | `wal_metadata_topic` | Creates this broker's partition of `__remote_wal_log_metadata`. |
 //! | `controller_client` | Maintains the connections and finds the active controller. |
@@ -31,17 +31,16 @@ mod in_flight;
 mod lifecycle;
 pub mod messages;
 mod metadata_listener;
+pub mod object_ack;
 pub mod placement;
 mod producer_ids;
 mod registration;
 mod renewal;
 mod stalls;
-pub mod store_capabilities;
 pub mod stores;
 mod strays;
 #[cfg(test)]
 pub(crate) mod tests;
-mod wal_epochs;
 mod wal_metadata_topic;
 
 pub(crate) use auto_create::creatable_topic;
@@ -67,14 +66,14 @@ use forward::Forwarder;
 use lifecycle::{BrokerLifecycle, LifecycleParams};
 use messages::{ClusterUpdate, CombinerUpdate, ControlMessage};
 use metadata_listener::MetadataListener;
+use object_ack::store_capabilities::StoreCapabilities;
+use object_ack::wal_epochs::WalEpochManager;
 use placement::{HandoffLock, PlacementManager, PlacementMetrics};
 use producer_ids::ProducerIdManager;
 use registration::Registration;
 use renewal::RegistrationRenewer;
-use store_capabilities::StoreCapabilities;
 use stores::StoreMonitor;
 use strays::StrayCleaner;
-use wal_epochs::WalEpochManager;
 
 pub use clean_shutdown::write_clean_shutdown_marker;
 pub(crate) use lifecycle::CONTROLLED_SHUTDOWN_TIMEOUT;

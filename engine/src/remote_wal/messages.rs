@@ -9,11 +9,11 @@ use sakia_metadata::image::WalEpoch;
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, LeaderEpoch, MetadataIndex, Offset, TopicIdPartition, Uuid};
 use sakia_remote::cost::adaptive::LoadSample;
 use sakia_remote::key::StreamId;
-use sakia_remote::wal::epoch_scan::WalEpochScanResult;
 use sakia_remote::wal::get::GetError;
+use sakia_remote::wal::object_ack::epoch_scan::WalEpochScanResult;
+use sakia_remote::wal::object_ack::stream_checkpoint::LogState;
 use sakia_remote::wal::pack::ReadyRange;
 use sakia_remote::wal::scan::LocatedSlice;
-use sakia_remote::wal::stream_checkpoint::LogState;
 use sakia_remote::{ObjectKey, StoreError};
 use sakia_replication::IndexedSlice;
 

@@ -11,7 +11,7 @@
 //! | `fill_upload` | shard | uploads a leader's log for new replicas |
 //! | `downloader` | combiner thread | downloads WAL objects for followers |
 //! | [`downloaded_slices`] | shard | verifies downloaded slices and passes them to the followers |
-//! | [`object_ack`] | both | `remote.wal.ack=object`: the sequenced stream, leader recovery and backfill |
+//! | [`object_ack`] | both | `remote.wal.ack=object`: the sequenced stream, its recovery and its collection |
 //! | `unclean_recovery` | shard | restores uploaded records after an unclean election |
 //! | `slice_reader` | shard | reads slices for recovery and backfill |
 //! | [`recovery`] | combiner thread | scans the WAL for the slices that continue a log |

@@ -18,13 +18,12 @@ use sakia_remote::wal::scan::LocatedSlice;
 use sakia_replication::IndexedSlice;
 use tracing::warn;
 
-use super::gc::shard_queries;
 use super::messages::{CombinerMessage, RemoteWalMessage};
 use super::metadata_topic::writer;
 use super::metrics::RemoteWalMetrics;
 use super::object_ack::backfill::Backfill;
 use super::object_ack::log_states::LogStateCollector;
-use super::object_ack::{ack_switch, backfill, log_start, recovery};
+use super::object_ack::{ack_switch, backfill, log_start, recovery, shard_queries};
 use super::slice_reader::{LostSlice, SliceReader, WalRecoveryError};
 use super::tiered_view::TieredView;
 use super::unclean_recovery;

@@ -13,8 +13,8 @@ use sakia_log::LogError;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::Offset;
 use sakia_remote::StoreError;
-use sakia_remote::wal::epoch_scan::WalGap;
 use sakia_remote::wal::object::SliceHeader;
+use sakia_remote::wal::object_ack::epoch_scan::WalGap;
 use sakia_remote::wal::scan::LocatedSlice;
 
 use crate::partition::{APPEND_RETRY_INTERVAL, Partition, ReplicationError, append_recovered};

@@ -13,15 +13,15 @@ use sakia_remote::key::{KeySpace, SEQUENCED_BASE, StreamId};
 use sakia_remote::limits::HEAD_BYTES;
 use sakia_remote::request::{CreateOnly, ListedObject, Put};
 use sakia_remote::wal::object::{ObjectError, SliceHeader, read_head};
-use sakia_remote::wal::seal::{SEAL_LENGTH, is_seal, seal};
-use sakia_remote::wal::stream_checkpoint::{LastSlices, decode};
+use sakia_remote::wal::object_ack::seal::{SEAL_LENGTH, is_seal, seal};
+use sakia_remote::wal::object_ack::stream_checkpoint::{LastSlices, decode};
 use sakia_remote::{ObjectKey, StoreError};
 use sakia_store::label::{LABEL_LENGTH, LabelError, verify};
 use sakia_store::pages::Pages;
 
 use super::seed::{SliceLocation, StreamAddress, WalSlices};
 use super::{BucketLocation, RestoreError};
-use crate::remote_wal::recovery::{StreamEntry, first_seal_position};
+use crate::remote_wal::object_ack::replay::{StreamEntry, first_seal_position};
 use crate::tiered_storage::with_retry;
 
 /// The number of object heads that are read at once.

@@ -49,7 +49,7 @@ use sakia_store::ObjectStore;
 use tracing::{error, info, warn};
 
 use self::error::ServerError;
-use crate::cluster::store_capabilities::StoreCapabilities;
+use crate::cluster::object_ack::store_capabilities::StoreCapabilities;
 pub use crate::replica_manager::ShutdownProgress;
 use crate::server::broker::run_broker;
 use crate::server::combined::run_combined;

@@ -11,7 +11,7 @@ use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::batch::{BatchBuilder, BatchProducer, Compression};
 use sakia_protocol::ids::{ProducerEpoch, ProducerId};
 use sakia_protocol::list_offsets::{EARLIEST, EARLIEST_LOCAL};
-use sakia_remote::wal::stream_checkpoint::decode;
+use sakia_remote::wal::object_ack::stream_checkpoint::decode;
 
 use crate::client::KafkaClient;
 use crate::cluster::{Cluster, ClusterSpec};

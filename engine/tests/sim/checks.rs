@@ -23,8 +23,8 @@ use sakia_protocol::list_offsets::LATEST;
 use sakia_remote::cost::Verb;
 use sakia_remote::wal::get::{SliceBytes, open_object};
 use sakia_remote::wal::object::read_head;
-use sakia_remote::wal::seal::is_seal;
-use sakia_remote::wal::stream_checkpoint;
+use sakia_remote::wal::object_ack::seal::is_seal;
+use sakia_remote::wal::object_ack::stream_checkpoint;
 use sakia_remote::{ObjectReference, ReferencedObject};
 use sakia_store::SimulatedBucket;
 

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sakia_config::{BrokerConfig, ProcessRole};
-use sakia_engine::cluster::store_capabilities::StoreCapabilities;
+use sakia_engine::cluster::object_ack::store_capabilities::StoreCapabilities;
 use sakia_engine::server::{
     BrokerStart, ControllerStart, ServerHandle, StoreFactory, start_broker, start_combined, start_controller,
 };

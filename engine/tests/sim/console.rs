@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use sakia_engine::cluster::store_capabilities::StoreCapabilities;
+use sakia_engine::cluster::object_ack::store_capabilities::StoreCapabilities;
 use sakia_io::sim::Crash;
 use sakia_io::{Stream, now};
 use sakia_metadata::acl::AclOperation::{ClusterAction, Describe, Read};

@@ -15,7 +15,7 @@ use sakia_protocol::list_offsets::LATEST;
 use sakia_remote::ObjectKey;
 use sakia_remote::limits::LIST_KEYS_MAX;
 use sakia_remote::wal::object::read_head;
-use sakia_remote::wal::seal::is_seal;
+use sakia_remote::wal::object_ack::seal::is_seal;
 use sakia_store::simulated::Availability;
 
 use crate::client::KafkaClient;

@@ -11,7 +11,7 @@ use sakia_protocol::batch::{BatchBuilder, Compression};
 use sakia_remote::ObjectKey;
 use sakia_remote::cost::Verb;
 use sakia_remote::key::SEQUENCED_BASE;
-use sakia_remote::wal::seal::is_seal;
+use sakia_remote::wal::object_ack::seal::is_seal;
 use sakia_store::SimulatedBucket;
 
 use crate::client::{KafkaClient, ProduceParams};

@@ -15,7 +15,7 @@ use sakia_protocol::ids::{BrokerId, Uuid};
 use sakia_protocol::list_offsets::{EARLIEST, LATEST};
 use sakia_protocol::transaction::{TransactionVersion, TxnResult};
 use sakia_remote::ObjectKey;
-use sakia_remote::wal::seal::seal;
+use sakia_remote::wal::object_ack::seal::seal;
 use sakia_store::simulated::Availability;
 
 use crate::checks;

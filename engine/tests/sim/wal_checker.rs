@@ -23,7 +23,7 @@ use sakia_protocol::list_offsets::LATEST_TIERED;
 use sakia_remote::key::{KeySpace, SEQUENCED_BASE, StreamId};
 use sakia_remote::wal::assembler::{CommittedRange, LogAssembler};
 use sakia_remote::wal::get::SliceBytes;
-use sakia_remote::wal::seal::is_seal;
+use sakia_remote::wal::object_ack::seal::is_seal;
 use sakia_store::SimulatedBucket;
 
 use crate::checks::validate_object;

@@ -26,7 +26,7 @@ use sakia_protocol::ids::{BrokerId, LeaderEpoch, Offset, PartitionIndex, TopicId
 use sakia_protocol::messages::produce::{PartitionProduceData, ProduceRequest, TopicProduceData};
 
 use super::TIER_METADATA_TOPIC;
-use crate::wal::stream_checkpoint::are_epochs_increasing;
+use crate::wal::object_ack::stream_checkpoint::are_epochs_increasing;
 
 const FRAME: u32 = 1;
 const SEGMENT_RECORD: u32 = 0;

@@ -21,7 +21,7 @@ use bytes::Bytes;
 use sakia_protocol::binary::{Binary, Format, binary_struct};
 use sakia_protocol::ids::{LeaderEpoch, Offset, ProducerId};
 
-use crate::wal::stream_checkpoint::are_epochs_increasing;
+use crate::wal::object_ack::stream_checkpoint::are_epochs_increasing;
 
 const FORMAT: Format = Format { name: "segment manifest", magic: b"SAKIATIR", version: 1 };
 

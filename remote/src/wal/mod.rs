@@ -5,24 +5,22 @@
 //! object travels in the tagged fields of a replica fetch ([`fetch_tags`]), and the follower validates the downloaded
 //! bytes with [`get`]. [`direct_replication`] lists the reasons for which a follower receives records instead.
 //!
-//! [`scan`] and [`epoch_scan`] find the records that a new leader is missing. [`seal`] and [`stream_checkpoint`] are
-//! the control objects of a sequenced WAL stream. [`gc`] plans deletions, and [`assembler`] rebuilds logs for clients
+//! [`scan`] finds the records that a new leader is missing. [`object_ack`] has the control objects and the scan of a
+//! sequenced WAL stream. [`gc`] plans deletions, and [`assembler`] rebuilds logs for clients
 //! that read the bucket directly. [`read_committed`] hides open and aborted transactions from them.
 
 pub mod assembler;
 pub(crate) mod batches;
 pub mod compress;
 pub mod direct_replication;
-pub mod epoch_scan;
 pub mod fetch_tags;
 pub mod frozen;
 pub mod gc;
 pub mod get;
 pub mod index_set;
 pub mod object;
+pub mod object_ack;
 pub mod pack;
 pub mod read_committed;
 pub mod reference;
 pub mod scan;
-pub mod seal;
-pub mod stream_checkpoint;

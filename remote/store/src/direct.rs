@@ -20,7 +20,7 @@ use sakia_remote::request::{ListedObject, StoreError};
 use sakia_remote::wal::assembler::{CommittedRange, LogAssembler};
 use sakia_remote::wal::get::{SliceBytes, check_slice};
 use sakia_remote::wal::object::read_head;
-use sakia_remote::wal::seal::SEAL_LENGTH;
+use sakia_remote::wal::object_ack::seal::SEAL_LENGTH;
 
 use super::ObjectStore;
 use super::pages::Pages;

@@ -12,7 +12,7 @@ use sakia_io::{now, random_u64, sleep};
 use sakia_remote::request::StoreError;
 use sakia_remote::wal::frozen::FrozenObject;
 use sakia_remote::wal::object::{ObjectId, read_head};
-use sakia_remote::wal::seal::SEAL_LENGTH;
+use sakia_remote::wal::object_ack::seal::SEAL_LENGTH;
 
 use super::ObjectStore;
 use super::hedge::HedgePolicy;

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use sakia_config::{BrokerConfig, ProcessRole, Severity};
-use sakia_engine::cluster::store_capabilities::StoreCapabilities;
+use sakia_engine::cluster::object_ack::store_capabilities::StoreCapabilities;
 use sakia_engine::server::{
     BrokerStart, ControllerStart, ExitReason, ServerHandle, ShutdownProgress, StoreFactory, start_broker,
     start_combined, start_controller,

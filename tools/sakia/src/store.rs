@@ -8,7 +8,7 @@ use std::thread;
 use std::time::Duration;
 
 use sakia_config::BrokerConfig;
-use sakia_engine::cluster::store_capabilities::StoreCapabilities;
+use sakia_engine::cluster::object_ack::store_capabilities::StoreCapabilities;
 use sakia_io::{ShardSpec, Spawner, ThreadSpawner, random_u64};
 use sakia_metadata::store_capability::ObjectAckSupport;
 use sakia_remote::cost::Purpose;

@@ -8,12 +8,12 @@
 mod brokers;
 mod configs;
 mod features;
+mod object_ack;
 mod partitions;
 pub(crate) mod reassignments;
 mod security;
 mod store_failures;
 mod topics;
-mod wal_epochs;
 mod wal_metadata;
 
 pub(crate) use configs::apply_changes;
@@ -89,10 +89,10 @@ fn evaluate(image: &Image, index: MetadataIndex, command: &Command) -> Result<De
         Command::ClaimStore(command) => store_failures::claim(image, command).map(Into::into),
         Command::SetImpairments(command) => store_failures::set_impairments(image, command).map(Into::into),
         Command::ReplaceImpairedLeaders(command) => Ok(store_failures::replace_leaders(image, command)),
-        Command::OpenWalEpoch(command) => wal_epochs::open(image, command),
-        Command::ReassignOfflinePartitions(command) => Ok(wal_epochs::reassign_offline(image, command)),
-        Command::SwitchAckMode(command) => wal_epochs::switch(image, command),
-        Command::SetStreamFloor(command) => wal_epochs::set_floor(image, command).map(Into::into),
+        Command::OpenWalEpoch(command) => object_ack::open(image, command),
+        Command::ReassignOfflinePartitions(command) => Ok(object_ack::reassign_offline(image, command)),
+        Command::SwitchAckMode(command) => object_ack::switch(image, command),
+        Command::SetStreamFloor(command) => object_ack::set_floor(image, command).map(Into::into),
         Command::UpdateFeatures(command) => features::update(image, command).map(Into::into),
         Command::SetConfigs(command) => configs::set(image, command).map(Into::into),
         Command::AllocateProducerIds(command) => allocate_producer_ids(image, command).map(Into::into),

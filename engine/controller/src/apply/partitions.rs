@@ -9,7 +9,7 @@ use sakia_protocol::ids::{BrokerId, LeaderEpoch, PartitionEpoch, TopicIdPartitio
 
 use super::Decision;
 use super::brokers::require_broker;
-use super::wal_epochs::force_unclean_recovery;
+use super::object_ack::force_unclean_recovery;
 use crate::command::{
     AlterPartition, ElectLeaders, ElectionType, FailReplicas, FailedReplica, IsrChange, LeadershipTransfer,
     ReplicaFailure, TransferLeadership,

@@ -25,7 +25,7 @@ use super::security::{Authorization, InitialUsers, acls, envelope, quotas, scram
 use super::{
     AdminContext, ApiError, ConfigManager, ErrorResponse, alter_configs, alter_partition, create_partitions,
     create_topics, delete_topics, describe_cluster, describe_configs, describe_quorum, elect_leaders, features,
-    heartbeat, metadata_stream, producer_ids, reassignments, registration, voters, wal_epochs,
+    heartbeat, metadata_stream, object_ack, producer_ids, reassignments, registration, voters,
 };
 use crate::broker_health::BrokerHealth;
 use crate::{Controller, PeerMessage};
@@ -104,8 +104,8 @@ impl ControllerApi {
             }
             ApiKey::AllocateProducerIds => try_serve(controller, request, producer_ids::allocate).await,
             ApiKey::MetadataStream => try_serve(controller, request, metadata_stream::handle).await,
-            ApiKey::OpenWalEpoch => try_serve(controller, request, wal_epochs::open).await,
-            ApiKey::StreamFloor => try_serve(controller, request, wal_epochs::set_stream_floor).await,
+            ApiKey::OpenWalEpoch => try_serve(controller, request, object_ack::open_wal_epoch).await,
+            ApiKey::StreamFloor => try_serve(controller, request, object_ack::set_stream_floor).await,
             ApiKey::RaftAppendEntries => handle_raft_message(controller, request, PeerMessage::AppendEntries).await,
             ApiKey::RaftVote => handle_raft_message(controller, request, PeerMessage::Vote).await,
             ApiKey::RaftPreVote => handle_raft_message(controller, request, PeerMessage::PreVote).await,

@@ -3,7 +3,7 @@
 //! This file starts the process. `apis` lists the requests with their authorization rules, `security` applies those
 //! rules, and `dispatch` passes each request to a handler in one of four groups:
 //!
-//! - Requests from brokers: `registration`, `heartbeat`, `metadata_stream`, `alter_partition`, `wal_epochs` and
+//! - Requests from brokers: `registration`, `heartbeat`, `metadata_stream`, `alter_partition`, `object_ack` and
 //!   `producer_ids`.
 //! - Admin requests that brokers forward: `create_topics`, `delete_topics`, `create_partitions`, `alter_configs`,
 //!   `elect_leaders`, `reassignments`, `describe_quorum`, `voters`, `features` and the alterations in `security`.
@@ -39,6 +39,7 @@ mod impaired_leaders;
 mod metadata_stream;
 mod metrics;
 mod mutation_quota;
+mod object_ack;
 mod offline_reassignment;
 mod peers;
 mod producer_ids;
@@ -46,7 +47,6 @@ mod reassignments;
 mod registration;
 mod security;
 mod voters;
-mod wal_epochs;
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;

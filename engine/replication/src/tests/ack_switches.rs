@@ -2,8 +2,8 @@
 
 use sakia_metadata::image::WalAck;
 
-use super::super::ack_switch::{AckSwitch, UploadTarget, UploadTargetStatus};
 use super::super::leader::PartitionChange;
+use super::super::object_ack::{AckSwitch, UploadTarget, UploadTargetStatus};
 use super::*;
 
 #[test]

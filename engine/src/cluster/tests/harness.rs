@@ -25,8 +25,8 @@ use sakia_protocol::messages::create_topics::{CreatableTopic, CreateTopicsReques
 
 use crate::cluster as broker;
 use crate::cluster::messages::{ClusterUpdate, CombinerUpdate, ControlMessage};
+use crate::cluster::object_ack::store_capabilities::StoreCapabilities;
 use crate::cluster::placement::{HandoffLock, PlacementMetrics};
-use crate::cluster::store_capabilities::StoreCapabilities;
 use crate::cluster::stores::{StoreHealthMetrics, StoreMonitor};
 use crate::cluster::{ClusterExit, ClusterParams};
 use crate::partition::bucket_state::BucketState;

@@ -7,7 +7,7 @@
 //! | --- | --- |
 //! | `Uploader` | Combines record batches from all shards into WAL objects and uploads them. |
 //! | `Downloader` | Downloads WAL objects for followers. |
-//! | `WalRecovery` | Finds and reads the records that a new leader is missing. |
+//! | `WalRecovery`, `WalReplayer` | Find and read the records that a new leader is missing. |
 //! | `WalGc` | Writes WAL checkpoints and deletes objects that are no longer needed. |
 //! | `CostMeter` | Publishes cost metrics and adjusts the PUT rate limit to the budget. |
 //!
@@ -35,6 +35,7 @@ use sakia_store::ObjectStore;
 use super::cost_meter::CostMeter;
 use super::downloader::Downloader;
 use super::gc::WalGc;
+use super::object_ack::replay::WalReplayer;
 use super::recovery::WalRecovery;
 use crate::cluster::messages::{CombinerUpdate, ControlMessage};
 use crate::cluster::stores::StoreHandle;
@@ -73,6 +74,7 @@ struct Combiner {
     uploader: Rc<Uploader>,
     downloader: Rc<Downloader>,
     recovery: Rc<WalRecovery>,
+    replayer: Rc<WalReplayer>,
     gc: Rc<WalGc>,
 }
 
@@ -84,19 +86,20 @@ pub async fn run(start: CombinerArgs, stores: Vec<Rc<dyn ObjectStore>>) {
     let (context, mut inbox) = CombinerContext::new(start, &stores);
     let uploader = Uploader::new(&context);
     let downloader = Downloader::new(context.clone());
-    let recovery = WalRecovery::new(context.clone(), uploader.sequenced.clone());
-    let gc = WalGc::new(context.clone(), uploader.plain.clone(), uploader.sequenced.clone());
+    let recovery = WalRecovery::new(context.clone());
+    let replayer = WalReplayer::new(context.clone(), uploader.sequenced.clone());
+    let gc = WalGc::new(context.clone(), uploader.plain.clone());
     let cost_meter = CostMeter::new(context.clone(), uploader.clone(), stores[0].metrics());
 
     // Dropping the handles cancels the tasks.
-    let mut tasks = gc.spawn_tasks();
+    let mut tasks = gc.spawn_tasks(uploader.sequenced.clone());
     tasks.push(recovery.spawn_scan_task());
     tasks.push(spawn(TaskPriority::Background, cost_meter.run()));
     for bucket in &context.buckets {
         tasks.push(spawn(TaskPriority::Background, keepalive::run(context.clone(), bucket.clone())));
     }
 
-    let combiner = Combiner { context, uploader, downloader, recovery, gc };
+    let combiner = Combiner { context, uploader, downloader, recovery, replayer, gc };
     let stop_reply = combiner.serve(&mut inbox).await;
     combiner.uploader.shut_down().await;
     drop(tasks);
@@ -143,7 +146,7 @@ impl Combiner {
                 self.uploader.sequenced.begin_wal_epoch(key, generation, reply);
             }
             CombinerMessage::Download(objects) => self.downloader.start_downloads(objects),
-            CombinerMessage::Replay(request) => self.recovery.enqueue_replay(request),
+            CombinerMessage::Replay(request) => self.replayer.enqueue_replay(request),
             CombinerMessage::Scan(request) => self.recovery.enqueue_scan(request),
             CombinerMessage::ReadSlice { slice, reply } => self.recovery.start_slice_read(slice, reply),
             CombinerMessage::Cluster(CombinerUpdate::Registered { broker_epoch, incarnation, lost_incarnation }) => {

@@ -1,17 +1,14 @@
 //! Garbage collection of WAL objects.
 //!
 //! - `by_age` deletes the objects of plain streams after `remote.wal.retention.ms`.
-//! - `sequenced` writes checkpoints of the sequenced stream, and deletes its objects once no partition needs them.
 //! - `incarnations` renews the labels of the incarnations in use, and warns about the objects of others.
-//! - `shard_queries` runs on the shards and tells the collector which objects are still needed.
+//! - `object_ack::gc` deletes the objects of sequenced streams once no partition needs them.
 //!
 //! Every broker deletes its own objects. One active broker, the elected collector, also deletes those of inactive
 //! brokers (R23). The objects of other clusters and incarnations are never deleted.
 
 mod by_age;
 pub mod incarnations;
-mod sequenced;
-pub mod shard_queries;
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -28,6 +25,7 @@ use tracing::{debug, warn};
 use super::combiner::bucket::Bucket;
 use super::combiner::context::CombinerContext;
 use super::combiner::plain_stream::PlainStream;
+use super::object_ack::gc::SequencedGc;
 use super::object_ack::stream::SequencedStream;
 use super::recovery::WalReadError;
 use super::recovery::reader::HeadReadError;
@@ -35,7 +33,7 @@ use crate::remote_wal::messages::{WalMetadataRecord, WalObjectEvent};
 
 /// The reason why a garbage collection pass stopped early. The next pass tries again.
 #[derive(Debug, thiserror::Error)]
-enum GcError {
+pub(super) enum GcError {
     #[error(transparent)]
     Store(#[from] StoreError),
     #[error(transparent)]
@@ -52,24 +50,23 @@ enum GcError {
 pub(super) struct WalGc {
     context: Rc<CombinerContext>,
     plain: Rc<PlainStream>,
-    sequenced: Rc<SequencedStream>,
     /// The brokers that are currently active, and therefore delete their own objects.
-    active_brokers: RefCell<BTreeSet<BrokerId>>,
+    pub(super) active_brokers: RefCell<BTreeSet<BrokerId>>,
     failure_log: LogRateLimiter,
 }
 
 impl WalGc {
-    pub fn new(context: Rc<CombinerContext>, plain: Rc<PlainStream>, sequenced: Rc<SequencedStream>) -> Rc<Self> {
-        let (active_brokers, failure_log) = (RefCell::default(), LogRateLimiter::default());
-        Rc::new(Self { context, plain, sequenced, active_brokers, failure_log })
+    pub fn new(context: Rc<CombinerContext>, plain: Rc<PlainStream>) -> Rc<Self> {
+        Rc::new(Self { context, plain, active_brokers: RefCell::default(), failure_log: LogRateLimiter::default() })
     }
 
     /// Spawns the garbage collection tasks. They run until the handles are dropped.
-    pub fn spawn_tasks(self: &Rc<Self>) -> Vec<Task<()>> {
+    pub fn spawn_tasks(self: &Rc<Self>, sequenced: Rc<SequencedStream>) -> Vec<Task<()>> {
+        let sequenced_gc = SequencedGc::new(self.context.clone(), sequenced, self.clone());
         let mut tasks = vec![
             spawn(TaskPriority::Background, self.clone().run_expiration_loop()),
-            spawn(TaskPriority::Background, self.clone().run_open_stream_loop()),
-            spawn(TaskPriority::Background, self.clone().run_closed_streams_loop()),
+            spawn(TaskPriority::Background, sequenced_gc.clone().run_open_stream_loop()),
+            spawn(TaskPriority::Background, sequenced_gc.run_closed_streams_loop()),
         ];
         for bucket in &self.context.buckets {
             tasks.push(spawn(TaskPriority::Background, incarnations::run(self.context.clone(), bucket.clone())));
@@ -82,12 +79,12 @@ impl WalGc {
     }
 
     /// Returns whether this broker is responsible for the objects of inactive brokers (R23).
-    fn is_elected_collector(&self, space: &KeySpace) -> bool {
+    pub(super) fn is_elected_collector(&self, space: &KeySpace) -> bool {
         elect_collector(space, &self.active_brokers.borrow()) == Some(self.context.config.node_id)
     }
 
     /// Warns about a failed pass. Storage costs grow for as long as deletes fail, for example for lack of a permission.
-    fn log_failure(&self, error: &GcError) {
+    pub(super) fn log_failure(&self, error: &GcError) {
         let is_outage = match error {
             GcError::Store(StoreError::Rejected { .. }) => {
                 self.context.buckets.iter().any(|bucket| bucket.handle.is_unusable())
@@ -103,7 +100,7 @@ impl WalGc {
     }
 
     /// Sends a WAL metadata record for each deleted object, given by its stream and sequence number (R24).
-    fn report_deleted(&self, bucket: &Bucket, objects: impl Iterator<Item = (StreamId, u64)>) {
+    pub(super) fn report_deleted(&self, bucket: &Bucket, objects: impl Iterator<Item = (StreamId, u64)>) {
         let records = objects.map(|(stream, sequence)| WalMetadataRecord {
             bucket: bucket.index,
             broker_epoch: stream.broker_epoch,

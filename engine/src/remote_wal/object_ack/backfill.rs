@@ -167,7 +167,9 @@ impl BackfillTask {
                 backfill.slices = slices;
             }
             self.partition.replica().wake_fetches();
-            while let Some(slices) = self.next_segment().filter(|_| log.needs_backfill()) {
+            while log.needs_backfill()
+                && let Some(slices) = self.next_segment()
+            {
                 let count = slices.len();
                 let slice_batches = read_slices(&self.wal, slices, log.first_segment_base_offset()).await?;
                 self.check_leader()?;

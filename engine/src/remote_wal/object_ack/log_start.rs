@@ -36,9 +36,11 @@ pub(in crate::remote_wal) async fn commit(wal: Rc<RemoteWal>, partition: Rc<Part
     let record = wal.replicas.with_image(|image| image.partition(&key).cloned());
     let record = record.filter(|record| partition.is_leader_in(record.leader_epoch));
     let record = record.ok_or(ErrorCode::NotLeaderOrFollower)?;
-    let has_changed = record.log_start < log_start || has_expired_epoch(&record, retained_from);
+    if record.log_start >= log_start && !has_expired_epoch(&record, retained_from) {
+        return Ok(());
+    }
     let Some(&WalEpoch { bucket, broker_epoch, incarnation, first_object, leader_epoch, start, .. }) =
-        record.current_wal_epoch().filter(|_| has_changed)
+        record.current_wal_epoch()
     else {
         return Ok(());
     };

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use sakia_log::Log;
 use sakia_protocol::ids::{Offset, TopicIdPartition};
-use sakia_remote::wal::stream_checkpoint::LogState;
+use sakia_remote::wal::object_ack::stream_checkpoint::LogState;
 
 use crate::remote_wal::messages::CheckpointLogStates;
 use crate::replica_manager::ReplicaManager;

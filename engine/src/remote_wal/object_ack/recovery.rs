@@ -21,9 +21,9 @@ use sakia_metadata::image::{LeaderRecovery, PartitionImage, WalAck, WalEpoch};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::epoch_cache::EpochCache;
 use sakia_protocol::ids::{LeaderEpoch, Offset, Uuid};
-use sakia_remote::wal::epoch_scan::WalEpochScanResult;
+use sakia_remote::wal::object_ack::epoch_scan::WalEpochScanResult;
+use sakia_remote::wal::object_ack::stream_checkpoint::LogState;
 use sakia_remote::wal::scan::LocatedSlice;
-use sakia_remote::wal::stream_checkpoint::LogState;
 use tracing::{debug, info, warn};
 
 use super::backfill::wal_epochs_below;
@@ -218,7 +218,10 @@ impl EpochOpener<'_> {
     /// Waits until a backup of the metadata contains the partition, unless an earlier leader has done so (R28).
     async fn wait_for_first_backup(&self, incarnation: Uuid) -> Result<(), WalRecoveryError> {
         let is_first = self.record.wal_epochs.iter().all(|wal_epoch| wal_epoch.incarnation != incarnation);
-        let Some(backups) = self.wal.backups.as_ref().filter(|_| is_first) else { return Ok(()) };
+        if !is_first {
+            return Ok(());
+        }
+        let Some(backups) = &self.wal.backups else { return Ok(()) };
         let backup = backups.wait_for_backup(self.wal.replicas.with_image(|image| image.index));
         self.while_opening(backup).await?.ok_or(WalRecoveryError::ShuttingDown)?.map_err(WalRecoveryError::Backup)
     }
@@ -336,7 +339,9 @@ impl EpochOpener<'_> {
                     None => incomplete?,
                 },
             };
-            if let Some(checkpoint) = found.checkpoint_state.as_ref().filter(|_| found.first_available.is_none()) {
+            if found.first_available.is_none()
+                && let Some(checkpoint) = &found.checkpoint_state
+            {
                 at = self.reset_to_checkpoint(checkpoint).await?;
             }
             if before.is_some() && found.first_available.is_some() {

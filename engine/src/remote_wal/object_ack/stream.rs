@@ -24,8 +24,8 @@ use sakia_protocol::ids::{TopicIdPartition, Uuid};
 use sakia_remote::cost::SequencedWalUsage;
 use sakia_remote::key::{KeySpace, SEQUENCED_BASE, StreamId};
 use sakia_remote::wal::frozen::ObjectIdentity;
+use sakia_remote::wal::object_ack::stream_checkpoint::{Checkpoint, LastSlice, LastSlices, LogStates};
 use sakia_remote::wal::pack::{EnqueueResult, FrozenPlan, Packer, PackerConfig};
-use sakia_remote::wal::stream_checkpoint::{Checkpoint, LastSlice, LastSlices, LogStates};
 use sakia_remote::{FrozenObject, ObjectKey};
 use sakia_store::upload::{PutError, ResendReason};
 use tracing::{debug, error};
@@ -249,7 +249,8 @@ impl SequencedStream {
     /// released slot, a published object or a new range.
     pub fn poll_timeout(&self, at: Duration) -> Option<Duration> {
         let has_window = self.open.borrow().as_ref().is_some_and(|open| self.remaining_window(open) > 0);
-        self.packer.borrow().due(at).filter(|_| has_window && self.writer.slots.available() > 0)
+        let due = self.packer.borrow().due(at)?;
+        (has_window && self.writer.slots.available() > 0).then_some(due)
     }
 
     /// Starts an upload if there is one to start, and returns whether it did. A PUT slot must be free.
@@ -472,7 +473,7 @@ fn merge_log_states(states: &mut LogStates, reported: CheckpointLogStates) {
 mod tests {
     use bytes::Bytes;
     use sakia_protocol::ids::{Offset, PartitionIndex};
-    use sakia_remote::wal::stream_checkpoint::LogState;
+    use sakia_remote::wal::object_ack::stream_checkpoint::LogState;
 
     use super::*;
 

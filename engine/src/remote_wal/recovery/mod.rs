@@ -1,8 +1,7 @@
 //! Reads WAL objects to recover records that a new leader is missing.
 //!
 //! - `wal_scan` searches the plain streams of a partition's replicas after an unclean election (R20).
-//! - `wal_replay` seals and reads the sequenced streams of a partition's previous leaders (R16, R17).
-//! - `reader` sends the individual requests, with retries.
+//! - `reader` sends the individual requests, with retries. `object_ack::replay` uses it too.
 //!
 //! Scans and replays read only the heads of objects and respond with the locations of slices. The leader then requests
 //! each slice separately.
@@ -10,35 +9,30 @@
 pub(super) mod reader;
 #[cfg(test)]
 pub(super) mod test_support;
-mod wal_replay;
 mod wal_scan;
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use sakia_io::sync::notify::Notify;
 use sakia_io::{OneshotSender, Task, TaskPriority, now, spawn};
-use sakia_remote::wal::epoch_scan::WalGap;
 use sakia_remote::wal::object::ObjectError;
+use sakia_remote::wal::object_ack::epoch_scan::WalGap;
 use sakia_remote::wal::scan::LocatedSlice;
 use sakia_remote::{ObjectKey, StoreError};
 use sakia_store::label::LabelError;
 use tracing::info;
 
 use super::combiner::context::CombinerContext;
-use super::object_ack::stream::SequencedStream;
-use crate::remote_wal::messages::{MissingDataPolicy, ReplayRequest, ScanRequest, SliceReadError};
+use crate::remote_wal::messages::{MissingDataPolicy, ScanRequest, SliceReadError};
 use reader::READ_TIMEOUT;
-use wal_replay::ReplayGroup;
-pub(crate) use wal_replay::{StreamEntry, first_seal_position};
 pub(super) use wal_scan::SCAN_TIMEOUT;
 
 /// How long a request waits for others to join it. A broker failure affects many partitions at once, and one pass over
 /// the objects can serve all of them.
-const BATCH_DELAY: Duration = Duration::from_millis(50);
+pub(super) const BATCH_DELAY: Duration = Duration::from_millis(50);
 
 /// The reason why a scan or a replay has no result. The leader may send the request again.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -98,27 +92,17 @@ pub(super) fn handle_missing(policy: MissingDataPolicy, missing: MissingData) ->
     }
 }
 
-/// Serves the scan, replay and slice requests of recovering leaders.
+/// Serves the scan and slice requests of recovering leaders.
 pub(super) struct WalRecovery {
     context: Rc<CombinerContext>,
-    /// This broker's own stream, which must not be sealed while it is open.
-    own_stream: Rc<SequencedStream>,
     /// The scans of the next batch, at most one per led partition.
     scans: RefCell<Vec<ScanRequest>>,
     scan_enqueued: Notify,
-    /// The next batch of each group that has a task. A led partition waits for at most one replay.
-    replays: RefCell<BTreeMap<ReplayGroup, Vec<ReplayRequest>>>,
 }
 
 impl WalRecovery {
-    pub fn new(context: Rc<CombinerContext>, own_stream: Rc<SequencedStream>) -> Rc<Self> {
-        Rc::new(Self {
-            context,
-            own_stream,
-            scans: RefCell::default(),
-            scan_enqueued: Notify::default(),
-            replays: RefCell::default(),
-        })
+    pub fn new(context: Rc<CombinerContext>) -> Rc<Self> {
+        Rc::new(Self { context, scans: RefCell::default(), scan_enqueued: Notify::default() })
     }
 
     /// Spawns the task that processes the queued scans. It runs until the handle is dropped.

@@ -23,21 +23,21 @@ use crate::remote_wal::messages::SliceReadError;
 pub(in crate::remote_wal) const READ_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The timeout of a single attempt.
-pub(super) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
+pub(in crate::remote_wal) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The initial delay between attempts.
-pub(super) const RETRY_BACKOFF: Duration = Duration::from_millis(100);
+pub(in crate::remote_wal) const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 
 /// The longest delay between attempts. Backing off this far keeps new leaders from prolonging an overload of the
 /// bucket.
-pub(super) const RETRY_BACKOFF_MAX: Duration = Duration::from_secs(5);
+pub(in crate::remote_wal) const RETRY_BACKOFF_MAX: Duration = Duration::from_secs(5);
 const _: () = assert!(RETRY_BACKOFF_MAX.as_secs() < READ_TIMEOUT.as_secs());
 
 /// The number of object heads that one task reads concurrently.
 pub(in crate::remote_wal) const CONCURRENT_HEAD_READS: usize = 16;
 
 /// An object and some of its slices, each with its index in the manifest.
-pub(super) type ObjectSlices = (ObjectLocation, Vec<(usize, SliceHeader)>);
+pub(in crate::remote_wal) type ObjectSlices = (ObjectLocation, Vec<(usize, SliceHeader)>);
 
 /// The reason why the head of an object could not be read.
 #[derive(Debug, thiserror::Error)]
@@ -109,7 +109,10 @@ pub(super) async fn read_slice(
 }
 
 /// Returns the slices that belong to `partitions`, each with its index in the manifest.
-pub(super) fn filter_slices(head: HeadView<'_>, partitions: &BTreeSet<TopicIdPartition>) -> Vec<(usize, SliceHeader)> {
+pub(in crate::remote_wal) fn filter_slices(
+    head: HeadView<'_>,
+    partitions: &BTreeSet<TopicIdPartition>,
+) -> Vec<(usize, SliceHeader)> {
     if head.prelude().is_fill {
         // Its records are older than their position in the stream suggests, so they would end a scan too early (R30).
         return Vec::new();
@@ -119,7 +122,7 @@ pub(super) fn filter_slices(head: HeadView<'_>, partitions: &BTreeSet<TopicIdPar
 
 /// Repeats a request with exponential backoff until it succeeds, the data turns out not to exist, or `deadline` is
 /// near.
-pub(super) async fn with_retries<T>(
+pub(in crate::remote_wal) async fn with_retries<T>(
     deadline: Instant,
     attempt: impl AsyncFnMut() -> Result<T, StoreError>,
 ) -> Result<T, StoreError> {

@@ -14,7 +14,7 @@ use super::{ApiError, parse_sender};
 use crate::Controller;
 use crate::command::{NewWalEpoch, OpenWalEpoch, SetStreamFloor};
 
-pub(super) async fn open(
+pub(super) async fn open_wal_epoch(
     controller: &Controller,
     body: &OpenWalEpochRequest,
 ) -> Result<OpenWalEpochResponse, ApiError> {

@@ -18,10 +18,10 @@ use sakia_protocol::messages::open_wal_epoch::OpenWalEpochRequest;
 use sakia_protocol::messages::stream_floor::StreamFloorRequest;
 use tracing::warn;
 
-use super::alter_partition::{ALTER_PARTITION_TIMEOUT, PARTITIONS_PER_REQUEST_MAX};
-use super::context::ClusterContext;
-use super::controller_client::Channel;
-use super::messages::WalStreamPosition;
+use crate::cluster::alter_partition::{ALTER_PARTITION_TIMEOUT, PARTITIONS_PER_REQUEST_MAX};
+use crate::cluster::context::ClusterContext;
+use crate::cluster::controller_client::Channel;
+use crate::cluster::messages::WalStreamPosition;
 
 /// A WAL epoch that a partition leader wants to open.
 struct PendingWalEpoch {
@@ -31,7 +31,7 @@ struct PendingWalEpoch {
 }
 
 /// Batches the WAL epochs of all shards into requests to the controller.
-pub(super) struct WalEpochManager {
+pub(in crate::cluster) struct WalEpochManager {
     context: Rc<ClusterContext>,
     /// The epochs that have not been sent yet. There is at most one for each partition that this broker leads.
     pending: RefCell<Vec<PendingWalEpoch>>,
@@ -39,12 +39,17 @@ pub(super) struct WalEpochManager {
 }
 
 impl WalEpochManager {
-    pub(super) fn new(context: Rc<ClusterContext>) -> Self {
+    pub(in crate::cluster) fn new(context: Rc<ClusterContext>) -> Self {
         Self { context, pending: RefCell::default(), not_empty: Notify::default() }
     }
 
     /// Queues a WAL epoch that starts at `position`. `reply` receives the controller's error code.
-    pub(super) fn submit(&self, position: WalStreamPosition, wal_epoch: NewWalEpoch, reply: OneshotSender<ErrorCode>) {
+    pub(in crate::cluster) fn submit(
+        &self,
+        position: WalStreamPosition,
+        wal_epoch: NewWalEpoch,
+        reply: OneshotSender<ErrorCode>,
+    ) {
         self.pending.borrow_mut().push(PendingWalEpoch { position, wal_epoch, reply });
         self.not_empty.notify();
     }
@@ -61,7 +66,7 @@ impl WalEpochManager {
     }
 
     /// Sends queued WAL epochs until the task is dropped.
-    pub(super) async fn run(self: Rc<Self>) {
+    pub(in crate::cluster) async fn run(self: Rc<Self>) {
         loop {
             self.not_empty.wait().await;
             let broker_epoch = self.context.broker_epoch();
@@ -80,7 +85,12 @@ impl WalEpochManager {
 
     /// Requests the controller's permission to delete the objects numbered below `floor` from the sequenced WAL stream
     /// of `broker_epoch`.
-    pub(super) fn set_stream_floor(&self, broker_epoch: BrokerEpoch, floor: u64, reply: OneshotSender<ErrorCode>) {
+    pub(in crate::cluster) fn set_stream_floor(
+        &self,
+        broker_epoch: BrokerEpoch,
+        floor: u64,
+        reply: OneshotSender<ErrorCode>,
+    ) {
         let context = self.context.clone();
         spawn(TaskPriority::Background, async move {
             let request = StreamFloorRequest {

@@ -17,8 +17,8 @@ use sakia_protocol::ids::Offset;
 use crate::key::ObjectLocation;
 use crate::limits::SEARCH_SLICES_MAX;
 use crate::wal::object::SliceHeader;
+use crate::wal::object_ack::stream_checkpoint::LogState;
 use crate::wal::scan::{LocatedSlice, ScanControl};
-use crate::wal::stream_checkpoint::LogState;
 
 /// The offset range to scan for within a WAL epoch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

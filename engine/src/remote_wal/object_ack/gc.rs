@@ -23,16 +23,17 @@ use sakia_protocol::ids::TopicIdPartition;
 use sakia_remote::key::{KeySpace, SEQUENCED_BASE, StreamId};
 use sakia_remote::limits::{DELETE_KEYS_MAX, LIST_KEYS_MAX};
 use sakia_remote::request::{CreateOnly, ListedObject, Listing, Put};
-use sakia_remote::wal::seal::SEAL_LENGTH;
-use sakia_remote::wal::stream_checkpoint::encode;
+use sakia_remote::wal::object_ack::seal::SEAL_LENGTH;
+use sakia_remote::wal::object_ack::stream_checkpoint::encode;
 use sakia_remote::{ObjectKey, StoreError};
 use sakia_store::label::modified_ms;
 
-use super::{GcError, WalGc};
+use super::stream::{SequencedStream, StreamLocation};
 use crate::cluster::messages::ControlMessage;
 use crate::remote_wal::combiner::bucket::Bucket;
+use crate::remote_wal::combiner::context::CombinerContext;
+use crate::remote_wal::gc::{GcError, WalGc};
 use crate::remote_wal::messages::{CheckpointLogStates, ObjectSlices, RemoteWalMessage};
-use crate::remote_wal::object_ack::stream::StreamLocation;
 use crate::remote_wal::recovery::reader::{CONCURRENT_HEAD_READS, HeadReadError, READ_TIMEOUT, read_object_head};
 
 /// The minimum age at which the seals of an otherwise empty stream are deleted. A writer that was paused for longer
@@ -64,22 +65,34 @@ impl PassSummary {
     }
 }
 
-impl WalGc {
+/// Checkpoints and collects sequenced streams, on the combiner thread.
+pub(in crate::remote_wal) struct SequencedGc {
+    context: Rc<CombinerContext>,
+    sequenced: Rc<SequencedStream>,
+    /// What is shared with the collection of plain streams.
+    gc: Rc<WalGc>,
+}
+
+impl SequencedGc {
+    pub fn new(context: Rc<CombinerContext>, sequenced: Rc<SequencedStream>, gc: Rc<WalGc>) -> Rc<Self> {
+        Rc::new(Self { context, sequenced, gc })
+    }
+
     /// Periodically checkpoints the stream that this broker is writing and deletes its oldest objects.
-    pub(super) async fn run_open_stream_loop(self: Rc<Self>) {
+    pub async fn run_open_stream_loop(self: Rc<Self>) {
         // A short retention time needs equally frequent passes.
         let interval = CHECKPOINT_INTERVAL.min(self.context.config.wal.retention / 2);
         loop {
             sleep(interval).await;
             if let Err(error) = self.checkpoint_and_collect(interval).await {
-                self.log_failure(&error);
+                self.gc.log_failure(&error);
             }
         }
     }
 
     /// Periodically cleans up closed streams. This is a separate task so that it cannot delay checkpoints: there may be
     /// many such streams, each with a page of heads to read.
-    pub(super) async fn run_closed_streams_loop(self: Rc<Self>) {
+    pub async fn run_closed_streams_loop(self: Rc<Self>) {
         let interval = CLOSED_STREAMS_INTERVAL.min(self.context.config.wal.retention);
         let mut delay = interval;
         loop {
@@ -89,7 +102,7 @@ impl WalGc {
             // A full page may be followed by another one.
             delay = if deleted_max < LIST_KEYS_MAX { interval } else { interval.min(CHECKPOINT_INTERVAL) };
             if let Some(error) = first_error {
-                self.log_failure(&error);
+                self.gc.log_failure(&error);
             }
         }
     }
@@ -206,8 +219,8 @@ impl WalGc {
         space: &KeySpace,
         summary: &mut PassSummary,
     ) -> Result<(), GcError> {
-        let (local, active) = (self.context.config.node_id, self.active_brokers.borrow().clone());
-        let prefix = if self.is_elected_collector(space) {
+        let (local, active) = (self.context.config.node_id, self.gc.active_brokers.borrow().clone());
+        let prefix = if self.gc.is_elected_collector(space) {
             space.sequenced_root()
         } else {
             space.sequenced_broker_prefix(local)
@@ -323,7 +336,7 @@ impl WalGc {
     async fn delete_objects(&self, stream: &StreamLocation, numbers: &[u64]) -> Result<(), GcError> {
         for chunk in numbers.chunks(DELETE_KEYS_MAX) {
             stream.bucket.gc_store.delete(chunk.iter().map(|number| stream.object_key(*number)).collect()).await?;
-            self.report_deleted(&stream.bucket, chunk.iter().map(|number| (stream.id, SEQUENCED_BASE + number)));
+            self.gc.report_deleted(&stream.bucket, chunk.iter().map(|number| (stream.id, SEQUENCED_BASE + number)));
         }
         Ok(())
     }

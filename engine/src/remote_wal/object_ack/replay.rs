@@ -12,6 +12,7 @@
 //! - Data that cannot be read is an error, and the leader retries. Only an uncleanly elected leader skips data, and
 //!   only data that the store confirms to be missing or corrupt.
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::rc::Rc;
@@ -24,23 +25,24 @@ use sakia_protocol::ids::{Offset, TopicIdPartition, Uuid};
 use sakia_remote::key::{KeySpace, ObjectLocation, StreamId};
 use sakia_remote::limits::LIST_KEYS_MAX;
 use sakia_remote::request::{CreateOnly, ListedObject, More, Put};
-use sakia_remote::wal::epoch_scan::{ScanRange, WalEpochScan, WalEpochScanResult};
+use sakia_remote::wal::object_ack::epoch_scan::{ScanRange, WalEpochScan, WalEpochScanResult};
+use sakia_remote::wal::object_ack::seal::{SEAL_LENGTH, is_seal, seal};
+use sakia_remote::wal::object_ack::stream_checkpoint::{Checkpoint, LogState, LogStates, decode};
 use sakia_remote::wal::scan::ScanControl;
-use sakia_remote::wal::seal::{SEAL_LENGTH, is_seal, seal};
-use sakia_remote::wal::stream_checkpoint::{Checkpoint, LogState, LogStates, decode};
 use sakia_remote::{ObjectKey, StoreError};
 use sakia_store::label::{LABEL_LENGTH, LabelError, verify};
 use sakia_store::pages::Pages;
 use tracing::{info, warn};
 
-use super::reader::{
+use super::stream::{SequencedStream, StreamLocation};
+use crate::remote_wal::combiner::bucket::Bucket;
+use crate::remote_wal::combiner::context::CombinerContext;
+use crate::remote_wal::messages::{MissingDataPolicy, ReplayRange, ReplayRequest};
+use crate::remote_wal::recovery::reader::{
     ATTEMPT_TIMEOUT, CONCURRENT_HEAD_READS, HeadReadError, ObjectSlices, RETRY_BACKOFF, RETRY_BACKOFF_MAX,
     filter_slices, read_object_head, with_retries,
 };
-use super::{BATCH_DELAY, MissingData, WalReadError, WalRecovery, handle_missing};
-use crate::remote_wal::combiner::bucket::Bucket;
-use crate::remote_wal::messages::{MissingDataPolicy, ReplayRange, ReplayRequest};
-use crate::remote_wal::object_ack::stream::StreamLocation;
+use crate::remote_wal::recovery::{BATCH_DELAY, MissingData, WalReadError, handle_missing};
 
 /// How long one store request is retried. A replay as a whole has no time limit while it makes progress.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -63,7 +65,7 @@ impl StreamKey {
 /// Identifies the requests that are batched together. Groups are processed concurrently, so that an unavailable bucket,
 /// a backfill or an earlier failover delays no other recovery.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct ReplayGroup {
+struct ReplayGroup {
     buckets: BTreeSet<u8>,
     /// The stream of the last WAL epoch, which may have to be sealed.
     last_stream: Option<StreamKey>,
@@ -117,7 +119,20 @@ enum Occupant {
     Object,
 }
 
-impl WalRecovery {
+/// Serves the replay requests of recovering leaders, on the combiner thread.
+pub(in crate::remote_wal) struct WalReplayer {
+    context: Rc<CombinerContext>,
+    /// This broker's own stream, which must not be sealed while it is open.
+    own_stream: Rc<SequencedStream>,
+    /// The next batch of each group that has a task. A led partition waits for at most one replay.
+    replays: RefCell<BTreeMap<ReplayGroup, Vec<ReplayRequest>>>,
+}
+
+impl WalReplayer {
+    pub fn new(context: Rc<CombinerContext>, own_stream: Rc<SequencedStream>) -> Rc<Self> {
+        Rc::new(Self { context, own_stream, replays: RefCell::default() })
+    }
+
     /// Queues a request for the next batch of its group.
     pub fn enqueue_replay(self: &Rc<Self>, request: ReplayRequest) {
         let group = ReplayGroup::of(&request);
@@ -378,7 +393,7 @@ impl StreamLocation {
     ///
     /// A corrupt checkpoint can be skipped, because the objects hold the same information unless they have been
     /// deleted.
-    pub(in crate::remote_wal) async fn latest_checkpoint(&self) -> Result<(u64, Checkpoint), WalReadError> {
+    pub(super) async fn latest_checkpoint(&self) -> Result<(u64, Checkpoint), WalReadError> {
         let prefix = self.space.checkpoint_prefix(self.id);
         let (mut checkpoints, mut pages) = (Vec::new(), Pages::new(&*self.bucket.recovery_store, &prefix));
         // The deletion of an old checkpoint is not retried, so there may be several pages of them.
@@ -413,7 +428,7 @@ impl StreamLocation {
     ///
     /// Seals are left out. They can be anywhere, because a successor that has itself been replaced may still write them
     /// in place of objects that have been collected since.
-    pub(in crate::remote_wal) async fn list(&self, numbers: Range<u64>) -> Result<Vec<StreamEntry>, WalReadError> {
+    pub(super) async fn list(&self, numbers: Range<u64>) -> Result<Vec<StreamEntry>, WalReadError> {
         let (mut entries, mut from) = (Vec::new(), numbers.start);
         loop {
             let (page, more) = self.list_page(from).await?;
@@ -609,8 +624,8 @@ mod tests {
     use sakia_protocol::ids::{BrokerEpoch, BrokerId, LeaderEpoch, PartitionIndex};
     use sakia_remote::key::SEQUENCED_BASE;
     use sakia_remote::wal::object::SliceHeader;
+    use sakia_remote::wal::object_ack::stream_checkpoint::encode;
     use sakia_remote::wal::scan::LocatedSlice;
-    use sakia_remote::wal::stream_checkpoint::encode;
     use sakia_store::SimulatedBucket;
 
     use super::*;
