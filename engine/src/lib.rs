@@ -11,7 +11,7 @@
 //! | 4 | `restore`, `api` | restoring a cluster from its buckets; one handler per Kafka request |
 //! | 3 | `remote_wal`, `backup`, `tiered_storage`, `replica_fetcher`, `coordinators`, `fetch_session`, `quota` | services |
 //! | 2 | `replica_manager`, `cluster` | a shard's partitions; the broker's session with the controller |
-//! | 1 | `partition` | one replica: its log, role and delayed operations |
+//! | 1 | `partition`, `shard` | one replica with its log and role; the state that the partitions of a shard share |
 //! | 0 | `metrics`, `placement` | shared metric helpers; the assignment of partitions to shards |
 //!
 //! A lower layer reaches a higher one only through a queue or a trait that it owns.
@@ -34,4 +34,5 @@ mod replica_fetcher;
 mod replica_manager;
 pub mod restore;
 pub mod server;
+pub mod shard;
 pub mod tiered_storage;

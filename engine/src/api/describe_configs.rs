@@ -8,7 +8,7 @@ use sakia_metadata::image::Configs;
 use sakia_network::connection::{Request, Response};
 
 use super::{ApiContext, decode, respond};
-use crate::partition::MetadataCache;
+use crate::shard::MetadataCache;
 
 pub(super) async fn handle(context: Rc<ApiContext>, request: Request) -> Response {
     let body = match decode(&request) {

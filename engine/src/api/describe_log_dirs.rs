@@ -14,9 +14,9 @@ use sakia_protocol::messages::describe_log_dirs::{
 use tracing::warn;
 
 use super::ApiContext;
-use crate::partition::log_dir::LogDirState;
 use crate::placement::{Access, ShardId};
 use crate::replica_manager::messages::{LogSize, ReplicaMessage};
+use crate::shard::log_dir::LogDirState;
 
 pub(super) async fn handle(
     context: Rc<ApiContext>,

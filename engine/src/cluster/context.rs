@@ -16,7 +16,7 @@ use super::error::FatalError;
 use super::messages::ClusterUpdate;
 use super::placement::HandoffLock;
 use super::registration::Registration;
-use crate::partition::log_dir::LogDirs;
+use crate::shard::log_dir::LogDirs;
 
 /// The broker's identity, its view of the cluster, and its connections to the controller and the shards.
 pub(super) struct ClusterContext {

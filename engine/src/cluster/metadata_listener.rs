@@ -32,7 +32,7 @@ use super::lifecycle::BrokerLifecycle;
 use super::messages::{ClusterUpdate, CombinerUpdate};
 use super::placement::PlacementManager;
 use super::strays::StrayCleaner;
-use crate::partition::log_dir::LogDirOrigin;
+use crate::shard::log_dir::LogDirOrigin;
 
 /// How long the controller may hold a MetadataStream request while there is no new metadata.
 const FETCH_MAX_WAIT: Duration = Duration::from_secs(2);

@@ -57,7 +57,7 @@ use sakia_metadata::Image;
 use sakia_network::node_security::NodeSecurity;
 use sakia_protocol::ids::{BrokerEpoch, Uuid};
 
-use crate::partition::log_dir::LogDirs;
+use crate::shard::log_dir::LogDirs;
 use alter_partition::AlterPartitionManager;
 use auto_create::AutoTopicCreator;
 use context::ClusterContext;

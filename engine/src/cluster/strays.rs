@@ -37,7 +37,7 @@ use tracing::{error, info, warn};
 use super::context::ClusterContext;
 use super::error::FatalError;
 use crate::partition::has_read_replicas;
-use crate::partition::log_dir::{LogDirState, LogDirs, StrayAction};
+use crate::shard::log_dir::{LogDirState, LogDirs, StrayAction};
 
 /// The interval between checks for expired stray directories.
 const STRAY_CHECK_INTERVAL: Duration = Duration::from_hours(1);

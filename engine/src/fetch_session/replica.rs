@@ -11,8 +11,9 @@ use sakia_remote::wal::fetch_tags::{FetchPreference, WalRequest};
 use sakia_replication::SessionClock;
 use sakia_replication::fetch_session::{FetchSessionError, ReplicaFetchSession, SessionPartition};
 
+use crate::partition::FetchWaiter;
 use crate::partition::messages::{NextRead, PartitionRead, ReplicaReadResult};
-use crate::partition::{FetchWaiter, ReplicationQuota};
+use crate::shard::ReplicationQuota;
 
 /// A follower's fetch session. It has no partitions until the follower starts it.
 #[derive(Default)]

@@ -27,11 +27,11 @@ use sakia_replication::truncation::{EpochEndOffset, truncation_offset};
 use sakia_replication::{FetchedSlice, FollowerState, GetFailure, IndexedSlice, OfferResult};
 use tracing::{debug, info, warn};
 
-use super::fetcher_updates::{FetcherMessage, PartitionFetchState};
 use super::leader::is_new_replica;
 use super::messages::{FetchedData, FollowerFetchResult};
 use super::remote_reader::RemoteLog;
 use super::{LocalReplica, Truncation};
+use crate::shard::fetcher_updates::{FetcherMessage, PartitionFetchState};
 
 /// How long recovery waits before it retries an append for which the log had no space.
 pub(crate) const APPEND_RETRY_INTERVAL: Duration = Duration::from_millis(5);

@@ -16,10 +16,11 @@ use sakia_replication::IndexedSlice;
 use super::fetch_waiter::FetchSubscribers;
 use super::hooks::PartitionHooks;
 use super::leader::Leader;
-use super::log_dir::LogDirHandle;
-use super::metrics::TopicSeriesGuard;
 use super::role::Role;
-use super::{LocalReplica, Partition, PartitionContext};
+use super::{LocalReplica, Partition};
+use crate::shard::ShardContext;
+use crate::shard::log_dir::LogDirHandle;
+use crate::shard::metrics::TopicSeriesGuard;
 
 /// The maximum number of WAL index entries that move with a leader. Followers receive further records directly (R12).
 const MOVED_SLICES_MAX: usize = 1024;
@@ -87,7 +88,7 @@ impl DetachedPartition {
     /// Starts the partition on the current shard. A leader resumes its role, and any other replica is offline.
     pub(crate) fn attach(
         self,
-        context: Rc<PartitionContext>,
+        context: Rc<ShardContext>,
         hooks: Rc<PartitionHooks>,
         config: Rc<TopicConfig>,
         log_dir: Rc<LogDirHandle>,

@@ -22,12 +22,13 @@ use sakia_replication::{IndexedSlice, IsrProposal};
 use super::ack_waiters::{AckListener, AckWaiter};
 use super::delayed::{AckCondition, DelayedOperations};
 use super::hooks::PartitionHooks;
-use super::log_dir::LogDirHandle;
-use super::maintenance_queue::MaintenanceEntry;
 use super::messages::{Acks, FetchPartitionData, PartitionRead, ProduceAck};
-use super::metrics::TopicMetrics;
 use super::remote_reader::RemoteLog;
-use super::{FetchWaiter, PartitionContext, clock};
+use super::{FetchWaiter, clock};
+use crate::shard::ShardContext;
+use crate::shard::log_dir::LogDirHandle;
+use crate::shard::maintenance_queue::MaintenanceEntry;
+use crate::shard::metrics::TopicMetrics;
 
 /// What each batch and each read adds to a partition's work besides its bytes. Handling a batch takes about as much CPU
 /// time as handling this many bytes of it.
@@ -49,13 +50,13 @@ pub(crate) struct LocalReplica {
     /// Grows with every append and read. The balancer derives the partition's load from its rate of growth.
     pub(crate) work: Cell<u64>,
     pub(super) metrics: TopicMetrics,
-    pub(super) context: Rc<PartitionContext>,
+    pub(super) context: Rc<ShardContext>,
     pub(super) hooks: Rc<PartitionHooks>,
 }
 
 impl LocalReplica {
     pub(crate) fn new(
-        context: Rc<PartitionContext>,
+        context: Rc<ShardContext>,
         hooks: Rc<PartitionHooks>,
         key: TopicIdPartition,
         config: Rc<TopicConfig>,

@@ -12,7 +12,7 @@ use sakia_io::{Instant, TaskPriority, now, sleep, spawn, wall_clock_ms};
 use sakia_log::LogError;
 
 use super::Partition;
-use super::maintenance_queue::{VisitReason, tick_after};
+use crate::shard::maintenance_queue::{VisitReason, tick_after};
 
 /// The minimum time between two flushes or two rolls of one log. It equals the smallest `flush.ms`.
 const LOG_TASK_INTERVAL_MIN: Duration = Duration::from_millis(1);

@@ -20,7 +20,7 @@ use sakia_replication::read_ahead::ReadAheadLimit;
 use sakia_replication::{GetFailure, IndexedSlice, SessionClock};
 use sakia_security::quota::Quota;
 
-use super::{MetadataCache, ReplicationQuota};
+use crate::shard::{MetadataCache, ReplicationQuota};
 
 pub use sakia_protocol::produce_view::Acks;
 

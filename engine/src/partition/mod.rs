@@ -11,8 +11,8 @@
 //! | `ConsumerRead`, `ReplicaRead`, `OffsetLookup` | one request, for as long as it is being served |
 //!
 //! This file has the transitions between roles. `truncation`, `log_start` and `maintenance` have the operations that
-//! spawn tasks. A partition calls nothing above this module: it hands work to higher layers through the queues of its
-//! context, and reaches tiered storage and the remote WAL through the traits in `hooks`.
+//! spawn tasks. A partition calls nothing above this module: it hands work to higher layers through the queues of the
+//! `ShardContext`, and reaches tiered storage and the remote WAL through the traits in `hooks`.
 //!
 //! # Invariants
 //! - The log reports each completed write to `on_written`, which performs everything that the write enables.
@@ -39,50 +39,34 @@ macro_rules! log_state_change {
 
 mod ack_waiters;
 mod append;
-pub(crate) mod bucket_state;
 mod consumer_read;
-mod context;
 mod delayed;
 mod fetch_waiter;
-pub mod fetcher_updates;
-pub(crate) mod fill_queue;
 mod follower;
 mod handoff;
 pub(crate) mod hooks;
 pub(crate) mod leader;
 mod local_replica;
-pub mod log_dir;
-pub(crate) mod log_dir_moves;
 mod log_start;
 mod maintenance;
-mod maintenance_queue;
 pub mod messages;
-mod metadata_cache;
-pub mod metrics;
 mod offset_query;
-mod outgoing;
 pub(crate) mod remote_reader;
 mod replica_read;
-mod replication_quota;
 mod role;
 mod truncation;
-pub(crate) mod upload_queue;
 
 pub(crate) use ack_waiters::AckListener;
 pub(crate) use append::{Backpressure, LeaderAppendError};
 pub(crate) use consumer_read::{ConsumerRead, read_error_code};
-pub(crate) use context::PartitionContext;
 pub use fetch_waiter::FetchWaiter;
 pub use follower::has_read_replicas;
 pub(crate) use follower::{APPEND_RETRY_INTERVAL, BehindLeaderLog, ReplicationError, append_recovered};
 pub use handoff::DetachedPartition;
 pub(crate) use leader::{Leader, ProposalOutcome};
 pub(crate) use local_replica::LocalReplica;
-pub(crate) use maintenance_queue::VisitReason;
-pub(crate) use metadata_cache::MetadataCache;
 pub(crate) use offset_query::OffsetLookup;
 pub(crate) use replica_read::ReplicaRead;
-pub use replication_quota::{ReplicationQuota, ReplicationQuotas};
 pub(crate) use truncation::Truncation;
 
 use std::cell::{Cell, Ref, RefCell, RefMut};
@@ -100,10 +84,10 @@ use sakia_protocol::transaction::{TxnProducer, VerificationGuard};
 use sakia_replication::IndexedSlice;
 use tracing::info;
 
+use crate::shard::log_dir::LogDirHandle;
+use crate::shard::metrics::TopicMetrics;
 use follower::{Follower, FollowerAction};
-use log_dir::LogDirHandle;
 use messages::{Acks, FollowerFetchResult, PartitionError, PartitionRead, ProduceAck, PublishedSlice};
-use metrics::TopicMetrics;
 use remote_reader::RemoteLog;
 use role::Role;
 

@@ -18,8 +18,8 @@ use super::messages::CombinerMessage;
 use super::object_ack::disk_upload::has_gap;
 use super::service::RemoteWal;
 use crate::partition::Partition;
-use crate::partition::fill_queue::FillId;
 use crate::partition::leader::FillRead;
+use crate::shard::fill_queue::FillId;
 
 /// The number of fill objects that a broker uploads at once, which bounds their memory. It is divided among the shards.
 const UPLOADS_PER_BROKER: usize = 16;

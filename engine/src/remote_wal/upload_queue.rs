@@ -14,7 +14,7 @@ use super::object_ack::disk_upload;
 use super::service::RemoteWal;
 use crate::partition::Leader;
 use crate::partition::leader::object_ack::DiskBacklog;
-use crate::partition::upload_queue::{UploadQueue, UploadStream};
+use crate::shard::upload_queue::{UploadQueue, UploadStream};
 
 /// The delay before ranges are offered again to a mailbox that was full.
 const RETRY_DELAY: Duration = Duration::from_millis(50);

@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use sakia_protocol::ids::{LeaderEpoch, Offset, TopicIdPartition};
 use sakia_remote::ReferencedObject;
 
-use crate::partition::fetcher_updates::PartitionFetchState;
 use crate::placement::ShardId;
 use crate::replica_fetcher::DownloadPermit;
+use crate::shard::fetcher_updates::PartitionFetchState;
 
 /// Writing a slice of this size takes a follower longer than another fetch, so other partitions do not wait for it.
 pub const LONG_SLICE_BYTES: u64 = 64 << 10;

@@ -29,11 +29,11 @@ use super::Fetcher;
 use super::download::{DownloadRequest, LONG_SLICE_BYTES, SessionRecipient, SliceRecipient};
 use super::fetch_session::ReplicaFetchSession;
 use super::partitions::{FetchedPartition, INITIAL_PARTITION_BACKOFF};
-use crate::partition::fetcher_updates::PartitionFetchState;
 use crate::partition::messages::{FetchedData, FollowerFetchResult};
 use crate::placement::ShardId;
 use crate::replica_manager::ReplicaManager;
 use crate::replica_manager::messages::ReplicaMessage;
+use crate::shard::fetcher_updates::PartitionFetchState;
 
 /// The upper bound on `replica.fetch.response.max.bytes`. It keeps a response, which both brokers hold in memory, far
 /// below the size of the largest frame.

@@ -15,7 +15,7 @@ use sakia_replication::fetch_session::apply_offset_delta;
 
 use super::download::SessionRecipient;
 use super::partitions::{FetchedPartition, FetchedPartitions};
-use crate::partition::fetcher_updates::PartitionFetchState;
+use crate::shard::fetcher_updates::PartitionFetchState;
 
 /// The partitions of a session, as the leader knows them. An empty session matches no set of fetched partitions.
 #[derive(Default)]

@@ -24,8 +24,8 @@ use sakia_io::{Sender, Task, TaskPriority, spawn};
 use sakia_metrics::Counter;
 use sakia_protocol::ids::{BrokerId, TopicIdPartition};
 
-use crate::partition::fetcher_updates::{FetcherMessage, FetcherUpdate, PartitionFetchState};
 use crate::replica_manager::{ReplicaListener, ReplicaManager};
+use crate::shard::fetcher_updates::{FetcherMessage, FetcherUpdate, PartitionFetchState};
 use download::DownloadRequest;
 use download_budget::DownloadBudget;
 pub use download_budget::DownloadPermit;

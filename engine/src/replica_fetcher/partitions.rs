@@ -8,7 +8,7 @@ use std::time::Duration;
 use sakia_io::{Backoff, Instant};
 use sakia_protocol::ids::TopicIdPartition;
 
-use crate::partition::fetcher_updates::PartitionFetchState;
+use crate::shard::fetcher_updates::PartitionFetchState;
 
 /// The initial backoff of a partition whose fetch failed, usually because one of the two brokers has stale metadata. It
 /// doubles with each failure and is reset by an update from the partition.

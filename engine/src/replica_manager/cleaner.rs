@@ -21,8 +21,9 @@ use tracing::{debug, info, warn};
 
 use super::registry::PartitionRegistry;
 use super::{PARTITIONS_PER_YIELD, ReplicaListener};
-use crate::partition::log_dir::LogDirs;
-use crate::partition::{Partition, PartitionContext};
+use crate::partition::Partition;
+use crate::shard::ShardContext;
+use crate::shard::log_dir::LogDirs;
 
 /// The shortest wait between two rounds that find nothing to clean, whatever `log.cleaner.backoff.ms` is.
 const BACKOFF_MIN: Duration = Duration::from_millis(1);
@@ -34,7 +35,7 @@ const RETRY_DELAY_MAX: Duration = Duration::from_hours(1);
 
 /// Chooses the logs of a shard that are compacted, and runs the passes.
 pub(super) struct LogCleaner {
-    context: Rc<PartitionContext>,
+    context: Rc<ShardContext>,
     partitions: Rc<PartitionRegistry>,
     log_dirs: Arc<LogDirs>,
     /// The number of shards, which share the configured memory and I/O rate.
@@ -57,7 +58,7 @@ struct Failure {
 
 impl LogCleaner {
     pub(super) fn new(
-        context: Rc<PartitionContext>,
+        context: Rc<ShardContext>,
         partitions: Rc<PartitionRegistry>,
         log_dirs: Arc<LogDirs>,
         shard_count: usize,

@@ -14,8 +14,9 @@ use sakia_protocol::ids::{Offset, PartitionIndex, TopicId, TopicIdPartition};
 use super::registry::PartitionRegistry;
 use super::{PARTITIONS_PER_YIELD, ReplicaListener};
 use crate::metrics::to_gauge_value;
-use crate::partition::metrics::{LeaderStats, LogStats};
-use crate::partition::{Partition, PartitionContext};
+use crate::partition::Partition;
+use crate::shard::ShardContext;
+use crate::shard::metrics::{LeaderStats, LogStats};
 
 /// How long a coordinator may take to abort a transaction that has timed out, even if it fails over.
 const LATE_TRANSACTION_MARGIN: Duration = Duration::from_secs(30);
@@ -117,13 +118,13 @@ impl GaugeState {
 
 /// Publishes the gauges of a shard's partitions, and their sums.
 pub(super) struct ShardGauges {
-    context: Rc<PartitionContext>,
+    context: Rc<ShardContext>,
     partitions: Rc<PartitionRegistry>,
     state: RefCell<GaugeState>,
 }
 
 impl ShardGauges {
-    pub(super) fn new(context: Rc<PartitionContext>, partitions: Rc<PartitionRegistry>) -> Self {
+    pub(super) fn new(context: Rc<ShardContext>, partitions: Rc<PartitionRegistry>) -> Self {
         Self { context, partitions, state: RefCell::default() }
     }
 

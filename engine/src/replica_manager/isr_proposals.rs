@@ -13,11 +13,12 @@ use sakia_replication::IsrProposal;
 
 use super::registry::PartitionRegistry;
 use crate::cluster::messages::ControlMessage;
-use crate::partition::{PartitionContext, ProposalOutcome};
+use crate::partition::ProposalOutcome;
+use crate::shard::ShardContext;
 
 /// Sends all queued proposals as one batch, without waiting for the response to the previous batch.
 pub(super) async fn run_send_loop(
-    context: Rc<PartitionContext>,
+    context: Rc<ShardContext>,
     partitions: Rc<PartitionRegistry>,
     control: Sender<ControlMessage>,
 ) {

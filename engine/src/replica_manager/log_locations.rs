@@ -15,7 +15,7 @@ use sakia_controller::command::ReplicaFailure;
 use sakia_log::log_dir::PartitionDir;
 use sakia_protocol::ids::TopicIdPartition;
 
-use crate::partition::log_dir::{LogDirOrigin, LogDirState, LogDirs};
+use crate::shard::log_dir::{LogDirOrigin, LogDirState, LogDirs};
 
 /// Where the log of a replica is.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -164,7 +164,7 @@ mod tests {
     use sakia_protocol::ids::{PartitionIndex, Uuid};
 
     use super::*;
-    use crate::partition::log_dir::LogDirContents;
+    use crate::shard::log_dir::LogDirContents;
 
     fn replica(topic: u8, partition: i32) -> (TopicIdPartition, PartitionDir) {
         let partition = PartitionIndex::new(partition);

@@ -26,16 +26,17 @@ use super::reconcile_queue::ReconcileQueue;
 use super::registry::PartitionRegistry;
 use super::target_role::TargetRole;
 use crate::metrics::to_gauge_value;
-use crate::partition::log_dir::{LogDirHandle, LogDirState, LogDirs};
-use crate::partition::log_dir_moves::LogDirMove;
-use crate::partition::{LocalReplica, Partition, PartitionContext};
+use crate::partition::{LocalReplica, Partition};
+use crate::shard::ShardContext;
+use crate::shard::log_dir::{LogDirHandle, LogDirState, LogDirs};
+use crate::shard::log_dir_moves::LogDirMove;
 
 const TIERED_STORAGE_DISABLED: &str =
     "the topic is tiered: set remote.log.storage.system.enable=true and remote.log.storage.url on this broker";
 
 /// Creates and destroys the partitions of a shard together with their logs.
 pub(crate) struct LogManager {
-    context: Rc<PartitionContext>,
+    context: Rc<ShardContext>,
     partitions: Rc<PartitionRegistry>,
     pub(super) log_dirs: Arc<LogDirs>,
     /// One handle per entry of `log_dirs`.
@@ -46,7 +47,7 @@ pub(crate) struct LogManager {
 impl LogManager {
     /// Starts the shard's journal in each log directory. `checkpoint_requests` has one sender per directory.
     pub(super) fn new(
-        context: Rc<PartitionContext>,
+        context: Rc<ShardContext>,
         partitions: Rc<PartitionRegistry>,
         log_dirs: Arc<LogDirs>,
         checkpoint_requests: Vec<Sender<OneshotSender<()>>>,

@@ -17,8 +17,9 @@ use sakia_replication::limits::REFERENCE_READ_MAX;
 use super::cleaner::LogCleaner;
 use super::gauges::ShardGauges;
 use super::registry::PartitionRegistry;
-use crate::partition::log_dir::LogDirHandle;
-use crate::partition::{Partition, PartitionContext, VisitReason};
+use crate::partition::Partition;
+use crate::shard::log_dir::LogDirHandle;
+use crate::shard::{ShardContext, VisitReason};
 
 /// The number of partitions that a background task visits before it yields to the shard's requests.
 pub(crate) const PARTITIONS_PER_YIELD: usize = 128;
@@ -35,7 +36,7 @@ const FULL_DISK_CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Visits partitions when they are due, applies retention, and passes on what it finds to the cleaner and the gauges.
 pub(super) struct Maintenance {
-    pub(super) context: Rc<PartitionContext>,
+    pub(super) context: Rc<ShardContext>,
     pub(super) partitions: Rc<PartitionRegistry>,
     pub(super) log_dirs: Vec<Rc<LogDirHandle>>,
     pub(super) cleaner: Rc<LogCleaner>,

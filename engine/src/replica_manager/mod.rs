@@ -57,14 +57,15 @@ use sakia_protocol::ids::{LeaderEpoch, TopicIdPartition};
 
 use crate::cluster::messages::ControlMessage;
 use crate::metrics::to_gauge_value;
-use crate::partition::fetcher_updates::FetcherUpdate;
 use crate::partition::hooks::PartitionHooks;
-use crate::partition::log_dir::LogDirs;
 use crate::partition::messages::{OffsetQuery, OffsetQueryResult, PartitionError};
-use crate::partition::metrics::ReplicaMetrics;
-use crate::partition::upload_queue::UploadQueue;
-use crate::partition::{MetadataCache, OffsetLookup, Partition, PartitionContext, ReplicationQuotas};
+use crate::partition::{OffsetLookup, Partition};
 use crate::placement::{Access, Placement, Router, ShardId};
+use crate::shard::fetcher_updates::FetcherUpdate;
+use crate::shard::log_dir::LogDirs;
+use crate::shard::metrics::ReplicaMetrics;
+use crate::shard::upload_queue::UploadQueue;
+use crate::shard::{MetadataCache, ReplicationQuotas, ShardContext};
 use append::BlockedBatches;
 use cleaner::LogCleaner;
 use delayed_produce::ProducePurgatory;
@@ -106,7 +107,7 @@ pub struct ReplicaManager {
     /// Opens the connections of the shard's services to other brokers.
     pub(crate) inter_broker: PeerConnector,
     pub(crate) log_dirs: Arc<LogDirs>,
-    context: Rc<PartitionContext>,
+    context: Rc<ShardContext>,
     partitions: Rc<PartitionRegistry>,
     routes: RouteMetrics,
 
@@ -127,8 +128,7 @@ impl ReplicaManager {
     pub(crate) fn new(options: ReplicaManagerOptions) -> Rc<Self> {
         let ReplicaManagerOptions { id, config, metrics, shards, log_dirs, uploads, quotas, .. } = options;
         let placement = Rc::new(Router::new(Placement::new(shards.len())));
-        let context =
-            Rc::new(PartitionContext::new(id, shards.len(), config.clone(), metrics.clone(), uploads, quotas));
+        let context = Rc::new(ShardContext::new(id, shards.len(), config.clone(), metrics.clone(), uploads, quotas));
         let partitions = Rc::new(PartitionRegistry::default());
         let logs = LogManager::new(context.clone(), partitions.clone(), log_dirs.clone(), options.checkpoint_requests);
         let logs = Rc::new(logs);
@@ -219,7 +219,7 @@ impl ReplicaManager {
     }
 
     /// Returns the state that this shard's partitions share.
-    pub(crate) fn context(&self) -> &PartitionContext {
+    pub(crate) fn context(&self) -> &ShardContext {
         &self.context
     }
 

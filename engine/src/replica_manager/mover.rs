@@ -21,10 +21,11 @@ use super::reconcile_queue::ReconcileQueue;
 use super::registry::PartitionRegistry;
 use super::target_role::TargetRole;
 use crate::cluster::placement::messages::{LogCopy, LogCopyOutcome, MoveError, PartitionWork, PlacementUpdate};
-use crate::partition::fetcher_updates::FetcherMessage;
-use crate::partition::log_dir::LogDirHandle;
-use crate::partition::{DetachedPartition, Partition, PartitionContext};
+use crate::partition::{DetachedPartition, Partition};
 use crate::placement::Router;
+use crate::shard::ShardContext;
+use crate::shard::fetcher_updates::FetcherMessage;
+use crate::shard::log_dir::LogDirHandle;
 
 /// How often a step checks whether the partition is ready.
 const POLL_INTERVAL: Duration = Duration::from_micros(500);
@@ -34,7 +35,7 @@ const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Drains partitions, detaches them from this shard, and attaches them again.
 pub(super) struct PartitionMover {
-    pub(super) context: Rc<PartitionContext>,
+    pub(super) context: Rc<ShardContext>,
     pub(super) placement: Rc<Router>,
     pub(super) partitions: Rc<PartitionRegistry>,
     pub(super) logs: Rc<LogManager>,

@@ -17,14 +17,14 @@ use tracing::warn;
 
 use super::log_locations::LogLocations;
 use crate::cluster::messages::ControlMessage;
-use crate::partition::PartitionContext;
+use crate::shard::ShardContext;
 
 /// How long the shard waits for its reports to appear in the metadata before it repeats them.
 const REPORT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Repeats the failures of a shard's replicas to the controller until it has recorded them.
 pub(super) struct FailureReporter {
-    context: Rc<PartitionContext>,
+    context: Rc<ShardContext>,
     locations: Rc<LogLocations>,
     /// The failures that the metadata does not show yet, with at most one per replica.
     unreported: RefCell<BTreeMap<TopicIdPartition, ReplicaFailure>>,
@@ -32,7 +32,7 @@ pub(super) struct FailureReporter {
 }
 
 impl FailureReporter {
-    pub(super) fn new(context: Rc<PartitionContext>, locations: Rc<LogLocations>) -> Self {
+    pub(super) fn new(context: Rc<ShardContext>, locations: Rc<LogLocations>) -> Self {
         Self { context, locations, unreported: RefCell::default(), added: Notify::default() }
     }
 

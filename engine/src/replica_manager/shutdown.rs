@@ -9,7 +9,7 @@ use sakia_io::{TaskPriority, fs, try_join_bounded};
 use tracing::warn;
 
 use crate::partition::Partition;
-use crate::partition::log_dir::{LogDirHandle, LogDirs};
+use crate::shard::log_dir::{LogDirHandle, LogDirs};
 
 /// The maximum number of logs per shard that are closed at once. Closing a log mostly waits for syncs.
 const CONCURRENT_CLOSES_MAX: usize = 32;

@@ -9,7 +9,8 @@ use sakia_config::internal_topics::wal_metadata_partition_of;
 use sakia_metadata::image::{PartitionImage, TopicImage};
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, TopicIdPartition};
 
-use crate::partition::{PartitionContext, has_read_replicas};
+use crate::partition::has_read_replicas;
+use crate::shard::ShardContext;
 
 /// The role that the metadata assigns to the local replica of a partition.
 pub(super) enum TargetRole {
@@ -29,7 +30,7 @@ pub(super) enum TargetRole {
 }
 
 impl TargetRole {
-    pub(super) fn of(key: &TopicIdPartition, context: &PartitionContext) -> Self {
+    pub(super) fn of(key: &TopicIdPartition, context: &ShardContext) -> Self {
         let node_id = context.config.node_id;
         let metadata = &context.metadata;
         metadata.with_image(|image| {

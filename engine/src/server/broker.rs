@@ -15,7 +15,6 @@ use crate::cluster::messages::ControlMessage;
 use crate::cluster::placement::HandoffLock;
 use crate::cluster::stores::{MonitoredStore, StoreHandle, StoreMonitor};
 use crate::cluster::{ClusterParams, pause_and_drain};
-use crate::partition::bucket_state::BucketState;
 use crate::remote_wal::messages::CombinerMessage;
 use crate::server::error::ServerError;
 use crate::server::log_dir::{BrokerLogDir, MAX_CHECKPOINT_REQUESTS};
@@ -27,6 +26,7 @@ use crate::server::threads::{
     CombinerResources, ShardResources, ThreadHandles, Threads, halt, stop_combiner, stop_shards,
 };
 use crate::server::{BrokerStart, SHUTDOWN_TIMEOUT, ShutdownProgress, StoreFactory, serve_http, socket_address};
+use crate::shard::bucket_state::BucketState;
 use crate::tiered_storage::{TieredStorageResources, TieredStoreFactory};
 
 /// Runs the broker until `stop` is raised or a fatal error occurs.

@@ -13,7 +13,7 @@ use sakia_io::{File, OpenOptions, fs, sleep};
 use sakia_log::log_dir::{RESERVE_FILE, release_reserve};
 use tracing::{error, info, warn};
 
-use crate::partition::log_dir::LogDirState;
+use crate::shard::log_dir::LogDirState;
 
 /// How often a full directory checks for free space.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);

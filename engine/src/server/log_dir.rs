@@ -27,9 +27,9 @@ use super::disk_reserve;
 use super::error::ServerError;
 use crate::cluster;
 use crate::cluster::placement::HandoffLock;
-use crate::partition::log_dir::{LogDirState, LogDirs};
 use crate::replica_manager::messages::{ReplicaMessage, ShardCheckpoint};
 use crate::server::SHUTDOWN_TIMEOUT;
+use crate::shard::log_dir::{LogDirState, LogDirs};
 
 /// Capacity of the queue of checkpoint requests. Shards wait when it is full. One write completes all queued requests.
 pub(super) const MAX_CHECKPOINT_REQUESTS: usize = 256;
@@ -233,8 +233,8 @@ mod tests {
     use sakia_io::{Sender, TaskPriority, mailbox, spawn};
 
     use super::*;
-    use crate::partition::log_dir::LogDirContents;
     use crate::replica_manager::messages::CheckpointEntry;
+    use crate::shard::log_dir::LogDirContents;
     use sakia_log::log_dir::PartitionDir;
 
     fn state(is_complete: bool) -> ShardCheckpoint {

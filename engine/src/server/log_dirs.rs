@@ -22,7 +22,7 @@ use tracing::{error, warn};
 use super::error::ServerError;
 use super::log_dir::{BrokerLogDir, lock};
 use super::log_dir_identity::{self, DirIdentity};
-use crate::partition::log_dir::{LogDirContents, LogDirOrigin, LogDirState, LogDirs};
+use crate::shard::log_dir::{LogDirContents, LogDirOrigin, LogDirState, LogDirs};
 
 /// The log directories of a broker that is starting.
 pub(super) struct OpenedLogDirs {

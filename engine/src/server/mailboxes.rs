@@ -12,10 +12,10 @@ use sakia_io::{OneshotSender, Receiver, Sender, mailbox};
 use crate::backup::BackupRequest;
 use crate::cluster::messages::{ClusterUpdate, ControlMessage};
 use crate::coordinators::CoordinatorRequest;
-use crate::partition::fetcher_updates::FetcherUpdate;
 use crate::remote_wal::messages::{CombinerMessage, RemoteWalMessage};
 use crate::replica_manager::ShutdownProgress;
 use crate::replica_manager::messages::{ReplicaMessage, ShardCheckpoint};
+use crate::shard::fetcher_updates::FetcherUpdate;
 
 /// Capacity of the control thread's mailbox. Senders wait when it is full.
 const CONTROL_MAILBOX_CAPACITY: usize = 1024;

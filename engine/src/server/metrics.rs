@@ -11,8 +11,8 @@ use crate::cluster::placement::PlacementMetrics;
 use crate::cluster::stores::StoreHealthMetrics;
 use crate::coordinators::metrics::CoordinatorMetrics;
 use crate::metrics::{replication_control_bytes_out, to_gauge_value};
-use crate::partition::metrics::ReplicaMetrics;
 use crate::remote_wal::metrics::RemoteWalMetrics;
+use crate::shard::metrics::ReplicaMetrics;
 use crate::tiered_storage::TieredStorageMetrics;
 
 declare_metrics! {

@@ -26,10 +26,6 @@ use crate::backup::{
 use crate::coordinators::group::{GroupHost, GroupRuntime};
 use crate::coordinators::transaction::{TransactionHost, TransactionRuntime};
 use crate::metrics::cost::ReplicationCosts;
-use crate::partition::ReplicationQuotas;
-use crate::partition::bucket_state::BucketState;
-use crate::partition::log_dir::LogDirs;
-use crate::partition::upload_queue::UploadQueue;
 use crate::placement::ShardId;
 use crate::remote_wal::messages::CombinerMessage;
 use crate::remote_wal::{RemoteWal, upload_queue};
@@ -39,6 +35,10 @@ use crate::replica_manager::{ReplicaManager, ReplicaManagerOptions};
 use crate::restore::RestoredLeaders;
 use crate::server::metrics::{BrokerMetrics, ReportedState};
 use crate::server::shard_metrics::{ShardState, TimeSample};
+use crate::shard::ReplicationQuotas;
+use crate::shard::bucket_state::BucketState;
+use crate::shard::log_dir::LogDirs;
+use crate::shard::upload_queue::UploadQueue;
 use crate::tiered_storage::{TieredStorage, TieredStorageResources};
 
 /// The maximum number of messages that a shard handles before it yields to its other tasks.

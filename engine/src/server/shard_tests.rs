@@ -68,9 +68,6 @@ use sakia_security::quota::QuotaManager;
 
 use super::mailboxes::{Mailboxes, ShardMessage};
 use crate::cluster::messages::{ClusterUpdate, ControlMessage};
-use crate::partition::bucket_state::BucketState;
-use crate::partition::fetcher_updates::{FetcherMessage, FetcherUpdate, PartitionFetchState};
-use crate::partition::log_dir::{LogDirContents, LogDirState, LogDirs};
 use crate::partition::messages::{
     Acks, ConsumerFetchParams, FetchPartitionData, FetchedData, FollowerFetchResult, PartitionError, PartitionRead,
     ProduceAck, ReplicaFetchParams,
@@ -82,6 +79,9 @@ use crate::replica_manager::messages::{
 };
 use crate::server::metrics::BrokerMetrics;
 use crate::server::shard::{ShardStart, run};
+use crate::shard::bucket_state::BucketState;
+use crate::shard::fetcher_updates::{FetcherMessage, FetcherUpdate, PartitionFetchState};
+use crate::shard::log_dir::{LogDirContents, LogDirState, LogDirs};
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(120);
 const LOCAL_BROKER: BrokerId = BrokerId::new(1);

@@ -24,9 +24,6 @@ use super::mailboxes::{Mailboxes, ShardMessage};
 use super::{ShutdownProgress, StoreFactory, shard};
 use crate::backup::BackupStoreFactory;
 use crate::cluster::stores::StoreHandle;
-use crate::partition::ReplicationQuotas;
-use crate::partition::bucket_state::BucketState;
-use crate::partition::log_dir::LogDirs;
 use crate::placement::ShardId;
 use crate::remote_wal::combiner;
 use crate::remote_wal::combiner::CombinerArgs;
@@ -35,6 +32,9 @@ use crate::replica_manager::messages::ShardCheckpoint;
 use crate::server::SHUTDOWN_TIMEOUT;
 use crate::server::metrics::BrokerMetrics;
 use crate::server::shard::ShardStart;
+use crate::shard::ReplicationQuotas;
+use crate::shard::bucket_state::BucketState;
+use crate::shard::log_dir::LogDirs;
 use crate::tiered_storage::TieredStorageResources;
 
 /// The handles of all threads other than the control thread.

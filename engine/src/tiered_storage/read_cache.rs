@@ -35,7 +35,7 @@ use super::task_metrics::TaskMetrics;
 use super::with_retry;
 use crate::cluster::stores::StoreHandle;
 use crate::partition::messages::RemoteClient;
-use crate::partition::metrics::RemoteReadMetrics;
+use crate::shard::metrics::RemoteReadMetrics;
 
 /// How long a downloaded object that is still unread is protected from eviction, and how long a queued download
 /// keeps its place without being requested again.

@@ -22,7 +22,7 @@ use sakia_store::ObjectStore;
 
 use super::context::ClusterContext;
 use super::lifecycle::BrokerLifecycle;
-use crate::partition::bucket_state::BucketState;
+use crate::shard::bucket_state::BucketState;
 use checker::StoreChecker;
 use handle::Ownership;
 pub use handle::StoreHandle;

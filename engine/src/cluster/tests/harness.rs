@@ -29,8 +29,8 @@ use crate::cluster::object_ack::store_capabilities::StoreCapabilities;
 use crate::cluster::placement::{HandoffLock, PlacementMetrics};
 use crate::cluster::stores::{StoreHealthMetrics, StoreMonitor};
 use crate::cluster::{ClusterExit, ClusterParams};
-use crate::partition::bucket_state::BucketState;
-use crate::partition::log_dir::{LogDirContents, LogDirOrigin, LogDirState, LogDirs};
+use crate::shard::bucket_state::BucketState;
+use crate::shard::log_dir::{LogDirContents, LogDirOrigin, LogDirState, LogDirs};
 
 pub(crate) const MINUTE: Duration = Duration::from_secs(60);
 pub(crate) const SECOND: Duration = Duration::from_secs(1);

@@ -43,7 +43,8 @@ use tracing::info;
 
 use super::append::producer_error_code;
 use super::messages::{Acks, ProduceAck};
-use super::{Backpressure, LeaderAppendError, LocalReplica, PartitionContext, clock};
+use super::{Backpressure, LeaderAppendError, LocalReplica, clock};
+use crate::shard::ShardContext;
 use direct_replication::DirectReplication;
 use isr::{IsrProposer, broker_ids, isr_members};
 use new_replicas::ReplicaFills;
@@ -232,7 +233,7 @@ impl Leader {
     }
 
     /// Checks whether the leader may append a batch now.
-    fn check_append(&self, acks: Acks, context: &PartitionContext) -> Result<(), LeaderAppendError> {
+    fn check_append(&self, acks: Acks, context: &ShardContext) -> Result<(), LeaderAppendError> {
         if context.lifecycle.is_transferring_leadership() || self.state.is_draining() {
             // The successor is not known yet, so the producer has to refresh its metadata.
             return Err(ErrorCode::NotLeaderOrFollower.into());
@@ -304,7 +305,7 @@ impl Leader {
     /// serve `fetch_offset`, unless the leader is in that rack itself.
     pub(super) fn preferred_replica(
         &self,
-        context: &PartitionContext,
+        context: &ShardContext,
         rack: &str,
         fetch_offset: Offset,
     ) -> Option<BrokerId> {

@@ -13,8 +13,8 @@ use sakia_replication::fetch_plan::FetchPlanContext;
 use sakia_replication::{FetchPlan, FillStart, ReplicaFetch, ReplicaFill, ResponseBudget};
 
 use crate::partition::LocalReplica;
-use crate::partition::fill_queue::FillId;
 use crate::partition::remote_reader::RemoteLog;
+use crate::shard::fill_queue::FillId;
 
 /// Returns whether `broker` has a new replica: one that a reassignment adds or that has lost its log, and that has not
 /// been in sync since.

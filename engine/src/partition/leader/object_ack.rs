@@ -20,8 +20,8 @@ use tracing::info;
 
 use super::Leader;
 use super::upload::UPLOAD_RANGE_BYTES_MAX;
-use crate::partition::upload_queue::UploadStream;
 use crate::partition::{LocalReplica, clock};
+use crate::shard::upload_queue::UploadStream;
 
 /// How much of a leader's log has been uploaded in its WAL epoch.
 #[derive(Clone, Copy, Debug)]

@@ -9,8 +9,8 @@ use sakia_metadata::image::PartitionImage;
 use sakia_protocol::ids::BrokerId;
 use sakia_replication::LeaderState;
 
-use crate::partition::replication_quota::{FOLLOWER_RATE, LEADER_RATE, ReplicationQuota};
 use crate::partition::{LocalReplica, clock};
+use crate::shard::replication_quota::{FOLLOWER_RATE, LEADER_RATE, ReplicationQuota};
 
 /// Throttled records are sent in about this many portions per second.
 const SENDS_PER_SECOND: u64 = 10;

@@ -17,10 +17,10 @@ use sakia_replication::{IndexedSlice, ReplicaFill, UploadProgress};
 use super::direct_replication::DirectReplication;
 use super::object_ack::{DiskBacklog, WalEpochProgress};
 use super::{FillRead, Leader, new_replicas};
-use crate::partition::fill_queue::FillId;
 use crate::partition::messages::FailedUpload;
-use crate::partition::upload_queue::UploadStream;
 use crate::partition::{LocalReplica, clock};
+use crate::shard::fill_queue::FillId;
+use crate::shard::upload_queue::UploadStream;
 
 /// The maximum size of one range. More appended data is split into several ranges.
 pub(crate) const UPLOAD_RANGE_BYTES_MAX: usize = 1 << 20;

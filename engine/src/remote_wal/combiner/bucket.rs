@@ -16,7 +16,7 @@ use sakia_store::ObjectStore;
 use sakia_store::hedge::HedgePolicy;
 
 use crate::cluster::stores::StoreHandle;
-use crate::partition::bucket_state::BucketState;
+use crate::shard::bucket_state::BucketState;
 
 /// A WAL bucket. All `*_store` handles reach the same store and differ only in the `purpose` label under which their
 /// requests are counted.

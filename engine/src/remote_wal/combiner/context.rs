@@ -16,10 +16,10 @@ use sakia_store::ObjectStore;
 use super::CombinerArgs;
 use super::bucket::Bucket;
 use crate::cluster::messages::ControlMessage;
-use crate::partition::bucket_state::BucketState;
 use crate::placement::Placement;
 use crate::remote_wal::messages::{CombinerMessage, RemoteWalMessage, WalMetadataRecord};
 use crate::remote_wal::metrics::RemoteWalMetrics;
+use crate::shard::bucket_state::BucketState;
 
 /// The broker's registration with the controller, which determines the keys of the objects that it writes.
 #[derive(Clone)]

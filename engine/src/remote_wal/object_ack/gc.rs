@@ -391,11 +391,11 @@ mod tests {
 
     use super::*;
     use crate::cluster::messages::CombinerUpdate;
-    use crate::partition::bucket_state::BucketState;
     use crate::remote_wal::combiner::{CombinerArgs, run};
     use crate::remote_wal::messages::{CombinerMessage, UploadBatch};
     use crate::remote_wal::metrics::RemoteWalMetrics;
     use crate::remote_wal::recovery::test_support::{broker_config, object, range_at};
+    use crate::shard::bucket_state::BucketState;
 
     const SECOND: Duration = Duration::from_secs(1);
 

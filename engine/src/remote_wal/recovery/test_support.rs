@@ -17,8 +17,8 @@ use sakia_remote::wal::pack::{BrokerSet, EnqueueResult, Packer, PackerConfig, Re
 use sakia_store::SimulatedBucket;
 
 use crate::cluster::stores::StoreHandle;
-use crate::partition::bucket_state::BucketState;
 use crate::remote_wal::combiner::bucket::Bucket;
+use crate::shard::bucket_state::BucketState;
 
 /// Returns a range that contains one record at offset `base`.
 pub fn range_at(base: Offset) -> ReadyRange {

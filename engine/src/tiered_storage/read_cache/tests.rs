@@ -12,7 +12,7 @@ use sakia_remote::tiered::{RemoteSegmentMetadata, SegmentPart};
 use sakia_store::SimulatedBucket;
 
 use super::*;
-use crate::partition::metrics::ReplicaMetrics;
+use crate::shard::metrics::ReplicaMetrics;
 
 const RECORDS: &[u8] = b"123456789";
 /// The standard CRC-32C check value, which is the checksum of `RECORDS`.

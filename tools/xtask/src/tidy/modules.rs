@@ -20,6 +20,7 @@ const MODULES: &[&str] = &[
     "replica_manager",
     "cluster",
     "partition",
+    "shard",
     "metrics",
     "placement",
 ];

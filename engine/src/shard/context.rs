@@ -34,20 +34,20 @@ use crate::placement::ShardId;
 const OPEN_SEGMENTS_DEFAULT: usize = 1 << 19;
 
 /// What the partitions of one shard share.
-pub(crate) struct PartitionContext {
+pub(crate) struct ShardContext {
     pub(crate) shard_id: ShardId,
     pub(crate) config: Arc<BrokerConfig>,
     pub(crate) metrics: Arc<ReplicaMetrics>,
-    pub(super) wal_totals: WalTotals,
+    pub(crate) wal_totals: WalTotals,
     pub(crate) metadata: MetadataCache,
     pub(crate) lifecycle: Lifecycle,
     tail_memory: Rc<TailMemory>,
     open_files: Rc<OpenFiles>,
     search_permit: Rc<Semaphore>,
-    pub(super) read_cache: Rc<ReadCache>,
+    pub(crate) read_cache: Rc<ReadCache>,
     /// The locations of recent slices in WAL objects, from which leaders hand out references (R8).
     pub(crate) wal_index: RefCell<WalIndex>,
-    pub(super) quotas: ReplicationQuotas,
+    pub(crate) quotas: ReplicationQuotas,
 
     /// Drained by the remote WAL service.
     pub(crate) uploads: UploadQueue,
@@ -62,11 +62,11 @@ pub(crate) struct PartitionContext {
 
     /// Shared because a bucket outage affects every partition at once. The key is the reason for entering direct
     /// replication.
-    pub(super) direct_replication_log_limiter: LogRateLimiter<&'static str>,
+    pub(crate) direct_replication_log_limiter: LogRateLimiter<&'static str>,
     last_generation: Cell<u64>,
 }
 
-impl PartitionContext {
+impl ShardContext {
     /// Creates the context of one shard, with an equal share of the broker's memory budgets.
     pub(crate) fn new(
         shard_id: ShardId,
@@ -101,13 +101,13 @@ impl PartitionContext {
     }
 
     /// Returns a generation that no partition of this shard has had, not even a deleted one with the same key (R7).
-    pub(super) fn next_generation(&self) -> u64 {
+    pub(crate) fn next_generation(&self) -> u64 {
         self.last_generation.set(self.last_generation.get() + 1);
         self.last_generation.get()
     }
 
     /// Makes later generations exceed that of a partition which arrives from another shard.
-    pub(super) fn skip_generations_up_to(&self, generation: u64) {
+    pub(crate) fn skip_generations_up_to(&self, generation: u64) {
         self.last_generation.set(self.last_generation.get().max(generation));
     }
 

@@ -65,20 +65,20 @@ impl UploadQueue {
     }
 
     /// Returns for how long the sequenced stream is known to have made no progress. Call this only while it is full.
-    pub(super) fn stalled_for(&self, now: Instant) -> Duration {
+    pub(crate) fn stalled_for(&self, now: Instant) -> Duration {
         let releases = self.bucket.releases.load(Ordering::Relaxed);
         let since = self.last_progress.get().filter(|(seen, _)| *seen == releases).map_or(now, |(_, since)| since);
         self.last_progress.set(Some((releases, since)));
         now - since
     }
 
-    pub(super) fn push_range(&self, stream: UploadStream, range: ReadyRange) {
+    pub(crate) fn push_range(&self, stream: UploadStream, range: ReadyRange) {
         self.ranges(stream).borrow_mut().push(range);
         self.range_pushed.notify();
     }
 
     /// Records a range that is not uploaded because direct replication is cheaper.
-    pub(super) fn record_bypassed(&self, range: LoadSample) {
+    pub(crate) fn record_bypassed(&self, range: LoadSample) {
         if let Some(ended) = self.current_sample.borrow_mut().merge(range) {
             self.ended_sample.set(Some(ended));
             self.range_pushed.notify();

@@ -213,20 +213,20 @@ declare_metrics! {
 }
 
 /// One shard's handles to the broker's sums of [`TopicWalMetrics`], which outlive the series of topics.
-pub(super) struct WalTotals {
+pub(crate) struct WalTotals {
     uploaded_bytes: LocalCounter,
     replicated_bytes: [LocalCounter; 3],
 }
 
 impl TopicWalMetrics {
     /// Counts a slice that occupies `bytes` of an uploaded object.
-    pub(super) fn record_uploaded(&self, totals: &WalTotals, bytes: u64) {
+    pub(crate) fn record_uploaded(&self, totals: &WalTotals, bytes: u64) {
         self.uploaded_bytes.add(bytes);
         totals.uploaded_bytes.add(bytes);
     }
 
     /// Counts record batches that a replica in `zone` has read from the remote WAL.
-    pub(super) fn record_replicated(&self, totals: &WalTotals, zone: ZoneRelation, bytes: u64) {
+    pub(crate) fn record_replicated(&self, totals: &WalTotals, zone: ZoneRelation, bytes: u64) {
         let [same, other, unknown] = &totals.replicated_bytes;
         match zone {
             // A local counter allocates its cell on first use, which idle partitions do not need.
@@ -242,7 +242,7 @@ impl TopicWalMetrics {
 }
 
 impl ReplicaMetrics {
-    pub(super) fn wal_totals(&self) -> WalTotals {
+    pub(crate) fn wal_totals(&self) -> WalTotals {
         WalTotals {
             uploaded_bytes: self.wal_slice_bytes.clone().local(),
             replicated_bytes: self.wal_replicated_bytes.clone().map(Counter::local),

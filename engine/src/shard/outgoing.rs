@@ -20,7 +20,7 @@ impl<T> Default for OutgoingQueue<T> {
 }
 
 impl<T> OutgoingQueue<T> {
-    pub(super) fn push(&self, item: T) {
+    pub(crate) fn push(&self, item: T) {
         self.items.borrow_mut().push(item);
         self.pushed.notify();
     }

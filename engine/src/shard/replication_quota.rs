@@ -10,7 +10,7 @@ use sakia_io::now;
 use sakia_protocol::ids::BrokerId;
 use sakia_security::quota::RateLimiter;
 
-use super::PartitionContext;
+use super::ShardContext;
 
 pub(crate) const LEADER_RATE: &str = "leader.replication.throttled.rate";
 pub(crate) const FOLLOWER_RATE: &str = "follower.replication.throttled.rate";
@@ -54,7 +54,7 @@ pub struct ReplicationQuotas {
     follower: ReplicationQuota,
 }
 
-impl PartitionContext {
+impl ShardContext {
     /// Returns a broker's rate in bytes per second. Kafka accepts a rate of zero, which lets almost nothing pass.
     pub(crate) fn throttle_rate(&self, broker: BrokerId, key: &str) -> Option<u64> {
         let rate: u64 = self.metadata.with_image(|image| image.broker_config(broker, key)?.trim().parse().ok())?;

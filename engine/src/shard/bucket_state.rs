@@ -19,7 +19,7 @@ pub struct BucketState {
     /// The bytes that are enqueued for the sequenced stream and not yet durable.
     pub(crate) reserved_bytes: Arc<AtomicUsize>,
     /// The number of reservations that have been released, which shows whether the sequenced stream makes progress.
-    pub(super) releases: Arc<AtomicU64>,
+    pub(crate) releases: Arc<AtomicU64>,
     /// The bytes of WAL objects that the replica fetchers have requested and not yet received.
     pub(crate) download_bytes: Arc<AtomicU64>,
     pub(crate) is_used: Arc<AtomicBool>,
