@@ -84,7 +84,6 @@ impl LocalReplica {
         }
     }
 
-    /// Returns the name of the log's directory.
     pub(crate) fn dir_name(&self) -> PartitionDir {
         PartitionDir { topic: self.topic.clone(), partition: self.key.partition }
     }

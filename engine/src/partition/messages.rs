@@ -90,13 +90,11 @@ impl RemoteClient {
 /// The parameters of a consumer's fetch that apply to all of its partitions.
 #[derive(Clone, Debug)]
 pub struct ConsumerFetchParams {
-    /// The id of the consumer's connection.
     pub connection_id: u64,
     /// The consumer's `client.rack`.
     pub rack: Option<Arc<str>>,
     /// The client to which reads from tiered storage are charged. `None` without tiered storage.
     pub client: Option<Arc<RemoteClient>>,
-    /// The consumer's `isolation.level`.
     pub isolation: Isolation,
 }
 
@@ -114,7 +112,6 @@ pub struct ReplicaFetchParams {
     pub wants: FetchPreference,
     /// The last WAL object for which lagging partitions may be sent references.
     pub read_ahead_limit: ReadAheadLimit,
-    /// The clock of the fetch session.
     pub session: SessionClock,
     /// What the fetch session has used of the follower's `follower.replication.throttled.rate`.
     pub quota: ReplicationQuota,
@@ -192,7 +189,6 @@ impl FetchPartitionData {
         }
     }
 
-    /// Returns the total size of the records.
     #[must_use]
     pub fn record_bytes(&self) -> usize {
         self.records.iter().map(Bytes::len).sum()

@@ -111,7 +111,6 @@ impl ShardContext {
         self.last_generation.set(self.last_generation.get().max(generation));
     }
 
-    /// Returns whether this broker is a read replica.
     pub(crate) fn is_read_replica(&self) -> bool {
         self.config.wal.read_replica_retention.is_some()
     }

@@ -81,7 +81,6 @@ pub struct LogDirState {
 }
 
 impl LogDirState {
-    /// Returns the state of a new log directory.
     #[must_use]
     pub fn new(path: PathBuf) -> Self {
         Self::with_contents(path, LogDirContents::default())
@@ -126,7 +125,6 @@ impl LogDirState {
             && !self.removed_since_startup.lock().unwrap_or_else(PoisonError::into_inner).contains(dir)
     }
 
-    /// Returns whether the directory is offline.
     pub fn has_failed(&self) -> bool {
         self.has_failed.load(Ordering::SeqCst)
     }
@@ -280,7 +278,6 @@ impl LogDirHandle {
         Self { index, journal, dirs, checkpoint_requests }
     }
 
-    /// Returns the state that all threads share about the directory.
     pub(crate) fn state(&self) -> &LogDirState {
         &self.dirs.all()[self.index]
     }

@@ -148,7 +148,29 @@ impl MaintenanceEntry {
 
 #[cfg(test)]
 mod tests {
+    use sakia_io::sim::World;
+    use sakia_protocol::ids::{PartitionIndex, Uuid};
+
     use super::*;
+
+    #[test]
+    fn changes_before_and_during_a_visit_cause_only_that_visit() {
+        let world = World::new(1);
+        let scenario = async {
+            let queue = Rc::new(MaintenanceQueue::default());
+            let key = TopicIdPartition { topic_id: Uuid::from_bytes([7; 16]), partition: PartitionIndex::new(0) };
+            let entry = MaintenanceEntry::new(queue.clone(), key);
+            entry.mark_changed();
+            entry.mark_changed();
+            assert_eq!(queue.take_due().await, [(key, VisitReason::Changed)]);
+            entry.visit(VisitReason::Changed, || {
+                entry.mark_changed();
+                entry.schedule(now() + 3 * TICK);
+            });
+            assert_eq!(queue.take_due().await, [(key, VisitReason::Deadline)]);
+        };
+        world.block_on(&world.machine("broker"), Duration::from_secs(1), scenario).unwrap();
+    }
 
     #[test]
     fn deadlines_are_rounded_up_to_a_later_tick() {

@@ -191,30 +191,25 @@ impl BackfillTask {
     /// Finds the newest missing slices, as many as one scan returns. If there are none, the second value is the
     /// offset at which the log now starts.
     async fn scan(&self) -> Result<(Vec<LocatedSlice>, Option<Offset>), WalRecoveryError> {
-        let (key, from, below) = (
-            self.partition.key(),
-            self.partition.log().log_start_offset(),
-            self.partition.log().first_segment_base_offset(),
-        );
-        let wal_epochs = self
-            .wal
-            .replicas
-            .with_image(|image| image.partition(&key).map(|record| wal_epochs_below(&record.wal_epochs, below)));
+        let key = self.partition.key();
+        let from = self.partition.log().log_start_offset();
+        let below = self.partition.log().first_segment_base_offset();
+        let wal_epochs = self.wal.replicas.with_image(|image| {
+            image.partition(&key).map_or_else(Vec::new, |record| wal_epochs_below(&record.wal_epochs, below))
+        });
         let resume_at = self.state.backfill.borrow().as_ref().and_then(|backfill| {
             let oldest_restored = backfill.oldest_restored.as_ref().filter(|slice| slice.header.base == below)?;
             Some(oldest_restored.object.key.clone())
         });
         let request = |reply| {
-            let (wal_epochs, part, on_missing) =
-                (wal_epochs.unwrap_or_default(), ReplayRange::Newest, MissingDataPolicy::Backfill);
             CombinerMessage::Replay(ReplayRequest {
                 key,
                 wal_epochs,
                 floor: 0,
                 from,
-                range: part,
+                range: ReplayRange::Newest,
                 resume_at,
-                on_missing,
+                on_missing: MissingDataPolicy::Backfill,
                 reply,
             })
         };
@@ -295,7 +290,7 @@ fn fill_cache(wal: &Rc<RemoteWal>, state: Rc<PartitionWalState>, partition: &Rc<
 
 /// Returns the WAL epochs as they would be if the log ended at `end`.
 pub(super) fn wal_epochs_below(wal_epochs: &[WalEpoch], end: Offset) -> Vec<WalEpoch> {
-    let mut wal_epochs: Vec<WalEpoch> = wal_epochs.iter().copied().filter(|run| run.start < end).collect();
+    let mut wal_epochs: Vec<WalEpoch> = wal_epochs.iter().copied().filter(|epoch| epoch.start < end).collect();
     if let Some(last) = wal_epochs.last_mut() {
         last.end = Some(last.end.map_or(end, |known| known.min(end)));
     }

@@ -57,8 +57,8 @@ const REMOTE_METADATA_TIMEOUT: Duration = Duration::from_secs(10);
 /// that offset may have been kept or replaced.
 fn divergence_offset(wal_epochs: &[WalEpoch], last_epoch: Option<LeaderEpoch>, end: Offset) -> Offset {
     let Some(last_epoch) = last_epoch else { return end };
-    let later = wal_epochs.iter().find(|run| run.leader_epoch > last_epoch);
-    later.map_or(end, |run| end.min(run.start))
+    let later = wal_epochs.iter().find(|epoch| epoch.leader_epoch > last_epoch);
+    later.map_or(end, |epoch| end.min(epoch.start))
 }
 
 /// Returns how far a log that matches the WAL up to `at` also matches a slice of leader epoch `epoch` that ends at
@@ -233,7 +233,7 @@ impl EpochOpener<'_> {
         start: Offset,
     ) -> Result<(), WalRecoveryError> {
         let log = self.partition.log();
-        let run = NewWalEpoch {
+        let epoch = NewWalEpoch {
             key: self.partition.key(),
             leader_epoch: self.record.leader_epoch,
             first_object: position.first_object,
@@ -241,7 +241,7 @@ impl EpochOpener<'_> {
             log_start: log.log_start_offset(),
             tiered_end_offset: self.partition.remote_log().wal_retained_from(),
         };
-        match request_epoch(self.wal, position, run).await {
+        match request_epoch(self.wal, position, epoch).await {
             ErrorCode::None => {}
             code => return Err(WalRecoveryError::EpochRejected(code)),
         }
@@ -286,23 +286,16 @@ impl EpochOpener<'_> {
         from: Offset,
         before: Option<&LocatedSlice>,
     ) -> Result<WalEpochScanResult, WalRecoveryError> {
-        let part = if self.can_start_from_checkpoint() { ReplayRange::SinceCheckpoint } else { ReplayRange::Oldest };
+        let range = if self.can_start_from_checkpoint() { ReplayRange::SinceCheckpoint } else { ReplayRange::Oldest };
         let wal_epochs = &self.record.wal_epochs;
         let wal_epochs =
             before.map_or_else(|| wal_epochs.clone(), |slice| wal_epochs_below(wal_epochs, slice.header.base));
         let resume_at = before.map(|slice| slice.object.key.clone());
         let request = |reply| {
-            let (key, floor, on_missing) = (self.partition.key(), self.stream_floor(), self.missing_object_policy());
-            CombinerMessage::Replay(ReplayRequest {
-                key,
-                wal_epochs,
-                floor,
-                from,
-                range: part,
-                resume_at,
-                on_missing,
-                reply,
-            })
+            let key = self.partition.key();
+            let floor = self.stream_floor();
+            let on_missing = self.missing_object_policy();
+            CombinerMessage::Replay(ReplayRequest { key, wal_epochs, floor, from, range, resume_at, on_missing, reply })
         };
         self.while_opening(self.wal.slice_reader.request(request)).await??.map_err(WalRecoveryError::Scan)
     }
@@ -391,7 +384,7 @@ impl EpochOpener<'_> {
         };
         // A leader that could not reach its bucket has passed on records beyond the end of its WAL epoch (R15).
         let start = self.record.wal_epochs.last().and_then(|last| last.end).map_or(start, |end| end.min(start));
-        let has_stale_tail = log.latest_epoch() < self.record.wal_epochs.last().map(|run| run.leader_epoch);
+        let has_stale_tail = log.latest_epoch() < self.record.wal_epochs.last().map(|epoch| epoch.leader_epoch);
         if has_stale_tail {
             self.truncate_to(end).await?;
         }
@@ -525,7 +518,7 @@ impl EpochOpener<'_> {
         if below <= log.log_start_offset().max(self.record.log_start) || !self.partition.is_tiered() {
             return Ok(TieredPrefix::Matches);
         }
-        if log.latest_epoch() >= self.record.wal_epochs.first().map(|run| run.leader_epoch) {
+        if log.latest_epoch() >= self.record.wal_epochs.first().map(|epoch| epoch.leader_epoch) {
             // A replica with a record of the first WAL epoch followed that leader and matches it below. No remote
             // segment has to be read, so this works while tiered storage is unavailable.
             let is_known =
@@ -567,7 +560,7 @@ impl EpochOpener<'_> {
 
     /// Returns the sequence number below which objects of the last WAL epoch's stream may have been deleted (R16).
     fn stream_floor(&self) -> u64 {
-        let stream = self.record.wal_epochs.last().map(|run| (run.broker, run.broker_epoch));
+        let stream = self.record.wal_epochs.last().map(|epoch| (epoch.broker, epoch.broker_epoch));
         self.wal
             .replicas
             .with_image(|image| stream.and_then(|stream| image.stream_floors.get(&stream)).copied().unwrap_or(0))
