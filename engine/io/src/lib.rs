@@ -53,6 +53,7 @@ pub use memory::{Arena, ArenaFull, BLOCK, BlockLease, ChunkWriter, Lease, ReadBu
 pub use net::{Listener, Stream};
 pub use oneshot::{OneshotReceiver, OneshotSender, oneshot};
 pub use preflight::{IoUringError, PreflightError, open_files_limit, preflight, write_remedy};
+pub use sakia_rate_limiter::RateLimiter;
 pub use shard::{
     DriverSpawner, Shard, ShardHandle, ShardMain, ShardSpec, ShardStatus, Spawner, ThreadSpawner, with_bulk_threads,
 };

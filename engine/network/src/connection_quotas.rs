@@ -15,8 +15,9 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use sakia_io::RateLimiter;
 use sakia_metadata::client_quota::ClientQuotas;
-use sakia_security::quota::{ConnectionQuotaConfig, ListenerQuotaConfig, QuotaManager, RateLimiter};
+use sakia_security::quota::{ConnectionQuotaConfig, ListenerQuotaConfig, QuotaManager};
 
 /// The limits that are in effect when a connection is accepted.
 #[derive(Clone, Default)]

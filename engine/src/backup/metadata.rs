@@ -9,15 +9,17 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use sakia_io::sync::notify::Notify;
-use sakia_io::{Instant, LogRateLimiter, OneshotSender, Sender, TaskPriority, now, oneshot, sleep, spawn, timeout};
+use sakia_io::{
+    Instant, LogRateLimiter, OneshotSender, RateLimiter, Sender, TaskPriority, now, oneshot, sleep, spawn, timeout,
+};
 use sakia_metadata::Image;
 use sakia_protocol::ids::MetadataIndex;
 use sakia_remote::StoreError;
 use tracing::warn;
 
+use super::CHECK_INTERVAL;
 use super::format::{BackupObject, MetadataBackup};
 use super::metrics::WriterMetrics;
-use super::pacer::{CHECK_INTERVAL, Pacer};
 use super::store::Retention;
 use super::{BackupKeySpace, BackupMetrics, BackupStores};
 use crate::replica_manager::ReplicaManager;
@@ -117,13 +119,13 @@ impl MetadataBackupWriter {
     }
 
     async fn run_writer(self: Rc<Self>) {
-        let mut pacer = Pacer::new(self.interval, BURST);
+        let limiter = RateLimiter::with_interval(self.interval, BURST);
         loop {
             let _ = timeout(CHECK_INTERVAL.min(self.interval), self.requested.wait()).await;
             let requests = self.requests.take();
-            let due = self.due_change().filter(|_| pacer.is_ready(now().as_duration()) && self.stores.is_usable());
+            let due = self.due_change().filter(|_| limiter.is_ready(now().as_duration()) && self.stores.is_usable());
             if due.is_some() {
-                pacer.record(now().as_duration());
+                limiter.record(1, now().as_duration());
             }
             let Some(index) = requests.iter().map(|request| request.index).chain(due).max() else { continue };
             let result = self.back_up(index).await;

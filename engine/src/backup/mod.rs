@@ -16,8 +16,9 @@ mod key;
 mod metadata;
 mod metrics;
 mod offsets;
-mod pacer;
 mod store;
+
+use std::time::Duration;
 
 pub use key::BackupKeySpace;
 pub use metadata::BackupRequest;
@@ -25,3 +26,6 @@ pub(crate) use metadata::{MetadataBackupClient, MetadataBackupWriter};
 pub(crate) use metrics::BackupMetrics;
 pub(crate) use offsets::OffsetsBackupWriter;
 pub(crate) use store::{BackupStoreFactory, BackupStores};
+
+/// How often the writers check for changes, unless `backup.interval.ms` is shorter.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);

@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use sakia_coordinator::CoordinatorRecord;
 use sakia_coordinator::group::GroupRecord;
-use sakia_io::{Instant, LogRateLimiter, TaskPriority, now, sleep, spawn};
+use sakia_io::{Instant, LogRateLimiter, RateLimiter, TaskPriority, now, sleep, spawn};
 use sakia_protocol::ids::{Offset, TopicIdPartition};
 use sakia_remote::StoreError;
 use tracing::warn;
 
+use super::CHECK_INTERVAL;
 use super::format::{BackupObject, OffsetsBackup, StoredRecord};
 use super::metrics::WriterMetrics;
-use super::pacer::{CHECK_INTERVAL, Pacer};
 use super::store::Retention;
 use super::{BackupKeySpace, BackupMetrics, BackupStores};
 use crate::coordinators::Revision;
@@ -41,7 +41,7 @@ pub(crate) struct OffsetsBackupWriter {
 
 /// The state of the backups of one led partition.
 struct PartitionBackups {
-    pacer: Pacer,
+    limiter: RateLimiter,
     /// The coordinator's revision when the latest backup was last found to be current.
     revision: Option<Revision>,
     /// The checksum of the latest backup.
@@ -72,7 +72,7 @@ impl OffsetsBackupWriter {
             partitions.retain(|key, _| revisions.contains_key(key));
             for (key, revision) in &revisions {
                 let backups = partitions.entry(*key).or_insert_with(|| PartitionBackups {
-                    pacer: Pacer::new(self.interval, BURST),
+                    limiter: RateLimiter::with_interval(self.interval, BURST),
                     revision: None,
                     checksum: None,
                     outdated_since: None,
@@ -116,7 +116,7 @@ impl OffsetsBackupWriter {
                 let retention = Retention { prefix: space.offsets_prefix(key.partition), count: RETAINED_BACKUPS };
                 let retention = backups.uploads.is_multiple_of(UPLOADS_PER_DELETION).then_some(retention);
                 let object = space.offsets(key.partition, revision.epoch, end, revision.appends);
-                backups.pacer.record(now().as_duration());
+                backups.limiter.record(1, now().as_duration());
                 // An upload that reports a failure may still take effect.
                 backups.checksum = None;
                 self.stores.write(object, bytes, retention).await?;
@@ -130,7 +130,7 @@ impl OffsetsBackupWriter {
 
 impl PartitionBackups {
     fn is_due(&self) -> bool {
-        self.outdated_since.is_some() && self.pacer.is_ready(now().as_duration())
+        self.outdated_since.is_some() && self.limiter.is_ready(now().as_duration())
     }
 }
 

@@ -6,9 +6,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use sakia_io::RateLimiter;
 use sakia_io::now;
 use sakia_protocol::ids::BrokerId;
-use sakia_security::quota::RateLimiter;
 
 use super::ShardContext;
 

@@ -18,12 +18,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use sakia_io::{TaskPriority, blocking, now, sleep, spawn};
+use sakia_io::{RateLimiter, TaskPriority, blocking, now, sleep, spawn};
 use sakia_protocol::batch::crc;
 use sakia_protocol::ids::{TopicIdPartition, Uuid};
 use sakia_remote::tiered::{SegmentManifest, TieredKeySpace};
 use sakia_remote::{ObjectKey, StoreError};
-use sakia_security::quota::RateLimiter;
 use sakia_store::ObjectStore;
 use tracing::warn;
 

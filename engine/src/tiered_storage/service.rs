@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use sakia_config::{BrokerConfig, CONCURRENT_COPIES_MAX, TieredStorageConfig};
 use sakia_io::sync::semaphore::{Permit, Semaphore};
-use sakia_io::{TaskPriority, now, sleep, spawn, timeout, yield_to_io};
+use sakia_io::{RateLimiter, TaskPriority, now, sleep, spawn, timeout, yield_to_io};
 use sakia_metadata::Image;
 use sakia_metrics::GaugeGuard;
 use sakia_network::remote_read_throttle::RemoteReadThrottle;
@@ -16,7 +16,6 @@ use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::Offset;
 use sakia_remote::cost::{PricedStore, Prices, Purpose};
 use sakia_remote::tiered::TieredKeySpace;
-use sakia_security::quota::RateLimiter;
 use sakia_store::ObjectStore;
 
 use super::index_cache::RemoteIndexCache;

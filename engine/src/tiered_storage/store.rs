@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use sakia_config::TieredStorageConfig;
-use sakia_security::quota::RateLimiter;
+use sakia_io::RateLimiter;
 use sakia_store::ObjectStore;
 
 use super::cost_attribution::CostAttribution;

@@ -10,6 +10,8 @@
 
 use std::time::Duration;
 
+use sakia_rate_limiter::RateLimiter;
+
 use super::MONTH_SECONDS;
 
 /// The period over which costs other than PUT requests are averaged.
@@ -41,12 +43,12 @@ pub enum LimitStatus {
 }
 
 /// The PUT rate limiter of one broker.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub struct PutRateLimiter {
     config: PutRateLimitConfig,
     /// The minimum interval between two PUTs.
     put_interval: Duration,
-    next_at: Duration,
+    puts: RateLimiter,
     /// The time of the last sample of other costs, and their total at that time.
     last_sample: (Duration, f64),
 }
@@ -56,13 +58,18 @@ impl PutRateLimiter {
     #[must_use]
     pub fn new(config: PutRateLimitConfig) -> Self {
         let put_interval = config.puts_second_max.map_or(Duration::ZERO, |rate| put_interval(f64::from(rate)));
-        Self { config, put_interval, next_at: Duration::ZERO, last_sample: (Duration::ZERO, 0.0) }
+        Self {
+            config,
+            put_interval,
+            puts: RateLimiter::with_interval(put_interval, 1),
+            last_sample: (Duration::ZERO, 0.0),
+        }
     }
 
     /// Returns the earliest time at which the next object should be uploaded.
     #[must_use]
     pub fn next_at(&self) -> Duration {
-        self.next_at
+        self.puts.ready_at()
     }
 
     /// Returns the effective batching window under continuous load, given the configured upload `interval`.
@@ -73,10 +80,12 @@ impl PutRateLimiter {
 
     /// Records a PUT attempt, including retries, and returns whether the limit can still be met.
     pub fn record_put(&mut self, now: Duration) -> LimitStatus {
-        let latest = now + self.put_interval.max(ACCUMULATED_DELAY_MAX);
-        let next_at = self.next_at.max(now) + self.put_interval;
-        self.next_at = next_at.min(latest);
-        if next_at > latest { LimitStatus::Exceeded } else { LimitStatus::Met }
+        let delay_max = self.put_interval.max(ACCUMULATED_DELAY_MAX);
+        if self.puts.record(1, now) <= delay_max {
+            return LimitStatus::Met;
+        }
+        self.puts.limit_debt(delay_max, now);
+        LimitStatus::Exceeded
     }
 
     /// Adjusts the rate to the part of the budget that remains for PUTs.
@@ -94,6 +103,7 @@ impl PutRateLimiter {
         let affordable = if remaining > 0.0 { remaining / put_price } else { 0.0 };
         let rate = self.config.puts_second_max.map_or(affordable, |rate| affordable.min(f64::from(rate)));
         self.put_interval = put_interval(rate);
+        self.puts.set_interval(self.put_interval);
     }
 }
 

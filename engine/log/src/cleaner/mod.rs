@@ -9,7 +9,7 @@
 //! | `cleanable` | Which segments may be cleaned, and whether that is due |
 //! | `pass` | The steps of a pass, and when it is abandoned |
 //! | `key_map`, `filter` | Which records and batches are retained; no I/O |
-//! | `segment_io`, `throttle` | Sequential reads and writes of segment files, and their rate |
+//! | `segment_io` | Sequential reads and writes of segment files |
 //! | `swap`, `checkpoint` | The crash-safe replacement of segments, and the first dirty offset |
 //! | `metrics` | Kafka's metrics of the log cleaner |
 //!
@@ -28,7 +28,6 @@ mod metrics;
 mod pass;
 mod segment_io;
 pub(crate) mod swap;
-mod throttle;
 
 use std::time::Duration;
 

@@ -7,7 +7,7 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use sakia_io::{blocking, now, random_bytes, sleep_until, wall_clock_ms, yield_to_io};
+use sakia_io::{Instant, RateLimiter, blocking, now, random_bytes, sleep_until, wall_clock_ms, yield_to_io};
 use sakia_protocol::batch::{ScanEnd, scan};
 use sakia_protocol::ids::Offset;
 
@@ -19,7 +19,6 @@ use super::filter::{
 use super::key_map::KeyMap;
 use super::segment_io::{BatchRun, SegmentScanner, SegmentWriter};
 use super::swap::cleaned_path;
-use super::throttle::Throttle;
 use crate::segment::{FileKind, Position, millis};
 use crate::{Log, LogError};
 
@@ -56,20 +55,22 @@ pub struct CleanerStats {
 /// Cleans logs, one at a time. It holds no buffers between passes.
 pub struct Cleaner {
     key_map_bytes: Cell<usize>,
-    throttle: Throttle,
+    /// Limits the bytes read and written. Idle time earns no credit.
+    throttle: RateLimiter,
 }
 
 impl Cleaner {
     /// Creates a cleaner with limits on the size of its key map and on the sum of its read and write rates.
     #[must_use]
     pub fn new(key_map_bytes: usize, bytes_per_second: f64) -> Self {
-        Self { key_map_bytes: Cell::new(key_map_bytes), throttle: Throttle::new(bytes_per_second) }
+        let throttle = RateLimiter::with_fractional_rate(bytes_per_second, Duration::ZERO);
+        Self { key_map_bytes: Cell::new(key_map_bytes), throttle }
     }
 
     /// Changes the limits. The rate also applies to a pass in progress.
     pub fn set_limits(&self, key_map_bytes: usize, bytes_per_second: f64) {
         self.key_map_bytes.set(key_map_bytes);
-        self.throttle.set_rate(bytes_per_second);
+        self.throttle.set_fractional_rate(bytes_per_second);
     }
 
     /// Runs one pass over the segments that [`Log::find_cleanable`] has returned since the previous pass.
@@ -109,7 +110,7 @@ impl Drop for CleaningGuard<'_> {
 struct Pass<'a> {
     log: &'a Log,
     cleanable: &'a CleanableRange,
-    throttle: &'a Throttle,
+    throttle: &'a RateLimiter,
     /// The base offset of the first segment that the current step of the pass needs.
     needs_from: Offset,
     is_journal_fenced: bool,
@@ -294,8 +295,10 @@ impl<'a> Pass<'a> {
 
     /// Waits until `bytes` may be read or written.
     async fn throttle(&mut self, bytes: usize) -> Result<(), CleanError> {
-        let start = self.throttle.reserve(bytes, now());
-        while self.throttle.is_waiting(start, now()) {
+        let start = Instant::from_duration(self.throttle.ready_at());
+        self.throttle.record(bytes, now().as_duration());
+        // A change of the rate makes the limiter ready, which ends the wait early.
+        while now() < start && !self.throttle.is_ready(now().as_duration()) {
             sleep_until(start.min(now() + INTERRUPTION_CHECK_INTERVAL)).await;
             self.check()?;
         }

@@ -13,9 +13,10 @@ use std::time::Duration;
 
 use sakia_metadata::client_quota::{ClientQuotas, EntityName, QuotaKind};
 use sakia_metrics::{Counter, Counters, Description, Unit, declare_metrics, label_value, metric};
+use sakia_rate_limiter::RateLimiter;
 
+use super::QuotaWindow;
 use super::rule::QuotaRule;
-use super::{QuotaWindow, RateLimiter};
 use crate::Principal;
 
 /// The maximum number of client IDs or addresses that have a limiter of their own under one default quota of one user.

@@ -15,6 +15,8 @@
 
 use std::time::Duration;
 
+use sakia_rate_limiter::RateLimiter;
+
 /// The capacity of the token bucket. The spare tokens pay for bursts that are split into several objects.
 const TOKENS_MAX: u32 = 4;
 
@@ -82,13 +84,13 @@ pub(super) struct BatchingWindow {
     bursts: BurstDetector,
     /// The time at which the previous object was frozen.
     frozen_at: Option<Duration>,
-    /// The time at which the token bucket is full again. It gains one token per `interval`.
-    refilled_at: Duration,
+    tokens: RateLimiter,
 }
 
 impl BatchingWindow {
     pub(super) fn new(interval: Duration) -> Self {
-        Self { interval, bursts: BurstDetector::new(interval), frozen_at: None, refilled_at: Duration::ZERO }
+        let tokens = RateLimiter::with_interval(interval, TOKENS_MAX);
+        Self { interval, bursts: BurstDetector::new(interval), frozen_at: None, tokens }
     }
 
     pub(super) fn on_enqueued(&mut self, batches: usize, at: Duration) {
@@ -104,13 +106,13 @@ impl BatchingWindow {
 
     /// Charges an object that was not full.
     pub(super) fn take_token(&mut self, now: Duration) {
-        self.refilled_at = self.refilled_at.max(now) + self.interval;
+        self.tokens.record(1, now);
     }
 
     /// Returns the time at which an object whose oldest range was enqueued at `oldest` is due.
     pub(super) fn due_at(&self, oldest: Duration) -> Duration {
         let window_end = self.window_start(oldest) + self.interval;
-        self.bursts.end().filter(|end| self.has_token(*end)).map_or(window_end, |end| end.min(window_end))
+        self.bursts.end().filter(|end| self.tokens.is_ready(*end)).map_or(window_end, |end| end.min(window_end))
     }
 
     /// Returns the start of the window that contains `oldest`.
@@ -122,12 +124,8 @@ impl BatchingWindow {
         let follows_pause = self.bursts.current.is_some_and(|burst| burst.first_at == oldest);
         let is_previous = |frozen: &Duration| (*frozen..*frozen + self.interval).contains(&oldest);
         self.frozen_at
-            .filter(|frozen| is_previous(frozen) && !follows_pause && self.has_token(*frozen))
+            .filter(|frozen| is_previous(frozen) && !follows_pause && self.tokens.is_ready(*frozen))
             .unwrap_or(oldest)
-    }
-
-    fn has_token(&self, at: Duration) -> bool {
-        self.refilled_at <= at + self.interval * (TOKENS_MAX - 1)
     }
 }
 

@@ -9,13 +9,14 @@ use crate::steps::{cargo, root};
 /// its entry. The crates that perform no I/O cannot reach `sakia-io`.
 const CRATES: &[(&str, &[&str])] = &[
     ("sakia-metrics", &[]),
+    ("sakia-rate-limiter", &[]),
     ("sakia-protocol", &["sakia-metrics"]),
-    ("sakia-io", &["sakia-metrics"]),
+    ("sakia-io", &["sakia-metrics", "sakia-rate-limiter"]),
     // No I/O.
-    ("sakia-remote", &["sakia-protocol"]),
+    ("sakia-remote", &["sakia-protocol", "sakia-rate-limiter"]),
     ("sakia-metadata", &["sakia-protocol"]),
     ("sakia-coordinator", &["sakia-protocol"]),
-    ("sakia-security", &["sakia-metadata"]),
+    ("sakia-security", &["sakia-metadata", "sakia-rate-limiter"]),
     ("sakia-config", &["sakia-remote", "sakia-security"]),
     ("sakia-replication", &["sakia-metadata", "sakia-remote"]),
     // I/O.

@@ -2,6 +2,9 @@
 //!
 //! As in Kafka, an operation of any size may start while the bucket is not in debt. Further operations then wait until
 //! the debt has been paid off. The state is one timestamp, as in the generic cell rate algorithm.
+//!
+//! The caller supplies the time. This is a crate of its own so that the crates without I/O can use it, and `sakia_io`
+//! re-exports it for the others.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -9,8 +12,10 @@ use std::time::Duration;
 /// The usage of one rate limit. All times are readings of one monotonic clock.
 #[derive(Debug)]
 pub struct RateLimiter {
-    /// The bits of an `f64` that holds the units per second.
+    /// The bits of an `f64` that holds the units per `period`.
     rate: AtomicU64,
+    /// One second, unless the limit was given as an interval, whose reciprocal would not be exact.
+    period: Duration,
     /// For how long unused quota accumulates.
     burst: Duration,
     /// The time at which the bucket is full again, in nanoseconds.
@@ -28,17 +33,45 @@ impl RateLimiter {
     /// Like [`Self::new`], for a rate that need not be a whole number.
     #[must_use]
     pub fn with_fractional_rate(units_per_second: f64, burst: Duration) -> Self {
-        Self { rate: AtomicU64::new(units_per_second.max(0.0).to_bits()), burst, full_at: AtomicU64::new(0) }
+        let rate = AtomicU64::new(units_per_second.max(0.0).to_bits());
+        Self { rate, period: Duration::from_secs(1), burst, full_at: AtomicU64::new(0) }
+    }
+
+    /// Creates a full bucket that gains one unit per `interval`, and allows `burst` operations of one unit at once.
+    #[must_use]
+    pub fn with_interval(interval: Duration, burst: u32) -> Self {
+        Self { period: interval, ..Self::new(1, interval * (burst - 1)) }
     }
 
     /// Changes the limit. A different limit cancels the delay that earlier operations have caused.
     #[expect(clippy::cast_precision_loss, reason = "a rate above 2^53 is unlimited")]
     pub fn set_rate(&self, units_per_second: u64) {
-        let rate = (units_per_second as f64).to_bits();
+        self.set_fractional_rate(units_per_second as f64);
+    }
+
+    /// Like [`Self::set_rate`], for a rate that need not be a whole number.
+    pub fn set_fractional_rate(&self, units_per_second: f64) {
+        let rate = (units_per_second * self.period.as_secs_f64()).to_bits();
         if self.rate.load(Ordering::Relaxed) != rate {
             self.rate.store(rate, Ordering::Relaxed);
             self.full_at.store(0, Ordering::Relaxed);
         }
+    }
+
+    /// Changes the limit to one unit per `interval`. The delay that earlier operations have caused remains.
+    pub fn set_interval(&mut self, interval: Duration) {
+        *self.rate.get_mut() = 1.0_f64.to_bits();
+        self.period = interval;
+    }
+
+    /// Returns the earliest time at which the next operation may start.
+    pub fn ready_at(&self) -> Duration {
+        self.throttle_time(Duration::ZERO)
+    }
+
+    /// Returns whether an operation may start now.
+    pub fn is_ready(&self, now: Duration) -> bool {
+        self.ready_at() <= now
     }
 
     /// Returns how long the next operation must wait. Zero means that it may start now.
@@ -50,7 +83,7 @@ impl RateLimiter {
     /// Records an operation of `amount` units, and returns how long the next one must wait.
     #[expect(clippy::cast_precision_loss, clippy::cast_possible_truncation, reason = "the cost may saturate")]
     pub fn record(&self, amount: usize, now: Duration) -> Duration {
-        let cost = (amount as f64 * 1e9 / self.rate()) as u64;
+        let cost = (amount as f64 * nanos(self.period) as f64 / self.rate()) as u64;
         let next = |full_at: u64| full_at.max(nanos(now)).saturating_add(cost);
         let update = self.full_at.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |full_at| Some(next(full_at)));
         let (Ok(previous) | Err(previous)) = update;
@@ -66,7 +99,7 @@ impl RateLimiter {
     #[must_use]
     #[expect(clippy::cast_possible_truncation, reason = "the result may saturate")]
     pub fn capacity(&self) -> usize {
-        (self.rate() * self.burst.as_secs_f64()) as usize
+        (self.rate() * self.burst.as_secs_f64() / self.period.as_secs_f64()) as usize
     }
 
     /// Returns whether the bucket is full, in which case a new limiter would behave the same.
@@ -122,6 +155,28 @@ mod tests {
             now += Duration::from_millis(10);
         }
         assert!((99_000..=102_000).contains(&sent), "{sent}");
+    }
+
+    #[test]
+    fn continuous_operations_start_once_per_interval_after_a_burst() {
+        let limiter = RateLimiter::with_interval(30 * SECOND, 3);
+        let mut started = Vec::new();
+        for second in (0..100).chain(1000..1010) {
+            if limiter.is_ready(second * SECOND) {
+                limiter.record(1, second * SECOND);
+                started.push(second);
+            }
+        }
+        assert_eq!(started, [0, 1, 2, 30, 60, 90, 1000, 1001, 1002]);
+    }
+
+    #[test]
+    fn new_interval_is_exact_and_keeps_the_debt() {
+        let mut limiter = RateLimiter::with_interval(SECOND / 3, 1);
+        limiter.record(1, SECOND);
+        limiter.set_interval(SECOND / 7);
+        limiter.record(1, SECOND);
+        assert_eq!(limiter.ready_at(), SECOND + SECOND / 3 + SECOND / 7);
     }
 
     #[test]
