@@ -147,11 +147,14 @@ impl Pool {
         Ok(NonNull::new(std::ptr::with_exposed_provenance_mut(address)).expect("mapping address is not null"))
     }
 
-    fn release(&self, address: NonNull<u8>, len: usize) {
+    /// # Safety
+    /// `allocate(len)` of this pool must have returned `address`, and the memory must not be used or released again.
+    unsafe fn release(&self, address: NonNull<u8>, len: usize) {
         let address = address.as_ptr().expose_provenance();
         let mut state = self.lock();
         state.in_use -= len;
-        if len > REGION { state.unmap(address) } else { state.merge(address, order_of(len)) }
+        // SAFETY: The caller gives up the allocation, which is a region or a buddy block according to its length.
+        unsafe { if len > REGION { state.unmap(address) } else { state.merge(address, order_of(len)) } }
     }
 }
 
@@ -170,7 +173,10 @@ impl PoolState {
     }
 
     /// Frees a buddy block and coalesces it with its buddy for as long as the buddy is free.
-    fn merge(&mut self, mut address: usize, mut order: usize) {
+    ///
+    /// # Safety
+    /// `split(order)` must have returned `address`, and the block must not be used again.
+    unsafe fn merge(&mut self, mut address: usize, mut order: usize) {
         while order < ORDERS - 1 && self.free[order].remove(&(address ^ (BLOCK << order))) {
             address &= !(BLOCK << order);
             order += 1;
@@ -183,7 +189,8 @@ impl PoolState {
     fn unmap_free_regions_above(&mut self, count: usize) {
         while self.free[ORDERS - 1].len() > count {
             let spare = self.free[ORDERS - 1].pop_last().expect("free list is not empty");
-            self.unmap(spare);
+            // SAFETY: Nothing refers to a free region, and it is no longer in the free list.
+            unsafe { self.unmap(spare) };
         }
     }
 
@@ -193,9 +200,12 @@ impl PoolState {
         address
     }
 
-    fn unmap(&mut self, address: usize) {
+    /// # Safety
+    /// No part of the region at `address` may be in use or in a free list.
+    unsafe fn unmap(&mut self, address: usize) {
         let len = self.regions.remove(&address).expect("region was already unmapped");
-        unmap(address, len);
+        // SAFETY: `regions` contains only this pool's mappings, and the caller guarantees that this one is unused.
+        unsafe { unmap(address, len) };
     }
 }
 
@@ -203,7 +213,8 @@ impl Drop for PoolState {
     fn drop(&mut self) {
         assert_eq!(self.in_use, 0, "pool dropped with live allocations");
         for (address, len) in std::mem::take(&mut self.regions) {
-            unmap(address, len);
+            // SAFETY: `regions` contains only this pool's mappings, and no allocation is left.
+            unsafe { unmap(address, len) };
         }
     }
 }
@@ -214,10 +225,12 @@ fn map_region(len: usize) -> usize {
     let begin = map(total_len);
     let address = begin.next_multiple_of(REGION);
     if address > begin {
-        unmap(begin, address - begin);
+        // SAFETY: This is the unaligned start of the new mapping, to which nothing refers.
+        unsafe { unmap(begin, address - begin) };
     }
     if begin + total_len > address + len {
-        unmap(address + len, begin + total_len - (address + len));
+        // SAFETY: This is the surplus end of the new mapping, to which nothing refers.
+        unsafe { unmap(address + len, begin + total_len - (address + len)) };
     }
     // SAFETY: The range is exactly the mapping created above. If the call fails, the mapping just uses regular pages.
     unsafe { libc::madvise(std::ptr::with_exposed_provenance_mut(address), len, libc::MADV_HUGEPAGE) };
@@ -243,8 +256,10 @@ fn map(len: usize) -> usize {
     mapped.expose_provenance()
 }
 
-fn unmap(address: usize, len: usize) {
-    // SAFETY: Callers pass a mapping created by this module, or a trimmed end of one, that is no longer referenced.
+/// # Safety
+/// The range must be within a mapping that [`map`] has created, and must not be used again.
+unsafe fn unmap(address: usize, len: usize) {
+    // SAFETY: The caller guarantees that nothing refers to the range.
     let result = unsafe { libc::munmap(std::ptr::with_exposed_provenance_mut(address), len) };
     assert_eq!(result, 0, "munmap failed");
 }
@@ -293,8 +308,12 @@ impl Memory {
 impl Drop for Memory {
     fn drop(&mut self) {
         match &self.pool {
-            Some(pool) => pool.release(self.address, allocation_size(self.len)),
-            None if self.len >= MAPPED_BYTES_MIN => unmap(self.address.as_ptr().expose_provenance(), self.len),
+            // SAFETY: `from_pool` allocated this memory with the same size, and `self` is its only owner.
+            Some(pool) => unsafe { pool.release(self.address, allocation_size(self.len)) },
+            // SAFETY: `unbudgeted` mapped this memory with the same length, and `self` is its only owner.
+            None if self.len >= MAPPED_BYTES_MIN => unsafe {
+                unmap(self.address.as_ptr().expose_provenance(), self.len)
+            },
             None => {
                 let layout = Layout::from_size_align(self.len, BLOCK).expect("layout was valid at allocation");
                 // SAFETY: `unbudgeted` allocated this memory with the same layout.

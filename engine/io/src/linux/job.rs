@@ -4,7 +4,6 @@
 //! - A job and its buffers stay in the backend's [`JobTable`] from `start` until the job has finished. Dropping the
 //!   table earlier leaks them. All pointers refer to heap memory, so a job may move within the table.
 //! - A job's descriptor stays open until the job has finished, because the job holds its handle or is itself the close.
-#![expect(unsafe_code, reason = "the kernel reads and writes memory by address")]
 
 use std::collections::VecDeque;
 use std::io;
@@ -13,7 +12,7 @@ use std::os::fd::{OwnedFd, RawFd};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 
 use super::socket::RawAddress;
 use crate::driver::{Handle, InFlightGuard, OpId, Unpark};
@@ -21,7 +20,11 @@ use crate::limits::SEND_PARTS_MAX;
 use crate::memory::{BLOCK, BlockLease, ReadBuffer};
 
 /// Runs the jobs of one shard. It is created and used on the shard's thread.
-pub(super) trait Backend: Sized {
+///
+/// # Safety
+/// `drain_finished` must return each job with the result that its system call had, or with an error. The driver trusts
+/// it to be a number of initialized bytes or a new descriptor.
+pub(super) unsafe trait Backend: Sized {
     /// The flags with which sockets must be created, in addition to `SOCK_CLOEXEC`.
     const SOCKET_FLAGS: libc::c_int;
 
@@ -230,18 +233,6 @@ impl SendBuffers {
 /// Returns the file position of the unfilled part of a read that began at `start`.
 pub(super) fn read_position(buffer: &ReadBuffer, start: u64) -> u64 {
     start + u64::try_from(buffer.filled()).expect("length fits in u64")
-}
-
-/// Marks the bytes that a completed `Job::Read` wrote as filled.
-pub(super) fn advance_read(buffer: &mut ReadBuffer, count: usize) {
-    // SAFETY: The kernel reported that it wrote `count` bytes at `spare()`.
-    unsafe { buffer.advance(count) };
-}
-
-/// Extends the buffer over the bytes that a completed `Job::Recv` wrote.
-pub(super) fn advance_recv(buffer: &mut BytesMut, count: usize) {
-    // SAFETY: The kernel reported that it wrote `count` bytes at the start of the spare capacity.
-    unsafe { buffer.advance_mut(count) };
 }
 
 #[cfg(test)]

@@ -9,6 +9,7 @@
 //! - `socket` and `sys` wrap the system calls that std does not provide.
 //!
 //! Until its completion is returned, an operation is in exactly one place: `ready`, the backend or a blocking pool.
+#![expect(unsafe_code, reason = "the driver makes system calls, which read and write memory by address")]
 
 mod blocking_pool;
 mod epoll;
@@ -27,6 +28,8 @@ use std::os::fd::{AsFd, AsRawFd, IntoRawFd, OwnedFd, RawFd};
 use std::os::unix::fs::FileExt;
 use std::sync::{Arc, OnceLock};
 use std::time::{Instant as StdInstant, SystemTime, UNIX_EPOCH};
+
+use bytes::BufMut;
 
 use crate::driver::{Completion, Driver, FsCall, Handle, Op, OpId, Outcome, ThreadUsage, Unpark, Wait, cancelled};
 use crate::instant::Instant;
@@ -229,19 +232,37 @@ impl<B: Backend> LinuxDriver<B> {
     }
 
     /// Handles a finished job by resubmitting its remainder or completing its operation.
-    fn job_done(&mut self, id: OpId, job: Job, result: i32) {
+    ///
+    /// # Safety
+    /// `raw_result` must be an error or the result of the job's system call.
+    unsafe fn job_done(&mut self, id: OpId, job: Job, raw_result: i32) {
         // A close releases its descriptor even if it fails.
         let is_repeatable = !matches!(job, Job::Close { .. });
-        let result = match usize::try_from(result) {
+        let result = match usize::try_from(raw_result) {
             Ok(count) => Ok(count),
-            Err(_) if is_transient(result) && is_repeatable && !self.is_cancelled(id) => {
+            Err(_) if is_transient(raw_result) && is_repeatable && !self.is_cancelled(id) => {
                 return self.backend.start(id, job);
             }
-            Err(_) if result == -libc::ECANCELED || result == -libc::EINTR => Err(cancelled()),
-            Err(_) => Err(io::Error::from_raw_os_error(-result)),
+            Err(_) if raw_result == -libc::ECANCELED || raw_result == -libc::EINTR => Err(cancelled()),
+            Err(_) => Err(io::Error::from_raw_os_error(-raw_result)),
         };
         match job {
-            Job::Read { fd, file, buffer, position } => self.read_done(id, (fd, file, buffer, position), result),
+            Job::Read { fd, file, mut buffer, position } => {
+                let count = match result {
+                    Ok(count) => count,
+                    Err(error) => return self.finish(id, Outcome::Read(Err(error))),
+                };
+                // SAFETY: The kernel reported that it wrote `count` bytes at `spare()`.
+                unsafe { buffer.advance(count) };
+                let is_end = count == 0 || !count.is_multiple_of(BLOCK);
+                if is_end || buffer.filled() == buffer.capacity() {
+                    self.finish(id, Outcome::Read(Ok(buffer)));
+                } else if self.is_cancelled(id) {
+                    self.finish(id, Outcome::Read(Err(cancelled())));
+                } else {
+                    self.backend.start(id, Job::Read { fd, file, buffer, position });
+                }
+            }
             Job::Write { fd, file, source, position, in_flight } => {
                 let mut source = source;
                 match result.and_then(|count| require_progress(count, BLOCK).map(|()| source.advance(count))) {
@@ -260,11 +281,16 @@ impl<B: Backend> LinuxDriver<B> {
             Job::Sync { .. } | Job::Allocate { .. } | Job::Close { .. } => {
                 self.finish(id, Outcome::Done(result.map(drop)));
             }
-            Job::Accept { address, .. } => self.accept_done(id, &address, result),
+            Job::Accept { address, .. } => {
+                // SAFETY: The kernel has just returned this descriptor, so it has no other owner.
+                let socket = result.and_then(|_| unsafe { sys::owned(raw_result) });
+                self.accept_done(id, &address, socket);
+            }
             Job::Connect { socket, peer, .. } => self.connect_done(id, socket, peer, result),
             Job::Recv { fd, mut buffer, .. } => {
                 if let Ok(count) = result {
-                    job::advance_recv(&mut buffer, count);
+                    // SAFETY: The kernel reported that it wrote `count` bytes at the start of the spare capacity.
+                    unsafe { buffer.advance_mut(count) };
                 }
                 let open = self.open[fd_index(fd)].as_mut().expect("the job kept the socket open");
                 open.is_drained = buffer.len() < buffer.capacity();
@@ -273,32 +299,8 @@ impl<B: Backend> LinuxDriver<B> {
         }
     }
 
-    fn read_done(
-        &mut self,
-        id: OpId,
-        (fd, file, mut buffer, position): (RawFd, Handle, crate::memory::ReadBuffer, u64),
-        result: io::Result<usize>,
-    ) {
-        let outcome = match result {
-            Err(error) => Err(error),
-            Ok(count) => {
-                job::advance_read(&mut buffer, count);
-                let is_end = count == 0 || !count.is_multiple_of(BLOCK);
-                if is_end || buffer.filled() == buffer.capacity() {
-                    Ok(buffer)
-                } else if self.is_cancelled(id) {
-                    Err(cancelled())
-                } else {
-                    return self.backend.start(id, Job::Read { fd, file, buffer, position });
-                }
-            }
-        };
-        self.finish(id, Outcome::Read(outcome));
-    }
-
-    fn accept_done(&mut self, id: OpId, address: &RawAddress, result: io::Result<usize>) {
-        let accepted = result.and_then(|fd| {
-            let fd = sys::owned(RawFd::try_from(fd).expect("descriptor fits in RawFd"))?;
+    fn accept_done(&mut self, id: OpId, address: &RawAddress, socket: io::Result<OwnedFd>) {
+        let accepted = socket.and_then(|fd| {
             // Report `ConnectionAborted`, because a connection that is already broken is not a listener failure.
             let peer = socket::set_no_delay(&fd).and_then(|()| address.to_address());
             let peer = peer.map_err(|error| io::Error::new(io::ErrorKind::ConnectionAborted, error))?;
@@ -357,7 +359,8 @@ impl<B: Backend> LinuxDriver<B> {
         let mut finished = std::mem::take(&mut self.finished_jobs);
         self.backend.drain_finished(&mut finished);
         for FinishedJob { id, job, result } in finished.drain(..) {
-            self.job_done(id, job, result);
+            // SAFETY: `Backend` guarantees that this is the job's result.
+            unsafe { self.job_done(id, job, result) };
         }
         self.finished_jobs = finished;
     }

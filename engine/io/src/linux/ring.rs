@@ -1,5 +1,4 @@
 //! The io_uring backend, which passes every job to the kernel as a submission queue entry.
-#![expect(unsafe_code, reason = "the kernel reads and writes memory by address")]
 
 use std::collections::VecDeque;
 use std::io;
@@ -58,7 +57,8 @@ pub(super) struct Ring {
     wake_targets: Vec<Arc<dyn Unpark>>,
 }
 
-impl Backend for Ring {
+// SAFETY: Each job finishes with the result of the completion queue entry that carries its ID.
+unsafe impl Backend for Ring {
     const SOCKET_FLAGS: libc::c_int = 0;
 
     fn new() -> io::Result<Ring> {

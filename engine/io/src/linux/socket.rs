@@ -1,5 +1,4 @@
 //! Socket addresses, and the creation and options of TCP sockets. None of these calls blocks.
-#![expect(unsafe_code, reason = "std cannot create a socket without connecting it, or set SO_REUSEPORT")]
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -82,8 +81,8 @@ fn family(family: libc::c_int) -> libc::sa_family_t {
 
 fn socket(address: &SocketAddr, flags: libc::c_int) -> io::Result<OwnedFd> {
     let family = if address.is_ipv4() { libc::AF_INET } else { libc::AF_INET6 };
-    // SAFETY: The call takes no pointers, and its result is checked.
-    owned(unsafe { libc::socket(family, libc::SOCK_STREAM | libc::SOCK_CLOEXEC | flags, 0) })
+    // SAFETY: The call takes no pointers, and returns a new descriptor or an error.
+    unsafe { owned(libc::socket(family, libc::SOCK_STREAM | libc::SOCK_CLOEXEC | flags, 0)) }
 }
 
 fn set_option(fd: &OwnedFd, level: libc::c_int, option: libc::c_int) -> io::Result<()> {

@@ -1,5 +1,4 @@
 //! The system calls for descriptors, threads and file systems that std does not provide.
-#![expect(unsafe_code, reason = "the module calls libc")]
 
 use std::ffi::CString;
 use std::fs::File;
@@ -16,10 +15,13 @@ use crate::limits::BULK_TIME_SLICE;
 
 /// Takes ownership of a descriptor returned by a system call or a completion. A negative value yields the last OS
 /// error.
-pub(super) fn owned(result: RawFd) -> io::Result<OwnedFd> {
+///
+/// # Safety
+/// Unless `result` is negative, it must be an open descriptor that nothing else owns.
+pub(super) unsafe fn owned(result: RawFd) -> io::Result<OwnedFd> {
     match result {
         ..0 => Err(io::Error::last_os_error()),
-        // SAFETY: The kernel has just returned this descriptor, so it has no other owner.
+        // SAFETY: The caller gives up the descriptor.
         fd => Ok(unsafe { OwnedFd::from_raw_fd(fd) }),
     }
 }
@@ -41,8 +43,8 @@ pub(super) fn fd_index(fd: RawFd) -> usize {
 }
 
 pub(super) fn eventfd() -> io::Result<OwnedFd> {
-    // SAFETY: The call takes no pointers, and its result is checked.
-    owned(unsafe { libc::eventfd(0, libc::EFD_CLOEXEC) })
+    // SAFETY: The call takes no pointers, and returns a new descriptor or an error.
+    unsafe { owned(libc::eventfd(0, libc::EFD_CLOEXEC)) }
 }
 
 /// Signals an eventfd to wake the backend that reads it.

@@ -1,5 +1,4 @@
 //! The system call of each job. Results have the form that io_uring gives them: a negative result is a negated `errno`.
-#![expect(unsafe_code, reason = "the kernel reads and writes memory by address")]
 
 use std::io;
 use std::os::fd::{AsRawFd, RawFd};
@@ -50,7 +49,8 @@ impl FileCall {
                 // SAFETY: The call takes no pointers.
                 result_of(unsafe { libc::fallocate(fd, libc::FALLOC_FL_KEEP_SIZE, 0, len.cast_signed()) })
             }
-            FileCall::Close { fd } => close(fd),
+            // SAFETY: A `Job::Close` owns its descriptor, and the driver never starts it twice.
+            FileCall::Close { fd } => result_of(unsafe { libc::close(fd) }),
         }
     }
 }
@@ -71,7 +71,8 @@ pub(super) fn attempt(job: &mut Job) -> Attempt {
         Job::Allocate { fd, len, .. } => Attempt::Blocking(FileCall::Allocate { fd: *fd, len: *len }),
         // The last close of a deleted file frees its blocks, which can take long.
         Job::Close { fd, is_socket: false } => Attempt::Blocking(FileCall::Close { fd: *fd }),
-        Job::Close { fd, is_socket: true } => Attempt::Finished(close(*fd)),
+        // SAFETY: A `Job::Close` owns its descriptor, and the driver never starts it twice.
+        Job::Close { fd, is_socket: true } => Attempt::Finished(result_of(unsafe { libc::close(*fd) })),
         Job::Accept { fd, address, .. } => {
             let flags = libc::SOCK_CLOEXEC | libc::SOCK_NONBLOCK;
             // SAFETY: Both pointers are valid for the call, and `len` is the size of `storage`.
@@ -118,11 +119,6 @@ pub(super) fn socket_of(job: &Job) -> Option<RawFd> {
 
 fn finished_unless_blocked(result: i32, fd: RawFd, interest: Interest) -> Attempt {
     if result == -libc::EAGAIN { Attempt::WouldBlock(fd, interest) } else { Attempt::Finished(result) }
-}
-
-fn close(fd: RawFd) -> i32 {
-    // SAFETY: A `Job::Close` owns its descriptor, and the driver never starts it twice.
-    result_of(unsafe { libc::close(fd) })
 }
 
 /// Converts the return value of a system call. It must be called before anything else can change `errno`.

@@ -47,7 +47,8 @@ struct SocketState {
     waiters: Vec<(OpId, Interest)>,
 }
 
-impl Backend for Epoll {
+// SAFETY: Each job finishes with the result of its call in `calls`, or with an error.
+unsafe impl Backend for Epoll {
     const SOCKET_FLAGS: libc::c_int = libc::SOCK_NONBLOCK;
 
     fn new() -> io::Result<Epoll> {
@@ -157,7 +158,6 @@ impl Epoll {
         }
     }
 
-    #[expect(unsafe_code, reason = "a disk thread uses the buffers of a job by address")]
     fn run_on_disk_thread(&mut self, id: OpId, call: FileCall) {
         let (results, event) = (self.disk_sender.clone(), self.poller.event());
         self.disk_pool.submit(move || {

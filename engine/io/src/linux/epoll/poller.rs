@@ -1,5 +1,4 @@
 //! An epoll instance that watches sockets and one eventfd.
-#![expect(unsafe_code, reason = "the module calls libc")]
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -45,8 +44,8 @@ pub(super) struct Poller {
 
 impl Poller {
     pub(super) fn new() -> io::Result<Poller> {
-        // SAFETY: The call takes no pointers, and its result is checked.
-        let epoll = owned(unsafe { libc::epoll_create1(libc::EPOLL_CLOEXEC) })?;
+        // SAFETY: The call takes no pointers, and returns a new descriptor or an error.
+        let epoll = unsafe { owned(libc::epoll_create1(libc::EPOLL_CLOEXEC)) }?;
         let events = Box::new([libc::epoll_event { events: 0, u64: 0 }; EPOLL_EVENTS_MAX]);
         let poller = Poller { epoll, event: Arc::new(eventfd()?), events };
         poller.add(poller.event.as_raw_fd(), libc::EPOLLIN)?;
