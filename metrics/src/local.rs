@@ -97,13 +97,11 @@ impl Counter {
 }
 
 impl LocalCounter {
-    /// Adds 1 to the counter.
     #[inline]
     pub fn increment(&self) {
         self.add(1);
     }
 
-    /// Adds `amount` to the counter.
     #[inline]
     pub fn add(&self, amount: u64) {
         add_exclusively(self.cell.get_or_init(|| self.series.0.register(AtomicU64::new(0))), amount);
@@ -160,7 +158,6 @@ impl Histogram {
 }
 
 impl LocalHistogram {
-    /// Records one observation.
     pub fn record(&self, value: u64) {
         let cell = self.cell.get_or_init(|| self.series.0.cells.register(Counts::new(self.bounds)));
         add_exclusively(cell.sub_bucket_of(self.bounds, value), 1);

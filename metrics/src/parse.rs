@@ -15,7 +15,6 @@ pub struct Sample<'a> {
     pub family: &'a str,
     /// The label names and values, in their original order.
     pub labels: Vec<(&'a str, Cow<'a, str>)>,
-    /// The value of the sample.
     pub value: f64,
 }
 

@@ -239,7 +239,7 @@ impl<S: Clone> Family<S> {
         let rest = series.range::<LabelValues, _>((after.map_or(Unbounded, Excluded), Unbounded));
         let chunk: Vec<_> = rest.take(len).map(|(values, series)| (values.clone(), read(series))).collect();
         drop(series);
-        let last = chunk.last().filter(|_| chunk.len() == len).map(|(values, _)| values.clone());
+        let last = if chunk.len() == len { chunk.last().map(|(values, _)| values.clone()) } else { None };
         (chunk, last)
     }
 

@@ -84,12 +84,10 @@ impl Counter {
         Self(Arc::new(Aligned(Cells::default())))
     }
 
-    /// Adds 1 to the counter.
     pub fn increment(&self) {
         self.add(1);
     }
 
-    /// Adds `amount` to the counter.
     pub fn add(&self, amount: u64) {
         self.0.shared.fetch_add(amount, Ordering::Relaxed);
     }
@@ -112,7 +110,6 @@ impl Gauge {
         Self(Arc::new(Aligned(Cells::default())))
     }
 
-    /// Sets the gauge to `value`.
     pub fn set(&self, value: i64) {
         self.0.shared.store(value.cast_unsigned(), Ordering::Relaxed);
     }
@@ -122,7 +119,6 @@ impl Gauge {
         self.0.shared.fetch_add(amount.cast_unsigned(), Ordering::Relaxed);
     }
 
-    /// Returns the current value.
     #[must_use]
     pub fn value(&self) -> i64 {
         self.0.sum_into(AtomicU64::new(0)).into_inner().cast_signed()
@@ -217,7 +213,6 @@ impl Histogram {
         Self(Arc::new(Aligned(Buckets { bounds, cells: Cells::new(Counts::new(bounds)), window })))
     }
 
-    /// Records one observation.
     pub fn record(&self, value: u64) {
         let (bounds, counts) = (self.0.bounds, &self.0.cells.shared);
         counts.sub_bucket_of(bounds, value).fetch_add(1, Ordering::Relaxed);

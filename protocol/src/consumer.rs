@@ -46,7 +46,10 @@ impl AbortedTransactions {
         while let Some(begun) = self.upcoming.pop_if(|next| next.first_offset <= header.last_offset().get()) {
             self.producer_ids.insert(begun.producer_id);
         }
-        let Some(producer) = header.producer.filter(|_| header.attributes.is_transactional()) else { return false };
+        let Some(producer) = header.producer else { return false };
+        if !header.attributes.is_transactional() {
+            return false;
+        }
         if header.attributes.is_control() {
             // A producer has one transaction at a time, so its next marker is the one that aborts it.
             self.producer_ids.remove(&producer.id.get());

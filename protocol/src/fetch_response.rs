@@ -34,7 +34,6 @@ const LENGTH_LEN: usize = 4;
 /// The fields of a Fetch response that precede the topics.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct FetchResponseStart {
-    /// The correlation ID of the request.
     pub correlation_id: i32,
     /// The time in milliseconds for which the client is throttled.
     pub throttle_time_ms: i32,
@@ -83,7 +82,6 @@ pub struct SnapshotId {
 /// The address of a broker that the response names as a current leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct NodeEndpoint<'a> {
-    /// The node ID of the broker.
     pub id: BrokerId,
     /// The advertised host name or IP address.
     pub host: &'a str,
@@ -326,7 +324,7 @@ impl FetchResponseWriter {
 
     fn response_tags(&mut self, endpoints: &[NodeEndpoint<'_>], private: Option<&[u8]>) -> Result<(), WireError> {
         let with_endpoints = self.version >= ENDPOINTS_FROM && !endpoints.is_empty();
-        let private = private.filter(|_| self.version >= PRIVATE_FROM);
+        let private = if self.version >= PRIVATE_FROM { private } else { None };
         self.out.tagged(|tags| {
             if with_endpoints {
                 tags.field(0, |out| {

@@ -49,7 +49,6 @@ pub enum Isolation {
 /// Identifies the replica that sent a Fetch request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct FetchReplica {
-    /// The ID of the broker that hosts the replica.
     pub id: BrokerId,
     /// The epoch of that broker (version 15 and later).
     pub epoch: Option<BrokerEpoch>,
@@ -122,7 +121,6 @@ pub struct ForgottenTopic<'a> {
 }
 
 impl FetchView {
-    /// Creates an empty view.
     #[must_use]
     pub fn new() -> Self {
         Self::default()

@@ -234,9 +234,7 @@ pub type TopicId = Uuid;
 /// Identifies a partition by topic ID and partition index. All partition maps use it as their key.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct TopicIdPartition {
-    /// The ID of the topic that the partition belongs to.
     pub topic_id: TopicId,
-    /// The index of the partition within the topic.
     pub partition: PartitionIndex,
 }
 

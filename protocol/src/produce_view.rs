@@ -80,7 +80,6 @@ pub struct ProducePartition<'a> {
 }
 
 impl ProduceView {
-    /// Creates an empty view.
     #[must_use]
     pub fn new() -> Self {
         Self::default()

@@ -12,7 +12,6 @@ const MARKER_BYTES_MAX: usize = 1 << 10;
 /// One instance of a transactional producer.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct TxnProducer {
-    /// The producer ID.
     pub id: ProducerId,
     /// The producer epoch. A higher epoch fences all lower ones.
     pub epoch: ProducerEpoch,
@@ -100,7 +99,10 @@ impl TxnMarker {
     #[must_use]
     pub fn from_batch(bytes: &[u8]) -> Option<Self> {
         let records = BatchRecords::open(bytes, MARKER_BYTES_MAX).ok()?;
-        let producer = records.header().producer.filter(|_| records.header().attributes.is_control())?;
+        if !records.header().attributes.is_control() {
+            return None;
+        }
+        let producer = records.header().producer?;
         let record = records.iter().next()?.ok()?.record;
         let result = match record.key?.get(2..4)? {
             [0, 0] => TxnResult::Abort,

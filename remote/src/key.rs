@@ -60,7 +60,6 @@ impl ObjectKey {
 pub struct ObjectLocation {
     /// The index of the bucket (R13).
     pub bucket: u8,
-    /// The key of the object in that bucket.
     pub key: ObjectKey,
 }
 

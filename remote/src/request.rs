@@ -19,7 +19,6 @@ pub enum CreateOnly {
 /// A request to write one object.
 #[derive(Clone, Debug)]
 pub struct Put {
-    /// The key of the object.
     pub key: ObjectKey,
     /// The object's bytes as a sequence of buffers, which are sent without being concatenated.
     pub parts: Vec<Bytes>,
@@ -38,7 +37,6 @@ impl Put {
 /// One entry of a listing.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ListedObject {
-    /// The key of the object.
     pub key: ObjectKey,
     /// The length of the object in bytes.
     pub length: u64,
@@ -78,7 +76,6 @@ pub enum StoreError {
     Unknown {
         /// The response status or the underlying error.
         reason: String,
-        /// Whether the attempt timed out.
         timed_out: bool,
     },
     /// Another create-only PUT of the same key is in progress (409). Retry.

@@ -45,7 +45,6 @@ pub fn with_jitter(backoff: Duration) -> Duration {
     half + Duration::from_micros(random_u64() % micros)
 }
 
-/// Returns `N` random bytes.
 pub fn random_bytes<const N: usize>() -> [u8; N] {
     let mut bytes = [0; N];
     fill_random(&mut bytes);

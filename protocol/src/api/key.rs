@@ -94,7 +94,6 @@ impl ApiKey {
         Ok(Form::of(version, self.flexible_from()))
     }
 
-    /// Returns the request header version for `version` of this API.
     #[must_use]
     pub const fn request_header_version(self, version: i16) -> i16 {
         match self {
@@ -104,7 +103,6 @@ impl ApiKey {
         }
     }
 
-    /// Returns the response header version for `version` of this API.
     #[must_use]
     pub const fn response_header_version(self, version: i16) -> i16 {
         match self {

@@ -11,6 +11,5 @@ use crate::codec::{Decode, Encode};
 pub trait Request: Decode + Encode {
     /// The API key sent in the request header.
     const KEY: ApiKey;
-    /// The type of the response body.
     type Response: Decode + Encode;
 }

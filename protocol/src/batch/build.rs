@@ -60,14 +60,12 @@ impl BatchBuilder {
         self
     }
 
-    /// Marks the batch as transactional.
     #[must_use]
     pub fn transactional(mut self) -> Self {
         self.attributes = self.attributes.with_transactional();
         self
     }
 
-    /// Marks the batch as a control batch.
     #[must_use]
     pub fn control(mut self) -> Self {
         self.attributes = self.attributes.with_control();

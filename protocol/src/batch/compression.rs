@@ -81,7 +81,6 @@ impl Compression {
 /// A codec and the level at which it compresses.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct CompressionLevel {
-    /// The codec.
     pub codec: Compression,
     /// The level, with the meaning and range of Kafka's `compression.<codec>.level`. Snappy has no levels.
     pub level: i32,

@@ -125,7 +125,6 @@ impl Attributes {
         Self(bits)
     }
 
-    /// Returns the raw bits.
     #[must_use]
     pub const fn bits(self) -> i16 {
         self.0
@@ -226,7 +225,6 @@ pub struct BatchHeader {
     pub max_timestamp_ms: i64,
     /// The producer fields, or `None` if the producer is not idempotent.
     pub producer: Option<BatchProducer>,
-    /// The number of records in the batch.
     pub record_count: u32,
 }
 

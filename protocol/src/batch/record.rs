@@ -54,7 +54,6 @@ impl<'a> Record<'a> {
 }
 
 impl<'a> Headers<'a> {
-    /// Returns the number of headers.
     #[must_use]
     pub fn len(&self) -> usize {
         self.count

@@ -64,7 +64,6 @@ impl<'a> BatchRecords<'a> {
         Ok(Self { header, body })
     }
 
-    /// Returns the batch header.
     #[must_use]
     pub fn header(&self) -> &BatchHeader {
         &self.header

@@ -16,7 +16,6 @@ use crate::ids::Offset;
 /// A batch returned by a scan.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StoredBatch<'a> {
-    /// The parsed batch header.
     pub header: BatchHeader,
     /// The byte position of the batch in the scanned input.
     pub position: usize,
@@ -47,7 +46,6 @@ pub enum ScanEnd {
     /// The stored CRC does not match the contents of the batch.
     #[error("CRC mismatch in batch at offset {base}: stored {stated:08x}, computed {computed:08x}")]
     Crc {
-        /// The base offset of the batch.
         base: Offset,
         /// The CRC stored in the header.
         stated: u32,
@@ -57,7 +55,6 @@ pub enum ScanEnd {
     /// The offsets of the batch overlap or precede those of the previous batch.
     #[error("out-of-order batch: base offset {base} is below the expected offset {expected}")]
     Offsets {
-        /// The base offset of the batch.
         base: Offset,
         /// The lowest valid base offset.
         expected: Offset,

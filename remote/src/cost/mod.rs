@@ -261,7 +261,6 @@ pub struct Usage {
 }
 
 impl Prices {
-    /// Returns one of the prices.
     #[must_use]
     pub fn get(&self, item: PriceItem) -> f64 {
         match item {
@@ -274,7 +273,6 @@ impl Prices {
         }
     }
 
-    /// Changes one of the prices.
     pub fn set(&mut self, item: PriceItem, dollars: f64) {
         *match item {
             PriceItem::Puts => &mut self.puts_1000,

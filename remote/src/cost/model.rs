@@ -137,9 +137,10 @@ impl Workload {
     pub fn traffic(&self, settings: &UploadSettings, prices: &Prices) -> Traffic {
         let rate_max = settings.put_limit.puts_second_max.map_or(f64::INFINITY, f64::from);
         let mut traffic = self.traffic_within(settings, rate_max);
-        let Some(budget) = settings.put_limit.dollars_month_max.filter(|_| prices.puts_1000 > 0.0) else {
+        let Some(budget) = settings.put_limit.dollars_month_max else { return traffic };
+        if prices.puts_1000 <= 0.0 {
             return traffic;
-        };
+        }
         // Like the rate limiter, spend on PUTs what the other costs leave. They include GETs, which fall with the PUTs.
         for _ in 0..16 {
             let put_price = prices.puts_1000 / 1000.0 * MONTH_SECONDS;
@@ -269,7 +270,6 @@ pub const KIP_PRICES: Prices = Prices {
 /// One line item of an estimate, in dollars per month.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct LineItem {
-    /// The name of the line item.
     pub name: &'static str,
     /// The cost with direct replication.
     pub direct: f64,

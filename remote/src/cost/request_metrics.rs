@@ -214,7 +214,6 @@ impl StoreMetrics {
         Self { cells: Arc::clone(&self.cells), purpose }
     }
 
-    /// Records one attempt and the class of its response.
     pub fn record_attempt(&self, verb: Verb, class: StatusClass) {
         self.purpose_cells().attempts[verb.index()][class.index()].fetch_add(1, Ordering::Relaxed);
     }

@@ -12,7 +12,6 @@ use super::{Parameters, UrlError, check_endpoint, check_name, decode, invalid, s
 pub struct AzUrl {
     /// The name of the storage account.
     pub account: String,
-    /// The name of the container.
     pub container: String,
     /// The key prefix without leading or trailing slashes. It may be empty.
     pub prefix: String,

@@ -9,7 +9,6 @@ use super::{Parameters, UrlError, check_endpoint, check_name, split};
 /// The location of a Google Cloud Storage bucket.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct GsUrl {
-    /// The name of the bucket.
     pub bucket: String,
     /// The key prefix without leading or trailing slashes. It may be empty.
     pub prefix: String,

@@ -19,7 +19,6 @@ use super::{Parameters, UrlError, check_endpoint, check_name, invalid, split};
 /// The location of a bucket in Amazon S3 or an S3-compatible service.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct S3Url {
-    /// The name of the bucket.
     pub bucket: String,
     /// The key prefix without leading or trailing slashes. It may be empty.
     pub prefix: String,

@@ -83,7 +83,6 @@ impl FrozenObject {
         Self { key: reference.key(space), object_id: identity.object_id, reference, parts, slices }
     }
 
-    /// Returns the key of the object in its bucket.
     #[must_use]
     pub fn key(&self) -> &ObjectKey {
         &self.key

@@ -125,7 +125,7 @@ impl GcPlanner {
         };
         let keys = page.objects.iter().filter(is_expired_orphan).map(|object| object.key.clone());
         let keys = keys.take(DELETE_KEYS_MAX).collect();
-        let last = page.objects.last().filter(|_| page.more == More::Yes).map(|object| &object.key);
+        let last = if page.more == More::Yes { page.objects.last().map(|object| &object.key) } else { None };
         let next_after = last.map(|key| {
             let managed_prefix =
                 self.space.parse_wal_object(key).and_then(|location| self.managed_prefix(location, active));
@@ -156,7 +156,6 @@ pub fn elect_collector(space: &KeySpace, active: &BTreeSet<BrokerId>) -> Option<
 /// A batch of expired objects of the current stream, for one delete request.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Deletion {
-    /// The keys to delete.
     pub keys: Vec<ObjectKey>,
     stream: StreamId,
     through: u64,

@@ -34,12 +34,7 @@ pub struct SliceBytes {
 pub enum GetError {
     /// The store returned a different number of bytes than requested.
     #[error("received {received} bytes, expected {requested}")]
-    Length {
-        /// The number of bytes received.
-        received: usize,
-        /// The number of bytes requested.
-        requested: u32,
-    },
+    Length { received: usize, requested: u32 },
     /// The object head is invalid.
     #[error(transparent)]
     Head(#[from] ObjectError),

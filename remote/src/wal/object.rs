@@ -47,7 +47,6 @@ pub type ObjectId = Uuid;
 /// The manifest entry of a slice: a contiguous range of record batches from one partition.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SliceHeader {
-    /// The partition that the slice belongs to.
     pub key: TopicIdPartition,
     /// The leader epoch of every batch in the slice (R5).
     pub leader_epoch: LeaderEpoch,
@@ -105,12 +104,7 @@ pub enum ObjectError {
     Magic,
     /// The version or the flags are unsupported, probably because a newer release wrote the object.
     #[error("unsupported object version {version} with flags {flags:#x}")]
-    Version {
-        /// The version in the prelude.
-        version: u16,
-        /// The flags in the prelude.
-        flags: u16,
-    },
+    Version { version: u16, flags: u16 },
     /// The prelude is corrupt.
     #[error("prelude checksum {found:#010x}, expected {expected:#010x}")]
     PreludeChecksum {
@@ -129,12 +123,7 @@ pub enum ObjectError {
     },
     /// The object is too long, or too short to contain its manifest.
     #[error("invalid lengths: manifest of {manifest_length} bytes in an object of {object_length} bytes")]
-    Lengths {
-        /// The manifest length in the prelude.
-        manifest_length: u32,
-        /// The object length in the prelude.
-        object_length: u64,
-    },
+    Lengths { manifest_length: u32, object_length: u64 },
     /// The manifest is not a valid archive, or one of its fields is out of range.
     #[error("invalid manifest: {reason}")]
     Manifest {
@@ -382,7 +371,6 @@ impl HeadView<'_> {
         Ok(())
     }
 
-    /// Returns the decoded prelude.
     #[must_use]
     pub fn prelude(&self) -> Prelude {
         self.prelude
@@ -427,7 +415,6 @@ impl HeadView<'_> {
         MetadataIndex::new(self.manifest.metadata_index.to_native())
     }
 
-    /// Returns the number of slices in the manifest.
     #[must_use]
     pub fn slice_count(&self) -> usize {
         self.manifest.slices.len()

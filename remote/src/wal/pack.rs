@@ -51,7 +51,6 @@ pub struct ReadyRange {
     pub max_timestamp_ms: i64,
     /// The CRC-32C of `bytes`.
     pub crc32c: u32,
-    /// The log start offset of the partition.
     pub log_start: Offset,
     /// One or more whole record batches.
     pub bytes: Bytes,
@@ -110,7 +109,6 @@ pub enum EnqueueResult {
 /// A slice of a planned object, before it has a position.
 #[derive(Clone, Debug)]
 pub struct PlannedSlice {
-    /// The partition that the slice belongs to.
     pub key: TopicIdPartition,
     /// The leader epoch of every batch in the slice.
     pub leader_epoch: LeaderEpoch,
@@ -124,7 +122,6 @@ pub struct PlannedSlice {
     pub max_timestamp_ms: i64,
     /// The CRC-32C of the concatenated `parts`.
     pub crc32c: u32,
-    /// The log start offset of the partition.
     pub log_start: Offset,
     /// The shared buffers of the merged ranges in order, or a single buffer after compression.
     pub parts: SmallVec<[Bytes; 1]>,
@@ -342,7 +339,6 @@ impl Packer {
         self.queued_bytes
     }
 
-    /// Returns the number of queued ranges.
     #[must_use]
     pub fn queued_ranges(&self) -> usize {
         self.queue.len()

@@ -53,7 +53,7 @@ impl ReadCommittedFilter {
     pub fn add_batches(&mut self, batches: &[u8], mut emit: impl FnMut(&[u8])) -> Result<(), TransactionTooLong> {
         for batch in headers(batches) {
             let attributes = batch.header.attributes;
-            let producer = batch.header.producer.filter(|_| attributes.is_transactional());
+            let producer = if attributes.is_transactional() { batch.header.producer } else { None };
             if attributes.is_control() {
                 let Some(transaction) = producer.and_then(|producer| self.open.remove(&producer.id)) else { continue };
                 // Compaction empties a marker only after it has removed the records of its transaction.

@@ -29,7 +29,6 @@ use tokio::time::{Instant, timeout_at};
 use self::volume::Volume;
 use super::threads::{Client, ThreadedStore};
 
-/// The configuration of a file store.
 #[derive(Clone, Debug)]
 pub struct FileStoreConfig {
     /// The root directory. All brokers must use the same directory on the same volume.

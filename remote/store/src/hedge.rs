@@ -61,8 +61,10 @@ impl HedgePolicy {
     /// Returns how long to wait before hedging a new request, or `None` if it must not be hedged.
     #[must_use]
     pub fn delay(&self) -> Option<Duration> {
-        let p95 = self.p95.filter(|_| self.percent_max > 0)?;
-        Some(p95.max(DELAY_MIN))
+        if self.percent_max == 0 {
+            return None;
+        }
+        Some(self.p95?.max(DELAY_MIN))
     }
 
     /// Takes the budget for one hedge, and returns whether enough was available.

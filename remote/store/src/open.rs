@@ -26,7 +26,6 @@ pub struct OpenedStore {
 /// A configuration error that prevents a store from being opened.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// The URL is invalid.
     #[error(transparent)]
     Url(#[from] UrlError),
     /// The buckets have different key prefixes. Keys are built from a single prefix for all buckets.

@@ -24,5 +24,8 @@ pub async fn exclusive_since_ms(
     let (markers, root) = (list_all(store, &markers_prefix(prefix, cluster_id)).await?, normalize_prefix(prefix));
     let names = markers.iter().filter_map(|marker| marker.key.as_str().strip_prefix(&root));
     let incarnations: BTreeSet<_> = names.filter_map(parse_marker_name).collect();
-    Ok(markers.iter().map(|marker| marker.modified_ms).min().filter(|_| incarnations.len() == 1))
+    if incarnations.len() != 1 {
+        return Ok(None);
+    }
+    Ok(markers.iter().map(|marker| marker.modified_ms).min())
 }

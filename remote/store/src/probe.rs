@@ -25,7 +25,6 @@ const PROBE_RANGE: std::ops::Range<u64> = 7..19;
 pub struct ProbeLatency {
     /// The latency of a create-only PUT.
     pub put: Duration,
-    /// The latency of a GET.
     pub get: Duration,
 }
 

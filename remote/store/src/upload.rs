@@ -34,7 +34,6 @@ pub enum PutError {
     /// Another writer holds the key. The stream has ended and the broker must register again.
     #[error("fenced: key {key} already contains {found}")]
     Fenced {
-        /// The key of the object.
         key: String,
         /// What the other writer stored under the key.
         found: ConflictingObject,
@@ -45,7 +44,6 @@ pub enum PutError {
     RetriesExhausted {
         /// The number of failed attempts.
         attempts: u32,
-        /// The error of the last attempt.
         last: StoreError,
     },
 }

@@ -13,7 +13,6 @@ use super::ring::Ring;
 use crate::driver::Driver;
 use crate::preflight::{IoUringError, check_kernel_version, ring_error};
 
-/// A production driver.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum DriverKind {
     IoUring,

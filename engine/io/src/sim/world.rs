@@ -456,7 +456,10 @@ impl WorldInner {
 impl ShardSlot {
     /// Returns when the shard can next run, or `None` if it is waiting for an external event.
     fn runs_at(&self, state: &State) -> Option<Instant> {
-        let shard = self.shard.as_ref().filter(|_| !state.is_paused(self.number))?;
+        let shard = self.shard.as_ref()?;
+        if state.is_paused(self.number) {
+            return None;
+        }
         let woken = self.progress == ShardStatus::Busy || shard.is_ready() || state.has_completions(self.number);
         match self.progress {
             _ if woken => Some(self.busy_until.max(state.now)),

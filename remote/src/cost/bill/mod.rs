@@ -119,14 +119,12 @@ pub struct CauseCost {
     pub requests: Amount,
     /// Bytes transferred.
     pub bytes: Amount,
-    /// The cost.
     pub dollars: Amount,
 }
 
 /// One topic's share of the remote WAL. Objects are shared by topics, so their cost is apportioned by stored bytes.
 #[derive(Clone, PartialEq, Debug)]
 pub struct TopicCost {
-    /// The name of the topic.
     pub topic: String,
     /// The bytes of the topic in WAL objects, after compression.
     pub uploaded_bytes: Amount,
@@ -158,7 +156,6 @@ pub struct Bill {
     pub wal: Amount,
     /// What direct replication would have cost for the records that went through the remote WAL.
     pub avoided: Amount,
-    /// The price lists in use.
     pub prices: Vec<PricesInUse>,
     /// The shortest and the longest period that a broker has measured, in seconds.
     pub seconds: [f64; 2],
@@ -243,8 +240,8 @@ impl Bill {
     /// if that is unknown or nothing.
     #[must_use]
     pub fn saving_percent(&self) -> Option<f64> {
-        let saving = self.saving().filter(|_| self.avoided.per_month > 0.0)?;
-        Some(saving.per_month / self.avoided.per_month * 100.0)
+        let saving = self.saving()?;
+        (self.avoided.per_month > 0.0).then(|| saving.per_month / self.avoided.per_month * 100.0)
     }
 
     /// Returns what the same traffic would have cost without the remote WAL, or `None` if that is unknown.

@@ -22,7 +22,6 @@ const _: () = assert!(PRELUDE_LENGTH == 32, "an object has at least a prelude an
 
 const FLAG: u16 = 1;
 
-/// Returns the encoded seal.
 #[must_use]
 pub fn seal() -> Bytes {
     let mut out = BytesMut::with_capacity(32);

@@ -25,7 +25,6 @@ const TOKENS_MAX: u32 = 4;
 pub struct BurstDetector {
     interval: Duration,
     current: Option<Burst>,
-    /// The number of batches in the previous burst.
     previous_batches: usize,
 }
 
@@ -69,7 +68,10 @@ impl BurstDetector {
 
     /// Returns the time at which the current burst ends unless another batch arrives, or `None` if more are expected.
     fn end(&self) -> Option<Duration> {
-        let burst = self.current.filter(|_| !self.is_continuous())?;
+        if self.is_continuous() {
+            return None;
+        }
+        let burst = self.current?;
         match burst.expected_batches.filter(|expected| burst.frozen_batches < *expected) {
             Some(expected) => (burst.batches >= expected).then_some(burst.last_at),
             None => Some(burst.last_at + self.interval / 10),

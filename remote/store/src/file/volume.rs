@@ -297,7 +297,9 @@ impl Volume {
             walk = self.walk(prefix, last.as_deref()).map_err(|error| failure::before_publish(&error, &self.dir))?;
         }
         let more = if walk.is_complete() { More::No } else { More::Yes };
-        if let Some(last) = objects.last().filter(|_| walk.has_buffered()) {
+        if let Some(last) = objects.last()
+            && walk.has_buffered()
+        {
             self.walks.insert(prefix, &last.key, walk);
         }
         Ok(Listing { objects, more })

@@ -207,8 +207,8 @@ impl Client for S3Client {
             let objects: Vec<ListedObject> = listed(&output).collect();
             let more = if output.is_truncated() == Some(true) { More::Yes } else { More::No };
             // Skip empty pages, which the caller would mistake for the end of the listing.
-            token = output.next_continuation_token.filter(|_| more == More::Yes && objects.is_empty());
-            if token.is_none() {
+            token = output.next_continuation_token;
+            if token.is_none() || more == More::No || !objects.is_empty() {
                 return Ok(Listing { objects, more });
             }
         }
@@ -275,7 +275,7 @@ impl S3Client {
         let output = self.page(request.set_prefix(Some(dir.to_owned()).filter(|name| !name.is_empty()))).await?;
         let dirs = output.common_prefixes().iter().filter_map(|dir| dir.prefix().map(ToOwned::to_owned));
         let children = dirs.map(Child::Dir).chain(listed(&output).map(Child::Object)).collect();
-        let next = output.next_continuation_token().filter(|_| output.is_truncated() == Some(true));
+        let next = if output.is_truncated() == Some(true) { output.next_continuation_token() } else { None };
         Ok((children, next.map(ToOwned::to_owned)))
     }
 

@@ -114,9 +114,11 @@ impl Walk {
 /// dropped children.
 fn keep_first(children: &mut Vec<Child>, count: usize) -> Option<String> {
     children.sort_unstable_by(|one, other| one.name().cmp(other.name()));
-    let is_truncated = children.len() > count;
+    if children.len() <= count {
+        return None;
+    }
     children.truncate(count);
-    children.last().filter(|_| is_truncated).map(|last| match last {
+    children.last().map(|last| match last {
         Child::Object(object) => object.key.as_str().to_owned(),
         Child::Dir(name) => format!("{name}{}", char::MAX),
     })

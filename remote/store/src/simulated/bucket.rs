@@ -110,7 +110,9 @@ impl State {
 
     /// Records the end of a request.
     pub(super) fn end(&mut self, client: &Arc<str>, verb: Verb) {
-        if let Some(client) = self.clients.get_mut(client).filter(|_| verb == Verb::Put) {
+        if verb == Verb::Put
+            && let Some(client) = self.clients.get_mut(client)
+        {
             client.puts -= 1;
         }
     }
