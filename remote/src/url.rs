@@ -187,6 +187,13 @@ impl Parameters {
 }
 
 fn decode(text: &str) -> Result<String, UrlError> {
+    let bytes =
+        percent_decode(text).ok_or_else(|| invalid(format!("{text:?} has a '%' without two hexadecimal digits")))?;
+    String::from_utf8(bytes).map_err(|_| invalid(format!("{text:?} is not UTF-8")))
+}
+
+/// Replaces each `%XX` with its byte. Returns `None` if a `%` is not followed by two hexadecimal digits.
+pub fn percent_decode(text: &str) -> Option<Vec<u8>> {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.bytes();
     while let Some(byte) = rest.next() {
@@ -194,13 +201,10 @@ fn decode(text: &str) -> Result<String, UrlError> {
             bytes.push(byte);
             continue;
         }
-        let digit = |b: Option<u8>| b.and_then(|b| char::from(b).to_digit(16)).and_then(|d| u8::try_from(d).ok());
-        match (digit(rest.next()), digit(rest.next())) {
-            (Some(high), Some(low)) => bytes.push(high * 16 + low),
-            _ => return Err(invalid(format!("{text:?} has a '%' without two hexadecimal digits"))),
-        }
+        let mut digit = || u8::try_from(char::from(rest.next()?).to_digit(16)?).ok();
+        bytes.push(digit()? * 16 + digit()?);
     }
-    String::from_utf8(bytes).map_err(|_| invalid(format!("{text:?} is not UTF-8")))
+    Some(bytes)
 }
 
 #[cfg(test)]

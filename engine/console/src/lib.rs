@@ -28,7 +28,6 @@ mod context;
 mod format;
 mod groups;
 mod health;
-mod join;
 mod list;
 mod node;
 mod page;
@@ -48,6 +47,6 @@ pub use router::{Admission, BODY_BYTES_MAX, Console, HttpPeer};
 
 use brokers::BrokerError;
 use context::{Level, PageContext};
-use join::{join, join_all};
 use list::{ListQuery, Pagination};
 use page::{Page, PageError};
+use sakia_io::sync::join::{join, join_all};

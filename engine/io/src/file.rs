@@ -3,6 +3,8 @@
 //! At most one in-flight write per [`File`] (including its clones) may cover a given 4 KiB block. Overlapping writes
 //! could reach the disk out of order and leave the older data in place. A write whose future was dropped remains in
 //! flight until it completes.
+//!
+//! Errors are those of the operating system, as with `std::fs`.
 
 use std::cell::RefCell;
 use std::io;
@@ -66,9 +68,6 @@ impl File {
     }
 
     /// Returns the file size in bytes.
-    ///
-    /// # Errors
-    /// Returns the OS error if the file's metadata cannot be read.
     pub async fn size(&self) -> io::Result<u64> {
         match submit(Op::Size { file: self.handle.clone() }).await {
             Outcome::Size(size) => size,
@@ -79,9 +78,6 @@ impl File {
     /// Writes all of `blocks` at `position`, which must be a multiple of `BLOCK`.
     ///
     /// If the write fails or the future is dropped, any subset of the data may have been written.
-    ///
-    /// # Errors
-    /// Returns the OS error, for example `ENOSPC` or `EIO`.
     ///
     /// # Panics
     /// Panics if the range overlaps another in-flight write.
@@ -103,9 +99,6 @@ impl File {
     ///
     /// Once the write has completed, the data survives a crash of the process. If the write fails or the future is
     /// dropped, any subset of the data may have been written.
-    ///
-    /// # Errors
-    /// Returns the OS error, for example `ENOSPC` or `EIO`.
     pub async fn write_buffered(&self, bytes: Bytes, position: u64) -> io::Result<()> {
         expect_done(submit(Op::WriteBuffered { file: self.handle.clone(), bytes, position }).await)
     }
@@ -119,9 +112,6 @@ impl File {
     }
 
     /// Reads `len` bytes at `position`, or fewer if the file ends first.
-    ///
-    /// # Errors
-    /// Returns the OS error if the read fails.
     pub async fn read(&self, position: u64, len: usize) -> io::Result<Bytes> {
         assert!(len <= READ_BYTES_MAX, "read of {len} bytes exceeds READ_BYTES_MAX");
         if len == 0 {
@@ -132,9 +122,6 @@ impl File {
     }
 
     /// Like [`Self::read`], but into a buffer that [`ReadBuffer::for_range`] allocated for this range.
-    ///
-    /// # Errors
-    /// Returns the OS error if the read fails.
     pub async fn read_into(&self, buffer: ReadBuffer, position: u64, len: usize) -> io::Result<Bytes> {
         assert_eq!((buffer.filled(), buffer.capacity()), (0, covering_len(position, len)), "buffer must fit the range");
         let skip = offset_in_block(position);
@@ -159,9 +146,6 @@ impl File {
     }
 
     /// Truncates the file to `len` bytes, or extends it with zeros.
-    ///
-    /// # Errors
-    /// Returns the OS error if the file cannot be resized.
     pub async fn truncate(&self, len: u64) -> io::Result<()> {
         let beyond = self.writes.borrow().iter().find(|write| write.end > len).cloned();
         assert!(beyond.is_none(), "truncation to {len} while a write of {beyond:?} is in flight");
@@ -171,9 +155,6 @@ impl File {
     }
 
     /// Preallocates disk space up to `len` without changing the file size.
-    ///
-    /// # Errors
-    /// Returns the OS error, for example `ENOSPC`.
     pub async fn allocate(&self, len: u64) -> io::Result<()> {
         expect_done(submit(Op::Allocate { file: self.handle.clone(), len }).await)
     }

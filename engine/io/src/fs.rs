@@ -1,7 +1,7 @@
 //! Path-based file system operations: atomic replacement of small files, directory listing and syncing, and locks.
 //!
 //! Every call runs on the blocking pool, so none of them belongs on the data path. A call that finds no free file
-//! descriptor waits for one.
+//! descriptor waits for one. Errors are those of the operating system, as with `std::fs`.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -66,9 +66,6 @@ async fn call_expecting_done(request: FsCall) -> io::Result<()> {
 }
 
 /// Reads a whole file into memory.
-///
-/// # Errors
-/// Returns the OS error, for example `NotFound`.
 pub async fn read_file(path: &Path) -> io::Result<Vec<u8>> {
     match call(FsCall::ReadFile(path.to_owned())).await? {
         FsResponse::Content(content) => Ok(content),
@@ -93,17 +90,11 @@ pub(crate) fn temp_path(path: &Path) -> PathBuf {
 
 /// Renames `from` to `to`, replacing `to` if it exists. The rename is durable after [`sync_dir`] on both parent
 /// directories.
-///
-/// # Errors
-/// Returns the OS error, as [`std::fs::rename`] does.
 pub async fn rename(from: &Path, to: &Path) -> io::Result<()> {
     call_expecting_done(FsCall::Rename { from: from.to_owned(), to: to.to_owned() }).await
 }
 
 /// Removes a file.
-///
-/// # Errors
-/// Returns the OS error, for example `NotFound`.
 pub async fn remove_file(path: &Path) -> io::Result<()> {
     call_expecting_done(FsCall::RemoveFile(path.to_owned())).await
 }
@@ -117,9 +108,6 @@ pub async fn remove_dir_all(path: &Path) -> io::Result<()> {
 }
 
 /// Creates a directory and any missing parents.
-///
-/// # Errors
-/// Returns the OS error, as [`std::fs::create_dir_all`] does.
 pub async fn create_dir_all(path: &Path) -> io::Result<()> {
     call_expecting_done(FsCall::CreateDirAll(path.to_owned())).await
 }
@@ -136,9 +124,6 @@ pub async fn list_dir(path: &Path) -> io::Result<Vec<DirEntry>> {
 }
 
 /// Makes the directory's entries durable.
-///
-/// # Errors
-/// Returns the OS error if the directory cannot be opened or synced.
 pub async fn sync_dir(path: &Path) -> io::Result<()> {
     call_expecting_done(FsCall::SyncDir(path.to_owned())).await
 }
@@ -154,9 +139,6 @@ pub async fn sync_file_system(path: &Path) -> io::Result<()> {
 }
 
 /// Returns whether `path` exists.
-///
-/// # Errors
-/// Returns the OS error if existence cannot be determined.
 pub async fn exists(path: &Path) -> io::Result<bool> {
     match call(FsCall::Exists(path.to_owned())).await? {
         FsResponse::Exists(exists) => Ok(exists),
@@ -165,9 +147,6 @@ pub async fn exists(path: &Path) -> io::Result<bool> {
 }
 
 /// Returns the size and the free space of the file system that holds `path`.
-///
-/// # Errors
-/// Returns the OS error, for example `NotFound`.
 pub async fn disk_space(path: &Path) -> io::Result<DiskSpace> {
     match call(FsCall::Space(path.to_owned())).await? {
         FsResponse::Space(space) => Ok(space),

@@ -6,7 +6,6 @@ use crate::driver::OpId;
 pub(crate) struct Slab<T> {
     entries: Vec<Entry<T>>,
     free: Vec<u32>,
-    occupied: usize,
 }
 
 struct Entry<T> {
@@ -16,7 +15,7 @@ struct Entry<T> {
 
 impl<T> Slab<T> {
     pub(crate) fn new() -> Slab<T> {
-        Slab { entries: Vec::new(), free: Vec::new(), occupied: 0 }
+        Slab { entries: Vec::new(), free: Vec::new() }
     }
 
     pub(crate) fn insert(&mut self, value: T) -> OpId {
@@ -24,7 +23,6 @@ impl<T> Slab<T> {
             self.entries.push(Entry { generation: 0, value: None });
             u32::try_from(self.entries.len() - 1).expect("slot count fits in u32")
         });
-        self.occupied += 1;
         let entry = &mut self.entries[usize::try_from(slot).expect("slot index fits in usize")];
         assert!(entry.value.is_none(), "free slot is occupied");
         entry.generation = entry.generation.wrapping_add(1);
@@ -42,13 +40,12 @@ impl<T> Slab<T> {
         self.get_mut(id)?;
         let value = self.entries[id.slot()].value.take();
         self.free.push(u32::try_from(id.slot()).expect("slot index fits in u32"));
-        self.occupied -= 1;
         value
     }
 
     #[cfg(test)]
     pub(crate) fn len(&self) -> usize {
-        self.occupied
+        self.entries.len() - self.free.len()
     }
 }
 

@@ -58,3 +58,9 @@ pub(crate) fn replication_control_bytes_out(registry: &Registry) -> Counter {
 pub(crate) fn to_gauge_value(count: impl TryInto<i64>) -> i64 {
     count.try_into().unwrap_or(i64::MAX)
 }
+
+/// Converts a ratio between 0 and 1 to a gauge value.
+#[expect(clippy::cast_possible_truncation, reason = "the value is at most one million")]
+pub(crate) fn millionths(ratio: f64) -> i64 {
+    (ratio.clamp(0.0, 1.0) * 1e6) as i64
+}

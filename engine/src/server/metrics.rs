@@ -10,7 +10,7 @@ use crate::backup::BackupMetrics;
 use crate::cluster::placement::PlacementMetrics;
 use crate::cluster::stores::StoreHealthMetrics;
 use crate::coordinators::metrics::CoordinatorMetrics;
-use crate::metrics::{replication_control_bytes_out, to_gauge_value};
+use crate::metrics::{millionths, replication_control_bytes_out, to_gauge_value};
 use crate::remote_wal::metrics::RemoteWalMetrics;
 use crate::shard::metrics::ReplicaMetrics;
 use crate::tiered_storage::TieredStorageMetrics;
@@ -85,10 +85,8 @@ impl ServerMetrics {
     }
 
     pub(super) fn set_idle_ratio(&self, shard: &str, ratio: f64) {
-        #[expect(clippy::cast_possible_truncation, reason = "the value is at most one million")]
-        let millionths = (ratio.clamp(0.0, 1.0) * 1e6) as i64;
         for family in &self.idle {
-            family.with(&[shard]).set(millionths);
+            family.with(&[shard]).set(millionths(ratio));
         }
     }
 }

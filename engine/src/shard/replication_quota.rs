@@ -6,8 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use sakia_io::RateLimiter;
-use sakia_io::now;
+use sakia_io::{RateLimiter, now};
 use sakia_protocol::ids::BrokerId;
 
 use super::ShardContext;

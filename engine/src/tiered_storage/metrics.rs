@@ -124,18 +124,6 @@ impl RemoteLogGauges {
     }
 }
 
-/// Converts a count to a gauge value.
-pub(super) fn saturating_i64(value: impl TryInto<i64>) -> i64 {
-    value.try_into().unwrap_or(i64::MAX)
-}
-
-/// Converts a ratio between 0 and 1 to a gauge value.
-pub(super) fn millionths(ratio: f64) -> i64 {
-    #[expect(clippy::cast_possible_truncation, reason = "the value is at most one million")]
-    let millionths = (ratio.clamp(0.0, 1.0) * 1e6) as i64;
-    millionths
-}
-
 #[cfg(test)]
 mod tests {
     use sakia_metrics::Registry;

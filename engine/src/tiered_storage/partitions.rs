@@ -11,8 +11,9 @@ use sakia_io::{Instant, now};
 use sakia_log::Log;
 use sakia_protocol::ids::{LeaderEpoch, Offset, TopicIdPartition, Uuid};
 
-use super::metrics::{RemoteLogStats, saturating_i64};
+use super::metrics::RemoteLogStats;
 use super::segment_catalog::{RemoteSegment, SegmentCatalog, matching_end_offset};
+use crate::metrics::to_gauge_value;
 use crate::partition::{LocalReplica, Partition};
 
 /// The [`TieredPartition`]s of a shard.
@@ -214,10 +215,10 @@ impl TieredPartition {
         let catalog = self.catalog.borrow();
         let (segments_to_delete, bytes_to_delete) = catalog.delete_lag(self.log().log_start_offset());
         let mut stats = RemoteLogStats {
-            delete_lag_segments: saturating_i64(segments_to_delete),
-            delete_lag_bytes: saturating_i64(bytes_to_delete),
+            delete_lag_segments: to_gauge_value(segments_to_delete),
+            delete_lag_bytes: to_gauge_value(bytes_to_delete),
             bytes: catalog.readable().map(|remote| i64::from(remote.metadata.length)).sum(),
-            segments: saturating_i64(catalog.len()),
+            segments: to_gauge_value(catalog.len()),
             ..RemoteLogStats::default()
         };
         // There is no copy lag while copying is disabled.
@@ -229,7 +230,7 @@ impl TieredPartition {
                 from = closed.next;
             }
         }
-        stats.computation_micros = saturating_i64((now() - started).as_micros());
+        stats.computation_micros = to_gauge_value((now() - started).as_micros());
         Some(stats)
     }
 }

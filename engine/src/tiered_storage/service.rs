@@ -21,13 +21,14 @@ use sakia_store::ObjectStore;
 use super::index_cache::RemoteIndexCache;
 use super::leader_task::LeaderTask;
 use super::metadata_topic::MetadataTopic;
-use super::metrics::{RemoteLogStats, TieredStorageMetrics, millionths, saturating_i64};
+use super::metrics::{RemoteLogStats, TieredStorageMetrics};
 use super::partitions::{TieredPartition, TieredPartitions};
 use super::read_cache::RemoteReadCache;
 use super::reader::SegmentReader;
 use super::{RemoteSegment, TieredStorageResources, expiration, orphan_cleanup};
 use crate::cluster::stores::StoreHandle;
 use crate::metrics::cost::CostLedger;
+use crate::metrics::{millionths, to_gauge_value};
 use crate::partition::messages::RemoteClient;
 use crate::partition::remote_reader::{
     ReadBounds, RemoteAuxState, RemoteOffsetQuery, RemoteOffsetResult, RemoteRead, RemoteReader,
@@ -194,7 +195,7 @@ impl TieredStorage {
         let mut published_gaps = 0;
         loop {
             self.publish_metrics();
-            let gaps = saturating_i64(self.count_partitions_with_gaps().await);
+            let gaps = to_gauge_value(self.count_partitions_with_gaps().await);
             self.metrics.partitions_with_gaps.add(gaps - published_gaps);
             published_gaps = gaps;
             if self.replicas.id.index() == 0 {
@@ -219,7 +220,7 @@ impl TieredStorage {
     fn publish_metrics(&self) {
         let shard = self.replicas.id.index().to_string();
         let (metrics, (queued_reads, read_idle_ratio)) = (&self.metrics.tasks, self.read_cache.load());
-        metrics.queued_reads.with(&[&shard]).set(saturating_i64(queued_reads));
+        metrics.queued_reads.with(&[&shard]).set(to_gauge_value(queued_reads));
         metrics.read_idle_ratio.with(&[&shard]).set(millionths(read_idle_ratio));
         metrics.copy_idle_ratio.with(&[&shard]).set(millionths(self.idle_copy_fraction()));
         let at = now().as_duration();

@@ -19,7 +19,7 @@ use std::time::Duration;
 use object_store::RetryConfig;
 use object_store::azure::MicrosoftAzureBuilder;
 use object_store::gcp::GoogleCloudStorageBuilder;
-use sakia_remote::limits::{ATTEMPT_TIMEOUT, CONNECTION_IDLE_MAX};
+use sakia_remote::limits::ATTEMPT_TIMEOUT;
 use sakia_remote::url::{AzUrl, GsUrl};
 
 use self::client::{CloudClient, Pagination};
@@ -36,26 +36,15 @@ pub struct CloudConfig {
     pub threads: usize,
     /// The prefix of the names of the store threads.
     pub thread_name: String,
-    /// The timeout for establishing a connection.
-    pub connect_timeout: Duration,
     /// The timeout for one attempt, including its body.
     pub attempt_timeout: Duration,
-    /// How long an idle connection is kept open.
-    pub idle_timeout: Duration,
 }
 
 impl CloudConfig {
-    /// Returns the defaults: one thread, a 1 s connect timeout, a 4 s attempt timeout and a 15 s idle timeout.
+    /// Returns the defaults: one thread and a 4 s attempt timeout.
     #[must_use]
     pub fn new(variables: Vec<(String, String)>) -> Self {
-        Self {
-            variables,
-            threads: 1,
-            thread_name: "store".to_owned(),
-            connect_timeout: Duration::from_secs(1),
-            attempt_timeout: ATTEMPT_TIMEOUT,
-            idle_timeout: CONNECTION_IDLE_MAX,
-        }
+        Self { variables, threads: 1, thread_name: "store".to_owned(), attempt_timeout: ATTEMPT_TIMEOUT }
     }
 
     /// Returns the environment variables that start with `cloud` and that `object_store` recognizes as config keys.

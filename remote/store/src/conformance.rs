@@ -5,10 +5,9 @@
 //! writes and deletes only keys under its prefix, even if the store lists others.
 
 use std::fmt::{Debug, Display};
-use std::future::poll_fn;
-use std::task::Poll;
 
 use bytes::Bytes;
+use sakia_io::sync::join::join_all;
 use sakia_remote::cost::Verb;
 use sakia_remote::key::ObjectKey;
 use sakia_remote::limits::{DELETE_KEYS_MAX, LIST_KEYS_MAX};
@@ -162,7 +161,7 @@ impl ConformanceSuite<'_> {
             let stores = [self.one, self.two].into_iter().cycle();
             let puts = stores.zip(&bodies).map(|(store, body)| self.create(store, &name, body));
             let mut winners = Vec::new();
-            for (body, outcome) in bodies.iter().zip(join_all(puts.collect()).await) {
+            for (body, outcome) in bodies.iter().zip(join_all(puts).await) {
                 match outcome {
                     Ok(()) => winners.push(body),
                     Err(StoreError::AlreadyExists | StoreError::Conflict) => {}
@@ -182,7 +181,7 @@ impl ConformanceSuite<'_> {
         let neighbors = ["lis", "list-", "list0"].map(String::from);
         for names in names.chunks(CONCURRENT_PUTS).chain(neighbors.chunks(1)) {
             let puts = names.iter().map(|name| self.create(self.one, name, &body));
-            join_all(puts.collect()).await.into_iter().try_for_each(|outcome| outcome.map_err(failed("PUT")))?;
+            join_all(puts).await.into_iter().try_for_each(|outcome| outcome.map_err(failed("PUT")))?;
         }
         let mut expected: Vec<_> = names.iter().map(|name| self.key(name)).collect();
         expected.sort_unstable();
@@ -316,21 +315,4 @@ fn filled(byte: u8, length: usize) -> Bytes {
 
 fn to_u64(length: usize) -> u64 {
     u64::try_from(length).expect("usize fits u64")
-}
-
-/// Polls all futures concurrently and returns their results in order.
-async fn join_all<T>(mut futures: Vec<StoreFuture<T>>) -> Vec<Result<T, StoreError>> {
-    let mut outcomes: Vec<Option<Result<T, StoreError>>> = futures.iter().map(|_| None).collect();
-    poll_fn(|context| {
-        for (future, outcome) in futures.iter_mut().zip(&mut outcomes) {
-            if outcome.is_none()
-                && let Poll::Ready(value) = future.as_mut().poll(context)
-            {
-                *outcome = Some(value);
-            }
-        }
-        if outcomes.iter().all(Option::is_some) { Poll::Ready(()) } else { Poll::Pending }
-    })
-    .await;
-    outcomes.into_iter().flatten().collect()
 }

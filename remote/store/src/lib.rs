@@ -32,7 +32,6 @@ pub mod simulated;
 mod threads;
 pub mod upload;
 #[cfg(any(feature = "file", feature = "s3"))]
-#[cfg(any(feature = "file", feature = "s3"))]
 mod walk_cache;
 
 use std::future::Future;

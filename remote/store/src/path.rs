@@ -10,6 +10,8 @@
 
 use std::path::PathBuf;
 
+use sakia_remote::url::percent_decode;
+
 /// The maximum length of an encoded component. File systems limit names to 255 bytes.
 const COMPONENT_LENGTH_MAX: usize = 240;
 const FILE_PREFIX: char = '=';
@@ -66,17 +68,7 @@ fn decode(encoded: &str) -> Option<String> {
     if encoded == "%" {
         return Some(String::new());
     }
-    let mut bytes = Vec::with_capacity(encoded.len());
-    let mut rest = encoded.bytes();
-    while let Some(byte) = rest.next() {
-        if byte != b'%' {
-            bytes.push(byte);
-            continue;
-        }
-        let mut digit = || rest.next().and_then(|b| char::from(b).to_digit(16)).and_then(|d| u8::try_from(d).ok());
-        bytes.push(digit()? * 16 + digit()?);
-    }
-    let part = String::from_utf8(bytes).ok()?;
+    let part = String::from_utf8(percent_decode(encoded)?).ok()?;
     // Reject non-canonical encodings, which this module never produces.
     (encode(&part) == encoded).then_some(part)
 }

@@ -6,16 +6,15 @@
 //!
 //! A probe takes four PUTs, four GETs, one LIST and one DELETE, on objects smaller than 200 bytes.
 
-use std::future::poll_fn;
-use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
 use sakia_io::now;
+use sakia_io::sync::join::join_all;
 use sakia_remote::key::ObjectKey;
 use sakia_remote::request::{CreateOnly, Put, StoreError};
 
-use super::{ObjectStore, StoreFuture};
+use super::ObjectStore;
 
 /// The byte range used to test range reads.
 const PROBE_RANGE: std::ops::Range<u64> = 7..19;
@@ -174,9 +173,9 @@ async fn probe_atomic_create(
 ) -> Result<Option<MissingCapability>, ProbeError> {
     let bodies =
         [Bytes::from_static(b"sakia bucket probe, racer 0"), Bytes::from_static(b"sakia bucket probe, racer 1")];
-    let [first, second] = both(bodies.each_ref().map(|body| store.put(create(key, body)))).await;
+    let outcomes = join_all(bodies.iter().map(|body| store.put(create(key, body)))).await;
     let mut winners = Vec::new();
-    for (body, outcome) in bodies.into_iter().zip([first, second]) {
+    for (body, outcome) in bodies.into_iter().zip(outcomes) {
         match outcome {
             Ok(()) => winners.push(body),
             Err(StoreError::AlreadyExists | StoreError::Conflict) => {}
@@ -187,22 +186,6 @@ async fn probe_atomic_create(
     let stored = store.get(key, 0..length(winner)).await.map_err(failed("get after concurrent put"))?;
     // If the bytes differ, the losing PUT took effect although it reported failure.
     Ok((stored != winner).then_some(MissingCapability::AtomicCreate { winners: 2 }))
-}
-
-async fn both<T>(mut futures: [StoreFuture<T>; 2]) -> [Result<T, StoreError>; 2] {
-    let mut outcomes = [const { None }; 2];
-    poll_fn(|context| {
-        for (future, outcome) in futures.iter_mut().zip(&mut outcomes) {
-            if outcome.is_none()
-                && let Poll::Ready(value) = future.as_mut().poll(context)
-            {
-                *outcome = Some(value);
-            }
-        }
-        if outcomes.iter().all(Option::is_some) { Poll::Ready(()) } else { Poll::Pending }
-    })
-    .await;
-    outcomes.map(|outcome| outcome.expect("both futures have completed"))
 }
 
 async fn probe_list(

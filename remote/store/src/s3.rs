@@ -12,7 +12,7 @@ mod encryption;
 use std::time::Duration;
 use std::{fmt, io};
 
-use sakia_remote::limits::{ATTEMPT_TIMEOUT, CONNECTION_IDLE_MAX};
+use sakia_remote::limits::ATTEMPT_TIMEOUT;
 use sakia_remote::url::S3Url;
 
 use self::client::S3Client;
@@ -60,16 +60,12 @@ pub struct S3Config {
     pub threads: usize,
     /// The prefix of the names of the store threads.
     pub thread_name: String,
-    /// The timeout for establishing a connection.
-    pub connect_timeout: Duration,
     /// The timeout for one attempt, including its body.
     pub attempt_timeout: Duration,
-    /// How long an idle connection is kept open.
-    pub idle_timeout: Duration,
 }
 
 impl S3Config {
-    /// Returns the defaults: one thread, a 1 s connect timeout, a 4 s attempt timeout and a 15 s idle timeout.
+    /// Returns the defaults: one thread and a 4 s attempt timeout.
     #[must_use]
     pub fn new(url: S3Url, credentials: impl Into<Option<S3Credentials>>) -> Self {
         Self {
@@ -77,9 +73,7 @@ impl S3Config {
             credentials: credentials.into(),
             threads: 1,
             thread_name: "store".to_owned(),
-            connect_timeout: Duration::from_secs(1),
             attempt_timeout: ATTEMPT_TIMEOUT,
-            idle_timeout: CONNECTION_IDLE_MAX,
         }
     }
 }

@@ -136,74 +136,6 @@ impl<B: Backend> LinuxDriver<B> {
         self.stopping || self.cancelled.contains(&id)
     }
 
-    fn push_file_op(&mut self, id: OpId, op: Op) {
-        match op {
-            Op::Size { file } => {
-                let size = sys::with_file(self.opened(&file).fd.as_fd(), |file| file.metadata().map(|m| m.len()));
-                self.finish(id, Outcome::Size(size));
-            }
-            Op::Read { file, buffer, position } => {
-                let fd = self.fd(&file);
-                self.backend.start(id, Job::Read { fd, file, buffer, position });
-            }
-            Op::Write { file, mut blocks, position, in_flight } => {
-                let OpenFd { fd, kind, .. } = self.opened(&file);
-                let stable_writes = matches!(kind, FdKind::File { stable_writes: true });
-                let bounce = stable_writes.then(|| blocks.take_last_block(&self.bounce_arena));
-                let source = WriteBuffers::new(blocks, bounce);
-                self.backend.start(id, Job::Write { fd: fd.as_raw_fd(), file, source, position, in_flight });
-            }
-            Op::WriteBuffered { file, bytes, position } => {
-                // The write is normally just a copy into cached pages. On ext4, io_uring would pass it to a worker
-                // thread, which costs a third of the broker's throughput with small batches.
-                let written = sys::with_file(self.opened(&file).fd.as_fd(), |file| file.write_all_at(&bytes, position));
-                self.finish(id, Outcome::Done(written));
-            }
-            Op::Sync { file } => self.backend.start(id, Job::Sync { fd: self.fd(&file), _handle: file }),
-            Op::Allocate { file, len } => {
-                self.backend.start(id, Job::Allocate { fd: self.fd(&file), _handle: file, len })
-            }
-            Op::Truncate { file, len } => match self.opened(&file).fd.try_clone() {
-                Ok(fd) => self.run_file_call(id, move || BlockingResult::Done(std::fs::File::from(fd).set_len(len))),
-                Err(error) => self.finish(id, Outcome::Done(Err(error))),
-            },
-            _ => unreachable!("not a file operation"),
-        }
-    }
-
-    fn push_stream_op(&mut self, id: OpId, op: Op) {
-        match op {
-            Op::Accept { listener } => {
-                let fd = self.fd(&listener);
-                self.backend.start(id, Job::Accept { fd, _handle: listener, address: RawAddress::empty() });
-            }
-            Op::Connect { host, port } => {
-                let last = io::Error::new(io::ErrorKind::NotFound, format!("{host} has no address"));
-                let known = host.parse::<IpAddr>().map(|ip| SocketAddr::new(ip, port)).ok();
-                let rest = known.into_iter().collect::<Vec<_>>().into_iter();
-                self.connecting.insert(id, PendingConnect { remaining: rest, last_error: last });
-                match known {
-                    Some(_) => self.connect_next(id),
-                    None => blocking_pool::resolve(&self.inbox, id, host, port),
-                }
-            }
-            Op::Recv { stream, buffer } => {
-                // A buffer that holds part of a message is likely to find the rest at once.
-                let (fd, poll_first) = (self.fd(&stream), self.opened(&stream).is_drained && buffer.is_empty());
-                self.backend.start(id, Job::Recv { fd, _handle: stream, buffer, poll_first });
-            }
-            Op::Send { stream, parts, in_flight } => {
-                let fd = self.fd(&stream);
-                self.backend.start(id, Job::Send { fd, stream, rest: SendBuffers::new(parts), in_flight });
-            }
-            Op::Shutdown { stream } => {
-                let result = socket::shutdown_writes(self.fd(&stream));
-                self.finish(id, Outcome::Done(result));
-            }
-            _ => unreachable!("not a stream operation"),
-        }
-    }
-
     fn close(&mut self, id: OpId, number: u64) {
         let number = usize::try_from(number).expect("descriptor fits in usize");
         let open = self.open[number].take().expect("handle closed twice");
@@ -401,12 +333,62 @@ impl<B: Backend> Driver for LinuxDriver<B> {
             }
             Op::Fs(call) => self.run_file_call(id, move || fs_calls::call(call)),
             Op::Blocking(call) => blocking_pool::submit_closure(&self.inbox, id, call),
-            Op::Size { .. } | Op::Read { .. } | Op::Write { .. } | Op::WriteBuffered { .. } => {
-                self.push_file_op(id, op)
+            Op::Size { file } => {
+                let size = sys::with_file(self.opened(&file).fd.as_fd(), |file| file.metadata().map(|m| m.len()));
+                self.finish(id, Outcome::Size(size));
             }
-            Op::Sync { .. } | Op::Truncate { .. } | Op::Allocate { .. } => self.push_file_op(id, op),
-            Op::Accept { .. } | Op::Connect { .. } | Op::Recv { .. } => self.push_stream_op(id, op),
-            Op::Send { .. } | Op::Shutdown { .. } => self.push_stream_op(id, op),
+            Op::Read { file, buffer, position } => {
+                let fd = self.fd(&file);
+                self.backend.start(id, Job::Read { fd, file, buffer, position });
+            }
+            Op::Write { file, mut blocks, position, in_flight } => {
+                let OpenFd { fd, kind, .. } = self.opened(&file);
+                let stable_writes = matches!(kind, FdKind::File { stable_writes: true });
+                let bounce = stable_writes.then(|| blocks.take_last_block(&self.bounce_arena));
+                let source = WriteBuffers::new(blocks, bounce);
+                self.backend.start(id, Job::Write { fd: fd.as_raw_fd(), file, source, position, in_flight });
+            }
+            Op::WriteBuffered { file, bytes, position } => {
+                // The write is normally just a copy into cached pages. On ext4, io_uring would pass it to a worker
+                // thread, which costs a third of the broker's throughput with small batches.
+                let written = sys::with_file(self.opened(&file).fd.as_fd(), |file| file.write_all_at(&bytes, position));
+                self.finish(id, Outcome::Done(written));
+            }
+            Op::Sync { file } => self.backend.start(id, Job::Sync { fd: self.fd(&file), _handle: file }),
+            Op::Allocate { file, len } => {
+                self.backend.start(id, Job::Allocate { fd: self.fd(&file), _handle: file, len })
+            }
+            Op::Truncate { file, len } => match self.opened(&file).fd.try_clone() {
+                Ok(fd) => self.run_file_call(id, move || BlockingResult::Done(std::fs::File::from(fd).set_len(len))),
+                Err(error) => self.finish(id, Outcome::Done(Err(error))),
+            },
+            Op::Accept { listener } => {
+                let fd = self.fd(&listener);
+                self.backend.start(id, Job::Accept { fd, _handle: listener, address: RawAddress::empty() });
+            }
+            Op::Connect { host, port } => {
+                let last = io::Error::new(io::ErrorKind::NotFound, format!("{host} has no address"));
+                let known = host.parse::<IpAddr>().map(|ip| SocketAddr::new(ip, port)).ok();
+                let rest = known.into_iter().collect::<Vec<_>>().into_iter();
+                self.connecting.insert(id, PendingConnect { remaining: rest, last_error: last });
+                match known {
+                    Some(_) => self.connect_next(id),
+                    None => blocking_pool::resolve(&self.inbox, id, host, port),
+                }
+            }
+            Op::Recv { stream, buffer } => {
+                // A buffer that holds part of a message is likely to find the rest at once.
+                let (fd, poll_first) = (self.fd(&stream), self.opened(&stream).is_drained && buffer.is_empty());
+                self.backend.start(id, Job::Recv { fd, _handle: stream, buffer, poll_first });
+            }
+            Op::Send { stream, parts, in_flight } => {
+                let fd = self.fd(&stream);
+                self.backend.start(id, Job::Send { fd, stream, rest: SendBuffers::new(parts), in_flight });
+            }
+            Op::Shutdown { stream } => {
+                let result = socket::shutdown_writes(self.fd(&stream));
+                self.finish(id, Outcome::Done(result));
+            }
         }
     }
 

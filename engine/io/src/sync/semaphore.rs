@@ -26,12 +26,7 @@ pub struct Semaphore {
 struct SemaphoreState {
     acquired: usize,
     /// The waiting tasks, oldest first. A cancelled task removes itself.
-    waiters: VecDeque<Rc<Waiter>>,
-}
-
-/// A task in the wait queue.
-struct Waiter {
-    wakeup: Signal,
+    waiters: VecDeque<Rc<Signal>>,
 }
 
 impl Semaphore {
@@ -58,7 +53,7 @@ impl Semaphore {
                 return permit;
             }
             let entry = entry.get_or_insert_with(|| QueueEntry::new(self));
-            entry.waiter.wakeup.wait().await;
+            entry.waiter.wait().await;
         }
     }
 
@@ -98,7 +93,7 @@ impl Semaphore {
 
     fn wake_first(&self) {
         if let Some(first) = self.state.borrow().waiters.front() {
-            first.wakeup.raise();
+            first.raise();
         }
     }
 }
@@ -106,12 +101,12 @@ impl Semaphore {
 /// Removes its waiter from the queue when dropped.
 struct QueueEntry {
     semaphore: Rc<Semaphore>,
-    waiter: Rc<Waiter>,
+    waiter: Rc<Signal>,
 }
 
 impl QueueEntry {
     fn new(semaphore: &Rc<Semaphore>) -> Self {
-        let waiter = Rc::new(Waiter { wakeup: Signal::new() });
+        let waiter = Rc::new(Signal::new());
         semaphore.state.borrow_mut().waiters.push_back(waiter.clone());
         Self { semaphore: semaphore.clone(), waiter }
     }

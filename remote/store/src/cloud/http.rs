@@ -28,6 +28,7 @@ use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpRequestBody, HttpResponse, HttpService,
 };
 use sakia_remote::cost::{StatusClass, StoreMetrics, Verb};
+use sakia_remote::limits::{CONNECT_TIMEOUT, CONNECTION_IDLE_MAX};
 use sakia_remote::request::StoreError;
 use tokio::time::timeout;
 
@@ -108,17 +109,14 @@ impl Drop for RequestGuard {
 #[derive(Debug)]
 pub(super) struct Connector {
     bucket: Uri,
-    connect_timeout: Duration,
     attempt_timeout: Duration,
-    idle_timeout: Duration,
 }
 
 impl Connector {
     /// Creates a connector for the bucket whose base URL is `service`.
     pub(super) fn new(service: &str, config: &CloudConfig) -> io::Result<Self> {
         let bucket = service.parse().map_err(|error| io::Error::other(format!("invalid URL {service}: {error}")))?;
-        let CloudConfig { connect_timeout, attempt_timeout, idle_timeout, .. } = *config;
-        Ok(Self { bucket, connect_timeout, attempt_timeout, idle_timeout })
+        Ok(Self { bucket, attempt_timeout: config.attempt_timeout })
     }
 }
 
@@ -127,7 +125,7 @@ impl HttpConnector for Connector {
         let mut sockets = Sockets::new();
         sockets.enforce_http(false);
         sockets.set_nodelay(true);
-        sockets.set_connect_timeout(Some(self.connect_timeout));
+        sockets.set_connect_timeout(Some(CONNECT_TIMEOUT));
         let roots = HttpsConnectorBuilder::new().with_native_roots().map_err(|error| object_store::Error::Generic {
             store: "TLS",
             source: format!("{error}; install ca-certificates").into(),
@@ -136,7 +134,7 @@ impl HttpConnector for Connector {
         // Close idle connections before the store does.
         let client = Client::builder(TokioExecutor::new())
             .pool_timer(TokioTimer::new())
-            .pool_idle_timeout(self.idle_timeout)
+            .pool_idle_timeout(CONNECTION_IDLE_MAX)
             .build(connector);
         Ok(HttpClient::new(CountingHttpClient {
             client,

@@ -33,7 +33,7 @@ use bytes::{Bytes, BytesMut};
 use sakia_protocol::batch::crc;
 use sakia_remote::cost::{StatusClass, StoreMetrics, Verb};
 use sakia_remote::key::ObjectKey;
-use sakia_remote::limits::CONCURRENT_DELETES_MAX;
+use sakia_remote::limits::{CONCURRENT_DELETES_MAX, CONNECT_TIMEOUT, CONNECTION_IDLE_MAX};
 use sakia_remote::request::{CreateOnly, ListedObject, Listing, More, Put, StoreError};
 use sakia_remote::url::Addressing;
 use tokio::task::JoinSet;
@@ -71,7 +71,7 @@ pub(super) struct S3Client {
 
 impl S3Client {
     pub(super) fn new(config: &S3Config, encryption: RequiredEncryption, metrics: StoreMetrics) -> Self {
-        let timeouts = TimeoutConfig::builder().connect_timeout(config.connect_timeout).build();
+        let timeouts = TimeoutConfig::builder().connect_timeout(CONNECT_TIMEOUT).build();
         let region = Region::new(config.url.region.clone());
         let mut builder = aws_sdk_s3::Config::builder()
             .behavior_version(BehaviorVersion::latest())
@@ -93,7 +93,7 @@ impl S3Client {
             }
             None => {
                 // The provider has its own cache, which it invalidates when the store rejects the credentials.
-                let search = identity::CachingProvider::new(region, tls_client(config), credentials_rejected.clone());
+                let search = identity::CachingProvider::new(region, tls_client(), credentials_rejected.clone());
                 builder.identity_cache(IdentityCache::no_cache()).credentials_provider(search)
             }
         };
@@ -376,19 +376,19 @@ fn session_failure<'a>(
 
 fn http_client(config: &S3Config) -> SharedHttpClient {
     if config.url.endpoint.as_ref().is_some_and(|endpoint| endpoint.starts_with("http://")) {
-        connections(config).build_http()
+        connections().build_http()
     } else {
-        tls_client(config)
+        tls_client()
     }
 }
 
-fn tls_client(config: &S3Config) -> SharedHttpClient {
-    connections(config).tls_provider(Provider::Rustls(CryptoMode::Ring)).build_https()
+fn tls_client() -> SharedHttpClient {
+    connections().tls_provider(Provider::Rustls(CryptoMode::Ring)).build_https()
 }
 
 /// Returns a client builder that closes idle connections before the store does, which is after about 20 s.
-fn connections(config: &S3Config) -> Builder {
-    Builder::new().pool_idle_timeout(config.idle_timeout)
+fn connections() -> Builder {
+    Builder::new().pool_idle_timeout(CONNECTION_IDLE_MAX)
 }
 
 fn usize_of(value: u64) -> Result<usize, StoreError> {

@@ -1,11 +1,11 @@
-//! Runs futures that borrow from a page concurrently, within the page's task.
+//! Runs futures concurrently within the caller's task, so that they can borrow from it. They are polled in order.
 
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::task::{Context, Poll};
 
 /// Returns the outputs of all futures, in their order.
-pub(crate) async fn join_all<F: Future>(futures: impl IntoIterator<Item = F>) -> Vec<F::Output> {
+pub async fn join_all<F: Future>(futures: impl IntoIterator<Item = F>) -> Vec<F::Output> {
     let mut slots: Vec<_> = futures.into_iter().map(|future| (Box::pin(future), None)).collect();
     poll_fn(|context| {
         let mut is_complete = true;
@@ -19,7 +19,7 @@ pub(crate) async fn join_all<F: Future>(futures: impl IntoIterator<Item = F>) ->
 }
 
 /// Returns the outputs of both futures.
-pub(crate) async fn join<A: Future, B: Future>(first: A, second: B) -> (A::Output, B::Output) {
+pub async fn join<A: Future, B: Future>(first: A, second: B) -> (A::Output, B::Output) {
     let (mut first, mut second, mut outputs) = (pin!(first), pin!(second), (None, None));
     poll_fn(|context| {
         let has_first = poll_into(first.as_mut(), &mut outputs.0, context);
