@@ -8,11 +8,16 @@ use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use sakia_admin::metrics::{BrokerMetrics, ClusterMetrics};
+use sakia_admin::replicas::{ReplicaRequests, Replicas};
+use sakia_admin::topology::Topology;
 use sakia_config::BrokerConfig;
+use sakia_io::wall_clock_ms;
 use sakia_metadata::Image;
 use sakia_metadata::acl::{AclOperation, Acls, CLUSTER_NAME, ResourceType};
 use sakia_metadata::image::BrokerState;
 use sakia_network::forwarded_client::ForwardedClient;
+use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::BrokerId;
 use sakia_security::Principal;
 use sakia_security::authorizer::{Authorizer, Requester};
@@ -20,7 +25,7 @@ use serde::Serialize;
 
 use crate::auth::is_cluster_secured;
 use crate::brokers::{BrokerClients, CALL_TIMEOUT, ConsoleRequest};
-use crate::{BrokerError, ConsoleNode, PageError, QuorumLeadership, join_all};
+use crate::{BrokerError, ConsoleNode, Level, PageError, QuorumLeadership, join_all};
 
 /// The maximum number of a page's own notices. Further ones are dropped.
 const NOTICES_MAX: usize = 20;
@@ -31,15 +36,6 @@ pub(crate) struct Services {
     pub(crate) node: Rc<dyn ConsoleNode>,
     pub(crate) authorizer: Option<Authorizer>,
     pub(crate) brokers: BrokerClients,
-}
-
-/// The severity of a notice.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
-#[serde(rename_all = "lowercase")]
-pub(crate) enum Level {
-    Info,
-    Warning,
-    Error,
 }
 
 /// A banner at the top of a page.
@@ -133,10 +129,22 @@ impl PageContext {
         resource_type: ResourceType,
         name: &str,
     ) -> Result<(), PageError> {
-        match self.is_allowed(operation, resource_type, name) {
-            true => Ok(()),
-            false => Err(PageError::Forbidden { operation, resource_type, name: name.to_owned() }),
+        if self.is_allowed(operation, resource_type, name) {
+            Ok(())
+        } else {
+            Err(PageError::Forbidden { operation, resource_type, name: name.to_owned() })
         }
+    }
+
+    pub(crate) fn can_describe_topic(&self, name: &str) -> bool {
+        self.is_allowed(AclOperation::Describe, ResourceType::Topic, name)
+    }
+
+    /// Summarizes the metadata. Without Describe on the cluster, the user sees no impairments, and the counts cover
+    /// only the topics that the user may describe.
+    pub(crate) fn topology(&self) -> Result<Topology, PageError> {
+        let sees_all = self.can_describe_cluster();
+        self.with_image(|image| Topology::new(image, sees_all, |name| sees_all || self.can_describe_topic(name)))
     }
 
     pub(crate) fn can_describe_cluster(&self) -> bool {
@@ -228,6 +236,41 @@ impl PageContext {
     ) -> Option<(BrokerId, R::Response)> {
         let response = self.call(broker, request).await.inspect_err(|error| self.report(broker, error));
         Some((broker, response.ok()?))
+    }
+
+    pub(crate) async fn describe_replicas(&self, requests: ReplicaRequests<'_>) -> Replicas {
+        Replicas::new(self.call_each(requests.into_requests()).await)
+    }
+
+    /// Asks one broker, or all for `None`, for the metrics whose names begin with one of `name_prefixes`. The user
+    /// needs Describe on the cluster.
+    ///
+    /// Pages are parsed on the calling thread, so the prefixes should select no family with a series per topic.
+    pub(crate) async fn metrics(
+        &self,
+        broker: Option<BrokerId>,
+        name_prefixes: &[&str],
+        history: Duration,
+    ) -> ClusterMetrics {
+        let request = ClusterMetrics::request(name_prefixes, history);
+        let responses = match broker {
+            Some(broker) => self.call_each(vec![(broker, request)]).await,
+            None => self.call_all(&request).await,
+        };
+        let mut missing = self.missing_brokers();
+        missing.retain(|id| responses.iter().all(|(responder, _)| responder != id));
+        let mut brokers = Vec::new();
+        let now_ms = wall_clock_ms();
+        for (id, response) in responses {
+            match ErrorCode::from_wire(response.error_code) {
+                ErrorCode::None => brokers.push(BrokerMetrics::new(id, response, now_ms)),
+                error => {
+                    self.notice(Level::Warning, format!("Broker {id} did not return its metrics: {error}."));
+                    missing.push(id);
+                }
+            }
+        }
+        ClusterMetrics::new(brokers, missing, history)
     }
 
     /// Tells the user that the data of a broker is missing. Only the first error of each broker is shown.

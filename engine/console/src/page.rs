@@ -2,10 +2,9 @@
 
 use hyper::StatusCode;
 use minijinja::Value;
+use sakia_admin::format::clip;
 use sakia_metadata::acl::{AclOperation, ResourceType};
 use serde::Serialize;
-
-use crate::format::clip;
 
 /// A page that is ready to be rendered.
 pub(crate) struct Page {

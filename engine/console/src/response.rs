@@ -35,7 +35,7 @@ pub(crate) fn redirect(location: &str) -> Response<Bytes> {
     let is_local = location.starts_with('/')
         && !location.starts_with("//")
         && location.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'\\');
-    let location = HeaderValue::from_str(location).ok().filter(|_| is_local);
+    let location = if is_local { HeaderValue::from_str(location).ok() } else { None };
     let mut response = text(StatusCode::SEE_OTHER, "see other");
     response.headers_mut().insert(header::LOCATION, location.unwrap_or(HeaderValue::from_static("/")));
     response

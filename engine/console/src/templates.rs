@@ -180,9 +180,8 @@ fn count(value: Value) -> Result<String, Error> {
 fn plural(number: Value, singular: &str, plural: Option<&str>) -> Result<String, Error> {
     let number = count(number)?;
     Ok(match plural {
-        _ if number == "1" => format!("1 {singular}"),
-        Some(plural) => format!("{number} {plural}"),
-        None => format!("{number} {singular}s"),
+        Some(plural) if number != "1" => format!("{number} {plural}"),
+        _ => format::quantity(number, singular),
     })
 }
 

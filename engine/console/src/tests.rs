@@ -113,6 +113,28 @@ fn context(config: BrokerConfig, query: &str, user: Principal) -> PageContext {
     PageContext::new(Rc::new(services), query, user, IpAddr::from(ADDRESS))
 }
 
+pub(crate) fn anonymous_context() -> PageContext {
+    context(config(&[]), "", Principal::anonymous())
+}
+
+#[test]
+fn cluster_without_brokers_is_unhealthy_and_has_no_bill() {
+    run(async {
+        let fixture = Fixture::new(&[]);
+        for (path, expected) in [
+            ("/", ">Unhealthy<"),
+            ("/", "No broker responds: 0 registered."),
+            ("/cost", "Not measured"),
+            ("/advice", "No advice"),
+            ("/wal", "Remote WAL"),
+        ] {
+            let response = fixture.send("GET", path, &[], "").await;
+            let page = String::from_utf8_lossy(response.body());
+            assert!(response.status() == 200 && page.contains(expected), "{expected} in {page}");
+        }
+    });
+}
+
 #[test]
 fn token_opens_pages_only_without_an_authorizer() {
     run(async {

@@ -222,7 +222,7 @@ fn hanging_transaction_degrades_the_cluster_whatever_its_timestamps() {
             sakia_io::sleep(SECOND).await;
             producer.deliver(&delayed).await.unwrap();
         });
-        let is_reported = || run(&cluster, async |_| get("az1", "/", "").await.1.contains("a hanging transaction"));
+        let is_reported = || run(&cluster, async |_| get("az1", "/", "").await.1.contains("hanging transactions"));
         cluster.world.run_for((late_after - 3) * SECOND);
         assert!(!is_reported(), "with a skew of {timestamp_skew_ms} ms");
         cluster.world.run_for(6 * SECOND);

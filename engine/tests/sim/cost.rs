@@ -5,10 +5,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use sakia_admin::bill::{Bill, BrokerUsage, Verdict};
 use sakia_io::{TaskPriority, now, sleep_until, spawn};
 use sakia_protocol::batch::{BatchBuilder, Compression};
 use sakia_protocol::messages::produce::{PartitionProduceData, ProduceRequest, TopicProduceData};
-use sakia_remote::cost::bill::{Bill, BrokerUsage, Verdict};
 use sakia_remote::cost::model::{ObjectCut, Workload, replication_costs};
 use sakia_remote::cost::{MONTH_SECONDS, Verb};
 

@@ -1,15 +1,13 @@
 //! Converts request and byte counts into estimated costs in US dollars.
 //!
 //! [`Prices::costs`] prices a broker's [`Usage`]. The result is exported as metrics and feeds the monthly budget of the
-//! PUT rate limiter. [`bill`] turns the metrics of a cluster into a comparison with direct replication, [`model`]
-//! estimates the cost of a hypothetical workload, and [`adaptive`] chooses between the remote WAL and direct
-//! replication by cost. [`price_list`] has the list prices of each type of store.
+//! PUT rate limiter. [`model`] estimates the cost of a hypothetical workload, and [`adaptive`] chooses between the
+//! remote WAL and direct replication by cost. [`price_list`] has the list prices of each type of store.
 //!
 //! Counts are exact, so prices are the only source of error. Prices vary by region and over time, so they are
 //! configurable and each price list records its source and date.
 
 pub mod adaptive;
-pub mod bill;
 pub mod model;
 pub mod price_list;
 pub mod rate_limit;
@@ -363,22 +361,6 @@ pub fn to_nanodollars(dollars: f64) -> u64 {
     (dollars * 1e9).round() as u64
 }
 
-/// Formats an amount as `$1,234.56`. An amount below ten cents keeps two significant digits, so that it does not look
-/// like nothing.
-#[must_use]
-pub fn format_dollars(dollars: f64) -> String {
-    let (sign, amount) = (if dollars < 0.0 { "-" } else { "" }, dollars.abs());
-    let has_two_digits = |decimals: &u8| amount * 10_f64.powi(i32::from(*decimals)) >= 9.95;
-    let decimals = usize::from((2..=10).find(has_two_digits).unwrap_or(2));
-    let mut text = format!("{amount:.decimals$}");
-    let mut group_start = text.find('.').unwrap_or(0);
-    while group_start > 3 {
-        group_start -= 3;
-        text.insert(group_start, ',');
-    }
-    format!("{sign}${text}")
-}
-
 fn size_to_f64(size: usize) -> f64 {
     to_f64(u64::try_from(size).expect("usize fits u64"))
 }
@@ -394,13 +376,6 @@ fn to_f64(value: u64) -> f64 {
 mod tests {
     use super::*;
     use crate::cost::{StatusClass, StoreMetrics};
-
-    #[test]
-    fn dollars_are_grouped_and_small_amounts_keep_two_digits() {
-        let amounts = [0.0, 0.000_004_21, 0.042, 0.5, 999.999, -1_234_567.891];
-        let expected = ["$0.00", "$0.0000042", "$0.042", "$0.50", "$1,000.00", "-$1,234,567.89"];
-        assert_eq!(amounts.map(format_dollars), expected);
-    }
 
     #[test]
     fn express_puts_are_priced_per_attempt_including_retries() {

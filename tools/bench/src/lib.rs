@@ -16,7 +16,7 @@ pub mod report;
 pub mod result;
 mod runner;
 mod settings;
-pub mod units;
+mod units;
 pub mod workload;
 
 pub use runner::{RunOptions, run};

@@ -10,8 +10,10 @@ mod shards;
 mod survey;
 
 use clap::Subcommand;
-use sakia_client::{Client, check};
-use sakia_protocol::messages::describe_cluster::{DescribeClusterRequest, DescribeClusterResponse};
+use sakia_client::{Client, ClientError, check};
+use sakia_protocol::messages::describe_cluster::{
+    DescribeClusterBroker, DescribeClusterRequest, DescribeClusterResponse,
+};
 use serde_json::{Value, json};
 
 use crate::ConnectionArgs;
@@ -80,35 +82,32 @@ pub(crate) fn run(command: ClusterCommand) -> Result<(), CliError> {
 }
 
 /// Returns the cluster id and all registered brokers, including fenced ones.
-fn describe_cluster(client: &mut Client) -> Result<DescribeClusterResponse, CliError> {
+pub(crate) fn describe_cluster(client: &mut Client) -> Result<DescribeClusterResponse, ClientError> {
     let response = client.call(&DescribeClusterRequest { include_fenced_brokers: true, ..Default::default() })?;
     check(response.error_code, "cluster", response.error_message.as_deref())?;
     Ok(response)
 }
 
+fn broker_json(broker: &DescribeClusterBroker) -> Value {
+    json!({
+        "id": broker.broker_id,
+        "host": broker.host,
+        "port": broker.port,
+        "rack": broker.rack,
+        "fenced": broker.is_fenced,
+    })
+}
+
 fn describe(connection: &ConnectionArgs) -> Result<(), CliError> {
     let response = describe_cluster(&mut connection.connect()?)?;
-    let brokers: Vec<Value> = response
-        .brokers
-        .iter()
-        .map(|broker| {
-            json!({
-                "id": broker.broker_id,
-                "host": broker.host,
-                "port": broker.port,
-                "rack": broker.rack,
-                "fenced": broker.is_fenced,
-            })
-        })
-        .collect();
+    let brokers: Value = response.brokers.iter().map(broker_json).collect();
     let value = json!({ "cluster_id": response.cluster_id, "brokers": brokers });
     print(connection.output.format(), &value, || {
-        let mut rows = vec![row([&"broker", &"address", &"zone", &"state"])];
-        rows.extend(response.brokers.iter().map(|broker| {
+        let rows = response.brokers.iter().map(|broker| {
             let address = format!("{}:{}", broker.host, broker.port);
             let state = if broker.is_fenced { "fenced" } else { "active" };
             row([&broker.broker_id, &address, &or_none(broker.rack.as_deref()), &state])
-        }));
-        format!("cluster {}\n{}", response.cluster_id, table(&rows))
+        });
+        format!("cluster {}\n{}", response.cluster_id, table(&["broker", "address", "zone", "state"], rows))
     })
 }

@@ -22,6 +22,9 @@ pub(crate) const TOPIC: i8 = 2;
 pub(crate) const SET: i8 = 0;
 pub(crate) const DELETE: i8 = 1;
 
+pub(crate) const WAL_ACK: &str = "remote.wal.ack";
+pub(crate) const READ_REPLICA: &str = "remote.wal.read.replica.enable";
+
 /// The name under which each source of a value is printed.
 const SOURCES: [(ConfigSource, &str); 6] = [
     (ConfigSource::Topic, "topic"),
@@ -260,12 +263,11 @@ fn describe(resource: &Resource, all: bool, connection: &ConnectionArgs) -> Resu
             json!({ "name": config.name, "value": config.value, "own": own, "source": source(config.config_source) })
         });
         print(connection.output.format(), &json!(values.collect::<Vec<_>>()), || {
-            let mut rows = vec![row([&"config", &"value", &"source"])];
-            rows.extend(result.configs.iter().map(|config| {
+            let rows = result.configs.iter().map(|config| {
                 let value = config.value.as_deref().unwrap_or(if config.is_sensitive { "(hidden)" } else { "" });
                 row([&config.name, &value, &source(config.config_source)])
-            }));
-            table(&rows)
+            });
+            table(&["config", "value", "source"], rows)
         })?;
     }
     Ok(())

@@ -12,7 +12,6 @@ use clap::Subcommand;
 pub(crate) use explain::bill_json;
 
 use crate::error::CliError;
-use crate::output::table;
 
 /// Subcommands of `sakia cost`.
 #[derive(Subcommand)]
@@ -51,13 +50,4 @@ pub(crate) fn run(command: &CostCommand) -> Result<(), CliError> {
         CostCommand::Clients(args) => clients::run(args),
         CostCommand::Model(args) => model::run(args),
     }
-}
-
-/// Formats a table in which the `numeric` columns are aligned to the right.
-fn table_with_numbers(mut rows: Vec<Vec<String>>, numeric: std::ops::Range<usize>) -> String {
-    for column in numeric {
-        let width = rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
-        rows.iter_mut().for_each(|row| row[column] = format!("{:>width$}", row[column]));
-    }
-    table(&rows)
 }

@@ -83,18 +83,8 @@ fn codec(batch: &StoredBatch<'_>) -> String {
 }
 
 fn to_text(batches: &[StoredBatch<'_>], valid_bytes: usize, end: &ScanEnd) -> String {
-    let mut rows = vec![row([
-        &"position",
-        &"offsets",
-        &"records",
-        &"bytes",
-        &"epoch",
-        &"codec",
-        &"producer",
-        &"sequence",
-        &"max timestamp",
-    ])];
-    rows.extend(batches.iter().map(|batch| {
+    let header = ["position", "offsets", "records", "bytes", "epoch", "codec", "producer", "sequence", "max timestamp"];
+    let rows = batches.iter().map(|batch| {
         let header = &batch.header;
         let offsets = format!("{}..{}", header.base_offset, header.next_offset());
         let epoch = or_none(header.leader_epoch);
@@ -111,6 +101,6 @@ fn to_text(batches: &[StoredBatch<'_>], valid_bytes: usize, end: &ScanEnd) -> St
             &sequence,
             &header.max_timestamp_ms,
         ])
-    }));
-    format!("{}{} batches, {valid_bytes} bytes, then {end}\n", table(&rows), batches.len())
+    });
+    format!("{}{} batches, {valid_bytes} bytes, then {end}\n", table(&header, rows), batches.len())
 }

@@ -1,5 +1,7 @@
 //! Prints the output of commands as tables or JSON.
 
+use std::iter;
+use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use serde_json::{Value, json};
@@ -29,6 +31,25 @@ pub(crate) fn print_event(form: OutputFormat, value: &Value, text: &str) -> Resu
         OutputFormat::Json => write_to_stdout(&format!("{value}\n")),
         OutputFormat::Text => write_to_stdout(text),
     }
+}
+
+/// Prints the names that were deleted, if there are any, and then fails with the errors for the others.
+pub(crate) fn print_deleted(
+    form: OutputFormat,
+    results: impl IntoIterator<Item = Result<String, CliError>>,
+) -> Result<(), CliError> {
+    let mut deleted = Vec::new();
+    let mut errors = Vec::new();
+    for result in results {
+        match result {
+            Ok(name) => deleted.push(name),
+            Err(error) => errors.push(error),
+        }
+    }
+    if !deleted.is_empty() {
+        print(form, &json!({ "deleted": deleted }), || format!("deleted {}\n", printable(&deleted.join(", "))))?;
+    }
+    CliError::combine(&errors)
 }
 
 /// Prints an error as one line of JSON, unless the command has already printed its result.
@@ -70,15 +91,31 @@ pub(crate) fn printable(text: &str) -> String {
     escaped
 }
 
-/// Formats rows with aligned columns. The first row is the header. Each cell is made [`printable`].
-pub(crate) fn table(rows: &[Vec<String>]) -> String {
-    let rows: Vec<Vec<String>> = rows.iter().map(|row| row.iter().map(|cell| printable(cell)).collect()).collect();
-    let columns = rows.first().map_or(0, Vec::len);
+/// Formats rows with aligned columns below a header.
+pub(crate) fn table(header: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> String {
+    table_with_numbers(header, 0..0, rows)
+}
+
+/// Like [`table`], with the `numeric` columns aligned to the right.
+pub(crate) fn table_with_numbers(
+    header: &[&str],
+    numeric: Range<usize>,
+    rows: impl IntoIterator<Item = Vec<String>>,
+) -> String {
+    let header = header.iter().map(|title| (*title).to_owned()).collect();
+    align_columns(iter::once(header).chain(rows), numeric)
+}
+
+/// Pads the cells of each column to the same width, and makes them [`printable`].
+pub(crate) fn align_columns(rows: impl IntoIterator<Item = Vec<String>>, numeric: Range<usize>) -> String {
+    let rows: Vec<Vec<String>> = rows.into_iter().map(|row| row.iter().map(|cell| printable(cell)).collect()).collect();
     let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
-    let widths: Vec<usize> = (0..columns).map(width).collect();
+    let widths: Vec<usize> = (0..rows.first().map_or(0, Vec::len)).map(width).collect();
     let mut out = String::new();
     for row in &rows {
-        let cells = row.iter().zip(&widths).map(|(cell, width)| format!("{cell:width$}"));
+        let cells = row.iter().zip(&widths).enumerate().map(|(column, (cell, width))| {
+            if numeric.contains(&column) { format!("{cell:>width$}") } else { format!("{cell:width$}") }
+        });
         out.push_str(cells.collect::<Vec<_>>().join("  ").trim_end());
         out.push('\n');
     }
@@ -95,12 +132,6 @@ pub(crate) fn or_none(value: Option<impl ToString>) -> String {
     value.map_or_else(|| "–".to_owned(), |value| value.to_string())
 }
 
-/// Formats a count with a noun that has a regular plural, as in `1 record` and `2 records`.
-pub(crate) fn quantity(count: impl ToString, noun: &str) -> String {
-    let count = count.to_string();
-    format!("{count} {noun}{}", if count == "1" { "" } else { "s" })
-}
-
 /// Formats numbers as a comma-separated list.
 pub(crate) fn list(numbers: &[i32]) -> String {
     numbers.iter().map(i32::to_string).collect::<Vec<_>>().join(",")
@@ -112,13 +143,15 @@ mod tests {
 
     #[test]
     fn columns_are_aligned() {
-        let rows = [row([&"topic", &"leader"]), row([&"a-long-name", &1])];
-        assert_eq!(table(&rows), "topic        leader\na-long-name  1\n");
+        let header = ["topic", "leader"];
+        let rows = [row([&"a-long-name", &1])];
+        assert_eq!(table(&header, rows.clone()), "topic        leader\na-long-name  1\n");
+        assert_eq!(table_with_numbers(&header, 1..2, rows), "topic        leader\na-long-name       1\n");
     }
 
     #[test]
     fn cells_cannot_control_the_terminal_or_forge_rows() {
-        let rows = [row([&"user", &"id"]), row([&"\x1b[2J\n", &1])];
-        assert_eq!(table(&rows), "user         id\n\\u{1b}[2J\\n  1\n");
+        let rows = [row([&"\x1b[2J\n", &1])];
+        assert_eq!(table(&["user", "id"], rows), "user         id\n\\u{1b}[2J\\n  1\n");
     }
 }

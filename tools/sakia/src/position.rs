@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::str::FromStr;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use clap::Args;
-use sakia_bench::units::parse_unlimited_duration;
+use sakia_admin::parse;
 use sakia_client::{ClusterClient, IsolationLevel, PartitionOffsets, TopicPartition};
 use sakia_protocol::list_offsets::{EARLIEST, LATEST};
 
@@ -67,13 +67,13 @@ impl FromStr for Position {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        Self::parse(text, SystemTime::now()).ok_or_else(|| format!("expected {SYNTAX}"))
+        Self::parse(text, timestamp_ms(SystemTime::now())).ok_or_else(|| format!("expected {SYNTAX}"))
     }
 }
 
 impl Position {
-    fn parse(text: &str, now: SystemTime) -> Option<Self> {
-        let number = |digits: &str| digits.parse::<i64>().ok().filter(|_| !digits.starts_with(['+', '-']));
+    fn parse(text: &str, now_ms: i64) -> Option<Self> {
+        let number = |digits: &str| if digits.starts_with(['+', '-']) { None } else { digits.parse::<i64>().ok() };
         let unsigned = text.strip_prefix('-').unwrap_or(text);
         match (text, number(unsigned)) {
             ("start" | "earliest", _) => Some(Self::Start),
@@ -81,27 +81,9 @@ impl Position {
             (_, Some(count)) if text.starts_with('-') => Some(Self::BeforeEnd(count)),
             (_, Some(offset)) => Some(Self::Offset(offset)),
             _ if text.starts_with('@') => number(&text[1..]).map(Self::Timestamp),
-            _ => {
-                let ago = parse_unlimited_duration(unsigned);
-                let time = ago.map(|ago| now.checked_sub(ago).unwrap_or(UNIX_EPOCH)).or_else(|| parse_time(text))?;
-                Some(Self::Timestamp(timestamp_ms(time)))
-            }
+            _ => parse::timestamp_ms(unsigned, now_ms).map(Self::Timestamp),
         }
     }
-}
-
-/// Parses a date, or an RFC 3339 time. Without a UTC offset, the time is in UTC.
-fn parse_time(text: &str) -> Option<SystemTime> {
-    if text.len() == "2026-01-31".len() {
-        return humantime::parse_rfc3339_weak(&format!("{text}T00:00:00")).ok();
-    }
-    let (local, zone) = text.split_at_checked(text.len().checked_sub("+00:00".len())?)?;
-    let Some((hours, minutes)) = zone.strip_prefix(['+', '-']).and_then(|zone| zone.split_once(':')) else {
-        return humantime::parse_rfc3339_weak(text).ok();
-    };
-    let offset = Duration::from_secs(hours.parse::<u64>().ok()? * 3600 + minutes.parse::<u64>().ok()? * 60);
-    let local = humantime::parse_rfc3339_weak(local).ok()?;
-    if zone.starts_with('+') { local.checked_sub(offset) } else { local.checked_add(offset) }
 }
 
 /// Converts a time to milliseconds since the Unix epoch. Earlier times become zero.
@@ -186,7 +168,7 @@ mod tests {
     use super::*;
 
     fn parse(text: &str) -> Option<Position> {
-        Position::parse(text, UNIX_EPOCH + Duration::from_secs(1000))
+        Position::parse(text, 1_000_000)
     }
 
     #[test]
@@ -214,19 +196,7 @@ mod tests {
     #[test]
     fn malformed_positions_are_rejected() {
         // A negative timestamp would select one of the special offsets of ListOffsets.
-        for text in [
-            "",
-            "-",
-            "--5",
-            "+5",
-            "@",
-            "@-2",
-            "soon",
-            "2026-13-01",
-            "2026-01-31T08:00",
-            "99999999999999999999",
-            "ééééé",
-        ] {
+        for text in ["", "-", "--5", "+5", "@", "@-2", "soon", "2026-13-01", "99999999999999999999", "ééééé"] {
             assert_eq!(parse(text), None, "{text}");
         }
     }

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::{Args, Subcommand};
+use sakia_admin::format;
 use sakia_engine::tiered_storage::with_retry;
 use sakia_remote::key::normalize_prefix;
 use sakia_remote::owner::{MARKER_CONTENTS, OWNERS_DIR, marker_key, parse_marker_name};
@@ -126,12 +127,11 @@ fn list(url: &str, output: &OutputArgs) -> Result<(), CliError> {
         json!({ "directory": name, "cluster": cluster, "objects": objects, "bytes": bytes, "newest_ms": newest_ms })
     };
     print(output.format(), &dirs().map(entry).collect(), || {
-        let mut rows = vec![row([&"DIRECTORY", &"CLUSTER", &"OBJECTS", &"BYTES", &"LAST WRITE"])];
-        rows.extend(dirs().map(|(name, usage)| {
-            let (cluster, minutes) = (output::or_none(found.cluster_of(name)), found.age(usage).as_secs() / 60);
-            row([name, &cluster, &usage.objects, &usage.bytes, &format!("{} h {} min ago", minutes / 60, minutes % 60)])
-        }));
-        table(&rows)
+        let rows = dirs().map(|(name, usage)| {
+            let age = format::duration(found.age(usage));
+            row([name, &output::or_none(found.cluster_of(name)), &usage.objects, &usage.bytes, &format!("{age} ago")])
+        });
+        table(&["DIRECTORY", "CLUSTER", "OBJECTS", "BYTES", "LAST WRITE"], rows)
     })
 }
 

@@ -15,6 +15,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use clap::{Args, Subcommand};
+use sakia_admin::format;
 use sakia_client::{BrokerAddress, Client, Connector, check};
 use sakia_engine::tiered_storage::{RemoteSegment, SegmentCatalog};
 use sakia_protocol::api::error::ErrorCode;
@@ -172,14 +173,21 @@ fn with_retries<T>(mut request: impl FnMut() -> Result<T, CliError>) -> Result<T
     }
 }
 
-fn read_once(connection: &ConnectionArgs) -> Result<ClusterSnapshot, CliError> {
+/// Reads the known segments of all partitions, without asking their leaders for anything.
+fn read_catalogs(
+    connection: &ConnectionArgs,
+) -> Result<(Routing, BTreeMap<TopicIdPartition, TieredPartition>), CliError> {
     let routing = Routing::fetch(connection)?;
-    let metadata = &routing.metadata;
-    let mut tiers: BTreeMap<TopicIdPartition, TieredPartition> = BTreeMap::new();
-    for (partition, leader) in leaders(metadata, TIER_METADATA_TOPIC) {
-        let mut leader = routing.connect(leader)?;
-        read_events(&mut leader, partition, &mut tiers)?;
+    let mut tiers = BTreeMap::new();
+    for (partition, leader) in leaders(&routing.metadata, TIER_METADATA_TOPIC) {
+        read_events(&mut routing.connect(leader)?, partition, &mut tiers)?;
     }
+    Ok((routing, tiers))
+}
+
+fn read_once(connection: &ConnectionArgs) -> Result<ClusterSnapshot, CliError> {
+    let (routing, tiers) = read_catalogs(connection)?;
+    let metadata = &routing.metadata;
     let exists = |tier: &TieredPartition| name_of(metadata, &tier.key).is_some();
     let (existing, deleted_topics): (Vec<TieredPartition>, Vec<TieredPartition>) =
         tiers.into_values().partition(exists);
@@ -328,18 +336,16 @@ fn status(tiers: &[TieredPartition], output: &OutputArgs) -> Result<(), CliError
         if tiers.is_empty() {
             return "tiered storage is empty\n".to_owned();
         }
-        let titles: [&dyn ToString; 7] =
-            [&"topic", &"partition", &"segments", &"unfinished", &"MiB", &"offsets", &"local start"];
-        let mut rows = vec![row(titles)];
-        rows.extend(tiers.iter().map(|tier| {
+        let header = ["topic", "partition", "segments", "unfinished", "size", "offsets", "local start"];
+        let rows = tiers.iter().map(|tier| {
             let segments = tier.segments();
             let offsets =
                 format_ranges(segments.iter().map(|tiered| (tiered.metadata.base.get(), tiered.metadata.next.get())));
             let (number, unfinished) = (tier.key.partition.get(), tier.index.len() - segments.len());
-            let mib = format!("{}.{}", bytes_of(tier) >> 20, ((bytes_of(tier) * 10) >> 20) % 10);
-            row([&tier.topic, &number, &segments.len(), &unfinished, &mib, &offsets, &or_none(tier.local_start)])
-        }));
-        table(&rows)
+            let size = format::bytes(bytes_of(tier) as f64);
+            row([&tier.topic, &number, &segments.len(), &unfinished, &size, &offsets, &or_none(tier.local_start)])
+        });
+        table(&header, rows)
     })
 }
 

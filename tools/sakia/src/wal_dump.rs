@@ -3,13 +3,14 @@
 use std::path::Path;
 
 use clap::Subcommand;
+use sakia_admin::format::quantity;
 use sakia_remote::key::ObjectKey;
 use sakia_remote::wal::object::{HeadView, ObjectError, SliceHeader, read_head};
 use sakia_store::ObjectStore as _;
 use serde_json::{Value, json};
 
 use crate::error::CliError;
-use crate::output::{print, quantity, row, table};
+use crate::output::{print, row, table};
 use crate::{OutputArgs, store};
 
 /// The size of the first GET. Most object headers are shorter.
@@ -122,9 +123,8 @@ fn slice_to_json(slice: &SliceHeader) -> Value {
 
 fn to_text(head: &HeadView<'_>) -> String {
     let stream = head.stream();
-    let mut rows =
-        vec![row([&"topic id", &"partition", &"epoch", &"offsets", &"bytes", &"codec", &"crc32c", &"max timestamp"])];
-    rows.extend(head.slices().map(|slice| {
+    let header = ["topic id", "partition", "epoch", "offsets", "bytes", "codec", "crc32c", "max timestamp"];
+    let rows = head.slices().map(|slice| {
         let offsets = format!("{}..{}", slice.base, slice.next);
         let bytes = format!("{}..{}", slice.start, slice.end);
         let crc = format!("{:08x}", slice.crc32c);
@@ -140,7 +140,7 @@ fn to_text(head: &HeadView<'_>) -> String {
             &crc,
             &slice.max_timestamp_ms,
         ])
-    }));
+    });
     format!(
         "object {} of broker {}, broker epoch {}, id {}, {} bytes, {}\n{}",
         head.sequence(),
@@ -149,7 +149,7 @@ fn to_text(head: &HeadView<'_>) -> String {
         head.object_id(),
         head.prelude().object_length,
         quantity(head.slice_count(), "slice"),
-        table(&rows)
+        table(&header, rows)
     )
 }
 

@@ -1,14 +1,10 @@
 //! The page that lists all advice.
 
-use serde::Serialize;
+use minijinja::context;
+use sakia_admin::advice::{self, Advice};
+use sakia_io::wall_clock_ms;
 
-use crate::advice::{self, Advice};
 use crate::{Level, Page, PageContext, PageError};
-
-#[derive(Serialize)]
-struct AdviceView {
-    advice: Vec<Advice>,
-}
 
 pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
     if !context.can_describe_cluster() {
@@ -16,5 +12,15 @@ pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
             "This page covers only your topics. Advice about producers and brokers needs Describe on the cluster.";
         context.notice(Level::Info, text);
     }
-    Ok(Page::new("advice.html", "Advice", AdviceView { advice: advice::gather(context).await? }))
+    Ok(Page::new("advice.html", "Advice", context! { advice => gather(context).await? }))
+}
+
+/// Returns the advice that the user may see.
+pub(super) async fn gather(context: &PageContext) -> Result<Vec<Advice>, PageError> {
+    let mut metrics = None;
+    if context.can_describe_cluster() {
+        metrics = Some(context.metrics(None, &advice::metric_prefixes(), advice::LOAD_PERIOD).await);
+    }
+    let is_visible = |topic: &str| context.can_describe_topic(topic);
+    context.with_image(|image| advice::find(image, is_visible, metrics.as_ref(), wall_clock_ms()))
 }

@@ -1,10 +1,11 @@
 //! One broker: its traffic, the load of each shard, its log directories and the configs that it overrides.
 
-use std::collections::BTreeMap;
-
+use minijinja::Value;
+use sakia_admin::chart::{HistoryChart, Unit};
+use sakia_admin::metrics::{BrokerMetrics, ClusterMetrics, RECENT, SHARD_PREFIX, ShardSamples};
+use sakia_admin::topology::Broker;
 use sakia_io::wall_clock_ms;
 use sakia_metadata::acl::{AclOperation, CLUSTER_NAME, ResourceType};
-use sakia_metrics::samples;
 use sakia_protocol::ids::BrokerId;
 use sakia_protocol::messages::describe_configs::{
     DescribeConfigsRequest, DescribeConfigsResource, DescribeConfigsResourceResult,
@@ -13,17 +14,11 @@ use serde::Serialize;
 
 use super::brokers::{Load, LogDir};
 use super::overview::{TRAFFIC_PREFIXES, traffic_charts};
-use crate::chart::{Chart, ChartView, TimeRange, Unit};
-use crate::cluster_metrics::{BrokerMetrics, ClusterMetrics, RECENT, ratio};
-use crate::topology::{Broker, Topology};
+use crate::chart::{self, TimeRange};
 use crate::{ListQuery, Page, PageContext, PageError, Pagination, join};
 
 const START_TIME: &str = "process_start_time_seconds";
 const IO_DRIVER: &str = "sakia_io_driver";
-const SHARD_PREFIX: &str = "sakia_shard_";
-
-/// The resource type of a broker in DescribeConfigs.
-const BROKER_RESOURCE: i8 = 4;
 
 #[derive(Serialize)]
 struct View {
@@ -43,13 +38,13 @@ struct Details {
     load: Load,
     uptime_seconds: Option<f64>,
     io_driver: Option<String>,
-    charts: Vec<ChartView>,
+    charts: Vec<Value>,
     shards: Vec<Shard>,
     shard_pagination: Pagination,
 }
 
 /// The gauges of a shard, and its load in the last [`RECENT`].
-#[derive(Default, Serialize)]
+#[derive(Serialize)]
 struct Shard {
     id: usize,
     /// The CPU to which the shard is pinned, if any.
@@ -77,7 +72,7 @@ pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
     let range = TimeRange::parse(context)?;
     let shard_list = ListQuery::parse_prefixed(context, "shards_", &["shard", "-busy"])?;
     let config_list = ListQuery::parse_prefixed(context, "configs_", &["name"])?.with_page_size(100);
-    let mut topology = Topology::read(context)?;
+    let mut topology = context.topology()?;
     let not_found = || PageError::NotFound(format!("No broker with the id {id} is registered."));
     if !topology.brokers.contains_key(&id) {
         return Err(not_found());
@@ -88,14 +83,14 @@ pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
     if can_describe_cluster {
         let own = [START_TIME, IO_DRIVER, SHARD_PREFIX, "shard:"];
         let prefixes = [&own[..], &Load::PREFIXES, &TRAFFIC_PREFIXES].concat();
-        let metrics = ClusterMetrics::gather_from(context, id, &prefixes, range.length());
+        let metrics = context.metrics(Some(id), &prefixes, range.length());
         let (metrics, dirs) = join(metrics, context.call_each(vec![(id, LogDir::request())])).await;
         details = metrics.broker(id).map(|broker| describe(&metrics, broker, &shard_list));
         log_dirs = dirs.iter().flat_map(|(_, response)| LogDir::all_in(response)).collect();
     }
     let configs = if can_describe_configs { overridden_configs(context, id).await } else { None };
     let configs = configs.map(|configs| config_list.paginate(configs));
-    topology.mark_unresponsive(context);
+    topology.mark_unresponsive(context.missing_brokers());
     let broker = topology.brokers.remove(&id).ok_or_else(not_found)?;
     let view = View { broker, range, can_describe_cluster, details, log_dirs, can_describe_configs, configs };
     Ok(Page::new("broker.html", format!("Broker {id}"), view))
@@ -114,59 +109,44 @@ fn describe(metrics: &ClusterMetrics, broker: &BrokerMetrics, list: &ListQuery) 
         load: Load::of(broker),
         uptime_seconds: broker.sum(START_TIME).map(|start| (wall_clock_ms() as f64 / 1e3 - start).max(0.0)),
         io_driver: broker.family(IO_DRIVER).find(|it| it.value > 0.0).map(|it| it.label("driver").to_owned()),
-        charts,
+        charts: chart::draw(charts),
         shards,
         shard_pagination,
     }
 }
 
-/// Returns the selectors of a shard's busy time and of its total time.
-fn time_selectors(shard: usize) -> (String, String) {
-    (format!("shard:seconds{{shard=\"{shard}\",state=\"busy\"}}"), format!("shard:seconds{{shard=\"{shard}\"}}"))
-}
-
 /// One saturated shard limits its partitions however idle the others are, so the chart shows the busiest one.
-fn busy_chart(metrics: &ClusterMetrics, shards: &[Shard]) -> ChartView {
-    let mean = metrics.ratios("shard:seconds{state=\"busy\"}", "shard:seconds");
+fn busy_chart(metrics: &ClusterMetrics, shards: &[Shard]) -> HistoryChart {
+    let mean = metrics.busy_ratios(None);
     let mut busiest = mean.clone();
-    for (busy, total) in shards.iter().map(|shard| time_selectors(shard.id)) {
-        for (highest, value) in busiest.iter_mut().zip(metrics.ratios(&busy, &total)) {
+    for shard in shards {
+        for (highest, value) in busiest.iter_mut().zip(metrics.busy_ratios(Some(shard.id))) {
             *highest = highest.zip(value).map(|(highest, value)| highest.max(value)).or(*highest);
         }
     }
-    Chart::new("Shard busy time", Unit::Percent, metrics).line("Mean", mean).line("Busiest", busiest).draw()
+    HistoryChart::new("Shard busy time", Unit::Percent, metrics).line("Mean", mean).line("Busiest", busiest)
 }
 
 fn shards(broker: &BrokerMetrics) -> Vec<Shard> {
-    let mut gauges: BTreeMap<usize, BTreeMap<&str, f64>> = BTreeMap::new();
-    for sample in samples(&broker.page) {
-        if let (Some(name), Ok(shard)) = (sample.family.strip_prefix(SHARD_PREFIX), sample.label("shard").parse()) {
-            *gauges.entry(shard).or_default().entry(name).or_default() += sample.value;
-        }
-    }
     let rate = |selector: &str| broker.history.rate(selector, RECENT);
-    let shard = |(id, gauges): (usize, BTreeMap<&str, f64>)| {
-        let gauge = |name: &str| gauges.get(name).copied();
-        let (busy, total) = time_selectors(id);
-        Shard {
-            id,
-            cpu: gauge("cpu").filter(|_| gauge("pinned") > Some(0.0)),
-            busy: ratio(rate(&busy), rate(&total)),
-            replicas: gauge("partitions"),
-            leaders: gauge("leaders"),
-            connections: gauge("connections"),
-            received: rate(&format!("shard:received_bytes{{shard=\"{id}\"}}")),
-            sent: rate(&format!("shard:sent_bytes{{shard=\"{id}\"}}")),
-            memory_bytes: gauge("memory_bytes"),
-        }
+    let shard = |(id, samples): (usize, ShardSamples<'_>)| Shard {
+        id,
+        cpu: if samples.gauge("pinned") > Some(0.0) { samples.gauge("cpu") } else { None },
+        busy: broker.busy_ratio(Some(id), RECENT),
+        replicas: samples.gauge("partitions"),
+        leaders: samples.gauge("leaders"),
+        connections: samples.gauge("connections"),
+        received: rate(&format!("shard:received_bytes{{shard=\"{id}\"}}")),
+        sent: rate(&format!("shard:sent_bytes{{shard=\"{id}\"}}")),
+        memory_bytes: samples.gauge("memory_bytes"),
     };
-    gauges.into_iter().map(shard).collect()
+    ShardSamples::by_shard(&broker.page).into_iter().map(shard).collect()
 }
 
 /// Returns the configs that do not have their default value, ordered by name, or `None` if the request fails.
 async fn overridden_configs(context: &PageContext, id: BrokerId) -> Option<Vec<Config>> {
     let resource = DescribeConfigsResource {
-        resource_type: BROKER_RESOURCE,
+        resource_type: sakia_config::ResourceType::Broker.to_wire(),
         resource_name: id.to_string(),
         configuration_keys: None,
     };

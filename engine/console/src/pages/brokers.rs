@@ -2,14 +2,14 @@
 
 use std::cmp::Ordering;
 
+use sakia_admin::metrics::{BrokerMetrics, RECENT, SHARD_SECONDS, ratio};
+use sakia_admin::topology::{Broker, address};
 use sakia_metadata::Image;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::BrokerId;
 use sakia_protocol::messages::describe_log_dirs::{DescribeLogDirsRequest, DescribeLogDirsResponse};
 use serde::Serialize;
 
-use crate::cluster_metrics::{BrokerMetrics, ClusterMetrics, RECENT, ratio};
-use crate::topology::{Broker, Topology, address};
 use crate::{ListQuery, Page, PageContext, PageError, Pagination, join};
 
 const BUILD_INFO: &str = "sakia_build_info";
@@ -43,7 +43,7 @@ pub(super) struct Load {
 }
 
 impl Load {
-    pub(super) const PREFIXES: [&str; 3] = [BUILD_INFO, "broker:bytes_", "shard:seconds"];
+    pub(super) const PREFIXES: [&str; 3] = [BUILD_INFO, "broker:bytes_", SHARD_SECONDS];
 
     pub(super) fn of(metrics: &BrokerMetrics) -> Self {
         let rate = |selector| metrics.history.rate(selector, RECENT);
@@ -51,7 +51,7 @@ impl Load {
             version: metrics.label(BUILD_INFO, "version"),
             bytes_in: rate("broker:bytes_in"),
             bytes_out: rate("broker:bytes_out"),
-            busy: ratio(rate("shard:seconds{state=\"busy\"}"), rate("shard:seconds")),
+            busy: metrics.busy_ratio(None, RECENT),
         }
     }
 }
@@ -110,13 +110,13 @@ impl Quorum {
 
 pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
     let list = ListQuery::parse(context, &COLUMNS)?;
-    let mut topology = Topology::read(context)?;
+    let mut topology = context.topology()?;
     let (mut metrics, mut log_dirs, mut quorum) = (None, Vec::new(), None);
     if context.can_describe_cluster() {
         let request = LogDir::request();
-        let gathered = join(ClusterMetrics::gather(context, &Load::PREFIXES, RECENT), context.call_all(&request)).await;
+        let gathered = join(context.metrics(None, &Load::PREFIXES, RECENT), context.call_all(&request)).await;
         (metrics, log_dirs) = (Some(gathered.0), gathered.1);
-        topology.mark_unresponsive(context);
+        topology.mark_unresponsive(context.missing_brokers());
         quorum = Some(context.with_image(Quorum::of)?);
     }
     let row = |(id, broker): (BrokerId, Broker)| {

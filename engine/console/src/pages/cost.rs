@@ -2,19 +2,19 @@
 //!
 //! The figures come from the same [`Bill`] as those of `sakia cost explain`.
 
-use std::collections::BTreeMap;
-
+use minijinja::Value;
+use sakia_admin::bill::readers::{self, ReadUsage, TieredReads};
+use sakia_admin::bill::{
+    Bill, BillReport, BrokerUsage, METRIC_PREFIXES, PricesInUse, TOPIC_METRIC_PREFIXES, TopicCost,
+};
+use sakia_admin::chart::{HistoryChart, Unit};
+use sakia_admin::metrics::ClusterMetrics;
 use sakia_io::blocking;
 use sakia_metrics::{OTHER, samples};
-use sakia_remote::cost::bill::readers::{self, ReadUsage, Reader, TieredReads};
-use sakia_remote::cost::bill::{
-    Amount, Bill, BrokerUsage, CauseCost, METRIC_PREFIXES, PricesInUse, TOPIC_METRIC_PREFIXES, TopicCost, Verdict,
-};
-use sakia_remote::cost::{CostCategory, MONTH_SECONDS, PriceItem};
+use sakia_remote::cost::{MONTH_SECONDS, PriceItem};
 use serde::Serialize;
 
-use crate::chart::{Chart, ChartView, TimeRange, Unit};
-use crate::cluster_metrics::ClusterMetrics;
+use crate::chart::{self, TimeRange};
 use crate::{Level, ListQuery, Page, PageContext, PageError, Pagination};
 
 const AVOIDED: &str = "broker:cost_avoided_dollars";
@@ -55,17 +55,20 @@ impl Tab {
 }
 
 #[derive(Serialize)]
-struct View {
+struct View<'a> {
     tab: Tab,
     range: TimeRange,
-    headline: Headline,
-    /// `None` if no broker has reported its costs.
-    totals: Option<Totals>,
-    charts: Vec<ChartView>,
+    bill: BillReport,
+    verdict_title: &'static str,
+    /// Whether the bill lacks a broker.
+    is_partial: bool,
+    charts: Vec<Value>,
     caveat: Option<String>,
-    causes: Vec<CauseRow>,
-    topics: Vec<TopicRow>,
-    readers: Vec<ReaderRow>,
+    topics: Vec<TopicCost>,
+    /// The name of the row for the topics that the user may not describe, or that exceed the limit on series.
+    other_topics: &'static str,
+    /// The principal, the client ID and the topic, of which the tab leaves some empty, with their reads.
+    readers: Vec<([&'a str; 3], ReadUsage)>,
     /// Why `readers` is incomplete or empty.
     gap: Option<String>,
     /// Whether any broker attributes reads to clients.
@@ -73,75 +76,6 @@ struct View {
     pagination: Pagination,
     price_items: [&'static str; PriceItem::ALL.len()],
     prices: Vec<PriceRow>,
-}
-
-#[derive(Serialize)]
-struct Headline {
-    verdict: &'static str,
-    title: &'static str,
-    status: &'static str,
-    summary: String,
-    saving: Option<Figure>,
-    advice: Vec<String>,
-    notes: Vec<String>,
-    is_partial: bool,
-}
-
-#[derive(Serialize)]
-struct Totals {
-    paid: Figure,
-    wal: Figure,
-    /// These two are `None` if the zones are unknown.
-    without_wal: Option<Figure>,
-    avoided: Option<Figure>,
-    shortest_seconds: f64,
-    longest_seconds: f64,
-}
-
-/// An [`Amount`] that templates can read.
-#[derive(Clone, Copy, Serialize)]
-struct Figure {
-    so_far: f64,
-    per_month: f64,
-}
-
-impl From<Amount> for Figure {
-    fn from(Amount { so_far, per_month }: Amount) -> Self {
-        Self { so_far, per_month }
-    }
-}
-
-#[derive(Serialize)]
-struct CauseRow {
-    name: String,
-    description: Option<&'static str>,
-    is_caused_by_wal: bool,
-    requests: f64,
-    bytes: f64,
-    so_far: f64,
-    per_month: f64,
-    share: Option<f64>,
-}
-
-#[derive(Serialize)]
-struct TopicRow {
-    name: String,
-    /// Whether the row sums up the topics that the user may not describe, or that exceed the limit on series.
-    is_other: bool,
-    uploaded_bytes: f64,
-    wal: Figure,
-    avoided: Option<Figure>,
-    saving: Option<Figure>,
-}
-
-#[derive(Serialize)]
-struct ReaderRow {
-    /// The principal, the client ID and the topic, of which the tab leaves some empty.
-    names: Reader,
-    requests: f64,
-    errors: f64,
-    bytes: f64,
-    dollars: f64,
 }
 
 #[derive(Serialize)]
@@ -171,24 +105,25 @@ pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
     };
     let list = ListQuery::parse(context, columns)?;
     let prefixes = [METRIC_PREFIXES, tab.metric_prefixes(), &[AVOIDED, WAL, TOTAL]].concat();
-    let mut metrics = ClusterMetrics::gather(context, &prefixes, range.length()).await;
+    let mut metrics = context.metrics(None, &prefixes, range.length()).await;
     let pages: Vec<_> =
         metrics.brokers.iter_mut().map(|broker| (broker.id, std::mem::take(&mut broker.page))).collect();
     let Parsed { bill, topics, reads, unmeasured } = blocking(move || parse(&pages)).await;
     for id in &unmeasured {
         context.notice(Level::Warning, format!("Broker {id} has not reported its costs yet."));
     }
-    let (topics, topic_pagination) = list.paginate(topic_rows(&bill, topics, &list));
-    let (readers, reader_pagination) = list.paginate(reader_rows(&reads, tab, &list));
+    let (topics, topic_pagination) = list.paginate(select_topics(topics, &list));
+    let (readers, reader_pagination) = list.paginate(select_readers(&reads, tab, &list));
     let view = View {
         tab,
         range,
-        headline: headline(&bill, !(metrics.missing.is_empty() && unmeasured.is_empty())),
-        totals: (bill.verdict != Verdict::NotMeasured).then(|| totals(&bill)),
+        bill: bill.report(),
+        verdict_title: bill.verdict.title(),
+        is_partial: !(metrics.missing.is_empty() && unmeasured.is_empty()),
         charts: if tab == Tab::Causes { charts(&metrics, &bill) } else { Vec::new() },
         caveat: metrics.caveat(),
-        causes: bill.causes().into_iter().map(|cause| cause_row(&bill, cause)).collect(),
         topics,
+        other_topics: OTHER,
         readers,
         gap: reads.gap(),
         has_attribution: reads.attributing_brokers > 0,
@@ -214,63 +149,21 @@ fn parse(pages: &[(i32, String)]) -> Parsed {
     Parsed { topics: bill.topics(), bill, reads, unmeasured }
 }
 
-fn headline(bill: &Bill, is_partial: bool) -> Headline {
-    let status = match bill.verdict {
-        Verdict::Saves => "ok",
-        Verdict::Loses | Verdict::NoCrossZoneReplicas => "warning",
-        _ => "neutral",
-    };
-    Headline {
-        verdict: bill.verdict.name(),
-        title: bill.verdict.title(),
-        status,
-        summary: bill.summary(),
-        saving: bill.saving().map(Figure::from),
-        advice: bill.advice(),
-        notes: bill.notes(),
-        is_partial,
-    }
-}
-
-fn totals(bill: &Bill) -> Totals {
-    let without_wal = bill.total_without_wal().map(Figure::from);
-    Totals {
-        paid: bill.total.into(),
-        wal: bill.wal.into(),
-        without_wal,
-        avoided: without_wal.map(|_| bill.avoided.into()),
-        shortest_seconds: bill.seconds[0],
-        longest_seconds: bill.seconds[1],
-    }
-}
-
-fn charts(metrics: &ClusterMetrics, bill: &Bill) -> Vec<ChartView> {
+fn charts(metrics: &ClusterMetrics, bill: &Bill) -> Vec<Value> {
     let monthly = |selector: &str| -> Vec<Option<f64>> {
         metrics.rates(selector).into_iter().map(|rate| Some(rate? * MONTH_SECONDS)).collect()
     };
-    let mut replication = Chart::new("Replication, per month", Unit::Dollars, metrics).line("Remote WAL", monthly(WAL));
+    let mut replication =
+        HistoryChart::new("Replication, per month", Unit::Dollars, metrics).line("Remote WAL", monthly(WAL));
     if bill.total_without_wal().is_some() {
         replication = replication.line("Cross-zone traffic avoided", monthly(AVOIDED));
     }
-    let total = Chart::new("All causes, per month", Unit::Dollars, metrics).line("Total", monthly(TOTAL));
-    vec![replication.draw(), total.draw()]
-}
-
-fn cause_row(bill: &Bill, cause: CauseCost) -> CauseRow {
-    CauseRow {
-        description: cause.category.map(CostCategory::description),
-        is_caused_by_wal: cause.category.is_some_and(CostCategory::is_caused_by_wal),
-        requests: cause.requests.so_far,
-        bytes: cause.bytes.so_far,
-        so_far: cause.dollars.so_far,
-        per_month: cause.dollars.per_month,
-        share: (bill.total.per_month > 0.0).then(|| cause.dollars.per_month / bill.total.per_month),
-        name: cause.name,
-    }
+    let total = HistoryChart::new("All causes, per month", Unit::Dollars, metrics).line("Total", monthly(TOTAL));
+    chart::draw([replication, total])
 }
 
 /// `topics` must be ordered by name.
-fn topic_rows(bill: &Bill, mut topics: Vec<TopicCost>, list: &ListQuery) -> Vec<TopicRow> {
+fn select_topics(mut topics: Vec<TopicCost>, list: &ListQuery) -> Vec<TopicCost> {
     topics.retain(|topic| list.matches(&topic.topic));
     let saving = |topic: &TopicCost| topic.avoided - topic.wal;
     topics.sort_by(|a, b| {
@@ -281,32 +174,16 @@ fn topic_rows(bill: &Bill, mut topics: Vec<TopicCost>, list: &ListQuery) -> Vec<
             _ => a.wal.per_month.total_cmp(&b.wal.per_month),
         })
     });
-    let is_known = bill.saving().is_some();
-    let row = |topic: TopicCost| TopicRow {
-        is_other: topic.topic == OTHER,
-        uploaded_bytes: topic.uploaded_bytes.so_far,
-        wal: topic.wal.into(),
-        avoided: is_known.then(|| topic.avoided.into()),
-        saving: is_known.then(|| saving(&topic).into()),
-        name: topic.topic,
-    };
-    topics.into_iter().map(row).collect()
+    topics
 }
 
-fn reader_rows(reads: &TieredReads, tab: Tab, list: &ListQuery) -> Vec<ReaderRow> {
-    let mut sums: BTreeMap<[&str; 3], ReadUsage> = BTreeMap::new();
-    for (reader, usage) in &reads.readers {
-        let [principal, client, topic] = reader.each_ref().map(String::as_str);
-        let names = match tab {
-            Tab::Principals => [principal, "", ""],
-            Tab::Reads => ["", "", topic],
-            _ => [principal, client, topic],
-        };
-        if names.iter().any(|name| list.matches(name)) {
-            sums.entry(names).or_default().accumulate(usage);
-        }
-    }
-    let mut sums: Vec<_> = sums.into_iter().collect();
+fn select_readers<'a>(reads: &'a TieredReads, tab: Tab, list: &ListQuery) -> Vec<([&'a str; 3], ReadUsage)> {
+    let mut sums = reads.sum_by(|[principal, client, topic]| match tab {
+        Tab::Principals => [principal, "", ""],
+        Tab::Reads => ["", "", topic],
+        _ => [principal, client, topic],
+    });
+    sums.retain(|(names, _)| names.iter().any(|name| list.matches(name)));
     sums.sort_by(|(a_names, a), (b_names, b)| {
         list.order(match list.column() {
             "name" => a_names.cmp(b_names),
@@ -315,11 +192,7 @@ fn reader_rows(reads: &TieredReads, tab: Tab, list: &ListQuery) -> Vec<ReaderRow
             _ => a.dollars.total_cmp(&b.dollars),
         })
     });
-    let row = |(names, usage): ([&str; 3], ReadUsage)| {
-        let ReadUsage { requests, errors, bytes, dollars } = usage;
-        ReaderRow { names: names.map(str::to_owned), requests, errors, bytes, dollars }
-    };
-    sums.into_iter().map(row).collect()
+    sums
 }
 
 fn price_row(list: &PricesInUse) -> PriceRow {
@@ -330,5 +203,62 @@ fn price_row(list: &PricesInUse) -> PriceRow {
         source: list.prices.source.to_string(),
         brokers: list.brokers,
         dollars: PriceItem::ALL.map(price),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use sakia_admin::bill::Amount;
+    use sakia_admin::metrics::BrokerMetrics;
+    use sakia_protocol::ids::BrokerId;
+    use sakia_protocol::messages::describe_metrics::DescribeMetricsResponse;
+
+    use super::*;
+    use crate::templates::{self, Frame};
+
+    #[test]
+    fn every_tab_shows_its_part_of_the_bill() {
+        let context = crate::tests::anonymous_context();
+        let range = TimeRange::parse(&context).unwrap();
+        let list = ListQuery::parse(&context, &["-cost"]).unwrap();
+        let page = "sakia_cost_measured_seconds_total 10\nsakia_cost_dollars_total{cause=\"tier_read\"} 2\n";
+        let bill = Bill::new(&[BrokerUsage::parse(page)]);
+        let response = DescribeMetricsResponse { history_timestamps_ms: vec![-9_000, 0], ..Default::default() };
+        let brokers = vec![BrokerMetrics::new(BrokerId::new(1), response, 0)];
+        let metrics = ClusterMetrics::new(brokers, Vec::new(), range.length());
+        let amount = Amount { so_far: 2048.0, per_month: 7.0 };
+        let topic = TopicCost {
+            topic: OTHER.to_owned(),
+            uploaded_bytes: amount,
+            wal: amount,
+            avoided: amount,
+            saving: Some(amount),
+        };
+        let cases: [(Tab, &[&str]); 3] = [
+            (Tab::Causes, &["$518,400.00", "100%", "<polyline", "headline neutral"]),
+            (Tab::Topics, &["Other topics", "2 KiB", "$7.00"]),
+            (Tab::Clients, &["audit", "$3.00"]),
+        ];
+        for (tab, expected) in cases {
+            let view = View {
+                tab,
+                range,
+                bill: bill.report(),
+                verdict_title: bill.verdict.title(),
+                is_partial: false,
+                charts: charts(&metrics, &bill),
+                caveat: None,
+                topics: vec![topic.clone()],
+                other_topics: OTHER,
+                readers: vec![(["User:a", "audit", "orders"], ReadUsage { dollars: 3.0, ..ReadUsage::default() })],
+                gap: None,
+                has_attribution: true,
+                pagination: list.paginate(vec![()]).1,
+                price_items: PriceItem::ALL.map(PriceItem::title),
+                prices: Vec::new(),
+            };
+            let html = templates::render("cost.html", &Frame::default(), Value::from_serialize(view)).unwrap();
+            assert!(expected.iter().all(|text| html.contains(text)), "{expected:?} in {html}");
+        }
     }
 }

@@ -3,17 +3,17 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use sakia_admin::format::clip;
+use sakia_admin::lag::{CommittedOffsets, lag};
+use sakia_admin::replicas::{ReplicaRequests, Total, partition_at};
 use sakia_metadata::acl::{AclOperation, ResourceType};
 use sakia_metadata::image::TopicImage;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::BrokerId;
 use serde::Serialize;
 
-use crate::format::clip;
-use crate::groups::Coordinators;
 use crate::groups::description::{GroupDescription, Member, describe_classic, describe_consumer};
-use crate::groups::offsets::{CommittedOffsets, lag};
-use crate::replicas::{ReplicaRequests, Total, partition_at};
+use crate::groups::{Coordinators, committed_offsets};
 use crate::{Level, ListQuery, Page, PageContext, PageError, Pagination, join};
 
 /// The number of assigned topics, and of ranges of partitions in each, that a member's row shows.
@@ -82,7 +82,7 @@ pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
     group.members.sort_by(|a, b| member_list.order((&a.client_id, &a.id).cmp(&(&b.client_id, &b.id))));
     let assignments = group.members.iter_mut().map(|member| visible_assignment(context, member));
     let assignments = assignments.collect::<Result<Vec<Assignment>, _>>()?;
-    let offsets = CommittedOffsets::fetch(context, coordinator, &[id], None).await.pop().map(|(_, offsets)| offsets);
+    let offsets = committed_offsets(context, coordinator, &[id], None).await.pop().map(|(_, offsets)| offsets);
     if offsets.is_none() {
         context.notice(Level::Warning, "The coordinator has not returned the group's committed offsets.");
     }
@@ -90,7 +90,7 @@ pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
     let partitions = group_partitions(&offsets, &group.members, &assignments);
     let mut requests = ReplicaRequests::default();
     partitions.iter().for_each(|((_, index), partition)| requests.add_leader(partition.topic, *index));
-    let replicas = requests.send(context).await;
+    let replicas = context.describe_replicas(requests).await;
 
     let rows = partitions.iter().map(|(&(topic, index), partition)| {
         let log = replicas.leader(partition.topic, index);
@@ -157,7 +157,7 @@ fn visible_assignment(context: &PageContext, member: &mut Member) -> Result<Assi
             indexes.retain(|index| partition_at(topic, *index).is_some());
             indexes.sort_unstable();
             indexes.dedup();
-            let is_visible = context.is_allowed(AclOperation::Describe, ResourceType::Topic, &name);
+            let is_visible = context.can_describe_topic(&name);
             (is_visible && !indexes.is_empty()).then(|| (topic.clone(), indexes))
         });
         topics.collect()

@@ -3,6 +3,8 @@
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 
+use sakia_admin::lag::CommittedOffsets;
+use sakia_admin::replicas::{ReplicaRequests, Total};
 use sakia_metadata::acl::{AclOperation, ResourceType};
 use sakia_metadata::image::TopicImage;
 use sakia_protocol::api::error::ErrorCode;
@@ -12,10 +14,8 @@ use sakia_protocol::messages::offset_fetch::OffsetFetchRequestTopics;
 use serde::Serialize;
 
 use super::topic::{TopicTabs, find_topic};
-use crate::groups::Coordinators;
 use crate::groups::description::{CONSUMER, describe_classic, describe_consumer};
-use crate::groups::offsets::CommittedOffsets;
-use crate::replicas::{ReplicaRequests, Total};
+use crate::groups::{Coordinators, committed_offsets};
 use crate::{Level, ListQuery, Page, PageContext, PageError, Pagination, join, join_all};
 
 /// The number of offsets after which a page fetches no more. The lag of the remaining groups is not shown.
@@ -83,7 +83,7 @@ pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
     }
     let mut requests = ReplicaRequests::default();
     offsets.values().for_each(|offsets| offsets.request_high_watermarks(&mut requests));
-    let replicas = requests.send(context).await;
+    let replicas = context.describe_replicas(requests).await;
     let rows = groups.into_iter().map(|Group { coordinator, listed }| GroupRow {
         coordinator: coordinator.get(),
         may_describe: may_describe(context, &listed),
@@ -154,7 +154,7 @@ async fn retain_consumers_of(context: &PageContext, topic: &TopicImage, groups: 
     let (name, partition_indexes) = (topic.name.clone(), (0..).take(checked).collect());
     let topics = [OffsetFetchRequestTopics { name, partition_indexes, ..Default::default() }];
     let ids = by_coordinator(context, groups, |_| true);
-    let fetches = ids.iter().map(|(broker, ids)| CommittedOffsets::fetch(context, *broker, ids, Some(&topics[..])));
+    let fetches = ids.iter().map(|(broker, ids)| committed_offsets(context, *broker, ids, Some(&topics[..])));
     let fetched = join_all(fetches).await.into_iter().flatten();
     let consumers: BTreeSet<String> = fetched.filter(|(_, offsets)| !offsets.0.is_empty()).map(|(id, _)| id).collect();
     groups.retain(|group| consumers.contains(&group.listed.group_id));
@@ -181,7 +181,7 @@ async fn fetch_offsets(context: &PageContext, groups: &[Group]) -> BTreeMap<Stri
                 context.notice(Level::Info, text);
                 break;
             }
-            let fetched = CommittedOffsets::fetch(context, broker, chunk, None).await;
+            let fetched = committed_offsets(context, broker, chunk, None).await;
             count.set(count.get() + fetched.iter().map(|(_, offsets)| offsets.partition_count()).sum::<usize>());
             all.extend(fetched);
         }

@@ -5,33 +5,34 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use sakia_remote::cost::bill::METRIC_PREFIXES;
+use minijinja::Value;
+use sakia_admin::advice::Advice;
+use sakia_admin::bill;
+use sakia_admin::chart::{HistoryChart, Unit};
+use sakia_admin::health::{self, Finding, Health, Severity, checks};
+use sakia_admin::metrics::ClusterMetrics;
+use sakia_admin::topology::{Broker, Counts, Topology};
+use sakia_remote::cost::MONTH_SECONDS;
 use serde::Serialize;
 
-use crate::advice::{self, Advice};
-use crate::chart::{Chart, ChartView, TimeRange, Unit};
-use crate::cluster_metrics::ClusterMetrics;
-use crate::health::{ControllerContact, Health, LeaderReports};
-use crate::topology::{Broker, BrokerStatus, Counts, Topology};
-use crate::{Page, PageContext, PageError};
-
-const HEARTBEAT_FAILING: &str = "sakia_broker_heartbeat_failing";
-const LATE_TRANSACTIONS: &str = "kafka_server_replicamanager_partitionswithlatetransactionscount";
-const TIERED_LOG_GAPS: &str = "sakia_tier_partitions_with_gaps";
+use super::advice;
+use super::brokers::LogDir;
+use crate::chart::{self, TimeRange};
+use crate::{Page, PageContext, PageError, format, join};
 
 /// The series of [`traffic_charts`].
 pub(super) const TRAFFIC_PREFIXES: [&str; 3] = ["broker:bytes_", "broker:records_in", "broker:produce_seconds"];
 
 /// The period whose saving is projected to a month.
 const SAVING_WINDOW: Duration = Duration::from_mins(5);
-const SECONDS_PER_MONTH: f64 = 30.0 * 86_400.0;
 
 /// The number of brokers that the overview lists. Those with problems come first.
 const BROKERS_MAX: usize = 60;
 
 #[derive(Serialize)]
 struct View {
-    health: Health,
+    status: Severity,
+    problems: Vec<Problem>,
     advice: Vec<Advice>,
     counts: Counts,
     broker_count: usize,
@@ -44,6 +45,14 @@ struct View {
 }
 
 #[derive(Serialize)]
+struct Problem {
+    check: checks::Check,
+    affected: String,
+    /// The page that has the details.
+    page: &'static str,
+}
+
+#[derive(Serialize)]
 struct Zone {
     name: Option<String>,
     brokers: Vec<Broker>,
@@ -53,14 +62,14 @@ struct Zone {
 struct Measured {
     /// `None` if no broker has responded.
     saving: Option<Saving>,
-    charts: Vec<ChartView>,
+    charts: Vec<Value>,
     caveat: Option<String>,
 }
 
 /// The comparison with cross-zone replication. Amounts are in dollars, and negative for a loss.
 #[derive(Serialize)]
 struct Saving {
-    title: String,
+    title: &'static str,
     summary: String,
     so_far: Option<f64>,
     /// At the rate of the last [`SAVING_WINDOW`].
@@ -70,34 +79,43 @@ struct Saving {
 
 pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
     let range = TimeRange::parse(context)?;
-    let mut topology = Topology::read(context)?;
+    let mut topology = context.topology()?;
     let is_leaderless = context.leadership().is_some_and(|leadership| leadership.leader.is_none());
-    let mut controller = ControllerContact { is_leaderless, ..ControllerContact::default() };
-    let mut measured = None;
-    let mut reports = LeaderReports::default();
-    if context.can_describe_cluster() {
-        let health = [HEARTBEAT_FAILING, LATE_TRANSACTIONS, TIERED_LOG_GAPS];
+    let sees_all = context.can_describe_cluster();
+    let mut metrics = None;
+    let mut health = Health::default();
+    if sees_all {
         let cost = ["broker:cost_avoided_dollars", "broker:cost_wal_dollars"];
-        let prefixes = [&health[..], &cost, &TRAFFIC_PREFIXES, METRIC_PREFIXES].concat();
-        let metrics = ClusterMetrics::gather(context, &prefixes, range.length()).await;
-        topology.mark_unresponsive(context);
-        for broker in &metrics.brokers {
-            reports.late_transactions += broker.sum(LATE_TRANSACTIONS).unwrap_or(0.0);
-            reports.tiered_log_gaps += broker.sum(TIERED_LOG_GAPS).unwrap_or(0.0);
-            match broker.sum(HEARTBEAT_FAILING) {
-                Some(failing) if failing > 0.0 => controller.disconnected.push(broker.id),
-                _ => controller.connected += 1,
-            }
+        let prefixes = [health::METRICS, &cost, &TRAFFIC_PREFIXES, bill::METRIC_PREFIXES].concat();
+        let request = LogDir::request();
+        let (gathered, log_dirs) =
+            join(context.metrics(None, &prefixes, range.length()), context.call_all(&request)).await;
+        metrics = Some(gathered);
+        topology.mark_unresponsive(context.missing_brokers());
+        for (id, response) in log_dirs {
+            health.check_log_dirs(id.get(), &response.results);
         }
-        let (saving, charts) = (saving(&metrics), traffic_charts(&metrics));
-        measured = Some(Measured { saving, charts, caveat: metrics.caveat() });
     }
+    health.check_controller_contact(metrics.as_ref(), is_leaderless);
+    context.with_image(|image| {
+        health.check_image(image, &topology, |name| sees_all || context.can_describe_topic(name))
+    })?;
+    for broker in metrics.iter().flat_map(|metrics| &metrics.brokers) {
+        health.check_metrics(broker.id, &broker.page);
+    }
+    let measured = metrics.map(|metrics| Measured {
+        saving: saving(&metrics),
+        charts: chart::draw(traffic_charts(&metrics)),
+        caveat: metrics.caveat(),
+    });
     let view = View {
-        health: Health::assess(&topology, &controller, &reports),
+        status: health.status,
+        // The notes are covered by the advice and by the pages of brokers.
+        problems: health.findings.iter().filter(|it| it.check.severity > Severity::Healthy).map(problem).collect(),
         advice: advice::gather(context).await?,
         counts: topology.counts,
         broker_count: topology.brokers.len(),
-        available_brokers: topology.brokers.values().filter(|it| it.status < BrokerStatus::Unresponsive).count(),
+        available_brokers: topology.available_brokers(),
         unlisted_brokers: topology.brokers.len().saturating_sub(BROKERS_MAX),
         zones: zones(topology),
         range,
@@ -106,13 +124,27 @@ pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
     Ok(Page::new("overview.html", "Overview", view))
 }
 
+fn problem(Finding { check, affected }: &Finding) -> Problem {
+    let page = match check.id {
+        "offline_partitions" | "under_min_isr_partitions" | "under_replicated_partitions" => {
+            "/topics?unhealthy=1&internal=1"
+        }
+        "tiered_log_gaps" => "/topics",
+        "hanging_transactions" => "/groups",
+        "unavailable_stores" | "foreign_stores" => "/wal",
+        _ => "/brokers",
+    };
+    Problem { check: *check, affected: format::list(affected), page }
+}
+
 /// Returns the charts of the clients' traffic.
-pub(super) fn traffic_charts(metrics: &ClusterMetrics) -> Vec<ChartView> {
-    let bytes = Chart::new("Throughput", Unit::BytesPerSecond, metrics)
+pub(super) fn traffic_charts(metrics: &ClusterMetrics) -> Vec<HistoryChart> {
+    let bytes = HistoryChart::new("Throughput", Unit::BytesPerSecond, metrics)
         .line("In", metrics.rates("broker:bytes_in"))
         .line("Out", metrics.rates("broker:bytes_out"));
-    let records = Chart::new("Records", Unit::PerSecond, metrics).line("Produced", metrics.rates("broker:records_in"));
-    [bytes, Chart::latency("Produce latency", metrics, "broker:produce_seconds"), records].map(Chart::draw).into()
+    let records =
+        HistoryChart::new("Records", Unit::PerSecond, metrics).line("Produced", metrics.rates("broker:records_in"));
+    vec![bytes, HistoryChart::latency("Produce latency", metrics, "broker:produce_seconds"), records]
 }
 
 fn saving(metrics: &ClusterMetrics) -> Option<Saving> {
@@ -122,10 +154,10 @@ fn saving(metrics: &ClusterMetrics) -> Option<Saving> {
     let rate = |selector| metrics.rate(selector, SAVING_WINDOW);
     let rates = rate("broker:cost_avoided_dollars").zip(rate("broker:cost_wal_dollars"));
     Some(Saving {
-        title: bill.verdict.title().to_owned(),
+        title: bill.verdict.title(),
         summary: bill.summary(),
         so_far,
-        per_month: so_far.and(rates).map(|(avoided, paid)| (avoided - paid) * SECONDS_PER_MONTH),
+        per_month: so_far.and(rates).map(|(avoided, paid)| (avoided - paid) * MONTH_SECONDS),
         is_partial: !metrics.missing.is_empty(),
     })
 }

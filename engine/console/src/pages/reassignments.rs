@@ -2,13 +2,12 @@
 
 use std::sync::Arc;
 
-use sakia_metadata::acl::{AclOperation, ResourceType};
+use sakia_admin::replicas::{ReplicaRequests, Replicas};
 use sakia_metadata::image::{PartitionImage, Reassignment, TopicImage};
 use sakia_protocol::ids::BrokerId;
 use sakia_protocol::messages::describe_replicas::ReplicaDescription;
 use serde::Serialize;
 
-use crate::replicas::{ReplicaRequests, Replicas};
 use crate::{ListQuery, Page, PageContext, PageError, Pagination};
 
 #[derive(Serialize)]
@@ -59,7 +58,7 @@ pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
         let is_shown = |topic: &&Arc<TopicImage>| {
             topic.partitions.iter().any(|partition| partition.reassignment.is_some())
                 && list.matches(&topic.name)
-                && context.is_allowed(AclOperation::Describe, ResourceType::Topic, &topic.name)
+                && context.can_describe_topic(&topic.name)
         };
         image.topics_by_name().filter(is_shown).cloned().collect()
     })?;
@@ -78,7 +77,7 @@ pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
             requests.add_replica(ongoing.topic, ongoing.index, *broker);
         }
     }
-    let replicas = requests.send(context).await;
+    let replicas = context.describe_replicas(requests).await;
     let rows = shown.iter().map(|ongoing| row(ongoing, &replicas)).collect();
     Ok(Page::new("reassignments.html", "Reassignments", View { rows, pagination }))
 }

@@ -1,8 +1,10 @@
 //! The record browser. [`crate::records`] describes how a page of records is read.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
+use sakia_admin::parse;
+use sakia_admin::replicas::{ReplicaRequests, partition_at};
 use sakia_io::{now, wall_clock_ms};
 use sakia_metadata::acl::AclOperation;
 use sakia_metadata::image::TopicImage;
@@ -16,7 +18,6 @@ use super::topic::{TopicTabs, find_topic};
 use crate::records::decode::{DisplayLimits, Entry};
 use crate::records::reader::{PartitionLog, READ_COMMITTED, REMOTE_TIMEOUT, RecordReader};
 use crate::records::{Direction, InvalidPosition, PARTITIONS_MAX, Position, merge};
-use crate::replicas::{ReplicaRequests, partition_at};
 use crate::{Level, Page, PageContext, PageError, join_all};
 
 const RECORDS_PER_PAGE: usize = 25;
@@ -26,9 +27,6 @@ const CONCURRENT_READS: usize = 4;
 
 /// The time after which a page settles for the records that it has.
 const READ_TIME: Duration = Duration::from_secs(3);
-
-/// The maximum length of an age. humantime panics on some sums that overflow, which no text of this length can reach.
-const AGE_BYTES_MAX: usize = 16;
 
 #[derive(Serialize)]
 struct View<'a> {
@@ -141,7 +139,7 @@ pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
 async fn select_logs(context: &PageContext, topic: &TopicImage, candidates: &[i32]) -> (Vec<PartitionLog>, bool) {
     let mut requests = ReplicaRequests::default();
     candidates.iter().for_each(|index| requests.add_leader(topic, *index));
-    let replicas = requests.send(context).await;
+    let replicas = context.describe_replicas(requests).await;
     let logs = candidates.iter().filter_map(|&partition| {
         let (leader, log) = (partition_at(topic, partition)?.leader?, replicas.leader(topic, partition)?);
         Some(PartitionLog { partition, leader, offsets: log.log_start_offset..log.high_watermark })
@@ -228,19 +226,9 @@ async fn list_offsets(context: &PageContext, topic: &str, logs: &[PartitionLog],
 
 /// Parses milliseconds since the epoch, a date with an optional time in UTC, or an age.
 fn parse_time(text: &str, now_ms: i64) -> Option<i64> {
-    let text = Some(text.trim()).filter(|text| text.is_ascii() && text.len() <= 32)?;
-    if let Ok(timestamp_ms) = text.parse::<i64>() {
-        return Some(timestamp_ms).filter(|_| timestamp_ms >= 0);
-    }
-    let text = text.trim_end_matches("UTC").trim_end();
-    let to_ms = |duration: Duration| i64::try_from(duration.as_millis()).ok();
-    let mut completions = ["", ":00", " 00:00:00"].into_iter();
-    match completions.find_map(|rest| humantime::parse_rfc3339_weak(&format!("{text}{rest}")).ok()) {
-        // humantime ignores a UTC offset that follows a fraction of a second.
-        Some(_) if text.split_once('+').is_some_and(|(_, offset)| offset != "00:00") => None,
-        Some(time) => to_ms(time.duration_since(UNIX_EPOCH).ok()?),
-        None if text.len() > AGE_BYTES_MAX => None,
-        None => Some(now_ms.saturating_sub(to_ms(humantime::parse_duration(text).ok()?)?).max(0)),
+    match text.trim().parse::<i64>() {
+        Ok(timestamp_ms) => (timestamp_ms >= 0).then_some(timestamp_ms),
+        Err(_) => parse::timestamp_ms(text.trim(), now_ms),
     }
 }
 
@@ -250,25 +238,7 @@ mod tests {
 
     #[test]
     fn time_is_a_date_a_timestamp_or_an_age() {
-        let cases = [
-            ("1970-01-02", Some(86_400_000)),
-            ("1970-01-01T00:01", Some(60_000)),
-            (" 1970-01-01 00:00:01.250 UTC", Some(1250)),
-            ("1970-01-01T00:00:02Z", Some(2000)),
-            ("1234", Some(1234)),
-            ("15m", Some(100_000)),
-            ("99years", Some(0)),
-            ("-1", None),
-            ("1970-13-01", None),
-            ("yesterday", None),
-            ("1970-01-01 00:00:0é", None),
-            ("1970-01-01T00:00:01.5+00:00", Some(1500)),
-            ("1970-01-01T09:00:01.5+05:30", None),
-            ("18446744073709551615s1000ms", None),
-            ("307445734561825860m15s1000ms", None),
-        ];
-        for (text, expected) in cases {
-            assert_eq!(parse_time(text, 1_000_000), expected, "{text}");
-        }
+        let times = [" 1970-01-02", "1234", "15m", "-1"].map(|text| parse_time(text, 1_000_000));
+        assert_eq!(times, [Some(86_400_000), Some(1234), Some(100_000), None]);
     }
 }

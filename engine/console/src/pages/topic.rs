@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use sakia_admin::health::{PartitionHealth, TopicHealth, min_insync_replicas};
+use sakia_admin::replicas::{ReplicaRequests, Replicas, TopicTotals};
 use sakia_config::ConfigSource;
 use sakia_config::internal_topics::is_internal;
 use sakia_metadata::acl::{AclOperation, ResourceType};
@@ -14,8 +16,6 @@ use sakia_protocol::messages::describe_configs::{
 use sakia_remote::wal::direct_replication::DirectReplicationReason;
 use serde::Serialize;
 
-use crate::partition_health::{PartitionHealth, TopicHealth, min_insync_replicas, replication_factor};
-use crate::replicas::{ReplicaRequests, Replicas, TopicTotals};
 use crate::{Level, ListQuery, Page, PageContext, PageError, Pagination, format};
 
 /// What the tabs of a topic need, on this page and on the record browser.
@@ -146,7 +146,7 @@ async fn render_partitions(context: &PageContext, topic: &TopicImage) -> Result<
     let mut requests = ReplicaRequests::default();
     requests.add_totals(topic);
     partitions.iter().for_each(|(index, ..)| requests.add_leader(topic, *index));
-    let replicas = requests.send(context).await;
+    let replicas = context.describe_replicas(requests).await;
     let to_row = |(index, partition, health): (i32, &PartitionImage, PartitionHealth)| PartitionRow {
         index,
         health,
@@ -159,7 +159,7 @@ async fn render_partitions(context: &PageContext, topic: &TopicImage) -> Result<
         topic: TopicTabs::new(context, topic),
         health: TopicHealth::of(topic, min_isr),
         partition_count: topic.partitions.len(),
-        replication_factor: topic.partitions.first().map(replication_factor),
+        replication_factor: topic.partitions.first().map(|partition| partition.original_replicas().len()),
         totals: replicas.totals(topic),
         reasons: reasons(&rows),
         rows,

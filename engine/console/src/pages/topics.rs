@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
+use sakia_admin::health::{TopicHealth, min_insync_replicas};
+use sakia_admin::replicas::{ReplicaRequests, Replicas, TopicTotals};
 use sakia_config::internal_topics::is_internal;
-use sakia_metadata::acl::{AclOperation, ResourceType};
 use sakia_metadata::image::TopicImage;
+use sakia_protocol::messages::describe_replicas::DescribeReplicasRequest;
 use serde::Serialize;
 
-use crate::partition_health::{TopicHealth, min_insync_replicas, replication_factor};
-use crate::replicas::{ReplicaRequests, Replicas, TopicTotals};
 use crate::{ListQuery, Page, PageContext, PageError, Pagination};
 
 #[derive(Serialize)]
@@ -51,7 +51,7 @@ pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
     let (mut candidates, counts) = select(context, &list)?;
     // Only sorting by a size needs the sizes of the topics on other pages.
     if matches!(list.column(), "records" | "size" | "tiered") {
-        let replicas = Replicas::all_totals(context).await;
+        let replicas = Replicas::new(context.call_all(&DescribeReplicasRequest::default()).await);
         candidates.iter_mut().for_each(|candidate| candidate.totals = Some(replicas.totals(&candidate.topic)));
     }
     sort(&mut candidates, &list);
@@ -60,14 +60,14 @@ pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
     for candidate in candidates.iter().filter(|candidate| candidate.totals.is_none()) {
         requests.add_totals(&candidate.topic);
     }
-    let replicas = requests.send(context).await;
+    let replicas = context.describe_replicas(requests).await;
     let rows = candidates.iter().map(|Candidate { topic, health, totals }| TopicRow {
         name: topic.name.clone(),
         is_internal: is_internal(&topic.name),
         is_tiered: topic.is_tiered(),
         health: *health,
         partitions: topic.partitions.len(),
-        replication_factor: topic.partitions.first().map(replication_factor),
+        replication_factor: topic.partitions.first().map(|partition| partition.original_replicas().len()),
         totals: totals.unwrap_or_else(|| replicas.totals(topic)),
     });
     let view = View { counts, rows: rows.collect(), pagination, only_unhealthy: context.flag("unhealthy") };
@@ -80,7 +80,7 @@ fn select(context: &PageContext, list: &ListQuery) -> Result<(Vec<Candidate>, Co
     context.with_image(|image| {
         let (mut candidates, mut counts) = (Vec::new(), Counts::default());
         for topic in image.topics_by_name() {
-            if !context.is_allowed(AclOperation::Describe, ResourceType::Topic, &topic.name) {
+            if !context.can_describe_topic(&topic.name) {
                 continue;
             }
             let health = TopicHealth::of(topic, min_insync_replicas(image, topic));

@@ -3,13 +3,15 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use minijinja::Value;
+use sakia_admin::chart::{HistoryChart, Unit};
+use sakia_admin::metrics::{BrokerMetrics, ClusterMetrics, Distribution, ratio};
 use sakia_protocol::ids::BrokerId;
 use sakia_protocol::messages::describe_replicas::{DescribeReplicasRequest, DescribeReplicasResponse};
 use sakia_remote::wal::direct_replication::DirectReplicationReason;
 use serde::Serialize;
 
-use crate::chart::{Chart, ChartView, TimeRange, Unit};
-use crate::cluster_metrics::{BrokerMetrics, ClusterMetrics, Distribution, ratio};
+use crate::chart::{self, TimeRange};
 use crate::{ListQuery, Page, PageContext, PageError, Pagination, join};
 
 const UNAVAILABLE: &str = "sakia_store_unavailable";
@@ -41,7 +43,7 @@ struct View {
     /// Whether no broker that has responded has a WAL bucket.
     is_disabled: bool,
     total: Activity,
-    charts: Vec<ChartView>,
+    charts: Vec<Value>,
     caveat: Option<String>,
     sizes: Vec<SizeBucket>,
     brokers: Vec<BrokerRow>,
@@ -123,7 +125,7 @@ pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
         direct_replication_only: true,
         max_partitions: PARTITIONS_PER_BROKER_MAX,
     };
-    let metrics = ClusterMetrics::gather(context, &["broker:wal_", UNAVAILABLE, FOREIGN, QUEUED_BYTES], range.length());
+    let metrics = context.metrics(None, &["broker:wal_", UNAVAILABLE, FOREIGN, QUEUED_BYTES], range.length());
     let (metrics, replicas) = join(metrics, context.call_all(&request)).await;
     let window = range.length();
     let rows: Vec<BrokerRow> = metrics.brokers.iter().map(|broker| BrokerRow::new(broker, window)).collect();
@@ -187,21 +189,21 @@ impl BrokerRow {
     }
 }
 
-fn charts(metrics: &ClusterMetrics) -> Vec<ChartView> {
+fn charts(metrics: &ClusterMetrics) -> Vec<Value> {
     let add = |a: Vec<Option<f64>>, b: Vec<Option<f64>>| a.into_iter().zip(b).map(|(a, b)| Some(a? + b?)).collect();
     let failures = FAILURES.into_iter().map(|selector| metrics.rates(selector)).reduce(add).unwrap_or_default();
-    let requests = Chart::new("Requests", Unit::PerSecond, metrics)
+    let requests = HistoryChart::new("Requests", Unit::PerSecond, metrics)
         .line("PUT", metrics.rates(PUTS))
         .line("GET", metrics.rates(GETS))
         .line("Hedged", metrics.rates(HEDGES))
         .line("Failed", failures);
     let no_uploads = "No object was uploaded in this period.";
-    let sizes = Chart::new("Object size", Unit::Bytes, metrics).when_idle(no_uploads);
+    let sizes = HistoryChart::new("Object size", Unit::Bytes, metrics).when_idle(no_uploads);
     let sizes = sizes.line("Mean", metrics.ratios(OBJECT_BYTES, OBJECTS));
-    let puts = Chart::latency("PUT latency", metrics, PUT_SECONDS).when_idle(no_uploads);
-    let gets =
-        Chart::latency("GET latency", metrics, GET_SECONDS).when_idle("No object was downloaded in this period.");
-    [puts, gets, requests, sizes].map(Chart::draw).into()
+    let puts = HistoryChart::latency("PUT latency", metrics, PUT_SECONDS).when_idle(no_uploads);
+    let gets = HistoryChart::latency("GET latency", metrics, GET_SECONDS)
+        .when_idle("No object was downloaded in this period.");
+    chart::draw([puts, gets, requests, sizes])
 }
 
 /// Returns the buckets of object sizes, or nothing if no object was uploaded.

@@ -39,11 +39,14 @@ impl FromStr for Position {
     type Err = InvalidPosition;
 
     fn from_str(text: &str) -> Result<Self, InvalidPosition> {
-        let parse = |(count, pair): (usize, &str)| {
-            let (partition, offset) = pair.split_once(':').filter(|_| count < PARTITIONS_MAX)?;
+        if text.split(',').count() > PARTITIONS_MAX {
+            return Err(InvalidPosition);
+        }
+        let parse = |pair: &str| {
+            let (partition, offset) = pair.split_once(':')?;
             Some((partition.parse::<i32>().ok()?, offset.parse::<i64>().ok()?))
         };
-        text.split(',').enumerate().map(parse).collect::<Option<_>>().map(Self).ok_or(InvalidPosition)
+        text.split(',').map(parse).collect::<Option<_>>().map(Self).ok_or(InvalidPosition)
     }
 }
 

@@ -12,18 +12,19 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use sakia_admin::parse;
 use sakia_client::{Bootstrap, PageUrl};
 use sakia_protocol::fetch_view::Isolation;
 use serde::Serialize;
 use serde_json::{Value, json};
 
 use self::progress::Progress;
+use crate::direct;
 use crate::error::BenchError;
 use crate::interrupt::watch_signals;
 use crate::report::{self, ReportArgs};
 use crate::runner::{self, Event, RunOptions, Setup};
 use crate::settings::{Draft, Mode, Settings, bundled};
-use crate::{direct, units};
 
 const PRODUCE_EXAMPLES: &str = "\
 Examples:
@@ -140,7 +141,7 @@ pub struct ProducingArgs<C: ClusterSelection> {
     #[arg(long, requires = "p99", conflicts_with = "rate")]
     find_max: bool,
     /// Limit on the p99 latency for --find-max: the produce latency for `produce`, and the end-to-end latency for `e2e`
-    #[arg(long, value_name = "TIME", requires = "find_max", value_parser = units::parse_duration)]
+    #[arg(long, value_name = "TIME", requires = "find_max", value_parser = parse::duration)]
     p99: Option<Duration>,
 }
 

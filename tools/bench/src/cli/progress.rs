@@ -6,11 +6,12 @@ use std::io::{self, Write};
 use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressStyle};
+use sakia_admin::format;
 
 use super::summary;
 use crate::result::{IntervalSummary, SeriesPoint};
 use crate::runner::Event;
-use crate::units::{format_bytes, format_latency, to_f64, to_u64};
+use crate::units::{format_latency, to_f64, to_u64};
 
 const LOG_INTERVAL: Duration = Duration::from_millis(4500);
 
@@ -33,7 +34,7 @@ impl Progress {
         match event {
             Event::Prepared(cluster, workload) => self.print(&summary::plan(cluster, workload)),
             Event::Filled(0) => {}
-            Event::Filled(bytes) => self.update(format!("writing the backlog: {}", format_bytes(to_f64(bytes)))),
+            Event::Filled(bytes) => self.update(format!("writing the backlog: {}", format::bytes(to_f64(bytes)))),
             Event::Sampled(point) => {
                 self.bar.set_position(to_u64(point.seconds));
                 self.update(status(point));
@@ -63,7 +64,7 @@ fn status(point: &SeriesPoint) -> String {
     let stream = |name: &str, summary: &Option<IntervalSummary>| {
         let Some(summary) = summary else { return String::new() };
         let p99 = summary.p99_us.map(|p99| format!(", p99 {}", format_latency(to_f64(p99))));
-        format!("  {name} {}/s{}", format_bytes(summary.bytes_per_second), p99.unwrap_or_default())
+        format!("  {name} {}{}", format::byte_rate(summary.bytes_per_second), p99.unwrap_or_default())
     };
     let (produce, consume) = (stream("produce", &point.produce), stream("consume", &point.consume));
     format!("{:>4.0} s{produce}{consume}{}", point.seconds, if point.is_warmup { "  (warm-up)" } else { "" })

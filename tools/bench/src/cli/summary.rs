@@ -1,16 +1,16 @@
 //! Formats the plan and the result of a run as text.
 
 use std::collections::BTreeMap;
-use std::fmt::Write;
+
+use sakia_admin::format::{self, quantity};
 
 use crate::result::{ClusterInfo, RateStep, RunResult, StreamSummary, Verification};
 use crate::settings::{self, KEYS, Section};
-use crate::units::{format_bytes, format_count, format_latency, to_f64, to_u64};
+use crate::units::{format_latency, to_f64};
 use crate::workload::Workload;
 
 /// The width of the names in the first column.
 const NAME_WIDTH: usize = 11;
-const LINE_WIDTH: usize = 116;
 
 /// The number of pauses that are listed. The JSON result has all of them.
 const PAUSES_MAX: usize = 10;
@@ -20,7 +20,7 @@ pub(super) fn plan(cluster: &ClusterInfo, workload: &Workload) -> String {
     let product = if cluster.product == "unknown" { "Kafka protocol" } else { &cluster.product };
     let version = cluster.version.as_ref().map(|version| format!(" {version}")).unwrap_or_default();
     let mut text = String::new();
-    entry(&mut text, "cluster", &format!("{product}{version}, {}", counted(cluster.brokers, "broker")));
+    entry(&mut text, "cluster", &format!("{product}{version}, {}", quantity(cluster.brokers, "broker")));
     let values = settings::describe(workload);
     let rows: [(&str, &[Section]); 5] = [
         ("run", &[Section::Run]),
@@ -39,9 +39,9 @@ pub(super) fn plan(cluster: &ClusterInfo, workload: &Workload) -> String {
 
 pub(super) fn rate_step(step: &RateStep) -> String {
     format!(
-        "tried {}/s: {}/s, p99 {}, {}",
-        format_bytes(to_f64(step.target_bytes_per_second)),
-        format_bytes(step.bytes_per_second),
+        "tried {}: {}, p99 {}, {}",
+        format::byte_rate(to_f64(step.target_bytes_per_second)),
+        format::byte_rate(step.bytes_per_second),
         format_latency(to_f64(step.p99_us)),
         if step.is_steady { "steady" } else { "not steady" }
     )
@@ -56,17 +56,26 @@ pub(super) fn result(result: &RunResult) -> String {
     text.push('\n');
     let steady = result.rate_steps.iter().filter(|step| step.is_steady);
     if let Some(rate) = steady.map(|step| step.target_bytes_per_second).max() {
-        let tried = counted(result.rate_steps.len(), "rate");
-        entry(&mut text, "max rate", &format!("{}/s is the highest steady one of {tried}", format_bytes(to_f64(rate))));
+        let tried = quantity(result.rate_steps.len(), "rate");
+        entry(
+            &mut text,
+            "max rate",
+            &format!("{} is the highest steady one of {tried}", format::byte_rate(to_f64(rate))),
+        );
     }
     let total = result.produce.as_ref().or(result.consume.as_ref()).cloned().unwrap_or_default();
-    let (records, bytes, seconds) = (format_count(total.records), to_f64(total.bytes), result.duration_seconds);
+    let (records, bytes, seconds) =
+        (format::count(to_f64(total.records)), to_f64(total.bytes), result.duration_seconds);
     let interrupted = if result.interrupted { ", interrupted" } else { "" };
-    entry(&mut text, "measured", &format!("{records} records, {} in {seconds:.1} s{interrupted}", format_bytes(bytes)));
+    entry(
+        &mut text,
+        "measured",
+        &format!("{records} records, {} in {seconds:.1} s{interrupted}", format::bytes(bytes)),
+    );
     resources(&mut text, result);
     for pause in result.pauses.iter().take(PAUSES_MAX) {
-        let (duration, start) = (format_latency(pause.duration_seconds * 1e6), pause.start_seconds);
-        let partitions = counted(pause.partitions, "partition");
+        let (duration, start) = (format::duration_seconds(pause.duration_seconds), pause.start_seconds);
+        let partitions = quantity(pause.partitions, "partition");
         entry(&mut text, "pause", &format!("{duration} at {start:.1} s on {partitions}: {}", pause.cause));
     }
     if result.pauses.len() > PAUSES_MAX {
@@ -89,7 +98,7 @@ fn resources(text: &mut String, result: &RunResult) {
     let Some(usage) = &result.brokers else { return };
     entry(text, "bucket", &counts(&usage.bucket_requests));
     if let Some(dollars) = usage.dollars_per_gb {
-        entry(text, "cost", &format!("${dollars:.4} per GB for replication"));
+        entry(text, "cost", &format!("{} per GB for replication", format::dollars(dollars)));
     }
 }
 
@@ -105,12 +114,12 @@ fn has_violations(verification: &Verification) -> bool {
 
 fn verdict(verification: &Verification) -> String {
     let Verification { acknowledged, lost, duplicated, reordered, corrupt, .. } = *verification;
-    let acknowledged = format_count(acknowledged);
+    let acknowledged = format::count(to_f64(acknowledged));
     if !has_failed(verification) {
         return format!("passed: all {acknowledged} acknowledged records were read exactly once and in order");
     }
     if !has_violations(verification) {
-        let unchecked = format_count(verification.unchecked);
+        let unchecked = format::count(to_f64(verification.unchecked));
         return format!("INCOMPLETE: {unchecked} of {acknowledged} acknowledged records were not read in time");
     }
     format!(
@@ -127,8 +136,8 @@ fn stream_row(name: &str, stream: &StreamSummary) -> String {
         }
         None => ["–"; 5].map(str::to_owned),
     };
-    let (bytes, records) = (format_bytes(stream.bytes_per_second), format_count(to_u64(stream.records_per_second)));
-    row(name, [format!("{bytes}/s"), records, mean, p50, p99, p999, max])
+    let (bytes, records) = (format::byte_rate(stream.bytes_per_second), format::count(stream.records_per_second));
+    row(name, [bytes, records, mean, p50, p99, p999, max])
 }
 
 fn row(name: &str, [bytes, records, latencies @ ..]: [String; 7]) -> String {
@@ -138,24 +147,15 @@ fn row(name: &str, [bytes, records, latencies @ ..]: [String; 7]) -> String {
 
 /// Appends a name and a value, which is wrapped at spaces. An empty value appends nothing.
 fn entry(text: &mut String, name: &str, value: &str) {
-    let mut lines: Vec<String> = Vec::new();
-    for word in value.split_whitespace() {
-        match lines.last_mut().filter(|line| NAME_WIDTH + line.len() + word.len() < LINE_WIDTH) {
-            Some(line) => line.extend([" ", word]),
-            None => lines.push(word.to_owned()),
-        }
-    }
-    for (index, line) in lines.iter().enumerate() {
-        let _ = writeln!(text, "{:NAME_WIDTH$}{line}", if index == 0 { name } else { "" });
-    }
+    text.push_str(&format::wrap(&format!("{name:NAME_WIDTH$}"), value));
 }
 
 fn counts(counts: &BTreeMap<String, u64>) -> String {
-    counts.iter().map(|(name, count)| format!("{} {name}", format_count(*count))).collect::<Vec<_>>().join(", ")
-}
-
-fn counted(count: usize, noun: &str) -> String {
-    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+    counts
+        .iter()
+        .map(|(name, count)| format!("{} {name}", format::count(to_f64(*count))))
+        .collect::<Vec<_>>()
+        .join(", ")
 }
 
 #[cfg(test)]
@@ -182,9 +182,9 @@ mod tests {
             warnings: vec!["word ".repeat(40)],
             ..RunResult::default()
         });
-        for part in ["20.0 MB/s", "12.3 ms", "3100 ms at 2.0 s on 6", "and 2 more", "1,200 NOT_", "FAILED: 0 lost, 1"] {
+        for part in ["20 MB/s", "12.3 ms", "3.1 s at 2.0 s on 6", "and 2 more", "1,200 NOT_", "FAILED: 0 lost, 1"] {
             assert!(text.contains(part), "{part} is missing in\n{text}");
         }
-        assert!(!text.contains("consume") && text.lines().all(|line| line.len() <= LINE_WIDTH), "{text}");
+        assert!(!text.contains("consume") && text.lines().all(|line| line.len() <= format::LINE_WIDTH), "{text}");
     }
 }

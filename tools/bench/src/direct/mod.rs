@@ -11,6 +11,7 @@ mod logs;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use sakia_admin::format;
 use sakia_protocol::fetch_view::Isolation;
 use sakia_store::open::OpenedStore;
 use serde_json::{Value, json};
@@ -20,7 +21,7 @@ pub(crate) use self::from_bucket::open;
 use self::logs::PartitionLog;
 use crate::error::BenchError;
 use crate::runner::RunOptions;
-use crate::units::{format_bytes, per_second, to_f64};
+use crate::units::{per_second, to_f64};
 
 /// Reads the topics from the buckets and prints a summary. With `compares`, it also reads them from the brokers, and
 /// fails if the records differ. Returns the summary as JSON.
@@ -50,7 +51,7 @@ pub(crate) fn run(
         "         {} GETs, {} lists, {} read; {} records were in no object and came from brokers\n",
         read.gets,
         read.lists,
-        format_bytes(to_f64(read.bytes)),
+        format::bytes(to_f64(read.bytes)),
         read.from_brokers.records
     ))?;
     let result = json!({
@@ -87,8 +88,8 @@ fn combine(contents: &[RecordDigest]) -> RecordDigest {
 
 fn format_summary(content: &RecordDigest, elapsed: Duration) -> String {
     let RecordDigest { records, bytes, hash } = *content;
-    let (size, rate) = (format_bytes(to_f64(bytes)), format_bytes(per_second(bytes, elapsed)));
-    format!("{records} records, {size} of batches in {:.2} s: {rate}/s; hash {hash:016x}", elapsed.as_secs_f64())
+    let (size, rate) = (format::bytes(to_f64(bytes)), format::byte_rate(per_second(bytes, elapsed)));
+    format!("{records} records, {size} of batches in {:.2} s: {rate}; hash {hash:016x}", elapsed.as_secs_f64())
 }
 
 /// Fails if a later leader truncated a log while it was being read, as an unclean election can (R25).

@@ -2,14 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use sakia_admin::chart::{Band, Bar, BarChart, BarGroup, Line, LineChart, Marker, Scale};
+use sakia_admin::format::{clip_middle, quantity};
 use serde::Serialize;
 
-use super::chart::{Band, Bar, BarChart, BarGroup, Line, LineChart, Marker, Scale};
-use super::format::{ellipsize, plural, printable};
-use super::groups::{Group, Run, all_runs, distinct};
+use super::groups::{Group, Run, all_runs, distinct, printable};
 use super::measures::{self, MB, Measure, millis};
 use super::tables::RunName;
-use crate::error::BenchError;
 use crate::result::{IntervalSummary, RunResult, SeriesPoint, StreamSummary};
 use crate::units::to_f64;
 
@@ -58,62 +57,62 @@ const STREAMS: [Stream; 2] = [
 ];
 
 /// Returns the standalone chart of the runs' throughput.
-pub(super) fn headline(groups: &[Group<'_>]) -> Result<String, BenchError> {
+pub(super) fn headline(groups: &[Group<'_>]) -> String {
     let chart = bar_chart(groups, &measures::THROUGHPUT);
     let mut subtitle = bar_note(&chart, &measures::THROUGHPUT);
     if let [machine] = distinct(all_runs(groups).map(|run| &run.result.machine))[..]
         && machine.cpus > 0
     {
-        let model = ellipsize(&printable(&machine.cpu_model), 44);
-        subtitle += &format!(" Measured on {} ({model}).", plural(machine.cpus, "CPU"));
+        let model = clip_middle(&printable(&machine.cpu_model), 44);
+        subtitle += &format!(" Measured on {} ({model}).", quantity(machine.cpus, "CPU"));
     }
     chart.to_document(measures::THROUGHPUT.name, &subtitle)
 }
 
 /// Returns the charts that compare all runs.
-pub(super) fn overview(groups: &[Group<'_>]) -> Result<Vec<Figure>, BenchError> {
+pub(super) fn overview(groups: &[Group<'_>]) -> Vec<Figure> {
     let mut figures = Vec::new();
     for measure in measures::OVERVIEW {
         let chart = bar_chart(groups, measure);
         if !chart.groups.is_empty() {
             let (title, note) = (measure.name.to_owned(), bar_note(&chart, measure));
-            figures.push(Figure { title, note, svg: chart.to_svg()?, legend: Vec::new() });
+            figures.push(Figure { title, note, svg: chart.to_svg(), legend: Vec::new() });
         }
     }
-    figures.extend(rate_sweeps(groups)?);
-    Ok(figures)
+    figures.extend(rate_sweeps(groups));
+    figures
 }
 
 /// Returns the charts of some runs of one workload.
-pub(super) fn workload(runs: &[Run<'_>]) -> Result<Vec<Figure>, BenchError> {
+pub(super) fn workload(runs: &[Run<'_>]) -> Vec<Figure> {
     let mut figures = Vec::new();
     for stream in &STREAMS {
         let mut throughput = time_chart(runs, THROUGHPUT_AXIS);
         throughput.lines = time_lines(runs, false, |point| Some((stream.interval)(point)?.bytes_per_second / MB));
-        figures.extend(figure(stream.throughput_title, "The average of each interval.", &throughput)?);
+        figures.extend(figure(stream.throughput_title, "The average of each interval.", &throughput));
 
         let mut latency = time_chart(runs, LATENCY_AXIS);
         latency.lines = time_lines(runs, true, |point| (stream.interval)(point)?.p50_us.map(millis));
         latency.lines.extend(time_lines(runs, false, |point| (stream.interval)(point)?.p99_us.map(millis)));
-        figures.extend(figure(stream.latency_title, "Thick lines are p99, and thin lines are p50.", &latency)?);
+        figures.extend(figure(stream.latency_title, "Thick lines are p99, and thin lines are p50.", &latency));
 
         let title = format!("{} by percentile", stream.latency_title);
-        figures.extend(figure(&title, "All records of the measurement.", &percentile_chart(runs, stream))?);
+        figures.extend(figure(&title, "All records of the measurement.", &percentile_chart(runs, stream)));
     }
     let mut brokers = time_chart(runs, CPU_AXIS);
     brokers.lines = time_lines(runs, false, |point| point.broker_cores);
-    figures.extend(figure("Broker CPU", "The sum over all brokers.", &brokers)?);
+    figures.extend(figure("Broker CPU", "The sum over all brokers.", &brokers));
 
     let mut generator = time_chart(runs, CPU_AXIS);
     generator.lines = time_lines(runs, false, |point| Some(point.generator_cores));
-    figures.extend(figure("Generator CPU", "The sum over the threads that generate load.", &generator)?);
+    figures.extend(figure("Generator CPU", "The sum over the threads that generate load.", &generator));
 
-    figures.extend(rate_figure(runs)?);
-    Ok(figures)
+    figures.extend(rate_figure(runs));
+    figures
 }
 
-fn figure(title: &str, note: &str, chart: &LineChart) -> Result<Option<Figure>, BenchError> {
-    Ok(chart.to_svg()?.map(|svg| Figure { title: title.to_owned(), note: note.to_owned(), svg, legend: Vec::new() }))
+fn figure(title: &str, note: &str, chart: &LineChart) -> Option<Figure> {
+    chart.to_svg().map(|svg| Figure { title: title.to_owned(), note: note.to_owned(), svg, legend: Vec::new() })
 }
 
 fn bar_chart(groups: &[Group<'_>], measure: &Measure) -> BarChart {
@@ -216,7 +215,7 @@ fn add_curve(chart: &mut LineChart, color: usize, mut markers: Vec<Marker>) {
 }
 
 /// Plots p99 against throughput for the steps of `--find-max`, and for the runs that had no steps.
-fn rate_figure(runs: &[Run<'_>]) -> Result<Option<Figure>, BenchError> {
+fn rate_figure(runs: &[Run<'_>]) -> Option<Figure> {
     let mut chart = LineChart::new(THROUGHPUT_AXIS, P99_AXIS);
     for &Run { color, result, .. } in runs {
         let steps = result.rate_steps.iter().map(|step| Marker {
@@ -224,7 +223,7 @@ fn rate_figure(runs: &[Run<'_>]) -> Result<Option<Figure>, BenchError> {
             is_hollow: !step.is_steady,
             point: (step.bytes_per_second / MB, millis(step.p99_us)),
         });
-        let whole_run = operating_point(result).filter(|_| result.rate_steps.is_empty());
+        let whole_run = if result.rate_steps.is_empty() { operating_point(result) } else { None };
         let whole_run = whole_run.map(|point| Marker { color, is_hollow: false, point });
         add_curve(&mut chart, color, steps.chain(whole_run).collect());
     }
@@ -232,14 +231,14 @@ fn rate_figure(runs: &[Run<'_>]) -> Result<Option<Figure>, BenchError> {
         _ if runs.iter().any(|run| !run.result.rate_steps.is_empty()) => {
             "Hollow points are rates that were not steady."
         }
-        0 | 1 => return Ok(None),
+        0 | 1 => return None,
         _ => "One point per run. Lower right is better.",
     };
     figure("Latency against throughput", note, &chart)
 }
 
 /// Plots p99 against throughput for the runs of a system whose settings differ only in the rate.
-fn rate_sweeps(groups: &[Group<'_>]) -> Result<Option<Figure>, BenchError> {
+fn rate_sweeps(groups: &[Group<'_>]) -> Option<Figure> {
     fn other_settings<'a>(run: &Run<'a>) -> BTreeMap<&'a String, &'a String> {
         run.result.settings.iter().filter(|(key, _)| *key != "rate").collect()
     }
@@ -256,5 +255,5 @@ fn rate_sweeps(groups: &[Group<'_>]) -> Result<Option<Figure>, BenchError> {
         }
     }
     let figure = figure("Latency against throughput", "A line joins runs that differ only in their rate.", &chart)?;
-    Ok(figure.map(|figure| Figure { legend: distinct(legend), ..figure }))
+    Some(Figure { legend: distinct(legend), ..figure })
 }

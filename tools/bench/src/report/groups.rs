@@ -1,7 +1,7 @@
 //! Groups runs by their labels, which have the form `workload / system` or just `system`.
 
-use super::chart::PALETTE;
-use super::format::printable;
+use sakia_admin::chart::PALETTE;
+
 use crate::error::BenchError;
 use crate::result::RunResult;
 
@@ -72,6 +72,11 @@ pub(super) fn distinct<T: PartialEq>(items: impl IntoIterator<Item = T>) -> Vec<
         }
     }
     seen
+}
+
+/// Replaces the characters that an XML document must not contain, even escaped, with spaces.
+pub(super) fn printable(text: &str) -> String {
+    text.replace(|c: char| c.is_control() || matches!(c, '\u{fffe}' | '\u{ffff}'), " ")
 }
 
 fn split_label(label: &str) -> (Option<String>, String) {

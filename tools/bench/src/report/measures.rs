@@ -1,6 +1,7 @@
 //! The numbers that describe a run. The overview charts and the tables share these definitions.
 
-use super::format;
+use sakia_admin::format;
+
 use crate::result::{Latency, RunResult, StreamSummary};
 use crate::units::to_f64;
 

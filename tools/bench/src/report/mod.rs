@@ -1,16 +1,13 @@
 //! `sakia bench report`: compares the results of several runs on one self-contained HTML page.
 //!
 //! - `groups` groups the runs by their labels and assigns their colors.
-//! - `measures` defines the numbers that describe a run, and `format` prints them.
+//! - `measures` defines the numbers that describe a run.
 //! - `figures` and `tables` select what the page shows, and `page` fills the template with it.
-//! - `chart` draws the figures as SVG. It knows nothing about benchmarks.
 //!
 //! A result file is untrusted input. The template engine escapes its text in HTML, and plotters escapes it in SVG. The
 //! page has no scripts, and its Content-Security-Policy forbids every request.
 
-mod chart;
 mod figures;
-mod format;
 mod groups;
 mod measures;
 mod page;
@@ -86,7 +83,7 @@ pub fn render(runs: &[RunResult]) -> Result<String, BenchError> {
 /// # Errors
 /// [`BenchError::Invalid`] if `runs` is empty.
 pub fn headline_svg(runs: &[RunResult]) -> Result<String, BenchError> {
-    figures::headline(&groups::group_runs(runs)?)
+    Ok(figures::headline(&groups::group_runs(runs)?))
 }
 
 /// Reads a result file. A run without a label is named after its file.

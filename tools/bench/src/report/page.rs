@@ -1,11 +1,11 @@
 //! Assembles the HTML page from `page.html` and `page.css`.
 
 use minijinja::{Environment, UndefinedBehavior};
+use sakia_admin::chart::{self, PALETTE};
+use sakia_admin::format::quantity;
 use serde::Serialize;
 
-use super::chart::{self, PALETTE};
 use super::figures::{self, Figure};
-use super::format::plural;
 use super::groups::{Group, all_runs, distinct};
 use super::measures;
 use super::tables::{self, Notice, RunName, Settings, Summary, Values};
@@ -44,9 +44,9 @@ pub(super) fn render(groups: &[Group<'_>]) -> Result<String, BenchError> {
         subtitle: subtitle(groups),
         notices: tables::notices(groups),
         key_numbers: if is_single_run { tables::measure(measures::OVERVIEW, all_runs(groups)) } else { Vec::new() },
-        overview: if is_single_run { Vec::new() } else { figures::overview(groups)? },
+        overview: if is_single_run { Vec::new() } else { figures::overview(groups) },
         summary: tables::summary(groups),
-        sections: sections(groups)?,
+        sections: sections(groups),
         environments: tables::environments(groups),
     };
     let mut engine = Environment::new();
@@ -68,9 +68,9 @@ fn style_sheet() -> String {
 }
 
 fn subtitle(groups: &[Group<'_>]) -> String {
-    let mut text = plural(all_runs(groups).count(), "run");
+    let mut text = quantity(all_runs(groups).count(), "run");
     if groups.len() > 1 {
-        text += &format!(" of {}", plural(groups.len(), "workload"));
+        text += &format!(" of {}", quantity(groups.len(), "workload"));
     }
     let mut dates = distinct(all_runs(groups).filter_map(|run| run.result.started_at.get(.."YYYY-MM-DD".len())));
     dates.sort_unstable();
@@ -81,7 +81,7 @@ fn subtitle(groups: &[Group<'_>]) -> String {
     }
 }
 
-fn sections(groups: &[Group<'_>]) -> Result<Vec<Section>, BenchError> {
+fn sections(groups: &[Group<'_>]) -> Vec<Section> {
     let mut sections = Vec::new();
     for group in groups {
         let name = if group.workload.is_empty() { "Details" } else { &group.workload };
@@ -92,11 +92,11 @@ fn sections(groups: &[Group<'_>]) -> Result<Vec<Section>, BenchError> {
                 runs: runs.iter().map(RunName::of).collect(),
                 has_warmup: runs.iter().any(|run| figures::warmup_seconds(run.result) > 0.0),
                 has_pauses: runs.iter().any(|run| !run.result.pauses.is_empty()),
-                figures: figures::workload(runs)?,
+                figures: figures::workload(runs),
                 details: tables::details(runs),
                 settings: tables::settings(runs, groups),
             });
         }
     }
-    Ok(sections)
+    sections
 }

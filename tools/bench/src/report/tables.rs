@@ -2,14 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use sakia_admin::format::{self, quantity};
 use serde::Serialize;
 
 use super::figures::warmup_seconds;
-use super::format::{self, plural};
 use super::groups::{Group, Run, all_runs, distinct};
 use super::measures::{self, Measure};
 use crate::result::{RunResult, Verification};
-use crate::units::{format_count, to_f64};
+use crate::units::to_f64;
 
 /// The number of pauses that the notice of a run describes.
 const LISTED_PAUSES_MAX: usize = 5;
@@ -87,7 +87,9 @@ pub(super) fn details(runs: &[Run<'_>]) -> Vec<Values> {
     rows.extend(counts(runs, "requests", |result| Some(&result.brokers.as_ref()?.bucket_requests)));
     rows.extend(counts(runs, "errors", |result| Some(&result.errors)));
     let verified = |name, count: fn(&Verification) -> u64| {
-        Values::collect(name, "records", runs, |result| Some(format_count(count(result.verification.as_ref()?))))
+        Values::collect(name, "records", runs, |result| {
+            Some(format::count(to_f64(count(result.verification.as_ref()?))))
+        })
     };
     rows.extend(verified("Acknowledged", |verification| verification.acknowledged));
     rows.extend(verified("Verified", |verification| verification.consumed));
@@ -104,7 +106,7 @@ fn counts(
     counters: fn(&RunResult) -> Option<&BTreeMap<String, u64>>,
 ) -> Vec<Values> {
     let keys: BTreeSet<&String> = runs.iter().filter_map(|run| counters(run.result)).flat_map(BTreeMap::keys).collect();
-    let count = |result: &RunResult, key| Some(format_count(counters(result)?.get(key).copied().unwrap_or(0)));
+    let count = |result: &RunResult, key| Some(format::count(counters(result)?.get(key).copied().map_or(0.0, to_f64)));
     keys.into_iter().filter_map(|key| Values::collect(key, unit, runs, |result| count(result, key))).collect()
 }
 
@@ -166,8 +168,8 @@ fn describe_environment(result: &RunResult) -> [String; 4] {
     let version = cluster.version.as_ref().map(|version| format!(" {version}")).unwrap_or_default();
     let memory_gib = format::number(to_f64(machine.memory_bytes) / f64::from(1 << 30));
     [
-        format!("{product}{version}, {}", plural(cluster.brokers, "broker")),
-        format!("{} ({}), {memory_gib} GiB", plural(machine.cpus, "CPU"), machine.cpu_model),
+        format!("{product}{version}, {}", quantity(cluster.brokers, "broker")),
+        format!("{} ({}), {memory_gib} GiB", quantity(machine.cpus, "CPU"), machine.cpu_model),
         machine.kernel.clone(),
         result.tool_version.clone(),
     ]
@@ -211,14 +213,14 @@ fn violations(verification: &Verification) -> Vec<String> {
     counts
         .iter()
         .filter(|(count, _)| *count > 0)
-        .map(|(count, kind)| format!("{} {kind}", format_count(*count)))
+        .map(|(count, kind)| format!("{} {kind}", format::count(to_f64(*count))))
         .collect()
 }
 
 fn failure(result: &RunResult) -> Option<String> {
     let verification = result.verification.as_ref()?;
     let violations = Some(violations(verification).join(", ")).filter(|text| !text.is_empty())?;
-    let acknowledged = format_count(verification.acknowledged);
+    let acknowledged = format::count(to_f64(verification.acknowledged));
     let mut text = format!("Verification failed: {violations} of {acknowledged} acknowledged records.");
     if !verification.examples.is_empty() {
         text += &format!(" Examples: {}.", verification.examples.join("; "));
@@ -235,11 +237,11 @@ fn warnings(result: &RunResult) -> Vec<String> {
         let origin = warmup_seconds(result);
         let pauses = result.pauses.iter().take(LISTED_PAUSES_MAX).map(|pause| {
             let (duration, start) = (format::number(pause.duration_seconds), pause.start_seconds - origin);
-            format!("{duration} s at {start:.1} s on {} ({})", plural(pause.partitions, "partition"), pause.cause)
+            format!("{duration} s at {start:.1} s on {} ({})", quantity(pause.partitions, "partition"), pause.cause)
         });
         let pauses = pauses.collect::<Vec<_>>().join("; ");
         let which = if result.pauses.len() > LISTED_PAUSES_MAX { ", beginning with" } else { ":" };
-        warnings.push(format!("{}{which} {pauses}.", plural(result.pauses.len(), "pause")));
+        warnings.push(format!("{}{which} {pauses}.", quantity(result.pauses.len(), "pause")));
     }
     warnings
 }

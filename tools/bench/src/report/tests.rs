@@ -1,6 +1,7 @@
 use std::collections::BTreeMap;
 
-use super::chart::PALETTE;
+use sakia_admin::chart::{self, PALETTE};
+
 use super::groups::{distinct, group_runs};
 use super::*;
 use crate::result::{

@@ -1,8 +1,10 @@
 //! Explains when a measurement shows a limit of the benchmark's own settings and not of the cluster.
 
+use sakia_admin::format;
+
 use super::phase::Phase;
 use super::rate_search::SUSTAINED_FRACTION;
-use crate::units::{format_bytes, format_latency, to_f64};
+use crate::units::{format_latency, to_f64};
 use crate::workload::{Acks, ProducerSpec, Workload};
 
 /// The utilization from which a generator thread counts as saturated.
@@ -19,7 +21,7 @@ pub(super) fn warnings(workload: &Workload, phase: &Phase, lowest_latency_us: Op
         return vec!["No record was acknowledged during the measurement.".to_owned()];
     }
     // Only a warm-up shows the latency of the idle cluster.
-    let idle_latency_us = lowest_latency_us.filter(|_| !workload.warmup.is_zero());
+    let idle_latency_us = if workload.warmup.is_zero() { None } else { lowest_latency_us };
     let limit = saturation.or_else(|| full_window(producer, phase, idle_latency_us?));
     limit.into_iter().chain(missed_rate(producer, phase)).chain(consumer_lag(workload, phase)).collect()
 }
@@ -50,7 +52,7 @@ fn full_window(producer: &ProducerSpec, phase: &Phase, lowest_latency_us: u64) -
         format!(
             "The requests in flight probably limit the rate: the producers wait for {} at a time, which takes {}, and \
              the cluster shows little queueing. Raise --connections, --in-flight or --batch-size.",
-            format_bytes(bytes_in_flight),
+            format::bytes(bytes_in_flight),
             format_latency(latency_us)
         )
     })
@@ -62,10 +64,10 @@ fn missed_rate(producer: &ProducerSpec, phase: &Phase) -> Option<String> {
     let record_bytes = to_f64(phase.produced.bytes) / to_f64(phase.produced.records);
     (achieved + record_bytes / phase.elapsed.as_secs_f64() < target * SUSTAINED_FRACTION).then(|| {
         format!(
-            "The producers reached {}/s of the requested {}/s, so the latencies include a growing backlog. Lower \
+            "The producers reached {} of the requested {}, so the latencies include a growing backlog. Lower \
              --rate, or raise --connections, --in-flight or --batch-size if the brokers are not busy.",
-            format_bytes(achieved),
-            format_bytes(target)
+            format::byte_rate(achieved),
+            format::byte_rate(target)
         )
     })
 }
@@ -75,9 +77,9 @@ fn consumer_lag(workload: &Workload, phase: &Phase) -> Option<String> {
     let is_behind = to_f64(consumed.records + 1) < to_f64(produced.records) * SUSTAINED_FRACTION;
     (workload.consumer.is_some() && is_behind).then(|| {
         format!(
-            "The consumers fell behind: they read {}/s of the {}/s that were written.",
-            format_bytes(phase.consumed_per_second()),
-            format_bytes(phase.produced_per_second())
+            "The consumers fell behind: they read {} of the {} that were written.",
+            format::byte_rate(phase.consumed_per_second()),
+            format::byte_rate(phase.produced_per_second())
         )
     })
 }
@@ -127,7 +129,7 @@ mod tests {
     fn missed_rate_and_consumer_lag_are_reported() {
         let workload = Workload::e2e();
         assert_eq!(only_warning(&workload, &phase(9_900_000, 0.1), 8000), "");
-        assert!(only_warning(&workload, &phase(9_000_000, 0.1), 8000).contains("9.00 MB/s of the requested 10.0"));
+        assert!(only_warning(&workload, &phase(9_000_000, 0.1), 8000).contains("9 MB/s of the requested 10 MB/s"));
         let mut lagging = phase(10_000_000, 0.1);
         lagging.consumed.records /= 2;
         assert!(only_warning(&workload, &lagging, 8000).contains("fell behind"));

@@ -17,6 +17,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant, SystemTime};
 
+use sakia_admin::format;
 use sakia_client::Bootstrap;
 use sakia_client::metrics::{MetricsSource, MissingReason};
 
@@ -30,7 +31,7 @@ use crate::error::BenchError;
 use crate::load::{Load, check_io_uring};
 use crate::result::{ClusterInfo, FORMAT_VERSION, RateStep, RunResult, SeriesPoint};
 use crate::settings::{self, Mode};
-use crate::units::{exact_duration, format_bytes, to_f64, to_u64};
+use crate::units::{exact_duration, to_f64, to_u64};
 use crate::workload::{Backlog, ByteLimit, Workload};
 
 /// How often the size of a backlog is checked while it is being written.
@@ -196,8 +197,8 @@ fn check_fits(workload: &Workload, limit: u64) -> Result<(), BenchError> {
     Err(BenchError::Invalid(format!(
         "the run would write {}, but --max-bytes protects the brokers' disks by allowing only {}; write less, or raise \
          --max-bytes",
-        format_bytes(planned),
-        format_bytes(to_f64(limit))
+        format::bytes(planned),
+        format::bytes(to_f64(limit))
     )))
 }
 

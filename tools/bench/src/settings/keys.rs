@@ -4,8 +4,10 @@ use std::fmt::Display;
 use std::ops::RangeInclusive;
 use std::str::FromStr;
 
+use sakia_admin::parse;
+
 use super::{Draft, Rate};
-use crate::units::{exact_duration, exact_size, parse_duration, parse_size};
+use crate::units::{exact_duration, exact_size};
 use crate::workload::{Acks, ByteLimit, Compression, KeyDistribution, Payload, RecordSize, StartOffset};
 
 /// The largest record, batch or fetch. Requests and responses are held in memory.
@@ -67,7 +69,7 @@ pub(crate) const KEYS: &[Key] = &[
         kind: ValueKind::Single,
         section: Section::Run,
         help: "Length of the measurement; consumers without producers stop earlier once they have caught up",
-        set: |draft, text| parse_duration(text).map(|time| draft.workload.duration = time),
+        set: |draft, text| parse::duration(text).map(|time| draft.workload.duration = time),
         get: |draft| Some(exact_duration(draft.workload.duration)),
     },
     Key {
@@ -77,7 +79,7 @@ pub(crate) const KEYS: &[Key] = &[
         section: Section::Run,
         help: "Unmeasured time before the measurement; a run with a backlog has none unless this is given",
         set: |draft, text| {
-            parse_duration(text).map(|time| (draft.workload.warmup, draft.is_warmup_chosen) = (time, true))
+            parse::duration(text).map(|time| (draft.workload.warmup, draft.is_warmup_chosen) = (time, true))
         },
         get: |draft| Some(exact_duration(draft.workload.warmup)),
     },
@@ -171,7 +173,7 @@ pub(crate) const KEYS: &[Key] = &[
         kind: ValueKind::Single,
         section: Section::Backlog,
         help: "Write at least this much before the consumers start",
-        set: |draft, text| parse_size(text).map(|bytes| draft.backlog_bytes = bytes),
+        set: |draft, text| parse::size(text).map(|bytes| draft.backlog_bytes = bytes),
         get: |draft| (draft.backlog_bytes > 0).then(|| exact_size(draft.backlog_bytes)),
     },
     Key {
@@ -211,7 +213,7 @@ pub(crate) const KEYS: &[Key] = &[
         kind: ValueKind::Single,
         section: Section::Producers,
         help: "How long a batch that is not full waits for more records",
-        set: |draft, text| parse_duration(text).map(|time| draft.producer.linger = time),
+        set: |draft, text| parse::duration(text).map(|time| draft.producer.linger = time),
         get: |draft| Some(exact_duration(draft.producer.linger)),
     },
     Key {
@@ -354,7 +356,7 @@ pub(crate) const KEYS: &[Key] = &[
         kind: ValueKind::Single,
         section: Section::Consumers,
         help: "How long a fetch waits for records",
-        set: |draft, text| parse_duration(text).map(|time| draft.consumer.fetch_max_wait = time),
+        set: |draft, text| parse::duration(text).map(|time| draft.consumer.fetch_max_wait = time),
         get: |draft| Some(exact_duration(draft.consumer.fetch_max_wait)),
     },
     Key {
@@ -388,7 +390,7 @@ fn name_of<T: PartialEq>(choices: &[(&str, T)], value: T) -> Option<String> {
 }
 
 fn parse_buffer(text: &str) -> Result<usize, String> {
-    let bytes = usize::try_from(parse_size(text)?).ok().filter(|bytes| (1..=BUFFER_BYTES_MAX).contains(bytes));
+    let bytes = usize::try_from(parse::size(text)?).ok().filter(|bytes| (1..=BUFFER_BYTES_MAX).contains(bytes));
     bytes.ok_or_else(|| format!("expected a size from 1B to {}", buffer_text(BUFFER_BYTES_MAX)))
 }
 
@@ -404,7 +406,7 @@ fn parse_topics(text: &str) -> Result<Vec<String>, String> {
 }
 
 fn parse_byte_limit(text: &str) -> Result<ByteLimit, String> {
-    match (text, parse_size(text)) {
+    match (text, parse::size(text)) {
         ("auto", _) => Ok(ByteLimit::Auto),
         ("unlimited", _) => Ok(ByteLimit::Unlimited),
         (_, Ok(bytes @ 1..)) => Ok(ByteLimit::Bytes(bytes)),
@@ -415,7 +417,7 @@ fn parse_byte_limit(text: &str) -> Result<ByteLimit, String> {
 fn parse_rate(text: &str) -> Result<Rate, String> {
     let amount = text.strip_suffix("/s").unwrap_or(text);
     // A byte rate must end in a capital B, because `20k/s` could mean records and `20Mb/s` could mean bits.
-    match (amount.parse(), parse_size(amount)) {
+    match (amount.parse(), parse::size(amount)) {
         _ if text == "max" => Ok(Rate::Unlimited),
         (Ok(records @ 1..), _) if text.ends_with("/s") => Ok(Rate::Records(records)),
         (_, Ok(bytes @ 1..)) if amount.ends_with('B') => Ok(Rate::Bytes(bytes)),

@@ -8,6 +8,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use sakia_admin::format::quantity;
 use sakia_client::{Client, ElectionResults, ElectionType, TopicConfigs, check};
 use sakia_metadata::leader_ranking::{PREFERRED_LEADER_RACKS, UNLISTED, rack_rank};
 use sakia_protocol::api::error::ErrorCode;
@@ -17,7 +18,7 @@ use serde_json::json;
 
 use crate::ConnectionArgs;
 use crate::error::CliError;
-use crate::output::{or_none, print, quantity, row, table};
+use crate::output::{or_none, print, row, table};
 use crate::progress::{Progress, Unit};
 use crate::prompt::ConfirmArgs;
 
@@ -155,7 +156,7 @@ fn plan(args: &ElectArgs, metadata: &MetadataResponse, configs: &TopicConfigs) -
                 (None, (!has_replica).then(|| "all replicas are down".to_owned()))
             } else {
                 let preferred = preferred_leader(partition, racks, &live);
-                let Some(id) = preferred.filter(|_| preferred != old_leader) else { continue };
+                let Some(id) = preferred.filter(|id| Some(*id) != old_leader) else { continue };
                 match live.contains_key(&id) && partition.isr_nodes.contains(&id) {
                     true => (Some(id), None),
                     false => (None, Some(format!("the preferred leader {id} is down or not in sync"))),
@@ -229,15 +230,15 @@ fn read_new_leaders(client: &mut Client, args: &ElectArgs, elections: &mut [Elec
 /// Lists the elections, failures first.
 fn to_table(elections: &[Election], success: &str) -> String {
     let (failed, others): (Vec<_>, Vec<_>) = elections.iter().partition(|election| election.error.is_some());
-    let mut rows = vec![row([&"topic", &"partition", &"old leader", &"new leader", &"result"])];
-    rows.extend(failed.into_iter().chain(others).take(ROWS_MAX).map(|it| {
+    let rows = failed.into_iter().chain(others).take(ROWS_MAX).map(|it| {
         let result = it.error.as_deref().unwrap_or(success);
         row([&it.topic, &it.partition, &or_none(it.old_leader), &or_none(it.new_leader), &result])
-    }));
-    match elections.len().saturating_sub(ROWS_MAX) {
-        0 => table(&rows),
-        more => format!("{}and {more} more; --json lists all\n", table(&rows)),
+    });
+    let mut text = table(&["topic", "partition", "old leader", "new leader", "result"], rows);
+    if elections.len() > ROWS_MAX {
+        text += &format!("and {} more; --json lists all\n", elections.len() - ROWS_MAX);
     }
+    text
 }
 
 #[cfg(test)]

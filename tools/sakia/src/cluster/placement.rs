@@ -6,6 +6,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use sakia_admin::format;
 use sakia_client::{BrokerAddress, Client, check};
 use sakia_protocol::messages::describe_placement::{DescribePlacementRequest, PlacedPartition};
 use sakia_protocol::messages::metadata::MetadataResponse;
@@ -148,13 +149,12 @@ pub(super) fn list(args: &PartitionsArgs) -> Result<(), CliError> {
     reports.retain(|report| args.topic.is_some() || !sakia_config::internal_topics::is_internal(&report.topic));
     reports.sort_by_key(|report| (report.broker, report.shard, Reverse(report.load_bytes_per_second)));
     print(args.connection.output.format(), &json!({ "partitions": reports, "missing_brokers": missing }), || {
-        let mut rows = vec![row([&"broker", &"shard", &"topic", &"partition", &"role", &"load"])];
-        rows.extend(reports.iter().map(|report| {
+        let rows = reports.iter().map(|report| {
             let role = if report.leader { "leader" } else { "follower" };
-            let load = format!("{}/s", bytesize::ByteSize(report.load_bytes_per_second).display().si());
+            let load = format::byte_rate(report.load_bytes_per_second as f64);
             row([&report.broker, &report.shard, &report.topic, &report.partition, &role, &load])
-        }));
-        table(&rows)
+        });
+        table(&["broker", "shard", "topic", "partition", "role", "load"], rows)
     })
 }
 
@@ -182,7 +182,9 @@ fn find_brokers(client: &mut Client, only: Option<i32>) -> Result<Vec<(i32, Brok
     let mut brokers = client.metadata(Some(&[]))?.brokers;
     brokers.retain(|broker| only.is_none_or(|id| id == broker.node_id));
     brokers.sort_unstable_by_key(|broker| broker.node_id);
-    if let Some(id) = only.filter(|_| brokers.is_empty()) {
+    if let Some(id) = only
+        && brokers.is_empty()
+    {
         return Err(CliError::failed(format!("broker {id} is not active; `sakia cluster describe` lists the brokers")));
     }
     brokers.iter().map(|broker| Ok((broker.node_id, BrokerAddress::of(broker)?))).collect()

@@ -138,15 +138,15 @@ impl Quorum {
 
     fn print(&self, connection: &ConnectionArgs) -> Result<(), CliError> {
         let (value, rows) = self.to_json_and_rows();
-        print(connection.output.format(), &value, || table(&rows))
+        print(connection.output.format(), &value, || table(&["node", "role", "address", "directory", "lag"], rows))
     }
 
     pub(super) fn to_json_and_rows(&self) -> (Value, Vec<Vec<String>>) {
         let PartitionResult { leader_id, leader_epoch, high_watermark, current_voters, observers, .. } = &self.state;
         let voters = current_voters.iter().map(|it| (it, if it.replica_id == *leader_id { "leader" } else { "voter" }));
         let role = |it: &ReplicaState| if self.listener(it.replica_id).is_some() { "observer" } else { "broker" };
-        let (mut rows, mut nodes) =
-            (vec![row([&"node", &"role", &"address", &"directory", &"lag"])], Vec::<Value>::new());
+        let mut rows = Vec::new();
+        let mut nodes = Vec::new();
         for (replica, role) in voters.chain(observers.iter().map(|it| (it, role(it)))) {
             let id = replica.replica_id;
             let address = self.listener(id).map(|listener| format!("{}:{}", listener.host, listener.port));

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use clap::Args;
+use sakia_admin::format::quantity;
 use sakia_config::{BrokerConfig, ProcessRole};
 use sakia_engine::restore::{
     BucketLocation, NewBroker, OffsetRange, PartitionReport, RecordSource, RestoreBuckets, RestoreError,
@@ -19,7 +20,7 @@ use sakia_store::open::OpenedStore;
 use serde_json::{Value, json};
 
 use crate::error::CliError;
-use crate::output::{or_none, print, quantity, row, table};
+use crate::output::{or_none, print, row, table};
 use crate::progress::{Progress, Unit};
 use crate::prompt::ConfirmArgs;
 use crate::store::{block_on_shard, open, open_all_for_tool};
@@ -194,12 +195,11 @@ fn to_json(outcome: RestoreOutcome, report: &RestoreReport) -> Value {
 fn to_text(outcome: RestoreOutcome, report: &RestoreReport) -> String {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let age = now.as_secs().saturating_sub(u64::try_from(report.backup_time_ms / 1000).unwrap_or(0));
-    let mut rows = vec![row([&"topic", &"partition", &"ack", &"recovered", &"lost"])];
-    rows.extend(report.partitions.iter().map(partition_row));
+    let rows = report.partitions.iter().map(partition_row);
     let mut lines = vec![
         format!("cluster {}, incarnation {}", report.cluster_id, report.incarnation),
         format!("metadata backup at index {}, written {age} s ago", report.backup_index),
-        table(&rows).trim_end().to_owned(),
+        table(&["topic", "partition", "ack", "recovered", "lost"], rows).trim_end().to_owned(),
         format!("groups: {}, committed offsets: {}", report.groups, report.offsets),
     ];
     lines.extend(report.clamped_offsets.iter().map(|clamped| {

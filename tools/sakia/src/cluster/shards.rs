@@ -1,15 +1,14 @@
 //! `sakia cluster shards`: shows the load of each shard, from two scrapes of the brokers' metrics.
 
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use bytesize::ByteSize;
 use clap::Args;
-use sakia_bench::units::parse_duration;
+use sakia_admin::metrics::{SHARD_PREFIX, ShardSamples};
+use sakia_admin::{format, parse};
 use sakia_client::Connector;
-use sakia_client::metrics::{self, MetricsSource, Sample};
+use sakia_client::metrics::{self, MetricsSource};
 use serde::Serialize;
 use serde_json::json;
 
@@ -20,7 +19,6 @@ use crate::output::{or_none, print, row, table};
 /// Shards publish their times once per second, so a shorter interval may not contain an update.
 const INTERVAL_MIN: Duration = Duration::from_secs(2);
 
-const FAMILY_PREFIX: &str = "sakia_shard_";
 const START_TIME: &str = "process_start_time_seconds";
 
 const EXAMPLES: &str = "\
@@ -45,7 +43,7 @@ pub(crate) struct ShardsArgs {
 }
 
 fn parse_interval(text: &str) -> Result<Duration, String> {
-    let interval = parse_duration(text)?;
+    let interval = parse::duration(text)?;
     if interval < INTERVAL_MIN {
         return Err("must be at least 2s, because shards update their metrics once per second".to_owned());
     }
@@ -124,7 +122,7 @@ fn find_brokers(args: &ShardsArgs) -> Result<Vec<BrokerReport>, CliError> {
 }
 
 fn measure(connector: &Connector, source: &MetricsSource, interval: Duration) -> Result<Vec<ShardReport>, CliError> {
-    let read = || source.read(connector, &[FAMILY_PREFIX, START_TIME]);
+    let read = || source.read(connector, &[SHARD_PREFIX, START_TIME]);
     let first = read()?;
     let started = Instant::now();
     if ShardSamples::by_shard(&first).is_empty() {
@@ -133,34 +131,6 @@ fn measure(connector: &Connector, source: &MetricsSource, interval: Duration) ->
     thread::sleep(interval);
     let second = read()?;
     compare(&first, &second, started.elapsed())
-}
-
-/// The samples of one shard in one scrape.
-#[derive(Default)]
-struct ShardSamples<'a>(Vec<Sample<'a>>);
-
-impl<'a> ShardSamples<'a> {
-    /// Groups the per-shard samples of a scrape by shard.
-    fn by_shard(page: &'a str) -> BTreeMap<usize, Self> {
-        let mut shards: BTreeMap<usize, Self> = BTreeMap::new();
-        for sample in metrics::samples(page).filter(|sample| sample.family.starts_with(FAMILY_PREFIX)) {
-            if let Ok(shard) = sample.label("shard").parse() {
-                shards.entry(shard).or_default().0.push(sample);
-            }
-        }
-        shards
-    }
-
-    /// Returns the samples of a family, whose name is given without [`FAMILY_PREFIX`].
-    fn family(&self, name: &str) -> impl Iterator<Item = &Sample<'a>> {
-        self.0.iter().filter(move |sample| sample.family.strip_prefix(FAMILY_PREFIX) == Some(name))
-    }
-
-    /// Adds up the series of a family that have the given label, or all of them.
-    fn sum(&self, name: &str, label: Option<(&str, &str)>) -> f64 {
-        let matching = self.family(name).filter(|sample| label.is_none_or(|(key, value)| sample.label(key) == value));
-        matching.map(|sample| sample.value).sum()
-    }
 }
 
 /// Computes the load of a broker's shards from two scrapes that are `elapsed` apart.
@@ -213,10 +183,10 @@ fn describe_error(broker: &BrokerReport) -> Option<String> {
 }
 
 fn to_text(brokers: &[BrokerReport]) -> String {
-    let percent = |ratio: Option<f64>| or_none(ratio.map(|ratio| format!("{:.0}%", ratio * 100.0)));
-    let rate = |bytes| format!("{}/s", ByteSize(bytes).display().si());
+    let percent = |ratio: Option<f64>| or_none(ratio.map(format::percent));
+    let rate = |bytes: u64| format::byte_rate(bytes as f64);
     let header = "broker,shard,cpu,busy,cpu time,partitions,leaders,connections,in,out,cross-shard,queue,memory";
-    let mut rows: Vec<Vec<String>> = vec![header.split(',').map(str::to_owned).collect()];
+    let mut rows = Vec::new();
     for broker in brokers {
         rows.extend(broker.shards.iter().map(|shard| {
             row([
@@ -232,15 +202,12 @@ fn to_text(brokers: &[BrokerReport]) -> String {
                 &rate(shard.sent_bytes_per_second),
                 &percent(shard.cross_shard_ratio),
                 &shard.mailbox_peak_messages,
-                &ByteSize(shard.memory_bytes.values().sum()).display().iec(),
+                &format::bytes(shard.memory_bytes.values().sum::<u64>() as f64),
             ])
         }));
     }
-    let mut out = table(&rows);
-    for error in brokers.iter().filter_map(describe_error) {
-        let _ = writeln!(out, "{error}");
-    }
-    out
+    let errors: String = brokers.iter().filter_map(describe_error).map(|error| error + "\n").collect();
+    table(&header.split(',').collect::<Vec<_>>(), rows) + &errors
 }
 
 #[cfg(test)]
@@ -268,7 +235,7 @@ mod tests {
             ("memory_bytes{shard=\"2\",pool=\"tail\"}", 2_097_152.0),
             ("memory_bytes{shard=\"2\",pool=\"requests\"}", 1_048_576.0),
         ];
-        let lines = samples.map(|(series, value)| format!("{FAMILY_PREFIX}{series} {value}\n"));
+        let lines = samples.map(|(series, value)| format!("{SHARD_PREFIX}{series} {value}\n"));
         format!("process_start_time_seconds {started}\n{}", lines.concat())
     }
 
@@ -284,7 +251,7 @@ mod tests {
         let lines: Vec<String> =
             text.lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
         let expected = [
-            "1 2 6 75% 50% 12 5 3 4.0 MB/s 800 B/s 10% 7 3.0 MiB",
+            "1 2 6 75% 50% 12 5 3 4 MB/s 800 B/s 10% 7 3 MiB",
             "1 10 any – – 0 0 1 0 B/s 0 B/s – 0 0 B",
             "broker 2 is missing: it is fenced",
         ];

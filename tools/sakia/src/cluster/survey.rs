@@ -5,9 +5,9 @@ use std::thread;
 use std::time::Duration;
 
 use clap::Args;
-use sakia_bench::units::parse_duration;
+use sakia_admin::parse;
 use sakia_client::{Bootstrap, BrokerAddress, Client, ClientError, Connector, check};
-use sakia_protocol::messages::describe_cluster::{DescribeClusterBroker, DescribeClusterRequest};
+use sakia_protocol::messages::describe_cluster::DescribeClusterBroker;
 use sakia_protocol::messages::describe_log_dirs::{DescribeLogDirsRequest, DescribeLogDirsResult};
 use sakia_protocol::messages::metadata::MetadataResponseTopic;
 
@@ -21,7 +21,7 @@ pub(super) struct TimeoutArgs {
 
 pub(super) fn parse_timeout(text: &str) -> Result<Duration, &'static str> {
     let is_plausible = |timeout: &Duration| (Duration::from_secs(1)..=Duration::from_hours(168)).contains(timeout);
-    parse_duration(text).ok().filter(is_plausible).ok_or("expected a time from 1s to 7d, such as 30s or 10m")
+    parse::duration(text).ok().filter(is_plausible).ok_or("expected a time from 1s to 7d, such as 30s or 10m")
 }
 
 /// One broker's view of the cluster, with the means to query the others.
@@ -69,9 +69,7 @@ impl Survey {
     fn read(address: BrokerAddress, connector: Connector, timeout: Duration) -> Result<Self, ClientError> {
         let mut client = connector.connect_with_timeout(&address, timeout)?;
         let topics = client.metadata(None)?.topics;
-        let mut cluster =
-            client.call(&DescribeClusterRequest { include_fenced_brokers: true, ..Default::default() })?;
-        check(cluster.error_code, "cluster", cluster.error_message.as_deref())?;
+        let mut cluster = super::describe_cluster(&mut client)?;
         cluster.brokers.sort_unstable_by_key(|broker| broker.broker_id);
         Ok(Self { cluster_id: cluster.cluster_id, brokers: cluster.brokers, topics, address, connector, timeout })
     }

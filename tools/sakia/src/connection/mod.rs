@@ -129,7 +129,9 @@ impl ClientArgs {
     ) -> Result<Properties, CliError> {
         let (mut overrides, file) = (self.overrides()?, self.explicit_file(profiles)?);
         let has_address = file.iter().chain([&overrides]).any(|source| source.contains_key(BOOTSTRAP_SERVERS));
-        if let Some(servers) = variable.filter(|_| !has_address) {
+        if let Some(servers) = variable
+            && !has_address
+        {
             parse_addresses(BOOTSTRAP_VARIABLE, &servers)?;
             overrides.insert(BOOTSTRAP_SERVERS.to_owned(), servers);
         }

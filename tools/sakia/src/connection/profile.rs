@@ -209,7 +209,8 @@ fn with_absolute_paths(key: &str, value: &str) -> String {
 
 fn list(profiles: &ProfileStore, output: &OutputArgs) -> Result<(), CliError> {
     let selected = profiles.implicit_name();
-    let (mut values, mut rows) = (Vec::new(), vec![row([&"profile", &"bootstrap servers", &"protocol", &"default"])]);
+    let mut values = Vec::new();
+    let mut rows = Vec::new();
     for name in profiles.names()? {
         let properties = profiles.read(&name)?;
         let servers = properties.get(BOOTSTRAP_SERVERS).map_or(DEFAULT_BOOTSTRAP_SERVERS, String::as_str);
@@ -220,7 +221,7 @@ fn list(profiles: &ProfileStore, output: &OutputArgs) -> Result<(), CliError> {
             json!({ "profile": name, "bootstrap_servers": servers, "protocol": protocol, "default": is_default }),
         );
     }
-    print(output.format(), &json!(values), || table(&rows))
+    print(output.format(), &json!(values), || table(&["profile", "bootstrap servers", "protocol", "default"], rows))
 }
 
 fn show(profiles: &ProfileStore, name: Option<String>, output: &OutputArgs) -> Result<(), CliError> {

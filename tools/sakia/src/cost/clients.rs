@@ -5,17 +5,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use clap::Args;
+use sakia_admin::bill::readers::{METRIC_PREFIXES, ReadUsage, TieredReads};
 use sakia_metrics::{label_value, samples};
 use sakia_remote::cost::GIB;
-use sakia_remote::cost::bill::readers::{METRIC_PREFIXES, ReadUsage, Reader, TieredReads};
 use serde_json::{Value, json};
 
 use super::readings::{SourceArgs, partial};
-use super::table_with_numbers;
 use crate::ConnectionArgs;
 use crate::error::CliError;
 use crate::group::for_each_broker;
-use crate::output::{print, printable, row};
+use crate::output::{print, printable, table_with_numbers};
 
 /// Arguments of `sakia cost clients`.
 #[derive(Args)]
@@ -110,7 +109,7 @@ pub(super) fn run(args: &ClientsArgs) -> Result<(), CliError> {
         }
         groups => groups?,
     };
-    let rows = rows_by_cost(reads.readers, &groups, grouping);
+    let rows = rows_by_cost(&reads, &groups, grouping);
     let mut total = ReadUsage::default();
     rows.iter().for_each(|(_, sums)| total.accumulate(sums));
     let (is_measured, has_gap) = (reads.attributing_brokers > 0, !reads.unattributed_brokers.is_empty());
@@ -140,18 +139,16 @@ pub(super) fn run(args: &ClientsArgs) -> Result<(), CliError> {
     if has_gap { Err(partial("cost attribution is not enabled on every broker".to_owned())) } else { Ok(()) }
 }
 
-fn rows_by_cost(read: BTreeMap<Reader, ReadUsage>, groups: &Groups, grouping: Grouping) -> Vec<(RowKey, ReadUsage)> {
-    let mut rows: BTreeMap<RowKey, ReadUsage> = BTreeMap::new();
-    for ([principal, client, topic], sums) in read {
-        let group = groups.group_of(&client);
-        let name = match grouping {
-            Grouping::Reader => [group, principal, client, topic],
-            Grouping::Principal => [String::new(), principal, String::new(), String::new()],
-            Grouping::Group => [group, String::new(), String::new(), String::new()],
+fn rows_by_cost(reads: &TieredReads, groups: &Groups, grouping: Grouping) -> Vec<(RowKey, ReadUsage)> {
+    let mut rows = reads.sum_by(|[principal, client, topic]| {
+        let group = groups.group_of(client);
+        let key = match grouping {
+            Grouping::Reader => [&group, principal, client, topic],
+            Grouping::Principal => ["", principal, "", ""],
+            Grouping::Group => [&group, "", "", ""],
         };
-        rows.entry(name).or_default().accumulate(&sums);
-    }
-    let mut rows: Vec<_> = rows.into_iter().collect();
+        key.map(str::to_owned)
+    });
     rows.sort_by(|(_, one), (_, other)| other.dollars.total_cmp(&one.dollars));
     rows
 }
@@ -170,29 +167,17 @@ fn to_json(([group, principal, client, topic], sums): &(RowKey, ReadUsage)) -> V
 }
 
 fn to_text(rows: &[(RowKey, ReadUsage)], total_label: &str, total: &ReadUsage) -> String {
-    let cells = |[group, principal, client, topic]: [&str; 4], sums: &ReadUsage| {
-        let display = |text: &str| if text.is_empty() { "–".to_owned() } else { text.escape_debug().to_string() };
-        let (requests, errors) = (format!("{:.0}", sums.requests), format!("{:.0}", sums.errors));
-        let (gib, dollars) = (format!("{:.3}", sums.bytes / GIB), format!("{:.6}", sums.dollars));
-        row([
-            &display(group),
-            &display(principal),
-            &display(client),
-            &display(topic),
-            &requests,
-            &errors,
-            &gib,
-            &dollars,
-        ])
+    let cells = |names: [&str; 4], sums: &ReadUsage| {
+        let names = names.map(|name| if name.is_empty() { "–".to_owned() } else { name.escape_debug().to_string() });
+        let numbers = [(sums.requests, 0), (sums.errors, 0), (sums.bytes / GIB, 3), (sums.dollars, 6)];
+        [names, numbers.map(|(number, decimals): (f64, usize)| format!("{number:.decimals$}"))].concat()
     };
-    let mut lines =
-        vec![row([&"group", &"principal", &"client", &"topic", &"requests", &"errors", &"GiB", &"dollars"])];
-    lines.extend(rows.iter().map(|(name, sums)| match name.each_ref().map(String::as_str) {
+    let rows = rows.iter().map(|(name, sums)| match name.each_ref().map(String::as_str) {
         ["", "", "", ""] => cells([NO_GROUP, "", "", ""], sums),
         name => cells(name, sums),
-    }));
-    lines.push(cells([total_label, "", "", ""], total));
-    table_with_numbers(lines, 4..8)
+    });
+    let header = ["group", "principal", "client", "topic", "requests", "errors", "GiB", "dollars"];
+    table_with_numbers(&header, 4..8, rows.chain([cells([total_label, "", "", ""], total)]))
 }
 
 #[cfg(test)]
@@ -208,7 +193,8 @@ mod tests {
         let by_client_id = BTreeMap::from([("a".to_owned(), ["one", "two"].map(str::to_owned).into())]);
         let groups = Groups { by_client_id, ..Groups::default() };
         let rows = |grouping| {
-            let rows = rows_by_cost(read.clone(), &groups, grouping);
+            let rows =
+                rows_by_cost(&TieredReads { readers: read.clone(), ..TieredReads::default() }, &groups, grouping);
             rows.iter().map(|(name, sums)| format!("{} {}", name.join("|"), sums.dollars)).collect::<Vec<_>>()
         };
         assert_eq!(rows(Grouping::Reader), ["one, two|User:a|a|y 4", "|User:a|b|x 2", "one, two|User:a|a|x 1"]);
@@ -226,7 +212,7 @@ mod tests {
         assert_eq!(named.map(|client| groups.group_of(client)), ["c", "a", "a-b", "", "", ""]);
         let one = ReadUsage { dollars: 1.0, ..ReadUsage::default() };
         let read = named.map(|client| (["User:a", client, "x"].map(str::to_owned), one)).into();
-        let rows = rows_by_cost(read, &groups, Grouping::Group);
+        let rows = rows_by_cost(&TieredReads { readers: read, ..TieredReads::default() }, &groups, Grouping::Group);
         let text = to_text(&rows, "total", &one);
         assert!(
             text.lines().nth(1).is_some_and(|line| line.starts_with(NO_GROUP) && line.ends_with("3.000000")),

@@ -4,15 +4,15 @@ use std::thread;
 use std::time::Duration;
 
 use clap::Args;
+use sakia_admin::bill::{Amount, Bill, PricesInUse, TOPIC_METRIC_PREFIXES, TopicCost};
+use sakia_admin::format;
 use sakia_client::metrics::ClusterMetrics;
-use sakia_remote::cost::bill::{Amount, Bill, CauseCost, PricesInUse, TOPIC_METRIC_PREFIXES, TopicCost};
-use sakia_remote::cost::{CostCategory, GIB, format_dollars};
+use sakia_remote::cost::GIB;
 use serde_json::{Value, json};
 
 use super::readings::{Readings, SourceArgs};
-use super::table_with_numbers;
 use crate::error::CliError;
-use crate::output::{print, printable, row};
+use crate::output::{print, printable, row, table_with_numbers};
 use crate::progress::{Progress, Unit};
 
 /// Arguments of `sakia cost explain`.
@@ -45,7 +45,7 @@ pub(super) fn run(args: &ExplainArgs) -> Result<(), CliError> {
     topics.iter_mut().for_each(|topics| topics.sort_by(|one, other| other.wal.per_month.total_cmp(&one.wal.per_month)));
     let mut value = to_json(&bill, &readings);
     if let Some(topics) = &topics {
-        value["topics"] = topics.iter().map(|topic| topic_json(&bill, topic)).collect();
+        value["topics"] = json!(topics);
     }
     print(format, &value, || to_text(&bill, &readings, topics.as_deref()))?;
     readings.outcome()
@@ -57,53 +57,16 @@ pub(crate) fn bill_json(metrics: &ClusterMetrics) -> Result<Value, CliError> {
     Ok(to_json(&Bill::new(&readings.usages()), &readings))
 }
 
-fn amount_json(amount: Amount) -> Value {
-    json!({ "so_far": amount.so_far, "per_month": amount.per_month })
-}
-
 fn to_json(bill: &Bill, readings: &Readings) -> Value {
-    let cause = |cause: &CauseCost| {
-        json!({
-            "cause": cause.name,
-            "caused_by_wal": cause.category.map(CostCategory::is_caused_by_wal),
-            "requests": amount_json(cause.requests),
-            "bytes": amount_json(cause.bytes),
-            "dollars": amount_json(cause.dollars),
-        })
-    };
     let prices = |list: &PricesInUse| {
         let items = list.store.items().iter().map(|item| (item.name(), list.prices.get(*item)));
         let dollars: Value = items.collect();
         json!({ "store": list.store.name(), "source": list.prices.source, "brokers": list.brokers, "dollars": dollars })
     };
-    let without_wal = bill.total_without_wal();
-    let mut value = json!({
-        "verdict": bill.verdict.name(),
-        "summary": bill.summary(),
-        "advice": bill.advice(),
-        "notes": bill.notes(),
-        "saving": bill.saving().map(amount_json),
-        "saving_percent": bill.saving_percent(),
-        "total": amount_json(bill.total),
-        "total_without_wal": without_wal.map(amount_json),
-        "wal": amount_json(bill.wal),
-        "avoided": without_wal.map(|_| amount_json(bill.avoided)),
-        "avoided_bytes": without_wal.map(|_| amount_json(bill.avoided_bytes())),
-        "seconds": { "shortest": bill.seconds[0], "longest": bill.seconds[1] },
-        "causes": bill.causes().iter().map(cause).collect::<Value>(),
-        "prices": bill.prices.iter().map(prices).collect::<Value>(),
-    });
+    let mut value = json!(bill.report());
+    value["prices"] = bill.prices.iter().map(prices).collect();
     readings.describe_in(&mut value);
     value
-}
-
-fn topic_json(bill: &Bill, topic: &TopicCost) -> Value {
-    json!({
-        "topic": topic.topic,
-        "uploaded_bytes": amount_json(topic.uploaded_bytes),
-        "wal": amount_json(topic.wal),
-        "saving": bill.saving().map(|_| amount_json(topic.avoided - topic.wal)),
-    })
 }
 
 fn to_text(bill: &Bill, readings: &Readings, topics: Option<&[TopicCost]>) -> String {
@@ -111,10 +74,9 @@ fn to_text(bill: &Bill, readings: &Readings, topics: Option<&[TopicCost]>) -> St
     let verdict =
         format!("{}{}\n{}", readings.warning(), bill.summary(), bullets([bill.advice(), bill.notes()].concat()));
     let mut sections = vec![verdict, comparison(bill, readings.is_partial()), causes(bill)];
-    sections.extend(topics.map(|topics| topic_table(bill, topics)));
-    let [shortest, longest] = bill.seconds.map(|seconds| {
-        humantime::format_duration(Duration::try_from_secs_f64(seconds.round()).unwrap_or_default()).to_string()
-    });
+    sections.extend(topics.map(topic_table));
+    let [shortest, longest] =
+        [bill.seconds.shortest, bill.seconds.longest].map(|seconds| format::duration_seconds(seconds.round()));
     let period = if shortest == longest { longest } else { format!("{shortest} to {longest}") };
     let mut footer = format!("Measured for {period}. A month is 720 hours at each broker's average rate.\n");
     for list in &bill.prices {
@@ -125,47 +87,47 @@ fn to_text(bill: &Bill, readings: &Readings, topics: Option<&[TopicCost]>) -> St
 }
 
 fn dollars_row(name: &str, amount: Option<Amount>) -> Vec<String> {
-    let cell = |dollars: Option<f64>| dollars.map_or_else(|| "unknown".to_owned(), format_dollars);
+    let cell = |dollars: Option<f64>| dollars.map_or_else(|| "unknown".to_owned(), format::dollars);
     row([&name, &cell(amount.map(|amount| amount.so_far)), &cell(amount.map(|amount| amount.per_month))])
 }
 
 fn comparison(bill: &Bill, is_partial: bool) -> String {
     let mut rows = vec![
-        row([&if is_partial { "total (partial)" } else { "total" }, &"so far", &"per month"]),
         dollars_row("as it runs", Some(bill.total)),
         dollars_row("without the remote WAL", bill.total_without_wal()),
     ];
     rows.extend(bill.saving().map(|saving| dollars_row("saving", Some(saving))));
-    table_with_numbers(rows, 1..3)
+    table_with_numbers(&[if is_partial { "total (partial)" } else { "total" }, "so far", "per month"], 1..3, rows)
 }
 
 fn causes(bill: &Bill) -> String {
-    let mut rows = vec![row([&"cause", &"requests", &"GiB", &"so far", &"per month", &"paid", &"description"])];
-    rows.extend(bill.causes().iter().map(|cause| {
-        let paid = |category: CostCategory| if category.is_caused_by_wal() { "for the WAL" } else { "either way" };
+    let header = ["cause", "requests", "GiB", "so far", "per month", "paid", "description"];
+    let causes = bill.causes();
+    let rows = causes.iter().map(|cause| {
+        let paid = |is_caused_by_wal| if is_caused_by_wal { "for the WAL" } else { "either way" };
         row([
             &cause.name,
             &format!("{:.0}", cause.requests.so_far),
             &format!("{:.3}", cause.bytes.so_far / GIB),
-            &format_dollars(cause.dollars.so_far),
-            &format_dollars(cause.dollars.per_month),
-            &cause.category.map_or("", paid),
-            &cause.category.map_or("", CostCategory::description),
+            &format::dollars(cause.dollars.so_far),
+            &format::dollars(cause.dollars.per_month),
+            &cause.caused_by_wal.map_or("", paid),
+            &cause.description.unwrap_or_default(),
         ])
-    }));
-    table_with_numbers(rows, 1..5)
+    });
+    table_with_numbers(&header, 1..5, rows)
 }
 
-fn topic_table(bill: &Bill, topics: &[TopicCost]) -> String {
-    let mut rows = vec![row([&"topic", &"GiB uploaded", &"WAL cost per month", &"saving per month"])];
-    rows.extend(topics.iter().map(|topic| {
-        let saving = bill.saving().map(|_| format_dollars((topic.avoided - topic.wal).per_month));
+fn topic_table(topics: &[TopicCost]) -> String {
+    let rows = topics.iter().map(|topic| {
+        let saving = topic.saving.map(|saving| format::dollars(saving.per_month));
         row([
             &topic.topic,
             &format!("{:.3}", topic.uploaded_bytes.so_far / GIB),
-            &format_dollars(topic.wal.per_month),
+            &format::dollars(topic.wal.per_month),
             &saving.unwrap_or_else(|| "unknown".to_owned()),
         ])
-    }));
-    table_with_numbers(rows, 1..4) + "Topics share WAL objects, so the cost is apportioned by uploaded bytes.\n"
+    });
+    table_with_numbers(&["topic", "GiB uploaded", "WAL cost per month", "saving per month"], 1..4, rows)
+        + "Topics share WAL objects, so the cost is apportioned by uploaded bytes.\n"
 }

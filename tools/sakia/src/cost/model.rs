@@ -5,20 +5,19 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use bytesize::ByteSize;
 use clap::Args;
 use clap::builder::PossibleValuesParser;
+use sakia_admin::format;
 use sakia_config::{ConfigValues, WalConfig};
 use sakia_remote::cost::model::{
     BrokerMachine, KIP_MACHINE, KIP_PRICES, KIP_TRAFFIC, LineItem, ObjectCut, Traffic, Workload, estimate,
 };
-use sakia_remote::cost::{Prices, format_dollars, price_list};
+use sakia_remote::cost::{Prices, price_list};
 use sakia_remote::url::{StorageUrl, UrlError, zones};
 use serde_json::{Value, json};
 
-use super::table_with_numbers;
 use crate::error::CliError;
-use crate::output::{print, printable, row};
+use crate::output::{print, printable, row, table_with_numbers};
 use crate::{OutputArgs, properties};
 
 const MIB: f64 = 1024.0 * 1024.0;
@@ -218,15 +217,13 @@ pub(super) fn run(args: &ModelArgs) -> Result<(), CliError> {
         "prices": prices.source,
     });
     print(args.output.format(), &value, || {
-        let mut rows = vec![row([&"dollars per broker and month", &"between zones", &"through a bucket"])];
         let lines = costs.lines.iter().chain([&total]);
-        rows.extend(
-            lines.map(|line| row([&line.name, &format!("{:.2}", line.direct), &format!("{:.2}", line.remote_wal)])),
-        );
+        let rows =
+            lines.map(|line| row([&line.name, &format!("{:.2}", line.direct), &format!("{:.2}", line.remote_wal)]));
         let break_even = match break_even {
             _ if args.kip => String::new(),
             Some(_) if !prices.has_store_prices() => " The store has no prices, so its cost is not counted.".to_owned(),
-            Some(rate) => format!(" It breaks even at {}/s.", format_size(rate)),
+            Some(rate) => format!(" It breaks even at {}/s.", format::bytes(rate)),
             None => " With these settings, it does not save money at high throughput.".to_owned(),
         };
         format!(
@@ -234,11 +231,11 @@ pub(super) fn run(args: &ModelArgs) -> Result<(), CliError> {
              The broker uploads {:.1} objects of {} per second; {cut_description}.\n\
              That takes {:.1} PUTs and {:.1} GETs per second, including hedged requests.\n\
              Prices: {}\n",
-            table_with_numbers(rows, 1..3),
-            format_dollars((total.direct - total.remote_wal).abs()),
+            table_with_numbers(&["dollars per broker and month", "between zones", "through a bucket"], 1..3, rows),
+            format::dollars((total.direct - total.remote_wal).abs()),
             costs.saving_percent().abs(),
             traffic.objects,
-            format_size(traffic.object_size),
+            format::bytes(traffic.object_size),
             traffic.puts,
             traffic.gets,
             printable(&prices.source),
@@ -256,9 +253,4 @@ fn describe_cut(cut: ObjectCut) -> (&'static str, &'static str) {
         ObjectCut::PutLimit => ("put_limit", "they grow while they wait for the PUT limit or the budget"),
         ObjectCut::Full => ("full", "they cannot be larger"),
     }
-}
-
-#[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the size is positive and only displayed")]
-fn format_size(bytes: f64) -> String {
-    ByteSize::b(bytes as u64).to_string()
 }

@@ -1,8 +1,8 @@
 //! Reads the cost metrics of all brokers, and keeps track of those that are missing.
 
 use clap::Args;
+use sakia_admin::bill::{BrokerUsage, METRIC_PREFIXES};
 use sakia_client::metrics::{ClusterMetrics, collect};
-use sakia_remote::cost::bill::{BrokerUsage, METRIC_PREFIXES};
 use serde_json::{Value, json};
 
 use crate::ConnectionArgs;

@@ -2,8 +2,8 @@
 
 use std::fmt::Write as _;
 use std::path::Path;
-use std::time::Duration;
 
+use sakia_admin::format::{self, quantity};
 use sakia_config::CpuLayout;
 use sakia_io::{DriverKind, FALLBACK_WARNING};
 use serde_json::{Value, json};
@@ -15,9 +15,9 @@ use super::secure::{self, ADMIN, APP, APP_TOPIC_PREFIX, CURL_FILE};
 /// Returns the banner. Its last line is `ready`, which scripts wait for.
 pub(super) fn text(layout: &Layout, io: &str, pids: &[(ClusterProcess, u32)], round_trip: RoundTrip) -> String {
     let mut out = String::new();
-    let (put, get) = (millis(round_trip.put), millis(round_trip.get));
+    let [put, get] = [round_trip.put, round_trip.get].map(format::duration);
     let _ = writeln!(out, "I/O       {io}");
-    let _ = writeln!(out, "bucket    PUT {put} ms + GET {get} ms for {} KB, measured at startup", OBJECT_BYTES / 1000);
+    let _ = writeln!(out, "bucket    PUT {put} + GET {get} for {} KB, measured at startup", OBJECT_BYTES / 1000);
     let _ = writeln!(
         out,
         "prices    the local bucket simulates S3 Express One Zone; tiered storage is priced as S3 Standard"
@@ -124,7 +124,7 @@ pub(super) fn describe_io(driver: DriverKind, fallback_cause: Option<&str>, shar
 
 /// Describes the shards of each broker, with one further line per warning.
 pub(super) fn describe_shards(shards: usize, cpus: &CpuLayout) -> String {
-    let mut out = format!("{} per broker, ", crate::output::quantity(shards, "shard"));
+    let mut out = format!("{} per broker, ", quantity(shards, "shard"));
     if cpus.shards.is_empty() {
         out.push_str("threads not pinned");
     } else {
@@ -143,13 +143,10 @@ pub(super) fn restart_command(layout: &Layout, node: u16) -> String {
     format!("{} dev --restart {node} --data {}{base}{secure}", own_path(), quote(&layout.data))
 }
 
-fn millis(duration: Duration) -> String {
-    let tenths = (duration.as_micros() + 50) / 100;
-    format!("{}.{}", tenths / 10, tenths % 10)
-}
-
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     #[test]
@@ -158,7 +155,7 @@ mod tests {
         let round_trip = RoundTrip { put: Duration::from_micros(5_449), get: Duration::from_micros(4_050) };
         let text = text(&layout, "", &[(ClusterProcess::Bucket, 7), (ClusterProcess::Broker(1), 8)], round_trip);
         for part in
-            ["PUT 5.4 ms + GET 4.1 ms for 400 KB", "kill -9 8", "9000/_ledger", "127.0.0.1:9644/", "topic consume"]
+            ["PUT 5.45 ms + GET 4.05 ms for 400 KB", "kill -9 8", "9000/_ledger", "127.0.0.1:9644/", "topic consume"]
         {
             assert!(text.contains(part), "{part} is missing in {text}");
         }

@@ -1,13 +1,14 @@
 //! `sakia group delete`: deletes whole groups, or their offsets for some topics.
 
 use clap::Args;
+use sakia_admin::format::quantity;
 use sakia_client::ClusterClient;
 use serde_json::json;
 
 use super::{RETRY_TIMEOUT, committed_offsets};
 use crate::ConnectionArgs;
 use crate::error::CliError;
-use crate::output::{print, printable, quantity};
+use crate::output::{print, print_deleted, printable};
 use crate::position::PartitionArgs;
 use crate::prompt::ConfirmArgs;
 
@@ -48,19 +49,11 @@ fn delete_groups(cluster: &mut ClusterClient, args: &DeleteArgs) -> Result<(), C
     let (noun, pronoun) = if args.groups.len() == 1 { ("group", "its") } else { ("groups", "their") };
     let names = printable(&args.groups.join(", "));
     args.confirm.confirm(&format!("Delete {noun} {names} and all {pronoun} committed offsets?"))?;
-    let (mut deleted, mut errors) = (Vec::new(), Vec::new());
-    for group in &args.groups {
-        match cluster.on_coordinator(group, |client| client.delete_group(group)) {
-            Ok(()) => deleted.push(group.as_str()),
-            Err(error) => errors.push(error.into()),
-        }
-    }
-    if !deleted.is_empty() {
-        print(args.connection.output.format(), &json!({ "deleted": deleted }), || {
-            format!("deleted {}\n", printable(&deleted.join(", ")))
-        })?;
-    }
-    CliError::combine(&errors)
+    let delete_one = |group: &String| -> Result<String, CliError> {
+        cluster.on_coordinator(group, |client| client.delete_group(group))?;
+        Ok(group.clone())
+    };
+    print_deleted(args.connection.output.format(), args.groups.iter().map(delete_one))
 }
 
 fn delete_offsets(cluster: &mut ClusterClient, args: &DeleteArgs) -> Result<(), CliError> {

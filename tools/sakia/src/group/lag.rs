@@ -3,9 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use sakia_admin::lag::lag;
+use sakia_admin::replicas::Total;
 use sakia_client::{Bootstrap, Client, ClusterClient, GroupDescription, IsolationLevel, TopicPartition, topic_names};
 use sakia_protocol::list_offsets::LATEST;
-use serde_json::{Value, json};
+use serde::Serialize;
 
 use crate::error::CliError;
 use crate::output::{or_none, printable, row, table};
@@ -14,22 +16,22 @@ use crate::output::{or_none, printable, row, table};
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A partition that the group has committed an offset for or is assigned to.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Serialize)]
 pub(super) struct PartitionLag {
     topic: String,
     partition: i32,
     /// The committed offset, if there is one.
-    current: Option<i64>,
-    /// The log end offset, or `None` if the partition no longer exists or has no leader.
-    end: Option<i64>,
+    current_offset: Option<i64>,
+    /// `None` if the partition no longer exists or has no leader.
+    log_end_offset: Option<i64>,
+    lag: Option<i64>,
     member: Option<String>,
 }
 
 impl PartitionLag {
-    /// Returns the number of records after the committed offset. The offsets are fetched separately, so a negative
-    /// difference is clamped to zero.
-    fn lag(&self) -> Option<i64> {
-        Some((self.end? - self.current?).max(0))
+    fn new((topic, partition): TopicPartition, current: Option<i64>, end: Option<i64>, member: Option<String>) -> Self {
+        let lag = current.zip(end).map(|(current, end)| lag(current, end));
+        Self { topic, partition, current_offset: current, log_end_offset: end, lag, member }
     }
 }
 
@@ -48,14 +50,12 @@ pub(super) fn fetch(
     if let Some(error) = &end_offsets.error {
         eprintln!("warning: some log end offsets are unknown: {}", printable(&error.to_string()));
     }
-    let lag = |topic_partition: &&TopicPartition| PartitionLag {
-        topic: topic_partition.0.clone(),
-        partition: topic_partition.1,
-        current: committed.get(*topic_partition).copied(),
-        end: end_offsets.values.get(*topic_partition).copied(),
-        member: assignees.get(*topic_partition).cloned(),
-    };
-    Ok(partitions.iter().map(lag).collect())
+    let lags = partitions.into_iter().map(|partition| {
+        let current = committed.get(partition).copied();
+        let end = end_offsets.values.get(partition).copied();
+        PartitionLag::new(partition.clone(), current, end, assignees.get(partition).cloned())
+    });
+    Ok(lags.collect())
 }
 
 /// Returns the member that each partition is assigned to.
@@ -68,35 +68,26 @@ fn assignees(group: &GroupDescription) -> BTreeMap<TopicPartition, String> {
 
 /// Returns the lag of all partitions with a committed offset, or `None` if there are none or a lag is unknown.
 pub(super) fn total(lags: &[PartitionLag]) -> Option<i64> {
-    let mut committed = lags.iter().filter(|lag| lag.current.is_some());
-    let first = committed.next()?.lag()?;
-    committed.try_fold(first, |sum, lag| Some(sum.saturating_add(lag.lag()?)))
-}
-
-pub(super) fn to_json(lags: &[PartitionLag]) -> Vec<Value> {
-    let value = |row: &PartitionLag| {
-        json!({
-            "topic": row.topic,
-            "partition": row.partition,
-            "current_offset": row.current,
-            "log_end_offset": row.end,
-            "lag": row.lag(),
-            "member": row.member,
-        })
-    };
-    lags.iter().map(value).collect()
+    lags.iter().filter(|row| row.current_offset.is_some()).map(|row| row.lag).collect::<Total>().exact()
 }
 
 pub(super) fn to_text(lags: &[PartitionLag]) -> String {
     if lags.is_empty() {
         return "the group has no committed offsets and no assignment\n".to_owned();
     }
-    let mut rows = vec![row([&"topic", &"partition", &"current offset", &"log end offset", &"lag", &"member"])];
-    rows.extend(lags.iter().map(|lag| {
+    let header = ["topic", "partition", "current offset", "log end offset", "lag", "member"];
+    let rows = lags.iter().map(|lag| {
         let member = or_none(lag.member.as_deref());
-        row([&lag.topic, &lag.partition, &or_none(lag.current), &or_none(lag.end), &or_none(lag.lag()), &member])
-    }));
-    format!("{}total lag: {}\n", table(&rows), or_none(total(lags)))
+        row([
+            &lag.topic,
+            &lag.partition,
+            &or_none(lag.current_offset),
+            &or_none(lag.log_end_offset),
+            &or_none(lag.lag),
+            &member,
+        ])
+    });
+    format!("{}total lag: {}\n", table(&header, rows), or_none(total(lags)))
 }
 
 #[cfg(test)]
@@ -105,10 +96,10 @@ mod tests {
 
     #[test]
     fn lag_is_unknown_if_either_offset_is_unknown() {
-        let row = |current, end| PartitionLag { topic: "t".to_owned(), partition: 0, current, end, member: None };
-        assert_eq!(row(Some(3), Some(10)).lag(), Some(7));
-        assert_eq!(row(Some(10), Some(9)).lag(), Some(0));
-        assert_eq!((row(None, Some(9)).lag(), row(Some(1), None).lag()), (None, None));
+        let row = |current, end| PartitionLag::new(("t".to_owned(), 0), current, end, None);
+        assert_eq!(row(Some(3), Some(10)).lag, Some(7));
+        assert_eq!(row(Some(10), Some(9)).lag, Some(0));
+        assert_eq!((row(None, Some(9)).lag, row(Some(1), None).lag), (None, None));
         assert_eq!(total(&[row(Some(3), Some(10)), row(None, Some(9)), row(Some(1), Some(2))]), Some(8));
         assert_eq!((total(&[row(Some(3), Some(10)), row(Some(1), None)]), total(&[row(None, Some(9))])), (None, None));
         let text = to_text(&[row(Some(3), Some(10)), row(None, Some(9))]);

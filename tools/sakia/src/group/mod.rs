@@ -7,6 +7,7 @@ mod seek;
 use std::time::Duration;
 
 use clap::Subcommand;
+use sakia_admin::format::quantity;
 use sakia_client::{BrokerAddress, Client, ClusterClient, GroupDescription, PartitionOffsets, check};
 use sakia_protocol::messages::list_groups::{ListGroupsRequest, ListedGroup};
 use serde_json::{Value, json};
@@ -14,7 +15,7 @@ use serde_json::{Value, json};
 use self::lag::PartitionLag;
 use crate::ConnectionArgs;
 use crate::error::CliError;
-use crate::output::{or_none, print, printable, quantity, row, table};
+use crate::output::{or_none, print, printable, row, table};
 
 /// How long the commands that change a group wait for its coordinator and for partition leaders.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -126,12 +127,10 @@ fn list_groups(connection: &ConnectionArgs) -> Result<(), CliError> {
         })
         .collect();
     print(connection.output.format(), &json!(value), || {
-        let mut rows = vec![row([&"group", &"type", &"state", &"protocol type", &"coordinator"])];
-        let cells = groups.iter().map(|(group, broker)| {
+        let rows = groups.iter().map(|(group, broker)| {
             row([&group.group_id, &group.group_type, &group.group_state, &group.protocol_type, broker])
         });
-        rows.extend(cells);
-        table(&rows)
+        table(&["group", "type", "state", "protocol type", "coordinator"], rows)
     })?;
     result
 }
@@ -163,19 +162,22 @@ fn to_json(group: &GroupDescription, coordinator: &BrokerAddress, lags: &[Partit
         "protocol": group.assignor,
         "coordinator": coordinator.to_string(),
         "members": members.collect::<Vec<_>>(),
-        "partitions": lag::to_json(lags),
+        "partitions": lags,
         "total_lag": lag::total(lags),
     })
 }
 
 fn to_text(group: &GroupDescription, coordinator: &BrokerAddress, lags: &[PartitionLag]) -> String {
-    let mut rows = vec![row([&"member", &"instance", &"client", &"host"])];
-    rows.extend(group.members.iter().map(|member| {
+    let rows = group.members.iter().map(|member| {
         let instance = or_none(member.instance_id.as_deref());
         row([&member.member_id, &instance, &member.client_id, &member.client_host])
-    }));
+    });
     let protocol = printable(if group.assignor.is_empty() { "none" } else { &group.assignor });
-    let members = if group.members.is_empty() { "the group has no members\n".to_owned() } else { table(&rows) };
+    let members = if group.members.is_empty() {
+        "the group has no members\n".to_owned()
+    } else {
+        table(&["member", "instance", "client", "host"], rows)
+    };
     format!(
         "group {}: {}, type {}, assignor {protocol}, coordinator {coordinator}\n{members}\n{}",
         printable(&group.group_id),

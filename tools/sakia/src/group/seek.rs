@@ -1,6 +1,8 @@
 //! `sakia group seek`: changes the committed offsets of a group that has no active members.
 
 use clap::{ArgGroup, Args};
+use sakia_admin::format::quantity;
+use sakia_admin::lag::lag;
 use sakia_client::{ClusterClient, IsolationLevel, PartitionOffsets, topic_names};
 use serde::Serialize;
 use serde_json::json;
@@ -8,7 +10,7 @@ use serde_json::json;
 use super::{RETRY_TIMEOUT, check_inactive, committed_offsets};
 use crate::ConnectionArgs;
 use crate::error::CliError;
-use crate::output::{self, OutputFormat, or_none, print, printable, quantity, row, table};
+use crate::output::{self, OutputFormat, or_none, print, printable, row, table};
 use crate::position::{self, LogRanges, PartitionArgs, Position};
 use crate::prompt::ConfirmArgs;
 
@@ -133,7 +135,7 @@ fn plan(
             partition: partition.1,
             old_offset: committed.get(partition).copied(),
             new_offset,
-            lag: (range.end - new_offset).max(0),
+            lag: lag(new_offset, range.end),
             requested_offset: (requested != new_offset).then_some(requested),
         }
     });
@@ -141,14 +143,13 @@ fn plan(
 }
 
 fn to_text(changes: &[OffsetChange]) -> String {
-    let mut rows = vec![row([&"topic", &"partition", &"old offset", &"new offset", &"new lag", &""])];
-    rows.extend(changes.iter().map(|change| {
+    let rows = changes.iter().map(|change| {
         let note = match change.requested_offset {
             Some(offset) if offset < change.new_offset => format!("{offset} is before the start of the log"),
             Some(offset) => format!("{offset} is beyond the end of the log"),
             None => String::new(),
         };
         row([&change.topic, &change.partition, &or_none(change.old_offset), &change.new_offset, &change.lag, &note])
-    }));
-    table(&rows)
+    });
+    table(&["topic", "partition", "old offset", "new offset", "new lag", ""], rows)
 }

@@ -84,7 +84,9 @@ pub(super) fn apply(sources: &mut Sources, variables: &[(String, String)]) -> Re
         sources.set(&key, value, origin(name));
     }
     for (alias, key) in ALIASES {
-        if let Some((_, value)) = find(alias).filter(|_| !sources.properties.contains_key(key)) {
+        if let Some((_, value)) = find(alias)
+            && !sources.properties.contains_key(key)
+        {
             sources.set(key, value, origin(alias));
         }
     }
@@ -96,12 +98,16 @@ pub(super) fn apply(sources: &mut Sources, variables: &[(String, String)]) -> Re
         let value = if key.ends_with(".location") { path.display().to_string() } else { read_file(name, &path)? };
         sources.set(key, &value, origin(name));
     }
-    if let Some((_, options)) = find(JVM_OPTIONS).filter(|_| !sources.properties.contains_key(JAAS_FILE_KEY)) {
+    if let Some((_, options)) = find(JVM_OPTIONS)
+        && !sources.properties.contains_key(JAAS_FILE_KEY)
+    {
         read_jaas_file(sources, options);
     }
     // The images of Apache Kafka and Confluent bind the advertised ports on all addresses by default.
     let has_listeners = sources.properties.get("listeners").is_some_and(|value| !value.is_empty());
-    if let Some((name, advertised)) = find("KAFKA_ADVERTISED_LISTENERS").filter(|_| !has_listeners) {
+    if let Some((name, advertised)) = find("KAFKA_ADVERTISED_LISTENERS")
+        && !has_listeners
+    {
         let bind = |listener: &str| match listener.split_once("://").zip(listener.rsplit_once(':')) {
             Some(((name, _), (_, port))) => format!("{name}://:{port}"),
             None => listener.to_owned(),

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use bytesize::ByteSize;
+use sakia_admin::format;
 use sakia_client::{ClientError, NewReassignment};
 
 use super::planner::Move;
@@ -82,7 +82,7 @@ pub(super) fn execute(
     session: &mut Session,
     snapshot: &Snapshot,
     tasks: &[Task],
-    rate: Option<ByteSize>,
+    rate: Option<u64>,
     format: OutputFormat,
 ) -> Result<(), CliError> {
     if rate.is_some() && !tasks.is_empty() {
@@ -200,7 +200,7 @@ impl TaskProgress<'_> {
     fn describe(&self, current: &[&Task]) -> String {
         let done = self.tasks[..self.done].iter().chain(current.iter().copied());
         let [moved, total] = [done.map(|task| task.bytes).sum(), self.tasks.iter().map(|task| task.bytes).sum()];
-        let [moved, total] = [moved, total].map(|bytes| ByteSize(bytes).display().si());
+        let [moved, total] = [moved, total].map(|bytes: u64| format::bytes(bytes as f64));
         format!("reassigned {} of {} partitions ({moved} of {total})", self.done + current.len(), self.tasks.len())
     }
 }

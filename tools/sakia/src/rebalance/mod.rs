@@ -12,8 +12,8 @@ mod throttle;
 
 use std::io::{self, IsTerminal};
 
-use bytesize::ByteSize;
 use clap::{Args, Subcommand};
+use sakia_admin::parse;
 use sakia_metadata::cordon::CORDONED_LOG_DIRS;
 use serde_json::json;
 
@@ -43,8 +43,8 @@ pub(crate) struct PlanArgs {
     #[arg(long)]
     dry_run: bool,
     /// Limit the bytes per second that each broker sends and receives for the moves, such as 50MB
-    #[arg(long, value_name = "RATE", value_parser = throttle::parse_rate)]
-    throttle: Option<ByteSize>,
+    #[arg(long, value_name = "RATE", value_parser = parse::byte_rate)]
+    throttle: Option<u64>,
     #[command(flatten)]
     confirm: ConfirmArgs,
     #[command(flatten)]

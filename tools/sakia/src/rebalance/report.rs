@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{Display, Write};
 
-use bytesize::ByteSize;
+use sakia_admin::format;
 use serde::Serialize;
 
 use super::executor::Task;
@@ -79,9 +79,9 @@ impl Report {
     }
 
     pub(super) fn text(&self) -> String {
-        let size = |bytes: u64| ByteSize(bytes).display().si().to_string();
-        let mut rows = vec![row([&"broker", &"rack", &"state", &"replicas", &"leaders", &"size", &"follower brokers"])];
-        rows.extend(self.brokers.iter().map(|BrokerReport { id, rack, state, before, after }| {
+        let size = |bytes: u64| format::bytes(bytes as f64);
+        let header = ["broker", "rack", "state", "replicas", "leaders", "size", "follower brokers"];
+        let rows = self.brokers.iter().map(|BrokerReport { id, rack, state, before, after }| {
             row([
                 id,
                 &or_none(rack.as_deref()),
@@ -91,17 +91,16 @@ impl Report {
                 &change(size(before.bytes), size(after.bytes)),
                 &change(before.follower_brokers, after.follower_brokers),
             ])
-        }));
-        let mut text = table(&rows);
+        });
+        let mut text = table(&header, rows);
         let count = self.reassignments.len();
         if count > 0 {
-            let mut rows = vec![row([&"partition", &"replicas", &"to copy", &""])];
-            rows.extend(self.reassignments.iter().take(LISTED_MAX).map(|it| {
+            let rows = self.reassignments.iter().take(LISTED_MAX).map(|it| {
                 let (name, state) =
                     (format!("{}-{}", it.topic, it.partition), if it.in_progress { "in progress" } else { "" });
                 row([&name, &change(list(&it.from), list(&it.to)), &size(it.bytes), &state])
-            }));
-            let _ = write!(text, "\n{}", table(&rows));
+            });
+            let _ = write!(text, "\n{}", table(&["partition", "replicas", "to copy", ""], rows));
         }
         if count > LISTED_MAX {
             let _ = writeln!(text, "and {} more; --json lists all", count - LISTED_MAX);

@@ -7,17 +7,16 @@ use sakia_client::{BrokerAddress, Client, ClientError, OngoingReassignment, chec
 use sakia_config::internal_topics::{WAL_METADATA_TOPIC, is_internal};
 use sakia_metadata::cordon::{CORDONED_LOG_DIRS, covers_all_log_dirs};
 use sakia_metadata::leader_ranking::PREFERRED_LEADER_RACKS;
-use sakia_protocol::messages::describe_cluster::DescribeClusterRequest;
 use sakia_protocol::messages::describe_log_dirs::DescribeLogDirsRequest;
 use sakia_protocol::messages::metadata::MetadataResponseTopic;
 
 use super::planner::{Broker, Cluster, Partition, Role};
 use super::session::Session;
 use super::throttle::THROTTLED_REPLICAS;
+use crate::cluster::describe_cluster;
+use crate::config::{READ_REPLICA, WAL_ACK};
 
-const READ_REPLICA: &str = "remote.wal.read.replica.enable";
 const REMOTE_WAL: &str = "remote.wal.storage.enable";
-const WAL_ACK: &str = "remote.wal.ack";
 
 /// A topic's name and a partition's index.
 pub(super) type PartitionName = (String, i32);
@@ -158,10 +157,8 @@ impl Snapshot {
 }
 
 fn read_brokers(client: &mut Client) -> Result<BrokerReports, ClientError> {
-    let cluster = client.call(&DescribeClusterRequest { include_fenced_brokers: true, ..Default::default() })?;
-    check(cluster.error_code, "cluster", cluster.error_message.as_deref())?;
     let mut reports = BrokerReports::default();
-    for broker in cluster.brokers {
+    for broker in describe_cluster(client)?.brokers {
         let mut state = BrokerState::Fenced;
         if !broker.is_fenced {
             let address = BrokerAddress::advertised(broker.broker_id, &broker.host, broker.port)?;

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use bytesize::ByteSize;
 use sakia_client::ClientError;
 
 use super::executor::Task;
@@ -14,16 +13,9 @@ pub(super) const THROTTLED_REPLICAS: [&str; 2] =
 
 const THROTTLED_RATES: [&str; 2] = ["leader.replication.throttled.rate", "follower.replication.throttled.rate"];
 
-/// Parses a rate in bytes per second, such as `50MB` or `50MB/s`.
-pub(super) fn parse_rate(text: &str) -> Result<ByteSize, String> {
-    let rate = text.trim_end_matches("/s").parse::<ByteSize>().ok();
-    let rate = rate.filter(|rate| i64::try_from(rate.as_u64()).is_ok_and(|bytes| bytes > 0));
-    rate.ok_or_else(|| "expected a positive number of bytes per second, such as 50MB".to_owned())
-}
-
 /// Sets the rate of every live broker, or removes it for `None`.
-pub(super) fn set_rate(session: &mut Session, rate: Option<ByteSize>) -> Result<(), ClientError> {
-    session.alter_brokers(|_| true, &THROTTLED_RATES.map(|key| (key, rate.map(|rate| rate.as_u64().to_string()))))
+pub(super) fn set_rate(session: &mut Session, rate: Option<u64>) -> Result<(), ClientError> {
+    session.alter_brokers(|_| true, &THROTTLED_RATES.map(|key| (key, rate.map(|rate| rate.to_string()))))
 }
 
 /// Applies the rate to the replicas that send and receive the data of `tasks`.
@@ -45,16 +37,4 @@ pub(super) fn remove_replicas<'a>(
 ) -> Result<(), ClientError> {
     let changes: BTreeMap<_, _> = topics.map(|topic| (topic, THROTTLED_REPLICAS.map(|key| (key, None)))).collect();
     if changes.is_empty() { Ok(()) } else { session.alter_topics(&Vec::from_iter(changes)) }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn rate_is_a_positive_size_with_an_optional_unit() {
-        let parse = |text| parse_rate(text).map(|rate| rate.as_u64()).ok();
-        assert_eq!(["1000", "50MB", "2MiB/s"].map(parse), [1000, 50_000_000, 2 << 20].map(Some));
-        assert_eq!(["0", "-1", "fast", "", "18000000000000000000"].map(parse), [None; 5]);
-    }
 }

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use clap::{Args, Subcommand};
+use sakia_admin::format::quantity;
 use sakia_metadata::acl::AclOperation::{
     All, Alter, AlterConfigs, ClusterAction, Create, CreateTokens, Delete, Describe, DescribeConfigs, DescribeTokens,
     IdempotentWrite, Read, TwoPhaseCommit, Write,
@@ -17,7 +18,7 @@ use serde_json::{Value, json};
 
 use crate::ConnectionArgs;
 use crate::error::CliError;
-use crate::output::{print, quantity, row, table};
+use crate::output::{print, table};
 use crate::prompt::ConfirmArgs;
 
 const CREATE_EXAMPLES: &str = "\
@@ -272,16 +273,15 @@ impl FilterArgs {
         let is_operation = args.operations.contains(&acl.operation)
             || args.role_operations(acl.resource_type).contains(&acl.operation) && acl.permission == Permission::Allow
             || is_effective && acl.operation == All;
-        let is_excluded =
-            match acl.permission {
-                Permission::Allow => args.deny,
-                Permission::Deny => self.allow,
-            } || if is_prefixed { self.literal } else { args.prefixed && acl.resource_type != ResourceType::Cluster };
+        let has_other_permission = if acl.permission == Permission::Allow { args.deny } else { self.allow };
+        let has_other_pattern =
+            if is_prefixed { self.literal } else { args.prefixed && acl.resource_type != ResourceType::Cluster };
         (resources.is_empty() || resources.iter().any(is_resource))
             && is_among(&args.principals, &acl.principal, "User:*")
             && is_host
             && (is_operation || !args.has_operations())
-            && !is_excluded
+            && !has_other_permission
+            && !has_other_pattern
     }
 }
 
@@ -344,8 +344,7 @@ fn to_json(acls: &[AclBinding]) -> Value {
 }
 
 fn to_table(acls: &[AclBinding]) -> String {
-    let header = row(FIELDS.each_ref().map(|name| name as &dyn ToString));
-    table(&std::iter::once(header).chain(acls.iter().map(fields)).collect::<Vec<_>>())
+    table(&FIELDS, acls.iter().map(fields))
 }
 
 #[cfg(test)]

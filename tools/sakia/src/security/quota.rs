@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use bytesize::ByteSize;
 use clap::{Args, Subcommand};
+use sakia_admin::{format, parse};
 use sakia_client::ClientQuotaEntity;
 use sakia_metadata::client_quota::QuotaKind;
 use serde_json::{Value, json};
@@ -155,12 +155,8 @@ impl QuotaArgs {
     }
 }
 
-fn parse_byte_rate(text: &str) -> Result<f64, &'static str> {
-    // With a lowercase b, the amount could mean bits.
-    let amount = Some(text.strip_suffix("/s").unwrap_or(text)).filter(|amount| !amount.ends_with('b'));
-    let bytes = amount.and_then(|amount| amount.parse::<ByteSize>().ok());
-    let rate = bytes.and_then(|bytes| parse_positive(&bytes.as_u64().to_string()).ok());
-    rate.ok_or("expected bytes per second above 0, such as 10MB/s, 512KiB/s or 1048576")
+fn parse_byte_rate(text: &str) -> Result<f64, String> {
+    parse::byte_rate(text).map(|bytes| bytes as f64)
 }
 
 fn parse_positive(text: &str) -> Result<f64, &'static str> {
@@ -214,11 +210,11 @@ fn show(
 ) -> Result<(), CliError> {
     let value: Value = quotas.iter().map(|(entity, quotas)| json!({ "entity": entity, "quotas": quotas })).collect();
     print(connection.output.format(), &value, || {
-        let mut rows = vec![row([&"entity", &"quota", &"per broker"])];
+        let mut rows = Vec::new();
         for (entity, quotas) in quotas {
             rows.extend(quotas.iter().map(|(key, value)| row([&describe(entity), key, &format_value(key, *value)])));
         }
-        table(&rows)
+        table(&["entity", "quota", "per broker"], rows)
     })
 }
 
@@ -232,11 +228,9 @@ fn describe(entity: &ClientQuotaEntity) -> String {
 }
 
 fn format_value(key: &str, value: f64) -> String {
-    match (QuotaKind::from_key(key), value.to_string().parse()) {
-        (Some(QuotaKind::Produce | QuotaKind::Fetch | QuotaKind::RemoteFetch), Ok(bytes)) => {
-            format!("{}/s", ByteSize(bytes).display().si())
-        }
-        (Some(QuotaKind::RequestTime), _) => format!("{value} %"),
+    match QuotaKind::from_key(key) {
+        Some(QuotaKind::Produce | QuotaKind::Fetch | QuotaKind::RemoteFetch) => format::byte_rate(value),
+        Some(QuotaKind::RequestTime) => format!("{value} %"),
         _ => format!("{value}/s"),
     }
 }
@@ -249,7 +243,7 @@ mod tests {
     fn byte_rates_have_units() {
         assert_eq!(["10MB/s", "1MiB", "4096"].map(parse_byte_rate), [Ok(1e7), Ok(1_048_576.0), Ok(4096.0)]);
         assert!(["0", "-1", "10Mb/s", "fast", ""].iter().all(|text| parse_byte_rate(text).is_err()));
-        assert_eq!(format_value("producer_byte_rate", 1e7), "10.0 MB/s");
+        assert_eq!(format_value("producer_byte_rate", 1e7), "10 MB/s");
         assert_eq!(format_value("request_percentage", 12.5), "12.5 %");
     }
 }

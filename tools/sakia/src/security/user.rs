@@ -1,14 +1,13 @@
 //! `sakia user`: creates, lists and deletes SCRAM users.
 
 use clap::{Args, Subcommand};
-use sakia_client::Client;
 use sakia_metadata::scram::ScramMechanism;
 use sakia_security::sasl::scram::{MAX_ITERATIONS, MIN_ITERATIONS};
 use serde_json::{Value, json};
 
 use crate::ConnectionArgs;
 use crate::error::CliError;
-use crate::output::{print, row, table};
+use crate::output::{print, print_deleted, row, table};
 use crate::prompt::{ConfirmArgs, PasswordArgs, generate_password};
 
 const CREATE_EXAMPLES: &str = "\
@@ -123,7 +122,8 @@ fn create(args: &CreateArgs) -> Result<(), CliError> {
 }
 
 fn list(connection: &ConnectionArgs) -> Result<(), CliError> {
-    let (mut values, mut rows) = (Vec::new(), vec![row([&"user", &"mechanism", &"iterations"])]);
+    let mut values = Vec::new();
+    let mut rows = Vec::new();
     for (user, credentials) in connection.connect()?.scram_users()? {
         rows.extend(credentials.iter().map(|(mechanism, iterations)| row([&user, &mechanism.name(), iterations])));
         let credentials = credentials
@@ -131,7 +131,7 @@ fn list(connection: &ConnectionArgs) -> Result<(), CliError> {
             .map(|(mechanism, iterations)| json!({ "mechanism": mechanism.name(), "iterations": iterations }));
         values.push(json!({ "user": user, "credentials": credentials.collect::<Vec<Value>>() }));
     }
-    print(connection.output.format(), &json!(values), || table(&rows))
+    print(connection.output.format(), &json!(values), || table(&["user", "mechanism", "iterations"], rows))
 }
 
 fn delete(names: &[String], confirm: ConfirmArgs, connection: &ConnectionArgs) -> Result<(), CliError> {
@@ -142,22 +142,12 @@ fn delete(names: &[String], confirm: ConfirmArgs, connection: &ConnectionArgs) -
     }
     // The first connection may have been closed while the user decided.
     let mut client = connection.connect()?;
-    let mut delete_one = |client: &mut Client, name: &str| {
+    let delete_one = |name: &String| -> Result<String, CliError> {
         let missing = || CliError::failed(format!("user {name} does not exist; `sakia user list` shows all users"));
-        let mut mechanisms = users.remove(name).ok_or_else(missing)?.into_keys();
-        mechanisms.try_for_each(|mechanism| client.delete_scram_password(name, mechanism)).map_err(CliError::from)
-    };
-    let (mut deleted, mut errors) = (Vec::new(), Vec::new());
-    for name in names {
-        match delete_one(&mut client, name) {
-            Ok(()) => deleted.push(name.as_str()),
-            Err(error) => errors.push(error),
+        for mechanism in users.remove(name).ok_or_else(missing)?.into_keys() {
+            client.delete_scram_password(name, mechanism)?;
         }
-    }
-    if !deleted.is_empty() {
-        print(connection.output.format(), &json!({ "deleted": deleted }), || {
-            format!("deleted {}\n", deleted.join(", "))
-        })?;
-    }
-    CliError::combine(&errors)
+        Ok(name.clone())
+    };
+    print_deleted(connection.output.format(), names.iter().map(delete_one))
 }

@@ -232,7 +232,6 @@ mod tests {
     use std::sync::Arc;
     use std::sync::atomic::{AtomicBool, Ordering};
 
-    use bytesize::ByteSize;
     use sakia_io::sim::World;
     use sakia_remote::cost::{Purpose, StoreMetrics};
     use sakia_remote::request::Listing;
@@ -296,7 +295,7 @@ mod tests {
         let client = |name| FaultyStore { inner: Rc::new(bucket.client(name)), fault, interrupt: interrupt.clone() };
         let (one, two) = (client("one"), client("two"));
         let limit = TimeLimit::new(Duration::from_millis(20), interrupt);
-        let scenario = Scenario { rate: ByteSize::mb(30), followers: 1, wal: test_config(&[]).wal };
+        let scenario = Scenario { rate: 30_000_000, followers: 1, wal: test_config(&[]).wal };
         let test = async move {
             let foreign = ObjectKey::new("wal/cluster/label");
             bucket.overwrite(&foreign, Bytes::from_static(b"label"));

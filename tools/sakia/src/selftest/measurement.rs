@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use bytesize::ByteSize;
 use sakia_io::{TaskPriority, fill_random, now, spawn};
 use serde::{Serialize, Serializer};
 
@@ -72,12 +71,6 @@ pub(super) fn bytes_per_second(count: usize, bytes_each: usize, elapsed: Duratio
 
 pub(super) fn to_u64(value: usize) -> u64 {
     u64::try_from(value).expect("usize fits u64")
-}
-
-/// Formats a throughput in decimal megabytes per second.
-pub(super) fn format_rate(bytes_per_second: u64) -> String {
-    let megabytes = ByteSize(bytes_per_second).as_mb();
-    format!("{megabytes:.*} MB/s", if megabytes < 10.0 { 2 } else { 0 })
 }
 
 /// Returns bytes that a device or an object store cannot compress.

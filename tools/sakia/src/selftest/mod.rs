@@ -17,10 +17,9 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use bytesize::ByteSize;
 use clap::Args;
+use sakia_admin::parse;
 use sakia_bench::interrupt::watch_signals;
-use sakia_bench::units;
 use sakia_client::BrokerAddress;
 
 use self::measurement::TimeLimit;
@@ -67,7 +66,7 @@ pub(crate) struct SelftestArgs {
     listen: Option<SocketAddr>,
     /// Produce rate per broker in bytes per second, for the predictions
     #[arg(long, default_value = "30MB/s", value_parser = parse_rate)]
-    rate: ByteSize,
+    rate: u64,
     /// Followers in other zones, for the predictions [default: default.replication.factor minus 1, at least 1]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=9))]
     followers: Option<u32>,
@@ -80,17 +79,17 @@ pub(crate) struct SelftestArgs {
     cluster: ClientArgs,
 }
 
-fn parse_rate(text: &str) -> Result<ByteSize, &'static str> {
-    // Without a capital B, the amount could mean records or bits.
-    let amount = Some(text.strip_suffix("/s").unwrap_or(text)).filter(|amount| amount.ends_with('B'));
-    let rate = amount.and_then(|amount| amount.parse::<ByteSize>().ok());
-    let is_plausible = |rate: &ByteSize| (ByteSize::kb(1)..=ByteSize::tb(1)).contains(rate);
-    rate.filter(is_plausible).ok_or("expected bytes per second from 1kB/s to 1TB/s, such as 30MB/s")
+fn parse_rate(text: &str) -> Result<u64, &'static str> {
+    match parse::byte_rate(text) {
+        // Without a B, the amount could mean records.
+        Ok(rate @ 1_000..=1_000_000_000_000) if text.contains('B') => Ok(rate),
+        _ => Err("expected bytes per second from 1kB/s to 1TB/s, such as 30MB/s"),
+    }
 }
 
 fn parse_duration(text: &str) -> Result<Duration, &'static str> {
     let is_plausible = |duration: &Duration| (Duration::from_millis(1)..=Duration::from_secs(60)).contains(duration);
-    units::parse_duration(text).ok().filter(is_plausible).ok_or("expected a time from 1ms to 60s, such as 2s")
+    parse::duration(text).ok().filter(is_plausible).ok_or("expected a time from 1ms to 60s, such as 2s")
 }
 
 /// Runs the measurements and prints the report. Fails if a target could not be measured or a bucket does not conform.
@@ -155,8 +154,8 @@ mod tests {
 
     #[test]
     fn rate_and_duration_need_plausible_values() {
-        assert_eq!(parse_rate("30MB/s"), Ok(ByteSize(30_000_000)));
-        assert_eq!(parse_rate("1MiB"), Ok(ByteSize(1 << 20)));
+        assert_eq!(parse_rate("30MB/s"), Ok(30_000_000));
+        assert_eq!(parse_rate("1MiB"), Ok(1 << 20));
         assert!(
             ["30", "5000/s", "5k/s", "30Mb/s", "0MB/s", "fast", "5PB/s"].iter().all(|text| parse_rate(text).is_err())
         );

@@ -13,13 +13,12 @@
 
 use std::time::Duration;
 
-use bytesize::ByteSize;
+use sakia_admin::format;
 use sakia_config::WalConfig;
-use sakia_remote::cost::GIB;
 use sakia_remote::cost::model::{Traffic, Workload, replication_costs};
 use serde::Serialize;
 
-use super::measurement::{Latency, format_rate, serialize_millis, to_u64};
+use super::measurement::{Latency, serialize_millis, to_u64};
 use super::report::Report;
 
 /// A typical round trip between two zones, which is used if the network was not measured.
@@ -29,7 +28,7 @@ const ASSUMED_ROUND_TRIP: Duration = Duration::from_millis(1);
 #[derive(Clone)]
 pub(super) struct Scenario {
     /// The bytes that are produced to the partitions that the broker leads, per second.
-    pub(super) rate: ByteSize,
+    pub(super) rate: u64,
     pub(super) followers: u32,
     pub(super) wal: WalConfig,
 }
@@ -37,7 +36,7 @@ pub(super) struct Scenario {
 impl Scenario {
     fn workload(&self) -> Workload {
         // The load is continuous, and a request is small in comparison with an object.
-        Workload { request_bytes: 1.0, partitions: 1, ..Workload::new(self.rate.as_gib() * GIB, self.followers) }
+        Workload { request_bytes: 1.0, partitions: 1, ..Workload::new(self.rate as f64, self.followers) }
     }
 
     fn traffic(&self) -> Traffic {
@@ -53,7 +52,7 @@ impl Scenario {
 
     /// Returns the time between two uploads under continuous load.
     fn window(&self) -> Duration {
-        Duration::from_nanos(to_u64(self.object_bytes()) * 1_000_000_000 / self.rate.as_u64())
+        Duration::from_nanos(to_u64(self.object_bytes()) * 1_000_000_000 / self.rate)
     }
 }
 
@@ -112,7 +111,7 @@ pub(super) fn predict(scenario: &Scenario, report: &Report) -> Prediction {
     let cost = replication_costs(&traffic, &scenario.wal.prices).total();
 
     Prediction {
-        bytes_per_second: scenario.rate.as_u64(),
+        bytes_per_second: scenario.rate,
         followers: scenario.followers,
         object_bytes,
         puts_per_second: traffic.objects,
@@ -149,7 +148,7 @@ fn missing_inputs(report: &Report) -> Vec<String> {
 
 /// Returns a warning for each resource that is too slow for the scenario's rate, assuming equally loaded brokers.
 fn bottlenecks(scenario: &Scenario, report: &Report) -> Vec<String> {
-    let (led, followed) = (scenario.rate.as_u64(), scenario.rate.as_u64() * u64::from(scenario.followers));
+    let (led, followed) = (scenario.rate, scenario.rate * u64::from(scenario.followers));
     let disks = report.disks.iter().map(|disk| disk.write_bytes_per_second).reduce(u64::saturating_add);
     let network = report.network.iter().map(|target| target.send_bytes_per_second).min();
     let bucket = report.buckets.first().and_then(|bucket| bucket.throughput);
@@ -160,7 +159,8 @@ fn bottlenecks(scenario: &Scenario, report: &Report) -> Vec<String> {
         ("downloads", bucket.map(|bucket| bucket.get_bytes_per_second), followed),
     ];
     let note = |(resource, measured, needed): (&str, Option<u64>, u64)| {
-        let (measured, needed) = (format_rate(measured.filter(|measured| *measured < needed)?), format_rate(needed));
+        let measured = measured.filter(|measured| *measured < needed)?;
+        let [measured, needed] = [measured, needed].map(|rate| format::byte_rate(rate as f64));
         Some(format!("Warning: this rate needs {needed} of {resource}, but only {measured} were measured."))
     };
     demands.into_iter().filter_map(note).collect()
@@ -175,7 +175,7 @@ mod tests {
     use crate::selftest::plan::test_config;
 
     fn scenario(megabytes_per_second: u64, overrides: &[(&str, &str)]) -> Scenario {
-        Scenario { rate: ByteSize::mb(megabytes_per_second), followers: 2, wal: test_config(overrides).wal }
+        Scenario { rate: megabytes_per_second * 1_000_000, followers: 2, wal: test_config(overrides).wal }
     }
 
     fn latency(p50_us: u64, p99_us: u64) -> Latency {

@@ -1,16 +1,14 @@
 //! The results of a run, which serialize to the JSON output, and their text form.
 
-use std::time::Duration;
-
-use bytesize::ByteSize;
+use sakia_admin::format::{self, quantity};
 use serde::Serialize;
 
 use super::bucket::BucketResult;
 use super::disk::DiskResult;
-use super::measurement::{Latency, format_rate, to_u64};
+use super::measurement::Latency;
 use super::network::NetworkResult;
 use super::prediction::{ModePrediction, Prediction};
-use crate::output::{or_none, quantity, row, table};
+use crate::output::{align_columns, or_none, row, table};
 
 /// Everything that a run has measured and predicted.
 #[derive(Debug, Default, Serialize)]
@@ -40,21 +38,21 @@ impl Report {
 
 fn disk_text(disk: &DiskResult) -> String {
     let rows = [
-        row([&"sequential write", &format_rate(disk.write_bytes_per_second)]),
-        row([&"sequential read", &format_rate(disk.read_bytes_per_second)]),
+        row([&"sequential write", &format::byte_rate(disk.write_bytes_per_second as f64)]),
+        row([&"sequential read", &format::byte_rate(disk.read_bytes_per_second as f64)]),
         row([&"4 KiB write", &format_latency(disk.write)]),
         row([&"4 KiB write and sync", &format_latency(disk.write_and_sync)]),
     ];
-    section(&format!("Disk of {}", disk.dir), &table(&rows))
+    section(&format!("Disk of {}", disk.dir), &align_columns(rows, 0..0))
 }
 
 fn network_text(network: &NetworkResult) -> String {
     let mut rows = vec![
         row([&"round trip", &format_latency(network.round_trip)]),
-        row([&"send", &format_rate(network.send_bytes_per_second)]),
+        row([&"send", &format::byte_rate(network.send_bytes_per_second as f64)]),
     ];
-    rows.extend(network.receive_bytes_per_second.map(|rate| row([&"receive", &format_rate(rate)])));
-    section(&format!("Network to {}", network.target), &table(&rows))
+    rows.extend(network.receive_bytes_per_second.map(|rate| row([&"receive", &format::byte_rate(rate as f64)])));
+    section(&format!("Network to {}", network.target), &align_columns(rows, 0..0))
 }
 
 fn bucket_text(bucket: &BucketResult) -> String {
@@ -65,30 +63,32 @@ fn bucket_text(bucket: &BucketResult) -> String {
         rows.push(row([&"conformance", &format!("passed all {} checks", bucket.conformance.len())]));
     }
     for latency in &bucket.latencies {
-        let size = format_size(latency.object_bytes);
+        let size = format::bytes(latency.object_bytes as f64);
         rows.push(row([&format!("PUT {size}"), &format_latency(latency.put)]));
         rows.push(row([&format!("GET {size}"), &format_latency(latency.get)]));
     }
     if let Some(throughput) = bucket.throughput {
-        let load =
-            format!("with {} × {} in flight", throughput.requests_in_flight, format_size(throughput.object_bytes));
-        rows.push(row([&"upload", &format!("{} {load}", format_rate(throughput.put_bytes_per_second))]));
-        rows.push(row([&"download", &format!("{} {load}", format_rate(throughput.get_bytes_per_second))]));
+        let load = format!(
+            "with {} × {} in flight",
+            throughput.requests_in_flight,
+            format::bytes(throughput.object_bytes as f64)
+        );
+        rows.push(row([&"upload", &format!("{} {load}", format::byte_rate(throughput.put_bytes_per_second as f64))]));
+        rows.push(row([&"download", &format!("{} {load}", format::byte_rate(throughput.get_bytes_per_second as f64))]));
     }
     if bucket.retries > 0 {
         rows.push(row([&"retried requests", &bucket.retries]));
     }
-    section(&format!("Bucket {}", bucket.url), &table(&rows))
+    section(&format!("Bucket {}", bucket.url), &align_columns(rows, 0..0))
 }
 
 fn prediction_text(prediction: &Prediction) -> String {
     let mode = |name: &str, mode: &ModePrediction| {
-        let p50 = or_none(mode.latency.map(|latency| format_time(latency.p50)));
-        let p99 = or_none(mode.latency.map(|latency| format_time(latency.p99)));
-        row([&name, &p50, &p99, &or_none(mode.dollars_per_month.map(|dollars| format!("${dollars:.0}")))])
+        let p50 = or_none(mode.latency.map(|latency| format::duration(latency.p50)));
+        let p99 = or_none(mode.latency.map(|latency| format::duration(latency.p99)));
+        row([&name, &p50, &p99, &or_none(mode.dollars_per_month.map(format::dollars))])
     };
     let rows = [
-        row([&"", &"acks=all p50", &"acks=all p99", &"replication per month"]),
         mode("direct replication", &prediction.direct),
         mode("remote WAL", &prediction.remote_wal),
         mode("remote.wal.ack=object", &prediction.object_ack),
@@ -97,16 +97,19 @@ fn prediction_text(prediction: &Prediction) -> String {
         format!(
             "The remote WAL uploads {:.0} objects of {} per second.",
             prediction.puts_per_second,
-            format_size(prediction.object_bytes)
+            format::bytes(prediction.object_bytes as f64)
         ),
         "Latencies exclude the producer's batching and CPU time. Costs exclude instances and disks.".to_owned(),
         format!("Prices: {}", prediction.prices),
     ];
     lines.extend_from_slice(&prediction.notes);
-    let (rate, followers) = (format_rate(prediction.bytes_per_second), prediction.followers);
+    let (rate, followers) = (format::byte_rate(prediction.bytes_per_second as f64), prediction.followers);
     let followers = quantity(followers, "follower");
     let title = format!("Predicted, not measured: one broker at {rate} with {followers} across zones");
-    section(&title, &format!("{}{}", table(&rows), lines.join("\n")))
+    section(
+        &title,
+        &format!("{}{}", table(&["", "acks=all p50", "acks=all p99", "replication per month"], rows), lines.join("\n")),
+    )
 }
 
 fn section(title: &str, body: &str) -> String {
@@ -114,17 +117,6 @@ fn section(title: &str, body: &str) -> String {
 }
 
 fn format_latency(latency: Latency) -> String {
-    let [p50, p99, max] = [latency.p50, latency.p99, latency.max].map(format_time);
+    let [p50, p99, max] = [latency.p50, latency.p99, latency.max].map(format::duration);
     format!("p50 {p50:>8}   p99 {p99:>8}   max {max:>8}   {:>5} samples", latency.samples)
-}
-
-fn format_time(time: Duration) -> String {
-    match time.as_micros() {
-        micros @ ..1000 => format!("{micros} µs"),
-        _ => format!("{:.1} ms", time.as_secs_f64() * 1000.0),
-    }
-}
-
-fn format_size(bytes: usize) -> String {
-    format!("{:.0}", ByteSize(to_u64(bytes)).display().iec())
 }

@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::Args;
+use sakia_admin::format;
 use sakia_engine::tiered_storage::rebuild::SegmentFinder;
 use sakia_engine::tiered_storage::{PREFETCH_PARTS, RemoteSegment, SegmentCatalog, with_retry};
 use sakia_io::{Task, TaskPriority, spawn, wall_clock_ms};
@@ -86,32 +87,25 @@ impl fmt::Display for Difference {
                 f.write_str("is missing or corrupt; the records that it indexes still exist")
             }
             DifferenceKind::Unfinished { age, .. } => {
-                write!(f, "belongs to an unfinished upload or deletion, and was written {} ago", format_age(age))
+                write!(f, "belongs to an unfinished upload or deletion, and was written {} ago", format::duration(age))
             }
             DifferenceKind::Orphan { age, .. } => {
-                write!(f, "belongs to no segment, and was written {} ago", format_age(age))
+                write!(f, "belongs to no segment, and was written {} ago", format::duration(age))
             }
             DifferenceKind::UnknownTopic { objects, bytes } => write!(
                 f,
-                "belongs to a deleted topic or to another cluster with this cluster ID: {objects} objects, {} MiB; \
+                "belongs to a deleted topic or to another cluster with this cluster ID: {objects} objects, {}; \
                  only `sakia store delete` deletes them",
-                bytes >> 20
+                format::bytes(bytes as f64)
             ),
             DifferenceKind::DeletedTopic { objects, bytes, age } => write!(
                 f,
-                "remains from a deleted topic: {objects} objects, {} MiB, the last written {} ago; brokers \
+                "remains from a deleted topic: {objects} objects, {}, the last written {} ago; brokers \
                      delete them after a week",
-                bytes >> 20,
-                format_age(age)
+                format::bytes(bytes as f64),
+                format::duration(age)
             ),
         }
-    }
-}
-
-fn format_age(age: Duration) -> String {
-    match age.as_secs() / 3600 {
-        hours @ 0..48 => format!("{hours} h"),
-        hours => format!("{} days", hours / 24),
     }
 }
 
@@ -180,10 +174,12 @@ pub(super) fn inspect_store(
             differences.extend(inspector.check_deleted_topic(*key, topic, since_ms).await?);
         }
         // Read the records last, because it can take hours and the metadata is stale by then.
-        for (done, partition) in known.iter().enumerate().filter(|_| reads_records) {
-            progress.set_items(done, known.len());
-            progress.set_message(format!("reading the records of {}", partition.partition));
-            differences.extend(inspector.check_records(partition).await?);
+        if reads_records {
+            for (done, partition) in known.iter().enumerate() {
+                progress.set_items(done, known.len());
+                progress.set_message(format!("reading the records of {}", partition.partition));
+                differences.extend(inspector.check_records(partition).await?);
+            }
         }
         Ok(differences)
     })
@@ -529,7 +525,7 @@ mod tests {
             else {
                 panic!("{whole:?}")
             };
-            assert_eq!((unfinished, left, format_age(*age)), (&of(2, 0), &of(3, 0), "3 days".to_owned()));
+            assert_eq!((unfinished, left, format::duration(*age)), (&of(2, 0), &of(3, 0), "3 d".to_owned()));
             assert!(found(inspector.check_records(&known).await).is_empty());
 
             bucket.overwrite(&of(1, 1), Bytes::from_static(b"123456780"));
@@ -564,10 +560,8 @@ mod tests {
             let stored = finder.partitions().await.expect("the store responds");
             assert_eq!(stored, BTreeSet::from([known.key]));
             let left = inspector.check_deleted_topic(known.key, "cold", Some(0)).await.expect("the store responds");
-            let timestamp = left.expect("objects remain").to_string();
-            assert!(
-                timestamp.starts_with("cold-0: ") && timestamp.contains("4 objects, 0 MiB, the last written 0 h ago")
-            );
+            let text = left.expect("objects remain").to_string();
+            assert!(text.starts_with("cold-0: ") && text.contains("from a deleted topic: 4 objects, "), "{text}");
         };
         world.block_on(&machine, Duration::from_mins(1), inspection).expect("inspection should finish");
     }

@@ -3,19 +3,17 @@
 //! Only offsets that the leader has neither on its disk nor in a known segment are looked up in the store. Uploads and
 //! deletions in progress concern other offsets, or segments that the metadata has, so the repair never races with them.
 
-use std::collections::BTreeMap;
 use std::ops::Range;
 use std::rc::Rc;
 
 use sakia_engine::tiered_storage::rebuild::{MissingEvents, SegmentFinder, missing_ranges};
-use sakia_protocol::ids::{Offset, TopicIdPartition};
+use sakia_protocol::ids::Offset;
+use sakia_remote::tiered::TieredKeySpace;
 use sakia_remote::tiered::event::EventPartition;
-use sakia_remote::tiered::{TIER_METADATA_TOPIC, TieredKeySpace};
 
 use super::inspect::run_on_shard;
 use super::repair::{RepairArgs, publish};
-use super::{Routing, TieredPartition, leaders, name_of, read_events, starts, with_retries};
-use crate::ConnectionArgs;
+use super::{Routing, TieredPartition, name_of, read_catalogs, starts, with_retries};
 use crate::error::CliError;
 use crate::progress::{Progress, Unit};
 use crate::store::{block_on_shard, open};
@@ -71,17 +69,6 @@ pub(super) fn rebuild_metadata(args: &RepairArgs) -> Result<(Vec<String>, Vec<St
 
 /// The number of events that are published, and after a failure published again, with one view of the leaders.
 const EVENTS_PER_CONNECTION: usize = 500;
-
-/// Reads the known segments of all partitions, without asking their leaders for anything.
-fn read_catalogs(
-    connection: &ConnectionArgs,
-) -> Result<(Routing, BTreeMap<TopicIdPartition, TieredPartition>), CliError> {
-    let (routing, mut tiers) = (Routing::fetch(connection)?, BTreeMap::new());
-    for (partition, leader) in leaders(&routing.metadata, TIER_METADATA_TOPIC) {
-        read_events(&mut routing.connect(leader)?, partition, &mut tiers)?;
-    }
-    Ok((routing, tiers))
-}
 
 /// Returns the offsets that the leader reads from tiered storage, or `None` if the partition is offline. A leader with
 /// `remote.wal.ack=object` that has lost its log stays offline until the metadata is back.

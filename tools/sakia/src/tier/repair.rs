@@ -39,14 +39,13 @@ use super::{
     ClusterSnapshot, Routing, TieredPartition, find_partition, leaders, read_again, read_once, unix_time, with_retries,
 };
 use crate::ConnectionArgs;
-use crate::config::TOPIC;
+use crate::config::{TOPIC, WAL_ACK};
 use crate::error::CliError;
 use crate::output::print;
 use crate::progress::{Progress, Unit};
 use crate::prompt::ConfirmArgs;
 use crate::store::{block_on_shard, open};
 
-const WAL_ACK: &str = "remote.wal.ack";
 const COPY_DISABLE: &str = "remote.log.copy.disable";
 
 const EXAMPLES: &str = "\

@@ -68,7 +68,9 @@ pub(super) fn run(args: &AlterArgs) -> Result<(), CliError> {
     if !configs.is_empty() {
         resource.alter(&mut client, configs.clone(), args.dry_run)?;
     }
-    if let Some(count) = new_count.filter(|_| !args.dry_run) {
+    if let Some(count) = new_count
+        && !args.dry_run
+    {
         let applied = if configs.is_empty() { "" } else { "; the configs were changed" };
         client.create_partitions(topic, count, false).map_err(|error| CliError::failed(format!("{error}{applied}")))?;
     }
@@ -83,16 +85,15 @@ pub(super) fn run(args: &AlterArgs) -> Result<(), CliError> {
         "configs": changes.collect::<Vec<_>>(),
     });
     print(args.connection.output.format(), &value, || {
-        let mut rows = vec![row([&"setting", &"old", &"new"])];
-        rows.extend(new_count.map(|count| row([&"partitions", &old_count, &count])));
+        let mut rows = Vec::from_iter(new_count.map(|count| row([&"partitions", &old_count, &count])));
         rows.extend(configs.iter().map(|config| {
             let old = or_none(old_values.get(&config.name));
             row([&config.name, &old, &config.value.as_deref().unwrap_or("(default)")])
         }));
-        if rows.len() == 1 {
+        if rows.is_empty() {
             return format!("topic {topic} already has this number of partitions\n");
         }
-        let mut text = table(&rows);
+        let mut text = table(&["setting", "old", "new"], rows);
         if new_count.is_some() {
             text.push_str("with more partitions, keys map to other partitions; existing records do not move\n");
         }

@@ -11,8 +11,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use sakia_admin::format::quantity;
+use sakia_admin::parse;
 use sakia_bench::interrupt::watch_signals;
-use sakia_bench::units::parse_duration;
 use sakia_client::{ClusterClient, Consumer, ConsumerEnd, IsolationLevel, PartitionOffsets, partition_name};
 
 use super::record_format::{RecordFormat, parse_separator};
@@ -77,7 +78,7 @@ pub(crate) struct ConsumeArgs {
     #[arg(long, conflicts_with = "json")]
     raw: bool,
     /// How long to wait for an unavailable partition. Once it is following, the command waits without a limit
-    #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = parse_duration)]
+    #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = parse::duration)]
     timeout: Duration,
     #[command(flatten)]
     connection: ConnectionArgs,
@@ -154,7 +155,7 @@ fn start_positions(
         let name = partition_name(partition);
         let others = match others.len() {
             0 => String::new(),
-            count => format!(", and likewise in {}", output::quantity(count, "other partition")),
+            count => format!(", and likewise in {}", quantity(count, "other partition")),
         };
         eprintln!("warning: {name} does not have offset {requested}; starting at {position}{others}");
     }
@@ -177,8 +178,8 @@ fn print_records(
     output::mark_written();
     let stdout = File::from(io::stdout().as_fd().try_clone_to_owned().map_err(CliError::failed)?);
     // Unless the records go to a file, they or a pager are on the terminal, and a bar would garble them.
-    let total =
-        consumer.remaining().filter(|_| args.num.is_none() && stdout.metadata().is_ok_and(|file| file.is_file()));
+    let shows_progress = args.num.is_none() && stdout.metadata().is_ok_and(|file| file.is_file());
+    let total = if shows_progress { consumer.remaining() } else { None };
     let progress = total.map(|total| (Progress::new(output_format, "reading", Unit::Items, Some(total)), total));
     let mut out = BufWriter::with_capacity(OUTPUT_BUFFER_BYTES, stdout);
     let mut wanted = args.num.unwrap_or(u64::MAX);

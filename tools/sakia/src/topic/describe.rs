@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::mpsc;
 use std::time::Duration;
 
-use bytesize::ByteSize;
 use clap::Args;
+use sakia_admin::format;
 use sakia_client::{
     Client, ClientError, ClusterClient, IsolationLevel, PartitionResponses, TopicPartition, check, group_by_topic,
 };
@@ -221,11 +221,11 @@ fn to_json(topic: &MetadataResponseTopic, states: Option<&LogStates>) -> Value {
 }
 
 fn to_text(topics: &[MetadataResponseTopic], states: Option<&LogStates>) -> String {
-    let mut header = row([&"topic", &"partition", &"leader", &"epoch", &"replicas", &"in sync"]);
+    let mut header = vec!["topic", "partition", "leader", "epoch", "replicas", "in sync"];
     if states.is_some() {
-        header.extend(row([&"start offset", &"end offset", &"local size", &"tiered size"]));
+        header.extend(["start offset", "end offset", "local size", "tiered size"]);
     }
-    let mut rows = vec![header];
+    let mut rows = Vec::new();
     for topic in topics {
         for partition in &topic.partitions {
             let leader = if partition.leader_id < 0 { "none".to_owned() } else { partition.leader_id.to_string() };
@@ -235,10 +235,13 @@ fn to_text(topics: &[MetadataResponseTopic], states: Option<&LogStates>) -> Stri
             if let Some(state) = states.map(|states| states.get(&key(topic, partition))) {
                 let size = state.map(|state| state.size).unwrap_or_default();
                 cells.extend([state.map(|state| state.start_offset), state.map(|state| state.end_offset)].map(or_none));
-                cells.extend([size.local_bytes, size.tiered_bytes].map(|bytes| or_none(bytes.map(ByteSize))));
+                cells.extend(
+                    [size.local_bytes, size.tiered_bytes]
+                        .map(|bytes| or_none(bytes.map(|bytes| format::bytes(bytes as f64)))),
+                );
             }
             rows.push(cells);
         }
     }
-    table(&rows)
+    table(&header, rows)
 }

@@ -8,13 +8,14 @@ mod record_format;
 mod trim;
 
 use clap::Subcommand;
+use sakia_admin::format::quantity;
 use sakia_client::NewTopic;
 use sakia_protocol::messages::metadata::MetadataResponseTopic;
 use serde_json::json;
 
 use crate::ConnectionArgs;
 use crate::error::CliError;
-use crate::output::{print, quantity};
+use crate::output::{print, print_deleted};
 use crate::prompt::ConfirmArgs;
 use crate::properties::key_value;
 
@@ -146,17 +147,6 @@ fn delete(names: &[String], confirm: ConfirmArgs, connection: &ConnectionArgs) -
     let mut client = connection.connect()?;
     let (noun, pronoun) = if names.len() == 1 { ("topic", "its") } else { ("topics", "their") };
     confirm.confirm(&format!("Delete {noun} {} and all {pronoun} records?", names.join(", ")))?;
-    let (mut deleted, mut errors) = (Vec::new(), Vec::new());
-    for result in client.delete_each_topic(names)? {
-        match result {
-            Ok(name) => deleted.push(name),
-            Err(error) => errors.push(error.into()),
-        }
-    }
-    if !deleted.is_empty() {
-        print(connection.output.format(), &json!({ "deleted": deleted }), || {
-            format!("deleted {}\n", deleted.join(", "))
-        })?;
-    }
-    CliError::combine(&errors)
+    let results = client.delete_each_topic(names)?.into_iter().map(|result| result.map_err(CliError::from));
+    print_deleted(connection.output.format(), results)
 }

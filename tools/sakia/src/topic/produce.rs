@@ -3,7 +3,6 @@
 //! A thread reads ahead, and the pending records are sent whenever it has nothing more. Fast input therefore fills
 //! whole batches, and a typed line is sent at once. After a failure, the error names the lines that were not written.
 
-use std::fmt::Write as _;
 use std::io::{self, IsTerminal, Read};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,8 +11,9 @@ use std::time::{Duration, SystemTime};
 use std::{fs, thread};
 
 use clap::{Args, ValueEnum};
+use sakia_admin::format::quantity;
+use sakia_admin::parse;
 use sakia_bench::interrupt::watch_signals;
-use sakia_bench::units::parse_duration;
 use sakia_client::{Acks, ClientError, ClusterClient, NewTopic, Producer, ProducerRecord, UnwrittenRecords};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::batch::Compression;
@@ -22,7 +22,7 @@ use serde_json::json;
 use super::record_format::{LineError, parse_json, parse_separator, parse_text};
 use crate::ConnectionArgs;
 use crate::error::CliError;
-use crate::output::{or_none, print, quantity, row, table};
+use crate::output::{or_none, print, row, table};
 use crate::position::timestamp_ms;
 use crate::progress::{Progress, Unit};
 
@@ -97,7 +97,7 @@ pub(crate) struct ProduceArgs {
     #[arg(long)]
     create: bool,
     /// How long to retry a batch, for example while its partition has no leader
-    #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = parse_duration)]
+    #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = parse::duration)]
     timeout: Duration,
     #[command(flatten)]
     connection: ConnectionArgs,
@@ -124,7 +124,9 @@ impl ProduceArgs {
             InputFormat::Text => parse_text(line, self.key_separator.as_deref(), now_ms)?,
             InputFormat::Json => parse_json(line, now_ms)?,
         };
-        record.partition = self.partition.or(record.partition.filter(|_| !self.repartition));
+        if self.repartition || self.partition.is_some() {
+            record.partition = self.partition;
+        }
         record.key = self.key.clone().map(String::into_bytes).or(record.key);
         record.value = record.value.filter(|value| !(self.tombstones && value.is_empty()));
         record.headers.extend(self.headers.iter().map(|header| match header.split_once('=') {
@@ -303,18 +305,20 @@ fn summary(producer: &Producer, total: u64, args: &ProduceArgs) -> String {
     if args.acks == Acks::None {
         return format!("sent {records} to {topic} without waiting for acknowledgements\n");
     }
-    let mut text = format!("wrote {records} to {topic}");
-    let mut rows = vec![row([&"partition", &"records", &"first offset", &"last offset"])];
-    for (partition, written) in producer.written() {
-        let _ = match written.offsets.filter(|_| producer.written().len() == 1) {
-            Some((first, last)) if first == last => write!(text, ": partition {partition}, offset {first}"),
-            Some((first, last)) => write!(text, ": partition {partition}, offsets {first} to {last}"),
-            None => Ok(()),
-        };
-        let (first, last) = written.offsets.unzip();
-        rows.push(row([partition, &written.count, &or_none(first), &or_none(last)]));
+    let text = format!("wrote {records} to {topic}");
+    let written = producer.written();
+    if written.len() > 1 {
+        let rows = written.iter().map(|(partition, written)| {
+            let (first, last) = written.offsets.unzip();
+            row([partition, &written.count, &or_none(first), &or_none(last)])
+        });
+        return format!("{}{text}\n", table(&["partition", "records", "first offset", "last offset"], rows));
     }
-    if rows.len() > 2 { format!("{}{text}\n", table(&rows)) } else { format!("{text}\n") }
+    match written.iter().find_map(|(partition, written)| Some((partition, written.offsets?))) {
+        Some((partition, (first, last))) if first == last => format!("{text}: partition {partition}, offset {first}\n"),
+        Some((partition, (first, last))) => format!("{text}: partition {partition}, offsets {first} to {last}\n"),
+        None => format!("{text}\n"),
+    }
 }
 
 fn describe_unwritten(unwritten: &UnwrittenRecords) -> String {

@@ -4,13 +4,14 @@ use std::slice;
 use std::time::{Duration, SystemTime};
 
 use clap::Args;
+use sakia_admin::format::quantity;
 use sakia_client::{ClusterClient, IsolationLevel, PartitionOffsets, partition_name};
 use serde::Serialize;
 use serde_json::json;
 
 use crate::ConnectionArgs;
 use crate::error::CliError;
-use crate::output::{self, OutputFormat, print, quantity, row, table};
+use crate::output::{self, OutputFormat, print, row, table};
 use crate::position::{self, LogRanges, PartitionArgs, Position};
 use crate::prompt::ConfirmArgs;
 
@@ -127,11 +128,10 @@ fn plan(cluster: &mut ClusterClient, args: &TrimArgs) -> Result<Vec<PartitionTri
 }
 
 fn to_text(trims: &[PartitionTrim]) -> String {
-    let mut rows = vec![row([&"partition", &"old start", &"new start", &"end", &"records to delete"])];
-    rows.extend(trims.iter().map(|trim| {
+    let rows = trims.iter().map(|trim| {
         row([&trim.partition, &trim.old_start_offset, &trim.new_start_offset, &trim.end_offset, &trim.records])
-    }));
-    table(&rows)
+    });
+    table(&["partition", "old start", "new start", "end", "records to delete"], rows)
 }
 
 #[cfg(test)]

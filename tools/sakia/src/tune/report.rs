@@ -2,12 +2,13 @@
 
 use std::collections::BTreeSet;
 
+use sakia_admin::format::wrap;
+
 use super::finding::{Change, Finding, Status};
 use super::state::{Attempt, Outcome, STATE_FILE, WriteResult};
 use super::{Inspection, Report};
 use crate::properties;
 
-const LINE_WIDTH: usize = 116;
 const DETAIL_INDENT: &str = "         ";
 
 pub(super) fn text(report: &Report) -> String {
@@ -20,7 +21,7 @@ pub(super) fn text(report: &Report) -> String {
                  survive a reboot. To keep them, run this command at each boot, for example from the systemd unit in \
                  docs/TUNING.md."
             );
-            push_wrapped(&mut out, "", &advice, "");
+            out += &wrap("", &advice);
         }
         out.push('\n');
     }
@@ -85,8 +86,8 @@ fn push_finding(out: &mut String, finding: &Finding, explain: bool) {
         Status::ShouldChange => "CHANGE",
         Status::Unknown => "unknown",
     };
-    push_wrapped(out, &format!("{status:9}"), &format!("{}: {}", finding.check.name, finding.observed), DETAIL_INDENT);
-    let mut push_detail = |text: &str| push_wrapped(out, DETAIL_INDENT, text, DETAIL_INDENT);
+    *out += &wrap(&format!("{status:9}"), &format!("{}: {}", finding.check.name, finding.observed));
+    let mut push_detail = |text: &str| out.push_str(&wrap(DETAIL_INDENT, text));
     if explain {
         push_detail(finding.check.why);
     }
@@ -96,19 +97,4 @@ fn push_finding(out: &mut String, finding: &Finding, explain: bool) {
     for changes in finding.changes.chunk_by(is_same_change) {
         push_detail(&format!("Apply: {}", describe(&changes[0], changes.len())));
     }
-}
-
-/// Appends `text` after `prefix`, and breaks it into lines that begin with `indent`.
-fn push_wrapped(out: &mut String, prefix: &str, text: &str, indent: &str) {
-    let mut line = prefix.to_owned();
-    for (index, word) in text.split(' ').enumerate() {
-        if index > 0 && line.len() + 1 + word.len() > LINE_WIDTH {
-            *out += &format!("{line}\n");
-            indent.clone_into(&mut line);
-        } else if index > 0 {
-            line.push(' ');
-        }
-        line.push_str(word);
-    }
-    *out += &format!("{line}\n");
 }

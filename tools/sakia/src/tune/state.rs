@@ -103,7 +103,7 @@ impl<'a> StateFile<'a> {
             Err(error) => return Err(unusable(error)),
         };
         let was_stale = saved.as_ref().is_some_and(|state| state.boot_id != boot_id);
-        let state = saved.filter(|_| !was_stale).unwrap_or(State { boot_id, originals: Vec::new() });
+        let state = saved.filter(|state| state.boot_id == boot_id).unwrap_or(State { boot_id, originals: Vec::new() });
         Ok(Self { root, path, state, was_stale, _lock: lock })
     }
 

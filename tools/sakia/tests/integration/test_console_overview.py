@@ -14,7 +14,7 @@ from support.security import SecuredCluster
 from support.wait import wait_for
 
 RECORD_BYTES = 10_000
-FACTORS = {"B": 1, "KiB": 2**10, "MiB": 2**20, "": 1, "k": 1e3}
+FACTORS = {"B": 1, "kB": 1e3, "MB": 1e6, "": 1, "k": 1e3}
 # The length of an interval in the charts of the default time range, in seconds.
 INTERVAL = 5
 
@@ -145,7 +145,7 @@ def test_failures_change_the_verdict_and_are_explained(sandbox):
     cluster.admin("topic", "create", "single", "--partitions", 2, "--replication-factor", 1)
     cluster.wait_for_topic("single", 2)
     cluster.kill(2)
-    wait_for_text("/", "#health", "Broker 2 is fenced")
+    wait_for_text("/", "#health", "down or still starting: broker 2.")
     assert "Unhealthy" in browser.text("#health") and "Partial" in browser.text("#saving")
     assert tiles(browser)["Brokers"] == "1 of 2" and int(tiles(browser)["Offline"]) >= 1
     assert "The charts do not include broker 2." in browser.text()
@@ -161,7 +161,7 @@ def test_failures_change_the_verdict_and_are_explained(sandbox):
     cluster.restart(2)
     wait_for_text("/", "#health", "Healthy")
     cluster.kill(CONTROLLER)
-    wait_for_text("/", "#health", "No active controller")
+    wait_for_text("/", "#health", "No controller is active")
 
 
 @pytest.mark.full

@@ -50,7 +50,7 @@ def test_hanging_transaction_degrades_the_cluster_until_it_is_aborted(sandbox):
         time.sleep(30)
         wait_for("the finding", lambda: "hanging transactions" in health().stdout, 30)
         assert health().returncode == EXIT_DEGRADED
-        assert "1 partition has a hanging transaction" in ConsoleClient(cluster).page("/")
+        assert "Partitions have hanging transactions" in ConsoleClient(cluster).page("/")
         marker = {"producer": 7, "epoch": 0, "committed": False, "topics": [{"name": "orders", "partitions": [0]}]}
         client.call("WriteTxnMarkers", 1, markers=[marker])
     wait_for("a healthy cluster", lambda: health().returncode == 0, 30)

@@ -19,12 +19,13 @@ const CRATES: &[(&str, &[&str])] = &[
     ("sakia-security", &["sakia-metadata", "sakia-rate-limiter"]),
     ("sakia-config", &["sakia-remote", "sakia-security"]),
     ("sakia-replication", &["sakia-metadata", "sakia-remote"]),
+    ("sakia-admin", &["sakia-config"]),
     // I/O.
     ("sakia-log", &["sakia-io", "sakia-protocol"]),
     ("sakia-network", &["sakia-io", "sakia-security"]),
     ("sakia-store", &["sakia-io", "sakia-remote"]),
     ("sakia-controller", &["sakia-config", "sakia-network"]),
-    ("sakia-console", &["sakia-config", "sakia-network"]),
+    ("sakia-console", &["sakia-admin", "sakia-network"]),
     (
         "sakia-engine",
         &["sakia-console", "sakia-controller", "sakia-coordinator", "sakia-log", "sakia-replication", "sakia-store"],
@@ -34,7 +35,7 @@ const CRATES: &[(&str, &[&str])] = &[
     ("sakia-protocol-oracle", &["sakia-codegen", "sakia-protocol"]),
     ("sakia-fuzz", &[]),
     ("sakia-client", &["sakia-network"]),
-    ("sakia-bench", &["sakia-client", "sakia-store"]),
+    ("sakia-bench", &["sakia-admin", "sakia-client", "sakia-store"]),
     ("sakia-benches", &["sakia-engine"]),
     ("sakia-bucket", &["sakia-store"]),
     ("sakia", &["sakia-bench", "sakia-bucket", "sakia-engine"]),
@@ -133,7 +134,7 @@ mod tests {
 
     #[test]
     fn crates_without_io_cannot_reach_the_runtime() {
-        for name in ["protocol", "remote", "metadata", "coordinator", "security", "config", "replication"] {
+        for name in ["protocol", "remote", "metadata", "coordinator", "security", "config", "replication", "admin"] {
             assert!(!is_allowed(&format!("sakia-{name}"), "sakia-io"), "{name}");
         }
     }

@@ -12,8 +12,9 @@ mod sections;
 use std::path::PathBuf;
 use std::time::SystemTime;
 
-use bytesize::ByteSize;
 use clap::Args;
+use sakia_admin::format::{self, quantity};
+use sakia_admin::parse;
 use serde_json::json;
 
 use self::archive::Archive;
@@ -21,7 +22,7 @@ use self::redact::Redactor;
 use super::health;
 use super::survey::{Survey, TimeoutArgs};
 use crate::error::CliError;
-use crate::output::{print, printable, quantity};
+use crate::output::{print, printable};
 use crate::progress::{Progress, Unit};
 use crate::{ConnectionArgs, properties, tune};
 
@@ -52,15 +53,15 @@ pub(crate) struct BundleArgs {
     logs: Vec<PathBuf>,
     /// Size of the end of each log that is included
     #[arg(long, value_name = "SIZE", default_value = "16MiB", value_parser = parse_log_size)]
-    log_size: ByteSize,
+    log_size: u64,
     #[command(flatten)]
     requests: TimeoutArgs,
     #[command(flatten)]
     connection: ConnectionArgs,
 }
 
-fn parse_log_size(text: &str) -> Result<ByteSize, &'static str> {
-    let size = text.parse().ok().filter(|size| (ByteSize::kb(1)..=ByteSize::gib(1)).contains(size));
+fn parse_log_size(text: &str) -> Result<u64, &'static str> {
+    let size = parse::size(text).ok().filter(|size| (1000..=1 << 30).contains(size));
     size.ok_or("expected a size from 1kB to 1GiB, such as 100MB")
 }
 
@@ -92,7 +93,7 @@ pub(super) fn run(args: &BundleArgs) -> Result<(), CliError> {
         archive.add_properties(&files::entry_name("configs", index, path), properties);
     }
     for (index, path) in args.logs.iter().enumerate() {
-        archive.add_text(&files::entry_name("logs", index, path), files::read_log(path, args.log_size.as_u64()));
+        archive.add_text(&files::entry_name("logs", index, path), files::read_log(path, args.log_size));
     }
     let manifest = archive.finish(&time)?;
 
@@ -107,7 +108,7 @@ pub(super) fn run(args: &BundleArgs) -> Result<(), CliError> {
                 "{}wrote {} ({}) with {} and {}; read it before you share it\n",
                 failed.collect::<String>(),
                 path.display(),
-                ByteSize(bytes).display().si(),
+                format::bytes(bytes as f64),
                 quantity(manifest.included.len(), "file"),
                 quantity(redacted, "redaction")
             )

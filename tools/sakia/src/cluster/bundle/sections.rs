@@ -93,9 +93,6 @@ fn read<T>(
 }
 
 fn metadata(survey: &Survey) -> Value {
-    let brokers = survey.brokers.iter().map(
-        |it| json!({ "id": it.broker_id, "host": it.host, "port": it.port, "rack": it.rack, "fenced": it.is_fenced }),
-    );
     let topics = survey.topics.iter().map(|topic| {
         let partitions = topic.partitions.iter().map(|it| {
             json!({
@@ -109,8 +106,8 @@ fn metadata(survey: &Survey) -> Value {
         });
         json!({ "topic": topic.name, "id": topic.topic_id.to_string(), "partitions": partitions.collect::<Value>() })
     });
-    let (brokers, topics): (Value, Value) = (brokers.collect(), topics.collect());
-    json!({ "cluster_id": survey.cluster_id, "brokers": brokers, "topics": topics })
+    let brokers: Value = survey.brokers.iter().map(crate::cluster::broker_json).collect();
+    json!({ "cluster_id": survey.cluster_id, "brokers": brokers, "topics": topics.collect::<Value>() })
 }
 
 fn read_reassignments(client: &mut Client) -> Result<Value, ClientError> {

@@ -1,7 +1,7 @@
 //! `sakia cluster health`: checks the cluster, and says how to fix what is wrong.
 //!
-//! `observation` asks the nodes, and `report` judges their responses without any I/O. A check takes about one request
-//! timeout if nodes are down or hung, because all of them are asked at once.
+//! `observation` asks the nodes, and `report` has [`sakia_admin::health`] judge their responses. A check takes about
+//! one request timeout if nodes are down or hung, because all of them are asked at once.
 
 mod observation;
 mod report;
@@ -12,12 +12,12 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use sakia_admin::health::Severity;
 use sakia_client::BrokerAddress;
 use serde_json::json;
 
 use self::observation::Observation;
 pub(super) use self::report::Report;
-use self::report::Severity;
 use super::survey::{Survey, TimeoutArgs, is_unresponsive, parse_timeout};
 use crate::ConnectionArgs;
 use crate::error::CliError;
@@ -63,7 +63,7 @@ pub(crate) struct HealthArgs {
 pub(super) fn run(args: &HealthArgs) -> Result<(), CliError> {
     let report = poll(args)?;
     print(args.connection.output.format(), &json!(report), || report.to_text())?;
-    let (reason, exit_code) = match report.status {
+    let (reason, exit_code) = match report.health.status {
         Severity::Healthy => return Ok(()),
         Severity::Unknown => ("the health of the cluster is unknown", 3),
         Severity::Degraded => ("the cluster is degraded", 3),
@@ -95,10 +95,10 @@ fn poll(args: &HealthArgs) -> Result<Report, CliError> {
             Err(error) if is_unresponsive(&error) => Report::without_brokers(&error),
             Err(error) => return Err(error.into()),
         };
-        if !args.wait || report.status == Severity::Healthy || started.elapsed() >= args.timeout {
+        if !args.wait || report.health.status == Severity::Healthy || started.elapsed() >= args.timeout {
             return Ok(report);
         }
-        progress.set_message(report.findings.first().map_or("", |finding| finding.message.as_str()));
+        progress.set_message(report.health.findings.first().map_or("", |finding| finding.check.message));
         thread::sleep(POLL_INTERVAL);
     }
 }

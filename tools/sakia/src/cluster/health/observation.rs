@@ -2,7 +2,9 @@
 
 use std::thread;
 
+use sakia_admin::health::METRICS;
 use sakia_client::{Client, ClientError, OngoingReassignment, TopicConfigs};
+use sakia_config::MIN_INSYNC_REPLICAS;
 use sakia_protocol::messages::describe_cluster::DescribeClusterBroker;
 use sakia_protocol::messages::describe_log_dirs::DescribeLogDirsResult;
 use sakia_protocol::messages::describe_quorum::PartitionResult;
@@ -10,36 +12,7 @@ use sakia_protocol::messages::metadata::MetadataResponseTopic;
 
 use crate::cluster::quorum::Quorum;
 use crate::cluster::survey::{self, Survey, is_unresponsive, join};
-
-pub(super) const MIN_ISR: &str = "min.insync.replicas";
-pub(super) const WAL_ACK: &str = "remote.wal.ack";
-const READ_REPLICA: &str = "remote.wal.read.replica.enable";
-
-pub(super) const BROKER_STATE: &str = "kafka_server_kafkaserver_brokerstate";
-pub(super) const UNDER_REPLICATED: &str = "kafka_server_replicamanager_underreplicatedpartitions";
-pub(super) const OFFLINE_REPLICAS: &str = "kafka_server_replicamanager_offlinereplicacount";
-pub(super) const LATE_TRANSACTIONS: &str = "kafka_server_replicamanager_partitionswithlatetransactionscount";
-pub(super) const FULL_LOG_DIRS: &str = "sakia_log_dirs_full";
-pub(super) const STALLED: &str = "sakia_broker_stalled";
-pub(super) const UNREACHABLE_PEERS: &str = "sakia_unreachable_brokers";
-pub(super) const STORE_UNAVAILABLE: &str = "sakia_store_unavailable";
-pub(super) const STORE_FOREIGN: &str = "sakia_store_foreign";
-pub(super) const FALLBACK_PARTITIONS: &str = "sakia_wal_fallback_partitions";
-pub(super) const TIER_GAPS: &str = "sakia_tier_partitions_with_gaps";
-
-const METRICS: &[&str] = &[
-    BROKER_STATE,
-    UNDER_REPLICATED,
-    OFFLINE_REPLICAS,
-    LATE_TRANSACTIONS,
-    FULL_LOG_DIRS,
-    STALLED,
-    UNREACHABLE_PEERS,
-    STORE_UNAVAILABLE,
-    STORE_FOREIGN,
-    FALLBACK_PARTITIONS,
-    TIER_GAPS,
-];
+use crate::config::{READ_REPLICA, WAL_ACK};
 
 /// What the nodes have responded.
 pub(super) struct Observation<'a> {
@@ -48,7 +21,7 @@ pub(super) struct Observation<'a> {
     pub(super) topics: &'a [MetadataResponseTopic],
     pub(super) quorum: Result<PartitionResult, ClientError>,
     pub(super) reassignments: Result<Vec<OngoingReassignment>, ClientError>,
-    /// [`MIN_ISR`] and [`WAL_ACK`] of the topics that have a replica outside the ISR.
+    /// [`MIN_INSYNC_REPLICAS`] and [`WAL_ACK`] of the topics that have a replica outside the ISR.
     pub(super) topic_configs: Result<TopicConfigs, ClientError>,
     /// The status of each unfenced broker, or why it did not respond.
     pub(super) statuses: Vec<(i32, Result<BrokerStatus, ClientError>)>,
@@ -72,7 +45,9 @@ impl<'a> Observation<'a> {
             let quorum = scope.spawn(|| survey.on_responding_broker(Quorum::describe).map(|quorum| quorum.state));
             let reassignments = scope.spawn(|| survey.on_responding_broker(Client::list_partition_reassignments));
             let configs = scope.spawn(|| {
-                survey.on_responding_broker(|client| client.configs_of_topics(&names, Some(&[MIN_ISR, WAL_ACK])))
+                survey.on_responding_broker(|client| {
+                    client.configs_of_topics(&names, Some(&[MIN_INSYNC_REPLICAS, WAL_ACK]))
+                })
             });
             Self {
                 cluster_id: &survey.cluster_id,

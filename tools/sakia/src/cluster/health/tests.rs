@@ -2,6 +2,7 @@ use std::collections::BTreeMap;
 use std::net::TcpListener;
 
 use sakia_client::{Bootstrap, ClientError, OngoingReassignment};
+use sakia_config::MIN_INSYNC_REPLICAS;
 use sakia_protocol::api::ApiKey;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::messages::describe_cluster::DescribeClusterBroker;
@@ -9,8 +10,9 @@ use sakia_protocol::messages::describe_log_dirs::DescribeLogDirsResult;
 use sakia_protocol::messages::describe_quorum::{PartitionResult, ReplicaState};
 use sakia_protocol::messages::metadata::{MetadataResponsePartition, MetadataResponseTopic};
 
-use super::observation::{BrokerStatus, MIN_ISR, WAL_ACK};
+use super::observation::BrokerStatus;
 use super::*;
+use crate::config::WAL_ACK;
 
 /// Checks a cluster of three brokers and voters, whose topic `t` has `min.insync.replicas=2`, after `change`. Returns
 /// the verdict and the findings in one line.
@@ -21,19 +23,20 @@ fn assess(leader_id: i32, isr: &[i32], change: impl FnOnce(&mut Observation<'_>)
     let topics = [MetadataResponseTopic { name: Some("t".to_owned()), partitions, ..Default::default() }];
     let voter = |replica_id| ReplicaState { replica_id, last_caught_up_timestamp: 60_000, ..Default::default() };
     let status = || BrokerStatus { is_read_replica: false, log_dirs: Ok(Vec::new()), metrics: Ok(String::new()) };
+    let configs = BTreeMap::from([(MIN_INSYNC_REPLICAS.to_owned(), "2".to_owned())]);
     let mut seen = Observation {
         cluster_id: "c",
         brokers: &brokers,
         topics: &topics,
         quorum: Ok(PartitionResult { current_voters: [7, 8, 9].map(voter).into(), ..Default::default() }),
         reassignments: Ok(Vec::new()),
-        topic_configs: Ok([("t".to_owned(), BTreeMap::from([(MIN_ISR.to_owned(), "2".to_owned())]))].into()),
+        topic_configs: Ok([("t".to_owned(), configs)].into()),
         statuses: [1, 2, 3].map(|id| (id, Ok(status()))).into(),
     };
     change(&mut seen);
     let report = Report::new(&seen, VOTER_LAG_MAX);
-    let findings = report.findings.iter().map(|it| format!("; {} {}", it.check, it.affected.join(",")));
-    format!("{}{}", report.status.name(), findings.collect::<String>())
+    let findings = report.health.findings.iter().map(|it| format!("; {} {}", it.check.id, it.affected.join(",")));
+    format!("{}{}", report.health.status.name(), findings.collect::<String>())
 }
 
 fn assess_status(change: impl FnOnce(&mut BrokerStatus)) -> String {

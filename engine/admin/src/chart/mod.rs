@@ -1,10 +1,14 @@
 //! Draws line and bar charts as SVG with plotters.
 //!
+//! [`LineChart`] and [`BarChart`] are complete drawings for static reports. A [`HistoryChart`] has only the grid and
+//! the lines, so that a live page can stretch it and add the labels.
+//!
 //! Charts are drawn in the colors of the light theme. plotters cannot attach CSS classes to elements, so
 //! [`style_sheet`] selects them by their color attributes to apply the dark theme.
 
 mod axis;
 mod bars;
+mod history;
 mod lines;
 
 use std::io;
@@ -13,14 +17,14 @@ use plotters::coord::Shift;
 use plotters::prelude::*;
 use plotters::style::text_anchor::{HPos, Pos, VPos};
 
-pub(super) use self::axis::Scale;
-pub(super) use self::bars::{Bar, BarChart, BarGroup};
-pub(super) use self::lines::{Band, Line, LineChart, Marker};
-use crate::error::BenchError;
+pub use self::axis::Scale;
+pub use self::bars::{Bar, BarChart, BarGroup};
+pub use self::history::{HistoryChart, HistoryView, Unit};
+pub use self::lines::{Band, Line, LineChart, Marker};
 
 /// The colors of data. They are those of Okabe and Ito, which people with any common color vision deficiency can tell
 /// apart. Gray replaces black and yellow, so that every color is visible on both light and dark backgrounds.
-pub(super) const PALETTE: [RGBColor; 7] = [
+pub const PALETTE: [RGBColor; 7] = [
     RGBColor(0x00, 0x72, 0xB2),
     RGBColor(0xE6, 0x9F, 0x00),
     RGBColor(0x00, 0x9E, 0x73),
@@ -50,7 +54,7 @@ type Canvas<'a> = DrawingArea<SVGBackend<'a>, Shift>;
 type DrawResult = Result<(), DrawingAreaErrorKind<io::Error>>;
 
 /// Returns the CSS that a document with charts must include.
-pub(super) fn style_sheet() -> String {
+pub fn style_sheet() -> String {
     let dark_rules = DARK_THEME.map(|(light, dark)| {
         let (light, dark) = (hex(light), hex(dark));
         format!("svg [fill=\"{light}\"] {{ fill: {dark} }} svg [stroke=\"{light}\"] {{ stroke: {dark} }}\n")
@@ -64,19 +68,17 @@ pub(super) fn style_sheet() -> String {
 }
 
 /// Formats a color as plotters does in SVG attributes.
-pub(super) fn hex(RGBColor(red, green, blue): RGBColor) -> String {
+pub fn hex(RGBColor(red, green, blue): RGBColor) -> String {
     format!("#{red:02X}{green:02X}{blue:02X}")
 }
 
 /// Returns the `svg` element that `draw` fills.
-fn draw_svg(width: i32, height: i32, draw: impl FnOnce(&Canvas<'_>) -> DrawResult) -> Result<String, BenchError> {
+fn draw_svg(width: i32, height: i32, draw: impl FnOnce(&Canvas<'_>) -> DrawResult) -> String {
     let mut svg = String::new();
     let canvas = SVGBackend::with_string(&mut svg, (width.unsigned_abs(), height.unsigned_abs())).into_drawing_area();
-    draw(&canvas)
-        .and_then(|()| canvas.present())
-        .map_err(|error| BenchError::Failed(format!("failed to draw a chart: {error}")))?;
+    draw(&canvas).and_then(|()| canvas.present()).expect("drawing into a string cannot fail");
     drop(canvas);
-    Ok(svg)
+    svg
 }
 
 /// Returns a style for left-aligned text that is centered vertically.

@@ -1,5 +1,6 @@
+use sakia_remote::cost::{GIB, PriceItem, S3_EXPRESS_ONE_ZONE, price_list};
+
 use super::*;
-use crate::cost::{GIB, PriceItem, S3_EXPRESS_ONE_ZONE, price_list};
 
 /// A broker that has uploaded 100 objects per second for `seconds`, each of which one follower in `zone` has read.
 fn page(prices: &Prices, seconds: f64, object_bytes: f64, zone: &str) -> String {
@@ -69,7 +70,7 @@ fn each_broker_is_projected_by_its_own_uptime() {
     let both = Bill::new(&[usage(10.0, 300_000.0, "other"), usage(990.0, 300_000.0, "other"), BrokerUsage::default()]);
     assert_close(both.saving().unwrap().per_month, 2.0 * one.saving().unwrap().per_month);
     assert_close(both.saving().unwrap().so_far, 100.0 * one.saving().unwrap().so_far);
-    assert_eq!(both.seconds, [10.0, 990.0]);
+    assert_eq!(both.seconds, MeasuredSeconds { shortest: 10.0, longest: 990.0 });
 }
 
 #[test]
@@ -77,7 +78,7 @@ fn loss_names_the_break_even_point_and_an_interval_that_reaches_it() {
     let bill = Bill::new(&[usage(60.0, 10_000.0, "other"), usage(600.0, 10_000.0, "other")]);
     assert!(bill.verdict == Verdict::Loses && bill.saving().unwrap().per_month < 0.0);
     let advice = bill.advice();
-    assert!(advice[0].contains("only from 75.1 KiB") && advice[0].contains("7.3 MiB/s per broker"), "{advice:?}");
+    assert!(advice[0].contains("only from 75.1 KiB") && advice[0].contains("7.33 MiB/s per broker"), "{advice:?}");
     assert!(advice[1].contains("interval.ms above 77") && advice[2].contains("adaptive"), "{advice:?}");
     let verdict = |bytes| Bill::new(&[usage(60.0, bytes, "other")]).verdict;
     assert_eq!([verdict(75.0 * 1024.0), verdict(75.2 * 1024.0)], [Verdict::Loses, Verdict::Saves]);

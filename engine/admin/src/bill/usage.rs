@@ -3,8 +3,7 @@
 use std::collections::BTreeMap;
 
 use sakia_metrics::{Sample, samples};
-
-use crate::cost::{PriceItem, Prices, Purpose, ZoneRelation};
+use sakia_remote::cost::{PriceItem, Prices, Purpose, ZoneRelation};
 
 /// The prefixes of the metric families that a [`super::Bill`] needs. None of them has a series per topic or client.
 pub const METRIC_PREFIXES: &[&str] = &[

@@ -5,7 +5,6 @@ use plotters::style::text_anchor::{HPos, Pos, VPos};
 
 use super::axis::{Axis, Scale};
 use super::{BACKGROUND, CHART_WIDTH, Canvas, DrawResult, GRID, MUTED, PALETTE, draw_svg, text_style};
-use crate::error::BenchError;
 
 const HEIGHT: i32 = 250;
 /// A line with more points is reduced to about this many, which is two per pixel.
@@ -14,7 +13,7 @@ const POINTS_MAX: usize = 700;
 type Point = (f64, f64);
 
 /// A chart whose colors are indexes into [`PALETTE`].
-pub(in crate::report) struct LineChart {
+pub struct LineChart {
     /// The title of each axis, including the unit, and its scale.
     pub x: (&'static str, Scale),
     pub y: (&'static str, Scale),
@@ -23,21 +22,21 @@ pub(in crate::report) struct LineChart {
     pub bands: Vec<Band>,
 }
 
-pub(in crate::report) struct Line {
+pub struct Line {
     pub color: usize,
     pub is_thin: bool,
     /// The points in ascending order of x. A missing y interrupts the line.
     pub points: Vec<(f64, Option<f64>)>,
 }
 
-pub(in crate::report) struct Marker {
+pub struct Marker {
     pub color: usize,
     pub is_hollow: bool,
     pub point: Point,
 }
 
 /// A shaded range of the x axis.
-pub(in crate::report) struct Band {
+pub struct Band {
     /// A band without a color is gray.
     pub color: Option<usize>,
     pub start: f64,
@@ -50,11 +49,8 @@ impl LineChart {
     }
 
     /// Returns `None` if the chart has no points.
-    pub fn to_svg(&self) -> Result<Option<String>, BenchError> {
-        if self.points().next().is_none() {
-            return Ok(None);
-        }
-        draw_svg(CHART_WIDTH, HEIGHT, |canvas| self.draw(canvas)).map(Some)
+    pub fn to_svg(&self) -> Option<String> {
+        self.points().next().map(|_| draw_svg(CHART_WIDTH, HEIGHT, |canvas| self.draw(canvas)))
     }
 
     fn points(&self) -> impl Iterator<Item = Point> {

@@ -13,7 +13,7 @@ use sakia_protocol::messages::describe_metrics::DescribeMetricsResponse;
 /// A selector is the name of a series with any of its labels, as in `shard:seconds{state="busy"}`. It is the sum of
 /// all series that match. A counter that has no series yet is zero.
 #[derive(Default)]
-pub(crate) struct History {
+pub struct History {
     /// The times of the points, in ascending order.
     times: Vec<i64>,
     series: Vec<Series>,
@@ -61,12 +61,12 @@ impl History {
     }
 
     /// Returns the increase of a total in the last `window`, or since the start of the broker if that is later.
-    pub(crate) fn increase(&self, selector: &str, window: Duration) -> Option<f64> {
+    pub fn increase(&self, selector: &str, window: Duration) -> Option<f64> {
         self.increase_of(&self.totals(selector), self.recent(window)?)
     }
 
     /// Returns the increase per second in the same period as [`Self::increase`].
-    pub(crate) fn rate(&self, selector: &str, window: Duration) -> Option<f64> {
+    pub fn rate(&self, selector: &str, window: Duration) -> Option<f64> {
         Some(self.increase(selector, window)? / seconds(self.recent(window)?))
     }
 

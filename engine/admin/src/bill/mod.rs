@@ -18,13 +18,14 @@ mod usage;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Add, Sub};
 
-use usage::Quantity;
-pub use usage::{BrokerUsage, METRIC_PREFIXES, TOPIC_METRIC_PREFIXES};
+use sakia_remote::cost::{CostCategory, MONTH_SECONDS, PricedStore, Prices, ZoneRelation};
+use serde::Serialize;
 
-use super::{CostCategory, MONTH_SECONDS, PricedStore, Prices, ZoneRelation};
+use self::usage::Quantity;
+pub use self::usage::{BrokerUsage, METRIC_PREFIXES, TOPIC_METRIC_PREFIXES};
 
 /// A quantity, usually dollars, as counted and as projected to a month of 720 hours.
-#[derive(Clone, Copy, PartialEq, Default, Debug)]
+#[derive(Clone, Copy, PartialEq, Default, Debug, Serialize)]
 pub struct Amount {
     /// The sum over the measured periods of all brokers.
     pub so_far: f64,
@@ -60,7 +61,8 @@ impl Sub for Amount {
 }
 
 /// The result of comparing the remote WAL with direct replication.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
+#[serde(rename_all = "snake_case")]
 pub enum Verdict {
     /// The remote WAL costs less than the cross-zone traffic that it avoids.
     Saves,
@@ -79,22 +81,6 @@ pub enum Verdict {
 }
 
 impl Verdict {
-    /// Returns the identifier for machine-readable output.
-    #[must_use]
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Saves => "saves",
-            Self::Loses => "loses",
-            Self::NoCrossZoneReplicas => "no_cross_zone_replicas",
-            Self::ZonesUnknown => "zones_unknown",
-            Self::NoTraffic => "no_traffic",
-            Self::WalDisabled => "wal_disabled",
-            Self::NotMeasured => "not_measured",
-        }
-    }
-
-    /// Returns a heading.
-    #[must_use]
     pub const fn title(self) -> &'static str {
         match self {
             Self::Saves => "Saves money",
@@ -109,12 +95,14 @@ impl Verdict {
 }
 
 /// The usage and the cost of one cause.
-#[derive(Clone, PartialEq, Debug)]
+#[derive(Clone, PartialEq, Debug, Serialize)]
 pub struct CauseCost {
     /// The value of the metric label `cause`.
+    #[serde(rename = "cause")]
     pub name: String,
-    /// `None` for a cause that only a newer release knows.
-    pub category: Option<CostCategory>,
+    /// This and `caused_by_wal` are `None` for a cause that only a newer release knows.
+    pub description: Option<&'static str>,
+    pub caused_by_wal: Option<bool>,
     /// Object store requests.
     pub requests: Amount,
     /// Bytes transferred.
@@ -123,7 +111,7 @@ pub struct CauseCost {
 }
 
 /// One topic's share of the remote WAL. Objects are shared by topics, so their cost is apportioned by stored bytes.
-#[derive(Clone, PartialEq, Debug)]
+#[derive(Clone, PartialEq, Debug, Serialize)]
 pub struct TopicCost {
     pub topic: String,
     /// The bytes of the topic in WAL objects, after compression.
@@ -132,6 +120,8 @@ pub struct TopicCost {
     pub wal: Amount,
     /// The topic's share of [`Bill::avoided`].
     pub avoided: Amount,
+    /// The topic's share of [`Bill::saving`].
+    pub saving: Option<Amount>,
 }
 
 /// A price list that at least one broker uses.
@@ -157,8 +147,7 @@ pub struct Bill {
     /// What direct replication would have cost for the records that went through the remote WAL.
     pub avoided: Amount,
     pub prices: Vec<PricesInUse>,
-    /// The shortest and the longest period that a broker has measured, in seconds.
-    pub seconds: [f64; 2],
+    pub seconds: MeasuredSeconds,
     quantities: BTreeMap<Quantity, Amount>,
     brokers_without_rack: usize,
     uploading_brokers: u32,
@@ -166,9 +155,34 @@ pub struct Bill {
     upload_interval_seconds: f64,
 }
 
+/// A [`Bill`] with everything that follows from it: the JSON of `sakia cost explain`, and the view of the console.
+#[derive(Serialize)]
+pub struct BillReport {
+    verdict: Verdict,
+    summary: String,
+    advice: Vec<String>,
+    notes: Vec<String>,
+    saving: Option<Amount>,
+    saving_percent: Option<f64>,
+    total: Amount,
+    wal: Amount,
+    /// These three are `None` if the zones are unknown.
+    total_without_wal: Option<Amount>,
+    avoided: Option<Amount>,
+    avoided_bytes: Option<Amount>,
+    seconds: MeasuredSeconds,
+    causes: Vec<CauseCost>,
+}
+
+/// The shortest and the longest period that a broker has measured.
+#[derive(Clone, Copy, PartialEq, Debug, Serialize)]
+pub struct MeasuredSeconds {
+    pub shortest: f64,
+    pub longest: f64,
+}
+
 impl Bill {
     /// Adds up the usage of the brokers. Those without cost metrics are ignored.
-    #[must_use]
     pub fn new(brokers: &[BrokerUsage]) -> Self {
         let brokers: Vec<&BrokerUsage> = brokers.iter().filter(|broker| broker.is_measured()).collect();
         let mut quantities: BTreeMap<Quantity, Amount> = BTreeMap::new();
@@ -187,7 +201,10 @@ impl Bill {
             wal: get(Quantity::WalDollars),
             avoided: get(Quantity::AvoidedDollars),
             prices: prices_in_use(&brokers),
-            seconds: [seconds().reduce(f64::min).unwrap_or(0.0), seconds().fold(0.0, f64::max)],
+            seconds: MeasuredSeconds {
+                shortest: seconds().reduce(f64::min).unwrap_or(0.0),
+                longest: seconds().fold(0.0, f64::max),
+            },
             brokers_without_rack: brokers.iter().filter(|broker| !broker.has_rack).count(),
             uploading_brokers: brokers.iter().map(|broker| u32::from(broker.get(&Quantity::Objects) > 0.0)).sum(),
             upload_interval_seconds: brokers.iter().map(|broker| broker.upload_interval_seconds).fold(0.0, f64::max),
@@ -197,6 +214,25 @@ impl Bill {
             bill.verdict = bill.compare();
         }
         bill
+    }
+
+    pub fn report(&self) -> BillReport {
+        let total_without_wal = self.total_without_wal();
+        BillReport {
+            verdict: self.verdict,
+            summary: self.summary(),
+            advice: self.advice(),
+            notes: self.notes(),
+            saving: self.saving(),
+            saving_percent: self.saving_percent(),
+            total: self.total,
+            wal: self.wal,
+            total_without_wal,
+            avoided: total_without_wal.and(Some(self.avoided)),
+            avoided_bytes: total_without_wal.and(Some(self.avoided_bytes())),
+            seconds: self.seconds,
+            causes: self.causes(),
+        }
     }
 
     fn compare(&self) -> Verdict {
@@ -230,7 +266,6 @@ impl Bill {
 
     /// Returns what the remote WAL has saved, which is negative for a loss, or `None` if there is nothing to compare or
     /// the saving is unknown.
-    #[must_use]
     pub fn saving(&self) -> Option<Amount> {
         let is_known = matches!(self.verdict, Verdict::Saves | Verdict::Loses | Verdict::NoCrossZoneReplicas);
         is_known.then(|| self.avoided - self.wal)
@@ -238,14 +273,12 @@ impl Bill {
 
     /// Returns the monthly saving as a percentage of what direct replication of the same records would cost, or `None`
     /// if that is unknown or nothing.
-    #[must_use]
     pub fn saving_percent(&self) -> Option<f64> {
         let saving = self.saving()?;
         (self.avoided.per_month > 0.0).then(|| saving.per_month / self.avoided.per_month * 100.0)
     }
 
     /// Returns what the same traffic would have cost without the remote WAL, or `None` if that is unknown.
-    #[must_use]
     pub fn total_without_wal(&self) -> Option<Amount> {
         let is_known = !matches!(self.verdict, Verdict::ZonesUnknown | Verdict::NotMeasured);
         // The counters are rounded separately, so their difference can be slightly negative.
@@ -254,24 +287,26 @@ impl Bill {
     }
 
     /// Returns the record bytes that replicas in other zones read from the remote WAL, before WAL compression.
-    #[must_use]
     pub fn avoided_bytes(&self) -> Amount {
         self.get(&Quantity::Replicated(ZoneRelation::Other))
     }
 
     /// Returns the causes that have any usage, the most expensive first.
-    #[must_use]
     pub fn causes(&self) -> Vec<CauseCost> {
         let names = self.quantities.keys().filter_map(|quantity| match quantity {
             Quantity::Dollars(name) => Some(name),
             _ => None,
         });
-        let cause = |name: &String| CauseCost {
-            name: name.clone(),
-            category: CostCategory::all().find(|category| category.name() == name.as_str()),
-            requests: self.get(&Quantity::Requests(name.clone())),
-            bytes: self.get(&Quantity::Bytes(name.clone())),
-            dollars: self.get(&Quantity::Dollars(name.clone())),
+        let cause = |name: &String| {
+            let category = CostCategory::all().find(|category| category.name() == name.as_str());
+            CauseCost {
+                name: name.clone(),
+                description: category.map(CostCategory::description),
+                caused_by_wal: category.map(CostCategory::is_caused_by_wal),
+                requests: self.get(&Quantity::Requests(name.clone())),
+                bytes: self.get(&Quantity::Bytes(name.clone())),
+                dollars: self.get(&Quantity::Dollars(name.clone())),
+            }
         };
         let is_used = |cause: &CauseCost| cause.requests.so_far + cause.bytes.so_far + cause.dollars.so_far > 0.0;
         let mut causes: Vec<CauseCost> = names.map(cause).filter(is_used).collect();
@@ -281,21 +316,18 @@ impl Bill {
 
     /// Returns the topics that have used the remote WAL, ordered by name. The shares of topics that have been deleted
     /// or have left a broker are in no row. The brokers' samples must include [`TOPIC_METRIC_PREFIXES`].
-    #[must_use]
     pub fn topics(&self) -> Vec<TopicCost> {
         let names = self.quantities.keys().filter_map(|quantity| match quantity {
             Quantity::TopicUploaded(name) | Quantity::TopicAvoided(name) => Some(name),
             _ => None,
         });
-        let (all_uploaded, all_avoided) = (self.get(&Quantity::SliceBytes), self.avoided_bytes());
+        let all_uploaded = self.get(&Quantity::SliceBytes);
         let topic = |name: &String| {
             let uploaded_bytes = self.get(&Quantity::TopicUploaded(name.clone()));
-            TopicCost {
-                topic: name.clone(),
-                uploaded_bytes,
-                wal: self.wal.share(uploaded_bytes, all_uploaded),
-                avoided: self.avoided.share(self.get(&Quantity::TopicAvoided(name.clone())), all_avoided),
-            }
+            let wal = self.wal.share(uploaded_bytes, all_uploaded);
+            let avoided = self.avoided.share(self.get(&Quantity::TopicAvoided(name.clone())), self.avoided_bytes());
+            let saving = self.saving().and(Some(avoided - wal));
+            TopicCost { topic: name.clone(), uploaded_bytes, wal, avoided, saving }
         };
         names.collect::<BTreeSet<_>>().into_iter().map(topic).collect()
     }

@@ -2,7 +2,7 @@
 
 /// A number of observations for each bucket.
 #[derive(Default)]
-pub(crate) struct Distribution {
+pub struct Distribution {
     /// Each upper bound with the number of observations up to it, in ascending order. The last bound is infinite.
     cumulative: Vec<(f64, f64)>,
 }
@@ -23,19 +23,19 @@ impl Distribution {
     }
 
     /// Returns the number of observations.
-    pub(crate) fn count(&self) -> f64 {
+    pub fn count(&self) -> f64 {
         self.cumulative.last().map_or(0.0, |(_, count)| *count)
     }
 
     /// Returns the lower bound, the upper bound and the number of observations of each bucket.
-    pub(crate) fn buckets(&self) -> impl Iterator<Item = (f64, f64, f64)> {
+    pub fn buckets(&self) -> impl Iterator<Item = (f64, f64, f64)> {
         let previous = [(0.0, 0.0)].into_iter().chain(self.cumulative.iter().copied());
         previous.zip(&self.cumulative).map(|((lower, below), (upper, count))| (lower, *upper, (count - below).max(0.0)))
     }
 
     /// Estimates a quantile by linear interpolation within its bucket, as Prometheus does. The result is at most the
     /// highest finite bound, and `None` without observations.
-    pub(crate) fn quantile(&self, level: f64) -> Option<f64> {
+    pub fn quantile(&self, level: f64) -> Option<f64> {
         let mut rank = self.count() * level;
         for (lower, upper, count) in self.buckets().filter(|(_, _, count)| *count > 0.0) {
             if upper.is_infinite() {

@@ -1,8 +1,10 @@
 //! Explains a bill in words: its verdict, what it leaves out, and what to change if the remote WAL loses money.
 
+use sakia_remote::cost::{CostCategory, GIB, MONTH_SECONDS, PricedStore, Purpose, ZoneRelation};
+use sakia_remote::limits::{OBJECT_BYTES_MAX, UPLOAD_BYTES};
+
 use super::{Bill, Quantity, Verdict};
-use crate::cost::{CostCategory, GIB, MONTH_SECONDS, PricedStore, Purpose, ZoneRelation, format_dollars, size_to_f64};
-use crate::limits::{OBJECT_BYTES_MAX, UPLOAD_BYTES};
+use crate::format;
 
 /// The longest upload interval that the default of `remote.wal.fallback.after.ms` allows, in seconds.
 const INTERVAL_MAX: f64 = 0.25;
@@ -17,10 +19,9 @@ const DISABLE: &str = "Set remote.wal.storage.enable=false on the topics, unless
 
 impl Bill {
     /// Returns the verdict as a sentence with the amounts.
-    #[must_use]
     pub fn summary(&self) -> String {
-        let (wal, avoided) = (format_dollars(self.wal.per_month), format_dollars(self.avoided.per_month));
-        let difference = format_dollars((self.avoided.per_month - self.wal.per_month).abs());
+        let (wal, avoided) = (format::dollars(self.wal.per_month), format::dollars(self.avoided.per_month));
+        let difference = format::dollars((self.avoided.per_month - self.wal.per_month).abs());
         match self.verdict {
             Verdict::Saves if self.is_wal_unpriced() => format!(
                 "The remote WAL avoids {avoided} of cross-zone traffic per month, but its store has no prices, so the \
@@ -41,7 +42,7 @@ impl Bill {
             Verdict::ZonesUnknown => {
                 let bytes = self.get(&Quantity::Replicated(ZoneRelation::Unknown)).per_month;
                 let price = self.wal_prices().map_or(0.0, |prices| prices.cross_zone_gib);
-                let at_most = format_dollars(self.avoided.per_month + bytes / GIB * price);
+                let at_most = format::dollars(self.avoided.per_month + bytes / GIB * price);
                 format!(
                     "The saving is unknown, because brokers lack broker.rack: the remote WAL costs {wal} per month, \
                      and direct replication would cost between {avoided} and {at_most}."
@@ -56,7 +57,6 @@ impl Bill {
     }
 
     /// Returns a sentence for each cost that the bill does not include or that may mislead.
-    #[must_use]
     pub fn notes(&self) -> Vec<String> {
         let mut notes = Vec::new();
         if self.brokers_without_rack > 0 {
@@ -81,7 +81,6 @@ impl Bill {
     }
 
     /// Returns why the remote WAL does not save money and what to change, or nothing if there is no such problem.
-    #[must_use]
     pub fn advice(&self) -> Vec<String> {
         let lines: &[&str] = match self.verdict {
             Verdict::Loses => return self.explain_loss(),
@@ -119,7 +118,7 @@ impl Bill {
             return vec![format!(
                 "The objects pay for themselves, but checks of the bucket, garbage collection and recovery add {} per \
                  month. Most of that accrues when a broker starts, so its average falls over time.",
-                format_dollars(self.wal.per_month - of_objects)
+                format::dollars(self.wal.per_month - of_objects)
             )];
         }
         let margin = self.avoided.per_month - (of_objects - requests);
@@ -129,12 +128,12 @@ impl Bill {
             let cause = format!(
                 "WAL objects average only {}, so the traffic is far below the break-even throughput, which `sakia cost \
                  model` calculates.",
-                format_size(size)
+                format::bytes(size)
             );
             return vec![cause, ADAPTIVE.to_owned()];
         }
         let needed_size = size * growth;
-        if objects == 0.0 || margin <= 0.0 || needed_size > size_to_f64(OBJECT_BYTES_MAX) {
+        if objects == 0.0 || margin <= 0.0 || needed_size > OBJECT_BYTES_MAX as f64 {
             let cause = "Larger objects would not help: too few of the uploaded records are read by replicas in other \
                          zones to pay for the bucket. Check sakia_wal_fallbacks_total for followers that fall back to \
                          direct replication, and look for topics whose replicas are all in one zone.";
@@ -144,11 +143,11 @@ impl Bill {
         let mut advice = vec![format!(
             "WAL objects average {}, and an object pays for its requests only from {}. With an upload every {:.0} ms, \
              the break-even throughput is {}/s per broker; the brokers upload {}/s each.",
-            format_size(size),
-            format_size(needed_size),
+            format::bytes(size),
+            format::bytes(needed_size),
             self.upload_interval_seconds * 1000.0,
-            format_size(needed_size / self.upload_interval_seconds.max(0.001)),
-            format_size(bytes / broker_seconds),
+            format::bytes(needed_size / self.upload_interval_seconds.max(0.001)),
+            format::bytes(bytes / broker_seconds),
         )];
         let interval = broker_seconds / objects * growth;
         if interval > self.upload_interval_seconds && interval <= INTERVAL_MAX {
@@ -158,7 +157,7 @@ impl Bill {
                 (interval * 1000.0).ceil()
             ));
         }
-        if needed_size > size_to_f64(UPLOAD_BYTES) {
+        if needed_size > UPLOAD_BYTES as f64 {
             advice.push(format!(
                 "Keep remote.wal.log.manager.combiner.task.upload.bytes above {needed_size:.0}, because objects are \
                  cut at that size."
@@ -166,13 +165,5 @@ impl Bill {
         }
         advice.push(ADAPTIVE.to_owned());
         advice
-    }
-}
-
-fn format_size(bytes: f64) -> String {
-    match bytes {
-        ..1024.0 => format!("{bytes:.0} B"),
-        ..1_048_576.0 => format!("{:.1} KiB", bytes / 1024.0),
-        _ => format!("{:.1} MiB", bytes / 1_048_576.0),
     }
 }

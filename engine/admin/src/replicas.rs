@@ -1,4 +1,4 @@
-//! Gathers the offsets and sizes of replicas from the brokers with DescribeReplicas.
+//! Plans DescribeReplicas requests, and merges the offsets and sizes in their responses.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,15 +10,20 @@ use sakia_protocol::messages::describe_replicas::{
 };
 use serde::Serialize;
 
-use crate::PageContext;
-
 /// A sum of which some or all terms may be unknown.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug, Serialize)]
-pub(crate) struct Total {
+pub struct Total {
     /// The sum of the known terms, or `None` if there are none.
-    pub(crate) value: Option<i64>,
+    pub value: Option<i64>,
     /// Whether a term is unknown, so that `value` is a lower bound.
-    pub(crate) is_partial: bool,
+    pub is_partial: bool,
+}
+
+impl Total {
+    /// Returns the sum if there are terms and all of them are known.
+    pub fn exact(self) -> Option<i64> {
+        if self.is_partial { None } else { self.value }
+    }
 }
 
 impl FromIterator<Option<i64>> for Total {
@@ -32,40 +37,40 @@ impl FromIterator<Option<i64>> for Total {
 
 /// The sizes of a topic.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug, Serialize)]
-pub(crate) struct TopicTotals {
+pub struct TopicTotals {
     /// The size on disk of all replicas.
-    pub(crate) local_bytes: Total,
-    pub(crate) tiered_bytes: Total,
+    pub local_bytes: Total,
+    pub tiered_bytes: Total,
     /// The number of offsets, which includes transaction markers and records that compaction has removed.
-    pub(crate) records: Total,
+    pub records: Total,
 }
 
 /// The topics and partitions to ask each broker about.
 #[derive(Default)]
-pub(crate) struct ReplicaRequests<'a>(BTreeMap<BrokerId, BTreeMap<&'a str, BTreeSet<i32>>>);
+pub struct ReplicaRequests<'a>(BTreeMap<BrokerId, BTreeMap<&'a str, BTreeSet<i32>>>);
 
 impl<'a> ReplicaRequests<'a> {
     /// Asks every broker that has a replica of the topic for its totals.
-    pub(crate) fn add_totals(&mut self, topic: &'a TopicImage) {
+    pub fn add_totals(&mut self, topic: &'a TopicImage) {
         for broker in hosts(topic) {
             self.0.entry(broker).or_default().entry(&topic.name).or_default();
         }
     }
 
     /// Asks one broker about its replica of a partition.
-    pub(crate) fn add_replica(&mut self, topic: &'a TopicImage, index: i32, broker: BrokerId) {
+    pub fn add_replica(&mut self, topic: &'a TopicImage, index: i32, broker: BrokerId) {
         self.0.entry(broker).or_default().entry(&topic.name).or_default().insert(index);
     }
 
     /// Asks the leader of a partition, if there is one, about its replica.
-    pub(crate) fn add_leader(&mut self, topic: &'a TopicImage, index: i32) {
+    pub fn add_leader(&mut self, topic: &'a TopicImage, index: i32) {
         if let Some(leader) = partition_at(topic, index).and_then(|partition| partition.leader) {
             self.add_replica(topic, index, leader);
         }
     }
 
-    /// Sends the requests. The page gets a notice for each broker that does not respond.
-    pub(crate) async fn send(self, context: &PageContext) -> Replicas {
+    /// Returns the request for each broker.
+    pub fn into_requests(self) -> Vec<(BrokerId, DescribeReplicasRequest)> {
         let requests = self.0.into_iter().map(|(broker, topics)| {
             let topics = topics.into_iter().map(|(name, indexes)| ReplicaSelection {
                 name: name.to_owned(),
@@ -74,21 +79,15 @@ impl<'a> ReplicaRequests<'a> {
             let topics = Some(topics.collect());
             (broker, DescribeReplicasRequest { topics, direct_replication_only: false, max_partitions: i32::MAX })
         });
-        Replicas::new(context.call_each(requests.collect()).await)
+        requests.collect()
     }
 }
 
 /// The responses of the brokers, by broker and topic name.
-#[derive(Default)]
-pub(crate) struct Replicas(BTreeMap<BrokerId, BTreeMap<String, TopicReplicas>>);
+pub struct Replicas(BTreeMap<BrokerId, BTreeMap<String, TopicReplicas>>);
 
 impl Replicas {
-    /// Asks all brokers for the totals of all topics.
-    pub(crate) async fn all_totals(context: &PageContext) -> Self {
-        Self::new(context.call_all(&DescribeReplicasRequest::default()).await)
-    }
-
-    fn new(responses: Vec<(BrokerId, DescribeReplicasResponse)>) -> Self {
+    pub fn new(responses: Vec<(BrokerId, DescribeReplicasResponse)>) -> Self {
         let by_name = |topics: Vec<TopicReplicas>| {
             let described = topics.into_iter().filter(|topic| topic.error_code == ErrorCode::None.code());
             described.map(|mut topic| (std::mem::take(&mut topic.name), topic)).collect()
@@ -101,19 +100,19 @@ impl Replicas {
     }
 
     /// Returns a broker's replica of a partition.
-    pub(crate) fn replica(&self, topic: &TopicImage, index: i32, broker: BrokerId) -> Option<&ReplicaDescription> {
+    pub fn replica(&self, topic: &TopicImage, index: i32, broker: BrokerId) -> Option<&ReplicaDescription> {
         let replicas = &self.topic(topic, broker)?.partitions;
         replicas.get(replicas.binary_search_by_key(&index, |replica| replica.partition_index).ok()?)
     }
 
     /// Returns the replica of a partition's leader, unless that broker has not responded or does not lead yet.
-    pub(crate) fn leader(&self, topic: &TopicImage, index: i32) -> Option<&ReplicaDescription> {
+    pub fn leader(&self, topic: &TopicImage, index: i32) -> Option<&ReplicaDescription> {
         self.replica(topic, index, partition_at(topic, index)?.leader?).filter(|replica| replica.is_leader)
     }
 
     /// Adds up the totals of the brokers that have replicas of the topic.
-    pub(crate) fn totals(&self, topic: &TopicImage) -> TopicTotals {
-        let leader_of = |partition: &PartitionImage| partition.leader.filter(|_| !partition.is_offline());
+    pub fn totals(&self, topic: &TopicImage) -> TopicTotals {
+        let leader_of = |partition: &PartitionImage| if partition.is_offline() { None } else { partition.leader };
         let leaders: BTreeSet<Option<BrokerId>> = topic.partitions.iter().map(leader_of).collect();
         let led = || leaders.iter().map(|leader| self.topic(topic, (*leader)?));
         TopicTotals {
@@ -125,7 +124,7 @@ impl Replicas {
 }
 
 /// Looks up a partition by its index on the wire.
-pub(crate) fn partition_at(topic: &TopicImage, index: i32) -> Option<&PartitionImage> {
+pub fn partition_at(topic: &TopicImage, index: i32) -> Option<&PartitionImage> {
     topic.partitions.get(usize::try_from(index).ok()?)
 }
 
@@ -140,7 +139,7 @@ fn hosts(topic: &TopicImage) -> BTreeSet<BrokerId> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::partition_health::tests::{partition, topic};
+    use crate::health::fixtures::{partition, topic};
 
     fn responses(parts: &[(i32, i64)]) -> Replicas {
         let response = |&(broker, tiered_bytes): &(i32, i64)| {

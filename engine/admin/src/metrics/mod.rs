@@ -1,29 +1,32 @@
-//! Gathers the metrics of the brokers with DescribeMetrics, and merges them.
+//! Merges the responses of the brokers to DescribeMetrics.
 //!
 //! Current values come from each broker's page, and rates and quantiles from its [`History`]. A value is `None` if no
 //! broker has data for it. Otherwise it covers the brokers that do, and [`ClusterMetrics::caveat`] names the others.
 
 mod distribution;
 mod history;
+mod shards;
 #[cfg(test)]
 mod tests;
 
 use std::time::Duration;
 
-use sakia_io::wall_clock_ms;
 use sakia_metrics::{Sample, samples};
-use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::BrokerId;
 use sakia_protocol::messages::describe_metrics::{DescribeMetricsRequest, DescribeMetricsResponse};
-use sakia_remote::cost::bill::{Bill, BrokerUsage};
 
-pub(crate) use self::distribution::Distribution;
-pub(crate) use self::history::History;
+pub use self::distribution::Distribution;
+pub use self::history::History;
 use self::history::{Period, millis, seconds};
-use crate::{Level, PageContext, format};
+pub use self::shards::{SHARD_PREFIX, ShardSamples};
+use crate::bill::{Bill, BrokerUsage};
+use crate::format;
 
 /// The period over which pages average a current rate or latency.
-pub(crate) const RECENT: Duration = Duration::from_secs(30);
+pub const RECENT: Duration = Duration::from_secs(30);
+
+/// The series of the history from which the busy ratios are computed.
+pub const SHARD_SECONDS: &str = "shard:seconds";
 
 /// The number of intervals into which a history is divided.
 const INTERVALS: i64 = 60;
@@ -35,122 +38,107 @@ const STEP_MIN_MS: i64 = 5_000;
 const START_TOLERANCE_MS: i64 = 15_000;
 
 /// The metrics of the brokers that have responded.
-pub(crate) struct ClusterMetrics {
-    pub(crate) brokers: Vec<BrokerMetrics>,
+pub struct ClusterMetrics {
+    pub brokers: Vec<BrokerMetrics>,
     /// The brokers that were not asked because they are fenced, or whose request failed.
-    pub(crate) missing: Vec<BrokerId>,
+    pub missing: Vec<BrokerId>,
     /// The length of the requested history.
     length_ms: i64,
 }
 
-/// The metrics of one broker.
-pub(crate) struct BrokerMetrics {
-    pub(crate) id: i32,
+pub struct BrokerMetrics {
+    pub id: i32,
     /// The selected families in the Prometheus text format.
-    pub(crate) page: String,
-    pub(crate) history: History,
+    pub page: String,
+    pub history: History,
 }
 
 impl BrokerMetrics {
-    fn new(id: BrokerId, response: DescribeMetricsResponse, now_ms: i64) -> Self {
+    /// Reads a successful response that has arrived at `now_ms`.
+    pub fn new(id: BrokerId, response: DescribeMetricsResponse, now_ms: i64) -> Self {
         let page = String::from_utf8_lossy(&response.page).into_owned();
         Self { id: id.get(), page, history: History::new(response, now_ms) }
     }
 
     /// Returns the samples of a family.
-    pub(crate) fn family<'a>(&'a self, family: &'a str) -> impl Iterator<Item = Sample<'a>> {
+    pub fn family<'a>(&'a self, family: &'a str) -> impl Iterator<Item = Sample<'a>> {
         let lines = self.page.lines().filter(move |line| line.starts_with(family));
         lines.flat_map(samples).filter(move |sample| sample.family == family)
     }
 
     /// Returns the sum of a family, or `None` if it has no series.
-    pub(crate) fn sum(&self, family: &str) -> Option<f64> {
+    pub fn sum(&self, family: &str) -> Option<f64> {
         add_up(self.family(family).map(|sample| sample.value))
     }
 
     /// Returns the value of a label in the first series of a family.
-    pub(crate) fn label(&self, family: &str, label: &str) -> Option<String> {
+    pub fn label(&self, family: &str, label: &str) -> Option<String> {
         self.family(family).next().map(|sample| sample.label(label).to_owned())
     }
 
+    /// Returns the share of the last `window` for which one shard was busy, or the mean of all shards for `None`.
+    pub fn busy_ratio(&self, shard: Option<usize>, window: Duration) -> Option<f64> {
+        let [busy, total] = time_selectors(shard).map(|selector| self.history.increase(&selector, window));
+        ratio(busy, total)
+    }
+
     /// Estimates a quantile of a histogram of the history in the last `window`.
-    pub(crate) fn quantile(&self, selector: &str, level: f64, window: Duration) -> Option<f64> {
+    pub fn quantile(&self, selector: &str, level: f64, window: Duration) -> Option<f64> {
         distribution(std::slice::from_ref(self), selector, window).quantile(level)
     }
 }
 
 impl ClusterMetrics {
-    /// Asks all brokers for the families and the series of the history whose names begin with one of `name_prefixes`.
-    /// The page gets a notice for each broker that is missing. The user needs Describe on the cluster.
-    ///
-    /// Pages are parsed on the calling thread, so the prefixes should select no family with a series per topic.
-    pub(crate) async fn gather(context: &PageContext, name_prefixes: &[&str], history: Duration) -> Self {
-        let responses = context.call_all(&request(name_prefixes, history)).await;
-        Self::from_responses(context, responses, history)
-    }
-
-    /// Like [`Self::gather`], for one broker.
-    pub(crate) async fn gather_from(
-        context: &PageContext,
-        broker: BrokerId,
-        name_prefixes: &[&str],
-        history: Duration,
-    ) -> Self {
-        let responses = context.call_each(vec![(broker, request(name_prefixes, history))]).await;
-        Self::from_responses(context, responses, history)
-    }
-
-    fn from_responses(
-        context: &PageContext,
-        responses: Vec<(BrokerId, DescribeMetricsResponse)>,
-        history: Duration,
-    ) -> Self {
-        let (mut brokers, mut missing, now_ms) = (Vec::new(), context.missing_brokers(), wall_clock_ms());
-        missing.retain(|id| responses.iter().all(|(responder, _)| responder != id));
-        for (id, response) in responses {
-            match ErrorCode::from_wire(response.error_code) {
-                ErrorCode::None => brokers.push(BrokerMetrics::new(id, response, now_ms)),
-                error => {
-                    context.notice(Level::Warning, format!("Broker {id} did not return its metrics: {error}."));
-                    missing.push(id);
-                }
-            }
+    /// Returns the request for the families and the series of the history whose names begin with one of
+    /// `name_prefixes`.
+    pub fn request(name_prefixes: &[&str], history: Duration) -> DescribeMetricsRequest {
+        let to_wire = |millis: i64| i32::try_from(millis).unwrap_or(i32::MAX);
+        // The intervals can end one step before the newest point of a broker, so they begin one step earlier.
+        let history_ms = if history.is_zero() { 0 } else { millis(history).saturating_add(2 * STEP_MIN_MS) };
+        DescribeMetricsRequest {
+            name_prefixes: Some(name_prefixes.iter().map(|prefix| (*prefix).to_owned()).collect()),
+            history_ms: to_wire(history_ms),
+            history_step_ms: to_wire(step_ms(millis(history))),
         }
+    }
+
+    /// `history` must be that of the request.
+    pub fn new(brokers: Vec<BrokerMetrics>, missing: Vec<BrokerId>, history: Duration) -> Self {
         Self { brokers, missing, length_ms: millis(history) }
     }
 
     /// Returns the metrics of a broker, unless it is missing.
-    pub(crate) fn broker(&self, id: BrokerId) -> Option<&BrokerMetrics> {
+    pub fn broker(&self, id: BrokerId) -> Option<&BrokerMetrics> {
         self.brokers.iter().find(|broker| broker.id == id.get())
     }
 
     /// Returns the bill of these brokers. Their pages must include the families of the bill's `METRIC_PREFIXES`.
-    pub(crate) fn bill(&self) -> Bill {
+    pub fn bill(&self) -> Bill {
         Bill::new(&self.brokers.iter().map(|broker| BrokerUsage::parse(&broker.page)).collect::<Vec<_>>())
     }
 
     /// Returns the samples of all pages.
-    pub(crate) fn samples(&self) -> impl Iterator<Item = Sample<'_>> {
+    pub fn samples(&self) -> impl Iterator<Item = Sample<'_>> {
         self.brokers.iter().flat_map(|broker| samples(&broker.page))
     }
 
     /// Returns the sum of [`History::rate`] over all brokers.
-    pub(crate) fn rate(&self, selector: &str, window: Duration) -> Option<f64> {
+    pub fn rate(&self, selector: &str, window: Duration) -> Option<f64> {
         add_up(self.brokers.iter().filter_map(|broker| broker.history.rate(selector, window)))
     }
 
     /// Returns the sum of [`History::increase`] over all brokers.
-    pub(crate) fn increase(&self, selector: &str, window: Duration) -> Option<f64> {
+    pub fn increase(&self, selector: &str, window: Duration) -> Option<f64> {
         add_up(self.brokers.iter().filter_map(|broker| broker.history.increase(selector, window)))
     }
 
     /// Returns the observations of all brokers in the last `window`.
-    pub(crate) fn distribution(&self, selector: &str, window: Duration) -> Distribution {
+    pub fn distribution(&self, selector: &str, window: Duration) -> Distribution {
         distribution(&self.brokers, selector, window)
     }
 
     /// Estimates a quantile of the observations of all brokers in the last `window`.
-    pub(crate) fn quantile(&self, selector: &str, level: f64, window: Duration) -> Option<f64> {
+    pub fn quantile(&self, selector: &str, level: f64, window: Duration) -> Option<f64> {
         self.distribution(selector, window).quantile(level)
     }
 
@@ -164,12 +152,12 @@ impl ClusterMetrics {
     }
 
     /// Returns the end of each interval of [`Self::rates`], in milliseconds since the Unix epoch.
-    pub(crate) fn times(&self) -> Vec<i64> {
+    pub fn times(&self) -> Vec<i64> {
         self.intervals().into_iter().map(|(_, end)| end).collect()
     }
 
     /// Returns the increase per second in each interval of the requested history, oldest first.
-    pub(crate) fn rates(&self, selector: &str) -> Vec<Option<f64>> {
+    pub fn rates(&self, selector: &str) -> Vec<Option<f64>> {
         let histories: Vec<_> = self.brokers.iter().map(|it| (&it.history, it.history.totals(selector))).collect();
         let rate = |interval: Period| {
             let increases = histories.iter().filter_map(|(history, totals)| history.increase_of(totals, interval));
@@ -179,12 +167,18 @@ impl ClusterMetrics {
     }
 
     /// Returns the quotient of two increases in each interval, or `None` where the divisor did not increase.
-    pub(crate) fn ratios(&self, dividend: &str, divisor: &str) -> Vec<Option<f64>> {
+    pub fn ratios(&self, dividend: &str, divisor: &str) -> Vec<Option<f64>> {
         self.rates(dividend).into_iter().zip(self.rates(divisor)).map(|(a, b)| ratio(a, b)).collect()
     }
 
+    /// Returns [`BrokerMetrics::busy_ratio`] for each interval.
+    pub fn busy_ratios(&self, shard: Option<usize>) -> Vec<Option<f64>> {
+        let [busy, total] = time_selectors(shard);
+        self.ratios(&busy, &total)
+    }
+
     /// Returns the observations of a histogram in each interval.
-    pub(crate) fn distributions(&self, selector: &str) -> Vec<Distribution> {
+    pub fn distributions(&self, selector: &str) -> Vec<Distribution> {
         let histories: Vec<_> = self.brokers.iter().map(|it| (&it.history, it.history.buckets(selector))).collect();
         let merge = |interval: Period| {
             let mut merged = Distribution::default();
@@ -195,7 +189,7 @@ impl ClusterMetrics {
     }
 
     /// Returns a sentence about the brokers that are missing from some or all intervals, if there are any.
-    pub(crate) fn caveat(&self) -> Option<String> {
+    pub fn caveat(&self) -> Option<String> {
         let start_of = |broker: &BrokerMetrics| broker.history.span().map(|(start, _)| start);
         let earliest = self.brokers.iter().filter_map(start_of).min()?;
         let shown = self.intervals().first()?.0.max(earliest);
@@ -209,19 +203,18 @@ impl ClusterMetrics {
     }
 }
 
-fn step_ms(length_ms: i64) -> i64 {
-    (length_ms / INTERVALS).max(STEP_MIN_MS)
+/// Returns the selectors of the busy time and of the total time of one shard, or of all.
+fn time_selectors(shard: Option<usize>) -> [String; 2] {
+    match shard {
+        Some(id) => {
+            [format!("{SHARD_SECONDS}{{shard=\"{id}\",state=\"busy\"}}"), format!("{SHARD_SECONDS}{{shard=\"{id}\"}}")]
+        }
+        None => [format!("{SHARD_SECONDS}{{state=\"busy\"}}"), SHARD_SECONDS.to_owned()],
+    }
 }
 
-fn request(name_prefixes: &[&str], history: Duration) -> DescribeMetricsRequest {
-    let to_wire = |millis: i64| i32::try_from(millis).unwrap_or(i32::MAX);
-    // The intervals can end one step before the newest point of a broker, so they begin one step earlier.
-    let history_ms = if history.is_zero() { 0 } else { millis(history).saturating_add(2 * STEP_MIN_MS) };
-    DescribeMetricsRequest {
-        name_prefixes: Some(name_prefixes.iter().map(|prefix| (*prefix).to_owned()).collect()),
-        history_ms: to_wire(history_ms),
-        history_step_ms: to_wire(step_ms(millis(history))),
-    }
+fn step_ms(length_ms: i64) -> i64 {
+    (length_ms / INTERVALS).max(STEP_MIN_MS)
 }
 
 fn distribution(brokers: &[BrokerMetrics], selector: &str, window: Duration) -> Distribution {
@@ -245,6 +238,6 @@ fn add_up(values: impl Iterator<Item = f64>) -> Option<f64> {
 }
 
 /// Divides two values, unless one is unknown or the divisor is zero.
-pub(crate) fn ratio(dividend: Option<f64>, divisor: Option<f64>) -> Option<f64> {
+pub fn ratio(dividend: Option<f64>, divisor: Option<f64>) -> Option<f64> {
     Some(dividend? / divisor.filter(|divisor| *divisor > 0.0)?)
 }

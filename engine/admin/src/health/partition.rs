@@ -1,6 +1,7 @@
 //! Classifies partitions by the state of their leader and ISR, as the brokers' gauges do.
 
 use sakia_config::MIN_INSYNC_REPLICAS;
+use sakia_config::internal_topics::WAL_METADATA_TOPIC;
 use sakia_metadata::Image;
 use sakia_metadata::image::{PartitionImage, TopicImage, WalAck};
 use sakia_remote::tiered::{TIER_METADATA_MIN_INSYNC_REPLICAS, TIER_METADATA_TOPIC};
@@ -9,7 +10,7 @@ use serde::Serialize;
 /// The health of a partition. The variants are ordered by increasing severity.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum PartitionHealth {
+pub enum PartitionHealth {
     Healthy,
     /// The ISR is smaller than the replication factor.
     UnderReplicated,
@@ -19,49 +20,71 @@ pub(crate) enum PartitionHealth {
     Offline,
 }
 
+/// The numbers of a partition's replicas, without read replicas.
+pub struct ReplicaCounts {
+    pub assigned: usize,
+    /// The assigned replicas that a reassignment is adding.
+    pub adding: usize,
+    pub in_sync: usize,
+}
+
 impl PartitionHealth {
+    /// Classifies a partition that is online. `min_isr` is 0 if `acks=all` does not wait for replicas.
+    pub fn from_counts(replicas: ReplicaCounts, min_isr: usize) -> Self {
+        if replicas.in_sync < min_isr.min(replicas.assigned) {
+            Self::UnderMinIsr
+        } else if replicas.in_sync + replicas.adding < replicas.assigned {
+            // As in Kafka, the replication factor excludes the new replicas, but the ISR includes them.
+            Self::UnderReplicated
+        } else {
+            Self::Healthy
+        }
+    }
+
     /// Classifies a partition of a topic whose `min.insync.replicas` is `min_isr`.
-    pub(crate) fn of(partition: &PartitionImage, min_isr: usize) -> Self {
+    pub fn of(partition: &PartitionImage, min_isr: usize) -> Self {
         if partition.is_offline() {
             return Self::Offline;
         }
-        let min_isr = if partition.wal_ack == WalAck::Replica { min_isr.min(partition.replicas.len()) } else { 0 };
-        match partition.isr.len() {
-            isr if isr < min_isr => Self::UnderMinIsr,
-            _ if partition.is_under_replicated() => Self::UnderReplicated,
-            _ => Self::Healthy,
-        }
+        let assigned = partition.replicas.len();
+        let adding = assigned.saturating_sub(partition.original_replicas().len());
+        let counts = ReplicaCounts { assigned, adding, in_sync: partition.isr.len() };
+        Self::from_counts(counts, if partition.wal_ack == WalAck::Replica { min_isr } else { 0 })
     }
 }
 
-/// Returns the number of replicas, without those that a reassignment is adding.
-pub(crate) fn replication_factor(partition: &PartitionImage) -> usize {
-    partition.original_replicas().len()
+/// Returns whether a topic counts for the health of the cluster. Nothing depends on the WAL metadata topic (R24).
+pub fn affects_health(topic: &str) -> bool {
+    topic != WAL_METADATA_TOPIC
 }
 
 /// Returns the topic's effective `min.insync.replicas`. The controller publishes the cluster's default in the image.
-pub(crate) fn min_insync_replicas(image: &Image, topic: &TopicImage) -> usize {
-    let configured = image.topic_config(topic, MIN_INSYNC_REPLICAS).and_then(|value| value.trim().parse().ok());
-    let lowest = if topic.name == TIER_METADATA_TOPIC { TIER_METADATA_MIN_INSYNC_REPLICAS } else { 1 };
-    configured.unwrap_or(1).max(lowest)
+pub fn min_insync_replicas(image: &Image, topic: &TopicImage) -> usize {
+    effective_min_isr(&topic.name, image.topic_config(topic, MIN_INSYNC_REPLICAS))
+}
+
+/// Returns the minimum that the leaders of a topic enforce, given its value of `min.insync.replicas`.
+pub fn effective_min_isr(topic: &str, configured: Option<&str>) -> usize {
+    let lowest = if topic == TIER_METADATA_TOPIC { TIER_METADATA_MIN_INSYNC_REPLICAS } else { 1 };
+    configured.and_then(|value| value.trim().parse().ok()).unwrap_or(1).max(lowest)
 }
 
 /// The most severe health among the partitions of a topic.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
-pub(crate) struct TopicHealth {
-    pub(crate) worst: PartitionHealth,
+pub struct TopicHealth {
+    pub worst: PartitionHealth,
     /// The number of partitions whose health is `worst`.
-    pub(crate) count: usize,
+    pub count: usize,
 }
 
 impl TopicHealth {
-    pub(crate) fn of(topic: &TopicImage, min_isr: usize) -> Self {
+    pub fn of(topic: &TopicImage, min_isr: usize) -> Self {
         let all = || topic.partitions.iter().map(|partition| PartitionHealth::of(partition, min_isr));
         let worst = all().max().unwrap_or(PartitionHealth::Healthy);
         Self { worst, count: all().filter(|health| *health == worst).count() }
     }
 
-    pub(crate) fn is_healthy(self) -> bool {
+    pub fn is_healthy(self) -> bool {
         self.worst == PartitionHealth::Healthy
     }
 }
@@ -79,7 +102,7 @@ pub(crate) mod tests {
     }
 
     /// Returns a partition that the first member of `isr` leads.
-    pub(crate) fn partition(replicas: &[i32], isr: &[i32]) -> PartitionImage {
+    pub fn partition(replicas: &[i32], isr: &[i32]) -> PartitionImage {
         let member = |broker| IsrMember { broker, broker_epoch: BrokerEpoch::new(1) };
         PartitionImage {
             replicas: brokers(replicas),
@@ -101,7 +124,7 @@ pub(crate) mod tests {
         }
     }
 
-    pub(crate) fn topic(partitions: Vec<PartitionImage>) -> TopicImage {
+    pub fn topic(partitions: Vec<PartitionImage>) -> TopicImage {
         TopicImage { id: TopicId::ZERO, name: "orders".to_owned(), configs: Default::default(), partitions }
     }
 

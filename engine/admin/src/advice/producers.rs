@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 
 use sakia_metrics::Sample;
 
-use super::Advice;
-use crate::{Level, format};
+use super::{Advice, Level};
+use crate::format;
 
 pub(super) const PREFIX: &str = "sakia_producer_";
 

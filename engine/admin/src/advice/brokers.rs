@@ -1,16 +1,14 @@
 //! Advice about the cost, the hosts and the load of the brokers, from their metrics.
 
-use sakia_remote::cost::bill::Verdict;
+use super::{Advice, LOAD_PERIOD, Level};
+use crate::bill::Verdict;
+use crate::format;
+use crate::health::FALLBACK_PARTITIONS;
+use crate::metrics::{BrokerMetrics, ClusterMetrics, SHARD_SECONDS};
 
-use super::{Advice, LOAD_PERIOD};
-use crate::cluster_metrics::{BrokerMetrics, ClusterMetrics, ratio};
-use crate::{Level, format};
-
-const FALLBACK_PARTITIONS: &str = "sakia_wal_fallback_partitions";
 const IO_DRIVER: &str = "sakia_io_driver";
 const CERTIFICATE_EXPIRY: &str = "sakia_tls_certificate_expiry_timestamp_seconds";
 const SHARD_PARTITIONS: &str = "sakia_shard_partitions";
-const SHARD_SECONDS: &str = "shard:seconds";
 
 pub(super) const PREFIXES: &[&str] =
     &[FALLBACK_PARTITIONS, IO_DRIVER, CERTIFICATE_EXPIRY, SHARD_PARTITIONS, SHARD_SECONDS];
@@ -52,11 +50,8 @@ fn fallback(metrics: &ClusterMetrics) -> Option<Advice> {
 
 /// Returns the share of the time for which each shard of a broker was busy.
 fn shard_loads(broker: &BrokerMetrics) -> Vec<f64> {
-    let seconds = |labels: String| broker.history.increase(&format!("{SHARD_SECONDS}{{{labels}}}"), LOAD_PERIOD);
-    let load = |shard: &str| {
-        ratio(seconds(format!("shard=\"{shard}\",state=\"busy\"")), seconds(format!("shard=\"{shard}\"")))
-    };
-    broker.family(SHARD_PARTITIONS).filter_map(|sample| load(sample.label("shard"))).collect()
+    let shards = broker.family(SHARD_PARTITIONS).filter_map(|sample| sample.label("shard").parse().ok());
+    shards.filter_map(|shard| broker.busy_ratio(Some(shard), LOAD_PERIOD)).collect()
 }
 
 fn saturation(metrics: &ClusterMetrics) -> Option<Advice> {

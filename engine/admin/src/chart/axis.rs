@@ -5,7 +5,7 @@ use std::ops::Range;
 use plotters::coord::ranged1d::{DefaultFormatting, KeyPointHint, Ranged};
 use plotters::coord::types::RangedCoordf64;
 
-use crate::report::format;
+use crate::format;
 
 /// A linear axis is divided into at most this many steps, plus one for rounding at each end.
 const LINEAR_STEPS: f64 = 6.0;
@@ -20,7 +20,7 @@ const HEADROOM: f64 = 1.02;
 
 /// How values are mapped to an axis.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::report) enum Scale {
+pub enum Scale {
     /// The axis includes zero, and both ends are round numbers.
     Linear,
     /// The axis includes zero, and ends where the data ends.
@@ -113,7 +113,7 @@ pub(super) fn interpolate(fraction: f64, pixels: (i32, i32)) -> i32 {
 }
 
 /// Returns the smallest number of the series 1, 2, 5, 10, ... that is at least `value`.
-fn round_up(value: f64) -> f64 {
+pub(super) fn round_up(value: f64) -> f64 {
     let magnitude = 10_f64.powf(value.log10().floor());
     magnitude * [1.0, 2.0, 5.0].into_iter().find(|factor| factor * magnitude >= value).unwrap_or(10.0)
 }

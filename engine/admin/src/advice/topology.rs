@@ -7,9 +7,9 @@ use sakia_metadata::Image;
 use sakia_metadata::image::{PartitionImage, TopicImage, WalAck};
 use sakia_protocol::ids::BrokerId;
 
-use super::Advice;
-use crate::partition_health::min_insync_replicas;
-use crate::{Level, format};
+use super::{Advice, Level};
+use crate::format;
+use crate::health::min_insync_replicas;
 
 /// An imbalance of fewer partitions than this is not worth a change.
 const IMBALANCE_MIN: usize = 10;
@@ -42,7 +42,9 @@ pub(super) fn topic_advice(image: &Image, is_visible: impl Fn(&str) -> bool) -> 
     let mut exposed = BTreeMap::<Exposure, Vec<String>>::new();
     // In object mode, the bucket has every acknowledged record.
     for topic in image.topics_by_name().filter(|topic| !is_internal(&topic.name) && topic.wal_ack() != WalAck::Object) {
-        if let Some(exposure) = exposure_of(topic).filter(|_| is_visible(&topic.name)) {
+        if let Some(exposure) = exposure_of(topic)
+            && is_visible(&topic.name)
+        {
             exposed.entry(exposure).or_default().push(topic.name.clone());
         }
     }
@@ -106,9 +108,8 @@ pub(super) fn cluster_advice(image: &Image) -> Vec<Advice> {
     replicas.retain(|id, _| image.brokers[id].is_active());
     let is_settled = partitions().all(|partition| partition.reassignment.is_none());
     let displaced = partitions().filter(|partition| has_displaced_leader(partition)).count();
-    let rules =
-        [missing_racks(&racks), uneven_replicas(&replicas).filter(|_| is_settled), displaced_leaders(displaced)];
-    rules.into_iter().flatten().collect()
+    let uneven = if is_settled { uneven_replicas(&replicas) } else { None };
+    [missing_racks(&racks), uneven, displaced_leaders(displaced)].into_iter().flatten().collect()
 }
 
 fn missing_racks(racks: &Racks<'_>) -> Option<Advice> {

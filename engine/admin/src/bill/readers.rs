@@ -6,9 +6,11 @@
 use std::collections::BTreeMap;
 
 use sakia_metrics::{OTHER, Sample};
+use sakia_remote::cost::{PricedStore, Purpose};
+use serde::Serialize;
 
 use super::{BrokerUsage, Quantity};
-use crate::cost::{PricedStore, Purpose};
+use crate::format;
 
 /// The prefixes of the families that [`TieredReads`] needs in addition to [`super::METRIC_PREFIXES`].
 pub const METRIC_PREFIXES: &[&str] = &[REQUESTS, ERRORS, BYTES, DOLLARS, "sakia_principal_tiered_"];
@@ -22,7 +24,7 @@ const DOLLARS: &str = "kafka_server_remote_fetch_cost_usd_total";
 pub type Reader = [String; 3];
 
 /// Reads from tiered storage.
-#[derive(Clone, Copy, PartialEq, Default, Debug)]
+#[derive(Clone, Copy, PartialEq, Default, Debug, Serialize)]
 pub struct ReadUsage {
     /// GET requests, including retries.
     pub requests: f64,
@@ -79,11 +81,19 @@ impl TieredReads {
         }
     }
 
+    /// Adds up the readers that have the same key, and returns the sums in the order of their keys.
+    pub fn sum_by<'a, K: Ord>(&'a self, key: impl Fn([&'a str; 3]) -> K) -> Vec<(K, ReadUsage)> {
+        let mut sums: BTreeMap<K, ReadUsage> = BTreeMap::new();
+        for (reader, usage) in &self.readers {
+            sums.entry(key(reader.each_ref().map(String::as_str))).or_default().accumulate(usage);
+        }
+        sums.into_iter().collect()
+    }
+
     /// Returns why reads are missing from [`Self::readers`] and how to get them, or `None` if none are.
-    #[must_use]
     pub fn gap(&self) -> Option<String> {
         const REMEDY: &str = "Set remote.log.metrics.cost.attribution.enabled=true and restart them.";
-        let dollars = crate::cost::format_dollars(self.unattributed_dollars);
+        let dollars = format::dollars(self.unattributed_dollars);
         match (self.attributing_brokers, self.unattributed_brokers.join(", ").as_str()) {
             (0, "") => Some(
                 "Tiered storage is not enabled (remote.log.storage.system.enable), so clients cause no object store \

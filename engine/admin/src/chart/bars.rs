@@ -4,8 +4,7 @@ use plotters::prelude::*;
 
 use super::axis::interpolate;
 use super::{BACKGROUND, CHART_WIDTH, Canvas, DrawResult, MUTED, PALETTE, TEXT, draw_svg, style_sheet, text_style};
-use crate::error::BenchError;
-use crate::report::format::{self, ellipsize};
+use crate::format::{self, clip_middle};
 
 const ROW_HEIGHT: i32 = 20;
 const BAR_HEIGHT: i32 = 14;
@@ -19,18 +18,18 @@ const TITLE_CHARS_MAX: usize = 52;
 const DOCUMENT_MARGIN: i32 = 20;
 const DOCUMENT_HEADING_HEIGHT: i32 = 68;
 
-pub(in crate::report) struct BarChart {
+pub struct BarChart {
     pub unit: &'static str,
     pub groups: Vec<BarGroup>,
 }
 
-pub(in crate::report) struct BarGroup {
+pub struct BarGroup {
     /// The heading above the bars, which may be empty.
     pub title: String,
     pub bars: Vec<Bar>,
 }
 
-pub(in crate::report) struct Bar {
+pub struct Bar {
     pub name: String,
     /// An index into [`PALETTE`].
     pub color: usize,
@@ -45,13 +44,13 @@ impl BarChart {
     }
 
     /// Returns an `svg` element for a page, with the groups below each other.
-    pub fn to_svg(&self) -> Result<String, BenchError> {
+    pub fn to_svg(&self) -> String {
         draw_svg(CHART_WIDTH, self.height(1), |canvas| self.draw(canvas, (0, 0), 1, CHART_WIDTH))
     }
 
     /// Returns a standalone SVG document with a heading. It has its own background, because the theme of the page that
     /// embeds it may differ from the theme that the browser reports to it.
-    pub fn to_document(&self, title: &str, subtitle: &str) -> Result<String, BenchError> {
+    pub fn to_document(&self, title: &str, subtitle: &str) -> String {
         let width = 2 * CHART_WIDTH + 3 * DOCUMENT_MARGIN;
         let (columns, column_width) =
             if self.has_scale_per_group() { (2, CHART_WIDTH) } else { (1, width - 2 * DOCUMENT_MARGIN) };
@@ -61,9 +60,9 @@ impl BarChart {
             canvas.draw_text(title, &text_style(16.0, FontStyle::Bold, TEXT), (DOCUMENT_MARGIN, 26))?;
             canvas.draw_text(subtitle, &text_style(12.0, FontStyle::Normal, MUTED), (DOCUMENT_MARGIN, 47))?;
             self.draw(canvas, (DOCUMENT_MARGIN, DOCUMENT_HEADING_HEIGHT), columns, column_width)
-        })?;
+        });
         // The first `>` ends the start tag of the root element.
-        Ok(svg.replacen('>', &format!(">\n<style>\n{}</style>", style_sheet()), 1))
+        svg.replacen('>', &format!(">\n<style>\n{}</style>", style_sheet()), 1)
     }
 
     fn bars(&self) -> impl Iterator<Item = &Bar> {
@@ -97,12 +96,12 @@ impl BarChart {
             if self.has_scale_per_group() { max_value(group.bars.iter()) } else { max_value(self.bars()) };
         let mut middle = top + ROW_HEIGHT / 2;
         if !group.title.is_empty() {
-            let title = ellipsize(&group.title, TITLE_CHARS_MAX);
+            let title = clip_middle(&group.title, TITLE_CHARS_MAX);
             canvas.draw_text(&title, &text_style(12.0, FontStyle::Bold, TEXT), (left, middle))?;
             middle += ROW_HEIGHT;
         }
         for bar in &group.bars {
-            let name = ellipsize(&bar.name, NAME_CHARS_MAX);
+            let name = clip_middle(&bar.name, NAME_CHARS_MAX);
             canvas.draw_text(&name, &text_style(12.0, FontStyle::Normal, MUTED), (left, middle))?;
             let right = interpolate(bar.value / full_length, (start, end)).max(start + 1);
             let corners = [(start, middle - BAR_HEIGHT / 2), (right, middle + BAR_HEIGHT / 2)];

@@ -1,0 +1,237 @@
+//! Derives the verdict on a cluster from what its nodes report, with the fix for each problem.
+//!
+//! A caller passes everything that it can observe to a [`Health`]. The console has the metadata image, and
+//! `sakia cluster health` has the responses to Kafka's admin requests. Both have the metrics and the log directories of
+//! the brokers. The metrics come last, because some of them only repeat what another check has found.
+
+pub mod checks;
+mod partition;
+#[cfg(test)]
+mod tests;
+
+use std::cmp::Reverse;
+use std::time::Duration;
+
+use sakia_metadata::Image;
+use sakia_metrics::samples;
+use sakia_protocol::messages::describe_log_dirs::DescribeLogDirsResult;
+use sakia_protocol::messages::describe_quorum::ReplicaState;
+use serde::Serialize;
+
+use self::checks::Check;
+#[cfg(test)]
+pub(crate) use self::partition::tests as fixtures;
+pub use self::partition::{
+    PartitionHealth, ReplicaCounts, TopicHealth, affects_health, effective_min_isr, min_insync_replicas,
+};
+use crate::format;
+use crate::metrics::{BrokerMetrics, ClusterMetrics};
+use crate::topology::{BrokerStatus, Topology};
+
+const BROKER_STATE: &str = "kafka_server_kafkaserver_brokerstate";
+const HEARTBEAT_FAILING: &str = "sakia_broker_heartbeat_failing";
+const UNDER_REPLICATED: &str = "kafka_server_replicamanager_underreplicatedpartitions";
+const OFFLINE_REPLICAS: &str = "kafka_server_replicamanager_offlinereplicacount";
+const LATE_TRANSACTIONS: &str = "kafka_server_replicamanager_partitionswithlatetransactionscount";
+const FULL_LOG_DIRS: &str = "sakia_log_dirs_full";
+const STALLED: &str = "sakia_broker_stalled";
+const UNREACHABLE_PEERS: &str = "sakia_unreachable_brokers";
+const STORE_UNAVAILABLE: &str = "sakia_store_unavailable";
+const STORE_FOREIGN: &str = "sakia_store_foreign";
+pub(crate) const FALLBACK_PARTITIONS: &str = "sakia_wal_fallback_partitions";
+const TIER_GAPS: &str = "sakia_tier_partitions_with_gaps";
+
+/// The families that [`Health::check_metrics`] needs.
+pub const METRICS: &[&str] = &[
+    BROKER_STATE,
+    HEARTBEAT_FAILING,
+    UNDER_REPLICATED,
+    OFFLINE_REPLICAS,
+    LATE_TRANSACTIONS,
+    FULL_LOG_DIRS,
+    STALLED,
+    UNREACHABLE_PEERS,
+    STORE_UNAVAILABLE,
+    STORE_FOREIGN,
+    FALLBACK_PARTITIONS,
+    TIER_GAPS,
+];
+
+/// A log directory with less than this percentage of free space gets a note.
+const LOW_SPACE_PERCENT: i64 = 5;
+
+/// The value of [`BROKER_STATE`] while a broker is neither starting nor shutting down.
+const STATE_RUNNING: f64 = 3.0;
+
+/// The verdict on a cluster, which is that of its worst finding.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Severity {
+    /// As a finding, this is a note.
+    #[default]
+    Healthy,
+    /// A check could not be made.
+    Unknown,
+    /// Clients are served, but another failure may interrupt that.
+    Degraded,
+    /// Some requests fail.
+    Unhealthy,
+}
+
+impl Severity {
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Healthy => "healthy",
+            Self::Unknown => "unknown",
+            Self::Degraded => "degraded",
+            Self::Unhealthy => "unhealthy",
+        }
+    }
+}
+
+/// One kind of problem, and everything that has it.
+#[derive(Serialize)]
+pub struct Finding {
+    #[serde(flatten)]
+    pub check: Check,
+    pub affected: Vec<String>,
+}
+
+/// The verdict and its reasons, worst first.
+#[derive(Default, Serialize)]
+pub struct Health {
+    pub status: Severity,
+    pub findings: Vec<Finding>,
+}
+
+impl Health {
+    /// Records that something has a problem.
+    pub fn add(&mut self, check: Check, affected: String) {
+        self.status = self.status.max(check.severity);
+        if let Some(finding) = self.findings.iter_mut().find(|finding| finding.check.id == check.id) {
+            finding.affected.push(affected);
+        } else {
+            self.findings.push(Finding { check, affected: vec![affected] });
+            self.findings.sort_by_key(|finding| Reverse(finding.check.severity));
+        }
+    }
+
+    fn has(&self, check: Check) -> bool {
+        self.findings.iter().any(|finding| finding.check.id == check.id)
+    }
+
+    fn affects(&self, check: Check, name: &str) -> bool {
+        self.findings.iter().any(|finding| finding.check.id == check.id && finding.affected.iter().any(|it| it == name))
+    }
+
+    /// Checks that each voter has been in sync with the active controller within the last `lag_max`.
+    pub fn check_voters(&mut self, voters: &[ReplicaState], lag_max: Duration) {
+        // The leader is always in sync, so its timestamp is the current time by its own clock.
+        let now_ms = voters.iter().map(|voter| voter.last_caught_up_timestamp).max().unwrap_or(0);
+        for voter in voters {
+            if Duration::from_millis(now_ms.abs_diff(voter.last_caught_up_timestamp)) > lag_max {
+                self.add(checks::LAGGING_VOTERS, format!("controller {}", voter.replica_id));
+            }
+        }
+    }
+
+    /// Infers from the brokers' heartbeats whether a controller is active. The image cannot tell, because it names one
+    /// even after all have failed. `is_leaderless` is set if the observer is a controller that knows no leader.
+    pub fn check_controller_contact(&mut self, metrics: Option<&ClusterMetrics>, is_leaderless: bool) {
+        let brokers = metrics.map_or(&[][..], |metrics| &metrics.brokers);
+        let is_failing = |broker: &BrokerMetrics| broker.sum(HEARTBEAT_FAILING) > Some(0.0);
+        if brokers.iter().all(is_failing) && (is_leaderless || !brokers.is_empty()) {
+            self.add(checks::NO_CONTROLLER, "no broker is known to reach one".to_owned());
+        } else if is_leaderless {
+            self.add(checks::ISOLATED_CONTROLLER, "it knows no leader of the quorum".to_owned());
+        }
+    }
+
+    pub fn check_broker(&mut self, id: i32, status: BrokerStatus) {
+        let check = match status {
+            BrokerStatus::Active => return,
+            BrokerStatus::ShuttingDown => checks::TRANSITIONING_BROKERS,
+            BrokerStatus::Impaired => checks::IMPAIRED_BROKERS,
+            BrokerStatus::Unresponsive => checks::UNREACHABLE_BROKERS,
+            BrokerStatus::Fenced => checks::FENCED_BROKERS,
+        };
+        self.add(check, format!("broker {id}"));
+    }
+
+    /// As in Kafka, a partition below its minimum ISR is also under-replicated.
+    pub fn check_partition(&mut self, topic: &str, index: i32, health: PartitionHealth) {
+        let failed: &[Check] = match health {
+            PartitionHealth::Healthy => &[],
+            PartitionHealth::UnderReplicated => &[checks::UNDER_REPLICATED_PARTITIONS],
+            PartitionHealth::UnderMinIsr => &[checks::UNDER_MIN_ISR, checks::UNDER_REPLICATED_PARTITIONS],
+            PartitionHealth::Offline => &[checks::OFFLINE_PARTITIONS],
+        };
+        for check in failed {
+            self.add(*check, format!("{topic}-{index}"));
+        }
+    }
+
+    /// Checks the brokers of `topology`, and the partitions of the topics that `is_visible` accepts.
+    pub fn check_image(&mut self, image: &Image, topology: &Topology, is_visible: impl Fn(&str) -> bool) {
+        if topology.available_brokers() == 0 {
+            self.add(checks::NO_BROKER, format!("{} registered", topology.brokers.len()));
+        }
+        for broker in topology.brokers.values() {
+            self.check_broker(broker.id, broker.status);
+        }
+        let mut topics: Vec<_> = image.topics_by_name().filter(|topic| is_visible(&topic.name)).collect();
+        topics.sort_by_key(|topic| topic.name.starts_with("__"));
+        for topic in topics.into_iter().filter(|topic| affects_health(&topic.name)) {
+            let min_isr = min_insync_replicas(image, topic);
+            for (index, partition) in (0..).zip(&topic.partitions) {
+                self.check_partition(&topic.name, index, PartitionHealth::of(partition, min_isr));
+                if !partition.offline_replicas.is_empty() {
+                    self.add(checks::OFFLINE_REPLICA_LOGS, format!("{}-{index}", topic.name));
+                }
+            }
+        }
+    }
+
+    pub fn check_log_dirs(&mut self, id: i32, log_dirs: &[DescribeLogDirsResult]) {
+        for dir in log_dirs {
+            let name = format!("{} on broker {id}", dir.log_dir);
+            if dir.error_code != 0 {
+                self.add(checks::OFFLINE_LOG_DIRS, name);
+            } else if (0..dir.total_bytes / 100 * LOW_SPACE_PERCENT).contains(&dir.usable_bytes) {
+                self.add(checks::LOW_SPACE, format!("{name} ({} free)", format::bytes(dir.usable_bytes as f64)));
+            }
+        }
+    }
+
+    /// Checks the families in [`METRICS`] of one broker, which `page` has in the Prometheus text format.
+    pub fn check_metrics(&mut self, id: i32, page: &str) {
+        let broker = || format!("broker {id}");
+        for sample in samples(page).filter(|sample| sample.value > 0.0) {
+            let counted = || format!("{} on broker {id}", sample.value);
+            let store = || format!("{} from broker {id}", sample.label("store"));
+            match sample.family {
+                BROKER_STATE
+                    if sample.value != STATE_RUNNING && !self.affects(checks::TRANSITIONING_BROKERS, &broker()) =>
+                {
+                    self.add(checks::TRANSITIONING_BROKERS, broker())
+                }
+                HEARTBEAT_FAILING if !self.has(checks::NO_CONTROLLER) => {
+                    self.add(checks::DISCONNECTED_BROKERS, broker())
+                }
+                UNDER_REPLICATED if !self.has(checks::UNDER_REPLICATED_PARTITIONS) => {
+                    self.add(checks::UNLISTED_PARTITIONS, counted())
+                }
+                OFFLINE_REPLICAS => self.add(checks::OFFLINE_REPLICA_LOGS, counted()),
+                TIER_GAPS => self.add(checks::TIERED_LOG_GAPS, counted()),
+                LATE_TRANSACTIONS => self.add(checks::HANGING_TRANSACTIONS, counted()),
+                FULL_LOG_DIRS => self.add(checks::NO_SPACE, counted()),
+                STALLED => self.add(checks::STALLED_BROKERS, broker()),
+                UNREACHABLE_PEERS => self.add(checks::BROKEN_LINKS, format!("{} from broker {id}", sample.value)),
+                STORE_UNAVAILABLE => self.add(checks::UNAVAILABLE_STORES, store()),
+                STORE_FOREIGN => self.add(checks::FOREIGN_STORES, store()),
+                FALLBACK_PARTITIONS => self.add(checks::FALLBACK, counted()),
+                _ => {}
+            }
+        }
+    }
+}
