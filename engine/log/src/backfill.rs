@@ -12,22 +12,25 @@
 //! 1700000000000   time (ms) since which records have been missing
 //! ```
 
+use std::cell::Cell;
 use std::io;
 use std::path::Path;
+use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use sakia_io::{blocking, fs, wall_clock_ms};
+use sakia_io::{blocking, wall_clock_ms};
 use sakia_protocol::ids::Offset;
 
-use crate::checkpoint::{CheckpointParseError, read_or_warn};
+use crate::checkpoint::CheckpointParseError;
+use crate::files::read_or_warn;
 use crate::index::SegmentIndex;
-use crate::maintenance::remove_if_exists;
-use crate::reader::write_index;
 use crate::retention::RetentionConfig;
-use crate::segment::{Position, Segment, indexed};
+use crate::segment::{FileKind, Position, Segment, indexed};
+use crate::segments::{SegmentStore, write_index};
+use crate::tail::LogWriter;
 use crate::walk::walk;
-use crate::{Log, LogError, ReplicaAppendError};
+use crate::{LogError, ReplicaAppendError};
 
 /// The name of the backfill marker file in the partition directory.
 pub(super) const BACKFILL_FILE: &str = "older-in-bucket";
@@ -54,17 +57,26 @@ fn decode(bytes: &[u8]) -> Result<(Offset, i64), CheckpointParseError> {
     Ok((start, since_ms))
 }
 
-impl Log {
-    /// Returns whether a backfill has begun and has not finished.
-    #[must_use]
-    pub fn is_backfilling(&self) -> bool {
-        self.0.state.borrow().backfill_since_ms.is_some()
+/// The backfill of one log.
+pub(crate) struct Backfill {
+    store: Rc<SegmentStore>,
+    /// The time (ms) at which the current backfill began, if one is in progress.
+    since_ms: Cell<Option<i64>>,
+}
+
+impl Backfill {
+    pub(crate) fn new(store: Rc<SegmentStore>, since_ms: Option<i64>) -> Self {
+        Self { store, since_ms: Cell::new(since_ms) }
     }
 
-    /// Returns whether records before the first local segment still have to be backfilled.
-    #[must_use]
-    pub fn needs_backfill(&self) -> bool {
-        self.is_backfilling() && self.log_start_offset() < self.first_segment_base_offset()
+    pub(crate) fn since_ms(&self) -> Option<i64> {
+        self.since_ms.get()
+    }
+
+    /// Returns whether records before the first local segment are still missing.
+    pub(crate) fn is_needed(&self) -> bool {
+        let segments = self.store.segments();
+        self.since_ms().is_some() && segments.log_start_offset < segments.first_base()
     }
 
     /// Returns the effective retention limits.
@@ -72,73 +84,49 @@ impl Log {
     /// Time-based retention is suspended until records have been missing for longer than `retention.ms`. All of them
     /// were written before the backfill began, so they then expire together with the first segment, whatever their
     /// timestamps.
-    pub(super) fn retention_config(&self, now_ms: i64) -> RetentionConfig {
-        let config = self.0.config.get().retention;
-        let since_ms = self.0.state.borrow().backfill_since_ms;
-        let Some(since_ms) = since_ms.filter(|_| self.needs_backfill()) else { return config };
-        let missing = Duration::from_millis(u64::try_from(now_ms.saturating_sub(since_ms)).unwrap_or(0));
-        RetentionConfig { age: config.age.filter(|age| missing > *age), ..config }
+    pub(crate) fn retention_config(&self, config: RetentionConfig, now_ms: i64) -> RetentionConfig {
+        match self.since_ms() {
+            Some(since_ms) if self.is_needed() => {
+                let missing = Duration::from_millis(u64::try_from(now_ms.saturating_sub(since_ms)).unwrap_or(0));
+                RetentionConfig { age: config.age.filter(|age| missing > *age), ..config }
+            }
+            _ => config,
+        }
     }
 
-    /// Durably records that the log starts at `start`, which may be below its first local segment.
-    ///
-    /// # Errors
-    /// [`LogError::Closed`] or [`LogError::Offline`] if the log is closed or offline.
-    pub async fn begin_backfill(&self, start: Offset) -> Result<(), LogError> {
-        let _maintenance = self.0.maintenance_lock.lock().await;
-        self.check_open()?;
+    pub(crate) async fn begin(&self, start: Offset) -> Result<(), LogError> {
+        let _maintenance = self.store.lock_for_maintenance().await?;
         let since_ms = wall_clock_ms();
-        self.offline_on_error(fs::replace_file(&self.0.dir.join(BACKFILL_FILE), encode(start, since_ms)).await)?;
-        self.0.state.borrow_mut().backfill_since_ms = Some(since_ms);
+        self.store.replace_file(&self.store.dir().join(BACKFILL_FILE), encode(start, since_ms)).await?;
+        self.since_ms.set(Some(since_ms));
         Ok(())
     }
 
-    /// Adds `batches` as a new segment before the first one. The caller must have verified their checksums.
-    ///
-    /// # Errors
-    /// [`LogError::Rejected`] if the batches are not contiguous or do not end at the first segment's base offset; the
-    /// log is unchanged. [`LogError::Closed`] or [`LogError::Offline`] if the log is closed or offline.
-    pub async fn prepend_segment(&self, batches: Vec<Bytes>) -> Result<(), LogError> {
-        let _maintenance = self.0.maintenance_lock.lock().await;
-        self.check_open()?;
-        let (index, end) = build_index(&batches, self.first_segment_base_offset())?;
-        let base = index.base();
+    pub(crate) async fn prepend_segment(&self, batches: Vec<Bytes>, writer: &Rc<LogWriter>) -> Result<(), LogError> {
+        let _maintenance = self.store.lock_for_maintenance().await?;
+        let (index, end) = build_index(&batches, self.store.segments().first_base())?;
         // The journal may have entries of a deleted segment with the same base offset and a different length.
-        let write_guard = self.0.write_lock.lock().await;
-        self.fence_journal().await?;
-        drop(write_guard);
-        let content = blocking(move || {
-            let mut content = Vec::with_capacity(batches.iter().map(Bytes::len).sum());
-            batches.iter().for_each(|piece| content.extend_from_slice(piece));
-            content
-        });
-        let content = content.await;
+        writer.fence_journal().await?;
+        let content = blocking(move || batches.concat()).await;
         // Write the index first. After a crash, recovery removes an index that has no segment.
-        self.offline_on_error(write_index(&self.0.dir, base, &index).await)?;
-        self.offline_on_error(fs::replace_file(&self.segment_path(base), content).await)?;
-        let segment = Segment {
+        self.store.offline_on_error(write_index(self.store.dir(), &index).await)?;
+        self.store.replace_file(&self.store.path(FileKind::Log, index.base()), content).await?;
+        self.store.segments_mut().prepend(Segment {
             max_timestamp: index.max_timestamp(),
             max_timestamp_known: true,
-            ..Segment::existing(base, end, wall_clock_ms())
-        };
-        self.0.state.borrow_mut().segments.push_front(segment);
+            ..Segment::existing(index.base(), end, wall_clock_ms())
+        });
         Ok(())
     }
 
-    /// Ends the backfill if no records are missing, and returns whether it did. The check is needed because retention
-    /// may have deleted a segment since the last one was prepended.
-    ///
-    /// # Errors
-    /// [`LogError::Closed`] or [`LogError::Offline`] if the log is closed or offline.
-    pub async fn try_finish_backfill(&self) -> Result<bool, LogError> {
-        let _maintenance = self.0.maintenance_lock.lock().await;
-        self.check_open()?;
-        if self.needs_backfill() {
+    pub(crate) async fn try_finish(&self) -> Result<bool, LogError> {
+        let _maintenance = self.store.lock_for_maintenance().await?;
+        if self.is_needed() {
             return Ok(false);
         }
-        self.offline_on_error(remove_if_exists(&self.0.dir.join(BACKFILL_FILE)).await)?;
-        self.sync_dir().await?;
-        self.0.state.borrow_mut().backfill_since_ms = None;
+        self.store.remove_file(&self.store.dir().join(BACKFILL_FILE)).await?;
+        self.store.sync_dir().await?;
+        self.since_ms.set(None);
         Ok(true)
     }
 }
@@ -146,7 +134,8 @@ impl Log {
 /// Builds the index and computes the length of a segment made of `batches`, which must be contiguous and end at
 /// `below`.
 fn build_index(batches: &[Bytes], below: Offset) -> Result<(SegmentIndex, Position), LogError> {
-    let (mut index, mut end): (Option<SegmentIndex>, Option<Offset>) = (None, None);
+    let mut index: Option<SegmentIndex> = None;
+    let mut end: Option<Offset> = None;
     let mut at = Position::ZERO;
     for piece in batches {
         let mut steps = walk(piece);

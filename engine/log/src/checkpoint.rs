@@ -23,6 +23,8 @@ use std::path::Path;
 use sakia_io::fs;
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, MetadataIndex, Offset, PartitionIndex, TopicId, Uuid};
 
+use crate::files::read_or_warn;
+
 /// Holds each partition's recovery point, below which its log is durable.
 pub const RECOVERY_POINT_FILE: &str = "recovery-point-offset-checkpoint";
 /// Holds each partition's high watermark.
@@ -394,25 +396,6 @@ pub fn decode_topic_id(bytes: &[u8]) -> Result<TopicId, CheckpointParseError> {
         .and_then(|line| line.strip_prefix("topic_id: "))
         .and_then(Uuid::parse)
         .ok_or(CheckpointParseError { line: 2 })
-}
-
-/// Reads and decodes a file. Returns `None` if it is missing or corrupt, and logs corruption.
-pub(super) async fn read_or_warn<T, E: std::fmt::Display>(
-    path: &Path,
-    decode: impl FnOnce(&[u8]) -> Result<T, E>,
-) -> io::Result<Option<T>> {
-    let bytes = match fs::read_file(path).await {
-        Ok(bytes) => bytes,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(error),
-    };
-    match decode(&bytes) {
-        Ok(value) => Ok(Some(value)),
-        Err(parse_error) => {
-            tracing::warn!(file = %path.display(), %parse_error, "state file is corrupt; rebuilding it");
-            Ok(None)
-        }
-    }
 }
 
 #[cfg(test)]

@@ -48,7 +48,6 @@ pub enum LogError {
     /// The offset is outside the log. Maps to `OFFSET_OUT_OF_RANGE` (1).
     #[error("offset {requested} is out of range {start}..={end}")]
     OutOfRange {
-        /// The requested offset.
         requested: Offset,
         /// The log start offset.
         start: Offset,
@@ -58,7 +57,6 @@ pub enum LogError {
     /// The record exists only in tiered storage, and the caller must read it from there.
     #[error("offset {requested} is below the local log start offset {local_start}")]
     InTieredStorage {
-        /// The requested offset.
         requested: Offset,
         /// The first offset on the local disk.
         local_start: Offset,
@@ -79,13 +77,11 @@ pub enum LogError {
         file: PathBuf,
         /// The byte position of the corruption in the file.
         position: u64,
-        /// A description of the corruption.
         reason: String,
     },
     /// A read from disk failed. Other offsets may still be readable.
     #[error("failed to read {file}: {reason}")]
     Unreadable {
-        /// The path that could not be read.
         file: PathBuf,
         /// The operating system's error message.
         reason: String,
@@ -93,16 +89,10 @@ pub enum LogError {
     /// The log is missing records that it had when the previous process ended. It has not been repaired, because the
     /// controller must first learn that this replica lost data (R3).
     #[error("log in {dir} has lost data: {reason}")]
-    DataLoss {
-        /// The partition directory.
-        dir: PathBuf,
-        /// A description of the missing data.
-        reason: String,
-    },
+    DataLoss { dir: PathBuf, reason: String },
     /// The directory belongs to another topic with the same name, so the log was not opened.
     #[error("{dir} belongs to topic {found}, not to {expected}")]
     TopicIdMismatch {
-        /// The partition directory.
         dir: PathBuf,
         /// The topic id in `partition.metadata`.
         found: TopicId,
@@ -145,7 +135,6 @@ pub enum ReplicaAppendError {
     /// A batch does not start at the log end offset.
     #[error("batch starts at offset {base}, but the log ends at {end}")]
     UnexpectedOffset {
-        /// The base offset of the batch.
         base: Offset,
         /// The offset at which the batch had to start.
         end: Offset,
@@ -159,9 +148,7 @@ pub enum ReplicaAppendError {
     /// A batch has no leader epoch, or a lower one than the previous batch.
     #[error("invalid leader epoch {epoch:?} at offset {base}; the latest epoch is {latest:?}")]
     InvalidEpoch {
-        /// The base offset of the batch.
         base: Offset,
-        /// The leader epoch of the batch.
         epoch: Option<LeaderEpoch>,
         /// The latest leader epoch before the batch.
         latest: Option<LeaderEpoch>,

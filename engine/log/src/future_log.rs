@@ -18,13 +18,12 @@ use std::sync::Arc;
 use sakia_io::{File, OpenOptions, fs, random_u64};
 use sakia_protocol::ids::{Offset, TopicId};
 
-use crate::checkpoint::read_or_warn;
 use crate::cleaner::SegmentWriter;
+use crate::files::{create_dir_durably, read_if_exists, read_or_warn};
 use crate::limits::SCAN_BYTES;
 use crate::log_dir::{DELETE_SUFFIX, PartitionDir, list_dirs, read_topic_id, rename_and_remove, suffixed_name};
-use crate::maintenance::remove_segment;
-use crate::recovery::create_dir_durably;
 use crate::segment::{FileKind, Position, SegmentStage};
+use crate::segments::{LogSegments, remove_segment};
 use crate::{DetachedLog, Journal, Log, RecoveryInfo};
 
 const FUTURE_SUFFIX: &str = "-future";
@@ -106,7 +105,7 @@ impl FutureLog {
     /// Returns whether the copy has begun, and `log` has not been truncated, compacted or reopened since.
     #[must_use]
     pub fn is_copy_of(&self, log: &Log) -> bool {
-        self.version.as_ref().is_some_and(|version| Arc::ptr_eq(version, &log.0.disk_reads.version()))
+        self.version.as_ref().is_some_and(|version| Arc::ptr_eq(version, &log.reader().disk_reads.version()))
     }
 
     /// Copies at most `bytes_max` further bytes of the log's segments, which must be at least one disk block. The copy
@@ -118,9 +117,10 @@ impl FutureLog {
         if !self.is_copy_of(log) {
             self.remove().await?;
             create_dir_durably(&self.path()).await?;
-            self.version = Some(log.0.disk_reads.version());
+            self.version = Some(log.reader().disk_reads.version());
         }
-        let (segments, file_end_offset) = (stable_segments(log), log.0.state.borrow().file.end.offset);
+        let segments = stable_segments(&log.store().segments());
+        let file_end_offset = log.store().segments().file_end.offset;
         let first = log.first_segment_base_offset();
         while let Some(deleted) = self.segments.first_entry().filter(|copied| *copied.key() < first) {
             let (base, _) = deleted.remove_entry();
@@ -174,14 +174,15 @@ impl FutureLog {
         journal: &Journal,
     ) -> Result<PathBuf, SwitchError> {
         self.complete(log, high_watermark, journal).await.map_err(SwitchError::Aborted)?;
-        let source = log.dir.parent().expect("a partition directory is in a log directory");
+        let source = log.id.dir.parent().expect("a partition directory is in a log directory");
         let original = source.join(suffixed_name(&self.partition, random_u64(), DELETE_SUFFIX));
-        fs::rename(&log.dir, &original).await.map_err(|error| match fs::is_disk_full(&error) {
+        fs::rename(&log.id.dir, &original).await.map_err(|error| match fs::is_disk_full(&error) {
             true => SwitchError::Aborted(error),
             false => SwitchError::SourceFailed(error),
         })?;
         fs::sync_dir(source).await.map_err(SwitchError::SourceFailed)?;
-        (log.dir, log.has_journal_entries) = (self.log_dir.join(self.partition.name()), false);
+        log.id.dir = self.log_dir.join(self.partition.name());
+        log.state.has_journal_entries = false;
         promote(&self.log_dir, &self.name, &self.partition).await.map_err(SwitchError::DestinationFailed)?;
         Ok(original)
     }
@@ -211,9 +212,8 @@ impl FutureLog {
 
     async fn copy_segment_files(&self, dir: &Path, base: Offset) -> io::Result<()> {
         for kind in SEGMENT_FILES {
-            match fs::read_file(&kind.path(dir, base)).await {
-                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                content => fs::replace_file(&kind.path(&self.path(), base), content?).await?,
+            if let Some(content) = read_if_exists(&kind.path(dir, base)).await? {
+                fs::replace_file(&kind.path(&self.path(), base), content).await?;
             }
         }
         Ok(())
@@ -227,18 +227,19 @@ impl FutureLog {
         }
         let existing = fs::list_dir(&path).await?.into_iter();
         let mut unmatched: BTreeMap<String, u64> = existing.map(|entry| (entry.name, entry.len)).collect();
-        for entry in fs::list_dir(&log.dir).await? {
+        for entry in fs::list_dir(&log.id.dir).await? {
             let has_same_len = unmatched.remove(&entry.name) == Some(entry.len);
             let is_complete = |base| self.segments.get(&base).is_some_and(|copied| copied.is_complete);
             match FileKind::parse(&entry.name) {
                 Some((base, _)) if has_same_len && is_complete(base) => {}
                 Some((base, FileKind::Log)) => {
                     let end = Position::from_len(entry.len).ok_or(io::ErrorKind::FileTooLarge)?;
-                    self.copy_segment(&log.dir, base, end).await?;
+                    self.copy_segment(&log.id.dir, base, end).await?;
                 }
                 _ if entry.is_dir || entry.name == MOVE_CHECKPOINT_FILE => {}
                 _ => {
-                    fs::replace_file(&path.join(&entry.name), fs::read_file(&log.dir.join(&entry.name)).await?).await?
+                    fs::replace_file(&path.join(&entry.name), fs::read_file(&log.id.dir.join(&entry.name)).await?)
+                        .await?
                 }
             }
         }
@@ -250,23 +251,20 @@ impl FutureLog {
         journal.fence().write(&path).await?;
         let checkpoint = MoveCheckpoint {
             partition: self.partition.clone(),
-            recovery_point: log.recovery_point,
-            log_start: log.log_start_offset,
-            high_watermark: high_watermark.min(log.log_end_offset),
+            recovery_point: log.state.durability.recovery_point,
+            log_start: log.state.log_start_offset,
+            high_watermark: high_watermark.min(log.state.log_end_offset),
         };
         fs::replace_file(&path.join(MOVE_CHECKPOINT_FILE), checkpoint.encode()).await
     }
 }
 
 /// Returns the part of each segment file that changes only if the log is truncated or compacted.
-fn stable_segments(log: &Log) -> Vec<(Offset, CopiedSegment)> {
-    let state = log.0.state.borrow();
-    let file_end = state.file.end;
-    let on_disk = state.segments.iter().take_while(|segment| segment.base <= file_end.segment);
-    let stable = on_disk.map(|segment| {
+fn stable_segments(segments: &LogSegments) -> Vec<(Offset, CopiedSegment)> {
+    let stable = segments.iter().map(|segment| {
         let is_complete = segment.stage == SegmentStage::Finalized;
-        let written = if segment.base == file_end.segment { file_end.position } else { segment.end };
-        (segment.base, CopiedSegment { end: if is_complete { segment.end } else { written.block() }, is_complete })
+        let end = segments.end_in_file(segment.base);
+        (segment.base, CopiedSegment { end: if is_complete { end } else { end.block() }, is_complete })
     });
     stable.filter(|(_, segment)| segment.end > Position::ZERO).collect()
 }

@@ -19,8 +19,7 @@ use std::path::Path;
 use sakia_io::{File, OpenOptions, fs};
 use sakia_protocol::ids::{PartitionIndex, TopicIdPartition, Uuid};
 
-use crate::maintenance::remove_if_exists;
-use crate::recovery::create_dir_durably;
+use crate::files::{create_dir_durably, remove_if_exists};
 
 const DIR: &str = "sakia-inventory";
 

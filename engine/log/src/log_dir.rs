@@ -19,10 +19,9 @@ use sakia_protocol::ids::{PartitionIndex, TopicId};
 
 use crate::checkpoint::{
     BootId, CleanShutdownMarker, FAILED_FILE, HIGH_WATERMARK_FILE, LOG_START_FILE, OffsetCheckpoint, PARTITION_FILE,
-    RECOVERY_POINT_FILE, decode_topic_id, read_or_warn,
+    RECOVERY_POINT_FILE, decode_topic_id,
 };
-use crate::maintenance::remove_if_exists;
-use crate::recovery::create_dir_durably;
+use crate::files::{create_dir_durably, read_or_warn, remove_if_exists};
 use crate::{RecoveryInfo, ShutdownKind, journal};
 
 /// The longest topic name that Kafka allows. Names of deleted and stray directories are shortened to this length.
@@ -36,14 +35,11 @@ pub const RESERVE_FILE: &str = "sakia-reserved-space";
 /// The name of a partition directory, `<topic>-<partition>`.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct PartitionDir {
-    /// The topic name.
     pub topic: String,
-    /// The partition index.
     pub partition: PartitionIndex,
 }
 
 impl PartitionDir {
-    /// Formats the directory name.
     #[must_use]
     pub fn name(&self) -> String {
         format!("{}-{}", self.topic, self.partition)
@@ -57,9 +53,8 @@ impl PartitionDir {
         let digits = !partition.is_empty() && partition.bytes().all(|byte| byte.is_ascii_digit());
         let legal = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'_' | b'-');
         let named = (1..=TOPIC_LEN_MAX).contains(&topic.len()) && topic.bytes().all(legal);
-        let partition =
-            partition.parse().ok().filter(|_| canonical && digits && named).and_then(PartitionIndex::from_wire)?;
-        Some(Self { topic: topic.to_owned(), partition })
+        let partition = PartitionIndex::from_wire(partition.parse().ok()?)?;
+        (canonical && digits && named).then(|| Self { topic: topic.to_owned(), partition })
     }
 }
 
@@ -138,7 +133,7 @@ impl LogDir {
             }
         }
         journal::replay(path, if same_mount { ShutdownKind::Killed } else { ShutdownKind::Crashed }).await?;
-        if let Some(boot) = boot.as_ref().filter(|_| !same_boot) {
+        if !same_boot && let Some(boot) = &boot {
             boot.write(path).await?;
         }
         Ok(Self {
@@ -155,7 +150,6 @@ impl LogDir {
         })
     }
 
-    /// Returns the path of the log directory.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path

@@ -6,17 +6,19 @@
 //! A missing or corrupt checkpoint only makes the next pass longer. One that is too high would hide records from the
 //! key map, so it is deleted before anything is appended below it.
 
+use std::cell::Cell;
 use std::io;
 use std::path::Path;
 
 use sakia_io::fs;
 use sakia_protocol::ids::Offset;
 
-use crate::checkpoint::{CheckpointParseError, read_or_warn};
-use crate::maintenance::remove_if_exists;
-use crate::{Log, LogError};
+use super::swap::on_cleaner_error;
+use crate::LogError;
+use crate::checkpoint::CheckpointParseError;
+use crate::files::{read_or_warn, remove_if_exists};
+use crate::segments::SegmentStore;
 
-/// The name of the file.
 pub(crate) const CLEANER_CHECKPOINT_FILE: &str = "cleaner-checkpoint";
 
 /// Returns the first dirty offset of a log that ends at `end`. Durably deletes a checkpoint that is corrupt or is
@@ -32,25 +34,57 @@ pub(crate) async fn read_first_dirty(dir: &Path, end: Offset) -> io::Result<Offs
     }
 }
 
-impl Log {
-    /// Makes the whole log dirty if a truncation has removed clean records by discarding everything from `end` on. The
-    /// caller must hold the maintenance lock, and must sync the directory before the next append.
-    pub(crate) async fn truncate_cleaner_state(&self, end: Offset) -> Result<(), LogError> {
-        {
-            let cleaner = &mut self.0.state.borrow_mut().cleaner;
-            cleaner.last_gap_end = cleaner.last_gap_end.min(end);
-            if cleaner.first_dirty <= end {
-                return Ok(());
-            }
-            cleaner.first_dirty = Offset::ZERO;
-        }
-        self.offline_on_error(remove_if_exists(&self.0.dir.join(CLEANER_CHECKPOINT_FILE)).await)
-    }
+/// How far a log has been compacted.
+#[derive(Clone)]
+pub(crate) struct CleanerState {
+    /// The first offset that no pass has seen. Each key has at most one record below it.
+    first_dirty: Cell<Offset>,
+    /// The end of the last gap that a swap or replication may have left since the log was opened.
+    pub(crate) last_gap_end: Cell<Offset>,
+    pub(super) is_cleaning: Cell<bool>,
 }
 
-/// Durably replaces the checkpoint.
-pub(super) async fn write(dir: &Path, first_dirty: Offset) -> io::Result<()> {
-    fs::replace_file(&dir.join(CLEANER_CHECKPOINT_FILE), encode(first_dirty)).await
+impl CleanerState {
+    pub(crate) fn new(first_dirty: Offset) -> Self {
+        Self { first_dirty: first_dirty.into(), last_gap_end: Offset::ZERO.into(), is_cleaning: false.into() }
+    }
+
+    pub(crate) fn first_dirty(&self) -> Offset {
+        self.first_dirty.get()
+    }
+
+    pub(crate) fn compacted_end(&self) -> Offset {
+        self.first_dirty().max(self.last_gap_end.get())
+    }
+
+    pub(crate) fn is_cleaning(&self) -> bool {
+        self.is_cleaning.get()
+    }
+
+    /// Records that offsets below `end` may be missing, because compaction has removed them here or on a leader.
+    pub(crate) fn on_gap(&self, end: Offset) {
+        self.last_gap_end.update(|last| last.max(end));
+    }
+
+    /// Durably advances the first dirty offset. The caller must hold the maintenance lock.
+    pub(super) async fn checkpoint(&self, store: &SegmentStore, first_dirty: Offset) -> Result<(), LogError> {
+        let path = store.dir().join(CLEANER_CHECKPOINT_FILE);
+        let written = fs::replace_file(&path, encode(first_dirty)).await;
+        // The file can have the new offset even after an error, and a truncation must then delete it.
+        self.first_dirty.set(first_dirty);
+        written.map_err(|error| on_cleaner_error(store, &path, &error))
+    }
+
+    /// Makes the whole log dirty if a truncation has removed clean records by discarding everything from `end` on. The
+    /// caller must hold the maintenance lock, and must sync the directory before the next append.
+    pub(crate) async fn truncate(&self, store: &SegmentStore, end: Offset) -> Result<(), LogError> {
+        self.last_gap_end.update(|last| last.min(end));
+        if self.first_dirty() <= end {
+            return Ok(());
+        }
+        self.first_dirty.set(Offset::ZERO);
+        store.remove_file(&store.dir().join(CLEANER_CHECKPOINT_FILE)).await
+    }
 }
 
 fn encode(first_dirty: Offset) -> Vec<u8> {

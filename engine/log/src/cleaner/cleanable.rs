@@ -1,13 +1,15 @@
 //! Determines which segments of a log may be cleaned, and whether cleaning them is due. The rules are Kafka's.
 
+use std::rc::Rc;
 use std::time::Duration;
 
 use sakia_protocol::batch::{BatchHeader, HEADER_LEN};
 use sakia_protocol::ids::Offset;
 
 use super::CompactionConfig;
+use crate::LogError;
 use crate::segment::{Position, SegmentStage, millis};
-use crate::{Log, LogError};
+use crate::segments::SegmentStore;
 
 /// A finalized segment as it was when the log was examined.
 #[derive(Clone, Copy, Debug)]
@@ -64,45 +66,31 @@ impl CleanableRange {
     pub fn is_due(&self) -> bool {
         self.dirty_ratio() > self.config.min_dirty_ratio || !self.overdue.is_zero()
     }
-}
 
-impl Log {
-    /// Returns the finalized segments that end at or below `last_stable_offset` and are older than
-    /// `min.compaction.lag.ms`. Returns `None` if none of them is dirty, or if the log is not compacted.
-    ///
-    /// # Errors
-    /// [`LogError::Unreadable`] or [`LogError::Corrupt`] if the timestamps of a segment cannot be read.
-    pub async fn find_cleanable(
-        &self,
-        last_stable_offset: Offset,
+    /// Returns the finalized segments that end at or below `below` and are older than `min.compaction.lag.ms`, if any
+    /// of them is dirty.
+    pub(crate) async fn find(
+        store: &Rc<SegmentStore>,
+        config: CompactionConfig,
+        first_dirty: Offset,
+        below: Offset,
         now_ms: i64,
-    ) -> Result<Option<CleanableRange>, LogError> {
-        let config = self.0.config.get().compaction.filter(|_| self.check_open().is_ok() && !self.is_backfilling());
-        let Some(config) = config else { return Ok(None) };
-        let mut cleanable = {
-            let state = self.0.state.borrow();
-            let closed = state.segments.iter().zip(state.segments.iter().skip(1));
-            let segments = closed
-                .take_while(|(segment, next)| {
-                    segment.stage == SegmentStage::Finalized && next.base <= last_stable_offset
-                })
-                .map(|(segment, next)| SegmentSpan {
-                    base: segment.base,
-                    next: next.base,
-                    len: segment.end,
-                    modified_ms: segment.modified_ms,
-                });
-            let (truncations, first_dirty) = (state.truncations, state.cleaner.first_dirty);
-            CleanableRange {
-                config,
-                truncations,
-                first_dirty,
-                segments: segments.collect(),
-                overdue: Duration::ZERO,
-                retains_expired: false,
-            }
-        };
-        match self.apply_lags(&mut cleanable, now_ms).await {
+    ) -> Result<Option<Self>, LogError> {
+        let segments = store
+            .segments()
+            .closed()
+            .take_while(|(segment, next)| segment.stage == SegmentStage::Finalized && *next <= below)
+            .map(|(segment, next)| SegmentSpan {
+                base: segment.base,
+                next,
+                len: segment.end,
+                modified_ms: segment.modified_ms,
+            })
+            .collect();
+        let truncations = store.segments().truncations;
+        let mut cleanable =
+            Self { config, truncations, first_dirty, segments, overdue: Duration::ZERO, retains_expired: false };
+        match cleanable.apply_lags(store, now_ms).await {
             Ok(()) => Ok((!cleanable.dirty_segments().is_empty()).then_some(cleanable)),
             // Retention or a truncation has removed a segment in the meantime.
             Err(LogError::OutOfRange { .. }) => Ok(None),
@@ -112,39 +100,39 @@ impl Log {
 
     /// Excludes the segments that are too young, and determines how overdue the others are. With the default lags, this
     /// reads nothing.
-    async fn apply_lags(&self, cleanable: &mut CleanableRange, now_ms: i64) -> Result<(), LogError> {
-        let CompactionConfig { min_lag, max_lag, .. } = cleanable.config;
+    async fn apply_lags(&mut self, store: &Rc<SegmentStore>, now_ms: i64) -> Result<(), LogError> {
+        let CompactionConfig { min_lag, max_lag, .. } = self.config;
         let overdue_before_ms = now_ms.saturating_sub(millis(max_lag));
-        for at in cleanable.segments.len() - cleanable.dirty_segments().len()..cleanable.segments.len() {
-            let segment = cleanable.segments[at];
+        for at in self.segments.len() - self.dirty_segments().len()..self.segments.len() {
+            let segment = self.segments[at];
             if !min_lag.is_zero() {
-                let newest_ms = self.largest_timestamp_ms(segment.base).await?;
+                let newest_ms = store.largest_timestamp_ms(segment.base).await?;
+                let newest_ms = newest_ms.ok_or_else(|| store.segments().out_of_range(segment.base))?;
                 if newest_ms > now_ms.saturating_sub(millis(min_lag)) {
-                    cleanable.segments.truncate(at);
+                    self.segments.truncate(at);
                     break;
                 }
             }
             if overdue_before_ms > 0 {
-                let overdue_ms = overdue_before_ms.saturating_sub(self.first_timestamp_of(segment).await?);
-                cleanable.overdue = cleanable.overdue.max(Duration::from_millis(overdue_ms.max(0).cast_unsigned()));
+                let overdue_ms = overdue_before_ms.saturating_sub(first_timestamp_of(store, segment).await?);
+                self.overdue = self.overdue.max(Duration::from_millis(overdue_ms.max(0).cast_unsigned()));
             }
         }
         Ok(())
     }
+}
 
-    /// Returns the timestamp (ms) of a segment's first batch, which is read only once.
-    async fn first_timestamp_of(&self, span: SegmentSpan) -> Result<i64, LogError> {
-        if let Some(known_ms) = self.0.state.borrow().segment(span.base).and_then(|segment| segment.first_timestamp_ms)
-        {
-            return Ok(known_ms);
-        }
-        let file = self.open_for_read(span.base).await?;
-        let head = self.read_bytes(&file, span.base, Position::ZERO, HEADER_LEN).await?;
-        let first_ms = BatchHeader::parse(&head).ok().map(|batch| batch.max_timestamp_ms).filter(|ms| *ms >= 0);
-        let first_ms = first_ms.unwrap_or(span.modified_ms);
-        if let Some(segment) = self.0.state.borrow_mut().segment_mut(span.base) {
-            segment.first_timestamp_ms = Some(first_ms);
-        }
-        Ok(first_ms)
+/// Returns the timestamp (ms) of a segment's first batch, which is read only once.
+async fn first_timestamp_of(store: &Rc<SegmentStore>, span: SegmentSpan) -> Result<i64, LogError> {
+    if let Some(known_ms) = store.segments().get(span.base).and_then(|segment| segment.first_timestamp_ms) {
+        return Ok(known_ms);
     }
+    let file = store.open_for_read(span.base).await?;
+    let head = store.read_bytes(&file, span.base, Position::ZERO, HEADER_LEN).await?;
+    let first_ms = BatchHeader::parse(&head).ok().map(|batch| batch.max_timestamp_ms).filter(|ms| *ms >= 0);
+    let first_ms = first_ms.unwrap_or(span.modified_ms);
+    if let Some(segment) = store.segments_mut().get_mut(span.base) {
+        segment.first_timestamp_ms = Some(first_ms);
+    }
+    Ok(first_ms)
 }

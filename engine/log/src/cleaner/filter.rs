@@ -118,7 +118,7 @@ impl ActiveProducers {
 }
 
 /// The segment that the filter is producing.
-pub(super) struct CleanedSegment {
+pub(crate) struct CleanedSegment {
     /// The offset at which the segment must end.
     pub(super) next: Offset,
     pub(super) len: Position,

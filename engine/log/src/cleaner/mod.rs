@@ -31,14 +31,12 @@ pub(crate) mod swap;
 
 use std::time::Duration;
 
-use sakia_protocol::ids::Offset;
-
+pub(crate) use checkpoint::CleanerState;
 pub use cleanable::CleanableRange;
+pub(crate) use filter::CleanedSegment;
 pub use metrics::CleanerMetrics;
 pub use pass::{CleanError, Cleaner, CleanerStats};
 pub(crate) use segment_io::SegmentWriter;
-
-use crate::Log;
 
 /// The compaction settings of one log.
 #[derive(Clone, Copy, PartialEq, Debug)]
@@ -51,41 +49,4 @@ pub struct CompactionConfig {
     pub min_lag: Duration,
     /// `max.compaction.lag.ms`: a log with an older dirty record is cleaned whatever its dirty ratio.
     pub max_lag: Duration,
-}
-
-/// How far a log has been compacted.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct CleanerState {
-    /// The first offset that no pass has seen. Each key has at most one record below it.
-    pub(crate) first_dirty: Offset,
-    /// The end of the last gap that a swap or replication may have left since the log was opened.
-    pub(crate) last_gap_end: Offset,
-    /// The number of swaps since the log was opened.
-    pub(crate) swaps: u64,
-}
-
-impl CleanerState {
-    /// Returns the state of a log that is entirely dirty.
-    pub(crate) fn new() -> Self {
-        Self { first_dirty: Offset::ZERO, last_gap_end: Offset::ZERO, swaps: 0 }
-    }
-}
-
-impl Log {
-    /// Returns whether the log is compacted and has dirty records outside its active segment. This takes constant time.
-    #[must_use]
-    pub fn has_dirty_segments(&self) -> bool {
-        let state = self.0.state.borrow();
-        self.0.config.get().compaction.is_some()
-            && state.segments.len() > 1
-            && state.cleaner.first_dirty < state.active().base
-    }
-
-    /// Returns the offset below which compaction is known to have processed the log, here or on a leader from which
-    /// this replica has replicated it.
-    #[must_use]
-    pub fn compacted_end(&self) -> Offset {
-        let cleaner = self.0.state.borrow().cleaner;
-        cleaner.first_dirty.max(cleaner.last_gap_end)
-    }
 }

@@ -11,15 +11,15 @@ use sakia_io::{Instant, RateLimiter, blocking, now, random_bytes, sleep_until, w
 use sakia_protocol::batch::{ScanEnd, scan};
 use sakia_protocol::ids::Offset;
 
-use super::checkpoint::{self, CLEANER_CHECKPOINT_FILE};
 use super::cleanable::{CleanableRange, SegmentSpan};
 use super::filter::{
     AbortedTxns, ActiveProducers, BatchFilter, BatchVisitor, CleanedSegment, InvalidBatch, KeyCollector,
 };
 use super::key_map::KeyMap;
 use super::segment_io::{BatchRun, SegmentScanner, SegmentWriter};
-use super::swap::cleaned_path;
+use super::swap::{cleaned_path, discard_cleaned, on_cleaner_error, write_cleaned_indexes};
 use crate::segment::{FileKind, Position, millis};
+use crate::segments::SegmentStore;
 use crate::{Log, LogError};
 
 /// How often a throttled pass checks whether it has been interrupted.
@@ -80,9 +80,10 @@ impl Cleaner {
     /// # Errors
     /// Returns a [`CleanError`] if the pass was abandoned.
     pub async fn clean(&self, log: &Log, cleanable: &CleanableRange) -> Result<CleanerStats, CleanError> {
-        let _cleaning = CleaningGuard::new(&log.0.is_cleaning);
+        let _cleaning = CleaningGuard::new(&log.cleaner_state().is_cleaning);
         let needs_from = cleanable.dirty_segments()[0].base;
-        let mut pass = Pass { log, cleanable, throttle: &self.throttle, needs_from, is_journal_fenced: false };
+        let mut pass =
+            Pass { log, store: log.store(), cleanable, throttle: &self.throttle, needs_from, is_journal_fenced: false };
         match pass.run(self.key_map_bytes.get()).await {
             // Whatever has interrupted the pass can also have made a file operation fail.
             Err(CleanError::Log(_)) if !log.is_offline() && pass.check().is_err() => Err(CleanError::Interrupted),
@@ -109,6 +110,7 @@ impl Drop for CleaningGuard<'_> {
 
 struct Pass<'a> {
     log: &'a Log,
+    store: &'a SegmentStore,
     cleanable: &'a CleanableRange,
     throttle: &'a RateLimiter,
     /// The base offset of the first segment that the current step of the pass needs.
@@ -142,26 +144,22 @@ impl<'a> Pass<'a> {
             cleanable.segments.get(count_below(local_start)..count_below(first_dirty)).unwrap_or_default();
         while !segments.is_empty() {
             let group;
-            (group, segments) = segments.split_at(group_len(segments, log.0.config.get().roll.bytes));
+            (group, segments) = segments.split_at(group_len(segments, log.config().roll.bytes));
             filter = self.clean_group(filter, group, &mut stats).await?;
         }
 
-        let _maintenance = log.0.maintenance_lock.lock().await;
+        let _maintenance = self.store.maintenance_lock.lock().await;
         self.check()?;
-        let written = checkpoint::write(&log.0.dir, first_dirty).await;
-        // The file can have the new offset even after an error, and a truncation must then delete it.
-        log.0.state.borrow_mut().cleaner.first_dirty = first_dirty;
-        written.map_err(|error| log.on_cleaner_error(&log.0.dir.join(CLEANER_CHECKPOINT_FILE), &error))?;
+        log.cleaner_state().checkpoint(self.store, first_dirty).await?;
         Ok(stats)
     }
 
     /// Fails if the pass has to be abandoned.
     fn check(&self) -> Result<(), CleanError> {
-        let log = self.log;
-        let is_valid = log.check_open().is_ok()
-            && log.0.state.borrow().truncations == self.cleanable.truncations
-            && log.0.config.get().compaction.is_some()
-            && log.first_segment_base_offset() <= self.needs_from;
+        let is_valid = self.store.health.is_open()
+            && self.store.segments().truncations == self.cleanable.truncations
+            && self.log.config().compaction.is_some()
+            && self.log.first_segment_base_offset() <= self.needs_from;
         if is_valid { Ok(()) } else { Err(CleanError::Interrupted) }
     }
 
@@ -207,7 +205,7 @@ impl<'a> Pass<'a> {
         };
         let result: Result<_, CleanError> = replace.await;
         if !matches!(result, Ok((_, true))) {
-            self.log.discard_cleaned(offsets.start).await?;
+            discard_cleaned(self.store, offsets.start).await?;
         }
         result.map(|(filter, _)| filter)
     }
@@ -218,12 +216,12 @@ impl<'a> Pass<'a> {
         mut filter: Box<BatchFilter>,
         group: &[SegmentSpan],
     ) -> Result<Box<BatchFilter>, CleanError> {
-        let log = self.log;
-        let path = cleaned_path(&log.0.dir, group[0].base, FileKind::Log);
-        let failed = |error| log.on_cleaner_error(&path, &error);
+        let store = self.store;
+        let path = cleaned_path(store.dir(), group[0].base, FileKind::Log);
+        let failed = |error| on_cleaner_error(store, &path, &error);
         let mut writer = {
             // The lock keeps the directory from being deleted, and reused by another log, while the file is created.
-            let _maintenance = log.0.maintenance_lock.lock().await;
+            let _maintenance = self.store.maintenance_lock.lock().await;
             self.check()?;
             SegmentWriter::create(&path).await.map_err(failed)?
         };
@@ -244,19 +242,19 @@ impl<'a> Pass<'a> {
     }
 
     async fn swap(&mut self, cleaned: CleanedSegment) -> Result<(), CleanError> {
-        let _maintenance = self.log.0.maintenance_lock.lock().await;
+        let _maintenance = self.store.maintenance_lock.lock().await;
         self.check()?;
         if !self.is_journal_fenced {
             // Replay would write the journal's batches of the old segments into the new ones.
-            let _write_guard = self.log.0.write_lock.lock().await;
-            self.log.fence_journal().await?;
+            self.log.writer().fence_journal().await?;
             self.is_journal_fenced = true;
         }
-        Ok(self.log.swap(cleaned).await?)
+        write_cleaned_indexes(self.store, &cleaned).await?;
+        Ok(self.log.swap_segments(cleaned).await?)
     }
 
     async fn begin_visit(&self, span: SegmentSpan) -> Result<SegmentVisit<'a>, CleanError> {
-        Ok(SegmentVisit { scanner: SegmentScanner::open(self.log, span).await?, span, has_aborted_txns: false })
+        Ok(SegmentVisit { scanner: SegmentScanner::open(self.store, span).await?, span, has_aborted_txns: false })
     }
 
     /// Returns the next batches of a segment, or `None` at its end.

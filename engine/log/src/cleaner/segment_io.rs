@@ -9,10 +9,11 @@ use sakia_protocol::batch::{BatchHeader, Compression, HEADER_LEN};
 use sakia_protocol::ids::Offset;
 
 use super::cleanable::SegmentSpan;
+use crate::LogError;
 use crate::limits::{BATCH_BYTES_MAX, EXTENT_BYTES_MAX, SCAN_BYTES};
-use crate::reader::parse_header_in_range;
-use crate::segment::Position;
-use crate::{Log, LogError};
+use crate::segment::{FileKind, Position};
+use crate::segments::SegmentStore;
+use crate::walk::parse_header_in_range;
 
 /// The size at which a run of uncompressed batches ends. The shard's requests wait for at most one run.
 const RUN_BYTES: usize = 32 * 1024;
@@ -27,7 +28,7 @@ pub(super) struct BatchRun {
 
 /// Divides a segment file into runs of batches, and checks the offsets of its batches, which the CRC does not cover.
 pub(super) struct SegmentScanner<'a> {
-    log: &'a Log,
+    store: &'a SegmentStore,
     file: File,
     span: SegmentSpan,
     /// The position of the first batch that has not been returned, where `buffer` begins.
@@ -38,11 +39,11 @@ pub(super) struct SegmentScanner<'a> {
 }
 
 impl<'a> SegmentScanner<'a> {
-    pub(super) async fn open(log: &'a Log, span: SegmentSpan) -> Result<Self, LogError> {
+    pub(super) async fn open(store: &'a SegmentStore, span: SegmentSpan) -> Result<Self, LogError> {
         let options = OpenOptions { direct: true, ..OpenOptions::default() };
-        let file = File::open(&log.segment_path(span.base), options).await;
-        let file = file.map_err(|error| log.read_error(span.base, &error))?;
-        Ok(Self { log, file, span, position: Position::ZERO, next_offset: span.base, buffer: Bytes::new() })
+        let file = File::open(&store.path(FileKind::Log, span.base), options).await;
+        let file = file.map_err(|error| store.read_error(span.base, &error))?;
+        Ok(Self { store, file, span, position: Position::ZERO, next_offset: span.base, buffer: Bytes::new() })
     }
 
     /// Takes the next run from the buffer. Returns `None` if the buffer does not begin with a whole batch.
@@ -84,12 +85,12 @@ impl<'a> SegmentScanner<'a> {
 
     pub(super) async fn read(&mut self, len: usize) -> Result<(), LogError> {
         self.buffer = Bytes::new();
-        self.buffer = self.log.read_bytes(&self.file, self.span.base, self.position, len).await?;
+        self.buffer = self.store.read_bytes(&self.file, self.span.base, self.position, len).await?;
         Ok(())
     }
 
     pub(super) fn corruption(&self, at: Position, reason: &str) -> LogError {
-        self.log.corruption_error(self.span.base, at, reason)
+        self.store.corruption_error(self.span.base, at, reason)
     }
 }
 

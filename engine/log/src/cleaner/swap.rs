@@ -16,11 +16,11 @@ use sakia_io::fs;
 use sakia_protocol::ids::Offset;
 
 use super::filter::CleanedSegment;
-use crate::maintenance::remove_if_exists;
-use crate::segment::{FileKind, Position, Segment};
-use crate::state::{LogPosition, LogState};
+use crate::files::remove_if_exists;
+use crate::segment::{FileKind, Segment};
+use crate::segments::SegmentStore;
 use crate::txn_index::{self, TxnIndex};
-use crate::{Log, LogError, is_resource_exhausted};
+use crate::{LogError, is_resource_exhausted};
 
 const INDEX_KINDS: [FileKind; 3] = [FileKind::OffsetIndex, FileKind::TimeIndex, FileKind::TransactionIndex];
 
@@ -62,88 +62,51 @@ pub(crate) async fn complete_swap(dir: &Path, offsets: &Range<Offset>) -> io::Re
     fs::sync_dir(dir).await
 }
 
-impl Log {
-    /// Swaps in a cleaned segment whose file has been synced. The caller must hold the maintenance lock, and must have
-    /// fenced the journal since the old segments were finalized.
-    pub(super) async fn swap(&self, cleaned: CleanedSegment) -> Result<(), LogError> {
-        let (dir, offsets) = (&self.0.dir, cleaned.index.base()..cleaned.next);
-        let indexes =
-            [cleaned.index.encode_offsets(), cleaned.index.encode_times(), txn_index::encode(&cleaned.aborted)];
-        for (kind, content) in INDEX_KINDS.into_iter().zip(indexes) {
-            let path = cleaned_path(dir, offsets.start, kind);
-            fs::replace_file(&path, content).await.map_err(|error| self.on_cleaner_error(&path, &error))?;
-        }
-        // Readers keep the files that they have, but must not open any while the directory and the state disagree.
-        let _txn_indexes = self.0.txn_index_lock.lock().await;
-        let _opening = self.0.disk_reads.open_lock.lock().await;
-        self.check_open()?;
-        let (path, swap) = (cleaned_path(dir, offsets.start, FileKind::Log), swap_path(dir, &offsets));
-        fs::rename(&path, &swap).await.map_err(|error| self.on_cleaner_error(&swap, &error))?;
-        let completed = complete_swap(dir, &offsets).await;
-        completed.map_err(|error| self.fail("completion", &swap, &error))?;
-        self.0.state.borrow_mut().replace_segments(cleaned);
-        self.0.disk_reads.invalidate_all();
-        self.touch(offsets.start);
-        self.mark_active();
-        Ok(())
+/// Writes the indexes of a cleaned segment whose file has been synced (step 1).
+pub(super) async fn write_cleaned_indexes(store: &SegmentStore, cleaned: &CleanedSegment) -> Result<(), LogError> {
+    let indexes = [cleaned.index.encode_offsets(), cleaned.index.encode_times(), txn_index::encode(&cleaned.aborted)];
+    for (kind, content) in INDEX_KINDS.into_iter().zip(indexes) {
+        let path = cleaned_path(store.dir(), cleaned.index.base(), kind);
+        fs::replace_file(&path, content).await.map_err(|error| on_cleaner_error(store, &path, &error))?;
     }
-
-    /// Deletes the files of a cleaned segment that is not swapped in.
-    pub(super) async fn discard_cleaned(&self, base: Offset) -> Result<(), LogError> {
-        let _maintenance = self.0.maintenance_lock.lock().await;
-        // The directory of a closed log may belong to another log by now. Recovery deletes the files otherwise.
-        self.check_open()?;
-        for kind in [FileKind::Log].into_iter().chain(INDEX_KINDS) {
-            let path = cleaned_path(&self.0.dir, base, kind);
-            remove_if_exists(&path).await.map_err(|error| self.on_cleaner_error(&path, &error))?;
-        }
-        Ok(())
-    }
-
-    /// Handles a failed write of a file that the log does not depend on. A shortage only ends the pass, which frees the
-    /// space again, so it does not mark the log directory as full. Any other error takes the log offline (R6).
-    pub(super) fn on_cleaner_error(&self, file: &Path, error: &io::Error) -> LogError {
-        if let Err(closed) = self.check_open() {
-            closed
-        } else if fs::is_disk_full(error) {
-            LogError::DiskFull(format!("write of {} failed: {error}", file.display()))
-        } else if is_resource_exhausted(error) {
-            LogError::Unreadable { file: file.to_owned(), reason: error.to_string() }
-        } else {
-            self.fail("write", file, error)
-        }
-    }
+    Ok(())
 }
 
-impl LogState {
-    fn replace_segments(&mut self, cleaned: CleanedSegment) {
-        let CleanedSegment { next, len, index, aborted, .. } = cleaned;
-        let base = index.base();
-        let [first, end] = [base, next].map(|offset| self.segments.partition_point(|segment| segment.base < offset));
-        assert!(self.segments[first].base == base && self.segments[end].base == next, "a swap replaces whole segments");
-        let stable_end = self.segments[end - 1].txn_index.stable_end.or(Some(base));
-        // Cleaning must not make records without timestamps younger.
-        let modified_ms = self.segments[end - 1].modified_ms;
-        self.segments.drain(first + 1..end);
-        self.segments[first] = Segment {
-            max_timestamp: index.max_timestamp(),
-            max_timestamp_known: true,
-            index: Some(index),
-            txn_index: TxnIndex { stable_end, ..TxnIndex::complete(base, aborted) },
-            ..Segment::existing(base, len, modified_ms)
-        };
-        self.open_finalized.retain(|(open, _)| !(base..next).contains(open));
-        self.tail.discard_below(next);
-        // While the next segment is empty, these positions still refer to the end of the last replaced one.
-        for position in [&mut self.written, &mut self.file.end] {
-            if position.segment < next {
-                assert_eq!(position.offset, next, "a finalized segment is completely written");
-                *position = LogPosition { segment: next, position: Position::ZERO, offset: next };
-            }
-        }
-        // The pass may never finish and advance the first dirty offset.
-        self.cleaner.last_gap_end = self.cleaner.last_gap_end.max(next);
-        self.cleaner.swaps += 1;
+/// Replaces the files of the old segments (steps 2 to 4). Returns the new segment and the offset at which it ends.
+pub(crate) async fn swap_files(store: &SegmentStore, cleaned: CleanedSegment) -> Result<(Segment, Offset), LogError> {
+    let CleanedSegment { next, len, index, aborted, .. } = cleaned;
+    let base = index.base();
+    let path = cleaned_path(store.dir(), base, FileKind::Log);
+    let swap = swap_path(store.dir(), &(base..next));
+    fs::rename(&path, &swap).await.map_err(|error| on_cleaner_error(store, &swap, &error))?;
+    complete_swap(store.dir(), &(base..next)).await.map_err(|error| store.health.fail("completion", &swap, &error))?;
+    let mut segment = Segment { txn_index: TxnIndex::complete(base, aborted), ..Segment::existing(base, len, 0) };
+    segment.set_index(index);
+    Ok((segment, next))
+}
+
+/// Deletes the files of a cleaned segment that is not swapped in.
+pub(super) async fn discard_cleaned(store: &SegmentStore, base: Offset) -> Result<(), LogError> {
+    // The directory of a closed log may belong to another log by now. Recovery deletes the files otherwise.
+    let _maintenance = store.lock_for_maintenance().await?;
+    for kind in [FileKind::Log].into_iter().chain(INDEX_KINDS) {
+        let path = cleaned_path(store.dir(), base, kind);
+        remove_if_exists(&path).await.map_err(|error| on_cleaner_error(store, &path, &error))?;
+    }
+    Ok(())
+}
+
+/// Handles a failed write of a file that the log does not depend on. A shortage only ends the pass, which frees the
+/// space again, so it does not mark the log directory as full. Any other error takes the log offline (R6).
+pub(super) fn on_cleaner_error(store: &SegmentStore, file: &Path, error: &io::Error) -> LogError {
+    if let Err(closed) = store.health.check_open() {
+        closed
+    } else if fs::is_disk_full(error) {
+        LogError::DiskFull(format!("write of {} failed: {error}", file.display()))
+    } else if is_resource_exhausted(error) {
+        LogError::Unreadable { file: file.to_owned(), reason: error.to_string() }
+    } else {
+        store.health.fail("write", file, error)
     }
 }
 

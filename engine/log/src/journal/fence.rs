@@ -22,6 +22,7 @@ use sakia_io::fs;
 use sakia_protocol::ids::TopicIdPartition;
 
 use super::format::JournalId;
+use crate::files::read_if_exists;
 use crate::limits::JOURNAL_CLOSED_LOGS_MAX;
 
 const FENCE_FILE: &str = "journal-fence";
@@ -100,11 +101,8 @@ impl Fence {
     /// Returns the sequence of the first record of `journal` that may be replayed into a partition directory, or `None`
     /// if the fence is corrupt.
     pub(super) async fn first_replayable(dir: &Path, journal: JournalId) -> io::Result<Option<u64>> {
-        match fs::read_file(&dir.join(FENCE_FILE)).await {
-            Ok(bytes) => Ok(Self::decode(&bytes).map(|fence| fence.sequence_of(journal))),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Some(0)),
-            Err(error) => Err(error),
-        }
+        let Some(bytes) = read_if_exists(&dir.join(FENCE_FILE)).await? else { return Ok(Some(0)) };
+        Ok(Self::decode(&bytes).map(|fence| fence.sequence_of(journal)))
     }
 
     fn sequence_of(&self, journal: JournalId) -> u64 {

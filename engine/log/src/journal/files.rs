@@ -7,8 +7,8 @@ use std::collections::VecDeque;
 
 use sakia_io::File;
 
-use crate::commit::JournalPin;
 use crate::limits::{JOURNAL_FILES_BEFORE_WRITE_BEHIND, JOURNAL_FILES_MAX};
+use crate::tail::JournalPin;
 
 pub(super) struct LiveFile {
     pub(super) file: File,

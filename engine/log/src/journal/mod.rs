@@ -2,7 +2,7 @@
 //!
 //! A shard has one journal in each log directory. The commit task copies the new batches of all its logs into one
 //! record and writes that to the page cache. When the write completes, the logs' written offsets advance (R1). The
-//! batches stay in the tails until they have been written to their segments in large direct writes (`writer`).
+//! batches stay in the tails until they have been written to their segments in large direct writes (`tail`).
 //!
 //! | Module | Responsibility |
 //! | --- | --- |
@@ -28,7 +28,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 use std::sync::Arc;
 
 use sakia_io::sync::local_mutex::LocalMutex;
@@ -41,12 +41,11 @@ pub use fence::JournalRegistry;
 pub(crate) use format::{Entry, RecordBuilder};
 pub(crate) use replay::{RECORDS_LOST_FILE, replay};
 
-use crate::commit::{Commit, JournalPin};
 use crate::limits::{JOURNAL_BYPASS_BYTES, JOURNAL_FILES_MAX, JOURNAL_RECORD_BYTES};
 use crate::log_dir::delete_dir;
 use crate::metrics::LogMetrics;
-use crate::write_queue::WriteQueue;
-use crate::{DISK_FULL_RETRY_INTERVAL, DiskFullFlag, Log, WeakLog};
+use crate::tail::{Commit, JournalPin, LogWriter, WriteQueue};
+use crate::{DISK_FULL_RETRY_INTERVAL, DiskFullFlag};
 use fence::NextSequence;
 use files::JournalFiles;
 use format::{JournalId, RecordHeader};
@@ -61,7 +60,7 @@ pub struct Journal {
     next_sequence: Arc<NextSequence>,
     registry: JournalRegistry,
     /// The logs that have batches to commit. Each log is here at most once.
-    queued: RefCell<VecDeque<WeakLog>>,
+    queued: RefCell<VecDeque<Weak<LogWriter>>>,
     has_queued: Notify,
     /// Held while files are created, written or removed.
     write_lock: LocalMutex,
@@ -140,8 +139,8 @@ impl Journal {
     }
 
     /// Queues a log for the next group commit.
-    pub(crate) fn enqueue(&self, log: &Log) {
-        self.queued.borrow_mut().push_back(log.downgrade());
+    pub(crate) fn enqueue(&self, log: &Rc<LogWriter>) {
+        self.queued.borrow_mut().push_back(Rc::downgrade(log));
         self.has_queued.notify();
     }
 
@@ -193,7 +192,7 @@ impl Journal {
                 Ok(()) => group.drain(..).for_each(Commit::on_journaled),
                 Err(error) => {
                     let queued = self.queued.take();
-                    let logs = group.drain(..).map(Commit::into_log).chain(queued.iter().filter_map(WeakLog::upgrade));
+                    let logs = group.drain(..).map(Commit::into_log).chain(queued.iter().filter_map(Weak::upgrade));
                     self.fail("write", error, logs);
                 }
             }
@@ -209,7 +208,7 @@ impl Journal {
         }
         if !self.ensure_space().await? {
             self.metrics.journal_full.increment();
-            self.queued.take().iter().filter_map(WeakLog::upgrade).for_each(|log| log.bypass_journal());
+            self.queued.take().iter().filter_map(Weak::upgrade).for_each(|log| log.bypass_journal());
             return Ok(());
         }
         self.collect_group(record, group);
@@ -334,10 +333,10 @@ impl Journal {
     }
 
     /// Takes the logs offline whose commits have failed. Every later commit fails too (R6).
-    fn fail(&self, action: &str, error: Rc<io::Error>, logs: impl Iterator<Item = Log>) {
+    fn fail(&self, action: &str, error: Rc<io::Error>, logs: impl Iterator<Item = Rc<LogWriter>>) {
         let error = self.failure.borrow_mut().get_or_insert(error).clone();
         for log in logs {
-            log.fail(action, &self.dir(), &error);
+            log.on_journal_failed(action, &self.dir(), &error);
         }
     }
 }

@@ -587,9 +587,9 @@ fn cancelled_write_takes_the_log_offline() {
         TestMachine::new(14).run(async move {
             let log = open(small_segments(), closed()).await;
             append(&log, &batch(1, 10, 0)).await;
-            let _write_guard = log.0.write_lock.lock().await;
-            log.open_for_write(Offset::ZERO).await.unwrap();
-            let write = log.write_segments_locked(offset(1));
+            let _write_guard = log.writer().write_lock.lock().await;
+            log.store().open_for_write(Offset::ZERO).await.unwrap();
+            let write = log.writer().write_segments_locked(offset(1));
             let is_cancelled = sakia_io::timeout(Duration::from_micros(micros), write).await.is_err();
             assert_eq!(log.is_offline(), is_cancelled);
             is_cancelled
@@ -602,15 +602,15 @@ fn cancelled_write_takes_the_log_offline() {
 fn idle_log_releases_chunks_and_resumes_in_the_same_block() {
     TestMachine::new(15).run(async {
         let log = open(small_segments(), closed()).await;
-        let memory = log.0.resources.memory.clone();
+        let memory = log.resources().memory.clone();
         for number in 0..3 {
             let last = append(&log, &batch(1, 10, 0)).await;
             sakia_io::sleep(Duration::from_secs(5)).await;
-            assert_eq!(log.file_offset(), log.log_end_offset(), "a quiet log writes its segment");
+            assert_eq!(log.writer().file_end().offset, log.log_end_offset(), "a quiet log writes its segment");
             assert!(memory.in_use() > 0 && !log.is_cold(last), "not idle yet");
             sakia_io::sleep(Duration::from_secs(7)).await;
             assert_eq!((memory.in_use(), log.is_cold(last)), (0, true));
-            assert!(log.0.state.borrow().active().file.is_none());
+            assert!(log.store().segments().active().file.is_none());
             assert_eq!(outline(&read_all(&log).await).len(), number + 1);
         }
     });
@@ -666,7 +666,7 @@ fn flush_syncs_segment_rolled_by_a_rejected_append() {
             }
             // This batch needs a new chunk in the next segment, but no memory is left.
             let _leases = [0, 2, 4].map(|from| log.lease(offset(from), 1));
-            let arena = &log.0.resources.memory.arena;
+            let arena = &log.resources().memory.arena;
             let _hoard: Vec<_> =
                 [1 << 20, 4096].iter().flat_map(|len| std::iter::from_fn(|| arena.chunk(*len).ok())).collect();
             let rejected = log.append_as_leader(&batch(1, 3000, 5), epoch(0), 0);
@@ -691,7 +691,7 @@ fn flush_covers_segment_rolled_before_it_is_written() {
         let log =
             Log::open(PARTITION_DIR.as_ref(), "orders", key(), config, resources(1 << 20), closed()).await.unwrap();
         log.append_as_leader(&batch(1, 3000, 0), epoch(0), 0).unwrap();
-        let busy = log.0.write_lock.lock().await;
+        let busy = log.writer().write_lock.lock().await;
         let flushed = log.clone();
         let flushing = spawn(TaskPriority::Foreground, async move { flushed.flush().await });
         sakia_io::sleep(Duration::from_millis(1)).await;
@@ -964,7 +964,7 @@ fn truncation_succeeds_when_retention_concurrently_passes_its_offset() {
         for number in 0..40 {
             append(&log, &batch(1, 1777, number)).await;
         }
-        let busy = log.0.maintenance_lock.lock().await;
+        let busy = log.store().maintenance_lock.lock().await;
         let (retained, truncated) = (log.clone(), log.clone());
         let retaining =
             spawn(
@@ -990,7 +990,7 @@ fn enabling_tiering_during_retention_keeps_local_segments() {
             append(&log, &batch(1, 1777, number)).await;
         }
         log.flush().await.unwrap();
-        let busy = log.0.maintenance_lock.lock().await;
+        let busy = log.store().maintenance_lock.lock().await;
         let retained = log.clone();
         let retaining =
             spawn(
@@ -1012,7 +1012,7 @@ fn enabling_tiering_during_retention_finalizes_the_rolled_segment() {
         let retention = RetentionConfig { bytes: None, age: Some(Duration::from_secs(5)) };
         let log = open(LogConfig { retention, ..small_segments() }, closed()).await;
         append(&log, &batch(3, 10, 1000)).await;
-        let busy = log.0.write_lock.lock().await;
+        let busy = log.writer().write_lock.lock().await;
         let retained = log.clone();
         let retaining = spawn(TaskPriority::Foreground, async move {
             retained.apply_retention(10_000, retained.written_offset()).await

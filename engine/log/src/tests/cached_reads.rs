@@ -12,7 +12,7 @@ use sakia_metrics::Registry;
 use sakia_protocol::ids::Offset;
 
 use super::harness::{TestMachine, append, batch, closed, offset, open_with_cache, outline, release};
-use crate::read_cache::{CONSUMED_BYTES_MAX, DISK_READS_MAX, EXPIRY_INTERVAL, LogCache};
+use crate::read::cache::{CONSUMED_BYTES_MAX, DISK_READS_MAX, EXPIRY_INTERVAL, LogCache};
 use crate::segment::RollConfig;
 use crate::{AtLeastOne, DeletedRecords, Log, LogConfig, LogError, LogRead, ReadCache, ReadCacheMetrics, ReaderKind};
 
@@ -358,7 +358,7 @@ fn indexes_stay_loaded_for_readers_in_different_segments_until_they_leave() {
     with_cache(MIB, |fixture| async move {
         let config = LogConfig { roll: RollConfig { bytes: 16 << 10, age: Duration::MAX }, ..LogConfig::default() };
         let log = fixture.cold_log_with(0, config, 6, 10_000).await;
-        let has_index = |base| log.0.state.borrow().segment(offset(base)).unwrap().index.is_some();
+        let has_index = |base| log.store().segments().get(offset(base)).unwrap().index.is_some();
         for base in 0..4 {
             fetch(&log, base, KIB).await;
         }

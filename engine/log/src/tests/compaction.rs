@@ -558,7 +558,7 @@ fn readers_see_valid_batches_while_segments_are_swapped() {
                 let last = committed(&read_all(&log).await).pop();
                 assert_eq!(last.map(|record| record.0), Some(99));
                 assert!(log.offset_for_timestamp(TimestampQuery::At(0), offset(100)).await.unwrap().is_some());
-                log.try_release();
+                log.writer().try_release();
             }
             assert_eq!(committed(&read_all(&log).await).len(), 1, "the read cache has no replaced batches");
         });
@@ -583,7 +583,7 @@ fn reads_complete_although_segments_are_swapped_faster_than_the_log_can_be_read(
         let _cleaner = spawn(TaskPriority::Background, async move {
             loop {
                 sleep(Duration::from_millis(10)).await;
-                swapped.0.state.borrow_mut().cleaner.swaps += 1;
+                swapped.store().segments_mut().swaps += 1;
             }
         });
         let read = timeout(SECOND, log.read(Offset::ZERO, offset(101), 1 << 20, AtLeastOne::Yes)).await;
@@ -693,6 +693,6 @@ fn segments_that_a_failed_pass_has_replaced_count_as_compacted() {
         append_segment(&log, &["a=2"]).await;
         disk.corrupt(TestMachine::path("00000000000000000002.log"), 66, &[0x10]).unwrap();
         assert!(matches!(try_clean(&log, unlimited()).await, Some(Err(_))));
-        assert_eq!(log.0.state.borrow().cleaner.last_gap_end, Offset::new(2));
+        assert_eq!(log.cleaner_state().last_gap_end.get(), Offset::new(2));
     });
 }

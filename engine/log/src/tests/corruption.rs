@@ -41,9 +41,8 @@ async fn observe(log: &Log) -> ObservedState {
         .map(|number| log.end_offset_for_epoch(epoch(number)).map(|(epoch, end)| (epoch.get(), end.get())))
         .collect();
     let duplicates = {
-        let state = log.0.state.borrow();
-        let window =
-            state.producers.producer(ProducerId::new(9)).map(|producer| producer.window.clone()).unwrap_or_default();
+        let producers = log.with_producers(Clone::clone);
+        let window = producers.producer(ProducerId::new(9)).map(|producer| producer.window.clone()).unwrap_or_default();
         (0..10).map(|number| window.iter().any(|batch| batch.last_sequence == number * 2 + 1)).collect()
     };
     ObservedState {
@@ -155,8 +154,8 @@ fn corrupt_base_offset_does_not_stop_producer_replay() {
     let recovery_info = RecoveryInfo { recovery_point: Some(offset(50)), ..crashed() };
     let known = site.run(async move {
         let log = open(small_segments(), recovery_info).await;
-        let state = log.0.state.borrow();
-        state.producers.producer(ProducerId::new(9)).map(|producer| producer.window.len())
+        let producers = log.with_producers(Clone::clone);
+        producers.producer(ProducerId::new(9)).map(|producer| producer.window.len())
     });
     assert_eq!(known, Some(5));
 }

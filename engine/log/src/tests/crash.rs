@@ -268,10 +268,10 @@ fn check_epochs(log: &Log, left: &History, start: i64, context: &str) {
 fn check_producers(log: &Log, left: &History, start: i64, context: &str) {
     let mut replayed = replay_producers(left);
     replayed.remove_below(Offset::new(start));
-    let state = log.0.state.borrow();
+    let recovered = log.with_producers(Clone::clone);
     let ids = |producers: &ProducerState| producers.iter().map(|(id, _)| id).collect::<Vec<_>>();
-    assert_eq!(ids(&state.producers), ids(&replayed), "{context}");
-    for (id, producer) in state.producers.iter() {
+    assert_eq!(ids(&recovered), ids(&replayed), "{context}");
+    for (id, producer) in recovered.iter() {
         let all = &replayed.producer(id).unwrap().window;
         let there = all.iter().filter(|batch| batch.base() >= Offset::new(start)).count();
         let is_whole = producer.window.len() >= there.max(1) && all.ends_with(&producer.window);
@@ -363,7 +363,7 @@ fn sync_after_failed_sync_does_not_advance_recovery_point() {
     let disk = site.machine.disk();
     site.run(async move {
         let log = open(small_segments(), crashed()).await;
-        let busy = log.0.maintenance_lock.lock().await;
+        let busy = log.store().maintenance_lock.lock().await;
         let flushed = log.clone();
         let flushing = spawn(TaskPriority::Foreground, async move { flushed.flush().await });
         sakia_io::sleep(Duration::from_millis(1)).await;

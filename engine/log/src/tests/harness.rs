@@ -111,9 +111,9 @@ pub(super) fn resources(memory_bytes: usize) -> LogResources {
 
 /// Writes the tail to the segments and releases it, so that reads go to disk.
 pub(super) async fn release(log: &Log) {
-    let _write_guard = log.0.write_lock.lock().await;
-    log.write_segments_locked(log.log_end_offset()).await.unwrap();
-    assert!(log.try_release());
+    let _write_guard = log.writer().write_lock.lock().await;
+    log.writer().write_segments_locked(log.log_end_offset()).await.unwrap();
+    assert!(log.writer().try_release());
 }
 
 /// Replays the journals as a starting broker does, and opens the log.

@@ -117,7 +117,7 @@ fn segments_are_written_in_large_writes_and_large_batches_bypass_the_journal() {
         assert!((1..=8).contains(&metrics.segment_writes.value()), "{} writes", metrics.segment_writes.value());
         let journal_bytes = metrics.journal_bytes.value();
         append_to_all(&logs, 300_000, 0).await;
-        assert_eq!((metrics.journal_bytes.value(), logs[0].file_offset()), (journal_bytes, offset(501)));
+        assert_eq!((metrics.journal_bytes.value(), logs[0].writer().file_end().offset), (journal_bytes, offset(501)));
     });
 }
 
@@ -189,7 +189,7 @@ fn journal_stays_bounded_while_the_disk_is_slow_and_memory_is_short() {
         for number in 0..30 {
             append_to_all(&logs, 1000, number).await;
         }
-        let open_files = logs.iter().filter(|log| log.0.state.borrow().active().file.is_some()).count();
+        let open_files = logs.iter().filter(|log| log.store().segments().active().file.is_some()).count();
         assert!((1..=8).contains(&open_files), "{open_files} open files");
     });
     let bytes: usize = journal_files(&site).iter().map(|path| site.machine.disk().content(path).unwrap().len()).sum();
@@ -204,7 +204,7 @@ fn clean_stop_leaves_no_journal() {
         let log = open_one(LogConfig::default()).await;
         append(&log, &batch(2, 100, 0)).await;
         log.close().await.unwrap();
-        log.0.resources.journal.close().await.unwrap();
+        log.resources().journal.close().await.unwrap();
     });
     assert_eq!(site.machine.disk().list_dir("/data").unwrap(), ["orders-0"]);
 }
@@ -219,7 +219,7 @@ fn journal_is_kept_if_a_log_failed_to_write_its_segment() {
         disk.fail_writes(DiskFault::next().on(".log"));
         assert!(matches!(log.close().await, Err(LogError::Offline(_))));
         // Another log continues, and writes enough to reuse every file.
-        let resources = log.0.resources.clone();
+        let resources = log.resources().clone();
         drop(log);
         let other =
             Log::open(&dir(1), "orders", key_of(1), small_segments(), resources.clone(), closed()).await.unwrap();
@@ -237,7 +237,8 @@ fn retention_keeps_a_record_that_is_committed_while_it_waits() {
     TestMachine::new(13).run(async {
         let log = open_one(LogConfig::default()).await;
         append(&log, &batch(1, 100, 0)).await;
-        let (now_ms, write_guard, expiring) = (sakia_io::wall_clock_ms(), log.0.write_lock.lock().await, log.clone());
+        let (now_ms, write_guard, expiring) =
+            (sakia_io::wall_clock_ms(), log.writer().write_lock.lock().await, log.clone());
         let retention =
             spawn(TaskPriority::Foreground, async move { expiring.apply_retention(now_ms, offset(1)).await });
         sakia_io::sleep(Duration::from_millis(1)).await;
@@ -315,7 +316,7 @@ fn replay_does_not_restore_a_deleted_partition() {
             log.discard().await;
             delete_partition(Path::new("/data"), &PartitionDir::parse("orders-0").unwrap(), 1).await.unwrap();
             if let Some(key) = successor {
-                Log::open(&dir(0), "orders", key, LogConfig::default(), log.0.resources.clone(), closed())
+                Log::open(&dir(0), "orders", key, LogConfig::default(), log.resources().clone(), closed())
                     .await
                     .unwrap();
             }

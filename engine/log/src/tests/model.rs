@@ -87,7 +87,7 @@ async fn step(log: &mut Log, model: &mut Model, random: &mut Random, config: Log
         15 => {
             wait_until_written(log).await;
             super::harness::release(log).await;
-            assert_eq!(log.memory_start(), None);
+            assert_eq!(log.writer().memory_start(), None);
         }
         16 => advance_start(log, model, random).await,
         17 => lease(log, model, random),
@@ -147,7 +147,7 @@ fn lease(log: &Log, model: &mut Model, random: &mut Random) {
     }
     let (base, _, epoch, _) = random.pick(&model.batches).clone();
     let Some(leased) = log.lease(base, random.index(10_000)) else {
-        assert!(log.memory_start().is_none_or(|start| base < start));
+        assert!(log.writer().memory_start().is_none_or(|start| base < start));
         return;
     };
     let (expected, _) = model.read(base, leased.next, usize::MAX, AtLeastOne::Yes);

@@ -19,6 +19,7 @@ use super::harness::{
 };
 use crate::limits::{SEGMENT_ABORTED_TXNS_MAX, UNREPLICATED_TXNS_MAX};
 use crate::producers::ProducerError;
+use crate::producers::replay::producers_at;
 use crate::{
     AppendError, AppendOrigin, AtLeastOne, GapPolicy, Log, LogConfig, LogError, LogReset, RecoveryInfo, ShutdownKind,
 };
@@ -204,7 +205,7 @@ fn full_transaction_index_rolls_the_segment() {
         append(&log, &data(1, 1)).await;
         append(&log, &marker(1, Abort)).await;
         let entry = log.aborted_transactions(offset(0)..offset(1)).await.unwrap()[0];
-        log.0.state.borrow_mut().active_mut().txn_index.entries.resize(SEGMENT_ABORTED_TXNS_MAX, entry);
+        log.store().segments_mut().active_mut().txn_index.entries.resize(SEGMENT_ABORTED_TXNS_MAX, entry);
         append(&log, &data(1, 1)).await;
         assert_eq!(log.segments(), 2);
     });
@@ -300,7 +301,7 @@ fn backfilled_transactions_are_known_once_the_backfill_is_complete() {
         write_spanning_transaction(&log).await;
         let bytes = read_all(&log).await;
         let batches: Vec<Bytes> = headers(&bytes).map(|batch| Bytes::copy_from_slice(batch.bytes)).collect();
-        (batches, log.producers_at(offset(5)).await.unwrap())
+        (batches, producers_at(log.reader(), offset(5)).await.unwrap())
     });
     TestMachine::new(2).run(async move {
         let log = open(small_segments(), crashed()).await;
@@ -343,7 +344,7 @@ async fn step(log: Log, history: &Shared<History>, random: &mut Random) -> Log {
             while !log.prepare_detach() {
                 sleep(Duration::from_millis(1)).await;
             }
-            let resources = log.0.resources.clone();
+            let resources = log.resources().clone();
             return log.detach().attach(resources);
         }
         4 | 5 => {

@@ -6,23 +6,21 @@
 //! A log that holds chunks or open files is *active*. A sweep visits only the active logs. It writes the last chunk of
 //! a log that has gone quiet, and later releases everything that the log holds.
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::VecDeque;
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 use std::time::Duration;
 
-use sakia_io::sync::select::either;
 use sakia_io::{Arena, ChunkWriter, Instant, TaskPriority, now, sleep, spawn};
 use sakia_protocol::ids::Offset;
 
 use crate::limits::RECENT_CHUNKS_BYTES_MAX;
-use crate::{Log, WeakLog};
 
 /// How often the active logs are visited. A log without appends for this long writes its last chunk.
-const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
+pub(super) const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A log or finalized segment that has not been used for this long releases its memory and files.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Up to this much freed memory stays mapped, so that a load that pauses or varies does not stall on page faults.
 const SPARE_BYTES_MAX: usize = 2 * RECENT_CHUNKS_BYTES_MAX;
@@ -31,19 +29,31 @@ const SPARE_BYTES_MAX: usize = 2 * RECENT_CHUNKS_BYTES_MAX;
 const SPARE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How often exhausted memory is checked again. Leases are dropped on other threads, without a notification.
-const RETRY_INTERVAL: Duration = Duration::from_millis(2);
+pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The number of active logs that one attempt to reclaim memory asks to give up their tails.
 const RECLAIM_LOGS: usize = 256;
 
+/// A log as the shard's memory sees it.
+pub(super) trait MemoryUser {
+    /// Releases the cached chunks that end at or below `offset`.
+    fn evict_below(&self, offset: Offset);
+
+    /// Releases all chunks, or starts the writes that must precede that.
+    fn give_up_tail(self: Rc<Self>);
+
+    /// Writes and releases what is no longer used. Returns whether the log remains active.
+    fn sweep(self: Rc<Self>, now: Instant) -> bool;
+}
+
 /// The tail memory of one shard.
 pub struct TailMemory {
-    pub(super) arena: Arena,
+    pub(crate) arena: Arena,
     /// Holds at most one chunk, outside the capacity. See [`Self::overflow_chunk`].
     overflow: Arena,
     capacity_bytes: usize,
     /// The active logs, each at most once.
-    active: RefCell<VecDeque<WeakLog>>,
+    active: RefCell<VecDeque<Weak<dyn MemoryUser>>>,
     is_sweeping: Cell<bool>,
     /// The cached chunks, oldest first. An entry may outlive its chunk.
     cached: RefCell<VecDeque<CachedChunk>>,
@@ -52,7 +62,7 @@ pub struct TailMemory {
 }
 
 struct CachedChunk {
-    log: WeakLog,
+    log: Weak<dyn MemoryUser>,
     /// The offset after the chunk's last batch.
     next: Offset,
     bytes: usize,
@@ -93,8 +103,8 @@ impl TailMemory {
     }
 
     /// Adds a full chunk to the cache after it has been written to its segment.
-    pub(super) fn cache(&self, log: &Log, next: Offset, bytes: usize) {
-        self.cached.borrow_mut().push_back(CachedChunk { log: log.downgrade(), next, bytes });
+    pub(super) fn cache(&self, log: Weak<dyn MemoryUser>, next: Offset, bytes: usize) {
+        self.cached.borrow_mut().push_back(CachedChunk { log, next, bytes });
         self.cached_bytes.set(self.cached_bytes.get() + bytes);
         let limit = RECENT_CHUNKS_BYTES_MAX.min(self.capacity_bytes / 4);
         while (self.cached_bytes.get() > limit || self.is_under_pressure()) && self.evict_oldest() {}
@@ -105,7 +115,7 @@ impl TailMemory {
         let Some(oldest) = self.cached.borrow_mut().pop_front() else { return false };
         self.cached_bytes.set(self.cached_bytes.get() - oldest.bytes);
         if let Some(log) = oldest.log.upgrade() {
-            log.0.state.borrow_mut().tail.evict_below(oldest.next);
+            log.evict_below(oldest.next);
         }
         true
     }
@@ -113,7 +123,7 @@ impl TailMemory {
     /// Frees memory after an allocation has failed. Returns whether the allocation is worth retrying immediately.
     ///
     /// Once the cache is empty, the active logs take turns to give up their tails. Most of them must write first.
-    pub(super) fn reclaim(&self) -> bool {
+    pub(crate) fn reclaim(&self) -> bool {
         if self.evict_oldest() {
             return true;
         }
@@ -126,10 +136,8 @@ impl TailMemory {
         let in_use = total_in_use();
         let mut active = self.active.borrow_mut();
         let count = active.len().min(RECLAIM_LOGS);
-        for log in active.iter().take(count).filter_map(WeakLog::upgrade) {
-            if !log.0.state.borrow_mut().try_release_tail() {
-                log.write_behind_all();
-            }
+        for log in active.iter().take(count).filter_map(Weak::upgrade) {
+            log.give_up_tail();
         }
         active.rotate_left(count);
         total_in_use() < in_use
@@ -152,70 +160,28 @@ impl TailMemory {
     }
 }
 
-impl Log {
-    /// Waits until an append that failed with `Busy` is worth retrying. It may fail again.
-    pub async fn wait_for_space(&self) {
-        either(self.0.changed.changed_since(self.0.changed.version()), sleep(RETRY_INTERVAL)).await;
+/// The registration of one log for the sweep.
+pub(crate) struct Activity {
+    memory: Rc<TailMemory>,
+    pub(super) user: OnceCell<Weak<dyn MemoryUser>>,
+    /// Since when the log has held tail memory or files, or `None` if it holds neither.
+    pub(super) since: Cell<Option<Instant>>,
+}
+
+impl Activity {
+    pub(crate) fn new(memory: Rc<TailMemory>) -> Self {
+        Self { memory, user: OnceCell::new(), since: Cell::new(None) }
     }
 
     /// Registers the log for the sweep, because it holds a chunk or a file.
-    pub(super) fn mark_active(&self) {
-        if self.0.active_since.get().is_some() {
+    pub(crate) fn mark_active(&self) {
+        if self.since.get().is_some() {
             return;
         }
-        self.0.active_since.set(Some(now()));
-        let memory = &self.0.resources.memory;
-        memory.active.borrow_mut().push_back(self.downgrade());
-        if !memory.is_sweeping.replace(true) {
-            spawn(TaskPriority::Background, memory.clone().run_sweep_loop()).detach();
+        self.since.set(Some(now()));
+        self.memory.active.borrow_mut().extend(self.user.get().cloned());
+        if !self.memory.is_sweeping.replace(true) {
+            spawn(TaskPriority::Background, self.memory.clone().run_sweep_loop()).detach();
         }
-    }
-
-    /// Returns whether the log remains active.
-    fn sweep(&self, now: Instant) -> bool {
-        self.close_idle_segments(now);
-        let last_append = self.0.last_append.get();
-        if now - last_append < SWEEP_INTERVAL {
-            return true;
-        }
-        if self.check_open().is_err() {
-            return false;
-        }
-        self.write_behind_all();
-        let last_use = self.0.active_since.get().map_or(last_append, |since| since.max(last_append));
-        if now - last_use >= IDLE_TIMEOUT && self.try_release() {
-            self.0.active_since.set(None);
-            return false;
-        }
-        true
-    }
-
-    /// Closes the finalized segments that are no longer read, so that a busy log does not keep their indexes in memory.
-    fn close_idle_segments(&self, now: Instant) {
-        let mut state = self.0.state.borrow_mut();
-        while state.open_finalized.front().is_some_and(|(_, last_use)| now >= *last_use + IDLE_TIMEOUT) {
-            state.close_least_recently_used();
-        }
-    }
-
-    /// Schedules the write of all written batches, even if their chunk is not full.
-    fn write_behind_all(&self) {
-        let mut state = self.0.state.borrow_mut();
-        state.file.write_target = state.file.write_target.max(state.written.offset);
-        drop(state);
-        self.schedule_write();
-    }
-
-    /// Releases the tail, the files and the cached indexes. Returns `false` if batches are not in the segment yet.
-    pub(super) fn try_release(&self) -> bool {
-        let mut state = self.0.state.borrow_mut();
-        if !state.try_release_tail() {
-            return false;
-        }
-        state.active_mut().file = None;
-        while !state.open_finalized.is_empty() {
-            state.close_least_recently_used();
-        }
-        true
     }
 }

@@ -13,59 +13,48 @@ use sakia_protocol::batch::{BatchHeader, HEADER_LEN, StoredBatch, scan};
 use sakia_protocol::ids::Offset;
 
 use crate::limits::{BATCH_BYTES_MAX, SCAN_BYTES};
-use crate::segment::Position;
-use crate::{Log, LogError, is_resource_exhausted};
+use crate::segment::{FileKind, Position};
+use crate::segments::SegmentStore;
+use crate::{LogError, is_resource_exhausted};
 
-impl Log {
-    /// Passes each valid batch from offset `from` to the end of its segment to the callback. `from` must be below the
-    /// written offset.
-    ///
-    /// Returns the offset after the segment's written data, where normal reads can resume.
-    ///
-    /// # Errors
-    /// [`LogError::Unreadable`] if memory is exhausted; the caller should retry.
-    /// [`LogError::Closed`] or [`LogError::Offline`] if the log is closed or offline.
-    pub async fn salvage_batches(
-        &self,
-        from: Offset,
-        mut on_batch: impl FnMut(StoredBatch<'_>),
-    ) -> Result<Offset, LogError> {
-        let opening = self.0.disk_reads.open_lock.lock().await;
-        self.check_open()?;
-        let (base, mut at, limit, next) = {
-            let state = self.0.state.borrow();
-            let segment = state.segment_at(from);
-            let begin = segment.index.as_ref().map_or(0, |index| index.position_before(from));
-            let next =
-                state.next_segment(segment.base).map_or(state.file.end.offset, |next| next.min(state.file.end.offset));
-            (segment.base, Position::new(begin), state.written_end(segment.base), next)
-        };
-        let path = self.segment_path(base);
-        let read_error = |error: io::Error| LogError::Unreadable { file: path.clone(), reason: error.to_string() };
-        let Ok(file) = File::open(&path, OpenOptions { direct: true, ..OpenOptions::default() }).await else {
-            // The file cannot be opened, so there is nothing to salvage.
-            return Ok(next);
-        };
-        drop(opening);
-        let (mut offsets, mut len) = (base..next, SCAN_BYTES);
-        while at < limit {
-            let read_len = len.min(limit.since(at));
-            let bytes = read_skipping_bad_blocks(&file, at, read_len).await.map_err(read_error)?;
-            // After a short read, the file has no more data.
-            let left = if bytes.len() < read_len { bytes.len() } else { limit.since(at) };
-            let (done, next_batch_len) = salvage_buffer(&bytes, left, &mut offsets, |batch| {
-                if batch.header.next_offset() > from {
-                    on_batch(batch);
-                }
-            });
-            if done == 0 && next_batch_len.is_none() {
-                break;
+/// Passes each valid batch from offset `from` to the end of its segment to the callback, and returns that end.
+pub(crate) async fn salvage_batches(
+    store: &SegmentStore,
+    from: Offset,
+    mut on_batch: impl FnMut(StoredBatch<'_>),
+) -> Result<Offset, LogError> {
+    let opening = store.open_lock.lock().await;
+    store.health.check_open()?;
+    let base = store.segments().containing(from).base;
+    let mut at = store.segments().position_before(base, from);
+    let limit = store.segments().end_in_file(base);
+    let next = store.segments().offsets_of(base).end.min(store.segments().file_end.offset);
+    let options = OpenOptions { direct: true, ..OpenOptions::default() };
+    let Ok(file) = File::open(&store.path(FileKind::Log, base), options).await else {
+        // The file cannot be opened, so there is nothing to salvage.
+        return Ok(next);
+    };
+    drop(opening);
+    let mut offsets = base..next;
+    let mut len = SCAN_BYTES;
+    while at < limit {
+        let read_len = len.min(limit.since(at));
+        let bytes =
+            read_skipping_bad_blocks(&file, at, read_len).await.map_err(|error| store.read_error(base, &error))?;
+        // After a short read, the file has no more data.
+        let left = if bytes.len() < read_len { bytes.len() } else { limit.since(at) };
+        let (done, next_batch_len) = salvage_buffer(&bytes, left, &mut offsets, |batch| {
+            if batch.header.next_offset() > from {
+                on_batch(batch);
             }
-            at = at.advance(done);
-            len = next_batch_len.unwrap_or(SCAN_BYTES);
+        });
+        if done == 0 && next_batch_len.is_none() {
+            break;
         }
-        Ok(next)
+        at = at.advance(done);
+        len = next_batch_len.unwrap_or(SCAN_BYTES);
     }
+    Ok(next)
 }
 
 /// Reads from a segment, substituting zeros for unreadable blocks.

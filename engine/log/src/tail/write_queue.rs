@@ -4,12 +4,12 @@
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 
 use sakia_io::{TaskPriority, spawn};
 
+use super::LogWriter;
 use crate::limits::SEGMENT_WRITES_IN_FLIGHT_MAX;
-use crate::{Log, WeakLog};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum WritePriority {
@@ -20,24 +20,24 @@ pub(super) enum WritePriority {
 }
 
 #[derive(Default)]
-pub(super) struct WriteQueue(RefCell<QueueState>);
+pub(crate) struct WriteQueue(RefCell<QueueState>);
 
 /// Each log is in at most one of the queues, or with a worker.
 #[derive(Default)]
 struct QueueState {
-    commits: VecDeque<WeakLog>,
-    write_behind: VecDeque<WeakLog>,
+    commits: VecDeque<Weak<LogWriter>>,
+    write_behind: VecDeque<Weak<LogWriter>>,
     /// The two queues take turns, so that a commit does not wait for a long backlog and the backlog still shrinks.
     is_write_behind_next: bool,
     workers: usize,
 }
 
 impl WriteQueue {
-    pub(super) fn push(self: &Rc<Self>, log: &Log, priority: WritePriority) {
+    pub(super) fn push(self: &Rc<Self>, log: &Rc<LogWriter>, priority: WritePriority) {
         let mut state = self.0.borrow_mut();
         match priority {
-            WritePriority::Commit => state.commits.push_back(log.downgrade()),
-            WritePriority::WriteBehind => state.write_behind.push_back(log.downgrade()),
+            WritePriority::Commit => state.commits.push_back(Rc::downgrade(log)),
+            WritePriority::WriteBehind => state.write_behind.push_back(Rc::downgrade(log)),
         }
         if state.workers < SEGMENT_WRITES_IN_FLIGHT_MAX {
             state.workers += 1;
@@ -54,7 +54,7 @@ impl WriteQueue {
         self.0.borrow_mut().workers -= 1;
     }
 
-    fn pop(&self) -> Option<WeakLog> {
+    fn pop(&self) -> Option<Weak<LogWriter>> {
         let QueueState { commits, write_behind, is_write_behind_next, .. } = &mut *self.0.borrow_mut();
         let (first, second) = if *is_write_behind_next { (write_behind, commits) } else { (commits, write_behind) };
         *is_write_behind_next = !*is_write_behind_next;

@@ -43,7 +43,6 @@ impl Position {
         u32::try_from(len).ok().filter(|value| *value <= Self::MAX.0).map(Self)
     }
 
-    /// Returns the position as an integer.
     #[must_use]
     pub const fn get(self) -> u32 {
         self.0
@@ -92,7 +91,7 @@ impl Position {
 
 /// The lifecycle stage of a segment.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) enum SegmentStage {
+pub(crate) enum SegmentStage {
     /// The segment accepts appends.
     Active,
     /// The segment is rolled, but its file is still padded or not fully written. Holds the producer snapshot taken at
@@ -114,28 +113,28 @@ pub struct RollConfig {
 }
 
 /// `F` is `()` while the log is between two shards, because an open file cannot leave its shard.
-pub(super) struct Segment<F = File> {
-    pub(super) base: Offset,
-    pub(super) end: Position,
-    pub(super) stage: SegmentStage,
+pub(crate) struct Segment<F = File> {
+    pub(crate) base: Offset,
+    pub(crate) end: Position,
+    pub(crate) stage: SegmentStage,
     /// Loaded until the segment is finalized, and afterwards only while it is open for reading.
-    pub(super) index: Option<SegmentIndex>,
-    pub(super) txn_index: TxnIndex,
+    pub(crate) index: Option<SegmentIndex>,
+    pub(crate) txn_index: TxnIndex,
     /// The largest timestamp. Valid only if `max_timestamp_known` is set, which requires loading the index once.
-    pub(super) max_timestamp: Option<MaxTimestamp>,
-    pub(super) max_timestamp_known: bool,
+    pub(crate) max_timestamp: Option<MaxTimestamp>,
+    pub(crate) max_timestamp_known: bool,
     /// The timestamp (ms) of the first batch, from which `segment.ms` is measured.
-    pub(super) first_timestamp_ms: Option<i64>,
+    pub(crate) first_timestamp_ms: Option<i64>,
     /// The creation time (ms), from which `segment.ms` is measured when batches have no timestamps.
-    pub(super) created_ms: i64,
+    pub(crate) created_ms: i64,
     /// The time (ms) of the last append. After a restart, it is the modification time of the file.
-    pub(super) modified_ms: i64,
-    pub(super) file: Option<F>,
+    pub(crate) modified_ms: i64,
+    pub(crate) file: Option<F>,
 }
 
 impl<F> Segment<F> {
     /// Returns a copy that has no open file.
-    pub(super) fn without_file<G>(&self) -> Segment<G> {
+    pub(crate) fn without_file<G>(&self) -> Segment<G> {
         Segment {
             base: self.base,
             end: self.end,
@@ -150,11 +149,9 @@ impl<F> Segment<F> {
             file: None,
         }
     }
-}
 
-impl Segment {
     /// Creates an empty active segment. Its file is created by the first write.
-    pub(super) fn new(base: Offset, now_ms: i64) -> Self {
+    pub(crate) fn new(base: Offset, now_ms: i64) -> Self {
         Self {
             base,
             end: Position::ZERO,
@@ -171,7 +168,7 @@ impl Segment {
     }
 
     /// Creates the entry for a finalized segment that already exists on disk.
-    pub(super) fn existing(base: Offset, end: Position, modified_ms: i64) -> Self {
+    pub(crate) fn existing(base: Offset, end: Position, modified_ms: i64) -> Self {
         Self {
             end,
             stage: SegmentStage::Finalized,
@@ -182,8 +179,15 @@ impl Segment {
         }
     }
 
+    /// Sets the index, and the largest timestamp that it has.
+    pub(crate) fn set_index(&mut self, index: SegmentIndex) {
+        self.max_timestamp = index.max_timestamp();
+        self.max_timestamp_known = true;
+        self.index = Some(index);
+    }
+
     /// Updates the index and size for a batch appended to the segment.
-    pub(super) fn add(&mut self, batch: &BatchHeader, config: IndexConfig, now_ms: i64) {
+    pub(crate) fn add(&mut self, batch: &BatchHeader, config: IndexConfig, now_ms: i64) {
         assert!(self.base <= batch.base_offset, "batch must not start below the segment's base offset");
         let indexed = indexed(batch, self.end);
         self.index.as_mut().expect("an active segment has its index in memory").add_with(indexed, config);
@@ -197,7 +201,7 @@ impl Segment {
 
     /// Returns whether the segment must be rolled before appending `batch`, by the same rules as in Kafka. A
     /// full transaction index also rolls it.
-    pub(super) fn should_roll(&self, batch: &BatchHeader, config: RollConfig, now_ms: i64) -> bool {
+    pub(crate) fn should_roll(&self, batch: &BatchHeader, config: RollConfig, now_ms: i64) -> bool {
         if self.end == Position::ZERO {
             return false;
         }
@@ -212,7 +216,7 @@ impl Segment {
     }
 
     /// Returns whether the segment must be rolled because it has batches and one of its indexes is full.
-    pub(super) fn has_full_index(&self, config: IndexConfig) -> bool {
+    pub(crate) fn has_full_index(&self, config: IndexConfig) -> bool {
         self.end != Position::ZERO && self.index.as_ref().is_some_and(|index| index.is_full(config))
     }
 
@@ -221,7 +225,7 @@ impl Segment {
     ///
     /// `segment.ms` counts from the segment's creation at the earliest, or a log that receives old timestamps would
     /// roll at every check.
-    pub(super) fn roll_deadline_ms(&self, config: RollConfig, open_max: Option<Duration>) -> Option<i64> {
+    pub(crate) fn roll_deadline_ms(&self, config: RollConfig, open_max: Option<Duration>) -> Option<i64> {
         let since_ms = self.first_timestamp_ms.unwrap_or(self.created_ms).max(self.created_ms);
         let by_age = since_ms.saturating_add(millis(config.age));
         let by_open_time = open_max.map_or(i64::MAX, |limit| self.created_ms.saturating_add(millis(limit)));
@@ -229,13 +233,13 @@ impl Segment {
     }
 
     /// Returns the segment's [`largest_timestamp_ms`], or `None` if its index has to be loaded first.
-    pub(super) fn largest_timestamp_ms(&self) -> Option<i64> {
+    pub(crate) fn largest_timestamp_ms(&self) -> Option<i64> {
         let max_record_timestamp_ms = self.max_timestamp.map(|max| max.timestamp_ms);
         self.max_timestamp_known.then(|| largest_timestamp_ms(max_record_timestamp_ms, self.modified_ms))
     }
 
     /// Summarizes the segment, which ends at offset `next`, for retention.
-    pub(super) fn summary(&self, next: Offset, deletes_copied_only: bool) -> SegmentSummary {
+    pub(crate) fn summary(&self, next: Offset, deletes_copied_only: bool) -> SegmentSummary {
         SegmentSummary {
             next,
             bytes: self.end.in_file(),
@@ -246,7 +250,7 @@ impl Segment {
 }
 
 /// Extracts the indexed fields of a batch at `position`.
-pub(super) fn indexed(batch: &BatchHeader, position: Position) -> IndexedBatch {
+pub(crate) fn indexed(batch: &BatchHeader, position: Position) -> IndexedBatch {
     IndexedBatch {
         last: batch.last_offset(),
         position: position.get(),
@@ -255,7 +259,7 @@ pub(super) fn indexed(batch: &BatchHeader, position: Position) -> IndexedBatch {
     }
 }
 
-pub(super) fn millis(age: Duration) -> i64 {
+pub(crate) fn millis(age: Duration) -> i64 {
     i64::try_from(age.as_millis()).unwrap_or(i64::MAX)
 }
 
@@ -275,7 +279,9 @@ pub enum FileKind {
 }
 
 impl FileKind {
-    const ALL: [Self; 5] = [Self::Log, Self::OffsetIndex, Self::TimeIndex, Self::TransactionIndex, Self::Snapshot];
+    /// Every kind, in the order in which the files of a segment are deleted.
+    pub(crate) const ALL: [Self; 5] =
+        [Self::Log, Self::OffsetIndex, Self::TimeIndex, Self::TransactionIndex, Self::Snapshot];
 
     /// Returns the file extension that Kafka uses.
     #[must_use]
@@ -301,8 +307,7 @@ impl FileKind {
         let (digits, extension) = name.split_once('.')?;
         let kind = Self::ALL.into_iter().find(|kind| kind.extension() == extension)?;
         let all_digits = digits.len() == 20 && digits.bytes().all(|byte| byte.is_ascii_digit());
-        let offset = digits.parse().ok().filter(|_| all_digits).and_then(Offset::from_wire)?;
-        Some((offset, kind))
+        if all_digits { Some((Offset::from_wire(digits.parse().ok()?)?, kind)) } else { None }
     }
 }
 

@@ -20,7 +20,7 @@ const VERSION: i16 = 0;
 const ENTRY_BYTES: usize = 34;
 
 /// An offset above that of every record.
-pub(super) const UNBOUNDED: Offset = Offset::new(i64::MAX);
+pub(crate) const UNBOUNDED: Offset = Offset::new(i64::MAX);
 
 /// A transaction that was aborted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -81,53 +81,53 @@ fn decode_entry(entry: &[u8; ENTRY_BYTES]) -> Option<AbortedTxn> {
 
 /// The part of a segment's transaction index that is in memory.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct TxnIndex {
+pub(crate) struct TxnIndex {
     /// `entries` has every aborted transaction whose marker is in the segment at or after this offset.
-    pub(super) start: Offset,
-    pub(super) entries: Vec<AbortedTxn>,
+    pub(crate) start: Offset,
+    pub(crate) entries: Vec<AbortedTxn>,
     /// Whether the index is written to a file, because the segment overlaps a transaction or already has the file.
-    pub(super) needs_file: bool,
+    pub(crate) needs_file: bool,
     /// The offset below which every transaction ends in this segment or an earlier one. It is `None` for the active
     /// segment, and if the producer state at the end of the segment is unknown.
-    pub(super) stable_end: Option<Offset>,
+    pub(crate) stable_end: Option<Offset>,
 }
 
 impl TxnIndex {
     /// Creates an index that knows only the markers that are added at or after `start`.
-    pub(super) fn starting_at(start: Offset) -> Self {
+    pub(crate) fn starting_at(start: Offset) -> Self {
         Self { start, entries: Vec::new(), needs_file: false, stable_end: None }
     }
 
     /// Creates the complete index of the segment at `base`.
-    pub(super) fn complete(base: Offset, entries: Vec<AbortedTxn>) -> Self {
+    pub(crate) fn complete(base: Offset, entries: Vec<AbortedTxn>) -> Self {
         Self { start: base, entries, needs_file: true, stable_end: None }
     }
 
-    pub(super) fn is_full(&self) -> bool {
+    pub(crate) fn is_full(&self) -> bool {
         self.entries.len() >= SEGMENT_ABORTED_TXNS_MAX
     }
 
     /// Returns the file contents for the segment at `base`, or `None` if it needs no file or the index is incomplete.
-    pub(super) fn file_contents(&self, base: Offset) -> Option<Vec<u8>> {
+    pub(crate) fn file_contents(&self, base: Offset) -> Option<Vec<u8>> {
         (self.needs_file && self.start <= base).then(|| encode(&self.entries))
     }
 
     /// Frees the entries of a finalized segment. An index without entries costs nothing and is kept.
-    pub(super) fn unload(&mut self) {
+    pub(crate) fn unload(&mut self) {
         if !self.entries.is_empty() {
             (self.start, self.entries) = (UNBOUNDED, Vec::new());
         }
     }
 
     /// Removes the markers at and after `end`, where the segment now ends and accepts appends again.
-    pub(super) fn truncate(&mut self, end: Offset) {
+    pub(crate) fn truncate(&mut self, end: Offset) {
         self.entries.retain(|txn| txn.marker < end);
         self.start = self.start.min(end);
         self.stable_end = None;
     }
 
     /// Adds the transactions that overlap `range` to `found`. Breaks if no later segment can have any.
-    pub(super) fn collect(&self, range: &Range<Offset>, found: &mut Vec<AbortedTxn>) -> ControlFlow<()> {
+    pub(crate) fn collect(&self, range: &Range<Offset>, found: &mut Vec<AbortedTxn>) -> ControlFlow<()> {
         for txn in &self.entries[self.entries.partition_point(|txn| txn.marker < range.start)..] {
             if txn.first < range.end {
                 found.push(*txn);

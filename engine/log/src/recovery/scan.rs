@@ -15,7 +15,7 @@ use sakia_protocol::ids::Offset;
 
 use crate::index::SegmentIndex;
 use crate::limits::{BATCH_BYTES_MAX, SCAN_BYTES};
-use crate::replay::Replay;
+use crate::producers::replay::Replay;
 use crate::segment::{FileKind, Position, indexed};
 use crate::snapshot;
 use crate::walk::walk;
@@ -182,7 +182,7 @@ impl<'a> Scanner<'a> {
 
     /// Serializes the producer state at `end`, the scan's current offset.
     pub(super) fn snapshot(&self, end: Offset) -> Option<Vec<u8>> {
-        self.replay(end).map(|replay| snapshot::encode(&replay.producers))
+        self.replay(end).map(|replay| snapshot::encode(&replay.producers.state))
     }
 
     /// Returns the replay up to `end`, or `None` if the snapshot and the scanned batches do not cover the log up to
@@ -234,7 +234,7 @@ pub(super) async fn replay_batches(
         for batch in batches.by_ref() {
             let next = batch.header.next_offset();
             if range.contains(&batch.header.base_offset) && next <= range.end {
-                replay.record(&batch.header, &bytes[batch.position..]);
+                replay.record(&batch.header, &bytes[batch.position..][..batch.header.len]);
                 range.start = next;
             }
         }

@@ -15,6 +15,15 @@
 //! - A marker with an older producer epoch or coordinator epoch is fenced.
 //!
 //! The state holds at most `PRODUCER_IDS_MAX` producers, each with at most five batches, oldest first.
+//!
+//! `manager` holds the state at the log end offset, and `replay` rebuilds it at an earlier offset from a [`snapshot`].
+//! `aborted` searches the segments' [`txn_index`].
+
+pub(crate) mod aborted;
+mod manager;
+pub(crate) mod replay;
+pub mod snapshot;
+pub mod txn_index;
 
 use std::collections::BTreeMap;
 
@@ -22,6 +31,9 @@ use sakia_protocol::batch::{BatchHeader, BatchProducer};
 use sakia_protocol::ids::{Offset, OffsetDelta, ProducerEpoch, ProducerId};
 use sakia_protocol::transaction::{TransactionVersion, TxnMarker, TxnProducer, TxnResult};
 use smallvec::SmallVec;
+
+pub(crate) use manager::ProducerStateManager;
+pub use manager::{AppendOrigin, has_transactional_batch};
 
 use crate::limits::{OPEN_TRANSACTIONS_MAX, PRODUCER_IDS_MAX, PRODUCER_WINDOW_BATCHES};
 use crate::txn_index::AbortedTxn;
@@ -103,16 +115,16 @@ impl ProducerEntry {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct CompletedTxn {
     producer_id: ProducerId,
-    pub(super) first: Offset,
-    pub(super) marker: Offset,
+    pub(crate) first: Offset,
+    pub(crate) marker: Offset,
     /// The offset below which every transaction has now ended.
-    pub(super) last_stable: Offset,
+    pub(crate) last_stable: Offset,
     is_aborted: bool,
 }
 
 impl CompletedTxn {
     /// Returns the entry for the transaction index if the transaction was aborted.
-    pub(super) fn as_aborted(&self) -> Option<AbortedTxn> {
+    pub(crate) fn as_aborted(&self) -> Option<AbortedTxn> {
         let Self { producer_id, first, marker, last_stable, is_aborted } = *self;
         is_aborted.then_some(AbortedTxn { producer_id, first, marker, last_stable })
     }
@@ -230,7 +242,7 @@ impl ProducerState {
 
     /// Checks that a transactional batch continues an open transaction, or begins one that the coordinator has
     /// confirmed since the log ended at `verified_at` and that has not ended in the meantime (KIP-890).
-    pub(super) fn check_verified(
+    pub(crate) fn check_verified(
         &self,
         producer: BatchProducer,
         verified_at: Option<Offset>,
@@ -254,7 +266,7 @@ impl ProducerState {
     }
 
     /// Checks a marker's producer epoch and coordinator epoch.
-    pub(super) fn check_marker(&self, marker: &TxnMarker, version: TransactionVersion) -> Result<(), ProducerError> {
+    pub(crate) fn check_marker(&self, marker: &TxnMarker, version: TransactionVersion) -> Result<(), ProducerError> {
         let TxnProducer { id, epoch } = marker.producer;
         let Some(known) = self.unfenced(id, epoch)? else { return Ok(()) };
         // A marker of version 2 is one epoch ahead of its transaction, so one in the epoch of the open transaction is a
@@ -365,7 +377,7 @@ impl ProducerState {
     }
 
     /// Returns the offset below which every transaction has ended, given that the log ends at `end`.
-    pub(super) fn stable_end(&self, end: Offset) -> Offset {
+    pub(crate) fn stable_end(&self, end: Offset) -> Offset {
         self.first_open_transaction().unwrap_or(end)
     }
 
@@ -394,7 +406,7 @@ impl ProducerState {
 
     /// Restores one snapshot entry, which holds a producer and one of its batches. Returns `false` if the batch cannot
     /// follow those already restored for that producer.
-    pub(super) fn restore(&mut self, id: ProducerId, mut producer: ProducerEntry) -> bool {
+    pub(crate) fn restore(&mut self, id: ProducerId, mut producer: ProducerEntry) -> bool {
         if let Some(before) = self.remove(id) {
             let is_increasing = before.epoch == producer.epoch && before.last_offset() < producer.last_offset();
             if !is_increasing || before.window.len() == PRODUCER_WINDOW_BATCHES {

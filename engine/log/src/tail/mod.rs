@@ -11,18 +11,32 @@
 //! Filled bytes of a chunk never change, and a released or truncated chunk stays valid while it is leased (R5). Chunks
 //! are contiguous, and each chunk's own data starts at a batch boundary. In this module, *written* means written to the
 //! segment file.
+//!
+//! [`LogWriter`] takes the batches from there to the journal (`commit`) and to the segments (`writer`, `write_queue`).
+//! The chunks come from the shard's `memory`.
+
+mod commit;
+mod memory;
+mod write_queue;
+mod writer;
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use bytes::Bytes;
-use sakia_io::{ArenaFull, BLOCK, BlockLease, ChunkWriter, Instant};
-use sakia_protocol::ids::Offset;
+use sakia_io::{ArenaFull, BLOCK, BlockLease, ChunkWriter, Instant, Lease};
+use sakia_protocol::batch::{BatchHeader, headers, slice_crc};
+use sakia_protocol::ids::{LeaderEpoch, Offset};
+
+pub(crate) use commit::{Commit, JournalPin};
+pub(crate) use memory::Activity;
+pub use memory::TailMemory;
+pub(crate) use write_queue::WriteQueue;
+pub(crate) use writer::LogWriter;
 
 use crate::limits::{TAIL_CHUNK_BYTES_MAX, TAIL_CHUNK_BYTES_MIN, TAIL_CHUNKS_UNWRITTEN_MAX};
 use crate::segment::Position;
-use crate::state::AppendContext;
-use crate::state::LogPosition;
+use crate::segments::LogPosition;
 
 /// If a chunk fills faster than this, the next one is twice as large.
 const FILLED_FAST: Duration = Duration::from_millis(500);
@@ -41,6 +55,56 @@ pub enum TailFull {
     /// Another large replicated batch is using the shard's only overflow chunk.
     #[error("the overflow chunk for large replicated batches is in use")]
     Overflow,
+}
+
+/// Whole batches of one leader epoch, leased to the combiner for upload without copying.
+#[derive(Debug, Clone)]
+pub struct LeasedBatches {
+    /// The offset of the first record.
+    pub base: Offset,
+    /// The offset after the last record.
+    pub next: Offset,
+    /// The leader epoch shared by all batches (R5).
+    pub leader_epoch: LeaderEpoch,
+    /// The largest timestamp (ms), or -1 if there is none.
+    pub max_timestamp_ms: i64,
+    /// The CRC-32C of `bytes`, derived from the batches' own checksums.
+    pub crc32c: u32,
+    /// The encoded batches.
+    pub bytes: Lease,
+}
+
+impl LeasedBatches {
+    /// Takes the leading batches of a buffer that share a leader epoch, up to `bytes_max` but at least one batch.
+    pub fn of(batches: &Lease, bytes_max: usize) -> Self {
+        let first = BatchHeader::parse(batches).expect("tail must contain only whole batches");
+        let leader_epoch = first.leader_epoch.expect("appended batch must have a leader epoch");
+        let base = first.base_offset;
+        let mut leased = Self { base, next: base, leader_epoch, max_timestamp_ms: -1, crc32c: 0, bytes: Lease::new() };
+        let mut len = 0;
+        for batch in headers(batches) {
+            let end = batch.position + batch.header.len;
+            let is_same_epoch = batch.header.leader_epoch == Some(leader_epoch);
+            if !is_same_epoch || (len > 0 && end > bytes_max) {
+                break;
+            }
+            leased.next = batch.header.next_offset();
+            leased.max_timestamp_ms = leased.max_timestamp_ms.max(batch.header.max_timestamp_ms);
+            len = end;
+        }
+        leased.bytes = batches.slice(..len);
+        leased.crc32c = slice_crc(&leased.bytes).expect("tail must contain only whole batches");
+        leased
+    }
+}
+
+/// The circumstances of an append.
+#[derive(Clone, Copy)]
+pub(crate) struct AppendContext {
+    pub(crate) now_ms: i64,
+    pub(crate) now: Instant,
+    /// Whether a leader has already accepted the batch, so that it cannot be rejected for its size.
+    pub(crate) is_replicated: bool,
 }
 
 struct TailChunk {
@@ -70,23 +134,23 @@ impl TailChunk {
 }
 
 /// One disk write, which covers all unwritten blocks of one chunk.
-pub(super) struct PendingWrite {
+struct PendingWrite {
     /// The file position of the first block.
-    pub(super) position: u64,
+    position: u64,
     /// The end of the last batch in this write.
-    pub(super) end: LogPosition,
+    end: LogPosition,
     filled: usize,
 }
 
 /// A leased view of the batches in one chunk.
-pub(super) struct ChunkView {
-    pub(super) segment: Offset,
+struct ChunkView {
+    segment: Offset,
     /// The segment position of the first byte.
-    pub(super) position: Position,
-    pub(super) bytes: Bytes,
+    position: Position,
+    bytes: Bytes,
 }
 
-pub(super) struct Tail {
+struct Tail {
     chunks: VecDeque<TailChunk>,
     /// The number of leading chunks that belong to the shard's cache. They are full and written.
     cached: usize,
@@ -97,19 +161,20 @@ pub(super) struct Tail {
 
 impl Tail {
     /// Creates a tail without chunks. `partial` holds the active segment's last partial block.
-    pub(super) fn new(partial: Vec<u8>) -> Self {
+    fn new(partial: Vec<u8>) -> Self {
         assert!(partial.len() < BLOCK, "partial block must be shorter than a block");
         Self { chunks: VecDeque::new(), cached: 0, partial, chunk_len: TAIL_CHUNK_BYTES_MIN }
     }
 
     /// Ensures that `len` bytes can be appended at `end`, allocating a new chunk if necessary.
-    pub(super) fn reserve(
+    fn reserve(
         &mut self,
-        context: &AppendContext<'_>,
+        memory: &TailMemory,
+        context: AppendContext,
         end: LogPosition,
         len: usize,
     ) -> Result<(), TailFull> {
-        let AppendContext { memory, now, is_replicated, .. } = *context;
+        let AppendContext { now, is_replicated, .. } = context;
         if self.last_of(end.segment).is_some_and(|chunk| chunk.writer.remaining() >= len) {
             return Ok(());
         }
@@ -151,7 +216,7 @@ impl Tail {
     }
 
     /// Copies a batch's header and body to the end of the tail. The caller must call `reserve` first.
-    pub(super) fn append(&mut self, head: &[u8], body: &[u8], end: LogPosition, next: Offset) {
+    fn append(&mut self, head: &[u8], body: &[u8], end: LogPosition, next: Offset) {
         let chunk = self.chunks.back_mut().expect("space was reserved");
         assert_eq!(chunk.segment, end.segment, "the last chunk belongs to the active segment");
         assert_eq!(chunk.position.advance(chunk.writer.filled()), end.position, "batches must be contiguous");
@@ -161,7 +226,7 @@ impl Tail {
     }
 
     /// Returns the batches after `from`, with their end, for each chunk that has any.
-    pub(super) fn batches_after(&self, from: LogPosition) -> impl Iterator<Item = (LogPosition, &[u8])> {
+    fn batches_after(&self, from: LogPosition) -> impl Iterator<Item = (LogPosition, &[u8])> {
         let first = self.chunks.partition_point(|chunk| chunk.next <= from.offset);
         self.chunks.range(first..).map(move |chunk| {
             let start = if chunk.first < from.offset { from.position.since(chunk.position) } else { chunk.carried };
@@ -170,7 +235,7 @@ impl Tail {
     }
 
     /// Returns the next write, for the oldest unwritten data, or `None` if everything is written.
-    pub(super) fn next_write(&self) -> Option<(PendingWrite, BlockLease)> {
+    fn next_write(&self) -> Option<(PendingWrite, BlockLease)> {
         let chunk = self.chunks.get(self.first_unwritten())?;
         let filled = chunk.writer.filled();
         let start = chunk.written / BLOCK * BLOCK;
@@ -179,7 +244,7 @@ impl Tail {
     }
 
     /// Marks the write that `next_write` returned as completed.
-    pub(super) fn complete(&mut self, write: &PendingWrite) {
+    fn complete(&mut self, write: &PendingWrite) {
         let index = self.first_unwritten();
         let chunk = &mut self.chunks[index];
         assert!(
@@ -191,14 +256,14 @@ impl Tail {
     }
 
     /// Returns the end offset of the oldest chunk with unwritten data, if that chunk will receive no more batches.
-    pub(super) fn unwritten_full_chunk_end(&self, active_segment: Offset) -> Option<Offset> {
+    fn unwritten_full_chunk_end(&self, active_segment: Offset) -> Option<Offset> {
         let index = self.first_unwritten();
         let chunk = self.chunks.get(index)?;
         (index + 1 < self.chunks.len() || chunk.segment != active_segment).then_some(chunk.next)
     }
 
     /// Assigns the next chunk to the cache if it is written and is not the last. Returns its end offset and size.
-    pub(super) fn take_cacheable(&mut self) -> Option<(Offset, usize)> {
+    fn take_cacheable(&mut self) -> Option<(Offset, usize)> {
         let chunk = self.chunks.get(self.cached).filter(|chunk| chunk.is_written())?;
         if self.cached + 1 == self.chunks.len() {
             return None;
@@ -208,14 +273,14 @@ impl Tail {
     }
 
     /// Releases the cached chunks that end at or below `offset`.
-    pub(super) fn evict_below(&mut self, offset: Offset) {
+    fn evict_below(&mut self, offset: Offset) {
         while self.cached > 0 && self.chunks.pop_front_if(|chunk| chunk.next <= offset).is_some() {
             self.cached -= 1;
         }
     }
 
     /// Releases all chunks that end at or below `offset`, which must be the end of a finalized segment.
-    pub(super) fn discard_below(&mut self, offset: Offset) {
+    fn discard_below(&mut self, offset: Offset) {
         while let Some(chunk) = self.chunks.pop_front_if(|chunk| chunk.next <= offset) {
             assert!(chunk.is_written(), "cannot discard an unwritten chunk");
             self.cached = self.cached.saturating_sub(1);
@@ -223,17 +288,17 @@ impl Tail {
     }
 
     /// Returns the first offset that is in memory.
-    pub(super) fn first(&self) -> Option<Offset> {
+    fn first(&self) -> Option<Offset> {
         self.chunks.front().map(|chunk| chunk.first)
     }
 
     /// Returns whether `view` would find this offset, without creating a lease.
-    pub(super) fn contains(&self, offset: Offset) -> bool {
+    fn contains(&self, offset: Offset) -> bool {
         self.chunk_with(offset).is_some()
     }
 
     /// Leases all batches of the chunk that contains `offset`, or that follows it if `offset` is in a compaction gap.
-    pub(super) fn view(&self, offset: Offset) -> Option<ChunkView> {
+    fn view(&self, offset: Offset) -> Option<ChunkView> {
         let chunk = self.chunk_with(offset)?;
         Some(ChunkView {
             segment: chunk.segment,
@@ -243,17 +308,12 @@ impl Tail {
     }
 
     /// Releases all chunks and keeps only the last partial block. All data must have been written.
-    pub(super) fn release(&mut self, end: LogPosition) {
+    fn release(&mut self, end: LogPosition) {
         if self.chunks.is_empty() {
             return;
         }
         assert!(self.next_write().is_none(), "cannot release unwritten chunks");
         let partial = self.carried(end).to_vec();
-        *self = Self::new(partial);
-    }
-
-    /// Discards all chunks for a truncation. Later appends use a new chunk, and existing leases stay valid.
-    pub(super) fn reset(&mut self, partial: Vec<u8>) {
         *self = Self::new(partial);
     }
 
@@ -272,7 +332,7 @@ impl Tail {
     }
 
     /// Returns the contents of the partial block that precedes `end`.
-    pub(super) fn carried(&self, end: LogPosition) -> Bytes {
+    fn carried(&self, end: LogPosition) -> Bytes {
         let len = end.position.in_block();
         match self.last_of(end.segment) {
             Some(chunk) => {

@@ -31,7 +31,7 @@ use crate::segment::Position;
 
 /// The maximum number of disk reads in flight per shard for consumers, and separately for followers. Further reads
 /// wait, so that readers that are behind cannot fill the disk's queue ahead of appends.
-pub(super) const DISK_READS_MAX: usize = 8;
+pub(crate) const DISK_READS_MAX: usize = 8;
 
 /// Read-ahead pauses while this many extents are being read or waiting to be read. The disk is saturated then, and more
 /// would only delay the reads that a fetch is waiting for.
@@ -42,11 +42,11 @@ const LOADS_FOR_PREFETCH_MAX: usize = 4 * DISK_READS_MAX;
 
 /// The size of consumed extents above which their buffers are reused even if the cache has free capacity. A lone
 /// consumer thus cycles through a few buffers instead of faulting in the whole cache.
-pub(super) const CONSUMED_BYTES_MAX: usize = 32 << 20;
+pub(crate) const CONSUMED_BYTES_MAX: usize = 32 << 20;
 
 /// An extent is dropped after it has been unused for between one and two of these intervals. This frees the read-ahead
 /// of readers that have left, and returns the memory of an idle cache to the operating system.
-pub(super) const EXPIRY_INTERVAL: Duration = Duration::from_secs(15);
+pub(crate) const EXPIRY_INTERVAL: Duration = Duration::from_secs(15);
 
 /// The kind of client that a cached read serves. Each kind has its own limit of disk reads in flight, so that lagging
 /// consumers cannot starve replication.
@@ -63,43 +63,43 @@ declare_metrics! {
     #[derive(Clone)]
     pub struct ReadCacheMetrics {
         /// Reads of local segments whose range was cached or already being read from disk.
-        pub(super) hits: Counter = metric("sakia_read_cache_hits_total"),
+        pub(crate) hits: Counter = metric("sakia_read_cache_hits_total"),
         /// Reads of local segments that had to start a disk read.
-        pub(super) misses: Counter = metric("sakia_read_cache_misses_total"),
+        pub(crate) misses: Counter = metric("sakia_read_cache_misses_total"),
         /// Bytes read from local segments for consumers and followers, including read-ahead.
         disk_bytes: Counter = metric("sakia_read_cache_disk_bytes_total"),
         /// Memory that holds cached ranges of local segments.
-        pub(super) size: Gauge = metric("sakia_read_cache_bytes"),
+        pub(crate) size: Gauge = metric("sakia_read_cache_bytes"),
     }
 }
 
 /// Identifies the contents of a segment within its log.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(super) struct SegmentVersion {
+pub(crate) struct SegmentVersion {
     /// The log's number of rewrites when the read began.
-    pub(super) rewrites: u64,
-    pub(super) base: Offset,
+    pub(crate) rewrites: u64,
+    pub(crate) base: Offset,
 }
 
 /// A segment's file and the part of it that may be read.
-pub(super) struct OpenSegment {
-    pub(super) version: SegmentVersion,
-    pub(super) file: File,
+pub(crate) struct OpenSegment {
+    pub(crate) version: SegmentVersion,
+    pub(crate) file: File,
     /// The end of the batches that are in the file.
-    pub(super) limit: Position,
+    pub(crate) limit: Position,
 }
 
 impl OpenSegment {
     /// Returns how many bytes to read for `range`. They include the next batch header, from which a reader learns
     /// whether that batch fits in its response without another disk read.
-    pub(super) fn read_len(&self, range: &Range<Position>) -> usize {
+    pub(crate) fn read_len(&self, range: &Range<Position>) -> usize {
         (range.end.since(range.start) + HEADER_LEN).min(self.limit.since(range.start))
     }
 }
 
 /// Why an extent is loaded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum LoadReason {
+pub(crate) enum LoadReason {
     /// A read is waiting for it.
     Miss,
     /// A fetch in progress is about to read it.
@@ -110,7 +110,7 @@ pub(super) enum LoadReason {
 
 /// How likely an extent is to be read again. Extents are evicted in this order, and least recently used first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(super) enum Demand {
+pub(crate) enum Demand {
     /// It has been read to its end, and no reader of the log is known to be behind it.
     Consumed,
     /// A reader is in it or behind it.
@@ -128,8 +128,8 @@ struct ExtentKey {
 }
 
 /// A range of a segment that has been read from disk or is being read.
-pub(super) struct Extent {
-    pub(super) range: Range<Position>,
+pub(crate) struct Extent {
+    pub(crate) range: Range<Position>,
     /// The memory that the buffer takes from the arena.
     size: usize,
     /// Set when the disk read ends, to `None` if it failed.
@@ -139,7 +139,7 @@ pub(super) struct Extent {
 
 impl Extent {
     /// Waits for the disk read and returns the bytes from `at` on. Returns `None` if the read failed.
-    pub(super) async fn bytes_from(&self, at: Position) -> Option<Bytes> {
+    pub(crate) async fn bytes_from(&self, at: Position) -> Option<Bytes> {
         if self.bytes.get().is_none() {
             self.loaded.changed_since(self.loaded.version()).await;
         }
@@ -242,7 +242,7 @@ impl ReadCache {
 
     /// Returns the memory in use, including evicted buffers that are still referenced.
     #[cfg(test)]
-    pub(super) fn memory_in_use(&self) -> usize {
+    pub(crate) fn memory_in_use(&self) -> usize {
         self.arena.in_use()
     }
 
@@ -325,14 +325,14 @@ fn gauge_value(bytes: usize) -> i64 {
 }
 
 /// One log's access to the shard's cache. Dropping it removes the log's extents.
-pub(super) struct LogCache {
+pub(crate) struct LogCache {
     cache: Rc<ReadCache>,
     /// Distinguishes this log from all others, including an earlier one of the same partition.
     log: u64,
 }
 
 impl LogCache {
-    pub(super) fn new(cache: Rc<ReadCache>) -> Self {
+    pub(crate) fn new(cache: Rc<ReadCache>) -> Self {
         let log = cache.last_log_id.get() + 1;
         cache.last_log_id.set(log);
         Self { cache, log }
@@ -343,7 +343,7 @@ impl LogCache {
     }
 
     /// Returns the extent that contains `at`.
-    pub(super) fn get(&self, segment: SegmentVersion, at: Position) -> Option<Rc<Extent>> {
+    pub(crate) fn get(&self, segment: SegmentVersion, at: Position) -> Option<Rc<Extent>> {
         self.cache.entries.borrow().containing(self.key(segment, at)).map(|(_, entry)| entry.extent.clone())
     }
 
@@ -351,7 +351,7 @@ impl LogCache {
     /// cache has no capacity for it.
     ///
     /// The read has its own task, so it completes for the other readers if the one that started it is cancelled.
-    pub(super) fn load(
+    pub(crate) fn load(
         &self,
         segment: &OpenSegment,
         mut range: Range<Position>,
@@ -391,7 +391,7 @@ impl LogCache {
     }
 
     /// Records that a reader has used the bytes in `range`. If they reach the end of their extent, it gets `demand`.
-    pub(super) fn mark_used(&self, segment: SegmentVersion, range: Range<Position>, demand: Demand) {
+    pub(crate) fn mark_used(&self, segment: SegmentVersion, range: Range<Position>, demand: Demand) {
         let mut entries = self.cache.entries.borrow_mut();
         let Some((key, entry)) = entries.containing(self.key(segment, range.start)) else { return };
         let is_finished = range.end >= entry.extent.range.end && entry.extent.bytes.get().is_some();
@@ -402,7 +402,7 @@ impl LogCache {
     }
 
     /// Removes the extent that contains `at`, so that the next read goes to the disk.
-    pub(super) fn remove_extent(&self, segment: SegmentVersion, at: Position) {
+    pub(crate) fn remove_extent(&self, segment: SegmentVersion, at: Position) {
         let key = self.cache.entries.borrow().containing(self.key(segment, at)).map(|(key, _)| key);
         if let Some(key) = key {
             self.cache.remove(key);
@@ -410,22 +410,22 @@ impl LogCache {
     }
 
     /// Removes the extents of the segments that `is_removed` selects.
-    pub(super) fn remove_segments(&self, is_removed: impl Fn(SegmentVersion) -> bool) {
+    pub(crate) fn remove_segments(&self, is_removed: impl Fn(SegmentVersion) -> bool) {
         let first = self.key(SegmentVersion { rewrites: 0, base: Offset::ZERO }, Position::ZERO);
         self.cache.remove_where(first..ExtentKey { log: self.log + 1, ..first }, |key, _| is_removed(key.segment));
     }
 
     /// Waits for the turn of disk I/O that does not load an extent.
-    pub(super) async fn acquire_permit(&self, reader: ReaderKind) -> Permit {
+    pub(crate) async fn acquire_permit(&self, reader: ReaderKind) -> Permit {
         self.cache.acquire_permit(reader).await
     }
 
     /// Counts a disk read that does not load an extent.
-    pub(super) fn count_disk_read(&self, len: usize) {
+    pub(crate) fn count_disk_read(&self, len: usize) {
         self.cache.count_disk_read(len);
     }
 
-    pub(super) fn count_lookup(&self, is_hit: bool) {
+    pub(crate) fn count_lookup(&self, is_hit: bool) {
         let metrics = &self.cache.metrics;
         if is_hit { &metrics.hits } else { &metrics.misses }.increment();
     }

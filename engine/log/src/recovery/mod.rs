@@ -13,41 +13,105 @@
 //!
 //! The recovered log is a prefix of what was written, in whole batches with increasing offsets and epochs.
 
-use std::collections::{BTreeMap, VecDeque};
+mod scan;
+
+use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
 use std::path::Path;
 
-use sakia_io::{Arena, BLOCK, File, OpenOptions, fs, now, wall_clock_ms};
+use sakia_io::{Arena, BLOCK, File, OpenOptions, fs, wall_clock_ms};
 use sakia_protocol::batch::{BatchHeader, HEADER_LEN};
 use sakia_protocol::epoch_cache::{EPOCH_FILE, EpochCache};
 use sakia_protocol::ids::{Offset, TopicIdPartition};
 
-use crate::aborted::read_or_remove;
 use crate::backfill::{BACKFILL_FILE, read_backfill_marker};
-use crate::checkpoint::{LOG_START_FILE, PARTITION_FILE, decode_topic_id, encode_topic_id, read_or_warn};
+use crate::checkpoint::{LOG_START_FILE, PARTITION_FILE, decode_topic_id, encode_topic_id};
 use crate::cleaner::CleanerState;
 use crate::cleaner::checkpoint::{CLEANER_CHECKPOINT_FILE, read_first_dirty};
 use crate::cleaner::swap::{complete_swap, parse_swap_name};
-use crate::commit::JournalState;
+use crate::epochs::LeaderEpochs;
+use crate::files::{create_dir_durably, read_if_exists, read_or_warn, remove_if_exists, sync_parent_dir};
 use crate::index::SegmentIndex;
 use crate::journal::RECORDS_LOST_FILE;
 use crate::limits::{BATCH_BYTES_MAX, SCAN_BYTES, SMALL_SEGMENT_BYTES, TAIL_CHUNK_BYTES_MAX};
-use crate::maintenance::{remove_if_exists, remove_segment};
-use crate::producers::ProducerState;
-use crate::reader::{read_index, write_index};
-use crate::replay::{Replay, read_snapshot};
-use crate::scan::{ProducerReplay, ScanStop, ScannedSegment, Scanner, replay_batches};
-use crate::segment::{FileKind, Position, Segment, SegmentStage};
-use crate::state::{LogPosition, LogState};
-use crate::tail::Tail;
-use crate::transactions::UnreplicatedTxns;
-use crate::txn_index::TxnIndex;
-use crate::writer::FileProgress;
-use crate::{DeletedRecords, LogError, RecoveryInfo, ShutdownKind};
+use crate::producers::aborted::read_or_remove;
+use crate::producers::replay::Replay;
+use crate::producers::{ProducerState, ProducerStateManager};
+use crate::segment::{FileKind, Position, Segment};
+use crate::segments::{Durability, read_index, remove_segment, write_index};
+use crate::txn_index::{TxnIndex, UNBOUNDED};
+use crate::{DeletedRecords, LogError};
+use scan::{ProducerReplay, ScanStop, ScannedSegment, Scanner, replay_batches};
+
+const CREATE: OpenOptions = OpenOptions { create: true, direct: true, write: true };
+const EXISTING: OpenOptions = OpenOptions { create: false, ..CREATE };
 
 const BLOCK_BYTES: u64 = 4096;
 const _: () = assert!(sakia_io::BLOCK == 4096);
+
+/// The state left by the previous process, which determines how a log is recovered.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct RecoveryInfo {
+    /// How the previous process ended.
+    pub last_shutdown: ShutdownKind,
+    /// The partition's entry in `recovery-point-offset-checkpoint`.
+    pub recovery_point: Option<Offset>,
+    /// The partition's entry in `log-start-offset-checkpoint`.
+    pub log_start: Option<Offset>,
+    /// The partition's entry in `replication-offset-checkpoint`. All records below it were written, so a shorter log
+    /// has lost data.
+    pub high_watermark: Option<Offset>,
+    /// Whether a write or sync failed in the log directory. Data after the recovery point may then exist only in the
+    /// page cache, so recovery rewrites it.
+    pub has_failed: bool,
+    /// Whether the controller assumes that this replica is intact. If so, a log that has lost data fails to open.
+    pub is_assumed_intact: bool,
+}
+
+/// How the previous process that used a log directory ended.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum ShutdownKind {
+    /// Every log was closed cleanly.
+    Clean,
+    /// The process died, but the kernel has not rebooted since, so every completed write is intact.
+    Killed,
+    /// The machine may have lost power. The log ends after its last valid batch.
+    #[default]
+    Crashed,
+}
+
+/// The plain data from which a log is opened, after recovery or on another shard. All batches are in the segment files.
+pub(crate) struct LogState {
+    pub(crate) log_start_offset: Offset,
+    pub(crate) log_end_offset: Offset,
+    pub(crate) segments: Vec<Segment<()>>,
+    /// The bytes of the active segment after its last block boundary.
+    pub(crate) partial_block: Vec<u8>,
+    pub(crate) durability: Durability,
+    pub(crate) has_journal_entries: bool,
+    pub(crate) backfill_since_ms: Option<i64>,
+    pub(crate) epochs: LeaderEpochs,
+    pub(crate) producers: ProducerStateManager,
+    pub(crate) cleaner: CleanerState,
+}
+
+impl LogState {
+    fn new(offsets: Range<Offset>, segments: Vec<Segment<()>>, synced: Offset) -> Self {
+        Self {
+            log_start_offset: offsets.start,
+            log_end_offset: offsets.end,
+            segments,
+            partial_block: Vec::new(),
+            durability: Durability::below(synced.min(offsets.end)),
+            has_journal_entries: false,
+            backfill_since_ms: None,
+            epochs: LeaderEpochs::default(),
+            producers: ProducerStateManager::new(ProducerState::default(), offsets.end),
+            cleaner: CleanerState::new(Offset::ZERO),
+        }
+    }
+}
 
 /// The segments and snapshots in a partition directory, sorted by offset.
 #[derive(Default)]
@@ -124,29 +188,16 @@ pub(super) async fn recover(
     if found.is_backfilling {
         let (start, since_ms) = read_backfill_marker(dir).await.map_err(failed)?;
         info.log_start = info.log_start.max(Some(start));
-        (deleted_records, backfill_since_ms) = (DeletedRecords::InTieredStorage, Some(since_ms));
+        deleted_records = DeletedRecords::InTieredStorage;
+        backfill_since_ms = Some(since_ms);
     }
     let has_cleaner_checkpoint = found.has_cleaner_checkpoint;
     let recovery = Recovery { dir, topic, key, deleted_records, info, listing: found };
     let mut state = LogState { backfill_since_ms, ..recovery.run().await? };
     if has_cleaner_checkpoint {
-        state.cleaner.first_dirty = read_first_dirty(dir, state.log_end_offset).await.map_err(failed)?;
+        state.cleaner = CleanerState::new(read_first_dirty(dir, state.log_end_offset).await.map_err(failed)?);
     }
     Ok(state)
-}
-
-/// Creates a directory and syncs its parent. Otherwise a power loss could remove the directory along with the files
-/// synced inside it.
-pub(crate) async fn create_dir_durably(dir: &Path) -> io::Result<()> {
-    fs::create_dir_all(dir).await?;
-    sync_parent_dir(dir).await
-}
-
-async fn sync_parent_dir(dir: &Path) -> io::Result<()> {
-    match dir.parent() {
-        Some(parent) if !parent.as_os_str().is_empty() => fs::sync_dir(parent).await,
-        _ => Ok(()),
-    }
 }
 
 /// Checks the topic id in `partition.metadata`, and writes the file if it is missing or corrupt.
@@ -213,18 +264,14 @@ async fn list_partition_dir(dir: &Path) -> io::Result<DirListing> {
 impl Recovery<'_> {
     async fn run(self) -> Result<LogState, LogError> {
         let failed = |error: io::Error| LogError::from_open_error(self.dir, &error);
-        let verified = match self.listing.segments.is_empty() {
-            true => None,
-            false => Some(self.verify().await.map_err(failed)?),
-        };
+        let verified = if self.listing.segments.is_empty() { None } else { Some(self.verify().await.map_err(failed)?) };
         if let Some(reason) = self.detect_data_loss(verified.as_ref()).await.map_err(failed)? {
             return Err(LogError::DataLoss { dir: self.dir.to_owned(), reason });
         }
         if self.listing.may_have_lost_records {
             remove_if_exists(&self.dir.join(RECORDS_LOST_FILE)).await.map_err(failed)?;
         }
-        let dir = self.dir;
-        self.build_state(verified).await.map_err(|error| LogError::from_open_error(dir, &error))
+        self.build_state(verified).await.map_err(failed)
     }
 
     /// Describes data loss that the last shutdown cannot explain, or returns `None` if there is no evidence of any
@@ -238,7 +285,8 @@ impl Recovery<'_> {
         }
         let closed = self.info.last_shutdown == ShutdownKind::Clean;
         let end = verified.map_or(self.info.log_start.unwrap_or(Offset::ZERO), |verified| verified.end);
-        let known = self.info.high_watermark.max(self.info.recovery_point.filter(|_| closed));
+        let known =
+            if closed { self.info.high_watermark.max(self.info.recovery_point) } else { self.info.high_watermark };
         if let Some(known) = known.filter(|known| *known > end) {
             return Ok(Some(format!("log ends at offset {end}, but previously reached at least {known}")));
         }
@@ -322,17 +370,17 @@ impl Recovery<'_> {
     async fn create_empty(&self, start: Offset) -> io::Result<LogState> {
         let segment = Segment::new(start, wall_clock_ms());
         if start > Offset::ZERO {
-            let file = self.open(start, Create::Yes).await?;
+            let file = self.open(start, CREATE).await?;
             file.truncate(0).await?;
             file.sync().await?;
             fs::sync_dir(self.dir).await?;
         }
-        Ok(new_state(start, start, start, [segment].into(), Vec::new()))
+        Ok(LogState::new(start..start, vec![segment], start))
     }
 
     async fn remove_all_but(&self, start: Offset) -> io::Result<()> {
         // Create the new segment before deleting the old ones, or a crash in between would lose the log start offset.
-        self.open(start, Create::Yes).await?;
+        self.open(start, CREATE).await?;
         fs::sync_dir(self.dir).await?;
         for (base, _) in self.listing.segments.iter().rev().filter(|(base, _)| *base != start) {
             remove_segment(self.dir, *base).await?;
@@ -348,7 +396,8 @@ impl Recovery<'_> {
         let epochs = read_or_warn(&self.dir.join(EPOCH_FILE), EpochCache::decode).await?;
         let mut depth = if epochs.is_some() { ScanDepth::Resume } else { ScanDepth::All };
         loop {
-            let epochs = epochs.clone().filter(|_| depth < ScanDepth::All).unwrap_or_default();
+            let epochs =
+                if depth < ScanDepth::All { epochs.clone().unwrap_or_default() } else { EpochCache::default() };
             match self.try_scan(depth, epochs).await? {
                 Some(verified) => return Ok(verified),
                 None => {
@@ -385,7 +434,7 @@ impl Recovery<'_> {
             }
             let index = index.take().unwrap_or_else(|| SegmentIndex::new(*base));
             let expects_batches = index.last_entry().is_some();
-            let file = self.open(*base, Create::No).await?;
+            let file = self.open(*base, EXISTING).await?;
             let segment = scanner.scan_segment(file, index, *len).await?;
             let is_inconsistent =
                 segment.stopped == ScanStop::StateMismatch || (expects_batches && segment.batches == 0);
@@ -422,9 +471,9 @@ impl Recovery<'_> {
         let closed = self.info.last_shutdown == ShutdownKind::Clean;
         // Trust a recovery point inside a segment only if the snapshot that was written with it exists.
         let inside = point.filter(|point| *point > base && self.listing.snapshots.binary_search(point).is_ok());
-        let Some(end) = Position::from_len(len).filter(|_| depth == ScanDepth::Resume && (closed || inside.is_some()))
-        else {
-            return Ok(fresh);
+        let end = match Position::from_len(len) {
+            Some(end) if depth == ScanDepth::Resume && (closed || inside.is_some()) => end,
+            _ => return Ok(fresh),
         };
         // `Log::close_unsynced` leaves a small segment without an index, which is no reason for a warning.
         if len <= SMALL_SEGMENT_BYTES && self.listing.newest_offset_index < Some(base) {
@@ -445,44 +494,30 @@ impl Recovery<'_> {
         let base = self.listing.segments[first].0;
         let newest = match (depth, self.info.last_shutdown) {
             (ScanDepth::All, _) => return Ok(ProducerReplay::Unavailable),
-            (_, ShutdownKind::Clean) => None,
-            (_, ShutdownKind::Killed | ShutdownKind::Crashed) => {
-                Some(self.info.recovery_point.map_or(base, |point| point.max(base)))
-            }
+            (_, ShutdownKind::Clean) => UNBOUNDED,
+            (_, ShutdownKind::Killed | ShutdownKind::Crashed) => self.info.recovery_point.unwrap_or(base).max(base),
         };
-        for offset in
-            self.listing.snapshots.iter().rev().filter(|offset| newest.is_none_or(|newest| **offset <= newest))
-        {
-            if let Some(producers) = read_snapshot(self.dir, *offset).await? {
-                return Ok(ProducerReplay::Snapshot(Replay::new(*offset, producers)));
-            }
-        }
-        Ok(ProducerReplay::Unavailable)
+        let replay = Replay::from_snapshot(self.dir, &self.listing.snapshots, ..=newest).await?;
+        Ok(replay.map_or(ProducerReplay::Unavailable, ProducerReplay::Snapshot))
     }
 
     /// Returns the producer state at the first segment. If earlier records are in tiered storage, it comes from the
     /// snapshot at that offset.
     async fn initial_producer_state(&self) -> io::Result<ProducerReplay> {
         let base = self.listing.segments[0].0;
-        let is_there = self.deleted_records == DeletedRecords::InTieredStorage
-            && self.listing.snapshots.binary_search(&base).is_ok();
-        let read = if is_there { read_snapshot(self.dir, base).await? } else { None };
-        Ok(read.map_or_else(
-            || ProducerReplay::FromStart(Replay::from_start(base)),
-            |producers| ProducerReplay::Snapshot(Replay::new(base, producers)),
-        ))
+        if self.deleted_records == DeletedRecords::InTieredStorage
+            && let Some(replay) = Replay::from_snapshot(self.dir, &self.listing.snapshots, base..=base).await?
+        {
+            return Ok(ProducerReplay::Snapshot(replay));
+        }
+        Ok(ProducerReplay::FromStart(Replay::from_start(base)))
     }
 
     /// Rebuilds the producer state up to `range.end`, starting from a snapshot at or below `range.start` or else from
     /// the first segment.
     async fn replay(&self, scanned: &[ScannedSegment], range: Range<Offset>) -> io::Result<Replay> {
-        let mut replay = Replay::from_start(self.listing.segments[0].0);
-        for offset in self.listing.snapshots.iter().rev().filter(|offset| **offset <= range.start) {
-            if let Some(read) = read_snapshot(self.dir, *offset).await? {
-                replay = Replay::new(*offset, read);
-                break;
-            }
-        }
+        let snapshot = Replay::from_snapshot(self.dir, &self.listing.snapshots, ..=range.start).await?;
+        let mut replay = snapshot.unwrap_or_else(|| Replay::from_start(self.listing.segments[0].0));
         let from = replay.from;
         for (at, (base, len)) in self.listing.segments.iter().enumerate().filter(|(_, (base, _))| *base < range.end) {
             let next = self.listing.segments.get(at + 1).map_or(range.end, |(next, _)| range.end.min(*next));
@@ -491,7 +526,7 @@ impl Recovery<'_> {
             }
             let end = scanned.iter().find(|segment| segment.base == *base).map(|segment| segment.end);
             let end = end.or_else(|| Position::from_len(*len)).ok_or_else(|| too_long(*base, *len))?;
-            let file = self.open(*base, Create::No).await?;
+            let file = self.open(*base, EXISTING).await?;
             replay_batches(&file, Position::ZERO..end, from.max(*base)..next, &mut replay).await?;
         }
         Ok(replay)
@@ -529,14 +564,14 @@ impl Recovery<'_> {
             if self.info.last_shutdown == ShutdownKind::Clean {
                 closed_segment.file.sync().await?;
             }
-            write_index(self.dir, closed_segment.base, &closed_segment.index).await?;
+            write_index(self.dir, &closed_segment.index).await?;
         }
         self.write_state_files(&verified, active.base).await?;
         let existing = |base, end| Segment::existing(base, end, self.listing.modified_ms[&base]);
-        let mut segments: VecDeque<Segment> = VecDeque::new();
+        let mut segments = Vec::new();
         for (base, len) in &self.listing.segments[..first] {
             let end = Position::from_len(*len).ok_or_else(|| too_long(*base, *len))?;
-            segments.push_back(existing(*base, end));
+            segments.push(existing(*base, end));
         }
         // Use the scanned lengths. The listed file sizes include block padding and can exceed the maximum segment size.
         segments
@@ -544,10 +579,9 @@ impl Recovery<'_> {
         let synced = match (self.info.last_shutdown, verified.scanned.is_empty()) {
             (ShutdownKind::Clean, _) => verified.end,
             (ShutdownKind::Killed | ShutdownKind::Crashed, false) => active.base,
-            (ShutdownKind::Killed | ShutdownKind::Crashed, true) => self
-                .info
-                .recovery_point
-                .map_or(segments.front().map_or(active.base, |s| s.base), |p| p.min(verified.end)),
+            (ShutdownKind::Killed | ShutdownKind::Crashed, true) => {
+                self.info.recovery_point.map_or(self.listing.segments[0].0, |point| point.min(verified.end))
+            }
         };
         self.finish(verified, active, segments, synced).await
     }
@@ -574,27 +608,26 @@ impl Recovery<'_> {
         }
         let epochs = verified.epochs.encode();
         let path = self.dir.join(EPOCH_FILE);
-        // After `Log::close_unsynced`, the file is missing the newest epochs of the active segment. Every later recovery finds
-        // them again until that segment has an index, which is written together with the epochs.
+        // After `Log::close_unsynced`, the file is missing the newest epochs of the active segment. Every later
+        // recovery finds them again until that segment has an index, which is written together with the epochs.
         let is_active_rescanned = self.info.last_shutdown == ShutdownKind::Clean
             && verified.scanned.is_empty()
             && self.listing.newest_offset_index < Some(active);
         let is_prefix = |existing: &[u8]| {
             EpochCache::decode(existing).is_ok_and(|older| verified.epochs.entries().starts_with(older.entries()))
         };
-        match fs::read_file(&path).await {
-            Ok(existing) if existing == epochs || (is_active_rescanned && is_prefix(&existing)) => Ok(()),
-            Err(error) if error.kind() == io::ErrorKind::NotFound && is_active_rescanned => Ok(()),
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-            _ => fs::replace_file(&path, epochs).await,
-        }
+        let is_sufficient = match read_if_exists(&path).await? {
+            Some(existing) => existing == epochs || (is_active_rescanned && is_prefix(&existing)),
+            None => is_active_rescanned,
+        };
+        if is_sufficient { Ok(()) } else { fs::replace_file(&path, epochs).await }
     }
 
     async fn finish(
         self,
         verified: ScanResult,
         active: ScannedSegment,
-        mut segments: VecDeque<Segment>,
+        mut segments: Vec<Segment<()>>,
         synced: Offset,
     ) -> io::Result<LogState> {
         let block = active.end.block();
@@ -606,9 +639,8 @@ impl Recovery<'_> {
         let now_ms = wall_clock_ms();
         let modified_ms = if active.end == Position::ZERO { now_ms } else { self.listing.modified_ms[&active.base] };
         let created_ms = first_timestamp_ms.unwrap_or(modified_ms).min(now_ms);
-        segments.push_back(Segment {
+        segments.push(Segment {
             end: active.end,
-            stage: SegmentStage::Active,
             max_timestamp: active.index.max_timestamp(),
             first_timestamp_ms,
             modified_ms,
@@ -616,7 +648,7 @@ impl Recovery<'_> {
             txn_index: self.txn_index(&verified.replay, active.base..verified.end).await?,
             ..Segment::new(active.base, created_ms)
         });
-        let first = segments.front().map_or(active.base, |segment| segment.base);
+        let first = segments[0].base;
         let start = match self.deleted_records {
             DeletedRecords::Discarded => self.info.log_start.map_or(first, |start| start.max(first)),
             // Without a checkpoint, the start of the oldest cached leader epoch is the best estimate of the log start
@@ -626,13 +658,14 @@ impl Recovery<'_> {
                 self.info.log_start.unwrap_or(oldest)
             }
         };
-        let mut state = new_state(start, verified.end, synced, segments, partial);
-        state.epochs = verified.epochs;
-        state.epochs.truncate_from_start(start.min(first));
-        state.unreplicated = verified.replay.unreplicated;
+        let end = verified.end;
+        let mut state = LogState::new(start..end, segments, synced);
+        state.partial_block = partial;
+        state.epochs.cache = verified.epochs;
+        state.epochs.cache.truncate_from_start(start.min(first));
         state.producers = verified.replay.producers;
-        state.producers.remove_below(start);
-        let end = state.written.offset;
+        state.producers.last_expiration_offset = end;
+        state.producers.state.remove_below(start);
         tracing::debug!(topic = self.topic, partition = %self.key.partition, %start, %end, "log opened");
         Ok(state)
     }
@@ -685,16 +718,9 @@ impl Recovery<'_> {
         sync_parent_dir(self.dir).await
     }
 
-    async fn open(&self, base: Offset, create: Create) -> io::Result<File> {
-        let options = OpenOptions { create: create == Create::Yes, direct: true, write: true };
+    async fn open(&self, base: Offset, options: OpenOptions) -> io::Result<File> {
         File::open(&FileKind::Log.path(self.dir, base), options).await
     }
-}
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Create {
-    Yes,
-    No,
 }
 
 async fn first_timestamp(active: &ScannedSegment) -> io::Result<Option<i64>> {
@@ -708,39 +734,6 @@ async fn first_timestamp(active: &ScannedSegment) -> io::Result<Option<i64>> {
 
 fn too_long(base: Offset, len: u64) -> io::Error {
     io::Error::other(format!("segment {base} has {len} bytes, which exceeds the maximum segment size"))
-}
-
-pub(super) fn new_state(
-    start: Offset,
-    end: Offset,
-    synced: Offset,
-    segments: VecDeque<Segment>,
-    partial: Vec<u8>,
-) -> LogState {
-    let active = segments.back().expect("a log has an active segment");
-    let written = LogPosition { segment: active.base, position: active.end, offset: end };
-    LogState {
-        log_start_offset: start,
-        recovery_point: synced.min(end),
-        synced_offset: synced.min(end),
-        synced_at: now(),
-        written,
-        log_end_offset: end,
-        file: FileProgress::new(written, synced.min(end)),
-        journal: JournalState::new(end),
-        segments,
-        backfill_since_ms: None,
-        tail: Tail::new(partial),
-        epochs: EpochCache::default(),
-        leader_epoch: None,
-        producers: ProducerState::default(),
-        unreplicated: UnreplicatedTxns::default(),
-        last_expiration_offset: end,
-        open_finalized: VecDeque::new(),
-        cleaner: CleanerState::new(),
-        truncations: 0,
-        is_truncating: false,
-    }
 }
 
 #[cfg(test)]
@@ -777,7 +770,7 @@ mod tests {
         for ((base, file_len), end) in recovery.listing.segments.iter().zip(ends) {
             scanned.push(ScannedSegment {
                 base: *base,
-                file: recovery.open(*base, Create::Yes).await.unwrap(),
+                file: recovery.open(*base, CREATE).await.unwrap(),
                 file_len: *file_len,
                 end: *end,
                 index: SegmentIndex::new(*base),

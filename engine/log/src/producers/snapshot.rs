@@ -235,7 +235,7 @@ mod tests {
 
     #[test]
     fn encoding_matches_kafka_version_1() {
-        let golden = include_bytes!("../testdata/two-producers.snapshot");
+        let golden = include_bytes!("../../testdata/two-producers.snapshot");
         assert_eq!(encode(&producers()), golden);
     }
 

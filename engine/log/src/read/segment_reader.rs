@@ -12,18 +12,16 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use sakia_io::sync::local_mutex::LocalMutex;
-use sakia_io::{BLOCK, File, Instant, Task, TaskPriority, now, spawn};
+use sakia_io::{BLOCK, File, Instant, now};
 use sakia_protocol::batch::HEADER_LEN;
 use sakia_protocol::ids::Offset;
 
+use super::LogReader;
+use super::cache::{Demand, EXPIRY_INTERVAL, LoadReason, LogCache, OpenSegment, ReadCache, ReaderKind, SegmentVersion};
+use crate::LogError;
 use crate::index::SegmentIndex;
 use crate::limits::{CURSORS_MAX, EXTENT_BYTES_MAX, INDEX_SEARCH_BYTES, READ_AHEAD_BYTES_MAX, READ_AHEAD_BYTES_MIN};
-use crate::read_cache::{
-    Demand, EXPIRY_INTERVAL, LoadReason, LogCache, OpenSegment, ReadCache, ReaderKind, SegmentVersion,
-};
-use crate::segment::Position;
-use crate::{Log, LogError};
+use crate::segment::{FileKind, Position};
 
 /// The place in a segment file at which a read stopped.
 #[derive(Clone, Copy, Debug)]
@@ -39,18 +37,19 @@ pub(super) struct Cursor {
 
 /// The state that the disk reads of one log share.
 #[derive(Default)]
-pub(super) struct DiskReads {
+pub(crate) struct DiskReads {
     cache: OnceCell<LogCache>,
     /// At most one cursor per offset, with the time at which it was left, oldest first.
     cursors: RefCell<VecDeque<(Cursor, Instant)>>,
-    /// Held while a segment is opened and its index is loaded. Concurrent readers therefore load or rebuild an index
-    /// once, and the cleaner can replace files without a reader pairing an old one with a new one.
-    pub(super) open_lock: LocalMutex,
     /// Replaced whenever earlier reads become invalid. Unlike a counter, it differs from that of any other log.
     version: RefCell<Arc<()>>,
 }
 
 impl DiskReads {
+    pub(crate) fn set_cache(&self, cache: &Rc<ReadCache>) {
+        self.cache.get_or_init(|| LogCache::new(cache.clone()));
+    }
+
     /// Returns the cursor at `offset`, unless the log has been rewritten since it was left.
     pub(super) fn cursor_at(&self, offset: Offset, rewrites: u64) -> Option<Cursor> {
         let is_match = |cursor: &Cursor| cursor.offset == offset && cursor.segment.rewrites == rewrites;
@@ -74,18 +73,18 @@ impl DiskReads {
     }
 
     /// Drops all cursors and cached data, because the log was truncated, cleaned or closed.
-    pub(super) fn invalidate_all(&self) {
+    pub(crate) fn invalidate_all(&self) {
         self.invalidate(|_| true);
         self.version.take();
     }
 
     /// Returns a pointer that stays the same for as long as bytes that were read from the segments remain valid.
-    pub(super) fn version(&self) -> Arc<()> {
+    pub(crate) fn version(&self) -> Arc<()> {
         self.version.borrow().clone()
     }
 
     /// Drops the cursors and cached data of the segments below `base`, because they were deleted.
-    pub(super) fn invalidate_below(&self, base: Offset) {
+    pub(crate) fn invalidate_below(&self, base: Offset) {
         self.invalidate(|segment| segment.base < base);
     }
 
@@ -97,75 +96,37 @@ impl DiskReads {
     }
 }
 
-impl Log {
-    /// Sets the cache that [`Self::read_cached`] uses. Only the first call takes effect.
-    pub fn set_read_cache(&self, cache: &Rc<ReadCache>) {
-        self.0.disk_reads.cache.get_or_init(|| LogCache::new(cache.clone()));
-    }
-
-    /// Starts the disk reads that a consumer's [`Self::read_cached`] with these arguments will need, so that the disk
-    /// can work on several partitions of a fetch at once. This is only a hint, and errors are left to the read.
-    ///
-    /// If the segment has to be opened first, that happens in the returned task.
-    #[must_use = "dropping the task cancels the prefetch"]
-    pub fn prefetch(&self, from: Offset, bytes_max: usize) -> Option<Task<()>> {
-        if self.check_open().is_err() || from < self.local_log_start_offset() || !self.is_cold(from) {
-            return None;
-        }
-        let version = {
-            let state = self.0.state.borrow();
-            SegmentVersion { rewrites: state.rewrites(), base: state.segment_at(from).base }
-        };
-        let reader = Some(ReaderKind::Consumer);
-        if let Some(file) = self.file_if_open(version.base) {
-            SegmentReader::new(self, version, file, reader).prefetch(from, bytes_max);
-            return None;
-        }
-        let log = self.clone();
-        Some(spawn(TaskPriority::Foreground, async move {
-            if let Ok(segment) = SegmentReader::open(&log, version, reader).await {
-                segment.prefetch(from, bytes_max);
-            }
-        }))
-    }
-
-    /// Returns a segment's file if it can be read without opening it or loading its index.
-    pub(super) fn file_if_open(&self, base: Offset) -> Option<File> {
-        self.0.state.borrow().segment(base).filter(|segment| segment.index.is_some())?.file.clone()
-    }
-}
-
 /// Reads one segment file, through the cache if the read serves a client.
 pub(super) struct SegmentReader<'a> {
-    log: &'a Log,
+    log: &'a LogReader,
     segment: OpenSegment,
     cache: Option<(&'a LogCache, ReaderKind)>,
 }
 
 impl<'a> SegmentReader<'a> {
-    fn new(log: &'a Log, version: SegmentVersion, file: File, reader: Option<ReaderKind>) -> Self {
-        let limit = log.0.state.borrow().written_end(version.base);
-        Self { log, segment: OpenSegment { version, file, limit }, cache: log.0.disk_reads.cache.get().zip(reader) }
+    pub(super) fn new(log: &'a LogReader, version: SegmentVersion, file: File, reader: Option<ReaderKind>) -> Self {
+        let limit = log.store.segments().end_in_file(version.base);
+        Self { log, segment: OpenSegment { version, file, limit }, cache: log.disk_reads.cache.get().zip(reader) }
     }
 
     /// Opens a segment. Without a `reader`, the cache and its limits are bypassed.
     pub(super) async fn open(
-        log: &'a Log,
+        log: &'a LogReader,
         version: SegmentVersion,
         reader: Option<ReaderKind>,
     ) -> Result<Self, LogError> {
         // Loading an index is disk I/O too, and rebuilding one scans the whole segment.
-        let _permit = match log.0.disk_reads.cache.get().zip(reader) {
-            Some((cache, reader)) if log.file_if_open(version.base).is_none() => {
+        let _permit = match log.disk_reads.cache.get().zip(reader) {
+            Some((cache, reader)) if log.store.file_if_open(version.base).is_none() => {
                 Some(cache.acquire_permit(reader).await)
             }
             _ => None,
         };
-        log.check_open()?;
-        let file = log.open_for_read(version.base).await?;
-        if log.0.state.borrow().rewrites() != version.rewrites {
+        log.store.health.check_open()?;
+        let file = log.store.open_for_read(version.base).await?;
+        if log.store.segments().rewrites() != version.rewrites {
             let reason = "the segment was rewritten while it was being opened".to_owned();
-            return Err(LogError::Unreadable { file: log.segment_path(version.base), reason });
+            return Err(LogError::Unreadable { file: log.store.path(FileKind::Log, version.base), reason });
         }
         Ok(Self::new(log, version, file, reader))
     }
@@ -176,12 +137,12 @@ impl<'a> SegmentReader<'a> {
     }
 
     fn with_index(&self, find: impl FnOnce(&SegmentIndex) -> Option<u32>) -> Option<Position> {
-        find(self.log.0.state.borrow().segment(self.segment.version.base)?.index.as_ref()?).map(Position::new)
+        find(self.log.store.segments().index_of(self.segment.version.base)?).map(Position::new)
     }
 
     /// Returns the position from which to search for `offset`.
     pub(super) fn position_before(&self, offset: Offset) -> Position {
-        self.with_index(|index| Some(index.position_before(offset))).unwrap_or(Position::ZERO)
+        self.log.store.segments().position_before(self.segment.version.base, offset)
     }
 
     /// Returns the first indexed batch position after `at` that is in the file.
@@ -244,7 +205,7 @@ impl<'a> SegmentReader<'a> {
 
     /// Records that a read from offset `from` has used the bytes in `range`, and where it can continue.
     pub(super) fn mark_used(&self, from: Offset, range: Range<Position>, next: Option<Cursor>) {
-        let reads = &self.log.0.disk_reads;
+        let reads = &self.log.disk_reads;
         if let Some(next) = next {
             reads.move_cursor(from, next);
         }
@@ -273,9 +234,9 @@ impl<'a> SegmentReader<'a> {
         self.load_range(cursor.position..self.advance(cursor.position, window), extent_bytes, LoadReason::ReadAhead);
     }
 
-    fn prefetch(&self, from: Offset, bytes_max: usize) {
+    pub(super) fn prefetch(&self, from: Offset, bytes_max: usize) {
         let version = self.segment.version;
-        let cursor = self.log.0.disk_reads.cursor_at(from, version.rewrites);
+        let cursor = self.log.disk_reads.cursor_at(from, version.rewrites);
         let start = match cursor.filter(|cursor| cursor.segment == version) {
             Some(cursor) if cursor.batch_len.is_some_and(|len| len > bytes_max) => return,
             Some(cursor) => cursor.position,

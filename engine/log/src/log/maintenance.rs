@@ -1,0 +1,354 @@
+//! Log maintenance: time-based rolls, flushing, retention and shutdown.
+//!
+//! These operations run periodically, off the produce path. A segment is deleted only after the next segment's file is
+//! durable. If a call is cancelled, the next call or the next startup rewrites the affected files.
+
+use bytes::Bytes;
+use sakia_io::{Instant, now};
+use sakia_protocol::ids::Offset;
+
+use super::{Log, Parts};
+use crate::files::read_if_exists;
+use crate::limits::SMALL_SEGMENT_BYTES;
+use crate::producers::replay::producers_at;
+use crate::retention::{RetentionDecision, decide};
+use crate::segment::{FileKind, Position, Segment};
+use crate::segments::remove_segment;
+use crate::{DeletedRecords, LogConfig, LogError, snapshot};
+
+/// How a log is closed whose active segment has at most [`SMALL_SEGMENT_BYTES`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum SmallSegment {
+    Sync,
+    LeaveUnsynced,
+}
+
+impl Log {
+    /// Rolls the active segment if it has exceeded `segment.ms` or `segment_open_max`, even if the log is idle.
+    pub async fn roll_if_due(&self, now_ms: i64) -> Result<(), LogError> {
+        let is_due = self.roll_deadline_ms().is_some_and(|deadline_ms| deadline_ms <= now_ms);
+        self.roll_if(now_ms, |_| is_due).await
+    }
+
+    /// Returns the wall clock time (ms) from which [`Self::roll_if_due`] rolls the active segment. Returns `None` if
+    /// that segment is empty, during a truncation, and if the log is closed or offline.
+    pub fn roll_deadline_ms(&self) -> Option<i64> {
+        let config = self.config();
+        let segments = self.0.store.segments();
+        let deadline_ms = segments.active().roll_deadline_ms(config.roll, config.segment_open_max)?;
+        // After `segment.bytes` was lowered, compaction must not have to wait for the next append.
+        let is_oversized = config.compaction.is_some() && segments.active().end.get() > config.roll.bytes;
+        let deadline_ms = if is_oversized { 0 } else { deadline_ms };
+        (!self.0.writer.is_truncating() && self.0.health.is_open()).then_some(deadline_ms)
+    }
+
+    /// Rolls the active segment if `is_due` holds, and writes and trims it now because no further write may come to do
+    /// so.
+    async fn roll_if(&self, now_ms: i64, is_due: impl FnOnce(&Segment) -> bool) -> Result<(), LogError> {
+        let Parts { health, store, writer, .. } = &*self.0;
+        // Do not roll a closed log, because `close` has already chosen the active segment to sync and checkpoint.
+        health.check_open()?;
+        if writer.is_truncating() || !is_due(store.segments().active()) {
+            return Ok(());
+        }
+        self.roll(now_ms);
+        let _write_guard = writer.write_lock.lock().await;
+        health.check_open()?;
+        let active = store.segments().active().base;
+        writer.write_segments_locked(active).await?;
+        writer.trim_rolled_segments(active).await
+    }
+
+    /// Makes everything appended so far durable and returns the new recovery point.
+    pub async fn flush(&self) -> Result<Offset, LogError> {
+        let Parts { store, flusher, writer, .. } = &*self.0;
+        let _maintenance = store.lock_for_maintenance().await?;
+        let target = store.segments().end();
+        let base = target.segment;
+        let snapshot = self.producer_snapshot();
+        {
+            let _write_guard = writer.write_lock.lock().await;
+            // If the segment is rolled concurrently, write all of it before syncing it.
+            let end = || store.segments().next_base(base).unwrap_or(target.offset);
+            while writer.file_end().offset < end() {
+                writer.write_segments_locked(end()).await?;
+            }
+            // A segment rolled without a later write is not trimmed yet, and finalization would skip it.
+            writer.trim_rolled_segments(target.offset).await?;
+        }
+        flusher.finalize_below(target.offset).await?;
+        let is_still_active = store.segments().active().base == base;
+        if is_still_active && self.recovery_point() < target.offset {
+            let file = store.open_for_write(base).await?;
+            store.sync_file(&file, base).await?;
+            // The segment may have grown or been rolled during the sync, so persist only the synced part of its index.
+            store.write_indexes(base, Some(target.position)).await?;
+            flusher.write_state_files(target.offset, snapshot).await?;
+        }
+        Ok(self.recovery_point())
+    }
+
+    /// Returns the time from which [`Self::flush_if_due`] flushes the log. Returns `None` if `flush.ms` is not set, if
+    /// all written records are synced, and if the log is closed or offline.
+    pub fn flush_deadline(&self) -> Option<Instant> {
+        self.0.flusher.deadline(self.written_offset())
+    }
+
+    /// Makes the written records durable if `flush.ms` has passed since the last sync. Concurrent calls for the logs of
+    /// one journal share a sync.
+    pub async fn flush_if_due(&self) -> Result<(), LogError> {
+        let is_due = self.flush_deadline().is_some_and(|deadline| deadline <= now());
+        if is_due && !self.0.writer.sync_through_journal().await? {
+            self.flush().await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the producer snapshot for a segment's end offset. Backfilled segments have none, so it is built on
+    /// demand.
+    ///
+    /// # Errors
+    /// [`LogError::Unreadable`] or [`LogError::Corrupt`] if the snapshot, or the data needed to build it, cannot be
+    /// read. [`LogError::OutOfRange`] if the log ends before `end`.
+    pub async fn snapshot_at(&self, end: Offset) -> Result<Bytes, LogError> {
+        // The directory of a closed log may be deleted or reused by another topic, which would look like a disk
+        // failure.
+        self.0.health.check_open()?;
+        let file = self.0.store.path(FileKind::Snapshot, end);
+        match read_if_exists(&file).await {
+            Ok(Some(read)) => return Ok(read.into()),
+            Ok(None) => {}
+            Err(error) => return Err(LogError::Unreadable { file, reason: error.to_string() }),
+        }
+        // Take the lock because a former leader may be truncating the log. A snapshot of truncated records would later
+        // be applied to the records that replace them.
+        let _maintenance = self.0.store.lock_for_maintenance().await?;
+        if end > self.written_offset() {
+            return Err(self.not_written(end));
+        }
+        let encoded = snapshot::encode(&producers_at(&self.0.reader, end).await?);
+        self.0.store.replace_file(&file, encoded.clone()).await?;
+        Ok(encoded.into())
+    }
+
+    /// Advances the log start offset, for DeleteRecords or to follow the leader. `to` must not exceed the written
+    /// offset. Segments are deleted by the next `apply_retention`.
+    pub fn advance_log_start_offset(&self, to: Offset) {
+        assert!(to <= self.written_offset(), "log start offset must not exceed the written offset");
+        let mut segments = self.0.store.segments_mut();
+        segments.log_start_offset = segments.log_start_offset.max(to);
+    }
+
+    /// Advances the log start offset past the expired segments of a tiered log that no longer copies its segments.
+    /// Returns whether the offset has moved. Segments with records at or above `below` do not expire.
+    ///
+    /// A log has no holes, so the tiered records before these segments expire with them. The caller checkpoints the
+    /// offset before `apply_retention` deletes the files. After a crash, they would otherwise look like a gap.
+    pub async fn expire_uncopied_segments(&self, now_ms: i64, below: Offset) -> Result<bool, LogError> {
+        let config = self.config();
+        if !self.is_tiered() || config.deletes_copied_only {
+            return Ok(false);
+        }
+        let _maintenance = self.0.store.lock_for_maintenance().await?;
+        let expired = self.decide_retention(now_ms, below).await?.segments;
+        // Recovery distrusts a log start offset above the recovery point, so the segments must have been synced.
+        let expired = self.0.store.segments().count_finalized().min(expired);
+        if expired == 0 || self.needs_backfill() || self.config() != config {
+            return Ok(false);
+        }
+        let end = self.0.store.segments()[expired].base;
+        let has_moved = end > self.log_start_offset();
+        self.advance_log_start_offset(end);
+        Ok(has_moved)
+    }
+
+    /// Deletes segments that have exceeded the retention limits and returns the log start offset.
+    ///
+    /// Segments with records at or above `below` are kept. The caller passes the high watermark, or the first offset
+    /// that is not yet in tiered storage.
+    ///
+    /// # Errors
+    /// [`LogError::Unreadable`] if an index that is needed for a segment's age cannot be read.
+    pub async fn apply_retention(&self, now_ms: i64, below: Offset) -> Result<Offset, LogError> {
+        let store = &self.0.store;
+        // Capture the configuration for which the caller computed `below`, before any await.
+        let config = self.config();
+        let _maintenance = store.lock_for_maintenance().await?;
+        if self.is_tiered() {
+            if self.needs_backfill() {
+                // Deleting now would not advance the log start offset, and would only add to the missing records.
+                return Ok(self.log_start_offset());
+            }
+            // A tiered log deletes only closed segments, so it must roll while idle or its last records would remain.
+            let LogConfig { retention, deletes_copied_only, .. } = self.config();
+            let end = self.log_end_offset();
+            let is_expired = |active: &Segment| active.summary(end, deletes_copied_only).is_expired(retention, now_ms);
+            match self.roll_if(now_ms, is_expired).await {
+                Ok(()) | Err(LogError::DiskFull(_)) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        let decided = self.decide_retention(now_ms, below).await?;
+        if let Some(timestamp_ms) = decided.future {
+            tracing::warn!(
+                topic = %self.topic(),
+                partition = %self.key().partition,
+                timestamp_ms,
+                "a future timestamp is blocking time-based retention of the oldest segment"
+            );
+        }
+        let mut count = decided.segments;
+        if self.is_tiered() {
+            // Delete only finalized segments. The epochs and producer state of the others are not persisted and could
+            // not be rebuilt.
+            count = count.min(store.segments().count_finalized());
+        }
+        if count == 0 {
+            return Ok(self.log_start_offset());
+        }
+        match self.delete_oldest(count, now_ms, config).await {
+            Err(error @ LogError::DiskFull(_)) => {
+                // Delete at least the segments that need no write first.
+                count = count.min(store.segments().count_with_successor_on_disk());
+                if count == 0 {
+                    return Err(error);
+                }
+                self.delete_oldest(count, now_ms, config).await?;
+            }
+            deleted => deleted?,
+        }
+        Ok(self.log_start_offset())
+    }
+
+    fn is_tiered(&self) -> bool {
+        self.config().deleted_records == DeletedRecords::InTieredStorage
+    }
+
+    async fn decide_retention(&self, now_ms: i64, below: Offset) -> Result<RetentionDecision, LogError> {
+        let below = below.min(self.written_offset());
+        loop {
+            let config = self.0.backfill.retention_config(self.config().retention, now_ms);
+            let summaries = self.0.store.segments().summaries(self.config().deletes_copied_only);
+            let decided = decide(&summaries, config, self.log_start_offset(), below, now_ms);
+            // Load the timestamp only for the segment at which the decision stopped.
+            let base = match self.0.store.segments().iter().nth(decided.segments) {
+                Some(segment) if !segment.max_timestamp_known && config.age.is_some() => segment.base,
+                _ => return Ok(decided),
+            };
+            self.0.store.max_timestamp_of(base).await?;
+        }
+    }
+
+    async fn delete_oldest(&self, count: usize, now_ms: i64, config: LogConfig) -> Result<(), LogError> {
+        let Parts { health, store, flusher, writer, reader, epochs, .. } = &*self.0;
+        let expired_end = store.segments()[count - 1].end;
+        let _write_guard = writer.write_lock.lock().await;
+        if store.segments()[count - 1].end != expired_end {
+            // The active segment has received records that are not expired.
+            return Ok(());
+        }
+        if count == self.segments() {
+            if !writer.is_written() {
+                return Ok(());
+            }
+            self.roll(now_ms);
+        }
+        let next = store.segments()[count].base;
+        writer.write_segments_locked(next).await?;
+        // The file of the next segment must be durable before the earlier ones are deleted.
+        store.open_for_write(next).await?;
+        store.sync_dir().await?;
+        if self.config() != config {
+            // The configuration changed, so these segments may now need to be uploaded first. Leave them to the next
+            // retention check.
+            return writer.trim_rolled_segments(next).await;
+        }
+        let removed = store.segments_mut().remove_oldest(count);
+        flusher.update_offsets(|offset| offset.max(next));
+        if !self.is_tiered() {
+            self.advance_log_start_offset(next);
+        }
+        // Keep epochs from the first remaining segment on, because a crash can roll back the log start offset to there.
+        epochs.borrow_mut().cache.truncate_from_start(self.log_start_offset().min(next));
+        reader.disk_reads.invalidate_below(next);
+        for base in removed {
+            tracing::info!(topic = %self.topic(), partition = %self.key().partition, %base, "deleted segment");
+            remove_segment(self.dir(), base).await.map_err(|error| health.fail("deletion", self.dir(), &error))?;
+            // Sync after each deletion, oldest first. Otherwise a power loss could undo only some of them and leave a
+            // gap.
+            store.sync_dir().await?;
+        }
+        Ok(())
+    }
+
+    /// Closes the log cleanly: writes and syncs all data, trims the active segment and writes the state files.
+    ///
+    /// # Errors
+    /// [`LogError::Offline`] if the log is offline, or if the disk fails or is full. The shutdown is then unclean.
+    pub async fn close(&self) -> Result<(), LogError> {
+        self.write_and_close(SmallSegment::Sync).await.map_err(|error| self.0.health.fail_if_disk_full(error))
+    }
+
+    /// Like [`Log::close`], but a small active segment is not synced and gets no state files, which saves nine syncs.
+    ///
+    /// The shutdown is clean only after the caller has synced the file system and called [`Log::on_file_system_synced`].
+    pub async fn close_unsynced(&self) -> Result<(), LogError> {
+        self.write_and_close(SmallSegment::LeaveUnsynced).await.map_err(|error| self.0.health.fail_if_disk_full(error))
+    }
+
+    /// Records that the file system has been synced after [`Log::close_unsynced`].
+    pub fn on_file_system_synced(&self) {
+        if self.is_closed() {
+            self.0.flusher.advance_recovery_point(self.0.writer.file_end().offset);
+        }
+    }
+
+    /// Closes the log without writing anything, because its directory is about to be deleted. The journal keeps the
+    /// log's records until the last handle is dropped.
+    pub async fn discard(&self) {
+        let _maintenance = self.0.store.maintenance_lock.lock().await;
+        let _write_guard = self.0.writer.write_lock.lock().await;
+        if self.0.health.is_open() {
+            self.mark_closed();
+            self.0.store.segments_mut().close_files();
+        }
+    }
+
+    pub(super) fn mark_closed(&self) {
+        // Even entries below the log's fence matter, because the fence is deleted with the partition directory.
+        self.0.resources.journal.on_log_closed(self.key());
+        self.0.reader.disk_reads.invalidate_all();
+        self.0.health.close();
+    }
+
+    async fn write_and_close(&self, small_segment: SmallSegment) -> Result<(), LogError> {
+        let Parts { health, store, flusher, writer, .. } = &*self.0;
+        let _maintenance = store.lock_for_maintenance().await?;
+        let write_guard = writer.write_lock.lock().await;
+        while writer.file_end().offset < self.log_end_offset() {
+            writer.write_segments_locked(self.log_end_offset()).await?;
+        }
+        health.check_open()?;
+        self.mark_closed();
+        let end = store.segments().end();
+        writer.trim_rolled_segments(end.offset).await?;
+        flusher.finalize_below(end.offset).await?;
+        drop(write_guard);
+        if end.position > Position::ZERO {
+            let file = store.truncate_file(end).await?;
+            if small_segment == SmallSegment::LeaveUnsynced && end.position.in_file() <= SMALL_SEGMENT_BYTES {
+                store.segments_mut().close_files();
+                // Without an index, which may predate a truncation, the next start scans the whole segment.
+                return store.remove_file(&store.path(FileKind::OffsetIndex, end.segment)).await;
+            }
+            store.sync_file(&file, end.segment).await?;
+            store.write_indexes(end.segment, None).await?;
+        }
+        // A log that has never had records needs no state files.
+        if end.offset > Offset::ZERO {
+            flusher.write_state_files(end.offset, self.producer_snapshot()).await?;
+        }
+        store.segments_mut().close_files();
+        Ok(())
+    }
+}

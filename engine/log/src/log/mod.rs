@@ -1,0 +1,806 @@
+//! [`Log`], the facade over the parts of a partition's log.
+//!
+//! `Parts` lists the parts and the state that each one owns. A part refers only to those above it in that list. This
+//! file has the appends and everything that a single part answers. The other operations involve several parts:
+//! `maintenance` rolls, flushes, expires and closes, `truncation` removes and replaces batches, and `handoff` moves the
+//! log to another shard.
+//!
+//! # Offsets
+//! ```text
+//! recovery_point <= segments_synced <= file_end <= written <= log_end_offset
+//!                   segments_synced <= synced                 log_start_offset <= written
+//! ```
+//! | Offset | Owner | The batches below it |
+//! | --- | --- | --- |
+//! | `log_end_offset` | `LogSegments` | have been appended |
+//! | `written` | `LogWriter` | are in the journal or the segment files, and survive a process crash |
+//! | `file_end` | `LogSegments` | are in the segment files, so the tail may release them |
+//! | `synced` | `LogFlusher` | are synced, in the journal or the segment files |
+//! | `segments_synced` | `LogFlusher` | are synced in the segment files |
+//! | `recovery_point` | `LogFlusher` | are synced together with the state files, so recovery does not scan them |
+//! | `log_start_offset` | `LogSegments` | are no longer served |
+//!
+//! # Invariants
+//! - Only written offsets are served or reported outside the broker (R1).
+//! - The bytes of a batch never change once it is appended (R5). The cleaner writes new files instead, and the journal
+//!   is fenced before bytes that it has recorded are discarded.
+//! - After a write or sync fails, every later operation fails (R6). The exception is a write that finds the disk full.
+//! - After a process crash, the recovered log has every written batch. After a power loss, it has every batch below the
+//!   recovery point. It never contains a batch that was not appended.
+//! - An append, a roll, a truncation and a swap update all parts without awaiting in between, so other tasks never
+//!   observe a partial update.
+//!
+//! # Locks
+//! Appends and reads from the tail take no lock. Other operations acquire them in this order:
+//! `SegmentStore::maintenance_lock`, `LogWriter::write_lock`, `TxnIndexes::load_lock`, `SegmentStore::open_lock`.
+
+mod handoff;
+mod maintenance;
+mod truncation;
+
+use std::cell::{Cell, RefCell};
+use std::ops::Range;
+use std::path::Path;
+use std::rc::{Rc, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use sakia_io::sync::semaphore::Semaphore;
+use sakia_io::{Task, now, wall_clock_ms};
+use sakia_protocol::batch::{
+    BatchHeader, BatchProducer, CheckedBatch, HEADER_LEN, RecordsError, StoredBatch, TimestampSource, TimestampType,
+};
+use sakia_protocol::epoch_cache::EpochCache;
+use sakia_protocol::ids::{LeaderEpoch, Offset, TopicIdPartition};
+
+pub use handoff::DetachedLog;
+pub use truncation::LogReset;
+
+use crate::backfill::Backfill;
+use crate::cleaner::{CleanableRange, CleanerState};
+use crate::epochs::LeaderEpochs;
+use crate::files::create_dir_durably;
+use crate::health::{LogHealth, LogId};
+use crate::producers::aborted::TxnIndexes;
+use crate::producers::{ProducerError, ProducerState, ProducerStateManager, SequenceCheck};
+use crate::read::{LogReader, ReadBounds, TimestampSearch, salvage_batches};
+use crate::recovery::{LogState, recover};
+use crate::segment::{Position, Segment, SegmentStage};
+use crate::segments::{LogFlusher, LogSegments, SegmentStore};
+use crate::tail::{AppendContext, LogWriter};
+use crate::walk::walk;
+use crate::{
+    AbortedTxn, AppendError, AppendOrigin, AtLeastOne, ClosedSegment, Journal, LeasedBatches, LogConfig, LogError,
+    LogListener, LogRead, OpenFiles, ReadCache, ReaderKind, RecoveryInfo, ReplicaAppendError, TailFull, TailMemory,
+    TimestampQuery, has_transactional_batch, snapshot,
+};
+
+/// A handle to a partition's log. Clones share the same log, which is confined to its owning shard (`!Send`).
+///
+/// # Errors
+/// Once the log is closed or offline, appends and operations that use the disk fail with [`LogError::Closed`] or
+/// [`LogError::Offline`]. An operation that writes can also fail with [`LogError::DiskFull`], and can then be repeated.
+/// Each method lists only its other errors.
+#[derive(Clone)]
+pub struct Log(Rc<Parts>);
+
+struct Parts {
+    config: Cell<LogConfig>,
+    resources: LogResources,
+    /// The producers and their transactions at the log end offset.
+    producers: RefCell<ProducerStateManager>,
+    /// Where each leader epoch starts, and the epoch in which this broker leads.
+    epochs: Rc<RefCell<LeaderEpochs>>,
+    /// The first dirty offset, and whether a pass of the cleaner is in progress.
+    cleaner: CleanerState,
+    /// The name of the log, whether it is open, closed or offline, and its listener.
+    health: Rc<LogHealth>,
+    /// The segments with their files and indexes, and the log start and end offsets.
+    store: Rc<SegmentStore>,
+    /// Whether records before the first segment are still missing.
+    backfill: Rc<Backfill>,
+    /// The synced offsets and the recovery point.
+    flusher: Rc<LogFlusher>,
+    /// The tail, the written offset, and the commit and segment write in progress.
+    writer: Rc<LogWriter>,
+    /// The positions of sequential readers, and the log's part of the read cache.
+    reader: Rc<LogReader>,
+    /// The loading of the indexes of aborted transactions.
+    txn_indexes: Rc<TxnIndexes>,
+}
+
+/// What a log shares with other logs of its shard.
+#[derive(Clone)]
+pub struct LogResources {
+    /// The shard's memory for tails.
+    pub memory: Rc<TailMemory>,
+    /// The shard's open segment files.
+    pub open_files: Rc<OpenFiles>,
+    /// The shard's journal in the log directory that contains the log.
+    pub journal: Rc<Journal>,
+    /// Limits the shard's timestamp searches that decompress a large batch on the blocking pool.
+    pub search_permit: Rc<Semaphore>,
+}
+
+/// The result of a successful leader append.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct LogAppendInfo {
+    /// The offset of the batch's first record. For a duplicate, this is the offset of the original batch.
+    pub base: Offset,
+    /// The offset after the batch's last record. The produce response waits until the log is written or replicated up
+    /// to this offset (R4).
+    pub next: Offset,
+    /// The timestamp (ms) assigned to the records if the topic uses `LogAppendTime`, or the largest timestamp of a
+    /// duplicate's original.
+    pub log_append_time_ms: Option<i64>,
+    /// Whether the batch was appended or detected as a duplicate.
+    pub kind: AppendKind,
+}
+
+/// Distinguishes a newly appended batch from a producer retry.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum AppendKind {
+    New,
+    /// The batch was already in the log, so nothing was appended.
+    Duplicate,
+}
+
+/// Whether a follower append may contain offset gaps.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum GapPolicy {
+    /// Each batch must start at the offset where the previous one ends.
+    Contiguous,
+    /// Gaps left by compaction are allowed. This applies only to batches fetched directly from the leader (R9).
+    AllowGaps,
+}
+
+impl Log {
+    /// Opens the log in a partition directory, creating it or recovering its existing segments.
+    ///
+    /// # Errors
+    /// - [`LogError::TopicIdMismatch`] if the directory belongs to another topic.
+    /// - [`LogError::Unreadable`] if memory is exhausted.
+    /// - [`LogError::DataLoss`] if records are missing that the last shutdown cannot explain. Nothing is modified (R3).
+    /// - [`LogError::Corrupt`] if a file cannot have been written by Sakia. Other corruption is repaired.
+    pub async fn open(
+        dir: &Path,
+        topic: &str,
+        key: TopicIdPartition,
+        config: LogConfig,
+        resources: LogResources,
+        recovery_info: RecoveryInfo,
+    ) -> Result<Self, LogError> {
+        if resources.journal.may_have_entries_of(key) {
+            let failed = |error| LogError::from_open_error(dir, &error);
+            create_dir_durably(dir).await.map_err(failed)?;
+            resources.journal.fence().write(dir).await.map_err(failed)?;
+        }
+        let state = recover(dir, topic, key, config.deleted_records, recovery_info).await?;
+        Ok(Self::from_state(LogId { dir: dir.to_owned(), topic: topic.to_owned(), key }, config, resources, state))
+    }
+
+    fn from_state(id: LogId, config: LogConfig, resources: LogResources, state: LogState) -> Self {
+        let epochs = Rc::new(RefCell::new(state.epochs));
+        let health = Rc::new(LogHealth::new(id, resources.journal.disk_full.clone()));
+        let segments = state.segments.iter().map(Segment::without_file).collect();
+        let segments = LogSegments::new(segments, state.log_start_offset, state.log_end_offset);
+        let store = Rc::new(SegmentStore::new(health.clone(), segments, &resources));
+        let backfill = Rc::new(Backfill::new(store.clone(), state.backfill_since_ms));
+        let flusher = Rc::new(LogFlusher::new(store.clone(), epochs.clone(), state.durability));
+        flusher.set_limits(&config);
+        let writer =
+            LogWriter::new(store.clone(), flusher.clone(), &resources, state.partial_block, state.has_journal_entries);
+        let reader = Rc::new(LogReader::new(store.clone(), writer.clone()));
+        Self(Rc::new(Parts {
+            config: Cell::new(config),
+            resources,
+            producers: RefCell::new(state.producers),
+            epochs,
+            cleaner: state.cleaner,
+            txn_indexes: Rc::new(TxnIndexes::new(reader.clone(), backfill.clone())),
+            health,
+            store,
+            backfill,
+            flusher,
+            writer,
+            reader,
+        }))
+    }
+
+    /// Sets the listener. Only the first call takes effect.
+    pub fn set_listener(&self, listener: Weak<dyn LogListener>) {
+        self.0.health.set_listener(listener);
+    }
+
+    /// Sets the cache that [`Self::read_cached`] uses. Only the first call takes effect.
+    pub fn set_read_cache(&self, cache: &Rc<ReadCache>) {
+        self.0.reader.disk_reads.set_cache(cache);
+    }
+
+    pub fn update_config(&self, config: LogConfig) {
+        self.0.config.set(config);
+        self.0.flusher.set_limits(&config);
+    }
+
+    pub fn key(&self) -> TopicIdPartition {
+        self.0.health.id.key
+    }
+
+    pub fn topic(&self) -> &str {
+        &self.0.health.id.topic
+    }
+
+    /// Returns the path of the partition directory.
+    pub fn dir(&self) -> &Path {
+        &self.0.health.id.dir
+    }
+
+    /// Returns whether a failed write or sync has taken the log offline (R6).
+    pub fn is_offline(&self) -> bool {
+        self.0.health.is_offline()
+    }
+
+    /// Returns whether the log has been closed, discarded or detached.
+    pub fn is_closed(&self) -> bool {
+        self.0.health.is_closed()
+    }
+
+    /// Takes the log offline because its log directory has failed. Nothing more is written to it (R6).
+    pub fn take_offline(&self) {
+        if self.0.health.is_open() {
+            self.0.health.set_offline("another operation in the directory failed");
+            self.0.health.changed.notify_all();
+        }
+    }
+
+    pub(crate) fn config(&self) -> LogConfig {
+        self.0.config.get()
+    }
+
+    pub(crate) fn store(&self) -> &Rc<SegmentStore> {
+        &self.0.store
+    }
+
+    pub(crate) fn writer(&self) -> &Rc<LogWriter> {
+        &self.0.writer
+    }
+
+    pub(crate) fn reader(&self) -> &LogReader {
+        &self.0.reader
+    }
+
+    pub(crate) fn cleaner_state(&self) -> &CleanerState {
+        &self.0.cleaner
+    }
+
+    #[cfg(test)]
+    pub(crate) fn resources(&self) -> &LogResources {
+        &self.0.resources
+    }
+
+    // Offsets and segments
+
+    /// Returns the first offset that clients may read.
+    pub fn log_start_offset(&self) -> Offset {
+        self.0.store.segments().log_start_offset
+    }
+
+    /// Returns the first offset readable from the local disk. It exceeds [`Self::log_start_offset`] if earlier records
+    /// exist only in tiered storage.
+    pub fn local_log_start_offset(&self) -> Offset {
+        self.0.store.segments().local_log_start_offset()
+    }
+
+    /// Returns the base offset of the first local segment. It can be below [`Self::log_start_offset`] after
+    /// DeleteRecords.
+    pub fn first_segment_base_offset(&self) -> Offset {
+        self.0.store.segments().first_base()
+    }
+
+    /// Returns the offset after the last appended record, including records that are not yet written (R1).
+    pub fn log_end_offset(&self) -> Offset {
+        self.0.store.segments().log_end_offset
+    }
+
+    /// Returns the offset after the last record that survives a process crash, because it is in the journal or in its
+    /// segment. Only records below it may be served or reported (R1).
+    pub fn written_offset(&self) -> Offset {
+        self.0.writer.written_offset()
+    }
+
+    /// Returns the offset below which the log survives a power loss. It is saved in `recovery-point-offset-checkpoint`.
+    pub fn recovery_point(&self) -> Offset {
+        self.0.flusher.durability().recovery_point
+    }
+
+    /// Returns whether the local log contains no batches.
+    pub fn is_empty(&self) -> bool {
+        self.0.store.segments().iter().all(|segment| segment.end == Position::ZERO)
+    }
+
+    /// Returns the total size of all local batches. The cost is linear in the number of segments.
+    pub fn bytes(&self) -> u64 {
+        self.bytes_from(Offset::ZERO)
+    }
+
+    /// Returns the total size of the segment that contains `from` and all later segments.
+    pub fn bytes_from(&self, from: Offset) -> u64 {
+        self.0.store.segments().bytes_from(from)
+    }
+
+    /// Returns the number of segments, including the active one.
+    pub fn segments(&self) -> usize {
+        self.0.store.segments().count()
+    }
+
+    /// Returns whether the two ends of a range of local offsets are in different segments.
+    pub fn spans_segments(&self, offsets: Range<Offset>) -> bool {
+        let segments = self.0.store.segments();
+        offsets.start < segments.active().base && offsets.start < segments.containing(offsets.end).base
+    }
+
+    /// Returns the first closed segment with a record at or above `from`, if it ends at or below `below` and can be
+    /// uploaded to tiered storage (KIP-405). Such a segment is durable and immutable.
+    pub fn next_closed_segment(&self, from: Offset, below: Offset) -> Option<ClosedSegment> {
+        let segments = self.0.store.segments();
+        let (segment, next) = segments.closed().find(|(_, next)| *next > from)?;
+        // A pass that began before the topic was tiered may still replace the segment.
+        let is_ready = segment.stage == SegmentStage::Finalized && next <= below && !self.0.cleaner.is_cleaning();
+        is_ready.then_some(ClosedSegment { base: segment.base, next, bytes: segment.end.get() })
+    }
+
+    /// Returns the [`largest_timestamp_ms`](crate::retention::largest_timestamp_ms) of the segment at `base`.
+    ///
+    /// # Errors
+    /// [`LogError::Unreadable`] if its index cannot be read, and [`LogError::OutOfRange`] if it has been deleted.
+    pub async fn largest_timestamp_ms(&self, base: Offset) -> Result<i64, LogError> {
+        self.0.store.largest_timestamp_ms(base).await?.ok_or_else(|| self.not_written(base))
+    }
+
+    fn not_written(&self, requested: Offset) -> LogError {
+        LogError::OutOfRange { requested, start: self.log_start_offset(), end: self.written_offset() }
+    }
+
+    // Leader epochs
+
+    /// Returns the leader epoch of the last record.
+    pub fn latest_epoch(&self) -> Option<LeaderEpoch> {
+        self.0.epochs.borrow().latest()
+    }
+
+    /// Returns the leader epoch of the record at `offset`.
+    pub fn epoch_at(&self, offset: Offset) -> Option<LeaderEpoch> {
+        if offset >= self.log_end_offset() { None } else { self.0.epochs.borrow().cache.epoch_at(offset) }
+    }
+
+    pub fn with_epochs<T>(&self, read: impl FnOnce(&EpochCache) -> T) -> T {
+        read(&self.0.epochs.borrow().cache)
+    }
+
+    /// Returns the largest epoch at or below `epoch` and its end offset, as Kafka's OffsetForLeaderEpoch does.
+    ///
+    /// The end offset is capped at the written offset. An epoch that has begun but has no records yet counts as the
+    /// latest.
+    pub fn end_offset_for_epoch(&self, epoch: LeaderEpoch) -> Option<(LeaderEpoch, Offset)> {
+        self.0.epochs.borrow().end_offset_for(epoch, self.written_offset())
+    }
+
+    /// Starts leadership in `epoch`. The epoch is added to the leader epoch cache on its first append.
+    pub fn begin_epoch(&self, epoch: LeaderEpoch) {
+        self.0.epochs.borrow_mut().begin(epoch);
+    }
+
+    // Appends
+
+    /// Appends a producer's batch in leader epoch `epoch`. A transactional batch or a marker must first pass
+    /// [`Self::check_origin`].
+    ///
+    /// This only copies the batch into the tail. The caller must delay the produce response at least until
+    /// `written_offset` reaches the returned `next`.
+    ///
+    /// # Errors
+    /// Returns an [`AppendError`] if the batch is rejected. The log is then unchanged.
+    pub fn append_as_leader(
+        &self,
+        batch: &CheckedBatch,
+        epoch: LeaderEpoch,
+        now_ms: i64,
+    ) -> Result<LogAppendInfo, AppendError> {
+        self.0.health.check_open()?;
+        let leading = self.0.epochs.borrow().leading;
+        assert!(leading.is_none_or(|leading| leading == epoch), "leader must append in the epoch that it began");
+        let LogConfig { roll, timestamp_type, .. } = self.config();
+        if batch.len() > usize::try_from(roll.bytes).unwrap_or(usize::MAX) {
+            return Err(AppendError::TooLarge { bytes: batch.len(), segment_bytes: roll.bytes });
+        }
+        if let SequenceCheck::Duplicate(original) = self.0.producers.borrow().state.check(batch.header())? {
+            return Ok(LogAppendInfo {
+                base: original.base(),
+                next: original.next(),
+                // Kafka reports the original's largest timestamp even if the producer assigned it.
+                log_append_time_ms: Some(original.timestamp_ms),
+                kind: AppendKind::Duplicate,
+            });
+        }
+        let log_append_time_ms = (timestamp_type == TimestampType::LogAppendTime).then_some(now_ms);
+        let time = log_append_time_ms.map_or(TimestampSource::FromRecords, TimestampSource::AppendedAt);
+        let base = self.log_end_offset();
+        let placed = batch.place(base, epoch, time);
+        let context = AppendContext { now_ms, now: now(), is_replicated: false };
+        let appended = self.append(placed.header(), placed.header_bytes(), placed.body(), context);
+        self.0.writer.on_appended();
+        appended.map_err(AppendError::Busy)?;
+        Ok(LogAppendInfo { base, next: self.log_end_offset(), log_append_time_ms, kind: AppendKind::New })
+    }
+
+    /// Appends replicated batches and returns the new log end offset. The caller must have verified their checksums.
+    ///
+    /// If buffer space runs out midway, only a prefix is appended, and the caller must retry with the rest.
+    ///
+    /// # Errors
+    /// [`LogError::Rejected`] if the batches do not continue the log, or [`LogError::Busy`] if the first batch does not
+    /// fit in memory. Nothing is appended on error.
+    pub fn append_as_follower(&self, batches: &[u8], gap_policy: GapPolicy) -> Result<Offset, LogError> {
+        self.0.health.check_open()?;
+        let before = self.log_end_offset();
+        check_continues(before, self.latest_epoch(), batches, gap_policy)?;
+        self.0.epochs.borrow_mut().leading = None;
+        let context = AppendContext { now_ms: wall_clock_ms(), now: now(), is_replicated: true };
+        let appended = walk(batches).try_for_each(|batch| self.append(&batch.header, batch.head, batch.body, context));
+        self.0.writer.on_appended();
+        match appended {
+            Err(full) if self.log_end_offset() == before => Err(LogError::Busy(full.to_string())),
+            _ => Ok(self.log_end_offset()),
+        }
+    }
+
+    /// Appends one batch, given as its final header and its body. Reclaims memory from the shard's logs if necessary.
+    fn append(&self, batch: &BatchHeader, head: &[u8], body: &[u8], context: AppendContext) -> Result<(), TailFull> {
+        loop {
+            let appended = self.try_append(batch, head, body, context);
+            let may_fit = matches!(&appended, Err(TailFull::Memory(full)) if full.requested <= full.budget)
+                || matches!(appended, Err(TailFull::Overflow));
+            if !may_fit || !self.0.resources.memory.reclaim() {
+                return appended;
+            }
+        }
+    }
+
+    /// Copies the batch once, and allocates only for a new chunk, a roll or index growth.
+    fn try_append(
+        &self,
+        batch: &BatchHeader,
+        head: &[u8],
+        body: &[u8],
+        context: AppendContext,
+    ) -> Result<(), TailFull> {
+        let Parts { store, writer, producers, epochs, cleaner, .. } = &*self.0;
+        assert!(!writer.is_truncating(), "cannot append during a truncation");
+        assert!(batch.base_offset >= self.log_end_offset(), "batch must not start below the log end offset");
+        assert_eq!(batch.len, HEADER_LEN + body.len(), "batch length must match its header");
+        let epoch = batch.leader_epoch.expect("appended batch must have a leader epoch");
+        let LogConfig { roll, index, .. } = self.config();
+        if store.segments().active().should_roll(batch, roll, context.now_ms)
+            || store.segments().active().has_full_index(index)
+        {
+            self.roll(context.now_ms);
+        }
+        let end = store.segments().end();
+        writer.append(batch, head, body, end, context)?;
+        let _ = epochs.borrow_mut().cache.assign(epoch, batch.base_offset);
+        let mut segments = store.segments_mut();
+        segments.append(batch, index, context.now_ms);
+        let mut producers = producers.borrow_mut();
+        let txn_index = &mut segments.active_mut().txn_index;
+        txn_index.entries.extend(producers.record(batch, &[head, body]));
+        if batch.attributes.is_transactional() || producers.state.first_open_transaction().is_some() {
+            txn_index.needs_file = true;
+        }
+        if batch.base_offset > end.offset {
+            cleaner.on_gap(batch.base_offset);
+        }
+        Ok(())
+    }
+
+    /// Closes the active segment and starts a new one at the log end offset.
+    fn roll(&self, now_ms: i64) {
+        let snapshot = self.producer_snapshot();
+        let stable_end = self.0.producers.borrow().state.stable_end(self.log_end_offset());
+        self.0.store.segments_mut().roll(snapshot, stable_end, now_ms);
+    }
+
+    /// Waits until an append that failed with `Busy` is worth retrying. It may fail again.
+    pub async fn wait_for_space(&self) {
+        self.0.writer.wait_for_space().await;
+    }
+
+    /// Waits until every appended batch has been written.
+    pub async fn wait_until_written(&self) -> Result<(), LogError> {
+        self.0.writer.wait_until(|| self.0.writer.is_written()).await
+    }
+
+    // Reads
+
+    /// Reads whole batches, from the one that contains `from` to the last that ends at or below `below`, up to
+    /// `bytes_max`.
+    ///
+    /// `at_least_one` decides whether an oversized first batch is returned. A read at the end of the log is empty.
+    ///
+    /// This method bypasses the read cache. It is for the broker's own scans, which read their data once.
+    ///
+    /// # Errors
+    /// - [`LogError::OutOfRange`] if `from` is below the log start offset or above the log end offset.
+    /// - [`LogError::InTieredStorage`] if `from` is below the first local segment.
+    /// - [`LogError::Corrupt`] or [`LogError::Unreadable`] if the first batch cannot be read.
+    pub async fn read(
+        &self,
+        from: Offset,
+        below: Offset,
+        bytes_max: usize,
+        at_least_one: AtLeastOne,
+    ) -> Result<LogRead, LogError> {
+        self.0.reader.read(None, ReadBounds { from, below, bytes_max, at_least_one }).await
+    }
+
+    /// Like [`Self::read`], but for a client: disk reads go through the shard's read cache, are limited in number, and
+    /// run ahead of a sequential reader.
+    pub async fn read_cached(
+        &self,
+        reader: ReaderKind,
+        from: Offset,
+        below: Offset,
+        bytes_max: usize,
+        at_least_one: AtLeastOne,
+    ) -> Result<LogRead, LogError> {
+        self.0.reader.read(Some(reader), ReadBounds { from, below, bytes_max, at_least_one }).await
+    }
+
+    /// Like [`Self::read_cached`] for a consumer, but also returns the aborted transactions that overlap the batches.
+    /// `below` must not exceed the last stable offset.
+    pub async fn read_committed(
+        &self,
+        from: Offset,
+        below: Offset,
+        mut bytes_max: usize,
+        at_least_one: AtLeastOne,
+    ) -> Result<(LogRead, Vec<AbortedTxn>), LogError> {
+        loop {
+            let rewrites = self.0.store.segments().rewrites();
+            let read = self.read_cached(ReaderKind::Consumer, from, below, bytes_max, at_least_one).await?;
+            if !read.bytes.iter().any(|batches| has_transactional_batch(batches)) {
+                return Ok((read, Vec::new()));
+            }
+            let aborted = self.aborted_transactions(from..read.next).await?;
+            if self.0.store.segments().rewrites() == rewrites {
+                return Ok((read, aborted));
+            }
+            // A shorter read is more likely to end before the next swap.
+            bytes_max /= 2;
+        }
+    }
+
+    /// Starts the disk reads that a consumer's [`Self::read_cached`] with these arguments will need, so that the disk
+    /// can work on several partitions of a fetch at once. This is only a hint, and errors are left to the read.
+    #[must_use = "dropping the task cancels the prefetch"]
+    pub fn prefetch(&self, from: Offset, bytes_max: usize) -> Option<Task<()>> {
+        self.0.reader.prefetch(from, bytes_max)
+    }
+
+    /// Returns whether a read from this offset would start in a segment file rather than in the tail.
+    pub fn is_cold(&self, from: Offset) -> bool {
+        self.0.reader.is_cold(from)
+    }
+
+    /// Leases in-memory batches of one leader epoch, starting at the batch boundary `from`, up to `bytes_max` but at
+    /// least one batch. Returns `None` if `from` is at the log end or is no longer in memory.
+    pub fn lease(&self, from: Offset, bytes_max: usize) -> Option<LeasedBatches> {
+        if from >= self.log_end_offset() {
+            return None;
+        }
+        let leased = LeasedBatches::of(&self.0.writer.batches_from(from)?, bytes_max);
+        assert_eq!(leased.base, from, "lease must start at a batch boundary");
+        Some(leased)
+    }
+
+    /// Passes each valid batch from offset `from` to the end of its segment to the callback. `from` must be below the
+    /// written offset. Returns the offset after the segment's written data, where normal reads can resume.
+    ///
+    /// # Errors
+    /// [`LogError::Unreadable`] if memory is exhausted; the caller should retry.
+    pub async fn salvage_batches(
+        &self,
+        from: Offset,
+        on_batch: impl FnMut(StoredBatch<'_>),
+    ) -> Result<Offset, LogError> {
+        salvage_batches(&self.0.store, from, on_batch).await
+    }
+
+    /// Returns the timestamp (ms) and offset of the matching record between the log start offset and `below`, if any.
+    /// Fails like [`Self::read`].
+    pub async fn offset_for_timestamp(
+        &self,
+        query: TimestampQuery,
+        below: Offset,
+    ) -> Result<Option<(i64, Offset)>, LogError> {
+        TimestampSearch::new(&self.0.reader, &self.0.resources.search_permit).find(query, below).await
+    }
+
+    /// Returns the timestamp (ms) and offset of the first record in `batches` at or after both `timestamp_ms` and the
+    /// log start offset.
+    ///
+    /// # Errors
+    /// Returns the base offset of a batch that cannot be decoded, and the reason.
+    pub async fn search_batches(
+        &self,
+        batches: &[u8],
+        timestamp_ms: i64,
+    ) -> Result<Option<(i64, Offset)>, (Offset, RecordsError)> {
+        TimestampSearch::new(&self.0.reader, &self.0.resources.search_permit)
+            .search_batches(batches, timestamp_ms)
+            .await
+    }
+
+    /// Returns whether a local record may have a timestamp. The result is exact after a search for the largest one.
+    pub fn may_have_timestamps(&self) -> bool {
+        self.0.store.segments().iter().any(|segment| segment.max_timestamp.is_some() || !segment.max_timestamp_known)
+    }
+
+    // Producers and transactions
+
+    /// Calls `read` with the producer state at the log end offset.
+    pub fn with_producers<T>(&self, read: impl FnOnce(&ProducerState) -> T) -> T {
+        read(&self.0.producers.borrow().state)
+    }
+
+    /// Returns whether the producer has already appended a record with this base sequence or a later one.
+    pub fn has_sequence(&self, producer: BatchProducer) -> bool {
+        self.with_producers(|producers| producers.has_sequence(producer))
+    }
+
+    /// Serializes the producer state at the log end offset in the snapshot file format.
+    pub fn producer_snapshot(&self) -> Vec<u8> {
+        self.with_producers(snapshot::encode)
+    }
+
+    /// Returns the number of producer ids in the producer state.
+    pub fn producer_ids(&self) -> usize {
+        self.with_producers(ProducerState::len)
+    }
+
+    /// Removes producers that have been idle for longer than `expiration` and have not appended since the previous
+    /// check. Kafka runs this check every ten minutes.
+    pub fn expire_producers(&self, now_ms: i64, expiration: Duration) {
+        self.0.producers.borrow_mut().expire(now_ms, expiration, self.log_end_offset());
+    }
+
+    /// Checks that a batch may be appended in `epoch` as far as its transaction is concerned. The caller must append it
+    /// without awaiting anything first.
+    ///
+    /// # Panics
+    /// Panics if the origin is a marker but the batch is not.
+    pub fn check_origin(
+        &self,
+        batch: &CheckedBatch,
+        origin: AppendOrigin,
+        epoch: LeaderEpoch,
+    ) -> Result<(), ProducerError> {
+        self.0.producers.borrow().check_origin(batch, origin, epoch)
+    }
+
+    /// Returns the offset below which every transaction has a marker below `high_watermark`, except for transactions
+    /// whose first records were deleted. The result does not exceed `high_watermark`.
+    pub fn last_stable_offset(&self, high_watermark: Offset) -> Offset {
+        let first_unstable = self.0.producers.borrow().first_unstable_offset(high_watermark);
+        first_unstable.map_or(high_watermark, |first| first.max(self.log_start_offset()).min(high_watermark))
+    }
+
+    /// Forgets the ended transactions whose markers are below the high watermark.
+    pub fn on_high_watermark(&self, high_watermark: Offset) {
+        self.0.producers.borrow_mut().on_high_watermark(high_watermark);
+    }
+
+    /// Returns the aborted transactions that overlap `range`, in the order of their markers.
+    ///
+    /// Call this only if the range has a transactional batch, because the index of a segment without transactions may
+    /// have to be rebuilt by reading that segment.
+    ///
+    /// # Errors
+    /// - [`LogError::OutOfRange`] or [`LogError::InTieredStorage`] if the range starts below the first local segment.
+    /// - [`LogError::AwaitingBackfill`] if the result depends on records that have not been backfilled yet.
+    /// - [`LogError::Corrupt`] or [`LogError::Unreadable`] if an index can be neither read nor rebuilt.
+    pub async fn aborted_transactions(&self, range: Range<Offset>) -> Result<Vec<AbortedTxn>, LogError> {
+        self.0.txn_indexes.aborted_in(range).await
+    }
+
+    // Compaction
+
+    /// Returns whether the log is compacted and has dirty records outside its active segment. This takes constant time.
+    pub fn has_dirty_segments(&self) -> bool {
+        let active = self.0.store.segments().active().base;
+        self.config().compaction.is_some() && self.segments() > 1 && self.0.cleaner.first_dirty() < active
+    }
+
+    /// Returns the offset below which compaction is known to have processed the log, here or on a leader from which
+    /// this replica has replicated it.
+    pub fn compacted_end(&self) -> Offset {
+        self.0.cleaner.compacted_end()
+    }
+
+    /// Returns the finalized segments that end at or below `last_stable_offset` and are older than
+    /// `min.compaction.lag.ms`. Returns `None` if none of them is dirty, or if the log is not compacted.
+    ///
+    /// # Errors
+    /// [`LogError::Unreadable`] or [`LogError::Corrupt`] if the timestamps of a segment cannot be read.
+    pub async fn find_cleanable(
+        &self,
+        last_stable_offset: Offset,
+        now_ms: i64,
+    ) -> Result<Option<CleanableRange>, LogError> {
+        match self.config().compaction {
+            Some(config) if self.0.health.is_open() && !self.is_backfilling() => {
+                let first_dirty = self.0.cleaner.first_dirty();
+                CleanableRange::find(&self.0.store, config, first_dirty, last_stable_offset, now_ms).await
+            }
+            _ => Ok(None),
+        }
+    }
+
+    // Backfill
+
+    /// Returns whether a backfill has begun and has not finished.
+    pub fn is_backfilling(&self) -> bool {
+        self.0.backfill.since_ms().is_some()
+    }
+
+    /// Returns whether records before the first local segment still have to be backfilled.
+    pub fn needs_backfill(&self) -> bool {
+        self.0.backfill.is_needed()
+    }
+
+    /// Durably records that the log starts at `start`, which may be below its first local segment.
+    pub async fn begin_backfill(&self, start: Offset) -> Result<(), LogError> {
+        self.0.backfill.begin(start).await
+    }
+
+    /// Adds `batches` as a new segment before the first one. The caller must have verified their checksums.
+    ///
+    /// # Errors
+    /// [`LogError::Rejected`] if the batches are not contiguous or do not end at the first segment's base offset. The
+    /// log is then unchanged.
+    pub async fn prepend_segment(&self, batches: Vec<Bytes>) -> Result<(), LogError> {
+        self.0.backfill.prepend_segment(batches, &self.0.writer).await
+    }
+
+    /// Ends the backfill if no records are missing, and returns whether it did. The check is needed because retention
+    /// may have deleted a segment since the last one was prepended.
+    pub async fn try_finish_backfill(&self) -> Result<bool, LogError> {
+        self.0.backfill.try_finish().await
+    }
+}
+
+/// Checks that all batches continue a log with this end offset and latest epoch, before any of them is appended.
+fn check_continues(
+    mut end: Offset,
+    mut latest: Option<LeaderEpoch>,
+    batches: &[u8],
+    gap_policy: GapPolicy,
+) -> Result<(), LogError> {
+    let mut batches_in = walk(batches);
+    for batch in batches_in.by_ref() {
+        let base = batch.header.base_offset;
+        let continues = base == end || (gap_policy == GapPolicy::AllowGaps && base > end);
+        if !continues {
+            return Err(LogError::Rejected(ReplicaAppendError::UnexpectedOffset { base, end }));
+        }
+        let epoch = batch.header.leader_epoch;
+        if epoch.is_none() || epoch < latest {
+            return Err(LogError::Rejected(ReplicaAppendError::InvalidEpoch { base, epoch, latest }));
+        }
+        latest = epoch;
+        end = batch.header.next_offset();
+    }
+    if batches_in.position() != batches.len() {
+        return Err(LogError::Rejected(ReplicaAppendError::IncompleteBatch { valid_bytes: batches_in.position() }));
+    }
+    Ok(())
+}

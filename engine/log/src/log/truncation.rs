@@ -1,0 +1,160 @@
+//! The operations that remove or replace batches: truncation, when a follower's log has diverged from its leader's
+//! (R5), and the swap of a cleaned segment.
+//!
+//! Truncation runs between two fetches. It writes the tail to the segments and fences off the log's journal entries,
+//! reads what the shorter log needs from disk, switches all parts of the log in one step, and then updates the files.
+//! Appending during a truncation is an assertion failure, and cancelling a truncation takes the log offline.
+
+use sakia_io::wall_clock_ms;
+use sakia_protocol::epoch_cache::EpochCache;
+use sakia_protocol::ids::Offset;
+
+use super::{Log, Parts};
+use crate::cleaner::CleanedSegment;
+use crate::cleaner::swap::swap_files;
+use crate::epochs::LeaderEpochs;
+use crate::producers::ProducerState;
+use crate::producers::replay::producers_at;
+use crate::segments::{LogPosition, TruncationPoint};
+use crate::txn_index::TxnIndex;
+use crate::{LogError, snapshot};
+
+/// The state with which a log restarts after all its local records are discarded.
+#[derive(Clone)]
+pub struct LogReset {
+    /// The offset at which the next record will be appended.
+    pub at: Offset,
+    /// The log start offset. Records in `start..at` are in tiered storage.
+    pub start: Offset,
+    /// The leader epochs of the records below `at`.
+    pub epochs: EpochCache,
+    /// The producer state at offset `at`, if known.
+    pub producers: Option<ProducerState>,
+}
+
+/// What a log needs from disk to continue after a truncation.
+struct TruncationPlan {
+    point: TruncationPoint,
+    partial_block: Vec<u8>,
+    producers: ProducerState,
+    txn_index: TxnIndex,
+}
+
+impl Log {
+    /// Removes the batch that contains `to` and everything after it.
+    ///
+    /// If `to` is below the log start offset, the log becomes empty and starts at `to`. This may lower the recovery
+    /// point, so the caller must checkpoint it before appending again.
+    ///
+    /// # Errors
+    /// [`LogError::Unreadable`] or [`LogError::Corrupt`] if the log cannot be read, and [`LogError::DiskFull`] if it
+    /// cannot be written. Nothing is truncated in these cases.
+    pub async fn truncate(&self, to: Offset) -> Result<(), LogError> {
+        let Parts { health, store, writer, .. } = &*self.0;
+        // Lock before reading any offset, because retention may advance past `to` while this call waits.
+        let maintenance = store.maintenance_lock.lock().await;
+        if to < self.local_log_start_offset() {
+            drop(maintenance);
+            if to < self.log_start_offset() {
+                return self.truncate_fully_and_start_at(to).await;
+            }
+            let mut epochs = self.with_epochs(EpochCache::clone);
+            epochs.truncate_from_end(to);
+            return self.reset(LogReset { at: to, start: self.log_start_offset(), epochs, producers: None }).await;
+        }
+        let _write_guard = writer.write_lock.lock().await;
+        health.check_open()?;
+        if to >= self.log_end_offset() {
+            return Ok(());
+        }
+        let guard = writer.begin_truncation().await?;
+        let plan = match self.plan_truncation(to).await {
+            Ok(plan) => plan,
+            Err(error) => {
+                guard.end();
+                return Err(error);
+            }
+        };
+        self.apply_truncation(plan).await.map_err(|error| health.fail_if_disk_full(error))?;
+        guard.end();
+        Ok(())
+    }
+
+    async fn plan_truncation(&self, to: Offset) -> Result<TruncationPlan, LogError> {
+        let point = self.0.store.find_truncation_point(to).await?;
+        let partial_block = self.0.store.read_partial_block(point.end).await?;
+        let producers = producers_at(&self.0.reader, point.end.offset).await?;
+        let txn_index = self.0.txn_indexes.truncated_txn_index(point.end.segment, point.end.offset).await?;
+        Ok(TruncationPlan { point, partial_block, producers, txn_index })
+    }
+
+    async fn apply_truncation(&self, plan: TruncationPlan) -> Result<(), LogError> {
+        let Parts { store, flusher, writer, reader, producers, epochs, cleaner, .. } = &*self.0;
+        let end = plan.point.end;
+        assert!(
+            end.segment <= end.offset && end.offset <= self.written_offset(),
+            "truncation offset must be within the written log"
+        );
+        writer.restart_at(end, plan.partial_block);
+        let removed = store.segments_mut().truncate(plan.point, plan.txn_index);
+        flusher.update_offsets(|offset| offset.min(end.offset));
+        epochs.borrow_mut().truncate(end.offset);
+        producers.borrow_mut().truncate(plan.producers, end.offset, end.offset);
+        reader.disk_reads.invalidate_all();
+
+        cleaner.truncate(store, end.offset).await?;
+        store.truncate_files(end, &removed, self.with_epochs(EpochCache::encode)).await
+    }
+
+    /// Discards all records and restarts the log at `at`. A follower does this when its log ends below the leader's log
+    /// start offset.
+    pub async fn truncate_fully_and_start_at(&self, at: Offset) -> Result<(), LogError> {
+        self.reset(LogReset { at, start: at, epochs: EpochCache::default(), producers: None }).await
+    }
+
+    /// Discards all local records and restarts the log after the records that are in tiered storage.
+    pub async fn reset(&self, reset: LogReset) -> Result<(), LogError> {
+        assert!(reset.start <= reset.at, "log start offset must not exceed the log end offset");
+        let Parts { health, store, writer, .. } = &*self.0;
+        let _maintenance = store.maintenance_lock.lock().await;
+        let _write_guard = writer.write_lock.lock().await;
+        health.check_open()?;
+        let guard = writer.begin_truncation().await?;
+        self.apply_reset(reset).await.map_err(|error| health.fail_if_disk_full(error))?;
+        guard.end();
+        Ok(())
+    }
+
+    async fn apply_reset(&self, reset: LogReset) -> Result<(), LogError> {
+        let Parts { store, flusher, writer, reader, producers, epochs, cleaner, .. } = &*self.0;
+        let snapshot = reset.producers.as_ref().map(snapshot::encode);
+        writer.restart_at(LogPosition::start_of(reset.at), Vec::new());
+        let old = store.segments_mut().reset(reset.start, reset.at, wall_clock_ms());
+        flusher.update_offsets(|_| reset.at);
+        epochs.replace(LeaderEpochs::new(reset.epochs.clone()));
+        producers.borrow_mut().truncate(reset.producers.unwrap_or_default(), reset.at, Offset::ZERO);
+        reader.disk_reads.invalidate_all();
+
+        cleaner.truncate(store, Offset::ZERO).await?;
+        store.reset_files(reset.at, &old, snapshot, reset.epochs.encode()).await
+    }
+
+    /// Swaps in a cleaned segment whose files are durable. The caller must hold the maintenance lock, and must have
+    /// fenced the journal since the old segments were finalized.
+    pub(crate) async fn swap_segments(&self, cleaned: CleanedSegment) -> Result<(), LogError> {
+        let Parts { health, store, writer, reader, txn_indexes, cleaner, .. } = &*self.0;
+        // Readers keep the files that they have, but must not open any while the directory and the state disagree.
+        let _loading = txn_indexes.load_lock.lock().await;
+        let _opening = store.open_lock.lock().await;
+        health.check_open()?;
+        let (segment, next) = swap_files(store, cleaned).await?;
+        let base = segment.base;
+        store.segments_mut().swap(segment, next);
+        writer.on_swapped(next);
+        // The pass may never finish and advance the first dirty offset.
+        cleaner.on_gap(next);
+        reader.disk_reads.invalidate_all();
+        store.on_index_loaded(base);
+        Ok(())
+    }
+}
