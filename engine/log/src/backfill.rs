@@ -57,7 +57,6 @@ fn decode(bytes: &[u8]) -> Result<(Offset, i64), CheckpointParseError> {
     Ok((start, since_ms))
 }
 
-/// The backfill of one log.
 pub(crate) struct Backfill {
     store: Rc<SegmentStore>,
     /// The time (ms) at which the current backfill began, if one is in progress.

@@ -27,9 +27,7 @@ use crate::files::read_or_warn;
 
 /// Holds each partition's recovery point, below which its log is durable.
 pub const RECOVERY_POINT_FILE: &str = "recovery-point-offset-checkpoint";
-/// Holds each partition's high watermark.
 pub const HIGH_WATERMARK_FILE: &str = "replication-offset-checkpoint";
-/// Holds each partition's log start offset.
 pub const LOG_START_FILE: &str = "log-start-offset-checkpoint";
 /// Identifies the node and cluster that own the log directory.
 pub const META_FILE: &str = "meta.properties";
@@ -39,12 +37,10 @@ pub const FAILED_FILE: &str = "sakia-failed";
 pub const BOOT_ID_FILE: &str = "sakia-boot";
 /// Records the highest cluster metadata index that the log directory has seen.
 pub const METADATA_SEEN_FILE: &str = "metadata-seen";
-/// Marks a clean shutdown.
 pub const CLEAN_SHUTDOWN_FILE: &str = ".kafka_cleanshutdown";
 /// Holds the topic id, in each partition directory.
 pub const PARTITION_FILE: &str = "partition.metadata";
 
-/// A checkpoint or marker file is malformed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("malformed content at line {line}")]
 pub struct CheckpointParseError {
@@ -60,7 +56,6 @@ pub struct OffsetCheckpoint {
 }
 
 impl OffsetCheckpoint {
-    /// Serializes the checkpoint in Kafka's text format.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut text = format!("0\n{}\n", self.offsets.len());
@@ -70,10 +65,6 @@ impl OffsetCheckpoint {
         text.into_bytes()
     }
 
-    /// Parses the file contents.
-    ///
-    /// # Errors
-    /// Returns the first malformed line.
     pub fn decode(bytes: &[u8]) -> Result<Self, CheckpointParseError> {
         let text = std::str::from_utf8(bytes).map_err(|_| CheckpointParseError { line: 1 })?;
         let mut lines = text.lines();
@@ -97,9 +88,6 @@ impl OffsetCheckpoint {
     }
 
     /// Reads the checkpoint. A missing or corrupt file yields an empty checkpoint, and corruption is logged.
-    ///
-    /// # Errors
-    /// Returns an I/O error if the file exists but cannot be read.
     pub async fn read(path: &Path) -> io::Result<Self> {
         Ok(read_or_warn(path, Self::decode).await?.unwrap_or_default())
     }
@@ -117,7 +105,6 @@ fn parse_offset_line(line: &str) -> Option<((String, PartitionIndex), Offset)> {
 pub enum LogDirRole {
     /// A broker. This is the default if `process.roles` is absent.
     Broker,
-    /// A metadata controller.
     Controller,
 }
 
@@ -146,7 +133,6 @@ pub struct MetaProperties {
 }
 
 impl MetaProperties {
-    /// Serializes the properties in Kafka's text format.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let Self { node, role, cluster, directory } = self;
@@ -186,17 +172,11 @@ impl MetaProperties {
     }
 
     /// Reads `meta.properties`. Returns `None` if the file is missing or corrupt, and logs corruption.
-    ///
-    /// # Errors
-    /// Returns an I/O error if the file exists but cannot be read.
     pub async fn read(dir: &Path) -> io::Result<Option<Self>> {
         read_or_warn(&dir.join(META_FILE), Self::decode).await
     }
 
     /// Atomically replaces `meta.properties`.
-    ///
-    /// # Errors
-    /// Returns an I/O error if the file cannot be written.
     pub async fn write(&self, dir: &Path) -> io::Result<()> {
         fs::replace_file(&dir.join(META_FILE), self.encode()).await
     }
@@ -218,17 +198,12 @@ pub struct MetadataCheckpoint {
 }
 
 impl MetadataCheckpoint {
-    /// Serializes the checkpoint as `key=value` lines.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let Self { incarnation, index, is_lost } = self;
         format!("version=1\nincarnation={incarnation}\nindex={index}\nlost={is_lost}\n").into_bytes()
     }
 
-    /// Parses the file contents.
-    ///
-    /// # Errors
-    /// Returns the first malformed line.
     pub fn decode(bytes: &[u8]) -> Result<Self, CheckpointParseError> {
         let text = std::str::from_utf8(bytes).map_err(|_| CheckpointParseError { line: 1 })?;
         let mut lines = text.split('\n');
@@ -250,17 +225,11 @@ impl MetadataCheckpoint {
     }
 
     /// Reads the checkpoint. Returns `None` if the file is missing or corrupt, and logs corruption.
-    ///
-    /// # Errors
-    /// Returns an I/O error if the file exists but cannot be read.
     pub async fn read(dir: &Path) -> io::Result<Option<Self>> {
         read_or_warn(&dir.join(METADATA_SEEN_FILE), Self::decode).await
     }
 
     /// Atomically replaces the file.
-    ///
-    /// # Errors
-    /// Returns an I/O error if the file cannot be written.
     pub async fn write(&self, dir: &Path) -> io::Result<()> {
         fs::replace_file(&dir.join(METADATA_SEEN_FILE), self.encode()).await
     }
@@ -285,17 +254,11 @@ impl BootId {
 
     /// Reads the boot id under which a log directory was last used. Returns `None` if the file is missing or corrupt,
     /// and logs corruption.
-    ///
-    /// # Errors
-    /// Returns an I/O error if the file exists but cannot be read.
     pub async fn read(dir: &Path) -> io::Result<Option<Self>> {
         read_or_warn(&dir.join(BOOT_ID_FILE), Self::decode).await
     }
 
     /// Records this boot id in a log directory.
-    ///
-    /// # Errors
-    /// Returns an I/O error if the file cannot be written.
     pub async fn write(&self, dir: &Path) -> io::Result<()> {
         fs::replace_file(&dir.join(BOOT_ID_FILE), format!("{}\n", self.0).into_bytes()).await
     }
@@ -355,9 +318,6 @@ impl CleanShutdownMarker {
     /// Removes the marker and returns it, or returns `None` if the last shutdown was unclean.
     ///
     /// Call this at startup before any write, so that a later crash is detected as an unclean shutdown.
-    ///
-    /// # Errors
-    /// Returns an I/O error if a file system operation fails.
     pub async fn take(dir: &Path) -> io::Result<Option<Self>> {
         let path = dir.join(CLEAN_SHUTDOWN_FILE);
         let marker = read_or_warn(&path, Self::decode).await?;
@@ -369,24 +329,17 @@ impl CleanShutdownMarker {
     }
 
     /// Writes the marker. Call this last, after every log in the directory has been closed.
-    ///
-    /// # Errors
-    /// Returns an I/O error if the file cannot be written.
     pub async fn write(&self, dir: &Path) -> io::Result<()> {
         fs::replace_file(&dir.join(CLEAN_SHUTDOWN_FILE), self.encode()).await
     }
 }
 
-/// Serializes the contents of `partition.metadata`.
 #[must_use]
 pub fn encode_topic_id(topic: TopicId) -> Vec<u8> {
     format!("version: 0\ntopic_id: {topic}").into_bytes()
 }
 
 /// Parses the contents of `partition.metadata`.
-///
-/// # Errors
-/// Returns the first malformed line.
 pub fn decode_topic_id(bytes: &[u8]) -> Result<TopicId, CheckpointParseError> {
     let text = std::str::from_utf8(bytes).map_err(|_| CheckpointParseError { line: 1 })?;
     let mut lines = text.lines();

@@ -28,13 +28,11 @@ struct Shared {
 }
 
 impl DiskFullFlag {
-    /// Returns whether the directory is full.
     #[must_use]
     pub fn is_raised(&self) -> bool {
         self.0.is_raised.load(Ordering::Acquire)
     }
 
-    /// Marks the directory as full.
     pub fn raise(&self) {
         if !self.0.is_raised.swap(true, Ordering::AcqRel) {
             self.0.raised.raise();
@@ -51,7 +49,6 @@ impl DiskFullFlag {
         is_full
     }
 
-    /// Marks the directory as having space again.
     pub fn clear(&self) {
         self.0.is_raised.store(false, Ordering::Release);
     }

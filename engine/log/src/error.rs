@@ -23,23 +23,16 @@ pub enum AppendError {
     /// The write buffer is full. Retry after pending writes complete or memory is released.
     #[error("no buffer space for the batch: {0}")]
     Busy(TailFull),
-    /// The batch failed producer state validation.
     #[error(transparent)]
     Producer(#[from] ProducerError),
     /// The batch is larger than a segment. Maps to `RECORD_LIST_TOO_LARGE` (18).
     #[error("batch of {bytes} bytes exceeds the segment size of {segment_bytes} bytes")]
-    TooLarge {
-        /// The size of the batch.
-        bytes: usize,
-        /// The configured `segment.bytes`.
-        segment_bytes: u32,
-    },
+    TooLarge { bytes: usize, segment_bytes: u32 },
     /// The log is closed or its log directory is offline. Maps to `KAFKA_STORAGE_ERROR` (56).
     #[error(transparent)]
     Log(#[from] LogError),
 }
 
-/// An error from a log operation.
 #[derive(Debug, Clone, Error)]
 pub enum LogError {
     /// The write buffer is full. Retry after pending writes complete or memory is released.
@@ -47,45 +40,24 @@ pub enum LogError {
     Busy(String),
     /// The offset is outside the log. Maps to `OFFSET_OUT_OF_RANGE` (1).
     #[error("offset {requested} is out of range {start}..={end}")]
-    OutOfRange {
-        requested: Offset,
-        /// The log start offset.
-        start: Offset,
-        /// The offset at which the log ends.
-        end: Offset,
-    },
+    OutOfRange { requested: Offset, start: Offset, end: Offset },
     /// The record exists only in tiered storage, and the caller must read it from there.
     #[error("offset {requested} is below the local log start offset {local_start}")]
-    InTieredStorage {
-        requested: Offset,
-        /// The first offset on the local disk.
-        local_start: Offset,
-    },
+    InTieredStorage { requested: Offset, local_start: Offset },
     /// The aborted transactions of a range are unknown until all earlier records have been backfilled.
     #[error("the transaction index cannot be built before the backfill has finished")]
     AwaitingBackfill,
     /// Replicated batches do not continue this log. None of them was appended.
     #[error("replicated batches do not continue the log: {0}")]
     Rejected(ReplicaAppendError),
-    /// The log was closed before the call could run.
     #[error("the log is closed")]
     Closed,
     /// Data on disk is corrupt. Other offsets may still be readable.
     #[error("{file} is corrupt at position {position}: {reason}")]
-    Corrupt {
-        /// The path of the segment file.
-        file: PathBuf,
-        /// The byte position of the corruption in the file.
-        position: u64,
-        reason: String,
-    },
+    Corrupt { file: PathBuf, position: u64, reason: String },
     /// A read from disk failed. Other offsets may still be readable.
     #[error("failed to read {file}: {reason}")]
-    Unreadable {
-        file: PathBuf,
-        /// The operating system's error message.
-        reason: String,
-    },
+    Unreadable { file: PathBuf, reason: String },
     /// The log is missing records that it had when the previous process ended. It has not been repaired, because the
     /// controller must first learn that this replica lost data (R3).
     #[error("log in {dir} has lost data: {reason}")]
@@ -96,7 +68,6 @@ pub enum LogError {
         dir: PathBuf,
         /// The topic id in `partition.metadata`.
         found: TopicId,
-        /// The topic id that the caller expected.
         expected: TopicId,
     },
     /// The log directory has no space for a write. The log is intact, and the operation can be repeated.
@@ -129,7 +100,6 @@ impl LogError {
     }
 }
 
-/// The reason that replicated batches were rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum ReplicaAppendError {
     /// A batch does not start at the log end offset.
@@ -139,7 +109,6 @@ pub enum ReplicaAppendError {
         /// The offset at which the batch had to start.
         end: Offset,
     },
-    /// The data contains an incomplete batch.
     #[error("incomplete batch after {valid_bytes} bytes")]
     IncompleteBatch {
         /// The total size of the complete batches before it.
@@ -147,10 +116,5 @@ pub enum ReplicaAppendError {
     },
     /// A batch has no leader epoch, or a lower one than the previous batch.
     #[error("invalid leader epoch {epoch:?} at offset {base}; the latest epoch is {latest:?}")]
-    InvalidEpoch {
-        base: Offset,
-        epoch: Option<LeaderEpoch>,
-        /// The latest leader epoch before the batch.
-        latest: Option<LeaderEpoch>,
-    },
+    InvalidEpoch { base: Offset, epoch: Option<LeaderEpoch>, latest: Option<LeaderEpoch> },
 }

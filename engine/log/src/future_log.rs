@@ -53,7 +53,6 @@ struct CopiedSegment {
     is_complete: bool,
 }
 
-/// The result of [`FutureLog::copy_from`].
 #[derive(Clone, Copy, Debug)]
 pub struct CopyStep {
     /// The number of segment bytes that were copied.
@@ -84,7 +83,6 @@ impl FutureLog {
         Self { log_dir, partition, name, version: None, segments: BTreeMap::new(), end_offset: Offset::ZERO }
     }
 
-    /// Returns the name of the partition's directory.
     #[must_use]
     pub fn partition(&self) -> &PartitionDir {
         &self.partition
@@ -311,9 +309,6 @@ impl MoveCheckpoint {
 }
 
 /// Completes `info` for a log that has moved into its log directory since the checkpoint files were written.
-///
-/// # Errors
-/// Returns an I/O error if a file in the partition directory `dir` cannot be read.
 pub async fn apply_move_checkpoint(dir: &Path, info: &mut RecoveryInfo) -> io::Result<()> {
     if [info.recovery_point, info.log_start, info.high_watermark].contains(&None)
         && let Some(moved) = MoveCheckpoint::read(dir).await?
@@ -328,9 +323,6 @@ pub async fn apply_move_checkpoint(dir: &Path, info: &mut RecoveryInfo) -> io::R
 /// Resolves the moves into `log_dir` that the previous process did not finish. Returns whether a copy became a log.
 ///
 /// `has_original` returns whether any log directory has the log of a partition, or `None` if that is unknown.
-///
-/// # Errors
-/// Returns an I/O error if a file system operation fails.
 pub async fn recover_future_logs(
     log_dir: &Path,
     has_original: impl Fn(&PartitionDir, TopicId) -> Option<bool>,

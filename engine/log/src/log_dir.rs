@@ -192,9 +192,6 @@ impl LogDir {
     }
 
     /// Records that a write or sync failed, so that the next startup rewrites data that the kernel may have discarded.
-    ///
-    /// # Errors
-    /// Returns an I/O error if the file cannot be written.
     pub async fn write_failure_marker(path: &Path) -> io::Result<()> {
         let text = "A write or sync failed in this log directory. \
                     The next startup rewrites all data after the recovery points.\n";
@@ -202,9 +199,6 @@ impl LogDir {
     }
 
     /// Removes the failure marker. Call this only after every log has been synced and closed.
-    ///
-    /// # Errors
-    /// Returns an I/O error if a file system operation fails.
     pub async fn clear_failure_marker(&self) -> io::Result<()> {
         if self.has_failed {
             fs::remove_file(&self.path.join(FAILED_FILE)).await?;
@@ -237,25 +231,16 @@ impl LogDir {
 }
 
 /// Deletes [`RESERVE_FILE`] if it exists.
-///
-/// # Errors
-/// Returns an I/O error if the file cannot be removed.
 pub async fn release_reserve(log_dir: &Path) -> io::Result<()> {
     remove_if_exists(&log_dir.join(RESERVE_FILE)).await
 }
 
 /// Lists the live partition directories, sorted by name.
-///
-/// # Errors
-/// Returns an I/O error if a file system operation fails.
 pub async fn partitions(log_dir: &Path) -> io::Result<Vec<PartitionDir>> {
     list_dirs(log_dir, PartitionDir::parse).await
 }
 
 /// Lists the stray partition directories.
-///
-/// # Errors
-/// Returns an I/O error if a file system operation fails.
 pub async fn strays(log_dir: &Path) -> io::Result<Vec<StrayDir>> {
     list_dirs(log_dir, StrayDir::parse).await
 }
@@ -267,18 +252,12 @@ pub(crate) async fn list_dirs<T>(log_dir: &Path, parse: impl Fn(&str) -> Option<
 
 /// Renames a partition directory to a stray name and keeps its contents. The log must not be open. Does nothing if the
 /// directory does not exist.
-///
-/// # Errors
-/// Returns an I/O error if a file system operation fails.
 pub async fn mark_stray(log_dir: &Path, partition: &PartitionDir, now_ms: i64) -> io::Result<()> {
     let to = suffixed_name(partition, now_ms.max(0).cast_unsigned(), STRAY_SUFFIX);
     rename(log_dir, &partition.name(), &to).await.map(drop)
 }
 
 /// Renames a stray directory back to its partition's name. Does nothing if the directory does not exist.
-///
-/// # Errors
-/// Returns an I/O error if a file system operation fails.
 pub async fn restore_stray(log_dir: &Path, stray: &StrayDir, partition: &PartitionDir) -> io::Result<()> {
     rename(log_dir, &stray.name, &partition.name()).await.map(drop)
 }
@@ -294,9 +273,6 @@ async fn rename(log_dir: &Path, from: &str, to: &str) -> io::Result<bool> {
 }
 
 /// Reads the topic id of a partition directory. Returns `None` if `partition.metadata` is missing or corrupt.
-///
-/// # Errors
-/// Returns an I/O error if the file exists but cannot be read.
 pub async fn read_topic_id(dir: &Path) -> io::Result<Option<TopicId>> {
     read_or_warn(&dir.join(PARTITION_FILE), decode_topic_id).await
 }
@@ -304,11 +280,8 @@ pub async fn read_topic_id(dir: &Path) -> io::Result<Option<TopicId>> {
 /// The offset checkpoints of a log directory. They cover the partitions of all shards.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct Checkpoints {
-    /// The `Log::recovery_point` of each partition.
     pub recovery_points: OffsetCheckpoint,
-    /// The `Log::log_start_offset` of each partition.
     pub log_starts: OffsetCheckpoint,
-    /// The high watermark of each partition.
     pub high_watermarks: OffsetCheckpoint,
 }
 

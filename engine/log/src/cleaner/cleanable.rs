@@ -38,18 +38,15 @@ pub struct CleanableRange {
 }
 
 impl CleanableRange {
-    /// Returns the segments that have dirty records.
     pub(super) fn dirty_segments(&self) -> &[SegmentSpan] {
         &self.segments[self.segments.partition_point(|segment| segment.next <= self.first_dirty)..]
     }
 
-    /// Returns the size of the dirty segments.
     #[must_use]
     pub fn dirty_bytes(&self) -> u64 {
         self.dirty_segments().iter().map(|segment| segment.len.in_file()).sum()
     }
 
-    /// Returns the dirty ratio as a whole percentage.
     #[must_use]
     pub fn dirty_percent(&self) -> u64 {
         100 * self.dirty_bytes() / self.segments.iter().map(|segment| segment.len.in_file()).sum::<u64>().max(1)

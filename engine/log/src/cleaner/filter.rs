@@ -24,7 +24,6 @@ use crate::limits::BATCH_BYTES_MAX;
 use crate::producers::ProducerState;
 use crate::segment::{Position, indexed};
 
-/// The reason that a batch cannot be cleaned.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum InvalidBatch {
     #[error(transparent)]
@@ -53,7 +52,10 @@ impl AbortedTxns {
 
     /// Returns the aborted transaction to which a batch or a marker belongs.
     fn find(&self, batch: &BatchHeader) -> Option<AbortedTxn> {
-        let producer = batch.producer.filter(|_| batch.attributes.is_transactional())?;
+        let producer = batch.producer?;
+        if !batch.attributes.is_transactional() {
+            return None;
+        }
         let (_, txn) = self.0.range((producer.id, batch.base_offset)..).next()?;
         (txn.producer_id == producer.id && txn.first <= batch.base_offset).then_some(*txn)
     }
@@ -90,7 +92,8 @@ impl BatchVisitor for KeyCollector {
         }
         for placed in &BatchRecords::open(batch.bytes, DECOMPRESSED_BYTES_MAX)? {
             let placed = placed?;
-            if let Some(key) = placed.record.key.filter(|_| placed.offset >= self.offsets.start)
+            if let Some(key) = placed.record.key
+                && placed.offset >= self.offsets.start
                 && self.keys.insert(key, placed.offset).is_err()
             {
                 self.offsets.end = placed.offset;
@@ -140,7 +143,6 @@ impl CleanedSegment {
     }
 }
 
-/// What has been done with a batch.
 enum Outcome {
     /// The batch is to be copied as it is.
     Unchanged,
@@ -220,7 +222,9 @@ impl BatchFilter {
 
     fn filter_records(&mut self, batch: &StoredBatch<'_>) -> Result<Outcome, RecordsError> {
         let header = &batch.header;
-        if let Some(producer) = header.producer.filter(|_| header.attributes.is_transactional()) {
+        if let Some(producer) = header.producer
+            && header.attributes.is_transactional()
+        {
             self.in_transaction.insert(producer.id);
         }
         if self.aborted.find(header).is_none() {

@@ -68,7 +68,6 @@ fn scale(hash: u128, len: usize) -> usize {
     usize::try_from(scaled).expect("the result is below `len`")
 }
 
-/// The map has no space for another key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct KeyMapFull;
 

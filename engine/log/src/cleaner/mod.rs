@@ -38,7 +38,6 @@ pub use metrics::CleanerMetrics;
 pub use pass::{CleanError, Cleaner, CleanerStats};
 pub(crate) use segment_io::SegmentWriter;
 
-/// The compaction settings of one log.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct CompactionConfig {
     /// `delete.retention.ms`: how long a tombstone or a marker outlives the records that it refers to.

@@ -39,7 +39,6 @@ pub enum CleanError {
     Log(#[from] LogError),
 }
 
-/// The result of a pass.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct CleanerStats {
     /// The new first dirty offset. It is inside the cleanable segments if the key map was full.
@@ -92,7 +91,6 @@ impl Cleaner {
     }
 }
 
-/// Marks a log as being cleaned.
 struct CleaningGuard<'a>(&'a Cell<bool>);
 
 impl<'a> CleaningGuard<'a> {
@@ -118,7 +116,6 @@ struct Pass<'a> {
     is_journal_fenced: bool,
 }
 
-/// A segment that is being visited.
 struct SegmentVisit<'a> {
     scanner: SegmentScanner<'a>,
     span: SegmentSpan,

@@ -31,7 +31,6 @@ pub(super) struct JournalId(pub(super) u64);
 impl JournalId {
     const DIR_PREFIX: &str = "journal.";
 
-    /// Returns the name of the journal's directory.
     pub(super) fn dir_name(self) -> String {
         format!("{}{:016x}", Self::DIR_PREFIX, self.0)
     }
@@ -134,7 +133,6 @@ pub(super) struct Record {
 pub(super) struct UnsupportedRecord(u8);
 
 impl Record {
-    /// Decodes the entries.
     pub(super) fn entries(&self) -> Result<Vec<Entry<'_>>, UnsupportedRecord> {
         let unsupported = UnsupportedRecord(self.version);
         if self.version != VERSION {

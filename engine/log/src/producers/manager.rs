@@ -16,7 +16,6 @@ use crate::segment::millis;
 /// What a leader must check about a batch's transaction before it appends the batch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum AppendOrigin {
-    /// The batch is not part of a transaction.
     #[default]
     NonTransactional,
     /// The batch comes from a client, or from the group coordinator on its behalf. Unless its transaction is already
@@ -27,11 +26,9 @@ pub enum AppendOrigin {
         /// The protocol of the request.
         version: TransactionVersion,
     },
-    /// The batch is a transaction marker.
     Marker(TransactionVersion),
 }
 
-/// The producers and transactions of a log.
 #[derive(Clone, Debug)]
 pub(crate) struct ProducerStateManager {
     pub(crate) state: ProducerState,

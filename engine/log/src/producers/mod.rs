@@ -41,9 +41,7 @@ use crate::txn_index::AbortedTxn;
 /// Metadata of an appended batch, retained for duplicate detection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct BatchMetadata {
-    /// The sequence number of the batch's last record.
     pub last_sequence: i32,
-    /// The offset of the batch's last record.
     pub last_offset: Offset,
     /// The last offset minus the base offset.
     pub offset_delta: OffsetDelta,
@@ -70,7 +68,6 @@ impl BatchMetadata {
     }
 }
 
-/// The state of one producer in one partition.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ProducerEntry {
     /// The latest producer epoch seen.
@@ -130,10 +127,8 @@ impl CompletedTxn {
     }
 }
 
-/// The outcome of a successful sequence check.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SequenceCheck {
-    /// The batch is new and should be appended.
     Append,
     /// The batch is already in the log. The response carries the original's offsets.
     Duplicate(BatchMetadata),
@@ -144,30 +139,13 @@ pub enum SequenceCheck {
 pub enum ProducerError {
     /// The producer epoch is outdated. Maps to `INVALID_PRODUCER_EPOCH` (47).
     #[error("producer {id} epoch {epoch} is fenced by epoch {newest}")]
-    Fenced {
-        /// The producer that sent the batch.
-        id: ProducerId,
-        /// The producer epoch in the batch.
-        epoch: ProducerEpoch,
-        /// The latest epoch seen for this producer.
-        newest: ProducerEpoch,
-    },
+    Fenced { id: ProducerId, epoch: ProducerEpoch, newest: ProducerEpoch },
     /// The sequence number is not the next one. Maps to `OUT_OF_ORDER_SEQUENCE_NUMBER` (45).
     #[error("out-of-order sequence number for producer {id}: got {sequence}, expected {expected}")]
-    OutOfOrder {
-        /// The producer that sent the batch.
-        id: ProducerId,
-        /// The base sequence of the batch.
-        sequence: i32,
-        /// The next valid sequence number.
-        expected: i32,
-    },
+    OutOfOrder { id: ProducerId, sequence: i32, expected: i32 },
     /// A producer with an open transaction sent a non-transactional batch. Maps to `INVALID_TXN_STATE` (48).
     #[error("producer {id} sent a non-transactional batch during an open transaction")]
-    InsideTransaction {
-        /// The producer that sent the batch.
-        id: ProducerId,
-    },
+    InsideTransaction { id: ProducerId },
     /// The transaction of a batch is not open, and is not known to include the partition. Maps to `INVALID_TXN_STATE`
     /// (48). The message is Kafka's.
     #[error("Record was not part of an ongoing transaction")]
@@ -175,7 +153,6 @@ pub enum ProducerError {
     /// A marker comes from an earlier transaction coordinator. Maps to `TRANSACTION_COORDINATOR_FENCED` (52).
     #[error("coordinator epoch {epoch} is older than the current epoch {newest}")]
     CoordinatorFenced {
-        /// The coordinator epoch in the marker.
         epoch: i32,
         /// The latest coordinator epoch seen for this producer.
         newest: i32,
@@ -254,7 +231,8 @@ impl ProducerState {
         }
         let known = self.entries.get(&id);
         // In version 2, the transaction's own marker fences this epoch. A marker that does not ends the previous one.
-        let last_marker = known.and_then(|known| known.last_marker).filter(|_| version == TransactionVersion::V1);
+        let last_marker =
+            if version == TransactionVersion::V1 { known.and_then(|known| known.last_marker) } else { None };
         if verified_at.is_none() || last_marker >= verified_at {
             return Err(ProducerError::NotInTransaction);
         }
@@ -381,7 +359,6 @@ impl ProducerState {
         self.first_open_transaction().unwrap_or(end)
     }
 
-    /// Returns the state of one producer.
     #[must_use]
     pub fn producer(&self, id: ProducerId) -> Option<&ProducerEntry> {
         self.entries.get(&id)
@@ -392,13 +369,11 @@ impl ProducerState {
         self.entries.iter().map(|(id, producer)| (*id, producer))
     }
 
-    /// Returns the number of tracked producers.
     #[must_use]
     pub fn len(&self) -> usize {
         self.entries.len()
     }
 
-    /// Returns whether no producers are tracked.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()

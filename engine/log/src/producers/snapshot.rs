@@ -41,10 +41,8 @@ pub enum SnapshotError {
     /// The file is too short, or its size does not match its entry count.
     #[error("invalid snapshot size of {0} bytes")]
     Length(usize),
-    /// The format version is not supported.
     #[error("unsupported snapshot version {0}, expected 1")]
     Version(i16),
-    /// The CRC does not match the contents.
     #[error("checksum mismatch")]
     Checksum,
     /// An entry has an invalid negative field, is out of order, or refers to an offset beyond the snapshot's.
@@ -52,7 +50,6 @@ pub enum SnapshotError {
     Entry(usize),
 }
 
-/// Serializes the producer state as a snapshot file.
 #[must_use]
 pub fn encode(producers: &ProducerState) -> Vec<u8> {
     let mut bytes = vec![0; HEADER_BYTES];

@@ -22,10 +22,8 @@ const ENTRY_BYTES: usize = 34;
 /// An offset above that of every record.
 pub(crate) const UNBOUNDED: Offset = Offset::new(i64::MAX);
 
-/// A transaction that was aborted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct AbortedTxn {
-    /// The producer that wrote the transaction.
     pub producer_id: ProducerId,
     /// The offset of the transaction's first record.
     pub first: Offset,

@@ -52,7 +52,6 @@ pub(crate) const EXPIRY_INTERVAL: Duration = Duration::from_secs(15);
 /// consumers cannot starve replication.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ReaderKind {
-    /// A consumer.
     Consumer,
     /// A follower that replicates directly from this log.
     Follower,
@@ -97,7 +96,6 @@ impl OpenSegment {
     }
 }
 
-/// Why an extent is loaded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum LoadReason {
     /// A read is waiting for it.
@@ -237,12 +235,6 @@ impl ReadCache {
     /// Returns the number of bytes in use, including evicted extents that responses keep alive.
     #[must_use]
     pub fn in_use(&self) -> usize {
-        self.arena.in_use()
-    }
-
-    /// Returns the memory in use, including evicted buffers that are still referenced.
-    #[cfg(test)]
-    pub(crate) fn memory_in_use(&self) -> usize {
         self.arena.in_use()
     }
 

@@ -43,7 +43,6 @@ pub enum AtLeastOne {
     No,
 }
 
-/// The batches returned by a read.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LogRead {
     /// Whole batches, in consecutive buffers. The first batch may start below the requested offset.
@@ -66,7 +65,6 @@ impl LogRead {
         self.bytes.iter().map(Bytes::len).sum()
     }
 
-    /// Returns whether the read contains no batches.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.bytes.is_empty()
@@ -84,7 +82,6 @@ enum Source {
     End,
 }
 
-/// The offset range and size limit of a read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct ReadBounds {
     pub(crate) from: Offset,

@@ -31,7 +31,6 @@ pub enum TimestampQuery {
 /// The timestamp (ms) and offset of the matching record, if there is one.
 type Found = Option<(i64, Offset)>;
 
-/// Searches one log by timestamp.
 pub(crate) struct TimestampSearch<'a> {
     store: &'a Rc<SegmentStore>,
     reader: &'a LogReader,

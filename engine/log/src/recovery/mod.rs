@@ -53,7 +53,6 @@ const _: () = assert!(sakia_io::BLOCK == 4096);
 /// The state left by the previous process, which determines how a log is recovered.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct RecoveryInfo {
-    /// How the previous process ended.
     pub last_shutdown: ShutdownKind,
     /// The partition's entry in `recovery-point-offset-checkpoint`.
     pub recovery_point: Option<Offset>,
@@ -126,7 +125,6 @@ struct DirListing {
     /// The base offset of the newest segment that has an offset index.
     newest_offset_index: Option<Offset>,
     has_cleaner_checkpoint: bool,
-    /// Whether the backfill marker is present.
     is_backfilling: bool,
     /// Whether the replay of the journal was incomplete.
     may_have_lost_records: bool,
@@ -143,7 +141,6 @@ enum ScanDepth {
     All,
 }
 
-/// The starting point of a recovery scan.
 struct ScanStart {
     /// The position of the segment in the directory listing.
     at: usize,

@@ -20,7 +20,6 @@ use crate::segment::{FileKind, Position, indexed};
 use crate::snapshot;
 use crate::walk::walk;
 
-/// The reason that the scan of a segment stopped.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum ScanStop {
     /// The file ends with a complete batch, optionally followed by zero padding.
@@ -31,7 +30,6 @@ pub(super) enum ScanStop {
     StateMismatch,
 }
 
-/// The result of scanning one segment.
 pub(super) struct ScannedSegment {
     pub(super) base: Offset,
     pub(super) file: File,

@@ -16,9 +16,7 @@ use sakia_protocol::ids::Offset;
 
 use crate::limits::{INDEX_BYTES_MAX, INDEX_INTERVAL_BYTES};
 
-/// The size of an offset index entry.
 pub const OFFSET_ENTRY_BYTES: usize = 8;
-/// The size of a time index entry.
 pub const TIME_ENTRY_BYTES: usize = 12;
 
 /// An empty offset index is rebuilt if its segment is larger than this.
@@ -54,9 +52,7 @@ impl Default for IndexConfig {
 pub struct IndexedBatch {
     /// The offset of the batch's last record.
     pub last: Offset,
-    /// The byte position of the batch in the segment.
     pub position: u32,
-    /// The size of the batch in bytes.
     pub len: u32,
     /// The largest timestamp in the batch (ms), or -1 if it has none.
     pub max_timestamp_ms: i64,
@@ -71,10 +67,8 @@ pub struct MaxTimestamp {
     pub offset: Offset,
 }
 
-/// The reason that an index file failed validation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum IndexError {
-    /// The file ends with a partial entry.
     #[error("file length is not a multiple of the entry size")]
     Length,
     /// The index is empty although the segment is expected to have entries.
@@ -83,7 +77,6 @@ pub enum IndexError {
     /// An offset, position or timestamp is negative or out of order.
     #[error("entries are out of order")]
     Order,
-    /// An entry points past the end of the segment.
     #[error("entry points past the end of the segment")]
     PastEnd,
 }
@@ -118,7 +111,6 @@ impl SegmentIndex {
         Self { base, offsets: Vec::new(), times: Vec::new(), bytes_since_entry: 0, max_timestamp: None }
     }
 
-    /// Returns the segment's base offset.
     #[must_use]
     pub fn base(&self) -> Offset {
         self.base

@@ -41,7 +41,6 @@ use segment::{Position, Segment, SegmentStage};
 pub(crate) struct LogPosition {
     /// The base offset of the segment.
     pub(crate) segment: Offset,
-    /// The byte position in the segment.
     pub(crate) position: Position,
     /// The offset after the preceding batch.
     pub(crate) offset: Offset,
@@ -66,7 +65,6 @@ impl LogPosition {
 /// A segment that no longer accepts appends.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ClosedSegment {
-    /// The segment's base offset.
     pub base: Offset,
     /// The offset after the segment's last record.
     pub next: Offset,

@@ -19,7 +19,6 @@ pub struct OpenFiles {
 }
 
 impl OpenFiles {
-    /// Creates a set of at most `capacity` files.
     pub fn new(capacity: usize) -> Self {
         Self { capacity, opened: RefCell::default() }
     }

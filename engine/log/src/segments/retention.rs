@@ -64,7 +64,6 @@ impl RetentionConfig {
     }
 }
 
-/// The result of a retention check.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct RetentionDecision {
     /// The number of oldest segments to delete. If it includes the active segment, that segment must be rolled first.

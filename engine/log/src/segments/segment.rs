@@ -22,13 +22,10 @@ use crate::txn_index::{TxnIndex, UNBOUNDED};
 pub struct Position(u32);
 
 impl Position {
-    /// The start of a segment.
     pub const ZERO: Self = Self(0);
     /// The maximum segment size.
     pub const MAX: Self = Self(i32::MAX.unsigned_abs());
 
-    /// Creates a position.
-    ///
     /// # Panics
     /// Panics if `value` is 2^31 or larger.
     #[must_use]
@@ -54,14 +51,12 @@ impl Position {
         u64::from(self.0)
     }
 
-    /// Returns the position `len` bytes later.
     #[must_use]
     pub fn advance(self, len: usize) -> Self {
         let len = u32::try_from(len).expect("a batch is below 2 GiB");
         Self::new(self.0.checked_add(len).expect("a segment is below 2 GiB"))
     }
 
-    /// Returns the position `len` bytes earlier.
     #[must_use]
     pub fn rewind(self, len: usize) -> Self {
         let earlier = u32::try_from(len).ok().and_then(|len| self.0.checked_sub(len));
@@ -89,7 +84,6 @@ impl Position {
     }
 }
 
-/// The lifecycle stage of a segment.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum SegmentStage {
     /// The segment accepts appends.
@@ -133,7 +127,6 @@ pub(crate) struct Segment<F = File> {
 }
 
 impl<F> Segment<F> {
-    /// Returns a copy that has no open file.
     pub(crate) fn without_file<G>(&self) -> Segment<G> {
         Segment {
             base: self.base,
@@ -268,9 +261,7 @@ pub(crate) fn millis(age: Duration) -> i64 {
 pub enum FileKind {
     /// The record batches.
     Log,
-    /// The sparse index from offset to position.
     OffsetIndex,
-    /// The sparse index from timestamp to offset.
     TimeIndex,
     /// The index of aborted transactions.
     TransactionIndex,

@@ -77,7 +77,6 @@ impl Commit {
         self.log
     }
 
-    /// Continues after the record has been written.
     pub(crate) fn on_journaled(self) {
         if self.kind == CommitKind::WriteAndSync {
             self.log.journal.clone().complete_after_sync(self);
@@ -86,7 +85,6 @@ impl Commit {
         }
     }
 
-    /// Continues after the journal has been synced.
     pub(crate) fn on_synced(self) {
         if self.log.truncations() == self.truncations {
             self.log.flusher.on_synced(self.end.offset);

@@ -69,7 +69,6 @@ struct CachedChunk {
 }
 
 impl TailMemory {
-    /// Creates the memory for one shard's tails.
     #[must_use]
     pub fn new(capacity_bytes: usize) -> Self {
         Self {

@@ -70,7 +70,6 @@ pub struct LeasedBatches {
     pub max_timestamp_ms: i64,
     /// The CRC-32C of `bytes`, derived from the batches' own checksums.
     pub crc32c: u32,
-    /// The encoded batches.
     pub bytes: Lease,
 }
 
@@ -98,7 +97,6 @@ impl LeasedBatches {
     }
 }
 
-/// The circumstances of an append.
 #[derive(Clone, Copy)]
 pub(crate) struct AppendContext {
     pub(crate) now_ms: i64,

@@ -110,7 +110,7 @@ fn uncached_scan_reads_each_byte_once_and_leaves_the_cache_empty() {
         let read = log.read(Offset::ZERO, log.written_offset(), 8 * MIB, AtLeastOne::Yes).await.unwrap();
         assert_eq!(read.next, offset(4));
         fixture.assert_disk_bytes(read.len());
-        assert_eq!(fixture.cache.memory_in_use(), 0);
+        assert_eq!(fixture.cache.in_use(), 0);
     });
 }
 
@@ -213,9 +213,9 @@ fn memory_is_bounded_while_responses_hold_evicted_extents() {
         let mut responses = Vec::new();
         for from in 0..200 {
             responses.extend(fetch(&log, from, 16 * KIB).await.bytes);
-            assert!(fixture.cache.memory_in_use() <= MIB);
+            assert!(fixture.cache.in_use() <= MIB);
         }
-        assert!(fixture.cache.memory_in_use() > MIB / 2);
+        assert!(fixture.cache.in_use() > MIB / 2);
         assert!(responses.concat() == fixture.disk.content(segment_path(0)).unwrap());
     });
 }
@@ -242,7 +242,7 @@ fn consumed_extents_accumulate_only_for_a_reader_that_is_behind() {
     with_cache(256 * MIB, |fixture| async move {
         let log = fixture.cold_log(0, 48, 1_000_000).await;
         consume(&log, 0..48, MIB).await;
-        assert!(fixture.cache.memory_in_use() <= CONSUMED_BYTES_MAX + 4 * MIB);
+        assert!(fixture.cache.in_use() <= CONSUMED_BYTES_MAX + 4 * MIB);
         log.close().await.unwrap();
 
         let log = fixture.open(0, LogConfig::default()).await;
@@ -293,8 +293,8 @@ fn memory_is_released_by_truncation_deletion_close_and_expiry() {
             let log = fixture.cold_log(0, 40, 10_000).await;
             consume(&log, 0..2, 1).await;
             sleep(LATENCY).await;
-            assert_eq!(usize::try_from(fixture.metrics.size.value()), Ok(fixture.cache.memory_in_use()));
-            assert!(fixture.cache.memory_in_use() > 128 * KIB);
+            assert_eq!(usize::try_from(fixture.metrics.size.value()), Ok(fixture.cache.in_use()));
+            assert!(fixture.cache.in_use() > 128 * KIB);
             match cause {
                 "truncation" => log.truncate(offset(1)).await.unwrap(),
                 "reset" => log.truncate_fully_and_start_at(offset(50)).await.unwrap(),
@@ -302,7 +302,7 @@ fn memory_is_released_by_truncation_deletion_close_and_expiry() {
                 "close" => log.close().await.unwrap(),
                 _ => sleep(2 * EXPIRY_INTERVAL).await,
             }
-            assert_eq!((fixture.cache.memory_in_use(), fixture.metrics.size.value()), (0, 0), "{cause}");
+            assert_eq!((fixture.cache.in_use(), fixture.metrics.size.value()), (0, 0), "{cause}");
         });
     }
 }
