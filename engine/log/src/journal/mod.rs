@@ -85,7 +85,7 @@ impl Journal {
     /// Creates a journal of about `capacity_bytes` and starts its tasks on the current shard. Its files are created on
     /// demand. [`LogDir::open`](crate::log_dir::LogDir::open) must have replayed the journals of the previous process.
     ///
-    /// All journals of the log directory share `registry` and `disk_full`. The journal and its logs raise that flag when
+    /// All journals of the log directory share `registry` and `disk_full`. A journal or a log raises that flag when
     /// a write finds no space.
     #[must_use]
     pub fn start(

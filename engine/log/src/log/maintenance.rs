@@ -291,7 +291,7 @@ impl Log {
 
     /// Like [`Log::close`], but a small active segment is not synced and gets no state files, which saves nine syncs.
     ///
-    /// The shutdown is clean only after the caller has synced the file system and called [`Log::on_file_system_synced`].
+    /// The shutdown is clean once the caller has synced the file system and called [`Log::on_file_system_synced`].
     pub async fn close_unsynced(&self) -> Result<(), LogError> {
         self.write_and_close(SmallSegment::LeaveUnsynced).await.map_err(|error| self.0.health.fail_if_disk_full(error))
     }
