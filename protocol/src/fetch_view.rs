@@ -46,6 +46,12 @@ pub enum Isolation {
     ReadCommitted,
 }
 
+impl Isolation {
+    pub fn to_wire(self) -> i8 {
+        i8::from(self == Self::ReadCommitted)
+    }
+}
+
 /// Identifies the replica that sent a Fetch request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct FetchReplica {

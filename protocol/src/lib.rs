@@ -7,6 +7,7 @@
 //! - [`messages`] has one module per API, generated from `schema/`. [`list_offsets`] defines the special timestamps of
 //!   ListOffsets.
 //! - [`batch`] validates, builds and scans record batches.
+//! - [`client`] has what all clients share: sessions, version negotiation and common requests.
 //! - [`consumer`] decodes the assignments of groups, and finds the aborted batches of a fetch.
 //! - [`produce_view`], [`fetch_view`] and [`fetch_response`] are hand-written, zero-copy replacements for the generated
 //!   Produce and Fetch types on the hot path. They share [`topic_ref`].
@@ -14,6 +15,7 @@
 pub mod api;
 pub mod batch;
 pub mod binary;
+pub mod client;
 pub mod codec;
 pub mod consumer;
 pub mod epoch_cache;

@@ -45,6 +45,14 @@ impl Acks {
             _ => None,
         }
     }
+
+    pub const fn to_wire(self) -> i16 {
+        match self {
+            Self::None => 0,
+            Self::Leader => 1,
+            Self::All => -1,
+        }
+    }
 }
 
 /// A decoded Produce request that refers to its frame. A view can be reused for successive requests.

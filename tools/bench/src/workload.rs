@@ -6,6 +6,9 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
+pub use sakia_protocol::batch::Compression;
+pub use sakia_protocol::produce_view::Acks;
+
 /// A complete and validated load.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Workload {
@@ -123,24 +126,6 @@ pub enum Payload {
     Random { compressibility: f64 },
     /// The lines of a file, one per record. They determine the record size.
     File(PathBuf),
-}
-
-/// `compression.type`.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Compression {
-    None,
-    Gzip,
-    Snappy,
-    Lz4,
-    Zstd,
-}
-
-/// `acks`.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Acks {
-    None,
-    Leader,
-    All,
 }
 
 /// How records are read.

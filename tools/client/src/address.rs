@@ -41,12 +41,10 @@ impl BrokerAddress {
         Self::advertised(broker.node_id, &broker.host, broker.port)
     }
 
-    /// Returns the host name or IP address.
     pub fn host(&self) -> &str {
         &self.host
     }
 
-    /// Returns the port.
     pub fn port(&self) -> u16 {
         self.port
     }

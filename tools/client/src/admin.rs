@@ -1,29 +1,24 @@
 //! Administrative requests: metadata, topics, offsets, coordinators and broker configs.
 
 use std::collections::BTreeMap;
-use std::thread;
-use std::time::{Duration, Instant};
 
 use sakia_protocol::api::error::ErrorCode;
-use sakia_protocol::list_offsets::LATEST;
 use sakia_protocol::messages::create_partitions::{CreatePartitionsRequest, CreatePartitionsTopic};
 use sakia_protocol::messages::create_topics::{
     CreatableTopic, CreatableTopicConfig, CreatableTopicResult, CreateTopicsRequest,
 };
 use sakia_protocol::messages::delete_topics::{DeleteTopicState, DeleteTopicsRequest};
 use sakia_protocol::messages::describe_configs::{
-    DescribeConfigsRequest, DescribeConfigsResource, DescribeConfigsResourceResult,
+    DescribeConfigsRequest, DescribeConfigsResource,
 };
 use sakia_protocol::messages::find_coordinator::FindCoordinatorRequest;
-use sakia_protocol::messages::metadata::{MetadataRequest, MetadataRequestTopic, MetadataResponse};
+use sakia_protocol::messages::metadata::{MetadataRequest, MetadataResponse};
 use sakia_protocol::messages::offset_fetch::{OffsetFetchRequest, OffsetFetchRequestGroup};
 
-use crate::{BrokerAddress, Client, ClientError, IsolationLevel, TopicPartition, check, partition_name};
+use crate::{BrokerAddress, Client, ClientError, TopicPartition, check};
 
 /// The timeout that the broker applies to a request. The client's default timeout is longer.
 pub(crate) const BROKER_TIMEOUT_MS: i32 = 10_000;
-
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 // Kafka's codes for the types of resources.
 pub(crate) const RESOURCE_TOPIC: i8 = 2;
@@ -32,7 +27,6 @@ const RESOURCE_BROKER: i8 = 4;
 /// A topic to create.
 #[derive(Clone, Debug, Default)]
 pub struct NewTopic {
-    /// The name of the topic.
     pub name: String,
     /// The number of partitions, or `None` for the broker's `num.partitions`.
     pub partitions: Option<i32>,
@@ -52,15 +46,10 @@ impl Client {
     /// # Errors
     /// Fails if the request fails. The error codes of topics and partitions are not checked.
     pub fn metadata(&mut self, topics: Option<&[String]>) -> Result<MetadataResponse, ClientError> {
-        let named = |name: &String| MetadataRequestTopic { name: Some(name.clone()), ..Default::default() };
-        self.call(&MetadataRequest {
-            topics: topics.map(|names| names.iter().map(named).collect()),
-            allow_auto_topic_creation: false,
-            ..Default::default()
-        })
+        self.call(&MetadataRequest::for_topics(topics))
     }
 
-    /// Creates a topic. Call [`Self::wait_for_leaders`] before using it.
+    /// Creates a topic. Call [`crate::ClusterClient::wait_for_leaders`] before using it.
     ///
     /// # Errors
     /// Fails if the request fails or the cluster rejects the topic, for example with `TOPIC_ALREADY_EXISTS`.
@@ -148,86 +137,15 @@ impl Client {
         }
     }
 
-    /// Waits until every partition of the topics has a leader that serves it, and returns their metadata. A broker
-    /// starts to serve a new partition shortly after the metadata names it as the leader.
-    ///
-    /// # Errors
-    /// Fails if a request fails, or with [`ClientError::TimedOut`], which includes the last error code.
-    pub fn wait_for_leaders(&mut self, topics: &[String], timeout: Duration) -> Result<MetadataResponse, ClientError> {
-        let started = Instant::now();
-        loop {
-            let metadata = self.metadata(Some(topics))?;
-            let error = match self.offsets_from_leaders(&metadata, LATEST) {
-                Ok(_) => return Ok(metadata),
-                Err(error) if error.code().is_some() && error.is_retriable() => error,
-                Err(error) => return Err(error),
-            };
-            if started.elapsed() >= timeout {
-                let seconds = timeout.as_secs();
-                return Err(ClientError::TimedOut(format!("no leader became available within {seconds} s: {error}")));
-            }
-            thread::sleep(POLL_INTERVAL);
-        }
-    }
-
-    /// Asks the leaders for an offset of every partition of the topics. `timestamp` is a time in milliseconds or one of
-    /// the constants in [`sakia_protocol::list_offsets`].
-    ///
-    /// # Errors
-    /// Fails if a request fails, a topic does not exist, or a partition has no leader.
-    pub fn list_offsets(&mut self, topics: &[String], timestamp: i64) -> Result<PartitionOffsets, ClientError> {
-        let metadata = self.metadata(Some(topics))?;
-        self.offsets_from_leaders(&metadata, timestamp)
-    }
-
-    fn offsets_from_leaders(
-        &self,
-        metadata: &MetadataResponse,
-        timestamp: i64,
-    ) -> Result<PartitionOffsets, ClientError> {
-        let mut by_leader: BTreeMap<BrokerAddress, Vec<TopicPartition>> = BTreeMap::new();
-        for topic in &metadata.topics {
-            let name = topic.name.as_deref().unwrap_or_default();
-            check(topic.error_code, &format!("topic {name}"), None)?;
-            for partition in &topic.partitions {
-                let key = (name.to_owned(), partition.partition_index);
-                match metadata.brokers.iter().find(|broker| broker.node_id == partition.leader_id) {
-                    Some(leader) => by_leader.entry(BrokerAddress::of(leader)?).or_default().push(key),
-                    None => check(ErrorCode::LeaderNotAvailable.code(), &partition_name(&key), None)?,
-                }
-            }
-        }
-        let mut offsets = PartitionOffsets::new();
-        for (leader, partitions) in by_leader {
-            let mut client = self.connect_to(&leader)?;
-            for (partition, offset) in
-                client.partition_offsets(&partitions, timestamp, IsolationLevel::ReadUncommitted)?
-            {
-                offsets.insert(partition, offset?);
-            }
-        }
-        Ok(offsets)
-    }
-
     /// Returns the address of a consumer group's coordinator.
     ///
     /// # Errors
     /// Fails if the request fails or is rejected. A cluster responds with `COORDINATOR_NOT_AVAILABLE` while it creates
     /// its offsets topic.
     pub fn find_coordinator(&mut self, group: &str) -> Result<BrokerAddress, ClientError> {
-        // Versions below 4 take one key and later versions take a list. The encoder writes only the field that applies.
-        let request = FindCoordinatorRequest {
-            key: group.to_owned(),
-            coordinator_keys: vec![group.to_owned()],
-            ..Default::default()
-        };
-        let mut response = self.call(&request)?;
-        let (code, message, node_id, host, port) = match response.coordinators.pop() {
-            Some(found) => (found.error_code, found.error_message, found.node_id, found.host, found.port),
-            None => (response.error_code, response.error_message, response.node_id, response.host, response.port),
-        };
-        check(code, &format!("coordinator of group {group}"), message.as_deref())?;
-        BrokerAddress::advertised(node_id, &host, port)
+        let found = self.call(&FindCoordinatorRequest::for_group(group))?.into_coordinator();
+        check(found.error_code, &format!("coordinator of group {group}"), found.error_message.as_deref())?;
+        BrokerAddress::advertised(found.node_id, &found.host, found.port)
     }
 
     /// Returns the committed offsets of a group. The connected broker must be the group's coordinator.
@@ -266,15 +184,6 @@ impl Client {
     /// # Errors
     /// Fails if the request fails or is rejected.
     pub fn broker_configs(&mut self, node_id: i32, keys: &[&str]) -> Result<BTreeMap<String, String>, ClientError> {
-        let configs = self.describe_broker_configs(node_id, keys)?;
-        Ok(configs.into_iter().filter_map(|config| Some((config.name, config.value?))).collect())
-    }
-
-    pub(crate) fn describe_broker_configs(
-        &mut self,
-        node_id: i32,
-        keys: &[&str],
-    ) -> Result<Vec<DescribeConfigsResourceResult>, ClientError> {
         self.describe_configs(RESOURCE_BROKER, &node_id.to_string(), keys, &format!("configs of broker {node_id}"))
     }
 
@@ -283,8 +192,7 @@ impl Client {
     /// # Errors
     /// Fails if the request fails or is rejected.
     pub fn topic_configs(&mut self, topic: &str, keys: &[&str]) -> Result<BTreeMap<String, String>, ClientError> {
-        let configs = self.describe_configs(RESOURCE_TOPIC, topic, keys, &format!("configs of topic {topic}"))?;
-        Ok(configs.into_iter().filter_map(|config| Some((config.name, config.value?))).collect())
+        self.describe_configs(RESOURCE_TOPIC, topic, keys, &format!("configs of topic {topic}"))
     }
 
     fn describe_configs(
@@ -293,7 +201,7 @@ impl Client {
         name: &str,
         keys: &[&str],
         resource: &str,
-    ) -> Result<Vec<DescribeConfigsResourceResult>, ClientError> {
+    ) -> Result<BTreeMap<String, String>, ClientError> {
         let resources = vec![DescribeConfigsResource {
             resource_type,
             resource_name: name.to_owned(),
@@ -302,7 +210,7 @@ impl Client {
         let mut response = self.call(&DescribeConfigsRequest { resources, ..Default::default() })?;
         let result = response.results.pop().ok_or_else(|| empty_response(resource))?;
         check(result.error_code, resource, result.error_message.as_deref())?;
-        Ok(result.configs)
+        Ok(result.configs.into_iter().filter_map(|config| Some((config.name, config.value?))).collect())
     }
 }
 
@@ -312,6 +220,9 @@ pub(crate) fn empty_response(resource: &str) -> ClientError {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
+    use sakia_protocol::list_offsets::LATEST;
     use sakia_protocol::api::ApiKey;
     use sakia_protocol::messages::create_topics::CreateTopicsResponse;
     use sakia_protocol::messages::list_offsets::{
@@ -360,9 +271,9 @@ mod tests {
             broker.expect(ApiKey::Metadata, topic_metadata(&broker, ErrorCode::None, TestBroker::ID));
             broker.expect(ApiKey::ListOffsets, offsets(error));
         }
-        let mut client = broker.connect();
+        let mut client = broker.cluster(Duration::ZERO);
         client.wait_for_leaders(&topics, Duration::from_secs(60)).unwrap();
-        assert_eq!(client.list_offsets(&topics, LATEST).unwrap(), PartitionOffsets::from([(("t".to_owned(), 0), 7)]));
+        assert_eq!(client.topic_offsets(&topics, LATEST).unwrap(), PartitionOffsets::from([(("t".to_owned(), 0), 7)]));
     }
 
     #[test]
@@ -370,7 +281,7 @@ mod tests {
         let (broker, topics) = (TestBroker::start(), ["t".to_owned()]);
         broker.expect(ApiKey::Metadata, topic_metadata(&broker, ErrorCode::None, -1));
         broker.expect(ApiKey::Metadata, topic_metadata(&broker, ErrorCode::TopicAuthorizationFailed, -1));
-        let mut client = broker.connect();
+        let mut client = broker.cluster(Duration::ZERO);
         let error = client.wait_for_leaders(&topics, Duration::ZERO).unwrap_err().to_string();
         assert!(error.contains("within 0 s: t-0: LEADER_NOT_AVAILABLE"), "{error}");
         let error = client.wait_for_leaders(&topics, Duration::from_secs(60)).unwrap_err();

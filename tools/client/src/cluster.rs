@@ -6,11 +6,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use std::{panic, thread};
 
-use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::list_offsets::LATEST;
 use sakia_protocol::messages::metadata::MetadataResponse;
 
 use crate::connector::REQUEST_TIMEOUT;
-use crate::{Bootstrap, BrokerAddress, Client, ClientError, Connector, check};
+use crate::routing::{Leader, Routing, TopicPartition, partition_name, partitions_of, topic_names};
+use crate::{Bootstrap, BrokerAddress, Client, ClientError, Connector, IsolationLevel};
 
 /// How long a broker may take to learn of a new topic. A topic counts as missing only after this time.
 const TOPIC_PROPAGATION: Duration = Duration::from_secs(2);
@@ -20,9 +21,6 @@ const BACKOFF_MAX: Duration = Duration::from_millis(500);
 
 /// Failures that last for less than this time, such as an orderly leader change, are not reported.
 pub(crate) const SILENT_RETRIES: Duration = Duration::from_secs(2);
-
-/// A topic name and a partition index.
-pub type TopicPartition = (String, i32);
 
 /// The outcome for each partition in the response of one broker.
 pub type PartitionResponses<T> = BTreeMap<TopicPartition, Result<T, ClientError>>;
@@ -44,13 +42,6 @@ impl<T> PartitionResults<T> {
     pub fn complete(self) -> Result<BTreeMap<TopicPartition, T>, ClientError> {
         self.error.map_or(Ok(self.values), Err)
     }
-}
-
-/// The leader of a partition, as of the last Metadata response.
-#[derive(Debug)]
-pub(crate) struct Leader {
-    pub(crate) address: BrokerAddress,
-    pub(crate) epoch: i32,
 }
 
 /// A connection that is opened on first use, and again after a failure.
@@ -86,8 +77,7 @@ pub struct ClusterClient {
     bootstrap: Bootstrap,
     /// The connection for requests that any broker handles, or the address at which it has failed.
     any_broker: Result<Client, BrokerAddress>,
-    brokers: BTreeMap<i32, BrokerAddress>,
-    leaders: BTreeMap<TopicPartition, Leader>,
+    routing: Routing,
     connections: BTreeMap<BrokerAddress, Client>,
     request_timeout: Duration,
     retry_timeout: Duration,
@@ -103,8 +93,7 @@ impl ClusterClient {
         Ok(Self {
             any_broker: Ok(bootstrap.connect()?),
             bootstrap: bootstrap.clone(),
-            brokers: BTreeMap::new(),
-            leaders: BTreeMap::new(),
+            routing: Routing::default(),
             connections: BTreeMap::new(),
             request_timeout: REQUEST_TIMEOUT,
             retry_timeout,
@@ -136,7 +125,7 @@ impl ClusterClient {
         let client = match &mut self.any_broker {
             Ok(client) => client,
             Err(failed) => {
-                let known: BTreeSet<_> = self.brokers.values().chain(&self.bootstrap.addresses).cloned().collect();
+                let known: BTreeSet<_> = self.routing.addresses().chain(&self.bootstrap.addresses).cloned().collect();
                 let mut addresses = Vec::from_iter(known);
                 addresses.sort_by_key(|address| *address == *failed);
                 self.any_broker = Ok(self.bootstrap.connector.connect_any(&addresses)?);
@@ -156,20 +145,8 @@ impl ClusterClient {
     /// Fails if the request fails. The error codes of topics and partitions are not checked.
     pub fn refresh(&mut self, topics: Option<&[String]>) -> Result<MetadataResponse, ClientError> {
         let metadata = self.on_any_broker(|client| client.metadata(topics))?;
-        self.brokers.clear();
-        for broker in &metadata.brokers {
-            self.brokers.insert(broker.node_id, BrokerAddress::of(broker)?);
-        }
-        self.connections.retain(|address, _| self.brokers.values().any(|known| known == address));
-        for topic in &metadata.topics {
-            for partition in &topic.partitions {
-                let key = (topic.name.clone().unwrap_or_default(), partition.partition_index);
-                match self.brokers.get(&partition.leader_id).cloned() {
-                    Some(address) => self.leaders.insert(key, Leader { address, epoch: partition.leader_epoch }),
-                    None => self.leaders.remove(&key),
-                };
-            }
-        }
+        self.routing.update(&metadata)?;
+        self.connections.retain(|address, _| self.routing.addresses().any(|known| known == address));
         Ok(metadata)
     }
 
@@ -185,6 +162,40 @@ impl ClusterClient {
                 result => return result,
             }
         }
+    }
+
+    /// Waits until every partition of the topics has a leader that serves it, and returns their metadata. A broker
+    /// starts to serve a new partition shortly after the metadata names it as the leader.
+    ///
+    /// # Errors
+    /// Fails if a request fails, or with [`ClientError::TimedOut`], which includes the last error code.
+    pub fn wait_for_leaders(&mut self, topics: &[String], timeout: Duration) -> Result<MetadataResponse, ClientError> {
+        let started = Instant::now();
+        loop {
+            let metadata = self.refresh(Some(topics))?;
+            let error = match self.probe_leaders(&metadata) {
+                Ok(()) => return Ok(metadata),
+                Err(error) if error.code().is_some() && error.is_retriable() => error,
+                Err(error) => return Err(error),
+            };
+            if started.elapsed() >= timeout {
+                let seconds = timeout.as_secs();
+                return Err(ClientError::TimedOut(format!("no leader became available within {seconds} s: {error}")));
+            }
+            thread::sleep(BACKOFF_MIN);
+        }
+    }
+
+    /// Asks once for the end offset of every partition, and returns the first failure.
+    fn probe_leaders(&mut self, metadata: &MetadataResponse) -> Result<(), ClientError> {
+        let partitions = partitions_of(metadata)?;
+        let queries: Vec<_> = partitions.iter().map(|partition| (partition, &())).collect();
+        let probe = |client: &mut Client, queries: &[(&TopicPartition, &())]| {
+            let partitions = queries.iter().map(|(partition, _)| *partition);
+            client.partition_offsets(partitions, LATEST, IsolationLevel::ReadUncommitted)
+        };
+        let failures = self.attempt(&queries, &probe, &mut BTreeMap::new());
+        failures.into_iter().next().map_or(Ok(()), |(_, error)| Err(error))
     }
 
     /// Like [`Self::partitions`], but returns no partitions while no broker is reachable.
@@ -309,12 +320,12 @@ impl ClusterClient {
         failures
     }
 
-    pub(crate) fn leader(&self, partition: &TopicPartition) -> Result<&Leader, ClientError> {
-        self.leaders.get(partition).ok_or_else(|| ClientError::Rejected {
-            resource: partition_name(partition),
-            code: ErrorCode::LeaderNotAvailable,
-            message: Some("the partition has no leader".to_owned()),
-        })
+    /// Returns the leader of a partition as of the last refresh.
+    ///
+    /// # Errors
+    /// Fails with `LEADER_NOT_AVAILABLE` if no leader is known.
+    pub fn leader(&self, partition: &TopicPartition) -> Result<&Leader, ClientError> {
+        self.routing.leader(partition)
     }
 
     pub(crate) fn retry_timeout(&self) -> Duration {
@@ -371,42 +382,7 @@ impl Retry {
     }
 }
 
-fn partitions_of(metadata: &MetadataResponse) -> Result<BTreeSet<TopicPartition>, ClientError> {
-    let mut partitions = BTreeSet::new();
-    for topic in &metadata.topics {
-        let name = topic.name.as_deref().unwrap_or_default();
-        check(topic.error_code, &format!("topic {name}"), None)?;
-        partitions.extend(topic.partitions.iter().map(|partition| (name.to_owned(), partition.partition_index)));
-    }
-    Ok(partitions)
-}
-
 fn omitted(partition: &TopicPartition) -> ClientError {
     ClientError::InvalidResponse(format!("{}: the response omits the partition", partition_name(partition)))
 }
 
-/// Returns Kafka's name for a partition, such as `orders-0`.
-pub fn partition_name((topic, index): &TopicPartition) -> String {
-    format!("{topic}-{index}")
-}
-
-/// Returns the distinct topics of the partitions, in order.
-pub fn topic_names<'a>(partitions: impl IntoIterator<Item = &'a TopicPartition>) -> Vec<String> {
-    let names: BTreeSet<&String> = partitions.into_iter().map(|(topic, _)| topic).collect();
-    names.into_iter().cloned().collect()
-}
-
-/// Converts queries to the nested lists of a request, and keeps their order. `entry` receives the partition index.
-pub fn group_by_topic<'a, Q: 'a, E>(
-    queries: impl IntoIterator<Item = (&'a TopicPartition, &'a Q)>,
-    entry: impl Fn(i32, &Q) -> E,
-) -> impl Iterator<Item = (String, Vec<E>)> {
-    let mut topics: Vec<(String, Vec<E>)> = Vec::new();
-    for ((topic, index), query) in queries {
-        match topics.last_mut().filter(|(last, _)| last == topic) {
-            Some((_, entries)) => entries.push(entry(*index, query)),
-            None => topics.push((topic.clone(), vec![entry(*index, query)])),
-        }
-    }
-    topics.into_iter()
-}

@@ -6,14 +6,14 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::api::{ApiKey, Request};
+use sakia_protocol::client::{ApiVersions, ClientSession, FrameError, response_length};
 use sakia_protocol::header::LENGTH_BYTES;
 use sakia_protocol::messages::sasl_handshake::SaslHandshakeRequest;
+use sakia_security::sasl::SaslLogin;
+use sakia_security::sasl::scram::SaltedPasswordCache;
 
 use crate::tls::{self, Transport};
-use crate::{
-    ApiVersions, BrokerAddress, ClientError, Connector, FrameError, SaslError, SaslLogin, SaslStep, decode_response,
-    encode_request, response_length,
-};
+use crate::{BrokerAddress, ClientError, Connector, renewal_time};
 
 /// How long to wait for a response before printing a progress message.
 const SLOW_RESPONSE: Duration = Duration::from_secs(2);
@@ -30,8 +30,7 @@ pub struct Client {
     transport: Transport,
     connector: Connector,
     address: BrokerAddress,
-    versions: ApiVersions,
-    correlation_id: i32,
+    session: ClientSession,
     timeout: Duration,
     /// The time from which the SASL session is too close to its end for another request.
     renew_at: Option<Instant>,
@@ -55,28 +54,28 @@ impl Client {
             transport,
             connector: connector.clone(),
             address: address.clone(),
-            versions: ApiVersions::default(),
-            correlation_id: 0,
+            session: ClientSession::new(connector.client_id()),
             timeout,
             renew_at: None,
         };
         let response = client.call_with_version(&ApiVersions::request(), ApiVersions::REQUEST_VERSION)?;
-        client.versions = ApiVersions::from_response(response)?;
+        client.session.versions = ApiVersions::from_response(response).map_err(|code| ClientError::Rejected { resource: "ApiVersions".to_owned(), code, message: None })?;
         Ok(client)
     }
 
     /// Authenticates with SASL if the connector has credentials.
     pub(crate) fn authenticate(&mut self) -> Result<(), ClientError> {
-        let Some(credentials) = self.connector.sasl() else { return Ok(()) };
+        let Some(credentials) = self.connector.sasl().cloned() else { return Ok(()) };
         let address = self.address.clone();
-        let failed = |error: SaslError| ClientError::security(&address, error);
-        let mut login = credentials.start().map_err(failed)?;
+        let failed = |error| ClientError::security(&address, credentials.explain(error));
+        let mut login = credentials.start().map_err(|reason| ClientError::security(&address, reason))?;
         let response = self.call_with_version(&login.handshake(), SaslLogin::HANDSHAKE_VERSION)?;
         let mut request = login.accept_handshake(response).map_err(failed)?;
         self.renew_at = loop {
-            match login.advance(self.call(&request)?).map_err(failed)? {
-                SaslStep::Send(next) => request = next,
-                SaslStep::Authenticated { renew_at } => break renew_at,
+            let response = self.call(&request)?;
+            match login.advance(&response, &mut SaltedPasswordCache::default()).map_err(failed)? {
+                Some(next) => request = next,
+                None => break renewal_time(response.session_lifetime_ms),
             }
         };
         Ok(())
@@ -95,14 +94,13 @@ impl Client {
         &self.connector
     }
 
-    /// Returns the address of the broker.
     pub fn address(&self) -> &BrokerAddress {
         &self.address
     }
 
     /// Returns the API versions that the broker supports.
     pub fn versions(&self) -> &ApiVersions {
-        &self.versions
+        &self.session.versions
     }
 
     /// Sends a request with the highest version that both sides support, and waits for the response.
@@ -110,7 +108,7 @@ impl Client {
     /// # Errors
     /// [`ClientError::Unsupported`] or [`ClientError::Request`]. Error codes inside the response are not checked.
     pub fn call<R: Request>(&mut self, request: &R) -> Result<R::Response, ClientError> {
-        let version = self.versions.highest(R::KEY).ok_or_else(|| self.unsupported(R::KEY))?;
+        let version = self.versions().highest(R::KEY).ok_or_else(|| self.unsupported(R::KEY))?;
         self.call_with_version(request, version)
     }
 
@@ -119,7 +117,7 @@ impl Client {
     /// # Errors
     /// Fails like [`Self::call`].
     pub fn call_with_topic_names<R: Request>(&mut self, request: &R) -> Result<R::Response, ClientError> {
-        let version = self.versions.highest_with_topic_names(R::KEY).ok_or_else(|| self.unsupported(R::KEY))?;
+        let version = self.versions().highest_with_topic_names(R::KEY).ok_or_else(|| self.unsupported(R::KEY))?;
         self.call_with_version(request, version)
     }
 
@@ -134,7 +132,7 @@ impl Client {
 
     /// Sends a request that gets no response, which is Produce with `acks=0`.
     pub(crate) fn send_without_response<R: Request>(&mut self, request: &R) -> Result<(), ClientError> {
-        let version = self.versions.highest_with_topic_names(R::KEY).ok_or_else(|| self.unsupported(R::KEY))?;
+        let version = self.versions().highest_with_topic_names(R::KEY).ok_or_else(|| self.unsupported(R::KEY))?;
         self.maybe_renew_session()?;
         self.send(request, version).map_err(|error| self.explain(R::KEY, error))
     }
@@ -151,9 +149,7 @@ impl Client {
     }
 
     fn send<R: Request>(&mut self, request: &R, version: i16) -> io::Result<()> {
-        self.correlation_id = self.correlation_id.wrapping_add(1);
-        let frame = encode_request(request, version, self.correlation_id, self.connector.client_id());
-        self.transport.send(&frame.map_err(io::Error::other)?)
+        self.transport.send(&self.session.encode(request, version).map_err(io::Error::other)?)
     }
 
     fn exchange<R: Request>(&mut self, request: &R, version: i16) -> io::Result<R::Response> {
@@ -163,7 +159,7 @@ impl Client {
         self.transport.read_exact(&mut prefix[1..])?;
         let mut frame = vec![0; response_length(prefix).map_err(io::Error::other)?];
         self.transport.read_exact(&mut frame)?;
-        decode_response::<R>(&Bytes::from(frame), version, self.correlation_id).map_err(io::Error::other)
+        self.session.decode::<R>(&Bytes::from(frame), version).map_err(io::Error::other)
     }
 
     /// Reads the first byte of a response, and prints a progress message if it is slow to arrive.
@@ -175,7 +171,7 @@ impl Client {
             if !result.as_ref().is_err_and(is_timeout) {
                 return result;
             }
-            let hint = if self.versions.is_empty() { "" } else { likely_cause(api) };
+            let hint = if self.versions().is_empty() { "" } else { likely_cause(api) };
             eprintln!("waiting for {} to respond to {}{hint}", self.address, api.name());
         }
         self.transport.read_exact(byte)
@@ -186,7 +182,7 @@ impl Client {
         let frame_error = error.get_ref().and_then(|cause| cause.downcast_ref::<FrameError>());
         let security_failure = match frame_error {
             Some(alert @ FrameError::TlsAlert) => Some(alert.to_string()),
-            _ if tls::is_closed(&error) && self.versions.is_empty() => self.detect_required_tls(),
+            _ if tls::is_closed(&error) && self.versions().is_empty() => self.detect_required_tls(),
             _ if tls::is_closed(&error) => self.detect_required_sasl(),
             _ => tls::describe_failure(&error),
         };
@@ -199,7 +195,7 @@ impl Client {
         }
         let source = match tls::is_closed(&error) {
             // Until ApiVersions has succeeded, the peer may not be a Kafka broker at all.
-            true if self.versions.is_empty() => io::Error::other(FrameError::NotKafka),
+            true if self.versions().is_empty() => io::Error::other(FrameError::NotKafka),
             true => io::Error::other(format!("the connection was closed without a response{}", likely_cause(api))),
             false if is_timeout(&error) => {
                 let seconds = self.timeout.as_secs();
@@ -220,7 +216,7 @@ impl Client {
     /// Returns the remedy if the broker has closed the connection because its listener requires SASL. Such a listener
     /// gives no reason, but it lists its mechanisms in response to a handshake on another connection.
     fn detect_required_sasl(&self) -> Option<String> {
-        let is_first_request_after_api_versions = self.correlation_id == 2;
+        let is_first_request_after_api_versions = self.session.correlation_id() == 2;
         if self.connector.sasl().is_some() || !is_first_request_after_api_versions {
             return None;
         }

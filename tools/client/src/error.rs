@@ -62,26 +62,7 @@ impl ClientError {
         match self {
             Self::Unreachable { .. } | Self::Request { .. } => true,
             Self::Multiple(errors) => errors.iter().all(Self::is_retriable),
-            Self::Rejected { code, .. } => matches!(
-                code,
-                ErrorCode::UnknownTopicOrPartition
-                    | ErrorCode::UnknownTopicId
-                    | ErrorCode::InconsistentTopicId
-                    | ErrorCode::LeaderNotAvailable
-                    | ErrorCode::NotLeaderOrFollower
-                    | ErrorCode::ReplicaNotAvailable
-                    | ErrorCode::OffsetNotAvailable
-                    | ErrorCode::FencedLeaderEpoch
-                    | ErrorCode::UnknownLeaderEpoch
-                    | ErrorCode::RequestTimedOut
-                    | ErrorCode::NetworkException
-                    | ErrorCode::KafkaStorageError
-                    | ErrorCode::NotEnoughReplicas
-                    | ErrorCode::NotEnoughReplicasAfterAppend
-                    | ErrorCode::CoordinatorLoadInProgress
-                    | ErrorCode::CoordinatorNotAvailable
-                    | ErrorCode::NotCoordinator
-            ),
+            Self::Rejected { code, .. } => code.is_partition_unavailable() || code.is_coordinator_unavailable(),
             _ => false,
         }
     }
@@ -146,9 +127,7 @@ fn hint(error: ErrorCode) -> Option<&'static str> {
     match error {
         ErrorCode::UnknownTopicOrPartition => Some("the topic does not exist; `sakia topic list` shows all topics"),
         ErrorCode::LeaderNotAvailable | ErrorCode::NotLeaderOrFollower => Some("the leader is changing; try again"),
-        ErrorCode::CoordinatorNotAvailable | ErrorCode::CoordinatorLoadInProgress | ErrorCode::NotCoordinator => {
-            Some("the coordinator is changing; try again")
-        }
+        _ if error.is_coordinator_unavailable() => Some("the coordinator is changing; try again"),
         _ => None,
     }
 }

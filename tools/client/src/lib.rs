@@ -5,8 +5,8 @@
 //!   methods for the usual administrative requests.
 //! - [`ClusterClient`] routes requests to leaders and coordinators, and retries them. [`Producer`] and [`Consumer`] use
 //!   it to write and read records.
-//! - [`ApiVersions`], [`SaslLogin`], [`encode_request`], [`response_length`] and [`decode_response`] perform no I/O,
-//!   so an asynchronous client can use them on its own sockets.
+//! - The protocol itself is in [`sakia_protocol::client`], which performs no I/O. The load generator drives it on its
+//!   own sockets, with the same [`Connector`].
 //! - [`metrics`] collects the metrics of Sakia's brokers through their Kafka listeners. [`Scraper`] uses HTTP instead.
 //!
 //! Every [`ClientError`] is one line that can be shown to the user.
@@ -20,7 +20,6 @@ mod connector;
 mod consumer;
 mod elections;
 mod error;
-mod framing;
 mod groups;
 pub mod metrics;
 mod offsets;
@@ -28,6 +27,7 @@ mod producer;
 mod quotas;
 mod reassignments;
 mod replicas;
+mod routing;
 mod sasl;
 mod scraper;
 #[cfg(test)]
@@ -35,26 +35,26 @@ mod test_broker;
 mod tls;
 mod topic_configs;
 mod users;
-mod versions;
 
 pub use address::BrokerAddress;
 pub use admin::{NewTopic, PartitionOffsets};
 pub use cluster::{
-    ClusterClient, PartitionResponses, PartitionResults, TopicPartition, group_by_topic, partition_name, topic_names,
+    ClusterClient, PartitionResponses, PartitionResults,
 };
 pub use connection::Client;
 pub use connector::{Bootstrap, Connector};
 pub use consumer::{Consumer, ConsumerEnd};
 pub use elections::{ElectionResults, ElectionType};
 pub use error::{ClientError, check};
-pub use framing::{FrameError, decode_response, encode_request, response_length};
 pub use groups::{GroupDescription, MemberDescription};
-pub use offsets::IsolationLevel;
-pub use producer::{Acks, Producer, ProducerRecord, UnwrittenRecords, WrittenRecords};
+pub use offsets::commit_request;
+pub use producer::{Producer, ProducerRecord, UnwrittenRecords, WrittenRecords};
 pub use quotas::ClientQuotaEntity;
 pub use reassignments::{NewReassignment, OngoingReassignment};
-pub use sasl::{SaslCredentials, SaslError, SaslLogin, SaslStep, secure_random};
+pub use routing::{Leader, TopicPartition, group_by_topic, partition_name, topic_names};
+pub use sakia_protocol::fetch_view::Isolation as IsolationLevel;
+pub use sakia_protocol::produce_view::Acks;
+pub use sasl::{SaslCredentials, renewal_time, secure_random};
 pub use scraper::{PageUrl, Scraper};
 pub use topic_configs::TopicConfigs;
 pub use users::ScramUsers;
-pub use versions::ApiVersions;

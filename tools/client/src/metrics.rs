@@ -27,7 +27,6 @@ pub struct ClusterMetrics {
 /// The metrics of one broker.
 #[derive(Clone, Debug)]
 pub struct BrokerMetrics {
-    /// The id of the broker.
     pub id: i32,
     /// The advertised address from which the metrics were read.
     pub address: BrokerAddress,
@@ -42,9 +41,7 @@ pub struct BrokerMetrics {
 /// A registered broker whose metrics could not be read.
 #[derive(Debug)]
 pub struct MissingBroker {
-    /// The id of the broker.
     pub id: i32,
-    /// Why its metrics are missing.
     pub reason: MissingReason,
 }
 

@@ -13,24 +13,9 @@ use sakia_protocol::messages::offset_delete::{
 
 use crate::admin::{BROKER_TIMEOUT_MS, empty_response};
 use crate::{
-    Client, ClientError, ClusterClient, PartitionOffsets, PartitionResponses, PartitionResults, TopicPartition, check,
+    Client, ClientError, ClusterClient, IsolationLevel, PartitionOffsets, PartitionResponses, PartitionResults, TopicPartition, check,
     group_by_topic, partition_name,
 };
-
-/// Which records of transactions a consumer sees.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum IsolationLevel {
-    /// All records below the high watermark.
-    ReadUncommitted,
-    /// The records below the last stable offset, except those of aborted transactions.
-    ReadCommitted,
-}
-
-impl IsolationLevel {
-    pub(crate) fn to_wire(self) -> i8 {
-        i8::from(self == Self::ReadCommitted)
-    }
-}
 
 impl ClusterClient {
     /// Asks the leaders for an offset of each partition, like [`Client::partition_offsets`].
@@ -44,6 +29,15 @@ impl ClusterClient {
         self.on_leaders(&queries, |client, queries| {
             client.partition_offsets(queries.iter().map(|(partition, _)| *partition), timestamp, isolation)
         })
+    }
+
+    /// Returns an offset of every partition of the topics, like [`Self::list_offsets`].
+    ///
+    /// # Errors
+    /// Fails if a topic does not exist, or if the lookup fails for any partition.
+    pub fn topic_offsets(&mut self, topics: &[String], timestamp: i64) -> Result<PartitionOffsets, ClientError> {
+        let partitions = self.partitions(topics)?;
+        self.list_offsets(&partitions, timestamp, IsolationLevel::ReadUncommitted).complete()
     }
 
     /// Deletes the records before the given offsets, and returns the new log start offsets.
@@ -105,16 +99,7 @@ impl Client {
     /// # Errors
     /// Fails if the group has members, or if any offset is rejected. The other offsets are then committed.
     pub fn commit_offsets(&mut self, group: &str, offsets: &PartitionOffsets) -> Result<(), ClientError> {
-        let topics = group_by_topic(offsets, |partition_index, offset| OffsetCommitRequestPartition {
-            partition_index,
-            committed_offset: *offset,
-            ..Default::default()
-        });
-        let topics =
-            topics.map(|(name, partitions)| OffsetCommitRequestTopic { name, partitions, ..Default::default() });
-        let request =
-            OffsetCommitRequest { group_id: group.to_owned(), topics: topics.collect(), ..Default::default() };
-        for topic in self.call_with_topic_names(&request)?.topics {
+        for topic in self.call_with_topic_names(&commit_request(group, offsets))?.topics {
             for row in topic.partitions {
                 check_group(
                     row.error_code,
@@ -152,6 +137,17 @@ impl Client {
         let result = self.call(&DeleteGroupsRequest { groups_names: vec![group.to_owned()] })?.results.pop();
         check_group(result.ok_or_else(|| empty_response(&resource))?.error_code, &resource)
     }
+}
+
+/// Returns a request that commits offsets from outside the group. A member adds its ID and its generation.
+pub fn commit_request(group: &str, offsets: &PartitionOffsets) -> OffsetCommitRequest {
+    let topics = group_by_topic(offsets, |partition_index, offset| OffsetCommitRequestPartition {
+        partition_index,
+        committed_offset: *offset,
+        ..Default::default()
+    });
+    let topics = topics.map(|(name, partitions)| OffsetCommitRequestTopic { name, partitions, ..Default::default() });
+    OffsetCommitRequest { group_id: group.to_owned(), topics: topics.collect(), ..Default::default() }
 }
 
 /// Checks the error code of a request that changes a group from outside.

@@ -13,9 +13,7 @@ use crate::{Client, ClientError, check};
 /// A request to change the replicas of one partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NewReassignment {
-    /// The name of the topic.
     pub topic: String,
-    /// The index of the partition.
     pub partition: i32,
     /// The new replicas with the preferred leader first, or `None` to cancel the reassignment in progress.
     pub replicas: Option<Vec<i32>>,
@@ -24,9 +22,7 @@ pub struct NewReassignment {
 /// A reassignment in progress.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OngoingReassignment {
-    /// The name of the topic.
     pub topic: String,
-    /// The index of the partition.
     pub partition: i32,
     /// The current replicas, which include `adding` and `removing`.
     pub replicas: Vec<i32>,

@@ -7,6 +7,10 @@ use std::time::Duration;
 
 use sakia_security::Secret;
 use sakia_security::config::ClientSecurityConfig;
+use ureq::Agent;
+use ureq::http::StatusCode;
+use ureq::unversioned::resolver::DefaultResolver;
+use ureq::unversioned::transport::{self, Buffers, ConnectionDetails, LazyBuffers, NextTimeout};
 
 use crate::tls::{self, Transport};
 use crate::{BrokerAddress, ClientError};
@@ -16,27 +20,21 @@ const HTTP_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum size of a page.
 const PAGE_BYTES_MAX: u64 = 256 << 20;
 
-/// The parts of `http://host:port/path` or `https://host:port/path`.
+/// The server of `http://host:port/path` or `https://host:port/path`.
 #[derive(Debug, PartialEq, Eq)]
-pub struct PageUrl<'a> {
-    /// Whether the scheme is `https`.
+pub struct PageUrl {
     pub is_https: bool,
-    /// The host and the port.
     pub address: BrokerAddress,
-    /// The path without its leading slash.
-    pub path: &'a str,
 }
 
-impl<'a> PageUrl<'a> {
-    /// Splits a URL.
-    ///
+impl PageUrl {
     /// # Errors
-    /// [`ClientError::InvalidArgument`] if it has another scheme, or lacks the port or the path.
-    pub fn parse(url: &'a str) -> Result<Self, ClientError> {
+    /// [`ClientError::InvalidArgument`] if the URL has another scheme, or lacks the port or the path.
+    pub fn parse(url: &str) -> Result<Self, ClientError> {
         let parts = url.split_once("://").filter(|(scheme, _)| matches!(*scheme, "http" | "https"));
         let parsed = parts.and_then(|(scheme, rest)| {
-            let (host, path) = rest.split_once('/')?;
-            Some(Self { is_https: scheme == "https", address: host.parse().ok()?, path })
+            let (host, _path) = rest.split_once('/')?;
+            Some(Self { is_https: scheme == "https", address: host.parse().ok()? })
         });
         parsed.ok_or_else(|| ClientError::InvalidArgument(format!("{url} must look like http[s]://host:port/metrics")))
     }
@@ -73,30 +71,24 @@ impl Scraper {
     /// Fails if the URL is malformed, the server cannot be reached or trusted or stays silent for five seconds, or the
     /// status is not 200.
     pub fn scrape(&self, url: &str) -> Result<String, ClientError> {
-        let page = PageUrl::parse(url)?;
-        let config = page.is_https.then(|| self.tls_config()).transpose()?;
-        let response = self.exchange(&page, config).map_err(|error| {
-            let source = match tls::describe_failure(&error) {
-                _ if page.is_https && tls::is_plaintext_server(&error) => {
-                    io::Error::other("the listener does not use TLS; use an http:// URL")
-                }
-                Some(reason) => io::Error::other(reason),
-                None => error,
-            };
-            ClientError::Scrape { url: url.to_owned(), source }
-        })?;
-        let response = String::from_utf8_lossy(&response);
-        let line = response.lines().next().filter(|line| line.starts_with("HTTP/"));
-        let status = match (line, line.and_then(|line| line.split(' ').nth(1)), response.split_once("\r\n\r\n")) {
-            (_, Some("200"), Some((_, body))) => return Ok(body.to_owned()),
-            (Some(line), Some("401"), _) => {
-                format!("{line}; set {} to the node's token in --command-config or --profile", Self::TOKEN_KEY)
+        let PageUrl { is_https, address } = PageUrl::parse(url)?;
+        let tls = is_https.then(|| self.tls_config().cloned()).transpose()?;
+        // Neither a redirect nor a proxy may take the token to another server.
+        let config = Agent::config_builder().max_redirects(0).proxy(None).http_status_as_error(false).build();
+        let mut request = Agent::with_parts(config, HttpConnector { address, tls }, DefaultResolver::default()).get(url);
+        if let Some(token) = &self.token {
+            request = request.header("Authorization", format!("Bearer {}", token.expose()));
+        }
+        let mut response = request.call().map_err(|error| explain(url, is_https, error))?;
+        if response.status() != StatusCode::OK {
+            let mut status = format!("{:?} {}", response.version(), response.status());
+            if response.status() == StatusCode::UNAUTHORIZED {
+                status += &format!("; set {} to the node's token in --command-config or --profile", Self::TOKEN_KEY);
             }
-            (Some(line), ..) => line.to_owned(),
-            (None, ..) if page.is_https => "something other than HTTP; check the port".to_owned(),
-            (None, ..) => "something other than HTTP; check the port, or use an https:// URL".to_owned(),
-        };
-        Err(ClientError::HttpStatus { url: url.to_owned(), status })
+            return Err(ClientError::HttpStatus { url: url.to_owned(), status });
+        }
+        let body = response.body_mut().with_config().limit(PAGE_BYTES_MAX).lossy_utf8(true).read_to_string();
+        body.map_err(|error| ClientError::Scrape { url: url.to_owned(), source: error.into_io() })
     }
 
     fn tls_config(&self) -> Result<&Arc<rustls::ClientConfig>, ClientError> {
@@ -109,21 +101,72 @@ impl Scraper {
         let loaded = tls::load(&config.tls.unwrap_or_default())?;
         Ok(self.tls.get_or_init(|| loaded))
     }
+}
 
-    /// Sends the request, and reads the response until the server closes the connection.
-    fn exchange(&self, page: &PageUrl<'_>, config: Option<&Arc<rustls::ClientConfig>>) -> io::Result<Vec<u8>> {
-        let PageUrl { address, path, .. } = page;
-        let session = config.map(|config| tls::start_session(config, address)).transpose().map_err(io::Error::other)?;
-        let mut transport = Transport::establish(address.open_stream(HTTP_TIMEOUT)?, session)?;
-        let authorization = self.token.as_ref().map(|token| format!("Authorization: Bearer {}\r\n", token.expose()));
-        let headers = format!("Host: {address}\r\nConnection: close\r\n{}", authorization.unwrap_or_default());
-        transport.send(format!("GET /{path} HTTP/1.1\r\n{headers}\r\n").as_bytes())?;
-        let mut response = Vec::new();
-        match transport.take(PAGE_BYTES_MAX).read_to_end(&mut response) {
-            // A listener with TLS rejects a plaintext request without reading all of it.
-            Err(error) if tls::is_closed(&error) && !response.starts_with(b"HTTP/") => Ok(response),
-            result => result.map(|_| response),
-        }
+/// Converts the failure to obtain a response to an error that tells the user the likely cause.
+fn explain(url: &str, is_https: bool, error: ureq::Error) -> ClientError {
+    let is_malformed = matches!(error, ureq::Error::Protocol(_));
+    let error = error.into_io();
+    let source = if is_https && tls::is_plaintext_server(&error) {
+        io::Error::other("the listener does not use TLS; use an http:// URL")
+    } else if is_malformed || tls::is_closed(&error) {
+        // A listener with TLS responds to a plaintext request with an alert, or closes the connection.
+        let alternative = if is_https { "" } else { ", or use an https:// URL" };
+        let status = format!("something other than HTTP; check the port{alternative}");
+        return ClientError::HttpStatus { url: url.to_owned(), status };
+    } else {
+        tls::describe_failure(&error).map_or(error, io::Error::other)
+    };
+    ClientError::Scrape { url: url.to_owned(), source }
+}
+
+/// Opens the connection for `ureq`, whose own TLS settings can express neither Kafka's `ssl.` keys nor the
+/// certificates that only Sakia's verifier accepts.
+#[derive(Debug)]
+struct HttpConnector {
+    address: BrokerAddress,
+    tls: Option<Arc<rustls::ClientConfig>>,
+}
+
+impl transport::Connector for HttpConnector {
+    type Out = HttpConnection;
+
+    fn connect(&self, details: &ConnectionDetails<'_>, _: Option<()>) -> Result<Option<HttpConnection>, ureq::Error> {
+        let session = self.tls.as_ref().map(|config| tls::start_session(config, &self.address)).transpose();
+        let stream = Transport::establish(self.address.open_stream(HTTP_TIMEOUT)?, session.map_err(io::Error::other)?)?;
+        let buffers = LazyBuffers::new(details.config.input_buffer_size(), details.config.output_buffer_size());
+        Ok(Some(HttpConnection { stream, buffers }))
+    }
+}
+
+/// A connection for one request. The timeouts are those of its socket.
+#[derive(Debug)]
+struct HttpConnection {
+    stream: Transport,
+    buffers: LazyBuffers,
+}
+
+impl transport::Transport for HttpConnection {
+    fn buffers(&mut self) -> &mut dyn Buffers {
+        &mut self.buffers
+    }
+
+    fn transmit_output(&mut self, amount: usize, _: NextTimeout) -> Result<(), ureq::Error> {
+        Ok(self.stream.send(&self.buffers.output()[..amount])?)
+    }
+
+    fn await_input(&mut self, _: NextTimeout) -> Result<bool, ureq::Error> {
+        let amount = self.stream.read(self.buffers.input_append_buf())?;
+        self.buffers.input_appended(amount);
+        Ok(amount > 0)
+    }
+
+    fn is_open(&mut self) -> bool {
+        false
+    }
+
+    fn is_tls(&self) -> bool {
+        matches!(self.stream, Transport::Tls(_))
     }
 }
 
@@ -134,29 +177,75 @@ mod tests {
 
     use super::*;
 
-    /// Scrapes a server that requires the token `expected`.
-    fn scrape(scheme: &str, token: &str) -> Result<String, String> {
+    const PAGE: &[u8] = b"HTTP/1.1 200 OK\r\n\r\npage";
+
+    /// Reads a request, and sends `response` if it has the token `expected`.
+    fn serve(peer: &mut (impl Read + Write), response: &[u8]) -> io::Result<()> {
+        let mut request = [0; 4096];
+        let length = peer.read(&mut request)?;
+        let has_token = String::from_utf8_lossy(&request[..length]).contains("Bearer expected\r\n");
+        peer.write_all(if has_token { response } else { b"HTTP/1.1 401 Unauthorized\r\n\r\n" })
+    }
+
+    fn scraper(token: &str, certificate: &str) -> Scraper {
+        let properties =
+            [(Scraper::TOKEN_KEY, token), ("ssl.truststore.type", "PEM"), ("ssl.truststore.certificates", certificate)];
+        Scraper::new(&properties.map(|(key, value)| (key.to_owned(), value.to_owned())).into())
+    }
+
+    /// Scrapes a server without TLS.
+    fn scrape(scheme: &str, token: &str, response: &'static [u8]) -> Result<String, String> {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("{scheme}://{}/metrics", listener.local_addr().unwrap());
-        std::thread::spawn(move || {
-            let (mut peer, mut request) = (listener.accept().unwrap().0, [0; 4096]);
-            let length = peer.read(&mut request).unwrap();
-            let has_token = String::from_utf8_lossy(&request[..length]).contains("Authorization: Bearer expected\r\n");
-            write!(peer, "HTTP/1.1 {}\r\n\r\npage", if has_token { "200 OK" } else { "401 Unauthorized" })
-        });
+        std::thread::spawn(move || serve(&mut listener.accept().unwrap().0, response));
         let ca = rcgen::generate_simple_self_signed(["ca".to_owned()]).unwrap().cert.pem();
-        let properties =
-            [(Scraper::TOKEN_KEY, token), ("ssl.truststore.type", "PEM"), ("ssl.truststore.certificates", &ca)];
-        let properties = properties.map(|(key, value)| (key.to_owned(), value.to_owned()));
-        Scraper::new(&properties.into()).scrape(&url).map_err(|error| error.to_string())
+        scraper(token, &ca).scrape(&url).map_err(|error| error.to_string())
     }
 
     #[test]
     fn token_is_sent_and_errors_say_what_to_do() {
-        assert_eq!(scrape("http", "expected").unwrap(), "page");
-        let error = scrape("http", "hunter2").unwrap_err();
-        assert!(error.contains("401") && error.contains("http.auth.token") && !error.contains("hunter2"), "{error}");
-        let error = scrape("https", "expected").unwrap_err();
+        assert_eq!(scrape("http", "expected", PAGE).unwrap(), "page");
+        let error = scrape("http", "hunter2", PAGE).unwrap_err();
+        assert!(error.contains("HTTP/1.1 401 Unauthorized; set http.auth.token") && !error.contains("hunter2"), "{error}");
+        let error = scrape("https", "expected", PAGE).unwrap_err();
         assert!(error.contains("use an http:// URL"), "{error}");
+        for tls_alert_or_nothing in [&[21, 3, 3, 0, 2, 2, 50][..], &[]] {
+            let error = scrape("http", "expected", tls_alert_or_nothing).unwrap_err();
+            assert!(error.contains("use an https:// URL"), "{error}");
+        }
+    }
+
+    #[test]
+    fn chunked_response_is_reassembled() {
+        let response = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n7\r\na 1\nb 2\r\n2\r\n3\n\r\n0\r\n\r\n";
+        assert_eq!(scrape("http", "expected", response).unwrap(), "a 1\nb 23\n");
+    }
+
+    #[test]
+    fn truncated_response_is_an_error() {
+        assert!(scrape("http", "expected", b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n7\r\na 1").is_err());
+        assert!(scrape("http", "expected", b"HTTP/1.1 200 OK\r\nContent-Length: 7\r\n\r\na 1").is_err());
+    }
+
+    #[test]
+    fn https_uses_the_truststore_of_the_client_properties() {
+        let generate = || rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
+        let server = generate();
+        let key = rustls::pki_types::PrivatePkcs8KeyDer::from(server.signing_key.serialize_der());
+        let builder = rustls::ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+        let builder = builder.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
+        let config = Arc::new(builder.with_single_cert(vec![server.cert.der().clone()], key.into()).unwrap());
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let url = format!("https://{}/metrics", listener.local_addr().unwrap());
+        std::thread::spawn(move || {
+            for socket in listener.incoming() {
+                let session = rustls::ServerConnection::new(Arc::clone(&config)).unwrap();
+                let response = b"HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\npage";
+                let _ = serve(&mut rustls::StreamOwned::new(session, socket.unwrap()), response);
+            }
+        });
+        assert_eq!(scraper("expected", &server.cert.pem()).scrape(&url).unwrap(), "page");
+        let error = scraper("expected", &generate().cert.pem()).scrape(&url).unwrap_err().to_string();
+        assert!(error.contains("certificate"), "{error}");
     }
 }

@@ -95,7 +95,7 @@ impl TestBroker {
 fn serve(mut stream: TcpStream, script: &Mutex<VecDeque<Responder>>) {
     let mut prefix = [0; 4];
     while stream.read_exact(&mut prefix).is_ok() {
-        let mut frame = vec![0; crate::response_length(prefix).unwrap()];
+        let mut frame = vec![0; sakia_protocol::client::response_length(prefix).unwrap()];
         stream.read_exact(&mut frame).unwrap();
         let frame = Bytes::from(frame);
         let mut reader = Reader::new(&frame);

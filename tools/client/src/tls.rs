@@ -6,10 +6,11 @@ use std::sync::Arc;
 
 use rustls::{ClientConfig, ClientConnection, StreamOwned};
 use sakia_network::tls::read_tls_inputs_blocking;
+use sakia_protocol::client::{FrameError, response_length};
 use sakia_security::config::TlsConfig;
 use sakia_security::tls::{client_config, describe_error, server_name};
 
-use crate::{BrokerAddress, ClientError, FrameError, response_length};
+use crate::{BrokerAddress, ClientError};
 
 /// Reads the stores of `config`. Without a truststore, the certificates of the operating system are trusted.
 pub(crate) fn load(config: &TlsConfig) -> Result<Arc<ClientConfig>, ClientError> {

@@ -23,8 +23,8 @@ use sakia_protocol::batch::for_each_record;
 use sakia_protocol::epoch_cache::EpochCache;
 use sakia_protocol::ids::{Offset, TopicId, TopicIdPartition};
 use sakia_protocol::list_offsets::{EARLIEST, EARLIEST_LOCAL};
-use sakia_protocol::messages::fetch::{FetchPartition, FetchRequest, FetchTopic};
-use sakia_protocol::messages::list_offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic};
+use sakia_protocol::messages::fetch::FetchRequest;
+use sakia_protocol::messages::list_offsets::ListOffsetsRequest;
 use sakia_protocol::messages::metadata::{MetadataResponse, MetadataResponsePartition, MetadataResponseTopic};
 use sakia_remote::tiered::TIER_METADATA_TOPIC;
 use sakia_remote::tiered::event::decode;
@@ -230,27 +230,8 @@ fn read_events(
     let start = offset_for(leader, TIER_METADATA_TOPIC, partition, EARLIEST)?;
     let mut from = start.and_then(Offset::from_wire).unwrap_or(Offset::ZERO);
     loop {
-        let row = FetchPartition {
-            partition,
-            current_leader_epoch: -1,
-            fetch_offset: from.get(),
-            last_fetched_epoch: -1,
-            log_start_offset: -1,
-            partition_max_bytes: FETCH_BYTES,
-            ..FetchPartition::default()
-        };
-        let topic =
-            FetchTopic { topic: TIER_METADATA_TOPIC.to_owned(), partitions: vec![row], ..FetchTopic::default() };
-        let request = FetchRequest {
-            replica_id: -1,
-            max_bytes: FETCH_BYTES,
-            session_epoch: -1,
-            topics: vec![topic],
-            ..FetchRequest::default()
-        };
-        let response = leader.call_with_topic_names(&request)?;
-        check(response.error_code, "reading the metadata topic", None)?;
-        let row = response.responses.into_iter().flat_map(|topic| topic.partitions).next();
+        let request = FetchRequest::for_partition(TIER_METADATA_TOPIC, partition, from.get(), FETCH_BYTES);
+        let row = leader.call_with_topic_names(&request)?.into_partition();
         let row = row.ok_or_else(|| CliError::failed("the leader's response does not include the metadata topic"))?;
         check(row.error_code, "reading the metadata topic", None)?;
         let records = row.records.unwrap_or_default();
@@ -296,10 +277,7 @@ fn offset_at(leader: &mut Client, tier: &TieredPartition, timestamp: i64) -> Res
 }
 
 fn offset_for(leader: &mut Client, topic: &str, partition: i32, timestamp: i64) -> Result<Option<i64>, CliError> {
-    let row = ListOffsetsPartition { partition_index: partition, current_leader_epoch: -1, timestamp };
-    let topics = vec![ListOffsetsTopic { name: topic.to_owned(), partitions: vec![row] }];
-    let response = leader.call(&ListOffsetsRequest { replica_id: -1, topics, ..ListOffsetsRequest::default() })?;
-    let row = response.topics.into_iter().flat_map(|topic| topic.partitions).next();
+    let row = leader.call(&ListOffsetsRequest::for_partition(topic, partition, -1, timestamp))?.into_partition();
     let error = row.as_ref().map_or(ErrorCode::None, |row| ErrorCode::from_wire(row.error_code));
     // The leader has changed, or the topic was deleted.
     if matches!(error, ErrorCode::NotLeaderOrFollower | ErrorCode::UnknownTopicOrPartition) {

@@ -10,7 +10,6 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use sakia_config::{BrokerConfig, ProcessRole};
 use sakia_io::sync::semaphore::Semaphore;
 use sakia_io::{TaskPriority, now, timeout};
@@ -20,8 +19,9 @@ use sakia_network::forwarded_client::ForwardedClient;
 use sakia_network::node_security::NodeSecurity;
 use sakia_network::peer::{PeerAddress, PeerClient, PeerConnector, RpcError};
 use sakia_protocol::api::error::ErrorCode;
-use sakia_protocol::codec::{Reader, WireError, decode_exact};
-use sakia_protocol::header::{LENGTH_BYTES, RequestHeader, decode_response_header, encode_request};
+use sakia_protocol::client::decode_any_response;
+use sakia_protocol::codec::WireError;
+use sakia_protocol::header::{LENGTH_BYTES, RequestHeader, encode_request};
 use sakia_protocol::ids::BrokerId;
 use sakia_protocol::messages::console_envelope::ConsoleEnvelopeRequest;
 
@@ -158,7 +158,7 @@ impl BrokerClients {
             RpcError::Malformed { source, .. } => source.into(),
         })?;
         match ErrorCode::from_wire(response.error_code) {
-            ErrorCode::None => unwrap_response::<R>(&response.response_data.unwrap_or_default()),
+            ErrorCode::None => Ok(decode_any_response(&response.response_data.unwrap_or_default(), R::KEY, R::VERSION)?),
             ErrorCode::ClusterAuthorizationFailed => Err(BrokerError::NodeNotAuthorized),
             ErrorCode::SecurityDisabled => Err(BrokerError::AuthorizerMismatch),
             other => Err(BrokerError::Rejected(other)),
@@ -200,10 +200,4 @@ fn wrap<R: ConsoleRequest>(user: &ForwardedClient, request: &R) -> Result<Consol
         request_principal: envelope.request_principal.unwrap_or_default(),
         client_host_address: envelope.client_host_address,
     })
-}
-
-fn unwrap_response<R: ConsoleRequest>(data: &Bytes) -> Result<R::Response, BrokerError> {
-    let mut reader = Reader::new(data);
-    decode_response_header(&mut reader, R::KEY, R::VERSION)?;
-    Ok(decode_exact(&data.slice(reader.position()..), R::VERSION)?)
 }

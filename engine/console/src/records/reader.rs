@@ -11,7 +11,7 @@ use std::time::Duration;
 use sakia_io::{Instant, blocking, now};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::BrokerId;
-use sakia_protocol::messages::fetch::{FetchPartition, FetchRequest, FetchTopic};
+use sakia_protocol::messages::fetch::FetchRequest;
 
 use super::decode::{Decoded, DisplayLimits, Selection, decode};
 use super::{Direction, PartitionRecords};
@@ -87,22 +87,16 @@ impl RecordReader<'_> {
     /// Returns `None` if the response brings no progress.
     async fn fetch(&self, log: &PartitionLog, offsets: Range<i64>, limit: usize) -> Option<Decoded> {
         let (partition, fetch_offset) = (log.partition, offsets.start);
-        let entry = FetchPartition { partition, fetch_offset, partition_max_bytes: FETCH_BYTES, ..Default::default() };
         let request = FetchRequest {
-            replica_id: -1,
             max_wait_ms: 500,
             min_bytes: 1,
-            max_bytes: FETCH_BYTES,
             isolation_level: READ_COMMITTED,
-            session_id: 0,
-            session_epoch: -1,
-            topics: vec![FetchTopic { topic: self.topic.to_owned(), partitions: vec![entry], ..Default::default() }],
-            ..Default::default()
+            ..FetchRequest::for_partition(self.topic, partition, fetch_offset, FETCH_BYTES)
         };
         let response = self.context.call_within(log.leader, &request, REMOTE_TIMEOUT).await;
         let response = response.inspect_err(|error| self.context.report(log.leader, error)).ok()?;
-        let data = response.responses.into_iter().flat_map(|topic| topic.partitions).next().unwrap_or_default();
-        let error = ErrorCode::from_wire(if response.error_code == 0 { data.error_code } else { response.error_code });
+        let data = response.into_partition().unwrap_or_default();
+        let error = ErrorCode::from_wire(data.error_code);
         let (batches, aborted) = (data.records.unwrap_or_default(), data.aborted_transactions.unwrap_or_default());
         let selection = Selection { partition, offsets, direction: self.direction, limit, display: self.display };
         let decoded = blocking(move || decode(&batches, aborted, &selection)).await;

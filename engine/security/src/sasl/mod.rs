@@ -1,11 +1,13 @@
 //! The SASL mechanisms PLAIN, SCRAM-SHA-256, SCRAM-SHA-512 and OAUTHBEARER.
 //!
 //! [`SaslServer`] and [`SaslClient`] are the two ends of one exchange. They consume and produce the opaque messages
-//! that SaslAuthenticate requests carry. [`scram`] derives stored credentials from passwords, and [`jwt`] validates
-//! bearer tokens. The caller supplies credentials, the time and nonces.
+//! that SaslAuthenticate requests carry, and [`SaslLogin`] builds those requests for a client. [`scram`] derives stored
+//! credentials from passwords, and [`jwt`] validates bearer tokens. The caller supplies credentials, the time and
+//! nonces.
 
 mod client;
 pub mod jwt;
+mod login;
 mod oauthbearer;
 mod plain;
 pub mod scram;
@@ -18,6 +20,7 @@ use std::fmt;
 use sakia_metadata::scram::ScramMechanism;
 
 pub use client::{SaslClient, SaslClientError};
+pub use login::{LoginError, SaslLogin};
 pub use server::{Authenticated, SaslServer, SaslServerError, ServerContext, ServerStep};
 
 use crate::config::{SaslClientConfig, SaslServerConfig};

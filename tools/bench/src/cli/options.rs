@@ -8,7 +8,7 @@ use crate::settings::{Draft, KEYS, Mode, Section, Settings, ValueKind};
 pub(super) fn for_mode(mode: Mode) -> Vec<Arg> {
     let defaults = Draft::new(mode);
     let options = KEYS.iter().filter(|key| defaults.uses(key)).map(|key| {
-        let default = (key.get)(&defaults).filter(|_| key.kind != ValueKind::Flag);
+        let default = if key.kind == ValueKind::Flag { None } else { (key.get)(&defaults) };
         let help = default.map_or_else(|| key.help.to_owned(), |value| format!("{} [default: {value}]", key.help));
         let option = Arg::new(key.name).long(key.name).value_name(key.syntax).help(help).allow_negative_numbers(true);
         let option = option.help_heading(heading(key.section, mode));

@@ -11,7 +11,7 @@ use sakia_client::Client;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::fetch_view::Isolation;
 use sakia_protocol::ids::Offset;
-use sakia_protocol::messages::fetch::{FetchPartition, FetchRequest, FetchTopic};
+use sakia_protocol::messages::fetch::FetchRequest;
 
 use super::check_interrupt;
 use super::digest::{PartitionDigest, RecordDigest};
@@ -79,24 +79,11 @@ pub(super) fn read_range(
 }
 
 fn fetch(client: &mut Client, log: &PartitionLog, from: Offset) -> Result<Bytes, BenchError> {
-    let partition = FetchPartition {
-        partition: log.key.partition.get(),
-        fetch_offset: from.get(),
-        partition_max_bytes: FETCH_BYTES,
-        ..Default::default()
-    };
-    let request = FetchRequest {
-        max_wait_ms: FETCH_WAIT_MS,
-        min_bytes: 1,
-        max_bytes: FETCH_BYTES,
-        topics: vec![FetchTopic { topic: log.topic.clone(), partitions: vec![partition], ..Default::default() }],
-        ..Default::default()
-    };
-    let response = client.call_with_topic_names(&request)?;
-    let entry = response.responses.into_iter().next().and_then(|topic| topic.partitions.into_iter().next());
-    let (code, records) = entry.map_or((response.error_code, None), |entry| (entry.error_code, entry.records));
-    match ErrorCode::from_wire(code) {
-        ErrorCode::None => Ok(records.unwrap_or_default()),
+    let request = FetchRequest::for_partition(&log.topic, log.key.partition.get(), from.get(), FETCH_BYTES);
+    let request = FetchRequest { max_wait_ms: FETCH_WAIT_MS, min_bytes: 1, ..request };
+    let data = client.call_with_topic_names(&request)?.into_partition().unwrap_or_default();
+    match ErrorCode::from_wire(data.error_code) {
+        ErrorCode::None => Ok(data.records.unwrap_or_default()),
         error => Err(BenchError::with_context(format!("{}-{} at offset {from}", log.topic, log.key.partition), error)),
     }
 }

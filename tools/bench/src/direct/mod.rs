@@ -33,12 +33,11 @@ pub(crate) fn run(
     compares: bool,
     print: impl Fn(&str) -> Result<(), BenchError>,
 ) -> Result<Value, BenchError> {
-    let mut client = options.bootstrap.connect()?;
-    let logs = logs::describe(&mut client, topics)?;
+    let logs = logs::describe(&options.bootstrap, topics)?;
     let started = Instant::now();
     let read = from_bucket::read(buckets, &logs, isolation, &options.interrupt)?;
     let elapsed = started.elapsed();
-    check_not_truncated(&logs, &logs::describe(&mut client, topics)?)?;
+    check_not_truncated(&logs, &logs::describe(&options.bootstrap, topics)?)?;
     let content = combine(&read.contents);
     if content.records > 0 && read.from_brokers.records == content.records {
         return Err(BenchError::new(

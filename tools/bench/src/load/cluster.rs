@@ -12,7 +12,7 @@ use std::time::Duration;
 use glommio::timer::sleep;
 use sakia_client::{BrokerAddress, Connector};
 use sakia_protocol::api::error::ErrorCode;
-use sakia_protocol::messages::metadata::{MetadataRequest, MetadataRequestTopic, MetadataResponse};
+use sakia_protocol::messages::metadata::{MetadataRequest, MetadataResponse};
 
 use super::connection::Connection;
 use super::lock;
@@ -205,9 +205,7 @@ impl Cluster {
 /// Refreshes the metadata whenever a client asks for it. Returns only if the cluster stays unreachable.
 pub(super) async fn run_refresh_loop(worker: Worker) -> Result<(), BenchError> {
     let load = &*worker.load;
-    let named = |name| MetadataRequestTopic { name: Some(name), ..Default::default() };
-    let topics = Some(load.partitions.topic_names().into_iter().map(named).collect());
-    let request = MetadataRequest { topics, allow_auto_topic_creation: false, ..Default::default() };
+    let request = MetadataRequest::for_topics(Some(&load.partitions.topic_names()));
     let (mut connection, mut connected_at) = (None, Duration::ZERO);
     let (mut attempt, mut failing_since) = (0, None);
     loop {
@@ -258,26 +256,8 @@ async fn fetch_metadata(
 
 /// Returns `true` if a request for a partition may succeed after a metadata refresh and a backoff.
 pub(super) fn is_retriable(code: ErrorCode) -> bool {
-    matches!(
-        code,
-        ErrorCode::CorruptMessage
-            | ErrorCode::UnknownTopicOrPartition
-            | ErrorCode::LeaderNotAvailable
-            | ErrorCode::NotLeaderOrFollower
-            | ErrorCode::RequestTimedOut
-            | ErrorCode::BrokerNotAvailable
-            | ErrorCode::ReplicaNotAvailable
-            | ErrorCode::NetworkException
-            | ErrorCode::NotEnoughReplicas
-            | ErrorCode::NotEnoughReplicasAfterAppend
-            | ErrorCode::KafkaStorageError
-            | ErrorCode::FencedLeaderEpoch
-            | ErrorCode::UnknownLeaderEpoch
-            | ErrorCode::OffsetNotAvailable
-            | ErrorCode::ThrottlingQuotaExceeded
-            | ErrorCode::UnknownTopicId
-            | ErrorCode::InconsistentTopicId
-    )
+    code.is_partition_unavailable()
+        || matches!(code, ErrorCode::CorruptMessage | ErrorCode::BrokerNotAvailable | ErrorCode::ThrottlingQuotaExceeded)
 }
 
 #[cfg(test)]

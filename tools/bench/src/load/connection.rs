@@ -10,11 +10,12 @@ use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
 use futures_lite::future;
-use sakia_client::{
-    ApiVersions, BrokerAddress, Connector, SaslLogin, SaslStep, decode_response, encode_request, response_length,
-};
+use sakia_client::{BrokerAddress, Connector, renewal_time};
 use sakia_protocol::api::{ApiKey, Request};
+use sakia_protocol::client::{ApiVersions, ClientSession, response_length};
 use sakia_protocol::header::LENGTH_BYTES;
+use sakia_security::sasl::SaslLogin;
+use sakia_security::sasl::scram::SaltedPasswordCache;
 
 use super::clock::timeout;
 use super::socket::Socket;
@@ -28,8 +29,6 @@ pub(super) const OVERDUE: Duration = Duration::from_secs(2);
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const INPUT_BYTES_MIN: usize = 4096;
-/// The last version of OffsetCommit that identifies topics by name.
-const OFFSET_COMMIT_VERSION_MAX: i16 = 9;
 
 /// After any error, the connection must be dropped.
 pub(super) struct Connection {
@@ -37,8 +36,7 @@ pub(super) struct Connection {
     connector: Connector,
     /// The time from which the SASL session must be renewed before the next request.
     renew_at: Option<Instant>,
-    versions: ApiVersions,
-    correlation_id: i32,
+    pub session: ClientSession,
     output: BytesMut,
     /// The number of bytes of `output` that the socket has accepted.
     written: usize,
@@ -59,10 +57,9 @@ impl Connection {
         timeout(limit, async {
             let mut connection = Self {
                 socket: Socket::connect(&connector, address).await?,
+                session: ClientSession::new(connector.client_id()),
                 connector,
                 renew_at: None,
-                versions: ApiVersions::default(),
-                correlation_id: 0,
                 output: BytesMut::new(),
                 written: 0,
                 input: Bytes::new(),
@@ -70,7 +67,8 @@ impl Connection {
                 unread_end: 0,
             };
             let response = connection.exchange(&ApiVersions::request(), ApiVersions::REQUEST_VERSION).await?;
-            connection.versions = ApiVersions::from_response(response).map_err(io::Error::other)?;
+            let rejected = |code| io::Error::other(format!("ApiVersions: {code}"));
+connection.session.versions = ApiVersions::from_response(response).map_err(rejected)?;
             connection.authenticate().await?;
             Ok(connection)
         })
@@ -89,19 +87,22 @@ impl Connection {
 
     async fn authenticate(&mut self) -> io::Result<()> {
         let Some(credentials) = self.connector.sasl().map(Arc::clone) else { return Ok(()) };
-        let login = glommio::executor().spawn_blocking(move || credentials.start()).await;
-        let mut login = login.map_err(io::Error::other)?;
+        let failed = |error| io::Error::other(credentials.explain(error));
+        let starter = Arc::clone(&credentials);
+        let mut login = glommio::executor().spawn_blocking(move || starter.start()).await.map_err(io::Error::other)?;
         let response = self.exchange(&login.handshake(), SaslLogin::HANDSHAKE_VERSION).await?;
-        let mut request = login.accept_handshake(response).map_err(io::Error::other)?;
+        let mut request = login.accept_handshake(response).map_err(failed)?;
         let version = self.version(ApiKey::SaslAuthenticate)?;
         self.renew_at = loop {
             let response = self.exchange(&request, version).await?;
+            let lifetime_ms = response.session_lifetime_ms;
             // SCRAM hashes the password thousands of times, which would delay the other clients of this thread.
+            let advance = move || (login.advance(&response, &mut SaltedPasswordCache::default()), login);
             let step;
-            (step, login) = glommio::executor().spawn_blocking(move || (login.advance(response), login)).await;
-            match step.map_err(io::Error::other)? {
-                SaslStep::Send(next) => request = next,
-                SaslStep::Authenticated { renew_at } => break renew_at,
+            (step, login) = glommio::executor().spawn_blocking(advance).await;
+            match step.map_err(failed)? {
+                Some(next) => request = next,
+                None => break renewal_time(lifetime_ms),
             }
         };
         Ok(())
@@ -109,13 +110,8 @@ impl Connection {
 
     /// Returns the highest common version of an API that identifies topics by name.
     pub(super) fn version(&self, api: ApiKey) -> io::Result<i16> {
-        let version = match api {
-            ApiKey::Produce | ApiKey::Fetch => self.versions.highest_with_topic_names(api),
-            ApiKey::OffsetCommit => self.versions.highest_in(api, 0..=OFFSET_COMMIT_VERSION_MAX),
-            _ => self.versions.highest(api),
-        };
-        let message = || format!("the broker does not support {}", api.name());
-        version.ok_or_else(|| io::Error::new(io::ErrorKind::Unsupported, message()))
+        let unsupported = || io::Error::new(io::ErrorKind::Unsupported, format!("the broker does not support {}", api.name()));
+        self.session.versions.highest_with_topic_names(api).ok_or_else(unsupported)
     }
 
     /// Sends a request and waits at most `limit` for its response.
@@ -128,18 +124,11 @@ impl Connection {
     }
 
     async fn exchange<R: Request>(&mut self, request: &R, version: i16) -> io::Result<R::Response> {
-        let correlation_id = self.next_correlation_id();
-        let frame =
-            encode_request(request, version, correlation_id, self.connector.client_id()).map_err(io::Error::other)?;
+        let frame = self.session.encode(request, version).map_err(io::Error::other)?;
         self.output.extend_from_slice(&frame);
         future::poll_fn(|cx| self.poll_flush(cx)).await?;
         let frame = future::poll_fn(|cx| self.poll_response(cx)).await?;
-        decode_response::<R>(&frame, version, correlation_id).map_err(io::Error::other)
-    }
-
-    pub(super) fn next_correlation_id(&mut self) -> i32 {
-        self.correlation_id = self.correlation_id.wrapping_add(1) & i32::MAX;
-        self.correlation_id
+        self.session.decode::<R>(&frame, version).map_err(io::Error::other)
     }
 
     /// Returns the buffer to which requests are appended. It is emptied when all of it has been written.

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU8, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Mutex, OnceLock};
 use std::time::Duration;
 
-use sakia_client::{Bootstrap, Connector};
+use sakia_client::{Bootstrap, ClusterClient, Connector};
 
 use super::clock::Clock;
 use super::cluster::{Cluster, PartitionTable};
@@ -19,8 +19,8 @@ use super::verify::Verifier;
 use crate::error::BenchError;
 use crate::workload::Workload;
 
-/// How long new topics may take to get leaders.
-const LEADER_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long new topics may take to get leaders, and a new cluster to hand out producer ids.
+const SETUP_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) struct LoadContext {
     pub workload: Workload,
@@ -53,8 +53,9 @@ impl LoadContext {
             return Err(BenchError::invalid("verification needs a consumer"));
         }
         let connector = bootstrap.connector.with_default_client_id(CLIENT_ID);
-        let mut client = connector.connect_any(&bootstrap.addresses)?;
-        let metadata = client.wait_for_leaders(topics, LEADER_TIMEOUT)?;
+        let identified = Bootstrap { addresses: bootstrap.addresses.clone(), connector: connector.clone() };
+let mut client = ClusterClient::connect(&identified, SETUP_TIMEOUT)?;
+        let metadata = client.wait_for_leaders(topics, SETUP_TIMEOUT)?;
         let partitions = PartitionTable::from_metadata(&metadata);
         if partitions.count() == 0 {
             return Err(BenchError::invalid("a load needs at least one topic"));

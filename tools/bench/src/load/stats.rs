@@ -39,7 +39,10 @@ impl StreamStats {
     pub(super) fn record(&mut self, records: u32, bytes: u64, latency: Option<BatchLatency>) {
         self.records += u64::from(records);
         self.bytes += bytes;
-        let Some(latency) = latency.filter(|_| records > 0) else { return };
+        let Some(latency) = latency else { return };
+if records == 0 {
+return;
+}
         let micros = |duration: Duration| u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
         let (first, last) = (micros(latency.first), micros(latency.last));
         let spread = first.saturating_sub(last);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use sakia_client::{Bootstrap, BrokerAddress, Client, NewTopic, check, metrics};
+use sakia_client::{Bootstrap, BrokerAddress, Client, ClusterClient, NewTopic, check, metrics};
 use sakia_protocol::messages::describe_log_dirs::DescribeLogDirsRequest;
 use sakia_protocol::messages::metadata::MetadataResponseBroker;
 
@@ -131,7 +131,7 @@ impl Cluster {
                 check(topic.error_code, &format!("topic {}", topic.name.unwrap_or_default()), None)?;
             }
         }
-        self.client.wait_for_leaders(&topics.names, LEADER_TIMEOUT)?;
+        ClusterClient::connect(&self.bootstrap, Duration::ZERO)?.wait_for_leaders(&topics.names, LEADER_TIMEOUT)?;
         Ok(topics)
     }
 }

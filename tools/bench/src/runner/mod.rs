@@ -130,7 +130,7 @@ pub(crate) fn run_observed(options: &RunOptions, observer: Observer<'_>) -> Resu
     (result.pauses, result.verification) = (outcome.pauses, outcome.verification);
     result.warnings.extend(early_end_warnings(workload, &measured, &timeline));
     if !measured.is_warmup {
-        let lowest_latency_us = timeline.lowest_latency_us.filter(|_| options.find_max.is_none());
+        let lowest_latency_us = if options.find_max.is_none() { timeline.lowest_latency_us } else { None };
         result.warnings.extend(bottleneck::warnings(workload, &measured.phase, lowest_latency_us));
     }
     result.warnings.extend(outcome.warnings);
@@ -187,8 +187,10 @@ impl Setup {
 
 /// Rejects a workload that is known to reach a byte limit that the user has not chosen as the end of the run.
 fn check_fits(workload: &Workload, limit: u64) -> Result<(), BenchError> {
-    let rate = workload.producer.as_ref().and_then(|producer| producer.rate);
-    let rate = rate.filter(|_| workload.max_bytes == ByteLimit::Auto).unwrap_or(0);
+    let rate = match &workload.producer {
+        Some(producer) if workload.max_bytes == ByteLimit::Auto => producer.rate.unwrap_or(0),
+        _ => 0,
+    };
     let backlog = workload.backlog.as_ref().map_or(0, |backlog| backlog.bytes);
     let planned = to_f64(backlog) + to_f64(rate) * (workload.warmup + workload.duration).as_secs_f64();
     if planned <= to_f64(limit) {
@@ -267,7 +269,7 @@ fn find_max(
     // A limit of the generator at the highest rate is also the upper bound of the search.
     let limits = bottleneck::warnings(sampler.workload, &unthrottled.phase, sampler.timeline.lowest_latency_us);
     let (mut best, mut has_steady_rate) = (unthrottled, false);
-    while let Some(target) = search.next_rate().filter(|_| sampler.timeline.early_end.is_none()) {
+    while let Some(target) = search.next_rate() && sampler.timeline.early_end.is_none() {
         sampler.load.set_rate(Some(target));
         let measured = sampler.measure()?;
         if sampler.timeline.early_end.is_some() {

@@ -205,8 +205,10 @@ impl Consumer {
         }
         if is_failing || self.includes_new_partitions {
             let found = self.cluster.try_partitions(&topic_names(self.partitions.keys()))?;
-            for partition in found.into_iter().filter(|_| self.includes_new_partitions) {
-                self.partitions.entry(partition).or_insert(PartitionState { end: i64::MAX, ..Default::default() });
+            if self.includes_new_partitions {
+                for partition in found {
+                    self.partitions.entry(partition).or_insert(PartitionState { end: i64::MAX, ..Default::default() });
+                }
             }
         }
         self.refreshed_at = Instant::now();
@@ -285,9 +287,9 @@ impl Consumer {
         }
         let Some(state) = self.partitions.get_mut(&partition) else { return Ok(ControlFlow::Continue(())) };
         let (bytes, before) = (data.records.unwrap_or_default(), state.position);
-        let aborted = data.aborted_transactions.filter(|_| self.isolation == IsolationLevel::ReadCommitted);
+        let aborted = match self.isolation { IsolationLevel::ReadCommitted => data.aborted_transactions.unwrap_or_default(), IsolationLevel::ReadUncommitted => Vec::new() };
         let result =
-            records::visit_records(&bytes, aborted.unwrap_or_default(), &mut state.position, state.end, |record| {
+            records::visit_records(&bytes, aborted, &mut state.position, state.end, |record| {
                 visit(&partition, record)
             });
         state.failing_since = None;
@@ -351,13 +353,12 @@ impl Consumer {
         }
         let stalled = self.partitions.iter().find(|(_, state)| state.position < state.end);
         let Some((partition, state)) = stalled else { return Ok(()) };
-        let error = self.last_error.as_ref().filter(|_| state.failing_since.is_some());
+        let cause = match &self.last_error { Some(error) if state.failing_since.is_some() => format!(": {error}"), _ => String::new() };
         Err(ClientError::TimedOut(format!(
-            "{}: no records at offset {} arrived within {} s{}",
+            "{}: no records at offset {} arrived within {} s{cause}",
             partition_name(partition),
             state.position,
             timeout.as_secs(),
-            error.map_or_else(String::new, |error| format!(": {error}"))
         )))
     }
 }

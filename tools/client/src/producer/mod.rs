@@ -24,7 +24,7 @@ use sakia_protocol::transaction::TxnProducer;
 
 use crate::admin::BROKER_TIMEOUT_MS;
 use crate::{
-    Client, ClientError, ClusterClient, PartitionResponses, TopicPartition, check, group_by_topic, partition_name,
+    Acks, Client, ClientError, ClusterClient, PartitionResponses, TopicPartition, check, group_by_topic, partition_name,
     secure_random,
 };
 
@@ -42,17 +42,6 @@ const HEADER_OVERHEAD_BYTES: usize = 10;
 const METADATA_AGE_MAX: Duration = Duration::from_secs(60);
 
 const SIZE_CONFIG: &str = "max.message.bytes";
-
-/// The acknowledgement that a write waits for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Acks {
-    /// None. Records can be lost without an error.
-    None,
-    /// That of the leader. A failure of the leader can lose or duplicate records.
-    Leader,
-    /// That of all in-sync replicas. The producer is idempotent.
-    All,
-}
 
 /// A record to write.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -160,7 +149,7 @@ impl Producer {
         let configs = cluster.on_any_broker(|client| client.topic_configs(topic, &[SIZE_CONFIG])).unwrap_or_default();
         let message_bytes_max = configs.get(SIZE_CONFIG).and_then(|value| value.parse::<usize>().ok());
         let identity = match acks {
-            Acks::All => Some(cluster.with_retries(|cluster| cluster.on_any_broker(init_producer_id))?),
+            Acks::All => Some(cluster.init_producer_id()?),
             Acks::Leader | Acks::None => None,
         };
         let mut producer = Self {
@@ -335,11 +324,20 @@ impl Producer {
     }
 }
 
-fn init_producer_id(client: &mut Client) -> Result<TxnProducer, ClientError> {
-    let response = client.call(&InitProducerIdRequest { transactional_id: None, ..Default::default() })?;
-    check(response.error_code, "producer ID", None)?;
-    TxnProducer::from_wire(response.producer_id, response.producer_epoch)
-        .ok_or_else(|| ClientError::InvalidResponse("the broker has assigned an invalid producer ID".to_owned()))
+impl ClusterClient {
+    /// Obtains the ID and the epoch of an idempotent producer.
+    ///
+    /// # Errors
+    /// Fails if the request is rejected, or does not succeed within the retry timeout.
+    pub fn init_producer_id(&mut self) -> Result<TxnProducer, ClientError> {
+        let request = InitProducerIdRequest { transactional_id: None, ..Default::default() };
+        let response = self.with_retries(|cluster| {
+            let response = cluster.on_any_broker(|client| client.call(&request))?;
+            check(response.error_code, "producer ID", None).map(|()| response)
+        })?;
+        TxnProducer::from_wire(response.producer_id, response.producer_epoch)
+            .ok_or_else(|| ClientError::InvalidResponse("the broker has assigned an invalid producer ID".to_owned()))
+    }
 }
 
 fn produce(
@@ -354,11 +352,7 @@ fn produce(
     let topics = topics.map(|(name, partition_data)| TopicProduceData { name, partition_data, ..Default::default() });
     let request = ProduceRequest {
         transactional_id: None,
-        acks: match acks {
-            Acks::None => 0,
-            Acks::Leader => 1,
-            Acks::All => -1,
-        },
+        acks: acks.to_wire(),
         timeout_ms: BROKER_TIMEOUT_MS,
         topic_data: topics.collect(),
     };

@@ -8,7 +8,8 @@ use std::time::Instant;
 use std::{fmt, io, thread};
 
 use bytes::Bytes;
-use sakia_client::{ApiVersions, BrokerAddress, Client, ClientError, Connector};
+use sakia_client::{BrokerAddress, Client, ClientError, Connector};
+use sakia_protocol::client::ApiVersions;
 use sakia_protocol::messages::produce::{PartitionProduceData, ProduceRequest, TopicProduceData};
 use serde::Serialize;
 

@@ -11,7 +11,7 @@ use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::batch::BatchHeader;
 use sakia_protocol::list_offsets::{EARLIEST, LATEST};
 use sakia_protocol::messages::fetch::{FetchRequest, PartitionData};
-use sakia_protocol::messages::list_offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic};
+use sakia_protocol::messages::list_offsets::ListOffsetsRequest;
 
 use super::reader::{RecordCount, RecordReader};
 use super::session::{FetchSession, FetchTarget, find_target};
@@ -178,7 +178,10 @@ impl Fetcher {
         position.high_watermark = data.high_watermark;
         let (initial_end, received_at) = (position.initial_end, load.clock.unix_time(received_at));
         let latency = |header: &BatchHeader| {
-            let send_times = load.send_times.as_ref().filter(|_| header.base_offset.get() >= initial_end)?;
+            if header.base_offset.get() < initial_end {
+return None;
+}
+let send_times = load.send_times.as_ref()?;
             let timestamp = Duration::from_millis(u64::try_from(header.base_timestamp_ms).ok()?);
             let (first_due, last_due) = send_times.get(partition, header.crc, timestamp);
             Some(BatchLatency::until(received_at, first_due, last_due))
@@ -247,12 +250,9 @@ impl Fetcher {
         routing: &Routing,
     ) -> io::Result<Option<i64>> {
         let (topic, partition_index) = self.consumer.worker.load.partitions.locate(target.partition);
-        let partitions =
-            vec![ListOffsetsPartition { partition_index, current_leader_epoch: target.leader_epoch, timestamp }];
-        let topics = vec![ListOffsetsTopic { name: topic.to_owned(), partitions }];
-        let request = ListOffsetsRequest { replica_id: -1, topics, timeout_ms: 10_000, ..Default::default() };
-        let response = self.call(&request, Duration::ZERO, routing).await?;
-        let result = response.topics.first().and_then(|topic| topic.partitions.first());
+        let request = ListOffsetsRequest::for_partition(topic, partition_index, target.leader_epoch, timestamp);
+        let request = ListOffsetsRequest { timeout_ms: 10_000, ..request };
+        let result = self.call(&request, Duration::ZERO, routing).await?.into_partition();
         Ok(result.filter(|result| result.error_code == 0).map(|result| result.offset))
     }
 }

@@ -8,16 +8,13 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use glommio::timer::sleep;
-use sakia_client::BrokerAddress;
+use sakia_client::{BrokerAddress, PartitionOffsets, commit_request};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::codec::WireError;
 use sakia_protocol::messages::find_coordinator::FindCoordinatorRequest;
 use sakia_protocol::messages::heartbeat::HeartbeatRequest;
 use sakia_protocol::messages::join_group::{JoinGroupRequest, JoinGroupRequestProtocol, JoinGroupResponseMember};
 use sakia_protocol::messages::leave_group::{LeaveGroupRequest, MemberIdentity};
-use sakia_protocol::messages::offset_commit::{
-    OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic,
-};
 use sakia_protocol::messages::sync_group::{SyncGroupRequest, SyncGroupRequestAssignment};
 
 use super::{Consumer, RETRY_BACKOFF, assignor};
@@ -77,13 +74,8 @@ impl GroupMember {
                 Err(GroupError::Connection(error)) if error.kind() != io::ErrorKind::Unsupported => {
                     ErrorCode::NetworkException
                 }
-                Err(GroupError::Rejected(
-                    code @ (ErrorCode::NotCoordinator
-                    | ErrorCode::CoordinatorNotAvailable
-                    | ErrorCode::CoordinatorLoadInProgress
-                    | ErrorCode::RequestTimedOut
-                    | ErrorCode::UnknownTopicOrPartition),
-                )) => code,
+                Err(GroupError::Rejected(code)) if code.is_coordinator_unavailable() => code,
+                Err(GroupError::Rejected(code @ (ErrorCode::RequestTimedOut | ErrorCode::UnknownTopicOrPartition))) => code,
                 Err(error) => return Err(BenchError::with_context(format!("group {}", self.group_id), error)),
             };
             self.consumer.worker.thread.stats().count_error(code);
@@ -122,16 +114,10 @@ impl GroupMember {
     async fn find_coordinator(&self, attempt: usize) -> Result<BrokerAddress, GroupError> {
         let load = &*self.consumer.worker.load;
         let mut connection = Connection::open(load.connector.clone(), load.cluster.candidate(attempt)).await?;
-        // Versions below 4 take one key and later versions take a list. The encoder writes only the field that applies.
-        let key = self.group_id.clone();
-        let request = FindCoordinatorRequest { coordinator_keys: vec![key.clone()], key, ..Default::default() };
-        let mut response = connection.call(&request, COORDINATOR_TIMEOUT).await?;
-        let (code, node_id, host, port) = match response.coordinators.pop() {
-            Some(found) => (found.error_code, found.node_id, found.host, found.port),
-            None => (response.error_code, response.node_id, response.host, response.port),
-        };
-        check(code)?;
-        Ok(BrokerAddress::advertised(node_id, &host, port).map_err(io::Error::other)?)
+        let request = FindCoordinatorRequest::for_group(&self.group_id);
+        let found = connection.call(&request, COORDINATOR_TIMEOUT).await?.into_coordinator();
+        check(found.error_code)?;
+        Ok(BrokerAddress::advertised(found.node_id, &found.host, found.port).map_err(io::Error::other)?)
     }
 
     /// Joins if necessary, and then heartbeats and commits until the load stops or the coordinator returns an error.
@@ -221,27 +207,17 @@ impl GroupMember {
 
     async fn commit(&self, coordinator: &mut Connection, generation: i32) -> Result<(), GroupError> {
         let load = &*self.consumer.worker.load;
-        let assigned: Vec<_> = self.consumer.assignment.borrow().keys().copied().collect();
-        let offset = |partition: &usize| OffsetCommitRequestPartition {
-            partition_index: load.partitions.locate(*partition).1,
-            committed_offset: load.progress.position(*partition).next_offset,
-            ..Default::default()
-        };
-        let topic = |(name, partitions): (&str, &[usize])| OffsetCommitRequestTopic {
-            name: name.to_owned(),
-            partitions: partitions.iter().map(offset).collect(),
-            ..Default::default()
-        };
-        let request = OffsetCommitRequest {
-            group_id: self.group_id.clone(),
-            generation_id_or_member_epoch: generation,
-            member_id: self.member_id.clone(),
-            topics: load.partitions.by_topic(&assigned, |partition| *partition).map(topic).collect(),
-            ..Default::default()
-        };
-        if request.topics.is_empty() {
+        let mut offsets = PartitionOffsets::new();
+        for &partition in self.consumer.assignment.borrow().keys() {
+            let (topic, index) = load.partitions.locate(partition);
+            offsets.insert((topic.to_owned(), index), load.progress.position(partition).next_offset);
+        }
+        if offsets.is_empty() {
             return Ok(());
         }
+        let mut request = commit_request(&self.group_id, &offsets);
+        request.generation_id_or_member_epoch = generation;
+        request.member_id.clone_from(&self.member_id);
         let response = coordinator.call(&request, COORDINATOR_TIMEOUT).await?;
         response.topics.iter().flat_map(|topic| &topic.partitions).try_for_each(|result| check(result.error_code))
     }

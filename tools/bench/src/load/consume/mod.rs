@@ -17,7 +17,7 @@ use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use glommio::timer::sleep;
-use sakia_client::Client;
+use sakia_client::ClusterClient;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::list_offsets::{EARLIEST, LATEST};
 
@@ -58,11 +58,11 @@ pub(super) struct Progress {
 
 impl Progress {
     /// Asks the leaders for the offsets at which to start.
-    pub(super) fn fetch(client: &mut Client, spec: &ConsumerSpec, table: &PartitionTable) -> Result<Self, BenchError> {
+    pub(super) fn fetch(client: &mut ClusterClient, spec: &ConsumerSpec, table: &PartitionTable) -> Result<Self, BenchError> {
         let topics = table.topic_names();
-        let ends = client.list_offsets(&topics, LATEST)?;
+        let ends = client.topic_offsets(&topics, LATEST)?;
         let starts = match spec.start {
-            StartOffset::Earliest => client.list_offsets(&topics, EARLIEST)?,
+            StartOffset::Earliest => client.topic_offsets(&topics, EARLIEST)?,
             StartOffset::Latest => ends.clone(),
         };
         let mut positions = Vec::new();

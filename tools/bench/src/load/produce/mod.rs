@@ -20,13 +20,10 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_lite::future;
-use sakia_client::{Client, check};
-use sakia_protocol::api::error::ErrorCode;
-use sakia_protocol::messages::init_producer_id::InitProducerIdRequest;
+use sakia_client::ClusterClient;
 
 use self::accumulator::Accumulator;
 pub(super) use self::encoder::CompressedBodies;
@@ -45,8 +42,6 @@ use crate::workload::{Compression, KeyDistribution, ProducerSpec};
 
 const RECONNECT_BACKOFF_MIN: Duration = Duration::from_millis(50);
 const RECONNECT_BACKOFF_MAX: Duration = Duration::from_millis(500);
-/// How long a new cluster may take to hand out producer ids.
-const PRODUCER_ID_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What the records of a load consist of and where they go. All producers share it.
 struct RecordPlan {
@@ -85,34 +80,18 @@ impl ProducerPlan {
         spec: &ProducerSpec,
         is_stamped: bool,
         partitions: usize,
-        client: &mut Client,
+        client: &mut ClusterClient,
     ) -> Result<Self, BenchError> {
         let count = u16::try_from(spec.connections)
             .map_err(|_| BenchError::invalid(format!("there can be at most {} producers", u16::MAX)))?;
         let records = Arc::new(RecordPlan::new(spec, is_stamped, partitions)?);
         let mut identities = Vec::new();
         for index in 0..count {
-            let id_and_epoch = spec.idempotence.then(|| init_producer_id(client)).transpose()?;
+            let assigned = spec.idempotence.then(|| client.init_producer_id()).transpose()?;
+let id_and_epoch = assigned.map(|producer| (producer.id.get(), producer.epoch.get()));
             identities.push(ProducerIdentity { index, id_and_epoch });
         }
         Ok(Self { records, identities })
-    }
-}
-
-fn init_producer_id(client: &mut Client) -> Result<(i64, i16), BenchError> {
-    let started = Instant::now();
-    loop {
-        let response =
-            client.call(&InitProducerIdRequest { transaction_timeout_ms: i32::MAX, ..Default::default() })?;
-        let is_transient = matches!(
-            ErrorCode::from_wire(response.error_code),
-            ErrorCode::CoordinatorLoadInProgress | ErrorCode::CoordinatorNotAvailable | ErrorCode::RequestTimedOut
-        );
-        if !is_transient || started.elapsed() >= PRODUCER_ID_TIMEOUT {
-            check(response.error_code, "producer id", None)?;
-            return Ok((response.producer_id, response.producer_epoch));
-        }
-        thread::sleep(RECONNECT_BACKOFF_MIN);
     }
 }
 

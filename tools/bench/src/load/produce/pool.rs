@@ -120,7 +120,7 @@ impl Template {
 }
 
 pub(super) struct BatchPool {
-    pub codec: batch::Compression,
+    pub codec: Compression,
     templates: Vec<Template>,
     /// The number of templates among which one partition alternates.
     templates_per_partition: usize,
@@ -141,8 +141,8 @@ impl BatchPool {
         let mut values = Values::new(spec, if is_stamped { STAMP_BYTES } else { 0 })?;
         let is_uniform = matches!((&spec.payload, spec.record_size), (Payload::Random { .. }, RecordSize::Fixed(_)));
         let pool_bytes_max = if is_uniform { UNIFORM_POOL_BYTES } else { VARIED_POOL_BYTES };
-        let codec = codec(spec.compression);
-        let is_compressed = codec != batch::Compression::None;
+        let codec = spec.compression;
+        let is_compressed = codec != Compression::None;
         let (mut templates, mut pool_bytes) = (Vec::new(), 0);
         while pool_bytes < pool_bytes_max && templates.len() < TEMPLATES_MAX {
             let mut template = Template::build(&mut values, has_keys, spec.batch_bytes);
@@ -270,16 +270,6 @@ fn read_lines(path: &Path) -> Result<Vec<u8>, BenchError> {
         text.truncate(text.iter().rposition(|byte| *byte == b'\n').ok_or_else(too_long)?);
     }
     Ok(text)
-}
-
-fn codec(compression: Compression) -> batch::Compression {
-    match compression {
-        Compression::None => batch::Compression::None,
-        Compression::Gzip => batch::Compression::Gzip,
-        Compression::Snappy => batch::Compression::Snappy,
-        Compression::Lz4 => batch::Compression::Lz4,
-        Compression::Zstd => batch::Compression::Zstd,
-    }
 }
 
 fn narrow(size: usize) -> u32 {

@@ -7,9 +7,9 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use sakia_client::decode_response;
 use sakia_protocol::api::ApiKey;
 use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::client::decode_response;
 use sakia_protocol::codec::{Form, WireError, Writer};
 use sakia_protocol::header::LENGTH_BYTES;
 use sakia_protocol::messages::produce::{PartitionProduceResponse, ProduceRequest};
@@ -117,7 +117,7 @@ impl Sender {
                     break;
                 }
                 let request =
-                    SentRequest { correlation_id: pipeline.connection.next_correlation_id(), sent_at: now, batches };
+                    SentRequest { correlation_id: pipeline.connection.session.next_correlation_id(), sent_at: now, batches };
                 let mut writer = Writer::with_buffer(mem::take(pipeline.connection.output()));
                 self.write_request(&mut writer, pipeline.version, &request)
                     .map_err(|error| SendError::Fatal(BenchError::with_context("failed to encode a request", error)))?;
@@ -143,7 +143,10 @@ impl Sender {
         let has_capacity = pipeline.requests.len() < self.in_flight_max
             && pipeline.connection.is_flushed()
             && !pipeline.connection.is_session_expiring();
-        self.accumulator.ready_at(broker, now).filter(|_| has_capacity).map(|time| time.max(pipeline.throttled_until))
+        if !has_capacity {
+ return None;
+}
+self.accumulator.ready_at(broker, now).map(|time| time.max(pipeline.throttled_until))
     }
 
     /// Returns whether everything has been written.
@@ -171,11 +174,7 @@ impl Sender {
         w.set_form(ApiKey::Produce.form(version)?);
         w.no_tagged();
         w.nullable_string(None)?;
-        w.i16(match self.acks {
-            Acks::None => 0,
-            Acks::Leader => 1,
-            Acks::All => -1,
-        });
+        w.i16(self.acks.to_wire());
         w.i32(REPLICATION_TIMEOUT_MS);
         let topics = load.partitions.by_topic(&request.batches, |batch| batch.partition);
         w.length(Some(topics.clone().count()))?;

@@ -1,11 +1,8 @@
-//! Negotiates API versions, without I/O.
+//! Negotiates API versions.
 
-use std::ops::RangeInclusive;
-
-use sakia_protocol::api::ApiKey;
-use sakia_protocol::messages::api_versions::{ApiVersion, ApiVersionsRequest, ApiVersionsResponse};
-
-use crate::{ClientError, check};
+use crate::api::ApiKey;
+use crate::api::error::ErrorCode;
+use crate::messages::api_versions::{ApiVersion, ApiVersionsRequest, ApiVersionsResponse};
 
 /// Returns the last version of an API that identifies topics by name instead of by id.
 fn last_version_with_topic_names(api: ApiKey) -> i16 {
@@ -34,32 +31,33 @@ impl ApiVersions {
     /// Reads the response to [`Self::request`].
     ///
     /// # Errors
-    /// [`ClientError::Rejected`] if the response has an error code.
-    pub fn from_response(response: ApiVersionsResponse) -> Result<Self, ClientError> {
-        check(response.error_code, "ApiVersions", None)?;
-        Ok(Self { supported: response.api_keys })
+    /// Returns the error code of the response.
+    pub fn from_response(response: ApiVersionsResponse) -> Result<Self, ErrorCode> {
+        match ErrorCode::from_wire(response.error_code) {
+            ErrorCode::None => Ok(Self { supported: response.api_keys }),
+            error => Err(error),
+        }
     }
 
     /// Returns the highest version of an API that both sides support.
     pub fn highest(&self, api: ApiKey) -> Option<i16> {
-        self.highest_in(api, 0..=i16::MAX)
+        self.highest_up_to(api, i16::MAX)
     }
 
     /// Returns the highest common version of an API that identifies topics by name.
     pub fn highest_with_topic_names(&self, api: ApiKey) -> Option<i16> {
-        self.highest_in(api, 0..=last_version_with_topic_names(api))
+        self.highest_up_to(api, last_version_with_topic_names(api))
     }
 
-    /// Returns the highest version of an API that both sides support and that lies in `usable`.
-    pub fn highest_in(&self, api: ApiKey, usable: RangeInclusive<i16>) -> Option<i16> {
+    fn highest_up_to(&self, api: ApiKey, limit: i16) -> Option<i16> {
         let theirs = self.supported.iter().find(|theirs| theirs.api_key == api.key())?;
         let ours = api.versions();
-        let lowest = theirs.min_version.max(*ours.start()).max(*usable.start());
-        let highest = theirs.max_version.min(*ours.end()).min(*usable.end());
+        let lowest = theirs.min_version.max(*ours.start());
+        let highest = theirs.max_version.min(*ours.end()).min(limit);
         (lowest <= highest).then_some(highest)
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.supported.is_empty()
     }
 }

@@ -1,12 +1,10 @@
-//! Encodes requests and decodes responses, without I/O.
-//!
-//! A client writes the frame from [`encode_request`], reads four bytes, reads the number of bytes that
-//! [`response_length`] returns for them, and passes those bytes to [`decode_response`].
+//! Delimits and decodes the responses that a client receives.
 
 use bytes::Bytes;
-use sakia_protocol::api::Request;
-use sakia_protocol::codec::{Decode, Reader, WireError};
-use sakia_protocol::header::{self, LENGTH_BYTES, RequestHeader};
+
+use crate::api::{ApiKey, Request};
+use crate::codec::{Decode, Reader, WireError, decode_exact};
+use crate::header::{LENGTH_BYTES, decode_response_header};
 
 /// The maximum size of a response. The start of an HTTP response reads as a larger length.
 const RESPONSE_BYTES_MAX: usize = 256 << 20;
@@ -31,21 +29,6 @@ pub enum FrameError {
     Wire(#[from] WireError),
 }
 
-/// Encodes a complete request frame, including its length prefix.
-///
-/// # Errors
-/// [`FrameError::Wire`] if the request cannot be represented in `version`.
-pub fn encode_request<R: Request>(
-    request: &R,
-    version: i16,
-    correlation_id: i32,
-    client_id: &str,
-) -> Result<Bytes, FrameError> {
-    let header =
-        RequestHeader { api_key: R::KEY, api_version: version, correlation_id, client_id: Some(client_id.into()) };
-    Ok(header::encode_request(&header, request)?)
-}
-
 /// Returns the number of bytes that follow the length prefix of a response.
 ///
 /// # Errors
@@ -68,21 +51,27 @@ pub fn decode_response<R: Request>(
     version: i16,
     correlation_id: i32,
 ) -> Result<R::Response, FrameError> {
-    let mut reader = Reader::new(frame);
-    if header::decode_response_header(&mut reader, R::KEY, version)? != correlation_id {
+    if Reader::new(frame).i32()? != correlation_id {
         return Err(FrameError::WrongCorrelationId);
     }
-    let response = R::Response::decode(&mut reader, version)?;
-    reader.end()?;
-    Ok(response)
+    Ok(decode_any_response(frame, R::KEY, version)?)
+}
+
+/// Decodes a response like [`decode_response`], for a caller that has already matched it to its request.
+///
+/// # Errors
+/// Fails if the response is malformed.
+pub fn decode_any_response<T: Decode>(frame: &Bytes, api: ApiKey, version: i16) -> Result<T, WireError> {
+    let mut reader = Reader::new(frame);
+    decode_response_header(&mut reader, api, version)?;
+    decode_exact(&frame.slice(reader.position()..), version)
 }
 
 #[cfg(test)]
 mod tests {
-    use sakia_protocol::api::ApiKey;
-    use sakia_protocol::messages::metadata::{MetadataRequest, MetadataResponse};
-
     use super::*;
+    use crate::header;
+    use crate::messages::metadata::{MetadataRequest, MetadataResponse};
 
     #[test]
     fn response_must_match_its_request() {
