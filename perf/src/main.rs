@@ -4,16 +4,16 @@
 //!
 //! - `scenarios` has one module per subcommand.
 //! - `cluster` and `process` start and stop the brokers. Dropping a cluster removes its processes and data.
-//! - `measure` runs one workload and adds the brokers' CPU time, which `cpu` reads from `/proc`.
+//! - `runner` runs the files in `perf/workloads`, and adds the brokers' CPU time, which `cpu` reads from `/proc`.
 //! - `metrics` reads the metrics of Sakia's brokers, and `results` prints and saves the results.
 
 mod cluster;
 mod cpu;
-mod measure;
 mod metrics;
 mod options;
 mod process;
 mod results;
+mod runner;
 mod scenarios;
 
 use std::process::ExitCode;

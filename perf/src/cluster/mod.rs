@@ -9,8 +9,8 @@ mod topic;
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::thread;
 use std::time::Duration;
+use std::{slice, thread};
 
 use sakia_bench::error::BenchError;
 use sakia_client::{Bootstrap, BrokerAddress, Client, Connector};
@@ -205,9 +205,14 @@ impl Cluster {
         self.services.iter_mut().chain(brokers).try_for_each(Process::check_running)
     }
 
+    /// Waits like [`Self::settle_all`], for this cluster alone.
+    pub(crate) fn settle(&self) -> Result<(), BenchError> {
+        Self::settle_all(slice::from_ref(self))
+    }
+
     /// Waits for up to five seconds until the brokers of all `clusters` have finished their background work, and writes
     /// back all dirty pages, so that neither affects the next measurement.
-    pub(crate) fn settle(clusters: &[Self]) -> Result<(), BenchError> {
+    pub(crate) fn settle_all(clusters: &[Self]) -> Result<(), BenchError> {
         let cpu_seconds = || clusters.iter().map(Self::broker_cpu_seconds).sum::<f64>();
         for _ in 0..IDLE_ATTEMPTS {
             check_interrupt()?;

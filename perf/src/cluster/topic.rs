@@ -1,15 +1,13 @@
 //! Creates and deletes topics, and waits until the brokers have finished the work that this causes.
 
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::process::Command;
-use std::slice;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use sakia_bench::error::BenchError;
-use sakia_bench::workload::TopicSpec;
-use sakia_client::{NewTopic, check};
+use sakia_bench::workload::{TopicSpec, Workload};
+use sakia_client::{ClusterClient, NewTopic, check};
 use sakia_protocol::messages::incremental_alter_configs::{
     AlterConfigsResource, AlterableConfig, IncrementalAlterConfigsRequest,
 };
@@ -20,55 +18,46 @@ use crate::process::{list_dir, output_of, sync, wait_until};
 
 /// A topic that has a replica on every broker.
 pub(crate) struct Topic {
-    name: String,
-    partitions: u16,
-    replicas: u16,
-    configs: BTreeMap<String, String>,
-}
-
-impl Topic {
-    pub(crate) fn name(&self) -> &str {
-        &self.name
-    }
-
-    /// Returns the name as the list that the client's methods take.
-    pub(crate) fn names(&self) -> &[String] {
-        slice::from_ref(&self.name)
-    }
-
-    /// Returns the part of a workload that directs it to this topic.
-    pub(crate) fn spec(&self) -> TopicSpec {
-        TopicSpec {
-            names: vec![self.name.clone()],
-            count: 1,
-            partitions: self.partitions.into(),
-            replication_factor: Some(self.replicas),
-            configs: self.configs.clone(),
-        }
-    }
+    pub(crate) name: String,
+    /// The part of a workload that directs it to this topic.
+    pub(crate) spec: TopicSpec,
 }
 
 impl Cluster {
+    /// Creates a topic with the partitions and the configs of a workload, and with `more_configs`.
+    pub(crate) fn create_topic_for(
+        &self,
+        workload: &Workload,
+        more_configs: &[(&str, &str)],
+    ) -> Result<Topic, BenchError> {
+        let configs = workload.topics.configs.iter().map(|(name, value)| (name.as_str(), value.as_str()));
+        let configs: Vec<_> = configs.chain(more_configs.iter().copied()).collect();
+        self.create_topic(workload.topics.partitions.try_into().expect("a workload has few partitions"), &configs)
+    }
+
     /// Creates a topic with a new name, and waits until all its replicas exist.
     pub(crate) fn create_topic(&self, partitions: u16, configs: &[(&str, &str)]) -> Result<Topic, BenchError> {
         static CREATED: AtomicU32 = AtomicU32::new(0);
+        let name = format!("perf{}", CREATED.fetch_add(1, Ordering::Relaxed));
         let replicas = u8::try_from(self.brokers.len()).expect("a cluster has one or two brokers");
-        let topic = Topic {
-            name: format!("perf{}", CREATED.fetch_add(1, Ordering::Relaxed)),
-            partitions,
-            replicas: replicas.into(),
+        let spec = TopicSpec {
+            names: vec![name.clone()],
+            count: 1,
+            partitions: partitions.into(),
+            replication_factor: Some(replicas.into()),
             configs: configs.iter().map(|&(name, value)| (name.to_owned(), value.to_owned())).collect(),
         };
-        let mut client = self.client()?;
-        client.create_topic(&NewTopic {
+        let topic = Topic { name, spec };
+        self.client()?.create_topic(&NewTopic {
             name: topic.name.clone(),
             partitions: Some(partitions.into()),
             replication_factor: Some(replicas.into()),
-            configs: topic.configs.clone().into_iter().collect(),
+            configs: topic.spec.configs.clone().into_iter().collect(),
         })?;
+        let mut client = ClusterClient::connect(&self.bootstrap(), Duration::ZERO)?;
         wait_until("the topic's replicas exist", || {
             let has_dirs = self.replica_dirs(&topic.name).len() == usize::from(partitions) * self.brokers.len();
-            Ok(has_dirs && client.wait_for_leaders(topic.names(), Duration::ZERO).is_ok())
+            Ok(has_dirs && client.wait_for_leaders(&topic.spec.names, Duration::ZERO).is_ok())
         })?;
         Ok(topic)
     }
@@ -87,13 +76,13 @@ impl Cluster {
 
     /// Deletes a topic, and waits until its disk space is free.
     pub(crate) fn delete_topic(&self, topic: &Topic) -> Result<(), BenchError> {
-        self.client()?.delete_topics(topic.names())?;
+        self.client()?.delete_topics(&topic.spec.names)?;
         wait_until("the topic's directories are deleted", || Ok(self.replica_dirs(&topic.name).is_empty()))
     }
 
     /// Returns the leader and the replicas of the topic's first partition.
     pub(crate) fn first_partition(&self, topic: &Topic) -> Result<MetadataResponsePartition, BenchError> {
-        let topics = self.client()?.metadata(Some(topic.names()))?.topics;
+        let topics = self.client()?.metadata(Some(&topic.spec.names))?.topics;
         let partition = topics.into_iter().flat_map(|topic| topic.partitions).next();
         partition.ok_or_else(|| BenchError::new(format!("the metadata has no partition of {}", topic.name)))
     }

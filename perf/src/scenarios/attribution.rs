@@ -8,11 +8,12 @@
 use sakia_bench::error::BenchError;
 use sakia_bench::result::RunResult;
 
-use super::tier::{TieredCluster, Trials};
+use super::tier::TieredCluster;
 use crate::metrics::Metrics;
 use crate::options::Options;
 use crate::results::Target::AtMost;
 use crate::results::{mb_per_cpu_second, print_run};
+use crate::runner::{Trial, run_trials};
 
 const DISABLED: &str = "Reads from tiered storage / without attribution";
 const ENABLED: &str = "Reads from tiered storage / with attribution";
@@ -20,13 +21,11 @@ const ENABLED: &str = "Reads from tiered storage / with attribution";
 pub(crate) fn run(options: &Options) -> Result<Vec<RunResult>, BenchError> {
     let mut controls = [start(options, false)?, start(options, false)?];
     let mut test = start(options, true)?;
-    let mut trials = Trials::default();
-    trials.controls.push(controls[0].read(DISABLED)?);
-    for trial in 1..=options.full_or_quick(12, 1) {
-        trials.tests.push(test.read(ENABLED)?);
-        trials.controls.push(controls[trial % 2].read(DISABLED)?);
-    }
-    let (medians, increase) = trials.evaluate(|run| 1.0 / mb_per_cpu_second(run));
+    let cpu_seconds_per_mb = |run: &RunResult| 1.0 / mb_per_cpu_second(run);
+    let (medians, increase) = run_trials(options.full_or_quick(12, 1), cpu_seconds_per_mb, |trial| match trial {
+        Trial::Control(number) => controls[number % 2].read(DISABLED),
+        Trial::Test => test.read(ENABLED),
+    })?;
     medians.iter().for_each(print_run);
     AtMost(2.0).print("increase of the CPU time per MB, beyond the noise", increase * 100.0, "%");
     Ok(medians.into())

@@ -6,29 +6,27 @@
 
 use std::process::Command;
 use std::slice;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use sakia_bench::error::BenchError;
 use sakia_bench::result::RunResult;
-use sakia_bench::workload::Workload;
 
-use crate::cluster::{Cluster, ClusterSpec, REMOTE_WAL};
-use crate::measure::{MB, measure, steady_producer, workload};
+use crate::cluster::{Cluster, ClusterSpec};
 use crate::metrics::Metrics;
 use crate::options::Options;
 use crate::process::{TempDir, output_of, sync, wait_until};
 use crate::results::Target::{AtLeast, AtMost};
 use crate::results::{megabytes, print_run};
+use crate::runner::{measure, workload};
 
 pub(crate) fn run(options: &Options) -> Result<Vec<RunResult>, BenchError> {
     let mut cluster = Cluster::start(&ClusterSpec::sakia(&["broker.session.timeout.ms=3000"]), options)?;
-    let topic = cluster.create_topic(1, REMOTE_WAL)?;
+    let load = workload("follower-backlog", options)?;
+    let topic = cluster.create_topic_for(&load, &[])?;
     let follower = 1 - cluster.leader_index(&topic)?;
     cluster.brokers[follower].process.kill();
     wait_until("the follower has left the ISR", || Ok(cluster.first_partition(&topic)?.isr_nodes.len() == 1))?;
-    let (producer, duration) = (Some(steady_producer(30 * MB)), Duration::from_secs(options.full_or_quick(60, 5)));
-    let backlog =
-        measure(&mut cluster, "Backlog for the follower", Workload { producer, ..workload(&topic, duration) })?;
+    let backlog = measure(&mut cluster, "Backlog for the follower", &load, &topic)?;
     print_run(&backlog);
     let backlog_mb = megabytes(&backlog);
 

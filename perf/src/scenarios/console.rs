@@ -9,16 +9,15 @@ use std::time::{Duration, Instant};
 
 use sakia_bench::error::BenchError;
 use sakia_bench::result::RunResult;
-use sakia_bench::workload::Workload;
 use sakia_client::{Scraper, check};
 use sakia_protocol::messages::create_topics::{CreatableTopic, CreateTopicsRequest};
 
 use crate::cluster::{Cluster, ClusterSpec, REMOTE_WAL};
-use crate::measure::{MB, measure, steady_producer, workload};
 use crate::options::Options;
 use crate::process::wait_until;
 use crate::results::Target::AtMost;
 use crate::results::{median_by, p50_ms, p99_ms, print_run};
+use crate::runner::{measure, measure_beside, take_turns, workload};
 
 const LARGE_TOPICS: usize = 10;
 
@@ -40,47 +39,40 @@ struct PageLoads {
 pub(crate) fn run(options: &Options) -> Result<Vec<RunResult>, BenchError> {
     let mut cluster = Cluster::start(&ClusterSpec::sakia(&[]), options)?;
     let large_topic = create_idle_topics(&cluster, options.full_or_quick(1_000, 10))?;
-    let topic = cluster.create_topic(4, REMOTE_WAL)?;
-    Cluster::settle(std::slice::from_ref(&cluster))?;
+    let load = workload("beside-console", options)?;
+    let topic = cluster.create_topic_for(&load, &[])?;
+    cluster.settle()?;
     let origin = cluster.brokers[0].metrics_url.trim_end_matches("/metrics").to_owned();
     let lists = ["/", "/brokers", "/broker?id=2", "/topics", "/topics?sort=-size", "/topics?q=small-7", "/groups"];
     let mut paths = Vec::from(lists.map(str::to_owned));
-    paths.extend([format!("/topic?name={large_topic}"), format!("/records?topic={}", topic.name())]);
+    paths.extend([format!("/topic?name={large_topic}"), format!("/records?topic={}", topic.name)]);
     paths.extend(["/reassignments", "/wal", "/cost", "/advice"].map(str::to_owned));
     let urls: Vec<_> = paths.iter().map(|path| format!("{origin}{path}")).collect();
 
-    let duration = Duration::from_secs(options.full_or_quick(8, 4));
-    let load = || Workload { producer: Some(steady_producer(10 * MB)), ..workload(&topic, duration) };
     let mut user = ConsoleUser { pages: vec![PageLoads::default(); urls.len()], urls, next: 0 };
-    let (mut without, mut with) = (Vec::new(), USAGES.map(|_| Vec::new()));
-    measure(&mut cluster, "Warm-up", load())?;
-    for _ in 0..options.full_or_quick(5, 1) {
-        without.push(measure(&mut cluster, "Produce without the console", load())?);
-        for ((usage, pause), runs) in USAGES.into_iter().zip(&mut with) {
-            let is_done = AtomicBool::new(false);
-            runs.push(thread::scope(|scope| {
-                let browsing = scope.spawn(|| user.browse(pause, &is_done));
-                let run = measure(&mut cluster, &format!("Produce with {usage}"), load());
-                is_done.store(true, Ordering::Relaxed);
-                browsing.join().expect("the user does not panic").and(run)
-            })?);
+    measure(&mut cluster, "Warm-up", &load, &topic)?;
+    let turns = take_turns(options.full_or_quick(5, 1), 1 + USAGES.len(), |index| {
+        if index == 0 {
+            return measure(&mut cluster, "Produce without the console", &load, &topic);
         }
-    }
+        let (usage, pause) = USAGES[index - 1];
+        measure_beside(&mut cluster, &format!("Produce with {usage}"), &load, &topic, |stop| user.browse(pause, stop))
+    })?;
 
     for (path, page) in paths.iter().zip(user.pages) {
         let slowest = page.millis.iter().copied().fold(f64::NAN, f64::max);
         let label = format!("{path}: slowest of {} loads, {} bytes", page.millis.len(), page.bytes);
         AtMost(500.0).print(&label, slowest, "ms");
     }
-    for ((usage, _), runs) in USAGES.into_iter().zip(&with) {
+    for ((usage, _), runs) in USAGES.into_iter().zip(&turns[1..]) {
         for (name, latency) in [("p50", p50_ms as fn(&RunResult) -> f64), ("p99", p99_ms)] {
             let median = |runs: &[RunResult]| median_by(runs.iter().map(latency).collect(), |ms| *ms);
-            let (before, after) = (median(&without), median(runs));
+            let (before, after) = (median(&turns[0]), median(runs));
             let label = format!("{usage}: produce {name} from {before:.2} to {after:.2} ms");
             AtMost(10.0).print(&label, (after / before - 1.0) * 100.0, "%");
         }
     }
-    let runs: Vec<_> = [without].into_iter().chain(with).map(|runs| median_by(runs, p99_ms)).collect();
+    let runs: Vec<_> = turns.into_iter().map(|runs| median_by(runs, p99_ms)).collect();
     runs.iter().for_each(print_run);
     Ok(runs)
 }
@@ -101,7 +93,7 @@ fn create_idle_topics(cluster: &Cluster, partitions: u16) -> Result<String, Benc
                 check(result.error_code, &result.name, result.error_message.as_deref())?;
             }
         }
-        cluster.create_topic(partitions, REMOTE_WAL)?.name().clone_into(&mut large_topic);
+        large_topic = cluster.create_topic(partitions, REMOTE_WAL)?.name;
     }
     wait_until("all replicas are in sync", || {
         let topics = client.metadata(None)?.topics;

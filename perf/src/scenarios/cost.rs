@@ -4,20 +4,20 @@
 //! requests and bytes, and `sakia cost model` adds the instance and its disk.
 
 use std::fmt::Write;
-use std::time::Duration;
 
 use sakia_bench::error::BenchError;
 use sakia_bench::result::RunResult;
-use sakia_bench::workload::{Payload, ProducerSpec, Workload};
+use sakia_bench::workload::Payload;
 use serde_json::Value;
 
 use crate::cluster::{Cluster, ClusterSpec, sakia_command};
-use crate::measure::{MB, measure, steady_producer, workload};
 use crate::options::Options;
 use crate::process::{output_of, write_file};
 use crate::results::Target::{AtLeast, AtMost};
 use crate::results::{mb_per_second, print_run};
+use crate::runner::{measure, producer, workload};
 
+/// The rate of the workload `text-records`.
 const RATE_MB: u32 = 30;
 /// The GB in a billing month of 720 hours.
 const MONTHLY_GB: u32 = RATE_MB * 720 * 3600 / 1000;
@@ -36,13 +36,11 @@ pub(crate) fn run(options: &Options) -> Result<Vec<RunResult>, BenchError> {
         let mut cluster = Cluster::start(&spec, options)?;
         let file = cluster.dir().join("records.txt");
         write_file(&file, service_logs())?;
-        let configs = [("remote.wal.storage.enable", "true"), ("remote.wal.compression.type", codec)];
-        let topic = cluster.create_topic(1, &configs)?;
-        let producer = Some(ProducerSpec { payload: Payload::File(file), ..steady_producer(u64::from(RATE_MB) * MB) });
-        let duration = Duration::from_secs(options.full_or_quick(30, 3));
+        let mut load = workload("text-records", options)?;
+        producer(&mut load).payload = Payload::File(file);
+        let topic = cluster.create_topic_for(&load, &[("remote.wal.compression.type", codec)])?;
         let label = format!("Text at {RATE_MB} MB per second / compression {codec}");
-        let run =
-            measure(&mut cluster, &label, Workload { warmup: duration / 6, producer, ..workload(&topic, duration) })?;
+        let run = measure(&mut cluster, &label, &load, &topic)?;
         print_run(&run);
         let per_gb = run.brokers.as_ref().and_then(|brokers| brokers.dollars_per_gb).unwrap_or(f64::NAN);
         AtLeast(f64::from(RATE_MB - 1)).print("    produce rate", mb_per_second(&run), "MB/s");

@@ -9,15 +9,15 @@ use std::time::Duration;
 use clap::Args;
 use sakia_bench::error::BenchError;
 use sakia_bench::result::RunResult;
-use sakia_bench::workload::{Acks, ByteLimit, ProducerSpec, RecordSize, StartOffset, Workload};
+use sakia_bench::workload::Workload;
 
 use crate::cluster::{Cluster, ClusterSpec, REMOTE_WAL};
 use crate::cpu::thread_seconds;
-use crate::measure::{MB, consumers, measure, producer, workload};
 use crate::metrics::Metrics;
 use crate::options::Options;
 use crate::results::Target::AtMost;
 use crate::results::{latency_ms, p50_ms, p99_ms, print_run};
+use crate::runner::{measure, producer, workload};
 
 /// The default of `remote.wal.log.manager.combiner.task.interval.ms`.
 const WINDOW_MS: f64 = 10.0;
@@ -56,25 +56,18 @@ struct Observation {
 
 pub(crate) fn run(args: &E2eArgs, options: &Options) -> Result<Vec<RunResult>, BenchError> {
     let mut cluster = Cluster::start(&ClusterSpec::sakia(BROKER_CONFIGS), options)?;
-    let duration = Duration::from_secs(options.full_or_quick(args.seconds, 2));
-    let mut observe = |label: &str, configs: &[(&str, &str)], producer: &ProducerSpec| {
-        observe(&mut cluster, label, configs, producer.clone(), duration)
-    };
-    // Each record is sent alone and at once, so that no latency is spent in the producer.
-    let paced = |record_bytes, rate| ProducerSpec {
-        rate: Some(rate),
-        connections: 1,
-        record_size: RecordSize::Fixed(record_bytes),
-        ..producer(1 << 20)
-    };
-
-    let single = ProducerSpec { acks: Acks::All, ..paced(1_600, 20 * 1_600) };
-    let single_direct = observe("Single records, acks=all / direct", &[], &single)?;
-    let single_wal = observe("Single records, acks=all / remote WAL", REMOTE_WAL, &single)?;
-    let object_ack = observe("Single records, acks=all / object ack", OBJECT_ACK, &single)?;
-    let steady = paced(16_000, args.rate * MB);
-    let direct = observe("Steady load, acks=1 / direct", &[], &steady)?;
-    let wal = observe("Steady load, acks=1 / remote WAL", REMOTE_WAL, &steady)?;
+    let mut single = workload("single-records", options)?;
+    let mut steady = workload("steady-load", options)?;
+    producer(&mut steady).rate = Some(args.rate * 1_000_000);
+    for load in [&mut single, &mut steady] {
+        load.duration = Duration::from_secs(options.full_or_quick(args.seconds, 2));
+        load.warmup = load.duration / 10;
+    }
+    let single_direct = observe(&mut cluster, "Single records, acks=all / direct", &single, &[])?;
+    let single_wal = observe(&mut cluster, "Single records, acks=all / remote WAL", &single, REMOTE_WAL)?;
+    let object_ack = observe(&mut cluster, "Single records, acks=all / object ack", &single, OBJECT_ACK)?;
+    let direct = observe(&mut cluster, "Steady load, acks=1 / direct", &steady, &[])?;
+    let wal = observe(&mut cluster, "Steady load, acks=1 / remote WAL", &steady, REMOTE_WAL)?;
 
     let ack_p99 = latency_ms(object_ack.run.produce.as_ref(), |latency| latency.p99_us);
     let overhead = ack_p99 - object_ack.metrics.quantile_ms(PUT_SECONDS, 0.99);
@@ -86,18 +79,14 @@ pub(crate) fn run(args: &E2eArgs, options: &Options) -> Result<Vec<RunResult>, B
 fn observe(
     cluster: &mut Cluster,
     label: &str,
-    topic_configs: &[(&str, &str)],
-    producer: ProducerSpec,
-    duration: Duration,
+    load: &Workload,
+    configs: &[(&str, &str)],
 ) -> Result<Observation, BenchError> {
-    let topic = cluster.create_topic(1, topic_configs)?;
+    let topic = cluster.create_topic_for(load, configs)?;
     let leader = cluster.brokers[cluster.leader_index(&topic)?].process.id();
     let upload_cpu_seconds = || thread_seconds(leader, &["combiner", "store-"]);
     let (metrics, cpu_seconds) = (Metrics::read(&cluster.brokers)?, upload_cpu_seconds());
-    let (producer, consumer) = (Some(producer), Some(consumers(1, StartOffset::Latest)));
-    let (warmup, max_bytes) = (duration / 10, ByteLimit::Unlimited);
-    let run =
-        measure(cluster, label, Workload { warmup, producer, consumer, max_bytes, ..workload(&topic, duration) })?;
+    let run = measure(cluster, label, load, &topic)?;
     let upload_cpu_seconds = upload_cpu_seconds() - cpu_seconds;
     let metrics = Metrics::read(&cluster.brokers)?.since(&metrics);
     cluster.delete_topic(&topic)?;

@@ -33,7 +33,7 @@ pub(crate) fn run(options: &Options) -> Result<(), BenchError> {
         let mut cluster = Cluster::start(&ClusterSpec::sakia(&["remote.wal.object.allow.untiered=true"]), options)?;
         let mut topics = Vec::new();
         for _ in 0..TOPICS {
-            topics.push(cluster.create_topic(options.full_or_quick(1_000, 10), configs)?.name().to_owned());
+            topics.push(cluster.create_topic(options.full_or_quick(1_000, 10), configs)?.name);
         }
         let addresses = cluster.bootstrap().addresses;
         let survivor = &addresses[1];

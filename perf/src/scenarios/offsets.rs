@@ -3,14 +3,10 @@
 //! Ten groups commit the same 1,000 partitions again and again. After the log has been compacted, the broker is killed
 //! and restarted. The load lasts from the moment that the broker is the coordinator until it returns offsets.
 
+use std::thread;
 use std::time::{Duration, Instant};
-use std::{slice, thread};
 
 use sakia_bench::error::BenchError;
-use sakia_client::check;
-use sakia_protocol::messages::offset_commit::{
-    OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic,
-};
 
 use crate::cluster::{Cluster, ClusterSpec, Product, Topic};
 use crate::options::Options;
@@ -41,7 +37,7 @@ pub(crate) fn run(options: &Options) -> Result<(), BenchError> {
             wait_for_coordinator(&cluster)?;
             (first..end).try_for_each(|offset| commit(&cluster, &topic, offset))?;
             wait_until("the offsets are compacted", || Ok(cluster.segment_megabytes(OFFSETS_TOPIC) < 10.0))?;
-            Cluster::settle(slice::from_ref(&cluster))?;
+            cluster.settle()?;
             let size = cluster.segment_megabytes(OFFSETS_TOPIC);
             cluster.brokers[0].process.restart()?;
             let elapsed = wait_for_coordinator(&cluster)?;
@@ -56,22 +52,12 @@ pub(crate) fn run(options: &Options) -> Result<(), BenchError> {
 }
 
 /// Commits `offset` for every partition in every group.
-fn commit(cluster: &Cluster, topic: &Topic, committed_offset: i64) -> Result<(), BenchError> {
+fn commit(cluster: &Cluster, topic: &Topic, offset: i64) -> Result<(), BenchError> {
     check_interrupt()?;
     let mut client = cluster.client()?;
-    let entry = |index: u16| OffsetCommitRequestPartition {
-        partition_index: index.into(),
-        committed_offset,
-        ..Default::default()
-    };
-    let partitions = (0..PARTITIONS).map(entry).collect();
-    let topics = vec![OffsetCommitRequestTopic { name: topic.name().to_owned(), partitions, ..Default::default() }];
-    let mut request = OffsetCommitRequest { topics, ..Default::default() };
+    let offsets = (0..PARTITIONS).map(|index| ((topic.name.clone(), index.into()), offset)).collect();
     for group in 0..GROUPS {
-        request.group_id = format!("group-{group}");
-        let response = client.call_with_version(&request, 9)?;
-        let mut results = response.topics.iter().flat_map(|topic| &topic.partitions);
-        results.try_for_each(|result| check(result.error_code, &request.group_id, None))?;
+        client.commit_offsets(&format!("group-{group}"), &offsets)?;
     }
     Ok(())
 }

@@ -7,24 +7,20 @@ use std::time::Duration;
 use clap::{Args, ValueEnum};
 use sakia_bench::error::BenchError;
 use sakia_bench::result::RunResult;
-use sakia_bench::workload::{Acks, ProducerSpec, RecordSize, Workload};
+use sakia_bench::workload::Workload;
 use sakia_client::{ClientQuotaEntity, Connector};
 use sakia_metadata::acl::{AclBinding, AclOperation, CLUSTER_NAME, PatternType, Permission, ResourceType, WILDCARD};
 use sakia_metadata::client_quota::QuotaKind;
 use sakia_protocol::api::error::ErrorCode;
 
-use super::compare::warm_up_jit;
 use crate::cluster::{ClientSecurity, Cluster, ClusterSpec, Product, SASL_USER};
 use crate::cpu::{CpuSets, pin_this_process};
-use crate::measure::{MB, catch_up_workload, measure, producer, workload};
 use crate::options::Options;
 use crate::process::wait_until;
 use crate::results::Target::{AtLeast, AtMost};
 use crate::results::{mb_per_cpu_second, mb_per_second, median_by, print_run};
+use crate::runner::{fill, measure, take_turns, warm_up_jit, workload};
 
-const PARTITIONS: u16 = 16;
-/// The unmeasured start of each turn.
-const TURN_WARM_UP: Duration = Duration::from_millis(500);
 const ACL_COUNT: usize = 10_000;
 const QUOTA_MB_PER_SECOND: u32 = 20;
 
@@ -60,21 +56,19 @@ fn pinned(product: Product, security: ClientSecurity, configs: &[&str], cpus: &C
     ClusterSpec { security, pinning: Some(cpus.clone()), ..ClusterSpec::without_bucket(product, 1, configs) }
 }
 
-/// Writes to a new topic as fast as possible, and reads it if `reads` is set. Returns those runs.
+/// Runs `produce` on a new topic, and then `fetch` if there is one. Returns those runs.
 fn run_turn(
     cluster: &mut Cluster,
     label: &str,
-    producer: &ProducerSpec,
-    duration: Duration,
-    reads: bool,
+    produce: &Workload,
+    fetch: Option<&Workload>,
 ) -> Result<Vec<RunResult>, BenchError> {
-    let topic = cluster.create_topic(PARTITIONS, &[])?;
-    Cluster::settle(std::slice::from_ref(cluster))?;
-    let load = Workload { warmup: TURN_WARM_UP, producer: Some(producer.clone()), ..workload(&topic, duration) };
-    let mut runs = vec![measure(cluster, &format!("Produce {label}"), load)?];
-    if reads {
-        Cluster::settle(std::slice::from_ref(cluster))?;
-        runs.push(measure(cluster, &format!("Fetch {label}"), catch_up_workload(&topic, 4))?);
+    let topic = cluster.create_topic_for(produce, &[])?;
+    cluster.settle()?;
+    let mut runs = vec![measure(cluster, &format!("Produce {label}"), produce, &topic)?];
+    if let Some(fetch) = fetch {
+        cluster.settle()?;
+        runs.push(measure(cluster, &format!("Fetch {label}"), fetch, &topic)?);
     }
     cluster.delete_topic(&topic)?;
     Ok(runs)
@@ -82,29 +76,27 @@ fn run_turn(
 
 fn compare_tls(options: &Options, cpus: &CpuSets) -> Result<Vec<RunResult>, BenchError> {
     let start = |product| Cluster::start(&pinned(product, ClientSecurity::Tls, &[], cpus), options);
-    let (sakia, mut kafka) = (start(Product::Sakia)?, start(Product::Kafka)?);
-    warm_up_jit(&mut kafka, Acks::Leader, Duration::from_secs(options.full_or_quick(45, 1)))?;
-    let (mut clusters, mut medians) = ([kafka, sakia], Vec::new());
-    let duration = Duration::from_secs(options.full_or_quick(2, 1));
-    for (title, batch_bytes) in [("1 MB batches", 1_000_000), ("16 KB batches", 16 << 10)] {
-        let turn = |cluster: &mut Cluster| {
-            let label = format!("with TLS, {title} / {}", cluster.product.name());
-            run_turn(cluster, &label, &producer(batch_bytes), duration, true)
+    let sakia = start(Product::Sakia)?;
+    let mut kafka = start(Product::Kafka)?;
+    warm_up_jit(&mut kafka, Duration::from_secs(45), options)?;
+    let mut clusters = [kafka, sakia];
+    let fetch = workload("catch-up", options)?;
+    let mut medians = Vec::new();
+    for (title, name) in [("1 MB batches", "large-batches"), ("16 KB batches", "default-batches")] {
+        let produce = workload(name, options)?;
+        let mut turn = |index: usize| {
+            let label = format!("with TLS, {title} / {}", clusters[index].product.name());
+            run_turn(&mut clusters[index], &label, &produce, Some(&fetch))
         };
         for _ in 0..options.full_or_quick(2, 0) {
-            turn(&mut clusters[0])?;
+            turn(0)?;
         }
-        let mut turns = [Vec::new(), Vec::new()];
-        for _ in 0..options.full_or_quick(3, 1) {
-            for (cluster, turns) in clusters.iter_mut().zip(&mut turns) {
-                turns.push(turn(cluster)?);
-            }
-        }
+        let turns = take_turns(options.full_or_quick(3, 1), 2, turn)?;
         for index in 0..2 {
             let median = |turns: &Vec<Vec<RunResult>>| {
                 median_by(turns.iter().map(|runs| &runs[index]).collect(), |run| mb_per_cpu_second(run)).clone()
             };
-            let [kafka, sakia] = turns.each_ref().map(median);
+            let [kafka, sakia] = [&turns[0], &turns[1]].map(median);
             print_run(&kafka);
             print_run(&sakia);
             let ratio = mb_per_cpu_second(&sakia) / mb_per_cpu_second(&kafka);
@@ -124,15 +116,15 @@ fn compare_acls(options: &Options, cpus: &CpuSets) -> Result<Vec<RunResult>, Ben
     let start = |configs| Cluster::start(&pinned(Product::Sakia, ClientSecurity::Sasl, configs, cpus), options);
     let mut clusters = [start(&[][..])?, start(&authorizer[..])?];
     create_acls(&clusters[1])?;
-    let small = ProducerSpec { connections: 32, in_flight: 1, record_size: RecordSize::Fixed(100), ..producer(200) };
-    let (duration, mut medians) = (Duration::from_secs(1), Vec::new());
-    for (title, producer) in [("16 KB batches", producer(16 << 10)), ("100-byte requests", small)] {
+    let mut medians = Vec::new();
+    for (title, name) in [("16 KB batches", "default-batches"), ("100-byte requests", "tiny-requests")] {
+        let produce = Workload { duration: Duration::from_secs(1), ..workload(name, options)? };
         let mut pairs = Vec::new();
         for round in 0..options.full_or_quick(9, 1) {
             let mut pair = [RunResult::default(), RunResult::default()];
             for index in [round % 2, 1 - round % 2] {
                 let label = format!("{title} / {}", ["no authorizer", "10,000 ACLs"][index]);
-                pair[index] = run_turn(&mut clusters[index], &label, &producer, duration, false)?.remove(0);
+                pair[index] = run_turn(&mut clusters[index], &label, &produce, None)?.remove(0);
             }
             pairs.push(pair);
         }
@@ -176,11 +168,7 @@ fn create_acls(cluster: &Cluster) -> Result<(), BenchError> {
 fn measure_quotas(options: &Options) -> Result<Vec<RunResult>, BenchError> {
     let spec = ClusterSpec::without_bucket(Product::Sakia, 1, &["shards=2"]);
     let mut cluster = Cluster::start(&ClusterSpec { security: ClientSecurity::Sasl, ..spec }, options)?;
-    let topic = cluster.create_topic(PARTITIONS, &[])?;
-    // A client that starts may use the allowance of the whole quota window at once, which the warm-up excludes.
-    let [warmup, duration, fill] = options.full_or_quick([12, 15, 6], [1, 1, 1]).map(Duration::from_secs);
-    let backlog = ProducerSpec { rate: Some(200 * MB), linger: Duration::from_millis(20), ..producer(64 << 10) };
-    measure(&mut cluster, "fill", Workload { producer: Some(backlog), ..workload(&topic, fill) })?;
+    let topic = fill(&mut cluster, &workload("quota-fill", options)?)?;
     let user = ClientQuotaEntity::from([("user".to_owned(), Some(SASL_USER.to_owned()))]);
     let quota = f64::from(QUOTA_MB_PER_SECOND);
     let mut client = cluster.client()?;
@@ -189,13 +177,10 @@ fn measure_quotas(options: &Options) -> Result<Vec<RunResult>, BenchError> {
         &[QuotaKind::Produce, QuotaKind::Fetch].map(|kind| (kind.key(), Some(quota * 1e6))),
     )?;
     wait_until("the broker has the quotas", || Ok(client.client_quotas()?.contains_key(&user)))?;
-    let produce = Workload { warmup, producer: Some(producer(16 << 10)), ..workload(&topic, duration) };
-    let mut fetch = Workload { warmup, duration, ..catch_up_workload(&topic, 4) };
-    // A response must be small compared to the quota of one second.
-    fetch.consumer.iter_mut().for_each(|consumer| consumer.partition_fetch_bytes = 128 << 10);
     let mut runs = Vec::new();
-    for (title, load) in [("Produce", produce), ("Fetch", fetch)] {
-        let run = measure(&mut cluster, &format!("{title} with a quota of {quota} MB per second / Sakia"), load)?;
+    for (title, name) in [("Produce", "quota-produce"), ("Fetch", "quota-fetch")] {
+        let label = format!("{title} with a quota of {quota} MB per second / Sakia");
+        let run = measure(&mut cluster, &label, &workload(name, options)?, &topic)?;
         print_run(&run);
         AtMost(10.0).print("    deviation from the quota", (mb_per_second(&run) / quota - 1.0).abs() * 100.0, "%");
         runs.push(run);

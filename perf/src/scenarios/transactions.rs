@@ -3,8 +3,6 @@
 //! The load comes from Kafka's own `ProducerPerformance`, at a fixed rate. It writes to 16 partitions with two replicas
 //! each, and commits a transaction every 20 ms.
 
-use std::slice;
-
 use sakia_bench::error::BenchError;
 
 use crate::cluster::{Cluster, ClusterSpec, KafkaJars, Product};
@@ -30,13 +28,13 @@ fn cpu_seconds(product: Product, options: &Options) -> Result<f64, BenchError> {
             "org.apache.kafka.tools.ProducerPerformance --bootstrap-server {} --topic {} --record-size 1000 \
              --num-records {} --throughput {RECORDS_PER_SECOND} --transactional-id perf --transaction-duration-ms 20",
             cluster.bootstrap().addresses[0],
-            topic.name(),
+            topic.name,
             seconds * RECORDS_PER_SECOND
         );
         output_of(jars.java().args(arguments.split(' ')))
     };
     produce(options.full_or_quick(if product == Product::Kafka { 60 } else { 2 }, 1))?;
-    Cluster::settle(slice::from_ref(&cluster))?;
+    cluster.settle()?;
     let before = cluster.broker_cpu_seconds();
     let summary = produce(options.full_or_quick(20, 2))?;
     let cpu_seconds = cluster.broker_cpu_seconds() - before;

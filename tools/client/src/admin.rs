@@ -8,9 +8,7 @@ use sakia_protocol::messages::create_topics::{
     CreatableTopic, CreatableTopicConfig, CreatableTopicResult, CreateTopicsRequest,
 };
 use sakia_protocol::messages::delete_topics::{DeleteTopicState, DeleteTopicsRequest};
-use sakia_protocol::messages::describe_configs::{
-    DescribeConfigsRequest, DescribeConfigsResource,
-};
+use sakia_protocol::messages::describe_configs::{DescribeConfigsRequest, DescribeConfigsResource};
 use sakia_protocol::messages::find_coordinator::FindCoordinatorRequest;
 use sakia_protocol::messages::metadata::{MetadataRequest, MetadataResponse};
 use sakia_protocol::messages::offset_fetch::{OffsetFetchRequest, OffsetFetchRequestGroup};
@@ -222,8 +220,8 @@ pub(crate) fn empty_response(resource: &str) -> ClientError {
 mod tests {
     use std::time::Duration;
 
-    use sakia_protocol::list_offsets::LATEST;
     use sakia_protocol::api::ApiKey;
+    use sakia_protocol::list_offsets::LATEST;
     use sakia_protocol::messages::create_topics::CreateTopicsResponse;
     use sakia_protocol::messages::list_offsets::{
         ListOffsetsPartitionResponse, ListOffsetsResponse, ListOffsetsTopicResponse,

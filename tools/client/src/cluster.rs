@@ -385,4 +385,3 @@ impl Retry {
 fn omitted(partition: &TopicPartition) -> ClientError {
     ClientError::InvalidResponse(format!("{}: the response omits the partition", partition_name(partition)))
 }
-

@@ -59,7 +59,11 @@ impl Client {
             renew_at: None,
         };
         let response = client.call_with_version(&ApiVersions::request(), ApiVersions::REQUEST_VERSION)?;
-        client.session.versions = ApiVersions::from_response(response).map_err(|code| ClientError::Rejected { resource: "ApiVersions".to_owned(), code, message: None })?;
+        client.session.versions = ApiVersions::from_response(response).map_err(|code| ClientError::Rejected {
+            resource: "ApiVersions".to_owned(),
+            code,
+            message: None,
+        })?;
         Ok(client)
     }
 

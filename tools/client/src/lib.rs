@@ -38,9 +38,7 @@ mod users;
 
 pub use address::BrokerAddress;
 pub use admin::{NewTopic, PartitionOffsets};
-pub use cluster::{
-    ClusterClient, PartitionResponses, PartitionResults,
-};
+pub use cluster::{ClusterClient, PartitionResponses, PartitionResults};
 pub use connection::Client;
 pub use connector::{Bootstrap, Connector};
 pub use consumer::{Consumer, ConsumerEnd};

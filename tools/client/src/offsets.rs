@@ -13,8 +13,8 @@ use sakia_protocol::messages::offset_delete::{
 
 use crate::admin::{BROKER_TIMEOUT_MS, empty_response};
 use crate::{
-    Client, ClientError, ClusterClient, IsolationLevel, PartitionOffsets, PartitionResponses, PartitionResults, TopicPartition, check,
-    group_by_topic, partition_name,
+    Client, ClientError, ClusterClient, IsolationLevel, PartitionOffsets, PartitionResponses, PartitionResults,
+    TopicPartition, check, group_by_topic, partition_name,
 };
 
 impl ClusterClient {

@@ -75,7 +75,8 @@ impl Scraper {
         let tls = is_https.then(|| self.tls_config().cloned()).transpose()?;
         // Neither a redirect nor a proxy may take the token to another server.
         let config = Agent::config_builder().max_redirects(0).proxy(None).http_status_as_error(false).build();
-        let mut request = Agent::with_parts(config, HttpConnector { address, tls }, DefaultResolver::default()).get(url);
+        let mut request =
+            Agent::with_parts(config, HttpConnector { address, tls }, DefaultResolver::default()).get(url);
         if let Some(token) = &self.token {
             request = request.header("Authorization", format!("Bearer {}", token.expose()));
         }
@@ -206,7 +207,10 @@ mod tests {
     fn token_is_sent_and_errors_say_what_to_do() {
         assert_eq!(scrape("http", "expected", PAGE).unwrap(), "page");
         let error = scrape("http", "hunter2", PAGE).unwrap_err();
-        assert!(error.contains("HTTP/1.1 401 Unauthorized; set http.auth.token") && !error.contains("hunter2"), "{error}");
+        assert!(
+            error.contains("HTTP/1.1 401 Unauthorized; set http.auth.token") && !error.contains("hunter2"),
+            "{error}"
+        );
         let error = scrape("https", "expected", PAGE).unwrap_err();
         assert!(error.contains("use an http:// URL"), "{error}");
         for tls_alert_or_nothing in [&[21, 3, 3, 0, 2, 2, 50][..], &[]] {

@@ -158,7 +158,9 @@ impl BrokerClients {
             RpcError::Malformed { source, .. } => source.into(),
         })?;
         match ErrorCode::from_wire(response.error_code) {
-            ErrorCode::None => Ok(decode_any_response(&response.response_data.unwrap_or_default(), R::KEY, R::VERSION)?),
+            ErrorCode::None => {
+                Ok(decode_any_response(&response.response_data.unwrap_or_default(), R::KEY, R::VERSION)?)
+            }
             ErrorCode::ClusterAuthorizationFailed => Err(BrokerError::NodeNotAuthorized),
             ErrorCode::SecurityDisabled => Err(BrokerError::AuthorizerMismatch),
             other => Err(BrokerError::Rejected(other)),

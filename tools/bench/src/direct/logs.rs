@@ -6,7 +6,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use sakia_client::{Bootstrap, BrokerAddress, Client, ClientError, ClusterClient, Connector, Leader, PartitionResponses, TopicPartition, check, partition_name};
+use sakia_client::{
+    Bootstrap, BrokerAddress, Client, ClientError, ClusterClient, Connector, Leader, PartitionResponses,
+    TopicPartition, check, partition_name,
+};
 use sakia_protocol::ids::{LeaderEpoch, Offset, PartitionIndex, TopicIdPartition};
 use sakia_protocol::list_offsets::{EARLIEST, LATEST};
 use sakia_protocol::messages::list_offsets::ListOffsetsRequest;
@@ -96,8 +99,11 @@ impl PartitionQuery<'_> {
             return Ok(None);
         }
         let (topic, index) = self.partition;
-        let partition =
-            OffsetForLeaderPartition { partition: *index, current_leader_epoch: self.leader.epoch, leader_epoch: epoch };
+        let partition = OffsetForLeaderPartition {
+            partition: *index,
+            current_leader_epoch: self.leader.epoch,
+            leader_epoch: epoch,
+        };
         let topics = vec![OffsetForLeaderTopic { topic: topic.clone(), partitions: vec![partition] }];
         let response = client.call(&OffsetForLeaderEpochRequest { replica_id: CONSUMER_REPLICA_ID, topics })?;
         let entry = response.topics.first().and_then(|topic| topic.partitions.first());

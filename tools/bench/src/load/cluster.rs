@@ -257,7 +257,10 @@ async fn fetch_metadata(
 /// Returns `true` if a request for a partition may succeed after a metadata refresh and a backoff.
 pub(super) fn is_retriable(code: ErrorCode) -> bool {
     code.is_partition_unavailable()
-        || matches!(code, ErrorCode::CorruptMessage | ErrorCode::BrokerNotAvailable | ErrorCode::ThrottlingQuotaExceeded)
+        || matches!(
+            code,
+            ErrorCode::CorruptMessage | ErrorCode::BrokerNotAvailable | ErrorCode::ThrottlingQuotaExceeded
+        )
 }
 
 #[cfg(test)]

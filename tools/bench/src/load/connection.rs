@@ -68,7 +68,7 @@ impl Connection {
             };
             let response = connection.exchange(&ApiVersions::request(), ApiVersions::REQUEST_VERSION).await?;
             let rejected = |code| io::Error::other(format!("ApiVersions: {code}"));
-connection.session.versions = ApiVersions::from_response(response).map_err(rejected)?;
+            connection.session.versions = ApiVersions::from_response(response).map_err(rejected)?;
             connection.authenticate().await?;
             Ok(connection)
         })
@@ -110,7 +110,8 @@ connection.session.versions = ApiVersions::from_response(response).map_err(rejec
 
     /// Returns the highest common version of an API that identifies topics by name.
     pub(super) fn version(&self, api: ApiKey) -> io::Result<i16> {
-        let unsupported = || io::Error::new(io::ErrorKind::Unsupported, format!("the broker does not support {}", api.name()));
+        let unsupported =
+            || io::Error::new(io::ErrorKind::Unsupported, format!("the broker does not support {}", api.name()));
         self.session.versions.highest_with_topic_names(api).ok_or_else(unsupported)
     }
 

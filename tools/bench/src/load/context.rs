@@ -54,7 +54,7 @@ impl LoadContext {
         }
         let connector = bootstrap.connector.with_default_client_id(CLIENT_ID);
         let identified = Bootstrap { addresses: bootstrap.addresses.clone(), connector: connector.clone() };
-let mut client = ClusterClient::connect(&identified, SETUP_TIMEOUT)?;
+        let mut client = ClusterClient::connect(&identified, SETUP_TIMEOUT)?;
         let metadata = client.wait_for_leaders(topics, SETUP_TIMEOUT)?;
         let partitions = PartitionTable::from_metadata(&metadata);
         if partitions.count() == 0 {

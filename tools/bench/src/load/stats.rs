@@ -40,9 +40,9 @@ impl StreamStats {
         self.records += u64::from(records);
         self.bytes += bytes;
         let Some(latency) = latency else { return };
-if records == 0 {
-return;
-}
+        if records == 0 {
+            return;
+        }
         let micros = |duration: Duration| u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
         let (first, last) = (micros(latency.first), micros(latency.last));
         let spread = first.saturating_sub(last);

@@ -269,7 +269,9 @@ fn find_max(
     // A limit of the generator at the highest rate is also the upper bound of the search.
     let limits = bottleneck::warnings(sampler.workload, &unthrottled.phase, sampler.timeline.lowest_latency_us);
     let (mut best, mut has_steady_rate) = (unthrottled, false);
-    while let Some(target) = search.next_rate() && sampler.timeline.early_end.is_none() {
+    while let Some(target) = search.next_rate()
+        && sampler.timeline.early_end.is_none()
+    {
         sampler.load.set_rate(Some(target));
         let measured = sampler.measure()?;
         if sampler.timeline.early_end.is_some() {

@@ -80,6 +80,22 @@ impl Workload {
         draft.apply(&Settings::parse(name, bundled.text)?)?;
         draft.finish()
     }
+
+    /// Reads a workload file. The load has producers if the file has a key for producers, and likewise consumers.
+    ///
+    /// # Errors
+    /// [`BenchError::Invalid`] if the file is unreadable or invalid.
+    pub fn read(file: &str) -> Result<Self, BenchError> {
+        let settings = Settings::load(file)?;
+        let has = |section| KEYS.iter().any(|key| key.section == section && settings.values.contains_key(key.name));
+        let mut draft = Draft::new(match (has(Section::Producers), has(Section::Consumers)) {
+            (_, false) => Mode::Produce,
+            (false, true) => Mode::Consume,
+            (true, true) => Mode::EndToEnd,
+        });
+        draft.apply(&settings)?;
+        draft.finish()
+    }
 }
 
 /// Returns every setting that applies to `workload`, with the keys and values of a workload file.

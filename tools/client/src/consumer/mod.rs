@@ -287,11 +287,12 @@ impl Consumer {
         }
         let Some(state) = self.partitions.get_mut(&partition) else { return Ok(ControlFlow::Continue(())) };
         let (bytes, before) = (data.records.unwrap_or_default(), state.position);
-        let aborted = match self.isolation { IsolationLevel::ReadCommitted => data.aborted_transactions.unwrap_or_default(), IsolationLevel::ReadUncommitted => Vec::new() };
+        let aborted = match self.isolation {
+            IsolationLevel::ReadCommitted => data.aborted_transactions.unwrap_or_default(),
+            IsolationLevel::ReadUncommitted => Vec::new(),
+        };
         let result =
-            records::visit_records(&bytes, aborted, &mut state.position, state.end, |record| {
-                visit(&partition, record)
-            });
+            records::visit_records(&bytes, aborted, &mut state.position, state.end, |record| visit(&partition, record));
         state.failing_since = None;
         if state.position > before {
             self.progressed_at = Instant::now();
@@ -353,7 +354,10 @@ impl Consumer {
         }
         let stalled = self.partitions.iter().find(|(_, state)| state.position < state.end);
         let Some((partition, state)) = stalled else { return Ok(()) };
-        let cause = match &self.last_error { Some(error) if state.failing_since.is_some() => format!(": {error}"), _ => String::new() };
+        let cause = match &self.last_error {
+            Some(error) if state.failing_since.is_some() => format!(": {error}"),
+            _ => String::new(),
+        };
         Err(ClientError::TimedOut(format!(
             "{}: no records at offset {} arrived within {} s{cause}",
             partition_name(partition),

@@ -24,8 +24,8 @@ use sakia_protocol::transaction::TxnProducer;
 
 use crate::admin::BROKER_TIMEOUT_MS;
 use crate::{
-    Acks, Client, ClientError, ClusterClient, PartitionResponses, TopicPartition, check, group_by_topic, partition_name,
-    secure_random,
+    Acks, Client, ClientError, ClusterClient, PartitionResponses, TopicPartition, check, group_by_topic,
+    partition_name, secure_random,
 };
 
 /// The maximum uncompressed size of a batch with several records. It is below the default of `max.message.bytes`.

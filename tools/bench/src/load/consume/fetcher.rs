@@ -179,9 +179,9 @@ impl Fetcher {
         let (initial_end, received_at) = (position.initial_end, load.clock.unix_time(received_at));
         let latency = |header: &BatchHeader| {
             if header.base_offset.get() < initial_end {
-return None;
-}
-let send_times = load.send_times.as_ref()?;
+                return None;
+            }
+            let send_times = load.send_times.as_ref()?;
             let timestamp = Duration::from_millis(u64::try_from(header.base_timestamp_ms).ok()?);
             let (first_due, last_due) = send_times.get(partition, header.crc, timestamp);
             Some(BatchLatency::until(received_at, first_due, last_due))

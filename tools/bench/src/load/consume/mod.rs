@@ -58,7 +58,11 @@ pub(super) struct Progress {
 
 impl Progress {
     /// Asks the leaders for the offsets at which to start.
-    pub(super) fn fetch(client: &mut ClusterClient, spec: &ConsumerSpec, table: &PartitionTable) -> Result<Self, BenchError> {
+    pub(super) fn fetch(
+        client: &mut ClusterClient,
+        spec: &ConsumerSpec,
+        table: &PartitionTable,
+    ) -> Result<Self, BenchError> {
         let topics = table.topic_names();
         let ends = client.topic_offsets(&topics, LATEST)?;
         let starts = match spec.start {

@@ -88,7 +88,7 @@ impl ProducerPlan {
         let mut identities = Vec::new();
         for index in 0..count {
             let assigned = spec.idempotence.then(|| client.init_producer_id()).transpose()?;
-let id_and_epoch = assigned.map(|producer| (producer.id.get(), producer.epoch.get()));
+            let id_and_epoch = assigned.map(|producer| (producer.id.get(), producer.epoch.get()));
             identities.push(ProducerIdentity { index, id_and_epoch });
         }
         Ok(Self { records, identities })

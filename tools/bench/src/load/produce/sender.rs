@@ -116,8 +116,11 @@ impl Sender {
                 if batches.is_empty() {
                     break;
                 }
-                let request =
-                    SentRequest { correlation_id: pipeline.connection.session.next_correlation_id(), sent_at: now, batches };
+                let request = SentRequest {
+                    correlation_id: pipeline.connection.session.next_correlation_id(),
+                    sent_at: now,
+                    batches,
+                };
                 let mut writer = Writer::with_buffer(mem::take(pipeline.connection.output()));
                 self.write_request(&mut writer, pipeline.version, &request)
                     .map_err(|error| SendError::Fatal(BenchError::with_context("failed to encode a request", error)))?;
@@ -144,9 +147,9 @@ impl Sender {
             && pipeline.connection.is_flushed()
             && !pipeline.connection.is_session_expiring();
         if !has_capacity {
- return None;
-}
-self.accumulator.ready_at(broker, now).map(|time| time.max(pipeline.throttled_until))
+            return None;
+        }
+        self.accumulator.ready_at(broker, now).map(|time| time.max(pipeline.throttled_until))
     }
 
     /// Returns whether everything has been written.

@@ -1,0 +1,237 @@
+//! Runs the workload files of `perf/workloads` against a cluster, and adds what the load generator cannot see from
+//! outside. It also has the orders in which scenarios repeat runs, so that noise on the machine affects all alike.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+use std::time::Duration;
+
+use sakia_bench::RunOptions;
+use sakia_bench::error::BenchError;
+use sakia_bench::result::{RunResult, SeriesPoint};
+use sakia_bench::workload::{Acks, ProducerSpec, TopicSpec, Workload};
+
+use crate::cluster::{Cluster, Topic};
+use crate::cpu::{self, StealTicks};
+use crate::options::{Options, repository};
+use crate::process::{INTERRUPT, check_interrupt};
+use crate::results::median_by;
+
+/// A run gets a warning if the hypervisor takes more than this share of the CPU time.
+const STEAL_PERCENT_MAX: f64 = 1.0;
+
+/// The limits that `--quick` puts on every workload.
+const QUICK_WARMUP: Duration = Duration::from_millis(500);
+const QUICK_DURATION: Duration = Duration::from_secs(3);
+
+/// Reads `perf/workloads/NAME.toml`.
+pub(crate) fn workload(name: &str, options: &Options) -> Result<Workload, BenchError> {
+    let mut workload = Workload::read(&format!("{}/perf/workloads/{name}.toml", repository().display()))?;
+    if options.quick {
+        workload.warmup = workload.warmup.min(QUICK_WARMUP);
+        workload.duration = workload.duration.min(QUICK_DURATION);
+    }
+    Ok(workload)
+}
+
+/// Returns the producers of a workload that has some.
+pub(crate) fn producer(workload: &mut Workload) -> &mut ProducerSpec {
+    workload.producer.as_mut().expect("the workload file has keys for producers")
+}
+
+/// Returns the options that run `workload` on `topic` until it ends or a signal arrives.
+pub(crate) fn run_options(cluster: &Cluster, workload: &Workload, topic: &Topic) -> RunOptions {
+    RunOptions {
+        bootstrap: cluster.bootstrap(),
+        workload: Workload { topics: topic.spec.clone(), ..workload.clone() },
+        label: String::new(),
+        find_max: None,
+        metrics_urls: Vec::new(),
+        interrupt: Arc::clone(&INTERRUPT),
+    }
+}
+
+/// Runs a workload. The result has the brokers' CPU time from `/proc`, which is measured alike for both products.
+pub(crate) fn measure(
+    cluster: &mut Cluster,
+    label: &str,
+    workload: &Workload,
+    topic: &Topic,
+) -> Result<RunResult, BenchError> {
+    let options = RunOptions { label: label.to_owned(), ..run_options(cluster, workload, topic) };
+    let steal = StealTicks::now();
+    let mut readings = vec![cluster.broker_cpu_seconds()];
+    let result = sakia_bench::run(&options, &mut |_| readings.push(cluster.broker_cpu_seconds()));
+    check_interrupt()?;
+    // The log of a broker that has exited says more than the load generator's error.
+    let mut run = result.or_else(|error| cluster.check_running().and(Err(error)))?;
+    run.brokers.get_or_insert_default().cpu_seconds = add_broker_cpu(&mut run.series, &readings);
+    cluster.product.name().clone_into(&mut run.cluster.product);
+    run.cluster.version = cluster.kafka_version.clone().or(run.cluster.version);
+    // The load generator counts only the CPUs to which it is pinned.
+    run.machine.cpus = run.machine.cpus.max(cpu::online_count());
+    describe_topic(&mut run, &topic.spec);
+    let stolen = StealTicks::now().percent_since(steal);
+    if stolen > STEAL_PERCENT_MAX {
+        run.warnings.push(format!("The hypervisor took {stolen:.1} % of the CPU time."));
+    }
+    Ok(run)
+}
+
+/// Runs a workload like [`measure`], while another thread runs `background` until its flag is set.
+pub(crate) fn measure_beside(
+    cluster: &mut Cluster,
+    label: &str,
+    workload: &Workload,
+    topic: &Topic,
+    background: impl FnOnce(&Arc<AtomicBool>) -> Result<(), BenchError> + Send,
+) -> Result<RunResult, BenchError> {
+    let stop = Arc::new(AtomicBool::new(false));
+    thread::scope(|scope| {
+        let thread = scope.spawn(|| background(&stop));
+        let run = measure(cluster, label, workload, topic);
+        stop.store(true, Ordering::Relaxed);
+        thread.join().expect("the background load does not panic").and(run)
+    })
+}
+
+/// Creates the topic of a workload, and runs the workload to write its records.
+pub(crate) fn fill(cluster: &mut Cluster, workload: &Workload) -> Result<Topic, BenchError> {
+    let topic = cluster.create_topic_for(workload, &[])?;
+    measure(cluster, "fill", workload, &topic)?;
+    Ok(topic)
+}
+
+/// Loads Apache Kafka for at most `limit`, so that its JIT compiler does its work. Two brokers also replicate.
+pub(crate) fn warm_up_jit(kafka: &mut Cluster, limit: Duration, options: &Options) -> Result<(), BenchError> {
+    let mut workload = workload("kafka-warm-up", options)?;
+    workload.duration = workload.duration.min(limit);
+    if kafka.brokers.len() > 1 {
+        producer(&mut workload).acks = Acks::All;
+        producer(&mut workload).idempotence = true;
+    }
+    println!("warming up Apache Kafka for {} s", workload.duration.as_secs());
+    let topic = fill(kafka, &workload)?;
+    kafka.delete_topic(&topic)
+}
+
+/// Calls `turn` with the index of each system in order, `rounds` times. Returns the results by system.
+pub(crate) fn take_turns<T>(
+    rounds: u8,
+    systems: usize,
+    mut turn: impl FnMut(usize) -> Result<T, BenchError>,
+) -> Result<Vec<Vec<T>>, BenchError> {
+    let mut results: Vec<Vec<T>> = (0..systems).map(|_| Vec::new()).collect();
+    for _ in 0..rounds {
+        for (system, results) in results.iter_mut().enumerate() {
+            results.push(turn(system)?);
+        }
+    }
+    Ok(results)
+}
+
+/// A run of [`run_trials`].
+pub(crate) enum Trial {
+    /// The control run with this number.
+    Control(usize),
+    Test,
+}
+
+/// Makes `count` test runs, with a control run before and after each.
+///
+/// Returns the median control and test runs by `figure`, and the relative increase from the one to the other less the
+/// noise. The noise is the median difference between consecutive control runs.
+pub(crate) fn run_trials(
+    count: usize,
+    figure: fn(&RunResult) -> f64,
+    mut run: impl FnMut(Trial) -> Result<RunResult, BenchError>,
+) -> Result<([RunResult; 2], f64), BenchError> {
+    let mut controls = vec![run(Trial::Control(0))?];
+    let mut tests = Vec::new();
+    for number in 1..=count {
+        tests.push(run(Trial::Test)?);
+        controls.push(run(Trial::Control(number))?);
+    }
+    let differences = controls.windows(2).map(|pair| (figure(&pair[0]) - figure(&pair[1])).abs());
+    let noise = median_by(differences.collect(), |difference| *difference);
+    let control = median_by(controls, figure);
+    let test = median_by(tests, figure);
+    let increase = (figure(&test) - figure(&control) - noise) / figure(&control);
+    Ok(([control, test], increase))
+}
+
+/// Replaces the name of the temporary topic in the settings with what is needed to create it again.
+fn describe_topic(run: &mut RunResult, topic: &TopicSpec) {
+    let configs: Vec<String> = topic.configs.iter().map(|(name, value)| format!("{name}={value}")).collect();
+    run.settings.remove("topic");
+    run.settings.insert("partitions".to_owned(), topic.partitions.to_string());
+    run.settings.insert("replication-factor".to_owned(), topic.replication_factor.unwrap_or(1).to_string());
+    if !configs.is_empty() {
+        run.settings.insert("topic-config".to_owned(), configs.join(" "));
+    }
+}
+
+/// Sets the brokers' CPU use of each point, and returns their CPU seconds after the warm-up. `readings` has the
+/// cumulative CPU seconds before the run and at the end of each point.
+fn add_broker_cpu(series: &mut [SeriesPoint], readings: &[f64]) -> f64 {
+    let (mut start, mut total) = (0.0, 0.0);
+    for (point, pair) in series.iter_mut().zip(readings.windows(2)) {
+        let used = pair[1] - pair[0];
+        point.broker_cores = Some(used / (point.seconds - start));
+        start = point.seconds;
+        if !point.is_warmup {
+            total += used;
+        }
+    }
+    total
+}
+
+#[cfg(test)]
+mod tests {
+    use sakia_bench::workload::{Compression, KeyDistribution, Payload, RecordSize};
+
+    use super::*;
+    use crate::process::list_dir;
+
+    /// The files omit the defaults of `sakia bench`. A change to those would make results incomparable.
+    #[test]
+    fn workload_files_are_valid_and_rely_on_unchanged_defaults() {
+        for file in list_dir(&repository().join("perf/workloads")) {
+            assert_eq!(Workload::read(file.to_str().unwrap()).unwrap().threads, 1);
+        }
+        let latency = Workload::read(repository().join("perf/workloads/latency.toml").to_str().unwrap()).unwrap();
+        let producer = ProducerSpec {
+            rate: Some(20_000_000),
+            connections: 1,
+            in_flight: 5,
+            batch_bytes: 16 << 10,
+            linger: Duration::from_millis(1),
+            batches_per_request: None,
+            record_size: RecordSize::Fixed(1_000),
+            keys: KeyDistribution::None,
+            payload: Payload::Random { compressibility: 0.0 },
+            compression: Compression::None,
+            acks: Acks::Leader,
+            idempotence: false,
+        };
+        assert_eq!(latency.producer, Some(producer));
+        let consumer = latency.consumer.unwrap();
+        assert_eq!((consumer.partition_fetch_bytes, consumer.fetch_max_wait), (1 << 20, Duration::from_millis(500)));
+    }
+
+    #[test]
+    fn increase_is_relative_to_the_control_runs_and_excludes_their_noise() {
+        let mut figures = [2.0, 3.0, 2.2, 2.6, 2.0, 2.5, 1.8].into_iter();
+        let run = |_| Ok(RunResult { duration_seconds: figures.next().unwrap(), ..RunResult::default() });
+        let (_, increase) = run_trials(3, |run| run.duration_seconds, run).unwrap();
+        assert!((increase - 0.2).abs() < 1e-9, "{increase}");
+    }
+
+    #[test]
+    fn broker_cpu_time_excludes_the_warm_up() {
+        let point = |seconds, is_warmup| SeriesPoint { seconds, is_warmup, ..SeriesPoint::default() };
+        let mut series = [point(0.5, true), point(1.5, false), point(2.0, false)];
+        assert_eq!(add_broker_cpu(&mut series, &[10.0, 11.0, 11.5, 11.625]), 0.625);
+        assert_eq!(series.map(|point| point.broker_cores), [Some(2.0), Some(0.5), Some(0.25)]);
+    }
+}
