@@ -10,8 +10,9 @@ use bytes::Bytes;
 use sakia_config::DynamicScope;
 use sakia_controller::server::{AlterConfigsBody, preprocess_alter_configs};
 use sakia_network::connection::{Request, Response};
-use sakia_protocol::codec::{Reader, WireError, decode_exact};
-use sakia_protocol::header::{LENGTH_BYTES, RequestHeader, decode_response_header, encode_request};
+use sakia_protocol::client::decode_any_response;
+use sakia_protocol::codec::{Reader, WireError};
+use sakia_protocol::header::{LENGTH_BYTES, RequestHeader, encode_request};
 
 use super::authorization::Delegated;
 use super::errors::ErrorCodes;
@@ -53,7 +54,7 @@ where
             Response::Frame(parts) => Bytes::from(parts.concat()),
             other => return other,
         };
-        forwarded = match decode_response::<R>(&request, &frame) {
+        forwarded = match decode_any_response::<R::Response>(&frame.slice(LENGTH_BYTES..), api_key, api_version) {
             Ok(response) => R::results(response).into_iter(),
             Err(error) => return failed(error),
         };
@@ -71,11 +72,4 @@ fn replace_body(header: &RequestHeader<'_>, body: &impl AlterConfigsBody) -> Res
     RequestHeader::decode(&mut reader)?;
     let body_start = frame.len() - reader.remaining();
     Ok((frame, body_start))
-}
-
-fn decode_response<R: AlterConfigsBody>(request: &Request, frame: &Bytes) -> Result<R::Response, WireError> {
-    let frame = frame.slice(LENGTH_BYTES..);
-    let mut reader = Reader::new(&frame);
-    decode_response_header(&mut reader, request.api_key, request.api_version)?;
-    decode_exact(&frame.slice(frame.len() - reader.remaining()..), request.api_version)
 }

@@ -15,8 +15,8 @@ use sakia_io::{Instant, OneshotSender, TaskPriority, now, sleep, spawn, timeout}
 use sakia_network::peer::RpcError;
 use sakia_protocol::api::ApiKey;
 use sakia_protocol::api::error::ErrorCode;
-use sakia_protocol::codec::{Reader, decode_exact};
-use sakia_protocol::header::{LENGTH_BYTES, RequestHeader, decode_response_header, encode_request};
+use sakia_protocol::client::decode_any_response;
+use sakia_protocol::header::{LENGTH_BYTES, RequestHeader, encode_request};
 use sakia_protocol::messages::create_topics::{
     CreatableTopic, CreatableTopicConfig, CreateTopicsRequest, CreateTopicsResponse,
 };
@@ -143,10 +143,7 @@ impl AutoTopicCreator {
         let exchange = async {
             let frame = encode_request(&header, request).ok()?.slice(LENGTH_BYTES..);
             let response = forward_with_retry(&self.context, &frame, &requester.client, deadline - now()).await?;
-            let response = response.slice(LENGTH_BYTES..);
-            let mut reader = Reader::new(&response);
-            decode_response_header(&mut reader, api_key, api_version).ok()?;
-            decode_exact::<CreateTopicsResponse>(&response.slice(reader.position()..), api_version).ok()
+            decode_any_response::<CreateTopicsResponse>(&response.slice(LENGTH_BYTES..), api_key, api_version).ok()
         };
         let response = exchange.await;
         if response.is_none() {

@@ -9,10 +9,11 @@ use sakia_admin::replicas::{ReplicaRequests, Total, partition_at};
 use sakia_metadata::acl::{AclOperation, ResourceType};
 use sakia_metadata::image::TopicImage;
 use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::client::{GroupDescription, MemberDescription};
 use sakia_protocol::ids::BrokerId;
 use serde::Serialize;
 
-use crate::groups::description::{GroupDescription, Member, describe_classic, describe_consumer};
+use crate::groups::description::{describe_classic, describe_consumer};
 use crate::groups::{Coordinators, committed_offsets};
 use crate::{Level, ListQuery, Page, PageContext, PageError, Pagination, join};
 
@@ -69,7 +70,7 @@ type Assignment = Vec<(Arc<TopicImage>, Vec<i32>)>;
 struct GroupPartition<'a> {
     topic: &'a TopicImage,
     committed: Option<i64>,
-    member: Option<&'a Member>,
+    member: Option<&'a MemberDescription>,
 }
 
 pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
@@ -79,8 +80,8 @@ pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
     let list = ListQuery::parse(context, &["topic", "-lag"])?;
     let member_list = ListQuery::parse_prefixed(context, "members_", &["client"])?.with_page_size(20);
     let (coordinator, mut group) = describe(context, id).await?;
-    group.members.sort_by(|a, b| member_list.order((&a.client_id, &a.id).cmp(&(&b.client_id, &b.id))));
-    let assignments = group.members.iter_mut().map(|member| visible_assignment(context, member));
+    group.members.sort_by(|a, b| member_list.order((&a.client_id, &a.member_id).cmp(&(&b.client_id, &b.member_id))));
+    let assignments = group.members.iter().map(|member| visible_assignment(context, member));
     let assignments = assignments.collect::<Result<Vec<Assignment>, _>>()?;
     let offsets = committed_offsets(context, coordinator, &[id], None).await.pop().map(|(_, offsets)| offsets);
     if offsets.is_none() {
@@ -102,7 +103,7 @@ pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
             lag: partition.committed.zip(log).map(|(offset, log)| lag(offset, log.high_watermark)),
             is_below_start: partition.committed.zip(log).is_some_and(|(offset, log)| offset < log.log_start_offset),
             client_id: partition.member.map(|member| member.client_id.as_str()),
-            host: partition.member.map(|member| member.host.as_str()),
+            host: partition.member.map(|member| member.client_host.as_str()),
         }
     });
     let mut rows: Vec<PartitionRow<'_>> = rows.collect();
@@ -150,9 +151,9 @@ async fn describe(context: &PageContext, id: &str) -> Result<(BrokerId, GroupDes
     })
 }
 
-fn visible_assignment(context: &PageContext, member: &mut Member) -> Result<Assignment, PageError> {
+fn visible_assignment(context: &PageContext, member: &MemberDescription) -> Result<Assignment, PageError> {
     context.with_image(|image| {
-        let topics = member.take_assignment().into_iter().filter_map(|(name, mut indexes)| {
+        let topics = member.assignment().into_iter().filter_map(|(name, mut indexes)| {
             let topic = image.topic_named(&name)?;
             indexes.retain(|index| partition_at(topic, *index).is_some());
             indexes.sort_unstable();
@@ -167,7 +168,7 @@ fn visible_assignment(context: &PageContext, member: &mut Member) -> Result<Assi
 /// Returns the partitions by topic name and index.
 fn group_partitions<'a>(
     offsets: &'a CommittedOffsets,
-    members: &'a [Member],
+    members: &'a [MemberDescription],
     assignments: &'a [Assignment],
 ) -> BTreeMap<(&'a str, i32), GroupPartition<'a>> {
     let mut partitions = BTreeMap::new();
@@ -189,13 +190,13 @@ fn group_partitions<'a>(
     partitions
 }
 
-fn member_row<'a>(member: &'a Member, assignment: &'a Assignment) -> MemberRow<'a> {
+fn member_row<'a>(member: &'a MemberDescription, assignment: &'a Assignment) -> MemberRow<'a> {
     let first_topics = assignment.iter().take(ASSIGNED_TOPICS_MAX);
     MemberRow {
-        id: &member.id,
+        id: &member.member_id,
         instance_id: member.instance_id.as_deref(),
         client_id: &member.client_id,
-        host: &member.host,
+        host: &member.client_host,
         partition_count: assignment.iter().map(|(_, indexes)| indexes.len()).sum(),
         first_topics: first_topics.map(|(topic, indexes)| (topic.name.as_str(), format_ranges(indexes))).collect(),
         topic_count: assignment.len(),

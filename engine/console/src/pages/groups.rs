@@ -8,13 +8,14 @@ use sakia_admin::replicas::{ReplicaRequests, Total};
 use sakia_metadata::acl::{AclOperation, ResourceType};
 use sakia_metadata::image::TopicImage;
 use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::client::CONSUMER;
 use sakia_protocol::ids::BrokerId;
 use sakia_protocol::messages::list_groups::{ListGroupsRequest, ListedGroup};
 use sakia_protocol::messages::offset_fetch::OffsetFetchRequestTopics;
 use serde::Serialize;
 
 use super::topic::{TopicTabs, find_topic};
-use crate::groups::description::{CONSUMER, describe_classic, describe_consumer};
+use crate::groups::description::{describe_classic, describe_consumer};
 use crate::groups::{Coordinators, committed_offsets};
 use crate::{Level, ListQuery, Page, PageContext, PageError, Pagination, join, join_all};
 
@@ -168,7 +169,7 @@ async fn count_members(context: &PageContext, groups: &[Group]) -> BTreeMap<Stri
     let (classic, consumer) =
         join(describe_classic(context, of_type(false)), describe_consumer(context, of_type(true))).await;
     let described = classic.into_iter().chain(consumer).filter(|(_, group)| group.error == ErrorCode::None);
-    described.map(|(_, group)| (group.id, group.members.len())).collect()
+    described.map(|(_, group)| (group.group_id, group.members.len())).collect()
 }
 
 async fn fetch_offsets(context: &PageContext, groups: &[Group]) -> BTreeMap<String, CommittedOffsets> {

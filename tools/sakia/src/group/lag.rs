@@ -62,7 +62,7 @@ pub(super) fn fetch(
 fn assignees(group: &GroupDescription) -> BTreeMap<TopicPartition, String> {
     let members = group.members.iter();
     members
-        .flat_map(|member| member.partitions.iter().map(|partition| (partition.clone(), member.member_id.clone())))
+        .flat_map(|member| member.partitions().into_iter().map(|partition| (partition, member.member_id.clone())))
         .collect()
 }
 

@@ -205,7 +205,7 @@ fn read_groups(client: &mut Client) -> Result<Value, ClientError> {
 
 fn read_group(client: &mut Client, group: &str) -> Result<Value, ClientError> {
     let members = client.describe_group(group)?.into_iter().flat_map(|group| group.members).map(|it| {
-        json!({ "member": it.member_id, "client": it.client_id, "host": it.client_host, "partitions": it.partitions })
+        json!({ "member": it.member_id, "client": it.client_id, "host": it.client_host, "partitions": it.partitions() })
     });
     let offsets = client.committed_offsets(group)?.into_iter();
     let offsets =
