@@ -11,7 +11,7 @@ use sakia_protocol::messages::metadata::MetadataResponse;
 
 use crate::connector::REQUEST_TIMEOUT;
 use crate::routing::{Leader, Routing, TopicPartition, partition_name, partitions_of, topic_names};
-use crate::{Bootstrap, BrokerAddress, Client, ClientError, Connector, IsolationLevel};
+use crate::{Bootstrap, BrokerAddress, Client, ClientError, Connector, Isolation};
 
 /// How long a broker may take to learn of a new topic. A topic counts as missing only after this time.
 const TOPIC_PROPAGATION: Duration = Duration::from_secs(2);
@@ -192,7 +192,7 @@ impl ClusterClient {
         let queries: Vec<_> = partitions.iter().map(|partition| (partition, &())).collect();
         let probe = |client: &mut Client, queries: &[(&TopicPartition, &())]| {
             let partitions = queries.iter().map(|(partition, _)| *partition);
-            client.partition_offsets(partitions, LATEST, IsolationLevel::ReadUncommitted)
+            client.partition_offsets(partitions, LATEST, Isolation::ReadUncommitted)
         };
         let failures = self.attempt(&queries, &probe, &mut BTreeMap::new());
         failures.into_iter().next().map_or(Ok(()), |(_, error)| Err(error))

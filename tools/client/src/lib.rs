@@ -50,7 +50,7 @@ pub use quotas::ClientQuotaEntity;
 pub use reassignments::{NewReassignment, OngoingReassignment};
 pub use routing::{Leader, TopicPartition, group_by_topic, partition_name, topic_names};
 pub use sakia_protocol::client::{GroupDescription, MemberDescription};
-pub use sakia_protocol::fetch_view::Isolation as IsolationLevel;
+pub use sakia_protocol::fetch_view::Isolation;
 pub use sakia_protocol::produce_view::Acks;
 pub use sasl::{SaslCredentials, renewal_time, secure_random};
 pub use scraper::{PageUrl, Scraper};

@@ -13,7 +13,7 @@ use sakia_protocol::messages::offset_delete::{
 
 use crate::admin::{BROKER_TIMEOUT_MS, empty_response};
 use crate::{
-    Client, ClientError, ClusterClient, IsolationLevel, PartitionOffsets, PartitionResponses, PartitionResults,
+    Client, ClientError, ClusterClient, Isolation, PartitionOffsets, PartitionResponses, PartitionResults,
     TopicPartition, check, group_by_topic, partition_name,
 };
 
@@ -23,7 +23,7 @@ impl ClusterClient {
         &mut self,
         partitions: impl IntoIterator<Item = &'a TopicPartition>,
         timestamp: i64,
-        isolation: IsolationLevel,
+        isolation: Isolation,
     ) -> PartitionResults<i64> {
         let queries = partitions.into_iter().map(|partition| (partition.clone(), ())).collect();
         self.on_leaders(&queries, |client, queries| {
@@ -37,7 +37,7 @@ impl ClusterClient {
     /// Fails if a topic does not exist, or if the lookup fails for any partition.
     pub fn topic_offsets(&mut self, topics: &[String], timestamp: i64) -> Result<PartitionOffsets, ClientError> {
         let partitions = self.partitions(topics)?;
-        self.list_offsets(&partitions, timestamp, IsolationLevel::ReadUncommitted).complete()
+        self.list_offsets(&partitions, timestamp, Isolation::ReadUncommitted).complete()
     }
 
     /// Deletes the records before the given offsets, and returns the new log start offsets.
@@ -71,7 +71,7 @@ impl Client {
         &mut self,
         partitions: impl IntoIterator<Item = &'a TopicPartition>,
         timestamp: i64,
-        isolation: IsolationLevel,
+        isolation: Isolation,
     ) -> Result<PartitionResponses<i64>, ClientError> {
         let entry =
             |partition_index, _: &()| ListOffsetsPartition { partition_index, current_leader_epoch: -1, timestamp };

@@ -6,7 +6,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use clap::Args;
 use sakia_admin::parse;
-use sakia_client::{ClusterClient, IsolationLevel, PartitionOffsets, TopicPartition};
+use sakia_client::{ClusterClient, Isolation, PartitionOffsets, TopicPartition};
 use sakia_protocol::list_offsets::{EARLIEST, LATEST};
 
 use crate::error::CliError;
@@ -110,7 +110,7 @@ impl LogRange {
 /// The ranges of some partitions at one moment.
 pub(crate) struct LogRanges {
     pub(crate) by_partition: BTreeMap<TopicPartition, LogRange>,
-    isolation: IsolationLevel,
+    isolation: Isolation,
 }
 
 impl LogRanges {
@@ -118,14 +118,14 @@ impl LogRanges {
     pub(crate) fn fetch(
         cluster: &mut ClusterClient,
         partitions: &BTreeSet<TopicPartition>,
-        isolation: IsolationLevel,
+        isolation: Isolation,
     ) -> Result<Self, CliError> {
         let starts = cluster.list_offsets(partitions, EARLIEST, isolation).complete()?;
         let ends = cluster.list_offsets(partitions, LATEST, isolation).complete()?;
         let high_watermarks = match isolation {
-            IsolationLevel::ReadUncommitted => ends.clone(),
-            IsolationLevel::ReadCommitted => {
-                cluster.list_offsets(partitions, LATEST, IsolationLevel::ReadUncommitted).complete()?
+            Isolation::ReadUncommitted => ends.clone(),
+            Isolation::ReadCommitted => {
+                cluster.list_offsets(partitions, LATEST, Isolation::ReadUncommitted).complete()?
             }
         };
         let ranges = starts.into_iter().map(|(partition, start)| {

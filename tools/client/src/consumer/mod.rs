@@ -20,7 +20,7 @@ use sakia_protocol::messages::fetch::{FetchPartition, FetchRequest, FetchRespons
 
 use crate::cluster::{BrokerHandle, SILENT_RETRIES};
 use crate::{
-    BrokerAddress, ClientError, ClusterClient, IsolationLevel, PartitionOffsets, TopicPartition, check, group_by_topic,
+    BrokerAddress, ClientError, ClusterClient, Isolation, PartitionOffsets, TopicPartition, check, group_by_topic,
     partition_name, topic_names,
 };
 
@@ -83,7 +83,7 @@ struct CompletedFetch {
 /// It reports lasting failures, and records that were deleted before it could read them, on standard error.
 pub struct Consumer {
     cluster: ClusterClient,
-    isolation: IsolationLevel,
+    isolation: Isolation,
     is_bounded: bool,
     includes_new_partitions: bool,
     partitions: BTreeMap<TopicPartition, PartitionState>,
@@ -100,12 +100,7 @@ pub struct Consumer {
 
 impl Consumer {
     /// Creates a consumer that starts at `positions`. `cluster` should have the metadata of the topics.
-    pub fn new(
-        cluster: ClusterClient,
-        positions: PartitionOffsets,
-        end: &ConsumerEnd,
-        isolation: IsolationLevel,
-    ) -> Self {
+    pub fn new(cluster: ClusterClient, positions: PartitionOffsets, end: &ConsumerEnd, isolation: Isolation) -> Self {
         let partitions = positions.into_iter().map(|(partition, position)| {
             let end = match end {
                 ConsumerEnd::Offsets(ends) => ends.get(&partition).copied().unwrap_or(position),
@@ -288,8 +283,8 @@ impl Consumer {
         let Some(state) = self.partitions.get_mut(&partition) else { return Ok(ControlFlow::Continue(())) };
         let (bytes, before) = (data.records.unwrap_or_default(), state.position);
         let aborted = match self.isolation {
-            IsolationLevel::ReadCommitted => data.aborted_transactions.unwrap_or_default(),
-            IsolationLevel::ReadUncommitted => Vec::new(),
+            Isolation::ReadCommitted => data.aborted_transactions.unwrap_or_default(),
+            Isolation::ReadUncommitted => Vec::new(),
         };
         let result =
             records::visit_records(&bytes, aborted, &mut state.position, state.end, |record| visit(&partition, record));
@@ -307,7 +302,7 @@ impl Consumer {
     /// Handles `OFFSET_OUT_OF_RANGE`. It skips deleted records, but fails if the log now ends before the position.
     fn reset_position(&mut self, partition: &TopicPartition) -> Result<(), ClientError> {
         let mut lookup = |timestamp| {
-            let offsets = self.cluster.list_offsets([partition], timestamp, IsolationLevel::ReadUncommitted);
+            let offsets = self.cluster.list_offsets([partition], timestamp, Isolation::ReadUncommitted);
             offsets.complete().map(|offsets| offsets[partition])
         };
         let (start, end) = (lookup(EARLIEST)?, lookup(LATEST)?);

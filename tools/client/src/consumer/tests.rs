@@ -92,7 +92,7 @@ fn consumer(broker: &TestBroker, end: i64) -> Consumer {
     broker.expect(ApiKey::Metadata, broker.topic_metadata(1));
     cluster.partitions(&["t".to_owned()]).unwrap();
     let at = |offset: i64| PartitionOffsets::from([(("t".to_owned(), 0), offset)]);
-    Consumer::new(cluster, at(0), &ConsumerEnd::Offsets(at(end)), IsolationLevel::ReadUncommitted)
+    Consumer::new(cluster, at(0), &ConsumerEnd::Offsets(at(end)), Isolation::ReadUncommitted)
 }
 
 fn expect_fetch(broker: &TestBroker, error: ErrorCode, records: Vec<u8>) {

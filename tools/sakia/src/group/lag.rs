@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use sakia_admin::lag::lag;
 use sakia_admin::replicas::Total;
-use sakia_client::{Bootstrap, Client, ClusterClient, GroupDescription, IsolationLevel, TopicPartition, topic_names};
+use sakia_client::{Bootstrap, Client, ClusterClient, GroupDescription, Isolation, TopicPartition, topic_names};
 use sakia_protocol::list_offsets::LATEST;
 use serde::Serialize;
 
@@ -46,7 +46,7 @@ pub(super) fn fetch(
     let partitions: BTreeSet<&TopicPartition> = committed.keys().chain(assignees.keys()).collect();
     let mut cluster = ClusterClient::connect(bootstrap, Duration::ZERO)?.with_request_timeout(REQUEST_TIMEOUT);
     cluster.refresh(Some(&topic_names(partitions.iter().copied())))?;
-    let end_offsets = cluster.list_offsets(partitions.iter().copied(), LATEST, IsolationLevel::ReadUncommitted);
+    let end_offsets = cluster.list_offsets(partitions.iter().copied(), LATEST, Isolation::ReadUncommitted);
     if let Some(error) = &end_offsets.error {
         eprintln!("warning: some log end offsets are unknown: {}", printable(&error.to_string()));
     }

@@ -3,7 +3,7 @@
 use clap::{ArgGroup, Args};
 use sakia_admin::format::quantity;
 use sakia_admin::lag::lag;
-use sakia_client::{ClusterClient, IsolationLevel, PartitionOffsets, topic_names};
+use sakia_client::{ClusterClient, Isolation, PartitionOffsets, topic_names};
 use serde::Serialize;
 use serde_json::json;
 
@@ -119,7 +119,7 @@ fn plan(
             eprintln!("warning: skipping {skipped} for which group {} has no offset", printable(source));
         }
     }
-    let ranges = LogRanges::fetch(cluster, &partitions, IsolationLevel::ReadUncommitted)?;
+    let ranges = LogRanges::fetch(cluster, &partitions, Isolation::ReadUncommitted)?;
     let targets = match args.to {
         Some(position) => ranges.resolve(cluster, position)?,
         None => base,

@@ -14,7 +14,7 @@ use clap::Args;
 use sakia_admin::format::quantity;
 use sakia_admin::parse;
 use sakia_bench::interrupt::watch_signals;
-use sakia_client::{ClusterClient, Consumer, ConsumerEnd, IsolationLevel, PartitionOffsets, partition_name};
+use sakia_client::{ClusterClient, Consumer, ConsumerEnd, Isolation, PartitionOffsets, partition_name};
 
 use super::record_format::{RecordFormat, parse_separator};
 use crate::error::CliError;
@@ -112,7 +112,7 @@ impl<'a> GroupOffsets<'a> {
 
 pub(super) fn run(args: &ConsumeArgs) -> Result<(), CliError> {
     let mut cluster = ClusterClient::connect(args.connection.bootstrap()?, args.timeout)?;
-    let isolation = if args.read_committed { IsolationLevel::ReadCommitted } else { IsolationLevel::ReadUncommitted };
+    let isolation = if args.read_committed { Isolation::ReadCommitted } else { Isolation::ReadUncommitted };
     let partitions = args.partitions.select(&mut cluster, &args.topics)?;
     let group = args.group.as_deref().map(|group| GroupOffsets::load(&mut cluster, group)).transpose()?;
     let ranges = LogRanges::fetch(&mut cluster, &partitions, isolation)?;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::Args;
 use sakia_admin::format;
 use sakia_client::{
-    Client, ClientError, ClusterClient, IsolationLevel, PartitionResponses, TopicPartition, check, group_by_topic,
+    Client, ClientError, ClusterClient, Isolation, PartitionResponses, TopicPartition, check, group_by_topic,
 };
 use sakia_protocol::api::ApiKey;
 use sakia_protocol::list_offsets::{EARLIEST, LATEST};
@@ -131,8 +131,8 @@ fn fetch_states(cluster: &mut ClusterClient, topics: &[MetadataResponseTopic]) -
     let (warn, warnings) = mpsc::channel();
     let results = cluster.on_leaders(&queries, |client, queries| {
         let partitions = || queries.iter().map(|(partition, _)| *partition);
-        let starts = client.partition_offsets(partitions(), EARLIEST, IsolationLevel::ReadUncommitted)?;
-        let mut ends = client.partition_offsets(partitions(), LATEST, IsolationLevel::ReadUncommitted)?;
+        let starts = client.partition_offsets(partitions(), EARLIEST, Isolation::ReadUncommitted)?;
+        let mut ends = client.partition_offsets(partitions(), LATEST, Isolation::ReadUncommitted)?;
         let sizes = fetch_sizes(client, queries, &warn).unwrap_or_else(|error| {
             let _ = warn.send(format!("some sizes are unknown: {error}"));
             BTreeMap::new()

@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 
 use clap::Args;
 use sakia_admin::format::quantity;
-use sakia_client::{ClusterClient, IsolationLevel, PartitionOffsets, partition_name};
+use sakia_client::{ClusterClient, Isolation, PartitionOffsets, partition_name};
 use serde::Serialize;
 use serde_json::json;
 
@@ -104,7 +104,7 @@ fn check_not_in_future(before: Position, now_ms: i64) -> Result<(), CliError> {
 /// Returns the partitions that have records to delete.
 fn plan(cluster: &mut ClusterClient, args: &TrimArgs) -> Result<Vec<PartitionTrim>, CliError> {
     let partitions = args.partitions.select(cluster, slice::from_ref(&args.topic))?;
-    let ranges = LogRanges::fetch(cluster, &partitions, IsolationLevel::ReadUncommitted)?;
+    let ranges = LogRanges::fetch(cluster, &partitions, Isolation::ReadUncommitted)?;
     // An offset is not limited to the end, because a mistyped one would then delete everything.
     if let Position::Offset(offset) = args.before
         && let Some((partition, range)) = ranges.by_partition.iter().find(|(_, range)| offset > range.end)
