@@ -14,6 +14,8 @@ use std::future::poll_fn;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 
+use crate::oneshot::{OneshotSender, oneshot};
+
 pub struct Sender<T>(Arc<dyn Port<T>>);
 pub struct Receiver<T>(Arc<Shared<T>>);
 
@@ -312,6 +314,14 @@ impl<T: Send> Sender<T> {
     pub async fn send(&self, value: T) -> Result<(), Closed<T>> {
         let mut sending = PendingSend { port: &*self.0, value: Some(value), ticket: None };
         poll_fn(|cx| sending.poll(cx)).await
+    }
+
+    /// Sends a request that carries the sender for its response, and waits for that response. Returns `None` if the
+    /// receiver was dropped, or has dropped the request.
+    pub async fn request<R: Send>(&self, message: impl FnOnce(OneshotSender<R>) -> T) -> Option<R> {
+        let (reply, response) = oneshot();
+        self.send(message(reply)).await.ok()?;
+        response.await
     }
 
     /// Returns the number of queued values.

@@ -3,7 +3,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
-use std::rc::Rc;
 
 use sakia_controller::apply::check_topic_name;
 use sakia_log::log_dir::PartitionDir;
@@ -20,14 +19,14 @@ use super::ApiContext;
 use super::describe_log_dirs::collect_log_sizes;
 
 pub(super) async fn handle(
-    context: Rc<ApiContext>,
+    context: &ApiContext,
     _request: &Request,
     body: AlterReplicaLogDirsRequest,
 ) -> AlterReplicaLogDirsResponse {
     // As in Kafka, the last directory that is requested for a partition applies.
     let mut requested: BTreeMap<&str, BTreeMap<i32, Result<usize, ErrorCode>>> = BTreeMap::new();
     for dir in &body.dirs {
-        let destination = find_destination(&context, &dir.path);
+        let destination = find_destination(context, &dir.path);
         for topic in dir.topics.iter().filter(|topic| !topic.partitions.is_empty()) {
             requested
                 .entry(&topic.name)
@@ -35,11 +34,11 @@ pub(super) async fn handle(
                 .extend(topic.partitions.iter().map(|index| (*index, destination)));
         }
     }
-    let open: BTreeSet<TopicIdPartition> = collect_log_sizes(&context).await.iter().map(|log| log.key).collect();
+    let open: BTreeSet<TopicIdPartition> = collect_log_sizes(context).await.iter().map(|log| log.key).collect();
     let results = context.replicas.with_image(|image| {
         let results = requested.into_iter().map(|(topic, partitions)| {
             let partitions = partitions.into_iter().map(|(partition_index, destination)| {
-                let result = destination.and_then(|to| alter(&context, image, &open, (topic, partition_index), to));
+                let result = destination.and_then(|to| alter(context, image, &open, (topic, partition_index), to));
                 let error_code = result.err().unwrap_or(ErrorCode::None).code();
                 AlterReplicaLogDirPartitionResult { partition_index, error_code }
             });

@@ -50,7 +50,10 @@ pub(super) fn start(context: Rc<ApiContext>, mut request: Request) -> LocalFutur
         request.stats.mark_inter_broker();
         let (correlation_id, stats) = (request.correlation_id, request.stats.clone());
         let result = match unwrap_request(&context, request, envelope) {
-            Ok(inner) => Ok(dispatch(&context, inner).await),
+            Ok(inner) => {
+                let response = super::start_with_quotas(&context, inner, &ConnectionState::default()).await;
+                Ok(response.await)
+            }
             Err(error) => Err(error),
         };
         let (response_data, budget) = match result {
@@ -108,17 +111,4 @@ fn is_from_consumer(request: &Request) -> bool {
             .is_ok_and(|(body, _)| body.replica_id == CONSUMER_REPLICA_ID),
         _ => true,
     }
-}
-
-async fn dispatch(context: &Rc<ApiContext>, request: Request) -> Response {
-    let state = ConnectionState::default();
-    let start = |request| super::start(context.clone(), request, state.clone());
-    let response = match state.throttle.limited_client(&context.quotas, &context.replicas, &request) {
-        Some(client) => {
-            let services = (context.quotas.clone(), context.replicas.clone());
-            state.throttle.clone().run(client, services, request, start).await
-        }
-        None => start(request).await,
-    };
-    response.await
 }

@@ -1,7 +1,5 @@
 //! Handles ConsumerGroupHeartbeat and ConsumerGroupDescribe (KIP-848) by routing them to the group's coordinator.
 
-use std::rc::Rc;
-
 use sakia_coordinator::group::consumer::validate_heartbeat;
 use sakia_coordinator::group::{GroupRequestBody, GroupResponse};
 use sakia_metadata::acl::ResourceType;
@@ -20,25 +18,25 @@ use super::groups::call_coordinator;
 use super::repeats::respond_to_each;
 
 pub(super) async fn heartbeat(
-    context: Rc<ApiContext>,
+    context: &ApiContext,
     request: &Request,
     body: ConsumerGroupHeartbeatRequest,
 ) -> ConsumerGroupHeartbeatResponse {
     if let Err(rejection) = validate_heartbeat(&body, request.api_version) {
         return rejection.into_heartbeat_response();
     }
-    match call_coordinator(&context, request, GroupRequestBody::ConsumerHeartbeat(body)).await {
+    match call_coordinator(context, request, GroupRequestBody::ConsumerHeartbeat(body)).await {
         GroupResponse::ConsumerHeartbeat(response) => response,
         other => unreachable!("unexpected response to ConsumerGroupHeartbeat: {other:?}"),
     }
 }
 
 pub(super) async fn describe(
-    context: Rc<ApiContext>,
+    context: &ApiContext,
     request: &Request,
     body: ConsumerGroupDescribeRequest,
 ) -> ConsumerGroupDescribeResponse {
-    let describe = |group_id| describe_group(&context, request, group_id, body.include_authorized_operations);
+    let describe = |group_id| describe_group(context, request, group_id, body.include_authorized_operations);
     let groups = respond_to_each(body.group_ids, request.api_version, String::clone, describe).await;
     ConsumerGroupDescribeResponse { groups, ..Default::default() }
 }

@@ -4,7 +4,6 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
 
-use sakia_io::Sender;
 use sakia_io::sync::semaphore::Semaphore;
 use sakia_metadata::acl::{AclOperation, ResourceType};
 use sakia_network::access_control::AccessControl;
@@ -17,7 +16,6 @@ use super::fetch::CONSUMER_RESPONSE_BYTES_PER_SHARD_MIN;
 use super::metrics::ApiMetrics;
 use super::produce_validation::ValidationResources;
 use super::producer_metrics::ProducerMetrics;
-use crate::cluster::messages::ControlMessage;
 use crate::coordinators::group::GroupRuntime;
 use crate::coordinators::transaction::{TransactionClient, TransactionRuntime};
 use crate::fetch_session::{FetchSessionCache, ReplicaSessionRegistry};
@@ -35,8 +33,7 @@ pub struct ApiContext {
     pub(super) groups: Rc<GroupRuntime>,
     pub(super) transactions: Rc<TransactionRuntime>,
     pub(super) txn_client: TransactionClient,
-    /// The control thread, which forwards requests to the controller.
-    pub(super) control: Sender<ControlMessage>,
+
     pub(super) metrics: Arc<ApiMetrics>,
     pub(super) producer_metrics: Rc<ProducerMetrics>,
     pub(super) fetch_sessions: RefCell<FetchSessionCache>,
@@ -65,8 +62,8 @@ impl ApiContext {
         replicas: Rc<ReplicaManager>,
         groups: Rc<GroupRuntime>,
         transactions: Rc<TransactionRuntime>,
-        control: Sender<ControlMessage>,
-        (metrics, quotas): (Arc<ApiMetrics>, Arc<QuotaManager>),
+        metrics: Arc<ApiMetrics>,
+        quotas: Arc<QuotaManager>,
         tiered: Option<&TieredStorage>,
     ) -> Self {
         let response_bytes = replicas.config.memory.response_bytes / replicas.placement.shard_count();
@@ -84,7 +81,6 @@ impl ApiContext {
             replicas,
             groups,
             transactions,
-            control,
             metrics,
             fetch_sessions: RefCell::new(fetch_sessions),
             replica_sessions: RefCell::default(),

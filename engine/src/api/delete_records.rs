@@ -2,10 +2,9 @@
 //!
 //! As in Kafka, the response is sent once every live replica has advanced its log start offset.
 
-use std::rc::Rc;
 use std::time::Duration;
 
-use sakia_io::{OneshotReceiver, oneshot};
+use sakia_io::OneshotReceiver;
 use sakia_network::connection::Request;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{Offset, TopicIdPartition};
@@ -31,7 +30,7 @@ const HIGH_WATERMARK: i64 = -1;
 type PendingDeletion = Result<OneshotReceiver<Result<Offset, PartitionError>>, ErrorCode>;
 
 pub(super) async fn handle(
-    context: Rc<ApiContext>,
+    context: &ApiContext,
     _request: &Request,
     body: DeleteRecordsRequest,
 ) -> DeleteRecordsResponse {
@@ -42,8 +41,8 @@ pub(super) async fn handle(
     for (name, partitions) in merge_entries(requested, |partition| partition.partition_index) {
         let mut deletions = Vec::with_capacity(partitions.len());
         for MergedEntry { entry, .. } in partitions {
-            let deletion = match resolve_deletable_partition(&context, &name, entry.partition_index) {
-                Ok(key) => start_deletion(&context, key, entry.offset, max_wait).await,
+            let deletion = match resolve_deletable_partition(context, &name, entry.partition_index) {
+                Ok(key) => start_deletion(context, key, entry.offset, max_wait).await,
                 Err(code) => Err(code),
             };
             deletions.push((entry.partition_index, deletion));
@@ -92,10 +91,6 @@ async fn start_deletion(
         HIGH_WATERMARK => None,
         offset => Some(Offset::from_wire(offset).ok_or(ErrorCode::OffsetOutOfRange)?),
     };
-    let (reply, receiver) = oneshot();
-    let message = ReplicaMessage::DeleteRecords { key, offset: before, max_wait, reply };
-    match context.replicas.deliver_to_owner(key, message).await {
-        true => Ok(receiver),
-        false => Err(ErrorCode::NotLeaderOrFollower),
-    }
+    let message = |reply| ReplicaMessage::DeleteRecords { key, offset: before, max_wait, reply };
+    Ok(context.replicas.send_to_owner(key, message).await)
 }

@@ -1,7 +1,5 @@
 //! Handles DescribeCluster, which returns the cluster id and the brokers.
 
-use std::rc::Rc;
-
 use sakia_metadata::acl::ResourceType;
 use sakia_metadata::image::BrokerState;
 use sakia_network::connection::Request;
@@ -18,7 +16,7 @@ const ENDPOINT_BROKERS: i8 = 1;
 const ENDPOINT_CONTROLLERS: i8 = 2;
 
 pub(super) async fn handle(
-    context: Rc<ApiContext>,
+    context: &ApiContext,
     request: &Request,
     body: DescribeClusterRequest,
 ) -> DescribeClusterResponse {
@@ -39,7 +37,7 @@ pub(super) async fn handle(
     context.replicas.with_image(|image| DescribeClusterResponse {
         endpoint_type: ENDPOINT_BROKERS,
         cluster_id: image.cluster_id.clone(),
-        controller_id: metadata::advertised_controller_id(&context, image, &request.listener.name),
+        controller_id: metadata::advertised_controller_id(context, image, &request.listener.name),
         brokers: image
             .brokers
             .iter()

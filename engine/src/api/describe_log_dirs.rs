@@ -2,9 +2,8 @@
 //! Clients send it to each broker separately.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::rc::Rc;
 
-use sakia_io::{fs, oneshot};
+use sakia_io::fs;
 use sakia_network::connection::Request;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::messages::describe_log_dirs::{
@@ -19,14 +18,14 @@ use crate::replica_manager::messages::{LogSize, ReplicaMessage};
 use crate::shard::log_dir::LogDirState;
 
 pub(super) async fn handle(
-    context: Rc<ApiContext>,
+    context: &ApiContext,
     _request: &Request,
     body: DescribeLogDirsRequest,
 ) -> DescribeLogDirsResponse {
     let requested = body.topics.map(group_by_topic);
     let log_dirs = context.replicas.log_dirs.all();
     let mut topics_by_dir = vec![PartitionsByTopic::new(); log_dirs.len()];
-    for LogSize { log_dir, topic, key, bytes, lag, is_future } in collect_log_sizes(&context).await {
+    for LogSize { log_dir, topic, key, bytes, lag, is_future } in collect_log_sizes(context).await {
         let partition_index = key.partition.get();
         let is_requested = |requested: &RequestedPartitions| {
             requested.get(&topic).is_some_and(|indexes| indexes.contains(&partition_index))
@@ -90,11 +89,8 @@ fn group_by_topic(topics: Vec<DescribableLogDirTopic>) -> RequestedPartitions {
 pub(super) async fn collect_log_sizes(context: &ApiContext) -> Vec<LogSize> {
     let mut receivers = Vec::new();
     let _route = context.replicas.placement.enter(Access::Read, |_| true).await;
-    for index in 0..context.replicas.placement.shard_count() {
-        let (reply, receiver) = oneshot();
-        if context.replicas.deliver(ShardId::new(index), ReplicaMessage::LogSizes { reply }).await {
-            receivers.push(receiver);
-        }
+    for shard in (0..context.replicas.placement.shard_count()).map(ShardId::new) {
+        receivers.push(context.replicas.send_request(shard, |reply| ReplicaMessage::LogSizes { reply }).await);
     }
     let mut sizes = Vec::new();
     for receiver in receivers {

@@ -5,17 +5,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
-use std::rc::Rc;
 use std::time::Duration;
 
-use sakia_io::{TaskPriority, blocking, now, oneshot, spawn, wall_clock_ms, yield_now};
+use sakia_io::{now, wall_clock_ms, yield_now};
 use sakia_metadata::acl::{AclOperation, ResourceType};
 use sakia_metrics::{Format, NONE, OTHER, Registry, samples};
 use sakia_network::connection::Request;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::messages::describe_metrics::{DescribeMetricsRequest, DescribeMetricsResponse, MetricHistory};
 
-use super::ApiContext;
+use super::{ApiContext, run_blocking};
 use crate::metrics::history::HistoryExcerpt;
 
 /// The number of requests of one shard that use the blocking pool at a time. Further requests wait.
@@ -33,11 +32,11 @@ const TOPICS_PER_YIELD: usize = 200;
 const TOPIC_LABEL: &str = "topic";
 
 pub(super) async fn handle(
-    context: Rc<ApiContext>,
+    context: &ApiContext,
     request: &Request,
     body: DescribeMetricsRequest,
 ) -> DescribeMetricsResponse {
-    describe(&context, request, body)
+    describe(context, request, body)
         .await
         .unwrap_or_else(|error| DescribeMetricsResponse { error_code: error.code(), ..Default::default() })
 }
@@ -67,11 +66,11 @@ async fn describe(
         };
         Ok::<_, ErrorCode>((page, topics, history))
     };
-    let (mut page, topics, history) = run_blocking(context, read).await??;
+    let (mut page, topics, history) = run_blocking(&context.metrics_renders, read).await?;
     let (time, timestamp_ms) = (now(), wall_clock_ms());
     let hidden = denied_topics(context, request, topics).await;
     if !hidden.is_empty() {
-        page = run_blocking(context, move || hide_topics(&page, &hidden)).await?;
+        page = run_blocking(&context.metrics_renders, move || hide_topics(&page, &hidden)).await;
     }
     let ages = history.times.iter().map(|point| i64::try_from((time - *point).as_millis()).unwrap_or(i64::MAX));
     Ok(DescribeMetricsResponse {
@@ -81,21 +80,6 @@ async fn describe(
         history_timestamps_ms: ages.map(|age| timestamp_ms.saturating_sub(age)).collect(),
         history: history.series.into_iter().map(|(name, values)| MetricHistory { name, values }).collect(),
     })
-}
-
-/// Runs `call` on the blocking pool. Its permit is held until it ends, even if the client disconnects earlier.
-async fn run_blocking<T: Send + 'static>(
-    context: &ApiContext,
-    call: impl FnOnce() -> T + Send + 'static,
-) -> Result<T, ErrorCode> {
-    let permit = context.metrics_renders.acquire_one().await;
-    let (sender, receiver) = oneshot();
-    let task = async move {
-        let _ = sender.send(blocking(call).await);
-        drop(permit);
-    };
-    spawn(TaskPriority::Foreground, task).detach();
-    receiver.await.ok_or(ErrorCode::UnknownServerError)
 }
 
 fn render(registry: &Registry, is_selected: impl Fn(&str) -> bool) -> Result<String, ErrorCode> {

@@ -1,9 +1,6 @@
 //! Handles DescribeProducers, which lists the idempotent and transactional producers that a replica knows (KIP-664).
 
-use std::rc::Rc;
-
 use sakia_controller::apply::check_topic_name;
-use sakia_io::oneshot;
 use sakia_network::connection::{Request, Response};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::TopicIdPartition;
@@ -20,14 +17,14 @@ use crate::replica_manager::messages::ReplicaMessage;
 const DESCRIBED_PRODUCERS_MAX: usize = 1 << 21;
 
 pub(super) async fn handle(
-    context: Rc<ApiContext>,
+    context: &ApiContext,
     _request: &Request,
     body: DescribeProducersRequest,
 ) -> Result<DescribeProducersResponse, Response> {
     let (mut topics, mut described) = (Vec::with_capacity(body.topics.len()), 0);
     for entry in body.topics {
         let topic = match check_topic_name(&entry.name) {
-            Ok(()) => resolve_topic(&context, TopicRef::Name(&entry.name))
+            Ok(()) => resolve_topic(context, TopicRef::Name(&entry.name))
                 .map_err(|code| (code, "This server does not host this topic-partition.")),
             Err(_) => Err((ErrorCode::InvalidTopicException, "The topic name is invalid.")),
         };
@@ -36,7 +33,7 @@ pub(super) async fn handle(
             let key =
                 topic.as_ref().map_err(|(code, _)| *code).and_then(|topic| resolve_partition(topic, partition_index));
             let producers = match key {
-                Ok(key) => describe(&context, key).await,
+                Ok(key) => describe(context, key).await,
                 Err(code) => Err(code),
             };
             described += producers.as_ref().map_or(0, Vec::len);
@@ -59,8 +56,6 @@ pub(super) async fn handle(
 }
 
 async fn describe(context: &ApiContext, key: TopicIdPartition) -> Result<Vec<ProducerState>, ErrorCode> {
-    let (reply, response) = oneshot();
-    let is_delivered = context.replicas.deliver_to_owner(key, ReplicaMessage::DescribeProducers { key, reply }).await;
-    let result = if is_delivered { response.await } else { None };
-    result.unwrap_or(Err(ErrorCode::NotLeaderOrFollower))
+    let response = context.replicas.send_to_owner(key, |reply| ReplicaMessage::DescribeProducers { key, reply }).await;
+    response.await.unwrap_or(Err(ErrorCode::NotLeaderOrFollower))
 }

@@ -7,8 +7,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use sakia_io::{TaskPriority, oneshot, spawn, yield_to_io};
-use sakia_network::connection::Request;
+use sakia_io::yield_to_io;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::TopicId;
 use sakia_protocol::messages::describe_replicas::{DescribeReplicasRequest, DescribeReplicasResponse, TopicReplicas};
@@ -21,15 +20,7 @@ use crate::replica_manager::{PARTITIONS_PER_YIELD, ReplicaQuery, merge_topic_rep
 /// The most partitions that a response lists, whatever the request asks for. They take less than 8 MB.
 const LISTED_PARTITIONS_MAX: usize = 100_000;
 
-pub(super) async fn handle(
-    context: Rc<ApiContext>,
-    _request: &Request,
-    body: DescribeReplicasRequest,
-) -> DescribeReplicasResponse {
-    spawn(TaskPriority::Background, describe(context, body)).await
-}
-
-async fn describe(context: Rc<ApiContext>, body: DescribeReplicasRequest) -> DescribeReplicasResponse {
+pub(super) async fn handle(context: Rc<ApiContext>, body: DescribeReplicasRequest) -> DescribeReplicasResponse {
     let mut response = DescribeReplicasResponse::default();
     let mut topics: BTreeMap<TopicId, TopicReplicas> = BTreeMap::new();
     let mut selected = body.topics.is_some().then(BTreeMap::new);
@@ -79,9 +70,8 @@ async fn add_shard_results(
 ) -> Option<()> {
     let mut results = Vec::new();
     for shard in (0..context.replicas.placement.shard_count()).map(ShardId::new) {
-        let (reply, result) = oneshot();
-        context.replicas.deliver(shard, ReplicaMessage::DescribeReplicas { query: query.clone(), reply }).await;
-        results.push(result);
+        let message = |reply| ReplicaMessage::DescribeReplicas { query: query.clone(), reply };
+        results.push(context.replicas.send_request(shard, message).await);
     }
     for result in results {
         for (step, (topic_id, part)) in (1..).zip(result.await?) {

@@ -1,8 +1,6 @@
 //! Handles DescribeAcls, DescribeUserScramCredentials and DescribeClientQuotas from the broker's own metadata, with the
 //! handlers that brokers share with controllers.
 
-use std::rc::Rc;
-
 use sakia_controller::server::{describe_acls, describe_client_quotas, describe_user_scram_credentials};
 use sakia_network::connection::Request;
 use sakia_protocol::messages::describe_acls::{DescribeAclsRequest, DescribeAclsResponse};
@@ -13,12 +11,12 @@ use sakia_protocol::messages::describe_user_scram_credentials::{
 
 use super::ApiContext;
 
-pub(super) async fn acls(context: Rc<ApiContext>, _: &Request, body: DescribeAclsRequest) -> DescribeAclsResponse {
+pub(super) async fn acls(context: &ApiContext, _: &Request, body: DescribeAclsRequest) -> DescribeAclsResponse {
     context.replicas.with_image(|image| describe_acls(body, &context.config.security, image))
 }
 
 pub(super) async fn users(
-    context: Rc<ApiContext>,
+    context: &ApiContext,
     _: &Request,
     body: DescribeUserScramCredentialsRequest,
 ) -> DescribeUserScramCredentialsResponse {
@@ -26,7 +24,7 @@ pub(super) async fn users(
 }
 
 pub(super) async fn quotas(
-    context: Rc<ApiContext>,
+    context: &ApiContext,
     _: &Request,
     body: DescribeClientQuotasRequest,
 ) -> DescribeClientQuotasResponse {

@@ -4,11 +4,10 @@
 //! consumers can fetch from them.
 
 use std::collections::BTreeSet;
-use std::rc::Rc;
 
 use sakia_metadata::Image;
 use sakia_metadata::acl::ResourceType;
-use sakia_metadata::image::{PartitionImage, TopicImage};
+use sakia_metadata::image::PartitionImage;
 use sakia_network::connection::Request;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::BrokerId;
@@ -26,12 +25,12 @@ use super::{ApiContext, missing_topic_error};
 const PARTITIONS_PER_PAGE_MAX: usize = 2000;
 
 pub(super) async fn handle(
-    context: Rc<ApiContext>,
+    context: &ApiContext,
     request: &Request,
     body: DescribeTopicPartitionsRequest,
 ) -> DescribeTopicPartitionsResponse {
     if !has_valid_cursor(&body) {
-        let entry = |topic: &TopicRequest| topic_error(&topic.name, ErrorCode::InvalidRequest);
+        let entry = |topic: &TopicRequest| topic_entry(&topic.name, ErrorCode::InvalidRequest);
         let topics = body.topics.iter().map(entry).collect();
         return DescribeTopicPartitionsResponse { topics, ..Default::default() };
     }
@@ -51,7 +50,7 @@ pub(super) fn has_valid_cursor(body: &DescribeTopicPartitionsRequest) -> bool {
     })
 }
 
-fn topic_error(name: &str, error: ErrorCode) -> DescribeTopicPartitionsResponseTopic {
+fn topic_entry(name: &str, error: ErrorCode) -> DescribeTopicPartitionsResponseTopic {
     DescribeTopicPartitionsResponseTopic {
         error_code: error.code(),
         name: Some(name.to_owned()),
@@ -80,7 +79,7 @@ fn build_page(image: &Image, body: &DescribeTopicPartitionsRequest, listener: &s
             break;
         }
         let Some(topic) = image.topic_named(name) else {
-            response.topics.push(topic_error(name, missing_topic_error(name)));
+            response.topics.push(topic_entry(name, missing_topic_error(name)));
             continue;
         };
         let entries = topic.partitions.iter().zip(0..).skip(first).take(remaining);
@@ -88,7 +87,11 @@ fn build_page(image: &Image, body: &DescribeTopicPartitionsRequest, listener: &s
             entries.map(|(partition, index)| describe_partition(image, partition, index, listener)).collect();
         let next = first + partitions.len();
         remaining -= partitions.len();
-        response.topics.push(describe_topic(topic, partitions));
+        response.topics.push(DescribeTopicPartitionsResponseTopic {
+            topic_id: topic.id,
+            partitions,
+            ..topic_entry(name, ErrorCode::None)
+        });
         if next < topic.partitions.len() {
             response.next_cursor = Some(cursor(name, next));
             break;
@@ -100,19 +103,6 @@ fn build_page(image: &Image, body: &DescribeTopicPartitionsRequest, listener: &s
 fn cursor(topic: &str, partition: usize) -> Cursor {
     let partition_index = i32::try_from(partition).expect("a topic's partition count fits in i32");
     Cursor { topic_name: topic.to_owned(), partition_index }
-}
-
-fn describe_topic(
-    topic: &TopicImage,
-    partitions: Vec<DescribeTopicPartitionsResponsePartition>,
-) -> DescribeTopicPartitionsResponseTopic {
-    DescribeTopicPartitionsResponseTopic {
-        name: Some(topic.name.clone()),
-        topic_id: topic.id,
-        is_internal: INTERNAL_TOPICS.contains(&topic.name.as_str()),
-        partitions,
-        ..DescribeTopicPartitionsResponseTopic::default()
-    }
 }
 
 fn describe_partition(
@@ -141,7 +131,7 @@ mod tests {
     use std::sync::Arc;
 
     use sakia_metadata::event::TopicCreated;
-    use sakia_metadata::image::{Configs, LeaderRecovery};
+    use sakia_metadata::image::{Configs, LeaderRecovery, TopicImage};
     use sakia_protocol::ids::{LeaderEpoch, MetadataIndex, Offset, PartitionEpoch, Uuid};
 
     use super::*;

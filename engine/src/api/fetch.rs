@@ -10,7 +10,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use sakia_io::sync::semaphore::Permit;
-use sakia_io::{Elapsed, Instant, OneshotSender, now, oneshot, random_u64, timeout};
+use sakia_io::{Elapsed, Instant, OneshotSender, now, random_u64, timeout};
 use sakia_log::AtLeastOne;
 use sakia_metrics::GaugeGuard;
 use sakia_network::connection::{LocalFuture, Request, Response, SendPriority};
@@ -75,7 +75,6 @@ impl FetchLimits {
     }
 }
 
-/// The contents of a Fetch response.
 pub(super) struct FetchResponseBody<'a> {
     pub(super) error: ErrorCode,
     pub(super) throttle_time_ms: i32,
@@ -351,15 +350,11 @@ pub(super) async fn read_on_shards<T: Send + From<FetchPartitionData>>(
     let share = bytes_max / by_shard.len().max(1);
     let mut responses = Vec::with_capacity(by_shard.len());
     for (owner, reads) in by_shard {
-        let (reply, response) = oneshot();
-        let is_delivered = context.replicas.deliver(owner, request(reads, share, reply)).await;
-        responses.push((owner, is_delivered.then_some(response)));
+        responses.push((owner, context.replicas.send_request(owner, |reply| request(reads, share, reply)).await));
     }
     let mut results = Vec::with_capacity(reads.len());
     for (owner, response) in responses {
-        if let Some(response) = response
-            && let Some(shard_results) = response.await
-        {
+        if let Some(shard_results) = response.await {
             results.extend(shard_results);
         } else {
             let failed = reads.iter().filter(|read| owner_of(read) == owner);
@@ -417,6 +412,7 @@ fn encode_body(
                 error => error,
             };
             request.stats.record_error(error.code());
+            let current_leader = if request.api_version >= CURRENT_LEADER_FROM { data.current_leader } else { None };
             let partition = FetchedPartition {
                 index: *index,
                 error_code: error.code(),
@@ -427,9 +423,7 @@ fn encode_body(
                     .then_some(&data.aborted_transactions),
                 preferred_read_replica: data.preferred_replica,
                 diverging_epoch: data.diverging_epoch.map(|(epoch, end_offset)| DivergingEpoch { epoch, end_offset }),
-                current_leader: data
-                    .current_leader
-                    .filter(|_| request.api_version >= CURRENT_LEADER_FROM)
+                current_leader: current_leader
                     .map(|(leader, leader_epoch)| CurrentLeader { leader_id: Some(leader), leader_epoch }),
                 snapshot_id: None,
             };

@@ -1,9 +1,6 @@
 //! Handles FindCoordinator. A coordinator is the leader of the key's partition of an internal topic.
 
-use std::rc::Rc;
-
 use sakia_config::internal_topics::{OFFSETS_TOPIC, TRANSACTION_STATE_TOPIC};
-use sakia_io::oneshot;
 use sakia_network::connection::Request;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{BrokerId, TopicIdPartition};
@@ -21,23 +18,22 @@ pub(super) const KEY_TRANSACTION: i8 = 1;
 /// The first version that can look up several keys.
 pub(super) const BATCHED_VERSION: i16 = 4;
 
-/// The error messages start with Kafka's default text for their code.
-const NOT_AVAILABLE: &str = "The coordinator is not available.";
+/// As in Kafka, an error message starts with the default text for its code.
 const INVALID_KEY_TYPE: &str = "This most likely occurs because of a request being malformed by the client library or \
      the message was sent to an incompatible broker. See the broker logs for more details. Only group and transaction \
      coordinators are supported.";
 
 pub(super) async fn handle(
-    context: Rc<ApiContext>,
+    context: &ApiContext,
     request: &Request,
     body: FindCoordinatorRequest,
 ) -> FindCoordinatorResponse {
     if request.api_version >= BATCHED_VERSION {
-        let find = |key| find_coordinator(&context, key, body.key_type, &request.listener.name);
+        let find = |key| find_coordinator(context, key, body.key_type, &request.listener.name);
         let coordinators = respond_to_each(body.coordinator_keys, request.api_version, String::clone, find).await;
         return FindCoordinatorResponse { coordinators, ..FindCoordinatorResponse::default() };
     }
-    let found = find_coordinator(&context, body.key, body.key_type, &request.listener.name).await;
+    let found = find_coordinator(context, body.key, body.key_type, &request.listener.name).await;
     FindCoordinatorResponse {
         error_code: found.error_code,
         // In these versions Kafka also has a message for success.
@@ -60,34 +56,31 @@ async fn find_coordinator(context: &ApiContext, key: String, key_type: i8, liste
         _ => return error_entry(key, ErrorCode::InvalidRequest, INVALID_KEY_TYPE),
     };
     let Some(partition) = find_or_create_partition(context, topic, &key).await else {
-        let message = format!(
-            "{NOT_AVAILABLE} {topic} does not exist yet. If this persists, check that there are at least \
-             {replication_factor_key} brokers."
+        let reason = format!(
+            "{topic} does not exist yet. If this persists, check that there are at least {replication_factor_key} \
+             brokers."
         );
-        return error_entry(key, ErrorCode::CoordinatorNotAvailable, &message);
+        return unavailable(key, &reason);
     };
-    let leader = context.replicas.metadata().leader_of(&partition).map(|(leader, _)| leader);
-    let address = leader.and_then(|leader| context.replicas.metadata().endpoints(vec![leader], listener).pop());
-    match address {
-        Some((id, host, port, _)) => Coordinator {
-            key,
-            node_id: id.get(),
-            host,
-            port: i32::from(port),
-            error_code: ErrorCode::None.code(),
-            error_message: Some(String::new()),
-        },
-        None if leader.is_some() => error_entry(
-            key,
-            ErrorCode::CoordinatorNotAvailable,
-            &format!("{NOT_AVAILABLE} Its broker does not advertise the listener {listener}."),
-        ),
-        None => error_entry(
-            key,
-            ErrorCode::CoordinatorNotAvailable,
-            &format!("{NOT_AVAILABLE} Its partition has no leader."),
-        ),
+    let Some((leader, _)) = context.replicas.metadata().leader_of(&partition) else {
+        return unavailable(key, "Its partition has no leader.");
+    };
+    let Some((_, host, port, _)) = context.replicas.metadata().endpoints(vec![leader], listener).pop() else {
+        return unavailable(key, &format!("Its broker does not advertise the listener {listener}."));
+    };
+    let error_message = Some(String::new());
+    Coordinator {
+        key,
+        node_id: leader.get(),
+        host,
+        port: port.into(),
+        error_code: ErrorCode::None.code(),
+        error_message,
     }
+}
+
+fn unavailable(key: String, reason: &str) -> Coordinator {
+    error_entry(key, ErrorCode::CoordinatorNotAvailable, &format!("The coordinator is not available. {reason}"))
 }
 
 fn error_entry(key: String, code: ErrorCode, message: &str) -> Coordinator {
@@ -112,9 +105,7 @@ async fn find_or_create_partition(context: &ApiContext, topic: &str, key: &str) 
     if let Some(found) = lookup() {
         return Some(found);
     }
-    let (reply, receiver) = oneshot();
-    let message = ControlMessage::AutoCreateTopics { names: vec![topic.to_owned()], requester: None, reply };
-    context.control.send(message).await.ok()?;
-    receiver.await?;
+    let message = |reply| ControlMessage::AutoCreateTopics { names: vec![topic.to_owned()], requester: None, reply };
+    context.replicas.control.request(message).await?;
     lookup()
 }

@@ -4,12 +4,11 @@
 //! Every request gets a response before the client's timeout. If no controller responds, each entry gets
 //! `REQUEST_TIMED_OUT`, as from a Kafka broker, and the operation may or may not have been applied.
 
-use std::rc::Rc;
 use std::time::Duration;
 
 use sakia_controller::limits::CLUSTER_PARTITIONS_MAX;
 use sakia_controller::server::ErrorResponse;
-use sakia_io::{oneshot, timeout};
+use sakia_io::timeout;
 use sakia_network::connection::{Request, Response};
 use sakia_network::forwarded_client::ForwardedClient;
 use sakia_protocol::api::ApiKey;
@@ -61,10 +60,6 @@ const FORWARDED_BYTES_MAX: usize = 16 << 20;
 /// The error message that the client gets if no controller responds.
 const TIMEOUT_MESSAGE: &str = "Timed out waiting for a response from the controller.";
 
-pub(super) async fn handle(context: Rc<ApiContext>, request: Request) -> Response {
-    relay(&context, &request).await
-}
-
 /// Enforces [`FORWARDED_BYTES_MAX`].
 pub(super) fn check_size(request: &Request) -> Result<(), Response> {
     if request.frame.len() <= FORWARDED_BYTES_MAX {
@@ -86,16 +81,11 @@ pub(super) async fn relay(context: &ApiContext, request: &Request) -> Response {
         ));
     }
     let max_wait = forwarded.timeout();
-    let (reply, receiver) = oneshot();
-    let (frame, client) = (request.frame.clone(), ForwardedClient::of(request));
-    let message = ControlMessage::Forward { frame, client, timeout: max_wait, reply };
-    let round_trip = async {
-        context.control.send(message).await.ok()?;
-        receiver.await.flatten()
-    };
-    match request.wait_for(timeout(max_wait, round_trip)).await {
-        Ok(Some(frame)) => Response::Frame(vec![frame]),
-        Ok(None) | Err(_) => (forwarded.respond_with_timeout)(request),
+    let client = ForwardedClient::of(request);
+    let message = |reply| ControlMessage::Forward { frame: request.frame.clone(), client, timeout: max_wait, reply };
+    match request.wait_for(timeout(max_wait, context.replicas.control.request(message))).await {
+        Ok(Some(Some(frame))) => Response::Frame(vec![frame]),
+        Ok(Some(None) | None) | Err(_) => (forwarded.respond_with_timeout)(request),
     }
 }
 

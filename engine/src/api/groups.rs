@@ -2,8 +2,6 @@
 //!
 //! The requests are JoinGroup, SyncGroup, Heartbeat, LeaveGroup, DescribeGroups, ListGroups and DeleteGroups.
 
-use std::rc::Rc;
-
 use sakia_config::internal_topics::OFFSETS_TOPIC;
 use sakia_coordinator::group::consumer::metadata::ClientPrincipal;
 use sakia_coordinator::group::limits::GROUP_ID_BYTES_MAX;
@@ -27,28 +25,20 @@ use super::repeats::respond_to_each;
 use super::{ApiContext, deduplicate_by};
 use crate::coordinators::{CoordinatorRequest, led_partitions};
 
-pub(super) async fn handle_join(
-    context: Rc<ApiContext>,
-    request: &Request,
-    body: JoinGroupRequest,
-) -> JoinGroupResponse {
+pub(super) async fn handle_join(context: &ApiContext, request: &Request, body: JoinGroupRequest) -> JoinGroupResponse {
     let body = GroupRequestBody::Join { version: request.api_version, request: body };
-    match call_coordinator(&context, request, body).await {
+    match call_coordinator(context, request, body).await {
         GroupResponse::Join(response) => response,
         other => unreachable!("unexpected response to JoinGroup: {other:?}"),
     }
 }
 
-pub(super) async fn handle_sync(
-    context: Rc<ApiContext>,
-    request: &Request,
-    body: SyncGroupRequest,
-) -> SyncGroupResponse {
+pub(super) async fn handle_sync(context: &ApiContext, request: &Request, body: SyncGroupRequest) -> SyncGroupResponse {
     if let Err(response) = check_sync_protocol(&body, request.api_version) {
         return response;
     }
     let body = GroupRequestBody::Sync(body);
-    match call_coordinator(&context, request, body).await {
+    match call_coordinator(context, request, body).await {
         GroupResponse::Sync(response) => response,
         other => unreachable!("unexpected response to SyncGroup: {other:?}"),
     }
@@ -66,24 +56,24 @@ pub(super) fn check_sync_protocol(body: &SyncGroupRequest, version: i16) -> Resu
 }
 
 pub(super) async fn handle_heartbeat(
-    context: Rc<ApiContext>,
+    context: &ApiContext,
     request: &Request,
     body: HeartbeatRequest,
 ) -> HeartbeatResponse {
     let body = GroupRequestBody::Heartbeat(body);
-    match call_coordinator(&context, request, body).await {
+    match call_coordinator(context, request, body).await {
         GroupResponse::Heartbeat(response) => response,
         other => unreachable!("unexpected response to Heartbeat: {other:?}"),
     }
 }
 
 pub(super) async fn handle_leave(
-    context: Rc<ApiContext>,
+    context: &ApiContext,
     request: &Request,
     body: LeaveGroupRequest,
 ) -> LeaveGroupResponse {
     let body = GroupRequestBody::Leave { version: request.api_version, request: body };
-    match call_coordinator(&context, request, body).await {
+    match call_coordinator(context, request, body).await {
         GroupResponse::Leave(response) => response,
         other => unreachable!("unexpected response to LeaveGroup: {other:?}"),
     }
@@ -162,11 +152,11 @@ pub(super) async fn send_to_coordinator(
 }
 
 pub(super) async fn handle_describe_groups(
-    context: Rc<ApiContext>,
+    context: &ApiContext,
     request: &Request,
     body: DescribeGroupsRequest,
 ) -> DescribeGroupsResponse {
-    let describe = |group_id| describe_group(&context, request, group_id, body.include_authorized_operations);
+    let describe = |group_id| describe_group(context, request, group_id, body.include_authorized_operations);
     let groups = respond_to_each(body.groups, request.api_version, String::clone, describe).await;
     DescribeGroupsResponse { groups, ..DescribeGroupsResponse::default() }
 }
@@ -188,14 +178,14 @@ async fn describe_group(
 }
 
 pub(super) async fn handle_delete_groups(
-    context: Rc<ApiContext>,
+    context: &ApiContext,
     request: &Request,
     body: DeleteGroupsRequest,
 ) -> DeleteGroupsResponse {
     let mut results = Vec::with_capacity(body.groups_names.len());
     for group_id in deduplicate_by(body.groups_names, String::clone) {
         let response =
-            call_coordinator(&context, request, GroupRequestBody::Delete { group_id: group_id.clone() }).await;
+            call_coordinator(context, request, GroupRequestBody::Delete { group_id: group_id.clone() }).await;
         let GroupResponse::Delete(error) = response else { continue };
         results.push(DeletableGroupResult { group_id, error_code: error.code() });
     }
@@ -204,7 +194,7 @@ pub(super) async fn handle_delete_groups(
 
 /// Handles ListGroups by querying every coordinator on this broker. Clients send the request to every broker.
 pub(super) async fn handle_list_groups(
-    context: Rc<ApiContext>,
+    context: &ApiContext,
     request: &Request,
     body: ListGroupsRequest,
 ) -> ListGroupsResponse {
@@ -213,8 +203,7 @@ pub(super) async fn handle_list_groups(
     let states = matching_states(&body.states_filter, &body.types_filter);
     for key in led {
         let group_request = GroupRequestBody::List { states: states.clone() };
-        if let GroupResponse::List { error, groups } = call_coordinator_at(&context, request, key, group_request).await
-        {
+        if let GroupResponse::List { error, groups } = call_coordinator_at(context, request, key, group_request).await {
             if error != ErrorCode::None {
                 // A leader change is in progress. Admin clients retry this code, but not NOT_COORDINATOR.
                 let error_code = ErrorCode::CoordinatorLoadInProgress.code();

@@ -1,7 +1,5 @@
 //! Handles ListConfigResources, which lists the resources whose configs can be described (KIP-1142).
 
-use std::rc::Rc;
-
 use sakia_config::ResourceType;
 use sakia_metadata::Image;
 use sakia_network::connection::Request;
@@ -13,7 +11,7 @@ use sakia_protocol::messages::list_config_resources::{
 use super::ApiContext;
 
 pub(super) async fn handle(
-    context: Rc<ApiContext>,
+    context: &ApiContext,
     request: &Request,
     body: ListConfigResourcesRequest,
 ) -> ListConfigResourcesResponse {

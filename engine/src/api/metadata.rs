@@ -7,11 +7,10 @@
 //! A client sees only the brokers that advertise the listener to which it has connected.
 
 use std::collections::BTreeMap;
-use std::rc::Rc;
 use std::time::Duration;
 
 use sakia_config::internal_topics::{OFFSETS_TOPIC, TRANSACTION_STATE_TOPIC, WAL_METADATA_TOPIC};
-use sakia_io::{now, oneshot, sleep};
+use sakia_io::{now, sleep};
 use sakia_metadata::Image;
 use sakia_metadata::acl::ResourceType;
 use sakia_metadata::image::{BrokerState, PartitionImage, TopicImage};
@@ -42,14 +41,14 @@ const LIVE_BROKER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The topics that only brokers may write to. Metadata responses mark them as internal.
 pub(crate) const INTERNAL_TOPICS: &[&str] = &[OFFSETS_TOPIC, TRANSACTION_STATE_TOPIC, WAL_METADATA_TOPIC];
 
-pub(super) async fn handle(context: Rc<ApiContext>, request: &Request, body: MetadataRequest) -> MetadataResponse {
+pub(super) async fn handle(context: &ApiContext, request: &Request, body: MetadataRequest) -> MetadataResponse {
     let Some(requested) = requested_topics(body.topics.as_deref(), request.api_version) else {
         return invalid_request_response(body.topics.unwrap_or_default());
     };
-    wait_for_live_broker(&context).await;
+    wait_for_live_broker(context).await;
     let creation_errors = match &requested {
         RequestedTopics::Names(names) if body.allow_auto_topic_creation => {
-            create_missing(&context, request, names).await
+            create_missing(context, request, names).await
         }
         _ => BTreeMap::new(),
     };
@@ -57,8 +56,8 @@ pub(super) async fn handle(context: Rc<ApiContext>, request: &Request, body: Met
     let mut response = context.replicas.with_image(|image| MetadataResponse {
         brokers: brokers(image, listener),
         cluster_id: Some(image.cluster_id.clone()),
-        controller_id: advertised_controller_id(&context, image, listener),
-        topics: describe_requested_topics(&context, request, image, &requested, &creation_errors),
+        controller_id: advertised_controller_id(context, image, listener),
+        topics: describe_requested_topics(context, request, image, &requested, &creation_errors),
         cluster_authorized_operations: supported_operations(
             body.include_cluster_authorized_operations,
             ResourceType::Cluster,
@@ -126,14 +125,12 @@ async fn create_missing(context: &ApiContext, request: &Request, names: &[&str])
     if missing.is_empty() {
         return BTreeMap::new();
     }
-    let (reply, receiver) = oneshot();
+
     let client_id = request.client_id.as_deref().map(str::to_owned);
     let requester = Some(TopicRequester { client: ForwardedClient::of(request), client_id });
-    let message = ControlMessage::AutoCreateTopics { names: missing, requester, reply };
-    if context.control.send(message).await.is_err() {
-        return BTreeMap::new();
-    }
-    receiver.await.unwrap_or_default().into_iter().filter(|(_, error)| *error != ErrorCode::None).collect()
+    let message = |reply| ControlMessage::AutoCreateTopics { names: missing, requester, reply };
+    let results = context.replicas.control.request(message).await;
+    results.unwrap_or_default().into_iter().filter(|(_, error)| *error != ErrorCode::None).collect()
 }
 
 fn describe_requested_topics(

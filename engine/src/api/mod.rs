@@ -51,6 +51,8 @@ use std::sync::Arc;
 
 use sakia_controller::apply::check_topic_name;
 use sakia_controller::server::FORWARDED_APIS;
+use sakia_io::sync::semaphore::Semaphore;
+use sakia_io::{TaskPriority, blocking, oneshot, spawn};
 use sakia_metadata::Image;
 use sakia_metadata::image::TopicImage;
 use sakia_metadata::scram::ScramCredentials;
@@ -164,7 +166,6 @@ pub struct BrokerApi {
 }
 
 impl BrokerApi {
-    /// Creates the dispatcher for one shard.
     #[must_use]
     pub fn new(context: Rc<ApiContext>) -> Rc<Self> {
         let names = SUPPORTED.iter().map(|(key, ..)| key.name()).chain(["other"]);
@@ -191,14 +192,7 @@ impl RequestHandler for BrokerApi {
     type ConnectionState = ConnectionState;
 
     async fn start(self: &Rc<Self>, request: Request, state: &ConnectionState) -> LocalFuture<Response> {
-        let context = &self.context;
-        let Some(client) = state.throttle.limited_client(&context.quotas, &context.replicas, &request) else {
-            return start(context.clone(), request, state.clone()).await;
-        };
-        let services = (context.quotas.clone(), context.replicas.clone());
-        let start = |request| start(context.clone(), request, state.clone());
-        // Boxing keeps this future out of the state of every other connection.
-        Box::pin(state.throttle.clone().run(client, services, request, start)).await
+        start_with_quotas(&self.context, request, state).await
     }
 
     fn wait_if_muted(&self, state: &ConnectionState) -> Option<LocalFuture<()>> {
@@ -236,16 +230,28 @@ impl RequestHandler for BrokerApi {
     }
 }
 
+/// Starts a request, and charges it to the quotas of its client if there are any.
+async fn start_with_quotas(
+    context: &Rc<ApiContext>,
+    request: Request,
+    state: &ConnectionState,
+) -> LocalFuture<Response> {
+    let start = |request| start(context.clone(), request, state.clone());
+    let Some(client) = state.throttle.limited_client(&context.quotas, &context.replicas, &request) else {
+        return start(request).await;
+    };
+    let services = (context.quotas.clone(), context.replicas.clone());
+    // Boxing keeps this future out of the state of every other connection.
+    Box::pin(state.throttle.clone().run(client, services, request, start)).await
+}
+
 async fn start(context: Rc<ApiContext>, request: Request, state: ConnectionState) -> LocalFuture<Response> {
     let key = request.api_key;
     if key == ApiKey::ApiVersions {
         return ready(api_versions::handle(&context, &request));
     }
-    if !SUPPORTED
-        .iter()
-        .chain(UNADVERTISED)
-        .any(|(k, min, max)| *k == key && (*min..=*max).contains(&request.api_version))
-    {
+    let mut apis = SUPPORTED.iter().chain(UNADVERTISED);
+    if !apis.any(|(api, min, max)| *api == key && (*min..=*max).contains(&request.api_version)) {
         return ready(unsupported(&request));
     }
     // The image includes the ACLs, so no request is authorized before they are known.
@@ -253,11 +259,9 @@ async fn start(context: Rc<ApiContext>, request: Request, state: ConnectionState
     match key {
         ApiKey::Produce => produce::start(context, request, &state.producer).await,
         ApiKey::Fetch => fetch::start(context, request, state),
-        ApiKey::ListOffsets => {
-            serve(context, request, async move |context: Rc<ApiContext>, request: &Request, body| {
-                list_offsets::handle(context, request, body, state).await
-            })
-        }
+        ApiKey::ListOffsets => serve(context.clone(), request, async move |_: &ApiContext, request: &Request, body| {
+            list_offsets::handle(context, request, body, state).await
+        }),
         ApiKey::Metadata => serve(context, request, metadata::handle),
         ApiKey::OffsetCommit => serve(context, request, offsets::handle_commit),
         ApiKey::TxnOffsetCommit => serve(context, request, txn_offset_commit::handle),
@@ -268,7 +272,7 @@ async fn start(context: Rc<ApiContext>, request: Request, state: ConnectionState
         ApiKey::IncrementalAlterConfigs => {
             Box::pin(alter_configs::handle::<IncrementalAlterConfigsRequest>(context, request))
         }
-        key if FORWARDED_APIS.contains(&key) => Box::pin(forward::handle(context, request)),
+        key if FORWARDED_APIS.contains(&key) => Box::pin(async move { forward::relay(&context, &request).await }),
         ApiKey::InitProducerId => serve(context, request, transactions::init_producer_id),
         ApiKey::AddPartitionsToTxn => transactions::start_add_partitions(context, request).await,
         ApiKey::AddOffsetsToTxn => serve(context, request, transactions::add_offsets),
@@ -289,7 +293,9 @@ async fn start(context: Rc<ApiContext>, request: Request, state: ConnectionState
         ApiKey::DescribeLogDirs => serve(context, request, describe_log_dirs::handle),
         ApiKey::DescribeMetrics => serve(context, request, describe_metrics::handle),
         ApiKey::DescribeCluster => serve(context, request, describe_cluster::handle),
-        ApiKey::DescribeReplicas => serve(context, request, describe_replicas::handle),
+        ApiKey::DescribeReplicas => serve(context.clone(), request, async move |_: &ApiContext, _: &Request, body| {
+            spawn(TaskPriority::Background, describe_replicas::handle(context, body)).await
+        }),
         ApiKey::DescribeTopicPartitions => serve(context, request, describe_topic_partitions::handle),
         ApiKey::ConsumerGroupHeartbeat => serve(context, request, consumer_groups::heartbeat),
         ApiKey::ConsumerGroupDescribe => serve(context, request, consumer_groups::describe),
@@ -309,6 +315,19 @@ async fn start(context: Rc<ApiContext>, request: Request, state: ConnectionState
 
 fn ready(response: Response) -> LocalFuture<Response> {
     Box::pin(std::future::ready(response))
+}
+
+/// Runs `call` on the blocking pool once `permits` has a permit. A separate task holds the permit, because the call
+/// continues if the connection closes.
+async fn run_blocking<T: Send + 'static>(permits: &Rc<Semaphore>, call: impl FnOnce() -> T + Send + 'static) -> T {
+    let permit = permits.acquire_one().await;
+    let (sender, result) = oneshot();
+    spawn(TaskPriority::Foreground, async move {
+        let _ = sender.send(blocking(call).await);
+        drop(permit);
+    })
+    .detach();
+    result.await.expect("the task runs for as long as the shard")
 }
 
 fn unsupported(request: &Request) -> Response {

@@ -2,8 +2,6 @@
 //!
 //! Consumers and followers use it to find their truncation point.
 
-use std::rc::Rc;
-
 use sakia_network::connection::Request;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{LeaderEpoch, Offset, TopicIdPartition};
@@ -17,17 +15,17 @@ use super::{ApiContext, resolve_partition, resolve_topic};
 use crate::partition::messages::{OffsetQuery, OffsetQueryResult};
 
 pub(super) async fn handle(
-    context: Rc<ApiContext>,
+    context: &ApiContext,
     _request: &Request,
     body: OffsetForLeaderEpochRequest,
 ) -> OffsetForLeaderEpochResponse {
     let mut response = OffsetForLeaderEpochResponse::default();
     for topic in body.topics {
-        let found = resolve_topic(&context, TopicRef::Name(&topic.topic));
+        let found = resolve_topic(context, TopicRef::Name(&topic.topic));
         let mut entries = Vec::with_capacity(topic.partitions.len());
         for partition in &topic.partitions {
             let entry = match found.clone().and_then(|topic| resolve_partition(&topic, partition.partition)) {
-                Ok(key) => query_epoch_end(&context, key, partition).await,
+                Ok(key) => query_epoch_end(context, key, partition).await,
                 Err(error) => response_entry(partition, error, None),
             };
             entries.push(entry);

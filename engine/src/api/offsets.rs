@@ -6,7 +6,6 @@
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
-use std::rc::Rc;
 
 use sakia_coordinator::group::{GroupRequestBody, GroupResponse};
 use sakia_metadata::Image;
@@ -42,7 +41,7 @@ pub(super) const GROUP_ERROR_VERSION: i16 = 2;
 pub(super) const GROUPS_VERSION: i16 = 8;
 
 pub(super) async fn handle_commit(
-    context: Rc<ApiContext>,
+    context: &ApiContext,
     request: &Request,
     mut body: OffsetCommitRequest,
 ) -> OffsetCommitResponse {
@@ -51,7 +50,7 @@ pub(super) async fn handle_commit(
     let mut committed = Vec::new();
     if !body.topics.is_empty() {
         let body = GroupRequestBody::Commit { version, request: body };
-        committed = committed_topics(call_coordinator(&context, request, body).await);
+        committed = committed_topics(call_coordinator(context, request, body).await);
     }
     OffsetCommitResponse { topics: merge_commit(unknown, committed), ..Default::default() }
 }
@@ -146,12 +145,12 @@ fn merge_topics<T, K: Ord, P>(
 }
 
 pub(super) async fn handle_delete(
-    context: Rc<ApiContext>,
+    context: &ApiContext,
     request: &Request,
     mut body: OffsetDeleteRequest,
 ) -> OffsetDeleteResponse {
     let unknown = context.replicas.with_image(|image| resolve_delete(image, &mut body));
-    let mut response = match call_coordinator(&context, request, GroupRequestBody::DeleteOffsets(body)).await {
+    let mut response = match call_coordinator(context, request, GroupRequestBody::DeleteOffsets(body)).await {
         GroupResponse::DeleteOffsets(response) => response,
         other => unreachable!("unexpected response to OffsetDelete: {other:?}"),
     };
@@ -184,12 +183,12 @@ fn resolve_delete(image: &Image, request: &mut OffsetDeleteRequest) -> Vec<Offse
 /// Handles OffsetFetch. Since version 8 a request lists several groups, and earlier versions have one group in the
 /// top-level fields.
 pub(super) async fn handle_fetch(
-    context: Rc<ApiContext>,
+    context: &ApiContext,
     request: &Request,
     body: OffsetFetchRequest,
 ) -> OffsetFetchResponse {
     let (version, require_stable) = (request.api_version, body.require_stable);
-    let fetch = |group| fetch_group(&context, request, group, require_stable);
+    let fetch = |group| fetch_group(context, request, group, require_stable);
     if version >= GROUPS_VERSION {
         let groups = respond_to_each(body.groups, version, |group| group.group_id.clone(), fetch).await;
         return OffsetFetchResponse { groups, ..Default::default() };

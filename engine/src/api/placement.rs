@@ -1,9 +1,5 @@
 //! Handles Sakia's DescribePlacement and MovePartition, which show and change the shard of each partition.
 
-use std::rc::Rc;
-use std::time::Duration;
-
-use sakia_io::oneshot;
 use sakia_network::connection::Request;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{PartitionIndex, TopicIdPartition};
@@ -19,7 +15,7 @@ use crate::placement::{Access, ShardId};
 use crate::replica_manager::messages::ReplicaMessage;
 
 pub(super) async fn describe(
-    context: Rc<ApiContext>,
+    context: &ApiContext,
     _request: &Request,
     body: DescribePlacementRequest,
 ) -> DescribePlacementResponse {
@@ -32,10 +28,9 @@ pub(super) async fn describe(
     }
     let _route = replicas.placement.enter(Access::Read, |_| true).await;
     for (index, shard) in (0..).zip(0..shard_count) {
-        let (reply, survey) = oneshot();
-        replicas.deliver(ShardId::new(index), ReplicaMessage::Survey { reply }).await;
+        let survey = replicas.send_request(ShardId::new(index), |reply| ReplicaMessage::Survey { reply }).await;
         for partition in survey.await.unwrap_or_default() {
-            let name = replicas.with_image(|image| Some(image.topic(&partition.key.topic_id)?.name.clone()));
+            let name = replicas.metadata().topic_name(&partition.key.topic_id);
             if let Some(topic) = name.filter(|name| body.topic.as_ref().is_none_or(|requested| requested == name)) {
                 response.partitions.push(PlacedPartition {
                     topic,
@@ -51,7 +46,7 @@ pub(super) async fn describe(
 }
 
 pub(super) async fn move_partition(
-    context: Rc<ApiContext>,
+    context: &ApiContext,
     _request: &Request,
     body: MovePartitionRequest,
 ) -> MovePartitionResponse {
@@ -61,21 +56,18 @@ pub(super) async fn move_partition(
         image.partition(&key).map(|_| key)
     });
     let mut response = MovePartitionResponse::default();
-    match key {
-        None => response.error_code = ErrorCode::UnknownTopicOrPartition.code(),
-        Some(key) => match request_move(&context, key, body.shard).await {
-            Ok(pause) => response.pause_micros = i64::try_from(pause.as_micros()).unwrap_or(i64::MAX),
-            Err(error) => {
-                (response.error_code, response.error_message) = (error.code().code(), Some(error.to_string()))
-            }
-        },
+    let Some(key) = key else {
+        response.error_code = ErrorCode::UnknownTopicOrPartition.code();
+        return response;
+    };
+    let to = ShardId::new(usize::try_from(body.shard).unwrap_or(usize::MAX));
+    let moved = context.replicas.control.request(|reply| ControlMessage::MovePartition { key, to, reply }).await;
+    match moved.unwrap_or(Err(MoveError::ShuttingDown)) {
+        Ok(pause) => response.pause_micros = i64::try_from(pause.as_micros()).unwrap_or(i64::MAX),
+        Err(error) => {
+            response.error_code = error.code().code();
+            response.error_message = Some(error.to_string());
+        }
     }
     response
-}
-
-async fn request_move(context: &ApiContext, key: TopicIdPartition, shard: i32) -> Result<Duration, MoveError> {
-    let to = ShardId::new(usize::try_from(shard).unwrap_or(usize::MAX));
-    let (reply, response) = oneshot();
-    let _ = context.replicas.control.send(ControlMessage::MovePartition { key, to, reply }).await;
-    response.await.unwrap_or(Err(MoveError::ShuttingDown))
 }

@@ -11,13 +11,14 @@ use std::time::Duration;
 
 use sakia_config::{BrokerConfig, TopicConfig};
 use sakia_io::sync::semaphore::Semaphore;
-use sakia_io::{Instant, LogRateLimiter, TaskPriority, blocking, now, oneshot, sleep, spawn, wall_clock_ms};
+use sakia_io::{Instant, LogRateLimiter, TaskPriority, now, oneshot, sleep, spawn, wall_clock_ms};
 use sakia_log::limits::PRODUCED_BATCH_BYTES_MAX;
 use sakia_protocol::batch::{
     BatchError, CheckLimits, CheckedBatch, CompressionLevel, Conversion, FramedBatch, INLINE_DECOMPRESSION_BYTES_MAX,
     NullKeys, TimestampRule, TimestampType, ValidatedBatch,
 };
 
+use super::run_blocking;
 use crate::partition::messages::PartitionError;
 
 /// Validation that runs this long without yielding is throttled. Only unusual batches reach it: a megabyte of small
@@ -85,18 +86,6 @@ impl ValidationResources {
             record_errors: error.records.into_iter().map(|fault| (fault.batch_index, Some(fault.message))).collect(),
             ..PartitionError::code(error.code)
         }
-    }
-
-    async fn run_blocking<T: Send + 'static>(&self, call: impl FnOnce() -> T + Send + 'static) -> T {
-        let permit = self.blocking_permit.acquire_one().await;
-        let (sender, result) = oneshot();
-        // The call continues if the connection closes, so a separate task holds the permit.
-        spawn(TaskPriority::Foreground, async move {
-            let _ = sender.send(blocking(call).await);
-            drop(permit);
-        })
-        .detach();
-        result.await.expect("the task runs for as long as the shard")
     }
 }
 
@@ -192,7 +181,8 @@ impl<'a> BatchValidator<'a> {
         let conversion = match work {
             DeferredWork::Convert(conversion) => conversion,
             DeferredWork::Validate(batch) => {
-                let validation = resources.run_blocking(move || batch.validate(&rules.limits, rules.target));
+                let validation =
+                    run_blocking(&resources.blocking_permit, move || batch.validate(&rules.limits, rules.target));
                 match self.wait_for(validation).await? {
                     ValidatedBatch::Unchanged(batch) => return Ok(batch),
                     ValidatedBatch::Convert(conversion) => conversion,
@@ -208,7 +198,7 @@ impl<'a> BatchValidator<'a> {
         let batch = if conversion.uncompressed_len() <= INLINE_CONVERSION_BYTES_MAX {
             conversion.run()?
         } else {
-            self.wait_for(resources.run_blocking(move || conversion.run())).await?
+            self.wait_for(run_blocking(&resources.blocking_permit, move || conversion.run())).await?
         };
         permit.resize(batch.len());
         // Another shard may drop the batch, but only this one can release the permit.

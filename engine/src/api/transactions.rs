@@ -42,13 +42,13 @@ const DESCRIBED_PARTITIONS_MAX: usize = 1 << 22;
 /// Represents a negative producer ID or epoch in InitProducerId. No transactional ID ever has this producer.
 const UNKNOWN_PRODUCER: TxnProducer = TxnProducer { id: ProducerId::new(i64::MAX), epoch: ProducerEpoch::new(0) };
 
-/// Handles InitProducerId. A producer without a transactional ID just gets an unused producer ID.
+/// A producer without a transactional ID just gets an unused producer ID.
 pub(super) async fn init_producer_id(
-    context: Rc<ApiContext>,
+    context: &ApiContext,
     request: &Request,
     body: InitProducerIdRequest,
 ) -> InitProducerIdResponse {
-    let result = request.wait_for(init_producer(&context, body)).await;
+    let result = request.wait_for(init_producer(context, body)).await;
     let (error_code, producer_id, producer_epoch) = producer_fields(result, request.api_version >= 4);
     InitProducerIdResponse { error_code, producer_id, producer_epoch, ..Default::default() }
 }
@@ -72,10 +72,9 @@ async fn init_producer(context: &ApiContext, body: InitProducerIdRequest) -> Res
     call_for_producer(context, key, request).await
 }
 
-/// Handles EndTxn.
-pub(super) async fn end_txn(context: Rc<ApiContext>, request: &Request, body: EndTxnRequest) -> EndTxnResponse {
+pub(super) async fn end_txn(context: &ApiContext, request: &Request, body: EndTxnRequest) -> EndTxnResponse {
     let version = if request.api_version >= 5 { TransactionVersion::V2 } else { TransactionVersion::V1 };
-    let result = request.wait_for(end_transaction(&context, body, version)).await;
+    let result = request.wait_for(end_transaction(context, body, version)).await;
     let (error_code, producer_id, producer_epoch) = producer_fields(result, request.api_version >= 2);
     EndTxnResponse { error_code, producer_id, producer_epoch, ..Default::default() }
 }
@@ -96,11 +95,11 @@ async fn end_transaction(
 
 /// Handles AddOffsetsToTxn, which adds the group's partition of `__consumer_offsets` to the transaction.
 pub(super) async fn add_offsets(
-    context: Rc<ApiContext>,
+    context: &ApiContext,
     request: &Request,
     body: AddOffsetsToTxnRequest,
 ) -> AddOffsetsToTxnResponse {
-    let code = match offsets_partition(&context, &body.group_id).await {
+    let code = match offsets_partition(context, &body.group_id).await {
         Some(key) => {
             let transaction = AddPartitionsToTxnTransaction {
                 transactional_id: body.transactional_id,
@@ -109,7 +108,7 @@ pub(super) async fn add_offsets(
                 ..Default::default()
             };
             let partitions = vec![(OFFSETS_TOPIC.to_owned(), key.partition.get())];
-            let codes = submit_partitions(&context, &transaction, partitions, TransactionVersion::V1).await;
+            let codes = submit_partitions(context, &transaction, partitions, TransactionVersion::V1).await;
             request.wait_for(codes).await[0]
         }
         None => ErrorCode::CoordinatorNotAvailable,
@@ -260,18 +259,17 @@ pub(super) fn topic_results(
     topics.into_iter().map(topic).collect()
 }
 
-/// Handles DescribeTransactions.
 pub(super) async fn describe(
-    context: Rc<ApiContext>,
+    context: &ApiContext,
     _request: &Request,
     body: DescribeTransactionsRequest,
 ) -> Result<DescribeTransactionsResponse, Response> {
     let (mut response, mut partitions) = (DescribeTransactionsResponse::default(), 0);
     for transactional_id in body.transactional_ids {
-        let key = partition_of(&context, &transactional_id);
+        let key = partition_of(context, &transactional_id);
         let describe = TransactionRequest::Describe { transactional_id };
         let described = match key {
-            Ok(key) => submit(&context, key, describe).await.await,
+            Ok(key) => submit(context, key, describe).await.await,
             Err(code) => Some(TransactionCoordinator::error_response(&describe, code)),
         };
         let Some(TransactionResponse::Describe(state)) = described else { return Err(stopping()) };
@@ -286,7 +284,7 @@ pub(super) async fn describe(
 
 /// Handles ListTransactions by querying every coordinator on this broker. Clients send the request to every broker.
 pub(super) async fn list(
-    context: Rc<ApiContext>,
+    context: &ApiContext,
     _request: &Request,
     body: ListTransactionsRequest,
 ) -> Result<ListTransactionsResponse, Response> {
@@ -299,7 +297,7 @@ pub(super) async fn list(
         ListTransactionsResponse { unknown_state_filters: filter.unknown_states().to_vec(), ..Default::default() };
     let node_id = context.config.node_id;
     for key in context.replicas.with_image(|image| led_partitions(image, TRANSACTION_STATE_TOPIC, node_id)) {
-        match submit(&context, key, TransactionRequest::List(filter.clone())).await.await {
+        match submit(context, key, TransactionRequest::List(filter.clone())).await.await {
             Some(TransactionResponse::List(Ok(listed))) => response.transaction_states.extend(listed),
             // The image already names this broker as the leader, so the coordinator is about to be loaded.
             Some(_) => return Ok(failed(ErrorCode::CoordinatorLoadInProgress)),
@@ -367,10 +365,8 @@ fn wire_code(code: ErrorCode, knows_producer_fenced: bool) -> i16 {
 }
 
 async fn generate_producer_id(context: &ApiContext) -> Result<i64, ErrorCode> {
-    let (reply, receiver) = oneshot();
-    let unavailable = ErrorCode::CoordinatorNotAvailable;
-    context.control.send(ControlMessage::GenerateProducerId { reply }).await.map_err(|_| unavailable)?;
-    receiver.await.ok_or(unavailable)?
+    let response = context.replicas.control.request(|reply| ControlMessage::GenerateProducerId { reply }).await;
+    response.ok_or(ErrorCode::CoordinatorNotAvailable)?
 }
 
 #[cfg(test)]

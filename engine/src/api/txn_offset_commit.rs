@@ -3,8 +3,6 @@
 //! As for Produce, the transaction coordinator must know the partition before anything is written to it. Otherwise no
 //! marker would follow, and the offsets would remain pending forever.
 
-use std::rc::Rc;
-
 use sakia_coordinator::group::GroupRequestBody;
 use sakia_coordinator::group::coordinator::group_error;
 use sakia_coordinator::group::request::commit_error_response;
@@ -32,7 +30,7 @@ const ABORTABLE_VERSION: i16 = 4;
 const TRANSACTION_V2_VERSION: i16 = 5;
 
 pub(super) async fn handle(
-    context: Rc<ApiContext>,
+    context: &ApiContext,
     request: &Request,
     mut txn: TxnOffsetCommitRequest,
 ) -> TxnOffsetCommitResponse {
@@ -42,10 +40,10 @@ pub(super) async fn handle(
     if !body.topics.is_empty() {
         let is_v2 = request.api_version >= TRANSACTION_V2_VERSION;
         let version = if is_v2 { TransactionVersion::V2 } else { TransactionVersion::V1 };
-        committed = match verify_transaction(&context, &txn, version).await {
+        committed = match verify_transaction(context, &txn, version).await {
             Ok((key, producer, guard)) => {
                 let body = GroupRequestBody::TxnCommit { producer, guard, version, request: body };
-                committed_topics(call_coordinator_at(&context, request, key, body).await)
+                committed_topics(call_coordinator_at(context, request, key, body).await)
             }
             Err(error) => commit_error_response(&body, error).topics,
         };

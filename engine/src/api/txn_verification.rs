@@ -17,7 +17,7 @@ use sakia_protocol::transaction::{TransactionVersion, TxnProducer, VerificationG
 use super::authorization::DeniedTopics;
 use super::{ApiContext, resolve_partition, resolve_topic};
 use crate::partition::messages::PartitionError;
-use crate::replica_manager::messages::{ReplicaMessage, TxnBatch, VerificationResult};
+use crate::replica_manager::messages::{TxnBatch, VerificationResult};
 
 /// The first version of Produce whose clients understand `TRANSACTION_ABORTABLE`.
 const PRODUCE_ABORTABLE_VERSION: i16 = 11;
@@ -89,7 +89,7 @@ fn transactional_batches(context: &ApiContext, view: &ProduceView, denied: &Deni
         };
         batches.extend(entry.partitions().filter_map(|partition| {
             let header = BatchHeader::parse(partition.records_bytes()).ok()?;
-            let producer = header.producer.filter(|_| header.attributes.is_transactional())?;
+            let producer = if header.attributes.is_transactional() { header.producer? } else { return None };
             Some(TxnBatch { key: resolve_partition(&topic, partition.index()).ok()?, producer })
         }));
     }
@@ -122,9 +122,8 @@ async fn verify(
     let producer = txn_producer(batches[0].producer);
     let codes = context.txn_client.add_partitions(transactional_id, producer, &partitions, verify_only).await;
     for (index, code) in unverified.into_iter().zip(codes).filter(|(_, code)| !code.is_none()) {
-        let (batch, error) = (batches[index], to_error(code));
-        let message = ReplicaMessage::VerificationFailed { batch, code: error.code };
-        context.replicas.deliver_to_owner(batch.key, message).await;
+        let error = to_error(code);
+        context.replicas.report_failed_verification(batches[index], error.code).await;
         results[index] = Err(error);
     }
     results

@@ -9,7 +9,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use sakia_config::internal_topics::{OFFSETS_TOPIC, is_internal};
-use sakia_io::{OneshotReceiver, oneshot, wall_clock_ms};
+use sakia_io::{OneshotReceiver, wall_clock_ms};
 use sakia_log::AppendOrigin;
 use sakia_metadata::image::TopicImage;
 use sakia_network::connection::{LocalFuture, Request, Response};
@@ -143,11 +143,8 @@ async fn append_markers(context: &ApiContext, writes: Vec<MarkerWrite>) -> Vec<O
     }
     let mut appends = Vec::with_capacity(by_shard.len());
     for (owner, batches) in by_shard {
-        let (reply, receiver) = oneshot();
-        let append = AppendRequest { batches, acks: Acks::All, timeout: COMMIT_TIMEOUT, reply };
-        if context.replicas.deliver(owner, ReplicaMessage::Produce(append)).await {
-            appends.push(receiver);
-        }
+        let append = |reply| AppendRequest { batches, acks: Acks::All, timeout: COMMIT_TIMEOUT, reply };
+        appends.push(context.replicas.send_request(owner, |reply| ReplicaMessage::Produce(append(reply))).await);
     }
     appends
 }

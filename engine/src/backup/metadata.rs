@@ -9,9 +9,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use sakia_io::sync::notify::Notify;
-use sakia_io::{
-    Instant, LogRateLimiter, OneshotSender, RateLimiter, Sender, TaskPriority, now, oneshot, sleep, spawn, timeout,
-};
+use sakia_io::{Instant, LogRateLimiter, OneshotSender, RateLimiter, Sender, TaskPriority, now, sleep, spawn, timeout};
 use sakia_metadata::Image;
 use sakia_protocol::ids::MetadataIndex;
 use sakia_remote::StoreError;
@@ -48,9 +46,7 @@ pub(crate) struct MetadataBackupClient(pub(crate) Sender<BackupRequest>);
 impl MetadataBackupClient {
     /// Waits until a bucket has a backup of the metadata at `index` or later. Returns `None` if the broker is stopping.
     pub(crate) async fn wait_for_backup(&self, index: MetadataIndex) -> Option<Result<(), StoreError>> {
-        let (reply, response) = oneshot();
-        self.0.send(BackupRequest { index, reply }).await.ok()?;
-        response.await
+        self.0.request(|reply| BackupRequest { index, reply }).await
     }
 }
 
@@ -94,7 +90,6 @@ impl MetadataBackupWriter {
         writer
     }
 
-    /// Queues a request for a backup.
     pub(crate) fn handle(&self, request: BackupRequest) {
         self.requests.borrow_mut().push(request);
         self.requested.notify();
@@ -123,7 +118,8 @@ impl MetadataBackupWriter {
         loop {
             let _ = timeout(CHECK_INTERVAL.min(self.interval), self.requested.wait()).await;
             let requests = self.requests.take();
-            let due = self.due_change().filter(|_| limiter.is_ready(now().as_duration()) && self.stores.is_usable());
+            let may_write = limiter.is_ready(now().as_duration()) && self.stores.is_usable();
+            let due = if may_write { self.due_change() } else { None };
             if due.is_some() {
                 limiter.record(1, now().as_duration());
             }

@@ -116,7 +116,7 @@ impl BackupStores {
                 let result = with_retry(async || bucket.store.put(put.clone()).await).await;
                 let result = result.inspect_err(|error| bucket.handle.report_failure(error));
                 bucket.uploads.update(|uploads| uploads - 1);
-                let retention = retention.filter(|_| result.is_ok());
+                let retention = if result.is_ok() { retention } else { None };
                 // The receiver is gone if another bucket was faster.
                 let _ = sender.try_send(result);
                 if let Some(retention) = retention

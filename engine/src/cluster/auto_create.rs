@@ -11,6 +11,7 @@ use sakia_config::BrokerConfig;
 use sakia_config::internal_topics::{OFFSETS_TOPIC, TRANSACTION_STATE_TOPIC, is_coordinator_topic, is_internal};
 use sakia_controller::apply::check_topic_name;
 use sakia_controller::limits::TOPIC_PARTITIONS_MAX;
+use sakia_io::sync::semaphore::Semaphore;
 use sakia_io::{Instant, OneshotSender, TaskPriority, now, sleep, spawn, timeout};
 use sakia_network::peer::RpcError;
 use sakia_protocol::api::ApiKey;
@@ -26,7 +27,6 @@ use tracing::{info, warn};
 use super::context::ClusterContext;
 use super::controller_client::{Channel, ControllerResponse, NOT_CONTROLLER_RETRY_DELAY};
 use super::forward::forward_with_retry;
-use super::in_flight::InFlightLimit;
 use super::messages::TopicRequester;
 
 /// The total time that a request waits for the controller to create its topics and for the shards to apply them.
@@ -47,14 +47,14 @@ type TopicResults = Vec<(String, ErrorCode)>;
 /// Creates missing topics through the controller, like Kafka's `AutoTopicCreationManager`.
 pub(super) struct AutoTopicCreator {
     context: Rc<ClusterContext>,
-    in_flight: InFlightLimit,
+    in_flight: Rc<Semaphore>,
     /// The result of the last attempt to create each coordinator topic.
     last_results: RefCell<BTreeMap<String, ErrorCode>>,
 }
 
 impl AutoTopicCreator {
     pub(super) fn new(context: Rc<ClusterContext>) -> Self {
-        let in_flight = InFlightLimit::new(IN_FLIGHT_MAX);
+        let in_flight = Semaphore::new(IN_FLIGHT_MAX);
         Self { context, in_flight, last_results: RefCell::default() }
     }
 
@@ -65,7 +65,7 @@ impl AutoTopicCreator {
         requester: Option<TopicRequester>,
         reply: OneshotSender<TopicResults>,
     ) {
-        let Some(permit) = self.in_flight.try_acquire() else {
+        let Some(permit) = self.in_flight.try_acquire_one() else {
             let _ = reply.send(names.into_iter().map(|name| (name, ErrorCode::LeaderNotAvailable)).collect());
             return;
         };

@@ -6,6 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use sakia_io::sync::semaphore::Semaphore;
 use sakia_io::{OneshotSender, TaskPriority, now, sleep, spawn};
 use sakia_network::forwarded_client::ForwardedClient;
 use sakia_network::peer::RpcError;
@@ -13,7 +14,6 @@ use tracing::debug;
 
 use super::context::ClusterContext;
 use super::controller_client::{ForwardOutcome, NOT_CONTROLLER_RETRY_DELAY};
-use super::in_flight::InFlightLimit;
 
 /// The maximum number of forwarded requests in flight. Further requests fail immediately with REQUEST_TIMED_OUT.
 const IN_FLIGHT_MAX: usize = 256;
@@ -21,12 +21,12 @@ const IN_FLIGHT_MAX: usize = 256;
 /// Forwards each request in a task of its own.
 pub(super) struct Forwarder {
     context: Rc<ClusterContext>,
-    in_flight: InFlightLimit,
+    in_flight: Rc<Semaphore>,
 }
 
 impl Forwarder {
     pub(super) fn new(context: Rc<ClusterContext>) -> Self {
-        Self { context, in_flight: InFlightLimit::new(IN_FLIGHT_MAX) }
+        Self { context, in_flight: Semaphore::new(IN_FLIGHT_MAX) }
     }
 
     /// Starts forwarding a request frame. `reply` receives the response frame, or `None` if the request failed.
@@ -37,7 +37,7 @@ impl Forwarder {
         timeout: Duration,
         reply: OneshotSender<Option<Bytes>>,
     ) {
-        let Some(permit) = self.in_flight.try_acquire() else {
+        let Some(permit) = self.in_flight.try_acquire_one() else {
             let _ = reply.send(None);
             return;
         };

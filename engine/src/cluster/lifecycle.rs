@@ -84,7 +84,6 @@ enum HeartbeatExit {
     FeaturesChanged,
 }
 
-/// The state of one heartbeat loop.
 struct HeartbeatState {
     epoch: BrokerEpoch,
     /// The fenced flag of the last successful response.
@@ -445,8 +444,8 @@ impl BrokerLifecycle {
             rack: config.rack.clone(),
             is_migrating_zk_broker: false,
             log_dirs: self.context.log_dirs.all().iter().map(|dir| dir.at_startup.directory_id).collect(),
-            previous_broker_epoch: BrokerEpoch::to_wire(previous_epoch.filter(|_| may_be_clean)),
-            boot_id: self.params.boot_id.clone().filter(|_| may_be_clean),
+            previous_broker_epoch: BrokerEpoch::to_wire(if may_be_clean { previous_epoch } else { None }),
+            boot_id: if may_be_clean { self.params.boot_id.clone() } else { None },
             metadata_incarnation,
             metadata_index: MetadataIndex::to_wire(metadata_index),
         }

@@ -51,9 +51,7 @@ pub enum CombinerUpdate {
 
 /// The client that causes topics to be created. The controller applies its permissions and its quota.
 pub struct TopicRequester {
-    /// The identity of the client.
     pub client: ForwardedClient,
-    /// The client ID in its request.
     pub client_id: Option<String>,
 }
 

@@ -377,11 +377,13 @@ impl MetadataListener {
     /// read their whole logs. If a topic becomes tiered later, the broker keeps running without its partitions.
     fn check_tiered_storage_enabled(&self, image: &Image) -> Result<(), FatalError> {
         let is_first_image = self.strays.checkpoint().is_none();
-        let tiered_topic = image.topics().find(|topic| topic.is_tiered());
-        match tiered_topic.filter(|_| is_first_image && !self.context.config.tiered_storage.enabled) {
-            Some(topic) => Err(FatalError::TieredStorageDisabled { topic: topic.name.to_string() }),
-            None => Ok(()),
+        if is_first_image
+            && !self.context.config.tiered_storage.enabled
+            && let Some(topic) = image.topics().find(|topic| topic.is_tiered())
+        {
+            return Err(FatalError::TieredStorageDisabled { topic: topic.name.to_string() });
         }
+        Ok(())
     }
 
     /// Sends the combiner the broker epoch, once the metadata contains it, and any change to the active brokers.

@@ -22,12 +22,10 @@
 
 mod alter_partition;
 mod auto_create;
-mod clean_shutdown;
 mod context;
 mod controller_client;
 mod error;
 mod forward;
-mod in_flight;
 mod lifecycle;
 pub mod messages;
 mod metadata_listener;
@@ -71,11 +69,9 @@ use object_ack::wal_epochs::WalEpochManager;
 use placement::{HandoffLock, PlacementManager, PlacementMetrics};
 use producer_ids::ProducerIdManager;
 use registration::Registration;
-use renewal::RegistrationRenewer;
 use stores::StoreMonitor;
 use strays::StrayCleaner;
 
-pub use clean_shutdown::write_clean_shutdown_marker;
 pub(crate) use lifecycle::CONTROLLED_SHUTDOWN_TIMEOUT;
 pub use renewal::pause_and_drain;
 
@@ -158,33 +154,58 @@ pub async fn run(params: ClusterParams) -> ClusterExit {
         params.metadata_index,
     );
     let (producer_ids, allocator) = ProducerIdManager::new(context.clone());
-    let dispatcher = Dispatcher {
-        lifecycle: lifecycle.clone(),
-        alter_partition: Rc::new(AlterPartitionManager::new(context.clone())),
-        wal_epochs: Rc::new(WalEpochManager::new(context.clone())),
-        forwarder: Forwarder::new(context.clone()),
-        topic_creator: Rc::new(AutoTopicCreator::new(context.clone())),
-        producer_ids,
-        placement: placement.clone(),
-    };
+    let topic_creator = Rc::new(AutoTopicCreator::new(context.clone()));
+    let forwarder = Forwarder::new(context.clone());
+    let wal_epochs = Rc::new(WalEpochManager::new(context.clone()));
+    let alter_partition = Rc::new(AlterPartitionManager::new(context.clone()));
     let tasks = [
         spawn(TaskPriority::Foreground, listener.run()),
-        spawn(TaskPriority::Foreground, dispatcher.alter_partition.clone().run()),
-        spawn(TaskPriority::Foreground, dispatcher.wal_epochs.clone().run()),
-        spawn(TaskPriority::Foreground, allocator.run()),
+        spawn(TaskPriority::Foreground, alter_partition.clone().run()),
+        spawn(TaskPriority::Foreground, wal_epochs.clone().run()),
+        spawn(TaskPriority::Foreground, allocator),
         spawn(TaskPriority::Background, wal_metadata_topic::ensure_partition(context.clone(), has_remote_wal)),
-        spawn(TaskPriority::Foreground, RegistrationRenewer::new(context.clone(), lifecycle.clone()).run()),
+        spawn(TaskPriority::Foreground, renewal::run(context.clone(), lifecycle.clone())),
         spawn(TaskPriority::Background, strays.clone().run_checkpoint_retry_loop()),
         spawn(TaskPriority::Background, strays.run()),
         spawn(TaskPriority::Foreground, placement.clone().run_log_dir_mover()),
         spawn(TaskPriority::Foreground, params.store_monitor.run(context.clone(), lifecycle.clone())),
         spawn(TaskPriority::Foreground, stalls::run(context.clone(), lifecycle.clone(), params.is_stalled)),
-        spawn(TaskPriority::Background, placement.run_balancer()),
+        spawn(TaskPriority::Background, placement.clone().run_balancer()),
     ];
     let mut session = Box::pin(lifecycle.run());
     let mut shutdown_waiters: Vec<OneshotSender<()>> = Vec::new();
     while let Either::Left(Some(message)) = either(inbox.recv(), session.as_mut()).await {
-        shutdown_waiters.extend(dispatcher.dispatch(message));
+        match message {
+            ControlMessage::AlterPartition { proposals, reply } => alter_partition.submit(proposals, reply),
+            ControlMessage::OpenWalEpoch { position, wal_epoch, reply } => {
+                wal_epochs.submit(position, wal_epoch, reply)
+            }
+            ControlMessage::SetStreamFloor { broker_epoch, floor, reply } => {
+                wal_epochs.set_stream_floor(broker_epoch, floor, reply);
+            }
+            ControlMessage::Forward { frame, client, timeout, reply } => {
+                forwarder.forward(frame, client, timeout, reply)
+            }
+            ControlMessage::AutoCreateTopics { names, requester, reply } => {
+                topic_creator.submit(names, requester, reply)
+            }
+            ControlMessage::FailReplicas { broker_epoch, replicas, reply } => {
+                alter_partition.fail_replicas(broker_epoch, replicas, reply);
+            }
+            ControlMessage::StreamFenced { broker_epoch } | ControlMessage::AbandonWalEpoch { broker_epoch } => {
+                lifecycle.request_renewal(broker_epoch);
+            }
+            ControlMessage::LogLost { broker_epoch } => lifecycle.report_log_loss(broker_epoch),
+            ControlMessage::Reachability { leader, is_reachable } => {
+                lifecycle.report_reachability(leader, is_reachable);
+            }
+            ControlMessage::GenerateProducerId { reply } => producer_ids.generate(reply),
+            ControlMessage::MovePartition { key, to, reply } => placement.request_move(key, to, reply),
+            ControlMessage::Shutdown { reply } => {
+                lifecycle.begin_controlled_shutdown();
+                shutdown_waiters.push(reply);
+            }
+        }
     }
     drop(tasks);
     for waiter in shutdown_waiters {
@@ -192,53 +213,4 @@ pub async fn run(params: ClusterParams) -> ClusterExit {
         let _ = waiter.send(());
     }
     ClusterExit { broker_epoch: context.registration.get().last_epoch() }
-}
-
-/// Routes each control message to the component that handles it.
-struct Dispatcher {
-    lifecycle: Rc<BrokerLifecycle>,
-    alter_partition: Rc<AlterPartitionManager>,
-    wal_epochs: Rc<WalEpochManager>,
-    forwarder: Forwarder,
-    topic_creator: Rc<AutoTopicCreator>,
-    producer_ids: ProducerIdManager,
-    placement: Rc<PlacementManager>,
-}
-
-impl Dispatcher {
-    /// Starts handling `message`. For a shutdown request, returns the sender to notify when the shutdown is complete.
-    fn dispatch(&self, message: ControlMessage) -> Option<OneshotSender<()>> {
-        match message {
-            ControlMessage::AlterPartition { proposals, reply } => self.alter_partition.submit(proposals, reply),
-            ControlMessage::OpenWalEpoch { position, wal_epoch, reply } => {
-                self.wal_epochs.submit(position, wal_epoch, reply)
-            }
-            ControlMessage::SetStreamFloor { broker_epoch, floor, reply } => {
-                self.wal_epochs.set_stream_floor(broker_epoch, floor, reply);
-            }
-            ControlMessage::Forward { frame, client, timeout, reply } => {
-                self.forwarder.forward(frame, client, timeout, reply)
-            }
-            ControlMessage::AutoCreateTopics { names, requester, reply } => {
-                self.topic_creator.submit(names, requester, reply)
-            }
-            ControlMessage::FailReplicas { broker_epoch, replicas, reply } => {
-                self.alter_partition.fail_replicas(broker_epoch, replicas, reply);
-            }
-            ControlMessage::StreamFenced { broker_epoch } | ControlMessage::AbandonWalEpoch { broker_epoch } => {
-                self.lifecycle.request_renewal(broker_epoch);
-            }
-            ControlMessage::LogLost { broker_epoch } => self.lifecycle.report_log_loss(broker_epoch),
-            ControlMessage::Reachability { leader, is_reachable } => {
-                self.lifecycle.report_reachability(leader, is_reachable);
-            }
-            ControlMessage::GenerateProducerId { reply } => self.producer_ids.generate(reply),
-            ControlMessage::MovePartition { key, to, reply } => self.placement.request_move(key, to, reply),
-            ControlMessage::Shutdown { reply } => {
-                self.lifecycle.begin_controlled_shutdown();
-                return Some(reply);
-            }
-        }
-        None
-    }
 }

@@ -23,70 +23,59 @@ const PENDING_REQUESTS_MAX: usize = 1024;
 type ProducerIdSender = OneshotSender<Result<i64, ErrorCode>>;
 
 /// Queues requests for producer IDs.
-pub(super) struct ProducerIdManager {
-    requests: Sender<ProducerIdSender>,
-}
+pub(super) struct ProducerIdManager(Sender<ProducerIdSender>);
 
 impl ProducerIdManager {
-    /// Returns the manager and the allocator that serves its requests. The caller must run the allocator.
-    pub(super) fn new(context: Rc<ClusterContext>) -> (Self, ProducerIdAllocator) {
+    /// Returns the manager, and the task that serves its requests until the manager is dropped.
+    pub(super) fn new(context: Rc<ClusterContext>) -> (Self, impl Future<Output = ()>) {
         let (sender, receiver) = mailbox(PENDING_REQUESTS_MAX);
-        (Self { requests: sender }, ProducerIdAllocator { context, requests: receiver, block: 0..0 })
+        (Self(sender), serve(context, receiver))
     }
 
     /// Sends an unused producer ID to `reply`, or COORDINATOR_LOAD_IN_PROGRESS if none is available.
     pub(super) fn generate(&self, reply: ProducerIdSender) {
-        if let Err(TrySendError::Full(reply) | TrySendError::Closed(reply)) = self.requests.try_send(reply) {
+        if let Err(TrySendError::Full(reply) | TrySendError::Closed(reply)) = self.0.try_send(reply) {
             reject(reply);
         }
     }
 }
 
 /// Serves the queued requests in order, and fetches a new block when the current one is exhausted.
-pub(super) struct ProducerIdAllocator {
-    context: Rc<ClusterContext>,
-    requests: Receiver<ProducerIdSender>,
-    /// The unused IDs of the current block.
-    block: Range<i64>,
+async fn serve(context: Rc<ClusterContext>, mut requests: Receiver<ProducerIdSender>) {
+    let mut unused_ids = 0..0;
+    while let Some(reply) = requests.recv().await {
+        if unused_ids.is_empty() {
+            let Some(block) = allocate_block(&context).await else {
+                // Fail all queued requests, so that none of them waits for one timeout per request ahead of it.
+                reject(reply);
+                while let Some(queued) = requests.try_recv() {
+                    reject(queued);
+                }
+                continue;
+            };
+            unused_ids = block;
+        }
+        let id = unused_ids.next().expect("the block is not empty");
+        // If the client has disconnected, the ID is simply never used.
+        let _ = reply.send(Ok(id));
+    }
 }
 
-impl ProducerIdAllocator {
-    /// Serves requests until the manager or the task is dropped.
-    pub(super) async fn run(mut self) {
-        while let Some(reply) = self.requests.recv().await {
-            if self.block.is_empty() {
-                let Some(block) = self.allocate_block().await else {
-                    // Fail all queued requests, so that none of them waits for one timeout per request ahead of it.
-                    reject(reply);
-                    while let Some(queued) = self.requests.try_recv() {
-                        reject(queued);
-                    }
-                    continue;
-                };
-                self.block = block;
-            }
-            let id = self.block.next().expect("the block is not empty");
-            // If the client has disconnected, the ID is simply never used.
-            let _ = reply.send(Ok(id));
+async fn allocate_block(context: &ClusterContext) -> Option<Range<i64>> {
+    let broker_epoch = context.broker_epoch()?.get();
+    let request = AllocateProducerIdsRequest { broker_id: context.broker_id().get(), broker_epoch };
+    match context.controller.call(Channel::Internal, &request, 0, ALLOCATE_TIMEOUT).await {
+        Ok(response) if response.error_code == ErrorCode::None.code() => {
+            let end = response.producer_id_start.checked_add(i64::from(response.producer_id_len));
+            end.map(|end| response.producer_id_start..end).filter(|block| block.start >= 0 && !block.is_empty())
         }
-    }
-
-    async fn allocate_block(&self) -> Option<Range<i64>> {
-        let broker_epoch = self.context.broker_epoch()?.get();
-        let request = AllocateProducerIdsRequest { broker_id: self.context.broker_id().get(), broker_epoch };
-        match self.context.controller.call(Channel::Internal, &request, 0, ALLOCATE_TIMEOUT).await {
-            Ok(response) if response.error_code == ErrorCode::None.code() => {
-                let end = response.producer_id_start.checked_add(i64::from(response.producer_id_len));
-                end.map(|end| response.producer_id_start..end).filter(|block| block.start >= 0 && !block.is_empty())
-            }
-            Ok(response) => {
-                debug!(code = response.error_code, "the controller rejected a request for a block of producer IDs");
-                None
-            }
-            Err(error) => {
-                debug!(%error, "failed to allocate a block of producer IDs");
-                None
-            }
+        Ok(response) => {
+            debug!(code = response.error_code, "the controller rejected a request for a block of producer IDs");
+            None
+        }
+        Err(error) => {
+            debug!(%error, "failed to allocate a block of producer IDs");
+            None
         }
     }
 }

@@ -38,53 +38,43 @@ const RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
 /// has are lost to the next leader.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Retires the current broker epoch whenever a renewal is requested.
-pub(super) struct RegistrationRenewer {
-    context: Rc<ClusterContext>,
-    lifecycle: Rc<BrokerLifecycle>,
+/// Retires the current broker epoch whenever a renewal is requested, until the task is dropped.
+pub(super) async fn run(context: Rc<ClusterContext>, lifecycle: Rc<BrokerLifecycle>) {
+    let broker = context.broker_id();
+    let mut earliest = now();
+    loop {
+        lifecycle.wait_for_renewal_request().await;
+        let delay = earliest - now();
+        if !delay.is_zero() {
+            warn!(
+                %broker, ?delay,
+                "delaying the renewal of the broker epoch; until then, followers use direct replication and \
+                 writes with remote.wal.ack=object wait"
+            );
+            sleep(delay).await;
+        }
+        // If the registration is lost at this point and later regains its epoch, the lifecycle repeats the request.
+        let epoch = context.registration.get().epoch_to_renew();
+        if let Some(epoch) = epoch
+            && !lifecycle.is_stopping()
+        {
+            earliest = now() + RENEWAL_INTERVAL;
+            retire(&context, &lifecycle, epoch).await;
+        }
+    }
 }
 
-impl RegistrationRenewer {
-    pub(super) fn new(context: Rc<ClusterContext>, lifecycle: Rc<BrokerLifecycle>) -> Self {
-        Self { context, lifecycle }
+async fn retire(context: &ClusterContext, lifecycle: &BrokerLifecycle, epoch: BrokerEpoch) {
+    let broker = context.broker_id();
+    info!(%broker, %epoch, "moving partition leadership away to obtain a new broker epoch");
+    pause_and_drain(&context.shards, &context.handoff_lock).await;
+    lifecycle.begin_retiring(epoch);
+    if timeout(CONTROLLED_SHUTDOWN_TIMEOUT, lifecycle.wait_until_retired(epoch)).await.is_err() {
+        warn!(%broker, %epoch, "the controller has not retired the broker epoch yet; resuming produce requests");
     }
-
-    /// Handles renewal requests until the task is dropped.
-    pub(super) async fn run(self) {
-        let broker = self.context.broker_id();
-        let mut earliest = now();
-        loop {
-            self.lifecycle.wait_for_renewal_request().await;
-            let delay = earliest - now();
-            if !delay.is_zero() {
-                warn!(
-                    %broker, ?delay,
-                    "delaying the renewal of the broker epoch; until then, followers use direct replication and \
-                     writes with remote.wal.ack=object wait"
-                );
-                sleep(delay).await;
-            }
-            // If the registration is lost at this point and later regains its epoch, the lifecycle repeats the request.
-            let epoch = self.context.registration.get().epoch_to_renew();
-            if let Some(epoch) = epoch.filter(|_| !self.lifecycle.is_stopping()) {
-                earliest = now() + RENEWAL_INTERVAL;
-                self.retire(epoch).await;
-            }
-        }
-    }
-
-    async fn retire(&self, epoch: BrokerEpoch) {
-        let broker = self.context.broker_id();
-        info!(%broker, %epoch, "moving partition leadership away to obtain a new broker epoch");
-        pause_and_drain(&self.context.shards, &self.context.handoff_lock).await;
-        self.lifecycle.begin_retiring(epoch);
-        if timeout(CONTROLLED_SHUTDOWN_TIMEOUT, self.lifecycle.wait_until_retired(epoch)).await.is_err() {
-            warn!(%broker, %epoch, "the controller has not retired the broker epoch yet; resuming produce requests");
-        }
-        // Partitions that are still led here must accept records, however long the controller takes.
-        for shard in self.context.shards.iter() {
-            let _ = shard.send(ClusterUpdate::Resume).await;
-        }
+    // Partitions that are still led here must accept records, however long the controller takes.
+    for shard in context.shards.iter() {
+        let _ = shard.send(ClusterUpdate::Resume).await;
     }
 }
 

@@ -8,7 +8,7 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use sakia_io::{Sender, TaskPriority, now, oneshot, poll_disk_progress, sleep, spawn};
+use sakia_io::{Sender, TaskPriority, now, poll_disk_progress, sleep, spawn};
 use tracing::{error, info};
 
 use super::context::ClusterContext;
@@ -66,10 +66,8 @@ pub(super) async fn run(context: Rc<ClusterContext>, lifecycle: Rc<BrokerLifecyc
 async fn watch_shard(shard: Sender<ClusterUpdate>, stall_time: StallTime) {
     loop {
         sleep(CHECK_INTERVAL).await;
-        let (reply, has_progressed) = oneshot();
         // A shard closes its mailbox only when the process is exiting.
-        let _ = shard.send(ClusterUpdate::CheckProgress { reply }).await;
-        if has_progressed.await != Some(false) {
+        if shard.request(|reply| ClusterUpdate::CheckProgress { reply }).await != Some(false) {
             stall_time.set(Duration::ZERO);
         }
     }

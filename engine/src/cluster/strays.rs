@@ -19,6 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use sakia_config::BrokerConfig;
@@ -31,6 +32,7 @@ use sakia_log::checkpoint::{METADATA_SEEN_FILE, MetadataCheckpoint};
 use sakia_log::inventory::{self, Inventory};
 use sakia_log::log_dir::{PartitionDir, delete_partition, mark_stray, strays};
 use sakia_metadata::Image;
+use sakia_metadata::image::TopicImage;
 use sakia_protocol::ids::{MetadataIndex, TopicId, TopicIdPartition};
 use tracing::{error, info, warn};
 
@@ -109,12 +111,11 @@ fn is_removed_replica(
         && partition.reassignment.as_ref().is_some_and(|reassignment| Some(reassignment.added_at) > seen)
 }
 
-/// Returns whether this broker is a read replica that replicates the topic.
 fn is_read_replica_of(image: &Image, config: &BrokerConfig, topic_id: TopicId) -> bool {
-    let Some(topic) = image.topic(&topic_id).filter(|_| config.wal.read_replica_retention.is_some()) else {
-        return false;
+    let is_followed = |topic: &Arc<TopicImage>| {
+        has_read_replicas(topic, &config.topic_defaults.with_committed_overrides(&topic.configs).0)
     };
-    has_read_replicas(topic, &config.topic_defaults.with_committed_overrides(&topic.configs).0)
+    config.wal.read_replica_retention.is_some() && image.topic(&topic_id).is_some_and(is_followed)
 }
 
 /// Marks and deletes stray partition directories, and maintains the metadata checkpoint that makes this safe.
@@ -293,10 +294,11 @@ impl StrayCleaner {
         self.initialized.wait().await;
         loop {
             // Nothing is deleted after the controller has lost metadata, because the topics may still be restored.
-            let is_lost = self.checkpoint.get().is_none_or(|checkpoint| checkpoint.is_lost);
-            for log_dir in self.context.log_dirs.online().filter(|_| !is_lost) {
-                if let Err(error) = delete_strays_before(&log_dir.path, wall_clock_ms() - retention_ms).await {
-                    warn!(log_dir = %log_dir.path.display(), %error, "failed to delete stray partition directories");
+            if self.checkpoint.get().is_some_and(|checkpoint| !checkpoint.is_lost) {
+                for LogDirState { path, .. } in self.context.log_dirs.online() {
+                    if let Err(error) = delete_strays_before(path, wall_clock_ms() - retention_ms).await {
+                        warn!(log_dir = %path.display(), %error, "failed to delete stray partition directories");
+                    }
                 }
             }
             sleep(STRAY_CHECK_INTERVAL).await;

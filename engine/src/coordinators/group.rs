@@ -82,7 +82,7 @@ impl MetadataSource for ImageMetadata {
     }
 
     fn topic_name(&self, id: TopicId) -> Option<String> {
-        self.replicas.with_image(|image| image.topic(&id).map(|topic| topic.name.clone()))
+        self.replicas.metadata().topic_name(&id)
     }
 
     fn topic_names(&self, predicate: &dyn Fn(&str) -> bool) -> Vec<String> {

@@ -161,7 +161,7 @@ impl<M: StateMachine> Loader<'_, M> {
             return TxnMarker::from_batch(batch.bytes).into_iter().for_each(|one| self.coordinator.replay_marker(one));
         }
         let (topic, partition) = (self.partition.topic(), self.partition.key().partition);
-        let producer = batch.header.producer.filter(|_| batch.header.attributes.is_transactional());
+        let producer = if batch.header.attributes.is_transactional() { batch.header.producer } else { None };
         let read = for_each_record(batch.bytes, DECOMPRESSED_BYTES_MAX, |placed| {
             let Some(key) = placed.record.key.map(Bytes::copy_from_slice) else { return };
             let value = placed.record.value.map(Bytes::copy_from_slice);

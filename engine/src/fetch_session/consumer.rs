@@ -55,7 +55,6 @@ struct CachedPartition {
 }
 
 impl ConsumerSession {
-    /// Returns the number of partitions.
     pub(crate) fn len(&self) -> usize {
         self.partitions.len()
     }

@@ -22,7 +22,6 @@ const IMBALANCE_STOP_PERCENT: u64 = 105;
 /// The maximum number of moves in one plan.
 const MOVES_MAX: usize = 32;
 
-/// The load of one partition.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PartitionLoad {
     pub(crate) key: TopicIdPartition,
@@ -80,8 +79,9 @@ pub(crate) fn plan_moves(shards: usize, partitions: &[PartitionLoad]) -> Vec<(To
         && let Some(&from) = donors.iter().max_by_key(|shard| loads[**shard])
     {
         let to = (0..shards).min_by_key(|shard| loads[*shard]).expect("a broker has a shard");
-        let best = best_candidate(&candidates[from], loads[from] - loads[to]);
-        let Some(index) = best.filter(|_| exceeds(loads[from], IMBALANCE_STOP_PERCENT)) else {
+        let is_overloaded = exceeds(loads[from], IMBALANCE_STOP_PERCENT);
+        let best = if is_overloaded { best_candidate(&candidates[from], loads[from] - loads[to]) } else { None };
+        let Some(index) = best else {
             donors.retain(|shard| *shard != from);
             continue;
         };

@@ -127,7 +127,6 @@ impl ConnectionThrottle {
         Some(until)
     }
 
-    /// Returns whether the connection is muted.
     pub(crate) fn is_muted(&self) -> bool {
         let mut mute = self.mute.borrow_mut();
         mute.take_if(|mute| mute.until <= now());

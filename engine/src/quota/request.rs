@@ -28,7 +28,6 @@ const MICROS_PER_REQUEST: usize = 10;
 /// The estimated number of bytes that a shard receives, appends, reads or sends in a microsecond.
 const BYTES_PER_MICRO: usize = 2_000;
 
-/// The throttle state of one request.
 struct ThrottledRequest {
     connection: Rc<ConnectionThrottle>,
     client: Rc<ClientQuotaSet>,
@@ -94,7 +93,7 @@ impl ThrottledRequest {
     fn finish(&self, api_key: ApiKey, version: i16, response: &mut Response) {
         let (Response::Frame(frame) | Response::BudgetedFrame(frame, ..)) = response else { return };
         let is_mutation = matches!(api_key, ApiKey::CreateTopics | ApiKey::CreatePartitions | ApiKey::DeleteTopics);
-        if let Some(quota) = self.client.mutations.as_ref().filter(|_| is_mutation) {
+        if is_mutation && let Some(quota) = &self.client.mutations {
             self.connection.mute(&self.client, quota, read_throttle_time(api_key, version, frame));
         }
         let Some(until) = self.throttled_until else { return };

@@ -13,60 +13,46 @@ use sakia_remote::cost::{PricedStore, Purpose, StoreMetrics, Usage, Verb};
 use super::combiner::context::CombinerContext;
 use super::combiner::uploader::Uploader;
 use crate::metrics::cost::ReplicationCosts;
+use crate::metrics::to_gauge_value;
 
 /// The interval between updates. The cost metrics lag behind the store by at most this much.
 const UPDATE_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Keeps the cost metrics and the PUT rate limit up to date.
-pub(super) struct CostMeter {
-    context: Rc<CombinerContext>,
-    uploader: Rc<Uploader>,
-    /// The request counts of all WAL buckets together.
-    requests: StoreMetrics,
+/// Keeps the cost metrics and the PUT rate limit up to date. `requests` counts the requests to all WAL buckets.
+pub(super) async fn run(context: Rc<CombinerContext>, uploader: Rc<Uploader>, requests: StoreMetrics) {
+    let mut costs = ReplicationCosts::new(PricedStore::Wal);
+    loop {
+        update_costs(&context, &uploader, &requests, &mut costs);
+        update_queue_metrics(&context, &uploader);
+        sleep(UPDATE_INTERVAL).await;
+    }
 }
 
-impl CostMeter {
-    pub fn new(context: Rc<CombinerContext>, uploader: Rc<Uploader>, requests: StoreMetrics) -> Self {
-        Self { context, uploader, requests }
-    }
+fn update_costs(context: &CombinerContext, uploader: &Uploader, requests: &StoreMetrics, costs: &mut ReplicationCosts) {
+    let (wal, metrics) = (context.wal_config.borrow(), &context.metrics.cost);
+    let usage = Usage {
+        requests: requests.clone(),
+        retention: wal.retention,
+        sequenced: uploader.sequenced.accrue_usage(UPDATE_INTERVAL),
+        control_bytes: metrics.control_bytes.value(),
+        record_bytes: metrics.record_bytes.value(),
+    };
+    metrics.publish_requests(&usage.requests);
+    costs.publish(metrics, &wal.prices, &usage);
 
-    pub async fn run(self) {
-        let mut costs = ReplicationCosts::new(PricedStore::Wal);
-        loop {
-            self.update_costs(&mut costs);
-            self.update_queue_metrics();
-            sleep(UPDATE_INTERVAL).await;
-        }
-    }
+    let total: f64 = wal.prices.costs(&usage).iter().map(|(_, dollars)| dollars).sum();
+    let puts = usage.requests.counts_for(Purpose::Wal).attempts(Verb::Put);
+    let mut rate_limiter = uploader.writer.rate_limiter.borrow_mut();
+    rate_limiter.record_other_costs(total - wal.prices.puts(puts), wal.prices.puts(1), now().as_duration());
+    let window = rate_limiter.window(wal.upload_interval).min(wal.max_upload_delay());
+    metrics.batching_window.set(i64::try_from(window.as_micros()).unwrap_or(i64::MAX));
+}
 
-    fn update_costs(&self, costs: &mut ReplicationCosts) {
-        let (wal, metrics) = (self.context.wal_config.borrow(), &self.context.metrics.cost);
-        let usage = Usage {
-            requests: self.requests.clone(),
-            retention: wal.retention,
-            sequenced: self.uploader.sequenced.accrue_usage(UPDATE_INTERVAL),
-            control_bytes: metrics.control_bytes.value(),
-            record_bytes: metrics.record_bytes.value(),
-        };
-        metrics.publish_requests(&usage.requests);
-        costs.publish(metrics, &wal.prices, &usage);
+fn update_queue_metrics(context: &CombinerContext, uploader: &Uploader) {
+    let metrics = &context.metrics;
 
-        let total: f64 = wal.prices.costs(&usage).iter().map(|(_, dollars)| dollars).sum();
-        let puts = usage.requests.counts_for(Purpose::Wal).attempts(Verb::Put);
-        let mut rate_limiter = self.uploader.writer.rate_limiter.borrow_mut();
-        rate_limiter.record_other_costs(total - wal.prices.puts(puts), wal.prices.puts(1), now().as_duration());
-        let window = rate_limiter.window(wal.upload_interval).min(wal.max_upload_delay());
-        metrics.batching_window.set(i64::try_from(window.as_micros()).unwrap_or(i64::MAX));
-    }
-
-    fn update_queue_metrics(&self) {
-        let metrics = &self.context.metrics;
-        let to_gauge = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
-        for (stream, packer) in
-            [("plain", self.uploader.plain.packer()), ("sequenced", self.uploader.sequenced.packer())]
-        {
-            metrics.queued_bytes.with(&[stream]).set(to_gauge(packer.queued_bytes()));
-            metrics.queued_ranges.with(&[stream]).set(to_gauge(packer.queued_ranges()));
-        }
+    for (stream, packer) in [("plain", uploader.plain.packer()), ("sequenced", uploader.sequenced.packer())] {
+        metrics.queued_bytes.with(&[stream]).set(to_gauge_value(packer.queued_bytes()));
+        metrics.queued_ranges.with(&[stream]).set(to_gauge_value(packer.queued_ranges()));
     }
 }

@@ -31,7 +31,6 @@ use super::fetch_session::ReplicaFetchSession;
 use super::partitions::{FetchedPartition, INITIAL_PARTITION_BACKOFF};
 use crate::partition::messages::{FetchedData, FollowerFetchResult};
 use crate::placement::ShardId;
-use crate::replica_manager::ReplicaManager;
 use crate::replica_manager::messages::ReplicaMessage;
 use crate::shard::fetcher_updates::PartitionFetchState;
 
@@ -68,7 +67,6 @@ struct InFlightFetch {
     response: Task<Result<FetchResponse, RpcError>>,
 }
 
-/// The state of one connection to the leader.
 struct LeaderConnection {
     peer: Rc<PeerClient>,
     /// The session of the most recent fetch.
@@ -77,7 +75,7 @@ struct LeaderConnection {
 }
 
 /// Fetches from the leader for as long as the shard runs.
-pub(super) async fn run(replicas: Rc<ReplicaManager>, fetcher: Rc<Fetcher>) {
+pub(super) async fn run(fetcher: Rc<Fetcher>) {
     let mut unreachable_since: Option<Instant> = None;
     loop {
         if fetcher.partitions.borrow().is_empty() {
@@ -85,15 +83,15 @@ pub(super) async fn run(replicas: Rc<ReplicaManager>, fetcher: Rc<Fetcher>) {
             fetcher.state_changed.wait().await;
             continue;
         }
-        match connect(&replicas, &fetcher) {
+        match connect(&fetcher) {
             Some(peer) => {
                 fetcher.needs_new_session.set(false);
                 let started = now();
                 fetcher.sessions_started.set(fetcher.sessions_started.get() + 1);
-                let ended = run_session(&replicas, &fetcher, peer.clone()).await;
+                let ended = run_session(&fetcher, peer.clone()).await;
                 debug!(leader = %fetcher.leader, reason = %ended, "replica fetch session ended");
                 if matches!(ended, SessionEnd::Failed(_)) {
-                    notify_leader_unavailable(&replicas, &fetcher).await;
+                    notify_leader_unavailable(&fetcher).await;
                 }
                 unreachable_since = warn_if_unreachable(&peer, &ended, unreachable_since.unwrap_or(started));
                 // Reconnect immediately, unless new sessions are being requested in quick succession.
@@ -128,21 +126,16 @@ fn warn_if_unreachable(peer: &PeerClient, ended: &SessionEnd, since: Instant) ->
 }
 
 /// Creates a client that connects on its first request. Returns `None` if the leader's address is unknown.
-pub(super) fn connect(replicas: &ReplicaManager, fetcher: &Fetcher) -> Option<Rc<PeerClient>> {
-    let (host, port) = replicas.metadata().peer_address(fetcher.leader)?;
-    let client_id = format!("sakia-replica-{}", replicas.config.node_id);
+pub(super) fn connect(fetcher: &Fetcher) -> Option<Rc<PeerClient>> {
+    let (host, port) = fetcher.replicas.metadata().peer_address(fetcher.leader)?;
+    let client_id = format!("sakia-replica-{}", fetcher.replicas.config.node_id);
     // Each shard of the leader may exceed its share of the fetch's limit by one batch. A follower that rejected such a
     // response would receive it again and again.
     let address = PeerAddress { host, port, client_id, max_response_bytes: usize::MAX };
-    Some(Rc::new(
-        replicas
-            .inter_broker
-            .client(address, TaskPriority::Foreground)
-            .with_sent_bytes_counter(fetcher.sent_bytes.clone()),
-    ))
+    let client = fetcher.replicas.inter_broker.client(address, TaskPriority::Foreground);
+    Some(Rc::new(client.with_sent_bytes_counter(fetcher.sent_bytes.clone())))
 }
 
-/// Why a session ended.
 #[derive(Debug, thiserror::Error)]
 enum SessionEnd {
     #[error("a follower partition requested a new session")]
@@ -171,7 +164,7 @@ enum SessionError {
     InvalidWatermarkUpdate { entry: u32 },
 }
 
-async fn run_session(replicas: &Rc<ReplicaManager>, fetcher: &Rc<Fetcher>, peer: Rc<PeerClient>) -> SessionEnd {
+async fn run_session(fetcher: &Rc<Fetcher>, peer: Rc<PeerClient>) -> SessionEnd {
     let mut is_established = false;
     let mut connection = LeaderConnection { peer, session: Rc::default(), in_flight: VecDeque::new() };
     loop {
@@ -180,13 +173,12 @@ async fn run_session(replicas: &Rc<ReplicaManager>, fetcher: &Rc<Fetcher>, peer:
         }
         if connection.in_flight.is_empty() {
             fetcher.budget.wait_for_capacity().await;
-            match send_fetch(replicas, fetcher, &mut connection) {
-                Sent::Yes => {}
-                Sent::Nothing if fetcher.partitions.borrow().is_empty() => return SessionEnd::Idle,
-                Sent::Nothing => {
-                    let _ = timeout(INITIAL_PARTITION_BACKOFF, fetcher.state_changed.wait()).await;
-                    continue;
+            if !send_fetch(fetcher, &mut connection) {
+                if fetcher.partitions.borrow().is_empty() {
+                    return SessionEnd::Idle;
                 }
+                let _ = timeout(INITIAL_PARTITION_BACKOFF, fetcher.state_changed.wait()).await;
+                continue;
             }
         }
         let full = connection.in_flight.len() >= MAX_FETCHES_IN_FLIGHT;
@@ -210,9 +202,7 @@ async fn run_session(replicas: &Rc<ReplicaManager>, fetcher: &Rc<Fetcher>, peer:
                         if !std::mem::replace(&mut is_established, true) {
                             info!(leader = %fetcher.leader, "established replica fetch session");
                         }
-                        if let Err(error) =
-                            handle_response(replicas, fetcher, &session, response, &connection.peer).await
-                        {
+                        if let Err(error) = handle_response(fetcher, &session, response, &connection.peer).await {
                             return SessionEnd::Failed(error);
                         }
                     }
@@ -227,7 +217,7 @@ async fn run_session(replicas: &Rc<ReplicaManager>, fetcher: &Rc<Fetcher>, peer:
                     && timeout(REPORT_LINGER, fetcher.state_changed.wait()).await.is_ok()
                 {}
                 fetcher.budget.wait_for_capacity().await;
-                send_fetch(replicas, fetcher, &mut connection);
+                send_fetch(fetcher, &mut connection);
             }
         }
     }
@@ -242,26 +232,20 @@ async fn wait_for_backoff(fetcher: &Fetcher) {
     }
 }
 
-/// Whether a fetch was sent.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Sent {
-    Yes,
-    Nothing,
-}
-
-/// Sends a fetch for all partitions that are not backing off.
+/// Sends a fetch for all partitions that are not backing off, and returns whether it did.
 ///
 /// Sends nothing if all partitions are backing off, if a fetch in flight already reports the same state, or if this
 /// broker is not registered, because the leader accepts replica state only with a broker epoch (R11).
-fn send_fetch(replicas: &Rc<ReplicaManager>, fetcher: &Rc<Fetcher>, connection: &mut LeaderConnection) -> Sent {
+fn send_fetch(fetcher: &Fetcher, connection: &mut LeaderConnection) -> bool {
     let mut partitions = fetcher.partitions.borrow_mut();
     partitions.end_backoffs(now());
-    partitions.pause_throttled(now(), || replicas.context().follower_throttle_time());
-    let Some(replica_epoch) = replicas.metadata().broker_epoch() else { return Sent::Nothing };
+    partitions.pause_throttled(now(), || fetcher.replicas.context().follower_throttle_time());
+    let Some(replica_epoch) = fetcher.replicas.metadata().broker_epoch() else { return false };
     if !partitions.has_active_partition() {
-        return Sent::Nothing;
+        return false;
     }
-    let config = &replicas.config.replica;
+    let replica_id = fetcher.replicas.config.node_id.get();
+    let config = &fetcher.replicas.config.replica;
     // The response limit is also the partition limit, because an object is read once however much of it belongs to one
     // partition. The leader limits direct replication by its own `replica.fetch.max.bytes`.
     let bytes_max = i32::try_from(config.max_response_bytes.min(FETCH_BYTES_MAX)).unwrap_or(i32::MAX);
@@ -276,11 +260,11 @@ fn send_fetch(replicas: &Rc<ReplicaManager>, fetcher: &Rc<Fetcher>, connection: 
     }
     let changes = connection.session.borrow_mut().changes(&mut partitions);
     if topics.is_empty() && changes.is_empty() && !connection.in_flight.is_empty() {
-        return Sent::Nothing;
+        return false;
     }
     fetcher.fetches_sent.set(fetcher.fetches_sent.get() + 1);
     let position = FetchSequence { session: fetcher.sessions_started.get(), number: fetcher.fetches_sent.get() };
-    let uploads = &replicas.context().uploads;
+    let uploads = &fetcher.replicas.context().uploads;
     let is_bucket_readable = fetcher.bucket.get().is_none_or(|bucket| uploads.bucket.is_usable(bucket, now()));
     let wants =
         if uploads.is_enabled() && is_bucket_readable { FetchPreference::References } else { FetchPreference::Bytes };
@@ -289,7 +273,7 @@ fn send_fetch(replicas: &Rc<ReplicaManager>, fetcher: &Rc<Fetcher>, connection: 
         min_bytes: 1,
         max_bytes: bytes_max,
         topics,
-        replica_state: ReplicaState { replica_id: replicas.config.node_id.get(), replica_epoch: replica_epoch.get() },
+        replica_state: ReplicaState { replica_id, replica_epoch: replica_epoch.get() },
         sakia_wal: Some(WalRequest { sequence: position, wants, changes }.encode()),
         ..FetchRequest::default()
     };
@@ -298,12 +282,11 @@ fn send_fetch(replicas: &Rc<ReplicaManager>, fetcher: &Rc<Fetcher>, connection: 
     let response =
         spawn(TaskPriority::Foreground, async move { peer.call(&request, FETCH_VERSION, request_timeout).await });
     connection.in_flight.push_back(InFlightFetch { session: connection.session.clone(), response });
-    Sent::Yes
+    true
 }
 
 /// Delivers the contents of a fetch response to the partitions and the downloader.
 async fn handle_response(
-    replicas: &Rc<ReplicaManager>,
     fetcher: &Rc<Fetcher>,
     session: &RefCell<ReplicaFetchSession>,
     response: FetchResponse,
@@ -345,8 +328,8 @@ async fn handle_response(
             by_shard.entry(fetch_state.shard).or_default().push(fetch_result(fetch_state, data));
         }
     }
-    deliver(replicas, by_shard).await;
-    request_log_bounds(replicas, fetcher, peer, out_of_range);
+    deliver(fetcher, by_shard).await;
+    request_log_bounds(fetcher, peer, out_of_range);
     Ok(())
 }
 
@@ -360,35 +343,29 @@ fn fetch_result(fetch_state: &PartitionFetchState, data: FetchedData) -> Followe
     }
 }
 
-async fn deliver(replicas: &Rc<ReplicaManager>, by_shard: BTreeMap<ShardId, Vec<FollowerFetchResult>>) {
+async fn deliver(fetcher: &Fetcher, by_shard: BTreeMap<ShardId, Vec<FollowerFetchResult>>) {
     for (owner, results) in by_shard {
-        replicas.deliver(owner, ReplicaMessage::FetchResults(results)).await;
+        fetcher.replicas.deliver(owner, ReplicaMessage::FetchResults(results)).await;
     }
 }
 
 /// Notifies all partitions that the leader is unavailable. The next session resends their high watermarks.
-async fn notify_leader_unavailable(replicas: &Rc<ReplicaManager>, fetcher: &Fetcher) {
+async fn notify_leader_unavailable(fetcher: &Fetcher) {
     let mut by_shard: BTreeMap<ShardId, Vec<FollowerFetchResult>> = BTreeMap::new();
     for FetchedPartition { fetch_state, .. } in fetcher.partitions.borrow().iter() {
         by_shard.entry(fetch_state.shard).or_default().push(fetch_result(fetch_state, FetchedData::LeaderUnavailable));
     }
-    deliver(replicas, by_shard).await;
+    deliver(fetcher, by_shard).await;
 }
 
 /// Interprets one partition's response. Returns `None` if there is nothing to deliver.
-fn partition_result(
-    fetcher: &Rc<Fetcher>,
-    fetch_state: &PartitionFetchState,
-    entry: PartitionData,
-) -> Option<FetchedData> {
-    match ErrorCode::from_wire(entry.error_code) {
-        ErrorCode::None => {}
+fn partition_result(fetcher: &Fetcher, fetch_state: &PartitionFetchState, entry: PartitionData) -> Option<FetchedData> {
+    let error = ErrorCode::from_wire(entry.error_code);
+    if error != ErrorCode::None {
         // A metadata update on this broker or on the leader will resolve the error.
-        error => {
-            debug!(partition = %fetch_state.key, error = error.name(), "replica fetch failed; backing off");
-            back_off(fetcher, fetch_state);
-            return Some(FetchedData::LeaderUnavailable);
-        }
+        debug!(partition = %fetch_state.key, error = error.name(), "replica fetch failed; backing off");
+        back_off(fetcher, fetch_state);
+        return Some(FetchedData::LeaderUnavailable);
     }
     let diverging = &entry.diverging_epoch;
     if let (Some(epoch), Some(end)) = (LeaderEpoch::from_wire(diverging.epoch), Offset::from_wire(diverging.end_offset))
@@ -430,28 +407,24 @@ async fn request_downloads(fetcher: &Fetcher, session: &RefCell<ReplicaFetchSess
 /// Requests the leader's log bounds for partitions whose fetch offset is out of range.
 ///
 /// Only one task does this at a time. Partitions that are added meanwhile go into its next request.
-fn request_log_bounds(
-    replicas: &Rc<ReplicaManager>,
-    fetcher: &Rc<Fetcher>,
-    peer: &Rc<PeerClient>,
-    fetch_state: Vec<PartitionFetchState>,
-) {
-    if fetch_state.is_empty() {
+fn request_log_bounds(fetcher: &Rc<Fetcher>, peer: &Rc<PeerClient>, states: Vec<PartitionFetchState>) {
+    if states.is_empty() {
         return;
     }
-    fetcher.out_of_range.borrow_mut().extend(fetch_state.into_iter().map(|fetch_state| (fetch_state.key, fetch_state)));
+    fetcher.out_of_range.borrow_mut().extend(states.into_iter().map(|fetch_state| (fetch_state.key, fetch_state)));
     if fetcher.is_fetching_bounds.replace(true) {
         return;
     }
-    let (replicas, fetcher, peer) = (replicas.clone(), fetcher.clone(), peer.clone());
+    let fetcher = fetcher.clone();
+    let peer = peer.clone();
     spawn(TaskPriority::Foreground, async move {
         loop {
-            let fetch_state: Vec<PartitionFetchState> = fetcher.out_of_range.take().into_values().collect();
-            if fetch_state.is_empty() {
+            let states: Vec<PartitionFetchState> = fetcher.out_of_range.take().into_values().collect();
+            if states.is_empty() {
                 break;
             }
-            let results = fetch_log_bounds(&replicas, &fetcher, &peer, &fetch_state).await;
-            deliver(&replicas, results).await;
+            let results = fetch_log_bounds(&fetcher, &peer, &states).await;
+            deliver(&fetcher, results).await;
         }
         fetcher.is_fetching_bounds.set(false);
     })
@@ -461,32 +434,27 @@ fn request_log_bounds(
 /// Returns the leader's log bounds, grouped by the owning shard. A partition for which the leader returns none is left
 /// out, and is retried when its next fetch fails.
 async fn fetch_log_bounds(
-    replicas: &Rc<ReplicaManager>,
     fetcher: &Fetcher,
-    peer: &Rc<PeerClient>,
-    fetch_state: &[PartitionFetchState],
+    peer: &PeerClient,
+    states: &[PartitionFetchState],
 ) -> BTreeMap<ShardId, Vec<FollowerFetchResult>> {
-    let log_starts = list_offsets(replicas, peer, fetch_state, EARLIEST).await;
-    let local_log_starts = list_offsets(replicas, peer, fetch_state, EARLIEST_LOCAL).await;
-    let last_tiered = list_offsets(replicas, peer, fetch_state, LATEST_TIERED).await;
-    let ends = list_offsets(replicas, peer, fetch_state, LATEST).await;
+    let log_starts = list_offsets(fetcher, peer, states, EARLIEST).await;
+    let local_log_starts = list_offsets(fetcher, peer, states, EARLIEST_LOCAL).await;
+    let last_tiered = list_offsets(fetcher, peer, states, LATEST_TIERED).await;
+    let ends = list_offsets(fetcher, peer, states, LATEST).await;
     let mut by_shard: BTreeMap<ShardId, Vec<FollowerFetchResult>> = BTreeMap::new();
     let mut unknown = 0_usize;
-    for fetch_state in fetch_state {
+    for fetch_state in states {
         let key = &fetch_state.key;
-        let (Some(&log_start), Some(&local_log_start_offset), Some(&log_end_offset)) =
+        let (Some(&log_start_offset), Some(&local_log_start_offset), Some(&log_end_offset)) =
             (log_starts.get(key), local_log_starts.get(key), ends.get(key))
         else {
             unknown += 1;
             continue;
         };
         let tiered_end_offset = last_tiered.get(key).map(|last| last.next());
-        let data = FetchedData::OutOfRange {
-            log_start_offset: log_start,
-            local_log_start_offset,
-            tiered_end_offset,
-            log_end_offset,
-        };
+        let data =
+            FetchedData::OutOfRange { log_start_offset, local_log_start_offset, tiered_end_offset, log_end_offset };
         by_shard.entry(fetch_state.shard).or_default().push(fetch_result(fetch_state, data));
     }
     if unknown > 0 {
@@ -495,11 +463,11 @@ async fn fetch_log_bounds(
     by_shard
 }
 
-/// Sends ListOffsets for a special timestamp and returns the offsets found. `followed` must be sorted by partition.
+/// Sends ListOffsets for a special timestamp and returns the offsets found. `states` must be sorted by partition.
 async fn list_offsets(
-    replicas: &ReplicaManager,
+    fetcher: &Fetcher,
     peer: &PeerClient,
-    fetch_state: &[PartitionFetchState],
+    states: &[PartitionFetchState],
     timestamp: i64,
 ) -> BTreeMap<TopicIdPartition, Offset> {
     let entry = |fetch_state: &PartitionFetchState| ListOffsetsPartition {
@@ -508,21 +476,21 @@ async fn list_offsets(
         timestamp,
     };
     // ListOffsets identifies topics only by name.
-    let topics = replicas.with_image(|image| {
-        let by_topic = fetch_state.chunk_by(|one, next| one.key.topic_id == next.key.topic_id);
+    let topics = fetcher.replicas.with_image(|image| {
+        let by_topic = states.chunk_by(|one, next| one.key.topic_id == next.key.topic_id);
         let topic = |topic_states: &[PartitionFetchState]| {
             let name = image.topic(&topic_states[0].key.topic_id)?.name.clone();
             Some(ListOffsetsTopic { name, partitions: topic_states.iter().map(entry).collect() })
         };
         by_topic.filter_map(topic).collect()
     });
-    let replica_id = replicas.config.node_id.get();
+    let replica_id = fetcher.replicas.config.node_id.get();
     let request = ListOffsetsRequest { replica_id, topics, ..ListOffsetsRequest::default() };
     let Ok(response) = peer.call(&request, LIST_OFFSETS_VERSION, LIST_OFFSETS_TIMEOUT).await else {
         return BTreeMap::new();
     };
     let results = response.topics.into_iter().flat_map(|topic| {
-        let topic_id = replicas.with_image(|image| Some(image.topic_named(&topic.name)?.id));
+        let topic_id = fetcher.replicas.with_image(|image| Some(image.topic_named(&topic.name)?.id));
         topic.partitions.into_iter().filter_map(move |entry| {
             let key =
                 TopicIdPartition { topic_id: topic_id?, partition: PartitionIndex::from_wire(entry.partition_index)? };

@@ -26,7 +26,6 @@ pub(super) struct ReplicaFetchSession {
     recipients: Arc<[SessionRecipient]>,
 }
 
-/// One partition of a session.
 pub(super) struct SessionEntry {
     /// The state that was last sent to the leader.
     pub(super) fetch_state: PartitionFetchState,
@@ -83,7 +82,6 @@ impl ReplicaFetchSession {
         self.recipients.clone()
     }
 
-    /// Returns the fetch state of a partition in the session.
     pub(super) fn find(&self, key: &TopicIdPartition) -> Option<&PartitionFetchState> {
         Some(&self.entries[self.index_of(key)?].fetch_state)
     }
@@ -94,27 +92,22 @@ impl ReplicaFetchSession {
 
     /// Returns the partition entries of the session's first Fetch request.
     pub(super) fn topics(&self, bytes_max: i32) -> Vec<FetchTopic> {
-        let mut topics: Vec<FetchTopic> = Vec::new();
-        for SessionEntry { fetch_state, .. } in &self.entries {
-            let session_entry = FetchPartition {
-                partition: fetch_state.key.partition.get(),
-                current_leader_epoch: fetch_state.leader_epoch.get(),
-                fetch_offset: fetch_state.fetch_offset.get(),
-                last_fetched_epoch: LeaderEpoch::to_wire(fetch_state.last_fetched_epoch),
-                log_start_offset: fetch_state.log_start_offset.get(),
-                partition_max_bytes: bytes_max,
-                ..FetchPartition::default()
-            };
-            match topics.last_mut().filter(|topic| topic.topic_id == fetch_state.key.topic_id) {
-                Some(topic) => topic.partitions.push(session_entry),
-                None => topics.push(FetchTopic {
-                    topic_id: fetch_state.key.topic_id,
-                    partitions: vec![session_entry],
-                    ..FetchTopic::default()
-                }),
-            }
-        }
-        topics
+        let partition = |SessionEntry { fetch_state, .. }: &SessionEntry| FetchPartition {
+            partition: fetch_state.key.partition.get(),
+            current_leader_epoch: fetch_state.leader_epoch.get(),
+            fetch_offset: fetch_state.fetch_offset.get(),
+            last_fetched_epoch: LeaderEpoch::to_wire(fetch_state.last_fetched_epoch),
+            log_start_offset: fetch_state.log_start_offset.get(),
+            partition_max_bytes: bytes_max,
+            ..FetchPartition::default()
+        };
+        let topic = |entries: &[SessionEntry]| FetchTopic {
+            topic_id: entries[0].fetch_state.key.topic_id,
+            partitions: entries.iter().map(partition).collect(),
+            ..FetchTopic::default()
+        };
+        let by_topic = self.entries.chunk_by(|one, next| one.fetch_state.key.topic_id == next.fetch_state.key.topic_id);
+        by_topic.map(topic).collect()
     }
 }
 

@@ -47,6 +47,7 @@ type RunningFetcher = (Rc<Fetcher>, [Task<()>; 2]);
 
 /// Fetches from one leader broker.
 struct Fetcher {
+    replicas: Rc<ReplicaManager>,
     leader: BrokerId,
     downloads: Option<Sender<Vec<DownloadRequest>>>,
     sent_bytes: Counter,
@@ -108,6 +109,7 @@ impl ReplicaFetcherManager {
         let mut fetchers = self.by_leader.borrow_mut();
         let (fetcher, _) = fetchers.entry(leader).or_insert_with(|| {
             let fetcher = Rc::new(Fetcher {
+                replicas: self.replicas.clone(),
                 leader,
                 downloads: self.downloads.clone(),
                 sent_bytes: self.sent_bytes.clone(),
@@ -127,8 +129,8 @@ impl ReplicaFetcherManager {
                 is_fetching_bounds: Cell::new(false),
             });
             let tasks = [
-                spawn(TaskPriority::Foreground, fetch_loop::run(self.replicas.clone(), fetcher.clone())),
-                spawn(TaskPriority::Foreground, reachability::run(self.replicas.clone(), fetcher.clone())),
+                spawn(TaskPriority::Foreground, fetch_loop::run(fetcher.clone())),
+                spawn(TaskPriority::Foreground, reachability::run(fetcher.clone())),
             ];
             (fetcher, tasks)
         });

@@ -25,7 +25,6 @@ pub(super) struct FetchedPartition {
     backoff: Backoff,
 }
 
-/// The partitions of one fetcher.
 #[derive(Default)]
 pub(super) struct FetchedPartitions {
     entries: BTreeMap<TopicIdPartition, FetchedPartition>,

@@ -13,29 +13,29 @@ use sakia_protocol::messages::api_versions::ApiVersionsRequest;
 use super::Fetcher;
 use super::fetch_loop::connect;
 use crate::cluster::messages::ControlMessage;
-use crate::replica_manager::ReplicaManager;
 
 /// The time without a fetch response after which the leader is probed, and the timeout of that probe.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs until the task is dropped.
-pub(super) async fn run(replicas: Rc<ReplicaManager>, fetcher: Rc<Fetcher>) {
+pub(super) async fn run(fetcher: Rc<Fetcher>) {
     let mut was_reachable = true;
     let mut checked_at = now();
     loop {
         sleep_until(checked_at + PROBE_INTERVAL).await;
         checked_at = now();
         let is_unused = was_reachable && fetcher.partitions.borrow().is_empty();
-        let is_reachable = fetcher.has_response.take() || is_unused || probe(&replicas, &fetcher).await;
+        let is_reachable = fetcher.has_response.take() || is_unused || probe(&fetcher).await;
         if is_reachable != was_reachable {
             was_reachable = is_reachable;
+            let message = ControlMessage::Reachability { leader: fetcher.leader, is_reachable };
             // The control thread closes its mailbox only when the process is exiting.
-            let _ = replicas.control.send(ControlMessage::Reachability { leader: fetcher.leader, is_reachable }).await;
+            let _ = fetcher.replicas.control.send(message).await;
         }
     }
 }
 
-async fn probe(replicas: &ReplicaManager, fetcher: &Fetcher) -> bool {
-    let Some(peer) = connect(replicas, fetcher) else { return false };
+async fn probe(fetcher: &Fetcher) -> bool {
+    let Some(peer) = connect(fetcher) else { return false };
     peer.call(&ApiVersionsRequest::default(), 0, PROBE_INTERVAL).await.is_ok()
 }

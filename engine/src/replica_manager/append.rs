@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 use std::time::Duration;
 
-use sakia_io::{TaskPriority, now, oneshot, spawn, timeout, wall_clock_ms};
+use sakia_io::{TaskPriority, now, spawn, timeout, wall_clock_ms};
 use sakia_log::AppendOrigin;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::batch::CheckedBatch;
@@ -200,10 +200,9 @@ impl ReplicaManager {
             }
             for (owner, indexes) in by_shard {
                 let batches = indexes.iter().map(|index| batches[*index]).collect();
-                let (reply, response) = oneshot();
-                if self.deliver(owner, ReplicaMessage::BeginVerification { batches, reply }).await {
-                    pending.push((indexes, response));
-                }
+                let response =
+                    self.send_request(owner, |reply| ReplicaMessage::BeginVerification { batches, reply }).await;
+                pending.push((indexes, response));
             }
         }
         // A stopping shard does not respond.
@@ -214,6 +213,12 @@ impl ReplicaManager {
             }
         }
         results
+    }
+
+    /// Reports a failed verification to the batch's leader, so that later batches cannot overtake its retry.
+    pub(crate) async fn report_failed_verification(self: &Rc<Self>, batch: TxnBatch, code: ErrorCode) {
+        let _route = self.placement.enter(Access::Read, |moving| *moving == batch.key).await;
+        self.deliver(self.placement.owner(&batch.key), ReplicaMessage::VerificationFailed { batch, code }).await;
     }
 
     pub(super) fn begin_local_verification(&self, batch: TxnBatch) -> VerificationResult {

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use sakia_io::{Sender, TaskPriority, oneshot, spawn};
+use sakia_io::{Sender, TaskPriority, spawn};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::TopicIdPartition;
 use sakia_replication::IsrProposal;
@@ -33,12 +33,9 @@ async fn alter_partitions(
     partitions: Rc<PartitionRegistry>,
     control: Sender<ControlMessage>,
 ) {
-    let (reply, response) = oneshot();
-    let message = ControlMessage::AlterPartition { proposals: proposals.clone(), reply };
-    let codes: BTreeMap<TopicIdPartition, ErrorCode> = match control.send(message).await {
-        Ok(()) => response.await.unwrap_or_default().into_iter().collect(),
-        Err(_) => BTreeMap::new(),
-    };
+    let response =
+        control.request(|reply| ControlMessage::AlterPartition { proposals: proposals.clone(), reply }).await;
+    let codes = BTreeMap::from_iter(response.unwrap_or_default());
     for (key, proposal) in proposals {
         if let Some(partition) = partitions.get(&key) {
             partition.with_leader(|leader, replica| {

@@ -17,7 +17,6 @@ use sakia_protocol::ids::TopicIdPartition;
 
 use crate::shard::log_dir::{LogDirOrigin, LogDirState, LogDirs};
 
-/// Where the log of a replica is.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Location {
     /// The log is in the directory at this position of `log.dirs`, or is being created there.
@@ -83,7 +82,6 @@ impl LogLocations {
         self.insert(key, Location::Dir(index));
     }
 
-    /// Forgets a replica's location.
     pub(super) fn remove(&self, key: &TopicIdPartition) {
         if let Some(Location::Dir(index)) = self.locations.borrow_mut().remove(key) {
             self.counts.borrow_mut()[index] -= 1;
@@ -145,8 +143,8 @@ impl LogLocations {
     }
 
     /// Returns the usable directory with the fewest partitions of this shard, so that every shard writes to every
-    /// drive. Among those, it returns the one with the fewest partitions of all shards. A cordoned or full directory comes
-    /// last.
+    /// drive. Among those, it returns the one with the fewest partitions of all shards. A cordoned or full directory
+    /// comes last.
     fn least_used(&self, is_cordoned: impl Fn(&Path) -> bool) -> usize {
         let counts = self.counts.borrow();
         let usage = |(index, dir): &(usize, &LogDirState)| {

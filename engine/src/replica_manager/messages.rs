@@ -124,7 +124,6 @@ pub struct TxnBatch {
 /// The guard with which a transactional batch may be appended, or `None` if the batch needs no verification.
 pub type VerificationResult = Result<Option<VerificationGuard>, PartitionError>;
 
-/// The result of appending one batch.
 pub struct AppendResult {
     /// The index of the partition entry in the request.
     pub request_index: usize,

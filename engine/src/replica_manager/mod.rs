@@ -28,6 +28,7 @@ mod log_manager;
 mod maintenance;
 pub mod messages;
 mod mover;
+mod peers;
 mod prefetch;
 mod producer_order;
 mod reconcile_queue;
@@ -36,11 +37,14 @@ mod replica_failures;
 mod roles;
 mod shutdown;
 mod target_role;
+#[cfg(test)]
+mod tests;
 
 pub use describe::ReplicaQuery;
 pub(crate) use describe::merge_topic_replicas;
 pub use listener::ReplicaListener;
 pub(crate) use maintenance::PARTITIONS_PER_YIELD;
+pub(crate) use peers::PeerPool;
 pub use shutdown::ShutdownProgress;
 
 use std::cell::Ref;
@@ -48,7 +52,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use sakia_config::BrokerConfig;
-use sakia_io::{OneshotSender, Sender, Task, TaskPriority, oneshot, spawn};
+use sakia_io::{OneshotReceiver, OneshotSender, Sender, Task, TaskPriority, oneshot, spawn};
 use sakia_metadata::Image;
 use sakia_metrics::{Counters, LocalCounter};
 use sakia_network::peer::PeerConnector;
@@ -254,10 +258,25 @@ impl ReplicaManager {
         self.shards[to.index()].send(message).await.is_ok()
     }
 
-    /// Like [`Self::deliver`], for the owner of a partition. Waits while that partition is between two shards.
-    pub(crate) async fn deliver_to_owner(self: &Rc<Self>, key: TopicIdPartition, message: ReplicaMessage) -> bool {
+    /// Like [`Self::deliver`], for a request with a response. The receiver yields `None` if the shard has stopped.
+    pub(crate) async fn send_request<T: Send>(
+        self: &Rc<Self>,
+        to: ShardId,
+        message: impl FnOnce(OneshotSender<T>) -> ReplicaMessage,
+    ) -> OneshotReceiver<T> {
+        let (reply, response) = oneshot();
+        self.deliver(to, message(reply)).await;
+        response
+    }
+
+    /// Like [`Self::send_request`], for the owner of a partition. Waits while that partition is between two shards.
+    pub(crate) async fn send_to_owner<T: Send>(
+        self: &Rc<Self>,
+        key: TopicIdPartition,
+        message: impl FnOnce(OneshotSender<T>) -> ReplicaMessage,
+    ) -> OneshotReceiver<T> {
         let _route = self.placement.enter(Access::Read, |moving| *moving == key).await;
-        self.deliver(self.placement.owner(&key), message).await
+        self.send_request(self.placement.owner(&key), message).await
     }
 
     /// Looks up an offset in a partition of any shard.
@@ -270,10 +289,9 @@ impl ReplicaManager {
         if self.with_image(|image| image.partition(&key).is_none()) {
             return OffsetQueryResult::Error(PartitionError::code(ErrorCode::UnknownTopicOrPartition));
         }
-        let (reply, response) = oneshot();
-        let message = ReplicaMessage::QueryOffset { key, current_leader_epoch, query, reply };
-        let result = if self.deliver_to_owner(key, message).await { response.await } else { None };
-        result.unwrap_or_else(|| OffsetQueryResult::Error(PartitionError::code(ErrorCode::NotLeaderOrFollower)))
+        let message = |reply| ReplicaMessage::QueryOffset { key, current_leader_epoch, query, reply };
+        let response = self.send_to_owner(key, message).await;
+        response.await.unwrap_or_else(|| OffsetQueryResult::Error(PartitionError::code(ErrorCode::NotLeaderOrFollower)))
     }
 
     /// Handles a request for this shard's partitions without waiting. It does everything that must happen in message

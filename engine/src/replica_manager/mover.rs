@@ -260,7 +260,8 @@ fn is_transient(error: &io::Error) -> bool {
 
 async fn finish_move(original: PathBuf, destination: Rc<LogDirHandle>) {
     if let Err(error) = fs::remove_dir_all(&original).await {
-        warn!(dir = %original.display(), %error, "failed to delete a log that has moved; the next start will delete it");
+        let dir = original.display();
+        warn!(%dir, %error, "failed to delete a log that has moved; the next start will delete it");
     }
     destination.write_checkpoint().await;
 }

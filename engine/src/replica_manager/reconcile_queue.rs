@@ -59,7 +59,6 @@ impl ReconcileQueue {
         self.wake();
     }
 
-    /// Wakes the reconcile loop.
     pub(super) fn wake(&self) {
         self.changed.notify();
     }

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use sakia_controller::command::{FailedReplica, ReplicaFailure};
 use sakia_io::sync::notify::Notify;
-use sakia_io::{Sender, oneshot, sleep};
+use sakia_io::{Sender, sleep};
 
 use sakia_protocol::ids::TopicIdPartition;
 use tracing::warn;
@@ -89,10 +89,7 @@ impl FailureReporter {
                 if has_open_wal_epoch && renewed_epoch.replace(broker_epoch) != Some(broker_epoch) {
                     let _ = control.send(ControlMessage::AbandonWalEpoch { broker_epoch }).await;
                 }
-                let (reply, response) = oneshot();
-                if control.send(ControlMessage::FailReplicas { broker_epoch, replicas, reply }).await.is_ok() {
-                    response.await;
-                }
+                control.request(|reply| ControlMessage::FailReplicas { broker_epoch, replicas, reply }).await;
             }
             sleep(REPORT_RETRY_DELAY).await;
         }

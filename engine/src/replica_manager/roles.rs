@@ -11,7 +11,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
-use sakia_io::{OneshotSender, TaskPriority, oneshot, poll_disk_progress, sleep, spawn};
+use sakia_io::{OneshotSender, TaskPriority, poll_disk_progress, sleep, spawn};
 use sakia_log::LogError;
 use sakia_metadata::event::ConfigsSet;
 use sakia_metadata::image::{ConfigResource, PartitionImage};
@@ -325,9 +325,9 @@ impl ReplicaManager {
     /// This cannot deadlock. That partition's removal was queued before the new topic was created, and waits at most
     /// for the partition to finish opening. A chain of waits therefore leads to ever older topics.
     async fn wait_for_release(self: &Rc<Self>, key: TopicIdPartition) -> Result<(), LogError> {
-        let (reply, released) = oneshot();
-        let is_delivered = self.deliver(self.placement.owner(&key), ReplicaMessage::Release { key, reply }).await;
-        if is_delivered && released.await.is_some() { Ok(()) } else { Err(LogError::Closed) }
+        let released =
+            self.send_request(self.placement.owner(&key), |reply| ReplicaMessage::Release { key, reply }).await;
+        released.await.ok_or(LogError::Closed)
     }
 
     /// Retries with backoff, unless the whole log directory has failed. Other partitions stay available, and an

@@ -8,7 +8,6 @@ use sakia_protocol::binary::DecodeError;
 use sakia_remote::{ObjectKey, StoreError};
 use sakia_store::label::LabelError;
 
-/// The reason why a restore failed.
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
     #[error(

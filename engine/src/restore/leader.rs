@@ -132,8 +132,10 @@ impl RestoredLeaders {
         }
         let slices = seed.wal.as_ref().map(|wal| wal.locate(&stores.prefix, key)).unwrap_or_default();
         // Without remote segments, the log start offset can lie inside the first slice.
-        let inside = slices.first().map(|first| first.header.base).filter(|_| seed.log_start == seed.local_start);
-        let (at, start) = inside.map_or((seed.local_start, seed.log_start), |base| (base, base));
+        let (at, start) = match slices.first() {
+            Some(first) if seed.log_start == seed.local_start => (first.header.base, first.header.base),
+            _ => (seed.local_start, seed.log_start),
+        };
         let producers = snapshot::decode(&seed.producers, at).ok();
         let reset = LogReset { at, start, epochs: seed.epochs.iter().copied().collect(), producers };
         partition.truncate_for_recovery(Truncation::Reset(Box::new(reset))).await?;

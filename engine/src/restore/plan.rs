@@ -171,7 +171,9 @@ impl<'a> Planner<'a> {
         record: &PartitionImage,
     ) -> Result<LogPlan, RestoreError> {
         let (mut segments, mut collected) = (Vec::new(), CollectedRecords::Expired);
-        if let Some((finder, partitions)) = self.tiered.as_ref().filter(|_| topic.is_tiered()) {
+        if topic.is_tiered()
+            && let Some((finder, partitions)) = &self.tiered
+        {
             if partitions.contains(&key) {
                 segments =
                     finder.segments(key).await.map_err(RestoreError::store(finder.space.partition_prefix(&key)))?;

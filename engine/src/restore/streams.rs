@@ -70,7 +70,6 @@ pub(super) struct WalContents {
     plain_slices: usize,
 }
 
-/// The listing of one stream.
 #[derive(Default)]
 struct ListedStream {
     /// The objects and seals in ascending order.
@@ -220,7 +219,9 @@ impl Scanner<'_> {
             for (number, slices) in self.read_heads(id, 0, chunk).await? {
                 for (index, slice) in (0..).zip(&slices.unwrap_or_default()) {
                     let has_capacity = self.contents.plain_slices < PLAIN_SLICES_MAX;
-                    if let Some(partition) = self.partition_of(slice).filter(|_| has_capacity) {
+                    if let Some(partition) = self.partition_of(slice)
+                        && has_capacity
+                    {
                         partition.add_plain(stream, slice.leader_epoch, SliceLocation::new(number, index, slice));
                         self.contents.plain_slices += 1;
                     }

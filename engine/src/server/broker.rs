@@ -2,11 +2,15 @@
 
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 
 use sakia_config::BrokerConfig;
 use sakia_io::sync::select::{Either, either};
-use sakia_io::{OneshotSender, Receiver, Signal, Task, TaskPriority, mailbox, oneshot, spawn, timeout};
+use sakia_io::{OneshotSender, Receiver, Signal, Task, TaskPriority, mailbox, spawn, timeout};
+use sakia_network::connection_quotas::ConnectionQuotas;
 use sakia_network::node_security::NodeSecurity;
+use sakia_network::request_memory::RequestMemory;
+use sakia_security::quota::QuotaManager;
 use tracing::{info, warn};
 
 use crate::backup::BackupStoreFactory;
@@ -15,17 +19,19 @@ use crate::cluster::messages::ControlMessage;
 use crate::cluster::placement::HandoffLock;
 use crate::cluster::stores::{MonitoredStore, StoreHandle, StoreMonitor};
 use crate::cluster::{ClusterParams, pause_and_drain};
+use crate::placement::ShardId;
+use crate::remote_wal::combiner::CombinerArgs;
 use crate::remote_wal::messages::CombinerMessage;
 use crate::server::error::ServerError;
 use crate::server::log_dir::{BrokerLogDir, MAX_CHECKPOINT_REQUESTS};
 use crate::server::log_dirs::{self, OpenedLogDirs};
 use crate::server::mailboxes::{Mailboxes, ShardMessage};
 use crate::server::metrics::BrokerMetrics;
+use crate::server::shard::ShardStart;
 use crate::server::status::{BrokerPhase, BrokerStatus};
-use crate::server::threads::{
-    CombinerResources, ShardResources, ThreadHandles, Threads, halt, stop_combiner, stop_shards,
-};
+use crate::server::threads::{self, ThreadHandles, halt, stop_combiner, stop_shards};
 use crate::server::{BrokerStart, SHUTDOWN_TIMEOUT, ShutdownProgress, StoreFactory, serve_http, socket_address};
+use crate::shard::ReplicationQuotas;
 use crate::shard::bucket_state::BucketState;
 use crate::tiered_storage::{TieredStorageResources, TieredStoreFactory};
 
@@ -66,7 +72,7 @@ pub(super) async fn run_on_log_dirs(
     let _reloading = security.watch_stores();
     let listen =
         config.listeners.iter().map(|listener| Ok((socket_address(listener)?, security.listener(&listener.name))));
-    let listen = listen.collect::<Result<_, ServerError>>()?;
+    let listen = listen.collect::<Result<Vec<_>, ServerError>>()?;
     let (mailboxes, inboxes) = Mailboxes::new(config.shards, store.is_some());
     let (checkpoint, checkpoints): (Vec<_>, Vec<_>) =
         config.log_dirs.iter().map(|_| mailbox::<OneshotSender<()>>(MAX_CHECKPOINT_REQUESTS)).unzip();
@@ -74,7 +80,7 @@ pub(super) async fn run_on_log_dirs(
     let is_locked = |index| log_dirs.locked.iter().any(|log_dir| log_dir.index == index);
     let checkpoints = checkpoints.into_iter().enumerate().filter(|(index, _)| is_locked(*index));
     let checkpoints: Vec<_> = checkpoints.map(|(_, requests)| requests).collect();
-    let (applied, metadata_index) = (status.applied_indexes.clone(), status.published_index.clone());
+
     let metrics = Arc::new(BrokerMetrics::new(&registry));
     let _sampling = start_history(&config, &metrics);
     let Stores { monitored, buckets, tier, backup } = Stores::open(&config, store.as_ref(), &prefix, tier, &metrics);
@@ -85,8 +91,8 @@ pub(super) async fn run_on_log_dirs(
         inbox: inboxes.control,
         shards: mailboxes.to_shards(ShardMessage::Cluster),
         combiner: mailboxes.to_combiner(CombinerMessage::Cluster),
-        applied_indexes: applied.clone(),
-        metadata_index: metadata_index.clone(),
+        applied_indexes: status.applied_indexes.clone(),
+        metadata_index: status.published_index.clone(),
         log_dirs: log_dirs.shared.clone(),
         cluster_id: log_dirs.cluster_id,
         previous_broker_epoch: log_dirs.previous_epoch,
@@ -99,38 +105,49 @@ pub(super) async fn run_on_log_dirs(
         handoff_lock: HandoffLock::default(),
         placement_metrics: metrics.placement.clone(),
     };
-    let threads = Threads {
-        spawner: &*spawner,
-        config: &config,
-        mailboxes: &mailboxes,
-        metrics,
-        bucket: bucket_state,
-        failure: &failure,
-        handles: &handles,
-    };
-    let shard_resources = ShardResources {
-        log_dirs: log_dirs.shared,
-        checkpoint,
-        listen,
+    let next_connection_id = Arc::new(AtomicU64::new(1));
+    let quotas = QuotaManager::new(config.quota_window, metrics.api.quotas.clone());
+    let connection_quotas = ConnectionQuotas::new(Arc::new(quotas));
+    let request_memory = RequestMemory::new(config.memory.request_bytes);
+    let replication_quotas = ReplicationQuotas::default();
+    let shards = inboxes.shards.into_iter().enumerate().map(|(number, inbox)| ShardStart {
+        id: ShardId::new(number),
+        config: config.clone(),
+        inbox,
+        mailboxes: mailboxes.clone(),
+        metrics: metrics.clone(),
+        log_dirs: log_dirs.shared.clone(),
+        checkpoint: checkpoint.clone(),
+        listen: listen.clone(),
         inter_broker: security.inter_broker().clone(),
-        applied_metadata_indexes: applied,
-        tier,
-        backup,
+        applied_metadata_index: status.applied_indexes[number].clone(),
+        failure: failure.clone(),
+        bucket: bucket_state.clone(),
+        replication_quotas: replication_quotas.clone(),
+        next_connection_id: next_connection_id.clone(),
+        connection_quotas: connection_quotas.clone(),
+        request_memory: request_memory.for_shard(),
+        tier: tier.clone(),
+        backup: backup.clone(),
+    });
+    let shards = shards.collect();
+    // Only the shards may hold senders for checkpoint requests, so that the queue closes when they stop.
+    drop(checkpoint);
+    let combiner = CombinerArgs {
+        config: config.clone(),
+        inbox: inboxes.combiner,
+        shards: mailboxes.to_shards(ShardMessage::RemoteWal),
+        control: mailboxes.control.clone(),
+        metrics: metrics.remote_wal.clone(),
+        metadata_index: status.published_index.clone(),
+        prefix,
+        buckets,
+        bucket_state,
     };
-    let bucket = store.map(|store| CombinerResources { store, buckets, prefix, metadata_index });
-    let result = match threads.start(inboxes.shards, &shard_resources, inboxes.combiner, bucket) {
+    let result = match threads::start_all(&*spawner, &handles, shards, Some(combiner).zip(store)) {
         Ok(()) => {
-            // Only the shards may hold senders for checkpoint requests, so that the queue closes when they stop.
-            drop(shard_resources);
-            let running = RunningBroker {
-                config: config.clone(),
-                mailboxes: mailboxes.clone(),
-                failure: failure.clone(),
-                stop,
-                progress,
-                log_dirs: log_dirs.locked.iter().cloned().zip(checkpoints).collect(),
-            };
-            run_until_stopped(running, control, &status).await
+            let log_dirs = log_dirs.locked.iter().cloned().zip(checkpoints).collect();
+            run_until_stopped(control, log_dirs, &mailboxes, &status, &stop, &progress).await
         }
         Err(error) => Err(error),
     };
@@ -172,7 +189,7 @@ impl Stores {
     ) -> Self {
         let mut monitored = wal.map_or_else(Vec::new, |open| MonitoredStore::wal(config, &open(), prefix));
         let buckets: Vec<_> = monitored.iter().map(|bucket| bucket.handle.clone()).collect();
-        let wal = wal.filter(|_| config.wal.enabled);
+        let wal = if config.wal.enabled { wal } else { None };
         let mut backup = wal.map(|open| BackupStoreFactory::for_wal(open.clone(), buckets.clone(), prefix));
         let tier = tier.map(|factory| {
             let store = MonitoredStore::tiered(config, &*(factory.open)(), &factory.prefix);
@@ -185,26 +202,21 @@ impl Stores {
     }
 }
 
-/// What the control thread holds while the broker runs.
-struct RunningBroker {
-    config: Arc<BrokerConfig>,
-    mailboxes: Mailboxes,
-    failure: Signal,
-    stop: Signal,
-    progress: ShutdownProgress,
-    /// The locked log directories, each with the requests for its checkpoints.
-    log_dirs: Vec<(Rc<BrokerLogDir>, Receiver<OneshotSender<()>>)>,
-}
-
+/// Runs the control thread's tasks, and then shuts the broker down. `log_dirs` has the locked log directories, each
+/// with the requests for its checkpoints.
 async fn run_until_stopped(
-    running: RunningBroker,
     control: ClusterParams,
+    log_dirs: Vec<(Rc<BrokerLogDir>, Receiver<OneshotSender<()>>)>,
+    mailboxes: &Mailboxes,
     status: &BrokerStatus,
+    stop: &Signal,
+    progress: &ShutdownProgress,
 ) -> Result<(), ServerError> {
-    let RunningBroker { config, mailboxes, failure, stop, progress, log_dirs } = running;
+    let failure = control.failure.clone();
     let shared_log_dirs = control.log_dirs.clone();
     status.phase.set(BrokerPhase::Running);
-    let (interval, handoff_lock) = (config.replica.checkpoint_interval, control.handoff_lock.clone());
+    let interval = control.config.replica.checkpoint_interval;
+    let handoff_lock = control.handoff_lock.clone();
     let start_task = |(log_dir, requests): (Rc<BrokerLogDir>, _)| {
         let task =
             log_dir.clone().run(interval, mailboxes.to_shards(ShardMessage::Replica), requests, handoff_lock.clone());
@@ -220,11 +232,7 @@ async fn run_until_stopped(
     info!("stopping");
     pause_and_drain(&mailboxes.to_shards(ShardMessage::Cluster), &handoff_lock).await;
     // The controller moves leadership away first, while this broker still serves requests.
-    let (reply, response) = oneshot();
-    let shutdown = async {
-        let _ = mailboxes.control.send(ControlMessage::Shutdown { reply }).await;
-        response.await
-    };
+    let shutdown = mailboxes.control.request(|reply| ControlMessage::Shutdown { reply });
     if timeout(SHUTDOWN_TIMEOUT, shutdown).await.is_err() {
         warn!("timed out waiting for the controller to complete the controlled shutdown");
     }
@@ -236,14 +244,16 @@ async fn run_until_stopped(
     }
     // A shard begins no handoff after `pause_and_drain`, so this waits at most for one that had already begun.
     let _no_handoff = handoff_lock.prevent_handoff().await;
-    let mut states = stop_shards(&mailboxes, &shared_log_dirs, &progress).await;
-    stop_combiner(&mailboxes).await;
+    let mut states = stop_shards(mailboxes, &shared_log_dirs, progress).await;
+    stop_combiner(mailboxes).await;
     if log_dirs.iter().all(|(log_dir, _)| log_dir.state().has_failed()) {
         return Err(ServerError::LogDirFailed);
     }
     for (log_dir, is_loop_stopped) in log_dirs {
-        let state =
-            states.as_mut().filter(|_| is_loop_stopped).map(|states| std::mem::take(&mut states[log_dir.index]));
+        let state = match &mut states {
+            Some(states) if is_loop_stopped => Some(std::mem::take(&mut states[log_dir.index])),
+            _ => None,
+        };
         if log_dir.state().has_failed() {
             log_dir.record_failure().await;
         } else if let Err(error) = log_dir.close(state, broker_epoch).await {

@@ -4,7 +4,6 @@
 //! starts once the log directories are locked, and stops after the broker, whose controlled shutdown needs it.
 
 use std::rc::Rc;
-use std::sync::PoisonError;
 
 use sakia_io::{ShardMain, ShardSpec, Signal, oneshot, timeout};
 use sakia_network::node_security::NodeSecurity;
@@ -14,7 +13,7 @@ use super::broker::{OpenedNode, run_on_log_dirs};
 use super::controller::{self, MetadataDir};
 use super::error::ServerError;
 use super::status::BrokerStatus;
-use super::threads::ThreadHandles;
+use super::threads::{self, ThreadHandles};
 use super::{BrokerStart, ControllerStart, SHUTDOWN_TIMEOUT, ShutdownProgress, log_dirs, serve_http};
 
 /// Runs both roles until `stop` is raised or either has a fatal error.
@@ -60,10 +59,7 @@ pub(super) async fn run_combined(
             let _ = reply.send(result.is_ok());
         })
     });
-    let name = "controller".to_owned();
-    let started = spawner.start(ShardSpec { name: name.clone(), cpu: None }, main);
-    let thread = started.map_err(|source| ServerError::SpawnThread { name, source })?;
-    handles.lock().unwrap_or_else(PoisonError::into_inner).push(thread);
+    threads::start(&*spawner, &handles, ShardSpec { name: "controller".to_owned(), cpu: None }, main)?;
 
     let node = OpenedNode { security, status, log_dirs, failure };
     let result = run_on_log_dirs(broker, node, stop, handles, progress).await;

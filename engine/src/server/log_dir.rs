@@ -16,8 +16,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use sakia_io::sync::select::{Either, either};
-use sakia_io::{OneshotSender, Receiver, Sender, Signal, Task, oneshot, sleep, timeout};
-use sakia_log::checkpoint::OffsetCheckpoint;
+use sakia_io::{OneshotSender, Receiver, Sender, Signal, Task, sleep, timeout};
+use sakia_log::checkpoint::{CleanShutdownMarker, OffsetCheckpoint};
 use sakia_log::log_dir::{Checkpoints, LogDir};
 use sakia_log::{RecoveryInfo, is_resource_exhausted};
 use sakia_protocol::ids::{BrokerEpoch, Offset, PartitionIndex};
@@ -25,7 +25,6 @@ use tracing::warn;
 
 use super::disk_reserve;
 use super::error::ServerError;
-use crate::cluster;
 use crate::cluster::placement::HandoffLock;
 use crate::replica_manager::messages::{ReplicaMessage, ShardCheckpoint};
 use crate::server::SHUTDOWN_TIMEOUT;
@@ -108,7 +107,7 @@ impl BrokerLogDir {
         }
         // A process that never registered has changed nothing, so the previous marker's epoch is still valid.
         let previous_epoch = self.dir.clean_shutdown().and_then(|marker| marker.broker_epoch);
-        cluster::write_clean_shutdown_marker(self.dir.path(), epoch.or(previous_epoch)).await
+        CleanShutdownMarker { broker_epoch: epoch.or(previous_epoch) }.write(self.dir.path()).await
     }
 
     async fn write_checkpoints(&self, state: &ShardCheckpoint) -> io::Result<()> {
@@ -187,9 +186,7 @@ pub(super) async fn lock(path: &Path) -> Result<LogDir, ServerError> {
 async fn collect_checkpoints(shards: &[Sender<ReplicaMessage>], log_dir: usize) -> Option<ShardCheckpoint> {
     let mut merged = ShardCheckpoint { entries: Vec::new(), is_complete: true };
     for shard in shards {
-        let (reply, response) = oneshot();
-        shard.send(ReplicaMessage::Checkpoint { log_dir, reply }).await.ok()?;
-        merge_checkpoint(&mut merged, response.await?);
+        merge_checkpoint(&mut merged, shard.request(|reply| ReplicaMessage::Checkpoint { log_dir, reply }).await?);
     }
     Some(merged)
 }
@@ -235,6 +232,7 @@ mod tests {
     use super::*;
     use crate::replica_manager::messages::CheckpointEntry;
     use crate::shard::log_dir::LogDirContents;
+    use sakia_io::oneshot;
     use sakia_log::log_dir::PartitionDir;
 
     fn state(is_complete: bool) -> ShardCheckpoint {

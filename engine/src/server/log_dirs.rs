@@ -61,7 +61,7 @@ pub(super) async fn open(config: &BrokerConfig, fatal_error: Signal) -> Result<O
     let is_in_use = |dir: &LogDirContents| dir.origin == LogDirOrigin::Existing || !dir.partitions.is_empty();
     let in_use = locked.iter().filter(|(index, _)| is_in_use(&states[*index].at_startup));
     let epochs = in_use.map(|(_, dir)| dir.clean_shutdown().and_then(|marker| marker.broker_epoch));
-    let previous_epoch = epochs.reduce(|left, right| left.filter(|_| left == right)).flatten();
+    let previous_epoch = epochs.reduce(|left, right| if left == right { left } else { None }).flatten();
     let shared = LogDirs::new(states, fatal_error);
     let locked = locked.into_iter().map(|(index, dir)| Rc::new(BrokerLogDir::new(dir, index, shared.clone())));
     Ok(OpenedLogDirs { locked: locked.collect(), shared, cluster_id, boot_id, previous_epoch })

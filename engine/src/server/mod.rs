@@ -36,12 +36,12 @@ use std::io;
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use sakia_config::{BrokerConfig, Listener};
 use sakia_console::Console;
-use sakia_io::{ShardHandle, ShardSpec, Signal, Spawner};
+use sakia_io::{ShardHandle, ShardMain, ShardSpec, Signal, Spawner};
 use sakia_metrics::Registry;
 use sakia_network::node_security::NodeSecurity;
 use sakia_security::config::{ClientAuth, SecurityConfig};
@@ -171,34 +171,10 @@ pub fn start_combined(broker: BrokerStart, controller: ControllerStart) -> io::R
 }
 
 fn start_broker_with(start: BrokerStart, controller: Option<ControllerStart>) -> io::Result<ServerHandle> {
-    let stop = Signal::new();
-    let failed = Arc::new(AtomicBool::new(false));
-    let threads: ThreadHandles = Arc::new(Mutex::new(Vec::new()));
-    let progress = ShutdownProgress::default();
-    let control = {
-        let (stop, failed, threads, progress) = (stop.clone(), failed.clone(), threads.clone(), progress.clone());
-        let spec = ShardSpec { name: "control".to_owned(), cpu: None };
-        let spawner = start.spawner.clone();
-        spawner.start(
-            spec,
-            Box::new(move || {
-                Box::pin(async move {
-                    let result = match controller {
-                        Some(controller) => run_combined(start, controller, stop, threads, progress).await,
-                        None => run_broker(start, stop, threads, progress).await,
-                    };
-                    match result {
-                        Ok(()) => info!("stopped"),
-                        Err(error) => {
-                            error!("{error}");
-                            failed.store(true, Ordering::Release);
-                        }
-                    }
-                })
-            }),
-        )?
-    };
-    Ok(ServerHandle { stop, failed, control, threads, progress })
+    start_control_thread(&*start.spawner.clone(), async move |stop, threads, progress| match controller {
+        Some(controller) => run_combined(start, controller, stop, threads, progress).await,
+        None => run_broker(start, stop, threads, progress).await,
+    })
 }
 
 /// Starts a controller.
@@ -207,27 +183,34 @@ fn start_broker_with(start: BrokerStart, controller: Option<ControllerStart>) ->
 /// Fails if the controller's thread cannot be started. Later errors are logged and end the process as
 /// [`ExitReason::Failed`].
 pub fn start_controller(start: ControllerStart) -> io::Result<ServerHandle> {
+    start_control_thread(&*start.spawner.clone(), async move |stop, _, _| run_controller(start, stop).await)
+}
+
+/// Starts the first thread of a process. `run` gets the stop signal, and registers the threads that it starts.
+fn start_control_thread(
+    spawner: &dyn Spawner,
+    run: impl AsyncFnOnce(Signal, ThreadHandles, ShutdownProgress) -> Result<(), ServerError> + Send + 'static,
+) -> io::Result<ServerHandle> {
     let stop = Signal::new();
     let failed = Arc::new(AtomicBool::new(false));
-    let has_failed = failed.clone();
-    let stopping = stop.clone();
-    let spec = ShardSpec { name: "control".to_owned(), cpu: None };
-    let spawner = start.spawner.clone();
-    let control = spawner.start(
-        spec,
+    let threads = ThreadHandles::default();
+    let progress = ShutdownProgress::default();
+    let main: ShardMain = {
+        let (stop, failed, threads, progress) = (stop.clone(), failed.clone(), threads.clone(), progress.clone());
         Box::new(move || {
             Box::pin(async move {
-                match run_controller(start, stopping).await {
+                match run(stop, threads, progress).await {
                     Ok(()) => info!("stopped"),
                     Err(error) => {
                         error!("{error}");
-                        has_failed.store(true, Ordering::Release);
+                        failed.store(true, Ordering::Release);
                     }
                 }
             })
-        }),
-    )?;
-    Ok(ServerHandle { stop, failed, control, threads: Arc::default(), progress: ShutdownProgress::default() })
+        })
+    };
+    let control = spawner.start(ShardSpec { name: "control".to_owned(), cpu: None }, main)?;
+    Ok(ServerHandle { stop, failed, control, threads, progress })
 }
 
 /// Returns the address to bind. The caller of [`start_broker`] or [`start_controller`] resolves host names.

@@ -120,7 +120,7 @@ impl Shard {
         let tiered = start.tier.as_ref().map(|shared| TieredStorage::new(replicas.clone(), shared));
         let backup_stores = start.backup.as_ref().map(BackupStores::new);
         // A read replica may have no permission to write to the buckets.
-        let backup_interval = start.config.backup_interval.filter(|_| !replicas.context().is_read_replica());
+        let backup_interval = if replicas.context().is_read_replica() { None } else { start.config.backup_interval };
         let backups = backup_stores.clone().zip(backup_interval);
         let remote_wal = RemoteWal::new(
             replicas.clone(),
@@ -158,8 +158,8 @@ impl Shard {
             replicas.clone(),
             groups.clone(),
             transactions.clone(),
-            mailboxes.control.clone(),
-            (start.metrics.api.clone(), start.connection_quotas.manager().clone()),
+            start.metrics.api.clone(),
+            start.connection_quotas.manager().clone(),
             tiered.as_deref(),
         ));
         let (metrics, mailbox) = (start.metrics.clone(), mailboxes.shards[start.id.index()].clone());

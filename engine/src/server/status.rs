@@ -132,8 +132,9 @@ impl NodeStatus for BrokerStatus {
     /// A broker that loses the controllers stays ready, because it still serves its partitions. Otherwise an outage of
     /// the quorum would remove all brokers from a load balancer.
     fn readiness(&self) -> Result<(), NotReady> {
-        let state = self.image.borrow().brokers.get(&self.id).map(|broker| broker.state).filter(|_| self.has_image());
+        let state = self.image.borrow().brokers.get(&self.id).map(|broker| broker.state);
         let is_loading = self.applied_indexes.iter().any(|index| index.load(Ordering::Acquire) < 0);
+        let state = if self.has_image() { state } else { None };
         match (self.phase.get(), state) {
             (BrokerPhase::OpeningLogDirs, _) => Err(NotReady::OpeningLogDirs),
             (BrokerPhase::ShuttingDown, _) | (_, Some(BrokerState::ShuttingDown)) => Err(NotReady::ShuttingDown),

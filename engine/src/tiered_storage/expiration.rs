@@ -47,7 +47,7 @@ pub(super) async fn delete_expired_segments(task: &LeaderTask) -> Result<(), Tie
     if start > log.log_start_offset() {
         let (topic, partition) = (state.topic(), state.key().partition);
         info!(topic, %partition, log_start_offset = %start, "deleting remote segments due to retention");
-        state.advance_log_start(start);
+        state.partition.replica().advance_log_start(start);
     }
     // After an unclean election, a segment may hold only records that later leaders do not have.
     let is_diverged =
@@ -85,7 +85,7 @@ pub(super) async fn delete_unfinished_segments(task: &LeaderTask) -> Result<(), 
 
 /// Whether the segment has records of a later leader epoch, which means that this broker is a stale leader.
 fn is_from_later_epoch(state: &TieredPartition, remote: &RemoteSegment) -> bool {
-    remote.metadata.epochs.last().map(|(epoch, _)| *epoch) > state.leader_epoch()
+    remote.metadata.epochs.last().map(|(epoch, _)| *epoch) > state.partition.leader_epoch()
 }
 
 async fn delete_segment(task: &LeaderTask, remote: &RemoteSegment) -> Result<(), TieringError> {

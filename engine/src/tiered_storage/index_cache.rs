@@ -78,10 +78,10 @@ impl RemoteIndexCache {
         });
         for entry in entries {
             let unfinished = entry.name.strip_suffix(TEMP_FILE_SUFFIX);
-            let name = parse(unfinished.unwrap_or(&entry.name)).filter(|(key, _)| is_own(key));
-            if let Some(name) = name.filter(|_| unfinished.is_none()) {
+            let Some(name) = parse(unfinished.unwrap_or(&entry.name)).filter(|(key, _)| is_own(key)) else { continue };
+            if unfinished.is_none() {
                 self.entries.borrow_mut().insert(name, entry.len);
-            } else if name.is_some() {
+            } else {
                 // The process stopped while writing this file. If the removal fails, the next start tries again.
                 let _ = fs::remove_file(&self.dir.join(&entry.name)).await;
             }

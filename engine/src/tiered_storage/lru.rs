@@ -28,14 +28,12 @@ impl<T: Ord + Clone> LruOrder<T> {
         self.by_last_use.insert(self.clock, owned_key);
     }
 
-    /// Removes `key` if it is present.
     pub fn remove(&mut self, key: &T) {
         if let Some(last_used) = self.last_used.remove(key) {
             self.by_last_use.remove(&last_used);
         }
     }
 
-    /// Returns the number of keys.
     pub fn len(&self) -> usize {
         self.last_used.len()
     }

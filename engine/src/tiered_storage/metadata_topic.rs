@@ -7,14 +7,13 @@
 //! All events of a partition go to one metadata partition. The consumer fetches that from the earliest offset that any
 //! local partition still needs, so a newly assigned partition causes it to be read again from its log start offset.
 
-use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use sakia_io::{Backoff, TaskPriority, now, oneshot, sleep, spawn, timeout, wall_clock_ms};
-use sakia_network::peer::{PEER_RESPONSE_BYTES_MAX, PeerAddress, PeerClient};
+use sakia_io::{Backoff, TaskPriority, now, sleep, spawn, timeout, wall_clock_ms};
+use sakia_network::peer::PeerClient;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::batch::{DECOMPRESSED_BYTES_MAX, check_replicated, for_each_record, headers};
 use sakia_protocol::ids::{BrokerId, LeaderEpoch, Offset, PartitionIndex, TopicIdPartition};
@@ -34,7 +33,7 @@ use super::index_cache::RemoteIndexCache;
 use super::partitions::{TieredPartition, TieredPartitions};
 use super::segment_catalog::ApplyOutcome;
 use crate::cluster::messages::ControlMessage;
-use crate::replica_manager::ReplicaManager;
+use crate::replica_manager::{PeerPool, ReplicaManager};
 
 /// API versions that identify topics by name.
 const FETCH_VERSION: i16 = 12;
@@ -67,31 +66,9 @@ pub(super) struct MetadataTopic {
     replicas: Rc<ReplicaManager>,
     partitions: Rc<TieredPartitions>,
     index_cache: Rc<RemoteIndexCache>,
-    consumer_connections: Connections,
+    consumer_connections: PeerPool,
     /// The producer has its own connections, because a waiting fetch blocks the requests behind it.
-    producer_connections: Connections,
-}
-
-/// At most one connection to each broker.
-#[derive(Default)]
-struct Connections(RefCell<BTreeMap<BrokerId, Rc<PeerClient>>>);
-
-impl Connections {
-    /// Returns the connection to a broker, and replaces it if the broker's address has changed.
-    fn get(&self, replicas: &ReplicaManager, broker: BrokerId) -> Option<Rc<PeerClient>> {
-        let (host, port) = replicas.metadata().peer_address(broker)?;
-        let mut peers = self.0.borrow_mut();
-        let existing = peers.get(&broker).filter(|peer| (&peer.address().host, peer.address().port) == (&host, port));
-        if let Some(peer) = existing {
-            return Some(peer.clone());
-        }
-        replicas.with_image(|image| peers.retain(|id, _| image.brokers.contains_key(id)));
-        let client_id = format!("tier-{}", replicas.config.node_id);
-        let address = PeerAddress { host, port, client_id, max_response_bytes: PEER_RESPONSE_BYTES_MAX };
-        let peer = Rc::new(replicas.inter_broker.client(address, TaskPriority::Background));
-        peers.insert(broker, peer.clone());
-        Some(peer)
-    }
+    producer_connections: PeerPool,
 }
 
 impl MetadataTopic {
@@ -100,8 +77,8 @@ impl MetadataTopic {
         partitions: Rc<TieredPartitions>,
         index_cache: Rc<RemoteIndexCache>,
     ) -> Rc<Self> {
-        let (consumer_connections, producer_connections) = Default::default();
-        Rc::new(Self { replicas, partitions, index_cache, consumer_connections, producer_connections })
+        let pool = || PeerPool::new(format!("tier-{}", replicas.config.node_id), TaskPriority::Background);
+        Rc::new(Self { consumer_connections: pool(), producer_connections: pool(), replicas, partitions, index_cache })
     }
 
     /// Whether the metadata partition for `key` has enough replicas to survive the loss of a disk.
@@ -170,11 +147,9 @@ impl MetadataTopic {
 
     /// Requests the creation of the topic. Returns `false` if the controller rejected the request.
     async fn create_topic(&self) -> bool {
-        let (reply, response) = oneshot();
-        let message =
-            ControlMessage::AutoCreateTopics { names: vec![TIER_METADATA_TOPIC.to_owned()], requester: None, reply };
-        let sent = self.replicas.control.send(message).await.is_ok();
-        let codes = if sent { response.await.unwrap_or_default() } else { Vec::new() };
+        let names = vec![TIER_METADATA_TOPIC.to_owned()];
+        let message = |reply| ControlMessage::AutoCreateTopics { names, requester: None, reply };
+        let codes = self.replicas.control.request(message).await.unwrap_or_default();
         let error = codes.iter().map(|(_, code)| *code).find(|code| *code != ErrorCode::None);
         if let Some(code) = error {
             warn!(
@@ -188,7 +163,7 @@ impl MetadataTopic {
 
     /// Sends one fetch to one leader and applies the events. Returns whether every assigned partition was read.
     async fn fetch_events(self: Rc<Self>, leader: Option<BrokerId>, assignment: Assignment) -> bool {
-        let Some(peer) = leader.and_then(|leader| self.consumer_connections.get(&self.replicas, leader)) else {
+        let Some(peer) = leader.and_then(|leader| self.consumer_connections.client(&self.replicas, leader)) else {
             return false;
         };
         let fetch_offsets: BTreeMap<PartitionIndex, Offset> =
@@ -360,11 +335,11 @@ impl MetadataTopic {
             let index = metadata_partition_for(key, topic.partitions.len());
             Some((index, topic.partitions[index.index()].leader?))
         })?;
-        let peer = self.producer_connections.get(&self.replicas, leader)?;
+        let peer = self.producer_connections.client(&self.replicas, leader)?;
         let request = produce_request(index, value, wall_clock_ms(), PUBLISH_TIMEOUT);
         let response = peer.call(&request, PRODUCE_VERSION, PUBLISH_TIMEOUT).await.ok()?;
         let result = response.responses.into_iter().flat_map(|topic| topic.partition_responses).next()?;
-        Offset::from_wire(result.base_offset).filter(|_| result.error_code == ErrorCode::None.code())
+        if result.error_code == ErrorCode::None.code() { Offset::from_wire(result.base_offset) } else { None }
     }
 }
 
@@ -378,7 +353,7 @@ fn advance_position(state: &TieredPartition, next: Offset, epoch: Option<LeaderE
     let was_loaded = state.is_metadata_loaded();
     state.catalog.borrow_mut().advance_to(next, epoch, high_watermark);
     if state.is_metadata_loaded() && !was_loaded {
-        state.notify_readers();
+        state.partition.replica().wake_fetches();
     }
 }
 

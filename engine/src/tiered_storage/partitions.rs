@@ -9,7 +9,7 @@ use std::rc::Rc;
 
 use sakia_io::{Instant, now};
 use sakia_log::Log;
-use sakia_protocol::ids::{LeaderEpoch, Offset, TopicIdPartition, Uuid};
+use sakia_protocol::ids::{Offset, TopicIdPartition, Uuid};
 
 use super::metrics::RemoteLogStats;
 use super::segment_catalog::{RemoteSegment, SegmentCatalog, matching_end_offset};
@@ -42,9 +42,9 @@ impl TieredPartitions {
 
     /// Records whether the partition uses tiered storage under its current config.
     pub(super) fn on_config_applied(&self, partition: &Partition) {
-        match self.get(partition).filter(|_| partition.uses_tiered_storage()) {
-            Some(state) => self.tiered.borrow_mut().insert(partition.key(), state),
-            None => self.tiered.borrow_mut().remove(&partition.key()),
+        match self.get(partition) {
+            Some(state) if partition.uses_tiered_storage() => self.tiered.borrow_mut().insert(partition.key(), state),
+            _ => self.tiered.borrow_mut().remove(&partition.key()),
         };
     }
 
@@ -104,21 +104,6 @@ impl TieredPartition {
     /// The partition's generation, which changes with every role change (R7).
     pub(super) fn generation(&self) -> u64 {
         self.partition.generation()
-    }
-
-    /// The current leader epoch, or `None` if this broker is not the leader.
-    pub(super) fn leader_epoch(&self) -> Option<LeaderEpoch> {
-        self.partition.leader_epoch()
-    }
-
-    /// Wakes the partition's delayed fetches so that they retry their reads.
-    pub(super) fn notify_readers(&self) {
-        self.partition.replica().wake_fetches();
-    }
-
-    /// Advances the log start offset and wakes delayed replica fetches so that followers learn of it.
-    pub(super) fn advance_log_start(&self, offset: Offset) {
-        self.partition.replica().advance_log_start(offset);
     }
 
     /// Whether the catalog has caught up with the metadata topic.

@@ -65,7 +65,6 @@ const QUEUE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// another client may need the same object.
 const THROTTLED_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The result of a cache lookup.
 #[derive(Clone, Debug)]
 pub(super) enum CacheLookup<T> {
     /// The object is in memory.
@@ -161,7 +160,6 @@ pub(super) struct PartLocation<'a> {
     pub number: usize,
 }
 
-/// Describes an object to download.
 struct Download {
     key: TopicIdPartition,
     cache_key: CacheKey,
@@ -218,7 +216,6 @@ impl RemoteReadCache {
         let _ = self.key_space.set(key_space);
     }
 
-    /// Returns the layout of object keys.
     #[must_use]
     pub fn key_space(&self) -> &TieredKeySpace {
         self.key_space.get().expect("the cluster ID is known before any segment is")

@@ -65,23 +65,15 @@ pub(super) struct SegmentReader<'a> {
 }
 
 impl<'a> SegmentReader<'a> {
-    /// Creates a reader whose downloads are attributed to a client (KIP-1267).
-    pub(super) fn for_client(
+    /// Creates a reader whose downloads are attributed to a client (KIP-1267), or else to the broker itself.
+    pub(super) fn new(
         cache: &'a Rc<RemoteReadCache>,
         state: &'a Rc<TieredPartition>,
         client: Option<&Arc<RemoteClient>>,
     ) -> Self {
-        client.map_or_else(|| Self::for_broker(cache, state), |client| Self::new(cache, state, client.clone()))
-    }
-
-    /// Creates a reader whose downloads are attributed to the broker itself.
-    pub(super) fn for_broker(cache: &'a Rc<RemoteReadCache>, state: &'a Rc<TieredPartition>) -> Self {
-        Self::new(cache, state, Arc::new(RemoteClient::new(BROKER_CLIENT_ID, BROKER_CLIENT_ID, None)))
-    }
-
-    fn new(cache: &'a Rc<RemoteReadCache>, state: &'a Rc<TieredPartition>, client: Arc<RemoteClient>) -> Self {
+        let broker = || Arc::new(RemoteClient::new(BROKER_CLIENT_ID, BROKER_CLIENT_ID, None));
         let attribution = Attribution {
-            client,
+            client: client.cloned().unwrap_or_else(broker),
             topic: Arc::from(state.topic()),
             topic_metrics: state.partition.metrics().remote_reads.clone(),
         };
@@ -192,7 +184,7 @@ impl<'a> SegmentReader<'a> {
     /// cache keeps only the latest callback for each download.
     fn waker(&self) -> impl FnOnce() + 'static {
         let state = self.state.clone();
-        move || state.notify_readers()
+        move || state.partition.replica().wake_fetches()
     }
 
     /// Returns the leader epochs and the producer state of all records below `local_start`.
@@ -203,7 +195,7 @@ impl<'a> SegmentReader<'a> {
         };
         let remote = {
             let catalog = self.state.catalog.borrow();
-            let last = local_start.previous().filter(|_| catalog.is_complete());
+            let last = if catalog.is_complete() { local_start.previous() } else { None };
             let remote = last.and_then(|last| catalog.find_latest_epoch(last));
             if remote.is_none()
                 && catalog.has_deleted(local_start)

@@ -102,10 +102,11 @@ impl SegmentFinder {
         // The second attempt rules out corruption in transit.
         for _ in 0..2 {
             match with_retry(async || self.store.get(key, 0..length).await).await {
-                Ok(bytes) => match SegmentManifest::decode(&bytes) {
-                    Some(manifest) => return Ok(Some(manifest)),
-                    None => continue,
-                },
+                Ok(bytes) => {
+                    if let Some(manifest) = SegmentManifest::decode(&bytes) {
+                        return Ok(Some(manifest));
+                    }
+                }
                 Err(StoreError::NotFound | StoreError::OutOfRange { .. }) => break,
                 Err(error) => return Err(error),
             }
@@ -229,7 +230,8 @@ impl MissingEvents {
     /// Returns the events to publish. Readers skip the gaps only if the operator `accepts_loss`.
     #[must_use]
     pub fn events(&self, accepts_loss: bool) -> Vec<RemoteLogEvent> {
-        let deleted = self.expired.iter().chain(self.gaps.iter().filter(|_| accepts_loss)).cloned();
+        let lost = if accepts_loss { &self.gaps[..] } else { &[] };
+        let deleted = self.expired.iter().chain(lost).cloned();
         // Deletions come last, because they let readers skip everything before them that has no segment yet.
         self.segments.iter().flat_map(copy_events).chain(deleted.flat_map(deletion_events)).collect()
     }

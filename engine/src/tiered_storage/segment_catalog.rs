@@ -99,7 +99,6 @@ impl SegmentCatalog {
         self.segments.len()
     }
 
-    /// Whether the catalog has no segments.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.segments.is_empty()

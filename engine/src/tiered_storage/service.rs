@@ -182,7 +182,7 @@ impl TieredStorage {
         let newest = catalog
             .readable()
             .max_by_key(|remote| (remote.metadata.epochs.last().map(|last| last.0), remote.metadata.next));
-        newest.filter(|_| partition.is_tiered() && catalog.is_complete()).cloned()
+        if partition.is_tiered() && catalog.is_complete() { newest.cloned() } else { None }
     }
 
     fn publish_stats(&self, state: &TieredPartition, stats: Option<RemoteLogStats>) {
@@ -272,7 +272,9 @@ impl ReplicaListener for TieredStorage {
     /// Clears the gauges of a partition that no longer uses tiered storage, because the tasks no longer visit it.
     fn on_config_applied(self: Rc<Self>, partition: &Rc<Partition>) {
         self.partitions.on_config_applied(partition);
-        if let Some(state) = self.partitions.get(partition).filter(|_| !partition.uses_tiered_storage()) {
+        if let Some(state) = self.partitions.get(partition)
+            && !partition.uses_tiered_storage()
+        {
             self.publish_stats(&state, None);
         }
     }
@@ -297,7 +299,9 @@ impl ReplicaListener for TieredStorage {
             let partitions = image.topic(&partition.key().topic_id).map_or(&[][..], |topic| &topic.partitions);
             partitions.iter().any(|record| record.replicas.contains(&self.replicas.config.node_id))
         };
-        if let Some(costs) = self.shared.costs.as_ref().filter(|_| !self.replicas.with_image(has_replica)) {
+        if let Some(costs) = &self.shared.costs
+            && !self.replicas.with_image(has_replica)
+        {
             costs.remove_topic(partition.topic());
         }
     }
@@ -339,7 +343,7 @@ impl RemoteReader for TieredStorage {
 
     fn read(&self, replica: &LocalReplica, client: Option<&Arc<RemoteClient>>, bounds: ReadBounds) -> RemoteRead {
         let Some(state) = self.partitions.of_replica(replica) else { return RemoteRead::Pending };
-        SegmentReader::for_client(&self.read_cache, &state, client).read(bounds)
+        SegmentReader::new(&self.read_cache, &state, client).read(bounds)
     }
 
     fn offset_for_timestamp<'a>(
@@ -350,13 +354,12 @@ impl RemoteReader for TieredStorage {
         Box::pin(async move {
             let state = self.partitions.of_replica(replica).ok_or(ErrorCode::NotLeaderOrFollower)?;
             let _waiting = GaugeGuard::new(&self.metrics.delayed_searches);
-            let reader = SegmentReader::for_client(&self.read_cache, &state, query.client);
-            timeout(query.timeout, reader.offset_for_timestamp(&query, &self.lookup_permits)).await.unwrap_or_else(
-                |_| {
-                    self.metrics.tasks.expired_lookups.increment();
-                    Err(ErrorCode::RequestTimedOut)
-                },
-            )
+            let reader = SegmentReader::new(&self.read_cache, &state, query.client);
+            let found = timeout(query.timeout, reader.offset_for_timestamp(&query, &self.lookup_permits)).await;
+            found.unwrap_or_else(|_| {
+                self.metrics.tasks.expired_lookups.increment();
+                Err(ErrorCode::RequestTimedOut)
+            })
         })
     }
 
@@ -368,6 +371,6 @@ impl RemoteReader for TieredStorage {
             return RemoteAuxState::NotTiered;
         }
         let Some(state) = self.partitions.of_replica(replica) else { return RemoteAuxState::Pending };
-        SegmentReader::for_broker(&self.read_cache, &state).aux_state(log_start, local_start)
+        SegmentReader::new(&self.read_cache, &state, None).aux_state(log_start, local_start)
     }
 }

@@ -41,6 +41,11 @@ impl Semaphore {
         self.acquire(1, 1).await
     }
 
+    /// Acquires one unit if that is possible without waiting.
+    pub fn try_acquire_one(self: &Rc<Self>) -> Option<Permit> {
+        self.try_acquire(1, 1, None)
+    }
+
     /// Acquires between `min_units` and `max_units`. The grant is smaller than `max_units` when few units are
     /// available. The minimum is capped at `max_units` and at the capacity.
     ///

@@ -136,17 +136,11 @@ pub(super) fn admit<R: Rule>(context: &ApiContext, request: &mut Request) -> Res
 /// Authorizes and handles a request once the earlier requests of its connection are complete.
 pub(super) fn serve<R: Rule>(
     context: Rc<ApiContext>,
-    mut request: Request,
-    handler: impl AsyncFnOnce(Rc<ApiContext>, &Request, R) -> R::Response + 'static,
+    request: Request,
+    handler: impl AsyncFnOnce(&ApiContext, &Request, R) -> R::Response + 'static,
 ) -> LocalFuture<Response> {
-    Box::pin(async move {
-        match admit::<R>(&context, &mut request) {
-            Ok((body, responder)) => {
-                let response = handler(context.clone(), &request, body).await;
-                responder.respond(&context, &request, response)
-            }
-            Err(response) => response,
-        }
+    try_serve(context, request, async move |context: &ApiContext, request: &Request, body| {
+        Ok(handler(context, request, body).await)
     })
 }
 
@@ -154,11 +148,11 @@ pub(super) fn serve<R: Rule>(
 pub(super) fn try_serve<R: Rule>(
     context: Rc<ApiContext>,
     mut request: Request,
-    handler: impl AsyncFnOnce(Rc<ApiContext>, &Request, R) -> Result<R::Response, Response> + 'static,
+    handler: impl AsyncFnOnce(&ApiContext, &Request, R) -> Result<R::Response, Response> + 'static,
 ) -> LocalFuture<Response> {
     Box::pin(async move {
         match admit::<R>(&context, &mut request) {
-            Ok((body, responder)) => match handler(context.clone(), &request, body).await {
+            Ok((body, responder)) => match handler(&context, &request, body).await {
                 Ok(response) => responder.respond(&context, &request, response),
                 Err(close) => close,
             },
@@ -189,7 +183,6 @@ pub(super) fn supported_operations(is_requested: bool, resource_type: ResourceTy
     if is_requested { OperationSet::ALL.to_wire(resource_type) } else { OPERATIONS_NOT_REQUESTED }
 }
 
-/// Returns the error code for a denial on a type of resource.
 fn denial_code(resource_type: ResourceType) -> i16 {
     let error = match resource_type {
         ResourceType::Topic => ErrorCode::TopicAuthorizationFailed,

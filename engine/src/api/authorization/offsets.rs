@@ -181,8 +181,8 @@ fn authorize_single_group(
         OffsetFetchResponseTopic { partitions: partitions.collect(), name: topic.name }
     };
     if let Err(error_code) = access.require(Describe, Group, &request.group_id) {
-        let reported = request.topics.take().filter(|_| access.version < GROUP_ERROR_VERSION).unwrap_or_default();
-        let topics = reported.into_iter().map(|topic| to_error(topic, error_code)).collect();
+        let reported = if access.version < GROUP_ERROR_VERSION { request.topics.take() } else { None };
+        let topics = reported.into_iter().flatten().map(|topic| to_error(topic, error_code)).collect();
         return Err(OffsetFetchResponse { topics, error_code, ..Default::default() });
     }
     let Some(topics) = &mut request.topics else { return Ok(DeniedEntries::default()) };

@@ -61,13 +61,11 @@ impl Rule for MetadataRequest {
             Some(RequestedTopics::All) => return Ok(MetadataTopics::Filter),
             Some(RequestedTopics::Ids(ids)) => {
                 for topic_id in ids {
-                    match access
-                        .image
-                        .topic(&topic_id)
-                        .is_none_or(|topic| access.authorize(Describe, Topic, &topic.name))
-                    {
-                        true => allowed.push(MetadataRequestTopic { topic_id, name: None }),
-                        false => denied.push(topic_error(None, topic_id, DENIED)),
+                    let topic = access.image.topic(&topic_id);
+                    if topic.is_none_or(|topic| access.authorize(Describe, Topic, &topic.name)) {
+                        allowed.push(MetadataRequestTopic { topic_id, name: None });
+                    } else {
+                        denied.push(topic_error(None, topic_id, DENIED));
                     }
                 }
             }

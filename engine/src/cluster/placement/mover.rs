@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use sakia_config::internal_topics::is_internal;
 use sakia_io::sync::semaphore::Permit;
-use sakia_io::{OneshotSender, TaskPriority, now, oneshot, spawn, timeout};
+use sakia_io::{OneshotSender, TaskPriority, now, spawn, timeout};
 use sakia_protocol::ids::TopicIdPartition;
 use tracing::info;
 
@@ -114,8 +114,7 @@ impl PlacementManager {
         shard: ShardId,
         update: impl FnOnce(OneshotSender<Result<T, MoveError>>) -> PlacementUpdate,
     ) -> Result<T, MoveError> {
-        let (reply, response) = oneshot();
-        let _ = self.context.shards[shard.index()].send(ClusterUpdate::Placement(update(reply))).await;
+        let response = self.context.shards[shard.index()].request(|reply| ClusterUpdate::Placement(update(reply)));
         response.await.unwrap_or(Err(MoveError::ShuttingDown))
     }
 }

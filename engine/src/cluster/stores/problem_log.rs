@@ -31,7 +31,6 @@ impl From<StoreError> for Problem {
     }
 }
 
-/// See the module documentation.
 pub(super) struct ProblemLog {
     store: Rc<MonitoredStore>,
     /// The problem that the log currently shows.
@@ -60,7 +59,9 @@ impl ProblemLog {
                 // The failures that were reported during the outage are explained.
                 self.sporadic_failures.record(1, at);
                 info!(url, "{} is available again", subject(id));
-            } else if let Some(error) = reported.filter(|_| self.sporadic_failures.record(1, at).is_some()) {
+            } else if let Some(error) = reported
+                && self.sporadic_failures.record(1, at).is_some()
+            {
                 warn!(url, %error, "{} is available, but some requests to it have failed", subject(id));
             }
             return;

@@ -349,7 +349,7 @@ async fn run_broker(config: Arc<BrokerConfig>, inbox: Receiver<ControlMessage>, 
         placement_metrics: PlacementMetrics::new(&sakia_metrics::Registry::new()),
     })
     .await;
-    broker::write_clean_shutdown_marker(&log_dir, stopped.broker_epoch).await.unwrap();
+    CleanShutdownMarker { broker_epoch: stopped.broker_epoch }.write(&log_dir).await.unwrap();
     process.observed.lock().unwrap().stopped = Some(stopped);
 }
 

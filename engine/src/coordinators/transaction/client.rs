@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use sakia_config::internal_topics::TRANSACTION_STATE_TOPIC;
-use sakia_io::{now, sleep};
+use sakia_io::{TaskPriority, now, sleep};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::messages::add_partitions_to_txn::{
     AddPartitionsToTxnRequest, AddPartitionsToTxnResponse, AddPartitionsToTxnTopic, AddPartitionsToTxnTransaction,
@@ -14,9 +14,8 @@ use sakia_protocol::transaction::TxnProducer;
 use tracing::debug;
 
 use super::group_by_topic;
-use super::peers::PeerPool;
 use crate::coordinators::coordinator_partition;
-use crate::replica_manager::ReplicaManager;
+use crate::replica_manager::{PeerPool, ReplicaManager};
 
 /// The version of AddPartitionsToTxn that brokers send.
 const REQUEST_VERSION: i16 = 5;
@@ -33,7 +32,8 @@ pub struct TransactionClient {
 impl TransactionClient {
     #[must_use]
     pub fn new(replicas: Rc<ReplicaManager>) -> Self {
-        let peers = PeerPool::new(format!("sakia-txn-verification-{}", replicas.config.node_id));
+        let peers =
+            PeerPool::new(format!("sakia-txn-verification-{}", replicas.config.node_id), TaskPriority::Foreground);
         Self { replicas, peers }
     }
 

@@ -5,7 +5,6 @@
 
 mod client;
 mod markers;
-mod peers;
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -19,8 +18,7 @@ use sakia_protocol::ids::{LeaderEpoch, TopicIdPartition};
 use super::metrics::CoordinatorMetrics;
 use super::runtime::{CoordinatorHost, CoordinatorId, CoordinatorRuntime};
 use crate::partition::Partition;
-use crate::replica_manager::ReplicaListener;
-use peers::PeerPool;
+use crate::replica_manager::{PeerPool, ReplicaListener};
 
 pub use client::TransactionClient;
 
@@ -38,7 +36,7 @@ impl TransactionHost {
     #[must_use]
     pub fn new(config: &BrokerConfig) -> Self {
         let (max_timeout, id_expiration) = (config.transactions.max_timeout, config.transactions.id_expiration);
-        let peers = PeerPool::new(format!("sakia-txn-markers-{}", config.node_id));
+        let peers = PeerPool::new(format!("sakia-txn-markers-{}", config.node_id), TaskPriority::Foreground);
         Self { config: TransactionCoordinatorConfig { max_timeout, id_expiration }, peers }
     }
 }

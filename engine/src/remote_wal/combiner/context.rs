@@ -33,7 +33,6 @@ pub(in crate::remote_wal) struct Registration {
     pub previous_incarnation: Option<Uuid>,
 }
 
-/// See the module documentation.
 pub(in crate::remote_wal) struct CombinerContext {
     /// The config at startup.
     pub config: Arc<BrokerConfig>,

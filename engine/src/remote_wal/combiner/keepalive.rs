@@ -29,7 +29,9 @@ pub(super) async fn run(context: Rc<CombinerContext>, bucket: Rc<Bucket>) {
             sleep(KEEPALIVE_INTERVAL - idle).await;
             continue;
         }
-        if let Some(space) = context.space().filter(|_| context.bucket_state.is_used()) {
+        if let Some(space) = context.space()
+            && context.bucket_state.is_used()
+        {
             // At low load, the same store thread takes every request. An error response keeps its connection open too.
             let _ = bucket.keepalive_store.get(&space.label(), 0..LABEL_LENGTH).await;
         }

@@ -9,7 +9,7 @@
 //! | `Downloader` | Downloads WAL objects for followers. |
 //! | `WalRecovery`, `WalReplayer` | Find and read the records that a new leader is missing. |
 //! | `WalGc` | Writes WAL checkpoints and deletes objects that are no longer needed. |
-//! | `CostMeter` | Publishes cost metrics and adjusts the PUT rate limit to the budget. |
+//! | `cost_meter` | Publishes cost metrics and adjusts the PUT rate limit to the budget. |
 //!
 //! The components share a `CombinerContext`, which holds the buckets and the broker's registration.
 
@@ -32,7 +32,7 @@ use sakia_io::sync::select::{Either, either};
 use sakia_io::{OneshotSender, Receiver, Sender, TaskPriority, spawn, timeout};
 use sakia_store::ObjectStore;
 
-use super::cost_meter::CostMeter;
+use super::cost_meter;
 use super::downloader::Downloader;
 use super::gc::WalGc;
 use super::object_ack::replay::WalReplayer;
@@ -89,12 +89,12 @@ pub async fn run(start: CombinerArgs, stores: Vec<Rc<dyn ObjectStore>>) {
     let recovery = WalRecovery::new(context.clone());
     let replayer = WalReplayer::new(context.clone(), uploader.sequenced.clone());
     let gc = WalGc::new(context.clone(), uploader.plain.clone());
-    let cost_meter = CostMeter::new(context.clone(), uploader.clone(), stores[0].metrics());
+    let cost_meter = cost_meter::run(context.clone(), uploader.clone(), stores[0].metrics());
 
     // Dropping the handles cancels the tasks.
     let mut tasks = gc.spawn_tasks(uploader.sequenced.clone());
     tasks.push(recovery.spawn_scan_task());
-    tasks.push(spawn(TaskPriority::Background, cost_meter.run()));
+    tasks.push(spawn(TaskPriority::Background, cost_meter));
     for bucket in &context.buckets {
         tasks.push(spawn(TaskPriority::Background, keepalive::run(context.clone(), bucket.clone())));
     }

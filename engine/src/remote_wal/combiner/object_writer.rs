@@ -77,7 +77,6 @@ impl ObjectWriter {
         }
     }
 
-    /// Creates the identity of a new object.
     pub fn new_identity(&self, bucket: &Bucket, stream: StreamId, sequence: u64) -> ObjectIdentity {
         ObjectIdentity {
             object_id: ObjectId::from_bytes(random_bytes()),

@@ -13,7 +13,7 @@ mod socket;
 mod tests;
 mod token;
 
-use std::cell::{Cell, OnceCell};
+use std::cell::OnceCell;
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -32,6 +32,7 @@ use hyper::{Method, Request, Response, StatusCode};
 use sakia_console::{Admission, BODY_BYTES_MAX, Console, HttpPeer};
 use sakia_io::sync::notify::Notify;
 use sakia_io::sync::select::{Either, either};
+use sakia_io::sync::semaphore::{Permit, Semaphore};
 use sakia_io::{Listener, LogRateLimiter, Stream, TaskPriority, now, sleep, spawn, yield_now};
 use sakia_metrics::{Format, Registry, WINDOW_TICKS};
 use sakia_network::offload::Offload;
@@ -88,8 +89,8 @@ fn serve_on(listener: Listener, security: HttpSecurity, handler: HttpHandler) {
         security,
         handler,
         unauthenticated: UnauthenticatedConnections::with_capacity(CONNECTIONS_MAX),
-        scraper_connections: Rc::default(),
-        console_connections: Rc::default(),
+        scraper_connections: Semaphore::new(CONNECTIONS_MAX),
+        console_connections: Semaphore::new(CONNECTIONS_MAX),
         handshakes: Offload::default(),
         rejections: LogRateLimiter::default(),
     };
@@ -118,25 +119,6 @@ async fn run_accept_loop(listener: Listener, server: Rc<HttpServer>) {
     }
 }
 
-/// A permit for one open connection, which is released on drop.
-struct ConnectionPermit(Rc<Cell<usize>>);
-
-impl ConnectionPermit {
-    fn try_acquire(open_connections: &Rc<Cell<usize>>) -> Option<Self> {
-        if open_connections.get() >= CONNECTIONS_MAX {
-            return None;
-        }
-        open_connections.set(open_connections.get() + 1);
-        Some(Self(open_connections.clone()))
-    }
-}
-
-impl Drop for ConnectionPermit {
-    fn drop(&mut self) {
-        self.0.set(self.0.get() - 1);
-    }
-}
-
 /// Why a peer was not served. Each kind has its own limit in the log.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Rejection {
@@ -145,11 +127,10 @@ enum Rejection {
     TooManyConnections,
 }
 
-/// The state of one connection.
 struct HttpConnection {
     peer: SocketAddr,
     /// Acquired by the first authenticated request.
-    permit: OnceCell<ConnectionPermit>,
+    permit: OnceCell<Permit>,
     admitted: Notify,
 }
 
@@ -158,8 +139,8 @@ struct HttpServer {
     security: HttpSecurity,
     handler: HttpHandler,
     unauthenticated: UnauthenticatedConnections,
-    scraper_connections: Rc<Cell<usize>>,
-    console_connections: Rc<Cell<usize>>,
+    scraper_connections: Rc<Semaphore>,
+    console_connections: Rc<Semaphore>,
     handshakes: Offload,
     rejections: LogRateLimiter<Rejection>,
 }
@@ -217,7 +198,9 @@ impl HttpServer {
         if matches!(path, HEALTH | READY) {
             return self.handler.handle(&request).await;
         }
-        if let Some(console) = self.handler.console.as_ref().filter(|_| path != METRICS) {
+        if path != METRICS
+            && let Some(console) = &self.handler.console
+        {
             let has_token = token == Some(Ok(()));
             let peer = HttpPeer { address: connection.peer.ip(), certificate: certificate.cloned(), has_token };
             match console.admission(&request, &peer) {
@@ -253,10 +236,10 @@ impl HttpServer {
         response
     }
 
-    /// Gives the connection one of the slots that `open_connections` counts, unless it has a slot already.
-    fn admit(&self, connection: &HttpConnection, open_connections: &Rc<Cell<usize>>) -> bool {
+    /// Gives the connection one of `slots`, unless it has a slot already.
+    fn admit(&self, connection: &HttpConnection, slots: &Rc<Semaphore>) -> bool {
         if connection.permit.get().is_none() {
-            let Some(permit) = ConnectionPermit::try_acquire(open_connections) else { return false };
+            let Some(permit) = slots.try_acquire_one() else { return false };
             connection.permit.get_or_init(|| permit);
             connection.admitted.notify();
         }

@@ -1,5 +1,6 @@
 //! Tests of the HTTP server, mostly over real sockets on an io_uring shard.
 
+use std::cell::Cell;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::sync::atomic::Ordering;

@@ -1,0 +1,133 @@
+//! Tests of the replica manager's parts, each without a replica manager. `server::shard_tests` tests them together.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::time::Duration;
+
+use sakia_io::sim::World;
+use sakia_io::{Signal, fs, mailbox};
+use sakia_log::log_dir::PartitionDir;
+use sakia_metadata::Event;
+use sakia_metadata::event::TopicCreated;
+use sakia_metadata::image::{LeaderRecovery, PartitionImage, TopicImage, WalAck};
+use sakia_metrics::Registry;
+use sakia_protocol::ids::{BrokerId, MetadataIndex, Offset, PartitionEpoch, PartitionIndex, Uuid};
+
+use super::log_locations::LogLocations;
+use super::target_role::TargetRole;
+use super::*;
+use crate::shard::bucket_state::BucketState;
+use crate::shard::log_dir::{LogDirContents, LogDirOrigin, LogDirState};
+
+const BROKER: BrokerId = BrokerId::new(1);
+const KEY: TopicIdPartition = TopicIdPartition { topic_id: Uuid::from_bytes([7; 16]), partition: PartitionIndex::ZERO };
+
+fn run(test: impl Future<Output = ()> + 'static) {
+    let world = World::new(1);
+    world.block_on(&world.machine("broker"), Duration::from_mins(1), test).expect("the test finishes in time");
+}
+
+/// Returns the context of a shard whose image assigns [`KEY`] to this broker.
+fn context() -> Rc<ShardContext> {
+    let properties = [
+        ("node.id", "1"),
+        ("log.dirs", "/data"),
+        ("controller.quorum.voters", "3@127.0.0.1:9093"),
+        ("listeners", "PLAINTEXT://127.0.0.1:9092"),
+    ];
+    let properties: BTreeMap<_, _> = properties.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
+    let config = Arc::new(BrokerConfig::from_properties(&properties).unwrap().0);
+    let metrics = Arc::new(ReplicaMetrics::new(&Registry::new()));
+    let uploads = UploadQueue::new(false, BucketState::default());
+    let context = ShardContext::new(ShardId::new(0), 1, config, metrics, uploads, ReplicationQuotas::default());
+    set_image(&context, Vec::new());
+    Rc::new(context)
+}
+
+fn set_image(context: &ShardContext, offline_replicas: Vec<BrokerId>) {
+    let partition = PartitionImage {
+        replicas: vec![BROKER],
+        isr: Vec::new(),
+        elr: Vec::new(),
+        wiped_replicas: Vec::new(),
+        offline_replicas,
+        crashed_replicas: Vec::new(),
+        awaited_log_dirs: Vec::new(),
+        reassignment: None,
+        wal_epochs: Vec::new(),
+        wal_ack: WalAck::Replica,
+        log_start: Offset::ZERO,
+        last_known_leader: None,
+        leader: None,
+        leader_epoch: LeaderEpoch::ZERO,
+        partition_epoch: PartitionEpoch::ZERO,
+        recovery: LeaderRecovery::Recovered,
+    };
+    let topic = TopicImage {
+        id: KEY.topic_id,
+        name: "orders".to_owned(),
+        configs: BTreeMap::new(),
+        partitions: vec![partition],
+    };
+    let mut image = Image::default();
+    image.apply(MetadataIndex::new(1), &Event::from(TopicCreated { topic: Arc::new(topic) }));
+    context.metadata.replace_image(image.index, image);
+}
+
+#[test]
+fn log_manager_registers_a_partition_for_as_long_as_its_directory_exists() {
+    run(async {
+        fs::create_dir_all(Path::new("/data")).await.unwrap();
+        let (checkpoints, mut requests) = mailbox::<OneshotSender<()>>(1);
+        let _checkpointing = spawn(TaskPriority::Foreground, async move {
+            while let Some(written) = requests.recv().await {
+                let _ = written.send(());
+            }
+        });
+        let log_dirs = LogDirs::new(vec![LogDirState::new("/data".into())], Signal::new());
+        let partitions = Rc::new(PartitionRegistry::default());
+        let logs = LogManager::new(context(), partitions.clone(), log_dirs, vec![checkpoints]);
+        let dir = Path::new("/data/orders-0");
+
+        logs.open_partition(KEY, async |_| unreachable!("no other topic has had the directory")).await.unwrap();
+        assert!(fs::exists(dir).await.unwrap());
+        assert_eq!(partitions.keys(), [KEY]);
+        assert_eq!(logs.checkpoint_entries(0).len(), 1);
+
+        logs.remove_partition(KEY).await.unwrap();
+        assert!(!fs::exists(dir).await.unwrap());
+        assert_eq!(logs.partition_or_error(&KEY).err(), Some(ErrorCode::NotLeaderOrFollower));
+    });
+}
+
+#[test]
+fn offline_replica_is_unreported_until_the_metadata_shows_it() {
+    run(async {
+        let contents = LogDirContents { origin: LogDirOrigin::Unreadable, ..LogDirContents::default() };
+        let log_dirs = LogDirs::new(vec![LogDirState::with_contents("/data".into(), contents)], Signal::new());
+        let locations = Rc::new(LogLocations::new(log_dirs));
+        locations.locate_existing(KEY, &PartitionDir { topic: "orders".to_owned(), partition: KEY.partition });
+        let context = context();
+        let failures = FailureReporter::new(context.clone(), locations);
+
+        assert!(failures.check(KEY));
+        assert!(failures.has_unreported());
+
+        set_image(&context, vec![BROKER]);
+        assert!(failures.check(KEY), "the log must stay closed");
+        assert!(!failures.has_unreported());
+    });
+}
+
+#[test]
+fn removal_replaces_a_queued_role_change_and_waits_for_one_in_progress() {
+    let queue = ReconcileQueue::default();
+    queue.push(KEY, &TargetRole::Offline);
+    assert_eq!(queue.start_role_change(), Some(KEY));
+    queue.push(KEY, &TargetRole::Offline);
+    queue.push(KEY, &TargetRole::Removed);
+    assert_eq!(queue.start_removal(), None);
+    queue.finish(&KEY);
+    assert_eq!(queue.start_role_change(), None);
+    assert_eq!(queue.start_removal(), Some(KEY));
+}
