@@ -49,8 +49,7 @@ impl<T: ?Sized> Hook<T> {
 /// The future that [`WalHooks::commit_log_start`] returns.
 pub(crate) type LogStartCommit = Pin<Box<dyn Future<Output = Result<(), ErrorCode>>>>;
 
-/// What a partition asks of the remote WAL service. Only [`Self::slices_discarded`] may be called while the
-/// partition's role is borrowed.
+/// What a partition asks of the remote WAL service. No hook may be called while a role is borrowed.
 pub(crate) trait WalHooks {
     /// Returns whether the leadership that `record` describes must wait until the log is recovered from the remote WAL.
     fn needs_recovery(&self, partition: &Partition, record: &PartitionImage) -> bool;

@@ -1,9 +1,7 @@
 //! The state of a replica that outlives its roles.
 //!
-//! # Invariants
-//! - The high watermark only advances while a role lasts. A new role, a truncation or a move may reset it.
-//! - A produce that waits for an offset is completed in the same call that publishes the offset.
-//! - The WAL index accepts only slices of the current generation whose records the log contains (R7, R8).
+//! It owns the high watermark, which only a new role, a truncation or a move resets.
+//! The WAL index accepts only slices of the current generation whose records the log contains (R7, R8).
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;

@@ -10,17 +10,29 @@
 //! | `Follower` | one leader epoch as a follower: the fetch offset, and the records that wait to be appended |
 //! | `ConsumerRead`, `ReplicaRead`, `OffsetLookup` | one request, for as long as it is being served |
 //!
-//! This file has the transitions between roles. `truncation`, `log_start` and `maintenance` have the operations that
+//! `role` defines the five roles:
+//!
+//! ```text
+//!             ┌────────► Leader
+//!             ▼
+//!          Offline ◄───► Follower   ◄───► Truncating
+//!             ▲
+//!             └────────► Recovering ◄───► Truncating
+//! ```
+//!
+//! This file has the transitions. `truncation`, `log_start` and `maintenance` have the operations that
 //! spawn tasks. A partition calls nothing above this module: it hands work to higher layers through the queues of the
 //! `ShardContext`, and reaches tiered storage and the remote WAL through the traits in `hooks`.
 //!
 //! # Invariants
+//! - The high watermark never decreases within a generation. A produce that waits for an offset is completed in the
+//!   same call that publishes the offset.
 //! - The log reports each completed write to `on_written`, which performs everything that the write enables.
 //! - Every role change and every follower truncation starts a new generation. An asynchronous result carries the
 //!   generation in which it was requested, and is dropped if that generation has ended (R7).
 //! - Fetches do not poll. Whatever changes the result of a fetch must wake or mark the fetches of the partition.
-//! - The role is never borrowed across an `.await`. `Leader` and `Follower` run while it is borrowed, and cannot borrow
-//!   it again because they see only the `LocalReplica`.
+//! - The role is never borrowed across an `.await`. `Leader` and `Follower` run while it is borrowed, so they see only
+//!   the `LocalReplica` and must not call a hook, which may borrow the role again.
 //! - Every mutable borrow of the role schedules a maintenance visit, because any change may create a deadline.
 
 /// Logs a change of a partition's role or ISR. The first argument is the topic name.

@@ -1,14 +1,6 @@
 //! The roles of a replica and the transitions between them.
 //!
-//! Each role owns its state, so leaving a role drops that state.
-//!
-//! ```text
-//!             ┌────────► Leader
-//!             ▼
-//!          Offline ◄───► Follower   ◄───► Truncating
-//!             ▲
-//!             └────────► Recovering ◄───► Truncating
-//! ```
+//! Each role owns its state, so leaving a role drops that state. The parent module shows the transitions.
 //!
 //! Recovery and truncation modify the log across `.await` points and must run to completion, so only the task that
 //! began one of them ends it. The replica manager makes a partition a leader or a follower only when neither is in

@@ -9,7 +9,7 @@
 //! ```
 //!
 //! Ranges are enqueued in offset order from the start of the WAL epoch, without gaps, and each only once. This file has
-//! only what runs for each batch, and performs no I/O. Everything else is in `remote_wal::object_ack`.
+//! those phases and what runs for each batch, without I/O. The rest is in the `object_ack` module of `sakia-wal`.
 
 use sakia_config::TopicConfig;
 use sakia_log::{LeasedBatches, Log};
