@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use divan::Bencher;
 use divan::counter::{BytesCount, ItemsCount};
-use sakia_engine::partition::messages::RemoteClient;
 use sakia_engine::server::metrics::BrokerMetrics;
-use sakia_engine::shard::metrics::{LeaderStats, LogStats};
-use sakia_engine::tiered_storage::{ClientCostMetrics, CostAttribution};
 use sakia_metrics::{Description, LATENCY_MICROS, Registry, Unit};
 use sakia_remote::cost::S3_STANDARD;
+use sakia_replica::partition::messages::RemoteClient;
+use sakia_replica::shard::metrics::{LeaderStats, LogStats};
+use sakia_tiered::{ClientCostMetrics, CostAttribution};
 
 const CLIENTS: usize = 1_000;
 

@@ -28,20 +28,21 @@ const MODULES: &[&str] = &[
     "sakia_controller.server",
     "sakia_engine",
     "sakia_engine.api",
-    "sakia_engine.cluster",
-    "sakia_engine.coordinators",
-    "sakia_engine.fetch_session",
-    "sakia_engine.partition",
-    "sakia_engine.remote_wal",
-    "sakia_engine.replica_fetcher",
-    "sakia_engine.replica_manager",
-    "sakia_engine.replica_manager.cleaner",
     "sakia_engine.server",
-    "sakia_engine.tiered_storage",
     "sakia_io",
     "sakia_log",
     "sakia_network",
+    "sakia_replica",
+    "sakia_replica.cluster",
+    "sakia_replica.coordinators",
+    "sakia_replica.fetch_session",
+    "sakia_replica.partition",
+    "sakia_replica.replica_fetcher",
+    "sakia_replica.replica_manager",
+    "sakia_replica.replica_manager.cleaner",
     "sakia_store",
+    "sakia_tiered",
+    "sakia_wal",
 ];
 
 /// The maximum number of loggers that have a level of their own. A request that would exceed it is rejected.
@@ -209,8 +210,9 @@ mod tests {
 
     #[test]
     fn listed_modules_of_the_broker_exist() {
-        for module in MODULES.iter().filter_map(|name| name.strip_prefix("sakia_engine.")) {
-            let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../src").join(module.replace('.', "/"));
+        for (name, module) in MODULES.iter().filter_map(|name| name.strip_prefix("sakia_")?.split_once('.')) {
+            let sources = if name == "engine" { "../src".to_owned() } else { format!("../{name}/src") };
+            let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(sources).join(module.replace('.', "/"));
             assert!(path.is_dir() || path.with_extension("rs").is_file(), "{module}");
         }
     }

@@ -16,12 +16,12 @@ use sakia_protocol::header::{LENGTH_BYTES, encode_response};
 use sakia_protocol::messages::console_envelope::{ConsoleEnvelopeRequest, ConsoleEnvelopeResponse};
 use sakia_protocol::messages::envelope::EnvelopeRequest;
 use sakia_protocol::messages::list_offsets::ListOffsetsRequest;
+use sakia_replica::fetch_session::NO_SESSION_ID;
 use tracing::debug;
 
 use super::authorization::admit;
 use super::list_offsets::CONSUMER_REPLICA_ID;
 use super::{ApiContext, ConnectionState};
-use crate::fetch_session::NO_SESSION_ID;
 
 /// The APIs that an envelope may contain. None of them changes anything or creates a topic.
 const READ_ONLY_APIS: &[ApiKey] = &[

@@ -10,19 +10,19 @@ use sakia_network::access_control::AccessControl;
 use sakia_network::connection::Request;
 use sakia_network::remote_read_throttle::RemoteReadThrottle;
 use sakia_protocol::produce_view::ProduceView;
+use sakia_replica::coordinators::group::GroupRuntime;
+use sakia_replica::coordinators::transaction::{TransactionClient, TransactionRuntime};
+use sakia_replica::fetch_session::{FetchSessionCache, ReplicaSessionRegistry};
+use sakia_replica::partition::messages::RemoteClient;
+use sakia_replica::replica_manager::ReplicaManager;
 use sakia_security::quota::QuotaManager;
+use sakia_tiered::TieredStorage;
 
 use super::fetch::CONSUMER_RESPONSE_BYTES_PER_SHARD_MIN;
 use super::metrics::ApiMetrics;
 use super::produce_validation::ValidationResources;
 use super::producer_metrics::ProducerMetrics;
-use crate::coordinators::group::GroupRuntime;
-use crate::coordinators::transaction::{TransactionClient, TransactionRuntime};
-use crate::fetch_session::{FetchSessionCache, ReplicaSessionRegistry};
-use crate::partition::messages::RemoteClient;
 use crate::quota::ConnectionThrottle;
-use crate::replica_manager::ReplicaManager;
-use crate::tiered_storage::TieredStorage;
 use sakia_config::BrokerConfig;
 
 /// The services and state available to a request handler. There is one context per shard.

@@ -13,12 +13,12 @@ use sakia_protocol::messages::delete_records::{
 };
 use sakia_protocol::topic_ref::TopicRef;
 use sakia_remote::tiered::TIER_METADATA_TOPIC;
+use sakia_replica::partition::messages::PartitionError;
+use sakia_replica::replica_manager::messages::ReplicaMessage;
 
 use super::metadata::INTERNAL_TOPICS;
 use super::partition_entries::{MergedEntry, merge_entries};
 use super::{ApiContext, resolve_partition, resolve_topic};
-use crate::partition::messages::PartitionError;
-use crate::replica_manager::messages::ReplicaMessage;
 
 /// The upper bound on the request's timeout for all live replicas to advance their log start offsets.
 const MAX_TIMEOUT: Duration = Duration::from_mins(5);

@@ -10,12 +10,12 @@ use sakia_protocol::messages::describe_log_dirs::{
     DescribableLogDirTopic, DescribeLogDirsPartition, DescribeLogDirsRequest, DescribeLogDirsResponse,
     DescribeLogDirsResult, DescribeLogDirsTopic,
 };
+use sakia_replica::placement::{Access, ShardId};
+use sakia_replica::replica_manager::messages::{LogSize, ReplicaMessage};
+use sakia_replica::shard::log_dir::LogDirState;
 use tracing::warn;
 
 use super::ApiContext;
-use crate::placement::{Access, ShardId};
-use crate::replica_manager::messages::{LogSize, ReplicaMessage};
-use crate::shard::log_dir::LogDirState;
 
 pub(super) async fn handle(
     context: &ApiContext,

@@ -13,9 +13,9 @@ use sakia_metrics::{Format, NONE, OTHER, Registry, samples};
 use sakia_network::connection::Request;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::messages::describe_metrics::{DescribeMetricsRequest, DescribeMetricsResponse, MetricHistory};
+use sakia_replica::metrics::history::HistoryExcerpt;
 
 use super::{ApiContext, run_blocking};
-use crate::metrics::history::HistoryExcerpt;
 
 /// The number of requests of one shard that use the blocking pool at a time. Further requests wait.
 pub(super) const RENDERS_PER_SHARD_MAX: usize = 2;

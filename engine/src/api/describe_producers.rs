@@ -8,9 +8,9 @@ use sakia_protocol::messages::describe_producers::{
     DescribeProducersRequest, DescribeProducersResponse, PartitionResponse, ProducerState, TopicResponse,
 };
 use sakia_protocol::topic_ref::TopicRef;
+use sakia_replica::replica_manager::messages::ReplicaMessage;
 
 use super::{ApiContext, resolve_partition, resolve_topic};
-use crate::replica_manager::messages::ReplicaMessage;
 
 /// The maximum number of producers in a response, which a request that repeats a partition could otherwise make
 /// arbitrarily large. At the limit, the connection is closed.

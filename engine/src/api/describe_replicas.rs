@@ -11,11 +11,11 @@ use sakia_io::yield_to_io;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::TopicId;
 use sakia_protocol::messages::describe_replicas::{DescribeReplicasRequest, DescribeReplicasResponse, TopicReplicas};
+use sakia_replica::placement::ShardId;
+use sakia_replica::replica_manager::messages::ReplicaMessage;
+use sakia_replica::replica_manager::{PARTITIONS_PER_YIELD, ReplicaQuery, merge_topic_replicas};
 
 use super::{ApiContext, missing_topic_error};
-use crate::placement::ShardId;
-use crate::replica_manager::messages::ReplicaMessage;
-use crate::replica_manager::{PARTITIONS_PER_YIELD, ReplicaQuery, merge_topic_replicas};
 
 /// The most partitions that a response lists, whatever the request asks for. They take less than 8 MB.
 const LISTED_PARTITIONS_MAX: usize = 100_000;

@@ -19,17 +19,17 @@ use sakia_protocol::fetch_response::{
     CurrentLeader, DivergingEpoch, FetchResponseStart, FetchResponseWriter, FetchedPartition, NodeEndpoint,
 };
 use sakia_protocol::fetch_view::{FetchView, Isolation};
+use sakia_replica::fetch_session::{ConsumerSession, FetchKind, NO_SESSION_ID, ResponsePartition};
+use sakia_replica::partition::FetchWaiter;
+use sakia_replica::partition::messages::{
+    ConsumerFetchParams, ConsumerReadResult, FetchPartitionData, PartitionRead, ReadStatus,
+};
+use sakia_replica::placement::{Access, ShardId};
+use sakia_replica::replica_manager::messages::{ConsumerFetchRequest, ReplicaMessage};
 
 use super::authorization::{authorize_read, deny_replica_fetch, review_session};
 use super::{ApiContext, replica_fetch, resolve_partition, resolve_topic};
-use crate::fetch_session::{ConsumerSession, FetchKind, NO_SESSION_ID, ResponsePartition};
-use crate::partition::FetchWaiter;
-use crate::partition::messages::{
-    ConsumerFetchParams, ConsumerReadResult, FetchPartitionData, PartitionRead, ReadStatus,
-};
-use crate::placement::{Access, ShardId};
 use crate::quota::{ConnectionThrottle, FetchThrottle};
-use crate::replica_manager::messages::{ConsumerFetchRequest, ReplicaMessage};
 
 /// The upper bound on a consumer's `max_wait_ms`.
 const FETCH_WAIT_MAX: Duration = Duration::from_secs(600);

@@ -5,11 +5,11 @@ use sakia_network::connection::Request;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{BrokerId, TopicIdPartition};
 use sakia_protocol::messages::find_coordinator::{Coordinator, FindCoordinatorRequest, FindCoordinatorResponse};
+use sakia_replica::cluster::messages::ControlMessage;
+use sakia_replica::coordinators::coordinator_partition;
 
 use super::ApiContext;
 use super::repeats::respond_to_each;
-use crate::cluster::messages::ControlMessage;
-use crate::coordinators::coordinator_partition;
 
 /// Kafka's coordinator key types are 0 for a group, 1 for a transaction and 2 for a share group.
 pub(super) const KEY_GROUP: i8 = 0;

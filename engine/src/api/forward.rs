@@ -30,11 +30,11 @@ use sakia_protocol::messages::list_partition_reassignments::ListPartitionReassig
 use sakia_protocol::messages::remove_raft_voter::RemoveRaftVoterRequest;
 use sakia_protocol::messages::unregister_broker::UnregisterBrokerRequest;
 use sakia_protocol::messages::update_features::UpdateFeaturesRequest;
+use sakia_replica::cluster::messages::ControlMessage;
 
 use super::authorization::Delegated;
 use super::errors::ErrorCodes;
 use super::{ApiContext, decode, respond};
-use crate::cluster::messages::ControlMessage;
 
 /// The minimum time to wait for the controller, even if the client's timeout is shorter. It covers a controller
 /// failover.

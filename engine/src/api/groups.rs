@@ -18,12 +18,12 @@ use sakia_protocol::messages::join_group::{JoinGroupRequest, JoinGroupResponse};
 use sakia_protocol::messages::leave_group::{LeaveGroupRequest, LeaveGroupResponse};
 use sakia_protocol::messages::list_groups::{ListGroupsRequest, ListGroupsResponse};
 use sakia_protocol::messages::sync_group::{SyncGroupRequest, SyncGroupResponse};
+use sakia_replica::coordinators::{CoordinatorRequest, led_partitions};
 
 use super::authorization::supported_operations;
 use super::find_coordinator::offsets_partition;
 use super::repeats::respond_to_each;
 use super::{ApiContext, deduplicate_by};
-use crate::coordinators::{CoordinatorRequest, led_partitions};
 
 pub(super) async fn handle_join(context: &ApiContext, request: &Request, body: JoinGroupRequest) -> JoinGroupResponse {
     let body = GroupRequestBody::Join { version: request.api_version, request: body };

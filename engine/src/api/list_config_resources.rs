@@ -47,11 +47,23 @@ fn names(image: &Image, resource_type: ResourceType) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use sakia_metadata::image::{self, BrokerState};
-    use sakia_protocol::ids::BrokerId;
+    use sakia_metadata::image::{self, BrokerImage, BrokerState};
+    use sakia_protocol::ids::{BrokerEpoch, BrokerId, Uuid};
 
     use super::*;
-    use crate::cluster::tests::broker_image;
+
+    fn broker_image(state: BrokerState) -> BrokerImage {
+        BrokerImage {
+            epoch: BrokerEpoch::new(1),
+            incarnation: Uuid::ZERO,
+            boot_id: Uuid::ZERO,
+            log_dirs: Vec::new(),
+            rack: None,
+            listeners: Vec::new(),
+            features: [].into(),
+            state,
+        }
+    }
 
     #[test]
     fn lists_unfenced_brokers_and_configured_groups_of_the_requested_types() {

@@ -17,11 +17,11 @@ use sakia_protocol::messages::list_offsets::{
     ListOffsetsTopicResponse,
 };
 use sakia_protocol::topic_ref::TopicRef;
+use sakia_replica::partition::messages::{OffsetQuery, OffsetQueryResult, RemoteLookupParams};
 
 use super::offset_for_leader_epoch::parse_current_leader_epoch;
 use super::partition_entries::{MergedEntry, merge_entries};
 use super::{ApiContext, resolve_partition, resolve_topic};
-use crate::partition::messages::{OffsetQuery, OffsetQueryResult, RemoteLookupParams};
 
 /// The maximum number of a topic's partitions that one request queries concurrently. Each query is a task, and a
 /// request can list millions of partitions. At the limit, the next query waits for the oldest one.

@@ -22,11 +22,11 @@ use sakia_protocol::messages::metadata::{
     MetadataRequest, MetadataRequestTopic, MetadataResponse, MetadataResponseBroker, MetadataResponsePartition,
     MetadataResponseTopic,
 };
+use sakia_replica::cluster::messages::{ControlMessage, TopicRequester};
+use sakia_replica::partition::has_read_replicas;
 
 use super::authorization::supported_operations;
 use super::{ApiContext, deduplicate_by, missing_topic_error};
-use crate::cluster::messages::{ControlMessage, TopicRequester};
-use crate::partition::has_read_replicas;
 
 /// The first version in which a request can select topics by id. The two before it have the field but reject its use.
 const TOPIC_IDS_FROM: i16 = 12;

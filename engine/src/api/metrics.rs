@@ -11,13 +11,13 @@ use sakia_metrics::{
 use sakia_network::access_control::AccessControl;
 use sakia_network::connection::CompletedRequest;
 use sakia_network::metrics::SocketMetrics;
+use sakia_replica::fetch_session::FetchSessionMetrics;
+use sakia_replica::metrics::cost::CostMetrics;
+use sakia_replica::metrics::history::MetricsHistory;
+use sakia_replica::metrics::{purgatory_size, replication_control_bytes_out};
 use sakia_security::quota::QuotaMetrics;
 
 use super::producer_metrics::ProducerFamilies;
-use crate::fetch_session::FetchSessionMetrics;
-use crate::metrics::cost::CostMetrics;
-use crate::metrics::history::MetricsHistory;
-use crate::metrics::{purgatory_size, replication_control_bytes_out};
 
 declare_metrics! {
     /// The metrics of the client listener.

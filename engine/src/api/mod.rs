@@ -68,10 +68,10 @@ use sakia_protocol::ids::{PartitionIndex, TopicId, TopicIdPartition};
 use sakia_protocol::messages::alter_configs::AlterConfigsRequest;
 use sakia_protocol::messages::incremental_alter_configs::IncrementalAlterConfigsRequest;
 use sakia_protocol::topic_ref::TopicRef;
+use sakia_replica::fetch_session::ReplicaSessionSlot;
 use tracing::debug;
 
 use crate::api::metrics::RequestMetrics;
-use crate::fetch_session::ReplicaSessionSlot;
 use crate::quota::ConnectionThrottle;
 use authorization::{decode, serve, try_serve};
 use errors::ErrorCodes;

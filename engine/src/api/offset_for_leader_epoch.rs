@@ -10,9 +10,9 @@ use sakia_protocol::messages::offset_for_leader_epoch::{
     OffsetForLeaderTopicResult,
 };
 use sakia_protocol::topic_ref::TopicRef;
+use sakia_replica::partition::messages::{OffsetQuery, OffsetQueryResult};
 
 use super::{ApiContext, resolve_partition, resolve_topic};
-use crate::partition::messages::{OffsetQuery, OffsetQueryResult};
 
 pub(super) async fn handle(
     context: &ApiContext,

@@ -7,12 +7,12 @@ use sakia_protocol::messages::describe_placement::{
     DescribePlacementRequest, DescribePlacementResponse, PlacedPartition,
 };
 use sakia_protocol::messages::move_partition::{MovePartitionRequest, MovePartitionResponse};
+use sakia_replica::cluster::messages::ControlMessage;
+use sakia_replica::cluster::placement::messages::MoveError;
+use sakia_replica::placement::{Access, ShardId};
+use sakia_replica::replica_manager::messages::ReplicaMessage;
 
 use super::ApiContext;
-use crate::cluster::messages::ControlMessage;
-use crate::cluster::placement::messages::MoveError;
-use crate::placement::{Access, ShardId};
-use crate::replica_manager::messages::ReplicaMessage;
 
 pub(super) async fn describe(
     context: &ApiContext,

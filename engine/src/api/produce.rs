@@ -27,6 +27,9 @@ use sakia_protocol::messages::produce::{
 };
 use sakia_protocol::produce_view::{PRODUCE_VERSIONS, ProduceView};
 use sakia_protocol::topic_ref::TopicRef;
+use sakia_replica::partition::messages::{Acks, OffsetQuery, OffsetQueryResult, PartitionError, ProduceAck};
+use sakia_replica::placement::{Access, ShardId};
+use sakia_replica::replica_manager::messages::{AppendBatch, AppendRequest, AppendResult, ReplicaMessage};
 use smallvec::SmallVec;
 
 use super::authorization::{DeniedTopics, authorize_produce};
@@ -35,9 +38,6 @@ use super::produce_validation::{BatchRules, BatchValidator, Validation};
 use super::producer_metrics::ProducerConnection;
 use super::txn_verification::ProduceVerification;
 use super::{ApiContext, find_topic, log_trailing_bytes, name_and_id, ready, respond};
-use crate::partition::messages::{Acks, OffsetQuery, OffsetQueryResult, PartitionError, ProduceAck};
-use crate::placement::{Access, ShardId};
-use crate::replica_manager::messages::{AppendBatch, AppendRequest, AppendResult, ReplicaMessage};
 
 /// The maximum number of batches per shard for which memory is reserved before they are known to be valid.
 const RESERVED_BATCHES_MAX: usize = 1024;

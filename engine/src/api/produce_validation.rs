@@ -17,9 +17,9 @@ use sakia_protocol::batch::{
     BatchError, CheckLimits, CheckedBatch, CompressionLevel, Conversion, FramedBatch, INLINE_DECOMPRESSION_BYTES_MAX,
     NullKeys, TimestampRule, TimestampType, ValidatedBatch,
 };
+use sakia_replica::partition::messages::PartitionError;
 
 use super::run_blocking;
-use crate::partition::messages::PartitionError;
 
 /// Validation that runs this long without yielding is throttled. Only unusual batches reach it: a megabyte of small
 /// records takes a few milliseconds.

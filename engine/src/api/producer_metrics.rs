@@ -11,8 +11,7 @@ use std::time::Duration;
 
 use sakia_io::{Instant, TaskPriority, now, sleep, spawn};
 use sakia_metrics::{Description, Gauge, Unit, declare_metrics, label_value, metric};
-
-use crate::metrics::to_gauge_value;
+use sakia_replica::metrics::to_gauge_value;
 
 /// The period that the gauges describe.
 const WINDOW: Duration = Duration::from_secs(10);

@@ -22,14 +22,16 @@ use sakia_protocol::topic_ref::TopicRef;
 use sakia_remote::cost::ZoneRelation;
 use sakia_remote::wal::fetch_tags::{FollowerFetchState, ResponseMode, WalRequest, WalResponse};
 use sakia_remote::{ObjectReference, ReferencedObject};
+use sakia_replica::fetch_session::{
+    ReplicaSession, ReplicaSessionSlot, ResponsePartition, SessionTopic, TooManyPartitions,
+};
+use sakia_replica::partition::messages::{ReplicaFetchParams, ReplicaReadResult};
+use sakia_replica::replica_manager::messages::{ReplicaFetchRequest, ReplicaMessage};
 use sakia_replication::fetch_session::{FetchSessionError, ReplicaFetchSession, SessionPartition};
 use sakia_replication::read_ahead::{LimitChange, ReadAheadLimit};
 
 use super::ApiContext;
 use super::fetch::{FetchLimits, FetchResponseBody, encode_fetch_response, read_on_shards};
-use crate::fetch_session::{ReplicaSession, ReplicaSessionSlot, ResponsePartition, SessionTopic, TooManyPartitions};
-use crate::partition::messages::{ReplicaFetchParams, ReplicaReadResult};
-use crate::replica_manager::messages::{ReplicaFetchRequest, ReplicaMessage};
 
 /// How long a fetch is delayed when there is nothing to send but a new high watermark (R9).
 const HIGH_WATERMARK_UPDATE_DELAY: Duration = Duration::from_millis(5);

@@ -25,12 +25,12 @@ use sakia_protocol::messages::end_txn::{EndTxnRequest, EndTxnResponse};
 use sakia_protocol::messages::init_producer_id::{InitProducerIdRequest, InitProducerIdResponse};
 use sakia_protocol::messages::list_transactions::{ListTransactionsRequest, ListTransactionsResponse};
 use sakia_protocol::transaction::{TransactionVersion, TxnProducer, TxnResult};
+use sakia_replica::cluster::messages::ControlMessage;
+use sakia_replica::coordinators::{CoordinatorRequest, coordinator_partition, led_partitions};
 
 use super::authorization::admit;
 use super::find_coordinator::offsets_partition;
 use super::{ApiContext, ready, resolve_partition};
-use crate::cluster::messages::ControlMessage;
-use crate::coordinators::{CoordinatorRequest, coordinator_partition, led_partitions};
 
 /// The first version of AddPartitionsToTxn that brokers send. It can have several transactions.
 pub(super) const ADD_PARTITIONS_BROKER_VERSION: i16 = 4;

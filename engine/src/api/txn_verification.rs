@@ -13,11 +13,11 @@ use sakia_protocol::batch::{BatchHeader, BatchProducer};
 use sakia_protocol::ids::TopicIdPartition;
 use sakia_protocol::produce_view::ProduceView;
 use sakia_protocol::transaction::{TransactionVersion, TxnProducer, VerificationGuard};
+use sakia_replica::partition::messages::PartitionError;
+use sakia_replica::replica_manager::messages::{TxnBatch, VerificationResult};
 
 use super::authorization::DeniedTopics;
 use super::{ApiContext, resolve_partition, resolve_topic};
-use crate::partition::messages::PartitionError;
-use crate::replica_manager::messages::{TxnBatch, VerificationResult};
 
 /// The first version of Produce whose clients understand `TRANSACTION_ABORTABLE`.
 const PRODUCE_ABORTABLE_VERSION: i16 = 11;

@@ -21,13 +21,13 @@ use sakia_protocol::messages::write_txn_markers::{
 };
 use sakia_protocol::topic_ref::TopicRef;
 use sakia_protocol::transaction::{TransactionVersion, TxnMarker, TxnProducer, TxnResult};
+use sakia_replica::partition::messages::Acks;
+use sakia_replica::placement::{Access, ShardId};
+use sakia_replica::replica_manager::messages::{AppendBatch, AppendRequest, AppendResult, ReplicaMessage};
 
 use super::authorization::admit;
 use super::offsets::complete_transaction;
 use super::{ApiContext, ready, resolve_partition, resolve_topic};
-use crate::partition::messages::Acks;
-use crate::placement::{Access, ShardId};
-use crate::replica_manager::messages::{AppendBatch, AppendRequest, AppendResult, ReplicaMessage};
 
 /// How long a marker may take to be committed. The coordinator then sends it again.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);

@@ -8,11 +8,10 @@ use std::time::Duration;
 use sakia_io::{Instant, now, sleep_until};
 use sakia_metadata::client_quota::{ClientQuotas, QuotaKind};
 use sakia_network::connection::Request;
+use sakia_replica::partition::messages::RemoteClient;
+use sakia_replica::replica_manager::ReplicaManager;
 use sakia_security::Principal;
 use sakia_security::quota::{Quota, QuotaManager};
-
-use crate::partition::messages::RemoteClient;
-use crate::replica_manager::ReplicaManager;
 
 /// How often a muted connection checks whether its client's quotas have changed.
 const CHANGE_CHECK_INTERVAL: Duration = Duration::from_millis(250);

@@ -16,11 +16,11 @@ use std::time::Duration;
 use sakia_io::{Instant, now};
 use sakia_network::connection::{LocalFuture, Request, Response};
 use sakia_protocol::api::ApiKey;
+use sakia_replica::replica_manager::ReplicaManager;
 use sakia_security::quota::QuotaManager;
 
 use super::connection::{ClientQuotaSet, ConnectionThrottle};
 use super::throttle_time::{read_throttle_time, set_throttle_time};
-use crate::replica_manager::ReplicaManager;
 
 /// The estimated time to receive a request, pass it to another shard and send its response.
 const MICROS_PER_REQUEST: usize = 10;

@@ -10,18 +10,21 @@ use sakia_io::{OneshotSender, Receiver, Signal, Task, TaskPriority, mailbox, spa
 use sakia_network::connection_quotas::ConnectionQuotas;
 use sakia_network::node_security::NodeSecurity;
 use sakia_network::request_memory::RequestMemory;
+use sakia_replica::cluster;
+use sakia_replica::cluster::messages::ControlMessage;
+use sakia_replica::cluster::placement::HandoffLock;
+use sakia_replica::cluster::stores::{MonitoredStore, StoreHandle, StoreMonitor};
+use sakia_replica::cluster::{ClusterParams, pause_and_drain};
+use sakia_replica::placement::ShardId;
+use sakia_replica::shard::ReplicationQuotas;
+use sakia_replica::shard::bucket_state::BucketState;
 use sakia_security::quota::QuotaManager;
+use sakia_tiered::{TieredStorageResources, TieredStoreFactory};
+use sakia_wal::backup::BackupStoreFactory;
+use sakia_wal::combiner::CombinerArgs;
+use sakia_wal::messages::CombinerMessage;
 use tracing::{info, warn};
 
-use crate::backup::BackupStoreFactory;
-use crate::cluster;
-use crate::cluster::messages::ControlMessage;
-use crate::cluster::placement::HandoffLock;
-use crate::cluster::stores::{MonitoredStore, StoreHandle, StoreMonitor};
-use crate::cluster::{ClusterParams, pause_and_drain};
-use crate::placement::ShardId;
-use crate::remote_wal::combiner::CombinerArgs;
-use crate::remote_wal::messages::CombinerMessage;
 use crate::server::error::ServerError;
 use crate::server::log_dir::{BrokerLogDir, MAX_CHECKPOINT_REQUESTS};
 use crate::server::log_dirs::{self, OpenedLogDirs};
@@ -31,9 +34,6 @@ use crate::server::shard::ShardStart;
 use crate::server::status::{BrokerPhase, BrokerStatus};
 use crate::server::threads::{self, ThreadHandles, halt, stop_combiner, stop_shards};
 use crate::server::{BrokerStart, SHUTDOWN_TIMEOUT, ShutdownProgress, StoreFactory, serve_http, socket_address};
-use crate::shard::ReplicationQuotas;
-use crate::shard::bucket_state::BucketState;
-use crate::tiered_storage::{TieredStorageResources, TieredStoreFactory};
 
 /// Runs the broker until `stop` is raised or a fatal error occurs.
 pub(super) async fn run_broker(

@@ -11,9 +11,8 @@ use std::time::Duration;
 use sakia_io::fs::is_disk_full;
 use sakia_io::{File, OpenOptions, fs, sleep};
 use sakia_log::log_dir::{RESERVE_FILE, release_reserve};
+use sakia_replica::shard::log_dir::LogDirState;
 use tracing::{error, info, warn};
-
-use crate::shard::log_dir::LogDirState;
 
 /// How often a full directory checks for free space.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);

@@ -21,14 +21,14 @@ use sakia_log::checkpoint::{CleanShutdownMarker, OffsetCheckpoint};
 use sakia_log::log_dir::{Checkpoints, LogDir};
 use sakia_log::{RecoveryInfo, is_resource_exhausted};
 use sakia_protocol::ids::{BrokerEpoch, Offset, PartitionIndex};
+use sakia_replica::cluster::placement::HandoffLock;
+use sakia_replica::replica_manager::messages::{ReplicaMessage, ShardCheckpoint};
+use sakia_replica::shard::log_dir::{LogDirState, LogDirs};
 use tracing::warn;
 
 use super::disk_reserve;
 use super::error::ServerError;
-use crate::cluster::placement::HandoffLock;
-use crate::replica_manager::messages::{ReplicaMessage, ShardCheckpoint};
 use crate::server::SHUTDOWN_TIMEOUT;
-use crate::shard::log_dir::{LogDirState, LogDirs};
 
 /// Capacity of the queue of checkpoint requests. Shards wait when it is full. One write completes all queued requests.
 pub(super) const MAX_CHECKPOINT_REQUESTS: usize = 256;
@@ -228,10 +228,10 @@ fn set(file: &mut OffsetCheckpoint, key: &(String, PartitionIndex), offset: Opti
 mod tests {
     use sakia_io::sim::{DiskFault, World};
     use sakia_io::{Sender, TaskPriority, mailbox, spawn};
+    use sakia_replica::replica_manager::messages::CheckpointEntry;
+    use sakia_replica::shard::log_dir::LogDirContents;
 
     use super::*;
-    use crate::replica_manager::messages::CheckpointEntry;
-    use crate::shard::log_dir::LogDirContents;
     use sakia_io::oneshot;
     use sakia_log::log_dir::PartitionDir;
 

@@ -1,7 +1,7 @@
 //! The identity of a log directory, which is stored in `meta.properties`.
 //!
 //! The identity is checked before anything in the directory is modified. It is written once the cluster id is known: by
-//! [`crate::cluster`] when a broker registers, and by this module for a controller. A controller's directory without
+//! [`sakia_replica::cluster`] when a broker registers, and by this module for a controller. A controller's directory without
 //! the file is recognized by its metadata log.
 //!
 //! Apache Kafka uses the same file names, so a directory in which Kafka has stored data is recognized and rejected.

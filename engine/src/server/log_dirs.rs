@@ -17,12 +17,12 @@ use sakia_log::future_log::{apply_move_checkpoint, recover_future_logs};
 use sakia_log::inventory;
 use sakia_log::log_dir::{self, LogDir, PartitionDir};
 use sakia_protocol::ids::{BrokerEpoch, TopicIdPartition, Uuid};
+use sakia_replica::shard::log_dir::{LogDirContents, LogDirOrigin, LogDirState, LogDirs};
 use tracing::{error, warn};
 
 use super::error::ServerError;
 use super::log_dir::{BrokerLogDir, lock};
 use super::log_dir_identity::{self, DirIdentity};
-use crate::shard::log_dir::{LogDirContents, LogDirOrigin, LogDirState, LogDirs};
 
 /// The log directories of a broker that is starting.
 pub(super) struct OpenedLogDirs {

@@ -8,14 +8,13 @@ use std::sync::Arc;
 use sakia_coordinator::group::GroupCoordinator;
 use sakia_coordinator::transaction::TransactionCoordinator;
 use sakia_io::{OneshotSender, Receiver, Sender, mailbox};
-
-use crate::backup::BackupRequest;
-use crate::cluster::messages::{ClusterUpdate, ControlMessage};
-use crate::coordinators::CoordinatorRequest;
-use crate::remote_wal::messages::{CombinerMessage, RemoteWalMessage};
-use crate::replica_manager::ShutdownProgress;
-use crate::replica_manager::messages::{ReplicaMessage, ShardCheckpoint};
-use crate::shard::fetcher_updates::FetcherUpdate;
+use sakia_replica::cluster::messages::{ClusterUpdate, ControlMessage};
+use sakia_replica::coordinators::CoordinatorRequest;
+use sakia_replica::replica_manager::ShutdownProgress;
+use sakia_replica::replica_manager::messages::{ReplicaMessage, ShardCheckpoint};
+use sakia_replica::shard::fetcher_updates::FetcherUpdate;
+use sakia_wal::backup::BackupRequest;
+use sakia_wal::messages::{CombinerMessage, RemoteWalMessage};
 
 /// Capacity of the control thread's mailbox. Senders wait when it is full.
 const CONTROL_MAILBOX_CAPACITY: usize = 1024;

@@ -3,17 +3,17 @@
 use std::sync::Arc;
 
 use sakia_metrics::{Aggregation, Counter, Description, Gauge, Gauges, Unit, declare_metrics, metric};
+use sakia_replica::cluster::placement::PlacementMetrics;
+use sakia_replica::cluster::stores::StoreHealthMetrics;
+use sakia_replica::coordinators::metrics::CoordinatorMetrics;
+use sakia_replica::metrics::{millionths, replication_control_bytes_out, to_gauge_value};
+use sakia_replica::shard::metrics::ReplicaMetrics;
+use sakia_tiered::TieredStorageMetrics;
+use sakia_wal::backup::BackupMetrics;
+use sakia_wal::metrics::RemoteWalMetrics;
 
 use super::shard_metrics::ShardMetrics;
 use crate::api::metrics::ApiMetrics;
-use crate::backup::BackupMetrics;
-use crate::cluster::placement::PlacementMetrics;
-use crate::cluster::stores::StoreHealthMetrics;
-use crate::coordinators::metrics::CoordinatorMetrics;
-use crate::metrics::{millionths, replication_control_bytes_out, to_gauge_value};
-use crate::remote_wal::metrics::RemoteWalMetrics;
-use crate::shard::metrics::ReplicaMetrics;
-use crate::tiered_storage::TieredStorageMetrics;
 
 declare_metrics! {
     /// The metrics of a broker process, by module, including those of disabled features.

@@ -44,25 +44,25 @@ use sakia_console::Console;
 use sakia_io::{ShardHandle, ShardMain, ShardSpec, Signal, Spawner};
 use sakia_metrics::Registry;
 use sakia_network::node_security::NodeSecurity;
+use sakia_replica::cluster::object_ack::store_capabilities::StoreCapabilities;
 use sakia_security::config::{ClientAuth, SecurityConfig};
 use sakia_store::ObjectStore;
 use tracing::{error, info, warn};
 
 use self::error::ServerError;
-use crate::cluster::object_ack::store_capabilities::StoreCapabilities;
-pub use crate::replica_manager::ShutdownProgress;
 use crate::server::broker::run_broker;
 use crate::server::combined::run_combined;
 use crate::server::controller::run_controller;
 use crate::server::http::{HttpHandler, HttpSecurity};
 use crate::server::status::NodeStatus;
-use crate::tiered_storage::TieredStoreFactory;
+pub use sakia_replica::replica_manager::ShutdownProgress;
+use sakia_tiered::TieredStoreFactory;
 use threads::ThreadHandles;
 
 /// How long a step of a clean shutdown may make no progress. After that the process exits anyway, and the next start
 /// recovers the logs.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
-const _: () = assert!(crate::cluster::CONTROLLED_SHUTDOWN_TIMEOUT.as_millis() < SHUTDOWN_TIMEOUT.as_millis());
+const _: () = assert!(sakia_replica::cluster::CONTROLLED_SHUTDOWN_TIMEOUT.as_millis() < SHUTDOWN_TIMEOUT.as_millis());
 
 /// Creates clients for the calling thread, indexed by bucket number. All clients share their metrics.
 pub type StoreFactory = Arc<dyn Fn() -> Vec<Rc<dyn ObjectStore>> + Send + Sync>;

@@ -15,31 +15,31 @@ use sakia_network::connection_quotas::{ConnectionPolicy, ConnectionQuotas};
 use sakia_network::peer::PeerConnector;
 use sakia_network::request_memory::RequestMemory;
 use sakia_remote::cost::{PricedStore, Usage};
+use sakia_replica::coordinators::group::{GroupHost, GroupRuntime};
+use sakia_replica::coordinators::transaction::{TransactionHost, TransactionRuntime};
+use sakia_replica::metrics::cost::ReplicationCosts;
+use sakia_replica::placement::ShardId;
+use sakia_replica::replica_fetcher::ReplicaFetcherManager;
+use sakia_replica::replica_manager::messages::ShardCheckpoint;
+use sakia_replica::replica_manager::{ReplicaManager, ReplicaManagerOptions};
+use sakia_replica::shard::ReplicationQuotas;
+use sakia_replica::shard::bucket_state::BucketState;
+use sakia_replica::shard::log_dir::LogDirs;
+use sakia_replica::shard::upload_queue::UploadQueue;
+use sakia_tiered::{TieredStorage, TieredStorageResources};
+use sakia_wal::backup::{
+    BackupStoreFactory, BackupStores, MetadataBackupClient, MetadataBackupWriter, OffsetsBackupWriter,
+};
+use sakia_wal::messages::CombinerMessage;
+use sakia_wal::restore::RestoredLeaders;
+use sakia_wal::{RemoteWal, upload_queue};
 use tracing::error;
 
 use super::ShutdownProgress;
 use super::mailboxes::{Mailboxes, ShardMessage};
 use crate::api::{ApiContext, BrokerApi};
-use crate::backup::{
-    BackupStoreFactory, BackupStores, MetadataBackupClient, MetadataBackupWriter, OffsetsBackupWriter,
-};
-use crate::coordinators::group::{GroupHost, GroupRuntime};
-use crate::coordinators::transaction::{TransactionHost, TransactionRuntime};
-use crate::metrics::cost::ReplicationCosts;
-use crate::placement::ShardId;
-use crate::remote_wal::messages::CombinerMessage;
-use crate::remote_wal::{RemoteWal, upload_queue};
-use crate::replica_fetcher::ReplicaFetcherManager;
-use crate::replica_manager::messages::ShardCheckpoint;
-use crate::replica_manager::{ReplicaManager, ReplicaManagerOptions};
-use crate::restore::RestoredLeaders;
 use crate::server::metrics::{BrokerMetrics, ReportedState};
 use crate::server::shard_metrics::{ShardState, TimeSample};
-use crate::shard::ReplicationQuotas;
-use crate::shard::bucket_state::BucketState;
-use crate::shard::log_dir::LogDirs;
-use crate::shard::upload_queue::UploadQueue;
-use crate::tiered_storage::{TieredStorage, TieredStorageResources};
 
 /// The maximum number of messages that a shard handles before it yields to its other tasks.
 pub(super) const MESSAGES_PER_YIELD: usize = 256;

@@ -8,8 +8,7 @@ use std::time::Duration;
 use sakia_io::driver::ThreadUsage;
 use sakia_io::{Instant, idle_time, now, thread_usage};
 use sakia_metrics::{Counters, Gauges, Unit, declare_metrics, metric};
-
-use crate::metrics::to_gauge_value;
+use sakia_replica::metrics::to_gauge_value;
 
 declare_metrics! {
     /// The metric families with one series per shard.

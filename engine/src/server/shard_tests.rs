@@ -62,26 +62,26 @@ use sakia_protocol::messages::list_offsets::{
 use sakia_protocol::messages::metadata::{MetadataRequest, MetadataRequestTopic};
 use sakia_protocol::messages::produce::{PartitionProduceData, ProduceRequest, TopicProduceData};
 use sakia_remote::wal::fetch_tags::{FetchPreference, FetchSequence, PartitionDelta, WalRequest};
-use sakia_replication::IsrProposal;
-use sakia_replication::read_ahead::ReadAheadLimit;
-use sakia_security::quota::QuotaManager;
-
-use super::mailboxes::{Mailboxes, ShardMessage};
-use crate::cluster::messages::{ClusterUpdate, ControlMessage};
-use crate::partition::messages::{
+use sakia_replica::cluster::messages::{ClusterUpdate, ControlMessage};
+use sakia_replica::partition::messages::{
     Acks, ConsumerFetchParams, FetchPartitionData, FetchedData, FollowerFetchResult, PartitionError, PartitionRead,
     ProduceAck, ReplicaFetchParams,
 };
-use crate::placement::{Placement, ShardId};
-use crate::remote_wal::messages::CombinerMessage;
-use crate::replica_manager::messages::{
+use sakia_replica::placement::{Placement, ShardId};
+use sakia_replica::replica_manager::messages::{
     AppendBatch, AppendRequest, ConsumerFetchRequest, ReplicaFetchRequest, ReplicaMessage, ShardCheckpoint,
 };
+use sakia_replica::shard::bucket_state::BucketState;
+use sakia_replica::shard::fetcher_updates::{FetcherMessage, FetcherUpdate, PartitionFetchState};
+use sakia_replica::shard::log_dir::{LogDirContents, LogDirState, LogDirs};
+use sakia_replication::IsrProposal;
+use sakia_replication::read_ahead::ReadAheadLimit;
+use sakia_security::quota::QuotaManager;
+use sakia_wal::messages::CombinerMessage;
+
+use super::mailboxes::{Mailboxes, ShardMessage};
 use crate::server::metrics::BrokerMetrics;
 use crate::server::shard::{ShardStart, run};
-use crate::shard::bucket_state::BucketState;
-use crate::shard::fetcher_updates::{FetcherMessage, FetcherUpdate, PartitionFetchState};
-use crate::shard::log_dir::{LogDirContents, LogDirState, LogDirs};
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(120);
 const LOCAL_BROKER: BrokerId = BrokerId::new(1);

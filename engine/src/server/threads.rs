@@ -4,19 +4,19 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use sakia_io::sync::select::{Either, either};
 use sakia_io::{ShardHandle, ShardMain, ShardSpec, Spawner, oneshot, sleep, timeout};
+use sakia_replica::replica_manager::messages::ShardCheckpoint;
+use sakia_replica::shard::log_dir::LogDirs;
+use sakia_wal::combiner;
+use sakia_wal::combiner::CombinerArgs;
+use sakia_wal::messages::CombinerMessage;
 use tracing::{info, warn};
 
 use super::error::ServerError;
 use super::log_dir::merge_checkpoint;
 use super::mailboxes::{Mailboxes, ShardMessage};
 use super::{ShutdownProgress, StoreFactory, shard};
-use crate::remote_wal::combiner;
-use crate::remote_wal::combiner::CombinerArgs;
-use crate::remote_wal::messages::CombinerMessage;
-use crate::replica_manager::messages::ShardCheckpoint;
 use crate::server::SHUTDOWN_TIMEOUT;
 use crate::server::shard::ShardStart;
-use crate::shard::log_dir::LogDirs;
 
 /// The handles of all threads other than the control thread.
 pub(super) type ThreadHandles = Arc<Mutex<Vec<ShardHandle>>>;

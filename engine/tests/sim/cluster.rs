@@ -12,11 +12,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sakia_config::{BrokerConfig, ProcessRole};
-use sakia_engine::cluster::object_ack::store_capabilities::StoreCapabilities;
 use sakia_engine::server::{
     BrokerStart, ControllerStart, ServerHandle, StoreFactory, start_broker, start_combined, start_controller,
 };
-use sakia_engine::tiered_storage::TieredStoreFactory;
 use sakia_io::sim::{Client, Crash, Machine, World};
 use sakia_io::{ShardHandle, ShardMain, ShardSpec, Spawner, fs, sleep};
 use sakia_metadata::store_capability::ObjectAckSupport;
@@ -25,8 +23,10 @@ use sakia_remote::ObjectKey;
 use sakia_remote::cost::{StatusClass, StoreMetrics, Verb};
 use sakia_remote::key::KeySpace;
 use sakia_remote::url::zones;
+use sakia_replica::cluster::object_ack::store_capabilities::StoreCapabilities;
 use sakia_store::simulated::Latency;
 use sakia_store::{ObjectStore, SimulatedBucket, SimulatedStore};
+use sakia_tiered::TieredStoreFactory;
 
 use crate::client::KafkaClient;
 use crate::history::{History, TopicPartition};

@@ -4,7 +4,6 @@
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use sakia_engine::cluster::object_ack::store_capabilities::StoreCapabilities;
 use sakia_io::sim::Crash;
 use sakia_io::{Stream, now};
 use sakia_metadata::acl::AclOperation::{ClusterAction, Describe, Read};
@@ -23,6 +22,7 @@ use sakia_protocol::messages::fetch::FetchRequest;
 use sakia_protocol::messages::list_offsets::ListOffsetsRequest;
 use sakia_protocol::messages::metadata::MetadataRequest;
 use sakia_protocol::transaction::{TransactionVersion, TxnResult};
+use sakia_replica::cluster::object_ack::store_capabilities::StoreCapabilities;
 use sakia_security::Principal;
 
 use crate::authorization::{AUTHORIZER_CONFIGS, add_acls, add_users_listener, connect, fetch_request, run};

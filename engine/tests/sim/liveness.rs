@@ -7,7 +7,6 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use sakia_engine::remote_wal::combiner::LOCAL_BUCKET_TIMEOUT;
 use sakia_io::now;
 use sakia_io::sim::{Crash, Random};
 use sakia_protocol::api::error::ErrorCode;
@@ -17,6 +16,7 @@ use sakia_remote::cost::{StoreCounts, Verb};
 use sakia_remote::wal::object::read_head;
 use sakia_store::SimulatedBucket;
 use sakia_store::simulated::Availability;
+use sakia_wal::combiner::LOCAL_BUCKET_TIMEOUT;
 
 use crate::client::{KafkaClient, ProduceParams};
 use crate::cluster::{Cluster, ClusterSpec, TWO_BUCKETS, object_key};

@@ -5,10 +5,6 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use sakia_engine::restore::{
-    BucketLocation, NewBroker, PartitionReport, RecordSource, RestoreBuckets, RestoreError, RestoreOptions,
-    RestoreOutcome, RestoreReport, TopicLoss, restore,
-};
 use sakia_io::sim::{Client, Crash, sample_seeds};
 use sakia_io::{sleep, timeout};
 use sakia_protocol::ids::{BrokerId, Uuid};
@@ -17,6 +13,10 @@ use sakia_protocol::transaction::{TransactionVersion, TxnResult};
 use sakia_remote::ObjectKey;
 use sakia_remote::wal::object_ack::seal::seal;
 use sakia_store::simulated::Availability;
+use sakia_wal::restore::{
+    BucketLocation, NewBroker, PartitionReport, RecordSource, RestoreBuckets, RestoreError, RestoreOptions,
+    RestoreOutcome, RestoreReport, TopicLoss, restore,
+};
 
 use crate::checks;
 use crate::client::{IsolationLevel, KafkaClient};

@@ -6,7 +6,6 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use sakia_engine::tiered_storage::SegmentCatalog;
 use sakia_io::sim::{Crash, sample_seeds};
 use sakia_io::{sleep, wall_clock_ms};
 use sakia_protocol::api::error::ErrorCode;
@@ -20,6 +19,7 @@ use sakia_remote::cost::{StatusClass, Verb};
 use sakia_remote::tiered::event::{PartitionDeleteState, decode};
 use sakia_remote::tiered::{RemoteLogEvent, TIER_METADATA_TOPIC};
 use sakia_store::simulated::Availability;
+use sakia_tiered::SegmentCatalog;
 
 use crate::client::{ClientError, KafkaClient};
 use crate::cluster::{Cluster, ClusterSpec, LOG_DIR};

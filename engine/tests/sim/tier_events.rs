@@ -4,7 +4,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use sakia_engine::tiered_storage::SegmentCatalog;
 use sakia_io::sim::Crash;
 use sakia_io::wall_clock_ms;
 use sakia_protocol::api::error::ErrorCode;
@@ -13,6 +12,7 @@ use sakia_protocol::ids::{BrokerId, Offset};
 use sakia_protocol::list_offsets::{EARLIEST, EARLIEST_LOCAL, LATEST, LATEST_TIERED};
 use sakia_remote::tiered::event::{EventPartition, decode, encode, metadata_partition_for, produce_request};
 use sakia_remote::tiered::{RemoteLogEvent, RemoteSegmentMetadata, SegmentState, SegmentUpdate, TIER_METADATA_TOPIC};
+use sakia_tiered::SegmentCatalog;
 
 use crate::checks;
 use crate::client::{ClientError, FetchParams, KafkaClient};

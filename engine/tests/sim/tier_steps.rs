@@ -8,7 +8,6 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use sakia_engine::tiered_storage::SegmentCatalog;
 use sakia_io::sim::Crash;
 use sakia_protocol::batch::{BatchBuilder, Compression};
 use sakia_protocol::ids::{BrokerId, Offset};
@@ -16,6 +15,7 @@ use sakia_protocol::list_offsets::EARLIEST;
 use sakia_remote::cost::Verb;
 use sakia_remote::limits::TIER_PART_BYTES;
 use sakia_remote::tiered::{RemoteLogEvent, SegmentState, TIER_METADATA_TOPIC};
+use sakia_tiered::SegmentCatalog;
 
 use crate::client::KafkaClient;
 use crate::history::Acks;

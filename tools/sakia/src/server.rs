@@ -11,16 +11,16 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use sakia_config::{BrokerConfig, ProcessRole, Severity};
-use sakia_engine::cluster::object_ack::store_capabilities::StoreCapabilities;
 use sakia_engine::server::{
     BrokerStart, ControllerStart, ExitReason, ServerHandle, ShutdownProgress, StoreFactory, start_broker,
     start_combined, start_controller,
 };
-use sakia_engine::tiered_storage::TieredStoreFactory;
 use sakia_io::{ThreadSpawner, with_bulk_threads};
 use sakia_metadata::store_capability::ObjectAckSupport;
 use sakia_metrics::Registry;
+use sakia_replica::cluster::object_ack::store_capabilities::StoreCapabilities;
 use sakia_store::open::OpenedStore;
+use sakia_tiered::TieredStoreFactory;
 use tracing::{info, warn};
 
 use crate::error::CliError;

@@ -8,12 +8,12 @@ use std::thread;
 use std::time::Duration;
 
 use sakia_config::BrokerConfig;
-use sakia_engine::cluster::object_ack::store_capabilities::StoreCapabilities;
 use sakia_io::{ShardSpec, Spawner, ThreadSpawner, random_u64};
 use sakia_metadata::store_capability::ObjectAckSupport;
 use sakia_remote::cost::Purpose;
 use sakia_remote::key::ObjectKey;
 use sakia_remote::url::{S3Url, zones};
+use sakia_replica::cluster::object_ack::store_capabilities::StoreCapabilities;
 use sakia_store::open::{OpenError, OpenedStore};
 use sakia_store::probe::{MissingCapability, ProbeReport, probe};
 use sakia_store::s3::{S3Config, S3Credentials};

@@ -9,7 +9,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use clap::{Args, Subcommand};
 use sakia_admin::format;
-use sakia_engine::tiered_storage::with_retry;
 use sakia_remote::key::normalize_prefix;
 use sakia_remote::owner::{MARKER_CONTENTS, OWNERS_DIR, marker_key, parse_marker_name};
 use sakia_remote::request::{CreateOnly, Put};
@@ -17,6 +16,7 @@ use sakia_remote::{ObjectKey, StoreError};
 use sakia_store::ObjectStore;
 use sakia_store::open::OpenedStore;
 use sakia_store::pages::{Pages, clock_ms, delete_all};
+use sakia_tiered::with_retry;
 use serde_json::json;
 
 use crate::OutputArgs;

@@ -17,7 +17,6 @@ use bytes::Bytes;
 use clap::{Args, Subcommand};
 use sakia_admin::format;
 use sakia_client::{BrokerAddress, Client, Connector, check};
-use sakia_engine::tiered_storage::{RemoteSegment, SegmentCatalog};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::batch::for_each_record;
 use sakia_protocol::epoch_cache::EpochCache;
@@ -28,6 +27,7 @@ use sakia_protocol::messages::list_offsets::ListOffsetsRequest;
 use sakia_protocol::messages::metadata::{MetadataResponse, MetadataResponsePartition, MetadataResponseTopic};
 use sakia_remote::tiered::TIER_METADATA_TOPIC;
 use sakia_remote::tiered::event::decode;
+use sakia_tiered::{RemoteSegment, SegmentCatalog};
 use serde_json::{Value, json};
 
 use crate::error::CliError;

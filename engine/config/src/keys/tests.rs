@@ -124,6 +124,9 @@ fn production_code_reads_every_config_field() {
     read_production_code(&root.join("engine/config/src"), &mut config);
     for dir in [
         "engine/src",
+        "engine/replica/src",
+        "engine/tiered/src",
+        "engine/wal/src",
         "engine/console/src",
         "engine/coordinator/src",
         "engine/controller/src/server",

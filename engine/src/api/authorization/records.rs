@@ -10,12 +10,12 @@ use sakia_protocol::fetch_view::FetchView;
 use sakia_protocol::produce_view::ProduceView;
 use sakia_protocol::topic_ref::TopicRef;
 use sakia_remote::tiered::TIER_METADATA_TOPIC;
+use sakia_replica::fetch_session::{ConsumerSession, ResponsePartition, SessionTopic};
+use sakia_replica::partition::messages::FetchPartitionData;
 
 use super::{RuleContext, apply};
 use crate::api::ApiContext;
 use crate::api::fetch::FetchResponseBody;
-use crate::fetch_session::{ConsumerSession, ResponsePartition, SessionTopic};
-use crate::partition::messages::FetchPartitionData;
 
 /// The errors of the topics to which a Produce request may not write, in the order of their positions in the request.
 #[derive(Default)]

@@ -3,9 +3,9 @@
 use sakia_io::OneshotReceiver;
 use sakia_protocol::batch::BatchProducer;
 use sakia_protocol::ids::{ProducerEpoch, ProducerId};
+use sakia_replica::replica_manager::messages::AppendResult;
 
 use super::*;
-use crate::replica_manager::messages::AppendResult;
 
 /// Each of the two shards has half of this memory for log tails.
 const TAIL_BYTES: usize = 16 << 20;

@@ -4,11 +4,11 @@
 use sakia_controller::command::NewWalEpoch;
 use sakia_metadata::event::ConfigsSet;
 use sakia_metadata::image::{ConfigResource, WalEpoch};
+use sakia_replica::cluster::messages::WalStreamPosition;
+use sakia_replica::replica_manager::messages::ReplicaMessage;
 use sakia_replication::ProposalKind;
 
 use super::*;
-use crate::cluster::messages::WalStreamPosition;
-use crate::replica_manager::messages::ReplicaMessage;
 
 /// The WAL stream position at which every WAL epoch in these tests starts.
 const STREAM_POSITION: WalStreamPosition =

@@ -1,6 +1,6 @@
 //! `sakia cluster restore`: rebuilds a cluster from its buckets after all of its disks were lost.
 //!
-//! This file parses the arguments and prints the report. The restore itself is [`sakia_engine::restore`].
+//! This file parses the arguments and prints the report. The restore itself is [`sakia_wal::restore`].
 
 use std::path::PathBuf;
 use std::rc::Rc;
@@ -10,13 +10,13 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use clap::Args;
 use sakia_admin::format::quantity;
 use sakia_config::{BrokerConfig, ProcessRole};
-use sakia_engine::restore::{
-    BucketLocation, NewBroker, OffsetRange, PartitionReport, RecordSource, RestoreBuckets, RestoreError,
-    RestoreOptions, RestoreOutcome, RestoreReport, TopicLoss, restore,
-};
 use sakia_metadata::image::WalAck;
 use sakia_protocol::ids::{BrokerId, Uuid};
 use sakia_store::open::OpenedStore;
+use sakia_wal::restore::{
+    BucketLocation, NewBroker, OffsetRange, PartitionReport, RecordSource, RestoreBuckets, RestoreError,
+    RestoreOptions, RestoreOutcome, RestoreReport, TopicLoss, restore,
+};
 use serde_json::{Value, json};
 
 use crate::error::CliError;

@@ -16,8 +16,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use clap::Args;
 use sakia_admin::format;
-use sakia_engine::tiered_storage::rebuild::SegmentFinder;
-use sakia_engine::tiered_storage::{PREFETCH_PARTS, RemoteSegment, SegmentCatalog, with_retry};
 use sakia_io::{Task, TaskPriority, spawn, wall_clock_ms};
 use sakia_protocol::ids::{TopicIdPartition, Uuid};
 use sakia_remote::request::ListedObject;
@@ -26,6 +24,8 @@ use sakia_remote::{ObjectKey, StoreError};
 use sakia_store::ObjectStore;
 use sakia_store::ownership::exclusive_since_ms;
 use sakia_store::pages::list_all;
+use sakia_tiered::rebuild::SegmentFinder;
+use sakia_tiered::{PREFETCH_PARTS, RemoteSegment, SegmentCatalog, with_retry};
 
 use super::{ClusterSnapshot, TieredPartition, name_of, unix_time};
 use crate::error::CliError;

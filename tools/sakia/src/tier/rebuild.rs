@@ -6,10 +6,10 @@
 use std::ops::Range;
 use std::rc::Rc;
 
-use sakia_engine::tiered_storage::rebuild::{MissingEvents, SegmentFinder, missing_ranges};
 use sakia_protocol::ids::Offset;
 use sakia_remote::tiered::TieredKeySpace;
 use sakia_remote::tiered::event::EventPartition;
+use sakia_tiered::rebuild::{MissingEvents, SegmentFinder, missing_ranges};
 
 use super::inspect::run_on_shard;
 use super::repair::{RepairArgs, publish};

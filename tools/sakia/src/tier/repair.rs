@@ -19,8 +19,6 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use sakia_client::{Client, check};
-use sakia_engine::tiered_storage::ORPHAN_RETENTION;
-use sakia_engine::tiered_storage::with_retry;
 use sakia_protocol::epoch_cache::EpochCache;
 use sakia_protocol::ids::{BrokerId, Offset, TopicIdPartition, Uuid};
 use sakia_protocol::messages::describe_configs::{DescribeConfigsRequest, DescribeConfigsResource};
@@ -31,6 +29,8 @@ use sakia_remote::tiered::event::{EventPartition, encode, metadata_partition_for
 use sakia_remote::tiered::{RemoteLogEvent, SegmentState, SegmentUpdate, TIER_METADATA_TOPIC};
 use sakia_store::ObjectStore;
 use sakia_store::pages::delete_all;
+use sakia_tiered::ORPHAN_RETENTION;
+use sakia_tiered::with_retry;
 use serde_json::json;
 
 use super::inspect::{ABANDONED_AFTER, Difference, DifferenceKind, StoreArgs, inspect_store, retain_current};
@@ -359,10 +359,10 @@ fn delete(url: &str, left: Vec<Difference>) -> Result<(), CliError> {
 
 #[cfg(test)]
 mod tests {
-    use sakia_engine::tiered_storage::SegmentCatalog;
     use sakia_protocol::ids::PartitionIndex;
     use sakia_remote::ObjectKey;
     use sakia_remote::tiered::{CopiedSizes, RemoteSegmentMetadata};
+    use sakia_tiered::SegmentCatalog;
 
     use super::*;
 

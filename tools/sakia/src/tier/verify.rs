@@ -166,9 +166,9 @@ fn epoch_end(leader: &mut Client, tier: &TieredPartition, epoch: LeaderEpoch) ->
 mod tests {
     use std::time::Duration;
 
-    use sakia_engine::tiered_storage::SegmentCatalog;
     use sakia_protocol::ids::{BrokerId, PartitionIndex, TopicIdPartition, Uuid};
     use sakia_remote::tiered::{CopiedSizes, RemoteLogEvent, SegmentState, SegmentUpdate};
+    use sakia_tiered::SegmentCatalog;
 
     use super::*;
 

@@ -79,8 +79,8 @@ def test_kafka_configs_alters_and_describes_brokers_and_loggers(cluster, kafka_t
     assert "log.cleaner.backoff.ms=5000" in configs("brokers", "--entity-default", "--describe")
     assert "node.id=2" in configs("brokers", "--entity-name", 2, "--describe", "--all")
 
-    configs("broker-loggers", "--entity-name", 2, "--alter", "--add-config", "sakia_engine.remote_wal=DEBUG")
-    assert "sakia_engine.remote_wal=DEBUG" in configs("broker-loggers", "--entity-name", 2, "--describe")
+    configs("broker-loggers", "--entity-name", 2, "--alter", "--add-config", "sakia_wal=DEBUG")
+    assert "sakia_wal=DEBUG" in configs("broker-loggers", "--entity-name", 2, "--describe")
 
     def on_controller(*args):
         resource = ("--entity-type", "broker-loggers", "--entity-name", CONTROLLER)

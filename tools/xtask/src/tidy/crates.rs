@@ -26,10 +26,10 @@ const CRATES: &[(&str, &[&str])] = &[
     ("sakia-store", &["sakia-io", "sakia-remote"]),
     ("sakia-controller", &["sakia-config", "sakia-network"]),
     ("sakia-console", &["sakia-admin", "sakia-network"]),
-    (
-        "sakia-engine",
-        &["sakia-console", "sakia-controller", "sakia-coordinator", "sakia-log", "sakia-replication", "sakia-store"],
-    ),
+    ("sakia-replica", &["sakia-controller", "sakia-coordinator", "sakia-log", "sakia-replication", "sakia-store"]),
+    ("sakia-tiered", &["sakia-replica"]),
+    ("sakia-wal", &["sakia-tiered"]),
+    ("sakia-engine", &["sakia-console", "sakia-wal"]),
     // Tools.
     ("sakia-codegen", &[]),
     ("sakia-protocol-oracle", &["sakia-codegen", "sakia-protocol"]),

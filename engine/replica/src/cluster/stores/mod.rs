@@ -1,0 +1,152 @@
+//! Monitors the broker's object stores and disks, and reports its impairments to the controller.
+//!
+//! One `checker` per store verifies that the store belongs to the cluster and is available, and is the only place that
+//! logs its failures. The code that uses a store reads the result from a [`StoreHandle`] and reports failed requests to
+//! it. See docs/design/store-failures.md.
+
+mod checker;
+mod handle;
+mod problem_log;
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use sakia_config::BrokerConfig;
+use sakia_io::{Instant, TaskPriority, now, sleep, spawn};
+use sakia_metadata::impairment::Impairments;
+use sakia_metadata::store_claim::StoreId;
+use sakia_metrics::{Gauge, Gauges, declare_metrics, metric};
+use sakia_remote::cost::Purpose;
+use sakia_remote::url::zones;
+use sakia_store::ObjectStore;
+
+use super::context::ClusterContext;
+use super::lifecycle::BrokerLifecycle;
+use crate::shard::bucket_state::BucketState;
+use checker::StoreChecker;
+use handle::Ownership;
+pub use handle::StoreHandle;
+
+/// The interval at which the monitor and the checkers look for changes. They send no requests to do so.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// How long a check or the sequenced WAL stream may make no progress before the broker counts as impaired.
+const STALL_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// One store of the broker, with a client for the control thread.
+pub struct MonitoredStore {
+    id: StoreId,
+    client: Rc<dyn ObjectStore>,
+    prefix: String,
+    pub handle: StoreHandle,
+}
+
+impl MonitoredStore {
+    /// Describes the buckets of `remote.wal.storage.url`, given one client for each.
+    pub fn wal(config: &BrokerConfig, clients: &[Rc<dyn ObjectStore>], prefix: &str) -> Vec<Self> {
+        let urls = zones::split(&config.wal.url).expect("the config has been validated");
+        let buckets = (0..).zip(urls.iter().zip(clients));
+        buckets.map(|(index, (url, client))| Self::new(StoreId::Wal(index), url.url, &**client, prefix)).collect()
+    }
+
+    /// Describes the store of `remote.log.storage.url`.
+    pub fn tiered(config: &BrokerConfig, client: &dyn ObjectStore, prefix: &str) -> Self {
+        Self::new(StoreId::Tiered, &config.tiered_storage.url, client, prefix)
+    }
+
+    fn new(id: StoreId, url: &str, client: &dyn ObjectStore, prefix: &str) -> Self {
+        // The two kinds of store publish their request counts separately, so they cannot share a purpose.
+        let purpose = if id == StoreId::Tiered { Purpose::Tier } else { Purpose::Probe };
+        Self { id, client: client.with_purpose(purpose), prefix: prefix.to_owned(), handle: StoreHandle::new(url) }
+    }
+}
+
+declare_metrics! {
+    /// The metrics of the store monitor.
+    #[derive(Clone)]
+    pub struct StoreHealthMetrics {
+        /// 1 while this broker's requests to a WAL bucket (`wal0`, `wal1`, ...) or to tiered storage (`tiered`) fail or
+        /// hang.
+        unavailable: Gauges = metric("sakia_store_unavailable").labels(&["store"]),
+        /// 1 while this broker's URL for a store points to a location that does not belong to the cluster.
+        foreign: Gauges = metric("sakia_store_foreign").labels(&["store"]),
+        /// 1 while the broker cannot use an object store or has a full log directory. It then leads the affected
+        /// partitions only if no other replica can.
+        impaired: Gauge = metric("sakia_broker_impaired"),
+        /// 1 while the broker's heartbeats fail, because it cannot reach an active controller.
+        heartbeat_failing: Gauge = metric("sakia_broker_heartbeat_failing"),
+        /// 1 while a shard is blocked or disk operations do not complete. Other replicas take over if this lasts for
+        /// the session timeout.
+        stalled: Gauge = metric("sakia_broker_stalled"),
+        /// Unfenced brokers from which this broker has failed to fetch, and that it still cannot reach.
+        unreachable_brokers: Gauge = metric("sakia_unreachable_brokers"),
+    }
+}
+
+/// Derives the broker's impairments from the state of its stores, its sequenced WAL stream and its log directories.
+pub struct StoreMonitor {
+    stores: Vec<Rc<MonitoredStore>>,
+    bucket_state: BucketState,
+    metrics: StoreHealthMetrics,
+    /// The progress of the sequenced stream while it has records to upload, and when it last changed.
+    upload_progress: Option<(u64, Instant)>,
+}
+
+impl StoreMonitor {
+    pub fn new(stores: Vec<MonitoredStore>, bucket_state: BucketState, metrics: StoreHealthMetrics) -> Self {
+        Self { stores: stores.into_iter().map(Rc::new).collect(), bucket_state, metrics, upload_progress: None }
+    }
+
+    /// Runs until the task is dropped.
+    pub(super) async fn run(mut self, context: Rc<ClusterContext>, lifecycle: Rc<BrokerLifecycle>) {
+        let check = |store: &Rc<MonitoredStore>| {
+            spawn(TaskPriority::Foreground, StoreChecker::new(store.clone(), context.clone(), lifecycle.clone()).run())
+        };
+        let _checkers: Vec<_> = self.stores.iter().map(check).collect();
+        let gauges = |store: &Rc<MonitoredStore>| {
+            [&self.metrics.unavailable, &self.metrics.foreign].map(|family| family.with(&[&store.id.name()]))
+        };
+        let gauges: Vec<[Gauge; 2]> = self.stores.iter().map(gauges).collect();
+        loop {
+            let mut impairments = Impairments::NONE;
+            for (store, [unavailable, foreign]) in self.stores.iter().zip(&gauges) {
+                let status = store.handle.status();
+                unavailable.set(i64::from(status.is_failing));
+                foreign.set(i64::from(status.ownership == Ownership::Foreign));
+                if store.handle.is_unusable() {
+                    impairments = impairments | Impairments::of_store(store.id);
+                }
+            }
+            if self.is_stream_stalled() || self.has_no_usable_bucket() {
+                impairments = impairments | Impairments::WAL_STREAM;
+            }
+            if context.log_dirs.online().any(|dir| dir.full.is_raised()) {
+                impairments = impairments | Impairments::DISK_FULL;
+            }
+            self.metrics.impaired.set(i64::from(impairments != Impairments::NONE));
+            self.metrics.heartbeat_failing.set(i64::from(lifecycle.is_heartbeat_failing()));
+            self.metrics.stalled.set(i64::from(lifecycle.is_stalled()));
+            self.metrics.unreachable_brokers.set(lifecycle.count_unreachable_brokers().try_into().unwrap_or(i64::MAX));
+            lifecycle.report_impairments(impairments);
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Detects what a check cannot, such as a network that drops only large requests.
+    fn is_stream_stalled(&mut self) -> bool {
+        let (previous, at) = (self.upload_progress, now());
+        let since = |progress| previous.filter(|(known, _)| *known == progress).unwrap_or((progress, at));
+        self.upload_progress = self.bucket_state.upload_progress().map(since);
+        self.upload_progress.is_some_and(|(_, since)| at - since >= STALL_TIMEOUT)
+    }
+
+    /// A broker with any foreign bucket counts too, because it could not take over from the brokers that write there.
+    fn has_no_usable_bucket(&self) -> bool {
+        let buckets = || self.stores.iter().filter(|store| store.id != StoreId::Tiered).map(|store| &store.handle);
+        match buckets().find(|bucket| bucket.has_streams()) {
+            _ if buckets().any(StoreHandle::is_foreign) => true,
+            Some(bucket) => bucket.is_unusable(),
+            None => buckets().next().is_some() && buckets().all(StoreHandle::is_unusable),
+        }
+    }
+}

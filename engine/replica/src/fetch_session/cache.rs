@@ -1,0 +1,251 @@
+//! The consumers' fetch sessions on one shard: their ids, epochs and eviction (KIP-227).
+//!
+//! A session outlives its connection, but only its own shard knows it. A client that reconnects to another shard gets
+//! `FETCH_SESSION_ID_NOT_FOUND` and starts a new session, as it does after an eviction. A client that gets no session
+//! keeps sending full requests.
+//!
+//! A session belongs to the principal that created it. Another principal can neither use nor close it, and evicts it
+//! only once it is stale.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::time::Duration;
+
+use sakia_io::Instant;
+use sakia_metrics::{Counter, Gauge};
+use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::fetch_view::FetchView;
+use sakia_security::Principal;
+
+use super::{ConsumerSession, FetchSessionMetrics};
+use crate::placement::ShardId;
+
+/// The session id of a response that belongs to no session.
+pub const NO_SESSION_ID: i32 = 0;
+
+/// The epoch of a full request that asks for a new session.
+const INITIAL_EPOCH: i32 = 0;
+
+/// The epoch of a full request that asks for no session.
+const FINAL_EPOCH: i32 = -1;
+
+/// The first Fetch version that identifies topics by id.
+const TOPIC_IDS_FROM: i16 = 13;
+
+/// As in Kafka, a session may be evicted once it has been unused for this long. A larger session may also evict it once
+/// it has been in use for this long.
+pub(super) const EVICTION_AGE: Duration = Duration::from_secs(120);
+
+/// The maximum number of partitions in all sessions of a broker, at about 300 bytes each. At the limit, unused sessions
+/// are evicted. If there are none, no session is created, and a session that grows is closed.
+const CACHED_PARTITIONS_MAX: usize = 250_000;
+
+/// The minimum share of `CACHED_PARTITIONS_MAX` per shard, so that every shard can hold a large session.
+const CACHED_PARTITIONS_PER_SHARD_MIN: usize = 25_000;
+
+/// How a fetch relates to the cache.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum FetchKind {
+    /// The session is dropped after the fetch.
+    Sessionless,
+    /// The session is cached after the fetch if there is space.
+    Full { uses_topic_ids: bool },
+    /// The fetch continues a cached session.
+    Incremental { id: i32 },
+}
+
+struct Slot {
+    /// `None` while a fetch uses the session, and for good if that fetch is cancelled, because its response is lost.
+    session: Option<ConsumerSession>,
+    owner: Rc<Principal>,
+    /// The epoch of the next request.
+    epoch: i32,
+    uses_topic_ids: bool,
+    partitions: usize,
+    created_at: Instant,
+    last_used: Instant,
+}
+
+/// The cached fetch sessions of one shard.
+pub struct FetchSessionCache {
+    slots_max: usize,
+    pub(super) partitions_max: usize,
+    slots: BTreeMap<i32, Slot>,
+    /// The sum of the slots' partitions.
+    partitions: usize,
+    by_last_use: BTreeSet<(Instant, i32)>,
+    /// The sessions that a larger one of the same principal may evict, by their number of partitions.
+    by_size: BTreeSet<(usize, i32)>,
+    sessions_gauge: Gauge,
+    partitions_gauge: Gauge,
+    evictions: Counter,
+}
+
+impl FetchSessionCache {
+    /// Creates the cache of one shard, with an equal share of the broker's `slots`.
+    pub fn new(slots: usize, shard: ShardId, shards: usize, metrics: &FetchSessionMetrics) -> Self {
+        let label = shard.index().to_string();
+        Self {
+            slots_max: slots.div_ceil(shards),
+            partitions_max: (CACHED_PARTITIONS_MAX / shards).max(CACHED_PARTITIONS_PER_SHARD_MIN),
+            slots: BTreeMap::new(),
+            partitions: 0,
+            by_last_use: BTreeSet::new(),
+            by_size: BTreeSet::new(),
+            sessions_gauge: metrics.sessions.with(&[&label]),
+            partitions_gauge: metrics.partitions.with(&[&label]),
+            evictions: metrics.evictions.clone(),
+        }
+    }
+
+    /// Returns the session of a request, with the request applied. Pass both values to [`Self::end_fetch`].
+    ///
+    /// # Errors
+    /// Returns the top-level error of the response if an incremental request does not continue a cached session.
+    pub fn begin_fetch(
+        &mut self,
+        request: &FetchView,
+        version: i16,
+        principal: &Rc<Principal>,
+        now: Instant,
+    ) -> Result<(FetchKind, ConsumerSession), ErrorCode> {
+        let (id, epoch, uses_topic_ids) = (request.session_id(), request.session_epoch(), version >= TOPIC_IDS_FROM);
+        if epoch == INITIAL_EPOCH || epoch == FINAL_EPOCH {
+            if self.slots.get(&id).is_some_and(|slot| slot.owner == *principal) {
+                self.remove(id);
+            }
+            let mut session = ConsumerSession::default();
+            session.update(request);
+            let kind = if epoch == FINAL_EPOCH { FetchKind::Sessionless } else { FetchKind::Full { uses_topic_ids } };
+            return Ok((kind, session));
+        }
+        let slot = self.slots.get_mut(&id).filter(|slot| slot.owner == *principal);
+        let slot = slot.ok_or(ErrorCode::FetchSessionIdNotFound)?;
+        if slot.epoch != epoch {
+            return Err(ErrorCode::InvalidFetchSessionEpoch);
+        }
+        if slot.uses_topic_ids != uses_topic_ids {
+            return Err(ErrorCode::FetchSessionTopicIdError);
+        }
+        let mut session = slot.session.take().ok_or(ErrorCode::InvalidFetchSessionEpoch)?;
+        let slot = self.remove(id).expect("the session was found above");
+        session.update(request);
+        session.forget(request);
+        if session.is_empty() {
+            return Ok((FetchKind::Sessionless, session));
+        }
+        if !self.reserve_partitions(&session, now) {
+            self.evictions.increment();
+            return Err(ErrorCode::FetchSessionIdNotFound);
+        }
+        self.insert(id, Slot { epoch: next_epoch(epoch), partitions: session.len(), last_used: now, ..slot });
+        Ok((FetchKind::Incremental { id }, session))
+    }
+
+    /// Caches the session of a fetch whose response is ready, and returns the session id for that response.
+    pub fn end_fetch(
+        &mut self,
+        kind: FetchKind,
+        session: ConsumerSession,
+        principal: &Rc<Principal>,
+        now: Instant,
+        random: impl FnMut() -> u64,
+    ) -> i32 {
+        match kind {
+            FetchKind::Incremental { id } => {
+                // The session may have been evicted or closed meanwhile, which the next request finds out.
+                if let Some(slot) = self.slots.get_mut(&id) {
+                    slot.session.get_or_insert(session);
+                }
+                id
+            }
+            FetchKind::Full { uses_topic_ids }
+                if self.reserve_partitions(&session, now) && self.reserve_slot(session.len(), principal, now) =>
+            {
+                let (id, epoch, partitions) = (self.unused_id(random), next_epoch(INITIAL_EPOCH), session.len());
+                let (session, owner) = (Some(session), principal.clone());
+                self.insert(
+                    id,
+                    Slot { session, owner, epoch, uses_topic_ids, partitions, created_at: now, last_used: now },
+                );
+                id
+            }
+            FetchKind::Full { .. } | FetchKind::Sessionless => NO_SESSION_ID,
+        }
+    }
+
+    /// Returns a random id, so that a client's id from before a restart is unlikely to match a session.
+    fn unused_id(&self, mut random: impl FnMut() -> u64) -> i32 {
+        loop {
+            let id = i32::try_from(random() >> 33).expect("31 bits fit in i32");
+            if id != NO_SESSION_ID && !self.slots.contains_key(&id) {
+                return id;
+            }
+        }
+    }
+
+    /// Evicts unused sessions until the partitions of `session` fit. Returns whether they do.
+    fn reserve_partitions(&mut self, session: &ConsumerSession, now: Instant) -> bool {
+        if !session.is_cacheable() || session.len() > self.partitions_max {
+            return false;
+        }
+        while self.partitions + session.len() > self.partitions_max {
+            let Some(id) = self.stale_session(now) else { return false };
+            self.evict(id);
+        }
+        true
+    }
+
+    /// Frees a slot for a session with this many partitions, by Kafka's rules. Returns whether a slot is free.
+    fn reserve_slot(&mut self, partitions: usize, principal: &Rc<Principal>, now: Instant) -> bool {
+        if self.slots.len() < self.slots_max {
+            return true;
+        }
+        let smaller = self
+            .by_size
+            .range(..(partitions, i32::MIN))
+            .map(|(_, id)| *id)
+            .find(|id| self.slots[id].owner == *principal);
+        let Some(id) = self.stale_session(now).or(smaller) else { return false };
+        self.evict(id);
+        true
+    }
+
+    fn stale_session(&self, now: Instant) -> Option<i32> {
+        self.by_last_use.first().filter(|(last_used, _)| now - *last_used > EVICTION_AGE).map(|(_, id)| *id)
+    }
+
+    fn evict(&mut self, id: i32) {
+        self.remove(id);
+        self.evictions.increment();
+    }
+
+    fn insert(&mut self, id: i32, slot: Slot) {
+        self.by_last_use.insert((slot.last_used, id));
+        if slot.last_used - slot.created_at > EVICTION_AGE {
+            self.by_size.insert((slot.partitions, id));
+        }
+        self.partitions += slot.partitions;
+        self.slots.insert(id, slot);
+        self.publish_metrics();
+    }
+
+    fn remove(&mut self, id: i32) -> Option<Slot> {
+        let slot = self.slots.remove(&id)?;
+        self.by_last_use.remove(&(slot.last_used, id));
+        self.by_size.remove(&(slot.partitions, id));
+        self.partitions -= slot.partitions;
+        self.publish_metrics();
+        Some(slot)
+    }
+
+    fn publish_metrics(&self) {
+        self.sessions_gauge.set(i64::try_from(self.slots.len()).unwrap_or(i64::MAX));
+        self.partitions_gauge.set(i64::try_from(self.partitions).unwrap_or(i64::MAX));
+    }
+}
+
+/// Returns the epoch that follows `epoch`. It wraps around to 1, because smaller epochs denote full requests.
+pub(super) fn next_epoch(epoch: i32) -> i32 {
+    epoch.checked_add(1).unwrap_or(1)
+}

@@ -1,0 +1,225 @@
+//! A consumer's fetch session: which partitions each attempt of a fetch reads, and which ones its response lists.
+//!
+//! A fetch without a session uses a session that is dropped afterwards, so that it too reads only the changed
+//! partitions when it is woken.
+//!
+//! Invariant: a partition is left out of an attempt only if its last read found the consumer caught up, and neither the
+//! partition nor the consumer's parameters for it have changed since. The responses are therefore the same as if every
+//! partition were read each time, which is what Kafka does.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::fetch_view::{FetchPartition, FetchView, Isolation};
+use sakia_protocol::ids::{Offset, TopicIdPartition};
+use sakia_protocol::topic_ref::TopicRef;
+use sakia_security::authorizer::AclWatcher;
+
+use super::{ResponsePartition, SessionTopic};
+use crate::partition::FetchWaiter;
+use crate::partition::messages::{ConsumerReadResult, FetchPartitionData, PartitionRead, ReadStatus};
+
+/// The length of the longest valid topic name.
+const TOPIC_NAME_BYTES_MAX: usize = 249;
+
+/// The partitions that one consumer fetches from this broker.
+#[derive(Default)]
+pub struct ConsumerSession {
+    pub waiter: FetchWaiter,
+    /// Detects that the idle partitions must be authorized again.
+    pub acls: AclWatcher,
+    /// The partitions by index. Indexes are not reused, so a change of a forgotten partition is ignored.
+    partitions: BTreeMap<usize, CachedPartition>,
+    indexes: BTreeMap<(SessionTopic, i32), usize>,
+    /// The source of indexes and positions.
+    next_position: usize,
+    isolation: Isolation,
+    rack: Option<Arc<str>>,
+    /// The results of the current fetch's earlier attempts, for the partitions that were caught up.
+    deferred: BTreeMap<usize, FetchPartitionData>,
+    /// The most record bytes that an earlier attempt of the current fetch has read, for the partitions that had any.
+    counted_bytes: BTreeMap<usize, usize>,
+    /// Whether the full response has been built, after which responses list only changes.
+    is_incremental: bool,
+    has_oversized_name: bool,
+}
+
+struct CachedPartition {
+    topic: SessionTopic,
+    params: FetchPartition,
+    /// Partitions are read and listed in ascending order of position.
+    position: usize,
+    /// The high watermark and log start offset that the consumer was last sent. `None` after an error.
+    last_sent: Option<(Offset, Offset)>,
+}
+
+impl ConsumerSession {
+    pub fn len(&self) -> usize {
+        self.partitions.len()
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.partitions.is_empty()
+    }
+
+    /// Returns the consumer's `client.rack`.
+    pub fn rack(&self) -> Option<Arc<str>> {
+        self.rack.clone()
+    }
+
+    /// Returns whether the session's memory is bounded by its number of partitions.
+    pub(super) fn is_cacheable(&self) -> bool {
+        !self.has_oversized_name
+    }
+
+    /// Adds or updates the partitions that a request lists. As in Kafka, the last of several entries for a partition
+    /// applies.
+    pub(super) fn update(&mut self, request: &FetchView) {
+        let rack = Some(request.rack_id()).filter(|rack| !rack.is_empty());
+        if (self.isolation, self.rack.as_deref()) != (request.isolation(), rack) {
+            (self.isolation, self.rack) = (request.isolation(), rack.map(Arc::from));
+            self.waiter.mark(self.partitions.keys().copied());
+        }
+        let mut updated = Vec::with_capacity(request.partition_count());
+        for entry in request.topics() {
+            self.has_oversized_name |= matches!(entry.topic, TopicRef::Name(name) if name.len() > TOPIC_NAME_BYTES_MAX);
+            let topic = SessionTopic::from(entry.topic);
+            for &params in entry.partitions {
+                let index = *self.indexes.entry((topic.clone(), params.index)).or_insert_with(|| {
+                    self.next_position += 1;
+                    self.next_position
+                });
+                let added = || CachedPartition { topic: topic.clone(), params, position: index, last_sent: None };
+                self.partitions.entry(index).or_insert_with(added).params = params;
+                updated.push(index);
+            }
+        }
+        self.waiter.mark(updated);
+    }
+
+    /// Removes the partitions that an incremental request lists as forgotten.
+    pub(super) fn forget(&mut self, request: &FetchView) {
+        for entry in request.forgotten_topics() {
+            let topic = SessionTopic::from(entry.topic);
+            for &partition in entry.partitions {
+                if let Some(index) = self.indexes.remove(&(topic.clone(), partition)) {
+                    self.partitions.remove(&index);
+                }
+            }
+        }
+    }
+
+    /// Makes the next attempt read all partitions of the selected topics.
+    pub fn mark_topics(&self, is_selected: impl Fn(TopicRef<'_>) -> bool) {
+        let selected = self.partitions.iter().filter(|(_, partition)| is_selected(partition.topic.as_topic_ref()));
+        self.waiter.mark(selected.map(|(index, _)| *index));
+    }
+
+    /// Starts an attempt. Returns its reads in order of priority, and the results of the partitions that `resolve`
+    /// rejects. The caller must pass all results to [`Self::defer`] or [`Self::complete`].
+    pub fn take_reads(
+        &self,
+        resolve: impl Fn(TopicRef<'_>, i32) -> Result<TopicIdPartition, ErrorCode>,
+    ) -> (Vec<PartitionRead>, Vec<ConsumerReadResult>) {
+        let changed = self.waiter.take_changed().into_iter();
+        let mut changed: Vec<_> = changed.filter_map(|index| Some((index, self.partitions.get(&index)?))).collect();
+        changed.sort_unstable_by_key(|(_, partition)| partition.position);
+        let (mut reads, mut rejected) = (Vec::with_capacity(changed.len()), Vec::new());
+        for (index, CachedPartition { topic, params, .. }) in changed {
+            match resolve(topic.as_topic_ref(), params.index) {
+                Ok(key) => reads.push(PartitionRead {
+                    request_index: index,
+                    key,
+                    fetch_offset: params.fetch_offset,
+                    current_leader_epoch: params.current_leader_epoch,
+                    last_fetched_epoch: params.last_fetched_epoch,
+                    log_start_offset: params.log_start_offset,
+                    bytes_max: usize::try_from(params.partition_max_bytes).unwrap_or(0),
+                    counted_bytes: self.counted_bytes.get(&index).copied().unwrap_or(0),
+                    fallback_until: None,
+                }),
+                Err(code) => rejected.push(FetchPartitionData::error(index, code).into()),
+            }
+        }
+        (reads, rejected)
+    }
+
+    /// Returns the bytes that count towards `fetch.min.bytes`. As in Kafka, these are the bytes that each partition has
+    /// for the consumer up to its own limit, which whole batches rarely reach, and an older segment is always enough.
+    pub fn available_bytes(&self, results: &[ConsumerReadResult]) -> usize {
+        let available = |ConsumerReadResult { data, status }: &ConsumerReadResult| match status {
+            ReadStatus::FromOlderSegment => usize::MAX,
+            ReadStatus::Partial | ReadStatus::Withheld => {
+                let limit = self.partitions[&data.request_index].params.partition_max_bytes;
+                usize::try_from(limit).unwrap_or(0).max(data.record_bytes())
+            }
+            _ => data.record_bytes(),
+        };
+        results.iter().map(available).fold(0, usize::saturating_add)
+    }
+
+    /// Ends an attempt after which the fetch waits. Records are dropped, and the next attempt reads them again.
+    pub fn defer(&mut self, results: Vec<ConsumerReadResult>) {
+        self.mark_unfinished(&results);
+        for ConsumerReadResult { data, .. } in results.iter().filter(|result| !result.data.records.is_empty()) {
+            let counted = self.counted_bytes.entry(data.request_index).or_default();
+            *counted = data.record_bytes().max(*counted);
+        }
+        let caught_up = results.into_iter().filter(|result| result.status == ReadStatus::CaughtUp);
+        self.deferred.extend(caught_up.map(|result| (result.data.request_index, result.data)));
+    }
+
+    /// Ends the last attempt of a throttled fetch, whose response is empty. The next fetch repeats all of its reads.
+    pub fn withhold(&mut self, results: Vec<ConsumerReadResult>) {
+        self.defer(results);
+        self.waiter.mark(std::mem::take(&mut self.deferred).into_keys());
+    }
+
+    /// Ends the last attempt of a fetch, and returns the partition entries of its response.
+    ///
+    /// A partition for which an incremental response has records moves behind the others, so that none starves when
+    /// responses are full.
+    pub fn complete(&mut self, results: Vec<ConsumerReadResult>) -> Vec<ResponsePartition> {
+        self.mark_unfinished(&results);
+        self.counted_bytes.clear();
+        let mut deferred = std::mem::take(&mut self.deferred);
+        for result in &results {
+            deferred.remove(&result.data.request_index);
+        }
+        let mut results: Vec<_> = results.into_iter().map(|result| result.data).chain(deferred.into_values()).collect();
+        results.sort_by_cached_key(|data| self.partitions[&data.request_index].position);
+        let mut entries = Vec::with_capacity(results.len());
+        for data in results {
+            let partition = self.partitions.get_mut(&data.request_index).expect("only session partitions are read");
+            if !partition.record_response(&data) && self.is_incremental {
+                continue;
+            }
+            if self.is_incremental && !data.records.is_empty() {
+                self.next_position += 1;
+                partition.position = self.next_position;
+            }
+            entries.push(ResponsePartition { topic: partition.topic.clone(), partition: partition.params.index, data });
+        }
+        self.is_incremental = true;
+        entries
+    }
+
+    /// Makes the next attempt read every partition that had records, an error or anything else to report.
+    fn mark_unfinished(&self, results: &[ConsumerReadResult]) {
+        let unfinished = results.iter().filter(|result| result.status != ReadStatus::CaughtUp);
+        self.waiter.mark(unfinished.map(|result| result.data.request_index));
+    }
+}
+
+impl CachedPartition {
+    /// Records a result as sent, and returns whether an incremental response must list it.
+    fn record_response(&mut self, data: &FetchPartitionData) -> bool {
+        let watermarks = data.high_watermark.zip(data.log_start_offset);
+        std::mem::replace(&mut self.last_sent, watermarks) != watermarks
+            || !data.records.is_empty()
+            || data.error != ErrorCode::None
+            || data.preferred_replica.is_some()
+            || data.diverging_epoch.is_some()
+    }
+}

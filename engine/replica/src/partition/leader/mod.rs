@@ -1,0 +1,388 @@
+//! The leader role: the state of one leadership, and its write path.
+//!
+//! [`LeaderState`] decides about the ISR and the high watermark without I/O. [`Leader`] feeds it, and applies its
+//! decisions to the [`LocalReplica`]. The leader's methods continue in three files: `upload` hands records to the
+//! remote WAL, `object_ack` does so when the bucket acknowledges them, and `replica_fetch` serves followers. Each other
+//! file has one of its parts.
+//!
+//! # Invariants
+//! - The leader's generation is that of its replica. The role ends before another generation begins.
+//! - Every high watermark that [`LeaderState`] returns is passed to [`LocalReplica::advance_high_watermark`].
+//! - The leader holds no reference to its shard, so it can move to another one.
+
+mod direct_replication;
+mod isr;
+mod new_replicas;
+pub mod object_ack;
+mod replica_fetch;
+mod throttle;
+mod transfer;
+pub mod upload;
+mod wal_deliveries;
+
+pub use isr::ProposalOutcome;
+pub use new_replicas::FillRead;
+pub(super) use new_replicas::is_new_replica;
+pub(super) use replica_fetch::{PlannedFetch, Rejection, UNSETTLED_READ_INTERVAL};
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use sakia_io::now;
+use sakia_log::{AppendError, AppendOrigin};
+use sakia_metadata::event::LeaderTransferRequested;
+use sakia_metadata::image::PartitionImage;
+use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::batch::CheckedBatch;
+use sakia_protocol::ids::{BrokerEpoch, BrokerId, LeaderEpoch, Offset};
+use sakia_protocol::transaction::{TransactionVersion, TxnProducer, VerificationGuard};
+use sakia_replication::follower_fetching::{RedirectTracker, preferred_replica};
+use sakia_replication::read_replicas::ReadReplicaTracker;
+use sakia_replication::{AcksAllStatus, IsrProposal, LeaderInit, LeaderState, UploadProgress};
+use tracing::info;
+
+use super::append::producer_error_code;
+use super::messages::{Acks, ProduceAck};
+use super::{Backpressure, LeaderAppendError, LocalReplica, clock};
+use crate::shard::ShardContext;
+use direct_replication::DirectReplication;
+use isr::{IsrProposer, broker_ids, isr_members};
+use new_replicas::ReplicaFills;
+use object_ack::{WalEpochProgress, ack_rule};
+use throttle::has_throttled_replica;
+use transfer::TransferScheduler;
+use upload::{begin_uploads, should_upload};
+use wal_deliveries::WalDeliveries;
+
+/// The state of a leader in one leader epoch.
+pub struct Leader {
+    /// The ISR, the followers' progress and the high watermark.
+    pub(super) state: LeaderState,
+    isr: IsrProposer,
+    transfers: TransferScheduler,
+    /// The number of original replicas while a reassignment is in progress.
+    replicas_before_reassignment: Option<usize>,
+
+    /// The progress of uploads to the remote WAL, or `None` if the partition is only replicated directly.
+    upload: Option<UploadProgress>,
+    /// Whether the partition is in the shard's upload queue.
+    is_upload_scheduled: bool,
+    /// Present while the bucket acknowledges writes, or the ack mode is being switched.
+    wal_epoch: Option<WalEpochProgress>,
+    direct_replication: DirectReplication,
+    wal_deliveries: WalDeliveries,
+
+    fills: ReplicaFills,
+    /// Whether the topic lists a replica of this partition as throttled.
+    has_throttled_replica: bool,
+
+    read_replicas: ReadReplicaTracker,
+    /// The consumers that were redirected to another replica (KIP-392).
+    pub(super) redirects: RedirectTracker,
+}
+
+/// A leader's replica counts, for metrics.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ReplicationStatus {
+    pub(crate) replicas: usize,
+    /// Whether the ISR is smaller than the replica set, not counting the replicas that are being added.
+    pub(crate) is_under_replicated: bool,
+    pub(crate) is_reassigning: bool,
+    /// The ISR size minus the size that acks=all requires, or `None` if acks=all does not wait for replicas.
+    pub(crate) spare_replicas: Option<isize>,
+}
+
+impl Leader {
+    /// Starts a new leader epoch at the end of the log.
+    pub(super) fn start(replica: &LocalReplica, record: &PartitionImage, broker_epoch: BrokerEpoch) -> Self {
+        let log = &replica.log;
+        let context = &replica.context;
+        let generation = replica.begin_generation();
+        log.begin_epoch(record.leader_epoch);
+        let wal_epoch = WalEpochProgress::reconcile(None, record);
+        let mut live = context.metadata.live_brokers();
+        live.retain(|broker, _| !record.offline_replicas.contains(broker));
+        let leadership = LeaderInit {
+            me: context.config.node_id,
+            my_epoch: broker_epoch,
+            leader_epoch: record.leader_epoch,
+            epoch_start: log.log_end_offset(),
+            partition_epoch: record.partition_epoch,
+            generation,
+            replicas: record.replicas.clone(),
+            isr: isr_members(record),
+            live: live.into_iter().collect(),
+            min_insync: replica.config().min_insync_replicas,
+            lag_max: context.config.replica.max_lag,
+            high_watermark: replica.high_watermark().min(log.written_offset()),
+            written_offset: log.written_offset(),
+            ack_rule: ack_rule(wal_epoch, record, &replica.config()),
+        };
+        let mut leader = Self {
+            state: LeaderState::new(leadership, clock()),
+            isr: IsrProposer::default(),
+            replicas_before_reassignment: record.reassignment.as_ref().map(|reassignment| reassignment.original.len()),
+            transfers: TransferScheduler::default(),
+            upload: should_upload(replica, wal_epoch, record.replicas.len()).then(|| begin_uploads(replica)),
+            is_upload_scheduled: false,
+            wal_epoch,
+            direct_replication: DirectReplication::default(),
+            wal_deliveries: WalDeliveries::default(),
+            fills: ReplicaFills::default(),
+            has_throttled_replica: has_throttled_replica(replica, record),
+            read_replicas: ReadReplicaTracker::default(),
+            redirects: RedirectTracker::default(),
+        };
+        leader.fills.update(record);
+        leader.transfers.update(record);
+        // This may lower the high watermark to the written offset. A stale one must not acknowledge new records.
+        replica.reset_high_watermark(leader.state.high_watermark());
+        leader.schedule_wal_epoch_backlog(replica);
+        log_state_change!(
+            &replica.topic,
+            partition = %replica.key.partition,
+            leader_epoch = %record.leader_epoch,
+            log_end_offset = %log.log_end_offset(),
+            high_watermark = %leader.state.high_watermark(),
+            replicas = ?broker_ids(&record.replicas),
+            isr = ?broker_ids(leader.state.isr()),
+            "became leader"
+        );
+        leader
+    }
+
+    pub(crate) fn epoch(&self) -> LeaderEpoch {
+        self.state.leader_epoch()
+    }
+
+    /// Applies a new partition record with the same leader epoch.
+    pub(super) fn update(&mut self, replica: &LocalReplica, record: &PartitionImage) {
+        // An offline replica cannot rejoin the ISR, so the high watermark must not wait for it (R11).
+        for broker in &record.offline_replicas {
+            self.state.on_broker_change(*broker, None);
+        }
+        let after_isr_change = isr::apply_record(&mut self.state, replica, record);
+        // The leader state knows nothing yet about the broker of a new follower.
+        for broker in record.replicas.iter().filter(|broker| !record.offline_replicas.contains(broker)) {
+            self.state.on_broker_change(*broker, replica.context.metadata.live_broker_epoch(*broker));
+        }
+        self.replicas_before_reassignment = record.reassignment.as_ref().map(|ongoing| ongoing.original.len());
+        self.transfers.update(record);
+        self.wal_epoch = WalEpochProgress::reconcile(self.wal_epoch, record);
+        let rule = ack_rule(self.wal_epoch, record, &replica.config());
+        if rule.description() != self.state.ack_rule().description() {
+            let partition = replica.key.partition;
+            info!(topic = replica.topic, %partition, "acks=all waits for {}", rule.description());
+        }
+        replica.advance_high_watermark(self.state.set_ack_rule(rule, clock()).or(after_isr_change));
+        self.start_or_stop_uploads(replica);
+        self.fills.update(record);
+        self.has_throttled_replica = has_throttled_replica(replica, record);
+        self.schedule_wal_epoch_backlog(replica);
+        // A follower that was removed from the ISR may rejoin it, and consumers may have a new preferred replica.
+        replica.mark_fetches();
+    }
+
+    pub(super) fn on_config_changed(&mut self, replica: &LocalReplica) {
+        replica.advance_high_watermark(self.state.set_min_insync(replica.config().min_insync_replicas, clock()));
+        self.start_or_stop_uploads(replica);
+    }
+
+    /// Updates the view of which brokers may join the ISR or act as read replicas.
+    pub(crate) fn on_live_brokers_changed(&mut self, replica: &LocalReplica, live: &BTreeMap<BrokerId, BrokerEpoch>) {
+        self.read_replicas.retain(|broker| live.contains_key(&broker));
+        self.direct_replication.retain_live(|broker| live.contains_key(broker));
+        let followers: Vec<BrokerId> = self.state.followers().iter().map(|follower| follower.broker).collect();
+        for broker in followers {
+            let is_offline = replica.context.metadata.is_replica_offline(&replica.key, broker);
+            self.state.on_broker_change(broker, if is_offline { None } else { live.get(&broker).copied() });
+        }
+        replica.mark_fetches();
+    }
+
+    /// See [`Partition::append_as_leader`](super::Partition::append_as_leader).
+    pub(super) fn append(
+        &mut self,
+        replica: &LocalReplica,
+        batch: &CheckedBatch,
+        origin: AppendOrigin,
+        acks: Acks,
+        now_ms: i64,
+    ) -> Result<ProduceAck, LeaderAppendError> {
+        self.check_append(acks, &replica.context)?;
+        if replica.is_out_of_disk_space() {
+            let message = "The log directory is full. Writes resume when space is available.";
+            return Err(LeaderAppendError::rejected(ErrorCode::KafkaStorageError, message));
+        }
+        let is_unverified =
+            matches!(origin, AppendOrigin::Transactional { guard: None, version: TransactionVersion::V1 });
+        if !is_unverified || replica.context.metadata.broker_config().current().transactions.verification_enabled {
+            replica.log.check_origin(batch, origin, self.epoch()).map_err(AppendError::Producer)?;
+        }
+        let appended = replica.log.append_as_leader(batch, self.epoch(), now_ms)?;
+        replica.metrics.bytes_in.add(u64::try_from(batch.len()).unwrap_or(u64::MAX));
+        replica.add_work(batch.len());
+        replica.metrics.messages_in.add(u64::from(batch.header().record_count));
+        self.schedule_upload(replica);
+        Ok(ProduceAck {
+            base_offset: appended.base,
+            end_offset: appended.next,
+            log_append_time_ms: appended.log_append_time_ms,
+            log_start_offset: replica.log.log_start_offset(),
+        })
+    }
+
+    /// Checks whether the leader may append a batch now.
+    fn check_append(&self, acks: Acks, context: &ShardContext) -> Result<(), LeaderAppendError> {
+        if context.lifecycle.is_transferring_leadership() || self.state.is_draining() {
+            // The successor is not known yet, so the producer has to refresh its metadata.
+            return Err(ErrorCode::NotLeaderOrFollower.into());
+        }
+        if acks != Acks::All {
+            return Ok(());
+        }
+        if !self.state.has_enough_replicas() {
+            return Err(ErrorCode::NotEnoughReplicas.into());
+        }
+        let uploads = &context.uploads;
+        let config = &context.config.wal;
+        if self.state.ack_rule().uploaded_offset().is_some()
+            && !uploads.bucket.has_capacity(self.bytes_awaiting_bucket(), config.queue_bytes)
+        {
+            // R18: an unavailable bucket counts as too few replicas. Waiting for it would fill the memory for requests
+            // and stop the topics that do not depend on the bucket.
+            return Err(if uploads.stalled_for(now()) >= config.fallback_after {
+                let message = "The bucket that acknowledges writes to this topic is unavailable.";
+                LeaderAppendError::rejected(ErrorCode::NotEnoughReplicas, message)
+            } else {
+                LeaderAppendError::Blocked(Backpressure::UploadQueue)
+            });
+        }
+        Ok(())
+    }
+
+    /// Returns the guard for the producer's next batch, or `None` if its transaction is already open in the log and
+    /// needs no verification (KIP-890).
+    ///
+    /// # Errors
+    /// Fails if the producer is fenced.
+    pub(super) fn begin_verification(
+        &self,
+        replica: &LocalReplica,
+        producer: TxnProducer,
+    ) -> Result<Option<VerificationGuard>, ErrorCode> {
+        let is_open = replica.log.with_producers(|producers| producers.has_open_transaction(producer));
+        let is_open = is_open.map_err(|error| producer_error_code(&error))?;
+        Ok((!is_open)
+            .then(|| VerificationGuard { leader_epoch: self.epoch(), log_end_offset: replica.log.log_end_offset() }))
+    }
+
+    pub(super) fn on_written(&mut self, replica: &LocalReplica, written_offset: Offset) {
+        let first_written = self.state.written_offset();
+        self.read_replicas.on_leader_write(first_written, clock());
+        replica.advance_high_watermark(self.state.on_written(written_offset, clock()));
+        // Followers that replicate through the remote WAL are woken when the object is published instead.
+        let replicates_directly =
+            self.upload.as_ref().is_none_or(|upload| upload.is_in_fallback() || upload.is_bypassed(first_written));
+        if replicates_directly && !self.state.followers().is_empty() {
+            replica.wake_replica_fetches();
+        } else {
+            replica.delayed.borrow_mut().replica_fetches.mark_all();
+        }
+    }
+
+    /// Returns whether the leader's own write commits a record, without followers or the bucket.
+    pub(crate) fn commits_locally(&self) -> bool {
+        self.state.followers().is_empty() && self.state.ack_rule().uploaded_offset().is_none()
+    }
+
+    /// Returns whether the ISR has shrunk below `min.insync.replicas` since a batch was committed.
+    pub(crate) fn has_too_few_replicas_for(&self, ack: &ProduceAck) -> bool {
+        self.state.acks_all(ack.end_offset) == AcksAllStatus::NotEnoughReplicas
+    }
+
+    /// Returns the in-sync replica in the consumer's rack (KIP-392). Without one, returns a read replica there that can
+    /// serve `fetch_offset`, unless the leader is in that rack itself.
+    pub(super) fn preferred_replica(
+        &self,
+        context: &ShardContext,
+        rack: &str,
+        fetch_offset: Offset,
+    ) -> Option<BrokerId> {
+        let own_rack = context.config.rack.as_deref();
+        context.metadata.with_image(|image| {
+            let rack_of = |broker: BrokerId| image.brokers.get(&broker)?.rack.as_deref();
+            let in_sync_replica = preferred_replica(&self.state, rack, own_rack, fetch_offset, rack_of);
+            if in_sync_replica.is_some() || own_rack == Some(rack) {
+                return in_sync_replica;
+            }
+            let is_in_rack = |id: BrokerId| {
+                image.brokers.get(&id).is_some_and(|broker| broker.is_active() && broker.rack.as_deref() == Some(rack))
+            };
+            self.read_replicas.nearest(fetch_offset, self.state.written_offset(), clock(), is_in_rack)
+        })
+    }
+
+    /// Handles the controller's response to a proposal. Ignored if the proposal is from an earlier leader epoch.
+    pub(crate) fn on_proposal_outcome(
+        &mut self,
+        replica: &LocalReplica,
+        proposal: &IsrProposal,
+        outcome: ProposalOutcome,
+    ) {
+        if proposal.leader_epoch == self.epoch() {
+            self.isr.on_outcome(&mut self.state, replica, proposal, outcome);
+        }
+    }
+
+    /// Starts a transfer that the controller requested. Ignored if the request is for another leader epoch.
+    pub(crate) fn transfer_leadership(&mut self, replica: &LocalReplica, request: &LeaderTransferRequested) {
+        if request.leader_epoch == self.epoch() {
+            self.transfers.start_to(request.to, &mut self.state, replica);
+        }
+    }
+
+    /// Starts a transfer to any suitable replica, because the broker is shutting down or registering again.
+    pub(crate) fn relinquish_leadership(&mut self, replica: &LocalReplica) {
+        self.transfers.start_to_any(&mut self.state, replica);
+    }
+
+    /// Shrinks the ISR, continues a leadership transfer, and abandons uploads that take too long.
+    pub(super) fn run_maintenance(&mut self, replica: &LocalReplica, now: Duration) {
+        self.direct_replication.log_ended_episodes(replica, now);
+        self.maybe_bypass_slow_bucket(replica);
+        replica.advance_high_watermark(self.state.on_time(now));
+        self.isr.maybe_shrink(&mut self.state, replica, now);
+        self.transfers.poll(&mut self.state, replica, now);
+        self.schedule_wal_epoch_backlog(replica);
+        self.abandon_overdue_uploads(replica, now);
+    }
+
+    /// Returns the earliest time at which [`Self::run_maintenance`] or a switch of the ack mode may have something to
+    /// do if nothing else changes, or `None` if there is no such time.
+    pub(super) fn next_deadline(&self, replica: &LocalReplica, now: Duration) -> Option<Duration> {
+        let deadlines = [
+            (self.isr.must_retry() || self.has_pending_object_ack_work(replica)).then_some(now),
+            self.state.next_deadline(now),
+            self.transfers.next_deadline(),
+            self.upload.as_ref().and_then(UploadProgress::deadline),
+            self.direct_replication.next_episode_end(),
+        ];
+        deadlines.into_iter().flatten().min()
+    }
+
+    /// Returns whether no ISR proposal and no fill object is in flight.
+    pub(super) fn is_background_idle(&self) -> bool {
+        !self.state.is_isr_pending() && !self.isr.must_retry() && !self.fills.is_uploading()
+    }
+
+    pub(crate) fn replication_status(&self) -> ReplicationStatus {
+        let replicas = self.state.followers().len() + 1;
+        ReplicationStatus {
+            replicas,
+            is_under_replicated: self.state.isr().len() < self.replicas_before_reassignment.unwrap_or(replicas),
+            is_reassigning: self.replicas_before_reassignment.is_some(),
+            spare_replicas: self.state.spare_replicas(),
+        }
+    }
+}

@@ -1,0 +1,338 @@
+//! The leader's side of `remote.wal.ack=object`, where the bucket acknowledges acks=all writes (R18).
+//!
+//! The leader uploads its log to the broker's sequenced WAL stream within a WAL epoch, which the controller records.
+//! When `remote.wal.ack` changes on a live leader, the WAL epoch passes through these phases (R19):
+//!
+//! ```text
+//! to object:   CatchingUp ◄──► Converging ◄──► Open
+//! to replica:  Open ──► Closing ──► no WAL epoch
+//! ```
+//!
+//! Ranges are enqueued in offset order from the start of the WAL epoch, without gaps, and each only once. This file has
+//! those phases and what runs for each batch, without I/O. The rest is in the `object_ack` module of `sakia-wal`.
+
+use sakia_config::TopicConfig;
+use sakia_log::{LeasedBatches, Log};
+use sakia_metadata::image::{PartitionImage, WalAck};
+use sakia_protocol::ids::Offset;
+use sakia_replication::{AckRule, AckSwitch, IndexedSlice, UploadProgress, UploadTarget, UploadTargetStatus};
+use tracing::info;
+
+use super::Leader;
+use super::upload::UPLOAD_RANGE_BYTES_MAX;
+use crate::partition::{LocalReplica, clock};
+use crate::shard::upload_queue::UploadStream;
+
+/// How much of a leader's log has been uploaded in its WAL epoch.
+#[derive(Clone, Copy, Debug)]
+pub struct WalEpochProgress {
+    /// The first uploaded offset. It is above the WAL epoch's recorded start if retention deleted records first.
+    pub start_offset: Offset,
+    /// All records from `start_offset` up to this offset are in the bucket.
+    pub durable_end: Offset,
+    /// The next offset to enqueue.
+    pub enqueued_end: Offset,
+    /// The size of the ranges that are enqueued but not durable.
+    bytes_in_flight: usize,
+    phase: Phase,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Phase {
+    /// Existing records are uploaded from disk. New records still go to the best-effort stream.
+    CatchingUp,
+    /// New records go to the sequenced stream, but replicas alone acknowledge until the bucket reaches the target.
+    Converging(UploadTarget),
+    /// New records go to the sequenced stream, and acks=all waits for the bucket.
+    Open,
+    /// Replicas acknowledge again. Ranges are still in flight, and a new WAL epoch must not count them as its own.
+    Closing,
+}
+
+/// Whether more ranges can be enqueued for upload.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum QueueSpace {
+    Available,
+    /// Uploading resumes when an object is durable, or at the next maintenance visit.
+    Blocked,
+}
+
+/// Whether a WAL epoch is missing records that are no longer in memory.
+#[must_use]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum DiskBacklog {
+    None,
+    /// The caller must read the records and pass them to [`Leader::try_enqueue`].
+    Pending,
+}
+
+impl WalEpochProgress {
+    /// Returns the progress after applying a partition record, which may open or close the WAL epoch.
+    pub(super) fn reconcile(current: Option<Self>, record: &PartitionImage) -> Option<Self> {
+        match (current, record.current_wal_epoch()) {
+            (None, Some(opened)) => Some(Self {
+                start_offset: opened.start,
+                durable_end: opened.start,
+                enqueued_end: opened.start,
+                bytes_in_flight: 0,
+                phase: if record.wal_ack == WalAck::Object { Phase::Open } else { Phase::CatchingUp },
+            }),
+            (Some(closed), None) => {
+                (closed.durable_end < closed.enqueued_end).then_some(Self { phase: Phase::Closing, ..closed })
+            }
+            (None, None) | (Some(_), Some(_)) => current,
+        }
+    }
+
+    /// Returns whether newly appended records go to the sequenced stream.
+    pub(super) fn takes_appends(self) -> bool {
+        matches!(self.phase, Phase::Open | Phase::Converging(_))
+    }
+
+    pub(super) fn is_catching_up(self) -> bool {
+        self.phase == Phase::CatchingUp
+    }
+
+    fn is_open(self) -> bool {
+        self.phase == Phase::Open
+    }
+
+    fn is_closing(self) -> bool {
+        self.phase == Phase::Closing
+    }
+
+    /// Returns whether the next record to enqueue is only on disk, has been deleted, or may precede a gap.
+    fn is_next_record_cold(self, log: &Log) -> bool {
+        self.enqueued_end < log.local_log_start_offset().max(log.compacted_end()) || log.is_cold(self.enqueued_end)
+    }
+
+    /// Returns the next offset to enqueue if its records have to be read from disk.
+    pub fn next_cold_offset(self, log: &Log) -> Option<Offset> {
+        (!self.is_closing() && self.is_next_record_cold(log)).then_some(self.enqueued_end)
+    }
+
+    /// Restarts the uploads at `offset`, because retention has deleted the records below it. This is allowed only while
+    /// nothing relies on the WAL epoch and no range is in flight.
+    fn skip_to(&mut self, offset: Offset) -> QueueSpace {
+        if offset <= self.enqueued_end {
+            return QueueSpace::Available;
+        }
+        if !self.is_catching_up() || self.durable_end != self.enqueued_end {
+            return QueueSpace::Blocked;
+        }
+        *self = Self { start_offset: offset, durable_end: offset, enqueued_end: offset, ..*self };
+        QueueSpace::Available
+    }
+}
+
+/// Returns where a record must be before acks=all is acknowledged. The partition record has the committed ack mode, and
+/// the topic config has the desired one.
+pub(super) fn ack_rule(wal_epoch: Option<WalEpochProgress>, record: &PartitionImage, config: &TopicConfig) -> AckRule {
+    let Some(epoch) = wal_epoch.filter(|epoch| epoch.takes_appends()) else { return AckRule::Replicas };
+    let uploaded_offset = epoch.durable_end;
+    match (record.wal_ack, config.wal_ack) {
+        (WalAck::Object, WalAck::Object) => AckRule::Objects { uploaded_offset },
+        (WalAck::Replica, _) if !epoch.is_open() => AckRule::Replicas,
+        _ => AckRule::Both { uploaded_offset },
+    }
+}
+
+impl Leader {
+    pub fn wal_epoch(&self) -> Option<WalEpochProgress> {
+        self.wal_epoch
+    }
+
+    /// Returns whether acks=all waits for the bucket, and no follower has a copy of the log.
+    pub fn is_sole_replica_with_object_ack(&self) -> bool {
+        self.wal_epoch.is_some_and(WalEpochProgress::is_open) && self.state.followers().is_empty()
+    }
+
+    /// Returns the size of this partition's ranges that the bucket has yet to acknowledge.
+    pub(super) fn bytes_awaiting_bucket(&self) -> usize {
+        self.wal_epoch.map_or(0, |epoch| epoch.bytes_in_flight)
+    }
+
+    /// Returns whether the ack mode is being switched, or the WAL epoch has records that are not in the bucket yet.
+    pub(super) fn has_pending_object_ack_work(&self, replica: &LocalReplica) -> bool {
+        match replica.config().wal_ack {
+            WalAck::Replica => self.wal_epoch.is_some(),
+            WalAck::Object => {
+                let is_uploaded = |epoch: WalEpochProgress| epoch.durable_end >= replica.log.log_end_offset();
+                self.state.ack_rule().waits_for_replicas()
+                    || !self.wal_epoch.is_some_and(|epoch| epoch.is_open() && is_uploaded(epoch))
+            }
+        }
+    }
+
+    /// Schedules an upload if the WAL epoch has records that could not be enqueued earlier.
+    pub(super) fn schedule_wal_epoch_backlog(&mut self, replica: &LocalReplica) {
+        let has_backlog =
+            |epoch: WalEpochProgress| epoch.is_catching_up() || epoch.enqueued_end < replica.log.log_end_offset();
+        if self.wal_epoch.is_some_and(|epoch| !epoch.is_closing() && has_backlog(epoch)) {
+            self.schedule_upload(replica);
+        }
+    }
+
+    /// Moves between `CatchingUp` and `Converging`, depending on whether the next record is in memory.
+    pub(super) fn catch_up_wal_epoch(&mut self, replica: &LocalReplica) -> DiskBacklog {
+        let Some(epoch) = &mut self.wal_epoch else { return DiskBacklog::None };
+        match epoch.phase {
+            Phase::CatchingUp | Phase::Converging(_) if epoch.is_next_record_cold(&replica.log) => {
+                epoch.phase = Phase::CatchingUp;
+                return DiskBacklog::Pending;
+            }
+            Phase::CatchingUp => self.begin_converging(replica),
+            Phase::Converging(_) | Phase::Open | Phase::Closing => {}
+        }
+        DiskBacklog::None
+    }
+
+    fn begin_converging(&mut self, replica: &LocalReplica) {
+        let Some(epoch) = &mut self.wal_epoch else { return };
+        let until = clock() + replica.context.config.wal.fallback_after;
+        epoch.phase = Phase::Converging(UploadTarget { end: replica.log.log_end_offset(), deadline: until });
+        self.maybe_finish_converging(replica);
+    }
+
+    /// Makes acks=all wait for the bucket too, once uploads keep up with the log. The bucket then soon has every
+    /// acknowledged record and can take over from the replicas.
+    fn maybe_finish_converging(&mut self, replica: &LocalReplica) {
+        let Some(epoch) = &mut self.wal_epoch else { return };
+        let Phase::Converging(target) = epoch.phase else { return };
+        match target.check(&(epoch.durable_end..replica.log.log_end_offset()), clock()) {
+            UploadTargetStatus::Pending => {}
+            UploadTargetStatus::Expired => self.begin_converging(replica),
+            UploadTargetStatus::CaughtUp => {
+                epoch.phase = Phase::Open;
+                let rule = AckRule::Both { uploaded_offset: epoch.durable_end };
+                replica.advance_high_watermark(self.state.set_ack_rule(rule, clock()));
+            }
+        }
+    }
+
+    /// Stops waiting for a slow bucket during a switch of the ack mode, as long as replicas may still acknowledge
+    /// alone. The WAL epoch then has to converge again (R19).
+    pub(super) fn maybe_bypass_slow_bucket(&mut self, replica: &LocalReplica) {
+        let is_awaited = |epoch: WalEpochProgress| epoch.is_open() && epoch.durable_end < replica.log.log_end_offset();
+        if !self.wal_epoch.is_some_and(is_awaited) || !self.upload.as_ref().is_some_and(UploadProgress::is_in_fallback)
+        {
+            return;
+        }
+        let may_bypass = replica.context.metadata.with_image(|image| {
+            image.partition(&replica.key).is_some_and(|record| {
+                record.leader_epoch == self.state.leader_epoch() && self.state.can_ack_without_bucket(record.wal_ack)
+            })
+        });
+        if may_bypass {
+            info!(
+                topic = %replica.topic, partition = %replica.key.partition,
+                "uploads are slow; acks=all waits only for replicas until they catch up"
+            );
+            replica.advance_high_watermark(self.state.set_ack_rule(AckRule::Replicas, clock()));
+            self.begin_converging(replica);
+        }
+    }
+
+    /// Enqueues the WAL epoch's missing records from memory, as far as the upload queue has space.
+    pub(super) fn enqueue_sequenced(&mut self, replica: &LocalReplica) -> DiskBacklog {
+        let log = &replica.log;
+        while let Some(epoch) = self.wal_epoch.filter(|epoch| epoch.enqueued_end < log.log_end_offset()) {
+            let Some(lease) = log.lease(epoch.enqueued_end, UPLOAD_RANGE_BYTES_MAX) else {
+                return DiskBacklog::Pending;
+            };
+            if self.try_enqueue(replica, lease, replica.context.config.wal.queue_bytes) == QueueSpace::Blocked {
+                break;
+            }
+        }
+        DiskBacklog::None
+    }
+
+    /// Enqueues the next range, unless the broker would then have more than `queue_bytes` in flight.
+    pub fn try_enqueue(&mut self, replica: &LocalReplica, lease: LeasedBatches, queue_bytes: usize) -> QueueSpace {
+        let Some(epoch) = self.wal_epoch.as_mut().filter(|epoch| !epoch.is_closing()) else {
+            return QueueSpace::Blocked;
+        };
+        assert!(
+            lease.base == epoch.enqueued_end,
+            "ranges of a WAL epoch must be contiguous: {} after {}",
+            lease.base,
+            epoch.enqueued_end
+        );
+        if !replica.context.uploads.bucket.try_reserve(lease.bytes.len(), epoch.bytes_in_flight, queue_bytes) {
+            return QueueSpace::Blocked;
+        }
+        epoch.enqueued_end = lease.next;
+        epoch.bytes_in_flight += lease.bytes.len();
+        // Followers fall back to direct replication after the same delay as with best-effort uploads.
+        if let Some(upload) = self.upload.as_mut().filter(|upload| upload.enqueued_end() < lease.next) {
+            upload.on_enqueued(lease.next, clock());
+        }
+        replica.context.uploads.push_range(UploadStream::Sequenced, self.ready_range(replica, lease));
+        QueueSpace::Available
+    }
+
+    /// Handles a slice that is durable together with everything before it in the sequenced stream.
+    pub(super) fn on_sequenced_slice_durable(&mut self, replica: &LocalReplica, slice: &IndexedSlice) {
+        let Some(epoch) = &mut self.wal_epoch else { return };
+        assert!(
+            slice.base == epoch.durable_end,
+            "slices of a WAL epoch must be published without gaps: {} after {}",
+            slice.base,
+            epoch.durable_end
+        );
+        epoch.durable_end = epoch.durable_end.max(slice.next);
+        let slice_bytes = usize::try_from(slice.raw_length).expect("a u32 fits in a usize");
+        epoch.bytes_in_flight = epoch.bytes_in_flight.saturating_sub(slice_bytes);
+        if epoch.is_closing() {
+            self.wal_epoch.take_if(|epoch| epoch.durable_end >= epoch.enqueued_end);
+            return;
+        }
+        if self.state.ack_rule().uploaded_offset().is_some() {
+            replica.advance_high_watermark(self.state.on_uploaded(epoch.durable_end, clock()));
+        }
+        self.maybe_finish_converging(replica);
+        self.schedule_wal_epoch_backlog(replica);
+    }
+
+    /// See [`WalEpochProgress::skip_to`].
+    pub fn skip_deleted_records(&mut self, offset: Offset) -> QueueSpace {
+        self.wal_epoch.as_mut().map_or(QueueSpace::Available, |epoch| epoch.skip_to(offset))
+    }
+
+    /// Proposes to switch the ack mode if the bucket or the ISR is ready to take over. `epoch_start` is the start
+    /// offset of the current WAL epoch.
+    pub fn maybe_propose_ack_switch(&mut self, replica: &LocalReplica, switch: AckSwitch, epoch_start: Offset) {
+        if let Some(proposal) = self.state.maybe_propose_ack_switch(switch, epoch_start, clock()) {
+            info!(
+                topic = %replica.topic, partition = %replica.key.partition, remote.wal.ack = switch.to.name(),
+                "proposing to switch the ack mode"
+            );
+            replica.propose(proposal);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn progress(phase: Phase, durable_end: i64, enqueued_end: i64) -> WalEpochProgress {
+        WalEpochProgress {
+            start_offset: Offset::ZERO,
+            durable_end: Offset::new(durable_end),
+            enqueued_end: Offset::new(enqueued_end),
+            bytes_in_flight: 0,
+            phase,
+        }
+    }
+
+    #[test]
+    fn deleted_records_are_skipped_only_while_nothing_relies_on_the_wal_epoch() {
+        let offset = Offset::new(20);
+        assert!(progress(Phase::Open, 10, 10).skip_to(offset) == QueueSpace::Blocked);
+        assert!(progress(Phase::CatchingUp, 5, 10).skip_to(offset) == QueueSpace::Blocked, "a range is in flight");
+        let mut idle = progress(Phase::CatchingUp, 10, 10);
+        assert!(idle.skip_to(offset) == QueueSpace::Available);
+        assert_eq!([idle.start_offset, idle.durable_end, idle.enqueued_end], [offset; 3]);
+    }
+}

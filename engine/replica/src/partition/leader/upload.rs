@@ -1,0 +1,231 @@
+//! The leader's uploads to the remote WAL: turning appended records into ranges, and handling the results.
+//!
+//! This file covers best-effort uploads, which only serve replication, and the fill objects of new replicas.
+//! `object_ack` covers uploads that acknowledge writes.
+
+use std::time::Duration;
+
+use sakia_config::internal_topics::is_internal;
+use sakia_log::LeasedBatches;
+use sakia_metadata::image::WalAck;
+use sakia_remote::cost::adaptive::LoadSample;
+use sakia_remote::wal::pack::ReadyRange;
+use sakia_replication::limits::FILL_OBJECT_BYTES;
+use sakia_replication::upload::UploadTimedOut;
+use sakia_replication::{IndexedSlice, ReplicaFill, UploadProgress};
+
+use super::direct_replication::DirectReplication;
+use super::object_ack::{DiskBacklog, WalEpochProgress};
+use super::{FillRead, Leader, new_replicas};
+use crate::partition::messages::FailedUpload;
+use crate::partition::{LocalReplica, clock};
+use crate::shard::fill_queue::FillId;
+use crate::shard::upload_queue::UploadStream;
+
+/// The maximum size of one range. More appended data is split into several ranges.
+pub const UPLOAD_RANGE_BYTES_MAX: usize = 1 << 20;
+
+/// Returns whether a leader uploads its records, given the number of assigned replicas.
+///
+/// A partition without followers needs no objects unless the bucket acknowledges its writes. Neither does an internal
+/// topic, whose few small records would each cost a PUT on an otherwise idle broker (R24, R26).
+pub fn should_upload(replica: &LocalReplica, wal_epoch: Option<WalEpochProgress>, replicas: usize) -> bool {
+    let config = replica.config();
+    let for_acks = wal_epoch.is_some_and(WalEpochProgress::takes_appends) || config.wal_ack == WalAck::Object;
+    let for_replication = config.remote_wal_enabled && replicas > 1 && !is_internal(&replica.topic);
+    replica.context.uploads.is_enabled() && (for_acks || for_replication)
+}
+
+/// Returns the upload state for uploads that start at the end of the log.
+pub(super) fn begin_uploads(replica: &LocalReplica) -> UploadProgress {
+    replica.context.uploads.bucket.mark_used();
+    UploadProgress::new(replica.log.log_end_offset(), replica.context.config.wal.fallback_after)
+}
+
+impl Leader {
+    /// Puts the partition in the upload queue, unless it is already there or is not uploaded.
+    pub fn schedule_upload(&mut self, replica: &LocalReplica) {
+        if self.upload.is_some() && !self.is_upload_scheduled {
+            self.is_upload_scheduled = true;
+            replica.context.uploads.scheduled.push(replica.key);
+        }
+    }
+
+    /// Applies a change of the topic config or of the replicas to future appends. Ranges that were already enqueued are
+    /// still uploaded, and followers replicate directly until they reach the first uploaded record (R12).
+    pub(super) fn start_or_stop_uploads(&mut self, replica: &LocalReplica) {
+        let metadata = &replica.context.metadata;
+        let replicas = metadata.with_image(|image| image.partition(&replica.key).map(|record| record.replicas.len()));
+        let should_upload = should_upload(replica, self.wal_epoch, replicas.unwrap_or(0));
+        if should_upload != self.upload.is_some() {
+            // Direct replication counts as a fallback only while the partition is uploaded.
+            self.direct_replication = DirectReplication::default();
+            self.upload = should_upload.then(|| begin_uploads(replica));
+            replica.wake_replica_fetches();
+        }
+    }
+
+    /// Falls back to direct replication for records whose upload has taken too long (R12).
+    pub(super) fn abandon_overdue_uploads(&mut self, replica: &LocalReplica, now: Duration) {
+        if let Some(upload) = &mut self.upload
+            && upload.abandon_if_overdue(replica.log.log_end_offset(), now) == UploadTimedOut::Yes
+        {
+            replica.wake_replica_fetches();
+        }
+    }
+
+    /// Returns the number of followers to which direct replication costs money, or `None` if the partition is uploaded
+    /// regardless of cost. Object acknowledgement and read replicas need every record in the bucket.
+    fn cross_zone_followers(&self, replica: &LocalReplica) -> Option<usize> {
+        let config = replica.config();
+        let needs_bucket =
+            config.wal_ack == WalAck::Object || self.wal_epoch.is_some() || !self.read_replicas.is_empty();
+        let followers = self.state.followers().iter().map(|follower| follower.broker);
+        (config.wal_adaptive && !needs_bucket).then(|| replica.context.metadata.count_possibly_in_other_zone(followers))
+    }
+
+    /// Enqueues the records that are in memory and have not been enqueued yet. Called for each scheduled partition.
+    pub fn enqueue_uploads(&mut self, replica: &LocalReplica) -> DiskBacklog {
+        self.is_upload_scheduled = false;
+        let backlog = self.catch_up_wal_epoch(replica);
+        if self.wal_epoch.is_some_and(WalEpochProgress::takes_appends) {
+            return self.enqueue_sequenced(replica);
+        }
+        self.enqueue_best_effort(replica);
+        backlog
+    }
+
+    fn enqueue_best_effort(&mut self, replica: &LocalReplica) {
+        let log = &replica.log;
+        let context = &replica.context;
+        let bypass =
+            if context.uploads.bucket.uploads_adaptive_topics() { None } else { self.cross_zone_followers(replica) };
+        while let Some(upload) = &mut self.upload
+            && let Some(lease) = log.lease(upload.enqueued_end(), UPLOAD_RANGE_BYTES_MAX)
+        {
+            let Some(cross_zone) = bypass else {
+                upload.on_enqueued(lease.next, clock());
+                context.uploads.push_range(UploadStream::BestEffort, self.ready_range(replica, lease));
+                continue;
+            };
+            upload.bypass_to(lease.next);
+            let interval = context.metadata.broker_config().current().wal.upload_interval;
+            let sample =
+                LoadSample::new(lease.bytes.len(), self.state.followers().len(), cross_zone, interval, clock());
+            context.uploads.record_bypassed(sample);
+            // Records that are not written yet wake the fetches when they are.
+            if lease.base < self.state.written_offset() {
+                replica.wake_replica_fetches();
+            }
+        }
+        let Some(upload) = &mut self.upload else { return };
+        if upload.enqueued_end() < log.log_end_offset() {
+            // The records have left memory. They are never uploaded, and followers receive them directly (R12).
+            upload.skip_to(log.log_end_offset());
+            replica.wake_replica_fetches();
+        }
+    }
+
+    pub(super) fn ready_range(&self, replica: &LocalReplica, lease: LeasedBatches) -> ReadyRange {
+        ReadyRange {
+            key: replica.key,
+            leader_epoch: lease.leader_epoch,
+            generation: self.state.generation(),
+            base: lease.base,
+            next: lease.next,
+            max_timestamp_ms: lease.max_timestamp_ms,
+            crc32c: lease.crc32c,
+            log_start: replica.log.log_start_offset(),
+            bytes: lease.bytes,
+            compression: replica.config().wal_compression,
+            followers: self.state.followers().iter().map(|follower| follower.broker).collect(),
+            cross_zone_followers: self.cross_zone_followers(replica),
+            shard: replica.context.shard_id.index(),
+            offered_at: clock(),
+        }
+    }
+
+    /// Handles a slice that is durable in the bucket. `generation` is the one in which it was enqueued.
+    pub(in crate::partition) fn on_slice_published(
+        &mut self,
+        replica: &LocalReplica,
+        generation: u64,
+        slice: IndexedSlice,
+    ) {
+        // A WAL epoch that is catching up uploads old records, which no follower needs and which would evict new ones.
+        let is_backlog = slice.object.is_sequenced() && self.wal_epoch.is_some_and(WalEpochProgress::is_catching_up);
+        if !is_backlog {
+            replica.index_slice(generation, slice);
+        }
+        if generation != replica.generation() {
+            return;
+        }
+        if let Some(upload) = &mut self.upload {
+            upload.on_published(slice.base, slice.next);
+        }
+        if slice.object.is_sequenced() {
+            self.on_sequenced_slice_durable(replica, &slice);
+        }
+        replica.wake_replica_fetches();
+    }
+
+    /// Handles a range that will not be uploaded. Followers receive its records directly (R12).
+    pub fn on_upload_failed(&mut self, replica: &LocalReplica, range: &FailedUpload) {
+        if range.generation != replica.generation() {
+            return;
+        }
+        if let Some(upload) = &mut self.upload {
+            upload.on_failed(range.base, range.next);
+        }
+        replica.wake_replica_fetches();
+    }
+
+    /// Returns whether everything that was appended has been uploaded or abandoned.
+    pub(in crate::partition) fn are_uploads_done(&self, replica: &LocalReplica) -> bool {
+        !self.is_upload_scheduled
+            && self.upload.as_ref().is_none_or(|upload| upload.in_flight() == upload.enqueued_end())
+            && !self.has_pending_object_ack_work(replica)
+    }
+
+    /// Returns what to read for a scheduled fill, after which the caller must call [`Self::begin_fill_upload`] or
+    /// clear `is_scheduled` with [`Self::update_fill`]. Returns `None` if nothing may be uploaded now. A later fetch
+    /// then schedules the fill again.
+    pub fn next_fill_read(&mut self, replica: &LocalReplica, id: FillId) -> Option<FillRead> {
+        let now = clock();
+        let throttle = self.throttle(replica, id.follower, now);
+        let may_upload = !replica.context.fills.is_suspended(now) && throttle.leader_delay(replica, now).is_none();
+        let fill = self.fill(id)?;
+        let from = if may_upload { fill.next_upload(replica.log.written_offset()) } else { None };
+        fill.is_scheduled = from.is_some();
+        Some(FillRead { from: from?, bytes_max: throttle.limit_send(FILL_OBJECT_BYTES) })
+    }
+
+    /// Returns the ranges to upload as one fill object, or `None` if the replica no longer needs them. The batches must
+    /// be contiguous and belong to one leader epoch.
+    pub fn begin_fill_upload(
+        &mut self,
+        replica: &LocalReplica,
+        id: FillId,
+        batches: Vec<LeasedBatches>,
+    ) -> Option<Vec<ReadyRange>> {
+        let now = clock();
+        if !new_replicas::begin_upload(self.fill(id)?, replica, &batches) {
+            return None;
+        }
+        let bytes = batches.iter().map(|lease| lease.bytes.len()).sum();
+        self.throttle(replica, id.follower, now).record_leader_bytes(replica, bytes, now);
+        Some(batches.into_iter().map(|lease| self.ready_range(replica, lease)).collect())
+    }
+
+    /// Reports the outcome of a read or an upload to a fill, unless the fill has ended.
+    pub fn update_fill(&mut self, replica: &LocalReplica, id: FillId, update: impl FnOnce(&mut ReplicaFill)) {
+        if let Some(fill) = self.fill(id) {
+            update(fill);
+            replica.wake_replica_fetches();
+        }
+    }
+
+    fn fill(&mut self, id: FillId) -> Option<&mut ReplicaFill> {
+        if id.generation == self.state.generation() { self.fills.get_mut(id.follower) } else { None }
+    }
+}

@@ -1,0 +1,305 @@
+//! The state of a replica that outlives its roles.
+//!
+//! It owns the high watermark, which only a new role, a truncation or a move resets.
+//! The WAL index accepts only slices of the current generation whose records the log contains (R7, R8).
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+
+use sakia_config::TopicConfig;
+use sakia_config::internal_topics::is_internal;
+use sakia_io::{OneshotReceiver, Task, oneshot};
+use sakia_log::log_dir::PartitionDir;
+use sakia_log::{Log, LogError};
+use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::fetch_view::Isolation;
+use sakia_protocol::ids::{Offset, TopicIdPartition};
+use sakia_replication::wal_index::LocalLogRange;
+use sakia_replication::{IndexedSlice, IsrProposal};
+
+use super::ack_waiters::{AckListener, AckWaiter};
+use super::delayed::{AckCondition, DelayedOperations};
+use super::hooks::PartitionHooks;
+use super::messages::{Acks, FetchPartitionData, PartitionRead, ProduceAck};
+use super::remote_reader::RemoteLog;
+use super::{FetchWaiter, clock};
+use crate::shard::ShardContext;
+use crate::shard::log_dir::LogDirHandle;
+use crate::shard::maintenance_queue::MaintenanceEntry;
+use crate::shard::metrics::TopicMetrics;
+
+/// What each batch and each read adds to a partition's work besides its bytes. Handling a batch takes about as much CPU
+/// time as handling this many bytes of it.
+const WORK_PER_OPERATION: u64 = 1024;
+
+/// A log, how much of it is committed, and the requests that wait for it.
+pub struct LocalReplica {
+    pub key: TopicIdPartition,
+    pub(super) topic: String,
+    pub(super) log: Log,
+    pub(super) log_dir: Rc<LogDirHandle>,
+    config: RefCell<Rc<TopicConfig>>,
+    high_watermark: Cell<Offset>,
+    generation: Cell<u64>,
+    pub(super) delayed: RefCell<DelayedOperations>,
+    pub(crate) maintenance: MaintenanceEntry,
+    /// The log start offset in the checkpoint file, while a higher one is being checkpointed.
+    pub(super) checkpointed_log_start: Cell<Option<Offset>>,
+    /// Grows with every append and read. The balancer derives the partition's load from its rate of growth.
+    pub(crate) work: Cell<u64>,
+    pub(super) metrics: TopicMetrics,
+    pub(super) context: Rc<ShardContext>,
+    pub(super) hooks: Rc<PartitionHooks>,
+}
+
+impl LocalReplica {
+    pub(crate) fn new(
+        context: Rc<ShardContext>,
+        hooks: Rc<PartitionHooks>,
+        key: TopicIdPartition,
+        config: Rc<TopicConfig>,
+        log: Log,
+        log_dir: Rc<LogDirHandle>,
+        checkpointed_high_watermark: Offset,
+    ) -> Self {
+        log.set_read_cache(&context.read_cache);
+        let high_watermark = checkpointed_high_watermark.max(log.log_start_offset()).min(log.written_offset());
+        Self {
+            key,
+            topic: log.topic().to_owned(),
+            metrics: context.metrics.for_topic(log.topic()),
+            log,
+            log_dir,
+            config: RefCell::new(config),
+            high_watermark: Cell::new(high_watermark),
+            generation: Cell::new(0),
+            delayed: RefCell::default(),
+            maintenance: MaintenanceEntry::new(context.maintenance.clone(), key),
+            checkpointed_log_start: Cell::new(None),
+            work: Cell::new(0),
+            context,
+            hooks,
+        }
+    }
+
+    pub(crate) fn dir_name(&self) -> PartitionDir {
+        PartitionDir { topic: self.topic.clone(), partition: self.key.partition }
+    }
+
+    pub fn config(&self) -> Rc<TopicConfig> {
+        self.config.borrow().clone()
+    }
+
+    /// Applies a changed topic config. If tiering is disabled, the log start offset advances to the local log start
+    /// offset.
+    pub(super) fn set_config(&self, config: Rc<TopicConfig>) {
+        let previous = self.config();
+        self.log.update_config(self.context.log_config(&config));
+        if previous.remote_storage_enabled && !config.remote_storage_enabled && !self.log.needs_backfill() {
+            self.advance_log_start(self.log.local_log_start_offset());
+        }
+        if !previous.may_have_remote_segments() && config.may_have_remote_segments() {
+            RemoteLog::of(self).invalidate_metadata();
+        }
+        self.config.replace(config);
+        self.maintenance.mark_changed();
+    }
+
+    pub(super) fn generation(&self) -> u64 {
+        self.generation.get()
+    }
+
+    /// Invalidates every outstanding asynchronous result and returns the new generation.
+    pub(super) fn begin_generation(&self) -> u64 {
+        let generation = self.context.next_generation();
+        self.generation.set(generation);
+        self.maintenance.mark_changed();
+        self.context.wal_index.borrow_mut().open(self.key, generation);
+        generation
+    }
+
+    /// Continues the generation that a leader had on another shard.
+    pub(super) fn resume_generation(&self, generation: u64) {
+        self.generation.set(generation);
+        let mut index = self.context.wal_index.borrow_mut();
+        index.close(self.key);
+        index.open(self.key, generation);
+    }
+
+    pub(super) fn high_watermark(&self) -> Offset {
+        self.high_watermark.get()
+    }
+
+    /// Sets the high watermark, possibly to a lower offset, without notifying anything.
+    pub(super) fn reset_high_watermark(&self, high_watermark: Offset) {
+        self.high_watermark.set(high_watermark);
+    }
+
+    /// Publishes a high watermark that the leader or follower state has reached. `None` means that it did not advance.
+    pub(super) fn advance_high_watermark(&self, high_watermark: Option<Offset>) {
+        if let Some(high_watermark) = high_watermark {
+            self.high_watermark.set(self.high_watermark.get().max(high_watermark));
+            self.log.on_high_watermark(high_watermark);
+            self.delayed.borrow_mut().on_high_watermark(high_watermark);
+        }
+    }
+
+    /// Returns the number of committed records that this replica has not written.
+    pub(crate) fn lag(&self) -> i64 {
+        (self.high_watermark.get().get() - self.log.written_offset().get()).max(0)
+    }
+
+    pub fn last_stable_offset(&self) -> Offset {
+        self.log.last_stable_offset(self.high_watermark.get())
+    }
+
+    /// Returns how much of the committed records a client with this isolation level may see.
+    pub(super) fn visible_end(&self, high_watermark: Offset, isolation: Isolation) -> Offset {
+        match isolation {
+            Isolation::ReadUncommitted => high_watermark,
+            Isolation::ReadCommitted => self.log.last_stable_offset(high_watermark),
+        }
+    }
+
+    pub fn advance_log_start(&self, offset: Offset) {
+        self.log.advance_log_start_offset(offset);
+        self.on_log_start_advanced();
+    }
+
+    /// Schedules maintenance and wakes replica fetches, so that followers learn about the new log start offset.
+    pub(crate) fn on_log_start_advanced(&self) {
+        self.maintenance.mark_changed();
+        self.mark_fetches();
+        self.wake_replica_fetches();
+    }
+
+    /// Returns the log start offset that a follower may report, because it survives a restart.
+    pub(super) fn durable_log_start_offset(&self) -> Offset {
+        self.checkpointed_log_start.get().unwrap_or_else(|| self.log.log_start_offset())
+    }
+
+    /// Reports the outcome of a batch that was just appended to `listener`, once `acks` is satisfied or the leadership
+    /// has ended. `index` identifies the batch to the listener.
+    pub(crate) fn notify_when_acknowledged(
+        &self,
+        ack: ProduceAck,
+        acks: Acks,
+        listener: Rc<dyn AckListener>,
+        index: usize,
+    ) {
+        let condition = match acks {
+            Acks::None => None,
+            Acks::Leader => Some(AckCondition::Written),
+            Acks::All => Some(AckCondition::Committed),
+        };
+        match condition.filter(|condition| !self.has_reached(*condition, ack.end_offset)) {
+            Some(condition) => {
+                let waiter = AckWaiter::Batch { listener, index, ack };
+                self.delayed.borrow_mut().watch_offset(condition, ack.end_offset, waiter);
+            }
+            None => listener.on_outcome(index, Ok(ack)),
+        }
+    }
+
+    /// Returns a future that completes when the whole log is committed or the leadership ends, or `None` if the log is
+    /// already committed. This replica must be the leader.
+    pub(crate) fn watch_log_committed(&self) -> Option<OneshotReceiver<()>> {
+        let end = self.log.log_end_offset();
+        if self.has_reached(AckCondition::Committed, end) {
+            return None;
+        }
+        let (sender, receiver) = oneshot();
+        self.delayed.borrow_mut().watch_offset(AckCondition::Committed, end, AckWaiter::Task(sender));
+        Some(receiver)
+    }
+
+    /// Returns whether `condition` holds for all records below `offset`.
+    fn has_reached(&self, condition: AckCondition, offset: Offset) -> bool {
+        match condition {
+            AckCondition::Written => self.log.written_offset() >= offset,
+            AckCondition::Committed => self.high_watermark.get() >= offset,
+        }
+    }
+
+    /// Reports the next change to a consumer's fetch. This must precede the read, so that no change is missed.
+    pub(crate) fn add_consumer_waiter(&self, waiter: &FetchWaiter, request_index: usize) {
+        self.delayed.borrow_mut().consumer_fetches.subscribe(waiter, request_index);
+    }
+
+    /// Wakes the consumer and replica fetches that wait on this partition.
+    pub fn wake_fetches(&self) {
+        self.delayed.borrow_mut().wake_fetches();
+    }
+
+    pub(super) fn wake_replica_fetches(&self) {
+        self.delayed.borrow_mut().wake_replica_fetches();
+    }
+
+    /// Makes consumer and replica fetches read this partition in their next attempt, without waking them.
+    pub(crate) fn mark_fetches(&self) {
+        self.delayed.borrow_mut().mark_fetches();
+    }
+
+    /// Starts the disk reads for a consumer's read. See [`sakia_log::Log::prefetch`].
+    pub(crate) fn prefetch(&self, read: &PartitionRead, bytes_max: usize) -> Option<Task<()>> {
+        self.log.prefetch(Offset::from_wire(read.fetch_offset)?, bytes_max)
+    }
+
+    /// Returns a response with the partition's current offsets and no records.
+    pub fn empty_fetch_data(&self, request_index: usize) -> FetchPartitionData {
+        FetchPartitionData {
+            high_watermark: Some(self.high_watermark.get()),
+            last_stable_offset: Some(self.last_stable_offset()),
+            log_start_offset: Some(self.log.log_start_offset()),
+            ..FetchPartitionData::error(request_index, ErrorCode::None)
+        }
+    }
+
+    /// Adds a slice to the WAL index, provided that the log contains all of its records in the slice's epoch (R8).
+    pub(super) fn index_slice(&self, generation: u64, slice: IndexedSlice) {
+        self.log.with_epochs(|epochs| {
+            let log = LocalLogRange {
+                local_start: self.log.local_log_start_offset(),
+                log_end_offset: self.log.log_end_offset(),
+                epochs,
+            };
+            self.context.wal_index.borrow_mut().insert(self.key, generation, slice, log, clock());
+        });
+    }
+
+    /// Reports slices that are no longer part of the log's history to the WAL metadata topic (R24).
+    pub(super) fn report_discarded(&self, slices: Vec<IndexedSlice>) {
+        if !slices.is_empty()
+            && let Some(wal) = self.hooks.wal.get()
+        {
+            wal.slices_discarded(slices);
+        }
+    }
+
+    /// Queues a proposal for the controller.
+    pub(super) fn propose(&self, proposal: IsrProposal) {
+        self.context.isr_proposals.push((self.key, proposal));
+    }
+
+    /// Counts an append or a read of `bytes` bytes.
+    pub(crate) fn add_work(&self, bytes: usize) {
+        let bytes = u64::try_from(bytes).expect("usize fits in u64");
+        self.work.set(self.work.get().wrapping_add(bytes + WORK_PER_OPERATION));
+    }
+
+    /// Returns whether appends have to stop because the log directory is full. Internal topics continue in the reserved
+    /// space, because consumer groups and tiered storage depend on them.
+    pub(super) fn is_out_of_disk_space(&self) -> bool {
+        self.log_dir.state().full.is_raised() && !is_internal(&self.topic)
+    }
+
+    /// Returns the error for a request that this replica cannot serve in its current role.
+    pub(super) fn not_leader_error(&self) -> ErrorCode {
+        if self.log.is_offline() { ErrorCode::KafkaStorageError } else { ErrorCode::NotLeaderOrFollower }
+    }
+
+    /// Reports a log error, and takes the log directory offline if a write or sync has failed (R6).
+    pub(super) fn report_error(&self, error: &LogError) {
+        self.log_dir.report_error(self.key, error);
+    }
+}

@@ -1,0 +1,225 @@
+//! The partition's interface to tiered storage (KIP-405).
+//!
+//! A partition knows nothing about remote segments. It calls a [`RemoteReader`] to read offsets below its local log
+//! start offset, and to learn which of its records have been copied.
+//!
+//! Invariant: a local segment or a WAL object is deleted only if its remote copy is certain. While the remote segment
+//! metadata is not loaded, nothing counts as copied.
+
+use std::pin::Pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use sakia_log::{AtLeastOne, LogReset, TimestampQuery};
+use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::fetch_response::AbortedTransaction;
+use sakia_protocol::ids::Offset;
+
+use super::LocalReplica;
+use super::messages::{RemoteClient, RemoteLookupParams};
+
+/// The offset range and the size limit of a read.
+#[derive(Clone, Copy, Debug)]
+pub struct ReadBounds {
+    /// The first offset to read. If it lies in a gap, the read starts at the next record.
+    pub from: Offset,
+    /// The exclusive upper bound. A batch that extends beyond it is not returned.
+    pub below: Offset,
+    /// The maximum total size of the returned batches.
+    pub bytes_max: usize,
+    /// Whether the first batch is returned even if it exceeds `bytes_max` (KIP-74).
+    pub at_least_one: AtLeastOne,
+}
+
+/// The result of a read below the local log start offset.
+pub enum RemoteRead {
+    /// Whole record batches, and the aborted transactions that overlap them.
+    Records { records: Vec<Bytes>, aborted: Vec<AbortedTransaction> },
+    /// The records or their metadata are not in memory yet. The partition's readers are notified when they arrive.
+    Pending,
+    /// The next batch does not fit the [`ReadBounds`].
+    Withheld,
+    /// This follower knows no remote segment with the records. The leader's local log may still have them.
+    LeaderOnly,
+    /// The object is missing or corrupt, or its metadata is lost.
+    Failed,
+    /// Tiered storage has no more records in the range. The read continues in the local log at this offset.
+    ContinueLocally(Offset),
+}
+
+/// A timestamp lookup in the remote segments of a partition.
+pub struct RemoteOffsetQuery<'a> {
+    pub query: TimestampQuery,
+    /// Records with a smaller timestamp are ignored.
+    pub min_timestamp_ms: i64,
+    pub timeout: Duration,
+    /// The client to which the cost of the lookup is attributed.
+    pub client: Option<&'a Arc<RemoteClient>>,
+}
+
+/// The timestamp and offset of the matching record, if there is one.
+pub type RemoteOffsetResult = Result<Option<(i64, Offset)>, ErrorCode>;
+
+/// The leader epochs and producer state that a replica needs to start its log after the remote segments.
+pub enum RemoteAuxState {
+    /// The segment metadata or the segment's index has not been loaded yet. The caller retries later.
+    Pending,
+    /// No earlier records are in tiered storage.
+    NotTiered,
+    /// The state with which to reset the log.
+    Ready(Box<LogReset>),
+}
+
+/// Read access to the remote segments of a shard's partitions.
+///
+/// The methods that read segments may inspect the partition's role, so their callers must not hold a mutable borrow of
+/// it.
+pub trait RemoteReader {
+    /// Records that the shard is handling produce or replication traffic, which takes priority over remote reads.
+    fn on_live_traffic(&self);
+
+    /// Whether the partition's remote segment metadata has been read to the end of the metadata topic.
+    fn is_metadata_loaded(&self, replica: &LocalReplica) -> bool;
+
+    /// Marks the partition's metadata as not loaded, because nothing consumed it while tiering was disabled.
+    fn invalidate_metadata(&self, replica: &LocalReplica);
+
+    /// Whether the partition's metadata is stored on enough replicas to survive the loss of a disk.
+    fn is_metadata_replicated(&self, replica: &LocalReplica) -> bool;
+
+    /// The offset up to which the log has been copied, according to the metadata that has been read so far.
+    fn copied_end(&self, replica: &LocalReplica) -> Option<Offset>;
+
+    /// The total size of the partition's readable segments, according to the metadata that has been read so far.
+    fn remote_bytes(&self, replica: &LocalReplica) -> u64;
+
+    /// Like [`copied_end`](Self::copied_end), but zero if there is any doubt. Deletion of other copies relies on it.
+    fn confirmed_copied_end(&self, replica: &LocalReplica) -> Offset;
+
+    /// Returns the batches that are cached and starts to download those that are not. It never waits for the store.
+    fn read(&self, replica: &LocalReplica, client: Option<&Arc<RemoteClient>>, bounds: ReadBounds) -> RemoteRead;
+
+    /// Finds the first remote record that matches a timestamp query.
+    fn offset_for_timestamp<'a>(
+        &'a self,
+        replica: &'a LocalReplica,
+        query: RemoteOffsetQuery<'a>,
+    ) -> Pin<Box<dyn Future<Output = RemoteOffsetResult> + 'a>>;
+
+    /// Returns the state for a log that starts at `log_start` and whose local segments are to start at `local_start`.
+    fn aux_state(&self, replica: &LocalReplica, log_start: Offset, local_start: Offset) -> RemoteAuxState;
+}
+
+/// The part of one replica's log that is in tiered storage. On a broker without tiered storage, it is empty.
+pub struct RemoteLog<'a> {
+    replica: &'a LocalReplica,
+}
+
+impl<'a> RemoteLog<'a> {
+    pub(super) fn of(replica: &'a LocalReplica) -> Self {
+        Self { replica }
+    }
+
+    fn reader(&self) -> Option<Rc<dyn RemoteReader>> {
+        self.replica.hooks.remote_reader.get()
+    }
+
+    fn is_tiered(&self) -> bool {
+        self.replica.config().remote_storage_enabled
+    }
+
+    pub(super) fn invalidate_metadata(&self) {
+        if let Some(reader) = self.reader() {
+            reader.invalidate_metadata(self.replica);
+        }
+    }
+
+    pub fn is_metadata_loaded(&self) -> bool {
+        self.reader().is_some_and(|reader| reader.is_metadata_loaded(self.replica))
+    }
+
+    pub(crate) fn copied_end(&self) -> Option<Offset> {
+        self.reader()?.copied_end(self.replica)
+    }
+
+    /// Returns the size of the partition in tiered storage, or `None` while its segment metadata is not loaded.
+    pub(crate) fn bytes(&self) -> Option<u64> {
+        if !self.replica.config().may_have_remote_segments() {
+            return Some(0);
+        }
+        let Some(reader) = self.reader() else { return (!self.is_tiered()).then_some(0) };
+        reader.is_metadata_loaded(self.replica).then(|| reader.remote_bytes(self.replica))
+    }
+
+    fn confirmed_copied_end(&self) -> Offset {
+        self.reader().map_or(Offset::ZERO, |reader| reader.confirmed_copied_end(self.replica))
+    }
+
+    /// The offset below which every record has been deleted or is in tiered storage, so the WAL need not receive it.
+    pub fn first_untiered_offset(&self) -> Offset {
+        let copied = if self.is_tiered() { self.confirmed_copied_end() } else { Offset::ZERO };
+        copied.max(self.replica.log.log_start_offset())
+    }
+
+    /// The first offset whose WAL objects must be kept.
+    ///
+    /// A WAL object survives the loss of any disk, so a remote segment replaces it only if the segment's metadata does
+    /// too. If the metadata partition has a single replica, WAL objects are kept until retention deletes their records.
+    pub fn wal_retained_from(&self) -> Offset {
+        let is_metadata_replicated = self.reader().is_some_and(|reader| reader.is_metadata_replicated(self.replica));
+        if is_metadata_replicated { self.first_untiered_offset() } else { self.replica.log.log_start_offset() }
+    }
+
+    /// The offset below which retention may delete local segments.
+    pub(crate) fn local_deletion_limit(&self) -> Offset {
+        if !self.is_tiered() {
+            return self.replica.high_watermark();
+        }
+        self.confirmed_copied_end().min(self.replica.high_watermark()).max(self.replica.log.log_start_offset())
+    }
+
+    pub(super) fn read(&self, client: Option<&Arc<RemoteClient>>, bounds: ReadBounds) -> RemoteRead {
+        self.reader().map_or(RemoteRead::Failed, |reader| reader.read(self.replica, client, bounds))
+    }
+
+    pub fn aux_state(&self, log_start: Offset, local_start: Offset) -> RemoteAuxState {
+        self.reader().map_or(RemoteAuxState::NotTiered, |reader| reader.aux_state(self.replica, log_start, local_start))
+    }
+
+    /// Finds the first remote record with a timestamp of at least `min_timestamp_ms`. For [`TimestampQuery::Max`] it
+    /// finds the first record with the largest such timestamp.
+    ///
+    /// # Errors
+    /// `REQUEST_TIMED_OUT` if the lookup takes too long, and `KAFKA_STORAGE_ERROR` or `CORRUPT_MESSAGE` if a segment
+    /// cannot be read.
+    pub(super) async fn offset_for_timestamp(
+        &self,
+        query: TimestampQuery,
+        min_timestamp_ms: i64,
+        search: &RemoteLookupParams,
+    ) -> RemoteOffsetResult {
+        if !self.is_tiered() || self.replica.log.local_log_start_offset() == self.replica.log.log_start_offset() {
+            return Ok(None);
+        }
+        let reader = self.reader().ok_or(ErrorCode::KafkaStorageError)?;
+        let query =
+            RemoteOffsetQuery { query, min_timestamp_ms, timeout: search.timeout, client: search.client.as_ref() };
+        reader.offset_for_timestamp(self.replica, query).await
+    }
+
+    /// Returns whether a new replica leaves the records that are in tiered storage there (KIP-1023).
+    pub(super) fn is_skipped_by_new_replicas(&self) -> bool {
+        self.is_tiered() && self.replica.context.metadata.broker_config().current().replica.fetch_last_tiered_offset
+    }
+
+    /// Returns the first offset that a new replica copies, or `None` while the segment metadata is being loaded (R29).
+    pub(super) fn first_offset_of_new_replica(&self) -> Option<Offset> {
+        let local_start = self.replica.log.local_log_start_offset();
+        if !self.is_skipped_by_new_replicas() {
+            return Some(local_start);
+        }
+        self.is_metadata_loaded().then(|| self.first_untiered_offset().max(local_start))
+    }
+}

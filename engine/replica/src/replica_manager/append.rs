@@ -1,0 +1,249 @@
+//! Appends the batches of a produce request to this shard's leader partitions, and finds the transactional batches
+//! that must be verified first.
+//!
+//! A batch is appended at once unless its partition has no space for it. It is then *blocked*: it waits in a queue of
+//! that partition, and so do all later batches for the partition, which preserves their order. Other partitions are not
+//! affected. A blocked batch keeps its request's memory, so the queues are bounded by the memory for requests, and the
+//! broker stops reading from sockets when they have used it up.
+//!
+//! A batch that is still blocked when its request times out is never appended.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, VecDeque};
+use std::rc::Rc;
+use std::time::Duration;
+
+use sakia_io::{TaskPriority, now, spawn, timeout, wall_clock_ms};
+use sakia_log::AppendOrigin;
+use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::batch::CheckedBatch;
+use sakia_protocol::ids::TopicIdPartition;
+use sakia_protocol::transaction::TxnProducer;
+
+use super::ReplicaManager;
+use super::delayed_produce::DelayedProduce;
+use super::messages::{AppendBatch, AppendRequest, ReplicaMessage, TxnBatch, VerificationResult};
+use crate::partition::messages::{Acks, PartitionError};
+use crate::partition::{AckListener, Backpressure, LeaderAppendError, Partition};
+use crate::placement::{Access, ShardId};
+
+/// How often a queue of blocked batches is checked for expired requests and for the end of the leadership.
+const BLOCKED_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Batch `index` of a request, before it is appended.
+struct PendingBatch {
+    produce: Rc<DelayedProduce>,
+    index: usize,
+    key: TopicIdPartition,
+    batch: CheckedBatch,
+    origin: AppendOrigin,
+}
+
+struct BlockedBatch {
+    pending: PendingBatch,
+    /// The partition's generation when the batch arrived. A later leader must not append the batch (R7).
+    generation: u64,
+}
+
+/// The blocked batches of each partition that has any. Every queue has a task, which removes it when it is empty.
+#[derive(Default)]
+pub(super) struct BlockedBatches(RefCell<BTreeMap<TopicIdPartition, VecDeque<BlockedBatch>>>);
+
+impl BlockedBatches {
+    pub(super) fn contains(&self, key: &TopicIdPartition) -> bool {
+        self.0.borrow().contains_key(key)
+    }
+}
+
+impl ReplicaManager {
+    /// Appends or queues all batches before it returns, which preserves the order of requests. The response is sent
+    /// when all batches are acknowledged or rejected, or when the request times out.
+    pub fn append_records(self: &Rc<Self>, request: AppendRequest) {
+        let AppendRequest { batches, acks, timeout, reply } = request;
+        // As in Kafka, the timeout does not apply to the leader's own write.
+        let is_local = |batch: &AppendBatch| {
+            self.partition(&batch.key)
+                .is_some_and(|found| found.leader().is_some_and(|leader| leader.commits_locally()))
+        };
+        let needs_timer = acks == Acks::All && !batches.iter().all(is_local);
+        let produce = self.produce_purgatory.begin(&batches, acks, timeout, reply);
+        let now_ms = wall_clock_ms();
+        for (index, AppendBatch { key, batch, origin, .. }) in batches.into_iter().enumerate() {
+            self.append_or_block(PendingBatch { produce: produce.clone(), index, key, batch, origin }, now_ms);
+        }
+        if needs_timer {
+            produce.start_timer();
+        }
+    }
+
+    /// Returns whether batches for the partition are waiting for space in its log.
+    pub(crate) fn has_blocked_batches(&self, key: &TopicIdPartition) -> bool {
+        self.blocked_batches.contains(key)
+    }
+
+    fn append_or_block(self: &Rc<Self>, pending: PendingBatch, now_ms: i64) {
+        let key = pending.key;
+        let Some(partition) = self.partition(&key) else { return self.reject_as_not_leader(&pending) };
+        partition.metrics().produce_requests.increment();
+        let is_blocked = self.blocked_batches.contains(&key);
+        if !is_blocked {
+            if self.try_append(&partition, &pending, now_ms).is_ok() {
+                return;
+            }
+            spawn(TaskPriority::Foreground, self.clone().append_blocked_batches(key)).detach();
+        }
+        pending.produce.start_timer();
+        let blocked = BlockedBatch { pending, generation: partition.generation() };
+        self.blocked_batches.0.borrow_mut().entry(key).or_default().push_back(blocked);
+    }
+
+    /// Appends or rejects a batch, unless it has to wait.
+    fn try_append(&self, partition: &Partition, pending: &PendingBatch, now_ms: i64) -> Result<(), Backpressure> {
+        if self.reject_if_out_of_order(partition, pending) {
+            return Ok(());
+        }
+        let PendingBatch { produce, index, batch, origin, .. } = pending;
+        match partition.append_as_leader(batch, *origin, produce.acks, now_ms) {
+            Ok(ack) => partition.replica().notify_when_acknowledged(ack, produce.acks, produce.clone(), *index),
+            Err(LeaderAppendError::Rejected(error)) => {
+                partition.metrics().failed_produce_requests.increment();
+                self.reject(pending, error);
+            }
+            Err(LeaderAppendError::Blocked(cause)) => return Err(cause),
+        }
+        Ok(())
+    }
+
+    /// Appends a partition's blocked batches as space becomes available, until none is left.
+    async fn append_blocked_batches(self: Rc<Self>, key: TopicIdPartition) {
+        let mut last_check = now();
+        loop {
+            let mut queue = self.blocked_batches.0.borrow_mut().remove(&key).expect("only this task removes the queue");
+            let Some(partition) = self.partition(&key) else {
+                return queue.iter().for_each(|blocked| self.reject_as_not_leader(&blocked.pending));
+            };
+            if now() - last_check >= BLOCKED_CHECK_INTERVAL {
+                last_check = now();
+                queue.retain(|blocked| {
+                    !self.reject_if_stale(&partition, blocked)
+                        && !self.reject_if_out_of_order(&partition, &blocked.pending)
+                });
+            }
+            let Err(cause) = self.append_from_queue(&partition, &mut queue) else { return };
+            self.blocked_batches.0.borrow_mut().insert(key, queue);
+            let _ = timeout(BLOCKED_CHECK_INTERVAL, cause.wait(partition.log())).await;
+        }
+    }
+
+    /// Appends or rejects batches from the front of the queue, until it is empty or a batch has to wait.
+    fn append_from_queue(&self, partition: &Partition, queue: &mut VecDeque<BlockedBatch>) -> Result<(), Backpressure> {
+        let now_ms = wall_clock_ms();
+        while let Some(blocked) = queue.front() {
+            if !self.reject_if_stale(partition, blocked) {
+                self.try_append(partition, &blocked.pending, now_ms)?;
+            }
+            queue.pop_front();
+        }
+        Ok(())
+    }
+
+    /// Rejects a blocked batch if its request has timed out or the leadership has ended. Returns whether it did.
+    fn reject_if_stale(&self, partition: &Partition, blocked: &BlockedBatch) -> bool {
+        let pending = &blocked.pending;
+        if pending.produce.has_expired() {
+            self.reject(pending, PartitionError::code(ErrorCode::RequestTimedOut));
+        } else if blocked.generation != partition.generation() {
+            self.reject_as_not_leader(pending);
+        } else {
+            return false;
+        }
+        partition.metrics().failed_produce_requests.increment();
+        true
+    }
+
+    /// Rejects a batch if an earlier batch of its producer was rejected and is still missing. Returns whether it did.
+    ///
+    /// Batches must be checked in the order of their arrival, because the retry of that batch ends the rejections.
+    fn reject_if_out_of_order(&self, partition: &Partition, pending: &PendingBatch) -> bool {
+        if self.producer_order.is_empty() {
+            return false;
+        }
+        let producer = pending.batch.header().producer;
+        let is_in_log = |batch| partition.log().has_sequence(batch);
+        let Some(code) = self.producer_order.check(pending.key, producer, now(), is_in_log) else { return false };
+        pending.produce.set_result(pending.index, Err(self.error_with_leader(&pending.key, code)));
+        true
+    }
+
+    /// Rejects a batch whose leader replica is not on this shard, or no longer is.
+    fn reject_as_not_leader(&self, pending: &PendingBatch) {
+        self.reject(pending, self.error_with_leader(&pending.key, self.logs.missing_partition_error(&pending.key)));
+    }
+
+    fn reject(&self, pending: &PendingBatch, error: PartitionError) {
+        self.producer_order.record_rejection(pending.key, pending.batch.header().producer, error.code, now());
+        pending.produce.set_result(pending.index, Err(error));
+    }
+
+    /// Asks the leaders of partitions on any shard which batches need verification. Returns one result per batch.
+    ///
+    /// Each shard responds after it has handled the earlier requests of this shard, so a batch that continues the
+    /// transaction of a pipelined predecessor needs no verification of its own.
+    pub async fn begin_verification(self: &Rc<Self>, batches: &[TxnBatch]) -> Vec<VerificationResult> {
+        let mut pending = Vec::new();
+        {
+            let includes = |key: &TopicIdPartition| batches.iter().any(|batch| batch.key == *key);
+            let _route = self.placement.enter(Access::Append, includes).await;
+            let mut by_shard: BTreeMap<ShardId, Vec<usize>> = BTreeMap::new();
+            for (index, batch) in batches.iter().enumerate() {
+                by_shard.entry(self.placement.owner(&batch.key)).or_default().push(index);
+            }
+            for (owner, indexes) in by_shard {
+                let batches = indexes.iter().map(|index| batches[*index]).collect();
+                let response =
+                    self.send_request(owner, |reply| ReplicaMessage::BeginVerification { batches, reply }).await;
+                pending.push((indexes, response));
+            }
+        }
+        // A stopping shard does not respond.
+        let mut results = vec![Err(PartitionError::code(ErrorCode::NotLeaderOrFollower)); batches.len()];
+        for (indexes, response) in pending {
+            for (index, result) in indexes.into_iter().zip(response.await.unwrap_or_default()) {
+                results[index] = result;
+            }
+        }
+        results
+    }
+
+    /// Reports a failed verification to the batch's leader, so that later batches cannot overtake its retry.
+    pub async fn report_failed_verification(self: &Rc<Self>, batch: TxnBatch, code: ErrorCode) {
+        let _route = self.placement.enter(Access::Read, |moving| *moving == batch.key).await;
+        self.deliver(self.placement.owner(&batch.key), ReplicaMessage::VerificationFailed { batch, code }).await;
+    }
+
+    pub(super) fn begin_local_verification(&self, batch: TxnBatch) -> VerificationResult {
+        let TxnBatch { key, producer } = batch;
+        let partition = self.logs.partition_or_error(&key);
+        let guard = partition.and_then(|partition| {
+            let guard = partition.begin_verification(TxnProducer { id: producer.id, epoch: producer.epoch })?;
+            // The order is checked before the verification too, because that can outlast the memory of a rejection.
+            let is_in_log = |rejected| partition.log().has_sequence(rejected);
+            let rejection = guard.and_then(|_| self.producer_order.check(key, Some(producer), now(), is_in_log));
+            rejection.map_or(Ok(guard), Err)
+        });
+        guard.map_err(|code| {
+            self.on_verification_failed(batch, code);
+            self.error_with_leader(&key, code)
+        })
+    }
+
+    pub(super) fn on_verification_failed(&self, batch: TxnBatch, code: ErrorCode) {
+        self.producer_order.record_rejection(batch.key, Some(batch.producer), code, now());
+    }
+
+    /// Returns an error that names the current leader if it sends the producer to another broker (KIP-951).
+    fn error_with_leader(&self, key: &TopicIdPartition, code: ErrorCode) -> PartitionError {
+        let current_leader = if code == ErrorCode::NotLeaderOrFollower { self.metadata().leader_of(key) } else { None };
+        PartitionError { current_leader, ..PartitionError::code(code) }
+    }
+}

@@ -1,0 +1,297 @@
+//! A shard's copy of the cluster metadata, and the broker and topic configs derived from it.
+//!
+//! Only the replica manager updates the cache, so that every change is followed by a reconciliation of roles.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use sakia_config::internal_topics::{OFFSETS_TOPIC, TRANSACTION_STATE_TOPIC, WAL_METADATA_TOPIC, is_internal};
+use sakia_config::{BrokerConfig, CORDONED_LOG_DIRS, CleanupPolicy, DynamicBrokerConfig, TopicConfig};
+use sakia_io::Signal;
+use sakia_metadata::event::ConfigsSet;
+use sakia_metadata::image::{BrokerImage, BrokerState, ConfigResource, TopicImage, WalAck};
+use sakia_metadata::{Event, Image};
+use sakia_protocol::ids::{BrokerEpoch, BrokerId, LeaderEpoch, MetadataIndex, TopicId, TopicIdPartition};
+use sakia_remote::cost::ZoneRelation;
+use sakia_remote::tiered::{TIER_METADATA_MIN_INSYNC_REPLICAS, TIER_METADATA_TOPIC};
+use tracing::warn;
+
+/// The cluster metadata as one shard has applied it.
+pub struct MetadataCache {
+    config: Arc<BrokerConfig>,
+    broker_config: DynamicBrokerConfig,
+    image: RefCell<Image>,
+    /// The index of the last applied metadata entry, or `None` before the first image.
+    index: Cell<Option<MetadataIndex>>,
+    /// Raised when the first image arrives.
+    loaded: Signal,
+    /// Parsed topic configs. Cleared whenever any config changes.
+    topic_configs: RefCell<BTreeMap<TopicId, Rc<TopicConfig>>>,
+    /// Whether any topic has had `remote.wal.ack=object` since this process started.
+    has_object_acks: Cell<bool>,
+    /// The latest registration that was reported for lacking the inter-broker listener.
+    warned_epoch: Cell<Option<BrokerEpoch>>,
+}
+
+impl MetadataCache {
+    pub(crate) fn new(config: Arc<BrokerConfig>) -> Self {
+        Self {
+            broker_config: DynamicBrokerConfig::new(config.clone()),
+            config,
+            image: RefCell::default(),
+            index: Cell::new(None),
+            loaded: Signal::new(),
+            topic_configs: RefCell::default(),
+            has_object_acks: Cell::new(false),
+            warned_epoch: Cell::new(None),
+        }
+    }
+
+    /// Replaces the image and returns the previous one.
+    pub(crate) fn replace_image(&self, index: MetadataIndex, image: Image) -> Image {
+        if image.topics().any(|topic| topic.wal_ack() == WalAck::Object) {
+            self.has_object_acks.set(true);
+        }
+        let previous = self.image.replace(image);
+        self.topic_configs.borrow_mut().clear();
+        self.index.set(Some(index));
+        self.loaded.raise();
+        previous
+    }
+
+    /// Applies one event of the metadata entry at `index`. Call [`Self::set_index`] after the entry's last event.
+    pub(crate) fn apply(&self, index: MetadataIndex, event: &Event) {
+        self.image.borrow_mut().apply(index, event);
+        if matches!(event, Event::ConfigsSet(_) | Event::TopicDeleted(_)) {
+            self.topic_configs.borrow_mut().clear();
+        }
+        let configured = match event {
+            Event::TopicCreated(event) => event.topic.id,
+            Event::ConfigsSet(ConfigsSet { resource: ConfigResource::Topic(id), .. }) => *id,
+            _ => return,
+        };
+        let wal_ack = self.with_image(|image| image.topic(&configured).map(|topic| topic.wal_ack()));
+        if wal_ack == Some(WalAck::Object) && !self.has_object_acks.replace(true) {
+            self.topic_configs.borrow_mut().clear();
+        }
+    }
+
+    /// Returns whether the topics of the coordinators are synced by default.
+    ///
+    /// Records with `remote.wal.ack=object` survive a power loss of all nodes, so the transactions that commit them and
+    /// the offsets that refer to them must survive it too.
+    pub(crate) fn syncs_coordinator_topics(&self) -> bool {
+        self.has_object_acks.get()
+    }
+
+    /// Derives the broker's config from the image, and returns whether its dynamic values have changed.
+    pub(crate) fn update_broker_config(&self) -> bool {
+        // The metadata listener logs the skipped values, once for all threads.
+        let has_changed = self.with_image(|image| self.broker_config.update(image).is_some());
+        if has_changed {
+            self.topic_configs.borrow_mut().clear();
+        }
+        has_changed
+    }
+
+    /// Returns the broker's config, including its dynamic values.
+    pub fn broker_config(&self) -> &DynamicBrokerConfig {
+        &self.broker_config
+    }
+
+    pub(crate) fn set_index(&self, index: MetadataIndex) {
+        self.index.set(Some(index));
+    }
+
+    /// Returns the index of the last applied metadata entry, or `None` before the first image.
+    pub fn index(&self) -> Option<MetadataIndex> {
+        self.index.get()
+    }
+
+    /// Waits for the first image. No request is served before then, because every topic would appear not to exist.
+    pub async fn wait_until_loaded(&self) {
+        if self.index.get().is_none() {
+            self.loaded.wait().await;
+            // Waiting consumes the signal, so pass it on to the next waiter.
+            self.loaded.raise();
+        }
+    }
+
+    pub fn with_image<T>(&self, read: impl FnOnce(&Image) -> T) -> T {
+        read(&self.image.borrow())
+    }
+
+    pub fn topic_name(&self, id: &TopicId) -> Option<String> {
+        self.with_image(|image| image.topic(id).map(|topic| topic.name.clone()))
+    }
+
+    /// Returns the effective config of a topic: its overrides on top of the broker's defaults.
+    pub fn topic_config(&self, topic: &TopicImage) -> Rc<TopicConfig> {
+        if let Some(cached) = self.topic_configs.borrow().get(&topic.id) {
+            return cached.clone();
+        }
+        let config = Rc::new(self.resolve_topic_config(topic));
+        self.topic_configs.borrow_mut().insert(topic.id, config.clone());
+        config
+    }
+
+    fn resolve_topic_config(&self, topic: &TopicImage) -> TopicConfig {
+        let mut defaults = self.broker_config.current().topic_defaults.clone();
+        if is_internal(&topic.name) {
+            // `log.cleanup.policy` must not compact the metadata topics, whose records are not keyed for it.
+            defaults.cleanup_policy = CleanupPolicy::Delete;
+        }
+        let flush_messages = if self.syncs_coordinator_topics() { 1 } else { defaults.flush_messages };
+        let coordinator_topic = |segment_bytes| TopicConfig {
+            cleanup_policy: CleanupPolicy::Compact,
+            segment_bytes,
+            flush_messages,
+            ..defaults.clone()
+        };
+        let defaults = match topic.name.as_str() {
+            // WAL metadata records are useful only as long as the objects that they describe exist.
+            WAL_METADATA_TOPIC => defaults.with_retention(self.config.wal.retention),
+            // The policy and the segment size are also these topics' own configs, unless an operator has created them.
+            OFFSETS_TOPIC => coordinator_topic(self.config.groups.segment_bytes),
+            TRANSACTION_STATE_TOPIC => coordinator_topic(self.config.transactions.segment_bytes),
+            // Remote segments cannot be found without their events, so only the topic's own config may expire them.
+            TIER_METADATA_TOPIC => TopicConfig { retention: None, retention_bytes: None, ..defaults },
+            _ => defaults,
+        };
+        // The controller validated every override, so any that is rejected here was written by a newer version.
+        let (mut config, rejected) = defaults.with_committed_overrides(&topic.configs);
+        for error in rejected {
+            warn!(topic = topic.name, %error, "ignoring a topic config that this broker does not support");
+        }
+        if config.cleanup_policy.has_compact() && !config.is_compacted() {
+            warn!(
+                topic = topic.name,
+                "not compacting a topic that uses tiered storage or remote.wal.ack=object; disable that to compact it"
+            );
+        }
+        if topic.name == TIER_METADATA_TOPIC {
+            // Other copies of records are deleted once an event is committed, so it must survive a power loss of all
+            // replicas and the loss of one disk, whatever the topic config says (R22).
+            config.flush_messages = 1;
+            // A leader caps this at the partition's number of replicas.
+            config.min_insync_replicas = config.min_insync_replicas.max(TIER_METADATA_MIN_INSYNC_REPLICAS);
+        }
+        config
+    }
+
+    /// Returns this broker's epoch, or `None` while the broker is fenced or unregistered.
+    pub fn unfenced_broker_epoch(&self) -> Option<BrokerEpoch> {
+        self.with_image(|image| {
+            let broker = image.brokers.get(&self.config.node_id)?;
+            (broker.state != BrokerState::Fenced).then_some(broker.epoch)
+        })
+    }
+
+    /// Returns this broker's epoch even if the broker is fenced, or `None` while it is unregistered.
+    pub(crate) fn broker_epoch(&self) -> Option<BrokerEpoch> {
+        self.with_image(|image| Some(image.brokers.get(&self.config.node_id)?.epoch))
+    }
+
+    /// Returns the brokers that may join an ISR, which are those that are neither fenced nor shutting down.
+    pub(crate) fn live_brokers(&self) -> BTreeMap<BrokerId, BrokerEpoch> {
+        self.with_image(|image| {
+            let live = image.brokers.iter().filter(|(_, broker)| broker.state == BrokerState::Active);
+            live.map(|(id, broker)| (*id, broker.epoch)).collect()
+        })
+    }
+
+    /// Returns the epoch of `broker` if it is one of the [`Self::live_brokers`].
+    pub(crate) fn live_broker_epoch(&self, broker: BrokerId) -> Option<BrokerEpoch> {
+        self.with_image(|image| Some(image.brokers.get(&broker).filter(|broker| broker.is_active())?.epoch))
+    }
+
+    /// Returns whether `broker` is registered as a read replica with this broker epoch.
+    pub(crate) fn is_read_replica(&self, broker: BrokerId, epoch: Option<BrokerEpoch>) -> bool {
+        self.with_image(|image| {
+            epoch.and_then(|epoch| image.broker_at(broker, epoch)).is_some_and(BrokerImage::is_read_replica)
+        })
+    }
+
+    /// Returns where `broker` is, relative to this broker.
+    pub fn zone_of(&self, broker: BrokerId) -> ZoneRelation {
+        self.with_image(|image| {
+            match (&self.config.rack, image.brokers.get(&broker).and_then(|broker| broker.rack.as_ref())) {
+                (Some(own), Some(other)) if own == other => ZoneRelation::Same,
+                (Some(_), Some(_)) => ZoneRelation::Other,
+                _ => ZoneRelation::Unknown,
+            }
+        })
+    }
+
+    /// Counts the unfenced brokers among `brokers` that may be in another zone, which includes those without a rack.
+    pub(crate) fn count_possibly_in_other_zone(&self, brokers: impl Iterator<Item = BrokerId>) -> usize {
+        let is_remote = |broker: &&BrokerImage| {
+            broker.state != BrokerState::Fenced && (broker.rack.is_none() || broker.rack != self.config.rack)
+        };
+        self.with_image(|image| brokers.filter_map(|id| image.brokers.get(&id)).filter(is_remote).count())
+    }
+
+    /// Returns the id, host, port and rack of each distinct broker in `brokers` that has registered `listener`.
+    pub fn endpoints(
+        &self,
+        mut brokers: Vec<BrokerId>,
+        listener: &str,
+    ) -> Vec<(BrokerId, String, u16, Option<String>)> {
+        brokers.sort_unstable();
+        brokers.dedup();
+        self.with_image(|image| {
+            let endpoints = brokers.iter().filter_map(|id| {
+                let broker = image.brokers.get(id)?;
+                let listener = broker.listener(listener)?;
+                Some((*id, listener.host.clone(), listener.port, broker.rack.clone()))
+            });
+            endpoints.collect()
+        })
+    }
+
+    /// Returns the host and port of a broker's inter-broker listener, or `None` if it has not registered one.
+    pub fn peer_address(&self, broker: BrokerId) -> Option<(String, u16)> {
+        self.with_image(|image| {
+            let registration = image.brokers.get(&broker)?;
+            let name = &self.config.inter_broker_listener;
+            let listener = registration.listener(name);
+            if listener.is_none() && self.warned_epoch.get() < Some(registration.epoch) {
+                self.warned_epoch.set(Some(registration.epoch));
+                warn!(
+                    %broker, listener = name,
+                    "cannot connect to a broker that does not advertise the inter-broker listener; add it to that \
+                     broker's advertised.listeners, or change inter.broker.listener.name"
+                );
+            }
+            listener.map(|listener| (listener.host.clone(), listener.port))
+        })
+    }
+
+    /// Returns the current leader of a partition and its leader epoch.
+    pub fn leader_of(&self, key: &TopicIdPartition) -> Option<(BrokerId, LeaderEpoch)> {
+        self.with_image(|image| {
+            let partition = image.partition(key)?;
+            Some((partition.leader?, partition.leader_epoch))
+        })
+    }
+
+    /// Returns whether the log directory of `broker`'s replica has failed.
+    pub(crate) fn is_replica_offline(&self, key: &TopicIdPartition, broker: BrokerId) -> bool {
+        self.with_image(|image| image.partition(key).is_some_and(|record| record.offline_replicas.contains(&broker)))
+    }
+
+    /// Returns whether one of this broker's log directories must get no new replicas (KIP-1066).
+    pub fn is_log_dir_cordoned(&self, log_dir: &Path) -> bool {
+        let config = self.broker_config.current();
+        let cordoned = config.value(CORDONED_LOG_DIRS).unwrap_or_default();
+        cordoned.split(',').map(str::trim).any(|item| item == "*" || log_dir == item)
+    }
+
+    /// Returns whether the controller may assume that the local replica has every acknowledged record.
+    pub(crate) fn is_eligible_leader(&self, key: &TopicIdPartition) -> bool {
+        self.with_image(|image| image.partition(key).is_none_or(|record| record.is_eligible(self.config.node_id)))
+    }
+}

@@ -1,0 +1,233 @@
+//! Copies a leader's closed segments to tiered storage (KIP-405).
+//!
+//! A copy has five steps: publish `COPY_SEGMENT_STARTED`, upload the parts, upload the manifest, list the objects
+//! to verify them, and publish `COPY_SEGMENT_FINISHED`.
+//!
+//! Invariant: a segment counts as copied only after all of its objects are durable.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use sakia_io::{blocking, now, random_bytes, sleep, wall_clock_ms};
+use sakia_log::retention::is_far_ahead;
+use sakia_log::{AtLeastOne, ClosedSegment, has_transactional_batch};
+use sakia_protocol::batch::{ScanEnd, crc, headers, scan};
+use sakia_protocol::ids::{LeaderEpoch, Offset, Uuid};
+use sakia_remote::limits::TIER_PART_BYTES;
+use sakia_remote::request::{CreateOnly, Put};
+use sakia_remote::tiered::{
+    AbortedTxn, CopiedSizes, RemoteLogEvent, RemoteSegmentMetadata, SegmentManifest, SegmentPart, SegmentState,
+};
+use sakia_remote::{ObjectKey, StoreError};
+use sakia_store::ObjectStore;
+use sakia_store::pages::list_all;
+use tracing::{info, warn};
+
+use crate::error::TieringError;
+use crate::leader_task::LeaderTask;
+use crate::partitions::TieredPartition;
+use crate::with_retry;
+
+/// The maximum number of remote segments of one partition. At the limit, copying stops and a warning is logged.
+const MAX_SEGMENTS_PER_PARTITION: usize = 1 << 20;
+
+/// The longest time that a copy waits for the quota before it checks again whether this broker still leads.
+const MAX_QUOTA_SLEEP: Duration = Duration::from_secs(1);
+
+/// The result of uploading a segment's record batches.
+struct UploadedParts {
+    parts: Vec<SegmentPart>,
+    /// The size of each uploaded object.
+    objects: BTreeMap<ObjectKey, u64>,
+    has_transactions: bool,
+}
+
+/// Copies the next closed segment. Returns `false` if there is none.
+pub(crate) async fn copy_next_segment(task: &LeaderTask) -> Result<bool, TieringError> {
+    let Some((segment, from)) = next_segment(&task.state) else { return Ok(false) };
+    task.check_leader()?;
+    if task.state.catalog.borrow().len() >= MAX_SEGMENTS_PER_PARTITION {
+        return Err(TieringError::TooManySegments(MAX_SEGMENTS_PER_PARTITION));
+    }
+    let metrics = task.state.partition.metrics();
+    metrics.remote_copy_requests.increment();
+    copy_segment(task, segment, from).await.inspect_err(|_| metrics.remote_copy_errors.increment())?;
+    Ok(true)
+}
+
+/// Returns the next closed segment below the last stable offset that is not fully copied, and the offset to copy from.
+fn next_segment(state: &TieredPartition) -> Option<(ClosedSegment, Offset)> {
+    if !state.partition.config().is_remote_copy_enabled() {
+        return None;
+    }
+    let from = state.first_uncopied_offset();
+    let last_stable = state.partition.replica().last_stable_offset();
+    state.log().next_closed_segment(from, last_stable).map(|segment| (segment, from.max(segment.base)))
+}
+
+async fn copy_segment(task: &LeaderTask, closed: ClosedSegment, base: Offset) -> Result<(), TieringError> {
+    let LeaderTask { service, state, .. } = task;
+    let (log, key, topic) = (state.log(), state.key(), state.topic());
+    let copied_before = state.copied_end();
+    let max_timestamp_ms = log.largest_timestamp_ms(closed.base).await?;
+    let epochs: Vec<(LeaderEpoch, Offset)> = log.with_epochs(|epochs| {
+        let before_end = epochs.entries().iter().filter(|entry| entry.start < closed.next);
+        before_end.map(|entry| (entry.epoch, entry.start)).collect()
+    });
+    let segment = RemoteSegmentMetadata {
+        id: Uuid::from_bytes(random_bytes()),
+        base,
+        next: closed.next,
+        epochs: epochs_from(&epochs, base),
+        max_timestamp_ms,
+        length: closed.bytes,
+        broker: service.replicas.config.node_id,
+    };
+    service.metadata_topic.publish(state, &RemoteLogEvent::SegmentAdded(segment.clone())).await?;
+    check_contiguous(state, copied_before)?;
+    let UploadedParts { parts, mut objects, has_transactions } = upload_parts(task, &segment).await?;
+    // The manifest also lists the transactions whose markers are in later segments, so a read needs no other index.
+    let aborted = if has_transactions { log.aborted_transactions(base..closed.next).await? } else { Vec::new() };
+    let aborted = aborted
+        .iter()
+        .map(|txn| AbortedTxn { producer_id: txn.producer_id, first: txn.first, marker: txn.marker })
+        .collect();
+    let producers = log.snapshot_at(closed.next).await?;
+    let length = parts.iter().map(|part| part.length).sum();
+    let manifest = SegmentManifest { base, parts, epochs, producers, aborted }.encode();
+    let manifest_length = u32::try_from(manifest.len()).expect("a segment manifest is smaller than 4 GiB");
+    let manifest_key = service.key_space().manifest(&key, &segment);
+    objects.insert(manifest_key.clone(), u64::from(manifest_length));
+    put_with_retry(&*service.store, manifest_key, vec![manifest]).await?;
+    verify_upload(&*service.store, service.key_space().segment_prefix(&key, &segment), &objects).await?;
+    task.check_leader()?;
+    check_contiguous(state, copied_before)?;
+    task.publish_state(segment.id, SegmentState::CopyFinished, Some(CopiedSizes { length, manifest_length })).await?;
+    if state.copied_end() < Some(closed.next) {
+        return Err(TieringError::DeletedAfterCopy);
+    }
+    state.partition.metrics().remote_copy_bytes.add(u64::from(length));
+    let partition = key.partition;
+    info!(topic, %partition, %base, next = %closed.next, bytes = length, "copied segment to tiered storage");
+    if state.partition.config().retention.is_some() && is_far_ahead(max_timestamp_ms, wall_clock_ms()) {
+        warn!(
+            topic, %partition, %base, timestamp_ms = max_timestamp_ms,
+            "remote segment has a timestamp in the future; until then only retention.bytes can delete it and later \
+             segments"
+        );
+    }
+    Ok(())
+}
+
+/// Checks that the new segment neither overlaps its predecessor nor leaves a gap after it.
+///
+/// The previous leader may have finished a copy whose event arrived after this copy started, or `sakia tier repair` may
+/// have deleted the preceding segments.
+fn check_contiguous(state: &TieredPartition, copied_before: Option<Offset>) -> Result<(), TieringError> {
+    if state.copied_end() == copied_before { Ok(()) } else { Err(TieringError::ConcurrentChange) }
+}
+
+/// Uploads the record batches of a segment, one part at a time.
+async fn upload_parts(task: &LeaderTask, segment: &RemoteSegmentMetadata) -> Result<UploadedParts, TieringError> {
+    let LeaderTask { service, state, .. } = task;
+    let (mut parts, mut objects, mut offset) = (Vec::new(), BTreeMap::new(), segment.base);
+    let mut has_transactions = false;
+    while offset < segment.next {
+        wait_for_quota(task).await?;
+        let read = state.log().read(offset, segment.next, TIER_PART_BYTES, AtLeastOne::Yes).await?;
+        if read.is_empty() {
+            // The segment ends with an offset gap.
+            break;
+        }
+        let next = read.next;
+        let (part, is_transactional, chunks) = blocking(move || {
+            let is_transactional = read.bytes.iter().any(|chunk| has_transactional_batch(chunk));
+            (validate_part(&read.bytes, next), is_transactional, read.bytes)
+        })
+        .await;
+        let part = part.map_err(TieringError::CorruptSegment)?;
+        has_transactions |= is_transactional;
+        let key = service.key_space().part(&state.key(), segment, parts.len());
+        objects.insert(key.clone(), u64::from(part.length));
+        service.copy_quota.record(usize::try_from(part.length).expect("u32 fits in usize"), now().as_duration());
+        put_with_retry(&*service.store, key, chunks).await?;
+        parts.push(part);
+        offset = next;
+    }
+    if parts.is_empty() {
+        return Err(TieringError::EmptySegment);
+    }
+    Ok(UploadedParts { parts, objects, has_transactions })
+}
+
+async fn wait_for_quota(task: &LeaderTask) -> Result<(), TieringError> {
+    loop {
+        task.check_leader()?;
+        let at = now().as_duration();
+        let wait = task.service.copy_quota.throttle_time(at);
+        if wait.is_zero() {
+            return Ok(());
+        }
+        task.service.metrics.tasks.copy_throttle.record(wait, at);
+        sleep(wait.min(MAX_QUOTA_SLEEP)).await;
+    }
+}
+
+/// Uploads one object. The key is unique to this copy, so an existing object comes from an earlier attempt.
+async fn put_with_retry(store: &dyn ObjectStore, key: ObjectKey, parts: Vec<Bytes>) -> Result<(), TieringError> {
+    let put = async || store.put(Put { key: key.clone(), parts: parts.clone(), create_only: CreateOnly::Yes }).await;
+    match with_retry(put).await {
+        Ok(()) | Err(StoreError::AlreadyExists) => Ok(()),
+        Err(source) => Err(TieringError::Upload { key, source }),
+    }
+}
+
+/// Checks that the store lists exactly the uploaded objects with their sizes, before any replica relies on them.
+async fn verify_upload(
+    store: &dyn ObjectStore,
+    prefix: String,
+    expected: &BTreeMap<ObjectKey, u64>,
+) -> Result<(), TieringError> {
+    // Without retries, one lost response would cause the whole segment to be uploaded again.
+    let listed = with_retry(async || list_all(store, &prefix).await).await?;
+    let listed: BTreeMap<ObjectKey, u64> = listed.into_iter().map(|object| (object.key, object.length)).collect();
+    if listed == *expected { Ok(()) } else { Err(TieringError::Verification { prefix }) }
+}
+
+/// Returns the leader epochs of the records from `base` onwards, each with its first offset in that range.
+pub(crate) fn epochs_from(epochs: &[(LeaderEpoch, Offset)], base: Offset) -> Vec<(LeaderEpoch, Offset)> {
+    let first = epochs.iter().rposition(|(_, start)| *start <= base).unwrap_or(0);
+    epochs[first..].iter().map(|(epoch, start)| (*epoch, (*start).max(base))).collect()
+}
+
+/// Validates every batch of a part, so that local corruption is never uploaded, and returns the part's manifest entry.
+fn validate_part(chunks: &[Bytes], next: Offset) -> Result<SegmentPart, ScanEnd> {
+    let mut part = SegmentPart { next, length: 0, crc32c: 0, max_timestamp_ms: -1 };
+    for chunk in chunks {
+        let end = scan(chunk).finish();
+        if end != ScanEnd::Complete {
+            return Err(end);
+        }
+        part.length += u32::try_from(chunk.len()).expect("a part is smaller than 2 GiB");
+        part.crc32c = crc::append(part.crc32c, chunk);
+        let max_timestamp_ms = headers(chunk).map(|batch| batch.header.max_timestamp_ms).max();
+        part.max_timestamp_ms = part.max_timestamp_ms.max(max_timestamp_ms.unwrap_or(-1));
+    }
+    Ok(part)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn segment_lists_only_the_epochs_of_its_own_records() {
+        let epochs: Vec<_> = [(0, 0), (3, 40), (4, 70)].map(|(e, s)| (LeaderEpoch::new(e), Offset::new(s))).into();
+        let from =
+            |base| epochs_from(&epochs, Offset::new(base)).iter().map(|(e, s)| (e.get(), s.get())).collect::<Vec<_>>();
+        assert_eq!(from(0), [(0, 0), (3, 40), (4, 70)]);
+        assert_eq!(from(50), [(3, 50), (4, 70)]);
+        assert_eq!(from(70), [(4, 70)]);
+    }
+}

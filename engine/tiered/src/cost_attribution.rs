@@ -1,0 +1,435 @@
+//! Attributes the cost of tiered storage reads to principals, client IDs and topics (KIP-1267).
+//!
+//! Each GET counts as a request when it is sent. It then counts its bytes if it succeeds, or an error of some type if
+//! it fails. Requests therefore match what the store bills, and a failed request adds no bytes.
+//!
+//! Invariant: at most `remote.log.metrics.max.client.sensors` readers have their own series. Beyond that, the principal
+//! with the most series loses its least recently used one, whose totals are added to the `__other__` series, so sums
+//! stay exact. A client chooses its ID freely, so each principal also has totals that are never evicted.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use sakia_metrics::{
+    Counter, Counters, Description, Histogram, Histograms, STORE_MICROS, Summary, Unit, declare_metrics, metric,
+};
+use sakia_remote::StoreError;
+use sakia_remote::cost::{GIB, Prices, to_nanodollars};
+use sakia_replica::partition::messages::RemoteClient;
+
+use crate::lru::LruOrder;
+
+/// The principal and client ID label of reads that the broker makes itself, when a replica starts its log after the
+/// remote segments. With it, the series add up to all reads.
+pub(crate) const BROKER_CLIENT_ID: &str = "__broker__";
+
+const fn by_client(name: &'static str) -> Description {
+    // `CostAttribution` enforces its own limit on the number of series.
+    metric(name).labels(&["principal", "client_id", "topic"]).series_max(usize::MAX)
+}
+
+declare_metrics! {
+    /// The metric families that are labelled by principal, client ID and topic, or by principal alone.
+    #[derive(Clone)]
+    pub struct ClientCostMetrics {
+        /// GETs to tiered storage for fetches and timestamp lookups, including retries. The client ID `__broker__`
+        /// counts reads by replicas that rebuild their state.
+        requests: Counters = by_client("kafka_server_remote_fetch_requests_total")
+            .kafka("kafka.server:type=RemoteFetchMetrics,name=RemoteFetchRequestsPerSec,client-id=*,topic=*"),
+        /// Bytes downloaded from tiered storage on behalf of a client.
+        bytes: Counters = by_client("kafka_server_remote_fetch_bytes_total")
+            .kafka("kafka.server:type=RemoteFetchMetrics,name=RemoteFetchBytesPerSec,client-id=*,topic=*"),
+        /// Failed GETs to tiered storage on behalf of a client, by type: `timeout`, `not_found`, `throttled` or
+        /// `storage_error`.
+        errors: Counters = by_client("kafka_server_remote_fetch_errors_total")
+            .labels(&["principal", "client_id", "topic", "error_type"])
+            .kafka("kafka.server:type=RemoteFetchMetrics,name=RemoteFetchErrorsPerSec,client-id=*,topic=*"),
+        /// Cost of a client's reads from tiered storage, priced by `remote.log.price.gets.1000` and
+        /// `remote.log.price.read.gib`.
+        dollars: Counters = by_client("kafka_server_remote_fetch_cost_usd_total").unit(Unit::Billionth),
+        /// Latency of GETs to tiered storage on behalf of a client.
+        latency: Histograms = by_client("kafka_server_remote_fetch_latency_seconds")
+            .unit(Unit::Millionth)
+            .buckets(STORE_MICROS)
+            .precise(),
+        /// Latency quantiles of GETs to tiered storage on behalf of a client, across all shards for the last 2.5 to 5
+        /// minutes, accurate to 1%.
+        _recent_latency: Summary = by_client("kafka_server_remote_fetch_recent_latency_seconds")
+            .summary_of("kafka_server_remote_fetch_latency_seconds")
+            .unit(Unit::Millionth)
+            .kafka("kafka.server:type=RemoteFetchMetrics,name=RemoteFetchLatency,client-id=*,topic=*"),
+        principals: PrincipalFamilies,
+    }
+}
+
+declare_metrics! {
+    struct PrincipalCounters in PrincipalFamilies {
+        /// GETs to tiered storage on behalf of a principal, with any client ID.
+        requests: Counter = metric("sakia_principal_tiered_requests_total").labels(&["principal"]),
+        /// Bytes downloaded from tiered storage on behalf of a principal, with any client ID.
+        bytes: Counter = metric("sakia_principal_tiered_bytes_total").labels(&["principal"]),
+        /// Cost of a principal's reads from tiered storage, with any client ID.
+        dollars: Counter = metric("sakia_principal_tiered_cost_usd_total").labels(&["principal"]).unit(Unit::Billionth),
+    }
+}
+
+/// A reader: a principal, a client ID and a topic name.
+type AttributionKey = [Box<str>; 3];
+
+/// The series of one reader. No other handles to them exist, so they can be evicted.
+struct ClientSeries {
+    requests: Counter,
+    bytes: Counter,
+    dollars: Counter,
+    latency: Histogram,
+    errors: BTreeMap<&'static str, Counter>,
+    principal: PrincipalCounters,
+}
+
+impl ClientSeries {
+    fn add_cost(&self, dollars: f64) {
+        self.dollars.add(to_nanodollars(dollars));
+        self.principal.dollars.add(to_nanodollars(dollars));
+    }
+}
+
+#[derive(Default)]
+struct SeriesTable {
+    readers: BTreeMap<AttributionKey, ClientSeries>,
+    /// The readers of each principal that has any, in the order of their last read.
+    by_principal: BTreeMap<Box<str>, LruOrder<AttributionKey>>,
+}
+
+impl SeriesTable {
+    /// Updates the series of a reader. Returns `false` if they do not exist yet, or if the counter for the error type
+    /// does not.
+    fn count(&mut self, reader: &AttributionKey, kind: Option<&'static str>, count: &impl Fn(&ClientSeries)) -> bool {
+        let Some(series) = self.readers.get(reader) else { return false };
+        if kind.is_some_and(|kind| !series.errors.contains_key(kind)) {
+            return false;
+        }
+        if let Some(lru) = self.by_principal.get_mut(&reader[0]) {
+            lru.touch(reader);
+        }
+        count(series);
+        true
+    }
+
+    /// If the limit has been reached, removes the least recently used reader of the principal with the most readers.
+    fn evict_if_full(&mut self, max_readers: usize) -> Option<(AttributionKey, ClientSeries)> {
+        if self.readers.len() < max_readers {
+            return None;
+        }
+        let oldest = self.by_principal.values().max_by_key(|lru| lru.len())?.oldest_first().next()?.clone();
+        self.remove(&oldest)
+    }
+
+    fn remove(&mut self, reader: &AttributionKey) -> Option<(AttributionKey, ClientSeries)> {
+        let lru = self.by_principal.get_mut(&reader[0])?;
+        lru.remove(reader);
+        if lru.len() == 0 {
+            self.by_principal.remove(&reader[0]);
+        }
+        self.readers.remove_entry(reader)
+    }
+
+    fn add(&mut self, reader: &AttributionKey, series: ClientSeries) {
+        self.by_principal.entry(reader[0].clone()).or_default().touch(reader);
+        self.readers.insert(reader.clone(), series);
+    }
+}
+
+/// Records requests, bytes, errors, latency and cost for each reader. All shards share one instance.
+pub struct CostAttribution {
+    families: ClientCostMetrics,
+    max_readers: usize,
+    prices: Mutex<Prices>,
+    /// This lock is held while counting, but never while a family is accessed, because that may wait for a running
+    /// scrape.
+    table: Mutex<SeriesTable>,
+    /// Serializes the creation and eviction of series. Clients whose series exist keep counting without this lock.
+    creation_lock: Mutex<()>,
+}
+
+impl CostAttribution {
+    /// Creates an instance that keeps series for at most `max_readers` readers.
+    #[must_use]
+    pub fn new(families: ClientCostMetrics, max_readers: usize, prices: Prices) -> Self {
+        Self {
+            families,
+            max_readers,
+            prices: Mutex::new(prices),
+            table: Mutex::default(),
+            creation_lock: Mutex::default(),
+        }
+    }
+
+    /// Changes the prices of later requests.
+    pub fn set_prices(&self, prices: Prices) {
+        *self.prices() = prices;
+    }
+
+    fn prices(&self) -> MutexGuard<'_, Prices> {
+        self.prices.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Records that a GET was sent.
+    pub fn record_request(&self, client: &RemoteClient, topic: &str) {
+        self.count(client, topic, None, |series| {
+            series.requests.increment();
+            series.principal.requests.increment();
+            series.add_cost(self.prices().gets_1000 / 1000.0);
+        });
+    }
+
+    /// Records the outcome of a GET: the number of bytes received, or the error.
+    pub fn record_response(
+        &self,
+        client: &RemoteClient,
+        topic: &str,
+        outcome: Result<u64, &StoreError>,
+        latency: Duration,
+    ) {
+        self.count(client, topic, outcome.err().map(error_type), |series| {
+            series.latency.record_time(latency);
+            match outcome {
+                Ok(bytes) => {
+                    series.bytes.add(bytes);
+                    series.principal.bytes.add(bytes);
+                    #[expect(clippy::cast_precision_loss, reason = "the size of one part is far below 2^53")]
+                    series.add_cost(bytes as f64 / GIB * self.prices().read_gib);
+                }
+                Err(error) => series.errors[error_type(error)].increment(),
+            }
+        });
+    }
+
+    /// Removes the series of a topic that has left this broker, and adds their totals to `__other__`.
+    pub fn remove_topic(&self, topic: &str) {
+        let _creation_guard = self.creation_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let removed: Vec<_> = {
+            let mut table = self.table();
+            let keys: Vec<_> = table.readers.keys().filter(|reader| &*reader[2] == topic).cloned().collect();
+            keys.iter().filter_map(|reader| table.remove(reader)).collect()
+        };
+        for (reader, series) in removed {
+            self.fold_into_other(&reader, series);
+        }
+    }
+
+    fn table(&self) -> MutexGuard<'_, SeriesTable> {
+        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Updates the series of a reader, and creates them first if necessary. If `kind` is set, the error counter of that
+    /// type is created too.
+    fn count(&self, client: &RemoteClient, topic: &str, kind: Option<&'static str>, count: impl Fn(&ClientSeries)) {
+        let reader: AttributionKey = [client.principal.clone(), client.client_id.clone(), topic.into()];
+        if self.table().count(&reader, kind, &count) {
+            return;
+        }
+        let _creation_guard = self.creation_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        self.create_series(&reader, kind);
+        let is_counted = self.table().count(&reader, kind, &count);
+        assert!(is_counted, "series are evicted only under the creation lock");
+    }
+
+    /// Creates the series that are missing. Another thread may have created them in the meantime.
+    fn create_series(&self, reader: &AttributionKey, kind: Option<&'static str>) {
+        let labels = reader.each_ref().map(|label| &**label);
+        if !self.table().readers.contains_key(reader) {
+            let oldest = self.table().evict_if_full(self.max_readers);
+            // The counting lock has been released at this point.
+            if let Some((reader, series)) = oldest {
+                self.fold_into_other(&reader, series);
+            }
+            let series = ClientSeries {
+                requests: self.families.requests.with(&labels),
+                bytes: self.families.bytes.with(&labels),
+                dollars: self.families.dollars.with(&labels),
+                latency: self.families.latency.with(&labels),
+                errors: BTreeMap::new(),
+                principal: self.families.principals.with(&labels[..1]),
+            };
+            self.table().add(reader, series);
+        }
+        if let Some(kind) = kind {
+            let errors = self.families.errors.with(&[labels[0], labels[1], labels[2], kind]);
+            if let Some(series) = self.table().readers.get_mut(reader) {
+                series.errors.insert(kind, errors);
+            }
+        }
+    }
+
+    /// Removes the series of a reader and adds their totals to `__other__`.
+    fn fold_into_other(&self, reader: &AttributionKey, series: ClientSeries) {
+        let labels = reader.each_ref().map(|label| &**label);
+        // These are the only handles, and no principal is named `__other__`, so folding does not fail.
+        let _ = self.families.requests.retire(&labels, series.requests);
+        let _ = self.families.bytes.retire(&labels, series.bytes);
+        let _ = self.families.dollars.retire(&labels, series.dollars);
+        let _ = self.families.latency.retire(&labels, series.latency);
+        for (kind, errors) in series.errors {
+            let _ = self.families.errors.retire(&[labels[0], labels[1], labels[2], kind], errors);
+        }
+    }
+}
+
+/// Returns the `error_type` label of KIP-1267.
+fn error_type(error: &StoreError) -> &'static str {
+    match error {
+        StoreError::Unknown { timed_out: true, .. } => "timeout",
+        StoreError::NotFound => "not_found",
+        StoreError::Transient { .. } => "throttled",
+        _ => "storage_error",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::{Arc, mpsc};
+
+    use sakia_metrics::Registry;
+    use sakia_remote::cost::S3_STANDARD;
+
+    use super::*;
+
+    fn costs(max_readers: usize) -> (Registry, CostAttribution) {
+        let registry = Registry::new();
+        let prices = Prices { gets_1000: 0.0004, read_gib: 0.09, ..S3_STANDARD };
+        let costs = CostAttribution::new(ClientCostMetrics::new(&registry), max_readers, prices);
+        (registry, costs)
+    }
+
+    fn alice(client_id: &str) -> RemoteClient {
+        RemoteClient::new("User:alice", client_id, None)
+    }
+
+    fn scrape(registry: &Registry) -> String {
+        let mut text = String::new();
+        registry.render(&mut text);
+        text
+    }
+
+    /// Sums all series of a family.
+    fn sum(text: &str, name: &str) -> f64 {
+        let series = text.lines().filter(|line| line.strip_prefix(name).is_some_and(|rest| rest.starts_with('{')));
+        series.map(|line| line.rsplit(' ').next().unwrap().parse::<f64>().unwrap()).sum()
+    }
+
+    #[test]
+    fn failed_reads_count_requests_and_errors_but_no_bytes() {
+        let (registry, costs) = costs(10);
+        let failures = [
+            StoreError::NotFound,
+            StoreError::Transient { reason: "503".to_owned() },
+            StoreError::timeout(Duration::from_secs(2)),
+            StoreError::Unknown { reason: "500".to_owned(), timed_out: false },
+        ];
+        for outcome in failures.iter().map(Err).chain([Ok(1 << 30)]) {
+            costs.record_request(&alice("billing"), "orders");
+            costs.record_response(&alice("billing"), "orders", outcome, Duration::from_millis(20));
+        }
+        let text = scrape(&registry);
+        let labels = "principal=\"User:alice\",client_id=\"billing\",topic=\"orders\"";
+        for line in [
+            format!("kafka_server_remote_fetch_requests_total{{{labels}}} 5"),
+            format!("kafka_server_remote_fetch_bytes_total{{{labels}}} 1073741824"),
+            format!("kafka_server_remote_fetch_errors_total{{{labels},error_type=\"not_found\"}} 1"),
+            format!("kafka_server_remote_fetch_errors_total{{{labels},error_type=\"throttled\"}} 1"),
+            format!("kafka_server_remote_fetch_errors_total{{{labels},error_type=\"timeout\"}} 1"),
+            format!("kafka_server_remote_fetch_errors_total{{{labels},error_type=\"storage_error\"}} 1"),
+            format!("kafka_server_remote_fetch_cost_usd_total{{{labels}}} 0.090002"),
+            format!("kafka_server_remote_fetch_latency_seconds_count{{{labels}}} 5"),
+            // This is the upper bound of the histogram bucket that contains 20 ms.
+            format!("kafka_server_remote_fetch_recent_latency_seconds{{{labels},quantile=\"0.99\"}} 0.020095"),
+        ] {
+            assert!(text.contains(&line), "{line} is missing from {text}");
+        }
+    }
+
+    #[test]
+    fn series_limit_holds_for_ten_thousand_clients_and_sums_stay_exact() {
+        let (registry, costs) = costs(100);
+        for number in 0..10_000 {
+            let client = format!("client-{number}");
+            costs.record_request(&alice(&client), "orders");
+            costs.record_response(&alice(&client), "orders", Ok(7), Duration::ZERO);
+            // A client that keeps reading is never evicted.
+            costs.record_request(&alice("client-0"), "orders");
+        }
+        let text = scrape(&registry);
+        let series = |name: &str| text.lines().filter(|line| line.starts_with(&format!("{name}{{"))).count();
+        assert_eq!(series("kafka_server_remote_fetch_requests_total"), 101);
+        assert!(text.contains("client_id=\"client-9999\"") && !text.contains("client_id=\"client-5000\""));
+        assert!(
+            text.contains("requests_total{principal=\"User:alice\",client_id=\"client-0\",topic=\"orders\"} 10001")
+        );
+        assert!((sum(&text, "kafka_server_remote_fetch_requests_total") - 20_000.0).abs() < 0.1);
+        assert!((sum(&text, "kafka_server_remote_fetch_bytes_total") - 70_000.0).abs() < 0.1);
+    }
+
+    #[test]
+    fn existing_series_are_updated_while_new_ones_are_created() {
+        let (registry, costs) = costs(10);
+        costs.record_request(&alice("billing"), "orders");
+        let costs = Arc::new(costs);
+        // Holding this lock simulates a new client that waits for a scrape to release a family.
+        let creation_lock = costs.creation_lock.lock().unwrap();
+        let (done, is_done) = mpsc::channel();
+        let counting = costs.clone();
+        std::thread::spawn(move || {
+            counting.record_response(&alice("billing"), "orders", Ok(7), Duration::ZERO);
+            done.send(()).unwrap();
+        });
+        is_done.recv_timeout(Duration::from_secs(10)).expect("counting must not wait for the creation lock");
+        drop(creation_lock);
+        assert!(
+            scrape(&registry)
+                .contains("fetch_bytes_total{principal=\"User:alice\",client_id=\"billing\",topic=\"orders\"} 7\n")
+        );
+    }
+
+    #[test]
+    fn sums_stay_exact_under_concurrent_eviction() {
+        let (registry, costs) = costs(3);
+        std::thread::scope(|threads| {
+            for thread in 0..4 {
+                let costs = &costs;
+                threads.spawn(move || {
+                    for number in 0..2_000 {
+                        let client = format!("client-{}", (number * 7 + thread) % 11);
+                        costs.record_request(&alice(&client), "orders");
+                        costs.record_response(&alice(&client), "orders", Err(&StoreError::NotFound), Duration::ZERO);
+                    }
+                });
+            }
+            (0..20).for_each(|_| drop(scrape(&registry)));
+        });
+        let text = scrape(&registry);
+        for name in ["kafka_server_remote_fetch_requests_total", "kafka_server_remote_fetch_errors_total"] {
+            assert!((sum(&text, name) - 8_000.0).abs() < 0.1, "{name}: {}", sum(&text, name));
+            let series = text.lines().filter(|line| line.starts_with(&format!("{name}{{"))).count();
+            assert!(series <= 4, "{series} series of {name}");
+        }
+    }
+
+    #[test]
+    fn principal_with_many_client_ids_evicts_only_its_own_series_and_keeps_its_total() {
+        let (registry, costs) = costs(10);
+        costs.record_request(&alice("billing"), "orders");
+        for client_id in (0..999).map(|number| number.to_string()).chain([sakia_metrics::OTHER.to_owned()]) {
+            costs.record_request(&RemoteClient::new("User:mallory", &client_id, None), "orders");
+        }
+        let text = scrape(&registry);
+        for line in [
+            "fetch_requests_total{principal=\"User:alice\",client_id=\"billing\",topic=\"orders\"} 1\n",
+            "sakia_principal_tiered_requests_total{principal=\"User:mallory\"} 1000\n",
+            "sakia_principal_tiered_cost_usd_total{principal=\"User:mallory\"} 0.0004",
+        ] {
+            assert!(text.contains(line), "{line} is missing from {text}");
+        }
+        assert!((sum(&text, "kafka_server_remote_fetch_requests_total") - 1001.0).abs() < 0.1);
+    }
+}

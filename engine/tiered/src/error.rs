@@ -1,0 +1,36 @@
+//! Errors of the tasks that copy and delete remote segments.
+
+use sakia_log::LogError;
+use sakia_protocol::batch::ScanEnd;
+use sakia_remote::{ObjectKey, StoreError};
+
+/// The reason why a copy or a deletion stopped. The leader retries at the next task interval.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum TieringError {
+    #[error("this broker is no longer the leader")]
+    NotLeader,
+    #[error("the partition has reached the limit of {0} remote segments; increase segment.bytes")]
+    TooManySegments(usize),
+    #[error("another broker or tool copied or deleted remote segments during the copy")]
+    ConcurrentChange,
+    #[error("the segment was copied, but another broker or tool has deleted it")]
+    DeletedAfterCopy,
+    #[error("the closed segment contains no records")]
+    EmptySegment,
+    #[error("the local segment is corrupt and was not copied: {0}")]
+    CorruptSegment(ScanEnd),
+    #[error("failed to upload {key}: {source}")]
+    Upload { key: ObjectKey, source: StoreError },
+    #[error("the objects under {prefix} differ from those that were uploaded")]
+    Verification { prefix: String },
+    #[error("failed to checkpoint the new log start offset")]
+    Checkpoint,
+    #[error("failed to encode a remote segment metadata event: {0}")]
+    Encode(#[source] Box<dyn std::error::Error + Send + Sync>),
+    #[error("timed out publishing an event to __remote_log_metadata")]
+    PublishTimeout,
+    #[error(transparent)]
+    Log(#[from] LogError),
+    #[error(transparent)]
+    Store(#[from] StoreError),
+}

@@ -1,0 +1,125 @@
+//! Deletes remote segments that have expired, were never finished, or belong to a deleted topic.
+//!
+//! A deletion publishes `DELETE_SEGMENT_STARTED`, deletes the objects, and publishes `DELETE_SEGMENT_FINISHED`.
+//!
+//! Invariant: the new log start offset is checkpointed before any segment below it is deleted.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use sakia_config::RetentionLimits;
+use sakia_io::{Backoff, TaskPriority, now, sleep, spawn, wall_clock_ms};
+use sakia_log::retention::RetentionConfig;
+use sakia_remote::tiered::SegmentState;
+use sakia_remote::tiered::event::{EventPartition, PartitionDeleteState};
+use sakia_replica::partition::Partition;
+use sakia_store::pages::delete_all;
+use tracing::info;
+
+use crate::error::TieringError;
+use crate::leader_task::LeaderTask;
+use crate::partitions::TieredPartition;
+use crate::retention::{LogExtent, log_start_after_retention};
+use crate::{RemoteSegment, TieredStorage, matching_end_offset};
+
+/// How long an unfinished copy is left alone, because the previous leader may still finish it.
+const UNFINISHED_COPY_GRACE_PERIOD: Duration = Duration::from_mins(1);
+
+/// The backoff between attempts to delete the objects of a deleted topic.
+const INITIAL_DELETE_BACKOFF: Duration = Duration::from_millis(100);
+const MAX_DELETE_BACKOFF: Duration = Duration::from_mins(10);
+
+/// Applies retention to the local and remote log together, and deletes the remote segments below the new log start
+/// offset. If tiering was disabled for the topic, it deletes all of them.
+pub(crate) async fn delete_expired_segments(task: &LeaderTask) -> Result<(), TieringError> {
+    let state = &task.state;
+    let (log, config) = (state.log(), state.partition.config());
+    let extent =
+        LogExtent { start: log.log_start_offset(), uncopied_bytes: log.bytes_from(state.first_uncopied_offset()) };
+    let RetentionLimits { bytes, age } = config.retention_limits();
+    let limits = RetentionConfig { bytes, age };
+    let mut start = log_start_after_retention(&state.readable_segments(), limits, extent, wall_clock_ms());
+    if state.has_scanned_as_leader() && state.is_deleted_below(log.local_log_start_offset()) {
+        // All remote segments are gone already, for example after `sakia tier repair`.
+        start = start.max(log.local_log_start_offset());
+    }
+    let start = start.min(state.partition.high_watermark());
+    if start > log.log_start_offset() {
+        let (topic, partition) = (state.topic(), state.key().partition);
+        info!(topic, %partition, log_start_offset = %start, "deleting remote segments due to retention");
+        state.partition.replica().advance_log_start(start);
+    }
+    // After an unclean election, a segment may hold only records that later leaders do not have.
+    let is_diverged =
+        |remote: &RemoteSegment| log.with_epochs(|epochs| matching_end_offset(&remote.metadata, epochs)).is_none();
+    let is_disabled = !state.partition.is_tiered();
+    let is_expired = |remote: &&Rc<RemoteSegment>| {
+        !is_from_later_epoch(state, remote)
+            && (is_disabled || remote.metadata.next <= log.log_start_offset() || is_diverged(remote))
+    };
+    let expired: Vec<_> = state.catalog.borrow().readable().filter(is_expired).cloned().collect();
+    if !expired.is_empty() && !state.partition.log_dir().write_checkpoint().await {
+        return Err(TieringError::Checkpoint);
+    }
+    for remote in expired {
+        task.check_leader()?;
+        delete_segment(task, &remote).await?;
+    }
+    Ok(())
+}
+
+/// Cleans up after copies and deletions that failed on this broker or that an earlier leader did not finish.
+pub(crate) async fn delete_unfinished_segments(task: &LeaderTask) -> Result<(), TieringError> {
+    let started_before = now().as_duration().saturating_sub(UNFINISHED_COPY_GRACE_PERIOD);
+    let unfinished: Vec<Rc<RemoteSegment>> = task.state.catalog.borrow().unfinished(started_before).collect();
+    for remote in unfinished.into_iter().filter(|remote| !is_from_later_epoch(&task.state, remote)) {
+        task.check_leader()?;
+        // In a log with a gap, a copy may look unfinished only because its last event is missing.
+        let is_being_deleted = task.state.catalog.borrow().is_being_deleted(remote.metadata.id);
+        if is_being_deleted || task.state.first_missing_offset().is_none() {
+            delete_segment(task, &remote).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Whether the segment has records of a later leader epoch, which means that this broker is a stale leader.
+fn is_from_later_epoch(state: &TieredPartition, remote: &RemoteSegment) -> bool {
+    remote.metadata.epochs.last().map(|(epoch, _)| *epoch) > state.partition.leader_epoch()
+}
+
+async fn delete_segment(task: &LeaderTask, remote: &RemoteSegment) -> Result<(), TieringError> {
+    let metrics = task.state.partition.metrics();
+    metrics.remote_delete_requests.increment();
+    delete_segment_objects(task, remote).await.inspect_err(|_| metrics.remote_delete_errors.increment())
+}
+
+async fn delete_segment_objects(task: &LeaderTask, remote: &RemoteSegment) -> Result<(), TieringError> {
+    let id = remote.metadata.id;
+    if !task.state.catalog.borrow().is_being_deleted(id) {
+        task.publish_state(id, SegmentState::DeleteStarted, None).await?;
+    }
+    let prefix = task.service.key_space().segment_prefix(&task.state.key(), &remote.metadata);
+    delete_all(&*task.service.store, &prefix).await?;
+    task.publish_state(id, SegmentState::DeleteFinished, None).await
+}
+
+/// Deletes all remote objects of a partition whose topic was deleted. The task retries until it succeeds.
+pub(crate) fn spawn_partition_deletion(service: &TieredStorage, partition: &Partition) {
+    let (store, metadata_topic) = (service.store.clone(), service.metadata_topic.clone());
+    let (handle, prefix) = (service.handle.clone(), service.key_space().partition_prefix(&partition.key()));
+    let subject = EventPartition { key: partition.key(), topic: partition.topic().to_owned() };
+    spawn(TaskPriority::Background, async move {
+        for state in [PartitionDeleteState::DeleteMarked, PartitionDeleteState::DeleteStarted] {
+            metadata_topic.publish_partition_deletion(&subject, state).await;
+        }
+        let mut backoff = Backoff::new(INITIAL_DELETE_BACKOFF, MAX_DELETE_BACKOFF);
+        while let Err(error) = delete_all(&*store, &prefix).await {
+            handle.report_failure(&error);
+            sleep(backoff.next_delay()).await;
+        }
+        info!(topic = subject.topic, prefix, "deleted remote segments of a deleted topic");
+        metadata_topic.publish_partition_deletion(&subject, PartitionDeleteState::DeleteFinished).await;
+    })
+    .detach();
+}

@@ -1,0 +1,197 @@
+//! Tests with readers of one segment and a cache that fits two of its parts.
+//!
+//! They run in simulated time, where a GET takes a few milliseconds.
+
+use std::path::Path;
+
+use sakia_io::sim::World;
+use sakia_io::{Signal, timeout};
+use sakia_metrics::Registry;
+use sakia_protocol::ids::{BrokerId, Offset, PartitionIndex};
+use sakia_remote::tiered::{RemoteSegmentMetadata, SegmentPart};
+use sakia_replica::shard::metrics::ReplicaMetrics;
+use sakia_store::SimulatedBucket;
+
+use super::*;
+
+const RECORDS: &[u8] = b"123456789";
+/// The standard CRC-32C check value, which is the checksum of `RECORDS`.
+const CRC: u32 = 0xe306_9283;
+const CAPACITY: usize = 2 * RECORDS.len();
+const SOON: Duration = Duration::from_millis(50);
+const NO_QUOTA: u64 = u64::MAX;
+
+struct Fixture {
+    cache: Rc<RemoteReadCache>,
+    key: TopicIdPartition,
+    remote: RemoteSegment,
+    manifest: SegmentManifest,
+    attribution: Attribution,
+}
+
+impl Fixture {
+    fn new(bytes_per_second: u64) -> Self {
+        let (id, base, next) = (Uuid::from_bytes([1; 16]), Offset::ZERO, Offset::new(1));
+        let key = TopicIdPartition { topic_id: id, partition: PartitionIndex::new(0) };
+        let broker = BrokerId::new(1);
+        let segment =
+            RemoteSegmentMetadata { id, base, next, epochs: Vec::new(), max_timestamp_ms: -1, length: 0, broker };
+        let parts = vec![SegmentPart { next, length: 9, crc32c: CRC, max_timestamp_ms: -1 }; 2 * MAX_QUEUED_DOWNLOADS];
+        let (bucket, space) = (SimulatedBucket::new(1), TieredKeySpace::new("tier", "one"));
+        (0..3).for_each(|number| bucket.overwrite(&space.part(&key, &segment, number), Bytes::from_static(RECORDS)));
+        let quota = Arc::new(RateLimiter::new(bytes_per_second, Duration::ZERO));
+        let index_cache = RemoteIndexCache::new(Path::new("/data"), 1);
+        let cache = RemoteReadCache::new(
+            (Rc::new(bucket.client("broker")), StoreHandle::owned()),
+            CAPACITY,
+            quota,
+            index_cache,
+            None,
+            Arc::new(TaskMetrics::new(&Registry::new())),
+        );
+        cache.set_key_space(space);
+        let counters = ReplicaMetrics::new(&Registry::new()).for_topic("cold").remote_reads;
+        Self {
+            cache,
+            key,
+            remote: RemoteSegment { metadata: segment, manifest_length: 0 },
+            manifest: SegmentManifest { base, parts, epochs: Vec::new(), producers: Bytes::new(), aborted: Vec::new() },
+            attribution: Attribution {
+                client: Arc::new(RemoteClient::new("User:alice", "reader", None)),
+                topic: Arc::from("cold"),
+                topic_metrics: counters,
+            },
+        }
+    }
+
+    fn location(&self, number: usize) -> PartLocation<'_> {
+        PartLocation { key: &self.key, remote: &self.remote, manifest: &self.manifest, number }
+    }
+
+    /// Requests a part that is not cached. Returns the signal that its callback raises.
+    fn request(&self, number: usize) -> Signal {
+        let signal = Signal::new();
+        let raised = signal.clone();
+        assert!(matches!(
+            self.cache.part(self.location(number), &self.attribution, move || raised.raise()),
+            CacheLookup::Pending
+        ));
+        assert!(self.cache.inner.borrow().bytes <= CAPACITY);
+        signal
+    }
+
+    fn consume(&self, number: usize) {
+        self.consume_partly(number);
+        self.cache.release_part(self.remote.metadata.id, number);
+    }
+
+    fn consume_partly(&self, number: usize) {
+        assert!(matches!(self.cache.part(self.location(number), &self.attribution, || ()), CacheLookup::Hit(_)));
+    }
+
+    async fn read(&self, number: usize) {
+        assert!(is_woken(&self.request(number), SOON).await);
+        self.consume(number);
+    }
+
+    fn cached_parts(&self) -> [bool; 3] {
+        [0, 1, 2].map(|number| self.cache.contains_part(&self.remote, number))
+    }
+}
+
+async fn is_woken(signal: &Signal, within: Duration) -> bool {
+    timeout(within, signal.wait()).await.is_ok()
+}
+
+fn run(test: impl Future<Output = ()> + 'static) {
+    let world = World::new(1);
+    let machine = world.machine("broker");
+    world.block_on(&machine, Duration::from_mins(1), test).unwrap();
+}
+
+#[test]
+fn least_recently_used_part_is_evicted() {
+    run(async {
+        let fixture = Fixture::new(NO_QUOTA);
+        fixture.read(0).await;
+        fixture.read(1).await;
+        fixture.consume(0);
+        fixture.read(2).await;
+        assert_eq!(fixture.cached_parts(), [true, false, true]);
+        assert_eq!(fixture.attribution.topic_metrics.requests.value(), 3);
+    });
+}
+
+#[test]
+fn queued_reader_is_woken_when_a_part_is_released() {
+    run(async {
+        let fixture = Fixture::new(NO_QUOTA);
+        let [_, _, third] = [0, 1, 2].map(|number| fixture.request(number));
+        // A prefetch must not replace the queued reader's callback.
+        fixture.cache.prefetch_part(fixture.location(2), &fixture.attribution);
+        assert!(!is_woken(&third, 10 * SOON).await, "unread parts are not evicted");
+        fixture.consume(1);
+        assert!(is_woken(&third, SOON).await);
+        fixture.consume(2);
+        assert_eq!(fixture.cached_parts(), [true, false, true]);
+    });
+}
+
+#[test]
+fn unread_parts_become_evictable_and_queue_is_bounded() {
+    run(async {
+        let fixture = Fixture::new(NO_QUOTA);
+        let signals: Vec<Signal> = (0..fixture.manifest.parts.len()).map(|number| fixture.request(number)).collect();
+        assert_eq!(fixture.cache.inner.borrow().queue.len(), MAX_QUEUED_DOWNLOADS);
+        assert!(!is_woken(&signals[2], UNREAD_PIN_TIME - SOON).await);
+        let again = fixture.request(2);
+        assert!(is_woken(&again, 3 * SOON).await);
+        fixture.consume(2);
+        assert!(fixture.cache.inner.borrow().queue.is_empty());
+        assert_eq!(fixture.attribution.topic_metrics.requests.value(), 3, "abandoned requests are not downloaded");
+    });
+}
+
+#[test]
+fn throttled_reader_is_woken_when_quota_allows() {
+    run(async {
+        // The quota allows one part per second.
+        let fixture = Fixture::new(9);
+        fixture.read(0).await;
+        for number in 1..3 {
+            let signal = fixture.request(number);
+            assert!(!is_woken(&signal, Duration::from_secs(1) - SOON).await);
+            assert!(is_woken(&signal, 2 * SOON).await);
+            fixture.consume(number);
+        }
+    });
+}
+
+#[test]
+fn partly_read_part_stays_pinned_between_fetches() {
+    run(async {
+        let fixture = Fixture::new(NO_QUOTA);
+        let [_, _, third] = [0, 1, 2].map(|number| fixture.request(number));
+        for _ in 0..4 {
+            assert!(!is_woken(&third, PARTIAL_READ_PIN_TIME / 2).await);
+            fixture.consume_partly(0);
+            fixture.consume_partly(1);
+        }
+        assert!(is_woken(&third, PARTIAL_READ_PIN_TIME + SOON).await, "the pins expire after the readers stop");
+        assert_eq!(fixture.attribution.topic_metrics.requests.value(), 3);
+    });
+}
+
+#[test]
+fn quota_is_granted_in_request_order() {
+    run(async {
+        let fixture = Fixture::new(9);
+        fixture.read(0).await;
+        let first = fixture.request(2);
+        while !is_woken(&first, Duration::from_millis(1)).await {
+            fixture.cache.prefetch_part(fixture.location(1), &fixture.attribution);
+            fixture.request(1);
+        }
+        assert_eq!(fixture.cached_parts(), [true, false, true]);
+    });
+}

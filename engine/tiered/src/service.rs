@@ -1,0 +1,376 @@
+//! The per-shard tiered storage service: its shared resources, its background tasks and its interface to partitions.
+
+use std::cell::RefCell;
+use std::pin::Pin;
+use std::rc::{Rc, Weak};
+use std::sync::Arc;
+use std::time::Duration;
+
+use sakia_config::{BrokerConfig, CONCURRENT_COPIES_MAX, TieredStorageConfig};
+use sakia_io::sync::semaphore::{Permit, Semaphore};
+use sakia_io::{RateLimiter, TaskPriority, now, sleep, spawn, timeout, yield_to_io};
+use sakia_metadata::Image;
+use sakia_metrics::GaugeGuard;
+use sakia_network::remote_read_throttle::RemoteReadThrottle;
+use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::ids::Offset;
+use sakia_remote::cost::{PricedStore, Prices, Purpose};
+use sakia_remote::tiered::TieredKeySpace;
+use sakia_replica::cluster::stores::StoreHandle;
+use sakia_replica::metrics::cost::CostLedger;
+use sakia_replica::metrics::{millionths, to_gauge_value};
+use sakia_replica::partition::messages::RemoteClient;
+use sakia_replica::partition::remote_reader::{
+    ReadBounds, RemoteAuxState, RemoteOffsetQuery, RemoteOffsetResult, RemoteRead, RemoteReader,
+};
+use sakia_replica::partition::{LocalReplica, Partition};
+use sakia_replica::replica_manager::{PARTITIONS_PER_YIELD, ReplicaListener, ReplicaManager};
+use sakia_store::ObjectStore;
+
+use crate::index_cache::RemoteIndexCache;
+use crate::leader_task::LeaderTask;
+use crate::metadata_topic::MetadataTopic;
+use crate::metrics::{RemoteLogStats, TieredStorageMetrics};
+use crate::partitions::{TieredPartition, TieredPartitions};
+use crate::read_cache::RemoteReadCache;
+use crate::reader::SegmentReader;
+use crate::{RemoteSegment, TieredStorageResources, expiration, orphan_cleanup};
+
+/// The minimum capacity of one shard's read cache, which applies if its share of `memory.tiered.cache.bytes` is less.
+const MIN_READ_CACHE_BYTES_PER_SHARD: usize = 24 << 20;
+
+// The cache must have space for the part that a sequential reader is at and for its prefetched parts.
+const _: () =
+    assert!(MIN_READ_CACHE_BYTES_PER_SHARD > (super::PREFETCH_PARTS + 1) * sakia_remote::limits::TIER_PART_BYTES);
+
+/// The number of remote timestamp lookups that a shard runs at once. Each one takes cache space from consumers.
+const MAX_CONCURRENT_LOOKUPS: usize = 4;
+
+const METRICS_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The tiered storage service of one shard.
+pub struct TieredStorage {
+    pub(crate) replicas: Rc<ReplicaManager>,
+    partitions: Rc<TieredPartitions>,
+    pub(crate) metadata_topic: Rc<MetadataTopic>,
+    read_cache: Rc<RemoteReadCache>,
+    index_cache: Rc<RemoteIndexCache>,
+    /// The client for uploads, listings and deletions. The read cache has its own, so that reads are counted apart.
+    pub(crate) store: Rc<dyn ObjectStore>,
+    pub(crate) handle: StoreHandle,
+    /// The prefix of all object keys.
+    pub(crate) prefix: String,
+    /// Limits the number of segments that this shard copies at once.
+    pub(crate) copy_permits: Rc<Semaphore>,
+    /// Holds the part of `copy_permits` that exceeds the current limit.
+    unused_copy_permits: RefCell<Permit>,
+    lookup_permits: Rc<Semaphore>,
+    pub(crate) copy_quota: Arc<RateLimiter>,
+    throttle: Rc<RemoteReadThrottle>,
+    pub(crate) metrics: Arc<TieredStorageMetrics>,
+    shared: TieredStorageResources,
+}
+
+impl TieredStorage {
+    /// Creates the service and registers it with the replica manager. No partition may be open yet.
+    pub fn new(replicas: Rc<ReplicaManager>, shared: &TieredStorageResources) -> Rc<Self> {
+        let TieredStorageResources { store, handle, costs, copy_quota, fetch_quota, metrics } = shared.clone();
+        let (config, shards) = (replicas.config.clone(), replicas.placement.shard_count());
+        let client = (store.open)();
+        let cache_bytes = (config.memory.tiered_cache_bytes / shards).max(MIN_READ_CACHE_BYTES_PER_SHARD);
+        let (index_bytes, copies) = limits_per_shard(&config.tiered_storage, shards);
+        let cache_dir = replicas.log_dirs.online().next().map_or(&config.log_dirs[0], |log_dir| &log_dir.path);
+        let index_cache = RemoteIndexCache::new(cache_dir, index_bytes);
+        let read_client = client.with_purpose(Purpose::TierRead);
+        let partitions = Rc::new(TieredPartitions::default());
+        let copy_permits = Semaphore::new(CONCURRENT_COPIES_MAX);
+        let mut unused_copy_permits = copy_permits.empty_permit();
+        unused_copy_permits.resize(CONCURRENT_COPIES_MAX - copies);
+        let service = Rc::new(Self {
+            metadata_topic: MetadataTopic::new(replicas.clone(), partitions.clone(), index_cache.clone()),
+            replicas,
+            partitions,
+            read_cache: RemoteReadCache::new(
+                (read_client, handle.clone()),
+                cache_bytes,
+                fetch_quota,
+                index_cache.clone(),
+                costs,
+                metrics.tasks.clone(),
+            ),
+            index_cache,
+            store: client.with_purpose(Purpose::Tier),
+            handle,
+            prefix: store.prefix,
+            copy_permits,
+            unused_copy_permits: RefCell::new(unused_copy_permits),
+            lookup_permits: Semaphore::new(MAX_CONCURRENT_LOOKUPS),
+            copy_quota,
+            throttle: Rc::default(),
+            metrics,
+            shared: shared.clone(),
+        });
+        let reader: Weak<Self> = Rc::downgrade(&service);
+        service.replicas.hooks().remote_reader.set(reader);
+        service.replicas.add_listener(&service);
+        service
+    }
+
+    /// Spawns the background tasks, which run until the shard stops.
+    pub fn start(self: &Rc<Self>) {
+        spawn(TaskPriority::Background, self.clone().run_metrics_loop()).detach();
+        spawn(TaskPriority::Background, self.clone().run_metadata_consumer()).detach();
+        spawn(TaskPriority::Background, self.clone().run_task_scheduler()).detach();
+        if self.replicas.id.index() == 0 {
+            spawn(TaskPriority::Background, orphan_cleanup::run_topic_cleanup_loop(self.clone())).detach();
+        }
+    }
+
+    async fn run_metadata_consumer(self: Rc<Self>) {
+        let replicas = &self.replicas;
+        replicas.metadata().wait_until_loaded().await;
+        self.read_cache
+            .set_key_space(replicas.with_image(|image| TieredKeySpace::new(&self.prefix, &image.cluster_id)));
+        // No segment is known before the consumer runs, so nothing reads the index cache before it is open.
+        self.index_cache.open(|key| replicas.placement.owner(key) == replicas.id).await;
+        self.metadata_topic.clone().run_consumer().await;
+    }
+
+    /// Starts a [`LeaderTask`] for each led partition and updates the gauges, once per task interval.
+    async fn run_task_scheduler(self: Rc<Self>) {
+        loop {
+            sleep(self.replicas.config.tiered_storage.task_interval).await;
+            for states in self.partitions.using_tiered_storage().chunks(PARTITIONS_PER_YIELD) {
+                // A partition may have been removed or reconfigured while this task had yielded.
+                let is_current = |state: &&Rc<TieredPartition>| {
+                    state.partition.uses_tiered_storage() && self.partitions.get(&state.partition).is_some()
+                };
+                for state in states.iter().filter(is_current) {
+                    LeaderTask::maybe_spawn(&self, state);
+                    self.publish_stats(state, state.stats());
+                }
+                yield_to_io().await;
+            }
+        }
+    }
+
+    /// The layout of object keys. It is available once the cluster ID is known.
+    pub(crate) fn key_space(&self) -> &TieredKeySpace {
+        self.read_cache.key_space()
+    }
+
+    /// The throttle that connections apply to fetch responses served from tiered storage.
+    pub fn throttle(&self) -> Rc<RemoteReadThrottle> {
+        self.throttle.clone()
+    }
+
+    /// Returns the size of this shard's read cache.
+    pub fn cached_bytes(&self) -> usize {
+        self.read_cache.in_use()
+    }
+
+    /// Whether everything below `offset` was copied to tiered storage and has since been deleted there.
+    pub fn is_deleted_below(&self, partition: &Partition, offset: Offset) -> bool {
+        self.partitions.get(partition).is_some_and(|state| state.is_deleted_below(offset))
+    }
+
+    /// Returns the segment with the highest end offset among those of the latest leader epoch. Returns `None` if the
+    /// topic is not tiered or the metadata is not loaded.
+    pub fn newest_segment(&self, partition: &Partition) -> Option<Rc<RemoteSegment>> {
+        let state = self.partitions.get(partition)?;
+        let catalog = state.catalog.borrow();
+        let newest = catalog
+            .readable()
+            .max_by_key(|remote| (remote.metadata.epochs.last().map(|last| last.0), remote.metadata.next));
+        if partition.is_tiered() && catalog.is_complete() { newest.cloned() } else { None }
+    }
+
+    fn publish_stats(&self, state: &TieredPartition, stats: Option<RemoteLogStats>) {
+        self.metrics.topics.update(state.topic(), state.published_stats.replace(stats), stats);
+    }
+
+    async fn run_metrics_loop(self: Rc<Self>) {
+        // `byte_seconds` is the remote bytes of the whole broker, integrated over time, for the storage cost.
+        let (mut ledger, mut byte_seconds) = (CostLedger::new(PricedStore::Tiered), 0.0);
+        let mut published_gaps = 0;
+        loop {
+            self.publish_metrics();
+            let gaps = to_gauge_value(self.count_partitions_with_gaps().await);
+            self.metrics.partitions_with_gaps.add(gaps - published_gaps);
+            published_gaps = gaps;
+            if self.replicas.id.index() == 0 {
+                self.publish_cost(&mut ledger, &mut byte_seconds);
+            }
+            sleep(METRICS_INTERVAL).await;
+        }
+    }
+
+    async fn count_partitions_with_gaps(&self) -> usize {
+        let mut count = 0;
+        for states in self.partitions.using_tiered_storage().chunks(PARTITIONS_PER_YIELD) {
+            // A partition may have been removed while this task had yielded.
+            let current = states.iter().filter(|state| self.partitions.get(&state.partition).is_some());
+            count += current.filter(|state| state.has_gap()).count();
+            yield_to_io().await;
+        }
+        count
+    }
+
+    /// Updates the gauges of this shard's tasks.
+    fn publish_metrics(&self) {
+        let shard = self.replicas.id.index().to_string();
+        let (metrics, (queued_reads, read_idle_ratio)) = (&self.metrics.tasks, self.read_cache.load());
+        metrics.queued_reads.with(&[&shard]).set(to_gauge_value(queued_reads));
+        metrics.read_idle_ratio.with(&[&shard]).set(millionths(read_idle_ratio));
+        metrics.copy_idle_ratio.with(&[&shard]).set(millionths(self.idle_copy_fraction()));
+        let at = now().as_duration();
+        metrics.publish_throttle_times(at);
+    }
+
+    /// Returns the share of this shard's limit on concurrent copies that is not in use.
+    fn idle_copy_fraction(&self) -> f64 {
+        let to_f64 = |permits: usize| f64::from(u32::try_from(permits).unwrap_or(u32::MAX));
+        let limit = CONCURRENT_COPIES_MAX - self.unused_copy_permits.borrow().amount();
+        to_f64(CONCURRENT_COPIES_MAX.saturating_sub(self.copy_permits.acquired())) / to_f64(limit)
+    }
+
+    /// The clients of all shards share their request counters, so one shard reports for the broker.
+    fn publish_cost(&self, ledger: &mut CostLedger, byte_seconds: &mut f64) {
+        let (requests, config) = (self.store.metrics(), self.replicas.current_config());
+        #[expect(clippy::cast_precision_loss, reason = "a cost estimate does not need byte precision")]
+        let stored_bytes = self.metrics.topics.bytes() as f64;
+        *byte_seconds += stored_bytes * METRICS_INTERVAL.as_secs_f64();
+        let metrics = &self.metrics.cost;
+        metrics.publish_requests(&requests);
+        let costs_at = |prices: &Prices| prices.tiered_costs(&requests, *byte_seconds).to_vec();
+        metrics.publish_costs(&ledger.costs(&config.tiered_storage.prices, metrics, costs_at));
+    }
+}
+
+/// Returns one shard's share of the index cache and of the concurrent copies.
+fn limits_per_shard(config: &TieredStorageConfig, shards: usize) -> (u64, usize) {
+    let index_bytes = config.index_cache_bytes / u64::try_from(shards).expect("usize fits in u64");
+    (index_bytes, config.max_concurrent_copies.div_ceil(shards))
+}
+
+impl ReplicaListener for TieredStorage {
+    fn on_broker_config_changed(self: Rc<Self>, config: &BrokerConfig) {
+        let (index_bytes, copies) = limits_per_shard(&config.tiered_storage, self.replicas.placement.shard_count());
+        self.index_cache.set_capacity(index_bytes);
+        self.unused_copy_permits.borrow_mut().resize(CONCURRENT_COPIES_MAX - copies);
+        // Only one shard updates what all of them share, so that a slower shard cannot restore an earlier value.
+        if self.replicas.id.index() == 0 {
+            self.shared.reconfigure(&config.tiered_storage);
+        }
+    }
+
+    /// Creates the tiering state of a partition that was just opened.
+    fn on_partition_added(self: Rc<Self>, partition: &Rc<Partition>) {
+        self.partitions.insert(partition);
+    }
+
+    /// Clears the gauges of a partition that no longer uses tiered storage, because the tasks no longer visit it.
+    fn on_config_applied(self: Rc<Self>, partition: &Rc<Partition>) {
+        self.partitions.on_config_applied(partition);
+        if let Some(state) = self.partitions.get(partition)
+            && !partition.uses_tiered_storage()
+        {
+            self.publish_stats(&state, None);
+        }
+    }
+
+    /// The task on the new shard would take a segment that is still being copied for an orphan.
+    fn is_ready_to_move(&self, partition: &Partition) -> bool {
+        self.partitions.get(partition).is_none_or(|state| !state.has_leader_task.get())
+    }
+
+    /// Drops the tiering state of a partition that still has its role. If its topic was deleted and this broker is the
+    /// leader, the remote segments are deleted too.
+    fn on_partition_removing(self: Rc<Self>, partition: &Rc<Partition>) {
+        self.index_cache.remove_partition(partition.key());
+        let is_topic_deleted = self.replicas.with_image(|image| image.topic(&partition.key().topic_id).is_none());
+        if is_topic_deleted && partition.uses_tiered_storage() && partition.is_leader() {
+            expiration::spawn_partition_deletion(&self, partition);
+        }
+        if let Some(state) = self.partitions.remove(partition) {
+            self.publish_stats(&state, None);
+        }
+        let has_replica = |image: &Image| {
+            let partitions = image.topic(&partition.key().topic_id).map_or(&[][..], |topic| &topic.partitions);
+            partitions.iter().any(|record| record.replicas.contains(&self.replicas.config.node_id))
+        };
+        if let Some(costs) = &self.shared.costs
+            && !self.replicas.with_image(has_replica)
+        {
+            costs.remove_topic(partition.topic());
+        }
+    }
+}
+
+impl RemoteReader for TieredStorage {
+    fn on_live_traffic(&self) {
+        self.throttle.pause(now());
+    }
+
+    fn is_metadata_loaded(&self, replica: &LocalReplica) -> bool {
+        self.partitions.of_replica(replica).is_some_and(|state| state.is_metadata_loaded())
+    }
+
+    fn invalidate_metadata(&self, replica: &LocalReplica) {
+        if let Some(state) = self.partitions.of_replica(replica) {
+            state.catalog.borrow_mut().mark_incomplete();
+        }
+    }
+
+    fn is_metadata_replicated(&self, replica: &LocalReplica) -> bool {
+        self.metadata_topic.is_replicated(&replica.key)
+    }
+
+    fn copied_end(&self, replica: &LocalReplica) -> Option<Offset> {
+        self.partitions.of_replica(replica)?.copied_end()
+    }
+
+    fn remote_bytes(&self, replica: &LocalReplica) -> u64 {
+        let Some(state) = self.partitions.of_replica(replica) else { return 0 };
+        state.catalog.borrow().readable().map(|remote| u64::from(remote.metadata.length)).sum()
+    }
+
+    fn confirmed_copied_end(&self, replica: &LocalReplica) -> Offset {
+        let Some(state) = self.partitions.of_replica(replica) else { return Offset::ZERO };
+        let written = state.log().written_offset();
+        state.log().with_epochs(|epochs| state.catalog.borrow().confirmed_copied_end(epochs, written))
+    }
+
+    fn read(&self, replica: &LocalReplica, client: Option<&Arc<RemoteClient>>, bounds: ReadBounds) -> RemoteRead {
+        let Some(state) = self.partitions.of_replica(replica) else { return RemoteRead::Pending };
+        SegmentReader::new(&self.read_cache, &state, client).read(bounds)
+    }
+
+    fn offset_for_timestamp<'a>(
+        &'a self,
+        replica: &'a LocalReplica,
+        query: RemoteOffsetQuery<'a>,
+    ) -> Pin<Box<dyn Future<Output = RemoteOffsetResult> + 'a>> {
+        Box::pin(async move {
+            let state = self.partitions.of_replica(replica).ok_or(ErrorCode::NotLeaderOrFollower)?;
+            let _waiting = GaugeGuard::new(&self.metrics.delayed_searches);
+            let reader = SegmentReader::new(&self.read_cache, &state, query.client);
+            let found = timeout(query.timeout, reader.offset_for_timestamp(&query, &self.lookup_permits)).await;
+            found.unwrap_or_else(|_| {
+                self.metrics.tasks.expired_lookups.increment();
+                Err(ErrorCode::RequestTimedOut)
+            })
+        })
+    }
+
+    fn aux_state(&self, replica: &LocalReplica, log_start: Offset, local_start: Offset) -> RemoteAuxState {
+        // A leader that is still backfilling has a gap that is not in tiered storage. A read replica skips it.
+        let may_be_tiered =
+            replica.config().may_have_remote_segments() || self.replicas.config.wal.read_replica_retention.is_none();
+        if log_start >= local_start || !may_be_tiered {
+            return RemoteAuxState::NotTiered;
+        }
+        let Some(state) = self.partitions.of_replica(replica) else { return RemoteAuxState::Pending };
+        SegmentReader::new(&self.read_cache, &state, None).aux_state(log_start, local_start)
+    }
+}

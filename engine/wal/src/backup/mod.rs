@@ -1,0 +1,31 @@
+//! Backs up the metadata image and the committed offsets to the object store, from which [`crate::restore`] rebuilds a
+//! cluster that has lost all of its disks.
+//!
+//! Shard 0 of each broker backs up the image (`metadata`), and every shard backs up the offsets of the groups that it
+//! coordinates (`offsets`).
+//!
+//! # Invariants
+//! - A key contains the version of its backup, and keys sort by version. A stale writer can therefore add an old
+//!   backup, but can neither replace nor delete a newer one.
+//! - A partition is in a backup before it acknowledges a record with `remote.wal.ack=object`.
+//!
+//! See docs/design/backup.md.
+
+pub mod format;
+mod key;
+mod metadata;
+mod metrics;
+mod offsets;
+mod store;
+
+use std::time::Duration;
+
+pub use key::BackupKeySpace;
+pub use metadata::BackupRequest;
+pub use metadata::{MetadataBackupClient, MetadataBackupWriter};
+pub use metrics::BackupMetrics;
+pub use offsets::OffsetsBackupWriter;
+pub use store::{BackupStoreFactory, BackupStores};
+
+/// How often the writers check for changes, unless `backup.interval.ms` is shorter.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);

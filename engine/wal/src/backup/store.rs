@@ -1,0 +1,145 @@
+//! Writes backups to every bucket and deletes old ones.
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use sakia_io::{TaskPriority, mailbox, spawn};
+use sakia_remote::cost::Purpose;
+use sakia_remote::limits::DELETE_KEYS_MAX;
+use sakia_remote::request::{CreateOnly, Put};
+use sakia_remote::{ObjectKey, StoreError};
+use sakia_replica::cluster::stores::StoreHandle;
+use sakia_store::ObjectStore;
+use sakia_store::pages::list_all;
+use sakia_tiered::{TieredStoreFactory, with_retry};
+use tracing::debug;
+
+/// The number of backups that a shard uploads to one bucket at once. A bucket that has fallen further behind the others
+/// misses the next backups.
+const UPLOADS_PER_BUCKET_MAX: usize = 16;
+
+/// Creates one client per bucket, in the configured order, on the thread that will use them.
+type OpenBuckets = Arc<dyn Fn() -> Vec<Rc<dyn ObjectStore>> + Send + Sync>;
+
+/// Describes how to reach the buckets that hold backups: those of the remote WAL, or else that of tiered storage.
+#[derive(Clone)]
+pub struct BackupStoreFactory {
+    open: OpenBuckets,
+    handles: Vec<StoreHandle>,
+    /// The label under which the requests are counted and priced.
+    purpose: Purpose,
+    prefix: String,
+}
+
+impl BackupStoreFactory {
+    pub fn for_wal(open: OpenBuckets, handles: Vec<StoreHandle>, prefix: &str) -> Self {
+        Self { open, handles, purpose: Purpose::Backup, prefix: prefix.to_owned() }
+    }
+
+    pub fn for_tiered_storage(TieredStoreFactory { open, prefix }: TieredStoreFactory, handle: StoreHandle) -> Self {
+        Self { open: Arc::new(move || vec![open()]), handles: vec![handle], purpose: Purpose::Tier, prefix }
+    }
+}
+
+/// A shard's clients for the buckets that hold backups.
+pub struct BackupStores {
+    buckets: Vec<Rc<BackupBucket>>,
+    pub(crate) prefix: String,
+}
+
+struct BackupBucket {
+    store: Rc<dyn ObjectStore>,
+    handle: StoreHandle,
+    uploads: Cell<usize>,
+}
+
+/// Which backups to keep after a new one has been written.
+#[derive(Clone)]
+pub(super) struct Retention {
+    /// The key prefix of all versions of the backup.
+    pub(super) prefix: String,
+    /// The number of the newest versions to keep.
+    pub(super) count: usize,
+}
+
+impl BackupStores {
+    pub fn new(factory: &BackupStoreFactory) -> Rc<Self> {
+        let buckets = (factory.open)().into_iter().zip(&factory.handles).map(|(store, handle)| {
+            let store = store.with_purpose(factory.purpose);
+            Rc::new(BackupBucket { store, handle: handle.clone(), uploads: Cell::new(0) })
+        });
+        Rc::new(Self { buckets: buckets.collect(), prefix: factory.prefix.clone() })
+    }
+
+    /// Returns the client for the first bucket, which also holds the plans and seeds of restores.
+    pub(crate) fn first(&self) -> &dyn ObjectStore {
+        &*self.buckets[0].store
+    }
+
+    /// Returns whether the first bucket is known to belong to the cluster.
+    pub(crate) fn is_first_owned(&self) -> bool {
+        self.buckets[0].handle.is_owned()
+    }
+
+    /// Returns whether a bucket belongs to the cluster and is not known to fail. If none does, the store monitor logs
+    /// the reason.
+    pub(super) fn is_usable(&self) -> bool {
+        self.buckets.iter().any(|bucket| bucket.handle.is_owned() && !bucket.handle.is_unusable())
+    }
+
+    /// Uploads a backup to all buckets that belong to the cluster, and returns as soon as one of them has it. Each
+    /// bucket then applies `retention` in the background.
+    ///
+    /// # Errors
+    /// The last error, if no bucket accepted the backup.
+    pub(super) async fn write(
+        &self,
+        key: ObjectKey,
+        bytes: Bytes,
+        retention: Option<Retention>,
+    ) -> Result<(), StoreError> {
+        // Writers that use the same key write the same version, so the PUT need not be conditional.
+        let put = Put { key, parts: vec![bytes], create_only: CreateOnly::No };
+        let (sender, mut results) = mailbox(self.buckets.len());
+        let is_ready =
+            |bucket: &BackupBucket| bucket.handle.is_owned() && bucket.uploads.get() < UPLOADS_PER_BUCKET_MAX;
+        for bucket in self.buckets.iter().filter(|bucket| is_ready(bucket)) {
+            bucket.uploads.update(|uploads| uploads + 1);
+            let (bucket, put, retention, sender) = (bucket.clone(), put.clone(), retention.clone(), sender.clone());
+            spawn(TaskPriority::Background, async move {
+                let result = with_retry(async || bucket.store.put(put.clone()).await).await;
+                let result = result.inspect_err(|error| bucket.handle.report_failure(error));
+                bucket.uploads.update(|uploads| uploads - 1);
+                let retention = if result.is_ok() { retention } else { None };
+                // The receiver is gone if another bucket was faster.
+                let _ = sender.try_send(result);
+                if let Some(retention) = retention
+                    && let Err(error) = delete_old_backups(&*bucket.store, &retention).await
+                {
+                    debug!(prefix = retention.prefix, %error, "failed to delete old backups; retrying later");
+                }
+            })
+            .detach();
+        }
+        drop(sender);
+        let mut last_error = StoreError::Transient { reason: "no bucket is ready for another backup".to_owned() };
+        while let Some(result) = results.recv().await {
+            match result {
+                Ok(()) => return Ok(()),
+                Err(error) => last_error = error,
+            }
+        }
+        Err(last_error)
+    }
+}
+
+async fn delete_old_backups(store: &dyn ObjectStore, retention: &Retention) -> Result<(), StoreError> {
+    let listed = list_all(store, &retention.prefix).await?;
+    let surplus = listed.len().saturating_sub(retention.count).min(DELETE_KEYS_MAX);
+    if surplus == 0 {
+        return Ok(());
+    }
+    store.delete(listed.into_iter().take(surplus).map(|object| object.key).collect()).await
+}

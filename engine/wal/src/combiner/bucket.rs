@@ -1,0 +1,95 @@
+//! This broker's client for one WAL bucket.
+//!
+//! Each bucket has its own circuit breaker and hedging policies, so a slow or failing bucket does not affect requests
+//! to the others.
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::time::Duration;
+
+use sakia_config::WalConfig;
+use sakia_io::{Instant, now};
+use sakia_remote::StoreError;
+use sakia_remote::cost::Purpose;
+use sakia_replica::cluster::stores::StoreHandle;
+use sakia_replica::shard::bucket_state::BucketState;
+use sakia_replication::{Admission, CircuitBreaker};
+use sakia_store::ObjectStore;
+use sakia_store::hedge::HedgePolicy;
+
+/// A WAL bucket. All `*_store` handles reach the same store and differ only in the `purpose` label under which their
+/// requests are counted.
+pub(crate) struct Bucket {
+    /// The position of the bucket in `remote.wal.storage.url`. Object references and WAL epochs identify the bucket by
+    /// this index (R13).
+    pub index: u8,
+    pub handle: StoreHandle,
+    pub upload_store: Rc<dyn ObjectStore>,
+    pub download_store: Rc<dyn ObjectStore>,
+    pub recovery_store: Rc<dyn ObjectStore>,
+    pub gc_store: Rc<dyn ObjectStore>,
+    pub probe_store: Rc<dyn ObjectStore>,
+    pub keepalive_store: Rc<dyn ObjectStore>,
+    /// The time of the last successful upload or download, or of the last keepalive check.
+    pub last_used_at: Cell<Instant>,
+    /// Decides when a slow PUT is sent a second time.
+    pub put_hedge: RefCell<HedgePolicy>,
+    /// Decides when a slow GET for followers is sent a second time.
+    pub get_hedge: RefCell<HedgePolicy>,
+    breaker: RefCell<CircuitBreaker>,
+    /// Makes the state of the circuit breaker visible to the shards.
+    shared_state: BucketState,
+}
+
+impl Bucket {
+    pub fn new(
+        index: u8,
+        store: &dyn ObjectStore,
+        handle: StoreHandle,
+        config: &WalConfig,
+        shared_state: BucketState,
+    ) -> Self {
+        Self {
+            index,
+            handle,
+            upload_store: store.with_purpose(Purpose::Wal),
+            download_store: store.with_purpose(Purpose::Follower),
+            recovery_store: store.with_purpose(Purpose::Recovery),
+            gc_store: store.with_purpose(Purpose::Gc),
+            probe_store: store.with_purpose(Purpose::Probe),
+            keepalive_store: store.with_purpose(Purpose::Warm),
+            last_used_at: Cell::new(now()),
+            put_hedge: RefCell::new(HedgePolicy::new(config.put_hedge_percent)),
+            get_hedge: RefCell::new(HedgePolicy::new(config.get_hedge_percent)),
+            breaker: RefCell::new(CircuitBreaker::default()),
+            shared_state,
+        }
+    }
+
+    /// Asks the circuit breaker whether a request may be sent at time `at`.
+    pub fn admit(&self, at: Duration) -> Admission {
+        self.breaker.borrow_mut().admit(at)
+    }
+
+    /// Returns whether the circuit breaker rejects all requests other than probes.
+    pub fn is_breaker_open(&self) -> bool {
+        self.breaker.borrow().is_open()
+    }
+
+    /// Records a conclusive response, which closes the circuit breaker.
+    pub fn record_success(&self) {
+        self.breaker.borrow_mut().succeeded();
+        self.shared_state.set_available(self.index);
+        self.last_used_at.set(now());
+    }
+
+    /// Records a store or network failure, which may open the circuit breaker, and has the bucket checked.
+    pub fn record_failure(&self, error: &StoreError) {
+        self.handle.report_failure(error);
+        let mut breaker = self.breaker.borrow_mut();
+        breaker.failed(now().as_duration());
+        if let Some(until) = breaker.open_until() {
+            self.shared_state.set_unavailable_until(self.index, until);
+        }
+    }
+}

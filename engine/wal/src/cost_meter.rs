@@ -1,0 +1,58 @@
+//! Converts the broker's object store requests and cross-zone traffic into dollars.
+//!
+//! The meter periodically prices the usage, publishes it as metrics together with the sizes of the upload queues, and
+//! reports it to the PUT rate limiter, which spaces uploads to stay within the monthly budget. It adds no work to the
+//! produce path.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use sakia_io::{now, sleep};
+use sakia_remote::cost::{PricedStore, Purpose, StoreMetrics, Usage, Verb};
+use sakia_replica::metrics::cost::ReplicationCosts;
+use sakia_replica::metrics::to_gauge_value;
+
+use crate::combiner::context::CombinerContext;
+use crate::combiner::uploader::Uploader;
+
+/// The interval between updates. The cost metrics lag behind the store by at most this much.
+const UPDATE_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Keeps the cost metrics and the PUT rate limit up to date. `requests` counts the requests to all WAL buckets.
+pub(crate) async fn run(context: Rc<CombinerContext>, uploader: Rc<Uploader>, requests: StoreMetrics) {
+    let mut costs = ReplicationCosts::new(PricedStore::Wal);
+    loop {
+        update_costs(&context, &uploader, &requests, &mut costs);
+        update_queue_metrics(&context, &uploader);
+        sleep(UPDATE_INTERVAL).await;
+    }
+}
+
+fn update_costs(context: &CombinerContext, uploader: &Uploader, requests: &StoreMetrics, costs: &mut ReplicationCosts) {
+    let (wal, metrics) = (context.wal_config.borrow(), &context.metrics.cost);
+    let usage = Usage {
+        requests: requests.clone(),
+        retention: wal.retention,
+        sequenced: uploader.sequenced.accrue_usage(UPDATE_INTERVAL),
+        control_bytes: metrics.control_bytes.value(),
+        record_bytes: metrics.record_bytes.value(),
+    };
+    metrics.publish_requests(&usage.requests);
+    costs.publish(metrics, &wal.prices, &usage);
+
+    let total: f64 = wal.prices.costs(&usage).iter().map(|(_, dollars)| dollars).sum();
+    let puts = usage.requests.counts_for(Purpose::Wal).attempts(Verb::Put);
+    let mut rate_limiter = uploader.writer.rate_limiter.borrow_mut();
+    rate_limiter.record_other_costs(total - wal.prices.puts(puts), wal.prices.puts(1), now().as_duration());
+    let window = rate_limiter.window(wal.upload_interval).min(wal.max_upload_delay());
+    metrics.batching_window.set(i64::try_from(window.as_micros()).unwrap_or(i64::MAX));
+}
+
+fn update_queue_metrics(context: &CombinerContext, uploader: &Uploader) {
+    let metrics = &context.metrics;
+
+    for (stream, packer) in [("plain", uploader.plain.packer()), ("sequenced", uploader.sequenced.packer())] {
+        metrics.queued_bytes.with(&[stream]).set(to_gauge_value(packer.queued_bytes()));
+        metrics.queued_ranges.with(&[stream]).set(to_gauge_value(packer.queued_ranges()));
+    }
+}

@@ -1,0 +1,183 @@
+//! Downloads WAL objects for followers, with one GET per object and broker.
+//!
+//! Replica fetchers request the objects that their leaders reference. One task per object downloads it and sends its
+//! slices directly to the shards that own the partitions.
+//!
+//! The combiner thread reads only the object's manifest. Each shard verifies its own slices (`downloaded_slices`), so
+//! the work per byte scales with the shards. If an object cannot be read, the partitions that need it are notified and
+//! fall back to direct replication (R12).
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use sakia_io::{LogRateLimiter, TaskPriority, mailbox, now, sleep, spawn, timeout};
+use sakia_protocol::ids::TopicIdPartition;
+use sakia_remote::StoreError;
+use sakia_remote::wal::get::{FollowerPosition, GetError, SelectedSlices, select_slices};
+use sakia_replica::partition::messages::{FetchedData, FollowerFetchResult};
+use sakia_replica::replica_fetcher::download::{DownloadRequest, SliceRecipient};
+use sakia_replication::get_retry::{BreakerView, FailureTime};
+use sakia_replication::{Admission, GetFailure, GetRetry, RetryDecision};
+use sakia_store::hedged::{HedgeOutcome, hedged};
+use tracing::warn;
+
+use crate::combiner::bucket::Bucket;
+use crate::combiner::context::CombinerContext;
+use crate::downloaded_slices::DownloadedSlices;
+use crate::messages::RemoteWalMessage;
+
+/// The failure of one download attempt.
+#[derive(Debug, thiserror::Error)]
+enum DownloadError {
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    #[error(transparent)]
+    Corrupt(#[from] GetError),
+}
+
+impl DownloadError {
+    /// Returns the `reason` label of `sakia_wal_get_failures_total`.
+    fn metric_label(&self) -> &'static str {
+        match self {
+            Self::Corrupt(_) => "corrupt",
+            Self::Store(StoreError::NotFound) => "missing",
+            Self::Store(StoreError::OutOfRange { .. }) => "truncated",
+            Self::Store(StoreError::InvalidResponse { .. }) => "invalid_response",
+            Self::Store(StoreError::Rejected { .. }) => "rejected",
+            Self::Store(_) => "unavailable",
+        }
+    }
+
+    /// Classifies the error for the retry policy.
+    fn kind(&self) -> GetFailure {
+        match self {
+            Self::Store(StoreError::NotFound) => GetFailure::Missing,
+            Self::Store(StoreError::OutOfRange { .. }) | Self::Corrupt(_) => GetFailure::Corrupt,
+            Self::Store(_) => GetFailure::Other,
+        }
+    }
+}
+
+/// Downloads the objects that this broker's replica fetchers request.
+pub(crate) struct Downloader {
+    context: Rc<CombinerContext>,
+    failure_log: LogRateLimiter,
+}
+
+impl Downloader {
+    pub fn new(context: Rc<CombinerContext>) -> Rc<Self> {
+        Rc::new(Self { context, failure_log: LogRateLimiter::default() })
+    }
+
+    /// Spawns one task per object. The fetchers bound the number of downloads in flight.
+    pub fn start_downloads(self: &Rc<Self>, requests: Vec<DownloadRequest>) {
+        self.context.bucket_state.mark_used();
+        for request in requests {
+            spawn(TaskPriority::Foreground, self.clone().download(request)).detach();
+        }
+    }
+
+    async fn download(self: Rc<Self>, request: DownloadRequest) {
+        let mut retry = GetRetry::new(now().as_duration());
+        let bucket = self.context.bucket(request.object.object.bucket).ok();
+        loop {
+            let attempt_timeout = retry.attempt_timeout(self.failure_time());
+            let Err(error) = self.try_download(&request, attempt_timeout).await else { return };
+            self.context.metrics.get_failures.with(&[error.metric_label()]).increment();
+            let is_breaker_open = bucket.is_none_or(|bucket| bucket.is_breaker_open());
+            let breaker = if is_breaker_open { BreakerView::Open } else { BreakerView::Closed };
+            let time = self.failure_time();
+            match retry.failed(error.kind(), breaker, time) {
+                RetryDecision::Retry { after } => sleep(after).await,
+                RetryDecision::Fallback => {
+                    // The checker of the bucket logs the failures that do not concern a particular object.
+                    let is_logged =
+                        |bucket: &Rc<Bucket>| error.kind() == GetFailure::Other || bucket.handle.is_foreign();
+                    if !bucket.is_some_and(is_logged)
+                        && let Some(objects) = self.failure_log.record(1, time.now)
+                    {
+                        warn!(
+                            object = ?request.object.object, objects, %error,
+                            "failed to download WAL object; falling back to direct replication"
+                        );
+                    }
+                    return self.report_failure(&request, error.kind()).await;
+                }
+            }
+        }
+    }
+
+    fn failure_time(&self) -> FailureTime {
+        FailureTime { now: now().as_duration(), fallback_after: self.context.config.wal.fallback_after }
+    }
+
+    /// Sends one GET, hedged if it is slow, and delivers the slices that were requested.
+    async fn try_download(&self, request: &DownloadRequest, attempt_timeout: Duration) -> Result<(), DownloadError> {
+        let metrics = &self.context.metrics;
+        let unavailable = |reason: &str| DownloadError::Store(StoreError::Transient { reason: reason.to_owned() });
+        let space = self.context.space().ok_or_else(|| unavailable("the broker is not registered"))?;
+        let bucket = self.context.bucket(request.object.object.bucket)?;
+        let sent_at = now();
+        if let Admission::Rejected { .. } = bucket.admit(sent_at.as_duration()) {
+            return Err(unavailable("the bucket's circuit breaker is open"));
+        }
+        let (key, length) = (request.object.object.key(&space), u64::from(request.object.get_end));
+        // A hedged request would find the same missing or corrupt object. The caller decides whether to retry.
+        let is_final = |error: &StoreError| !matches!(error, StoreError::Transient { .. } | StoreError::Unknown { .. });
+        let get = hedged(&bucket.get_hedge, || bucket.download_store.get(&key, 0..length), is_final);
+        let timed_out = |_| (HedgeOutcome::Once, Err(StoreError::timeout(attempt_timeout)));
+        let (sent, result) = timeout(attempt_timeout, get).await.unwrap_or_else(timed_out);
+        if sent == HedgeOutcome::Twice {
+            metrics.hedged_requests.with(&["get"]).increment();
+        }
+        let finished_at = now();
+        match &result {
+            Ok(_) | Err(StoreError::NotFound | StoreError::OutOfRange { .. }) => bucket.record_success(),
+            Err(error) => bucket.record_failure(error),
+        }
+        let bytes: Bytes = result?;
+        metrics.object_gets.increment();
+        metrics.get_micros.record_time(finished_at - sent_at);
+
+        let position = |key: &TopicIdPartition| {
+            request
+                .recipient(key)
+                .map(|slice| FollowerPosition { from: slice.written_offset, epoch: slice.leader_epoch })
+        };
+        let selected = select_slices(&request.object, &bytes, position)?;
+        request.permit.grow_to(length + selected.decompressed_bytes());
+        Ok(self.deliver(request, selected).await?)
+    }
+
+    /// Sends slices to their shards, and waits until all shards have verified them or one has found corruption.
+    ///
+    /// The retry after corruption delivers the slices of all shards again. Followers ignore those that they have.
+    async fn deliver(&self, request: &DownloadRequest, selected: SelectedSlices) -> Result<(), GetError> {
+        let (errors, mut first_error) = mailbox(1);
+        for (shard, slices) in selected.group_by(|slice| Some(request.recipient(&slice.key)?.shard)) {
+            let slices = DownloadedSlices::new(request, slices, errors.clone());
+            let _ = self.context.shards[shard.index()].send(RemoteWalMessage::Downloaded(slices)).await;
+        }
+        drop(errors);
+        first_error.recv().await.map_or(Ok(()), Err)
+    }
+
+    /// Notifies the partitions for which the leader referenced the object. Other partitions are not affected.
+    async fn report_failure(&self, request: &DownloadRequest, failure: GetFailure) {
+        let mut by_shard: BTreeMap<usize, Vec<FollowerFetchResult>> = BTreeMap::new();
+        for SliceRecipient { key, shard, generation, leader_epoch, .. } in request.referenced.iter().copied() {
+            let data = FetchedData::DownloadFailed { object: request.object.object, failure };
+            by_shard.entry(shard.index()).or_default().push(FollowerFetchResult {
+                key,
+                generation,
+                leader_epoch,
+                data,
+            });
+        }
+        for (shard, results) in by_shard {
+            let _ = self.context.shards[shard].send(RemoteWalMessage::DownloadFailed(results)).await;
+        }
+    }
+}

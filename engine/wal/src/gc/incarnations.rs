@@ -1,0 +1,101 @@
+//! Renews the labels of the incarnations that this cluster uses, and warns about the others under its prefix (R23).
+//!
+//! A controller that is restored from an old backup or formatted again starts a new incarnation, and every other
+//! cluster has its own. A broker cannot tell whether anyone still needs their objects, which may be the only copy of a
+//! cluster that awaits its restore. It therefore never deletes them. An operator does, with `sakia store delete`.
+//!
+//! That command refuses to delete an incarnation with a recent label. Every broker periodically rewrites the label of
+//! each incarnation that it may need: WAL epochs may refer to it, or a log directory may hold newer data that awaits an
+//! operator's decision.
+
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::time::Duration;
+
+use sakia_io::{oneshot, sleep};
+use sakia_protocol::ids::Uuid;
+use sakia_remote::key::normalize_prefix;
+use sakia_remote::request::StoreError;
+use sakia_store::label::{LabelError, create_or_verify, renew};
+use sakia_store::pages::list_dirs;
+use tracing::{debug, warn};
+
+use crate::combiner::bucket::Bucket;
+use crate::combiner::context::CombinerContext;
+use crate::messages::RemoteWalMessage;
+
+/// The interval between passes, unless `remote.wal.retention.ms` is shorter.
+const PASS_INTERVAL: Duration = Duration::from_hours(1);
+
+/// The interval at which the task checks whether the broker has registered and has verified its buckets.
+const REGISTRATION_POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The incarnations whose objects this cluster may read.
+struct LiveIncarnations {
+    current: Uuid,
+    /// Includes `current`.
+    all: BTreeSet<Uuid>,
+}
+
+/// Renews the labels of the live incarnations in one bucket, once it is known to belong to the cluster.
+pub(super) async fn run(context: Rc<CombinerContext>, bucket: Rc<Bucket>) {
+    let context = &*context;
+    let mut has_searched = false;
+    loop {
+        let live = if bucket.handle.is_owned() { live_incarnations(context).await } else { None };
+        let Some(live) = live else {
+            sleep(REGISTRATION_POLL_INTERVAL).await;
+            continue;
+        };
+        let mut result = renew_labels(context, &bucket, &live).await;
+        if result.is_ok() && !has_searched {
+            result = warn_about_others(context, &bucket, &live).await.map_err(LabelError::Store);
+            has_searched = result.is_ok();
+        }
+        if let Err(error) = result {
+            debug!(url = bucket.handle.url(), %error, "failed to renew the labels of a WAL bucket; retrying later");
+        }
+        sleep(PASS_INTERVAL.min(context.config.wal.retention)).await;
+    }
+}
+
+/// Returns `None` if the broker is not registered yet or is shutting down.
+async fn live_incarnations(context: &CombinerContext) -> Option<LiveIncarnations> {
+    let current = context.registration()?.incarnation;
+    let (reply, response) = oneshot();
+    context.shards[0].send(RemoteWalMessage::ReferencedIncarnations { reply }).await.ok()?;
+    let mut all = response.await?;
+    all.extend(context.registration()?.previous_incarnation);
+    all.insert(current);
+    Some(LiveIncarnations { current, all })
+}
+
+async fn renew_labels(context: &CombinerContext, bucket: &Bucket, live: &LiveIncarnations) -> Result<(), LabelError> {
+    let store = &*bucket.gc_store;
+    create_or_verify(store, &context.space_of(live.current), bucket.index).await?;
+    for incarnation in &live.all {
+        match renew(store, &context.space_of(*incarnation), bucket.index).await {
+            // An incarnation without a label has never written to this bucket.
+            Ok(()) | Err(LabelError::Unlabeled { .. }) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(())
+}
+
+async fn warn_about_others(
+    context: &CombinerContext,
+    bucket: &Bucket,
+    live: &LiveIncarnations,
+) -> Result<(), StoreError> {
+    let mut others = list_dirs(&*bucket.gc_store, &normalize_prefix(&context.prefix)).await?;
+    others.retain(|name| Uuid::parse(name).is_some_and(|id| !live.all.contains(&id)));
+    if !others.is_empty() {
+        warn!(
+            url = bucket.handle.url(), directories = ?others,
+            "the WAL prefix also holds objects of other clusters or earlier incarnations, which brokers never delete. \
+             Check remote.wal.storage.url, or see `sakia store list` and `sakia store delete`"
+        );
+    }
+    Ok(())
+}

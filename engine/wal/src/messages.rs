@@ -1,0 +1,201 @@
+//! Messages between the shards and the combiner thread.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use bytes::Bytes;
+use sakia_io::OneshotSender;
+use sakia_metadata::image::WalEpoch;
+use sakia_protocol::ids::{BrokerEpoch, BrokerId, LeaderEpoch, MetadataIndex, Offset, TopicIdPartition, Uuid};
+use sakia_remote::cost::adaptive::LoadSample;
+use sakia_remote::key::StreamId;
+use sakia_remote::wal::get::GetError;
+use sakia_remote::wal::object_ack::epoch_scan::WalEpochScanResult;
+use sakia_remote::wal::object_ack::stream_checkpoint::LogState;
+use sakia_remote::wal::pack::ReadyRange;
+use sakia_remote::wal::scan::LocatedSlice;
+use sakia_remote::{ObjectKey, StoreError};
+use sakia_replica::cluster::messages::{CombinerUpdate, WalStreamPosition};
+use sakia_replica::partition::messages::{FailedUpload, FollowerFetchResult, PublishedSlice};
+use sakia_replica::replica_fetcher::download::DownloadRequest;
+use sakia_replication::IndexedSlice;
+
+use crate::downloaded_slices::DownloadedSlices;
+use crate::recovery::WalReadError;
+
+/// A message to the remote WAL service of a shard. All but `AppendMetadataRecords` come from the combiner thread.
+pub enum RemoteWalMessage {
+    /// These slices were uploaded, and their leases were released.
+    Published(Vec<PublishedSlice>),
+    /// These ranges will not be uploaded, and their leases were released.
+    Returned(Vec<FailedUpload>),
+    /// Downloaded slices for follower partitions, which the shard must verify.
+    Downloaded(DownloadedSlices),
+    /// These follower partitions need an object that could not be downloaded.
+    DownloadFailed(Vec<FollowerFetchResult>),
+    /// Records for the WAL metadata topic, in sequence order. Sent to shard 0.
+    MetadataRecords(Vec<WalMetadataRecord>),
+    /// The same records, forwarded to the shard that owns this broker's partition of the WAL metadata topic.
+    AppendMetadataRecords { key: TopicIdPartition, records: Vec<WalMetadataRecord> },
+    /// Asks whether this shard's partitions no longer need these slices of a sequenced stream (R22).
+    AreSlicesDeletable { slices: ObjectSlices, reply: OneshotSender<bool> },
+    /// Asks whether no partition has its latest WAL epoch in the stream, in which case no leader will seal it.
+    IsStreamSuperseded { stream: StreamId, reply: OneshotSender<bool> },
+    /// Asks for the cluster incarnations that WAL epochs refer to.
+    ReferencedIncarnations { reply: OneshotSender<BTreeSet<Uuid>> },
+    /// Asks for the state of the leader logs that are in a sequenced stream and on no other broker's disk (R21).
+    LogStates { reply: OneshotSender<CheckpointLogStates> },
+    /// Asks which of these partitions belong to deleted topics. The shard has led them, so its image once had them.
+    DeletedPartitions { partitions: Vec<TopicIdPartition>, reply: OneshotSender<Vec<TopicIdPartition>> },
+}
+
+/// A message to the combiner thread.
+pub enum CombinerMessage {
+    /// Uploads ranges to the plain stream. Each range comes back as `Published` or `Returned`.
+    Upload(UploadBatch),
+    /// Uploads ranges to the sequenced stream, which publishes them in order. Ranges outside a WAL epoch are dropped.
+    UploadSequenced(UploadBatch),
+    /// Uploads adjacent ranges of one partition and leader epoch as a fill object (R30). The response is `None` if the
+    /// upload has failed.
+    UploadFill { ranges: Vec<ReadyRange>, reply: OneshotSender<Option<IndexedSlice>> },
+    /// Reports the records of adaptive topics that a shard has replicated directly.
+    DirectLoad(LoadSample),
+    /// Downloads each object once and sends its slices to the shards that own their partitions.
+    Download(Vec<DownloadRequest>),
+    /// Finds the slices that continue the log of an uncleanly elected leader (R20).
+    Scan(ScanRequest),
+    /// Downloads and validates one slice that a scan or a replay has found.
+    ReadSlice { slice: LocatedSlice, reply: OneshotSender<Result<Bytes, SliceReadError>> },
+    /// Finds the acknowledged records of a `remote.wal.ack=object` partition that its local log does not have (R17).
+    Replay(ReplayRequest),
+    /// Begins a WAL epoch for the partition's ranges with a generation above `generation`. The response is the current
+    /// position of the sequenced stream, and is delayed until that stream is open.
+    BeginWalEpoch { key: TopicIdPartition, generation: u64, reply: OneshotSender<WalStreamPosition> },
+    /// A change of this broker's registration or of the set of active brokers.
+    Cluster(CombinerUpdate),
+    /// Stops the combiner after the plain stream's in-flight uploads have finished.
+    Stop { reply: OneshotSender<()> },
+}
+
+/// A record of the WAL metadata topic, which reports an event about one WAL object (R24).
+#[derive(Clone, Debug)]
+pub struct WalMetadataRecord {
+    /// The number of the bucket that holds the object.
+    pub bucket: u8,
+    /// The epoch of the broker registration that wrote the object.
+    pub broker_epoch: BrokerEpoch,
+    /// The object's sequence number in its stream.
+    pub sequence: u64,
+    /// What happened to the object.
+    pub event: WalObjectEvent,
+}
+
+/// An event in the life of a WAL object.
+#[derive(Clone, Debug)]
+pub enum WalObjectEvent {
+    /// The object is durable. The value is its prelude and manifest.
+    Created(Bytes),
+    /// The object was deleted with all its slices.
+    Deleted,
+    /// The slice that ends at this byte position is no longer part of any log, because a later leader replaced its
+    /// records.
+    SliceDiscarded(u32),
+}
+
+/// The slices of one object of a sequenced WAL stream.
+#[derive(Clone, Debug)]
+pub struct ObjectSlices {
+    /// The stream that the object belongs to.
+    pub stream: StreamId,
+    /// The metadata index that the broker had applied when it wrote the object.
+    pub metadata_index: MetadataIndex,
+    /// The partition and the end offset of each slice.
+    pub end_offsets: Vec<(TopicIdPartition, Offset)>,
+}
+
+/// Per-partition log state for the next WAL checkpoint. `None` means unchanged since the previous checkpoint.
+pub type CheckpointLogStates = BTreeMap<TopicIdPartition, Option<LogState>>;
+
+/// The ranges that one shard sends for upload in one message.
+#[derive(Debug)]
+pub struct UploadBatch {
+    /// The ranges, in the order in which they were enqueued.
+    pub ranges: Vec<ReadyRange>,
+    /// The monotonic time at which the shard sent them.
+    pub at: Duration,
+    /// The shard's upload interval, within which it relies on the combiner to check its mailbox again. The combiner's
+    /// own interval differs while a change of the config propagates.
+    pub interval: Duration,
+}
+
+/// The reason why a slice could not be read.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum SliceReadError {
+    #[error(transparent)]
+    Unavailable(StoreError),
+    #[error("the broker is shutting down")]
+    ShuttingDown,
+    #[error("object {key} is missing or truncated: {error}")]
+    NotFound { key: ObjectKey, error: StoreError },
+    #[error("object {key} is corrupt: {error}")]
+    Corrupt { key: ObjectKey, error: GetError },
+}
+
+impl SliceReadError {
+    /// Returns whether the slice is permanently lost, so that a retry cannot succeed.
+    #[must_use]
+    pub fn is_lost(&self) -> bool {
+        matches!(self, Self::NotFound { .. } | Self::Corrupt { .. })
+    }
+}
+
+/// A request to find the slices in plain streams that continue a log.
+pub struct ScanRequest {
+    pub key: TopicIdPartition,
+    /// The brokers that may have led the partition.
+    pub replicas: Vec<BrokerId>,
+    /// The end offset of the local log.
+    pub log_end_offset: Offset,
+    /// The leader epoch of the last record, or `None` if the log is empty.
+    pub last_epoch: Option<LeaderEpoch>,
+    /// Receives the slices in offset order.
+    pub reply: OneshotSender<Result<Vec<LocatedSlice>, WalReadError>>,
+}
+
+/// A request to find the slices that a partition's WAL epochs hold from an offset on.
+pub struct ReplayRequest {
+    pub key: TopicIdPartition,
+    /// The WAL epochs, oldest first. If the last one has no end offset, the controller must have fenced its writer.
+    pub wal_epochs: Vec<WalEpoch>,
+    /// The objects below this number in the last epoch's stream may have been garbage collected (R16).
+    pub floor: u64,
+    /// The first offset of interest, which is usually the end offset of the local log.
+    pub from: Offset,
+    pub range: ReplayRange,
+    /// The object at which an earlier replay stopped. Newer objects of its stream need not be read again.
+    pub resume_at: Option<ObjectKey>,
+    pub on_missing: MissingDataPolicy,
+    pub reply: OneshotSender<Result<WalEpochScanResult, WalReadError>>,
+}
+
+/// Selects the records that a replay returns. One response holds a bounded number of slices.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ReplayRange {
+    /// The oldest records that fit in one response.
+    Oldest,
+    /// The newest records that fit in one response.
+    Newest,
+    /// The records after the latest checkpointed state of the log, or the oldest records if there is none (R21).
+    SinceCheckpoint,
+}
+
+/// What a replay does when the store confirms that required data is missing or corrupt.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum MissingDataPolicy {
+    /// The replay fails, and the partition stays unavailable until the data is restored.
+    Wait,
+    /// The replay continues without the data, because the leader was elected uncleanly (R18).
+    Skip,
+    /// The replay fails, but the leader keeps serving newer records. `kafka-delete-records` abandons the older ones.
+    Backfill,
+}

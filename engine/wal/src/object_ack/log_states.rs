@@ -1,0 +1,86 @@
+//! Collects the log states for WAL checkpoints, from which a leader without a log can start (R21).
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+
+use sakia_log::Log;
+use sakia_protocol::ids::{Offset, TopicIdPartition};
+use sakia_remote::wal::object_ack::stream_checkpoint::LogState;
+use sakia_replica::replica_manager::ReplicaManager;
+
+use crate::messages::CheckpointLogStates;
+
+/// The maximum encoded size of one log's state in a WAL checkpoint, which is enough for a few thousand producers. A
+/// larger state is omitted.
+pub(super) const LOG_STATE_BYTES: usize = 256 << 10;
+
+/// What each leader of a shard has contributed to WAL checkpoints, with the generation of its leadership.
+#[derive(Default)]
+pub(crate) struct LogStateCollector(RefCell<BTreeMap<TopicIdPartition, (u64, CheckpointTracker)>>);
+
+impl LogStateCollector {
+    /// Returns the log states for the next WAL checkpoint. It covers the led partitions whose only other copy is the
+    /// WAL, because they have no followers and no tiered storage.
+    pub(crate) fn collect(&self, replicas: &ReplicaManager) -> CheckpointLogStates {
+        let mut trackers = self.0.borrow_mut();
+        trackers.retain(|key, (generation, _)| {
+            replicas.partition(key).is_some_and(|partition| partition.generation() == *generation)
+        });
+        let mut states = CheckpointLogStates::new();
+        for partition in replicas.partitions() {
+            let is_sole_replica = partition.leader().is_some_and(|leader| leader.is_sole_replica_with_object_ack());
+            if is_sole_replica
+                && !partition.uses_tiered_storage()
+                && let Some(epoch) = partition.with_leader(|leader, _| leader.wal_epoch()).flatten()
+            {
+                let (_, tracker) = trackers
+                    .entry(partition.key())
+                    .or_insert_with(|| (partition.generation(), CheckpointTracker::default()));
+                states.insert(partition.key(), tracker.next_state(partition.log(), epoch.durable_end));
+            }
+        }
+        states
+    }
+
+    /// Forgets a partition that leaves the shard. If it returns, it must report its state again, because the combiner
+    /// drops the state if it polls the shards during a move.
+    pub(crate) fn remove(&self, key: &TopicIdPartition) {
+        self.0.borrow_mut().remove(key);
+    }
+}
+
+/// Chooses the log states for WAL checkpoints. A state qualifies only once all of its records are in the bucket.
+#[derive(Default)]
+struct CheckpointTracker {
+    /// The log end offset of the last state that was returned.
+    last_end: Option<Offset>,
+    /// A state from the previous call whose records were not all in the bucket yet.
+    candidate: Option<LogState>,
+}
+
+impl CheckpointTracker {
+    fn next_state(&mut self, log: &Log, durable_end: Offset) -> Option<LogState> {
+        let is_durable = |state: &LogState| state.end <= durable_end;
+        let previous = self.candidate.take().filter(is_durable);
+        let current = (self.last_end != Some(log.log_end_offset())).then(|| snapshot(log));
+        let state = match current.filter(|state| state.encoded_length() <= LOG_STATE_BYTES) {
+            Some(current) if is_durable(&current) => Some(current),
+            // The current state of a busy log is never durable yet, but it will be by the next call.
+            current => {
+                self.candidate = current;
+                previous
+            }
+        };
+        self.last_end = state.as_ref().map(|state| state.end).or(self.last_end);
+        state
+    }
+}
+
+fn snapshot(log: &Log) -> LogState {
+    LogState {
+        end: log.log_end_offset(),
+        start: log.log_start_offset(),
+        epochs: log.with_epochs(|epochs| epochs.entries().iter().map(|entry| (entry.epoch, entry.start)).collect()),
+        producers: log.producer_snapshot().into(),
+    }
+}

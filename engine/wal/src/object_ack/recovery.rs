@@ -1,0 +1,640 @@
+//! Leader recovery for `remote.wal.ack=object`: restores the log from the WAL and opens a WAL epoch (R14, R17).
+//!
+//! A new leader first truncates its log to what the earlier WAL epochs hold and appends the records that it is missing.
+//! It then asks the controller to open its own WAL epoch. Once that epoch is in the metadata image, the partition is
+//! reconciled again and the leader accepts writes. A sole replica that has lost its log starts from the latest WAL
+//! checkpoint instead, and backfills the older records while it leads (see [`super::backfill`]).
+//!
+//! When the WAL is the only record of what was acknowledged, no produced batch is appended before the WAL epoch is in
+//! the metadata. Recovery never skips records that the WAL should hold, unless the election was unclean. In that case
+//! the log is truncated at the first missing record, so it never has a gap.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use sakia_config::internal_topics::is_coordinator_topic;
+use sakia_controller::command::NewWalEpoch;
+use sakia_io::sync::select::{Either, either};
+use sakia_io::{Backoff, TaskPriority, now, oneshot, sleep, spawn, timeout};
+use sakia_log::{AtLeastOne, LogReset, snapshot};
+use sakia_metadata::image::{LeaderRecovery, PartitionImage, WalAck, WalEpoch};
+use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::epoch_cache::EpochCache;
+use sakia_protocol::ids::{LeaderEpoch, Offset, Uuid};
+use sakia_remote::wal::object_ack::epoch_scan::WalEpochScanResult;
+use sakia_remote::wal::object_ack::stream_checkpoint::LogState;
+use sakia_remote::wal::scan::LocatedSlice;
+use sakia_replica::cluster::messages::{ControlMessage, WalStreamPosition};
+use sakia_replica::partition::remote_reader::RemoteAuxState;
+use sakia_replica::partition::{Partition, Truncation};
+use tracing::{debug, info, warn};
+
+use super::backfill::wal_epochs_below;
+use crate::messages::{CombinerMessage, MissingDataPolicy, ReplayRange, ReplayRequest};
+use crate::recovery::{MissingData, handle_missing};
+use crate::service::{PartitionWalState, RemoteWal};
+use crate::slice_reader::{LostSlice, WalRecoveryError};
+
+/// How often recovery checks the condition that it is waiting for.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// How often a leader that waits for the metadata checks without a notification, which a shutdown does not send. A
+/// failover leaves thousands of leaders waiting at once, so a short interval would keep the shard busy.
+const METADATA_RECHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The longest delay between attempts to open a WAL epoch. Each attempt may list and read many objects.
+const MAX_RETRY_BACKOFF: Duration = Duration::from_secs(10);
+
+/// The first delay after a failed attempt to open a WAL epoch.
+pub(crate) const INITIAL_RETRY_BACKOFF: Duration = Duration::from_millis(200);
+
+/// How long an attempt waits for remote segment metadata before it fails.
+const REMOTE_METADATA_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Returns the offset at which a log may diverge from the WAL epochs, given its end offset and its last leader epoch.
+///
+/// A leader starts where the previous WAL epoch ends in the object store. Records of an earlier leader epoch beyond
+/// that offset may have been kept or replaced.
+fn divergence_offset(wal_epochs: &[WalEpoch], last_epoch: Option<LeaderEpoch>, end: Offset) -> Offset {
+    let Some(last_epoch) = last_epoch else { return end };
+    let later = wal_epochs.iter().find(|epoch| epoch.leader_epoch > last_epoch);
+    later.map_or(end, |epoch| end.min(epoch.start))
+}
+
+/// Returns how far a log that matches the WAL up to `at` also matches a slice of leader epoch `epoch` that ends at
+/// `next`.
+///
+/// A leader epoch and an offset identify a record. The start offsets of the WAL epochs are not enough to find a
+/// divergence, because an epoch that was opened in the middle of a leadership also holds records of earlier leaders.
+fn matching_end_offset(epochs: &EpochCache, end: Offset, at: Offset, (epoch, next): (LeaderEpoch, Offset)) -> Offset {
+    if at >= end || epochs.epoch_at(at) != Some(epoch) {
+        return at;
+    }
+    let epoch_end = epochs.end_offset_for(epoch, end).map_or(at, |(_, end)| end);
+    epoch_end.min(next)
+}
+
+/// Returns whether two logs have the same leader epochs below an offset, wherever both epoch caches have an entry.
+fn epochs_match_below(one: &EpochCache, other: &EpochCache, below: Offset) -> bool {
+    let starts = one.entries().iter().chain(other.entries()).map(|entry| entry.start);
+    starts.filter(|start| *start < below).all(|start| match (one.epoch_at(start), other.epoch_at(start)) {
+        (Some(one), Some(other)) => one == other,
+        (None, _) | (_, None) => true,
+    })
+}
+
+/// Opens a WAL epoch while replicas still acknowledge writes (R19).
+///
+/// The epoch starts where the log does, so the object store takes over only after the whole log has been uploaded.
+pub(super) fn open_epoch_while_leading(wal: Rc<RemoteWal>, partition: Rc<Partition>, record: Box<PartitionImage>) {
+    let state = wal.state_or_default(&partition);
+    if state.is_opening_epoch.replace(true) {
+        return;
+    }
+    spawn(TaskPriority::Background, async move {
+        let opener = EpochOpener { wal: &wal, state: &state, partition: &partition, record: &record };
+        let opened = async { opener.open_at(opener.first_required_batch().await?).await };
+        if let Err(error) = opened.await {
+            let (topic, index) = (partition.topic(), partition.key().partition);
+            debug!(topic, partition = %index, %error, "failed to open a WAL epoch; retrying");
+        }
+        state.is_opening_epoch.set(false);
+    })
+    .detach();
+}
+
+/// Returns whether the leadership that `record` describes must open a WAL epoch before it accepts writes.
+pub(crate) fn is_needed(record: &PartitionImage) -> bool {
+    record.wal_ack == WalAck::Object && record.current_wal_epoch().is_none()
+}
+
+/// Starts recovering the log and opening a WAL epoch. The partition is reconciled again when the epoch is open or
+/// this broker has lost the leadership.
+pub(crate) fn start(wal: Rc<RemoteWal>, partition: Rc<Partition>, record: Box<PartitionImage>) {
+    let state = wal.state_or_default(&partition);
+    partition.begin_recovery();
+    spawn(TaskPriority::Foreground, async move {
+        let opener = EpochOpener { wal: &wal, state: &state, partition: &partition, record: &record };
+        let (mut last_logged, mut backoff) = (String::new(), Backoff::new(INITIAL_RETRY_BACKOFF, MAX_RETRY_BACKOFF));
+        while opener.is_still_opening() {
+            if let Err(error) = opener.open().await.map_err(|error| error.to_string()) {
+                if error != last_logged && opener.is_still_opening() {
+                    warn!(
+                        topic = partition.topic(), partition = %partition.key().partition, %error,
+                        "failed to open a WAL epoch; the leader cannot accept writes yet"
+                    );
+                    last_logged = error;
+                }
+                sleep(backoff.next_delay()).await;
+            }
+        }
+        state.recovered_epoch.set(None);
+        partition.end_recovery();
+        wal.replicas.request_reconcile(partition.key());
+    })
+    .detach();
+}
+
+/// Asks the controller to open a WAL epoch. For an epoch that is already open, only the log start offset advances.
+pub(super) async fn request_epoch(wal: &RemoteWal, position: WalStreamPosition, epoch: NewWalEpoch) -> ErrorCode {
+    let (reply, response) = oneshot();
+    let sent = wal.replicas.control.send(ControlMessage::OpenWalEpoch { position, wal_epoch: epoch, reply }).await;
+    let code = if sent.is_ok() { response.await } else { None };
+    code.unwrap_or(ErrorCode::NetworkException)
+}
+
+/// How the local records below the first WAL epoch compare with tiered storage.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum TieredPrefix {
+    /// The leader epochs match wherever both are known.
+    Matches,
+    /// The local records belong to other leader epochs.
+    Diverges,
+    /// The records have been deleted from tiered storage.
+    Deleted,
+}
+
+/// Recovers a log and opens the WAL epoch of one leadership.
+struct EpochOpener<'a> {
+    wal: &'a RemoteWal,
+    state: &'a PartitionWalState,
+    partition: &'a Rc<Partition>,
+    record: &'a PartitionImage,
+}
+
+impl EpochOpener<'_> {
+    /// Returns whether this broker still leads in this leader epoch and the WAL epoch is not open yet.
+    fn is_still_opening(&self) -> bool {
+        let (key, epoch) = (self.partition.key(), self.record.leader_epoch);
+        let is_open = || {
+            self.wal
+                .replicas
+                .with_image(|image| image.partition(&key).is_some_and(|record| record.current_wal_epoch().is_some()))
+        };
+        self.wal.replicas.is_assigned_leader(&key, epoch)
+            && !self.wal.replicas.context().lifecycle.is_stopping()
+            && !is_open()
+    }
+
+    async fn open(&self) -> Result<(), WalRecoveryError> {
+        self.partition.wait_until_written().await;
+        let start = match self.record.wal_epochs.first() {
+            None => self.first_required_batch().await?,
+            Some(first) => self.restore_log(first.start).await?,
+        };
+        self.open_at(start).await
+    }
+
+    /// Waits until the log is written up to `end`. Fails if the leadership ends first.
+    async fn wait_for_written_offset(&self, end: Offset) -> Result<(), WalRecoveryError> {
+        while self.partition.log().written_offset() < end {
+            self.check_still_opening()?;
+            sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    /// Returns the base offset of the first batch that the WAL must hold.
+    ///
+    /// The log start offset may lie inside that batch. Records in tiered storage need not be in the WAL as well.
+    async fn first_required_batch(&self) -> Result<Offset, WalRecoveryError> {
+        let log = self.partition.log();
+        let start = self.partition.remote_log().first_untiered_offset().max(log.local_log_start_offset());
+        let read = log.read(start, log.written_offset(), 1, AtLeastOne::Yes).await?;
+        Ok(read.base().unwrap_or(start))
+    }
+
+    /// Opens the WAL epoch at `start`. Waits until the broker has a sequenced WAL stream, which requires a reachable
+    /// bucket.
+    async fn open_at(&self, start: Offset) -> Result<(), WalRecoveryError> {
+        let position = self.stream_position().await?;
+        self.wait_for_first_backup(position.incarnation).await?;
+        self.state.is_epoch_pending.set(true);
+        let result = self.request_and_await_epoch(position, start).await;
+        self.state.is_epoch_pending.set(false);
+        result
+    }
+
+    /// Waits until a backup of the metadata contains the partition, unless an earlier leader has done so (R28).
+    async fn wait_for_first_backup(&self, incarnation: Uuid) -> Result<(), WalRecoveryError> {
+        let is_first = self.record.wal_epochs.iter().all(|wal_epoch| wal_epoch.incarnation != incarnation);
+        if !is_first {
+            return Ok(());
+        }
+        let Some(backups) = &self.wal.backups else { return Ok(()) };
+        let backup = backups.wait_for_backup(self.wal.replicas.with_image(|image| image.index));
+        self.while_opening(backup).await?.ok_or(WalRecoveryError::ShuttingDown)?.map_err(WalRecoveryError::Backup)
+    }
+
+    /// Requests the WAL epoch and waits until it is in the metadata image. The leader must not close it before then.
+    async fn request_and_await_epoch(
+        &self,
+        position: WalStreamPosition,
+        start: Offset,
+    ) -> Result<(), WalRecoveryError> {
+        let log = self.partition.log();
+        let epoch = NewWalEpoch {
+            key: self.partition.key(),
+            leader_epoch: self.record.leader_epoch,
+            first_object: position.first_object,
+            start,
+            log_start: log.log_start_offset(),
+            tiered_end_offset: self.partition.remote_log().wal_retained_from(),
+        };
+        match request_epoch(self.wal, position, epoch).await {
+            ErrorCode::None => {}
+            code => return Err(WalRecoveryError::EpochRejected(code)),
+        }
+        let (topic, index, end) = (self.partition.topic(), self.partition.key().partition, log.log_end_offset());
+        info!(topic, partition = %index, %start, %end, "opened WAL epoch");
+        self.wait_until_no_longer_opening().await;
+        Ok(())
+    }
+
+    /// Waits until the WAL epoch is in the metadata image or the leadership has ended.
+    async fn wait_until_no_longer_opening(&self) {
+        while self.is_still_opening() {
+            let _ = timeout(METADATA_RECHECK_INTERVAL, self.state.metadata_changed.wait()).await;
+        }
+    }
+
+    /// Returns whether the log may start at a WAL checkpoint and backfill the older records later.
+    ///
+    /// This is not allowed with other replicas, which would also miss those records and might be elected. Neither is it
+    /// for a topic that a coordinator replays from the start.
+    fn can_start_from_checkpoint(&self) -> bool {
+        let (log, topic) = (self.partition.log(), self.partition.topic());
+        log.bytes() == 0
+            && self.record.replicas.len() == 1
+            && self.record.recovery == LeaderRecovery::Recovered
+            && !self.partition.uses_tiered_storage()
+            && !is_coordinator_topic(topic)
+    }
+
+    fn missing_object_policy(&self) -> MissingDataPolicy {
+        match self.record.recovery {
+            LeaderRecovery::Recovered => MissingDataPolicy::Wait,
+            LeaderRecovery::Recovering => MissingDataPolicy::Skip,
+        }
+    }
+
+    /// Scans the WAL epochs from offset `from`, up to the slice `before` if an earlier scan stopped there.
+    ///
+    /// One scan returns a limited number of slices, so the result may be partial.
+    async fn scan_wal(
+        &self,
+        from: Offset,
+        before: Option<&LocatedSlice>,
+    ) -> Result<WalEpochScanResult, WalRecoveryError> {
+        let range = if self.can_start_from_checkpoint() { ReplayRange::SinceCheckpoint } else { ReplayRange::Oldest };
+        let wal_epochs = &self.record.wal_epochs;
+        let wal_epochs =
+            before.map_or_else(|| wal_epochs.clone(), |slice| wal_epochs_below(wal_epochs, slice.header.base));
+        let resume_at = before.map(|slice| slice.object.key.clone());
+        let request = |reply| {
+            let key = self.partition.key();
+            let floor = self.stream_floor();
+            let on_missing = self.missing_object_policy();
+            CombinerMessage::Replay(ReplayRequest { key, wal_epochs, floor, from, range, resume_at, on_missing, reply })
+        };
+        self.while_opening(self.wal.slice_reader.request(request)).await??.map_err(WalRecoveryError::Scan)
+    }
+
+    /// Makes the log match the WAL epochs: truncates what later leaders replaced and appends what is missing.
+    ///
+    /// Returns the end offset of the last WAL epoch, where the new one starts. Records of that epoch's leader beyond
+    /// this offset are kept, and are the first to be uploaded.
+    async fn restore_log(&self, first: Offset) -> Result<Offset, WalRecoveryError> {
+        let log = self.partition.log();
+        // Records below this offset are no longer readable, so they need not match.
+        let floor = first.max(self.record.log_start).max(log.log_start_offset());
+        let mut at = divergence_offset(&self.record.wal_epochs, log.latest_epoch(), log.log_end_offset()).max(floor);
+        let prefix = self.compare_tiered_prefix(first).await?;
+        if at > log.log_end_offset() || prefix == TieredPrefix::Diverges {
+            at = self.reset_log(at).await?;
+        }
+        // Deleted records stay deleted, whichever leader deleted them.
+        let deleted = if prefix == TieredPrefix::Deleted { first } else { Offset::ZERO };
+        let mut log_start = log.log_start_offset().max(self.record.log_start).max(deleted);
+        // For a log that takes several scans, this stack holds the slices at which the remaining scans end.
+        let mut marks = Vec::new();
+        // The new WAL epoch starts at `start`, and the log matches the WAL up to `end`.
+        let (start, end) = loop {
+            let before = marks.pop();
+            let found = match self.scan_wal(at, before.as_ref()).await {
+                Ok(found) if found.gap.is_none() => found,
+                // Tiered storage may hold the records that the WAL is missing.
+                incomplete => match self.reset_after_newest_remote_segment(at).await? {
+                    Some(further) => {
+                        at = further;
+                        continue;
+                    }
+                    None => incomplete?,
+                },
+            };
+            if found.first_available.is_none()
+                && let Some(checkpoint) = &found.checkpoint_state
+            {
+                at = self.reset_to_checkpoint(checkpoint).await?;
+            }
+            if before.is_some() && found.first_available.is_some() {
+                // Only a scan of the whole range can distinguish deleted records from missing ones.
+                marks.clear();
+                continue;
+            }
+            if let Some(begin) = found.first_available {
+                at = self.reset_log(begin).await?;
+                if at > begin {
+                    // The log now starts after a remote segment, so a shorter scan is enough.
+                    continue;
+                }
+            }
+            marks.extend(found.resume_points);
+            log_start = found.slices.iter().map(|slice| slice.header.log_start).fold(log_start, Offset::max);
+            let (matched, lost) = self.apply_slices(found.slices, at).await?;
+            at = matched;
+            let hole = match lost {
+                None => found.gap,
+                Some(lost) => {
+                    if let Some(further) = self.reset_after_newest_remote_segment(at).await? {
+                        at = further;
+                        continue;
+                    }
+                    handle_missing(self.missing_object_policy(), MissingData::Slice(lost.error))
+                        .map_err(WalRecoveryError::Scan)?;
+                    Some(lost.offsets)
+                }
+            };
+            match hole {
+                // The scan may have reached its limit on slices.
+                None if at < found.end || before.is_some() => {}
+                None => break (found.end, found.end),
+                Some(_) if before.is_some() => marks.clear(),
+                Some(hole) if log.log_start_offset() < log.log_end_offset() => {
+                    self.log_data_loss(at, found.end);
+                    break (hole.from, at);
+                }
+                Some(hole) => {
+                    // The log holds no records before the gap, so it starts after the gap.
+                    self.log_data_loss(at, hole.to);
+                    self.truncate(Truncation::FullyAndStartAt(hole.to)).await?;
+                    at = hole.to;
+                }
+            }
+        };
+        // A leader that could not reach its bucket has passed on records beyond the end of its WAL epoch (R15).
+        let start = self.record.wal_epochs.last().and_then(|last| last.end).map_or(start, |end| end.min(start));
+        let has_stale_tail = log.latest_epoch() < self.record.wal_epochs.last().map(|epoch| epoch.leader_epoch);
+        if has_stale_tail {
+            self.truncate_to(end).await?;
+        }
+        // Consumers may already have read up to `end`, and only written records are served.
+        self.wait_for_written_offset(end).await?;
+        log.advance_log_start_offset(log_start.min(log.written_offset()));
+        match self.record.recovery {
+            LeaderRecovery::Recovered => Ok(start),
+            // The gap in the WAL may begin below the start of the log.
+            LeaderRecovery::Recovering => Ok(start.max(self.first_required_batch().await?)),
+        }
+    }
+
+    /// Continues the log, which matches the WAL up to `at`, with `slices`.
+    ///
+    /// Returns the offset up to which the log matches afterwards, and the first required slice that is lost.
+    async fn apply_slices(
+        &self,
+        mut slices: Vec<LocatedSlice>,
+        mut at: Offset,
+    ) -> Result<(Offset, Option<LostSlice>), WalRecoveryError> {
+        let log = self.partition.log();
+        let first_missing = slices.iter().position(|slice| {
+            let (epoch, next) = (slice.header.leader_epoch, slice.header.next);
+            at = log.with_epochs(|epochs| matching_end_offset(epochs, log.log_end_offset(), at, (epoch, next)));
+            at < next
+        });
+        let Some(first) = first_missing else { return Ok((at, None)) };
+        self.truncate_to(at).await?;
+        let slices = slices.split_off(first);
+        let base = slices[0].header.base;
+        if log.bytes() == 0 && base < at && log.log_start_offset() == log.local_log_start_offset() {
+            // The empty log would start inside a batch. This cannot happen after a remote segment.
+            self.truncate(Truncation::FullyAndStartAt(base)).await?;
+        }
+        let end = slices.last().expect("the first missing slice is in the list").header.next;
+        let lost = self.wal.slice_reader.append_slices(self.partition, slices, &|| self.check_still_opening()).await?;
+        Ok((if lost.is_some() { log.log_end_offset() } else { end }, lost))
+    }
+
+    /// Discards the records at and above `at`.
+    async fn truncate_to(&self, at: Offset) -> Result<(), WalRecoveryError> {
+        let log = self.partition.log();
+        if at < log.log_end_offset() {
+            self.truncate(Truncation::To(at)).await?;
+        }
+        if log.log_end_offset() < at {
+            // The log started inside a batch, and truncation removed that whole batch.
+            self.truncate(Truncation::FullyAndStartAt(at)).await?;
+        }
+        Ok(())
+    }
+
+    /// Discards the whole log and restarts it at `at`, or after the remote segment that holds the preceding record.
+    ///
+    /// Returns the new log end offset.
+    async fn reset_log(&self, at: Offset) -> Result<Offset, WalRecoveryError> {
+        let start = self.partition.log().log_start_offset().max(self.record.log_start);
+        let mut initial_state = self.tiered_initial_state(start, at).await?;
+        if let Some(reset) = &mut initial_state {
+            // An unclean election may have discarded the end of that segment.
+            let latest = reset.epochs.latest().map(|latest| latest.epoch);
+            let common = divergence_offset(&self.record.wal_epochs, latest, reset.at).max(at);
+            if common < reset.at {
+                reset.epochs.truncate_from_end(common);
+                (reset.at, reset.producers) = (common, None);
+            }
+        }
+        let at = initial_state.as_ref().map_or(at, |reset| reset.at);
+        self.truncate(initial_state.map_or(Truncation::FullyAndStartAt(at), Truncation::Reset)).await?;
+        Ok(at)
+    }
+
+    /// Restarts the log in the state that a WAL checkpoint recorded, and returns the new log end offset.
+    async fn reset_to_checkpoint(&self, checkpoint: &LogState) -> Result<Offset, WalRecoveryError> {
+        let log = self.partition.log();
+        let producers = snapshot::decode(&checkpoint.producers, checkpoint.end)
+            .map_err(|error| WalRecoveryError::CorruptCheckpoint(error.into()))?;
+        let epochs = checkpoint.epochs.iter().copied().collect();
+        let start = log.log_start_offset().max(self.record.log_start).max(checkpoint.start);
+        log.begin_backfill(start).await?;
+        let reset = LogReset { at: checkpoint.end, start, epochs, producers: Some(producers) };
+        self.truncate(Truncation::Reset(Box::new(reset))).await?;
+        Ok(checkpoint.end)
+    }
+
+    /// Returns the state that the log needs to start at or shortly after `at`, if older records are in tiered storage.
+    async fn tiered_initial_state(&self, start: Offset, at: Offset) -> Result<Option<Box<LogReset>>, WalRecoveryError> {
+        if !self.partition.is_tiered() {
+            return Ok(None);
+        }
+        let found = self.await_remote_metadata(|| match self.partition.remote_log().aux_state(start, at) {
+            RemoteAuxState::NotTiered => Some(None),
+            RemoteAuxState::Ready(reset) => Some(Some(reset)),
+            RemoteAuxState::Pending => None,
+        });
+        match found.await? {
+            Some(found) => Ok(found),
+            // Retention has deleted all remote segments below this offset.
+            None if self.wal.tiered.is_deleted_below(self.partition, at) => Ok(None),
+            None => Err(WalRecoveryError::RemoteSegmentUnknown(at)),
+        }
+    }
+
+    /// Polls `query` until it returns a value. Returns `None` after [`REMOTE_METADATA_TIMEOUT`].
+    async fn await_remote_metadata<T>(&self, query: impl Fn() -> Option<T>) -> Result<Option<T>, WalRecoveryError> {
+        let until = now() + REMOTE_METADATA_TIMEOUT;
+        loop {
+            let result = query();
+            if result.is_some() || now() >= until {
+                return Ok(result);
+            }
+            sleep(POLL_INTERVAL).await;
+            self.check_still_opening()?;
+        }
+    }
+
+    /// Restarts the log after the newest remote segment if that ends above `at`, and returns the new log end offset.
+    async fn reset_after_newest_remote_segment(&self, at: Offset) -> Result<Option<Offset>, WalRecoveryError> {
+        let Some((latest, next)) = self.wal.tiered.newest_segment_end(self.partition) else { return Ok(None) };
+        let end = divergence_offset(&self.record.wal_epochs, latest, next);
+        if end <= at { Ok(None) } else { self.reset_log(end).await.map(Some) }
+    }
+
+    /// Compares the local records below an offset with tiered storage.
+    ///
+    /// If the topic was switched to `remote.wal.ack=object`, the WAL says nothing about earlier leader epochs, and this
+    /// replica may have diverged during them.
+    async fn compare_tiered_prefix(&self, below: Offset) -> Result<TieredPrefix, WalRecoveryError> {
+        let log = self.partition.log();
+        if below <= log.log_start_offset().max(self.record.log_start) || !self.partition.is_tiered() {
+            return Ok(TieredPrefix::Matches);
+        }
+        if log.latest_epoch() >= self.record.wal_epochs.first().map(|epoch| epoch.leader_epoch) {
+            // A replica with a record of the first WAL epoch followed that leader and matches it below. No remote
+            // segment has to be read, so this works while tiered storage is unavailable.
+            let is_known =
+                self.await_remote_metadata(|| self.partition.remote_log().is_metadata_loaded().then_some(()));
+            is_known.await?.ok_or(WalRecoveryError::RemoteMetadataIncomplete)?;
+            return Ok(if self.wal.tiered.is_deleted_below(self.partition, below) {
+                TieredPrefix::Deleted
+            } else {
+                TieredPrefix::Matches
+            });
+        }
+        let reset = self.tiered_initial_state(log.log_start_offset(), below).await?;
+        Ok(match reset {
+            None => TieredPrefix::Deleted,
+            Some(reset) if log.with_epochs(|own| epochs_match_below(own, &reset.epochs, below)) => {
+                TieredPrefix::Matches
+            }
+            Some(_) => TieredPrefix::Diverges,
+        })
+    }
+
+    fn log_data_loss(&self, from: Offset, to: Offset) {
+        let (topic, key) = (self.partition.topic(), self.partition.key());
+        warn!(
+            topic, partition = %key.partition, %from, %to,
+            "unclean election: records are missing from the WAL and are lost"
+        );
+    }
+
+    async fn truncate(&self, truncation: Truncation) -> Result<(), WalRecoveryError> {
+        let (log, topic, key) = (self.partition.log(), self.partition.topic(), self.partition.key());
+        info!(topic, partition = %key.partition, end = %log.log_end_offset(), %truncation, "truncating log to match the WAL");
+        Ok(self.partition.truncate_for_recovery(truncation).await?)
+    }
+
+    fn check_still_opening(&self) -> Result<(), WalRecoveryError> {
+        if self.is_still_opening() { Ok(()) } else { Err(WalRecoveryError::NotLeader) }
+    }
+
+    /// Returns the sequence number below which objects of the last WAL epoch's stream may have been deleted (R16).
+    fn stream_floor(&self) -> u64 {
+        let stream = self.record.wal_epochs.last().map(|epoch| (epoch.broker, epoch.broker_epoch));
+        self.wal
+            .replicas
+            .with_image(|image| stream.and_then(|stream| image.stream_floors.get(&stream)).copied().unwrap_or(0))
+    }
+
+    /// Returns the position in this broker's sequenced WAL stream at which the new WAL epoch begins.
+    async fn stream_position(&self) -> Result<WalStreamPosition, WalRecoveryError> {
+        // Only ranges of the current or a later generation belong to the new WAL epoch.
+        let (key, before) = (self.partition.key(), self.partition.generation().saturating_sub(1));
+        let request =
+            self.wal.slice_reader.request(|reply| CombinerMessage::BeginWalEpoch { key, generation: before, reply });
+        self.while_opening(request).await?
+    }
+
+    /// Awaits `future`, or fails as soon as the WAL epoch no longer has to be opened.
+    async fn while_opening<T>(&self, future: impl Future<Output = T>) -> Result<T, WalRecoveryError> {
+        match either(future, self.wait_until_no_longer_opening()).await {
+            Either::Left(result) => Ok(result),
+            Either::Right(()) => Err(WalRecoveryError::NotLeader),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use sakia_protocol::ids::{BrokerEpoch, BrokerId};
+
+    use super::*;
+
+    #[test]
+    fn log_matches_wal_until_leader_epochs_diverge() {
+        let epochs = EpochCache::of(&[(1, 0), (2, 40)]);
+        let matching = |at, epoch, next| {
+            matching_end_offset(&epochs, Offset::new(50), Offset::new(at), (LeaderEpoch::new(epoch), Offset::new(next)))
+                .get()
+        };
+        assert_eq!(matching(10, 1, 30), 30);
+        assert_eq!(matching(10, 1, 45), 40, "another leader continued from offset 40");
+        assert_eq!(matching(40, 1, 45), 40);
+        assert_eq!(matching(40, 2, 90), 50, "the log is missing the rest");
+        assert_eq!(matching(50, 2, 90), 50);
+    }
+
+    #[test]
+    fn logs_match_where_leader_epochs_match() {
+        let matches =
+            |one, other, below| epochs_match_below(&EpochCache::of(one), &EpochCache::of(other), Offset::new(below));
+        assert!(matches(&[(1, 0), (2, 80)], &[(1, 0), (2, 80)], 100));
+        assert!(!matches(&[(1, 0)], &[(1, 0), (2, 80)], 100), "another leader continued from offset 80");
+        assert!(matches(&[(1, 0)], &[(1, 0), (2, 80)], 80));
+        assert!(!matches(&[(1, 0), (2, 70)], &[(1, 0), (2, 80)], 100));
+        assert!(matches(&[(2, 90)], &[(1, 0), (2, 80)], 100), "earlier leader epochs are no longer cached");
+        assert!(matches(&[], &[(1, 0)], 100));
+    }
+
+    #[test]
+    fn log_diverges_at_first_wal_epoch_it_did_not_follow() {
+        let run = |epoch, start| WalEpoch {
+            bucket: 0,
+            broker: BrokerId::new(1),
+            broker_epoch: BrokerEpoch::new(1),
+            incarnation: Uuid::ZERO,
+            first_object: 0,
+            leader_epoch: LeaderEpoch::new(epoch),
+            start: Offset::new(start),
+            end: None,
+        };
+        let wal_epochs = [run(0, 0), run(3, 10), run(5, 25)];
+        let diverges_at =
+            |epoch: i32, end| divergence_offset(&wal_epochs, Some(LeaderEpoch::new(epoch)), Offset::new(end)).get();
+        assert_eq!(diverges_at(0, 8), 8, "the log is only behind");
+        assert_eq!(diverges_at(0, 14), 10, "another leader continued from offset 10");
+        assert_eq!(diverges_at(3, 40), 25);
+        assert_eq!(diverges_at(5, 40), 40, "records of the last leader epoch are kept");
+        assert_eq!(divergence_offset(&wal_epochs, None, Offset::new(7)), Offset::new(7), "an empty log");
+    }
+}

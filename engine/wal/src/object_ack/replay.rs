@@ -1,0 +1,793 @@
+//! Finds the acknowledged records of `remote.wal.ack=object` partitions in the sequenced streams of their previous
+//! leaders (R16, R17).
+//!
+//! Requests are batched, and each stream is processed once per batch. A stream whose writer was fenced during an open
+//! WAL epoch is sealed first. The heads of its objects are then read from newest to oldest, going beyond the latest
+//! checkpoint only for partitions that lag that far. A leader without a local log can instead start from the log state
+//! in a checkpoint (R21).
+//!
+//! # Invariants
+//! - A stream is sealed only after the controller has fenced its writer. The objects below the lowest seal therefore
+//!   contain every record that was ever acknowledged from the stream.
+//! - Data that cannot be read is an error, and the leader retries. Only an uncleanly elected leader skips data, and
+//!   only data that the store confirms to be missing or corrupt.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::rc::Rc;
+use std::time::Duration;
+
+use sakia_config::PUTS_IN_FLIGHT_MAX;
+use sakia_io::{Backoff, Instant, TaskPriority, now, sleep, spawn, timeout, with_jitter};
+use sakia_metadata::image::WalEpoch;
+use sakia_protocol::ids::{Offset, TopicIdPartition, Uuid};
+use sakia_remote::key::{KeySpace, ObjectLocation, StreamId};
+use sakia_remote::limits::LIST_KEYS_MAX;
+use sakia_remote::request::{CreateOnly, ListedObject, More, Put};
+use sakia_remote::wal::object_ack::epoch_scan::{ScanRange, WalEpochScan, WalEpochScanResult};
+use sakia_remote::wal::object_ack::seal::{SEAL_LENGTH, is_seal, seal};
+use sakia_remote::wal::object_ack::stream_checkpoint::{Checkpoint, LogState, LogStates, decode};
+use sakia_remote::wal::scan::ScanControl;
+use sakia_remote::{ObjectKey, StoreError};
+use sakia_store::label::{LABEL_LENGTH, LabelError, verify};
+use sakia_store::pages::Pages;
+use tracing::{info, warn};
+
+use super::stream::{SequencedStream, StreamLocation};
+use crate::combiner::bucket::Bucket;
+use crate::combiner::context::CombinerContext;
+use crate::messages::{MissingDataPolicy, ReplayRange, ReplayRequest};
+use crate::recovery::reader::{
+    ATTEMPT_TIMEOUT, CONCURRENT_HEAD_READS, HeadReadError, ObjectSlices, RETRY_BACKOFF, RETRY_BACKOFF_MAX,
+    filter_slices, read_object_head, with_retries,
+};
+use crate::recovery::{BATCH_DELAY, MissingData, WalReadError, handle_missing};
+
+/// How long one store request is retried. A replay as a whole has no time limit while it makes progress.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Identifies a sequenced stream across all buckets and incarnations.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct StreamKey {
+    bucket: u8,
+    incarnation: Uuid,
+    id: StreamId,
+}
+
+impl StreamKey {
+    fn of(epoch: &WalEpoch) -> Self {
+        let id = StreamId { broker: epoch.broker, broker_epoch: epoch.broker_epoch };
+        Self { bucket: epoch.bucket, incarnation: epoch.incarnation, id }
+    }
+}
+
+/// Identifies the requests that are batched together. Groups are processed concurrently, so that an unavailable bucket,
+/// a backfill or an earlier failover delays no other recovery.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct ReplayGroup {
+    buckets: BTreeSet<u8>,
+    /// The stream of the last WAL epoch, which may have to be sealed.
+    last_stream: Option<StreamKey>,
+    policy: MissingDataPolicy,
+}
+
+impl ReplayGroup {
+    fn of(request: &ReplayRequest) -> Self {
+        let streams: Vec<StreamKey> = plan_replays(0, request).into_iter().map(|((stream, _), _)| stream).collect();
+        let buckets = streams.iter().map(|stream| stream.bucket).collect();
+        Self { buckets, last_stream: streams.last().copied(), policy: request.on_missing }
+    }
+}
+
+/// Identifies one pass over a stream. A broker may lead a partition several times, so the number tells which of the
+/// partition's WAL epochs in that stream the pass reads.
+type PassKey = (StreamKey, usize);
+
+/// The log states in the latest checkpoint of each stream that a batch has read so far.
+type CheckpointCache = BTreeMap<StreamKey, Rc<LogStates>>;
+
+/// The replay of one WAL epoch for one request.
+struct EpochReplay {
+    /// The position of the request in its batch.
+    request_index: usize,
+    /// The position of the WAL epoch among the partition's epochs.
+    epoch_index: usize,
+    first_object: u64,
+    /// Objects below this number may have been garbage collected.
+    floor: u64,
+    /// Whether the end offset of the epoch is still unknown, so that its stream must be sealed.
+    needs_seal: bool,
+    /// The object at which an earlier replay stopped. Newer objects of its stream need not be read again.
+    resume_at: Option<ObjectKey>,
+    scan: WalEpochScan,
+}
+
+/// The WAL epochs that one pass reads, at most one per partition.
+type EpochReplays = BTreeMap<TopicIdPartition, EpochReplay>;
+
+/// An object or a seal in the listing of a sequenced stream.
+pub(crate) struct StreamEntry {
+    pub number: u64,
+    pub length: u64,
+}
+
+/// What occupies a position in a sequenced stream after an attempt to seal it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Occupant {
+    Seal,
+    Object,
+}
+
+/// Serves the replay requests of recovering leaders, on the combiner thread.
+pub(crate) struct WalReplayer {
+    context: Rc<CombinerContext>,
+    /// This broker's own stream, which must not be sealed while it is open.
+    own_stream: Rc<SequencedStream>,
+    /// The next batch of each group that has a task. A led partition waits for at most one replay.
+    replays: RefCell<BTreeMap<ReplayGroup, Vec<ReplayRequest>>>,
+}
+
+impl WalReplayer {
+    pub fn new(context: Rc<CombinerContext>, own_stream: Rc<SequencedStream>) -> Rc<Self> {
+        Rc::new(Self { context, own_stream, replays: RefCell::default() })
+    }
+
+    /// Queues a request for the next batch of its group.
+    pub fn enqueue_replay(self: &Rc<Self>, request: ReplayRequest) {
+        let group = ReplayGroup::of(&request);
+        let mut replays = self.replays.borrow_mut();
+        if !replays.contains_key(&group) {
+            spawn(TaskPriority::Foreground, self.clone().run_batches(group.clone())).detach();
+        }
+        replays.entry(group).or_default().push(request);
+    }
+
+    /// Processes one batch of the group at a time, until no request is left.
+    ///
+    /// A restarted broker sends its requests only as fast as it opens its logs. Concurrent batches would each seal and
+    /// read the same stream, and could overload the bucket until all of them time out.
+    async fn run_batches(self: Rc<Self>, group: ReplayGroup) {
+        loop {
+            sleep(BATCH_DELAY).await;
+            let mut requests = self.replays.borrow_mut().remove(&group).expect("only this task removes the queue");
+            requests.retain(|request| !request.reply.is_closed());
+            if requests.is_empty() {
+                return;
+            }
+            self.replays.borrow_mut().insert(group.clone(), Vec::new());
+            self.replay_batch(requests, group.policy).await;
+        }
+    }
+
+    async fn replay_batch(&self, mut requests: Vec<ReplayRequest>, policy: MissingDataPolicy) {
+        let mut passes: BTreeMap<PassKey, EpochReplays> = BTreeMap::new();
+        let (mut checkpoints, mut log_states) = (CheckpointCache::new(), Vec::new());
+        for (index, request) in requests.iter_mut().enumerate() {
+            log_states.push(self.skip_to_checkpoint(request, &mut checkpoints).await);
+            if log_states[index].is_ok() {
+                for (pass, replay) in plan_replays(index, request) {
+                    passes.entry(pass).or_default().insert(request.key, replay);
+                }
+            }
+        }
+        let mut results: Vec<Result<BTreeMap<usize, WalEpochScanResult>, WalReadError>> =
+            requests.iter().map(|_| Ok(BTreeMap::new())).collect();
+        for ((stream, _), mut replays) in passes {
+            let status = match self.locate(stream) {
+                Ok(stream) => self.replay_stream(&stream, &mut replays, policy).await,
+                Err(error) => Err(error),
+            };
+            for replay in replays.into_values() {
+                let result = status.clone().and_then(|()| {
+                    let epoch = replay.scan.finish();
+                    epoch.gap.map_or(Ok(()), |gap| handle_missing(policy, MissingData::Offsets(gap)))?;
+                    Ok(epoch)
+                });
+                match (result, &mut results[replay.request_index]) {
+                    (Ok(epoch), Ok(epochs)) => drop(epochs.insert(replay.epoch_index, epoch)),
+                    (Err(error), result) => *result = Err(error),
+                    (Ok(_), Err(_)) => {}
+                }
+            }
+        }
+        for ((request, epochs), log_state) in requests.into_iter().zip(results).zip(log_states) {
+            let response = log_state.and_then(|state| {
+                Ok(WalEpochScanResult { checkpoint_state: state, ..merge_epochs(epochs?, request.from) })
+            });
+            // The receiver is gone if the leadership has ended.
+            let _ = request.reply.send(response);
+        }
+    }
+
+    fn locate(&self, stream: StreamKey) -> Result<StreamLocation, WalReadError> {
+        let bucket = self.context.bucket(stream.bucket)?.clone();
+        Ok(StreamLocation { bucket, space: self.context.space_of(stream.incarnation), id: stream.id })
+    }
+
+    /// If the request asks for it, advances its start offset to the newest checkpoint that has a usable state of the
+    /// log, and returns that state.
+    async fn skip_to_checkpoint(
+        &self,
+        request: &mut ReplayRequest,
+        checkpoints: &mut CheckpointCache,
+    ) -> Result<Option<LogState>, WalReadError> {
+        if request.range != ReplayRange::SinceCheckpoint {
+            return Ok(None);
+        }
+        for stream in request.wal_epochs.iter().rev().map(StreamKey::of) {
+            let states = match checkpoints.get(&stream) {
+                Some(states) => states.clone(),
+                None => {
+                    let states = Rc::new(self.locate(stream)?.latest_checkpoint().await?.1.logs);
+                    checkpoints.insert(stream, states.clone());
+                    states
+                }
+            };
+            let is_usable = |state: &&LogState| state.end > request.from && is_valid_prefix(&request.wal_epochs, state);
+            if let Some(state) = states.get(&request.key).filter(is_usable) {
+                request.from = state.end;
+                return Ok(Some(state.clone()));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Seals the stream if necessary, then reads its objects from newest to oldest until no WAL epoch can have more
+    /// slices in older objects.
+    async fn replay_stream(
+        &self,
+        stream: &StreamLocation,
+        replays: &mut EpochReplays,
+        policy: MissingDataPolicy,
+    ) -> Result<(), WalReadError> {
+        let started_at = now();
+        stream.verify_bucket().await?;
+        let floor = replays.values().map(|replay| replay.floor).max().unwrap_or(0);
+        let (mut covers, Checkpoint { last: last_slices, .. }) = stream.latest_checkpoint().await?;
+        if covers < floor {
+            handle_missing(policy, MissingData::Checkpoint { prefix: stream.prefix(), covers: floor })?;
+            covers = floor;
+        }
+        let sealed_at = match replays.values().any(|replay| replay.needs_seal) {
+            true => Some(self.seal_stream(stream, covers).await?),
+            false => None,
+        };
+
+        // Read the objects that the checkpoint does not cover.
+        let mut recent = stream.list(covers..u64::MAX).await?;
+        recent.retain(|entry| sealed_at.is_none_or(|end| entry.number < end));
+        if let Some(number) = sealed_at.and_then(|end| first_missing(covers..end, &recent)) {
+            handle_missing(policy, MissingData::Object(stream.object_key(number)))?;
+        }
+        let mut pending: BTreeSet<TopicIdPartition> = replays.keys().copied().collect();
+        let is_start_deleted = sealed_at.is_none()
+            && recent.first().is_none_or(|first| first.number > covers)
+            && (covers == 0 || stream.has_nothing_below(covers).await?);
+        let mut objects = stream.read_heads(recent, replays, &mut pending, policy).await?;
+        if is_start_deleted {
+            // The stream has ended, and garbage collection has gone beyond its last checkpoint.
+            mark_older_deleted(replays, &pending);
+        }
+
+        // Read older objects. A partition that is absent from the checkpoint has no slices in them.
+        pending.retain(|key| {
+            let (replay, last) = (replays.get_mut(key), last_slices.get(key));
+            replay.zip(last).is_some_and(|(replay, last)| {
+                // A slice from before the WAL epoch may reach beyond its start, if a transfer abandoned the upload.
+                last.object >= replay.first_object && replay.scan.extend_to(last.end) == ScanControl::Continue
+            })
+        });
+        let newest_of = |key: &TopicIdPartition| {
+            let (replay, last) = (replays.get(key)?, last_slices.get(key)?);
+            Some(newest_object_to_read(last.object, &stream.space, stream.id, replay.resume_at.as_ref()))
+        };
+        let mut below = pending.iter().filter_map(newest_of).max().map_or(0, |newest| newest + 1);
+        while below > 0 && !pending.is_empty() {
+            let from = below.saturating_sub(u64::try_from(LIST_KEYS_MAX).expect("limit should fit in u64"));
+            let page = stream.list(from..below).await?;
+            let first = page.first().map_or(below, |entry| entry.number);
+            let has_gap = sealed_at.is_some() && first > from.max(floor);
+            if has_gap {
+                handle_missing(policy, MissingData::Objects { prefix: stream.prefix(), from, to: first })?;
+            }
+            objects += stream.read_heads(page, replays, &mut pending, policy).await?;
+            below = from;
+            if has_gap {
+                below = 0;
+            } else if first > from && stream.has_nothing_below(first).await? {
+                // Garbage collection has deleted all older objects.
+                mark_older_deleted(replays, &pending);
+                below = 0;
+            }
+        }
+        let (partitions, elapsed) = (replays.len(), now() - started_at);
+        info!(stream = stream.prefix(), partitions, objects, ?elapsed, "finished WAL recovery scan");
+        Ok(())
+    }
+
+    /// Seals the stream of a fenced writer (R16), and returns the number of the lowest seal, which is the end of the
+    /// stream.
+    ///
+    /// The writer may still be alive, and it can be as many objects ahead as it has PUT slots. The first round seals
+    /// twice the base number of slots concurrently. Each further round seals twice as many positions, up to twice the
+    /// most slots that a writer can have, so that the writer cannot outrun the seals.
+    async fn seal_stream(&self, stream: &StreamLocation, covers: u64) -> Result<u64, WalReadError> {
+        if self.own_stream.is_writing_to(stream) {
+            return Err(WalReadError::StreamStillOpen);
+        }
+        let entries = stream.list(covers..u64::MAX).await?;
+        let mut from = first_seal_position(covers, &entries);
+        let mut width = u64::try_from(self.context.config.wal.base_puts_in_flight * 2).expect("a usize fits in a u64");
+        loop {
+            let start_seal =
+                |number| spawn(TaskPriority::Foreground, put_seal(stream.bucket.clone(), stream.object_key(number)));
+            let attempts: Vec<_> = (from..from + width).map(|number| (number, start_seal(number))).collect();
+            let mut lowest = None;
+            for (number, attempt) in attempts {
+                if attempt.await? == Occupant::Seal {
+                    lowest = lowest.or(Some(number));
+                }
+            }
+            if let Some(end) = lowest {
+                info!(stream = stream.prefix(), end, "sealed sequenced WAL stream");
+                return Ok(end);
+            }
+            from += width;
+            width = 2 * width.min(PUTS_IN_FLIGHT_MAX.unsigned_abs());
+        }
+    }
+}
+
+impl StreamLocation {
+    /// Verifies the bucket's label. In the wrong bucket the stream would appear empty and be sealed at its start.
+    async fn verify_bucket(&self) -> Result<(), WalReadError> {
+        let key = self.space.label();
+        let get = async || {
+            let label = self.bucket.recovery_store.get(&key, 0..LABEL_LENGTH).await;
+            label.inspect_err(|error| self.bucket.handle.report_failure(error))
+        };
+        let label = with_retries(request_deadline(), get).await;
+        if self.bucket.handle.is_foreign() {
+            return Err(LabelError::Unlabeled { ours: self.bucket.index }.into());
+        }
+        Ok(verify(label, self.bucket.index)?)
+    }
+
+    /// Reads the heads of `entries` from newest to oldest, and removes partitions from `pending` as they complete.
+    /// Returns the number of heads read.
+    async fn read_heads(
+        &self,
+        mut entries: Vec<StreamEntry>,
+        replays: &mut EpochReplays,
+        pending: &mut BTreeSet<TopicIdPartition>,
+        policy: MissingDataPolicy,
+    ) -> Result<usize, WalReadError> {
+        let count = entries.len();
+        while !entries.is_empty() && !pending.is_empty() {
+            let oldest = entries.len().saturating_sub(CONCURRENT_HEAD_READS);
+            let keys = Rc::new(pending.clone());
+            let start_read = |entry: StreamEntry| {
+                let key = self.object_key(entry.number);
+                let read = find_slices(self.bucket.clone(), key, entry.length, keys.clone(), policy);
+                (entry.number, spawn(TaskPriority::Foreground, read))
+            };
+            let reads: Vec<_> = entries.drain(oldest..).rev().map(start_read).collect();
+            for (number, read) in reads {
+                let (object, slices) = read.await?;
+                for (index, header) in slices {
+                    let replay = replays.get_mut(&header.key).expect("slices are filtered by the pending partitions");
+                    if number >= replay.first_object && replay.scan.offer(&object, index, &header) == ScanControl::Stop
+                    {
+                        pending.remove(&header.key);
+                    }
+                }
+                pending.retain(|key| replays.get(key).is_some_and(|replay| replay.first_object < number));
+            }
+        }
+        Ok(count - entries.len())
+    }
+
+    /// Returns the latest valid checkpoint and the number of objects that it covers, or an empty checkpoint if there is
+    /// none.
+    ///
+    /// A corrupt checkpoint can be skipped, because the objects hold the same information unless they have been
+    /// deleted.
+    pub(super) async fn latest_checkpoint(&self) -> Result<(u64, Checkpoint), WalReadError> {
+        let prefix = self.space.checkpoint_prefix(self.id);
+        let (mut checkpoints, mut pages) = (Vec::new(), Pages::new(&*self.bucket.recovery_store, &prefix));
+        // The deletion of an old checkpoint is not retried, so there may be several pages of them.
+        while let Some(page) = with_retries(request_deadline(), async || pages.next().await).await? {
+            checkpoints.extend(page);
+        }
+        for listed in checkpoints.iter().rev() {
+            if let Some(checkpoint) = self.read_checkpoint(listed).await? {
+                return Ok(checkpoint);
+            }
+            warn!(checkpoint = %listed.key, "skipping corrupt WAL checkpoint; recovery has to read more objects");
+        }
+        Ok((0, Checkpoint::default()))
+    }
+
+    /// Returns `None` if the checkpoint is corrupt. It is downloaded twice before that, in case it was corrupted in
+    /// transit.
+    async fn read_checkpoint(&self, listed: &ListedObject) -> Result<Option<(u64, Checkpoint)>, WalReadError> {
+        let covers = self.space.parse_checkpoint(self.id, &listed.key);
+        for _ in 0..2 {
+            let get = || self.bucket.recovery_store.get(&listed.key, 0..listed.length);
+            let result = with_retries(request_deadline(), get).await;
+            let bytes = result.map_err(|error| WalReadError::Read { key: listed.key.clone(), error })?;
+            if let Some(checkpoint) = covers.zip(decode(&bytes)) {
+                return Ok(Some(checkpoint));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Lists the objects in `numbers`, in ascending order.
+    ///
+    /// Seals are left out. They can be anywhere, because a successor that has itself been replaced may still write them
+    /// in place of objects that have been collected since.
+    pub(super) async fn list(&self, numbers: Range<u64>) -> Result<Vec<StreamEntry>, WalReadError> {
+        let (mut entries, mut from) = (Vec::new(), numbers.start);
+        loop {
+            let (page, more) = self.list_page(from).await?;
+            from = page.last().map_or(from, |last| last.number + 1);
+            let is_last = page.is_empty() || more == More::No || from >= numbers.end;
+            let objects = page.into_iter().filter(|entry| entry.length != SEAL_LENGTH);
+            entries.extend(objects.filter(|entry| numbers.contains(&entry.number)));
+            if is_last {
+                return Ok(entries);
+            }
+        }
+    }
+
+    /// Returns whether the stream has no objects below `number`. Garbage collection deletes only from the start of a
+    /// stream, so it cannot explain a gap that has older objects below it.
+    async fn has_nothing_below(&self, number: u64) -> Result<bool, WalReadError> {
+        let mut from = 0;
+        loop {
+            let (page, more) = self.list_page(from).await?;
+            if let Some(oldest) = page.iter().find(|entry| entry.length != SEAL_LENGTH) {
+                return Ok(oldest.number >= number);
+            }
+            match page.last() {
+                Some(last) if more == More::Yes => from = last.number + 1,
+                _ => return Ok(true),
+            }
+        }
+    }
+
+    async fn list_page(&self, from: u64) -> Result<(Vec<StreamEntry>, More), WalReadError> {
+        let (prefix, after) = (self.prefix(), from.checked_sub(1).map(|previous| self.object_key(previous)));
+        let page =
+            with_retries(request_deadline(), || self.bucket.recovery_store.list(&prefix, after.as_ref())).await?;
+        let entries = page.objects.iter().filter_map(|object| {
+            Some(StreamEntry { number: self.space.parse_sequenced(self.id, &object.key)?, length: object.length })
+        });
+        Ok((entries.collect(), page.more))
+    }
+}
+
+fn mark_older_deleted(replays: &mut EpochReplays, pending: &BTreeSet<TopicIdPartition>) {
+    replays
+        .iter_mut()
+        .filter(|(key, _)| pending.contains(key))
+        .for_each(|(_, replay)| replay.scan.mark_older_deleted());
+}
+
+/// Returns an object's slices of `partitions`. `policy` decides whether a missing or corrupt object is an error.
+async fn find_slices(
+    bucket: Rc<Bucket>,
+    key: ObjectKey,
+    length: u64,
+    partitions: Rc<BTreeSet<TopicIdPartition>>,
+    policy: MissingDataPolicy,
+) -> Result<ObjectSlices, WalReadError> {
+    let skip = |missing| handle_missing(policy, missing).map(|()| Vec::new());
+    let read = read_object_head(&bucket, &key, length, request_deadline(), |head| filter_slices(head, &partitions));
+    let slices = match read.await {
+        Ok(slices) => slices,
+        Err(HeadReadError::Store(error)) => return Err(WalReadError::Read { key, error }),
+        Err(HeadReadError::NotFound) => skip(MissingData::Object(key.clone()))?,
+        Err(HeadReadError::Corrupt(error)) => skip(MissingData::CorruptObject { key: key.clone(), error })?,
+    };
+    Ok((ObjectLocation { bucket: bucket.index, key }, slices))
+}
+
+/// Writes a seal at `key` unless the key already exists, and returns what occupies the key afterwards.
+async fn put_seal(bucket: Rc<Bucket>, key: ObjectKey) -> Result<Occupant, WalReadError> {
+    let (store, deadline) = (&bucket.recovery_store, request_deadline());
+    let mut backoff = Backoff::new(RETRY_BACKOFF, RETRY_BACKOFF_MAX);
+    loop {
+        let put = Put { key: key.clone(), parts: vec![seal()], create_only: CreateOnly::Yes };
+        let timed_out = |_| Err(StoreError::timeout(ATTEMPT_TIMEOUT));
+        let error = match timeout(ATTEMPT_TIMEOUT, store.put(put)).await.unwrap_or_else(timed_out) {
+            Ok(()) => return Ok(Occupant::Seal),
+            Err(StoreError::AlreadyExists) => match with_retries(deadline, || store.get(&key, 0..SEAL_LENGTH)).await {
+                Ok(bytes) if is_seal(&bytes) => return Ok(Occupant::Seal),
+                // An object that is shorter than a seal is corrupt, which is reported when its head is read.
+                Ok(_) | Err(StoreError::OutOfRange { .. }) => return Ok(Occupant::Object),
+                Err(error) => error,
+            },
+            Err(error) => error,
+        };
+        let delay = backoff.next_delay();
+        if now() + delay >= deadline {
+            return Err(WalReadError::Seal { key, error });
+        }
+        sleep(with_jitter(delay)).await;
+    }
+}
+
+fn request_deadline() -> Instant {
+    now() + REQUEST_TIMEOUT
+}
+
+/// Plans a replay for each WAL epoch of the request that extends beyond the request's start offset.
+fn plan_replays(request_index: usize, request: &ReplayRequest) -> Vec<(PassKey, EpochReplay)> {
+    let mut replays: Vec<(PassKey, EpochReplay)> = Vec::new();
+    for (epoch_index, epoch) in request.wal_epochs.iter().enumerate() {
+        let end = epoch.end.or_else(|| request.wal_epochs.get(epoch_index + 1).map(|next| next.start));
+        if end.is_some_and(|end| end <= request.from) {
+            continue;
+        }
+        let stream = StreamKey::of(epoch);
+        let earlier_passes = replays.iter().filter(|((other, _), _)| other.id == stream.id).count();
+        let range = ScanRange { start: epoch.start, below: end, from: request.from };
+        let replay = EpochReplay {
+            request_index,
+            epoch_index,
+            first_object: epoch.first_object,
+            floor: if end.is_none() { request.floor } else { 0 },
+            needs_seal: end.is_none(),
+            resume_at: request.resume_at.clone(),
+            scan: if request.range == ReplayRange::Newest {
+                WalEpochScan::newest(range)
+            } else {
+                WalEpochScan::new(range)
+            },
+        };
+        replays.push(((stream, earlier_passes), replay));
+    }
+    replays
+}
+
+/// Returns the number of the newest object that needs to be read, given that object `last` holds the partition's last
+/// slice. `resume_at` lowers the result only if it belongs to the same stream.
+fn newest_object_to_read(last: u64, space: &KeySpace, stream: StreamId, resume_at: Option<&ObjectKey>) -> u64 {
+    let resume_at = resume_at.and_then(|key| space.parse_sequenced(stream, key));
+    resume_at.map_or(last, |number| number.min(last))
+}
+
+/// Returns whether a checkpointed log state describes a non-empty prefix of the log that `epochs` define. It does not
+/// if a later leader epoch starts below the state's end offset.
+fn is_valid_prefix(epochs: &[WalEpoch], state: &LogState) -> bool {
+    let latest = state.epochs.last().map(|(leader_epoch, _)| *leader_epoch);
+    let next = epochs.iter().find(|epoch| Some(epoch.leader_epoch) > latest);
+    state.start < state.end && next.is_none_or(|next| state.end <= next.start)
+}
+
+/// Returns the position at which sealing starts: the first number at or above `covers` that has no object.
+///
+/// A gap is skipped if the objects after it reach further than any writer can be ahead. The missing object must then
+/// have existed and been deleted. A seal in its place would cut off acknowledged records and would not stop the writer.
+pub(crate) fn first_seal_position(covers: u64, entries: &[StreamEntry]) -> u64 {
+    let objects = || entries.iter().filter(|entry| entry.length != SEAL_LENGTH).map(|entry| entry.number);
+    let window = u64::try_from(PUTS_IN_FLIGHT_MAX).expect("limit should fit in u64");
+    let published = objects().next_back().map_or(covers, |newest| covers.max((newest + 1).saturating_sub(window)));
+    let contiguous =
+        objects().skip_while(|number| *number < published).zip(published..).take_while(|(number, next)| number == next);
+    published + u64::try_from(contiguous.count()).expect("a usize fits in a u64")
+}
+
+/// Returns the first of `numbers` that is absent from `entries`, which must be in ascending order.
+fn first_missing(mut numbers: Range<u64>, entries: &[StreamEntry]) -> Option<u64> {
+    let mut listed = entries.iter().map(|entry| entry.number);
+    numbers.find(|number| listed.next() != Some(*number))
+}
+
+/// Concatenates the results of several WAL epochs in offset order.
+///
+/// If the start of an epoch has been garbage collected, the epochs before it are dropped. No slices are added after a
+/// gap, or after a partial result whose remainder the next replay will find.
+fn merge_epochs(epochs: BTreeMap<usize, WalEpochScanResult>, from: Offset) -> WalEpochScanResult {
+    let mut merged = WalEpochScanResult {
+        checkpoint_state: None,
+        end: from,
+        first_available: None,
+        slices: Vec::new(),
+        resume_points: Vec::new(),
+        gap: None,
+    };
+    for epoch in epochs.into_values() {
+        if epoch.first_available.is_some() {
+            merged = epoch;
+            continue;
+        }
+        if merged.gap.is_none() && !merged.is_partial() {
+            merged.slices.extend(epoch.slices);
+            (merged.resume_points, merged.gap) = (epoch.resume_points, epoch.gap);
+        }
+        merged.end = epoch.end;
+    }
+    merged
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use bytes::Bytes;
+    use sakia_io::sim::World;
+    use sakia_protocol::batch::Compression;
+    use sakia_protocol::ids::{BrokerEpoch, BrokerId, LeaderEpoch, PartitionIndex};
+    use sakia_remote::key::SEQUENCED_BASE;
+    use sakia_remote::wal::object::SliceHeader;
+    use sakia_remote::wal::object_ack::stream_checkpoint::encode;
+    use sakia_remote::wal::scan::LocatedSlice;
+    use sakia_store::SimulatedBucket;
+
+    use super::*;
+    use crate::recovery::test_support::connect;
+
+    #[test]
+    fn latest_checkpoint_is_found_across_listing_pages() {
+        let (world, bucket) = (World::new(1), SimulatedBucket::new(1));
+        let test = async move {
+            let id = StreamId { broker: BrokerId::new(1), broker_epoch: BrokerEpoch::new(1) };
+            let client = connect(&bucket);
+            let stream = StreamLocation { bucket: client, space: KeySpace::new("p", "i"), id };
+            assert_eq!(stream.latest_checkpoint().await, Ok((0, Checkpoint::default())));
+            for covers in 1..=2100 {
+                bucket.overwrite(&stream.space.checkpoint(id, covers), encode(&Checkpoint::default()));
+            }
+            assert_eq!(stream.latest_checkpoint().await, Ok((2100, Checkpoint::default())));
+        };
+        world.block_on(&world.machine("one"), Duration::from_secs(60), test).expect("the test finishes in time");
+    }
+
+    #[test]
+    fn corrupt_checkpoint_falls_back_to_the_previous_one_or_none() {
+        let (world, bucket) = (World::new(1), SimulatedBucket::new(1));
+        let test = async move {
+            let id = StreamId { broker: BrokerId::new(1), broker_epoch: BrokerEpoch::new(1) };
+            let client = connect(&bucket);
+            let stream = StreamLocation { bucket: client, space: KeySpace::new("p", "i"), id };
+            let mut corrupt = encode(&Checkpoint::default()).to_vec();
+            corrupt[10] ^= 1;
+            bucket.overwrite(&stream.space.checkpoint(id, 7), encode(&Checkpoint::default()));
+            bucket.overwrite(&stream.space.checkpoint(id, 9), corrupt.clone().into());
+            assert_eq!(stream.latest_checkpoint().await, Ok((7, Checkpoint::default())));
+            bucket.overwrite(&stream.space.checkpoint(id, 7), corrupt.into());
+            assert_eq!(stream.latest_checkpoint().await, Ok((0, Checkpoint::default())));
+        };
+        world.block_on(&world.machine("one"), Duration::from_secs(60), test).expect("the test finishes in time");
+    }
+
+    #[test]
+    fn empty_object_is_neither_a_checkpoint_nor_a_seal() {
+        let (world, bucket) = (World::new(1), SimulatedBucket::new(1));
+        let test = async move {
+            let id = StreamId { broker: BrokerId::new(1), broker_epoch: BrokerEpoch::new(1) };
+            let client = connect(&bucket);
+            let stream = StreamLocation { bucket: client.clone(), space: KeySpace::new("p", "i"), id };
+            bucket.overwrite(&stream.space.checkpoint(id, 7), encode(&Checkpoint::default()));
+            bucket.overwrite(&stream.space.checkpoint(id, 9), Bytes::new());
+            assert_eq!(stream.latest_checkpoint().await, Ok((7, Checkpoint::default())));
+            bucket.overwrite(&stream.object_key(9), Bytes::new());
+            assert!(matches!(put_seal(client.clone(), stream.object_key(9)).await, Ok(Occupant::Object)));
+            assert!(matches!(put_seal(client, stream.object_key(10)).await, Ok(Occupant::Seal)));
+        };
+        world.block_on(&world.machine("one"), Duration::from_secs(60), test).expect("the test finishes in time");
+    }
+
+    #[test]
+    fn merge_stops_after_a_partial_epoch() {
+        let slice = |(base, next): &(i64, i64)| LocatedSlice {
+            object: ObjectLocation { bucket: 0, key: ObjectKey::new("o") },
+            number: 0,
+            header: SliceHeader {
+                key: TopicIdPartition { topic_id: Uuid::ZERO, partition: PartitionIndex::new(0) },
+                leader_epoch: LeaderEpoch::new(1),
+                base: Offset::new(*base),
+                next: Offset::new(*next),
+                start: 0,
+                end: 1,
+                crc32c: 0,
+                max_timestamp_ms: 0,
+                log_start: Offset::ZERO,
+                codec: Compression::None,
+                raw_length: 1,
+            },
+        };
+        let wal_epoch = |end, slices: &[(i64, i64)]| {
+            let (end, slices) = (Offset::new(end), slices.iter().map(slice).collect());
+            WalEpochScanResult {
+                checkpoint_state: None,
+                end,
+                first_available: None,
+                slices,
+                resume_points: Vec::new(),
+                gap: None,
+            }
+        };
+        let merged = |first: &[(i64, i64)]| {
+            let result =
+                merge_epochs([(0, wal_epoch(40, first)), (1, wal_epoch(90, &[(40, 90)]))].into(), Offset::ZERO);
+            (result.end.get(), result.slices.len())
+        };
+        assert_eq!(merged(&[(0, 20), (20, 40)]), (90, 3));
+        assert_eq!(merged(&[(0, 20)]), (90, 1), "the next replay starts at 20");
+        assert_eq!(merged(&[]), (90, 1), "the log holds all of the first wal_epoch");
+    }
+
+    #[test]
+    fn checkpointed_log_state_is_rejected_if_a_later_epoch_starts_below_its_end() {
+        let wal_epoch = |epoch, start| WalEpoch {
+            bucket: 0,
+            broker: BrokerId::new(1),
+            broker_epoch: BrokerEpoch::new(1),
+            incarnation: Uuid::ZERO,
+            first_object: 0,
+            leader_epoch: LeaderEpoch::new(epoch),
+            start: Offset::new(start),
+            end: None,
+        };
+        let wal_epochs = [wal_epoch(1, 0), wal_epoch(3, 40)];
+        let is_valid_prefix = |epoch, start, end| {
+            let epochs = vec![(LeaderEpoch::new(epoch), Offset::ZERO)];
+            is_valid_prefix(
+                &wal_epochs,
+                &LogState { end: Offset::new(end), start: Offset::new(start), epochs, producers: Bytes::new() },
+            )
+        };
+        assert_eq!(
+            [is_valid_prefix(1, 0, 40), is_valid_prefix(1, 0, 41), is_valid_prefix(3, 0, 90)],
+            [true, false, true]
+        );
+        assert!(!is_valid_prefix(3, 90, 90), "the state of an empty log saves no reads");
+    }
+
+    #[test]
+    fn replay_resumes_only_within_the_same_stream() {
+        let space = KeySpace::new("p", "i");
+        let stream = |epoch| StreamId { broker: BrokerId::new(1), broker_epoch: BrokerEpoch::new(epoch) };
+        let resume_at = |epoch, number| space.wal_object(stream(epoch), SEQUENCED_BASE + number);
+        let newest = |resume_at: Option<ObjectKey>| newest_object_to_read(5000, &space, stream(7), resume_at.as_ref());
+        assert_eq!([newest(None), newest(Some(resume_at(7, 1200)))], [5000, 1200]);
+        assert_eq!(newest(Some(resume_at(8, 1200))), 5000, "the resume point is in a later stream");
+        assert_eq!(newest(Some(resume_at(7, 5001))), 5000, "the resume point is newer than the checkpoint");
+    }
+
+    #[test]
+    fn sealing_skips_gaps_left_by_deleted_objects() {
+        let end = |numbers: &mut dyn Iterator<Item = u64>| {
+            let listed: Vec<StreamEntry> = numbers.map(|number| StreamEntry { number, length: 1000 }).collect();
+            first_seal_position(10, &listed)
+        };
+        assert_eq!(end(&mut (0..0)), 10);
+        assert_eq!(end(&mut (10..20)), 20);
+        assert_eq!(end(&mut (10..20).chain(21..24)), 20, "the later objects were uploaded concurrently");
+        assert_eq!(end(&mut (10..20).chain(21..84)), 20, "the gap is within the largest upload window");
+        assert_eq!(end(&mut (10..20).chain(21..85)), 85);
+        assert_eq!(end(&mut (10..20).chain(21..90).chain(91..93)), 90);
+    }
+
+    #[test]
+    fn first_missing_object_is_reported() {
+        let missing = |numbers: &[u64]| {
+            let listed: Vec<StreamEntry> =
+                numbers.iter().map(|number| StreamEntry { number: *number, length: 1000 }).collect();
+            first_missing(3..7, &listed)
+        };
+        assert_eq!([missing(&[3, 4, 5, 6]), missing(&[3, 5, 6]), missing(&[3, 4, 5])], [None, Some(4), Some(6)]);
+    }
+
+    #[test]
+    fn sealing_starts_at_an_existing_seal() {
+        let object = |number| StreamEntry { number, length: 1000 };
+        let seal = |number| StreamEntry { number, length: SEAL_LENGTH };
+        assert_eq!(first_seal_position(0, &[object(0), object(1), seal(2), object(3), seal(4)]), 2);
+    }
+}

@@ -1,0 +1,499 @@
+//! The sequenced WAL stream, whose objects acknowledge the writes of topics with `remote.wal.ack=object` (R18).
+//!
+//! A leader first begins a WAL epoch in the stream and then enqueues ranges of record batches. One task per object
+//! uploads it. Objects are published to the shards in order, and the shards then acknowledge the records.
+//!
+//! These topics cannot share the plain stream. That stream has gaps where uploads failed and its objects are deleted by
+//! age, whereas a shared object would have to be kept as long as its longest-lived slice.
+//!
+//! # Invariants
+//! - An object is published only after all objects before it.
+//! - An upload is retried until it succeeds or the stream is closed. It delays all later objects, of which there are
+//!   fewer than the most PUT slots that a broker can have, but it releases its slot during each backoff.
+//! - Only ranges that belong to a WAL epoch of the open stream are accepted.
+
+use std::cell::{Cell, Ref, RefCell};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Range;
+use std::rc::Rc;
+use std::time::Duration;
+
+use sakia_config::WalConfig;
+use sakia_io::{Backoff, OneshotSender, TaskPriority, now, sleep, spawn};
+use sakia_protocol::ids::{TopicIdPartition, Uuid};
+use sakia_remote::cost::SequencedWalUsage;
+use sakia_remote::key::{KeySpace, SEQUENCED_BASE, StreamId};
+use sakia_remote::wal::frozen::ObjectIdentity;
+use sakia_remote::wal::object_ack::stream_checkpoint::{Checkpoint, LastSlice, LastSlices, LogStates};
+use sakia_remote::wal::pack::{EnqueueResult, FrozenPlan, Packer, PackerConfig};
+use sakia_remote::{FrozenObject, ObjectKey};
+use sakia_replica::cluster::messages::WalStreamPosition;
+use sakia_store::upload::{PutError, ResendReason};
+use tracing::{debug, error};
+
+use crate::combiner::bucket::Bucket;
+use crate::combiner::context::CombinerContext;
+use crate::combiner::object_writer::{ObjectWriter, freeze};
+use crate::combiner::plain_stream::PlainStream;
+use crate::combiner::slots::StreamKind;
+use crate::messages::{CheckpointLogStates, UploadBatch, WalMetadataRecord, WalObjectEvent};
+
+/// The maximum total size of the log states in one checkpoint. Partitions that do not fit are omitted, and a new leader
+/// without a local log must then download all of the partition's records before it serves requests.
+const CHECKPOINT_LOGS_BYTES: usize = 4 << 20;
+const _: () = assert!(super::log_states::LOG_STATE_BYTES <= CHECKPOINT_LOGS_BYTES);
+
+/// The initial delay before an upload starts again after it has exhausted its retries.
+const RETRY_BACKOFF: Duration = Duration::from_millis(100);
+
+/// The longest such delay. It bounds how long `acks=all` producers keep waiting after the bucket has recovered.
+const RETRY_BACKOFF_MAX: Duration = Duration::from_secs(2);
+
+/// Identifies the sequenced stream of any broker, together with the bucket and key space that contain it.
+#[derive(Clone)]
+pub(crate) struct StreamLocation {
+    pub bucket: Rc<Bucket>,
+    pub space: KeySpace,
+    pub id: StreamId,
+}
+
+impl StreamLocation {
+    /// Returns the key of an object. Objects are numbered from 0.
+    pub fn object_key(&self, number: u64) -> ObjectKey {
+        self.space.wal_object(self.id, SEQUENCED_BASE + number)
+    }
+
+    /// Returns the common prefix of the stream's object keys.
+    pub fn prefix(&self) -> String {
+        self.space.sequenced_prefix(self.id)
+    }
+}
+
+/// Queues, uploads and publishes the ranges of topics whose writes are acknowledged by the object store.
+pub(crate) struct SequencedStream {
+    context: Rc<CombinerContext>,
+    writer: Rc<ObjectWriter>,
+    /// The plain stream belongs to the same registration, so it is fenced together with this one.
+    plain: Rc<PlainStream>,
+    packer: RefCell<Packer>,
+    /// `None` until a bucket is selected, and after the stream was fenced.
+    open: RefCell<Option<OpenStream>>,
+    /// Leaders that are waiting for the stream to open, with their generations. There is one per led partition.
+    pending_epochs: RefCell<Vec<(TopicIdPartition, u64, OneshotSender<WalStreamPosition>)>>,
+    /// Failed uploads that are waiting for a PUT slot. The upload window bounds their number.
+    retry_queue: RefCell<VecDeque<Upload>>,
+    /// Whether a task is publishing objects. Only one task may do so at a time, to preserve the order.
+    is_publishing: Cell<bool>,
+    usage: Cell<SequencedWalUsage>,
+    /// The total size of the objects that this process has published and not yet deleted.
+    stored_bytes: Cell<u64>,
+}
+
+/// The state of the stream under one registration.
+struct OpenStream {
+    location: StreamLocation,
+    incarnation: Uuid,
+    /// The number of the next object to be created.
+    next: u64,
+    /// All objects below this number have been uploaded and published.
+    published: u64,
+    /// All objects below this number are covered by the latest checkpoint.
+    checkpointed: u64,
+    /// All objects below this number have been deleted.
+    deleted: u64,
+    /// Uploaded objects that cannot be published until an earlier upload has succeeded.
+    unpublished: BTreeMap<u64, FrozenObject>,
+    /// The partitions that have a WAL epoch in this stream. Only ranges with a higher generation than the stored one
+    /// are accepted (R7).
+    wal_epochs: BTreeMap<TopicIdPartition, u64>,
+    /// The last published slice of each partition.
+    last_slices: LastSlices,
+    /// The log states of the partitions that this broker leads and that have no replica on another disk.
+    log_states: LogStates,
+}
+
+impl OpenStream {
+    fn needs_checkpoint(&self) -> bool {
+        self.published > self.checkpointed
+    }
+}
+
+/// An object that has not been uploaded successfully yet.
+struct Upload {
+    location: StreamLocation,
+    object: FrozenObject,
+    /// The time at which the object's oldest range was enqueued.
+    oldest_at: Duration,
+    backoff: Backoff,
+}
+
+/// A checkpoint that is ready to be written.
+pub(crate) struct PendingCheckpoint {
+    pub location: StreamLocation,
+    /// The number of objects that the checkpoint covers.
+    pub covers: u64,
+    pub contents: Checkpoint,
+    /// The number of objects that the previous checkpoint covers, or 0 if there is none.
+    pub previous: u64,
+}
+
+// The upload path.
+impl SequencedStream {
+    /// Creates a closed stream. Its queue has no limit of its own, because the shards reserve memory for every range.
+    pub fn new(
+        context: Rc<CombinerContext>,
+        writer: Rc<ObjectWriter>,
+        plain: Rc<PlainStream>,
+        config: PackerConfig,
+    ) -> Rc<Self> {
+        Rc::new(Self {
+            context,
+            writer,
+            plain,
+            packer: RefCell::new(Packer::new(PackerConfig { queue_bytes_max: usize::MAX, ..config })),
+            open: RefCell::default(),
+            pending_epochs: RefCell::default(),
+            retry_queue: RefCell::default(),
+            is_publishing: Cell::default(),
+            usage: Cell::default(),
+            stored_bytes: Cell::default(),
+        })
+    }
+
+    /// Opens the stream of a new registration and responds to the leaders that are waiting for it.
+    pub fn open(&self, location: StreamLocation, incarnation: Uuid) {
+        *self.open.borrow_mut() = Some(OpenStream {
+            location,
+            incarnation,
+            next: 0,
+            published: 0,
+            checkpointed: 0,
+            deleted: 0,
+            unpublished: BTreeMap::new(),
+            wal_epochs: BTreeMap::new(),
+            last_slices: LastSlices::new(),
+            log_states: LogStates::new(),
+        });
+        self.complete_pending_epochs();
+    }
+
+    /// Closes the stream and releases the memory reserved for the ranges that will never be published.
+    pub fn close(&self) {
+        let open = self.open.take();
+        for range in self.packer.borrow_mut().take_expired(Duration::MAX) {
+            self.context.bucket_state.release(range.bytes.len());
+        }
+        let failed = self.retry_queue.take().into_iter().map(|upload| upload.object);
+        for object in open.into_iter().flat_map(|open| open.unpublished.into_values()).chain(failed) {
+            self.release_memory(&object);
+        }
+    }
+
+    /// Returns whether `location` is the stream that this broker is currently writing.
+    pub fn is_writing_to(&self, location: &StreamLocation) -> bool {
+        let is_same = |open: &OpenStream| open.location.id == location.id && open.location.space == location.space;
+        self.open.borrow().as_ref().is_some_and(is_same)
+    }
+
+    pub fn packer(&self) -> Ref<'_, Packer> {
+        self.packer.borrow()
+    }
+
+    pub fn reconfigure(&self, wal: &WalConfig) {
+        self.packer.borrow_mut().set_batching(wal.upload_interval, wal.upload_bytes);
+    }
+
+    /// Begins a WAL epoch. The response is the position at or after which all of the epoch's objects will be written.
+    /// It is delayed until the stream is open.
+    pub fn begin_wal_epoch(&self, key: TopicIdPartition, generation: u64, reply: OneshotSender<WalStreamPosition>) {
+        self.pending_epochs.borrow_mut().push((key, generation, reply));
+        self.complete_pending_epochs();
+    }
+
+    fn complete_pending_epochs(&self) {
+        let mut open = self.open.borrow_mut();
+        let Some(open) = open.as_mut() else { return };
+        for (key, generation, reply) in self.pending_epochs.take() {
+            open.wal_epochs.insert(key, generation);
+            // Ranges that an earlier leadership abandoned must not appear in the objects of this WAL epoch.
+            for range in self.packer.borrow_mut().take_stale(key, generation) {
+                self.context.bucket_state.release(range.bytes.len());
+            }
+            // The receiver is gone if the leadership has ended.
+            let _ = reply.send(WalStreamPosition {
+                bucket: open.location.bucket.index,
+                broker_epoch: open.location.id.broker_epoch,
+                incarnation: open.incarnation,
+                first_object: open.next,
+            });
+        }
+    }
+
+    /// Queues the ranges that belong to a current WAL epoch. Other ranges come from a leadership or a stream that has
+    /// ended, so no producer is waiting for them and they are dropped.
+    pub fn enqueue(&self, UploadBatch { ranges, at, .. }: UploadBatch) {
+        for range in ranges {
+            let epoch_generation =
+                self.open.borrow().as_ref().and_then(|open| open.wal_epochs.get(&range.key).copied());
+            let is_current = epoch_generation.is_some_and(|generation| range.generation > generation);
+            let bytes = range.bytes.len();
+            let is_accepted =
+                is_current && matches!(self.packer.borrow_mut().offer(range, at), EnqueueResult::Accepted);
+            if !is_accepted {
+                self.context.bucket_state.release(bytes);
+            }
+        }
+    }
+
+    /// Returns the time until the next object is due. Returns `None` if only an event can let an upload start: a
+    /// released slot, a published object or a new range.
+    pub fn poll_timeout(&self, at: Duration) -> Option<Duration> {
+        let has_window = self.open.borrow().as_ref().is_some_and(|open| self.remaining_window(open) > 0);
+        let due = self.packer.borrow().due(at)?;
+        (has_window && self.writer.slots.available() > 0).then_some(due)
+    }
+
+    /// Starts an upload if there is one to start, and returns whether it did. A PUT slot must be free.
+    ///
+    /// Failed uploads go first, because all later objects are waiting for them.
+    pub fn maybe_start_upload(self: &Rc<Self>) -> bool {
+        let retry = self.retry_queue.borrow_mut().pop_front();
+        if let Some(upload) = retry {
+            self.writer.slots.acquire(StreamKind::Sequenced);
+            self.writer.record_resend(ResendReason::Retried);
+            spawn(TaskPriority::Foreground, self.clone().upload(upload)).detach();
+            return true;
+        }
+        let Some((location, identity, plan)) = self.next_plan() else { return false };
+        self.writer.slots.acquire(StreamKind::Sequenced);
+        let stream = self.clone();
+        spawn(TaskPriority::Foreground, async move {
+            let oldest_at = plan.oldest_at;
+            let object = freeze(&location.space, identity, plan).await;
+            let backoff = Backoff::new(RETRY_BACKOFF, RETRY_BACKOFF_MAX);
+            stream.upload(Upload { location, object, oldest_at, backoff }).await;
+        })
+        .detach();
+        true
+    }
+
+    fn next_plan(&self) -> Option<(StreamLocation, ObjectIdentity, FrozenPlan)> {
+        let at = now().as_duration();
+        let mut open = self.open.borrow_mut();
+        let open = open.as_mut()?;
+        let mut packer = self.packer.borrow_mut();
+        packer.delay_until(self.writer.next_put_at());
+        let plan = packer.freeze(at, self.remaining_window(open))?;
+        self.writer.record_attempt(at);
+        let identity = self.writer.new_identity(&open.location.bucket, open.location.id, SEQUENCED_BASE + open.next);
+        open.next += 1;
+        Some((open.location.clone(), identity, plan))
+    }
+
+    /// Returns how many more objects may be created before the oldest unpublished one is published.
+    ///
+    /// Sealing relies on this window: a writer is never further ahead than its number of PUT slots.
+    fn remaining_window(&self, open: &OpenStream) -> usize {
+        let unpublished = usize::try_from(open.next - open.published).expect("bounded by the number of PUT slots");
+        self.writer.slots.capacity().saturating_sub(unpublished)
+    }
+
+    /// Uploads one object. If its retries are exhausted, the upload backs off and then waits for a PUT slot again.
+    async fn upload(self: Rc<Self>, mut upload: Upload) {
+        if !self.is_writing_to(&upload.location) {
+            self.writer.release_slot(StreamKind::Sequenced);
+            return self.release_memory(&upload.object);
+        }
+        match self.writer.put(StreamKind::Sequenced, &upload.location.bucket, &upload.object, upload.oldest_at).await {
+            Ok(()) => self.publish_in_order(upload.object).await,
+            Err(PutError::RetriesExhausted { attempts, last: error }) => {
+                debug!(object = %upload.object.key(), attempts, %error, "failed to upload WAL object; retrying");
+                sleep(upload.backoff.next_jittered_delay()).await;
+                self.retry_queue.borrow_mut().push_back(upload);
+                self.writer.notify.notify();
+            }
+            Err(error @ PutError::Fenced { .. }) => {
+                self.fence(upload.location.id, &error);
+                self.release_memory(&upload.object);
+            }
+        }
+    }
+
+    /// Closes both streams because a new leader has sealed this one, or another writer uses its keys. Nothing more is
+    /// acknowledged under this registration (R16).
+    fn fence(&self, id: StreamId, error: &PutError) {
+        let is_open = self.open.borrow().as_ref().is_some_and(|open| open.location.id == id);
+        if is_open {
+            error!(%error, "sequenced WAL stream was fenced; registering the broker again");
+            self.close();
+            self.plain.fence(id);
+        }
+    }
+
+    /// Records a successful upload, and publishes all objects that no longer wait for an earlier one.
+    async fn publish_in_order(&self, object: FrozenObject) {
+        let reference = object.reference();
+        match self.open.borrow_mut().as_mut().filter(|open| open.location.id == reference.stream()) {
+            Some(open) => drop(open.unpublished.insert(reference.sequence - SEQUENCED_BASE, object)),
+            // The stream was closed during the upload, so its leaderships have ended.
+            None => return self.release_memory(&object),
+        }
+        if self.is_publishing.replace(true) {
+            return;
+        }
+        while let Some(object) = self.pop_publishable() {
+            let reference = object.reference();
+            self.record_stored(u64::from(reference.object_length));
+            self.release_memory(&object);
+            self.writer.notify.notify();
+            self.writer.publish(&object).await;
+            self.context.send_metadata_records(vec![WalMetadataRecord {
+                bucket: reference.bucket,
+                broker_epoch: reference.broker_epoch,
+                sequence: reference.sequence,
+                event: WalObjectEvent::Created(object.head().clone()),
+            }]);
+        }
+        self.is_publishing.set(false);
+    }
+
+    fn pop_publishable(&self) -> Option<FrozenObject> {
+        let mut open = self.open.borrow_mut();
+        let open = open.as_mut()?;
+        let object = open.unpublished.remove(&open.published)?;
+        for slice in object.slices() {
+            open.last_slices.insert(slice.header.key, LastSlice { object: open.published, end: slice.header.next });
+        }
+        open.published += 1;
+        Some(object)
+    }
+
+    /// Releases the memory that the shards reserved for the object's ranges.
+    fn release_memory(&self, object: &FrozenObject) {
+        let lengths = object.slices().iter().map(|slice| slice.header.raw_length);
+        let bytes = lengths.map(|length| usize::try_from(length).expect("a u32 fits in a usize")).sum();
+        self.context.bucket_state.release(bytes);
+    }
+}
+
+// Bookkeeping for checkpoints, garbage collection and cost metrics.
+impl SequencedStream {
+    /// Returns whether objects have been published since the last checkpoint.
+    pub fn needs_checkpoint(&self) -> bool {
+        self.open.borrow().as_ref().is_some_and(OpenStream::needs_checkpoint)
+    }
+
+    /// Returns the next checkpoint, or `None` if none is needed.
+    pub fn pending_checkpoint(&self) -> Option<PendingCheckpoint> {
+        let open = self.open.borrow();
+        let open = open.as_ref().filter(|open| open.needs_checkpoint())?;
+        Some(PendingCheckpoint {
+            location: open.location.clone(),
+            covers: open.published,
+            contents: Checkpoint { last: open.last_slices.clone(), logs: open.log_states.clone() },
+            previous: open.checkpointed,
+        })
+    }
+
+    /// Updates the log states for the next checkpoint. `reported` must contain the reports of all shards.
+    pub fn update_log_states(&self, reported: CheckpointLogStates) {
+        if let Some(open) = self.open.borrow_mut().as_mut() {
+            merge_log_states(&mut open.log_states, reported);
+        }
+    }
+
+    /// Records that a checkpoint covering the first `covers` objects is durable.
+    pub fn mark_checkpointed(&self, id: StreamId, covers: u64) {
+        if let Some(open) = self.open.borrow_mut().as_mut().filter(|open| open.location.id == id) {
+            open.checkpointed = open.checkpointed.max(covers);
+        }
+    }
+
+    /// Returns the partitions that have begun a WAL epoch or published a slice in the stream.
+    pub fn partitions(&self) -> Vec<TopicIdPartition> {
+        let open = self.open.borrow();
+        let keys = open.iter().flat_map(|open| open.wal_epochs.keys().chain(open.last_slices.keys()).copied());
+        keys.collect::<BTreeSet<_>>().into_iter().collect()
+    }
+
+    /// Removes the partitions of deleted topics. Otherwise checkpoints would grow with every topic that ever existed.
+    pub fn remove_partitions(&self, deleted: &[TopicIdPartition]) {
+        if let Some(open) = self.open.borrow_mut().as_mut() {
+            for key in deleted {
+                open.wal_epochs.remove(key);
+                open.last_slices.remove(key);
+            }
+        }
+    }
+
+    /// Returns the numbers of the objects that a checkpoint covers and that have not been deleted yet.
+    pub fn deletion_candidates(&self) -> Option<(StreamLocation, Range<u64>)> {
+        let open = self.open.borrow();
+        let open = open.as_ref().filter(|open| open.deleted < open.checkpointed)?;
+        Some((open.location.clone(), open.deleted..open.checkpointed))
+    }
+
+    /// Records that the objects below number `below` have been deleted, which freed `bytes`.
+    pub fn mark_deleted(&self, id: StreamId, below: u64, bytes: u64) {
+        self.stored_bytes.set(self.stored_bytes.get().saturating_sub(bytes));
+        if let Some(open) = self.open.borrow_mut().as_mut().filter(|open| open.location.id == id) {
+            open.deleted = open.deleted.max(below);
+        }
+    }
+
+    /// Adds the storage used during `elapsed`, the time since the previous call, and returns the cumulative usage.
+    pub fn accrue_usage(&self, elapsed: Duration) -> SequencedWalUsage {
+        let mut usage = self.usage.get();
+        usage.byte_seconds += self.stored_bytes.get() as f64 * elapsed.as_secs_f64();
+        self.usage.set(usage);
+        usage
+    }
+
+    fn record_stored(&self, bytes: u64) {
+        let usage = self.usage.get();
+        self.usage.set(SequencedWalUsage { sent_bytes: usage.sent_bytes + bytes, ..usage });
+        self.stored_bytes.set(self.stored_bytes.get() + bytes);
+    }
+}
+
+/// Applies the shards' reports to `states`. Partitions that are no longer reported are removed, and states that do not
+/// fit in [`CHECKPOINT_LOGS_BYTES`] are omitted.
+fn merge_log_states(states: &mut LogStates, reported: CheckpointLogStates) {
+    states.retain(|key, _| reported.contains_key(key));
+    states.extend(reported.into_iter().filter_map(|(key, state)| Some((key, state?))));
+    let mut budget = CHECKPOINT_LOGS_BYTES;
+    states.retain(|_, state| {
+        let remaining = budget.checked_sub(state.encoded_length());
+        budget = remaining.unwrap_or(budget);
+        remaining.is_some()
+    });
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use sakia_protocol::ids::{Offset, PartitionIndex};
+    use sakia_remote::wal::object_ack::stream_checkpoint::LogState;
+
+    use super::*;
+
+    #[test]
+    fn log_state_keeps_its_checkpoint_space_while_it_is_reported() {
+        let key = |number| TopicIdPartition { topic_id: Uuid::ZERO, partition: PartitionIndex::new(number) };
+        let log = |bytes| LogState {
+            end: Offset::new(9),
+            start: Offset::ZERO,
+            epochs: Vec::new(),
+            producers: Bytes::from(vec![0_u8; bytes]),
+        };
+        let large = CHECKPOINT_LOGS_BYTES / 3 * 2;
+        let mut logs = LogStates::new();
+        let mut report = |reported: CheckpointLogStates| {
+            merge_log_states(&mut logs, reported);
+            logs.keys().copied().collect::<Vec<_>>()
+        };
+        assert_eq!(report([(key(0), Some(log(large)))].into()), [key(0)]);
+        assert_eq!(report([(key(0), None), (key(1), Some(log(large)))].into()), [key(0)]);
+        assert_eq!(report([(key(1), Some(log(large)))].into()), [key(1)]);
+    }
+}

@@ -1,0 +1,225 @@
+//! Reads the heads and slices of WAL objects with retries, for recovery and garbage collection.
+//!
+//! Data that fails validation is downloaded a second time before it is reported as corrupt, because it may have been
+//! corrupted in transit.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use bytes::Bytes;
+use sakia_io::{Backoff, Instant, blocking, now, sleep, timeout, with_jitter};
+use sakia_protocol::ids::TopicIdPartition;
+use sakia_remote::key::ObjectLocation;
+use sakia_remote::limits::HEAD_BYTES;
+use sakia_remote::wal::get::check_slice;
+use sakia_remote::wal::object::{HeadView, ObjectError, SliceHeader, read_head};
+use sakia_remote::wal::scan::LocatedSlice;
+use sakia_remote::{ObjectKey, StoreError};
+
+use crate::combiner::bucket::Bucket;
+use crate::messages::SliceReadError;
+
+/// How long one read is retried.
+pub(crate) const READ_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The timeout of a single attempt.
+pub(crate) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The initial delay between attempts.
+pub(crate) const RETRY_BACKOFF: Duration = Duration::from_millis(100);
+
+/// The longest delay between attempts. Backing off this far keeps new leaders from prolonging an overload of the
+/// bucket.
+pub(crate) const RETRY_BACKOFF_MAX: Duration = Duration::from_secs(5);
+const _: () = assert!(RETRY_BACKOFF_MAX.as_secs() < READ_TIMEOUT.as_secs());
+
+/// The number of object heads that one task reads concurrently.
+pub(crate) const CONCURRENT_HEAD_READS: usize = 16;
+
+/// An object and some of its slices, each with its index in the manifest.
+pub(crate) type ObjectSlices = (ObjectLocation, Vec<(usize, SliceHeader)>);
+
+/// The reason why the head of an object could not be read.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum HeadReadError {
+    /// The object does not exist, or it is shorter than its listed length.
+    #[error("object is missing")]
+    NotFound,
+    #[error("object is corrupt: {0}")]
+    Corrupt(ObjectError),
+    /// The store kept failing until the deadline.
+    #[error(transparent)]
+    Store(StoreError),
+}
+
+/// Downloads the head of an object whose listed size is `length`, and returns the result of calling `f` with it.
+///
+/// # Errors
+/// See [`HeadReadError`].
+pub(crate) async fn read_object_head<T>(
+    bucket: &Bucket,
+    key: &ObjectKey,
+    length: u64,
+    deadline: Instant,
+    f: impl Fn(HeadView<'_>) -> T,
+) -> Result<T, HeadReadError> {
+    let mut head_length = HEAD_BYTES.min(length);
+    let mut has_retried = false;
+    loop {
+        let bytes = match with_retries(deadline, || bucket.recovery_store.get(key, 0..head_length)).await {
+            Ok(bytes) => bytes,
+            Err(StoreError::NotFound | StoreError::OutOfRange { .. }) => return Err(HeadReadError::NotFound),
+            Err(error) => return Err(HeadReadError::Store(error)),
+        };
+        match read_head(&bytes) {
+            Ok(head) => return Ok(f(head)),
+            Err(ObjectError::Truncated { needed, .. })
+                if u64::try_from(needed).is_ok_and(|needed| needed > head_length && needed <= length) =>
+            {
+                head_length = u64::try_from(needed).expect("checked by the match guard");
+            }
+            Err(_) if !has_retried => has_retried = true,
+            Err(error) => return Err(HeadReadError::Corrupt(error)),
+        }
+    }
+}
+
+/// Downloads and validates one slice.
+pub(super) async fn read_slice(
+    bucket: &Bucket,
+    slice: &LocatedSlice,
+    deadline: Instant,
+) -> Result<Bytes, SliceReadError> {
+    let (key, index, header) = (&slice.object.key, slice.number, slice.header);
+    let mut has_retried = false;
+    loop {
+        let result = with_retries(deadline, || bucket.recovery_store.get(key, header.start..header.end)).await;
+        let bytes = result.map_err(|error| match error {
+            StoreError::NotFound | StoreError::OutOfRange { .. } => {
+                SliceReadError::NotFound { key: key.clone(), error }
+            }
+            error => SliceReadError::Unavailable(error),
+        })?;
+        match blocking(move || check_slice(index, header, bytes)).await {
+            Ok(slice) => return Ok(slice.bytes),
+            Err(_) if !has_retried => has_retried = true,
+            Err(error) => return Err(SliceReadError::Corrupt { key: key.clone(), error }),
+        }
+    }
+}
+
+/// Returns the slices that belong to `partitions`, each with its index in the manifest.
+pub(crate) fn filter_slices(head: HeadView<'_>, partitions: &BTreeSet<TopicIdPartition>) -> Vec<(usize, SliceHeader)> {
+    if head.prelude().is_fill {
+        // Its records are older than their position in the stream suggests, so they would end a scan too early (R30).
+        return Vec::new();
+    }
+    head.slices().enumerate().filter(|(_, slice)| partitions.contains(&slice.key)).collect()
+}
+
+/// Repeats a request with exponential backoff until it succeeds, the data turns out not to exist, or `deadline` is
+/// near.
+pub(crate) async fn with_retries<T>(
+    deadline: Instant,
+    attempt: impl AsyncFnMut() -> Result<T, StoreError>,
+) -> Result<T, StoreError> {
+    with_retries_and_timeout(ATTEMPT_TIMEOUT, deadline, attempt).await
+}
+
+/// Like [`with_retries`], but with a custom timeout for each attempt.
+pub(super) async fn with_retries_and_timeout<T>(
+    attempt_timeout: Duration,
+    deadline: Instant,
+    mut attempt: impl AsyncFnMut() -> Result<T, StoreError>,
+) -> Result<T, StoreError> {
+    let mut backoff = Backoff::new(RETRY_BACKOFF, RETRY_BACKOFF_MAX);
+    loop {
+        let (limit, delay) = ((deadline - now()).min(attempt_timeout), backoff.next_delay());
+        match timeout(limit, attempt()).await.unwrap_or_else(|_| Err(StoreError::timeout(limit))) {
+            Ok(value) => return Ok(value),
+            Err(error @ (StoreError::NotFound | StoreError::OutOfRange { .. })) => return Err(error),
+            Err(error) if now() + delay >= deadline => return Err(error),
+            Err(_) => sleep(with_jitter(delay)).await,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::RefCell;
+
+    use sakia_io::sim::World;
+    use sakia_io::{TaskPriority, spawn};
+    use sakia_store::SimulatedBucket;
+
+    use super::*;
+    use crate::recovery::test_support::{connect, object};
+
+    /// Flips a bit in the next GET response only. That response is produced within 3.2 ms, and the one after it no
+    /// sooner than 4.8 ms from now.
+    fn corrupt_next_get(bucket: &SimulatedBucket) {
+        bucket.change_faults(|faults| faults.corrupt_gets_per_mille = 1000);
+        let bucket = bucket.clone();
+        let stop_corrupting = async move {
+            sleep(Duration::from_millis(4)).await;
+            bucket.change_faults(|faults| faults.corrupt_gets_per_mille = 0);
+        };
+        spawn(TaskPriority::Background, stop_corrupting).detach();
+    }
+
+    #[test]
+    fn retries_back_off_exponentially() {
+        let world = World::new(1);
+        let test = async move {
+            let attempts = RefCell::new(Vec::new());
+            let attempt = async || {
+                attempts.borrow_mut().push(now());
+                Err::<(), _>(StoreError::Transient { reason: "503 SlowDown".to_owned() })
+            };
+            let result = with_retries(now() + READ_TIMEOUT, attempt).await;
+            assert!(matches!(result, Err(StoreError::Transient { .. })), "{result:?}");
+            let delays: Vec<Duration> = attempts.borrow().windows(2).map(|pair| pair[1] - pair[0]).collect();
+            assert!((8..17).contains(&delays.len()), "{delays:?}");
+            for (delay, longest_ms) in delays.iter().zip([100, 200, 400, 800, 1600, 3200, 5000]) {
+                let longest = Duration::from_millis(longest_ms);
+                assert!((longest / 2..=longest).contains(delay), "{delays:?}");
+            }
+        };
+        world.block_on(&world.machine("one"), Duration::from_secs(60), test).expect("the test finishes in time");
+    }
+
+    #[test]
+    fn empty_object_is_corrupt_rather_than_missing() {
+        let (world, bucket) = (World::new(1), SimulatedBucket::new(1));
+        let test = async move {
+            let (object, _) = object();
+            bucket.overwrite(object.key(), Bytes::new());
+            let client = connect(&bucket);
+            let head = read_object_head(&client, object.key(), 0, now() + READ_TIMEOUT, |head| head.sequence()).await;
+            assert!(matches!(head, Err(HeadReadError::Corrupt(_))), "{head:?}");
+        };
+        world.block_on(&world.machine("one"), Duration::from_secs(60), test).expect("the test finishes in time");
+    }
+
+    #[test]
+    fn data_corrupted_in_transit_is_downloaded_again() {
+        for seed in 0..10 {
+            let (world, bucket) = (World::new(seed), SimulatedBucket::new(seed));
+            let test = async move {
+                let (object, slice) = object();
+                bucket.overwrite(object.key(), object.put().parts.concat().into());
+                let client = connect(&bucket);
+                let (length, deadline) = (u64::from(object.reference().object_length), now() + READ_TIMEOUT);
+                corrupt_next_get(&bucket);
+                let head = read_object_head(&client, object.key(), length, deadline, |head| head.sequence()).await;
+                assert_eq!(head.expect("the stored object is intact"), 7, "seed {seed}");
+                sleep(Duration::from_millis(4)).await;
+                corrupt_next_get(&bucket);
+                let location = ObjectLocation { bucket: 0, key: object.key().clone() };
+                let located = LocatedSlice { object: location, number: 0, header: object.slices()[0].header };
+                assert_eq!(read_slice(&client, &located, deadline).await, Ok(slice), "seed {seed}");
+            };
+            world.block_on(&world.machine("one"), Duration::from_secs(60), test).expect("the test finishes in time");
+        }
+    }
+}

@@ -1,0 +1,221 @@
+//! Finds the backups in the buckets, selects the cluster to restore, and reads its newest valid backups.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use sakia_config::internal_topics::{OFFSETS_TOPIC, is_internal};
+use sakia_io::wall_clock_ms;
+use sakia_metadata::Image;
+use sakia_protocol::binary::DecodeError;
+use sakia_protocol::ids::{PartitionIndex, Uuid};
+use sakia_remote::request::ListedObject;
+use sakia_remote::{ObjectKey, StoreError};
+use sakia_store::ObjectStore;
+use sakia_store::pages::Pages;
+use sakia_tiered::with_retry;
+
+use super::seed::Seed;
+use super::{BucketLocation, RestoreBuckets, RestoreError, RestoreOptions};
+use crate::backup::BackupKeySpace;
+use crate::backup::format::{BackupObject, MetadataBackup, OffsetsBackup, StoredRecord};
+
+/// The cluster incarnation that is restored.
+pub(super) struct Source {
+    pub(super) space: BackupKeySpace,
+    /// The image in the newest valid metadata backup.
+    pub(super) image: Image,
+    /// When that backup was written, in milliseconds since the Unix epoch.
+    pub(super) time_ms: i64,
+    /// A checksum of the keys of the newest backups. It changes whenever the cluster writes another one.
+    pub(super) fingerprint: u32,
+    /// One sentence for each newer metadata backup that was skipped.
+    pub(super) warnings: Vec<String>,
+    /// The backups of each partition of `__consumer_offsets`.
+    offsets: BTreeMap<PartitionIndex, Vec<StoredBackup>>,
+}
+
+/// One copy of a backup.
+struct StoredBackup {
+    bucket: BucketLocation,
+    object: ListedObject,
+}
+
+/// An incarnation that has metadata backups.
+struct Candidate {
+    cluster_id: String,
+    incarnation: Uuid,
+    space: BackupKeySpace,
+    /// The newest valid backup and the time at which it was written.
+    newest: Option<(MetadataBackup, i64)>,
+    warnings: Vec<String>,
+}
+
+/// Selects the incarnation to restore. Without options there must be only one, apart from those that were restored
+/// before.
+pub(super) async fn select(buckets: &RestoreBuckets, options: &RestoreOptions) -> Result<Source, RestoreError> {
+    let locations = buckets.with_backups();
+    let prefix = locations.first().map_or("", |location| &location.prefix);
+    let mut candidates = Vec::new();
+    for (cluster_id, incarnation) in list_incarnations(locations).await? {
+        let (space, mut warnings) = (BackupKeySpace::new(prefix, &cluster_id, incarnation), Vec::new());
+        let newest = read_newest(&list_backups(locations, &space.metadata_prefix()).await?, &mut warnings).await?;
+        if newest.is_some() || !warnings.is_empty() {
+            candidates.push(Candidate { cluster_id, incarnation, space, newest, warnings });
+        }
+    }
+    if candidates.is_empty() {
+        return Err(RestoreError::NoBackup { prefix: BackupKeySpace::common_prefix(prefix) });
+    }
+    let is_selected = |candidate: &Candidate| {
+        let is_current = || !candidates.iter().any(|other| other.continues(candidate));
+        options.cluster_id.iter().chain(&options.config.cluster_id).all(|id| *id == candidate.cluster_id)
+            && options.incarnation.map_or_else(is_current, |incarnation| incarnation == candidate.incarnation)
+    };
+    let selected: Vec<usize> = (0..candidates.len()).filter(|index| is_selected(&candidates[*index])).collect();
+    match selected[..] {
+        [] => Err(RestoreError::NoMatch(candidates.iter().map(Candidate::describe).collect())),
+        [index] => candidates.swap_remove(index).into_source(buckets).await,
+        _ => Err(RestoreError::Ambiguous(selected.iter().map(|index| candidates[*index].describe()).collect())),
+    }
+}
+
+impl Candidate {
+    /// Returns whether this incarnation was restored from the newest backup of `earlier`, or a later one.
+    fn continues(&self, earlier: &Self) -> bool {
+        let restore = self.newest.as_ref().and_then(|(backup, _)| backup.image.restore.as_ref());
+        restore.is_some_and(|restore| {
+            restore.source_incarnation == earlier.incarnation
+                && earlier.newest.as_ref().is_none_or(|(backup, _)| backup.image.index <= restore.source_index)
+        })
+    }
+
+    /// Returns a line with the options that select this incarnation, and what distinguishes it.
+    fn describe(&self) -> String {
+        let details = self.newest.as_ref().map_or("no readable backup".to_owned(), |(backup, time_ms)| {
+            let topics = backup.image.topics().filter(|topic| !is_internal(&topic.name)).count();
+            let minutes = (wall_clock_ms() - time_ms).max(0) / 60_000;
+            format!("{topics} topics, {} brokers, last changed {minutes} min ago", backup.image.brokers.len())
+        });
+        format!("  --cluster-id={} --incarnation={}  ({details})", self.cluster_id, self.incarnation)
+    }
+
+    async fn into_source(self, buckets: &RestoreBuckets) -> Result<Source, RestoreError> {
+        let Self { space, newest, warnings, .. } = self;
+        let Some((MetadataBackup { wal_buckets, image }, time_ms)) = newest else {
+            return Err(RestoreError::Unreadable { prefix: space.metadata_prefix(), reason: warnings.join("; ") });
+        };
+        if buckets.wal.len() < usize::from(wal_buckets) {
+            return Err(RestoreError::BucketCount { expected: wal_buckets.into(), given: buckets.wal.len() });
+        }
+        if let Some(topic) = image.topics().find(|topic| topic.is_tiered() && buckets.tiered.is_none()) {
+            return Err(RestoreError::TieredStorageMissing { topic: topic.name.clone() });
+        }
+        let mut offsets: BTreeMap<PartitionIndex, Vec<StoredBackup>> = BTreeMap::new();
+        for backup in list_backups(buckets.with_backups(), &space.offsets_root()).await? {
+            if let Some(partition) = space.parse_offsets(&backup.object.key) {
+                offsets.entry(partition).or_default().push(backup);
+            }
+        }
+        let newest_offsets = offsets.values().filter_map(|backups| Some(backups.first()?.object.key.clone()));
+        let newest = newest_offsets.chain([space.metadata(image.index)]);
+        let fingerprint = newest.fold(0, |sum, key| crc32c::crc32c_append(sum, key.as_str().as_bytes()));
+        Ok(Source { space, image, time_ms, fingerprint, warnings, offsets })
+    }
+}
+
+impl Source {
+    /// Reads the newest valid backup of each partition of `__consumer_offsets`.
+    ///
+    /// A restored cluster that was lost again before it backed up a partition still has the seed of that partition.
+    pub(super) async fn read_offsets(
+        &self,
+        buckets: &RestoreBuckets,
+        warnings: &mut Vec<String>,
+    ) -> Result<Vec<StoredRecord>, RestoreError> {
+        let (mut records, mut restored) = (Vec::new(), BTreeSet::new());
+        for (partition, backups) in &self.offsets {
+            if let Some((backup, _)) = read_newest::<OffsetsBackup>(backups, warnings).await? {
+                records.extend(backup.records);
+                restored.insert(*partition);
+            }
+        }
+        if let Some((restore, topic)) = self.image.restore.as_ref().zip(self.image.topic_named(OFFSETS_TOPIC)) {
+            let first = &buckets.with_backups()[..1];
+            let space = BackupKeySpace::new(&first[0].prefix, &self.image.cluster_id, restore.source_incarnation);
+            for key in topic.keys().filter(|key| !restored.contains(&key.partition)) {
+                let seeds = list_backups(first, space.seed(restore.id, &key).as_str()).await?;
+                records.extend(
+                    read_newest::<Seed>(&seeds, warnings).await?.into_iter().flat_map(|(seed, _)| seed.records),
+                );
+            }
+        }
+        Ok(records)
+    }
+}
+
+/// Returns the cluster IDs and incarnations that have objects in the backup key space.
+async fn list_incarnations(locations: &[BucketLocation]) -> Result<BTreeSet<(String, Uuid)>, RestoreError> {
+    let mut found = BTreeSet::new();
+    for BucketLocation { store, prefix } in locations {
+        let root = BackupKeySpace::common_prefix(prefix);
+        let mut pages = Pages::new(&**store, &root);
+        while let Some(page) = with_retry(async || pages.next().await).await.map_err(RestoreError::store(&root))? {
+            let owner = |object: &ListedObject| BackupKeySpace::parse_owner(prefix, &object.key);
+            found.extend(page.iter().filter_map(owner));
+            if let Some((cluster_id, incarnation)) = page.last().and_then(owner) {
+                pages.skip_to(ObjectKey::after_prefix(BackupKeySpace::new(prefix, &cluster_id, incarnation).root()));
+            }
+        }
+    }
+    Ok(found)
+}
+
+/// Lists the objects with a key prefix in all buckets, newest first.
+async fn list_backups(locations: &[BucketLocation], prefix: &str) -> Result<Vec<StoredBackup>, RestoreError> {
+    let mut backups = Vec::new();
+    for bucket in locations {
+        let listed = list(&*bucket.store, prefix).await?;
+        backups.extend(listed.into_iter().map(|object| StoredBackup { bucket: bucket.clone(), object }));
+    }
+    backups.sort_by(|one, other| other.object.key.cmp(&one.object.key));
+    Ok(backups)
+}
+
+/// Returns the first of `backups` that is valid and the time at which it was written. Adds a warning for each other one
+/// before it.
+async fn read_newest<T: BackupObject>(
+    backups: &[StoredBackup],
+    warnings: &mut Vec<String>,
+) -> Result<Option<(T, i64)>, RestoreError> {
+    for StoredBackup { bucket, object } in backups {
+        match read(&*bucket.store, object).await? {
+            Ok(backup) => return Ok(Some((backup, object.modified_ms))),
+            Err(error) => warnings.push(format!("skipped backup {}: {error}", object.key)),
+        }
+    }
+    Ok(None)
+}
+
+/// Downloads and decodes an object. A second download rules out corruption in transit.
+pub(super) async fn read<T: BackupObject>(
+    store: &dyn ObjectStore,
+    object: &ListedObject,
+) -> Result<Result<T, DecodeError>, RestoreError> {
+    let attempt = async || {
+        let bytes = with_retry(async || store.get(&object.key, 0..object.length).await).await;
+        Ok(T::decode(&bytes.map_err(RestoreError::store(&object.key))?))
+    };
+    match attempt().await {
+        Ok(Err(_)) => attempt().await,
+        result => result,
+    }
+}
+
+/// Lists all objects with a key prefix, and retries each page separately.
+pub(super) async fn list(store: &dyn ObjectStore, prefix: &str) -> Result<Vec<ListedObject>, RestoreError> {
+    let (mut objects, mut pages) = (Vec::new(), Pages::new(store, prefix));
+    loop {
+        let page: Result<_, StoreError> = with_retry(async || pages.next().await).await;
+        let Some(page) = page.map_err(RestoreError::store(prefix))? else { return Ok(objects) };
+        objects.extend(page);
+    }
+}

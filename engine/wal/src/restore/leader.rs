@@ -1,0 +1,283 @@
+//! What the leaders of a restored cluster do in addition to others: they start their logs from their seeds, and abort
+//! the transactions that the lost cluster left open.
+//!
+//! The first leader of a restored partition is elected uncleanly, because all replicas are empty. It applies the seed
+//! before it leads, and followers then replicate its log as usual. Any later leader that is elected uncleanly before
+//! the partition has new records applies the seed again, so a failure at any point loses nothing.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use sakia_io::{Backoff, LogRateLimiter, TaskPriority, now, oneshot, sleep, spawn, wall_clock_ms};
+use sakia_log::{AppendOrigin, LogError, LogReset, snapshot};
+use sakia_metadata::image::{LeaderRecovery, PartitionImage, WalAck};
+use sakia_metadata::restore::RestorePoint;
+use sakia_metadata::store_claim::StoreId;
+use sakia_protocol::batch::{BatchBuilder, Compression, NewRecord, TimestampSource};
+use sakia_protocol::binary::DecodeError;
+use sakia_protocol::ids::{LeaderEpoch, Offset, TopicIdPartition};
+use sakia_protocol::transaction::{TransactionVersion, TxnMarker, TxnProducer, TxnResult};
+use sakia_remote::ObjectKey;
+use sakia_replica::partition::messages::Acks;
+use sakia_replica::partition::{APPEND_RETRY_INTERVAL, Partition, ReplicationError, Truncation, append_recovered};
+use sakia_replica::replica_manager::messages::{AppendBatch, AppendRequest};
+use sakia_replica::replica_manager::{ReplicaListener, ReplicaManager};
+use tracing::{info, warn};
+
+use super::RestoreError;
+use super::backups::{list, read};
+use super::seed::Seed;
+use crate::backup::format::StoredRecord;
+use crate::backup::{BackupKeySpace, BackupStores};
+use crate::{RemoteWal, WalRecoveryError};
+
+/// The first and the longest delay between attempts.
+const RETRY_BACKOFF: Duration = Duration::from_millis(200);
+const RETRY_BACKOFF_MAX: Duration = Duration::from_secs(10);
+
+/// The record bytes after which a batch of a seed's records ends.
+const BATCH_BYTES: usize = 64 << 10;
+
+/// How long the abort markers may take to be written.
+const MARKER_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The reason why an attempt to apply a seed failed.
+#[derive(Debug, thiserror::Error)]
+enum SeedError {
+    #[error("this broker has no bucket; set remote.wal.storage.url and remote.log.storage.url as in the lost cluster")]
+    NoBucket,
+    #[error("the bucket has nothing under {0}; check that this broker has the bucket URLs of the lost cluster")]
+    NoPlan(String),
+    #[error("failed to decode {key}: {error}; delete it to start the partition empty")]
+    Corrupt { key: ObjectKey, error: DecodeError },
+    #[error(transparent)]
+    Store(#[from] RestoreError),
+    #[error(transparent)]
+    Wal(#[from] WalRecoveryError),
+    #[error(transparent)]
+    Log(#[from] LogError),
+    #[error(transparent)]
+    Append(#[from] ReplicationError),
+}
+
+/// Completes the restore for the partitions that a shard leads.
+pub struct RestoredLeaders {
+    replicas: Rc<ReplicaManager>,
+    wal: Rc<RemoteWal>,
+    stores: Option<Rc<BackupStores>>,
+    /// The leader epoch for which each partition's seed was applied, until the partition leads.
+    seeded: RefCell<BTreeMap<TopicIdPartition, LeaderEpoch>>,
+    /// The leaderships for which a task is aborting transactions.
+    aborting: RefCell<BTreeSet<(TopicIdPartition, LeaderEpoch)>>,
+    failure_log: LogRateLimiter,
+}
+
+impl RestoredLeaders {
+    /// Creates the service and registers it with the replica manager.
+    pub fn new(replicas: Rc<ReplicaManager>, wal: Rc<RemoteWal>, stores: Option<Rc<BackupStores>>) -> Rc<Self> {
+        let (seeded, aborting, failure_log) = Default::default();
+        let service = Rc::new(Self { replicas, wal, stores, seeded, aborting, failure_log });
+        service.replicas.add_listener(&service);
+        service
+    }
+
+    fn restore_point(&self) -> Option<RestorePoint> {
+        self.replicas.with_image(|image| image.restore)
+    }
+
+    /// Applies the seed, retrying for as long as this broker is the leader in `epoch`.
+    async fn seed_log(self: Rc<Self>, partition: Rc<Partition>, epoch: LeaderEpoch, restore: RestorePoint) {
+        let (key, mut backoff) = (partition.key(), Backoff::new(RETRY_BACKOFF, RETRY_BACKOFF_MAX));
+        let is_leader =
+            || self.replicas.is_assigned_leader(&key, epoch) && !self.replicas.context().lifecycle.is_stopping();
+        while is_leader() {
+            let Err(error) = self.try_seed_log(&partition, &restore, &is_leader).await else {
+                self.seeded.borrow_mut().insert(key, epoch);
+                break;
+            };
+            if is_leader() {
+                if let Some(failures) = self.failure_log.record(1, now().as_duration()) {
+                    let (topic, partition) = (partition.topic(), key.partition);
+                    warn!(topic, %partition, failures, %error, "failed to restore a log; it stays unavailable");
+                }
+                sleep(backoff.next_jittered_delay()).await;
+            }
+        }
+        partition.end_recovery();
+        self.replicas.request_reconcile(key);
+    }
+
+    async fn try_seed_log(
+        &self,
+        partition: &Partition,
+        restore: &RestorePoint,
+        is_leader: &impl Fn() -> bool,
+    ) -> Result<(), SeedError> {
+        let stores = self.stores.as_deref().ok_or(SeedError::NoBucket)?;
+        let (log, key) = (partition.log(), partition.key());
+        let seed = self.read_seed(stores, restore, &key).await?;
+        partition.wait_until_written().await;
+        // A longer log has had new records, which retention has deleted together with their leader epochs.
+        let Some(seed) = seed.filter(|seed| log.log_end_offset() <= seed.end()) else { return Ok(()) };
+        if !is_leader() {
+            return Err(WalRecoveryError::NotLeader.into());
+        }
+        if log.log_end_offset() == seed.end() && seed.local_start < seed.end() {
+            // The log is complete. It may now be the only copy, because an operator can delete the lost cluster's WAL.
+            log.advance_log_start_offset(seed.log_start.min(log.written_offset()));
+            return Ok(());
+        }
+        let slices = seed.wal.as_ref().map(|wal| wal.locate(&stores.prefix, key)).unwrap_or_default();
+        // Without remote segments, the log start offset can lie inside the first slice.
+        let (at, start) = match slices.first() {
+            Some(first) if seed.log_start == seed.local_start => (first.header.base, first.header.base),
+            _ => (seed.local_start, seed.log_start),
+        };
+        let producers = snapshot::decode(&seed.producers, at).ok();
+        let reset = LogReset { at, start, epochs: seed.epochs.iter().copied().collect(), producers };
+        partition.truncate_for_recovery(Truncation::Reset(Box::new(reset))).await?;
+        self.wal.append_slices(partition, slices, is_leader).await?;
+        append_records(partition, &seed.records, LeaderEpoch::new(restore.first_leader_epoch.get() - 1)).await?;
+        log.wait_until_written().await?;
+        log.advance_log_start_offset(seed.log_start.min(log.written_offset()));
+        let (topic, start, end) = (partition.topic(), log.log_start_offset(), log.log_end_offset());
+        info!(topic, partition = %key.partition, %start, %end, "restored log");
+        Ok(())
+    }
+
+    /// Returns the partition's seed, or `None` if the restore found nothing for it.
+    async fn read_seed(
+        &self,
+        stores: &BackupStores,
+        restore: &RestorePoint,
+        key: &TopicIdPartition,
+    ) -> Result<Option<Seed>, SeedError> {
+        let cluster_id = self.replicas.with_image(|image| image.cluster_id.clone());
+        let space = BackupKeySpace::new(&stores.prefix, &cluster_id, restore.source_incarnation);
+        let key = space.seed(restore.id, key);
+        match list(stores.first(), key.as_str()).await?.pop() {
+            Some(object) => {
+                read(stores.first(), &object).await?.map(Some).map_err(|error| SeedError::Corrupt { key, error })
+            }
+            // In a wrong bucket, every partition would appear to be empty.
+            None if !self.is_bucket_verified(stores)
+                && list(stores.first(), &space.plans_prefix()).await?.is_empty() =>
+            {
+                Err(SeedError::NoPlan(space.plans_prefix()))
+            }
+            None => Ok(None),
+        }
+    }
+
+    /// Returns whether the bucket with the seeds has the ownership marker of an earlier incarnation. If it has no plan,
+    /// an operator has then deleted the lost cluster's backups, and no seed will appear.
+    fn is_bucket_verified(&self, stores: &BackupStores) -> bool {
+        let store = if self.replicas.config.wal.enabled { StoreId::Wal(0) } else { StoreId::Tiered };
+        let is_inherited = self
+            .replicas
+            .with_image(|image| image.stores.get(&store).is_some_and(|claim| claim.incarnation != image.incarnation));
+        is_inherited && stores.is_first_owned()
+    }
+
+    /// Appends abort markers until no transaction of the lost cluster is open, or the leadership ends.
+    async fn abort_transactions(self: Rc<Self>, partition: Rc<Partition>, epoch: LeaderEpoch, restore: RestorePoint) {
+        let (key, mut backoff) = (partition.key(), Backoff::new(RETRY_BACKOFF, RETRY_BACKOFF_MAX));
+        loop {
+            let markers = abort_markers(&partition, &restore);
+            if markers.is_empty() || !partition.is_leader_in(epoch) {
+                break;
+            }
+            let (transactions, origin) = (markers.len(), AppendOrigin::Marker(TransactionVersion::V1));
+            let batches = markers.into_iter().map(|marker| marker.to_batch(wall_clock_ms())).enumerate();
+            let batches =
+                batches.map(|(request_index, batch)| AppendBatch { request_index, key, batch, origin }).collect();
+            let (reply, response) = oneshot();
+            // If the markers are lost with this leader, the next one appends them again.
+            self.replicas.append_records(AppendRequest { batches, acks: Acks::Leader, timeout: MARKER_TIMEOUT, reply });
+            if response.await.is_some_and(|results| results.iter().all(|result| result.outcome.is_ok())) {
+                let (topic, partition) = (partition.topic(), key.partition);
+                info!(topic, %partition, transactions, "aborted transactions that were open before the restore");
+            } else {
+                sleep(backoff.next_delay()).await;
+            }
+        }
+        self.aborting.borrow_mut().remove(&(key, epoch));
+    }
+}
+
+impl ReplicaListener for RestoredLeaders {
+    fn is_ready_to_lead(self: Rc<Self>, partition: &Rc<Partition>, record: &PartitionImage) -> bool {
+        let Some(restore) = self.restore_point() else { return true };
+        let needs_seed = record.recovery == LeaderRecovery::Recovering
+            && record.wal_ack == WalAck::Replica
+            // A partition that was created after the restore starts at leader epoch 0.
+            && record.leader_epoch >= restore.first_leader_epoch
+            && partition.log().latest_epoch() < Some(restore.first_leader_epoch)
+            && !partition.is_leader_in(record.leader_epoch)
+            && self.seeded.borrow().get(&partition.key()) != Some(&record.leader_epoch);
+        if needs_seed {
+            partition.begin_recovery();
+            spawn(TaskPriority::Foreground, self.seed_log(partition.clone(), record.leader_epoch, restore)).detach();
+        }
+        !needs_seed
+    }
+
+    fn on_become_leader(self: Rc<Self>, partition: &Rc<Partition>, epoch: LeaderEpoch) {
+        let Some(restore) = self.restore_point() else { return };
+        self.seeded.borrow_mut().remove(&partition.key());
+        if !abort_markers(partition, &restore).is_empty() && self.aborting.borrow_mut().insert((partition.key(), epoch))
+        {
+            spawn(TaskPriority::Foreground, self.abort_transactions(partition.clone(), epoch, restore)).detach();
+        }
+    }
+
+    fn on_partition_removed(self: Rc<Self>, partition: &Rc<Partition>) {
+        self.seeded.borrow_mut().remove(&partition.key());
+    }
+}
+
+/// Returns an abort marker for each open transaction whose coordinator state was lost.
+fn abort_markers(partition: &Partition, restore: &RestorePoint) -> Vec<TxnMarker> {
+    partition.log().with_producers(|producers| {
+        if producers.first_open_transaction().is_none() {
+            return Vec::new();
+        }
+        let is_orphaned = |id: i64, first: Option<Offset>| id < restore.first_producer_id && first.is_some();
+        let orphaned = producers.iter().filter(|(id, producer)| is_orphaned(id.get(), producer.open_transaction));
+        let markers = orphaned.map(|(id, producer)| TxnMarker {
+            producer: TxnProducer { id, epoch: producer.epoch },
+            result: TxnResult::Abort,
+            coordinator_epoch: producer.coordinator_epoch.max(0),
+        });
+        markers.collect()
+    })
+}
+
+/// Appends the records of an internal topic in leader epoch `epoch`. Every leader divides them into the same batches.
+async fn append_records(
+    partition: &Partition,
+    records: &[StoredRecord],
+    epoch: LeaderEpoch,
+) -> Result<(), ReplicationError> {
+    let mut records = records.iter().peekable();
+    while records.peek().is_some() {
+        let mut batch = BatchBuilder::new(Compression::None);
+        while let Some(StoredRecord { key, value }) = records.next_if(|_| batch.records_len() < BATCH_BYTES) {
+            let key = key.as_deref();
+            batch.push(NewRecord { timestamp_ms: wall_clock_ms(), key, value: Some(value), headers: &[] });
+        }
+        let batch = batch.build();
+        let placed = batch.place(partition.log().log_end_offset(), epoch, TimestampSource::FromRecords);
+        let bytes = Bytes::from([&placed.header_bytes()[..], placed.body()].concat());
+        loop {
+            match append_recovered(partition.log(), &bytes, epoch) {
+                Err(ReplicationError::Log(LogError::Busy(_))) => sleep(APPEND_RETRY_INTERVAL).await,
+                result => break result?,
+            }
+        }
+    }
+    Ok(())
+}
