@@ -1,6 +1,7 @@
 //! Checks rules about the repository that the compiler does not enforce. Each violation is reported as one line.
 
 mod crates;
+mod impl_blocks;
 mod modules;
 mod sources;
 
@@ -8,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use crate::steps::root;
+use impl_blocks::ImplBlocks;
 
 /// The directories that contain Rust sources.
 const SOURCE_DIRS: &[&str] = &["protocol", "metrics", "remote", "engine", "tools", "benches", "perf"];
@@ -21,6 +23,7 @@ pub(crate) fn violations() -> Vec<String> {
         }
     }
     files.sort_unstable();
+    let mut impl_blocks = ImplBlocks::default();
     for file in files {
         let path = file.strip_prefix(root()).expect("the file is below the root").display().to_string();
         match fs::read_to_string(&file) {
@@ -29,10 +32,12 @@ pub(crate) fn violations() -> Vec<String> {
             Ok(text) => {
                 violations.extend(sources::violations(&path, &text));
                 violations.extend(modules::violations(&path, &text));
+                impl_blocks.scan(&path, &text);
             }
             Err(error) => violations.push(format!("{path}: {error}")),
         }
     }
+    violations.extend(impl_blocks.violations());
     violations
 }
 

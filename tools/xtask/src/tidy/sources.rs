@@ -1,4 +1,4 @@
-//! Checks single source files: restricted code, module documentation, file names and struct sizes.
+//! Checks single source files: restricted code, module documentation and file names.
 
 use super::code_lines;
 
@@ -25,10 +25,6 @@ const UNSAFE_PATHS: &[&str] =
 /// File and directory names that do not say what they contain.
 const VAGUE_NAMES: &[&str] = &["util", "utils", "common", "helper", "misc", "types", "base"];
 
-/// A struct with more fields than this should be several types. Configuration, metrics and generated Kafka messages are
-/// exempt.
-const STRUCT_FIELDS_MAX: usize = 20;
-
 pub(super) fn violations(path: &str, text: &str) -> Vec<String> {
     let mut violations = Vec::new();
     if !path.ends_with("/tests.rs") && !text.starts_with("//!") {
@@ -44,30 +40,7 @@ pub(super) fn violations(path: &str, text: &str) -> Vec<String> {
             }
         }
     }
-    if !path.starts_with("protocol/src/messages/") {
-        for (name, fields) in struct_sizes(text) {
-            if fields > STRUCT_FIELDS_MAX && !name.ends_with("Config") && !name.ends_with("Metrics") {
-                violations.push(format!("{path}: `{name}` has {fields} fields; the limit is {STRUCT_FIELDS_MAX}"));
-            }
-        }
-    }
     violations
-}
-
-/// Returns the name and number of fields of each top-level struct in a file that rustfmt has formatted.
-fn struct_sizes(text: &str) -> Vec<(&str, usize)> {
-    let mut sizes = Vec::new();
-    let mut lines = code_lines(text).map(|(_, code)| code);
-    while let Some(line) = lines.next() {
-        let Some((_, rest)) = line.split_once("struct ").filter(|_| !line.starts_with(' ') && line.ends_with('{'))
-        else {
-            continue;
-        };
-        let name = rest.split([' ', '<']).next().unwrap_or_default();
-        let is_field = |line: &&str| line.strip_prefix("    ").is_some_and(|rest| rest.starts_with(char::is_lowercase));
-        sizes.push((name, lines.by_ref().take_while(|line| *line != "}").filter(is_field).count()));
-    }
-    sizes
 }
 
 #[cfg(test)]
@@ -92,15 +65,5 @@ mod tests {
         let text = "//! Docs.\nlet x = unsafe { y };\n";
         assert_eq!(violations("engine/src/a.rs", text).len(), 1);
         assert!(violations("engine/io/src/memory.rs", text).is_empty());
-    }
-
-    #[test]
-    fn oversized_structs_are_reported() {
-        let source = |name, fields| {
-            format!("//! Docs.\npub struct {name} {{\n{}}}\n", "    /// A.\n    a: u8,\n".repeat(fields))
-        };
-        assert!(violations("engine/src/a.rs", &source("Broker", 20)).is_empty());
-        assert_eq!(violations("engine/src/a.rs", &source("Broker", 21)).len(), 1);
-        assert!(violations("engine/src/a.rs", &source("BrokerConfig", 21)).is_empty());
     }
 }
