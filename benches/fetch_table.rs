@@ -49,7 +49,8 @@ fn incremental_request(bencher: Bencher) {
         SessionPartition::new(key, Some(LeaderEpoch::new(1)), Offset::ZERO, FollowerFetchState::default())
     });
     let mut session = ReplicaFetchSession::begin(rows.collect(), 1);
-    let (changes, mut number) = (changes(), 0);
+    let changes = changes();
+    let mut number = 0;
     bencher.counter(ItemsCount::new(PARTITIONS.unsigned_abs())).bench_local(|| {
         number += 1;
         black_box(handle_incremental_fetch(&mut session, number, &changes));

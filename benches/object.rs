@@ -97,7 +97,9 @@ fn json_events() -> Bytes {
     let mut number = 1_u64;
     for _ in 0..8000 {
         number = number.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        let (user, item, price) = (number >> 44, number >> 50, number % 9973);
+        let user = number >> 44;
+        let item = number >> 50;
+        let price = number % 9973;
         let event = format!(
             r#"{{"user":{user},"event":"page_view","item":"/shop/item/{item}","price":{price},"session":"{number:016x}"}}"#
         );
@@ -147,7 +149,8 @@ fn range(partition: i32, base: i64, value_bytes: usize) -> ReadyRange {
     let mut batch = BatchBuilder::new(Compression::None);
     batch.push(NewRecord { timestamp_ms: 1_000_000, value: Some(&value), ..Default::default() });
     let batch = batch.build();
-    let (base, leader_epoch) = (Offset::new(base), LeaderEpoch::new(1));
+    let base = Offset::new(base);
+    let leader_epoch = LeaderEpoch::new(1);
     let bytes: Bytes = batch.place(base, leader_epoch, TimestampSource::FromRecords).to_bytes();
     ReadyRange {
         key: TopicIdPartition { topic_id: Uuid::from_bytes([7; 16]), partition: PartitionIndex::new(partition) },

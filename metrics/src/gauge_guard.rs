@@ -7,7 +7,6 @@ pub struct GaugeGuard(Gauge);
 
 impl GaugeGuard {
     /// Increments `gauge`. Dropping the guard decrements it.
-    #[must_use]
     pub fn new(gauge: &Gauge) -> Self {
         gauge.add(1);
         Self(gauge.clone())

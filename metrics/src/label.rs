@@ -19,7 +19,6 @@ pub const LABEL_BYTES_MAX: usize = 256;
 ///
 /// An absent or empty name becomes [`NONE`], invalid UTF-8 is replaced with U+FFFD, and the result is truncated to
 /// [`LABEL_BYTES_MAX`].
-#[must_use]
 pub fn label_value(name: Option<&[u8]>) -> Cow<'_, str> {
     match name {
         None | Some([]) => Cow::Borrowed(NONE),

@@ -42,7 +42,8 @@ impl<T: Summand> Cells<T> {
     }
 
     fn register(&self, cell: T) -> Arc<T> {
-        let (cell, mut local) = (Arc::new(cell), self.lock());
+        let cell = Arc::new(cell);
+        let mut local = self.lock();
         if local.len() == local.capacity() {
             // Folding bounds the list even if the series is never read. Reserving keeps the amortized cost constant.
             self.fold_dropped(&mut local);
@@ -90,7 +91,6 @@ pub struct LocalCounter {
 
 impl Counter {
     /// Converts this handle into one for frequent updates by a single shard.
-    #[must_use]
     pub fn local(self) -> LocalCounter {
         LocalCounter { series: self, cell: OnceCell::new() }
     }
@@ -108,7 +108,6 @@ impl LocalCounter {
     }
 
     /// Returns the total of the series over all handles.
-    #[must_use]
     pub fn value(&self) -> u64 {
         self.series.value()
     }
@@ -123,7 +122,6 @@ pub struct LocalGauge {
 
 impl Gauge {
     /// Converts this handle into one for frequent updates by a single shard.
-    #[must_use]
     pub fn local(self) -> LocalGauge {
         LocalGauge { series: self, cell: OnceCell::new() }
     }
@@ -150,7 +148,6 @@ impl Histogram {
     ///
     /// # Panics
     /// If the histogram is [precise](crate::Description::precise), because all shards share its sliding window.
-    #[must_use]
     pub fn local(self) -> LocalHistogram {
         assert!(self.window().is_none(), "a precise histogram cannot have local handles");
         LocalHistogram { bounds: self.0.bounds, series: self, cell: OnceCell::new() }
@@ -208,7 +205,8 @@ mod tests {
     #[test]
     fn gauge_adds_up_negative_and_positive_cells() {
         let gauge = Gauge::new();
-        let (first, second) = (gauge.clone().local(), gauge.clone().local());
+        let first = gauge.clone().local();
+        let second = gauge.clone().local();
         first.add(2);
         second.add(-5);
         assert_eq!(gauge.value(), -3);

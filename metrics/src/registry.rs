@@ -66,7 +66,6 @@ pub const fn metric(name: &'static str) -> Description {
 
 impl Description {
     /// Describes a family that has no labels and is exported without unit conversion.
-    #[must_use]
     pub const fn new(name: &'static str, help: &'static str) -> Self {
         Self {
             name,
@@ -89,35 +88,30 @@ impl Description {
     }
 
     /// Sets the label names. Label values must later be passed in the same order.
-    #[must_use]
     pub const fn labels(mut self, labels: &'static [&'static str]) -> Self {
         self.labels = labels;
         self
     }
 
     /// Sets the scale of recorded values relative to the exported unit.
-    #[must_use]
     pub const fn unit(mut self, unit: Unit) -> Self {
         self.unit = unit;
         self
     }
 
     /// Exports all series of a gauge family as one aggregated value without labels.
-    #[must_use]
     pub const fn aggregation(mut self, aggregation: Aggregation) -> Self {
         self.aggregation = Some(aggregation);
         self
     }
 
     /// Sets the upper bounds of the buckets of a histogram family, in the recorded unit and in ascending order.
-    #[must_use]
     pub const fn buckets(mut self, bounds: &'static [u64]) -> Self {
         self.bounds = bounds;
         self
     }
 
     /// Like [`Self::buckets`], but the family is exported as a summary of sliding-window quantiles, without buckets.
-    #[must_use]
     pub const fn quantiles(mut self, bounds: &'static [u64]) -> Self {
         self.is_quantiles_only = true;
         self.buckets(bounds)
@@ -125,7 +119,6 @@ impl Description {
 
     /// Exports the sliding-window quantiles of the histogram family called `histograms`, which must be registered
     /// first. The summary has the labels of that family.
-    #[must_use]
     pub const fn summary_of(mut self, histograms: &'static str) -> Self {
         self.summary_of = Some(histograms);
         self
@@ -136,21 +129,18 @@ impl Description {
     ///
     /// All shards share one lock per series, so use this only for series with at most a few thousand observations per
     /// second.
-    #[must_use]
     pub const fn precise(mut self) -> Self {
         self.is_precise = true;
         self
     }
 
     /// Sets the maximum number of series, not counting the [`OTHER`] series.
-    #[must_use]
     pub const fn series_max(mut self, series_max: usize) -> Self {
         self.series_max = series_max;
         self
     }
 
     /// Sets the JMX object name of the equivalent Apache Kafka metric.
-    #[must_use]
     pub const fn kafka(mut self, object: &'static str) -> Self {
         self.kafka = Some(object);
         self
@@ -193,7 +183,8 @@ pub(crate) struct Family<S> {
 
 impl<S: Clone> Family<S> {
     fn new(description: Description) -> Arc<Self> {
-        let (removals, removed_total) = (AtomicU64::new(0), AtomicU64::new(0));
+        let removals = AtomicU64::new(0);
+        let removed_total = AtomicU64::new(0);
         Arc::new(Self { description, series: Mutex::new(BTreeMap::new()), removals, removed_total })
     }
 
@@ -255,7 +246,8 @@ impl<S: Clone> Family<S> {
         new: impl FnOnce() -> S,
         merge: impl FnOnce(&S),
     ) -> bool {
-        let (key, other) = (key(values), self.other_key());
+        let key = key(values);
+        let other = self.other_key();
         let mut series = self.lock();
         if key == other || !series.get(&key).is_some_and(is_same_series) || handle_count() > 2 {
             return false;
@@ -293,7 +285,6 @@ family!(
 
 impl Counters {
     /// Returns the counter for `values`, which must contain one value per label in declaration order.
-    #[must_use]
     pub fn with(&self, values: &[&str]) -> Counter {
         self.0.get_or_create(values, Counter::new)
     }
@@ -327,7 +318,6 @@ impl Counters {
 
 impl Gauges {
     /// Returns the gauge for `values`, which must contain one value per label in declaration order.
-    #[must_use]
     pub fn with(&self, values: &[&str]) -> Gauge {
         self.0.get_or_create(values, Gauge::new)
     }
@@ -342,7 +332,6 @@ impl Gauges {
 
 impl Histograms {
     /// Returns the histogram for `values`, which must contain one value per label in declaration order.
-    #[must_use]
     pub fn with(&self, values: &[&str]) -> Histogram {
         self.0.get_or_create(values, || self.empty())
     }
@@ -414,7 +403,6 @@ struct Shared {
 
 impl Registry {
     /// Creates an empty registry.
-    #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
@@ -483,7 +471,6 @@ impl Registry {
     }
 
     /// Returns the metadata of all families, sorted by name.
-    #[must_use]
     pub fn describe(&self) -> Vec<FamilyInfo> {
         let described = |family: &AnyFamily| {
             let (kind, description) = family.type_and_description();
@@ -505,13 +492,11 @@ impl Registry {
     }
 
     /// Starts a scrape that is rendered in chunks, so that the caller can yield to other work between them.
-    #[must_use]
     pub fn scrape(&self, format: Format) -> Scrape {
         self.scrape_selected(format, |_| true)
     }
 
     /// Starts a scrape of the families whose names are selected. The other families are not read.
-    #[must_use]
     pub fn scrape_selected(&self, format: Format, is_selected: impl Fn(&str) -> bool) -> Scrape {
         self.0.scrape_callbacks.lock().unwrap_or_else(PoisonError::into_inner).iter().for_each(|callback| callback());
         let mut families = self.families();
@@ -573,7 +558,8 @@ mod tests {
         let family = Registry::new().gauges(Description::new("lag", "Lag.").labels(&["partition"]));
         let name = |number: i64| format!("{number:02}");
         (0..20).rev().for_each(|number| family.with(&[&name(number)]).set(number));
-        let (mut read, mut last) = (Vec::new(), None);
+        let mut read = Vec::new();
+        let mut last = None;
         loop {
             let (chunk, next) = family.0.read_chunk(last.as_ref(), 5, Gauge::value);
             read.extend(chunk.into_iter().map(|(values, value)| (values[0].to_string(), value)));

@@ -93,7 +93,6 @@ impl Counter {
     }
 
     /// Returns the current total.
-    #[must_use]
     pub fn value(&self) -> u64 {
         self.0.sum_into(AtomicU64::new(0)).into_inner()
     }
@@ -119,7 +118,6 @@ impl Gauge {
         self.0.shared.fetch_add(amount.cast_unsigned(), Ordering::Relaxed);
     }
 
-    #[must_use]
     pub fn value(&self) -> i64 {
         self.0.sum_into(AtomicU64::new(0)).into_inner().cast_signed()
     }
@@ -214,7 +212,8 @@ impl Histogram {
     }
 
     pub fn record(&self, value: u64) {
-        let (bounds, counts) = (self.0.bounds, &self.0.cells.shared);
+        let bounds = self.0.bounds;
+        let counts = &self.0.cells.shared;
         counts.sub_bucket_of(bounds, value).fetch_add(1, Ordering::Relaxed);
         counts.sum.fetch_add(value, Ordering::Relaxed);
         if let Some((mut window, highest)) = self.window().zip(bounds.last()) {
@@ -228,13 +227,11 @@ impl Histogram {
     }
 
     /// Returns the total number of observations.
-    #[must_use]
     pub fn count(&self) -> u64 {
         self.totals().sub_buckets.into_iter().map(AtomicU64::into_inner).sum()
     }
 
     /// Returns the sum of all observations.
-    #[must_use]
     pub fn sum(&self) -> u64 {
         self.totals().sum.into_inner()
     }
@@ -248,7 +245,8 @@ impl Histogram {
     }
 
     pub(crate) fn snapshot(&self) -> Snapshot {
-        let (totals, mut below) = (self.totals(), 0);
+        let totals = self.totals();
+        let mut below = 0;
         let cumulative = totals.sub_buckets.iter().map(|count| {
             below += count.load(Ordering::Relaxed);
             below

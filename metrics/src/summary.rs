@@ -61,7 +61,8 @@ impl Summaries {
             }
             None => Some(baseline(histogram)),
         };
-        let (mut now, mut last) = (BTreeMap::new(), None);
+        let mut now = BTreeMap::new();
+        let mut last = None;
         loop {
             let (chunk, next) = self.histograms.0.read_chunk(last.as_ref(), HISTOGRAMS_PER_CHUNK, tick);
             now.extend(chunk.into_iter().filter_map(|(values, baseline)| Some((values, baseline?))));
@@ -121,7 +122,8 @@ impl Summaries {
 fn quantile(cumulative: &[u64], bounds: &[u64], level: f64) -> u64 {
     #[expect(clippy::cast_precision_loss, reason = "the rank is an estimate")]
     let rank = cumulative.last().map_or(0.0, |all| *all as f64 * level);
-    let (mut from, mut below) = (0, 0);
+    let mut from = 0;
+    let mut below = 0;
     for (part, count) in cumulative.iter().enumerate().take(bounds.len() * SUB_BUCKETS) {
         let end = sub_bucket_bound(bounds, part);
         #[expect(clippy::cast_precision_loss, reason = "the interpolation is an estimate")]
@@ -135,7 +137,8 @@ fn quantile(cumulative: &[u64], bounds: &[u64], level: f64) -> u64 {
             let offset = (width * (rank - before) / (reached - before)).round() as u64;
             return from + offset;
         }
-        (from, below) = (end, *count);
+        from = end;
+        below = *count;
     }
     from
 }

@@ -24,7 +24,6 @@ pub enum Format {
 
 impl Format {
     /// Selects the format from the `Accept` header of a scrape request.
-    #[must_use]
     pub fn for_accept(accept: Option<&str>) -> Self {
         match accept {
             Some(text) if text.contains("application/openmetrics-text") => Self::OpenMetrics,
@@ -33,7 +32,6 @@ impl Format {
     }
 
     /// Returns the `Content-Type` header for the response.
-    #[must_use]
     pub const fn content_type(self) -> &'static str {
         match self {
             Self::Prometheus => "text/plain; version=0.0.4; charset=utf-8",
@@ -263,7 +261,9 @@ mod tests {
         let registry = Registry::new();
         let family = registry.counters(BYTES);
         (0..2 * NUMBERS_PER_CHUNK).for_each(|number| family.with(&[&format!("{number:05}")]).add(7));
-        let (mut scrape, mut out, mut lines) = (registry.scrape(Format::OpenMetrics), String::new(), Vec::new());
+        let mut scrape = registry.scrape(Format::OpenMetrics);
+        let mut out = String::new();
+        let mut lines = Vec::new();
         while scrape.write(&mut out) {
             if lines.is_empty() {
                 family
@@ -305,7 +305,8 @@ mod tests {
         for micros in [400, 600, 3_000_000] {
             histogram.record(micros);
         }
-        let (mut first, mut second) = (String::new(), String::new());
+        let mut first = String::new();
+        let mut second = String::new();
         registry.render(&mut first);
         registry.render(&mut second);
         let expected = concat!(

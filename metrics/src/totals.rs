@@ -16,10 +16,10 @@ impl Registry {
     /// Without labels, there is one total, which includes removed series.
     ///
     /// Returns `None` if there is no such counter family or label.
-    #[must_use]
     pub fn totals(&self, name: &str, by: &[&str]) -> Option<Vec<(Vec<String>, f64)>> {
         let AnyFamily::Counters(counters) = self.family(name)? else { return None };
-        let (family, description) = (&counters.0, &counters.0.description);
+        let family = &counters.0;
+        let description = &counters.0.description;
         if by.is_empty() {
             return Some(vec![(Vec::new(), description.unit.scale(total(family, |_| true)))]);
         }
@@ -36,7 +36,6 @@ impl Registry {
     /// Adds up the removed counters of a family and those whose label values are included, in the exported unit.
     ///
     /// Returns `None` if there is no such counter family.
-    #[must_use]
     pub fn total_where(&self, name: &str, is_included: impl Fn(&[Box<str>]) -> bool) -> Option<f64> {
         let AnyFamily::Counters(counters) = self.family(name)? else { return None };
         Some(counters.0.description.unit.scale(total(&counters.0, is_included)))
@@ -46,7 +45,6 @@ impl Registry {
     /// the number of observations up to it. The last bound is infinite.
     ///
     /// Returns `None` if there is no such histogram.
-    #[must_use]
     pub fn buckets(&self, name: &str, values: &[&str]) -> Option<Vec<(f64, f64)>> {
         let AnyFamily::Histograms(histograms) = self.family(name)? else { return None };
         let family = &histograms.0;
@@ -125,7 +123,8 @@ mod tests {
         for name in ["a_total", "b_total"] {
             registry.counters(Description::new(name, "Help.")).with(&[]).add(1);
         }
-        let (mut scrape, mut page) = (registry.scrape_selected(Format::Prometheus, |name| name > "b"), String::new());
+        let mut scrape = registry.scrape_selected(Format::Prometheus, |name| name > "b");
+        let mut page = String::new();
         while scrape.write(&mut page) {}
         assert_eq!(page, "# HELP b_total Help.\n# TYPE b_total counter\nb_total 1\n");
     }

@@ -54,12 +54,14 @@ impl Metrics {
             buckets.filter_map(|((_, bound), count)| Some((bound.parse().ok()?, *count))).collect();
         buckets.sort_by(|a, b| a.0.total_cmp(&b.0));
         let rank = buckets.last().map_or(0.0, |(_, count)| count * quantile);
-        let (mut lower, mut below) = (0.0, 0.0);
+        let mut lower = 0.0;
+        let mut below = 0.0;
         for (upper, count) in buckets {
             if count >= rank {
                 return (lower + (upper - lower) * (rank - below) / (count - below)) * 1000.0;
             }
-            (lower, below) = (upper, count);
+            lower = upper;
+            below = count;
         }
         f64::NAN
     }

@@ -61,7 +61,8 @@ pub(crate) fn output_of(command: &mut Command) -> Result<String, BenchError> {
     let output =
         command.output().map_err(|error| BenchError::with_context(format!("failed to run {program}"), error))?;
     check_interrupt()?;
-    let (stdout, stderr) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    let stderr = String::from_utf8_lossy(&output.stderr);
     if !output.status.success() {
         return Err(BenchError::new(format!("{program} failed ({}):\n{stdout}{stderr}", output.status)));
     }

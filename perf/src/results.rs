@@ -102,7 +102,8 @@ pub(crate) fn save_headline(dir: &Path, runs: &[RunResult]) -> Result<(), BenchE
 
 /// Merges buckets whose latencies differ by at most 2 %, which keeps the files in the repository small.
 fn coarsen(histogram: &[(u64, u64)]) -> Vec<(u64, u64)> {
-    let (mut merged, mut limit) = (Vec::<(u64, u64)>::new(), 0);
+    let mut merged = Vec::<(u64, u64)>::new();
+    let mut limit = 0;
     for &(latency, count) in histogram {
         match merged.last_mut() {
             Some(last) if latency <= limit => *last = (latency, last.1 + count),

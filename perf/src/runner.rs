@@ -174,7 +174,8 @@ fn describe_topic(run: &mut RunResult, topic: &TopicSpec) {
 /// Sets the brokers' CPU use of each point, and returns their CPU seconds after the warm-up. `readings` has the
 /// cumulative CPU seconds before the run and at the end of each point.
 fn add_broker_cpu(series: &mut [SeriesPoint], readings: &[f64]) -> f64 {
-    let (mut start, mut total) = (0.0, 0.0);
+    let mut start = 0.0;
+    let mut total = 0.0;
     for (point, pair) in series.iter_mut().zip(readings.windows(2)) {
         let used = pair[1] - pair[0];
         point.broker_cores = Some(used / (point.seconds - start));

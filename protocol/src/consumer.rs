@@ -35,7 +35,6 @@ pub struct AbortedTransactions {
 
 impl AbortedTransactions {
     /// Takes the list of a Fetch response, in any order.
-    #[must_use]
     pub fn new(mut upcoming: Vec<AbortedTransaction>) -> Self {
         upcoming.sort_by_key(|transaction| Reverse(transaction.first_offset));
         Self { upcoming, producer_ids: BTreeSet::new() }

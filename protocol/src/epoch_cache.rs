@@ -62,13 +62,11 @@ impl EpochCache {
     }
 
     /// Returns the entry for the latest epoch, if any.
-    #[must_use]
     pub fn latest(&self) -> Option<EpochEntry> {
         self.entries.last().copied()
     }
 
     /// Returns the leader epoch of the record at `offset`.
-    #[must_use]
     pub fn epoch_at(&self, offset: Offset) -> Option<LeaderEpoch> {
         let found = self.entries.partition_point(|entry| entry.start <= offset);
         Some(self.entries[found.checked_sub(1)?].epoch)
@@ -78,7 +76,6 @@ impl EpochCache {
     ///
     /// The latest epoch ends at `log_end`. An epoch older than every entry is returned unchanged, with the start offset
     /// of the first entry. Returns `None` if the cache is empty or `epoch` is newer than every entry.
-    #[must_use]
     pub fn end_offset_for(&self, epoch: LeaderEpoch, log_end: Offset) -> Option<(LeaderEpoch, Offset)> {
         let latest = self.entries.last()?;
         if latest.epoch == epoch {
@@ -106,25 +103,21 @@ impl EpochCache {
     }
 
     /// Returns the number of cached epochs.
-    #[must_use]
     pub fn len(&self) -> usize {
         self.entries.len()
     }
 
     /// Returns whether the cache has no entries.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
 
     /// Returns the entries, oldest first.
-    #[must_use]
     pub fn entries(&self) -> &[EpochEntry] {
         &self.entries
     }
 
     /// Serializes the cache in Kafka's checkpoint format.
-    #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut text = format!("0\n{}\n", self.entries.len());
         for entry in &self.entries {
@@ -176,7 +169,6 @@ impl FromIterator<(LeaderEpoch, Offset)> for EpochCache {
 
 impl EpochCache {
     /// Builds a cache from raw `(epoch, start offset)` pairs.
-    #[must_use]
     pub fn of(starts: &[(i32, i64)]) -> Self {
         starts.iter().map(|(epoch, start)| (LeaderEpoch::new(*epoch), Offset::new(*start))).collect()
     }

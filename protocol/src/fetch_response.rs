@@ -226,7 +226,6 @@ impl FetchResponseWriter {
     }
 
     /// Returns the total size of the records written so far, which counts against the size limits of the request.
-    #[must_use]
     pub fn records_len(&self) -> usize {
         self.records_len
     }

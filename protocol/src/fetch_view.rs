@@ -127,7 +127,6 @@ pub struct ForgottenTopic<'a> {
 }
 
 impl FetchView {
-    #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
@@ -152,7 +151,6 @@ impl FetchView {
     }
 
     /// Returns the number of ignored bytes after the last field.
-    #[must_use]
     pub fn trailing(&self) -> usize {
         self.trailing
     }
@@ -226,68 +224,57 @@ impl FetchView {
     }
 
     /// Returns the replica that sent the request, or `None` for a consumer.
-    #[must_use]
     pub fn replica(&self) -> Option<FetchReplica> {
         let id = BrokerId::from_wire(self.fields.replica_id)?;
         Some(FetchReplica { id, epoch: BrokerEpoch::from_wire(self.fields.replica_epoch) })
     }
 
     /// Returns the maximum time in milliseconds to wait for `min_bytes` to become available.
-    #[must_use]
     pub fn max_wait_ms(&self) -> i32 {
         self.fields.max_wait_ms
     }
 
     /// Returns the number of record bytes to accumulate before responding.
-    #[must_use]
     pub fn min_bytes(&self) -> i32 {
         self.fields.min_bytes
     }
 
     /// Returns the maximum number of record bytes in the response. The first batch may exceed it.
-    #[must_use]
     pub fn max_bytes(&self) -> i32 {
         self.fields.max_bytes
     }
 
     /// Returns the isolation level, which determines the records that a consumer may read.
-    #[must_use]
     pub fn isolation(&self) -> Isolation {
         self.fields.isolation
     }
 
     /// Returns the fetch session ID, or 0 if the request has no session.
-    #[must_use]
     pub fn session_id(&self) -> i32 {
         self.fields.session_id
     }
 
     /// Returns the fetch session epoch: 0 creates a session and -1 closes it. Versions before 7 imply -1.
-    #[must_use]
     pub fn session_epoch(&self) -> i32 {
         self.fields.session_epoch
     }
 
     /// Returns the rack of the consumer, or an empty string if it sent none.
-    #[must_use]
     pub fn rack_id(&self) -> &str {
         self.fields.rack_id.map_or("", |span| span.text(&self.frame))
     }
 
     /// Returns the cluster ID that the replica expects, if it sent one.
-    #[must_use]
     pub fn cluster_id(&self) -> Option<&str> {
         self.fields.cluster_id.map(|span| span.text(&self.frame))
     }
 
     /// Returns the value of the Sakia-specific tagged field ([`PRIVATE_TAG`]).
-    #[must_use]
     pub fn private_field(&self) -> Option<Bytes> {
         self.fields.private.map(|span| span.slice(&self.frame))
     }
 
     /// Returns the total number of partitions to fetch across all topics.
-    #[must_use]
     pub fn partition_count(&self) -> usize {
         self.partitions.len()
     }

@@ -105,25 +105,21 @@ number!(
 
 impl Offset {
     /// Returns the offset plus `delta`. Panics on overflow.
-    #[must_use]
     pub fn advance(self, delta: OffsetDelta) -> Self {
         Self(self.0.checked_add(delta.0).expect("offset overflow"))
     }
 
     /// Returns the offset plus one. Panics on overflow.
-    #[must_use]
     pub fn next(self) -> Self {
         self.advance(OffsetDelta(1))
     }
 
     /// Returns the offset minus one, or `None` for offset 0.
-    #[must_use]
     pub fn previous(self) -> Option<Self> {
         Self::from_wire(self.0 - 1)
     }
 
     /// Returns `self - earlier`, or `None` if `earlier` is greater than `self`.
-    #[must_use]
     pub fn since(self, earlier: Self) -> Option<OffsetDelta> {
         OffsetDelta::from_wire(self.0.checked_sub(earlier.0)?)
     }
@@ -131,7 +127,6 @@ impl Offset {
 
 impl LeaderEpoch {
     /// Returns the next epoch. Panics on overflow.
-    #[must_use]
     pub fn next(self) -> Self {
         Self(self.0.checked_add(1).expect("leader epoch overflow"))
     }
@@ -139,7 +134,6 @@ impl LeaderEpoch {
 
 impl PartitionEpoch {
     /// Returns the next epoch. Panics on overflow.
-    #[must_use]
     pub fn next(self) -> Self {
         Self(self.0.checked_add(1).expect("partition epoch overflow"))
     }
@@ -147,7 +141,6 @@ impl PartitionEpoch {
 
 impl PartitionIndex {
     /// Returns the partition index as a `usize`, for indexing a list of partitions.
-    #[must_use]
     pub fn index(self) -> usize {
         usize::try_from(self.0).expect("a partition index is not negative")
     }
@@ -162,25 +155,21 @@ impl Uuid {
     pub const ZERO: Self = Self([0; 16]);
 
     /// Creates a UUID from its wire representation.
-    #[must_use]
     pub const fn from_bytes(bytes: [u8; 16]) -> Self {
         Self(bytes)
     }
 
     /// Returns the wire representation.
-    #[must_use]
     pub const fn as_bytes(&self) -> &[u8; 16] {
         &self.0
     }
 
     /// Returns `true` if this is [`Self::ZERO`].
-    #[must_use]
     pub fn is_zero(&self) -> bool {
         self.0 == [0; 16]
     }
 
     /// Parses the 22-character base64 form, or returns `None` if `text` is invalid.
-    #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let mut bits: u32 = 0;
         let mut count = 0;

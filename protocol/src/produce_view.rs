@@ -36,7 +36,6 @@ pub enum Acks {
 
 impl Acks {
     /// Converts the `acks` field. Returns `None` for an invalid value, which is reported as `INVALID_REQUIRED_ACKS`.
-    #[must_use]
     pub const fn from_wire(value: i16) -> Option<Self> {
         match value {
             0 => Some(Self::None),
@@ -88,7 +87,6 @@ pub struct ProducePartition<'a> {
 }
 
 impl ProduceView {
-    #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
@@ -112,7 +110,6 @@ impl ProduceView {
     }
 
     /// Returns the number of ignored bytes after the last field.
-    #[must_use]
     pub fn trailing(&self) -> usize {
         self.trailing
     }
@@ -172,25 +169,21 @@ impl ProduceView {
     }
 
     /// Returns the required acknowledgements, or `None` for an invalid value (`INVALID_REQUIRED_ACKS`).
-    #[must_use]
     pub fn acks(&self) -> Option<Acks> {
         Acks::from_wire(self.acks)
     }
 
     /// Returns the maximum time in milliseconds to wait for the acknowledgements.
-    #[must_use]
     pub fn timeout_ms(&self) -> i32 {
         self.timeout_ms
     }
 
     /// Returns the transactional ID, or `None` if the producer is not transactional.
-    #[must_use]
     pub fn transactional_id(&self) -> Option<&str> {
         self.transactional_id.map(|span| span.text(&self.frame))
     }
 
     /// Returns the total number of partitions across all topics.
-    #[must_use]
     pub fn partition_count(&self) -> usize {
         self.partitions.len()
     }
@@ -203,7 +196,6 @@ impl ProduceView {
 
 impl<'a> ProduceTopic<'a> {
     /// Returns the topic name or ID, depending on the request version.
-    #[must_use]
     pub fn topic(&self) -> TopicRef<'a> {
         self.entry.topic(&self.view.frame)
     }
@@ -219,19 +211,16 @@ impl<'a> ProduceTopic<'a> {
 
 impl<'a> ProducePartition<'a> {
     /// Returns the partition index as sent. A negative index is treated as an unknown partition.
-    #[must_use]
     pub fn index(&self) -> i32 {
         self.entry.index
     }
 
     /// Returns the `records` field as a slice that keeps the frame alive. A null field is returned as empty.
-    #[must_use]
     pub fn records(&self) -> Bytes {
         self.entry.records.map_or_else(Bytes::new, |span| span.slice(self.frame))
     }
 
     /// Borrows the `records` field. A null field is returned as empty.
-    #[must_use]
     pub fn records_bytes(&self) -> &'a [u8] {
         self.entry.records.map_or(&[], |span| &self.frame[span.range()])
     }

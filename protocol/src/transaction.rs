@@ -19,7 +19,6 @@ pub struct TxnProducer {
 
 impl TxnProducer {
     /// Converts the fields of a request. Returns `None` if either is negative.
-    #[must_use]
     pub fn from_wire(id: i64, epoch: i16) -> Option<Self> {
         Some(Self { id: ProducerId::from_wire(id)?, epoch: ProducerEpoch::from_wire(epoch)? })
     }
@@ -36,7 +35,6 @@ pub enum TxnResult {
 
 impl TxnResult {
     /// Converts the flag in EndTxn and WriteTxnMarkers requests.
-    #[must_use]
     pub fn from_committed(is_committed: bool) -> Self {
         if is_committed { Self::Commit } else { Self::Abort }
     }
@@ -83,7 +81,6 @@ pub struct TxnMarker {
 
 impl TxnMarker {
     /// Builds the control batch.
-    #[must_use]
     pub fn to_batch(&self, timestamp_ms: i64) -> CheckedBatch {
         let producer = BatchProducer { id: self.producer.id, epoch: self.producer.epoch, base_sequence: None };
         let key = [MARKER_VERSION.to_be_bytes(), (self.result as i16).to_be_bytes()].concat();
@@ -96,7 +93,6 @@ impl TxnMarker {
     /// Reads the marker of the batch at the start of `bytes`.
     ///
     /// Returns `None` if the batch is not a well-formed marker, or if compaction has removed its record.
-    #[must_use]
     pub fn from_batch(bytes: &[u8]) -> Option<Self> {
         let records = BatchRecords::open(bytes, MARKER_BYTES_MAX).ok()?;
         if !records.header().attributes.is_control() {

@@ -22,13 +22,11 @@ pub struct ObjectKey(Arc<str>);
 
 impl ObjectKey {
     /// Wraps `name` without validating it.
-    #[must_use]
     pub fn new(name: &str) -> Self {
         Self(Arc::from(name))
     }
 
     /// Returns the key as a string slice.
-    #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -49,7 +47,6 @@ impl fmt::Debug for ObjectKey {
 impl ObjectKey {
     /// Returns a key that sorts after all WAL objects with `prefix` and before any later key. A listing that continues
     /// after this key skips the prefix.
-    #[must_use]
     pub fn after_prefix(prefix: &str) -> Self {
         Self(Arc::from(format!("{prefix}~")))
     }
@@ -82,7 +79,6 @@ pub struct StreamId {
 }
 
 /// Normalizes a configured prefix so that it is either empty or ends with one slash.
-#[must_use]
 pub fn normalize_prefix(prefix: &str) -> String {
     let prefix = prefix.trim_matches('/');
     if prefix.is_empty() { String::new() } else { format!("{prefix}/") }
@@ -99,7 +95,6 @@ impl KeySpace {
     ///
     /// # Panics
     /// If `incarnation` is empty or contains a slash. The cluster generates this value; it is not user input.
-    #[must_use]
     pub fn new(prefix: &str, incarnation: &str) -> Self {
         assert!(!incarnation.is_empty(), "the cluster incarnation must not be empty");
         assert!(!incarnation.contains('/'), "the cluster incarnation must not contain a slash");
@@ -107,13 +102,11 @@ impl KeySpace {
     }
 
     /// Returns the key of the label object, which records the index of the bucket within the cluster.
-    #[must_use]
     pub fn label(&self) -> ObjectKey {
         ObjectKey(Arc::from(format!("{}/label", self.root)))
     }
 
     /// Returns the key of a WAL object. Sequence numbers from [`SEQUENCED_BASE`] upward belong to the sequenced stream.
-    #[must_use]
     pub fn wal_object(&self, stream: StreamId, sequence: u64) -> ObjectKey {
         let name = match sequence.checked_sub(SEQUENCED_BASE) {
             Some(number) => format!("{}{:017}/{:03}", self.sequenced_prefix(stream), number / 1000, number % 1000),
@@ -123,25 +116,21 @@ impl KeySpace {
     }
 
     /// Returns the key prefix of one sequenced stream.
-    #[must_use]
     pub fn sequenced_prefix(&self, stream: StreamId) -> String {
         format!("{}{}/", self.sequenced_broker_prefix(stream.broker), stream.broker_epoch)
     }
 
     /// Returns the key prefix of all sequenced streams of one broker.
-    #[must_use]
     pub fn sequenced_broker_prefix(&self, broker: BrokerId) -> String {
         format!("{}{broker}/", self.sequenced_root())
     }
 
     /// Returns the key prefix of the sequenced streams of all brokers.
-    #[must_use]
     pub fn sequenced_root(&self) -> String {
         format!("{}/gapless/", self.root)
     }
 
     /// Returns the sequenced stream that an object, seal or checkpoint belongs to.
-    #[must_use]
     pub fn parse_sequenced_stream(&self, key: &ObjectKey) -> Option<StreamId> {
         let mut parts = key.as_str().strip_prefix(&*self.root)?.strip_prefix("/gapless/")?.split('/');
         let broker = BrokerId::from_wire(parts.next()?.parse().ok()?)?;
@@ -150,26 +139,22 @@ impl KeySpace {
     }
 
     /// Returns the key prefix of a sequenced stream's checkpoints. Checkpoints sort after all objects of the stream.
-    #[must_use]
     pub fn checkpoint_prefix(&self, stream: StreamId) -> String {
         format!("{}checkpoint-", self.sequenced_prefix(stream))
     }
 
     /// Returns the key of the checkpoint that covers the objects numbered below `covers`.
-    #[must_use]
     pub fn checkpoint(&self, stream: StreamId, covers: u64) -> ObjectKey {
         ObjectKey(Arc::from(format!("{}{covers:020}", self.checkpoint_prefix(stream))))
     }
 
     /// Parses the key of a checkpoint and returns the number of objects that it covers.
-    #[must_use]
     pub fn parse_checkpoint(&self, stream: StreamId, key: &ObjectKey) -> Option<u64> {
         let covers: u64 = key.as_str().strip_prefix(&self.checkpoint_prefix(stream))?.parse().ok()?;
         (covers < SEQUENCED_OBJECTS_MAX && self.checkpoint(stream, covers) == *key).then_some(covers)
     }
 
     /// Parses the key of an object in a sequenced stream and returns its number relative to [`SEQUENCED_BASE`].
-    #[must_use]
     pub fn parse_sequenced(&self, stream: StreamId, key: &ObjectKey) -> Option<u64> {
         let (thousands, rest) = key.as_str().strip_prefix(&self.sequenced_prefix(stream))?.split_once('/')?;
         let number: u64 = format!("{thousands}{rest}").parse().ok()?;
@@ -177,26 +162,22 @@ impl KeySpace {
     }
 
     /// Returns the key prefix of one regular (not sequenced) stream.
-    #[must_use]
     pub fn stream_prefix(&self, stream: StreamId) -> String {
         format!("{}{}/", self.broker_prefix(stream.broker), stream.broker_epoch)
     }
 
     /// Returns the key prefix of a broker's regular streams across all broker epochs.
-    #[must_use]
     pub fn broker_prefix(&self, broker: BrokerId) -> String {
         format!("{}{broker}/", self.wal_prefix())
     }
 
     /// Returns the key prefix of the regular streams of all brokers.
-    #[must_use]
     pub fn wal_prefix(&self) -> String {
         format!("{}/wal/", self.root)
     }
 
     /// Parses a key into its stream and sequence number. Returns `None` unless it belongs to a regular stream of this
     /// key space.
-    #[must_use]
     pub fn parse_wal_object(&self, key: &ObjectKey) -> Option<(StreamId, u64)> {
         let rest = key.as_str().strip_prefix(&*self.root)?.strip_prefix("/wal/")?;
         let mut parts = rest.split('/');

@@ -17,25 +17,21 @@ pub const OWNERS_DIR: &str = "owners";
 pub const MARKER_CONTENTS: &[u8] = b"sakia\n";
 
 /// Returns the key of a marker relative to the prefix of its store.
-#[must_use]
 pub fn marker_name(cluster_id: &str, incarnation: Uuid, store: &str, broker_epoch: BrokerEpoch) -> String {
     format!("{OWNERS_DIR}/{cluster_id}/{incarnation}/{store}-{broker_epoch}")
 }
 
 /// Returns the key of the marker called `name` under `prefix`.
-#[must_use]
 pub fn marker_key(prefix: &str, name: &str) -> ObjectKey {
     ObjectKey::new(&format!("{}{name}", normalize_prefix(prefix)))
 }
 
 /// Returns the common key prefix of the markers of all clusters with this cluster ID.
-#[must_use]
 pub fn markers_prefix(prefix: &str, cluster_id: &str) -> String {
     format!("{}{OWNERS_DIR}/{cluster_id}/", normalize_prefix(prefix))
 }
 
 /// Returns the cluster ID and the incarnation in the result of [`marker_name`], or `None` for any other text.
-#[must_use]
 pub fn parse_marker_name(name: &str) -> Option<(&str, Uuid)> {
     let [OWNERS_DIR, cluster_id, incarnation, file] = name.split('/').collect::<Vec<_>>()[..] else { return None };
     file.rsplit_once('-')?.1.parse::<u64>().ok()?;

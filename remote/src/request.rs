@@ -28,7 +28,6 @@ pub struct Put {
 
 impl Put {
     /// Returns the total length of the object in bytes.
-    #[must_use]
     pub fn length(&self) -> u64 {
         self.parts.iter().map(|part| u64::try_from(part.len()).expect("usize fits u64")).sum()
     }
@@ -112,7 +111,6 @@ pub enum StoreError {
 
 impl StoreError {
     /// Returns the error for an attempt that did not complete within `limit`.
-    #[must_use]
     pub fn timeout(limit: Duration) -> Self {
         Self::Unknown { reason: format!("request timed out after {limit:?}"), timed_out: true }
     }

@@ -40,7 +40,6 @@ pub struct UrlError {
 
 impl UrlError {
     /// Returns the error message without the name of the config key.
-    #[must_use]
     pub fn reason(&self) -> &str {
         &self.reason
     }
@@ -75,7 +74,6 @@ impl StorageUrl {
 
     /// Returns whether the bucket is confined to one availability zone and can be lost with it. This applies to S3
     /// Express and to all file stores.
-    #[must_use]
     pub fn is_zonal(&self) -> bool {
         match self {
             Self::S3(url) => url.is_directory_bucket(),
@@ -85,7 +83,6 @@ impl StorageUrl {
     }
 
     /// Returns the key prefix without leading or trailing slashes. It may be empty.
-    #[must_use]
     pub fn prefix(&self) -> &str {
         match self {
             Self::S3(url) => &url.prefix,

@@ -60,7 +60,8 @@ fn run(seed: u64) {
         now += Duration::from_micros(random.below(3000));
         let partition = random.index(PARTITIONS);
         let range = next_range(&partitions[partition], &mut random);
-        let (next, bytes) = (range.next.get(), range.bytes.clone());
+        let next = range.next.get();
+        let bytes = range.bytes.clone();
         // A broker would send a rejected range directly to its followers. The test retries its offsets later.
         if matches!(packer.offer(range, now), EnqueueResult::Accepted) {
             partitions[partition].end = next;
@@ -146,7 +147,8 @@ fn check_follower(broker: i32, objects: &[FrozenObject], partitions: &[Partition
         let Some(get_end) = object.get_end(BrokerId::new(broker)) else { continue };
         let named = ReferencedObject { object: object.reference(), get_end, excluded: Vec::new() };
         // Round-trip the reference through a fetch response.
-        let (referenced, updates) = (IndexSet::default(), Vec::new());
+        let referenced = IndexSet::default();
+        let updates = Vec::new();
         let response = WalResponse { mode: ResponseMode::References, objects: vec![named], referenced, updates };
         let named = WalResponse::decode(&response.encode()).expect("valid").objects.remove(0);
         let stored = Bytes::from(object.put().parts.concat());

@@ -243,7 +243,6 @@ impl BrokerConfig {
         (config, errors)
     }
 
-    #[must_use]
     pub fn has_role(&self, role: ProcessRole) -> bool {
         self.roles.contains(&role)
     }

@@ -36,7 +36,6 @@ impl CleanupPolicy {
     }
 
     /// Returns the policy as a value of `cleanup.policy`.
-    #[must_use]
     pub fn name(self) -> &'static str {
         match self {
             Self::Delete => "delete",
@@ -47,12 +46,10 @@ impl CleanupPolicy {
         }
     }
 
-    #[must_use]
     pub fn has_compact(self) -> bool {
         !matches!(self, Self::Delete | Self::Empty)
     }
 
-    #[must_use]
     pub fn has_delete(self) -> bool {
         !matches!(self, Self::Compact | Self::Empty)
     }
@@ -78,7 +75,8 @@ impl TopicCompactionConfig {
     /// Checks that the minimum lag is within the maximum. `prefix` precedes the names of the keys in the error.
     pub(crate) fn validate(&self, prefix: &str) -> Result<(), ConfigError> {
         if self.min_lag > self.max_lag {
-            let (name, value) = (format!("{prefix}min.compaction.lag.ms"), self.min_lag.as_millis().to_string());
+            let name = format!("{prefix}min.compaction.lag.ms");
+            let value = self.min_lag.as_millis().to_string();
             return Err(invalid(&name, &value, &format!("must be at most {prefix}max.compaction.lag.ms")));
         }
         Ok(())

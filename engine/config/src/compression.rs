@@ -20,7 +20,6 @@ pub struct TopicCompressionConfig {
 
 impl TopicCompressionConfig {
     /// Returns the codec and level to which the leader converts batches, or `None` if it keeps the producer's codec.
-    #[must_use]
     pub fn target(&self) -> Option<CompressionLevel> {
         let codec = self.codec?;
         let level = match codec {

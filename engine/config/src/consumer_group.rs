@@ -22,7 +22,6 @@ pub enum AssignorKind {
 
 impl AssignorKind {
     /// Returns the name by which members select the assignor.
-    #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
             Self::Uniform => "uniform",
@@ -56,13 +55,11 @@ pub enum MigrationPolicy {
 
 impl MigrationPolicy {
     /// Returns whether a classic group may become a consumer group.
-    #[must_use]
     pub const fn allows_upgrade(self) -> bool {
         matches!(self, Self::Bidirectional | Self::Upgrade)
     }
 
     /// Returns whether a consumer group may become a classic group.
-    #[must_use]
     pub const fn allows_downgrade(self) -> bool {
         matches!(self, Self::Bidirectional | Self::Downgrade)
     }
@@ -117,7 +114,6 @@ impl ConsumerGroupConfig {
     ///
     /// The controller validated them against its own bounds. As in Kafka, a value outside this broker's bounds is
     /// replaced by the nearest bound. Overrides that this version does not know are skipped.
-    #[must_use]
     pub fn with_overrides(&self, overrides: &Configs) -> Self {
         let mut config = self.clone();
         for (name, value) in overrides {
@@ -174,7 +170,8 @@ fn check_within(name: &str, value: Duration, range: &DurationRange) -> Result<()
         return Ok(());
     }
     let suffix = name.trim_start_matches("group.").trim_start_matches("consumer.");
-    let (min, max) = (range.min.as_millis(), range.max.as_millis());
+    let min = range.min.as_millis();
+    let max = range.max.as_millis();
     let expected =
         format!("must be between group.consumer.min.{suffix} ({min}) and group.consumer.max.{suffix} ({max})");
     Err(invalid(name, &value.as_millis().to_string(), &expected))

@@ -43,7 +43,6 @@ impl ResourceType {
     /// All types, in the order in which Kafka lists their resources.
     pub const ALL: [Self; 5] = [Self::Group, Self::ClientMetrics, Self::BrokerLogger, Self::Broker, Self::Topic];
 
-    #[must_use]
     pub const fn to_wire(self) -> i8 {
         match self {
             Self::Topic => 2,
@@ -54,7 +53,6 @@ impl ResourceType {
         }
     }
 
-    #[must_use]
     pub fn from_wire(id: i8) -> Option<Self> {
         Self::ALL.into_iter().find(|resource_type| resource_type.to_wire() == id)
     }
@@ -80,7 +78,6 @@ pub enum ConfigSource {
 }
 
 impl ConfigSource {
-    #[must_use]
     pub const fn to_wire(self) -> i8 {
         match self {
             Self::Topic => 1,
@@ -120,7 +117,6 @@ pub enum ValueType {
 
 impl ValueType {
     /// Returns the type of a key. An integer is an `Int` if its range allows that.
-    #[must_use]
     pub fn of(key: &ConfigKey) -> Self {
         if let Some((_, exception)) = TYPE_EXCEPTIONS.iter().find(|(name, _)| *name == key.name) {
             return *exception;
@@ -144,7 +140,6 @@ impl ValueType {
         }
     }
 
-    #[must_use]
     pub const fn to_wire(self) -> i8 {
         match self {
             Self::Unknown => 0,
@@ -218,7 +213,6 @@ pub struct ConfigEntry {
 }
 
 impl ConfigEntry {
-    #[must_use]
     pub fn logger(name: String, level: &str) -> Self {
         Self { value: Some(level.to_owned()), ..Self::undeclared(name.into(), ConfigSource::BrokerLogger) }
     }
@@ -253,7 +247,6 @@ pub struct ConfigDescriber<'a> {
 
 impl<'a> ConfigDescriber<'a> {
     /// Creates a describer for a config that includes its dynamic values.
-    #[must_use]
     pub fn new(config: &'a BrokerConfig) -> Self {
         let mut cluster_defaults = config.dynamic.cluster.clone();
         // A Kafka cluster with eligible leader replicas always has this default. Sakia's log may omit it.
@@ -263,7 +256,6 @@ impl<'a> ConfigDescriber<'a> {
     }
 
     /// Describes a topic that has the given overrides and effective config.
-    #[must_use]
     pub fn topic(&self, overrides: &Configs, effective: &TopicConfig) -> Vec<ConfigEntry> {
         let describe = |key: &'static ConfigKey| {
             let inherited = match key.effect {
@@ -279,7 +271,6 @@ impl<'a> ConfigDescriber<'a> {
 
     /// Describes a new topic for CreateTopics. Unlike DescribeConfigs, that response repeats the overrides as they were
     /// given, and recognizes a default that `server.properties` sets in another unit.
-    #[must_use]
     pub fn new_topic(&self, overrides: &Configs, effective: &TopicConfig) -> Vec<ConfigEntry> {
         let mut entries = self.topic(overrides, effective);
         for entry in &mut entries {
@@ -296,7 +287,6 @@ impl<'a> ConfigDescriber<'a> {
     }
 
     /// Describes a group that has the given overrides. The group does not have to exist.
-    #[must_use]
     pub fn group(&self, overrides: Option<&Configs>) -> Vec<ConfigEntry> {
         let describe = |key: &'static ConfigKey| match overrides.and_then(|overrides| overrides.get(key.name)) {
             Some(value) => self.inheriting_entry(key, value, Some(ConfigSource::Group)),
@@ -305,7 +295,6 @@ impl<'a> ConfigDescriber<'a> {
         GROUP_KEYS.iter().map(describe).collect()
     }
 
-    #[must_use]
     pub fn broker(&self) -> Vec<ConfigEntry> {
         // Kafka lists a throttle rate only while it is set. The same applies to the keys that Sakia does not implement.
         let is_listed =
@@ -318,10 +307,10 @@ impl<'a> ConfigDescriber<'a> {
     }
 
     /// Describes the dynamic defaults of all brokers. As in Kafka, the values are not normalized.
-    #[must_use]
     pub fn cluster(&self) -> Vec<ConfigEntry> {
         let describe = |name: &String| {
-            let (mut entry, source) = (self.broker_entry(name), ConfigSource::DynamicDefault);
+            let mut entry = self.broker_entry(name);
+            let source = ConfigSource::DynamicDefault;
             entry.synonyms.retain(|synonym| synonym.source == source);
             ConfigEntry { value: entry.synonyms.first().and_then(|it| it.value.clone()), source, ..entry }
         };
@@ -346,7 +335,8 @@ impl<'a> ConfigDescriber<'a> {
             return ConfigEntry { synonyms, is_read_only: true, is_sensitive, ..entry };
         };
         let value = synonyms.first().and_then(|synonym| synonym.value.clone());
-        let (name, is_read_only) = (name.to_owned().into(), key.update_mode == UpdateMode::ReadOnly);
+        let name = name.to_owned().into();
+        let is_read_only = key.update_mode == UpdateMode::ReadOnly;
         ConfigEntry { name, is_read_only, is_sensitive, ..ConfigEntry::new(key, value.as_deref(), synonyms) }
     }
 
@@ -431,14 +421,16 @@ mod tests {
     }
 
     fn topic(properties: &[(&str, &str)], overrides: &[(&str, &str)]) -> Vec<ConfigEntry> {
-        let (config, overrides) = (read(properties).unwrap(), configs(overrides));
+        let config = read(properties).unwrap();
+        let overrides = configs(overrides);
         let effective = config.topic_defaults.with_overrides(&overrides).unwrap();
         ConfigDescriber::new(&config).topic(&overrides, &effective)
     }
 
     #[test]
     fn topic_keys_have_kafkas_types_defaults_and_ranges() {
-        let (entries, defaults) = (topic(&[], &[]), read(&[]).unwrap().topic_defaults);
+        let entries = topic(&[], &[]);
+        let defaults = read(&[]).unwrap().topic_defaults;
         // The columns are the name, the type, the default and the minimum of an integer that has no maximum.
         for line in include_str!("../testdata/kafka-4.3.1-topic.txt").lines() {
             let [name, value_type, default, min] = line.split(' ').collect::<Vec<_>>()[..] else { panic!("{line}") };
@@ -503,7 +495,8 @@ mod tests {
 
     #[test]
     fn new_topic_repeats_overrides_and_recognizes_defaults_in_other_units() {
-        let (config, overrides) = (read(&[("log.retention.hours", "1")]).unwrap(), configs(&[("flush.ms", " 5")]));
+        let config = read(&[("log.retention.hours", "1")]).unwrap();
+        let overrides = configs(&[("flush.ms", " 5")]);
         let effective = config.topic_defaults.with_overrides(&overrides).unwrap();
         let entries = ConfigDescriber::new(&config).new_topic(&overrides, &effective);
         assert_eq!(summary(&entries, "retention.ms"), "3600000 StaticBroker");
@@ -517,7 +510,8 @@ mod tests {
         config.dynamic.cluster = configs(&[("log.retention.ms", "02"), ("num.io.threads", "4"), ("plugin.key", "a")]);
         config.dynamic.node = configs(&[("log.retention.ms", "3"), ("plugin.key", "b")]);
         let describer = ConfigDescriber::new(&config);
-        let (broker, cluster) = (describer.broker(), describer.cluster());
+        let broker = describer.broker();
+        let cluster = describer.cluster();
         assert_eq!(
             summary(&broker, "log.retention.ms"),
             "3 DynamicBroker, log.retention.ms=3 DynamicBroker, log.retention.ms=02 DynamicDefault, \

@@ -56,7 +56,6 @@ pub enum DynamicScope {
 
 impl DynamicScope {
     /// Returns the resource under which the metadata log stores the values.
-    #[must_use]
     pub fn resource(self) -> ConfigResource {
         match self {
             Self::Cluster => ConfigResource::Cluster,
@@ -65,7 +64,6 @@ impl DynamicScope {
     }
 
     /// Returns the values of this scope as operators see them.
-    #[must_use]
     pub fn values(self, image: &Image) -> Configs {
         let mut values = image.configs.get(&self.resource()).cloned().unwrap_or_default();
         if self == Self::Cluster {
@@ -78,7 +76,6 @@ impl DynamicScope {
     }
 
     /// Returns the name under which the metadata log stores an operator's value for a key.
-    #[must_use]
     pub fn stored_name(self, name: &str) -> &str {
         if self == Self::Cluster && name == UNCLEAN_ELECTION { STORED_UNCLEAN_ELECTION } else { name }
     }
@@ -141,7 +138,6 @@ pub(crate) fn find_broker_key(name: &str) -> Option<&'static ConfigKey> {
 }
 
 /// Returns the default of a broker key whose value is a list, from which APPEND and SUBTRACT start.
-#[must_use]
 pub fn broker_list_default(name: &str) -> Option<&'static str> {
     find_broker_key(name).filter(|key| crate::ValueType::of(key) == crate::ValueType::List).map(|key| key.default)
 }
@@ -155,7 +151,8 @@ pub struct DynamicValues {
 
 impl fmt::Debug for DynamicValues {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (cluster, node) = (redact(&self.cluster), redact(&self.node));
+        let cluster = redact(&self.cluster);
+        let node = redact(&self.node);
         f.debug_struct("DynamicValues").field("cluster", &cluster).field("node", &node).finish()
     }
 }
@@ -195,19 +192,16 @@ pub struct DynamicBrokerConfig {
 
 impl DynamicBrokerConfig {
     /// Creates a view without dynamic values.
-    #[must_use]
     pub fn new(at_startup: Arc<BrokerConfig>) -> Self {
         Self { current: RefCell::new(at_startup.clone()), at_startup, stored: RefCell::default() }
     }
 
     /// Borrows the config in effect. The borrow must not be held across an `.await`.
-    #[must_use]
     pub fn current(&self) -> Ref<'_, BrokerConfig> {
         Ref::map(self.current.borrow(), |config| &**config)
     }
 
     /// Returns the config in effect, which later updates do not change.
-    #[must_use]
     pub fn snapshot(&self) -> Arc<BrokerConfig> {
         self.current.borrow().clone()
     }
@@ -233,7 +227,8 @@ impl DynamicBrokerConfig {
     /// # Errors
     /// Returns the first value that would be skipped, or the conflict between local and total retention.
     pub fn validate(&self, scope: DynamicScope, values: Configs) -> Result<BrokerConfig, DynamicConfigError> {
-        let (current, mut before) = (self.current(), self.stored.borrow().clone());
+        let current = self.current();
+        let mut before = self.stored.borrow().clone();
         let mut after = before.clone();
         *after.in_scope(scope) = values;
         let (config, skipped) = resolve(&self.at_startup, &after);
@@ -256,7 +251,9 @@ impl DynamicBrokerConfig {
 /// Returns the config with as many of the stored values as are valid together, and the remaining ones.
 fn resolve(at_startup: &BrokerConfig, stored: &DynamicValues) -> (BrokerConfig, Vec<SkippedValue>) {
     let scopes = [(DynamicScope::Cluster, &stored.cluster), (DynamicScope::Node(at_startup.node_id), &stored.node)];
-    let (mut valid, mut pending, mut skipped) = (DynamicValues::default(), Vec::new(), Vec::new());
+    let mut valid = DynamicValues::default();
+    let mut pending = Vec::new();
+    let mut skipped = Vec::new();
     for (scope, values) in scopes {
         for (name, value) in values {
             match scope.validate(name, value) {
@@ -274,7 +271,8 @@ fn resolve(at_startup: &BrokerConfig, stored: &DynamicValues) -> (BrokerConfig, 
     // One value can make another one valid, so the values are added until a round adds none.
     let mut config = at_startup.clone();
     loop {
-        let (count, mut conflicts) = (pending.len(), Vec::new());
+        let count = pending.len();
+        let mut conflicts = Vec::new();
         pending.retain(|&(scope, name, value)| {
             let mut values = config.dynamic.clone();
             values.in_scope(scope).insert(name.clone(), value.clone());
@@ -338,7 +336,6 @@ pub(crate) fn validate_cordoned_dirs(config: &BrokerConfig) -> Result<(), Config
 
 impl BrokerConfig {
     /// Returns the trimmed text of a key from the first source that sets it, or `None` if none does.
-    #[must_use]
     pub fn value(&self, name: &str) -> Option<&str> {
         self.dynamic.get(name).or_else(|| self.properties.get(name)).map(|value| value.trim())
     }

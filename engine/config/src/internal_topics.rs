@@ -15,7 +15,6 @@ pub const WAL_METADATA_TOPIC: &str = "__remote_wal_log_metadata";
 /// Returns the partition of [`WAL_METADATA_TOPIC`] that `broker` writes to, if it exists.
 ///
 /// The broker keeps the partition's log even while a stand-in is its only replica (R24).
-#[must_use]
 pub fn wal_metadata_partition_of(image: &Image, broker: BrokerId) -> Option<TopicIdPartition> {
     let topic = image.topic_named(WAL_METADATA_TOPIC)?;
     let partition = *image.metadata_partitions.get(&broker)?;
@@ -23,19 +22,16 @@ pub fn wal_metadata_partition_of(image: &Image, broker: BrokerId) -> Option<Topi
 }
 
 /// Returns whether the topic stores the state of coordinators, which replay it from the start.
-#[must_use]
 pub fn is_coordinator_topic(name: &str) -> bool {
     name == OFFSETS_TOPIC || name == TRANSACTION_STATE_TOPIC
 }
 
 /// Returns whether the topic is internal. Clients cannot delete an internal topic.
-#[must_use]
 pub fn is_internal(name: &str) -> bool {
     is_coordinator_topic(name) || name == WAL_METADATA_TOPIC || name == TIER_METADATA_TOPIC
 }
 
 /// Returns whether the topic's partition count cannot change, because it determines which partition holds a given key.
-#[must_use]
 pub fn has_fixed_partitions(name: &str) -> bool {
     is_coordinator_topic(name) || name == TIER_METADATA_TOPIC
 }

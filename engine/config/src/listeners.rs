@@ -33,7 +33,6 @@ pub struct Listener {
 
 impl Listener {
     /// Returns the address to bind, or `None` if the host is a name that has to be resolved first.
-    #[must_use]
     pub fn socket_address(&self) -> Option<SocketAddr> {
         match self.host.as_str() {
             "" => Some((Ipv4Addr::UNSPECIFIED, self.port).into()),
@@ -43,13 +42,11 @@ impl Listener {
     }
 
     /// Returns whether the listener binds all addresses of the machine.
-    #[must_use]
     pub fn is_wildcard(&self) -> bool {
         self.socket_address().is_some_and(|address| address.ip().is_unspecified())
     }
 
     /// Formats `host:port`, with an IPv6 host in brackets.
-    #[must_use]
     pub fn address(&self) -> String {
         let Self { host, port, .. } = self;
         if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
@@ -154,7 +151,8 @@ pub(crate) fn in_use(config: &BrokerConfig, values: &ConfigValues) -> Result<Nod
 
 /// Sets the bound and the advertised listeners of both roles, and the inter-broker listener.
 pub(crate) fn parse_listeners(config: &mut BrokerConfig, values: &ConfigValues) -> Result<(), ConfigError> {
-    let (bound, controller_names) = (parse_list(values, LISTENERS)?, controller_names(values));
+    let bound = parse_list(values, LISTENERS)?;
+    let controller_names = controller_names(values);
     require_distinct_ports(&bound, values)?;
     (config.controller_listeners, config.listeners) =
         bound.into_iter().partition(|listener| controller_names.contains(&listener.name));

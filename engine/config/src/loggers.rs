@@ -91,7 +91,8 @@ impl Loggers {
 
     /// Creates the loggers for an installed `filter` in the syntax of `RUST_LOG`. `reload` receives each new filter.
     pub fn new(filter: &str, reload: impl Fn(&str) + Send + 'static) -> Self {
-        let (mut levels, mut other_directives) = (BTreeMap::new(), Vec::new());
+        let mut levels = BTreeMap::new();
+        let mut other_directives = Vec::new();
         for directive in filter.split(',').map(str::trim).filter(|directive| !directive.is_empty()) {
             let (name, level) = directive.split_once('=').unwrap_or((ROOT, directive));
             let name = name.replace("::", ".");
@@ -105,7 +106,6 @@ impl Loggers {
     }
 
     /// Returns the effective level of each listed logger, and of each other logger that has a level.
-    #[must_use]
     pub fn describe(&self) -> BTreeMap<String, &'static str> {
         let names = MODULES.iter().copied().chain([ROOT]).chain(self.levels.keys().map(String::as_str));
         names.map(|name| (name.to_owned(), self.level_of(name))).collect()

@@ -55,7 +55,6 @@ impl MemoryConfig {
     }
 
     /// Returns the total size of the pools, which exceeds the budget only if a key raises a pool above its share.
-    #[must_use]
     pub fn total_bytes(&self) -> usize {
         self.pools().iter().map(|(_, bytes)| bytes).sum()
     }

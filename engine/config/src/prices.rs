@@ -18,7 +18,6 @@ impl BrokerConfig {
     ///
     /// The bucket to which this broker prefers to write determines the list prices. Without a bucket, they are those of
     /// S3 Express One Zone.
-    #[must_use]
     pub fn wal_prices_for(&self, buckets: &str) -> Prices {
         let buckets = zones::split(buckets).unwrap_or_default();
         let preferred = zones::write_order(&buckets, self.value("broker.rack")).first().copied();
@@ -81,7 +80,8 @@ mod tests {
 
     #[test]
     fn named_list_overrides_the_store_and_a_price_overrides_the_list() {
-        let (url, list) = ((WAL_URL, "s3://wal/p"), ("remote.wal.price.list", "s3-express"));
+        let url = (WAL_URL, "s3://wal/p");
+        let list = ("remote.wal.price.list", "s3-express");
         assert_eq!(read(&[url, list]).unwrap().wal.prices, S3_EXPRESS_ONE_ZONE);
         let prices = read(&[url, list, ("remote.wal.price.read.gib", "0")]).unwrap().wal.prices;
         assert!(prices.source.starts_with("configured prices, with defaults from S3 Express"), "{}", prices.source);

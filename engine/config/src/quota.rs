@@ -50,7 +50,8 @@ pub(crate) fn apply_connection_limits(config: &mut BrokerConfig) -> Result<(), C
         }
     }
     let quotas = Arc::make_mut(&mut config.connection_quotas);
-    (quotas.address_overrides, quotas.listeners) = (address_overrides, listeners);
+    quotas.address_overrides = address_overrides;
+    quotas.listeners = listeners;
     Ok(())
 }
 

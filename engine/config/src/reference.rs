@@ -28,7 +28,6 @@ case, and a SASL key also `listener.name.<listener>.<mechanism>.<key>`. The most
 ";
 
 /// Returns the contents of `docs/CONFIGURATION.md`.
-#[must_use]
 pub fn reference_markdown() -> String {
     let mut page = String::from(HEADER);
     let broker = ("Broker and controller (`server.properties`)", BROKER_KEYS, Some(&UNSUPPORTED_BROKER_KEYS));

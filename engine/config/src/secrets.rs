@@ -15,7 +15,6 @@ const CREDENTIAL_WORDS: [&str; 7] = ["secret", "password", "token", "credential"
 
 /// Returns whether the value of a broker, topic or group key must not be shown. As in Kafka, the value of a key that is
 /// not declared counts as a secret.
-#[must_use]
 pub fn is_sensitive(name: &str, value: &str) -> bool {
     let key = find_scoped_key(name).or_else(|| find_broker_key(name));
     let key = key.or_else(|| find_key(TOPIC_KEYS, name)).or_else(|| find_key(GROUP_KEYS, name));

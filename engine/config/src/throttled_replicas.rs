@@ -33,7 +33,6 @@ impl ThrottledReplicas {
         Self::Listed(pairs)
     }
 
-    #[must_use]
     pub fn contains(&self, partition: PartitionIndex, broker: BrokerId) -> bool {
         match self {
             Self::All => true,

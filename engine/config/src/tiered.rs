@@ -149,7 +149,8 @@ mod tests {
             let defaults = read(more).unwrap().topic_defaults;
             (defaults.local_retention, defaults.local_retention_bytes)
         };
-        let (age, bytes) = ("log.local.retention.ms", "log.local.retention.bytes");
+        let age = "log.local.retention.ms";
+        let bytes = "log.local.retention.bytes";
         assert_eq!(local(&[]), (LocalRetention::SameAsTotal, LocalRetention::SameAsTotal));
         assert_eq!(
             local(&[(age, "2000")]),
@@ -182,7 +183,8 @@ mod tests {
     #[test]
     fn quota_is_averaged_over_all_windows() {
         let name = |rest: &str| format!("remote.log.manager.copy.{rest}");
-        let (rate, size) = (name("max.bytes.per.second"), name("quota.window.size.seconds"));
+        let rate = name("max.bytes.per.second");
+        let size = name("quota.window.size.seconds");
         let config = read(&[(&rate, "1000"), (&size, "2")]).expect("both values are in range");
         let expected = QuotaConfig { bytes_per_second: 1000, window: Duration::from_secs(22) };
         assert_eq!(config.tiered_storage.copy_quota, expected);

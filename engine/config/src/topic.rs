@@ -131,7 +131,6 @@ impl TopicConfig {
     /// Applies overrides that the controller has already committed, even if they conflict with this broker's defaults.
     ///
     /// Overrides that this version cannot apply are skipped, and their errors are returned with the config.
-    #[must_use]
     pub fn with_committed_overrides(&self, overrides: &BTreeMap<String, String>) -> (Self, Vec<ConfigError>) {
         let mut config = self.clone();
         let errors = overrides.iter().filter_map(|(name, value)| config.set(name, value).err()).collect();
@@ -139,36 +138,32 @@ impl TopicConfig {
     }
 
     /// Returns this config with the given retention time and a roll interval that is short enough to enforce it.
-    #[must_use]
     pub fn with_retention(&self, age: Duration) -> Self {
         Self { retention: Some(age), segment_age: (age / SEGMENTS_PER_RETENTION).max(MIN_SEGMENT_AGE), ..self.clone() }
     }
 
     /// Returns the size at which a segment is rolled.
-    #[must_use]
     pub fn max_segment_bytes(&self) -> u64 {
         self.internal_segment_bytes.unwrap_or(self.segment_bytes)
     }
 
     /// Returns whether closed segments are copied to tiered storage.
-    #[must_use]
     pub fn is_remote_copy_enabled(&self) -> bool {
         self.remote_storage_enabled && !self.remote_copy_disabled
     }
 
     /// Returns whether the log cleaner compacts the topic. The controller rejects compaction together with tiered
     /// storage or `remote.wal.ack=object`, but this broker's default policy may differ from the controller's.
-    #[must_use]
     pub fn is_compacted(&self) -> bool {
         self.cleanup_policy.has_compact() && !self.remote_storage_enabled && self.wal_ack == WalAck::Replica
     }
 
     /// Returns the retention limits of the whole log, which apply only if `cleanup.policy` contains `delete`.
-    #[must_use]
     pub fn retention_limits(&self) -> RetentionLimits {
-        match self.cleanup_policy.has_delete() {
-            true => RetentionLimits { bytes: self.retention_bytes, age: self.retention },
-            false => RetentionLimits { bytes: None, age: None },
+        if self.cleanup_policy.has_delete() {
+            RetentionLimits { bytes: self.retention_bytes, age: self.retention }
+        } else {
+            RetentionLimits { bytes: None, age: None }
         }
     }
 
@@ -176,19 +171,18 @@ impl TopicConfig {
     ///
     /// `local.retention.*` applies only while segments are copied to tiered storage. Otherwise the local segments are
     /// the only copy, so the total limits apply regardless of this broker's defaults.
-    #[must_use]
     pub fn local_retention_limits(&self) -> RetentionLimits {
-        match self.is_remote_copy_enabled() {
-            true => RetentionLimits {
+        if self.is_remote_copy_enabled() {
+            RetentionLimits {
                 bytes: self.local_retention_bytes.resolve(self.retention_bytes),
                 age: self.local_retention.resolve(self.retention),
-            },
-            false => self.retention_limits(),
+            }
+        } else {
+            self.retention_limits()
         }
     }
 
     /// Returns whether the topic has, or may still have, segments in tiered storage.
-    #[must_use]
     pub fn may_have_remote_segments(&self) -> bool {
         self.remote_storage_enabled || (self.tiered_storage_available && self.remote_delete_on_disable)
     }
@@ -207,7 +201,6 @@ impl TopicConfig {
     }
 
     /// Formats the value of a key. Returns `None` if this config holds no value for the key.
-    #[must_use]
     pub fn describe(&self, name: &str) -> Option<String> {
         let key = find_key(TOPIC_KEYS, name)?;
         match key.effect {
@@ -357,7 +350,8 @@ mod tests {
         let on = ("remote.storage.enable", "true");
         assert!(with(false, &[on]).is_err());
         assert!(with(true, &[on]).is_ok_and(|config| config.remote_storage_enabled));
-        let (day, week) = (("retention.ms", "86400000"), ("local.retention.ms", "604800000"));
+        let day = ("retention.ms", "86400000");
+        let week = ("local.retention.ms", "604800000");
         assert!(with(true, &[on, day, week]).is_err());
         assert!(with(true, &[day, week]).is_ok(), "local retention is ignored without tiering");
         assert!(with(true, &[on, day, ("local.retention.ms", "-1")]).is_err());
@@ -379,7 +373,8 @@ mod tests {
 
     #[test]
     fn local_retention_applies_only_while_segments_are_copied() {
-        let (hour, week) = (Some(Duration::from_hours(1)), Some(Duration::from_hours(7 * 24)));
+        let hour = Some(Duration::from_hours(1));
+        let week = Some(Duration::from_hours(7 * 24));
         let defaults = TopicConfig {
             retention: week,
             local_retention: LocalRetention::Limit(hour),
@@ -390,7 +385,8 @@ mod tests {
             let configs = pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
             defaults.with_committed_overrides(&configs.collect()).0.local_retention_limits()
         };
-        let (on, read_only) = (("remote.storage.enable", "true"), ("remote.log.copy.disable", "true"));
+        let on = ("remote.storage.enable", "true");
+        let read_only = ("remote.log.copy.disable", "true");
         let total = RetentionLimits { bytes: None, age: week };
         assert_eq!(retention_of(&[on]), RetentionLimits { bytes: Some(50), age: hour });
         assert_eq!([retention_of(&[on, read_only]), retention_of(&[])], [total, total]);

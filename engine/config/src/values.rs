@@ -40,7 +40,6 @@ pub enum ConfigError {
 }
 
 impl ConfigError {
-    #[must_use]
     pub fn key(&self) -> &str {
         match self {
             Self::UnknownKey { name, .. } | Self::UnsupportedKey { name, .. } | Self::InvalidValue { name, .. } => name,
@@ -87,7 +86,8 @@ impl ConfigValues {
     /// # Errors
     /// Returns the first key that is unknown, unsupported or invalid.
     pub fn validate(properties: &BTreeMap<String, String>) -> Result<(Self, Vec<ConfigWarning>), ConfigError> {
-        let (mut converted, mut warnings) = (properties.clone(), Vec::new());
+        let mut converted = properties.clone();
+        let mut warnings = Vec::new();
         for (name, value) in properties {
             match check_property(properties, name, value)? {
                 CheckedProperty::Valid(value) => drop(converted.insert(name.clone(), value)),
@@ -283,9 +283,10 @@ pub(crate) fn validate_value<'a>(key: &ConfigKey, value: &'a str) -> Result<Valu
         ConfigType::OneOf(allowed) if allowed.contains(&value) => valid,
         ConfigType::OneOf(allowed) => reject(&format!("must be one of: {}", allowed.join(", "))),
         ConfigType::ListOf(allowed) => {
-            match value.is_empty() || value.split(',').all(|item| allowed.contains(&item.trim())) {
-                true => valid,
-                false => reject(&format!("must be a comma-separated list of: {}", allowed.join(", "))),
+            if value.is_empty() || value.split(',').all(|item| allowed.contains(&item.trim())) {
+                valid
+            } else {
+                reject(&format!("must be a comma-separated list of: {}", allowed.join(", ")))
             }
         }
         ConfigType::Double { min, max } if value.parse().is_ok_and(|number: f64| (min..=max).contains(&number)) => {
@@ -455,8 +456,9 @@ mod tests {
             assert!(warnings.is_empty());
             values.get("log.retention.ms").i64()
         };
-        let (hours, minutes, ms) =
-            (("log.retention.hours", "2"), ("log.retention.minutes", "3"), ("log.retention.ms", "4"));
+        let hours = ("log.retention.hours", "2");
+        let minutes = ("log.retention.minutes", "3");
+        let ms = ("log.retention.ms", "4");
         assert_eq!(retention(&[]), 604_800_000);
         assert_eq!(retention(&[hours]), 7_200_000);
         assert_eq!(retention(&[hours, minutes]), 180_000);

@@ -62,7 +62,6 @@ pub struct WalConfig {
 
 impl WalConfig {
     /// Returns the longest time that an upload may be delayed to save requests (R12).
-    #[must_use]
     pub fn max_upload_delay(&self) -> Duration {
         self.fallback_after / 4
     }
@@ -83,7 +82,6 @@ impl WalConfig {
     }
 
     /// Returns the settings that the cost model needs.
-    #[must_use]
     pub fn upload_settings(&self) -> UploadSettings {
         UploadSettings {
             interval: self.upload_interval,
@@ -109,7 +107,8 @@ pub(crate) fn validate(wal: &WalConfig) -> Result<(), ConfigError> {
 
 pub(crate) fn validate_upload_interval(wal: &WalConfig) -> Result<(), ConfigError> {
     if wal.upload_interval > wal.max_upload_delay() {
-        let (name, value) = ("remote.wal.log.manager.combiner.task.interval.ms", wal.upload_interval.as_millis());
+        let name = "remote.wal.log.manager.combiner.task.interval.ms";
+        let value = wal.upload_interval.as_millis();
         return Err(invalid(name, &value.to_string(), "must be at most a quarter of remote.wal.fallback.after.ms"));
     }
     Ok(())

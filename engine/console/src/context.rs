@@ -285,7 +285,8 @@ impl PageContext {
 
     /// Adds a banner to the page, unless it has the same one already.
     pub(crate) fn notice(&self, level: Level, text: impl Into<String>) {
-        let (notice, mut notices) = (Notice { level, text: text.into() }, self.notices.borrow_mut());
+        let notice = Notice { level, text: text.into() };
+        let mut notices = self.notices.borrow_mut();
         if notices.len() < NOTICES_MAX && !notices.contains(&notice) {
             notices.push(notice);
         }

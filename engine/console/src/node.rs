@@ -15,7 +15,8 @@ pub trait ConsoleNode {
 impl dyn ConsoleNode {
     /// Returns the result of `read`, or `None` if the node has not loaded the metadata.
     pub(crate) fn with_image<T>(&self, read: impl FnOnce(&Image) -> T) -> Option<T> {
-        let (mut read, mut result) = (Some(read), None);
+        let mut read = Some(read);
+        let mut result = None;
         self.read_image(&mut |image| result = read.take().map(|read| read(image)));
         result
     }

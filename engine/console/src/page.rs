@@ -18,7 +18,8 @@ pub(crate) struct Page {
 impl Page {
     /// Creates a page. The fields of `view` become the variables of the template.
     pub(crate) fn new(template: &'static str, title: impl Into<String>, view: impl Serialize) -> Self {
-        let (title, view) = (title.into(), Value::from_serialize(view));
+        let title = title.into();
+        let view = Value::from_serialize(view);
         Self { template, title, view, status: StatusCode::OK, refreshes: true }
     }
 

@@ -96,7 +96,6 @@ pub struct Console {
 
 impl Console {
     /// Creates the console. It connects to brokers when a page first needs them.
-    #[must_use]
     pub fn new(config: Arc<BrokerConfig>, security: &NodeSecurity, node: Rc<dyn ConsoleNode>) -> Self {
         let authenticator = Authenticator::new(&config, security, node.clone());
         let authorizer = config.security.authorizer.clone().map(Authorizer::new);
@@ -110,7 +109,6 @@ impl Console {
     }
 
     /// Classifies a request before its body is read. [`Self::handle`] enforces the same rules by itself.
-    #[must_use]
     pub fn admission<B>(&self, request: &Request<B>, peer: &HttpPeer) -> Admission {
         match self.identify(request.headers(), peer).access {
             Access::Granted => Admission::Admitted,
@@ -138,7 +136,8 @@ impl Console {
     }
 
     async fn respond(&self, request: &Request<Bytes>, peer: &HttpPeer) -> Response<Bytes> {
-        let (path, query) = (request.uri().path(), request.uri().query().unwrap_or_default());
+        let path = request.uri().path();
+        let query = request.uri().query().unwrap_or_default();
         let is_post = request.method() == Method::POST;
         let allowed_methods = match path {
             LOGIN => "GET, HEAD, POST",
@@ -182,7 +181,8 @@ impl Console {
     fn identify(&self, headers: &HeaderMap, peer: &HttpPeer) -> Visitor {
         let session_user = self.authenticator.session_user(headers);
         let has_session = session_user.is_some();
-        let (user, config) = (session_user.or_else(|| peer.certificate.clone()), &self.services.config);
+        let user = session_user.or_else(|| peer.certificate.clone());
+        let config = &self.services.config;
         let access = match &user {
             Some(_) => Access::Granted,
             None if self.services.authorizer.is_some() => Access::NeedsLogin,
@@ -288,9 +288,10 @@ fn describe_node(config: &BrokerConfig) -> String {
 fn redirect_to_login(request: &Request<Bytes>) -> Response<Bytes> {
     let next = request.uri().path_and_query().map_or("/", |target| target.as_str());
     let query = form_urlencoded::Serializer::new(String::new()).append_pair("next", next).finish();
-    match next == "/" || query.len() > QUERY_BYTES_MAX {
-        true => response::redirect(LOGIN),
-        false => response::redirect(&format!("{LOGIN}?{query}")),
+    if next == "/" || query.len() > QUERY_BYTES_MAX {
+        response::redirect(LOGIN)
+    } else {
+        response::redirect(&format!("{LOGIN}?{query}"))
     }
 }
 

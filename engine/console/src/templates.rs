@@ -186,9 +186,10 @@ fn plural(number: Value, singular: &str, plural: Option<&str>) -> Result<String,
 }
 
 fn clip(value: Value, max_chars: Option<usize>) -> String {
-    match value.is_none() {
-        true => format::UNKNOWN.to_owned(),
-        false => format::clip(&value.to_string(), max_chars.unwrap_or(CLIP_CHARS)),
+    if value.is_none() {
+        format::UNKNOWN.to_owned()
+    } else {
+        format::clip(&value.to_string(), max_chars.unwrap_or(CLIP_CHARS))
     }
 }
 
@@ -209,7 +210,8 @@ fn list_url(state: &State<'_, '_>, prefix: &str, changes: Kwargs) -> Result<Stri
 /// A change to `none` removes the parameter.
 fn build_url(path: &str, mut params: Vec<(String, String)>, prefix: &str, changes: &Kwargs) -> Result<String, Error> {
     for name in changes.args() {
-        let (key, value) = (format!("{prefix}{name}"), changes.get::<Option<Value>>(name)?);
+        let key = format!("{prefix}{name}");
+        let value = changes.get::<Option<Value>>(name)?;
         params.retain(|(existing, _)| *existing != key);
         params.extend(value.map(|value| (key, value.to_string())));
     }

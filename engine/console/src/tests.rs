@@ -141,11 +141,13 @@ fn token_opens_pages_only_without_an_authorizer() {
         let cases: [(&[(&str, &str)], _); 3] =
             [(&[], [404, 404, 404]), (&[TOKEN], [401, 404, 404]), (&[TOKEN, AUTHORIZER], [303, 303, 404])];
         for (overrides, expected) in cases {
-            let (mut fixture, host) = (Fixture::new(overrides), ("host", "localhost"));
+            let mut fixture = Fixture::new(overrides);
+            let host = ("host", "localhost");
             let anonymous = fixture.status(host).await;
             fixture.peer.has_token = true;
             let with_token = fixture.status(host).await;
-            (fixture.peer.has_token, fixture.peer.certificate) = (false, Some(Principal::user("CN=a")));
+            fixture.peer.has_token = false;
+            fixture.peer.certificate = Some(Principal::user("CN=a"));
             assert_eq!([anonymous, with_token, fixture.status(host).await], expected, "{overrides:?}");
         }
     });
@@ -191,7 +193,8 @@ fn session_ends_with_logout_expiry_or_a_change_of_the_user() {
 #[test]
 fn failed_logins_look_alike_and_are_limited() {
     run(async {
-        let (fixture, mut outcomes) = (Fixture::new(&[AUTHORIZER]), Vec::new());
+        let fixture = Fixture::new(&[AUTHORIZER]);
+        let mut outcomes = Vec::new();
         let attempts = [("alice", "wrong"), ("alice", ""), ("mallory", "secret"), ("mallory", "")];
         for (user, password) in attempts.repeat(2) {
             let started = now();
@@ -269,7 +272,8 @@ fn query_is_limited_in_bytes_and_parameters() {
 
 #[test]
 fn records_are_hidden_from_anonymous_users_of_a_secured_cluster() {
-    let (plaintext, mut secured) = (config(&[]), config(&[]));
+    let plaintext = config(&[]);
+    let mut secured = config(&[]);
     secured.security.listeners.insert("CLIENT".to_owned(), ListenerSecurityConfig::default());
     assert_eq!(context(plaintext, "", Principal::anonymous()).require_records(), Ok(()));
     assert_eq!(context(secured.clone(), "", Principal::anonymous()).require_records(), Err(PageError::LoginRequired));

@@ -138,7 +138,8 @@ fn log_partition(
     let isr = |partition: &PartitionImage| partition.isr.iter().map(|member| member.broker.get()).collect::<Vec<_>>();
     let topic = || image.topic(&changed.key.topic_id).map_or("", |topic| topic.name.as_str());
     let partition = changed.key.partition;
-    let (leader, previous_leader) = (BrokerId::to_wire(after.leader), BrokerId::to_wire(before.leader));
+    let leader = BrokerId::to_wire(after.leader);
+    let previous_leader = BrokerId::to_wire(before.leader);
     if is_summarized {
         debug!(topic = topic(), %partition, leader, previous_leader, isr = ?isr(after), "{}", kind.message());
     } else {

@@ -500,7 +500,6 @@ pub struct AlterClientQuotas {
 
 impl ReplicaFailure {
     /// Returns the failure's encoding in `AlterPartition` requests.
-    #[must_use]
     pub const fn number(self) -> i8 {
         match self {
             Self::Offline => 1,
@@ -508,7 +507,6 @@ impl ReplicaFailure {
         }
     }
 
-    #[must_use]
     pub const fn from_number(number: i8) -> Option<Self> {
         match number {
             1 => Some(Self::Offline),
@@ -607,7 +605,6 @@ binary_struct!(Proposal { controller_epoch, wall_clock_ms, command });
 
 impl Proposal {
     /// Encodes the proposal as the payload of a log entry.
-    #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         FORMAT.encode(|out| self.put(out))
     }

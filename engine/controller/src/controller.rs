@@ -161,7 +161,8 @@ impl Controller {
     /// # Errors
     /// [`CommandError::DuplicateRegistration`] while the previous process may be alive, or any other [`ProposeError`].
     pub async fn register(&self, command: RegisterBroker) -> Result<BrokerEpoch, ProposeError> {
-        let (broker, incarnation) = (command.broker, command.incarnation);
+        let broker = command.broker;
+        let incarnation = command.incarnation;
         let image = self.image();
         if let Some(other) = image.brokers.get(&broker).filter(|known| known.incarnation != incarnation) {
             let broker_epoch = other.epoch;
@@ -207,7 +208,6 @@ impl Controller {
     }
 
     /// Returns the metadata image as of the last applied entry.
-    #[must_use]
     pub fn image(&self) -> Arc<Image> {
         self.0.machine.image()
     }
@@ -215,7 +215,6 @@ impl Controller {
     /// Returns all events after `index`, in log order.
     ///
     /// Returns `None` if some have been evicted, in which case the caller must fetch the full image.
-    #[must_use]
     pub fn events_after(&self, index: MetadataIndex) -> Option<Vec<(MetadataIndex, Event)>> {
         self.0.machine.events_after(index)
     }
@@ -227,36 +226,30 @@ impl Controller {
     }
 
     /// Returns the last index that is committed and applied on this node.
-    #[must_use]
     pub fn commit_index(&self) -> MetadataIndex {
         self.image().index
     }
 
     /// Returns whether this process has caught up with the metadata log at least once.
-    #[must_use]
     pub fn has_loaded_metadata(&self) -> bool {
         self.0.startup_commit_index.get().is_some_and(|index| self.commit_index().get().unsigned_abs() >= index)
     }
 
     /// Returns whether this node is the active controller and may serve controller requests.
-    #[must_use]
     pub fn is_active(&self) -> bool {
         self.active_epoch().is_some()
     }
 
-    #[must_use]
     pub fn active_epoch(&self) -> Option<ControllerEpoch> {
         let image_epoch = self.image().controller_epoch;
         (*self.0.active.borrow()).filter(|epoch| *epoch == image_epoch && self.has_quorum_lease())
     }
 
     /// Returns statistics for partition leader elections since this process first became active.
-    #[must_use]
     pub fn elections(&self) -> ElectionStats {
         self.0.machine.elections()
     }
 
-    #[must_use]
     pub fn commits(&self) -> CommitStats {
         self.0.commits.get()
     }
@@ -290,7 +283,6 @@ impl Controller {
     }
 
     /// Returns the Raft leader, if this node knows it.
-    #[must_use]
     pub fn leader(&self) -> Option<BrokerId> {
         self.leadership().leader
     }
@@ -441,7 +433,8 @@ impl Controller {
             let delay = (now() - checked).saturating_sub(check_interval);
             checked = now();
             let expired = {
-                let (mut sessions, image) = (self.0.sessions.borrow_mut(), self.image());
+                let mut sessions = self.0.sessions.borrow_mut();
+                let image = self.image();
                 if delay > self.0.config.session_timeout / 2 {
                     sessions.extend_all(delay);
                 }
@@ -459,7 +452,8 @@ impl Controller {
         for batch in expired.chunks(CONCURRENT_FENCES_MAX) {
             let propose = |command: &FenceBroker| {
                 tracing::warn!(broker = %command.broker, epoch = %command.broker_epoch, "broker session expired; fencing the broker");
-                let (controller, command) = (self.clone(), command.clone());
+                let controller = self.clone();
+                let command = command.clone();
                 spawn(TaskPriority::Foreground, async move { controller.propose(command).await })
             };
             let proposed: Vec<_> = batch.iter().map(propose).collect();

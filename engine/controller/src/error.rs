@@ -77,7 +77,6 @@ pub enum CommandError {
 }
 
 impl CommandError {
-    #[must_use]
     pub const fn code(&self) -> ErrorCode {
         match self {
             Self::UnknownPartition => ErrorCode::UnknownTopicOrPartition,

@@ -70,7 +70,6 @@ impl ControllerConfig {
     ///
     /// The defaults are an election timeout of 300 to 600 ms, a 100 ms heartbeat interval, a 9 s session timeout, a 5 s
     /// proposal timeout and 8 MiB segments.
-    #[must_use]
     pub fn new(node_id: BrokerId, dir: PathBuf) -> Self {
         let endpoint = Endpoint { listener: "CONTROLLER".to_owned(), host: "localhost".to_owned(), port: 9093 };
         Self {
@@ -165,7 +164,6 @@ pub enum ProposeError {
 }
 
 impl ProposeError {
-    #[must_use]
     pub const fn code(&self) -> ErrorCode {
         match self {
             Self::NotActive { .. } | Self::Stopped => ErrorCode::NotController,

@@ -57,7 +57,6 @@ pub fn assign_replicas(
 }
 
 /// Derives a placement seed from the topic's random ID.
-#[must_use]
 pub fn seed(topic_id: &TopicId) -> u64 {
     let (first, _) = topic_id.as_bytes().split_first_chunk().expect("a topic ID has 16 bytes");
     u64::from_be_bytes(*first)

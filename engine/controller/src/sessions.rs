@@ -67,7 +67,6 @@ struct Session {
 
 impl Sessions {
     /// Creates the sessions of a newly active controller, in which every broker has a full session from `now`.
-    #[must_use]
     pub const fn new(timeout: Duration, now: Duration) -> Self {
         Self { timeout, activated_at: now, by_broker: BTreeMap::new() }
     }
@@ -86,7 +85,6 @@ impl Sessions {
     }
 
     /// Returns whether the process with this broker epoch has an unexpired session.
-    #[must_use]
     pub fn is_alive(&self, broker: BrokerId, broker_epoch: BrokerEpoch, now: Duration) -> bool {
         let last = match self.by_broker.get(&broker).filter(|session| session.broker_epoch == broker_epoch) {
             Some(session) => session.last,
@@ -96,14 +94,12 @@ impl Sessions {
     }
 
     /// Returns the last metadata index that the broker reported as applied, and the time of that report.
-    #[must_use]
     pub fn applied(&self, broker: BrokerId, broker_epoch: BrokerEpoch) -> Option<(MetadataIndex, Duration)> {
         let by_broker = self.by_broker.get(&broker).filter(|session| session.broker_epoch == broker_epoch);
         by_broker.and_then(|session| Some((session.applied, session.last?)))
     }
 
     /// Returns a fencing command for each unfenced broker whose session has expired, ordered by ID.
-    #[must_use]
     pub fn expired(&self, image: &Image, now: Duration) -> Vec<FenceBroker> {
         let serving = image.brokers.iter().filter(|(_, broker)| !broker.is_fenced());
         let expired_brokers = serving.filter(|(id, broker)| !self.is_alive(**id, broker.epoch, now));
@@ -195,7 +191,6 @@ pub fn decide_heartbeat(
     })
 }
 
-#[must_use]
 pub fn heartbeat_outcome(image: &Image, heartbeat: &Heartbeat) -> HeartbeatOutcome {
     let found = image.broker_at(heartbeat.broker, heartbeat.broker_epoch);
     HeartbeatOutcome {
@@ -338,7 +333,8 @@ mod tests {
     fn a_broker_that_has_stopped_may_register_again_at_once() {
         let image = image([BrokerState::Fenced, BrokerState::Active]);
         let mut sessions = Sessions::new(TIMEOUT, seconds(0));
-        let (broker, epoch) = (BrokerId::new(1), BrokerEpoch::new(1));
+        let broker = BrokerId::new(1);
+        let epoch = BrokerEpoch::new(1);
         assert!(sessions.is_alive(broker, epoch, seconds(1)));
         let action =
             decide_heartbeat(&mut sessions, &image, &heartbeat(1, 9, TargetState::Stopped), seconds(1)).unwrap();

@@ -291,7 +291,8 @@ impl RaftSnapshotBuilder<Quorum> for SnapshotWriter {
     type SnapshotData = Bytes;
 
     async fn build_snapshot(&mut self) -> io::Result<Snapshot<Term, u64, Member, Bytes>> {
-        let (meta, image) = (self.meta.clone(), Arc::clone(&self.image));
+        let meta = self.meta.clone();
+        let image = Arc::clone(&self.image);
         let bytes = sakia_io::blocking(move || snapshot::encode(&meta, &image)).await;
         snapshot::save(&self.dir, self.meta.last_log_id, bytes.clone()).await?;
         Ok(Snapshot { meta: self.meta.clone(), snapshot: bytes.into() })

@@ -187,7 +187,8 @@ mod tests {
             let order = Rc::new(RefCell::new(Vec::new()));
             let tasks: Vec<_> = (0..20)
                 .map(|number| {
-                    let (mut receiver, order) = (sender.subscribe(), order.clone());
+                    let mut receiver = sender.subscribe();
+                    let order = order.clone();
                     spawn(TaskPriority::Foreground, async move {
                         receiver.wait_for(|value| *value == 2).await.expect("the sender is alive");
                         order.borrow_mut().push(number);

@@ -6,7 +6,6 @@
 use sakia_protocol::ids::PartitionIndex;
 
 /// Returns the key's partition in a topic with `count` partitions.
-#[must_use]
 pub fn partition_for(key: &str, count: i32) -> PartitionIndex {
     assert!(count > 0, "the partition count must be positive");
     let hash = key.encode_utf16().fold(0_i32, |hash, unit| hash.wrapping_mul(31).wrapping_add(i32::from(unit)));

@@ -159,13 +159,11 @@ impl<M: StateMachine> Default for Effects<M> {
 
 impl<M: StateMachine> Effects<M> {
     /// Returns effects that consist of a single response.
-    #[must_use]
     pub fn respond(ticket: Ticket, response: M::Response) -> Self {
         Self { responses: vec![(ticket, response)], ..Self::default() }
     }
 
     /// Returns whether there is nothing to do.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.responses.is_empty() && self.appends.is_empty() && self.commands.is_empty() && !self.reload
     }

@@ -39,7 +39,6 @@ pub struct DirLock {
 }
 
 /// Returns whether the file system or the user's quota has no space left.
-#[must_use]
 pub fn is_disk_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }

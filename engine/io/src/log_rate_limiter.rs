@@ -28,7 +28,6 @@ struct Window {
 
 impl<K: Ord> LogRateLimiter<K> {
     /// Creates a limiter that allows one message per `interval` for each key.
-    #[must_use]
     pub fn new(interval: Duration) -> Self {
         Self { interval, windows: RefCell::default() }
     }

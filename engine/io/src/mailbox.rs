@@ -267,7 +267,6 @@ impl<T: Send> Sender<T> {
     /// `wrap` is applied only after the mailbox has accepted a value, so a failed send returns the original `U`. It
     /// runs under the mailbox's lock and is meant to be an enum constructor. Sending through the result does not
     /// allocate.
-    #[must_use]
     pub fn map<U: 'static>(&self, wrap: fn(U) -> T) -> Sender<U>
     where
         T: 'static,
@@ -450,7 +449,8 @@ mod tests {
     #[test]
     fn mapped_senders_share_order_and_capacity_and_return_their_own_value() {
         let (sender, mut receiver) = mailbox::<Message>(2);
-        let (numbers, texts) = (sender.map(Message::Number), sender.map(Message::Text));
+        let numbers = sender.map(Message::Number);
+        let texts = sender.map(Message::Text);
         numbers.try_send(1).unwrap();
         texts.try_send("two".to_owned()).unwrap();
         assert_eq!(numbers.try_send(3), Err(TrySendError::Full(3)));

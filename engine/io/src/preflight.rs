@@ -69,7 +69,6 @@ pub enum PreflightError {
 impl PreflightError {
     /// Returns whether startup will keep failing until the host or the configuration changes. A full or failing disk
     /// counts as transient, because a retry succeeds once space is freed.
-    #[must_use]
     pub fn is_permanent(&self) -> bool {
         let Self::LogDirUnusable { error, .. } = self else { return true };
         !matches!(error.raw_os_error(), Some(libc::ENOSPC | libc::EDQUOT | libc::EIO))
@@ -118,7 +117,6 @@ pub fn preflight(log_dirs: &[PathBuf]) -> Result<(), PreflightError> {
 }
 
 /// Returns the process's limit on open file descriptors, or `None` if it is unlimited or unknown.
-#[must_use]
 pub fn open_files_limit() -> Option<u64> {
     let limits = fs::read_to_string("/proc/self/limits").unwrap_or_default();
     soft_limit(&limits, "Max open files").and_then(|limit| limit.parse().ok())
@@ -126,7 +124,6 @@ pub fn open_files_limit() -> Option<u64> {
 
 /// Returns advice to append to the error of a failed write in `dir`, or an empty string if the OS error is
 /// self-explanatory.
-#[must_use]
 pub fn write_remedy(error: &io::Error, dir: &Path) -> String {
     let limits = fs::read_to_string("/proc/self/limits").unwrap_or_default();
     let file_bytes_max = soft_limit(&limits, "Max file size").and_then(|limit| limit.parse().ok());

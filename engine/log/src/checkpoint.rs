@@ -56,7 +56,6 @@ pub struct OffsetCheckpoint {
 }
 
 impl OffsetCheckpoint {
-    #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut text = format!("0\n{}\n", self.offsets.len());
         for ((topic, partition), offset) in &self.offsets {
@@ -110,7 +109,6 @@ pub enum LogDirRole {
 
 impl LogDirRole {
     /// Returns the role as it is spelled in `process.roles`.
-    #[must_use]
     pub fn name(self) -> &'static str {
         match self {
             Self::Broker => "broker",
@@ -133,7 +131,6 @@ pub struct MetaProperties {
 }
 
 impl MetaProperties {
-    #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let Self { node, role, cluster, directory } = self;
         let role = match role {
@@ -198,7 +195,6 @@ pub struct MetadataCheckpoint {
 }
 
 impl MetadataCheckpoint {
-    #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let Self { incarnation, index, is_lost } = self;
         format!("version=1\nincarnation={incarnation}\nindex={index}\nlost={is_lost}\n").into_bytes()
@@ -264,7 +260,6 @@ impl BootId {
     }
 
     /// Returns the boot id without the trailing newline.
-    #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -288,7 +283,6 @@ pub struct CleanShutdownMarker {
 
 impl CleanShutdownMarker {
     /// Serializes the marker in Kafka's JSON format.
-    #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         format!("{{\"version\":0,\"brokerEpoch\":{}}}", BrokerEpoch::to_wire(self.broker_epoch)).into_bytes()
     }
@@ -334,7 +328,6 @@ impl CleanShutdownMarker {
     }
 }
 
-#[must_use]
 pub fn encode_topic_id(topic: TopicId) -> Vec<u8> {
     format!("version: 0\ntopic_id: {topic}").into_bytes()
 }

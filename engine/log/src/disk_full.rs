@@ -28,7 +28,6 @@ struct Shared {
 }
 
 impl DiskFullFlag {
-    #[must_use]
     pub fn is_raised(&self) -> bool {
         self.0.is_raised.load(Ordering::Acquire)
     }
@@ -40,7 +39,6 @@ impl DiskFullFlag {
     }
 
     /// Raises the flag if `error` reports a lack of space, and returns whether it does.
-    #[must_use]
     pub fn raise_on(&self, error: &io::Error) -> bool {
         let is_full = is_disk_full(error);
         if is_full {

@@ -77,31 +77,27 @@ pub enum SwitchError {
 
 impl FutureLog {
     /// Prepares a copy in `log_dir`. The first step creates its directory.
-    #[must_use]
     pub fn new(log_dir: &Path, partition: PartitionDir) -> Self {
-        let (log_dir, name) = (log_dir.to_owned(), suffixed_name(&partition, random_u64(), FUTURE_SUFFIX));
+        let log_dir = log_dir.to_owned();
+        let name = suffixed_name(&partition, random_u64(), FUTURE_SUFFIX);
         Self { log_dir, partition, name, version: None, segments: BTreeMap::new(), end_offset: Offset::ZERO }
     }
 
-    #[must_use]
     pub fn partition(&self) -> &PartitionDir {
         &self.partition
     }
 
     /// Returns the number of segment bytes in the copy.
-    #[must_use]
     pub fn bytes(&self) -> u64 {
         self.segments.values().map(|segment| segment.end.in_file()).sum()
     }
 
     /// Returns an offset below which the records have been copied, apart from those in the last disk block.
-    #[must_use]
     pub fn end_offset(&self) -> Offset {
         self.end_offset
     }
 
     /// Returns whether the copy has begun, and `log` has not been truncated, compacted or reopened since.
-    #[must_use]
     pub fn is_copy_of(&self, log: &Log) -> bool {
         self.version.as_ref().is_some_and(|version| Arc::ptr_eq(version, &log.reader().disk_reads.version()))
     }
@@ -153,7 +149,9 @@ impl FutureLog {
     /// # Errors
     /// Returns an I/O error if the disk fails. The next startup removes what remains.
     pub async fn remove(&mut self) -> io::Result<()> {
-        (self.version, self.segments, self.end_offset) = (None, BTreeMap::new(), Offset::ZERO);
+        self.version = None;
+        self.segments = BTreeMap::new();
+        self.end_offset = Offset::ZERO;
         let deleted = suffixed_name(&self.partition, random_u64(), DELETE_SUFFIX);
         rename_and_remove(&self.log_dir, &self.name, &deleted).await
     }
@@ -174,9 +172,8 @@ impl FutureLog {
         self.complete(log, high_watermark, journal).await.map_err(SwitchError::Aborted)?;
         let source = log.id.dir.parent().expect("a partition directory is in a log directory");
         let original = source.join(suffixed_name(&self.partition, random_u64(), DELETE_SUFFIX));
-        fs::rename(&log.id.dir, &original).await.map_err(|error| match fs::is_disk_full(&error) {
-            true => SwitchError::Aborted(error),
-            false => SwitchError::SourceFailed(error),
+        fs::rename(&log.id.dir, &original).await.map_err(|error| {
+            if fs::is_disk_full(&error) { SwitchError::Aborted(error) } else { SwitchError::SourceFailed(error) }
         })?;
         fs::sync_dir(source).await.map_err(SwitchError::SourceFailed)?;
         log.id.dir = self.log_dir.join(self.partition.name());

@@ -34,13 +34,11 @@ pub struct Inventory {
 
 impl Inventory {
     /// Returns whether the list is valid and does not have the log.
-    #[must_use]
     pub fn rules_out(&self, key: &TopicIdPartition) -> bool {
         self.logs.as_ref().is_some_and(|logs| !logs.contains(key))
     }
 
     /// Returns the latest generation of a log, which is 0 unless it has replaced another.
-    #[must_use]
     pub fn generation(&self, key: &TopicIdPartition) -> u64 {
         self.generations.get(key).copied().unwrap_or(0)
     }
@@ -168,7 +166,8 @@ mod tests {
     fn inventory_survives_a_power_loss() {
         for seed in 1..=20 {
             let world = World::new(seed);
-            let (machine, log_dir) = (world.machine("broker"), Path::new("/data"));
+            let machine = world.machine("broker");
+            let log_dir = Path::new("/data");
             let write = async {
                 create_dir_durably(log_dir).await.unwrap();
                 let empty = Inventory { logs: Some(BTreeSet::new()), ..Inventory::default() };

@@ -40,13 +40,11 @@ pub struct PartitionDir {
 }
 
 impl PartitionDir {
-    #[must_use]
     pub fn name(&self) -> String {
         format!("{}-{}", self.topic, self.partition)
     }
 
     /// Parses a directory name. Returns `None` if it is not the name of a live partition.
-    #[must_use]
     pub fn parse(name: &str) -> Option<Self> {
         let (topic, partition) = name.rsplit_once('-')?;
         let canonical = partition == "0" || !partition.starts_with('0');
@@ -75,7 +73,6 @@ impl StrayDir {
     }
 
     /// Returns whether the directory name matches `partition`. Only `partition.metadata` can confirm the topic id.
-    #[must_use]
     pub fn belongs_to(&self, partition: &PartitionDir) -> bool {
         self.name == suffixed_name(partition, self.since_ms.cast_unsigned(), STRAY_SUFFIX)
     }
@@ -150,31 +147,26 @@ impl LogDir {
         })
     }
 
-    #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
 
     /// Returns the clean shutdown marker found at startup, or `None` after an unclean shutdown.
-    #[must_use]
     pub fn clean_shutdown(&self) -> Option<CleanShutdownMarker> {
         self.clean_shutdown
     }
 
     /// Returns the current kernel boot id, or `None` if the system does not expose one.
-    #[must_use]
     pub fn boot(&self) -> Option<&BootId> {
         self.boot.as_ref()
     }
 
     /// Returns whether the file system is known to have kept the writes that the previous process did not sync (R3).
-    #[must_use]
     pub fn has_stayed_mounted(&self) -> bool {
         self.same_mount
     }
 
     /// Returns the checkpointed offsets and shutdown state needed to recover a partition's log.
-    #[must_use]
     pub fn recovery_info(&self, partition: &PartitionDir) -> RecoveryInfo {
         let key = (partition.topic.clone(), partition.partition);
         RecoveryInfo {

@@ -61,7 +61,6 @@ impl ResourceType {
         [Self::Topic, Self::Group, Self::Cluster, Self::TransactionalId, Self::DelegationToken, Self::User];
 
     /// Looks up a value by its code in the Kafka protocol.
-    #[must_use]
     pub fn from_code(code: i8) -> Option<Self> {
         Self::ALL.into_iter().find(|value| *value as i8 == code)
     }
@@ -80,7 +79,6 @@ impl PatternType {
     pub const ALL: [Self; 2] = [Self::Literal, Self::Prefixed];
 
     /// Looks up a value by its code in the Kafka protocol.
-    #[must_use]
     pub fn from_code(code: i8) -> Option<Self> {
         Self::ALL.into_iter().find(|value| *value as i8 == code)
     }
@@ -124,7 +122,6 @@ impl AclOperation {
     ];
 
     /// Looks up a value by its code in the Kafka protocol.
-    #[must_use]
     pub fn from_code(code: i8) -> Option<Self> {
         Self::ALL.into_iter().find(|value| *value as i8 == code)
     }
@@ -141,7 +138,6 @@ impl Permission {
     pub const ALL: [Self; 2] = [Self::Deny, Self::Allow];
 
     /// Looks up a value by its code in the Kafka protocol.
-    #[must_use]
     pub fn from_code(code: i8) -> Option<Self> {
         Self::ALL.into_iter().find(|value| *value as i8 == code)
     }

@@ -78,7 +78,6 @@ impl QuotaKind {
     ];
 
     /// Returns the key of the quota in AlterClientQuotas.
-    #[must_use]
     pub const fn key(self) -> &'static str {
         match self {
             Self::Produce => "producer_byte_rate",
@@ -90,7 +89,6 @@ impl QuotaKind {
         }
     }
 
-    #[must_use]
     pub fn from_key(key: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|kind| kind.key() == key)
     }
@@ -104,12 +102,10 @@ impl Eq for QuotaValue {}
 
 impl QuotaValue {
     /// Returns `None` if `value` is infinite or not a number.
-    #[must_use]
     pub fn new(value: f64) -> Option<Self> {
         value.is_finite().then_some(Self(value))
     }
 
-    #[must_use]
     pub fn get(self) -> f64 {
         self.0
     }

@@ -11,7 +11,6 @@ pub const CORDONED_FEATURE: &str = "sakia.cordoned";
 /// Returns whether a value of [`CORDONED_LOG_DIRS`] covers a broker that has `log_dir_count` log directories.
 ///
 /// Only the broker knows the paths of its directories, and it accepts no other entries. Counting them is enough.
-#[must_use]
 pub fn covers_all_log_dirs(value: &str, log_dir_count: usize) -> bool {
     let entries: BTreeSet<&str> = value.split(',').map(str::trim).filter(|entry| !entry.is_empty()).collect();
     entries.contains("*") || entries.len() >= log_dir_count.max(1)

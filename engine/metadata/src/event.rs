@@ -218,7 +218,6 @@ pub struct ClientQuotasChanged {
 
 impl Event {
     /// Encodes the event as its kind and its fields.
-    #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         binary::encode(self)
     }
@@ -256,7 +255,6 @@ impl ConfigsSet {
 
 impl ProducerIdsAllocated {
     /// Returns the first producer ID after the block.
-    #[must_use]
     pub fn next(&self) -> i64 {
         self.first.checked_add(self.count).expect("producer ids stay below 2^63")
     }

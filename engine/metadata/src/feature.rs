@@ -37,14 +37,12 @@ pub const FIXED_FEATURES: [(&str, i16); 5] = [
 ];
 
 /// Returns whether a broker supports a format level, given the features in its registration.
-#[must_use]
 pub fn supports_format_level(features: &BTreeMap<String, FeatureRange>, level: i16) -> bool {
     features.get(FORMAT_FEATURE).map_or(level == FIRST_LEVEL, |supported| supported.contains(level))
 }
 
 impl Image {
     /// Returns the finalized level of [`FORMAT_FEATURE`].
-    #[must_use]
     pub fn format_level(&self) -> i16 {
         self.features.get(FORMAT_FEATURE).copied().unwrap_or(FIRST_LEVEL)
     }
@@ -52,7 +50,6 @@ impl Image {
     /// Returns an ApiVersions response that has only the feature levels, for a node that supports `format_levels`.
     ///
     /// As in Kafka, the epoch of the levels is the metadata index. An empty image finalizes only the fixed levels.
-    #[must_use]
     pub fn describe_features(&self, format_levels: FeatureRange) -> ApiVersionsResponse {
         let supported =
             |name: &str, min_version, max_version| SupportedFeatureKey { name: name.into(), min_version, max_version };

@@ -320,18 +320,15 @@ impl Image {
         self.topics.ids_by_name.values().map(|id| self.topics.by_id.get(id).expect("each name belongs to a topic"))
     }
 
-    #[must_use]
     pub fn topic(&self, id: &TopicId) -> Option<&Arc<TopicImage>> {
         self.topics.by_id.get(id)
     }
 
-    #[must_use]
     pub fn topic_named(&self, name: &str) -> Option<&Arc<TopicImage>> {
         self.topics.by_id.get(self.topics.ids_by_name.get(name)?)
     }
 
     /// Looks up a partition by topic ID and index.
-    #[must_use]
     pub fn partition(&self, key: &TopicIdPartition) -> Option<&PartitionImage> {
         self.topics.by_id.get(&key.topic_id)?.partitions.get(key.partition.index())
     }
@@ -342,7 +339,6 @@ impl Image {
     }
 
     /// Returns the broker's registration if `epoch` is its current broker epoch.
-    #[must_use]
     pub fn broker_at(&self, id: BrokerId, epoch: BrokerEpoch) -> Option<&BrokerImage> {
         self.brokers.get(&id).filter(|broker| broker.epoch == epoch)
     }
@@ -359,7 +355,6 @@ impl Image {
     }
 
     /// Returns whether the broker is registered and all of its log directories are cordoned.
-    #[must_use]
     pub fn is_cordoned(&self, id: BrokerId) -> bool {
         self.brokers.get(&id).is_some_and(|broker| match self.broker_config(id, CORDONED_LOG_DIRS) {
             Some(value) => covers_all_log_dirs(value, broker.log_dirs.len()),
@@ -368,33 +363,28 @@ impl Image {
     }
 
     /// Returns what the broker has reported in its current broker epoch.
-    #[must_use]
     pub fn impairments_of(&self, broker: BrokerId) -> Impairments {
         self.impairments.get(&broker).copied().unwrap_or_default()
     }
 
     /// Returns the broker's handicap as the leader of a partition of `topic` whose acknowledgement mode is `wal_ack`.
-    #[must_use]
     pub fn handicap(&self, broker: BrokerId, topic: &TopicImage, wal_ack: WalAck) -> Handicap {
         self.impairments.get(&broker).map_or(Handicap::None, |found| found.handicap(wal_ack, topic.is_tiered()))
     }
 
     /// Returns the topic's override for `name`, or else the dynamic cluster default.
-    #[must_use]
     pub fn topic_config<'a>(&'a self, topic: &'a TopicImage, name: &str) -> Option<&'a str> {
         let cluster = || self.configs.get(&ConfigResource::Cluster)?.get(name);
         topic.configs.get(name).or_else(cluster).map(String::as_str)
     }
 
     /// Returns the broker's dynamic override for `name`, or else the dynamic cluster default.
-    #[must_use]
     pub fn broker_config(&self, broker: BrokerId, name: &str) -> Option<&str> {
         let get = |resource| self.configs.get(&resource)?.get(name);
         get(ConfigResource::Broker(broker)).or_else(|| get(ConfigResource::Cluster)).map(String::as_str)
     }
 
     /// Returns the config overrides of a group, or `None` if it has none.
-    #[must_use]
     pub fn group_configs(&self, group_id: &str) -> Option<&Configs> {
         self.configs.get(&ConfigResource::Group(group_id.to_owned()))
     }
@@ -545,7 +535,6 @@ impl Image {
         }
     }
 
-    #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         FORMAT.encode(|out| self.put(out))
     }
@@ -570,26 +559,22 @@ impl TopicImage {
     /// Returns the configured acknowledgement mode.
     ///
     /// After a change, each partition switches separately, once the new acknowledging side has all its records (R19).
-    #[must_use]
     pub fn wal_ack(&self) -> WalAck {
         WalAck::from_configs(&self.configs)
     }
 
     /// Returns whether the topic uses tiered storage (KIP-405).
-    #[must_use]
     pub fn is_tiered(&self) -> bool {
         self.configs.get(TIERED).is_some_and(|value| value.trim().eq_ignore_ascii_case("true"))
     }
 }
 
 impl PartitionImage {
-    #[must_use]
     pub fn in_isr(&self, broker: BrokerId) -> bool {
         self.isr.iter().any(|member| member.broker == broker)
     }
 
     /// Returns the WAL epoch of the current leader epoch, if the leader has opened one.
-    #[must_use]
     pub fn current_wal_epoch(&self) -> Option<&WalEpoch> {
         self.wal_epochs.last().filter(|wal_epoch| wal_epoch.leader_epoch == self.leader_epoch)
     }
@@ -597,20 +582,17 @@ impl PartitionImage {
     /// Returns the current WAL epoch if a successor would have to seal the stream to find its end (R15).
     ///
     /// No other replica can be elected until the owner of this WAL epoch is fenced.
-    #[must_use]
     pub fn unsealed_wal_epoch(&self) -> Option<&WalEpoch> {
         self.current_wal_epoch().filter(|wal_epoch| self.wal_ack == WalAck::Object && wal_epoch.end.is_none())
     }
 
     /// Whether the partition cannot serve clients: it has no leader, or it has `remote.wal.ack=object` and its leader
     /// has not finished recovering the log from the remote WAL.
-    #[must_use]
     pub fn is_offline(&self) -> bool {
         self.leader.is_none() || (self.wal_ack == WalAck::Object && self.current_wal_epoch().is_none())
     }
 
     /// Returns whether the broker is in the ISR or the ELR, and therefore has all acknowledged records.
-    #[must_use]
     pub fn is_eligible(&self, broker: BrokerId) -> bool {
         self.in_isr(broker) || self.elr.contains(&broker)
     }
@@ -623,13 +605,11 @@ impl WalAck {
     }
 
     /// Parses a value of `remote.wal.ack`. Values are validated when they are set, so an unknown one maps to `Replica`.
-    #[must_use]
     pub fn from_name(name: &str) -> Self {
         if name == Self::Object.name() { Self::Object } else { Self::Replica }
     }
 
     /// Returns the mode's encoding in `AlterPartition` requests.
-    #[must_use]
     pub const fn number(self) -> i8 {
         match self {
             Self::Replica => 0,
@@ -637,7 +617,6 @@ impl WalAck {
         }
     }
 
-    #[must_use]
     pub const fn from_number(number: i8) -> Option<Self> {
         match number {
             0 => Some(Self::Replica),
@@ -647,7 +626,6 @@ impl WalAck {
     }
 
     /// Returns the mode as a value of `remote.wal.ack`.
-    #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
             Self::Replica => "replica",
@@ -657,31 +635,26 @@ impl WalAck {
 }
 
 impl FeatureRange {
-    #[must_use]
     pub const fn contains(self, level: i16) -> bool {
         self.min <= level && level <= self.max
     }
 }
 
 impl BrokerImage {
-    #[must_use]
     pub fn listener(&self, name: &str) -> Option<&Listener> {
         self.listeners.iter().find(|listener| listener.name == name)
     }
 
     /// Returns whether the broker can be elected or join an ISR.
-    #[must_use]
     pub fn is_active(&self) -> bool {
         self.state == BrokerState::Active
     }
 
     /// Returns whether the broker is a read replica, which is never assigned partitions.
-    #[must_use]
     pub fn is_read_replica(&self) -> bool {
         is_read_replica(&self.features)
     }
 
-    #[must_use]
     pub fn is_fenced(&self) -> bool {
         self.state == BrokerState::Fenced
     }
@@ -691,7 +664,6 @@ impl SecurityProtocol {
     pub const ALL: [Self; 4] = [Self::Plaintext, Self::Tls, Self::SaslPlaintext, Self::SaslTls];
 
     /// Returns Kafka's name for the protocol.
-    #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
             Self::Plaintext => "PLAINTEXT",
@@ -702,23 +674,19 @@ impl SecurityProtocol {
     }
 
     /// Looks up a protocol by its name in any letter case.
-    #[must_use]
     pub fn from_name(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|protocol| protocol.name().eq_ignore_ascii_case(name))
     }
 
-    #[must_use]
     pub const fn has_tls(self) -> bool {
         matches!(self, Self::Tls | Self::SaslTls)
     }
 
-    #[must_use]
     pub const fn has_sasl(self) -> bool {
         matches!(self, Self::SaslPlaintext | Self::SaslTls)
     }
 
     /// Returns Kafka's ID for the protocol.
-    #[must_use]
     pub const fn to_wire(self) -> i16 {
         match self {
             Self::Plaintext => 0,
@@ -729,7 +697,6 @@ impl SecurityProtocol {
     }
 
     /// Returns the protocol with the given Kafka ID.
-    #[must_use]
     pub const fn from_wire(number: i16) -> Option<Self> {
         match number {
             0 => Some(Self::Plaintext),

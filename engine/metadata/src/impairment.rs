@@ -42,7 +42,6 @@ impl Impairments {
     pub const ISOLATED: Self = Self(1 << 20);
 
     /// Returns the condition that the broker cannot use `store`.
-    #[must_use]
     pub const fn of_store(store: StoreId) -> Self {
         match store {
             StoreId::Wal(index) => Self(1 << (index % 16)),
@@ -51,25 +50,21 @@ impl Impairments {
     }
 
     /// Converts the field of a heartbeat. Unknown bits are kept and have no effect.
-    #[must_use]
     pub const fn from_wire(bits: i32) -> Self {
         Self(bits)
     }
 
     /// Returns the field of a heartbeat.
-    #[must_use]
     pub const fn to_wire(self) -> i32 {
         self.0
     }
 
     /// Returns whether the sets have a condition in common.
-    #[must_use]
     pub const fn intersects(self, other: Self) -> bool {
         self.0 & other.0 != 0
     }
 
     /// Returns the effect on a partition with the given acknowledgement mode.
-    #[must_use]
     pub fn handicap(self, wal_ack: WalAck, is_tiered: bool) -> Handicap {
         let of_mode = match wal_ack {
             WalAck::Replica => Self::ISOLATED,
@@ -123,7 +118,9 @@ mod tests {
             [(WalAck::Replica, false), (WalAck::Replica, true), (WalAck::Object, true)]
                 .map(|(wal_ack, is_tiered)| impairments.handicap(wal_ack, is_tiered))
         };
-        let (none, tier, writes) = (Handicap::None, Handicap::NoTieredStorage, Handicap::NoWrites);
+        let none = Handicap::None;
+        let tier = Handicap::NoTieredStorage;
+        let writes = Handicap::NoWrites;
         assert_eq!(handicaps(Impairments::of_store(StoreId::Wal(1))), [none; 3]);
         assert_eq!(handicaps(Impairments::WAL_STREAM), [none, none, writes]);
         assert_eq!(handicaps(Impairments::TIERED_STORAGE), [none, tier, tier]);

@@ -15,7 +15,6 @@ pub const PREFERRED_LEADER_RACKS: &str = "preferred.leader.racks";
 pub const UNLISTED: usize = usize::MAX;
 
 /// Returns the position of `rack` in a value of [`PREFERRED_LEADER_RACKS`], or [`UNLISTED`].
-#[must_use]
 pub fn rack_rank(racks: &str, rack: Option<&str>) -> usize {
     let rack = rack.filter(|rack| !rack.is_empty());
     rack.and_then(|rack| racks.split(',').position(|listed| listed.trim() == rack)).unwrap_or(UNLISTED)
@@ -30,13 +29,11 @@ pub struct LeaderRanking<'a> {
 
 impl<'a> LeaderRanking<'a> {
     /// Returns the ranking of a topic that has the given config overrides.
-    #[must_use]
     pub fn new(image: &'a Image, configs: &'a Configs) -> Self {
         Self { racks: configs.get(PREFERRED_LEADER_RACKS).map_or("", String::as_str), brokers: &image.brokers }
     }
 
     /// Returns the rank of the broker's rack. Lower is better.
-    #[must_use]
     pub fn rank(&self, broker: BrokerId) -> usize {
         if self.racks.is_empty() {
             return UNLISTED;
@@ -45,7 +42,6 @@ impl<'a> LeaderRanking<'a> {
     }
 
     /// Returns the replicas, best first. Replicas of equal rank keep their order.
-    #[must_use]
     pub fn order(&self, replicas: &[BrokerId]) -> Vec<BrokerId> {
         let mut ordered = replicas.to_vec();
         ordered.sort_by_key(|broker| self.rank(*broker));
@@ -57,7 +53,6 @@ impl Image {
     /// Returns the replica that a preferred leader election chooses.
     ///
     /// That is the best active ISR member in one of the topic's preferred racks, or else the first replica.
-    #[must_use]
     pub fn preferred_leader(&self, topic: &TopicImage, partition: &PartitionImage) -> Option<BrokerId> {
         let ranking = LeaderRanking::new(self, &topic.configs);
         let can_lead = |broker: &BrokerId| {

@@ -9,32 +9,27 @@ use crate::image::PartitionImage;
 
 impl PartitionImage {
     /// Returns the replicas that remain when the reassignment in progress, if any, has completed.
-    #[must_use]
     pub fn target_replicas(&self) -> &[BrokerId] {
         let removing = self.reassignment.as_ref().map_or(0, |reassignment| reassignment.removing.len());
         &self.replicas[..self.replicas.len().saturating_sub(removing)]
     }
 
     /// Returns the replicas that the partition had before the reassignment in progress, if any.
-    #[must_use]
     pub fn original_replicas(&self) -> &[BrokerId] {
         self.reassignment.as_ref().map_or(&self.replicas, |reassignment| &reassignment.original)
     }
 
     /// Returns whether a reassignment is adding a replica on the broker.
-    #[must_use]
     pub fn is_adding(&self, broker: BrokerId) -> bool {
         self.reassignment.as_ref().is_some_and(|reassignment| reassignment.adding.contains(&broker))
     }
 
     /// Returns whether a reassignment is removing the broker's replica.
-    #[must_use]
     pub fn is_removing(&self, broker: BrokerId) -> bool {
         self.reassignment.as_ref().is_some_and(|reassignment| reassignment.removing.contains(&broker))
     }
 
     /// Returns whether the ISR is smaller than the replica set, not counting the replicas that are being added.
-    #[must_use]
     pub fn is_under_replicated(&self) -> bool {
         self.isr.len() < self.original_replicas().len()
     }
@@ -44,10 +39,10 @@ impl PartitionImage {
     /// As in Kafka, the ISR must contain every new replica and at least one target replica. If there are fewer new
     /// replicas than removed ones, it must contain every target replica. A return to the original replicas is a
     /// cancellation, which requires only that no acknowledged record is lost.
-    #[must_use]
     pub fn is_reassignment_caught_up(&self) -> bool {
         let Some(reassignment) = &self.reassignment else { return false };
-        let (target, in_isr) = (self.target_replicas(), |broker: &BrokerId| self.in_isr(*broker));
+        let target = self.target_replicas();
+        let in_isr = |broker: &BrokerId| self.in_isr(*broker);
         if reassignment.adding.is_empty() && target.len() == reassignment.original.len() {
             return self.can_revert_reassignment();
         }
@@ -56,7 +51,6 @@ impl PartitionImage {
     }
 
     /// Returns whether the original replicas suffice: one of them is in sync, or the partition relies on no other.
-    #[must_use]
     pub fn can_revert_reassignment(&self) -> bool {
         let original = self.original_replicas();
         let mut relied_on =

@@ -19,7 +19,6 @@ impl ScramMechanism {
     pub const ALL: [Self; 2] = [Self::Sha256, Self::Sha512];
 
     /// Returns the SASL name of the mechanism.
-    #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
             Self::Sha256 => "SCRAM-SHA-256",
@@ -28,13 +27,11 @@ impl ScramMechanism {
     }
 
     /// Looks up a mechanism by its SASL name.
-    #[must_use]
     pub fn from_name(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|mechanism| mechanism.name() == name)
     }
 
     /// Looks up a mechanism by its code in the Kafka protocol.
-    #[must_use]
     pub fn from_code(code: i8) -> Option<Self> {
         Self::ALL.into_iter().find(|mechanism| *mechanism as i8 == code)
     }

@@ -21,7 +21,6 @@ pub enum ObjectAckSupport {
 
 impl ObjectAckSupport {
     /// Returns the feature level that represents this capability.
-    #[must_use]
     pub fn level(self) -> i16 {
         match self {
             Self::Unsupported => 0,
@@ -32,7 +31,6 @@ impl ObjectAckSupport {
 }
 
 /// Returns the feature level that each broker needs to host a topic with the given replication factor.
-#[must_use]
 pub fn required_level(replicas: usize) -> i16 {
     if replicas > 1 { ObjectAckSupport::ReplicatedTopics.level() } else { ObjectAckSupport::AllTopics.level() }
 }

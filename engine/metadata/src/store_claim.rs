@@ -30,13 +30,11 @@ pub struct StoreClaim {
 }
 
 impl StoreId {
-    #[must_use]
     pub fn from_wire(number: i8) -> Self {
         u8::try_from(number).map_or(Self::Tiered, Self::Wal)
     }
 
     /// Returns the index of a WAL bucket, or -1 for tiered storage.
-    #[must_use]
     pub const fn to_wire(self) -> i8 {
         match self {
             Self::Wal(index) => index.cast_signed(),
@@ -45,7 +43,6 @@ impl StoreId {
     }
 
     /// Returns the store's name in object keys and metric labels.
-    #[must_use]
     pub fn name(self) -> String {
         match self {
             Self::Wal(index) => format!("wal{index}"),
@@ -54,7 +51,6 @@ impl StoreId {
     }
 
     /// Returns the config key that holds the store's URL.
-    #[must_use]
     pub const fn config_key(self) -> &'static str {
         match self {
             Self::Wal(_) => "remote.wal.storage.url",

@@ -54,7 +54,6 @@ pub struct Acceptor<H> {
 
 impl<H: RequestHandler> Acceptor<H> {
     /// Creates an acceptor. Spawn [`Self::run`] for each listener.
-    #[must_use]
     pub fn new(handler: Rc<H>, config: AcceptorConfig) -> Rc<Self> {
         Rc::new(Self {
             handler,
@@ -154,7 +153,8 @@ impl<H: RequestHandler> Acceptor<H> {
     /// Returns the connection once its client has authenticated. A failure is logged and counted.
     async fn establish(&self, stream: Stream, listener: Rc<ListenerInfo>, id: u64) -> Option<Connection> {
         if !listener.is_secured() {
-            let (transport, principal) = (Transport::plain(stream), Principal::anonymous());
+            let transport = Transport::plain(stream);
+            let principal = Principal::anonymous();
             return Some(Connection::new(transport, principal, listener, id, self.config.limits));
         }
         let peer = stream.peer();

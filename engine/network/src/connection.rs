@@ -113,14 +113,14 @@ pub struct Request {
 }
 
 impl Request {
-    #[must_use]
     pub fn body(&self) -> Bytes {
         self.frame.slice(self.body_start..)
     }
 
     /// Drops the request's reference to its frame. The body must not be read afterwards.
     pub fn release_frame(&mut self) {
-        (self.frame, self.body_start) = (Bytes::new(), 0);
+        self.frame = Bytes::new();
+        self.body_start = 0;
     }
 
     /// Awaits an external event, such as replication, new records or a rebalance, and counts the wait as remote time in
@@ -149,7 +149,6 @@ struct Arrivals {
 }
 
 impl NextRequestSignal {
-    #[must_use]
     pub fn is_raised(&self) -> bool {
         self.arrivals.count.get() > self.position
     }
@@ -183,7 +182,6 @@ impl RequestStats {
     }
 
     /// Returns whether the request is exempt from client quotas.
-    #[must_use]
     pub fn is_inter_broker(&self) -> bool {
         self.is_inter_broker.get()
     }
@@ -219,7 +217,6 @@ pub enum SendPriority {
 
 impl Response {
     /// Returns the number of bytes to send.
-    #[must_use]
     pub fn length(&self) -> usize {
         match self {
             Self::Frame(buffers) | Self::BudgetedFrame(buffers, ..) => buffers.iter().map(Bytes::len).sum(),

@@ -74,13 +74,11 @@ pub(crate) struct ConnectionPermit {
 
 impl ConnectionQuotas {
     /// Creates the state of a node without connections.
-    #[must_use]
     pub fn new(quotas: Arc<QuotaManager>) -> Self {
         Self { quotas, usage: Arc::default() }
     }
 
     /// Returns the manager of the node's other quotas.
-    #[must_use]
     pub fn manager(&self) -> &Arc<QuotaManager> {
         &self.quotas
     }
@@ -94,7 +92,8 @@ impl ConnectionQuotas {
         address: IpAddr,
         now: Duration,
     ) -> Result<(ConnectionPermit, Duration), ConnectionRejection> {
-        let (address, window) = (address.to_canonical(), self.quotas.window());
+        let address = address.to_canonical();
+        let window = self.quotas.window();
         let address_quota = self.quotas.address_quota(&policy.client_quotas, address, now);
         let mut usage = lock(&self.usage);
         usage.check_counts(policy, listener, address)?;
@@ -229,7 +228,8 @@ pub(crate) mod tests {
     fn clients_cannot_lock_out_the_protected_listener() {
         let limits = ListenerQuotaConfig { max_connections: Some(2), max_creation_rate: None };
         let config = ConnectionQuotaConfig { listeners: [("SMALL".to_owned(), limits)].into(), ..Default::default() };
-        let (quotas, policy) = (quotas(), policy(5, config));
+        let quotas = quotas();
+        let policy = policy(5, config);
         let filled = ["SMALL", "CLIENTS", "BROKERS"].map(|listener| fill(&quotas, &policy, listener, address(1)));
         let counts = filled.each_ref().map(|(permits, rejection)| (permits.len(), *rejection));
         assert_eq!(counts, [(2, ListenerFull), (3, NodeFull), (4, NodeFull)]);
@@ -242,7 +242,8 @@ pub(crate) mod tests {
     fn override_replaces_the_limit_of_an_address_in_either_form() {
         let address_overrides = [(address(2), 3), (address(3), 0)].into();
         let config = ConnectionQuotaConfig { max_per_address: Some(1), address_overrides, ..Default::default() };
-        let (quotas, policy) = (quotas(), policy(100, config));
+        let quotas = quotas();
+        let policy = policy(100, config);
         let addresses = [address(1), address(2), "::ffff:10.0.0.3".parse().unwrap()];
         let filled = addresses.map(|address| fill(&quotas, &policy, "CLIENTS", address));
         let counts = filled.each_ref().map(|(permits, rejection)| (permits.len(), *rejection));
@@ -251,7 +252,8 @@ pub(crate) mod tests {
 
     #[test]
     fn address_over_its_rate_is_rejected_without_affecting_others() {
-        let (quotas, mut policy) = (quotas(), policy(100, ConnectionQuotaConfig::default()));
+        let quotas = quotas();
+        let mut policy = policy(100, ConnectionQuotaConfig::default());
         let limits = [(QuotaKind::ConnectionRate, QuotaValue::new(2.0).unwrap())].into();
         policy.client_quotas = Arc::new([(QuotaEntity::Ip(EntityName::Default), limits)].into());
         let delay = Duration::from_millis(500);
@@ -265,7 +267,8 @@ pub(crate) mod tests {
     #[test]
     fn creation_rate_delays_all_listeners_but_the_protected_one() {
         let config = ConnectionQuotaConfig { max_creation_rate: Some(10), ..Default::default() };
-        let (quotas, policy) = (quotas(), policy(100, config));
+        let quotas = quotas();
+        let policy = policy(100, config);
         let delay = |listener| quotas.admit(&policy, listener, address(1), NOW).unwrap().1.as_millis();
         assert_eq!((0..100).map(|_| delay("CLIENTS")).max(), Some(0));
         assert_eq!([delay("CLIENTS"), delay("OTHER"), delay("BROKERS")], [100, 200, 0]);

@@ -32,13 +32,11 @@ pub struct ForwardedClient {
 
 impl ForwardedClient {
     /// Returns the sender of `request`.
-    #[must_use]
     pub fn of(request: &Request) -> Self {
         Self::new(Principal::clone(&request.principal), request.peer.ip())
     }
 
     /// Creates a client from its principal and the address from which it connects.
-    #[must_use]
     pub const fn new(principal: Principal, address: IpAddr) -> Self {
         Self { principal, address, needs_authorizer: false }
     }
@@ -71,7 +69,6 @@ impl ForwardedClient {
     }
 
     /// Returns whether the sender of the envelope has an authorizer.
-    #[must_use]
     pub const fn needs_authorizer(&self) -> bool {
         self.needs_authorizer
     }
@@ -125,7 +122,9 @@ fn decode_principal(bytes: &Bytes) -> Option<(Principal, bool)> {
         return None;
     }
     reader.set_form(Form::Compact);
-    let (principal_type, name, _is_token) = (reader.str().ok()?, reader.str().ok()?, reader.bool().ok()?);
+    let principal_type = reader.str().ok()?;
+    let name = reader.str().ok()?;
+    let _is_token = reader.bool().ok()?;
     let principal = Principal::parse(&format!("{principal_type}:{name}"))?;
     let mut needs_authorizer = false;
     let read_field = |tag, _: &mut Reader<'_>| {

@@ -35,7 +35,6 @@ declare_metrics! {
 
 impl SocketMetrics {
     /// Returns the handles with which one shard counts its connections.
-    #[must_use]
     pub fn connections(&self, shard: &str) -> ConnectionMetrics {
         ConnectionMetrics {
             open: [self.open.clone(), self.open_by_shard.with(&[shard])],
@@ -45,7 +44,6 @@ impl SocketMetrics {
     }
 
     /// Returns the handles with which one shard counts its traffic.
-    #[must_use]
     pub fn traffic(&self, shard: &str) -> SocketTraffic {
         SocketTraffic {
             received_bytes: [self.received_bytes.clone(), self.received_bytes_by_shard.with(&[shard])]

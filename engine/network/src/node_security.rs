@@ -66,7 +66,8 @@ impl NodeSecurity {
     /// Returns the first problem. The process must not start then.
     pub async fn load(config: &SecurityConfig, registry: &Registry) -> Result<Self, NodeSecurityError> {
         let metrics = SecurityMetrics::new(registry);
-        let (mut listeners, mut key_sets) = (BTreeMap::new(), Vec::new());
+        let mut listeners = BTreeMap::new();
+        let mut key_sets = Vec::new();
         for (name, listener) in &config.listeners {
             listeners.insert(name.clone(), load_listener(name, listener, &mut key_sets, &metrics).await?);
         }
@@ -101,24 +102,20 @@ impl NodeSecurity {
     }
 
     /// Returns the state of the listener with this name, which is in upper case.
-    #[must_use]
     pub fn listener(&self, name: &str) -> ListenerInfo {
         let plaintext = || ListenerInfo { name: name.to_owned(), ..ListenerInfo::default() };
         self.listeners.get(name).cloned().unwrap_or_else(plaintext)
     }
 
-    #[must_use]
     pub fn inter_broker(&self) -> &PeerConnector {
         &self.inter_broker
     }
 
-    #[must_use]
     pub fn controller(&self) -> &PeerConnector {
         &self.controller
     }
 
     /// Returns the acceptor of the HTTP listener, if it serves HTTPS.
-    #[must_use]
     pub fn http(&self) -> Option<TlsAcceptor> {
         self.http.clone()
     }

@@ -71,9 +71,11 @@ mod tests {
         let world = sakia_io::sim::World::new(1);
         let machine = world.machine("broker");
         let future = async {
-            let (offload, order) = (Rc::new(Offload::default()), Rc::new(RefCell::new(Vec::new())));
+            let offload = Rc::new(Offload::default());
+            let order = Rc::new(RefCell::new(Vec::new()));
             let start = |host: u8| {
-                let (offload, order) = (offload.clone(), order.clone());
+                let offload = offload.clone();
+                let order = order.clone();
                 spawn(TaskPriority::Foreground, async move {
                     let host = offload.run_for(IpAddr::from([10, 0, 0, host]), move || host).await;
                     order.borrow_mut().push(host);

@@ -114,7 +114,6 @@ enum ConnectionFailure {
 
 impl PeerClient {
     /// Creates a client for a `PLAINTEXT` listener. A node uses [`PeerConnector::client`] instead.
-    #[must_use]
     pub fn new(address: PeerAddress, class: TaskPriority) -> Self {
         PeerConnector::default().client(address, class)
     }
@@ -131,7 +130,6 @@ impl PeerClient {
         Self { sent_bytes: Some(sent_bytes), ..self }
     }
 
-    #[must_use]
     pub fn address(&self) -> &PeerAddress {
         &self.address
     }
@@ -181,7 +179,8 @@ impl PeerClient {
             self.queue.send(queued).await.ok()?;
             response.await
         };
-        let (host, port) = (|| self.address.host.clone(), self.address.port);
+        let host = || self.address.host.clone();
+        let port = self.address.port;
         match timeout(limit, round_trip).await {
             Ok(Some(Ok(response))) => Ok(response),
             Ok(Some(Err(ConnectionFailure::Unreachable(reason)))) => {

@@ -39,7 +39,6 @@ impl RemoteReadThrottle {
     }
 
     /// Returns the end of the current pause, or `None` if remote responses may be sent.
-    #[must_use]
     pub fn paused_until(&self, now: Instant) -> Option<Instant> {
         Some(self.until.get()).filter(|until| now < *until)
     }

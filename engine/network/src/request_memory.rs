@@ -61,7 +61,6 @@ pub struct RequestMemory {
 
 impl RequestMemory {
     /// Creates a budget of `capacity_bytes`, which may be less than the size of one request.
-    #[must_use]
     pub fn new(capacity_bytes: usize) -> Self {
         let pool = |eighths: usize| {
             Arc::new(Pool { capacity_bytes: (capacity_bytes / 8 * eighths).max(1), state: Mutex::default() })
@@ -70,18 +69,15 @@ impl RequestMemory {
     }
 
     /// Returns a handle to the same budget that counts its own reservations, for use by one shard.
-    #[must_use]
     pub fn for_shard(&self) -> Self {
         Self { account: Arc::default(), ..self.clone() }
     }
 
     /// Returns the part of [`Self::used_bytes`] that was reserved through this handle and its clones.
-    #[must_use]
     pub fn used_bytes_of_shard(&self) -> usize {
         self.account.load(Ordering::Relaxed)
     }
 
-    #[must_use]
     pub fn used_bytes(&self) -> usize {
         [&self.produce, &self.other, &self.large].iter().map(|pool| pool.lock().used_bytes).sum()
     }

@@ -27,7 +27,6 @@ pub struct Transport {
 
 impl Transport {
     /// Uses `stream` without encryption.
-    #[must_use]
     pub fn plain(stream: Stream) -> Self {
         Self { stream, tls: None }
     }
@@ -36,7 +35,6 @@ impl Transport {
         Self { stream, tls: Some(Box::new(session)) }
     }
 
-    #[must_use]
     pub fn peer(&self) -> SocketAddr {
         self.stream.peer()
     }

@@ -51,7 +51,6 @@ impl Default for UnauthenticatedConnections {
 }
 
 impl UnauthenticatedConnections {
-    #[must_use]
     pub fn with_capacity(capacity: usize) -> Self {
         Self { capacity, by_address: RefCell::default() }
     }

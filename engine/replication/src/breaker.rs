@@ -57,13 +57,11 @@ impl CircuitBreaker {
     }
 
     /// Returns whether requests other than probes are rejected. Followers use direct replication during this time.
-    #[must_use]
     pub fn is_open(&self) -> bool {
         !matches!(self.state, BreakerState::Closed { .. })
     }
 
     /// Returns the time of the next probe, or `None` if the breaker is closed or a probe is in flight.
-    #[must_use]
     pub fn open_until(&self) -> Option<Duration> {
         match self.state {
             BreakerState::Open { until, .. } => Some(until),

@@ -250,9 +250,12 @@ impl SliceBlock {
 
     /// Decodes the slices whose objects have not been evicted.
     fn slices(&self, objects: &CompactObjects) -> impl Iterator<Item = IndexedSlice> {
-        let (leader_epoch, mean) = (self.leader_epoch, self.raw_bytes / u64::from(self.count));
+        let leader_epoch = self.leader_epoch;
+        let mean = self.raw_bytes / u64::from(self.count);
         let raw_length = u32::try_from(mean).expect("mean of u32 values fits in u32");
-        let (mut codes, mut number, mut next) = (self.codes.iter(), self.before, self.base);
+        let mut codes = self.codes.iter();
+        let mut number = self.before;
+        let mut next = self.base;
         let slices = from_fn(move || {
             let code = read_uvarint(&mut codes)?;
             let skipped = if code % 2 == 1 { read_uvarint(&mut codes)? } else { 0 };
@@ -285,7 +288,8 @@ fn put_uvarint(codes: &mut Vec<u8>, mut number: u64) {
 
 /// Decodes the next unsigned varint, or returns `None` at the end of the input.
 fn read_uvarint(codes: &mut Iter<'_, u8>) -> Option<u64> {
-    let (mut number, mut shift) = (0, 0);
+    let mut number = 0;
+    let mut shift = 0;
     for code in codes {
         number |= u64::from(code & 0x7f) << shift;
         if *code < 0x80 {

@@ -50,7 +50,6 @@ pub struct ReplicaFetch {
 pub struct CheckedFetch(ReplicaFetch);
 
 impl CheckedFetch {
-    #[must_use]
     pub fn fetch(&self) -> &ReplicaFetch {
         &self.0
     }
@@ -169,7 +168,6 @@ pub struct FetchPlanContext<'a> {
 
 /// Plans the response to an accepted fetch. References are charged to `budget` here. The caller charges record batches
 /// after reading them.
-#[must_use]
 pub fn plan(fetch: &CheckedFetch, context: FetchPlanContext<'_>, budget: &mut ResponseBudget) -> FetchPlan {
     let fetch = fetch.fetch();
     let written_offset = context.leader.written_offset();
@@ -230,7 +228,6 @@ fn is_behind(progress: &FollowerProgress, context: FetchPlanContext<'_>) -> bool
 ///
 /// Returns `None` if the follower is caught up or uses direct replication. It also does so if the partition has stalled
 /// on earlier references, so that it does not hold back the other partitions.
-#[must_use]
 pub fn first_missing_object(fetch: &CheckedFetch, context: FetchPlanContext<'_>) -> Option<u64> {
     let fetch = fetch.fetch();
     let progress = context.follower.filter(|progress| is_behind(progress, context))?;
@@ -252,7 +249,8 @@ pub fn first_missing_object(fetch: &CheckedFetch, context: FetchPlanContext<'_>)
 /// Returns whether the references in flight have reached the limit of what a follower can buffer.
 fn is_in_flight_limit_reached(end: Offset, next: Offset, context: FetchPlanContext<'_>) -> bool {
     let slices = context.index.references_from(context.key, end).take_while(|slice| slice.base < next);
-    let (mut bytes, mut count) = (0, 0);
+    let mut bytes = 0;
+    let mut count = 0;
     slices.into_iter().any(|slice| {
         bytes += usize::try_from(slice.raw_length).expect("u32 fits in usize");
         count += 1;
@@ -345,7 +343,6 @@ pub struct ResponseBudget {
 
 impl ResponseBudget {
     /// Creates a budget of `bytes_max`. The first batch of the response may exceed it.
-    #[must_use]
     pub fn new(bytes_max: u64) -> Self {
         Self {
             bytes_left: bytes_max,
@@ -360,20 +357,17 @@ impl ResponseBudget {
 
     /// Divides the object count limit among the shards that build the response, with one spare share for a shard that
     /// is queried twice.
-    #[must_use]
     pub fn shared(self, shards: usize) -> Self {
         Self { objects_max: (REFERENCES_PER_RESPONSE_MAX / (shards + 1)).max(1), ..self }
     }
 
     /// Returns the remaining record bytes. The first partition with data may exceed this by one batch.
-    #[must_use]
     pub fn bytes_left(&self) -> u64 {
         self.bytes_left
     }
 
     /// Returns whether the response has no record bytes yet, in which case the next batch is included whatever its
     /// size.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.is_empty
     }

@@ -45,7 +45,6 @@ struct SentWatermarks {
 
 impl SessionPartition {
     /// Creates an entry for which no watermarks have been sent.
-    #[must_use]
     pub fn new(
         key: TopicIdPartition,
         leader_epoch: Option<LeaderEpoch>,
@@ -57,7 +56,6 @@ impl SessionPartition {
 }
 
 /// Adds a delta received from a peer to an offset. Returns `None` if the result is not a valid offset.
-#[must_use]
 pub fn apply_offset_delta(end: Offset, growth: OffsetDelta) -> Option<Offset> {
     end.get().checked_add(growth.get()).and_then(Offset::from_wire)
 }
@@ -75,7 +73,6 @@ pub enum FetchSessionError {
 
 impl ReplicaFetchSession {
     /// Starts a session with these partitions. `number` is the sequence number of the fetch that starts it.
-    #[must_use]
     pub fn begin(partitions: Vec<SessionPartition>, number: u64) -> Self {
         Self { partitions, next: number, read_ahead: ReadAhead::default() }
     }
@@ -99,13 +96,11 @@ impl ReplicaFetchSession {
     }
 
     /// Returns the session's partitions by index, including paused ones.
-    #[must_use]
     pub fn partitions(&self) -> &[SessionPartition] {
         &self.partitions
     }
 
     /// Returns whether these watermarks are newer than those last sent for the partition.
-    #[must_use]
     pub fn needs_update(&self, row: usize, high_watermark: Offset, log_start: Offset) -> bool {
         self.partitions[row]
             .last_sent

@@ -71,7 +71,6 @@ pub struct ReplicaFill {
 
 impl ReplicaFill {
     /// Creates the state for a replica that has not fetched yet.
-    #[must_use]
     pub fn new(broker: BrokerId) -> Self {
         Self {
             broker,
@@ -98,7 +97,8 @@ impl ReplicaFill {
         // its log at the base offset of that batch, and must not be sent back to the target.
         if fetch.broker_epoch > self.broker_epoch {
             // The replica may have lost its log again.
-            (self.broker_epoch, self.start) = (fetch.broker_epoch, Some(StartWait::default()));
+            self.broker_epoch = fetch.broker_epoch;
+            self.start = Some(StartWait::default());
             self.advance_to(fetch.fetch_offset);
         }
         let Some(wait) = &mut self.start else { return FillStart::Proceed };
@@ -161,7 +161,6 @@ impl ReplicaFill {
     }
 
     /// Returns the offset at which the next fill object starts, or `None` if the replica needs none now.
-    #[must_use]
     pub fn next_upload(&self, written_offset: Offset) -> Option<Offset> {
         let from = self.ranges.back().map_or(self.fetch_offset, |last| last.offsets.end);
         let has_room = self.ranges.len() < FILL_OBJECTS_AHEAD_MAX && self.fetch_offset >= self.direct_below;
@@ -193,7 +192,6 @@ impl ReplicaFill {
     }
 
     /// Returns whether records are being read or uploaded, so that a result is outstanding.
-    #[must_use]
     pub fn is_uploading(&self) -> bool {
         self.is_scheduled || self.ranges.iter().any(|range| range.slice.is_none())
     }

@@ -90,7 +90,6 @@ pub struct FollowerInit {
 }
 
 impl FollowerState {
-    #[must_use]
     pub fn new(init: FollowerInit) -> Self {
         assert!(init.written_offset <= init.log_end_offset, "written offset must not exceed the log end offset");
         let high_watermark = init.high_watermark.min(init.written_offset);
@@ -111,23 +110,19 @@ impl FollowerState {
         }
     }
 
-    #[must_use]
     pub fn leader(&self) -> BrokerId {
         self.leader
     }
 
-    #[must_use]
     pub fn leader_epoch(&self) -> LeaderEpoch {
         self.leader_epoch
     }
 
-    #[must_use]
     pub fn generation(&self) -> u64 {
         self.generation
     }
 
     /// Returns the written offset, which is the next fetch offset (R1).
-    #[must_use]
     pub fn written_offset(&self) -> Offset {
         self.written_offset
     }
@@ -136,19 +131,16 @@ impl FollowerState {
     ///
     /// A fetch from below the log end offset would check only part of the log for divergence. New records could then be
     /// appended after a suffix that the leader never had.
-    #[must_use]
     pub fn can_fetch(&self) -> bool {
         self.written_offset >= self.initial_end_offset
     }
 
     /// Returns the offset after the last appended record.
-    #[must_use]
     pub fn log_end_offset(&self) -> Offset {
         self.log_end_offset
     }
 
     /// Returns the local high watermark, which may have been learned from an earlier leader.
-    #[must_use]
     pub fn high_watermark(&self) -> Offset {
         self.high_watermark
     }
@@ -156,13 +148,11 @@ impl FollowerState {
     /// Returns the offset below which consumers may read from this replica, or `None` until the current leader reports
     /// a high watermark. An earlier leader's value is not used, because an unclean election may have discarded those
     /// records (R25).
-    #[must_use]
     pub fn readable_end(&self) -> Option<Offset> {
         self.reported_high_watermark.map(|reported_high_watermark| reported_high_watermark.min(self.written_offset))
     }
 
     /// Returns the highest high watermark received from the current leader, or `None` while it is unreachable.
-    #[must_use]
     pub fn reported_high_watermark(&self) -> Option<Offset> {
         self.reported_high_watermark
     }
@@ -173,20 +163,17 @@ impl FollowerState {
     }
 
     /// Returns the leader's log start offset, once it has been received.
-    #[must_use]
     pub fn leader_log_start(&self) -> Option<Offset> {
         self.leader_log_start
     }
 
     /// Returns the offset below which direct replication is required. Every fetch carries it until the log is written
     /// up to it.
-    #[must_use]
     pub fn fallback_until(&self) -> Option<Offset> {
         self.fallback_until
     }
 
     /// Returns the total size of the slices in the reorder buffer.
-    #[must_use]
     pub fn buffered_bytes(&self) -> usize {
         self.buffered_bytes
     }

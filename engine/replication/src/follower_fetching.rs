@@ -56,7 +56,6 @@ pub enum FollowerRead {
 }
 
 /// Decides how a follower responds to a consumer fetch at the given offset.
-#[must_use]
 pub fn follower_read(fetch_offset: Offset, log_start: Offset, high_watermark: Offset) -> FollowerRead {
     if fetch_offset < log_start {
         FollowerRead::OutOfRange

@@ -112,7 +112,6 @@ pub struct LeaderState {
 impl LeaderState {
     /// Creates the state for a new leader epoch. Follower offsets start out unknown, so the high watermark does not
     /// advance until every ISR member has fetched.
-    #[must_use]
     pub fn new(init: LeaderInit, now: Duration) -> Self {
         let me = init.me;
         assert!(init.isr.contains(&me), "leader must be in the ISR");
@@ -143,52 +142,43 @@ impl LeaderState {
         state
     }
 
-    #[must_use]
     pub fn leader_epoch(&self) -> LeaderEpoch {
         self.leader_epoch
     }
 
-    #[must_use]
     pub fn epoch_start(&self) -> Offset {
         self.epoch_start
     }
 
-    #[must_use]
     pub fn generation(&self) -> u64 {
         self.generation
     }
 
     /// Returns the committed ISR in ascending order.
-    #[must_use]
     pub fn isr(&self) -> &[BrokerId] {
         &self.isr
     }
 
-    #[must_use]
     pub fn written_offset(&self) -> Offset {
         self.written_offset
     }
 
     /// Returns the offset below which records are committed and visible to consumers.
-    #[must_use]
     pub fn high_watermark(&self) -> Offset {
         self.high_watermark
     }
 
     /// Returns the progress of every assigned replica other than this one.
-    #[must_use]
     pub fn followers(&self) -> &[FollowerProgress] {
         &self.followers
     }
 
-    #[must_use]
     pub fn progress(&self, broker: BrokerId) -> Option<&FollowerProgress> {
         self.followers.iter().find(|follower| follower.broker == broker)
     }
 
     /// Returns the smallest log start offset of this replica (`own`) and the live followers. DeleteRecords waits for it
     /// to advance.
-    #[must_use]
     pub fn low_watermark(&self, own: Offset) -> Offset {
         let alive = self.followers.iter().filter(|follower| follower.registered.is_some());
         alive.map(|follower| follower.log_start().unwrap_or(Offset::ZERO)).fold(own, Offset::min)
@@ -221,7 +211,6 @@ impl LeaderState {
     }
 
     /// Returns where records must be written before acks=all is acknowledged.
-    #[must_use]
     pub fn ack_rule(&self) -> AckRule {
         self.ack_rule
     }
@@ -239,7 +228,8 @@ impl LeaderState {
             Some(self.leader_epoch),
             "fetch must have been validated in this leader epoch"
         );
-        let (broker, written_offset) = (fetch.fetch().broker, self.written_offset);
+        let broker = fetch.fetch().broker;
+        let written_offset = self.written_offset;
         let Some(follower) = self.progress_mut(broker) else {
             return FetchOutcome::NotAReplica;
         };
@@ -315,7 +305,6 @@ impl LeaderState {
     /// leadership transfer. A time that is not after `now` means that the caller should keep polling.
     ///
     /// A follower that has every written record has no deadline. As in Kafka, it stays in the ISR until it is fenced.
-    #[must_use]
     pub fn next_deadline(&self, now: Duration) -> Option<Duration> {
         let is_behind = |follower: &&FollowerProgress| follower.end().is_none_or(|end| end < self.written_offset);
         let lag_deadlines = self.followers.iter().filter(is_behind).filter_map(|follower| {
@@ -332,21 +321,18 @@ impl LeaderState {
     }
 
     /// Returns whether an acks=all append is allowed. If not, it fails with `NOT_ENOUGH_REPLICAS` (19).
-    #[must_use]
     pub fn has_enough_replicas(&self) -> bool {
         self.spare_replicas().is_none_or(|spare| spare >= 0)
     }
 
     /// Returns the ISR size minus the size that acks=all requires, which is negative below the minimum. Returns `None`
     /// if acks=all does not wait for replicas.
-    #[must_use]
     pub fn spare_replicas(&self) -> Option<isize> {
         let needed = self.min_insync.min(self.followers.len() + 1);
         self.ack_rule.waits_for_replicas().then(|| self.isr.len().cast_signed() - needed.cast_signed())
     }
 
     /// Returns the status of an acks=all request whose records end at `end`.
-    #[must_use]
     pub fn acks_all(&self, end: Offset) -> AcksAllStatus {
         match self.high_watermark >= end {
             false => AcksAllStatus::Waiting,
@@ -358,7 +344,8 @@ impl LeaderState {
     /// Proposes removing the followers that have lagged for longer than `replica.lag.time.max.ms`. Returns `None` if
     /// there are none or a proposal is pending.
     pub fn maybe_shrink_isr(&mut self, now: Duration) -> Option<IsrProposal> {
-        let (written_offset, lag_max) = (self.written_offset, self.lag_max);
+        let written_offset = self.written_offset;
+        let lag_max = self.lag_max;
         let stays = |broker: &BrokerId| {
             *broker == self.me || self.progress(*broker).is_some_and(|f| f.is_caught_up(written_offset, now, lag_max))
         };
@@ -428,7 +415,6 @@ impl LeaderState {
     }
 
     /// Returns whether a proposal is waiting for a new partition epoch.
-    #[must_use]
     pub fn is_isr_pending(&self) -> bool {
         !self.pending.is_empty()
     }
@@ -459,7 +445,8 @@ impl LeaderState {
             Some((*broker, epoch?))
         };
         let isr = members.iter().map(with_epoch).collect::<Option<Vec<_>>>()?;
-        let (leader_epoch, partition_epoch) = (self.leader_epoch, self.partition_epoch);
+        let leader_epoch = self.leader_epoch;
+        let partition_epoch = self.partition_epoch;
         Some(IsrProposal { leader_epoch, partition_epoch, isr, kind: ProposalKind::Isr })
     }
 
@@ -482,7 +469,6 @@ impl LeaderState {
     }
 
     /// Returns whether the high watermark must wait for this follower in `replica` mode.
-    #[must_use]
     pub fn gates_high_watermark(&self, follower: &FollowerProgress, now: Duration) -> bool {
         let broker = follower.broker;
         let may_be_member =

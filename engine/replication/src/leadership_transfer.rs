@@ -91,7 +91,6 @@ impl LeaderState {
     }
 
     /// Returns whether produce requests are rejected because of a leadership transfer.
-    #[must_use]
     pub fn is_draining(&self) -> bool {
         self.transfer.is_some_and(|transfer| transfer.stage != TransferStage::Requested)
     }
@@ -138,7 +137,6 @@ impl LeaderState {
     }
 
     /// Returns whether the broker is the leader itself or a live follower in the ISR.
-    #[must_use]
     pub fn is_eligible_successor(&self, broker: BrokerId) -> bool {
         let is_live = |broker| self.progress(broker).is_some_and(|follower| follower.live_epoch().is_some());
         broker == self.me || (self.isr().contains(&broker) && is_live(broker))
@@ -147,9 +145,10 @@ impl LeaderState {
     /// Returns whether the replicas are close enough that all appended records will be committed soon.
     fn is_ready_for_transfer(&self, to: BrokerId, now: Duration) -> bool {
         let is_near = |follower: &FollowerProgress| {
-            let is_waited_for = match self.ack_rule().waits_for_replicas() {
-                true => self.isr().contains(&follower.broker),
-                false => follower.broker == to,
+            let is_waited_for = if self.ack_rule().waits_for_replicas() {
+                self.isr().contains(&follower.broker)
+            } else {
+                follower.broker == to
             };
             !is_waited_for || follower.is_caught_up(self.written_offset(), now, TRANSFER_LAG_MAX)
         };

@@ -42,7 +42,6 @@ pub struct AckSwitch {
 impl AckRule {
     /// Returns the offset below which all records are in the bucket, or `None` if this rule does not wait for the
     /// bucket.
-    #[must_use]
     pub fn uploaded_offset(self) -> Option<Offset> {
         match self {
             Self::Replicas => None,
@@ -51,7 +50,6 @@ impl AckRule {
     }
 
     /// Describes what this rule waits for, for log and error messages.
-    #[must_use]
     pub fn description(self) -> &'static str {
         match self {
             Self::Replicas => "replicas",
@@ -61,7 +59,6 @@ impl AckRule {
     }
 
     /// Returns whether acknowledgements wait for the in-sync replicas.
-    #[must_use]
     pub fn waits_for_replicas(self) -> bool {
         !matches!(self, Self::Objects { .. })
     }
@@ -97,7 +94,6 @@ pub enum UploadTargetStatus {
 
 impl UploadTarget {
     /// Compares the range of offsets that are not yet uploaded with this target.
-    #[must_use]
     pub fn check(self, missing: &Range<Offset>, now: Duration) -> UploadTargetStatus {
         match (missing.start >= self.end, now <= self.deadline) {
             _ if missing.is_empty() => UploadTargetStatus::CaughtUp,
@@ -113,7 +109,6 @@ impl LeaderState {
     ///
     /// This requires that the committed mode is `replica` and that no switch is pending. A pending switch may already
     /// be committed, in which case the bucket must hold every acknowledged record.
-    #[must_use]
     pub fn can_ack_without_bucket(&self, committed_mode: WalAck) -> bool {
         let is_switching = self.pending.iter().any(|pending| matches!(pending.kind, ProposalKind::Ack(_)));
         committed_mode == WalAck::Replica && !is_switching

@@ -97,7 +97,6 @@ pub struct FollowerProgress {
 impl FollowerProgress {
     /// Creates the progress of a follower that has not fetched yet. As in Kafka, ISR members start out as caught up,
     /// which gives them `replica.lag.time.max.ms` to fetch from the new leader.
-    #[must_use]
     pub(super) fn unknown(broker: BrokerId, last_caught_up: Option<Duration>) -> Self {
         Self {
             broker,
@@ -117,38 +116,32 @@ impl FollowerProgress {
     }
 
     /// Returns the follower's written offset, or `None` before its first fetch in this leader epoch.
-    #[must_use]
     pub fn end(&self) -> Option<Offset> {
         self.end
     }
 
-    #[must_use]
     pub fn log_start(&self) -> Option<Offset> {
         self.log_start
     }
 
     /// Returns the last time at which the follower is known to have had everything that the leader had written. The
     /// value is not kept up to date while the follower has everything.
-    #[must_use]
     pub fn last_caught_up(&self) -> Option<Duration> {
         self.last_caught_up
     }
 
     /// Returns the records that were sent to the follower but that it has not written yet.
-    #[must_use]
     pub fn in_flight(&self) -> Option<InFlightRecords> {
         self.in_flight
     }
 
     /// Returns the follower's broker epoch if its fetches and the cluster metadata agree on it (KIP-903).
-    #[must_use]
     pub fn live_epoch(&self) -> Option<BrokerEpoch> {
         let is_current = |registered: &BrokerEpoch| self.broker_epoch == Some(*registered);
         self.registered.filter(is_current)
     }
 
     /// Returns whether the follower is caught up now, or was at most `lag_max` ago.
-    #[must_use]
     pub fn is_caught_up(&self, written_offset: Offset, now: Duration, lag_max: Duration) -> bool {
         let holds_all = self.end.is_some_and(|end| end >= written_offset);
         holds_all || self.last_caught_up.is_some_and(|time| now.saturating_sub(time) <= lag_max)
@@ -223,11 +216,13 @@ impl FollowerProgress {
         match self.mark {
             _ if end >= written_offset => {
                 self.last_caught_up = Some(now);
-                (self.mark, self.caught_up_offset) = (fresh, end);
+                self.mark = fresh;
+                self.caught_up_offset = end;
             }
             Some(mark) if end >= mark.offset => {
                 self.last_caught_up = self.last_caught_up.max(Some(mark.time));
-                (self.mark, self.caught_up_offset) = (fresh, end);
+                self.mark = fresh;
+                self.caught_up_offset = end;
             }
             Some(_) => {}
             None => self.mark = fresh,

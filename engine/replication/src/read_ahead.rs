@@ -30,7 +30,6 @@ impl ReadAheadLimit {
     pub const ALL: Self = Self { plain: u64::MAX, sequenced: u64::MAX };
 
     /// Returns whether the object with this sequence number may be referenced.
-    #[must_use]
     pub fn allows(self, sequence: u64) -> bool {
         sequence <= if sequence < SEQUENCED_BASE { self.plain } else { self.sequenced }
     }
@@ -55,14 +54,14 @@ pub enum LimitChange {
 }
 
 impl ReadAhead {
-    #[must_use]
     pub fn limit(&self) -> ReadAheadLimit {
         self.limit
     }
 
     /// Recomputes the limit from the first object needed by each lagging partition that is making progress.
     pub fn update(&mut self, first_missing: impl IntoIterator<Item = u64>) -> LimitChange {
-        let (mut plain, mut sequenced) = (None, None);
+        let mut plain = None;
+        let mut sequenced = None;
         for first in first_missing {
             let lowest = if first < SEQUENCED_BASE { &mut plain } else { &mut sequenced };
             *lowest = Some(lowest.map_or(first, |lowest: u64| lowest.min(first)));

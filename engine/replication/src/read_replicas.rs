@@ -37,12 +37,10 @@ impl ReadReplicaTracker {
     }
 
     /// Returns whether no read replica follows the partition.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    #[must_use]
     pub fn progress(&self, broker: BrokerId) -> Option<&FollowerProgress> {
         self.0.get(&broker)
     }
@@ -67,7 +65,6 @@ impl ReadReplicaTracker {
 
     /// Selects a nearby read replica that has the requested offset and is caught up. Prefers the highest end offset,
     /// and then the lowest broker id.
-    #[must_use]
     pub fn nearest(
         &self,
         fetch_offset: Offset,
@@ -100,7 +97,6 @@ pub enum ReadReplicaAction {
 /// Decides how a read replica whose log covers the given offset range responds to a consumer fetch.
 ///
 /// A redirected consumer may know a newer high watermark than the read replica does, so it waits for the update.
-#[must_use]
 pub fn read_replica_action(
     fetch_offset: Offset,
     (start, written_offset): (Offset, Offset),
@@ -185,7 +181,8 @@ mod tests {
         let second = Duration::from_secs(1);
         // The replica stays slightly behind, as it does under steady load.
         for turn in 0..100 {
-            let (below, committed) = (at(i64::from(turn) * 10), at(i64::from(turn) * 10 + 10));
+            let below = at(i64::from(turn) * 10);
+            let committed = at(i64::from(turn) * 10 + 10);
             assert!(!replica.is_lagging(Some(below), committed, second * turn), "turn {turn}");
         }
         assert!(!replica.is_lagging(Some(at(990)), at(2000), second * 102), "the lag limit has not been exceeded");
@@ -205,7 +202,8 @@ mod tests {
                 "the replica reaches the high watermark each time"
             );
         }
-        let (past, committed) = (at(10), at(1_000_000));
+        let past = at(10);
+        let committed = at(1_000_000);
         assert!((0..4).all(|_| !replica.exceeds_direct_budget(mib, past, committed)));
         assert!(replica.exceeds_direct_budget(1, past, committed));
         replica.reset();

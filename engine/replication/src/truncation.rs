@@ -35,7 +35,6 @@ pub struct EpochHistory<'a> {
 ///
 /// A current epoch without records starts and ends at the end of the log. Otherwise a follower's suffix from an epoch
 /// that this leader never saw would be accepted.
-#[must_use]
 pub fn leader_end_offset_for(history: EpochHistory<'_>, epoch: LeaderEpoch) -> Option<EpochEndOffset> {
     if epoch > history.leader_epoch {
         return None;
@@ -56,7 +55,6 @@ pub fn leader_end_offset_for(history: EpochHistory<'_>, epoch: LeaderEpoch) -> O
 
 /// Returns the diverging epoch if a follower's log, which ends at `end` in `last_epoch`, is not a prefix of the
 /// leader's. A `last_epoch` newer than the leader's always diverges.
-#[must_use]
 pub fn diverging_epoch(history: EpochHistory<'_>, last_epoch: LeaderEpoch, end: Offset) -> Option<EpochEndOffset> {
     let current = EpochEndOffset { epoch: history.leader_epoch, end: history.end };
     let found = leader_end_offset_for(history, last_epoch).unwrap_or(current);
@@ -65,7 +63,6 @@ pub fn diverging_epoch(history: EpochHistory<'_>, last_epoch: LeaderEpoch, end: 
 
 /// Returns the offset to which a follower whose log ends at `end` must truncate, given the leader's diverging epoch.
 /// Returns `None` if nothing would be removed, which means that the response is stale.
-#[must_use]
 pub fn truncation_offset(epochs: &EpochCache, end: Offset, leader: EpochEndOffset) -> Option<Offset> {
     let target = match epochs.end_offset_for(leader.epoch, end) {
         // If both logs have the epoch, they agree up to the smaller end offset. If the follower has only an earlier

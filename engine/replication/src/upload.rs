@@ -42,7 +42,6 @@ pub struct UploadProgress {
 
 impl UploadProgress {
     /// Starts tracking at `from`, the log end offset at the start of the leader epoch.
-    #[must_use]
     pub fn new(from: Offset, fallback_after: Duration) -> Self {
         Self {
             fallback_after,
@@ -56,25 +55,21 @@ impl UploadProgress {
     }
 
     /// Returns the next offset to enqueue for upload.
-    #[must_use]
     pub fn enqueued_end(&self) -> Offset {
         self.enqueued_end
     }
 
     /// Returns the first offset whose upload is pending, or [`Self::enqueued_end`] if there is none.
-    #[must_use]
     pub fn in_flight(&self) -> Offset {
         self.in_flight
     }
 
     /// Returns whether followers use direct replication until an upload succeeds again.
-    #[must_use]
     pub fn is_in_fallback(&self) -> bool {
         self.fallback_from.is_some() && self.bypassed_end != Some(self.enqueued_end)
     }
 
     /// Returns whether `offset` precedes the end of the records that were last passed to [`Self::bypass_to`].
-    #[must_use]
     pub fn is_bypassed(&self, offset: Offset) -> bool {
         self.bypassed_end.is_some_and(|end| offset < end)
     }
@@ -136,7 +131,6 @@ impl UploadProgress {
     }
 
     /// Returns the time at which the oldest pending upload times out.
-    #[must_use]
     pub fn deadline(&self) -> Option<Duration> {
         self.marks.front().map(|mark| mark.at + self.fallback_after)
     }
@@ -177,7 +171,6 @@ impl UploadProgress {
     }
 
     /// Returns the time at which the upload of `offset` times out, or `None` if it is not pending.
-    #[must_use]
     pub fn wait_until(&self, offset: Offset) -> Option<Duration> {
         if offset >= self.enqueued_end || offset < self.in_flight {
             return None;

@@ -43,7 +43,6 @@ pub struct IndexedSlice {
 
 impl IndexedSlice {
     /// Creates an entry from a slice header in the object's manifest.
-    #[must_use]
     pub fn new(object: ObjectReference, header: &SliceHeader) -> Self {
         let position = |at: u64| u32::try_from(at).expect("positions in an object are below OBJECT_LENGTH_MAX");
         Self {
@@ -70,7 +69,6 @@ pub struct LocalLogRange<'a> {
 
 impl LocalLogRange<'_> {
     /// Returns whether the log contains all of `base..next` in exactly this epoch.
-    #[must_use]
     pub fn contains(&self, base: Offset, next: Offset, epoch: LeaderEpoch) -> bool {
         base >= self.local_start
             && base < next
@@ -137,7 +135,6 @@ impl WalIndex {
     /// Creates an empty index for broker `me`. `bytes_max` is this shard's share of `memory.wal.index.bytes`.
     ///
     /// The index is not persisted, so records from before a restart use direct replication.
-    #[must_use]
     pub fn new(me: BrokerId, bytes_max: usize) -> Self {
         let slices_max = (bytes_max / EXACT_SLICES_DIVISOR / SLICE_BYTES).max(1);
         let compact = CompactObjects::new(me);
@@ -270,7 +267,6 @@ impl WalIndex {
     }
 
     /// Returns the first indexed offset at or above `from`. Direct replication is needed only up to there.
-    #[must_use]
     pub fn next_indexed_offset(&self, key: TopicIdPartition, from: Offset) -> Option<Offset> {
         self.slices_from(key, from).next().map(|slice| slice.base.max(from))
     }
@@ -285,7 +281,6 @@ impl WalIndex {
     }
 
     /// Returns the memory that the index counts against its budget.
-    #[must_use]
     pub fn bytes(&self) -> usize {
         self.arrivals.len() * SLICE_BYTES + self.compact.bytes()
     }

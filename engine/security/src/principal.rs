@@ -9,31 +9,26 @@ const USER_TYPE: &str = "User";
 pub struct Principal(Box<str>);
 
 impl Principal {
-    #[must_use]
     pub fn user(name: &str) -> Self {
         Self(format!("{USER_TYPE}:{name}").into())
     }
 
     /// Returns `User:ANONYMOUS`, the principal of a peer that has not authenticated.
-    #[must_use]
     pub fn anonymous() -> Self {
         Self::user("ANONYMOUS")
     }
 
     /// Parses `type:name`. Returns `None` if there is no colon.
-    #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         text.contains(':').then(|| Self(text.into()))
     }
 
     /// Returns `type:name`, which is the form in ACLs and `super.users`.
-    #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
     /// Returns the name without the type, which is the form in quotas.
-    #[must_use]
     pub fn name(&self) -> &str {
         self.0.split_once(':').expect("a principal contains a colon").1
     }

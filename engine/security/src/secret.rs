@@ -9,19 +9,16 @@ use subtle::ConstantTimeEq;
 pub struct Secret(String);
 
 impl Secret {
-    #[must_use]
     pub fn new(value: impl Into<String>) -> Self {
         Self(value.into())
     }
 
     /// Returns the value. The caller must not log it or put it into an error.
-    #[must_use]
     pub fn expose(&self) -> &str {
         &self.0
     }
 
     /// Compares the value with `candidate` in a time that depends only on their lengths.
-    #[must_use]
     pub fn matches(&self, candidate: &[u8]) -> bool {
         self.0.as_bytes().ct_eq(candidate).into()
     }

@@ -38,7 +38,9 @@ where
     if local.iter().all(Option::is_none) {
         return forward::relay(&context, &request).await;
     }
-    let (api_key, api_version, correlation_id) = (request.api_key, request.api_version, request.correlation_id);
+    let api_key = request.api_key;
+    let api_version = request.api_version;
+    let correlation_id = request.correlation_id;
     let failed =
         |error| Response::Close(format!("failed to forward a part of the {} request: {error}", api_key.name()));
     let mut forwarded = Vec::new().into_iter();

@@ -51,7 +51,8 @@ pub(super) async fn handle(
 
 /// Returns the position in `log.dirs` of a directory that can receive replicas.
 fn find_destination(context: &ApiContext, path: &str) -> Result<usize, ErrorCode> {
-    let (dirs, metadata) = (context.replicas.log_dirs.all(), context.replicas.metadata());
+    let dirs = context.replicas.log_dirs.all();
+    let metadata = context.replicas.metadata();
     let index = dirs.iter().position(|dir| dir.path == Path::new(path)).ok_or(ErrorCode::LogDirNotFound)?;
     if dirs[index].has_failed() {
         Err(ErrorCode::KafkaStorageError)

@@ -74,7 +74,8 @@ mod tests {
     use super::*;
 
     fn response(name: &str, version: i16) -> ApiVersionsResponse {
-        let (client_software_name, client_software_version) = (name.to_owned(), "1.0".to_owned());
+        let client_software_name = name.to_owned();
+        let client_software_version = "1.0".to_owned();
         describe_broker(
             Image::default().describe_features(FORMAT_LEVELS),
             &ApiVersionsRequest { client_software_name, client_software_version },

@@ -48,7 +48,8 @@ pub(super) fn start(context: Rc<ApiContext>, mut request: Request) -> LocalFutur
         };
         // The quotas of the sending node do not apply.
         request.stats.mark_inter_broker();
-        let (correlation_id, stats) = (request.correlation_id, request.stats.clone());
+        let correlation_id = request.correlation_id;
+        let stats = request.stats.clone();
         let result = match unwrap_request(&context, request, envelope) {
             Ok(inner) => {
                 let response = super::start_with_quotas(&context, inner, &ConnectionState::default()).await;

@@ -57,7 +57,6 @@ pub struct ApiContext {
 }
 
 impl ApiContext {
-    #[must_use]
     pub fn new(
         replicas: Rc<ReplicaManager>,
         groups: Rc<GroupRuntime>,

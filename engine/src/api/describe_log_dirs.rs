@@ -66,7 +66,8 @@ async fn describe(log_dir: &LogDirState, topics: PartitionsByTopic) -> DescribeL
         partitions.sort_unstable_by_key(|entry| entry.partition_index);
         DescribeLogDirsTopic { name, partitions }
     });
-    let (total_bytes, usable_bytes) = (bytes_to_wire(space.total_bytes), bytes_to_wire(space.usable_bytes));
+    let total_bytes = bytes_to_wire(space.total_bytes);
+    let usable_bytes = bytes_to_wire(space.usable_bytes);
     DescribeLogDirsResult { topics: topics.collect(), total_bytes, usable_bytes, ..result }
 }
 

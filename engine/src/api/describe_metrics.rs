@@ -47,12 +47,14 @@ async fn describe(
     body: DescribeMetricsRequest,
 ) -> Result<DescribeMetricsResponse, ErrorCode> {
     let duration = |millis: i32| u64::try_from(millis).map(Duration::from_millis).or(Err(ErrorCode::InvalidRequest));
-    let (length, step) = (duration(body.history_ms)?, duration(body.history_step_ms)?);
+    let length = duration(body.history_ms)?;
+    let step = duration(body.history_step_ms)?;
     let prefixes = body.name_prefixes.unwrap_or_else(|| vec![String::new()]);
     if prefixes.len() > PREFIXES_MAX {
         return Err(ErrorCode::InvalidRequest);
     }
-    let (metrics, has_authorizer) = (context.metrics.clone(), context.access_control.is_enabled());
+    let metrics = context.metrics.clone();
+    let has_authorizer = context.access_control.is_enabled();
     if !length.is_zero() {
         metrics.history.enable();
     }
@@ -60,14 +62,13 @@ async fn describe(
         let is_selected = |name: &str| prefixes.iter().any(|prefix| name.starts_with(prefix.as_str()));
         let page = render(&metrics.registry, is_selected)?;
         let topics = if has_authorizer { topics_in(&page) } else { BTreeSet::new() };
-        let history = match length.is_zero() {
-            true => HistoryExcerpt::default(),
-            false => metrics.history.read(length, step, is_selected),
-        };
+        let history =
+            if length.is_zero() { HistoryExcerpt::default() } else { metrics.history.read(length, step, is_selected) };
         Ok::<_, ErrorCode>((page, topics, history))
     };
     let (mut page, topics, history) = run_blocking(&context.metrics_renders, read).await?;
-    let (time, timestamp_ms) = (now(), wall_clock_ms());
+    let time = now();
+    let timestamp_ms = wall_clock_ms();
     let hidden = denied_topics(context, request, topics).await;
     if !hidden.is_empty() {
         page = run_blocking(&context.metrics_renders, move || hide_topics(&page, &hidden)).await;
@@ -83,7 +84,8 @@ async fn describe(
 }
 
 fn render(registry: &Registry, is_selected: impl Fn(&str) -> bool) -> Result<String, ErrorCode> {
-    let (mut scrape, mut page) = (registry.scrape_selected(Format::Prometheus, is_selected), String::new());
+    let mut scrape = registry.scrape_selected(Format::Prometheus, is_selected);
+    let mut page = String::new();
     while scrape.write(&mut page) {
         if page.len() > PAGE_BYTES_MAX {
             return Err(ErrorCode::MessageTooLarge);
@@ -125,7 +127,8 @@ async fn denied_topics(context: &ApiContext, request: &Request, topics: BTreeSet
 /// Merges the series of the `hidden` topics into the series of the topic `__other__`, at the end of each family.
 /// Quantiles cannot be merged, so theirs are dropped.
 fn hide_topics(page: &str, hidden: &BTreeSet<String>) -> String {
-    let (mut out, mut merged) = (String::new(), MergedSeries::default());
+    let mut out = String::new();
+    let mut merged = MergedSeries::default();
     for line in page.lines() {
         match samples(line).next() {
             Some(mut sample) if sample.label(TOPIC_LABEL) == OTHER || hidden.contains(sample.label(TOPIC_LABEL)) => {

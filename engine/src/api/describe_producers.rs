@@ -21,7 +21,8 @@ pub(super) async fn handle(
     _request: &Request,
     body: DescribeProducersRequest,
 ) -> Result<DescribeProducersResponse, Response> {
-    let (mut topics, mut described) = (Vec::with_capacity(body.topics.len()), 0);
+    let mut topics = Vec::with_capacity(body.topics.len());
+    let mut described = 0;
     for entry in body.topics {
         let topic = match check_topic_name(&entry.name) {
             Ok(()) => resolve_topic(context, TopicRef::Name(&entry.name))

@@ -63,9 +63,10 @@ fn topic_entry(name: &str, error: ErrorCode) -> DescribeTopicPartitionsResponseT
 /// sorted by name, including those that do not exist.
 fn build_page(image: &Image, body: &DescribeTopicPartitionsRequest, listener: &str) -> DescribeTopicPartitionsResponse {
     let mut remaining = usize::try_from(body.response_partition_limit).unwrap_or(0).clamp(1, PARTITIONS_PER_PAGE_MAX);
-    let names: BTreeSet<&str> = match body.topics.is_empty() {
-        true => image.topics_by_name().map(|topic| topic.name.as_str()).collect(),
-        false => body.topics.iter().map(|topic| topic.name.as_str()).collect(),
+    let names: BTreeSet<&str> = if body.topics.is_empty() {
+        image.topics_by_name().map(|topic| topic.name.as_str()).collect()
+    } else {
+        body.topics.iter().map(|topic| topic.name.as_str()).collect()
     };
     let (first_topic, first) = body
         .cursor

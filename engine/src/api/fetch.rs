@@ -88,7 +88,8 @@ pub(super) struct FetchResponseBody<'a> {
 impl FetchResponseBody<'_> {
     /// Returns a successful response that belongs to no cached session.
     pub(super) fn new(partitions: Vec<ResponsePartition>) -> Self {
-        let (error, isolation) = (ErrorCode::None, Isolation::ReadUncommitted);
+        let error = ErrorCode::None;
+        let isolation = Isolation::ReadUncommitted;
         Self { error, throttle_time_ms: 0, session_id: NO_SESSION_ID, isolation, partitions, private_field: None }
     }
 }

@@ -133,7 +133,8 @@ pub(super) async fn send_to_coordinator(
     let leader = context.replicas.metadata().leader_of(&key).map(|(leader, _)| leader);
     let is_leader = leader == Some(context.config.node_id);
     let error = if is_leader { ErrorCode::CoordinatorNotAvailable } else { ErrorCode::NotCoordinator };
-    let (rejected, (reply, response)) = (body.error_response(error), oneshot());
+    let rejected = body.error_response(error);
+    let (reply, response) = oneshot();
     if is_leader {
         let group_request = GroupRequest {
             client_id: request.client_id.as_deref().unwrap_or_default().to_owned(),

@@ -87,7 +87,8 @@ where
     F: Future + 'static,
     F::Output: 'static,
 {
-    let (mut running, mut outputs) = (VecDeque::new(), Vec::new());
+    let mut running = VecDeque::new();
+    let mut outputs = Vec::new();
     for future in futures {
         running.push_back(spawn(TaskPriority::Foreground, future));
         if running.len() == max_concurrency
@@ -169,9 +170,11 @@ mod tests {
         let world = World::new(1);
         let machine = world.machine("broker");
         let queries = async {
-            let (running, peak) = (Rc::new(Cell::new(0)), Rc::new(Cell::new(0)));
+            let running = Rc::new(Cell::new(0));
+            let peak = Rc::new(Cell::new(0));
             let futures = (0..10).map(|number| {
-                let (running, peak) = (running.clone(), peak.clone());
+                let running = running.clone();
+                let peak = peak.clone();
                 async move {
                     running.set(running.get() + 1);
                     peak.set(running.get().max(peak.get()));

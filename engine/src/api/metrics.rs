@@ -107,7 +107,6 @@ pub(super) struct RequestMetrics {
 
 impl RequestFamilies {
     /// Returns the series of the request type called `name`.
-    #[must_use]
     pub fn for_request(&self, name: &'static str) -> RequestMetrics {
         RequestMetrics {
             name,
@@ -156,8 +155,15 @@ mod tests {
     fn request_phases_add_up_to_total_time() {
         let registry = Registry::new();
         let ms = Duration::from_millis;
-        let (total_time, local, remote, send_time, errors) = (ms(20), ms(2), ms(5), ms(1), BTreeMap::new());
-        let (request, is_of_replica, received_bytes, sent_bytes) = (ApiKey::Fetch, false, 0, 0);
+        let total_time = ms(20);
+        let local = ms(2);
+        let remote = ms(5);
+        let send_time = ms(1);
+        let errors = BTreeMap::new();
+        let request = ApiKey::Fetch;
+        let is_of_replica = false;
+        let received_bytes = 0;
+        let sent_bytes = 0;
         let completed = CompletedRequest {
             api_key: request,
             is_from_follower: is_of_replica,

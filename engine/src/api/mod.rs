@@ -166,7 +166,6 @@ pub struct BrokerApi {
 }
 
 impl BrokerApi {
-    #[must_use]
     pub fn new(context: Rc<ApiContext>) -> Rc<Self> {
         let names = SUPPORTED.iter().map(|(key, ..)| key.name()).chain(["other"]);
         let request_metrics = names.map(|name| context.metrics.requests.for_request(name)).collect();
@@ -199,7 +198,8 @@ impl RequestHandler for BrokerApi {
         if !state.throttle.is_muted() {
             return None;
         }
-        let (context, state) = (self.context.clone(), state.clone());
+        let context = self.context.clone();
+        let state = state.clone();
         Some(Box::pin(async move { state.throttle.wait_until_unmuted(&context.quotas, &context.replicas).await }))
     }
 
@@ -338,7 +338,8 @@ fn unsupported(request: &Request) -> Response {
 /// them.
 fn log_trailing_bytes(request: &Request, bytes: usize) {
     if bytes > 0 {
-        let (name, version) = (request.api_key.name(), request.api_version);
+        let name = request.api_key.name();
+        let version = request.api_version;
         debug!(peer = %request.peer, bytes, "ignoring trailing bytes in {name} request version {version}");
     }
 }

@@ -131,7 +131,8 @@ fn merge_topics<T, K: Ord, P>(
     if unknown.is_empty() {
         return known;
     }
-    let (mut merged, mut positions) = (Vec::new(), BTreeMap::new());
+    let mut merged = Vec::new();
+    let mut positions = BTreeMap::new();
     for mut topic in unknown.into_iter().chain(known) {
         match positions.entry(key(&topic)) {
             Entry::Occupied(position) => partitions(&mut merged[*position.get()]).append(partitions(&mut topic)),
@@ -165,7 +166,8 @@ pub(super) async fn handle_delete(
 fn resolve_delete(image: &Image, request: &mut OffsetDeleteRequest) -> Vec<OffsetDeleteResponseTopic> {
     let mut unknown = Vec::new();
     request.topics.retain_mut(|topic| {
-        let (found, mut partitions) = (find_topic(image, TopicRef::Name(&topic.name)), Vec::new());
+        let found = find_topic(image, TopicRef::Name(&topic.name));
+        let mut partitions = Vec::new();
         topic.partitions.retain(|entry| {
             let partition_index = entry.partition_index;
             let Err(error) = found.and_then(|found| resolve_partition(found, partition_index)) else { return true };
@@ -187,7 +189,8 @@ pub(super) async fn handle_fetch(
     request: &Request,
     body: OffsetFetchRequest,
 ) -> OffsetFetchResponse {
-    let (version, require_stable) = (request.api_version, body.require_stable);
+    let version = request.api_version;
+    let require_stable = body.require_stable;
     let fetch = |group| fetch_group(context, request, group, require_stable);
     if version >= GROUPS_VERSION {
         let groups = respond_to_each(body.groups, version, |group| group.group_id.clone(), fetch).await;
@@ -322,7 +325,8 @@ mod tests {
             wal_ack: WalAck::Replica,
             log_start: Offset::ZERO,
         };
-        let (id, partitions) = (ORDERS_ID, vec![partition; 2]);
+        let id = ORDERS_ID;
+        let partitions = vec![partition; 2];
         let topic = Arc::new(TopicImage { id, name: "orders".to_owned(), configs: Configs::new(), partitions });
         let mut image = Image::default();
         image.apply(MetadataIndex::new(1), &TopicCreated { topic }.into());

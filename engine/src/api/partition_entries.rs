@@ -16,7 +16,8 @@ pub(super) fn merge_entries<P>(
     partition_index: impl Fn(&P) -> i32,
 ) -> Vec<(String, Vec<MergedEntry<P>>)> {
     let mut merged: Vec<(String, Vec<MergedEntry<P>>)> = Vec::new();
-    let (mut topic_positions, mut partition_positions) = (BTreeMap::new(), BTreeMap::new());
+    let mut topic_positions = BTreeMap::new();
+    let mut partition_positions = BTreeMap::new();
     for (name, partitions) in topics.filter(|(_, partitions)| !partitions.is_empty()) {
         let topic = *topic_positions.entry(name).or_insert_with_key(|name: &String| {
             merged.push((name.clone(), Vec::new()));

@@ -204,7 +204,8 @@ async fn dispatch_batches(
         appends: SmallVec::new(),
         needs_log_start: Vec::new(),
     };
-    let (request_error, verification) = (verification.as_ref().err().copied(), verification.ok().flatten());
+    let request_error = verification.as_ref().err().copied();
+    let verification = verification.ok().flatten();
     let placement = &context.replicas.placement;
     let _route = placement.enter(Access::Append, |key| includes_partition(context, view, key)).await;
     let mut dispatcher = Dispatcher {
@@ -214,7 +215,8 @@ async fn dispatch_batches(
         by_shard: SmallVec::new(),
         request_error,
     };
-    let (mut validator, mut topic_start) = (BatchValidator::new(&context.validation), 0);
+    let mut validator = BatchValidator::new(&context.validation);
+    let mut topic_start = 0;
     for (position, topic) in view.topics().enumerate() {
         let allowed = denied.check(position).map_err(PartitionError::code);
         let target = allowed.and_then(|()| TargetTopic::new(context, topic.topic(), view, version));

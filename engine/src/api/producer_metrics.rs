@@ -132,7 +132,9 @@ pub(super) struct StartedProduce {
 impl ProducerConnection {
     /// Begins to measure a request of `bytes` bytes that contains `batches` batches.
     pub(super) fn start(self: &Rc<Self>, batches: usize, bytes: usize) -> StartedProduce {
-        let (batches, bytes, in_flight_max) = (batches as u64, bytes as u64, self.in_flight.get() + 1);
+        let batches = batches as u64;
+        let bytes = bytes as u64;
+        let in_flight_max = self.in_flight.get() + 1;
         self.in_flight.set(in_flight_max);
         let batch_bytes_max = bytes / batches.max(1);
         let counts = Counts { requests: 1, batches, bytes, latency_micros: 0, batch_bytes_max, in_flight_max };
@@ -204,7 +206,8 @@ impl ProducerMetrics {
     fn publish(&self, elapsed_micros: u64) -> Vec<Rc<str>> {
         let mut clients = BTreeMap::<Rc<str>, ClientTotals>::new();
         for (client_id, connection) in self.active.take() {
-            let (totals, counts) = (clients.entry(client_id).or_default(), connection.counts.take());
+            let totals = clients.entry(client_id).or_default();
+            let counts = connection.counts.take();
             totals.connections += 1;
             totals.limited_connections += u64::from(counts.is_limited(elapsed_micros));
             totals.counts = totals.counts.merge(counts);
@@ -240,7 +243,9 @@ mod tests {
             let metrics = ProducerMetrics::new(ProducerFamilies::new(&registry), 0);
             let connection = Rc::new(ProducerConnection::default());
             let start_sender = |_| {
-                let (metrics, connection, client_id) = (metrics.clone(), connection.clone(), Rc::from("app"));
+                let metrics = metrics.clone();
+                let connection = connection.clone();
+                let client_id = Rc::from("app");
                 spawn(TaskPriority::Foreground, async move {
                     for sent in 0.. {
                         let request = connection.start(1, batch_bytes(sent));

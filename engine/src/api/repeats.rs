@@ -17,7 +17,9 @@ pub(super) async fn respond_to_each<T, K: Ord, R: Encode, F: Future<Output = R>>
     key: impl Fn(&T) -> K,
     respond: impl Fn(T) -> F,
 ) -> Vec<R> {
-    let (mut seen, mut repeated, mut responses) = (BTreeSet::new(), Writer::new(), Vec::new());
+    let mut seen = BTreeSet::new();
+    let mut repeated = Writer::new();
+    let mut responses = Vec::new();
     for entry in entries {
         let is_repeated = !seen.insert(key(&entry));
         if is_repeated && repeated.len() >= REPEATED_BYTES_MAX {
@@ -44,7 +46,8 @@ mod tests {
         const BYTES: usize = REPEATED_BYTES_MAX / 64;
         let names = [vec!["a"; 1000], vec!["b", "b"]].concat();
         let describe = |name: &str| {
-            let (group_id, protocol_data) = (name.to_owned(), "x".repeat(BYTES));
+            let group_id = name.to_owned();
+            let protocol_data = "x".repeat(BYTES);
             std::future::ready(DescribedGroup { group_id, protocol_data, ..Default::default() })
         };
         let responding = std::pin::pin!(respond_to_each(names, 0, |name| *name, describe));

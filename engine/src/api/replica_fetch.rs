@@ -173,7 +173,8 @@ async fn wait_for_results(
         let reads = session.take_reads(limits.bytes_max, now());
         let mut latest: Vec<ReplicaReadResult> =
             read_on_shards(context, &reads, limits.bytes_max, |reads, bytes_max, reply| {
-                let (replica, waiter) = (replica.clone(), session.waiter.clone());
+                let replica = replica.clone();
+                let waiter = session.waiter.clone();
                 ReplicaMessage::ReplicaFetch(ReplicaFetchRequest { reads, bytes_max, replica, waiter, reply })
             })
             .await;
@@ -245,7 +246,8 @@ fn split_results(
         }
         if result.needs_partition_entry() {
             let TopicIdPartition { topic_id, partition } = session.partitions()[index].key;
-            let (topic, partition) = (SessionTopic::Id(topic_id), partition.get());
+            let topic = SessionTopic::Id(topic_id);
+            let partition = partition.get();
             entries.push(ResponsePartition { topic, partition, data: result.data });
         }
     }

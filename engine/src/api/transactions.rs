@@ -88,7 +88,8 @@ async fn end_transaction(
     let producer = producer_of(body.producer_id, body.producer_epoch)?;
     let is_epoch_exhausted = body.producer_epoch >= i16::MAX - 1;
     let unused_producer_id = if is_epoch_exhausted { Some(generate_producer_id(context).await?) } else { None };
-    let (transactional_id, result) = (body.transactional_id, TxnResult::from_committed(body.committed));
+    let transactional_id = body.transactional_id;
+    let result = TxnResult::from_committed(body.committed);
     let request = TransactionRequest::EndTxn { transactional_id, producer, result, version, unused_producer_id };
     call_for_producer(context, key, request).await
 }
@@ -155,9 +156,10 @@ pub(super) async fn start_add_partitions(context: Rc<ApiContext>, mut request: R
             let codes = request.wait_for(codes).await;
             let codes: Vec<i16> = codes.into_iter().map(|code| wire_code(code, request.api_version >= 2)).collect();
             // An addition has one result, which Kafka reports for every entry of the request, even a repeated one.
-            let topic_results = match is_added {
-                true => topic_results(topics, std::iter::repeat(codes.first().copied().unwrap_or_default())),
-                false => topic_results(distinct, codes.into_iter()),
+            let topic_results = if is_added {
+                topic_results(topics, std::iter::repeat(codes.first().copied().unwrap_or_default()))
+            } else {
+                topic_results(distinct, codes.into_iter())
             };
             if is_from_broker {
                 response.results_by_transaction.push(AddPartitionsToTxnResult { transactional_id, topic_results });
@@ -207,7 +209,8 @@ pub(super) fn rejection_codes(
 ) -> Option<Vec<ErrorCode>> {
     let mut codes = Vec::new();
     for AddPartitionsToTxnTopic { name, partitions } in topics {
-        let (is_allowed, found) = (is_allowed(name), image.topic_named(name));
+        let is_allowed = is_allowed(name);
+        let found = image.topic_named(name);
         codes.extend(partitions.iter().map(|index| match found {
             _ if !is_allowed => ErrorCode::TopicAuthorizationFailed,
             Some(topic) if resolve_partition(topic, *index).is_ok() => ErrorCode::OperationNotAttempted,
@@ -224,15 +227,17 @@ async fn submit_partitions(
     partitions: Vec<(String, i32)>,
     version: TransactionVersion,
 ) -> LocalFuture<Vec<ErrorCode>> {
-    let (transactional_id, count) = (transaction.transactional_id.clone(), partitions.len());
+    let transactional_id = transaction.transactional_id.clone();
+    let count = partitions.len();
     let producer = producer_of(transaction.producer_id, transaction.producer_epoch);
     let (key, producer) = match (partition_of(context, &transactional_id), producer) {
         (Ok(key), Ok(producer)) => (key, producer),
         (Err(code), _) | (_, Err(code)) => return Box::pin(std::future::ready(vec![code; count])),
     };
-    let request = match transaction.verify_only {
-        true => TransactionRequest::VerifyPartitions { transactional_id, producer, partitions },
-        false => TransactionRequest::AddPartitions { transactional_id, producer, partitions, version },
+    let request = if transaction.verify_only {
+        TransactionRequest::VerifyPartitions { transactional_id, producer, partitions }
+    } else {
+        TransactionRequest::AddPartitions { transactional_id, producer, partitions, version }
     };
     let response = submit(context, key, request).await;
     Box::pin(async move {
@@ -264,7 +269,8 @@ pub(super) async fn describe(
     _request: &Request,
     body: DescribeTransactionsRequest,
 ) -> Result<DescribeTransactionsResponse, Response> {
-    let (mut response, mut partitions) = (DescribeTransactionsResponse::default(), 0);
+    let mut response = DescribeTransactionsResponse::default();
+    let mut partitions = 0;
     for transactional_id in body.transactional_ids {
         let key = partition_of(context, &transactional_id);
         let describe = TransactionRequest::Describe { transactional_id };

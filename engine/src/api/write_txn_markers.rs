@@ -56,7 +56,8 @@ pub(super) async fn start(context: Rc<ApiContext>, mut request: Request) -> Loca
         Err(response) => return ready(response),
     };
     request.stats.mark_inter_broker();
-    let (mut entries, mut writes) = (Vec::new(), Vec::new());
+    let mut entries = Vec::new();
+    let mut writes = Vec::new();
     for marker in &body.markers {
         plan_writes(&context, marker, &mut entries, &mut writes);
     }
@@ -99,7 +100,8 @@ fn plan_writes(
     let mut seen: BTreeMap<&str, BTreeSet<i32>> = BTreeMap::new();
     for topic in &wire.topics {
         let name: Rc<str> = Rc::from(topic.name.as_str());
-        let (found, seen) = (resolve_topic(context, TopicRef::Name(&name)), seen.entry(&topic.name).or_default());
+        let found = resolve_topic(context, TopicRef::Name(&name));
+        let seen = seen.entry(&topic.name).or_default();
         for &partition in topic.partition_indexes.iter().filter(|index| seen.insert(**index)) {
             let found = found.as_ref().map_err(|code| *code);
             let code = match (found.and_then(|topic| resolve_local_partition(context, topic, partition)), marker) {
@@ -136,9 +138,11 @@ fn resolve_local_partition(
 async fn append_markers(context: &ApiContext, writes: Vec<MarkerWrite>) -> Vec<OneshotReceiver<Vec<AppendResult>>> {
     let placement = &context.replicas.placement;
     let _route = placement.enter(Access::Append, |key| writes.iter().any(|write| write.key == *key)).await;
-    let (mut by_shard, now_ms) = (BTreeMap::<ShardId, Vec<AppendBatch>>::new(), wall_clock_ms());
+    let mut by_shard = BTreeMap::<ShardId, Vec<AppendBatch>>::new();
+    let now_ms = wall_clock_ms();
     for MarkerWrite { request_index, key, marker, version } in writes {
-        let (batch, origin) = (marker.to_batch(now_ms), AppendOrigin::Marker(version));
+        let batch = marker.to_batch(now_ms);
+        let origin = AppendOrigin::Marker(version);
         by_shard.entry(placement.owner(&key)).or_default().push(AppendBatch { request_index, key, batch, origin });
     }
     let mut appends = Vec::with_capacity(by_shard.len());

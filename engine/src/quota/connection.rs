@@ -32,7 +32,8 @@ pub(crate) struct ClientQuotaSet {
 
 impl ClientQuotaSet {
     fn new(manager: &QuotaManager, source: &Arc<ClientQuotas>, principal: Rc<Principal>, id: Option<Rc<str>>) -> Self {
-        let (name, at) = (id.as_deref().unwrap_or_default(), now().as_duration());
+        let name = id.as_deref().unwrap_or_default();
+        let at = now().as_duration();
         let quota = |kind| manager.client_quota(source, kind, &principal, name, at);
         Self {
             produce: quota(QuotaKind::Produce),
@@ -98,7 +99,8 @@ impl ConnectionThrottle {
     /// Returns the cached quotas, unless the client ID, the principal or the quotas in the metadata have changed.
     fn client(&self, manager: &QuotaManager, replicas: &ReplicaManager, request: &Request) -> Rc<ClientQuotaSet> {
         replicas.with_image(|image| {
-            let (quotas, mut cached) = (&image.client_quotas, self.client.borrow_mut());
+            let quotas = &image.client_quotas;
+            let mut cached = self.client.borrow_mut();
             let is_current = |client: &&Rc<ClientQuotaSet>| {
                 Arc::ptr_eq(&client.source, quotas)
                     && client.principal == request.principal
@@ -117,8 +119,10 @@ impl ConnectionThrottle {
         if time.is_zero() {
             return None;
         }
-        let (at, mut mute) = (now(), self.mute.borrow_mut());
-        let (until, muted_until) = (at + time, mute.as_ref().map_or(at, |mute| mute.until.max(at)));
+        let at = now();
+        let mut mute = self.mute.borrow_mut();
+        let until = at + time;
+        let muted_until = mute.as_ref().map_or(at, |mute| mute.until.max(at));
         if until > muted_until {
             quota.count_throttle(until - muted_until);
             *mute = Some(Mute { until, quota: quota.clone(), client: client.clone() });

@@ -45,8 +45,11 @@ impl ConnectionThrottle {
         request: Request,
         start: impl FnOnce(Request) -> F,
     ) -> LocalFuture<Response> {
-        let (api_key, version) = (request.api_key, request.api_version);
-        let (bytes, stats, is_timed) = (request.frame.len(), request.stats.clone(), client.request_time.is_some());
+        let api_key = request.api_key;
+        let version = request.api_version;
+        let bytes = request.frame.len();
+        let stats = request.stats.clone();
+        let is_timed = client.request_time.is_some();
         let mut throttled = ThrottledRequest { connection: self, client, manager, throttled_until: None };
         let (response, start_time) = measure(start(request), is_timed).await;
         let mut uncharged_micros = micros(start_time) + MICROS_PER_REQUEST + bytes / BYTES_PER_MICRO;
@@ -80,7 +83,8 @@ impl ThrottledRequest {
     /// consumers miss their heartbeats. The debt is bounded too, because it could otherwise grow forever.
     fn charge_time(&mut self, micros: usize) {
         let Some(quota) = &self.client.request_time else { return };
-        let (at, window) = (now().as_duration(), self.manager.window());
+        let at = now().as_duration();
+        let window = self.manager.window();
         let time = quota.record(micros, at);
         if time > window.total() {
             quota.limiter().limit_debt(window.total(), at);
@@ -107,7 +111,8 @@ impl ThrottledRequest {
 
 /// Awaits `future`. If `is_enabled`, it also returns the time that was spent polling it.
 async fn measure<F: Future>(future: F, is_enabled: bool) -> (F::Output, Duration) {
-    let (mut future, mut busy) = (pin!(future), Duration::ZERO);
+    let mut future = pin!(future);
+    let mut busy = Duration::ZERO;
     let output = poll_fn(|cx| {
         let started_at = is_enabled.then(now);
         let poll = future.as_mut().poll(cx);

@@ -24,7 +24,8 @@ pub(super) async fn run_combined(
     handles: ThreadHandles,
     progress: ShutdownProgress,
 ) -> Result<(), ServerError> {
-    let (config, failure) = (broker.config.clone(), Signal::new());
+    let config = broker.config.clone();
+    let failure = Signal::new();
     let security = NodeSecurity::load(&config.security, &broker.registry).await?;
     let status = BrokerStatus::new(&config);
     serve_http(&config, &security, broker.registry.clone(), status.clone())?;
@@ -45,8 +46,11 @@ pub(super) async fn run_combined(
         None => {}
     }
 
-    let (stop_controller, (reply, has_stopped_cleanly)) = (Signal::new(), oneshot());
-    let (spawner, stopping, failed) = (controller.spawner.clone(), stop_controller.clone(), failure.clone());
+    let stop_controller = Signal::new();
+    let (reply, has_stopped_cleanly) = oneshot();
+    let spawner = controller.spawner.clone();
+    let stopping = stop_controller.clone();
+    let failed = failure.clone();
     let credentials = security.clone();
     let main: ShardMain = Box::new(move || {
         Box::pin(async move {

@@ -58,7 +58,8 @@ impl MetadataDir {
 
     /// Leaves `meta.properties` to the broker, which uses the same directory.
     pub(super) fn share_with_broker(&mut self, directory_id: Uuid) {
-        (self.directory_id, self.needs_identity) = (directory_id, false);
+        self.directory_id = directory_id;
+        self.needs_identity = false;
     }
 }
 
@@ -86,7 +87,8 @@ pub(super) async fn run_in_dir(
         Arc::make_mut(&mut start.config).cluster_id = dir.formatted_cluster_id;
     }
     if dir.needs_identity {
-        let (config, controller) = (start.config.clone(), running_controller.clone());
+        let config = start.config.clone();
+        let controller = running_controller.clone();
         let write = log_dir_identity::write_controller_identity(config, dir.directory_id, controller);
         spawn(TaskPriority::Background, write).detach();
     }

@@ -61,7 +61,8 @@ impl DirIdentity {
 
 /// Checks that the log directory belongs to this node, its cluster and one of its roles, and returns its identity.
 pub(super) async fn check(dir: &Path, config: &BrokerConfig) -> Result<DirIdentity, ServerError> {
-    let (path, node) = (dir.to_owned(), config.node_id);
+    let path = dir.to_owned();
+    let node = config.node_id;
     let unreadable = |source| ServerError::ReadLogDir { path: dir.to_owned(), source };
     let metadata_log = find_metadata_log(dir).await.map_err(unreadable)?;
     let is_formatted = is_formatted_by_kafka(dir).await.map_err(unreadable)?;
@@ -82,7 +83,8 @@ pub(super) async fn check(dir: &Path, config: &BrokerConfig) -> Result<DirIdenti
     };
     if identity.node != node || !is_role_allowed {
         let role = if config.has_role(ProcessRole::Broker) { LogDirRole::Broker } else { LogDirRole::Controller };
-        let (owner, owner_role) = (identity.node, identity.role);
+        let owner = identity.node;
+        let owner_role = identity.role;
         return Err(ServerError::LogDirOfOtherNode { path, owner, owner_role, node, role });
     }
     if let Some(configured) = config.cluster_id.clone().filter(|configured| *configured != identity.cluster) {

@@ -77,7 +77,8 @@ fn check_identities(config: &BrokerConfig, identities: &[Identity]) -> Result<Op
         .collect();
     for (position, (path, identity)) in known.iter().enumerate() {
         for (other_path, other) in &known[..position] {
-            let (first, second) = ((*other_path).clone(), (*path).clone());
+            let first = (*other_path).clone();
+            let second = (*path).clone();
             if identity.directory().is_some_and(|id| other.directory() == Some(id)) {
                 return Err(ServerError::DuplicateLogDir { first, second });
             }
@@ -95,7 +96,8 @@ async fn read_all(
     identities: Vec<Identity>,
     locked: &mut Vec<(usize, LogDir)>,
 ) -> Result<Vec<LogDirState>, ServerError> {
-    let (mut states, mut failures) = (Vec::new(), Vec::new());
+    let mut states = Vec::new();
+    let mut failures = Vec::new();
     for (index, (path, identity)) in config.log_dirs.iter().zip(identities).enumerate() {
         let contents = match open_one(path, identity, config.log_dirs.len()).await {
             Ok((dir, contents)) => {
@@ -256,7 +258,9 @@ fn check_duplicate_partitions(states: &[LogDirState]) -> Result<(), ServerError>
     for state in states {
         for name in state.at_startup.partitions.keys() {
             if let Some(first) = owners.insert((name, state.at_startup.topic_ids.get(name)), &state.path) {
-                let (partition, first, second) = (name.name(), first.clone(), state.path.clone());
+                let partition = name.name();
+                let first = first.clone();
+                let second = state.path.clone();
                 return Err(ServerError::DuplicatePartition { partition, first, second });
             }
         }

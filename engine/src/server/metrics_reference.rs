@@ -9,7 +9,6 @@ use sakia_network::metrics::SecurityMetrics;
 use super::metrics::BrokerMetrics;
 
 /// Returns the page as Markdown. `register_process_metrics` registers the metrics of the surrounding program.
-#[must_use]
 pub fn markdown(register_process_metrics: impl FnOnce(&Registry)) -> String {
     let families = |register: &dyn Fn(&Registry)| {
         let registry = Registry::new();

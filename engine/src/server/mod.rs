@@ -113,13 +113,11 @@ pub struct ServerHandle {
 
 impl ServerHandle {
     /// Returns a signal that requests a clean shutdown when it is raised.
-    #[must_use]
     pub fn stop_signal(&self) -> Signal {
         self.stop.clone()
     }
 
     /// Returns a handle that shows whether a long shutdown makes progress.
-    #[must_use]
     pub fn shutdown_progress(&self) -> ShutdownProgress {
         self.progress.clone()
     }
@@ -130,7 +128,6 @@ impl ServerHandle {
     }
 
     /// Returns whether the process had a fatal error. Its threads may not have stopped yet.
-    #[must_use]
     pub fn has_failed(&self) -> bool {
         self.failed.load(Ordering::Acquire)
     }
@@ -139,7 +136,6 @@ impl ServerHandle {
     ///
     /// After a fatal error this waits only for the control thread, so that a thread that hangs on a failed disk cannot
     /// keep the process alive.
-    #[must_use]
     pub fn join(self) -> ExitReason {
         self.control.join();
         if self.failed.load(Ordering::Acquire) {
@@ -196,7 +192,10 @@ fn start_control_thread(
     let threads = ThreadHandles::default();
     let progress = ShutdownProgress::default();
     let main: ShardMain = {
-        let (stop, failed, threads, progress) = (stop.clone(), failed.clone(), threads.clone(), progress.clone());
+        let stop = stop.clone();
+        let failed = failed.clone();
+        let threads = threads.clone();
+        let progress = progress.clone();
         Box::new(move || {
             Box::pin(async move {
                 match run(stop, threads, progress).await {
@@ -256,7 +255,8 @@ mod tests {
 
     #[test]
     fn open_metrics_are_reported_only_if_they_bypass_acls() {
-        let (public, loopback) = (SocketAddr::from(([0; 4], 1)), SocketAddr::from(([127, 0, 0, 1], 1)));
+        let public = SocketAddr::from(([0; 4], 1));
+        let loopback = SocketAddr::from(([127, 0, 0, 1], 1));
         let mut security = SecurityConfig::default();
         assert!(!metrics_bypass_acls(&security, public));
         security.authorizer = Some(AuthorizerConfig::default());
@@ -284,11 +284,14 @@ mod tests {
             texts.insert("controller.quorum.voters".to_owned(), format!("{node}@machine:9093"));
         }
         let config = Arc::new(BrokerConfig::from_properties(&texts).unwrap().0);
-        let (spawner, registry) = (machine.spawner(), Registry::new());
+        let spawner = machine.spawner();
+        let registry = Registry::new();
         let running = match role {
             LogDirRole::Broker => {
-                let (prefix, store_capabilities) = (String::new(), StoreCapabilities::default());
-                let (store, tier) = (None, None);
+                let prefix = String::new();
+                let store_capabilities = StoreCapabilities::default();
+                let store = None;
+                let tier = None;
                 start_broker(BrokerStart { config, spawner, store, registry, prefix, store_capabilities, tier })
                     .unwrap()
             }

@@ -162,7 +162,8 @@ impl Shard {
             start.connection_quotas.manager().clone(),
             tiered.as_deref(),
         ));
-        let (metrics, mailbox) = (start.metrics.clone(), mailboxes.shards[start.id.index()].clone());
+        let metrics = start.metrics.clone();
+        let mailbox = mailboxes.shards[start.id.index()].clone();
         Self {
             replicas,
             remote_wal,
@@ -197,8 +198,10 @@ impl Shard {
 
     /// Periodically updates the gauges of this shard. Shard 0 also reports the state of the broker.
     async fn run_metrics_loop(self: Rc<Self>) {
-        let (metrics, shard) = (&self.metrics.server, self.replicas.id.index());
-        let (label, mut previous) = (shard.to_string(), TimeSample::take());
+        let metrics = &self.metrics.server;
+        let shard = self.replicas.id.index();
+        let label = shard.to_string();
+        let mut previous = TimeSample::take();
         let mut costs = ReplicationCosts::new(PricedStore::Network);
         loop {
             self.replicas.publish_metrics().await;
@@ -226,10 +229,12 @@ impl Shard {
 
     /// Prices the cross-zone traffic of a broker that has no combiner to do that.
     fn publish_costs(&self, costs: &mut ReplicationCosts) {
-        let (metrics, config) = (&self.metrics.remote_wal.cost, self.replicas.current_config());
+        let metrics = &self.metrics.remote_wal.cost;
+        let config = self.replicas.current_config();
         metrics.publish_tracking(&config);
         if !self.replicas.context().uploads.is_enabled() {
-            let (control_bytes, record_bytes) = (metrics.control_bytes.value(), metrics.record_bytes.value());
+            let control_bytes = metrics.control_bytes.value();
+            let record_bytes = metrics.record_bytes.value();
             costs.publish(metrics, &config.wal.prices, &Usage { control_bytes, record_bytes, ..Usage::default() });
         }
     }
@@ -309,7 +314,8 @@ pub(super) async fn run(start: ShardStart) {
             }
         }
     }
-    let (mut inbox, mut messages) = (start.inbox, Vec::new());
+    let mut inbox = start.inbox;
+    let mut messages = Vec::new();
     let mode = loop {
         if inbox.recv_many(&mut messages, MESSAGES_PER_YIELD).await == 0 {
             break StopMode::Immediate;

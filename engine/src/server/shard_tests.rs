@@ -188,7 +188,9 @@ impl Harness {
         }
         let saved_checkpoint = Rc::new(RefCell::new(ShardCheckpoint::default()));
         let is_stopping = Rc::new(Cell::new(false));
-        let (file, last, stopping) = (saved_checkpoint.clone(), mailboxes.shards[1].clone(), is_stopping.clone());
+        let file = saved_checkpoint.clone();
+        let last = mailboxes.shards[1].clone();
+        let stopping = is_stopping.clone();
         world.spawn_client(&machine, async move {
             sakia_io::fs::create_dir_all("/data".as_ref()).await.unwrap();
             while let Some(written) = checkpoints.recv().await.filter(|_| !stopping.get()) {
@@ -203,7 +205,8 @@ impl Harness {
         });
         world.run_for(Duration::from_millis(50));
         let broker = TestBroker { mailboxes, failure };
-        let (stub_inboxes, control) = (inboxes, Some(control_inbox));
+        let stub_inboxes = inboxes;
+        let control = Some(control_inbox);
         Self {
             world,
             machine,
@@ -379,7 +382,8 @@ impl TestBroker {
             counted_bytes: 0,
             fallback_until: None,
         };
-        let (reads, bytes_max) = (vec![read], 1 << 20);
+        let reads = vec![read];
+        let bytes_max = 1 << 20;
         match reader {
             Reader::Consumer(consumer) => {
                 let (reply, response) = oneshot();
@@ -469,7 +473,8 @@ fn replica(number: u64) -> Reader {
 #[test]
 fn follower_elected_during_truncation_appends_at_truncated_end() {
     let mut harness = Harness::new(1, LogDirState::new("/data".into()));
-    let (broker, mut fetchers) = (harness.broker.clone(), harness.stub_inboxes.remove(0));
+    let broker = harness.broker.clone();
+    let mut fetchers = harness.stub_inboxes.remove(0);
     let disk = harness.machine.disk();
     let key = partition_on_shard(1, 1);
     harness.run(async move {
@@ -505,8 +510,9 @@ fn follower_elected_during_truncation_appends_at_truncated_end() {
 #[test]
 fn checkpoint_after_truncation_does_not_exceed_log_end() {
     let mut harness = Harness::new(1, LogDirState::new("/data".into()));
-    let (broker, mut fetchers, saved_checkpoint) =
-        (harness.broker.clone(), harness.stub_inboxes.remove(0), harness.checkpoint.clone());
+    let broker = harness.broker.clone();
+    let mut fetchers = harness.stub_inboxes.remove(0);
+    let saved_checkpoint = harness.checkpoint.clone();
     let key = partition_on_shard(1, 1);
     harness.run(async move {
         broker
@@ -531,8 +537,9 @@ fn checkpoint_after_truncation_does_not_exceed_log_end() {
 #[test]
 fn follower_does_not_fetch_after_truncation_until_checkpoint_is_written() {
     let mut harness = Harness::new(1, LogDirState::new("/data".into()));
-    let (broker, mut fetchers, is_stopping) =
-        (harness.broker.clone(), harness.stub_inboxes.remove(0), harness.is_stopping.clone());
+    let broker = harness.broker.clone();
+    let mut fetchers = harness.stub_inboxes.remove(0);
+    let is_stopping = harness.is_stopping.clone();
     let key = partition_on_shard(1, 1);
     harness.run(async move {
         broker
@@ -552,7 +559,8 @@ fn follower_does_not_fetch_after_truncation_until_checkpoint_is_written() {
 #[test]
 fn replica_corrupt_below_truncation_point_resets_only_when_not_electable() {
     let mut harness = Harness::new(1, LogDirState::new("/data".into()));
-    let (broker, mut fetchers) = (harness.broker.clone(), harness.stub_inboxes.remove(0));
+    let broker = harness.broker.clone();
+    let mut fetchers = harness.stub_inboxes.remove(0);
     let disk = harness.machine.disk();
     let key = partition_on_shard(1, 1);
     harness.run(async move {
@@ -588,7 +596,8 @@ fn replica_corrupt_below_truncation_point_resets_only_when_not_electable() {
 /// Measures how long one shard takes to open `partitions` logs on a slow disk.
 fn time_to_open_logs(partitions: usize) -> Duration {
     let harness = Harness::new(2, LogDirState::new("/data".into()));
-    let (broker, applied) = (harness.broker.clone(), harness.applied[1].clone());
+    let broker = harness.broker.clone();
+    let applied = harness.applied[1].clone();
     harness.machine.disk().slow(Duration::from_millis(20));
     // Single-partition topics with chosen ids place all logs on one shard.
     let keys = (1..=u8::try_from(partitions).unwrap()).map(|number| partition_on_shard(1, number));
@@ -609,7 +618,8 @@ fn time_to_open_logs(partitions: usize) -> Duration {
 
 #[test]
 fn logs_are_opened_concurrently() {
-    let (one, many) = (time_to_open_logs(1), time_to_open_logs(32));
+    let one = time_to_open_logs(1);
+    let many = time_to_open_logs(32);
     assert!(one > Duration::from_millis(100), "the disk should be slow, but one log opened in {one:?}");
     assert!(many < one * 6, "opening 32 logs, 8 at a time, took {many:?}; one took {one:?}");
 }
@@ -617,9 +627,11 @@ fn logs_are_opened_concurrently() {
 #[test]
 fn failed_log_open_is_retried_while_other_logs_are_served() {
     let harness = Harness::new(2, LogDirState::new("/data".into()));
-    let (broker, applied) = (harness.broker.clone(), harness.applied[1].clone());
+    let broker = harness.broker.clone();
+    let applied = harness.applied[1].clone();
     let disk = harness.machine.disk();
-    let (bad, good) = (partition_on_shard(1, 1), partition_on_shard(1, 2));
+    let bad = partition_on_shard(1, 1);
+    let good = partition_on_shard(1, 2);
     let named = |key: TopicIdPartition, name: &str| {
         let partitions = vec![partition_image(LOCAL_BROKER, 1, 0, &[LOCAL_BROKER])];
         let topic = TopicImage { id: key.topic_id, name: name.to_owned(), configs: BTreeMap::default(), partitions };
@@ -756,7 +768,8 @@ fn all_offsets_at_7(request: &ListOffsetsRequest) -> ListOffsetsResponse {
 #[test]
 fn out_of_range_followers_batch_their_list_offsets_requests() {
     let harness = Harness::new(2, LogDirState::new("/data".into()));
-    let (broker, request_count) = (harness.broker.clone(), Rc::new(Cell::new(0)));
+    let broker = harness.broker.clone();
+    let request_count = Rc::new(Cell::new(0));
     let serving = request_count.clone();
     stub_other_broker(&harness, move |stream| serve_out_of_range(stream, serving.clone()));
     let id = Uuid::from_bytes([3; 16]);
@@ -777,7 +790,9 @@ fn out_of_range_followers_batch_their_list_offsets_requests() {
 /// Serves a follower's connection as a leader that sends the next record as soon as the follower reports the previous
 /// one as written. Records the latency of each report.
 async fn serve_one_record_at_a_time(stream: Stream, key: TopicIdPartition, elapsed: Rc<RefCell<Vec<Duration>>>) {
-    let (mut buffer, mut waiting, mut end) = (BytesMut::new(), Vec::<ReceivedRequest>::new(), 0);
+    let mut buffer = BytesMut::new();
+    let mut waiting = Vec::<ReceivedRequest>::new();
+    let mut end = 0;
     let mut sent_at: Option<Instant> = None;
     while let Some(request) = ReceivedRequest::next(&stream, &mut buffer).await {
         let fetch: FetchRequest = decode_exact(&request.body, request.api_version).unwrap();
@@ -809,7 +824,9 @@ async fn serve_one_record_at_a_time(stream: Stream, key: TopicIdPartition, elaps
 #[test]
 fn follower_reports_end_offset_as_soon_as_received_records_are_written() {
     let harness = Harness::new(2, LogDirState::new("/data".into()));
-    let (broker, key, elapsed) = (harness.broker.clone(), partition_on_shard(0, 1), Rc::new(RefCell::new(Vec::new())));
+    let broker = harness.broker.clone();
+    let key = partition_on_shard(0, 1);
+    let elapsed = Rc::new(RefCell::new(Vec::new()));
     let micros = Duration::from_micros;
     harness.world.network().delay(&harness.machine, &harness.world.machine("other"), micros(10)..micros(11));
     let latencies = elapsed.clone();
@@ -828,7 +845,8 @@ fn follower_reports_end_offset_as_soon_as_received_records_are_written() {
 #[test]
 fn former_leader_fetches_from_end_of_its_pending_appends() {
     let mut harness = Harness::new(1, LogDirState::new("/data".into()));
-    let (broker, mut fetchers) = (harness.broker.clone(), harness.stub_inboxes.remove(0));
+    let broker = harness.broker.clone();
+    let mut fetchers = harness.stub_inboxes.remove(0);
     let disk = harness.machine.disk();
     let key = partition_on_shard(1, 1);
     harness.run(async move {
@@ -848,7 +866,8 @@ fn former_leader_fetches_from_end_of_its_pending_appends() {
 fn recreate(next: usize, number: u8) {
     let harness = Harness::new(2, LogDirState::new("/data".into()));
     let broker = harness.broker.clone();
-    let (old, new) = (partition_on_shard(0, 5), partition_on_shard(next, number));
+    let old = partition_on_shard(0, 5);
+    let new = partition_on_shard(next, number);
     harness.run(async move {
         broker.send_image(&[0, 1], &[create_topic(old, partition_image(LOCAL_BROKER, 1, 0, &[LOCAL_BROKER]))]).await;
         broker.produce(old, 4, Acks::All).await.expect("produce failed");
@@ -1121,7 +1140,8 @@ fn disk_failure_raises_failure_signal_and_halt_stops_shards() {
 }
 
 fn client() -> PeerClient {
-    let (host, client_id) = ("broker".to_owned(), "client".to_owned());
+    let host = "broker".to_owned();
+    let client_id = "client".to_owned();
     PeerClient::new(PeerAddress { host, port: PORT, client_id, max_response_bytes: 1 << 20 }, TaskPriority::Foreground)
 }
 
@@ -1177,7 +1197,8 @@ fn duplicate_partition_in_fetch_list_offsets_or_delete_records_is_processed_once
         let key = partition_on_shard(1, 1);
         broker.send_image(&[1], &[create_topic(key, partition_image(LOCAL_BROKER, 1, 0, &[LOCAL_BROKER]))]).await;
         broker.produce(key, 4, Acks::All).await.expect("produce failed");
-        let (peer, limit) = (client(), Duration::from_secs(5));
+        let peer = client();
+        let limit = Duration::from_secs(5);
         assert_eq!(fetch_one_byte(&peer, key.topic_id, &[(0, 0), (0, 0)]).await.len(), 1);
         let partitions = vec![ListOffsetsPartition { timestamp: -1, ..ListOffsetsPartition::default() }; 2];
         let topics = vec![ListOffsetsTopic { name: TOPIC.to_owned(), partitions }];
@@ -1201,7 +1222,8 @@ fn repeated_topic_in_metadata_or_describe_configs_causes_a_bounded_response() {
     harness.run(async move {
         let key = partition_on_shard(1, 1);
         broker.send_image(&[1], &[create_topic(key, partition_image(LOCAL_BROKER, 1, 0, &[LOCAL_BROKER]))]).await;
-        let (peer, limit) = (client(), Duration::from_secs(5));
+        let peer = client();
+        let limit = Duration::from_secs(5);
         let topic = MetadataRequestTopic { name: Some(TOPIC.to_owned()), ..MetadataRequestTopic::default() };
         let request = MetadataRequest { topics: Some(vec![topic; 3]), ..MetadataRequest::default() };
         assert_eq!(peer.call(&request, 12, limit).await.unwrap().topics.len(), 1);
@@ -1337,7 +1359,8 @@ fn request_with_more_topics_than_cluster_limit_is_not_forwarded_to_controller() 
 fn cold_partitions_of_a_fetch_are_read_concurrently_within_the_response_limit() {
     const LATENCY: Duration = Duration::from_millis(20);
     let harness = Harness::new(2, LogDirState::new("/data".into()));
-    let (broker, disk) = (harness.broker.clone(), harness.machine.disk());
+    let broker = harness.broker.clone();
+    let disk = harness.machine.disk();
     let keys: Vec<_> = (1..=8).map(|number| partition_on_shard(1, number)).collect();
     harness.run(async move {
         let mut created = Vec::new();
@@ -1346,8 +1369,8 @@ fn cold_partitions_of_a_fetch_are_read_concurrently_within_the_response_limit() 
             sakia_io::fs::create_dir_all(dir.as_ref()).await.unwrap();
             let content = (0..40).flat_map(|number| leader_batch(500, number * 500, 0)).collect();
             sakia_io::fs::replace_file(format!("{dir}/00000000000000000000.log").as_ref(), content).await.unwrap();
-            let (name, partitions) =
-                (format!("topic{number}"), vec![partition_image(LOCAL_BROKER, 1, 0, &[LOCAL_BROKER])]);
+            let name = format!("topic{number}");
+            let partitions = vec![partition_image(LOCAL_BROKER, 1, 0, &[LOCAL_BROKER])];
             let topic = TopicImage { id: key.topic_id, name, configs: BTreeMap::default(), partitions };
             created.push(Event::from(TopicCreated { topic: Arc::new(topic) }));
         }
@@ -1396,7 +1419,8 @@ fn cold_partitions_of_a_fetch_are_read_concurrently_within_the_response_limit() 
 #[test]
 fn corrupt_follower_redirects_consumers_and_corrupt_leader_returns_error() {
     let mut harness = Harness::new(1, LogDirState::new("/data".into()));
-    let (broker, mut fetchers) = (harness.broker.clone(), harness.stub_inboxes.remove(0));
+    let broker = harness.broker.clone();
+    let mut fetchers = harness.stub_inboxes.remove(0);
     let disk = harness.machine.disk();
     let key = partition_on_shard(1, 1);
     harness.run(async move {
@@ -1462,7 +1486,8 @@ async fn fetch_diverging_epoch(
 #[test]
 fn consumer_receives_diverging_epoch_immediately() {
     let mut harness = Harness::new(1, LogDirState::new("/data".into()));
-    let (broker, mut fetchers) = (harness.broker.clone(), harness.stub_inboxes.remove(0));
+    let broker = harness.broker.clone();
+    let mut fetchers = harness.stub_inboxes.remove(0);
     let key = partition_on_shard(1, 1);
     harness.run(async move {
         broker
@@ -1474,7 +1499,8 @@ fn consumer_receives_diverging_epoch_immediately() {
         let becomes_leader = PartitionChanged { key, partition: partition_image(LOCAL_BROKER, 3, 1, &[LOCAL_BROKER]) };
         broker.send_delta(1, 3, vec![Event::from(becomes_leader)]).await;
         broker.produce(key, 3, Acks::All).await.expect("produce failed");
-        let (peer, mut reported) = (client(), Vec::new());
+        let peer = client();
+        let mut reported = Vec::new();
         for (offset, last_epoch) in [(6, 1), (6, 2), (9, 3), (4, 1), (5, 3)] {
             reported.push(fetch_diverging_epoch(&peer, key.topic_id, offset, last_epoch).await);
         }
@@ -1510,7 +1536,9 @@ fn follower_fetch(key: TopicIdPartition, number: u64, growth: i64) -> FetchReque
 #[test]
 fn follower_fetch_reads_a_partition_only_when_it_has_changed() {
     let harness = Harness::new(2, LogDirState::new("/data".into()));
-    let (broker, registry, key) = (harness.broker.clone(), harness.registry.clone(), partition_on_shard(1, 1));
+    let broker = harness.broker.clone();
+    let registry = harness.registry.clone();
+    let key = partition_on_shard(1, 1);
     harness.run(async move {
         broker
             .send_image(
@@ -1660,7 +1688,8 @@ fn request_metrics_separate_time_phases_and_count_errors() {
 #[test]
 fn consumer_and_follower_fetches_are_counted_separately() {
     let harness = Harness::new(2, LogDirState::new("/data".into()));
-    let (broker, key) = (harness.broker.clone(), partition_on_shard(1, 1));
+    let broker = harness.broker.clone();
+    let key = partition_on_shard(1, 1);
     harness.run(async move {
         broker.send_image(&[0, 1], &[create_topic(key, partition_image(LOCAL_BROKER, 1, 0, &[LOCAL_BROKER]))]).await;
         broker.produce(key, 1, Acks::All).await.expect("produce failed");

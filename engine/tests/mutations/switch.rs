@@ -136,7 +136,6 @@ thread_local! {
 
 impl Mutation {
     /// Returns whether this mutation is enabled on the current thread. A simulation runs on a single thread.
-    #[must_use]
     pub fn is_enabled(self) -> bool {
         ENABLED.get() == Some(self)
     }

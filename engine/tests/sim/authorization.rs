@@ -120,7 +120,8 @@ pub async fn connect(user: &str) -> PeerClient {
     let sasl = Some(SaslClientConfig::Plain { username: user.to_owned(), password: Secret::new("secret") });
     let config = SecurityConfig { inter_broker: ClientSecurityConfig { tls: None, sasl }, ..SecurityConfig::default() };
     let security = NodeSecurity::load(&config, &Registry::new()).await.expect("the config is valid");
-    let (host, client_id) = ("az1".to_owned(), "test".to_owned());
+    let host = "az1".to_owned();
+    let client_id = "test".to_owned();
     let address = PeerAddress { host, port: USERS_PORT, client_id, max_response_bytes: 1 << 20 };
     security.inter_broker().client(address, TaskPriority::Foreground)
 }
@@ -161,7 +162,8 @@ fn outcomes(response: &FetchResponse) -> Vec<(&str, i16, bool)> {
 #[test]
 fn acl_changes_reach_open_connections_idle_sessions_and_waiting_fetches() {
     run(&start(), async |admin| {
-        let (alice, write) = (connect("alice").await, produce_request("orders", batch()));
+        let alice = connect("alice").await;
+        let write = produce_request("orders", batch());
         assert_eq!(produce(&alice, &write).await, DENIED);
         add_acls(&admin, "alice", &[(Allow, Read, Topic, "*")]).await;
         let full = FetchRequest { session_epoch: 0, ..fetch_request(&["orders", "payroll"]) };
@@ -199,7 +201,8 @@ fn metrics_need_describe_on_the_cluster_and_hide_other_topics() {
         }
         sleep(2 * SECOND).await;
         add_acls(&admin, "alice", &[(Allow, Describe, Topic, "orders")]).await;
-        let (alice, request) = (connect("alice").await, DescribeMetricsRequest::default());
+        let alice = connect("alice").await;
+        let request = DescribeMetricsRequest::default();
         let request = DescribeMetricsRequest { name_prefixes: None, ..request };
         let denied = call(&alice, &request, 0).await;
         assert_eq!((denied.error_code, denied.page.len()), (ErrorCode::ClusterAuthorizationFailed.code(), 0));
@@ -221,7 +224,8 @@ fn all_topic_permissions_do_not_grant_what_needs_cluster_action() {
         let mut as_replica = FetchRequest { replica_id: 2, ..fetch_request(&["orders"]) };
         assert_eq!(outcomes(&call(&alice, &as_replica, 12).await), [("orders", DENIED, false)]);
         as_replica.topics[0].topic_id = admin.partition("orders", 0).await.unwrap().0;
-        (as_replica.replica_id, as_replica.replica_state) = (-1, ReplicaState { replica_id: 2, replica_epoch: 1 });
+        as_replica.replica_id = -1;
+        as_replica.replica_state = ReplicaState { replica_id: 2, replica_epoch: 1 };
         assert_eq!(outcomes(&call(&alice, &as_replica, 17).await), [("", DENIED, false)]);
         as_replica.sakia_wal = Some(Bytes::from_static(b"any"));
         let denied = ErrorCode::ClusterAuthorizationFailed.code();
@@ -245,7 +249,8 @@ fn replicas_of_denied_topics_are_not_described() {
             let topics = call(&connect(user).await, &request, 0).await.topics;
             topics.into_iter().map(|topic| (topic.name, topic.error_code, topic.partitions.len())).collect::<Vec<_>>()
         };
-        let (orders, denied) = (("orders".to_owned(), 0, 1), |name: &str| (name.to_owned(), DENIED, 0));
+        let orders = ("orders".to_owned(), 0, 1);
+        let denied = |name: &str| (name.to_owned(), DENIED, 0);
         assert_eq!(describe("alice", None).await, std::slice::from_ref(&orders));
         assert!(describe("bob", None).await.is_empty());
         let named = describe("alice", Some(&["payroll", "orders", "missing"])).await;
@@ -257,7 +262,8 @@ fn replicas_of_denied_topics_are_not_described() {
 fn denied_batch_does_not_add_its_partition_to_a_transaction() {
     run(&start(), async |admin| {
         add_acls(&admin, "alice", &[(Allow, Write, TransactionalId, "txn"), (Allow, Write, Topic, "orders")]).await;
-        let (alice, transactional_id) = (connect("alice").await, Some("txn".to_owned()));
+        let alice = connect("alice").await;
+        let transactional_id = Some("txn".to_owned());
         let init = InitProducerIdRequest {
             transactional_id: transactional_id.clone(),
             transaction_timeout_ms: 60_000,
@@ -270,7 +276,8 @@ fn denied_batch_does_not_add_its_partition_to_a_transaction() {
                 _ => sleep(SECOND / 4).await,
             }
         };
-        let (id, epoch) = (ProducerId::new(granted.producer_id), ProducerEpoch::new(granted.producer_epoch));
+        let id = ProducerId::new(granted.producer_id);
+        let epoch = ProducerEpoch::new(granted.producer_epoch);
         let builder =
             BatchBuilder::new(Compression::None).producer(BatchProducer { id, epoch, base_sequence: Some(0) });
         let records = producer::encode(builder.transactional(), &[Bytes::from_static(b"value")]);

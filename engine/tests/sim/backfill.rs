@@ -44,7 +44,8 @@ impl Fixture {
         let fixture = Self { cluster, history: History::new(), tp: ("orders".to_owned(), 0) };
         for writer in ["w0", "w1"] {
             let writing = Workload::steady(&fixture.tp, writer, Acks::All);
-            let (kafka, random) = (KafkaClient::new(writer, &fixture.cluster.hosts()), fixture.cluster.world.random());
+            let kafka = KafkaClient::new(writer, &fixture.cluster.hosts());
+            let random = fixture.cluster.world.random();
             let running = producer::run(kafka, fixture.history.clone(), writing, random);
             fixture.cluster.spawn_awaited(&fixture.history, running);
         }
@@ -63,7 +64,8 @@ impl Fixture {
 
     /// Returns the leader's ListOffsets result for `timestamp`.
     fn offset(&self, timestamp: i64) -> i64 {
-        let (kafka, topic) = (KafkaClient::new("asking", &self.cluster.hosts()), self.tp.0.clone());
+        let kafka = KafkaClient::new("asking", &self.cluster.hosts());
+        let topic = self.tp.0.clone();
         let result = self.cluster.world.block_on(&self.cluster.client_machine, MINUTE, async move {
             loop {
                 let _ = kafka.refresh(&[&topic]).await;
@@ -95,13 +97,15 @@ impl Fixture {
     }
 
     fn assert_backfill_pending(&self, when: &str) {
-        let (local, start) = (self.offset(EARLIEST_LOCAL), self.offset(EARLIEST));
+        let local = self.offset(EARLIEST_LOCAL);
+        let start = self.offset(EARLIEST);
         assert!(start == 0 && local > 500, "{when}: log start offset {start}, local log start offset {local}");
     }
 
     /// Produces a batch, retrying until it is acknowledged. Returns its base offset.
     fn send(&self, records: &Bytes) -> i64 {
-        let (kafka, topic) = (KafkaClient::new("again", &self.cluster.hosts()), self.tp.0.clone());
+        let kafka = KafkaClient::new("again", &self.cluster.hosts());
+        let topic = self.tp.0.clone();
         let records = records.clone();
         let sending = async move { kafka.send(&topic, &records).await };
         self.cluster
@@ -158,7 +162,8 @@ fn leader_deposed_during_backfill_rejoins_isr_with_whole_log() {
     let deposed = fixture.leader();
     let added = (0..3).find(|number| ![lost, deposed].contains(number)).expect("the cluster has three brokers");
     let target = [deposed, added].map(|number| fixture.cluster.brokers[number].id).to_vec();
-    let (kafka, tp) = (KafkaClient::new("reassigning", &fixture.cluster.hosts()), fixture.tp.clone());
+    let kafka = KafkaClient::new("reassigning", &fixture.cluster.hosts());
+    let tp = fixture.tp.clone();
     let reassigning = async move { kafka.reassign(&tp, Some(target)).await };
     let code = fixture.cluster.world.block_on(&fixture.cluster.client_machine, MINUTE, reassigning);
     assert_eq!(code.expect("request should complete"), ErrorCode::None);
@@ -229,7 +234,8 @@ fn objects_of_lost_leader_are_kept_until_their_records_are_deleted() {
     fixture.cluster.world.run_for(5 * SECOND);
     assert_eq!(count_objects(&fixture.cluster, &first), written, "the objects are the only copy and must be kept");
     fixture.cluster.heal();
-    let (kafka, tp) = (KafkaClient::new("deleting", &fixture.cluster.hosts()), fixture.tp.clone());
+    let kafka = KafkaClient::new("deleting", &fixture.cluster.hosts());
+    let tp = fixture.tp.clone();
     let deleting = async move {
         // The first bootstrap broker may be the one that is still starting.
         while kafka.refresh(&[&tp.0]).await.is_err() {

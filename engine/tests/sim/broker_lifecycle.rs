@@ -39,11 +39,13 @@ fn start_topic(
     (name, replicas): (&'static str, i16),
     configs: &[(&'static str, &'static str)],
 ) -> TopicPartition {
-    let (admin, configs) = (KafkaClient::new("admin", &cluster.hosts()), configs.to_vec());
+    let admin = KafkaClient::new("admin", &cluster.hosts());
+    let configs = configs.to_vec();
     run(cluster, async move { admin.create_topic(name, 1, replicas, &configs).await });
     let tp = (name.to_owned(), 0);
     checks::wait_full_isr(cluster, std::slice::from_ref(&tp));
-    let (kafka, workload) = (KafkaClient::new(name, &cluster.hosts()), Workload::steady(&tp, name, Acks::All));
+    let kafka = KafkaClient::new(name, &cluster.hosts());
+    let workload = Workload::steady(&tp, name, Acks::All);
     cluster.spawn_awaited(history, producer::run(kafka, history.clone(), workload, cluster.world.random()));
     tp
 }
@@ -88,8 +90,10 @@ fn rolling_restart_shows_no_offline_partition_and_keeps_the_wal_metadata() {
     let before = created(&cluster);
     assert!(!before.is_empty());
 
-    let (kafka, registry) = (KafkaClient::new("monitor", &cluster.hosts()), cluster.controllers[0].registry.clone());
-    let (responses, run_state) = (Rc::new(Cell::new(0)), history.clone());
+    let kafka = KafkaClient::new("monitor", &cluster.hosts());
+    let registry = cluster.controllers[0].registry.clone();
+    let responses = Rc::new(Cell::new(0));
+    let run_state = history.clone();
     let counted = responses.clone();
     cluster.spawn_awaited(&history, async move {
         while !run_state.should_stop.get() {

@@ -105,7 +105,8 @@ pub fn describe(cluster: &Cluster, partitions: &[TopicPartition]) -> String {
     for host in cluster.hosts() {
         for tp in partitions {
             let kafka = KafkaClient::new("describing", std::slice::from_ref(&host));
-            let (client, topic) = (kafka.clone(), tp.0.clone());
+            let client = kafka.clone();
+            let topic = tp.0.clone();
             let result = cluster.world.block_on(&cluster.client_machine, Duration::from_secs(5), async move {
                 client.refresh(&[&topic]).await.is_ok()
             });
@@ -326,7 +327,8 @@ pub fn read_replica_log(node: &Node, tp: &TopicPartition) -> Option<ReplicaLog> 
     let [first_segment, active_segment] =
         [log.segments.first(), log.segments.last()].map(|name| name.map_or(0, |name| base_offset(name)));
     // A replica that has started at the end of tiered storage may have no batches.
-    let (start, end) = (active_segment, active_segment);
+    let start = active_segment;
+    let end = active_segment;
     let mut replica = ReplicaLog { start, end, first_segment, active_segment, ..ReplicaLog::default() };
     for name in &log.segments {
         let content = log.content_from(name, 0);

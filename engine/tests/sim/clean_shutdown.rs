@@ -38,7 +38,8 @@ fn shutdown_with_many_logs_on_a_slow_disk_is_clean_and_survives_a_power_loss() {
         };
         cluster.world.block_on(&cluster.client_machine, MINUTE, producing).expect("producer timed out");
 
-        let (disk, started) = (cluster.brokers[0].machine.disk(), cluster.world.now());
+        let disk = cluster.brokers[0].machine.disk();
+        let started = cluster.world.now();
         disk.slow(Duration::from_millis(250));
         cluster.stop_broker(0);
         assert!(cluster.world.now() - started > Duration::from_secs(4), "the shutdown should outlast its timeout");

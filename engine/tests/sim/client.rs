@@ -548,8 +548,8 @@ impl KafkaClient {
         let view = self.topic(topic).expect("metadata should be available");
         let mut logs = Vec::new();
         for (partition, index) in view.partitions.iter().zip(0_i32..) {
-            let (leader, leader_epoch) =
-                (partition.leader.expect("partition should have a leader"), partition.leader_epoch);
+            let leader = partition.leader.expect("partition should have a leader");
+            let leader_epoch = partition.leader_epoch;
             let number = usize::try_from(index).expect("index is not negative");
             let end = self.offset(topic, number, LATEST).await.expect("leader should respond");
             let mut offset = self.offset(topic, number, EARLIEST).await.expect("leader should respond");
@@ -622,7 +622,8 @@ impl KafkaClient {
         let high_watermark = Offset::new(self.offset(topic, partition, LATEST).await?);
         let (_, view) = self.partition(topic, partition).await?;
         let leader = self.peer(view.leader.ok_or(ClientError::NoLeader)?)?;
-        let (mut epochs, mut epoch) = (Vec::new(), view.leader_epoch);
+        let mut epochs = Vec::new();
+        let mut epoch = view.leader_epoch;
         while epoch >= 0 {
             let entry = OffsetForLeaderPartition {
                 partition: i32::try_from(partition).expect("value fits the target type"),

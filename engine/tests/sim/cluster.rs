@@ -140,7 +140,9 @@ impl Cluster {
             })
             .collect();
         let outside = world.machine("outside");
-        let (bucket, corrupted, readers) = (buckets[0].clone(), BTreeSet::new(), Vec::new());
+        let bucket = buckets[0].clone();
+        let corrupted = BTreeSet::new();
+        let readers = Vec::new();
         let latency = Latency { put: Duration::from_millis(30), get: Duration::from_millis(20), ..Latency::default() };
         let tier = SimulatedBucket::with_latency(world.random().next_u64(), latency);
         Self { world, bucket, buckets, tier, controllers, brokers, client_machine: outside, corrupted, readers }
@@ -156,7 +158,8 @@ impl Cluster {
         for number in 0..cluster.brokers.len() {
             cluster.start_broker(number);
         }
-        let (kafka, all) = (KafkaClient::new("starting", &cluster.hosts()), cluster.brokers.len());
+        let kafka = KafkaClient::new("starting", &cluster.hosts());
+        let all = cluster.brokers.len();
         let serving = async move {
             while kafka.refresh(&[]).await.is_err() || kafka.brokers_known() < all {
                 sleep(Duration::from_millis(10)).await;
@@ -192,9 +195,10 @@ impl Cluster {
             store_capabilities: node.store_capabilities.clone(),
             tier: node.config.tiered_storage.enabled.then_some(tier),
         };
-        let started = match node.config.has_role(ProcessRole::Controller) {
-            true => start_combined(start, node.controller_start()),
-            false => start_broker(start),
+        let started = if node.config.has_role(ProcessRole::Controller) {
+            start_combined(start, node.controller_start())
+        } else {
+            start_broker(start)
         };
         node.running = Some(started.expect("the machine is up"));
     }
@@ -217,7 +221,8 @@ impl Cluster {
     /// Creates a controller with the first one's config and these overrides, and returns its index.
     pub fn new_controller(&mut self, configs: &[(&str, &str)]) -> usize {
         let id = self.controllers.last().expect("a cluster has a controller").id + 1;
-        let (name, mut props) = (format!("control{id}"), BTreeMap::clone(&self.controllers[0].config.properties));
+        let name = format!("control{id}");
+        let mut props = BTreeMap::clone(&self.controllers[0].config.properties);
         props.insert("node.id".to_owned(), id.to_string());
         props.insert("advertised.listeners".to_owned(), format!("CONTROLLER://{name}:9093"));
         props.extend(configs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())));
@@ -298,7 +303,6 @@ impl Cluster {
 
     /// Runs until `condition` holds, and returns whether it did within `limit`. Unlike [`World::run_until`], this does
     /// not check after every step, so it suits conditions that render metrics or list a bucket.
-    #[must_use]
     pub fn poll_until(&self, limit: Duration, condition: impl Fn() -> bool) -> bool {
         let deadline = self.world.now() + limit;
         while !condition() {
@@ -438,7 +442,8 @@ impl Node {
 
     /// Sets `remote.wal.storage.url` for the next start. `Cluster::buckets` must have one bucket per entry by then.
     pub fn set_wal_url(&mut self, url: &str) {
-        let (config, buckets) = (Arc::make_mut(&mut self.config), zones::split(url).expect("URL should be valid"));
+        let config = Arc::make_mut(&mut self.config);
+        let buckets = zones::split(url).expect("URL should be valid");
         config.wal.write_order = zones::write_order(&buckets, config.rack.as_deref());
         url.clone_into(&mut config.wal.url);
     }

@@ -37,7 +37,8 @@ fn run<T: 'static>(cluster: &Cluster, client: impl AsyncFnOnce(&KafkaClient) -> 
 }
 
 fn segment_bytes(node: &Node, tp: &TopicPartition) -> usize {
-    let (disk, dir) = (node.machine.disk(), node.partition_dir(tp).expect("the broker has a replica"));
+    let disk = node.machine.disk();
+    let dir = node.partition_dir(tp).expect("the broker has a replica");
     let segments = disk.list_dir(&dir).expect("the directory exists").into_iter().filter(|name| name.ends_with(".log"));
     segments.map(|name| disk.content(format!("{dir}/{name}")).expect("the segment exists").len()).sum()
 }
@@ -90,7 +91,8 @@ impl Table {
         run(&self.cluster, async move |kafka| {
             for (key, value) in records {
                 let mut builder = BatchBuilder::new(Compression::None);
-                let (key, value) = (Some(key.as_bytes()), Some(value.as_bytes()));
+                let key = Some(key.as_bytes());
+                let value = Some(value.as_bytes());
                 builder.push(NewRecord { timestamp_ms: wall_clock_ms(), key, value, headers: &[] });
                 kafka.send(TOPIC, &Bytes::copy_from_slice(builder.build().bytes())).await;
             }

@@ -327,7 +327,8 @@ async fn join_groups(kafka: &KafkaClient) -> Result<(), ClientError> {
 
 /// Commits one transaction and leaves another open.
 async fn transact(kafka: &Rc<KafkaClient>, timeout: Duration) -> Result<(), ClientError> {
-    let (tp, values) = (("plain".to_owned(), 0), [Bytes::from_static(b"value")]);
+    let tp = ("plain".to_owned(), 0);
+    let values = [Bytes::from_static(b"value")];
     let transacting = async {
         let mut client = TxnClient::init(kafka.clone(), "app", TransactionVersion::V2, timeout).await?;
         client.send(&tp, &values).await?;

@@ -58,7 +58,8 @@ impl ConfigChange {
 
     /// Sends the change once.
     pub async fn send(self, kafka: &KafkaClient) -> Result<ErrorCode, ClientError> {
-        let (name, value) = (self.name.to_owned(), self.value.map(str::to_owned));
+        let name = self.name.to_owned();
+        let value = self.value.map(str::to_owned);
         let configs = vec![AlterableConfig { name, config_operation: i8::from(value.is_none()), value }];
         let resource_name = if self.is_per_broker { self.via.to_string() } else { String::new() };
         let resources = vec![AlterConfigsResource { resource_type: 4, resource_name, configs }];

@@ -69,7 +69,8 @@ fn start_secured() -> Cluster {
 
 /// Sends a request and returns the status and the whole response.
 async fn exchange(host: &str, request: String) -> (u16, String) {
-    let (stream, mut response) = (Stream::connect(host, 9644).await.unwrap(), Vec::new());
+    let stream = Stream::connect(host, 9644).await.unwrap();
+    let mut response = Vec::new();
     stream.send(request.into()).await.unwrap();
     while let (Ok(1..), received) = stream.recv(BytesMut::with_capacity(1 << 16)).await {
         response.extend_from_slice(&received);
@@ -105,7 +106,8 @@ fn readiness(cluster: &Cluster, host: &'static str) -> String {
 fn users_see_only_what_their_acls_allow() {
     run(&start_secured(), async |admin| {
         assert_eq!(get("az2", "/topics", "").await.0, 303);
-        let (alice, bob) = (log_in("az2", "alice").await, log_in("az2", "bob").await);
+        let alice = log_in("az2", "alice").await;
+        let bob = log_in("az2", "bob").await;
         assert_eq!(get("az1", "/topics", &alice).await.0, 303);
         let (_, topics) = get("az2", "/topics", &alice).await;
         assert!(topics.contains("orders") && !topics.contains("payroll") && !topics.contains("is missing"), "{topics}");
@@ -251,7 +253,9 @@ async fn send<R: Request>(peer: &PeerClient, user: &ForwardedClient, request: &R
 #[test]
 fn envelope_needs_cluster_action_and_carries_only_authorized_reads() {
     run(&start_secured(), async |_| {
-        let (node, fetch, root) = (connect("broker").await, fetch_request(&["orders"]), user("ANONYMOUS"));
+        let node = connect("broker").await;
+        let fetch = fetch_request(&["orders"]);
+        let root = user("ANONYMOUS");
         assert_eq!(send(&node, &user("alice"), &fetch, 12).await, (ErrorCode::None, true));
         assert_eq!(send(&node, &user("bob"), &fetch, 12).await, (ErrorCode::None, false));
         let denied = (ErrorCode::ClusterAuthorizationFailed, false);

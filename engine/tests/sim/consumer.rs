@@ -177,13 +177,15 @@ impl Consumer {
     /// Passes the records that are not aborted to the application, and checks that the response is stable.
     fn receive_committed(&self, broker: i32, from: i64, response: &PartitionData, records: &[u8]) {
         let who = format!("{} (fetching {from} from broker {broker})", self.name);
-        let (stable, high_watermark) = (response.last_stable_offset, response.high_watermark);
+        let stable = response.last_stable_offset;
+        let high_watermark = response.high_watermark;
         assert!(stable <= high_watermark, "{who} received last stable offset {stable} of {high_watermark}");
         let mut listed = response.aborted_transactions.clone().unwrap_or_default();
         let mut aborted = BTreeSet::new();
         let has_restarted = self.history.transactions.restarted_brokers.borrow().contains(&broker);
         for batch in scan(records) {
-            let (base, last) = (batch.header.base_offset.get(), batch.header.last_offset().get());
+            let base = batch.header.base_offset.get();
+            let last = batch.header.last_offset().get();
             assert!(last < stable, "{who} received an unstable batch at offset {base}, not below {stable}");
             aborted.extend(listed.extract_if(.., |txn| txn.first_offset <= last).map(|txn| txn.producer_id));
             let attributes = batch.header.attributes;
@@ -204,7 +206,8 @@ impl Consumer {
                 }
             }
             let read = for_each_record(batch.bytes, 64 << 20, |placed| {
-                let (offset, text) = (placed.offset.get(), record_text(&placed.record).unwrap_or_default());
+                let offset = placed.offset.get();
+                let text = record_text(&placed.record).unwrap_or_default();
                 if offset >= from {
                     self.history.transactions.on_record(text, offset, &who);
                     self.received.borrow_mut().insert(offset);

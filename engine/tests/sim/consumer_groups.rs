@@ -51,7 +51,8 @@ async fn run_member(kafka: Rc<KafkaClient>, member_id: &'static str, owners: Own
         owners.remove(member_id);
         assert!(owners.values().all(|other| other.is_disjoint(&assigned)), "{member_id} got {assigned:?}: {owners:?}");
         owners.insert(member_id, assigned);
-        (request.member_epoch, request.topic_partitions) = (response.member_epoch, Some(topics));
+        request.member_epoch = response.member_epoch;
+        request.topic_partitions = Some(topics);
     }
 }
 
@@ -63,7 +64,8 @@ fn rebalance_survives_a_coordinator_failover_and_follows_topics() {
             ("offsets.topic.replication.factor", "3".to_owned()),
         ];
         let mut cluster = Cluster::started(seed, &ClusterSpec { brokers: 3, configs, ..ClusterSpec::default() });
-        let (owners, history) = (Owners::default(), History::new());
+        let owners = Owners::default();
+        let history = History::new();
         let create = |cluster: &Cluster, topic: &'static str| {
             let admin = KafkaClient::new("admin", &cluster.hosts());
             let creating = async move { admin.create_topic(topic, 6, 2, &[]).await };

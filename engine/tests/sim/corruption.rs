@@ -34,7 +34,9 @@ fn corrupt_produced_batches_are_rejected() {
     ScenarioBuilder::new(2, MinIsr::Two).run_with_hook(21, move |run| {
         let hosts = run.cluster.hosts();
         for tp in run.partitions.clone() {
-            let (kafka, history, rejected) = (KafkaClient::new("damaging", &hosts), run.history.clone(), sent.clone());
+            let kafka = KafkaClient::new("damaging", &hosts);
+            let history = run.history.clone();
+            let rejected = sent.clone();
             let random = run.cluster.world.random();
             let on_response = move |code| {
                 assert_eq!(code, ErrorCode::CorruptMessage);
@@ -121,7 +123,8 @@ fn corrupt_stored_objects_trigger_fallback() {
             let Some(bytes) = run.cluster.bucket.object(&key) else { continue };
             let at = random.index(bytes.len());
             run.cluster.corrupted.insert(key.clone());
-            let (bucket, bytes) = (run.cluster.bucket.clone(), flip_bit(&bytes, at, &mut random));
+            let bucket = run.cluster.bucket.clone();
+            let bytes = flip_bit(&bytes, at, &mut random);
             let written = run.cluster.world.block_on(&run.cluster.client_machine, INTERVAL, async move {
                 bucket.overwrite(&key, bytes);
             });

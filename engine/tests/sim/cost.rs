@@ -43,7 +43,8 @@ fn spec(brokers: usize, configs: &[(&'static str, &str)]) -> ClusterSpec {
 impl Fixture {
     fn new(cluster: Cluster, replicas: &[&[i32]], topic_configs: &'static [(&str, &str)]) -> Self {
         let partitions = i32::try_from(replicas.len()).expect("there are few partitions");
-        let (kafka, replicas) = (KafkaClient::new("admin", &cluster.hosts()), replicas.iter().map(|ids| ids.to_vec()));
+        let kafka = KafkaClient::new("admin", &cluster.hosts());
+        let replicas = replicas.iter().map(|ids| ids.to_vec());
         let replicas: Vec<Vec<i32>> = replicas.collect();
         let creating = async move { kafka.create_assigned_topic(TOPIC, replicas, topic_configs).await };
         cluster.world.block_on(&cluster.client_machine, MINUTE, creating).expect("topic creation timed out");
@@ -69,8 +70,10 @@ impl Fixture {
         let value = Bytes::from(vec![7; value_bytes]);
         let encoding = async move { producer::encode(BatchBuilder::new(Compression::None), &[value]) };
         let records = self.cluster.world.block_on(&self.cluster.client_machine, SECOND, encoding).expect("no I/O");
-        let (kafka, partitions) = (KafkaClient::new("writer", &self.cluster.hosts()), self.partitions);
-        let (batch_bytes, is_producing) = (records.len() as f64, self.is_producing.clone());
+        let kafka = KafkaClient::new("writer", &self.cluster.hosts());
+        let partitions = self.partitions;
+        let batch_bytes = records.len() as f64;
+        let is_producing = self.is_producing.clone();
         self.cluster.world.spawn_client(&self.cluster.client_machine, async move {
             kafka.refresh(&[TOPIC]).await.expect("metadata should be available");
             let topic_id = kafka.topic(TOPIC).expect("metadata should be available").id;
@@ -113,15 +116,18 @@ impl Fixture {
 
     /// Runs a steady load, and compares the model with the bucket's ledger and with the brokers' bill.
     fn assert_model_matches(&self, value_bytes: usize, per_second: u32, shape: Workload, cut: ObjectCut) {
-        let (cluster, request_bytes) = (&self.cluster, self.start_producer(value_bytes, per_second));
-        let (bytes_per_second, partitions) = (request_bytes * f64::from(per_second), self.partitions.unsigned_abs());
+        let cluster = &self.cluster;
+        let request_bytes = self.start_producer(value_bytes, per_second);
+        let bytes_per_second = request_bytes * f64::from(per_second);
+        let partitions = self.partitions.unsigned_abs();
         let workload = Workload { bytes_per_second, request_bytes, partitions, put_latency: PUT_LATENCY, ..shape };
         let wal = cluster.brokers[0].config().wal.clone();
         let traffic = workload.traffic(&wal.upload_settings(), &wal.prices);
         assert_eq!(traffic.cut, cut);
 
         cluster.world.run_for(SECOND / 2);
-        let (ledger, usages) = (cluster.bucket.ledger(), self.usages());
+        let ledger = cluster.bucket.ledger();
+        let usages = self.usages();
         // The period has at least 100 objects, and is a multiple of the interval at which brokers publish their costs.
         let period = SECOND / 5 * (500.0 / traffic.objects).ceil() as u32;
         cluster.world.run_for(period);
@@ -129,7 +135,8 @@ impl Fixture {
         let since = |(later, earlier): (BrokerUsage, &BrokerUsage)| later.since(earlier).expect("no broker restarted");
         let bill = Bill::new(&self.usages().into_iter().zip(&usages).map(since).collect::<Vec<_>>());
 
-        let (seconds, costs) = (period.as_secs_f64(), replication_costs(&traffic, &wal.prices).total());
+        let seconds = period.as_secs_f64();
+        let costs = replication_costs(&traffic, &wal.prices).total();
         let months = seconds / MONTH_SECONDS;
         let comparisons = [
             ("PUTs", traffic.puts * seconds, ledger.attempts(Verb::Put) as f64),

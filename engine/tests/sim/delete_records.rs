@@ -56,7 +56,8 @@ fn lose_disk(cluster: &mut Cluster, broker: usize) {
 
 /// Sends DeleteRecords, retrying on transient errors. Returns the error code and the low watermark.
 fn delete(cluster: &Cluster, tp: &TopicPartition, before: i64) -> (ErrorCode, i64) {
-    let (kafka, tp) = (KafkaClient::new("deleting", &cluster.hosts()), tp.clone());
+    let kafka = KafkaClient::new("deleting", &cluster.hosts());
+    let tp = tp.clone();
     let deleting = async move {
         loop {
             let _ = kafka.refresh(&[&tp.0]).await;
@@ -72,7 +73,8 @@ fn delete(cluster: &Cluster, tp: &TopicPartition, before: i64) -> (ErrorCode, i6
 
 /// Returns the leader's log start offset, and the error codes of fetches just below it and at it.
 fn start(cluster: &Cluster, tp: &TopicPartition) -> (i64, [ErrorCode; 2]) {
-    let (kafka, tp) = (KafkaClient::new("reading", &cluster.hosts()), tp.clone());
+    let kafka = KafkaClient::new("reading", &cluster.hosts());
+    let tp = tp.clone();
     let reading = async move {
         loop {
             let _ = kafka.refresh(&[&tp.0]).await;

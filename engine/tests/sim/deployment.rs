@@ -74,8 +74,8 @@ fn call<R: Request + 'static>(cluster: &Cluster, host: &str, port: u16, request:
 fn start_with_topic(cluster: &mut Cluster, partitions: i32) -> Vec<TopicPartition> {
     cluster.start_missing();
     cluster.world.run_for(Duration::from_secs(5));
-    let (kafka, replicas) =
-        (KafkaClient::new("admin", &cluster.hosts()), cluster.brokers.len().try_into().expect("few nodes"));
+    let kafka = KafkaClient::new("admin", &cluster.hosts());
+    let replicas = cluster.brokers.len().try_into().expect("few nodes");
     let creating = async move { kafka.create_topic("orders", partitions, replicas, &[]).await };
     cluster.world.block_on(&cluster.client_machine, MINUTE, creating).expect("topic creation timed out");
     let partitions: Vec<_> = (0..partitions).map(|index| ("orders".to_owned(), index)).collect();
@@ -112,7 +112,8 @@ fn combined_nodes_lose_nothing_in_restarts_and_power_failures() {
     let mut cluster = combined_cluster(3);
     cluster.brokers[2].set_properties(&[("metadata.log.dir", "/metadata")]);
     let tp = start_with_topic(&mut cluster, 1).remove(0);
-    let (history, kafka) = (History::new(), KafkaClient::new("w0", &cluster.hosts()));
+    let history = History::new();
+    let kafka = KafkaClient::new("w0", &cluster.hosts());
     let writer = producer::run(kafka, history.clone(), Workload::steady(&tp, "w0", Acks::All), cluster.world.random());
     let _writer = cluster.spawn_awaited(&history, writer);
     for (number, is_clean) in (0..3).flat_map(|number| [(number, true), (number, false)]) {

@@ -62,7 +62,8 @@ fn history_survives_deleted_topics_and_clock_steps_and_begins_again_after_a_rest
     }
 
     let response = history(&cluster);
-    let (times, values) = (&response.history_timestamps_ms, &response.history[0].values);
+    let times = &response.history_timestamps_ms;
+    let values = &response.history[0].values;
     assert!(times.len() >= 5 && times.len() == values.len(), "{response:?}");
     assert!(times.windows(2).all(|pair| (4_999..5_100).contains(&(pair[1] - pair[0]))), "{times:?}");
     assert!((0..5_100).contains(&(response.timestamp_ms - times[times.len() - 1])), "{response:?}");

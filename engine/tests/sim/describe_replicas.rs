@@ -82,11 +82,13 @@ fn totals_cover_all_shards_whichever_partitions_are_listed() {
 
 #[test]
 fn reason_for_direct_replication_follows_the_config_and_the_bucket() {
-    let (cluster, history) = (Cluster::started(2, &ClusterSpec::default()), History::new());
+    let cluster = Cluster::started(2, &ClusterSpec::default());
+    let history = History::new();
     run(&cluster, async |kafka| kafka.create_topic("orders", 1, 2, &[]).await);
     let tp = ("orders".to_owned(), 0);
     checks::wait_full_isr(&cluster, std::slice::from_ref(&tp));
-    let (kafka, workload) = (KafkaClient::new("writer", &cluster.hosts()), Workload::steady(&tp, "writer", Acks::All));
+    let kafka = KafkaClient::new("writer", &cluster.hosts());
+    let workload = Workload::steady(&tp, "writer", Acks::All);
     cluster.spawn_awaited(&history, producer::run(kafka, history.clone(), workload, cluster.world.random()));
     let reason_after = |wait: Duration| {
         cluster.world.run_for(wait);
@@ -112,7 +114,8 @@ fn reason_for_direct_replication_follows_the_config_and_the_bucket() {
 fn only_the_leader_reports_the_tiered_size() {
     let fixture = tier::Fixture::new(3, 2, &[]);
     fixture.wait_for_local_start(0);
-    let (cluster, leader) = (&fixture.cluster, checks::leader_of(&fixture.cluster, &fixture.tp));
+    let cluster = &fixture.cluster;
+    let leader = checks::leader_of(&fixture.cluster, &fixture.tp);
     let led = describe(cluster, leader, select("cold", None, 1)).remove(0);
     let replica = &led.partitions[0];
     assert!(replica.local_log_start_offset > replica.log_start_offset, "{replica:?}");

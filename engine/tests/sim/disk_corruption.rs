@@ -226,9 +226,11 @@ fn unclean_leader_recovers_previous_leaders_records_from_remote_wal() {
 #[test]
 fn last_leader_restores_lost_records_from_large_slow_bucket() {
     let (mut cluster, tp, leader, contents) = last_leader_loses_half(16, &["idle"]);
-    let (bucket, broker) = (cluster.bucket.clone(), BrokerId::new(cluster.brokers[leader].id));
+    let bucket = cluster.bucket.clone();
+    let broker = BrokerId::new(cluster.brokers[leader].id);
     let filling = async move {
-        let (space, stream) = (key_space(&bucket), StreamId { broker, broker_epoch: BrokerEpoch::new(0) });
+        let space = key_space(&bucket);
+        let stream = StreamId { broker, broker_epoch: BrokerEpoch::new(0) };
         for number in 0..30_000 {
             bucket.overwrite(&space.wal_object(stream, number), Bytes::from_static(b"an older object"));
         }
@@ -285,7 +287,8 @@ fn offsets_after_corruption(seed: u64, number: usize, byte: usize) -> Vec<i64> {
     cluster.world.block_on(&cluster.client_machine, MINUTE, committing).expect("offset commits timed out");
     // After a clean shutdown, startup validates only the end of a log.
     cluster.stop_broker(0);
-    let (disk, path) = (cluster.brokers[0].machine.disk(), format!("{LOG_DIR}/__consumer_offsets-0/{:020}.log", 0));
+    let disk = cluster.brokers[0].machine.disk();
+    let path = format!("{LOG_DIR}/__consumer_offsets-0/{:020}.log", 0);
     let log = disk.content(&path).expect("file or object should exist");
     let at = scan(&log).nth(number).expect("the log should have a batch for each group").position + byte;
     let result = disk.corrupt(&path, u64::try_from(at).expect("value fits the target type"), &[log[at] ^ 0x55]);

@@ -38,7 +38,8 @@ impl Fixture {
         cluster.brokers.iter().for_each(|broker| broker.machine.disk().set_capacity(CAPACITY_BYTES));
         cluster.start_missing();
         cluster.world.run_for(3 * SECOND);
-        let (history, tp) = (History::new(), ("orders".to_owned(), 0));
+        let history = History::new();
+        let tp = ("orders".to_owned(), 0);
         admin(&cluster, async |kafka| {
             kafka.create_topic("orders", 1, 2, &[("internal.segment.bytes", "262144")]).await
         });

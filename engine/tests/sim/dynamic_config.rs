@@ -163,7 +163,8 @@ fn default_that_conflicts_with_the_file_of_one_broker_is_skipped_only_there() {
 #[test]
 fn upload_interval_and_put_rate_limit_change_the_rate_of_objects_under_load() {
     let cluster = start(&[], &[]);
-    let (history, tp) = (History::new(), ("orders".to_owned(), 0));
+    let history = History::new();
+    let tp = ("orders".to_owned(), 0);
     let pause = Duration::from_millis(2)..Duration::from_millis(4);
     let workload = Workload { pause, ..Workload::steady(&tp, "w0", Acks::Leader) };
     let kafka = KafkaClient::new("w0", &cluster.hosts());
@@ -185,7 +186,8 @@ fn upload_interval_and_put_rate_limit_change_the_rate_of_objects_under_load() {
 #[test]
 fn connection_limit_applies_to_new_connections() {
     let cluster = start(&[], &[]);
-    let (hosts, limit) = (cluster.hosts(), ConfigChange::cluster_default("max.connections", "1"));
+    let hosts = cluster.hosts();
+    let limit = ConfigChange::cluster_default("max.connections", "1");
     let admitted = run(&cluster, async move |admin| {
         let mut admitted = Vec::new();
         admin.refresh(&[]).await.expect("the broker responds");
@@ -202,8 +204,10 @@ fn connection_limit_applies_to_new_connections() {
 #[test]
 fn producer_id_expiration_forgets_an_idle_producer() {
     let cluster = start(&[("log.retention.check.interval.ms", "200")], &[]);
-    let (history, tp) = (History::new(), ("orders".to_owned(), 0));
-    let (kafka, workload) = (KafkaClient::new("w0", &cluster.hosts()), Workload::steady(&tp, "w0", Acks::All));
+    let history = History::new();
+    let tp = ("orders".to_owned(), 0);
+    let kafka = KafkaClient::new("w0", &cluster.hosts());
+    let workload = Workload::steady(&tp, "w0", Acks::All);
     cluster.spawn_awaited(&history, producer::run(kafka, history.clone(), workload, cluster.world.random()));
     cluster.world.run_for(SECOND);
     cluster.stop_clients(&history);
@@ -212,7 +216,8 @@ fn producer_id_expiration_forgets_an_idle_producer() {
         run(&cluster, async |kafka| {
             let leader = kafka.partition("orders", 0).await.expect("the topic exists").1.leader.expect("it is online");
             let topics = vec![TopicRequest { name: "orders".to_owned(), partition_indexes: vec![0] }];
-            let (peer, request) = (kafka.peer(leader).expect("it is known"), DescribeProducersRequest { topics });
+            let peer = kafka.peer(leader).expect("it is known");
+            let request = DescribeProducersRequest { topics };
             let response = peer.call(&request, 0, REQUEST_TIMEOUT).await.expect("the leader responds");
             response.topics[0].partitions[0].active_producers.len()
         })

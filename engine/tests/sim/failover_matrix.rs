@@ -60,7 +60,8 @@ struct Outcome {
 /// Runs the case that `seed` selects. Returns the trace hash.
 pub fn run(seed: u64) -> u64 {
     let index = usize::try_from(seed / 4).expect("value fits the target type");
-    let (failures, modes) = (FAILURES.len(), ACK_MODES.len());
+    let failures = FAILURES.len();
+    let modes = ACK_MODES.len();
     let case = Case {
         failure: FAILURES[index % failures],
         acks: ACK_MODES[index / failures % modes],
@@ -142,7 +143,8 @@ fn references_are_lost(random: &mut Random, leader: usize, builder: ScenarioBuil
 }
 
 fn a_seal_races_with_a_live_writer(random: &mut Random, leader: usize, builder: ScenarioBuilder) -> ScenarioBuilder {
-    let (writer, outage) = (leader, span(random, 1000..3500));
+    let writer = leader;
+    let outage = span(random, 1000..3500);
     builder
         .during(outage.clone(), &Fault::Disconnect(Endpoint::Broker(writer), Endpoint::Controller))
         .during(outage, &Fault::Disconnect(Endpoint::Broker(writer), Endpoint::Broker(1 - writer)))
@@ -155,7 +157,8 @@ fn objects_are_collected_before_failover(
     leader: usize,
     builder: ScenarioBuilder,
 ) -> ScenarioBuilder {
-    let (replica, outage) = (1 - leader, span(random, 2000..3000));
+    let replica = 1 - leader;
+    let outage = span(random, 2000..3000);
     let dies = outage.end.saturating_sub(random.within(0..400));
     let builder = if builder.uses_object_acks() { builder.tiered() } else { builder };
     let builder = builder
@@ -171,7 +174,8 @@ fn the_follower_and_then_the_leader_die(
     leader: usize,
     builder: ScenarioBuilder,
 ) -> ScenarioBuilder {
-    let (first, outage) = (1 - leader, span(random, 100..2500));
+    let first = 1 - leader;
+    let outage = span(random, 100..2500);
     let second = outage.start + random.within(0..2500);
     builder
         .during(outage, &Fault::Kill(first))

@@ -64,7 +64,8 @@ fn batch() -> Bytes {
 fn replica_fetches_do_not_read_idle_partitions() {
     let [alone, among_idle] = [1, IDLE_PARTITIONS].map(|idle_partitions| {
         let fixture = Fixture::new(2, idle_partitions);
-        let (busy, idle) = (fixture.reads("busy"), fixture.reads("idle"));
+        let busy = fixture.reads("busy");
+        let idle = fixture.reads("idle");
         assert!(idle >= u64::from(idle_partitions.unsigned_abs()), "a new session reads every partition");
         fixture.run(|kafka| async move {
             for _ in 0..20 {
@@ -82,7 +83,8 @@ fn replica_fetches_do_not_read_idle_partitions() {
 #[test]
 fn follower_of_an_idle_partition_is_in_sync_as_long_as_its_session_fetches() {
     let fixture = Fixture::new(2, 1);
-    let (cluster, shrinks) = (&fixture.cluster, fixture.isr_shrinks());
+    let cluster = &fixture.cluster;
+    let shrinks = fixture.isr_shrinks();
     cluster.world.run_for(LAG_MAX * 2);
     // The follower's progress is delayed beyond the next ISR check, but by less than the lag limit.
     let isolate = || cluster.world.network().partition(&cluster.brokers[0].machine, &cluster.brokers[1].machine);
@@ -120,7 +122,8 @@ impl SessionConsumer {
         let request = FetchRequest { session_id: self.session_id, session_epoch: self.epoch, ..request };
         let peer = self.kafka.peer(1).expect("metadata should be available");
         let response = peer.call(&request, self.version, SECOND * 5).await.expect("request should succeed");
-        (self.session_id, self.epoch) = (response.session_id, self.epoch + 1);
+        self.session_id = response.session_id;
+        self.epoch = self.epoch + 1;
         response
     }
 
@@ -154,7 +157,8 @@ fn consumer_session_reads_and_lists_only_changed_partitions() {
         let fixture = Fixture::new(1, IDLE_PARTITIONS);
         fixture.run(move |kafka| async move {
             kafka.refresh(&["busy", "idle"]).await.expect("request should succeed");
-            let (mut consumer, len) = (SessionConsumer { kafka, version, session_id: 0, epoch: 0 }, batch().len());
+            let mut consumer = SessionConsumer { kafka, version, session_id: 0, epoch: 0 };
+            let len = batch().len();
             consumer.produce_later("busy", SECOND / 10);
             let topics = vec![consumer.topic("busy", 1, 0), consumer.topic("idle", IDLE_PARTITIONS, 0)];
             let full = consumer.fetch(topics, 1).await;
@@ -217,7 +221,8 @@ fn min_bytes_counts_available_bytes_up_to_the_limit_of_each_partition() {
             }
         }
         let consumer = SessionConsumer { kafka, version: 15, session_id: 0, epoch: 0 };
-        let (limit, large) = (2 * len + 1, 1 << 20);
+        let limit = 2 * len + 1;
+        let large = 1 << 20;
         for (names, offset, partition_max_bytes, max_bytes, min_bytes, waits) in [
             (&["busy"][..], 0, limit, large, limit, false),
             (&["busy"], 0, limit, large, limit + 1, true),
@@ -234,7 +239,8 @@ fn min_bytes_counts_available_bytes_up_to_the_limit_of_each_partition() {
             topics.iter_mut().for_each(|topic| topic.partitions[0].partition_max_bytes = partition_max_bytes);
             let request = FetchRequest { max_wait_ms: 1000, min_bytes, max_bytes, topics, ..Default::default() };
             for isolation_level in [0, 1] {
-                let (request, started) = (FetchRequest { isolation_level, ..request.clone() }, now());
+                let request = FetchRequest { isolation_level, ..request.clone() };
+                let started = now();
                 let peer = consumer.kafka.peer(1).expect("metadata should be available");
                 peer.call(&request, consumer.version, SECOND * 5).await.expect("request should succeed");
                 assert_eq!(now() - started >= SECOND, waits, "{request:?}");
@@ -259,7 +265,8 @@ fn unread_response_without_records_counts_against_the_response_memory() {
             kafka.send("busy", &batch()).await;
         }
         let address = kafka.peer(1).expect("metadata should be available").address().clone();
-        let (mut consumer, len) = (SessionConsumer { kafka, version: 15, session_id: 0, epoch: 0 }, batch().len());
+        let mut consumer = SessionConsumer { kafka, version: 15, session_id: 0, epoch: 0 };
+        let len = batch().len();
         let stream = Stream::connect(&address.host, address.port).await.expect("the broker is up");
         let header = RequestHeader { api_key: ApiKey::Fetch, api_version: 15, correlation_id: 1, client_id: None };
         let request = FetchRequest { topics: vec![unknown_topic(30_000)], ..Default::default() };
@@ -276,7 +283,8 @@ fn unread_response_without_records_counts_against_the_response_memory() {
 async fn fetch_as_replica(kafka: &KafkaClient, replica_id: i32, number: u64, partitions: i32) -> bool {
     let state = Some(FollowerFetchState { is_paused: true, ..FollowerFetchState::default() });
     let changes = vec![PartitionDelta { index: 0, offset_delta: OffsetDelta::ZERO, state }];
-    let (sequence, wants) = (FetchSequence { session: 1, number }, FetchPreference::Bytes);
+    let sequence = FetchSequence { session: 1, number };
+    let wants = FetchPreference::Bytes;
     let request = FetchRequest {
         max_wait_ms: if partitions == 0 { 1000 } else { 0 },
         topics: (partitions > 0).then(|| unknown_topic(partitions)).into_iter().collect(),
@@ -290,7 +298,8 @@ async fn fetch_as_replica(kafka: &KafkaClient, replica_id: i32, number: u64, par
 #[test]
 fn replica_sessions_of_unregistered_brokers_are_bounded_and_evict_no_follower() {
     let fixture = Fixture::new(2, 2);
-    let (hosts, reads) = (fixture.cluster.hosts(), fixture.reads("idle"));
+    let hosts = fixture.cluster.hosts();
+    let reads = fixture.reads("idle");
     fixture.run(|kafka| async move {
         let mut clients = Vec::new();
         for replica_id in 100..112 {

@@ -83,7 +83,8 @@ impl Fixture {
         };
         let partitions = (0..).zip(assignment).map(|(index, _)| (TOPIC.to_owned(), index)).collect();
         let fixture = Self { tier, partitions, writers: 0 };
-        let (assignment, configs) = (assignment.iter().map(|replicas| replicas.to_vec()).collect(), configs.to_vec());
+        let assignment = assignment.iter().map(|replicas| replicas.to_vec()).collect();
+        let configs = configs.to_vec();
         fixture.run(async move |kafka| kafka.create_assigned_topic(TOPIC, assignment, &configs).await);
         checks::wait_full_isr(&fixture, &fixture.partitions);
         fixture
@@ -105,7 +106,8 @@ impl Fixture {
     fn spawn_writer(&mut self, workload: Workload) {
         self.writers += 1;
         let workload = Workload { writer: format!("w{}", self.writers), ..workload };
-        let (kafka, history) = (KafkaClient::new(&workload.writer, &self.hosts()), &self.tier.history);
+        let kafka = KafkaClient::new(&workload.writer, &self.hosts());
+        let history = &self.tier.history;
         self.spawn_awaited(history, producer::run(kafka, history.clone(), workload, self.world.random()));
     }
 
@@ -130,7 +132,8 @@ impl Fixture {
 
     /// Starts to move a partition to these brokers.
     pub fn reassign(&self, tp: &TopicPartition, replicas: &[i32]) {
-        let (tp, replicas) = (tp.clone(), replicas.to_vec());
+        let tp = tp.clone();
+        let replicas = replicas.to_vec();
         assert_eq!(self.run(async move |kafka| kafka.reassign(&tp, Some(replicas)).await), ErrorCode::None);
     }
 

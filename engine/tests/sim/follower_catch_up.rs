@@ -69,7 +69,8 @@ impl Fixture {
 
     /// Kills the second broker, restarts it after `downtime`, and measures its catch-up.
     fn restart_follower_after(&mut self, downtime: Duration) -> CatchUp {
-        let (leader, follower) = (0, 1);
+        let leader = 0;
+        let follower = 1;
         self.cluster.crash_broker(follower, Crash::Kill);
         let sequence =
             |cluster: &Cluster| cluster.last_object(leader).expect("broker should have uploaded a WAL object").1;

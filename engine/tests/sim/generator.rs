@@ -128,7 +128,8 @@ impl Scenario {
             // This makes garbage collection of sequenced WAL streams run twice as often.
             self.spec.configs.push(("remote.wal.retention.ms", "1000".to_owned()));
         }
-        let (wal, by_objects) = (random.ratio(2, 3), random.ratio(1, 2));
+        let wal = random.ratio(2, 3);
+        let by_objects = random.ratio(1, 2);
         let configs =
             [("remote.storage.enable", "true"), ("internal.segment.bytes", "20000"), ("local.retention.bytes", "5000")];
         let mut configs: Vec<_> = configs.map(|(name, value)| (name, value.to_owned())).into();
@@ -161,7 +162,8 @@ impl Scenario {
         // keeps only recent records.
         if random.ratio(1, 5) && self.topics.iter().all(|topic| topic.replicas > 1) {
             self.spec.read_replicas = 1;
-            let (at, fault) = (random.duration(&(Duration::ZERO..RUN_DURATION)), Fault::Kill(self.spec.brokers));
+            let at = random.duration(&(Duration::ZERO..RUN_DURATION));
+            let fault = Fault::Kill(self.spec.brokers);
             let ends_at = at + random.duration(&FAULT_DURATION);
             self.steps.extend([(at, Step::Inject(fault)), (ends_at, Step::StartBroker(self.spec.brokers))]);
             self.steps.sort_by_key(|(at, _)| *at);
@@ -263,7 +265,8 @@ impl Scenario {
             self.steps.extend([(at, Step::Inject(stop.clone())), (starts, Step::Heal(stop))]);
             at = starts + random.duration(&(Duration::from_millis(50)..Duration::from_millis(2500)));
         }
-        (self.runs_elections, self.is_planned) = (true, true);
+        self.runs_elections = true;
+        self.is_planned = true;
         self
     }
 }

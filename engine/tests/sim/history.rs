@@ -159,12 +159,14 @@ impl History {
 
     /// Records and checks the batches of a fetch response. Returns the offset after the last batch.
     pub fn on_fetch(&self, tp: &TopicPartition, who: &str, from: i64, high_watermark: i64, records: &Bytes) -> i64 {
-        let (mut next, is_compacted) = (from, self.is_compacted(tp));
+        let mut next = from;
+        let is_compacted = self.is_compacted(tp);
         for batch in check_replicated(records) {
             let batch =
                 batch.unwrap_or_else(|end| panic!("{who} received corrupt batches for {tp:?} at {from}: {end}"));
             let header = &batch.header;
-            let (base, last) = (header.base_offset.get(), header.last_offset().get());
+            let base = header.base_offset.get();
+            let last = header.last_offset().get();
             assert!(
                 last < high_watermark,
                 "{who} read {tp:?} at {last}, at or above the high watermark {high_watermark} of the same response"
@@ -183,7 +185,8 @@ impl History {
 
     /// Like [`Self::commit`], for a decoded record. Also checks that its key and its value match its text.
     pub fn commit_record(&self, tp: &TopicPartition, placed: &PlacedRecord<'_>, who: &str) {
-        let (record, offset) = (&placed.record, placed.offset.get());
+        let record = &placed.record;
+        let offset = placed.offset.get();
         let text = record_text(record).expect("records should have a value or a header");
         assert!(
             !self.is_compacted(tp) || (record.key == record_key(text) && record.value.is_none() == is_tombstone(text)),

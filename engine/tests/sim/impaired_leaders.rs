@@ -28,7 +28,9 @@ impl Scenario {
             return self;
         }
         let mut ms = |range| Duration::from_millis(random.within(range));
-        let (from, until, killed_at) = (ms(300..3000), ms(9000..13_000), ms(8000..12_000));
+        let from = ms(300..3000);
+        let until = ms(9000..13_000);
+        let killed_at = ms(8000..12_000);
         let fault = Fault::BucketDownFor(random.index(self.spec.brokers));
         self.steps.extend([(from, Step::Inject(fault.clone())), (until, Step::Heal(fault))]);
         if random.ratio(1, 2) {
@@ -56,11 +58,10 @@ impl Fixture {
     }
 
     pub fn write_to(cluster: Cluster) -> Self {
-        let (tp, history) = (("ledger".to_owned(), 0), History::new());
-        let (kafka, replicas) = (
-            KafkaClient::new("admin", &cluster.hosts()),
-            cluster.brokers.len().try_into().expect("there are few brokers"),
-        );
+        let tp = ("ledger".to_owned(), 0);
+        let history = History::new();
+        let kafka = KafkaClient::new("admin", &cluster.hosts());
+        let replicas = cluster.brokers.len().try_into().expect("there are few brokers");
         let creating = async move { kafka.create_topic("ledger", 1, replicas, &[("remote.wal.ack", "object")]).await };
         cluster.world.block_on(&cluster.client_machine, 60 * SECOND, creating).expect("topic creation timed out");
         let workload = Workload { pause: SECOND / 50..SECOND / 10, ..Workload::steady(&tp, "writer", Acks::All) };
@@ -159,7 +160,8 @@ fn leader_whose_zonal_bucket_has_failed_hands_over_to_another_zone() {
 fn abandoned_uploads_that_complete_late_lose_no_records() {
     for seed in sample_seeds(1..=4) {
         let random = &mut Random::seeded(seed);
-        let (broker, until) = (random.index(3), random.within(7500..10_000));
+        let broker = random.index(3);
+        let until = random.within(7500..10_000);
         let pause = SECOND / 50..SECOND / 10;
         let load = Load { leader_writers: 1, in_flight: 3, pause, ..Load::default() };
         let killed_at = until + random.within(0..3000);

@@ -74,7 +74,8 @@ fn label_from_before_controller_restore_is_renewed_while_it_is_needed() {
         cluster.bucket.age(HOUR * 24 * 30);
         cluster.world.run_for(SEVERAL_SCANS);
         assert!(["wal/", "gapless/"].iter().all(|kind| count_objects(cluster, &first, kind) > 0));
-        let (store, space) = (cluster.bucket_readers().remove(0), KeySpace::new("wal", &first));
+        let store = cluster.bucket_readers().remove(0);
+        let space = KeySpace::new("wal", &first);
         let age = async move { wall_clock_ms() - modified_ms(&*store, &space).await.unwrap().unwrap() };
         cluster.world.block_on(&cluster.client_machine, MINUTE, age).expect("the bucket is available") < 60_000
     };

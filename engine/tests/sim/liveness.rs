@@ -141,7 +141,9 @@ impl Fixture {
 
     /// Runs for two seconds and asserts that replication uses only the remote WAL.
     fn assert_uses_remote_wal(&self) {
-        let (bytes, references, before) = (self.bytes_out(), self.references_out(), self.acknowledged());
+        let bytes = self.bytes_out();
+        let references = self.references_out();
+        let before = self.acknowledged();
         self.run_for(SECOND * 2);
         assert_eq!(self.bytes_out() - bytes, 0, "records were replicated directly");
         assert!(self.references_out() > references, "no object references were sent");
@@ -280,7 +282,8 @@ fn followers_read_compressed_slices() {
     fixture.run_for(SECOND * 2);
     fixture.assert_uses_remote_wal();
     let objects = fixture.cluster.objects().into_iter().filter_map(|key| fixture.cluster.bucket.object(&key));
-    let (mut stored, mut raw) = (0, 0);
+    let mut stored = 0;
+    let mut raw = 0;
     for object in objects {
         let head = read_head(&object).expect("the bucket should hold only WAL objects");
         for slice in head.slices().filter(|slice| slice.codec == Compression::Zstd) {
@@ -339,7 +342,8 @@ fn bucket_outage_falls_back_to_direct_replication_and_recovers() {
     fixture.run_for(SECOND * 2);
     fixture.assert_uses_remote_wal();
     fixture.cluster.bucket.change_faults(|faults| faults.availability = Availability::Down);
-    let (bytes, references) = (fixture.bytes_out(), fixture.references_out());
+    let bytes = fixture.bytes_out();
+    let references = fixture.references_out();
     // The initial fallback may delay an acknowledgement by more than a second.
     fixture.run_for(SECOND * 2);
     fixture.run_acknowledged(58);
@@ -370,13 +374,15 @@ fn broker_without_bucket_access_falls_back_and_recovers() {
     fixture.write(5..15);
     fixture.run_for(SECOND * 2);
     fixture.assert_uses_remote_wal();
-    let (disconnected, leader) = (1, 0);
+    let disconnected = 1;
+    let leader = 0;
     let name = fixture.cluster.brokers[disconnected].machine.name();
     let bytes_in = |fixture: &Fixture, broker: usize| {
         fixture.cluster.brokers[broker].metric("kafka_server_brokertopicmetrics_replicationbytesin_total", "steady")
     };
     let objects = |fixture: &Fixture| fixture.cluster.brokers[leader].metric("sakia_wal_objects_total", "");
-    let (before, written) = ([leader, disconnected].map(|broker| bytes_in(&fixture, broker)), objects(&fixture));
+    let before = [leader, disconnected].map(|broker| bytes_in(&fixture, broker));
+    let written = objects(&fixture);
     fixture.cluster.bucket.change_faults(|faults| {
         faults.partitioned_clients.insert(name);
     });
@@ -500,7 +506,8 @@ fn outage_of_one_bucket_affects_only_leaders_that_use_it() {
 /// Covers R13.
 #[test]
 fn broker_uses_another_bucket_if_its_own_is_down_at_registration() {
-    let (buckets, leads_again) = ("remote.wal.storage.url", "leader.imbalance.check.interval.seconds");
+    let buckets = "remote.wal.storage.url";
+    let leads_again = "leader.imbalance.check.interval.seconds";
     let mut fixture = Fixture::with(30, vec![(buckets, TWO_BUCKETS.to_owned()), (leads_again, "1".to_owned())]);
     fixture.write(5..15);
     fixture.run_for(SECOND * 2);

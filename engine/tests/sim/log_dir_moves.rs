@@ -72,7 +72,8 @@ impl Fixture {
     fn produce(&self, pause: Duration) {
         let steady = Workload::steady(&self.tp, "writer", Acks::All);
         let workload = Workload { in_flight: 3, pause: pause..2 * pause, value_bytes: 100..400, ..steady };
-        let (kafka, random) = (KafkaClient::new("writer", &self.cluster.hosts()), self.cluster.world.random());
+        let kafka = KafkaClient::new("writer", &self.cluster.hosts());
+        let random = self.cluster.world.random();
         self.cluster.spawn_awaited(&self.history, producer::run(kafka, self.history.clone(), workload, random));
         self.wait_for_writes(100);
     }
@@ -107,7 +108,8 @@ impl Fixture {
 
     /// Returns the paths of a partition's directories on the disk, including future and deleted ones.
     fn dirs_of(&self, broker: usize, (topic, index): &TopicPartition) -> Vec<String> {
-        let (disk, prefix) = (self.cluster.brokers[broker].machine.disk(), format!("{topic}-{index}"));
+        let disk = self.cluster.brokers[broker].machine.disk();
+        let prefix = format!("{topic}-{index}");
         let list = |dir| disk.list_dir(dir).unwrap_or_default().into_iter().map(move |name| (dir, name));
         let found = DIRS.into_iter().flat_map(list).filter(|(_, name)| name.starts_with(&prefix));
         found.map(|(dir, name)| format!("{dir}/{name}")).collect()
@@ -168,8 +170,10 @@ fn compacted_partitions_of_a_busy_coordinator_move() {
     let configs = vec![("log.cleaner.backoff.ms", "20".to_owned())];
     let fixture = Fixture::start(1, &ClusterSpec { configs, ..ClusterSpec::default() }, &[]);
     fixture.create_topic(OFFSETS, &[("internal.segment.bytes", "500"), ("min.cleanable.dirty.ratio", "0")]);
-    let (cluster, history) = (&fixture.cluster, &fixture.history);
-    let (kafka, random) = (KafkaClient::new("commits", &cluster.hosts()), cluster.world.random());
+    let cluster = &fixture.cluster;
+    let history = &fixture.history;
+    let kafka = KafkaClient::new("commits", &cluster.hosts());
+    let random = cluster.world.random();
     let committing = offset_commits::run(kafka, history.clone(), "group".to_owned(), fixture.tp.clone(), random);
     cluster.spawn_awaited(history, committing);
     cluster.world.run_for(2 * SECOND);
@@ -190,7 +194,8 @@ fn crash_at_any_step_leaves_exactly_one_log() {
         fixture.produce(20 * MS);
         let deleting = async |kafka: Rc<KafkaClient>| kafka.delete_records(&(TOPIC.to_owned(), 0), 50).await;
         assert_eq!(fixture.with_client(deleting).expect("the broker should respond").low_watermark, 50);
-        let (mut has_completed, mut has_crashed_between_renames) = (false, false);
+        let mut has_completed = false;
+        let mut has_crashed_between_renames = false;
         for changes in 1..100 {
             let [_, there] = fixture.here_and_there(0, &tp);
             assert_eq!(fixture.alter(0, &tp, there), ErrorCode::None);
@@ -198,7 +203,8 @@ fn crash_at_any_step_leaves_exactly_one_log() {
             let files =
                 || Vec::from_iter(fixture.dirs_of(0, &tp).into_iter().map(|dir| (disk.list_dir(&dir).ok(), dir)));
             for _ in 0..changes {
-                let (seen, is_done) = (files(), || fixture.is_only_in(0, &tp, there));
+                let seen = files();
+                let is_done = || fixture.is_only_in(0, &tp, there);
                 fixture.cluster.world.run_until(MINUTE, |_| files() != seen || is_done()).expect("the move advances");
                 has_completed = is_done();
                 if !has_crashed_between_renames && fixture.cluster.brokers[0].partition_dir(&tp).is_none() {

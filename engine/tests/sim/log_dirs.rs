@@ -73,7 +73,8 @@ fn dir_of(cluster: &Cluster, broker: usize, tp: &TopicPartition) -> Option<&'sta
 /// Returns a partition's metadata according to one broker.
 fn view(cluster: &Cluster, broker: usize, (topic, partition): &TopicPartition) -> PartitionView {
     let kafka = KafkaClient::new("asking", &cluster.hosts()[broker..=broker]);
-    let (topic, partition) = (topic.clone(), usize::try_from(*partition).expect("index is not negative"));
+    let topic = topic.clone();
+    let partition = usize::try_from(*partition).expect("index is not negative");
     let asking = async move { kafka.partition(&topic, partition).await };
     let result = cluster.world.block_on(&cluster.client_machine, MINUTE, asking).expect("request timed out");
     result.expect("metadata should be available").1
@@ -85,7 +86,8 @@ pub fn acknowledged(history: &History, tp: &TopicPartition) -> usize {
 
 /// Sends one record with acks=1 to a broker, and returns the error code.
 pub fn produce_error(cluster: &Cluster, broker: usize, tp: &TopicPartition) -> ErrorCode {
-    let (kafka, id) = (KafkaClient::new("probe", &cluster.hosts()), cluster.brokers[broker].id);
+    let kafka = KafkaClient::new("probe", &cluster.hosts());
+    let id = cluster.brokers[broker].id;
     let (name, index) = tp.clone();
     let sending = async move {
         let records = Some(producer::encode(BatchBuilder::new(Compression::None), &[Bytes::from_static(b"probe")]));
@@ -101,7 +103,8 @@ pub fn produce_error(cluster: &Cluster, broker: usize, tp: &TopicPartition) -> E
 
 /// Returns the path, the error and the number of partitions of `TOPIC` for each of a broker's log directories.
 fn describe_log_dirs(cluster: &Cluster, broker: usize) -> Vec<(String, ErrorCode, usize)> {
-    let (kafka, id) = (KafkaClient::new("admin", &cluster.hosts()), cluster.brokers[broker].id);
+    let kafka = KafkaClient::new("admin", &cluster.hosts());
+    let id = cluster.brokers[broker].id;
     let describing = async move {
         kafka.refresh(&[]).await.expect("metadata should be available");
         let request = DescribeLogDirsRequest { topics: None };
@@ -141,7 +144,8 @@ fn failed_drive_of_a_leader_moves_only_its_own_partitions() {
             let (mut cluster, partitions) = start(seed, 2, 2, &[]);
             let history = produce(&cluster, &partitions);
             let leader = checks::leader_of(&cluster, &partitions[0]);
-            let (id, other) = (cluster.brokers[leader].id, 1 - leader);
+            let id = cluster.brokers[leader].id;
+            let other = 1 - leader;
             let failed = dir_of(&cluster, leader, &partitions[0]).expect("the leader has a log");
             let before: Vec<_> = partitions.iter().map(|tp| view(&cluster, other, tp)).collect();
             fail_drive(&cluster, leader, failed);

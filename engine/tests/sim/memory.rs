@@ -51,7 +51,8 @@ fn idle_log_tails_are_evicted_on_leader_and_follower() {
 fn follower_with_more_shards_replicates_batches_above_its_share_of_memory() {
     let configs = vec![("memory.tail.bytes", "16777216".to_owned())];
     let mut cluster = Cluster::started(11, &ClusterSpec { configs, ..ClusterSpec::default() });
-    let (admin, limit) = (KafkaClient::new("admin", &cluster.hosts()), "4000000");
+    let admin = KafkaClient::new("admin", &cluster.hosts());
+    let limit = "4000000";
     let creating = async move {
         let configs = [("min.insync.replicas", "2"), ("max.message.bytes", limit), ("segment.bytes", limit)];
         admin.create_topic("large", 1, 2, &configs).await;

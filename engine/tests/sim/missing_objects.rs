@@ -111,7 +111,8 @@ fn corrupt(cluster: &Cluster, key: ObjectKey, byte: usize) {
 
 /// Returns the high watermark one second after a leader starts serving, or `None` if none does within `limit`.
 fn wait_for_high_watermark(cluster: &Cluster, tp: &TopicPartition, limit: Duration) -> Option<i64> {
-    let (kafka, topic) = (KafkaClient::new("reading", &cluster.hosts()), tp.0.clone());
+    let kafka = KafkaClient::new("reading", &cluster.hosts());
+    let topic = tp.0.clone();
     let request = async move {
         loop {
             let _ = kafka.refresh(&[&topic]).await;
@@ -129,7 +130,8 @@ fn wait_for_high_watermark(cluster: &Cluster, tp: &TopicPartition, limit: Durati
 
 /// Triggers an unclean election, retrying until a candidate is available.
 pub fn elect_unclean(cluster: &Cluster, tp: &TopicPartition) -> ErrorCode {
-    let (kafka, tp) = (KafkaClient::new("electing", &cluster.hosts()), tp.clone());
+    let kafka = KafkaClient::new("electing", &cluster.hosts());
+    let tp = tp.clone();
     let electing = async move {
         loop {
             match kafka.elect_uncleanly(&tp).await {
@@ -255,7 +257,8 @@ fn backfill_blocked_by_missing_object_completes_after_delete_records() {
         let after = write(&cluster, &tp, "w1", 100);
         let local = || checks::read_replica_log(&cluster.brokers[0], &tp).expect("replica should have a log").values;
         assert_eq!(local(), after, "seed {seed}: the backfill should be blocked");
-        let (kafka, deleted) = (KafkaClient::new("deleting", &cluster.hosts()), tp.clone());
+        let kafka = KafkaClient::new("deleting", &cluster.hosts());
+        let deleted = tp.clone();
         let deleting = async move { kafka.delete_records(&deleted, missing.end).await };
         let response =
             cluster.world.block_on(&cluster.client_machine, MINUTE, deleting).expect("request should complete");

@@ -134,7 +134,8 @@ pub fn ack_switches_during_bucket_outages(random: &mut Random) -> ScenarioBuilde
         with_object_acks(2).with_ack_switches().load(Load { writers: 2, in_flight: 3, ..Load::default() });
     for number in 0..3 {
         let at = 700 + number * 2500 + random.within(0..800);
-        let (fails, dies) = (at + random.within(0..300), at + random.within(200..1500));
+        let fails = at + random.within(0..300);
+        let dies = at + random.within(200..1500);
         builder = builder
             .during(fails..fails + random.within(300..2200), &Fault::BucketDown)
             .during(
@@ -471,9 +472,11 @@ fn full_upload_queue_delays_writes_unless_the_bucket_is_unavailable() {
     let tp = create(&cluster, 1);
     // Sends three times the size of the queue at once, and returns the distinct error codes.
     let write_concurrently = || {
-        let (hosts, tp) = (cluster.hosts(), tp.clone());
+        let hosts = cluster.hosts();
+        let tp = tp.clone();
         let write = move |_| {
-            let (kafka, (topic, partition)) = (KafkaClient::new("writer", &hosts), tp.clone());
+            let kafka = KafkaClient::new("writer", &hosts);
+            let (topic, partition) = tp.clone();
             spawn(TaskPriority::Foreground, async move {
                 let records = producer::encode(BatchBuilder::new(Compression::None), &[vec![7; 256 << 10].into()]);
                 let (id, view) = kafka.partition(&topic, 0).await.expect("metadata should be available");
@@ -631,7 +634,8 @@ fn garbage_collection_keeps_up_on_slow_bucket() {
         cluster.spawn_awaited(&history, writer);
     }
     cluster.world.run_for(Duration::from_secs(40));
-    let (written, left) = (cluster.metric("sakia_wal_objects_total", ""), count_sequenced_objects(&cluster));
+    let written = cluster.metric("sakia_wal_objects_total", "");
+    let left = count_sequenced_objects(&cluster);
     assert!(written > 1200, "{written} objects in 40 seconds");
     assert!(
         u64::try_from(left).expect("value fits the target type") * 3 < written,
@@ -714,7 +718,8 @@ fn delete_records_removes_wal_objects() {
     cluster.world.run_for(MINUTE);
     let written = count_sequenced_objects(&cluster);
     assert!(written > 100, "objects with readable records must be kept, but only {written} exist");
-    let (kafka, deleted) = (KafkaClient::new("deleting", &cluster.hosts()), tp.clone());
+    let kafka = KafkaClient::new("deleting", &cluster.hosts());
+    let deleted = tp.clone();
     let deleting = async move { kafka.delete_records(&deleted, 500).await };
     let response = cluster
         .world

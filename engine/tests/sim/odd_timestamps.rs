@@ -53,8 +53,11 @@ impl Scenario {
 
 /// Creates the topic and starts its producer, which sends runs of similar timestamps that can fill whole segments.
 pub fn start(run: &Simulation, topic: &Topic) {
-    let (cluster, history, topic) = (&run.cluster, run.history.clone(), topic.clone());
-    let (kafka, mut random) = (KafkaClient::new("odd-timestamps", &cluster.hosts()), cluster.world.random().fork());
+    let cluster = &run.cluster;
+    let history = run.history.clone();
+    let topic = topic.clone();
+    let kafka = KafkaClient::new("odd-timestamps", &cluster.hosts());
+    let mut random = cluster.world.random().fork();
     cluster.spawn_awaited(&run.history, async move {
         let configs: Vec<(&str, &str)> = topic.configs.iter().map(|(name, value)| (*name, value.as_str())).collect();
         kafka.create_topic(&topic.name, topic.partitions, topic.replicas, &configs).await;
@@ -71,7 +74,8 @@ pub fn start(run: &Simulation, topic: &Topic) {
 }
 
 fn encode(timestamps_ms: &[i64], value_bytes: usize) -> Bytes {
-    let (mut builder, value) = (BatchBuilder::new(Compression::None), vec![b'v'; value_bytes]);
+    let mut builder = BatchBuilder::new(Compression::None);
+    let value = vec![b'v'; value_bytes];
     for &timestamp_ms in timestamps_ms {
         builder.push(NewRecord { timestamp_ms, value: Some(&value), ..NewRecord::default() });
     }
@@ -126,7 +130,8 @@ fn remote_segments_without_timestamps_are_skipped_by_lookups_and_expire_on_time(
     let kafka = KafkaClient::new("writing", &cluster.hosts());
     // Each batch fills a segment.
     let writing = async move {
-        let (now_ms, mut offsets) = (wall_clock_ms() + 1, Vec::new());
+        let now_ms = wall_clock_ms() + 1;
+        let mut offsets = Vec::new();
         for timestamp_ms in [NO_TIMESTAMP, now_ms, NO_TIMESTAMP, NO_TIMESTAMP] {
             sleep(Duration::from_millis(100)).await;
             offsets.push(kafka.send("cold", &encode(&[timestamp_ms], 19_900)).await);

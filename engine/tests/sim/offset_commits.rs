@@ -22,7 +22,8 @@ const STALE_READ_TIMEOUT: Duration = Duration::from_secs(15);
 pub async fn run(kafka: Rc<KafkaClient>, history: Rc<History>, group: String, tp: TopicPartition, mut random: Random) {
     let mut acknowledged = -1;
     let mut in_doubt = BTreeSet::new();
-    let (progress, name) = (&history.progress_checker, format!("the offset commits of {group}"));
+    let progress = &history.progress_checker;
+    let name = format!("the offset commits of {group}");
     progress.watch(&name);
     for offset in 0.. {
         let started_at = now();

@@ -47,7 +47,8 @@ impl Fixture {
         let (mut replicas, mut others): (Vec<usize>, Vec<usize>) =
             (0..cluster.brokers.len()).partition(|number| holders.contains(&cluster.brokers[*number].id));
         replicas.retain(|number| *number != leader);
-        let (follower, non_replica) = (replicas.pop().expect("two replicas"), others.pop().expect("three brokers"));
+        let follower = replicas.pop().expect("two replicas");
+        let non_replica = others.pop().expect("three brokers");
         let history = History::new();
         let writing = Workload::steady(&tp, "w0", Acks::All);
         let kafka = KafkaClient::new("w0", &cluster.hosts());
@@ -108,14 +109,16 @@ fn configs(pairs: &[(&'static str, &str)]) -> Vec<(&'static str, String)> {
 pub fn collector_with_stale_image_keeps_objects_of_new_topic() {
     let configs = configs(&[("remote.wal.retention.ms", "1000")]);
     let mut cluster = Cluster::started(1, &ClusterSpec { configs, ..ClusterSpec::default() });
-    let (cleaner, writer) = (0, 1);
+    let cleaner = 0;
+    let writer = 1;
     cluster.crash_broker(writer, Crash::Kill);
     cluster.world.run_for(3 * SECOND);
     cluster.world.network().partition(&cluster.brokers[cleaner].machine, &cluster.controllers[0].machine);
     cluster.start_broker(writer);
     cluster.world.run_for(3 * SECOND);
     let [admin, kafka] = ["admin", "w0"].map(|name| KafkaClient::new(name, &cluster.hosts()[writer..]));
-    let (tp, history) = (("orders".to_owned(), 0), History::new());
+    let tp = ("orders".to_owned(), 0);
+    let history = History::new();
     let creating = async move { admin.create_topic("orders", 1, 1, &[("remote.wal.ack", "object")]).await };
     cluster.world.block_on(&cluster.client_machine, MINUTE, creating).expect("topic creation timed out");
     let writing = Workload::steady(&tp, "w0", Acks::All);
@@ -208,7 +211,8 @@ fn start_with_short_retention(seed: u64, segment_ms: &'static str) -> Cluster {
 fn corrupt_header(cluster: &Cluster, key: &ObjectKey) {
     let mut bytes = cluster.bucket.object(key).expect("file or object should exist").to_vec();
     bytes[40] ^= 1;
-    let (bucket, key) = (cluster.bucket.clone(), key.clone());
+    let bucket = cluster.bucket.clone();
+    let key = key.clone();
     let corrupting = async move { bucket.overwrite(&key, bytes.into()) };
     cluster.world.block_on(&cluster.client_machine, SECOND, corrupting).expect("task should complete immediately");
 }
@@ -232,10 +236,8 @@ fn corrupt_object_does_not_block_collection_of_other_streams() {
     let left = ids.into_iter().filter(|id| Some(*id) != present).map(|id| space.sequenced_prefix(id));
     // Sort the prefixes in the bucket's listing order.
     let left: BTreeSet<String> = left.collect();
-    let (first, others) = (
-        left.first().expect("the crashed processes should have left streams"),
-        left.iter().skip(1).collect::<Vec<_>>(),
-    );
+    let first = left.first().expect("the crashed processes should have left streams");
+    let others = left.iter().skip(1).collect::<Vec<_>>();
     let mut objects = keys.into_iter().filter(|key| key.as_str().starts_with(first));
     let [earlier, _, corrupted] = std::array::from_fn(|_| objects.next().expect("the stream has objects"));
     corrupt_header(&cluster, &corrupted);

@@ -231,7 +231,8 @@ impl PrefixChecker {
         for name in &names[segment_index(&seen).unwrap_or(0)..] {
             let content = log.content_from(name, position);
             for batch in scan(&content) {
-                let (base, next) = (batch.header.base_offset.get(), batch.header.next_offset().get());
+                let base = batch.header.base_offset.get();
+                let next = batch.header.next_offset().get();
                 let follows = seen.next.is_none_or(|end| end == base);
                 if next > *high_watermark || (!follows && may_be_incomplete) {
                     return seen;
@@ -269,7 +270,8 @@ impl PrefixChecker {
     ) -> Cursor {
         let CheckedReplica { broker, tp, high_watermark, log } = replica;
         let topic = machine.disk().content(format!("{LOG_DIR}/{}-{}/{PARTITION_FILE}", tp.0, tp.1));
-        let (from, mut end) = (known.next.unwrap_or(0), 0);
+        let from = known.next.unwrap_or(0);
+        let mut end = 0;
         if let (Ok(topic), Some(log)) = (topic, log) {
             let first = log.segments.iter().rposition(|name| base_offset(name) <= from).unwrap_or(0);
             for name in &log.segments[first..] {
@@ -291,7 +293,8 @@ impl PrefixChecker {
 
     fn compare(&self, replica: &CheckedReplica<'_>, topic: &[u8], batch: &StoredBatch<'_>, history: &History) {
         let CheckedReplica { broker, tp, high_watermark, .. } = replica;
-        let (base, next) = (batch.header.base_offset.get(), batch.header.next_offset().get());
+        let base = batch.header.base_offset.get();
+        let next = batch.header.next_offset().get();
         let mut histories = self.histories.borrow_mut();
         let committed = histories.entry((topic.to_vec(), tp.1)).or_default();
         let overlapping = committed.range(..next).next_back().filter(|(_, known)| known.next > base);

@@ -92,7 +92,8 @@ struct Producer {
 
 /// Produces until the run ends. Returns only after every batch it sent has been acknowledged.
 pub async fn run(kafka: Rc<KafkaClient>, history: Rc<History>, workload: Workload, random: Random) {
-    let (progress, name) = (&history.progress_checker, format!("producer {} of {:?}", workload.writer, workload.tp));
+    let progress = &history.progress_checker;
+    let name = format!("producer {} of {:?}", workload.writer, workload.tp);
     // A producer with a limit may have finished before the faults stop.
     if workload.records_max == u64::MAX {
         progress.watch(&name);
@@ -176,7 +177,9 @@ impl Producer {
         let mut responses = Vec::new();
         let sent = if self.is_known { batches.len() } else { 1 };
         for batch in &batches[..sent] {
-            let (kafka, topic, records) = (self.kafka.clone(), topic.clone(), self.encode(batch));
+            let kafka = self.kafka.clone();
+            let topic = topic.clone();
+            let records = self.encode(batch);
             responses.push(spawn(TaskPriority::Foreground, async move {
                 kafka.produce(leader, ProduceParams { topic: &topic, id, partition, acks, records: &records }).await
             }));
@@ -314,7 +317,8 @@ pub fn random_value(writer: &str, number: u64, lengths: Range<u64>, is_keyed: bo
         return value(writer, number, "", len);
     }
     let key_count = *random.pick(&KEY_COUNTS);
-    let (key, operation) = (random.below(key_count), if random.ratio(1, 5) { "delete" } else { "put" });
+    let key = random.below(key_count);
+    let operation = if random.ratio(1, 5) { "delete" } else { "put" };
     value(writer, number, &format!("{operation}=k{key} "), len)
 }
 

@@ -54,7 +54,8 @@ impl ProgressChecker {
 /// every consumer receives what was written until then.
 pub fn check(Simulation { cluster, history, consumers, .. }: &mut Simulation) {
     cluster.heal();
-    let (progress, healed_at) = (&history.progress_checker, cluster.world.now());
+    let progress = &history.progress_checker;
+    let healed_at = cluster.world.now();
     progress.healed_at.set(Some(healed_at));
     history.should_stop.set(true);
     let elapsed = || cluster.world.now() - healed_at;

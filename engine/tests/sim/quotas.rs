@@ -162,7 +162,8 @@ fn produce_rate_matches_the_quota_for_any_connections_and_after_idle_periods() {
 fn producer_without_acks_cannot_escape_a_user_quota_by_rotating_client_ids() {
     run(&start(1), async |hosts| {
         set_quota(&hosts, DEFAULT_USER, "producer_byte_rate", Some(BYTE_RATE.into())).await;
-        let (stream, records) = (Stream::connect(&hosts[0], 9092).await.unwrap(), batch(2000));
+        let stream = Stream::connect(&hosts[0], 9092).await.unwrap();
+        let records = batch(2000);
         let flood = async {
             for number in 0..1000 {
                 let client_id = Some(format!("app-{number}").into());
@@ -180,7 +181,8 @@ fn producer_without_acks_cannot_escape_a_user_quota_by_rotating_client_ids() {
 #[test]
 fn change_of_the_quota_unmutes_an_open_connection() {
     run(&start(1), async |hosts| {
-        let (peer, records) = (connect(&hosts, "app"), batch(10_000));
+        let peer = connect(&hosts, "app");
+        let records = batch(10_000);
         assert_eq!(produce(&peer, 0, 1, &records).await, Duration::ZERO);
         for (limit, next) in [(10.0, Some(1e9)), (20.0, None)] {
             set_quota(&hosts, APP, "producer_byte_rate", Some(limit)).await;
@@ -215,7 +217,8 @@ fn consume(response: FetchResponse, offsets: &mut [i64]) -> usize {
     let mut bytes = 0;
     for partition in response.responses.into_iter().flat_map(|topic| topic.partitions) {
         assert_eq!(partition.error_code, 0);
-        let (records, index) = (partition.records.unwrap_or_default(), partition.partition_index);
+        let records = partition.records.unwrap_or_default();
+        let index = partition.partition_index;
         let offset = &mut offsets[usize::try_from(index).unwrap()];
         for batch in headers(&records) {
             assert_eq!(batch.header.base_offset.get(), *offset);
@@ -228,7 +231,10 @@ fn consume(response: FetchResponse, offsets: &mut [i64]) -> usize {
 
 /// Reads all partitions in a fetch session, whose requests list only the partitions that have advanced.
 async fn consume_in_session(peer: Rc<PeerClient>, bytes: Rc<Cell<usize>>) {
-    let (mut offsets, mut sent, mut session_id, mut session_epoch) = ([0; 4], [-1; 4], 0, 0);
+    let mut offsets = [0; 4];
+    let mut sent = [-1; 4];
+    let mut session_id = 0;
+    let mut session_epoch = 0;
     loop {
         let changed = (0..).zip(offsets).zip(sent).filter(|((_, offset), sent)| offset != sent || session_id == 0);
         let request = FetchRequest { session_id, session_epoch, ..fetch_request(TOPIC, changed.map(|(at, _)| at)) };
@@ -242,7 +248,8 @@ async fn consume_in_session(peer: Rc<PeerClient>, bytes: Rc<Cell<usize>>) {
 }
 
 async fn fill_partitions(hosts: &[String], batches: Range<i32>, value_bytes: usize) {
-    let (peer, records) = (connect(hosts, "writer"), batch(value_bytes));
+    let peer = connect(hosts, "writer");
+    let records = batch(value_bytes);
     for number in batches {
         produce(&peer, number % 4, 1, &records).await;
     }
@@ -283,7 +290,8 @@ fn followers_are_exempt_from_the_quota_of_their_user() {
     let cluster = start(2);
     run(&cluster, async |hosts| {
         set_quota(&hosts, DEFAULT_USER, "consumer_byte_rate", Some(1.0)).await;
-        let (peer, started_at) = (connect(&hosts, "app"), now());
+        let peer = connect(&hosts, "app");
+        let started_at = now();
         for _ in 0..20 {
             produce(&peer, 0, -1, &batch(10_000)).await;
         }
@@ -342,7 +350,8 @@ fn mutations_beyond_the_burst_are_rejected_or_only_throttled_by_version() {
         let delete = DeleteTopicsRequest { topic_names: vec!["b".to_owned()], timeout_ms: 5000, ..Default::default() };
         assert_eq!(app().call(&delete, 5, TIMEOUT).await.unwrap().responses[0].error_code, Exceeded.code());
 
-        let (old_client, sent_at) = (app(), now());
+        let old_client = app();
+        let sent_at = now();
         let (codes, throttle_time) = create(&old_client, 5, &["d"], false).await;
         assert_eq!((codes, throttle_time.as_secs_f64().round()), (vec![Accepted], 19.0));
         assert_eq!(old_client.call(&delete, 5, TIMEOUT).await.unwrap().responses[0].error_code, 0);
@@ -400,7 +409,8 @@ fn connections_of_an_address_are_counted_across_shards() {
         assert_eq!(limit.send(&admin).await.unwrap(), ErrorCode::None);
         for _ in 0..2 {
             sleep(SECOND).await;
-            let (clients, mut served) = ([(); 10].map(|()| KafkaClient::new("app", &hosts)), 0);
+            let clients = [(); 10].map(|()| KafkaClient::new("app", &hosts));
+            let mut served = 0;
             for client in &clients {
                 served += usize::from(client.refresh(&[]).await.is_ok());
             }

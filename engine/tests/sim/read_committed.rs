@@ -70,8 +70,10 @@ impl Fixture {
     /// stays open, and is followed by a committed one that consumers must not see yet.
     fn write(&self) -> Expected {
         self.run(|kafka| async move {
-            let (mut short, mut long) = (init(&kafka, "short", V1).await, init(&kafka, "long", V2).await);
-            let (mut committed, mut pending) = (Vec::new(), Vec::new());
+            let mut short = init(&kafka, "short", V1).await;
+            let mut long = init(&kafka, "long", V2).await;
+            let mut committed = Vec::new();
+            let mut pending = Vec::new();
             for round in 0..24 {
                 pending.push(send(&mut long).await);
                 let offset = send(&mut short).await;
@@ -93,10 +95,12 @@ impl Fixture {
 
     /// Checks reads from the start and from inside transactions, from the broker with this index in `Cluster::brokers`.
     fn check(&self, broker: usize, expected: &Expected) {
-        let (broker, Expected { committed, last_stable }) = (self.cluster.brokers[broker].id, expected.clone());
+        let broker = self.cluster.brokers[broker].id;
+        let Expected { committed, last_stable } = expected.clone();
         self.run(move |kafka| async move {
             for from in [0, last_stable / 3, last_stable - 9] {
-                let (mut visible, mut next) = (Vec::new(), from);
+                let mut visible = Vec::new();
+                let mut next = from;
                 while next < last_stable {
                     next = add_visible(fetch(&kafka, broker, next).await, next, &mut visible);
                 }
@@ -189,10 +193,11 @@ async fn fetch(kafka: &KafkaClient, broker: i32, offset: i64) -> PartitionData {
 
 /// Adds the offsets of the batches that a Kafka consumer passes to its application. Returns the next fetch offset.
 fn add_visible(response: PartitionData, mut next: i64, visible: &mut Vec<i64>) -> i64 {
-    let (mut listed, mut aborted) = (response.aborted_transactions.unwrap_or_default(), BTreeSet::new());
+    let mut listed = response.aborted_transactions.unwrap_or_default();
+    let mut aborted = BTreeSet::new();
     for batch in headers(&response.records.unwrap_or_default()) {
-        let (base, producer) =
-            (batch.header.base_offset.get(), batch.header.producer.map(|producer| producer.id.get()));
+        let base = batch.header.base_offset.get();
+        let producer = batch.header.producer.map(|producer| producer.id.get());
         aborted.extend(listed.extract_if(.., |txn| txn.first_offset <= base).map(|txn| Some(txn.producer_id)));
         match TxnMarker::from_batch(batch.bytes).map(|marker| marker.result) {
             Some(TxnResult::Abort) => aborted.retain(|id| *id != producer),
@@ -235,13 +240,14 @@ pub fn truncated_abort_marker_hides_no_records() {
     let EndTxnRequest { producer_id, producer_epoch, .. } = commit;
     let node = &fixture.cluster.brokers[leader];
     fixture.cluster.world.network().partition(&node.machine, &fixture.cluster.brokers[1 - leader].machine);
-    let (id, kafka) = (node.id, KafkaClient::new("operator", &[node.machine.name()]));
+    let id = node.id;
+    let kafka = KafkaClient::new("operator", &[node.machine.name()]);
     fixture.run(move |_| async move {
         let topics = vec![WritableTxnMarkerTopic { name: TOPIC.to_owned(), partition_indexes: vec![0] }];
         let abort = WritableTxnMarker { producer_id, producer_epoch, topics, ..WritableTxnMarker::default() };
         kafka.refresh(&[]).await.expect("the leader responds");
-        let (leader, request) =
-            (kafka.peer(id).expect("the leader is listed"), WriteTxnMarkersRequest { markers: vec![abort] });
+        let leader = kafka.peer(id).expect("the leader is listed");
+        let request = WriteTxnMarkersRequest { markers: vec![abort] };
         leader.call(&request, 1, SECOND / 20).await.expect_err("the marker cannot be replicated");
     });
     assert_eq!(checks::read_replica_log(node, &tp()).map(|log| log.end), Some(2), "the leader has the marker");
@@ -255,7 +261,8 @@ pub fn truncated_abort_marker_hides_no_records() {
 #[test]
 pub fn restarted_coordinator_sends_the_remaining_markers() {
     let mut fixture = Fixture::new(spec(2, &[]), 1, &[]);
-    let (leader, commit) = (fixture.leader(), fixture.open_transaction());
+    let leader = fixture.leader();
+    let commit = fixture.open_transaction();
     fixture.cluster.crash_broker(leader, Crash::Kill);
     fixture.end_transaction(commit);
     fixture.cluster.crash_broker(1 - leader, Crash::Kill);
@@ -310,12 +317,14 @@ fn consumer_waits_for_the_backfill_of_transactions() {
 #[test]
 fn direct_read_returns_only_committed_records() {
     let mut fixture = Fixture::new(ClusterSpec::default(), 1, &[("remote.wal.ack", "object")]);
-    let (expected, stores) = (fixture.write(), fixture.cluster.bucket_readers());
+    let expected = fixture.write();
+    let stores = fixture.cluster.bucket_readers();
     let visible = fixture.run(|kafka| async move {
         let committed = kafka.committed_log(TOPIC, 0).await.expect("the leader responds");
         let topic_id = kafka.topic(TOPIC).expect("the metadata is cached").id;
         let partitions = [(TopicIdPartition { topic_id, partition: PartitionIndex::ZERO }, committed)].into();
-        let (mut filter, mut visible) = (ReadCommittedFilter::new(1 << 20), Vec::new());
+        let mut filter = ReadCommittedFilter::new(1 << 20);
+        let mut visible = Vec::new();
         let reading = direct::read(&stores, "wal", partitions, |_, item| {
             let DirectReadItem::Records(batches) = item else { panic!("the bucket should have {item:?}") };
             let emit = |batch: &[u8]| visible.push(BatchHeader::parse(batch).expect("it is valid").base_offset.get());
@@ -348,7 +357,8 @@ fn batch_that_arrives_after_the_abort_opens_no_transaction() {
 fn pipelined_batches_keep_their_order_while_the_first_is_verified() {
     let fixture = Fixture::new(ClusterSpec { shards: 2, ..ClusterSpec::default() }, 2, &[]);
     let offsets = fixture.run(|kafka| async move {
-        let (mut producer, mut batches) = (init(&kafka, "pipelined", V2).await, Vec::new());
+        let mut producer = init(&kafka, "pipelined", V2).await;
+        let mut batches = Vec::new();
         kafka.refresh(&[TOPIC]).await.expect("the metadata is available");
         for _ in 0..5 {
             batches.push((kafka.clone(), producer.prepare(&tp(), &value()).await.expect("no request is needed")));

@@ -101,8 +101,9 @@ fn read_replica_serves_its_zone_without_cross_zone_record_bytes() {
         fixture.cluster.world.run_for(SECOND);
         fixture.read();
         fixture.cluster.world.run_for(SECOND * 2);
-        let (bytes, positions, copied) =
-            (fixture.bytes_out(), fixture.positions(), fixture.records_from_read_replica());
+        let bytes = fixture.bytes_out();
+        let positions = fixture.positions();
+        let copied = fixture.records_from_read_replica();
         fixture.run_reading(SECOND * 5);
         assert_eq!(fixture.bytes_out(), bytes, "seed {seed}: leaders should send no record bytes");
         let read: i64 = fixture.positions().iter().sum::<i64>() - positions.iter().sum::<i64>();
@@ -136,7 +137,8 @@ pub fn random_faults(random: &mut Random) -> ScenarioBuilder {
     }
     let reader = Endpoint::Broker(READ_REPLICA);
     for _ in 0..random.within(2..6) {
-        let (at, duration) = (random.within(300..7000), random.within(100..4000));
+        let at = random.within(300..7000);
+        let duration = random.within(100..4000);
         let replica = random.index(2);
         let fault = match random.index(14) {
             0..=2 => Fault::Kill(replica),
@@ -158,7 +160,8 @@ pub fn random_faults(random: &mut Random) -> ScenarioBuilder {
 
 #[test]
 fn read_replica_consumers_see_consistent_log_under_faults() {
-    let (seeds, mut consumers) = (sample_seeds(1..=12), Vec::new());
+    let seeds = sample_seeds(1..=12);
+    let mut consumers = Vec::new();
     for seed in seeds.clone() {
         let builder = random_faults(&mut Random::seeded(seed));
         builder.run_with_hook(seed, |run| consumers.extend(run.consumers.iter().cloned()));

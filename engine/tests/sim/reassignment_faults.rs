@@ -85,7 +85,8 @@ impl Simulation {
         if let Some(prefixes) = &*self.history.prefix_checker.borrow() {
             prefixes.on_reassignment(tp, target.as_deref().unwrap_or_default());
         }
-        let (kafka, tp) = (KafkaClient::new("reassigning", &self.cluster.hosts()), tp.clone());
+        let kafka = KafkaClient::new("reassigning", &self.cluster.hosts());
+        let tp = tp.clone();
         self.cluster.spawn_awaited(&self.history, async move {
             let code = kafka.reassign(&tp, target.clone()).await;
             info!(?tp, ?target, code = code.name(), "requested a reassignment");

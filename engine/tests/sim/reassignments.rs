@@ -136,7 +136,8 @@ impl Fixture {
         let fixture = Self { cluster, history: History::new(), tp: (TOPIC.to_owned(), 0) };
         fixture.move_to(&[1]);
         fixture.move_to(&[1, 2]);
-        let (cluster, history) = (&fixture.cluster, &fixture.history);
+        let cluster = &fixture.cluster;
+        let history = &fixture.history;
         let workload = Workload { pause: 5 * MS..30 * MS, ..Workload::steady(&fixture.tp, "writer", Acks::All) };
         let kafka = KafkaClient::new("writer", &cluster.hosts());
         cluster.spawn_awaited(history, producer::run(kafka, history.clone(), workload, cluster.world.random()));
@@ -145,7 +146,8 @@ impl Fixture {
     }
 
     fn request(&self, target: Option<&[i32]>) -> ErrorCode {
-        let (kafka, tp) = (KafkaClient::new("admin", &self.cluster.hosts()[..1]), self.tp.clone());
+        let kafka = KafkaClient::new("admin", &self.cluster.hosts()[..1]);
+        let tp = self.tp.clone();
         let target = target.map(<[i32]>::to_vec);
         let requesting = async move { kafka.reassign(&tp, target).await };
         self.cluster.world.block_on(&self.cluster.client_machine, MINUTE, requesting).expect("request timed out")

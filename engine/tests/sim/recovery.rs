@@ -243,7 +243,8 @@ pub fn copy_dir(cluster: &Cluster, machine: &Machine, from: &'static str, to: &'
     let copying = async move {
         let mut dirs = vec![String::new()];
         while let Some(dir) = dirs.pop() {
-            let (from, to) = (format!("{from}{dir}"), format!("{to}{dir}"));
+            let from = format!("{from}{dir}");
+            let to = format!("{to}{dir}");
             fs::create_dir_all(to.as_ref()).await.expect("disk operation should succeed");
             for entry in fs::list_dir(from.as_ref()).await.expect("disk operation should succeed") {
                 let name = &entry.name;
@@ -407,7 +408,8 @@ fn running_brokers_exit_on_controller_restore_and_keep_directories() {
 fn stray_directory_is_restored_when_its_topic_reappears() {
     let mut cluster = start_with_controller_backup(7);
     create(&cluster, "late");
-    let (early, late) = (("early".to_owned(), 0), ("late".to_owned(), 0));
+    let early = ("early".to_owned(), 0);
+    let late = ("late".to_owned(), 0);
     checks::wait_full_isr(&cluster, std::slice::from_ref(&late));
     write_some(&cluster, "late");
     cluster.world.run_for(Duration::from_secs(1));

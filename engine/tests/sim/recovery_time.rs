@@ -21,7 +21,8 @@ const SECOND: Duration = Duration::from_secs(1);
 #[test]
 fn writes_resume_as_promptly_after_many_seals_as_after_one() {
     let cluster = Cluster::started(1, &ClusterSpec::default());
-    let (world, tp) = (&cluster.world, ("orders".to_owned(), 0));
+    let world = &cluster.world;
+    let tp = ("orders".to_owned(), 0);
     let admin = KafkaClient::new("admin", &cluster.hosts());
     let creating = async move { admin.create_topic("orders", 1, 2, &[("remote.wal.ack", "object")]).await };
     world.block_on(&cluster.client_machine, 60 * SECOND, creating).expect("topic creation timed out");

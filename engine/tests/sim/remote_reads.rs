@@ -28,7 +28,8 @@ const CONCURRENT_GETS: usize = 4;
 
 /// Returns how long a consumer takes to read from offset 0 to `end`.
 async fn consume(kafka: Rc<KafkaClient>, end: i64) -> Duration {
-    let (started_at, mut at) = (now(), 0);
+    let started_at = now();
+    let mut at = 0;
     while at < end {
         let records = fetch(&kafka, at, READ_UNCOMMITTED, 1 << 20).await.records.unwrap_or_default();
         at = headers(&records).last().map_or(at, |batch| batch.header.next_offset().get());
@@ -38,9 +39,11 @@ async fn consume(kafka: Rc<KafkaClient>, end: i64) -> Duration {
 
 /// Returns how long it takes to download `objects` with [`CONCURRENT_GETS`] plain GET requests at a time.
 async fn get(store: Rc<dyn ObjectStore>, objects: Vec<(ObjectKey, u64)>) -> Duration {
-    let (started_at, remaining) = (now(), Rc::new(RefCell::new(objects)));
+    let started_at = now();
+    let remaining = Rc::new(RefCell::new(objects));
     let getters = [(); CONCURRENT_GETS].map(|()| {
-        let (store, remaining) = (store.clone(), remaining.clone());
+        let store = store.clone();
+        let remaining = remaining.clone();
         spawn(TaskPriority::Foreground, async move {
             loop {
                 let Some((key, length)) = remaining.borrow_mut().pop() else { return };
@@ -61,7 +64,8 @@ fn remote_read_throughput_is_close_to_plain_gets() {
     fixture.wait_for_local_start(8000);
     fixture.cluster.stop_clients(&fixture.history);
     fixture.cluster.world.run_for(5 * SECOND);
-    let (end, tier) = (fixture.offset(EARLIEST_LOCAL), &fixture.cluster.tier);
+    let end = fixture.offset(EARLIEST_LOCAL);
+    let tier = &fixture.cluster.tier;
     let is_cold = |key: &ObjectKey| {
         let base = key.as_str().rsplit('/').nth(1).and_then(|dir| dir.get(..20)?.parse().ok());
         key.as_str().ends_with("/000000") && base.is_some_and(|base: i64| base < end)
@@ -131,7 +135,8 @@ async fn fetch_topics(
         });
         fetch_topics.push(FetchTopic { topic_id, partitions: partitions.collect(), ..FetchTopic::default() });
     }
-    let (topics, max_bytes) = (fetch_topics, i32::MAX);
+    let topics = fetch_topics;
+    let max_bytes = i32::MAX;
     let request = FetchRequest { replica_id: -1, max_wait_ms, min_bytes, max_bytes, topics, ..FetchRequest::default() };
     let leader =
         kafka.peer(first.leader.expect("partition should have a leader")).expect("broker address should be known");
@@ -208,7 +213,8 @@ fn corrupt_remote_read_is_retried_and_counted_as_error() {
     let fixture = Fixture::with_replicas(1, (2, 2), &[], &[("remote.fetch.max.wait.ms", "10000")]);
     fixture.wait_for_local_start(100);
     fixture.cluster.stop_clients(&fixture.history);
-    let (tier, world) = (&fixture.cluster.tier, &fixture.cluster.world);
+    let tier = &fixture.cluster.tier;
+    let world = &fixture.cluster.world;
     let gets = || tier.ledger().attempts(Verb::Get);
     let before = gets();
     let request = fetch_together(KafkaClient::new("reader", &fixture.cluster.hosts()), "cold", 500);

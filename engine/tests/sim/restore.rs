@@ -191,7 +191,9 @@ impl Fixture {
 
     /// Checks that the log has the offsets that the report states, and the acknowledged record at each of them.
     fn assert_log_matches(&self, report: &PartitionReport) {
-        let (tp, start, end) = (partition(&report.topic), report.log.start.get(), report.log.end.get());
+        let tp = partition(&report.topic);
+        let start = report.log.start.get();
+        let end = report.log.end.get();
         checks::wait_full_isr(&self.cluster, std::slice::from_ref(&tp));
         let bounds = || [EARLIEST, LATEST].map(|which| self.offset(&tp.0, which, IsolationLevel::ReadUncommitted));
         self.cluster.world.run_for(500 * MS);
@@ -238,7 +240,8 @@ impl Fixture {
     }
 
     fn corrupt(&self, key: &ObjectKey) {
-        let (bucket, key) = (self.cluster.bucket.clone(), key.clone());
+        let bucket = self.cluster.bucket.clone();
+        let key = key.clone();
         self.run(|_| async move { bucket.overwrite(&key, vec![0; 200].into()) });
     }
 
@@ -607,9 +610,10 @@ fn missing_or_corrupt_wal_object_needs_the_operator_to_accept_the_loss() {
         fixture.cluster.world.run_for(5 * SECOND);
         fixture.lose_everything();
         let object = &fixture.keys("/gapless/")[20];
-        match is_corrupt {
-            true => fixture.corrupt(object),
-            false => fixture.cluster.bucket.remove(object),
+        if is_corrupt {
+            fixture.corrupt(object)
+        } else {
+            fixture.cluster.bucket.remove(object)
         }
         let (outcome, report) = fixture.try_restore(0, MINUTE, |it| it.accepts_loss = false).unwrap().unwrap();
         let ledger = report_of(&report, "ledger");

@@ -33,15 +33,16 @@ fn enable_sasl(node: &mut Node, mechanism: &str, password: &str, is_broker: bool
         ("connections.max.reauth.ms", "2000"),
         (controller_key.as_str(), login.as_str()),
     ];
-    match is_broker {
-        true => properties.extend([
+    if is_broker {
+        properties.extend([
             ("listeners", "PLAINTEXT://:9092,INTERNAL://:9094"),
             ("advertised.listeners", advertised.as_str()),
             ("inter.broker.listener.name", "INTERNAL"),
             ("sasl.mechanism.inter.broker.protocol", mechanism),
             (internal_key.as_str(), login.as_str()),
-        ]),
-        false => properties.push(("initial.scram.users", users.as_str())),
+        ])
+    } else {
+        properties.push(("initial.scram.users", users.as_str()))
     }
     node.set_properties(&properties);
 }
@@ -63,7 +64,9 @@ fn sessions_are_renewed_under_load_and_the_whole_cluster_can_restart() {
     for mechanism in sample_cases(["SCRAM-SHA-512", "PLAIN"]) {
         let mut cluster = new_cluster(3, mechanism);
         cluster.start_missing();
-        let (hosts, tp, history) = (cluster.hosts(), ("orders".to_owned(), 0), History::new());
+        let hosts = cluster.hosts();
+        let tp = ("orders".to_owned(), 0);
+        let history = History::new();
         let admin = KafkaClient::new("admin", &hosts);
         let create = async move {
             while admin.refresh(&[]).await.is_err() || admin.brokers_known() < 2 {

@@ -444,10 +444,12 @@ impl Simulation {
         if loads.is_empty() {
             return;
         }
-        let (hosts, mut random) = (self.cluster.hosts(), self.cluster.world.random());
+        let hosts = self.cluster.hosts();
+        let mut random = self.cluster.world.random();
         let partitions = TxnPartitions { uncompacted: self.partitions.clone(), compacted: self.compacted.clone() };
         for (number, load) in loads.iter().enumerate() {
-            let (name, history) = (format!("app{number}"), self.history.clone());
+            let name = format!("app{number}");
+            let history = self.history.clone();
             let app = Application::new(name, hosts.clone(), history, load.clone(), partitions.clone(), random.fork());
             self.cluster.spawn_awaited(&self.history, app.run());
         }
@@ -514,7 +516,9 @@ impl Simulation {
     fn start_shard_moves(&self, shards: usize) {
         let kafka = KafkaClient::new("mover", &self.cluster.hosts());
         let brokers = self.cluster.brokers.iter().map(|broker| broker.id).collect();
-        let (history, partitions, random) = (self.history.clone(), self.all_partitions(), self.cluster.world.random());
+        let history = self.history.clone();
+        let partitions = self.all_partitions();
+        let random = self.cluster.world.random();
         let moving = shard_moves::run(kafka, history, (brokers, shards), partitions, random);
         self.cluster.world.spawn_client(&self.cluster.client_machine, moving);
     }
@@ -533,7 +537,8 @@ impl Simulation {
     }
 
     fn alter(&self, name: &'static str, value: &'static str) {
-        let (kafka, topic) = (KafkaClient::new("altering", &self.cluster.hosts()), self.partitions[0].0.clone());
+        let kafka = KafkaClient::new("altering", &self.cluster.hosts());
+        let topic = self.partitions[0].0.clone();
         self.cluster.spawn_awaited(&self.history, async move { kafka.alter_topic(&topic, name, value).await });
     }
 
@@ -664,7 +669,8 @@ impl Simulation {
             Fault::CorruptBatches(from, to, per_mille) => {
                 let random = cluster.world.random();
                 let alter = corruption::batch_corrupter(*per_mille, random, Rc::new(Cell::new(0)));
-                let (from, to) = (self.machine(Endpoint::Broker(*from)), self.machine(Endpoint::Broker(*to)));
+                let from = self.machine(Endpoint::Broker(*from));
+                let to = self.machine(Endpoint::Broker(*to));
                 self.cluster.world.network().corrupt_one_way(&from, &to, Some(alter));
             }
             Fault::SlowBucket(by) => cluster.bucket.change_faults(|f| f.extra_latency = *by),
@@ -721,7 +727,8 @@ impl Simulation {
             Fault::ShortGets(_) => cluster.bucket.change_faults(|faults| faults.short_gets_per_mille = 0),
             Fault::CorruptGets(_) => cluster.bucket.change_faults(|faults| faults.corrupt_gets_per_mille = 0),
             Fault::CorruptBatches(from, to, _) => {
-                let (from, to) = (self.machine(Endpoint::Broker(*from)), self.machine(Endpoint::Broker(*to)));
+                let from = self.machine(Endpoint::Broker(*from));
+                let to = self.machine(Endpoint::Broker(*to));
                 self.cluster.world.network().corrupt_one_way(&from, &to, None);
             }
             Fault::SlowBucket(_) => cluster.bucket.change_faults(|faults| faults.extra_latency = Duration::ZERO),

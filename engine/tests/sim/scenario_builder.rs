@@ -122,7 +122,8 @@ impl ScenarioBuilder {
     /// Declares that all leader changes are planned, and triggers frequent preferred leader elections, both automatic
     /// and manual.
     pub fn planned(mut self) -> Self {
-        (self.scenario.runs_elections, self.scenario.is_planned) = (true, true);
+        self.scenario.runs_elections = true;
+        self.scenario.is_planned = true;
         self.broker_config("leader.imbalance.check.interval.seconds", "1")
     }
 

@@ -75,7 +75,8 @@ impl SecurityMetadata {
     /// Creates an ACL, a quota and the user `alice`, and deletes the user `deleted`.
     pub async fn populate(admin: &PeerClient) -> Self {
         let salted_password = salt_password(ScramMechanism::Sha256, &Secret::new(PASSWORD), b"salt", 4096).into();
-        let (name, salt) = ("alice".to_owned(), Bytes::from_static(b"salt"));
+        let name = "alice".to_owned();
+        let salt = Bytes::from_static(b"salt");
         let users = AlterUserScramCredentialsRequest {
             deletions: vec![ScramCredentialDeletion { name: "deleted".to_owned(), mechanism: 1 }],
             upsertions: vec![ScramCredentialUpsertion { name, mechanism: 1, iterations: 4096, salt, salted_password }],
@@ -132,7 +133,8 @@ fn run<T: 'static>(cluster: &Cluster, client: impl Future<Output = T> + 'static)
 }
 
 async fn connect(user: &str, (host, port): (&str, u16)) -> PeerClient {
-    let (username, password) = (user.to_owned(), Secret::new(PASSWORD));
+    let username = user.to_owned();
+    let password = Secret::new(PASSWORD);
     let sasl = Some(SaslClientConfig::Scram { mechanism: ScramMechanism::Sha256, username, password });
     let config = SecurityConfig { inter_broker: ClientSecurityConfig { tls: None, sasl }, ..SecurityConfig::default() };
     let security = NodeSecurity::load(&config, &Registry::new()).await.unwrap();
@@ -206,7 +208,8 @@ fn forwarded_request_has_the_principal_and_the_address_of_the_client() {
     let cluster = start(&spec(1, &[]));
     let [own, broker] = [&cluster.client_machine, &cluster.brokers[0].machine].map(|it| it.address().to_string());
     run(&cluster, async move {
-        let (admin, alice) = (connect("node", BROKER).await, connect("alice", BROKER).await);
+        let admin = connect("node", BROKER).await;
+        let alice = connect("alice", BROKER).await;
         SecurityMetadata::populate(&admin).await;
         allow_alice(&admin, AclOperation::Create, (ResourceType::Topic, "own"), &own).await;
         allow_alice(&admin, AclOperation::Create, (ResourceType::Topic, "broker"), &broker).await;
@@ -235,7 +238,8 @@ fn controller_without_an_authorizer_rejects_the_requests_that_a_broker_with_one_
 #[test]
 fn requests_of_nodes_need_cluster_action_on_the_controller_listener() {
     run(&start(&spec(1, &[])), async {
-        let (admin, alice) = (connect("node", CONTROLLER).await, connect("alice", CONTROLLER).await);
+        let admin = connect("node", CONTROLLER).await;
+        let alice = connect("alice", CONTROLLER).await;
         SecurityMetadata::populate(&admin).await;
         allow_alice(&admin, AclOperation::Alter, (ResourceType::Cluster, CLUSTER_NAME), "*").await;
         let forged = envelope("node", [10, 0, 0, 1], &creation("forged"), 7);

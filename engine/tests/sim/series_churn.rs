@@ -29,7 +29,8 @@ fn topic_series(cluster: &Cluster) -> BTreeSet<(i32, String)> {
 
 /// Creates a tiered topic, writes to it, reads it from tiered storage and commits an offset for it.
 fn use_topic(cluster: &Cluster, topic: &str, ack: &'static str) {
-    let (kafka, topic) = (KafkaClient::new("churn", &cluster.hosts()), topic.to_owned());
+    let kafka = KafkaClient::new("churn", &cluster.hosts());
+    let topic = topic.to_owned();
     let using = async move {
         let tiered =
             [("remote.storage.enable", "true"), ("internal.segment.bytes", "20000"), ("local.retention.bytes", "1")];
@@ -49,7 +50,8 @@ fn use_topic(cluster: &Cluster, topic: &str, ack: &'static str) {
 }
 
 fn delete_topic(cluster: &Cluster, topic: &str) {
-    let (kafka, topic) = (KafkaClient::new("churn", &cluster.hosts()), topic.to_owned());
+    let kafka = KafkaClient::new("churn", &cluster.hosts());
+    let topic = topic.to_owned();
     let deleting = async move { kafka.delete_topic(&topic).await };
     cluster.world.block_on(&cluster.client_machine, 60 * SECOND, deleting).expect("topic deletion timed out");
     cluster.world.run_for(2 * SECOND);

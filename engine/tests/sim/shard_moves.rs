@@ -32,7 +32,9 @@ pub async fn run(
 ) {
     while !history.should_stop.get() {
         sleep(random.duration(&(Duration::from_millis(5)..Duration::from_millis(150)))).await;
-        let (broker, tp, shard) = (*random.pick(&brokers), random.pick(&partitions).clone(), random.index(shards));
+        let broker = *random.pick(&brokers);
+        let tp = random.pick(&partitions).clone();
+        let shard = random.index(shards);
         request_move(&kafka, broker, tp, i32::try_from(shard).expect("value fits the target type")).await;
     }
 }
@@ -51,7 +53,9 @@ async fn request_move(
 }
 
 fn try_move(cluster: &Cluster, broker: usize, tp: &TopicPartition, shard: i32) -> MovePartitionResponse {
-    let (kafka, id, tp) = (KafkaClient::new("mover", &cluster.hosts()), cluster.brokers[broker].id, tp.clone());
+    let kafka = KafkaClient::new("mover", &cluster.hosts());
+    let id = cluster.brokers[broker].id;
+    let tp = tp.clone();
     let moving = async move { request_move(&kafka, id, tp, shard).await };
     cluster.world.block_on(&cluster.client_machine, MINUTE, moving).expect("request timed out").expect("no response")
 }
@@ -66,7 +70,8 @@ pub fn move_to_other_shard(cluster: &Cluster, broker: usize, tp: &TopicPartition
 }
 
 fn placement(cluster: &Cluster, broker: usize, topic: &str) -> Vec<PlacedPartition> {
-    let (kafka, id) = (KafkaClient::new("asking", &cluster.hosts()), cluster.brokers[broker].id);
+    let kafka = KafkaClient::new("asking", &cluster.hosts());
+    let id = cluster.brokers[broker].id;
     let request = DescribePlacementRequest { topic: Some(topic.to_owned()) };
     let describing = async move {
         kafka.refresh(&[]).await.expect("metadata should be available");
@@ -85,7 +90,8 @@ fn shard_of(cluster: &Cluster, broker: usize, tp: &TopicPartition) -> i32 {
 
 fn start(seed: u64, spec: ClusterSpec, partitions: i32, configs: &'static [(&str, &str)]) -> Cluster {
     let cluster = Cluster::started(seed, &ClusterSpec { shards: 2, ..spec });
-    let (kafka, replicas) = (KafkaClient::new("admin", &cluster.hosts()), cluster.brokers.len());
+    let kafka = KafkaClient::new("admin", &cluster.hosts());
+    let replicas = cluster.brokers.len();
     let replicas = i16::try_from(replicas).expect("value fits the target type");
     let creating = async move { kafka.create_topic(TOPIC, partitions, replicas, configs).await };
     cluster.world.block_on(&cluster.client_machine, MINUTE, creating).expect("topic creation timed out");
@@ -121,8 +127,9 @@ fn moves_under_load_pause_briefly_and_fail_no_request() {
         &[("flush.messages", "1")],
     ];
     for (seed, configs) in sample_seeds(1..=5).flat_map(|seed| modes.map(|configs| (seed, configs))) {
-        let (mut cluster, history, tp) =
-            (start(seed, ClusterSpec::default(), 1, configs), History::new(), partition(0));
+        let mut cluster = start(seed, ClusterSpec::default(), 1, configs);
+        let history = History::new();
+        let tp = partition(0);
         produce(&cluster, &history, Workload { in_flight: 5, ..Workload::steady(&tp, "all", Acks::All) });
         produce(&cluster, &history, Workload { in_flight: 5, ..Workload::steady(&tp, "leader", Acks::Leader) });
         let kafka = KafkaClient::new("reader", &cluster.hosts());
@@ -138,7 +145,8 @@ fn moves_under_load_pause_briefly_and_fail_no_request() {
                 cluster.metric("kafka_network_requestmetrics_errors_total", "NOT_LEADER"),
             )
         };
-        let (failures_before, acknowledged_before) = (failures(), acknowledged(&history, &tp));
+        let failures_before = failures();
+        let acknowledged_before = acknowledged(&history, &tp);
         for round in 0..12 {
             let pause = move_to_other_shard(&cluster, round % 2, &tp);
             assert!(pause < SECOND / 10, "seed {seed}, {configs:?}: paused for {pause:?}");
@@ -159,13 +167,16 @@ fn crash_at_any_step_of_a_move_loses_nothing() {
         let (crash, configs): (_, &[(&str, &str)]) =
             if seed % 2 == 0 { (Crash::Kill, &[]) } else { (Crash::PowerLoss, &[("flush.messages", "1")]) };
         let mut cluster = start(seed, ClusterSpec { brokers: 1, ..ClusterSpec::default() }, 1, configs);
-        let (history, tp) = (History::new(), partition(0));
+        let history = History::new();
+        let tp = partition(0);
         produce(&cluster, &history, Workload::steady(&tp, "writer", Acks::All));
         for operations in 1.. {
             assert!(operations < 200, "seed {seed}: the move should complete");
             let before = acknowledged(&history, &tp);
             cluster.world.run_until(MINUTE, |_| acknowledged(&history, &tp) > before + 5).expect("writes resume");
-            let (kafka, id, moved) = (KafkaClient::new("mover", &cluster.hosts()), cluster.brokers[0].id, tp.clone());
+            let kafka = KafkaClient::new("mover", &cluster.hosts());
+            let id = cluster.brokers[0].id;
+            let moved = tp.clone();
             let to = 1 - shard_of(&cluster, 0, &tp);
             let moving = async move { request_move(&kafka, id, moved, to).await };
             let moving = cluster.world.spawn_client(&cluster.client_machine, moving);
@@ -189,11 +200,14 @@ fn balancer_evens_out_hot_partitions_that_share_a_shard() {
         let configs =
             [("shard.balance.interval.ms", "300".to_owned()), ("shard.balance.enable", is_enabled.to_string())];
         let spec = ClusterSpec { brokers: 1, configs: configs.into(), ..ClusterSpec::default() };
-        let (mut cluster, history) = (start(2, spec, 8, &[]), History::new());
+        let mut cluster = start(2, spec, 8, &[]);
+        let history = History::new();
         let hot: Vec<_> = (0..8).map(partition).filter(|tp| shard_of(&cluster, 0, tp) == 0).collect();
         for tp in &hot {
             let steady = Workload::steady(tp, &format!("w{}", tp.1), Acks::All);
-            let (records, value_bytes, pause) = (3..4, 3000..3001, SECOND / 100..SECOND / 99);
+            let records = 3..4;
+            let value_bytes = 3000..3001;
+            let pause = SECOND / 100..SECOND / 99;
             produce(&cluster, &history, Workload { records, value_bytes, pause, ..steady });
         }
         cluster.world.run_for(2 * SECOND);
@@ -210,7 +224,9 @@ fn balancer_evens_out_hot_partitions_that_share_a_shard() {
 
 #[test]
 fn move_that_cannot_drain_is_abandoned_and_invalid_moves_are_rejected() {
-    let (mut cluster, history, tp) = (start(3, ClusterSpec::default(), 1, &[]), History::new(), partition(0));
+    let mut cluster = start(3, ClusterSpec::default(), 1, &[]);
+    let history = History::new();
+    let tp = partition(0);
     let code = |tp: &TopicPartition, shard| ErrorCode::from_wire(try_move(&cluster, 0, tp, shard).error_code);
     assert_eq!([code(&tp, 2), code(&tp, -1)], [ErrorCode::InvalidRequest; 2]);
     assert_eq!([code(&partition(1), 0), code(&("none".to_owned(), 0), 0)], [ErrorCode::UnknownTopicOrPartition; 2]);

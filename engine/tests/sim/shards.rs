@@ -44,7 +44,8 @@ fn produce_steadily(cluster: &Cluster, history: &Rc<History>, partitions: &[Topi
 
 #[test]
 fn broker_restarts_with_another_number_of_shards() {
-    let ((mut cluster, partitions), history) = (start(1, Vec::new()), History::new());
+    let (mut cluster, partitions) = start(1, Vec::new());
+    let history = History::new();
     produce_steadily(&cluster, &history, &partitions);
     let acknowledged = || partitions.iter().map(|tp| history.with(tp, |log| log.acknowledged)).collect::<Vec<_>>();
     cluster.world.run_for(ms(300));
@@ -120,7 +121,8 @@ fn metrics_attribute_traffic_to_the_shard_of_the_connection_and_memory_to_the_ow
     };
     let uptime = cluster.world.now().as_duration().as_secs_f64();
     for shard in 0..4 {
-        let (busy, idle) = (seconds(shard, "busy"), seconds(shard, "idle"));
+        let busy = seconds(shard, "busy");
+        let idle = seconds(shard, "idle");
         assert!(0.0 < busy && busy < 0.1 && 2.0 < idle && busy + idle <= uptime, "{busy} s busy, {idle} s idle");
         assert!(shard == owner || shard == receiver || busy < seconds(owner, "busy"), "shard {shard} has no load");
     }
@@ -128,11 +130,13 @@ fn metrics_attribute_traffic_to_the_shard_of_the_connection_and_memory_to_the_ow
 
 #[test]
 fn most_requests_for_partitions_on_four_shards_cross_shards() {
-    let ((mut cluster, partitions), history) = (start(5, Vec::new()), History::new());
+    let (mut cluster, partitions) = start(5, Vec::new());
+    let history = History::new();
     produce_steadily(&cluster, &history, &partitions);
     cluster.world.run_for(ms(1100));
     let requests = |route| cluster.metric("sakia_shard_partition_requests_total", route);
-    let (local, cross_shard) = (requests("local"), requests("cross_shard"));
+    let local = requests("local");
+    let cross_shard = requests("cross_shard");
     assert!(0 < local && local < cross_shard, "{local} local and {cross_shard} cross-shard requests");
     assert!(cluster.metric("sakia_shard_mailbox_peak_messages", "") > 0);
     checks::finish(&mut cluster, &history, &[]);
@@ -142,7 +146,8 @@ fn most_requests_for_partitions_on_four_shards_cross_shards() {
 #[test]
 fn shards_share_one_download_of_each_object_and_detect_its_corruption() {
     let configs = vec![("remote.wal.get.hedge.max.percent", "0".to_owned())];
-    let ((mut cluster, partitions), history) = (start(2, configs), History::new());
+    let (mut cluster, partitions) = start(2, configs);
+    let history = History::new();
     produce_steadily(&cluster, &history, &partitions);
     cluster.world.run_for(ms(300));
     let requests = || [Verb::Put, Verb::Get].map(|verb| cluster.attempts(verb).completed);
@@ -162,7 +167,8 @@ fn shards_share_one_download_of_each_object_and_detect_its_corruption() {
 #[test]
 fn concurrent_uploads_follow_the_load() {
     let configs = vec![("remote.wal.put.hedge.max.percent", "0".to_owned())];
-    let ((mut cluster, partitions), history) = (start(3, configs), History::new());
+    let (mut cluster, partitions) = start(3, configs);
+    let history = History::new();
     cluster.world.run_for(ms(2000));
     cluster.bucket.change_faults(|faults| faults.extra_latency = ms(100));
     let peak_during = |time| {

@@ -117,7 +117,8 @@ fn added_bucket_is_claimed_and_swapped_buckets_are_noticed() {
 #[test]
 fn copy_of_the_bucket_is_accepted_as_soon_as_it_has_the_marker() {
     let mut test = Fixture::start(6, 2, &[]);
-    let (old, new) = (test.cluster.bucket.clone(), SimulatedBucket::new(6));
+    let old = test.cluster.bucket.clone();
+    let new = SimulatedBucket::new(6);
     restart_brokers(&mut test.cluster, |cluster| (cluster.bucket, cluster.buckets) = (new.clone(), vec![new.clone()]));
     test.cluster.world.run_for(3 * SECOND);
     assert_eq!(test.cluster.metric(FOREIGN, ""), 2);

@@ -62,7 +62,8 @@ impl Journals {
 
     /// Returns the log in the partition directory with this name, or `None` if the directory does not exist.
     pub fn log(&self, name: &str) -> Option<StoredLog<'_>> {
-        let (disk, dir) = (self.machine.disk(), format!("{}/{name}", self.log_dir));
+        let disk = self.machine.disk();
+        let dir = format!("{}/{name}", self.log_dir);
         let files = disk.list_dir(&dir).ok()?;
         let mut segments: BTreeSet<String> = files.iter().filter(|name| name.ends_with(".log")).cloned().collect();
         let mut swaps = BTreeMap::new();
@@ -118,9 +119,11 @@ pub fn base_offset(segment: &str) -> i64 {
 fn records(mut file: Bytes) -> Vec<(u64, u64, Bytes)> {
     let mut records = Vec::new();
     while let Some(mut header) = file.get(8..RECORD_HEADER_BYTES) {
-        let (crc, _version) = (header.get_u32(), header.get_u8());
+        let crc = header.get_u32();
+        let _version = header.get_u8();
         let end = RECORD_HEADER_BYTES + usize::try_from(header.get_u32()).expect("u32 fits in usize");
-        let (sequence, first_live) = (header.get_u64(), header.get_u64());
+        let sequence = header.get_u64();
+        let first_live = header.get_u64();
         if file.get(12..end).is_none_or(|checked| crc32c::crc32c(checked) != crc) {
             break;
         }
@@ -131,10 +134,13 @@ fn records(mut file: Bytes) -> Vec<(u64, u64, Bytes)> {
 
 fn decode_entry(journal: &str, sequence: u64, body: &mut Bytes) -> (String, Entry) {
     let length = |length: u32| usize::try_from(length).expect("u32 fits in usize");
-    let (topic_id, partition) = (body.split_to(16), body.get_i32());
-    let (segment, position, _is_durable) =
-        (format!("{:020}.log", body.get_i64()), length(body.get_u32()), body.get_u8());
-    let (topic_length, batches_length) = (usize::from(body.get_u8()), length(body.get_u32()));
+    let topic_id = body.split_to(16);
+    let partition = body.get_i32();
+    let segment = format!("{:020}.log", body.get_i64());
+    let position = length(body.get_u32());
+    let _is_durable = body.get_u8();
+    let topic_length = usize::from(body.get_u8());
+    let batches_length = length(body.get_u32());
     let partition_dir = format!("{}-{partition}", String::from_utf8_lossy(&body.split_to(topic_length)));
     let batches = body.split_to(batches_length);
     (partition_dir, Entry { journal: journal.to_owned(), sequence, topic_id, segment, position, batches })

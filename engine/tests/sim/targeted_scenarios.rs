@@ -91,9 +91,13 @@ pub fn upload_backlog_on_slow_bucket(random: &mut Random) -> ScenarioBuilder {
 /// that appends them therefore does not appear to be ahead.
 pub fn delayed_responses_from_deposed_leader(random: &mut Random) -> ScenarioBuilder {
     // The late producer bootstraps from the second broker, which knows the new leader.
-    let (next, late, deposed) = (0, 1, 2);
-    let (from, to) = (Endpoint::Broker(deposed), Endpoint::Broker(late));
-    let (slow, lag) = (random.within(2300..2900), random.within(120..160));
+    let next = 0;
+    let late = 1;
+    let deposed = 2;
+    let from = Endpoint::Broker(deposed);
+    let to = Endpoint::Broker(late);
+    let slow = random.within(2300..2900);
+    let lag = random.within(120..160);
     ScenarioBuilder::new(3, MinIsr::One)
         .broker_config("replica.lag.time.max.ms", "200")
         .broker_config("replica.fetch.max.bytes", "2000")
@@ -126,7 +130,9 @@ pub fn leader_returns_as_follower(random: &mut Random) -> ScenarioBuilder {
 pub fn follower_returns_after_two_failovers(random: &mut Random) -> ScenarioBuilder {
     let at = random.within(1200..1600);
     let back = at + random.within(2000..2400);
-    let (second, first, offline) = (0, 1, 2);
+    let second = 0;
+    let first = 1;
+    let offline = 2;
     let isolated = Endpoint::Broker(first);
     ScenarioBuilder::new(3, MinIsr::One)
         .broker_config("replica.high.watermark.checkpoint.interval.ms", "100")
@@ -175,7 +181,8 @@ pub fn follower_loses_data_while_disconnected(random: &mut Random) -> ScenarioBu
 /// that it now leads them, so it rejects their fetches for a while but keeps serving its own partitions. Producers
 /// retry the unacknowledged batches.
 pub fn leader_restart_during_slow_failover(random: &mut Random) -> ScenarioBuilder {
-    let (dies, far) = (random.within(1500..2500), random.within(200..250));
+    let dies = random.within(1500..2500);
+    let far = random.within(200..250);
     ScenarioBuilder::new(2, MinIsr::One)
         .broker_config("broker.session.timeout.ms", "3000")
         .partitions(24)

@@ -121,7 +121,8 @@ impl Fixture {
 
     /// Like [`Self::offset`], for any partition.
     pub fn offset_of(&self, tp: &TopicPartition, timestamp: i64) -> i64 {
-        let (kafka, (topic, partition)) = (KafkaClient::new("asking", &self.cluster.hosts()), tp.clone());
+        let kafka = KafkaClient::new("asking", &self.cluster.hosts());
+        let (topic, partition) = tp.clone();
         let partition = usize::try_from(partition).expect("index is not negative");
         let result = self.cluster.world.block_on(&self.cluster.client_machine, MINUTE, async move {
             loop {
@@ -137,7 +138,8 @@ impl Fixture {
 
     /// Produces a batch, retrying until it is acknowledged. Returns its base offset.
     fn send(&self, records: &Bytes) -> i64 {
-        let (kafka, records) = (KafkaClient::new("again", &self.cluster.hosts()), records.clone());
+        let kafka = KafkaClient::new("again", &self.cluster.hosts());
+        let records = records.clone();
         let sending = async move { kafka.send("cold", &records).await };
         self.cluster
             .world
@@ -173,7 +175,8 @@ impl Fixture {
     }
 
     fn read_as(&self, client: &str, source: FetchSource) {
-        let (start, end) = (self.offset(EARLIEST), self.offset(LATEST));
+        let start = self.offset(EARLIEST);
+        let end = self.offset(LATEST);
         let kafka = KafkaClient::new(client, &self.cluster.hosts());
         let consumer = Consumer::new(kafka, self.history.clone(), &self.tp, source);
         consumer.position.set(start);
@@ -286,7 +289,8 @@ impl Fixture {
         self.cluster.stop_clients(&self.history);
         checks::wait_full_isr(&self.cluster, std::slice::from_ref(&self.tp));
         self.read_all(FetchSource::Leader);
-        let (start, end) = (self.offset(EARLIEST), self.offset(LATEST));
+        let start = self.offset(EARLIEST);
+        let end = self.offset(LATEST);
         self.history.with(&self.tp, |partition| {
             let lost = (start..end).find(|offset| !partition.committed.contains_key(offset));
             assert_eq!(lost, None, "every offset should have been read or acknowledged");
@@ -302,7 +306,8 @@ fn whole_log_is_readable_while_segments_are_tiered() {
         let mut fixture = Fixture::new(seed, 2, &[]);
         fixture.wait_for_local_start(100);
         assert_eq!(fixture.offset(EARLIEST), 0, "seed {seed}: no records should be deleted");
-        let (local, tiered) = (fixture.offset(EARLIEST_LOCAL), fixture.offset(LATEST_TIERED));
+        let local = fixture.offset(EARLIEST_LOCAL);
+        let tiered = fixture.offset(LATEST_TIERED);
         assert!(
             tiered >= local - 1,
             "seed {seed}: the local log starts at {local}, but tiered storage ends at {tiered}"
@@ -430,7 +435,8 @@ fn retry_of_tiered_batch_to_new_leader_is_deduplicated() {
     let kafka = KafkaClient::new("again", &fixture.cluster.hosts());
     let encoding = async move {
         let (id, epoch) = kafka.producer_id().await.expect("request should succeed");
-        let (id, epoch) = (ProducerId::new(id), ProducerEpoch::new(epoch));
+        let id = ProducerId::new(id);
+        let epoch = ProducerEpoch::new(epoch);
         let builder =
             BatchBuilder::new(Compression::None).producer(BatchProducer { id, epoch, base_sequence: Some(0) });
         producer::encode(builder, &[Bytes::from_static(b"again:0 value")])
@@ -469,7 +475,8 @@ fn retention_counts_both_tiers_and_topic_deletion_removes_remote_segments() {
         keys.iter().filter_map(|key| fixture.cluster.tier.object(key)).map(|object| object.len()).sum()
     };
     fixture.cluster.world.run_for(10 * SECOND);
-    let (start, stored) = (fixture.offset(EARLIEST), kept(&fixture));
+    let start = fixture.offset(EARLIEST);
+    let stored = kept(&fixture);
     assert!(start > 0, "retention should have deleted segments");
     assert!((120_000..260_000).contains(&stored), "{stored} bytes are kept");
     fixture.read_all(FetchSource::Leader);
@@ -543,7 +550,8 @@ fn local_timestamp_lookup_is_not_blocked_by_remote_lookups() {
         fixture.cluster.world.spawn_client(&fixture.cluster.client_machine, request);
     }
     fixture.cluster.world.run_for(SECOND);
-    let (started_at, local_start) = (fixture.cluster.world.now(), fixture.offset(EARLIEST_LOCAL));
+    let started_at = fixture.cluster.world.now();
+    let local_start = fixture.offset(EARLIEST_LOCAL);
     for time in [recent_ms, MAX_TIMESTAMP] {
         assert!(fixture.offset(time) > local_start, "timestamp {time} should resolve in the local log");
     }
@@ -567,7 +575,8 @@ fn cost_attribution_matches_object_store_requests() {
     let requests = "kafka_server_remote_fetch_requests_total";
     let bytes = "kafka_server_remote_fetch_bytes_total";
     let errors = "kafka_server_remote_fetch_errors_total";
-    let (billing, search) = ("client_id=\"billing\"", "client_id=\"search\"");
+    let billing = "client_id=\"billing\"";
+    let search = "client_id=\"search\"";
     assert!(of(requests, billing) > 0 && of(requests, search) > 0, "both clients should be charged");
     assert_eq!(of(requests, ""), read.attempts(Verb::Get), "all requests should be counted, including failed ones");
     assert_eq!(of(bytes, ""), read.received_bytes, "only received bytes should be counted");
@@ -610,9 +619,11 @@ fn timestamp_lookup_is_charged_to_client_and_follower_bootstrap_to_broker() {
     fixture.cluster.world.run_for(3 * SECOND);
     let read = fixture.cluster.tier.ledger().since(&before);
     // The restarted broker also reads one byte of the store's ownership marker.
-    let (gets, received_bytes) = (read.attempts(Verb::Get) - 1, read.received_bytes - 1);
+    let gets = read.attempts(Verb::Get) - 1;
+    let received_bytes = read.received_bytes - 1;
     let of = |name: &str, label: &str| fixture.cluster.metric(&format!("kafka_server_{name}_total"), label);
-    let (searches, bootstraps) = ("client_id=\"asking\"", "client_id=\"__broker__\"");
+    let searches = "client_id=\"asking\"";
+    let bootstraps = "client_id=\"__broker__\"";
     assert_eq!(of("remote_fetch_requests", searches), 2, "expected one GET for the index and one for the first part");
     assert!(of("remote_fetch_requests", bootstraps) > 0);
     assert_eq!(of("remote_fetch_requests", ""), gets);
@@ -631,7 +642,8 @@ fn orphaned_objects_are_deleted_by_object_store_age() {
     let late = ObjectKey::new(&format!("{partition}/0/{:020}-{id}/000001", 7));
     let (cluster, _) = partition.rsplit_once('/').expect("key should contain the cluster prefix");
     let gone = ObjectKey::new(&format!("{cluster}/{id}/0/{:020}-{id}/000001", 7));
-    let (store, keys) = (fixture.cluster.tier.clone(), [late.clone(), gone.clone()]);
+    let store = fixture.cluster.tier.clone();
+    let keys = [late.clone(), gone.clone()];
     let putting = async move { keys.iter().for_each(|key| store.overwrite(key, Bytes::from_static(b"left"))) };
     fixture
         .cluster
@@ -697,7 +709,8 @@ fn failed_copy_keeps_local_segment_and_is_logged_and_retried() {
     let reports = messages.iter().filter(|(_, line)| line.contains("tiered storage is unavailable")).count();
     assert_eq!(reports, 2, "each broker should report the outage once: {messages:?}");
     assert!(of(&fixture, "lagsegments") > 10, "the copy lag should grow");
-    let (local, tiered) = (fixture.offset(EARLIEST_LOCAL), fixture.offset(LATEST_TIERED));
+    let local = fixture.offset(EARLIEST_LOCAL);
+    let tiered = fixture.offset(LATEST_TIERED);
     assert!(local <= tiered + 1, "the local log starts at {local}, but tiered storage ends at {tiered}");
     fixture.cluster.tier.change_faults(|faults| faults.availability = Availability::Up);
     fixture.wait_for_local_start(fixture.offset(LATEST));
@@ -749,8 +762,10 @@ fn copy_with_truncated_part_is_discarded() {
     fixture.cluster.world.run_until(MINUTE, |_| begun(&fixture).is_some()).expect("another segment should be copied");
     let part = begun(&fixture).expect("file or object should exist");
     let bytes = fixture.cluster.tier.object(&part).expect("file or object should exist");
-    let (tier, shorter) = (fixture.cluster.tier.clone(), bytes.slice(..bytes.len() - 1));
-    let (truncated, corrupting) = (part.clone(), async move { tier.overwrite(&part, shorter) });
+    let tier = fixture.cluster.tier.clone();
+    let shorter = bytes.slice(..bytes.len() - 1);
+    let truncated = part.clone();
+    let corrupting = async move { tier.overwrite(&part, shorter) };
     fixture
         .cluster
         .world
@@ -791,7 +806,8 @@ fn copy_disable_keeps_remote_segments_readable_until_retention() {
     fixture.alter("local.retention.bytes", "-2");
     fixture.alter("remote.log.copy.disable", "true");
     fixture.cluster.world.run_for(2 * SECOND);
-    let (tiered, copied) = (fixture.offset(LATEST_TIERED), fixture.cluster.tier.ledger().attempts(Verb::Put));
+    let tiered = fixture.offset(LATEST_TIERED);
+    let copied = fixture.cluster.tier.ledger().attempts(Verb::Put);
     fixture.cluster.world.run_for(10 * SECOND);
     assert_eq!((fixture.offset(LATEST_TIERED), fixture.cluster.tier.ledger().attempts(Verb::Put)), (tiered, copied));
     let lag = fixture.cluster.metric("kafka_server_brokertopicmetrics_remotecopylagsegments", "cold");
@@ -811,7 +827,8 @@ fn idle_topic_is_tiered_and_expires() {
     fixture.wait_for_local_start(100);
     fixture.cluster.stop_clients(&fixture.history);
     fixture.cluster.world.run_for(SECOND);
-    let (end, largest) = (fixture.offset(LATEST), fixture.offset(MAX_TIMESTAMP));
+    let end = fixture.offset(LATEST);
+    let largest = fixture.offset(MAX_TIMESTAMP);
     fixture.alter("local.retention.ms", "5000");
     fixture.wait_for_local_start(end - 1);
     assert_eq!((fixture.offset(EARLIEST), fixture.offset(LATEST_TIERED)), (0, end - 1));
@@ -854,17 +871,16 @@ fn copies_and_reads_respect_quotas() {
     ];
     let mut fixture = Fixture::with(1, 2, &[], &configs);
     fixture.wait_for_local_start(200);
-    let (started_at, before) = (fixture.cluster.world.now(), fixture.cluster.tier.ledger());
+    let started_at = fixture.cluster.world.now();
+    let before = fixture.cluster.tier.ledger();
     fixture.cluster.world.run_for(20 * SECOND);
     let sent = fixture.cluster.tier.ledger().since(&before).sent_bytes;
     // One part may exceed the quota.
     assert!((50_000..=230_000).contains(&sent), "{sent} bytes were copied in 20 seconds");
     let before = fixture.cluster.tier.ledger();
     fixture.read_all(FetchSource::Leader);
-    let (read, elapsed) = (
-        fixture.cluster.tier.ledger().since(&before).received_bytes,
-        fixture.cluster.world.now() - started_at - 20 * SECOND,
-    );
+    let read = fixture.cluster.tier.ledger().since(&before).received_bytes;
+    let elapsed = fixture.cluster.world.now() - started_at - 20 * SECOND;
     let expected = Duration::from_millis(read / 20).saturating_sub(3 * SECOND);
     assert!(elapsed >= expected, "{read} bytes were read in {elapsed:?}");
     for what in ["copy", "fetch"] {
@@ -918,8 +934,8 @@ fn empty_broker_leads_from_tiered_storage_and_remaining_wal() {
         let mut fixture = Fixture::with_replicas(seed, (3, 1), &[("remote.wal.ack", "object")], &configs);
         fixture.wait_for_local_start(300);
         fixture.cluster.world.run_for(10 * SECOND);
-        let (written, kept) =
-            (fixture.cluster.metric("sakia_wal_objects_total", ""), count_sequenced_objects(&fixture.cluster));
+        let written = fixture.cluster.metric("sakia_wal_objects_total", "");
+        let kept = count_sequenced_objects(&fixture.cluster);
         assert!(
             u64::try_from(kept).expect("value fits the target type") * 2 < written,
             "seed {seed}: {kept} of {written} objects are left"
@@ -968,8 +984,8 @@ fn quiet_topic_does_not_block_wal_collection_of_busy_topic() {
         .block_on(&fixture.cluster.client_machine, MINUTE, writing)
         .expect("all records should be acknowledged");
     fixture.cluster.world.run_for(30 * SECOND);
-    let (written, kept) =
-        (fixture.cluster.metric("sakia_wal_objects_total", ""), count_sequenced_objects(&fixture.cluster));
+    let written = fixture.cluster.metric("sakia_wal_objects_total", "");
+    let kept = count_sequenced_objects(&fixture.cluster);
     assert!(
         u64::try_from(kept).expect("value fits the target type") * 3 < written,
         "{kept} of {written} objects are left"
@@ -1053,7 +1069,8 @@ fn tiered_storage_emptied_by_retention_does_not_block_leadership() {
         fixture.alter("local.retention.bytes", "-2");
         fixture.alter("retention.bytes", "1");
         fixture.cluster.world.run_for(20 * SECOND);
-        let (gone, start) = (checks::leader_of(&fixture.cluster, &fixture.tp), fixture.offset(EARLIEST));
+        let gone = checks::leader_of(&fixture.cluster, &fixture.tp);
+        let start = fixture.offset(EARLIEST);
         assert!(start > 100, "seed {seed}: retention should have deleted segments");
         fixture.cluster.crash_broker(gone, Crash::PowerLoss);
         fixture.wait_for_more(seed);

@@ -70,7 +70,8 @@ pub async fn fetch(kafka: &KafkaClient, offset: i64, isolation_level: i8, bytes_
 /// Returns the offsets of the visible records from `from` to `end`, filtering aborted transactions as a Kafka consumer
 /// does.
 async fn read(kafka: Rc<KafkaClient>, from: i64, end: i64, isolation: i8) -> Vec<i64> {
-    let (mut found, mut at) = (Vec::new(), from);
+    let mut found = Vec::new();
+    let mut at = from;
     while at < end {
         let response = fetch(&kafka, at, isolation, 30_000).await;
         assert_eq!(response.aborted_transactions.is_some(), isolation == READ_COMMITTED);
@@ -197,7 +198,8 @@ fn read_committed_filters_aborted_records_in_tiered_storage() {
     fixture.alter("local.retention.bytes", "1");
     fixture.cluster.world.run_for(2 * SECOND);
     fixture.cluster.stop_clients(&fixture.history);
-    let (plain, epoch) = (fixture.offset(LATEST), view(&fixture).1);
+    let plain = fixture.offset(LATEST);
+    let epoch = view(&fixture).1;
     let offsets: Vec<i64> = (0..plain).collect();
     let now = async { wall_clock_ms() };
     let now_ms = fixture
@@ -205,7 +207,8 @@ fn read_committed_filters_aborted_records_in_tiered_storage() {
         .world
         .block_on(&fixture.cluster.client_machine, SECOND, now)
         .expect("task should complete immediately");
-    let (committed, written) = (offsets.clone(), offsets);
+    let committed = offsets.clone();
+    let written = offsets;
     let mut log = TxnLogBuilder { now_ms, epoch, next: plain, segments: Vec::new(), committed, written };
     let mut last_begins = 0;
     for first in (0..TRANSACTIONS).step_by(OPEN_TRANSACTIONS) {
@@ -329,7 +332,8 @@ fn drop_last_batch(contents: &mut SegmentManifest, bytes: &Bytes) -> (Bytes, Ran
     assert!(batches.len() > 1 && contents.parts.len() == 1, "expected a single-part segment with several batches");
     let remaining = bytes.slice(..location.start);
     let part = &mut contents.parts[0];
-    (part.next, part.crc32c) = (Offset::new(gap.start), crc32c::crc32c(&remaining));
+    part.next = Offset::new(gap.start);
+    part.crc32c = crc32c::crc32c(&remaining);
     part.length = u32::try_from(remaining.len()).expect("value fits the target type");
     (remaining, gap)
 }
@@ -354,7 +358,9 @@ fn publish(
         manifest_length: u32::try_from(encoded.len()).expect("value fits the target type"),
     };
     let objects = [(space.part(&key, &segment, 0), remaining), (space.manifest(&key, &segment), encoded)];
-    let (id, broker, tier) = (segment.id, segment.broker, fixture.cluster.tier.clone());
+    let id = segment.id;
+    let broker = segment.broker;
+    let tier = fixture.cluster.tier.clone();
     let kafka = KafkaClient::new("telling", &fixture.cluster.hosts());
     let publishing = async move {
         objects.into_iter().for_each(|(name, bytes)| tier.overwrite(&name, bytes));
@@ -397,7 +403,8 @@ fn fetch_skips_offset_gap_at_end_of_remote_segment() {
     fixture.wait_for_local_start(fixture.offset(LATEST));
     fixture.cluster.stop_clients(&fixture.history);
     fixture.cluster.world.run_for(5 * SECOND);
-    let (local_start, end) = (fixture.offset(EARLIEST_LOCAL), fixture.offset(LATEST));
+    let local_start = fixture.offset(EARLIEST_LOCAL);
+    let end = fixture.offset(LATEST);
 
     let tier = fixture.cluster.tier.clone();
     let mut gaps: Vec<Range<i64>> = Vec::new();
@@ -410,7 +417,8 @@ fn fetch_skips_offset_gap_at_end_of_remote_segment() {
         let mut contents = whole.clone();
         let (remaining, gap) = drop_last_batch(&mut contents, &bytes);
         let encoded = contents.encode();
-        let (store, changed) = (tier.clone(), [(key, encoded), (part, remaining)]);
+        let store = tier.clone();
+        let changed = [(key, encoded), (part, remaining)];
         let changing = async move { changed.into_iter().for_each(|(key, bytes)| store.overwrite(&key, bytes)) };
         fixture
             .cluster

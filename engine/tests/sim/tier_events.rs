@@ -34,7 +34,8 @@ fn index(fixture: &Fixture) -> (EventPartition, SegmentCatalog) {
     let reading = async move { kafka.records(TIER_METADATA_TOPIC).await };
     let events =
         fixture.cluster.world.block_on(&fixture.cluster.client_machine, MINUTE, reading).expect("read timed out");
-    let (mut index, mut of) = (SegmentCatalog::default(), None);
+    let mut index = SegmentCatalog::default();
+    let mut of = None;
     for ((_, value), at) in events.into_iter().flatten().zip(0..) {
         let (subject, event) = decode(&value.into()).expect("metadata event should be valid");
         index.apply(Offset::new(at), &event, Duration::ZERO);
@@ -239,7 +240,8 @@ fn segments_that_expired_without_a_copy_are_no_gap_after_a_power_loss() {
     let tiered = fixture.offset(LATEST_TIERED);
     fixture.alter("retention.bytes", "60000");
     fixture.wait_for_local_start(tiered + 1);
-    let (start, leader) = (fixture.offset(EARLIEST), checks::leader_of(&fixture.cluster, &fixture.tp));
+    let start = fixture.offset(EARLIEST);
+    let leader = checks::leader_of(&fixture.cluster, &fixture.tp);
     fixture.cluster.crash_broker(leader, Crash::PowerLoss);
     fixture.cluster.start_broker(leader);
     fixture.cluster.world.run_for(MINUTE);

@@ -82,7 +82,8 @@ fn local_segments_are_kept_while_one_metadata_replica_is_in_sync() {
     fixture.wait_for_local_start(100);
     let end_before_failure = fixture.offset(LATEST);
     run_with_leader_alone(&mut fixture);
-    let (local_start, end) = (fixture.offset(EARLIEST_LOCAL), fixture.offset(LATEST));
+    let local_start = fixture.offset(EARLIEST_LOCAL);
+    let end = fixture.offset(LATEST);
     assert!(end > end_before_failure + 500, "the producer stalled at offset {end}");
     assert!(local_start <= end_before_failure, "local segments were deleted up to offset {local_start}");
     fixture.cluster.start_missing();

@@ -125,8 +125,9 @@ fn kill_after(step: Step, seed: u64) {
 }
 
 fn close_segment(fixture: &Fixture) {
-    let (kafka, history, tp) =
-        (KafkaClient::new("large", &fixture.cluster.hosts()), fixture.history.clone(), fixture.tp.clone());
+    let kafka = KafkaClient::new("large", &fixture.cluster.hosts());
+    let history = fixture.history.clone();
+    let tp = fixture.tp.clone();
     let writing = async move {
         for offset in 0..=CLOSED_END {
             let mut value = format!("large:{offset} ").into_bytes();
@@ -153,7 +154,8 @@ fn run_to(fixture: &Fixture, leader: usize, step: Step) {
         reached.unwrap_or_else(|stalled| panic!("{step:?} was not reached: {stalled}"));
     };
     // The broker has written and deleted an object at startup, to check the store.
-    let (puts, deletes) = (requests(Verb::Put).sent, requests(Verb::Delete).sent);
+    let puts = requests(Verb::Put).sent;
+    let deletes = requests(Verb::Delete).sent;
     close_segment(fixture);
     if step >= Step::DeleteStartedPublished {
         fixture.wait_for_local_start(0);

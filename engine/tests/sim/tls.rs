@@ -29,7 +29,8 @@ impl Certificates {
         let [ca_key, key] =
             [(); 2].map(|()| KeyPair::generate_for(&PKCS_ED25519).expect("valid certificate parameters"));
         let mut ca = CertificateParams::default();
-        (ca.is_ca, ca.serial_number) = (IsCa::Ca(BasicConstraints::Unconstrained), Some(1_u64.into()));
+        ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        ca.serial_number = Some(1_u64.into());
         let mut node = CertificateParams::new(hosts.iter().map(|host| (*host).to_owned()).collect::<Vec<_>>())
             .expect("valid certificate parameters");
         node.distinguished_name.push(DnType::CommonName, "node");
@@ -77,7 +78,9 @@ impl Certificates {
 fn replicate_and_fail_over() -> u64 {
     let mut cluster = Certificates::new(HOSTS).cluster(3);
     cluster.start_missing();
-    let (hosts, tp, history) = (cluster.hosts(), ("orders".to_owned(), 0), History::new());
+    let hosts = cluster.hosts();
+    let tp = ("orders".to_owned(), 0);
+    let history = History::new();
     let admin = KafkaClient::new("admin", &hosts);
     let create = async move {
         while admin.refresh(&[]).await.is_err() || admin.brokers_known() < 2 {
@@ -95,8 +98,8 @@ fn replicate_and_fail_over() -> u64 {
     cluster.world.run_for(Duration::from_secs(1));
     assert!(cluster.metric("kafka_server_socket_server_metrics_successful_authentication_total", "INTERNAL") > 0);
 
-    let (leader, controller) =
-        (checks::leader_of(&cluster, &tp), cluster.active_controller().expect("a controller is active"));
+    let leader = checks::leader_of(&cluster, &tp);
+    let controller = cluster.active_controller().expect("a controller is active");
     let acknowledged = history.with(&tp, |partition| partition.acknowledged);
     cluster.crash_controller(controller, Crash::Kill);
     cluster.crash_broker(leader, Crash::Kill);

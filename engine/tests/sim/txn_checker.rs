@@ -197,7 +197,8 @@ pub fn wait_until_ended(cluster: &Cluster, history: &History, partitions: &[Topi
     if history.transactions.has_clock_jumped.take() {
         cluster.advance_clocks(CLOCK_SKEW_MAX);
     }
-    let (kafka, targets) = (KafkaClient::new("waiting", &cluster.hosts()), partitions.to_vec());
+    let kafka = KafkaClient::new("waiting", &cluster.hosts());
+    let targets = partitions.to_vec();
     let brokers: Vec<i32> = cluster.brokers.iter().map(|node| node.id).collect();
     let open = cluster.world.block_on(&cluster.client_machine, 2 * RECOVERY_TIMEOUT, async move {
         let deadline = now() + RECOVERY_TIMEOUT;
@@ -266,9 +267,11 @@ pub fn check(cluster: &Cluster, history: &Rc<History>, consumers: &[Rc<Consumer>
 
 /// Checks that each group has the offset of its last visible transaction, and no pending offset.
 fn check_offsets(cluster: &Cluster, history: &Rc<History>) {
-    let (kafka, history) = (KafkaClient::new("offsets", &cluster.hosts()), history.clone());
+    let kafka = KafkaClient::new("offsets", &cluster.hosts());
+    let history = history.clone();
     let checked = cluster.world.block_on(&cluster.client_machine, 2 * RECOVERY_TIMEOUT, async move {
-        let (transactions, deadline) = (&history.transactions, now() + RECOVERY_TIMEOUT);
+        let transactions = &history.transactions;
+        let deadline = now() + RECOVERY_TIMEOUT;
         for ((group, tp), expected) in transactions.expected_offsets() {
             let offset = loop {
                 match kafka.fetch_offset(&group, &tp, true).await {
@@ -290,7 +293,8 @@ fn check_offsets(cluster: &Cluster, history: &Rc<History>) {
 
 /// Checks that a consumer has received every visible record.
 fn check_consumer(cluster: &Cluster, history: &History, consumer: &Consumer) {
-    let (tp, received) = (consumer.tp(), consumer.received.borrow());
+    let tp = consumer.tp();
+    let received = consumer.received.borrow();
     let missing = history.with(tp, |partition| {
         let mut records = partition.committed.range(..consumer.position.get());
         let missing = records.find(|(at, value)| !received.contains(at) && history.transactions.is_visible(value));
@@ -321,12 +325,14 @@ fn check_stability(history: &History, tp: &TopicPartition) {
 
 /// Lists the transactional batches of a partition's replicas. Replicas with the same batches are listed once.
 pub fn describe_logs(cluster: &Cluster, tp: &TopicPartition) -> String {
-    let (mut text, mut listed) = (String::new(), BTreeSet::new());
+    let mut text = String::new();
+    let mut listed = BTreeSet::new();
     for node in &cluster.brokers {
         let Some(log) = checks::read_replica_log(node, tp) else { continue };
         let batches = scan(&log.bytes).filter(|batch| batch.header.attributes.is_transactional());
         let batches = batches.filter_map(|batch| {
-            let (producer, marker) = (batch.header.producer?, TxnMarker::from_batch(batch.bytes));
+            let producer = batch.header.producer?;
+            let marker = TxnMarker::from_batch(batch.bytes);
             let kind =
                 marker.map_or_else(|| format!("x{}", batch.header.record_count), |it| format!("{:?}", it.result));
             Some(format!(" {}={}/{}/{kind}", batch.header.base_offset.get(), producer.id.get(), producer.epoch.get()))

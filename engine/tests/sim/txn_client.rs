@@ -258,7 +258,8 @@ impl TxnClient {
             self.producer_id,
             self.epoch
         );
-        (self.producer_id, self.epoch) = (id, epoch);
+        self.producer_id = id;
+        self.epoch = epoch;
         self.next_sequences.clear();
     }
 
@@ -283,7 +284,8 @@ impl TxnClient {
             if let Ok(coordinator) = coordinator {
                 match coordinator.call(request, version, REQUEST_TIMEOUT).await {
                     Ok(response) => {
-                        let (code, host) = (ErrorCode::from_wire(error_code(&response)), &coordinator.address().host);
+                        let code = ErrorCode::from_wire(error_code(&response));
+                        let host = &coordinator.address().host;
                         debug!(self.transactional_id, self.epoch, host, api = ?R::KEY, ?code, "coordinator responded");
                         if !requires_coordinator_lookup(code) {
                             self.coordinators.insert(key.clone(), coordinator);
@@ -306,7 +308,8 @@ impl TxnClient {
 impl TxnBatch {
     /// Sends the batch once to the leader in the metadata cache of `kafka`. Returns its base offset.
     pub async fn try_send(&self, kafka: &KafkaClient) -> Result<i64, ClientError> {
-        let (topic, index) = (&self.tp.0, self.tp.1);
+        let topic = &self.tp.0;
+        let index = self.tp.1;
         let (topic_id, view) = kafka.partition(topic, usize::try_from(index).expect("index is not negative")).await?;
         let partition_data = vec![PartitionProduceData { index, records: Some(self.records.clone()) }];
         let request = ProduceRequest {

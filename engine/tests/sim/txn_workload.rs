@@ -248,7 +248,8 @@ impl Application {
         txn: usize,
         tp: &TopicPartition,
     ) -> Result<(Vec<Bytes>, TxnBatch), TxnError> {
-        let (writer, count) = (writer_name(txn), self.random.within(1..5));
+        let writer = writer_name(txn);
+        let count = self.random.within(1..5);
         let (numbers, is_keyed) = self.history.with(tp, |partition| {
             let (_, sent) = partition.writers.entry(writer.clone()).or_default();
             *sent += count;
@@ -286,7 +287,8 @@ impl Application {
     fn send_with_delay(&mut self, txn: usize, tp: TopicPartition, values: Vec<Bytes>, batch: TxnBatch) {
         let longest = *self.random.pick(&[20 * MS, 100 * MS, 500 * MS]);
         let delay = self.random.duration(&(Duration::ZERO..longest));
-        let (kafka, history) = (KafkaClient::new("delayed", &self.hosts), self.history.clone());
+        let kafka = KafkaClient::new("delayed", &self.hosts);
+        let history = self.history.clone();
         self.delayed_batches.push(spawn(TaskPriority::Foreground, async move {
             sleep(delay).await;
             let result = batch.try_send(&kafka).await;

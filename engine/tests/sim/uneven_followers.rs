@@ -100,7 +100,8 @@ impl Fixture {
     /// Waits for a leader other than `before` and returns its index.
     fn next_leader(&self, before: usize) -> usize {
         let kafka = KafkaClient::new("waiting", &self.cluster.hosts());
-        let (topic, before) = (self.tp.0.clone(), self.cluster.brokers[before].id);
+        let topic = self.tp.0.clone();
+        let before = self.cluster.brokers[before].id;
         let waiting = async move {
             loop {
                 let _ = kafka.refresh(&[&topic]).await;

@@ -156,7 +156,8 @@ fn mount(cluster: &Cluster, node: &Node, dir: &'static str) {
 
 /// Holds an unclean election, as an operator does who knows that the last complete copy of a partition is gone.
 pub fn accept_loss(cluster: &Cluster, tp: &TopicPartition) {
-    let (kafka, tp) = (KafkaClient::new("operator", &cluster.hosts()), tp.clone());
+    let kafka = KafkaClient::new("operator", &cluster.hosts());
+    let tp = tp.clone();
     let elected = cluster.world.block_on(&cluster.client_machine, RECOVERY_TIMEOUT, async move {
         while !matches!(kafka.elect_uncleanly(&tp).await, Ok(ErrorCode::None | ErrorCode::ElectionNotNeeded)) {
             sleep(SECOND / 10).await;
@@ -176,7 +177,8 @@ impl Fixture {
     fn new(mut cluster: Cluster, replicas: &[i32], min_isr: &'static str) -> Self {
         cluster.start_missing();
         cluster.world.run_for(3 * SECOND);
-        let (kafka, assignments) = (KafkaClient::new("admin", &cluster.hosts()), vec![replicas.to_vec()]);
+        let kafka = KafkaClient::new("admin", &cluster.hosts());
+        let assignments = vec![replicas.to_vec()];
         let configs = [("min.insync.replicas", min_isr), ("remote.wal.storage.enable", "false")];
         let creating = async move { kafka.create_assigned_topic("orders", assignments, &configs).await };
         cluster.world.block_on(&cluster.client_machine, RECOVERY_TIMEOUT, creating).expect("topic creation timed out");
@@ -184,8 +186,10 @@ impl Fixture {
     }
 
     fn produce(&self) {
-        let (cluster, history) = (&self.cluster, &self.history);
-        let (kafka, workload) = (KafkaClient::new("w", &cluster.hosts()), Workload::steady(&self.tp, "w", Acks::All));
+        let cluster = &self.cluster;
+        let history = &self.history;
+        let kafka = KafkaClient::new("w", &cluster.hosts());
+        let workload = Workload::steady(&self.tp, "w", Acks::All);
         cluster.spawn_awaited(history, producer::run(kafka, history.clone(), workload, cluster.world.random()));
         cluster.world.run_for(SECOND / 2);
     }
@@ -197,7 +201,8 @@ impl Fixture {
     }
 
     fn move_to(&self, broker: i32) {
-        let (kafka, tp) = (KafkaClient::new("admin", &self.cluster.hosts()), self.tp.clone());
+        let kafka = KafkaClient::new("admin", &self.cluster.hosts());
+        let tp = self.tp.clone();
         let moving = async move {
             assert_eq!(kafka.reassign(&tp, Some(vec![broker])).await, ErrorCode::None);
             while !kafka.reassignments().await.is_empty() {

@@ -62,7 +62,8 @@ impl StreamReader {
             if !keys.iter().any(is_label) {
                 continue;
             }
-            let (space, mut oldest) = (key_space(bucket), BTreeMap::new());
+            let space = key_space(bucket);
+            let mut oldest = BTreeMap::new();
             for key in &keys {
                 if let Some(id) = space.parse_sequenced_stream(key)
                     && let Some(number) = space.parse_sequenced(id, key)
@@ -156,7 +157,8 @@ pub fn check(cluster: &Cluster, history: &History, tp: &TopicPartition) {
 
 /// Returns the first range of committed offsets that is missing from the remote WAL.
 fn first_gap(cluster: &Cluster, history: &History, tp: &TopicPartition) -> Option<Range<Offset>> {
-    let (kafka, target) = (KafkaClient::new("bucket", &cluster.hosts()), tp.clone());
+    let kafka = KafkaClient::new("bucket", &cluster.hosts());
+    let target = tp.clone();
     let request = async move {
         loop {
             let _ = kafka.refresh(&[&target.0]).await;
@@ -175,7 +177,8 @@ fn first_gap(cluster: &Cluster, history: &History, tp: &TopicPartition) -> Optio
     // Records that were uploaded again after a period of replica acks may be sliced differently. Of the slices with the
     // same base offset, the longest is kept.
     slices.sort_by_key(|slice| slice.header.next);
-    let (mut next, end) = (committed.start.get(), committed.high_watermark.get());
+    let mut next = committed.start.get();
+    let end = committed.high_watermark.get();
     let mut log = LogAssembler::new(committed);
     slices.into_iter().for_each(|slice| log.offer(slice));
     while let Some(records) = log.next_batches() {

@@ -21,7 +21,8 @@ fn remaining_objects(cluster: &Cluster) -> [usize; 2] {
 
 #[test]
 fn all_objects_are_deleted_after_their_topics() {
-    let (seeds, mut sequenced_objects) = (sample_seeds(1..=6), 0);
+    let seeds = sample_seeds(1..=6);
+    let mut sequenced_objects = 0;
     for seed in seeds.clone() {
         let mut scenario = Scenario::generate(&mut Random::seeded(seed).fork());
         scenario.spec.configs.push(("remote.wal.retention.ms", "2000".to_owned()));

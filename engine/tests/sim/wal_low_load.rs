@@ -98,7 +98,8 @@ impl Fixture {
 
     fn start_producer(&self) {
         let kafka = KafkaClient::new("writer", &self.cluster.hosts());
-        let (load, acknowledged) = (self.load.clone(), self.acknowledged.clone());
+        let load = self.load.clone();
+        let acknowledged = self.acknowledged.clone();
         self.cluster.world.spawn_client(&self.cluster.client_machine, async move {
             kafka.refresh(&[TOPIC]).await.expect("metadata should be available");
             let mut in_flight: VecDeque<Task<()>> = VecDeque::new();
@@ -107,7 +108,9 @@ impl Fixture {
                 while in_flight.len() >= in_flight_max {
                     in_flight.pop_front().expect("a request is in flight").await;
                 }
-                let (kafka, acknowledged, sent_at) = (kafka.clone(), acknowledged.clone(), now());
+                let kafka = kafka.clone();
+                let acknowledged = acknowledged.clone();
+                let sent_at = now();
                 in_flight.push_back(spawn(TaskPriority::Foreground, async move {
                     produce(&kafka, batch_bytes / SCALE).await;
                     let (count, total) = acknowledged.get();
@@ -214,7 +217,8 @@ fn adaptive_topic_switches_once_in_each_direction_of_a_ramp_and_never_costs_more
     let down = [115, 95].map(uploaded).into_iter().chain([70, 40, 5].map(direct));
     for (kilobytes, is_uploading) in up.chain(down) {
         fixture.load.set(paced(kilobytes));
-        let (transition, steady) = (fixture.measure(2 * SECOND), fixture.measure(SECOND));
+        let transition = fixture.measure(2 * SECOND);
+        let steady = fixture.measure(SECOND);
         assert_eq!(fixture.is_uploading(), is_uploading, "{kilobytes} KB per window");
         assert!(transition.cost_ratio < 1.05, "{kilobytes} KB per window: {transition:?}");
         let is_cheapest = if is_uploading { steady.cost_ratio < 0.9 } else { steady.puts == 0 };
@@ -274,7 +278,8 @@ fn offset_commits_of_idle_groups_cause_no_puts_and_do_not_wait_for_the_bucket() 
                 sleep(50 * MS).await;
             }
         }
-        let (puts, mut slowest) = (bucket.ledger().attempts(Verb::Put), Duration::ZERO);
+        let puts = bucket.ledger().attempts(Verb::Put);
+        let mut slowest = Duration::ZERO;
         // Each group commits once in five seconds, as consumers do by default.
         for group in &groups {
             sleep(50 * MS).await;

@@ -96,7 +96,8 @@ fn assert_all_reported_as_deleted(configs: &'static [(&str, &str)], remaining: f
         let kafka = KafkaClient::new("reader", &hosts);
         cluster.world.block_on(&cluster.client_machine, MINUTE, latest_entries(kafka, kind)).expect("read timed out")
     };
-    let (created, deleted) = (read_kind(CREATED), read_kind(DELETED));
+    let created = read_kind(CREATED);
+    let deleted = read_kind(DELETED);
     assert!(deleted.values().all(|value| *value == [0; 4]), "deletions should cover whole objects");
     let [created, deleted] = [created, deleted].map(|records| records.into_keys().collect::<BTreeSet<_>>());
     assert!(created.len() > 50, "only {} objects were written", created.len());

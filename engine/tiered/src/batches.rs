@@ -19,7 +19,6 @@ pub enum BatchSelection {
 }
 
 /// Selects consecutive whole batches within `bounds`. The caller must have verified the checksum of `bytes`.
-#[must_use]
 pub fn select_batches(bytes: &[u8], bounds: ReadBounds) -> BatchSelection {
     let mut selected: Option<(Range<usize>, Offset)> = None;
     for StoredBatch { header: batch, position, .. } in headers(bytes) {
@@ -45,7 +44,8 @@ mod tests {
 
     /// Returns three batches of two records each, starting at offset 10, and the end position of each batch.
     fn part() -> (Vec<u8>, Vec<usize>) {
-        let (mut bytes, mut ends) = (Vec::new(), Vec::new());
+        let mut bytes = Vec::new();
+        let mut ends = Vec::new();
         for number in 0..3 {
             let mut batch = BatchBuilder::new(Compression::None);
             for value in [b"one", b"two"] {

@@ -68,7 +68,9 @@ fn next_segment(state: &TieredPartition) -> Option<(ClosedSegment, Offset)> {
 
 async fn copy_segment(task: &LeaderTask, closed: ClosedSegment, base: Offset) -> Result<(), TieringError> {
     let LeaderTask { service, state, .. } = task;
-    let (log, key, topic) = (state.log(), state.key(), state.topic());
+    let log = state.log();
+    let key = state.key();
+    let topic = state.topic();
     let copied_before = state.copied_end();
     let max_timestamp_ms = log.largest_timestamp_ms(closed.base).await?;
     let epochs: Vec<(LeaderEpoch, Offset)> = log.with_epochs(|epochs| {
@@ -131,7 +133,9 @@ fn check_contiguous(state: &TieredPartition, copied_before: Option<Offset>) -> R
 /// Uploads the record batches of a segment, one part at a time.
 async fn upload_parts(task: &LeaderTask, segment: &RemoteSegmentMetadata) -> Result<UploadedParts, TieringError> {
     let LeaderTask { service, state, .. } = task;
-    let (mut parts, mut objects, mut offset) = (Vec::new(), BTreeMap::new(), segment.base);
+    let mut parts = Vec::new();
+    let mut objects = BTreeMap::new();
+    let mut offset = segment.base;
     let mut has_transactions = false;
     while offset < segment.next {
         wait_for_quota(task).await?;

@@ -154,7 +154,6 @@ pub struct CostAttribution {
 
 impl CostAttribution {
     /// Creates an instance that keeps series for at most `max_readers` readers.
-    #[must_use]
     pub fn new(families: ClientCostMetrics, max_readers: usize, prices: Prices) -> Self {
         Self {
             families,

@@ -33,7 +33,8 @@ const MAX_DELETE_BACKOFF: Duration = Duration::from_mins(10);
 /// offset. If tiering was disabled for the topic, it deletes all of them.
 pub(crate) async fn delete_expired_segments(task: &LeaderTask) -> Result<(), TieringError> {
     let state = &task.state;
-    let (log, config) = (state.log(), state.partition.config());
+    let log = state.log();
+    let config = state.partition.config();
     let extent =
         LogExtent { start: log.log_start_offset(), uncopied_bytes: log.bytes_from(state.first_uncopied_offset()) };
     let RetentionLimits { bytes, age } = config.retention_limits();
@@ -45,7 +46,8 @@ pub(crate) async fn delete_expired_segments(task: &LeaderTask) -> Result<(), Tie
     }
     let start = start.min(state.partition.high_watermark());
     if start > log.log_start_offset() {
-        let (topic, partition) = (state.topic(), state.key().partition);
+        let topic = state.topic();
+        let partition = state.key().partition;
         info!(topic, %partition, log_start_offset = %start, "deleting remote segments due to retention");
         state.partition.replica().advance_log_start(start);
     }
@@ -106,8 +108,10 @@ async fn delete_segment_objects(task: &LeaderTask, remote: &RemoteSegment) -> Re
 
 /// Deletes all remote objects of a partition whose topic was deleted. The task retries until it succeeds.
 pub(crate) fn spawn_partition_deletion(service: &TieredStorage, partition: &Partition) {
-    let (store, metadata_topic) = (service.store.clone(), service.metadata_topic.clone());
-    let (handle, prefix) = (service.handle.clone(), service.key_space().partition_prefix(&partition.key()));
+    let store = service.store.clone();
+    let metadata_topic = service.metadata_topic.clone();
+    let handle = service.handle.clone();
+    let prefix = service.key_space().partition_prefix(&partition.key());
     let subject = EventPartition { key: partition.key(), topic: partition.topic().to_owned() };
     spawn(TaskPriority::Background, async move {
         for state in [PartitionDeleteState::DeleteMarked, PartitionDeleteState::DeleteStarted] {

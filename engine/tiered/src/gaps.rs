@@ -21,7 +21,9 @@ pub(crate) async fn repair(task: &LeaderTask) -> Result<(), TieringError> {
     let finder = SegmentFinder { store: service.store.clone(), space: service.key_space().clone() };
     let mut stored = finder.segments(state.key()).await?;
     task.check_leader()?;
-    let (log, topic, partition) = (state.log(), state.topic(), state.key().partition);
+    let log = state.log();
+    let topic = state.topic();
+    let partition = state.key().partition;
     stored.retain(|remote| log.with_epochs(|epochs| matching_end_offset(&remote.metadata, epochs)).is_some());
     let tiered_offsets = log.log_start_offset()..log.local_log_start_offset();
     let missing = MissingEvents::new(&state.catalog.borrow(), stored, Some(tiered_offsets));

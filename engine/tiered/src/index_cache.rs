@@ -51,7 +51,6 @@ pub(crate) struct RemoteIndexCache {
 
 impl RemoteIndexCache {
     /// Creates an empty cache. [`Self::open`] loads the files that already exist.
-    #[must_use]
     pub fn new(log_dir: &Path, max_bytes: u64) -> Rc<Self> {
         Rc::new(Self { dir: log_dir.join(DIR_NAME), max_bytes: Cell::new(max_bytes), entries: RefCell::default() })
     }
@@ -266,7 +265,9 @@ mod tests {
     /// Returns the encoded manifest of a segment that starts at `base`.
     fn object(base: i64) -> Bytes {
         let part = SegmentPart { next: Offset::new(base + 1), length: 9, crc32c: 5, max_timestamp_ms: 0 };
-        let (epochs, producers, aborted) = (Vec::new(), Bytes::new(), Vec::new());
+        let epochs = Vec::new();
+        let producers = Bytes::new();
+        let aborted = Vec::new();
         SegmentManifest { base: Offset::new(base), parts: vec![part], epochs, producers, aborted }.encode()
     }
 
@@ -312,7 +313,8 @@ mod tests {
         assert_eq!([1, 2, 3].map(read), [Some(1), Some(2), None]);
         let file = |number| path(&file_name((key(0), id(number))));
         machine.disk().corrupt(file(1), 20, b"?").unwrap();
-        let (other, of_another_segment) = (file(3), machine.disk().content(file(2)).unwrap());
+        let other = file(3);
+        let of_another_segment = machine.disk().content(file(2)).unwrap();
         run(&world, &machine, move |_| async move {
             fs::replace_file(other.as_ref(), of_another_segment).await.unwrap();
         });

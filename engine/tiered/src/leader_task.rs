@@ -43,7 +43,8 @@ impl LeaderTask {
 
     /// Logs a failure. One of the store affects all partitions alike, so it is left to the checker of the store.
     fn report(&self, error: &TieringError) {
-        let (topic, partition) = (self.state.topic(), self.state.key().partition);
+        let topic = self.state.topic();
+        let partition = self.state.key().partition;
         if let TieringError::Upload { source, .. } | TieringError::Store(source) = error {
             self.service.handle.report_failure(source);
             debug!(topic, %partition, %error, "failed to copy or delete remote segments; will retry");

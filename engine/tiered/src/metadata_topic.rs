@@ -194,7 +194,8 @@ impl MetadataTopic {
         let Ok(response) = peer.call(&request, FETCH_VERSION, FETCH_MAX_WAIT + REQUEST_TIMEOUT).await else {
             return false;
         };
-        let (mut succeeded, mut out_of_range) = (0, Vec::new());
+        let mut succeeded = 0;
+        let mut out_of_range = Vec::new();
         for data in response.responses.into_iter().flat_map(|topic| topic.partitions) {
             let index = PartitionIndex::from_wire(data.partition_index);
             let Some((partitions, from)) =
@@ -224,7 +225,8 @@ impl MetadataTopic {
     fn apply_events(&self, partitions: &[Rc<TieredPartition>], data: PartitionData) -> bool {
         let from = fetch_offset(partitions);
         let mut next = from;
-        let (mut invalid, mut first_invalid) = (0_usize, None);
+        let mut invalid = 0_usize;
+        let mut first_invalid = None;
         let records = data.records.unwrap_or_default();
         if let Some(error) = check_replicated(&records).find_map(Result::err) {
             warn!(offset = %from, partition = data.partition_index, %error, "failed to read {TIER_METADATA_TOPIC}");

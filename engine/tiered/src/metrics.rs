@@ -92,7 +92,6 @@ declare_metrics! {
 
 impl RemoteLogGauges {
     /// Returns the remote size of all partitions that this broker leads.
-    #[must_use]
     pub fn bytes(&self) -> i64 {
         self.bytes.load(Ordering::Relaxed)
     }
@@ -108,7 +107,8 @@ impl RemoteLogGauges {
             .entry(topic.to_owned())
             .or_insert_with(|| TopicSeries { gauges: self.families.with(&[topic]), partitions: 0 });
         series.partitions = series.partitions + usize::from(to.is_some()) - usize::from(from.is_some());
-        let (from, to) = (from.unwrap_or_default(), to.unwrap_or_default());
+        let from = from.unwrap_or_default();
+        let to = to.unwrap_or_default();
         self.bytes.fetch_add(to.bytes - from.bytes, Ordering::Relaxed);
         series.gauges.copy_lag_bytes.add(to.copy_lag_bytes - from.copy_lag_bytes);
         series.gauges.copy_lag_segments.add(to.copy_lag_segments - from.copy_lag_segments);

@@ -36,7 +36,9 @@ pub(crate) async fn delete_orphaned_objects(task: &LeaderTask) -> Result<(), Tie
     if state.last_orphan_scan.get().is_some_and(|(scanned, at)| scanned == *generation && now() - at < SCAN_INTERVAL) {
         return Ok(());
     }
-    let (key, topic, space) = (state.key(), state.topic(), service.key_space());
+    let key = state.key();
+    let topic = state.topic();
+    let space = service.key_space();
     if state.first_missing_offset().is_some() {
         // An unknown object may be all that is left of the missing records.
         state.last_orphan_scan.set(Some((*generation, now())));
@@ -84,10 +86,12 @@ pub(crate) async fn run_topic_cleanup_loop(service: Rc<TieredStorage>) {
 
 /// Lists the store with one request per topic, and deletes the topics that the metadata image does not contain.
 async fn delete_unknown_topics(service: &TieredStorage) -> Result<(), StoreError> {
-    let (store, space) = (&*service.store, service.key_space());
+    let store = &*service.store;
+    let space = service.key_space();
     let cluster_id = service.replicas.with_image(|image| image.cluster_id.clone());
     let since_ms = exclusive_since_ms(store, &service.prefix, &cluster_id).await?;
-    let (mut after, mut foreign_topics): (Option<ObjectKey>, usize) = (None, 0);
+    let mut after: Option<ObjectKey> = None;
+    let mut foreign_topics: usize = 0;
     loop {
         let page = store.list(space.root(), after.as_ref()).await?;
         let Some(first) = page.objects.first() else { break };

@@ -131,7 +131,8 @@ impl TieredPartition {
     /// Returns the first offset of the log that is not local, is in no known remote segment and was not deleted. Only a
     /// leader that has loaded the metadata reports one.
     pub(crate) fn first_missing_offset(&self) -> Option<Offset> {
-        let (log, generation) = (self.log(), self.generation());
+        let log = self.log();
+        let generation = self.generation();
         let is_ready = self.partition.is_leader() && self.partition.is_tiered() && self.is_metadata_loaded();
         if !is_ready || log.needs_backfill() {
             return None;

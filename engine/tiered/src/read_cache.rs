@@ -188,7 +188,6 @@ pub(crate) struct Attribution {
 
 impl RemoteReadCache {
     /// Creates an empty cache with a capacity of `max_bytes`.
-    #[must_use]
     pub fn new(
         (store, handle): (Rc<dyn ObjectStore>, StoreHandle),
         max_bytes: usize,
@@ -216,7 +215,6 @@ impl RemoteReadCache {
         let _ = self.key_space.set(key_space);
     }
 
-    #[must_use]
     pub fn key_space(&self) -> &TieredKeySpace {
         self.key_space.get().expect("the cluster ID is known before any segment is")
     }
@@ -294,13 +292,11 @@ impl RemoteReadCache {
     }
 
     /// Whether a part is cached or is being downloaded.
-    #[must_use]
     pub fn contains_part(&self, remote: &RemoteSegment, number: usize) -> bool {
         self.inner.borrow().entries.contains_key(&(remote.metadata.id, SegmentObject::Part(number)))
     }
 
     /// Whether the manifest of a segment is cached or is being downloaded.
-    #[must_use]
     pub fn contains_manifest(&self, remote: &RemoteSegment) -> bool {
         self.inner.borrow().entries.contains_key(&(remote.metadata.id, SegmentObject::Manifest))
     }
@@ -317,7 +313,8 @@ impl RemoteReadCache {
         PartLocation { key, remote, manifest, number }: PartLocation<'_>,
         attribution: &Attribution,
     ) -> Download {
-        let (cache_key, part) = ((remote.metadata.id, SegmentObject::Part(number)), manifest.parts[number]);
+        let cache_key = (remote.metadata.id, SegmentObject::Part(number));
+        let part = manifest.parts[number];
         let object = self.key_space().part(key, &remote.metadata, number);
         let length = usize::try_from(part.length).expect("u32 fits in usize");
         Download { key: *key, cache_key, object, length, crc32c: Some(part.crc32c), attribution: attribution.clone() }
@@ -333,7 +330,8 @@ impl RemoteReadCache {
             }
             return;
         }
-        let (at, is_part) = (now().as_duration(), download.cache_key.1 != SegmentObject::Manifest);
+        let at = now().as_duration();
+        let is_part = download.cache_key.1 != SegmentObject::Manifest;
         let wait = self.quota.throttle_time(at);
         if is_part && !wait.is_zero() {
             self.metrics.read_throttle.record(wait, at);
@@ -348,7 +346,8 @@ impl RemoteReadCache {
 
     /// Wakes the readers of an object after `delay`, unless that is already scheduled.
     fn wake_throttled(self: &Rc<Self>, download: &Download, delay: Duration, wake: WakeCallback) {
-        let (cache, cache_key) = (self.clone(), download.cache_key);
+        let cache = self.clone();
+        let cache_key = download.cache_key;
         let mut inner = self.inner.borrow_mut();
         if inner.throttled.len() >= MAX_QUEUED_DOWNLOADS || !inner.throttled.insert(cache_key) {
             return;
@@ -366,7 +365,8 @@ impl RemoteReadCache {
 
     /// Reserves cache space for a download and, for a part, charges the quota. Returns `false` if either is exhausted.
     fn admit(&self, download: &Download) -> bool {
-        let (at, mut inner) = (now().as_duration(), self.inner.borrow_mut());
+        let at = now().as_duration();
+        let mut inner = self.inner.borrow_mut();
         if download.cache_key.1 == SegmentObject::Manifest {
             return inner.reserve(download.cache_key, download.length, self.max_bytes);
         }
@@ -428,14 +428,12 @@ impl RemoteReadCache {
     }
 
     /// Returns the number of bytes that are cached or reserved for downloads.
-    #[must_use]
     pub fn in_use(&self) -> usize {
         self.inner.borrow().bytes
     }
 
     /// Returns the number of queued downloads, and the fraction of the capacity that downloads in flight have not
     /// reserved.
-    #[must_use]
     pub fn load(&self) -> (usize, f64) {
         let inner = self.inner.borrow();
         #[expect(clippy::cast_precision_loss, reason = "a ratio of sizes in memory does not need byte precision")]
@@ -464,7 +462,8 @@ impl RemoteReadCache {
                 Some(EntryState::Denied(now().as_duration()))
             }
             Err(error) => {
-                let (topic, partition) = (&download.attribution.topic, download.key.partition);
+                let topic = &download.attribution.topic;
+                let partition = download.key.partition;
                 warn!(%topic, %partition, object = %download.object, %error, "failed to read a remote segment object");
                 Some(EntryState::Lost(now().as_duration()))
             }
@@ -544,7 +543,8 @@ impl CacheState {
     /// empty cache.
     fn reserve(&mut self, cache_key: CacheKey, length: usize, max_bytes: usize) -> bool {
         let at = now().as_duration();
-        let (mut remaining, mut evicted) = (self.bytes, Vec::new());
+        let mut remaining = self.bytes;
+        let mut evicted = Vec::new();
         let mut evictable = self.lru.oldest_first().filter(|cache_key| self.entries[*cache_key].is_evictable(at));
         while remaining > max_bytes.saturating_sub(length) {
             let Some(oldest) = evictable.next() else { return false };

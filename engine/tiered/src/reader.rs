@@ -192,7 +192,8 @@ impl<'a> SegmentReader<'a> {
     /// Returns the leader epochs and the producer state of all records below `local_start`.
     pub(crate) fn aux_state(&self, log_start: Offset, local_start: Offset) -> RemoteAuxState {
         let without_history = || {
-            let (epochs, producers) = (EpochCache::default(), None);
+            let epochs = EpochCache::default();
+            let producers = None;
             RemoteAuxState::Ready(Box::new(LogReset { at: local_start, start: log_start, epochs, producers }))
         };
         let remote = {

@@ -44,7 +44,8 @@ impl SegmentFinder {
     /// # Errors
     /// [`StoreError`] if a request keeps failing.
     pub async fn partitions(&self) -> Result<BTreeSet<TopicIdPartition>, StoreError> {
-        let (mut found, mut pages) = (BTreeSet::new(), Pages::new(&*self.store, self.space.root()));
+        let mut found = BTreeSet::new();
+        let mut pages = Pages::new(&*self.store, self.space.root());
         while let Some(page) = with_retry(async || pages.next().await).await? {
             found.extend(page.iter().filter_map(|object| self.space.partition_of(&object.key)));
             if let Some(last) = page.last().and_then(|object| self.space.partition_of(&object.key)) {
@@ -63,7 +64,8 @@ impl SegmentFinder {
     /// [`StoreError`] if a request keeps failing.
     pub async fn segments(&self, key: TopicIdPartition) -> Result<Vec<RemoteSegment>, StoreError> {
         let prefix = self.space.partition_prefix(&key);
-        let (mut objects, mut pages) = (BTreeMap::<Uuid, Vec<ListedObject>>::new(), Pages::new(&*self.store, &prefix));
+        let mut objects = BTreeMap::<Uuid, Vec<ListedObject>>::new();
+        let mut pages = Pages::new(&*self.store, &prefix);
         while let Some(page) = with_retry(async || pages.next().await).await? {
             for object in page {
                 if let Some(id) = self.space.segment_of(&key, &object.key) {
@@ -71,14 +73,17 @@ impl SegmentFinder {
                 }
             }
         }
-        let (mut complete, mut newest, mut history) = (Vec::new(), None, EpochCache::default());
+        let mut complete = Vec::new();
+        let mut newest = None;
+        let mut history = EpochCache::default();
         let mut objects = objects.into_iter();
         while objects.len() > 0 {
             let read = |(id, objects)| spawn(TaskPriority::Background, self.clone().read_segment(key, id, objects));
             for read in objects.by_ref().take(CONCURRENT_MANIFEST_READS).map(read).collect::<Vec<_>>() {
                 let Some((segment, manifest)) = read.await? else { continue };
                 if Some(end_position(&segment)) > newest {
-                    (newest, history) = (Some(end_position(&segment)), manifest.epochs.into_iter().collect());
+                    newest = Some(end_position(&segment));
+                    history = manifest.epochs.into_iter().collect();
                 }
                 complete.push(segment);
             }
@@ -140,7 +145,6 @@ impl SegmentFinder {
 }
 
 /// Returns the last leader epoch and the end offset of a segment. The greatest pair belongs to the newest segment.
-#[must_use]
 pub fn end_position(segment: &RemoteSegment) -> (LeaderEpoch, Offset) {
     (segment.metadata.epochs.last().map_or(LeaderEpoch::ZERO, |(epoch, _)| *epoch), segment.metadata.next)
 }
@@ -181,7 +185,8 @@ pub fn missing_ranges<'a>(
     segments: impl IntoIterator<Item = &'a RemoteSegment>,
     offsets: Range<Offset>,
 ) -> Vec<Range<Offset>> {
-    let (mut missing, mut covered) = (Vec::new(), offsets.start);
+    let mut missing = Vec::new();
+    let mut covered = offsets.start;
     for segment in segments {
         missing.push(covered..segment.metadata.base.min(offsets.end));
         covered = covered.max(segment.metadata.next);
@@ -204,7 +209,6 @@ pub struct MissingEvents {
 impl MissingEvents {
     /// Compares the catalog with the result of [`SegmentFinder::segments`]. `remote` are the offsets that the leader
     /// reads from tiered storage, or `None` if the partition is offline.
-    #[must_use]
     pub fn new(catalog: &SegmentCatalog, mut stored: Vec<RemoteSegment>, remote: Option<Range<Offset>>) -> Self {
         let mut all: Vec<RemoteSegment> = catalog.readable().map(|segment| RemoteSegment::clone(segment)).collect();
         let is_offline = remote.is_none();
@@ -228,7 +232,6 @@ impl MissingEvents {
     }
 
     /// Returns the events to publish. Readers skip the gaps only if the operator `accepts_loss`.
-    #[must_use]
     pub fn events(&self, accepts_loss: bool) -> Vec<RemoteLogEvent> {
         let lost = if accepts_loss { &self.gaps[..] } else { &[] };
         let deleted = self.expired.iter().chain(lost).cloned();
@@ -238,7 +241,6 @@ impl MissingEvents {
 }
 
 /// Returns the events that make a segment readable.
-#[must_use]
 pub fn copy_events(segment: &RemoteSegment) -> Vec<RemoteLogEvent> {
     let RemoteSegment { metadata, manifest_length } = segment;
     let copied = CopiedSizes { length: metadata.length, manifest_length: *manifest_length };
@@ -246,7 +248,6 @@ pub fn copy_events(segment: &RemoteSegment) -> Vec<RemoteLogEvent> {
 }
 
 /// Returns the events that record the offsets as deleted, so that readers skip them instead of waiting for a segment.
-#[must_use]
 pub fn deletion_events(offsets: Range<Offset>) -> Vec<RemoteLogEvent> {
     let metadata = RemoteSegmentMetadata {
         id: Uuid::from_bytes(random_bytes()),
@@ -299,7 +300,8 @@ mod tests {
 
     /// Uploads a segment with two parts, and returns the keys of the parts and the manifest.
     fn upload(bucket: &SimulatedBucket, id: u8, offsets: Range<i64>, epochs: &[(i32, i64)]) -> [ObjectKey; 3] {
-        let (space, manifest) = (TieredKeySpace::new("p", "id"), manifest(offsets, epochs));
+        let space = TieredKeySpace::new("p", "id");
+        let manifest = manifest(offsets, epochs);
         let metadata = describe(Uuid::from_bytes([id; 16]), &manifest, 1, 0).unwrap().metadata;
         let keys = [space.part(&KEY, &metadata, 0), space.part(&KEY, &metadata, 1), space.manifest(&KEY, &metadata)];
         keys[..2].iter().for_each(|key| bucket.overwrite(key, Bytes::from_static(b"data")));
@@ -309,7 +311,8 @@ mod tests {
 
     #[test]
     fn only_complete_segments_of_the_newest_history_are_found() {
-        let (world, bucket) = (World::new(1), SimulatedBucket::new(1));
+        let world = World::new(1);
+        let bucket = SimulatedBucket::new(1);
         let test = async move {
             let [first_part, ..] = upload(&bucket, 1, 0..10, &[(0, 0)]);
             bucket.remove(&first_part);

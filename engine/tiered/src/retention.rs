@@ -23,7 +23,6 @@ pub(crate) struct LogExtent {
 ///
 /// `segments` are those of the log's epoch history in offset order, each with the offset up to which it matches the
 /// log.
-#[must_use]
 pub(crate) fn log_start_after_retention(
     segments: &[(Rc<RemoteSegment>, Offset)],
     limits: RetentionConfig,

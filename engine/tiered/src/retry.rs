@@ -22,7 +22,8 @@ const MIN_ATTEMPTS: u32 = 3;
 /// # Errors
 /// The error of the last attempt.
 pub async fn with_retry<T>(mut attempt: impl AsyncFnMut() -> Result<T, StoreError>) -> Result<T, StoreError> {
-    let (mut elapsed, mut saw_corruption) = (Duration::ZERO, false);
+    let mut elapsed = Duration::ZERO;
+    let mut saw_corruption = false;
     let mut retries = RetryState::new(RetryPolicy { deadline: RETRY_DEADLINE, ..RetryPolicy::default() }, elapsed);
     loop {
         let sent_at = now();

@@ -75,31 +75,26 @@ pub(crate) const MAX_UUID: Uuid = Uuid::from_bytes([0xff; 16]);
 
 impl SegmentCatalog {
     /// The offset of the next event to apply from the metadata partition.
-    #[must_use]
     pub fn next_offset(&self) -> Offset {
         self.next_offset
     }
 
     /// The leader epoch of the last consumed event, which reveals whether the metadata partition has since been
     /// truncated.
-    #[must_use]
     pub fn last_epoch(&self) -> Option<LeaderEpoch> {
         self.last_epoch
     }
 
     /// Whether the catalog has caught up with the metadata partition's high watermark at least once.
-    #[must_use]
     pub fn is_complete(&self) -> bool {
         self.is_complete
     }
 
     /// The number of segments in any state.
-    #[must_use]
     pub fn len(&self) -> usize {
         self.segments.len()
     }
 
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.segments.is_empty()
     }
@@ -108,7 +103,8 @@ impl SegmentCatalog {
     /// the high watermark of the metadata partition.
     pub fn advance_to(&mut self, next: Offset, epoch: Option<LeaderEpoch>, end: Offset) {
         if next > self.next_offset {
-            (self.next_offset, self.last_epoch) = (next, epoch);
+            self.next_offset = next;
+            self.last_epoch = epoch;
         }
         self.is_complete |= self.next_offset >= end;
     }
@@ -146,7 +142,8 @@ impl SegmentCatalog {
                 if !entry.state.can_transition_to(change.state) || !has_sizes {
                     return ApplyOutcome::Invalid;
                 }
-                (entry.state, entry.state_since) = (change.state, now);
+                entry.state = change.state;
+                entry.state_since = now;
                 if let Some(copied) = change.copied {
                     let segment = RemoteSegmentMetadata { length: copied.length, ..entry.remote.metadata.clone() };
                     entry.remote =
@@ -174,7 +171,6 @@ impl SegmentCatalog {
     }
 
     /// Returns the offset up to which readable segments cover `range` without a gap, starting at `range.start`.
-    #[must_use]
     pub fn contiguous_end(&self, range: Range<Offset>, epochs: &EpochCache) -> Offset {
         let mut end = range.start;
         while end < range.end
@@ -189,7 +185,6 @@ impl SegmentCatalog {
     /// `offset` were deleted, it returns the next one.
     ///
     /// `None` means that a segment should exist but the catalog has no metadata for it.
-    #[must_use]
     pub fn find(&self, offset: Offset, epochs: &EpochCache) -> Option<(Rc<RemoteSegment>, Offset)> {
         let with_valid_end = |position: &(Offset, Uuid)| {
             let remote = &self.segments[&position.1].remote;
@@ -202,14 +197,12 @@ impl SegmentCatalog {
     }
 
     /// Returns the offset up to which the log with this epoch history has been copied.
-    #[must_use]
     pub fn copied_end(&self, epochs: &EpochCache) -> Option<Offset> {
         self.readable().rev().find_map(|remote| matching_end_offset(&remote.metadata, epochs))
     }
 
     /// Returns the offset below which other copies of the records may be deleted, for a log that ends at `log_end`.
     /// Returns zero if there is any doubt.
-    #[must_use]
     pub fn confirmed_copied_end(&self, epochs: &EpochCache, log_end: Offset) -> Offset {
         let copied = if self.is_complete { self.copied_end(epochs) } else { None };
         // A segment that extends beyond the log end cannot be a copy of this log.
@@ -218,7 +211,6 @@ impl SegmentCatalog {
 
     /// Returns the segment with the latest leader epoch among those that contain `offset`. This serves a replica that
     /// has no epoch history yet.
-    #[must_use]
     pub fn find_latest_epoch(&self, offset: Offset) -> Option<Rc<RemoteSegment>> {
         let containing =
             self.readable().filter(|remote| (remote.metadata.base..remote.metadata.next).contains(&offset));
@@ -238,7 +230,6 @@ impl SegmentCatalog {
 
     /// Returns the number and total size of the segments that are due for deletion, because their deletion has started
     /// or because they end at or below `start`.
-    #[must_use]
     pub fn delete_lag(&self, start: Offset) -> (usize, u64) {
         let due = self.segments.values().filter(|entry| match entry.state {
             SegmentState::CopyFinished => entry.remote.metadata.next <= start,
@@ -254,25 +245,21 @@ impl SegmentCatalog {
     }
 
     /// Whether a segment that ended at or after `end` was readable and has been deleted.
-    #[must_use]
     pub fn has_deleted(&self, end: Offset) -> bool {
         end <= self.deleted_end
     }
 
     /// Whether the catalog has the segment, in any state.
-    #[must_use]
     pub fn contains(&self, id: Uuid) -> bool {
         self.segments.contains_key(&id)
     }
 
     /// Returns when this broker learned of the segment's current state.
-    #[must_use]
     pub fn state_since(&self, id: Uuid) -> Option<Duration> {
         self.segments.get(&id).map(|entry| entry.state_since)
     }
 
     /// Whether the deletion of the segment has started.
-    #[must_use]
     pub fn is_being_deleted(&self, id: Uuid) -> bool {
         self.segments.get(&id).is_some_and(|entry| entry.state == SegmentState::DeleteStarted)
     }
@@ -281,7 +268,6 @@ impl SegmentCatalog {
 /// Returns the offset up to which a segment matches a log with the given leader epochs, or `None` if no record matches.
 ///
 /// A leader epoch and an offset identify a record. Offsets that the epoch cache no longer covers are assumed to match.
-#[must_use]
 pub fn matching_end_offset(segment: &RemoteSegmentMetadata, epochs: &EpochCache) -> Option<Offset> {
     let ends = segment.epochs.iter().skip(1).map(|(_, start)| *start).chain([segment.next]);
     for ((epoch, start), end) in segment.epochs.iter().zip(ends) {

@@ -75,7 +75,8 @@ impl TieredStorage {
     /// Creates the service and registers it with the replica manager. No partition may be open yet.
     pub fn new(replicas: Rc<ReplicaManager>, shared: &TieredStorageResources) -> Rc<Self> {
         let TieredStorageResources { store, handle, costs, copy_quota, fetch_quota, metrics } = shared.clone();
-        let (config, shards) = (replicas.config.clone(), replicas.placement.shard_count());
+        let config = replicas.config.clone();
+        let shards = replicas.placement.shard_count();
         let client = (store.open)();
         let cache_bytes = (config.memory.tiered_cache_bytes / shards).max(MIN_READ_CACHE_BYTES_PER_SHARD);
         let (index_bytes, copies) = limits_per_shard(&config.tiered_storage, shards);
@@ -191,7 +192,8 @@ impl TieredStorage {
 
     async fn run_metrics_loop(self: Rc<Self>) {
         // `byte_seconds` is the remote bytes of the whole broker, integrated over time, for the storage cost.
-        let (mut ledger, mut byte_seconds) = (CostLedger::new(PricedStore::Tiered), 0.0);
+        let mut ledger = CostLedger::new(PricedStore::Tiered);
+        let mut byte_seconds = 0.0;
         let mut published_gaps = 0;
         loop {
             self.publish_metrics();
@@ -219,7 +221,8 @@ impl TieredStorage {
     /// Updates the gauges of this shard's tasks.
     fn publish_metrics(&self) {
         let shard = self.replicas.id.index().to_string();
-        let (metrics, (queued_reads, read_idle_ratio)) = (&self.metrics.tasks, self.read_cache.load());
+        let metrics = &self.metrics.tasks;
+        let (queued_reads, read_idle_ratio) = self.read_cache.load();
         metrics.queued_reads.with(&[&shard]).set(to_gauge_value(queued_reads));
         metrics.read_idle_ratio.with(&[&shard]).set(millionths(read_idle_ratio));
         metrics.copy_idle_ratio.with(&[&shard]).set(millionths(self.idle_copy_fraction()));
@@ -236,7 +239,8 @@ impl TieredStorage {
 
     /// The clients of all shards share their request counters, so one shard reports for the broker.
     fn publish_cost(&self, ledger: &mut CostLedger, byte_seconds: &mut f64) {
-        let (requests, config) = (self.store.metrics(), self.replicas.current_config());
+        let requests = self.store.metrics();
+        let config = self.replicas.current_config();
         #[expect(clippy::cast_precision_loss, reason = "a cost estimate does not need byte precision")]
         let stored_bytes = self.metrics.topics.bytes() as f64;
         *byte_seconds += stored_bytes * METRICS_INTERVAL.as_secs_f64();

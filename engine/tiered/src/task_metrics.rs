@@ -108,7 +108,8 @@ impl RecentDelays {
         let elapsed = now.saturating_sub(self.window_start);
         if elapsed >= SAMPLE_WINDOW {
             let previous = if elapsed < 2 * SAMPLE_WINDOW { self.windows[0] } else { DelaySample::default() };
-            (self.window_start, self.windows) = (now, [DelaySample::default(), previous]);
+            self.window_start = now;
+            self.windows = [DelaySample::default(), previous];
         }
     }
 
@@ -135,7 +136,8 @@ mod tests {
 
     #[test]
     fn throttle_times_expire_within_a_minute() {
-        let (mut recent, second) = (RecentDelays::default(), Duration::from_secs(1));
+        let mut recent = RecentDelays::default();
+        let second = Duration::from_secs(1);
         assert_eq!(recent.average_and_max(100 * second), (Duration::ZERO, Duration::ZERO));
         recent.record(second, 101 * second);
         recent.record(5 * second, 102 * second);

@@ -29,7 +29,8 @@ pub(crate) async fn run(context: Rc<CombinerContext>, uploader: Rc<Uploader>, re
 }
 
 fn update_costs(context: &CombinerContext, uploader: &Uploader, requests: &StoreMetrics, costs: &mut ReplicationCosts) {
-    let (wal, metrics) = (context.wal_config.borrow(), &context.metrics.cost);
+    let wal = context.wal_config.borrow();
+    let metrics = &context.metrics.cost;
     let usage = Usage {
         requests: requests.clone(),
         retention: wal.retention,

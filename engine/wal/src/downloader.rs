@@ -123,7 +123,8 @@ impl Downloader {
         if let Admission::Rejected { .. } = bucket.admit(sent_at.as_duration()) {
             return Err(unavailable("the bucket's circuit breaker is open"));
         }
-        let (key, length) = (request.object.object.key(&space), u64::from(request.object.get_end));
+        let key = request.object.object.key(&space);
+        let length = u64::from(request.object.get_end);
         // A hedged request would find the same missing or corrupt object. The caller decides whether to retry.
         let is_final = |error: &StoreError| !matches!(error, StoreError::Transient { .. } | StoreError::Unknown { .. });
         let get = hedged(&bucket.get_hedge, || bucket.download_store.get(&key, 0..length), is_final);

@@ -143,7 +143,6 @@ pub enum SliceReadError {
 
 impl SliceReadError {
     /// Returns whether the slice is permanently lost, so that a retry cannot succeed.
-    #[must_use]
     pub fn is_lost(&self) -> bool {
         matches!(self, Self::NotFound { .. } | Self::Corrupt { .. })
     }

@@ -154,7 +154,8 @@ impl RemoteWal {
     ) -> Result<(), WalRecoveryError> {
         let check = || if is_leader() { Ok(()) } else { Err(WalRecoveryError::NotLeader) };
         if let Some(LostSlice { offsets, error }) = self.slice_reader.append_slices(partition, slices, &check).await? {
-            let (topic, partition) = (partition.topic(), partition.key().partition);
+            let topic = partition.topic();
+            let partition = partition.key().partition;
             warn!(topic, %partition, from = %offsets.from, %error, "failed to read a WAL slice; the log ends here");
         }
         Ok(())

@@ -43,7 +43,8 @@ pub(crate) fn start(wal: Rc<RemoteWal>, partition: Rc<Partition>, record: Box<Pa
         let from = partition.log().log_end_offset();
         let result = recover(&wal, &partition, &record).await;
         let end = partition.log().log_end_offset();
-        let (topic, index) = (partition.topic(), partition.key().partition);
+        let topic = partition.topic();
+        let index = partition.key().partition;
         match result {
             Ok(()) if end > from => {
                 warn!(topic, partition = %index, %from, %end, "unclean election: recovered records from the WAL");

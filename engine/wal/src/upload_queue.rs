@@ -92,7 +92,8 @@ struct StreamSender {
 impl StreamSender {
     /// Returns `false` if the ranges stay queued because the mailbox is full.
     fn try_send(&mut self, queue: &UploadQueue, combiner: &Sender<CombinerMessage>) -> bool {
-        let (ranges, sent_at) = (queue.take_ranges(self.stream), now());
+        let ranges = queue.take_ranges(self.stream);
+        let sent_at = now();
         if ranges.is_empty() {
             return true;
         }
@@ -120,7 +121,8 @@ impl StreamSender {
             // This thread was delayed while sending, so the combiner may have checked just before the message arrived.
             combiner.wake_receiver();
         }
-        (self.last_wake, self.bytes_since_wake) = (Some(sent_at), 0);
+        self.last_wake = Some(sent_at);
+        self.bytes_since_wake = 0;
         true
     }
 

@@ -130,7 +130,8 @@ impl Cluster {
             cluster.start_bucket(options, bucket_port, latency, &other_cpus)?;
         }
         for id in CONTROLLER_ID..=spec.brokers {
-            let (port, http_port) = (ports[2 * id], ports[2 * id + 1]);
+            let port = ports[2 * id];
+            let http_port = ports[2 * id + 1];
             let name = if id == CONTROLLER_ID { "controller".to_owned() } else { format!("broker-{id}") };
             let log_dir = cluster.dir().join(&name);
             let mut properties = node_properties(id, spec.security.protocol(), port, ports[0], &log_dir);
@@ -170,7 +171,8 @@ impl Cluster {
     /// Starts a bucket that keeps its objects in memory, because a real one does not share a disk with the brokers.
     fn start_bucket(&mut self, options: &Options, port: u16, latency: Duration, cpus: &str) -> Result<(), BenchError> {
         let data = self.bucket_dir.insert(TempDir::create_in(Path::new("/dev/shm"))?).path();
-        let (port_text, latency) = (port.to_string(), latency.as_millis().to_string());
+        let port_text = port.to_string();
+        let latency = latency.as_millis().to_string();
         let mut command = sakia_command(options, &["bucket", "--port", &port_text, "--get-latency", &latency])?;
         command.arg("--data").arg(data);
         self.services.push(Process::start(&command, cpus, self.dir().join("bucket.log"))?);
@@ -273,7 +275,8 @@ pub(crate) fn sakia_command(options: &Options, args: &[&str]) -> Result<Command,
 /// Returns distinct ports on which nothing listens.
 fn free_ports<const N: usize>() -> Result<[u16; N], BenchError> {
     let failed = |error| BenchError::with_context("failed to find a free port", error);
-    let (mut ports, mut listeners) = ([0; N], Vec::new());
+    let mut ports = [0; N];
+    let mut listeners = Vec::new();
     for port in &mut ports {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).map_err(failed)?;
         *port = listener.local_addr().map_err(failed)?.port();

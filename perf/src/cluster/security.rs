@@ -40,7 +40,8 @@ impl ClientSecurity {
             Self::Tls => {
                 let generated = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()])
                     .map_err(|error| BenchError::with_context("failed to generate a certificate", error))?;
-                let (keystore, truststore) = (dir.join("keystore.pem"), dir.join("truststore.pem"));
+                let keystore = dir.join("keystore.pem");
+                let truststore = dir.join("truststore.pem");
                 write_file(&keystore, generated.signing_key.serialize_pem() + &generated.cert.pem())?;
                 write_file(&truststore, generated.cert.pem())?;
                 let trust = format!("ssl.truststore.type=PEM\nssl.truststore.location={}\n", truststore.display());

@@ -57,7 +57,8 @@ pub(crate) fn run(options: &Options) -> Result<Vec<RunResult>, BenchError> {
 fn sequential_write_rate(cluster: &Cluster, megabytes: f64) -> Result<f64, BenchError> {
     let dir = TempDir::create_in(cluster.dir())?;
     let mebibytes = (megabytes / 1.048_576).ceil();
-    let (file, count) = (format!("of={}/zeros", dir.path().display()), format!("count={mebibytes}"));
+    let file = format!("of={}/zeros", dir.path().display());
+    let count = format!("count={mebibytes}");
     sync()?;
     let started = Instant::now();
     output_of(Command::new("dd").args(["if=/dev/zero", &file, "bs=1M", &count, "oflag=direct", "conv=fdatasync"]))?;

@@ -19,7 +19,8 @@ const RECORDS_PER_KEY: u64 = 10;
 const SEGMENTS: u64 = 20;
 
 pub(crate) fn run(options: &Options) -> Result<(), BenchError> {
-    let (sakia, kafka) = (cpu_seconds_per_gb(Product::Sakia, options)?, cpu_seconds_per_gb(Product::Kafka, options)?);
+    let sakia = cpu_seconds_per_gb(Product::Sakia, options)?;
+    let kafka = cpu_seconds_per_gb(Product::Kafka, options)?;
     for ((record_bytes, sakia), kafka) in RECORD_SIZES.into_iter().zip(sakia).zip(kafka) {
         AtMost(1.0).print(&format!("CPU time for {record_bytes}-byte records, relative to Kafka"), sakia / kafka, "");
     }

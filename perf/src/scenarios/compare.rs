@@ -195,7 +195,8 @@ fn print_medians((figure, unit): Figure, medians: &[RunResult]) {
     print_run(kafka);
     for run in &medians[1..] {
         print_run(run);
-        let (ratio, cpu_ratio) = (figure(run) / figure(kafka), mb_per_cpu_second(run) / mb_per_cpu_second(kafka));
+        let ratio = figure(run) / figure(kafka);
+        let cpu_ratio = mb_per_cpu_second(run) / mb_per_cpu_second(kafka);
         println!("    {ratio:.2} times Kafka's {unit}, {cpu_ratio:.2} times its MB per CPU second");
     }
 }

@@ -67,7 +67,8 @@ pub(crate) fn run(options: &Options) -> Result<Vec<RunResult>, BenchError> {
     for ((usage, _), runs) in USAGES.into_iter().zip(&turns[1..]) {
         for (name, latency) in [("p50", p50_ms as fn(&RunResult) -> f64), ("p99", p99_ms)] {
             let median = |runs: &[RunResult]| median_by(runs.iter().map(latency).collect(), |ms| *ms);
-            let (before, after) = (median(&turns[0]), median(runs));
+            let before = median(&turns[0]);
+            let after = median(runs);
             let label = format!("{usage}: produce {name} from {before:.2} to {after:.2} ms");
             AtMost(10.0).print(&label, (after / before - 1.0) * 100.0, "%");
         }
@@ -79,7 +80,8 @@ pub(crate) fn run(options: &Options) -> Result<Vec<RunResult>, BenchError> {
 
 /// Creates the topics that receive no records, and returns the name of a large one.
 fn create_idle_topics(cluster: &Cluster, partitions: u16) -> Result<String, BenchError> {
-    let (mut client, mut large_topic) = (cluster.client()?, String::new());
+    let mut client = cluster.client()?;
+    let mut large_topic = String::new();
     for round in 0..LARGE_TOPICS {
         let small = |index| CreatableTopic {
             name: format!("small-{round}-{index}"),
@@ -117,7 +119,8 @@ impl ConsoleUser {
         // The first pause lets the producer start.
         thread::sleep(pause / 2);
         while !is_done.load(Ordering::Relaxed) {
-            let (started, page) = (Instant::now(), &mut self.pages[self.next]);
+            let started = Instant::now();
+            let page = &mut self.pages[self.next];
             let html = Scraper::default().scrape(&self.urls[self.next])?;
             page.millis.push(started.elapsed().as_secs_f64() * 1e3);
             page.bytes = page.bytes.max(html.len());

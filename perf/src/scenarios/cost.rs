@@ -75,7 +75,8 @@ fn service_logs() -> String {
         while text.len() < end {
             let [hour, minute, second, milli, service, order, elapsed, event] =
                 [24, 60, 60, 1000, 20, 100_000_000, 900, EVENTS.len()].map(|bound| rng.usize(..bound));
-            let (time, event) = (format!("2026-01-01T{hour:02}:{minute:02}:{second:02}.{milli:03}Z"), EVENTS[event]);
+            let time = format!("2026-01-01T{hour:02}:{minute:02}:{second:02}.{milli:03}Z");
+            let event = EVENTS[event];
             // Writing to a string cannot fail.
             let _ = write!(text, r#"{{"time":"{time}","level":"INFO","service":"orders-{service}","#);
             let _ = write!(text, r#""event":"{event}","order":{order},"ms":{elapsed}}} "#);

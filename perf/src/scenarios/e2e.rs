@@ -85,7 +85,8 @@ fn observe(
     let topic = cluster.create_topic_for(load, configs)?;
     let leader = cluster.brokers[cluster.leader_index(&topic)?].process.id();
     let upload_cpu_seconds = || thread_seconds(leader, &["combiner", "store-"]);
-    let (metrics, cpu_seconds) = (Metrics::read(&cluster.brokers)?, upload_cpu_seconds());
+    let metrics = Metrics::read(&cluster.brokers)?;
+    let cpu_seconds = upload_cpu_seconds();
     let run = measure(cluster, label, load, &topic)?;
     let upload_cpu_seconds = upload_cpu_seconds() - cpu_seconds;
     let metrics = Metrics::read(&cluster.brokers)?.since(&metrics);

@@ -64,7 +64,8 @@ fn commit(cluster: &Cluster, topic: &Topic, offset: i64) -> Result<(), BenchErro
 
 /// Waits until the broker is the coordinator, and returns how much longer it took to return offsets.
 fn wait_for_coordinator(cluster: &Cluster) -> Result<Duration, BenchError> {
-    let (started, mut elected) = (Instant::now(), None);
+    let started = Instant::now();
+    let mut elected = None;
     while started.elapsed() < LOAD_TIMEOUT {
         check_interrupt()?;
         if let Ok(mut client) = cluster.client()

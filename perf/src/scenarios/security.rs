@@ -40,7 +40,8 @@ enum Part {
 }
 
 pub(crate) fn run(args: &SecurityArgs, options: &Options) -> Result<Vec<RunResult>, BenchError> {
-    let (cpus, mut runs) = (CpuSets::detect()?, Vec::new());
+    let cpus = CpuSets::detect()?;
+    let mut runs = Vec::new();
     for part in Part::value_variants().iter().filter(|part| args.only.is_empty() || args.only.contains(part)) {
         pin_this_process(if *part == Part::Quotas { &cpus.all } else { &cpus.others })?;
         runs.extend(match part {

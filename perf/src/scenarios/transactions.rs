@@ -22,7 +22,8 @@ pub(crate) fn run(options: &Options) -> Result<(), BenchError> {
 fn cpu_seconds(product: Product, options: &Options) -> Result<f64, BenchError> {
     let configs = ["transaction.state.log.replication.factor=2"];
     let cluster = Cluster::start(&ClusterSpec::without_bucket(product, 2, &configs), options)?;
-    let (topic, jars) = (cluster.create_topic(16, &[])?, KafkaJars::find_or_download(options.libs())?);
+    let topic = cluster.create_topic(16, &[])?;
+    let jars = KafkaJars::find_or_download(options.libs())?;
     let produce = |seconds: u64| {
         let arguments = format!(
             "org.apache.kafka.tools.ProducerPerformance --bootstrap-server {} --topic {} --record-size 1000 \

@@ -120,16 +120,18 @@ impl Builder<'_> {
     }
 
     fn string_length(&self, len: usize, out: &mut Vec<u8>) {
-        match self.compact() {
-            true => self.length(len, out),
-            false => out.extend(i16::try_from(len).expect("generated strings are short").to_be_bytes()),
+        if self.compact() {
+            self.length(len, out)
+        } else {
+            out.extend(i16::try_from(len).expect("generated strings are short").to_be_bytes())
         }
     }
 
     fn length(&self, len: usize, out: &mut Vec<u8>) {
-        match self.compact() {
-            true => uvarint(len + 1, out),
-            false => out.extend(i32::try_from(len).expect("generated arrays are short").to_be_bytes()),
+        if self.compact() {
+            uvarint(len + 1, out)
+        } else {
+            out.extend(i32::try_from(len).expect("generated arrays are short").to_be_bytes())
         }
     }
 

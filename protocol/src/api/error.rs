@@ -51,7 +51,6 @@ macro_rules! error_codes {
 
 impl ErrorCode {
     /// Returns `true` if the code indicates success.
-    #[must_use]
     pub const fn is_none(self) -> bool {
         matches!(self, Self::None)
     }

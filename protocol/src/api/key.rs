@@ -77,7 +77,6 @@ impl ApiKey {
     pub const FIRST_PRIVATE: i16 = 20_000;
 
     /// Returns `true` if `version` uses compact lengths and tagged fields (KIP-482).
-    #[must_use]
     pub const fn is_flexible(self, version: i16) -> bool {
         version >= self.flexible_from()
     }
@@ -94,7 +93,6 @@ impl ApiKey {
         Ok(Form::of(version, self.flexible_from()))
     }
 
-    #[must_use]
     pub const fn request_header_version(self, version: i16) -> i16 {
         match self {
             Self::ControlledShutdown if version == 0 => 0,
@@ -103,7 +101,6 @@ impl ApiKey {
         }
     }
 
-    #[must_use]
     pub const fn response_header_version(self, version: i16) -> i16 {
         match self {
             Self::ApiVersions => 0,
@@ -113,7 +110,6 @@ impl ApiKey {
     }
 
     /// Returns `true` for Sakia-specific APIs, which must never be advertised to clients.
-    #[must_use]
     pub const fn is_private(self) -> bool {
         self.key() >= Self::FIRST_PRIVATE
     }

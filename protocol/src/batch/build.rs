@@ -40,7 +40,6 @@ pub struct BatchBuilder {
 
 impl BatchBuilder {
     /// Creates an empty builder that compresses the records with `compression`.
-    #[must_use]
     pub fn new(compression: Compression) -> Self {
         Self {
             attributes: Attributes::default().with_compression(compression),
@@ -54,19 +53,16 @@ impl BatchBuilder {
     }
 
     /// Sets the producer ID, producer epoch and base sequence of the batch.
-    #[must_use]
     pub fn producer(mut self, producer: BatchProducer) -> Self {
         self.producer = Some(producer);
         self
     }
 
-    #[must_use]
     pub fn transactional(mut self) -> Self {
         self.attributes = self.attributes.with_transactional();
         self
     }
 
-    #[must_use]
     pub fn control(mut self) -> Self {
         self.attributes = self.attributes.with_control();
         self
@@ -96,13 +92,11 @@ impl BatchBuilder {
     }
 
     /// Returns the number of records added so far.
-    #[must_use]
     pub fn record_count(&self) -> u32 {
         self.record_count
     }
 
     /// Returns the uncompressed size in bytes of the records added so far.
-    #[must_use]
     pub fn records_len(&self) -> usize {
         self.records.len()
     }
@@ -111,7 +105,6 @@ impl BatchBuilder {
     ///
     /// # Panics
     /// If no record was added. An empty batch would occupy no offset and could not be addressed.
-    #[must_use]
     pub fn build(self) -> CheckedBatch {
         assert!(self.record_count > 0, "cannot build an empty batch");
         let compression = self.attributes.compression().expect("the builder only sets known codecs");

@@ -49,7 +49,6 @@ pub enum TimestampRule {
 
 impl TimestampRule {
     /// Computes the bounds at `now_ms` from `message.timestamp.before.max.ms` and `message.timestamp.after.max.ms`.
-    #[must_use]
     pub fn within(now_ms: i64, before_max_ms: i64, after_max_ms: i64) -> Self {
         Self::Within {
             earliest_ms: now_ms.saturating_sub(before_max_ms),
@@ -93,7 +92,6 @@ pub struct RawBatch<'a> {
 
 impl<'a> RawBatch<'a> {
     /// Wraps the `records` field of one partition. Pass empty bytes for a null field.
-    #[must_use]
     pub fn new(bytes: &'a Bytes) -> Self {
         Self { bytes }
     }
@@ -163,7 +161,6 @@ impl FramedBatch {
     }
 
     /// Returns whether the records are compressed, or have an unknown codec.
-    #[must_use]
     pub fn is_compressed(&self) -> bool {
         Attributes::from_bits(read_i16(&self.header, at::ATTRIBUTES)).compression() != Some(Compression::None)
     }

@@ -48,13 +48,11 @@ impl Compression {
     pub const ALL: [Self; 5] = [Self::None, Self::Gzip, Self::Snappy, Self::Lz4, Self::Zstd];
 
     /// Converts the three codec bits of the batch attributes, or returns `None` for an unknown codec.
-    #[must_use]
     pub fn from_bits(bits: u8) -> Option<Self> {
         Self::ALL.into_iter().find(|codec| codec.bits() == bits)
     }
 
     /// Returns the value of the three codec bits in the batch attributes.
-    #[must_use]
     pub const fn bits(self) -> u8 {
         match self {
             Self::None => 0,
@@ -66,7 +64,6 @@ impl Compression {
     }
 
     /// Returns the name of the codec as used in `compression.type`.
-    #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
             Self::None => "uncompressed",
@@ -88,7 +85,6 @@ pub struct CompressionLevel {
 
 impl CompressionLevel {
     /// Returns the codec at Kafka's default level.
-    #[must_use]
     pub const fn default_for(codec: Compression) -> Self {
         let level = match codec {
             Compression::None | Compression::Snappy => 0,
@@ -169,7 +165,6 @@ pub fn decompress(codec: Compression, input: &[u8], output_len_max: usize) -> Re
 }
 
 /// Compresses `input` at the codec's default level.
-#[must_use]
 pub fn compress(codec: Compression, input: &[u8]) -> Vec<u8> {
     let mut output = Vec::new();
     CompressionLevel::default_for(codec)

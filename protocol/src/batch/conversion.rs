@@ -34,7 +34,6 @@ pub struct Conversion {
 
 impl Conversion {
     /// Returns the uncompressed size of the batch, which determines the cost of [`Self::run`].
-    #[must_use]
     pub fn uncompressed_len(&self) -> usize {
         HEADER_LEN + self.records.len
     }
@@ -47,7 +46,8 @@ impl Conversion {
         let mut output = LimitedWriter { bytes: vec![0; HEADER_LEN], len_max: self.batch_bytes_max };
         let written = self.target.compress_stream(self.new_records_len(), &mut output, |to| self.write_records(to));
         if written.is_err() {
-            let (codec, len_max) = (self.target.codec.name(), self.batch_bytes_max);
+            let codec = self.target.codec.name();
+            let len_max = self.batch_bytes_max;
             let message = format!("batch exceeds the maximum of {len_max} bytes after conversion to {codec}");
             return Err(BatchError::new(ErrorCode::MessageTooLarge, message));
         }
@@ -89,7 +89,9 @@ impl Conversion {
 
 /// Copies `count` records with their indexes as offset deltas, and returns the number of bytes written.
 fn renumber(input: &mut Decompressor<'_>, count: u32, output: &mut impl Write) -> io::Result<usize> {
-    let (mut length, mut fields, mut written) = (Vec::new(), Vec::new(), 0);
+    let mut length = Vec::new();
+    let mut fields = Vec::new();
+    let mut written = 0;
     for index in 0..count {
         let len = read_varint(|| read_byte(input))?.and_then(|len| usize::try_from(len).ok()).expect(VALIDATED);
         let end = input.position() + len;

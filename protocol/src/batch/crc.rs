@@ -17,13 +17,11 @@ const ONE: u32 = 1 << 31;
 const POWERS: [u32; 64] = powers();
 
 /// Returns the CRC-32C of `bytes`.
-#[must_use]
 pub fn crc32c(bytes: &[u8]) -> u32 {
     crc_fast::crc32_iscsi(bytes)
 }
 
 /// Returns the CRC-32C of `A ‖ bytes`, where `crc` is the CRC-32C of A.
-#[must_use]
 pub fn append(crc: u32, bytes: &[u8]) -> u32 {
     // A finalized CRC is the bitwise complement of the digest's internal state.
     let mut digest = Digest::new_with_init_state(CrcAlgorithm::Crc32Iscsi, u64::from(!crc));
@@ -32,13 +30,11 @@ pub fn append(crc: u32, bytes: &[u8]) -> u32 {
 }
 
 /// Returns the CRC-32C of `A ‖ B`, given the CRCs of A and B and the length of B in bytes.
-#[must_use]
 pub fn combine(crc_a: u32, crc_b: u32, len_b: usize) -> u32 {
     shift(crc_a, len_b) ^ crc_b
 }
 
 /// Multiplies `crc` by x^(8·len), which gives its contribution to a checksum after `len` more bytes.
-#[must_use]
 pub(super) fn shift(crc: u32, len: usize) -> u32 {
     let mut factor = ONE;
     let mut rest = len;

@@ -120,42 +120,35 @@ pub struct Attributes(i16);
 
 impl Attributes {
     /// Wraps the raw bits without validation. [`BatchHeader::parse`] validates the codec.
-    #[must_use]
     pub const fn from_bits(bits: i16) -> Self {
         Self(bits)
     }
 
-    #[must_use]
     pub const fn bits(self) -> i16 {
         self.0
     }
 
     /// Returns the compression codec, or `None` if the codec is unknown.
-    #[must_use]
     pub fn compression(self) -> Option<Compression> {
         Compression::from_bits(self.compression_bits())
     }
 
     /// Returns the three bits that identify the compression codec.
-    #[must_use]
     pub fn compression_bits(self) -> u8 {
         u8::try_from(self.0 & COMPRESSION_BITS).expect("three bits fit in a u8")
     }
 
     /// Returns whether the producer or the broker assigned the timestamps.
-    #[must_use]
     pub fn timestamp_type(self) -> TimestampType {
         if self.0 & LOG_APPEND_TIME == 0 { TimestampType::CreateTime } else { TimestampType::LogAppendTime }
     }
 
     /// Returns `true` if the batch is part of a transaction.
-    #[must_use]
     pub fn is_transactional(self) -> bool {
         self.0 & TRANSACTIONAL != 0
     }
 
     /// Returns `true` for a control batch, which contains a broker-written marker instead of client records.
-    #[must_use]
     pub fn is_control(self) -> bool {
         self.0 & CONTROL != 0
     }
@@ -260,32 +253,27 @@ impl BatchHeader {
     }
 
     /// Returns the codec with which the records are compressed.
-    #[must_use]
     pub fn compression(&self) -> Compression {
         self.attributes.compression().expect("parsing rejects unknown codecs")
     }
 
     /// Returns the last offset that the batch spans.
-    #[must_use]
     pub fn last_offset(&self) -> Offset {
         self.base_offset.advance(self.last_offset_delta)
     }
 
     /// Returns the first offset after the batch.
-    #[must_use]
     pub fn next_offset(&self) -> Offset {
         self.last_offset().next()
     }
 
     /// Returns the time (ms) from which compaction may remove the batch's tombstones or its marker, if compaction has
     /// set one (KIP-534). It is stored in place of the base timestamp.
-    #[must_use]
     pub fn delete_horizon_ms(&self) -> Option<i64> {
         (self.attributes.0 & DELETE_HORIZON != 0).then_some(self.base_timestamp_ms)
     }
 
     /// Encodes the header. The `crc` field is written as is and not recomputed.
-    #[must_use]
     pub fn encode(&self) -> [u8; HEADER_LEN] {
         let length = i32::try_from(self.len - LENGTH_END).expect("batch must be smaller than 2 GiB");
         let producer = self.producer;

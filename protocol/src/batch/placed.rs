@@ -36,33 +36,28 @@ impl CheckedBatch {
     }
 
     /// Returns the batch before it is placed.
-    #[must_use]
     pub fn bytes(&self) -> &Bytes {
         &self.bytes
     }
 
     /// Returns the header before the batch is placed.
-    #[must_use]
     pub fn header(&self) -> &BatchHeader {
         &self.header
     }
 
     /// Returns the size of the batch in bytes, including the header.
-    #[must_use]
     #[expect(clippy::len_without_is_empty, reason = "a batch is never empty")]
     pub fn len(&self) -> usize {
         self.bytes.len()
     }
 
     /// Returns the number of offsets that the batch occupies.
-    #[must_use]
     pub fn offsets(&self) -> OffsetDelta {
         OffsetDelta::new(self.header.last_offset_delta.get() + 1)
     }
 
     /// Returns the largest record timestamp in milliseconds, or -1 if there is none. It may differ from the value that
     /// the client put in the header.
-    #[must_use]
     pub fn max_timestamp_ms(&self) -> i64 {
         self.max_timestamp_ms
     }
@@ -83,7 +78,6 @@ impl CheckedBatch {
     }
 
     /// Returns the batch as it will be stored, with base offset `base` and leader epoch `epoch`.
-    #[must_use]
     pub fn place(&self, base: Offset, epoch: LeaderEpoch, time: TimestampSource) -> PlacedBatch<'_> {
         let mut header = BatchHeader { base_offset: base, leader_epoch: Some(epoch), ..self.header };
         let (timestamp_type, max_timestamp_ms) = match time {
@@ -121,25 +115,21 @@ pub struct PlacedBatch<'a> {
 
 impl PlacedBatch<'_> {
     /// Returns the header as it will be stored.
-    #[must_use]
     pub fn header(&self) -> &BatchHeader {
         &self.header
     }
 
     /// Returns the encoded header.
-    #[must_use]
     pub fn header_bytes(&self) -> &[u8; HEADER_LEN] {
         &self.header_bytes
     }
 
     /// Returns the encoded records that follow the header.
-    #[must_use]
     pub fn body(&self) -> &[u8] {
         self.body
     }
 
     /// Copies the header and the body into one buffer.
-    #[must_use]
     pub fn to_bytes(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(self.header.len);
         out.extend_from_slice(&self.header_bytes);

@@ -54,13 +54,11 @@ impl<'a> Record<'a> {
 }
 
 impl<'a> Headers<'a> {
-    #[must_use]
     pub fn len(&self) -> usize {
         self.count
     }
 
     /// Returns `true` if the record has no headers.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.count == 0
     }

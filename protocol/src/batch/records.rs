@@ -64,13 +64,11 @@ impl<'a> BatchRecords<'a> {
         Ok(Self { header, body })
     }
 
-    #[must_use]
     pub fn header(&self) -> &BatchHeader {
         &self.header
     }
 
     /// Iterates over the records in order. If the body does not match the header, the last item is an error.
-    #[must_use]
     pub fn iter(&self) -> RecordsIter<'_> {
         RecordsIter { header: &self.header, cursor: Cursor::new(&self.body), remaining: self.header.record_count }
     }

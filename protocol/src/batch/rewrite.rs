@@ -23,7 +23,6 @@ pub struct RecordSelection {
 
 impl RecordSelection {
     /// Returns the number of chosen records.
-    #[must_use]
     pub fn count(&self) -> u32 {
         self.count
     }
@@ -40,10 +39,13 @@ impl BatchRecords<'_> {
         mut is_chosen: impl FnMut(&PlacedRecord<'_>) -> bool,
     ) -> Result<(), RecordsError> {
         selection.runs.clear();
-        (selection.count, selection.max_timestamp_ms) = (0, NO_TIMESTAMP_MS);
-        let (mut records, mut start) = (self.iter(), 0);
+        selection.count = 0;
+        selection.max_timestamp_ms = NO_TIMESTAMP_MS;
+        let mut records = self.iter();
+        let mut start = 0;
         while let Some(record) = records.next() {
-            let (record, end) = (record?, records.position());
+            let record = record?;
+            let end = records.position();
             if is_chosen(&record) {
                 match selection.runs.last_mut() {
                     Some(run) if run.end == start => run.end = end,
@@ -76,7 +78,8 @@ impl BatchRecords<'_> {
         out.extend_from_slice(&[0; HEADER_LEN]);
         let runs = selection.runs.iter().map(|run| &self.body[run.clone()]);
         if let Some(horizon_ms) = delete_horizon_ms {
-            (header.attributes, header.base_timestamp_ms) = (old.attributes.with_delete_horizon(), horizon_ms);
+            header.attributes = old.attributes.with_delete_horizon();
+            header.base_timestamp_ms = horizon_ms;
             for run in runs {
                 rebase_timestamps(run, old.base_timestamp_ms, horizon_ms, out).expect("selected records are valid");
             }
@@ -115,7 +118,8 @@ fn seal(mut header: BatchHeader, batch: &mut [u8]) -> BatchHeader {
 
 /// Appends encoded records to `out`, with timestamp deltas that are relative to `to_ms` instead of `from_ms`.
 fn rebase_timestamps(records: &[u8], from_ms: i64, to_ms: i64, out: &mut Vec<u8>) -> Result<(), MalformedRecord> {
-    let (mut records, mut delta) = (Cursor::new(records), Vec::new());
+    let mut records = Cursor::new(records);
+    let mut delta = Vec::new();
     while records.remaining() > 0 {
         let mut record = Cursor::new(records.varint_bytes()?.unwrap_or_default());
         let attributes = record.byte()?;
@@ -161,7 +165,8 @@ mod tests {
         for codec in Compression::ALL {
             for horizon_ms in [None, Some(90_000_000), Some(i64::MAX)] {
                 let bytes = stored(codec);
-                let (batch, mut selection) = (BatchRecords::open(&bytes, 1000).unwrap(), RecordSelection::default());
+                let batch = BatchRecords::open(&bytes, 1000).unwrap();
+                let mut selection = RecordSelection::default();
                 batch.select(&mut selection, |record| matches!(record.offset.get(), 100 | 102 | 103)).unwrap();
                 let mut out = vec![9];
                 let header = batch.rewrite(&selection, horizon_ms, &mut out);

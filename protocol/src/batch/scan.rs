@@ -78,13 +78,11 @@ enum CrcCheck {
 }
 
 /// Scans `bytes`, verifying the header, CRC and offsets of each batch.
-#[must_use]
 pub fn scan(bytes: &[u8]) -> Scan<'_> {
     Scan { bytes, position: 0, next_offset: None, crc_check: CrcCheck::Verify, end: None }
 }
 
 /// Scans `bytes` without verifying CRCs. Use this only for data that has already been verified.
-#[must_use]
 pub fn headers(bytes: &[u8]) -> Scan<'_> {
     Scan { crc_check: CrcCheck::Skip, ..scan(bytes) }
 }
@@ -98,19 +96,16 @@ pub fn check_replicated(bytes: &[u8]) -> ReplicatedBatches<'_> {
 
 impl<'a> Scan<'a> {
     /// Returns the total size in bytes of the batches returned so far.
-    #[must_use]
     pub fn position(&self) -> usize {
         self.position
     }
 
     /// Returns the offset after the last batch returned, or `None` before the first batch.
-    #[must_use]
     pub fn next_offset(&self) -> Option<Offset> {
         self.next_offset
     }
 
     /// Returns the reason why the scan stopped, or `None` if it has not stopped yet.
-    #[must_use]
     pub fn end(&self) -> Option<ScanEnd> {
         self.end
     }
@@ -185,7 +180,6 @@ pub struct ReplicatedBatches<'a> {
 
 impl ReplicatedBatches<'_> {
     /// Returns the offset after the last batch returned, or `None` before the first batch.
-    #[must_use]
     pub fn next_offset(&self) -> Option<Offset> {
         self.scan.next_offset()
     }

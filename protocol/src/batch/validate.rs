@@ -34,7 +34,8 @@ pub(super) fn validate_records<S: RecordSource>(
     header: &BatchHeader,
     limits: &CheckLimits,
 ) -> Result<ValidRecords, BatchError> {
-    let (mut max_timestamp_ms, mut has_consecutive_offsets) = (NO_TIMESTAMP_MS, true);
+    let mut max_timestamp_ms = NO_TIMESTAMP_MS;
+    let mut has_consecutive_offsets = true;
     let mut violations = RuleViolations::default();
     for index in 0..header.record_count {
         let shape = parse_record(&mut source).map_err(|parse_error| to_batch_error(parse_error, index))?;

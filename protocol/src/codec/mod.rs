@@ -43,7 +43,6 @@ pub enum Form {
 
 impl Form {
     /// Returns the encoding of `version` for a message whose first flexible version is `flexible_from`.
-    #[must_use]
     pub const fn of(version: i16, flexible_from: i16) -> Self {
         if version >= flexible_from { Self::Compact } else { Self::Plain }
     }

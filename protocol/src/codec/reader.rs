@@ -45,7 +45,6 @@ macro_rules! fixed {
 
 impl<'a> Reader<'a> {
     /// Creates a reader at the start of `frame` that uses [`Form::Plain`].
-    #[must_use]
     pub fn new(frame: &'a Bytes) -> Self {
         Self { frame, position: 0, end: frame.len(), form: Form::Plain, elements_left: usize::MAX }
     }
@@ -61,19 +60,16 @@ impl<'a> Reader<'a> {
     }
 
     /// Returns the current encoding.
-    #[must_use]
     pub fn form(&self) -> Form {
         self.form
     }
 
     /// Returns the number of unread bytes.
-    #[must_use]
     pub fn remaining(&self) -> usize {
         self.end - self.position
     }
 
     /// Returns the byte position relative to the start of the frame.
-    #[must_use]
     pub fn position(&self) -> usize {
         self.position
     }

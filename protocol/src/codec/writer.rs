@@ -29,13 +29,11 @@ macro_rules! fixed {
 
 impl Writer {
     /// Creates an empty writer that uses [`Form::Plain`].
-    #[must_use]
     pub fn new() -> Self {
         Self::with_buffer(BytesMut::new())
     }
 
     /// Creates a writer that appends to `buffer` and uses [`Form::Plain`].
-    #[must_use]
     pub fn with_buffer(buffer: BytesMut) -> Self {
         Self { buffer, form: Form::Plain }
     }
@@ -46,19 +44,16 @@ impl Writer {
     }
 
     /// Returns the current encoding.
-    #[must_use]
     pub fn form(&self) -> Form {
         self.form
     }
 
     /// Returns the number of bytes in the buffer.
-    #[must_use]
     pub fn len(&self) -> usize {
         self.buffer.len()
     }
 
     /// Returns `true` if the buffer is empty.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.buffer.is_empty()
     }
@@ -69,13 +64,11 @@ impl Writer {
     }
 
     /// Consumes the writer and returns its buffer.
-    #[must_use]
     pub fn into_buffer(self) -> BytesMut {
         self.buffer
     }
 
     /// Consumes the writer and returns the encoded bytes.
-    #[must_use]
     pub fn into_bytes(self) -> Bytes {
         self.buffer.freeze()
     }

@@ -73,7 +73,6 @@ pub struct LoadSample {
 
 impl LoadSample {
     /// Describes `bytes` of one partition that were appended at `at`. `interval` is the length of a window.
-    #[must_use]
     pub fn new(bytes: usize, followers: usize, cross_zone_followers: usize, interval: Duration, at: Duration) -> Self {
         let window = window_number(interval, at);
         let times = |count: usize| u64::try_from(bytes * count).expect("usize fits u64");
@@ -158,7 +157,6 @@ pub struct AdaptivePolicy {
 
 impl AdaptivePolicy {
     /// Creates a policy that replicates directly.
-    #[must_use]
     pub fn new(config: AdaptiveConfig) -> Self {
         let mode = Mode::Direct { first_period: 0, samples: BTreeMap::new() };
         Self { config, mode, backoff_periods: BACKOFF_PERIODS_MIN }
@@ -232,7 +230,8 @@ impl AdaptivePolicy {
     /// Estimates the costs of a sample. It assumes that an object has as many readers as a partition has followers.
     fn estimate(&self, sample: &LoadSample, put_interval: Duration) -> CostComparison {
         let AdaptiveConfig { interval, upload_bytes, ref prices, .. } = self.config;
-        let (bytes, follower_bytes) = (to_f64(sample.bytes), to_f64(sample.follower_bytes));
+        let bytes = to_f64(sample.bytes);
+        let follower_bytes = to_f64(sample.follower_bytes);
         let full_objects = bytes / to_f64(u64::try_from(upload_bytes).expect("usize fits u64"));
         let mut objects = f64::from(sample.windows.count_ones()).max(full_objects);
         if put_interval > interval {
@@ -253,7 +252,9 @@ impl AdaptiveConfig {
     ///
     /// The PUT is free if other topics need the object anyway. A follower reads the object up to its last slice.
     fn measure(&self, slices: &[PlannedSlice]) -> Option<CostComparison> {
-        let (mut end, mut bytes, mut cross_zone_bytes) = (0, 0, 0);
+        let mut end = 0;
+        let mut bytes = 0;
+        let mut cross_zone_bytes = 0;
         let mut read_bytes: BTreeMap<BrokerId, u64> = BTreeMap::new();
         for slice in slices {
             end += slice.raw_length;
@@ -325,7 +326,8 @@ mod tests {
 
         /// Appends `direct` or `uploaded` bytes, depending on the mode, `count` times at intervals of `gap`.
         fn run(&mut self, count: u32, gap: Duration, direct: usize, uploaded: u64) {
-            let (adaptive, other) = (slice(uploaded, &[2], Some(1)), slice(100, &[2], None));
+            let adaptive = slice(uploaded, &[2], Some(1));
+            let other = slice(100, &[2], None);
             for _ in 0..count {
                 self.now += gap;
                 let slices = [(self.is_uploading(), &adaptive), (self.has_other_topic, &other)];

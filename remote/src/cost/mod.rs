@@ -66,7 +66,6 @@ impl PriceItem {
     pub const ALL: [Self; 6] = [Self::Puts, Self::Gets, Self::Written, Self::Read, Self::Storage, Self::CrossZone];
 
     /// Returns the last part of the config key, which is also the metric label value.
-    #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
             Self::Puts => "puts.1000",
@@ -79,7 +78,6 @@ impl PriceItem {
     }
 
     /// Returns what the price pays for.
-    #[must_use]
     pub const fn title(self) -> &'static str {
         match self {
             Self::Puts => "1,000 PUTs",
@@ -108,7 +106,6 @@ impl PricedStore {
     pub const ALL: [Self; 3] = [Self::Wal, Self::Tiered, Self::Network];
 
     /// Returns the metric label value.
-    #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
             Self::Wal => "wal",
@@ -118,7 +115,6 @@ impl PricedStore {
     }
 
     /// Returns a heading.
-    #[must_use]
     pub const fn title(self) -> &'static str {
         match self {
             Self::Wal => "Remote WAL",
@@ -128,7 +124,6 @@ impl PricedStore {
     }
 
     /// Returns the prices that apply.
-    #[must_use]
     pub fn items(self) -> &'static [PriceItem] {
         match self {
             Self::Wal => &PriceItem::ALL,
@@ -156,7 +151,6 @@ impl ZoneRelation {
     pub const ALL: [Self; 3] = [Self::Same, Self::Other, Self::Unknown];
 
     /// Returns the metric label value.
-    #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
             Self::Same => "same",
@@ -189,7 +183,6 @@ impl CostCategory {
     }
 
     /// Returns whether this cost would not exist without the remote WAL.
-    #[must_use]
     pub const fn is_caused_by_wal(self) -> bool {
         match self {
             Self::Requests(purpose) => !matches!(purpose, Purpose::Tier | Purpose::TierRead | Purpose::Backup),
@@ -199,7 +192,6 @@ impl CostCategory {
     }
 
     /// Returns what is paid for.
-    #[must_use]
     pub const fn description(self) -> &'static str {
         match self {
             Self::Requests(Purpose::Wal) => "Uploading WAL objects",
@@ -219,7 +211,6 @@ impl CostCategory {
     }
 
     /// Returns the metric label value. Request costs use the label of their [`Purpose`].
-    #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
             Self::Requests(purpose) => purpose.name(),
@@ -259,7 +250,6 @@ pub struct Usage {
 }
 
 impl Prices {
-    #[must_use]
     pub fn get(&self, item: PriceItem) -> f64 {
         match item {
             PriceItem::Puts => self.puts_1000,
@@ -283,7 +273,6 @@ impl Prices {
     }
 
     /// Returns whether using the store costs anything at these prices.
-    #[must_use]
     pub fn has_store_prices(&self) -> bool {
         PricedStore::Tiered.items().iter().any(|item| self.get(*item) > 0.0)
     }
@@ -291,7 +280,6 @@ impl Prices {
     /// Returns the cost of the remote WAL and of replication by category, in dollars.
     ///
     /// Tiered storage uses a different store with its own prices; see [`Self::tiered_costs`].
-    #[must_use]
     pub fn costs(&self, usage: &Usage) -> Vec<(CostCategory, f64)> {
         let of = |purpose| usage.requests.counts_for(purpose);
         let wal_purposes =
@@ -308,14 +296,12 @@ impl Prices {
     /// Returns the cost of tiered storage by category, in dollars. `self` must be the price list of the tiered store.
     ///
     /// `byte_seconds` is the number of stored bytes integrated over time.
-    #[must_use]
     pub fn tiered_costs(&self, requests: &StoreMetrics, byte_seconds: f64) -> [(CostCategory, f64); 3] {
         let of = |purpose| (CostCategory::Requests(purpose), self.requests(&requests.counts_for(purpose)));
         [of(Purpose::Tier), of(Purpose::TierRead), (CostCategory::TieredStorage, self.byte_seconds_cost(byte_seconds))]
     }
 
     /// Returns the cost of the given requests and the bytes that they transferred, in dollars.
-    #[must_use]
     pub fn requests(&self, counts: &StoreCounts) -> f64 {
         let gets = to_f64(counts.attempts(Verb::Get) + counts.attempts(Verb::Head));
         self.puts(counts.attempts(Verb::Put) + counts.attempts(Verb::List))
@@ -325,14 +311,12 @@ impl Prices {
     }
 
     /// Returns the cost of `puts` PUT requests in dollars, excluding transfer charges.
-    #[must_use]
     pub fn puts(&self, puts: u64) -> f64 {
         to_f64(puts) / 1000.0 * self.puts_1000
     }
 
     /// Returns the cost of sending `bytes` to another zone, in dollars. Direct replication and fallback incur this
     /// cost.
-    #[must_use]
     pub fn cross_zone(&self, bytes: u64) -> f64 {
         to_f64(bytes) / GIB * self.cross_zone_gib
     }
@@ -348,14 +332,12 @@ impl Prices {
     }
 
     /// Returns the cost of storing `bytes` for `retention`, in dollars.
-    #[must_use]
     pub fn storage(&self, bytes: u64, retention: Duration) -> f64 {
         to_f64(bytes) / GIB * self.storage_gib_month * retention.as_secs_f64() / MONTH_SECONDS
     }
 }
 
 /// Converts dollars to billionths of a dollar, the unit of the cost counters.
-#[must_use]
 pub fn to_nanodollars(dollars: f64) -> u64 {
     // The result is exact up to nine million dollars. The cast saturates outside the range of `u64`.
     (dollars * 1e9).round() as u64

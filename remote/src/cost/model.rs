@@ -117,7 +117,6 @@ pub struct Traffic {
 impl Workload {
     /// Returns a workload of small requests to 16 partitions whose followers are on the same brokers in other zones.
     /// Small requests and a fast bucket make the most objects, so these defaults do not understate the cost.
-    #[must_use]
     pub const fn new(bytes_per_second: f64, followers: u32) -> Self {
         Self {
             bytes_per_second,
@@ -133,7 +132,6 @@ impl Workload {
     }
 
     /// Returns the requests and bytes of this workload. The prices matter only with a monthly budget.
-    #[must_use]
     pub fn traffic(&self, settings: &UploadSettings, prices: &Prices) -> Traffic {
         let rate_max = settings.put_limit.puts_second_max.map_or(f64::INFINITY, f64::from);
         let mut traffic = self.traffic_within(settings, rate_max);
@@ -152,7 +150,6 @@ impl Workload {
 
     /// Returns the throughput in bytes per second from which on the remote WAL is cheaper than direct replication, or
     /// `None` if it is not cheaper at high throughput. The result is accurate to 0.5%.
-    #[must_use]
     pub fn break_even(&self, settings: &UploadSettings, prices: &Prices) -> Option<f64> {
         let saves = |bytes_per_second: &f64| {
             let traffic = Self { bytes_per_second: *bytes_per_second, ..*self }.traffic(settings, prices);
@@ -166,7 +163,8 @@ impl Workload {
 
     fn traffic_within(&self, settings: &UploadSettings, puts_max: f64) -> Traffic {
         let hedged = |percent: u64| 1.0 + to_f64(percent.min(HEDGED_PERCENT_MAX)) / 100.0;
-        let (put_attempts, get_attempts) = (hedged(settings.put_hedge_percent), hedged(settings.get_hedge_percent));
+        let put_attempts = hedged(settings.put_hedge_percent);
+        let get_attempts = hedged(settings.get_hedge_percent);
         let (records, cut) = self.records_per_object(settings, puts_max / put_attempts);
         let objects = self.bytes_per_second / records;
         let slices = (records / self.request_bytes).min(f64::from(self.partitions.div_ceil(self.streams)));
@@ -286,14 +284,12 @@ pub struct CostEstimate {
 
 impl CostEstimate {
     /// Returns the sum of all line items.
-    #[must_use]
     pub fn total(&self) -> LineItem {
         let sum = |of: fn(&LineItem) -> f64| self.lines.iter().map(of).sum();
         LineItem { name: "total", direct: sum(|line| line.direct), remote_wal: sum(|line| line.remote_wal) }
     }
 
     /// Returns the saving from the remote WAL as a percentage of the cost with direct replication.
-    #[must_use]
     pub fn saving_percent(&self) -> f64 {
         let total = self.total();
         (1.0 - total.remote_wal / total.direct) * 100.0
@@ -301,7 +297,6 @@ impl CostEstimate {
 }
 
 /// Returns the monthly cost of replication alone.
-#[must_use]
 pub fn replication_costs(traffic: &Traffic, prices: &Prices) -> CostEstimate {
     let gib = |bytes_per_second: f64| bytes_per_second * MONTH_SECONDS / GIB;
     let thousands = |requests_per_second: f64| requests_per_second * MONTH_SECONDS / 1000.0;
@@ -322,7 +317,6 @@ pub fn replication_costs(traffic: &Traffic, prices: &Prices) -> CostEstimate {
 }
 
 /// Returns the monthly cost of the instance, of a disk for the records that the broker leads, and of replication.
-#[must_use]
 pub fn estimate(traffic: &Traffic, machine: &BrokerMachine, prices: &Prices) -> CostEstimate {
     let instance = machine.instance_hour * MONTH_SECONDS / 3600.0;
     let disk = |hours: f64| hours * 3600.0 * traffic.record_bytes / GIB * machine.disk_gib_month;

@@ -67,7 +67,6 @@ const UNPRICED: Prices = Prices {
 pub const NAMES: [&str; 5] = ["s3-express", "s3", "gcs", "azure", "none"];
 
 /// Returns the price list with one of the [`NAMES`].
-#[must_use]
 pub fn named(name: &str) -> Option<Prices> {
     let lists = [S3_EXPRESS_ONE_ZONE, S3_STANDARD, GCS_STANDARD, AZURE_HOT, UNPRICED];
     NAMES.into_iter().zip(lists).find_map(|(known, prices)| (known == name).then_some(prices))
@@ -77,7 +76,6 @@ pub fn named(name: &str) -> Option<Prices> {
 ///
 /// An S3-compatible service other than those of AWS and Google gets the prices of S3 Standard, and the source says that
 /// this is an assumption.
-#[must_use]
 pub fn for_url(url: &StorageUrl) -> Prices {
     match url {
         StorageUrl::S3(url) if url.is_directory_bucket() => S3_EXPRESS_ONE_ZONE,

@@ -55,7 +55,6 @@ pub struct PutRateLimiter {
 
 impl PutRateLimiter {
     /// Creates a limiter that allows the first PUT immediately.
-    #[must_use]
     pub fn new(config: PutRateLimitConfig) -> Self {
         let put_interval = config.puts_second_max.map_or(Duration::ZERO, |rate| put_interval(f64::from(rate)));
         Self {
@@ -67,13 +66,11 @@ impl PutRateLimiter {
     }
 
     /// Returns the earliest time at which the next object should be uploaded.
-    #[must_use]
     pub fn next_at(&self) -> Duration {
         self.puts.ready_at()
     }
 
     /// Returns the effective batching window under continuous load, given the configured upload `interval`.
-    #[must_use]
     pub fn window(&self, interval: Duration) -> Duration {
         self.put_interval.max(interval)
     }
@@ -124,7 +121,8 @@ mod tests {
 
     /// Sends PUTs as often as the limiter allows, but at least `every` apart, and returns their number.
     fn put_for(limiter: &mut PutRateLimiter, from: Duration, length: Duration, every: Duration) -> u32 {
-        let (mut at, mut puts) = (from, 0);
+        let mut at = from;
+        let mut puts = 0;
         while at < from + length {
             assert_eq!(limiter.record_put(at), LimitStatus::Met);
             puts += 1;

@@ -50,7 +50,6 @@ impl Purpose {
     ];
 
     /// Returns the metric label value.
-    #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
             Self::Wal => "wal",
@@ -100,7 +99,6 @@ impl Verb {
     pub const ALL: [Self; 5] = [Self::Put, Self::Get, Self::Head, Self::Delete, Self::List];
 
     /// Returns the label value used in metrics and request ledgers.
-    #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
             Self::Put => "put",
@@ -142,7 +140,6 @@ impl StatusClass {
     pub const ALL: [Self; 5] = [Self::Success, Self::Redirect, Self::ClientError, Self::ServerError, Self::NoResponse];
 
     /// Returns the class of an HTTP status code.
-    #[must_use]
     pub const fn of(status: u16) -> Self {
         match status {
             0..300 => Self::Success,
@@ -153,7 +150,6 @@ impl StatusClass {
     }
 
     /// Derives an equivalent class from the result of a store that does not use HTTP.
-    #[must_use]
     pub fn of_outcome<T>(outcome: &Result<T, StoreError>) -> Self {
         match outcome {
             Ok(_) | Err(StoreError::InvalidResponse { .. }) => Self::Success,
@@ -163,7 +159,6 @@ impl StatusClass {
     }
 
     /// Returns the label value used in metrics and request ledgers.
-    #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
             Self::Success => "2xx",
@@ -209,7 +204,6 @@ impl Default for StoreMetrics {
 
 impl StoreMetrics {
     /// Returns a handle to the same counters that records under `purpose`.
-    #[must_use]
     pub fn with_purpose(&self, purpose: Purpose) -> Self {
         Self { cells: Arc::clone(&self.cells), purpose }
     }
@@ -233,13 +227,11 @@ impl StoreMetrics {
     }
 
     /// Returns a snapshot of the counters, summed over all purposes.
-    #[must_use]
     pub fn counts(&self) -> StoreCounts {
         Purpose::ALL.into_iter().fold(StoreCounts::default(), |sum, purpose| sum.plus(&self.counts_for(purpose)))
     }
 
     /// Returns a snapshot of the counters for one purpose.
-    #[must_use]
     pub fn counts_for(&self, purpose: Purpose) -> StoreCounts {
         let cells = &self.cells[purpose.index()];
         StoreCounts {
@@ -271,25 +263,21 @@ pub struct StoreCounts {
 
 impl StoreCounts {
     /// Returns the number of attempts of one request type that ended with the given status class.
-    #[must_use]
     pub fn of(&self, verb: Verb, class: StatusClass) -> u64 {
         self.attempts[verb.index()][class.index()]
     }
 
     /// Returns the number of attempts of one request type, regardless of their outcome.
-    #[must_use]
     pub fn attempts(&self, verb: Verb) -> u64 {
         self.attempts[verb.index()].iter().sum()
     }
 
     /// Returns the number of attempts of one request type that received a response.
-    #[must_use]
     pub fn responses(&self, verb: Verb) -> u64 {
         self.attempts(verb) - self.of(verb, StatusClass::NoResponse)
     }
 
     /// Returns the sum of two snapshots.
-    #[must_use]
     pub fn plus(&self, other: &Self) -> Self {
         let mut sum = *self;
         for (by_class, more) in sum.attempts.iter_mut().zip(&other.attempts) {
@@ -303,7 +291,6 @@ impl StoreCounts {
     }
 
     /// Returns the increase since the snapshot `earlier`.
-    #[must_use]
     pub fn since(&self, earlier: &Self) -> Self {
         let mut difference = *self;
         for (by_class, before) in difference.attempts.iter_mut().zip(&earlier.attempts) {

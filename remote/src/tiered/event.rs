@@ -141,7 +141,6 @@ impl SegmentState {
 
     /// Returns whether KIP-405 allows the transition to `next`. A failed copy is deleted in the same way as an expired
     /// segment.
-    #[must_use]
     pub fn can_transition_to(self, next: Self) -> bool {
         matches!(
             (self, next),
@@ -165,7 +164,6 @@ impl PartitionDeleteState {
 }
 
 /// Returns the partition of the metadata topic that holds the events for `key`, given the topic's partition count.
-#[must_use]
 pub fn metadata_partition_for(key: &TopicIdPartition, partitions: usize) -> PartitionIndex {
     let sum = crc32c::crc32c(key.topic_id.as_bytes());
     let sum = crc32c::crc32c_append(sum, &key.partition.get().to_be_bytes());
@@ -227,7 +225,6 @@ pub fn encode(subject: &EventPartition, event: &RemoteLogEvent, now_ms: i64) -> 
 /// Builds an `acks=all` Produce request that appends an encoded event to partition `number` of the metadata topic.
 ///
 /// The request identifies the topic by name, so it must be sent with a Produce version that supports topic names.
-#[must_use]
 pub fn produce_request(number: PartitionIndex, value: &[u8], now_ms: i64, timeout: Duration) -> ProduceRequest {
     let mut batch = BatchBuilder::new(Compression::None);
     batch.push(NewRecord { timestamp_ms: now_ms, key: None, value: Some(value), headers: &[] });
@@ -257,14 +254,14 @@ fn write_partition(w: &mut Writer, subject: &EventPartition) -> Result<(), WireE
 }
 
 /// Decodes a record value. Returns `None` if it is malformed or has an unknown type or version.
-#[must_use]
 pub fn decode(value: &Bytes) -> Option<(EventPartition, RemoteLogEvent)> {
     let mut r = Reader::new(value);
     r.set_form(Form::Compact);
     if r.uvarint().ok()? != FRAME {
         return None;
     }
-    let (kind, version) = (r.uvarint().ok()?, r.uvarint().ok()?);
+    let kind = r.uvarint().ok()?;
+    let version = r.uvarint().ok()?;
     let read = match (kind, version) {
         (SEGMENT_RECORD, VERSION) => read_segment(&mut r),
         (SEGMENT_UPDATE_RECORD, VERSION) => read_segment_update(&mut r),

@@ -24,19 +24,16 @@ pub struct TieredKeySpace {
 
 impl TieredKeySpace {
     /// Creates the key space. `prefix` may be empty, and its leading and trailing slashes are ignored.
-    #[must_use]
     pub fn new(prefix: &str, cluster_id: &str) -> Self {
         Self { root: Arc::from(format!("{}{cluster_id}/", normalize_prefix(prefix))) }
     }
 
     /// Returns the key prefix of all segments of a partition.
-    #[must_use]
     pub fn partition_prefix(&self, key: &TopicIdPartition) -> String {
         format!("{}{}/{}/", self.root, key.topic_id, key.partition)
     }
 
     /// Parses the topic ID from an object key.
-    #[must_use]
     pub fn topic_of(&self, object: &ObjectKey) -> Option<Uuid> {
         let text = object.as_str().strip_prefix(&*self.root)?.split('/').next()?;
         // Accept only the canonical spelling, because the topic's key prefix is built from it.
@@ -44,7 +41,6 @@ impl TieredKeySpace {
     }
 
     /// Parses the topic ID and the partition index from an object key.
-    #[must_use]
     pub fn partition_of(&self, object: &ObjectKey) -> Option<TopicIdPartition> {
         let topic_id = self.topic_of(object)?;
         let number = object.as_str().strip_prefix(&self.topic_prefix(topic_id))?.split('/').next()?.parse().ok()?;
@@ -52,44 +48,37 @@ impl TieredKeySpace {
     }
 
     /// Returns the key prefix of all segments of a topic.
-    #[must_use]
     pub fn topic_prefix(&self, topic_id: TopicId) -> String {
         format!("{}{topic_id}/", self.root)
     }
 
     /// Returns the key prefix of all objects of the cluster.
-    #[must_use]
     pub fn root(&self) -> &str {
         &self.root
     }
 
     /// Parses the segment ID from the key of an object that belongs to partition `key`.
-    #[must_use]
     pub fn segment_of(&self, key: &TopicIdPartition, object: &ObjectKey) -> Option<Uuid> {
         let dir = object.as_str().strip_prefix(&self.partition_prefix(key))?.split('/').next()?;
         Uuid::parse(dir.get(OFFSET_DIGITS + 1..)?)
     }
 
     /// Returns the key prefix of all objects of a segment.
-    #[must_use]
     pub fn segment_prefix(&self, key: &TopicIdPartition, segment: &RemoteSegmentMetadata) -> String {
         format!("{}{:020}-{}/", self.partition_prefix(key), segment.base, segment.id)
     }
 
     /// Returns the key of the segment's part with index `number`.
-    #[must_use]
     pub fn part(&self, key: &TopicIdPartition, segment: &RemoteSegmentMetadata, number: usize) -> ObjectKey {
         ObjectKey::new(&format!("{}{number:06}", self.segment_prefix(key, segment)))
     }
 
     /// Returns whether the key of one of a segment's objects is that of its manifest.
-    #[must_use]
     pub fn is_manifest(object: &ObjectKey) -> bool {
         object.as_str().ends_with("/contents")
     }
 
     /// Returns the key of the segment's manifest.
-    #[must_use]
     pub fn manifest(&self, key: &TopicIdPartition, segment: &RemoteSegmentMetadata) -> ObjectKey {
         ObjectKey::new(&format!("{}contents", self.segment_prefix(key, segment)))
     }

@@ -70,7 +70,6 @@ binary_struct!(SegmentManifest { base, parts, epochs, producers, aborted });
 
 impl SegmentPart {
     /// Returns whether `bytes` matches the checksum of this part.
-    #[must_use]
     pub fn matches_checksum(&self, bytes: &[u8]) -> bool {
         crc32c::crc32c(bytes) == self.crc32c
     }
@@ -79,20 +78,17 @@ impl SegmentPart {
 impl SegmentManifest {
     /// Returns the index of the part that contains the first record at or after `offset`, or `None` if the segment ends
     /// before it.
-    #[must_use]
     pub fn part_at(&self, offset: Offset) -> Option<usize> {
         let found = self.parts.partition_point(|part| part.next <= offset);
         (found < self.parts.len()).then_some(found)
     }
 
     /// Returns the largest record timestamp in milliseconds, or `None` if no record has one.
-    #[must_use]
     pub fn max_timestamp_ms(&self) -> Option<i64> {
         self.parts.iter().map(|part| part.max_timestamp_ms).max().filter(|timestamp_ms| *timestamp_ms >= 0)
     }
 
     /// Returns the index of the first part with a record at or after `timestamp_ms`.
-    #[must_use]
     pub fn part_since(&self, timestamp_ms: i64) -> Option<usize> {
         self.parts.iter().position(|part| part.max_timestamp_ms >= timestamp_ms)
     }
@@ -103,13 +99,11 @@ impl SegmentManifest {
     }
 
     /// Encodes the manifest.
-    #[must_use]
     pub fn encode(&self) -> Bytes {
         FORMAT.encode(|out| self.put(out)).into()
     }
 
     /// Decodes a manifest. Returns `None` if it is corrupt, is inconsistent or has an unknown version.
-    #[must_use]
     pub fn decode(bytes: &Bytes) -> Option<Self> {
         FORMAT.decode(bytes, Self::take).ok().filter(Self::is_consistent)
     }

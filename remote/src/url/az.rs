@@ -35,7 +35,6 @@ impl AzUrl {
     }
 
     /// Returns the base URL of the storage account, to which requests are sent.
-    #[must_use]
     pub fn service(&self) -> String {
         let account = &self.account;
         let Some(endpoint) = &self.endpoint else { return format!("https://{account}.blob.core.windows.net") };

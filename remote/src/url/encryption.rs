@@ -30,7 +30,6 @@ pub enum Encryption {
 
 impl Encryption {
     /// Returns the value of the `x-amz-server-side-encryption` header.
-    #[must_use]
     pub fn algorithm(&self) -> &'static str {
         match self {
             Self::S3 => "AES256",
@@ -39,7 +38,8 @@ impl Encryption {
     }
 
     pub(super) fn parse(parameters: &Parameters) -> Result<Option<Self>, UrlError> {
-        let (key_id, bucket_key) = (parameters.value(KEY_ID), parameters.boolean(BUCKET_KEY)?);
+        let key_id = parameters.value(KEY_ID);
+        let bucket_key = parameters.boolean(BUCKET_KEY)?;
         if key_id.is_some_and(|id| !id.chars().all(|c| c.is_ascii_alphanumeric() || ":/_-.".contains(c))) {
             return Err(invalid(format!("{KEY_ID} must be the ID, alias or ARN of a KMS key")));
         }

@@ -27,7 +27,6 @@ impl GsUrl {
     }
 
     /// Returns the base URL to which requests are sent.
-    #[must_use]
     pub fn service(&self) -> &str {
         self.endpoint.as_deref().unwrap_or("https://storage.googleapis.com")
     }

@@ -47,7 +47,6 @@ pub enum Addressing {
 
 impl S3Url {
     /// Returns whether the bucket name denotes an S3 Express One Zone directory bucket.
-    #[must_use]
     pub fn is_directory_bucket(&self) -> bool {
         self.bucket.ends_with("--x-s3")
     }

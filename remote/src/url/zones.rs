@@ -53,7 +53,6 @@ pub fn split(text: &str) -> Result<Vec<ZonedUrl<'_>>, UrlError> {
 
 /// Returns the bucket indexes in the order in which a broker in `zone` tries them for uploads, starting with its own
 /// zone.
-#[must_use]
 pub fn write_order(buckets: &[ZonedUrl<'_>], zone: Option<&str>) -> Vec<u8> {
     let (own, others): (Vec<_>, Vec<_>) = (0..).zip(buckets).partition(|(_, bucket)| bucket.zone == zone);
     own.into_iter().chain(others).map(|(number, _)| number).collect()

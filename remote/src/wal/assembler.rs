@@ -31,7 +31,6 @@ pub struct CommittedRange {
 impl CommittedRange {
     /// Returns whether `later`, a newer report for the same partition, still contains this range, meaning that none of
     /// it was truncated.
-    #[must_use]
     pub fn is_prefix_of(&self, later: &Self) -> bool {
         let is_retained = |(epoch, end): &(LeaderEpoch, Offset)| {
             let end = (*end).min(self.high_watermark);
@@ -62,19 +61,16 @@ pub struct LogAssembler {
 
 impl LogAssembler {
     /// Creates an assembler positioned at the start of the committed range.
-    #[must_use]
     pub fn new(committed: CommittedRange) -> Self {
         Self { position: committed.start, committed, buffered: BTreeMap::new(), buffered_bytes: 0 }
     }
 
     /// Returns whether the position has reached the high watermark.
-    #[must_use]
     pub fn is_complete(&self) -> bool {
         self.position >= self.committed.high_watermark
     }
 
     /// Returns the size of the slices that are buffered until earlier offsets arrive.
-    #[must_use]
     pub fn buffered_bytes(&self) -> usize {
         self.buffered_bytes
     }
@@ -103,9 +99,11 @@ impl LogAssembler {
                 .epoch_range(slice.header.leader_epoch)
                 .expect("only slices of committed epochs are buffered")
                 .end;
-            let (mut from, mut to) = (0, 0);
+            let mut from = 0;
+            let mut to = 0;
             for batch in headers(&slice.bytes) {
-                let (next, after) = (batch.header.next_offset(), batch.position + batch.bytes.len());
+                let next = batch.header.next_offset();
+                let after = batch.position + batch.bytes.len();
                 if next > end {
                     break;
                 }

@@ -18,7 +18,6 @@ use crate::wal::object::SliceHeader;
 use crate::wal::pack::{FrozenPlan, PlannedSlice};
 
 /// Returns whether any slice of `plan` is eligible for compression.
-#[must_use]
 pub fn needs_compression(plan: &FrozenPlan) -> bool {
     plan.slices.iter().any(is_eligible)
 }

@@ -47,7 +47,6 @@ impl DirectReplicationReason {
     ];
 
     /// Returns the stable identifier.
-    #[must_use]
     pub const fn id(self) -> &'static str {
         match self {
             Self::InternalTopic => "internal_topic",
@@ -65,19 +64,16 @@ impl DirectReplicationReason {
     }
 
     /// Looks up an identifier. Returns `None` for one that a later release has added.
-    #[must_use]
     pub fn from_id(id: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|reason| reason.id() == id)
     }
 
     /// Returns whether the reason indicates a problem, rather than a configuration or an expected, temporary state.
-    #[must_use]
     pub fn is_failure(self) -> bool {
         self >= Self::NoReferences
     }
 
     /// Returns a sentence that explains the reason to an operator.
-    #[must_use]
     pub const fn description(self) -> &'static str {
         match self {
             Self::InternalTopic => "Internal topics are not uploaded, because each small record would cost a PUT.",
@@ -97,7 +93,6 @@ impl DirectReplicationReason {
     }
 
     /// Returns a sentence that says what the operator can do.
-    #[must_use]
     pub const fn remedy(self) -> &'static str {
         match self {
             Self::InternalTopic => "No action is needed.",

@@ -124,7 +124,6 @@ binary_struct!(FetchSequence { session, number });
 
 impl WalRequest {
     /// Encodes the value of the tagged field, without the tag number and length.
-    #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut out = Vec::with_capacity(32 + self.changes.len() * 2);
         VERSION.put(&mut out);
@@ -185,7 +184,6 @@ impl Binary for FollowerFetchState {
 
 impl WalResponse {
     /// Encodes the value of the tagged field, without the tag number and length.
-    #[must_use]
     pub fn encode(&self) -> Bytes {
         assert!(self.objects.len() <= RESPONSE_OBJECTS_MAX, "too many object references in one response");
         let mut out = Vec::with_capacity(16 + self.objects.len() * REFERENCE_LENGTH_MIN + self.updates.len() * 2);
@@ -334,7 +332,8 @@ mod tests {
 
     #[test]
     fn rejects_truncated_input_and_trailing_bytes() {
-        let (request_tag, response_tag) = (request().encode(), response().encode());
+        let request_tag = request().encode();
+        let response_tag = response().encode();
         for end in 0..request_tag.len() {
             assert!(WalRequest::decode(&request_tag[..end]).is_err(), "request of {end} bytes");
         }
@@ -351,7 +350,8 @@ mod tests {
         let changes = (0..1000).map(|index| PartitionDelta { index, offset_delta: OffsetDelta::new(60), state: None });
         let request_tag = WalRequest { changes: changes.collect(), ..request() };
         assert!(request_tag.encode().len() < 1030, "{} bytes", request_tag.encode().len());
-        let (high_watermark, log_start) = (OffsetDelta::new(60), OffsetDelta::ZERO);
+        let high_watermark = OffsetDelta::new(60);
+        let log_start = OffsetDelta::ZERO;
         let updates = (0..1000).map(|index| WatermarkUpdate { index, high_watermark, log_start });
         let response_tag = WalResponse { referenced: (0..1000).collect(), updates: updates.collect(), ..response() };
         assert!(response_tag.encode().len() < 1110, "{} bytes", response_tag.encode().len());
@@ -359,7 +359,8 @@ mod tests {
 
     #[test]
     fn corrupt_input_never_panics() {
-        let (request_tag, response_tag) = (request().encode(), response().encode());
+        let request_tag = request().encode();
+        let response_tag = response().encode();
         for (bytes, bit) in
             [&request_tag, &response_tag].into_iter().flat_map(|bytes| (0..8).map(move |bit| (bytes, bit)))
         {

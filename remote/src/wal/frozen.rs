@@ -54,7 +54,6 @@ pub struct FrozenObject {
 
 impl FrozenObject {
     /// Builds the object for `plan` by assigning slice positions and encoding the head.
-    #[must_use]
     pub fn new(space: &KeySpace, identity: ObjectIdentity, plan: FrozenPlan) -> Self {
         let slices = assign_positions(&plan.slices);
         let encode = if plan.is_fill { encode_fill_head } else { encode_head };
@@ -83,37 +82,31 @@ impl FrozenObject {
         Self { key: reference.key(space), object_id: identity.object_id, reference, parts, slices }
     }
 
-    #[must_use]
     pub fn key(&self) -> &ObjectKey {
         &self.key
     }
 
     /// Returns the random ID that distinguishes this object from another writer's object with the same key.
-    #[must_use]
     pub fn object_id(&self) -> ObjectId {
         self.object_id
     }
 
     /// Returns the reference that the leader sends to followers.
-    #[must_use]
     pub fn reference(&self) -> ObjectReference {
         self.reference
     }
 
     /// Returns the encoded prelude and manifest. These bytes are also the value of the WAL metadata record.
-    #[must_use]
     pub fn head(&self) -> &Bytes {
         self.parts.first().expect("the head is the first part")
     }
 
     /// Returns the slices in the order in which they appear in the object.
-    #[must_use]
     pub fn slices(&self) -> &[FrozenSlice] {
         &self.slices
     }
 
     /// Returns the end position of the last slice that `broker` replicates, or `None` if there is no such slice.
-    #[must_use]
     pub fn get_end(&self, broker: BrokerId) -> Option<u32> {
         let last = self.slices.iter().rfind(|slice| slice.followers.contains(&broker))?;
         Some(u32::try_from(last.header.end).expect("below OBJECT_LENGTH_MAX"))
@@ -121,7 +114,6 @@ impl FrozenObject {
 
     /// Builds the create-only PUT request for one attempt. The request shares the object's buffers without copying
     /// them.
-    #[must_use]
     pub fn put(&self) -> Put {
         Put { key: self.key.clone(), parts: self.parts.clone(), create_only: CreateOnly::Yes }
     }

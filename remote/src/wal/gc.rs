@@ -45,7 +45,6 @@ pub struct GcPlanner {
 
 impl GcPlanner {
     /// Creates a planner for a stream that has no objects yet.
-    #[must_use]
     pub fn new(space: KeySpace, stream: StreamId, retention: Duration) -> Self {
         Self { space, stream, retention_ms: millis(retention), marks: VecDeque::new(), deleted_below: 0 }
     }
@@ -74,7 +73,6 @@ impl GcPlanner {
     /// Returns the oldest expired objects, limited to one delete request.
     ///
     /// The same objects are returned again until the caller reports success with [`Self::mark_deleted`].
-    #[must_use]
     pub fn next_expired(&self, now_ms: i64) -> Option<Deletion> {
         let mark = self.marks.front()?;
         if now_ms.saturating_sub(mark.newest_ms) <= self.retention_ms {
@@ -103,7 +101,6 @@ impl GcPlanner {
 
     /// Returns the key prefix to list for [`Self::plan_orphan_deletion`]. It covers all brokers if this broker is the
     /// elected collector, and only this broker otherwise.
-    #[must_use]
     pub fn orphan_scan_prefix(&self, active: &BTreeSet<BrokerId>) -> String {
         if elect_collector(&self.space, active) == Some(self.stream.broker) {
             self.space.wal_prefix()
@@ -115,7 +112,6 @@ impl GcPlanner {
     /// Selects the expired orphans in one page of a listing, and the key after which to continue.
     ///
     /// The listing skips streams that are cleaned up in another way, because they can span thousands of pages.
-    #[must_use]
     pub fn plan_orphan_deletion(&self, page: &Listing, active: &BTreeSet<BrokerId>, now_ms: i64) -> OrphanDeletion {
         let is_expired_orphan = |object: &&ListedObject| {
             self.space
@@ -148,7 +144,6 @@ impl GcPlanner {
 /// Chooses the active broker that deletes the objects of inactive brokers.
 ///
 /// Rendezvous hashing keeps the choice mostly stable when other brokers join or leave.
-#[must_use]
 pub fn elect_collector(space: &KeySpace, active: &BTreeSet<BrokerId>) -> Option<BrokerId> {
     active.iter().copied().max_by_key(|broker| (crc32c::crc32c(space.broker_prefix(*broker).as_bytes()), *broker))
 }

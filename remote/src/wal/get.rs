@@ -89,14 +89,12 @@ pub struct SelectedSlices {
 
 impl SelectedSlices {
     /// Returns whether the object is a fill object (R30).
-    #[must_use]
     pub fn is_fill(&self) -> bool {
         self.is_fill
     }
 
     /// Returns the number of bytes that [`Self::open`] allocates for decompression. If it is not zero, opening is
     /// CPU-intensive.
-    #[must_use]
     pub fn decompressed_bytes(&self) -> u64 {
         let compressed = self.slices.iter().filter(|(_, slice)| slice.codec != Compression::None);
         compressed.map(|(_, slice)| u64::from(slice.raw_length)).sum()

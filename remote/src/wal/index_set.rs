@@ -42,13 +42,11 @@ impl IndexSet {
     }
 
     /// Returns the number of indexes in the set.
-    #[must_use]
     pub fn len(&self) -> usize {
         self.ranges.iter().map(ExactSizeIterator::len).sum()
     }
 
     /// Returns whether the set contains no index.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.ranges.is_empty()
     }

@@ -172,7 +172,6 @@ const _: () = assert!(size_of::<ArchivedManifest>() == 60, "a manifest without s
 const _: () = assert!(align_of::<ArchivedManifest>() == 1, "a manifest must be readable at any alignment");
 
 /// Returns the length of a head with `slices` slices, which is also the position of the first record byte.
-#[must_use]
 pub fn head_length(slices: usize) -> u32 {
     assert!(slices <= OBJECT_SLICES_MAX, "an object holds at most {OBJECT_SLICES_MAX} slices");
     let slices = u32::try_from(slices).expect("below OBJECT_SLICES_MAX");
@@ -183,7 +182,6 @@ pub fn head_length(slices: usize) -> u32 {
 ///
 /// # Panics
 /// If the slices violate the format's invariants, which indicates a bug in the caller.
-#[must_use]
 pub fn encode_head(head: &ObjectHead) -> Bytes {
     encode_head_with_flags(head, 0)
 }
@@ -371,25 +369,21 @@ impl HeadView<'_> {
         Ok(())
     }
 
-    #[must_use]
     pub fn prelude(&self) -> Prelude {
         self.prelude
     }
 
     /// Returns the length of the head, which is also the position of the first record byte.
-    #[must_use]
     pub fn head_length(&self) -> u32 {
         self.prelude.manifest_length + PRELUDE_LENGTH
     }
 
     /// Returns the random ID of the object.
-    #[must_use]
     pub fn object_id(&self) -> ObjectId {
         Uuid::from_bytes(self.manifest.object_id)
     }
 
     /// Returns the stream of the broker process that wrote the object.
-    #[must_use]
     pub fn stream(&self) -> StreamId {
         StreamId {
             broker: BrokerId::new(self.manifest.broker.to_native()),
@@ -398,24 +392,20 @@ impl HeadView<'_> {
     }
 
     /// Returns the sequence number of the object in its stream.
-    #[must_use]
     pub fn sequence(&self) -> u64 {
         self.manifest.sequence.to_native()
     }
 
     /// Returns the writer's wall-clock time, in milliseconds since the Unix epoch.
-    #[must_use]
     pub fn created_at_ms(&self) -> i64 {
         self.manifest.created_at_ms.to_native()
     }
 
     /// Returns the last metadata log index that the writer had applied.
-    #[must_use]
     pub fn metadata_index(&self) -> MetadataIndex {
         MetadataIndex::new(self.manifest.metadata_index.to_native())
     }
 
-    #[must_use]
     pub fn slice_count(&self) -> usize {
         self.manifest.slices.len()
     }
@@ -426,7 +416,6 @@ impl HeadView<'_> {
     }
 
     /// Copies the view into an owned [`ObjectHead`], for tools and tests.
-    #[must_use]
     pub fn to_head(&self) -> ObjectHead {
         ObjectHead {
             object_id: self.object_id(),
@@ -440,7 +429,8 @@ impl HeadView<'_> {
 }
 
 fn check_slice(slice: &ArchivedSlice, position: u64, object_length: u64) -> Result<(), &'static str> {
-    let (start, end) = (slice.start.to_native(), slice.end.to_native());
+    let start = slice.start.to_native();
+    let end = slice.end.to_native();
     let rules = [
         (start == position, "does not start where the previous slice ends"),
         (start < end, "has no bytes"),

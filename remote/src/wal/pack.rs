@@ -170,7 +170,6 @@ impl FrozenPlan {
     ///
     /// # Panics
     /// Unless the ranges are adjacent and belong to one partition and leader epoch.
-    #[must_use]
     pub fn fill(ranges: Vec<ReadyRange>, now: Duration) -> Self {
         let slices = merge::slices(ranges);
         assert_eq!(slices.len(), 1, "the ranges of a fill object must form one slice");
@@ -196,13 +195,14 @@ impl Packer {
     ///
     /// # Panics
     /// Unless `0 < upload_bytes <= object_bytes_max <= queue_bytes_max`.
-    #[must_use]
     pub fn new(config: PackerConfig) -> Self {
         assert!(config.upload_bytes > 0, "upload_bytes must be positive");
         assert!(config.upload_bytes <= config.object_bytes_max, "upload_bytes must not exceed object_bytes_max");
         assert!(config.object_bytes_max <= config.queue_bytes_max, "object_bytes_max must not exceed queue_bytes_max");
-        let (queue, bytes_by_partition) = (VecDeque::new(), BTreeMap::new());
-        let (latest, delayed_until) = (Duration::ZERO, Duration::ZERO);
+        let queue = VecDeque::new();
+        let bytes_by_partition = BTreeMap::new();
+        let latest = Duration::ZERO;
+        let delayed_until = Duration::ZERO;
         let window = BatchingWindow::new(config.interval);
         Self { config, queue, queued_bytes: 0, bytes_by_partition, latest, delayed_until, window }
     }
@@ -249,7 +249,6 @@ impl Packer {
     }
 
     /// Returns the time until the next object is due, which is zero if it is due now, or `None` if the queue is empty.
-    #[must_use]
     pub fn due(&self, now: Duration) -> Option<Duration> {
         let oldest = self.queue.front()?.offered_at;
         if self.queued_bytes >= self.config.object_bytes_max || self.queue.len() >= OBJECT_SLICES_MAX {
@@ -334,18 +333,15 @@ impl Packer {
     }
 
     /// Returns the total size of the queued ranges.
-    #[must_use]
     pub fn queued_bytes(&self) -> usize {
         self.queued_bytes
     }
 
-    #[must_use]
     pub fn queued_ranges(&self) -> usize {
         self.queue.len()
     }
 
     /// Returns the time at which the oldest queued range was enqueued.
-    #[must_use]
     pub fn oldest_at(&self) -> Option<Duration> {
         self.queue.front().map(|range| range.offered_at)
     }

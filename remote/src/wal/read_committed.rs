@@ -41,7 +41,6 @@ pub struct ReadCommittedFilter {
 
 impl ReadCommittedFilter {
     /// Creates a filter that holds back at most about `bytes_max` bytes.
-    #[must_use]
     pub fn new(bytes_max: usize) -> Self {
         Self { open: BTreeMap::new(), ended: BTreeMap::new(), held: VecDeque::new(), held_bytes: 0, bytes_max }
     }

@@ -37,25 +37,21 @@ pub struct ObjectReference {
 
 impl ObjectReference {
     /// Returns the stream that the object belongs to.
-    #[must_use]
     pub fn stream(&self) -> StreamId {
         StreamId { broker: self.broker, broker_epoch: self.broker_epoch }
     }
 
     /// Returns the key of the object in its bucket.
-    #[must_use]
     pub fn key(&self, space: &KeySpace) -> ObjectKey {
         space.wal_object(self.stream(), self.sequence)
     }
 
     /// Returns whether the object belongs to its writer's sequenced WAL stream.
-    #[must_use]
     pub fn is_sequenced(&self) -> bool {
         self.sequence >= SEQUENCED_BASE
     }
 
     /// Returns the length of the head, which is also the position of the first record byte.
-    #[must_use]
     pub fn head_length(&self) -> u32 {
         self.manifest_length + PRELUDE_LENGTH
     }

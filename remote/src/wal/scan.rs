@@ -51,7 +51,6 @@ pub struct SliceScan {
 impl SliceScan {
     /// Starts a scan for a log with log end offset `end`. `epoch` is the leader epoch of its last record, or `None` if
     /// the log is empty.
-    #[must_use]
     pub fn new(end: Offset, epoch: Option<LeaderEpoch>) -> Self {
         Self { end, epoch, slices: BTreeMap::new(), has_seen_epoch: false, is_complete: false }
     }
@@ -83,19 +82,16 @@ impl SliceScan {
 
     /// Returns whether a slice of the log's last leader epoch was seen. If so, no other broker has slices of that
     /// epoch.
-    #[must_use]
     pub fn has_seen_epoch(&self) -> bool {
         self.has_seen_epoch
     }
 
     /// Returns whether any slice beyond the log end offset was found, even if it is not yet contiguous with the log.
-    #[must_use]
     pub fn has_slices(&self) -> bool {
         !self.slices.is_empty()
     }
 
     /// Returns whether the scan is complete, meaning that neither older objects nor other brokers can have more slices.
-    #[must_use]
     pub fn is_complete(&self) -> bool {
         self.is_complete
     }
@@ -103,7 +99,6 @@ impl SliceScan {
     /// Returns the contiguous slices that extend the log, in offset order.
     ///
     /// For an empty log, the chain comes from the newest leader epoch that has a slice containing the log end offset.
-    #[must_use]
     pub fn into_chain(mut self) -> Vec<LocatedSlice> {
         let extends_log = |slice: &&LocatedSlice| slice.header.base <= self.end && self.end < slice.header.next;
         let Some(first) = self.slices.values().rfind(extends_log) else { return Vec::new() };

@@ -20,7 +20,6 @@ pub struct HttpFailure<'a> {
 }
 
 /// Maps a failed request to the [`StoreError`] variant that determines how the caller handles it.
-#[must_use]
 pub fn classify(failure: HttpFailure<'_>) -> StoreError {
     let reason = describe(failure);
     // The error code takes precedence, because stores send some codes with more than one status.
@@ -180,20 +179,17 @@ pub fn retain_keys_after(mut page: Listing, after: Option<&ObjectKey>) -> Result
 }
 
 /// Parses the object length from the `Content-Range` header of a 416 response (`bytes */total`).
-#[must_use]
 pub fn parse_unsatisfied_range(content_range: &str) -> Option<u64> {
     content_range.strip_prefix("bytes */")?.parse().ok()
 }
 
 /// Returns the text of the first element called `name` in an XML error body. The element must not have children.
-#[must_use]
 pub fn xml_element<'a>(body: &'a str, name: &str) -> Option<&'a str> {
     let (_, rest) = body.split_once(&format!("<{name}>"))?;
     rest.split_once("</").map(|(text, _)| text)
 }
 
 /// Formats an error together with its chain of sources, since usually only the innermost one is informative.
-#[must_use]
 pub fn error_chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut source = error.source();

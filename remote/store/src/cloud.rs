@@ -42,7 +42,6 @@ pub struct CloudConfig {
 
 impl CloudConfig {
     /// Returns the defaults: one thread and a 4 s attempt timeout.
-    #[must_use]
     pub fn new(variables: Vec<(String, String)>) -> Self {
         Self { variables, threads: 1, thread_name: "store".to_owned(), attempt_timeout: ATTEMPT_TIMEOUT }
     }

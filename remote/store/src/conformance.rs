@@ -50,7 +50,6 @@ impl Check {
     ];
 
     /// Returns the name that reports show.
-    #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
             Self::RangeReads => "range reads",
@@ -120,7 +119,8 @@ impl ConformanceSuite<'_> {
         const NAME: &str = "ranges/a b+c,d";
         let parts: Vec<_> =
             [70_000, 0, 1, 30_000].into_iter().zip(1..).map(|(length, byte)| filled(byte, length)).collect();
-        let (key, whole) = (self.key(NAME), Bytes::from(parts.concat()));
+        let key = self.key(NAME);
+        let whole = Bytes::from(parts.concat());
         self.one.put(Put { key: key.clone(), parts, create_only: CreateOnly::Yes }).await.map_err(failed("PUT"))?;
         self.expect_content(self.two, NAME, 0, &whole).await?;
         for range in [0..1, 69_999..70_002, whole.len() - 1..whole.len(), 5..5] {
@@ -139,7 +139,8 @@ impl ConformanceSuite<'_> {
     }
 
     async fn check_conditional_writes(&self) -> CheckResult {
-        let (first, second) = (filled(1, 100), filled(2, 200));
+        let first = filled(1, 100);
+        let second = filled(2, 200);
         self.create(self.one, "once", &first).await.map_err(failed("a create-only PUT"))?;
         for (store, body) in [(self.two, &second), (self.one, &first)] {
             let outcome = self.create(store, "once", body).await;
@@ -191,7 +192,8 @@ impl ConformanceSuite<'_> {
         expect_eq("the first listed object with a wrong length or time", implausible, None)?;
 
         // Use a prefix that ends in the middle of a key, and start after a key that does not exist.
-        let (after, end) = (self.key("list/1/01100x"), self.key("list/2"));
+        let after = self.key("list/1/01100x");
+        let end = self.key("list/2");
         let page = self.two.list(self.key("list/1/0").as_str(), Some(&after)).await.map_err(failed("LIST"))?;
         let rest: Vec<_> = expected.iter().filter(|key| after < **key && **key < end).cloned().collect();
         expect_keys("a listing that starts after a key", &page.objects, &rest)?;
@@ -211,7 +213,8 @@ impl ConformanceSuite<'_> {
     }
 
     async fn check_request_counts(&self) -> CheckResult {
-        let (before, body) = (self.one.metrics().counts(), filled(1, 10));
+        let before = self.one.metrics().counts();
+        let body = filled(1, 10);
         self.create(self.one, "count", &body).await.map_err(failed("PUT"))?;
         let outcome = self.create(self.one, "count", &body).await;
         expect_eq("the result of a create-only PUT of an existing key", outcome, Err(StoreError::AlreadyExists))?;
@@ -251,7 +254,8 @@ impl ConformanceSuite<'_> {
 
     /// Lists all objects whose names start with `name`. Fails instead of returning any other key.
     async fn list(&self, name: &str) -> CheckResult<Vec<ListedObject>> {
-        let (prefix, mut listed) = (self.key(name), Vec::<ListedObject>::new());
+        let prefix = self.key(name);
+        let mut listed = Vec::<ListedObject>::new();
         loop {
             let after = listed.last().map(|object| &object.key);
             let page = self.two.list(prefix.as_str(), after).await.map_err(failed("LIST"))?;

@@ -176,7 +176,8 @@ mod tests {
 
     #[test]
     fn empty_object_has_no_slices() {
-        let (world, bucket) = (World::new(1), SimulatedBucket::new(1));
+        let world = World::new(1);
+        let bucket = SimulatedBucket::new(1);
         let reading = async move {
             let key = ObjectKey::new("p/i/wal/1/7/00000000000000000000");
             bucket.overwrite(&key, Bytes::new());

@@ -43,7 +43,6 @@ pub struct FileStoreConfig {
 
 impl FileStoreConfig {
     /// Returns the defaults: one thread and a 4 s attempt timeout.
-    #[must_use]
     pub fn new(url: FileUrl) -> Self {
         Self { dir: url.dir, threads: 1, thread_name: "store".to_owned(), attempt_timeout: ATTEMPT_TIMEOUT }
     }

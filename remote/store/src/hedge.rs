@@ -37,7 +37,6 @@ pub struct HedgePolicy {
 
 impl HedgePolicy {
     /// Creates a policy that hedges at most `percent_max` percent of requests. Zero disables hedging.
-    #[must_use]
     pub fn new(percent_max: u64) -> Self {
         Self { percent_max, latencies: VecDeque::new(), since_refresh: 0, p95: None, tokens: 0 }
     }
@@ -59,7 +58,6 @@ impl HedgePolicy {
     }
 
     /// Returns how long to wait before hedging a new request, or `None` if it must not be hedged.
-    #[must_use]
     pub fn delay(&self) -> Option<Duration> {
         if self.percent_max == 0 {
             return None;

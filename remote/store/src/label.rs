@@ -117,7 +117,8 @@ mod tests {
         let bucket = SimulatedBucket::new(1);
         let store = bucket.client("one");
         let done = world.block_on(&world.machine("one"), Duration::from_secs(60), async move {
-            let (space, other) = (KeySpace::new("p", "i"), KeySpace::new("p", "j"));
+            let space = KeySpace::new("p", "i");
+            let other = KeySpace::new("p", "j");
             for _ in 0..2 {
                 assert_eq!(create_or_verify(&store, &space, 1).await, Ok(()));
             }

@@ -50,8 +50,10 @@ pub fn open(
     attempt_timeout: Duration,
     variables: Vec<(String, String)>,
 ) -> Result<OpenedStore, OpenError> {
-    let (text, url) = (url.to_owned(), StorageUrl::parse(url)?);
-    let (prefix, is_zonal) = (url.prefix().to_owned(), url.is_zonal());
+    let text = url.to_owned();
+    let url = StorageUrl::parse(url)?;
+    let prefix = url.prefix().to_owned();
+    let is_zonal = url.is_zonal();
     let cloud_config =
         |thread_name, variables| CloudConfig { threads, thread_name, attempt_timeout, ..CloudConfig::new(variables) };
     let store = match url {

@@ -21,7 +21,8 @@ pub async fn exclusive_since_ms(
     prefix: &str,
     cluster_id: &str,
 ) -> Result<Option<i64>, StoreError> {
-    let (markers, root) = (list_all(store, &markers_prefix(prefix, cluster_id)).await?, normalize_prefix(prefix));
+    let markers = list_all(store, &markers_prefix(prefix, cluster_id)).await?;
+    let root = normalize_prefix(prefix);
     let names = markers.iter().filter_map(|marker| marker.key.as_str().strip_prefix(&root));
     let incarnations: BTreeSet<_> = names.filter_map(parse_marker_name).collect();
     if incarnations.len() != 1 {

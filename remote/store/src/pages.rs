@@ -20,7 +20,6 @@ pub struct Pages<'a> {
 
 impl<'a> Pages<'a> {
     /// Starts a listing of all keys that begin with `prefix`.
-    #[must_use]
     pub fn new(store: &'a dyn ObjectStore, prefix: &'a str) -> Self {
         Self { store, prefix, after: None, is_complete: false }
     }
@@ -50,7 +49,8 @@ impl<'a> Pages<'a> {
 /// # Errors
 /// [`StoreError`] if a list request fails.
 pub async fn list_all(store: &dyn ObjectStore, prefix: &str) -> Result<Vec<ListedObject>, StoreError> {
-    let (mut found, mut pages) = (Vec::new(), Pages::new(store, prefix));
+    let mut found = Vec::new();
+    let mut pages = Pages::new(store, prefix);
     while let Some(page) = pages.next().await? {
         found.extend(page);
     }
@@ -65,7 +65,8 @@ pub async fn list_all(store: &dyn ObjectStore, prefix: &str) -> Result<Vec<Liste
 pub async fn list_dirs(store: &dyn ObjectStore, root: &str) -> Result<BTreeSet<String>, StoreError> {
     const DIRS_MAX: usize = 1000;
     let dir = |object: &ListedObject| Some(object.key.as_str().strip_prefix(root)?.split_once('/')?.0.to_owned());
-    let (mut dirs, mut pages) = (BTreeSet::new(), Pages::new(store, root));
+    let mut dirs = BTreeSet::new();
+    let mut pages = Pages::new(store, root);
     while dirs.len() < DIRS_MAX
         && let Some(page) = pages.next().await?
     {
@@ -112,7 +113,8 @@ pub async fn clock_ms(store: &dyn ObjectStore, name: ObjectKey) -> Result<i64, S
 /// # Errors
 /// [`StoreError`] if a request fails. Some objects may already have been deleted.
 pub async fn delete_all(store: &dyn ObjectStore, prefix: &str) -> Result<usize, StoreError> {
-    let (mut deleted, mut pages) = (0, Pages::new(store, prefix));
+    let mut deleted = 0;
+    let mut pages = Pages::new(store, prefix);
     while let Some(page) = pages.next().await? {
         deleted += page.len();
         store.delete(page.into_iter().map(|object| object.key).collect()).await?;
@@ -133,7 +135,8 @@ mod tests {
 
     #[test]
     fn full_listing_takes_one_request_per_page() {
-        let (bucket, world) = (SimulatedBucket::new(1), World::new(1));
+        let bucket = SimulatedBucket::new(1);
+        let world = World::new(1);
         let machine = world.machine("one");
         let work = async move {
             for number in 0..2000 {
@@ -167,7 +170,8 @@ mod tests {
 
     #[test]
     fn reads_store_clock_without_leaving_an_object() {
-        let (bucket, world) = (SimulatedBucket::new(1), World::new(1));
+        let bucket = SimulatedBucket::new(1);
+        let world = World::new(1);
         let machine = world.machine("one");
         machine.clock().jump_ms(3_600_000);
         let work = async move {

@@ -17,7 +17,6 @@ const COMPONENT_LENGTH_MAX: usize = 240;
 const FILE_PREFIX: char = '=';
 
 /// Returns the path of `key` relative to the root directory, or `None` if a component is too long.
-#[must_use]
 pub fn key_to_path(key: &str) -> Option<PathBuf> {
     let mut path = PathBuf::new();
     let mut parts = key.split('/').map(encode).peekable();
@@ -31,7 +30,6 @@ pub fn key_to_path(key: &str) -> Option<PathBuf> {
 }
 
 /// Decodes a file or directory name into a key component. Returns `None` if the name is not a valid encoding.
-#[must_use]
 pub fn decode_component(name: &str) -> Option<KeyComponent> {
     let (kind, encoded): (fn(String) -> KeyComponent, _) = match name.strip_prefix(FILE_PREFIX) {
         Some(rest) => (KeyComponent::Object, rest),

@@ -102,7 +102,8 @@ pub struct ProbeError {
 /// [`ProbeError`] if the store is unreachable, is not writable or fails during the probe. The failure may be transient.
 pub async fn probe(store: &dyn ObjectStore, key: &ObjectKey) -> Result<ProbeReport, ProbeError> {
     let name = |part: &str| ObjectKey::new(&format!("{key}/{part}"));
-    let (alone, raced) = (name("alone"), name("raced"));
+    let alone = name("alone");
+    let raced = name("raced");
     let body = Bytes::from(format!("sakia bucket probe {key}"));
     let put = create(&alone, &body);
     let mut missing = Vec::new();

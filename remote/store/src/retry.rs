@@ -54,7 +54,6 @@ impl RetryState {
     ///
     /// # Panics
     /// If the policy allows no attempts.
-    #[must_use]
     pub fn new(policy: RetryPolicy, started: Duration) -> Self {
         assert!(policy.attempts_max > 0, "the policy must allow at least one attempt");
         Self { policy, started, failed: 0, invalid_responses: 0 }
@@ -95,7 +94,6 @@ impl RetryState {
     }
 
     /// Returns the number of failed attempts so far.
-    #[must_use]
     pub fn failed(&self) -> u32 {
         self.failed
     }

@@ -32,7 +32,6 @@ pub struct S3Credentials {
 
 impl S3Credentials {
     /// Reads the standard AWS environment variables through `variable`. Returns `None` if either key is unset or empty.
-    #[must_use]
     pub fn from_environment(variable: impl Fn(&str) -> Option<String>) -> Option<Self> {
         let present = |name| variable(name).filter(|value| !value.is_empty());
         Some(Self {
@@ -66,7 +65,6 @@ pub struct S3Config {
 
 impl S3Config {
     /// Returns the defaults: one thread and a 4 s attempt timeout.
-    #[must_use]
     pub fn new(url: S3Url, credentials: impl Into<Option<S3Credentials>>) -> Self {
         Self {
             url,

@@ -104,19 +104,16 @@ pub struct SimulatedBucket {
 
 impl SimulatedBucket {
     /// Creates an empty bucket with default latencies. `seed` determines all of its random behaviour.
-    #[must_use]
     pub fn new(seed: u64) -> Self {
         Self::with_latency(seed, Latency::default())
     }
 
     /// Creates an empty bucket with the given latencies.
-    #[must_use]
     pub fn with_latency(seed: u64, latency: Latency) -> Self {
         Self { state: Arc::new(Mutex::new(State::new(seed, latency))), ledger: StoreMetrics::default() }
     }
 
     /// Creates a client. [`Faults::partitioned_clients`] refers to it by `name`.
-    #[must_use]
     pub fn client(&self, name: &str) -> SimulatedStore {
         SimulatedStore { bucket: self.clone(), name: Arc::from(name), metrics: StoreMetrics::default() }
     }
@@ -128,7 +125,6 @@ impl SimulatedBucket {
 
     /// Returns the bucket's own counts of the requests that it has processed. `sent_bytes` are uploads and
     /// `received_bytes` are downloads.
-    #[must_use]
     pub fn ledger(&self) -> StoreCounts {
         self.ledger.counts()
     }
@@ -139,19 +135,16 @@ impl SimulatedBucket {
     }
 
     /// Returns the client's request counts for `verb`.
-    #[must_use]
     pub fn requests(&self, client: &str, verb: Verb) -> RequestCounts {
         self.lock().clients.get(client).map_or_else(RequestCounts::default, |client| client.requests(verb))
     }
 
     /// Returns the keys of all objects in sorted order.
-    #[must_use]
     pub fn keys(&self) -> Vec<ObjectKey> {
         self.lock().objects.keys().cloned().collect()
     }
 
     /// Returns the contents of an object without simulating a request.
-    #[must_use]
     pub fn object(&self, key: &ObjectKey) -> Option<Bytes> {
         self.lock().objects.get(key).map(|object| object.bytes.clone())
     }
@@ -193,7 +186,6 @@ pub struct SimulatedStore {
 
 impl SimulatedStore {
     /// Makes this client share the request counters of `other`.
-    #[must_use]
     pub fn share_metrics_with(self, other: &Self) -> Self {
         Self { metrics: other.metrics.clone(), ..self }
     }
@@ -247,7 +239,8 @@ impl ObjectStore for SimulatedStore {
         let store = self.clone();
         Box::pin(async move {
             let length = put.length();
-            let (sent, ledger) = (store.metrics.clone(), store.bucket.ledger.clone());
+            let sent = store.metrics.clone();
+            let ledger = store.bucket.ledger.clone();
             sent.record_sent(length);
             let modified_ms = clock_ms();
             store
@@ -267,9 +260,11 @@ impl ObjectStore for SimulatedStore {
         if range.is_empty() {
             return Box::pin(ready(Ok(Bytes::new())));
         }
-        let (store, key) = (self.clone(), key.clone());
+        let store = self.clone();
+        let key = key.clone();
         Box::pin(async move {
-            let (received, ledger) = (store.metrics.clone(), store.bucket.ledger.clone());
+            let received = store.metrics.clone();
+            let ledger = store.bucket.ledger.clone();
             let bytes = store
                 .attempt(Verb::Get, move |state| {
                     let outcome = state.get(&key, range);
@@ -296,7 +291,9 @@ impl ObjectStore for SimulatedStore {
     }
 
     fn list(&self, prefix: &str, after: Option<&ObjectKey>) -> StoreFuture<Listing> {
-        let (store, prefix, after) = (self.clone(), prefix.to_owned(), after.cloned());
+        let store = self.clone();
+        let prefix = prefix.to_owned();
+        let after = after.cloned();
         Box::pin(store.attempt(Verb::List, move |state| Ok(state.list(&prefix, after.as_ref()))))
     }
 

@@ -105,13 +105,11 @@ impl ThreadedStore {
     }
 
     /// Returns a handle to the same store whose requests are attributed to `purpose`.
-    #[must_use]
     pub fn with_purpose(&self, purpose: Purpose) -> Self {
         Self { threads: Arc::clone(&self.threads), metrics: self.metrics.with_purpose(purpose) }
     }
 
     /// Makes this store share the request counters of `other`.
-    #[must_use]
     pub(super) fn share_metrics_with(self, other: &Self) -> Self {
         Self { metrics: other.metrics.clone(), ..self }
     }
@@ -150,7 +148,8 @@ impl ObjectStore for ThreadedStore {
     }
 
     fn list(&self, prefix: &str, after: Option<&ObjectKey>) -> StoreFuture<Listing> {
-        let (prefix, after) = (prefix.to_owned(), after.cloned());
+        let prefix = prefix.to_owned();
+        let after = after.cloned();
         self.submit(|sender| Request::List(prefix, after, sender))
     }
 

@@ -18,7 +18,8 @@ const REPEAT_WINDOW: Duration = Duration::from_millis(300);
 /// # Errors
 /// Fails if the handlers or their thread cannot be set up.
 pub fn watch_signals() -> io::Result<Arc<AtomicBool>> {
-    let (interrupt, is_fatal) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(false)));
+    let interrupt = Arc::new(AtomicBool::new(false));
+    let is_fatal = Arc::new(AtomicBool::new(false));
     let (mut reader, writer) = UnixStream::pair()?;
     for signal in [SIGINT, SIGTERM] {
         flag::register_conditional_shutdown(signal, 128 + signal, Arc::clone(&is_fatal))?;

@@ -321,7 +321,10 @@ mod tests {
             let start = std::sync::Barrier::new(8);
             std::thread::scope(|scope| {
                 for creator in 0..8u8 {
-                    let (disk, key, wins, start) = (&disk, &key, &wins, &start);
+                    let disk = &disk;
+                    let key = &key;
+                    let wins = &wins;
+                    let start = &start;
                     scope.spawn(move || {
                         start.wait();
                         match put(disk, key, &[creator; 100], PutMode::CreateOnly) {

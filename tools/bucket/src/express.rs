@@ -256,7 +256,8 @@ mod tests {
 
     #[test]
     fn only_unexpired_session_for_same_bucket_is_accepted() {
-        let (authenticator, address) = (authenticator(), "/b--x-s3/key?a=b");
+        let authenticator = authenticator();
+        let address = "/b--x-s3/key?a=b";
         let session = authenticator.create_session("b--x-s3", NOW);
         let keys = (session.access_key.as_str(), session.secret_key.as_str());
         let authenticate = |parts: &Parts, after| {

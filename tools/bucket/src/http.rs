@@ -111,13 +111,14 @@ impl RequestHandler {
             return Ok(Request::from_parts(head, Body::from(body)));
         }
         let body_bytes = body.collect().await.map(http_body_util::Collected::to_bytes).unwrap_or_default();
-        match is_signed_payload(&head.headers, &body_bytes) {
-            true => Ok(Request::from_parts(head, Body::from(body_bytes))),
-            false => Err(AuthError {
+        if is_signed_payload(&head.headers, &body_bytes) {
+            Ok(Request::from_parts(head, Body::from(body_bytes)))
+        } else {
+            Err(AuthError {
                 status: StatusCode::BAD_REQUEST,
                 code: "XAmzContentSHA256Mismatch",
                 message: "the body does not match the signed payload hash",
-            }),
+            })
         }
     }
 

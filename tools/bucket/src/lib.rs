@@ -57,7 +57,6 @@ pub struct BucketConfig {
 impl BucketConfig {
     /// Returns the defaults of `sakia dev`: `127.0.0.1:9000`, bucket `sakia-wal`, credentials `sakia` / `sakia-secret`,
     /// and latencies of 5 ms per PUT and 4 ms per GET.
-    #[must_use]
     pub fn new(data: PathBuf) -> Self {
         Self {
             data,
@@ -128,7 +127,6 @@ pub struct RunningBucket {
 
 impl RunningBucket {
     /// Returns the address that the server is listening on.
-    #[must_use]
     pub fn address(&self) -> SocketAddr {
         self.address
     }

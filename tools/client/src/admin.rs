@@ -249,7 +249,8 @@ mod tests {
 
     #[test]
     fn create_topic_is_repeated_on_the_controller() {
-        let (broker, controller) = (TestBroker::start(), TestBroker::start());
+        let broker = TestBroker::start();
+        let controller = TestBroker::start();
         let response = |error: ErrorCode| {
             let topic = CreatableTopicResult { error_code: error.code(), num_partitions: 3, ..Default::default() };
             CreateTopicsResponse { topics: vec![topic], ..Default::default() }
@@ -262,7 +263,8 @@ mod tests {
 
     #[test]
     fn waits_until_the_leader_serves_the_partition() {
-        let (broker, topics) = (TestBroker::start(), ["t".to_owned()]);
+        let broker = TestBroker::start();
+        let topics = ["t".to_owned()];
         broker.expect(ApiKey::Metadata, topic_metadata(&broker, ErrorCode::UnknownTopicOrPartition, -1));
         broker.expect(ApiKey::Metadata, topic_metadata(&broker, ErrorCode::None, -1));
         for error in [ErrorCode::NotLeaderOrFollower, ErrorCode::None, ErrorCode::None] {
@@ -276,7 +278,8 @@ mod tests {
 
     #[test]
     fn wait_ends_at_the_timeout_or_at_a_permanent_error() {
-        let (broker, topics) = (TestBroker::start(), ["t".to_owned()]);
+        let broker = TestBroker::start();
+        let topics = ["t".to_owned()];
         broker.expect(ApiKey::Metadata, topic_metadata(&broker, ErrorCode::None, -1));
         broker.expect(ApiKey::Metadata, topic_metadata(&broker, ErrorCode::TopicAuthorizationFailed, -1));
         let mut client = broker.cluster(Duration::ZERO);

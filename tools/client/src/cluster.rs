@@ -248,7 +248,8 @@ impl ClusterClient {
     ) -> PartitionResults<T> {
         let mut retry = Retry::new(self.retry_timeout, &self.interrupt);
         let mut pending: Vec<(&TopicPartition, &Q)> = queries.iter().collect();
-        let (mut values, mut errors) = (BTreeMap::new(), Vec::new());
+        let mut values = BTreeMap::new();
+        let mut errors = Vec::new();
         loop {
             let mut retriable: BTreeSet<&TopicPartition> = BTreeSet::new();
             let mut last_errors = Vec::new();

@@ -43,13 +43,11 @@ impl Connector {
     }
 
     /// Returns a connector that uses `client_id`, unless the properties have set one.
-    #[must_use]
     pub fn with_default_client_id(&self, client_id: &str) -> Self {
         Self { client_id: self.client_id.clone().or_else(|| Some(client_id.into())), ..self.clone() }
     }
 
     /// Returns a connector whose clients print no message while they wait for a slow response.
-    #[must_use]
     pub fn quiet(&self) -> Self {
         Self { is_quiet: true, ..self.clone() }
     }
@@ -119,7 +117,8 @@ impl Connector {
 
 impl fmt::Debug for Connector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (tls, sasl) = (self.tls.is_some(), self.sasl.is_some());
+        let tls = self.tls.is_some();
+        let sasl = self.sasl.is_some();
         f.debug_struct("Connector").field("tls", &tls).field("sasl", &sasl).finish_non_exhaustive()
     }
 }

@@ -150,7 +150,8 @@ pub fn collect(client: &mut Client, name_prefixes: Option<&[&str]>) -> Result<Cl
     let mut cluster = client.call(&DescribeClusterRequest { include_fenced_brokers, ..Default::default() })?;
     check(cluster.error_code, "cluster", cluster.error_message.as_deref())?;
     cluster.brokers.sort_unstable_by_key(|broker| broker.broker_id);
-    let (connector, mut metrics) = (client.connector(), ClusterMetrics::default());
+    let connector = client.connector();
+    let mut metrics = ClusterMetrics::default();
     thread::scope(|scope| {
         let threads: Vec<_> = (cluster.brokers.iter())
             .map(|broker| (broker.broker_id, scope.spawn(move || read_broker(connector, broker, name_prefixes))))
@@ -175,7 +176,8 @@ fn read_broker(
     }
     let address = BrokerAddress::advertised(broker.broker_id, &broker.host, broker.port)?;
     let response = request_metrics(&mut connector.connect_with_timeout(&address, COLLECT_TIMEOUT)?, name_prefixes)?;
-    let (timestamp_ms, page) = (response.timestamp_ms, page_of(&response));
+    let timestamp_ms = response.timestamp_ms;
+    let page = page_of(&response);
     Ok(BrokerMetrics { id: broker.broker_id, address, rack: broker.rack.clone(), timestamp_ms, page })
 }
 

@@ -86,7 +86,8 @@ impl TestBroker {
 
     /// Returns metadata that lists this broker as the only broker and as the controller.
     pub(crate) fn metadata(&self) -> MetadataResponse {
-        let (host, port) = (self.address.host().to_owned(), self.address.port().into());
+        let host = self.address.host().to_owned();
+        let port = self.address.port().into();
         let brokers = vec![MetadataResponseBroker { node_id: Self::ID, host, port, rack: None }];
         MetadataResponse { brokers, controller_id: Self::ID, ..Default::default() }
     }

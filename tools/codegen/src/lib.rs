@@ -29,7 +29,6 @@ pub struct SourceFile {
 }
 
 /// Returns the root directory of the protocol crate.
-#[must_use]
 pub fn protocol_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../protocol")
 }

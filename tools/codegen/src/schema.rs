@@ -37,20 +37,17 @@ pub struct Versions {
 
 impl Versions {
     /// Returns the intersection of the two ranges, or `None` if it is empty.
-    #[must_use]
     pub fn intersect(self, other: Self) -> Option<Self> {
         let both = Self { first: self.first.max(other.first), last: self.last.min(other.last) };
         (both.first <= both.last).then_some(both)
     }
 
     /// Returns `true` if `version` is in the range.
-    #[must_use]
     pub fn contains(self, version: i16) -> bool {
         self.first <= version && version <= self.last
     }
 
     /// Returns `true` if every version of `other` is in the range.
-    #[must_use]
     pub fn covers(self, other: Self) -> bool {
         self.contains(other.first) && self.contains(other.last)
     }
@@ -85,7 +82,6 @@ pub enum Fixed {
 
 impl Fixed {
     /// Returns the encoded size in bytes.
-    #[must_use]
     pub fn size(self) -> usize {
         match self {
             Self::Bool | Self::I8 => 1,
@@ -163,7 +159,6 @@ pub struct Api {
 
 impl Api {
     /// Returns the API name in snake case, which names both the generated module and the schema file.
-    #[must_use]
     pub fn module(&self) -> String {
         let mut module = String::new();
         for c in self.name.chars() {
@@ -176,19 +171,16 @@ impl Api {
     }
 
     /// Returns `true` if `version` uses compact lengths and tagged fields.
-    #[must_use]
     pub fn is_flexible(&self, version: i16) -> bool {
         self.flexible_from.is_some_and(|from| version >= from)
     }
 
     /// Returns the top-level request struct.
-    #[must_use]
     pub fn request(&self) -> &Struct {
         self.part(&format!("{}Request", self.name))
     }
 
     /// Returns the top-level response struct.
-    #[must_use]
     pub fn response(&self) -> &Struct {
         self.part(&format!("{}Response", self.name))
     }
@@ -197,13 +189,11 @@ impl Api {
     ///
     /// # Panics
     /// If there is no such struct. The parser has verified all names that the schema refers to.
-    #[must_use]
     pub fn part(&self, name: &str) -> &Struct {
         self.structs.iter().find(|part| part.name == name).expect("the parser verified all struct names")
     }
 
     /// Returns the minimum encoded size in bytes of a value of type `kind` in `version`.
-    #[must_use]
     pub fn size_min(&self, kind: &Type, version: i16) -> usize {
         match kind {
             Type::Fixed(fixed) => fixed.size(),
@@ -215,7 +205,6 @@ impl Api {
     }
 
     /// Returns the minimum encoded size in bytes of a struct in `version`.
-    #[must_use]
     pub fn struct_size_min(&self, part: &Struct, version: i16) -> usize {
         let mut size = usize::from(self.is_flexible(version));
         for field in part.fields.iter().filter(|field| field.tag.is_none() && field.versions.contains(version)) {

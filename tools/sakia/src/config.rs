@@ -226,7 +226,8 @@ fn check_node(args: &ConfigArgs, output: &OutputArgs) -> Result<(), CliError> {
         Severity::Error => "error",
     };
     let problems = findings.iter().map(|finding| {
-        let (problem, origin) = (&finding.problem, finding.origin.as_ref().map(ToString::to_string));
+        let problem = &finding.problem;
+        let origin = finding.origin.as_ref().map(ToString::to_string);
         json!({ "severity": severity(finding), "key": problem.key, "origin": origin, "message": problem.message })
     });
     print(output.format(), &json!({ "valid": config.is_some(), "problems": problems.collect::<Vec<_>>() }), || {

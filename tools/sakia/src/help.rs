@@ -30,7 +30,8 @@ Examples:
 /// Returns the parser of the command line.
 pub(crate) fn command() -> Command {
     let command = crate::Cli::command();
-    let (header, literal) = (*command.get_styles().get_header(), *command.get_styles().get_literal());
+    let header = *command.get_styles().get_header();
+    let literal = *command.get_styles().get_literal();
     // clap has no headings for subcommands, so the template lists them.
     let mut template = "{about}\n\n{usage-heading} {usage}\n".to_owned();
     for (heading, names) in GROUPS {

@@ -59,7 +59,8 @@ fn limit_files(mount: &str, cgroups: &str) -> Option<Vec<PathBuf>> {
     })?;
     // In a container, the root of the mount is the container's cgroup and not the root of the hierarchy.
     let mut fields = location.split(' ').skip(3);
-    let (root, mount_point) = (fields.next()?, Path::new(fields.next()?));
+    let root = fields.next()?;
+    let mount_point = Path::new(fields.next()?);
     let dirs = cgroup.strip_prefix(root).ok()?.ancestors().map(|dir| mount_point.join(dir));
     Some(dirs.flat_map(|dir| names.iter().map(move |name| dir.join(name))).collect())
 }

@@ -48,7 +48,8 @@ pub(crate) fn prepare(config: &mut BrokerConfig) -> Result<Vec<PortLock>, CliErr
             reserve(&mut listener).inspect(|_| warn!("{error}; serving HTTP on port {} instead", listener.port))
         });
         locks.push(lock?);
-        (*host, *port) = (listener.host, listener.port);
+        *host = listener.host;
+        *port = listener.port;
     }
     for advertised in config.advertised_listeners.iter_mut().chain(&mut config.advertised_controller_listeners) {
         if advertised.host.is_empty() {
@@ -83,7 +84,8 @@ fn has_dual_stack() -> bool {
 /// Returns the host name of this machine. It is fully qualified if `/etc/hosts` has that form, as in a Kubernetes pod.
 fn machine_name(read: &dyn Fn(&Path) -> Option<String>) -> Option<String> {
     let name = read(Path::new("/proc/sys/kernel/hostname"))?.trim().to_owned();
-    let (hosts, prefix) = (read(Path::new("/etc/hosts")).unwrap_or_default(), format!("{name}."));
+    let hosts = read(Path::new("/etc/hosts")).unwrap_or_default();
+    let prefix = format!("{name}.");
     let entries = hosts.lines().filter_map(|line| line.split('#').next());
     let entries = entries.filter(|entry| entry.split_whitespace().any(|alias| alias == name));
     let qualified = entries.filter_map(|entry| entry.split_whitespace().nth(1)).find(|host| host.starts_with(&prefix));
@@ -106,7 +108,8 @@ fn resolve(listener: &Listener) -> Result<SocketAddr, CliError> {
 /// Replaces a host name with its address and port 0 with a free port, and reserves the result. If the shards bound port
 /// 0 themselves, each would get a different port.
 fn reserve(listener: &mut Listener) -> Result<PortLock, CliError> {
-    let (requested, name) = (resolve(listener)?, &listener.name);
+    let requested = resolve(listener)?;
+    let name = &listener.name;
     let taken = || CliError::invalid(format!("port {} ({name}) is in use by another process", requested.port()));
     let until = Instant::now() + PORT_RELEASE_TIMEOUT;
     let address = loop {

@@ -34,7 +34,8 @@ pub(crate) fn run(command: &LogCommand) -> Result<(), CliError> {
     let bytes = read(file)?;
     let mut scanner = scan(&bytes);
     let batches: Vec<StoredBatch<'_>> = scanner.by_ref().collect();
-    let (valid_bytes, end) = (scanner.position(), scanner.finish());
+    let valid_bytes = scanner.position();
+    let end = scanner.finish();
     let value = json!({
         "file": file.display().to_string(),
         "file_bytes": bytes.len(),

@@ -83,10 +83,7 @@ pub(crate) fn mark_written() {
 pub(crate) fn printable(text: &str) -> String {
     let mut escaped = String::with_capacity(text.len());
     for character in text.chars() {
-        match character.is_control() {
-            true => escaped.extend(character.escape_default()),
-            false => escaped.push(character),
-        }
+        if character.is_control() { escaped.extend(character.escape_default()) } else { escaped.push(character) }
     }
     escaped
 }

@@ -38,7 +38,8 @@ pub(crate) fn apply(config: &mut BrokerConfig) -> Result<Pinning, CliError> {
 /// Binds an abstract socket name for each CPU, and returns the CPUs whose name another process holds. The names are
 /// scoped to the network namespace, so brokers in separate containers do not notice each other.
 fn claim(cpus: &CpuList) -> (Vec<UnixListener>, CpuList) {
-    let (mut claims, mut contended) = (Vec::new(), Vec::new());
+    let mut claims = Vec::new();
+    let mut contended = Vec::new();
     for &cpu in cpus.iter() {
         match SocketAddr::from_abstract_name(format!("sakia-cpu-{cpu}")).and_then(|name| UnixListener::bind_addr(&name))
         {
@@ -53,7 +54,8 @@ impl Pinning {
     /// Logs the layout and its warnings.
     pub(crate) fn log(&self, config: &BrokerConfig) {
         let CpuLayout { shards: shard_cpus, other_threads, warnings } = &self.layout;
-        let (shards, combiner_cpu) = (config.shards, config.combiner_cpu);
+        let shards = config.shards;
+        let combiner_cpu = config.combiner_cpu;
         info!(cpus = %self.usable.online(), "the process may use {}", self.usable);
         if shard_cpus.is_empty() {
             info!(shards, combiner_cpu, "shards are not pinned to CPUs; see shard.cpus");

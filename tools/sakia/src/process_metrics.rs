@@ -52,7 +52,8 @@ impl ProcessMetrics {
         if let Some(ticks) = cpu_ticks(&text("stat")) {
             self.cpu.add((ticks * TICK_MICROS).saturating_sub(self.cpu.value()));
         }
-        let (status, io) = (text("status"), text("io"));
+        let status = text("status");
+        let io = text("io");
         for (gauge, text, key, unit) in [
             (&self.resident, &status, "VmRSS", 1024),
             (&self.virtual_memory, &status, "VmSize", 1024),

@@ -33,7 +33,9 @@ fn print(output: &OutputArgs, markdown: String) -> Result<(), CliError> {
 
 /// Returns an object for each row of the tables, with a field for each column and one for the heading above the table.
 fn table_rows(markdown: &str) -> Value {
-    let (mut rows, mut section, mut columns) = (Vec::new(), "", Vec::new());
+    let mut rows = Vec::new();
+    let mut section = "";
+    let mut columns = Vec::new();
     for line in markdown.lines() {
         let Some(row) = line.strip_prefix('|').and_then(|row| row.strip_suffix('|')) else {
             section = line.strip_prefix('#').map_or(section, |heading| heading.trim_start_matches(['#', ' ']));

@@ -68,7 +68,8 @@ pub(crate) fn run(args: &ServerArgs) -> Result<(), CliError> {
     stop::on_input_end(args.input, sender.clone(), ServerEvent::Stop("standard input closed"))
         .map_err(CliError::failed)?;
     let running = start(&config)?;
-    let (stopper, progress) = (running.stop_signal(), running.shutdown_progress());
+    let stopper = running.stop_signal();
+    let progress = running.shutdown_progress();
     info!("{}", startup_message(&config));
     if let Some(pinning) = &pinning {
         pinning.log(&config);
@@ -107,7 +108,9 @@ fn check_machine(config: &BrokerConfig) -> Result<(), CliError> {
 }
 
 fn start(config: &Arc<BrokerConfig>) -> Result<ServerHandle, CliError> {
-    let (config, registry, spawner) = (config.clone(), Registry::new(), Arc::new(ThreadSpawner));
+    let config = config.clone();
+    let registry = Registry::new();
+    let spawner = Arc::new(ThreadSpawner);
     process_metrics::register(&registry);
     let controller =
         || ControllerStart { config: config.clone(), spawner: spawner.clone(), registry: registry.clone() };
@@ -174,9 +177,11 @@ fn startup_message(config: &BrokerConfig) -> String {
 
 /// Logs the division of the memory budget, and warns if the pools exceed the budget or the available memory.
 fn log_memory_budget(config: &BrokerConfig) {
-    let (memory, available_mib) = (&config.memory, config.host.memory_bytes >> 20);
+    let memory = &config.memory;
+    let available_mib = config.host.memory_bytes >> 20;
     info!(available_mib, "memory budget is {memory}");
-    let (pools_mib, budget_mib) = (memory.total_bytes() >> 20, memory.budget_bytes >> 20);
+    let pools_mib = memory.total_bytes() >> 20;
+    let budget_mib = memory.budget_bytes >> 20;
     if pools_mib > available_mib {
         warn!(
             pools_mib,

@@ -75,9 +75,11 @@ pub(crate) fn probe_in_background(
 ) -> std::io::Result<()> {
     let unverified = Arc::new(AtomicUsize::new(buckets.len()));
     for (number, bucket) in buckets.iter().enumerate() {
-        let (store, prefix, url) =
-            (bucket.store.with_purpose(Purpose::Probe), bucket.prefix.clone(), bucket.url.clone());
-        let (unverified, (capabilities, ack_capability)) = (unverified.clone(), capabilities.clone());
+        let store = bucket.store.with_purpose(Purpose::Probe);
+        let prefix = bucket.prefix.clone();
+        let url = bucket.url.clone();
+        let unverified = unverified.clone();
+        let (capabilities, ack_capability) = capabilities.clone();
         thread::Builder::new().name(format!("probe-{number}")).spawn(move || {
             if !probe_one(&url, &store, &prefix) {
                 capabilities.set(ObjectAckSupport::Unsupported);
@@ -93,7 +95,8 @@ pub(crate) fn probe_in_background(
 fn probe_one(url: &str, store: &ThreadedStore, prefix: &str) -> bool {
     let root = if prefix.is_empty() { "probe".to_owned() } else { format!("{prefix}/probe") };
     loop {
-        let (store, root) = (store.clone(), root.clone());
+        let store = store.clone();
+        let root = root.clone();
         let probed = block_on_shard(move || async move {
             let key = ObjectKey::new(&format!("{root}/{:016x}", random_u64()));
             probe(&store, &key).await

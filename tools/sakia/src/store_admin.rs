@@ -123,7 +123,8 @@ fn list(url: &str, output: &OutputArgs) -> Result<(), CliError> {
     let found = with_store(url, async move |store, root| survey(store, &root, "", progress).await)?;
     let dirs = || found.dirs.iter();
     let entry = |(name, usage): (&String, &Usage)| {
-        let (cluster, Usage { objects, bytes, newest_ms }) = (found.cluster_of(name), usage);
+        let cluster = found.cluster_of(name);
+        let Usage { objects, bytes, newest_ms } = usage;
         json!({ "directory": name, "cluster": cluster, "objects": objects, "bytes": bytes, "newest_ms": newest_ms })
     };
     print(output.format(), &dirs().map(entry).collect(), || {
@@ -141,7 +142,8 @@ fn delete(args: &DeleteArgs) -> Result<(), CliError> {
     if dir_of(&dir).is_none() {
         return Err(CliError::invalid("name one of the directories that `sakia store list` shows"));
     }
-    let (within, progress) = (dir.clone(), Progress::new(output.format(), "listing objects", Unit::Items, None));
+    let within = dir.clone();
+    let progress = Progress::new(output.format(), "listing objects", Unit::Items, None);
     let found = with_store(url, async move |store, root| survey(store, &root, &within, progress).await)?;
     let Some(usage) = found.dirs.values().next() else {
         return Err(CliError::failed(format!("{url} has no objects in {dir}")));
@@ -196,7 +198,8 @@ fn with_store<T: Send + 'static>(
 
 /// Sums the objects below `root` whose relative keys start with `within`, by directory.
 async fn survey(store: &dyn ObjectStore, root: &str, within: &str, progress: Progress) -> Result<Survey, StoreError> {
-    let (mut found, prefix) = (Survey::default(), format!("{root}{within}"));
+    let mut found = Survey::default();
+    let prefix = format!("{root}{within}");
     let mut pages = Pages::new(store, &prefix);
     while let Some(page) = pages.next().await? {
         for object in &page {

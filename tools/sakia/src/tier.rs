@@ -319,7 +319,8 @@ fn status(tiers: &[TieredPartition], output: &OutputArgs) -> Result<(), CliError
             let segments = tier.segments();
             let offsets =
                 format_ranges(segments.iter().map(|tiered| (tiered.metadata.base.get(), tiered.metadata.next.get())));
-            let (number, unfinished) = (tier.key.partition.get(), tier.index.len() - segments.len());
+            let number = tier.key.partition.get();
+            let unfinished = tier.index.len() - segments.len();
             let size = format::bytes(bytes_of(tier) as f64);
             row([&tier.topic, &number, &segments.len(), &unfinished, &size, &offsets, &or_none(tier.local_start)])
         });

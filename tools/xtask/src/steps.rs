@@ -196,7 +196,8 @@ impl Steps {
     /// counts as one failure.
     pub(crate) fn tests(&mut self, name: &str, step: Step) {
         let started = begin(name);
-        let (mut counts, mut failures) = (Counts::default(), FailureLines::default());
+        let mut counts = Counts::default();
+        let mut failures = FailureLines::default();
         let outcome = step.for_each_line(|line| {
             counts.add(Counts::parse(line));
             failures.scan(line);

@@ -59,7 +59,8 @@ fn saturation(metrics: &ClusterMetrics) -> Option<Advice> {
 }
 
 fn saturation_of(broker: i32, loads: &[f64]) -> Option<Advice> {
-    let (lowest, highest) = (loads.iter().copied().reduce(f64::min)?, loads.iter().copied().reduce(f64::max)?);
+    let lowest = loads.iter().copied().reduce(f64::min)?;
+    let highest = loads.iter().copied().reduce(f64::max)?;
     if highest < SATURATED {
         return None;
     }

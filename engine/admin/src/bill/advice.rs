@@ -20,7 +20,8 @@ const DISABLE: &str = "Set remote.wal.storage.enable=false on the topics, unless
 impl Bill {
     /// Returns the verdict as a sentence with the amounts.
     pub fn summary(&self) -> String {
-        let (wal, avoided) = (format::dollars(self.wal.per_month), format::dollars(self.avoided.per_month));
+        let wal = format::dollars(self.wal.per_month);
+        let avoided = format::dollars(self.avoided.per_month);
         let difference = format::dollars((self.avoided.per_month - self.wal.per_month).abs());
         match self.verdict {
             Verdict::Saves if self.is_wal_unpriced() => format!(
@@ -122,8 +123,10 @@ impl Bill {
             )];
         }
         let margin = self.avoided.per_month - (of_objects - requests);
-        let (objects, bytes) = (monthly(Quantity::Objects), monthly(Quantity::ObjectBytes));
-        let (growth, size) = (requests / margin, bytes / objects);
+        let objects = monthly(Quantity::Objects);
+        let bytes = monthly(Quantity::ObjectBytes);
+        let growth = requests / margin;
+        let size = bytes / objects;
         if size < REPRESENTATIVE_OBJECT_BYTES {
             let cause = format!(
                 "WAL objects average only {}, so the traffic is far below the break-even throughput, which `sakia cost \

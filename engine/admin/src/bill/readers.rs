@@ -113,7 +113,8 @@ impl TieredReads {
     }
 
     fn add_readers<'a>(&mut self, samples: impl Iterator<Item = Sample<'a>>) {
-        let (mut readers, mut evicted) = (BTreeMap::<Reader, ReadUsage>::new(), BTreeMap::<String, ReadUsage>::new());
+        let mut readers = BTreeMap::<Reader, ReadUsage>::new();
+        let mut evicted = BTreeMap::<String, ReadUsage>::new();
         for sample in samples.filter(|sample| sample.value.is_finite()) {
             let reader = || ["principal", "client_id", "topic"].map(|label| sample.label(label).to_owned());
             let principal = || sample.label("principal").to_owned();

@@ -4,7 +4,8 @@ use super::*;
 
 /// A broker that has uploaded 100 objects per second for `seconds`, each of which one follower in `zone` has read.
 fn page(prices: &Prices, seconds: f64, object_bytes: f64, zone: &str) -> String {
-    let (objects, bytes) = (100.0 * seconds, 100.0 * seconds * object_bytes);
+    let objects = 100.0 * seconds;
+    let bytes = 100.0 * seconds * object_bytes;
     let wal =
         objects * (prices.puts_1000 + prices.gets_1000) / 1000.0 + bytes / GIB * (prices.written_gib + prices.read_gib);
     let avoided_bytes = if zone == "other" { bytes } else { 0.0 };
@@ -126,8 +127,10 @@ fn wal_without_anything_to_avoid_is_a_loss() {
 
 #[test]
 fn period_between_two_readings_detects_a_restart() {
-    let (earlier, later) = (usage(60.0, 300_000.0, "other"), usage(70.0, 300_000.0, "other"));
-    let (period, expected) = (Bill::new(&[later.since(&earlier).unwrap()]), Bill::new(&[usage(10.0, 3e5, "other")]));
+    let earlier = usage(60.0, 300_000.0, "other");
+    let later = usage(70.0, 300_000.0, "other");
+    let period = Bill::new(&[later.since(&earlier).unwrap()]);
+    let expected = Bill::new(&[usage(10.0, 3e5, "other")]);
     assert_close(period.wal.so_far, expected.wal.so_far);
     assert_close(period.avoided.per_month, expected.avoided.per_month);
     assert_eq!(earlier.since(&later), None);

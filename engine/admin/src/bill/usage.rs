@@ -68,7 +68,6 @@ pub struct BrokerUsage {
 
 impl BrokerUsage {
     /// Reads a broker's metrics in the Prometheus text format.
-    #[must_use]
     pub fn parse(page: &str) -> Self {
         let mut usage = Self::default();
         samples(page).for_each(|sample| usage.add_sample(&sample));
@@ -118,7 +117,8 @@ impl BrokerUsage {
 
     fn add_setting(&mut self, sample: &Sample<'_>) {
         let Sample { family, value, .. } = *sample;
-        let (store, item) = (sample.label("store"), sample.label("item"));
+        let store = sample.label("store");
+        let item = sample.label("item");
         match family {
             "sakia_cost_measured_seconds_total" => self.seconds = value,
             "sakia_wal_window_seconds" => self.upload_interval_seconds = value,
@@ -138,13 +138,11 @@ impl BrokerUsage {
 
     /// Returns whether the samples included cost metrics. They do not if the process is not a Sakia broker, runs an
     /// older release, or has only just started.
-    #[must_use]
     pub fn is_measured(&self) -> bool {
         self.seconds > 0.0
     }
 
     /// Returns the usage since an `earlier` reading of the same broker, or `None` if it has restarted in between.
-    #[must_use]
     pub fn since(&self, earlier: &Self) -> Option<Self> {
         let mut later = Self { seconds: self.seconds - earlier.seconds, ..self.clone() };
         for (quantity, before) in &earlier.quantities {

@@ -47,7 +47,8 @@ impl Axis {
         let is_log = scale == Scale::Auto && max > LOG_RATIO * min.max(RESOLUTION);
         let (range, ticks) = match scale {
             Scale::Nines => {
-                let (median, end) = (2_f64.log10(), max.ceil().max(2.0));
+                let median = 2_f64.log10();
+                let end = max.ceil().max(2.0);
                 (median..end, std::iter::once(median).chain(multiples(1.0, 1.0..end)).collect())
             }
             Scale::Auto if is_log => {
@@ -93,7 +94,8 @@ impl Ranged for Axis {
 
     fn map(&self, value: &f64, pixels: (i32, i32)) -> i32 {
         let position = |value: f64| if self.is_log { value.max(RESOLUTION).log10() } else { value };
-        let (start, end) = (position(self.range.start), position(self.range.end));
+        let start = position(self.range.start);
+        let end = position(self.range.end);
         interpolate((position(*value) - start) / (end - start), pixels)
     }
 

@@ -56,7 +56,8 @@ type DrawResult = Result<(), DrawingAreaErrorKind<io::Error>>;
 /// Returns the CSS that a document with charts must include.
 pub fn style_sheet() -> String {
     let dark_rules = DARK_THEME.map(|(light, dark)| {
-        let (light, dark) = (hex(light), hex(dark));
+        let light = hex(light);
+        let dark = hex(dark);
         format!("svg [fill=\"{light}\"] {{ fill: {dark} }} svg [stroke=\"{light}\"] {{ stroke: {dark} }}\n")
     });
     format!(

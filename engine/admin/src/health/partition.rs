@@ -138,7 +138,9 @@ pub(crate) mod tests {
 
     #[test]
     fn replica_that_is_being_added_does_not_make_a_partition_under_replicated() {
-        let (adding, removing, original) = (brokers(&[3]), brokers(&[1]), brokers(&[1, 2]));
+        let adding = brokers(&[3]);
+        let removing = brokers(&[1]);
+        let original = brokers(&[1, 2]);
         let reassignment = Some(Box::new(Reassignment { adding, removing, original, added_at: MetadataIndex::ZERO }));
         let moving = PartitionImage { reassignment, ..partition(&[2, 3, 1], &[1, 2]) };
         assert_eq!(PartitionHealth::of(&moving, 2), Healthy);

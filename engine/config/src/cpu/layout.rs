@@ -24,7 +24,6 @@ pub enum ShardCpus {
 }
 
 impl ShardCpus {
-    #[must_use]
     pub fn of_shard(&self, shard: usize) -> Option<usize> {
         match self {
             Self::List(cpus) => cpus.get(shard).copied(),
@@ -152,7 +151,8 @@ impl CpuLayout {
 
 /// Chooses the CPUs for `shard.cpus=auto`, or returns why the shards are better left to the kernel's scheduler.
 fn select_automatically(config: &BrokerConfig, usable: &CpuTopology) -> Result<CpuList, LayoutWarning> {
-    let (shards, cpus) = (config.shards, usable.cpus().len());
+    let shards = config.shards;
+    let cpus = usable.cpus().len();
     if config.host.cpus < cpus {
         return Err(LayoutWarning::QuotaPreventsPinning { quota_cpus: config.host.cpus, cpus });
     }
@@ -168,7 +168,8 @@ fn cpus_except(topology: &CpuTopology, excluded: &[usize]) -> CpuList {
 }
 
 fn check_usable(key: &str, cpus: &CpuList, topology: &CpuTopology, usable: &CpuTopology) -> Result<(), ConfigError> {
-    let (online, usable) = (topology.online(), usable.online());
+    let online = topology.online();
+    let usable = usable.online();
     let reason = match cpus.iter().find(|cpu| !usable.contains(cpu)) {
         None => return Ok(()),
         Some(cpu) if online.contains(cpu) => format!(
@@ -209,7 +210,8 @@ mod tests {
     }
 
     fn layout(shards: &str, other_threads: &str, warnings: &[LayoutWarning]) -> Result<CpuLayout, ConfigError> {
-        let (shards, other_threads) = (shards.parse().unwrap(), other_threads.parse().unwrap());
+        let shards = shards.parse().unwrap();
+        let other_threads = other_threads.parse().unwrap();
         Ok(CpuLayout { shards, other_threads, warnings: warnings.to_vec() })
     }
 
@@ -239,7 +241,8 @@ mod tests {
     fn automatic_layout_does_not_pin_under_a_quota_or_with_too_few_cpus() {
         let quota = LayoutWarning::QuotaPreventsPinning { quota_cpus: 4, cpus: 64 };
         assert_eq!(plan("0-63", 4, &[AUTO]), layout("", "0-63", &[quota]));
-        let (shards, cpus) = (16, 2);
+        let shards = 16;
+        let cpus = 2;
         let warnings = [LayoutWarning::TooManyShards { shards, cpus }, LayoutWarning::TooFewCpusToPin { shards, cpus }];
         assert_eq!(plan("0-1", 2, &[AUTO, ("shards", "16")]), layout("", "0-1", &warnings));
     }

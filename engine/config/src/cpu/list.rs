@@ -34,7 +34,8 @@ impl FromStr for CpuList {
     type Err = CpuListError;
 
     fn from_str(text: &str) -> Result<Self, CpuListError> {
-        let (mut cpus, mut seen) = (Vec::new(), BTreeSet::new());
+        let mut cpus = Vec::new();
+        let mut seen = BTreeSet::new();
         for item in text.split(',').map(str::trim).filter(|item| !item.is_empty()) {
             for cpu in parse_item(item)? {
                 if !seen.insert(cpu) {

@@ -20,7 +20,6 @@ pub struct Cpu {
 
 impl Cpu {
     /// Returns whether both CPUs belong to the same physical core.
-    #[must_use]
     pub fn shares_core_with(&self, other: &Self) -> bool {
         self.core == other.core
     }
@@ -42,7 +41,6 @@ impl CpuTopology {
     ///
     /// Returns `None` if the list of online CPUs is unreadable. All other files are optional, because some sandboxes
     /// and kernels omit them: a CPU is then a core of its own, in package 0 and node 0.
-    #[must_use]
     pub fn from_sysfs(read: &dyn Fn(&Path) -> Option<String>) -> Option<Self> {
         let text = |name: &str| read(&Path::new("/sys/devices/system").join(name));
         let list = |name: &str| text(name)?.parse::<CpuList>().ok();
@@ -65,35 +63,29 @@ impl CpuTopology {
     }
 
     /// Returns a topology in which each CPU is a core of its own, for a machine without sysfs.
-    #[must_use]
     pub fn flat(cpus: &CpuList) -> Self {
         Self { cpus: cpus.iter().map(|&id| Cpu { id, core: id, package: 0, node: 0 }).collect() }
     }
 
     /// Returns the CPUs in ascending order.
-    #[must_use]
     pub fn cpus(&self) -> &[Cpu] {
         &self.cpus
     }
 
     /// Returns the numbers of the CPUs.
-    #[must_use]
     pub fn online(&self) -> CpuList {
         self.cpus.iter().map(|cpu| cpu.id).collect()
     }
 
-    #[must_use]
     pub fn core_count(&self) -> usize {
         self.count_distinct(|cpu| cpu.core)
     }
 
-    #[must_use]
     pub fn package_count(&self) -> usize {
         self.count_distinct(|cpu| cpu.package)
     }
 
     /// Returns the number of NUMA nodes that have CPUs.
-    #[must_use]
     pub fn node_count(&self) -> usize {
         self.count_distinct(|cpu| cpu.node)
     }
@@ -103,7 +95,6 @@ impl CpuTopology {
     }
 
     /// Returns the topology of those CPUs that are in `ids`.
-    #[must_use]
     pub fn restricted_to(&self, ids: &CpuList) -> Self {
         Self { cpus: self.cpus.iter().filter(|cpu| ids.contains(&cpu.id)).copied().collect() }
     }
@@ -112,9 +103,9 @@ impl CpuTopology {
     ///
     /// Every physical core gets one shard before any core gets a second. The NUMA nodes take turns, so that the shards
     /// use the memory bandwidth and the caches of all of them.
-    #[must_use]
     pub fn select(&self, count: usize) -> CpuList {
-        let (mut threads_per_core, mut turns_per_domain) = (BTreeMap::new(), BTreeMap::new());
+        let mut threads_per_core = BTreeMap::new();
+        let mut turns_per_domain = BTreeMap::new();
         let mut ranked = Vec::new();
         for cpu in &self.cpus {
             let thread = next_index(&mut threads_per_core, cpu.core);

@@ -33,7 +33,8 @@ fn node_overrides_cluster_default_which_overrides_every_static_synonym() {
         assert_eq!(config.update(&image(cluster, node)), None);
         config.current().topic_defaults.retention.unwrap().as_millis()
     };
-    let (two, three) = ([("log.retention.ms", "2")], [("log.retention.ms", " 3")]);
+    let two = [("log.retention.ms", "2")];
+    let three = [("log.retention.ms", " 3")];
     assert_eq!(retention_with(&two, &[]), 2);
     assert_eq!(retention_with(&two, &three), 3);
     assert_eq!(retention_with(&[], &[]), 60_000);

@@ -168,7 +168,6 @@ impl ConfigKey {
     }
 
     /// Returns whether a process with the given role reads this broker key.
-    #[must_use]
     pub fn is_read_by(&self, role: ProcessRole) -> bool {
         match self.role() {
             KeyRole::Broker => role == ProcessRole::Broker,
@@ -207,13 +206,11 @@ pub(crate) enum Effect {
 }
 
 /// Looks up a key in [`BROKER_KEYS`], [`TOPIC_KEYS`] or [`GROUP_KEYS`].
-#[must_use]
 pub fn find_key(keys: &'static [ConfigKey], name: &str) -> Option<&'static ConfigKey> {
     keys.iter().find(|key| key.name == name)
 }
 
 /// Looks up a broker key whose name may have the prefix of a listener, or `http.` for TLS on the HTTP listener.
-#[must_use]
 pub fn find_scoped_key(name: &str) -> Option<&'static ConfigKey> {
     if let Some(scoped) = name.strip_prefix(LISTENER_PREFIX) {
         // A listener name can contain dots, so each possible end of the prefix is tried.
@@ -224,7 +221,8 @@ pub fn find_scoped_key(name: &str) -> Option<&'static ConfigKey> {
 }
 
 const fn concat<const N: usize>(first: &[ConfigKey], second: &[ConfigKey]) -> [ConfigKey; N] {
-    let (mut all, mut index) = ([first[0]; N], 0);
+    let mut all = [first[0]; N];
+    let mut index = 0;
     while index < N {
         all[index] = if index < first.len() { first[index] } else { second[index - first.len()] };
         index += 1;

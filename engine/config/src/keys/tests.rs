@@ -120,7 +120,8 @@ fn read_production_code(dir: &Path, code: &mut String) {
 #[test]
 fn production_code_reads_every_config_field() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-    let (mut config, mut users) = (String::new(), String::new());
+    let mut config = String::new();
+    let mut users = String::new();
     read_production_code(&root.join("engine/config/src"), &mut config);
     for dir in [
         "engine/src",

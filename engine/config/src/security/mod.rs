@@ -13,7 +13,6 @@ use crate::{
 };
 
 /// Returns whether `name` is a key of TLS, SASL or authorization, with or without a prefix.
-#[must_use]
 pub fn is_security_key(name: &str) -> bool {
     find_scoped_key(name).is_some_and(|key| matches!(key.effect, Effect::Security))
 }
@@ -87,7 +86,8 @@ fn is_prefix_of_listener(prefix: &str, listener: &str) -> bool {
 /// Returns the prefixed key that the node reads and that `name` was probably meant to be.
 fn find_intended<'a>(name: &str, keys_read: &'a BTreeSet<String>) -> Option<&'a String> {
     let normalize = |name: &str| name.to_ascii_lowercase().replace(['_', '-'], ".");
-    let (name, candidates) = (normalize(name), keys_read.iter().filter(|key| key.starts_with(LISTENER_PREFIX)));
+    let name = normalize(name);
+    let candidates = keys_read.iter().filter(|key| key.starts_with(LISTENER_PREFIX));
     let (distance, intended) = candidates.map(|key| (edit_distance(&normalize(key), &name), key)).min()?;
     (distance <= 2).then_some(intended)
 }
@@ -105,7 +105,8 @@ fn unread_reason(name: &str) -> &'static str {
 ///
 /// The config must have no errors, because connections whose settings could not be read appear to be anonymous.
 pub(crate) fn check_anonymous_nodes(config: &BrokerConfig) -> Option<ConfigProblem> {
-    let (security, authorizer) = (&config.security, config.security.authorizer.as_ref()?);
+    let security = &config.security;
+    let authorizer = config.security.authorizer.as_ref()?;
     let is_anonymous = |client: &ClientSecurityConfig| {
         client.sasl.is_none() && client.tls.as_ref().is_none_or(|tls| tls.keystore.is_none())
     };

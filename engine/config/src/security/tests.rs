@@ -42,7 +42,8 @@ const SECURED: Pairs<'static> = &[
 
 /// Checks [`SECURED`] with changes, of which those in `provided` came from config providers.
 fn check_with(changes: Pairs<'_>, provided: &[&str]) -> (Option<BrokerConfig>, Vec<ConfigProblem>) {
-    let (properties, mut problems) = (configs(&[SECURED, changes].concat()), Vec::new());
+    let properties = configs(&[SECURED, changes].concat());
+    let mut problems = Vec::new();
     let provided = provided.iter().map(|name| (*name).to_owned()).collect();
     let config = check_config(HostResources::REFERENCE, &properties, &provided, &mut problems);
     let output = format!("{config:?} {problems:?}");
@@ -116,7 +117,8 @@ fn jaas_file_applies_without_the_key_and_prefers_the_section_of_the_listener() {
         let config = valid(&[changes, &[(crate::JAAS_FILE_KEY, file)]].concat());
         config.security.listeners["SASL_SSL"].sasl.clone().unwrap().plain.unwrap().into_keys().collect::<String>()
     };
-    let (general, without_key) = (section("KafkaServer", "general"), [(PLAIN_JAAS, "")]);
+    let general = section("KafkaServer", "general");
+    let without_key = [(PLAIN_JAAS, "")];
     assert_eq!(users(&general, &[]), "b");
     assert_eq!(users(&general, &without_key), "general");
     assert_eq!(users(&format!("{general}{}", section("sasl_ssl.KafkaServer", "own")), &without_key), "own");

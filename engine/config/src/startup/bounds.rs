@@ -76,7 +76,8 @@ pub(super) fn adjust_heartbeat_interval(valid: &mut Properties, problems: &mut V
         let default = find_key(BROKER_KEYS, name).expect("the key is declared").default;
         valid.get(name).map_or(default, |value| value.trim()).parse().expect("the value was validated")
     };
-    let (interval, limit) = (millis(KEY), millis("broker.session.timeout.ms") / 2);
+    let interval = millis(KEY);
+    let limit = millis("broker.session.timeout.ms") / 2;
     if interval > limit {
         let message = format!(
             "config key `{KEY}` must be at most half of broker.session.timeout.ms; using {limit} instead of {interval}"

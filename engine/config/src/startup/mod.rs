@@ -46,7 +46,6 @@ pub struct ConfigProblem {
 }
 
 impl ConfigProblem {
-    #[must_use]
     pub fn new(severity: Severity, key: &str, message: String) -> Self {
         Self { severity, key: Some(key.to_owned()), message }
     }
@@ -65,7 +64,6 @@ fn to_problem(mut error: ConfigError, provided: &BTreeSet<String>) -> ConfigProb
 
 /// Checks each key on its own and adds its problems to `problems`. Returns the properties that are valid, after
 /// adjustments, which [`ConfigValues::validate`] accepts. Errors do not show the values of the `provided` keys.
-#[must_use]
 pub fn check_keys(
     properties: &Properties,
     provided: &BTreeSet<String>,
@@ -98,7 +96,6 @@ pub fn check_keys(
 /// including those that the caller has added. A key with an error is not reported a second time.
 ///
 /// `provided` has the keys whose values came from config providers, which are treated as secrets.
-#[must_use]
 pub fn check_config(
     host: HostResources,
     properties: &Properties,

@@ -25,7 +25,8 @@ pub(super) struct LoginAttempts(RefCell<BTreeMap<IpAddr, Window>>);
 impl LoginAttempts {
     /// Counts an attempt, unless the address has reached its limit.
     pub(super) fn try_begin(&self, address: IpAddr, now: Instant) -> bool {
-        let (key, mut windows) = (network_of(address), self.0.borrow_mut());
+        let key = network_of(address);
+        let mut windows = self.0.borrow_mut();
         if windows.len() >= ADDRESSES_MAX && !windows.contains_key(&key) {
             let oldest = windows.iter().min_by_key(|(_, window)| window.ends_at).map(|(key, _)| *key);
             windows.remove(&oldest.expect("the map is full"));
@@ -61,7 +62,8 @@ mod tests {
 
     #[test]
     fn failures_block_a_network_until_its_window_ends() {
-        let (attempts, start) = (LoginAttempts::default(), Instant::from_duration(Duration::ZERO));
+        let attempts = LoginAttempts::default();
+        let start = Instant::from_duration(Duration::ZERO);
         let begin = |address: &str, at| attempts.try_begin(address.parse().unwrap(), at);
         assert!((0..ATTEMPTS_MAX).all(|host| begin(&format!("fd00::{host}"), start)));
         assert!(!begin("fd00::ffff", start) && begin("fd01::1", start));
@@ -72,7 +74,8 @@ mod tests {
 
     #[test]
     fn the_number_of_addresses_is_bounded() {
-        let (attempts, start) = (LoginAttempts::default(), Instant::from_duration(Duration::ZERO));
+        let attempts = LoginAttempts::default();
+        let start = Instant::from_duration(Duration::ZERO);
         assert!((0..4200_u32).all(|host| attempts.try_begin(IpAddr::from(host.to_be_bytes()), start)));
         assert_eq!(attempts.0.borrow().len(), ADDRESSES_MAX);
     }

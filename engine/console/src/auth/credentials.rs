@@ -67,7 +67,8 @@ impl CredentialVerifier {
             Credential::Plain
         } else {
             // An unknown user waits in the same queue as a known one.
-            let (stored, password) = (users.get(user).cloned().unwrap_or_default(), password.clone());
+            let stored = users.get(user).cloned().unwrap_or_default();
+            let password = password.clone();
             let find = move || stored.into_iter().find(|(mechanism, it)| is_password_of(*mechanism, it, &password));
             let (mechanism, credential) = self.offload.run(find).await?;
             Credential::Scram(mechanism, credential)
@@ -76,7 +77,9 @@ impl CredentialVerifier {
     }
 
     pub(super) async fn verify_token(&self, token: &Secret) -> Option<Login> {
-        let (listeners, token, now_ms) = (self.listeners.clone(), token.clone(), wall_clock_ms());
+        let listeners = self.listeners.clone();
+        let token = token.clone();
+        let now_ms = wall_clock_ms();
         let validate = move || listeners.iter().find_map(|listener| listener.validate_token(&token, now_ms));
         let user = self.offload.run(validate).await?;
         Some(Login { principal: user.principal, credential: Credential::Token { expires_at_ms: user.expires_at_ms } })

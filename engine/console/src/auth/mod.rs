@@ -120,7 +120,8 @@ impl Authenticator {
     /// Checks the credentials of a form, and returns the `Set-Cookie` header of a new session.
     pub(crate) async fn log_in(&self, form: &LoginForm, address: IpAddr) -> Result<HeaderValue, LoginError> {
         let users = self.node.with_image(|image| image.scram_credentials.clone());
-        let (users, started_at) = (users.ok_or(LoginError::MetadataNotLoaded)?, now());
+        let users = users.ok_or(LoginError::MetadataNotLoaded)?;
+        let started_at = now();
         if !self.attempts.try_begin(address, started_at) {
             return Err(LoginError::TooManyAttempts);
         }

@@ -36,7 +36,8 @@ impl Sessions {
     pub(super) fn new(config: &BrokerConfig) -> Self {
         let is_https = config.security.http.tls.is_some();
         // Browsers share cookies between the ports of a host. The prefix keeps other hosts from setting the cookie.
-        let (prefix, port) = (if is_https { "__Host-" } else { "" }, config.http_address.as_ref().map_or(0, |it| it.1));
+        let prefix = if is_https { "__Host-" } else { "" };
+        let port = config.http_address.as_ref().map_or(0, |it| it.1);
         let cookie_name = format!("{prefix}sakia-session-{}-{port}", config.node_id);
         Self { cookie_name, is_https, sessions: RefCell::default() }
     }
@@ -59,7 +60,8 @@ impl Sessions {
 
     /// Returns the user of a request, if its session and the credential behind it are still valid.
     pub(super) fn find(&self, headers: &HeaderMap, users: &ScramCredentials) -> Option<Principal> {
-        let (id, mut sessions) = (self.session_id(headers)?, self.sessions.borrow_mut());
+        let id = self.session_id(headers)?;
+        let mut sessions = self.sessions.borrow_mut();
         let index = sessions.iter().position(|session| session.id.matches(id.as_bytes()))?;
         let session = &sessions[index];
         if now() < session.expires_at && session.login.is_valid(users) {
@@ -85,7 +87,8 @@ impl Sessions {
 
     /// `SameSite=Lax` lets links from other sites work. They are harmless, because no GET request changes anything.
     fn cookie(&self, id: &str, lifetime: Duration) -> HeaderValue {
-        let (name, seconds) = (&self.cookie_name, lifetime.as_secs());
+        let name = &self.cookie_name;
+        let seconds = lifetime.as_secs();
         let secure = if self.is_https { "; Secure" } else { "" };
         let text = format!("{name}={id}; Path=/; Max-Age={seconds}; HttpOnly; SameSite=Lax{secure}");
         let mut cookie = HeaderValue::try_from(text).expect("a cookie consists of ASCII characters");

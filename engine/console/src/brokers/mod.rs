@@ -103,9 +103,10 @@ impl BrokerClients {
     /// A node that is only a controller has no settings for the inter-broker listener. It uses those with which it
     /// connects to other controllers.
     pub(crate) fn new(config: &BrokerConfig, security: &NodeSecurity) -> Self {
-        let (listener_name, connector, settings) = match config.has_role(ProcessRole::Broker) {
-            true => (Some(&config.inter_broker_listener), security.inter_broker(), &config.security.inter_broker),
-            false => (None, security.controller(), &config.security.controller),
+        let (listener_name, connector, settings) = if config.has_role(ProcessRole::Broker) {
+            (Some(&config.inter_broker_listener), security.inter_broker(), &config.security.inter_broker)
+        } else {
+            (None, security.controller(), &config.security.controller)
         };
         Self {
             listener_name: listener_name.cloned(),
@@ -140,7 +141,8 @@ impl BrokerClients {
         request: &R,
         limit: Duration,
     ) -> Result<R::Response, BrokerError> {
-        let (envelope, deadline) = (wrap(user, request)?, now() + limit);
+        let envelope = wrap(user, request)?;
+        let deadline = now() + limit;
         let pool = self.pool(endpoint, limit > CALL_TIMEOUT);
         let _slot = timeout(limit, pool.slots.acquire_one()).await.map_err(|_| BrokerError::TimedOut(limit))?;
         let idle = pool.idle.borrow_mut().pop();
@@ -169,7 +171,8 @@ impl BrokerClients {
 
     /// Returns the pool for an endpoint, which replaces that of the broker's previous address.
     fn pool(&self, endpoint: Endpoint, is_slow: bool) -> Rc<ConnectionPool> {
-        let (key, mut pools) = ((endpoint.broker, is_slow), self.pools.borrow_mut());
+        let key = (endpoint.broker, is_slow);
+        let mut pools = self.pools.borrow_mut();
         if let Some(pool) = pools.get(&key).filter(|pool| pool.endpoint == endpoint) {
             return pool.clone();
         }
@@ -186,9 +189,10 @@ impl BrokerClients {
             client_id: CLIENT_ID.to_owned(),
             max_response_bytes: RESPONSE_BYTES_MAX,
         };
-        match self.listener_name.is_none() && listener.protocol == SecurityProtocol::Plaintext {
-            true => PeerClient::new(address, TaskPriority::Background),
-            false => self.connector.client(address, TaskPriority::Background),
+        if self.listener_name.is_none() && listener.protocol == SecurityProtocol::Plaintext {
+            PeerClient::new(address, TaskPriority::Background)
+        } else {
+            self.connector.client(address, TaskPriority::Background)
         }
     }
 }

@@ -79,7 +79,8 @@ pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
     }
     let can_describe_cluster = context.can_describe_cluster();
     let can_describe_configs = context.is_allowed(AclOperation::DescribeConfigs, ResourceType::Cluster, CLUSTER_NAME);
-    let (mut details, mut log_dirs) = (None, Vec::new());
+    let mut details = None;
+    let mut log_dirs = Vec::new();
     if can_describe_cluster {
         let own = [START_TIME, IO_DRIVER, SHARD_PREFIX, "shard:"];
         let prefixes = [&own[..], &Load::PREFIXES, &TRAFFIC_PREFIXES].concat();

@@ -74,8 +74,8 @@ impl LogDir {
 
     pub(super) fn all_in(response: &DescribeLogDirsResponse) -> impl Iterator<Item = Self> {
         response.results.iter().map(|dir| {
-            let (total_bytes, usable_bytes) =
-                (u64::try_from(dir.total_bytes).ok(), u64::try_from(dir.usable_bytes).ok());
+            let total_bytes = u64::try_from(dir.total_bytes).ok();
+            let usable_bytes = u64::try_from(dir.usable_bytes).ok();
             let free = ratio(usable_bytes.map(|bytes| bytes as f64), total_bytes.map(|bytes| bytes as f64));
             let is_online = dir.error_code == ErrorCode::None.code();
             Self {
@@ -111,11 +111,14 @@ impl Quorum {
 pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
     let list = ListQuery::parse(context, &COLUMNS)?;
     let mut topology = context.topology()?;
-    let (mut metrics, mut log_dirs, mut quorum) = (None, Vec::new(), None);
+    let mut metrics = None;
+    let mut log_dirs = Vec::new();
+    let mut quorum = None;
     if context.can_describe_cluster() {
         let request = LogDir::request();
         let gathered = join(context.metrics(None, &Load::PREFIXES, RECENT), context.call_all(&request)).await;
-        (metrics, log_dirs) = (Some(gathered.0), gathered.1);
+        metrics = Some(gathered.0);
+        log_dirs = gathered.1;
         topology.mark_unresponsive(context.missing_brokers());
         quorum = Some(context.with_image(Quorum::of)?);
     }

@@ -97,7 +97,8 @@ struct Parsed {
 
 pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
     context.require_describe_cluster()?;
-    let (tab, range) = (Tab::parse(context)?, TimeRange::parse(context)?);
+    let tab = Tab::parse(context)?;
+    let range = TimeRange::parse(context)?;
     let columns: &[&str] = if tab == Tab::Topics {
         &["-cost", "name", "-bytes", "-saving"]
     } else {
@@ -135,7 +136,9 @@ pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
 }
 
 fn parse(pages: &[(i32, String)]) -> Parsed {
-    let (mut usages, mut reads, mut unmeasured) = (Vec::new(), TieredReads::default(), Vec::new());
+    let mut usages = Vec::new();
+    let mut reads = TieredReads::default();
+    let mut unmeasured = Vec::new();
     for (id, page) in pages {
         let usage = BrokerUsage::parse(page);
         if usage.is_measured() {

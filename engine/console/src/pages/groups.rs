@@ -152,7 +152,8 @@ async fn retain_consumers_of(context: &PageContext, topic: &TopicImage, groups: 
         let text = format!("Only groups with a committed offset in the topic's first {checked} partitions are listed.");
         context.notice(Level::Info, text);
     }
-    let (name, partition_indexes) = (topic.name.clone(), (0..).take(checked).collect());
+    let name = topic.name.clone();
+    let partition_indexes = (0..).take(checked).collect();
     let topics = [OffsetFetchRequestTopics { name, partition_indexes, ..Default::default() }];
     let ids = by_coordinator(context, groups, |_| true);
     let fetches = ids.iter().map(|(broker, ids)| committed_offsets(context, *broker, ids, Some(&topics[..])));

@@ -89,21 +89,24 @@ impl Start {
 pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
     context.require_records()?;
     let topic = find_topic(context, context.required("topic")?, AclOperation::Read)?;
-    let (start, partition) = (Start::parse(context)?, context.parsed::<i32>("partition")?);
+    let start = Start::parse(context)?;
+    let partition = context.parsed::<i32>("partition")?;
     let candidates: Vec<i32> = match (&start, partition) {
         (_, Some(index)) => vec![index],
         (Start::Position(position, _), None) => position.0.keys().copied().collect(),
         _ => (0..).take(topic.partitions.len()).collect(),
     };
     if let Some(index) = candidates.iter().find(|index| partition_at(&topic, **index).is_none()) {
-        let (name, last) = (&topic.name, topic.partitions.len().saturating_sub(1));
+        let name = &topic.name;
+        let last = topic.partitions.len().saturating_sub(1);
         return Err(PageError::NotFound(format!("The topic {name} has the partitions 0 to {last}, but not {index}.")));
     }
     let (logs, is_empty) = select_logs(context, &topic, &candidates).await;
     let position = resolve(context, &topic.name, &logs, &start).await;
     let is_single = context.flag("single") && partition.is_some() && matches!(start, Start::Offset(_));
     let (limit, display) = if is_single { (1, DisplayLimits::SINGLE) } else { (RECORDS_PER_PAGE, DisplayLimits::LIST) };
-    let (direction, deadline) = (start.direction(), now() + READ_TIME);
+    let direction = start.direction();
+    let deadline = now() + READ_TIME;
     let reader = RecordReader { context, topic: &topic.name, direction, limit, display, deadline };
     let mut reads = Vec::new();
     for chunk in logs.chunks(CONCURRENT_READS) {
@@ -141,7 +144,8 @@ async fn select_logs(context: &PageContext, topic: &TopicImage, candidates: &[i3
     candidates.iter().for_each(|index| requests.add_leader(topic, *index));
     let replicas = context.describe_replicas(requests).await;
     let logs = candidates.iter().filter_map(|&partition| {
-        let (leader, log) = (partition_at(topic, partition)?.leader?, replicas.leader(topic, partition)?);
+        let leader = partition_at(topic, partition)?.leader?;
+        let log = replicas.leader(topic, partition)?;
         Some(PartitionLog { partition, leader, offsets: log.log_start_offset..log.high_watermark })
     });
     let mut logs: Vec<PartitionLog> = logs.collect();
@@ -161,7 +165,8 @@ async fn select_logs(context: &PageContext, topic: &TopicImage, candidates: &[i3
     let stable_offsets = list_offsets(context, &topic.name, &logs, LATEST).await;
     logs.retain(|log| stable_offsets.contains_key(&log.partition));
     for log in &mut logs {
-        let (partition, stable) = (log.partition, stable_offsets[&log.partition]);
+        let partition = log.partition;
+        let stable = stable_offsets[&log.partition];
         if stable < log.offsets.end {
             let text = format!("Partition {partition} has an open transaction at offset {stable}.");
             context.notice(Level::Info, format!("{text} Later records are shown once it has ended."));

@@ -76,9 +76,11 @@ pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
 
 /// Returns the topics that pass the search and the filters, ordered by name.
 fn select(context: &PageContext, list: &ListQuery) -> Result<(Vec<Candidate>, Counts), PageError> {
-    let (shows_internal, only_unhealthy) = (context.flag("internal"), context.flag("unhealthy"));
+    let shows_internal = context.flag("internal");
+    let only_unhealthy = context.flag("unhealthy");
     context.with_image(|image| {
-        let (mut candidates, mut counts) = (Vec::new(), Counts::default());
+        let mut candidates = Vec::new();
+        let mut counts = Counts::default();
         for topic in image.topics_by_name() {
             if !context.can_describe_topic(&topic.name) {
                 continue;
@@ -106,7 +108,8 @@ fn select(context: &PageContext, list: &ListQuery) -> Result<(Vec<Candidate>, Co
 fn sort(candidates: &mut [Candidate], list: &ListQuery) {
     let column = list.column();
     candidates.sort_by(|a, b| {
-        let (totals_a, totals_b) = (a.totals.unwrap_or_default(), b.totals.unwrap_or_default());
+        let totals_a = a.totals.unwrap_or_default();
+        let totals_b = b.totals.unwrap_or_default();
         list.order(match column {
             "health" => a.health.cmp(&b.health),
             "partitions" => a.topic.partitions.len().cmp(&b.topic.partitions.len()),

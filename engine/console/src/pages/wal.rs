@@ -222,7 +222,8 @@ impl DirectReplication {
         list: &ListQuery,
     ) -> Self {
         let mut counts: BTreeMap<DirectReplicationReason, usize> = BTreeMap::new();
-        let (mut listed, mut total) = (Vec::new(), 0);
+        let mut listed = Vec::new();
+        let mut total = 0;
         for (leader, response) in responses {
             for topic in &response.topics {
                 total += usize::try_from(topic.direct_replication_count).unwrap_or(0);

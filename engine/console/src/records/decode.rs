@@ -147,7 +147,8 @@ fn decode_batch(
     selection: &Selection,
 ) -> Result<(Vec<Entry>, usize), RecordsError> {
     let batch = BatchRecords::open(bytes, DECOMPRESSED_BYTES_MAX)?;
-    let (mut selected, mut size) = (VecDeque::new(), 0);
+    let mut selected = VecDeque::new();
+    let mut size = 0;
     for placed in &batch {
         let placed = placed?;
         size += approximate_size(placed.record);

@@ -40,7 +40,8 @@ impl Payload {
     /// Formats `bytes` so that `text` takes at most `limit` bytes of HTML.
     pub(crate) fn new(bytes: &[u8], limit: usize) -> Self {
         let is_binary = |text: &str| text.bytes().any(|byte| byte.is_ascii_control() && !byte.is_ascii_whitespace());
-        let (mut preview, mut text) = (BoundedText::new(PREVIEW_BYTES.min(limit)), BoundedText::new(limit));
+        let mut preview = BoundedText::new(PREVIEW_BYTES.min(limit));
+        let mut text = BoundedText::new(limit);
         let format = match std::str::from_utf8(bytes).ok().filter(|source| !is_binary(source)) {
             Some(source) => {
                 preview.extend(source.chars().map(|c| if c.is_ascii_whitespace() { ' ' } else { c }));
@@ -97,7 +98,10 @@ fn is_json(text: &str) -> bool {
 /// Indents valid JSON. Unlike parsing and printing it, this preserves the order of keys, repeated keys and all digits.
 fn indent_json(json: &str, output: &mut BoundedText) {
     let new_line = |depth: usize| std::iter::once('\n').chain(std::iter::repeat_n(' ', depth * 2));
-    let (mut depth, mut is_in_string, mut is_escaped, mut previous) = (0, false, false, ' ');
+    let mut depth = 0;
+    let mut is_in_string = false;
+    let mut is_escaped = false;
+    let mut previous = ' ';
     for character in json.chars() {
         if output.is_full {
             return;
@@ -111,7 +115,8 @@ fn indent_json(json: &str, output: &mut BoundedText) {
         if character.is_ascii_whitespace() {
             continue;
         }
-        let (has_opened, closes) = (matches!(previous, '{' | '['), matches!(character, '}' | ']'));
+        let has_opened = matches!(previous, '{' | '[');
+        let closes = matches!(character, '}' | ']');
         depth = depth + usize::from(has_opened) - usize::from(closes);
         if has_opened != closes || previous == ',' {
             output.extend(new_line(depth));
@@ -119,7 +124,8 @@ fn indent_json(json: &str, output: &mut BoundedText) {
             output.extend([' ']);
         }
         output.extend([character]);
-        (is_in_string, previous) = (character == '"', character);
+        is_in_string = character == '"';
+        previous = character;
     }
 }
 

@@ -86,7 +86,8 @@ impl RecordReader<'_> {
 
     /// Returns `None` if the response brings no progress.
     async fn fetch(&self, log: &PartitionLog, offsets: Range<i64>, limit: usize) -> Option<Decoded> {
-        let (partition, fetch_offset) = (log.partition, offsets.start);
+        let partition = log.partition;
+        let fetch_offset = offsets.start;
         let request = FetchRequest {
             max_wait_ms: 500,
             min_bytes: 1,
@@ -97,14 +98,16 @@ impl RecordReader<'_> {
         let response = response.inspect_err(|error| self.context.report(log.leader, error)).ok()?;
         let data = response.into_partition().unwrap_or_default();
         let error = ErrorCode::from_wire(data.error_code);
-        let (batches, aborted) = (data.records.unwrap_or_default(), data.aborted_transactions.unwrap_or_default());
+        let batches = data.records.unwrap_or_default();
+        let aborted = data.aborted_transactions.unwrap_or_default();
         let selection = Selection { partition, offsets, direction: self.direction, limit, display: self.display };
         let decoded = blocking(move || decode(&batches, aborted, &selection)).await;
         if decoded.end > fetch_offset {
             return Some(decoded);
         }
         let cause = if error == ErrorCode::None { "it returned no records".to_owned() } else { error.to_string() };
-        let (leader, text) = (log.leader, format!("failed to read partition {partition} at offset {fetch_offset}"));
+        let leader = log.leader;
+        let text = format!("failed to read partition {partition} at offset {fetch_offset}");
         self.context.notice(Level::Warning, format!("Broker {leader} {text}: {cause}. Reload the page to try again."));
         None
     }

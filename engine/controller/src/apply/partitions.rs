@@ -71,7 +71,8 @@ fn transfer_one(image: &Image, broker: BrokerId, transfer: &LeadershipTransfer) 
     let &LeadershipTransfer { key, leader_epoch, partition_epoch, end, to } = transfer;
     let (topic, before) = find_partition(image, &key)?;
     check_epochs(broker, (leader_epoch, partition_epoch), before)?;
-    let (brokers, rules) = (Brokers::current(image), ElectionConfig::of(image, topic));
+    let brokers = Brokers::current(image);
+    let rules = ElectionConfig::of(image, topic);
     // A leader may succeed itself only to complete the removal of followers, which starts a new leader epoch (R27).
     let completes_removal = before.is_reassignment_caught_up()
         && before.replicas.iter().any(|replica| before.is_removing(*replica))

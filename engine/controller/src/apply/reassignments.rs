@@ -30,7 +30,8 @@ fn reassign_one(
     let target = match &requested.replicas {
         Some(target) => {
             check_replicas(image, target)?;
-            let (from, to) = (before.target_replicas().len(), target.len());
+            let from = before.target_replicas().len();
+            let to = target.len();
             if from != to && replication_factor_change == ReplicationFactorChange::Rejected {
                 return Err(CommandError::ReplicationFactorChanged { from, to });
             }
@@ -52,7 +53,8 @@ fn reassign_one(
 /// Makes `target` the partition's target replicas in the log entry at `index`. No replica is removed yet.
 pub(crate) fn set_target(partition: &mut PartitionImage, target: Vec<BrokerId>, index: MetadataIndex) {
     let original = partition.original_replicas().to_vec();
-    let (adding, removing) = (difference(&target, &original), difference(&partition.replicas, &target));
+    let adding = difference(&target, &original);
+    let removing = difference(&partition.replicas, &target);
     let new = difference(&target, &partition.replicas);
     let previous = if new.is_empty() { partition.reassignment.as_ref() } else { None };
     let added_at = previous.map_or(index, |previous| previous.added_at);

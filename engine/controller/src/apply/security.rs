@@ -24,7 +24,8 @@ pub(super) fn alter_acls(image: &Image, command: &AlterAcls) -> Result<Vec<Event
         let kept = image.acls.iter().filter(|acl| !deleted.contains(acl));
         check_total("ACLs", kept.chain(created.iter().copied()).map(acl_bytes))?;
     }
-    let (deleted, created) = (deleted.into_iter().cloned().collect(), created.into_iter().cloned().collect());
+    let deleted = deleted.into_iter().cloned().collect();
+    let created = created.into_iter().cloned().collect();
     Ok(vec![AclsChanged { deleted, created }.into()])
 }
 

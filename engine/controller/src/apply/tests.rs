@@ -196,8 +196,11 @@ fn activation_raises_the_controller_epoch_and_keeps_the_cluster_id() {
 fn new_incarnation_skips_epochs_and_producer_ids_that_may_have_been_issued() {
     let mut cluster = Cluster::with_brokers(2);
     cluster.create(&[&[1, 2]]);
-    let (before, after) = (cluster.image.incarnation, Uuid::from_bytes([77; 16]));
-    let (old, leader, producer_id) = (cluster.leader_epoch(), cluster.leader(), cluster.image.next_producer_id);
+    let before = cluster.image.incarnation;
+    let after = Uuid::from_bytes([77; 16]);
+    let old = cluster.leader_epoch();
+    let leader = cluster.leader();
+    let producer_id = cluster.image.next_producer_id;
     cluster.apply(BeginIncarnation { before, incarnation: after }).unwrap();
     assert_eq!((cluster.image.incarnation, cluster.image.cluster_id.as_str()), (after, "abc"));
     assert_eq!((cluster.image.controller_id, cluster.image.controller_epoch.get()), (Some(id(9)), 1));
@@ -218,7 +221,9 @@ fn read_replica_and_partition_assignment_are_mutually_exclusive() {
     assert!(!cluster.image.metadata_partitions.contains_key(&id(3)), "a read replica uploads no WAL objects");
     assert_eq!(cluster.image.read_replicas().collect::<Vec<_>>(), [id(3)]);
     let assignments = vec![vec![id(1), id(3)]];
-    let (topic_id, name, configs) = (topic_id(1), "orders".to_owned(), BTreeMap::new());
+    let topic_id = topic_id(1);
+    let name = "orders".to_owned();
+    let configs = BTreeMap::new();
     let rejected = cluster.apply(CreateTopic { topic_id, name, configs, assignments });
     assert_eq!(rejected.unwrap_err().code(), ErrorCode::InvalidReplicaAssignment);
     cluster.create(&[&[1, 2]]);
@@ -459,7 +464,8 @@ fn partition_waits_for_its_last_isr_member_while_that_replica_is_offline() {
 #[test]
 fn losing_one_of_several_log_dirs_wipes_only_the_reported_replicas() {
     let mut cluster = Cluster::with_brokers(2);
-    let (kept, lost) = (Uuid::from_bytes([200; 16]), Uuid::from_bytes([201; 16]));
+    let kept = Uuid::from_bytes([200; 16]);
+    let lost = Uuid::from_bytes([201; 16]);
     cluster.restart(1, |command| command.log_dirs = vec![kept, lost]);
     cluster.unfence(1);
     cluster.create(&[&[1, 2], &[1, 2]]);
@@ -698,7 +704,8 @@ fn invalid_isr_changes_are_rejected_as_in_kafka() {
     let stale = with(&cluster, &[1, 3], &|change| change.isr[1].broker_epoch = BrokerEpoch::new(1));
     assert_eq!(cluster.rejection(stale), CommandError::IneligibleReplica { broker: id(3) });
     let mut follower = cluster.change(&[1, 2]);
-    (follower.broker, follower.broker_epoch) = (id(2), cluster.epoch(2));
+    follower.broker = id(2);
+    follower.broker_epoch = cluster.epoch(2);
     invalid(cluster.rejection(follower));
     cluster.fence(3);
     let fenced = with(&cluster, &[1, 3], &|_| {});
@@ -751,7 +758,8 @@ fn admin_requests_preferred_and_unclean_elections() {
     cluster.unfence(1);
     let command = cluster.change(&[2, 1]);
     cluster.apply(command).unwrap();
-    let (before, leader_epoch) = (cluster.leader_epoch(), cluster.partition().leader_epoch);
+    let before = cluster.leader_epoch();
+    let leader_epoch = cluster.partition().leader_epoch;
     let events = cluster.apply(elect(ElectionType::Preferred)).unwrap().events;
     assert_eq!(events, [LeaderTransferRequested { key: key(0), leader_epoch, to: id(1) }.into()]);
     assert_eq!(
@@ -783,7 +791,8 @@ fn leadership_transfer_requires_active_isr_member_and_current_epochs() {
     assert_eq!(rejection(&mut cluster, fenced), CommandError::IneligibleReplica { broker: id(3) });
     let itself = cluster.transfer_leadership(1);
     assert_eq!(rejection(&mut cluster, itself), CommandError::IneligibleReplica { broker: id(1) });
-    let (good, late) = (cluster.transfer_leadership(2), cluster.transfer_leadership(2));
+    let good = cluster.transfer_leadership(2);
+    let late = cluster.transfer_leadership(2);
     cluster.apply(good).unwrap();
     assert_eq!((cluster.leader(), cluster.isr()), (Some(2), vec![1, 2]));
     assert_eq!(rejection(&mut cluster, late), CommandError::FencedLeaderEpoch);
@@ -983,7 +992,8 @@ fn random_command(rng: &mut TestRng, image: &Image) -> Command {
             let leader = partition.leader.unwrap_or(broker);
             let members = partition.replicas.iter().filter(|member| **member == leader || rng.below(2) == 0);
             let isr = members.map(|&broker| IsrMember { broker, broker_epoch: epoch(broker) }).collect();
-            let (leader_epoch, partition_epoch) = (partition.leader_epoch, partition.partition_epoch);
+            let leader_epoch = partition.leader_epoch;
+            let partition_epoch = partition.partition_epoch;
             let recovery = LeaderRecovery::Recovered;
             let change = IsrChange { key: some_key, leader_epoch, partition_epoch, isr, recovery };
             AlterPartition { broker: leader, broker_epoch: epoch(leader), changes: vec![change] }.into()
@@ -997,7 +1007,8 @@ fn random_command(rng: &mut TestRng, image: &Image) -> Command {
                 return AssignMetadataPartition { broker }.into();
             };
             let leader = partition.leader.unwrap_or(broker);
-            let (leader_epoch, partition_epoch) = (partition.leader_epoch, partition.partition_epoch);
+            let leader_epoch = partition.leader_epoch;
+            let partition_epoch = partition.partition_epoch;
             let transfer =
                 LeadershipTransfer { key: some_key, leader_epoch, partition_epoch, end: Offset::ZERO, to: broker };
             TransferLeadership { broker: leader, broker_epoch: epoch(leader), partitions: vec![transfer] }.into()
@@ -1109,7 +1120,8 @@ fn check_invariants(before: &Image, after: &Image, index: MetadataIndex) {
 fn random_commands_keep_the_invariants_and_give_equal_bytes_on_every_node() {
     for seed in 0..60 {
         let mut rng = TestRng(seed);
-        let (mut one, mut follower) = (Image::default(), Image::default());
+        let mut one = Image::default();
+        let mut follower = Image::default();
         for number in 1..400 {
             let index = MetadataIndex::new(number);
             let command = random_command(&mut rng, &one);

@@ -37,7 +37,9 @@ pub(super) fn create(image: &Image, command: &CreateTopic) -> Result<Vec<Event>,
     let replication = command.assignments.first().map_or(0, Vec::len);
     let replicas = PartitionSpec { replication, configs: &command.configs };
     let partitions = new_partitions(image, &command.assignments, replicas, 0)?;
-    let (id, name, configs) = (command.topic_id, command.name.clone(), command.configs.clone());
+    let id = command.topic_id;
+    let name = command.name.clone();
+    let configs = command.configs.clone();
     let topic = Arc::new(TopicImage { id, name, configs, partitions });
     Ok(vec![Event::TopicCreated(TopicCreated { topic })])
 }
@@ -133,7 +135,8 @@ fn new_partition(
     if replicas.len() != expected.replication {
         return invalid("all partitions must have the same number of replicas");
     }
-    let (wal_ack, ranking) = (WalAck::from_configs(expected.configs), LeaderRanking::new(image, expected.configs));
+    let wal_ack = WalAck::from_configs(expected.configs);
+    let ranking = LeaderRanking::new(image, expected.configs);
     let record = initial_partition_state(replicas, wal_ack, ranking, brokers);
     record.map_or_else(|| invalid("all replicas are fenced or in controlled shutdown"), Ok)
 }

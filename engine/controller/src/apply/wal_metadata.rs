@@ -52,7 +52,8 @@ pub(super) fn move_partitions(image: &Image, events: &mut Vec<Event>) {
     let is_candidate = |id: &BrokerId| image.brokers.get(id).is_some_and(|broker| !broker.is_read_replica());
     let active = |id: BrokerId| if is_candidate(&id) { brokers.candidate(id) } else { None };
     let stand_ins: Vec<IsrMember> = image.brokers.keys().copied().filter_map(active).collect();
-    let (mut moved, mut moves) = (BTreeSet::new(), Vec::new());
+    let mut moved = BTreeSet::new();
+    let mut moves = Vec::new();
     for (&owner, &partition) in &image.metadata_partitions {
         let Some(before) = topic.partitions.get(partition.index()) else { continue };
         let ([host], None) = (before.replicas.as_slice(), &before.reassignment) else { continue };

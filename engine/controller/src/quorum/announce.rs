@@ -103,7 +103,8 @@ impl Controller {
         let mut warn_at = Some(now() + LEADER_SEARCH_WARNING_DELAY);
         loop {
             if self.0.raft.is_leader() {
-                (announcer.wants_vote, warn_at) = (false, None);
+                announcer.wants_vote = false;
+                warn_at = None;
             } else if self.should_announce(announcer.wants_vote) {
                 match self.announce(&mut announcer).await {
                     Some(status) => {
@@ -144,7 +145,8 @@ impl Controller {
 
     /// Initializes an empty log with the initial voters, unless a cluster turns out to exist already.
     async fn found_quorum(&self, announcer: &mut Announcer) {
-        let (config, voters) = (&self.0.config, &self.0.voters);
+        let config = &self.0.config;
+        let voters = &self.0.voters;
         either(self.wait_for_empty_voters(announcer), voters.wait_until_founded()).await;
         if let Some(cluster_id) = voters.reported_cluster_id() {
             info!(cluster_id, "the metadata log is empty; joining the existing cluster");
@@ -195,7 +197,8 @@ impl Controller {
 
     /// Sends an announcement to one controller after another, until the leader responds or none is left.
     async fn announce(&self, announcer: &mut Announcer) -> Option<MemberStatus> {
-        let (config, voters) = (&self.0.config, &self.0.voters);
+        let config = &self.0.config;
+        let voters = &self.0.voters;
         let cluster = self.image().cluster_id.clone();
         let request = encode(&Announcement {
             node: config.node_id.get(),
@@ -254,7 +257,8 @@ impl Controller {
         if announcer.logged_status.replace(status.clone()).as_ref() == Some(&status) {
             return;
         }
-        let (node, directory_id) = (self.0.config.node_id, self.0.config.directory_id);
+        let node = self.0.config.node_id;
+        let directory_id = self.0.config.directory_id;
         match status {
             MemberStatus::Voter => info!(%node, %directory_id, "this controller is a voter"),
             MemberStatus::Observer if announcer.wants_vote => {
@@ -279,7 +283,8 @@ impl Controller {
 
     /// Returns the endpoints of the voters, starting with the leader's.
     fn voter_endpoints(&self) -> Vec<Endpoint> {
-        let (leader, mut voters) = (self.leader(), Vec::from_iter(self.members().voters));
+        let leader = self.leader();
+        let mut voters = Vec::from_iter(self.members().voters);
         voters.sort_by_key(|id| Some(*id) != leader);
         voters.into_iter().filter_map(|id| self.0.voters.endpoint(id)).collect()
     }

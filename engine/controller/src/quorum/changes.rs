@@ -124,7 +124,8 @@ impl Controller {
     }
 
     fn quorum_view(&self, membership: &Membership) -> QuorumView {
-        let (members, voters) = (Members::of(membership), &self.0.voters);
+        let members = Members::of(membership);
+        let voters = &self.0.voters;
         let mut applicants: BTreeMap<_, _> =
             self.0.applicants.borrow().recent().map(|(id, applicant)| (id, applicant.clone())).collect();
         applicants.insert(self.0.config.node_id, Applicant { member: self.own_member(), wants_vote: false });
@@ -152,7 +153,8 @@ impl Controller {
     /// Writes one change to `before`, and waits until it is committed.
     async fn change_membership(&self, before: &Membership, change: MembershipChange) -> Result<(), VoterChangeError> {
         let unchanged = [Precondition::LastMembershipLogId { last_membership_log_id: *before.log_id() }];
-        let (raft, mut members) = (&self.0.raft, Members::of(before));
+        let raft = &self.0.raft;
+        let mut members = Members::of(before);
         let voters_before = members.voters.clone();
         let write = async {
             match &change {

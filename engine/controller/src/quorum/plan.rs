@@ -75,7 +75,6 @@ pub enum VoterChangeError {
 
 impl VoterChangeError {
     /// Returns the error code with which Kafka responds in the same situation.
-    #[must_use]
     pub fn code(&self) -> ErrorCode {
         match self {
             Self::DuplicateVoter(_) => ErrorCode::DuplicateVoter,

@@ -229,9 +229,10 @@ impl Voters {
     }
 
     pub(crate) fn contact(&self, id: BrokerId) -> Option<Contact> {
-        match id == self.local_id {
-            true => Some(Contact { at: now(), caught_up_at: Some(now()), max_level: self.max_level }),
-            false => self.state.borrow().contacts.get(&id).copied(),
+        if id == self.local_id {
+            Some(Contact { at: now(), caught_up_at: Some(now()), max_level: self.max_level })
+        } else {
+            self.state.borrow().contacts.get(&id).copied()
         }
     }
 
@@ -271,8 +272,8 @@ impl Voters {
     {
         let latest = self.membership().get_node(&raft_id(id)).cloned().unwrap_or_default();
         let storage = member.storage.or(latest.storage);
-        let (recorded, configured) =
-            (latest.endpoint.or_else(|| member.endpoint.clone()), self.initial_voters.get(&id));
+        let recorded = latest.endpoint.or_else(|| member.endpoint.clone());
+        let configured = self.initial_voters.get(&id);
         // Alternating between the two lets a quorum recover when all addresses have changed at once.
         let is_configured = self.state.borrow().use_configured_address.contains(&id);
         let endpoint = if is_configured { configured.or(recorded.as_ref()) } else { recorded.as_ref().or(configured) };
@@ -400,7 +401,8 @@ impl Voters {
 
     fn validate_cluster<B>(&self, envelope: &Envelope<B>) -> Result<(), PeerRejection> {
         let Envelope { from, to, cluster, voters, .. } = envelope;
-        let (image, founding_voters) = (self.machine.image(), self.founding_voters());
+        let image = self.machine.image();
+        let founding_voters = self.founding_voters();
         if *to != self.local_id.get() {
             return Err(PeerRejection::WrongAddress(*to, self.local_id.get()));
         }

@@ -72,7 +72,9 @@ impl Controller {
     }
 
     async fn dispatch_to_raft(&self, message: PeerMessage, body: &[u8]) -> Result<Bytes, PeerDecodeError> {
-        let (voters, raft, received) = (&self.0.voters, &self.0.raft, (message, body));
+        let voters = &self.0.voters;
+        let raft = &self.0.raft;
+        let received = (message, body);
         match message {
             PeerMessage::AppendEntries | PeerMessage::Heartbeat => {
                 voters.handle(received, async |request| self.append_entries(request).await).await
@@ -121,9 +123,11 @@ impl Controller {
     /// A node that replays the log passes through old memberships. If its predecessor was the only voter in one of
     /// them, the node would otherwise elect itself at once.
     pub(crate) async fn update_candidacy(&self) {
-        let (id, storage) = (raft_id(self.0.config.node_id), self.0.voters.directories.own());
+        let id = raft_id(self.0.config.node_id);
+        let storage = self.0.voters.directories.own();
         let may_campaign = self.0.raft.with_raft_state(move |state| {
-            let (membership, vote) = (state.membership_state.effective(), state.vote_ref().leader_id);
+            let membership = state.membership_state.effective();
+            let vote = state.vote_ref().leader_id;
             match membership.get_node(&id).and_then(|member| member.storage) {
                 Some(recorded) => recorded == storage,
                 // The node that founded a quorum of one has never followed another.
@@ -139,7 +143,8 @@ impl Controller {
         &self,
         chunk: SnapshotChunk,
     ) -> Result<Option<SnapshotResponse<Quorum>>, HandlerError> {
-        let (vote, meta) = (chunk.vote, chunk.meta.clone());
+        let vote = chunk.vote;
+        let meta = chunk.meta.clone();
         let outcome = self.0.incoming.borrow_mut().add(chunk);
         match outcome {
             ChunkOutcome::Incomplete => Ok(None),
@@ -155,7 +160,6 @@ impl Controller {
     }
 
     /// Returns this node's view of the Raft leadership.
-    #[must_use]
     pub fn leadership(&self) -> Leadership {
         let metrics = self.0.raft.server_metrics();
         let metrics = metrics.borrow_watched();
@@ -168,10 +172,10 @@ impl Controller {
 
     /// Returns the voters and observers in the latest membership, followed by the controllers that have announced
     /// themselves to this node but are not members yet. One of those can have the node ID of a member.
-    #[must_use]
     pub fn controllers(&self) -> Vec<ControllerState> {
         self.record_progress();
-        let (members, voters) = (self.members(), &self.0.voters);
+        let members = self.members();
+        let voters = &self.0.voters;
         let unreached = |id, member: &Member| ControllerState {
             id,
             is_voter: false,
@@ -202,11 +206,11 @@ impl Controller {
     }
 
     /// Returns the last entry that a member is known to have.
-    #[must_use]
     pub fn last_index(&self, id: BrokerId) -> Option<MetadataIndex> {
-        let last = match id == self.0.config.node_id {
-            true => self.0.raft.data_metrics().borrow_watched().last_log,
-            false => last_replicated(&self.0.raft, id),
+        let last = if id == self.0.config.node_id {
+            self.0.raft.data_metrics().borrow_watched().last_log
+        } else {
+            last_replicated(&self.0.raft, id)
         };
         MetadataIndex::from_wire(i64::try_from(last?.index).ok()?)
     }
@@ -225,16 +229,15 @@ impl Controller {
     }
 
     /// Returns whether the latest membership lists this node as a voter.
-    #[must_use]
     pub fn is_voter(&self) -> bool {
-        let (id, membership) = (raft_id(self.0.config.node_id), self.0.voters.membership());
+        let id = raft_id(self.0.config.node_id);
+        let membership = self.0.voters.membership();
         let storage = membership.get_node(&id).and_then(|member| member.storage);
         membership.voter_ids().any(|voter| voter == id)
             && storage.is_none_or(|storage| storage == self.0.voters.directories.own())
     }
 
     /// Returns the cluster ID from the log or, while the log has none, from another controller.
-    #[must_use]
     pub fn cluster_id(&self) -> Option<String> {
         Some(self.image().cluster_id.clone())
             .filter(|id| !id.is_empty())
@@ -251,9 +254,9 @@ impl Controller {
 
     /// Returns the metadata index that each broker reported as applied in its last heartbeat to this controller, and
     /// the time of that heartbeat.
-    #[must_use]
     pub fn followers(&self) -> Vec<(BrokerId, Option<(MetadataIndex, Instant)>)> {
-        let (sessions, image) = (self.0.sessions.borrow(), self.image());
+        let sessions = self.0.sessions.borrow();
+        let image = self.image();
         let progress =
             |broker, epoch| sessions.applied(broker, epoch).map(|(index, at)| (index, Instant::from_duration(at)));
         image.brokers.iter().map(|(broker, known)| (*broker, progress(*broker, known.epoch))).collect()

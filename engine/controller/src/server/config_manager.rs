@@ -114,7 +114,8 @@ impl ConfigManager {
     }
 
     fn unpublished_defaults(&self) -> Vec<ConfigChange> {
-        let (config, image) = (self.current(), self.controller.image());
+        let config = self.current();
+        let image = self.controller.image();
         let published = |name: &str| image.configs.get(&ConfigResource::Cluster)?.get(name).map(String::as_str);
         let min_insync = self.at_startup.topic_defaults.min_insync_replicas.to_string();
         let unclean = config.unclean_election_enabled.to_string();

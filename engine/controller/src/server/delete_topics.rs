@@ -85,7 +85,8 @@ fn plan_deletions(
     let duplicated = duplicates(topics.iter().filter(|topic| is_well_formed(topic)).map(key));
     let requested: BTreeSet<_> = topics.iter().map(key).collect();
     let is_requested_once = |key| requested.contains(&key) && !duplicated.contains(&key);
-    let (mut responded, mut planned) = (BTreeSet::new(), Vec::new());
+    let mut responded = BTreeSet::new();
+    let mut planned = Vec::new();
     for topic in topics {
         if duplicated.contains(&key(&topic)) {
             if responded.insert(key(&topic)) {

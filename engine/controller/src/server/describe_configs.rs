@@ -58,8 +58,10 @@ pub async fn describe_configs(
     let describer = ConfigDescriber::new(config);
     // As in Kafka, one unknown type fails the whole request.
     let has_unknown_type = body.resources.iter().any(|it| ResourceType::from_wire(it.resource_type).is_none());
-    let (mut topics, mut extra_configs) = (BTreeSet::new(), 0);
-    let (mut results, mut denied) = (Vec::with_capacity(body.resources.len()), Vec::new());
+    let mut topics = BTreeSet::new();
+    let mut extra_configs = 0;
+    let mut results = Vec::with_capacity(body.resources.len());
+    let mut denied = Vec::new();
     for (index, resource) in body.resources.iter().enumerate() {
         if index % RESOURCES_PER_YIELD == RESOURCES_PER_YIELD - 1 {
             yield_now().await;

@@ -48,8 +48,10 @@ pub(super) async fn handle(
 }
 
 fn describe_metadata_log(controller: &Controller) -> PartitionResult {
-    let (leadership, image) = (controller.leadership(), controller.image());
-    let (controllers, now_ms) = (controller.controllers(), wall_clock_ms());
+    let leadership = controller.leadership();
+    let image = controller.image();
+    let controllers = controller.controllers();
+    let now_ms = wall_clock_ms();
     let now = now();
     let timestamp = |at: Option<Instant>| {
         at.and_then(|at| i64::try_from((now.max(at) - at).as_millis()).ok()).map_or(UNKNOWN, |age_ms| now_ms - age_ms)

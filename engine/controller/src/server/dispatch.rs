@@ -192,7 +192,8 @@ async fn try_serve<C, R: ErrorResponse>(
 
 /// Decodes the request body. As in Kafka, a malformed body closes the connection.
 pub(super) fn decode<R: Decode>(request: &Request) -> Result<R, Response> {
-    let (name, version) = (request.api_key.name(), request.api_version);
+    let name = request.api_key.name();
+    let version = request.api_version;
     acls::check_acl_codes(request)?;
     // Trailing bytes are tolerated only in forwarded requests, because some clients send them and brokers never do.
     let decoded = match decode_leading(&request.body(), version) {

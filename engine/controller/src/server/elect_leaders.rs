@@ -78,7 +78,8 @@ async fn run_elections(controller: &Controller, body: &ElectLeadersRequest) -> R
     // A partition that is listed twice is elected once, and both entries report the outcome.
     let outcomes = elections.iter().flat_map(|topic| &topic.partitions);
     let keys: BTreeSet<_> = outcomes.filter_map(|(_, outcome)| outcome.as_ref().ok().copied()).collect();
-    let (mut transfer, mut errors) = (BTreeMap::new(), BTreeMap::new());
+    let mut transfer = BTreeMap::new();
+    let mut errors = BTreeMap::new();
     for keys in Vec::from_iter(keys).chunks(ELECTIONS_PER_ENTRY_MAX) {
         let (requested, rejected) = elect(controller, election, keys.to_vec()).await?;
         transfer.extend(requested.into_iter().map(|requested| (requested.key, requested)));

@@ -121,7 +121,8 @@ impl ErrorResponse for alter_partition_reassignments::AlterPartitionReassignment
             name,
             partitions: partitions.into_iter().map(entry).collect(),
         };
-        let (error_message, responses) = (message.map(str::to_owned), self.topics.into_iter().map(topic).collect());
+        let error_message = message.map(str::to_owned);
+        let responses = self.topics.into_iter().map(topic).collect();
         AlterPartitionReassignmentsResponse { error_code, error_message, responses, ..Default::default() }
     }
 }

@@ -41,7 +41,8 @@ pub(super) async fn handle(
         check_requester(controller, body)?;
     }
     let image = controller.image();
-    let (controller_epoch, commit) = (image.controller_epoch.get(), image.index);
+    let controller_epoch = image.controller_epoch.get();
+    let commit = image.index;
     let base = MetadataStreamResponse { controller_epoch, ..MetadataStreamResponse::default() };
     Ok(match from.and_then(|from| controller.events_after(from)) {
         Some(events) => {

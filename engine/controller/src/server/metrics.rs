@@ -63,7 +63,8 @@ declare_metrics! {
 impl ControllerMetrics {
     /// Updates the metrics from the controller's state until the future is dropped.
     pub(super) async fn run(mut self, controller: Controller, node: BrokerId) {
-        let (mut recorded, mut published_index) = (ElectionStats::default(), None);
+        let mut recorded = ElectionStats::default();
+        let mut published_index = None;
         let mut offline = OfflinePartitions::default();
         loop {
             let elections = controller.elections();
@@ -98,7 +99,8 @@ impl ControllerMetrics {
         self.active_brokers.set(number(image.brokers.len() - fenced));
         self.fenced_brokers.set(number(fenced));
         self.topics.set(number(image.topics().len()));
-        let (mut partitions, mut imbalance) = (0, 0);
+        let mut partitions = 0;
+        let mut imbalance = 0;
         for topic in image.topics() {
             partitions += topic.partitions.len();
             imbalance += topic.partitions.iter().filter(|it| it.leader != image.preferred_leader(topic, it)).count();

@@ -68,7 +68,8 @@ impl Peers for VoterTransport {
             PeerMessage::InstallSnapshot => (Channel::Snapshots, ApiKey::RaftInstallSnapshot),
             PeerMessage::Announce => (Channel::Announcements, ApiKey::RaftAnnounce),
         };
-        let (connections, slot) = (self.connections.clone(), (to.clone(), channel));
+        let connections = self.connections.clone();
+        let slot = (to.clone(), channel);
         if connections.borrow().len() >= CONNECTIONS_MAX {
             connections.take();
         }

@@ -68,9 +68,10 @@ async fn reassign(
     body: &AlterPartitionReassignmentsRequest,
 ) -> Result<Vec<Result<(), ApiError>>, ApiError> {
     controller.ensure_active().await?;
-    let replication_factor_change = match body.allow_replication_factor_change {
-        true => ReplicationFactorChange::Allowed,
-        false => ReplicationFactorChange::Rejected,
+    let replication_factor_change = if body.allow_replication_factor_change {
+        ReplicationFactorChange::Allowed
+    } else {
+        ReplicationFactorChange::Rejected
     };
     let command = |partitions| Command::from(ReassignPartitions { replication_factor_change, partitions });
     // As in Kafka, every entry is checked against the current state, and the last change of a partition applies.

@@ -262,7 +262,8 @@ fn crash_recovery_yields_prefix_with_all_acknowledged_records() {
         let mut random = world.random();
         let history = Rc::new(RefCell::new(History::default()));
         for round in 0..6 {
-            let (shared, load_random) = (Rc::clone(&history), world.random());
+            let shared = Rc::clone(&history);
+            let load_random = world.random();
             let client = world.spawn_client(&machine, async move {
                 let dir = Path::new("/meta");
                 fs::create_dir_all(dir).await.unwrap();
@@ -526,7 +527,8 @@ fn a_simulated_log_replays_from_its_seed() {
     let run = |seed| {
         let world = World::new(seed);
         let machine = world.machine("controller");
-        let (history, random) = (Rc::default(), world.random());
+        let history = Rc::default();
+        let random = world.random();
         let _client = world.spawn_client(&machine, async move {
             fs::create_dir_all(Path::new("/meta")).await.unwrap();
             let (store, _writing) = LogStore::open(Path::new("/meta"), 1, SEGMENT).await.unwrap();

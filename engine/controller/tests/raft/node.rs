@@ -366,7 +366,8 @@ fn a_node_on_a_real_disk_commits_many_commands_at_once_and_restarts() {
 async fn load(controller: Controller, acknowledged: Rc<RefCell<Vec<u64>>>, from: u64) {
     let tasks: Vec<_> = (0..4)
         .map(|task| {
-            let (controller, acknowledged) = (controller.clone(), Rc::clone(&acknowledged));
+            let controller = controller.clone();
+            let acknowledged = Rc::clone(&acknowledged);
             spawn(TaskPriority::Foreground, async move {
                 for number in (from + task..).step_by(4) {
                     controller.propose(topic(number)).await.unwrap();

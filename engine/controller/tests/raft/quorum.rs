@@ -120,7 +120,8 @@ impl History {
         let mut by_index: BTreeMap<MetadataIndex, Vec<Event>> = BTreeMap::new();
         for (index, event) in events {
             if let Event::ControllerActivated(activated) = &event {
-                let (epoch, node) = (activated.controller_epoch, activated.controller);
+                let epoch = activated.controller_epoch;
+                let node = activated.controller;
                 let first = *self.epochs.borrow_mut().entry(epoch).or_insert(node);
                 assert_eq!(first, node, "two controllers in epoch {epoch}");
             }
@@ -145,9 +146,10 @@ async fn register(controller: &Controller) -> Result<(), ProposeError> {
     let broker = BrokerId::new(1);
     if let Some(known) = controller.image().brokers.get(&broker) {
         // The controller that registered the broker may have crashed before unfencing it.
-        return match known.is_active() {
-            true => Ok(()),
-            false => controller.propose(UnfenceBroker { broker, broker_epoch: known.epoch }).await.map(drop),
+        return if known.is_active() {
+            Ok(())
+        } else {
+            controller.propose(UnfenceBroker { broker, broker_epoch: known.epoch }).await.map(drop)
         };
     }
     let command = RegisterBroker {
@@ -230,7 +232,8 @@ impl Quorum {
     }
 
     fn start(&mut self, node: i32) {
-        let (machine, history) = (&self.machines[&node], self.history.clone());
+        let machine = &self.machines[&node];
+        let history = self.history.clone();
         if !machine.is_up() {
             machine.power_on();
         }
@@ -283,7 +286,8 @@ impl Quorum {
         self.progress(1, 20 * SECOND);
         self.history.is_over.set(true);
         let has_converged = |_: &World| {
-            let (images, expected) = (self.history.images.borrow(), self.history.acknowledged.borrow().len());
+            let images = self.history.images.borrow();
+            let expected = self.history.acknowledged.borrow().len();
             let last = images.values().map(|(index, _)| *index).max();
             images.len() == 3 && images.values().all(|(index, present)| Some(*index) == last && *present == expected)
         };
@@ -353,7 +357,8 @@ fn shutdown_transfers_leadership_immediately() {
     let active: Rc<RefCell<Vec<i32>>> = Rc::default();
     let stop = Rc::new(Cell::new(false));
     for (machine, node) in machines.iter().zip(3..) {
-        let (active, stop) = (active.clone(), stop.clone());
+        let active = active.clone();
+        let stop = stop.clone();
         world.spawn_client(machine, async move {
             let controller = Controller::open(config(node), Rc::new(TestPeers)).await.unwrap();
             let serving = spawn(TaskPriority::Foreground, serve(controller.clone()));

@@ -22,7 +22,6 @@ use crate::{Clock, Ticket};
 ///
 /// Names are case-insensitive, and an empty filter matches everything. The filters are resolved once, because both the
 /// number of names and the number of groups can be large.
-#[must_use]
 pub fn matching_states(states: &[String], types: &[String]) -> Vec<GroupState> {
     let matches = |state: &GroupState| {
         (states.is_empty() || states.iter().any(|name| name.trim_ascii().eq_ignore_ascii_case(state.name())))

@@ -54,7 +54,6 @@ pub struct GroupCoordinator {
 }
 
 impl GroupCoordinator {
-    #[must_use]
     pub fn new(config: GroupConfig, metadata: Rc<dyn MetadataSource>) -> Self {
         Self {
             config,
@@ -69,17 +68,14 @@ impl GroupCoordinator {
         }
     }
 
-    #[must_use]
     pub fn group(&self, group_id: &str) -> Option<&Group> {
         self.groups.get(group_id)
     }
 
-    #[must_use]
     pub fn len(&self) -> usize {
         self.groups.len()
     }
 
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.groups.is_empty()
     }
@@ -433,7 +429,6 @@ fn complete_without_group(completion: AppendCompletion, result: Result<(), Error
 }
 
 /// Maps the error from writing a record, or from verifying a transaction, to the error that the client receives.
-#[must_use]
 pub fn group_error(error: ErrorCode) -> ErrorCode {
     match error {
         // Clients retry this code without looking up the coordinator again.

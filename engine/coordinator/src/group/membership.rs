@@ -47,7 +47,6 @@ impl GroupState {
         State::ALL.map(Self::Classic).into_iter().chain(ConsumerState::ALL.map(Self::Consumer))
     }
 
-    #[must_use]
     pub fn name(self) -> &'static str {
         match self {
             Self::Classic(state) => state.name(),
@@ -55,7 +54,6 @@ impl GroupState {
         }
     }
 
-    #[must_use]
     pub fn group_type(self) -> &'static str {
         match self {
             Self::Classic(_) => CLASSIC,
@@ -112,7 +110,6 @@ impl Group {
         Self { offsets: Offsets::default(), membership: Membership::Classic(ClassicGroup::new(wall_ms)), timer: None }
     }
 
-    #[must_use]
     pub fn classic(&self) -> Option<&ClassicGroup> {
         match &self.membership {
             Membership::Classic(group) => Some(group),
@@ -120,7 +117,6 @@ impl Group {
         }
     }
 
-    #[must_use]
     pub fn consumer(&self) -> Option<&ConsumerGroup> {
         match &self.membership {
             Membership::Classic(_) => None,

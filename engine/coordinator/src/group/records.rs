@@ -222,8 +222,10 @@ fn write_group(w: &mut Writer, state: &GroupMetadata) -> Result<(), WireError> {
 fn read_group(value: &Bytes) -> Result<GroupMetadata, RecordError> {
     let mut r = Reader::new(value);
     let version = read_version(&mut r)?;
-    let (protocol_type, generation) = (r.string()?, r.i32()?);
-    let (protocol, leader) = (r.nullable_string()?, r.nullable_string()?);
+    let protocol_type = r.string()?;
+    let generation = r.i32()?;
+    let protocol = r.nullable_string()?;
+    let leader = r.nullable_string()?;
     let state_since_ms = if version >= 2 { Some(r.i64()?).filter(|since_ms| *since_ms >= 0) } else { None };
     let count = r.count(14)?;
     let members = (0..count).map(|_| read_member(&mut r, version)).collect::<Result<Vec<_>, _>>()?;
@@ -235,7 +237,8 @@ fn read_group(value: &Bytes) -> Result<GroupMetadata, RecordError> {
 fn read_member(r: &mut Reader<'_>, version: i16) -> Result<MemberMetadata, RecordError> {
     let member_id = r.string()?;
     let instance_id = if version >= 3 { r.nullable_string()? } else { None };
-    let (client_id, client_host) = (r.string()?, r.string()?);
+    let client_id = r.string()?;
+    let client_host = r.string()?;
     let rebalance_timeout = if version >= 1 { Some(from_millis(r.i32()?, "rebalance timeout")?) } else { None };
     let session_timeout = from_millis(r.i32()?, "session timeout")?;
     let member = MemberMetadata {

@@ -129,7 +129,6 @@ pub enum GroupResponse {
 
 impl GroupRequestBody {
     /// Returns the request's group ID, or `None` if it concerns all groups.
-    #[must_use]
     pub fn group_id(&self) -> Option<&str> {
         Some(match self {
             Self::Join { request, .. } => &request.group_id,
@@ -147,7 +146,6 @@ impl GroupRequestBody {
         })
     }
 
-    #[must_use]
     pub fn error_response(&self, error: ErrorCode) -> GroupResponse {
         let error_code = error.code();
         match self {
@@ -204,7 +202,6 @@ pub(super) fn join_error_response(version: i16, member_id: String, error: ErrorC
 }
 
 /// Builds an `OffsetCommit` response that fails every partition with `error`.
-#[must_use]
 pub fn commit_error_response(request: &OffsetCommitRequest, error: ErrorCode) -> OffsetCommitResponse {
     let topics = request.topics.iter().map(|topic| {
         let partitions = topic.partitions.iter().map(|partition| OffsetCommitResponsePartition {

@@ -148,7 +148,8 @@ impl Harness {
         let mut member_uuid = [0; 16];
         member_uuid[8..].copy_from_slice(&self.ticket.to_be_bytes());
         let ticket = Ticket(self.ticket);
-        let (client_id, client_host) = ("client".to_owned(), "/10.0.0.1".to_owned());
+        let client_id = "client".to_owned();
+        let client_host = "/10.0.0.1".to_owned();
         let principal = Some(ClientPrincipal { name: "User:alice".to_owned(), address: [10, 0, 0, 1].into() });
         let request =
             GroupRequest { client_id, client_host, principal, member_uuid: Uuid::from_bytes(member_uuid), body };
@@ -292,8 +293,8 @@ impl Harness {
                 }
             };
             for record in &append.records {
-                let (key, value) =
-                    (record.key().expect("record should encode"), record.value().expect("record should encode"));
+                let key = record.key().expect("record should encode");
+                let value = record.value().expect("record should encode");
                 coordinator.replay(&key, value.as_ref(), transaction).expect("record should be replayable");
             }
         }

@@ -50,7 +50,6 @@ impl ListFilter {
     }
 
     /// Returns the state filters that name no state.
-    #[must_use]
     pub fn unknown_states(&self) -> &[String] {
         &self.0.unknown_states
     }

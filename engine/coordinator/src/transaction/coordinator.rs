@@ -42,7 +42,6 @@ pub struct TransactionCoordinator {
 
 impl TransactionCoordinator {
     /// Creates an empty coordinator. `coordinator_epoch` is the leader epoch of its partition.
-    #[must_use]
     pub fn new(config: TransactionCoordinatorConfig, coordinator_epoch: i32) -> Self {
         Self {
             config,
@@ -56,25 +55,21 @@ impl TransactionCoordinator {
     }
 
     /// Returns the number of transactional IDs.
-    #[must_use]
     pub fn len(&self) -> usize {
         self.entries.len()
     }
 
     /// Returns whether there are no transactional IDs.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
 
     /// Returns the number of transactions that are ongoing or prepared.
-    #[must_use]
     pub fn count_open(&self) -> usize {
         self.open
     }
 
     /// Returns the committed state of a transactional ID.
-    #[must_use]
     pub fn metadata(&self, transactional_id: &str) -> Option<&TransactionMetadata> {
         self.entries.get(transactional_id)?.metadata()
     }
@@ -158,7 +153,8 @@ impl TransactionCoordinator {
 
     /// Ends a call, and turns the records of its transitions into appends.
     fn finish(&mut self, context: TransactionContext) -> Effects {
-        let (mut effects, mut remaining) = (context.effects, context.records.into_iter());
+        let mut effects = context.effects;
+        let mut remaining = context.records.into_iter();
         while remaining.len() > 0 {
             let records: Vec<TransactionRecord> = remaining.by_ref().take(APPEND_RECORDS_MAX).collect();
             let number = self.next_append;

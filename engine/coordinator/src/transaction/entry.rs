@@ -254,7 +254,8 @@ impl TransactionEntry {
 
     /// Decides on all parked requests, and combines those that change the state into one transition.
     fn add_parked_partitions(&mut self, context: &mut TransactionContext) {
-        let (mut next, mut responses) = (None, Vec::new());
+        let mut next = None;
+        let mut responses = Vec::new();
         for addition in std::mem::take(&mut self.parked) {
             let error = match self.metadata_of(addition.producer) {
                 Err(error) => error,

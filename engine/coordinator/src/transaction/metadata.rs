@@ -44,7 +44,6 @@ impl TransactionState {
         Self::Complete(TxnResult::Abort),
     ];
 
-    #[must_use]
     pub fn name(self) -> &'static str {
         match self {
             Self::Empty => "Empty",
@@ -57,7 +56,6 @@ impl TransactionState {
     }
 
     /// Returns whether a transaction has started and may still hold back the last stable offset of its partitions.
-    #[must_use]
     pub fn is_open(self) -> bool {
         matches!(self, Self::Ongoing | Self::Prepare(_))
     }

@@ -106,7 +106,10 @@ fn read_metadata(value: &Bytes) -> Result<TransactionMetadata, RecordError> {
         return Err(RecordError::Version { version });
     }
     r.set_form(Form::of(version, VALUE_VERSION));
-    let (id, epoch, timeout_ms, state_id) = (r.i64()?, r.i16()?, r.i32()?, r.i8()?);
+    let id = r.i64()?;
+    let epoch = r.i16()?;
+    let timeout_ms = r.i32()?;
+    let state_id = r.i8()?;
     let producer = TxnProducer {
         id: ProducerId::from_wire(id).ok_or(invalid("producer ID", id))?,
         epoch: ProducerEpoch::from_wire(epoch).ok_or(invalid("producer epoch", epoch.into()))?,
@@ -114,7 +117,8 @@ fn read_metadata(value: &Bytes) -> Result<TransactionMetadata, RecordError> {
     let state = usize::try_from(state_id).ok().and_then(|index| TransactionState::ALL.get(index).copied());
     let state = state.ok_or(invalid("transaction state", state_id.into()))?;
     let partitions = read_partitions(&mut r)?;
-    let (updated_ms, started_ms) = (r.i64()?, r.i64()?);
+    let updated_ms = r.i64()?;
+    let started_ms = r.i64()?;
     let mut metadata = TransactionMetadata {
         producer,
         state,

@@ -57,7 +57,6 @@ pub enum TransactionRequest {
 
 impl TransactionRequest {
     /// Returns the transactional ID, which every request except `List` has.
-    #[must_use]
     pub fn transactional_id(&self) -> Option<&str> {
         match self {
             Self::InitProducerId { transactional_id, .. }
@@ -70,7 +69,6 @@ impl TransactionRequest {
     }
 
     /// Builds the response that fails the whole request with `error`.
-    #[must_use]
     pub fn error_response(&self, error: ErrorCode) -> TransactionResponse {
         match self {
             Self::InitProducerId { .. } | Self::EndTxn { .. } => TransactionResponse::Producer(Err(error)),

@@ -54,7 +54,8 @@ fn init(expected: Option<TxnProducer>) -> TransactionRequest {
 }
 
 fn add(producer: TxnProducer, indexes: &[i32], version: TransactionVersion) -> TransactionRequest {
-    let (transactional_id, partitions) = (ID.to_owned(), partitions(indexes));
+    let transactional_id = ID.to_owned();
+    let partitions = partitions(indexes);
     TransactionRequest::AddPartitions { transactional_id, producer, partitions, version }
 }
 

@@ -24,21 +24,18 @@ pub struct RateLimiter {
 
 impl RateLimiter {
     /// Creates a full bucket, which holds the quota of `burst`.
-    #[must_use]
     #[expect(clippy::cast_precision_loss, reason = "a rate above 2^53 is unlimited")]
     pub fn new(units_per_second: u64, burst: Duration) -> Self {
         Self::with_fractional_rate(units_per_second as f64, burst)
     }
 
     /// Like [`Self::new`], for a rate that need not be a whole number.
-    #[must_use]
     pub fn with_fractional_rate(units_per_second: f64, burst: Duration) -> Self {
         let rate = AtomicU64::new(units_per_second.max(0.0).to_bits());
         Self { rate, period: Duration::from_secs(1), burst, full_at: AtomicU64::new(0) }
     }
 
     /// Creates a full bucket that gains one unit per `interval`, and allows `burst` operations of one unit at once.
-    #[must_use]
     pub fn with_interval(interval: Duration, burst: u32) -> Self {
         Self { period: interval, ..Self::new(1, interval * (burst - 1)) }
     }
@@ -75,7 +72,6 @@ impl RateLimiter {
     }
 
     /// Returns how long the next operation must wait. Zero means that it may start now.
-    #[must_use]
     pub fn throttle_time(&self, now: Duration) -> Duration {
         self.debt(self.full_at.load(Ordering::Relaxed), now)
     }
@@ -96,14 +92,12 @@ impl RateLimiter {
     }
 
     /// Returns the number of units that a full bucket holds.
-    #[must_use]
     #[expect(clippy::cast_possible_truncation, reason = "the result may saturate")]
     pub fn capacity(&self) -> usize {
         (self.rate() * self.burst.as_secs_f64() / self.period.as_secs_f64()) as usize
     }
 
     /// Returns whether the bucket is full, in which case a new limiter would behave the same.
-    #[must_use]
     pub fn is_idle(&self, now: Duration) -> bool {
         self.full_at.load(Ordering::Relaxed) <= nanos(now)
     }
@@ -146,7 +140,8 @@ mod tests {
     #[test]
     fn long_term_rate_does_not_exceed_quota() {
         let quota = RateLimiter::new(1000, SECOND);
-        let (mut now, mut sent) = (100 * SECOND, 0);
+        let mut now = 100 * SECOND;
+        let mut sent = 0;
         while now < 200 * SECOND {
             if quota.throttle_time(now).is_zero() {
                 quota.record(700, now);

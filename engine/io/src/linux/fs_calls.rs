@@ -33,7 +33,8 @@ pub(super) fn open(path: &Path, options: OpenOptions) -> io::Result<OpenedFile> 
 /// Returns whether the block device requires data to stay unchanged during a write. Unknown devices, such as network
 /// and overlay file systems, are assumed to require it.
 fn needs_stable_writes(device: u64) -> bool {
-    let (major, minor) = (libc::major(device), libc::minor(device));
+    let major = libc::major(device);
+    let minor = libc::minor(device);
     let block = format!("/sys/dev/block/{major}:{minor}");
     let candidates = ["queue/stable_writes", "../queue/stable_writes"];
     let setting = candidates.iter().find_map(|name| fs::read_to_string(Path::new(&block).join(name)).ok());

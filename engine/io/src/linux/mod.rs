@@ -378,7 +378,8 @@ impl<B: Backend> Driver for LinuxDriver<B> {
             }
             Op::Recv { stream, buffer } => {
                 // A buffer that holds part of a message is likely to find the rest at once.
-                let (fd, poll_first) = (self.fd(&stream), self.opened(&stream).is_drained && buffer.is_empty());
+                let fd = self.fd(&stream);
+                let poll_first = self.opened(&stream).is_drained && buffer.is_empty();
                 self.backend.start(id, Job::Recv { fd, _handle: stream, buffer, poll_first });
             }
             Op::Send { stream, parts, in_flight } => {
@@ -529,7 +530,8 @@ mod tests {
             driver.push(OpId::new(slot, 1), Op::Blocking(Box::new(wait)));
         }
         driver.push(OpId::new(0, 1), connect());
-        let (mut completions, limit) = (Vec::new(), driver.now() + Duration::from_secs(20));
+        let mut completions = Vec::new();
+        let limit = driver.now() + Duration::from_secs(20);
         while completions.is_empty() && driver.now() < limit {
             driver.turn(Wait::Until(limit), &mut completions);
         }

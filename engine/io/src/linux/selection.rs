@@ -24,7 +24,6 @@ impl DriverKind {
     pub const ALL: [DriverKind; 2] = [DriverKind::IoUring, DriverKind::Epoll];
 
     /// Returns the name that configuration, logs and metrics use.
-    #[must_use]
     pub fn name(self) -> &'static str {
         match self {
             DriverKind::IoUring => "io_uring",
@@ -62,14 +61,12 @@ pub fn select_driver(required: Option<DriverKind>) -> Result<DriverKind, IoUring
 }
 
 /// Returns the driver of the process, which is epoll as soon as one shard has fallen back to it.
-#[must_use]
 pub fn driver_in_use() -> DriverKind {
     let automatic = if fallback_cause().is_some() { DriverKind::Epoll } else { DriverKind::IoUring };
     REQUIRED.get().copied().unwrap_or(automatic)
 }
 
 /// Returns why the process has fallen back to epoll, or `None` if it has not.
-#[must_use]
 pub fn fallback_cause() -> Option<&'static IoUringError> {
     FALLBACK_CAUSE.get()
 }

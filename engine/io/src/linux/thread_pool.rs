@@ -53,7 +53,8 @@ impl ThreadPool {
         let call: Call = Box::new(call);
         let mut state = lock(&self.shared.state);
         if state.idle <= state.queue.len() && state.threads < self.max_threads {
-            let (name, shared) = (format!("{}-{}", self.name, state.threads), Arc::clone(&self.shared));
+            let name = format!("{}-{}", self.name, state.threads);
+            let shared = Arc::clone(&self.shared);
             match std::thread::Builder::new().name(name).spawn(move || shared.work()) {
                 Ok(_) => state.threads += 1,
                 Err(error) if !state.has_warned => {
@@ -125,7 +126,8 @@ mod tests {
         let closed = gate.lock().unwrap();
         let (sender, results) = mpsc::channel();
         for number in 0..10 {
-            let (gate, sender) = (Arc::clone(&gate), sender.clone());
+            let gate = Arc::clone(&gate);
+            let sender = sender.clone();
             pool.submit(move || {
                 let _open = gate.lock().unwrap();
                 sender.send(number).unwrap();

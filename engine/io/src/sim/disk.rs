@@ -74,12 +74,10 @@ impl DiskFault {
         DiskFault { times: 1, ..DiskFault::all() }
     }
 
-    #[must_use]
     pub fn on(self, path_contains: &str) -> DiskFault {
         DiskFault { path_contains: path_contains.to_owned(), ..self }
     }
 
-    #[must_use]
     pub fn with(self, error: i32) -> DiskFault {
         DiskFault { error, ..self }
     }

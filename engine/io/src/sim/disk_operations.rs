@@ -123,7 +123,8 @@ impl State {
                 drop(self.open(shard, &path, *options));
             }
             Op::Fs(FsCall::ReplaceFile(path, content)) => {
-                let (path, content) = (path.clone(), std::mem::take(content));
+                let path = path.clone();
+                let content = std::mem::take(content);
                 self.abandon_replace(site, shard, path, content);
             }
             Op::Fs(FsCall::RemoveDirAll(path)) => self.machines[site.0].disk.remove_dir_torn(path, &mut self.random),

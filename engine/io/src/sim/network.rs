@@ -291,7 +291,8 @@ impl Network {
 
     fn send_syn(&mut self, now: Instant, number: u64) {
         let connection = &self.connections[&number];
-        let (from, to) = (connection.end(Side::Dialer).machine_id, connection.end(Side::Acceptor).machine_id);
+        let from = connection.end(Side::Dialer).machine_id;
+        let to = connection.end(Side::Acceptor).machine_id;
         if self.is_open(from, to) && self.is_open(to, from) {
             let at = now + self.latency(from, to);
             self.connections.get_mut(&number).expect("connection exists").end_mut(Side::Dialer).held_since = None;
@@ -304,8 +305,9 @@ impl Network {
     fn handle_syn(&mut self, now: Instant, number: u64) {
         let Some(connection) = self.connections.get(&number) else { return };
         let target = connection.end(Side::Acceptor);
-        let (machine_id, port, from) =
-            (target.machine_id, target.address.port(), connection.end(Side::Dialer).machine_id);
+        let machine_id = target.machine_id;
+        let port = target.address.port();
+        let from = connection.end(Side::Dialer).machine_id;
         if connection.handshake != Handshake::SynSent || connection.end(Side::Dialer).closed {
             return;
         }
@@ -359,7 +361,8 @@ impl Network {
     fn transmit(&mut self, now: Instant, from: Endpoint, packet: Packet) {
         let connection = &self.connections[&from.connection];
         let to = Endpoint { side: from.side.other(), ..from };
-        let (machine_id, peer_machine_id) = (connection.end(from.side).machine_id, connection.end(to.side).machine_id);
+        let machine_id = connection.end(from.side).machine_id;
+        let peer_machine_id = connection.end(to.side).machine_id;
         let behind_held = connection.end(from.side).held_since.is_some();
         let at = (self.is_open(machine_id, peer_machine_id) && !behind_held)
             .then(|| now + self.latency(machine_id, peer_machine_id));

@@ -14,7 +14,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::available_parallelism;
 
 /// Reads a number from an environment variable. Returns `None` if it is unset, and panics if it is not a number.
-#[must_use]
 pub fn env_u64(name: &str) -> Option<u64> {
     let text = std::env::var(name).ok()?;
     Some(text.parse().unwrap_or_else(|_| panic!("{name} is not a number: {text}")))
@@ -23,7 +22,6 @@ pub fn env_u64(name: &str) -> Option<u64> {
 /// Returns all of `seeds`, or only the seed at position N modulo their count if `SAKIA_SIM_SAMPLE=N` is set.
 ///
 /// This keeps the test gate short. Use it only for loops whose iterations are independent of each other.
-#[must_use]
 pub fn sample_seeds(seeds: RangeInclusive<u64>) -> RangeInclusive<u64> {
     match env_u64("SAKIA_SIM_SAMPLE") {
         Some(position) if !seeds.is_empty() => {

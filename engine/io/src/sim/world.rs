@@ -157,7 +157,8 @@ impl World {
     /// Runs `future` on a new shard on `machine`.
     pub fn spawn_client<T: 'static>(&self, machine: &Machine, future: impl Future<Output = T> + 'static) -> Client<T> {
         let client = Client { result: Rc::new(RefCell::new(None)), done: Rc::new(Cell::new(false)) };
-        let (result, done) = (Rc::clone(&client.result), Rc::clone(&client.done));
+        let result = Rc::clone(&client.result);
+        let done = Rc::clone(&client.done);
         let main = async move {
             let value = future.await;
             result.replace(Some(value));
@@ -405,7 +406,8 @@ impl WorldInner {
 
     fn step(&self, number: usize) {
         let mut shard = self.shards.borrow_mut()[number].shard.take().expect("chosen shard is present");
-        let (now, busy_until) = (self.state.borrow().now, self.shards.borrow()[number].busy_until);
+        let now = self.state.borrow().now;
+        let busy_until = self.shards.borrow()[number].busy_until;
         shard.add_idle_time(now - busy_until);
         let progress = self.print_seed_on_panic(|| shard.step());
         let alive = self.state.borrow().shards[number].alive;

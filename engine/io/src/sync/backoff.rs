@@ -14,7 +14,6 @@ pub struct Backoff {
 
 impl Backoff {
     /// Creates a backoff whose first delay is `initial` and whose delays never exceed `max`.
-    #[must_use]
     pub fn new(initial: Duration, max: Duration) -> Self {
         let initial = initial.min(max);
         Self { initial, max, next: initial }

@@ -20,7 +20,9 @@ pub async fn join_all<F: Future>(futures: impl IntoIterator<Item = F>) -> Vec<F:
 
 /// Returns the outputs of both futures.
 pub async fn join<A: Future, B: Future>(first: A, second: B) -> (A::Output, B::Output) {
-    let (mut first, mut second, mut outputs) = (pin!(first), pin!(second), (None, None));
+    let mut first = pin!(first);
+    let mut second = pin!(second);
+    let mut outputs = (None, None);
     poll_fn(|context| {
         let has_first = poll_into(first.as_mut(), &mut outputs.0, context);
         let has_second = poll_into(second.as_mut(), &mut outputs.1, context);

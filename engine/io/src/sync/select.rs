@@ -18,7 +18,8 @@ pub enum Either<L, R> {
 ///
 /// The other future is dropped, so both must be cancel safe.
 pub async fn either<L: Future, R: Future>(left: L, right: R) -> Either<L::Output, R::Output> {
-    let (mut left, mut right) = (pin!(left), pin!(right));
+    let mut left = pin!(left);
+    let mut right = pin!(right);
     poll_fn(|cx| {
         if let Poll::Ready(output) = left.as_mut().poll(cx) {
             return Poll::Ready(Either::Left(output));

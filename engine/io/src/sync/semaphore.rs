@@ -31,7 +31,6 @@ struct SemaphoreState {
 
 impl Semaphore {
     /// Creates a semaphore with `capacity` units.
-    #[must_use]
     pub fn new(capacity: usize) -> Rc<Self> {
         Rc::new(Self { capacity, state: RefCell::default() })
     }
@@ -85,13 +84,11 @@ impl Semaphore {
     }
 
     /// Returns the number of units that permits hold.
-    #[must_use]
     pub fn acquired(&self) -> usize {
         self.state.borrow().acquired
     }
 
     /// Returns whether any task is waiting to acquire units.
-    #[must_use]
     pub fn has_waiters(&self) -> bool {
         !self.state.borrow().waiters.is_empty()
     }
@@ -134,7 +131,6 @@ pub struct Permit {
 
 impl Permit {
     /// Returns the number of units that this permit holds.
-    #[must_use]
     pub fn amount(&self) -> usize {
         self.amount
     }
@@ -151,7 +147,6 @@ impl Permit {
     }
 
     /// Returns whether any task is waiting on this permit's semaphore.
-    #[must_use]
     pub fn has_waiters(&self) -> bool {
         self.semaphore.has_waiters()
     }

@@ -59,7 +59,8 @@ async fn spawn_disk_load(dir: &Path) {
     let arena = Arena::new(8 << 20);
     let options = OpenOptions { create: true, direct: true, write: true };
     for number in 0..8 {
-        let (path, arena) = (dir.join(format!("file-{number}")), arena.clone());
+        let path = dir.join(format!("file-{number}"));
+        let arena = arena.clone();
         detach(async move {
             let file = File::open(&path, options).await.unwrap();
             let mut writer = arena.chunk(64 * BLOCK).unwrap();

@@ -230,7 +230,8 @@ async fn round_trip(stream: &Stream, word: &'static [u8]) -> io::Result<()> {
 #[test]
 fn partition_delays_request_until_healed_or_timed_out() {
     let world = World::new(3);
-    let (client, server) = (world.machine("client"), world.machine("server"));
+    let client = world.machine("client");
+    let server = world.machine("server");
     let serving = world.spawn_client(&server, echo_once(9092));
     let requester = world.spawn_client(&client, async {
         sleep(Duration::from_millis(10)).await;
@@ -259,7 +260,8 @@ fn partition_delays_request_until_healed_or_timed_out() {
 fn crash_breaks_connections_and_restart_accepts_new_ones() {
     for (seed, crash) in [(4, Crash::Kill), (5, Crash::PowerLoss)] {
         let world = World::new(seed);
-        let (client, server) = (world.machine("client"), world.machine("server"));
+        let client = world.machine("client");
+        let server = world.machine("server");
         let serving = world.spawn_client(&server, echo_once(9092));
         let requester = world.spawn_client(&client, async {
             sleep(Duration::from_millis(10)).await;
@@ -290,7 +292,9 @@ fn crash_breaks_connections_and_restart_accepts_new_ones() {
 #[test]
 fn cancelled_receive_loses_no_bytes_and_delay_affects_one_link() {
     let world = World::new(6);
-    let (client, server, near) = (world.machine("client"), world.machine("server"), world.machine("near"));
+    let client = world.machine("client");
+    let server = world.machine("server");
+    let near = world.machine("near");
     world.network().delay(&client, &server, Duration::from_millis(100)..Duration::from_millis(101));
     let serving = world.spawn_client(&server, echo_once(9092));
     let serving_near = world.spawn_client(&near, echo_once(9092));

@@ -129,7 +129,8 @@ fn virtual_time_skips_idle_periods() {
 #[test]
 fn busy_yield_loop_does_not_stop_clock() {
     let world = World::new(4);
-    let (busy, other) = (world.machine("busy"), world.machine("other"));
+    let busy = world.machine("busy");
+    let other = world.machine("other");
     start(&busy, "spinning", async || {
         loop {
             yield_now().await;
@@ -152,7 +153,8 @@ fn shards_exchange_requests_and_responses() {
             }
         });
         for shard in 0..4 {
-            let (to_adder, total) = (to_adder.clone(), Arc::clone(&total));
+            let to_adder = to_adder.clone();
+            let total = Arc::clone(&total);
             start(&machine, "asker", async move || {
                 for number in 0..100 {
                     let (response_tx, response) = oneshot();
@@ -172,13 +174,15 @@ fn shards_exchange_requests_and_responses() {
 #[test]
 fn clock_jump_affects_only_one_wall_clock() {
     let world = World::new(5);
-    let (jumping, steady) = (world.machine("jumping"), world.machine("steady"));
+    let jumping = world.machine("jumping");
+    let steady = world.machine("steady");
     world.run_for(Duration::from_secs(1));
     jumping.clock().jump_ms(-5000);
     jumping.clock().drift(1000);
     world.run_for(Duration::from_secs(10));
     let read = |machine: &Machine| world.block_on(machine, MINUTE, async { (wall_clock_ms(), now()) }).unwrap();
-    let (jumped, steady) = (read(&jumping), read(&steady));
+    let jumped = read(&jumping);
+    let steady = read(&steady);
     assert_eq!(jumped.0, WALL_CLOCK_START_MS + 11_000 - 5000 + 10);
     assert_eq!(steady.0, WALL_CLOCK_START_MS + 11_000);
     assert!(steady.1 - jumped.1 < Duration::from_millis(1));
@@ -273,7 +277,8 @@ fn shard_can_crash_own_machine_which_rejects_spawns_until_powered_on() {
 #[test]
 fn paused_machine_fires_overdue_timers_on_resume() {
     let world = World::new(9);
-    let (machine, other) = (world.machine("one"), world.machine("other"));
+    let machine = world.machine("one");
+    let other = world.machine("other");
     let ticks = Rc::new(Cell::new(0));
     let counted = ticks.clone();
     let client = world.spawn_client(&machine, async move {

@@ -243,7 +243,10 @@ async fn shard_main(part: ShardWorkload) {
         random: random.clone(),
         progress: progress.clone(),
     };
-    let (echo_work, block_work, sleep_work, question_work) = (share(400), share(150), share(50), share(395));
+    let echo_work = share(400);
+    let block_work = share(150);
+    let sleep_work = share(50);
+    let question_work = share(395);
     let arena = Arena::new(4 << 20);
     let listener = Listener::bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let port = listener.local_addr().port();

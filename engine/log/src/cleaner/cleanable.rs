@@ -42,12 +42,10 @@ impl CleanableRange {
         &self.segments[self.segments.partition_point(|segment| segment.next <= self.first_dirty)..]
     }
 
-    #[must_use]
     pub fn dirty_bytes(&self) -> u64 {
         self.dirty_segments().iter().map(|segment| segment.len.in_file()).sum()
     }
 
-    #[must_use]
     pub fn dirty_percent(&self) -> u64 {
         100 * self.dirty_bytes() / self.segments.iter().map(|segment| segment.len.in_file()).sum::<u64>().max(1)
     }
@@ -59,7 +57,6 @@ impl CleanableRange {
     }
 
     /// Returns whether the log has exceeded `min.cleanable.dirty.ratio` or `max.compaction.lag.ms`.
-    #[must_use]
     pub fn is_due(&self) -> bool {
         self.dirty_ratio() > self.config.min_dirty_ratio || !self.overdue.is_zero()
     }

@@ -228,7 +228,8 @@ impl BatchFilter {
             self.in_transaction.insert(producer.id);
         }
         if self.aborted.find(header).is_none() {
-            let (is_past_horizon, mut has_tombstone) = (self.is_past_horizon(header), false);
+            let is_past_horizon = self.is_past_horizon(header);
+            let mut has_tombstone = false;
             let records = BatchRecords::open(batch.bytes, DECOMPRESSED_BYTES_MAX)?;
             records.select(&mut self.selection, |placed| {
                 let is_tombstone = placed.record.value.is_none();

@@ -60,7 +60,6 @@ pub struct Cleaner {
 
 impl Cleaner {
     /// Creates a cleaner with limits on the size of its key map and on the sum of its read and write rates.
-    #[must_use]
     pub fn new(key_map_bytes: usize, bytes_per_second: f64) -> Self {
         let throttle = RateLimiter::with_fractional_rate(bytes_per_second, Duration::ZERO);
         Self { key_map_bytes: Cell::new(key_map_bytes), throttle }
@@ -125,9 +124,11 @@ struct SegmentVisit<'a> {
 impl<'a> Pass<'a> {
     async fn run(&mut self, key_map_bytes: usize) -> Result<CleanerStats, CleanError> {
         self.check()?;
-        let (log, cleanable) = (self.log, self.cleanable);
+        let log = self.log;
+        let cleanable = self.cleanable;
         let collected = self.collect_keys(key_map_bytes).await?;
-        let (first_dirty, key_map_percent) = (collected.offsets.end, collected.utilization_percent());
+        let first_dirty = collected.offsets.end;
+        let key_map_percent = collected.utilization_percent();
         let mut stats = CleanerStats { first_dirty, bytes_before: 0, bytes_after: 0, key_map_percent };
 
         let now_ms = wall_clock_ms();

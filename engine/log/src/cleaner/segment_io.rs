@@ -48,7 +48,9 @@ impl<'a> SegmentScanner<'a> {
 
     /// Takes the next run from the buffer. Returns `None` if the buffer does not begin with a whole batch.
     pub(super) fn take_run(&mut self) -> Result<Option<BatchRun>, LogError> {
-        let (mut len, mut has_compressed, mut has_transactional) = (0, false, false);
+        let mut len = 0;
+        let mut has_compressed = false;
+        let mut has_transactional = false;
         // A run with compressed batches leaves the shard, so it need not be short.
         while (len < RUN_BYTES || has_compressed) && self.buffer.len() - len >= HEADER_LEN {
             let batch = parse_header_in_range(&self.buffer[len..], &(self.next_offset..self.span.next));
@@ -58,7 +60,8 @@ impl<'a> SegmentScanner<'a> {
             }
             has_compressed |= batch.compression() != Compression::None;
             has_transactional |= batch.attributes.is_transactional();
-            (len, self.next_offset) = (len + batch.len, batch.next_offset());
+            len = len + batch.len;
+            self.next_offset = batch.next_offset();
         }
         let run =
             BatchRun { position: self.position, batches: self.buffer.slice(..len), has_compressed, has_transactional };

@@ -116,7 +116,8 @@ mod tests {
 
     #[test]
     fn swap_file_name_holds_the_replaced_offsets() {
-        let (name, offsets) = ("00000000000000000010.00000000000000004500.swap", Offset::new(10)..Offset::new(4500));
+        let name = "00000000000000000010.00000000000000004500.swap";
+        let offsets = Offset::new(10)..Offset::new(4500);
         assert_eq!(swap_path(Path::new("/data"), &offsets), Path::new("/data").join(name));
         assert_eq!(parse_swap_name(name), Some(offsets));
         assert_eq!(["00000000000000000010.log.swap", "10.4500.swap"].map(parse_swap_name), [None, None]);

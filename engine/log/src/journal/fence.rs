@@ -141,7 +141,8 @@ mod tests {
     #[test]
     fn fence_covers_every_registered_journal() {
         let registry = JournalRegistry::default();
-        let (first, _second) = (registry.register(JournalId(1)), registry.register(JournalId(2)));
+        let first = registry.register(JournalId(1));
+        let _second = registry.register(JournalId(2));
         assert_eq!([first.advance(), first.advance()], [0, 1]);
         let text = registry.fence().encode();
         assert_eq!(text, b"0\njournal.0000000000000001\n2\njournal.0000000000000002\n0\n");

@@ -150,7 +150,8 @@ impl Record {
 /// Returns the valid records in a file. Torn and corrupt data is skipped.
 pub(super) fn valid_records(file: &Bytes, journal: JournalId) -> Vec<Record> {
     let marker = journal.0.to_be_bytes();
-    let (mut at, mut records) = (0, Vec::new());
+    let mut at = 0;
+    let mut records = Vec::new();
     while let Some(skipped) = file[at..].windows(marker.len()).position(|window| window == marker) {
         at += skipped;
         match decode_record(&file.slice(at..)) {

@@ -87,7 +87,6 @@ impl Journal {
     ///
     /// All journals of the log directory share `registry` and `disk_full`. A journal or a log raises that flag when
     /// a write finds no space.
-    #[must_use]
     pub fn start(
         log_dir: &Path,
         capacity_bytes: usize,
@@ -182,7 +181,8 @@ impl Journal {
 
     /// Commits groups, one at a time. Logs that are appended to during a write form the next group.
     async fn run_commit_loop(self: Rc<Self>) {
-        let (mut record, mut group) = (RecordBuilder::default(), Vec::new());
+        let mut record = RecordBuilder::default();
+        let mut group = Vec::new();
         loop {
             while self.queued.borrow().is_empty() {
                 self.has_queued.wait().await;

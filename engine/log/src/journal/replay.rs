@@ -44,7 +44,8 @@ type LogExtents = BTreeMap<Offset, Vec<Extent>>;
 pub(crate) async fn replay(log_dir: &Path, last_shutdown: ShutdownKind) -> io::Result<()> {
     let names = fs::list_dir(log_dir).await?;
     for journal in names.iter().filter(|entry| entry.is_dir).filter_map(|entry| JournalId::from_dir_name(&entry.name)) {
-        let (dir, started) = (log_dir.join(journal.dir_name()), now());
+        let dir = log_dir.join(journal.dir_name());
+        let started = now();
         let (records, missing) = read_live_records(&dir, journal).await?;
         // After a power loss, records that were not synced are expected to be missing.
         if missing > 0 && last_shutdown == ShutdownKind::Killed {
@@ -62,7 +63,8 @@ pub(crate) async fn replay(log_dir: &Path, last_shutdown: ShutdownKind) -> io::R
         let partitions = logs.len();
         replay_logs(log_dir, journal, logs).await?;
         delete_dir(log_dir, &journal.dir_name()).await?;
-        let (records, elapsed) = (records.len(), now() - started);
+        let records = records.len();
+        let elapsed = now() - started;
         tracing::info!(journal = %dir.display(), records, partitions, ?elapsed, "replayed the journal");
     }
     Ok(())
@@ -195,7 +197,8 @@ mod tests {
     fn missing_records_are_counted_for_any_sequence_numbers() {
         let world = World::new(1);
         let test = async {
-            let (dir, journal) = (Path::new("/journal"), JournalId(1));
+            let dir = Path::new("/journal");
+            let journal = JournalId(1);
             fs::create_dir_all(dir).await.unwrap();
             for (first_live, sequence, expected) in [(3, 3, 0), (3, 5, 2), (5, 3, 0), (0, u64::MAX, u64::MAX - 1)] {
                 let record = RecordBuilder::default().finish(RecordHeader { journal, sequence, first_live });

@@ -26,7 +26,6 @@ impl Log {
 
     /// Schedules the writes that must precede [`Self::detach`], and returns whether the log is ready for it. Call this
     /// repeatedly after appends have stopped.
-    #[must_use]
     pub fn prepare_detach(&self) -> bool {
         let Parts { writer, flusher, .. } = &*self.0;
         let durability = flusher.durability();
@@ -41,7 +40,6 @@ impl Log {
     ///
     /// # Panics
     /// Panics unless [`Self::prepare_detach`] returns `true`.
-    #[must_use]
     pub fn detach(&self) -> DetachedLog {
         let Parts { health, store, backfill, flusher, writer, producers, epochs, cleaner, .. } = &*self.0;
         assert!(self.prepare_detach(), "a log must be idle and written to its segments before it is detached");
@@ -67,7 +65,6 @@ impl Log {
 
 impl DetachedLog {
     /// Opens the log on the current shard. `resources` must have a journal in the log's own log directory.
-    #[must_use]
     pub fn attach(self, resources: LogResources) -> Log {
         Log::from_state(self.id, self.config, resources, self.state)
     }

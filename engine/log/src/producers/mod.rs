@@ -51,13 +51,11 @@ pub struct BatchMetadata {
 
 impl BatchMetadata {
     /// Returns the offset of the batch's first record.
-    #[must_use]
     pub fn base(&self) -> Offset {
         Offset::new(self.last_offset.get() - self.offset_delta.get())
     }
 
     /// Returns the offset after the batch's last record.
-    #[must_use]
     pub fn next(&self) -> Offset {
         self.last_offset.next()
     }
@@ -254,7 +252,8 @@ impl ProducerState {
             return Err(ProducerError::Fenced { id, epoch, newest: known.epoch });
         }
         if marker.coordinator_epoch < known.coordinator_epoch {
-            let (epoch, newest) = (marker.coordinator_epoch, known.coordinator_epoch);
+            let epoch = marker.coordinator_epoch;
+            let newest = known.coordinator_epoch;
             return Err(ProducerError::CoordinatorFenced { epoch, newest });
         }
         Ok(())
@@ -269,7 +268,6 @@ impl ProducerState {
     }
 
     /// Returns whether this base sequence, or a later one, has been recorded for the producer in the same epoch.
-    #[must_use]
     pub fn has_sequence(&self, producer: BatchProducer) -> bool {
         let known = self.entries.get(&producer.id).filter(|known| known.epoch == producer.epoch);
         let last = known.and_then(|known| known.window.last()).map(|last| last.last_sequence);
@@ -343,13 +341,11 @@ impl ProducerState {
     }
 
     /// Returns the first offset of the oldest open transaction, which is an upper bound for the last stable offset.
-    #[must_use]
     pub fn first_open_transaction(&self) -> Option<Offset> {
         self.open.keys().next().copied()
     }
 
     /// Returns the producer of the oldest open transaction.
-    #[must_use]
     pub fn oldest_open_producer(&self) -> Option<&ProducerEntry> {
         self.entries.get(self.open.values().next()?)
     }
@@ -359,7 +355,6 @@ impl ProducerState {
         self.first_open_transaction().unwrap_or(end)
     }
 
-    #[must_use]
     pub fn producer(&self, id: ProducerId) -> Option<&ProducerEntry> {
         self.entries.get(&id)
     }
@@ -369,12 +364,10 @@ impl ProducerState {
         self.entries.iter().map(|(id, producer)| (*id, producer))
     }
 
-    #[must_use]
     pub fn len(&self) -> usize {
         self.entries.len()
     }
 
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
@@ -573,7 +566,8 @@ mod tests {
             BatchHeader { attributes: header.attributes.with_transactional(), ..header }
         };
         let mut producers = ProducerState::default();
-        let (open, bound) = (i64::try_from(OPEN_TRANSACTIONS_MAX).unwrap(), i64::try_from(PRODUCER_IDS_MAX).unwrap());
+        let open = i64::try_from(OPEN_TRANSACTIONS_MAX).unwrap();
+        let bound = i64::try_from(PRODUCER_IDS_MAX).unwrap();
         for id in 0..=bound {
             producers.record(&if id < open { transactional(id) } else { batch(id, 0, 0, 1, id) }, None);
         }

@@ -50,7 +50,6 @@ pub enum SnapshotError {
     Entry(usize),
 }
 
-#[must_use]
 pub fn encode(producers: &ProducerState) -> Vec<u8> {
     let mut bytes = vec![0; HEADER_BYTES];
     let mut count: i32 = 0;

@@ -47,7 +47,6 @@ pub enum TxnIndexError {
 }
 
 /// Serializes entries, which must be in the order of their markers.
-#[must_use]
 pub fn encode(entries: &[AbortedTxn]) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(entries.len() * ENTRY_BYTES);
     for txn in entries {
@@ -113,7 +112,8 @@ impl TxnIndex {
     /// Frees the entries of a finalized segment. An index without entries costs nothing and is kept.
     pub(crate) fn unload(&mut self) {
         if !self.entries.is_empty() {
-            (self.start, self.entries) = (UNBOUNDED, Vec::new());
+            self.start = UNBOUNDED;
+            self.entries = Vec::new();
         }
     }
 

@@ -217,7 +217,6 @@ pub struct ReadCache {
 
 impl ReadCache {
     /// Creates a cache that holds at most `capacity` bytes. It allocates memory only as it fills.
-    #[must_use]
     pub fn new(capacity: usize, metrics: ReadCacheMetrics) -> Rc<Self> {
         Rc::new(Self {
             capacity,
@@ -233,7 +232,6 @@ impl ReadCache {
     }
 
     /// Returns the number of bytes in use, including evicted extents that responses keep alive.
-    #[must_use]
     pub fn in_use(&self) -> usize {
         self.arena.in_use()
     }
@@ -365,7 +363,9 @@ impl LogCache {
         let demand = if reason == LoadReason::ReadAhead { Demand::Reserved } else { Demand::Wanted };
         self.cache.insert(key, extent.clone(), demand);
         self.cache.loads.set(self.cache.loads.get() + 1);
-        let (cache, file, loading) = (self.cache.clone(), segment.file.clone(), extent.clone());
+        let cache = self.cache.clone();
+        let file = segment.file.clone();
+        let loading = extent.clone();
         spawn(TaskPriority::Background, async move {
             let _permit = cache.acquire_permit(reader).await;
             cache.count_disk_read(len);

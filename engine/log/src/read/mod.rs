@@ -54,18 +54,15 @@ pub struct LogRead {
 impl LogRead {
     /// Returns the base offset of the first batch, which may be below the requested offset, or `None` if the read is
     /// empty.
-    #[must_use]
     pub fn base(&self) -> Option<Offset> {
         self.bytes.first().and_then(|bytes| BatchHeader::parse(bytes).ok()).map(|batch| batch.base_offset)
     }
 
     /// Returns the total size of all buffers in bytes.
-    #[must_use]
     pub fn len(&self) -> usize {
         self.bytes.iter().map(Bytes::len).sum()
     }
 
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.bytes.is_empty()
     }
@@ -286,7 +283,8 @@ impl LogReader {
             return Ok(None);
         };
         if !selection.range.is_empty() {
-            let (position, offset) = (at.advance(selection.range.end), selection.next);
+            let position = at.advance(selection.range.end);
+            let offset = selection.next;
             // A corrupt length leads to a position that is not a batch boundary, so a cursor needs a valid header.
             let rest = &bytes[selection.range.end..];
             let next_batch = parse_header_in_range(rest, &(offset..offsets.end)).ok();
@@ -310,7 +308,8 @@ impl LogReader {
         bounds: ReadBounds,
         offsets: &Range<Offset>,
     ) -> Result<Option<(Position, Bytes, Selection)>, LogError> {
-        let (base, limit) = (offsets.start, segment.limit());
+        let base = offsets.start;
+        let limit = segment.limit();
         let mut at = cursor.map_or_else(|| segment.position_before(bounds.from), |cursor| cursor.position);
         let mut needed = cursor.and_then(|cursor| cursor.batch_len).unwrap_or(HEADER_LEN);
         // Corruption that was skipped. The batch after it is usable only if it starts at or below the requested offset.
@@ -338,14 +337,16 @@ impl LogReader {
                 }
                 // The batch is not fully in the buffer, so continue at its start.
                 StopReason::Torn { at: torn, need } if torn == left || need <= left - torn => {
-                    (at, needed) = (at.advance(torn), need);
+                    at = at.advance(torn);
+                    needed = need;
                     continue;
                 }
                 StopReason::Torn { at: torn, .. } => {
                     (at.advance(torn), "batch extends past the end of the segment".to_owned())
                 }
                 StopReason::Exhausted => {
-                    (at, needed) = (at.advance(bytes.len()), HEADER_LEN);
+                    at = at.advance(bytes.len());
+                    needed = HEADER_LEN;
                     continue;
                 }
             };

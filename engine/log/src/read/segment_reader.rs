@@ -167,7 +167,8 @@ impl<'a> SegmentReader<'a> {
     /// Returns the bytes from the batch boundary `at` on: about `wanted`, and at least `needed` unless the file ends
     /// first. `needed` is either the size of the batch at `at` or, if that is unknown, the size of a header.
     pub(super) async fn read(&self, at: Position, needed: usize, wanted: usize) -> io::Result<Bytes> {
-        let (needed_end, wanted) = (self.advance(at, needed), wanted.saturating_add(INDEX_SEARCH_BYTES));
+        let needed_end = self.advance(at, needed);
+        let wanted = wanted.saturating_add(INDEX_SEARCH_BYTES);
         let boundary = self.boundary_within(at, wanted).filter(|end| *end >= needed_end);
         let boundary = boundary.or((needed > HEADER_LEN).then_some(needed_end));
         if let Some(bytes) = self.read_from_cache(at, boundary).await

@@ -776,7 +776,8 @@ mod tests {
                 snapshot_at_end: None,
             });
         }
-        let (epochs, replay) = (EpochCache::default(), Replay::from_start(Offset::ZERO));
+        let epochs = EpochCache::default();
+        let replay = Replay::from_start(Offset::ZERO);
         ScanResult { first: 0, scanned, end: Offset::new(1), epochs, replay }
     }
 

@@ -34,7 +34,6 @@ impl IndexConfig {
     ///
     /// An interval above [`INDEX_INTERVAL_BYTES`] raises the size limit in proportion instead, so that the index is
     /// full at about the same segment size as in Kafka.
-    #[must_use]
     pub fn new(interval_bytes: u32, max_bytes: u32) -> Self {
         let max_bytes = max_bytes.saturating_mul(interval_bytes.div_ceil(INDEX_INTERVAL_BYTES).max(1));
         Self { interval_bytes: interval_bytes.min(INDEX_INTERVAL_BYTES), max_bytes: max_bytes.min(INDEX_BYTES_MAX) }
@@ -106,19 +105,16 @@ pub struct SegmentIndex {
 
 impl SegmentIndex {
     /// Creates empty indexes for a segment with base offset `base`.
-    #[must_use]
     pub fn new(base: Offset) -> Self {
         Self { base, offsets: Vec::new(), times: Vec::new(), bytes_since_entry: 0, max_timestamp: None }
     }
 
-    #[must_use]
     pub fn base(&self) -> Offset {
         self.base
     }
 
     /// Returns whether either index has reached its size limit. As in Kafka, the time index reserves its last entry for
     /// the largest timestamp.
-    #[must_use]
     pub fn is_full(&self, config: IndexConfig) -> bool {
         let max_bytes = usize::try_from(config.max_bytes).expect("u32 fits in usize");
         self.offsets.len() >= max_bytes / OFFSET_ENTRY_BYTES || self.times.len() + 1 >= max_bytes / TIME_ENTRY_BYTES
@@ -150,7 +146,6 @@ impl SegmentIndex {
     }
 
     /// Returns the position from which to scan for `offset`: the start of a batch that ends at or before it, or 0.
-    #[must_use]
     pub fn position_before(&self, offset: Offset) -> u32 {
         let Some(delta) = offset.since(self.base) else { return 0 };
         let found = self.offsets.partition_point(|entry| i64::from(entry.relative) <= delta.get());
@@ -158,14 +153,12 @@ impl SegmentIndex {
     }
 
     /// Returns the first indexed batch position greater than `position`.
-    #[must_use]
     pub fn position_after(&self, position: u32) -> Option<u32> {
         let found = self.offsets.partition_point(|entry| entry.position <= position);
         self.offsets.get(found).map(|entry| entry.position)
     }
 
     /// Returns the last offset and position of the last indexed batch that starts at or before `position`.
-    #[must_use]
     pub fn entry_at_or_below(&self, position: u32) -> Option<(Offset, u32)> {
         let found = self.offsets.partition_point(|entry| entry.position <= position);
         let entry = self.offsets[found.checked_sub(1)?];
@@ -173,21 +166,18 @@ impl SegmentIndex {
     }
 
     /// Returns the last offset and position of the last indexed batch. Recovery can resume scanning from there.
-    #[must_use]
     pub fn last_entry(&self) -> Option<(Offset, u32)> {
         self.offsets.last().map(|entry| (self.absolute(entry.relative), entry.position))
     }
 
     /// Returns an offset up to which (inclusive) no batch has a timestamp above `timestamp_ms`, or the base offset if
     /// no entry qualifies.
-    #[must_use]
     pub fn offset_before_timestamp(&self, timestamp_ms: i64) -> Offset {
         let found = self.times.partition_point(|entry| entry.timestamp_ms <= timestamp_ms);
         found.checked_sub(1).map_or(self.base, |at| self.absolute(self.times[at].relative))
     }
 
     /// Returns the largest timestamp indexed so far.
-    #[must_use]
     pub fn max_timestamp(&self) -> Option<MaxTimestamp> {
         self.max_timestamp
     }
@@ -207,7 +197,6 @@ impl SegmentIndex {
 
     /// Returns whether `last_entry` points to this batch but has a different offset. Index files have no checksum, so
     /// recovery uses this check to detect corruption.
-    #[must_use]
     pub fn contradicts(&self, batch: &IndexedBatch) -> bool {
         self.last_entry().is_some_and(|(last, position)| position == batch.position && last != batch.last)
     }
@@ -222,7 +211,6 @@ impl SegmentIndex {
     }
 
     /// Serializes the `.index` file.
-    #[must_use]
     pub fn encode_offsets(&self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(self.offsets.len() * OFFSET_ENTRY_BYTES);
         for entry in &self.offsets {
@@ -232,7 +220,6 @@ impl SegmentIndex {
     }
 
     /// Serializes the `.timeindex` file. As in Kafka, the last entry holds the segment's largest timestamp.
-    #[must_use]
     pub fn encode_times(&self) -> Vec<u8> {
         let mut complete = self.times.clone();
         if let Some(max) = self.max_timestamp {
@@ -398,7 +385,8 @@ mod tests {
     #[test]
     fn corrupt_index_files_are_rejected() {
         let index = filled(40);
-        let (offsets, times) = (index.encode_offsets(), index.encode_times());
+        let offsets = index.encode_offsets();
+        let times = index.encode_times();
         let read = |offsets: &[u8], times: &[u8], len| SegmentIndex::decode(Offset::new(1000), len, offsets, times);
         assert_eq!(read(&offsets[..9], &times, 60_000), Err(IndexError::Length));
         assert_eq!(read(&offsets, &times[..13], 60_000), Err(IndexError::Length));

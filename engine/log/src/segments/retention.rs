@@ -15,7 +15,6 @@ use crate::segment::millis;
 
 /// Returns the time (ms) from which the age of a local or remote segment is measured. As in Kafka, this is the
 /// largest timestamp of its records or, if none has one, the time at which the segment was last modified.
-#[must_use]
 pub fn largest_timestamp_ms(max_record_timestamp_ms: Option<i64>, modified_ms: i64) -> i64 {
     max_record_timestamp_ms.filter(|timestamp_ms| *timestamp_ms >= 0).unwrap_or(modified_ms)
 }
@@ -58,7 +57,6 @@ pub struct RetentionConfig {
 
 impl RetentionConfig {
     /// Returns whether a segment with this [`largest_timestamp_ms`] has exceeded the age limit.
-    #[must_use]
     pub fn is_expired(&self, largest_timestamp_ms: i64, now_ms: i64) -> bool {
         self.age.is_some_and(|age| now_ms.saturating_sub(largest_timestamp_ms) > millis(age))
     }
@@ -77,13 +75,11 @@ const FUTURE_MS: i64 = 24 * 3600 * 1000;
 
 /// Returns whether a timestamp is far enough in the future (more than a day) to warrant a warning that it blocks
 /// retention.
-#[must_use]
 pub fn is_far_ahead(timestamp_ms: i64, now_ms: i64) -> bool {
     timestamp_ms.saturating_sub(now_ms) > FUTURE_MS
 }
 
 /// Determines how many of the oldest segments can be deleted.
-#[must_use]
 pub fn decide(
     segments: &[SegmentSummary],
     config: RetentionConfig,
@@ -162,7 +158,8 @@ mod tests {
     #[test]
     fn tiered_segment_with_future_timestamp_expires_by_modification_time() {
         let mut list = segments();
-        (list[0].largest_timestamp_ms, list[0].modified_ms) = (Some(i64::MAX), Some(1000));
+        list[0].largest_timestamp_ms = Some(i64::MAX);
+        list[0].modified_ms = Some(1000);
         let config = RetentionConfig { bytes: None, age: Some(Duration::from_millis(500)) };
         let decided = |now_ms| decide(&list, config, Offset::ZERO, Offset::new(40), now_ms);
         assert_eq!([1500, 1501, 2501].map(|now_ms| decided(now_ms).segments), [0, 1, 2]);

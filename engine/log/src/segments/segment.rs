@@ -28,57 +28,48 @@ impl Position {
 
     /// # Panics
     /// Panics if `value` is 2^31 or larger.
-    #[must_use]
     pub const fn new(value: u32) -> Self {
         assert!(value <= Self::MAX.0, "a segment is below 2 GiB");
         Self(value)
     }
 
     /// Converts a file length. Returns `None` if it exceeds the maximum segment size.
-    #[must_use]
     pub fn from_len(len: u64) -> Option<Self> {
         u32::try_from(len).ok().filter(|value| *value <= Self::MAX.0).map(Self)
     }
 
-    #[must_use]
     pub const fn get(self) -> u32 {
         self.0
     }
 
     /// Returns the position as a file offset.
-    #[must_use]
     pub fn in_file(self) -> u64 {
         u64::from(self.0)
     }
 
-    #[must_use]
     pub fn advance(self, len: usize) -> Self {
         let len = u32::try_from(len).expect("a batch is below 2 GiB");
         Self::new(self.0.checked_add(len).expect("a segment is below 2 GiB"))
     }
 
-    #[must_use]
     pub fn rewind(self, len: usize) -> Self {
         let earlier = u32::try_from(len).ok().and_then(|len| self.0.checked_sub(len));
         Self(earlier.expect("position must not precede the start of the segment"))
     }
 
     /// Returns the number of bytes between `earlier` and this position.
-    #[must_use]
     pub fn since(self, earlier: Self) -> usize {
         let len = self.0.checked_sub(earlier.0).expect("`earlier` must not be after this position");
         usize::try_from(len).expect("u32 fits in usize")
     }
 
     /// Rounds the position down to a block boundary.
-    #[must_use]
     pub fn block(self) -> Self {
         let in_block = u32::try_from(self.in_block()).expect("block size fits in u32");
         Self(self.0 - in_block)
     }
 
     /// Returns the position's offset within its block.
-    #[must_use]
     pub fn in_block(self) -> usize {
         usize::try_from(self.0).expect("u32 fits in usize") % BLOCK
     }
@@ -275,7 +266,6 @@ impl FileKind {
         [Self::Log, Self::OffsetIndex, Self::TimeIndex, Self::TransactionIndex, Self::Snapshot];
 
     /// Returns the file extension that Kafka uses.
-    #[must_use]
     pub fn extension(self) -> &'static str {
         match self {
             Self::Log => "log",
@@ -287,13 +277,11 @@ impl FileKind {
     }
 
     /// Returns the path of this kind of file for `offset` in a partition directory.
-    #[must_use]
     pub fn path(self, dir: &Path, offset: Offset) -> PathBuf {
         dir.join(format!("{offset:020}.{}", self.extension()))
     }
 
     /// Parses a file name into its offset and kind. Returns `None` for any other file.
-    #[must_use]
     pub fn parse(name: &str) -> Option<(Offset, Self)> {
         let (digits, extension) = name.split_once('.')?;
         let kind = Self::ALL.into_iter().find(|kind| kind.extension() == extension)?;

@@ -69,7 +69,6 @@ struct CachedChunk {
 }
 
 impl TailMemory {
-    #[must_use]
     pub fn new(capacity_bytes: usize) -> Self {
         Self {
             arena: Arena::with_spare(capacity_bytes, SPARE_BYTES_MAX),

@@ -453,7 +453,8 @@ fn busy_writer_does_not_starve_retention_or_flush() {
 fn timestamp_search_reads_batches_of_any_decompressed_size() {
     TestMachine::new(9).run(async {
         let log = open(LogConfig::default(), closed()).await;
-        let (mut builder, zeros) = (BatchBuilder::new(Compression::Zstd), vec![0; 3 << 20]);
+        let mut builder = BatchBuilder::new(Compression::Zstd);
+        let zeros = vec![0; 3 << 20];
         for timestamp_ms in 0..4 {
             builder.push(NewRecord { timestamp_ms, value: Some(&zeros), ..NewRecord::default() });
         }
@@ -637,7 +638,8 @@ fn append_fails_without_memory_and_succeeds_after_release() {
 #[test]
 fn follower_appends_batches_larger_than_its_memory_one_at_a_time() {
     TestMachine::new(16).run(async {
-        let (resources, config) = (resources(64 * 1024), LogConfig::default());
+        let resources = resources(64 * 1024);
+        let config = LogConfig::default();
         let log = Log::open(PARTITION_DIR.as_ref(), "orders", key(), config, resources, closed()).await.unwrap();
         let large = batch(1, 100_000, 0);
         assert!(matches!(log.append_as_leader(&large, epoch(0), 0), Err(AppendError::Busy(_))));
@@ -827,7 +829,8 @@ fn backfill_restores_earlier_records_across_restart() {
     let site = TestMachine::new(41);
     site.run(async move {
         let log = open(small_segments(), closed()).await;
-        let (epochs, mut producers) = (EpochCache::of(&[(1, 0)]), ProducerState::default());
+        let epochs = EpochCache::of(&[(1, 0)]);
+        let mut producers = ProducerState::default();
         for batch in older() {
             producers.record(&BatchHeader::parse(&batch).unwrap(), None);
         }
@@ -882,7 +885,8 @@ fn backfill_restores_earlier_records_across_restart() {
 async fn backfilling_log(dir: &str) -> Log {
     let log = open_in(dir.as_ref(), small_segments(), closed()).await;
     log.begin_backfill(offset(5)).await.unwrap();
-    let (epochs, producers) = (EpochCache::default(), None);
+    let epochs = EpochCache::default();
+    let producers = None;
     log.reset(LogReset { at: offset(30), start: offset(5), epochs, producers }).await.unwrap();
     for number in 0..40 {
         append(&log, &batch(1, 1777, number)).await;
@@ -895,7 +899,8 @@ async fn backfilling_log(dir: &str) -> Log {
 fn crash_during_reset_leaves_no_gap() {
     for (at, crash) in [5, 38, 50, 100].into_iter().flat_map(|at| [(at, Crash::Kill), (at, Crash::PowerLoss)]) {
         for operations in 0.. {
-            let (site, recovery_point) = (TestMachine::new(operations), shared(None));
+            let site = TestMachine::new(operations);
+            let recovery_point = shared(None);
             let flushed = recovery_point.clone();
             let client = site.world.spawn_client(&site.machine, async move {
                 let log = backfilling_log(PARTITION_DIR).await;
@@ -965,7 +970,8 @@ fn truncation_succeeds_when_retention_concurrently_passes_its_offset() {
             append(&log, &batch(1, 1777, number)).await;
         }
         let busy = log.store().maintenance_lock.lock().await;
-        let (retained, truncated) = (log.clone(), log.clone());
+        let retained = log.clone();
+        let truncated = log.clone();
         let retaining =
             spawn(
                 TaskPriority::Foreground,
@@ -998,7 +1004,8 @@ fn enabling_tiering_during_retention_keeps_local_segments() {
                 async move { retained.apply_retention(0, retained.written_offset()).await },
             );
         sakia_io::sleep(Duration::from_millis(1)).await;
-        let (older, deletes_copied_only) = (DeletedRecords::InTieredStorage, true);
+        let older = DeletedRecords::InTieredStorage;
+        let deletes_copied_only = true;
         log.update_config(LogConfig { retention, deleted_records: older, deletes_copied_only, ..small_segments() });
         drop(busy);
         retaining.await.unwrap();
@@ -1018,7 +1025,8 @@ fn enabling_tiering_during_retention_finalizes_the_rolled_segment() {
             retained.apply_retention(10_000, retained.written_offset()).await
         });
         sakia_io::sleep(Duration::from_millis(1)).await;
-        let (older, deletes_copied_only) = (DeletedRecords::InTieredStorage, true);
+        let older = DeletedRecords::InTieredStorage;
+        let deletes_copied_only = true;
         log.update_config(LogConfig { retention, deleted_records: older, deletes_copied_only, ..small_segments() });
         drop(busy);
         assert_eq!(retaining.await.unwrap(), Offset::ZERO);
@@ -1115,7 +1123,8 @@ fn listener_receives_each_written_offset_once() {
     }
     for seed in 0..10 {
         TestMachine::new(seed).run(async {
-            let (log, offsets) = (open(small_segments(), closed()).await, std::rc::Rc::new(Offsets(Vec::new().into())));
+            let log = open(small_segments(), closed()).await;
+            let offsets = std::rc::Rc::new(Offsets(Vec::new().into()));
             log.set_listener(std::rc::Rc::<Offsets>::downgrade(&offsets));
             // The journal and the flush race to write the batch.
             log.append_as_leader(&batch(3, 50, 0), epoch(0), 0).unwrap();
@@ -1165,7 +1174,8 @@ fn unsynced_close_keeps_records_epochs_and_producers_across_power_losses() {
         let mut expected = (Vec::new(), Vec::new());
         // Ordinary closes leave state files that the later rounds make stale, and some rounds roll the segment.
         for round in 0..12 {
-            let (previous, is_ordinary) = (expected.clone(), (seed >> (round % 4)) & 1 == 1);
+            let previous = expected.clone();
+            let is_ordinary = (seed >> (round % 4)) & 1 == 1;
             expected = site.run(async move {
                 let log = open(small_segments(), info).await;
                 let state = async || (read_all(&log).await, log.with_epochs(|epochs| epochs.entries().to_vec()));

@@ -29,7 +29,8 @@ struct Fixture {
 
 fn with_cache<F: Future<Output = ()> + 'static>(capacity: usize, test: impl FnOnce(Fixture) -> F + 'static) {
     let site = TestMachine::new(1);
-    let (disk, metrics) = (site.machine.disk(), ReadCacheMetrics::new(&Registry::new()));
+    let disk = site.machine.disk();
+    let metrics = ReadCacheMetrics::new(&Registry::new());
     site.run(test(Fixture { disk, cache: ReadCache::new(capacity, metrics.clone()), metrics }));
 }
 
@@ -48,7 +49,8 @@ impl Fixture {
     }
 
     async fn cold_log_with(&self, partition: usize, config: LogConfig, batches: i64, value_len: usize) -> Log {
-        let (log, batch) = (self.open(partition, config).await, batch(1, value_len, 0));
+        let log = self.open(partition, config).await;
+        let batch = batch(1, value_len, 0);
         for _ in 0..batches {
             append(&log, &batch).await;
         }
@@ -79,7 +81,8 @@ fn spawn_fetch(log: &Log, from: i64, bytes_max: usize) -> Task<LogRead> {
 
 /// Fetches sequentially from the start of `offsets` until their end is reached, and returns the bytes.
 async fn consume(log: &Log, offsets: Range<i64>, bytes_max: usize) -> Vec<u8> {
-    let (mut from, mut bytes) = (offsets.start, Vec::new());
+    let mut from = offsets.start;
+    let mut bytes = Vec::new();
     while from < offsets.end {
         let read = fetch(log, from, bytes_max).await;
         read.bytes.iter().for_each(|piece| bytes.extend_from_slice(piece));
@@ -314,7 +317,8 @@ fn segment_deleted_while_a_read_waits_is_reported_as_tiered() {
         let deleted_records = DeletedRecords::InTieredStorage;
         let config = LogConfig { roll, deleted_records, deletes_copied_only: true, ..LogConfig::default() };
         let log = fixture.cold_log_with(0, config, 3, 10_000).await;
-        let (other, mut permits) = (LogCache::new(fixture.cache.clone()), Vec::new());
+        let other = LogCache::new(fixture.cache.clone());
+        let mut permits = Vec::new();
         for _ in 0..DISK_READS_MAX {
             permits.push(other.acquire_permit(ReaderKind::Consumer).await);
         }

@@ -128,7 +128,8 @@ fn records_of(batch: &[u8]) -> Vec<Record> {
 /// Returns the records outside transactions and in committed ones, judging only by the markers.
 fn committed(bytes: &[u8]) -> Vec<Record> {
     assert_eq!(scan(bytes).finish(), ScanEnd::Complete);
-    let (mut committed, mut open) = (Vec::new(), BTreeMap::<ProducerId, Vec<Record>>::new());
+    let mut committed = Vec::new();
+    let mut open = BTreeMap::<ProducerId, Vec<Record>>::new();
     for batch in headers(bytes) {
         match (TxnMarker::from_batch(batch.bytes), batch.header.producer) {
             (Some(marker), _) => {
@@ -153,7 +154,9 @@ fn latest_values(records: &[Record]) -> BTreeMap<Vec<u8>, Vec<u8>> {
 
 /// Reads up to the last stable offset as a `read_committed` consumer does, which relies on the transaction index.
 async fn consume_committed(log: &Log) -> Vec<Record> {
-    let (mut records, mut from, end) = (Vec::new(), Offset::ZERO, log.last_stable_offset(log.written_offset()));
+    let mut records = Vec::new();
+    let mut from = Offset::ZERO;
+    let end = log.last_stable_offset(log.written_offset());
     while from < end {
         let (read, aborted) = log.read_committed(from, end, 700, AtLeastOne::Yes).await.unwrap();
         for batch in headers(&read.bytes.concat()).filter(|batch| !batch.header.attributes.is_control()) {
@@ -197,7 +200,8 @@ impl Workload {
 
     fn next_batch(&mut self) -> CheckedBatch {
         let random = &mut self.random;
-        let (id, count) = (random.index(5), random.index(4) + 1);
+        let id = random.index(5);
+        let count = random.index(4) + 1;
         let wire_id = i64::try_from(id).unwrap();
         if (1..3).contains(&id) && random.ratio(1, 2) {
             return marker(wire_id, TxnResult::from_committed(random.ratio(1, 2)));
@@ -209,9 +213,12 @@ impl Workload {
             builder = if id > 0 { builder.transactional() } else { builder };
             *sequence += i32::try_from(count).unwrap();
         }
-        let pairs = (0..count).map(|_| match random.ratio(1, 4) {
-            true => format!("k{}", random.below(12)),
-            false => format!("k{}={}", random.below(12), random.next_u64()),
+        let pairs = (0..count).map(|_| {
+            if random.ratio(1, 4) {
+                format!("k{}", random.below(12))
+            } else {
+                format!("k{}={}", random.below(12), random.next_u64())
+            }
         });
         keyed_with(builder, &pairs.collect::<Vec<_>>().join(" "), wall_clock_ms())
     }
@@ -227,7 +234,8 @@ impl Workload {
 
 /// Checks that a log is equivalent to the batches that were appended to it.
 async fn assert_equivalent(log: &Log, appended: &[u8], context: &str) {
-    let (original, retained) = (committed(appended), committed(&read_all(log).await));
+    let original = committed(appended);
+    let retained = committed(&read_all(log).await);
     assert!(retained.iter().all(|record| original.binary_search(record).is_ok()), "{context}: a record has changed");
     assert_eq!(latest_values(&retained), latest_values(&original), "{context}");
     let stable = log.last_stable_offset(log.written_offset()).get();
@@ -266,7 +274,8 @@ fn random_workload_is_equivalent_to_the_uncompacted_log() {
         let mut workload = Workload::new(site.world.random());
         site.run(async move {
             sakia_io::fs::create_dir_all("/other".as_ref()).await.unwrap();
-            let (mut log, context) = (open(config(), crashed()).await, format!("seed {seed}"));
+            let mut log = open(config(), crashed()).await;
+            let context = format!("seed {seed}");
             for _ in 0..8 {
                 workload.append(&log, 30).await;
                 let cleaner = Cleaner::new(*workload.random.pick(&[1, 200, 1 << 20]), f64::MAX);
@@ -308,7 +317,8 @@ fn crash_during_pass(operations: u64, crash: Crash) -> bool {
     let appended = Rc::new(OnceCell::new());
     let written = appended.clone();
     let client = site.world.spawn_client(&site.machine, async move {
-        let (log, mut workload) = (open(config(), crashed()).await, Workload::new(Random::seeded(1)));
+        let log = open(config(), crashed()).await;
+        let mut workload = Workload::new(Random::seeded(1));
         workload.append(&log, 50).await;
         workload.settle(&log).await;
         clean(&log).await;
@@ -330,7 +340,8 @@ fn crash_during_pass(operations: u64, crash: Crash) -> bool {
         let recovery_point = Some(offset(40));
         let log =
             open(config(), RecoveryInfo { last_shutdown, recovery_point, is_assumed_intact: true, ..crashed() }).await;
-        let (appended, context) = (appended.get().unwrap(), format!("{crash:?} after {operations} operations"));
+        let appended = appended.get().unwrap();
+        let context = format!("{crash:?} after {operations} operations");
         assert_equivalent(&log, appended, &context).await;
         assert_eq!(log.last_stable_offset(log.written_offset()), log.written_offset(), "{context}");
         roll(&log).await;
@@ -597,7 +608,8 @@ fn reads_complete_although_segments_are_swapped_faster_than_the_log_can_be_read(
 fn throttled_pass_keeps_to_its_rate_and_the_log_on_its_shard() {
     TestMachine::new(1).run(async {
         let log = open_dirty().await;
-        let (started, cleaned) = (now(), log.clone());
+        let started = now();
+        let cleaned = log.clone();
         let pass =
             spawn(TaskPriority::Background, async move { try_clean(&cleaned, Cleaner::new(1000, 10_000.0)).await });
         sleep(SECOND).await;

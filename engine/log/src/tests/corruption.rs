@@ -593,7 +593,8 @@ fn dir_of_another_topic_is_not_opened() {
         crate::checkpoint::encode_topic_id(sakia_protocol::ids::Uuid::from_bytes([1; 16])),
     );
     site.run(async {
-        let (key, resources) = (super::harness::key(), super::harness::resources(1 << 20));
+        let key = super::harness::key();
+        let resources = super::harness::resources(1 << 20);
         let opened =
             Log::open(super::harness::PARTITION_DIR.as_ref(), "orders", key, small_segments(), resources, closed())
                 .await;

@@ -142,7 +142,8 @@ async fn step(log: &Log, ledger: &Shared<Ledger>, random: &mut Random) {
         12 => truncate(log, ledger, random).await,
         13 => {
             wait_until_written(log).await;
-            let (start, stored) = (log.log_start_offset().get(), log.written_offset().get());
+            let start = log.log_start_offset().get();
+            let stored = log.written_offset().get();
             let to = start + (stored - start) / 2;
             log.advance_log_start_offset(Offset::new(to));
             ledger.borrow_mut().start = to;
@@ -172,7 +173,8 @@ fn append_some(log: &Log, ledger: &Shared<Ledger>, random: &mut Random) {
 }
 
 async fn truncate(log: &Log, ledger: &Shared<Ledger>, random: &mut Random) {
-    let (start, end) = (log.log_start_offset().get(), log.log_end_offset().get());
+    let start = log.log_start_offset().get();
+    let end = log.log_end_offset().get();
     let back = i64::try_from(random.below(12)).unwrap();
     let to = (end - back).max(start);
     {
@@ -384,7 +386,8 @@ fn recovery_rewrites_data_dropped_by_failed_sync() {
     for seed in 0..20 {
         let site = TestMachine::new(seed);
         let disk = site.machine.disk();
-        let (first, last) = (2 + i64::try_from(seed).unwrap(), 40);
+        let first = 2 + i64::try_from(seed).unwrap();
+        let last = 40;
         let point = site.run(async move {
             let log = open(small_segments(), crashed()).await;
             for number in 0..first {

@@ -31,7 +31,8 @@ fn key_of(partition: i32) -> TopicIdPartition {
 async fn open_logs(count: i32, config: LogConfig, resources: &LogResources, info: RecoveryInfo) -> Vec<Log> {
     let mut logs = Vec::new();
     for partition in 0..count {
-        let (dir, key) = (dir(partition), key_of(partition));
+        let dir = dir(partition);
+        let key = key_of(partition);
         logs.push(Log::open(&dir, "orders", key, config, resources.clone(), info).await.unwrap());
     }
     logs
@@ -126,7 +127,8 @@ fn crash_at_each_step(config: LogConfig, crash: Crash) {
     for operations in (1..700).step_by(7) {
         let site = TestMachine::new(operations);
         let opened = shared(Vec::new());
-        let (logs, until) = (opened.clone(), site.world.operations() + operations);
+        let logs = opened.clone();
+        let until = site.world.operations() + operations;
         let _client = site.world.spawn_client(&site.machine, async move {
             let opened = open_logs(3, config, &resources(MEMORY), closed()).await;
             for number in 0.. {
@@ -163,7 +165,8 @@ fn flush_messages_and_flush_ms_sync_only_the_journal() {
         let disk = site.machine.disk();
         site.run(async move {
             let logs = open_logs(20, config, &resources(MEMORY), closed()).await;
-            let (latency, started) = (Duration::from_millis(50), sakia_io::now());
+            let latency = Duration::from_millis(50);
+            let started = sakia_io::now();
             disk.slow(latency);
             disk.fail_syncs(DiskFault::all().on("orders"));
             append_to_all(&logs, 100, 0).await;
@@ -237,8 +240,9 @@ fn retention_keeps_a_record_that_is_committed_while_it_waits() {
     TestMachine::new(13).run(async {
         let log = open_one(LogConfig::default()).await;
         append(&log, &batch(1, 100, 0)).await;
-        let (now_ms, write_guard, expiring) =
-            (sakia_io::wall_clock_ms(), log.writer().write_lock.lock().await, log.clone());
+        let now_ms = sakia_io::wall_clock_ms();
+        let write_guard = log.writer().write_lock.lock().await;
+        let expiring = log.clone();
         let retention =
             spawn(TaskPriority::Foreground, async move { expiring.apply_retention(now_ms, offset(1)).await });
         sakia_io::sleep(Duration::from_millis(1)).await;
@@ -333,7 +337,8 @@ fn journals_of_several_shards_replay_into_one() {
     let site = TestMachine::new(11);
     site.run(async {
         for partition in 0..3 {
-            let (dir, config) = (dir(partition), LogConfig::default());
+            let dir = dir(partition);
+            let config = LogConfig::default();
             let log = Log::open(&dir, "orders", key_of(partition), config, resources(MEMORY), closed()).await.unwrap();
             append(&log, &batch(2, 100, 0)).await;
         }
@@ -351,7 +356,8 @@ fn corrupt_record(index: usize) -> TestMachine {
             append(&log, &batch(1, 300, number)).await;
         }
     });
-    let (disk, path) = (site.machine.disk(), journal_files(&site).remove(0));
+    let disk = site.machine.disk();
+    let path = journal_files(&site).remove(0);
     let position = disk.content(&path).unwrap().len() / 5 * index + 20;
     disk.corrupt(&path, u64::try_from(position).unwrap(), &[0xff]).unwrap();
     site
@@ -370,7 +376,9 @@ fn corrupt_record_is_reported_as_data_loss_until_the_controller_knows() {
         restart(&site, Crash::Kill);
         restart(&site, Crash::Kill);
         site.run(async move {
-            let (dir, config, info) = (dir(0), LogConfig::default(), recovery_info(Crash::Kill));
+            let dir = dir(0);
+            let config = LogConfig::default();
+            let info = recovery_info(Crash::Kill);
             let opened = Log::open(&dir, "orders", key(), config, resources(MEMORY), info).await;
             assert!(matches!(opened.err(), Some(LogError::DataLoss { .. })), "record {index}");
             let logs =

@@ -38,7 +38,8 @@ impl Model {
     }
 
     fn read(&self, from: Offset, below: Offset, bytes_max: usize, at_least_one: AtLeastOne) -> (Vec<u8>, Offset) {
-        let (mut bytes, mut next) = (Vec::new(), from);
+        let mut bytes = Vec::new();
+        let mut next = from;
         for (_, end, _, batch) in self.batches.iter().filter(|(_, end, ..)| *end > from) {
             let fits = bytes.len() + batch.len() <= bytes_max || (bytes.is_empty() && at_least_one == AtLeastOne::Yes);
             if *end > below || !fits {
@@ -96,7 +97,8 @@ async fn step(log: &mut Log, model: &mut Model, random: &mut Random, config: Log
 }
 
 fn append_as_leader(log: &Log, model: &mut Model, random: &mut Random) {
-    let (records, len) = (1 + random.below(5), random.index(1500));
+    let records = 1 + random.below(5);
+    let len = random.index(1500);
     let new = batch(i64::try_from(records).unwrap(), len, 1000 + i64::try_from(random.below(100_000)).unwrap());
     let epoch = if random.ratio(1, 4) { model.epoch().next() } else { model.epoch() };
     log.begin_epoch(epoch);

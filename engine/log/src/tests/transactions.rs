@@ -213,7 +213,8 @@ fn full_transaction_index_rolls_the_segment() {
 
 /// Writes segments 0, 2, 4 and 6. The aborted transaction of producer 1 spans the first three.
 async fn write_spanning_transaction(log: &Log) {
-    let (plain, large) = (|| batch(1, 10_000, 1000), |id| data(id, 10_000));
+    let plain = || batch(1, 10_000, 1000);
+    let large = |id| data(id, 10_000);
     for batch in [large(1), data(2, 1), plain(), marker(2, Abort), large(1), marker(1, Abort), plain(), data(1, 1)] {
         append(log, &batch).await;
     }
@@ -251,7 +252,8 @@ fn index_of_a_cancelled_reader_is_not_stored_after_a_reset() {
     let name = format!("{:020}.txnindex", 2);
     for delay in (0..100).map(|step| Duration::from_micros(50) * step) {
         let machine = TestMachine::new(1);
-        let (disk, path) = (machine.machine.disk(), TestMachine::path(&name));
+        let disk = machine.machine.disk();
+        let path = TestMachine::path(&name);
         machine.run(async move {
             let log = open(small_segments(), crashed()).await;
             write_spanning_transaction(&log).await;
@@ -327,7 +329,8 @@ type History = Vec<(i64, Option<TxnResult>)>;
 
 /// Applies one random operation, and returns the log's handle after it.
 async fn step(log: Log, history: &Shared<History>, random: &mut Random) -> Log {
-    let (start, end) = (log.log_start_offset().get(), log.written_offset().get());
+    let start = log.log_start_offset().get();
+    let end = log.written_offset().get();
     let within =
         |random: &mut Random| offset(start + i64::try_from(random.below((end - start + 1).unsigned_abs())).unwrap());
     match random.below(40) {
@@ -369,7 +372,8 @@ async fn step(log: Log, history: &Shared<History>, random: &mut Random) -> Log {
 
 /// Compares the last stable offset, and the aborted transactions of a random range, with those of the history.
 async fn check(log: &Log, history: &History, random: &mut Random) {
-    let (mut open, mut expected) = (BTreeMap::new(), Vec::new());
+    let mut open = BTreeMap::new();
+    let mut expected = Vec::new();
     for (at, (id, result)) in (0..).zip(history).filter(|(_, (id, _))| *id > 0) {
         match result {
             None => {
@@ -381,7 +385,8 @@ async fn check(log: &Log, history: &History, random: &mut Random) {
     let end = log.log_end_offset();
     assert_eq!(log.last_stable_offset(end), open.into_values().min().map_or(end, Offset::new));
     let mut pick = || i64::try_from(random.index(history.len() + 1)).unwrap();
-    let (one, other) = (pick(), pick());
+    let one = pick();
+    let other = pick();
     let range = one.min(other)..one.max(other) + 1;
     expected.retain(|(_, first, marker)| *first < range.end && *marker >= range.start);
     assert_eq!(aborted(log, range.clone()).await, expected, "{range:?}");
@@ -390,11 +395,14 @@ async fn check(log: &Log, history: &History, random: &mut Random) {
 #[test]
 fn index_matches_the_log_after_rolls_truncations_moves_and_restarts() {
     for seed in 1..=20 {
-        let (machine, history) = (TestMachine::new(seed), shared(History::new()));
-        let (mut faults, mut info) = (machine.world.random(), crashed());
+        let machine = TestMachine::new(seed);
+        let history = shared(History::new());
+        let mut faults = machine.world.random();
+        let mut info = crashed();
         for _ in 0..8 {
             let ending = [ShutdownKind::Clean, ShutdownKind::Killed, ShutdownKind::Crashed][faults.index(3)];
-            let (history, mut random) = (history.clone(), machine.world.random());
+            let history = history.clone();
+            let mut random = machine.world.random();
             let recovery_point = machine.run(async move {
                 let mut log = open(small_segments(), info).await;
                 history.borrow_mut().truncate(usize::try_from(log.log_end_offset().get()).unwrap());

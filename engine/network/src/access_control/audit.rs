@@ -80,7 +80,8 @@ mod tests {
 
     #[test]
     fn flood_of_one_principal_is_counted_and_does_not_hide_another() {
-        let (limiter, mallory) = (AuditLimiter::new(DENIAL_LIMITS), Principal::user("mallory"));
+        let limiter = AuditLimiter::new(DENIAL_LIMITS);
+        let mallory = Principal::user("mallory");
         assert_eq!((0..1000).filter_map(|_| limiter.admit(&mallory, Duration::ZERO)).count(), 20);
         assert_eq!(limiter.admit(&Principal::user("alice"), Duration::ZERO), Some(980));
         assert_eq!(limiter.admit(&mallory, INTERVAL / 2), None);

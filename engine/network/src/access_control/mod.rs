@@ -29,13 +29,11 @@ pub struct AccessControl {
 
 impl AccessControl {
     /// Creates the instance of a thread and registers its metric. Without a `config`, everything is allowed.
-    #[must_use]
     pub fn new(config: Option<&AuthorizerConfig>, registry: &Registry) -> Self {
         Self::with_counters(config, Self::register_metrics(registry))
     }
 
     /// Like [`Self::new`], with the result of [`Self::register_metrics`].
-    #[must_use]
     pub fn with_counters(config: Option<&AuthorizerConfig>, denials: Counters) -> Self {
         Self {
             authorizer: config.cloned().map(Authorizer::new),
@@ -50,13 +48,11 @@ impl AccessControl {
         AuthorizationMetrics::new(registry).denials
     }
 
-    #[must_use]
     pub fn is_enabled(&self) -> bool {
         self.authorizer.is_some()
     }
 
     /// Returns the permissions of the sender of `request` under `acls`.
-    #[must_use]
     pub fn access<'a>(&'a self, acls: &'a Arc<Acls>, request: &'a Request) -> Access<'a> {
         Access { control: self, acls, request }
     }
@@ -87,7 +83,6 @@ pub struct Access<'a> {
 
 impl Access<'_> {
     /// Checks an operation that the request asks for. A denial is logged and counted.
-    #[must_use]
     pub fn authorize(&self, operation: AclOperation, resource_type: ResourceType, name: &str) -> bool {
         let is_allowed = self.is_allowed(operation, resource_type, name);
         if !is_allowed {
@@ -97,26 +92,22 @@ impl Access<'_> {
     }
 
     /// Like [`Self::authorize`], for the cluster resource.
-    #[must_use]
     pub fn authorize_cluster(&self, operation: AclOperation) -> bool {
         self.authorize(operation, ResourceType::Cluster, CLUSTER_NAME)
     }
 
     /// Checks an operation without recording a denial: to filter a listing, or if another permission would also do.
-    #[must_use]
     pub fn is_allowed(&self, operation: AclOperation, resource_type: ResourceType, name: &str) -> bool {
         self.allowed_operations(resource_type, name).contains(operation)
     }
 
     /// Returns whether the operation is allowed on at least one resource of a type. No denial is recorded.
-    #[must_use]
     pub fn is_allowed_on_any(&self, operation: AclOperation, resource_type: ResourceType) -> bool {
         let authorizer = self.control.authorizer.as_ref();
         authorizer.is_none_or(|it| it.is_allowed_on_any(self.acls, self.requester(), operation, resource_type))
     }
 
     /// Returns the value of an `authorized_operations` field (KIP-430).
-    #[must_use]
     pub fn authorized_operations(&self, resource_type: ResourceType, name: &str) -> i32 {
         self.allowed_operations(resource_type, name).to_wire(resource_type)
     }

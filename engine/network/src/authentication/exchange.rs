@@ -150,14 +150,16 @@ impl Exchange {
         let mechanisms: Vec<String> =
             Mechanism::enabled_in(context.config).map(|enabled| enabled.to_string()).collect();
         let Some(mechanism) = Mechanism::enabled_in(context.config).find(|enabled| enabled.name() == requested) else {
-            let (requested, enabled) = (PeerText::from(requested.as_str()), mechanisms.join(", "));
+            let requested = PeerText::from(requested.as_str());
+            let enabled = mechanisms.join(", ");
             let reason = format!("the client requested the mechanism {requested}, but the listener enables {enabled}");
             let response = SaslHandshakeResponse { error_code: ErrorCode::UnsupportedSaslMechanism.code(), mechanisms };
             // Kafka sends no response during a re-authentication.
             let response = if self.previous.is_none() { request.respond(&response).ok() } else { None };
             return Err(Rejection { reason, response });
         };
-        let (server, is_raw) = (SaslServer::new(mechanism), request.version == 0);
+        let server = SaslServer::new(mechanism);
+        let is_raw = request.version == 0;
         self.state = State::Negotiated(Negotiation { mechanism, server, is_raw, reported_error: None });
         request.respond(&SaslHandshakeResponse { error_code: ErrorCode::None.code(), mechanisms }).map(Step::Continue)
     }

@@ -28,9 +28,10 @@ use crate::connection::{Request, Response};
 
 /// Responds to a SaslHandshake or SaslAuthenticate request that has reached a request handler. This happens if the
 /// listener does not use SASL, or if the client has authenticated and may not re-authenticate now.
-#[must_use]
 pub fn reject_sasl_request(request: &Request) -> Response {
-    let (key, version, error_code) = (request.api_key, request.api_version, ErrorCode::IllegalSaslState.code());
+    let key = request.api_key;
+    let version = request.api_version;
+    let error_code = ErrorCode::IllegalSaslState.code();
     let encode = || -> Result<_, WireError> {
         if key == ApiKey::SaslHandshake {
             decode_leading::<SaslHandshakeRequest>(&request.body(), version)?;

@@ -46,16 +46,15 @@ pub struct SaslListener {
 }
 
 impl SaslListener {
-    #[must_use]
     pub fn config(&self) -> &SaslServerConfig {
         &self.config
     }
 
     /// Returns the user of an OAUTHBEARER token, if the listener accepts it at `now_ms`. This checks a signature, so it
     /// belongs on the blocking pool.
-    #[must_use]
     pub fn validate_token(&self, token: &Secret, now_ms: i64) -> Option<Authenticated> {
-        let (config, keys) = (self.config.oauthbearer.as_ref()?, self.jwks.as_ref()?.keys());
+        let config = self.config.oauthbearer.as_ref()?;
+        let keys = self.jwks.as_ref()?.keys();
         jwt::validate(token.expose(), &keys, config, now_ms).ok()
     }
 }
@@ -135,7 +134,8 @@ impl Session {
             Err(_) => format!("the client did not complete it within {} s", AUTHENTICATION_TIMEOUT.as_secs()),
         };
         self.listener.metrics.failed_reauthentications.increment();
-        let (user, listener) = (self.user(), &connection.listener.name);
+        let user = self.user();
+        let listener = &connection.listener.name;
         Err(CloseReason::Rejected(format!("re-authentication of {user} failed on listener {listener}: {cause}")))
     }
 
@@ -182,9 +182,10 @@ impl<H: RequestHandler> Driver<'_, H> {
     }
 
     async fn evaluate(&self, exchange: &mut Exchange, frame: &Bytes) -> Step {
-        let credentials = match exchange.needs_scram_credentials() {
-            true => timeout(METADATA_TIMEOUT, self.wait_for_scram_credentials()).await,
-            false => Ok(Arc::default()),
+        let credentials = if exchange.needs_scram_credentials() {
+            timeout(METADATA_TIMEOUT, self.wait_for_scram_credentials()).await
+        } else {
+            Ok(Arc::default())
         };
         // Without an error response, clients retry. They would not retry after SASL_AUTHENTICATION_FAILED.
         let Ok(credentials) = credentials else {

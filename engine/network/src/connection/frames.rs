@@ -131,7 +131,8 @@ impl Progress {
     }
 
     fn record_progress(&mut self) {
-        (self.bytes_since_progress, self.checks_since_progress) = (0, 0);
+        self.bytes_since_progress = 0;
+        self.checks_since_progress = 0;
     }
 
     /// Starts the next check interval and returns the number of bytes that were received in the previous one.
@@ -218,17 +219,20 @@ impl<'a> FrameReader<'a> {
             self.buffer.is_single_frame = true;
             self.progress.record_progress();
         }
-        let (transport, bytes) = (&self.connection.transport, std::mem::take(&mut self.buffer.bytes));
+        let transport = &self.connection.transport;
+        let bytes = std::mem::take(&mut self.buffer.bytes);
         let is_reserved = self.buffer.reservation.is_some();
-        let (result, bytes) = match is_reserved {
-            true => transport.recv_until(bytes, &mut self.progress.timer).await,
-            false => transport.recv(bytes).await,
+        let (result, bytes) = if is_reserved {
+            transport.recv_until(bytes, &mut self.progress.timer).await
+        } else {
+            transport.recv(bytes).await
         };
         self.buffer.bytes = bytes;
         let now = now();
         match result {
             Ok(count @ 1..) => {
-                (self.last_read_bytes, self.last_read_at) = (count, now);
+                self.last_read_bytes = count;
+                self.last_read_at = now;
                 self.progress.record_read(count);
                 self.connection.last_active_at.set(now);
             }
@@ -247,7 +251,8 @@ impl<'a> FrameReader<'a> {
         if buffer.bytes.len() >= LENGTH_BYTES && buffer.bytes.capacity() >= needed {
             return true;
         }
-        let (is_full, is_base) = (buffer.is_full(), buffer.reservation.is_none());
+        let is_full = buffer.is_full();
+        let is_base = buffer.reservation.is_none();
         // The class is still that of the previous frame if the API key has not been received yet.
         let is_regular_produce = self.class == RequestClass::Produce && needed <= REGULAR_REQUEST_BYTES_MAX;
         let wants_read_ahead = is_regular_produce && (is_full || !is_base);

@@ -66,7 +66,8 @@ impl<H: RequestHandler> ResponseWriter<'_, H> {
             next => next.map(Ok),
         })
         .await?;
-        let (ready_at, mut bytes) = (now(), 0);
+        let ready_at = now();
+        let mut bytes = 0;
         loop {
             let (request, response) = next;
             let length = response.length();

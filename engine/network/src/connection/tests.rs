@@ -35,7 +35,8 @@ impl RequestHandler for LargeResponseHandler {
 fn client_that_reads_a_large_response_slowly_is_not_idle() {
     const LENGTH: usize = 8 << 20;
     let world = World::new(1);
-    let (broker, consumer) = (world.machine("broker"), world.machine("consumer"));
+    let broker = world.machine("broker");
+    let consumer = world.machine("consumer");
     let serving = world.spawn_client(&broker, serve_one(LargeResponseHandler(LENGTH), Duration::from_secs(2)));
     world.run_for(Duration::from_millis(10));
     let client = async {
@@ -93,7 +94,8 @@ async fn serve_one(handler: impl RequestHandler, idle_timeout: Duration) {
 #[test]
 fn large_requests_start_only_as_earlier_ones_complete() {
     let world = World::new(1);
-    let (broker, producer) = (world.machine("broker"), world.machine("producer"));
+    let broker = world.machine("broker");
+    let producer = world.machine("producer");
     let started = Rc::new(Cell::new(0));
     let _serving = world.spawn_client(&broker, serve_one(SlowHandler(started.clone()), Duration::from_mins(10)));
     world.run_for(Duration::from_millis(10));
@@ -189,8 +191,11 @@ fn frame(api_key: ApiKey, correlation_id: i32, bytes: usize) -> Bytes {
 
 impl Fixture {
     fn new(budget_bytes: usize) -> Self {
-        let (world, memory, handler) = (World::new(1), RequestMemory::new(budget_bytes), Rc::<EchoHandler>::default());
-        let (broker, clients) = (world.machine("broker"), world.machine("clients"));
+        let world = World::new(1);
+        let memory = RequestMemory::new(budget_bytes);
+        let handler = Rc::<EchoHandler>::default();
+        let broker = world.machine("broker");
+        let clients = world.machine("clients");
         let shards = [(); 2].map(|()| {
             let config = AcceptorConfig {
                 limits: ConnectionLimits { max_request_bytes: 100 << 20, idle_timeout: Duration::from_mins(10) },
@@ -370,6 +375,7 @@ fn ready_produce_responses_share_a_send() {
         fixture.wait_for(&is_done, SECOND);
         fixture.world.operations()
     };
-    let (combined, separate) = (operations(ApiKey::Produce), operations(ApiKey::Metadata));
+    let combined = operations(ApiKey::Produce);
+    let separate = operations(ApiKey::Metadata);
     assert!(combined + 15 < separate, "{combined} and {separate} I/O operations");
 }

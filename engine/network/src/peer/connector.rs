@@ -30,7 +30,6 @@ impl PeerConnector {
     }
 
     /// Creates a client that connects on first use. Its tasks run on the current shard in the given scheduling class.
-    #[must_use]
     pub fn client(&self, address: PeerAddress, class: TaskPriority) -> PeerClient {
         PeerClient::with_connector(address, self.clone(), class)
     }

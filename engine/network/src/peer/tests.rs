@@ -78,11 +78,13 @@ async fn listen() -> Listener {
 #[test]
 fn responses_are_matched_in_any_order_and_in_flight_requests_are_limited() {
     let world = World::new(1);
-    let (server, client) = (world.machine("server"), world.machine("client"));
+    let server = world.machine("server");
+    let client = world.machine("client");
     let count = i32::try_from(IN_FLIGHT_MAX).unwrap() * 3;
     let serving = world.spawn_client(&server, async move {
         let (stream, _) = listen().await.accept().await.unwrap();
-        let (mut buffer, mut pending) = (BytesMut::new(), Vec::new());
+        let mut buffer = BytesMut::new();
+        let mut pending = Vec::new();
         let mut max_pending = 0;
         for _ in 0..count {
             pending.push(read_request(&stream, &mut buffer).await.unwrap());
@@ -120,7 +122,8 @@ fn responses_are_matched_in_any_order_and_in_flight_requests_are_limited() {
 #[test]
 fn request_without_response_times_out_and_the_next_one_reconnects() {
     let world = World::new(2);
-    let (server, client) = (world.machine("server"), world.machine("client"));
+    let server = world.machine("server");
+    let client = world.machine("client");
     let connections = Rc::new(Cell::new(0));
     let accepted = connections.clone();
     let serving = world.spawn_client(&server, async move {
@@ -159,10 +162,12 @@ fn request_without_response_times_out_and_the_next_one_reconnects() {
 #[test]
 fn request_that_times_out_before_it_is_sent_does_not_close_the_connection() {
     let world = World::new(6);
-    let (server, client) = (world.machine("server"), world.machine("client"));
+    let server = world.machine("server");
+    let client = world.machine("client");
     let serving = world.spawn_client(&server, async move {
         let (stream, _) = listen().await.accept().await.unwrap();
-        let (mut buffer, mut pending) = (BytesMut::new(), Vec::new());
+        let mut buffer = BytesMut::new();
+        let mut pending = Vec::new();
         while pending.len() < IN_FLIGHT_MAX {
             pending.push(read_request(&stream, &mut buffer).await.unwrap());
         }
@@ -202,7 +207,8 @@ fn request_that_times_out_before_it_is_sent_does_not_close_the_connection() {
 #[test]
 fn client_connects_once_an_unreachable_peer_starts() {
     let world = World::new(3);
-    let (server, client) = (world.machine("server"), world.machine("client"));
+    let server = world.machine("server");
+    let client = world.machine("client");
     let address = address_of(&server);
     let log = Rc::new(RefCell::new(Vec::new()));
     let failures = log.clone();
@@ -233,7 +239,8 @@ fn client_connects_once_an_unreachable_peer_starts() {
 #[test]
 fn lost_connection_fails_only_in_flight_requests() {
     let world = World::new(4);
-    let (server, client) = (world.machine("server"), world.machine("client"));
+    let server = world.machine("server");
+    let client = world.machine("client");
     let serving = world.spawn_client(&server, async move {
         let listener = listen().await;
         let (stream, _) = listener.accept().await.unwrap();

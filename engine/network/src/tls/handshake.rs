@@ -75,7 +75,9 @@ impl TlsConnector {
     /// Performs the handshake with the server at `host`. In TLS 1.3, a server that rejects the client's certificate
     /// does so afterwards, and the first read fails.
     pub(crate) async fn connect(&self, stream: Stream, host: &str) -> Result<Transport, HandshakeError> {
-        let (endpoint, host, offload) = (self.0.current(), host.to_owned(), Offload::default());
+        let endpoint = self.0.current();
+        let host = host.to_owned();
+        let offload = Offload::default();
         let handshake = offload.run(move || endpoint.connect(&host)).await?;
         let (handshake, received) = complete(&stream, handshake, SERVER_HANDSHAKE_BYTES_MAX, &offload).await?;
         Ok(Transport::encrypted(stream, TlsSession::new(handshake.finish()?, &received)))
@@ -89,7 +91,8 @@ async fn complete(
     bytes_max: usize,
     offload: &Offload,
 ) -> Result<(Handshake, BytesMut), HandshakeError> {
-    let (mut incoming, mut received_bytes) = (BytesMut::new(), 0);
+    let mut incoming = BytesMut::new();
+    let mut received_bytes = 0;
     while !handshake.is_complete() {
         let missing = handshake.missing_bytes(&incoming).map_err(|error| match error {
             rustls::Error::InvalidMessage(_) if received_bytes == incoming.len() => HandshakeError::Plaintext,
@@ -108,7 +111,8 @@ async fn complete(
             let (Ok(count @ 1..), filled) = stream.recv(incoming).await else {
                 return Err(HandshakeError::Disconnected);
             };
-            (incoming, received_bytes) = (filled, received_bytes + count);
+            incoming = filled;
+            received_bytes = received_bytes + count;
             continue;
         }
         let advance = move || {

@@ -91,7 +91,8 @@ struct EndpointState<E> {
 
 impl<E: TlsEndpoint> ReloadableEndpoint<E> {
     pub(crate) async fn load(name: &str, config: &TlsConfig, expiry: &Gauges) -> Result<Arc<Self>, TlsConfigError> {
-        let (files, clock) = (read_files(config).await?, Arc::new(SampledClock::default()));
+        let files = read_files(config).await?;
+        let clock = Arc::new(SampledClock::default());
         let endpoint = Self::decode(config.clone(), files.clone(), clock.clone()).await?;
         let state = EndpointState { endpoint, config: config.clone(), attempted: (config.clone(), Some(files)) };
         let loaded = Self { name: name.to_owned(), clock, expiry: expiry.clone(), state: Mutex::new(state) };

@@ -40,7 +40,8 @@ struct Authority {
 
 impl Authority {
     fn new() -> Self {
-        let (key, mut params) = (KeyPair::generate_for(&PKCS_ED25519).unwrap(), CertificateParams::default());
+        let key = KeyPair::generate_for(&PKCS_ED25519).unwrap();
+        let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         Self { certificate: params.self_signed(&key).unwrap().pem(), issuer: Issuer::new(params, key) }
     }
@@ -104,7 +105,8 @@ impl RequestHandler for EchoHandler {
     crate::connection::without_sasl!();
 
     async fn start(self: &Rc<Self>, request: Request, (): &()) -> LocalFuture<Response> {
-        let (name, body) = (request.principal.name().as_bytes(), request.body());
+        let name = request.principal.name().as_bytes();
+        let body = request.body();
         let length = u32::try_from(4 + name.len() + body.len()).unwrap().to_be_bytes();
         let head = [&length[..], &request.correlation_id.to_be_bytes(), name].concat();
         Box::pin(std::future::ready(Response::Frame(vec![head.into(), body])))
@@ -124,10 +126,14 @@ struct Fixture {
 
 impl Fixture {
     fn new() -> Self {
-        let (world, ca, registry) = (World::new(1), Authority::new(), Registry::new());
-        let (broker, clients) = (world.machine("broker"), world.machine("clients"));
+        let world = World::new(1);
+        let ca = Authority::new();
+        let registry = Registry::new();
+        let broker = world.machine("broker");
+        let clients = world.machine("clients");
         let config = server_config(ca.config(StoreSource::File { path: KEYSTORE.into(), password: None }));
-        let (keystore, metrics) = (ca.keystore("broker"), registry.clone());
+        let keystore = ca.keystore("broker");
+        let metrics = registry.clone();
         let load = async move {
             fs::replace_file(Path::new(KEYSTORE), keystore.into()).await.unwrap();
             NodeSecurity::load(&config, &metrics).await.unwrap()
@@ -186,7 +192,8 @@ fn pipelined_requests_of_all_sizes_carry_the_mapped_principal() {
         fixture.run(async move {
             let peer = Rc::new(peer(tls).await);
             let echo = |length: usize| {
-                let (peer, body) = (peer.clone(), Bytes::from(b"0123456".repeat(length / 7)));
+                let peer = peer.clone();
+                let body = Bytes::from(b"0123456".repeat(length / 7));
                 spawn(TaskPriority::Foreground, async move {
                     let response = peer.call_raw(ApiKey::Produce, body.clone(), LIMIT).await.unwrap();
                     assert!(response[..5] == *b"alice" && response[5..] == body, "{length} bytes");
@@ -206,7 +213,8 @@ fn pipelined_requests_of_all_sizes_carry_the_mapped_principal() {
 #[test]
 fn interrupted_receive_loses_no_part_of_a_record() {
     let fixture = Fixture::new();
-    let (tls, acceptor) = (fixture.client("alice"), fixture.security.listener("TLS").tls.unwrap());
+    let tls = fixture.client("alice");
+    let acceptor = fixture.security.listener("TLS").tls.unwrap();
     let data: Bytes = b"0123456".repeat(100_000).into();
     let sent = data.clone();
     let _server = fixture.world.spawn_client(&fixture.broker, async move {
@@ -219,7 +227,8 @@ fn interrupted_receive_loses_no_part_of_a_record() {
         let connector = load_client(tls).await.inter_broker().tls.clone().unwrap();
         sleep(SECOND).await;
         let transport = connector.connect(Stream::connect("broker", PORT + 1).await.unwrap(), "broker").await.unwrap();
-        let (mut received, mut interruptions) = (Vec::new(), 0);
+        let mut received = Vec::new();
+        let mut interruptions = 0;
         loop {
             match transport.recv_until(BytesMut::with_capacity(3000), sleep(Duration::from_micros(5))).await {
                 (Ok(0), _) => return (received, interruptions),
@@ -272,7 +281,8 @@ fn plaintext_and_oversized_handshakes_fail_at_once_and_port_probes_are_ignored()
 fn stalled_handshakes_are_bounded_and_do_not_lock_out_other_clients() {
     const STALLED: usize = 3 * UNAUTHENTICATED_MAX;
     let fixture = Fixture::new();
-    let (alice, attacker) = (fixture.client("alice"), fixture.world.machine("attacker"));
+    let alice = fixture.client("alice");
+    let attacker = fixture.world.machine("attacker");
     // This connection is the oldest, but it comes from another address.
     let slow = fixture.world.spawn_client(&fixture.clients, async move {
         let connector = load_client(alice).await.inter_broker().tls.clone().unwrap();
@@ -301,7 +311,8 @@ fn stalled_handshakes_are_bounded_and_do_not_lock_out_other_clients() {
 
 #[test]
 fn valid_keystore_replaces_the_certificate_of_new_connections() {
-    let (fixture, new_ca) = (Fixture::new(), Authority::new());
+    let fixture = Fixture::new();
+    let new_ca = Authority::new();
     let old = fixture.client("alice");
     let new = TlsConfig { truststore: Some(inline(&new_ca.certificate)), ..old.clone() };
     let open = fixture.world.spawn_client(&fixture.clients, {
@@ -313,7 +324,8 @@ fn valid_keystore_replaces_the_certificate_of_new_connections() {
             who_am_i(&peer).await
         }
     });
-    let (keystore, other) = (new_ca.keystore("broker"), new_ca.keystore("broker"));
+    let keystore = new_ca.keystore("broker");
+    let other = new_ca.keystore("broker");
     let split = keystore.find("-----BEGIN CERTIFICATE").unwrap();
     fixture.write_keystore([&other[..split], &keystore[split..]].concat());
     assert_eq!((fixture.is_served(&old), fixture.is_served(&new)), (true, false), "the key does not match");

@@ -137,7 +137,8 @@ impl AutoTopicCreator {
         requester: &TopicRequester,
         deadline: Instant,
     ) -> TopicResults {
-        let (api_key, api_version) = (ApiKey::CreateTopics, CREATE_TOPICS_VERSION);
+        let api_key = ApiKey::CreateTopics;
+        let api_version = CREATE_TOPICS_VERSION;
         let client_id = requester.client_id.as_deref().map(Into::into);
         let header = RequestHeader { api_key, api_version, correlation_id: 0, client_id };
         let exchange = async {

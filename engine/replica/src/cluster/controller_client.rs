@@ -151,7 +151,9 @@ fn connect(
     address: &ControllerAddress,
     max_response_bytes: usize,
 ) -> PeerClient {
-    let (host, port, client_id) = (address.host.clone(), address.port, format!("broker-{broker}"));
+    let host = address.host.clone();
+    let port = address.port;
+    let client_id = format!("broker-{broker}");
     connector.client(PeerAddress { host, port, client_id, max_response_bytes }, TaskPriority::Foreground)
 }
 
@@ -202,7 +204,8 @@ impl ControllerClient {
 
     /// Returns the existing connections to `address`, or new ones.
     fn connections_to(&self, address: ControllerAddress) -> Rc<ControllerConnections> {
-        let (voters, selected) = (self.voters.borrow(), self.selected.borrow());
+        let voters = self.voters.borrow();
+        let selected = self.selected.borrow();
         let mut known = voters.iter().chain(&self.configured).chain([&selected.connections]);
         let existing = known.find(|known| known.address == address).cloned();
         existing.unwrap_or_else(|| Rc::new(ControllerConnections::new(&self.connector, self.broker, address)))
@@ -223,7 +226,8 @@ impl ControllerClient {
     ///
     /// A voter that has lost its disk may have founded that cluster, while the rest of the quorum is intact.
     pub(super) fn skip_foreign_controller(&self) -> bool {
-        let (has_others, selected) = (self.voters.borrow().len() > 1, self.selected.borrow().clone());
+        let has_others = self.voters.borrow().len() > 1;
+        let selected = self.selected.borrow().clone();
         self.maybe_fail_over(&selected, Channel::Heartbeat, Ok(true));
         has_others
     }
@@ -285,7 +289,8 @@ impl ControllerClient {
         timeout: Duration,
     ) -> Result<ForwardOutcome, RpcError> {
         let selected = self.selected.borrow().clone();
-        let (peer, prefix) = (&selected.connections.admin, request.first_chunk::<4>().copied().unwrap_or_default());
+        let peer = &selected.connections.admin;
+        let prefix = request.first_chunk::<4>().copied().unwrap_or_default();
         let exchange = async {
             match client.wrap(request.clone()) {
                 Ok(envelope) => peer.call(&envelope, 0, timeout).await.map(ForwardOutcome::from_envelope),
@@ -439,7 +444,8 @@ fn is_not_controller_frame([k0, k1, v0, v1]: [u8; 4], frame: &Bytes) -> Option<b
     fn read<R: Decode + ControllerResponse>(body: &Bytes, version: i16) -> Option<bool> {
         decode_exact::<R>(body, version).ok().map(|response| response.is_not_controller())
     }
-    let (key, version) = (ApiKey::from_wire(i16::from_be_bytes([k0, k1]))?, i16::from_be_bytes([v0, v1]));
+    let key = ApiKey::from_wire(i16::from_be_bytes([k0, k1]))?;
+    let version = i16::from_be_bytes([v0, v1]);
     let response = frame.slice(LENGTH_BYTES.min(frame.len())..);
     let mut reader = Reader::new(&response);
     decode_response_header(&mut reader, key, version).ok()?;

@@ -58,7 +58,8 @@ pub(super) async fn forward_with_retry(
     client: &ForwardedClient,
     timeout: Duration,
 ) -> Option<Bytes> {
-    let (controller, deadline) = (&context.controller, now() + timeout);
+    let controller = &context.controller;
+    let deadline = now() + timeout;
     let has_authorizer = context.config.security.authorizer.is_some();
     let client = &client.clone().with_needs_authorizer(has_authorizer);
     loop {

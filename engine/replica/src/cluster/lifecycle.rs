@@ -352,7 +352,8 @@ impl BrokerLifecycle {
 
     /// Retries until the controller accepts the registration. Returns `None` if the broker is stopping.
     async fn register(&self) -> Option<BrokerEpoch> {
-        let (broker, controller) = (self.context.broker_id(), &self.context.controller);
+        let broker = self.context.broker_id();
+        let controller = &self.context.controller;
         let mut logged = BTreeSet::new();
         loop {
             match self.process_state.get() {
@@ -424,7 +425,8 @@ impl BrokerLifecycle {
     }
 
     fn registration_request(&self) -> BrokerRegistrationRequest {
-        let (config, registration) = (&self.context.config, self.context.registration.get());
+        let config = &self.context.config;
+        let registration = self.context.registration.get();
         // Without a previous epoch and a boot ID, the controller treats the registration as an unclean restart (R3).
         let may_be_clean = !registration.has_unreported_log_loss();
         let previous_epoch = registration.last_retired_epoch().or(self.params.previous_broker_epoch);
@@ -545,14 +547,16 @@ impl BrokerLifecycle {
     /// Returns half the session timeout, which leaves time to retry on a new connection before the session expires.
     /// During a controlled shutdown the timeout is shorter.
     fn heartbeat_timeout(&self) -> Duration {
-        match self.is_stopping() {
-            true => HEARTBEAT_TIMEOUT_MIN,
-            false => (self.context.config.session_timeout / 2).max(HEARTBEAT_TIMEOUT_MIN),
+        if self.is_stopping() {
+            HEARTBEAT_TIMEOUT_MIN
+        } else {
+            (self.context.config.session_timeout / 2).max(HEARTBEAT_TIMEOUT_MIN)
         }
     }
 
     fn heartbeat_request(&self, epoch: BrokerEpoch) -> BrokerHeartbeatRequest {
-        let (image, claims) = (self.context.image.borrow(), self.store_claims.borrow());
+        let image = self.context.image.borrow();
+        let claims = self.store_claims.borrow();
         let claims = claims.iter().filter(|(store, claim)| claim.0 == epoch && !image.stores.contains_key(store));
         let mut unreachable_leaders = self.unreachable_leaders.borrow_mut();
         // Nothing probes a broker after it has been unregistered.
@@ -580,7 +584,8 @@ impl BrokerLifecycle {
         result: Result<BrokerHeartbeatResponse, RpcError>,
         sent_at: Instant,
     ) -> Option<HeartbeatExit> {
-        let (broker, epoch) = (self.context.broker_id(), state.epoch);
+        let broker = self.context.broker_id();
+        let epoch = state.epoch;
         let error = match result {
             Ok(response) => match ErrorCode::from_wire(response.error_code) {
                 ErrorCode::None => return self.on_heartbeat_response(state, &response),
@@ -617,7 +622,8 @@ impl BrokerLifecycle {
         state: &mut HeartbeatState,
         response: &BrokerHeartbeatResponse,
     ) -> Option<HeartbeatExit> {
-        let (broker, epoch) = (self.context.broker_id(), state.epoch);
+        let broker = self.context.broker_id();
+        let epoch = state.epoch;
         self.is_heartbeat_failing.set(false);
         if let Some(since) = state.failing_since.take() {
             info!(%broker, %epoch, outage = ?(now() - since), "heartbeats to the controller have resumed");

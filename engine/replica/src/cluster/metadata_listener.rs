@@ -193,7 +193,8 @@ impl MetadataListener {
             warn!(?scope, name, %error, "ignoring a dynamic config that is invalid on this broker");
         }
         // The values are not logged, because that of an unknown key may be a secret.
-        let (broker, cluster) = (config.dynamic.node.keys(), config.dynamic.cluster.keys());
+        let broker = config.dynamic.node.keys();
+        let cluster = config.dynamic.cluster.keys();
         info!(?broker, ?cluster, "applied the dynamic config");
         self.context.security.reconfigure(&config.security);
         if let Some(combiner) = &self.combiner {
@@ -209,8 +210,9 @@ impl MetadataListener {
             Event::TopicCreated(_) | Event::PartitionsAdded(_) => true,
             Event::PartitionChanged(changed) => {
                 let image = self.context.image.borrow();
-                let (broker, before, after) =
-                    (self.context.broker_id(), image.partition(&changed.key), &changed.partition);
+                let broker = self.context.broker_id();
+                let before = image.partition(&changed.key);
+                let after = &changed.partition;
                 let added_at = |record: &PartitionImage| Some(record.reassignment.as_ref()?.added_at);
                 let is_elected = after.leader == Some(broker)
                     && before.is_none_or(|before| before.leader_epoch < after.leader_epoch);
@@ -221,7 +223,8 @@ impl MetadataListener {
     }
 
     async fn replace_image(&mut self, image: Image, epoch: BrokerEpoch) -> Result<(), MetadataFetchError> {
-        let (received, current) = (image.index, self.current_index());
+        let received = image.index;
+        let current = self.current_index();
         if received < current {
             return Err(MetadataFetchError::StaleImage { received, current });
         }

@@ -114,9 +114,10 @@ impl Registration {
     /// Records that the controller accepted a registration. If it returned the epoch that was being retired, the
     /// retirement continues.
     pub(super) fn on_registered(&mut self, epoch: BrokerEpoch) {
-        self.state = match self.is_retiring() && self.last_epoch() == Some(epoch) {
-            true => RegistrationState::Retiring { epoch },
-            false => RegistrationState::Registered { epoch },
+        self.state = if self.is_retiring() && self.last_epoch() == Some(epoch) {
+            RegistrationState::Retiring { epoch }
+        } else {
+            RegistrationState::Registered { epoch }
         };
     }
 

@@ -38,7 +38,6 @@ pub struct GroupHost {
 }
 
 impl GroupHost {
-    #[must_use]
     pub fn new(replicas: &Rc<ReplicaManager>) -> Self {
         let groups = &replicas.config.groups;
         let config = GroupConfig {

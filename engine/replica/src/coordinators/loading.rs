@@ -49,7 +49,8 @@ pub(super) async fn load<H: CoordinatorHost>(
     while runtime.is_current(id) && runtime.replicas.has_blocked_batches(&partition.key()) {
         sleep(POLL_INTERVAL).await;
     }
-    let (started, end) = (now(), partition.log().log_end_offset());
+    let started = now();
+    let end = partition.log().log_end_offset();
     let mut loader = Loader { partition: &partition, coordinator, skipped: SkippedOffsets::default(), records: 0 };
     loader.replay_below(end, || runtime.is_current(id)).await;
     let elapsed = now() - started;
@@ -107,7 +108,8 @@ impl<M: StateMachine> Loader<'_, M> {
     /// Replays the log up to `end`, for as long as `is_current` holds.
     async fn replay_below(&mut self, end: Offset, is_current: impl Fn() -> bool) {
         let log = self.partition.log();
-        let (mut from, mut failed_reads) = (log.log_start_offset(), 0);
+        let mut from = log.log_start_offset();
+        let mut failed_reads = 0;
         while from < end && is_current() {
             let below = log.written_offset().min(end);
             if from >= below {
@@ -118,7 +120,8 @@ impl<M: StateMachine> Loader<'_, M> {
             match self.replay_next(from..below, failed_reads).await {
                 Ok(reached) => (from, failed_reads) = (reached, 0),
                 Err(error) => {
-                    let (topic, partition) = (self.partition.topic(), self.partition.key().partition);
+                    let topic = self.partition.topic();
+                    let partition = self.partition.key().partition;
                     let code = read_error_code(&error).name();
                     warn!(topic, %partition, code, %error, "failed to read the coordinator's log; retrying");
                     failed_reads += 1;
@@ -145,7 +148,8 @@ impl<M: StateMachine> Loader<'_, M> {
 
     /// Replays the valid batches of a corrupt segment.
     async fn salvage(&mut self, from: Offset) -> Result<Offset, LogError> {
-        let (partition, mut reached) = (self.partition, from);
+        let partition = self.partition;
+        let mut reached = from;
         let replay = |batch: StoredBatch<'_>| {
             self.skipped.add(reached..batch.header.base_offset);
             reached = batch.header.next_offset();
@@ -160,7 +164,8 @@ impl<M: StateMachine> Loader<'_, M> {
         if batch.header.attributes.is_control() {
             return TxnMarker::from_batch(batch.bytes).into_iter().for_each(|one| self.coordinator.replay_marker(one));
         }
-        let (topic, partition) = (self.partition.topic(), self.partition.key().partition);
+        let topic = self.partition.topic();
+        let partition = self.partition.key().partition;
         let producer = if batch.header.attributes.is_transactional() { batch.header.producer } else { None };
         let read = for_each_record(batch.bytes, DECOMPRESSED_BYTES_MAX, |placed| {
             let Some(key) = placed.record.key.map(Bytes::copy_from_slice) else { return };

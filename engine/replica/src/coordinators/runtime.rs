@@ -105,7 +105,6 @@ pub struct CoordinatorRuntime<H: CoordinatorHost> {
 }
 
 impl<H: CoordinatorHost> CoordinatorRuntime<H> {
-    #[must_use]
     pub fn new(host: H, replicas: Rc<ReplicaManager>, shards: Arc<[Sender<CoordinatorRequest<H::Machine>>]>) -> Self {
         Self {
             host,
@@ -228,7 +227,8 @@ impl<H: CoordinatorHost> CoordinatorRuntime<H> {
         let Some(led) = partitions.get_mut(&id.key).filter(|led| led.id == id) else { return };
         let Some(coordinator) = &mut led.coordinator else { return };
         let effects = operation(coordinator, Clock { now: now().as_duration(), wall_ms: wall_clock_ms() });
-        let (deadline, epoch) = (coordinator.next_deadline(), led.epoch);
+        let deadline = coordinator.next_deadline();
+        let epoch = led.epoch;
         drop(partitions);
         if deadline.is_some_and(|deadline| self.timer.get().is_none_or(|timer| deadline < timer)) {
             self.deadline_changed.notify();
@@ -268,7 +268,8 @@ impl<H: CoordinatorHost> CoordinatorRuntime<H> {
     /// Submits the append immediately, which preserves the order of appends, and waits for the commit in a separate
     /// task.
     fn append(self: &Rc<Self>, id: CoordinatorId, append: &Append<<H::Machine as StateMachine>::Record>) {
-        let (runtime, number) = (self.clone(), append.number);
+        let runtime = self.clone();
+        let number = append.number;
         let committed = writer::append_to_log(&self.replicas, id.key, append);
         spawn(TaskPriority::Foreground, async move {
             let result = committed.await;

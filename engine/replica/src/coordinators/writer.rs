@@ -61,7 +61,8 @@ fn build_batches(
             .transactional(),
         AppendKind::Marker { marker, .. } => return Ok(vec![marker.to_batch(timestamp_ms)]),
     };
-    let (mut batch, mut batches) = (empty.clone(), Vec::new());
+    let mut batch = empty.clone();
+    let mut batches = Vec::new();
     for record in records {
         let key = record.key().map_err(|_| ErrorCode::UnknownServerError)?;
         let value = record.value().map_err(|_| ErrorCode::UnknownServerError)?;

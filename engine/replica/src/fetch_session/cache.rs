@@ -109,7 +109,9 @@ impl FetchSessionCache {
         principal: &Rc<Principal>,
         now: Instant,
     ) -> Result<(FetchKind, ConsumerSession), ErrorCode> {
-        let (id, epoch, uses_topic_ids) = (request.session_id(), request.session_epoch(), version >= TOPIC_IDS_FROM);
+        let id = request.session_id();
+        let epoch = request.session_epoch();
+        let uses_topic_ids = version >= TOPIC_IDS_FROM;
         if epoch == INITIAL_EPOCH || epoch == FINAL_EPOCH {
             if self.slots.get(&id).is_some_and(|slot| slot.owner == *principal) {
                 self.remove(id);
@@ -162,8 +164,11 @@ impl FetchSessionCache {
             FetchKind::Full { uses_topic_ids }
                 if self.reserve_partitions(&session, now) && self.reserve_slot(session.len(), principal, now) =>
             {
-                let (id, epoch, partitions) = (self.unused_id(random), next_epoch(INITIAL_EPOCH), session.len());
-                let (session, owner) = (Some(session), principal.clone());
+                let id = self.unused_id(random);
+                let epoch = next_epoch(INITIAL_EPOCH);
+                let partitions = session.len();
+                let session = Some(session);
+                let owner = principal.clone();
                 self.insert(
                     id,
                     Slot { session, owner, epoch, uses_topic_ids, partitions, created_at: now, last_used: now },

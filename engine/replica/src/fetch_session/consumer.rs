@@ -78,7 +78,8 @@ impl ConsumerSession {
     pub(super) fn update(&mut self, request: &FetchView) {
         let rack = Some(request.rack_id()).filter(|rack| !rack.is_empty());
         if (self.isolation, self.rack.as_deref()) != (request.isolation(), rack) {
-            (self.isolation, self.rack) = (request.isolation(), rack.map(Arc::from));
+            self.isolation = request.isolation();
+            self.rack = rack.map(Arc::from);
             self.waiter.mark(self.partitions.keys().copied());
         }
         let mut updated = Vec::with_capacity(request.partition_count());
@@ -125,7 +126,8 @@ impl ConsumerSession {
         let changed = self.waiter.take_changed().into_iter();
         let mut changed: Vec<_> = changed.filter_map(|index| Some((index, self.partitions.get(&index)?))).collect();
         changed.sort_unstable_by_key(|(_, partition)| partition.position);
-        let (mut reads, mut rejected) = (Vec::with_capacity(changed.len()), Vec::new());
+        let mut reads = Vec::with_capacity(changed.len());
+        let mut rejected = Vec::new();
         for (index, CachedPartition { topic, params, .. }) in changed {
             match resolve(topic.as_topic_ref(), params.index) {
                 Ok(key) => reads.push(PartitionRead {

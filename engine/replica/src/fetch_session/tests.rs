@@ -88,7 +88,8 @@ impl Broker {
         let header =
             RequestHeader { api_key: ApiKey::Fetch, api_version: self.version, correlation_id: 1, client_id: None };
         let frame = encode_request(&header, request).unwrap().slice(LENGTH_BYTES..);
-        let (mut reader, mut view) = (Reader::new(&frame), FetchView::new());
+        let mut reader = Reader::new(&frame);
+        let mut view = FetchView::new();
         RequestHeader::decode(&mut reader).unwrap();
         view.decode(&frame, reader.position(), self.version).unwrap();
         self.cache.begin_fetch(&view, self.version, &self.principal, Instant::from_duration(self.now))
@@ -199,7 +200,8 @@ fn request_that_does_not_continue_its_session_is_rejected() {
 #[test]
 fn full_cache_evicts_unused_sessions_and_old_smaller_ones() {
     let mut broker = Broker::new(2);
-    let (unused, small) = (broker.open(50), broker.open(2));
+    let unused = broker.open(50);
+    let small = broker.open(2);
     broker.now = EVICTION_AGE;
     broker.resume(small, 1).unwrap();
     assert_eq!(broker.open(100), NO_SESSION_ID, "both sessions are recent");
@@ -220,7 +222,8 @@ fn full_cache_evicts_unused_sessions_and_old_smaller_ones() {
 fn cached_partitions_are_bounded() {
     let mut broker = Broker::new(9);
     broker.cache.partitions_max = 10;
-    let (first, second) = (broker.open(6), broker.open(3));
+    let first = broker.open(6);
+    let second = broker.open(3);
     assert_eq!(broker.open(2), NO_SESSION_ID);
     assert_eq!(broker.fetch(&request(second, 1, 3..4)).unwrap().id, second);
     assert_eq!(broker.fetch(&request(second, 2, 4..5)).unwrap_err(), ErrorCode::FetchSessionIdNotFound);
@@ -229,15 +232,18 @@ fn cached_partitions_are_bounded() {
     assert_eq!(broker.resume(first, 1), Err(ErrorCode::FetchSessionIdNotFound));
     assert_eq!(broker.metrics(), [1, 10, 2]);
 
-    let (mut broker, mut oversized) = (Broker::new(9), request(0, 0, 0..1));
-    (broker.version, oversized.topics[0].topic) = (12, "x".repeat(250));
+    let mut broker = Broker::new(9);
+    let mut oversized = request(0, 0, 0..1);
+    broker.version = 12;
+    oversized.topics[0].topic = "x".repeat(250);
     assert_eq!(broker.fetch(&oversized).unwrap().id, NO_SESSION_ID);
 }
 
 #[test]
 fn replica_session_reads_updated_unfinished_and_due_partitions() {
     let partition = |index| SessionPartition::new(key(index), None, Offset::ZERO, FollowerFetchState::default());
-    let (mut session, mut number) = (ReplicaSession::begin((0..5).map(partition).collect(), 1), 0);
+    let mut session = ReplicaSession::begin((0..5).map(partition).collect(), 1);
+    let mut number = 0;
     // Partition 1 has a deadline. Partitions 2 and 3 have more records than fit, and the first to be read is served.
     let mut fetch = |broker_epoch, changes: &[(u32, bool)], second| {
         number += 1;
@@ -245,7 +251,8 @@ fn replica_session_reads_updated_unfinished_and_due_partitions() {
             let state = Some(FollowerFetchState { is_paused, ..FollowerFetchState::default() });
             PartitionDelta { index, offset_delta: OffsetDelta::ZERO, state }
         };
-        let (sequence, wants) = (FetchSequence { session: 1, number }, FetchPreference::Bytes);
+        let sequence = FetchSequence { session: 1, number };
+        let wants = FetchPreference::Bytes;
         let replica = FetchReplica { id: BrokerId::new(2), epoch: Some(BrokerEpoch::new(broker_epoch)) };
         session.apply(replica, &WalRequest { sequence, wants, changes: changes.iter().map(change).collect() }).unwrap();
         let reads = session.take_reads(1, Instant::from_duration(Duration::from_secs(second)));

@@ -145,7 +145,8 @@ impl ReplicationCosts {
         metrics.publish_costs(&costs);
         let wal = costs.iter().filter(|(category, _)| category.is_caused_by_wal()).map(|(_, dollars)| dollars);
         advance_to(&metrics.wal_dollars, to_nanodollars(wal.sum()));
-        let (bytes, (priced_bytes, dollars)) = (metrics.avoided_bytes.value(), self.avoided);
+        let bytes = metrics.avoided_bytes.value();
+        let (priced_bytes, dollars) = self.avoided;
         self.avoided = (bytes, dollars + prices.cross_zone(bytes.saturating_sub(priced_bytes)));
         advance_to(&metrics.avoided_dollars, to_nanodollars(self.avoided.1));
         let elapsed = now() - self.started_at;
@@ -200,7 +201,8 @@ mod tests {
 
     #[test]
     fn new_price_applies_only_to_later_usage() {
-        let (registry, mut ledger) = (Registry::new(), CostLedger::new(PricedStore::Wal));
+        let registry = Registry::new();
+        let mut ledger = CostLedger::new(PricedStore::Wal);
         let metrics = CostMetrics::new(&registry);
         let mut total = |source: &'static str, puts_1000, puts| {
             let prices = Prices { source: source.into(), puts_1000, ..Prices::default() };
@@ -215,7 +217,8 @@ mod tests {
 
     #[test]
     fn request_metrics_mirror_the_store_by_purpose() {
-        let (registry, store) = (Registry::new(), StoreMetrics::default());
+        let registry = Registry::new();
+        let store = StoreMetrics::default();
         let costs = CostMetrics::new(&registry);
         store.record_attempt(Verb::Put, StatusClass::Success);
         costs.publish_requests(&store);

@@ -108,14 +108,16 @@ mod tests {
     }
 
     fn add(waiters: &mut AckWaiters, listener: &Rc<Recorder>, index: usize, offset: i64) {
-        let (zero, end_offset) = (Offset::ZERO, Offset::new(offset));
+        let zero = Offset::ZERO;
+        let end_offset = Offset::new(offset);
         let ack = ProduceAck { base_offset: zero, end_offset, log_append_time_ms: None, log_start_offset: zero };
         waiters.add(end_offset, AckWaiter::Batch { listener: listener.clone(), index, ack });
     }
 
     #[test]
     fn waiter_completes_at_its_own_offset_even_if_added_out_of_order() {
-        let (mut waiters, listener) = (AckWaiters::default(), Rc::new(Recorder::default()));
+        let mut waiters = AckWaiters::default();
+        let listener = Rc::new(Recorder::default());
         for (index, offset) in [10, 30, 20].into_iter().enumerate() {
             add(&mut waiters, &listener, index, offset);
         }
@@ -126,7 +128,8 @@ mod tests {
 
     #[test]
     fn expired_waiters_of_a_stalled_partition_do_not_accumulate() {
-        let (mut waiters, waiting) = (AckWaiters::default(), Rc::new(Recorder::default()));
+        let mut waiters = AckWaiters::default();
+        let waiting = Rc::new(Recorder::default());
         let expired = Rc::new(Recorder { has_expired: true, ..Recorder::default() });
         add(&mut waiters, &waiting, 0, 1);
         (0..1000).for_each(|index| add(&mut waiters, &expired, index, 1));

@@ -33,7 +33,6 @@ impl FetchWaiter {
     }
 
     /// Empties the set and returns its indexes in ascending order.
-    #[must_use]
     pub fn take_changed(&self) -> Vec<usize> {
         let mut indexes = {
             let mut changes = self.lock();
@@ -103,7 +102,8 @@ impl FetchSubscribers {
     /// No subscriber is evicted at the limit, because the fetches of an idle partition would keep waking each other.
     pub(super) fn subscribe(&mut self, waiter: &FetchWaiter, index: usize) {
         if let Some(subscription) = self.find(waiter) {
-            (subscription.index, subscription.reported) = (index, Reported::Nothing);
+            subscription.index = index;
+            subscription.reported = Reported::Nothing;
             return;
         }
         if self.0.len() >= self.0.capacity().min(SUBSCRIPTIONS_MAX) {
@@ -162,7 +162,8 @@ mod tests {
 
     #[test]
     fn change_is_reported_once_per_read() {
-        let (mut subscribers, waiter) = (FetchSubscribers::default(), FetchWaiter::default());
+        let mut subscribers = FetchSubscribers::default();
+        let waiter = FetchWaiter::default();
         subscribers.subscribe(&waiter, 7);
         subscribers.mark_all();
         assert_eq!(take(&waiter), (false, vec![7]));

@@ -391,7 +391,8 @@ impl Follower {
                     self.record_copied(replica, slice.bytes.len(), source);
                 }
                 let Some(next) = self.state.take_ready() else { return };
-                (slice, source) = (next, Source::RemoteWal);
+                slice = next;
+                source = Source::RemoteWal;
             } else {
                 self.stalled = Some((slice, source));
                 return;

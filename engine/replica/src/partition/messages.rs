@@ -53,13 +53,11 @@ pub struct PartitionError {
 }
 
 impl PartitionError {
-    #[must_use]
     pub fn code(code: ErrorCode) -> Self {
         Self { code, message: None, record_errors: Vec::new(), current_leader: None }
     }
 
     /// Creates an error with a message, which is truncated if it is too long.
-    #[must_use]
     pub fn with_message(code: ErrorCode, message: impl Into<String>) -> Self {
         let mut message = message.into();
         message.truncate(message.floor_char_boundary(ERROR_MESSAGE_BYTES_MAX));
@@ -80,7 +78,6 @@ pub struct RemoteClient {
 
 impl RemoteClient {
     /// Converts the names to label values.
-    #[must_use]
     pub fn new(principal: &str, client_id: &str, quota: Option<Quota>) -> Self {
         let label = |name: &str| Box::<str>::from(label_value(Some(name.as_bytes())));
         Self { principal: label(principal), client_id: label(client_id), quota }
@@ -173,7 +170,6 @@ pub struct FetchPartitionData {
 }
 
 impl FetchPartitionData {
-    #[must_use]
     pub fn error(request_index: usize, error: ErrorCode) -> Self {
         Self {
             request_index,
@@ -189,7 +185,6 @@ impl FetchPartitionData {
         }
     }
 
-    #[must_use]
     pub fn record_bytes(&self) -> usize {
         self.records.iter().map(Bytes::len).sum()
     }
@@ -226,7 +221,6 @@ pub enum ReadStatus {
 
 impl ConsumerReadResult {
     /// Returns whether the consumer has to act on this result, so that the fetch must not wait for more records.
-    #[must_use]
     pub fn must_respond_now(&self) -> bool {
         self.data.error != ErrorCode::None
             || self.data.preferred_replica.is_some()
@@ -268,13 +262,11 @@ pub enum NextRead {
 
 impl ReplicaReadResult {
     /// Returns whether the follower has to act on this result, so that the fetch must not wait.
-    #[must_use]
     pub fn must_respond_now(&self) -> bool {
         self.needs_partition_entry() || !self.references.is_empty()
     }
 
     /// Returns whether the response needs a Kafka partition entry. Offsets and references go into its remote WAL field.
-    #[must_use]
     pub fn needs_partition_entry(&self) -> bool {
         self.data.error != ErrorCode::None || self.data.diverging_epoch.is_some() || !self.data.records.is_empty()
     }

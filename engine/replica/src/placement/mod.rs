@@ -33,20 +33,17 @@ impl Placement {
     ///
     /// # Panics
     /// Panics if `shards` is zero.
-    #[must_use]
     pub fn new(shards: usize) -> Self {
         assert!(shards > 0, "a broker has at least one shard");
         Self { shards, owners: Arc::default() }
     }
 
-    #[must_use]
     pub fn shard_count(&self) -> usize {
         self.shards
     }
 
     /// Returns the shard that handles the requests for a partition. A partition without a replica on this broker is not
     /// assigned, and a hash selects the shard that rejects its requests.
-    #[must_use]
     pub fn owner(&self, key: &TopicIdPartition) -> ShardId {
         self.assigned(key).unwrap_or_else(|| {
             let crc = crc32c::crc32c(key.topic_id.as_bytes());
@@ -78,7 +75,6 @@ impl Placement {
     }
 
     /// Returns the shard that runs the fetcher for a leader broker.
-    #[must_use]
     pub fn fetcher(&self, leader: BrokerId) -> ShardId {
         ShardId::new(usize::try_from(leader.get()).expect("broker ids are not negative") % self.shards)
     }
@@ -89,12 +85,10 @@ impl Placement {
 pub struct ShardId(usize);
 
 impl ShardId {
-    #[must_use]
     pub fn new(index: usize) -> Self {
         Self(index)
     }
 
-    #[must_use]
     pub fn index(self) -> usize {
         self.0
     }

@@ -28,7 +28,6 @@ pub struct DownloadRequest {
 
 impl DownloadRequest {
     /// Returns the entry for a partition, if it accepts slices.
-    #[must_use]
     pub fn recipient(&self, key: &TopicIdPartition) -> Option<SliceRecipient> {
         let index = self.recipients.binary_search_by_key(key, |recipient| recipient.initial.key).ok()?;
         self.recipients[index].current()

@@ -201,7 +201,8 @@ mod tests {
         let fresh = entry(number, random.within(0..1 << 40));
         let known = entries.iter().map(|entry| entry.fetch_state.clone()).find(|known| known.key == fresh.key);
         let Some(mut fetch_state) = known else { return entries.follow(fresh) };
-        let (key, generation) = (fetch_state.key, fetch_state.generation);
+        let key = fetch_state.key;
+        let generation = fetch_state.generation;
         let above = |offset: Offset, by| offset.advance(OffsetDelta::new(by));
         match random.within(0..20) {
             0 => return entries.unfollow(&key, generation),
@@ -228,7 +229,8 @@ mod tests {
         for seed in 0..300 {
             let mut random = Random::seeded(seed);
             let mut entries = FetchedPartitions::default();
-            let (mut follower, mut leader) = (ReplicaFetchSession::default(), LeaderSession::default());
+            let mut follower = ReplicaFetchSession::default();
+            let mut leader = LeaderSession::default();
             for number in 1..60 {
                 mutate(&mut entries, &mut random);
                 if !follower.matches(&entries) {

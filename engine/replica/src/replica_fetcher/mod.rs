@@ -84,7 +84,6 @@ impl ReplicaListener for ReplicaFetcherManager {
 }
 
 impl ReplicaFetcherManager {
-    #[must_use]
     pub fn new(
         replicas: Rc<ReplicaManager>,
         downloads: Option<Sender<Vec<DownloadRequest>>>,

@@ -53,7 +53,8 @@ impl FetchedPartitions {
 
     /// Adds a partition or replaces its state, unless the state belongs to an earlier generation.
     pub(super) fn follow(&mut self, fetch_state: PartitionFetchState) {
-        let (key, backoff) = (fetch_state.key, Backoff::new(INITIAL_PARTITION_BACKOFF, MAX_PARTITION_BACKOFF));
+        let key = fetch_state.key;
+        let backoff = Backoff::new(INITIAL_PARTITION_BACKOFF, MAX_PARTITION_BACKOFF);
         let PartitionFetchState { has_pending_write, is_throttled, .. } = fetch_state;
         match self.entries.get_mut(&key) {
             Some(entry) if entry.fetch_state.generation > fetch_state.generation => return,

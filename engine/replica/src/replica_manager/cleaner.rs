@@ -184,7 +184,8 @@ impl LogCleaner {
         self.set_gauge(&metrics.buffer_utilization_percent, key_map_percent);
         self.set_gauge(&metrics.recopy_percent, 100 * bytes_after / bytes_before.max(1));
         self.set_gauge(&metrics.clean_time_secs, elapsed.as_secs());
-        let (topic, partition) = (partition.topic(), partition.key().partition);
+        let topic = partition.topic();
+        let partition = partition.key().partition;
         info!(topic, %partition, %first_dirty, bytes_before, bytes_after, key_map_percent, ?elapsed, "compacted log");
     }
 

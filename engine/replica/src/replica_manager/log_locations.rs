@@ -194,7 +194,9 @@ mod tests {
 
     #[test]
     fn missing_log_is_lost_only_if_every_directory_could_be_read() {
-        let (deleted, current, missing) = (replica(1, 0), replica(2, 0), replica(2, 1));
+        let deleted = replica(1, 0);
+        let current = replica(2, 0);
+        let missing = replica(2, 1);
         for (origin, failure) in
             [(LogDirOrigin::New, ReplicaFailure::Lost), (LogDirOrigin::Unreadable, ReplicaFailure::Offline)]
         {

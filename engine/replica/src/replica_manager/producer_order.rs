@@ -131,7 +131,8 @@ mod tests {
     const CODE: ErrorCode = ErrorCode::NotLeaderOrFollower;
 
     fn batch(id: i64, epoch: i16, sequence: i32) -> Option<BatchProducer> {
-        let (id, epoch) = (ProducerId::new(id), ProducerEpoch::new(epoch));
+        let id = ProducerId::new(id);
+        let epoch = ProducerEpoch::new(epoch);
         Some(BatchProducer { id, epoch, base_sequence: Some(sequence) })
     }
 

@@ -25,7 +25,6 @@ pub struct ShutdownProgress(Arc<AtomicU64>);
 
 impl ShutdownProgress {
     /// Returns the number of logs that all shards have closed so far.
-    #[must_use]
     pub fn closed_logs(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }

@@ -36,7 +36,6 @@ impl BucketState {
     }
 
     /// Returns whether a download from this bucket should be attempted.
-    #[must_use]
     pub fn is_usable(&self, bucket: u8, now: Instant) -> bool {
         now.as_nanos() >= self.breaker_open_until[usize::from(bucket)].load(Ordering::Relaxed)
     }
@@ -64,7 +63,6 @@ impl BucketState {
     ///
     /// `own` is the partition's current reservation. A partition never gets more than it leaves for the others, so a
     /// busy one cannot take the whole budget.
-    #[must_use]
     pub fn try_reserve(&self, bytes: usize, own: usize, bytes_max: usize) -> bool {
         let fits = |reserved: usize| {
             let after = reserved + bytes;
@@ -86,7 +84,6 @@ impl BucketState {
     }
 
     /// Returns whether a partition with `own` reserved bytes may reserve more.
-    #[must_use]
     pub fn has_capacity(&self, own: usize, bytes_max: usize) -> bool {
         self.reserved_bytes.load(Ordering::Relaxed) + own < bytes_max
     }
@@ -98,7 +95,8 @@ mod tests {
 
     #[test]
     fn bucket_failures_are_independent() {
-        let (state, now) = (BucketState::default(), Instant::from_duration(Duration::from_secs(5)));
+        let state = BucketState::default();
+        let now = Instant::from_duration(Duration::from_secs(5));
         state.set_unavailable_until(1, Duration::from_secs(6));
         assert_eq!([0, 1, 2].map(|bucket| state.is_usable(bucket, now)), [true, false, true]);
         state.set_available(1);

@@ -137,7 +137,8 @@ impl ShardContext {
     /// Derives the config of a local log from that of its topic.
     pub(crate) fn log_config(&self, topic: &TopicConfig) -> LogConfig {
         let RetentionLimits { bytes, age } = topic.local_retention_limits();
-        let (mut retention, mut segment_age) = (RetentionConfig { bytes, age }, jittered_segment_age(topic));
+        let mut retention = RetentionConfig { bytes, age };
+        let mut segment_age = jittered_segment_age(topic);
         if let Some(read_replica_retention) = self.config.wal.read_replica_retention {
             // A read replica keeps records only briefly, so its segments must roll in time to be deleted.
             retention.age = Some(retention.age.map_or(read_replica_retention, |age| age.min(read_replica_retention)));
@@ -237,7 +238,8 @@ mod tests {
     fn jitter_shortens_the_segment_age_by_less_than_both_configs() {
         let world = World::new(1);
         let ages = |age_ms, jitter_ms| {
-            let (segment_age, segment_jitter) = (Duration::from_millis(age_ms), Duration::from_millis(jitter_ms));
+            let segment_age = Duration::from_millis(age_ms);
+            let segment_jitter = Duration::from_millis(jitter_ms);
             let topic = TopicConfig { segment_age, segment_jitter, ..TopicConfig::default() };
             (0..100).map(|_| jittered_segment_age(&topic).as_millis()).collect::<BTreeSet<_>>()
         };

@@ -81,13 +81,11 @@ pub struct LogDirState {
 }
 
 impl LogDirState {
-    #[must_use]
     pub fn new(path: PathBuf) -> Self {
         Self::with_contents(path, LogDirContents::default())
     }
 
     /// Returns the state of a log directory that has just been read.
-    #[must_use]
     pub fn with_contents(path: PathBuf, at_startup: LogDirContents) -> Self {
         Self {
             path,
@@ -150,7 +148,6 @@ pub struct LogDirs {
 
 impl LogDirs {
     /// Combines the directories. `fatal_error` is raised when the last of them fails.
-    #[must_use]
     pub fn new(dirs: Vec<LogDirState>, fatal_error: Signal) -> Arc<Self> {
         Arc::new(Self {
             dirs,

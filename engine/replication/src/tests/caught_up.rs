@@ -92,7 +92,8 @@ fn caught_up_follower_stays_in_isr_while_idle() {
 
 #[test]
 fn idle_follower_was_caught_up_at_the_last_fetch_of_its_session() {
-    let (mut leader, session) = (LeaderState::new(leadership(&[OTHER], 100), ms(0)), SessionClock::default());
+    let mut leader = LeaderState::new(leadership(&[OTHER], 100), ms(0));
+    let session = SessionClock::default();
     let request = checked(fetch(OTHER, (1, 1), 100), &leader, 100);
     leader.on_follower_fetch(&request, ms(10));
     leader.set_follower_session(OTHER, &session);

@@ -68,7 +68,8 @@ impl Fixture {
 
     /// Compares a lookup at `from` with the model, and returns the slice counts of the index and the model.
     fn compare_lookup(&self, key: TopicIdPartition, from: i64) -> (usize, usize) {
-        let (found, expected) = (self.index.references_from(key, at(from)), self.model(key, from));
+        let found = self.index.references_from(key, at(from));
+        let expected = self.model(key, from);
         let mut count = 0;
         for (found, expected) in found.zip(&expected) {
             let facts = |slice: &IndexedSlice| (slice.object, slice.base, slice.next, slice.leader_epoch);
@@ -98,7 +99,8 @@ fn distinct(slice: IndexedSlice) -> IndexedSlice {
 #[test]
 fn compact_slices_match_model_for_any_publication_order() {
     for seed in 0..30 {
-        let (mut fixture, mut rng) = (Fixture::new(64 << 10), TestRng::new(seed));
+        let mut fixture = Fixture::new(64 << 10);
+        let mut rng = TestRng::new(seed);
         for sequence in 0..400 {
             fixture.put(sequence, &mut rng);
         }
@@ -116,7 +118,8 @@ fn compact_slices_match_model_for_any_publication_order() {
 #[test]
 fn truncated_slices_are_never_returned() {
     for seed in 0..10 {
-        let (mut fixture, mut rng) = (Fixture::new(64 << 10), TestRng::new(seed));
+        let mut fixture = Fixture::new(64 << 10);
+        let mut rng = TestRng::new(seed);
         for sequence in 0..300 {
             fixture.put(sequence, &mut rng);
         }
@@ -144,7 +147,8 @@ fn truncated_slices_are_never_returned() {
 
 #[test]
 fn thousand_objects_of_hundred_partitions_fit_in_256_kib() {
-    let (epochs, bytes_max) = (one_epoch(), 256 << 10);
+    let epochs = one_epoch();
+    let bytes_max = 256 << 10;
     let log_range = LocalLogRange { local_start: Offset::ZERO, log_end_offset: at(i64::MAX), epochs: &epochs };
     let mut index = WalIndex::new(ME, bytes_max);
     for number in 0..100 {

@@ -62,7 +62,8 @@ fn logs_converge_after_any_sequence_of_leaders() {
             let mut rng = TestRng::new(seed);
             let mut logs = vec![Log::default(); 3];
             let mut epoch = 0;
-            let (mut leader, mut epoch_start) = (0, 0);
+            let mut leader = 0;
+            let mut epoch_start = 0;
             for _ in 0..60 {
                 match rng.below(6) {
                     0 => {

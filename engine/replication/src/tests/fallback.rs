@@ -14,7 +14,8 @@ const END: i64 = 300;
 fn leader(rng: &mut TestRng) -> Case {
     let mut case = Case::new(END);
     case.upload().on_enqueued(at(END), ms(0));
-    let (mut base, mut sequence) = (0, 0);
+    let mut base = 0;
+    let mut sequence = 0;
     while base < END {
         let next = END.min(base + 1 + i64::try_from(rng.below(20)).expect("should fit in i64"));
         if rng.below(4) == 0 {
@@ -22,7 +23,8 @@ fn leader(rng: &mut TestRng) -> Case {
         } else {
             case.publish(slice(sequence, base, next));
         }
-        (base, sequence) = (next, sequence + 1);
+        base = next;
+        sequence = sequence + 1;
     }
     case
 }

@@ -336,7 +336,8 @@ fn gets_eighty_megabytes_in_parts(end: u32) {
     for number in 0..10 {
         case.publish(megabytes(number, i64::try_from(number).expect("should fit in i64") * 10));
     }
-    let (mut sent, mut stored) = (0, 0);
+    let mut sent = 0;
+    let mut stored = 0;
     for request in 1..40 {
         let mut budget = ResponseBudget::new(1 << 20);
         match case.handle_fetch_within(fetch(OTHER, (1, request), stored), request, &mut budget) {

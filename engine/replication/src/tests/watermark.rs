@@ -49,7 +49,8 @@ fn stale_fetches_are_ignored() {
 #[test]
 fn object_mode_high_watermark_waits_for_bucket_and_local_write_only() {
     let mut start = leadership(&[OTHER], 8);
-    (start.min_insync, start.isr) = (2, vec![ME]);
+    start.min_insync = 2;
+    start.isr = vec![ME];
     start.ack_rule = AckRule::Objects { uploaded_offset: at(5) };
     let mut leader = LeaderState::new(start, ms(0));
     assert_eq!(leader.high_watermark(), at(5), "records uploaded by an earlier leader are committed");

@@ -52,7 +52,8 @@ impl<'a> AclLookup<'a> {
         if on_all.denied.contains(operation) {
             return false;
         }
-        let (acls, resource_type) = (self.acls, self.probe.resource_type);
+        let acls = self.acls;
+        let resource_type = self.probe.resource_type;
         self.set_probe("", PatternType::Literal);
         acls.range(&self.probe..).take_while(|acl| acl.resource_type == resource_type).any(|acl| {
             let is_allowed = acl.permission == Permission::Allow
@@ -144,7 +145,6 @@ impl Matches {
 
 /// Formats an address as Java does, because Kafka compares hosts as text. An IPv6 address has all its eight groups, and
 /// an IPv4 client of an IPv6 socket has its IPv4 address.
-#[must_use]
 pub fn host_text(address: IpAddr) -> String {
     match address.to_canonical() {
         IpAddr::V4(address) => address.to_string(),

@@ -42,7 +42,6 @@ pub struct Authorizer {
 }
 
 impl Authorizer {
-    #[must_use]
     pub fn new(config: AuthorizerConfig) -> Self {
         Self { config, cache: RefCell::default() }
     }
@@ -50,7 +49,6 @@ impl Authorizer {
     /// Returns the operations that `requester` may perform on a resource.
     ///
     /// A repeated check costs one hash lookup. Any other takes logarithmic time in the number of ACLs.
-    #[must_use]
     pub fn allowed_operations(
         &self,
         acls: &Arc<Acls>,
@@ -74,7 +72,6 @@ impl Authorizer {
     /// Returns whether there is any resource of a type on which `requester` may perform `operation` (KIP-679).
     ///
     /// As in Kafka, this may read all ACLs of the type, and disregards the operations that they only imply.
-    #[must_use]
     pub fn is_allowed_on_any(
         &self,
         acls: &Arc<Acls>,

@@ -16,7 +16,6 @@ impl OperationSet {
     }
 
     /// Returns the operations that apply to a type of resource.
-    #[must_use]
     pub fn supported_by(resource_type: ResourceType) -> Self {
         use AclOperation::{
             Alter, AlterConfigs, ClusterAction, Create, CreateTokens, Delete, Describe, DescribeConfigs,
@@ -50,13 +49,11 @@ impl OperationSet {
         }
     }
 
-    #[must_use]
     pub fn contains(self, operation: AclOperation) -> bool {
         self.0 & (1 << operation as u16) != 0
     }
 
     /// Returns the value of an `authorized_operations` field for a resource of the given type.
-    #[must_use]
     pub fn to_wire(self, resource_type: ResourceType) -> i32 {
         i32::from(self.0 & Self::supported_by(resource_type).0)
     }

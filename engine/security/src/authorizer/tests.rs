@@ -24,7 +24,9 @@ const ADDRESSES: [(&str, &str); 4] = [
 ];
 
 fn acl(permission: Permission, operation: AclOperation, pattern_type: PatternType, name: &str) -> AclBinding {
-    let (resource_name, principal, host) = (name.to_owned(), "User:a".to_owned(), "*".to_owned());
+    let resource_name = name.to_owned();
+    let principal = "User:a".to_owned();
+    let host = "*".to_owned();
     AclBinding { resource_type: Topic, resource_name, pattern_type, principal, host, operation, permission }
 }
 
@@ -38,7 +40,8 @@ impl Choices {
     }
 
     fn acl(&mut self) -> AclBinding {
-        let (permission, pattern_type) = (self.pick(&[Allow, Allow, Deny]), self.pick(&PatternType::ALL));
+        let permission = self.pick(&[Allow, Allow, Deny]);
+        let pattern_type = self.pick(&PatternType::ALL);
         AclBinding {
             resource_type: self.pick(&[Topic, Group]),
             principal: self.pick(&PRINCIPALS).to_owned(),
@@ -95,11 +98,13 @@ impl Model<'_> {
 
 #[test]
 fn decisions_match_the_model_while_the_acls_change() {
-    let (mut choices, mut outcomes) = (Choices(0), [0; 2]);
+    let mut choices = Choices(0);
+    let mut outcomes = [0; 2];
     for round in 0..20 {
         let super_users = (round % 5 == 0).then(|| Principal::user("aa")).into_iter().collect();
         let config = AuthorizerConfig { super_users, allow_if_no_acl: round % 2 == 0 };
-        let (authorizer, mut acls) = (Authorizer::new(config.clone()), Arc::new(Acls::new()));
+        let authorizer = Authorizer::new(config.clone());
+        let mut acls = Arc::new(Acls::new());
         for step in 0..50 {
             Arc::make_mut(&mut acls).insert(choices.acl());
             if step % 4 == 3 {
@@ -108,7 +113,8 @@ fn decisions_match_the_model_while_the_acls_change() {
             }
             for _ in 0..20 {
                 let principal = &Principal::parse(choices.pick(&PRINCIPALS[..3])).unwrap();
-                let ((address, host), kind) = (choices.pick(&ADDRESSES), choices.pick(&[Topic, Group]));
+                let (address, host) = choices.pick(&ADDRESSES);
+                let kind = choices.pick(&[Topic, Group]);
                 let requester = Requester { principal, address: address.parse().unwrap() };
                 let of_kind = acls.iter().filter(|acl| acl.resource_type == kind).collect();
                 let model = Model { acls: of_kind, config: &config, principal, host };

@@ -65,7 +65,9 @@ mod tests {
         );
         assert_eq!(java, librdkafka);
         let ClientSecurityConfig { tls: Some(tls), sasl: Some(sasl) } = java.unwrap() else { panic!() };
-        let (mechanism, username, password) = (ScramMechanism::Sha512, "a".to_owned(), Secret::new("b"));
+        let mechanism = ScramMechanism::Sha512;
+        let username = "a".to_owned();
+        let password = Secret::new("b");
         assert_eq!(sasl, SaslClientConfig::Scram { mechanism, username, password });
         assert_eq!(tls.truststore, Some(StoreSource::File { path: "/ca".into(), password: None }));
         assert_eq!(tls.keystore, Some(StoreSource::Pem(Secret::new("K\nC\n"))));

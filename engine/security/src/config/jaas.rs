@@ -38,9 +38,11 @@ pub(super) fn parse_module(text: &str) -> Result<LoginModule, JaasError> {
 
 /// Parses a JAAS file into the login modules of each section.
 pub(super) fn parse_file(text: &str) -> Result<BTreeMap<String, Vec<LoginModule>>, JaasError> {
-    let (mut parser, mut sections) = (Parser { text, rest: text }, BTreeMap::new());
+    let mut parser = Parser { text, rest: text };
+    let mut sections = BTreeMap::new();
     while !parser.is_at_end() {
-        let (name, mut modules) = (parser.string("a section name")?, Vec::new());
+        let name = parser.string("a section name")?;
+        let mut modules = Vec::new();
         parser.require('{', "`{`")?;
         while !parser.accept('}') {
             modules.push(parser.module()?);

@@ -58,21 +58,18 @@ pub struct ClientSecurityConfig {
 
 impl SecurityConfig {
     /// Returns the protocol of the listener with the given name in upper case.
-    #[must_use]
     pub fn listener_protocol(&self, name: &str) -> SecurityProtocol {
         self.listeners.get(name).map_or(SecurityProtocol::Plaintext, ListenerSecurityConfig::protocol)
     }
 }
 
 impl ListenerSecurityConfig {
-    #[must_use]
     pub fn protocol(&self) -> SecurityProtocol {
         protocol_with(self.tls.as_ref(), self.sasl.as_ref())
     }
 }
 
 impl ClientSecurityConfig {
-    #[must_use]
     pub fn protocol(&self) -> SecurityProtocol {
         protocol_with(self.tls.as_ref(), self.sasl.as_ref())
     }

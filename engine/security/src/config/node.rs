@@ -40,7 +40,6 @@ pub struct SecurityReport {
 
 impl SecurityConfig {
     /// Reads the settings of a node. `properties` must include the defaults of the keys that are not set.
-    #[must_use]
     pub fn read(properties: &BTreeMap<String, String>, listeners: &NodeListeners) -> SecurityReport {
         let findings = Findings::default();
         let root = Scope::new(properties, &findings);

@@ -168,7 +168,8 @@ pub(super) fn read_client(login: &Login<'_>, mechanism: &str) -> SaslClientConfi
         let value = options.get(name).map(String::as_str).or_else(|| scope.text(&format!("sasl.{name}")));
         value.unwrap_or_default().to_owned()
     };
-    let (username, password) = (read("username"), Secret::new(read("password")));
+    let username = read("username");
+    let password = Secret::new(read("password"));
     if username.is_empty() || password.expose().is_empty() {
         let example = format!("{} required username=\"NAME\" password=\"PASSWORD\";", classes[0]);
         login.reject(&format!("must have the credentials for outgoing connections: {example}"));
@@ -180,7 +181,8 @@ pub(super) fn read_client(login: &Login<'_>, mechanism: &str) -> SaslClientConfi
 }
 
 fn read_oauthbearer_client(login: &Login<'_>) -> SaslClientConfig {
-    let (keys, options) = (&login.scope, login.options(&[OAUTHBEARER_MODULE]));
+    let keys = &login.scope;
+    let options = login.options(&[OAUTHBEARER_MODULE]);
     let retrievers = ["DefaultJwtRetriever", "ClientCredentialsJwtRetriever", "FileJwtRetriever"];
     keys.require_built_in("sasl.oauthbearer.jwt.retriever.class", &retrievers);
     let mut extensions = with_prefix(&options, "extension_");

@@ -19,13 +19,11 @@ impl Default for QuotaWindow {
 
 impl QuotaWindow {
     /// Returns the length of all windows together.
-    #[must_use]
     pub fn total(self) -> Duration {
         self.size.saturating_mul(self.count)
     }
 
     /// Returns the length of the complete windows, which is the shortest period over which Kafka averages a rate.
-    #[must_use]
     pub fn complete(self) -> Duration {
         self.total().saturating_sub(self.size).max(self.size)
     }

@@ -68,7 +68,6 @@ pub struct Quota {
 
 impl Quota {
     /// Returns the limiter, which all handles to the quota share.
-    #[must_use]
     pub fn limiter(&self) -> &RateLimiter {
         &self.limiter
     }
@@ -87,7 +86,6 @@ impl Quota {
     }
 
     /// Returns the number of handles to the quota, which is about the number of connections that share it.
-    #[must_use]
     pub fn handle_count(&self) -> usize {
         Arc::strong_count(&self.limiter) - 1
     }
@@ -162,19 +160,16 @@ pub struct QuotaManager {
 }
 
 impl QuotaManager {
-    #[must_use]
     pub fn new(window: QuotaWindow, metrics: QuotaMetrics) -> Self {
         Self { window, metrics, table: Mutex::default() }
     }
 
     /// Returns the windows from which the manager derives the size of bursts.
-    #[must_use]
     pub fn window(&self) -> QuotaWindow {
         self.window
     }
 
     /// Returns a client's quota of one kind, or `None` if it is unlimited.
-    #[must_use]
     pub fn client_quota(
         &self,
         quotas: &ClientQuotas,
@@ -188,7 +183,6 @@ impl QuotaManager {
     }
 
     /// Returns the connection rate quota of an address in canonical form, or `None` if it is unlimited.
-    #[must_use]
     pub fn address_quota(&self, quotas: &ClientQuotas, address: IpAddr, now: Duration) -> Option<Quota> {
         let rule = QuotaRule::for_address(quotas, address)?;
         Some(self.quota(QuotaKind::ConnectionRate, &rule, "", &address.to_string(), now))
@@ -205,7 +199,8 @@ impl QuotaManager {
             table.get_or_insert(key, rule.client.as_ref(), client, create)
         };
         let client = rule.client.as_ref().map(|name| if *name == EntityName::Default { DEFAULT_LABEL } else { client });
-        let (user, client) = (label_value(user.map(str::as_bytes)), label_value(client.map(str::as_bytes)));
+        let user = label_value(user.map(str::as_bytes));
+        let client = label_value(client.map(str::as_bytes));
         let labels: [&str; 3] = [kind.key(), &user, &client];
         let QuotaMetrics { usage, throttle_time } = &self.metrics;
         Quota { limiter, usage: usage.with(&labels), throttle_time: throttle_time.with(&labels) }

@@ -16,7 +16,8 @@ pub(super) struct QuotaRule {
 impl QuotaRule {
     /// Returns the most specific rule for a user and client ID.
     pub(super) fn for_client(quotas: &ClientQuotas, kind: QuotaKind, user: &str, client_id: &str) -> Option<Self> {
-        let (user, client) = (|| EntityName::Exact(user.to_owned()), || EntityName::Exact(client_id.to_owned()));
+        let user = || EntityName::Exact(user.to_owned());
+        let client = || EntityName::Exact(client_id.to_owned());
         let entities = [
             QuotaEntity::UserAndClientId(user(), client()),
             QuotaEntity::UserAndClientId(user(), EntityName::Default),

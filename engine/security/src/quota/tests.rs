@@ -59,7 +59,8 @@ fn most_specific_of_the_eight_levels_applies() {
 #[test]
 fn quota_is_shared_by_the_components_that_its_entity_omits() {
     for (entity, by_client_ids, by_users) in levels() {
-        let (manager, quotas) = (manager(&Registry::new()), quotas(QuotaKind::Produce, [(entity.clone(), 10.0)]));
+        let manager = manager(&Registry::new());
+        let quotas = quotas(QuotaKind::Produce, [(entity.clone(), 10.0)]);
         let own = produce_quota(&manager, &quotas, "alice", "app").unwrap();
         let shares = |user, id| produce_quota(&manager, &quotas, user, id).is_some_and(|other| is_shared(&own, &other));
         let actual = [shares("alice", "app"), shares("alice", "other"), shares("bob", "app")];
@@ -82,7 +83,8 @@ fn debt_outlives_its_handles_but_not_a_change_of_the_limit() {
 fn rotating_client_ids_are_bounded_and_affect_no_other_user() {
     let registry = Registry::new();
     let entity = QuotaEntity::UserAndClientId(EntityName::Default, EntityName::Default);
-    let (manager, quotas) = (manager(&registry), quotas(QuotaKind::Produce, [(entity, 10.0)]));
+    let manager = manager(&registry);
+    let quotas = quotas(QuotaKind::Produce, [(entity, 10.0)]);
     let charge = |n: usize| produce_quota(&manager, &quotas, "mallory", &n.to_string()).unwrap().record(5, NOW);
     let throttled = (0..CLIENTS_PER_GROUP_MAX + 100).filter(|n| !charge(*n).is_zero()).count();
     assert_eq!((throttled, manager.limiter_count()), (99, CLIENTS_PER_GROUP_MAX + 1));
@@ -98,7 +100,8 @@ fn rotating_client_ids_are_bounded_and_affect_no_other_user() {
 #[test]
 fn address_matches_any_spelling_and_otherwise_has_its_own_default_quota() {
     let limits = [(QuotaEntity::Ip(exact("0:0:0:0:0:0:0:1")), 5.0), (QuotaEntity::Ip(EntityName::Default), 1.0)];
-    let (manager, quotas) = (manager(&Registry::new()), quotas(QuotaKind::ConnectionRate, limits));
+    let manager = manager(&Registry::new());
+    let quotas = quotas(QuotaKind::ConnectionRate, limits);
     let [named, one, two] = ["::1", "10.0.0.1", "10.0.0.2"]
         .map(|address| manager.address_quota(&quotas, address.parse().unwrap(), NOW).unwrap());
     assert_eq!([named.limiter().capacity(), one.limiter().capacity()], [50, 10]);

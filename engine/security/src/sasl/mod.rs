@@ -43,7 +43,6 @@ pub enum Mechanism {
 
 impl Mechanism {
     /// Returns the name of the mechanism in a SaslHandshake request.
-    #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
             Self::Plain => "PLAIN",
@@ -66,7 +65,6 @@ impl fmt::Display for Mechanism {
 }
 
 impl SaslClientConfig {
-    #[must_use]
     pub fn mechanism(&self) -> Mechanism {
         match self {
             Self::Plain { .. } => Mechanism::Plain,

@@ -81,13 +81,11 @@ pub enum SaslServerError {
 impl SaslServerError {
     /// Returns the challenge that reports this failure, if the mechanism has one. The server must then wait for the
     /// client's acknowledgement before it fails the exchange (RFC 7628, section 3.2.2).
-    #[must_use]
     pub fn challenge(&self) -> Option<&'static [u8]> {
         matches!(self, Self::InvalidToken(_)).then_some(oauthbearer::INVALID_TOKEN.as_bytes())
     }
 
     /// Returns the error message that Apache Kafka sends to the client.
-    #[must_use]
     pub fn client_message(&self, mechanism: Mechanism, is_reauthentication: bool) -> String {
         match (self, mechanism) {
             (Self::FieldCount(count), _) => format!("Invalid SASL/PLAIN response: expected 3 tokens, got {count}"),
@@ -138,7 +136,6 @@ enum State {
 
 impl SaslServer {
     /// Starts an exchange. The caller has checked that the listener enables `mechanism`.
-    #[must_use]
     pub fn new(mechanism: Mechanism) -> Self {
         Self(State::Initial(mechanism))
     }

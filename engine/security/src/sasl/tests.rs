@@ -36,7 +36,8 @@ struct Fixture {
 
 impl Fixture {
     fn new() -> Self {
-        let (password, salt) = (Secret::new("pencil"), BASE64_STANDARD.decode(SALT).unwrap());
+        let password = Secret::new("pencil");
+        let salt = BASE64_STANDARD.decode(SALT).unwrap();
         let by_mechanism = BTreeMap::from(ScramMechanism::ALL.map(|mechanism| {
             (mechanism, derive_credential(mechanism, &salt_password(mechanism, &password, &salt, 4096), &salt, 4096))
         }));
@@ -84,7 +85,8 @@ impl Fixture {
 }
 
 fn password_clients(username: &str, password: &str) -> [SaslClientConfig; 3] {
-    let (username, password) = (username.to_owned(), Secret::new(password));
+    let username = username.to_owned();
+    let password = Secret::new(password);
     let [sha_256, sha_512] = ScramMechanism::ALL.map(|mechanism| SaslClientConfig::Scram {
         mechanism,
         username: username.clone(),
@@ -212,7 +214,8 @@ fn scram_client_rejects_a_dishonest_server() {
 
 #[test]
 fn oauthbearer_authenticates_the_subject_until_the_token_expires() {
-    let (fixture, token) = (Fixture::new(), token_with("exp", json!(1600)));
+    let fixture = Fixture::new();
+    let token = token_with("exp", json!(1600));
     let authenticated = fixture.run(&oauth_client("cluster"), Some(&Secret::new(token.clone()))).unwrap();
     assert_eq!((authenticated.principal.name(), authenticated.expires_at_ms), ("alice", Some(1_600_000)));
     let step = |message: String| fixture.first_step(Mechanism::OAuthBearer, &message).map(drop);
@@ -227,7 +230,8 @@ fn oauthbearer_authenticates_the_subject_until_the_token_expires() {
 
 #[test]
 fn oauthbearer_reports_an_invalid_token_in_a_challenge() {
-    let (config, token) = (oauth_client("cluster"), Secret::new(token_with("exp", json!(1000))));
+    let config = oauth_client("cluster");
+    let token = Secret::new(token_with("exp", json!(1000)));
     let error = Fixture::new().run(&config, Some(&token)).unwrap_err();
     assert_eq!(error, SaslServerError::InvalidToken(JwtError::Expired(500)));
     let (mut client, _) = SaslClient::start(&config, &[1; 24], Some(&token)).unwrap();

@@ -109,7 +109,6 @@ impl TlsConnection {
     }
 
     /// Returns the space that [`Self::seal`] needs for `plaintext_bytes`, and [`Self::close`] for none.
-    #[must_use]
     pub const fn sealed_bytes_max(plaintext_bytes: usize) -> usize {
         // There are at most three records for each large buffer. The constant covers queued alerts and key updates.
         let records = 3 * (plaintext_bytes / SEPARATE_RECORD_BYTES_MIN) + 8;
@@ -124,7 +123,9 @@ impl TlsConnection {
     /// # Panics
     /// Panics if `plaintext` has fewer than `length` bytes.
     pub fn seal(&mut self, plaintext: &mut VecDeque<Bytes>, length: usize, out: &mut [u8]) -> Result<usize, Error> {
-        let (mut remaining, mut written, mut gathered) = (length, 0, Vec::new());
+        let mut remaining = length;
+        let mut written = 0;
+        let mut gathered = Vec::new();
         while remaining > 0 {
             let part = plaintext.front_mut().expect("the caller passes enough plaintext");
             let count = remaining.min(part.len());

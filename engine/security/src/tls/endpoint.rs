@@ -49,7 +49,8 @@ pub struct ServerEndpoint {
 impl TlsEndpoint for ServerEndpoint {
     fn new(config: &TlsConfig, inputs: &TlsInputs) -> Result<Self, TlsConfigError> {
         let identity = identity(config, inputs)?.ok_or(TlsConfigError::NoKeystore)?;
-        let (expires_at, mapper) = (identity.expires_at, PrincipalMapper::parse(&config.principal_mapping_rules)?);
+        let expires_at = identity.expires_at;
+        let mapper = PrincipalMapper::parse(&config.principal_mapping_rules)?;
         let config = build_server_config(config, inputs, identity)?;
         Ok(Self { config: Arc::new(config), mapper, expires_at })
     }
@@ -193,9 +194,10 @@ fn select_algorithms(
     // AES-128-GCM needs the least CPU time.
     supported.sort_by_key(|suite| !iana_name(suite).contains("AES_128_GCM"));
     let find = |name: &String| supported.iter().copied().find(|suite| iana_name(suite) == *name);
-    provider.cipher_suites = match config.cipher_suites.is_empty() {
-        true => supported.clone(),
-        false => config.cipher_suites.iter().filter_map(find).collect(),
+    provider.cipher_suites = if config.cipher_suites.is_empty() {
+        supported.clone()
+    } else {
+        config.cipher_suites.iter().filter_map(find).collect()
     };
     versions.retain(|version| provider.cipher_suites.iter().any(|suite| suite.version() == *version));
     if versions.is_empty() {

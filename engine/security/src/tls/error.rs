@@ -71,7 +71,6 @@ pub(super) fn format_date(seconds: impl TryInto<i64>) -> String {
 }
 
 /// Describes why a TLS connection failed and, where possible, what to do about it.
-#[must_use]
 pub fn describe_error(error: &Error) -> String {
     match error {
         Error::InvalidCertificate(error) => format!("the peer's certificate {}", describe_certificate_error(error)),

@@ -27,7 +27,6 @@ impl Handshake {
         Ok(Self(TlsConnection::new(Side::Client(Box::new(UnbufferedClientConnection::new(config, name)?)))))
     }
 
-    #[must_use]
     pub fn is_complete(&self) -> bool {
         !self.0.state().is_handshaking()
     }
@@ -63,7 +62,6 @@ impl Handshake {
     }
 
     /// Returns the peer's own certificate, which has been verified if the handshake is complete.
-    #[must_use]
     pub fn peer_certificate(&self) -> Option<&CertificateDer<'static>> {
         self.0.state().peer_certificates()?.first()
     }

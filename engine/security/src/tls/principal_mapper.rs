@@ -93,13 +93,16 @@ fn parse_rule(text: &str) -> Result<(Rule, &str), String> {
     };
     let pattern = escape_dashes(pattern);
     let compile = |pattern: &str| Regex::new(pattern).map_err(|error| format!("unsupported pattern: {error}"));
-    let (whole, pattern) = (compile(&format!(r"\A(?:{pattern})\z"))?, compile(&pattern)?);
+    let whole = compile(&format!(r"\A(?:{pattern})\z"))?;
+    let pattern = compile(&pattern)?;
     Ok((Rule::Replace { whole, pattern, replacement: replacement.to_owned(), convert_case }, rest))
 }
 
 /// Escapes each dash that follows a class such as `\w`. In `[\w-.]`, Java takes it literally instead of as a range.
 fn escape_dashes(pattern: &str) -> String {
-    let (mut result, mut is_escaped, mut follows_class) = (String::new(), false, false);
+    let mut result = String::new();
+    let mut is_escaped = false;
+    let mut follows_class = false;
     for character in pattern.chars() {
         if follows_class && character == '-' {
             result.push('\\');
@@ -124,14 +127,17 @@ fn split_at_slash(text: &str) -> Option<(&str, &str)> {
 
 /// Replaces all matches as Java does, which also replaces an empty match directly after another match.
 fn replace_all(pattern: &Regex, text: &str, replacement: &str) -> String {
-    let (mut result, mut copied, mut position) = (String::new(), 0, 0);
+    let mut result = String::new();
+    let mut copied = 0;
+    let mut position = 0;
     while position <= text.len()
         && let Some(captures) = pattern.captures_at(text, position)
     {
         let found = captures.get(0).expect("group 0 is the whole match");
         result.push_str(&text[copied..found.start()]);
         expand(replacement, &captures, &mut result);
-        (copied, position) = (found.end(), found.end());
+        copied = found.end();
+        position = found.end();
         if found.is_empty() {
             position += text[position..].chars().next().map_or(1, char::len_utf8);
         }
@@ -257,7 +263,8 @@ mod tests {
             der::encode(der::SEQUENCE, &[&der::encode(der::OBJECT_IDENTIFIER, &[oid]), &der::encode(tag, &[value])])
         };
         let email = attribute(&[0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 1, 9, 1], 0x16, b"a@b");
-        let (unit, place) = (attribute(&[0x55, 4, 11], 0x13, b"x"), attribute(&[0x55, 4, 7], 0x1e, &[0, 0xfc]));
+        let unit = attribute(&[0x55, 4, 11], 0x13, b"x");
+        let place = attribute(&[0x55, 4, 7], 0x1e, &[0, 0xfc]);
         let name = attribute(&[0x55, 4, 3], 0x0c, b" a,O=b #\0 ");
         let set = |attributes: &[&[u8]]| der::encode(0x31, attributes);
         let subject = der::encode(der::SEQUENCE, &[&set(&[&unit, &place]), &set(&[&name]), &set(&[&email])]);

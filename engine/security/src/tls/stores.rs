@@ -34,7 +34,6 @@ pub struct TlsInputs {
 }
 
 /// Returns the files to which `config` refers.
-#[must_use]
 pub fn store_paths(config: &TlsConfig) -> Vec<&Path> {
     config.keystore.iter().chain(&config.truststore).flat_map(paths_of).collect()
 }

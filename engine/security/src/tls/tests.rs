@@ -114,8 +114,10 @@ fn handshake(
     server: &ServerEndpoint,
     mut tamper: impl FnMut(&mut Vec<u8>),
 ) -> Result<(Handshake, Handshake), Error> {
-    let (mut client, mut server) = (client.connect(HOST)?, server.accept()?);
-    let (mut to_client, mut to_server) = (BytesMut::new(), BytesMut::new());
+    let mut client = client.connect(HOST)?;
+    let mut server = server.accept()?;
+    let mut to_client = BytesMut::new();
+    let mut to_server = BytesMut::new();
     for _ in 0..3 {
         let mut flight = Vec::new();
         client.advance(&mut to_client, &mut flight)?;
@@ -185,7 +187,8 @@ fn client_without_certificate_is_anonymous_unless_one_is_required() {
 fn certificate_in_the_truststore_is_accepted_but_cannot_issue_others() {
     let mut broker = ca_params("broker");
     broker.subject_alt_names = params("", &[HOST]).subject_alt_names;
-    let (broker, alice) = (Credential::self_signed(broker), Credential::self_signed(params("alice", &["alice"])));
+    let broker = Credential::self_signed(broker);
+    let alice = Credential::self_signed(params("alice", &["alice"]));
     let server = broker.trusting(&alice);
     assert_eq!(connect(&alice.trusting(&broker), &server), "User:CN=alice");
     for forged in [alice.issue(params("admin", &[])), alice.issue_v1(params("admin", &[]))] {
@@ -270,8 +273,8 @@ fn connect_reference_client(client: &TlsConfig, server: &TlsConfig) -> (ClientCo
     let mut config = client_config(client, &inputs()).unwrap();
     config.enable_secret_extraction = true;
     let mut client = ClientConnection::new(Arc::new(config), server_name(HOST).unwrap()).unwrap();
-    let (mut server, mut incoming) =
-        (ServerEndpoint::new(server, &inputs()).unwrap().accept().unwrap(), BytesMut::new());
+    let mut server = ServerEndpoint::new(server, &inputs()).unwrap().accept().unwrap();
+    let mut incoming = BytesMut::new();
     while !server.is_complete() {
         let mut outgoing = Vec::new();
         // Single bytes exercise every position at which a read can end.
@@ -316,7 +319,8 @@ fn open_all(layer: &mut TlsConnection, mut records: &mut [u8]) -> Result<Vec<u8>
 
 /// Encrypts `data` from buffers of mixed sizes.
 fn seal(layer: &mut TlsConnection, mut data: &[u8]) -> Vec<u8> {
-    let (length, mut parts) = (data.len(), VecDeque::new());
+    let length = data.len();
+    let mut parts = VecDeque::new();
     for size in [0, 9, 4096, 1, 4096, 4000, 4000, 4000, 4000, 20_000, usize::MAX] {
         parts.push_back(Bytes::copy_from_slice(data.split_off(..size.min(data.len())).unwrap()));
     }
@@ -454,7 +458,8 @@ impl Mutator {
 
     fn mutate(&mut self, bytes: &mut Vec<u8>) {
         for _ in 0..=self.below(3) {
-            let (position, value) = (self.below(bytes.len() + 1), u8::try_from(self.below(256)).unwrap());
+            let position = self.below(bytes.len() + 1);
+            let value = u8::try_from(self.below(256)).unwrap();
             match self.below(8) {
                 0 => bytes.truncate(position),
                 1 => bytes.insert(position, value),
@@ -481,14 +486,16 @@ fn mutated_frames_cause_no_panic_and_no_forged_certificate_is_accepted() {
         it.client.connect(HOST).unwrap().advance(&mut BytesMut::new(), &mut hello).unwrap();
         hello
     });
-    let (mut random, config) = (Mutator(1), self_trusting_config());
+    let mut random = Mutator(1);
+    let config = self_trusting_config();
     let mut session = RawClient::connect(&config);
     for _ in 0..frames {
         let version = random.below(2);
         let Endpoints { client, server } = &endpoints[version];
         match random.below(32) {
             0 => {
-                let (target, mut flight) = (random.below(2), 0..);
+                let target = random.below(2);
+                let mut flight = 0..;
                 let tamper = |bytes: &mut Vec<u8>| {
                     if flight.next() == Some(target) {
                         random.mutate(bytes);

@@ -229,9 +229,10 @@ impl ServerCertVerifier for CertificateVerifier {
         }
         let schemes = self.algorithms.mapping.iter().filter(|(scheme, _)| *scheme == signed.scheme);
         let mut algorithms = schemes.flat_map(|(_, algorithms)| algorithms.iter());
-        match algorithms.any(|algorithm| is_signed_by(parsed.public_key(), *algorithm, message, signed.signature())) {
-            true => Ok(HandshakeSignatureValid::assertion()),
-            false => Err(CertificateError::BadSignature.into()),
+        if algorithms.any(|algorithm| is_signed_by(parsed.public_key(), *algorithm, message, signed.signature())) {
+            Ok(HandshakeSignatureValid::assertion())
+        } else {
+            Err(CertificateError::BadSignature.into())
         }
     }
 

@@ -215,10 +215,7 @@ impl<E> DeniedEntries<E> {
     fn take<T>(entries: &mut Vec<T>, is_allowed: impl Fn(&T) -> bool, to_error: impl Fn(T) -> E) -> Self {
         let mut denied = Vec::new();
         for (position, entry) in std::mem::take(entries).into_iter().enumerate() {
-            match is_allowed(&entry) {
-                true => entries.push(entry),
-                false => denied.push((position, to_error(entry))),
-            }
+            if is_allowed(&entry) { entries.push(entry) } else { denied.push((position, to_error(entry))) }
         }
         Self(denied)
     }

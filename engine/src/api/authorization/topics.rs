@@ -54,7 +54,8 @@ impl Rule for MetadataRequest {
     type Denied = MetadataTopics;
 
     fn authorize(&mut self, access: &RuleContext<'_>) -> Result<MetadataTopics, MetadataResponse> {
-        let (mut allowed, mut denied) = (Vec::new(), Vec::new());
+        let mut allowed = Vec::new();
+        let mut denied = Vec::new();
         match requested_topics(self.topics.as_deref(), access.version) {
             // The handler rejects an invalid request.
             None => return Ok(MetadataTopics::Add(denied)),

@@ -194,7 +194,8 @@ impl HttpServer {
         certificate: Option<&Principal>,
     ) -> Response<Bytes> {
         let token = self.security.token.as_ref().map(|token| token::check(token, request.headers().get(AUTHORIZATION)));
-        let (path, token_error) = (request.uri().path(), token.and_then(Result::err));
+        let path = request.uri().path();
+        let token_error = token.and_then(Result::err);
         if matches!(path, HEALTH | READY) {
             return self.handler.handle(&request).await;
         }
@@ -289,7 +290,8 @@ impl HttpHandler {
 
     /// Renders all metrics. It yields between chunks, so that a large scrape does not delay heartbeats on this shard.
     async fn scrape(&self, format: Format) -> String {
-        let (mut page, mut text) = (self.registry.scrape(format), String::new());
+        let mut page = self.registry.scrape(format);
+        let mut text = String::new();
         while page.write(&mut text) {
             yield_now().await;
         }

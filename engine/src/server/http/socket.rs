@@ -134,7 +134,8 @@ mod tests {
     #[test]
     fn response_is_sent_for_request_that_arrives_just_before_timeout() {
         let world = World::new(1);
-        let (broker, scraper) = (world.machine("broker"), world.machine("scraper"));
+        let broker = world.machine("broker");
+        let scraper = world.machine("scraper");
         let server = async {
             let listener = Listener::bind(SocketAddr::from(([0, 0, 0, 0], PORT))).unwrap();
             let (stream, _) = listener.accept().await.unwrap();

@@ -238,7 +238,8 @@ fn every_other_request_needs_the_token() {
 fn silent_peers_are_closed_and_do_not_lock_out_a_scraper() {
     const PORT: u16 = 8080;
     let world = World::new(1);
-    let (broker, scraper) = (world.machine("broker"), world.machine("scraper"));
+    let broker = world.machine("broker");
+    let scraper = world.machine("scraper");
     world.spawn_client(&broker, async {
         let security = HttpSecurity { tls: None, token: Some(Secret::new("s3cret")) };
         let handler = handler(Registry::new(), security.token.as_ref());

@@ -28,7 +28,8 @@ fn leader_with_little_memory(key: TopicIdPartition) -> Harness {
 
 /// Returns an idempotent producer's batch with one record of `bytes`.
 fn batch_of(producer: i64, sequence: i32, bytes: usize) -> CheckedBatch {
-    let (id, epoch) = (ProducerId::new(producer), ProducerEpoch::new(0));
+    let id = ProducerId::new(producer);
+    let epoch = ProducerEpoch::new(0);
     let producer = BatchProducer { id, epoch, base_sequence: Some(sequence) };
     let mut batch = BatchBuilder::new(Compression::None).producer(producer);
     batch.push(NewRecord { value: Some(&vec![7; bytes]), ..NewRecord::default() });
@@ -76,11 +77,13 @@ fn slow_disk_delays_batches_without_errors_and_keeps_their_order() {
 fn blocked_batch_that_times_out_is_not_appended_and_is_not_overtaken_by_its_producer() {
     let key = partition_on_shard(1, 1);
     let harness = leader_with_little_memory(key);
-    let (broker, disk) = (harness.broker.clone(), harness.machine.disk());
+    let broker = harness.broker.clone();
+    let disk = harness.machine.disk();
     disk.slow(Duration::from_secs(10));
     harness.run(async move {
         let _earlier = overload(&broker, key).await;
-        let (sent_at, short) = (now(), Duration::from_millis(250));
+        let sent_at = now();
+        let short = Duration::from_millis(250);
         let first = send(&broker, key, batch_of(2, 0, 1), short).await;
         let second = send(&broker, key, batch_of(2, 1, 1), TEST_TIMEOUT).await;
         let other_producer = send(&broker, key, batch_of(3, 0, 1), TEST_TIMEOUT).await;
@@ -126,12 +129,14 @@ fn batch_that_can_never_fit_in_memory_is_rejected_and_blocks_nothing() {
 #[test]
 fn each_acks_all_request_times_out_at_its_own_deadline() {
     let harness = Harness::new(2, LogDirState::new("/data".into()));
-    let (broker, key) = (harness.broker.clone(), partition_on_shard(1, 1));
+    let broker = harness.broker.clone();
+    let key = partition_on_shard(1, 1);
     harness.run(async move {
         let partition = partition_image(LOCAL_BROKER, 1, 0, &[LOCAL_BROKER, OTHER_BROKER]);
         broker.send_image(&[0, 1], &[create_topic(key, partition)]).await;
         broker.produce(key, 1, Acks::Leader).await.expect("produce failed");
-        let (sent_at, mut responses) = (now(), BTreeMap::new());
+        let sent_at = now();
+        let mut responses = BTreeMap::new();
         for timeout in [2000, 500, 1000].map(Duration::from_millis) {
             let (reply, response) = oneshot();
             let batches = vec![AppendBatch { request_index: 0, key, batch: batch(1), origin: Default::default() }];

@@ -18,7 +18,8 @@ const TOLERANCE: Duration = Duration::from_millis(150);
 /// Starts a broker that leads one partition with this ISR and has appended three records to it.
 fn start_leader(isr: &[BrokerId]) -> (Harness, TopicIdPartition) {
     let harness = Harness::new(2, LogDirState::new("/data".into()));
-    let (broker, key) = (harness.broker.clone(), partition_on_shard(1, 1));
+    let broker = harness.broker.clone();
+    let key = partition_on_shard(1, 1);
     let created = create_topic(key, partition_image(LOCAL_BROKER, 1, 0, isr));
     harness.run(async move {
         broker.send_image(&[0, 1], &[created]).await;
@@ -61,7 +62,8 @@ fn idle_partition_is_visited_only_by_the_sweep() {
 #[test]
 fn follower_that_stops_fetching_leaves_the_isr_on_time() {
     let (mut harness, key) = start_leader(&BOTH);
-    let (broker, mut control) = (harness.broker.clone(), harness.control.take().unwrap());
+    let broker = harness.broker.clone();
+    let mut control = harness.control.take().unwrap();
     harness.run(async move {
         sleep(Duration::from_secs(5)).await;
         let caught_up = now();
@@ -77,7 +79,8 @@ fn follower_that_stops_fetching_leaves_the_isr_on_time() {
 #[test]
 fn high_watermark_stops_waiting_for_a_stalled_isr_candidate_on_time() {
     let (mut harness, key) = start_leader(&[LOCAL_BROKER]);
-    let (broker, mut control) = (harness.broker.clone(), harness.control.take().unwrap());
+    let broker = harness.broker.clone();
+    let mut control = harness.control.take().unwrap();
     harness.run(async move {
         let caught_up = now();
         broker.fetch(key, 3, replica(1)).await;
@@ -95,7 +98,8 @@ fn high_watermark_stops_waiting_for_a_stalled_isr_candidate_on_time() {
 #[test]
 fn unresolved_proposal_is_followed_by_an_epoch_bump_on_time() {
     let (mut harness, key) = start_leader(&[LOCAL_BROKER]);
-    let (broker, mut control) = (harness.broker.clone(), harness.control.take().unwrap());
+    let broker = harness.broker.clone();
+    let mut control = harness.control.take().unwrap();
     harness.run(async move {
         let proposed = now();
         broker.fetch(key, 3, replica(1)).await;
@@ -113,7 +117,8 @@ fn stalled_leadership_transfer_is_aborted_on_time() {
     let broker = harness.broker.clone();
     harness.run(async move {
         broker.fetch(key, 0, replica(1)).await;
-        let (started, (reply, _drained)) = (now(), oneshot());
+        let started = now();
+        let (reply, _drained) = oneshot();
         broker.send(1, ClusterUpdate::PauseAndDrain { reply }).await;
         broker.send(1, ClusterUpdate::Resume).await;
         broker.produce(key, 1, Acks::Leader).await.expect("produce failed");

@@ -69,7 +69,8 @@ async fn next_open_request(control: &mut Receiver<ControlMessage>) -> (NewWalEpo
 /// Sends a DeleteRecords request and returns the new log start offset.
 async fn delete_records(broker: &TestBroker, key: TopicIdPartition, before: i64) -> Result<Offset, PartitionError> {
     let (reply, deleted) = oneshot();
-    let (before, limit) = (Some(at(before)), Duration::from_secs(5));
+    let before = Some(at(before));
+    let limit = Duration::from_secs(5);
     broker.send(1, ReplicaMessage::DeleteRecords { key, offset: before, max_wait: limit, reply }).await;
     deleted.await.expect("the shard stopped")
 }
@@ -80,7 +81,8 @@ async fn delete_records(broker: &TestBroker, key: TopicIdPartition, before: i64)
 fn unneeded_wal_epoch_is_closed_only_after_its_opener_has_seen_it() {
     let (combiner, combiner_inbox) = mailbox(16);
     let mut harness = Harness::with_combiner(Some(combiner), 2, LogDirState::new("/data".into()));
-    let (broker, mut control) = (harness.broker.clone(), harness.control.take().unwrap());
+    let broker = harness.broker.clone();
+    let mut control = harness.control.take().unwrap();
     let key = partition_on_shard(1, 1);
     harness.run(async move {
         spawn(TaskPriority::Foreground, run_stub_combiner(combiner_inbox)).detach();

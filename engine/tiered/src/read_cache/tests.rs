@@ -31,13 +31,16 @@ struct Fixture {
 
 impl Fixture {
     fn new(bytes_per_second: u64) -> Self {
-        let (id, base, next) = (Uuid::from_bytes([1; 16]), Offset::ZERO, Offset::new(1));
+        let id = Uuid::from_bytes([1; 16]);
+        let base = Offset::ZERO;
+        let next = Offset::new(1);
         let key = TopicIdPartition { topic_id: id, partition: PartitionIndex::new(0) };
         let broker = BrokerId::new(1);
         let segment =
             RemoteSegmentMetadata { id, base, next, epochs: Vec::new(), max_timestamp_ms: -1, length: 0, broker };
         let parts = vec![SegmentPart { next, length: 9, crc32c: CRC, max_timestamp_ms: -1 }; 2 * MAX_QUEUED_DOWNLOADS];
-        let (bucket, space) = (SimulatedBucket::new(1), TieredKeySpace::new("tier", "one"));
+        let bucket = SimulatedBucket::new(1);
+        let space = TieredKeySpace::new("tier", "one");
         (0..3).for_each(|number| bucket.overwrite(&space.part(&key, &segment, number), Bytes::from_static(RECORDS)));
         let quota = Arc::new(RateLimiter::new(bytes_per_second, Duration::ZERO));
         let index_cache = RemoteIndexCache::new(Path::new("/data"), 1);

@@ -107,7 +107,8 @@ pub(crate) mod tests {
     #[test]
     fn metadata_backup_has_a_stable_format() {
         let mut image = Image::default();
-        (image.cluster_id, image.next_producer_id) = ("id".to_owned(), 1000);
+        image.cluster_id = "id".to_owned();
+        image.next_producer_id = 1000;
         assert_format(
             &MetadataBackup { wal_buckets: 2, image },
             "53414b494142414b0001010200000067534b494d00010000000000000000000000026964000000000000000000000000

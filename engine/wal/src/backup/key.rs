@@ -22,71 +22,61 @@ pub struct BackupKeySpace {
 
 impl BackupKeySpace {
     /// Creates the key space. `prefix` may be empty, and its leading and trailing slashes are ignored.
-    #[must_use]
     pub fn new(prefix: &str, cluster_id: &str, incarnation: Uuid) -> Self {
         Self { root: format!("{}{cluster_id}/{incarnation}/", Self::common_prefix(prefix)) }
     }
 
     /// Returns the key space in which an image is backed up.
-    #[must_use]
     pub fn of(prefix: &str, image: &Image) -> Self {
         Self::new(prefix, &image.cluster_id, image.incarnation)
     }
 
     /// Returns the key prefix of the backups of all clusters.
-    #[must_use]
     pub fn common_prefix(prefix: &str) -> String {
         format!("{}backups/", normalize_prefix(prefix))
     }
 
     /// Returns the cluster ID and the incarnation that a key belongs to.
-    #[must_use]
     pub fn parse_owner(prefix: &str, key: &ObjectKey) -> Option<(String, Uuid)> {
         let mut names = key.as_str().strip_prefix(&Self::common_prefix(prefix))?.split('/');
-        let (cluster_id, incarnation) = (names.next()?, Uuid::parse(names.next()?)?);
+        let cluster_id = names.next()?;
+        let incarnation = Uuid::parse(names.next()?)?;
         let is_canonical = key.as_str().starts_with(Self::new(prefix, cluster_id, incarnation).root());
         is_canonical.then(|| (cluster_id.to_owned(), incarnation))
     }
 
     /// Returns the prefix of all keys in this key space.
-    #[must_use]
     pub fn root(&self) -> &str {
         &self.root
     }
 
     /// Returns the key prefix of the metadata backups.
-    #[must_use]
     pub fn metadata_prefix(&self) -> String {
         format!("{}metadata/", self.root)
     }
 
     /// Returns the key of the backup of the image at `index`.
-    #[must_use]
     pub fn metadata(&self, index: MetadataIndex) -> ObjectKey {
         ObjectKey::new(&format!("{}{:020}", self.metadata_prefix(), index.get()))
     }
 
     /// Returns the metadata index in the key of a metadata backup.
-    #[must_use]
     pub fn parse_metadata(&self, key: &ObjectKey) -> Option<MetadataIndex> {
         MetadataIndex::from_wire(key.as_str().strip_prefix(&self.metadata_prefix())?.parse().ok()?)
     }
 
     /// Returns the key prefix of the backups of all partitions of `__consumer_offsets`.
-    #[must_use]
     pub fn offsets_root(&self) -> String {
         format!("{}offsets/", self.root)
     }
 
     /// Returns the key prefix of the backups of one partition of `__consumer_offsets`.
-    #[must_use]
     pub fn offsets_prefix(&self, partition: PartitionIndex) -> String {
         format!("{}{partition}/", self.offsets_root())
     }
 
     /// Returns the key of a backup of committed offsets. `appends` is the number of appends that the coordinator has
     /// completed, which orders the backups that are taken at the same log end offset.
-    #[must_use]
     pub fn offsets(&self, partition: PartitionIndex, epoch: LeaderEpoch, end: Offset, appends: u64) -> ObjectKey {
         ObjectKey::new(&format!(
             "{}{:010}-{:020}-{appends:020}",
@@ -97,26 +87,22 @@ impl BackupKeySpace {
     }
 
     /// Returns the partition of `__consumer_offsets` in the key of a backup of committed offsets.
-    #[must_use]
     pub fn parse_offsets(&self, key: &ObjectKey) -> Option<PartitionIndex> {
         let (partition, _) = key.as_str().strip_prefix(&self.offsets_root())?.split_once('/')?;
         PartitionIndex::from_wire(partition.parse().ok()?)
     }
 
     /// Returns the key prefix of the restore plans.
-    #[must_use]
     pub fn plans_prefix(&self) -> String {
         format!("{}plans/", self.root)
     }
 
     /// Returns the key of the plan for restoring the backups whose keys have the checksum `fingerprint`.
-    #[must_use]
     pub fn plan(&self, fingerprint: u32) -> ObjectKey {
         ObjectKey::new(&format!("{}{fingerprint:08x}", self.plans_prefix()))
     }
 
     /// Returns the key of the object from which a restored partition starts its log.
-    #[must_use]
     pub fn seed(&self, restore_id: Uuid, key: &TopicIdPartition) -> ObjectKey {
         ObjectKey::new(&format!("{}seeds/{restore_id}/{}/{}/seed", self.root, key.topic_id, key.partition))
     }

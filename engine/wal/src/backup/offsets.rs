@@ -120,10 +120,12 @@ impl OffsetsBackupWriter {
                 // An upload that reports a failure may still take effect.
                 backups.checksum = None;
                 self.stores.write(object, bytes, retention).await?;
-                (backups.checksum, backups.uploads) = (checksum, backups.uploads + 1);
+                backups.checksum = checksum;
+                backups.uploads = backups.uploads + 1;
             }
         }
-        (backups.revision, backups.outdated_since) = (Some(revision), None);
+        backups.revision = Some(revision);
+        backups.outdated_since = None;
         Ok(())
     }
 }

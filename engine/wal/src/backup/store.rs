@@ -107,7 +107,10 @@ impl BackupStores {
             |bucket: &BackupBucket| bucket.handle.is_owned() && bucket.uploads.get() < UPLOADS_PER_BUCKET_MAX;
         for bucket in self.buckets.iter().filter(|bucket| is_ready(bucket)) {
             bucket.uploads.update(|uploads| uploads + 1);
-            let (bucket, put, retention, sender) = (bucket.clone(), put.clone(), retention.clone(), sender.clone());
+            let bucket = bucket.clone();
+            let put = put.clone();
+            let retention = retention.clone();
+            let sender = sender.clone();
             spawn(TaskPriority::Background, async move {
                 let result = with_retry(async || bucket.store.put(put.clone()).await).await;
                 let result = result.inspect_err(|error| bucket.handle.report_failure(error));

@@ -121,8 +121,8 @@ impl ObjectWriter {
     /// time. The shards bound the number of these uploads.
     pub async fn put_fill(&self, bucket: &Bucket, object: &FrozenObject) -> Result<(), PutError> {
         let deadline = self.context.config.wal.fallback_after * FILL_TIMEOUT_FACTOR;
-        let (policy, on_resend) =
-            (RetryPolicy { deadline, ..RetryPolicy::default() }, |reason| self.record_resend(reason));
+        let policy = RetryPolicy { deadline, ..RetryPolicy::default() };
+        let on_resend = |reason| self.record_resend(reason);
         self.record_attempt(now().as_duration());
         let put = put_with_retry(&*bucket.upload_store, object, policy, &bucket.put_hedge, on_resend);
         let timed_out = |_| Err(PutError::RetriesExhausted { attempts: 1, last: StoreError::timeout(deadline) });

@@ -155,7 +155,8 @@ impl PlainStream {
 
     /// Returns the time until the stream needs to be polled again, or `None` if nothing is queued.
     pub(super) fn poll_timeout(&self, at: Duration) -> Option<Duration> {
-        let (packer, wal) = (self.packer.borrow(), self.context.wal_config.borrow());
+        let packer = self.packer.borrow();
+        let wal = self.context.wal_config.borrow();
         let due = packer.due(at)?;
         let is_unavailable = self.open.borrow().as_ref().is_none_or(|open| open.bucket.is_breaker_open());
         if !is_unavailable && self.writer.slots.available() > 0 {
@@ -229,7 +230,8 @@ impl PlainStream {
             let _ = reply.send(None);
             return;
         }
-        let (stream, (bucket, space, identity)) = (self.clone(), self.next_identity());
+        let stream = self.clone();
+        let (bucket, space, identity) = self.next_identity();
         spawn(TaskPriority::Foreground, async move {
             let object = freeze(&space, identity, FrozenPlan::fill(ranges, at)).await;
             let result = stream.writer.put_fill(&bucket, &object).await;

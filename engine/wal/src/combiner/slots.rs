@@ -62,7 +62,8 @@ impl PutSlots {
 
     /// Returns the order in which the streams are offered the next slot.
     pub fn priority_order(&self) -> [StreamKind; 2] {
-        let (plain, sequenced) = (self.plain.get(), self.sequenced.get());
+        let plain = self.plain.get();
+        let sequenced = self.sequenced.get();
         if plain < sequenced || plain == sequenced && self.last_acquired_by.get() == StreamKind::Sequenced {
             [StreamKind::Plain, StreamKind::Sequenced]
         } else {

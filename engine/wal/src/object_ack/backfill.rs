@@ -125,7 +125,8 @@ impl BackfillTask {
             if !self.is_leader() {
                 break;
             }
-            let (topic, index) = (self.partition.topic(), self.partition.key().partition);
+            let topic = self.partition.topic();
+            let index = self.partition.key().partition;
             let log_start_offset = self.partition.log().log_start_offset();
             warn!(topic, partition = %index, %log_start_offset, %error, "failed to backfill from the WAL; retrying");
             let until = now() + backoff.next_delay();
@@ -148,7 +149,9 @@ impl BackfillTask {
 
     /// Prepends segments to the log, newest first, until the log is complete.
     async fn restore(&self) -> Result<(), WalRecoveryError> {
-        let (log, topic, index) = (self.partition.log(), self.partition.topic(), self.partition.key().partition);
+        let log = self.partition.log();
+        let topic = self.partition.topic();
+        let index = self.partition.key().partition;
         self.check_leader()?;
         let _permit = if log.needs_backfill() { Some(self.wal.backfill_permits.acquire_one().await) } else { None };
         loop {
@@ -270,7 +273,8 @@ fn fill_cache(wal: &Rc<RemoteWal>, state: Rc<PartitionWalState>, partition: &Rc<
         found
     });
     let Some((slices, end)) = found else { return };
-    let (wal, partition) = (wal.clone(), partition.clone());
+    let wal = wal.clone();
+    let partition = partition.clone();
     spawn(TaskPriority::Foreground, async move {
         let read = read_slices(&wal, slices, end).await.inspect_err(|error| {
             debug!(topic = partition.topic(), %error, "failed to read records from the WAL for a consumer");
@@ -306,7 +310,8 @@ async fn read_slices(
     let bases: Vec<Offset> = slices.iter().map(|slice| slice.header.base).collect();
     let ends = bases.iter().copied().skip(1).chain([end]);
     let mut slices = slices.into_iter();
-    let (mut reads, mut slice_batches) = (VecDeque::new(), Vec::new());
+    let mut reads = VecDeque::new();
+    let mut slice_batches = Vec::new();
     for (base, end) in bases.iter().copied().zip(ends) {
         let free = READ_AHEAD_SLICES - reads.len();
         let more = slices.by_ref().take(free);
@@ -354,7 +359,8 @@ mod tests {
 
     #[test]
     fn slice_is_clipped_at_batch_boundary() {
-        let (mut slice, mut ends) = (Vec::new(), Vec::new());
+        let mut slice = Vec::new();
+        let mut ends = Vec::new();
         for base in [10, 11, 12] {
             let mut batch = BatchBuilder::new(Compression::None);
             batch.push(NewRecord { timestamp_ms: 5, key: None, value: Some(b"value"), headers: &[] });

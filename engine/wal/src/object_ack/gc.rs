@@ -219,7 +219,8 @@ impl SequencedGc {
         space: &KeySpace,
         summary: &mut PassSummary,
     ) -> Result<(), GcError> {
-        let (local, active) = (self.context.config.node_id, self.gc.active_brokers.borrow().clone());
+        let local = self.context.config.node_id;
+        let active = self.gc.active_brokers.borrow().clone();
         let prefix = if self.gc.is_elected_collector(space) {
             space.sequenced_root()
         } else {
@@ -289,7 +290,9 @@ impl SequencedGc {
     /// Takes objects as (number, length) pairs, and returns the numbers of those before the first object that is still
     /// needed or cannot be read.
     async fn deletable_prefix(&self, stream: &StreamLocation, objects: Vec<(u64, u64)>) -> Result<Vec<u64>, GcError> {
-        let (mut deletable, mut remaining, mut concurrency) = (Vec::new(), objects.into_iter(), 1);
+        let mut deletable = Vec::new();
+        let mut remaining = objects.into_iter();
+        let mut concurrency = 1;
         loop {
             let reads: Vec<_> = remaining
                 .by_ref()
@@ -410,7 +413,8 @@ mod tests {
         /// Starts the combiner and registers it as broker 1 with broker epoch 1.
         async fn start(bucket: &SimulatedBucket, shards: usize) -> Self {
             let (senders, shards): (Vec<_>, Vec<_>) = (0..shards).map(|_| mailbox::<RemoteWalMessage>(4096)).unzip();
-            let ((combiner, inbox), (control, mut requests)) = (mailbox(16), mailbox::<ControlMessage>(16));
+            let (combiner, inbox) = mailbox(16);
+            let (control, mut requests) = mailbox::<ControlMessage>(16);
             let bucket_state = BucketState::default();
             let start = CombinerArgs {
                 config: Arc::new(broker_config()),
@@ -433,7 +437,8 @@ mod tests {
                 }
             };
             spawn(TaskPriority::Foreground, respond).detach();
-            let (broker_epoch, incarnation) = (BrokerEpoch::new(1), Uuid::ZERO);
+            let broker_epoch = BrokerEpoch::new(1);
+            let incarnation = Uuid::ZERO;
             let registered = CombinerMessage::Cluster(CombinerUpdate::Registered {
                 broker_epoch,
                 incarnation,
@@ -507,7 +512,8 @@ mod tests {
     /// Another shard may not know of a new topic yet and would report it as deleted, which would block its leader.
     #[test]
     fn only_the_owning_shard_is_asked_whether_a_partition_was_deleted() {
-        let (world, bucket) = (World::new(1), SimulatedBucket::new(1));
+        let world = World::new(1);
+        let bucket = SimulatedBucket::new(1);
         let test = async move {
             let mut harness = Harness::start(&bucket, 2).await;
             for partition in 0..4 {
@@ -533,7 +539,8 @@ mod tests {
 
     #[test]
     fn large_closed_stream_is_deleted_promptly() {
-        let (world, bucket) = (World::new(1), SimulatedBucket::new(1));
+        let world = World::new(1);
+        let bucket = SimulatedBucket::new(1);
         let test = async move {
             let closed = ClosedStream::new(&bucket, 2500);
             let mut harness = Harness::start(&bucket, 1).await;
@@ -547,7 +554,8 @@ mod tests {
     /// The object may have held the only copy of its records, so a replay must still be able to detect the loss.
     #[test]
     fn empty_object_stops_deletion() {
-        let (world, bucket) = (World::new(1), SimulatedBucket::new(1));
+        let world = World::new(1);
+        let bucket = SimulatedBucket::new(1);
         let test = async move {
             let closed = ClosedStream::new(&bucket, 5);
             bucket.overwrite(&closed.object(2), Bytes::new());
@@ -562,7 +570,8 @@ mod tests {
 
     #[test]
     fn collecting_closed_streams_does_not_delay_checkpoints() {
-        let (world, bucket) = (World::new(1), SimulatedBucket::new(1));
+        let world = World::new(1);
+        let bucket = SimulatedBucket::new(1);
         let test = async move {
             let closed = ClosedStream::new(&bucket, 1000);
             let mut harness = Harness::start(&bucket, 1).await;
@@ -586,7 +595,8 @@ mod tests {
     /// Checkpoints bound the recovery time, because a new leader reads all objects after the last one.
     #[test]
     fn deletion_backlog_does_not_delay_checkpoints() {
-        let (world, bucket) = (World::new(1), SimulatedBucket::new(1));
+        let world = World::new(1);
+        let bucket = SimulatedBucket::new(1);
         let test = async move {
             let mut harness = Harness::start(&bucket, 1).await;
             harness.begin_wal_epoch(range_at(Offset::ZERO).key).await;

@@ -32,7 +32,8 @@ pub(crate) async fn commit(wal: Rc<RemoteWal>, partition: Rc<Partition>) -> Resu
     while wal.is_epoch_pending(&key) {
         sleep(PENDING_EPOCH_POLL_INTERVAL).await;
     }
-    let (log_start, retained_from) = (partition.log().log_start_offset(), partition.remote_log().wal_retained_from());
+    let log_start = partition.log().log_start_offset();
+    let retained_from = partition.remote_log().wal_retained_from();
     let record = wal.replicas.with_image(|image| image.partition(&key).cloned());
     let record = record.filter(|record| partition.is_leader_in(record.leader_epoch));
     let record = record.ok_or(ErrorCode::NotLeaderOrFollower)?;

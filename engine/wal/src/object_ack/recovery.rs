@@ -95,7 +95,8 @@ pub(super) fn open_epoch_while_leading(wal: Rc<RemoteWal>, partition: Rc<Partiti
         let opener = EpochOpener { wal: &wal, state: &state, partition: &partition, record: &record };
         let opened = async { opener.open_at(opener.first_required_batch().await?).await };
         if let Err(error) = opened.await {
-            let (topic, index) = (partition.topic(), partition.key().partition);
+            let topic = partition.topic();
+            let index = partition.key().partition;
             debug!(topic, partition = %index, %error, "failed to open a WAL epoch; retrying");
         }
         state.is_opening_epoch.set(false);
@@ -115,7 +116,8 @@ pub(crate) fn start(wal: Rc<RemoteWal>, partition: Rc<Partition>, record: Box<Pa
     partition.begin_recovery();
     spawn(TaskPriority::Foreground, async move {
         let opener = EpochOpener { wal: &wal, state: &state, partition: &partition, record: &record };
-        let (mut last_logged, mut backoff) = (String::new(), Backoff::new(INITIAL_RETRY_BACKOFF, MAX_RETRY_BACKOFF));
+        let mut last_logged = String::new();
+        let mut backoff = Backoff::new(INITIAL_RETRY_BACKOFF, MAX_RETRY_BACKOFF);
         while opener.is_still_opening() {
             if let Err(error) = opener.open().await.map_err(|error| error.to_string()) {
                 if error != last_logged && opener.is_still_opening() {
@@ -165,7 +167,8 @@ struct EpochOpener<'a> {
 impl EpochOpener<'_> {
     /// Returns whether this broker still leads in this leader epoch and the WAL epoch is not open yet.
     fn is_still_opening(&self) -> bool {
-        let (key, epoch) = (self.partition.key(), self.record.leader_epoch);
+        let key = self.partition.key();
+        let epoch = self.record.leader_epoch;
         let is_open = || {
             self.wal
                 .replicas
@@ -245,7 +248,9 @@ impl EpochOpener<'_> {
             ErrorCode::None => {}
             code => return Err(WalRecoveryError::EpochRejected(code)),
         }
-        let (topic, index, end) = (self.partition.topic(), self.partition.key().partition, log.log_end_offset());
+        let topic = self.partition.topic();
+        let index = self.partition.key().partition;
+        let end = log.log_end_offset();
         info!(topic, partition = %index, %start, %end, "opened WAL epoch");
         self.wait_until_no_longer_opening().await;
         Ok(())
@@ -263,7 +268,8 @@ impl EpochOpener<'_> {
     /// This is not allowed with other replicas, which would also miss those records and might be elected. Neither is it
     /// for a topic that a coordinator replays from the start.
     fn can_start_from_checkpoint(&self) -> bool {
-        let (log, topic) = (self.partition.log(), self.partition.topic());
+        let log = self.partition.log();
+        let topic = self.partition.topic();
         log.bytes() == 0
             && self.record.replicas.len() == 1
             && self.record.recovery == LeaderRecovery::Recovered
@@ -408,7 +414,8 @@ impl EpochOpener<'_> {
     ) -> Result<(Offset, Option<LostSlice>), WalRecoveryError> {
         let log = self.partition.log();
         let first_missing = slices.iter().position(|slice| {
-            let (epoch, next) = (slice.header.leader_epoch, slice.header.next);
+            let epoch = slice.header.leader_epoch;
+            let next = slice.header.next;
             at = log.with_epochs(|epochs| matching_end_offset(epochs, log.log_end_offset(), at, (epoch, next)));
             at < next
         });
@@ -450,7 +457,8 @@ impl EpochOpener<'_> {
             let common = divergence_offset(&self.record.wal_epochs, latest, reset.at).max(at);
             if common < reset.at {
                 reset.epochs.truncate_from_end(common);
-                (reset.at, reset.producers) = (common, None);
+                reset.at = common;
+                reset.producers = None;
             }
         }
         let at = initial_state.as_ref().map_or(at, |reset| reset.at);
@@ -541,7 +549,8 @@ impl EpochOpener<'_> {
     }
 
     fn log_data_loss(&self, from: Offset, to: Offset) {
-        let (topic, key) = (self.partition.topic(), self.partition.key());
+        let topic = self.partition.topic();
+        let key = self.partition.key();
         warn!(
             topic, partition = %key.partition, %from, %to,
             "unclean election: records are missing from the WAL and are lost"
@@ -549,7 +558,9 @@ impl EpochOpener<'_> {
     }
 
     async fn truncate(&self, truncation: Truncation) -> Result<(), WalRecoveryError> {
-        let (log, topic, key) = (self.partition.log(), self.partition.topic(), self.partition.key());
+        let log = self.partition.log();
+        let topic = self.partition.topic();
+        let key = self.partition.key();
         info!(topic, partition = %key.partition, end = %log.log_end_offset(), %truncation, "truncating log to match the WAL");
         Ok(self.partition.truncate_for_recovery(truncation).await?)
     }
@@ -569,7 +580,8 @@ impl EpochOpener<'_> {
     /// Returns the position in this broker's sequenced WAL stream at which the new WAL epoch begins.
     async fn stream_position(&self) -> Result<WalStreamPosition, WalRecoveryError> {
         // Only ranges of the current or a later generation belong to the new WAL epoch.
-        let (key, before) = (self.partition.key(), self.partition.generation().saturating_sub(1));
+        let key = self.partition.key();
+        let before = self.partition.generation().saturating_sub(1);
         let request =
             self.wal.slice_reader.request(|reply| CombinerMessage::BeginWalEpoch { key, generation: before, reply });
         self.while_opening(request).await?

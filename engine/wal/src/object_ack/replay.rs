@@ -162,7 +162,8 @@ impl WalReplayer {
 
     async fn replay_batch(&self, mut requests: Vec<ReplayRequest>, policy: MissingDataPolicy) {
         let mut passes: BTreeMap<PassKey, EpochReplays> = BTreeMap::new();
-        let (mut checkpoints, mut log_states) = (CheckpointCache::new(), Vec::new());
+        let mut checkpoints = CheckpointCache::new();
+        let mut log_states = Vec::new();
         for (index, request) in requests.iter_mut().enumerate() {
             log_states.push(self.skip_to_checkpoint(request, &mut checkpoints).await);
             if log_states[index].is_ok() {
@@ -249,9 +250,10 @@ impl WalReplayer {
             handle_missing(policy, MissingData::Checkpoint { prefix: stream.prefix(), covers: floor })?;
             covers = floor;
         }
-        let sealed_at = match replays.values().any(|replay| replay.needs_seal) {
-            true => Some(self.seal_stream(stream, covers).await?),
-            false => None,
+        let sealed_at = if replays.values().any(|replay| replay.needs_seal) {
+            Some(self.seal_stream(stream, covers).await?)
+        } else {
+            None
         };
 
         // Read the objects that the checkpoint does not cover.
@@ -272,14 +274,16 @@ impl WalReplayer {
 
         // Read older objects. A partition that is absent from the checkpoint has no slices in them.
         pending.retain(|key| {
-            let (replay, last) = (replays.get_mut(key), last_slices.get(key));
+            let replay = replays.get_mut(key);
+            let last = last_slices.get(key);
             replay.zip(last).is_some_and(|(replay, last)| {
                 // A slice from before the WAL epoch may reach beyond its start, if a transfer abandoned the upload.
                 last.object >= replay.first_object && replay.scan.extend_to(last.end) == ScanControl::Continue
             })
         });
         let newest_of = |key: &TopicIdPartition| {
-            let (replay, last) = (replays.get(key)?, last_slices.get(key)?);
+            let replay = replays.get(key)?;
+            let last = last_slices.get(key)?;
             Some(newest_object_to_read(last.object, &stream.space, stream.id, replay.resume_at.as_ref()))
         };
         let mut below = pending.iter().filter_map(newest_of).max().map_or(0, |newest| newest + 1);
@@ -301,7 +305,8 @@ impl WalReplayer {
                 below = 0;
             }
         }
-        let (partitions, elapsed) = (replays.len(), now() - started_at);
+        let partitions = replays.len();
+        let elapsed = now() - started_at;
         info!(stream = stream.prefix(), partitions, objects, ?elapsed, "finished WAL recovery scan");
         Ok(())
     }
@@ -395,7 +400,8 @@ impl StreamLocation {
     /// deleted.
     pub(super) async fn latest_checkpoint(&self) -> Result<(u64, Checkpoint), WalReadError> {
         let prefix = self.space.checkpoint_prefix(self.id);
-        let (mut checkpoints, mut pages) = (Vec::new(), Pages::new(&*self.bucket.recovery_store, &prefix));
+        let mut checkpoints = Vec::new();
+        let mut pages = Pages::new(&*self.bucket.recovery_store, &prefix);
         // The deletion of an old checkpoint is not retried, so there may be several pages of them.
         while let Some(page) = with_retries(request_deadline(), async || pages.next().await).await? {
             checkpoints.extend(page);
@@ -429,7 +435,8 @@ impl StreamLocation {
     /// Seals are left out. They can be anywhere, because a successor that has itself been replaced may still write them
     /// in place of objects that have been collected since.
     pub(super) async fn list(&self, numbers: Range<u64>) -> Result<Vec<StreamEntry>, WalReadError> {
-        let (mut entries, mut from) = (Vec::new(), numbers.start);
+        let mut entries = Vec::new();
+        let mut from = numbers.start;
         loop {
             let (page, more) = self.list_page(from).await?;
             from = page.last().map_or(from, |last| last.number + 1);
@@ -459,7 +466,8 @@ impl StreamLocation {
     }
 
     async fn list_page(&self, from: u64) -> Result<(Vec<StreamEntry>, More), WalReadError> {
-        let (prefix, after) = (self.prefix(), from.checked_sub(1).map(|previous| self.object_key(previous)));
+        let prefix = self.prefix();
+        let after = from.checked_sub(1).map(|previous| self.object_key(previous));
         let page =
             with_retries(request_deadline(), || self.bucket.recovery_store.list(&prefix, after.as_ref())).await?;
         let entries = page.objects.iter().filter_map(|object| {
@@ -497,7 +505,8 @@ async fn find_slices(
 
 /// Writes a seal at `key` unless the key already exists, and returns what occupies the key afterwards.
 async fn put_seal(bucket: Rc<Bucket>, key: ObjectKey) -> Result<Occupant, WalReadError> {
-    let (store, deadline) = (&bucket.recovery_store, request_deadline());
+    let store = &bucket.recovery_store;
+    let deadline = request_deadline();
     let mut backoff = Backoff::new(RETRY_BACKOFF, RETRY_BACKOFF_MAX);
     loop {
         let put = Put { key: key.clone(), parts: vec![seal()], create_only: CreateOnly::Yes };
@@ -607,7 +616,8 @@ fn merge_epochs(epochs: BTreeMap<usize, WalEpochScanResult>, from: Offset) -> Wa
         }
         if merged.gap.is_none() && !merged.is_partial() {
             merged.slices.extend(epoch.slices);
-            (merged.resume_points, merged.gap) = (epoch.resume_points, epoch.gap);
+            merged.resume_points = epoch.resume_points;
+            merged.gap = epoch.gap;
         }
         merged.end = epoch.end;
     }
@@ -633,7 +643,8 @@ mod tests {
 
     #[test]
     fn latest_checkpoint_is_found_across_listing_pages() {
-        let (world, bucket) = (World::new(1), SimulatedBucket::new(1));
+        let world = World::new(1);
+        let bucket = SimulatedBucket::new(1);
         let test = async move {
             let id = StreamId { broker: BrokerId::new(1), broker_epoch: BrokerEpoch::new(1) };
             let client = connect(&bucket);
@@ -649,7 +660,8 @@ mod tests {
 
     #[test]
     fn corrupt_checkpoint_falls_back_to_the_previous_one_or_none() {
-        let (world, bucket) = (World::new(1), SimulatedBucket::new(1));
+        let world = World::new(1);
+        let bucket = SimulatedBucket::new(1);
         let test = async move {
             let id = StreamId { broker: BrokerId::new(1), broker_epoch: BrokerEpoch::new(1) };
             let client = connect(&bucket);
@@ -667,7 +679,8 @@ mod tests {
 
     #[test]
     fn empty_object_is_neither_a_checkpoint_nor_a_seal() {
-        let (world, bucket) = (World::new(1), SimulatedBucket::new(1));
+        let world = World::new(1);
+        let bucket = SimulatedBucket::new(1);
         let test = async move {
             let id = StreamId { broker: BrokerId::new(1), broker_epoch: BrokerEpoch::new(1) };
             let client = connect(&bucket);
@@ -702,7 +715,8 @@ mod tests {
             },
         };
         let wal_epoch = |end, slices: &[(i64, i64)]| {
-            let (end, slices) = (Offset::new(end), slices.iter().map(slice).collect());
+            let end = Offset::new(end);
+            let slices = slices.iter().map(slice).collect();
             WalEpochScanResult {
                 checkpoint_state: None,
                 end,

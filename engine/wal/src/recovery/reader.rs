@@ -90,7 +90,9 @@ pub(super) async fn read_slice(
     slice: &LocatedSlice,
     deadline: Instant,
 ) -> Result<Bytes, SliceReadError> {
-    let (key, index, header) = (&slice.object.key, slice.number, slice.header);
+    let key = &slice.object.key;
+    let index = slice.number;
+    let header = slice.header;
     let mut has_retried = false;
     loop {
         let result = with_retries(deadline, || bucket.recovery_store.get(key, header.start..header.end)).await;
@@ -134,7 +136,8 @@ pub(super) async fn with_retries_and_timeout<T>(
 ) -> Result<T, StoreError> {
     let mut backoff = Backoff::new(RETRY_BACKOFF, RETRY_BACKOFF_MAX);
     loop {
-        let (limit, delay) = ((deadline - now()).min(attempt_timeout), backoff.next_delay());
+        let limit = (deadline - now()).min(attempt_timeout);
+        let delay = backoff.next_delay();
         match timeout(limit, attempt()).await.unwrap_or_else(|_| Err(StoreError::timeout(limit))) {
             Ok(value) => return Ok(value),
             Err(error @ (StoreError::NotFound | StoreError::OutOfRange { .. })) => return Err(error),
@@ -190,7 +193,8 @@ mod tests {
 
     #[test]
     fn empty_object_is_corrupt_rather_than_missing() {
-        let (world, bucket) = (World::new(1), SimulatedBucket::new(1));
+        let world = World::new(1);
+        let bucket = SimulatedBucket::new(1);
         let test = async move {
             let (object, _) = object();
             bucket.overwrite(object.key(), Bytes::new());
@@ -204,12 +208,14 @@ mod tests {
     #[test]
     fn data_corrupted_in_transit_is_downloaded_again() {
         for seed in 0..10 {
-            let (world, bucket) = (World::new(seed), SimulatedBucket::new(seed));
+            let world = World::new(seed);
+            let bucket = SimulatedBucket::new(seed);
             let test = async move {
                 let (object, slice) = object();
                 bucket.overwrite(object.key(), object.put().parts.concat().into());
                 let client = connect(&bucket);
-                let (length, deadline) = (u64::from(object.reference().object_length), now() + READ_TIMEOUT);
+                let length = u64::from(object.reference().object_length);
+                let deadline = now() + READ_TIMEOUT;
                 corrupt_next_get(&bucket);
                 let head = read_object_head(&client, object.key(), length, deadline, |head| head.sequence()).await;
                 assert_eq!(head.expect("the stored object is intact"), 7, "seed {seed}");

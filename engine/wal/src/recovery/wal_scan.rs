@@ -192,10 +192,13 @@ impl BrokerScan {
 
     /// Reads object heads from newest to oldest, until no partition can have more slices in older objects.
     async fn read_heads(&mut self, scans: &mut PartitionScans, deadline: Instant) -> Result<(), WalReadError> {
-        let (objects, partitions, started_at) = (self.objects.len(), self.partitions.len(), now());
+        let objects = self.objects.len();
+        let partitions = self.partitions.len();
+        let started_at = now();
         while !self.objects.is_empty() && !self.partitions.is_empty() {
             let first = self.objects.len().saturating_sub(CONCURRENT_HEAD_READS);
-            let (keys, read_deadline) = (Rc::new(self.partitions.clone()), deadline.min(now() + READ_TIMEOUT));
+            let keys = Rc::new(self.partitions.clone());
+            let read_deadline = deadline.min(now() + READ_TIMEOUT);
             let start_read = |object: &StreamObject| {
                 let key = self.space.wal_object(object.stream, object.sequence);
                 let read = find_slices(object.bucket.clone(), key, object.length, keys.clone(), read_deadline);
@@ -223,7 +226,9 @@ impl BrokerScan {
             }
             self.objects.truncate(first);
         }
-        let (broker, scanned, elapsed) = (self.broker, objects - self.objects.len(), now() - started_at);
+        let broker = self.broker;
+        let scanned = objects - self.objects.len();
+        let elapsed = now() - started_at;
         if scanned > 0 {
             info!(%broker, partitions, objects, scanned, ?elapsed, "finished WAL scan for unclean leader recovery");
         }
@@ -240,8 +245,10 @@ async fn list_objects(
     space: &KeySpace,
     broker: BrokerId,
 ) -> Result<Vec<StreamObject>, StoreError> {
-    let (prefix, deadline) = (space.broker_prefix(broker), now() + SCAN_TIMEOUT);
-    let (mut objects, mut pages) = (Vec::new(), Pages::new(&*bucket.recovery_store, &prefix));
+    let prefix = space.broker_prefix(broker);
+    let deadline = now() + SCAN_TIMEOUT;
+    let mut objects = Vec::new();
+    let mut pages = Pages::new(&*bucket.recovery_store, &prefix);
     loop {
         let page_deadline = deadline.min(now() + READ_TIMEOUT);
         let page = with_retries_and_timeout(READ_TIMEOUT, page_deadline, async || pages.next().await).await?;
@@ -291,7 +298,8 @@ mod tests {
 
     #[test]
     fn listing_tolerates_high_latency() {
-        let (world, bucket) = (World::new(1), SimulatedBucket::new(1));
+        let world = World::new(1);
+        let bucket = SimulatedBucket::new(1);
         let test = async move {
             let (object, _) = object();
             bucket.overwrite(object.key(), Bytes::from_static(b"an object"));
@@ -305,7 +313,8 @@ mod tests {
 
     #[test]
     fn listing_retries_only_the_failed_page() {
-        let (world, bucket) = (World::new(1), SimulatedBucket::new(1));
+        let world = World::new(1);
+        let bucket = SimulatedBucket::new(1);
         let test = async move {
             let space = KeySpace::new("p", "i");
             let stream = StreamId { broker: BrokerId::new(1), broker_epoch: BrokerEpoch::new(1) };
@@ -325,7 +334,8 @@ mod tests {
 
     #[test]
     fn read_failure_affects_only_the_partitions_that_need_the_object() {
-        let (world, bucket) = (World::new(1), SimulatedBucket::new(1));
+        let world = World::new(1);
+        let bucket = SimulatedBucket::new(1);
         let test = async move {
             let (object, _) = object();
             bucket.overwrite(object.key(), object.put().parts.concat().into());
@@ -335,7 +345,8 @@ mod tests {
             let log =
                 || PartitionScan { slices: SliceScan::new(Offset::ZERO, None), status: Ok(()), reply: oneshot().0 };
             let mut scans = PartitionScans::from([(key(1), log()), (key(2), log())]);
-            let (space, stream) = (KeySpace::new("p", "i"), object.reference().stream());
+            let space = KeySpace::new("p", "i");
+            let stream = object.reference().stream();
             let length = u64::from(object.reference().object_length);
             for (topic, reach) in [(1, Availability::Up), (2, Availability::Down)] {
                 bucket.change_faults(|faults| faults.availability = reach);
@@ -343,7 +354,8 @@ mod tests {
                 let mut broker = BrokerScan::new(&space, stream.broker, objects, BTreeSet::from([key(topic)]));
                 broker.resume(&mut scans, now() + FIRST_PASS_TIMEOUT).await;
             }
-            let (first, second) = (scans.remove(&key(1)).expect("the scan has not responded yet"), &scans[&key(2)]);
+            let first = scans.remove(&key(1)).expect("the scan has not responded yet");
+            let second = &scans[&key(2)];
             assert_eq!((first.status, first.slices.into_chain().len()), (Ok(()), 1));
             assert!(second.status.is_err(), "the second partition could not be scanned");
         };
@@ -352,14 +364,16 @@ mod tests {
 
     #[test]
     fn second_pass_continues_for_found_partitions_without_delaying_others() {
-        let (world, bucket) = (World::new(1), SimulatedBucket::new(1));
+        let world = World::new(1);
+        let bucket = SimulatedBucket::new(1);
         let test = async move {
             let client = connect(&bucket);
             let mut objects = Vec::new();
             for (sequence, base) in (0..400).zip(0..) {
                 let (object, _) = object_at(sequence, Offset::new(base));
                 bucket.overwrite(object.key(), object.put().parts.concat().into());
-                let (stream, length) = (object.reference().stream(), u64::from(object.reference().object_length));
+                let stream = object.reference().stream();
+                let length = u64::from(object.reference().object_length);
                 objects.push(StreamObject { bucket: client.clone(), stream, sequence, length });
             }
             // At this latency the first pass reads fewer than 200 heads.
@@ -367,7 +381,8 @@ mod tests {
             let key =
                 |topic| TopicIdPartition { topic_id: Uuid::from_bytes([topic; 16]), partition: PartitionIndex::new(0) };
             let log = |reply| PartitionScan { slices: SliceScan::new(Offset::ZERO, None), status: Ok(()), reply };
-            let ((lost, found), (idle, unknown)) = (oneshot(), oneshot());
+            let (lost, found) = oneshot();
+            let (idle, unknown) = oneshot();
             let mut scans = PartitionScans::from([(key(1), log(lost)), (key(2), log(idle))]);
             let keys = scans.keys().copied().collect();
             let mut broker = BrokerScan::new(&KeySpace::new("p", "i"), BrokerId::new(1), objects, keys);

@@ -56,7 +56,8 @@ pub(super) async fn select(buckets: &RestoreBuckets, options: &RestoreOptions) -
     let prefix = locations.first().map_or("", |location| &location.prefix);
     let mut candidates = Vec::new();
     for (cluster_id, incarnation) in list_incarnations(locations).await? {
-        let (space, mut warnings) = (BackupKeySpace::new(prefix, &cluster_id, incarnation), Vec::new());
+        let space = BackupKeySpace::new(prefix, &cluster_id, incarnation);
+        let mut warnings = Vec::new();
         let newest = read_newest(&list_backups(locations, &space.metadata_prefix()).await?, &mut warnings).await?;
         if newest.is_some() || !warnings.is_empty() {
             candidates.push(Candidate { cluster_id, incarnation, space, newest, warnings });
@@ -131,7 +132,8 @@ impl Source {
         buckets: &RestoreBuckets,
         warnings: &mut Vec<String>,
     ) -> Result<Vec<StoredRecord>, RestoreError> {
-        let (mut records, mut restored) = (Vec::new(), BTreeSet::new());
+        let mut records = Vec::new();
+        let mut restored = BTreeSet::new();
         for (partition, backups) in &self.offsets {
             if let Some((backup, _)) = read_newest::<OffsetsBackup>(backups, warnings).await? {
                 records.extend(backup.records);
@@ -212,7 +214,8 @@ pub(super) async fn read<T: BackupObject>(
 
 /// Lists all objects with a key prefix, and retries each page separately.
 pub(super) async fn list(store: &dyn ObjectStore, prefix: &str) -> Result<Vec<ListedObject>, RestoreError> {
-    let (mut objects, mut pages) = (Vec::new(), Pages::new(store, prefix));
+    let mut objects = Vec::new();
+    let mut pages = Pages::new(store, prefix);
     loop {
         let page: Result<_, StoreError> = with_retry(async || pages.next().await).await;
         let Some(page) = page.map_err(RestoreError::store(prefix))? else { return Ok(objects) };

@@ -153,6 +153,8 @@ pub(super) fn empty_partition(replicas: Vec<BrokerId>, leader_epoch: LeaderEpoch
 
 fn active_broker(rack: Option<String>) -> BrokerImage {
     let (log_dirs, listeners, features) = Default::default();
-    let (epoch, incarnation, boot_id) = (BrokerEpoch::ZERO, Uuid::ZERO, Uuid::ZERO);
+    let epoch = BrokerEpoch::ZERO;
+    let incarnation = Uuid::ZERO;
+    let boot_id = Uuid::ZERO;
     BrokerImage { epoch, incarnation, boot_id, log_dirs, rack, listeners, features, state: BrokerState::Active }
 }

@@ -90,7 +90,8 @@ impl RestoredLeaders {
 
     /// Applies the seed, retrying for as long as this broker is the leader in `epoch`.
     async fn seed_log(self: Rc<Self>, partition: Rc<Partition>, epoch: LeaderEpoch, restore: RestorePoint) {
-        let (key, mut backoff) = (partition.key(), Backoff::new(RETRY_BACKOFF, RETRY_BACKOFF_MAX));
+        let key = partition.key();
+        let mut backoff = Backoff::new(RETRY_BACKOFF, RETRY_BACKOFF_MAX);
         let is_leader =
             || self.replicas.is_assigned_leader(&key, epoch) && !self.replicas.context().lifecycle.is_stopping();
         while is_leader() {
@@ -100,7 +101,8 @@ impl RestoredLeaders {
             };
             if is_leader() {
                 if let Some(failures) = self.failure_log.record(1, now().as_duration()) {
-                    let (topic, partition) = (partition.topic(), key.partition);
+                    let topic = partition.topic();
+                    let partition = key.partition;
                     warn!(topic, %partition, failures, %error, "failed to restore a log; it stays unavailable");
                 }
                 sleep(backoff.next_jittered_delay()).await;
@@ -117,7 +119,8 @@ impl RestoredLeaders {
         is_leader: &impl Fn() -> bool,
     ) -> Result<(), SeedError> {
         let stores = self.stores.as_deref().ok_or(SeedError::NoBucket)?;
-        let (log, key) = (partition.log(), partition.key());
+        let log = partition.log();
+        let key = partition.key();
         let seed = self.read_seed(stores, restore, &key).await?;
         partition.wait_until_written().await;
         // A longer log has had new records, which retention has deleted together with their leader epochs.
@@ -143,7 +146,9 @@ impl RestoredLeaders {
         append_records(partition, &seed.records, LeaderEpoch::new(restore.first_leader_epoch.get() - 1)).await?;
         log.wait_until_written().await?;
         log.advance_log_start_offset(seed.log_start.min(log.written_offset()));
-        let (topic, start, end) = (partition.topic(), log.log_start_offset(), log.log_end_offset());
+        let topic = partition.topic();
+        let start = log.log_start_offset();
+        let end = log.log_end_offset();
         info!(topic, partition = %key.partition, %start, %end, "restored log");
         Ok(())
     }
@@ -184,13 +189,15 @@ impl RestoredLeaders {
 
     /// Appends abort markers until no transaction of the lost cluster is open, or the leadership ends.
     async fn abort_transactions(self: Rc<Self>, partition: Rc<Partition>, epoch: LeaderEpoch, restore: RestorePoint) {
-        let (key, mut backoff) = (partition.key(), Backoff::new(RETRY_BACKOFF, RETRY_BACKOFF_MAX));
+        let key = partition.key();
+        let mut backoff = Backoff::new(RETRY_BACKOFF, RETRY_BACKOFF_MAX);
         loop {
             let markers = abort_markers(&partition, &restore);
             if markers.is_empty() || !partition.is_leader_in(epoch) {
                 break;
             }
-            let (transactions, origin) = (markers.len(), AppendOrigin::Marker(TransactionVersion::V1));
+            let transactions = markers.len();
+            let origin = AppendOrigin::Marker(TransactionVersion::V1);
             let batches = markers.into_iter().map(|marker| marker.to_batch(wall_clock_ms())).enumerate();
             let batches =
                 batches.map(|(request_index, batch)| AppendBatch { request_index, key, batch, origin }).collect();
@@ -198,7 +205,8 @@ impl RestoredLeaders {
             // If the markers are lost with this leader, the next one appends them again.
             self.replicas.append_records(AppendRequest { batches, acks: Acks::Leader, timeout: MARKER_TIMEOUT, reply });
             if response.await.is_some_and(|results| results.iter().all(|result| result.outcome.is_ok())) {
-                let (topic, partition) = (partition.topic(), key.partition);
+                let topic = partition.topic();
+                let partition = key.partition;
                 info!(topic, %partition, transactions, "aborted transactions that were open before the restore");
             } else {
                 sleep(backoff.next_delay()).await;

@@ -54,7 +54,8 @@ impl LogPlan {
         while segments.pop_if(|last| matching_end_offset(&last.metadata, &history).is_none()).is_some() {}
         let start = segments.first().map_or(log_start, |first| first.metadata.base.max(log_start));
         let end = segments.last().and_then(|last| matching_end_offset(&last.metadata, &history)).unwrap_or(start);
-        let (log, lost) = (start..end.max(start), missing_ranges(&segments, start..end));
+        let log = start..end.max(start);
+        let lost = missing_ranges(&segments, start..end);
         let mut plan = Self { wal_start: log.end, log, segments, wal_epochs: Vec::new(), plain: None, lost };
 
         let has_expired = |is_collected: bool| is_collected && collected == CollectedRecords::Expired;
@@ -102,7 +103,8 @@ impl LogPlan {
     fn skip_to(&mut self, offset: Offset, has_gap_expired: bool) -> bool {
         if self.log.is_empty() && self.log.end < offset {
             self.lost.extend((!has_gap_expired).then_some(self.log.end..offset));
-            (self.log, self.wal_start) = (offset..offset, offset);
+            self.log = offset..offset;
+            self.wal_start = offset;
         }
         offset <= self.log.end
     }
@@ -143,7 +145,8 @@ impl LogPlan {
         let longest = usable.max_by_key(|(offsets, _)| (offsets.end.since(offsets.start), offsets.end));
         if let Some((offsets, range)) = longest {
             self.skip_to(offsets.start, false);
-            (self.log.end, self.plain) = (offsets.end, Some(range));
+            self.log.end = offsets.end;
+            self.plain = Some(range);
         }
     }
 }

@@ -193,11 +193,13 @@ async fn check_tiered_storage(buckets: &RestoreBuckets, image: &Image) -> Result
 /// A secured listener is asked with the node's credentials for brokers if it has their protocol, and otherwise with
 /// those for controllers, which are the only ones in the config of a controller.
 async fn check_stopped(image: &Image, config: &BrokerConfig) -> Result<(), RestoreError> {
-    let (security, plaintext) =
-        (NodeSecurity::load(&config.security, &Registry::new()).await?, PeerConnector::default());
+    let security = NodeSecurity::load(&config.security, &Registry::new()).await?;
+    let plaintext = PeerConnector::default();
     let listeners = image.brokers.values().flat_map(|broker| &broker.listeners);
     let probe = |listener: &sakia_metadata::image::Listener| {
-        let (host, port, client_id) = (listener.host.clone(), listener.port, "sakia-restore".to_owned());
+        let host = listener.host.clone();
+        let port = listener.port;
+        let client_id = "sakia-restore".to_owned();
         let address = PeerAddress { host, port, client_id, max_response_bytes: PEER_RESPONSE_BYTES_MAX };
         let connector = match listener.protocol {
             SecurityProtocol::Plaintext => &plaintext,

@@ -34,13 +34,16 @@ pub(super) fn restore_offsets(
             continue;
         }
         if let Some(offset) = Offset::from_wire(committed.offset).filter(|offset| clamp(*offset, log) != *offset) {
-            let (group, topic, partition) = (group_id.clone(), topic.clone(), PartitionIndex::new(partition));
+            let group = group_id.clone();
+            let topic = topic.clone();
+            let partition = PartitionIndex::new(partition);
             let clamped = ClampedOffset { group, topic, partition, committed: offset, restored: clamp(offset, log) };
             committed.offset = clamped.restored.get();
             report.clamped_offsets.push(clamped);
         }
         // The restored log may not know the leader epoch, which a consumer would take for a truncation (KIP-320).
-        (committed.leader_epoch, committed.committed_ms) = (-1, now_ms);
+        committed.leader_epoch = -1;
+        committed.committed_ms = now_ms;
         let record = GroupRecord::Offset { group_id: group_id.clone(), topic, partition, committed: Some(committed) };
         restored.extend(StoredRecord::of(&record).map(|record| (group_id, record)));
     }

@@ -65,7 +65,8 @@ struct Planner<'a> {
 
 /// Returns the plan that an earlier run has made for the same backups.
 pub(super) async fn load(buckets: &RestoreBuckets, source: &Source) -> Result<Option<Plan>, RestoreError> {
-    let (store, key) = (&*buckets.with_backups()[0].store, source.space.plan(source.fingerprint));
+    let store = &*buckets.with_backups()[0].store;
+    let key = source.space.plan(source.fingerprint);
     let Some(object) = list(store, key.as_str()).await?.pop() else { return Ok(None) };
     read(store, &object).await?.map(Some).map_err(|error| RestoreError::CorruptPlan { key, error })
 }
@@ -94,9 +95,11 @@ pub(super) async fn draft(
 
 impl<'a> Planner<'a> {
     async fn new(buckets: &RestoreBuckets, source: &'a Source, options: &RestoreOptions) -> Result<Self, RestoreError> {
-        let (backup, restore_id) = (&source.image, Uuid::from_bytes(random_bytes()));
+        let backup = &source.image;
+        let restore_id = Uuid::from_bytes(random_bytes());
         let wal = streams::scan(&buckets.wal, backup).await?;
-        let (mut unknown_topics, mut tiered) = (wal.unknown_topics.clone(), None);
+        let mut unknown_topics = wal.unknown_topics.clone();
+        let mut tiered = None;
         if let Some(BucketLocation { store, prefix }) = &buckets.tiered {
             let finder = SegmentFinder { store: store.clone(), space: TieredKeySpace::new(prefix, &backup.cluster_id) };
             let partitions = finder.partitions().await.map_err(RestoreError::store(finder.space.root()))?;
@@ -170,7 +173,8 @@ impl<'a> Planner<'a> {
         key: TopicIdPartition,
         record: &PartitionImage,
     ) -> Result<LogPlan, RestoreError> {
-        let (mut segments, mut collected) = (Vec::new(), CollectedRecords::Expired);
+        let mut segments = Vec::new();
+        let mut collected = CollectedRecords::Expired;
         if topic.is_tiered()
             && let Some((finder, partitions)) = &self.tiered
         {
@@ -217,7 +221,9 @@ impl<'a> Planner<'a> {
             // Otherwise the leader would wait for the object, even if the WAL epochs need nothing from it (R18).
             partition.recovery = LeaderRecovery::Recovering;
         }
-        (partition.wal_ack, partition.log_start, partition.wal_epochs) = (WalAck::Object, log.start, wal_epochs);
+        partition.wal_ack = WalAck::Object;
+        partition.log_start = log.start;
+        partition.wal_epochs = wal_epochs;
     }
 
     async fn seed_for(&self, key: &TopicIdPartition, plan: LogPlan) -> Result<Seed, RestoreError> {
@@ -225,7 +231,8 @@ impl<'a> Planner<'a> {
         if let Some(((finder, _), last)) = self.tiered.as_ref().zip(plan.segments.last()) {
             let manifest = finder.manifest(key, last).await.and_then(|manifest| manifest.ok_or(StoreError::NotFound));
             let manifest = manifest.map_err(RestoreError::store(finder.space.manifest(key, &last.metadata)))?;
-            (seed.epochs, seed.producers) = (manifest.epochs, manifest.producers);
+            seed.epochs = manifest.epochs;
+            seed.producers = manifest.producers;
         }
         Ok(seed)
     }
@@ -254,7 +261,8 @@ impl<'a> Planner<'a> {
 impl Draft {
     /// Seals the lost cluster's streams and stores the plan. Returns the plan of another run if that was faster.
     pub(super) async fn commit(self, buckets: &RestoreBuckets, source: &Source) -> Result<Plan, RestoreError> {
-        let (bucket, Self { plan, seeds, wal }) = (&buckets.with_backups()[0], self);
+        let bucket = &buckets.with_backups()[0];
+        let Self { plan, seeds, wal } = self;
         wal.seal_streams().await?;
         let upload =
             |(key, seed): (_, Seed)| create(bucket.clone(), source.space.seed(plan.report.restore_id, &key), seed);
@@ -309,8 +317,11 @@ mod tests {
 
     #[test]
     fn plan_has_a_stable_format() {
-        let (start, end, partition) = (Offset::new(1), Offset::new(2), PartitionIndex::new(3));
-        let (range, topic) = ((start..end).into(), "t".to_owned());
+        let start = Offset::new(1);
+        let end = Offset::new(2);
+        let partition = PartitionIndex::new(3);
+        let range = (start..end).into();
+        let topic = "t".to_owned();
         let recovered = vec![(range, RecordSource::RemoteWal)];
         let report = RestoreReport {
             restore_id: Uuid::from_bytes([0xaa; 16]),

@@ -92,7 +92,6 @@ impl RestoreReport {
     }
 
     /// Returns whether the buckets prove that every acknowledged record is restored.
-    #[must_use]
     pub fn is_lossless(&self) -> bool {
         self.losses().next().is_none() && self.corrupt_objects.is_empty() && self.unknown_topics.is_empty()
     }

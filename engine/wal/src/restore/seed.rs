@@ -131,7 +131,8 @@ mod tests {
 
     #[test]
     fn seed_has_a_stable_format() {
-        let (base, next) = (Offset::new(20), Offset::new(30));
+        let base = Offset::new(20);
+        let next = Offset::new(30);
         let slice =
             SliceLocation { object: 7, index: 1, base, next, start: 2, end: 3, crc32c: 4, codec: 3, raw_length: 5 };
         let stream = StreamAddress {

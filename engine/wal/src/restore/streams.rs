@@ -170,7 +170,8 @@ impl Scanner<'_> {
     }
 
     async fn scan_sequenced(&mut self, id: StreamId, listed: ListedStream) -> Result<(), RestoreError> {
-        let (stream, ListedStream { mut entries, checkpoints }) = (self.address(id), listed);
+        let stream = self.address(id);
+        let ListedStream { mut entries, checkpoints } = listed;
         let covers = checkpoints.last().map_or(0, |(covers, _)| *covers);
         // A seal that a checkpoint covers was written late, in place of a collected object, and ends nothing.
         entries.retain(|entry| entry.length != SEAL_LENGTH || entry.number >= covers);
@@ -283,7 +284,8 @@ async fn read_slices(
     key: ObjectKey,
     length: u64,
 ) -> Result<Option<Vec<SliceHeader>>, RestoreError> {
-    let (mut head_length, mut has_retried) = (HEAD_BYTES.min(length), false);
+    let mut head_length = HEAD_BYTES.min(length);
+    let mut has_retried = false;
     loop {
         let bytes = with_retry(async || bucket.store.get(&key, 0..head_length).await).await;
         let bytes = bytes.map_err(RestoreError::store(&key))?;
@@ -315,7 +317,8 @@ impl PartitionWal {
                 range.end = slice.next;
             }
             None => {
-                let (epochs, end) = (vec![(slice.leader_epoch, slice.base)], slice.next);
+                let epochs = vec![(slice.leader_epoch, slice.base)];
+                let end = slice.next;
                 self.sequenced.push(SequencedRange { stream, first_object: object, epochs, end, follows_collected });
             }
         }

@@ -152,7 +152,8 @@ fn produce_view_does_not_allocate_per_partition() {
         ALLOCATIONS.get() - before
     };
     // The allowance covers the partition list doubling in capacity as it grows.
-    let (few, many) = (allocations(10), allocations(10_000));
+    let few = allocations(10);
+    let many = allocations(10_000);
     assert!(many <= few + 12, "{few} allocations for 10 partitions, but {many} for 10,000");
 }
 
@@ -166,7 +167,8 @@ fn check_replicated_does_not_allocate() {
         log.extend_from_slice(&placed);
     }
     let before = ALLOCATIONS.get();
-    let (whole, sum) = (check_replicated(&log).filter(Result::is_ok).count(), slice_crc(&log));
+    let whole = check_replicated(&log).filter(Result::is_ok).count();
+    let sum = slice_crc(&log);
     assert_eq!(ALLOCATIONS.get() - before, 0);
     assert_eq!((whole, sum.is_ok()), (1000, true));
 }

@@ -284,7 +284,8 @@ fn both_responses(random: &mut Random, version: i16) -> (Bytes, Bytes) {
     let mut topics = Vec::new();
     for _ in 0..topic_count {
         let partition_count = random.below(4);
-        let (name, topic_id) = (text(random), id(random));
+        let name = text(random);
+        let topic_id = id(random);
         let topic = fetch_response::FetchableTopicResponse::default();
         let (own, mut topic) = if version < 13 {
             (TopicRef::Name(name.as_str()), topic.with_topic(name.clone().into()))
@@ -391,7 +392,8 @@ fn own_batch(records: &[OwnedRecord], base: i64) -> Bytes {
     for record in records {
         let headers: Vec<Header<'_>> =
             record.headers.iter().map(|(key, value)| Header { key: key.as_bytes(), value: value.as_deref() }).collect();
-        let (key, value) = (record.key.as_deref(), record.value.as_deref());
+        let key = record.key.as_deref();
+        let value = record.value.as_deref();
         builder.push(NewRecord { timestamp_ms: record.timestamp_ms, key, value, headers: &headers });
     }
     builder.build().place(Offset::new(base), LeaderEpoch::new(6), TimestampSource::FromRecords).to_bytes()

@@ -155,8 +155,10 @@ fn distinguishes_unsupported_version_from_corruption() {
 fn fill_object_differs_only_in_its_flags_and_has_one_slice() {
     let mut single = head();
     single.slices.truncate(1);
-    let (start, length) = (u64::from(head_length(1)), single.slices[0].end - single.slices[0].start);
-    (single.slices[0].start, single.slices[0].end) = (start, start + length);
+    let start = u64::from(head_length(1));
+    let length = single.slices[0].end - single.slices[0].start;
+    single.slices[0].start = start;
+    single.slices[0].end = start + length;
     let mark = |head: &ObjectHead| {
         let mut bytes = encode_head(head).to_vec();
         bytes[10] = 2;

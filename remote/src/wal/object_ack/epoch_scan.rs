@@ -72,7 +72,6 @@ pub struct WalEpochScanResult {
 
 impl WalEpochScanResult {
     /// Returns whether the result stops before the end of the WAL epoch because the slice limit was reached.
-    #[must_use]
     pub fn is_partial(&self) -> bool {
         self.gap.is_none() && self.slices.last().is_some_and(|last| last.header.next < self.end)
     }
@@ -90,7 +89,6 @@ pub struct WalGap {
 
 impl WalEpochScan {
     /// Starts a scan that keeps the oldest slices if there are more than `SEARCH_SLICES_MAX`.
-    #[must_use]
     pub fn new(range: ScanRange) -> Self {
         Self {
             range,
@@ -105,7 +103,6 @@ impl WalEpochScan {
     }
 
     /// Starts a scan that keeps the newest slices if there are more than `SEARCH_SLICES_MAX`.
-    #[must_use]
     pub fn newest(range: ScanRange) -> Self {
         Self { keeps_newest: true, ..Self::new(range) }
     }
@@ -152,7 +149,6 @@ impl WalEpochScan {
     }
 
     /// Returns the result. Call this method after all relevant slices have been offered.
-    #[must_use]
     pub fn finish(mut self) -> WalEpochScanResult {
         let ScanRange { start, below, from } = self.range;
         let end = below.unwrap_or(self.end);
@@ -295,7 +291,8 @@ mod tests {
         };
         let found = find(0, None);
         assert!(found.is_partial());
-        let (mut ends, mut resume_points) = (vec![found.slices.last().unwrap().header.next.get()], found.resume_points);
+        let mut ends = vec![found.slices.last().unwrap().header.next.get()];
+        let mut resume_points = found.resume_points;
         while let Some(mark) = resume_points.pop() {
             let found = find(*ends.last().unwrap(), Some(mark.header.base));
             assert!(!found.is_partial() && found.resume_points.is_empty());

@@ -22,7 +22,6 @@ const _: () = assert!(PRELUDE_LENGTH == 32, "an object has at least a prelude an
 
 const FLAG: u16 = 1;
 
-#[must_use]
 pub fn seal() -> Bytes {
     let mut out = BytesMut::with_capacity(32);
     out.extend_from_slice(MAGIC);
@@ -33,7 +32,6 @@ pub fn seal() -> Bytes {
 }
 
 /// Returns whether `bytes` is exactly a seal.
-#[must_use]
 pub fn is_seal(bytes: &[u8]) -> bool {
     bytes == seal()
 }

@@ -72,20 +72,17 @@ binary_struct!(Checkpoint { last, logs });
 
 impl LogState {
     /// Returns the number of bytes that this state occupies in a checkpoint.
-    #[must_use]
     pub fn encoded_length(&self) -> usize {
         44 + 12 * self.epochs.len() + self.producers.len()
     }
 }
 
 /// Encodes a checkpoint.
-#[must_use]
 pub fn encode(checkpoint: &Checkpoint) -> Bytes {
     FORMAT.encode(|out| checkpoint.put(out)).into()
 }
 
 /// Decodes a checkpoint. Returns `None` if it is corrupt or has an unknown version.
-#[must_use]
 pub fn decode(bytes: &[u8]) -> Option<Checkpoint> {
     let checkpoint = FORMAT.decode(bytes, Checkpoint::take).ok()?;
     checkpoint.logs.values().all(|log| are_epochs_increasing(&log.epochs)).then_some(checkpoint)

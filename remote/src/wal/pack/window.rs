@@ -41,7 +41,6 @@ struct Burst {
 
 impl BurstDetector {
     /// Creates a detector for windows of length `interval`.
-    #[must_use]
     pub fn new(interval: Duration) -> Self {
         Self { interval, current: None, previous_batches: 0 }
     }
@@ -61,7 +60,6 @@ impl BurstDetector {
     }
 
     /// Returns whether the latest arrival belongs to traffic that has gone on for too long to be a burst.
-    #[must_use]
     pub fn is_continuous(&self) -> bool {
         self.current.is_some_and(|burst| burst.last_at >= burst.first_at + self.interval * 2)
     }
@@ -148,7 +146,9 @@ mod tests {
         length: Duration,
     ) -> Vec<(Duration, u32)> {
         let mut arrivals: VecDeque<Duration> = arrivals.into_iter().collect();
-        let (mut window, mut queue, mut objects) = (BatchingWindow::new(INTERVAL), Vec::new(), Vec::new());
+        let mut window = BatchingWindow::new(INTERVAL);
+        let mut queue = Vec::new();
+        let mut objects = Vec::new();
         loop {
             let due = queue.first().map_or(length, |oldest| window.due_at(*oldest));
             if let Some(at) = arrivals.front().copied().filter(|at| *at <= due) {

@@ -101,11 +101,14 @@ fn exactly_one_of_eight_racing_writers_wins() {
     let dir = TempDir::new();
     for volumes in [[dir.volume(), dir.volume()], [dir.volume(), dir.volume()].map(Volume::without_links)] {
         for round in 0..50 {
-            let (name, start) = (format!("race/{round}"), Barrier::new(8));
+            let name = format!("race/{round}");
+            let start = Barrier::new(8);
             let winners: Vec<u8> = std::thread::scope(|scope| {
                 let writers: Vec<_> = (0..8u8)
                     .map(|writer| {
-                        let (volume, name, start) = (&volumes[usize::from(writer % 2)], &name, &start);
+                        let volume = &volumes[usize::from(writer % 2)];
+                        let name = &name;
+                        let start = &start;
                         scope.spawn(move || {
                             start.wait();
                             match volume.put(&put(name, &[writer; 1000], CreateOnly::Yes)) {
@@ -130,7 +133,8 @@ fn exactly_one_of_eight_racing_writers_wins() {
 #[test]
 fn recreates_directory_removed_during_concurrent_put() {
     let dir = TempDir::new();
-    let (one, two) = (dir.volume(), dir.volume());
+    let one = dir.volume();
+    let two = dir.volume();
     std::thread::scope(|scope| {
         let writer = scope.spawn(|| {
             for number in 0..300 {
@@ -174,7 +178,8 @@ fn temp_files_are_not_listed_and_are_removed_when_stale() {
     let dir = TempDir::new();
     let volume = dir.volume();
     volume.put(&put("p/1", b"body", CreateOnly::Yes)).unwrap();
-    let (old, young) = (dir.0.join("p/.new-00-1"), dir.0.join("p/.new-00-2"));
+    let old = dir.0.join("p/.new-00-1");
+    let young = dir.0.join("p/.new-00-2");
     for file in [&old, &young] {
         fs::write(file, b"half").unwrap();
     }

@@ -35,12 +35,14 @@ struct SharedBody {
 impl SharedBody {
     fn next_frame(&mut self) -> Option<Bytes> {
         let rest = &self.parts[self.next..];
-        let (mut count, mut length) = (0, 0);
+        let mut count = 0;
+        let mut length = 0;
         for part in rest.iter().take_while(|part| part.len() < SMALL_PART_BYTES) {
             if length + part.len() > COPIED_FRAME_BYTES_MAX {
                 break;
             }
-            (count, length) = (count + 1, length + part.len());
+            count = count + 1;
+            length = length + part.len();
         }
         let frame = if count <= 1 {
             rest.first()?.clone()

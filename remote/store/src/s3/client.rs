@@ -125,10 +125,8 @@ impl Client for S3Client {
             base64::encode(crc.to_be_bytes())
         });
         // Signing hashes the payload first, which requires one contiguous buffer.
-        let body = match self.signs_payload {
-            true => SdkBody::from(Bytes::from(put.parts.concat())),
-            false => shared_body(put.parts),
-        };
+        let body =
+            if self.signs_payload { SdkBody::from(Bytes::from(put.parts.concat())) } else { shared_body(put.parts) };
         let mut request = self
             .encryption
             .apply(self.client.put_object())?
@@ -228,7 +226,9 @@ impl S3Client {
                 let client = self.clone();
                 requests.spawn(async move { client.delete_one(&key).await.map_err(|error| (key, error)) });
             }
-            let (sent, mut failed, mut last) = (requests.len(), Vec::new(), Ok(()));
+            let sent = requests.len();
+            let mut failed = Vec::new();
+            let mut last = Ok(());
             while let Some(outcome) = requests.join_next().await {
                 if let Err((key, error)) = outcome.expect("a delete task does not panic") {
                     failed.push(key);

@@ -84,7 +84,9 @@ impl Walk {
     }
 
     async fn enter(&mut self, client: &S3Client, name: String) -> Result<(), StoreError> {
-        let (mut children, mut truncated_at, mut token) = (Vec::new(), None, None);
+        let mut children = Vec::new();
+        let mut truncated_at = None;
+        let mut token = None;
         loop {
             let (part, next) = client.list_children(&name, token).await?;
             children.extend(part.into_iter().filter(|child| self.may_match(child)));

@@ -69,7 +69,8 @@ fn flip_bit(bytes: &Bytes, bit: u64) -> Bytes {
 
 impl State {
     pub(super) fn new(seed: u64, latency: Latency) -> Self {
-        let (objects, clients) = (BTreeMap::new(), BTreeMap::new());
+        let objects = BTreeMap::new();
+        let clients = BTreeMap::new();
         Self { objects, clients, faults: Faults::default(), latency, random: seed }
     }
 

@@ -161,7 +161,8 @@ fn one_corrupt_read_does_not_fence_the_writer() {
             faults.next_lost_put_responses = 1;
             faults.corrupt_gets_per_mille = 1000;
         });
-        let (store, world) = (bucket.client("one"), World::new(seed));
+        let store = bucket.client("one");
+        let world = World::new(seed);
         let upload_task = world
             .spawn_client(&world.machine("one"), async move { upload(&store, &sample(1), long_retry_policy()).await });
         let gets = || bucket.requests("one", Verb::Get).executed;
@@ -189,8 +190,10 @@ fn upload_is_fenced_by_another_writers_object() {
     ];
     for (bytes, found) in conflicts {
         let bucket = SimulatedBucket::new(1);
-        let (inner, mine) = (bucket.clone(), mine.clone());
-        let (key, existing) = (mine.key().clone(), bytes.clone());
+        let inner = bucket.clone();
+        let mine = mine.clone();
+        let key = mine.key().clone();
+        let existing = bytes.clone();
         let store = bucket.client("one");
         let (outcome, _) = run(1, async move {
             inner.overwrite(&key, existing);
@@ -218,7 +221,8 @@ fn partitioned_client_does_not_affect_other_clients() {
     bucket.change_faults(|faults| {
         faults.partitioned_clients.insert("one".to_owned());
     });
-    let (one, two) = (bucket.client("one"), bucket.client("two"));
+    let one = bucket.client("one");
+    let two = bucket.client("two");
     run(1, async move {
         assert!(matches!(one.put(small("x", CreateOnly::No)).await, Err(StoreError::Unknown { .. })));
         two.put(small("x", CreateOnly::No)).await.expect("written");
@@ -249,7 +253,8 @@ fn ledger_count_is_between_client_responses_and_attempts() {
                 }
             }
         });
-        let (sent, ledger) = (metrics.counts(), bucket.ledger());
+        let sent = metrics.counts();
+        let ledger = bucket.ledger();
         for verb in Verb::ALL {
             assert!(sent.responses(verb) <= ledger.attempts(verb), "seed {seed} {verb:?}");
             assert!(ledger.attempts(verb) <= sent.attempts(verb), "seed {seed} {verb:?}");

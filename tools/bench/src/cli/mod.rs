@@ -283,7 +283,8 @@ fn check_writable(path: &Path) -> Result<(), BenchError> {
 
 fn print_workloads(name: Option<&str>, is_json: bool, print: Print) -> Result<(), BenchError> {
     let to_json = |workload: &bundled::BundledWorkload| {
-        let (command, description) = (workload.mode.name(), workload.description());
+        let command = workload.mode.name();
+        let description = workload.description();
         json!({ "name": workload.name, "command": command, "description": description, "file": workload.text })
     };
     match (name.map(bundled::find).transpose()?, is_json) {

@@ -66,6 +66,7 @@ fn status(point: &SeriesPoint) -> String {
         let p99 = summary.p99_us.map(|p99| format!(", p99 {}", format_latency(to_f64(p99))));
         format!("  {name} {}{}", format::byte_rate(summary.bytes_per_second), p99.unwrap_or_default())
     };
-    let (produce, consume) = (stream("produce", &point.produce), stream("consume", &point.consume));
+    let produce = stream("produce", &point.produce);
+    let consume = stream("consume", &point.consume);
     format!("{:>4.0} s{produce}{consume}{}", point.seconds, if point.is_warmup { "  (warm-up)" } else { "" })
 }

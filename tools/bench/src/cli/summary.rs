@@ -64,8 +64,9 @@ pub(super) fn result(result: &RunResult) -> String {
         );
     }
     let total = result.produce.as_ref().or(result.consume.as_ref()).cloned().unwrap_or_default();
-    let (records, bytes, seconds) =
-        (format::count(to_f64(total.records)), to_f64(total.bytes), result.duration_seconds);
+    let records = format::count(to_f64(total.records));
+    let bytes = to_f64(total.bytes);
+    let seconds = result.duration_seconds;
     let interrupted = if result.interrupted { ", interrupted" } else { "" };
     entry(
         &mut text,
@@ -74,7 +75,8 @@ pub(super) fn result(result: &RunResult) -> String {
     );
     resources(&mut text, result);
     for pause in result.pauses.iter().take(PAUSES_MAX) {
-        let (duration, start) = (format::duration_seconds(pause.duration_seconds), pause.start_seconds);
+        let duration = format::duration_seconds(pause.duration_seconds);
+        let start = pause.start_seconds;
         let partitions = quantity(pause.partitions, "partition");
         entry(&mut text, "pause", &format!("{duration} at {start:.1} s on {partitions}: {}", pause.cause));
     }
@@ -136,7 +138,8 @@ fn stream_row(name: &str, stream: &StreamSummary) -> String {
         }
         None => ["–"; 5].map(str::to_owned),
     };
-    let (bytes, records) = (format::byte_rate(stream.bytes_per_second), format::count(stream.records_per_second));
+    let bytes = format::byte_rate(stream.bytes_per_second);
+    let records = format::count(stream.records_per_second);
     row(name, [bytes, records, mean, p50, p99, p999, max])
 }
 

@@ -58,7 +58,8 @@ pub(super) fn read(
     isolation: Isolation,
     interrupt: &AtomicBool,
 ) -> Result<DirectRead, BenchError> {
-    let (store_metrics, prefix) = (buckets[0].store.metrics(), buckets[0].prefix.clone());
+    let store_metrics = buckets[0].store.metrics();
+    let prefix = buckets[0].prefix.clone();
     let partitions: BTreeMap<TopicIdPartition, _> = logs.iter().map(|log| (log.key, log.committed.clone())).collect();
     let (sender, pieces) = sync_channel(DOWNLOAD_QUEUE_CAPACITY);
     let main = Box::new(move || {

@@ -87,7 +87,8 @@ fn combine(contents: &[RecordDigest]) -> RecordDigest {
 
 fn format_summary(content: &RecordDigest, elapsed: Duration) -> String {
     let RecordDigest { records, bytes, hash } = *content;
-    let (size, rate) = (format::bytes(to_f64(bytes)), format::byte_rate(per_second(bytes, elapsed)));
+    let size = format::bytes(to_f64(bytes));
+    let rate = format::byte_rate(per_second(bytes, elapsed));
     format!("{records} records, {size} of batches in {:.2} s: {rate}; hash {hash:016x}", elapsed.as_secs_f64())
 }
 

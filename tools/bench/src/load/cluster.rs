@@ -206,8 +206,10 @@ impl Cluster {
 pub(super) async fn run_refresh_loop(worker: Worker) -> Result<(), BenchError> {
     let load = &*worker.load;
     let request = MetadataRequest::for_topics(Some(&load.partitions.topic_names()));
-    let (mut connection, mut connected_at) = (None, Duration::ZERO);
-    let (mut attempt, mut failing_since) = (0, None);
+    let mut connection = None;
+    let mut connected_at = Duration::ZERO;
+    let mut attempt = 0;
+    let mut failing_since = None;
     loop {
         sleep(load.control.poll_interval()).await;
         if !load.cluster.is_refresh_requested.swap(false, Ordering::Relaxed) && failing_since.is_none() {
@@ -215,7 +217,9 @@ pub(super) async fn run_refresh_loop(worker: Worker) -> Result<(), BenchError> {
         }
         let now = load.clock.now();
         if connection.is_none() || now > connected_at + SOURCE_LIFETIME {
-            (connection, connected_at, attempt) = (None, now, attempt + 1);
+            connection = None;
+            connected_at = now;
+            attempt = attempt + 1;
         }
         let address = load.cluster.candidate(attempt);
         match fetch_metadata(&mut connection, &load.connector, &address, &request).await {

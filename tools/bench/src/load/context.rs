@@ -48,7 +48,8 @@ impl LoadContext {
         workload: &Workload,
         byte_limit: u64,
     ) -> Result<Self, BenchError> {
-        let (produces, consumes) = (workload.producer.is_some(), workload.consumer.is_some());
+        let produces = workload.producer.is_some();
+        let consumes = workload.consumer.is_some();
         if workload.verify && !consumes {
             return Err(BenchError::invalid("verification needs a consumer"));
         }

@@ -215,11 +215,13 @@ impl Load {
     /// and making progress at the time limit.
     fn wait_for_consumers(&self, verifier: &Verifier) -> Result<bool, BenchError> {
         let progress = &self.context.progress;
-        let (mut offsets, mut advanced_at) = (progress.offset_sum(), Instant::now());
+        let mut offsets = progress.offset_sum();
+        let mut advanced_at = Instant::now();
         let is_complete = self.wait_until(VERIFY_TIMEOUT, || {
             let current = progress.offset_sum();
             if current != offsets {
-                (offsets, advanced_at) = (current, Instant::now());
+                offsets = current;
+                advanced_at = Instant::now();
             }
             let is_read = |partition| {
                 let position = *progress.position(partition);

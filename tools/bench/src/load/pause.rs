@@ -104,7 +104,8 @@ impl PausedPartitions {
         let Some((partition, _)) = self.since.iter().find(|(_, since)| now >= **since + PAUSE_MAX) else {
             return Ok(());
         };
-        let (name, seconds) = (partitions.name(*partition), PAUSE_MAX.as_secs());
+        let name = partitions.name(*partition);
+        let seconds = PAUSE_MAX.as_secs();
         Err(BenchError::with_context(format!("{name} has been unavailable for {seconds} s"), &self.last_cause))
     }
 }
@@ -120,7 +121,8 @@ mod tests {
     #[test]
     fn overlapping_failures_of_all_clients_are_one_pause() {
         let log = Mutex::default();
-        let (mut first, mut second) = (PausedPartitions::default(), PausedPartitions::default());
+        let mut first = PausedPartitions::default();
+        let mut second = PausedPartitions::default();
         first.pause(&log, 0, at(11), "killed");
         first.pause(&log, 0, at(12), "retried");
         second.pause(&log, 0, at(12), "noticed");
@@ -141,7 +143,8 @@ mod tests {
 
     #[test]
     fn long_pause_ends_the_load() {
-        let (table, mut paused) = (PartitionTable::new([("orders".to_owned(), 2)]), PausedPartitions::default());
+        let table = PartitionTable::new([("orders".to_owned(), 2)]);
+        let mut paused = PausedPartitions::default();
         paused.pause(&Mutex::default(), 1, at(5), "NOT_ENOUGH_REPLICAS");
         assert!(paused.check(&table, at(64)).is_ok());
         let error = paused.check(&table, at(65)).unwrap_err().to_string();

@@ -59,8 +59,8 @@ mod tests {
     #[test]
     fn known_batch_has_microseconds_and_unknown_batch_has_its_timestamp() {
         let times = SendTimes::new();
-        let (timestamp, first) =
-            (Duration::from_millis(1_700_000_000_123), Duration::from_micros(1_700_000_000_123_999));
+        let timestamp = Duration::from_millis(1_700_000_000_123);
+        let first = Duration::from_micros(1_700_000_000_123_999);
         let last = first + Duration::from_micros(5_000_001);
         times.insert(3, 0xdead_beef, first, last);
         assert_eq!(times.get(3, 0xdead_beef, timestamp), (first, last));

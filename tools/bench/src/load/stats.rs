@@ -44,13 +44,15 @@ impl StreamStats {
             return;
         }
         let micros = |duration: Duration| u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
-        let (first, last) = (micros(latency.first), micros(latency.last));
+        let first = micros(latency.first);
+        let last = micros(latency.last);
         let spread = first.saturating_sub(last);
         // The records were due at even intervals. Each group of neighbors gets the latency of its middle.
         let groups = u64::from(if spread == 0 { 1 } else { records.min(LATENCIES_PER_BATCH) });
         let records = u64::from(records);
         for group in 0..groups {
-            let (start, end) = (records * group / groups, records * (group + 1) / groups);
+            let start = records * group / groups;
+            let end = records * (group + 1) / groups;
             let value = first - spread * (start + end - 1) / (2 * (records - 1)).max(1);
             self.latency_us.record_n(value, end - start).expect("the histogram grows as needed");
         }

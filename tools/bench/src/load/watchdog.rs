@@ -147,7 +147,8 @@ mod tests {
 
     #[test]
     fn stall_that_ended_between_two_checks_is_reported_once() {
-        let (heartbeat, mut monitor) = (Heartbeat::default(), Monitor::new());
+        let heartbeat = Heartbeat::default();
+        let mut monitor = Monitor::new();
         heartbeat.beat(Duration::from_millis(700));
         heartbeat.beat(Duration::from_millis(1));
         assert_eq!(

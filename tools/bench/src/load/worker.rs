@@ -80,7 +80,8 @@ impl Worker {
 
     async fn run(self) {
         let load = &*self.load;
-        let (mut tasks, mut members) = (Vec::new(), Vec::new());
+        let mut tasks = Vec::new();
+        let mut members = Vec::new();
         if self.thread.index == 0 {
             tasks.push(self.spawn_task(cluster::run_refresh_loop(self.clone())));
         }

@@ -75,7 +75,8 @@ pub(super) fn overview(groups: &[Group<'_>]) -> Vec<Figure> {
     for measure in measures::OVERVIEW {
         let chart = bar_chart(groups, measure);
         if !chart.groups.is_empty() {
-            let (title, note) = (measure.name.to_owned(), bar_note(&chart, measure));
+            let title = measure.name.to_owned();
+            let note = bar_note(&chart, measure);
             figures.push(Figure { title, note, svg: chart.to_svg(), legend: Vec::new() });
         }
     }
@@ -189,7 +190,8 @@ pub(super) fn percentiles(histogram: &[(u64, u64)]) -> Vec<(f64, Option<f64>)> {
     if total == 0.0 {
         return Vec::new();
     }
-    let (median, last) = (2_f64.log10(), total.log10().min(NINES_MAX));
+    let median = 2_f64.log10();
+    let last = total.log10().min(NINES_MAX);
     let steps = (1..).map(|step| f64::from(step) / POINTS_PER_NINE).skip_while(|nines| *nines <= median);
     let latency = |nines: f64| {
         // The tolerance keeps a rounding error from selecting the next bucket.

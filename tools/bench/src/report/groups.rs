@@ -47,7 +47,8 @@ pub(super) fn group_runs(results: &[RunResult]) -> Result<Vec<Group<'_>>, BenchE
             groups.len() - 1
         });
         let runs = &mut groups[index].runs;
-        let (mut system, mut repetition) = (name.clone(), 1);
+        let mut system = name.clone();
+        let mut repetition = 1;
         while runs.iter().any(|run| run.system == system) {
             repetition += 1;
             system = format!("{name} #{repetition}");

@@ -64,9 +64,10 @@ pub fn run(args: &ReportArgs, print: impl Fn(&str) -> Result<(), BenchError>) ->
             .map_err(|error| BenchError::Failed(format!("failed to write {}: {error}", path.display())))?;
     }
     let paths = files.iter().map(|(path, _)| path.display().to_string());
-    match args.json {
-        true => print(&format!("{:#}\n", serde_json::json!({ "files": paths.collect::<Vec<_>>() }))),
-        false => print(&paths.map(|path| format!("Wrote {path}\n")).collect::<String>()),
+    if args.json {
+        print(&format!("{:#}\n", serde_json::json!({ "files": paths.collect::<Vec<_>>() })))
+    } else {
+        print(&paths.map(|path| format!("Wrote {path}\n")).collect::<String>())
     }
 }
 

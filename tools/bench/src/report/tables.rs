@@ -163,7 +163,8 @@ pub(super) fn environments(groups: &[Group<'_>]) -> Vec<Environment> {
 }
 
 fn describe_environment(result: &RunResult) -> [String; 4] {
-    let (cluster, machine) = (&result.cluster, &result.machine);
+    let cluster = &result.cluster;
+    let machine = &result.machine;
     let product = if ["", "unknown"].contains(&cluster.product.as_str()) { "Unidentified" } else { &cluster.product };
     let version = cluster.version.as_ref().map(|version| format!(" {version}")).unwrap_or_default();
     let memory_gib = format::number(to_f64(machine.memory_bytes) / f64::from(1 << 30));
@@ -236,7 +237,8 @@ fn warnings(result: &RunResult) -> Vec<String> {
     if !result.pauses.is_empty() {
         let origin = warmup_seconds(result);
         let pauses = result.pauses.iter().take(LISTED_PAUSES_MAX).map(|pause| {
-            let (duration, start) = (format::number(pause.duration_seconds), pause.start_seconds - origin);
+            let duration = format::number(pause.duration_seconds);
+            let start = pause.start_seconds - origin;
             format!("{duration} s at {start:.1} s on {} ({})", quantity(pause.partitions, "partition"), pause.cause)
         });
         let pauses = pauses.collect::<Vec<_>>().join("; ");

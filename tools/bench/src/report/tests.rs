@@ -14,7 +14,8 @@ fn full_run(label: &str) -> RunResult {
     let histogram = vec![(2_000, 9_000), (7_000, 950), (40_000, 50)];
     let latency =
         Latency { mean_us: 2_665.0, p50_us: 2_000, p99_us: 7_000, p999_us: 40_000, max_us: 40_000, histogram };
-    let (records_per_second, bytes_per_second) = (1e3, 200e6);
+    let records_per_second = 1e3;
+    let bytes_per_second = 200e6;
     let stream = Some(StreamSummary {
         records: 10_000,
         bytes: 2_000_000_000,
@@ -185,7 +186,8 @@ fn all_text_from_a_result_is_escaped() {
         ..full_run(&label)
     };
     let runs = [hostile(format!("{0} / {0}", text())), hostile(format!("{0} / {0}\u{0}2", text()))];
-    let (page, headline) = (render(&runs).unwrap(), headline_svg(&runs).unwrap());
+    let page = render(&runs).unwrap();
+    let headline = headline_svg(&runs).unwrap();
     for document in [&page, &headline] {
         assert!(document.contains("&lt;x&gt;&quot;&amp;") && !document.contains("<x") && !document.contains("\"&\""));
     }

@@ -59,7 +59,8 @@ fn full_window(producer: &ProducerSpec, phase: &Phase, lowest_latency_us: u64) -
 }
 
 fn missed_rate(producer: &ProducerSpec, phase: &Phase) -> Option<String> {
-    let (target, achieved) = (to_f64(producer.rate?), phase.produced_per_second());
+    let target = to_f64(producer.rate?);
+    let achieved = phase.produced_per_second();
     // At a low rate, one record more or less in the measurement exceeds the tolerance.
     let record_bytes = to_f64(phase.produced.bytes) / to_f64(phase.produced.records);
     (achieved + record_bytes / phase.elapsed.as_secs_f64() < target * SUSTAINED_FRACTION).then(|| {
@@ -73,7 +74,8 @@ fn missed_rate(producer: &ProducerSpec, phase: &Phase) -> Option<String> {
 }
 
 fn consumer_lag(workload: &Workload, phase: &Phase) -> Option<String> {
-    let (produced, consumed) = (&phase.produced, &phase.consumed);
+    let produced = &phase.produced;
+    let consumed = &phase.consumed;
     let is_behind = to_f64(consumed.records + 1) < to_f64(produced.records) * SUSTAINED_FRACTION;
     (workload.consumer.is_some() && is_behind).then(|| {
         format!(
@@ -93,8 +95,10 @@ mod tests {
     /// Returns one second in which both producers and consumers handled `bytes` with a latency of 10 ms.
     fn phase(bytes: u64, utilization: f64) -> Phase {
         let mut phase = Phase::new(Instant::now());
-        (phase.elapsed, phase.busy_seconds) = (Duration::from_secs(1), utilization);
-        (phase.produced.records, phase.produced.bytes) = (bytes / 1000, bytes);
+        phase.elapsed = Duration::from_secs(1);
+        phase.busy_seconds = utilization;
+        phase.produced.records = bytes / 1000;
+        phase.produced.bytes = bytes;
         phase.produced.latency_us.record(10_000).unwrap();
         phase.consumed = phase.produced.clone();
         phase

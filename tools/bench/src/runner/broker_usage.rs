@@ -101,7 +101,8 @@ struct BrokerHistory {
 
 impl BrokerHistory {
     fn new(source: &str, time: Instant, page: &str) -> Self {
-        let (totals, latest) = (vec![(time, Counters::default())], Scrape::parse(page));
+        let totals = vec![(time, Counters::default())];
+        let latest = Scrape::parse(page);
         Self { source: source.to_owned(), totals, latest, has_restarted: false, is_unreachable: false }
     }
 
@@ -143,7 +144,8 @@ impl UsageMonitor {
             let page = source.read(connector, &families)?;
             let mut history = BrokerHistory::new(&source.to_string(), Instant::now(), &page);
             let (trigger, triggers) = sync_channel(1);
-            let (connector, families) = (connector.clone(), families.clone());
+            let connector = connector.clone();
+            let families = families.clone();
             let thread = thread::spawn(move || {
                 for () in triggers {
                     let page = source.read(&connector, &families);

@@ -48,9 +48,10 @@ impl Cluster {
     pub(crate) fn connect(bootstrap: &Bootstrap) -> Result<Self, BenchError> {
         let mut client = bootstrap.connect()?;
         let metadata = client.metadata(Some(&[]))?;
-        let sakia = match is_sakia(&client, &metadata.brokers) {
-            true => Some(metrics::collect(&mut client, Some(&["sakia_build_info"]))?),
-            false => None,
+        let sakia = if is_sakia(&client, &metadata.brokers) {
+            Some(metrics::collect(&mut client, Some(&["sakia_build_info"]))?)
+        } else {
+            None
         };
         let advertised = metadata.brokers.iter().map(BrokerAddress::of).collect::<Result<Vec<_>, _>>()?;
         let info = ClusterInfo {

@@ -8,7 +8,8 @@ use crate::result::MachineInfo;
 /// Reads the description from `/proc`. What cannot be read stays empty.
 pub(super) fn describe() -> MachineInfo {
     let read = |path| fs::read_to_string(path).unwrap_or_default();
-    let (cpuinfo, meminfo) = (read("/proc/cpuinfo"), read("/proc/meminfo"));
+    let cpuinfo = read("/proc/cpuinfo");
+    let meminfo = read("/proc/meminfo");
     let memory_kib = field(&meminfo, "MemTotal").and_then(|text| text.strip_suffix(" kB")?.parse::<u64>().ok());
     MachineInfo {
         // ARM kernels report no model name.

@@ -127,7 +127,8 @@ pub(crate) fn run_observed(options: &RunOptions, observer: Observer<'_>) -> Resu
     let Sampler { load, timeline, .. } = sampler;
     observer(Event::Stopping);
     let outcome = load.stop()?;
-    (result.pauses, result.verification) = (outcome.pauses, outcome.verification);
+    result.pauses = outcome.pauses;
+    result.verification = outcome.verification;
     result.warnings.extend(early_end_warnings(workload, &measured, &timeline));
     if !measured.is_warmup {
         let lowest_latency_us = if options.find_max.is_none() { timeline.lowest_latency_us } else { None };
@@ -268,7 +269,8 @@ fn find_max(
     let mut search = RateSearch::new(to_u64(unthrottled.phase.produced_per_second()), p99_limit);
     // A limit of the generator at the highest rate is also the upper bound of the search.
     let limits = bottleneck::warnings(sampler.workload, &unthrottled.phase, sampler.timeline.lowest_latency_us);
-    let (mut best, mut has_steady_rate) = (unthrottled, false);
+    let mut best = unthrottled;
+    let mut has_steady_rate = false;
     while let Some(target) = search.next_rate()
         && sampler.timeline.early_end.is_none()
     {
@@ -289,7 +291,8 @@ fn find_max(
         // Each steady rate is higher than the previous one, and until there is one, each rate is lower.
         if step.is_steady || !has_steady_rate {
             result.settings.insert("rate".to_owned(), format!("{target}B/s"));
-            (best, has_steady_rate) = (measured, step.is_steady);
+            best = measured;
+            has_steady_rate = step.is_steady;
         }
         result.rate_steps.push(step);
     }
@@ -331,7 +334,8 @@ fn summarize(
     result.produce = workload.producer.as_ref().map(|_| stream_summary(&phase.produced, phase.elapsed));
     result.consume = workload.consumer.as_ref().map(|_| stream_summary(&phase.consumed, phase.elapsed));
     result.generator_cpu_seconds = phase.cpu.as_secs_f64();
-    (result.series, result.errors) = (timeline.series, timeline.errors);
+    result.series = timeline.series;
+    result.errors = timeline.errors;
     let Some(usage) = usage else { return };
     result.brokers = Some(usage.usage(phase.start, phase.elapsed, phase.produced.bytes));
     result.warnings.extend(usage.warnings());

@@ -22,7 +22,8 @@ pub(super) struct Phase {
 
 impl Phase {
     pub(super) fn new(start: Instant) -> Self {
-        let (produced, consumed) = (StreamStats::default(), StreamStats::default());
+        let produced = StreamStats::default();
+        let consumed = StreamStats::default();
         Self { start, elapsed: Duration::ZERO, produced, consumed, cpu: Duration::ZERO, busy_seconds: 0.0 }
     }
 

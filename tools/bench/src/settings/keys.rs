@@ -430,7 +430,8 @@ fn parse_record_size(text: &str) -> Result<RecordSize, String> {
         return Ok(RecordSize::Exponential { mean: parse_buffer(mean)? });
     }
     let Some((min, max)) = text.split_once('-') else { return parse_buffer(text).map(RecordSize::Fixed) };
-    let (min, max) = (parse_buffer(min)?, parse_buffer(max)?);
+    let min = parse_buffer(min)?;
+    let max = parse_buffer(max)?;
     if min <= max { Ok(RecordSize::Uniform { min, max }) } else { Err("the smaller size must come first".to_owned()) }
 }
 

@@ -247,7 +247,8 @@ impl Draft {
 
     /// Shortens the default warm-up and duration, because `--find-max` repeats them for every rate.
     pub(crate) fn with_short_steps(mut self) -> Self {
-        (self.workload.warmup, self.workload.duration) = (Duration::from_secs(1), Duration::from_secs(4));
+        self.workload.warmup = Duration::from_secs(1);
+        self.workload.duration = Duration::from_secs(4);
         self.is_warmup_chosen = true;
         self
     }

@@ -49,7 +49,8 @@ impl Server {
         self.bucket = None;
         let mut config = BucketConfig::new(self.dir.clone());
         config.buckets.push(EXPRESS.to_owned());
-        (config.listen, config.session_duration) = (listen, session_duration);
+        config.listen = listen;
+        config.session_duration = session_duration;
         self.bucket = Some(start(config).expect("a free port and a writable directory"));
     }
 
@@ -154,7 +155,8 @@ fn multi_buffer_put_supports_ranged_gets() {
 fn put_supports_checksum_and_signed_payload() {
     let server = Server::new();
     let mut config = server.config();
-    (config.url.sends_checksum, config.url.signs_payload) = (true, true);
+    config.url.sends_checksum = true;
+    config.url.signs_payload = true;
     let store = s3::open(&config).expect("threads should start");
     assert_eq!(wait(store.put(put("checked", &parts(), CreateOnly::Yes))), Ok(()));
     let whole = parts().concat();
@@ -249,7 +251,8 @@ fn server_ledger_matches_client_metrics() {
         assert!(matches!(store.get(&key("p/3"), 0..1).await, Err(StoreError::Transient { .. })));
         server.fault("none");
     });
-    let (counts, ledger) = (store.metrics().counts(), server.ledger());
+    let counts = store.metrics().counts();
+    let ledger = server.ledger();
     for verb in Verb::ALL {
         for class in StatusClass::ALL {
             let billed = ledger[verb.name()][class.name()].as_u64().unwrap_or(0);
@@ -394,7 +397,8 @@ fn express_session_is_reused_and_renewed_before_expiry() {
             assert!(began.elapsed() < Duration::from_secs(10), "the session is not renewed");
         }
     });
-    let (counts, ledger) = (store.metrics().counts(), server.ledger());
+    let counts = store.metrics().counts();
+    let ledger = server.ledger();
     assert_eq!(ledger["get"]["2xx"].as_u64(), Some(counts.of(Verb::Get, StatusClass::Success)), "{ledger}");
     assert_eq!(ledger["get"]["4xx"], Value::Null, "no request may use an expired session");
 }

@@ -255,7 +255,8 @@ impl Consumer {
         };
         let partitions: Vec<_> = queries.into_iter().map(|(partition, _)| partition).collect();
         self.set_fetch_state(&partitions, FetchState::InFlight);
-        let (mut broker, sender) = (self.cluster.check_out(&address), self.sender.clone());
+        let mut broker = self.cluster.check_out(&address);
+        let sender = self.sender.clone();
         self.busy_brokers.insert(address);
         thread::spawn(move || {
             let response = broker.run(|client| {
@@ -281,7 +282,8 @@ impl Consumer {
             Err(error) => return self.fail(&[partition], error).map(ControlFlow::Continue),
         }
         let Some(state) = self.partitions.get_mut(&partition) else { return Ok(ControlFlow::Continue(())) };
-        let (bytes, before) = (data.records.unwrap_or_default(), state.position);
+        let bytes = data.records.unwrap_or_default();
+        let before = state.position;
         let aborted = match self.isolation {
             Isolation::ReadCommitted => data.aborted_transactions.unwrap_or_default(),
             Isolation::ReadUncommitted => Vec::new(),
@@ -294,7 +296,8 @@ impl Consumer {
             state.served_at = Some(self.progressed_at);
         }
         result.map_err(|error| {
-            let (name, offset) = (partition_name(&partition), state.position);
+            let name = partition_name(&partition);
+            let offset = state.position;
             ClientError::InvalidResponse(format!("{name}: cannot read the records at offset {offset}: {error}"))
         })
     }
@@ -305,9 +308,11 @@ impl Consumer {
             let offsets = self.cluster.list_offsets([partition], timestamp, Isolation::ReadUncommitted);
             offsets.complete().map(|offsets| offsets[partition])
         };
-        let (start, end) = (lookup(EARLIEST)?, lookup(LATEST)?);
+        let start = lookup(EARLIEST)?;
+        let end = lookup(LATEST)?;
         let Some(state) = self.partitions.get_mut(partition) else { return Ok(()) };
-        let (name, position) = (partition_name(partition), state.position);
+        let name = partition_name(partition);
+        let position = state.position;
         if position > end {
             let cause = "it was truncated, or the topic was created again";
             let message = Some(format!("offset {position} is beyond the end of the log at {end}; {cause}"));

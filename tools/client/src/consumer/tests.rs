@@ -77,7 +77,8 @@ fn position_crosses_gaps_but_not_the_end() {
 
 #[test]
 fn truncated_batch_is_ignored_and_corrupt_batch_is_an_error() {
-    let (mut bytes, first_len) = ([plain(0, 1), plain(1, 1)].concat(), plain(0, 1).len());
+    let mut bytes = [plain(0, 1), plain(1, 1)].concat();
+    let first_len = plain(0, 1).len();
     for len in first_len..bytes.len() {
         assert_eq!(read(&bytes[..len], &[], 0, 9), (vec![0], 1));
     }
@@ -122,7 +123,8 @@ fn read_to_end(consumer: &mut Consumer) -> Result<Vec<i64>, ClientError> {
 
 #[test]
 fn consumer_follows_the_leader_and_skips_deleted_records() {
-    let (old, new) = (TestBroker::start(), TestBroker::start());
+    let old = TestBroker::start();
+    let new = TestBroker::start();
     let mut consumer = consumer(&old, 6);
     expect_fetch(&old, ErrorCode::None, plain(0, 2));
     expect_fetch(&old, ErrorCode::FencedLeaderEpoch, Vec::new());

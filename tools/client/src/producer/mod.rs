@@ -209,7 +209,8 @@ impl Producer {
         if (0..self.partition_count).contains(&partition) {
             return Ok(());
         }
-        let (topic, last) = (&self.topic, self.partition_count - 1);
+        let topic = &self.topic;
+        let last = self.partition_count - 1;
         Err(ClientError::InvalidArgument(format!("topic {topic} has no partition {partition}; its last one is {last}")))
     }
 
@@ -235,7 +236,8 @@ impl Producer {
 
     /// Returns the records that a failure has left unwritten.
     pub fn unwritten(&self) -> UnwrittenRecords {
-        let (mut rejected, mut unacknowledged) = (Vec::new(), Vec::new());
+        let mut rejected = Vec::new();
+        let mut unacknowledged = Vec::new();
         for queue in self.queues.values() {
             let mut ids = queue.records.iter().map(|(id, _)| *id);
             unacknowledged.extend(ids.by_ref().take(queue.unacknowledged));
@@ -262,7 +264,8 @@ impl Producer {
     fn send_batches(&mut self) -> Result<(), ClientError> {
         let mut batches = BTreeMap::new();
         for (index, queue) in self.queues.iter().filter(|(_, queue)| !queue.records.is_empty()) {
-            let (partition, batch) = ((self.topic.clone(), *index), self.encode(queue));
+            let partition = (self.topic.clone(), *index);
+            let batch = self.encode(queue);
             if batch.count == 1 && self.message_bytes_max.is_some_and(|limit| batch.bytes.len() > limit) {
                 return Err(too_large(&partition, &batch, self.message_bytes_max));
             }
@@ -291,7 +294,8 @@ impl Producer {
         if let Some(TxnProducer { id, epoch }) = self.identity {
             builder = builder.producer(BatchProducer { id, epoch, base_sequence: Some(queue.next_sequence) });
         }
-        let (mut count, mut size) = (0, 0);
+        let mut count = 0;
+        let mut size = 0;
         for (_, record) in &queue.records {
             size += record.size();
             if count > 0 && size > self.batch_bytes_max {
@@ -299,7 +303,8 @@ impl Producer {
             }
             let headers: Vec<_> =
                 record.headers.iter().map(|(key, value)| Header { key, value: value.as_deref() }).collect();
-            let (key, value) = (record.key.as_deref(), record.value.as_deref());
+            let key = record.key.as_deref();
+            let value = record.value.as_deref();
             builder.push(NewRecord { timestamp_ms: record.timestamp_ms, key, value, headers: &headers });
             count += 1;
         }
@@ -308,7 +313,8 @@ impl Producer {
 
     /// Removes the first `count` records from a queue after they have been written.
     fn complete(&mut self, partition: i32, count: usize, base_offset: Option<i64>) {
-        let (queue, written) = (self.queues.entry(partition).or_default(), self.written.entry(partition).or_default());
+        let queue = self.queues.entry(partition).or_default();
+        let written = self.written.entry(partition).or_default();
         for ((id, record), delta) in queue.records.drain(..count).zip(0_i64..) {
             queue.bytes -= record.size();
             // Sequence numbers wrap around to zero.
@@ -401,7 +407,8 @@ fn outcome(
 }
 
 fn too_large(partition: &TopicPartition, batch: &Batch, limit: Option<usize>) -> ClientError {
-    let (size, limit) = (batch.bytes.len(), limit.map_or_else(String::new, |limit| format!(" of {limit}")));
+    let size = batch.bytes.len();
+    let limit = limit.map_or_else(String::new, |limit| format!(" of {limit}"));
     let message = format!("a record needs a batch of {size} bytes, which exceeds the topic's {SIZE_CONFIG}{limit}");
     ClientError::Rejected {
         resource: partition_name(partition),

@@ -50,7 +50,8 @@ fn send_to(producer: &mut Producer, first_id: u64, partitions: &[i32]) {
 
 #[test]
 fn retry_goes_to_the_new_leader_with_the_same_sequence() {
-    let (old, new) = (TestBroker::start(), TestBroker::start());
+    let old = TestBroker::start();
+    let new = TestBroker::start();
     let mut producer = producer(&old, 2, LONG);
     let first = expect_produce(&old, &[ErrorCode::None, ErrorCode::NotLeaderOrFollower]);
     old.expect(ApiKey::Metadata, old.topic_metadata(2));
@@ -71,7 +72,8 @@ fn retry_goes_to_the_new_leader_with_the_same_sequence() {
 fn oversized_batch_is_split_until_one_record_remains() {
     let broker = TestBroker::start();
     let mut producer = producer(&broker, 1, LONG);
-    let (too_large, none) = (ErrorCode::MessageTooLarge, ErrorCode::None);
+    let too_large = ErrorCode::MessageTooLarge;
+    let none = ErrorCode::None;
     let requests = [too_large, none, too_large, too_large].map(|error| expect_produce(&broker, &[error]));
     send_to(&mut producer, 1, &[0; 4]);
     let error = producer.flush().unwrap_err().to_string();

@@ -157,12 +157,14 @@ fn plan(args: &ElectArgs, metadata: &MetadataResponse, configs: &TopicConfigs) -
             } else {
                 let preferred = preferred_leader(partition, racks, &live);
                 let Some(id) = preferred.filter(|id| Some(*id) != old_leader) else { continue };
-                match live.contains_key(&id) && partition.isr_nodes.contains(&id) {
-                    true => (Some(id), None),
-                    false => (None, Some(format!("the preferred leader {id} is down or not in sync"))),
+                if live.contains_key(&id) && partition.isr_nodes.contains(&id) {
+                    (Some(id), None)
+                } else {
+                    (None, Some(format!("the preferred leader {id} is down or not in sync")))
                 }
             };
-            let (topic, partition) = (name.to_owned(), partition.partition_index);
+            let topic = name.to_owned();
+            let partition = partition.partition_index;
             elections.push(Election { topic, partition, old_leader, new_leader, error });
         }
     }
@@ -257,7 +259,8 @@ mod tests {
             args: ElectArgs,
         }
         let broker = |id| MetadataResponseBroker { node_id: id, rack: Some(format!("r{id}")), ..Default::default() };
-        let (replica_nodes, isr_nodes) = (replicas.to_vec(), vec![2, 3]);
+        let replica_nodes = replicas.to_vec();
+        let isr_nodes = vec![2, 3];
         let partitions = vec![MetadataResponsePartition { leader_id, replica_nodes, isr_nodes, ..Default::default() }];
         let topics = vec![MetadataResponseTopic { name: Some("t".to_owned()), partitions, ..Default::default() }];
         let metadata = MetadataResponse { brokers: [2, 3].map(broker).into(), topics, ..Default::default() };

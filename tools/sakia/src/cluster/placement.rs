@@ -101,7 +101,8 @@ pub(super) fn list(args: &PartitionsArgs) -> Result<(), CliError> {
     let topic = args.topic.as_deref();
     let mut bootstrap = args.connection.connect()?;
     topic.map(|topic| topic_metadata(&mut bootstrap, topic)).transpose()?;
-    let (mut brokers, mut missing) = (Vec::new(), Vec::new());
+    let mut brokers = Vec::new();
+    let mut missing = Vec::new();
     for (broker, address) in find_brokers(&mut bootstrap, args.broker)? {
         match connect_to_sakia(&bootstrap, broker, &address)
             .and_then(|mut client| Ok((snapshot(&mut client, topic)?, client)))
@@ -115,7 +116,8 @@ pub(super) fn list(args: &PartitionsArgs) -> Result<(), CliError> {
         missing.extend(fenced.map(|found| MissingBroker { broker: found.broker_id, error: super::FENCED.to_owned() }));
     }
     thread::sleep(INTERVAL);
-    let (mut reports, mut has_response) = (Vec::new(), false);
+    let mut reports = Vec::new();
+    let mut has_response = false;
     for (broker, mut client, before) in brokers {
         let after = match snapshot(&mut client, topic) {
             Ok(after) => after,

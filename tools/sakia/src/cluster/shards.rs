@@ -139,7 +139,8 @@ fn compare(first: &str, second: &str, elapsed: Duration) -> Result<Vec<ShardRepo
     if start_time(first) != start_time(second) {
         return Err(CliError::failed("it restarted during the measurement"));
     }
-    let (mut earlier, later) = (ShardSamples::by_shard(first), ShardSamples::by_shard(second));
+    let mut earlier = ShardSamples::by_shard(first);
+    let later = ShardSamples::by_shard(second);
     let report = |(shard, later): (usize, ShardSamples<'_>)| {
         let earlier = earlier.remove(&shard).unwrap_or_default();
         let gauge = |name| round(later.sum(name, None));
@@ -147,7 +148,8 @@ fn compare(first: &str, second: &str, elapsed: Duration) -> Result<Vec<ShardRepo
         let rate = |name| round(increase(name, None) / elapsed.as_secs_f64());
         let ratio = |part: f64, whole: f64| (whole > 0.0).then(|| (part / whole).clamp(0.0, 1.0));
         // Times are published once per second, so they are compared with the shard's clock and not with `elapsed`.
-        let (time, requests) = (increase("time_seconds_total", None), increase("partition_requests_total", None));
+        let time = increase("time_seconds_total", None);
+        let requests = increase("partition_requests_total", None);
         let pools = later.family("memory_bytes").map(|sample| (sample.label("pool").to_owned(), round(sample.value)));
         ShardReport {
             shard,

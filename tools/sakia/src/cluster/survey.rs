@@ -45,7 +45,8 @@ impl Survey {
     pub(super) fn start(bootstrap: &Bootstrap, timeout: Duration) -> Result<Self, ClientError> {
         let (sender, results) = mpsc::channel();
         for address in bootstrap.addresses.clone() {
-            let (sender, connector) = (sender.clone(), bootstrap.connector.quiet());
+            let sender = sender.clone();
+            let connector = bootstrap.connector.quiet();
             // The thread is not joined, so that a hung broker delays nothing. Its timeout ends it.
             thread::spawn(move || {
                 let _ = sender.send(Self::read(address, connector, timeout));

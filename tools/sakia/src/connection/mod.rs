@@ -127,7 +127,8 @@ impl ClientArgs {
         variable: Option<String>,
         metrics_urls: &[String],
     ) -> Result<Properties, CliError> {
-        let (mut overrides, file) = (self.overrides()?, self.explicit_file(profiles)?);
+        let mut overrides = self.overrides()?;
+        let file = self.explicit_file(profiles)?;
         let has_address = file.iter().chain([&overrides]).any(|source| source.contains_key(BOOTSTRAP_SERVERS));
         if let Some(servers) = variable
             && !has_address

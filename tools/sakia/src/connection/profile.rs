@@ -147,7 +147,8 @@ pub(crate) fn run(command: ProfileCommand) -> Result<(), CliError> {
 }
 
 fn create(profiles: &ProfileStore, args: &CreateArgs) -> Result<(), CliError> {
-    let (name, path) = (&args.name, profiles.path(&args.name)?);
+    let name = &args.name;
+    let path = profiles.path(&args.name)?;
     if path.exists() && !args.replace {
         return Err(CliError::invalid(format!("profile {name} exists; add --replace to replace it")));
     }

@@ -86,7 +86,8 @@ impl Groups {
 }
 
 pub(super) fn run(args: &ClientsArgs) -> Result<(), CliError> {
-    let (readings, connection) = (args.source.read(METRIC_PREFIXES)?, &args.source.connection);
+    let readings = args.source.read(METRIC_PREFIXES)?;
+    let connection = &args.source.connection;
     let mut reads = TieredReads::default();
     for broker in &readings.brokers {
         reads.add_broker(&broker.name, &broker.usage, samples(&broker.page));
@@ -112,7 +113,8 @@ pub(super) fn run(args: &ClientsArgs) -> Result<(), CliError> {
     let rows = rows_by_cost(&reads, &groups, grouping);
     let mut total = ReadUsage::default();
     rows.iter().for_each(|(_, sums)| total.accumulate(sums));
-    let (is_measured, has_gap) = (reads.attributing_brokers > 0, !reads.unattributed_brokers.is_empty());
+    let is_measured = reads.attributing_brokers > 0;
+    let has_gap = !reads.unattributed_brokers.is_empty();
     let mut value = json!({
         "readers": rows.iter().map(to_json).collect::<Value>(),
         "total_dollars": is_measured.then_some(total.dollars),

@@ -182,7 +182,8 @@ impl ModelArgs {
         if self.kip {
             return Ok(Scenario { traffic: KIP_TRAFFIC, machine: KIP_MACHINE, prices: KIP_PRICES, break_even: None });
         }
-        let (workload, wal) = (self.workload.workload()?, self.settings.wal_config()?);
+        let workload = self.workload.workload()?;
+        let wal = self.settings.wal_config()?;
         let MachineArgs { disk_hours, instance_hour, disk_gib_month } = self.machine;
         let settings = wal.upload_settings();
         Ok(Scenario {
@@ -197,7 +198,8 @@ impl ModelArgs {
 pub(super) fn run(args: &ModelArgs) -> Result<(), CliError> {
     let Scenario { traffic, machine, prices, break_even } = args.scenario()?;
     let costs = estimate(&traffic, &machine, &prices);
-    let (total, (cut, cut_description)) = (costs.total(), describe_cut(traffic.cut));
+    let total = costs.total();
+    let (cut, cut_description) = describe_cut(traffic.cut);
     let line =
         |line: &LineItem| json!({ "name": line.name, "between_zones": line.direct, "through_bucket": line.remote_wal });
     let verdict = if total.remote_wal < total.direct { "saves" } else { "loses" };

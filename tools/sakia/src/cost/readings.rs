@@ -132,7 +132,8 @@ impl Readings {
 
     /// Returns the outcome of a command that has printed its report.
     pub(super) fn outcome(&self) -> Result<(), CliError> {
-        let (missing, all) = (self.missing.len(), self.missing.len() + self.brokers.len());
+        let missing = self.missing.len();
+        let all = self.missing.len() + self.brokers.len();
         if missing == 0 { Ok(()) } else { Err(partial(format!("the totals lack {missing} of {all} brokers"))) }
     }
 }

@@ -62,7 +62,8 @@ pub(super) fn to_json(layout: &Layout, pids: &[(ClusterProcess, u32)]) -> Value 
 }
 
 fn plaintext_examples(layout: &Layout) -> String {
-    let (first, second) = (layout.address(ClusterProcess::Broker(1)), layout.address(ClusterProcess::Broker(2)));
+    let first = layout.address(ClusterProcess::Broker(1));
+    let second = layout.address(ClusterProcess::Broker(2));
     let sakia = own_path();
     let http_port = layout.http_port(ClusterProcess::Broker(1)).expect("a broker has an HTTP port");
     format!(
@@ -80,7 +81,8 @@ try these in another terminal:
 
 /// The commands name files instead of secrets, so that the banner can be logged and shared.
 fn secure_examples(layout: &Layout) -> String {
-    let (dir, first) = (layout.secure_dir(), layout.address(ClusterProcess::Broker(1)));
+    let dir = layout.secure_dir();
+    let first = layout.address(ClusterProcess::Broker(1));
     let files =
         [format!("{ADMIN}.properties"), format!("{APP}.properties"), format!("{APP}.kcat.conf"), CURL_FILE.into()];
     let [admin, app, kcat, curl] = files.map(|file| quote(&secure::path(layout, &file)));

@@ -179,7 +179,8 @@ impl Layout {
     /// Returns the configs that all nodes share.
     fn cluster_properties(&self) -> Properties {
         let voters = format!("3@{}", self.address(ClusterProcess::Controller));
-        let (url, partitions) = (self.storage_url(), self.partitions.to_string());
+        let url = self.storage_url();
+        let partitions = self.partitions.to_string();
         let tier = url.replacen("/dev?", "/dev-tier?", 1);
         let texts: [(&str, &str); 25] = [
             ("controller.quorum.voters", &voters),

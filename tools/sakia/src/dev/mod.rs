@@ -247,7 +247,8 @@ fn wait_until_ready(
 ) -> Result<Ready, CliError> {
     let deadline = Instant::now() + READY_TIMEOUT;
     let brokers: Vec<ClusterProcess> = ClusterProcess::ALL.into_iter().filter(|member| member.is_broker()).collect();
-    let (mut missing, connector) = (brokers.clone(), secure::node_connector(layout)?);
+    let mut missing = brokers.clone();
+    let connector = secure::node_connector(layout)?;
     while !missing.is_empty() {
         if events.recv_timeout(POLL_INTERVAL) == Ok(StopEvent::Stop) {
             return Ok(Ready::Stopped);
@@ -258,7 +259,8 @@ fn wait_until_ready(
         missing.retain(|broker| live_brokers(&connector, layout, *broker) != Some(brokers.len()));
         if Instant::now() > deadline {
             let names: Vec<String> = missing.iter().map(|member| member.name()).collect();
-            let (names, logs) = (names.join(" and "), layout.logs());
+            let names = names.join(" and ");
+            let logs = layout.logs();
             return Err(CliError::failed(format!("{names} did not become ready in time; see {}", logs.display())));
         }
     }
@@ -292,7 +294,8 @@ fn watch(
         }
         for process in processes.iter_mut() {
             let Some(status) = process.poll_exit() else { continue };
-            let (name, how) = (process.member.name(), child::describe(status));
+            let name = process.member.name();
+            let how = child::describe(status);
             let hint = match process.member.node() {
                 Some(node) => format!("; restart it with: {}", banner::restart_command(layout, node)),
                 None => "; restart `sakia dev`".to_owned(),
@@ -366,7 +369,8 @@ fn restart(node: u16, layout: &Layout, args: &DevArgs) -> Result<(), CliError> {
         )));
     }
     if secure::node_connector(layout)?.connect_with_timeout(&layout.internal_address(member), PROBE_TIMEOUT).is_ok() {
-        let (name, port) = (member.name(), layout.port(member));
+        let name = member.name();
+        let port = layout.port(member);
         return Err(CliError::invalid(format!("{name} is still running on port {port}; stop it first")));
     }
     wait_for_ports(layout, &[member], Instant::now() + PORT_RELEASE_TIMEOUT);
@@ -375,7 +379,8 @@ fn restart(node: u16, layout: &Layout, args: &DevArgs) -> Result<(), CliError> {
     stop::on_signal(sender.clone(), || StopEvent::Stop).map_err(CliError::failed)?;
     stop_with_owner(layout, sender)?;
     let mut processes = vec![Process::start(member, layout, args)?];
-    let (name, pid) = (member.name(), processes[0].id());
+    let name = member.name();
+    let pid = processes[0].id();
     let text = format!("{name} restarted, pid {pid}; Ctrl-C here or in the first terminal stops it\n");
     print_event(args.output.format(), &json!({ "event": "restarted", "name": name, "pid": pid }), &text)?;
     let result = watch_one(&mut processes[0], layout, &events);
@@ -387,9 +392,10 @@ fn restart(node: u16, layout: &Layout, args: &DevArgs) -> Result<(), CliError> {
     }
     let late = stop_selected(&mut processes, |_| true, BROKER_SHUTDOWN_TIMEOUT);
     let _ = std::io::stdout().flush();
-    match late.is_empty() {
-        true => result.map(drop),
-        false => Err(CliError::failed(format!("{name} did not stop in time and was killed"))),
+    if late.is_empty() {
+        result.map(drop)
+    } else {
+        Err(CliError::failed(format!("{name} did not stop in time and was killed")))
     }
 }
 

@@ -71,7 +71,8 @@ pub(super) fn node_properties(layout: &Layout, member: ClusterProcess) -> Proper
     ]);
     properties.extend(truststore(layout).into_iter().chain(keystore(layout)));
     properties.extend(keystore(layout).into_iter().map(|(key, value)| (format!("http.{key}"), value)));
-    let (public, internal) = (layout.address(member), layout.internal_address(member));
+    let public = layout.address(member);
+    let internal = layout.internal_address(member);
     properties.extend(match member {
         ClusterProcess::Broker(_) => to_properties([
             ("listeners", &format!("CLIENT://{public},INTERNAL://{internal}")),
@@ -122,7 +123,8 @@ impl Credentials {
     }
 
     fn client_properties(&self, layout: &Layout, user: &str, password: &Secret) -> Properties {
-        let (module, password) = ("org.apache.kafka.common.security.scram.ScramLoginModule", password.expose());
+        let module = "org.apache.kafka.common.security.scram.ScramLoginModule";
+        let password = password.expose();
         let mut properties = to_properties([
             ("bootstrap.servers", &layout.bootstrap_servers()),
             ("security.protocol", "SASL_SSL"),
@@ -138,7 +140,8 @@ impl Credentials {
 
     /// Writes `USER.properties` for Java and `sakia`, `USER.kcat.conf` for librdkafka, and the options of curl.
     fn write_client_files(&self, layout: &Layout) -> Result<(), CliError> {
-        let (servers, ca) = (layout.bootstrap_servers(), path_text(layout, CA_FILE));
+        let servers = layout.bootstrap_servers();
+        let ca = path_text(layout, CA_FILE);
         for (user, password) in &self.passwords {
             let java = to_text(&self.client_properties(layout, user, password));
             private_file::write(&path(layout, &format!("{user}.properties")), &java)?;
@@ -150,7 +153,8 @@ impl Credentials {
             );
             private_file::write(&path(layout, &format!("{user}.kcat.conf")), &librdkafka)?;
         }
-        let (ca, token) = (ca.replace('\\', "\\\\").replace('"', "\\\""), self.http_token.expose());
+        let ca = ca.replace('\\', "\\\\").replace('"', "\\\"");
+        let token = self.http_token.expose();
         let curl = format!("cacert = \"{ca}\"\nheader = \"Authorization: Bearer {token}\"\n");
         private_file::write(&path(layout, CURL_FILE), &curl)
     }

@@ -69,9 +69,12 @@ fn delete_offsets(cluster: &mut ClusterClient, args: &DeleteArgs) -> Result<(), 
         planned.push((group, offsets));
     }
     let count = quantity(planned.iter().map(|(_, offsets)| offsets.len()).sum::<usize>(), "committed offset");
-    let (groups, topics) = (printable(&args.groups.join(", ")), args.topics.join(", "));
+    let groups = printable(&args.groups.join(", "));
+    let topics = args.topics.join(", ");
     args.confirm.confirm(&format!("Delete {count} of {groups} for {topics}?"))?;
-    let (mut deleted, mut text, mut errors) = (Vec::new(), String::new(), Vec::new());
+    let mut deleted = Vec::new();
+    let mut text = String::new();
+    let mut errors = Vec::new();
     for (group, offsets) in planned {
         // With one request per topic, a topic that is still subscribed does not obscure what was deleted.
         for name in &args.topics {

@@ -67,7 +67,8 @@ struct OffsetChange {
 }
 
 pub(super) fn run(args: &SeekArgs) -> Result<(), CliError> {
-    let (group, format) = (&args.group, args.connection.output.format());
+    let group = &args.group;
+    let format = args.connection.output.format();
     let mut cluster = ClusterClient::connect(args.connection.bootstrap()?, RETRY_TIMEOUT)?;
     let committed = committed_offsets(&mut cluster, group)?;
     match check_inactive(&mut cluster, group) {
@@ -85,9 +86,12 @@ pub(super) fn run(args: &SeekArgs) -> Result<(), CliError> {
         let offsets: PartitionOffsets = offsets.collect();
         cluster.on_coordinator(group, |client| client.commit_offsets(group, &offsets))?;
     }
-    print(format, &json!({ "group": group, "dry_run": args.dry_run, "partitions": changes }), || match args.dry_run {
-        true => format!("would commit {summary}; nothing was changed\n"),
-        false => format!("committed {summary}\n"),
+    print(format, &json!({ "group": group, "dry_run": args.dry_run, "partitions": changes }), || {
+        if args.dry_run {
+            format!("would commit {summary}; nothing was changed\n")
+        } else {
+            format!("committed {summary}\n")
+        }
     })
 }
 

@@ -34,7 +34,8 @@ const HARMLESS: &str = "add alter bucket bundle check claim clients completion c
 
 /// Returns the commands without subcommands, by their path such as `topic create`.
 fn leaves() -> BTreeMap<String, Command> {
-    let (mut leaves, mut pending) = (BTreeMap::new(), vec![(String::new(), command())]);
+    let mut leaves = BTreeMap::new();
+    let mut pending = vec![(String::new(), command())];
     while let Some((path, command)) = pending.pop() {
         let child = |child: &Command| (format!("{path} {}", child.get_name()).trim().to_owned(), child.clone());
         pending.extend(command.get_subcommands().map(child));

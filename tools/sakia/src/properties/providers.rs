@@ -56,7 +56,9 @@ pub(super) fn resolve(properties: &mut Properties, variables: &[(String, String)
     properties.retain(|key, value| {
         let mut failure = None;
         let resolved = placeholder.replace_all(value, |found: &Captures<'_>| {
-            let (text, provider, path) = (&found[0], &found[1], found.get(2).map_or("", |path| path.as_str()));
+            let text = &found[0];
+            let provider = &found[1];
+            let path = found.get(2).map_or("", |path| path.as_str());
             if names.is_empty() || !names.split(',').any(|name| name.trim() == provider) {
                 if is_security_setting(key) {
                     // The message omits the text, which could be a part of a password.

@@ -118,14 +118,17 @@ pub(super) fn execute(
 
 /// Splits the tasks into batches. Tasks that copy no data or have already started do not count towards the limits.
 fn batches(tasks: &[Task]) -> impl Iterator<Item = &[Task]> {
-    let (mut partitions, mut bytes) = (0, 0);
+    let mut partitions = 0;
+    let mut bytes = 0;
     tasks.split_inclusive(move |task| {
         if !task.adding.is_empty() && !task.is_started {
-            (partitions, bytes) = (partitions + 1, bytes + task.bytes);
+            partitions = partitions + 1;
+            bytes = bytes + task.bytes;
         }
         let is_full = partitions >= BATCH_PARTITIONS_MAX || bytes >= BATCH_BYTES_SOFT_MAX;
         if is_full {
-            (partitions, bytes) = (0, 0);
+            partitions = 0;
+            bytes = 0;
         }
         is_full
     })
@@ -235,7 +238,9 @@ mod tests {
     fn reassignments_in_progress_come_first_and_are_started_again_only_if_the_plan_changes_them() {
         let mut snapshot = snapshot(&[5; 3]);
         for partition in [1, 2] {
-            let (replicas, adding, removing) = (vec![1, 2, 7], vec![2], vec![7]);
+            let replicas = vec![1, 2, 7];
+            let adding = vec![2];
+            let removing = vec![7];
             let ongoing = OngoingReassignment { topic: String::new(), partition, replicas, adding, removing };
             snapshot.ongoing.insert(usize::try_from(partition).unwrap(), ongoing);
         }

@@ -139,12 +139,11 @@ fn plan_drain(snapshot: &Snapshot, id: i32) -> Result<Vec<Move>, CliError> {
 fn check_drained(snapshot: &Snapshot, id: i32) -> Result<(), CliError> {
     let remaining = snapshot.partitions_on(id);
     let Some(first) = remaining.first() else { return Ok(()) };
-    let remedy = match first.is_pinned {
-        true => {
-            "it has no leader or is moving to a broker that is down. Start the brokers that it needs, cancel its \
+    let remedy = if first.is_pinned {
+        "it has no leader or is moving to a broker that is down. Start the brokers that it needs, cancel its \
              reassignment, elect an unclean leader or delete the topic, and run this command again"
-        }
-        false => "run this command again",
+    } else {
+        "run this command again"
     };
     Err(CliError::failed(format!(
         "broker {id} was not unregistered, because it still has {} replicas, such as {}-{}; {remedy}",

@@ -54,7 +54,8 @@ struct ReassignmentReport {
 impl Report {
     pub(super) fn new(snapshot: &Snapshot, moves: &[Move], tasks: &[Task]) -> Self {
         let planned = snapshot.cluster.after(moves);
-        let (before, after) = (loads(&snapshot.cluster), loads(&planned));
+        let before = loads(&snapshot.cluster);
+        let after = loads(&planned);
         let brokers = snapshot.cluster.brokers.iter().map(|broker| BrokerReport {
             id: broker.id,
             rack: broker.rack.clone(),
@@ -96,8 +97,8 @@ impl Report {
         let count = self.reassignments.len();
         if count > 0 {
             let rows = self.reassignments.iter().take(LISTED_MAX).map(|it| {
-                let (name, state) =
-                    (format!("{}-{}", it.topic, it.partition), if it.in_progress { "in progress" } else { "" });
+                let name = format!("{}-{}", it.topic, it.partition);
+                let state = if it.in_progress { "in progress" } else { "" };
                 row([&name, &change(list(&it.from), list(&it.to)), &size(it.bytes), &state])
             });
             let _ = write!(text, "\n{}", table(&["partition", "replicas", "to copy", ""], rows));
@@ -119,7 +120,8 @@ fn change<T: Display + PartialEq>(before: T, after: T) -> String {
 }
 
 fn loads(cluster: &Cluster) -> BTreeMap<i32, Load> {
-    let (mut loads, mut links) = (BTreeMap::<i32, Load>::new(), BTreeSet::new());
+    let mut loads = BTreeMap::<i32, Load>::new();
+    let mut links = BTreeSet::new();
     for partition in &cluster.partitions {
         let leader = partition.replicas[0];
         for &broker in &partition.replicas {

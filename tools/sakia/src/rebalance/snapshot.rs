@@ -100,7 +100,8 @@ impl Snapshot {
             _ => Role::Keep,
         };
         let is_down = |id: &i32| matches!(state(*id), BrokerState::Fenced | BrokerState::Unregistered);
-        let (mut snapshot, mut ids) = (Self::default(), BTreeSet::from_iter(reports.brokers.keys().copied()));
+        let mut snapshot = Self::default();
+        let mut ids = BTreeSet::from_iter(reports.brokers.keys().copied());
         for topic in topics {
             let Some((name, configs)) = topic.name.as_ref().and_then(|name| configs.get_key_value(name)) else {
                 continue;

@@ -221,9 +221,10 @@ impl AclArgs {
         if let Some(operation) = self.operations.iter().find(|operation| !is_used(**operation)) {
             return Err(CliError::invalid(format!("the operation {operation:?} applies to none of the resources")));
         }
-        let hosts: Vec<String> = match self.hosts.is_empty() {
-            true => vec![WILDCARD.to_owned()],
-            false => self.hosts.iter().map(|host| canonical_host(host)).collect(),
+        let hosts: Vec<String> = if self.hosts.is_empty() {
+            vec![WILDCARD.to_owned()]
+        } else {
+            self.hosts.iter().map(|host| canonical_host(host)).collect()
         };
         let mut bindings = BTreeSet::new();
         for (resource_type, name) in resources {
@@ -256,12 +257,11 @@ impl AclArgs {
 impl FilterArgs {
     /// Returns whether an ACL has the given values, or with `is_effective` whether it covers them.
     fn matches(&self, acl: &AclBinding, is_effective: bool) -> bool {
-        let (args, resources) = (&self.acls, self.acls.resources());
+        let args = &self.acls;
+        let resources = self.acls.resources();
         let is_prefixed = acl.pattern_type == PatternType::Prefixed;
-        let covers = |name: &str| match is_prefixed {
-            true => name.starts_with(&acl.resource_name),
-            false => acl.resource_name == WILDCARD,
-        };
+        let covers =
+            |name: &str| if is_prefixed { name.starts_with(&acl.resource_name) } else { acl.resource_name == WILDCARD };
         let is_resource = |(resource_type, name): &(ResourceType, &str)| {
             *resource_type == acl.resource_type && (*name == acl.resource_name || is_effective && covers(name))
         };
@@ -315,9 +315,10 @@ fn delete(filter: &FilterArgs, confirm: ConfirmArgs, connection: &ConnectionArgs
         confirm.confirm(&format!("Delete {}?", quantity(acls.len(), "ACL")))?;
     }
     connection.connect()?.delete_acls(&acls)?;
-    print(connection.output.format(), &json!({ "deleted": to_json(&acls) }), || match acls.is_empty() {
-        true => "no ACL matches\n".to_owned(),
-        false => {
+    print(connection.output.format(), &json!({ "deleted": to_json(&acls) }), || {
+        if acls.is_empty() {
+            "no ACL matches\n".to_owned()
+        } else {
             format!("{}deleted {}\n", if yes { to_table(&acls) } else { String::new() }, quantity(acls.len(), "ACL"))
         }
     })

@@ -166,13 +166,15 @@ fn parse_positive(text: &str) -> Result<f64, &'static str> {
 pub(crate) fn run(command: QuotaCommand) -> Result<(), CliError> {
     match command {
         QuotaCommand::Set { entity, quotas, connection } => {
-            let (entity, quotas) = (entity.required()?, quotas.values());
+            let entity = entity.required()?;
+            let quotas = quotas.values();
             let changes: Vec<_> = quotas.iter().map(|(key, value)| (key.as_str(), Some(*value))).collect();
             connection.connect()?.alter_client_quotas(&entity, &changes)?;
             show(&BTreeMap::from([(entity, quotas)]), &connection)
         }
         QuotaCommand::List { entity, connection } => {
-            let (wanted, mut quotas) = (entity.entity(), connection.connect()?.client_quotas()?);
+            let wanted = entity.entity();
+            let mut quotas = connection.connect()?.client_quotas()?;
             quotas.retain(|entity, _| wanted.iter().all(|(entity_type, name)| entity.get(entity_type) == Some(name)));
             show(&quotas, &connection)
         }

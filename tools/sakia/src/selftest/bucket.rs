@@ -49,7 +49,8 @@ impl BucketTarget {
                 error => CliError::invalid(format!("cannot open the bucket {url}: {error}")),
             })
         };
-        let (one, two) = (open(threads)?, open(1)?);
+        let one = open(threads)?;
+        let two = open(1)?;
         Ok(Self { url: url.to_owned(), prefix: normalize_prefix(&one.prefix), clients: [one.store, two.store] })
     }
 }
@@ -94,8 +95,11 @@ pub(super) fn measure(
     scenario: &Scenario,
     limit: &TimeLimit,
 ) -> (Option<BucketResult>, Vec<String>) {
-    let (url, prefix, [one, two]) = (target.url.clone(), target.prefix.clone(), target.clients.clone());
-    let (scenario, limit) = (scenario.clone(), limit.clone());
+    let url = target.url.clone();
+    let prefix = target.prefix.clone();
+    let [one, two] = target.clients.clone();
+    let scenario = scenario.clone();
+    let limit = limit.clone();
     let outcome =
         block_on_shard(
             move || async move { BucketTest::new(url, &prefix, Rc::new(one), limit).run(&two, &scenario).await },
@@ -142,7 +146,8 @@ impl BucketTest {
             return (None, vec![format!("cannot write to the bucket {url}: {}", explain(&error))]);
         }
         let suite = ConformanceSuite { one: &*self.store, two: second_client, prefix: &self.prefix };
-        let (mut result, mut errors) = (BucketResult { url: url.clone(), ..Default::default() }, Vec::new());
+        let mut result = BucketResult { url: url.clone(), ..Default::default() };
+        let mut errors = Vec::new();
         for check in Check::ALL.into_iter().take_while(|_| !self.limit.is_interrupted()) {
             let error = suite.run(check).await.err().map(|error| error.to_string());
             result.conformance.push(CheckResult { check: check.name(), error });
@@ -167,11 +172,13 @@ impl BucketTest {
         let sizes: BTreeSet<usize> = TYPICAL_OBJECT_BYTES.into_iter().chain([scenario.object_bytes()]).collect();
         for object_bytes in sizes.into_iter().take_while(|_| !self.limit.is_interrupted()) {
             let (puts, gets) = self.put_and_get(object_bytes, 1).await?;
-            let (put, get) = (Latency::of(puts.latencies), Latency::of(gets.latencies));
+            let put = Latency::of(puts.latencies);
+            let get = Latency::of(gets.latencies);
             result.latencies.push(ObjectLatency { object_bytes, put, get });
         }
         if !self.limit.is_interrupted() {
-            let (object_bytes, requests_in_flight) = (scenario.wal.upload_bytes, scenario.wal.max_puts_in_flight);
+            let object_bytes = scenario.wal.upload_bytes;
+            let requests_in_flight = scenario.wal.max_puts_in_flight;
             let (puts, gets) = self.put_and_get(object_bytes, requests_in_flight).await?;
             result.throughput = Some(BucketThroughput {
                 object_bytes,
@@ -191,20 +198,27 @@ impl BucketTest {
     ) -> Result<(Repetitions, Repetitions), StoreError> {
         let directory = format!("{}speed/{:016x}/", self.prefix, random_u64());
         let key_of = move |index: u64| ObjectKey::new(&format!("{directory}{index}"));
-        let (body, length) = (Bytes::from(random_data(object_bytes)), to_u64(object_bytes));
+        let body = Bytes::from(random_data(object_bytes));
+        let length = to_u64(object_bytes);
 
-        let (store, retries, key) = (Rc::clone(&self.store), Rc::clone(&self.retries), key_of.clone());
+        let store = Rc::clone(&self.store);
+        let retries = Rc::clone(&self.retries);
+        let key = key_of.clone();
         let put = move |index| {
-            let (store, retries) = (Rc::clone(&store), Rc::clone(&retries));
+            let store = Rc::clone(&store);
+            let retries = Rc::clone(&retries);
             // An unconditional PUT can be repeated, and works on a store that fails the conformance check.
             let put = Put { key: key(index), parts: vec![body.clone()], create_only: CreateOnly::No };
             async move { with_retries(&retries, || store.put(put.clone())).await }
         };
         let puts = repeat(&self.limit, in_flight, OBJECTS_MAX.min(BYTES_MAX / length), put).await?;
 
-        let (store, retries) = (Rc::clone(&self.store), Rc::clone(&self.retries));
+        let store = Rc::clone(&self.store);
+        let retries = Rc::clone(&self.retries);
         let get = move |index| {
-            let (store, retries, key) = (Rc::clone(&store), Rc::clone(&retries), key_of(index));
+            let store = Rc::clone(&store);
+            let retries = Rc::clone(&retries);
+            let key = key_of(index);
             async move { with_retries(&retries, || store.get(&key, 0..length)).await.map(drop) }
         };
         let gets = repeat(&self.limit, in_flight, to_u64(puts.latencies.len()), get).await?;
@@ -291,9 +305,12 @@ mod tests {
 
     /// Tests a bucket that holds a broker's object. Returns the result, the errors and the number of leftover objects.
     fn run(fault: Fault) -> (BucketResult, String, usize) {
-        let (world, bucket, interrupt) = (World::new(1), SimulatedBucket::new(1), Arc::<AtomicBool>::default());
+        let world = World::new(1);
+        let bucket = SimulatedBucket::new(1);
+        let interrupt = Arc::<AtomicBool>::default();
         let client = |name| FaultyStore { inner: Rc::new(bucket.client(name)), fault, interrupt: interrupt.clone() };
-        let (one, two) = (client("one"), client("two"));
+        let one = client("one");
+        let two = client("two");
         let limit = TimeLimit::new(Duration::from_millis(20), interrupt);
         let scenario = Scenario { rate: 30_000_000, followers: 1, wal: test_config(&[]).wal };
         let test = async move {

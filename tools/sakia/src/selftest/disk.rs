@@ -36,7 +36,8 @@ pub(super) struct DiskResult {
 }
 
 pub(super) fn measure(dir: &Path, limit: &TimeLimit) -> Result<DiskResult, CliError> {
-    let (owned_dir, limit) = (dir.to_owned(), limit.clone());
+    let owned_dir = dir.to_owned();
+    let limit = limit.clone();
     block_on_shard(move || async move { measure_dir(&owned_dir, &limit).await })?.map_err(|error| {
         let hint = match error.kind() {
             io::ErrorKind::InvalidInput => "; brokers need a file system with direct I/O, such as ext4 or XFS",
@@ -69,9 +70,11 @@ async fn measure_dir(dir: &Path, limit: &TimeLimit) -> io::Result<DiskResult> {
 }
 
 async fn measure_appends(dir: &Path, limit: &TimeLimit, count_max: u64, syncs: bool) -> io::Result<Latency> {
-    let (file, block) = (create_unlinked(dir, false).await?, Bytes::from(random_data(BLOCK)));
+    let file = create_unlinked(dir, false).await?;
+    let block = Bytes::from(random_data(BLOCK));
     let append = move |index| {
-        let (file, block) = (file.clone(), block.clone());
+        let file = file.clone();
+        let block = block.clone();
         async move {
             file.write_buffered(block, index * to_u64(BLOCK)).await?;
             if syncs { file.sync().await } else { Ok(()) }
@@ -87,9 +90,12 @@ async fn measure_sequential(dir: &Path, limit: &TimeLimit, file_bytes: u64) -> i
     file.truncate(file_bytes).await?;
     let mut chunk = Arena::new(CHUNK_BYTES).chunk(CHUNK_BYTES).expect("the arena has room for one chunk");
     chunk.append(&random_data(CHUNK_BYTES)).expect("the data fits the chunk");
-    let (chunk_bytes, writer, started) = (to_u64(CHUNK_BYTES), file.clone(), now());
+    let chunk_bytes = to_u64(CHUNK_BYTES);
+    let writer = file.clone();
+    let started = now();
     let write = move |index| {
-        let (file, blocks) = (writer.clone(), chunk.blocks(0..CHUNK_BYTES));
+        let file = writer.clone();
+        let blocks = chunk.blocks(0..CHUNK_BYTES);
         async move { file.write_range(blocks, index * chunk_bytes).await }
     };
     let written = repeat(limit, CHUNKS_IN_FLIGHT, file_bytes / chunk_bytes, write).await?.latencies.len();

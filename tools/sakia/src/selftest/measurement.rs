@@ -107,13 +107,18 @@ where
     F: Future<Output = Result<(), E>> + 'static,
     E: 'static,
 {
-    let (operation, remaining, started) = (Rc::new(operation), Rc::new(Cell::new(count_max)), now());
+    let operation = Rc::new(operation);
+    let remaining = Rc::new(Cell::new(count_max));
+    let started = now();
     let start_worker = |_| {
-        let (operation, remaining, limit) = (Rc::clone(&operation), Rc::clone(&remaining), limit.clone());
+        let operation = Rc::clone(&operation);
+        let remaining = Rc::clone(&remaining);
+        let limit = limit.clone();
         spawn(TaskPriority::Foreground, async move {
             let mut latencies = Vec::new();
             while remaining.get() > 0 && (remaining.get() == count_max || !limit.is_reached(now() - started)) {
-                let (index, sent) = (count_max - remaining.replace(remaining.get() - 1), now());
+                let index = count_max - remaining.replace(remaining.get() - 1);
+                let sent = now();
                 operation(index).await.inspect_err(|_| remaining.set(0))?;
                 latencies.push(now() - sent);
             }
@@ -147,7 +152,8 @@ mod tests {
 
     /// Repeats an operation of 100 ms, four at a time, and returns the result and the number of completed operations.
     fn run(limit_ms: u64, count_max: u64, failing: Option<u64>) -> (Result<usize, u64>, u32) {
-        let (world, completed) = (World::new(1), Rc::new(Cell::new(0)));
+        let world = World::new(1);
+        let completed = Rc::new(Cell::new(0));
         let counter = Rc::clone(&completed);
         let operation = move |index| {
             let counter = Rc::clone(&counter);

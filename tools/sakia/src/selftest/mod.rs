@@ -113,7 +113,8 @@ pub(crate) fn run(args: &SelftestArgs) -> Result<(), CliError> {
 
 fn measure(plan: &Plan, limit: &TimeLimit, format: OutputFormat) -> Report {
     let progress = Progress::new(format, "measuring", Unit::Items, None);
-    let (mut done, total) = (0, plan.dirs.len() + plan.network.len() + plan.buckets.len());
+    let mut done = 0;
+    let total = plan.dirs.len() + plan.network.len() + plan.buckets.len();
     let mut announce = |target: String| {
         progress.set_items(done, total);
         done += 1;

@@ -94,7 +94,8 @@ fn round_trips<C, E>(
     mut connection: C,
     ping: impl Fn(&mut C) -> Result<(), E>,
 ) -> Result<Latency, E> {
-    let (mut samples, started) = (Vec::new(), Instant::now());
+    let mut samples = Vec::new();
+    let started = Instant::now();
     loop {
         let sent = Instant::now();
         ping(&mut connection)?;

@@ -77,7 +77,8 @@ impl PeerConnection {
         self.expect_greeting()?;
         self.stream.write_all(GREETING)?;
         loop {
-            let (request_bytes, response_bytes) = (self.read_length()?, self.read_length()?);
+            let request_bytes = self.read_length()?;
+            let response_bytes = self.read_length()?;
             self.stream.read_exact(&mut self.buffer[..request_bytes])?;
             self.stream.write_all(&self.buffer[..response_bytes])?;
         }
@@ -96,7 +97,8 @@ pub(super) fn listen(address: SocketAddr, format: OutputFormat) -> Result<(), Cl
     let (sender, signals) = mpsc::channel();
     stop::on_signal(sender, || ()).map_err(CliError::failed)?;
     let address = start(address).map_err(|error| CliError::invalid(format!("cannot listen on {address}: {error}")))?;
-    let (minutes, port) = (LISTEN_TIME.as_secs() / 60, address.port());
+    let minutes = LISTEN_TIME.as_secs() / 60;
+    let port = address.port();
     let text = format!(
         "listening on {address} for {minutes} minutes; on another machine, run `sakia selftest --peer HOST:{port}`\n"
     );

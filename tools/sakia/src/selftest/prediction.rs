@@ -101,7 +101,8 @@ pub(super) fn predict(scenario: &Scenario, report: &Report) -> Prediction {
     let round_trip = report.network.iter().map(|target| target.round_trip).max_by_key(|latency| latency.p50);
     let round_trip = round_trip.unwrap_or(stage(ASSUMED_ROUND_TRIP, ASSUMED_ROUND_TRIP));
     let write = report.disks.iter().map(|disk| disk.write).max_by_key(|latency| latency.p50).unwrap_or_default();
-    let (window, object_bytes) = (scenario.window(), scenario.object_bytes());
+    let window = scenario.window();
+    let object_bytes = scenario.object_bytes();
     // Records arrive evenly during a window.
     let wait = stage(window / 2, window * 99 / 100);
     let latencies = report.buckets.first().map(|bucket| bucket.latencies.as_slice()).unwrap_or_default();
@@ -148,7 +149,8 @@ fn missing_inputs(report: &Report) -> Vec<String> {
 
 /// Returns a warning for each resource that is too slow for the scenario's rate, assuming equally loaded brokers.
 fn bottlenecks(scenario: &Scenario, report: &Report) -> Vec<String> {
-    let (led, followed) = (scenario.rate, scenario.rate * u64::from(scenario.followers));
+    let led = scenario.rate;
+    let followed = scenario.rate * u64::from(scenario.followers);
     let disks = report.disks.iter().map(|disk| disk.write_bytes_per_second).reduce(u64::saturating_add);
     let network = report.network.iter().map(|target| target.send_bytes_per_second).min();
     let bucket = report.buckets.first().and_then(|bucket| bucket.throughput);

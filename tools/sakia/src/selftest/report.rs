@@ -103,7 +103,8 @@ fn prediction_text(prediction: &Prediction) -> String {
         format!("Prices: {}", prediction.prices),
     ];
     lines.extend_from_slice(&prediction.notes);
-    let (rate, followers) = (format::byte_rate(prediction.bytes_per_second as f64), prediction.followers);
+    let rate = format::byte_rate(prediction.bytes_per_second as f64);
+    let followers = prediction.followers;
     let followers = quantity(followers, "follower");
     let title = format!("Predicted, not measured: one broker at {rate} with {followers} across zones");
     section(

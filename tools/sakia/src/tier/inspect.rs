@@ -139,7 +139,8 @@ pub(super) fn inspect_store(
     let progress = Progress::new(format, "inspecting partitions", Unit::Items, None);
     let opened = open(&args.url)?;
     let space = TieredKeySpace::new(&opened.prefix, &cluster.id);
-    let (store, within) = (opened.store.clone(), space.clone());
+    let store = opened.store.clone();
+    let within = space.clone();
     let stored =
         run_on_shard(move || async move { SegmentFinder { store: Rc::new(store), space: within }.partitions().await })?;
     let known: BTreeSet<TopicIdPartition> = cluster.tiers.iter().map(|tier| tier.key).collect();
@@ -159,8 +160,10 @@ pub(super) fn inspect_store(
              including its prefix";
         return Err(CliError::invalid(reason));
     }
-    let (store, reads_records) = (opened.store, args.read_records);
-    let (prefix, cluster_id) = (opened.prefix, cluster.id.clone());
+    let store = opened.store;
+    let reads_records = args.read_records;
+    let prefix = opened.prefix;
+    let cluster_id = cluster.id.clone();
     run_on_shard(move || async move {
         let since_ms = exclusive_since_ms(&store, &prefix, &cluster_id).await?;
         let inspector = Inspector { store: Rc::new(store), space };
@@ -345,9 +348,10 @@ impl Inspector {
         let newest_ms = listed.iter().map(|object| object.modified_ms).max();
         Ok(newest_ms.map(|newest_ms| {
             let bytes = listed.iter().map(|object| object.length).sum();
-            let kind = match since_ms.is_some_and(|since_ms| newest_ms >= since_ms) {
-                true => DifferenceKind::DeletedTopic { objects: listed.len(), bytes, age: age_of(newest_ms) },
-                false => DifferenceKind::UnknownTopic { objects: listed.len(), bytes },
+            let kind = if since_ms.is_some_and(|since_ms| newest_ms >= since_ms) {
+                DifferenceKind::DeletedTopic { objects: listed.len(), bytes, age: age_of(newest_ms) }
+            } else {
+                DifferenceKind::UnknownTopic { objects: listed.len(), bytes }
             };
             let partition = format!("{topic}-{}", key.partition);
             Difference { key, partition, object: ObjectKey::new(&prefix), kind }
@@ -400,7 +404,8 @@ mod tests {
     /// Returns the metadata and the manifest of a segment with two parts.
     fn segment() -> (KnownSegments, SegmentManifest) {
         let part = |next| SegmentPart { next: Offset::new(next), length: 9, crc32c: CRC, max_timestamp_ms: -1 };
-        let (epochs, producers) = (Vec::new(), Bytes::new());
+        let epochs = Vec::new();
+        let producers = Bytes::new();
         let contents = SegmentManifest {
             base: Offset::ZERO,
             parts: vec![part(10), part(20)],
@@ -428,7 +433,8 @@ mod tests {
         let (known, _) = segment();
         let other = TopicIdPartition { partition: PartitionIndex::new(1), ..known.key };
         let empty = KnownSegments { key: other, partition: String::new(), finished: Vec::new(), ids: BTreeSet::new() };
-        let (key, known) = (known.key, [known, empty]);
+        let key = known.key;
+        let known = [known, empty];
         assert!(is_wrong_store(&known, &BTreeSet::new()) && is_wrong_store(&known, &BTreeSet::from([other])));
         assert!(!is_wrong_store(&known, &BTreeSet::from([key])));
         assert!(!is_wrong_store(&known[1..], &BTreeSet::new()), "nothing was uploaded yet");
@@ -437,7 +443,8 @@ mod tests {
     #[test]
     fn changes_during_the_inspection_are_not_differences() {
         let (known, _) = segment();
-        let (broker, mut index) = (BrokerId::new(1), SegmentCatalog::default());
+        let broker = BrokerId::new(1);
+        let mut index = SegmentCatalog::default();
         let tasks = |number, base| {
             let (id, base, next) = (id(number), Offset::new(base), Offset::new(base + 10));
             RemoteLogEvent::SegmentAdded(RemoteSegmentMetadata { id, base, next, ..known.finished[0].metadata.clone() })
@@ -446,7 +453,8 @@ mod tests {
             RemoteLogEvent::SegmentUpdated(SegmentUpdate { id: id(number), state, copied, broker })
         };
         let copied = Some(CopiedSizes { length: 18, manifest_length: 9 });
-        let (long_ago, now) = (Duration::ZERO, unix_time());
+        let long_ago = Duration::ZERO;
+        let now = unix_time();
         let events = [
             (tasks(1, 0), long_ago),
             (change(1, SegmentState::CopyFinished, copied), long_ago),
@@ -491,13 +499,15 @@ mod tests {
         assert_eq!(remaining(&latest), [all[0], all[3], all[6]]);
         latest.tiers[0].index.apply(Offset::new(9), &change(1, SegmentState::DeleteStarted, None), now);
         assert_eq!(remaining(&latest), [all[3], all[6]], "the segment's deletion has just begun");
-        (latest.routing.metadata, latest.tiers) = (MetadataResponse::default(), Vec::new());
+        latest.routing.metadata = MetadataResponse::default();
+        latest.tiers = Vec::new();
         assert_eq!(remaining(&latest), [all[8]], "the topic was deleted");
     }
 
     #[test]
     fn every_mismatched_object_is_reported() {
-        let (bucket, world) = (SimulatedBucket::new(1), World::new(1));
+        let bucket = SimulatedBucket::new(1);
+        let world = World::new(1);
         let machine = world.machine("tool");
         let inspection = async move {
             let (known, contents) = segment();

@@ -27,7 +27,8 @@ pub(super) fn rebuild_metadata(args: &RepairArgs) -> Result<(Vec<String>, Vec<St
     let space = TieredKeySpace::new(&opened.prefix, routing.metadata.cluster_id.as_deref().unwrap_or_default());
     let finder = move || SegmentFinder { store: Rc::new(opened.store), space };
     let new_finder = finder.clone();
-    let (mut repairs, mut unreadable) = (Vec::new(), Vec::new());
+    let mut repairs = Vec::new();
+    let mut unreadable = Vec::new();
     let keys = run_on_shard(move || async move { new_finder().partitions().await })?;
     for (done, &key) in keys.iter().enumerate() {
         progress.set_items(done, keys.len());
@@ -43,20 +44,24 @@ pub(super) fn rebuild_metadata(args: &RepairArgs) -> Result<(Vec<String>, Vec<St
         let missing = MissingEvents::new(&tier.index, stored, remote);
         for gap in &missing.gaps {
             let offsets = format!("{}: offsets {}..{}", tier.name(), gap.start, gap.end);
-            match args.accept_loss {
-                true => repairs.push(format!("{offsets} are lost")),
-                false => unreadable.push(format!("{offsets} cannot be read: no complete segment has them")),
+            if args.accept_loss {
+                repairs.push(format!("{offsets} are lost"))
+            } else {
+                unreadable.push(format!("{offsets} cannot be read: no complete segment has them"))
             }
         }
         if let Some((first, last)) = missing.segments.first().zip(missing.segments.last()) {
-            let (count, base, next) = (missing.segments.len(), first.metadata.base, last.metadata.next);
+            let count = missing.segments.len();
+            let base = first.metadata.base;
+            let next = last.metadata.next;
             repairs.push(format!(
                 "{}: the metadata of {count} segments with offsets {base}..{next} is rebuilt",
                 tier.name()
             ));
         }
         if !args.dry_run {
-            let (subject, accepts_loss) = (EventPartition { key, topic: tier.topic }, args.accept_loss);
+            let subject = EventPartition { key, topic: tier.topic };
+            let accepts_loss = args.accept_loss;
             let events = block_on_shard(move || async move { missing.events(accepts_loss) })?;
             // A segment's events can be repeated, but a whole partition may take longer than the retries last.
             for events in events.chunks(EVENTS_PER_CONNECTION) {

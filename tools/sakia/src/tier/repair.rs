@@ -180,7 +180,8 @@ fn plan<'a>(cluster: &'a ClusterSnapshot, differences: &[Difference], accepts_lo
             broken.entry(difference.key).or_default().insert(segment, difference);
         }
     }
-    let (mut plan, none) = (RepairPlan::default(), BTreeMap::new());
+    let mut plan = RepairPlan::default();
+    let none = BTreeMap::new();
     for tier in &cluster.tiers {
         plan.add(
             tier,
@@ -222,7 +223,9 @@ impl<'a> RepairPlan<'a> {
         let segments = tier.segments().into_iter().map(|tiered| &tiered.metadata);
         // Segments below the log start offset do not matter, and the leader deletes them.
         for segment in segments.filter(|segment| segment.next.get() > start) {
-            let (broken, base, next) = (broken.get(&segment.id), segment.base.get().max(start), segment.next.get());
+            let broken = broken.get(&segment.id);
+            let base = segment.base.get().max(start);
+            let next = segment.next.get();
             is_copied_again |= broken.is_some() && tier.local_start.is_some_and(|local_start| local_start <= base);
             is_copied_again |= end.is_some_and(|end| end < base);
             let (until, advice) = match (broken, tier.local_start) {
@@ -372,7 +375,8 @@ mod tests {
 
     /// Returns a partition with three remote segments of ten records each, and a local log that starts at offset 10.
     fn tier() -> TieredPartition {
-        let (mut index, mut at) = (SegmentCatalog::default(), Offset::ZERO);
+        let mut index = SegmentCatalog::default();
+        let mut at = Offset::ZERO;
         for number in 0..3 {
             let base = i64::from(number) * 10;
             let segment = RemoteSegmentMetadata {
@@ -457,7 +461,8 @@ mod tests {
         assert_eq!(lines(&tier), ["cold-0: offsets 20..30 will be uploaded again"]);
         tier.local_start = Some(20);
         assert!(lines(&tier).is_empty(), "no disk has them any more");
-        (tier.start, tier.local_start) = (Some(20), Some(10));
+        tier.start = Some(20);
+        tier.local_start = Some(10);
         assert!(lines(&tier).is_empty(), "they were deleted");
     }
 
@@ -469,7 +474,8 @@ mod tests {
         assert!(!has_complete_metadata(&tier), "no segment covers offsets 30..40");
         tier.local_start = Some(30);
         assert!(has_complete_metadata(&tier));
-        let (id, broker) = (id(1), BrokerId::new(1));
+        let id = id(1);
+        let broker = BrokerId::new(1);
         let change = SegmentUpdate { id, state: SegmentState::DeleteStarted, copied: None, broker };
         tier.index.apply(Offset::new(9), &RemoteLogEvent::SegmentUpdated(change), Duration::ZERO);
         assert!(!has_complete_metadata(&tier));

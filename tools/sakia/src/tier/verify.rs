@@ -86,7 +86,8 @@ fn gaps(tier: &TieredPartition) -> Vec<String> {
         return vec![format!("{}: the partition currently has no leader", tier.name())];
     };
     let is_deleted = |end: i64| Offset::from_wire(end).is_some_and(|end| tier.index.has_deleted(end));
-    let (mut messages, mut at) = (Vec::new(), start);
+    let mut messages = Vec::new();
+    let mut at = start;
     for segment in tier.segments().iter().map(|tiered| &tiered.metadata) {
         if segment.base.get() > at && at < local_start && !is_deleted(segment.base.get()) {
             messages.push(format!("{}: offsets {at}..{} are in no segment", tier.name(), segment.base));
@@ -174,9 +175,12 @@ mod tests {
 
     /// Builds a partition from finished segments, each given as base offset, end offset and leader epoch.
     fn tier(segments: &[(i64, i64, i32)]) -> TieredPartition {
-        let (mut index, mut at, broker) = (SegmentCatalog::default(), Offset::ZERO, BrokerId::new(1));
+        let mut index = SegmentCatalog::default();
+        let mut at = Offset::ZERO;
+        let broker = BrokerId::new(1);
         for ((base, next, epoch), number) in segments.iter().zip(1..) {
-            let (id, base) = (Uuid::from_bytes([number; 16]), Offset::new(*base));
+            let id = Uuid::from_bytes([number; 16]);
+            let base = Offset::new(*base);
             let segment = RemoteSegmentMetadata {
                 id,
                 base,
@@ -223,7 +227,8 @@ mod tests {
         tier.local_start = Some(40);
         assert_eq!(gaps(&tier), ["cold-0: offsets 30..40 are neither in the store nor on the leader's disk"]);
         tier.local_start = Some(10);
-        let (id, broker) = (Uuid::from_bytes([1; 16]), BrokerId::new(1));
+        let id = Uuid::from_bytes([1; 16]);
+        let broker = BrokerId::new(1);
         let change = SegmentUpdate { id, state: SegmentState::DeleteStarted, copied: None, broker };
         tier.index.apply(Offset::new(9), &RemoteLogEvent::SegmentUpdated(change), Duration::ZERO);
         assert!(gaps(&tier).is_empty(), "the first segment was discarded");

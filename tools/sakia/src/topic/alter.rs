@@ -44,7 +44,8 @@ pub(crate) struct AlterArgs {
 }
 
 pub(super) fn run(args: &AlterArgs) -> Result<(), CliError> {
-    let (topic, configs) = (&args.topic, parse_changes(&args.set, &args.deleted)?);
+    let topic = &args.topic;
+    let configs = parse_changes(&args.set, &args.deleted)?;
     let mut cluster = ClusterClient::connect(args.connection.bootstrap()?, Duration::ZERO)?;
     let old_count = cluster.partitions(slice::from_ref(topic))?.last().map_or(0, |(_, index)| index + 1);
     let new_count = args.partitions.filter(|count| *count != old_count);
@@ -52,7 +53,8 @@ pub(super) fn run(args: &AlterArgs) -> Result<(), CliError> {
         let reason = "partitions cannot be removed, so copy the records to a new topic instead";
         return Err(CliError::failed(format!("topic {topic} has {old_count} partitions; {reason}")));
     }
-    let (mut client, resource) = (args.connection.connect()?, Resource::Topic(topic.clone()));
+    let mut client = args.connection.connect()?;
+    let resource = Resource::Topic(topic.clone());
     let keys: Vec<&str> = configs.iter().map(|config| config.name.as_str()).collect();
     let old_values = if keys.is_empty() { Default::default() } else { client.topic_configs(topic, &keys)? };
     // Brokers accept the deletion of any name, so a misspelled one would appear to succeed.
@@ -97,9 +99,10 @@ pub(super) fn run(args: &AlterArgs) -> Result<(), CliError> {
         if new_count.is_some() {
             text.push_str("with more partitions, keys map to other partitions; existing records do not move\n");
         }
-        let _ = match args.dry_run {
-            true => writeln!(text, "the changes to topic {topic} are valid; nothing was changed"),
-            false => writeln!(text, "altered topic {topic}"),
+        let _ = if args.dry_run {
+            writeln!(text, "the changes to topic {topic} are valid; nothing was changed")
+        } else {
+            writeln!(text, "altered topic {topic}")
         };
         text
     })

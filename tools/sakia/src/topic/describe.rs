@@ -112,8 +112,10 @@ fn read_assignments(client: &mut Client, topics: &mut [MetadataResponseTopic]) -
             for new in described.partitions {
                 if let Ok(index) = partitions.binary_search_by_key(&new.partition_index, |old| old.partition_index) {
                     let old = &mut partitions[index];
-                    (old.leader_id, old.leader_epoch) = (new.leader_id, new.leader_epoch);
-                    (old.replica_nodes, old.isr_nodes) = (new.replica_nodes, new.isr_nodes);
+                    old.leader_id = new.leader_id;
+                    old.leader_epoch = new.leader_epoch;
+                    old.replica_nodes = new.replica_nodes;
+                    old.isr_nodes = new.isr_nodes;
                 }
             }
         }
@@ -229,7 +231,8 @@ fn to_text(topics: &[MetadataResponseTopic], states: Option<&LogStates>) -> Stri
     for topic in topics {
         for partition in &topic.partitions {
             let leader = if partition.leader_id < 0 { "none".to_owned() } else { partition.leader_id.to_string() };
-            let (replicas, isr) = (list(&partition.replica_nodes), list(&partition.isr_nodes));
+            let replicas = list(&partition.replica_nodes);
+            let isr = list(&partition.isr_nodes);
             let mut cells =
                 row([&name(topic), &partition.partition_index, &leader, &partition.leader_epoch, &replicas, &isr]);
             if let Some(state) = states.map(|states| states.get(&key(topic, partition))) {

@@ -124,8 +124,10 @@ fn create(topic: &NewTopic, connection: &ConnectionArgs) -> Result<(), CliError>
         "replication_factor": topic.replication_factor,
     });
     print(connection.output.format(), &value, || {
-        let (partitions, each) = (topic.num_partitions, if topic.num_partitions == 1 { "" } else { " each" });
-        let (partitions, replicas) = (quantity(partitions, "partition"), quantity(topic.replication_factor, "replica"));
+        let partitions = topic.num_partitions;
+        let each = if topic.num_partitions == 1 { "" } else { " each" };
+        let partitions = quantity(partitions, "partition");
+        let replicas = quantity(topic.replication_factor, "replica");
         format!("created topic {}: {partitions}, {replicas}{each}\n", topic.name)
     })
 }

@@ -227,7 +227,8 @@ fn send_input(
     let progress =
         (!is_interactive).then(|| Progress::new(args.connection.output.format(), "writing", Unit::Bytes, total));
     let chunks = read_ahead()?;
-    let (mut line, mut number) = (Vec::new(), 1);
+    let mut line = Vec::new();
+    let mut number = 1;
     loop {
         let mut received = chunks.recv_timeout(Duration::ZERO);
         if matches!(received, Err(RecvTimeoutError::Timeout)) {
@@ -301,7 +302,8 @@ fn report(producer: &Producer, failure: Option<ProduceError>, args: &ProduceArgs
 }
 
 fn summary(producer: &Producer, total: u64, args: &ProduceArgs) -> String {
-    let (records, topic) = (quantity(total, "record"), &args.topic);
+    let records = quantity(total, "record");
+    let topic = &args.topic;
     if args.acks == Acks::None {
         return format!("sent {records} to {topic} without waiting for acknowledgements\n");
     }

@@ -138,9 +138,12 @@ impl RecordFormat {
     ) -> io::Result<()> {
         match self {
             Self::Text { key_separator, is_raw } => {
-                let write = |out: &mut dyn Write, bytes: Option<&[u8]>| match is_raw {
-                    true => out.write_all(bytes.unwrap_or_default()),
-                    false => write_escaped(out, bytes.unwrap_or_default()),
+                let write = |out: &mut dyn Write, bytes: Option<&[u8]>| {
+                    if is_raw {
+                        out.write_all(bytes.unwrap_or_default())
+                    } else {
+                        write_escaped(out, bytes.unwrap_or_default())
+                    }
                 };
                 if let Some(separator) = key_separator {
                     write(out, placed.record.key)?;
@@ -234,7 +237,8 @@ mod tests {
     const HOSTILE: &[u8] = b"a\tb\n\x1b[2J\xc2\x9b\x7f\xc3\xa9";
 
     fn line(format: &RecordFormat, record: NewRecord<'_>) -> String {
-        let (mut builder, mut out) = (BatchBuilder::new(Compression::None), Vec::new());
+        let mut builder = BatchBuilder::new(Compression::None);
+        let mut out = Vec::new();
         builder.push(record);
         let write = |placed: PlacedRecord<'_>| format.write(&mut out, &("t".to_owned(), 2), &placed).unwrap();
         for_each_record(builder.build().bytes(), usize::MAX, write).unwrap();
@@ -248,7 +252,8 @@ mod tests {
             let headers = [Header { key: b"h", value: key }, Header { key: b"\xfe", value }];
             let text = line(&RecordFormat::Json, NewRecord { timestamp_ms: -1, key, value, headers: &headers });
             assert!(!text.trim_end().contains(char::is_control), "{text}");
-            let (key, value) = (key.map(<[u8]>::to_vec), value.map(<[u8]>::to_vec));
+            let key = key.map(<[u8]>::to_vec);
+            let value = value.map(<[u8]>::to_vec);
             let headers = vec![(b"h".to_vec(), key.clone()), (b"\xfe".to_vec(), value.clone())];
             let expected = ProducerRecord { partition: Some(2), timestamp_ms: -1, key, value, headers };
             assert_eq!(parse_json(text.as_bytes(), 7).unwrap(), expected);

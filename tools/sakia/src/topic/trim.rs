@@ -60,7 +60,8 @@ struct PartitionTrim {
 }
 
 pub(super) fn run(args: &TrimArgs) -> Result<(), CliError> {
-    let (topic, format) = (&args.topic, args.connection.output.format());
+    let topic = &args.topic;
+    let format = args.connection.output.format();
     check_not_in_future(args.before, position::timestamp_ms(SystemTime::now()))?;
     let mut cluster = ClusterClient::connect(args.connection.bootstrap()?, RETRY_TIMEOUT)?;
     let mut trims = plan(&mut cluster, args)?;

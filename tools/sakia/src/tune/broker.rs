@@ -43,7 +43,8 @@ impl BrokerPlan {
     /// Fails if a broker would not start on this host with the `configured` properties.
     pub(super) fn new(root: &Root, configured: Option<Properties>) -> Result<Self, CliError> {
         let read = |path: &Path| root.read(path).ok();
-        let (known_topology, memory_bytes) = (CpuTopology::from_sysfs(&read), host::memory_limit(&read));
+        let known_topology = CpuTopology::from_sysfs(&read);
+        let memory_bytes = host::memory_limit(&read);
         let (topology, allowed) = host::cpus(&read);
         let cpus =
             if root.is_this_machine() { host::detect().cpus } else { topology.restricted_to(&allowed).cpus().len() };

@@ -51,7 +51,9 @@ pub(super) fn below(root: &Root, mount: &Mount) -> BTreeSet<Drive> {
     {
         device = Path::new("/sys/class/block").join(name);
     }
-    let (mut drives, mut visited, mut pending) = (BTreeSet::new(), BTreeSet::new(), vec![device]);
+    let mut drives = BTreeSet::new();
+    let mut visited = BTreeSet::new();
+    let mut pending = vec![device];
     while let Some(device) = pending.pop() {
         let Ok(mut dir) = root.resolve(device) else { continue };
         if root.exists(dir.join("partition")) {
@@ -77,7 +79,8 @@ fn nvme_paths(root: &Root, name: &str) -> Vec<PathBuf> {
     let Some((subsystem, namespace)) = name.strip_prefix("nvme").and_then(|rest| rest.split_once('n')) else {
         return Vec::new();
     };
-    let (prefix, suffix) = (format!("nvme{subsystem}c"), format!("n{namespace}"));
+    let prefix = format!("nvme{subsystem}c");
+    let suffix = format!("n{namespace}");
     let paths = root.list("/sys/block").into_iter().filter(|path| path.starts_with(&prefix) && path.ends_with(&suffix));
     paths.map(|path| Path::new("/sys/block").join(path)).collect()
 }

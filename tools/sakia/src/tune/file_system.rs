@@ -33,7 +33,8 @@ pub(super) struct Mount {
 impl Mount {
     /// Returns the mount that contains `dir`, or that will contain it once the broker has created it.
     pub(super) fn containing(root: &Root, dir: &Path) -> Option<Self> {
-        let (dir, mounts) = (root.resolve(dir).ok()?, root.read("/proc/self/mountinfo").ok()?);
+        let dir = root.resolve(dir).ok()?;
+        let mounts = root.read("/proc/self/mountinfo").ok()?;
         let candidates = mounts.lines().filter_map(Self::parse).filter(|mount| dir.starts_with(&mount.point));
         // Of several mounts on the same point, `max_by_key` returns the last, which hides the others.
         candidates.max_by_key(|mount| mount.point.as_os_str().len())

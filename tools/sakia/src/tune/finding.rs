@@ -59,7 +59,8 @@ impl Check {
     /// has none of the `accepted` values should change to the first of them.
     pub(super) fn setting(self, root: &Root, files: &[(String, PathBuf)], accepted: &[&str]) -> Finding {
         let mut labels_by_value: BTreeMap<String, Vec<&str>> = BTreeMap::new();
-        let (mut changes, mut unreadable) = (Vec::new(), Vec::new());
+        let mut changes = Vec::new();
+        let mut unreadable = Vec::new();
         for (label, path) in files {
             let Ok(value) = root.read_setting(path) else {
                 unreadable.push(path.display().to_string());

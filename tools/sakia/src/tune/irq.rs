@@ -55,7 +55,10 @@ impl Controller<'_> {
 /// Returns one finding for each kind of IRQ that the drives have.
 pub(super) fn check(root: &Root, drives: &BTreeSet<Drive>, layout: &CpuLayout) -> Vec<Finding> {
     let mut controllers: BTreeMap<&Path, Controller> = BTreeMap::new();
-    let (mut findings, mut managed_drives, mut managed_irqs, mut unknown) = (Vec::new(), Vec::new(), 0, Vec::new());
+    let mut findings = Vec::new();
+    let mut managed_drives = Vec::new();
+    let mut managed_irqs = 0;
+    let mut unknown = Vec::new();
     for drive in drives {
         // The nearest PCI function is the controller. Those further up are bridges, which have IRQs of their own.
         match drive.dir.ancestors().find(|dir| root.exists(dir.join("irq"))) {

@@ -157,7 +157,8 @@ fn inspect(root: &Root, plan: &BrokerPlan, log_dirs: &[PathBuf]) -> Inspection {
     if log_dirs.is_empty() {
         findings.push(file_system::no_log_dirs());
     }
-    let (mut drives, mut without_drive) = (BTreeSet::new(), Vec::new());
+    let mut drives = BTreeSet::new();
+    let mut without_drive = Vec::new();
     for dir in log_dirs {
         let mount = Mount::containing(root, dir);
         findings.push(file_system::check(root, dir, mount.as_ref()));

@@ -30,7 +30,9 @@ impl Root {
     /// Returns the host's path without symbolic links. The path does not have to exist.
     pub(super) fn resolve(&self, path: impl AsRef<Path>) -> io::Result<PathBuf> {
         let reversed = |path: &Path| path.iter().rev().map(OsString::from).collect::<Vec<_>>();
-        let (mut resolved, mut pending, mut links) = (PathBuf::new(), reversed(path.as_ref()), 0);
+        let mut resolved = PathBuf::new();
+        let mut pending = reversed(path.as_ref());
+        let mut links = 0;
         while let Some(name) = pending.pop() {
             if name == "/" {
                 resolved.clear();

@@ -122,7 +122,8 @@ impl<'a> StateFile<'a> {
 
     /// Restores the original values in reverse order. Those that cannot be restored stay in the state file.
     pub(super) fn revert(mut self) -> Result<Outcome, CliError> {
-        let (mut writes, mut remaining) = (Vec::new(), Vec::new());
+        let mut writes = Vec::new();
+        let mut remaining = Vec::new();
         while let Some(original) = self.state.originals.pop() {
             let change = |from| Change { path: original.path.clone(), from, to: original.value.clone() };
             let attempt = match self.root.read_setting(&original.path) {

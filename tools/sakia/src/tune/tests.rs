@@ -91,7 +91,8 @@ impl Tree {
 
     /// Returns the contents of every file below `/sys` and `/proc`.
     fn snapshot(&self) -> BTreeMap<PathBuf, String> {
-        let (mut files, mut dirs) = (BTreeMap::new(), vec![self.path("sys"), self.path("proc")]);
+        let mut files = BTreeMap::new();
+        let mut dirs = vec![self.path("sys"), self.path("proc")];
         while let Some(dir) = dirs.pop() {
             for entry in fs::read_dir(dir).into_iter().flatten().map(Result::unwrap) {
                 let kind = entry.file_type().unwrap();
@@ -245,7 +246,8 @@ fn recorded_virtual_machine_is_inspected() {
 fn broker_accepts_the_recommended_settings_without_warnings() {
     for description in [TWO_SOCKET, VIRTUAL_MACHINE] {
         let tree = Tree::new(description);
-        let (root, mut properties) = (tree.root(), broker::assumed_broker());
+        let root = tree.root();
+        let mut properties = broker::assumed_broker();
         properties.extend(tree.inspect(&[]).recommended);
         let read = |path: &Path| root.read(path).ok();
         let (topology, allowed) = host::cpus(&read);

@@ -47,7 +47,8 @@ fn example_config_files_are_valid() {
 
 #[test]
 fn example_commands_use_existing_options() {
-    let (page, settings) = (page(), run_sakia(&["settings"]));
+    let page = page();
+    let settings = run_sakia(&["settings"]);
     let mut commands = 0;
     for line in blocks(&page).into_iter().flatten().filter_map(|line| line.strip_prefix("sakia ")) {
         let args: Vec<&str> = line.split_whitespace().collect();
@@ -67,7 +68,9 @@ fn example_commands_use_existing_options() {
 
 #[test]
 fn mentioned_configs_and_metrics_exist() {
-    let (page, settings, metrics) = (page(), run_sakia(&["settings"]), run_sakia(&["metrics"]));
+    let page = page();
+    let settings = run_sakia(&["settings"]);
+    let metrics = run_sakia(&["metrics"]);
     let mut names = 0;
     for quoted in page.split('`').skip(1).step_by(2) {
         let name = quoted.split(['=', '{']).next().unwrap_or_default();

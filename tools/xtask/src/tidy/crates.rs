@@ -112,7 +112,8 @@ fn banned_crates(tree: &str) -> Vec<String> {
 /// Checks that docs/DEPENDENCIES.md mentions every third-party crate in `[workspace.dependencies]`.
 fn undocumented_crates() -> Vec<String> {
     let read = |file: &str| fs::read_to_string(root().join(file)).unwrap_or_default();
-    let (manifest, page) = (read("Cargo.toml"), read("docs/DEPENDENCIES.md"));
+    let manifest = read("Cargo.toml");
+    let page = read("docs/DEPENDENCIES.md");
     let table = manifest.split("[workspace.dependencies]").nth(1).unwrap_or_default();
     let table = table.split("\n[").next().unwrap_or_default();
     let names = table.lines().filter_map(|line| line.split_once(" = ")).map(|(name, _)| name.trim());

@@ -19,7 +19,8 @@ fn booted(replicas: &[i32]) -> Cluster {
 fn start(cluster: &mut Cluster, broker: i32, change: impl FnOnce(&mut RegisterBroker)) {
     let incarnation = Uuid::from_bytes([u8::try_from(cluster.image.index.get()).unwrap(); 16]);
     cluster.restart(broker, |command| {
-        (command.boot_id, command.incarnation) = (BOOT, incarnation);
+        command.boot_id = BOOT;
+        command.incarnation = incarnation;
         change(command);
     });
     cluster.unfence(broker);

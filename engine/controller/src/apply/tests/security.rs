@@ -38,7 +38,8 @@ fn set_quota() -> QuotaChange {
 fn golden_bytes_of_security_commands_events_and_image() {
     let acl_hex = "02 0000000174 04 00000003553a61 000000012a 08 03";
     let credential_hex = "0000000101 0000000102 0000000103 00001000";
-    let (user_hex, entity_hex) = (format!("00000001 0000000161 02 01 {credential_hex}"), "02 01 0000000161 00");
+    let user_hex = format!("00000001 0000000161 02 01 {credential_hex}");
+    let entity_hex = "02 01 0000000161 00";
     let cases: [(Command, u8, u8, String); 4] = [
         (create([acl("t")]).into(), 27, 18, format!("00000000 00000001 {acl_hex}")),
         (CreateInitialScramUsers { changes: vec![set_user("a")] }.into(), 29, 19, user_hex.clone()),

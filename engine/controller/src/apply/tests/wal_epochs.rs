@@ -45,7 +45,8 @@ impl Cluster {
 
     fn ack_switch(&self, to: WalAck, log_start: i64) -> SwitchAckMode {
         let leader = self.partition().leader.unwrap();
-        let (leader_epoch, partition_epoch) = (self.partition().leader_epoch, self.partition().partition_epoch);
+        let leader_epoch = self.partition().leader_epoch;
+        let partition_epoch = self.partition().partition_epoch;
         let switch =
             AckModeSwitch { key: key(0), leader_epoch, partition_epoch, to, log_start: Offset::new(log_start) };
         SwitchAckMode { broker: leader, broker_epoch: self.epoch(leader.get()), switches: vec![switch] }
@@ -152,7 +153,8 @@ fn switch_to_replica_ack_requires_current_isr_and_clears_elr() {
 fn leader_with_open_wal_epoch_keeps_partition_until_fenced() {
     let mut cluster = with_object_topic();
     cluster.open(0);
-    let (broker, broker_epoch) = (id(1), cluster.epoch(1));
+    let broker = id(1);
+    let broker_epoch = cluster.epoch(1);
     cluster.apply(ControlledShutdown { broker, broker_epoch }).unwrap();
     cluster.fence(3);
     assert_eq!(cluster.leader(), Some(1), "a stopping leader still acknowledges writes");
@@ -192,7 +194,8 @@ fn any_replica_is_elected_cleanly_with_object_ack() {
 fn fenced_broker_with_wal_epochs_must_register_again() {
     let mut cluster = with_object_topic();
     cluster.open(0);
-    let (broker, broker_epoch) = (id(1), cluster.epoch(1));
+    let broker = id(1);
+    let broker_epoch = cluster.epoch(1);
     cluster.fence(1);
     let back = cluster.apply(UnfenceBroker { broker, broker_epoch });
     assert_eq!(back, Err(CommandError::StaleBrokerEpoch { broker }), "its WAL stream may be sealed");
@@ -215,7 +218,8 @@ fn wal_epochs_below_log_start_are_pruned_and_rest_round_trip() {
         cluster.open(start);
     }
     assert_eq!(cluster.starts(), [(0, 0), (1, 10), (2, 20), (3, 30)]);
-    let (leader, start) = (cluster.leader().unwrap(), 40);
+    let leader = cluster.leader().unwrap();
+    let start = 40;
     cluster.fence(leader);
     let mut command = cluster.open_wal_epoch_command(start);
     command.wal_epochs[0].log_start = Offset::new(20);
@@ -229,7 +233,8 @@ fn wal_epochs_below_log_start_are_pruned_and_rest_round_trip() {
 fn stream_floor_is_monotonic_frozen_by_fencing_and_removed_with_last_wal_epoch() {
     let mut cluster = with_object_topic();
     cluster.open(0);
-    let (broker, broker_epoch) = (id(1), cluster.epoch(1));
+    let broker = id(1);
+    let broker_epoch = cluster.epoch(1);
     let floor = |floor| SetStreamFloor { broker, broker_epoch, floor };
     let known = |cluster: &Cluster| cluster.image.stream_floors.get(&(broker, broker_epoch)).copied();
     let set = cluster.apply(floor(5)).unwrap().events;

@@ -223,7 +223,8 @@ fn parse_changes(
 ) -> Result<Vec<ConfigChange>, ApiError> {
     let mut changes = Vec::with_capacity(configs.len());
     for config in configs {
-        let (name, value) = (config.name.clone(), config.value.clone().unwrap_or_default());
+        let name = config.name.clone();
+        let value = config.value.clone().unwrap_or_default();
         let operation = match config.config_operation {
             SET => ConfigOperation::Set,
             DELETE => ConfigOperation::Delete,
@@ -385,7 +386,8 @@ mod tests {
 
     #[test]
     fn resource_is_checked_in_kafkas_order() {
-        let (valid, unknown) = ([("retention.ms", SET, Some("1"))], [("x", SET, Some("1"))]);
+        let valid = [("retention.ms", SET, Some("1"))];
+        let unknown = [("x", SET, Some("1"))];
         for (resource_type, name, entries, code) in [
             (ResourceType::Topic, "", &valid, ErrorCode::InvalidRequest),
             (ResourceType::Topic, "a b", &unknown, ErrorCode::InvalidTopicException),

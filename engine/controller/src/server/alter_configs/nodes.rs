@@ -32,9 +32,11 @@ pub async fn preprocess_alter_configs<R: AlterConfigsBody>(
     stored: impl Fn(DynamicScope) -> Configs,
     authorize: impl Fn(AclOperation, acl::ResourceType, &str) -> bool,
 ) -> Vec<Option<AlterConfigsResourceResponse>> {
-    let (resources, other_keys, node_id) = (body.resources(), OtherKeys::of::<R>(), config.current().node_id);
-    let (too_many, duplicated) =
-        (resources.len() > TOPICS_PER_REQUEST_MAX, duplicates(resources.iter().map(resource_key)));
+    let resources = body.resources();
+    let other_keys = OtherKeys::of::<R>();
+    let node_id = config.current().node_id;
+    let too_many = resources.len() > TOPICS_PER_REQUEST_MAX;
+    let duplicated = duplicates(resources.iter().map(resource_key));
     let check_access = || authorize_config_resource(&authorize, AclOperation::AlterConfigs, ResourceType::Broker, "");
     let check_broker = async |resource: &AlterConfigsResource| -> Result<(), ApiError> {
         // The errors of the validation would reveal parts of the broker's config.
@@ -187,7 +189,8 @@ mod tests {
 
     #[test]
     fn controller_stores_valid_values_of_known_nodes() {
-        let (image, retention) = (Image::default(), ("log.retention.ms", SET, "1"));
+        let image = Image::default();
+        let retention = ("log.retention.ms", SET, "1");
         let stored_name = |image: &Image, name, entry, other_keys| {
             let planned = plan(image, |id| id.get() == 9, &resource(ResourceType::Broker, name, entry), other_keys);
             planned.map(|command| command.changes[0].name.clone()).map_err(|error| error.code)

@@ -49,13 +49,13 @@ pub fn check_acl_codes(request: &Request) -> Result<(), Response> {
         ApiKey::DescribeAcls => check(request, |body: DescribeAclsRequest| in_filter(description_filter(&body))),
         _ => false,
     };
-    match has_unknown_code {
-        true => Err(Response::Close(format!("invalid {} request: a code is UNKNOWN", request.api_key.name()))),
-        false => Ok(()),
+    if has_unknown_code {
+        Err(Response::Close(format!("invalid {} request: a code is UNKNOWN", request.api_key.name())))
+    } else {
+        Ok(())
     }
 }
 
-#[must_use]
 pub fn describe_acls(body: DescribeAclsRequest, config: &SecurityConfig, image: &Image) -> DescribeAclsResponse {
     if config.authorizer.is_none() {
         let message = "No Authorizer is configured on the broker";
@@ -96,7 +96,8 @@ pub(crate) async fn create(
         // Kafka fails the whole request with this code.
         return Err(ErrorCode::UnknownServerError.into());
     }
-    let (existing, mut created) = (context.controller.image().acls.clone(), BTreeSet::new());
+    let existing = context.controller.image().acls.clone();
+    let mut created = BTreeSet::new();
     let mut results = Vec::with_capacity(creations.len());
     for creation in creations {
         results.push(match parse_creation(creation) {
@@ -199,7 +200,8 @@ impl Deletions {
         let mut result = DeleteAclsFilterResult { error_code: 0, error_message: None, matching_acls: Vec::new() };
         if !filter.has_known_pattern() || !filter.has_known_entry() {
             let message = if filter.has_known_pattern() { "Unknown entryFilter." } else { "Unknown patternFilter." };
-            (result.error_code, result.error_message) = (ErrorCode::InvalidRequest.code(), Some(message.to_owned()));
+            result.error_code = ErrorCode::InvalidRequest.code();
+            result.error_message = Some(message.to_owned());
             return Ok(result);
         }
         for acl in filter.select(acls) {

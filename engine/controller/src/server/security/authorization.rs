@@ -65,9 +65,10 @@ impl Authorization {
         if operation == Some(AclOperation::ClusterAction) {
             self.warn_about_node(request, is_ready);
         }
-        Err(match is_ready {
-            true => reject(request, ErrorCode::ClusterAuthorizationFailed, CLUSTER_DENIED),
-            false => reject(request, ErrorCode::NotController, "This controller has not loaded its metadata yet."),
+        Err(if is_ready {
+            reject(request, ErrorCode::ClusterAuthorizationFailed, CLUSTER_DENIED)
+        } else {
+            reject(request, ErrorCode::NotController, "This controller has not loaded its metadata yet.")
         })
     }
 
@@ -86,9 +87,10 @@ impl Authorization {
 
     fn warn_about_node(&self, request: &Request, is_ready: bool) {
         let Some(requests) = self.node_denials.record(1, now().as_duration()) else { return };
-        let reason = match is_ready {
-            true => "its principal lacks ClusterAction",
-            false => "only super users are admitted until this controller has loaded its metadata",
+        let reason = if is_ready {
+            "its principal lacks ClusterAction"
+        } else {
+            "only super users are admitted until this controller has loaded its metadata"
         };
         warn!(
             principal = ?request.principal.as_str(),

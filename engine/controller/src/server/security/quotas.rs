@@ -38,7 +38,6 @@ type Components = BTreeMap<String, Option<String>>;
 /// The changes or the error of each entity in a request.
 type Outcomes = BTreeMap<Components, Result<Vec<QuotaChange>, ApiError>>;
 
-#[must_use]
 pub fn describe_client_quotas(body: DescribeClientQuotasRequest, image: &Image) -> DescribeClientQuotasResponse {
     if let Err(error) = check_filter(&body.components) {
         return error.response_to(body);
@@ -93,9 +92,10 @@ fn check_filter(components: &[QuotaFilterComponent]) -> Result<(), ApiError> {
             (other, _) => return Err(invalid_request(format!("Unknown match type {other}"))),
         }
     }
-    match types.contains(QuotaEntity::IP) && types.len() > 1 {
-        true => Err(invalid_request("A filter cannot combine an IP address with a user or a client ID.")),
-        false => Ok(()),
+    if types.contains(QuotaEntity::IP) && types.len() > 1 {
+        Err(invalid_request("A filter cannot combine an IP address with a user or a client ID."))
+    } else {
+        Ok(())
     }
 }
 
@@ -138,9 +138,10 @@ fn parse_alterations(alterations: &[QuotaAlteration]) -> Outcomes {
     let mut outcomes = Outcomes::new();
     for QuotaAlteration { entity, ops } in alterations {
         let components: Components = entity.iter().map(|it| (it.entity_type.clone(), it.entity_name.clone())).collect();
-        let outcome = match outcomes.contains_key(&components) {
-            true => Err(invalid_request("The request alters this entity more than once.")),
-            false => parse_entity(&components).and_then(|entity| parse_operations(&entity, ops)),
+        let outcome = if outcomes.contains_key(&components) {
+            Err(invalid_request("The request alters this entity more than once."))
+        } else {
+            parse_entity(&components).and_then(|entity| parse_operations(&entity, ops))
         };
         outcomes.insert(components, outcome);
     }
@@ -227,7 +228,8 @@ mod tests {
 
     #[test]
     fn connection_rate_applies_only_to_addresses() {
-        let (user, address) = (QuotaEntity::User(EntityName::Default), QuotaEntity::Ip(EntityName::Default));
+        let user = QuotaEntity::User(EntityName::Default);
+        let address = QuotaEntity::Ip(EntityName::Default);
         for kind in QuotaKind::ALL {
             let set = [QuotaOperation { key: kind.key().to_owned(), value: 1.0, remove: false }];
             assert_eq!(parse_operations(&address, &set).is_ok(), kind == QuotaKind::ConnectionRate);

@@ -25,7 +25,6 @@ use crate::server::{AdminContext, ApiError, error_fields};
 type Outcomes = BTreeMap<String, Result<ScramChange, ApiError>>;
 
 /// Builds the DescribeUserScramCredentials response of a node. It contains no salt or key.
-#[must_use]
 pub fn describe_user_scram_credentials(
     body: DescribeUserScramCredentialsRequest,
     image: &Image,
@@ -61,7 +60,8 @@ pub fn describe_user_scram_credentials(
             }
         };
         let ApiError { code, message } = ApiError::with_message(error, format!("{message}: {user}"));
-        let (error_code, credential_infos) = (code.code(), Vec::new());
+        let error_code = code.code();
+        let credential_infos = Vec::new();
         DescribeUserScramCredentialsResult { user, error_code, error_message: message, credential_infos }
     };
     let results = counts.into_iter().map(describe).collect();

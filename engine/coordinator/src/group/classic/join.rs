@@ -170,7 +170,8 @@ impl ClassicGroup {
             self.protocol_type = Some(attempt.request.protocol_type.clone());
         }
         let waiting = attempt.waiting();
-        let (session_timeout, rebalance_timeout) = (attempt.session_timeout(), attempt.rebalance_timeout());
+        let session_timeout = attempt.session_timeout();
+        let rebalance_timeout = attempt.rebalance_timeout();
         self.last_member_order += 1;
         let member = Member {
             order: self.last_member_order,
@@ -200,9 +201,11 @@ impl ClassicGroup {
     /// Updates a rejoining member's metadata and makes it wait for the next generation.
     fn update_member(&mut self, member_id: &str, attempt: JoinAttempt, context: &mut GroupContext<'_>) {
         let waiting = attempt.waiting();
-        let (session_timeout, rebalance_timeout) = (attempt.session_timeout(), attempt.rebalance_timeout());
+        let session_timeout = attempt.session_timeout();
+        let rebalance_timeout = attempt.rebalance_timeout();
         let member = self.members.get_mut(member_id).expect("the caller checked that the member exists");
-        let (join, sync) = (member.waiting_join.replace(waiting), member.waiting_sync.take());
+        let join = member.waiting_join.replace(waiting);
+        let sync = member.waiting_sync.take();
         member.client_id = attempt.client_id;
         member.client_host = attempt.client_host;
         member.session_timeout = session_timeout;
@@ -221,7 +224,8 @@ impl ClassicGroup {
         context: &mut GroupContext<'_>,
     ) {
         self.rename_static(&instance_id, &old_id, &new_id, context);
-        let (ticket, version) = (attempt.ticket, attempt.version);
+        let ticket = attempt.ticket;
+        let version = attempt.version;
         let protocol = self.protocol.clone().unwrap_or_default();
         let topics_before = self.members[&new_id].topics(&protocol);
         self.update_member(&new_id, attempt, context);
@@ -241,7 +245,8 @@ impl ClassicGroup {
 
     fn rename_static(&mut self, instance_id: &str, old_id: &str, new_id: &str, context: &mut GroupContext<'_>) {
         let mut member = self.members.remove(old_id).expect("every static member is in the member map");
-        let (join, sync) = (member.waiting_join.take(), member.waiting_sync.take());
+        let join = member.waiting_join.take();
+        let sync = member.waiting_sync.take();
         fail_waiting_requests(old_id, (join, sync), ErrorCode::FencedInstanceId, context);
         self.members.insert(new_id.to_owned(), member);
         self.static_members.insert(instance_id.to_owned(), new_id.to_owned());

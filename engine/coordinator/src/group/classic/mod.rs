@@ -53,7 +53,6 @@ impl State {
     /// All states, in the order in which a group passes through them.
     pub const ALL: [Self; 4] = [Self::Empty, Self::PreparingRebalance, Self::CompletingRebalance, Self::Stable];
 
-    #[must_use]
     pub fn name(self) -> &'static str {
         match self {
             Self::Empty => "Empty",
@@ -176,18 +175,15 @@ impl ClassicGroup {
         }
     }
 
-    #[must_use]
     pub fn state(&self) -> State {
         self.state
     }
 
-    #[must_use]
     pub fn generation(&self) -> i32 {
         self.generation
     }
 
     /// Returns the number of members.
-    #[must_use]
     pub fn size(&self) -> usize {
         self.members.len()
     }

@@ -197,7 +197,8 @@ impl ConsumerGroup {
         }
         for identity in request.members {
             let error_code = check(&identity.member_id, identity.group_instance_id.as_deref());
-            let (member_id, group_instance_id) = (identity.member_id, identity.group_instance_id);
+            let member_id = identity.member_id;
+            let group_instance_id = identity.group_instance_id;
             response.members.push(MemberResponse { member_id, group_instance_id, error_code });
         }
         self.remove_members(&leaving, update);

@@ -54,7 +54,8 @@ pub(super) fn read_assignment(bytes: &Bytes, catalog: &TopicCatalog) -> Result<(
 fn read_partitions(r: &mut Reader<'_>, catalog: &TopicCatalog) -> Result<Partitions, WireError> {
     let mut partitions = Partitions::new();
     for _ in 0..r.count(6)? {
-        let (name, indexes) = (r.str()?, r.array::<i32>(0)?);
+        let name = r.str()?;
+        let indexes = r.array::<i32>(0)?;
         if let Some(topic) = catalog.source.topic(name) {
             partitions.extend(of_topic(topic.id, indexes.into_iter().filter(|index| *index < topic.partitions)));
         }

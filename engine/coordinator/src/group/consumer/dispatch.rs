@@ -72,9 +72,9 @@ impl ConsumerCompletion {
 }
 
 impl Rejection {
-    #[must_use]
     pub fn into_heartbeat_response(self) -> ConsumerGroupHeartbeatResponse {
-        let (error_code, error_message) = (self.code.code(), Some(self.message));
+        let error_code = self.code.code();
+        let error_message = Some(self.message);
         ConsumerGroupHeartbeatResponse { error_code, error_message, ..Default::default() }
     }
 
@@ -131,7 +131,9 @@ impl GroupCoordinator {
         match body {
             GroupRequestBody::ConsumerDescribe { .. } if !is_consumer_group => {
                 let Rejection { code, message } = Rejection::unknown_group(group_id, group.is_some());
-                let (group_id, error_code, error_message) = (group_id.to_owned(), code.code(), Some(message));
+                let group_id = group_id.to_owned();
+                let error_code = code.code();
+                let error_message = Some(message);
                 let described = DescribedGroup { group_id, error_code, error_message, ..Default::default() };
                 Some(GroupResponse::ConsumerDescribe(described))
             }
@@ -270,9 +272,10 @@ fn handle(
             GroupResponse::ConsumerDescribe(describe(group, update))
         }
         (Membership::Consumer(group), GroupRequestBody::Join { version, request }) => {
-            let result = match group.is_empty() {
-                true => Err(ErrorCode::UnknownMemberId),
-                false => group.classic_join((version, request), client, member_uuid, update),
+            let result = if group.is_empty() {
+                Err(ErrorCode::UnknownMemberId)
+            } else {
+                group.classic_join((version, request), client, member_uuid, update)
             };
             GroupResponse::Join(result.unwrap_or_else(|error| join_error_response(version, String::new(), error)))
         }

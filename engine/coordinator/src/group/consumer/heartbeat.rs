@@ -85,7 +85,8 @@ impl ConsumerGroup {
         request: &ConsumerGroupHeartbeatRequest,
         update: &GroupUpdate<'_>,
     ) -> Result<(), Rejection> {
-        let (member_id, instance_id) = (request.member_id.as_str(), request.instance_id.as_deref());
+        let member_id = request.member_id.as_str();
+        let instance_id = request.instance_id.as_deref();
         if request.member_epoch < JOIN_EPOCH {
             return self.member(member_id, instance_id, &update.group_id).map(drop);
         }
@@ -120,7 +121,8 @@ impl ConsumerGroup {
         client: ClientIdentity,
         update: &mut GroupUpdate<'_>,
     ) -> ConsumerGroupHeartbeatResponse {
-        let (member_id, member_epoch) = (request.member_id.clone(), request.member_epoch);
+        let member_id = request.member_id.clone();
+        let member_epoch = request.member_epoch;
         if member_epoch < JOIN_EPOCH {
             self.leave(&member_id, member_epoch, update);
             return ConsumerGroupHeartbeatResponse { member_id: Some(member_id), member_epoch, ..Default::default() };
@@ -135,7 +137,8 @@ impl ConsumerGroup {
         let owned = request.topic_partitions.as_deref().map(partitions);
         let member = self.member_mut(&member_id);
         if member.is_classic() {
-            (member.rebalance_deadline, member.sync_deadline) = (None, None);
+            member.rebalance_deadline = None;
+            member.sync_deadline = None;
         }
         let metadata = updated_metadata(&member.metadata, request, client);
         let has_changed = self.advance(&member_id, metadata, owned.as_ref(), update);
@@ -172,7 +175,8 @@ impl ConsumerGroup {
 /// Accepts the member's epoch. It also accepts the previous epoch, which the member still has if a response was lost,
 /// provided that the member owns nothing that it should have revoked.
 fn check_epoch(current: &CurrentAssignment, request: &ConsumerGroupHeartbeatRequest) -> Result<(), Rejection> {
-    let (received, known) = (request.member_epoch, current.epoch);
+    let received = request.member_epoch;
+    let known = current.epoch;
     let owns_only_assigned = || {
         let owned = request.topic_partitions.as_deref().map(partitions);
         owned.is_some_and(|owned| owned.iter().all(|partition| current.assigned.contains_key(partition)))

@@ -77,17 +77,21 @@ impl ReplayedGroup {
             let mut current = current.unwrap_or_default();
             if metadata.is_none() {
                 // This fences the member, which then joins again and repeats its subscription.
-                (current.epoch, current.previous_epoch) = (0, 0);
+                current.epoch = 0;
+                current.previous_epoch = 0;
             }
-            let (metadata, target) = (metadata.unwrap_or_default(), target.unwrap_or_default());
+            let metadata = metadata.unwrap_or_default();
+            let target = target.unwrap_or_default();
             let mut member = ConsumerMember { metadata, current, target, ..Default::default() };
             member.restart_timeouts(clock.now, session_timeout);
             group.insert_member(member_id, member, topics);
         }
         let latest = group.members.values().map(|member| member.current.epoch).fold(group.assignment_epoch, i32::max);
         if latest > group.assignment_epoch || latest > group.epoch {
-            (group.epoch, group.assignment_epoch) = (group.epoch.max(latest), latest);
-            (group.metadata_hash, group.assigned_ms) = (None, 0);
+            group.epoch = group.epoch.max(latest);
+            group.assignment_epoch = latest;
+            group.metadata_hash = None;
+            group.assigned_ms = 0;
         }
         group.subscriptions.refresh(topics);
         group.verify_target();

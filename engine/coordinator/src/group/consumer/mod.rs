@@ -68,7 +68,6 @@ impl ConsumerState {
     /// All states, in the order in which a group passes through them.
     pub const ALL: [Self; 4] = [Self::Empty, Self::Assigning, Self::Reconciling, Self::Stable];
 
-    #[must_use]
     pub fn name(self) -> &'static str {
         match self {
             Self::Empty => "Empty",
@@ -170,7 +169,6 @@ impl ConsumerGroup {
         }
     }
 
-    #[must_use]
     pub fn state(&self) -> ConsumerState {
         if self.members.is_empty() {
             ConsumerState::Empty
@@ -248,7 +246,8 @@ impl ConsumerGroup {
         let mut expired = Vec::new();
         for (id, member) in self.members.iter().filter(|(_, member)| member.next_deadline() <= update.clock.now) {
             let timeout = if member.session_deadline <= update.clock.now { "session" } else { "rebalance" };
-            let (group_id, member_id) = (update.group_id.clone(), id.clone());
+            let group_id = update.group_id.clone();
+            let member_id = id.clone();
             update.events.push(ConsumerEvent::MemberTimedOut { group_id, member_id, timeout });
             expired.push(id.clone());
         }
@@ -298,7 +297,8 @@ impl ConsumerGroup {
             self.remove_members(&[member_id.to_owned()], update);
         }
         let mut member = self.members.remove(&owner).expect("every static member is in the member map");
-        (member.current.epoch, member.current.previous_epoch) = (0, 0);
+        member.current.epoch = 0;
+        member.current.previous_epoch = 0;
         ConsumerGroupRecord::member_tombstones(&owner).into_iter().for_each(|record| update.write(record));
         member.records(member_id).into_iter().for_each(|record| update.write(record));
         self.static_members.extend(instance_id.map(|instance_id| (instance_id.to_owned(), member_id.to_owned())));
@@ -418,7 +418,8 @@ impl ConsumerGroup {
                 member.target = target;
             }
         }
-        (self.assignment_epoch, self.assigned_ms) = (self.epoch, update.clock.wall_ms);
+        self.assignment_epoch = self.epoch;
+        self.assigned_ms = update.clock.wall_ms;
         update.write(self.assignment_epoch_record());
     }
 

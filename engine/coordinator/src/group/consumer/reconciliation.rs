@@ -70,7 +70,8 @@ impl Reconciliation<'_> {
                 assigned.entry(*partition).or_insert(self.assignment_epoch);
             }
         }
-        let (epoch, previous_epoch) = (self.assignment_epoch, self.current.epoch);
+        let epoch = self.assignment_epoch;
+        let previous_epoch = self.current.epoch;
         CurrentAssignment { epoch, previous_epoch, state, assigned, revoking: AssignedPartitions::new() }
     }
 

@@ -251,7 +251,8 @@ fn write_current(w: &mut Writer, current: &CurrentAssignment) -> Result<(), Wire
 }
 
 fn write_assigned(w: &mut Writer, assigned: &AssignedPartitions) -> Result<(), WireError> {
-    let (topics, mut all_epochs) = (by_topic(assigned.keys()), assigned.values().copied());
+    let topics = by_topic(assigned.keys());
+    let mut all_epochs = assigned.values().copied();
     w.length(Some(topics.len()))?;
     for (topic_id, indexes) in topics {
         w.uuid(topic_id);
@@ -263,14 +264,16 @@ fn write_assigned(w: &mut Writer, assigned: &AssignedPartitions) -> Result<(), W
 }
 
 fn read_current(r: &mut Reader<'_>) -> Result<CurrentAssignment, RecordError> {
-    let (epoch, previous_epoch) = (r.i32()?, r.i32()?);
+    let epoch = r.i32()?;
+    let previous_epoch = r.i32()?;
     let state = match r.i8()? {
         0 => MemberState::Stable,
         1 => MemberState::UnrevokedPartitions,
         2 => MemberState::UnreleasedPartitions,
         other => return Err(RecordError::Invalid { field: "member state", value: i64::from(other) }),
     };
-    let (assigned, revoking) = (read_assigned(r, epoch)?, read_assigned(r, epoch)?);
+    let assigned = read_assigned(r, epoch)?;
+    let revoking = read_assigned(r, epoch)?;
     r.skip_tagged()?;
     Ok(CurrentAssignment { epoch, previous_epoch, state, assigned, revoking })
 }

@@ -131,7 +131,8 @@ impl Subscriptions {
         for pattern in self.patterns.values_mut().filter(|pattern| pattern.acl_version != acl_version) {
             let denied = catalog.source.denied_topics(principal, &pattern.matches);
             self.is_stale |= denied != pattern.denied;
-            (pattern.denied, pattern.acl_version) = (denied, acl_version);
+            pattern.denied = denied;
+            pattern.acl_version = acl_version;
         }
     }
 
@@ -160,7 +161,8 @@ impl Subscriptions {
 
     /// Returns the existing topics that one member subscribes to, in the order of their names.
     pub(super) fn topics_of(&self, member: &ConsumerMemberMetadata) -> Vec<TopicMetadata> {
-        let (none, pattern) = (BTreeSet::new(), self.patterns.get(&member.regex));
+        let none = BTreeSet::new();
+        let pattern = self.patterns.get(&member.regex);
         let (matches, denied) = pattern.map_or((&none, &none), |pattern| (&pattern.matches, &pattern.denied));
         let names =
             member.topics.union(matches).filter(|name| !denied.contains(*name) || member.topics.contains(*name));

@@ -64,10 +64,12 @@ impl OffsetQuery {
 
 impl Offsets {
     fn fetch(&self, topics: &[OffsetFetchRequestTopics], require_stable: bool) -> Vec<OffsetFetchResponseTopics> {
-        let (mut seen, mut repeats) = (BTreeMap::<&str, BTreeSet<i32>>::new(), 0);
+        let mut seen = BTreeMap::<&str, BTreeSet<i32>>::new();
+        let mut repeats = 0;
         let topics = topics.iter().map(|topic| {
             // A name can be long, so it is not looked up for each partition.
-            let (stored, seen) = (self.topics.get(&topic.name), seen.entry(&topic.name).or_default());
+            let stored = self.topics.get(&topic.name);
+            let seen = seen.entry(&topic.name).or_default();
             let admitted = topic.partition_indexes.iter().filter(|index| {
                 let is_first = seen.insert(**index);
                 repeats += usize::from(!is_first);

@@ -81,18 +81,15 @@ pub struct Offsets {
 
 impl Offsets {
     /// Returns whether there are neither committed nor pending offsets.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.count == 0
     }
 
     /// Returns the number of partitions with a committed or pending offset.
-    #[must_use]
     pub fn len(&self) -> usize {
         self.count
     }
 
-    #[must_use]
     pub fn get(&self, topic: &str, partition: i32) -> Option<&CommittedOffset> {
         self.partition(topic, partition)?.committed()
     }

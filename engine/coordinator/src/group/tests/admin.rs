@@ -260,7 +260,8 @@ fn bulk_offset_delete_scales_with_large_in_flight_commit() {
     let partitions = (0..MANY).map(entry);
     let entries =
         OffsetCommitRequestTopic { name: "t".to_owned(), partitions: partitions.collect(), ..Default::default() };
-    let (group_id, topics) = (GROUP.to_owned(), vec![entries]);
+    let group_id = GROUP.to_owned();
+    let topics = vec![entries];
     harness.send(GroupRequestBody::Commit {
         version: 8,
         request: OffsetCommitRequest { group_id, topics, ..Default::default() },

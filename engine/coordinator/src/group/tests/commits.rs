@@ -121,7 +121,8 @@ fn metadata_is_limited_in_utf16_code_units() {
 #[test]
 fn fetch_by_topic_id_ignores_offset_of_earlier_topic_with_the_same_name() {
     let mut harness = Harness::new();
-    let (old_id, new_id) = (Uuid::from_bytes([1; 16]), Uuid::from_bytes([2; 16]));
+    let old_id = Uuid::from_bytes([1; 16]);
+    let new_id = Uuid::from_bytes([2; 16]);
     let mut request = commit_request("", -1, vec![entry(0, 5, "")]);
     request.topics[0].topic_id = old_id;
     harness.send(GroupRequestBody::Commit { version: 10, request });
@@ -164,7 +165,8 @@ fn non_empty_group_accepts_commits_only_from_current_members() {
     // A member can still commit during the join phase.
     let third = harness.join_new();
     assert_eq!(commit(&mut harness, &leader, 2, 2), ErrorCode::None);
-    let (a, b) = (harness.join(&leader), harness.join(&other));
+    let a = harness.join(&leader);
+    let b = harness.join(&other);
     assert_eq!([third, a, b].map(|ticket| harness.expect_join(ticket).generation_id), [3; 3]);
     assert_eq!(
         commit(&mut harness, &leader, 3, 3),
@@ -189,7 +191,8 @@ fn commit_renews_session() {
 #[test]
 fn oversized_metadata_fails_only_its_partition() {
     let mut harness = Harness::new();
-    let (fits, exceeds) = ("x".repeat(OFFSET_METADATA_BYTES_MAX), "x".repeat(OFFSET_METADATA_BYTES_MAX + 1));
+    let fits = "x".repeat(OFFSET_METADATA_BYTES_MAX);
+    let exceeds = "x".repeat(OFFSET_METADATA_BYTES_MAX + 1);
     let entries = vec![entry(0, 1, &fits), entry(1, 2, &exceeds), entry(2, 3, "")];
     let ticket = harness.send(GroupRequestBody::Commit { version: 8, request: commit_request("", -1, entries) });
     let expected = [(0, ErrorCode::None), (1, ErrorCode::OffsetMetadataTooLarge), (2, ErrorCode::None)];

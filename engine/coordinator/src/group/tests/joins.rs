@@ -50,7 +50,8 @@ fn initial_delay_is_extended_by_new_members() {
     harness.advance_to(5_999);
     assert!(harness.is_pending(first) && harness.is_pending(second), "the second member extends the 3 s delay by 3 s");
     harness.advance_to(6_000);
-    let (first, second) = (harness.expect_join(first), harness.expect_join(second));
+    let first = harness.expect_join(first);
+    let second = harness.expect_join(second);
     assert_eq!((first.generation_id, second.generation_id), (1, 1));
     assert_eq!(first.members.len(), 2, "the first member is the leader");
     assert!(second.members.is_empty());
@@ -88,7 +89,8 @@ fn new_member_triggers_rebalance_that_removes_absent_members() {
     }
     assert!(harness.is_pending(third) && harness.is_pending(again));
     harness.advance_to(60_000);
-    let (third, again) = (harness.expect_join(third), harness.expect_join(again));
+    let third = harness.expect_join(third);
+    let again = harness.expect_join(again);
     assert_eq!((third.generation_id, again.generation_id), (3, 3));
     assert_eq!(again.leader, other, "the oldest rejoined member is the leader");
     assert_eq!(harness.classic().size(), 2);

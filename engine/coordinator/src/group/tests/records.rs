@@ -63,7 +63,8 @@ fn decode(key: &[u8], value: &[u8]) -> Result<Option<GroupRecord>, RecordError> 
 fn records_match_kafka_encoding_and_round_trip() {
     let mut with_topic_id = offset_record(None);
     if let GroupRecord::Offset { committed: Some(committed), .. } = &mut with_topic_id {
-        (committed.offset, committed.topic_id) = (-2, Uuid::from_bytes(*b"topic-identifier"));
+        committed.offset = -2;
+        committed.topic_id = Uuid::from_bytes(*b"topic-identifier");
     }
     let cases = [
         (with_topic_id, OFFSET_KEY, TOPIC_ID_VALUE),

@@ -90,7 +90,8 @@ fn sync_before_a_protocol_is_selected_gets_rebalance_in_progress() {
     let ticket = harness.join("");
     let member_id = harness.expect_join(ticket).member_id;
     harness.join(&member_id);
-    let (group_id, protocol_name) = (GROUP.to_owned(), Some("range".to_owned()));
+    let group_id = GROUP.to_owned();
+    let protocol_name = Some("range".to_owned());
     let request = SyncGroupRequest { group_id, member_id, protocol_name, ..Default::default() };
     let ticket = harness.send(GroupRequestBody::Sync(request));
     assert_eq!(harness.expect_sync(ticket).error_code, ErrorCode::RebalanceInProgress.code());

@@ -97,7 +97,8 @@ fn members_that_never_fetch_their_assignment_are_dropped() {
     let mut harness = Harness::new();
     let (leader, other) = harness.stable_pair();
     let third = harness.join_new();
-    let (a, b) = (harness.join(&leader), harness.join(&other));
+    let a = harness.join(&leader);
+    let b = harness.join(&other);
     let (third, _, _) = (harness.expect_join(third), harness.expect_join(a), harness.expect_join(b));
     harness.sync(&leader, 3, &[]);
     harness.sync(&other, 3, &[]);
@@ -164,7 +165,8 @@ fn leaving_pending_member_unblocks_rebalance() {
     let (leader, other) = harness.stable_pair();
     let pending = harness.join_with(4, join_request("", None));
     let pending = harness.expect_join(pending).member_id;
-    let (a, b) = (harness.join(&leader), harness.join(&other));
+    let a = harness.join(&leader);
+    let b = harness.join(&other);
     assert!(harness.is_pending(a), "the rebalance waits for the pending member");
     assert_eq!(harness.leave(&pending, None), ErrorCode::None);
     assert_eq!((harness.expect_join(a).generation_id, harness.expect_join(b).generation_id), (3, 3));

@@ -137,7 +137,8 @@ fn failed_marker_keeps_offsets_pending_until_it_is_retried() {
 fn fenced_commit_is_not_pending() {
     let mut harness = Harness::new();
     harness.pause_appends();
-    let (ticket, fetch) = (harness.send_txn_commit(1, 9), harness.send_stable_fetch());
+    let ticket = harness.send_txn_commit(1, 9);
+    let fetch = harness.send_stable_fetch();
     harness.resume_appends(Err(ErrorCode::InvalidProducerEpoch));
     assert_eq!(codes(&mut harness, ticket), [(0, ErrorCode::InvalidProducerEpoch)]);
     assert_eq!(harness.expect_offset(fetch), Ok(-1));
@@ -187,7 +188,8 @@ fn stable_fetch_waits_only_for_earlier_commits() {
 fn resignation_fails_commits_markers_and_waiting_fetches() {
     let mut harness = Harness::new();
     harness.pause_appends();
-    let (commit, fetch) = (harness.send_txn_commit(1, 9), harness.send_stable_fetch());
+    let commit = harness.send_txn_commit(1, 9);
+    let fetch = harness.send_stable_fetch();
     let marker = harness.send_marker(1, Commit);
     let coordinator =
         std::mem::replace(&mut harness.coordinator, GroupCoordinator::new(GroupConfig::default(), FakeMetadata::new()));
@@ -282,7 +284,8 @@ fn pending_offsets_are_bounded_until_a_transaction_ends() {
 
 /// Compacts a log of one key without open transactions, by keeping only the last record that was not aborted.
 fn compact(log: &mut Vec<Append>) {
-    let (mut results, mut has_record) = (BTreeMap::new(), false);
+    let mut results = BTreeMap::new();
+    let mut has_record = false;
     for append in log.iter_mut().rev() {
         let is_aborted = match append.kind {
             AppendKind::Plain => false,

@@ -47,7 +47,8 @@ fn list_applies_every_filter() {
     let mut harness = Harness::ongoing(5, V1);
     harness.call(init_with("txn-2", TIMEOUT_MS, None));
     harness.advance(10 * MILLISECOND);
-    let (first, second) = ("txn 7 Ongoing", "txn-2 8 Empty");
+    let first = "txn 7 Ongoing";
+    let second = "txn-2 8 Empty";
     let older_than = |duration_filter| ListTransactionsRequest { duration_filter, ..Default::default() };
     for (request, expected) in [
         (ListTransactionsRequest::default(), &[first, second][..]),

@@ -72,7 +72,8 @@ fn parking_is_bounded_in_number_and_time() {
 #[test]
 fn resignation_fails_appending_and_parked_requests() {
     let mut harness = Harness::at_epoch(5);
-    let (appending, parked) = (harness.send(init(None)), harness.send(add(producer(6), &[0], V1)));
+    let appending = harness.send(init(None));
+    let parked = harness.send(add(producer(6), &[0], V1));
     harness.fail_over();
     assert_eq!(harness.response(appending), rejected(ErrorCode::NotCoordinator));
     assert_eq!(harness.response(parked), codes(&[ErrorCode::NotCoordinator]));

@@ -49,7 +49,8 @@ fn version_2_writes_markers_for_the_old_id_and_continues_with_the_new_one_across
 #[test]
 fn version_2_without_an_unused_id_gets_a_retriable_error() {
     let mut harness = Harness::ongoing(LAST, V2);
-    let (transactional_id, producer) = (ID.to_owned(), producer(LAST));
+    let transactional_id = ID.to_owned();
+    let producer = producer(LAST);
     let request = TransactionRequest::EndTxn {
         transactional_id,
         producer,

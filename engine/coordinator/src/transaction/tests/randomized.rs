@@ -99,13 +99,15 @@ impl Workload {
     }
 
     fn send(&mut self, index: usize) {
-        let (choice, partition) = (self.below(6), i32::try_from(self.below(4)).unwrap());
+        let choice = self.below(6);
+        let partition = i32::try_from(self.below(4)).unwrap();
         let client = &mut self.clients[index];
         if client.in_flight.is_some() {
             return;
         }
         self.unused_producer_id += 1;
-        let (transactional_id, version) = (ID.to_owned(), client.version);
+        let transactional_id = ID.to_owned();
+        let version = client.version;
         let request = match client.producer.filter(|_| !client.needs_init) {
             None => TransactionRequest::InitProducerId {
                 transactional_id,
@@ -160,8 +162,10 @@ impl Workload {
                 }
                 let client = &mut self.clients[index];
                 if !lost {
-                    (client.producer, client.needs_init) = (Some(*producer), false);
-                    (client.transaction, client.ending) = (None, None);
+                    client.producer = Some(*producer);
+                    client.needs_init = false;
+                    client.transaction = None;
+                    client.ending = None;
                 }
                 return;
             }
@@ -177,7 +181,9 @@ impl Workload {
         let client = &mut self.clients[index];
         match error {
             ErrorCode::ProducerFenced | ErrorCode::InvalidProducerIdMapping => {
-                (client.needs_init, client.transaction, client.ending) = (true, None, None);
+                client.needs_init = true;
+                client.transaction = None;
+                client.ending = None;
             }
             ErrorCode::None
             | ErrorCode::ConcurrentTransactions
@@ -228,14 +234,16 @@ impl Workload {
         }
         let index = self.below(self.commands.len());
         let WriteMarkers { marker, version, ref mut partitions, .. } = self.commands[index];
-        let (partition, is_last) = (partitions.pop().unwrap().1, partitions.is_empty());
+        let partition = partitions.pop().unwrap().1;
+        let is_last = partitions.is_empty();
         let is_current = marker.coordinator_epoch == self.harness.coordinator_epoch;
         let state = self.partitions.entry((partition, marker.producer.id)).or_default();
         let needs_bump = version == V2 && state.open_transaction.is_some();
         if marker.coordinator_epoch >= state.coordinator_epoch
             && marker.producer.epoch.get() >= state.epoch + i16::from(needs_bump)
         {
-            (state.epoch, state.coordinator_epoch) = (marker.producer.epoch.get(), marker.coordinator_epoch);
+            state.epoch = marker.producer.epoch.get();
+            state.coordinator_epoch = marker.coordinator_epoch;
             if let Some(transaction) = state.open_transaction.take() {
                 self.record_outcome(transaction, marker.result);
             }

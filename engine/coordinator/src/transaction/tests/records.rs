@@ -54,7 +54,8 @@ fn records_have_kafkas_bytes_and_round_trip() {
         (Some(completed), Some(COMPLETE_ABORT)),
         (None, None),
     ] {
-        let (record, value) = (TransactionRecord { transactional_id: ID.to_owned(), metadata }, value.map(hex));
+        let record = TransactionRecord { transactional_id: ID.to_owned(), metadata };
+        let value = value.map(hex);
         assert_eq!((record.key().unwrap(), record.value().unwrap()), (hex(KEY), value.clone()));
         assert_eq!(TransactionRecord::decode(&hex(KEY), value.as_ref()), Ok(Some(record)));
     }

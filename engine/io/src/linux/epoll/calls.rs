@@ -59,7 +59,8 @@ impl FileCall {
 pub(super) fn attempt(job: &mut Job) -> Attempt {
     match job {
         Job::Read { fd, buffer, position, .. } => {
-            let (len, position) = (buffer.capacity() - buffer.filled(), read_position(buffer, *position));
+            let len = buffer.capacity() - buffer.filled();
+            let position = read_position(buffer, *position);
             Attempt::Blocking(FileCall::Read { fd: *fd, target: buffer.spare(), len, position })
         }
         Job::Write { fd, source, position, .. } => {

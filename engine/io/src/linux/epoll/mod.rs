@@ -159,7 +159,8 @@ impl Epoll {
     }
 
     fn run_on_disk_thread(&mut self, id: OpId, call: FileCall) {
-        let (results, event) = (self.disk_sender.clone(), self.poller.event());
+        let results = self.disk_sender.clone();
+        let event = self.poller.event();
         self.disk_pool.submit(move || {
             // SAFETY: The job stays in `jobs`, where nothing accesses its buffers, until this result has been received.
             // If the backend is dropped before that, the table leaks the job.

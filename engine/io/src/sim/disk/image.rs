@@ -266,7 +266,8 @@ mod tests {
                     }
                     1 => sync(&mut image),
                     _ => {
-                        let (position, len) = (random.index(20_000), random.index(9000) + 1);
+                        let position = random.index(20_000);
+                        let len = random.index(9000) + 1;
                         let mut bytes = vec![0; len];
                         random.fill(&mut bytes);
                         model.resize(model.len().max(position + len), 0);

@@ -120,7 +120,8 @@ fn namespace_errors_match_posix() {
 fn write_fault_respects_path_filter_and_count() {
     let mut disk = disk_with_log_dir();
     let mut random = Random::seeded(1);
-    let (log, other) = (open(&mut disk, "/data/log/0"), open(&mut disk, "/data/other"));
+    let log = open(&mut disk, "/data/log/0");
+    let other = open(&mut disk, "/data/other");
     disk.write_fault = Some(DiskFault::next().on("log/").with(libc::ENOSPC));
     disk.write(other, 0, b"x", &mut random).unwrap();
     assert_eq!(disk.write(log, 0, b"x", &mut random).unwrap_err().raw_os_error(), Some(libc::ENOSPC));

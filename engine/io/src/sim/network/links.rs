@@ -48,7 +48,8 @@ impl Network {
         self.release_all(now);
         for port in self.all_ends() {
             let connection = &self.connections[&port.connection];
-            let (end, peer) = (connection.end(port.side), connection.end(port.side.other()));
+            let end = connection.end(port.side);
+            let peer = connection.end(port.side.other());
             if end.machine_id == machine_id && end.closed && !peer.closed {
                 self.transmit(now, port, Packet::Reset);
             }

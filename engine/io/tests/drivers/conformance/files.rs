@@ -123,7 +123,9 @@ pub async fn tail_block_is_rewritten_while_it_grows(test_env: TestEnv) {
     let file = File::open(&test_env.dir.join("segment"), NEW).await.unwrap();
     let mut writer = Arena::new(1 << 20).chunk(1 << 20).unwrap();
     let expected = pattern(900_000, 6);
-    let (mut appended, mut written, mut round) = (0, 0, 0_usize);
+    let mut appended = 0;
+    let mut written = 0;
+    let mut round = 0_usize;
     let mut grown_in_flight = 0;
     let mut append = |writer: &mut ChunkWriter, appended: &mut usize| {
         round += 1;
@@ -134,7 +136,8 @@ pub async fn tail_block_is_rewritten_while_it_grows(test_env: TestEnv) {
     };
     while written < expected.len() {
         append(&mut writer, &mut appended);
-        let (from, to) = (written, appended);
+        let from = written;
+        let to = appended;
         if from == to {
             continue;
         }
@@ -195,7 +198,8 @@ pub async fn overlapping_write_panics(test_env: TestEnv) {
     let file = File::open(&test_env.dir.join("file"), NEW).await.unwrap();
     let writer = chunk_of(&[9; 4 * BLOCK]);
     let overlaps = |first: usize, count: usize| {
-        let (file, blocks) = (file.clone(), writer.blocks(0..count * BLOCK));
+        let file = file.clone();
+        let blocks = writer.blocks(0..count * BLOCK);
         let position = u64::try_from(first * BLOCK).unwrap();
         let mut write = Box::pin(async move { file.write_range(blocks, position).await });
         let mut waiting = std::task::Context::from_waker(std::task::Waker::noop());

@@ -29,7 +29,8 @@ pub async fn full_mailbox_applies_backpressure(_test_env: TestEnv) {
     let sent = Rc::new(Cell::new(0));
     let tasks: Vec<_> = (2..6)
         .map(|value| {
-            let (sender, sent) = (sender.clone(), Rc::clone(&sent));
+            let sender = sender.clone();
+            let sent = Rc::clone(&sent);
             spawn(TaskPriority::Foreground, async move {
                 sender.send(value).await.unwrap();
                 sent.set(sent.get() + 1);

@@ -61,7 +61,8 @@ where
         let address = SocketAddr::new(machine.address(), 0);
         let test_env = TestEnv { spawner: machine.spawner(), dir: PathBuf::from("/case"), address, host: "test-host" };
         let ended = Arc::new(AtomicBool::new(false));
-        let (main_env, main_ended) = (test_env.clone(), Arc::clone(&ended));
+        let main_env = test_env.clone();
+        let main_ended = Arc::clone(&ended);
         let main = move || -> Pin<Box<dyn Future<Output = ()>>> {
             Box::pin(async move {
                 sakia_io::fs::create_dir_all(&main_env.dir).await.unwrap();

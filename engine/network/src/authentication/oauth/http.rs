@@ -54,9 +54,10 @@ pub(super) fn redact(url: &str) -> String {
 }
 
 fn new_agent(url: &str, tls: &TlsConfig) -> Result<Agent, OAuthError> {
-    let roots = match url.starts_with("https:") {
-        true => trusted_certificates(tls, &read_tls_inputs_blocking(tls)?)?,
-        false => Vec::new(),
+    let roots = if url.starts_with("https:") {
+        trusted_certificates(tls, &read_tls_inputs_blocking(tls)?)?
+    } else {
+        Vec::new()
     };
     let tls = ureq::tls::TlsConfig::builder()
         .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::ring::default_provider()))

@@ -68,7 +68,8 @@ async fn fetch(config: &JwtValidatorConfig) -> Result<KeySet, OAuthError> {
             fs::read_file(path).await.map_err(|source| OAuthError::File { path: path.to_owned(), source })?
         }
         None => {
-            let (url, tls) = (config.jwks_url.clone(), config.jwks_tls.clone());
+            let url = config.jwks_url.clone();
+            let tls = config.jwks_tls.clone();
             blocking(move || http::get(&url, &tls)).await?
         }
     };

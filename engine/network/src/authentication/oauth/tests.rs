@@ -31,7 +31,9 @@ fn serve(responses: Vec<(&'static str, String)>) -> (String, JoinHandle<Vec<Stri
 }
 
 fn provider(url: String) -> TokenProvider {
-    let (client_id, secret, scope) = ("app".to_owned(), Secret::new("hunter2"), Some("kafka".to_owned()));
+    let client_id = "app".to_owned();
+    let secret = Secret::new("hunter2");
+    let scope = Some("kafka".to_owned());
     TokenProvider::new(TokenSource::ClientCredentials { url, client_id, secret, scope, tls: Box::default() })
 }
 

@@ -71,7 +71,6 @@ pub struct TokenProvider {
 
 impl TokenProvider {
     /// Creates a provider without accessing `source`.
-    #[must_use]
     pub fn new(source: TokenSource) -> Self {
         Self { source, cached: Mutex::new(None) }
     }
@@ -138,7 +137,8 @@ async fn run_refresh_loop(source: TokenSource, token: Weak<Mutex<Secret>>, mut d
         match fetch_on_blocking_pool(source.clone()).await {
             Ok(fetched) => {
                 *token.lock().unwrap_or_else(PoisonError::into_inner) = fetched.token;
-                (delay, backoff) = (fetched.refresh_after, new_backoff());
+                delay = fetched.refresh_after;
+                backoff = new_backoff();
             }
             Err(error) => {
                 delay = backoff.next_jittered_delay();

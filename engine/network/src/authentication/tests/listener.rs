@@ -43,7 +43,8 @@ fn wrong_credentials_get_kafkas_error_after_the_delay_and_the_connection_is_clos
             ),
             (oauthbearer(), r#"{"status":"invalid_token"}"#),
         ] {
-            let (mut client, started_at) = (RawClient::connect().await, now());
+            let mut client = RawClient::connect().await;
+            let started_at = now();
             let response = client.authenticate(&config, Some(&expired)).await.unwrap();
             assert_eq!(response.error_code, ErrorCode::SaslAuthenticationFailed.code());
             assert_eq!(response.error_message.unwrap(), message);
@@ -97,9 +98,10 @@ fn api_versions_can_be_repeated_only_after_an_error() {
             let mut client = RawClient::connect().await;
             assert_eq!(client.call(&request, 1).await.unwrap().error_code, ErrorCode::UnsupportedVersion.code());
             assert_eq!(client.call(&request, 0).await.unwrap().error_code, 0);
-            match is_repeated {
-                true => assert_eq!(client.call(&request, 0).await, None),
-                false => assert_eq!(client.authenticate(&plain("bob", PASSWORD), None).await.unwrap().error_code, 0),
+            if is_repeated {
+                assert_eq!(client.call(&request, 0).await, None)
+            } else {
+                assert_eq!(client.authenticate(&plain("bob", PASSWORD), None).await.unwrap().error_code, 0)
             }
         }
     });
@@ -111,7 +113,8 @@ fn oversized_frames_are_rejected_at_once_and_stalled_clients_within_seconds() {
         let server = Server::start(None).await;
         let limit = u32::try_from(SASL_FRAME_BYTES_MAX).unwrap();
         for (length, seconds) in [(limit + 1, 0), (u32::MAX, 0), (limit, 5)] {
-            let (started_at, mut client) = (now(), RawClient::connect().await);
+            let started_at = now();
+            let mut client = RawClient::connect().await;
             client.send(&[Bytes::copy_from_slice(&length.to_be_bytes())]).await;
             assert_eq!((client.next_frame().await, (now() - started_at).as_secs()), (None, seconds));
         }
@@ -123,7 +126,8 @@ fn oversized_frames_are_rejected_at_once_and_stalled_clients_within_seconds() {
 fn node_without_metadata_waits_briefly_and_never_reports_a_wrong_password() {
     simulate(async {
         let server = Server::start(None).await;
-        let (config, handler) = (scram(ScramMechanism::Sha512, PASSWORD), server.handler.clone());
+        let config = scram(ScramMechanism::Sha512, PASSWORD);
+        let handler = server.handler.clone();
         let credentials = handler.credentials.take();
         assert_eq!(RawClient::connect().await.authenticate(&config, None).await, None);
         let _loading = spawn(TaskPriority::Foreground, async move {
@@ -162,7 +166,9 @@ fn signing_keys_follow_the_jwks_at_a_limited_rate_and_survive_a_failed_refresh()
 fn unauthenticated_connections_at_the_connection_limit_give_way_but_authenticated_ones_do_not() {
     simulate(async {
         let _server = Server::start(None).await;
-        let (config, mut stalled, mut served) = (plain("alice", PASSWORD), Vec::new(), Vec::new());
+        let config = plain("alice", PASSWORD);
+        let mut stalled = Vec::new();
+        let mut served = Vec::new();
         for _ in 0..CONNECTIONS_MAX {
             stalled.push(RawClient::connect().await);
         }

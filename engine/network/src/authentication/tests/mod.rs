@@ -161,7 +161,8 @@ struct Server {
 impl Server {
     async fn start(session_lifetime: Option<Duration>) -> Self {
         fs::replace_file("/jwks".as_ref(), jwks(1)).await.unwrap();
-        let (handler, registry) = (Rc::<PrincipalHandler>::default(), Registry::new());
+        let handler = Rc::<PrincipalHandler>::default();
+        let registry = Registry::new();
         handler.credentials.replace(Some(CREDENTIALS.clone()));
         let security = NodeSecurity::load(&security_config(session_lifetime), &registry).await.unwrap();
         let config = AcceptorConfig {

@@ -19,9 +19,11 @@ struct Script {
 
 impl Script {
     fn record(config: &SaslClientConfig, context: &ServerContext<'_>) -> Self {
-        let (mechanism, token) = (config.mechanism(), token(1, 60_000));
+        let mechanism = config.mechanism();
+        let token = token(1, 60_000);
         let (mut client, first) = SaslClient::start(config, &[7; 24], Some(&token)).unwrap();
-        let (mut server, mut messages) = (SaslServer::new(mechanism), vec![first]);
+        let mut server = SaslServer::new(mechanism);
+        let mut messages = vec![first];
         while let Some(next) = client.step(&server.step(messages.last().unwrap(), context).unwrap().message).unwrap() {
             messages.push(next);
         }
@@ -35,7 +37,8 @@ impl Script {
 
     /// Returns the frames without their length prefixes. One frame, or the message within it, is mutated.
     fn mutated_frames(&self, random: &mut Random) -> Vec<Bytes> {
-        let (mut messages, mutates_message) = (self.messages.clone(), random.ratio(2, 3));
+        let mut messages = self.messages.clone();
+        let mutates_message = random.ratio(2, 3);
         if mutates_message {
             let index = random.index(messages.len());
             mutate(&mut messages[index], random);
@@ -76,7 +79,8 @@ fn mutate(bytes: &mut Vec<u8>, random: &mut Random) {
 
 #[test]
 fn mutated_frames_never_panic_authenticate_without_the_secret_or_forge_a_log_line() {
-    let (config, keys) = (server_config(None), KeySet::parse(&jwks(1)).unwrap());
+    let config = server_config(None);
+    let keys = KeySet::parse(&jwks(1)).unwrap();
     let context = ServerContext {
         config: &config,
         scram_credentials: &CREDENTIALS,
@@ -87,9 +91,11 @@ fn mutated_frames_never_panic_authenticate_without_the_secret_or_forge_a_log_lin
     let scripts = all_mechanisms().map(|client| Script::record(&client, &context));
     let seeds = env_u64("SAKIA_FUZZ_FRAMES").map_or(1, |frames| frames.div_ceil(FRAMES_PER_SEED));
     run_seeds(1..=seeds, |seed| {
-        let (mut random, mut successes) = (Random::seeded(seed), 0);
+        let mut random = Random::seeded(seed);
+        let mut successes = 0;
         for _ in 0..FRAMES_PER_SEED {
-            let (script, mut exchange) = (random.pick(&scripts), Exchange::new(None));
+            let script = random.pick(&scripts);
+            let mut exchange = Exchange::new(None);
             for frame in script.mutated_frames(&mut random) {
                 match exchange.on_frame(&frame, &context) {
                     Step::ApiVersions => exchange.on_api_versions_sent(),

@@ -31,9 +31,10 @@ async fn write_token(lifetime_ms: i64) {
 #[test]
 fn expired_session_is_closed_at_its_next_request_unless_that_renews_it() {
     simulate(async {
-        let (server, config) = (Server::start(Some(LIFETIME)).await, plain("alice", PASSWORD));
-        let (mut expired, mut renewed) =
-            (RawClient::authenticated(&config).await, RawClient::authenticated(&config).await);
+        let server = Server::start(Some(LIFETIME)).await;
+        let config = plain("alice", PASSWORD);
+        let mut expired = RawClient::authenticated(&config).await;
+        let mut renewed = RawClient::authenticated(&config).await;
         sleep(LIFETIME).await;
         assert_eq!((expired.principal().await, server.handler.started.get()), (None, 0));
         assert_eq!(renewed.authenticate(&config, None).await.unwrap().session_lifetime_ms, 3000);
@@ -76,7 +77,8 @@ fn reauthentication_keeps_the_order_of_pipelined_requests() {
 fn reauthentication_rejects_another_user_another_mechanism_other_requests_and_a_deleted_user() {
     simulate(async {
         let server = Server::start(Some(LIFETIME)).await;
-        let (alice, scram) = (plain("alice", PASSWORD), scram(ScramMechanism::Sha256, PASSWORD));
+        let alice = plain("alice", PASSWORD);
+        let scram = scram(ScramMechanism::Sha256, PASSWORD);
         let response = RawClient::authenticated(&alice).await.authenticate(&plain("bob", PASSWORD), None).await;
         let message = response.unwrap().error_message.unwrap();
         assert_eq!(message, "Cannot change principals during re-authentication from User.alice: User.bob");
@@ -99,7 +101,8 @@ fn reauthentication_rejects_another_user_another_mechanism_other_requests_and_a_
 fn sasl_requests_outside_an_authentication_get_illegal_sasl_state() {
     for lifetime in [None, Some(LIFETIME)] {
         simulate(async move {
-            let (_server, config) = (Server::start(lifetime).await, plain("alice", PASSWORD));
+            let _server = Server::start(lifetime).await;
+            let config = plain("alice", PASSWORD);
             let mut client = RawClient::authenticated(&config).await;
             if lifetime.is_some() {
                 // A second re-authentication within a second is not allowed.

@@ -22,7 +22,6 @@ pub struct StoreCapabilities(Arc<AtomicI16>);
 
 impl StoreCapabilities {
     /// Returns the value for a broker that is about to probe its buckets.
-    #[must_use]
     pub fn probing() -> Self {
         Self(Arc::new(AtomicI16::new(PROBING)))
     }
@@ -33,7 +32,6 @@ impl StoreCapabilities {
     }
 
     /// Returns the feature level to advertise, which is 0 if the mode is unsupported, or `None` during the probe.
-    #[must_use]
     pub fn level(&self) -> Option<i16> {
         Some(self.0.load(Ordering::Relaxed)).filter(|level| *level != PROBING)
     }

@@ -35,7 +35,8 @@ impl Survey {
 impl PlacementManager {
     /// Surveys the shards once per `shard.balance.interval.ms`, until they stop.
     pub(in crate::cluster) async fn run_balancer(self: Rc<Self>) {
-        let (config, shards) = (&self.context.config, self.context.shards.len());
+        let config = &self.context.config;
+        let shards = self.context.shards.len();
         let mut previous = Survey { at: now(), partitions: BTreeMap::new() };
         let mut was_uneven = false;
         loop {

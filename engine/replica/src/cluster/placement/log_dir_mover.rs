@@ -49,9 +49,11 @@ impl PlacementManager {
 
     /// Moves a log until it has arrived, has failed, or is no longer requested in the directory `to`.
     async fn move_log(&self, key: TopicIdPartition, to: usize, dir: PartitionDir) -> Result<(), MoveError> {
-        let (name, path) = (dir.name(), &self.context.log_dirs.all()[to].path);
+        let name = dir.name();
+        let path = &self.context.log_dirs.all()[to].path;
         let mut copy = Box::new(LogCopy { key, to, future: FutureLog::new(path, dir) });
-        let (log_dir, mut backoff) = (path.display(), Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX));
+        let log_dir = path.display();
+        let mut backoff = Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
         while self.is_requested(&copy) {
             let mut outcome;
             (copy, outcome) = self.copy_step(copy).await?;
@@ -112,13 +114,16 @@ impl PlacementManager {
 
     async fn copy_step(&self, copy: Box<LogCopy>) -> Result<(Box<LogCopy>, LogCopyOutcome), MoveError> {
         let _moving = self.move_lock.lock().await;
-        let (owner, bytes_max) = (self.owner(&copy), self.bytes_per_interval().clamp(BLOCK, STEP_BYTES_MAX));
+        let owner = self.owner(&copy);
+        let bytes_max = self.bytes_per_interval().clamp(BLOCK, STEP_BYTES_MAX);
         self.call(owner, |reply| PlacementUpdate::CopyLog { copy, bytes_max, reply }).await
     }
 
     async fn switch_log_dir(&self, copy: Box<LogCopy>) -> Result<(Box<LogCopy>, LogCopyOutcome), MoveError> {
         let _moving = self.move_lock.lock().await;
-        let (key, owner, limit) = (copy.key, self.owner(&copy), HANDOFF_STEP_TIMEOUT);
+        let key = copy.key;
+        let owner = self.owner(&copy);
+        let limit = HANDOFF_STEP_TIMEOUT;
         if self.call(owner, |reply| PlacementUpdate::WaitUntilIdle { key, limit, reply }).await.is_err() {
             return Ok((copy, LogCopyOutcome::Busy));
         }

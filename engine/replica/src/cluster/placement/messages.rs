@@ -97,7 +97,6 @@ pub enum MoveError {
 
 impl MoveError {
     /// Returns the error code for a MovePartition response.
-    #[must_use]
     pub fn code(self) -> ErrorCode {
         match self {
             Self::UnknownShard { .. } | Self::InternalTopic => ErrorCode::InvalidRequest,

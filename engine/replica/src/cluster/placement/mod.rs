@@ -132,7 +132,8 @@ impl PlacementManager {
 
     /// Returns the number of newly assigned replicas. Leaders do more work than followers, so each kind is spread.
     fn assign_topic(&self, topic: &TopicImage) -> usize {
-        let (broker, mut placement) = (self.context.broker_id(), self.placement.borrow_mut());
+        let broker = self.context.broker_id();
+        let mut placement = self.placement.borrow_mut();
         let local = topic.keys().zip(&topic.partitions).filter(|(key, record)| {
             (record.replicas.contains(&broker) || self.context.is_read_replica()) && placement.assigned(key).is_none()
         });

@@ -70,7 +70,8 @@ impl PlacementManager {
         self.metrics.pause_micros.record_time(pause);
         if result.is_ok() { &self.metrics.moved } else { &self.metrics.abandoned }.increment();
         result?;
-        let (from, to) = (from.index(), to.index());
+        let from = from.index();
+        let to = to.index();
         info!(topic, partition = %key.partition, from, to, ?pause, "moved partition to another shard");
         Ok(pause)
     }

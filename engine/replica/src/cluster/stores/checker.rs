@@ -67,9 +67,12 @@ impl StoreChecker {
     }
 
     pub(super) async fn run(mut self) {
-        let (store, mut needs_probe, mut reported) = (self.store.clone(), true, None);
+        let store = self.store.clone();
+        let mut needs_probe = true;
+        let mut reported = None;
         loop {
-            let (expectation, started_at) = (self.expectation(), now());
+            let expectation = self.expectation();
+            let started_at = now();
             let problem = {
                 let mut check = pin!(self.check(&expectation, needs_probe));
                 match either(check.as_mut(), sleep(STALL_TIMEOUT)).await {

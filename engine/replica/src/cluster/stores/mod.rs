@@ -134,7 +134,8 @@ impl StoreMonitor {
 
     /// Detects what a check cannot, such as a network that drops only large requests.
     fn is_stream_stalled(&mut self) -> bool {
-        let (previous, at) = (self.upload_progress, now());
+        let previous = self.upload_progress;
+        let at = now();
         let since = |progress| previous.filter(|(known, _)| *known == progress).unwrap_or((progress, at));
         self.upload_progress = self.bucket_state.upload_progress().map(since);
         self.upload_progress.is_some_and(|(_, since)| at - since >= STALL_TIMEOUT)

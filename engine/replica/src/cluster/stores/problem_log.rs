@@ -53,7 +53,9 @@ impl ProblemLog {
 
     /// Records the result of a check, and the failed request that caused the check, if any.
     pub(super) fn update(&mut self, problem: Option<&Problem>, reported: Option<StoreError>) {
-        let (id, url, at) = (self.store.id, self.store.handle.url(), now().as_duration());
+        let id = self.store.id;
+        let url = self.store.handle.url();
+        let at = now().as_duration();
         let Some(problem) = problem else {
             if self.logged.take().is_some() {
                 // The failures that were reported during the outage are explained.
@@ -79,8 +81,10 @@ impl ProblemLog {
     }
 
     fn log(&self, problem: &Problem) {
-        let (id, url) = (self.store.id, self.store.handle.url());
-        let (subject, key) = (subject(id), id.config_key());
+        let id = self.store.id;
+        let url = self.store.handle.url();
+        let subject = subject(id);
+        let key = id.config_key();
         let effect = match id {
             StoreId::Wal(_) => "Followers replicate directly, and remote.wal.ack=object needs another leader or bucket",
             StoreId::Tiered => "This broker copies and reads no remote segments",

@@ -33,7 +33,8 @@ fn crashed_broker_is_fenced_and_loses_leadership_in_the_same_entry() {
     cluster.auto_create(&one, &["orders"]);
     cluster.run_until(|| two.partition("orders", 0).is_some());
     let (crashed, survivor) = leader_and_follower("orders", &one, &two);
-    let (crashed_id, first_epoch) = (crashed.partition("orders", 0).unwrap().1.leader.unwrap().get(), crashed.epoch());
+    let crashed_id = crashed.partition("orders", 0).unwrap().1.leader.unwrap().get();
+    let first_epoch = crashed.epoch();
     let before = survivor.partition("orders", 0).unwrap().1;
     crashed.machine.crash(Crash::Kill);
     let killed = cluster.world.now();
@@ -130,7 +131,8 @@ fn acknowledged_topics_and_broker_registrations_survive_controller_crashes() {
         let (one, two) = cluster.two_brokers();
         let epochs = (one.epoch(), two.epoch());
         let created = Rc::new(RefCell::new(Vec::new()));
-        let (names, address) = (created.clone(), cluster.controller_address());
+        let names = created.clone();
+        let address = cluster.controller_address();
         let load = cluster.world.spawn_client(&cluster.client, async move {
             let peer = PeerClient::new(address, TaskPriority::Foreground);
             for number in 0.. {
@@ -269,7 +271,8 @@ fn ended_wal_stream_causes_reregistration_with_backoff() {
     cluster.auto_create(&one, &["orders"]);
     cluster.run_until(|| two.partition("orders", 0).is_some());
     let (leader, other) = leader_and_follower("orders", &one, &two);
-    let (id, first) = (leader.partition("orders", 0).unwrap().1.leader.unwrap(), leader.epoch());
+    let id = leader.partition("orders", 0).unwrap().1.leader.unwrap();
+    let first = leader.epoch();
     let before = other.partition("orders", 0).unwrap().1;
     let stream_over = |broker_epoch| {
         let control = leader.control.clone();

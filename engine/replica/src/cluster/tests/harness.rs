@@ -150,7 +150,8 @@ impl Cluster {
             ("default.replication.factor", "2"),
         ];
         let stop = Signal::new();
-        let (config, ended) = (self.config(&own), stop.clone());
+        let config = self.config(&own);
+        let ended = stop.clone();
         let main: ShardMain = Box::new(move || {
             let opened = Rc::default();
             let process = ControllerProcess {
@@ -212,7 +213,8 @@ impl Cluster {
 
     /// Starts brokers 1 and 2 and waits until each sees both as active.
     pub(crate) fn two_brokers(&self) -> (FakeBroker, FakeBroker) {
-        let (one, two) = (self.start_broker(1, "broker1"), self.start_broker(2, "broker2"));
+        let one = self.start_broker(1, "broker1");
+        let two = self.start_broker(2, "broker2");
         self.run_until(|| [&one, &two].iter().all(|broker| broker.sees_active(1) && broker.sees_active(2)));
         (one, two)
     }

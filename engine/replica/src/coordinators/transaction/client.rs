@@ -30,7 +30,6 @@ pub struct TransactionClient {
 }
 
 impl TransactionClient {
-    #[must_use]
     pub fn new(replicas: Rc<ReplicaManager>) -> Self {
         let peers =
             PeerPool::new(format!("sakia-txn-verification-{}", replicas.config.node_id), TaskPriority::Foreground);

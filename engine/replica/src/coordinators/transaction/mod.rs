@@ -33,9 +33,9 @@ pub struct TransactionHost {
 }
 
 impl TransactionHost {
-    #[must_use]
     pub fn new(config: &BrokerConfig) -> Self {
-        let (max_timeout, id_expiration) = (config.transactions.max_timeout, config.transactions.id_expiration);
+        let max_timeout = config.transactions.max_timeout;
+        let id_expiration = config.transactions.id_expiration;
         let peers = PeerPool::new(format!("sakia-txn-markers-{}", config.node_id), TaskPriority::Foreground);
         Self { config: TransactionCoordinatorConfig { max_timeout, id_expiration }, peers }
     }
@@ -71,7 +71,8 @@ impl ReplicaListener for TransactionRuntime {
 impl TransactionRuntime {
     /// Updates this shard's gauges. `shard` is the label value.
     pub fn publish_metrics(&self, metrics: &CoordinatorMetrics, shard: &str) {
-        let (mut ids, mut open) = (0, 0);
+        let mut ids = 0;
+        let mut open = 0;
         self.for_each(|coordinator| (ids, open) = (ids + coordinator.len(), open + coordinator.count_open()));
         metrics.publish_transactions(shard, ids, open);
     }

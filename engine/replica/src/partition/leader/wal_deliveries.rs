@@ -66,7 +66,8 @@ mod tests {
 
     #[test]
     fn bytes_count_once_when_the_replica_has_fetched_beyond_them() {
-        let (mut deliveries, replica) = (WalDeliveries::default(), BrokerId::new(2));
+        let mut deliveries = WalDeliveries::default();
+        let replica = BrokerId::new(2);
         for (start, bytes) in [(0, 1), (10, 2), (20, 4)] {
             deliveries.on_referenced(replica, offset(start)..offset(start + 10), bytes);
         }
@@ -76,7 +77,8 @@ mod tests {
 
     #[test]
     fn records_that_are_sent_again_do_not_count_twice() {
-        let (mut deliveries, replica) = (WalDeliveries::default(), BrokerId::new(2));
+        let mut deliveries = WalDeliveries::default();
+        let replica = BrokerId::new(2);
         deliveries.on_referenced(replica, offset(0)..offset(10), 1);
         deliveries.on_referenced(replica, offset(0)..offset(10), 1);
         deliveries.on_referenced(replica, offset(10)..offset(20), 2);

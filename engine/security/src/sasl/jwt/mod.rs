@@ -80,7 +80,6 @@ pub fn validate(
 }
 
 /// Returns the expiry of a client's own token in milliseconds since the Unix epoch, without validating the token.
-#[must_use]
 pub fn unverified_expiry_ms(token: &Secret) -> Option<i64> {
     let claims: Claims = jsonwebtoken::dangerous::insecure_decode_claims(token.expose()).ok()?;
     time_claim_ms(&claims, "exp")
@@ -95,7 +94,8 @@ fn verify(token: &str, keys: &KeySet, config: &JwtValidatorConfig) -> Result<Cla
     let key = keys.select(header.kid.as_deref(), header.alg)?;
     let mut validation = Validation::new(header.alg);
     // The library would read the system clock to check these claims.
-    (validation.validate_exp, validation.validate_nbf) = (false, false);
+    validation.validate_exp = false;
+    validation.validate_nbf = false;
     // As in Kafka, a token that names an audience is rejected if no audience is expected.
     if !config.expected_audiences.is_empty() {
         validation.set_audience(&config.expected_audiences);

@@ -66,8 +66,8 @@ fn check(token: &str) -> Result<(), JwtError> {
 
 #[test]
 fn every_algorithm_accepts_an_independent_signature_and_rejects_changed_claims() {
-    let (vectors, keys): (Value, _) =
-        (serde_json::from_str(VECTORS).unwrap(), KeySet::parse(VECTORS.as_bytes()).unwrap());
+    let vectors: Value = serde_json::from_str(VECTORS).unwrap();
+    let keys = KeySet::parse(VECTORS.as_bytes()).unwrap();
     let config = JwtValidatorConfig { expected_audiences: Vec::new(), expected_issuer: None, ..config() };
     let tokens = vectors["tokens"].as_object().unwrap();
     assert_eq!(tokens.len(), 9);

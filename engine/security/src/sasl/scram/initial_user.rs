@@ -68,7 +68,8 @@ impl InitialScramUser {
         let iterations = iterations.ok_or("has a number of iterations that is not between 4096 and 16384")?;
         let decode =
             |value: Option<&str>| value.map(|it| STANDARD.decode(it).or(Err("has invalid Base64"))).transpose();
-        let (salt, salted_password) = (decode(values.remove("salt"))?, decode(values.remove("saltedpassword"))?);
+        let salt = decode(values.remove("salt"))?;
+        let salted_password = decode(values.remove("saltedpassword"))?;
         let password = values.remove("password").map(Secret::new);
         if !values.is_empty() {
             return Err("has an unknown option");
@@ -88,7 +89,6 @@ impl InitialScramUser {
     }
 
     /// Returns the change that creates the credential. `random_salt` is used unless the entry has a salt.
-    #[must_use]
     pub fn to_change(&self, random_salt: &[u8]) -> ScramChange {
         let credential = match &self.source {
             CredentialSource::Salted(credential) => credential.clone(),

@@ -30,7 +30,6 @@ const CACHED_SALTS_MAX: usize = 16;
 ///
 /// # Panics
 /// Panics if `iterations` is zero.
-#[must_use]
 pub fn salt_password(mechanism: ScramMechanism, password: &Secret, salt: &[u8], iterations: u32) -> Vec<u8> {
     let algorithm = match mechanism {
         ScramMechanism::Sha256 => pbkdf2::PBKDF2_HMAC_SHA256,
@@ -43,7 +42,6 @@ pub fn salt_password(mechanism: ScramMechanism, password: &Secret, salt: &[u8], 
 }
 
 /// Derives what a server stores from the result of [`salt_password`]. This takes microseconds.
-#[must_use]
 pub fn derive_credential(
     mechanism: ScramMechanism,
     salted_password: &[u8],

@@ -64,7 +64,8 @@ impl Fetcher {
                 Ok(()) => {}
                 Err(FetchError::Fatal(error)) => return Err(error),
                 Err(FetchError::Connection(error)) => {
-                    (self.connection, self.session) = (None, FetchSession::default());
+                    self.connection = None;
+                    self.session = FetchSession::default();
                     consumer.worker.thread.stats().count_error(ErrorCode::NetworkException);
                     let cause = routing.brokers[self.broker].describe_failure(&error);
                     for target in consumer.targets(self.broker, &load.cluster.routing()) {
@@ -77,7 +78,8 @@ impl Fetcher {
 
     async fn fetch(&mut self, targets: Vec<FetchTarget>, routing: &Routing) -> Result<(), FetchError> {
         let consumer = Rc::clone(&self.consumer);
-        let (load, spec) = (&*consumer.worker.load, consumer.spec());
+        let load = &*consumer.worker.load;
+        let spec = consumer.spec();
         let narrow = |bytes: usize| i32::try_from(bytes).unwrap_or(i32::MAX);
         let share = RESPONSE_MEMORY_BYTES / (spec.consumers * routing.brokers.len());
         let request = FetchRequest {
@@ -134,7 +136,8 @@ impl Fetcher {
         max_wait: Duration,
         routing: &Routing,
     ) -> io::Result<R::Response> {
-        let (slot, load) = (&mut self.connection, &*self.consumer.worker.load);
+        let slot = &mut self.connection;
+        let load = &*self.consumer.worker.load;
         let address = &routing.brokers[self.broker].address;
         let exchange = async {
             let connection = match slot {
@@ -160,7 +163,8 @@ impl Fetcher {
         received_at: Duration,
         routing: &Routing,
     ) -> Result<(), BenchError> {
-        let (worker, partition) = (&self.consumer.worker, target.partition);
+        let worker = &self.consumer.worker;
+        let partition = target.partition;
         let load = &*worker.load;
         if data.preferred_read_replica >= 0 {
             match routing.find_broker(data.preferred_read_replica) {
@@ -176,7 +180,8 @@ impl Fetcher {
             return Ok(());
         }
         position.high_watermark = data.high_watermark;
-        let (initial_end, received_at) = (position.initial_end, load.clock.unix_time(received_at));
+        let initial_end = position.initial_end;
+        let received_at = load.clock.unix_time(received_at);
         let latency = |header: &BatchHeader| {
             if header.base_offset.get() < initial_end {
                 return None;

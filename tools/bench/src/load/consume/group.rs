@@ -129,9 +129,11 @@ impl GroupMember {
             None => self.join(coordinator).await?,
         };
         let load = &*self.consumer.worker.load;
-        let (group_id, member_id) = (self.group_id.clone(), self.member_id.clone());
+        let group_id = self.group_id.clone();
+        let member_id = self.member_id.clone();
         let heartbeat = HeartbeatRequest { group_id, generation_id, member_id, group_instance_id: None };
-        let (mut heartbeat_at, mut commit_at) = (load.clock.now(), load.clock.now() + COMMIT_INTERVAL);
+        let mut heartbeat_at = load.clock.now();
+        let mut commit_at = load.clock.now() + COMMIT_INTERVAL;
         while !self.is_stopping() {
             let now = load.clock.now();
             if now >= heartbeat_at {

@@ -98,7 +98,8 @@ fn visit_records(
     let mut count = RecordCount::default();
     for placed in &BatchRecords::open(batch, DECOMPRESSED_BYTES_MAX)? {
         let placed = placed?;
-        let (key, value) = (placed.record.key.unwrap_or_default(), placed.record.value.unwrap_or_default());
+        let key = placed.record.key.unwrap_or_default();
+        let value = placed.record.value.unwrap_or_default();
         visit(placed.offset.get(), key, value);
         if placed.offset.get() >= next_offset {
             count.records += 1;

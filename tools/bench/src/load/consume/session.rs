@@ -99,7 +99,8 @@ mod tests {
 
     #[test]
     fn requests_without_a_session_are_full_and_rotate() {
-        let (mut session, offsets) = (FetchSession::default(), [(0, 5), (1, 5), (2, 5)]);
+        let mut session = FetchSession::default();
+        let offsets = [(0, 5), (1, 5), (2, 5)];
         assert_eq!(request(&session, &offsets), (0, 0, vec![0, 1, 2], vec![]));
         session.advance(0, targets(&offsets));
         assert_eq!(request(&session, &offsets), (0, 0, vec![1, 2, 0], vec![]));

@@ -137,9 +137,11 @@ impl Accumulator {
         self.queues = (0..brokers).map(|_| BrokerQueue::default()).collect();
         let is_round_robin = self.horizon.is_some() && self.plan.keys.is_none();
         for partition in 0..self.partitions.len() {
-            let (state, broker) = (&mut self.partitions[partition], leader(partition));
+            let state = &mut self.partitions[partition];
+            let broker = leader(partition);
             state.is_pipelined &= state.broker == broker;
-            (state.broker, state.queued) = (broker, None);
+            state.broker = broker;
+            state.queued = None;
             if is_round_robin {
                 // A partition from a slower broker must not starve the others while it catches up.
                 state.position = 0;
@@ -194,7 +196,8 @@ impl Accumulator {
     /// Takes the batches of one request, ordered by partition. Each must later be acknowledged or retried.
     pub(super) fn drain(&mut self, broker: usize, now: Duration) -> Vec<Batch> {
         let cutoff = self.horizon.unwrap_or(now);
-        let (mut batches, mut request_bytes) = (Vec::new(), 0);
+        let mut batches = Vec::new();
+        let mut request_bytes = 0;
         while batches.len() < self.plan.spec.batches_per_request.unwrap_or(usize::MAX) {
             let queue = &self.queues[broker];
             let ready = queue.by_ready_time.first().filter(|(at, _)| *at <= cutoff);
@@ -274,7 +277,8 @@ impl Accumulator {
     pub(super) fn retry(&mut self, batch: Batch) {
         self.dequeue(batch.partition);
         let state = &mut self.partitions[batch.partition];
-        (state.broker, state.is_pipelined) = (None, false);
+        state.broker = None;
+        state.is_pipelined = false;
         state.in_flight -= 1;
         let position = state.retries.partition_point(|earlier| earlier.sequence < batch.sequence);
         state.retries.insert(position, batch);
@@ -313,7 +317,8 @@ impl Accumulator {
 
     /// Returns when the partition's next batch can be sent, or `None` if it must not send one.
     fn queue_entry(&self, partition: usize) -> Option<QueueEntry> {
-        let (state, spec) = (&self.partitions[partition], &self.plan.spec);
+        let state = &self.partitions[partition];
+        let spec = &self.plan.spec;
         let is_at_limit = spec.idempotence && state.in_flight >= IDEMPOTENT_IN_FLIGHT_MAX;
         if is_at_limit || (state.in_flight > 0 && !state.is_pipelined) {
             return None;

@@ -105,7 +105,8 @@ impl BatchEncoder {
             record_count: batch.records,
         };
         w.length(Some(header.len))?;
-        let (start, buffer) = (w.len(), w.buffer_mut());
+        let start = w.len();
+        let buffer = w.buffer_mut();
         buffer.extend_from_slice(&header.encode());
         buffer.extend_from_slice(body);
         let encoded = &mut buffer[start..];

@@ -80,14 +80,18 @@ impl KeySeries {
 
     /// Integrates the weight up to the key with the fractional number `index` in this series.
     fn integral(&self, index: f64) -> f64 {
-        let (first, stride) = (self.first as f64, self.stride as f64);
+        let first = self.first as f64;
+        let stride = self.stride as f64;
         (first + 1.0 + stride * index).powf(self.power()) / self.power() / stride
     }
 
     /// Returns the keys at `len` evenly spaced quantiles.
     fn sample(&self, len: u32) -> Vec<u64> {
-        let (first, stride) = (self.first as f64, self.stride as f64);
-        let (weight, first_weight, integral_start) = (self.weight(), self.first_weight(), self.integral(0.5));
+        let first = self.first as f64;
+        let stride = self.stride as f64;
+        let weight = self.weight();
+        let first_weight = self.first_weight();
+        let integral_start = self.integral(0.5);
         let key_at = |quantile: u32| {
             let rest = (f64::from(quantile) + 0.5) / f64::from(len) * weight - first_weight;
             if rest <= 0.0 || self.count < 2 {

@@ -161,7 +161,8 @@ impl Producer {
         }
         let is_connected = |broker: usize| matches!(self.links[broker].state, LinkState::Connected(_));
         self.sender.review_pauses(is_connected)?;
-        let (load, accumulator) = (&*self.worker.load, &mut self.sender.accumulator);
+        let load = &*self.worker.load;
+        let accumulator = &mut self.sender.accumulator;
         if !self.is_ready && (0..self.links.len()).all(|broker| is_connected(broker) || !accumulator.uses(broker)) {
             self.is_ready = true;
             load.control.report_ready();
@@ -196,7 +197,8 @@ impl Producer {
         let cluster = &self.worker.load.cluster;
         let version = Some(cluster.version());
         if version != self.routing_version {
-            (self.routing_version, self.routing) = (version, cluster.routing());
+            self.routing_version = version;
+            self.routing = cluster.routing();
             let state = || LinkState::Disconnected { retry_at: Duration::ZERO };
             self.links
                 .resize_with(self.routing.brokers.len(), || Link { state: state(), backoff: RECONNECT_BACKOFF_MIN });
@@ -210,7 +212,8 @@ impl Producer {
             && self.sender.accumulator.uses(broker)
             && self.worker.load.clock.now() >= retry_at
         {
-            let (connector, address) = (&self.worker.load.connector, &self.routing.brokers[broker].address);
+            let connector = &self.worker.load.connector;
+            let address = &self.routing.brokers[broker].address;
             link.state = LinkState::Connecting(Box::pin(Connection::open(connector.clone(), address.clone())));
         }
         if let LinkState::Connecting(connecting) = &mut link.state

@@ -85,7 +85,9 @@ impl Template {
 
     /// Takes values until the next one does not fit into `batch_bytes`.
     fn build(values: &mut Values, has_keys: bool, batch_bytes: usize) -> Self {
-        let (mut template, mut body, mut prefix) = (Self::default(), Writer::new(), Writer::new());
+        let mut template = Self::default();
+        let mut body = Writer::new();
+        let mut prefix = Writer::new();
         let key_len = if has_keys { KEY_BYTES } else { 0 };
         loop {
             let value = values.current();
@@ -98,7 +100,8 @@ impl Template {
             let key_offset = prefix.len();
             prefix.buffer_mut().resize(key_offset + key_len, 0);
             prefix.varint(narrow(value.len()).cast_signed());
-            let (start, record_len) = (body.len(), prefix.len() + value.len() + 1);
+            let start = body.len();
+            let record_len = prefix.len() + value.len() + 1;
             body.varint(narrow(record_len).cast_signed());
             if start > 0 && HEADER_LEN + body.len() + record_len > batch_bytes {
                 body.buffer_mut().truncate(start);
@@ -143,7 +146,8 @@ impl BatchPool {
         let pool_bytes_max = if is_uniform { UNIFORM_POOL_BYTES } else { VARIED_POOL_BYTES };
         let codec = spec.compression;
         let is_compressed = codec != Compression::None;
-        let (mut templates, mut pool_bytes) = (Vec::new(), 0);
+        let mut templates = Vec::new();
+        let mut pool_bytes = 0;
         while pool_bytes < pool_bytes_max && templates.len() < TEMPLATES_MAX {
             let mut template = Template::build(&mut values, has_keys, spec.batch_bytes);
             if is_compressed && !has_keys && !is_stamped {

@@ -35,7 +35,8 @@ impl Schedule {
     /// Creates the schedule of one producer from `now` on. `rate` is the total of all producers.
     pub(super) fn new(plan: Arc<RecordPlan>, producer: usize, rate: Option<u64>, now: Duration) -> Self {
         let producers = plan.spec.connections;
-        let (record_bytes, full_records) = (plan.pool.mean_record_bytes(), plan.pool.mean_batch_records());
+        let record_bytes = plan.pool.mean_record_bytes();
+        let full_records = plan.pool.mean_batch_records();
         let bytes_per_second = rate.map_or(NOMINAL_BYTES_PER_SECOND, |rate| rate as f64 / producers as f64);
         let record_seconds = record_bytes / bytes_per_second;
         // A stripe is a whole number of batches, because Kafka's producer changes the partition only between batches.

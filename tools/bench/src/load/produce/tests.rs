@@ -208,9 +208,11 @@ fn full_and_partial_batches_decode_with_every_codec() {
                 assert_eq!(scan(&encoded).finish(), ScanEnd::Complete);
                 let ratio = encoded.len() as f64 / batch.bytes as f64;
                 assert!(if compression == Compression::None { ratio > 1.0 } else { (0.5..0.62).contains(&ratio) });
-                let (mut bytes, mut sequence) = (0, batch.sequence);
+                let mut bytes = 0;
+                let mut sequence = batch.sequence;
                 let check_record = |placed: sakia_protocol::batch::PlacedRecord<'_>| {
-                    let (key, value) = (placed.record.key.unwrap_or_default(), placed.record.value.unwrap());
+                    let key = placed.record.key.unwrap_or_default();
+                    let value = placed.record.value.unwrap();
                     assert_eq!(
                         key.try_into().ok().map(|key| u64::from_be_bytes(key) % 3),
                         (keys == keyed).then_some(2)
@@ -220,7 +222,8 @@ fn full_and_partial_batches_decode_with_every_codec() {
                         run_id.map(|run_id| Stamp { run_id, producer: 3, sequence })
                     );
                     assert_eq!(placed.timestamp_ms, 1234);
-                    (bytes, sequence) = (bytes + key.len() + value.len(), sequence + 1);
+                    bytes = bytes + key.len() + value.len();
+                    sequence = sequence + 1;
                 };
                 for_each_record(&encoded, usize::MAX, check_record).unwrap();
                 assert_eq!((crate::load::to_u64(bytes), sequence - 100), (batch.bytes, batch.records.into()));
@@ -234,7 +237,8 @@ fn payload_file_supplies_its_lines_in_turn() {
     let path = std::env::temp_dir().join(format!("sakia-bench-payload-{}", std::process::id()));
     std::fs::write(&path, "\none\n\nthree\nfifteen").unwrap();
     let spec = ProducerSpec { payload: Payload::File(path.clone()), batch_bytes: 120, ..spec() };
-    let (plan, stamped) = (RecordPlan::new(&spec, false, 1), RecordPlan::new(&spec, true, 1));
+    let plan = RecordPlan::new(&spec, false, 1);
+    let stamped = RecordPlan::new(&spec, true, 1);
     std::fs::remove_file(path).unwrap();
     let plan = plan.unwrap();
     let template = plan.pool.template(0);

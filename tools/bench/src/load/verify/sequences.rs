@@ -65,7 +65,8 @@ mod tests {
     fn agrees_with_a_set_of_numbers() {
         let mut rng = fastrand::Rng::with_seed(1);
         let mut random_set = || {
-            let (mut set, mut model) = (SequenceSet::default(), BTreeSet::new());
+            let mut set = SequenceSet::default();
+            let mut model = BTreeSet::new();
             for _ in 0..12 {
                 let start = rng.u64(..50);
                 let range = start..start + rng.u64(1..5);
@@ -77,7 +78,8 @@ mod tests {
             (set, model)
         };
         for _ in 0..200 {
-            let ((left, left_model), (right, right_model)) = (random_set(), random_set());
+            let (left, left_model) = random_set();
+            let (right, right_model) = random_set();
             assert!(left.without(&right).into_iter().flatten().eq(left_model.difference(&right_model).copied()));
         }
     }

@@ -72,7 +72,8 @@ async fn handle(objects: Objects, request: Request<Incoming>) -> Result<Response
 
 fn range_response(object: &Bytes, range: &str) -> Response<Full<Bytes>> {
     let (first, last) = range.strip_prefix("bytes=").and_then(|range| range.split_once('-')).expect("a range");
-    let (first, last): (usize, usize) = (first.parse().expect("a number"), last.parse().expect("a number"));
+    let first: usize = first.parse().expect("a number");
+    let last: usize = last.parse().expect("a number");
     let length = object.len();
     if first >= length {
         return error(416, "InvalidRange");

@@ -51,8 +51,10 @@ async fn conform(one: &dyn ObjectStore, two: &dyn ObjectStore) {
 #[test]
 fn the_simulated_store_conforms_under_several_seeds() {
     for seed in 0..4 {
-        let (world, bucket) = (World::new(seed), SimulatedBucket::new(seed));
-        let (one, two) = (bucket.client("one"), bucket.client("two"));
+        let world = World::new(seed);
+        let bucket = SimulatedBucket::new(seed);
+        let one = bucket.client("one");
+        let two = bucket.client("two");
         let suite = async move { conform(&one, &two).await };
         world.block_on(&world.machine("one"), Duration::from_secs(600), suite).expect("suite finishes in time");
     }

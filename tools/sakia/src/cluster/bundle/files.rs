@@ -41,7 +41,8 @@ fn read_tail(path: &Path, limit: u64) -> io::Result<String> {
     let mut is_truncated = false;
     if let Some(start) = file.metadata()?.len().checked_sub(limit).filter(|start| *start > SNIFF_BYTES) {
         file.seek(SeekFrom::Start(start))?;
-        (bytes, is_truncated) = (Vec::new(), true);
+        bytes = Vec::new();
+        is_truncated = true;
     }
     let keep = usize::try_from(limit).unwrap_or(usize::MAX);
     while (&mut file).take(limit).read_to_end(&mut bytes)? > 0 {
@@ -54,7 +55,8 @@ fn read_tail(path: &Path, limit: u64) -> io::Result<String> {
 
 /// Opens a file and returns its first bytes, unless it is binary and may therefore contain records.
 fn open_text(path: &Path) -> io::Result<(File, Vec<u8>)> {
-    let (mut file, mut start) = (File::open(path)?, Vec::new());
+    let mut file = File::open(path)?;
+    let mut start = Vec::new();
     (&mut file).take(SNIFF_BYTES).read_to_end(&mut start)?;
     if start.contains(&0) {
         return Err(io::Error::other("it is not a text file, so it may contain records"));

@@ -128,7 +128,8 @@ impl Redactor {
     }
 
     fn redact_line<'a>(&self, line: &'a str, redacted: &mut Redactions) -> Cow<'a, str> {
-        let (lowercase, mut line) = (line.to_ascii_lowercase(), Cow::Borrowed(line));
+        let lowercase = line.to_ascii_lowercase();
+        let mut line = Cow::Borrowed(line);
         // The patterns come first, because a known secret can be part of a name that they look for.
         for (kind, words, pattern) in &self.rules {
             // Searching for the words is much faster than matching the pattern.

@@ -125,7 +125,8 @@ fn read_reassignments(client: &mut Client) -> Result<Value, ClientError> {
 
 /// Returns the configs of a broker, grouped by where they are set. The broker withholds the sensitive values.
 fn read_configs(client: &mut Client, id: i32) -> Result<Vec<(String, Properties)>, ClientError> {
-    let (resource_type, resource_name) = (ResourceType::Broker.to_wire(), id.to_string());
+    let resource_type = ResourceType::Broker.to_wire();
+    let resource_name = id.to_string();
     let resources = vec![DescribeConfigsResource { resource_type, resource_name, configuration_keys: None }];
     let mut response = client.call(&DescribeConfigsRequest { resources, ..Default::default() })?;
     let result = response.results.pop().unwrap_or_default();
@@ -149,7 +150,8 @@ fn read_configs(client: &mut Client, id: i32) -> Result<Vec<(String, Properties)
 }
 
 fn read_features(client: &mut Client) -> Result<Value, ClientError> {
-    let (client_software_name, client_software_version) = ("sakia".to_owned(), env!("CARGO_PKG_VERSION").to_owned());
+    let client_software_name = "sakia".to_owned();
+    let client_software_version = env!("CARGO_PKG_VERSION").to_owned();
     let response = client.call(&ApiVersionsRequest { client_software_name, client_software_version })?;
     check(response.error_code, "features", None)?;
     let features = response.supported_features.iter().map(|it| {
@@ -197,7 +199,9 @@ fn read_groups(client: &mut Client) -> Result<Value, ClientError> {
             Some(Err(error)) => json!({ "error": error.to_string() }),
             None => json!({ "error": format!("only {DESCRIBED_GROUPS_MAX} groups per broker are described") }),
         };
-        let (group, kind, state) = (listed.group_id, listed.group_type, listed.group_state);
+        let group = listed.group_id;
+        let kind = listed.group_type;
+        let state = listed.group_state;
         groups.push(json!({ "group": group, "type": kind, "state": state, "details": details }));
     }
     Ok(groups.into())
@@ -217,7 +221,8 @@ fn read_group(client: &mut Client, group: &str) -> Result<Value, ClientError> {
 fn cost(survey: &Survey, sections: &[(i32, Result<BrokerSections, ClientError>)]) -> Result<Value, CliError> {
     let mut metrics = ClusterMetrics::default();
     for broker in &survey.brokers {
-        let (id, rack) = (broker.broker_id, broker.rack.clone());
+        let id = broker.broker_id;
+        let rack = broker.rack.clone();
         let reason = match sections.iter().find(|(other, _)| *other == id) {
             Some((_, Ok(BrokerSections { metrics: Ok(page), .. }))) => {
                 let address = BrokerAddress::advertised(id, &broker.host, broker.port)?;

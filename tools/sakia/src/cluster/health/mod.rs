@@ -75,7 +75,8 @@ pub(super) fn run(args: &HealthArgs) -> Result<(), CliError> {
 
 /// Checks the cluster once or, with `--wait`, until it is healthy or the time is up.
 fn poll(args: &HealthArgs) -> Result<Report, CliError> {
-    let (mut bootstrap, started) = (args.connection.bootstrap()?.clone(), Instant::now());
+    let mut bootstrap = args.connection.bootstrap()?.clone();
+    let started = Instant::now();
     let activity = if args.wait { "waiting for a healthy cluster" } else { "checking" };
     let progress = Progress::new(args.connection.output.format(), activity, Unit::None, None);
     loop {

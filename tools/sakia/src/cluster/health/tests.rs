@@ -18,7 +18,8 @@ use crate::config::WAL_ACK;
 /// the verdict and the findings in one line.
 fn assess(leader_id: i32, isr: &[i32], change: impl FnOnce(&mut Observation<'_>)) -> String {
     let brokers = [1, 2, 3].map(|broker_id| DescribeClusterBroker { broker_id, ..Default::default() });
-    let (replica_nodes, isr_nodes) = (vec![1, 2, 3], isr.to_vec());
+    let replica_nodes = vec![1, 2, 3];
+    let isr_nodes = isr.to_vec();
     let partitions = vec![MetadataResponsePartition { leader_id, replica_nodes, isr_nodes, ..Default::default() }];
     let topics = [MetadataResponseTopic { name: Some("t".to_owned()), partitions, ..Default::default() }];
     let voter = |replica_id| ReplicaState { replica_id, last_caught_up_timestamp: 60_000, ..Default::default() };
@@ -77,7 +78,8 @@ fn min_isr_ignores_read_replicas_and_object_acknowledgement() {
 
 #[test]
 fn new_replica_of_a_reassignment_is_only_a_note() {
-    let (topic, replicas) = ("t".to_owned(), vec![1, 2, 3]);
+    let topic = "t".to_owned();
+    let replicas = vec![1, 2, 3];
     let ongoing = OngoingReassignment { topic, partition: 0, replicas, adding: vec![3], removing: vec![1] };
     let during = |isr: &[i32]| assess(1, isr, |seen| seen.reassignments = Ok(vec![ongoing.clone()]));
     assert_eq!([during(&[1, 2]), during(&[1, 3])], ["healthy; reassignments t-0"; 2]);

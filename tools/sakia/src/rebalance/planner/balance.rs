@@ -45,12 +45,15 @@ pub(super) fn even_out_leaders(layout: &mut Layout<'_>) {
 /// Calls `shift` for the most loaded broker that can still give up load, until no broker can.
 fn run_steps(layout: &mut Layout<'_>, class: Class, load: fn(&Share) -> u64, shift: fn(&mut Layout<'_>, Step) -> bool) {
     let mean = layout.mean(class, load);
-    let (goal, mut tolerance) = (mean * GOAL_PERCENT / 100, mean * TRIGGER_PERCENT / 100);
+    let goal = mean * GOAL_PERCENT / 100;
+    let mut tolerance = mean * TRIGGER_PERCENT / 100;
     loop {
-        let (mut sources, mut has_shifted) = (layout.targets.clone(), false);
+        let mut sources = layout.targets.clone();
+        let mut has_shifted = false;
         while let Some(&from) = sources.iter().max_by_key(|&&broker| load(layout.share(broker, class))) {
             if shift(layout, Step { class, from, tolerance, amount: (goal / 2).max(1) }) {
-                (tolerance, has_shifted) = (goal, true);
+                tolerance = goal;
+                has_shifted = true;
             } else {
                 sources.retain(|&broker| broker != from);
             }
@@ -125,7 +128,8 @@ fn find_leader_path(layout: &Layout<'_>, step: Step) -> Option<Vec<usize>> {
     let leaders = |broker: &usize| layout.share(*broker, step.class).leaders;
     let has_too_few = |broker: &usize| leaders(broker) + step.tolerance.max(1) < leaders(&step.from);
     layout.targets.iter().find(|broker| has_too_few(broker))?;
-    let (mut previous, mut level) = (BTreeMap::from([(step.from, None)]), vec![step.from]);
+    let mut previous = BTreeMap::from([(step.from, None)]);
+    let mut level = vec![step.from];
     while !level.is_empty() {
         for from in std::mem::take(&mut level) {
             for (_, to) in leader_transfers(layout, step.class, from) {

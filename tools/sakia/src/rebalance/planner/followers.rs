@@ -39,7 +39,8 @@ pub(super) fn consolidate<'a>(before: &Layout<'a>) -> Option<Layout<'a>> {
 /// least used racks and follow the fewest leaders, it takes the one that already has the most of the leader's data.
 fn replica_sets(layout: &Layout<'_>, partitions: &[usize]) -> Vec<Vec<usize>> {
     let brokers = layout.cluster.brokers.len();
-    let (mut sizes, mut followed) = (vec![1; brokers], vec![0_usize; brokers]);
+    let mut sizes = vec![1; brokers];
+    let mut followed = vec![0_usize; brokers];
     for replicas in partitions.iter().map(|&partition| layout.replicas(partition)) {
         sizes[replicas[0]] = sizes[replicas[0]].max(replicas.len());
     }

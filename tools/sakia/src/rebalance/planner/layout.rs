@@ -91,7 +91,8 @@ impl<'a> Layout<'a> {
 
     /// Replaces the replicas of a partition and updates the sums.
     pub(super) fn assign(&mut self, partition: usize, replicas: Vec<usize>) {
-        let (class, weight) = (self.classes[partition] as usize, self.weight(partition));
+        let class = self.classes[partition] as usize;
+        let weight = self.weight(partition);
         let link = usize::from(self.cluster.partitions[partition].uses_remote_wal);
         let old = std::mem::take(&mut self.replicas[partition]);
         for (slot, &broker) in old.iter().enumerate() {

@@ -61,7 +61,8 @@ fn choose_target(
     from: usize,
     is_allowed: impl Fn(usize) -> bool,
 ) -> Option<usize> {
-    let (replicas, class) = (layout.replicas(partition), layout.class(partition));
+    let replicas = layout.replicas(partition);
+    let class = layout.class(partition);
     let mut candidates = layout.targets.clone();
     candidates.retain(|&to| !replicas.contains(&to) && is_allowed(to));
     let by_racks = |to: usize| {

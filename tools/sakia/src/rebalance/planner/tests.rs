@@ -63,7 +63,8 @@ fn moved_bytes(cluster: &Cluster, moves: &[Move]) -> u64 {
 
 #[track_caller]
 fn assert_even(totals: &[u64]) {
-    let (least, most) = (*totals.iter().min().unwrap(), *totals.iter().max().unwrap());
+    let least = *totals.iter().min().unwrap();
+    let most = *totals.iter().max().unwrap();
     assert!((most - least) * 10 <= most || most - least <= 1, "{totals:?}");
 }
 
@@ -195,7 +196,8 @@ fn drain_is_rejected_if_the_replication_factor_cannot_be_kept() {
 fn random_cluster(seed: u64, brokers_max: u64, partitions: u64) -> Cluster {
     let mut random = World::new(seed).random();
     let mut below = move |bound: u64| random.next_u64() % bound;
-    let (count, racks) = (brokers_max - below(brokers_max.min(8)), 1 + below(4));
+    let count = brokers_max - below(brokers_max.min(8));
+    let racks = 1 + below(4);
     let rack = |number: u64| char::from(b"-abc"[usize::try_from(number).unwrap()]);
     let mut cluster = brokers(&(0..count).map(|_| rack(below(racks))).collect::<String>());
     for broker in &mut cluster.brokers {
@@ -204,7 +206,8 @@ fn random_cluster(seed: u64, brokers_max: u64, partitions: u64) -> Cluster {
     }
     let occupied = count - below(count.div_ceil(3));
     for index in 0..partitions {
-        let (mut replicas, wanted) = (Vec::new(), (1 + below(4)).min(occupied));
+        let mut replicas = Vec::new();
+        let wanted = (1 + below(4)).min(occupied);
         while layout::count(replicas.len()) < wanted {
             let id = i32::try_from(below(occupied)).unwrap();
             replicas.extend(Some(id).filter(|id| !replicas.contains(id)));
@@ -227,7 +230,8 @@ fn check_moves(cluster: &Cluster, moves: &[Move], seed: u64) {
     let broker = |id: &i32| &cluster.brokers[usize::try_from(*id).unwrap()];
     for Move { partition, replicas } in moves {
         let before = &cluster.partitions[*partition];
-        let (old, new) = (BTreeSet::from_iter(&before.replicas), BTreeSet::from_iter(replicas));
+        let old = BTreeSet::from_iter(&before.replicas);
+        let new = BTreeSet::from_iter(replicas);
         assert!(!before.is_pinned && before.replicas != *replicas, "seed {seed}");
         assert_eq!((new.len(), replicas.len()), (old.len(), old.len()), "seed {seed}");
         assert!(new.difference(&old).all(|id| broker(id).role == Role::Target), "seed {seed}");

@@ -35,7 +35,6 @@ pub(super) struct Subscriber<'a> {
 
 impl Assignor {
     /// Returns the name with which clients ask for the assignor.
-    #[must_use]
     pub fn name(self) -> &'static str {
         match self {
             Self::Uniform => "uniform",

@@ -13,7 +13,8 @@ pub(super) fn assign(members: &[Subscriber<'_>]) -> Vec<Partitions> {
     let mut targets = vec![Partitions::new(); members.len()];
     for (topic, subscribers) in subscribers_by_topic(members, order) {
         let count = usize::try_from(topic.partitions).unwrap_or(0);
-        let (quota, extra) = (count / subscribers.len(), count % subscribers.len());
+        let quota = count / subscribers.len();
+        let extra = count % subscribers.len();
         let mut partitions = of_topic(topic.id, 0..topic.partitions);
         for (rank, member) in subscribers.into_iter().enumerate() {
             targets[member].extend(partitions.by_ref().take(quota + usize::from(rank < extra)));

@@ -36,7 +36,8 @@ fn moves(before: &[Partitions], after: &[Partitions]) -> usize {
 
 #[test]
 fn range_keeps_equal_partitions_together_and_orders_static_members_first() {
-    let (topics, none) = (vec![topic(0, 5), topic(1, 5)], Partitions::new());
+    let topics = vec![topic(0, 5), topic(1, 5)];
+    let none = Partitions::new();
     let members = [("a", None), ("b", Some("z")), ("c", Some("y"))].map(|(member_id, instance_id)| Subscriber {
         member_id,
         instance_id,
@@ -55,7 +56,8 @@ fn uniform_moves_the_fewest_partitions_when_subscriptions_are_equal() {
     for size in [1, 2, 3, 200, 201, 200, 7] {
         targets.truncate(size);
         let next = assign(Assignor::Uniform, &vec![topics.clone(); size], &targets);
-        let (quota, extra) = (10_190 / size, 10_190 % size);
+        let quota = 10_190 / size;
+        let extra = 10_190 % size;
         assert!(next.iter().all(|target| (quota..=quota + 1).contains(&target.len())), "{size} members");
         let excess: Vec<usize> = targets.iter().filter_map(|target| target.len().checked_sub(quota + 1)).collect();
         let fewest = excess.iter().sum::<usize>() + excess.len().saturating_sub(extra);

@@ -55,7 +55,8 @@ pub(super) fn assign(members: &[Subscriber<'_>]) -> Vec<Partitions> {
 fn retain(members: &[Subscriber<'_>], topics: &mut [TopicAssignment], is_homogeneous: bool) -> Vec<usize> {
     let positions: BTreeMap<TopicId, usize> = topics.iter().zip(0..).map(|(topic, at)| (topic.id, at)).collect();
     let total: usize = topics.iter().map(|topic| topic.is_assigned.len()).sum();
-    let (quota, mut extra) = (total / members.len().max(1), total % members.len().max(1));
+    let quota = total / members.len().max(1);
+    let mut extra = total % members.len().max(1);
     let mut loads = vec![0; members.len()];
     for (member, load) in loads.iter_mut().enumerate() {
         // Ordering by rank within the topic makes a member that has too many give up a similar number of each topic.

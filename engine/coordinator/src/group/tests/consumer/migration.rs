@@ -10,7 +10,8 @@ impl Harness {
         let ticket = harness.join_with(3, classic_joining("", None, &[]));
         let member_id = harness.expect_join(ticket).member_id;
         let assignments = vec![classic_assignment(&member_id, &[0, 1, 2, 3], user_data)];
-        let (group_id, generation_id) = (GROUP.to_owned(), 1);
+        let group_id = GROUP.to_owned();
+        let generation_id = 1;
         let request = SyncGroupRequest {
             group_id,
             generation_id,

@@ -83,7 +83,8 @@ impl MetadataSource for FakeMetadata {
 
 /// A heartbeat that reports no changes.
 fn heartbeat(member_id: &str, member_epoch: i32) -> ConsumerGroupHeartbeatRequest {
-    let (group_id, member_id) = (GROUP.to_owned(), member_id.to_owned());
+    let group_id = GROUP.to_owned();
+    let member_id = member_id.to_owned();
     ConsumerGroupHeartbeatRequest { group_id, member_id, member_epoch, ..Default::default() }
 }
 

@@ -93,7 +93,8 @@ fn member_fetches_offsets_only_in_its_epoch() {
         (Some("a"), 2, ErrorCode::StaleMemberEpoch),
         (Some("c"), 3, ErrorCode::UnknownMemberId),
     ] {
-        let (group_id, member_id) = (GROUP.to_owned(), member_id.map(str::to_owned));
+        let group_id = GROUP.to_owned();
+        let member_id = member_id.map(str::to_owned);
         let request = OffsetFetchRequestGroup { group_id, member_id, member_epoch, ..Default::default() };
         let ticket = harness.send(GroupRequestBody::FetchOffsets { request, require_stable: false });
         let Some(GroupResponse::FetchOffsets(response)) = harness.take_response(ticket) else { panic!("no response") };

@@ -43,8 +43,9 @@ struct Client {
 
 impl Client {
     fn next_request(&mut self) -> GroupRequestBody {
-        let (group_id, member_id, group_instance_id) =
-            (GROUP.to_owned(), self.member_id.clone(), self.instance_id.clone());
+        let group_id = GROUP.to_owned();
+        let member_id = self.member_id.clone();
+        let group_instance_id = self.instance_id.clone();
         let generation_id = self.epoch;
         match (self.protocol, &self.phase) {
             (Protocol::Consumer, _) => GroupRequestBody::ConsumerHeartbeat(ConsumerGroupHeartbeatRequest {
@@ -99,7 +100,9 @@ impl Client {
     }
 
     fn abandon_partitions(&mut self) {
-        (self.epoch, self.owned, self.phase) = (0, Vec::new(), Phase::Join);
+        self.epoch = 0;
+        self.owned = Vec::new();
+        self.phase = Phase::Join;
     }
 
     fn accept(&mut self, response: GroupResponse, partitions: i32) {
@@ -111,12 +114,14 @@ impl Client {
             }
             GroupResponse::Join(response) => {
                 self.phase = Phase::Sync(lead(&response, partitions));
-                (self.member_id, self.epoch) = (response.member_id, response.generation_id);
+                self.member_id = response.member_id;
+                self.epoch = response.generation_id;
             }
             GroupResponse::Sync(response) => {
                 let assigned = assigned_partitions(&response);
                 let has_revoked = self.owned.iter().any(|partition| !assigned.contains(partition));
-                (self.owned, self.phase) = (assigned, if has_revoked { Phase::Join } else { Phase::Heartbeat });
+                self.owned = assigned;
+                self.phase = if has_revoked { Phase::Join } else { Phase::Heartbeat };
             }
             _ => {}
         }
@@ -159,7 +164,8 @@ impl Workload {
         });
         harness.pause_appends();
         harness.set_topic("t", 1, 12);
-        let (clients, unanswered) = (vec![Client::default(); 4], BTreeSet::new());
+        let clients = vec![Client::default(); 4];
+        let unanswered = BTreeSet::new();
         Self { harness, random: Random::new(seed), clients, partitions: 12, has_faults: true, unanswered }
     }
 
@@ -279,7 +285,8 @@ impl Workload {
 
 #[test]
 fn partitions_never_have_two_owners_and_the_group_converges() {
-    let (mut upgrades, mut downgrades) = (0, 0);
+    let mut upgrades = 0;
+    let mut downgrades = 0;
     for seed in 0..100 {
         let run = std::panic::catch_unwind(|| {
             let mut workload = Workload::new(seed);

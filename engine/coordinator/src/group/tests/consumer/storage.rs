@@ -53,7 +53,9 @@ fn records_have_kafkas_bytes_and_truncated_values_are_rejected() {
         ),
     ];
     for (record, key, value) in cases {
-        let (record, key, value) = (GroupRecord::Consumer { group_id: GROUP.to_owned(), record }, hex(key), hex(value));
+        let record = GroupRecord::Consumer { group_id: GROUP.to_owned(), record };
+        let key = hex(key);
+        let value = hex(value);
         assert_eq!((record.key(), record.value()), (Ok(key.clone()), Ok(Some(value.clone()))));
         assert_eq!(GroupRecord::decode(&key, Some(&value)), Ok(Some(record)));
         assert!((0..value.len()).all(|len| GroupRecord::decode(&key, Some(&value.slice(..len))).is_err()));
@@ -124,7 +126,8 @@ fn compacted_log_restores_the_group_in_any_order() {
     let mut harness = Harness::stable_consumers();
     harness.accepted(joining("c"));
     harness.accepted(heartbeat("b", 3));
-    let (before, mut records) = (harness.describe_consumer_group(), harness.compacted_log());
+    let before = harness.describe_consumer_group();
+    let mut records = harness.compacted_log();
     for _ in 0..records.len() {
         records.rotate_left(1);
         harness.replace_log(records.clone());
@@ -148,7 +151,8 @@ fn group_recovers_from_the_loss_of_any_record() {
             for (member_id, epoch, owned) in &mut members {
                 let response = harness.consumer_heartbeat(owning(member_id, *epoch, owned));
                 let topics = response.assignment.into_iter().flat_map(|assignment| assignment.topic_partitions);
-                (*epoch, *owned) = (response.member_epoch, topics.flat_map(|topic| topic.partitions).collect());
+                *epoch = response.member_epoch;
+                *owned = topics.flat_map(|topic| topic.partitions).collect();
             }
         }
         let mut owned = [&members[0].2[..], &members[1].2].concat();
