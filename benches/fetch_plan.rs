@@ -16,6 +16,7 @@ use sakia_replication::fetch_plan::{FetchPlan, FetchPlanContext, LeaderLog, Repl
 use sakia_replication::read_ahead::ReadAheadLimit;
 use sakia_replication::wal_index::LocalLogRange;
 use sakia_replication::{AckRule, IndexedSlice, LeaderInit, LeaderState, ResponseBudget, UploadProgress, WalIndex};
+use usize_cast::FromUsize;
 
 const PARTITIONS: i32 = 100;
 const LEADER: BrokerId = BrokerId::new(1);
@@ -123,7 +124,7 @@ fn leader_partition(number: i32, index: &mut WalIndex, epochs: &EpochCache) -> L
     index.open(key, 1);
     let held = LocalLogRange { local_start: Offset::ZERO, log_end_offset: Offset::new(RECORDS), epochs };
     for (sequence, base) in (0..RECORDS).step_by(usize::try_from(SLICE).expect("should fit in usize")).enumerate() {
-        let slice = slice(u64::try_from(sequence).expect("should fit in u64"), number, base);
+        let slice = slice(u64::from_usize(sequence), number, base);
         let _ = index.insert(key, 1, slice, held, NOW);
         upload.on_published(slice.base, slice.next);
     }

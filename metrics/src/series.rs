@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use aligned::{A64, Aligned};
+use usize_cast::{FromUsize, IntoUsize};
 
 use crate::local::{Cells, Summand};
 use crate::window::SlidingWindow;
@@ -56,7 +57,7 @@ impl Unit {
         if rest == 0 {
             return Ok(());
         }
-        let digits = usize::try_from(digits).expect("at most nine digits");
+        let digits = digits.into_usize();
         let fraction = format!("{rest:0digits$}");
         write!(out, ".{}", fraction.trim_end_matches('0'))
     }
@@ -163,7 +164,7 @@ impl Counts {
         let sub_bucket = bounds.get(bucket).map_or(0, |bound| {
             let from = lower_bound(bounds, bucket);
             let sub_bucket = ((value - from) * SUB_BUCKETS_U64).div_ceil(bound - from).saturating_sub(1);
-            usize::try_from(sub_bucket).expect("sub-bucket index is small")
+            sub_bucket.into_usize()
         });
         &self.sub_buckets[bucket * SUB_BUCKETS + sub_bucket]
     }
@@ -197,7 +198,7 @@ impl Snapshot {
 /// Returns the inclusive upper bound of a sub-bucket.
 pub(crate) fn sub_bucket_bound(bounds: &[u64], sub_bucket: usize) -> u64 {
     let from = lower_bound(bounds, sub_bucket / SUB_BUCKETS);
-    let parts = u64::try_from(sub_bucket % SUB_BUCKETS + 1).expect("sub-bucket index is small");
+    let parts = u64::from_usize(sub_bucket % SUB_BUCKETS + 1);
     from + (bounds[sub_bucket / SUB_BUCKETS] - from) * parts / SUB_BUCKETS_U64
 }
 

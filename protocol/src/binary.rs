@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use usize_cast::FromUsize;
 
 use crate::batch::crc::crc32c;
 use crate::ids::{
@@ -178,7 +179,7 @@ pub fn put_count(count: usize, out: &mut Vec<u8>) {
 
 /// Appends the count that [`Cursor::varint_count`] reads.
 pub fn put_varint_count(count: usize, out: &mut Vec<u8>) {
-    put_uvarint(u64::try_from(count).expect("a count fits in u64"), out);
+    put_uvarint(u64::from_usize(count), out);
 }
 
 /// Appends Kafka's unsigned varint: seven bits per byte, lowest first, with the top bit set in all but the last byte.

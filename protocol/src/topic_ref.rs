@@ -5,6 +5,7 @@
 use std::ops::Range;
 
 use bytes::Bytes;
+use usize_cast::IntoUsize;
 
 use crate::codec::{Reader, WireError};
 use crate::ids::TopicId;
@@ -41,7 +42,7 @@ impl Span {
     }
 
     pub(crate) fn range(self) -> Range<usize> {
-        let widen = |value: u32| usize::try_from(value).expect("usize has at least 32 bits");
+        let widen = |value: u32| value.into_usize();
         widen(self.start)..widen(self.end)
     }
 

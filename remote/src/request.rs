@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use usize_cast::FromUsize;
 
 use crate::key::ObjectKey;
 
@@ -29,7 +30,7 @@ pub struct Put {
 impl Put {
     /// Returns the total length of the object in bytes.
     pub fn length(&self) -> u64 {
-        self.parts.iter().map(|part| u64::try_from(part.len()).expect("usize fits u64")).sum()
+        self.parts.iter().map(|part| u64::from_usize(part.len())).sum()
     }
 }
 

@@ -23,6 +23,7 @@ use sakia_remote::wal::frozen::ObjectIdentity;
 use sakia_remote::wal::get::open_object;
 use sakia_remote::wal::index_set::IndexSet;
 use sakia_remote::wal::pack::{EnqueueResult, Packer, PackerConfig, ReadyRange};
+use usize_cast::{FromUsize, IntoUsize};
 
 const SEEDS: u64 = 200;
 const PARTITIONS: usize = 12;
@@ -67,7 +68,7 @@ fn run(seed: u64) {
             partitions[partition].end = next;
             partitions[partition].written.extend_from_slice(&bytes);
         }
-        let slots = usize::try_from(random.below(3)).unwrap().saturating_sub(1);
+        let slots = random.below(3).into_usize().saturating_sub(1);
         freeze(&mut packer, now, slots, &mut objects);
     }
     now += Duration::from_secs(1);
@@ -129,7 +130,7 @@ fn batch(base: i64, records: i64, random: &mut Random) -> Vec<u8> {
 
 fn freeze(packer: &mut Packer, now: Duration, slots: usize, objects: &mut Vec<FrozenObject>) {
     let Some(plan) = packer.freeze(now, slots) else { return };
-    let sequence = u64::try_from(objects.len()).unwrap();
+    let sequence = u64::from_usize(objects.len());
     let identity = ObjectIdentity {
         object_id: Uuid::from_bytes(u128::from(sequence).to_be_bytes()),
         bucket: 0,
@@ -152,7 +153,7 @@ fn check_follower(broker: i32, objects: &[FrozenObject], partitions: &[Partition
         let response = WalResponse { mode: ResponseMode::References, objects: vec![named], referenced, updates };
         let named = WalResponse::decode(&response.encode()).expect("valid").objects.remove(0);
         let stored = Bytes::from(object.put().parts.concat());
-        let fetched = stored.slice(..usize::try_from(named.get_end).unwrap());
+        let fetched = stored.slice(..named.get_end.into_usize());
         for slice in open_object(&named, &fetched).expect("valid") {
             // The downloaded range may include slices of partitions that this broker does not follow.
             let wanted = partitions.iter().find(|partition| partition.key == slice.header.key).unwrap();

@@ -5,6 +5,8 @@
 
 use std::fmt;
 
+use usize_cast::IntoUsize;
+
 use crate::HostResources;
 
 /// The lower bound of `memory.budget.bytes`.
@@ -82,7 +84,7 @@ impl fmt::Display for MemoryConfig {
 /// Returns a quarter of the memory, or on a small machine half of it up to 1 GiB. The rest is left for the state of
 /// partitions and connections, socket buffers, the page cache and other processes.
 pub(crate) fn default_budget(host: HostResources) -> usize {
-    let minimum = usize::try_from(BUDGET_BYTES_MIN).expect("a u32 fits in a usize");
+    let minimum = BUDGET_BYTES_MIN.into_usize();
     (host.memory_bytes / 4).max((host.memory_bytes / 2).clamp(minimum, 1 << 30))
 }
 

@@ -16,6 +16,7 @@ use std::collections::BTreeMap;
 use sakia_metadata::image::{BrokerImage, Configs, Image};
 use sakia_metadata::leader_ranking::LeaderRanking;
 use sakia_protocol::ids::{BrokerId, TopicId};
+use usize_cast::{FromUsize, IntoUsize};
 
 use crate::error::CommandError;
 
@@ -122,8 +123,8 @@ fn replica_sets(ring: &[Candidate], replication: usize) -> Vec<Vec<Candidate>> {
 }
 
 fn remainder(seed: u64, divisor: usize) -> usize {
-    let divisor = u64::try_from(divisor.max(1)).expect("the broker count fits in u64");
-    usize::try_from(seed % divisor).expect("the remainder is less than a usize")
+    let divisor = u64::from_usize(divisor.max(1));
+    (seed % divisor).into_usize()
 }
 
 #[cfg(test)]

@@ -19,6 +19,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use usize_cast::IntoUsize;
 
 use crate::executor::Core;
 use crate::file::OpenOptions;
@@ -36,7 +37,7 @@ impl OpId {
     }
     /// Returns the slot index. Indexes are small and dense, and no two in-flight operations share one.
     pub fn slot(self) -> usize {
-        usize::try_from(self.0 & 0xffff_ffff).expect("u32 fits in usize on supported platforms")
+        (self.0 & 0xffff_ffff).into_usize()
     }
     /// Returns the ID as an integer below 2^63.
     pub fn to_u64(self) -> u64 {

@@ -13,6 +13,7 @@ use std::path::Path;
 use std::rc::Rc;
 
 use bytes::Bytes;
+use usize_cast::FromUsize;
 
 use crate::driver::{Handle, InFlightGuard, Op, Outcome};
 use crate::executor::current;
@@ -83,7 +84,7 @@ impl File {
     /// Panics if the range overlaps another in-flight write.
     pub async fn write_range(&self, blocks: BlockLease, position: u64) -> io::Result<()> {
         assert!(position.is_multiple_of(BLOCK_U64), "write position {position} is not block-aligned");
-        let len = u64::try_from(blocks.len()).expect("length fits in u64");
+        let len = u64::from_usize(blocks.len());
         assert!(
             len > 0 && len.is_multiple_of(BLOCK_U64),
             "write length {len} is not a positive multiple of the block size"

@@ -4,6 +4,8 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use usize_cast::FromUsize;
+
 /// The default minimum interval between two messages with the same key.
 const DEFAULT_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -44,7 +46,7 @@ impl<K: Ord> LogRateLimiter<K> {
             }
         }
         let window = windows.entry(key).or_insert(Window { end: now, suppressed: 0 });
-        window.suppressed = window.suppressed.saturating_add(u64::try_from(count).unwrap_or(u64::MAX));
+        window.suppressed = window.suppressed.saturating_add(u64::from_usize(count));
         if now < window.end {
             return None;
         }

@@ -26,6 +26,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
+use usize_cast::{FromUsize, IntoUsize};
 
 use crate::limits::{FREE_REGIONS_MAX, MAPPED_BYTES_MIN};
 
@@ -127,7 +128,7 @@ fn allocation_size(len: usize) -> usize {
 }
 
 fn order_of(len: usize) -> usize {
-    usize::try_from((len / BLOCK).trailing_zeros()).expect("trailing zero count fits in usize")
+    (len / BLOCK).trailing_zeros().into_usize()
 }
 
 impl Pool {
@@ -491,8 +492,8 @@ impl BlockLease {
 
 /// Returns the distance of a file position from the start of its block.
 pub(crate) fn offset_in_block(position: u64) -> usize {
-    let block = u64::try_from(BLOCK).expect("block size fits in u64");
-    usize::try_from(position % block).expect("offset within a block fits in usize")
+    let block = u64::from_usize(BLOCK);
+    (position % block).into_usize()
 }
 
 /// Returns the size of the whole blocks that cover `len` bytes at a file position.

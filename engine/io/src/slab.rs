@@ -1,6 +1,8 @@
 //! A generational slab of in-flight operations. Freed slots are reused in LIFO order, so IDs depend only on the
 //! sequence of calls.
 
+use usize_cast::IntoUsize;
+
 use crate::driver::OpId;
 
 pub(crate) struct Slab<T> {
@@ -23,7 +25,7 @@ impl<T> Slab<T> {
             self.entries.push(Entry { generation: 0, value: None });
             u32::try_from(self.entries.len() - 1).expect("slot count fits in u32")
         });
-        let entry = &mut self.entries[usize::try_from(slot).expect("slot index fits in usize")];
+        let entry = &mut self.entries[slot.into_usize()];
         assert!(entry.value.is_none(), "free slot is occupied");
         entry.generation = entry.generation.wrapping_add(1);
         entry.value = Some(value);

@@ -27,6 +27,7 @@ use sakia_metrics::Counter;
 use sakia_protocol::api::{ApiKey, Request};
 use sakia_protocol::codec::{Encode, Reader, WireError, Writer, decode_exact};
 use sakia_protocol::header::{LENGTH_BYTES, RequestHeader, decode_response_header, encode_request};
+use usize_cast::FromUsize;
 
 use connection::PeerConnection;
 pub use connector::PeerConnector;
@@ -164,7 +165,7 @@ impl PeerClient {
         let header = RequestHeader { api_key: key, api_version: version, correlation_id, client_id };
         let frame = encode_request(&header, body).map_err(|error| self.malformed(error))?;
         if let Some(sent) = &self.sent_bytes {
-            sent.add(u64::try_from(frame.len()).unwrap_or(u64::MAX));
+            sent.add(u64::from_usize(frame.len()));
         }
         let response = self.exchange(correlation_id, vec![frame], limit).await?.freeze().slice(LENGTH_BYTES..);
         let mut reader = Reader::new(&response);

@@ -22,6 +22,7 @@ use std::time::Duration;
 
 use sakia_protocol::ids::{BrokerId, LeaderEpoch, Offset, OffsetDelta};
 use sakia_remote::ObjectReference;
+use usize_cast::FromUsize;
 
 use super::wal_index::IndexedSlice;
 
@@ -82,7 +83,7 @@ impl CompactObjects {
     pub(super) fn evict(&mut self, count: usize) {
         let count = count.min(self.entries.len());
         self.entries.drain(..count);
-        self.first += u64::try_from(count).expect("usize fits u64");
+        self.first += u64::from_usize(count);
     }
 
     /// Returns an entry number greater than `after` for an object, adding an entry if there is none.
@@ -95,7 +96,7 @@ impl CompactObjects {
         }
         self.newest = Some(object);
         let known = self.entries.iter().rev().take(NEWEST_OBJECTS).position(|known| known.sequence == object.sequence);
-        let known = known.map(|back| self.last() - u64::try_from(back).expect("usize fits u64"));
+        let known = known.map(|back| self.last() - u64::from_usize(back));
         if let Some(number) = known.filter(|number| *number > after) {
             return number;
         }
@@ -110,7 +111,7 @@ impl CompactObjects {
     }
 
     fn last(&self) -> u64 {
-        self.first + u64::try_from(self.entries.len()).expect("usize fits u64") - 1
+        self.first + u64::from_usize(self.entries.len()) - 1
     }
 
     /// Returns the reference for an entry number, or `None` if the entry was evicted.

@@ -16,6 +16,7 @@ use sakia_protocol::epoch_cache::EpochCache;
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, LeaderEpoch, Offset, TopicIdPartition};
 use sakia_remote::ObjectReference;
 use sakia_remote::wal::fetch_tags::{FetchPreference, FetchSequence};
+use usize_cast::IntoUsize;
 
 use super::leader::LeaderState;
 use super::limits::{IN_FLIGHT_BYTES_MAX, IN_FLIGHT_SLICES_MAX, REFERENCES_PER_RESPONSE_MAX};
@@ -252,7 +253,7 @@ fn is_in_flight_limit_reached(end: Offset, next: Offset, context: FetchPlanConte
     let mut bytes = 0;
     let mut count = 0;
     slices.into_iter().any(|slice| {
-        bytes += usize::try_from(slice.raw_length).expect("u32 fits in usize");
+        bytes += slice.raw_length.into_usize();
         count += 1;
         bytes >= IN_FLIGHT_BYTES_MAX || count >= IN_FLIGHT_SLICES_MAX
     })

@@ -334,10 +334,12 @@ impl LeaderState {
 
     /// Returns the status of an acks=all request whose records end at `end`.
     pub fn acks_all(&self, end: Offset) -> AcksAllStatus {
-        match self.high_watermark >= end {
-            false => AcksAllStatus::Waiting,
-            true if self.has_enough_replicas() => AcksAllStatus::Ready,
-            true => AcksAllStatus::NotEnoughReplicas,
+        if self.high_watermark < end {
+            AcksAllStatus::Waiting
+        } else if self.has_enough_replicas() {
+            AcksAllStatus::Ready
+        } else {
+            AcksAllStatus::NotEnoughReplicas
         }
     }
 

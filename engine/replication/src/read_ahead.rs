@@ -13,6 +13,7 @@
 
 use sakia_remote::ReferencedObject;
 use sakia_remote::key::SEQUENCED_BASE;
+use usize_cast::{FromUsize, IntoUsize};
 
 use super::limits::{READ_AHEAD_BYTES, READ_AHEAD_OBJECTS_MAX};
 
@@ -67,7 +68,7 @@ impl ReadAhead {
             *lowest = Some(lowest.map_or(first, |lowest: u64| lowest.min(first)));
         }
         let fitting = READ_AHEAD_BYTES.checked_div(self.object_bytes).unwrap_or(READ_AHEAD_OBJECTS_MAX);
-        let ahead = u64::try_from(fitting.clamp(1, READ_AHEAD_OBJECTS_MAX)).expect("usize fits u64");
+        let ahead = u64::from_usize(fitting.clamp(1, READ_AHEAD_OBJECTS_MAX));
         let before = self.limit;
         for (lowest, limit) in [(plain, &mut self.limit.plain), (sequenced, &mut self.limit.sequenced)] {
             if let Some(first) = lowest {
@@ -80,9 +81,7 @@ impl ReadAhead {
 
     /// Updates the object size estimate from the objects that were just referenced.
     pub fn on_referenced(&mut self, objects: &[ReferencedObject]) {
-        let length = |referenced: &ReferencedObject| {
-            usize::try_from(referenced.object.object_length).expect("u32 fits in usize")
-        };
+        let length = |referenced: &ReferencedObject| referenced.object.object_length.into_usize();
         let bytes: usize = objects.iter().map(length).sum();
         self.object_bytes = bytes.checked_div(objects.len()).unwrap_or(self.object_bytes);
     }

@@ -21,6 +21,7 @@ use sakia_protocol::ids::{
 };
 use sakia_remote::ObjectReference;
 use sakia_remote::wal::fetch_tags::{FetchPreference, FetchSequence};
+use usize_cast::IntoUsize;
 
 use super::fetch_plan::{CheckedFetch, LeaderLog, ReplicaFetch, check_fetch};
 use super::leader::{LeaderInit, LeaderState};
@@ -134,6 +135,6 @@ impl TestRng {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
         self.0 ^= self.0 << 17;
-        usize::try_from((self.0 >> 11) % u64::try_from(bound).expect("should fit in u64")).expect("should fit in usize")
+        ((self.0 >> 11) % u64::try_from(bound).expect("should fit in u64")).into_usize()
     }
 }

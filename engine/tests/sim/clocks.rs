@@ -4,6 +4,7 @@
 //! As in Kafka, session and lag timeouts shrink the ISR, but only offsets and epochs decide which records are kept.
 
 use sakia_io::sim::{Random, sample_seeds};
+use usize_cast::IntoUsize;
 
 use crate::scenario::{Endpoint, Fault, Step};
 use crate::scenario_builder::{Load, MinIsr, ScenarioBuilder};
@@ -27,7 +28,7 @@ fn leader_pause_beyond_session_timeout_loses_no_records() {
         let mut builder = ScenarioBuilder::new(3, MinIsr::Two).load(Load { writers: 2, ..Load::default() });
         for number in 0..3_u64 {
             let at = 500 + 2300 * number + random.within(0..300);
-            let pause = Fault::Pause(usize::try_from(number).expect("value fits the target type"));
+            let pause = Fault::Pause(number.into_usize());
             builder = builder.during(at..at + random.within(200..2200), &pause);
         }
         builder.run(seed);
@@ -55,7 +56,7 @@ fn clock_faults(random: &mut Random) -> ScenarioBuilder {
     }
     for number in 0..3_u64 {
         let at = 1000 + 2000 * number + random.within(0..500);
-        let dies = Fault::Kill(usize::try_from(number).expect("value fits the target type"));
+        let dies = Fault::Kill(number.into_usize());
         builder = builder.during(at..at + 800, &dies);
     }
     builder

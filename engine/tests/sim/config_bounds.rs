@@ -28,6 +28,7 @@ use sakia_protocol::messages::incremental_alter_configs::{
 };
 use sakia_protocol::messages::join_group::{JoinGroupRequest, JoinGroupRequestProtocol};
 use sakia_protocol::transaction::{TransactionVersion, TxnResult};
+use usize_cast::{FromUsize, IntoUsize};
 
 use crate::client::{ClientError, CoordinatorType, KafkaClient, REQUEST_TIMEOUT, check_error_code};
 use crate::cluster::{Cluster, ClusterSpec};
@@ -409,8 +410,8 @@ fn workload_reaches_compaction_retention_tiering_and_the_remote_wal() {
 #[test]
 fn every_numeric_key_works_at_both_bounds() {
     let cases = cases();
-    run_seeds(sample_seeds(1..=u64::try_from(cases.len()).expect("a usize fits in a u64")), |number| {
-        let case = &cases[usize::try_from(number - 1).expect("the number is that of a case")];
+    run_seeds(sample_seeds(1..=u64::from_usize(cases.len())), |number| {
+        let case = &cases[(number - 1).into_usize()];
         // The test harness shows this line if the case fails.
         eprintln!("case {number}: {} in {:?}", case.label, case.scope);
         let outcome = run_case(case);

@@ -13,6 +13,7 @@ use sakia_protocol::batch::scan;
 use sakia_protocol::ids::{BrokerEpoch, BrokerId};
 use sakia_remote::key::StreamId;
 use sakia_store::simulated::Availability;
+use usize_cast::{FromUsize, IntoUsize};
 
 use crate::client::KafkaClient;
 use crate::cluster::{Cluster, ClusterSpec, LOG_DIR, key_space};
@@ -68,7 +69,7 @@ fn restart_with_corrupt_log(seed: u64, min_insync: &'static str, corrupt: impl F
     let history = History::new();
     write(&cluster, &history, &tp, "w0");
     cluster.world.run_for(Duration::from_secs(3));
-    let corrupted = usize::try_from(seed % 2).expect("value fits the target type");
+    let corrupted = (seed % 2).into_usize();
     for number in [0, 1] {
         cluster.crash_broker(number, Crash::Kill);
     }
@@ -291,7 +292,7 @@ fn offsets_after_corruption(seed: u64, number: usize, byte: usize) -> Vec<i64> {
     let path = format!("{LOG_DIR}/__consumer_offsets-0/{:020}.log", 0);
     let log = disk.content(&path).expect("file or object should exist");
     let at = scan(&log).nth(number).expect("the log should have a batch for each group").position + byte;
-    let result = disk.corrupt(&path, u64::try_from(at).expect("value fits the target type"), &[log[at] ^ 0x55]);
+    let result = disk.corrupt(&path, u64::from_usize(at), &[log[at] ^ 0x55]);
     result.expect("the position should be inside the file");
     cluster.start_broker(0);
     let kafka = KafkaClient::new("asking", &cluster.hosts());

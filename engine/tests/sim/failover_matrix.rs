@@ -10,6 +10,7 @@ use sakia_io::sim::Random;
 use sakia_remote::ObjectKey;
 use sakia_remote::key::SEQUENCED_BASE;
 use sakia_store::SimulatedBucket;
+use usize_cast::IntoUsize;
 
 use crate::cluster::key_space;
 use crate::path_steps::PathStep;
@@ -59,7 +60,7 @@ struct Outcome {
 
 /// Runs the case that `seed` selects. Returns the trace hash.
 pub fn run(seed: u64) -> u64 {
-    let index = usize::try_from(seed / 4).expect("value fits the target type");
+    let index = (seed / 4).into_usize();
     let failures = FAILURES.len();
     let modes = ACK_MODES.len();
     let case = Case {

@@ -123,7 +123,7 @@ impl SessionConsumer {
         let peer = self.kafka.peer(1).expect("metadata should be available");
         let response = peer.call(&request, self.version, SECOND * 5).await.expect("request should succeed");
         self.session_id = response.session_id;
-        self.epoch = self.epoch + 1;
+        self.epoch += 1;
         response
     }
 

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use sakia_io::sim::Random;
 use sakia_protocol::transaction::TransactionVersion;
+use usize_cast::FromUsize;
 
 use crate::cluster::{ClusterSpec, TWO_BUCKETS};
 use crate::compaction_checker::TOMBSTONE_RETENTION;
@@ -345,8 +346,7 @@ fn random_object_ack_topic(brokers: usize, random: &mut Random) -> Topic {
     if random.ratio(1, 4) {
         configs.push(("remote.wal.compression.type", "zstd".to_owned()));
     }
-    let replicas = i16::try_from(random.within(1..u64::try_from(brokers).expect("value fits the target type") + 1))
-        .expect("value fits the target type");
+    let replicas = i16::try_from(random.within(1..u64::from_usize(brokers) + 1)).expect("value fits the target type");
     Topic { name: "in-objects".to_owned(), partitions: 2, replicas, configs }
 }
 

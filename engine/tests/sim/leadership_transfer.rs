@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use sakia_io::sim::{Random, sample_seeds};
 use sakia_protocol::api::error::ErrorCode;
+use usize_cast::IntoUsize;
 
 use crate::checks;
 use crate::client::KafkaClient;
@@ -25,7 +26,7 @@ pub fn rolling_restart(random: &mut Random) -> ScenarioBuilder {
     });
     for broker in 0..3 {
         let stops = 700 + 2400 * broker + random.within(0..400);
-        let number = usize::try_from(broker).expect("value fits the target type");
+        let number = broker.into_usize();
         builder = builder.during(stops..stops + random.within(100..900), &Fault::StopCleanly(number));
     }
     builder

@@ -17,6 +17,7 @@ use sakia_remote::wal::object::read_head;
 use sakia_store::SimulatedBucket;
 use sakia_store::simulated::Availability;
 use sakia_wal::combiner::LOCAL_BUCKET_TIMEOUT;
+use usize_cast::FromUsize;
 
 use crate::client::{KafkaClient, ProduceParams};
 use crate::cluster::{Cluster, ClusterSpec, TWO_BUCKETS, object_key};
@@ -539,7 +540,7 @@ fn missing_object_falls_back_only_for_its_records() {
     let sent = fixture.bytes_out() - bytes;
     assert!(sent > 0, "the object's records should be replicated directly");
     // The fallback covers the object's records, and at most those produced during the retries.
-    let object = u64::try_from(object.len()).expect("value fits the target type");
+    let object = u64::from_usize(object.len());
     assert!(sent < object * 16, "{sent} bytes were sent for an object of {object}");
     fixture.assert_uses_remote_wal();
     fixture.finish();

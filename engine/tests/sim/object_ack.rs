@@ -13,6 +13,7 @@ use sakia_remote::cost::Verb;
 use sakia_remote::key::SEQUENCED_BASE;
 use sakia_remote::wal::object_ack::seal::is_seal;
 use sakia_store::SimulatedBucket;
+use usize_cast::{FromUsize, IntoUsize};
 
 use crate::client::{KafkaClient, ProduceParams};
 use crate::cluster::{Cluster, ClusterSpec, TWO_BUCKETS};
@@ -239,7 +240,7 @@ fn alternating_leader_crashes(random: &mut Random) -> ScenarioBuilder {
         with_object_acks(2).load(Load { writers: 3, in_flight: 5, pause: ms(0)..ms(4), ..Load::default() });
     for number in 0..4 {
         let at = 600 + number * 1700 + random.within(0..300);
-        let broker = usize::try_from(number % 2).expect("value fits the target type");
+        let broker = (number % 2).into_usize();
         builder = builder.during(at..at + 800, &Fault::Kill(broker));
     }
     builder
@@ -637,10 +638,7 @@ fn garbage_collection_keeps_up_on_slow_bucket() {
     let written = cluster.metric("sakia_wal_objects_total", "");
     let left = count_sequenced_objects(&cluster);
     assert!(written > 1200, "{written} objects in 40 seconds");
-    assert!(
-        u64::try_from(left).expect("value fits the target type") * 3 < written,
-        "{left} of {written} objects are left"
-    );
+    assert!(u64::from_usize(left) * 3 < written, "{left} of {written} objects are left");
 }
 
 #[test]

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use sakia_engine::server::metrics::BrokerMetrics;
 use sakia_remote::cost::Verb;
+use usize_cast::FromUsize;
 
 use crate::checks;
 use crate::cluster::Node;
@@ -75,9 +76,7 @@ impl PathStep {
             Self::ReferenceSent => leader_metrics.replicas.references_out.value(),
             Self::GetSent => requests(follower, Verb::Get).sent,
             Self::Appended => followed.wal.bytes_in.value(),
-            Self::Committed => {
-                u64::try_from(run.history.with(tp, |known| known.committed.len())).expect("usize fits u64")
-            }
+            Self::Committed => u64::from_usize(run.history.with(tp, |known| known.committed.len())),
         }
     }
 }

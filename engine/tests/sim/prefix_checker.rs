@@ -32,6 +32,7 @@ use bytes::Bytes;
 use sakia_io::sim::Machine;
 use sakia_log::checkpoint::{HIGH_WATERMARK_FILE, OffsetCheckpoint, PARTITION_FILE};
 use sakia_protocol::batch::{BatchRecords, StoredBatch, for_each_record, scan};
+use usize_cast::FromUsize;
 
 use crate::cluster::LOG_DIR;
 use crate::history::{History, TopicPartition};
@@ -191,7 +192,7 @@ impl PrefixChecker {
         if !is_same_topic || known.last.is_empty() || self.may_have_lost_records(*broker, tp) {
             return;
         }
-        let length = u64::try_from(known.last.len()).expect("usize fits u64");
+        let length = u64::from_usize(known.last.len());
         let Some(log) = log.as_ref().filter(|log| log.segments.contains(&known.segment)) else { return };
         let found = log.content_from(&known.segment, known.position - length);
         assert!(
@@ -243,7 +244,7 @@ impl PrefixChecker {
                     seen.next
                 );
                 self.compare(replica, &seen.topic, &batch, history);
-                let end = u64::try_from(batch.position + batch.bytes.len()).expect("usize fits u64");
+                let end = u64::from_usize(batch.position + batch.bytes.len());
                 let last = Bytes::copy_from_slice(batch.bytes);
                 seen = Cursor { segment: name.clone(), position: position + end, next: Some(next), last, ..seen };
             }

@@ -25,6 +25,7 @@ use sakia_protocol::header::{RequestHeader, encode_request};
 use sakia_protocol::ids::{ProducerEpoch, ProducerId};
 use sakia_protocol::messages::produce::{PartitionProduceData, ProduceRequest, TopicProduceData};
 use tracing::{debug, info};
+use usize_cast::{FromUsize, IntoUsize};
 
 use crate::client::{ClientError, KafkaClient, ProduceParams};
 use crate::history::{Acks, History, TopicPartition, is_tombstone, record_key, writer_and_number};
@@ -135,8 +136,7 @@ async fn allocate_producer_id(kafka: &KafkaClient) -> (i64, i16) {
 
 impl Producer {
     fn generate_batches(&mut self) -> Vec<Batch> {
-        let count =
-            self.random.within(1..u64::try_from(self.workload.in_flight).expect("value fits the target type") + 1);
+        let count = self.random.within(1..u64::from_usize(self.workload.in_flight) + 1);
         let is_keyed = self.history.is_compacted(&self.workload.tp);
         let batches = (0..count).map(|_| {
             let records = self.random.within(self.workload.records.clone());
@@ -312,7 +312,7 @@ pub fn encode(mut builder: BatchBuilder, values: &[Bytes]) -> Bytes {
 
 /// Returns the text of a record with a length from `lengths`. One in five keyed records is a tombstone.
 pub fn random_value(writer: &str, number: u64, lengths: Range<u64>, is_keyed: bool, random: &mut Random) -> Bytes {
-    let len = usize::try_from(random.within(lengths)).expect("value fits the target type");
+    let len = random.within(lengths).into_usize();
     if !is_keyed {
         return value(writer, number, "", len);
     }
@@ -326,8 +326,7 @@ fn value(writer: &str, number: u64, operation: &str, len: usize) -> Bytes {
     let mut text = format!("{writer}:{number} {operation}");
     while text.len() < len {
         text.push(char::from(
-            b'a' + u8::try_from((number + u64::try_from(text.len()).expect("value fits the target type")) % 26)
-                .expect("value fits the target type"),
+            b'a' + u8::try_from((number + u64::from_usize(text.len())) % 26).expect("value fits the target type"),
         ));
     }
     Bytes::from(text.into_bytes())

@@ -23,6 +23,7 @@ use sakia_protocol::messages::delete_topics::DeleteTopicsRequest;
 use sakia_protocol::messages::fetch::{FetchPartition, FetchRequest, FetchResponse, FetchTopic};
 use sakia_protocol::messages::metadata::{MetadataRequest, MetadataRequestTopic};
 use sakia_protocol::messages::produce::{PartitionProduceData, ProduceRequest, TopicProduceData};
+use usize_cast::IntoUsize;
 
 use crate::client::KafkaClient;
 use crate::cluster::{Cluster, ClusterSpec};
@@ -443,7 +444,7 @@ fn remote_fetch_quota_caps_the_downloads_of_one_client_only() {
     cluster.stop_clients(&fixture.history);
     cluster.world.run_for(2 * SECOND);
     let local_start = fixture.offset(EARLIEST_LOCAL);
-    let downloaded = |label| usize::try_from(cluster.metric("kafka_server_remote_fetch_bytes_total", label)).unwrap();
+    let downloaded = |label| cluster.metric("kafka_server_remote_fetch_bytes_total", label).into_usize();
     let bytes = run(cluster, async move |hosts| {
         set_quota(&hosts, APP, "remote_fetch_byte_rate", Some(RATE.into())).await;
         let readers = [("app", 0), ("app", local_start / 3), ("other", local_start * 2 / 3), ("app", local_start)];
@@ -453,5 +454,5 @@ fn remote_fetch_quota_caps_the_downloads_of_one_client_only() {
     assert!(bytes.iter().all(|bytes| *bytes > 0), "{bytes:?}");
     assert!(downloaded("client_id=\"other\"") > downloaded("client_id=\"app\""));
     let total = cluster.metric("sakia_principal_tiered_bytes_total", "User:ANONYMOUS");
-    assert_eq!(usize::try_from(total).unwrap(), downloaded("User:ANONYMOUS"));
+    assert_eq!(total.into_usize(), downloaded("User:ANONYMOUS"));
 }

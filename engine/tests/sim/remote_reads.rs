@@ -13,6 +13,7 @@ use sakia_remote::ObjectKey;
 use sakia_remote::cost::Verb;
 use sakia_store::simulated::Availability;
 use sakia_store::{ObjectStore, SimulatedStore};
+use usize_cast::FromUsize;
 
 use crate::checks;
 use crate::client::KafkaClient;
@@ -70,9 +71,7 @@ fn remote_read_throughput_is_close_to_plain_gets() {
         let base = key.as_str().rsplit('/').nth(1).and_then(|dir| dir.get(..20)?.parse().ok());
         key.as_str().ends_with("/000000") && base.is_some_and(|base: i64| base < end)
     };
-    let length = |key: &ObjectKey| {
-        tier.object(key).map_or(0, |object| u64::try_from(object.len()).expect("value fits the target type"))
-    };
+    let length = |key: &ObjectKey| tier.object(key).map_or(0, |object| u64::from_usize(object.len()));
     let objects: Vec<_> = tier.keys().into_iter().filter(is_cold).map(|key| (key.clone(), length(&key))).collect();
     let count = objects.len();
     let world = &fixture.cluster.world;

@@ -6,6 +6,7 @@
 //! test reads these two variables. `SAKIA_SIM_SEED` replays a single seed with logging enabled.
 
 use sakia_io::sim::{env_u64, run_seeds, sample_seeds};
+use usize_cast::FromUsize;
 
 use crate::{failover_matrix, scenario};
 
@@ -19,7 +20,7 @@ const REGRESSION_SEEDS: &[u64] = &[1, 4, 6, 773, 100_290, 101_653];
 /// Returns all `cases` in the long tier. The gate runs one of them, which it selects like a seed.
 pub fn sample_cases<T>(cases: impl IntoIterator<Item = T>) -> impl Iterator<Item = T> {
     let cases = Vec::from_iter(cases);
-    let selected = sample_seeds(1..=u64::try_from(cases.len()).expect("a usize fits in a u64"));
+    let selected = sample_seeds(1..=u64::from_usize(cases.len()));
     (1..).zip(cases).filter(move |(number, _)| selected.contains(number)).map(|(_, case)| case)
 }
 

@@ -9,6 +9,7 @@ use sakia_io::sleep;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::messages::describe_placement::{DescribePlacementRequest, PlacedPartition};
 use sakia_protocol::messages::move_partition::{MovePartitionRequest, MovePartitionResponse};
+use usize_cast::FromUsize;
 
 use crate::checks;
 use crate::client::KafkaClient;
@@ -214,10 +215,7 @@ fn balancer_evens_out_hot_partitions_that_share_a_shard() {
         let moved = hot.iter().filter(|tp| shard_of(&cluster, 0, tp) == 1).count();
         let expected = if is_enabled { 2 } else { 0 };
         assert_eq!((hot.len(), moved), (4, expected));
-        assert_eq!(
-            cluster.metric("sakia_shard_moves_total", "moved"),
-            u64::try_from(expected).expect("value is small")
-        );
+        assert_eq!(cluster.metric("sakia_shard_moves_total", "moved"), u64::from_usize(expected));
         checks::finish(&mut cluster, &history, &[]);
     }
 }

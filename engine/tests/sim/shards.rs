@@ -7,6 +7,7 @@ use bytes::Bytes;
 use sakia_io::sim::Crash;
 use sakia_protocol::batch::{BatchBuilder, Compression};
 use sakia_remote::cost::Verb;
+use usize_cast::FromUsize;
 
 use crate::client::{KafkaClient, ProduceParams};
 use crate::cluster::{Cluster, ClusterSpec};
@@ -104,7 +105,7 @@ fn metrics_attribute_traffic_to_the_shard_of_the_connection_and_memory_to_the_ow
         assert_eq!(shards.len(), 1, "{values:?}");
         shards[0]
     };
-    let written_bytes = REQUESTS * u64::try_from(VALUE_BYTES).unwrap();
+    let written_bytes = REQUESTS * u64::from_usize(VALUE_BYTES);
     let receiver = only_shard(by_shard("received_bytes_total", ""), written_bytes);
     let owner = only_shard(by_shard("memory_bytes", ",pool=\"tail\""), 1);
     // The broker also leads one partition of the WAL metadata topic, which is placed on another shard.

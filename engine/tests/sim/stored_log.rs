@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::{Buf, Bytes};
 use sakia_io::sim::Machine;
 use sakia_log::checkpoint::{PARTITION_FILE, decode_topic_id};
+use usize_cast::IntoUsize;
 
 const RECORD_HEADER_BYTES: usize = 33;
 
@@ -99,7 +100,7 @@ impl StoredLog<'_> {
         let file = self.swaps.get(segment).map_or(segment, String::as_str);
         let mut content =
             self.machine.disk().content_from(format!("{}/{file}", self.dir), position).unwrap_or_default();
-        let from = usize::try_from(position).expect("a segment is below 2 GiB");
+        let from = position.into_usize();
         for entry in self.entries.iter().filter(|entry| entry.segment == segment) {
             let Some(batches) = entry.batches.get(from.saturating_sub(entry.position)..) else { continue };
             let start = entry.position.saturating_sub(from);
@@ -121,7 +122,7 @@ fn records(mut file: Bytes) -> Vec<(u64, u64, Bytes)> {
     while let Some(mut header) = file.get(8..RECORD_HEADER_BYTES) {
         let crc = header.get_u32();
         let _version = header.get_u8();
-        let end = RECORD_HEADER_BYTES + usize::try_from(header.get_u32()).expect("u32 fits in usize");
+        let end = RECORD_HEADER_BYTES + header.get_u32().into_usize();
         let sequence = header.get_u64();
         let first_live = header.get_u64();
         if file.get(12..end).is_none_or(|checked| crc32c::crc32c(checked) != crc) {
@@ -133,7 +134,7 @@ fn records(mut file: Bytes) -> Vec<(u64, u64, Bytes)> {
 }
 
 fn decode_entry(journal: &str, sequence: u64, body: &mut Bytes) -> (String, Entry) {
-    let length = |length: u32| usize::try_from(length).expect("u32 fits in usize");
+    let length = |length: u32| length.into_usize();
     let topic_id = body.split_to(16);
     let partition = body.get_i32();
     let segment = format!("{:020}.log", body.get_i64());

@@ -20,6 +20,7 @@ use sakia_remote::tiered::event::{PartitionDeleteState, decode};
 use sakia_remote::tiered::{RemoteLogEvent, TIER_METADATA_TOPIC};
 use sakia_store::simulated::Availability;
 use sakia_tiered::SegmentCatalog;
+use usize_cast::FromUsize;
 
 use crate::client::{ClientError, KafkaClient};
 use crate::cluster::{Cluster, ClusterSpec, LOG_DIR};
@@ -268,7 +269,7 @@ impl Fixture {
             let (objects, bytes) = segments.entry(segment.to_owned()).or_default();
             if object != "contents" {
                 let length = self.cluster.tier.object(&key).map_or(0, |object| object.len());
-                *bytes += u64::try_from(length).expect("usize fits u64");
+                *bytes += u64::from_usize(length);
             }
             objects.push(object.to_owned());
         }
@@ -279,7 +280,7 @@ impl Fixture {
         }
         let known =
             |name: &str| self.cluster.metric(&format!("kafka_server_brokertopicmetrics_remotelog{name}"), "cold");
-        assert_eq!(u64::try_from(segments.len()).expect("value fits the target type"), known("metadatacount"));
+        assert_eq!(u64::from_usize(segments.len()), known("metadatacount"));
         assert_eq!(segments.values().map(|(_, bytes)| bytes).sum::<u64>(), known("sizebytes"));
     }
 
@@ -936,10 +937,7 @@ fn empty_broker_leads_from_tiered_storage_and_remaining_wal() {
         fixture.cluster.world.run_for(10 * SECOND);
         let written = fixture.cluster.metric("sakia_wal_objects_total", "");
         let kept = count_sequenced_objects(&fixture.cluster);
-        assert!(
-            u64::try_from(kept).expect("value fits the target type") * 2 < written,
-            "seed {seed}: {kept} of {written} objects are left"
-        );
+        assert!(u64::from_usize(kept) * 2 < written, "seed {seed}: {kept} of {written} objects are left");
         let gone = checks::leader_of(&fixture.cluster, &fixture.tp);
         fixture.cluster.crash_broker(gone, Crash::PowerLoss);
         fixture.wait_for_more(seed);
@@ -986,10 +984,7 @@ fn quiet_topic_does_not_block_wal_collection_of_busy_topic() {
     fixture.cluster.world.run_for(30 * SECOND);
     let written = fixture.cluster.metric("sakia_wal_objects_total", "");
     let kept = count_sequenced_objects(&fixture.cluster);
-    assert!(
-        u64::try_from(kept).expect("value fits the target type") * 3 < written,
-        "{kept} of {written} objects are left"
-    );
+    assert!(u64::from_usize(kept) * 3 < written, "{kept} of {written} objects are left");
     assert_eq!(
         fixture.offset_of(&("quiet".to_owned(), 0), LATEST_TIERED),
         0,

@@ -26,6 +26,7 @@ use sakia_remote::tiered::{
     CopiedSizes, RemoteLogEvent, RemoteSegmentMetadata, SegmentManifest, SegmentState, SegmentUpdate,
     TIER_METADATA_TOPIC, TieredKeySpace,
 };
+use usize_cast::FromUsize;
 
 use crate::checks;
 use crate::client::{KafkaClient, check_error_code};
@@ -254,7 +255,7 @@ fn read_committed_filters_aborted_records_in_tiered_storage() {
     assert_eq!(log.committed.len() - offsets_below(&log.committed, plain), 500);
     assert_eq!(read_from(0, READ_COMMITTED), log.committed);
     let gets = fixture.cluster.tier.ledger().since(&before).attempts(Verb::Get);
-    let most = 2 * u64::try_from(segments).expect("value fits the target type");
+    let most = 2 * u64::from_usize(segments);
     assert!(
         gets <= most,
         "{gets} GETs for {segments} segments; expected at most one for the records and one for the index of each"

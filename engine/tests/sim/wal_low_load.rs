@@ -13,6 +13,7 @@ use sakia_protocol::batch::{BatchBuilder, Compression};
 use sakia_protocol::messages::produce::{PartitionProduceData, ProduceRequest, TopicProduceData};
 use sakia_remote::cost::{Prices, S3_EXPRESS_ONE_ZONE, Verb};
 use sakia_store::simulated::Availability;
+use usize_cast::IntoUsize;
 
 use crate::client::{KafkaClient, check_error_code};
 use crate::cluster::{Cluster, ClusterSpec};
@@ -165,7 +166,7 @@ async fn produce(kafka: &KafkaClient, batch_bytes: u32) {
     const BATCH_OVERHEAD: u32 = 70;
     let topic = kafka.topic(TOPIC).expect("metadata should be available");
     let leader = topic.partitions[0].leader;
-    let value = Bytes::from(vec![7; usize::try_from(batch_bytes - BATCH_OVERHEAD).expect("u32 fits in usize")]);
+    let value = Bytes::from(vec![7; (batch_bytes - BATCH_OVERHEAD).into_usize()]);
     let records = producer::encode(BatchBuilder::new(Compression::None), &[value]);
     let led = (0..).zip(&topic.partitions).filter(|(_, view)| view.leader == leader);
     let partition_data = led.map(|(index, _)| PartitionProduceData { index, records: Some(records.clone()) }).collect();

@@ -23,6 +23,7 @@ use sakia_remote::{ObjectKey, StoreError};
 use sakia_store::ObjectStore;
 use sakia_store::pages::list_all;
 use tracing::{info, warn};
+use usize_cast::IntoUsize;
 
 use crate::error::TieringError;
 use crate::leader_task::LeaderTask;
@@ -154,7 +155,7 @@ async fn upload_parts(task: &LeaderTask, segment: &RemoteSegmentMetadata) -> Res
         has_transactions |= is_transactional;
         let key = service.key_space().part(&state.key(), segment, parts.len());
         objects.insert(key.clone(), u64::from(part.length));
-        service.copy_quota.record(usize::try_from(part.length).expect("u32 fits in usize"), now().as_duration());
+        service.copy_quota.record(part.length.into_usize(), now().as_duration());
         put_with_retry(&*service.store, key, chunks).await?;
         parts.push(part);
         offset = next;

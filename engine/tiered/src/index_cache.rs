@@ -26,6 +26,7 @@ use sakia_io::{TaskPriority, fs, spawn};
 use sakia_protocol::ids::{PartitionIndex, TopicIdPartition, Uuid};
 use sakia_remote::tiered::SegmentManifest;
 use tracing::{debug, warn};
+use usize_cast::FromUsize;
 
 use crate::lru::LruOrder;
 use crate::segment_catalog::MAX_UUID;
@@ -106,7 +107,7 @@ impl RemoteIndexCache {
     pub fn insert(self: &Rc<Self>, key: TopicIdPartition, id: Uuid, object: &[u8]) {
         let name = (key, id);
         let file = [id.as_bytes().as_slice(), object].concat();
-        self.entries.borrow_mut().insert(name, u64::try_from(file.len()).expect("usize fits in u64"));
+        self.entries.borrow_mut().insert(name, u64::from_usize(file.len()));
         self.evict();
         if !self.contains(name) {
             return;

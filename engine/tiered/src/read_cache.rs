@@ -28,6 +28,7 @@ use sakia_replica::partition::messages::RemoteClient;
 use sakia_replica::shard::metrics::RemoteReadMetrics;
 use sakia_store::ObjectStore;
 use tracing::warn;
+use usize_cast::{FromUsize, IntoUsize};
 
 use crate::cost_attribution::CostAttribution;
 use crate::index_cache::RemoteIndexCache;
@@ -304,7 +305,7 @@ impl RemoteReadCache {
     fn manifest_download(&self, key: &TopicIdPartition, remote: &RemoteSegment, attribution: &Attribution) -> Download {
         let cache_key = (remote.metadata.id, SegmentObject::Manifest);
         let object = self.key_space().manifest(key, &remote.metadata);
-        let length = usize::try_from(remote.manifest_length).expect("u32 fits in usize");
+        let length = remote.manifest_length.into_usize();
         Download { key: *key, cache_key, object, length, crc32c: None, attribution: attribution.clone() }
     }
 
@@ -316,7 +317,7 @@ impl RemoteReadCache {
         let cache_key = (remote.metadata.id, SegmentObject::Part(number));
         let part = manifest.parts[number];
         let object = self.key_space().part(key, &remote.metadata, number);
-        let length = usize::try_from(part.length).expect("u32 fits in usize");
+        let length = part.length.into_usize();
         Download { key: *key, cache_key, object, length, crc32c: Some(part.crc32c), attribution: attribution.clone() }
     }
 
@@ -478,7 +479,7 @@ impl RemoteReadCache {
             costs.record_request(client, topic);
         }
         let sent_at = now();
-        let length = u64::try_from(download.length).expect("usize fits in u64");
+        let length = u64::from_usize(download.length);
         let response = self.store.get(&download.object, 0..length).await;
         let latency = now() - sent_at;
         let read = match response {

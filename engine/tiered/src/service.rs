@@ -26,6 +26,7 @@ use sakia_replica::partition::remote_reader::{
 use sakia_replica::partition::{LocalReplica, Partition};
 use sakia_replica::replica_manager::{PARTITIONS_PER_YIELD, ReplicaListener, ReplicaManager};
 use sakia_store::ObjectStore;
+use usize_cast::FromUsize;
 
 use crate::index_cache::RemoteIndexCache;
 use crate::leader_task::LeaderTask;
@@ -253,7 +254,7 @@ impl TieredStorage {
 
 /// Returns one shard's share of the index cache and of the concurrent copies.
 fn limits_per_shard(config: &TieredStorageConfig, shards: usize) -> (u64, usize) {
-    let index_bytes = config.index_cache_bytes / u64::try_from(shards).expect("usize fits in u64");
+    let index_bytes = config.index_cache_bytes / u64::from_usize(shards);
     (index_bytes, config.max_concurrent_copies.div_ceil(shards))
 }
 

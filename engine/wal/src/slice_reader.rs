@@ -17,6 +17,7 @@ use sakia_remote::wal::object::SliceHeader;
 use sakia_remote::wal::object_ack::epoch_scan::WalGap;
 use sakia_remote::wal::scan::LocatedSlice;
 use sakia_replica::partition::{APPEND_RETRY_INTERVAL, Partition, ReplicationError, append_recovered};
+use usize_cast::FromUsize;
 
 use crate::messages::{CombinerMessage, SliceReadError};
 use crate::recovery::WalReadError;
@@ -146,7 +147,7 @@ async fn append_slice(
     header: &SliceHeader,
     check: &impl Fn() -> Result<(), WalRecoveryError>,
 ) -> Result<(), WalRecoveryError> {
-    partition.metrics().wal.bytes_in.add(u64::try_from(bytes.len()).unwrap_or(u64::MAX));
+    partition.metrics().wal.bytes_in.add(u64::from_usize(bytes.len()));
     loop {
         check()?;
         if partition.log().log_end_offset() >= header.next {

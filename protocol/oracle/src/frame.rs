@@ -6,6 +6,7 @@
 
 use bytes::Bytes;
 use sakia_codegen::schema::{Api, Field, Fixed, Struct, Type};
+use usize_cast::IntoUsize;
 
 use crate::Side;
 use crate::random::Random;
@@ -155,7 +156,7 @@ impl Builder<'_> {
         }
         uvarint(chosen.len(), out);
         for (tag, value) in chosen {
-            uvarint(usize::try_from(tag).expect("tags are small"), out);
+            uvarint(tag.into_usize(), out);
             uvarint(value.len(), out);
             out.extend(value);
         }

@@ -1,5 +1,7 @@
 //! A seeded pseudorandom number generator (SplitMix64).
 
+use usize_cast::{FromUsize, IntoUsize};
+
 /// A deterministic generator: the same seed always produces the same sequence.
 #[derive(Clone, Debug)]
 pub struct Random(u64);
@@ -21,8 +23,8 @@ impl Random {
 
     /// Returns a random number in `0..end`.
     pub fn below(&mut self, end: usize) -> usize {
-        let end = u64::try_from(end).expect("usize fits in 64 bits");
-        usize::try_from(self.bits() % end).expect("remainder is less than a usize")
+        let end = u64::from_usize(end);
+        (self.bits() % end).into_usize()
     }
 
     /// Returns `true` with a probability of `1 / times`.

@@ -143,6 +143,7 @@ pub(super) fn compress_stream(
 mod tests {
     use super::super::compression::{Compression, DecompressError, compress, decompress};
     use super::*;
+    use usize_cast::FromUsize;
 
     /// The header size of a frame written by `compress`.
     const HEADER_LEN: usize = 7;
@@ -162,7 +163,7 @@ mod tests {
                 .block_size(size)
                 .block_checksums(true)
                 .content_checksum(true)
-                .content_size(Some(u64::try_from(input.len()).unwrap()));
+                .content_size(Some(u64::from_usize(input.len())));
             let packed = frame(info, &input);
             assert_eq!(decompress(Compression::Lz4, &packed, input.len()).unwrap(), input);
         }

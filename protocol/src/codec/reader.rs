@@ -7,6 +7,7 @@ use std::borrow::Cow;
 use std::str;
 
 use bytes::Bytes;
+use usize_cast::IntoUsize;
 
 use super::{Decode, Form, LIST_RESERVE_MAX, STRING_BYTES_MAX, WireError};
 use crate::ids::Uuid;
@@ -226,7 +227,7 @@ impl<'a> Reader<'a> {
 
     fn string_length(&mut self) -> Result<Option<usize>, WireError> {
         let len = match self.form {
-            Form::Compact => self.length()?.map(widen),
+            Form::Compact => self.length()?.map(u32::into_usize),
             Form::Plain => match self.i16()? {
                 -1 => None,
                 value => Some(usize::try_from(value).map_err(|_| WireError::NegativeLength(i32::from(value)))?),
@@ -293,7 +294,7 @@ impl<'a> Reader<'a> {
     pub fn nullable_bytes(&mut self) -> Result<Option<Bytes>, WireError> {
         match self.length()? {
             None => Ok(None),
-            Some(len) => self.slice(widen(len)).map(Some),
+            Some(len) => self.slice(len.into_usize()).map(Some),
         }
     }
 
@@ -312,8 +313,10 @@ impl<'a> Reader<'a> {
     /// [`WireError`] if the count is truncated or invalid.
     pub fn nullable_count(&mut self, size_min: usize) -> Result<Option<usize>, WireError> {
         match self.length()? {
-            Some(count) if widen(count) > self.remaining() / size_min.max(1) => Err(WireError::CountAboveFrame(count)),
-            count => Ok(count.map(widen)),
+            Some(count) if count.into_usize() > self.remaining() / size_min.max(1) => {
+                Err(WireError::CountAboveFrame(count))
+            }
+            count => Ok(count.map(u32::into_usize)),
         }
     }
 
@@ -382,7 +385,7 @@ impl<'a> Reader<'a> {
                 return Err(WireError::TagOrder(tag));
             }
             previous_tag = Some(tag);
-            let size = widen(self.uvarint()?);
+            let size = self.uvarint()?.into_usize();
             let start = self.advance(size)?;
             let mut inner = Self { position: start, end: start + size, ..*self };
             if field(tag, &mut inner)? == Tagged::Known && inner.remaining() > 0 {
@@ -400,8 +403,4 @@ impl<'a> Reader<'a> {
     pub fn skip_tagged(&mut self) -> Result<(), WireError> {
         self.tagged(|_, _| Ok(Tagged::Unknown))
     }
-}
-
-fn widen(value: u32) -> usize {
-    usize::try_from(value).expect("usize has at least 32 bits on the supported platforms")
 }

@@ -15,6 +15,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use sakia_protocol::ids::BrokerId;
+use usize_cast::FromUsize;
 
 use super::{GIB, MONTH_SECONDS, Prices, to_f64};
 use crate::wal::pack::PlannedSlice;
@@ -75,7 +76,7 @@ impl LoadSample {
     /// Describes `bytes` of one partition that were appended at `at`. `interval` is the length of a window.
     pub fn new(bytes: usize, followers: usize, cross_zone_followers: usize, interval: Duration, at: Duration) -> Self {
         let window = window_number(interval, at);
-        let times = |count: usize| u64::try_from(bytes * count).expect("usize fits u64");
+        let times = |count: usize| u64::from_usize(bytes * count);
         Self {
             period: window / u64::from(PERIOD_WINDOWS),
             windows: 1 << (window % u64::from(PERIOD_WINDOWS)),
@@ -232,7 +233,7 @@ impl AdaptivePolicy {
         let AdaptiveConfig { interval, upload_bytes, ref prices, .. } = self.config;
         let bytes = to_f64(sample.bytes);
         let follower_bytes = to_f64(sample.follower_bytes);
-        let full_objects = bytes / to_f64(u64::try_from(upload_bytes).expect("usize fits u64"));
+        let full_objects = bytes / to_f64(u64::from_usize(upload_bytes));
         let mut objects = f64::from(sample.windows.count_ones()).max(full_objects);
         if put_interval > interval {
             objects = objects.min((interval * PERIOD_WINDOWS).div_duration_f64(put_interval));
@@ -260,12 +261,12 @@ impl AdaptiveConfig {
             end += slice.raw_length;
             let Some(followers) = slice.cross_zone_followers else { continue };
             bytes += slice.raw_length;
-            cross_zone_bytes += slice.raw_length * u64::try_from(followers).expect("usize fits u64");
+            cross_zone_bytes += slice.raw_length * u64::from_usize(followers);
             read_bytes.extend(slice.followers.iter().map(|follower| (*follower, bytes)));
         }
         let usage = BucketUsage {
             puts: if bytes == end { 1.0 } else { 0.0 },
-            gets: to_f64(u64::try_from(read_bytes.len()).expect("usize fits u64")),
+            gets: to_f64(u64::from_usize(read_bytes.len())),
             written_bytes: to_f64(bytes),
             read_bytes: to_f64(read_bytes.values().sum()),
         };
@@ -365,7 +366,7 @@ mod tests {
         for (bytes, is_uploading, switches) in
             [(95_000, false, 0), (110_000, true, 1), (95_000, true, 1), (80_000, false, 2), (95_000, false, 2)]
         {
-            broker.run(5000, INTERVAL, bytes, u64::try_from(bytes).unwrap());
+            broker.run(5000, INTERVAL, bytes, u64::from_usize(bytes));
             assert_eq!((broker.is_uploading(), broker.switches.len()), (is_uploading, switches), "{bytes}");
         }
     }

@@ -16,6 +16,8 @@ pub mod request_metrics;
 use std::borrow::Cow;
 use std::time::Duration;
 
+use usize_cast::FromUsize;
+
 pub use price_list::{S3_EXPRESS_ONE_ZONE, S3_STANDARD};
 pub use request_metrics::{Purpose, StatusClass, StoreCounts, StoreMetrics, Verb};
 
@@ -344,7 +346,7 @@ pub fn to_nanodollars(dollars: f64) -> u64 {
 }
 
 fn size_to_f64(size: usize) -> f64 {
-    to_f64(u64::try_from(size).expect("usize fits u64"))
+    to_f64(u64::from_usize(size))
 }
 
 fn to_f64(value: u64) -> f64 {

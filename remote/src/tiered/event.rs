@@ -24,6 +24,7 @@ use sakia_protocol::binary::{self, Cursor, binary_struct};
 use sakia_protocol::codec::{Form, Reader, WireError, Writer};
 use sakia_protocol::ids::{BrokerId, LeaderEpoch, Offset, PartitionIndex, TopicIdPartition, Uuid};
 use sakia_protocol::messages::produce::{PartitionProduceData, ProduceRequest, TopicProduceData};
+use usize_cast::IntoUsize;
 
 use super::TIER_METADATA_TOPIC;
 use crate::wal::object_ack::stream_checkpoint::are_epochs_increasing;
@@ -167,7 +168,7 @@ impl PartitionDeleteState {
 pub fn metadata_partition_for(key: &TopicIdPartition, partitions: usize) -> PartitionIndex {
     let sum = crc32c::crc32c(key.topic_id.as_bytes());
     let sum = crc32c::crc32c_append(sum, &key.partition.get().to_be_bytes());
-    let number = usize::try_from(sum).expect("32 bits fit") % partitions.max(1);
+    let number = sum.into_usize() % partitions.max(1);
     PartitionIndex::new(i32::try_from(number).expect("a partition index fits in i32"))
 }
 

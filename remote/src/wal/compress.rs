@@ -11,6 +11,7 @@ use std::borrow::Cow;
 
 use bytes::Bytes;
 use sakia_protocol::batch::{Compression, DecompressError, compress, decompress};
+use usize_cast::IntoUsize;
 
 use crate::limits::{COMPRESSED_BYTES_MIN, OBJECT_BYTES_MAX};
 use crate::wal::batches;
@@ -71,7 +72,7 @@ pub fn decompress_slice(header: &SliceHeader, stored: Bytes) -> Result<Bytes, De
     if header.codec == Compression::None {
         return Ok(stored);
     }
-    let length = usize::try_from(header.raw_length).expect("u32 fits usize");
+    let length = header.raw_length.into_usize();
     let raw = decompress(header.codec, &stored, length)?;
     if raw.len() == length {
         Ok(raw.into())
@@ -144,7 +145,7 @@ mod tests {
     fn rejects_slice_with_wrong_decompressed_length() {
         let (object, _) = object(Compression::Lz4);
         let header = object.slices()[0].header;
-        let to_index = |at: u64| usize::try_from(at).unwrap();
+        let to_index = |at: u64| at.into_usize();
         let stored = joined(&object).slice(to_index(header.start)..to_index(header.end));
         for raw_length in [header.raw_length - 1, header.raw_length + 1] {
             let header = SliceHeader { raw_length, ..header };

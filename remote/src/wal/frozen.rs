@@ -5,6 +5,7 @@
 
 use bytes::Bytes;
 use sakia_protocol::ids::{BrokerId, MetadataIndex};
+use usize_cast::FromUsize;
 
 use crate::key::{KeySpace, ObjectKey, StreamId};
 use crate::request::{CreateOnly, Put};
@@ -68,7 +69,7 @@ impl FrozenObject {
         let prelude = read_prelude(&head).expect("a newly encoded head is valid");
         let mut parts = vec![head];
         parts.extend(plan.slices.into_iter().flat_map(|slice| slice.parts));
-        let length: u64 = parts.iter().map(|part| u64::try_from(part.len()).expect("usize fits u64")).sum();
+        let length: u64 = parts.iter().map(|part| u64::from_usize(part.len())).sum();
         assert_eq!(length, prelude.object_length, "the total length of the parts must match the prelude");
         let reference = ObjectReference {
             bucket: identity.bucket,

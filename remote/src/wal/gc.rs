@@ -16,6 +16,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use sakia_protocol::ids::BrokerId;
+use usize_cast::FromUsize;
 
 use crate::key::{KeySpace, ObjectKey, StreamId};
 use crate::limits::{AGE_MARKS_MAX, DELETE_KEYS_MAX};
@@ -78,7 +79,7 @@ impl GcPlanner {
         if now_ms.saturating_sub(mark.newest_ms) <= self.retention_ms {
             return None;
         }
-        let bound = u64::try_from(DELETE_KEYS_MAX).expect("limit should fit in u64");
+        let bound = u64::from_usize(DELETE_KEYS_MAX);
         let through = mark.sequences.end.min(mark.sequences.start + bound);
         let keys = (mark.sequences.start..through).map(|sequence| self.space.wal_object(self.stream, sequence));
         Some(Deletion { keys: keys.collect(), stream: self.stream, through })

@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use sakia_protocol::batch::{Compression, crc};
 use sakia_protocol::ids::{LeaderEpoch, Offset, TopicIdPartition};
+use usize_cast::IntoUsize;
 
 use crate::wal::batches;
 use crate::wal::compress::decompress_slice;
@@ -197,8 +198,8 @@ fn check_identity(reference: &ObjectReference, head: &HeadView<'_>) -> Result<()
 }
 
 fn extract_slice(index: usize, header: SliceHeader, bytes: &Bytes) -> Result<SliceBytes, GetError> {
-    let start = usize::try_from(header.start).expect("the slice lies within the downloaded bytes");
-    let end = usize::try_from(header.end).expect("the slice lies within the downloaded bytes");
+    let start = header.start.into_usize();
+    let end = header.end.into_usize();
     check_slice(index, header, bytes.slice(start..end))
 }
 

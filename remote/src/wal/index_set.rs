@@ -98,6 +98,7 @@ impl FromIterator<u32> for IndexSet {
 #[cfg(test)]
 mod tests {
     use sakia_protocol::binary;
+    use usize_cast::IntoUsize;
 
     use super::*;
 
@@ -113,7 +114,7 @@ mod tests {
     fn every_subset_of_ten_indexes_round_trips() {
         for set in 0_u32..1 << 10 {
             let indexes: IndexSet = (0..10).filter(|index| set & (1 << index) != 0).collect();
-            assert_eq!(indexes.len(), usize::try_from(set.count_ones()).unwrap());
+            assert_eq!(indexes.len(), set.count_ones().into_usize());
             assert!(indexes.iter().all(|index| set & (1 << index) != 0));
             assert_eq!(decoded(&encoded(&indexes)), Ok(indexes), "{set:b}");
         }

@@ -24,6 +24,7 @@ use sakia_protocol::batch::Compression;
 use sakia_protocol::ids::{
     BrokerEpoch, BrokerId, LeaderEpoch, MetadataIndex, Offset, PartitionIndex, TopicIdPartition, Uuid,
 };
+use usize_cast::IntoUsize;
 
 use crate::key::StreamId;
 use crate::limits::{OBJECT_BYTES_MAX, OBJECT_LENGTH_MAX, OBJECT_SLICES_MAX};
@@ -198,11 +199,7 @@ fn encode_head_with_flags(head: &ObjectHead, flags: u16) -> Bytes {
     assert!(object_length <= OBJECT_LENGTH_MAX, "an object has at most {OBJECT_LENGTH_MAX} bytes");
     let length = head_length(head.slices.len());
     let manifest = rkyv::to_bytes::<rancor::Error>(&to_archive(head)).expect("serializing integers cannot fail");
-    assert_eq!(
-        manifest.len() + 32,
-        usize::try_from(length).expect("should fit in usize"),
-        "the manifest length must match head_length"
-    );
+    assert_eq!(manifest.len() + 32, length.into_usize(), "the manifest length must match head_length");
 
     let mut out = BytesMut::with_capacity(manifest.len() + 32);
     out.extend_from_slice(MAGIC);
@@ -304,7 +301,7 @@ fn array<const N: usize>(bytes: &[u8; 32], at: usize) -> [u8; N] {
 /// [`ObjectError::Truncated`] if more bytes are needed, or another [`ObjectError`] if the head is invalid.
 pub fn read_head(bytes: &[u8]) -> Result<HeadView<'_>, ObjectError> {
     let prelude = read_prelude(bytes)?;
-    let needed = usize::try_from(prelude.manifest_length).expect("u32 fits usize") + 32;
+    let needed = prelude.manifest_length.into_usize() + 32;
     let Some(manifest) = bytes.get(32..needed) else {
         return Err(ObjectError::Truncated { got: bytes.len(), needed });
     };

@@ -26,6 +26,7 @@ use bytes::Bytes;
 use sakia_protocol::batch::{Compression, crc};
 use sakia_protocol::ids::{BrokerId, LeaderEpoch, Offset, TopicIdPartition};
 use smallvec::{SmallVec, smallvec};
+use usize_cast::FromUsize;
 
 use crate::limits::{OBJECT_BYTES_MAX, OBJECT_SLICES_MAX, QUEUE_BYTES_MAX, UPLOAD_BYTES};
 use crate::wal::batches;
@@ -147,7 +148,7 @@ impl PlannedSlice {
     pub(crate) fn set_compressed(&mut self, codec: Compression, bytes: Bytes) {
         self.codec = codec;
         self.crc32c = crc::crc32c(&bytes);
-        self.length = u64::try_from(bytes.len()).expect("usize fits u64");
+        self.length = u64::from_usize(bytes.len());
         self.parts = smallvec![bytes];
     }
 }
@@ -273,7 +274,7 @@ impl Packer {
         let ranges = self.take_oldest();
         let bytes = ranges.iter().map(|range| range.bytes.len()).sum::<usize>();
         let slices = merge::slices(ranges);
-        let bytes = u64::try_from(bytes).expect("usize fits u64");
+        let bytes = u64::from_usize(bytes);
         assert_eq!(
             slices.iter().map(|slice| slice.length).sum::<u64>(),
             bytes,

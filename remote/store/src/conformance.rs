@@ -12,6 +12,7 @@ use sakia_remote::cost::Verb;
 use sakia_remote::key::ObjectKey;
 use sakia_remote::limits::{DELETE_KEYS_MAX, LIST_KEYS_MAX};
 use sakia_remote::request::{CreateOnly, ListedObject, More, Put, StoreError};
+use usize_cast::FromUsize;
 
 use super::{ObjectStore, StoreFuture};
 
@@ -126,7 +127,7 @@ impl ConformanceSuite<'_> {
         for range in [0..1, 69_999..70_002, whole.len() - 1..whole.len(), 5..5] {
             self.expect_content(self.one, NAME, range.start, &whole[range]).await?;
         }
-        let length = to_u64(whole.len());
+        let length = u64::from_usize(whole.len());
         for range in [0..length + 1, length - 1..length + 1, length..length + 1, length + 5..length + 9] {
             let outcome = self.one.get(&key, range.clone()).await.map(|bytes| bytes.len());
             let is_rejected = matches!(outcome, Err(StoreError::OutOfRange { requested, length: reported })
@@ -242,7 +243,7 @@ impl ConformanceSuite<'_> {
 
     /// Checks that the object `name` contains `expected` at the position `start`.
     async fn expect_content(&self, store: &dyn ObjectStore, name: &str, start: usize, expected: &[u8]) -> CheckResult {
-        let range = to_u64(start)..to_u64(start + expected.len());
+        let range = u64::from_usize(start)..u64::from_usize(start + expected.len());
         let content = store.get(&self.key(name), range.clone()).await.map_err(failed("GET"))?;
         ensure(content == expected, || format!("a GET of bytes {range:?} of {name} returned other bytes than written"))
     }
@@ -315,8 +316,4 @@ fn keys_of(objects: &[ListedObject]) -> Vec<ObjectKey> {
 
 fn filled(byte: u8, length: usize) -> Bytes {
     Bytes::from(vec![byte; length])
-}
-
-fn to_u64(length: usize) -> u64 {
-    u64::try_from(length).expect("usize fits u64")
 }

@@ -25,6 +25,7 @@ use sakia_remote::request::{Listing, Put, StoreError};
 use sakia_remote::url::FileUrl;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
+use usize_cast::FromUsize;
 
 use self::volume::Volume;
 use super::threads::{Client, ThreadedStore};
@@ -118,7 +119,7 @@ impl Client for FileClient {
 
     async fn get(&self, key: ObjectKey, range: Range<u64>) -> Result<Bytes, StoreError> {
         let bytes = self.attempt(Verb::Get, move |volume| volume.get(&key, range)).await?;
-        self.metrics.record_received(u64::try_from(bytes.len()).expect("usize fits u64"));
+        self.metrics.record_received(u64::from_usize(bytes.len()));
         Ok(bytes)
     }
 

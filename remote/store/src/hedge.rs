@@ -78,6 +78,7 @@ impl HedgePolicy {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use usize_cast::IntoUsize;
 
     fn ms(number: u64) -> Duration {
         Duration::from_millis(number)
@@ -119,6 +120,6 @@ mod tests {
     fn unused_budget_accumulates_only_up_to_burst() {
         let mut hedge = HedgePolicy::new(50);
         (0..1000).for_each(|_| hedge.record_latency(ms(5)));
-        assert_eq!((0..100).filter(|_| hedge.try_acquire()).count(), usize::try_from(BURST).unwrap());
+        assert_eq!((0..100).filter(|_| hedge.try_acquire()).count(), BURST.into_usize());
     }
 }

@@ -13,6 +13,7 @@ use sakia_io::now;
 use sakia_io::sync::join::join_all;
 use sakia_remote::key::ObjectKey;
 use sakia_remote::request::{CreateOnly, Put, StoreError};
+use usize_cast::{FromUsize, IntoUsize};
 
 use super::ObjectStore;
 
@@ -138,7 +139,7 @@ fn failed(step: &'static str) -> impl Fn(StoreError) -> ProbeError {
 }
 
 fn length(bytes: &Bytes) -> u64 {
-    u64::try_from(bytes.len()).expect("usize fits u64")
+    u64::from_usize(bytes.len())
 }
 
 /// Returns the message of a permanent error, which indicates a missing capability. A transient error fails the probe
@@ -157,7 +158,7 @@ async fn probe_range_get(
     key: &ObjectKey,
     body: &Bytes,
 ) -> Result<Option<MissingCapability>, ProbeError> {
-    let to_index = |at: u64| usize::try_from(at).expect("probe position should fit in usize");
+    let to_index = |at: u64| at.into_usize();
     match store.get(key, PROBE_RANGE).await {
         Ok(part) if part == body[to_index(PROBE_RANGE.start)..to_index(PROBE_RANGE.end)] => Ok(None),
         Ok(part) => Ok(Some(MissingCapability::RangeGet {

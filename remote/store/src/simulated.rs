@@ -22,6 +22,7 @@ use sakia_remote::cost::{Purpose, StatusClass, StoreCounts, StoreMetrics, Verb};
 use sakia_remote::key::ObjectKey;
 use sakia_remote::limits::DELETE_KEYS_MAX;
 use sakia_remote::request::{ListedObject, Listing, Put, StoreError};
+use usize_cast::FromUsize;
 
 use self::bucket::State;
 use super::{ObjectStore, StoreFuture};
@@ -307,7 +308,7 @@ impl ObjectStore for SimulatedStore {
 }
 
 fn length(bytes: &Bytes) -> u64 {
-    u64::try_from(bytes.len()).expect("usize fits u64")
+    u64::from_usize(bytes.len())
 }
 
 #[cfg(test)]

@@ -16,6 +16,7 @@ use std::time::SystemTime;
 use std::{fs, io};
 
 use sakia_store::path::{KeyComponent, decode_component, key_to_path};
+use usize_cast::FromUsize;
 
 /// The indexed metadata of an object.
 #[derive(Clone, Debug)]
@@ -212,7 +213,7 @@ pub(crate) struct PendingUpload {
 impl PendingUpload {
     pub(crate) fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.file.write_all(bytes)?;
-        self.length += u64::try_from(bytes.len()).expect("usize fits u64");
+        self.length += u64::from_usize(bytes.len());
         Ok(())
     }
 

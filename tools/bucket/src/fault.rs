@@ -4,6 +4,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use tokio::sync::Notify;
+use usize_cast::{FromUsize, IntoUsize};
 
 /// One in this many GET bodies is corrupted.
 const CORRUPT_ONE_IN: u64 = 3;
@@ -91,9 +92,9 @@ impl FaultSwitch {
 /// Flips one bit of `body`. Consecutive sequence numbers pick distant positions, so that every part of an object is
 /// eventually hit.
 pub(crate) fn flip_bit(body: &mut [u8], number: u64) {
-    let bits = 8 * u64::try_from(body.len()).expect("usize fits u64");
+    let bits = 8 * u64::from_usize(body.len());
     if bits > 0 {
         let bit = number.wrapping_mul(BIT_STRIDE) % bits;
-        body[usize::try_from(bit / 8).expect("byte index is within the body")] ^= 1 << (bit % 8);
+        body[(bit / 8).into_usize()] ^= 1 << (bit % 8);
     }
 }

@@ -21,6 +21,7 @@ use s3s::dto::{
     PutObjectOutput, SessionCredentials, StreamingBlob,
 };
 use s3s::{S3, S3Request, S3Response, S3Result, s3_error};
+use usize_cast::IntoUsize;
 
 use crate::disk::{Disk, Entry, PutMode, WriteError};
 use crate::express::{SessionAuthenticator, is_directory_bucket};
@@ -260,7 +261,7 @@ impl Operations {
                 None => page.prefixes.push(CommonPrefix { prefix: Some(name) }),
             }
         }
-        page.next = last.filter(|_| rest.next().is_some());
+        page.next = if rest.next().is_some() { last } else { None };
         Some(page)
     }
 
@@ -374,7 +375,7 @@ impl Stream for FileStream {
         }
         let length = self.remaining.min(READ_LENGTH);
         // Unlike `read_exact`, `read_to_end` does not need a zeroed buffer.
-        let mut bytes = Vec::with_capacity(usize::try_from(length).expect("at most READ_LENGTH"));
+        let mut bytes = Vec::with_capacity(length.into_usize());
         let read = (&self.file).take(length).read_to_end(&mut bytes);
         if !read.as_ref().is_ok_and(|read| u64::try_from(*read) == Ok(length)) {
             self.remaining = 0;

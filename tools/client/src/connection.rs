@@ -197,15 +197,16 @@ impl Client {
             // ApiVersions does not list Sakia's own APIs, and a broker that lacks one closes the connection.
             return self.unsupported(api);
         }
-        let source = match tls::is_closed(&error) {
+        let source = if tls::is_closed(&error) && self.versions().is_empty() {
             // Until ApiVersions has succeeded, the peer may not be a Kafka broker at all.
-            true if self.versions().is_empty() => io::Error::other(FrameError::NotKafka),
-            true => io::Error::other(format!("the connection was closed without a response{}", likely_cause(api))),
-            false if is_timeout(&error) => {
-                let seconds = self.timeout.as_secs();
-                io::Error::other(format!("no response within {seconds} s; the request may still take effect"))
-            }
-            false => error,
+            io::Error::other(FrameError::NotKafka)
+        } else if tls::is_closed(&error) {
+            io::Error::other(format!("the connection was closed without a response{}", likely_cause(api)))
+        } else if is_timeout(&error) {
+            let seconds = self.timeout.as_secs();
+            io::Error::other(format!("no response within {seconds} s; the request may still take effect"))
+        } else {
+            error
         };
         ClientError::Request { address: self.address.clone(), api, source }
     }

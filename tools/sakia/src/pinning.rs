@@ -79,11 +79,12 @@ impl Pinning {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use usize_cast::IntoUsize;
 
     #[test]
     fn cpus_of_another_broker_are_reported_while_it_runs() {
         // These numbers belong to no real broker and to no concurrent run of this test.
-        let base = 10_000 + 4 * usize::try_from(std::process::id()).unwrap();
+        let base = 10_000 + 4 * std::process::id().into_usize();
         let cpus = |offsets: &[usize]| offsets.iter().map(|offset| base + offset).collect::<CpuList>();
         let (first, contended) = claim(&cpus(&[0, 1]));
         assert_eq!(contended, cpus(&[]));

@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use usize_cast::FromUsize;
 
 use crate::output::OutputFormat;
 
@@ -61,7 +62,7 @@ impl Progress {
 
     /// Like [`Self::set`], for positions in a collection.
     pub(crate) fn set_items(&self, done: usize, total: usize) {
-        let widen = |count| u64::try_from(count).unwrap_or(u64::MAX);
+        let widen = |count| u64::from_usize(count);
         self.set(widen(done), widen(total));
     }
 

@@ -22,6 +22,7 @@ use sakia_replica::cluster::object_ack::store_capabilities::StoreCapabilities;
 use sakia_store::open::OpenedStore;
 use sakia_tiered::TieredStoreFactory;
 use tracing::{info, warn};
+use usize_cast::IntoUsize;
 
 use crate::error::CliError;
 use crate::properties::ConfigArgs;
@@ -239,7 +240,7 @@ fn wait(events: &Receiver<ServerEvent>, progress: &ShutdownProgress, stop: impl 
 /// need. Returns a warning if this lowers `max.connections`.
 fn limit_connections(config: &mut BrokerConfig) -> Option<String> {
     let limit = sakia_io::open_files_limit()?;
-    let available = usize::try_from(limit / 2).unwrap_or(usize::MAX);
+    let available = (limit / 2).into_usize();
     let requested = config.max_connections;
     config.max_connections = requested.min(available);
     (requested > available).then(|| {

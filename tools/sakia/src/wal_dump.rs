@@ -8,6 +8,7 @@ use sakia_remote::key::ObjectKey;
 use sakia_remote::wal::object::{HeadView, ObjectError, SliceHeader, read_head};
 use sakia_store::ObjectStore as _;
 use serde_json::{Value, json};
+use usize_cast::FromUsize;
 
 use crate::error::CliError;
 use crate::output::{print, row, table};
@@ -59,7 +60,7 @@ fn fetch(key: &str, url: &str) -> Result<Vec<u8>, CliError> {
     let result = store::block_on_shard(move || async move {
         let mut read_len = FIRST_READ_BYTES;
         loop {
-            let end = u64::try_from(read_len).expect("usize fits u64");
+            let end = u64::from_usize(read_len);
             let bytes = match opened.store.get(&key, 0..end).await {
                 Ok(bytes) => bytes,
                 // The object is shorter than the requested range.

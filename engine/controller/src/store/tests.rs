@@ -16,6 +16,7 @@ use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::{EntryPayload, OptionalSend, RaftLogReader, StorageError};
 use sakia_io::sim::{Crash, DiskFault, World, run_seeds};
 use sakia_io::{ShardSpec, Spawner, Task, TaskPriority, ThreadSpawner, fs, now, sleep, spawn};
+use usize_cast::{FromUsize, IntoUsize};
 
 use super::record::{Record, encode_record};
 use super::replay::{BLOCK, LogContents, ReplayError, SegmentPosition, read_segment};
@@ -227,7 +228,7 @@ async fn load(mut store: LogStore, history: Rc<RefCell<History>>, mut random: sa
                 store.save_committed(Some(committed)).await.unwrap();
             }
             _ => {
-                let len = usize::try_from(random.below(6000)).unwrap();
+                let len = random.below(6000).into_usize();
                 let entries: Vec<Entry> = (0..random.within(1..5)).map(|step| entry(term, next + step, len)).collect();
                 for entry in &entries {
                     history.borrow_mut().apply(Record::Entry(entry.clone()));
@@ -359,7 +360,7 @@ fn killed_log(seed: u64) -> (World, sakia_io::sim::Machine, Vec<u8>) {
         let (mut store, _writing) = LogStore::open(dir, 1, SEGMENT).await.unwrap();
         store.save_vote(&vote(1)).await.unwrap();
         for (index, len) in [10, 5000, 300].into_iter().enumerate() {
-            let index = u64::try_from(index).unwrap();
+            let index = u64::from_usize(index);
             append_and_sync(&mut store, entry(1, index, len)).await;
             store.save_committed(Some(id(1, index))).await.unwrap();
         }
@@ -420,7 +421,7 @@ fn zeroed_sector_in_acknowledged_entries_is_detected() {
 fn corrupt_log_fails_to_open_and_is_not_modified() {
     let (world, machine, bytes) = killed_log(7);
     let last_entry = bytes.windows(20).rposition(|window| window == [7; 20]).unwrap();
-    machine.disk().corrupt(FIRST_SEGMENT, u64::try_from(last_entry).unwrap(), &[0xff]).unwrap();
+    machine.disk().corrupt(FIRST_SEGMENT, u64::from_usize(last_entry), &[0xff]).unwrap();
     let open = async { LogStore::open(Path::new("/meta"), 1, SEGMENT).await.map(|_| ()) };
     let rejected = world.block_on(&machine, HOUR, open).unwrap().unwrap_err();
     let text = rejected.to_string();
@@ -435,7 +436,7 @@ fn corrupt_log_fails_to_open_and_is_not_modified() {
 fn torn_write_is_discarded_and_log_stays_writable() {
     let (world, machine, bytes) = killed_log(8);
     let last_record_byte = bytes.iter().rposition(|&byte| byte != 0).unwrap();
-    machine.disk().corrupt(FIRST_SEGMENT, u64::try_from(last_record_byte).unwrap(), &[0xff]).unwrap();
+    machine.disk().corrupt(FIRST_SEGMENT, u64::from_usize(last_record_byte), &[0xff]).unwrap();
     let run = async {
         let (mut store, writing) = LogStore::open(Path::new("/meta"), 1, SEGMENT).await.unwrap();
         append_and_sync(&mut store, entry(1, 3, 10)).await;

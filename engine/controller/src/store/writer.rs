@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use openraft::storage::IOFlushed;
 use sakia_io::{Arena, File, OpenOptions, fs};
 use tokio::sync::{mpsc, oneshot};
+use usize_cast::FromUsize;
 
 use super::record::{MARK_LEN, Record, WriteMark, encode_record};
 use super::replay::{BLOCK, LogSummary, ReplayedSegment};
@@ -235,7 +236,11 @@ impl WriteBatch {
 
 /// Encodes the write mark into the space reserved at the start of `write`.
 fn put_mark(write: &mut [u8], position: usize, synced: usize) {
-    let mark = WriteMark { position: to_u64(position), synced: to_u64(synced), len: to_u64(write.len()) };
+    let mark = WriteMark {
+        position: u64::from_usize(position),
+        synced: u64::from_usize(synced),
+        len: u64::from_usize(write.len()),
+    };
     let mut bytes = Vec::with_capacity(MARK_LEN);
     encode_record(&Record::Write(mark), &mut bytes);
     write.first_chunk_mut::<MARK_LEN>().expect("space for the write mark is reserved").copy_from_slice(&bytes);
@@ -246,7 +251,7 @@ pub(crate) async fn end_segment(file: &File, arena: &Arena, position: usize, goo
     let mut bytes = good.to_vec();
     encode_record(&Record::End, &mut bytes);
     write_at(file, arena, position, &bytes).await?;
-    file.truncate(to_u64(position + bytes.len().next_multiple_of(BLOCK))).await?;
+    file.truncate(u64::from_usize(position + bytes.len().next_multiple_of(BLOCK))).await?;
     file.sync().await
 }
 
@@ -260,11 +265,11 @@ async fn create_segment(
 ) -> io::Result<(File, usize, usize)> {
     let options = OpenOptions { create: true, direct: false, write: true };
     let file = File::open(&segment_path(dir, number), options).await?;
-    match file.allocate(to_u64(capacity)).await {
+    match file.allocate(u64::from_usize(capacity)).await {
         Err(error) if error.kind() != io::ErrorKind::Unsupported => return Err(error),
         _ => {} // Without preallocation, syncs are slower but still correct.
     }
-    file.truncate(to_u64(capacity)).await?; // Setting the size now saves a metadata update in later syncs.
+    file.truncate(u64::from_usize(capacity)).await?; // Setting the size now saves a metadata update in later syncs.
     let mut bytes = Vec::new();
     encode_record(&Record::Segment { number, node }, &mut bytes);
     for record in summary.records() {
@@ -282,9 +287,5 @@ async fn write_at(file: &File, arena: &Arena, position: usize, bytes: &[u8]) -> 
     let chunk = arena.chunk(bytes.len().next_multiple_of(BLOCK));
     let mut chunk = chunk.map_err(|error| io::Error::new(io::ErrorKind::OutOfMemory, error))?;
     let range = chunk.append(bytes).expect("the chunk was allocated for these bytes");
-    file.write_range(chunk.blocks(range), to_u64(position)).await
-}
-
-fn to_u64(position: usize) -> u64 {
-    u64::try_from(position).expect("a position fits 64 bits")
+    file.write_range(chunk.blocks(range), u64::from_usize(position)).await
 }

@@ -22,6 +22,7 @@ use sakia_protocol::messages::heartbeat::HeartbeatRequest;
 use sakia_protocol::messages::join_group::{JoinGroupRequest, JoinGroupRequestProtocol, JoinGroupResponse};
 use sakia_protocol::messages::leave_group::{LeaveGroupRequest, MemberIdentity};
 use sakia_protocol::messages::sync_group::{SyncGroupRequest, SyncGroupRequestAssignment, SyncGroupResponse};
+use usize_cast::IntoUsize;
 
 use self::consumer::FakeMetadata;
 use super::classic::{ClassicGroup, State};
@@ -69,7 +70,7 @@ impl Random {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
         self.0 ^= self.0 << 17;
-        usize::try_from((self.0 >> 11) % u64::try_from(bound).expect("should fit in u64")).expect("should fit in usize")
+        ((self.0 >> 11) % u64::try_from(bound).expect("should fit in u64")).into_usize()
     }
 }
 

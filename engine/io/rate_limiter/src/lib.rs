@@ -37,6 +37,7 @@ impl RateLimiter {
 
     /// Creates a full bucket that gains one unit per `interval`, and allows `burst` operations of one unit at once.
     pub fn with_interval(interval: Duration, burst: u32) -> Self {
+        assert!(burst >= 1, "a limiter must allow at least one operation");
         Self { period: interval, ..Self::new(1, interval * (burst - 1)) }
     }
 

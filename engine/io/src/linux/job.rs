@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use usize_cast::FromUsize;
 
 use super::socket::RawAddress;
 use crate::driver::{Handle, InFlightGuard, OpId, Unpark};
@@ -163,7 +164,7 @@ impl WriteBuffers {
 
     /// Returns the file position of the unwritten data of a write that began at `start`.
     pub(super) fn position(&self, start: u64) -> u64 {
-        start + u64::try_from(self.written).expect("length fits in u64")
+        start + u64::from_usize(self.written)
     }
 
     /// Returns a pointer to the iovecs of the unwritten data and their count, which is 1 or 2.
@@ -232,16 +233,17 @@ impl SendBuffers {
 
 /// Returns the file position of the unfilled part of a read that began at `start`.
 pub(super) fn read_position(buffer: &ReadBuffer, start: u64) -> u64 {
-    start + u64::try_from(buffer.filled()).expect("length fits in u64")
+    start + u64::from_usize(buffer.filled())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::memory::Arena;
+    use usize_cast::IntoUsize;
 
     fn remaining(source: &mut WriteBuffers) -> Vec<(usize, usize)> {
-        let count = usize::try_from(source.vectors().1).unwrap();
+        let count = source.vectors().1.into_usize();
         source.vectors[..count].iter().map(|vector| (vector.iov_base.addr(), vector.iov_len)).collect()
     }
 

@@ -30,6 +30,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Instant as StdInstant, SystemTime, UNIX_EPOCH};
 
 use bytes::BufMut;
+use usize_cast::{FromUsize, IntoUsize};
 
 use crate::driver::{Completion, Driver, FsCall, Handle, Op, OpId, Outcome, ThreadUsage, Unpark, Wait, cancelled};
 use crate::instant::Instant;
@@ -111,11 +112,11 @@ impl<B: Backend> LinuxDriver<B> {
         }
         assert!(self.open[number].is_none(), "descriptor is already registered");
         self.open[number] = Some(OpenFd { fd, kind, is_drained: false });
-        u64::try_from(number).expect("descriptor fits in u64")
+        u64::from_usize(number)
     }
 
     fn opened(&self, handle: &Handle) -> &OpenFd {
-        let number = usize::try_from(handle.number()).expect("descriptor fits in usize");
+        let number = handle.number().into_usize();
         self.open[number].as_ref().expect("handle used after close")
     }
 
@@ -137,7 +138,7 @@ impl<B: Backend> LinuxDriver<B> {
     }
 
     fn close(&mut self, id: OpId, number: u64) {
-        let number = usize::try_from(number).expect("descriptor fits in usize");
+        let number = number.into_usize();
         let open = self.open[number].take().expect("handle closed twice");
         self.backend.start(id, Job::Close { fd: open.fd.into_raw_fd(), is_socket: open.kind == FdKind::Socket });
     }

@@ -7,6 +7,7 @@ use std::sync::{Arc, Once};
 
 use io_uring::types::{CancelBuilder, Fd, FsyncFlags, SubmitArgs, Timespec};
 use io_uring::{IoUring, Probe, opcode, squeue};
+use usize_cast::IntoUsize;
 
 use super::job::{Backend, FinishedJob, Job, JobTable, SendBuffers, Timeout, read_position};
 use super::sys::{eventfd, process_cpus};
@@ -170,7 +171,7 @@ unsafe impl Backend for Ring {
                     }
                 }
                 WAKE_FAILED => {
-                    let number = usize::try_from(user_data & 0xffff_ffff).expect("u32 fits in usize");
+                    let number = (user_data & 0xffff_ffff).into_usize();
                     // The target ring is closed or full, so fall back to its eventfd.
                     self.wake_targets[number].wake();
                 }

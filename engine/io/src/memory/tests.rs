@@ -1,3 +1,5 @@
+use usize_cast::IntoUsize;
+
 use super::*;
 
 #[test]
@@ -74,7 +76,7 @@ fn allocations_are_aligned_disjoint_and_coalesce() {
     let mut state: u64 = 7;
     let mut next = |below: usize| {
         state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-        usize::try_from(state >> 33).unwrap() % below
+        (state >> 33).into_usize() % below
     };
     let mut kept: Vec<(ChunkWriter, u8)> = Vec::new();
     for round in 0..4000_usize {

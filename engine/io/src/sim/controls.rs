@@ -10,8 +10,9 @@ use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
 
+use usize_cast::{FromUsize, IntoUsize};
+
 use crate::memory::BLOCK;
-use crate::sim::disk::image::to_u64;
 use crate::sim::disk::{Disk, DiskFault, DiskHang, DiskReadCounts, IfMissing};
 use crate::sim::disk_operations::read_file;
 use crate::sim::network::{Corruptor, MachineId};
@@ -142,7 +143,7 @@ impl DiskControl {
         self.with(|disk| {
             let node = disk.find(path.as_ref())?;
             let left = disk.len(node).saturating_sub(position);
-            let mut content = vec![0; usize::try_from(left).expect("simulated file fits in memory")];
+            let mut content = vec![0; left.into_usize()];
             disk.read(node, position, &mut content)?;
             Ok(content)
         })
@@ -176,7 +177,7 @@ impl DiskControl {
     pub fn make_block_unreadable(&self, path: impl AsRef<Path>, position: u64) -> io::Result<()> {
         self.with(|disk| {
             let node = disk.find(path.as_ref())?;
-            disk.bad_blocks.insert((node, position - position % to_u64(BLOCK)));
+            disk.bad_blocks.insert((node, position - position % u64::from_usize(BLOCK)));
             Ok(())
         })
     }

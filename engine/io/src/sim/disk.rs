@@ -19,6 +19,7 @@ use crate::sim::random::Random;
 pub(crate) mod image;
 
 use image::{FileImage, SyncMark, os_error, torn_write_ranges};
+use usize_cast::FromUsize;
 
 const ROOT: Inode = Inode(0);
 /// The size of a file system whose capacity has not been limited.
@@ -183,7 +184,7 @@ impl Disk {
             self.write_torn(node, position, bytes, random);
             return Err(error);
         }
-        self.check_space(node, position + image::to_u64(bytes.len()))?;
+        self.check_space(node, position + u64::from_usize(bytes.len()))?;
         self.file_mut(node)?.write(position, bytes);
         Ok(())
     }
@@ -191,7 +192,10 @@ impl Disk {
     /// Overwrites existing bytes, ignoring injected faults.
     pub(crate) fn overwrite(&mut self, node: Inode, position: u64, bytes: &[u8]) -> io::Result<()> {
         let file = self.file_mut(node)?;
-        assert!(position + image::to_u64(bytes.len()) <= file.len(), "cannot corrupt bytes beyond the end of the file");
+        assert!(
+            position + u64::from_usize(bytes.len()) <= file.len(),
+            "cannot corrupt bytes beyond the end of the file"
+        );
         file.write(position, bytes);
         Ok(())
     }
@@ -201,7 +205,7 @@ impl Disk {
         let parts = torn_write_ranges(position, bytes.len(), random);
         if let Ok(file) = self.file_mut(node) {
             for part in parts {
-                file.write(position + image::to_u64(part.start), &bytes[part]);
+                file.write(position + u64::from_usize(part.start), &bytes[part]);
             }
         }
     }

@@ -6,6 +6,8 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use usize_cast::{FromUsize, IntoUsize};
+
 use crate::driver::{FsCall, FsResponse, Op, Outcome};
 use crate::file::OpenOptions;
 use crate::fs::temp_path;
@@ -235,7 +237,7 @@ fn read(disk: &mut Disk, node: Inode, position: u64, mut buffer: ReadBuffer) -> 
         let requested = BLOCK.min(buffer.capacity() - buffer.filled());
         let len = disk.read(node, at, &mut block[..requested])?;
         buffer.put(&block[..len]);
-        at += crate::sim::disk::image::to_u64(len);
+        at += u64::from_usize(len);
         if len < requested {
             break;
         }
@@ -245,7 +247,7 @@ fn read(disk: &mut Disk, node: Inode, position: u64, mut buffer: ReadBuffer) -> 
 
 pub(crate) fn read_file(disk: &mut Disk, path: &Path) -> io::Result<Vec<u8>> {
     let node = disk.find(path)?;
-    let mut content = vec![0; usize::try_from(disk.len(node)).expect("simulated file fits in memory")];
+    let mut content = vec![0; disk.len(node).into_usize()];
     disk.read(node, 0, &mut content)?;
     Ok(content)
 }

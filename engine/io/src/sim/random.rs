@@ -8,6 +8,8 @@
 use std::ops::Range;
 use std::time::Duration;
 
+use usize_cast::{FromUsize, IntoUsize};
+
 /// A seeded pseudorandom generator. A clone repeats the same sequence, whereas `fork` starts a new one.
 #[derive(Clone, Debug)]
 pub struct Random {
@@ -48,8 +50,8 @@ impl Random {
 
     /// Returns an index in `0..len`.
     pub fn index(&mut self, len: usize) -> usize {
-        let len = u64::try_from(len).expect("usize fits in u64");
-        usize::try_from(self.below(len)).expect("value is below a usize bound")
+        let len = u64::from_usize(len);
+        self.below(len).into_usize()
     }
 
     /// Returns a number in `range`, or its start if the range is empty.

@@ -15,6 +15,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use usize_cast::{FromUsize, IntoUsize};
 
 use crate::driver::{Completion, FsCall, Handle, InFlightGuard, Op, OpId, Outcome};
 use crate::instant::Instant;
@@ -314,11 +315,11 @@ impl State {
             shard.resources.len() - 1
         });
         shard.resources[number] = Some(resource);
-        u64::try_from(number).expect("usize fits in u64")
+        u64::from_usize(number)
     }
 
     pub(crate) fn resource(&self, shard: usize, handle: &Handle) -> Resource {
-        let number = usize::try_from(handle.number()).expect("handle number fits in usize");
+        let number = handle.number().into_usize();
         self.shards[shard].resources[number].expect("handle used after close")
     }
 
@@ -328,7 +329,7 @@ impl State {
     }
 
     fn close(&mut self, shard: usize, number: u64) {
-        let number = usize::try_from(number).expect("handle number fits in usize");
+        let number = number.into_usize();
         let resource = self.shards[shard].resources[number].take().expect("handle closed twice");
         self.shards[shard].free_numbers.push(number);
         match resource {
@@ -370,7 +371,7 @@ impl State {
         }
         for number in 0..self.shards[shard].resources.len() {
             if self.shards[shard].resources[number].is_some() {
-                self.close(shard, u64::try_from(number).expect("usize fits in u64"));
+                self.close(shard, u64::from_usize(number));
             }
         }
         let ended = &mut self.shards[shard];
@@ -441,7 +442,7 @@ fn outcome_word(outcome: &Outcome) -> u64 {
             Err(error) => u64::MAX - u64::from(error.raw_os_error().unwrap_or(0).unsigned_abs()),
         }
     }
-    let wide = |len: usize| u64::try_from(len).expect("usize fits in u64");
+    let wide = |len: usize| u64::from_usize(len);
     match outcome {
         Outcome::Done(done) => of(done, |()| 0),
         Outcome::Opened(number) | Outcome::Size(number) => of(number, |number| *number),

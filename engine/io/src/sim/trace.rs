@@ -2,6 +2,8 @@
 //!
 //! The hash is not cryptographic. It mixes in each word by multiplication and rotation.
 
+use usize_cast::FromUsize;
+
 use crate::instant::Instant;
 
 #[derive(Clone, Copy, Debug)]
@@ -18,7 +20,7 @@ impl Trace {
     pub(crate) fn operation(&mut self, at: Instant, shard: usize, kind: &'static str, result: u64) {
         self.operations += 1;
         self.mix(at.as_nanos());
-        self.mix(u64::try_from(shard).expect("usize fits in u64"));
+        self.mix(u64::from_usize(shard));
         self.mix(u64::from_le_bytes(std::array::from_fn(|index| kind.as_bytes().get(index).copied().unwrap_or(0))));
         self.mix(result);
     }

@@ -22,6 +22,7 @@ use sakia_io::{
     Spawner, Stream, Task, TaskPriority, TrySendError, blocking, fs, mailbox, oneshot, sleep, spawn, timeout,
     yield_now,
 };
+use usize_cast::{FromUsize, IntoUsize};
 
 /// The test fails if it makes no progress for this long.
 const STALL: Duration = Duration::from_secs(120);
@@ -41,7 +42,7 @@ impl Random {
         (self.0.get() >> 33) % bound
     }
     fn index(&self, bound: usize) -> usize {
-        usize::try_from(self.below(u64::try_from(bound).unwrap())).unwrap()
+        self.below(u64::try_from(bound).unwrap()).into_usize()
     }
 }
 
@@ -114,7 +115,7 @@ async fn echoes(work: Work, port: u16) {
 /// Appends to one region of a file in place and reads it back, sometimes dropping operations in flight.
 async fn blocks(work: Work, file: File, arena: Arena, region: u64) {
     const LEN: usize = 64 * BLOCK;
-    let start = region * u64::try_from(LEN).unwrap();
+    let start = region * u64::from_usize(LEN);
     let mut expected: Vec<u8> = Vec::new();
     while work.take(1) {
         let Ok(mut writer) = arena.chunk(LEN) else {
@@ -128,7 +129,7 @@ async fn blocks(work: Work, file: File, arena: Arena, region: u64) {
             let range = writer.append(&part).unwrap();
             expected.extend_from_slice(&part);
             let block_lease = writer.blocks(written..range.end);
-            let position = start + u64::try_from(block_lease.start()).unwrap();
+            let position = start + u64::from_usize(block_lease.start());
             if work.random.below(8) == 0 {
                 drop_in_flight(file.write_range(block_lease, position), work.random.below(4)).await;
                 // The write may still be in flight. Its blocks can be rewritten once it has released its memory.

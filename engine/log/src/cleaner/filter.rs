@@ -284,10 +284,12 @@ impl BatchVisitor for BatchFilter {
         let header = &batch.header;
         let begins_epoch = std::mem::replace(&mut self.last_epoch, header.leader_epoch) != header.leader_epoch;
         let output_start = self.output.len();
-        let mut outcome = match header.attributes.is_control() {
-            _ if header.base_offset >= self.mapped_end => Outcome::Unchanged,
-            true => self.filter_marker(batch)?,
-            false => self.filter_records(batch)?,
+        let mut outcome = if header.base_offset >= self.mapped_end {
+            Outcome::Unchanged
+        } else if header.attributes.is_control() {
+            self.filter_marker(batch)?
+        } else {
+            self.filter_records(batch)?
         };
         if matches!(outcome, Outcome::Obsolete) && (begins_epoch || header.next_offset() == self.segment.next) {
             // Without its producer, the batch neither opens a transaction nor revives a producer on another replica.

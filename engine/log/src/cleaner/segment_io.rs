@@ -60,7 +60,7 @@ impl<'a> SegmentScanner<'a> {
             }
             has_compressed |= batch.compression() != Compression::None;
             has_transactional |= batch.attributes.is_transactional();
-            len = len + batch.len;
+            len += batch.len;
             self.next_offset = batch.next_offset();
         }
         let run =

@@ -35,6 +35,7 @@ use sakia_io::sync::local_mutex::LocalMutex;
 use sakia_io::sync::notify::Notify;
 use sakia_io::{File, OpenOptions, TaskPriority, fs, now, random_u64, sleep, spawn};
 use sakia_protocol::ids::TopicIdPartition;
+use usize_cast::FromUsize;
 
 pub(crate) use fence::Fence;
 pub use fence::JournalRegistry;
@@ -274,12 +275,12 @@ impl Journal {
             let sequence = self.next_sequence.advance();
             let bytes = record.finish(RecordHeader { journal: self.id, sequence, first_live: files.first_live() });
             let current = files.current().expect("the journal has a file");
-            let position = u64::try_from(current.end).expect("usize fits in u64");
+            let position = u64::from_usize(current.end);
             current.end += bytes.len();
             (current.file.clone(), bytes, position)
         };
         self.metrics.journal_writes.increment();
-        self.metrics.journal_bytes.add(u64::try_from(bytes.len()).expect("usize fits in u64"));
+        self.metrics.journal_bytes.add(u64::from_usize(bytes.len()));
         self.retry_while_disk_full(|| file.write_buffered(bytes.clone(), position)).await
     }
 

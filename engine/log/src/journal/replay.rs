@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use sakia_io::{File, OpenOptions, TaskPriority, fs, now, try_join_bounded};
 use sakia_protocol::ids::{Offset, TopicId};
+use usize_cast::FromUsize;
 
 use super::Fence;
 use super::format::{JournalId, Record, valid_records};
@@ -82,7 +83,7 @@ async fn read_live_records(dir: &Path, journal: JournalId) -> io::Result<(Vec<Re
     let Some(newest) = records.last().map(|record| record.header) else { return Ok((records, 0)) };
     records.retain(|record| record.header.sequence >= newest.first_live);
     let live = newest.sequence.checked_sub(newest.first_live).map_or(0, |older| older.saturating_add(1));
-    let missing = live - u64::try_from(records.len()).expect("a usize fits in a u64");
+    let missing = live - u64::from_usize(records.len());
     Ok((records, missing))
 }
 

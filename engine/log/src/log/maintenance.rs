@@ -144,6 +144,9 @@ impl Log {
     ///
     /// A log has no holes, so the tiered records before these segments expire with them. The caller checkpoints the
     /// offset before `apply_retention` deletes the files. After a crash, they would otherwise look like a gap.
+    ///
+    /// # Errors
+    /// Those of [`Log::apply_retention`].
     pub async fn expire_uncopied_segments(&self, now_ms: i64, below: Offset) -> Result<bool, LogError> {
         let config = self.config();
         if !self.is_tiered() || config.deletes_copied_only {

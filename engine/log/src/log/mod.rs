@@ -1,6 +1,6 @@
 //! [`Log`], the facade over the parts of a partition's log.
 //!
-//! `Parts` lists the parts and the state that each one owns. A part refers only to those above it in that list. This
+//! `Parts` lists the parts and the state that each one owns. No part refers to the `Log` itself. This
 //! file has the appends and everything that a single part answers. The other operations involve several parts:
 //! `maintenance` rolls, flushes, expires and closes, `truncation` removes and replaces batches, and `handoff` moves the
 //! log to another shard.
@@ -20,6 +20,8 @@
 //! | `recovery_point` | `LogFlusher` | are synced together with the state files, so recovery does not scan them |
 //! | `log_start_offset` | `LogSegments` | are no longer served |
 //!
+//! Unlike Kafka's `UnifiedLog`, the log has no high watermark. The partition owns it, and passes it as a bound.
+//!
 //! # Invariants
 //! - Only written offsets are served or reported outside the broker (R1).
 //! - The bytes of a batch never change once it is appended (R5). The cleaner writes new files instead, and the journal
@@ -33,6 +35,7 @@
 //! # Locks
 //! Appends and reads from the tail take no lock. Other operations acquire them in this order:
 //! `SegmentStore::maintenance_lock`, `LogWriter::write_lock`, `TxnIndexes::load_lock`, `SegmentStore::open_lock`.
+//! The rebuild of a transaction index only tries `maintenance_lock`, because a reader may already hold `load_lock`.
 
 mod handoff;
 mod maintenance;
@@ -52,6 +55,7 @@ use sakia_protocol::batch::{
 };
 use sakia_protocol::epoch_cache::EpochCache;
 use sakia_protocol::ids::{LeaderEpoch, Offset, TopicIdPartition};
+use usize_cast::IntoUsize;
 
 pub use handoff::DetachedLog;
 pub use truncation::LogReset;
@@ -410,7 +414,7 @@ impl Log {
         let leading = self.0.epochs.borrow().leading;
         assert!(leading.is_none_or(|leading| leading == epoch), "leader must append in the epoch that it began");
         let LogConfig { roll, timestamp_type, .. } = self.config();
-        if batch.len() > usize::try_from(roll.bytes).unwrap_or(usize::MAX) {
+        if batch.len() > roll.bytes.into_usize() {
             return Err(AppendError::TooLarge { bytes: batch.len(), segment_bytes: roll.bytes });
         }
         if let SequenceCheck::Duplicate(original) = self.0.producers.borrow().state.check(batch.header())? {
@@ -557,6 +561,9 @@ impl Log {
 
     /// Like [`Self::read_cached`] for a consumer, but also returns the aborted transactions that overlap the batches.
     /// `below` must not exceed the last stable offset.
+    ///
+    /// # Errors
+    /// Those of [`Self::read`] and [`Self::aborted_transactions`].
     pub async fn read_committed(
         &self,
         from: Offset,

@@ -26,6 +26,7 @@ use sakia_io::{Arena, File, Instant, ReadBuffer, TaskPriority, now, sleep, spawn
 use sakia_metrics::{Counter, Gauge, declare_metrics, metric};
 use sakia_protocol::batch::HEADER_LEN;
 use sakia_protocol::ids::Offset;
+use usize_cast::FromUsize;
 
 use crate::segment::Position;
 
@@ -306,7 +307,7 @@ impl ReadCache {
     }
 
     fn count_disk_read(&self, len: usize) {
-        self.metrics.disk_bytes.add(u64::try_from(len).expect("usize fits in u64"));
+        self.metrics.disk_bytes.add(u64::from_usize(len));
     }
 }
 

@@ -24,6 +24,7 @@ use sakia_io::{Arena, BLOCK, File, OpenOptions, fs, wall_clock_ms};
 use sakia_protocol::batch::{BatchHeader, HEADER_LEN};
 use sakia_protocol::epoch_cache::{EPOCH_FILE, EpochCache};
 use sakia_protocol::ids::{Offset, TopicIdPartition};
+use usize_cast::FromUsize;
 
 use crate::backfill::{BACKFILL_FILE, read_backfill_marker};
 use crate::checkpoint::{LOG_START_FILE, PARTITION_FILE, decode_topic_id, encode_topic_id};
@@ -301,7 +302,7 @@ impl Recovery<'_> {
         let torn_batch = BatchHeader::parse(&head).map_or(0, |header| header.len.min(BATCH_BYTES_MAX));
         let in_flight_max = if closed { 0 } else { TAIL_CHUNK_BYTES_MAX.max(torn_batch) };
         // Use a `u64`, because the sum can exceed `Position::MAX`.
-        let from = last.end.in_file() + u64::try_from(in_flight_max).expect("a batch is below 2 GiB");
+        let from = last.end.in_file() + u64::from_usize(in_flight_max);
         Ok(self.first_nonzero_byte(last, from).await?.map(|position| {
             format!(
                 "log ends at offset {end}, but data at byte {position} of segment {} is beyond any write in \
@@ -318,9 +319,9 @@ impl Recovery<'_> {
             let len = usize::try_from(segment.file_len - at).map_or(SCAN_BYTES, |rest| rest.min(SCAN_BYTES));
             let bytes = segment.file.read(at, len).await?;
             if let Some(found) = bytes.iter().position(|byte| *byte != 0) {
-                return Ok(Some(at + u64::try_from(found).expect("usize fits in u64")));
+                return Ok(Some(at + u64::from_usize(found)));
             }
-            at += u64::try_from(len).expect("usize fits in u64");
+            at += u64::from_usize(len);
         }
         Ok(None)
     }

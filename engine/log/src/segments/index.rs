@@ -13,6 +13,7 @@
 
 use sakia_protocol::binary::{Binary, Cursor};
 use sakia_protocol::ids::Offset;
+use usize_cast::IntoUsize;
 
 use crate::limits::{INDEX_BYTES_MAX, INDEX_INTERVAL_BYTES};
 
@@ -116,7 +117,7 @@ impl SegmentIndex {
     /// Returns whether either index has reached its size limit. As in Kafka, the time index reserves its last entry for
     /// the largest timestamp.
     pub fn is_full(&self, config: IndexConfig) -> bool {
-        let max_bytes = usize::try_from(config.max_bytes).expect("u32 fits in usize");
+        let max_bytes = config.max_bytes.into_usize();
         self.offsets.len() >= max_bytes / OFFSET_ENTRY_BYTES || self.times.len() + 1 >= max_bytes / TIME_ENTRY_BYTES
     }
 

@@ -12,6 +12,7 @@ use std::time::Duration;
 use sakia_io::{BLOCK, File};
 use sakia_protocol::batch::BatchHeader;
 use sakia_protocol::ids::Offset;
+use usize_cast::IntoUsize;
 
 use crate::index::{IndexConfig, IndexedBatch, MaxTimestamp, SegmentIndex};
 use crate::retention::{SegmentSummary, largest_timestamp_ms};
@@ -60,7 +61,7 @@ impl Position {
     /// Returns the number of bytes between `earlier` and this position.
     pub fn since(self, earlier: Self) -> usize {
         let len = self.0.checked_sub(earlier.0).expect("`earlier` must not be after this position");
-        usize::try_from(len).expect("u32 fits in usize")
+        len.into_usize()
     }
 
     /// Rounds the position down to a block boundary.
@@ -71,7 +72,7 @@ impl Position {
 
     /// Returns the position's offset within its block.
     pub fn in_block(self) -> usize {
-        usize::try_from(self.0).expect("u32 fits in usize") % BLOCK
+        self.0.into_usize() % BLOCK
     }
 }
 

@@ -16,6 +16,7 @@ use sakia_io::sync::select::either;
 use sakia_io::{Instant, TaskPriority, now, sleep, spawn};
 use sakia_protocol::batch::BatchHeader;
 use sakia_protocol::ids::Offset;
+use usize_cast::FromUsize;
 
 use super::commit::JournalState;
 use super::memory::{IDLE_TIMEOUT, MemoryUser, RETRY_INTERVAL, SWEEP_INTERVAL};
@@ -231,7 +232,7 @@ impl LogWriter {
         let file = self.store.open_for_write(end.segment).await?;
         let metrics = &self.journal.metrics;
         metrics.segment_writes.increment();
-        metrics.segment_bytes.add(u64::try_from(blocks.len()).expect("usize fits in u64"));
+        metrics.segment_bytes.add(u64::from_usize(blocks.len()));
         let cancel_guard = WriteCancelGuard { health: &self.health, done: Cell::new(false) };
         let written = file.write_range(blocks, write.position).await;
         cancel_guard.done.set(true);

@@ -12,6 +12,7 @@ use sakia_protocol::batch::{
 };
 use sakia_protocol::ids::{Offset, ProducerId};
 use sakia_protocol::transaction::{TxnMarker, TxnProducer, TxnResult};
+use usize_cast::FromUsize;
 
 use super::harness::{
     LIMIT, TestMachine, closed, crashed, epoch, offset, open, open_in, outline, read_all, release, replicated,
@@ -371,7 +372,7 @@ fn superseded_and_keyless_records_are_removed_and_segments_are_merged() {
         let stats = clean(&log).await;
         assert_eq!(describe(&log).await, "0[] 1[b=1] 6[d=1] 7[a=3 c=3] 9[] 10[d=2]");
         assert_eq!((stats.first_dirty, log.segments(), log.has_dirty_segments()), (offset(10), 2, false));
-        assert_eq!(stats.bytes_after, log.bytes() - u64::try_from(keyed("d=2").len()).unwrap());
+        assert_eq!(stats.bytes_after, log.bytes() - u64::from_usize(keyed("d=2").len()));
         log.close().await.unwrap();
         assert!(!open(config(), closed()).await.has_dirty_segments(), "the checkpoint survives a restart");
     });

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use sakia_protocol::batch::{StoredBatch, TimestampSource, headers};
 use sakia_protocol::ids::{Offset, ProducerId};
+use usize_cast::FromUsize;
 
 use super::harness::{
     PARTITION_DIR, TestMachine, append, batch, closed, crashed, epoch, key, offset, open, outline, produced, read_all,
@@ -147,10 +148,7 @@ fn corrupt_base_offset_does_not_stop_producer_replay() {
     // Give the producer's second batch the base offset of its first.
     let before = headers(&bytes).take_while(|batch| batch.header.base_offset < offset(12));
     let position: usize = before.map(|batch| batch.header.len).sum();
-    site.machine
-        .disk()
-        .corrupt(TestMachine::path(first), u64::try_from(position).unwrap(), &2_i64.to_be_bytes())
-        .unwrap();
+    site.machine.disk().corrupt(TestMachine::path(first), u64::from_usize(position), &2_i64.to_be_bytes()).unwrap();
     let recovery_info = RecoveryInfo { recovery_point: Some(offset(50)), ..crashed() };
     let known = site.run(async move {
         let log = open(small_segments(), recovery_info).await;

@@ -6,6 +6,7 @@ use std::time::Duration;
 use sakia_io::sim::{Crash, DiskFault};
 use sakia_io::{TaskPriority, spawn};
 use sakia_protocol::ids::{Offset, PartitionIndex, TopicIdPartition, Uuid};
+use usize_cast::FromUsize;
 
 use super::harness::{
     JOURNAL_BYTES, TestMachine, append, batch, closed, epoch, key, offset, read_all, resources, shared, small_segments,
@@ -359,7 +360,7 @@ fn corrupt_record(index: usize) -> TestMachine {
     let disk = site.machine.disk();
     let path = journal_files(&site).remove(0);
     let position = disk.content(&path).unwrap().len() / 5 * index + 20;
-    disk.corrupt(&path, u64::try_from(position).unwrap(), &[0xff]).unwrap();
+    disk.corrupt(&path, u64::from_usize(position), &[0xff]).unwrap();
     site
 }
 

@@ -12,6 +12,7 @@ use sakia_protocol::header::LENGTH_BYTES;
 use sakia_security::Secret;
 use sakia_security::config::SaslServerConfig;
 use sakia_security::sasl::{Authenticated, PeerText, ServerContext, jwt};
+use usize_cast::IntoUsize;
 
 use super::exchange::{Exchange, Identity, Rejection, Step, Success};
 use super::oauth::Jwks;
@@ -256,7 +257,7 @@ pub(crate) fn frame_too_large(length: usize) -> CloseReason {
 async fn read_frame(transport: &Transport) -> Result<Bytes, CloseReason> {
     let head = read_exact(transport, LENGTH_BYTES).await?;
     let head: [u8; LENGTH_BYTES] = *head.first_chunk().expect("the length prefix has been read");
-    match usize::try_from(u32::from_be_bytes(head)).unwrap_or(usize::MAX) {
+    match u32::from_be_bytes(head).into_usize() {
         length @ 0..=SASL_FRAME_BYTES_MAX => read_exact(transport, length).await,
         length if head[0] == 0 => Err(frame_too_large(length)),
         _ => Err(CloseReason::Rejected(describe_foreign_protocol(&head).to_owned())),

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use sakia_io::sync::semaphore::Permit;
 use sakia_io::{Elapsed, Instant, now, sleep_until, timeout, yield_to_io};
 use sakia_protocol::api::ApiKey;
+use usize_cast::FromUsize;
 
 use super::{CloseReason, CompletedRequest, Connection, InFlightRequest, RequestHandler, Response, SendPriority};
 
@@ -114,8 +115,8 @@ impl<H: RequestHandler> ResponseWriter<'_, H> {
                 remote_time,
                 send_time: sent_at - ready_at,
                 errors: stats.errors.take(),
-                received_bytes: u64::try_from(bytes).expect("usize fits in u64"),
-                sent_bytes: u64::try_from(length).expect("usize fits in u64"),
+                received_bytes: u64::from_usize(bytes),
+                sent_bytes: u64::from_usize(length),
             });
             self.connection.recycle_stats(stats);
         }

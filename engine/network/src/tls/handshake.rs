@@ -112,7 +112,7 @@ async fn complete(
                 return Err(HandshakeError::Disconnected);
             };
             incoming = filled;
-            received_bytes = received_bytes + count;
+            received_bytes += count;
             continue;
         }
         let advance = move || {

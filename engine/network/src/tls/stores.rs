@@ -37,7 +37,9 @@ pub(crate) type StoreCheck = fn(&TlsConfig, &TlsInputs) -> Result<(), TlsConfigE
 
 /// Reads the stores that `config` names, and runs `check` on the blocking pool.
 pub(crate) async fn check_tls_stores(config: &TlsConfig, check: StoreCheck) -> Result<(), TlsConfigError> {
-    let (config, files, clock) = (config.clone(), read_files(config).await?, Arc::new(SampledClock::default()));
+    let config = config.clone();
+    let files = read_files(&config).await?;
+    let clock = Arc::new(SampledClock::default());
     clock.sample();
     blocking(move || check(&config, &TlsInputs { files, system_roots: system_roots(&config), clock })).await
 }

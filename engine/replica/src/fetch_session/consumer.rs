@@ -59,7 +59,7 @@ impl ConsumerSession {
         self.partitions.len()
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.partitions.is_empty()
     }
 

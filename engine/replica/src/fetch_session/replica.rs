@@ -10,6 +10,7 @@ use sakia_protocol::fetch_view::FetchReplica;
 use sakia_remote::wal::fetch_tags::{FetchPreference, WalRequest};
 use sakia_replication::SessionClock;
 use sakia_replication::fetch_session::{FetchSessionError, ReplicaFetchSession, SessionPartition};
+use usize_cast::IntoUsize;
 
 use crate::partition::FetchWaiter;
 use crate::partition::messages::{NextRead, PartitionRead, ReplicaReadResult};
@@ -58,8 +59,7 @@ impl ReplicaSession {
         self.state.apply_changes(request.sequence.number, &request.changes)?;
         let params = (replica, request.sequence.session, request.wants);
         if self.params.replace(params) == Some(params) {
-            let indexes =
-                request.changes.iter().map(|change| usize::try_from(change.index).expect("u32 fits in usize"));
+            let indexes = request.changes.iter().map(|change| change.index.into_usize());
             self.waiter.mark(indexes);
         } else {
             self.waiter.mark(0..self.schedules.len());

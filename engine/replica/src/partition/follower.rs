@@ -26,6 +26,7 @@ use sakia_replication::read_replicas::ReadReplicaLag;
 use sakia_replication::truncation::{EpochEndOffset, truncation_offset};
 use sakia_replication::{FetchedSlice, FollowerState, GetFailure, IndexedSlice, OfferResult};
 use tracing::{debug, info, warn};
+use usize_cast::FromUsize;
 
 use super::leader::is_new_replica;
 use super::messages::{FetchedData, FollowerFetchResult};
@@ -251,7 +252,7 @@ impl Follower {
             }
         };
         let (first, last) = batches.first().zip(batches.last())?;
-        let len = u64::try_from(records.len()).unwrap_or(u64::MAX);
+        let len = u64::from_usize(records.len());
         replica.metrics.replication_bytes_in.add(len);
         self.record_copied(replica, records.len(), Source::Leader);
         if let Some(offset) = self.maybe_skip_ahead(replica, len, last.next) {
@@ -298,7 +299,7 @@ impl Follower {
         mut bytes: Bytes,
         is_fill: bool,
     ) -> Option<Truncation> {
-        replica.metrics.wal.bytes_in.add(u64::try_from(bytes.len()).unwrap_or(u64::MAX));
+        replica.metrics.wal.bytes_in.add(u64::from_usize(bytes.len()));
         if self.status.is_paced() && header.base > self.state.log_end_offset() {
             // The objects of in-sync partitions keep delivering this partition's newest records. They must neither
             // overflow the buffer, which would restart the fetch session, nor keep those objects in memory.
@@ -405,7 +406,7 @@ impl Follower {
         if self.status.is_new {
             let metrics = &replica.metrics.reassignment;
             let counter = if matches!(source, Source::Leader) { &metrics.bytes_in } else { &metrics.wal_bytes_in };
-            counter.add(u64::try_from(bytes).unwrap_or(u64::MAX));
+            counter.add(u64::from_usize(bytes));
         }
         if self.status.is_listed_as_throttled {
             replica.context.record_follower_bytes(bytes, self.status.is_in_isr);

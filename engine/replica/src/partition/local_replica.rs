@@ -16,6 +16,7 @@ use sakia_protocol::fetch_view::Isolation;
 use sakia_protocol::ids::{Offset, TopicIdPartition};
 use sakia_replication::wal_index::LocalLogRange;
 use sakia_replication::{IndexedSlice, IsrProposal};
+use usize_cast::FromUsize;
 
 use super::ack_waiters::{AckListener, AckWaiter};
 use super::delayed::{AckCondition, DelayedOperations};
@@ -53,6 +54,7 @@ pub struct LocalReplica {
 }
 
 impl LocalReplica {
+    #[expect(clippy::too_many_arguments, reason = "each argument becomes a field")]
     pub(crate) fn new(
         context: Rc<ShardContext>,
         hooks: Rc<PartitionHooks>,
@@ -202,7 +204,7 @@ impl LocalReplica {
     }
 
     /// Returns a future that completes when the whole log is committed or the leadership ends, or `None` if the log is
-    /// already committed. This replica must be the leader.
+    /// already committed. The caller must have checked that this replica is the leader.
     pub(crate) fn watch_log_committed(&self) -> Option<OneshotReceiver<()>> {
         let end = self.log.log_end_offset();
         if self.has_reached(AckCondition::Committed, end) {
@@ -283,7 +285,7 @@ impl LocalReplica {
 
     /// Counts an append or a read of `bytes` bytes.
     pub(crate) fn add_work(&self, bytes: usize) {
-        let bytes = u64::try_from(bytes).expect("usize fits in u64");
+        let bytes = u64::from_usize(bytes);
         self.work.set(self.work.get().wrapping_add(bytes + WORK_PER_OPERATION));
     }
 

@@ -4,6 +4,7 @@ use sakia_log::{AtLeastOne, LogRead, ReaderKind};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::Offset;
 use sakia_replication::{FetchPlan, ReplicaFetch, ReplicaFetchError, ResponseBudget};
+use usize_cast::{FromUsize, IntoUsize};
 
 use super::leader::{PlannedFetch, Rejection, UNSETTLED_READ_INTERVAL};
 use super::messages::{
@@ -37,13 +38,12 @@ impl ReplicaRead<'_> {
         match plan {
             FetchPlan::Empty { until } => replan_at = until,
             FetchPlan::References(slices) => {
-                replica.context.metrics.references_out.add(u64::try_from(slices.len()).unwrap_or(u64::MAX));
+                replica.context.metrics.references_out.add(u64::from_usize(slices.len()));
                 if let Some((first, last)) = slices.first().zip(slices.last()) {
                     let bytes = slices.iter().map(|slice| u64::from(slice.raw_length)).sum();
                     partition.with_leader(|leader, _| leader.on_references_sent(params, first.base..last.next, bytes));
                 }
-                let raw_bytes =
-                    slices.iter().map(|slice| usize::try_from(slice.raw_length).expect("u32 fits in usize"));
+                let raw_bytes = slices.iter().map(|slice| slice.raw_length.into_usize());
                 throttle.record_follower_bytes(&params.quota, || raw_bytes.sum());
                 // More references may be due before the follower has written these.
                 replan_at = is_paced.then(clock);
@@ -51,7 +51,7 @@ impl ReplicaRead<'_> {
                     slices.iter().map(|slice| SliceReference { object: slice.object, end: slice.end }).collect();
             }
             FetchPlan::Direct { from, below, reason } => {
-                let remaining = usize::try_from(budget.bytes_left()).unwrap_or(usize::MAX);
+                let remaining = budget.bytes_left().into_usize();
                 let bytes_max =
                     read.bytes_max.min(remaining).min(replica.context.config.replica.max_partition_fetch_bytes);
                 let bytes_max = throttle.limit_send(bytes_max);
@@ -69,7 +69,7 @@ impl ReplicaRead<'_> {
                     Ok(records) => records,
                     Err(error) => return FetchPartitionData::error(read.request_index, read_error_code(&error)).into(),
                 };
-                let len = u64::try_from(records.len()).unwrap_or(u64::MAX);
+                let len = u64::from_usize(records.len());
                 budget.consume_bytes(len);
                 if len == 0 {
                     // The first batch does not fit in this response.

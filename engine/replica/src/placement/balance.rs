@@ -4,6 +4,7 @@
 //! for each batch and read.
 
 use sakia_protocol::ids::TopicIdPartition;
+use usize_cast::FromUsize;
 
 use super::ShardId;
 
@@ -44,7 +45,7 @@ impl ShardLoads {
         for partition in partitions {
             loads[partition.shard.index()] += partition.load + IDLE_LOAD;
         }
-        let count = u64::try_from(partitions.len()).expect("usize fits in u64");
+        let count = u64::from_usize(partitions.len());
         Self { expected: loads.iter().sum::<u64>().checked_div(count).unwrap_or(IDLE_LOAD), loads }
     }
 
@@ -71,7 +72,7 @@ pub(crate) fn plan_moves(shards: usize, partitions: &[PartitionLoad]) -> Vec<(To
             candidates[partition.shard.index()].push(partition);
         }
     }
-    let mean = loads.iter().sum::<u64>() / u64::try_from(shards).expect("usize fits in u64");
+    let mean = loads.iter().sum::<u64>() / u64::from_usize(shards);
     let exceeds = |load: u64, percent: u64| load >= LOAD_MIN && load > mean / 100 * percent;
     let mut donors: Vec<usize> = (0..shards).filter(|shard| exceeds(loads[*shard], IMBALANCE_START_PERCENT)).collect();
     let mut moves = Vec::new();

@@ -16,6 +16,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use sakia_protocol::ids::{BrokerId, TopicId, TopicIdPartition};
+use usize_cast::IntoUsize;
 
 pub use router::Access;
 pub(crate) use router::Router;
@@ -48,7 +49,7 @@ impl Placement {
         self.assigned(key).unwrap_or_else(|| {
             let crc = crc32c::crc32c(key.topic_id.as_bytes());
             let crc = crc32c::crc32c_append(crc, &key.partition.get().to_be_bytes());
-            ShardId::new(usize::try_from(crc).expect("u32 fits in usize") % self.shards)
+            ShardId::new(crc.into_usize() % self.shards)
         })
     }
 

@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use sakia_io::{Signal, timeout};
+use usize_cast::FromUsize;
 
 /// The longest that a fetch waits for downloads. A fetch also reports the follower's progress, so it cannot wait for a
 /// download that is being retried.
@@ -52,7 +53,7 @@ impl DownloadPermit {
 impl DownloadBudget {
     /// Creates the budget of a fetcher. All fetchers of a broker must pass the same counter and limit.
     pub(super) fn new(broker_bytes: Arc<AtomicU64>, max_broker_bytes: usize) -> Self {
-        let max_broker_bytes = u64::try_from(max_broker_bytes).expect("a usize fits in a u64");
+        let max_broker_bytes = u64::from_usize(max_broker_bytes);
         Self(Arc::new(Shared { own_bytes: AtomicU64::new(0), broker_bytes, max_broker_bytes, freed: Signal::new() }))
     }
 

@@ -24,6 +24,7 @@ use sakia_protocol::messages::fetch::{FetchRequest, FetchResponse, PartitionData
 use sakia_protocol::messages::list_offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic};
 use sakia_remote::wal::fetch_tags::{FetchPreference, FetchSequence, WalRequest, WalResponse};
 use tracing::{debug, info, warn};
+use usize_cast::FromUsize;
 
 use super::Fetcher;
 use super::download::{DownloadRequest, LONG_SLICE_BYTES, SessionRecipient, SliceRecipient};
@@ -393,7 +394,7 @@ async fn request_downloads(fetcher: &Fetcher, session: &RefCell<ReplicaFetchSess
     let referenced: Arc<[SliceRecipient]> = referenced.filter_map(SessionRecipient::current).collect();
     let bytes: u64 = wal.objects.iter().map(|object| u64::from(object.get_end)).sum();
     // The offsets of many short slices are reported in one fetch, and those of long slices as each is written.
-    if bytes < LONG_SLICE_BYTES * u64::try_from(referenced.len()).expect("usize fits u64") {
+    if bytes < LONG_SLICE_BYTES * u64::from_usize(referenced.len()) {
         let mut partitions = fetcher.partitions.borrow_mut();
         referenced.iter().for_each(|slice| partitions.expect_write(&slice.key, slice.generation));
     }

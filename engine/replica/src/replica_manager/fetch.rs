@@ -7,6 +7,7 @@ use std::rc::Rc;
 use sakia_log::AtLeastOne;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_replication::ResponseBudget;
+use usize_cast::FromUsize;
 
 use super::ReplicaManager;
 use super::messages::{ConsumerFetchRequest, ReplicaFetchRequest};
@@ -39,10 +40,7 @@ impl ReplicaManager {
                 at_least_one = AtLeastOne::No;
             }
             bytes_max = bytes_max.saturating_sub(len);
-            partition
-                .metrics()
-                .bytes_out
-                .add(u64::try_from(len.saturating_sub(read.counted_bytes)).unwrap_or(u64::MAX));
+            partition.metrics().bytes_out.add(u64::from_usize(len.saturating_sub(read.counted_bytes)));
             results.push(result);
         }
         let _ = reply.send(results);
@@ -50,7 +48,7 @@ impl ReplicaManager {
 
     pub(super) async fn fetch_for_replica(self: Rc<Self>, request: ReplicaFetchRequest) {
         let ReplicaFetchRequest { reads, bytes_max, replica, waiter, reply } = request;
-        let mut budget = ResponseBudget::new(u64::try_from(bytes_max).unwrap_or(u64::MAX)).shared(self.shards.len());
+        let mut budget = ResponseBudget::new(u64::from_usize(bytes_max)).shared(self.shards.len());
         let mut results = Vec::with_capacity(reads.len());
         for read in &reads {
             let Some(partition) = self.partition(&read.key) else {

@@ -13,6 +13,7 @@ use sakia_io::{TaskPriority, now, sleep, spawn, timeout, wall_clock_ms, yield_to
 use sakia_log::LogError;
 use sakia_protocol::ids::TopicIdPartition;
 use sakia_replication::limits::REFERENCE_READ_MAX;
+use usize_cast::FromUsize;
 
 use super::cleaner::LogCleaner;
 use super::gauges::ShardGauges;
@@ -73,7 +74,7 @@ impl Maintenance {
     }
 
     fn visit(&self, due: impl ExactSizeIterator<Item = (TopicIdPartition, VisitReason)>) {
-        self.context.metrics.replication.maintenance_visits.add(u64::try_from(due.len()).unwrap_or(u64::MAX));
+        self.context.metrics.replication.maintenance_visits.add(u64::from_usize(due.len()));
         for (key, reason) in due {
             if let Some(partition) = self.partitions.get(&key) {
                 partition.run_maintenance(reason);

@@ -1,6 +1,7 @@
 //! Tests a leader and a follower together: replication can switch between references and direct fetches at any offset.
 
 use bytes::Bytes;
+use usize_cast::FromUsize;
 
 use super::super::fetch_plan::FetchPlan;
 use super::super::follower::{FetchedSlice, FollowerInit, FollowerState, OfferResult};
@@ -128,7 +129,7 @@ fn references_and_direct_fetches_interleave_at_any_offset() {
         while rig.follower.written_offset() < at(END) {
             steps += 1;
             assert!(steps < 3000, "seed {seed}: the follower is stuck at {}", rig.follower.written_offset());
-            rig.now += u64::try_from(rng.below(5)).expect("should fit in u64");
+            rig.now += u64::from_usize(rng.below(5));
             match rng.below(12) {
                 0 => rig.session = (rig.session.0 + 1, 0),
                 1 if !rig.in_flight.is_empty() => {

@@ -291,7 +291,7 @@ fn shards_share_the_object_limit_of_a_response() {
     let mut case = Case::new(100);
     case.upload().on_enqueued(at(100), ms(0));
     for base in 0..100 {
-        let slice = slice(u64::try_from(base).expect("should fit in u64"), base, base + 1);
+        let slice = slice(u64::try_from(base).expect("not negative"), base, base + 1);
         case.publish(IndexedSlice { object: ObjectReference { object_length: 300, ..slice.object }, ..slice });
     }
     let mut budget = ResponseBudget::new(1 << 20).shared(15);

@@ -3,6 +3,8 @@
 
 use std::collections::BTreeMap;
 
+use usize_cast::FromUsize;
+
 use super::super::leader::{AcksAllStatus, IsrProposal, PartitionChange};
 use super::super::progress::FetchOutcome;
 use super::*;
@@ -112,10 +114,10 @@ fn isr_expansion_requires_high_watermark_epoch_start_and_current_broker_epoch() 
     let mut leader = LeaderState::new(start, ms(0));
     assert_eq!(leader.high_watermark(), at(100));
     leader.on_written(at(150), ms(1));
-    for (end, joins) in [(99, false), (149, false), (150, true)] {
+    for (end, joins) in [(99_i64, false), (149, false), (150, true)] {
         let epochs = EpochCache::of(&[(2, 0), (3, 100)]);
         let log = LeaderLog { start: Offset::ZERO, log_end_offset: at(150), epochs: &epochs };
-        let mut request = fetch(OTHER, (1, u64::try_from(end).expect("positive")), end);
+        let mut request = fetch(OTHER, (1, end.unsigned_abs()), end);
         request.last_fetched_epoch = Some(LeaderEpoch::new(if end > 100 { 3 } else { 2 }));
         let validated = check_fetch(request, &leader, log).expect("fetch is valid");
         leader.on_follower_fetch(&validated, ms(2));
@@ -230,7 +232,7 @@ impl ClusterModel {
     }
 
     fn step(&mut self) {
-        self.now += u64::try_from(self.rng.below(3)).expect("should fit in u64") * 200;
+        self.now += u64::from_usize(self.rng.below(3)) * 200;
         let now = ms(self.now);
         match self.rng.below(16) {
             0 | 1 => self.appended += 1 + i64::try_from(self.rng.below(3)).expect("should fit in i64"),

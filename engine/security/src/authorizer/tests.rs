@@ -8,6 +8,7 @@ use sakia_metadata::acl::PatternType::{Literal, Prefixed};
 use sakia_metadata::acl::Permission::{Allow, Deny};
 use sakia_metadata::acl::ResourceType::{Cluster, Group, Topic};
 use sakia_metadata::acl::{AclBinding, PatternType, Permission};
+use usize_cast::IntoUsize;
 
 use super::*;
 
@@ -36,7 +37,7 @@ struct Choices(u64);
 impl Choices {
     fn pick<T: Copy>(&mut self, values: &[T]) -> T {
         self.0 += 1;
-        values[usize::try_from(FixedState::default().hash_one(self.0) >> 40).unwrap() % values.len()]
+        values[(FixedState::default().hash_one(self.0) >> 40).into_usize() % values.len()]
     }
 
     fn acl(&mut self) -> AclBinding {

@@ -14,6 +14,7 @@ use std::time::Duration;
 use sakia_metadata::client_quota::{ClientQuotas, EntityName, QuotaKind};
 use sakia_metrics::{Counter, Counters, Description, Unit, declare_metrics, label_value, metric};
 use sakia_rate_limiter::RateLimiter;
+use usize_cast::FromUsize;
 
 use super::QuotaWindow;
 use super::rule::QuotaRule;
@@ -74,7 +75,7 @@ impl Quota {
 
     /// Charges `amount`, and returns how long the client must wait.
     pub fn record(&self, amount: usize, now: Duration) -> Duration {
-        self.usage.add(u64::try_from(amount).expect("usize fits in u64"));
+        self.usage.add(u64::from_usize(amount));
         self.limiter.record(amount, now)
     }
 

@@ -15,6 +15,7 @@ use rustls::{
     AlertDescription, ClientConnection, ConnectionTrafficSecrets, ContentType, Error, ProtocolVersion,
     SupportedCipherSuite,
 };
+use usize_cast::IntoUsize;
 
 use super::*;
 use crate::Secret;
@@ -453,7 +454,7 @@ struct Mutator(u64);
 impl Mutator {
     fn below(&mut self, bound: usize) -> usize {
         self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        usize::try_from(self.0 >> 33).unwrap() % bound
+        (self.0 >> 33).into_usize() % bound
     }
 
     fn mutate(&mut self, bytes: &mut Vec<u8>) {

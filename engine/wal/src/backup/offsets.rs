@@ -121,7 +121,7 @@ impl OffsetsBackupWriter {
                 backups.checksum = None;
                 self.stores.write(object, bytes, retention).await?;
                 backups.checksum = checksum;
-                backups.uploads = backups.uploads + 1;
+                backups.uploads += 1;
             }
         }
         backups.revision = Some(revision);

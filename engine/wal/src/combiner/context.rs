@@ -15,6 +15,7 @@ use sakia_replica::cluster::messages::ControlMessage;
 use sakia_replica::placement::Placement;
 use sakia_replica::shard::bucket_state::BucketState;
 use sakia_store::ObjectStore;
+use usize_cast::FromUsize;
 
 use super::CombinerArgs;
 use super::bucket::Bucket;
@@ -129,7 +130,7 @@ impl CombinerContext {
         if records.is_empty() {
             return;
         }
-        let count = u64::try_from(records.len()).unwrap_or(u64::MAX);
+        let count = u64::from_usize(records.len());
         if self.shards[0].try_send(RemoteWalMessage::MetadataRecords(records)).is_err() {
             self.metrics.metadata_records_dropped.add(count);
         }

@@ -22,6 +22,7 @@ use sakia_protocol::binary::{self, Binary};
 use sakia_protocol::ids::TopicIdPartition;
 use sakia_replica::partition::messages::Acks;
 use sakia_replication::IndexedSlice;
+use usize_cast::FromUsize;
 
 use crate::RemoteWal;
 use crate::messages::{RemoteWalMessage, WalMetadataRecord, WalObjectEvent};
@@ -45,7 +46,7 @@ pub(crate) fn report_discarded(wal: &RemoteWal, slices: Vec<IndexedSlice>) {
 /// Passes records to the shard that owns this broker's partition of the topic. Drops them if its mailbox is full.
 pub(crate) fn submit(wal: &RemoteWal, records: Vec<WalMetadataRecord>) {
     let replicas = &wal.replicas;
-    let count = u64::try_from(records.len()).unwrap_or(u64::MAX);
+    let count = u64::from_usize(records.len());
     let Some(key) = replicas.with_image(|image| wal_metadata_partition_of(image, replicas.config.node_id)) else {
         wal.metrics.metadata_records_dropped.add(count);
         return;
@@ -82,7 +83,7 @@ pub(crate) fn append(wal: &RemoteWal, key: TopicIdPartition, records: &[WalMetad
                 .is_ok()
     });
     if !appended {
-        wal.metrics.metadata_records_dropped.add(u64::try_from(records.len()).unwrap_or(u64::MAX));
+        wal.metrics.metadata_records_dropped.add(u64::from_usize(records.len()));
     }
 }
 

@@ -25,6 +25,7 @@ use sakia_replica::partition::messages::{ConsumerReadResult, ReadStatus};
 use sakia_replica::partition::remote_reader::ReadBounds;
 use sakia_tiered::batches::{BatchSelection, select_batches};
 use tracing::{debug, info, warn};
+use usize_cast::IntoUsize;
 
 use crate::messages::{CombinerMessage, MissingDataPolicy, ReplayRange, ReplayRequest};
 use crate::service::{PartitionWalState, RemoteWal};
@@ -74,7 +75,7 @@ impl Backfill {
         let mut bytes = 0;
         let fits = |slice: &&LocatedSlice| {
             let is_first = bytes == 0;
-            bytes += usize::try_from(slice.header.raw_length).expect("a u32 fits into usize");
+            bytes += slice.header.raw_length.into_usize();
             is_first || bytes <= bytes_max
         };
         slices.take_while(fits).count()
@@ -222,7 +223,7 @@ impl BackfillTask {
 
     /// Returns the newest missing slices that fit into one segment, or `None` if another scan is needed.
     fn next_segment(&self) -> Option<Vec<LocatedSlice>> {
-        let segment_bytes = usize::try_from(self.partition.config().max_segment_bytes()).unwrap_or(usize::MAX);
+        let segment_bytes = self.partition.config().max_segment_bytes().into_usize();
         let backfill = self.state.backfill.borrow();
         let slices = &backfill.as_ref()?.slices;
         let count = Backfill::count_within(slices.iter().rev(), segment_bytes.min(MAX_SEGMENT_BYTES));

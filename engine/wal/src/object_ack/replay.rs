@@ -33,6 +33,7 @@ use sakia_remote::{ObjectKey, StoreError};
 use sakia_store::label::{LABEL_LENGTH, LabelError, verify};
 use sakia_store::pages::Pages;
 use tracing::{info, warn};
+use usize_cast::FromUsize;
 
 use super::stream::{SequencedStream, StreamLocation};
 use crate::combiner::bucket::Bucket;
@@ -288,7 +289,7 @@ impl WalReplayer {
         };
         let mut below = pending.iter().filter_map(newest_of).max().map_or(0, |newest| newest + 1);
         while below > 0 && !pending.is_empty() {
-            let from = below.saturating_sub(u64::try_from(LIST_KEYS_MAX).expect("limit should fit in u64"));
+            let from = below.saturating_sub(u64::from_usize(LIST_KEYS_MAX));
             let page = stream.list(from..below).await?;
             let first = page.first().map_or(below, |entry| entry.number);
             let has_gap = sealed_at.is_some() && first > from.max(floor);
@@ -323,7 +324,7 @@ impl WalReplayer {
         }
         let entries = stream.list(covers..u64::MAX).await?;
         let mut from = first_seal_position(covers, &entries);
-        let mut width = u64::try_from(self.context.config.wal.base_puts_in_flight * 2).expect("a usize fits in a u64");
+        let mut width = u64::from_usize(self.context.config.wal.base_puts_in_flight * 2);
         loop {
             let start_seal =
                 |number| spawn(TaskPriority::Foreground, put_seal(stream.bucket.clone(), stream.object_key(number)));
@@ -587,7 +588,7 @@ pub(crate) fn first_seal_position(covers: u64, entries: &[StreamEntry]) -> u64 {
     let published = objects().next_back().map_or(covers, |newest| covers.max((newest + 1).saturating_sub(window)));
     let contiguous =
         objects().skip_while(|number| *number < published).zip(published..).take_while(|(number, next)| number == next);
-    published + u64::try_from(contiguous.count()).expect("a usize fits in a u64")
+    published + u64::from_usize(contiguous.count())
 }
 
 /// Returns the first of `numbers` that is absent from `entries`, which must be in ascending order.

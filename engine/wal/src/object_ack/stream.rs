@@ -30,6 +30,7 @@ use sakia_remote::{FrozenObject, ObjectKey};
 use sakia_replica::cluster::messages::WalStreamPosition;
 use sakia_store::upload::{PutError, ResendReason};
 use tracing::{debug, error};
+use usize_cast::IntoUsize;
 
 use crate::combiner::bucket::Bucket;
 use crate::combiner::context::CombinerContext;
@@ -294,7 +295,7 @@ impl SequencedStream {
     ///
     /// Sealing relies on this window: a writer is never further ahead than its number of PUT slots.
     fn remaining_window(&self, open: &OpenStream) -> usize {
-        let unpublished = usize::try_from(open.next - open.published).expect("bounded by the number of PUT slots");
+        let unpublished = (open.next - open.published).into_usize();
         self.writer.slots.capacity().saturating_sub(unpublished)
     }
 
@@ -371,7 +372,7 @@ impl SequencedStream {
     /// Releases the memory that the shards reserved for the object's ranges.
     fn release_memory(&self, object: &FrozenObject) {
         let lengths = object.slices().iter().map(|slice| slice.header.raw_length);
-        let bytes = lengths.map(|length| usize::try_from(length).expect("a u32 fits in a usize")).sum();
+        let bytes = lengths.map(|length| length.into_usize()).sum();
         self.context.bucket_state.release(bytes);
     }
 }

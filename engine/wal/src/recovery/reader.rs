@@ -15,6 +15,7 @@ use sakia_remote::wal::get::check_slice;
 use sakia_remote::wal::object::{HeadView, ObjectError, SliceHeader, read_head};
 use sakia_remote::wal::scan::LocatedSlice;
 use sakia_remote::{ObjectKey, StoreError};
+use usize_cast::FromUsize;
 
 use crate::combiner::bucket::Bucket;
 use crate::messages::SliceReadError;
@@ -76,7 +77,7 @@ pub(crate) async fn read_object_head<T>(
             Err(ObjectError::Truncated { needed, .. })
                 if u64::try_from(needed).is_ok_and(|needed| needed > head_length && needed <= length) =>
             {
-                head_length = u64::try_from(needed).expect("checked by the match guard");
+                head_length = u64::from_usize(needed);
             }
             Err(_) if !has_retried => has_retried = true,
             Err(error) => return Err(HeadReadError::Corrupt(error)),

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use sakia_coordinator::group::GroupRecord;
 use sakia_metadata::Image;
 use sakia_protocol::ids::{Offset, PartitionIndex};
+use usize_cast::FromUsize;
 
 use super::{ClampedOffset, PartitionReport, RestoreReport};
 use crate::backup::format::StoredRecord;
@@ -47,7 +48,7 @@ pub(super) fn restore_offsets(
         let record = GroupRecord::Offset { group_id: group_id.clone(), topic, partition, committed: Some(committed) };
         restored.extend(StoredRecord::of(&record).map(|record| (group_id, record)));
     }
-    let count = |count: usize| u64::try_from(count).expect("a usize fits in a u64");
+    let count = |count: usize| u64::from_usize(count);
     report.groups = count(restored.iter().map(|(group_id, _)| group_id).collect::<BTreeSet<_>>().len());
     report.offsets = count(restored.len());
     restored

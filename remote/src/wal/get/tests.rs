@@ -1,6 +1,7 @@
 use std::collections::BTreeMap;
 
 use sakia_protocol::ids::BrokerId;
+use usize_cast::IntoUsize;
 
 use super::*;
 use crate::testing::{followed_by, joined, key, object, range};
@@ -24,7 +25,7 @@ fn referenced(object: &FrozenObject, broker: i32) -> ReferencedObject {
 }
 
 fn fetched(object: &FrozenObject, referenced: &ReferencedObject) -> Bytes {
-    joined(object).slice(..usize::try_from(referenced.get_end).unwrap())
+    joined(object).slice(..referenced.get_end.into_usize())
 }
 
 #[test]
@@ -46,7 +47,7 @@ fn slices_share_the_download_buffer() {
     let referenced = referenced(&object, 3);
     let bytes = fetched(&object, &referenced);
     for slice in open_object(&referenced, &bytes).expect("valid") {
-        let at = usize::try_from(slice.header.start).unwrap();
+        let at = slice.header.start.into_usize();
         assert_eq!(slice.bytes.as_ptr(), bytes[at..].as_ptr());
     }
 }
@@ -82,7 +83,7 @@ fn detects_every_corrupt_byte() {
 fn rejects_response_with_wrong_length() {
     let object = sample();
     let referenced = referenced(&object, 2);
-    for length in [0, 10, 31, 32, 33, usize::try_from(referenced.get_end).unwrap() - 1] {
+    for length in [0, 10, 31, 32, 33, referenced.get_end.into_usize() - 1] {
         let bytes = joined(&object).slice(..length);
         let short = Err(GetError::Length { received: length, requested: referenced.get_end });
         assert_eq!(open_object(&referenced, &bytes), short);
@@ -97,7 +98,7 @@ fn rejects_different_valid_object_under_same_key() {
     let (object, other) = (sample(), object(4, sample_ranges()));
     let requested = referenced(&object, 3);
     let mut bytes = joined(&other).to_vec();
-    bytes.resize(usize::try_from(requested.get_end).unwrap(), 0);
+    bytes.resize(requested.get_end.into_usize(), 0);
     assert_eq!(open_object(&requested, &bytes.into()), Err(GetError::ReferenceMismatch { field: "manifest checksum" }));
 }
 

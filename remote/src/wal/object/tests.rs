@@ -1,3 +1,5 @@
+use usize_cast::IntoUsize;
+
 use super::*;
 use crate::testing::{key, object, range};
 
@@ -28,7 +30,7 @@ fn head() -> ObjectHead {
 
 /// Recomputes the checksums, so that a corrupted field reaches the validation that follows them.
 fn recompute_checksums(bytes: &mut [u8]) {
-    let length = usize::try_from(u32::from_le_bytes(bytes[12..16].try_into().unwrap())).unwrap();
+    let length = u32::from_le_bytes(bytes[12..16].try_into().unwrap()).into_usize();
     if let Some(manifest) = bytes.get(32..32 + length) {
         let crc = crc32c::crc32c(manifest);
         bytes[16..20].copy_from_slice(&crc.to_le_bytes());

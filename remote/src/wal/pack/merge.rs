@@ -8,6 +8,7 @@ use bytes::Bytes;
 use sakia_protocol::batch::{Compression, crc};
 use sakia_protocol::ids::TopicIdPartition;
 use smallvec::smallvec;
+use usize_cast::FromUsize;
 
 use super::{BrokerSet, PlannedSlice, ReadyRange};
 
@@ -76,5 +77,5 @@ fn slice(range: ReadyRange) -> PlannedSlice {
 }
 
 fn length(bytes: &Bytes) -> u64 {
-    u64::try_from(bytes.len()).expect("usize fits u64")
+    u64::from_usize(bytes.len())
 }

@@ -1,3 +1,5 @@
+use usize_cast::FromUsize;
+
 use super::*;
 use crate::testing::{followed_by, key, plan, range};
 
@@ -119,7 +121,7 @@ fn merges_adjacent_ranges_and_combines_checksums() {
     assert_eq!((slice.base, slice.next, slice.max_timestamp_ms), (Offset::new(5), Offset::new(8), 8));
     assert_eq!(slice.parts.concat(), whole);
     assert_eq!(slice.crc32c, crc32c::crc32c(&whole));
-    assert_eq!(slice.length, u64::try_from(whole.len()).unwrap());
+    assert_eq!(slice.length, u64::from_usize(whole.len()));
 }
 
 #[test]

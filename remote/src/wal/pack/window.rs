@@ -132,6 +132,7 @@ impl BatchingWindow {
 #[cfg(test)]
 mod tests {
     use std::collections::VecDeque;
+    use usize_cast::IntoUsize;
 
     use super::*;
 
@@ -204,7 +205,7 @@ mod tests {
         for round_trip in (1..=30).map(|millis| millis * MS) {
             for spread in [0, 2, 8].map(|millis| millis * MS) {
                 let objects = upload((0..5).map(|n| n * spread), Some(round_trip), 5000 * MS).len();
-                assert!(objects <= 500 + usize::try_from(TOKENS_MAX).unwrap(), "{objects} at {round_trip:?}");
+                assert!(objects <= 500 + TOKENS_MAX.into_usize(), "{objects} at {round_trip:?}");
             }
         }
     }

@@ -31,6 +31,7 @@ use sakia_remote::cost::{StatusClass, StoreMetrics, Verb};
 use sakia_remote::limits::{CONNECT_TIMEOUT, CONNECTION_IDLE_MAX};
 use sakia_remote::request::StoreError;
 use tokio::time::timeout;
+use usize_cast::FromUsize;
 
 use super::CloudConfig;
 use crate::classify::{HttpFailure, classify, error_chain, locate_range, parse_unsatisfied_range, xml_element};
@@ -183,7 +184,7 @@ impl CountingHttpClient {
         let body = body.collect().await.map_err(|error| HttpError::new(HttpErrorKind::Interrupted, error))?.to_bytes();
         if let Some(guard) = guard.as_ref().filter(|guard| guard.attempt.verb == Verb::Get && head.status.is_success())
         {
-            guard.attempt.metrics.record_received(u64::try_from(body.len()).expect("usize fits u64"));
+            guard.attempt.metrics.record_received(u64::from_usize(body.len()));
         }
         Ok((head, body))
     }

@@ -9,6 +9,7 @@ use std::task::{Context, Poll};
 use aws_sdk_s3::primitives::SdkBody;
 use bytes::{Bytes, BytesMut};
 use http_body::{Body, Frame, SizeHint};
+use usize_cast::FromUsize;
 
 /// Adjacent buffers below this size are copied into one frame. The HTTP client writes at most 16 frames per system
 /// call, so an object with many small slices would otherwise be sent in many small TCP segments.
@@ -21,7 +22,7 @@ const COPIED_FRAME_BYTES_MAX: usize = 64 << 10;
 pub(super) fn shared_body(parts: Vec<Bytes>) -> SdkBody {
     let parts: Arc<[Bytes]> = parts.into();
     SdkBody::retryable(move || {
-        let remaining = parts.iter().map(|part| u64::try_from(part.len()).expect("usize fits u64")).sum();
+        let remaining = parts.iter().map(|part| u64::from_usize(part.len())).sum();
         SdkBody::from_body_1_x(SharedBody { parts: Arc::clone(&parts), next: 0, remaining })
     })
 }
@@ -41,8 +42,8 @@ impl SharedBody {
             if length + part.len() > COPIED_FRAME_BYTES_MAX {
                 break;
             }
-            count = count + 1;
-            length = length + part.len();
+            count += 1;
+            length += part.len();
         }
         let frame = if count <= 1 {
             rest.first()?.clone()
@@ -52,7 +53,7 @@ impl SharedBody {
             frame.freeze()
         };
         self.next += count.max(1);
-        self.remaining -= u64::try_from(frame.len()).expect("usize fits u64");
+        self.remaining -= u64::from_usize(frame.len());
         Some(frame)
     }
 }
@@ -86,7 +87,7 @@ mod tests {
         let lengths = [1000; 70].into_iter().chain([SMALL_PART_BYTES, 5, 100_000, 7, 9]);
         let parts: Vec<Bytes> = (0..).zip(lengths).map(|(fill, length)| vec![fill; length].into()).collect();
         let expected = parts.concat();
-        let remaining = u64::try_from(expected.len()).unwrap();
+        let remaining = u64::from_usize(expected.len());
         let mut body = SharedBody { parts: parts.clone().into(), next: 0, remaining };
         let frames: Vec<Bytes> = std::iter::from_fn(|| body.next_frame()).collect();
         assert_eq!(frames.iter().map(Bytes::len).collect::<Vec<_>>(), [65_000, 5000, 8192, 5, 100_000, 16]);

@@ -38,6 +38,7 @@ use sakia_remote::request::{CreateOnly, ListedObject, Listing, More, Put, StoreE
 use sakia_remote::url::Addressing;
 use tokio::task::JoinSet;
 use tracing::warn;
+use usize_cast::FromUsize;
 
 use super::body::shared_body;
 use super::directory::{Child, ChildPage, Walk};
@@ -296,7 +297,7 @@ impl S3Client {
             let frame = frame.map_err(|error| StoreError::InvalidResponse {
                 reason: format!("response body was interrupted: {error}"),
             })?;
-            self.metrics.record_received(u64::try_from(frame.len()).expect("usize fits u64"));
+            self.metrics.record_received(u64::from_usize(frame.len()));
             let skipped = skip.min(frame.len());
             skip -= skipped;
             let rest = &frame[skipped..];

@@ -13,6 +13,7 @@ use sakia_io::Instant;
 use sakia_remote::key::ObjectKey;
 use sakia_remote::limits::{CONNECTION_IDLE_MAX, LIST_KEYS_MAX};
 use sakia_remote::request::{CreateOnly, More, Put};
+use usize_cast::IntoUsize;
 
 use super::{Availability, Faults, Latency, ListedObject, Listing, RequestCounts, StoreError, Verb};
 
@@ -61,7 +62,7 @@ pub(super) struct BucketResponse<T> {
 
 /// Returns a copy of `bytes` with one bit flipped.
 fn flip_bit(bytes: &Bytes, bit: u64) -> Bytes {
-    let bit = usize::try_from(bit % (super::length(bytes) * 8)).expect("bit index should fit in usize");
+    let bit = (bit % (super::length(bytes) * 8)).into_usize();
     let mut flipped = BytesMut::from(&bytes[..]);
     flipped[bit / 8] ^= 1 << (bit % 8);
     flipped.freeze()
@@ -187,7 +188,7 @@ impl State {
         if short {
             return Err(StoreError::InvalidResponse { reason: "response body is one byte too short".to_owned() });
         }
-        let position = |at: u64| usize::try_from(at).expect("object position should fit in usize");
+        let position = |at: u64| at.into_usize();
         let requested = object.slice(position(range.start)..position(range.end));
         Ok(flipped.map_or(requested.clone(), |bit| flip_bit(&requested, bit)))
     }

@@ -7,6 +7,7 @@ use sakia_protocol::batch::{BatchHeader, HEADER_LEN, ScanEnd, scan};
 use sakia_protocol::fetch_view::Isolation;
 use sakia_protocol::ids::Offset;
 use sakia_remote::wal::read_committed::ReadCommittedFilter;
+use usize_cast::FromUsize;
 
 use crate::error::BenchError;
 
@@ -74,7 +75,7 @@ impl PartitionDigest {
 impl RecordDigest {
     fn add_batch(&mut self, batch: &[u8]) {
         self.records += u64::from(BatchHeader::parse(batch).expect("the batch was validated").record_count);
-        self.bytes += u64::try_from(batch.len()).expect("usize fits u64");
+        self.bytes += u64::from_usize(batch.len());
         self.mix(&batch[..HEADER_LEN]);
     }
 

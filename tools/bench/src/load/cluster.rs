@@ -219,7 +219,7 @@ pub(super) async fn run_refresh_loop(worker: Worker) -> Result<(), BenchError> {
         if connection.is_none() || now > connected_at + SOURCE_LIFETIME {
             connection = None;
             connected_at = now;
-            attempt = attempt + 1;
+            attempt += 1;
         }
         let address = load.cluster.candidate(attempt);
         match fetch_metadata(&mut connection, &load.connector, &address, &request).await {

@@ -278,13 +278,3 @@ impl Drop for Load {
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
-
-/// Widens a size or an index.
-fn to_u64(value: usize) -> u64 {
-    u64::try_from(value).expect("a usize fits in 64 bits")
-}
-
-/// Converts a value that is known to be the size of, or an index into, something in memory.
-fn to_usize(value: impl Into<u64>) -> usize {
-    usize::try_from(value.into()).expect("a size in memory fits in a usize")
-}

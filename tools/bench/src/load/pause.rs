@@ -55,7 +55,9 @@ impl PauseLog {
 
     /// Returns the pauses relative to `started_at`. One that has not ended lasts until `now`.
     pub(super) fn report(&mut self, started_at: Duration, now: Duration) -> Vec<Pause> {
-        if let Some(last) = self.pauses.last_mut().filter(|_| self.waiting > 0) {
+        if self.waiting > 0
+            && let Some(last) = self.pauses.last_mut()
+        {
             last.end = now;
         }
         let report = |pause: &LoggedPause| Pause {

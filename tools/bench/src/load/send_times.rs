@@ -8,7 +8,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use super::{to_u64, to_usize};
+use usize_cast::{FromUsize, IntoUsize};
 
 /// An entry consists of a tag, the microseconds that the timestamp lacks, and the time from the first record to the
 /// last in microseconds.
@@ -47,8 +47,8 @@ impl SendTimes {
     }
 
     fn locate(&self, partition: usize, crc: u32) -> (&AtomicU64, u64) {
-        let hash = ((to_u64(partition) << 32) | u64::from(crc)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        (&self.entries[to_usize(hash >> (u64::BITS - INDEX_BITS))], (hash << INDEX_BITS) >> TAG_SHIFT)
+        let hash = ((u64::from_usize(partition) << 32) | u64::from(crc)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        (&self.entries[(hash >> (u64::BITS - INDEX_BITS)).into_usize()], (hash << INDEX_BITS) >> TAG_SHIFT)
     }
 }
 

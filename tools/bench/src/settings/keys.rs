@@ -5,6 +5,7 @@ use std::ops::RangeInclusive;
 use std::str::FromStr;
 
 use sakia_admin::parse;
+use usize_cast::FromUsize;
 
 use super::{Draft, Rate};
 use crate::units::{exact_duration, exact_size};
@@ -395,7 +396,7 @@ fn parse_buffer(text: &str) -> Result<usize, String> {
 }
 
 fn buffer_text(bytes: usize) -> String {
-    exact_size(u64::try_from(bytes).expect("usize fits u64"))
+    exact_size(u64::from_usize(bytes))
 }
 
 fn parse_topics(text: &str) -> Result<Vec<String>, String> {

@@ -19,6 +19,7 @@ use sakia_remote::url::StorageUrl;
 use sakia_store::s3::{S3Config, S3Credentials};
 use sakia_store::{ObjectStore, ThreadedStore, s3};
 use serde_json::{Value, json};
+use usize_cast::FromUsize;
 
 static NEXT_DIR: AtomicU32 = AtomicU32::new(0);
 
@@ -137,7 +138,7 @@ fn multi_buffer_put_supports_ranged_gets() {
     let (parts, whole) = (parts(), Bytes::from(parts().concat()));
     wait(async {
         store.put(put("p/a", &parts, CreateOnly::Yes)).await.expect("created");
-        let length = u64::try_from(whole.len()).expect("should fit in u64");
+        let length = u64::from_usize(whole.len());
         assert_eq!(store.get(&key("p/a"), 0..length).await.expect("read"), whole);
         assert_eq!(store.get(&key("p/a"), 99_990..200_020).await.expect("read"), whole.slice(99_990..200_020));
         let beyond = Err(StoreError::OutOfRange { requested: length + 1, length: Some(length) });
@@ -160,7 +161,7 @@ fn put_supports_checksum_and_signed_payload() {
     let store = s3::open(&config).expect("threads should start");
     assert_eq!(wait(store.put(put("checked", &parts(), CreateOnly::Yes))), Ok(()));
     let whole = parts().concat();
-    let length = u64::try_from(whole.len()).expect("usize fits u64");
+    let length = u64::from_usize(whole.len());
     assert_eq!(wait(store.get(&key("checked"), 0..length)), Ok(Bytes::from(whole)));
 }
 

@@ -182,7 +182,8 @@ fn add_login(saved: &mut Properties, username: &str, password: &PasswordArgs) ->
     }
     // Either module works for both mechanisms. Unlike `sasl.password`, it keeps the spaces around a password.
     let quoted = |text: &str| text.replace('\\', "\\\\").replace('"', "\\\"");
-    let (username, password) = (quoted(username), quoted(password.read(username)?.expose()));
+    let password = quoted(password.read(username)?.expose());
+    let username = quoted(username);
     let module = "org.apache.kafka.common.security.scram.ScramLoginModule";
     saved.retain(|key, _| key != "sasl.username" && key != "sasl.password");
     let login = format!("{module} required username=\"{username}\" password=\"{password}\";");

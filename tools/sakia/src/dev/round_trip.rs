@@ -9,6 +9,7 @@ use sakia_remote::request::{CreateOnly, Put, StoreError};
 use sakia_remote::url::StorageUrl;
 use sakia_store::ObjectStore;
 use sakia_store::s3::S3Credentials;
+use usize_cast::FromUsize;
 
 use super::layout::{ACCESS_KEY, SECRET_KEY};
 use crate::error::CliError;
@@ -56,7 +57,7 @@ async fn round(store: &dyn ObjectStore) -> Result<RoundTrip, StoreError> {
     let started = now();
     store.put(Put { key: key.clone(), parts, create_only: CreateOnly::No }).await?;
     let written = now();
-    let length = u64::try_from(OBJECT_BYTES).expect("usize fits u64");
+    let length = u64::from_usize(OBJECT_BYTES);
     store.get(&key, 0..length).await?;
     let read = now();
     store.delete(vec![key]).await?;

@@ -122,8 +122,8 @@ fn batches(tasks: &[Task]) -> impl Iterator<Item = &[Task]> {
     let mut bytes = 0;
     tasks.split_inclusive(move |task| {
         if !task.adding.is_empty() && !task.is_started {
-            partitions = partitions + 1;
-            bytes = bytes + task.bytes;
+            partitions += 1;
+            bytes += task.bytes;
         }
         let is_full = partitions >= BATCH_PARTITIONS_MAX || bytes >= BATCH_BYTES_SOFT_MAX;
         if is_full {

@@ -15,8 +15,9 @@ use sakia_store::conformance::{Check, ConformanceSuite};
 use sakia_store::open::{OpenError, open};
 use sakia_store::{ObjectStore, StoreFuture, ThreadedStore};
 use serde::Serialize;
+use usize_cast::FromUsize;
 
-use super::measurement::{Latency, Repetitions, TimeLimit, random_data, repeat, to_u64};
+use super::measurement::{Latency, Repetitions, TimeLimit, random_data, repeat};
 use super::prediction::Scenario;
 use crate::error::CliError;
 use crate::properties::variables;
@@ -199,7 +200,7 @@ impl BucketTest {
         let directory = format!("{}speed/{:016x}/", self.prefix, random_u64());
         let key_of = move |index: u64| ObjectKey::new(&format!("{directory}{index}"));
         let body = Bytes::from(random_data(object_bytes));
-        let length = to_u64(object_bytes);
+        let length = u64::from_usize(object_bytes);
 
         let store = Rc::clone(&self.store);
         let retries = Rc::clone(&self.retries);
@@ -221,7 +222,7 @@ impl BucketTest {
             let key = key_of(index);
             async move { with_retries(&retries, || store.get(&key, 0..length)).await.map(drop) }
         };
-        let gets = repeat(&self.limit, in_flight, to_u64(puts.latencies.len()), get).await?;
+        let gets = repeat(&self.limit, in_flight, u64::from_usize(puts.latencies.len()), get).await?;
         Ok((puts, gets))
     }
 }

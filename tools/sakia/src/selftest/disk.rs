@@ -9,8 +9,9 @@ use std::path::Path;
 use bytes::Bytes;
 use sakia_io::{Arena, BLOCK, File, OpenOptions, fs, now, random_u64};
 use serde::Serialize;
+use usize_cast::FromUsize;
 
-use super::measurement::{Latency, SAMPLES_MAX, TimeLimit, bytes_per_second, random_data, repeat, to_u64};
+use super::measurement::{Latency, SAMPLES_MAX, TimeLimit, bytes_per_second, random_data, repeat};
 use crate::error::CliError;
 use crate::store::block_on_shard;
 
@@ -52,11 +53,11 @@ pub(super) fn measure(dir: &Path, limit: &TimeLimit) -> Result<DiskResult, CliEr
 
 async fn measure_dir(dir: &Path, limit: &TimeLimit) -> io::Result<DiskResult> {
     let file_bytes = (fs::disk_space(dir).await?.usable_bytes / 10).min(FILE_BYTES_MAX);
-    if file_bytes < to_u64(CHUNK_BYTES) {
+    if file_bytes < u64::from_usize(CHUNK_BYTES) {
         return Err(io::ErrorKind::StorageFull.into());
     }
     // The latencies come first, because the disk may still be busy with the large file after it has been deleted.
-    let appends_max = SAMPLES_MAX.min(file_bytes / to_u64(BLOCK));
+    let appends_max = SAMPLES_MAX.min(file_bytes / u64::from_usize(BLOCK));
     let write = measure_appends(dir, limit, appends_max, false).await?;
     let write_and_sync = measure_appends(dir, limit, appends_max, true).await?;
     let (write_bytes_per_second, read_bytes_per_second) = measure_sequential(dir, limit, file_bytes).await?;
@@ -76,7 +77,7 @@ async fn measure_appends(dir: &Path, limit: &TimeLimit, count_max: u64, syncs: b
         let file = file.clone();
         let block = block.clone();
         async move {
-            file.write_buffered(block, index * to_u64(BLOCK)).await?;
+            file.write_buffered(block, index * u64::from_usize(BLOCK)).await?;
             if syncs { file.sync().await } else { Ok(()) }
         }
     };
@@ -90,7 +91,7 @@ async fn measure_sequential(dir: &Path, limit: &TimeLimit, file_bytes: u64) -> i
     file.truncate(file_bytes).await?;
     let mut chunk = Arena::new(CHUNK_BYTES).chunk(CHUNK_BYTES).expect("the arena has room for one chunk");
     chunk.append(&random_data(CHUNK_BYTES)).expect("the data fits the chunk");
-    let chunk_bytes = to_u64(CHUNK_BYTES);
+    let chunk_bytes = u64::from_usize(CHUNK_BYTES);
     let writer = file.clone();
     let started = now();
     let write = move |index| {
@@ -105,7 +106,7 @@ async fn measure_sequential(dir: &Path, limit: &TimeLimit, file_bytes: u64) -> i
         let file = file.clone();
         async move { file.read(index * chunk_bytes, CHUNK_BYTES).await.map(drop) }
     };
-    let reads = repeat(limit, CHUNKS_IN_FLIGHT, to_u64(written), read).await?;
+    let reads = repeat(limit, CHUNKS_IN_FLIGHT, u64::from_usize(written), read).await?;
     Ok((write_rate, reads.bytes_per_second(CHUNK_BYTES)))
 }
 

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use sakia_io::{TaskPriority, fill_random, now, spawn};
 use serde::{Serialize, Serializer};
+use usize_cast::FromUsize;
 
 /// The maximum number of samples of one latency measurement.
 pub(super) const SAMPLES_MAX: u64 = 10_000;
@@ -65,12 +66,8 @@ pub(super) fn serialize_millis<S: Serializer>(duration: &Duration, serializer: S
 
 /// Returns the rate of `count` transfers of `bytes_each` in `elapsed`.
 pub(super) fn bytes_per_second(count: usize, bytes_each: usize, elapsed: Duration) -> u64 {
-    let bytes = u128::from(to_u64(count)) * u128::from(to_u64(bytes_each));
+    let bytes = u128::from(u64::from_usize(count)) * u128::from(u64::from_usize(bytes_each));
     u64::try_from(bytes * 1_000_000_000 / elapsed.as_nanos().max(1)).unwrap_or(u64::MAX)
-}
-
-pub(super) fn to_u64(value: usize) -> u64 {
-    u64::try_from(value).expect("usize fits u64")
 }
 
 /// Returns bytes that a device or an object store cannot compress.

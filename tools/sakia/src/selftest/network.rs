@@ -12,8 +12,9 @@ use sakia_client::{BrokerAddress, Client, ClientError, Connector};
 use sakia_protocol::client::ApiVersions;
 use sakia_protocol::messages::produce::{PartitionProduceData, ProduceRequest, TopicProduceData};
 use serde::Serialize;
+use usize_cast::FromUsize;
 
-use super::measurement::{Latency, SAMPLES_MAX, TimeLimit, bytes_per_second, to_u64};
+use super::measurement::{Latency, SAMPLES_MAX, TimeLimit, bytes_per_second};
 use super::peer::{PeerConnection, TRANSFER_BYTES_MAX};
 use crate::error::CliError;
 
@@ -100,7 +101,7 @@ fn round_trips<C, E>(
         let sent = Instant::now();
         ping(&mut connection)?;
         samples.push(sent.elapsed());
-        if to_u64(samples.len()) == SAMPLES_MAX || limit.is_reached(started.elapsed()) {
+        if u64::from_usize(samples.len()) == SAMPLES_MAX || limit.is_reached(started.elapsed()) {
             return Ok(Latency::of(samples));
         }
     }

@@ -17,8 +17,9 @@ use sakia_admin::format;
 use sakia_config::WalConfig;
 use sakia_remote::cost::model::{Traffic, Workload, replication_costs};
 use serde::Serialize;
+use usize_cast::FromUsize;
 
-use super::measurement::{Latency, serialize_millis, to_u64};
+use super::measurement::{Latency, serialize_millis};
 use super::report::Report;
 
 /// A typical round trip between two zones, which is used if the network was not measured.
@@ -52,7 +53,7 @@ impl Scenario {
 
     /// Returns the time between two uploads under continuous load.
     fn window(&self) -> Duration {
-        Duration::from_nanos(to_u64(self.object_bytes()) * 1_000_000_000 / self.rate)
+        Duration::from_nanos(u64::from_usize(self.object_bytes()) * 1_000_000_000 / self.rate)
     }
 }
 

@@ -139,7 +139,7 @@ impl RecordFormat {
         match self {
             Self::Text { key_separator, is_raw } => {
                 let write = |out: &mut dyn Write, bytes: Option<&[u8]>| {
-                    if is_raw {
+                    if *is_raw {
                         out.write_all(bytes.unwrap_or_default())
                     } else {
                         write_escaped(out, bytes.unwrap_or_default())

@@ -83,10 +83,14 @@ pub(super) fn run(args: &TrimArgs) -> Result<(), CliError> {
     }
     if failure.is_none() || !trims.is_empty() {
         let value = json!({ "topic": topic, "dry_run": args.dry_run, "records": total(&trims), "partitions": trims });
-        print(format, &value, || match args.dry_run {
-            _ if trims.is_empty() => format!("topic {topic} has no records before this position\n"),
-            true => format!("would delete {}; nothing was changed\n", summary(&trims)),
-            false => format!("deleted {}\n", summary(&trims)),
+        print(format, &value, || {
+            if trims.is_empty() {
+                format!("topic {topic} has no records before this position\n")
+            } else if args.dry_run {
+                format!("would delete {}; nothing was changed\n", summary(&trims))
+            } else {
+                format!("deleted {}\n", summary(&trims))
+            }
         })?;
     }
     failure.map_or(Ok(()), |error| Err(error.into()))

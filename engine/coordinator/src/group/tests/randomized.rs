@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use sakia_protocol::messages::offset_commit::{
     OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic,
 };
+use usize_cast::FromUsize;
 
 use super::*;
 
@@ -62,7 +63,7 @@ impl RandomWorkload {
                 self.harness.leave(&member_id, instance.as_deref());
             }
             11 => {
-                let pause = u64::try_from(self.random.below(4000)).expect("should fit in u64");
+                let pause = u64::from_usize(self.random.below(4000));
                 self.harness.advance_to(self.harness.now + pause);
             }
             _ => self.finish_append(),

@@ -4,6 +4,8 @@
 //! It checks that a transaction has one outcome on all its partitions and in all responses, that every transaction
 //! ends, that no two producers share an epoch, and that a replay of the log restores the coordinator's state.
 
+use usize_cast::IntoUsize;
+
 use super::*;
 use crate::AppendNumber;
 
@@ -56,7 +58,7 @@ impl Workload {
             ending: None,
             in_flight: None,
         };
-        let versions = [[V1, V1], [V1, V2], [V2, V1], [V2, V2]][usize::try_from(seed % 4).unwrap()];
+        let versions = [[V1, V1], [V1, V2], [V2, V1], [V2, V2]][(seed % 4).into_usize()];
         Self {
             // Every run reaches the last epoch, at a different point.
             harness: Harness::at_epoch(i16::MAX - 1 - i16::try_from(seed % 13).unwrap()),
@@ -76,7 +78,7 @@ impl Workload {
         self.random ^= self.random << 13;
         self.random ^= self.random >> 7;
         self.random ^= self.random << 17;
-        usize::try_from(self.random >> 32).unwrap() % bound
+        (self.random >> 32).into_usize() % bound
     }
 
     fn step(&mut self) {

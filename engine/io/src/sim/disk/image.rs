@@ -13,6 +13,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::Range;
 
+use usize_cast::{FromUsize, IntoUsize};
+
 use crate::memory::BLOCK;
 use crate::sim::random::Random;
 
@@ -79,7 +81,7 @@ impl FileImage {
             self.block_for_change(index)[start..start + piece].copy_from_slice(&bytes[done..done + piece]);
             done += piece;
         }
-        let end = position + to_u64(bytes.len());
+        let end = position + u64::from_usize(bytes.len());
         self.len = self.len.max(end);
         self.last_write = position / BLOCK_BYTES..end.div_ceil(BLOCK_BYTES);
     }
@@ -219,16 +221,12 @@ fn zeros() -> Block {
 
 /// Returns the block index and the offset within that block of byte `position + done`.
 fn locate(position: u64, done: usize) -> (u64, usize) {
-    let at = position + to_u64(done);
+    let at = position + u64::from_usize(done);
     (at / BLOCK_BYTES, below(at % BLOCK_BYTES, BLOCK))
 }
 
 fn below(value: u64, bound: usize) -> usize {
-    usize::try_from(value).unwrap_or(usize::MAX).min(bound)
-}
-
-pub(crate) fn to_u64(len: usize) -> u64 {
-    u64::try_from(len).expect("usize fits in u64")
+    value.into_usize().min(bound)
 }
 
 /// Converts an `errno` into an `io::Error`.
@@ -241,7 +239,7 @@ mod tests {
     use super::*;
 
     fn contents(image: &FileImage) -> Vec<u8> {
-        let mut bytes = vec![0; usize::try_from(image.len()).unwrap()];
+        let mut bytes = vec![0; image.len().into_usize()];
         assert_eq!(image.read(0, &mut bytes), bytes.len());
         bytes
     }
@@ -262,7 +260,7 @@ mod tests {
                     0 => {
                         let len = random.index(20_000);
                         model.resize(len, 0);
-                        image.set_len(to_u64(len));
+                        image.set_len(u64::from_usize(len));
                     }
                     1 => sync(&mut image),
                     _ => {
@@ -272,7 +270,7 @@ mod tests {
                         random.fill(&mut bytes);
                         model.resize(model.len().max(position + len), 0);
                         model[position..position + len].copy_from_slice(&bytes);
-                        image.write(to_u64(position), &bytes);
+                        image.write(u64::from_usize(position), &bytes);
                     }
                 }
                 assert!(contents(&image) == model, "seed {seed}");

@@ -9,6 +9,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use sakia_io::{Arena, BLOCK, BlockLease, ChunkWriter, File, OpenOptions, TaskPriority, blocking, fs, sleep, spawn};
+use usize_cast::{FromUsize, IntoUsize};
 
 use crate::conformance::test_env::TestEnv;
 
@@ -60,7 +61,7 @@ pub async fn file_reads_back_written_data(test_env: TestEnv) {
         file.write_range(blocks_of(&bytes), 0).await.unwrap();
         file.sync().await.unwrap();
         let padded = len.next_multiple_of(BLOCK);
-        assert_eq!(file.size().await.unwrap(), u64::try_from(padded).unwrap());
+        assert_eq!(file.size().await.unwrap(), u64::from_usize(padded));
         let read = file.read(0, padded).await.unwrap();
         assert!(read[..len] == bytes[..] && read[len..].iter().all(|byte| *byte == 0), "padded with zeros");
         file.close().await.unwrap();
@@ -87,10 +88,10 @@ pub async fn unaligned_reads_return_exact_bytes(test_env: TestEnv) {
     let mut state = 5_u64;
     for _ in 0..300 {
         state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-        let position = usize::try_from(state >> 33).unwrap() % bytes.len();
-        let len = usize::try_from((state >> 7) % 20_000).unwrap();
+        let position = (state >> 33).into_usize() % bytes.len();
+        let len = ((state >> 7) % 20_000).into_usize();
         let end = bytes.len().min(position + len);
-        let read = file.read(u64::try_from(position).unwrap(), len).await.unwrap();
+        let read = file.read(u64::from_usize(position), len).await.unwrap();
         assert!(read == bytes[position..end], "{len} bytes at {position}");
     }
 }
@@ -142,7 +143,7 @@ pub async fn tail_block_is_rewritten_while_it_grows(test_env: TestEnv) {
             continue;
         }
         let blocks = writer.blocks(from..to);
-        let position = u64::try_from(blocks.start()).unwrap();
+        let position = u64::from_usize(blocks.start());
         let mut write = pin!(file.write_range(blocks, position));
         // Append to the last block while its write is in flight.
         if poll_once(write.as_mut()).await.is_none() {
@@ -150,7 +151,7 @@ pub async fn tail_block_is_rewritten_while_it_grows(test_env: TestEnv) {
             write.await.unwrap();
         }
         written = to;
-        let read = file.read(u64::try_from(from).unwrap(), to - from).await.unwrap();
+        let read = file.read(u64::from_usize(from), to - from).await.unwrap();
         assert!(read == expected[from..to], "bytes appended before the write must be on disk");
     }
     assert!(grown_in_flight > 0, "some bytes were appended while a write was in flight");
@@ -168,7 +169,7 @@ pub async fn disjoint_writes_run_concurrently(test_env: TestEnv) {
     for part in (0..64).rev() {
         let blocks = writer.blocks(part * BLOCK..(part + 1) * BLOCK);
         let file = file.clone();
-        let position = u64::try_from(part * BLOCK).unwrap();
+        let position = u64::from_usize(part * BLOCK);
         tasks.push(spawn(TaskPriority::Foreground, async move { file.write_range(blocks, position).await }));
     }
     for task in tasks {
@@ -200,7 +201,7 @@ pub async fn overlapping_write_panics(test_env: TestEnv) {
     let overlaps = |first: usize, count: usize| {
         let file = file.clone();
         let blocks = writer.blocks(0..count * BLOCK);
-        let position = u64::try_from(first * BLOCK).unwrap();
+        let position = u64::from_usize(first * BLOCK);
         let mut write = Box::pin(async move { file.write_range(blocks, position).await });
         let mut waiting = std::task::Context::from_waker(std::task::Waker::noop());
         std::panic::catch_unwind(std::panic::AssertUnwindSafe(move || drop(write.as_mut().poll(&mut waiting)))).is_err()

@@ -10,6 +10,7 @@ use sakia_io::{
     Closed, OneshotSender, ShardSpec, Signal, TaskPriority, TrySendError, mailbox, oneshot, sleep, spawn, timeout,
     yield_now,
 };
+use usize_cast::IntoUsize;
 
 use crate::conformance::test_env::TestEnv;
 
@@ -189,7 +190,7 @@ pub async fn os_threads_wake_shard(_test_env: TestEnv) {
     drop(sender);
     let mut next = [0; 3];
     while let Some(message) = receiver.recv().await {
-        let thread = usize::try_from(message / 1_000_000).unwrap();
+        let thread = (message / 1_000_000).into_usize();
         assert_eq!(message % 1_000_000, next[thread], "messages must arrive in send order");
         next[thread] += 1;
     }

@@ -6,6 +6,7 @@ use std::thread::JoinHandle;
 
 use sakia_security::Secret;
 use sakia_security::config::{TlsConfig, TokenSource};
+use usize_cast::IntoUsize;
 
 use super::*;
 
@@ -53,7 +54,7 @@ fn failures_name_their_cause_but_no_secret() {
         ("401 Unauthorized", r#"{"error":"invalid_client","error_description":"hunter2 is wrong"}"#.to_owned()),
         ("200 OK", r#"{"token":"hunter2"}"#.to_owned()),
         ("302 Found", String::new()),
-        ("200 OK", " ".repeat(usize::try_from(http::RESPONSE_BYTES_MAX).unwrap() + 1)),
+        ("200 OK", " ".repeat(http::RESPONSE_BYTES_MAX.into_usize() + 1)),
     ]);
     let provider = provider(format!("http://{address}/token?key=hunter2"));
     for expected in ["status 401 and error 'invalid_client'", "has no access_token", "status 302", "larger than"] {

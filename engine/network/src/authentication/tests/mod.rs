@@ -33,6 +33,7 @@ use sakia_security::config::{
 use sakia_security::sasl::scram::{derive_credential, salt_password};
 use sakia_security::sasl::{Mechanism, SaslClient};
 use serde_json::json;
+use usize_cast::IntoUsize;
 
 use super::reject_sasl_request;
 use crate::acceptor::{Acceptor, AcceptorConfig};
@@ -235,7 +236,7 @@ impl RawClient {
 
     async fn next_frame(&mut self) -> Option<Bytes> {
         loop {
-            let length = self.received.first_chunk().map(|head| usize::try_from(u32::from_be_bytes(*head)).unwrap());
+            let length = self.received.first_chunk().map(|head| u32::from_be_bytes(*head).into_usize());
             if let Some(length) = length.filter(|length| self.received.len() >= LENGTH_BYTES + length) {
                 return Some(self.received.split_to(LENGTH_BYTES + length).freeze().slice(LENGTH_BYTES..));
             }

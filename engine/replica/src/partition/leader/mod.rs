@@ -40,6 +40,7 @@ use sakia_replication::follower_fetching::{RedirectTracker, preferred_replica};
 use sakia_replication::read_replicas::ReadReplicaTracker;
 use sakia_replication::{AcksAllStatus, IsrProposal, LeaderInit, LeaderState, UploadProgress};
 use tracing::info;
+use usize_cast::FromUsize;
 
 use super::append::producer_error_code;
 use super::messages::{Acks, ProduceAck};
@@ -220,7 +221,7 @@ impl Leader {
             replica.log.check_origin(batch, origin, self.epoch()).map_err(AppendError::Producer)?;
         }
         let appended = replica.log.append_as_leader(batch, self.epoch(), now_ms)?;
-        replica.metrics.bytes_in.add(u64::try_from(batch.len()).unwrap_or(u64::MAX));
+        replica.metrics.bytes_in.add(u64::from_usize(batch.len()));
         replica.add_work(batch.len());
         replica.metrics.messages_in.add(u64::from(batch.header().record_count));
         self.schedule_upload(replica);

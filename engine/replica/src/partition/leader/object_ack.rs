@@ -17,6 +17,7 @@ use sakia_metadata::image::{PartitionImage, WalAck};
 use sakia_protocol::ids::Offset;
 use sakia_replication::{AckRule, AckSwitch, IndexedSlice, UploadProgress, UploadTarget, UploadTargetStatus};
 use tracing::info;
+use usize_cast::IntoUsize;
 
 use super::Leader;
 use super::upload::UPLOAD_RANGE_BYTES_MAX;
@@ -281,7 +282,7 @@ impl Leader {
             epoch.durable_end
         );
         epoch.durable_end = epoch.durable_end.max(slice.next);
-        let slice_bytes = usize::try_from(slice.raw_length).expect("a u32 fits in a usize");
+        let slice_bytes = slice.raw_length.into_usize();
         epoch.bytes_in_flight = epoch.bytes_in_flight.saturating_sub(slice_bytes);
         if epoch.is_closing() {
             self.wal_epoch.take_if(|epoch| epoch.durable_end >= epoch.enqueued_end);

@@ -16,6 +16,7 @@ use sakia_replication::{
     DeliveryMode, FallbackReason, FetchOutcome, FetchPlan, FillStart, FollowerProgress, LeaderLog, ReplicaFetch,
     ReplicaFetchError, ResponseBudget,
 };
+use usize_cast::FromUsize;
 
 use super::throttle::SendThrottle;
 use super::{Leader, isr};
@@ -104,8 +105,8 @@ impl Leader {
             upload: self.upload.as_ref(),
             compacted_end: log.compacted_end(),
             index: &context.wal_index.borrow(),
-            bytes_max: u64::try_from(read.bytes_max).unwrap_or(u64::MAX),
-            partition_bytes_max: u64::try_from(throttle.limit_references(read.bytes_max)).unwrap_or(u64::MAX),
+            bytes_max: u64::from_usize(read.bytes_max),
+            partition_bytes_max: u64::from_usize(throttle.limit_references(read.bytes_max)),
             read_ahead_limit: if is_paced { ReadAheadLimit::ALL } else { params.read_ahead_limit },
             fallback_after: context.config.wal.fallback_after,
             now,
@@ -190,7 +191,7 @@ impl Leader {
         reason: FallbackReason,
     ) {
         if self.fills.contains(params.broker) {
-            replica.metrics.reassignment.bytes_out.add(u64::try_from(records.len()).unwrap_or(u64::MAX));
+            replica.metrics.reassignment.bytes_out.add(u64::from_usize(records.len()));
         }
         if self.upload.is_some() {
             self.direct_replication.enter(replica, params.broker, reason);

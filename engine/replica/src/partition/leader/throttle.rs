@@ -8,6 +8,7 @@ use std::time::Duration;
 use sakia_metadata::image::PartitionImage;
 use sakia_protocol::ids::BrokerId;
 use sakia_replication::LeaderState;
+use usize_cast::IntoUsize;
 
 use crate::partition::{LocalReplica, clock};
 use crate::shard::replication_quota::{FOLLOWER_RATE, LEADER_RATE, ReplicationQuota};
@@ -88,7 +89,7 @@ impl SendThrottle {
 }
 
 fn limit(rate: Option<u64>, bytes_max: usize) -> usize {
-    rate.map_or(bytes_max, |rate| usize::try_from(rate / SENDS_PER_SECOND).unwrap_or(usize::MAX).max(1).min(bytes_max))
+    rate.map_or(bytes_max, |rate| (rate / SENDS_PER_SECOND).into_usize().max(1).min(bytes_max))
 }
 
 /// Returns whether the topic lists this replica as a throttled leader, or any replica as a throttled follower.

@@ -6,8 +6,8 @@ use sakia_protocol::batch::crc::crc32c;
 use sakia_protocol::batch::{
     BatchHeader, BatchRecords, CRC_START, Compression, DECOMPRESSED_BYTES_MAX, HEADER_LEN, RecordsError,
 };
+use usize_cast::FromUsize;
 
-use crate::load::to_u64;
 use crate::load::verify::Ledger;
 
 const KNOWN_BODIES_MAX: usize = 1 << 14;
@@ -103,7 +103,7 @@ fn visit_records(
         visit(placed.offset.get(), key, value);
         if placed.offset.get() >= next_offset {
             count.records += 1;
-            count.bytes += to_u64(key.len() + value.len());
+            count.bytes += u64::from_usize(key.len() + value.len());
         }
     }
     Ok(count)

@@ -69,7 +69,9 @@ impl FetchSession {
         if session_id == 0 {
             *self = Self { full_requests: self.full_requests + 1, ..Self::default() };
         } else {
-            (self.id, self.epoch, self.known) = (session_id, self.epoch.checked_add(1).unwrap_or(1), targets);
+            self.id = session_id;
+            self.epoch = self.epoch.checked_add(1).unwrap_or(1);
+            self.known = targets;
         }
     }
 }

@@ -14,10 +14,10 @@ use sakia_protocol::batch::crc::crc32c;
 use sakia_protocol::batch::{Attributes, BatchHeader, BatchProducer, CRC_START, Compression, HEADER_LEN, compress};
 use sakia_protocol::codec::{WireError, Writer};
 use sakia_protocol::ids::{Offset, OffsetDelta, ProducerEpoch, ProducerId};
+use usize_cast::IntoUsize;
 
 use super::RecordPlan;
 use super::accumulator::Batch;
-use crate::load::to_usize;
 use crate::load::verify::Stamp;
 
 /// The size of the caches of all threads together.
@@ -145,7 +145,7 @@ impl BatchEncoder {
 
     /// Writes the keys and the stamps into a copy of the batch's template.
     fn fill_in_records(&self, batch: &Batch, body: &mut [u8]) {
-        let records = &self.plan.pool.template(batch.template).records[..to_usize(batch.records)];
+        let records = &self.plan.pool.template(batch.template).records[..batch.records.into_usize()];
         if let Some(keys) = &self.plan.keys {
             for (record, key) in records.iter().zip(keys.keys_from(batch.partition, batch.sequence)) {
                 body[record.key()].copy_from_slice(&key);

@@ -3,7 +3,8 @@
 //! A key is its rank, from 0, as an 8-byte big-endian number. It belongs to the partition `rank % partitions`. Every
 //! partition has a shuffled sample of its keys, so choosing a key takes one table lookup.
 
-use crate::load::{to_u64, to_usize};
+use usize_cast::{FromUsize, IntoUsize};
+
 use crate::workload::KeyDistribution;
 
 pub(super) const KEY_BYTES: usize = 8;
@@ -23,7 +24,7 @@ impl KeySpace {
             KeyDistribution::Uniform { keys } => (keys.max(1), 0.0),
             KeyDistribution::Zipf { keys, exponent } => (keys.max(1), exponent),
         };
-        let stride = to_u64(partitions);
+        let stride = u64::from_usize(partitions);
         let series = |first| KeySeries { first, stride, count: keys.saturating_sub(first).div_ceil(stride), exponent };
         let total: f64 = (0..stride).map(|first| series(first).weight()).sum();
         let shares: Vec<_> = (0..stride).map(|first| series(first).weight() / total).collect();
@@ -45,7 +46,7 @@ impl KeySpace {
     /// Returns the keys of a partition's records, beginning with the record that has the number `sequence`.
     pub(super) fn keys_from(&self, partition: usize, sequence: u64) -> impl Iterator<Item = [u8; KEY_BYTES]> {
         let sample = &self.samples[partition];
-        let start = to_usize(sequence % to_u64(sample.len()));
+        let start = (sequence % u64::from_usize(sample.len())).into_usize();
         sample[start..].iter().chain(sample.iter().cycle()).map(|rank| rank.to_be_bytes())
     }
 }

@@ -24,6 +24,7 @@ use std::time::Duration;
 
 use futures_lite::future;
 use sakia_client::ClusterClient;
+use usize_cast::FromUsize;
 
 use self::accumulator::Accumulator;
 pub(super) use self::encoder::CompressedBodies;
@@ -35,7 +36,6 @@ use super::clock::Alarm;
 use super::cluster::Routing;
 use super::connection::Connection;
 use super::context::Phase;
-use super::to_u64;
 use super::worker::Worker;
 use crate::error::BenchError;
 use crate::workload::{Compression, KeyDistribution, ProducerSpec};
@@ -106,7 +106,7 @@ pub(super) async fn run(
     let run_id = load.verifier.as_ref().and_then(|verifier| verifier.run_id);
     let encoder = BatchEncoder::new(Arc::clone(&plan.records), plan.identities[index], run_id, compressed_bodies);
     let mut accumulator = Accumulator::new(Arc::clone(&plan.records), index);
-    accumulator.set_byte_limit(load.byte_limit.div_ceil(to_u64(load.producer_count())));
+    accumulator.set_byte_limit(load.byte_limit.div_ceil(u64::from_usize(load.producer_count())));
     let mut producer = Producer {
         sender: Sender::new(worker.clone(), &plan.records.spec, accumulator, encoder),
         worker,

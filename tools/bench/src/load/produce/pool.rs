@@ -11,11 +11,11 @@ use std::path::Path;
 use bytes::Bytes;
 use sakia_protocol::batch::{self, HEADER_LEN};
 use sakia_protocol::codec::Writer;
+use usize_cast::{FromUsize, IntoUsize};
 
 use super::keys::KEY_BYTES;
 use crate::error::BenchError;
 use crate::load::verify::STAMP_BYTES;
-use crate::load::{to_u64, to_usize};
 use crate::workload::{Compression, Payload, ProducerSpec, RecordSize};
 
 /// The size of a pool of generated records of one size. It is small, so that it stays in the CPU's cache.
@@ -40,11 +40,11 @@ pub(super) struct RecordLayout {
 impl RecordLayout {
     /// Returns the position of the key, if records have one.
     pub(super) fn key(&self) -> Range<usize> {
-        to_usize(self.key_start)..to_usize(self.key_start) + KEY_BYTES
+        self.key_start.into_usize()..self.key_start.into_usize() + KEY_BYTES
     }
 
     pub(super) fn value(&self) -> Range<usize> {
-        to_usize(self.value_start)..to_usize(self.value_start + self.value_len)
+        self.value_start.into_usize()..(self.value_start + self.value_len).into_usize()
     }
 }
 
@@ -65,7 +65,7 @@ impl Template {
     /// Returns the encoding of the first `records` records, of which there must be at least one.
     pub(super) fn body(&self, records: u32) -> &[u8] {
         // The header count follows the value.
-        &self.body[..=self.records[to_usize(records) - 1].value().end]
+        &self.body[..=self.records[records.into_usize() - 1].value().end]
     }
 
     /// Returns the uncompressed size of a batch of the first `records` records.
@@ -75,7 +75,7 @@ impl Template {
 
     /// Returns the size of the keys and values of the first `records` records.
     pub(super) fn payload_bytes(&self, records: u32) -> u64 {
-        self.records.get(to_usize(records)).map_or(self.payload_bytes, |next| next.payload_before).into()
+        self.records.get(records.into_usize()).map_or(self.payload_bytes, |next| next.payload_before).into()
     }
 
     /// Counts the leading records for which `condition` holds, given the payload bytes that precede each.
@@ -267,7 +267,7 @@ impl Values {
 fn read_lines(path: &Path) -> Result<Vec<u8>, BenchError> {
     let mut text = Vec::new();
     File::open(path)
-        .and_then(|file| BufReader::new(file).take(to_u64(VARIED_POOL_BYTES)).read_to_end(&mut text))
+        .and_then(|file| BufReader::new(file).take(u64::from_usize(VARIED_POOL_BYTES)).read_to_end(&mut text))
         .map_err(|error| BenchError::invalid(format!("failed to read the payload file {}: {error}", path.display())))?;
     if text.len() == VARIED_POOL_BYTES {
         let too_long = || BenchError::invalid(format!("the first line of {} is too long", path.display()));

@@ -7,8 +7,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use usize_cast::FromUsize;
+
 use super::RecordPlan;
-use crate::load::to_u64;
 
 /// The longest that records without keys stick to one partition, so that a low rate still reaches all of them.
 const STICKY_SECONDS_MAX: f64 = 0.1;
@@ -66,8 +67,8 @@ impl Schedule {
             let phase = ((partition + self.producer * partitions) as f64 * GOLDEN_RATIO).fract();
             (position as f64 + phase * self.plan.pool.mean_record_bytes()) / keys.share(partition)
         } else {
-            let turn = to_u64((partition + partitions - self.first_partition) % partitions);
-            let stripe = position / self.stripe_bytes * to_u64(partitions) + turn;
+            let turn = u64::from_usize((partition + partitions - self.first_partition) % partitions);
+            let stripe = position / self.stripe_bytes * u64::from_usize(partitions) + turn;
             (stripe * self.stripe_bytes + position % self.stripe_bytes) as f64
         };
         self.origin.saturating_add(seconds(stream_position / self.bytes_per_second))

@@ -2,6 +2,7 @@
 
 use sakia_protocol::batch::{BatchHeader, ScanEnd, for_each_record, scan};
 use sakia_protocol::codec::Writer;
+use usize_cast::FromUsize;
 
 use super::accumulator::Batch;
 use super::*;
@@ -223,10 +224,10 @@ fn full_and_partial_batches_decode_with_every_codec() {
                     );
                     assert_eq!(placed.timestamp_ms, 1234);
                     bytes = bytes + key.len() + value.len();
-                    sequence = sequence + 1;
+                    sequence += 1;
                 };
                 for_each_record(&encoded, usize::MAX, check_record).unwrap();
-                assert_eq!((crate::load::to_u64(bytes), sequence - 100), (batch.bytes, batch.records.into()));
+                assert_eq!((u64::from_usize(bytes), sequence - 100), (batch.bytes, batch.records.into()));
             }
         }
     }

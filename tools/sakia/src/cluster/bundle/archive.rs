@@ -10,6 +10,7 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use serde::Serialize;
 use serde_json::{Value, json};
+use usize_cast::FromUsize;
 
 use super::redact::{Redactions, Redactor};
 use crate::error::CliError;
@@ -113,7 +114,7 @@ impl Archive {
     fn write(&mut self, name: &str, text: &str) {
         let Ok(builder) = &mut self.builder else { return };
         let mut header = tar::Header::new_gnu();
-        header.set_size(u64::try_from(text.len()).expect("usize fits u64"));
+        header.set_size(u64::from_usize(text.len()));
         header.set_mode(MODE);
         header.set_uid(0);
         header.set_gid(0);

@@ -4,6 +4,8 @@ use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
 use std::path::Path;
 
+use usize_cast::IntoUsize;
+
 use super::redact::Redactor;
 use crate::error::CliError;
 use crate::properties::{self, Properties};
@@ -44,7 +46,7 @@ fn read_tail(path: &Path, limit: u64) -> io::Result<String> {
         bytes = Vec::new();
         is_truncated = true;
     }
-    let keep = usize::try_from(limit).unwrap_or(usize::MAX);
+    let keep = limit.into_usize();
     while (&mut file).take(limit).read_to_end(&mut bytes)? > 0 {
         is_truncated |= bytes.drain(..bytes.len().saturating_sub(keep)).len() > 0;
     }

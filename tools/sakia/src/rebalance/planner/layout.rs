@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 
 use sakia_config::internal_topics::is_internal;
 use sakia_metadata::leader_ranking::rack_rank;
+use usize_cast::FromUsize;
 
 use super::{Cluster, Move, Partition, Role};
 
@@ -216,5 +217,5 @@ pub(super) fn led_by(mut replicas: Vec<usize>, leader: usize) -> Vec<usize> {
 }
 
 pub(super) fn count(length: usize) -> u64 {
-    u64::try_from(length).expect("a length fits in u64")
+    u64::from_usize(length)
 }

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use sakia_io::sim::World;
+use usize_cast::IntoUsize;
 
 use super::*;
 
@@ -198,11 +199,10 @@ fn random_cluster(seed: u64, brokers_max: u64, partitions: u64) -> Cluster {
     let mut below = move |bound: u64| random.next_u64() % bound;
     let count = brokers_max - below(brokers_max.min(8));
     let racks = 1 + below(4);
-    let rack = |number: u64| char::from(b"-abc"[usize::try_from(number).unwrap()]);
+    let rack = |number: u64| char::from(b"-abc"[number.into_usize()]);
     let mut cluster = brokers(&(0..count).map(|_| rack(below(racks))).collect::<String>());
     for broker in &mut cluster.brokers {
-        broker.role =
-            [Role::Keep, Role::Drain].get(usize::try_from(below(12)).unwrap()).copied().unwrap_or(Role::Target);
+        broker.role = [Role::Keep, Role::Drain].get(below(12).into_usize()).copied().unwrap_or(Role::Target);
     }
     let occupied = count - below(count.div_ceil(3));
     for index in 0..partitions {

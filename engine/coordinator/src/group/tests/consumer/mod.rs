@@ -15,6 +15,7 @@ use sakia_protocol::messages::consumer_group_describe::DescribedGroup;
 use sakia_protocol::messages::consumer_group_heartbeat::{
     ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse, TopicPartitions,
 };
+use usize_cast::FromUsize;
 
 use super::*;
 use crate::group::consumer::assignor::Assignor;
@@ -73,7 +74,7 @@ impl MetadataSource for FakeMetadata {
     }
 
     fn acl_version(&self) -> u64 {
-        u64::try_from(self.denied.borrow().len()).unwrap()
+        u64::from_usize(self.denied.borrow().len())
     }
 
     fn denied_topics(&self, _principal: &ClientPrincipal, topics: &BTreeSet<String>) -> BTreeSet<String> {
