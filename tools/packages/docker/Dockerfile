@@ -5,7 +5,6 @@
 FROM rust:1.95-bookworm AS build
 WORKDIR /source
 COPY . .
-ENV CARGO_PROFILE_DIST_DEBUG=false
 RUN --mount=type=cache,target=/usr/local/cargo/registry,sharing=locked \
     --mount=type=cache,target=/source/target,sharing=locked \
     cargo build --locked --profile dist --package sakia \
