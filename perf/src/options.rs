@@ -42,18 +42,15 @@ impl Options {
         self.data.clone().unwrap_or_else(target_dir)
     }
 
-    /// Returns `quick` with `--quick`, and `full` otherwise.
     pub(crate) fn full_or_quick<T>(&self, full: T, quick: T) -> T {
         if self.quick { quick } else { full }
     }
 }
 
-/// Returns the root directory of the repository.
 pub(crate) fn repository() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the crate is inside the repository")
 }
 
-/// Returns Cargo's target directory.
 pub(crate) fn target_dir() -> PathBuf {
     repository().join(std::env::var_os("CARGO_TARGET_DIR").unwrap_or_else(|| "target".into()))
 }

@@ -32,7 +32,6 @@ pub(crate) fn handle_signals() -> Result<(), BenchError> {
     Ok(())
 }
 
-/// Fails if a signal has asked this program to stop.
 pub(crate) fn check_interrupt() -> Result<(), BenchError> {
     if INTERRUPT.load(Ordering::Relaxed) { Err(BenchError::new("interrupted")) } else { Ok(()) }
 }

@@ -35,7 +35,6 @@ pub(crate) fn exists(path: &str) -> bool {
     ASSETS.iter().any(|(known, ..)| *known == path)
 }
 
-/// Returns the file at `path`, if there is one.
 pub(crate) fn serve(path: &str, query: &str) -> Option<Response<Bytes>> {
     let &(_, media_type, contents) = ASSETS.iter().find(|(known, ..)| *known == path)?;
     let mut response = response::new(StatusCode::OK, media_type, contents);

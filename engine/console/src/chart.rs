@@ -18,9 +18,6 @@ pub(crate) struct TimeRange {
 
 impl TimeRange {
     /// Returns the range of the request, which is five minutes by default.
-    ///
-    /// # Errors
-    /// Fails if the parameter is not one of the values that the selector offers.
     pub(crate) fn parse(context: &PageContext) -> Result<Self, PageError> {
         match context.param("range") {
             None | Some("5m") => Ok(Self { minutes: 5, label: "5 minutes" }),

@@ -155,7 +155,6 @@ impl PageContext {
         self.require(AclOperation::Describe, ResourceType::Cluster, CLUSTER_NAME)
     }
 
-    /// Returns whether the record browser is enabled.
     pub(crate) fn shows_records(&self) -> bool {
         self.config().console.records_enabled
     }
@@ -278,7 +277,6 @@ impl PageContext {
         self.reported.borrow_mut().entry(broker).or_insert_with(|| error.clone());
     }
 
-    /// Returns the brokers that have been reported so far.
     pub(crate) fn missing_brokers(&self) -> Vec<BrokerId> {
         self.reported.borrow().keys().copied().collect()
     }

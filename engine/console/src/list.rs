@@ -46,9 +46,6 @@ pub(crate) struct Pagination {
 impl ListQuery {
     /// Reads the parameters of a list. The first of the sortable `columns` is the default, and a leading `-` marks a
     /// column that is sorted in descending order at first.
-    ///
-    /// # Errors
-    /// [`PageError::BadParameter`] for an unknown column, or a page that is not a number.
     pub(crate) fn parse(context: &PageContext, columns: &[&'static str]) -> Result<Self, PageError> {
         Self::parse_prefixed(context, "", columns)
     }

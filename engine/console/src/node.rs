@@ -25,8 +25,6 @@ impl dyn ConsoleNode {
 /// A controller's view of the Raft leadership.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct QuorumLeadership {
-    /// The leader, if it is known.
     pub leader: Option<BrokerId>,
-    /// The current term.
     pub term: u64,
 }

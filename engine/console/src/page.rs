@@ -18,18 +18,13 @@ pub(crate) struct Page {
 impl Page {
     /// Creates a page. The fields of `view` become the variables of the template.
     pub(crate) fn new(template: &'static str, title: impl Into<String>, view: impl Serialize) -> Self {
-        let title = title.into();
         let view = Value::from_serialize(view);
-        Self { template, title, view, status: StatusCode::OK, refreshes: true }
+        Self { template, title: title.into(), view, status: StatusCode::OK, refreshes: true }
     }
 
     /// Keeps the browser from reloading the page periodically.
     pub(crate) fn without_refresh(self) -> Self {
         Self { refreshes: false, ..self }
-    }
-
-    pub(crate) fn with_status(self, status: StatusCode) -> Self {
-        Self { status, ..self }
     }
 }
 
@@ -39,10 +34,8 @@ pub(crate) enum PageError {
     /// The resource does not exist. The text is a complete sentence.
     #[error("{0}")]
     NotFound(String),
-    /// The user lacks a permission.
     #[error("This page needs the {operation:?} permission on {}.", describe_resource(*.resource_type, .name))]
     Forbidden { operation: AclOperation, resource_type: ResourceType, name: String },
-    /// A parameter of the query is missing or invalid.
     #[error("The parameter \"{name}\" {reason}.")]
     BadParameter { name: String, reason: String },
     #[error(

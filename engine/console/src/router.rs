@@ -238,8 +238,9 @@ impl Console {
             is_https => self.services.config.security.http.tls.is_some(),
             accepts_tokens => self.authenticator.accepts_tokens(),
         };
-        let page = Page::new("login.html", "Log in", view).without_refresh();
-        self.render(page.with_status(error.map_or(StatusCode::OK, LoginError::status)), LOGIN, visitor, context)
+        let mut page = Page::new("login.html", "Log in", view).without_refresh();
+        page.status = error.map_or(StatusCode::OK, LoginError::status);
+        self.render(page, LOGIN, visitor, context)
     }
 
     fn render(&self, page: Page, path: &str, visitor: &Visitor, context: &PageContext) -> Response<Bytes> {
@@ -261,7 +262,8 @@ impl Console {
         if visitor.access == Access::Granted {
             frame.sections = ROUTES.iter().filter_map(|route| Some((route.path, route.name?))).collect();
             frame.cluster_id = context.with_image(|image| image.cluster_id.clone()).ok();
-            frame.node = Some(describe_node(context.config()));
+            let role = if context.config().has_role(ProcessRole::Broker) { "Broker" } else { "Controller" };
+            frame.node = Some(format!("{role} {}", context.config().node_id));
             frame.version = env!("CARGO_PKG_VERSION");
         }
         match templates::render(page.template, &frame, page.view.clone()) {
@@ -278,11 +280,6 @@ impl Console {
 
 fn find_route(path: &str) -> Option<&'static Route> {
     ROUTES.iter().find(|route| route.path == path)
-}
-
-fn describe_node(config: &BrokerConfig) -> String {
-    let role = if config.has_role(ProcessRole::Broker) { "Broker" } else { "Controller" };
-    format!("{role} {}", config.node_id)
 }
 
 fn redirect_to_login(request: &Request<Bytes>) -> Response<Bytes> {

@@ -46,7 +46,6 @@ impl Product {
     }
 }
 
-/// The description of a cluster.
 #[derive(Clone)]
 pub(crate) struct ClusterSpec {
     pub(crate) product: Product,
@@ -160,10 +159,8 @@ impl Cluster {
         }
         wait_until("the brokers have registered", || {
             cluster.check_running()?;
-            Ok(cluster
-                .brokers
-                .iter()
-                .all(|broker| known_brokers(&cluster.connector, &broker.address) == Some(spec.brokers)))
+            let knows_all = |broker: &Broker| known_brokers(&cluster.connector, &broker.address) == Some(spec.brokers);
+            Ok(cluster.brokers.iter().all(knows_all))
         })?;
         Ok(cluster)
     }
@@ -263,8 +260,8 @@ fn sakia_properties(spec: &ClusterSpec, http_port: u16, bucket_port: u16) -> Str
 
 /// Returns a command that runs the binary under test with the bucket's credentials.
 pub(crate) fn sakia_command(options: &Options, args: &[&str]) -> Result<Command, BenchError> {
-    let binary = options.sakia().canonicalize().map_err(|error| {
-        let path = options.sakia();
+    let path = options.sakia();
+    let binary = path.canonicalize().map_err(|error| {
         BenchError::invalid(format!("{}: {error}; run `cargo build --release` or pass --sakia", path.display()))
     })?;
     let mut command = Command::new(binary);

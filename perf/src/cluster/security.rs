@@ -13,9 +13,8 @@ pub(crate) const SASL_USER: &str = "load";
 
 const PLAIN_MODULE: &str = "org.apache.kafka.common.security.plain.PlainLoginModule required";
 
-#[derive(Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ClientSecurity {
-    #[default]
     Plaintext,
     /// TLS with a self-signed certificate. The load generator offers only one cipher suite, so both products use it.
     Tls,

@@ -62,7 +62,6 @@ impl Cluster {
         Ok(topic)
     }
 
-    /// Sets one config of a topic.
     pub(crate) fn set_topic_config(&self, topic: &str, name: &str, value: &str) -> Result<(), BenchError> {
         const TOPIC_RESOURCE: i8 = 2;
         let configs =
@@ -70,8 +69,10 @@ impl Cluster {
         let resources =
             vec![AlterConfigsResource { resource_type: TOPIC_RESOURCE, resource_name: topic.to_owned(), configs }];
         let response = self.client()?.call(&IncrementalAlterConfigsRequest { resources, validate_only: false })?;
-        let mut results = response.responses.iter();
-        Ok(results.try_for_each(|result| check(result.error_code, topic, result.error_message.as_deref()))?)
+        for result in response.responses {
+            check(result.error_code, topic, result.error_message.as_deref())?;
+        }
+        Ok(())
     }
 
     /// Deletes a topic, and waits until its disk space is free.

@@ -99,10 +99,8 @@ fn create_idle_topics(cluster: &Cluster, partitions: u16) -> Result<String, Benc
     }
     wait_until("all replicas are in sync", || {
         let topics = client.metadata(None)?.topics;
-        Ok(topics
-            .iter()
-            .flat_map(|topic| &topic.partitions)
-            .all(|partition| partition.isr_nodes.len() == partition.replica_nodes.len()))
+        let mut partitions = topics.iter().flat_map(|topic| &topic.partitions);
+        Ok(partitions.all(|partition| partition.isr_nodes.len() == partition.replica_nodes.len()))
     })?;
     Ok(large_topic)
 }

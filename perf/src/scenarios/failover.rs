@@ -66,11 +66,8 @@ pub(crate) fn run(options: &Options) -> Result<(), BenchError> {
         cluster.brokers[0].process.restart()?;
         write_to(survivor, moving)?;
         wait_until_in_sync()?;
-        AtMost(15.0).print(
-            &format!("{mode}: clean restart until all are in sync"),
-            started.elapsed().as_secs_f64(),
-            "s",
-        );
+        let seconds = started.elapsed().as_secs_f64();
+        AtMost(15.0).print(&format!("{mode}: clean restart until all are in sync"), seconds, "s");
         println!("{mode}: the shutdown took {stopped_after:.1?} of that");
     }
     Ok(())

@@ -173,10 +173,8 @@ fn measure_quotas(options: &Options) -> Result<Vec<RunResult>, BenchError> {
     let user = ClientQuotaEntity::from([("user".to_owned(), Some(SASL_USER.to_owned()))]);
     let quota = f64::from(QUOTA_MB_PER_SECOND);
     let mut client = cluster.client()?;
-    client.alter_client_quotas(
-        &user,
-        &[QuotaKind::Produce, QuotaKind::Fetch].map(|kind| (kind.key(), Some(quota * 1e6))),
-    )?;
+    let quotas = [QuotaKind::Produce, QuotaKind::Fetch].map(|kind| (kind.key(), Some(quota * 1e6)));
+    client.alter_client_quotas(&user, &quotas)?;
     wait_until("the broker has the quotas", || Ok(client.client_quotas()?.contains_key(&user)))?;
     let mut runs = Vec::new();
     for (title, name) in [("Produce", "quota-produce"), ("Fetch", "quota-fetch")] {

@@ -85,9 +85,8 @@ pub(crate) fn run(options: &Options) -> Result<Vec<RunResult>, BenchError> {
     let read = tiered.read("Reads from tiered storage")?;
     print_run(&read);
     let metrics = Metrics::read(&tiered.cluster.brokers)?;
-    let get_mb_per_second = metrics.get("kafka_server_remote_fetch_bytes_total")
-        / 1e6
-        / metrics.get("kafka_server_remote_fetch_latency_seconds_sum");
+    let fetched_mb = metrics.get("kafka_server_remote_fetch_bytes_total") / 1e6;
+    let get_mb_per_second = fetched_mb / metrics.get("kafka_server_remote_fetch_latency_seconds_sum");
     let share = mb_per_second(&read) / (PREFETCH_PARTS * get_mb_per_second);
     AtLeast(80.0).print("consumer rate, relative to four parallel GETs", share * 100.0, "%");
 

@@ -18,17 +18,14 @@ pub enum BenchError {
 }
 
 impl BenchError {
-    /// Creates a [`BenchError::Failed`].
     pub fn new(message: impl Into<String>) -> Self {
         Self::Failed(message.into())
     }
 
-    /// Creates a [`BenchError::Invalid`].
     pub fn invalid(message: impl Into<String>) -> Self {
         Self::Invalid(message.into())
     }
 
-    /// Creates a [`BenchError::Failed`] with the message `context: error`.
     pub fn with_context(context: impl Display, error: impl Display) -> Self {
         Self::Failed(format!("{context}: {error}"))
     }

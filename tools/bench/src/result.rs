@@ -19,7 +19,6 @@ pub struct RunResult {
     pub command: String,
     /// The start of the run in RFC 3339 format.
     pub started_at: String,
-    /// The version of the benchmark tool.
     pub tool_version: String,
     pub cluster: ClusterInfo,
     /// The machine that generated the load.
@@ -50,7 +49,6 @@ pub struct RunResult {
     pub warnings: Vec<String>,
 }
 
-/// The cluster under test.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct ClusterInfo {
     /// `Sakia`, or `unknown` for any other cluster.
@@ -60,7 +58,6 @@ pub struct ClusterInfo {
     pub brokers: usize,
 }
 
-/// A machine's hardware and kernel.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct MachineInfo {
     pub cpu_model: String,

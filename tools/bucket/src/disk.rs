@@ -33,7 +33,6 @@ impl Entry {
     }
 }
 
-/// The reason why an object was not stored.
 #[derive(Debug)]
 pub(crate) enum WriteError {
     NoBucket,
@@ -42,7 +41,6 @@ pub(crate) enum WriteError {
     Disk(io::Error),
 }
 
-/// Whether a write may replace an existing object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PutMode {
     CreateOnly,
@@ -166,7 +164,10 @@ impl Disk {
     pub(crate) fn delete(&self, bucket: &str, key: &str) -> io::Result<()> {
         let mut index = self.lock();
         let Some(objects) = index.get_mut(bucket) else { return Ok(()) };
-        let (true, Some(path)) = (objects.contains_key(key), key_to_path(key)) else { return Ok(()) };
+        if !objects.contains_key(key) {
+            return Ok(());
+        }
+        let Some(path) = key_to_path(key) else { return Ok(()) };
         let root = self.buckets.join(bucket);
         let path = root.join(path);
         match fs::remove_file(&path) {
@@ -175,9 +176,8 @@ impl Disk {
             _ => drop(objects.remove(key)),
         }
         // Remove parent directories that are now empty, stopping at the first that is not.
-        let parents = path.ancestors().skip(1).take_while(|parent| *parent != root);
-        for parent in parents {
-            if fs::remove_dir(parent).is_err() {
+        for parent in path.ancestors().skip(1) {
+            if parent == root || fs::remove_dir(parent).is_err() {
                 break;
             }
         }
@@ -195,8 +195,7 @@ impl Disk {
     ) -> Option<Vec<(String, Entry)>> {
         let index = self.lock();
         let objects = index.get(bucket)?;
-        let from = after.filter(|after| *after >= prefix);
-        let from = from.map_or(Included(prefix), Excluded);
+        let from = after.filter(|after| *after >= prefix).map_or(Included(prefix), Excluded);
         let matching =
             objects.range::<str, _>((from, Unbounded)).take_while(|(key, _)| key.starts_with(prefix)).take(limit);
         Some(matching.map(|(key, entry)| (key.clone(), entry.clone())).collect())

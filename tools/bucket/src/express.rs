@@ -14,12 +14,11 @@ use std::time::{Duration, SystemTime};
 
 use hyper::http::request::Parts;
 use hyper::{HeaderMap, StatusCode};
+use ring::hmac;
 use s3s::crypto::{Checksum, Sha256};
 
-/// The name suffix of directory buckets.
 const SUFFIX: &str = "--x-s3";
 
-/// The header that carries the session token.
 const TOKEN_HEADER: &str = "x-amz-s3session-token";
 
 /// The header that carries the payload's SHA-256 hash, or `UNSIGNED-PAYLOAD`.
@@ -39,7 +38,6 @@ fn bucket_of(path: &str) -> &str {
 pub(crate) struct SessionAuthenticator {
     access_key: String,
     secret_key: String,
-    /// The lifetime of a session.
     session_duration: Duration,
 }
 
@@ -69,7 +67,6 @@ impl SessionAuthenticator {
         Self { access_key: access_key.to_owned(), secret_key: secret_key.to_owned(), session_duration }
     }
 
-    /// Creates a session for one bucket.
     pub(crate) fn create_session(&self, bucket: &str, now: SystemTime) -> Session {
         let expires_at = now + self.session_duration;
         let since = expires_at.duration_since(SystemTime::UNIX_EPOCH).expect("expiry is after the Unix epoch");
@@ -124,7 +121,6 @@ fn is_create_session(request: &Parts) -> bool {
     request.uri.query().is_some_and(|query| query.split('&').any(|part| matches!(part, "session" | "session=")))
 }
 
-/// Returns whether the body matches the signed payload hash.
 pub(crate) fn is_signed_payload(headers: &HeaderMap, body: &[u8]) -> bool {
     text(headers, PAYLOAD_HASH_HEADER).is_some_and(|hash| hash == hex(&Sha256::checksum(body)))
 }
@@ -183,27 +179,12 @@ impl<'a> Authorization<'a> {
     }
 }
 
-/// Computes HMAC-SHA-256 (RFC 2104).
-fn hmac_sha256(key: &[u8], text: &[u8]) -> [u8; 32] {
-    let mut block = [0; 64];
-    match key.len() {
-        0..=64 => block[..key.len()].copy_from_slice(key),
-        _ => block[..32].copy_from_slice(&Sha256::checksum(key)),
-    }
-    let hash = |mask: u8, text: &[u8]| {
-        let mut hash = Sha256::new();
-        hash.update(&block.map(|byte| byte ^ mask));
-        hash.update(text);
-        hash.finalize()
-    };
-    hash(0x5c, &hash(0x36, text))
+fn hmac_sha256(key: &[u8], text: &[u8]) -> Vec<u8> {
+    hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), text).as_ref().to_vec()
 }
 
 fn hex(bytes: &[u8]) -> String {
-    bytes.iter().fold(String::new(), |mut text, byte| {
-        let _ = write!(text, "{byte:02x}");
-        text
-    })
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 #[cfg(test)]

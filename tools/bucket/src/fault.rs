@@ -11,10 +11,8 @@ const CORRUPT_ONE_IN: u64 = 3;
 /// The stride between corrupted bit positions. It is far larger than the bit count of any object.
 const BIT_STRIDE: u64 = 0x9E37_79B9_7F4A_7C55;
 
-/// A fault that the server can inject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub(crate) enum Fault {
-    /// Requests are served normally.
     #[default]
     None,
     /// Requests are not executed and get no response until the fault changes.
@@ -29,14 +27,8 @@ pub(crate) enum Fault {
 
 impl Fault {
     pub(crate) fn parse(name: &str) -> Option<Self> {
-        match name {
-            "none" => Some(Self::None),
-            "hang" => Some(Self::Hang),
-            "error503" => Some(Self::Error503),
-            "lose-put-reply" => Some(Self::LosePutReply),
-            "corrupt-get" => Some(Self::CorruptGet),
-            _ => None,
-        }
+        let all = [Self::None, Self::Hang, Self::Error503, Self::LosePutReply, Self::CorruptGet];
+        all.into_iter().find(|fault| fault.name() == name)
     }
 
     pub(crate) fn name(self) -> &'static str {

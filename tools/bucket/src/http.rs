@@ -71,22 +71,27 @@ impl RequestHandler {
         let verb = Verb::of(request.method(), request.uri());
         let sent = object_length(request.headers());
         self.fault.wait_while(Fault::Hang).await;
-        let response = if self.fault.current() == Fault::Error503 {
-            slow_down()
+        let mut response = if self.fault.current() == Fault::Error503 {
+            error_response(StatusCode::SERVICE_UNAVAILABLE, "SlowDown", "Please reduce your request rate.")
         } else {
-            match self.execute(request).await {
-                response if verb == Verb::Get && response.status().is_success() => {
-                    self.maybe_corrupt_body(response).await
-                }
-                response => response,
-            }
+            self.execute(request).await
         };
+        if verb == Verb::Get && response.status().is_success() {
+            response = self.maybe_corrupt_body(response).await;
+        }
         let latency = if verb == Verb::Put { self.put_latency } else { self.get_latency };
         tokio::time::sleep_until(arrived + latency).await;
         if verb == Verb::Put {
             self.fault.wait_while(Fault::LosePutReply).await;
         }
-        self.count(verb, sent, &response);
+        self.ledger.record_response(verb, response.status().as_u16());
+        if response.status().is_success() {
+            match verb {
+                Verb::Put => self.ledger.bytes_in(sent),
+                Verb::Get => self.ledger.bytes_out(length(response.headers(), CONTENT_LENGTH.as_str())),
+                _ => {}
+            }
+        }
         response
     }
 
@@ -133,18 +138,6 @@ impl RequestHandler {
                 Response::from_parts(head, Body::from(Bytes::from(bytes)))
             }
             Err(error) => text_response(StatusCode::INTERNAL_SERVER_ERROR, format!("{error:?}")),
-        }
-    }
-
-    fn count(&self, verb: Verb, sent: u64, response: &Response<Body>) {
-        self.ledger.record_response(verb, response.status().as_u16());
-        if !response.status().is_success() {
-            return;
-        }
-        match verb {
-            Verb::Put => self.ledger.bytes_in(sent),
-            Verb::Get => self.ledger.bytes_out(length(response.headers(), CONTENT_LENGTH.as_str())),
-            _ => {}
         }
     }
 
@@ -197,10 +190,6 @@ fn json_response(value: &Value) -> Response<Body> {
     let mut response = Response::new(Body::from(format!("{value:#}\n")));
     response.headers_mut().insert(CONTENT_TYPE, hyper::header::HeaderValue::from_static("application/json"));
     response
-}
-
-fn slow_down() -> Response<Body> {
-    error_response(StatusCode::SERVICE_UNAVAILABLE, "SlowDown", "Please reduce your request rate.")
 }
 
 fn error_response(status: StatusCode, code: &str, message: &str) -> Response<Body> {

@@ -19,14 +19,8 @@ pub(crate) enum Verb {
     Other,
 }
 
-const VERBS: [(Verb, &str); 6] = [
-    (Verb::Put, "put"),
-    (Verb::Get, "get"),
-    (Verb::Head, "head"),
-    (Verb::Delete, "delete"),
-    (Verb::List, "list"),
-    (Verb::Other, "other"),
-];
+/// The names of the variants of [`Verb`], in their order.
+const VERBS: [&str; 6] = ["put", "get", "head", "delete", "list", "other"];
 const CLASSES: [&str; 5] = ["1xx", "2xx", "3xx", "4xx", "5xx"];
 
 impl Verb {
@@ -49,15 +43,11 @@ impl Verb {
             _ => Self::Other,
         }
     }
-
-    fn index(self) -> usize {
-        VERBS.iter().position(|(verb, _)| *verb == self).expect("every verb is listed")
-    }
 }
 
 #[derive(Default)]
 pub(crate) struct Ledger {
-    counts: [[AtomicU64; 5]; 6],
+    counts: [[AtomicU64; CLASSES.len()]; VERBS.len()],
     bytes_in: AtomicU64,
     bytes_out: AtomicU64,
 }
@@ -65,7 +55,7 @@ pub(crate) struct Ledger {
 impl Ledger {
     pub(crate) fn record_response(&self, verb: Verb, status: u16) {
         let class = usize::from(status / 100).clamp(1, CLASSES.len()) - 1;
-        self.counts[verb.index()][class].fetch_add(1, Ordering::Relaxed);
+        self.counts[verb as usize][class].fetch_add(1, Ordering::Relaxed);
     }
 
     pub(crate) fn bytes_in(&self, bytes: u64) {
@@ -80,9 +70,9 @@ impl Ledger {
     /// `{"put": {"2xx": 3}, "get": {…}, …, "bytes_in": 1200, "bytes_out": 800}`.
     pub(crate) fn to_json(&self) -> Value {
         let mut page = Map::new();
-        for (verb, name) in VERBS {
+        for (name, counts) in VERBS.into_iter().zip(&self.counts) {
             let mut classes = Map::new();
-            for (class, count) in CLASSES.iter().zip(&self.counts[verb.index()]) {
+            for (class, count) in CLASSES.iter().zip(counts) {
                 let count = count.load(Ordering::Relaxed);
                 if count > 0 {
                     classes.insert((*class).to_owned(), json!(count));

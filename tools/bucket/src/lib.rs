@@ -32,7 +32,6 @@ use crate::http::RequestHandler;
 /// The maximum number of threads that serve connections. There is at most one per CPU.
 const WORKERS_MAX: usize = 8;
 
-/// The configuration of a bucket server.
 #[derive(Clone, Debug)]
 pub struct BucketConfig {
     /// The directory that holds the objects. It is created if it does not exist.
@@ -43,7 +42,6 @@ pub struct BucketConfig {
     pub buckets: Vec<String>,
     /// The access key that requests must be signed with.
     pub access_key: String,
-    /// The secret key that belongs to `access_key`.
     pub secret_key: String,
     /// The minimum latency of a PUT.
     pub put_latency: Duration,
@@ -71,34 +69,17 @@ impl BucketConfig {
     }
 }
 
-/// An error that prevents a bucket server from starting.
 #[derive(Debug, thiserror::Error)]
 pub enum BucketError {
-    /// The listen address could not be bound.
     #[error("bucket cannot listen on {address}: {error}; is another one running?")]
-    Listen {
-        /// The configured listen address.
-        address: SocketAddr,
-        /// The underlying OS error.
-        error: io::Error,
-    },
-    /// The data directory could not be opened or locked.
+    Listen { address: SocketAddr, error: io::Error },
     #[error("bucket cannot use its data directory {}: {error}", dir.display())]
-    Data {
-        /// The configured data directory.
-        dir: PathBuf,
-        /// The underlying OS error.
-        error: io::Error,
-    },
-    /// The Tokio runtime or its thread could not be created.
+    Data { dir: PathBuf, error: io::Error },
     #[error("bucket cannot start its runtime: {0}")]
     Runtime(io::Error),
 }
 
 /// Runs a server on the calling thread until the process exits.
-///
-/// # Errors
-/// [`BucketError`] if the server cannot start.
 pub fn run(config: BucketConfig) -> Result<(), BucketError> {
     let bucket = BoundServer::open(config)?;
     tracing::info!(address = %bucket.address, "bucket server listening");
@@ -108,9 +89,6 @@ pub fn run(config: BucketConfig) -> Result<(), BucketError> {
 }
 
 /// Starts a server on a background thread. It runs until the returned handle is dropped.
-///
-/// # Errors
-/// [`BucketError`] if the server cannot start.
 pub fn start(config: BucketConfig) -> Result<RunningBucket, BucketError> {
     let bucket = BoundServer::open(config)?;
     let address = bucket.address;
@@ -126,7 +104,6 @@ pub struct RunningBucket {
 }
 
 impl RunningBucket {
-    /// Returns the address that the server is listening on.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
@@ -180,9 +157,8 @@ impl Worker {
 
 impl BoundServer {
     fn open(config: BucketConfig) -> Result<Self, BucketError> {
-        let at = config.listen;
-        let listen = |error| BucketError::Listen { address: at, error };
-        let listener = std::net::TcpListener::bind(at).map_err(listen)?;
+        let listen = |error| BucketError::Listen { address: config.listen, error };
+        let listener = std::net::TcpListener::bind(config.listen).map_err(listen)?;
         listener.set_nonblocking(true).map_err(listen)?;
         let address = listener.local_addr().map_err(listen)?;
         let disk = Disk::open(&config.data, &config.buckets);

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
+use std::future::poll_fn;
 use std::io::{self, Read, Seek, SeekFrom};
 use std::pin::Pin;
 use std::sync::Arc;
@@ -59,9 +60,7 @@ impl S3 for Operations {
         let create = match input.if_none_match {
             None => PutMode::Overwrite,
             Some(ETagCondition::Any) => PutMode::CreateOnly,
-            Some(ETagCondition::ETag(_)) => {
-                return Err(s3_error!(NotImplemented, "If-None-Match supports only *"));
-            }
+            Some(ETagCondition::ETag(_)) => return Err(s3_error!(NotImplemented, "If-None-Match supports only *")),
         };
         if input.if_match.is_some() {
             return Err(s3_error!(NotImplemented, "If-Match is not supported"));
@@ -69,7 +68,7 @@ impl S3 for Operations {
         let mut object = self.disk.begin_upload().map_err(disk_error)?;
         let mut crc = 0;
         if let Some(mut body) = input.body {
-            while let Some(bytes) = next(&mut body).await {
+            while let Some(bytes) = poll_fn(|context| Pin::new(&mut body).poll_next(context)).await {
                 let bytes = bytes.map_err(|error| s3_error!(IncompleteBody, "{error}"))?;
                 if input.checksum_crc32c.is_some() {
                     crc = crc32c::crc32c_append(crc, &bytes);
@@ -223,6 +222,7 @@ impl S3 for Operations {
     }
 }
 
+#[derive(Default)]
 struct Page {
     objects: Vec<Object>,
     prefixes: Vec<CommonPrefix>,
@@ -251,7 +251,7 @@ impl Operations {
                 None => (key, Some(entry)),
             }));
         }
-        let mut page = Page { objects: Vec::new(), prefixes: Vec::new(), next: None };
+        let mut page = Page::default();
         let mut rest = found.into_iter().rev().filter(|(name, _)| before.as_ref().is_none_or(|before| name < before));
         let mut last = None;
         for (name, entry) in rest.by_ref().take(limit) {
@@ -275,7 +275,7 @@ impl Operations {
         delimiter: Option<&str>,
         limit: usize,
     ) -> Option<Page> {
-        let mut page = Page { objects: Vec::new(), prefixes: Vec::new(), next: None };
+        let mut page = Page::default();
         loop {
             let found = self.disk.list(bucket, prefix, after.as_deref(), 1 + limit)?;
             let Some((first, _)) = found.first() else { return Some(page) };
@@ -356,10 +356,6 @@ fn disk_error(error: io::Error) -> s3s::S3Error {
     s3_error!(error, InternalError)
 }
 
-async fn next(body: &mut StreamingBlob) -> Option<Result<Bytes, s3s::StdError>> {
-    std::future::poll_fn(|context| Pin::new(&mut *body).poll_next(context)).await
-}
-
 /// Streams part of a file in chunks, at the pace of the connection.
 struct FileStream {
     file: File,
@@ -377,11 +373,12 @@ impl Stream for FileStream {
         // Unlike `read_exact`, `read_to_end` does not need a zeroed buffer.
         let mut bytes = Vec::with_capacity(length.into_usize());
         let read = (&self.file).take(length).read_to_end(&mut bytes);
-        if !read.as_ref().is_ok_and(|read| u64::try_from(*read) == Ok(length)) {
-            self.remaining = 0;
-            return Poll::Ready(Some(Err(read.err().unwrap_or_else(|| io::ErrorKind::UnexpectedEof.into()))));
-        }
-        self.remaining -= length;
-        Poll::Ready(Some(Ok(bytes.into())))
+        let chunk = match read {
+            Ok(read) if read == length.into_usize() => Ok(bytes.into()),
+            Ok(_) => Err(io::ErrorKind::UnexpectedEof.into()),
+            Err(error) => Err(error),
+        };
+        self.remaining = if chunk.is_ok() { self.remaining - length } else { 0 };
+        Poll::Ready(Some(chunk))
     }
 }

@@ -94,9 +94,6 @@ impl Client {
     }
 
     /// Deletes topics, and returns for each either its name or the reason why it was not deleted.
-    ///
-    /// # Errors
-    /// Fails if the request as a whole fails.
     pub fn delete_each_topic(&mut self, names: &[String]) -> Result<Vec<Result<String, ClientError>>, ClientError> {
         // Versions below 6 use `topic_names` and later versions use `topics`. The encoder writes only the field that
         // applies.
@@ -147,9 +144,6 @@ impl Client {
     }
 
     /// Returns the committed offsets of a group. The connected broker must be the group's coordinator.
-    ///
-    /// # Errors
-    /// Fails if the request fails or is rejected.
     pub fn committed_offsets(&mut self, group: &str) -> Result<PartitionOffsets, ClientError> {
         // Versions below 8 take one group and later ones take a list. The encoder writes only the field that applies.
         let query = OffsetFetchRequestGroup { group_id: group.to_owned(), ..Default::default() };
@@ -178,17 +172,11 @@ impl Client {
     }
 
     /// Returns the values of those `keys` that the connected broker has. `node_id` must be the id of that broker.
-    ///
-    /// # Errors
-    /// Fails if the request fails or is rejected.
     pub fn broker_configs(&mut self, node_id: i32, keys: &[&str]) -> Result<BTreeMap<String, String>, ClientError> {
         self.describe_configs(RESOURCE_BROKER, &node_id.to_string(), keys, &format!("configs of broker {node_id}"))
     }
 
     /// Returns the effective values of those `keys` that a topic has.
-    ///
-    /// # Errors
-    /// Fails if the request fails or is rejected.
     pub fn topic_configs(&mut self, topic: &str, keys: &[&str]) -> Result<BTreeMap<String, String>, ClientError> {
         self.describe_configs(RESOURCE_TOPIC, topic, keys, &format!("configs of topic {topic}"))
     }

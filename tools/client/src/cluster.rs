@@ -35,10 +35,7 @@ pub struct PartitionResults<T> {
 }
 
 impl<T> PartitionResults<T> {
-    /// Returns the values.
-    ///
-    /// # Errors
-    /// Fails if any partition has failed.
+    /// Returns the values, unless any partition has failed.
     pub fn complete(self) -> Result<BTreeMap<TopicPartition, T>, ClientError> {
         self.error.map_or(Ok(self.values), Err)
     }
@@ -86,9 +83,6 @@ pub struct ClusterClient {
 
 impl ClusterClient {
     /// Connects to the first broker that responds. With a `retry_timeout` of zero, each operation is attempted once.
-    ///
-    /// # Errors
-    /// Fails like [`Bootstrap::connect`].
     pub fn connect(bootstrap: &Bootstrap, retry_timeout: Duration) -> Result<Self, ClientError> {
         Ok(Self {
             any_broker: Ok(bootstrap.connect()?),
@@ -115,9 +109,6 @@ impl ClusterClient {
     }
 
     /// Runs an operation once, on any broker.
-    ///
-    /// # Errors
-    /// Fails if no broker is reachable or the operation fails.
     pub fn on_any_broker<T>(
         &mut self,
         operation: impl FnOnce(&mut Client) -> Result<T, ClientError>,
@@ -294,14 +285,12 @@ impl ClusterClient {
         }
         let mut brokers: Vec<_> = by_leader.keys().map(|address| self.check_out(address)).collect();
         let responses: Vec<_> = thread::scope(|scope| {
-            let requests = brokers.iter_mut().zip(by_leader.values());
-            let threads: Vec<_> = requests
-                .map(|(broker, queries)| scope.spawn(move || broker.run(|client| operation(client, queries))))
-                .collect();
-            threads
-                .into_iter()
-                .map(|thread| thread.join().unwrap_or_else(|cause| panic::resume_unwind(cause)))
-                .collect()
+            let mut threads = Vec::new();
+            for (broker, queries) in brokers.iter_mut().zip(by_leader.values()) {
+                threads.push(scope.spawn(move || broker.run(|client| operation(client, queries))));
+            }
+            let joined = threads.into_iter().map(|thread| thread.join());
+            joined.map(|result| result.unwrap_or_else(|cause| panic::resume_unwind(cause))).collect()
         });
         brokers.into_iter().for_each(|broker| self.check_in(broker));
         for (queries, response) in by_leader.into_values().zip(responses) {

@@ -86,14 +86,10 @@ impl Client {
     }
 
     /// Connects to another broker with the credentials, the `client.id` and the timeout of this connection.
-    ///
-    /// # Errors
-    /// Fails like [`Connector::connect`].
     pub fn connect_to(&self, address: &BrokerAddress) -> Result<Self, ClientError> {
         self.connector.connect_with_timeout(address, self.timeout)
     }
 
-    /// Returns the connector that has opened this connection.
     pub fn connector(&self) -> &Connector {
         &self.connector
     }
@@ -102,7 +98,6 @@ impl Client {
         &self.address
     }
 
-    /// Returns the API versions that the broker supports.
     pub fn versions(&self) -> &ApiVersions {
         &self.session.versions
     }
@@ -117,9 +112,6 @@ impl Client {
     }
 
     /// Sends a request with the highest common version that identifies topics by name.
-    ///
-    /// # Errors
-    /// Fails like [`Self::call`].
     pub fn call_with_topic_names<R: Request>(&mut self, request: &R) -> Result<R::Response, ClientError> {
         let version = self.versions().highest_with_topic_names(R::KEY).ok_or_else(|| self.unsupported(R::KEY))?;
         self.call_with_version(request, version)

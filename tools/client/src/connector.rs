@@ -85,9 +85,6 @@ impl Connector {
     }
 
     /// Connects like [`Self::connect`], with the given timeout for connecting and for each response.
-    ///
-    /// # Errors
-    /// Fails like [`Self::connect`].
     pub fn connect_with_timeout(&self, address: &BrokerAddress, timeout: Duration) -> Result<Client, ClientError> {
         let mut client = Client::open(self, address, timeout)?;
         client.authenticate()?;
@@ -134,9 +131,6 @@ pub struct Bootstrap {
 
 impl Bootstrap {
     /// Connects to the first broker that responds.
-    ///
-    /// # Errors
-    /// Fails like [`Connector::connect_any`].
     pub fn connect(&self) -> Result<Client, ClientError> {
         self.connector.connect_any(&self.addresses)
     }

@@ -8,7 +8,6 @@ use sakia_protocol::messages::elect_leaders::{ElectLeadersRequest, TopicPartitio
 use crate::admin::BROKER_TIMEOUT_MS;
 use crate::{Client, ClientError, check};
 
-/// The kind of a leader election.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ElectionType {
     /// Moves leadership to the preferred replica if that is in sync.
@@ -23,9 +22,6 @@ pub type ElectionResults = BTreeMap<(String, i32), Result<(), ClientError>>;
 impl Client {
     /// Elects the leaders of `partitions`, or of all partitions for `None`. The results omit the partitions that needed
     /// no election.
-    ///
-    /// # Errors
-    /// Fails if the request as a whole fails.
     pub fn elect_leaders(
         &mut self,
         election: ElectionType,
@@ -49,9 +45,10 @@ impl Client {
         })?;
         let mut results = ElectionResults::new();
         for topic in &response.replica_election_results {
-            for result in
-                topic.partition_result.iter().filter(|it| it.error_code != ErrorCode::ElectionNotNeeded.code())
-            {
+            for result in &topic.partition_result {
+                if result.error_code == ErrorCode::ElectionNotNeeded.code() {
+                    continue;
+                }
                 let name = format!("{}-{}", topic.topic, result.partition_id);
                 let outcome = check(result.error_code, &name, result.error_message.as_deref());
                 results.insert((topic.topic.clone(), result.partition_id), outcome);

@@ -37,13 +37,11 @@ pub enum ClientError {
     /// The cluster did not reach the awaited state in time.
     #[error("{0}")]
     TimedOut(String),
-    /// A metrics page could not be fetched.
     #[error("failed to read {url}: {source}")]
     Scrape { url: String, source: io::Error },
     /// The metrics endpoint responded with a status other than 200.
     #[error("{url} responded with: {status}")]
     HttpStatus { url: String, status: String },
-    /// Several operations failed.
     #[error("{}", join_errors(.0))]
     Multiple(Vec<ClientError>),
 }
@@ -93,9 +91,6 @@ fn join_errors(errors: &[ClientError]) -> String {
 }
 
 /// Converts an error code to an error that names the resource. If the broker sent no message, a hint is added.
-///
-/// # Errors
-/// [`ClientError::Rejected`] unless `code` is 0.
 pub fn check(code: i16, resource: &str, message: Option<&str>) -> Result<(), ClientError> {
     let code = ErrorCode::from_wire(code);
     if code.is_none() {

@@ -10,9 +10,6 @@ use crate::{Client, ClientError, GroupDescription, check};
 impl Client {
     /// Describes a group of either type, or returns `None` if it does not exist. The connected broker must be the
     /// group's coordinator.
-    ///
-    /// # Errors
-    /// A [`ClientError`] if a request fails or the broker rejects it.
     pub fn describe_group(&mut self, group: &str) -> Result<Option<GroupDescription>, ClientError> {
         let request = DescribeGroupsRequest { groups: vec![group.to_owned()], ..Default::default() };
         let classic = self.call(&request)?.groups.pop().map(GroupDescription::from);

@@ -18,9 +18,7 @@ const COLLECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The metrics of all registered brokers. Each broker is in one of the two lists, which are ordered by id.
 #[derive(Debug, Default)]
 pub struct ClusterMetrics {
-    /// The brokers that have responded.
     pub brokers: Vec<BrokerMetrics>,
-    /// The other brokers.
     pub missing: Vec<MissingBroker>,
 }
 
@@ -51,16 +49,14 @@ impl fmt::Display for MissingBroker {
     }
 }
 
-/// Why the metrics of a broker could not be read.
 #[derive(Debug, thiserror::Error)]
 pub enum MissingReason {
     /// The controller has fenced the broker, so it was not asked.
     #[error("it is fenced, which means that it is down or still starting")]
     Fenced,
     /// The broker closed the connection when it received the request.
-    #[error("it does not support DescribeMetrics, so it is not a Sakia broker or runs an older release")]
+    #[error("it does not support DescribeMetrics, so it is not a Sakia broker")]
     Unsupported,
-    /// The authorizer denied the request.
     #[error("reading its metrics needs the Describe permission on the cluster")]
     Denied,
     /// The broker is unreachable, or the request failed in another way.
@@ -153,9 +149,10 @@ pub fn collect(client: &mut Client, name_prefixes: Option<&[&str]>) -> Result<Cl
     let connector = client.connector();
     let mut metrics = ClusterMetrics::default();
     thread::scope(|scope| {
-        let threads: Vec<_> = (cluster.brokers.iter())
-            .map(|broker| (broker.broker_id, scope.spawn(move || read_broker(connector, broker, name_prefixes))))
-            .collect();
+        let mut threads = Vec::new();
+        for broker in &cluster.brokers {
+            threads.push((broker.broker_id, scope.spawn(move || read_broker(connector, broker, name_prefixes))));
+        }
         for (id, thread) in threads {
             match thread.join().expect("reading metrics does not panic") {
                 Ok(broker) => metrics.brokers.push(broker),
@@ -176,9 +173,9 @@ fn read_broker(
     }
     let address = BrokerAddress::advertised(broker.broker_id, &broker.host, broker.port)?;
     let response = request_metrics(&mut connector.connect_with_timeout(&address, COLLECT_TIMEOUT)?, name_prefixes)?;
-    let timestamp_ms = response.timestamp_ms;
+    let rack = broker.rack.clone();
     let page = page_of(&response);
-    Ok(BrokerMetrics { id: broker.broker_id, address, rack: broker.rack.clone(), timestamp_ms, page })
+    Ok(BrokerMetrics { id: broker.broker_id, address, rack, timestamp_ms: response.timestamp_ms, page })
 }
 
 /// Returns the version of the Sakia process that served a metrics page.

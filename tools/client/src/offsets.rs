@@ -64,9 +64,6 @@ impl ClusterClient {
 impl Client {
     /// Returns an offset of each partition, which the connected broker must lead. `timestamp` is one of the constants
     /// in [`sakia_protocol::list_offsets`] or a time in milliseconds. The offset is -1 if all records are older.
-    ///
-    /// # Errors
-    /// Fails if the request as a whole fails.
     pub fn partition_offsets<'a>(
         &mut self,
         partitions: impl IntoIterator<Item = &'a TopicPartition>,
@@ -101,10 +98,8 @@ impl Client {
     pub fn commit_offsets(&mut self, group: &str, offsets: &PartitionOffsets) -> Result<(), ClientError> {
         for topic in self.call_with_topic_names(&commit_request(group, offsets))?.topics {
             for row in topic.partitions {
-                check_group(
-                    row.error_code,
-                    &format!("offset of group {group} for {}-{}", topic.name, row.partition_index),
-                )?;
+                let resource = format!("offset of group {group} for {}-{}", topic.name, row.partition_index);
+                check_group(row.error_code, &resource)?;
             }
         }
         Ok(())

@@ -14,9 +14,6 @@ pub type ClientQuotaEntity = BTreeMap<String, Option<String>>;
 
 impl Client {
     /// Returns the quotas of all entities, by key.
-    ///
-    /// # Errors
-    /// Fails if the request fails or is rejected.
     pub fn client_quotas(&mut self) -> Result<BTreeMap<ClientQuotaEntity, BTreeMap<String, f64>>, ClientError> {
         let response = self.call(&DescribeClientQuotasRequest { components: Vec::new(), strict: false })?;
         check(response.error_code, "listing quotas", response.error_message.as_deref())?;
@@ -28,9 +25,6 @@ impl Client {
     }
 
     /// Sets quotas of an entity by key, and removes those whose value is `None`.
-    ///
-    /// # Errors
-    /// Fails if the request fails or is rejected.
     pub fn alter_client_quotas(
         &mut self,
         entity: &ClientQuotaEntity,

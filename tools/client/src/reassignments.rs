@@ -19,14 +19,12 @@ pub struct NewReassignment {
     pub replicas: Option<Vec<i32>>,
 }
 
-/// A reassignment in progress.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OngoingReassignment {
     pub topic: String,
     pub partition: i32,
     /// The current replicas, which include `adding` and `removing`.
     pub replicas: Vec<i32>,
-    /// The replicas that are being added.
     pub adding: Vec<i32>,
     /// The replicas that are removed when the reassignment completes.
     pub removing: Vec<i32>,
@@ -34,9 +32,6 @@ pub struct OngoingReassignment {
 
 impl Client {
     /// Starts, replaces or cancels reassignments, and returns the outcome of each in the order of `reassignments`.
-    ///
-    /// # Errors
-    /// Fails if the request as a whole fails.
     pub fn alter_partition_reassignments(
         &mut self,
         reassignments: &[NewReassignment],
@@ -69,9 +64,6 @@ impl Client {
     }
 
     /// Returns all reassignments in progress.
-    ///
-    /// # Errors
-    /// Fails if the request fails or is rejected.
     pub fn list_partition_reassignments(&mut self) -> Result<Vec<OngoingReassignment>, ClientError> {
         let request = ListPartitionReassignmentsRequest { timeout_ms: BROKER_TIMEOUT_MS, topics: None };
         let response = self.on_controller(|client| {

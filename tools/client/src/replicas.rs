@@ -9,7 +9,7 @@ impl Client {
     /// are not checked, and a `tiered_bytes` of -1 means that the size is not known yet.
     ///
     /// # Errors
-    /// [`ClientError::Unsupported`] if the broker closes the connection, as Apache Kafka and older releases do. The
+    /// [`ClientError::Unsupported`] if the broker closes the connection, as Apache Kafka does. The
     /// connection must not be used again. Also fails if the request fails or is rejected as a whole.
     pub fn describe_replicas(&mut self, request: &DescribeReplicasRequest) -> Result<Vec<TopicReplicas>, ClientError> {
         let response = self.call_with_version(request, 0)?;

@@ -11,7 +11,6 @@ use crate::{BrokerAddress, ClientError, check};
 /// A topic name and a partition index.
 pub type TopicPartition = (String, i32);
 
-/// The leader of a partition.
 #[derive(Clone, Debug)]
 pub struct Leader {
     pub address: BrokerAddress,

@@ -20,9 +20,6 @@ pub type ScramUsers = BTreeMap<String, BTreeMap<ScramMechanism, i32>>;
 
 impl Client {
     /// Returns all users that have a SCRAM credential.
-    ///
-    /// # Errors
-    /// Fails if the request fails or is rejected.
     pub fn scram_users(&mut self) -> Result<ScramUsers, ClientError> {
         let response = self.call(&DescribeUserScramCredentialsRequest { users: None })?;
         check(response.error_code, "listing users", response.error_message.as_deref())?;
@@ -38,9 +35,6 @@ impl Client {
     }
 
     /// Creates or replaces the credential of a user for one mechanism, with a new random salt.
-    ///
-    /// # Errors
-    /// Fails if the request fails or is rejected.
     pub fn set_scram_password(
         &mut self,
         user: &str,

@@ -12,19 +12,16 @@ mod render;
 pub mod schema;
 
 use std::fs;
-use std::io::{self, Write};
+use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 pub use error::{CodegenError, SchemaError};
 use schema::Api;
 
-/// A generated source file.
 #[derive(Debug)]
 pub struct SourceFile {
-    /// The path to which the file is written.
     pub path: PathBuf,
-    /// The formatted source code.
     pub text: String,
 }
 
@@ -34,9 +31,6 @@ pub fn protocol_dir() -> PathBuf {
 }
 
 /// Parses all schema files and returns them sorted by API key.
-///
-/// # Errors
-/// [`CodegenError::Read`] or [`CodegenError::Schema`] for the first file that cannot be read or parsed.
 pub fn read_schemas() -> Result<Vec<Api>, CodegenError> {
     let dir = protocol_dir().join("schema");
     let entries = fs::read_dir(&dir).map_err(|source| CodegenError::Read { path: dir.clone(), source })?;
@@ -53,9 +47,6 @@ pub fn read_schemas() -> Result<Vec<Api>, CodegenError> {
 }
 
 /// Generates the contents of all files in `protocol/src/messages` without writing them.
-///
-/// # Errors
-/// A [`CodegenError`] if a schema file is unreadable or invalid, or rustfmt fails.
 pub fn generate() -> Result<Vec<SourceFile>, CodegenError> {
     let apis = read_schemas()?;
     let dir = protocol_dir().join("src/messages");
@@ -69,22 +60,18 @@ pub fn generate() -> Result<Vec<SourceFile>, CodegenError> {
 
 /// Formats `source` with rustfmt, using the repository's configuration.
 fn run_rustfmt(source: &str) -> Result<String, CodegenError> {
-    let run = || -> io::Result<(bool, Vec<u8>)> {
-        let config_path = protocol_dir().join("../rustfmt.toml");
-        let mut rustfmt = Command::new("rustfmt")
-            .args(["--edition", "2024", "--config-path"])
-            .arg(config_path)
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .spawn()?;
-        // rustfmt reads all of its input before it writes any output, so the two pipes cannot deadlock.
-        rustfmt.stdin.take().expect("stdin is piped").write_all(source.as_bytes())?;
-        let output = rustfmt.wait_with_output()?;
-        Ok((output.status.success(), output.stdout))
-    };
-    match run() {
-        Ok((true, stdout)) => String::from_utf8(stdout).map_err(CodegenError::RustfmtOutput),
-        Ok((false, _)) => Err(CodegenError::RustfmtRejected(source.to_owned())),
-        Err(error) => Err(CodegenError::RunRustfmt(error)),
+    let mut rustfmt = Command::new("rustfmt")
+        .args(["--edition", "2024", "--config-path"])
+        .arg(protocol_dir().join("../rustfmt.toml"))
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()
+        .map_err(CodegenError::RunRustfmt)?;
+    // rustfmt reads all of its input before it writes any output, so the two pipes cannot deadlock.
+    rustfmt.stdin.take().expect("stdin is piped").write_all(source.as_bytes()).map_err(CodegenError::RunRustfmt)?;
+    let output = rustfmt.wait_with_output().map_err(CodegenError::RunRustfmt)?;
+    if !output.status.success() {
+        return Err(CodegenError::RustfmtRejected(source.to_owned()));
     }
+    String::from_utf8(output.stdout).map_err(CodegenError::RustfmtOutput)
 }

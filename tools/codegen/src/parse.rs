@@ -12,9 +12,6 @@ struct Line<'a> {
 }
 
 /// Parses the text of one schema file.
-///
-/// # Errors
-/// The first [`SchemaError`], with its line number or field name.
 pub fn parse(text: &str) -> Result<Api, SchemaError> {
     let mut comment = Vec::new();
     let mut lines = Vec::new();
@@ -145,15 +142,10 @@ fn kind_of(word: &str) -> Option<Type> {
     if let Some(element) = word.strip_prefix("[]") {
         return Some(Type::List(Box::new(kind_of(element)?)));
     }
+    if let Some(fixed) = Fixed::ALL.into_iter().find(|fixed| fixed.name() == word) {
+        return Some(Type::Fixed(fixed));
+    }
     Some(match word {
-        "bool" => Type::Fixed(Fixed::Bool),
-        "i8" => Type::Fixed(Fixed::I8),
-        "i16" => Type::Fixed(Fixed::I16),
-        "u16" => Type::Fixed(Fixed::U16),
-        "i32" => Type::Fixed(Fixed::I32),
-        "i64" => Type::Fixed(Fixed::I64),
-        "f64" => Type::Fixed(Fixed::F64),
-        "uuid" => Type::Fixed(Fixed::Uuid),
         "string" => Type::String,
         "bytes" => Type::Bytes,
         name if name.starts_with(|c: char| c.is_ascii_uppercase()) => Type::Struct(name.to_owned()),
@@ -188,7 +180,7 @@ fn check(api: &Api) -> Result<(), SchemaError> {
         }
     }
     let sides = [format!("{}Request", api.name), format!("{}Response", api.name)];
-    if names.len() < 2 || !sides.iter().all(|side| names.contains(&side.as_str())) {
+    if !sides.iter().all(|side| names.contains(&side.as_str())) {
         return Err(SchemaError::MissingMessage);
     }
     Ok(())

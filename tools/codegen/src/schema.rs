@@ -29,9 +29,7 @@ use std::fmt;
 /// An inclusive range of message versions.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Versions {
-    /// The lowest version in the range.
     pub first: i16,
-    /// The highest version in the range.
     pub last: i16,
 }
 
@@ -42,7 +40,6 @@ impl Versions {
         (both.first <= both.last).then_some(both)
     }
 
-    /// Returns `true` if `version` is in the range.
     pub fn contains(self, version: i16) -> bool {
         self.first <= version && version <= self.last
     }
@@ -62,25 +59,34 @@ impl fmt::Display for Versions {
 /// A field type with a fixed encoded size.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Fixed {
-    /// A boolean, encoded as one byte.
     Bool,
-    /// A signed 8-bit integer.
     I8,
-    /// A signed 16-bit integer.
     I16,
-    /// An unsigned 16-bit integer.
     U16,
-    /// A signed 32-bit integer.
     I32,
-    /// A signed 64-bit integer.
     I64,
-    /// A 64-bit floating-point number.
     F64,
-    /// A 16-byte UUID.
     Uuid,
 }
 
 impl Fixed {
+    pub(crate) const ALL: [Self; 8] =
+        [Self::Bool, Self::I8, Self::I16, Self::U16, Self::I32, Self::I64, Self::F64, Self::Uuid];
+
+    /// Returns the name in a schema file, which is also that of the `Reader` and `Writer` methods.
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Bool => "bool",
+            Self::I8 => "i8",
+            Self::I16 => "i16",
+            Self::U16 => "u16",
+            Self::I32 => "i32",
+            Self::I64 => "i64",
+            Self::F64 => "f64",
+            Self::Uuid => "uuid",
+        }
+    }
+
     /// Returns the encoded size in bytes.
     pub fn size(self) -> usize {
         match self {
@@ -96,7 +102,6 @@ impl Fixed {
 /// The type of a field or array element.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Type {
-    /// A type with a fixed encoded size.
     Fixed(Fixed),
     /// A length-prefixed UTF-8 string.
     String,
@@ -104,22 +109,18 @@ pub enum Type {
     Bytes,
     /// The named struct, which must be defined in the same schema file.
     Struct(String),
-    /// An array of the given element type.
     List(Box<Type>),
 }
 
-/// The definition of a field in a struct.
 #[derive(Clone, Debug)]
 pub struct Field {
     /// Kafka's name for the field, in snake case.
     pub name: String,
-    /// The type of the field's value.
     pub kind: Type,
     /// The versions in which the field exists.
     pub versions: Versions,
     /// The versions in which the field may be null. If set, the generated field is an `Option`.
     pub nullable: Option<Versions>,
-    /// The tag, if this is a tagged field.
     pub tag: Option<u32>,
     /// The default value, if it is not zero, empty or null.
     pub default: Option<String>,
@@ -145,7 +146,6 @@ pub struct Struct {
 pub struct Api {
     /// The name of the API, for example `Metadata`.
     pub name: String,
-    /// The numeric API key.
     pub key: i16,
     /// The lines of the description for the generated module documentation.
     pub comment: Vec<String>,
@@ -175,20 +175,15 @@ impl Api {
         self.flexible_from.is_some_and(|from| version >= from)
     }
 
-    /// Returns the top-level request struct.
     pub fn request(&self) -> &Struct {
         self.part(&format!("{}Request", self.name))
     }
 
-    /// Returns the top-level response struct.
     pub fn response(&self) -> &Struct {
         self.part(&format!("{}Response", self.name))
     }
 
-    /// Returns the struct named `name`.
-    ///
-    /// # Panics
-    /// If there is no such struct. The parser has verified all names that the schema refers to.
+    /// Returns the struct named `name`, which must exist. The parser has verified all names that the schema refers to.
     pub fn part(&self, name: &str) -> &Struct {
         self.structs.iter().find(|part| part.name == name).expect("the parser verified all struct names")
     }

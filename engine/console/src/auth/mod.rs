@@ -37,7 +37,6 @@ pub(crate) fn is_cluster_secured(config: &BrokerConfig, image: &Image) -> bool {
     !config.security.listeners.is_empty() || listeners.any(|it| it.protocol != SecurityProtocol::Plaintext)
 }
 
-/// The fields of the login form.
 #[derive(Default)]
 pub(crate) struct LoginForm {
     pub(crate) username: String,
@@ -86,7 +85,6 @@ impl LoginError {
     }
 }
 
-/// Logs users in and out.
 pub(crate) struct Authenticator {
     node: Rc<dyn ConsoleNode>,
     verifier: CredentialVerifier,
@@ -107,7 +105,6 @@ impl Authenticator {
         }
     }
 
-    /// Returns whether a listener of this node accepts OAUTHBEARER tokens.
     pub(crate) fn accepts_tokens(&self) -> bool {
         self.verifier.accepts_tokens()
     }

@@ -49,7 +49,7 @@ pub(crate) enum BrokerError {
     TimedOut(Duration),
     #[error("the connection failed ({0})")]
     Unreachable(String),
-    #[error("the connection was closed, as happens during a restart or with an older release")]
+    #[error("the connection was closed, as happens during a restart")]
     Disconnected,
     #[error("listener {0} is not advertised; check inter.broker.listener.name")]
     NoListener(String),

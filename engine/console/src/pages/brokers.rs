@@ -77,10 +77,9 @@ impl LogDir {
             let total_bytes = u64::try_from(dir.total_bytes).ok();
             let usable_bytes = u64::try_from(dir.usable_bytes).ok();
             let free = ratio(usable_bytes.map(|bytes| bytes as f64), total_bytes.map(|bytes| bytes as f64));
-            let is_online = dir.error_code == ErrorCode::None.code();
             Self {
                 path: dir.log_dir.clone(),
-                is_online,
+                is_online: dir.error_code == ErrorCode::None.code(),
                 total_bytes,
                 usable_bytes,
                 used_ratio: free.map(|it| 1.0 - it),

@@ -205,13 +205,15 @@ fn member_row<'a>(member: &'a MemberDescription, assignment: &'a Assignment) -> 
 
 /// Formats ascending partition indexes like `0–3, 7`.
 fn format_ranges(indexes: &[i32]) -> String {
-    let ranges = indexes.chunk_by(|a, b| a + 1 == *b).take(ASSIGNED_RANGES_MAX + 1).enumerate();
-    let ranges = ranges.map(|(position, range)| match range {
-        [only] if position < ASSIGNED_RANGES_MAX => only.to_string(),
-        [first, .., last] if position < ASSIGNED_RANGES_MAX => format!("{first}–{last}"),
-        _ => "…".to_owned(),
-    });
-    ranges.collect::<Vec<_>>().join(", ")
+    let mut ranges = Vec::new();
+    for range in indexes.chunk_by(|a, b| a + 1 == *b) {
+        if ranges.len() == ASSIGNED_RANGES_MAX {
+            ranges.push("…".to_owned());
+            break;
+        }
+        ranges.push(if let [first, .., last] = range { format!("{first}–{last}") } else { range[0].to_string() });
+    }
+    ranges.join(", ")
 }
 
 #[cfg(test)]

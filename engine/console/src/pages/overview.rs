@@ -104,7 +104,7 @@ pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
         health.check_metrics(broker.id, &broker.page);
     }
     let measured = metrics.map(|metrics| Measured {
-        saving: saving(&metrics),
+        saving: (!metrics.brokers.is_empty()).then(|| saving(&metrics)),
         charts: chart::draw(traffic_charts(&metrics)),
         caveat: metrics.caveat(),
     });
@@ -147,19 +147,18 @@ pub(super) fn traffic_charts(metrics: &ClusterMetrics) -> Vec<HistoryChart> {
     vec![bytes, HistoryChart::latency("Produce latency", metrics, "broker:produce_seconds"), records]
 }
 
-fn saving(metrics: &ClusterMetrics) -> Option<Saving> {
-    metrics.brokers.first()?;
+fn saving(metrics: &ClusterMetrics) -> Saving {
     let bill = metrics.bill();
     let so_far = bill.saving().map(|amount| amount.so_far);
     let rate = |selector| metrics.rate(selector, SAVING_WINDOW);
     let rates = rate("broker:cost_avoided_dollars").zip(rate("broker:cost_wal_dollars"));
-    Some(Saving {
+    Saving {
         title: bill.verdict.title(),
         summary: bill.summary(),
         so_far,
         per_month: so_far.and(rates).map(|(avoided, paid)| (avoided - paid) * MONTH_SECONDS),
         is_partial: !metrics.missing.is_empty(),
-    })
+    }
 }
 
 fn zones(topology: Topology) -> Vec<Zone> {

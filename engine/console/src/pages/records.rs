@@ -165,10 +165,9 @@ async fn select_logs(context: &PageContext, topic: &TopicImage, candidates: &[i3
     let stable_offsets = list_offsets(context, &topic.name, &logs, LATEST).await;
     logs.retain(|log| stable_offsets.contains_key(&log.partition));
     for log in &mut logs {
-        let partition = log.partition;
         let stable = stable_offsets[&log.partition];
         if stable < log.offsets.end {
-            let text = format!("Partition {partition} has an open transaction at offset {stable}.");
+            let text = format!("Partition {} has an open transaction at offset {stable}.", log.partition);
             context.notice(Level::Info, format!("{text} Later records are shown once it has ended."));
         }
         log.offsets.end = stable.max(log.offsets.start);
@@ -188,7 +187,8 @@ async fn resolve(context: &PageContext, topic: &str, logs: &[PartitionLog], star
             Start::Oldest => log.offsets.start,
             Start::Offset(offset) => *offset,
             // The offset is -1 if all records are older.
-            Start::Time(_) => Some(*by_time.get(&log.partition)?).filter(|found| *found >= 0).unwrap_or(i64::MAX),
+            Start::Time(_) if *by_time.get(&log.partition)? < 0 => i64::MAX,
+            Start::Time(_) => by_time[&log.partition],
             Start::Position(position, _) => *position.0.get(&log.partition)?,
         };
         if matches!(start, Start::Offset(_)) && logs.len() == 1 && offset < log.offsets.start {
@@ -216,14 +216,11 @@ async fn list_offsets(context: &PageContext, topic: &str, logs: &[PartitionLog],
     let mut offsets = BTreeMap::new();
     let topics = join_all(calls).await.into_iter().flatten().flat_map(|response| response.topics);
     for entry in topics.flat_map(|topic| topic.partitions) {
-        match ErrorCode::from_wire(entry.error_code) {
-            ErrorCode::None => {
-                offsets.insert(entry.partition_index, entry.offset);
-            }
-            error => {
-                let partition = entry.partition_index;
-                context.notice(Level::Warning, format!("Partition {partition} cannot be read: {error}."));
-            }
+        let error = ErrorCode::from_wire(entry.error_code);
+        if error.is_none() {
+            offsets.insert(entry.partition_index, entry.offset);
+        } else {
+            context.notice(Level::Warning, format!("Partition {} cannot be read: {error}.", entry.partition_index));
         }
     }
     offsets

@@ -1,5 +1,6 @@
 //! The list of topics.
 
+use std::cmp::Ordering;
 use std::sync::Arc;
 
 use sakia_admin::health::{TopicHealth, min_insync_replicas};
@@ -54,7 +55,8 @@ pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
         let replicas = Replicas::new(context.call_all(&DescribeReplicasRequest::default()).await);
         candidates.iter_mut().for_each(|candidate| candidate.totals = Some(replicas.totals(&candidate.topic)));
     }
-    sort(&mut candidates, &list);
+    // The sort is stable, so topics with equal values stay ordered by name. By name, internal topics come last.
+    candidates.sort_by(|a, b| list.order(compare(list.column(), a, b)));
     let (candidates, pagination) = list.paginate(candidates);
     let mut requests = ReplicaRequests::default();
     for candidate in candidates.iter().filter(|candidate| candidate.totals.is_none()) {
@@ -104,19 +106,15 @@ fn select(context: &PageContext, list: &ListQuery) -> Result<(Vec<Candidate>, Co
     })
 }
 
-/// The sort is stable, so topics with equal values stay ordered by name. By name, internal topics come last.
-fn sort(candidates: &mut [Candidate], list: &ListQuery) {
-    let column = list.column();
-    candidates.sort_by(|a, b| {
-        let totals_a = a.totals.unwrap_or_default();
-        let totals_b = b.totals.unwrap_or_default();
-        list.order(match column {
-            "health" => a.health.cmp(&b.health),
-            "partitions" => a.topic.partitions.len().cmp(&b.topic.partitions.len()),
-            "records" => totals_a.records.value.cmp(&totals_b.records.value),
-            "size" => totals_a.local_bytes.value.cmp(&totals_b.local_bytes.value),
-            "tiered" => totals_a.tiered_bytes.value.cmp(&totals_b.tiered_bytes.value),
-            _ => (is_internal(&a.topic.name), &a.topic.name).cmp(&(is_internal(&b.topic.name), &b.topic.name)),
-        })
-    });
+fn compare(column: &str, a: &Candidate, b: &Candidate) -> Ordering {
+    let totals_a = a.totals.unwrap_or_default();
+    let totals_b = b.totals.unwrap_or_default();
+    match column {
+        "health" => a.health.cmp(&b.health),
+        "partitions" => a.topic.partitions.len().cmp(&b.topic.partitions.len()),
+        "records" => totals_a.records.value.cmp(&totals_b.records.value),
+        "size" => totals_a.local_bytes.value.cmp(&totals_b.local_bytes.value),
+        "tiered" => totals_a.tiered_bytes.value.cmp(&totals_b.tiered_bytes.value),
+        _ => (is_internal(&a.topic.name), &a.topic.name).cmp(&(is_internal(&b.topic.name), &b.topic.name)),
+    }
 }

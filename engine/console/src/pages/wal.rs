@@ -38,7 +38,7 @@ const FAILURES: [&str; 4] = [
 const PARTITIONS_PER_BROKER_MAX: i32 = 25_000;
 
 #[derive(Serialize)]
-struct View {
+struct View<'a> {
     range: TimeRange,
     /// Whether no broker that has responded has a WAL bucket.
     is_disabled: bool,
@@ -49,7 +49,7 @@ struct View {
     brokers: Vec<BrokerRow>,
     broker_pagination: Pagination,
     /// `None` if no broker has responded.
-    direct: Option<DirectReplication>,
+    direct: Option<DirectReplication<'a>>,
 }
 
 /// The use of the buckets in the time range of the page.
@@ -84,14 +84,14 @@ struct SizeBucket {
 }
 
 #[derive(Serialize)]
-struct DirectReplication {
+struct DirectReplication<'a> {
     /// The reasons that occur, from the most to the least severe.
     reasons: Vec<ReasonRow>,
     /// The number of partitions whose reason is unknown, because the lists of the brokers are limited.
     unlisted: usize,
     /// The reason that the parameter selects. Without one, the partitions are those whose reason is a failure.
     selected: Option<&'static str>,
-    partitions: Vec<DirectPartition>,
+    partitions: Vec<DirectPartition<'a>>,
     pagination: Pagination,
 }
 
@@ -104,9 +104,9 @@ struct ReasonRow {
     remedy: &'static str,
 }
 
-#[derive(Serialize)]
-struct DirectPartition {
-    topic: String,
+#[derive(PartialEq, Eq, PartialOrd, Ord, Serialize)]
+struct DirectPartition<'a> {
+    topic: &'a str,
     partition: i32,
     leader: i32,
     reason: &'static str,
@@ -215,9 +215,9 @@ fn size_buckets(sizes: &Distribution) -> Vec<SizeBucket> {
     sizes.buckets().filter_map(bucket).collect()
 }
 
-impl DirectReplication {
+impl<'a> DirectReplication<'a> {
     fn new(
-        responses: &[(BrokerId, DescribeReplicasResponse)],
+        responses: &'a [(BrokerId, DescribeReplicasResponse)],
         selected: Option<DirectReplicationReason>,
         list: &ListQuery,
     ) -> Self {
@@ -231,15 +231,21 @@ impl DirectReplication {
                     let reason = partition.direct_replication_reason.as_deref();
                     let Some(reason) = reason.and_then(DirectReplicationReason::from_id) else { continue };
                     *counts.entry(reason).or_default() += 1;
-                    if selected.map_or(reason.is_failure(), |selected| selected == reason) && list.matches(&topic.name)
-                    {
-                        listed.push((topic.name.as_str(), partition.partition_index, leader.get(), reason.id()));
+                    let is_selected = selected.map_or(reason.is_failure(), |selected| selected == reason);
+                    if is_selected && list.matches(&topic.name) {
+                        let partition = partition.partition_index;
+                        listed.push(DirectPartition {
+                            topic: &topic.name,
+                            partition,
+                            leader: leader.get(),
+                            reason: reason.id(),
+                        });
                     }
                 }
             }
         }
         listed.sort_unstable_by(|a, b| list.order(a.cmp(b)));
-        let (listed, pagination) = list.paginate(listed);
+        let (partitions, pagination) = list.paginate(listed);
         let reasons = counts.iter().rev().map(|(reason, count)| ReasonRow {
             id: reason.id(),
             count: *count,
@@ -247,17 +253,11 @@ impl DirectReplication {
             description: reason.description(),
             remedy: reason.remedy(),
         });
-        let partitions = listed.into_iter().map(|(topic, partition, leader, reason)| DirectPartition {
-            topic: topic.to_owned(),
-            partition,
-            leader,
-            reason,
-        });
         Self {
             reasons: reasons.collect(),
             unlisted: total.saturating_sub(counts.values().sum()),
             selected: selected.map(DirectReplicationReason::id),
-            partitions: partitions.collect(),
+            partitions,
             pagination,
         }
     }

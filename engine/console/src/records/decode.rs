@@ -30,7 +30,6 @@ pub(crate) struct DisplayLimits {
 }
 
 impl DisplayLimits {
-    /// The limits for a record in a list.
     pub(crate) const LIST: Self = Self { key_bytes: 500, value_bytes: 3000, headers: 6, header_bytes: 100 };
     /// The limits for a record on a page of its own.
     pub(crate) const SINGLE: Self = Self { key_bytes: 20_000, value_bytes: 120_000, headers: 50, header_bytes: 600 };

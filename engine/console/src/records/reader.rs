@@ -106,9 +106,8 @@ impl RecordReader<'_> {
             return Some(decoded);
         }
         let cause = if error == ErrorCode::None { "it returned no records".to_owned() } else { error.to_string() };
-        let leader = log.leader;
-        let text = format!("failed to read partition {partition} at offset {fetch_offset}");
-        self.context.notice(Level::Warning, format!("Broker {leader} {text}: {cause}. Reload the page to try again."));
+        let text = format!("Broker {} failed to read partition {partition} at offset {fetch_offset}", log.leader);
+        self.context.notice(Level::Warning, format!("{text}: {cause}. Reload the page to try again."));
         None
     }
 }

@@ -47,7 +47,6 @@ pub(super) fn rate_step(step: &RateStep) -> String {
     )
 }
 
-/// Returns the summary of a run.
 pub(super) fn result(result: &RunResult) -> String {
     let mut text = row("", ["throughput", "records/s", "mean", "p50", "p99", "p99.9", "max"].map(str::to_owned));
     for (name, stream) in [("produce", &result.produce), ("consume", &result.consume)] {
@@ -57,28 +56,34 @@ pub(super) fn result(result: &RunResult) -> String {
     let steady = result.rate_steps.iter().filter(|step| step.is_steady);
     if let Some(rate) = steady.map(|step| step.target_bytes_per_second).max() {
         let tried = quantity(result.rate_steps.len(), "rate");
-        entry(
-            &mut text,
-            "max rate",
-            &format!("{} is the highest steady one of {tried}", format::byte_rate(to_f64(rate))),
-        );
+        let rate = format::byte_rate(to_f64(rate));
+        entry(&mut text, "max rate", &format!("{rate} is the highest steady one of {tried}"));
     }
     let total = result.produce.as_ref().or(result.consume.as_ref()).cloned().unwrap_or_default();
     let records = format::count(to_f64(total.records));
-    let bytes = to_f64(total.bytes);
+    let bytes = format::bytes(to_f64(total.bytes));
     let seconds = result.duration_seconds;
     let interrupted = if result.interrupted { ", interrupted" } else { "" };
-    entry(
-        &mut text,
-        "measured",
-        &format!("{records} records, {} in {seconds:.1} s{interrupted}", format::bytes(bytes)),
-    );
-    resources(&mut text, result);
+    entry(&mut text, "measured", &format!("{records} records, {bytes} in {seconds:.1} s{interrupted}"));
+
+    let cores = |cpu_seconds: f64| cpu_seconds / seconds.max(f64::EPSILON);
+    let brokers = result.brokers.as_ref().map(|usage| format!(", brokers {:.2} cores", cores(usage.cpu_seconds)));
+    let generator = cores(result.generator_cpu_seconds);
+    entry(&mut text, "CPU", &format!("load generator {generator:.2} cores{}", brokers.unwrap_or_default()));
+    if let Some(usage) = &result.brokers {
+        entry(&mut text, "bucket", &counts(&usage.bucket_requests));
+        if let Some(dollars) = usage.dollars_per_gb {
+            entry(&mut text, "cost", &format!("{} per GB for replication", format::dollars(dollars)));
+        }
+    }
     for pause in result.pauses.iter().take(PAUSES_MAX) {
         let duration = format::duration_seconds(pause.duration_seconds);
-        let start = pause.start_seconds;
         let partitions = quantity(pause.partitions, "partition");
-        entry(&mut text, "pause", &format!("{duration} at {start:.1} s on {partitions}: {}", pause.cause));
+        entry(
+            &mut text,
+            "pause",
+            &format!("{duration} at {:.1} s on {partitions}: {}", pause.start_seconds, pause.cause),
+        );
     }
     if result.pauses.len() > PAUSES_MAX {
         entry(&mut text, "pause", &format!("and {} more", result.pauses.len() - PAUSES_MAX));
@@ -90,18 +95,6 @@ pub(super) fn result(result: &RunResult) -> String {
     }
     result.warnings.iter().for_each(|warning| entry(&mut text, "warning", warning));
     text
-}
-
-fn resources(text: &mut String, result: &RunResult) {
-    let cores = |cpu_seconds: f64| cpu_seconds / result.duration_seconds.max(f64::EPSILON);
-    let brokers = result.brokers.as_ref().map(|usage| format!(", brokers {:.2} cores", cores(usage.cpu_seconds)));
-    let generator = cores(result.generator_cpu_seconds);
-    entry(text, "CPU", &format!("load generator {generator:.2} cores{}", brokers.unwrap_or_default()));
-    let Some(usage) = &result.brokers else { return };
-    entry(text, "bucket", &counts(&usage.bucket_requests));
-    if let Some(dollars) = usage.dollars_per_gb {
-        entry(text, "cost", &format!("{} per GB for replication", format::dollars(dollars)));
-    }
 }
 
 /// Returns whether a verification found a violation or is incomplete.
@@ -154,11 +147,8 @@ fn entry(text: &mut String, name: &str, value: &str) {
 }
 
 fn counts(counts: &BTreeMap<String, u64>) -> String {
-    counts
-        .iter()
-        .map(|(name, count)| format!("{} {name}", format::count(to_f64(*count))))
-        .collect::<Vec<_>>()
-        .join(", ")
+    let counts = counts.iter().map(|(name, count)| format!("{} {name}", format::count(to_f64(*count))));
+    counts.collect::<Vec<_>>().join(", ")
 }
 
 #[cfg(test)]

@@ -1,12 +1,9 @@
 //! Reads partitions from their leaders with ordinary fetch requests.
 
-use std::collections::VecDeque;
 use std::ops::Range;
-use std::sync::Mutex;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 
-use bytes::Bytes;
 use sakia_client::Client;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::fetch_view::Isolation;
@@ -29,19 +26,19 @@ pub(super) fn read(
     isolation: Isolation,
     interrupt: &AtomicBool,
 ) -> Result<Vec<RecordDigest>, BenchError> {
-    let left: Mutex<VecDeque<usize>> = Mutex::new((0..logs.len()).collect());
-    let next = || left.lock().expect("lock is not poisoned").pop_front();
+    let next = AtomicUsize::new(0);
     let read_some = || {
         let mut read = Vec::new();
-        while let Some(number) = next() {
-            let log = &logs[number];
+        loop {
+            let number = next.fetch_add(1, Ordering::Relaxed);
+            let Some(log) = logs.get(number) else { return Ok::<_, BenchError>(read) };
             let mut client = log.connect_to_leader()?;
             let mut content = PartitionDigest::new(isolation);
             read_range(&mut client, log, log.committed.start..log.committed.high_watermark, &mut content, interrupt)?;
             read.push((number, content.digest));
         }
-        Ok::<_, BenchError>(read)
     };
+
     let mut contents = vec![RecordDigest::default(); logs.len()];
     thread::scope(|scope| {
         let readers: Vec<_> = (0..READERS_MAX.min(logs.len())).map(|_| scope.spawn(read_some)).collect();
@@ -65,25 +62,18 @@ pub(super) fn read_range(
     let mut next = offsets.start;
     while next < offsets.end {
         check_interrupt(interrupt)?;
-        let records = fetch(client, log, next)?;
-        let after = content.add_batches(&records, next, offsets.end)?;
+        let request = FetchRequest::for_partition(&log.topic, log.key.partition.get(), next.get(), FETCH_BYTES);
+        let request = FetchRequest { max_wait_ms: FETCH_WAIT_MS, min_bytes: 1, ..request };
+        let data = client.call_with_topic_names(&request)?.into_partition().unwrap_or_default();
+        let error = ErrorCode::from_wire(data.error_code);
+        if error != ErrorCode::None {
+            return Err(BenchError::with_context(format!("{} at offset {next}", log.name()), error));
+        }
+        let after = content.add_batches(&data.records.unwrap_or_default(), next, offsets.end)?;
         if after == next {
-            return Err(BenchError::new(format!(
-                "{}-{} returned no records at offset {next}",
-                log.topic, log.key.partition
-            )));
+            return Err(BenchError::new(format!("{} returned no records at offset {next}", log.name())));
         }
         next = after;
     }
     Ok(())
-}
-
-fn fetch(client: &mut Client, log: &PartitionLog, from: Offset) -> Result<Bytes, BenchError> {
-    let request = FetchRequest::for_partition(&log.topic, log.key.partition.get(), from.get(), FETCH_BYTES);
-    let request = FetchRequest { max_wait_ms: FETCH_WAIT_MS, min_bytes: 1, ..request };
-    let data = client.call_with_topic_names(&request)?.into_partition().unwrap_or_default();
-    match ErrorCode::from_wire(data.error_code) {
-        ErrorCode::None => Ok(data.records.unwrap_or_default()),
-        error => Err(BenchError::with_context(format!("{}-{} at offset {from}", log.topic, log.key.partition), error)),
-    }
 }

@@ -5,13 +5,14 @@
 //! the calling thread, which validates and counts them.
 
 use std::collections::BTreeMap;
+use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::atomic::AtomicBool;
 use std::sync::mpsc::sync_channel;
 
 use sakia_io::{ShardSpec, Spawner, ThreadSpawner};
 use sakia_protocol::fetch_view::Isolation;
-use sakia_protocol::ids::{Offset, TopicIdPartition};
+use sakia_protocol::ids::TopicIdPartition;
 use sakia_remote::cost::Verb;
 use sakia_remote::request::StoreError;
 use sakia_store::direct::DirectReadItem;
@@ -62,8 +63,8 @@ pub(super) fn read(
     let prefix = buckets[0].prefix.clone();
     let partitions: BTreeMap<TopicIdPartition, _> = logs.iter().map(|log| (log.key, log.committed.clone())).collect();
     let (sender, pieces) = sync_channel(DOWNLOAD_QUEUE_CAPACITY);
-    let main = Box::new(move || {
-        let reading: std::pin::Pin<Box<dyn Future<Output = ()>>> = Box::pin(async move {
+    let main = Box::new(move || -> Pin<Box<dyn Future<Output = ()>>> {
+        Box::pin(async move {
             let mut stores: Vec<Rc<dyn ObjectStore>> = Vec::new();
             for bucket in buckets {
                 stores.push(Rc::new(bucket.store));
@@ -72,81 +73,52 @@ pub(super) fn read(
             let pass = |key, piece| drop(sender.send(ReaderEvent::Piece(key, piece)));
             let done = direct::read(&stores, &prefix, partitions, pass).await;
             let _ = sender.send(ReaderEvent::Done(done));
-        });
-        reading
+        })
     });
     let spec = ShardSpec { name: "direct".to_owned(), cpu: None };
     let shard =
         ThreadSpawner.start(spec, main).map_err(|error| BenchError::with_context("failed to start shard", error))?;
-    let mut collector = PieceCollector::new(logs, isolation);
+    // The next expected offset and the digest of each partition.
+    let mut progress: Vec<_> = logs.iter().map(|log| (log.committed.start, PartitionDigest::new(isolation))).collect();
+    let mut from_brokers = RecordDigest::default();
     let done = loop {
-        match pieces.recv().map_err(|_| BenchError::new("the download shard exited without a result"))? {
-            ReaderEvent::Piece(key, piece) => collector.add_piece(key, piece, interrupt)?,
-            ReaderEvent::Done(done) => break done,
-        }
-    };
-    done.map_err(|error| BenchError::with_context("failed to read the bucket", error))?;
-    shard.join();
-    let counts = store_metrics.counts();
-    Ok(DirectRead {
-        contents: collector.finish()?,
-        from_brokers: collector.from_brokers,
-        gets: counts.attempts(Verb::Get),
-        lists: counts.attempts(Verb::List),
-        bytes: counts.received_bytes,
-    })
-}
-
-struct PieceCollector<'a> {
-    logs: &'a [PartitionLog],
-    /// The next expected offset and the digest of each partition.
-    read: Vec<(Offset, PartitionDigest)>,
-    from_brokers: RecordDigest,
-}
-
-impl<'a> PieceCollector<'a> {
-    fn new(logs: &'a [PartitionLog], isolation: Isolation) -> Self {
-        let read = logs.iter().map(|log| (log.committed.start, PartitionDigest::new(isolation))).collect();
-        Self { logs, read, from_brokers: RecordDigest::default() }
-    }
-
-    fn add_piece(
-        &mut self,
-        key: TopicIdPartition,
-        piece: DirectReadItem,
-        interrupt: &AtomicBool,
-    ) -> Result<(), BenchError> {
+        let (key, piece) = match pieces.recv() {
+            Ok(ReaderEvent::Piece(key, piece)) => (key, piece),
+            Ok(ReaderEvent::Done(done)) => break done,
+            Err(_) => return Err(BenchError::new("the download shard exited without a result")),
+        };
         check_interrupt(interrupt)?;
-        let number =
-            self.logs.binary_search_by_key(&key, |log| log.key).expect("piece belongs to a requested partition");
-        let log = &self.logs[number];
-        let (next, content) = &mut self.read[number];
+        let number = logs.binary_search_by_key(&key, |log| log.key).expect("piece belongs to a requested partition");
+        let log = &logs[number];
+        let (next, content) = &mut progress[number];
         match piece {
             DirectReadItem::Records(batches) => {
-                *next = content.add_batches(&batches, *next, log.committed.high_watermark)?
+                *next = content.add_batches(&batches, *next, log.committed.high_watermark)?;
             }
             DirectReadItem::Gap(offsets) => {
                 let before = content.digest;
                 *next = offsets.end;
                 read_range(&mut log.connect_to_leader()?, log, offsets, content, interrupt)?;
-                self.from_brokers.records += content.digest.records - before.records;
-                self.from_brokers.bytes += content.digest.bytes - before.bytes;
+                from_brokers.records += content.digest.records - before.records;
+                from_brokers.bytes += content.digest.bytes - before.bytes;
             }
         }
-        Ok(())
-    }
+    };
+    done.map_err(|error| BenchError::with_context("failed to read the bucket", error))?;
+    shard.join();
 
-    fn finish(&self) -> Result<Vec<RecordDigest>, BenchError> {
-        let is_complete = |(log, (next, content)): (&PartitionLog, &(Offset, PartitionDigest))| {
-            let end = log.committed.high_watermark;
-            let missing = || {
-                BenchError::new(format!(
-                    "read of {}-{} ended at offset {next}, expected {end}",
-                    log.topic, log.key.partition
-                ))
-            };
-            if *next >= end { Ok(content.digest) } else { Err(missing()) }
-        };
-        self.logs.iter().zip(&self.read).map(is_complete).collect()
+    for (log, (next, _)) in logs.iter().zip(&progress) {
+        let end = log.committed.high_watermark;
+        if *next < end {
+            return Err(BenchError::new(format!("read of {} ended at offset {next}, expected {end}", log.name())));
+        }
     }
+    let counts = store_metrics.counts();
+    Ok(DirectRead {
+        contents: progress.iter().map(|(_, content)| content.digest).collect(),
+        from_brokers,
+        gets: counts.attempts(Verb::Get),
+        lists: counts.attempts(Verb::List),
+        bytes: counts.received_bytes,
+    })
 }

@@ -32,6 +32,10 @@ pub(super) struct PartitionLog {
 }
 
 impl PartitionLog {
+    pub(super) fn name(&self) -> String {
+        format!("{}-{}", self.topic, self.key.partition)
+    }
+
     pub(super) fn connect_to_leader(&self) -> Result<Client, ClientError> {
         self.connector.connect(&self.leader)
     }

@@ -18,7 +18,6 @@ use serde_json::{Value, json};
 
 use self::digest::RecordDigest;
 pub(crate) use self::from_bucket::open;
-use self::logs::PartitionLog;
 use crate::error::BenchError;
 use crate::runner::RunOptions;
 use crate::units::{per_second, to_f64};
@@ -37,7 +36,14 @@ pub(crate) fn run(
     let started = Instant::now();
     let read = from_bucket::read(buckets, &logs, isolation, &options.interrupt)?;
     let elapsed = started.elapsed();
-    check_not_truncated(&logs, &logs::describe(&options.bootstrap, topics)?)?;
+    // A later leader may have truncated a log while it was being read, as an unclean election can (R25).
+    let current = logs::describe(&options.bootstrap, topics)?;
+    for log in &logs {
+        if !current.iter().any(|now| now.key == log.key && log.committed.is_prefix_of(&now.committed)) {
+            let name = log.name();
+            return Err(BenchError::new(format!("{name} was truncated during the read; run the command again")));
+        }
+    }
     let content = combine(&read.contents);
     if content.records > 0 && read.from_brokers.records == content.records {
         return Err(BenchError::new(
@@ -90,18 +96,4 @@ fn format_summary(content: &RecordDigest, elapsed: Duration) -> String {
     let size = format::bytes(to_f64(bytes));
     let rate = format::byte_rate(per_second(bytes, elapsed));
     format!("{records} records, {size} of batches in {:.2} s: {rate}; hash {hash:016x}", elapsed.as_secs_f64())
-}
-
-/// Fails if a later leader truncated a log while it was being read, as an unclean election can (R25).
-fn check_not_truncated(before: &[PartitionLog], now: &[PartitionLog]) -> Result<(), BenchError> {
-    let truncated = before.iter().find(|log| {
-        let now = now.iter().find(|now| now.key == log.key);
-        !now.is_some_and(|now| log.committed.is_prefix_of(&now.committed))
-    });
-    truncated.map_or(Ok(()), |log| {
-        Err(BenchError::new(format!(
-            "{}-{} was truncated during the read; run the command again",
-            log.topic, log.key.partition
-        )))
-    })
 }

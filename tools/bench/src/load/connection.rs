@@ -19,6 +19,7 @@ use sakia_security::sasl::scram::SaltedPasswordCache;
 
 use super::clock::timeout;
 use super::socket::Socket;
+use crate::error::BenchError;
 
 /// The default `client.id`.
 pub(super) const CLIENT_ID: &str = "sakia-bench";
@@ -30,6 +31,16 @@ pub(super) const OVERDUE: Duration = Duration::from_secs(2);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const INPUT_BYTES_MIN: usize = 4096;
 
+/// The failure of a producer's or a consumer's request.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum RequestError {
+    /// The connection is unusable, and its requests must be retried.
+    #[error(transparent)]
+    Connection(#[from] io::Error),
+    #[error(transparent)]
+    Fatal(#[from] BenchError),
+}
+
 /// After any error, the connection must be dropped.
 pub(super) struct Connection {
     socket: Socket,
@@ -37,7 +48,8 @@ pub(super) struct Connection {
     /// The time from which the SASL session must be renewed before the next request.
     renew_at: Option<Instant>,
     pub session: ClientSession,
-    output: BytesMut,
+    /// The buffer to which requests are appended. It is emptied when all of it has been written.
+    pub output: BytesMut,
     /// The number of bytes of `output` that the socket has accepted.
     written: usize,
     /// Responses are slices of this buffer, which is reused once they have been dropped.
@@ -130,11 +142,6 @@ impl Connection {
         future::poll_fn(|cx| self.poll_flush(cx)).await?;
         let frame = future::poll_fn(|cx| self.poll_response(cx)).await?;
         self.session.decode::<R>(&frame, version).map_err(io::Error::other)
-    }
-
-    /// Returns the buffer to which requests are appended. It is emptied when all of it has been written.
-    pub(super) fn output(&mut self) -> &mut BytesMut {
-        &mut self.output
     }
 
     pub(super) fn is_flushed(&self) -> bool {

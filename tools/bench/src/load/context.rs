@@ -61,7 +61,7 @@ impl LoadContext {
         if partitions.count() == 0 {
             return Err(BenchError::invalid("a load needs at least one topic"));
         }
-        let control = Control::new(workload.producer.as_ref().and_then(|spec| spec.rate));
+        let rate = workload.producer.as_ref().and_then(|spec| spec.rate);
         let plan = |spec| ProducerPlan::new(spec, workload.verify, partitions.count(), &mut client);
         let producers = workload.producer.as_ref().map(plan).transpose()?;
         let progress = match &workload.consumer {
@@ -71,7 +71,7 @@ impl LoadContext {
         Ok(Self {
             workload: workload.clone(),
             clock: Clock::new(),
-            control,
+            control: Control { rate: Mutex::new(rate), ..Control::default() },
             cluster: Cluster::new(&bootstrap.addresses, &metadata, &partitions),
             connector,
             pauses: Mutex::default(),
@@ -120,10 +120,6 @@ pub(super) struct Control {
 }
 
 impl Control {
-    fn new(rate: Option<u64>) -> Self {
-        Self { rate: Mutex::new(rate), ..Self::default() }
-    }
-
     pub(super) fn phase(&self) -> Phase {
         Phase::ALL[usize::from(self.phase.load(Ordering::Acquire))]
     }
@@ -189,10 +185,8 @@ impl Control {
     /// Returns how long a client must pause after a response with this `throttle_time_ms` (KIP-219), if at all.
     pub(super) fn throttle_time(&self, millis: i32) -> Option<Duration> {
         let millis = u64::try_from(millis).ok().filter(|millis| *millis > 0)?;
-        self.warn(
-            "quota",
-            "a broker throttled the clients, so the result shows a quota; see `sakia quota list`".into(),
-        );
+        let warning = "a broker throttled the clients, so the result shows a quota; see `sakia quota list`";
+        self.warn("quota", warning.to_owned());
         Some(Duration::from_millis(millis))
     }
 

@@ -147,10 +147,7 @@ impl Load {
         self.context.control.set_rate(rate);
     }
 
-    /// Returns what happened since the previous call, or since the start.
-    ///
-    /// # Errors
-    /// Fails if an error that cannot be retried has ended the load.
+    /// Returns what happened since the previous call or the start, or the error that has ended the load.
     pub fn sample(&mut self) -> Result<Interval, BenchError> {
         self.context.control.check()?;
         let now = self.context.clock.now();
@@ -185,9 +182,6 @@ impl Load {
     }
 
     /// Stops producing, waits for the batches in flight, and completes the verification. Every wait has a time limit.
-    ///
-    /// # Errors
-    /// Fails if an error that cannot be retried has ended the load.
     pub fn stop(mut self) -> Result<LoadOutcome, BenchError> {
         let context = Arc::clone(&self.context);
         let control = &context.control;

@@ -29,6 +29,7 @@ const IO_MEMORY_BYTES: usize = 64 << 10;
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The part of a thread's state that other threads read.
+#[derive(Default)]
 pub(super) struct WorkerState {
     pub index: usize,
     pub thread_count: usize,
@@ -40,13 +41,7 @@ pub(super) struct WorkerState {
 
 impl WorkerState {
     pub(super) fn new(index: usize, thread_count: usize) -> Self {
-        Self {
-            index,
-            thread_count,
-            heartbeat: Heartbeat::default(),
-            stats: Mutex::default(),
-            schedstat: OnceLock::new(),
-        }
+        Self { index, thread_count, ..Self::default() }
     }
 
     pub(super) fn stats(&self) -> MutexGuard<'_, ThreadStats> {

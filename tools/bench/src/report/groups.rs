@@ -59,7 +59,6 @@ pub(super) fn group_runs(results: &[RunResult]) -> Result<Vec<Group<'_>>, BenchE
     Ok(groups)
 }
 
-/// Returns the runs of all groups.
 pub(super) fn all_runs<'a>(groups: &'a [Group<'a>]) -> impl Iterator<Item = &'a Run<'a>> + Clone {
     groups.iter().flat_map(|group| &group.runs)
 }

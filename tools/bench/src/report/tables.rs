@@ -48,7 +48,6 @@ impl Values {
     }
 }
 
-/// Returns the values of `measures` for `runs`.
 pub(super) fn measure<'a>(measures: &[Measure], runs: impl Iterator<Item = &'a Run<'a>> + Clone) -> Vec<Values> {
     let values = |measure: &Measure| Values::collect(measure.name, measure.unit, runs.clone(), |run| measure.text(run));
     measures.iter().filter_map(values).collect()
@@ -211,16 +210,16 @@ fn violations(verification: &Verification) -> Vec<String> {
         (corrupt, "corrupt"),
         (unchecked, "unchecked"),
     ];
-    counts
-        .iter()
-        .filter(|(count, _)| *count > 0)
-        .map(|(count, kind)| format!("{} {kind}", format::count(to_f64(*count))))
-        .collect()
+    let found = counts.into_iter().filter(|(count, _)| *count > 0);
+    found.map(|(count, kind)| format!("{} {kind}", format::count(to_f64(count)))).collect()
 }
 
 fn failure(result: &RunResult) -> Option<String> {
     let verification = result.verification.as_ref()?;
-    let violations = Some(violations(verification).join(", ")).filter(|text| !text.is_empty())?;
+    let violations = violations(verification).join(", ");
+    if violations.is_empty() {
+        return None;
+    }
     let acknowledged = format::count(to_f64(verification.acknowledged));
     let mut text = format!("Verification failed: {violations} of {acknowledged} acknowledged records.");
     if !verification.examples.is_empty() {

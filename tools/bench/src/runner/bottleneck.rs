@@ -74,9 +74,7 @@ fn missed_rate(producer: &ProducerSpec, phase: &Phase) -> Option<String> {
 }
 
 fn consumer_lag(workload: &Workload, phase: &Phase) -> Option<String> {
-    let produced = &phase.produced;
-    let consumed = &phase.consumed;
-    let is_behind = to_f64(consumed.records + 1) < to_f64(produced.records) * SUSTAINED_FRACTION;
+    let is_behind = to_f64(phase.consumed.records + 1) < to_f64(phase.produced.records) * SUSTAINED_FRACTION;
     (workload.consumer.is_some() && is_behind).then(|| {
         format!(
             "The consumers fell behind: they read {} of the {} that were written.",

@@ -149,7 +149,10 @@ impl UsageMonitor {
             let thread = thread::spawn(move || {
                 for () in triggers {
                     let page = source.read(&connector, &families);
-                    history.is_unreachable = page.map(|page| history.add(Instant::now(), &page)).is_err();
+                    history.is_unreachable = page.is_err();
+                    if let Ok(page) = page {
+                        history.add(Instant::now(), &page);
+                    }
                 }
                 history
             });
@@ -168,9 +171,8 @@ impl UsageMonitor {
     /// Waits for the scrapes in progress, which have a timeout.
     pub(super) fn stop(self) -> UsageHistory {
         let threads: Vec<_> = self.scrapers.into_iter().map(|(_, thread)| thread).collect();
-        UsageHistory {
-            brokers: threads.into_iter().map(|thread| thread.join().expect("scrapes do not panic")).collect(),
-        }
+        let histories = threads.into_iter().map(|thread| thread.join().expect("scrapes do not panic"));
+        UsageHistory { brokers: histories.collect() }
     }
 }
 

@@ -152,10 +152,8 @@ impl Topics {
             return Ok(());
         }
         self.bootstrap.connect().and_then(|mut client| client.delete_topics(&created)).map_err(|error| {
-            format!(
-                "Failed to delete the benchmark's topics ({error}). Run `sakia topic delete {}`.",
-                created.join(" ")
-            )
+            let names = created.join(" ");
+            format!("Failed to delete the benchmark's topics ({error}). Run `sakia topic delete {names}`.")
         })
     }
 }

@@ -21,10 +21,10 @@ use sakia_admin::format;
 use sakia_client::Bootstrap;
 use sakia_client::metrics::{MetricsSource, MissingReason};
 
-use self::broker_usage::{UsageHistory, UsageMonitor};
+use self::broker_usage::UsageMonitor;
 use self::cluster::{Cluster, Topics};
 use self::group::Group;
-use self::phase::{Phase, stream_summary};
+use self::phase::stream_summary;
 use self::rate_search::RateSearch;
 use self::sampler::{EarlyEnd, Measured, Sampler, Timeline};
 use crate::error::BenchError;
@@ -135,7 +135,25 @@ pub(crate) fn run_observed(options: &RunOptions, observer: Observer<'_>) -> Resu
         result.warnings.extend(bottleneck::warnings(workload, &measured.phase, lowest_latency_us));
     }
     result.warnings.extend(outcome.warnings);
-    summarize(&mut result, workload, &measured.phase, timeline, monitor.map(UsageMonitor::stop));
+
+    let phase = &measured.phase;
+    result.duration_seconds = phase.elapsed.as_secs_f64();
+    result.interrupted = timeline.early_end == Some(EarlyEnd::Interrupted);
+    result.produce = workload.producer.is_some().then(|| stream_summary(&phase.produced, phase.elapsed));
+    result.consume = workload.consumer.is_some().then(|| stream_summary(&phase.consumed, phase.elapsed));
+    result.generator_cpu_seconds = phase.cpu.as_secs_f64();
+    result.series = timeline.series;
+    result.errors = timeline.errors;
+    if let Some(usage) = monitor.map(UsageMonitor::stop) {
+        result.brokers = Some(usage.usage(phase.start, phase.elapsed, phase.produced.bytes));
+        result.warnings.extend(usage.warnings());
+        let mut start = Duration::ZERO;
+        for point in &mut result.series {
+            let end = Duration::from_secs_f64(point.seconds);
+            point.broker_cores = usage.cores(timeline.start + start, end.saturating_sub(start));
+            start = end;
+        }
+    }
     result.warnings.extend(setup.group.as_mut().and_then(|group| group.delete().err()));
     result.warnings.extend(setup.topics.delete().err());
     Ok(result)
@@ -320,29 +338,4 @@ fn early_end_warnings(workload: &Workload, measured: &Measured, timeline: &Timel
     let warnings =
         [(is_disk_limit, DISK), (measured.is_warmup, WARMUP), (is_empty, EMPTY), (is_short && !is_empty, SHORT)];
     warnings.into_iter().filter(|(applies, _)| *applies).map(|(_, warning)| warning.to_owned())
-}
-
-fn summarize(
-    result: &mut RunResult,
-    workload: &Workload,
-    phase: &Phase,
-    timeline: Timeline,
-    usage: Option<UsageHistory>,
-) {
-    result.duration_seconds = phase.elapsed.as_secs_f64();
-    result.interrupted = timeline.early_end == Some(EarlyEnd::Interrupted);
-    result.produce = workload.producer.as_ref().map(|_| stream_summary(&phase.produced, phase.elapsed));
-    result.consume = workload.consumer.as_ref().map(|_| stream_summary(&phase.consumed, phase.elapsed));
-    result.generator_cpu_seconds = phase.cpu.as_secs_f64();
-    result.series = timeline.series;
-    result.errors = timeline.errors;
-    let Some(usage) = usage else { return };
-    result.brokers = Some(usage.usage(phase.start, phase.elapsed, phase.produced.bytes));
-    result.warnings.extend(usage.warnings());
-    let mut start = Duration::ZERO;
-    for point in &mut result.series {
-        let end = Duration::from_secs_f64(point.seconds);
-        point.broker_cores = usage.cores(timeline.start + start, end.saturating_sub(start));
-        start = end;
-    }
 }

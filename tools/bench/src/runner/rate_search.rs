@@ -42,7 +42,11 @@ impl RateSearch {
     pub(super) fn record(&mut self, target: u64, achieved: f64, p99_us: u64) -> RateStep {
         let is_steady =
             achieved >= to_f64(target) * SUSTAINED_FRACTION && Duration::from_micros(p99_us) <= self.p99_limit;
-        *(if is_steady { &mut self.lower } else { &mut self.upper }) = target;
+        if is_steady {
+            self.lower = target;
+        } else {
+            self.upper = target;
+        }
         RateStep { target_bytes_per_second: target, bytes_per_second: achieved, p99_us, is_steady }
     }
 }

@@ -15,7 +15,6 @@ use crate::workload::{Acks, ByteLimit, Compression, KeyDistribution, Payload, Re
 const BUFFER_BYTES_MAX: usize = 64 << 20;
 const KEYS_MAX: u64 = 1_000_000_000;
 
-/// A setting.
 pub(crate) struct Key {
     pub(crate) name: &'static str,
     /// The placeholder for the value in the help.
@@ -80,7 +79,9 @@ pub(crate) const KEYS: &[Key] = &[
         section: Section::Run,
         help: "Unmeasured time before the measurement; a run with a backlog has none unless this is given",
         set: |draft, text| {
-            parse::duration(text).map(|time| (draft.workload.warmup, draft.is_warmup_chosen) = (time, true))
+            draft.workload.warmup = parse::duration(text)?;
+            draft.is_warmup_chosen = true;
+            Ok(())
         },
         get: |draft| Some(exact_duration(draft.workload.warmup)),
     },

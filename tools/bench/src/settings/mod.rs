@@ -26,7 +26,7 @@ use crate::workload::{
 };
 
 /// The number of batches per partition for which brokers detect duplicates.
-const IDEMPOTENT_IN_FLIGHT_MAX: usize = 5;
+pub(crate) const IDEMPOTENT_IN_FLIGHT_MAX: usize = 5;
 
 /// The command that runs a workload.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -55,36 +55,7 @@ impl Mode {
 }
 
 impl Workload {
-    /// Returns the defaults of `sakia bench produce`: the highest rate, with enough requests in flight to load brokers.
-    pub fn produce() -> Self {
-        Draft::new(Mode::Produce).into_workload()
-    }
-
-    /// Returns the defaults of `sakia bench consume`: catching up on a backlog.
-    pub fn consume() -> Self {
-        Draft::new(Mode::Consume).into_workload()
-    }
-
-    /// Returns the defaults of `sakia bench e2e`: a moderate fixed rate, which consumers read as it arrives.
-    pub fn e2e() -> Self {
-        Draft::new(Mode::EndToEnd).into_workload()
-    }
-
-    /// Returns a workload that `sakia bench workloads` lists.
-    ///
-    /// # Errors
-    /// [`BenchError::Invalid`] if no bundled workload has this name.
-    pub fn bundled(name: &str) -> Result<Self, BenchError> {
-        let bundled = bundled::find(name)?;
-        let mut draft = Draft::new(bundled.mode);
-        draft.apply(&Settings::parse(name, bundled.text)?)?;
-        draft.finish()
-    }
-
     /// Reads a workload file. The load has producers if the file has a key for producers, and likewise consumers.
-    ///
-    /// # Errors
-    /// [`BenchError::Invalid`] if the file is unreadable or invalid.
     pub fn read(file: &str) -> Result<Self, BenchError> {
         let settings = Settings::load(file)?;
         let has = |section| KEYS.iter().any(|key| key.section == section && settings.values.contains_key(key.name));
@@ -291,10 +262,8 @@ impl Draft {
         for (key, values) in given() {
             for value in values {
                 (key.set)(self, value.trim()).map_err(|reason| {
-                    BenchError::invalid(format!(
-                        "invalid value `{value}` for {}: {reason}",
-                        settings.spelling(key.name)
-                    ))
+                    let name = settings.spelling(key.name);
+                    BenchError::invalid(format!("invalid value `{value}` for {name}: {reason}"))
                 })?;
             }
         }
@@ -323,10 +292,7 @@ impl Draft {
         if let Rate::Records(records) = self.rate {
             self.rate = Rate::Bytes(to_u64(to_f64(records) * mean_record_bytes(&self.producer)?).max(1));
         }
-        Ok(self.into_workload())
-    }
 
-    fn into_workload(self) -> Workload {
         let has_backlog = self.backlog_bytes > 0 && !self.has_topics() && self.mode != Mode::Produce;
         let Self { mode, workload, mut producer, mut consumer, .. } = self;
         let allows_idempotence = producer.acks == Acks::All && producer.in_flight <= IDEMPOTENT_IN_FLIGHT_MAX;
@@ -338,13 +304,13 @@ impl Draft {
         }
         let start = if has_backlog || mode == Mode::Consume { StartOffset::Earliest } else { StartOffset::Latest };
         consumer.start = self.start.unwrap_or(start);
-        Workload {
+        Ok(Workload {
             producer: (mode != Mode::Consume).then_some(producer),
             consumer: (mode != Mode::Produce).then_some(consumer),
             backlog: has_backlog.then_some(Backlog { bytes: self.backlog_bytes, producer: filler }),
             warmup: if has_backlog && !self.is_warmup_chosen { Duration::ZERO } else { workload.warmup },
             ..workload
-        }
+        })
     }
 }
 

@@ -1,5 +1,27 @@
 use super::*;
 
+/// The defaults of each command, and the bundled workloads.
+impl Workload {
+    pub(crate) fn produce() -> Self {
+        Draft::new(Mode::Produce).finish().unwrap()
+    }
+
+    pub(crate) fn consume() -> Self {
+        Draft::new(Mode::Consume).finish().unwrap()
+    }
+
+    pub(crate) fn e2e() -> Self {
+        Draft::new(Mode::EndToEnd).finish().unwrap()
+    }
+
+    fn bundled(name: &str) -> Result<Self, BenchError> {
+        let bundled = bundled::find(name)?;
+        let mut draft = Draft::new(bundled.mode);
+        draft.apply(&Settings::parse(name, bundled.text)?)?;
+        draft.finish()
+    }
+}
+
 fn options(pairs: &[(&str, &str)]) -> Settings {
     let mut settings = Settings::default();
     for (name, value) in pairs {

@@ -43,7 +43,6 @@ const METADATA_AGE_MAX: Duration = Duration::from_secs(60);
 
 const SIZE_CONFIG: &str = "max.message.bytes";
 
-/// A record to write.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ProducerRecord {
     /// The partition, or `None` to choose it by the key. Records without a key stay together for one batch.
@@ -134,9 +133,6 @@ pub struct Producer {
 
 impl Producer {
     /// Looks up the topic, and obtains a producer ID if `acks` is [`Acks::All`].
-    ///
-    /// # Errors
-    /// Fails if the topic does not exist or a request fails.
     pub fn new(
         mut cluster: ClusterClient,
         topic: &str,
@@ -148,10 +144,7 @@ impl Producer {
         // Producers often lack the permission for this. Batches are then split when the leader rejects them.
         let configs = cluster.on_any_broker(|client| client.topic_configs(topic, &[SIZE_CONFIG])).unwrap_or_default();
         let message_bytes_max = configs.get(SIZE_CONFIG).and_then(|value| value.parse::<usize>().ok());
-        let identity = match acks {
-            Acks::All => Some(cluster.init_producer_id()?),
-            Acks::Leader | Acks::None => None,
-        };
+        let identity = if acks == Acks::All { Some(cluster.init_producer_id()?) } else { None };
         let mut producer = Self {
             cluster,
             topic: topic.to_owned(),
@@ -201,10 +194,7 @@ impl Producer {
         if size > self.batch_bytes_max { self.flush() } else { Ok(()) }
     }
 
-    /// Checks that the topic has a partition.
-    ///
-    /// # Errors
-    /// [`ClientError::InvalidArgument`] if it does not.
+    /// Fails with [`ClientError::InvalidArgument`] unless the topic has this partition.
     pub fn check_partition(&self, partition: i32) -> Result<(), ClientError> {
         if (0..self.partition_count).contains(&partition) {
             return Ok(());
@@ -271,8 +261,7 @@ impl Producer {
             }
             batches.insert(partition, batch);
         }
-        let acks = self.acks;
-        let results = self.cluster.on_leaders(&batches, |client, batches| produce(client, batches, acks));
+        let results = self.cluster.on_leaders(&batches, |client, batches| produce(client, batches, self.acks));
         for (partition, batch) in &batches {
             let queue = self.queues.entry(partition.1).or_default();
             match results.values.get(partition) {

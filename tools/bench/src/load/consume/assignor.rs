@@ -46,10 +46,11 @@ pub(super) fn encode_assignment(partitions: &[usize], table: &PartitionTable) ->
 /// Returns the assigned partitions that belong to the load.
 pub(super) fn decode_assignment(bytes: &Bytes, table: &PartitionTable) -> Result<Vec<usize>, WireError> {
     let topics = consumer::decode_assignment(bytes)?;
-    Ok(topics
-        .iter()
-        .flat_map(|(topic, indexes)| indexes.iter().filter_map(|index| table.find(topic, *index)))
-        .collect())
+    let mut partitions = Vec::new();
+    for (topic, indexes) in &topics {
+        partitions.extend(indexes.iter().filter_map(|index| table.find(topic, *index)));
+    }
+    Ok(partitions)
 }
 
 /// Divides each topic into consecutive ranges for its subscribers, in the order of their member ids.

@@ -18,24 +18,13 @@ use super::session::{FetchSession, FetchTarget, find_target};
 use super::{Consumer, RETRY_BACKOFF, Source};
 use crate::error::BenchError;
 use crate::load::cluster::{Routing, is_retriable};
-use crate::load::connection::{Connection, OVERDUE, REQUEST_TIMEOUT};
+use crate::load::connection::{Connection, OVERDUE, REQUEST_TIMEOUT, RequestError};
 use crate::load::stats::BatchLatency;
 
 /// The memory for the responses of all fetchers together. Each may still fetch `max.partition.fetch.bytes`.
 const RESPONSE_MEMORY_BYTES: usize = 64 << 20;
 /// The upper limit of `fetch.max.bytes`, unless `max.partition.fetch.bytes` is larger.
 const RESPONSE_BYTES_MAX: usize = 16 << 20;
-
-enum FetchError {
-    Connection(io::Error),
-    Fatal(BenchError),
-}
-
-impl From<io::Error> for FetchError {
-    fn from(error: io::Error) -> Self {
-        Self::Connection(error)
-    }
-}
 
 pub(super) struct Fetcher {
     consumer: Rc<Consumer>,
@@ -62,8 +51,8 @@ impl Fetcher {
             }
             match self.fetch(targets, &routing).await {
                 Ok(()) => {}
-                Err(FetchError::Fatal(error)) => return Err(error),
-                Err(FetchError::Connection(error)) => {
+                Err(RequestError::Fatal(error)) => return Err(error),
+                Err(RequestError::Connection(error)) => {
                     self.connection = None;
                     self.session = FetchSession::default();
                     consumer.worker.thread.stats().count_error(ErrorCode::NetworkException);
@@ -76,7 +65,7 @@ impl Fetcher {
         }
     }
 
-    async fn fetch(&mut self, targets: Vec<FetchTarget>, routing: &Routing) -> Result<(), FetchError> {
+    async fn fetch(&mut self, targets: Vec<FetchTarget>, routing: &Routing) -> Result<(), RequestError> {
         let consumer = Rc::clone(&self.consumer);
         let load = &*consumer.worker.load;
         let spec = consumer.spec();
@@ -107,7 +96,7 @@ impl Fetcher {
                 let partition = load.partitions.find(&topic.topic, data.partition_index);
                 let Some(target) = partition.and_then(|partition| find_target(&targets, partition)) else { continue };
                 match ErrorCode::from_wire(data.error_code) {
-                    ErrorCode::None => self.receive(target, data, received_at, routing).map_err(FetchError::Fatal)?,
+                    ErrorCode::None => self.receive(target, data, received_at, routing)?,
                     code => failed.push((*target, code)),
                 }
             }
@@ -167,11 +156,11 @@ impl Fetcher {
         let partition = target.partition;
         let load = &*worker.load;
         if data.preferred_read_replica >= 0 {
-            match routing.find_broker(data.preferred_read_replica) {
-                None => self.consumer.retry(partition, "the preferred read replica is unknown"),
-                preferred_replica => {
-                    _ = self.consumer.set_source(partition, Source { preferred_replica, ..Source::default() })
-                }
+            let preferred_replica = routing.find_broker(data.preferred_read_replica);
+            if preferred_replica.is_some() {
+                self.consumer.set_source(partition, Source { preferred_replica, ..Source::default() });
+            } else {
+                self.consumer.retry(partition, "the preferred read replica is unknown");
             }
         }
         let mut position = load.progress.position(partition);
@@ -196,14 +185,11 @@ impl Fetcher {
         };
         let mut ledger = load.verifier.as_ref().map(|verifier| verifier.ledger(partition));
         let records = data.records.as_deref().unwrap_or_default();
-        position.next_offset =
-            self.reader.read(records, target.offset, ledger.as_deref_mut(), count_batch).map_err(|error| {
-                let name = load.partitions.name(partition);
-                BenchError::with_context(
-                    format!("received an invalid batch from {name} after offset {}", target.offset),
-                    error,
-                )
-            })?;
+        let read = self.reader.read(records, target.offset, ledger.as_deref_mut(), count_batch);
+        position.next_offset = read.map_err(|error| {
+            let name = load.partitions.name(partition);
+            BenchError::new(format!("received an invalid batch from {name} after offset {}: {error}", target.offset))
+        })?;
         Ok(())
     }
 
@@ -212,7 +198,7 @@ impl Fetcher {
         target: &FetchTarget,
         code: ErrorCode,
         routing: &Routing,
-    ) -> Result<(), FetchError> {
+    ) -> Result<(), RequestError> {
         self.consumer.worker.thread.stats().count_error(code);
         if code == ErrorCode::OffsetOutOfRange {
             // A follower may just be lagging, so only the leader can confirm that the offset is out of range.
@@ -223,7 +209,7 @@ impl Fetcher {
             }
         } else if !is_retriable(code) {
             let name = self.consumer.worker.load.partitions.name(target.partition);
-            return Err(FetchError::Fatal(BenchError::new(format!("failed to fetch from {name}: {code}"))));
+            return Err(RequestError::Fatal(BenchError::new(format!("failed to fetch from {name}: {code}"))));
         }
         self.consumer.retry(target.partition, code.name());
         Ok(())

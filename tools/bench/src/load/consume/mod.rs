@@ -170,13 +170,11 @@ impl Consumer {
         let now = load.clock.now();
         let target = |(&partition, source): (&usize, &Source)| {
             let leader = routing.leaders[partition];
-            (source.preferred_replica.or(leader.broker) == Some(broker) && source.retry_at <= now).then(|| {
-                FetchTarget {
-                    partition,
-                    offset: load.progress.position(partition).next_offset,
-                    leader_epoch: leader.epoch,
-                }
-            })
+            if source.preferred_replica.or(leader.broker) != Some(broker) || now < source.retry_at {
+                return None;
+            }
+            let offset = load.progress.position(partition).next_offset;
+            Some(FetchTarget { partition, offset, leader_epoch: leader.epoch })
         };
         self.assignment.borrow().iter().filter_map(target).collect()
     }

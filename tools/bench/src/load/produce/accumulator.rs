@@ -13,11 +13,10 @@ use std::time::Duration;
 
 use super::RecordPlan;
 use super::schedule::Schedule;
+use crate::settings::IDEMPOTENT_IN_FLIGHT_MAX;
 
 /// `max.request.size`, before compression. A larger batch is sent alone.
 const REQUEST_BYTES_MAX: usize = 1 << 20;
-/// The number of batches per producer and partition whose duplicates a broker recognizes.
-const IDEMPOTENT_IN_FLIGHT_MAX: usize = 5;
 
 /// Describes a batch completely, so that a retry encodes the same records again.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

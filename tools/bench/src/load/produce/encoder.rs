@@ -156,11 +156,8 @@ impl BatchEncoder {
             let value = record.value();
             let (before, rest) = body.split_at_mut(value.start);
             let key: &[u8] = if self.plan.keys.is_some() { &before[record.key()] } else { &[] };
-            Stamp { run_id, producer: self.identity.index, sequence }.write(
-                batch.partition,
-                key,
-                &mut rest[..value.len()],
-            );
+            let stamp = Stamp { run_id, producer: self.identity.index, sequence };
+            stamp.write(batch.partition, key, &mut rest[..value.len()]);
         }
     }
 }

@@ -81,9 +81,8 @@ impl KeySeries {
 
     /// Integrates the weight up to the key with the fractional number `index` in this series.
     fn integral(&self, index: f64) -> f64 {
-        let first = self.first as f64;
         let stride = self.stride as f64;
-        (first + 1.0 + stride * index).powf(self.power()) / self.power() / stride
+        (self.first as f64 + 1.0 + stride * index).powf(self.power()) / self.power() / stride
     }
 
     /// Returns the keys at `len` evenly spaced quantiles.

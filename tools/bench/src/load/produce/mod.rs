@@ -31,10 +31,10 @@ pub(super) use self::encoder::CompressedBodies;
 use self::encoder::{BatchEncoder, ProducerIdentity};
 use self::keys::KeySpace;
 use self::pool::BatchPool;
-use self::sender::{Pipeline, SendError, Sender};
+use self::sender::{Pipeline, Sender};
 use super::clock::Alarm;
 use super::cluster::Routing;
-use super::connection::Connection;
+use super::connection::{Connection, RequestError};
 use super::context::Phase;
 use super::worker::Worker;
 use crate::error::BenchError;
@@ -65,7 +65,7 @@ impl RecordPlan {
 /// [`BenchError::Invalid`] if the records cannot be generated, for example because the payload file is unreadable.
 pub fn mean_record_bytes(spec: &ProducerSpec) -> Result<f64, BenchError> {
     let uncompressed = ProducerSpec { compression: Compression::None, ..spec.clone() };
-    Ok(BatchPool::new(&uncompressed, spec.keys != KeyDistribution::None, false, 1)?.mean_record_bytes())
+    Ok(BatchPool::new(&uncompressed, spec.keys != KeyDistribution::None, false, 1)?.mean_record_bytes)
 }
 
 /// Everything that is prepared for the producers before the load starts.
@@ -155,8 +155,8 @@ impl Producer {
         for broker in 0..self.links.len() {
             match self.poll_link(broker, cx) {
                 Ok(()) => {}
-                Err(SendError::Connection(error)) => self.disconnect(broker, &error, phase)?,
-                Err(SendError::Fatal(error)) => return Poll::Ready(Err(error)),
+                Err(RequestError::Connection(error)) => self.disconnect(broker, &error, phase)?,
+                Err(RequestError::Fatal(error)) => return Poll::Ready(Err(error)),
             }
         }
         let is_connected = |broker: usize| matches!(self.links[broker].state, LinkState::Connected(_));
@@ -199,22 +199,22 @@ impl Producer {
         if version != self.routing_version {
             self.routing_version = version;
             self.routing = cluster.routing();
-            let state = || LinkState::Disconnected { retry_at: Duration::ZERO };
-            self.links
-                .resize_with(self.routing.brokers.len(), || Link { state: state(), backoff: RECONNECT_BACKOFF_MIN });
+            self.links.resize_with(self.routing.brokers.len(), || Link {
+                state: LinkState::Disconnected { retry_at: Duration::ZERO },
+                backoff: RECONNECT_BACKOFF_MIN,
+            });
             self.sender.route(&self.routing);
         }
     }
 
-    fn poll_link(&mut self, broker: usize, cx: &mut Context<'_>) -> Result<(), SendError> {
+    fn poll_link(&mut self, broker: usize, cx: &mut Context<'_>) -> Result<(), RequestError> {
         let link = &mut self.links[broker];
         if let LinkState::Disconnected { retry_at } = link.state
             && self.sender.accumulator.uses(broker)
             && self.worker.load.clock.now() >= retry_at
         {
-            let connector = &self.worker.load.connector;
-            let address = &self.routing.brokers[broker].address;
-            link.state = LinkState::Connecting(Box::pin(Connection::open(connector.clone(), address.clone())));
+            let address = self.routing.brokers[broker].address.clone();
+            link.state = LinkState::Connecting(Box::pin(Connection::open(self.worker.load.connector.clone(), address)));
         }
         if let LinkState::Connecting(connecting) = &mut link.state
             && let Poll::Ready(connection) = connecting.as_mut().poll(cx)

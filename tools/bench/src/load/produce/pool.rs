@@ -127,8 +127,10 @@ pub(super) struct BatchPool {
     templates: Vec<Template>,
     /// The number of templates among which one partition alternates.
     templates_per_partition: usize,
-    mean_record_bytes: f64,
-    mean_batch_records: f64,
+    /// The mean size of a record's key and value.
+    pub mean_record_bytes: f64,
+    /// The mean number of records in a full batch.
+    pub mean_batch_records: f64,
 }
 
 impl BatchPool {
@@ -179,16 +181,6 @@ impl BatchPool {
 
     pub(super) fn template(&self, index: usize) -> &Template {
         &self.templates[index]
-    }
-
-    /// Returns the mean size of a record's key and value.
-    pub(super) fn mean_record_bytes(&self) -> f64 {
-        self.mean_record_bytes
-    }
-
-    /// Returns the mean number of records in a full batch.
-    pub(super) fn mean_batch_records(&self) -> f64 {
-        self.mean_batch_records
     }
 }
 

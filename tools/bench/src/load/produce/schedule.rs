@@ -36,8 +36,8 @@ impl Schedule {
     /// Creates the schedule of one producer from `now` on. `rate` is the total of all producers.
     pub(super) fn new(plan: Arc<RecordPlan>, producer: usize, rate: Option<u64>, now: Duration) -> Self {
         let producers = plan.spec.connections;
-        let record_bytes = plan.pool.mean_record_bytes();
-        let full_records = plan.pool.mean_batch_records();
+        let record_bytes = plan.pool.mean_record_bytes;
+        let full_records = plan.pool.mean_batch_records;
         let bytes_per_second = rate.map_or(NOMINAL_BYTES_PER_SECOND, |rate| rate as f64 / producers as f64);
         let record_seconds = record_bytes / bytes_per_second;
         // A stripe is a whole number of batches, because Kafka's producer changes the partition only between batches.
@@ -65,7 +65,7 @@ impl Schedule {
         let partitions = self.plan.partitions;
         let stream_position = if let Some(keys) = &self.plan.keys {
             let phase = ((partition + self.producer * partitions) as f64 * GOLDEN_RATIO).fract();
-            (position as f64 + phase * self.plan.pool.mean_record_bytes()) / keys.share(partition)
+            (position as f64 + phase * self.plan.pool.mean_record_bytes) / keys.share(partition)
         } else {
             let turn = u64::from_usize((partition + partitions - self.first_partition) % partitions);
             let stripe = position / self.stripe_bytes * u64::from_usize(partitions) + turn;

@@ -19,7 +19,7 @@ use super::encoder::BatchEncoder;
 use crate::error::BenchError;
 use crate::load::clock::timed_out;
 use crate::load::cluster::{Routing, is_retriable};
-use crate::load::connection::{Connection, OVERDUE, REQUEST_TIMEOUT};
+use crate::load::connection::{Connection, OVERDUE, REQUEST_TIMEOUT, RequestError};
 use crate::load::pause::PausedPartitions;
 use crate::load::stats::BatchLatency;
 use crate::load::worker::Worker;
@@ -29,18 +29,6 @@ use crate::workload::{Acks, ProducerSpec};
 const WRITE_BYTES: usize = 256 << 10;
 /// How long a leader may wait for its followers. It responds before the client's request timeout.
 const REPLICATION_TIMEOUT_MS: i32 = 25_000;
-
-pub(super) enum SendError {
-    /// The connection is unusable, and its batches must be retried.
-    Connection(io::Error),
-    Fatal(BenchError),
-}
-
-impl From<io::Error> for SendError {
-    fn from(error: io::Error) -> Self {
-        Self::Connection(error)
-    }
-}
 
 /// A connection and its requests in flight, oldest first.
 pub(super) struct Pipeline {
@@ -105,26 +93,23 @@ impl Sender {
         broker: usize,
         pipeline: &mut Pipeline,
         cx: &mut Context<'_>,
-    ) -> Result<(), SendError> {
+    ) -> Result<(), RequestError> {
         while let Poll::Ready(frame) = pipeline.connection.poll_response(cx) {
             self.handle_response(pipeline, &frame?)?;
         }
         let now = self.worker.load.clock.now();
         if self.flush(pipeline, cx)? && now >= pipeline.throttled_until && !pipeline.connection.is_session_expiring() {
-            while pipeline.requests.len() < self.in_flight_max && pipeline.connection.output().len() < WRITE_BYTES {
+            while pipeline.requests.len() < self.in_flight_max && pipeline.connection.output.len() < WRITE_BYTES {
                 let batches = self.accumulator.drain(broker, now);
                 if batches.is_empty() {
                     break;
                 }
-                let request = SentRequest {
-                    correlation_id: pipeline.connection.session.next_correlation_id(),
-                    sent_at: now,
-                    batches,
-                };
-                let mut writer = Writer::with_buffer(mem::take(pipeline.connection.output()));
+                let correlation_id = pipeline.connection.session.next_correlation_id();
+                let request = SentRequest { correlation_id, sent_at: now, batches };
+                let mut writer = Writer::with_buffer(mem::take(&mut pipeline.connection.output));
                 self.write_request(&mut writer, pipeline.version, &request)
-                    .map_err(|error| SendError::Fatal(BenchError::with_context("failed to encode a request", error)))?;
-                *pipeline.connection.output() = writer.into_buffer();
+                    .map_err(|error| BenchError::with_context("failed to encode a request", error))?;
+                pipeline.connection.output = writer.into_buffer();
                 pipeline.requests.push_back(request);
             }
             self.flush(pipeline, cx)?;
@@ -202,7 +187,7 @@ impl Sender {
         Ok(())
     }
 
-    fn handle_response(&mut self, pipeline: &mut Pipeline, frame: &Bytes) -> Result<(), SendError> {
+    fn handle_response(&mut self, pipeline: &mut Pipeline, frame: &Bytes) -> Result<(), RequestError> {
         let now = self.worker.load.clock.now();
         let request =
             pipeline.requests.front_mut().ok_or_else(|| io::Error::other("received an unexpected response"))?;
@@ -212,8 +197,10 @@ impl Sender {
             for result in &topic.partition_responses {
                 let partition = self.worker.load.partitions.find(&topic.name, result.index);
                 let found = request.batches.binary_search_by_key(&partition, |batch| Some(batch.partition));
-                if let Some(batch) = found.ok().map(|at| &mut request.batches[at]).filter(|batch| !batch.is_handled) {
-                    self.handle_result(batch, result, request.sent_at, now).map_err(SendError::Fatal)?;
+                let Ok(position) = found else { continue };
+                let batch = &mut request.batches[position];
+                if !batch.is_handled {
+                    self.handle_result(batch, result, request.sent_at, now)?;
                     batch.is_handled = true;
                 }
             }
@@ -238,7 +225,8 @@ impl Sender {
         let code = ErrorCode::from_wire(result.error_code);
         match code {
             ErrorCode::None | ErrorCode::DuplicateSequenceNumber => {
-                self.acknowledge(batch, Some(result.base_offset).filter(|offset| code.is_none() && *offset >= 0), now);
+                let has_offset = code.is_none() && result.base_offset >= 0;
+                self.acknowledge(batch, has_offset.then_some(result.base_offset), now);
                 return Ok(());
             }
             ErrorCode::OutOfOrderSequenceNumber | ErrorCode::UnknownProducerId => {

@@ -33,7 +33,9 @@ impl SequenceSet {
 
     /// If there are more than `gaps_max` gaps between the ranges, adds the lowest gap to the set and returns it.
     pub(super) fn close_oldest_gap_beyond(&mut self, gaps_max: usize) -> Option<Range<u64>> {
-        self.ranges.get(gaps_max + 1)?;
+        if self.ranges.len() <= gaps_max + 1 {
+            return None;
+        }
         let gap = self.ranges[0].end..self.ranges[1].start;
         self.insert(gap.clone());
         Some(gap)
