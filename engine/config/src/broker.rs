@@ -10,7 +10,7 @@ use sakia_security::config::SecurityConfig;
 use sakia_security::quota::{ConnectionQuotaConfig, QuotaWindow};
 
 use crate::keys::Effect;
-use crate::values::{invalid, missing};
+use crate::values::{first_error, invalid, missing};
 use crate::{
     BROKER_KEYS, CleanerConfig, ConfigError, ConfigKey, ConfigValues, ConfigWarning, ConsumerGroupConfig,
     DynamicValues, HostResources, IoDriverChoice, Listener, MemoryConfig, QuorumConfig, RawProperties, ShardCpus,
@@ -20,9 +20,7 @@ use crate::{
 /// A value of `process.roles`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ProcessRole {
-    /// The process stores partitions and serves clients.
     Broker,
-    /// The process is a member of the controller quorum.
     Controller,
 }
 
@@ -208,9 +206,6 @@ pub struct BrokerConfig {
 
 impl BrokerConfig {
     /// Like [`BrokerConfig::for_host`] with [`HostResources::REFERENCE`], so the result is the same on every machine.
-    ///
-    /// # Errors
-    /// Returns the first key that is unknown, unsupported, missing or invalid.
     pub fn from_properties(properties: &BTreeMap<String, String>) -> Result<(Self, Vec<ConfigWarning>), ConfigError> {
         Self::for_host(HostResources::REFERENCE, properties)
     }
@@ -225,7 +220,8 @@ impl BrokerConfig {
     ) -> Result<(Self, Vec<ConfigWarning>), ConfigError> {
         let (values, warnings) = ConfigValues::validate(properties)?;
         let (config, errors) = Self::build(&values, host);
-        errors.into_iter().next().map_or(Ok((config, warnings)), Err)
+        first_error(errors)?;
+        Ok((config, warnings))
     }
 
     /// Applies all keys and checks the constraints between them. The config is incomplete if there are errors.
@@ -310,19 +306,11 @@ impl BrokerConfig {
         };
         let mut errors = Vec::new();
         for key in keys {
-            let value = values.get(key.name);
             match key.effect {
-                Effect::Set(set) => set(&mut config, value),
+                Effect::Set(set) => set(&mut config, values.get(key.name)),
                 Effect::Parse(parse) => errors.extend(parse(&mut config, values).err()),
-                Effect::TopicDefault => config.topic_defaults.apply_default(key, value),
-                Effect::ParsedWith(_)
-                | Effect::Security
-                | Effect::Synonym { .. }
-                | Effect::Topic { .. }
-                | Effect::Group { .. }
-                | Effect::Controller
-                | Effect::DynamicOnly
-                | Effect::None => {}
+                Effect::TopicDefault => config.topic_defaults.apply_default(key, values.get(key.name)),
+                _ => {}
             }
         }
         (config, errors)
@@ -357,20 +345,19 @@ pub(crate) fn parse_log_dirs(config: &mut BrokerConfig, values: &ConfigValues) -
     /// The controller accepts no more directories in a registration.
     const LOG_DIRS_MAX: usize = 64;
     let dirs: Vec<PathBuf> = values.list(KEY).map(PathBuf::from).collect();
-    let reject = |reason| Err(invalid(KEY, values.text(KEY), reason));
     if dirs.is_empty() {
         return Err(missing(KEY, "set it to the log directory, such as `/var/lib/sakia`"));
     }
     if dirs.len() > LOG_DIRS_MAX {
-        return reject("at most 64 log directories are supported");
+        return Err(values.invalid(KEY, "at most 64 log directories are supported"));
     }
     if dirs.iter().any(|dir| dirs.iter().filter(|other| other.starts_with(dir)).count() > 1) {
-        return reject("a log directory is listed twice or is inside another one");
+        return Err(values.invalid(KEY, "a log directory is listed twice or is inside another one"));
     }
     config.metadata_log_dir = values.get(METADATA).optional_text().map_or_else(|| dirs[0].clone(), PathBuf::from);
     let is_inside = |dir: &PathBuf| config.metadata_log_dir.starts_with(dir) && config.metadata_log_dir != *dir;
     if config.has_role(ProcessRole::Broker) && dirs.iter().any(is_inside) {
-        return Err(invalid(METADATA, values.text(METADATA), "must be one of log.dirs or outside all of them"));
+        return Err(values.invalid(METADATA, "must be one of log.dirs or outside all of them"));
     }
     config.log_dirs = dirs;
     Ok(())
@@ -413,7 +400,7 @@ pub(crate) fn parse_heartbeat_interval(config: &mut BrokerConfig, values: &Confi
     const KEY: &str = "broker.heartbeat.interval.ms";
     config.heartbeat_interval = values.get(KEY).millis();
     if config.heartbeat_interval * 2 > config.session_timeout {
-        return Err(invalid(KEY, values.text(KEY), "must be at most half of broker.session.timeout.ms"));
+        return Err(values.invalid(KEY, "must be at most half of broker.session.timeout.ms"));
     }
     Ok(())
 }

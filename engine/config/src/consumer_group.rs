@@ -5,8 +5,8 @@ use std::time::Duration;
 use sakia_metadata::image::Configs;
 
 use crate::keys::Effect;
-use crate::values::{closest_name, invalid, validate_value};
-use crate::{BrokerConfig, ConfigError, ConfigValues, GROUP_KEYS, find_key};
+use crate::values::{invalid, require_key, validate_value};
+use crate::{BrokerConfig, ConfigError, ConfigValues, GROUP_KEYS};
 
 /// The prefixes of Kafka's keys for the group types that Sakia does not implement.
 const UNSUPPORTED_PREFIXES: [&str; 2] = ["share.", "streams."];
@@ -42,24 +42,20 @@ impl AssignorKind {
 /// The directions in which a group that has members may change its protocol.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum MigrationPolicy {
-    /// Both directions are allowed.
     #[default]
     Bidirectional,
     /// A classic group may become a consumer group.
     Upgrade,
     /// A consumer group may become a classic group.
     Downgrade,
-    /// Neither direction is allowed.
     Disabled,
 }
 
 impl MigrationPolicy {
-    /// Returns whether a classic group may become a consumer group.
     pub const fn allows_upgrade(self) -> bool {
         matches!(self, Self::Bidirectional | Self::Upgrade)
     }
 
-    /// Returns whether a consumer group may become a classic group.
     pub const fn allows_downgrade(self) -> bool {
         matches!(self, Self::Bidirectional | Self::Downgrade)
     }
@@ -140,14 +136,11 @@ impl ConsumerGroupConfig {
 
     /// Parses an override, and returns its value together with the field that it sets.
     fn setting_for(&mut self, name: &str, value: &str) -> Result<(Duration, Setting<'_>), ConfigError> {
-        let Some(key) = find_key(GROUP_KEYS, name) else {
-            let name = name.to_owned();
-            return Err(if UNSUPPORTED_PREFIXES.iter().any(|prefix| name.starts_with(prefix)) {
-                ConfigError::UnsupportedKey { name, reason: "Share groups and streams groups are not supported yet." }
-            } else {
-                ConfigError::UnknownKey { nearest: closest_name(GROUP_KEYS, &name), name }
-            });
-        };
+        if UNSUPPORTED_PREFIXES.iter().any(|prefix| name.starts_with(prefix)) {
+            let reason = "Share groups and streams groups are not supported yet.";
+            return Err(ConfigError::UnsupportedKey { name: name.to_owned(), reason });
+        }
+        let key = require_key(GROUP_KEYS, name)?;
         let Effect::Group { setting } = key.effect else { unreachable!("every group key sets a duration") };
         Ok((validate_value(key, value)?.millis(), setting(self)))
     }
@@ -194,19 +187,18 @@ pub(crate) fn parse_assignors(config: &mut BrokerConfig, values: &ConfigValues) 
     let assignors: Option<Vec<_>> = values.list(KEY).map(AssignorKind::parse).collect();
     let expected = "must list `uniform`, `range` or both, because Java classes cannot be loaded";
     config.groups.consumer.assignors =
-        assignors.filter(|assignors| !assignors.is_empty()).ok_or_else(|| invalid(KEY, values.text(KEY), expected))?;
+        assignors.filter(|assignors| !assignors.is_empty()).ok_or_else(|| values.invalid(KEY, expected))?;
     Ok(())
 }
 
 pub(crate) fn parse_migration_policy(config: &mut BrokerConfig, values: &ConfigValues) -> Result<(), ConfigError> {
     const KEY: &str = "group.consumer.migration.policy";
-    let value = values.get(KEY);
-    config.groups.consumer.migration_policy = match value.text().to_ascii_lowercase().as_str() {
+    config.groups.consumer.migration_policy = match values.text(KEY).to_ascii_lowercase().as_str() {
         "bidirectional" => MigrationPolicy::Bidirectional,
         "upgrade" => MigrationPolicy::Upgrade,
         "downgrade" => MigrationPolicy::Downgrade,
         "disabled" => MigrationPolicy::Disabled,
-        _ => return Err(invalid(KEY, value.text(), "must be one of: bidirectional, upgrade, downgrade, disabled")),
+        _ => return Err(values.invalid(KEY, "must be one of: bidirectional, upgrade, downgrade, disabled")),
     };
     Ok(())
 }

@@ -29,14 +29,14 @@ const EMPTY_DEFAULTS: &[&str] = &["authorizer.class.name", "sasl.oauthbearer.exp
 /// The kinds of resources that have configs in Kafka.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ResourceType {
-    Topic,
+    Topic = 2,
     /// A broker, or the defaults of all brokers if the name is empty.
-    Broker,
+    Broker = 4,
     /// The log levels of a broker.
-    BrokerLogger,
+    BrokerLogger = 8,
     /// A subscription to client metrics (KIP-714).
-    ClientMetrics,
-    Group,
+    ClientMetrics = 16,
+    Group = 32,
 }
 
 impl ResourceType {
@@ -44,13 +44,7 @@ impl ResourceType {
     pub const ALL: [Self; 5] = [Self::Group, Self::ClientMetrics, Self::BrokerLogger, Self::Broker, Self::Topic];
 
     pub const fn to_wire(self) -> i8 {
-        match self {
-            Self::Topic => 2,
-            Self::Broker => 4,
-            Self::BrokerLogger => 8,
-            Self::ClientMetrics => 16,
-            Self::Group => 32,
-        }
+        self as i8
     }
 
     pub fn from_wire(id: i8) -> Option<Self> {
@@ -62,32 +56,23 @@ impl ResourceType {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ConfigSource {
     /// An override of the topic.
-    Topic,
+    Topic = 1,
     /// A value for one broker in the metadata log.
-    DynamicBroker,
+    DynamicBroker = 2,
     /// A cluster default in the metadata log.
-    DynamicDefault,
+    DynamicDefault = 3,
     /// `server.properties`.
-    StaticBroker,
-    /// The default of the key.
-    Default,
+    StaticBroker = 4,
+    Default = 5,
     /// The broker's log filter.
-    BrokerLogger,
+    BrokerLogger = 6,
     /// An override of the group.
-    Group,
+    Group = 8,
 }
 
 impl ConfigSource {
     pub const fn to_wire(self) -> i8 {
-        match self {
-            Self::Topic => 1,
-            Self::DynamicBroker => 2,
-            Self::DynamicDefault => 3,
-            Self::StaticBroker => 4,
-            Self::Default => 5,
-            Self::BrokerLogger => 6,
-            Self::Group => 8,
-        }
+        self as i8
     }
 }
 
@@ -95,24 +80,21 @@ impl ConfigSource {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ValueType {
     /// The type is not declared.
-    Unknown,
-    /// `true` or `false`.
-    Boolean,
-    String,
+    Unknown = 0,
+    Boolean = 1,
+    String = 2,
     /// A 32-bit integer.
-    Int,
+    Int = 3,
     /// A 16-bit integer.
-    Short,
+    Short = 4,
     /// A 64-bit integer.
-    Long,
-    /// A floating-point number.
-    Double,
+    Long = 5,
+    Double = 6,
     /// A comma-separated list.
-    List,
+    List = 7,
     /// The name of a Java class.
-    Class,
-    /// A secret.
-    Password,
+    Class = 8,
+    Password = 9,
 }
 
 impl ValueType {
@@ -141,18 +123,7 @@ impl ValueType {
     }
 
     pub const fn to_wire(self) -> i8 {
-        match self {
-            Self::Unknown => 0,
-            Self::Boolean => 1,
-            Self::String => 2,
-            Self::Int => 3,
-            Self::Short => 4,
-            Self::Long => 5,
-            Self::Double => 6,
-            Self::List => 7,
-            Self::Class => 8,
-            Self::Password => 9,
-        }
+        self as i8
     }
 
     /// Formats a valid value as Kafka does after it has parsed it.
@@ -185,11 +156,9 @@ pub(crate) fn format_double(number: f64) -> String {
 /// A setting that supplies the value of a config, unless an earlier synonym does.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ConfigSynonym {
-    /// The name of the key that is set.
     pub name: Cow<'static, str>,
     /// The value of that key, or `None` if it is sensitive.
     pub value: Option<String>,
-    /// Where that key is set.
     pub source: ConfigSource,
 }
 
@@ -199,12 +168,10 @@ pub struct ConfigEntry {
     pub name: Cow<'static, str>,
     /// The effective value, or `None` if it is sensitive, or if the key is not set and has no default.
     pub value: Option<String>,
-    /// Where the value comes from.
     pub source: ConfigSource,
     pub value_type: ValueType,
     /// The settings that could supply the value, in order of precedence.
     pub synonyms: Vec<ConfigSynonym>,
-    /// The description of the key.
     pub documentation: &'static str,
     /// Whether a change requires a restart.
     pub is_read_only: bool,
@@ -371,12 +338,11 @@ impl<'a> ConfigDescriber<'a> {
             (ConfigSource::DynamicDefault, &self.cluster_defaults),
             (ConfigSource::StaticBroker, &*self.config.properties),
         ] {
-            let set = names.iter().filter(|name| values.contains_key(name.as_ref()));
-            synonyms.extend(set.map(|name| ConfigSynonym {
-                name: name.clone(),
-                value: values.get(name.as_ref()).cloned(),
-                source,
-            }));
+            for name in &names {
+                if let Some(value) = values.get(name.as_ref()) {
+                    synonyms.push(ConfigSynonym { name: name.clone(), value: Some(value.clone()), source });
+                }
+            }
         }
         // Only the dynamic lists and strings have an empty default in Kafka. For other keys it stands for none.
         let has_default = |key: &&ConfigKey| {

@@ -19,7 +19,7 @@ use thiserror::Error;
 use crate::keys::{Effect, LISTENER_PREFIX, UpdateMode};
 use crate::secrets::{is_sensitive, redact};
 use crate::unsupported::{UNSUPPORTED_BROKER_KEYS, Verdict};
-use crate::values::{closest_name, invalid, validate_value};
+use crate::values::{closest_name, first_error, invalid, validate_value};
 use crate::{
     BROKER_KEYS, BrokerConfig, CORDONED_LOG_DIRS, ConfigError, ConfigKey, ConfigValues, TOPIC_KEYS, UNCLEAN_ELECTION,
     consumer_group, find_key, find_scoped_key, is_security_key, keys, quota, security, wal,
@@ -84,9 +84,6 @@ impl DynamicScope {
     ///
     /// Kafka accepts any unknown key, because a plugin might read it. So does Sakia, unless the name is that of a
     /// topic key or is close to that of a broker key.
-    ///
-    /// # Errors
-    /// Returns the reason that the value cannot be set in this scope.
     pub fn validate(self, name: &str, value: &str) -> Result<(), DynamicConfigError> {
         let unsupported = |reason| Err(ConfigError::UnsupportedKey { name: name.to_owned(), reason }.into());
         let verdict = UNSUPPORTED_BROKER_KEYS.classify(name, value);
@@ -158,10 +155,6 @@ impl fmt::Debug for DynamicValues {
 }
 
 impl DynamicValues {
-    fn of(image: &Image, node: BrokerId) -> Self {
-        Self { cluster: DynamicScope::Cluster.values(image), node: DynamicScope::Node(node).values(image) }
-    }
-
     fn get(&self, name: &str) -> Option<&String> {
         self.node.get(name).or_else(|| self.cluster.get(name))
     }
@@ -174,10 +167,8 @@ impl DynamicValues {
 /// A stored value that a node does not use.
 #[derive(Debug, PartialEq, Eq)]
 pub struct SkippedValue {
-    /// Where the value is stored.
     pub scope: DynamicScope,
     pub name: String,
-    /// Why the value is not used.
     pub error: DynamicConfigError,
 }
 
@@ -209,7 +200,8 @@ impl DynamicBrokerConfig {
     /// Derives the config from `image`, and returns the values that it has skipped. Returns `None` if the stored values
     /// are those of the previous call.
     pub fn update(&self, image: &Image) -> Option<Vec<SkippedValue>> {
-        let stored = DynamicValues::of(image, self.at_startup.node_id);
+        let node = DynamicScope::Node(self.at_startup.node_id);
+        let stored = DynamicValues { cluster: DynamicScope::Cluster.values(image), node: node.values(image) };
         if *self.stored.borrow() == stored {
             return None;
         }
@@ -273,12 +265,17 @@ fn resolve(at_startup: &BrokerConfig, stored: &DynamicValues) -> (BrokerConfig, 
     loop {
         let count = pending.len();
         let mut conflicts = Vec::new();
-        pending.retain(|&(scope, name, value)| {
+        for (scope, name, value) in std::mem::take(&mut pending) {
             let mut values = config.dynamic.clone();
             values.in_scope(scope).insert(name.clone(), value.clone());
-            let applied = apply(at_startup, values).map(|next| config = next);
-            applied.map_err(|error| conflicts.push(SkippedValue { scope, name: name.clone(), error })).is_err()
-        });
+            match apply(at_startup, values) {
+                Ok(next) => config = next,
+                Err(error) => {
+                    pending.push((scope, name, value));
+                    conflicts.push(SkippedValue { scope, name: name.clone(), error });
+                }
+            }
+        }
         if pending.len() == count {
             skipped.extend(conflicts);
             return (config, skipped);
@@ -319,7 +316,7 @@ fn apply_security(config: &mut BrokerConfig) -> Result<(), ConfigError> {
     let mut properties = Configs::clone(&config.properties);
     properties.append(&mut stores);
     let (values, _) = ConfigValues::validate(&properties)?;
-    security::parse(config, &values).into_iter().next().map_or(Ok(()), Err)
+    first_error(security::parse(config, &values))
 }
 
 /// Checks `cordoned.log.dirs`. An entry must not be repeated, because the controller compares the number of entries with

@@ -2,7 +2,7 @@
 //!
 //! This crate performs no I/O, so the caller detects the resources and passes them in.
 
-use crate::values::{Value, invalid};
+use crate::values::Value;
 use crate::{BrokerConfig, ConfigError, ConfigValues, ShardCpus};
 
 pub(crate) const SHARDS_MAX: u8 = 64;
@@ -54,7 +54,7 @@ pub(crate) fn parse_shards(config: &mut BrokerConfig, values: &ConfigValues) -> 
     config.shards = match (values.get("shards").usize_unless_auto(), &config.shard_cpus) {
         (Some(shards), ShardCpus::List(cpus)) if shards != cpus.len() => {
             let expected = format!("must list one CPU per shard; list {shards}, or set shards=auto");
-            return Err(invalid("shard.cpus", values.text("shard.cpus"), &expected));
+            return Err(values.invalid("shard.cpus", &expected));
         }
         (Some(shards), _) => shards,
         (None, ShardCpus::List(cpus)) => cpus.len(),

@@ -65,7 +65,7 @@ pub(crate) fn parse_address(text: &str) -> Option<(String, u16)> {
     let host = host.strip_prefix('[').unwrap_or(host);
     let host = host.strip_suffix(']').unwrap_or(host);
     let is_valid = host.chars().all(|c| c.is_ascii_alphanumeric() || "-%._:".contains(c));
-    Some((is_valid.then(|| host.to_owned())?, port.parse().ok()?))
+    if is_valid { Some((host.to_owned(), port.parse().ok()?)) } else { None }
 }
 
 /// Parses a list of `NAME://host:port` with distinct names.
@@ -89,12 +89,6 @@ fn controller_names(values: &ConfigValues) -> Vec<String> {
     values.list(CONTROLLER_NAMES).map(str::to_ascii_uppercase).collect()
 }
 
-/// Returns the key that selects the inter-broker listener, and the name of that listener.
-fn inter_broker_listener(values: &ConfigValues) -> (&'static str, String) {
-    let key = if values.is_set(INTER_BROKER_NAME) { INTER_BROKER_NAME } else { INTER_BROKER_PROTOCOL };
-    (key, values.text(key).to_ascii_uppercase())
-}
-
 /// Returns the security protocol of each listener name.
 ///
 /// Without `listener.security.protocol.map`, each protocol is also a listener name, and the other controller listeners
@@ -109,10 +103,8 @@ pub(crate) fn protocols(values: &ConfigValues) -> Result<BTreeMap<String, Securi
         let is_secured = |name: String| protocols.get(&name).is_some_and(|it| *it != SecurityProtocol::Plaintext);
         let is_assumed = |name: &String| SecurityProtocol::from_name(name).is_none();
         if controller_names(values).iter().any(is_assumed) && bound.chain(controller_names(values)).any(is_secured) {
-            return Err(missing(
-                PROTOCOL_MAP,
-                "a listener uses TLS or SASL, so the controller listener needs a protocol",
-            ));
+            let hint = "a listener uses TLS or SASL, so the controller listener needs a protocol";
+            return Err(missing(PROTOCOL_MAP, hint));
         }
         return Ok(protocols);
     }
@@ -137,7 +129,7 @@ pub(crate) fn in_use(config: &BrokerConfig, values: &ConfigValues) -> Result<Nod
         Some(protocol) => Ok((name, *protocol)),
         None => {
             let expected = format!("listener {name} has no protocol; add `{name}:<protocol>` to {PROTOCOL_MAP}");
-            Err(invalid(key, values.text(key), &expected))
+            Err(values.invalid(key, &expected))
         }
     };
     // `parse_listeners` reports a malformed list, and requires the inter-broker listener to be in it.
@@ -186,7 +178,7 @@ fn require_distinct_ports(listeners: &[Listener], values: &ConfigValues) -> Resu
                     "{} and {} can share a port only if one has an IPv4 address and the other an IPv6 address",
                     one.name, other.name
                 );
-                return Err(invalid(LISTENERS, values.text(LISTENERS), &expected));
+                return Err(values.invalid(LISTENERS, &expected));
             }
         }
     }
@@ -195,14 +187,13 @@ fn require_distinct_ports(listeners: &[Listener], values: &ConfigValues) -> Resu
 
 /// Requires listeners for each role of the process, and none for a role that it does not have.
 fn check_roles(config: &BrokerConfig, values: &ConfigValues, controller_names: &[String]) -> Result<(), ConfigError> {
-    let reject = |expected: &str| Err(invalid(LISTENERS, values.text(LISTENERS), expected));
+    let reject = |expected: &str| Err(values.invalid(LISTENERS, expected));
     if controller_names.is_empty() {
         return Err(missing(CONTROLLER_NAMES, "name the listener of the controllers, such as `CONTROLLER`"));
     }
-    let is_bound = |name: &&String| config.controller_listeners.iter().any(|listener| listener.name == **name);
-    let unbound = controller_names.iter().find(|name| !is_bound(name));
-    if let Some(name) = unbound
-        && config.has_role(ProcessRole::Controller)
+    let is_bound = |name: &str| config.controller_listeners.iter().any(|listener| listener.name == name);
+    if config.has_role(ProcessRole::Controller)
+        && let Some(name) = controller_names.iter().find(|name| !is_bound(name))
     {
         return reject(&format!("a controller needs every listener in {CONTROLLER_NAMES}; add `{name}://:9093`"));
     }
@@ -236,7 +227,7 @@ fn advertised_broker_listeners(
         return Err(invalid(ADVERTISED, &unbound.to_string(), &format!("{} is not in {LISTENERS}", unbound.name)));
     }
     if explicit.is_empty() {
-        return Err(invalid(ADVERTISED, values.text(ADVERTISED), "a broker must advertise a listener for clients"));
+        return Err(values.invalid(ADVERTISED, "a broker must advertise a listener for clients"));
     }
     Ok(explicit.iter().map(to_advertised).collect())
 }
@@ -248,9 +239,10 @@ fn to_advertised(listener: &Listener) -> Listener {
 }
 
 fn select_inter_broker_listener(config: &mut BrokerConfig, values: &ConfigValues) -> Result<(), ConfigError> {
-    let (key, name) = inter_broker_listener(values);
+    let key = if values.is_set(INTER_BROKER_NAME) { INTER_BROKER_NAME } else { INTER_BROKER_PROTOCOL };
+    let name = values.text(key).to_ascii_uppercase();
     if key == INTER_BROKER_NAME && values.is_set(INTER_BROKER_PROTOCOL) {
-        return Err(invalid(key, values.text(key), &format!("set either this key or {INTER_BROKER_PROTOCOL}")));
+        return Err(values.invalid(key, &format!("set either this key or {INTER_BROKER_PROTOCOL}")));
     }
     let advertised = &mut config.advertised_listeners;
     let Some(position) = advertised.iter().position(|listener| listener.name == name) else {
@@ -260,7 +252,7 @@ fn select_inter_broker_listener(config: &mut BrokerConfig, values: &ConfigValues
              {INTER_BROKER_NAME} to one of: {}",
             names.join(", ")
         );
-        return Err(invalid(key, values.text(key), &expected));
+        return Err(values.invalid(key, &expected));
     };
     advertised[..=position].rotate_right(1);
     config.inter_broker_listener = name;

@@ -48,7 +48,6 @@ const MODULES: &[&str] = &[
 /// The maximum number of loggers that have a level of their own. A request that would exceed it is rejected.
 const LOGGERS_MAX: usize = 500;
 
-/// The maximum length of a logger's name.
 const NAME_BYTES_MAX: usize = 200;
 
 /// The reason that a change of log levels is rejected.
@@ -57,7 +56,6 @@ pub enum LoggerError {
     /// The name is neither a listed logger nor a module below one.
     #[error("Logger {0} does not exist!")]
     UnknownLogger(String),
-    /// The level is not one of Kafka's.
     #[error(
         "Cannot set the log level of {logger} to {level} as it is not a supported log level. Valid log levels are {}",
         LEVELS.join(", ")
@@ -98,7 +96,7 @@ impl Loggers {
             let name = name.replace("::", ".");
             let level = if level.eq_ignore_ascii_case("off") { "FATAL" } else { level };
             match LEVELS.into_iter().find(|known| known.eq_ignore_ascii_case(level)) {
-                Some(level) if is_module_path(&name) => drop(levels.insert(name, level)),
+                Some(level) if is_module_path(&name) => _ = levels.insert(name, level),
                 _ => other_directives.push(directive.to_owned()),
             }
         }

@@ -84,8 +84,8 @@ impl fmt::Display for MemoryConfig {
 /// Returns a quarter of the memory, or on a small machine half of it up to 1 GiB. The rest is left for the state of
 /// partitions and connections, socket buffers, the page cache and other processes.
 pub(crate) fn default_budget(host: HostResources) -> usize {
-    let minimum = BUDGET_BYTES_MIN.into_usize();
-    (host.memory_bytes / 4).max((host.memory_bytes / 2).clamp(minimum, 1 << 30))
+    let on_small_machine = (host.memory_bytes / 2).clamp(BUDGET_BYTES_MIN.into_usize(), 1 << 30);
+    (host.memory_bytes / 4).max(on_small_machine)
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use sakia_security::quota::ListenerQuotaConfig;
 
+use crate::keys::LISTENER_PREFIX;
 use crate::values::invalid;
 use crate::{BrokerConfig, ConfigError};
 
@@ -23,10 +24,9 @@ pub(crate) fn limit<T: TryFrom<u32>>(value: u32) -> Option<T> {
 
 /// Splits `listener.name.<listener>.<key>` if the key is a connection limit that a listener can have.
 fn split_listener_key(name: &str) -> Option<(&str, &'static str)> {
-    let scoped = name.strip_prefix("listener.name.")?;
-    [MAX_CONNECTIONS, CREATION_RATE]
-        .into_iter()
-        .find_map(|key| Some((scoped.strip_suffix(key)?.strip_suffix('.')?, key)))
+    let scoped = name.strip_prefix(LISTENER_PREFIX)?;
+    let key = [MAX_CONNECTIONS, CREATION_RATE].into_iter().find(|key| scoped.ends_with(key))?;
+    Some((scoped.strip_suffix(key)?.strip_suffix('.')?, key))
 }
 
 /// Sets the limits of addresses and listeners from the static and the dynamic values of `config`.

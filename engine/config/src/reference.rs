@@ -30,38 +30,32 @@ case, and a SASL key also `listener.name.<listener>.<mechanism>.<key>`. The most
 /// Returns the contents of `docs/CONFIGURATION.md`.
 pub fn reference_markdown() -> String {
     let mut page = String::from(HEADER);
-    let broker = ("Broker and controller (`server.properties`)", BROKER_KEYS, Some(&UNSUPPORTED_BROKER_KEYS));
-    for (title, keys, unsupported) in [broker, ("Topic", TOPIC_KEYS, None), ("Consumer group", GROUP_KEYS, None)] {
-        let (mode_title, mode_rule) = if unsupported.is_some() { (" Update mode |", " --- |") } else { ("", "") };
-        let _ = write!(page, "\n## {title}\n\n| Key | Type | Default |{mode_title} Description |\n");
-        let _ = writeln!(page, "| --- | --- | --- |{mode_rule} --- |");
+    page += "\n## Broker and controller (`server.properties`)\n\n";
+    page += "| Key | Type | Default | Update mode | Description |\n| --- | --- | --- | --- | --- |\n";
+    for key in BROKER_KEYS {
+        let roles = match key.role() {
+            KeyRole::Controller => " Set this on controllers.",
+            KeyRole::Both => " Set this on brokers and controllers.",
+            KeyRole::Broker | KeyRole::Any => "",
+        };
+        let listeners = if key.is_per_listener { " Can be set per listener." } else { "" };
+        let mode = key.update_mode.name();
+        let _ = writeln!(page, "| {} | {mode} | {}{roles}{listeners} |", first_cells(key), key.documentation);
+    }
+    let _ = write!(page, "\n{}", UNSUPPORTED_BROKER_KEYS.markdown());
+    for (title, keys) in [("Topic", TOPIC_KEYS), ("Consumer group", GROUP_KEYS)] {
+        let _ = writeln!(page, "\n## {title}\n\n| Key | Type | Default | Description |\n| --- | --- | --- | --- |");
         for key in keys {
-            let default = if key.default.is_empty() { "–".to_owned() } else { format!("`{}`", key.default) };
-            let mode = if unsupported.is_some() { format!(" {} |", key.update_mode.name()) } else { String::new() };
-            let _ = writeln!(
-                page,
-                "| `{}` | {} | {default} |{mode} {} |",
-                key.name,
-                describe(key.config_type),
-                documentation(key, unsupported.is_some())
-            );
-        }
-        if let Some(unsupported) = unsupported {
-            let _ = write!(page, "\n{}", unsupported.markdown());
+            let _ = writeln!(page, "| {} | {} |", first_cells(key), key.documentation);
         }
     }
     page
 }
 
-/// Returns the description of a key, followed by the roles that read it unless only brokers do.
-fn documentation(key: &ConfigKey, is_broker_key: bool) -> String {
-    let roles = match key.role() {
-        KeyRole::Controller if is_broker_key => " Set this on controllers.",
-        KeyRole::Both if is_broker_key => " Set this on brokers and controllers.",
-        _ => "",
-    };
-    let listeners = if key.is_per_listener { " Can be set per listener." } else { "" };
-    format!("{}{roles}{listeners}", key.documentation)
+/// Returns the table cells with the name, the type and the default of a key.
+fn first_cells(key: &ConfigKey) -> String {
+    let default = if key.default.is_empty() { "–".to_owned() } else { format!("`{}`", key.default) };
+    format!("`{}` | {} | {default}", key.name, describe(key.config_type))
 }
 
 /// Describes a type and its valid values. Upper bounds that only reflect the size of an integer type are omitted.

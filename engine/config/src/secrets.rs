@@ -16,8 +16,7 @@ const CREDENTIAL_WORDS: [&str; 7] = ["secret", "password", "token", "credential"
 /// Returns whether the value of a broker, topic or group key must not be shown. As in Kafka, the value of a key that is
 /// not declared counts as a secret.
 pub fn is_sensitive(name: &str, value: &str) -> bool {
-    let key = find_scoped_key(name).or_else(|| find_broker_key(name));
-    let key = key.or_else(|| find_key(TOPIC_KEYS, name)).or_else(|| find_key(GROUP_KEYS, name));
+    let key = find_broker_key(name).or_else(|| find_key(TOPIC_KEYS, name)).or_else(|| find_key(GROUP_KEYS, name));
     match key.map(|key| key.config_type) {
         Some(ConfigType::Password) | None => true,
         Some(ConfigType::Url) => has_credentials(value),
@@ -71,7 +70,11 @@ impl DerefMut for RawProperties {
 impl fmt::Debug for RawProperties {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut shown = redact(&self.values);
-        shown.iter_mut().filter(|(name, _)| self.has_provided_text(name)).for_each(|(_, value)| *value = HIDDEN);
+        for (name, value) in &mut shown {
+            if self.has_provided_text(name) {
+                *value = HIDDEN;
+            }
+        }
         f.debug_map().entries(shown).finish()
     }
 }

@@ -11,7 +11,6 @@ use crate::{BrokerConfig, ConfigError, ConfigValues, ProcessRole};
 /// The upper bound of `remote.log.manager.copier.thread.pool.size`.
 pub const CONCURRENT_COPIES_MAX: usize = 100;
 
-/// The configuration of tiered storage (KIP-405).
 #[derive(Clone, Debug, Default)]
 pub struct TieredStorageConfig {
     /// `remote.log.storage.system.enable`.
@@ -64,10 +63,9 @@ pub(crate) fn validate(config: &BrokerConfig) -> Result<(), ConfigError> {
         return Err(missing(KEY, "remote.log.storage.system.enable=true requires an object store"));
     }
     let location = |url: &str| url.split('?').next().unwrap_or_default().trim_end_matches('/').to_owned();
+    let tiered_location = location(&tiered.url);
     let is_under = |bucket: &str| {
-        location(&tiered.url)
-            .strip_prefix(&location(bucket))
-            .is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+        tiered_location.strip_prefix(&location(bucket)).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
     };
     let wal_buckets = zones::split(&config.wal.url).unwrap_or_default();
     // Both URLs can be empty on a controller.

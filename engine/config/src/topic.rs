@@ -7,7 +7,7 @@ use sakia_metadata::image::WalAck;
 use sakia_protocol::batch::{Compression, TimestampType};
 
 use crate::keys::Effect;
-use crate::values::{Value, closest_name, invalid, validate_value};
+use crate::values::{Value, first_error, invalid, require_key, validate_value};
 use crate::{
     CleanupPolicy, ConfigError, ConfigKey, TOPIC_KEYS, ThrottledReplicas, TopicCompactionConfig,
     TopicCompressionConfig, find_key,
@@ -54,7 +54,6 @@ pub struct RetentionLimits {
 pub struct TopicConfig {
     /// `cleanup.policy`.
     pub cleanup_policy: CleanupPolicy,
-    /// The keys of log compaction.
     pub compaction: TopicCompactionConfig,
     /// `compression.type` and the levels.
     pub compression: TopicCompressionConfig,
@@ -121,7 +120,7 @@ impl TopicConfig {
     /// Returns the first key that is unknown or invalid. Clients receive `INVALID_CONFIG`.
     pub fn with_overrides(&self, overrides: &BTreeMap<String, String>) -> Result<Self, ConfigError> {
         let (config, errors) = self.with_committed_overrides(overrides);
-        errors.into_iter().next().map_or(Ok(()), Err)?;
+        first_error(errors)?;
         config.validate_compaction()?;
         config.compression.validate()?;
         config.validate_tiering()?;
@@ -202,12 +201,9 @@ impl TopicConfig {
 
     /// Formats the value of a key. Returns `None` if this config holds no value for the key.
     pub fn describe(&self, name: &str) -> Option<String> {
-        let key = find_key(TOPIC_KEYS, name)?;
-        match key.effect {
-            _ if name == "internal.segment.bytes" && self.internal_segment_bytes.is_none() => None,
-            Effect::Topic { get, .. } => Some(get(self)),
-            _ => None,
-        }
+        let Effect::Topic { get, .. } = find_key(TOPIC_KEYS, name)?.effect else { return None };
+        let is_unset = name == "internal.segment.bytes" && self.internal_segment_bytes.is_none();
+        if is_unset { None } else { Some(get(self)) }
     }
 
     /// Stores a validated value of the broker key that supplies the default of a topic key.
@@ -224,9 +220,7 @@ impl TopicConfig {
 
     /// Validates and stores one override.
     fn set(&mut self, name: &str, value: &str) -> Result<(), ConfigError> {
-        let Some(key) = find_key(TOPIC_KEYS, name) else {
-            return Err(ConfigError::UnknownKey { name: name.to_owned(), nearest: closest_name(TOPIC_KEYS, name) });
-        };
+        let key = require_key(TOPIC_KEYS, name)?;
         self.apply(key, validate_value(key, value)?);
         Ok(())
     }
@@ -234,17 +228,15 @@ impl TopicConfig {
     /// Checks the compaction lags, and that a compacted topic keeps its only copies in local segments.
     fn validate_compaction(&self) -> Result<(), ConfigError> {
         self.compaction.validate("")?;
-        let conflict = match (self.remote_storage_enabled, self.wal_ack) {
-            _ if !self.cleanup_policy.has_compact() => return Ok(()),
-            (false, WalAck::Replica) => return Ok(()),
-            (true, _) => {
-                "a topic cannot be both compacted and tiered; either set remote.storage.enable=false, or remove \
-                 `compact` from cleanup.policy"
-            }
-            (false, WalAck::Object) => {
-                "a topic with remote.wal.ack=object cannot be compacted, because its WAL objects could never be \
-                 deleted; set remote.wal.ack=replica"
-            }
+        if !self.cleanup_policy.has_compact() || self.is_compacted() {
+            return Ok(());
+        }
+        let conflict = if self.remote_storage_enabled {
+            "a topic cannot be both compacted and tiered; either set remote.storage.enable=false, or remove \
+             `compact` from cleanup.policy"
+        } else {
+            "a topic with remote.wal.ack=object cannot be compacted, because its WAL objects could never be \
+             deleted; set remote.wal.ack=replica"
         };
         Err(invalid("cleanup.policy", self.cleanup_policy.name(), conflict))
     }
@@ -261,9 +253,9 @@ impl TopicConfig {
             return reject("remote.storage.enable", expected);
         }
         self.validate_local_retention("")?;
-        let local =
-            (self.local_retention.resolve(self.retention), self.local_retention_bytes.resolve(self.retention_bytes));
-        if self.remote_copy_disabled && local != (self.retention, self.retention_bytes) {
+        let is_local_total = self.local_retention.resolve(self.retention) == self.retention
+            && self.local_retention_bytes.resolve(self.retention_bytes) == self.retention_bytes;
+        if self.remote_copy_disabled && !is_local_total {
             let expected = "requires local.retention.ms=-2 and local.retention.bytes=-2, because new segments exist \
                             only on local disk";
             return reject("remote.log.copy.disable", expected);

@@ -19,7 +19,6 @@ pub(crate) enum Verdict {
 /// The reason that the keys of Kafka's storage plugins are ignored.
 pub(crate) const PLUGIN_KEY_REASON: &str = "This key configures a Kafka plugin. Sakia has built-in remote storage.";
 
-/// The unsupported keys of either brokers or topics.
 pub(crate) struct UnsupportedKeys {
     /// The prefixes of the keys that Kafka passes to its tiered storage plugins.
     plugin_prefixes: &'static [&'static str],
@@ -39,19 +38,16 @@ impl UnsupportedKeys {
         if let Some((reason, _)) = self.ignored.iter().find(|(_, names)| names.contains(&name)) {
             return Some(Verdict::Ignored(reason));
         }
-        let (default, reason) = self.fixed_value(name)?;
-        let is_default = value.trim().eq_ignore_ascii_case(default);
-        Some(if is_default { Verdict::MatchesBehavior } else { Verdict::Rejected(reason) })
+        self.rejected.iter().find_map(|(reason, keys)| {
+            let (_, default) = keys.iter().find(|(key, _)| *key == name)?;
+            let is_default = value.trim().eq_ignore_ascii_case(default);
+            Some(if is_default { Verdict::MatchesBehavior } else { Verdict::Rejected(reason) })
+        })
     }
 
     pub(crate) fn names(&self) -> impl Iterator<Item = &'static str> {
         let ignored = self.ignored.iter().flat_map(|(_, names)| names.iter().copied());
         ignored.chain(self.rejected.iter().flat_map(|(_, keys)| keys.iter().map(|(name, _)| *name)))
-    }
-
-    /// Returns the only accepted value of a rejected key, and the reason.
-    pub(crate) fn fixed_value(&self, name: &str) -> Option<(&'static str, &'static str)> {
-        self.rejected.iter().find_map(|(reason, keys)| Some((keys.iter().find(|key| key.0 == name)?.1, *reason)))
     }
 
     /// Renders the keys as a table for `docs/CONFIGURATION.md`.

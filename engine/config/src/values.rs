@@ -1,6 +1,8 @@
 //! Validates raw properties against the declared keys and converts their values to Rust types.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
+use std::str::FromStr;
 use std::time::Duration;
 
 use sakia_security::config::SecurityConfigError;
@@ -24,7 +26,7 @@ const AUTO: &str = "auto";
 
 #[derive(Debug, Error, PartialEq, Eq)]
 pub enum ConfigError {
-    /// Neither Sakia nor Kafka has this key. `closest` is a similar supported key, or empty if there is none.
+    /// Neither Sakia nor Kafka has this key. `nearest` is a similar supported key, or empty if there is none.
     #[error("unknown config key `{name}`{}", suggestion(nearest))]
     UnknownKey { name: String, nearest: &'static str },
     /// Sakia does not implement this Kafka key, and ignoring it would be unsafe or misleading.
@@ -47,12 +49,6 @@ impl ConfigError {
             Self::Security(error) => &error.key,
         }
     }
-
-    pub(crate) fn hide_value(&mut self) {
-        if let Self::InvalidValue { value, .. } = self {
-            HIDDEN.clone_into(value);
-        }
-    }
 }
 
 pub(crate) fn invalid(name: &str, value: &str, expected: &str) -> ConfigError {
@@ -64,11 +60,14 @@ pub(crate) fn missing(name: &'static str, hint: &'static str) -> ConfigError {
     ConfigError::MissingKey { name, hint }
 }
 
+pub(crate) fn first_error(errors: Vec<ConfigError>) -> Result<(), ConfigError> {
+    errors.into_iter().next().map_or(Ok(()), Err)
+}
+
 /// A key that was accepted but has no effect.
 #[derive(Debug, PartialEq, Eq)]
 pub struct ConfigWarning {
     pub name: String,
-    /// Why the key has no effect.
     pub reason: &'static str,
 }
 
@@ -90,7 +89,7 @@ impl ConfigValues {
         let mut warnings = Vec::new();
         for (name, value) in properties {
             match check_property(properties, name, value)? {
-                CheckedProperty::Valid(value) => drop(converted.insert(name.clone(), value)),
+                CheckedProperty::Valid(value) => _ = converted.insert(name.clone(), value),
                 CheckedProperty::Ignored(reason) => warnings.push(ConfigWarning { name: name.clone(), reason }),
             }
         }
@@ -100,7 +99,6 @@ impl ConfigValues {
         Ok((Self { inherited: resolve_synonyms(&converted), properties: converted }, warnings))
     }
 
-    /// Returns the keys that were set.
     pub(crate) fn properties(&self) -> &BTreeMap<String, String> {
         &self.properties
     }
@@ -114,6 +112,11 @@ impl ConfigValues {
     /// Returns the value or default of a key as a string, which is empty if there is neither.
     pub(crate) fn text(&self, name: &str) -> &str {
         self.get(name).text()
+    }
+
+    /// Returns the error for the value or default of a key.
+    pub(crate) fn invalid(&self, name: &str, expected: &str) -> ConfigError {
+        invalid(name, self.text(name), expected)
     }
 
     /// Returns whether the key was set to a non-empty value.
@@ -252,18 +255,19 @@ fn resolve_synonyms(properties: &BTreeMap<String, String>) -> BTreeMap<&'static 
 
 /// Checks the value of a broker key and returns it. A size with a unit is converted to a number of bytes.
 fn validate_property(key: &ConfigKey, value: &str) -> Result<String, ConfigError> {
+    let parse_size = || size::parse(value.trim()).map_err(|expected| invalid(key.name, value, expected));
     match key.config_type {
-        ConfigType::Bytes { min, max } if value.trim().parse::<i128>().is_err() => match size::parse(value.trim()) {
-            Ok(bytes) if (i128::from(min)..=i128::from(max)).contains(&bytes) => Ok(bytes.to_string()),
-            Ok(bytes) => {
-                Err(invalid(key.name, value, &format!("must be between {min} and {max} bytes, but is {bytes}")))
+        ConfigType::Bytes { min, max } if value.trim().parse::<i128>().is_err() => {
+            let bytes = parse_size()?;
+            if !(i128::from(min)..=i128::from(max)).contains(&bytes) {
+                let expected = format!("must be between {min} and {max} bytes, but is {bytes}");
+                return Err(invalid(key.name, value, &expected));
             }
-            Err(expected) => Err(invalid(key.name, value, expected)),
-        },
+            Ok(bytes.to_string())
+        }
         // Kafka declares a rate in bytes per second as a double.
         ConfigType::Double { .. } if key.name.contains("bytes") && value.trim().parse::<f64>().is_err() => {
-            let bytes = size::parse(value.trim()).map_err(|expected| invalid(key.name, value, expected))?;
-            validate_property(key, &bytes.to_string())
+            validate_property(key, &parse_size()?.to_string())
         }
         _ => validate_value(key, value).map(|_| value.to_owned()),
     }
@@ -282,25 +286,16 @@ pub(crate) fn validate_value<'a>(key: &ConfigKey, value: &'a str) -> Result<Valu
         ConfigType::Boolean => reject("must be true or false"),
         ConfigType::OneOf(allowed) if allowed.contains(&value) => valid,
         ConfigType::OneOf(allowed) => reject(&format!("must be one of: {}", allowed.join(", "))),
-        ConfigType::ListOf(allowed) => {
-            if value.is_empty() || value.split(',').all(|item| allowed.contains(&item.trim())) {
-                valid
-            } else {
-                reject(&format!("must be a comma-separated list of: {}", allowed.join(", ")))
-            }
-        }
-        ConfigType::Double { min, max } if value.parse().is_ok_and(|number: f64| (min..=max).contains(&number)) => {
-            valid
-        }
+        ConfigType::ListOf(_) if value.is_empty() => valid,
+        ConfigType::ListOf(allowed) if value.split(',').all(|item| allowed.contains(&item.trim())) => valid,
+        ConfigType::ListOf(allowed) => reject(&format!("must be a comma-separated list of: {}", allowed.join(", "))),
+        ConfigType::Double { min, max } if is_within(value, min..=max) => valid,
         ConfigType::Double { min, max } => reject(&format!("must be a number between {min:?} and {max:?}")),
-        ConfigType::Dollars if value.parse().is_ok_and(|dollars: f64| dollars.is_finite() && dollars >= 0.0) => valid,
+        ConfigType::Dollars if is_within(value, 0.0..=f64::MAX) => valid,
         ConfigType::Dollars => reject("must be a non-negative number"),
+        ConfigType::IntegerOrAuto { min, max } if value == AUTO || is_within(value, min..=max) => valid,
         ConfigType::IntegerOrAuto { min, max } => {
-            if value == AUTO || value.parse().is_ok_and(|number: i64| (min..=max).contains(&number)) {
-                valid
-            } else {
-                reject(&format!("must be `{AUTO}` or an integer between {min} and {max}"))
-            }
+            reject(&format!("must be `{AUTO}` or an integer between {min} and {max}"))
         }
         ConfigType::Integer { min, max } | ConfigType::Milliseconds { min, max } | ConfigType::Bytes { min, max } => {
             match value.parse::<i64>() {
@@ -312,12 +307,22 @@ pub(crate) fn validate_value<'a>(key: &ConfigKey, value: &'a str) -> Result<Valu
     }
 }
 
+fn is_within<T: FromStr + PartialOrd>(value: &str, range: RangeInclusive<T>) -> bool {
+    value.parse().is_ok_and(|number| range.contains(&number))
+}
+
 /// Returns whether the value is `*` or a list of `partition:broker` pairs. As in Kafka, empty items are ignored.
 fn is_replica_list(value: &str) -> bool {
     let is_number = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
     let is_pair = |item: &str| item.split_once(':').is_some_and(|(left, right)| is_number(left) && is_number(right));
     let items = || value.split(',').map(str::trim_ascii).filter(|item| !item.is_empty());
     items().eq(["*"]) || items().all(is_pair)
+}
+
+/// Like [`find_key`], but an unknown name is an error.
+pub(crate) fn require_key(keys: &'static [ConfigKey], name: &str) -> Result<&'static ConfigKey, ConfigError> {
+    find_key(keys, name)
+        .ok_or_else(|| ConfigError::UnknownKey { name: name.to_owned(), nearest: closest_name(keys, name) })
 }
 
 /// Returns the key with the smallest edit distance to `name`, or an empty string if none is a plausible correction.

@@ -2,6 +2,8 @@
 //!
 //! These keys only get a node started. Once a quorum exists, its voters and their addresses come from the metadata log.
 
+use std::collections::BTreeSet;
+
 use sakia_metadata::feature::FORMAT_LEVELS;
 use sakia_metadata::image::FeatureRange;
 use sakia_protocol::ids::BrokerId;
@@ -60,15 +62,10 @@ impl Default for QuorumConfig {
     }
 }
 
-/// Parses `initial.scram.users`.
 pub(crate) fn parse_initial_scram_users(config: &mut BrokerConfig, values: &ConfigValues) -> Result<(), ConfigError> {
     let name = "initial.scram.users";
     let users = InitialScramUser::parse_list(values.properties().get(name).map_or("", String::as_str));
-    config.quorum.initial_scram_users = users.map_err(|error| ConfigError::InvalidValue {
-        name: name.to_owned(),
-        value: HIDDEN.to_owned(),
-        expected: error.to_string(),
-    })?;
+    config.quorum.initial_scram_users = users.map_err(|error| invalid(name, HIDDEN, &error.to_string()))?;
     Ok(())
 }
 
@@ -88,7 +85,7 @@ pub(crate) fn parse_voters(config: &mut BrokerConfig, values: &ConfigValues) -> 
     if voters.is_empty() && servers.is_empty() {
         return Err(missing(VOTERS, "list the controllers, such as `3@127.0.0.1:9093`"));
     }
-    validate(&voters, !servers.is_empty(), config).map_err(|reason| invalid(key, values.text(key), reason))?;
+    validate(&voters, !servers.is_empty(), config).map_err(|reason| values.invalid(key, reason))?;
     config.quorum.is_standalone = voters.is_empty()
         && config.has_role(ProcessRole::Controller)
         && servers.iter().all(|server| is_own_listener(server, config));
@@ -141,16 +138,15 @@ fn is_own_broker_host(host: &str, config: &BrokerConfig) -> bool {
 
 /// Validates the list of voters. The error describes the requirement that it violates.
 fn validate(voters: &[Voter], has_bootstrap_servers: bool, config: &BrokerConfig) -> Result<(), &'static str> {
-    let has_duplicate = |same: fn(&Voter, &Voter) -> bool| {
-        voters.iter().enumerate().any(|(number, voter)| voters.iter().skip(number + 1).any(|other| same(voter, other)))
-    };
-    if has_duplicate(|one, other| one.id == other.id) {
+    let ids: BTreeSet<_> = voters.iter().map(|voter| voter.id).collect();
+    if ids.len() < voters.len() {
         return Err("must not contain duplicate node IDs");
     }
-    if has_duplicate(|one, other| one.address == other.address) {
+    let addresses: BTreeSet<_> = voters.iter().map(|voter| (&voter.address.host, voter.address.port)).collect();
+    if addresses.len() < voters.len() {
         return Err("must not contain duplicate addresses");
     }
-    match (config.has_role(ProcessRole::Controller), voters.iter().any(|voter| voter.id == config.node_id)) {
+    match (config.has_role(ProcessRole::Controller), ids.contains(&config.node_id)) {
         (true, false) if !has_bootstrap_servers => {
             Err("must include this controller's node.id; a controller that joins an existing quorum sets \
              controller.quorum.bootstrap.servers instead")

@@ -8,7 +8,7 @@ use sakia_remote::cost::rate_limit::PutRateLimitConfig;
 use sakia_remote::limits::OBJECT_BYTES_MAX;
 use sakia_remote::url::zones;
 
-use crate::values::{invalid, missing};
+use crate::values::{first_error, invalid, missing};
 use crate::{BROKER_KEYS, BrokerConfig, ConfigError, ConfigKey, ConfigValues, HostResources};
 
 /// The upper bound of `remote.wal.log.manager.combiner.thread.pool.size`.
@@ -19,7 +19,6 @@ pub const PUTS_IN_FLIGHT_MAX: i64 = 64;
 /// The number of concurrent uploads at low load, unless a fixed number is configured.
 const BASE_PUTS_IN_FLIGHT: usize = 4;
 
-/// The configuration of the remote WAL (KIP-1176).
 #[derive(Clone, Debug, Default)]
 pub struct WalConfig {
     /// `remote.log.wal.storage.system.enable`.
@@ -78,7 +77,8 @@ impl WalConfig {
         let keys = BROKER_KEYS.iter().filter(is_needed);
         let (config, errors) = BrokerConfig::from_keys(keys, values, HostResources::REFERENCE);
         validate_upload_interval(&config.wal)?;
-        errors.into_iter().next().map_or(Ok(config.wal), Err)
+        first_error(errors)?;
+        Ok(config.wal)
     }
 
     /// Returns the settings that the cost model needs.

@@ -131,11 +131,10 @@ impl<H: RequestHandler> Acceptor<H> {
     }
 
     fn spawn_connection(self: &Rc<Self>, stream: Stream, listener: Rc<ListenerInfo>, permit: ConnectionPermit) {
-        let config = &self.config;
-        if let Some(metrics) = &config.metrics {
+        if let Some(metrics) = &self.config.metrics {
             metrics.record_opened();
         }
-        let connection_id = config.next_connection_id.fetch_add(1, Ordering::Relaxed);
+        let connection_id = self.config.next_connection_id.fetch_add(1, Ordering::Relaxed);
         let acceptor = self.clone();
         spawn(TaskPriority::Foreground, async move {
             let Self { handler, config, close_log, .. } = &*acceptor;
@@ -154,8 +153,7 @@ impl<H: RequestHandler> Acceptor<H> {
     async fn establish(&self, stream: Stream, listener: Rc<ListenerInfo>, id: u64) -> Option<Connection> {
         if !listener.is_secured() {
             let transport = Transport::plain(stream);
-            let principal = Principal::anonymous();
-            return Some(Connection::new(transport, principal, listener, id, self.config.limits));
+            return Some(Connection::new(transport, Principal::anonymous(), listener, id, self.config.limits));
         }
         let peer = stream.peer();
         // The box frees the state of the authentication before the connection is served.

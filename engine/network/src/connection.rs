@@ -102,7 +102,6 @@ pub struct Request {
     pub peer: SocketAddr,
     /// The identity of the client, which is `User:ANONYMOUS` if the listener does not authenticate it.
     pub principal: Rc<Principal>,
-    /// The listener on which the request arrived.
     pub listener: Rc<ListenerInfo>,
     /// The ID of the connection. A later connection to the same process always has a greater ID.
     pub connection_id: u64,
@@ -318,7 +317,6 @@ struct PendingResponse {
 
 #[derive(Clone, Copy, Debug)]
 pub struct ConnectionLimits {
-    /// The maximum size of a request frame.
     pub max_request_bytes: usize,
     /// How long the connection may be idle before it is closed.
     pub idle_timeout: Duration,
@@ -394,28 +392,27 @@ impl Connection {
 
     /// Waits until the in-flight limits admit a request of `bytes`.
     async fn wait_for_capacity(&self, bytes: usize) {
-        poll_fn(|cx| {
+        let has_capacity = || {
             let count = self.in_flight.borrow().len();
             let fits = self.in_flight_bytes.get() + bytes <= REQUESTS_IN_FLIGHT_BYTES_MAX;
-            if count == 0 || (count < REQUESTS_IN_FLIGHT_MAX && fits) {
-                return Poll::Ready(());
-            }
-            self.blocked_reader.set(Some(cx.waker().clone()));
-            Poll::Pending
-        })
-        .await;
+            count == 0 || (count < REQUESTS_IN_FLIGHT_MAX && fits)
+        };
+        self.block_reader_until(has_capacity).await;
     }
 
     /// Waits until the responses to all in-flight requests have been sent.
     async fn wait_for_responses(&self) {
-        poll_fn(|cx| {
-            if self.in_flight.borrow().is_empty() && !self.is_sending.get() {
+        self.block_reader_until(|| self.in_flight.borrow().is_empty() && !self.is_sending.get()).await;
+    }
+
+    fn block_reader_until(&self, is_ready: impl Fn() -> bool) -> impl Future<Output = ()> {
+        poll_fn(move |cx| {
+            if is_ready() {
                 return Poll::Ready(());
             }
             self.blocked_reader.set(Some(cx.waker().clone()));
             Poll::Pending
         })
-        .await;
     }
 
     fn wake_reader(&self) {

@@ -34,7 +34,6 @@ pub struct ConnectionPolicy {
     pub client_quotas: Arc<ClientQuotas>,
 }
 
-/// The reason that a connection is not admitted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub(crate) enum ConnectionRejection {
     #[error("the connection limit (max.connections on a broker) is reached")]
@@ -111,8 +110,8 @@ impl ConnectionQuotas {
         let mut delay = Duration::ZERO;
         for (scope, rate) in [(None, node_rate), (Some(listener), listener_rate)] {
             let Some(rate) = rate else { continue };
-            let limiter = usage.rates.entry(scope.map(str::to_owned));
-            let limiter = limiter.or_insert_with(|| RateLimiter::new(rate, window.complete()));
+            let entry = usage.rates.entry(scope.map(str::to_owned));
+            let limiter = entry.or_insert_with(|| RateLimiter::new(rate, window.complete()));
             limiter.set_rate(rate);
             delay = delay.max(limiter.record(1, now));
             limiter.limit_debt(window.total(), now);

@@ -36,7 +36,6 @@ impl ForwardedClient {
         Self::new(Principal::clone(&request.principal), request.peer.ip())
     }
 
-    /// Creates a client from its principal and the address from which it connects.
     pub const fn new(principal: Principal, address: IpAddr) -> Self {
         Self { principal, address, needs_authorizer: false }
     }
@@ -59,8 +58,12 @@ impl ForwardedClient {
         principal.string(principal_type)?;
         principal.string(name)?;
         principal.bool(false);
-        principal
-            .tagged(|tags| if self.needs_authorizer { tags.field(NEEDS_AUTHORIZER_TAG, |_| Ok(())) } else { Ok(()) })?;
+        principal.tagged(|tags| {
+            if self.needs_authorizer {
+                tags.field(NEEDS_AUTHORIZER_TAG, |_| Ok(()))?;
+            }
+            Ok(())
+        })?;
         let client_host_address = match self.address {
             IpAddr::V4(address) => Bytes::copy_from_slice(&address.octets()),
             IpAddr::V6(address) => Bytes::copy_from_slice(&address.octets()),
@@ -106,11 +109,8 @@ impl ForwardedClient {
         let bytes = &envelope.client_host_address[..];
         let address = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
         let address = address.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from));
-        Ok(Self {
-            principal,
-            address: address.map_err(|_| ErrorCode::InvalidRequest)?.to_canonical(),
-            needs_authorizer,
-        })
+        let address = address.map_err(|_| ErrorCode::InvalidRequest)?.to_canonical();
+        Ok(Self { principal, address, needs_authorizer })
     }
 }
 

@@ -60,10 +60,7 @@ pub struct NodeSecurity {
 
 impl NodeSecurity {
     /// Reads and checks all keystores and truststores, and fetches the signing keys and tokens of OAUTHBEARER. The
-    /// latter are refreshed by tasks on the current shard.
-    ///
-    /// # Errors
-    /// Returns the first problem. The process must not start then.
+    /// latter are refreshed by tasks on the current shard. The process must not start after an error.
     pub async fn load(config: &SecurityConfig, registry: &Registry) -> Result<Self, NodeSecurityError> {
         let metrics = SecurityMetrics::new(registry);
         let mut listeners = BTreeMap::new();
@@ -81,9 +78,6 @@ impl NodeSecurity {
     }
 
     /// Checks that the stores can be loaded, without contacting an identity provider.
-    ///
-    /// # Errors
-    /// Returns the first problem.
     pub async fn check_stores(config: &SecurityConfig) -> Result<(), NodeSecurityError> {
         for (name, tls, check) in tls_endpoints(config) {
             check_tls_stores(tls, check).await.map_err(NodeSecurityError::tls(name))?;
@@ -92,9 +86,6 @@ impl NodeSecurity {
     }
 
     /// Like [`Self::check_stores`], but with blocking calls and outside a shard.
-    ///
-    /// # Errors
-    /// Returns the first problem.
     pub fn check_blocking(config: &SecurityConfig) -> Result<(), NodeSecurityError> {
         tls_endpoints(config).try_for_each(|(name, tls, check)| {
             read_tls_inputs_blocking(tls).and_then(|inputs| check(tls, &inputs)).map_err(NodeSecurityError::tls(name))
@@ -187,16 +178,11 @@ async fn load_listener(
         Some(validator) => Some(load_jwks(name, validator, key_sets).await?),
         None => None,
     };
-    let listener = ListenerInfo {
-        name: name.to_owned(),
-        tls: load_endpoint(name, config.tls.as_ref(), metrics).await?.map(TlsAcceptor),
-        sasl: config
-            .sasl
-            .clone()
-            .map(|config| Arc::new(SaslListener { config, jwks, metrics: metrics.listener(name) })),
-        metrics: None,
-    };
-    Ok(ListenerInfo { metrics: listener.is_secured().then(|| metrics.listener(name)), ..listener })
+    let tls = load_endpoint(name, config.tls.as_ref(), metrics).await?.map(TlsAcceptor);
+    let sasl =
+        config.sasl.clone().map(|config| Arc::new(SaslListener { config, jwks, metrics: metrics.listener(name) }));
+    let is_secured = tls.is_some() || sasl.is_some();
+    Ok(ListenerInfo { name: name.to_owned(), tls, sasl, metrics: is_secured.then(|| metrics.listener(name)) })
 }
 
 /// Loads a key set, unless an earlier listener has the same source.
@@ -225,9 +211,8 @@ async fn load_connector(
 ) -> Result<PeerConnector, NodeSecurityError> {
     let tls = load_endpoint(name, config.tls.as_ref(), metrics).await?.map(TlsConnector);
     let Some(sasl) = &config.sasl else { return Ok(PeerConnector::new(tls, None)) };
-    let sasl = SaslConnector::load(sasl)
-        .await
-        .map_err(|source| NodeSecurityError::Token { endpoint: name.to_owned(), source })?;
+    let token_error = |source| NodeSecurityError::Token { endpoint: name.to_owned(), source };
+    let sasl = SaslConnector::load(sasl).await.map_err(token_error)?;
     Ok(PeerConnector::new(tls, Some(sasl)))
 }
 

@@ -46,7 +46,6 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The backoff after the first failed connection attempt. It doubles with each further failure.
 const RECONNECT_BACKOFF_MIN: Duration = Duration::from_millis(20);
 
-/// The maximum backoff between connection attempts.
 const RECONNECT_BACKOFF_MAX: Duration = Duration::from_secs(1);
 
 /// The address of a peer and the options for connecting to it.
@@ -60,7 +59,7 @@ pub struct PeerAddress {
     pub max_response_bytes: usize,
 }
 
-/// The reason that a request did not get a valid response.
+/// The reason that a request did not get a valid response. It indicates whether the peer may have processed it.
 #[derive(Debug, thiserror::Error)]
 pub enum RpcError {
     /// The request was not sent, so it is safe to retry.
@@ -91,14 +90,12 @@ pub struct PeerClient {
     address: PeerAddress,
     next_correlation_id: Cell<i32>,
     queue: Sender<QueuedRequest>,
-    /// An optional counter of the request bytes sent.
     sent_bytes: Option<Counter>,
 }
 
-/// A request that is queued for sending.
 struct QueuedRequest {
     correlation_id: i32,
-    parts: Vec<Bytes>,
+    frame: Bytes,
     deadline: Instant,
     /// Receives the response frame, including its length prefix.
     reply: OneshotSender<Result<BytesMut, ConnectionFailure>>,
@@ -125,7 +122,7 @@ impl PeerClient {
         Self { address, next_correlation_id: Cell::new(0), queue, sent_bytes: None }
     }
 
-    /// Adds the size of each request to `sent_bytes`, except for forwarded requests.
+    /// Adds the size of each request to `sent_bytes`.
     #[must_use]
     pub fn with_sent_bytes_counter(self, sent_bytes: Counter) -> Self {
         Self { sent_bytes: Some(sent_bytes), ..self }
@@ -137,18 +134,12 @@ impl PeerClient {
 
     /// Sends a request and waits up to `limit` for its response. If the future is dropped, the request may or may not
     /// have been sent.
-    ///
-    /// # Errors
-    /// The [`RpcError`] indicates whether the peer may have processed the request.
     pub async fn call<R: Request>(&self, request: &R, version: i16, limit: Duration) -> Result<R::Response, RpcError> {
         let body = self.send_request(R::KEY, version, request, limit).await?;
         decode_exact(&body, version).map_err(|error| self.malformed(error))
     }
 
     /// Sends an already encoded request body with version 0 and returns the response body.
-    ///
-    /// # Errors
-    /// The [`RpcError`] indicates whether the peer may have processed the request.
     pub async fn call_raw(&self, key: ApiKey, body: Bytes, limit: Duration) -> Result<Bytes, RpcError> {
         self.send_request(key, 0, &RawBody(body), limit).await
     }
@@ -160,22 +151,24 @@ impl PeerClient {
         body: &impl Encode,
         limit: Duration,
     ) -> Result<Bytes, RpcError> {
-        let correlation_id = self.allocate_correlation_id();
+        // IDs repeat only after 2^31 requests.
+        let correlation_id = self.next_correlation_id.get();
+        self.next_correlation_id.set(correlation_id.checked_add(1).unwrap_or(0));
         let client_id = Some(self.address.client_id.as_str().into());
         let header = RequestHeader { api_key: key, api_version: version, correlation_id, client_id };
         let frame = encode_request(&header, body).map_err(|error| self.malformed(error))?;
         if let Some(sent) = &self.sent_bytes {
             sent.add(u64::from_usize(frame.len()));
         }
-        let response = self.exchange(correlation_id, vec![frame], limit).await?.freeze().slice(LENGTH_BYTES..);
+        let response = self.exchange(correlation_id, frame, limit).await?.freeze().slice(LENGTH_BYTES..);
         let mut reader = Reader::new(&response);
         decode_response_header(&mut reader, key, version).map_err(|error| self.malformed(error))?;
         Ok(response.slice(reader.position()..))
     }
 
-    async fn exchange(&self, correlation_id: i32, parts: Vec<Bytes>, limit: Duration) -> Result<BytesMut, RpcError> {
+    async fn exchange(&self, correlation_id: i32, frame: Bytes, limit: Duration) -> Result<BytesMut, RpcError> {
         let (reply, response) = oneshot();
-        let queued = QueuedRequest { correlation_id, parts, deadline: now() + limit, reply };
+        let queued = QueuedRequest { correlation_id, frame, deadline: now() + limit, reply };
         let round_trip = async {
             self.queue.send(queued).await.ok()?;
             response.await
@@ -190,13 +183,6 @@ impl PeerClient {
             Ok(Some(Err(ConnectionFailure::Disconnected))) => Err(RpcError::Disconnected { host: host(), port }),
             Ok(None) | Err(_) => Err(RpcError::TimedOut { host: host(), port, limit }),
         }
-    }
-
-    /// Returns the next correlation ID. IDs repeat only after 2^31 requests.
-    fn allocate_correlation_id(&self) -> i32 {
-        let id = self.next_correlation_id.get();
-        self.next_correlation_id.set(id.checked_add(1).unwrap_or(0));
-        id
     }
 
     fn malformed(&self, source: WireError) -> RpcError {
@@ -217,10 +203,6 @@ impl ReconnectBackoff {
 
     fn on_failure(&mut self) {
         self.not_before = Some(now() + self.delays.next_jittered_delay());
-    }
-
-    fn on_success(&mut self) {
-        *self = Self::new();
     }
 }
 
@@ -245,13 +227,22 @@ async fn run_send_loop(
             // In TLS 1.3, a rejected certificate shows only after the connection was established.
             match connection.take() {
                 Some(closed) if closed.has_tls_failed() => backoff.on_failure(),
-                Some(_) => backoff.on_success(),
+                Some(_) => backoff = ReconnectBackoff::new(),
                 None => {}
             }
-            match connect(&address, &connector, &mut backoff, queued.deadline, class).await {
+            if let Some(earliest) = backoff.not_before {
+                sleep_until(earliest.min(queued.deadline)).await;
+                if earliest >= queued.deadline {
+                    let reason = "waiting to reconnect after a failed attempt".to_owned();
+                    let _ = queued.reply.send(Err(ConnectionFailure::Unreachable(reason)));
+                    continue;
+                }
+            }
+            match connect(&address, &connector, queued.deadline, class).await {
                 Ok(connected) => connection = Some(connected),
-                Err(failure) => {
-                    let _ = queued.reply.send(Err(failure));
+                Err(reason) => {
+                    backoff.on_failure();
+                    let _ = queued.reply.send(Err(ConnectionFailure::Unreachable(reason)));
                     continue;
                 }
             }
@@ -266,33 +257,14 @@ async fn run_send_loop(
 async fn connect(
     address: &PeerAddress,
     connector: &PeerConnector,
-    backoff: &mut ReconnectBackoff,
     deadline: Instant,
     class: TaskPriority,
-) -> Result<PeerConnection, ConnectionFailure> {
-    if let Some(earliest) = backoff.not_before {
-        if earliest >= deadline {
-            sleep_until(deadline).await;
-            return Err(ConnectionFailure::Unreachable("waiting to reconnect after a failed attempt".to_owned()));
-        }
-        sleep_until(earliest).await;
-    }
+) -> Result<PeerConnection, String> {
     let remaining = deadline - now();
-    let connecting = timeout(remaining.min(CONNECT_TIMEOUT), Stream::connect(&address.host, address.port)).await;
-    let reason = match connecting {
-        Ok(Ok(stream)) => match connector.handshake(stream, address).await {
-            Ok(transport) => {
-                let connection = PeerConnection::new(transport, address.clone(), connector.clone(), class);
-                match connection.authenticate(deadline).await {
-                    Ok(()) => return Ok(connection),
-                    Err(cause) => cause,
-                }
-            }
-            Err(cause) => cause,
-        },
-        Ok(Err(error)) => error.to_string(),
-        Err(_) => "the connection attempt timed out".to_owned(),
-    };
-    backoff.on_failure();
-    Err(ConnectionFailure::Unreachable(reason))
+    let connected = timeout(remaining.min(CONNECT_TIMEOUT), Stream::connect(&address.host, address.port)).await;
+    let stream = connected.map_err(|_| "the connection attempt timed out")?.map_err(|error| error.to_string())?;
+    let transport = connector.handshake(stream, address).await?;
+    let connection = PeerConnection::new(transport, address.clone(), connector.clone(), class);
+    connection.authenticate(deadline).await?;
+    Ok(connection)
 }

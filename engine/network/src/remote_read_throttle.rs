@@ -34,13 +34,15 @@ impl RemoteReadThrottle {
         if self.budget_restored_at.get() > now + BURST {
             return;
         }
-        let extension = (now + PAUSE) - self.until.replace(now + PAUSE).max(now);
+        let extension = (now + PAUSE) - self.until.get().max(now);
+        self.until.set(now + PAUSE);
         self.budget_restored_at.set(self.budget_restored_at.get().max(now) + extension * PAUSE_COST_FACTOR);
     }
 
     /// Returns the end of the current pause, or `None` if remote responses may be sent.
     pub fn paused_until(&self, now: Instant) -> Option<Instant> {
-        Some(self.until.get()).filter(|until| now < *until)
+        let until = self.until.get();
+        (now < until).then_some(until)
     }
 }
 

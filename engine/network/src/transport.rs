@@ -26,7 +26,6 @@ pub struct Transport {
 }
 
 impl Transport {
-    /// Uses `stream` without encryption.
     pub fn plain(stream: Stream) -> Self {
         Self { stream, tls: None }
     }
@@ -55,10 +54,7 @@ impl Transport {
         }
     }
 
-    /// Sends all of `bytes`.
-    ///
-    /// # Errors
-    /// See [`Self::send_all`].
+    /// Like [`Self::send_all`], for one part.
     pub async fn send(&self, bytes: Bytes) -> io::Result<()> {
         self.send_all(vec![bytes]).await
     }
@@ -75,9 +71,6 @@ impl Transport {
     }
 
     /// Shuts down the write half. With TLS, the closing alert is sent first.
-    ///
-    /// # Errors
-    /// Returns the error of the socket.
     pub async fn shutdown(&self) -> io::Result<()> {
         if let Some(tls) = &self.tls {
             tls.send_closing_alert(&self.stream).await;

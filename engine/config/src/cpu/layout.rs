@@ -3,9 +3,7 @@
 //! Shards are pinned only if `shard.cpus` asks for it. A process cannot tell whether it has a machine to itself, and
 //! brokers that all chose the same CPUs would be much slower than brokers that are not pinned.
 
-use std::fmt;
-
-use super::{Cpu, CpuList, CpuListError, CpuTopology};
+use super::{Cpu, CpuList, CpuTopology};
 use crate::host::SHARDS_MAX;
 use crate::values::invalid;
 use crate::{BrokerConfig, ConfigError, ConfigValues};
@@ -35,14 +33,12 @@ impl ShardCpus {
 pub(crate) fn parse_shard_cpus(config: &mut BrokerConfig, values: &ConfigValues) -> Result<(), ConfigError> {
     let text = values.text(SHARD_CPUS);
     let reject = |reason: &str| invalid(SHARD_CPUS, text, reason);
-    let cpus: CpuList = match text {
-        "auto" => {
-            config.shard_cpus = ShardCpus::Auto;
-            return Ok(());
-        }
-        "none" => CpuList::default(),
-        _ => text.parse().map_err(|error: CpuListError| reject(&error.to_string()))?,
-    };
+    if text == "auto" {
+        config.shard_cpus = ShardCpus::Auto;
+        return Ok(());
+    }
+    let list = if text == "none" { "" } else { text };
+    let cpus = list.parse::<CpuList>().map_err(|error| reject(&error.to_string()))?;
     if cpus.len() > SHARDS_MAX.into() {
         return Err(reject(&format!("must list at most {SHARDS_MAX} CPUs, but lists {}", cpus.len())));
     }
@@ -71,47 +67,30 @@ pub struct CpuLayout {
 }
 
 /// A layout that works but is probably not what the operator wants.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum LayoutWarning {
-    /// There are more shards than CPUs in the affinity mask or the cgroup's quota.
+    /// `cpus` is the number in the affinity mask or the cgroup's quota.
+    #[error(
+        "there are more shards ({shards}) than usable CPUs ({cpus}), so shards will wait for each other; lower \
+         `shards` or set shards=auto"
+    )]
     TooManyShards { shards: usize, cpus: usize },
-    /// `shard.cpus=auto` has no effect, because two shards would share a CPU.
+    #[error("shard.cpus=auto does not pin the shards, because there are more shards ({shards}) than CPUs ({cpus})")]
     TooFewCpusToPin { shards: usize, cpus: usize },
-    /// `shard.cpus=auto` has no effect, because a cgroup quota indicates that the CPUs are shared.
+    #[error(
+        "shard.cpus=auto does not pin the shards, because the cgroup's quota covers only {quota_cpus} of {cpus} CPUs, \
+         which other processes probably share; give the broker a cpuset, or list its CPUs"
+    )]
     QuotaPreventsPinning { quota_cpus: usize, cpus: usize },
-    /// Two shards are pinned to SMT siblings although the core of `free_cpu` has no shard.
+    #[error(
+        "the shards on CPUs {} and {} share a physical core, while the core of CPU {free_cpu} has no shard; list one \
+         CPU per core or set shard.cpus=auto",
+        cpus[0],
+        cpus[1]
+    )]
     SharedCore { cpus: [usize; 2], free_cpu: usize },
-    /// The combiner is pinned to the CPU of a shard.
+    #[error("the combiner shares CPU {cpu} with a shard; change or unset combiner.cpu")]
     CombinerSharesCpu { cpu: usize },
-}
-
-impl fmt::Display for LayoutWarning {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::TooManyShards { shards, cpus } => write!(
-                f,
-                "there are more shards ({shards}) than usable CPUs ({cpus}), so shards will wait for each other; \
-                 lower `shards` or set shards=auto"
-            ),
-            Self::TooFewCpusToPin { shards, cpus } => write!(
-                f,
-                "shard.cpus=auto does not pin the shards, because there are more shards ({shards}) than CPUs ({cpus})"
-            ),
-            Self::QuotaPreventsPinning { quota_cpus, cpus } => write!(
-                f,
-                "shard.cpus=auto does not pin the shards, because the cgroup's quota covers only {quota_cpus} of \
-                 {cpus} CPUs, which other processes probably share; give the broker a cpuset, or list its CPUs"
-            ),
-            Self::SharedCore { cpus: [first, second], free_cpu } => write!(
-                f,
-                "the shards on CPUs {first} and {second} share a physical core, while the core of CPU {free_cpu} has \
-                 no shard; list one CPU per core or set shard.cpus=auto"
-            ),
-            Self::CombinerSharesCpu { cpu } => {
-                write!(f, "the combiner shares CPU {cpu} with a shard; change or unset combiner.cpu")
-            }
-        }
-    }
 }
 
 impl CpuLayout {
@@ -139,7 +118,9 @@ impl CpuLayout {
         };
         if let Some(cpu) = config.combiner_cpu {
             check_usable(COMBINER_CPU, &CpuList::from_iter([cpu]), topology, &usable)?;
-            warnings.extend(shards.contains(&cpu).then_some(LayoutWarning::CombinerSharesCpu { cpu }));
+            if shards.contains(&cpu) {
+                warnings.push(LayoutWarning::CombinerSharesCpu { cpu });
+            }
         }
         let spare = cpus_except(&usable, &shards);
         let has_store = config.wal.enabled || config.tiered_storage.enabled;
@@ -185,7 +166,7 @@ fn check_usable(key: &str, cpus: &CpuList, topology: &CpuTopology, usable: &CpuT
 fn find_shared_core(shards: &CpuList, usable: &CpuTopology) -> Option<LayoutWarning> {
     let pinned = usable.restricted_to(shards);
     let on_core_of = |cpu: &Cpu| -> Vec<usize> {
-        pinned.cpus().iter().filter(|other| other.shares_core_with(cpu)).map(|other| other.id).collect()
+        pinned.cpus().iter().filter(|other| other.core == cpu.core).map(|other| other.id).collect()
     };
     let cpus = pinned.cpus().iter().find_map(|cpu| on_core_of(cpu).first_chunk().copied())?;
     let free = usable.cpus().iter().find(|cpu| on_core_of(cpu).is_empty())?;

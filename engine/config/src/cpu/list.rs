@@ -17,7 +17,6 @@ const CPU_MAX: usize = 8191;
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct CpuList(Vec<usize>);
 
-/// The reason that a text is not a [`CpuList`].
 #[derive(Debug, Error, PartialEq, Eq)]
 pub enum CpuListError {
     #[error("`{0}` is not a CPU number or a range; write a list such as 0-3,8,10-11")]

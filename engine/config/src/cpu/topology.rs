@@ -18,18 +18,6 @@ pub struct Cpu {
     pub node: usize,
 }
 
-impl Cpu {
-    /// Returns whether both CPUs belong to the same physical core.
-    pub fn shares_core_with(&self, other: &Self) -> bool {
-        self.core == other.core
-    }
-
-    /// Identifies the CPUs that share memory channels and caches. The package matters if the firmware hides NUMA.
-    fn memory_domain(&self) -> (usize, usize) {
-        (self.package, self.node)
-    }
-}
-
 /// A set of CPUs and their positions in the machine.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CpuTopology {
@@ -81,15 +69,6 @@ impl CpuTopology {
         self.count_distinct(|cpu| cpu.core)
     }
 
-    pub fn package_count(&self) -> usize {
-        self.count_distinct(|cpu| cpu.package)
-    }
-
-    /// Returns the number of NUMA nodes that have CPUs.
-    pub fn node_count(&self) -> usize {
-        self.count_distinct(|cpu| cpu.node)
-    }
-
     fn count_distinct(&self, key: fn(&Cpu) -> usize) -> usize {
         self.cpus.iter().map(key).collect::<BTreeSet<_>>().len()
     }
@@ -109,7 +88,8 @@ impl CpuTopology {
         let mut ranked = Vec::new();
         for cpu in &self.cpus {
             let thread = next_index(&mut threads_per_core, cpu.core);
-            let turn = next_index(&mut turns_per_domain, (thread, cpu.memory_domain()));
+            // The package distinguishes the memory channels and caches if the firmware hides NUMA.
+            let turn = next_index(&mut turns_per_domain, (thread, cpu.package, cpu.node));
             ranked.push((thread, turn, cpu.id));
         }
         ranked.sort_unstable();
@@ -130,8 +110,8 @@ impl fmt::Display for CpuTopology {
         let counts = [
             (self.cpus.len(), "CPU"),
             (self.core_count(), "core"),
-            (self.package_count(), "package"),
-            (self.node_count(), "NUMA node"),
+            (self.count_distinct(|cpu| cpu.package), "package"),
+            (self.count_distinct(|cpu| cpu.node), "NUMA node"),
         ];
         let parts = counts.map(|(count, noun)| format!("{count} {noun}{}", if count == 1 { "" } else { "s" }));
         f.write_str(&parts.join(", "))

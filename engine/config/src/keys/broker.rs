@@ -1401,7 +1401,8 @@ pub(super) const GENERAL_KEYS: &[ConfigKey] = &[
         ConfigType::Boolean,
         "false",
         Effect::Set(|c, v| {
-            (c.tiered_storage.enabled, c.topic_defaults.tiered_storage_available) = (v.is_true(), v.is_true())
+            c.tiered_storage.enabled = v.is_true();
+            c.topic_defaults.tiered_storage_available = v.is_true();
         }),
         "Whether tiered storage (KIP-405) is available to topics with `remote.storage.enable`.",
     )

@@ -52,7 +52,6 @@ pub enum ConfigType {
         min: i64,
         max: i64,
     },
-    /// A decimal number.
     Double {
         min: f64,
         max: f64,
@@ -82,7 +81,6 @@ pub enum ConfigType {
 pub struct ConfigKey {
     /// The name, which is the one that Kafka or the KIP uses if there is one.
     pub name: &'static str,
-    /// The type and the valid values.
     pub config_type: ConfigType,
     /// The default value of a broker key, or the name of the broker key that supplies the default of a topic or group
     /// key. It is empty if there is none.
@@ -94,6 +92,18 @@ pub struct ConfigKey {
     pub(crate) update_mode: UpdateMode,
     /// Whether the key can also be set with the prefix of a listener.
     pub(crate) is_per_listener: bool,
+}
+
+/// The processes that read a key of `server.properties`. By default, a topic default is read by both roles, because the
+/// controller validates topic configs against it, and any other key only by brokers.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum KeyRole {
+    Broker,
+    Controller,
+    /// Brokers and controllers should have the same value.
+    Both,
+    /// The key concerns the process itself, whatever its role.
+    Any,
 }
 
 /// How a broker key can be changed while the process runs.
@@ -132,21 +142,7 @@ impl ConfigKey {
     const fn cluster_wide(self) -> Self {
         Self { update_mode: UpdateMode::ClusterWide, ..self }
     }
-}
 
-/// The processes that read a key of `server.properties`. By default, a topic default is read by both roles, because the
-/// controller validates topic configs against it, and any other key only by brokers.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum KeyRole {
-    Broker,
-    Controller,
-    /// Brokers and controllers should have the same value.
-    Both,
-    /// The key concerns the process itself, whatever its role.
-    Any,
-}
-
-impl ConfigKey {
     const fn on_controllers(self) -> Self {
         Self { role: KeyRole::Controller, ..self }
     }

@@ -46,26 +46,22 @@ pub(crate) fn check(config: &BrokerConfig, values: &ConfigValues, problems: &mut
         let key = find_scoped_key(name).map_or("", |key| key.name);
         let prefix = name.strip_suffix(key).unwrap_or_default();
         let is_known = protocols.keys().any(|listener| is_prefix_of_listener(prefix, listener));
-        problems.push(match find_intended(name, &report.keys_read) {
-            Some(intended) if !is_known => {
-                let message = format!(
-                    "config key `{name}` names no listener or mechanism; did you mean `{intended}`? In the name of a \
-                     variable, write `_` as `__` and `-` as `___`"
-                );
-                ConfigProblem::new(Severity::Error, name, message)
+        let is_unknown_prefix = !is_known && !prefix.is_empty();
+        let message = match find_intended(name, &report.keys_read) {
+            Some(intended) if !is_known => format!(
+                "config key `{name}` names no listener or mechanism; did you mean `{intended}`? In the name of a \
+                 variable, write `_` as `__` and `-` as `___`"
+            ),
+            None if is_unknown_prefix && leaves_listener_open(config, key, &values.properties()[name]) => format!(
+                "config key `{name}` names no listener, and a TLS listener of this node asks for no client \
+                 certificates; correct the name of the listener, or remove the key"
+            ),
+            _ => {
+                problems.push(ConfigProblem::no_effect(name, unread_reason(name)));
+                continue;
             }
-            None if !is_known
-                && !prefix.is_empty()
-                && leaves_listener_open(config, key, &values.properties()[name]) =>
-            {
-                let message = format!(
-                    "config key `{name}` names no listener, and a TLS listener of this node asks for no client \
-                     certificates; correct the name of the listener, or remove the key"
-                );
-                ConfigProblem::new(Severity::Error, name, message)
-            }
-            _ => ConfigProblem::no_effect(name, unread_reason(name)),
-        });
+        };
+        problems.push(ConfigProblem::new(Severity::Error, name, message));
     }
 }
 
@@ -106,7 +102,7 @@ fn unread_reason(name: &str) -> &'static str {
 /// The config must have no errors, because connections whose settings could not be read appear to be anonymous.
 pub(crate) fn check_anonymous_nodes(config: &BrokerConfig) -> Option<ConfigProblem> {
     let security = &config.security;
-    let authorizer = config.security.authorizer.as_ref()?;
+    let authorizer = security.authorizer.as_ref()?;
     let is_anonymous = |client: &ClientSecurityConfig| {
         client.sasl.is_none() && client.tls.as_ref().is_none_or(|tls| tls.keystore.is_none())
     };

@@ -50,13 +50,12 @@ pub(super) fn adjust(name: &str, value: &str, problems: &mut Vec<ConfigProblem>)
         problems.push(ConfigProblem::no_effect(name, reason));
         return String::new();
     }
-    let (
-        Ok(number),
-        ConfigType::Integer { min, max } | ConfigType::Milliseconds { min, max } | ConfigType::Bytes { min, max },
-    ) = (value.trim().parse::<i64>(), key.config_type)
+    let (ConfigType::Integer { min, max } | ConfigType::Milliseconds { min, max } | ConfigType::Bytes { min, max }) =
+        key.config_type
     else {
         return value.to_owned();
     };
+    let Ok(number) = value.trim().parse::<i64>() else { return value.to_owned() };
     if let Some((_, unlimited)) = UNLIMITED_IF_NEGATIVE.iter().find(|(key, _)| *key == name && number < 0) {
         return unlimited.to_string();
     }

@@ -16,6 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use sakia_remote::url::{StorageUrl, zones};
 
 use crate::keys::Effect;
+use crate::secrets::HIDDEN;
 use crate::values::{CheckedProperty, check_property, invalid};
 use crate::{
     BROKER_KEYS, BrokerConfig, ConfigError, ConfigValues, HostResources, ProcessRole, find_key, is_sensitive, security,
@@ -37,7 +38,6 @@ pub enum Severity {
 /// Something that the operator should know about a configuration.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ConfigProblem {
-    /// Whether the process starts.
     pub severity: Severity,
     /// The key concerned, or `None` if there are several.
     pub key: Option<String>,
@@ -56,8 +56,10 @@ impl ConfigProblem {
 }
 
 fn to_problem(mut error: ConfigError, provided: &BTreeSet<String>) -> ConfigProblem {
-    if provided.contains(error.key()) {
-        error.hide_value();
+    if let ConfigError::InvalidValue { name, value, .. } = &mut error
+        && provided.contains(name)
+    {
+        HIDDEN.clone_into(value);
     }
     ConfigProblem::new(Severity::Error, error.key(), error.to_string())
 }
@@ -85,8 +87,10 @@ pub fn check_keys(
             Err(error) => problems.push(to_problem(error, provided)),
         }
     }
-    if let Some(broker_id) = properties.get("broker.id") {
-        problems.extend(apply_broker_id(broker_id, &mut valid).err().map(|error| to_problem(error, provided)));
+    if let Some(broker_id) = properties.get("broker.id")
+        && let Err(error) = apply_broker_id(broker_id, &mut valid)
+    {
+        problems.push(to_problem(error, provided));
     }
     bounds::adjust_heartbeat_interval(&mut valid, problems);
     valid
@@ -151,8 +155,14 @@ fn check_store_urls(config: &BrokerConfig) -> Vec<ConfigError> {
     let buckets = zones::split(&config.wal.url).unwrap_or_default();
     let wal = buckets.iter().map(|bucket| ("remote.wal.storage.url", bucket.url, config.wal.enabled));
     let tiered = ("remote.log.storage.url", &*config.tiered_storage.url, config.tiered_storage.enabled);
-    let urls = wal.chain([tiered]).filter_map(|(key, url, is_enabled)| {
-        ((is_enabled && config.has_role(ProcessRole::Broker)) || is_sensitive(key, url)).then_some((key, url))
-    });
-    urls.filter_map(|(key, url)| Some(invalid(key, url, StorageUrl::parse(url).err()?.reason()))).collect()
+    let mut errors = Vec::new();
+    for (key, url, is_enabled) in wal.chain([tiered]) {
+        let is_opened = is_enabled && config.has_role(ProcessRole::Broker);
+        if (is_opened || is_sensitive(key, url))
+            && let Err(error) = StorageUrl::parse(url)
+        {
+            errors.push(invalid(key, url, error.reason()));
+        }
+    }
+    errors
 }

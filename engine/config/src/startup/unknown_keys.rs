@@ -77,16 +77,14 @@ pub(super) fn judge(name: &str, value: &str) -> ConfigProblem {
         return ConfigProblem { severity: Severity::Warning, key: None, message: message.to_owned() };
     }
     // A prefix can contain dots, so each possible end of it is tried.
-    let scoped = name.strip_prefix(LISTENER_PREFIX).or(name.starts_with("http.ssl.").then_some(name));
-    let scoped = scoped.unwrap_or_default();
+    let scoped = if name.starts_with("http.ssl.") { name } else { name.strip_prefix(LISTENER_PREFIX).unwrap_or("") };
     let scoped_keys = || scoped.match_indices('.').map(|(dot, _)| &scoped[dot + 1..]);
     if let Some(problem) = scoped_keys().find_map(|key| judge_listener_key(name, key, value)) {
         return problem;
     }
     let spellings: Vec<String> =
         scoped_keys().chain([name]).map(|key| key.to_ascii_lowercase().replace(['_', '-'], ".")).collect();
-    let near_miss = spellings.iter().find_map(|key| find_near_miss(key));
-    if let Some(intended) = near_miss
+    if let Some(intended) = spellings.iter().find_map(|key| find_near_miss(key))
         && !LOOKALIKES.contains(&name)
     {
         let message = format!(
@@ -151,11 +149,8 @@ fn find_near_miss(name: &str) -> Option<&'static str> {
     let distances = known_keys().map(|key| (edit_distance(key, name), key));
     let near = distances.filter(|(distance, key)| *distance <= NEAR_MISS_DISTANCE.min(key.len() / 4));
     if let Some((_, nearest)) = near.min() {
-        return PROTECTED_KEYS
-            .iter()
-            .chain(ENABLING_KEYS)
-            .any(|entry| matches_entry(nearest, entry))
-            .then_some(nearest);
+        let is_protected = PROTECTED_KEYS.iter().chain(ENABLING_KEYS).any(|entry| matches_entry(nearest, entry));
+        return is_protected.then_some(nearest);
     }
     let lengthens = |key: &str| name.strip_prefix(key).is_some_and(|rest| !rest.contains('.'));
     ENABLING_KEYS.iter().copied().find(|key| lacks_one_word(name, key) || lacks_one_word(key, name) || lengthens(key))

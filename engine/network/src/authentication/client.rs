@@ -20,7 +20,6 @@ pub(crate) const SASL_CORRELATION_ID: i32 = -1;
 
 const AUTHENTICATE_VERSION: i16 = 2;
 
-/// The reason that a node could not authenticate to another one.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SaslConnectError {
     #[error("the connection was closed or timed out during SASL; check that the listener has this security protocol")]

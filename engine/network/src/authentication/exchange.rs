@@ -195,7 +195,8 @@ impl Negotiation {
             return framing.wrap(&step.message, None).map(Step::Continue);
         };
         if let Some(previous) = previous.filter(|previous| *previous.principal != authenticated.principal) {
-            let [from, to] = [previous.principal.name(), authenticated.principal.name()];
+            let from = previous.principal.name();
+            let to = authenticated.principal.name();
             return Err(framing.reject(
                 format!("the client changed its user from {} to {}", PeerText::from(from), PeerText::from(to)),
                 format!("Cannot change principals during re-authentication from User.{from}: User.{to}"),
@@ -213,12 +214,11 @@ impl Negotiation {
 
 /// Returns the shorter of `connections.max.reauth.ms` and the time until the credential expires (KIP-368).
 fn session_lifetime(client: &Authenticated, mechanism: Mechanism, context: &ServerContext<'_>) -> Option<Duration> {
-    let configured =
-        context.config.max_session_lifetimes.get(mechanism.name()).copied().filter(|limit| !limit.is_zero());
-    let until_expiry = client
-        .expires_at_ms
-        .map(|expiry_ms| Duration::from_millis(expiry_ms.saturating_sub(context.now_ms).max(0).unsigned_abs()));
-    configured.into_iter().chain(until_expiry).min().map(|lifetime| lifetime.min(SESSION_LIFETIME_MAX))
+    let configured = context.config.max_session_lifetimes.get(mechanism.name()).filter(|limit| !limit.is_zero());
+    let remaining_ms = client.expires_at_ms.map(|expiry_ms| expiry_ms.saturating_sub(context.now_ms).max(0));
+    let until_expiry = remaining_ms.map(|millis| Duration::from_millis(millis.unsigned_abs()));
+    let shortest = configured.copied().into_iter().chain(until_expiry).min()?;
+    Some(shortest.min(SESSION_LIFETIME_MAX))
 }
 
 /// Extracts the SASL message from a frame that must be a SaslAuthenticate request.

@@ -165,21 +165,24 @@ impl<H: RequestHandler> Driver<'_, H> {
                 Ok(frame) => frame,
                 Err(failure) => return Err(exchange.reported_reason().map_or(failure, CloseReason::Rejected)),
             };
-            let mut outcome = None;
             let response = match self.evaluate(&mut exchange, &frame).await {
                 Step::ApiVersions => self.respond_to_api_versions(&mut exchange, frame)?,
                 Step::Continue(response) => response,
-                Step::Authenticated(success) => outcome.insert(success).response.clone(),
+                Step::Authenticated(success) => {
+                    self.send(success.response.clone()).await?;
+                    return Ok(success);
+                }
                 Step::Rejected(rejection) => {
                     drop(frame);
                     return Err(self.reject(rejection).await);
                 }
             };
-            self.connection.transport.send(response).await.map_err(|_| CloseReason::Disconnected)?;
-            if let Some(success) = outcome {
-                return Ok(success);
-            }
+            self.send(response).await?;
         }
+    }
+
+    async fn send(&self, response: Bytes) -> Result<(), CloseReason> {
+        self.connection.transport.send(response).await.map_err(|_| CloseReason::Disconnected)
     }
 
     async fn evaluate(&self, exchange: &mut Exchange, frame: &Bytes) -> Step {
@@ -237,7 +240,7 @@ impl<H: RequestHandler> Driver<'_, H> {
     async fn reject(&self, rejection: Rejection) -> CloseReason {
         sleep(self.listener.config.failure_delay.min(FAILURE_DELAY_MAX)).await;
         if let Some(response) = rejection.response
-            && self.connection.transport.send(response).await.is_ok()
+            && self.send(response).await.is_ok()
         {
             self.connection.transport.close_gracefully().await;
         }

@@ -77,10 +77,6 @@ impl ReceiveBuffer {
                 || self.bytes.capacity() >= needed.max(len + READ_BYTES_MIN))
     }
 
-    fn is_full(&self) -> bool {
-        self.bytes.len() == self.bytes.capacity()
-    }
-
     /// Removes the first frame, which must be complete, and returns it without its length prefix.
     fn split_frame(&mut self, frame_bytes: usize) -> Bytes {
         self.bytes.advance(LENGTH_BYTES);
@@ -171,12 +167,7 @@ impl<'a> FrameReader<'a> {
 
     /// Returns the size of the next frame, including its length prefix.
     pub(super) async fn next_frame_bytes(&mut self) -> Result<usize, CloseReason> {
-        let head = loop {
-            match self.buffer.bytes.first_chunk::<LENGTH_BYTES>() {
-                Some(head) => break *head,
-                None => self.receive(LENGTH_BYTES).await?,
-            }
-        };
+        let head: [u8; LENGTH_BYTES] = self.peek().await?;
         let len = i32::from_be_bytes(head);
         match usize::try_from(len) {
             Ok(len) if (8..=self.connection.limits.max_request_bytes).contains(&len) => Ok(LENGTH_BYTES + len),
@@ -186,10 +177,16 @@ impl<'a> FrameReader<'a> {
 
     /// Returns the API key of the frame whose size [`Self::next_frame_bytes`] has returned.
     pub(super) async fn next_api_key(&mut self) -> Result<i16, CloseReason> {
+        let [.., high, low] = self.peek::<{ LENGTH_BYTES + size_of::<i16>() }>().await?;
+        Ok(i16::from_be_bytes([high, low]))
+    }
+
+    /// Returns the first `N` bytes of the next frame, which start with its length prefix.
+    async fn peek<const N: usize>(&mut self) -> Result<[u8; N], CloseReason> {
         loop {
-            match self.buffer.bytes[LENGTH_BYTES..].first_chunk() {
-                Some(api_key) => return Ok(i16::from_be_bytes(*api_key)),
-                None => self.receive(LENGTH_BYTES + size_of::<i16>()).await?,
+            match self.buffer.bytes.first_chunk() {
+                Some(head) => return Ok(*head),
+                None => self.receive(N).await?,
             }
         }
     }
@@ -251,7 +248,7 @@ impl<'a> FrameReader<'a> {
         if buffer.bytes.len() >= LENGTH_BYTES && buffer.bytes.capacity() >= needed {
             return true;
         }
-        let is_full = buffer.is_full();
+        let is_full = buffer.bytes.len() == buffer.bytes.capacity();
         let is_base = buffer.reservation.is_none();
         // The class is still that of the previous frame if the API key has not been received yet.
         let is_regular_produce = self.class == RequestClass::Produce && needed <= REGULAR_REQUEST_BYTES_MAX;

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use sakia_io::sync::semaphore::Permit;
-use sakia_io::{Elapsed, Instant, now, sleep_until, timeout, yield_to_io};
+use sakia_io::{Instant, now, sleep_until, timeout, yield_to_io};
 use sakia_protocol::api::ApiKey;
 use usize_cast::FromUsize;
 
@@ -178,15 +178,13 @@ async fn send_in_chunks(
         let mut sending = pin!(connection.transport.send_all(chunk));
         let started_at = now();
         let sent = loop {
-            match timeout(SEND_STALL_TIMEOUT.min(idle_timeout), sending.as_mut()).await {
-                Ok(sent) => break sent,
-                Err(Elapsed) => {
-                    let stalled = now() - started_at;
-                    if permit.has_waiters() || stalled >= idle_timeout {
-                        let reason = format!("the client did not read its response for {} s", stalled.as_secs());
-                        return Err(CloseReason::Rejected(reason));
-                    }
-                }
+            if let Ok(sent) = timeout(SEND_STALL_TIMEOUT.min(idle_timeout), sending.as_mut()).await {
+                break sent;
+            }
+            let stalled = now() - started_at;
+            if permit.has_waiters() || stalled >= idle_timeout {
+                let reason = format!("the client did not read its response for {} s", stalled.as_secs());
+                return Err(CloseReason::Rejected(reason));
             }
         };
         sent.map_err(|_| CloseReason::Disconnected)?;

@@ -12,6 +12,7 @@ use sakia_io::sync::notify::Notify;
 use sakia_io::sync::select::either;
 use sakia_io::{Instant, OneshotSender, Task, TaskPriority, now, oneshot, sleep_until, spawn, timeout};
 use sakia_protocol::header::LENGTH_BYTES;
+use tracing::warn;
 
 use super::connector::AUTHENTICATION_TIMEOUT;
 use super::{ConnectionFailure, IN_FLIGHT_MAX, PeerAddress, PeerConnector, QueuedRequest};
@@ -21,7 +22,6 @@ use crate::transport::Transport;
 /// The initial read size. It doubles whenever a read fills the buffer.
 const RECEIVE_BYTES_MIN: usize = 4 << 10;
 
-/// The maximum read size.
 const RECEIVE_BYTES_MAX: usize = 1 << 20;
 
 /// How long a dropped client waits for the responses to its in-flight requests.
@@ -95,7 +95,7 @@ impl PeerConnection {
         let deadline = request_deadline.max(now() + AUTHENTICATION_TIMEOUT);
         let round_trip = async |frame: Bytes| {
             let (reply, response) = oneshot();
-            self.send(QueuedRequest { correlation_id: SASL_CORRELATION_ID, parts: vec![frame], deadline, reply }).await;
+            self.send(QueuedRequest { correlation_id: SASL_CORRELATION_ID, frame, deadline, reply }).await;
             response.await?.ok().map(BytesMut::freeze)
         };
         let cause = match Box::pin(sasl.authenticate(round_trip)).await {
@@ -118,9 +118,8 @@ impl PeerConnection {
             shared.slot_freed.wait().await;
         }
         if shared.closed.get() {
-            let _ = queued.reply.send(Err(ConnectionFailure::Unreachable(
-                "the connection was lost before the request was sent".to_owned(),
-            )));
+            let reason = "the connection was lost before the request was sent".to_owned();
+            let _ = queued.reply.send(Err(ConnectionFailure::Unreachable(reason)));
             return;
         }
         // The request timed out while it waited. Starting to send it now would leave a partial frame, which would close
@@ -128,12 +127,12 @@ impl PeerConnection {
         if now() >= queued.deadline {
             return;
         }
-        let QueuedRequest { correlation_id, parts, deadline, reply } = queued;
+        let QueuedRequest { correlation_id, frame, deadline, reply } = queued;
         let earlier = shared.in_flight.borrow_mut().insert(correlation_id, InFlightRequest { deadline, reply });
         assert!(earlier.is_none(), "correlation ID {correlation_id} is already in flight");
         shared.deadlines_changed.notify();
         // An incomplete send leaves the stream in the middle of a frame.
-        if !matches!(timeout(deadline - now(), shared.transport.send_all(parts)).await, Ok(Ok(()))) {
+        if !matches!(timeout(deadline - now(), shared.transport.send(frame)).await, Ok(Ok(()))) {
             shared.close();
         }
     }
@@ -168,18 +167,22 @@ impl Shared {
         let mut buffer = BytesMut::new();
         let mut receive_bytes = RECEIVE_BYTES_MIN;
         loop {
-            let needed = match self.frame_len(&buffer) {
-                Err(Closed) => return,
-                Ok(Some(len)) if buffer.len() >= len => {
-                    let frame = buffer.split_to(len);
-                    if self.complete_request(frame).is_err() {
+            let mut needed = LENGTH_BYTES;
+            if let Some(head) = buffer.first_chunk() {
+                let length = usize::try_from(i32::from_be_bytes(*head)).unwrap_or(0);
+                if !(4..=self.address.max_response_bytes).contains(&length) {
+                    warn!(peer = %self.transport.peer(), "closing connection to peer: response size is out of range");
+                    return;
+                }
+                let frame_bytes = LENGTH_BYTES + length;
+                if buffer.len() >= frame_bytes {
+                    if !self.complete_request(buffer.split_to(frame_bytes)) {
                         return;
                     }
                     continue;
                 }
-                Ok(Some(len)) => len - buffer.len(),
-                Ok(None) => LENGTH_BYTES,
-            };
+                needed = frame_bytes - buffer.len();
+            }
             reserve_for_read(&mut buffer, needed, receive_bytes);
             let (received, filled) = self.transport.recv(buffer).await;
             buffer = filled;
@@ -195,33 +198,21 @@ impl Shared {
         }
     }
 
-    /// Returns the size of the first frame, including its length prefix, once the prefix has been received.
-    fn frame_len(&self, buffer: &BytesMut) -> Result<Option<usize>, Closed> {
-        let Some(head) = buffer.first_chunk::<LENGTH_BYTES>() else { return Ok(None) };
-        match usize::try_from(i32::from_be_bytes(*head)) {
-            Ok(len) if (4..=self.address.max_response_bytes).contains(&len) => Ok(Some(LENGTH_BYTES + len)),
-            _ => {
-                tracing::warn!(peer = %self.transport.peer(), "closing connection to peer: response size is out of range");
-                Err(Closed)
-            }
-        }
-    }
-
-    fn complete_request(&self, frame: BytesMut) -> Result<(), Closed> {
-        let head = frame.get(LENGTH_BYTES..LENGTH_BYTES + 4).and_then(|bytes| bytes.try_into().ok());
-        let correlation_id = i32::from_be_bytes(head.expect("a frame is long enough to contain a correlation ID"));
+    /// Passes a response to its caller. Returns `false` if no request in flight has its correlation ID.
+    fn complete_request(&self, frame: BytesMut) -> bool {
+        let head = frame[LENGTH_BYTES..].first_chunk().expect("a frame is long enough to contain a correlation ID");
+        let correlation_id = i32::from_be_bytes(*head);
         let Some(sent) = self.in_flight.borrow_mut().remove(&correlation_id) else {
-            if self.closed.get() {
-                return Err(Closed);
+            if !self.closed.get() {
+                let peer = self.transport.peer();
+                warn!(%peer, correlation_id, "closing connection to peer: response has an unknown correlation ID");
             }
-            let peer = self.transport.peer();
-            tracing::warn!(%peer, correlation_id, "closing connection to peer: response has an unknown correlation ID");
-            return Err(Closed);
+            return false;
         };
         // The caller may have stopped waiting.
         let _ = sent.reply.send(Ok(frame));
         self.slot_freed.notify();
-        Ok(())
+        true
     }
 
     /// Returns when an in-flight request times out or the connection is closed.
@@ -231,26 +222,20 @@ impl Shared {
             match earliest {
                 None => self.deadlines_changed.wait().await,
                 Some(deadline) if deadline <= now() => return,
-                Some(deadline) => {
-                    either(sleep_until(deadline), self.deadlines_changed.wait()).await;
-                }
+                Some(deadline) => _ = either(sleep_until(deadline), self.deadlines_changed.wait()).await,
             }
         }
     }
 
     fn close(&self) {
         self.closed.set(true);
-        let sent = self.in_flight.take();
-        for (_, sent) in sent {
+        for sent in self.in_flight.take().into_values() {
             let _ = sent.reply.send(Err(ConnectionFailure::Disconnected));
         }
         self.slot_freed.notify();
         self.deadlines_changed.notify();
     }
 }
-
-/// The connection is no longer usable.
-struct Closed;
 
 /// Reserves space for the `needed` bytes of the current frame and for a read of `read_bytes`. A partly received frame
 /// of up to 64 MiB is never moved just to make space for the data after it.

@@ -21,10 +21,8 @@ const CLIENT_HANDSHAKE_BYTES_MAX: usize = 16 << 10;
 /// The number of bytes that a server may send during its handshake.
 const SERVER_HANDSHAKE_BYTES_MAX: usize = 64 << 10;
 
-/// The minimum size of a read.
 const READ_BYTES_MIN: usize = 2 << 10;
 
-/// The reason that a TLS connection was not established.
 #[derive(Debug, thiserror::Error)]
 pub enum HandshakeError {
     /// The peer closed the connection, as a port probe does.

@@ -170,8 +170,9 @@ impl TlsSession {
             let size = TlsConnection::sealed_bytes_max(if is_bulk { CHUNK_BYTES } else { length });
             let mut buffer = spare.unwrap_or_else(|| BytesMut::zeroed(size));
             let sealed = self.connection.borrow_mut().seal(&mut parts, length, &mut buffer);
+            let sealed_bytes = sealed.map_err(|error| to_io_error(&error))?;
             let buffer = buffer.freeze();
-            stream.send(buffer.slice(..sealed.map_err(|error| to_io_error(&error))?)).await?;
+            stream.send(buffer.slice(..sealed_bytes)).await?;
             if is_bulk && let Ok(buffer) = buffer.try_into_mut() {
                 SPARE_BUFFERS.with_borrow_mut(|spare| {
                     if spare.len() < SPARE_BUFFERS_MAX {

@@ -20,9 +20,6 @@ use tracing::{info, warn};
 type StoreFiles = BTreeMap<PathBuf, Vec<u8>>;
 
 /// Reads what `config` needs with blocking calls, for code that does not run on a shard.
-///
-/// # Errors
-/// Returns an error if a file cannot be read.
 pub fn read_tls_inputs_blocking(config: &TlsConfig) -> Result<TlsInputs, TlsConfigError> {
     let mut files = StoreFiles::new();
     for path in store_paths(config) {

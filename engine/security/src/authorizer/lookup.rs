@@ -115,10 +115,8 @@ impl<'a> AclLookup<'a> {
             principal.clone_into(&mut self.probe.principal);
             for host in [self.host.as_str(), WILDCARD] {
                 host.clone_into(&mut self.probe.host);
-                let following = self.acls.range(&self.probe..);
-                for acl in
-                    following.take_while(|acl| has_pattern(acl) && acl.principal == principal && acl.host == host)
-                {
+                let applies = |acl: &&AclBinding| has_pattern(acl) && acl.principal == principal && acl.host == host;
+                for acl in self.acls.range(&self.probe..).take_while(applies) {
                     matches.add(acl);
                 }
             }

@@ -22,7 +22,9 @@ impl ClientSecurityConfig {
         }
         let mut config = Self::default();
         if protocol.is_some_and(SecurityProtocol::has_tls) {
-            tls_keys::add_librdkafka_stores(&scope, config.tls.insert(tls_keys::read_client(&scope)));
+            let mut tls = tls_keys::read_client(&scope);
+            tls_keys::add_librdkafka_stores(&scope, &mut tls);
+            config.tls = Some(tls);
         }
         if protocol.is_some_and(SecurityProtocol::has_sasl) {
             let key = if scope.text("sasl.mechanisms").is_some() { "sasl.mechanisms" } else { "sasl.mechanism" };

@@ -135,7 +135,6 @@ pub enum StoreSource {
 /// Whether a server asks for a client certificate.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum ClientAuth {
-    /// No certificate is requested.
     #[default]
     None,
     /// A certificate is requested, and a client without one is anonymous.

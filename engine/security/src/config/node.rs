@@ -79,14 +79,18 @@ fn read_outgoing(
 ) -> ClientSecurityConfig {
     let scope = root.listener(name);
     let tls = protocol.has_tls().then(|| tls_keys::read_client(&scope));
-    let mechanism = protocol.has_sasl().then(|| root.text(mechanism_key).unwrap_or_default());
-    let sasl = mechanism.filter(|it| sasl_keys::check_mechanism(root, mechanism_key, it)).map(|mechanism| {
-        if is_bound && !scope.list(ENABLED_MECHANISMS).iter().any(|enabled| enabled == mechanism) {
-            root.reject(mechanism_key, &format!("must be one of the {ENABLED_MECHANISMS} of listener {name}"));
-        }
-        sasl_keys::read_client(&Login::of_node(root, name, mechanism), mechanism)
-    });
-    ClientSecurityConfig { tls, sasl }
+    if !protocol.has_sasl() {
+        return ClientSecurityConfig { tls, sasl: None };
+    }
+    let mechanism = root.text(mechanism_key).unwrap_or_default();
+    if !sasl_keys::check_mechanism(root, mechanism_key, mechanism) {
+        return ClientSecurityConfig { tls, sasl: None };
+    }
+    if is_bound && !scope.list(ENABLED_MECHANISMS).iter().any(|enabled| enabled == mechanism) {
+        root.reject(mechanism_key, &format!("must be one of the {ENABLED_MECHANISMS} of listener {name}"));
+    }
+    let sasl = sasl_keys::read_client(&Login::of_node(root, name, mechanism), mechanism);
+    ClientSecurityConfig { tls, sasl: Some(sasl) }
 }
 
 fn read_authorizer(root: &Scope<'_>) -> Option<AuthorizerConfig> {

@@ -60,7 +60,8 @@ pub(super) fn add_librdkafka_stores(scope: &Scope<'_>, config: &mut TlsConfig) {
         scope.reject(VERIFICATION, "must be true; set ssl.ca.location to trust a private CA");
     }
     let add = |store: &mut Option<StoreSource>, key: &str, source: Option<StoreSource>| {
-        if source.is_some_and(|source| store.replace(source).is_some()) {
+        let Some(source) = source else { return };
+        if store.replace(source).is_some() {
             scope.reject(key, "conflicts with another key that sets the same store; remove one of them");
         }
     };

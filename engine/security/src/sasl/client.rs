@@ -65,19 +65,9 @@ impl SaslClient {
 
     /// Evaluates the server's next message. Returns the message to send, or `None` if the client is authenticated.
     ///
-    /// With SCRAM, one step hashes the password, which takes a few milliseconds.
-    ///
-    /// # Errors
-    /// Returns the reason if the connection must be closed.
-    pub fn step(&mut self, challenge: &[u8]) -> Result<Option<Vec<u8>>, SaslClientError> {
-        self.step_with_cache(challenge, &mut SaltedPasswordCache::default())
-    }
-
-    /// Like [`Self::step`], but reuses the password hashes of earlier exchanges with the same configuration.
-    ///
-    /// # Errors
-    /// Returns the reason if the connection must be closed.
-    pub fn step_with_cache(
+    /// With SCRAM, one step hashes the password, which takes a few milliseconds, unless `cache` has the hash from an
+    /// earlier exchange with the same configuration. After an error, the connection must be closed.
+    pub fn step(
         &mut self,
         challenge: &[u8],
         cache: &mut SaltedPasswordCache,

@@ -42,8 +42,6 @@ impl SaslLogin {
     /// The version of SaslHandshake after which the exchange uses SaslAuthenticate requests.
     pub const HANDSHAKE_VERSION: i16 = 1;
 
-    /// # Errors
-    /// Fails like [`SaslClient::start`].
     pub fn start(config: &SaslClientConfig, nonce: &Nonce, token: Option<&Secret>) -> Result<Self, LoginError> {
         let (client, first_message) = SaslClient::start(config, nonce, token)?;
         Ok(Self { client, mechanism: config.mechanism(), first_message })
@@ -81,7 +79,7 @@ impl SaslLogin {
         if !error.is_none() {
             return Err(LoginError::Rejected { error, message: response.error_message.clone() });
         }
-        let message = self.client.step_with_cache(&response.auth_bytes, cache)?;
+        let message = self.client.step(&response.auth_bytes, cache)?;
         Ok(message.map(|message| SaslAuthenticateRequest { auth_bytes: message.into() }))
     }
 }

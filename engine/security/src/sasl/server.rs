@@ -63,14 +63,9 @@ pub enum SaslServerError {
     WrongPassword(PeerText),
     #[error("user {0} sent the nonce of another exchange")]
     WrongNonce(PeerText),
-    /// The client asked to act as another user.
+    /// The client asked to act as a user other than the one that its credential identifies.
     #[error("user {user} requested the authorization ID {requested}")]
-    AuthorizationId {
-        /// The user that the credential identifies.
-        user: PeerText,
-        /// The user that the client asked to act as.
-        requested: PeerText,
-    },
+    AuthorizationId { user: PeerText, requested: PeerText },
     /// The client sent the SCRAM extension `tokenauth=true`.
     #[error("the client used a delegation token, which is not supported")]
     DelegationToken,
@@ -140,10 +135,7 @@ impl SaslServer {
         Self(State::Initial(mechanism))
     }
 
-    /// Evaluates the client's next message.
-    ///
-    /// # Errors
-    /// Returns the reason if the client must be rejected.
+    /// Evaluates the client's next message. After an error, the client must be rejected.
     pub fn step(&mut self, message: &[u8], context: &ServerContext<'_>) -> Result<ServerStep, SaslServerError> {
         let (message, authenticated) = match std::mem::replace(&mut self.0, State::Ended) {
             State::Initial(Mechanism::Plain) => (Vec::new(), Some(plain::authenticate(message, context.config)?)),

@@ -64,7 +64,7 @@ impl Fixture {
         let mut server = SaslServer::new(config.mechanism());
         loop {
             let step = server.step(&message, &self.context())?;
-            match (client.step(&step.message).unwrap(), step.authenticated) {
+            match (client.step(&step.message, &mut Default::default()).unwrap(), step.authenticated) {
                 (Some(next), None) => message = next,
                 (None, Some(authenticated)) => {
                     assert_eq!(server.step(&message, &self.context()), Err(SaslServerError::Malformed));
@@ -235,8 +235,8 @@ fn oauthbearer_reports_an_invalid_token_in_a_challenge() {
     let error = Fixture::new().run(&config, Some(&token)).unwrap_err();
     assert_eq!(error, SaslServerError::InvalidToken(JwtError::Expired(500)));
     let (mut client, _) = SaslClient::start(&config, &[1; 24], Some(&token)).unwrap();
-    assert_eq!(client.step(error.challenge().unwrap()), Ok(Some(vec![1])));
-    assert!(matches!(client.step(b""), Err(SaslClientError::Rejected(_))));
+    assert_eq!(client.step(error.challenge().unwrap(), &mut Default::default()), Ok(Some(vec![1])));
+    assert!(matches!(client.step(b"", &mut Default::default()), Err(SaslClientError::Rejected(_))));
     let start =
         |config: &SaslClientConfig, token: &str| SaslClient::start(config, &[1; 24], Some(&Secret::new(token))).err();
     assert_eq!(start(&config, "a\x01b"), Some(SaslClientError::InvalidToken));

@@ -73,7 +73,7 @@ enum Step {
 
 /// One side of a TLS connection. After an error, only [`Self::close`] succeeds.
 pub struct TlsConnection {
-    side: Side,
+    pub(super) side: Side,
     /// The records that rustls has produced and that have not been handed out yet.
     pub(super) outgoing: Vec<u8>,
     /// The records of an incomplete handshake message. rustls refers to them until the message is complete.
@@ -87,10 +87,6 @@ impl TlsConnection {
     /// Creates a connection whose caller bounds the size of the handshake.
     pub(super) fn new(side: Side) -> Self {
         Self { side, outgoing: Vec::new(), retained: Vec::new(), retained_bytes_max: usize::MAX, failure: None }
-    }
-
-    pub(super) fn is_server(&self) -> bool {
-        matches!(self.side, Side::Server(_))
     }
 
     pub(super) fn state(&self) -> &CommonState {

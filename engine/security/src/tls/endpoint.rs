@@ -27,9 +27,6 @@ const OBSOLETE_PROTOCOLS: &[&str] = &["TLSv1.1", "TLSv1", "SSLv3", "SSLv2Hello"]
 /// One side of TLS connections, with its stores decoded.
 pub trait TlsEndpoint: Sized + Send + Sync + 'static {
     /// Decodes and checks the stores. This may take tens of milliseconds.
-    ///
-    /// # Errors
-    /// Returns the first problem with the settings or the stores.
     fn new(config: &TlsConfig, inputs: &TlsInputs) -> Result<Self, TlsConfigError>;
 
     /// Returns whether this side verifies the certificates of its peers.
@@ -49,10 +46,21 @@ pub struct ServerEndpoint {
 impl TlsEndpoint for ServerEndpoint {
     fn new(config: &TlsConfig, inputs: &TlsInputs) -> Result<Self, TlsConfigError> {
         let identity = identity(config, inputs)?.ok_or(TlsConfigError::NoKeystore)?;
-        let expires_at = identity.expires_at;
         let mapper = PrincipalMapper::parse(&config.principal_mapping_rules)?;
-        let config = build_server_config(config, inputs, identity)?;
-        Ok(Self { config: Arc::new(config), mapper, expires_at })
+        let (provider, versions) = select_algorithms(config)?;
+        let builder = ServerConfig::builder_with_details(provider.clone(), inputs.clock.clone())
+            .with_protocol_versions(&versions)?;
+        let builder = if Self::verifies_peers(config) {
+            let verifier = CertificateVerifier::new(config, trusted_certificates(config, inputs)?, &provider);
+            builder.with_client_cert_verifier(Arc::new(verifier))
+        } else {
+            builder.with_no_client_auth()
+        };
+        let mut built = builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(identity.key)));
+        built.ignore_client_order = true;
+        built.session_storage = Arc::new(NoServerSessionStorage {});
+        built.send_tls13_tickets = 0;
+        Ok(Self { config: Arc::new(built), mapper, expires_at: identity.expires_at })
     }
 
     fn verifies_peers(config: &TlsConfig) -> bool {
@@ -66,17 +74,11 @@ impl TlsEndpoint for ServerEndpoint {
 
 impl ServerEndpoint {
     /// Starts the handshake with a client.
-    ///
-    /// # Errors
-    /// Returns the error of rustls.
     pub fn accept(&self) -> Result<Handshake, rustls::Error> {
         Handshake::server(self.config.clone())
     }
 
     /// Returns the principal of a client, which is anonymous if the client has sent no certificate.
-    ///
-    /// # Errors
-    /// Returns an error if no rule of `ssl.principal.mapping.rules` matches the certificate's subject.
     pub fn principal(&self, certificate: Option<&CertificateDer<'_>>) -> Result<Principal, NoMatchingRule> {
         certificate.map_or_else(|| Ok(Principal::anonymous()), |certificate| self.mapper.principal(certificate))
     }
@@ -106,10 +108,7 @@ impl TlsEndpoint for ClientEndpoint {
 }
 
 impl ClientEndpoint {
-    /// Starts the handshake with the server at `host`.
-    ///
-    /// # Errors
-    /// Returns an error if `host` is neither a DNS name nor an IP address.
+    /// Starts the handshake with the server at `host`, which must be a DNS name or an IP address.
     pub fn connect(&self, host: &str) -> Result<Handshake, rustls::Error> {
         Handshake::client(self.config.clone(), server_name(host)?)
     }
@@ -125,32 +124,8 @@ pub fn server_name(host: &str) -> Result<ServerName<'static>, rustls::Error> {
 }
 
 /// Builds the config of a client that uses the connection types of rustls.
-///
-/// # Errors
-/// Returns the first problem with the settings or the stores.
 pub fn client_config(config: &TlsConfig, inputs: &TlsInputs) -> Result<ClientConfig, TlsConfigError> {
     build_client_config(config, inputs, identity(config, inputs)?)
-}
-
-fn build_server_config(
-    config: &TlsConfig,
-    inputs: &TlsInputs,
-    identity: Identity,
-) -> Result<ServerConfig, TlsConfigError> {
-    let (provider, versions) = select_algorithms(config)?;
-    let builder =
-        ServerConfig::builder_with_details(provider.clone(), inputs.clock.clone()).with_protocol_versions(&versions)?;
-    let builder = if ServerEndpoint::verifies_peers(config) {
-        let verifier = CertificateVerifier::new(config, trusted_certificates(config, inputs)?, &provider);
-        builder.with_client_cert_verifier(Arc::new(verifier))
-    } else {
-        builder.with_no_client_auth()
-    };
-    let mut built = builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(identity.key)));
-    built.ignore_client_order = true;
-    built.session_storage = Arc::new(NoServerSessionStorage {});
-    built.send_tls13_tickets = 0;
-    Ok(built)
 }
 
 fn build_client_config(

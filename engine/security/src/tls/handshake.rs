@@ -75,7 +75,10 @@ impl Handshake {
             return Err(Error::HandshakeNotComplete);
         }
         // From now on, a server receives only key updates. A client also receives session tickets.
-        self.0.retained_bytes_max = if self.0.is_server() { KEY_UPDATE_BYTES_MAX } else { RECORD_BYTES_MAX };
+        self.0.retained_bytes_max = match self.0.side {
+            Side::Server(_) => KEY_UPDATE_BYTES_MAX,
+            Side::Client(_) => RECORD_BYTES_MAX,
+        };
         Ok(self.0)
     }
 }

@@ -171,11 +171,13 @@ fn expand(replacement: &str, captures: &Captures<'_>, out: &mut String) {
 
 /// Formats an encoded distinguished name as Java's `X500Principal.getName` does, in the form of RFC 2253.
 fn format_name(encoded: &[u8]) -> Option<String> {
-    let format_component = |component: &der::Element<'_>| {
+    let mut components = Vec::new();
+    for component in der::elements(encoded)?.iter().rev() {
         let attributes = der::elements(component.encoded)?;
-        Some(attributes.iter().map(|it| format_attribute(it.encoded)).collect::<Option<Vec<_>>>()?.join("+"))
-    };
-    Some(der::elements(encoded)?.iter().rev().map(format_component).collect::<Option<Vec<_>>>()?.join(","))
+        let attributes: Option<Vec<String>> = attributes.iter().map(|it| format_attribute(it.encoded)).collect();
+        components.push(attributes?.join("+"));
+    }
+    Some(components.join(","))
 }
 
 fn format_attribute(encoded: &[u8]) -> Option<String> {

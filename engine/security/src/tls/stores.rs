@@ -35,15 +35,15 @@ pub struct TlsInputs {
 
 /// Returns the files to which `config` refers.
 pub fn store_paths(config: &TlsConfig) -> Vec<&Path> {
-    config.keystore.iter().chain(&config.truststore).flat_map(paths_of).collect()
-}
-
-fn paths_of(source: &StoreSource) -> Vec<&Path> {
-    match source {
-        StoreSource::File { path, .. } => vec![path.as_path()],
-        StoreSource::Pem(_) => Vec::new(),
-        StoreSource::PemFiles { key, certificates } => vec![key.as_path(), certificates.as_path()],
+    let mut paths = Vec::new();
+    for source in config.keystore.iter().chain(&config.truststore) {
+        match source {
+            StoreSource::File { path, .. } => paths.push(path.as_path()),
+            StoreSource::Pem(_) => {}
+            StoreSource::PemFiles { key, certificates } => paths.extend([key.as_path(), certificates.as_path()]),
+        }
     }
+    paths
 }
 
 /// Returns the certificates of the truststore, or those of the operating system if there is no truststore.
@@ -72,7 +72,8 @@ pub(super) struct Identity {
 pub(super) fn identity(config: &TlsConfig, inputs: &TlsInputs) -> Result<Option<Identity>, TlsConfigError> {
     let Some(source) = &config.keystore else { return Ok(None) };
     let now = inputs.clock.current_time().ok_or(rustls::Error::FailedToGetCurrentTime)?.as_secs();
-    let key_password = config.key_password.as_ref().or(password_of(source)).map_or("", Secret::expose);
+    let store_password = if let StoreSource::File { password, .. } = source { password.as_ref() } else { None };
+    let key_password = config.key_password.as_ref().or(store_password).map_or("", Secret::expose);
     let into_identity = |store: Store| {
         let (chain, key) = store.into_chain_and_key(key_password)?;
         let leaf = parse(chain.first().ok_or(StoreError::NoCertificate)?)?;
@@ -85,13 +86,6 @@ pub(super) fn identity(config: &TlsConfig, inputs: &TlsInputs) -> Result<Option<
         Ok(Identity { key: CertifiedKey::new(chain.clone(), key), expires_at })
     };
     decode(source, "ssl.keystore.key and ssl.keystore.certificate.chain", config, inputs, into_identity).map(Some)
-}
-
-fn password_of(source: &StoreSource) -> Option<&Secret> {
-    match source {
-        StoreSource::File { password, .. } => password.as_ref(),
-        StoreSource::Pem(_) | StoreSource::PemFiles { .. } => None,
-    }
 }
 
 /// Decodes a store and passes it to `extract`. Errors name the store's files, or `inline_keys` if it has none.
@@ -129,13 +123,10 @@ enum Store {
 
 impl Store {
     fn from_file(path: &Path, content: &[u8], password: &str, key_password: Option<&str>) -> Result<Self, StoreError> {
-        let java_format = |format| StoreError::JavaFormat {
-            format,
-            path: path.display().to_string(),
-            converted: match path.with_extension("p12") {
-                same if same == path => path.with_extension("converted.p12").display().to_string(),
-                converted => converted.display().to_string(),
-            },
+        let java_format = |format| {
+            let extension = if path.with_extension("p12") == path { "converted.p12" } else { "p12" };
+            let converted = path.with_extension(extension).display().to_string();
+            StoreError::JavaFormat { format, path: path.display().to_string(), converted }
         };
         match content {
             [0xfe, 0xed, 0xfe, 0xed, ..] => Err(java_format("JKS")),

@@ -56,19 +56,17 @@ impl CertificateVerifier {
         provider: &Arc<CryptoProvider>,
     ) -> Self {
         let mut authorities = RootCertStore::empty();
-        authorities.add_parsable_certificates(
-            trusted.iter().filter(|it| parse(it).is_ok_and(|it| is_authority(&it))).cloned(),
-        );
+        let issuers = trusted.iter().filter(|it| parse(it).is_ok_and(|it| is_authority(&it)));
+        authorities.add_parsable_certificates(issuers.cloned());
         let authorities = Arc::new(authorities);
         let subjects = trusted.iter().filter_map(|it| Some(parse(it).ok()?.subject().as_raw().to_vec()));
         let mut ca_names: Vec<DistinguishedName> = subjects.map(DistinguishedName::from).collect();
         if ca_names.iter().map(|name| name.as_ref().len()).sum::<usize>() > CA_NAMES_BYTES_MAX {
             ca_names.clear();
         }
+        let client_chains = WebPkiClientVerifier::builder_with_provider(authorities.clone(), provider.clone()).build();
         Self {
-            client_chains: WebPkiClientVerifier::builder_with_provider(authorities.clone(), provider.clone())
-                .build()
-                .ok(),
+            client_chains: client_chains.ok(),
             trusted,
             authorities,
             ca_names,
@@ -185,8 +183,8 @@ fn is_signed_by(
 /// Matches a host name with the last common name, if the certificate has no DNS names (RFC 6125, section 6.4.4).
 fn matches_common_name(leaf: &X509Certificate<'_>, host: &ServerName<'_>) -> bool {
     let (ServerName::DnsName(host), Ok(alternatives)) = (host, leaf.subject_alternative_name()) else { return false };
-    if alternatives.is_some_and(|it| it.value.general_names.iter().any(|name| matches!(name, GeneralName::DNSName(_))))
-    {
+    let is_dns_name = |name: &GeneralName<'_>| matches!(name, GeneralName::DNSName(_));
+    if alternatives.is_some_and(|it| it.value.general_names.iter().any(is_dns_name)) {
         return false;
     }
     let Some(name) = leaf.subject().iter_common_name().last().and_then(|name| name.as_str().ok()) else { return false };

@@ -1,6 +1,5 @@
 //! Blocking HTTP requests to an identity provider. Nothing here may run on a shard.
 
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,12 +19,7 @@ use crate::tls::read_tls_inputs_blocking;
 /// The time limit of a request, from the name lookup to the end of the response.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The maximum size of a response body.
 pub(super) const RESPONSE_BYTES_MAX: u64 = 1 << 20;
-
-pub(super) fn read_file(path: &Path) -> Result<Vec<u8>, OAuthError> {
-    std::fs::read(path).map_err(|source| OAuthError::File { path: path.to_owned(), source })
-}
 
 pub(super) fn get(url: &str, tls: &TlsConfig) -> Result<Vec<u8>, OAuthError> {
     read_body(url, new_agent(url, tls)?.get(url).header("Accept", "application/json").call())

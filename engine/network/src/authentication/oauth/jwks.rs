@@ -36,13 +36,8 @@ impl Jwks {
     /// Loads the keys, and spawns the task that refreshes them on the current shard.
     pub(crate) async fn load(config: &JwtValidatorConfig) -> Result<Arc<Self>, OAuthError> {
         let keys = Mutex::new(Arc::new(fetch(config).await?));
-        let refresh_requested = Signal::new();
-        let jwks = Arc::new(Self {
-            keys,
-            refresh_requested: refresh_requested.clone(),
-            is_cooling_down: AtomicBool::new(false),
-        });
-        let refresh = run_refresh_loop(config.clone(), Arc::downgrade(&jwks), refresh_requested);
+        let jwks = Arc::new(Self { keys, refresh_requested: Signal::new(), is_cooling_down: AtomicBool::new(false) });
+        let refresh = run_refresh_loop(config.clone(), Arc::downgrade(&jwks), jwks.refresh_requested.clone());
         spawn(TaskPriority::Background, refresh).detach();
         Ok(jwks)
     }

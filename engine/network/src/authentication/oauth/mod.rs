@@ -19,7 +19,8 @@ pub(crate) use jwks::Jwks;
 pub(crate) use token::NodeToken;
 pub use token::TokenProvider;
 
-/// The reason that a token or a key set is not available. It contains no secret.
+/// The reason that a token or a key set is not available. It contains no secret, because its URLs have
+/// neither credentials nor a query.
 #[derive(Debug, thiserror::Error)]
 pub enum OAuthError {
     /// A token file or a key set file cannot be read.
@@ -29,15 +30,10 @@ pub enum OAuthError {
     Truststore(#[from] sakia_security::tls::TlsConfigError),
     /// No complete response arrived.
     #[error("the request to {url} failed: {reason}")]
-    Request {
-        /// The URL without its credentials and query.
-        url: String,
-        reason: String,
-    },
+    Request { url: String, reason: String },
     /// The response has a status other than 2xx. Redirects are not followed.
     #[error("{url} responded with status {status}{}", describe_code(.code.as_ref()))]
     Status {
-        /// The URL without its credentials and query.
         url: String,
         status: u16,
         /// The `error` member of the response (RFC 6749, section 5.2).
@@ -46,11 +42,7 @@ pub enum OAuthError {
     #[error("the response of {0} has no access_token")]
     MissingToken(String),
     #[error("{url} is not a valid JWKS: {source}")]
-    KeySet {
-        /// The URL without its credentials and query.
-        url: String,
-        source: KeySetError,
-    },
+    KeySet { url: String, source: KeySetError },
 }
 
 fn describe_code(code: Option<&PeerText>) -> String {

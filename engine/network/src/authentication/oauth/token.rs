@@ -36,7 +36,8 @@ struct FetchedToken {
 fn fetch(source: &TokenSource) -> Result<FetchedToken, OAuthError> {
     let (url, body) = match source {
         TokenSource::File(path) => {
-            return Ok(FetchedToken { token: parse_file(&http::read_file(path)?), refresh_after: Duration::ZERO });
+            let contents = std::fs::read(path).map_err(|source| OAuthError::File { path: path.clone(), source })?;
+            return Ok(FetchedToken { token: parse_file(&contents), refresh_after: Duration::ZERO });
         }
         TokenSource::ClientCredentials { url, client_id, secret, scope, tls } => {
             let mut form = vec![("grant_type", "client_credentials")];
@@ -107,8 +108,8 @@ impl NodeToken {
         }
         let FetchedToken { token, refresh_after } = fetch_on_blocking_pool(source.clone()).await?;
         let token = Arc::new(Mutex::new(token));
-        spawn(TaskPriority::Background, run_refresh_loop(source.clone(), Arc::downgrade(&token), refresh_after))
-            .detach();
+        let refresh = run_refresh_loop(source.clone(), Arc::downgrade(&token), refresh_after);
+        spawn(TaskPriority::Background, refresh).detach();
         Ok(Self::Requested(token))
     }
 
@@ -129,8 +130,7 @@ async fn fetch_on_blocking_pool(source: TokenSource) -> Result<FetchedToken, OAu
 
 /// Replaces `token` before it expires, until it is dropped.
 async fn run_refresh_loop(source: TokenSource, token: Weak<Mutex<Secret>>, mut delay: Duration) {
-    let new_backoff = || Backoff::new(REFRESH_INTERVAL_MIN, RETRY_BACKOFF_MAX);
-    let mut backoff = new_backoff();
+    let mut backoff = Backoff::new(REFRESH_INTERVAL_MIN, RETRY_BACKOFF_MAX);
     loop {
         sleep(delay).await;
         let Some(token) = token.upgrade() else { return };
@@ -138,7 +138,7 @@ async fn run_refresh_loop(source: TokenSource, token: Weak<Mutex<Secret>>, mut d
             Ok(fetched) => {
                 *token.lock().unwrap_or_else(PoisonError::into_inner) = fetched.token;
                 delay = fetched.refresh_after;
-                backoff = new_backoff();
+                backoff.reset();
             }
             Err(error) => {
                 delay = backoff.next_jittered_delay();

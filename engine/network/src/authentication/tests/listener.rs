@@ -20,7 +20,7 @@ fn every_mechanism_sets_the_principal_with_both_handshake_versions() {
             while let Some(message) = next {
                 let length = u32::try_from(message.len()).unwrap().to_be_bytes();
                 client.send(&[Bytes::copy_from_slice(&length), message.into()]).await;
-                next = sasl.step(&client.next_frame().await.unwrap()).unwrap();
+                next = sasl.step(&client.next_frame().await.unwrap(), &mut Default::default()).unwrap();
             }
             assert_eq!(client.principal().await.unwrap(), "User:alice");
         }

@@ -271,7 +271,10 @@ impl RawClient {
         let (mut sasl, mut message) = SaslClient::start(config, &[7; 24], token).unwrap();
         loop {
             let response = self.call(&SaslAuthenticateRequest { auth_bytes: message.into() }, 2).await?;
-            match (response.error_code == 0).then(|| sasl.step(&response.auth_bytes).unwrap()).flatten() {
+            let is_accepted = response.error_code == 0;
+            let next =
+                if is_accepted { sasl.step(&response.auth_bytes, &mut Default::default()).unwrap() } else { None };
+            match next {
                 Some(next) => message = next,
                 None => return Some(response),
             }

@@ -24,7 +24,9 @@ impl Script {
         let (mut client, first) = SaslClient::start(config, &[7; 24], Some(&token)).unwrap();
         let mut server = SaslServer::new(mechanism);
         let mut messages = vec![first];
-        while let Some(next) = client.step(&server.step(messages.last().unwrap(), context).unwrap().message).unwrap() {
+        loop {
+            let challenge = server.step(messages.last().unwrap(), context).unwrap().message;
+            let Some(next) = client.step(&challenge, &mut Default::default()).unwrap() else { break };
             messages.push(next);
         }
         let secret = match mechanism {

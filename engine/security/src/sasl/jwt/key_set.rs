@@ -6,7 +6,6 @@ use serde_json::Value;
 
 use super::JwtError;
 
-/// The reason that a document is not a usable key set.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum KeySetError {
     #[error("the document is not a JSON object with a 'keys' array")]
@@ -29,9 +28,6 @@ struct SigningKey {
 
 impl KeySet {
     /// Parses a JWKS document. Keys of other types or for other purposes are skipped, as RFC 7517 requires.
-    ///
-    /// # Errors
-    /// Fails if the document is malformed or no key remains.
     pub fn parse(document: &[u8]) -> Result<Self, KeySetError> {
         let document: Value = serde_json::from_slice(document).map_err(|_| KeySetError::Malformed)?;
         let entries = document.get("keys").and_then(Value::as_array).ok_or(KeySetError::Malformed)?;
@@ -45,16 +41,14 @@ impl KeySet {
             candidate.key.family() == algorithm.family()
                 && candidate.algorithm.is_none_or(|only| only == KeyAlgorithm::from(algorithm))
         });
-        let selected = match id {
-            Some(id) => {
-                suitable.find(|key| key.id.as_deref() == Some(id)).ok_or_else(|| JwtError::UnknownKey(id.into()))
-            }
-            None => match (suitable.next(), suitable.next()) {
-                (Some(only), None) => Ok(only),
-                _ => Err(JwtError::MissingKeyId),
-            },
-        };
-        selected.map(|selected| &selected.key)
+        if let Some(id) = id {
+            let named = suitable.find(|key| key.id.as_deref() == Some(id));
+            return named.map(|named| &named.key).ok_or_else(|| JwtError::UnknownKey(id.into()));
+        }
+        match (suitable.next(), suitable.next()) {
+            (Some(only), None) => Ok(&only.key),
+            _ => Err(JwtError::MissingKeyId),
+        }
     }
 }
 
@@ -67,13 +61,9 @@ impl SigningKey {
             AlgorithmParameters::OctetKeyPair(key) => key.curve == EllipticCurve::Ed25519,
             _ => false,
         };
-        let is_for_signatures = jwk
-            .common
-            .public_key_use
-            .as_ref()
-            .is_none_or(|usage| *usage == PublicKeyUse::Signature)
-            && jwk.common.key_operations.as_ref().is_none_or(|operations| operations.contains(&KeyOperations::Verify));
-        if !is_supported || !is_for_signatures {
+        let is_for_signatures = jwk.common.public_key_use.as_ref().is_none_or(|it| *it == PublicKeyUse::Signature);
+        let may_verify = jwk.common.key_operations.as_ref().is_none_or(|it| it.contains(&KeyOperations::Verify));
+        if !is_supported || !is_for_signatures || !may_verify {
             return None;
         }
         let key = DecodingKey::from_jwk(&jwk).ok()?;

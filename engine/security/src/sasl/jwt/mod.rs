@@ -34,12 +34,10 @@ pub enum JwtError {
     MissingKeyId,
     #[error("the token's signature is wrong")]
     WrongSignature,
-    /// The named claim is missing or has the wrong type.
     #[error("the token's '{0}' claim is missing or invalid")]
     InvalidClaim(String),
     #[error("the token expired {0} s ago")]
     Expired(i64),
-    /// The token becomes valid in this many seconds.
     #[error("the token is not valid for another {0} s")]
     NotYetValid(i64),
     #[error("the token's audience is not in sasl.oauthbearer.expected.audience")]
@@ -49,9 +47,6 @@ pub enum JwtError {
 }
 
 /// Validates `token` at the time `now_ms` and returns its subject and expiry.
-///
-/// # Errors
-/// Returns the first check that the token fails.
 pub fn validate(
     token: &str,
     keys: &KeySet,
@@ -106,16 +101,14 @@ fn verify(token: &str, keys: &KeySet, config: &JwtValidatorConfig) -> Result<Cla
         validation.required_spec_claims.insert("iss".to_owned());
     }
     provider::install();
-    match jsonwebtoken::decode::<Claims>(token, key, &validation) {
-        Ok(data) => Ok(data.claims),
-        Err(error) => Err(match error.into_kind() {
-            ErrorKind::InvalidSignature => JwtError::WrongSignature,
-            ErrorKind::InvalidAudience => JwtError::WrongAudience,
-            ErrorKind::InvalidIssuer => JwtError::WrongIssuer,
-            ErrorKind::MissingRequiredClaim(name) | ErrorKind::InvalidClaimFormat(name) => JwtError::InvalidClaim(name),
-            _ => JwtError::Malformed,
-        }),
-    }
+    let data = jsonwebtoken::decode::<Claims>(token, key, &validation).map_err(|error| match error.into_kind() {
+        ErrorKind::InvalidSignature => JwtError::WrongSignature,
+        ErrorKind::InvalidAudience => JwtError::WrongAudience,
+        ErrorKind::InvalidIssuer => JwtError::WrongIssuer,
+        ErrorKind::MissingRequiredClaim(name) | ErrorKind::InvalidClaimFormat(name) => JwtError::InvalidClaim(name),
+        _ => JwtError::Malformed,
+    })?;
+    Ok(data.claims)
 }
 
 /// Converts a `NumericDate` claim, which is in seconds and may have a fraction. The conversion saturates.

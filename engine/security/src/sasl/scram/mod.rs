@@ -122,8 +122,8 @@ impl<'a> Attributes<'a> {
     /// Returns the remaining attributes.
     fn extensions(self) -> Option<Vec<(&'a str, &'a str)>> {
         let is_value = |value: &str| !value.is_empty() && value.bytes().all(|byte| matches!(byte, 0x01..=0x7f));
-        self.0
-            .map(|pair| pair.split_once('=').filter(|(key, value)| is_extension_name(key) && is_value(value)))
-            .collect()
+        let parse =
+            |pair: &'a str| pair.split_once('=').filter(|(key, value)| is_extension_name(key) && is_value(value));
+        self.0.map(parse).collect()
     }
 }

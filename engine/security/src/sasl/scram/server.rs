@@ -97,8 +97,8 @@ impl ScramServer {
     ) -> Result<(Authenticated, Vec<u8>), SaslServerError> {
         let last = ClientFinal::parse(message).ok_or(SaslServerError::Malformed)?;
         // librdkafka before 2.6.1 repeats its own nonce before the combined one. The proof still covers the server's.
-        if last.nonce != self.nonce && last.nonce.strip_prefix(self.client_nonce.as_str()) != Some(self.nonce.as_str())
-        {
+        let is_repeated = last.nonce.strip_prefix(self.client_nonce.as_str()) == Some(self.nonce.as_str());
+        if last.nonce != self.nonce && !is_repeated {
             return Err(SaslServerError::WrongNonce(self.user.as_str().into()));
         }
         let credential = find_credential(credentials, &self.user, self.mechanism)?;
