@@ -4,7 +4,7 @@
 //! One entry can change thousands of partitions, for example when a broker is fenced. Such changes are summarized at
 //! info level and listed individually at debug level.
 
-use sakia_metadata::event::{BrokerStateChanged, PartitionChanged};
+use sakia_metadata::event::PartitionChanged;
 use sakia_metadata::image::{BrokerState, PartitionImage};
 use sakia_metadata::impairment::Impairments;
 use sakia_metadata::{Event, Image};
@@ -66,7 +66,17 @@ pub(crate) fn log_changes(image: &Image, index: MetadataIndex, events: &[Event])
     let mut partitions = Vec::new();
     for event in events {
         match event {
-            Event::BrokerStateChanged(changed) => log_broker_state(image, index, changed),
+            Event::BrokerStateChanged(changed) => {
+                let was_shutting_down =
+                    image.brokers.get(&changed.broker).is_some_and(|broker| broker.state == BrokerState::ShuttingDown);
+                let message = match changed.state {
+                    BrokerState::Active => "unfenced broker",
+                    BrokerState::ShuttingDown => "broker began controlled shutdown",
+                    BrokerState::Fenced if was_shutting_down => "fenced broker after its controlled shutdown",
+                    BrokerState::Fenced => "fenced broker",
+                };
+                info!(broker = %changed.broker, broker_epoch = %changed.broker_epoch, %index, "{message}");
+            }
             Event::StoreClaimed(claimed) => info!(url = claimed.claim.url, "claimed {} for the cluster", claimed.store),
             Event::ImpairmentsChanged(changed) if changed.impairments == Impairments::NONE => {
                 info!(broker = %changed.broker, "broker is no longer impaired");
@@ -113,18 +123,6 @@ fn log_missing_logs(image: &Image, events: &[Event]) {
              it without the volume. If the data is gone for good, accept the loss with `sakia cluster elect --unclean`"
         );
     }
-}
-
-fn log_broker_state(image: &Image, index: MetadataIndex, changed: &BrokerStateChanged) {
-    let was_shutting_down =
-        image.brokers.get(&changed.broker).is_some_and(|broker| broker.state == BrokerState::ShuttingDown);
-    let message = match changed.state {
-        BrokerState::Active => "unfenced broker",
-        BrokerState::ShuttingDown => "broker began controlled shutdown",
-        BrokerState::Fenced if was_shutting_down => "fenced broker after its controlled shutdown",
-        BrokerState::Fenced => "fenced broker",
-    };
-    info!(broker = %changed.broker, broker_epoch = %changed.broker_epoch, %index, "{message}");
 }
 
 fn log_partition(

@@ -33,57 +33,34 @@ pub struct Proposal {
 /// A requested change to the cluster metadata.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
-    /// Makes a new Raft leader the active controller.
     ActivateController(ActivateController),
-    /// Starts a new incarnation because the metadata log was restored from an older copy.
     BeginIncarnation(BeginIncarnation),
     RegisterBroker(RegisterBroker),
-    /// Fences a broker that has stopped or whose session has expired.
     FenceBroker(FenceBroker),
-    /// Unfences a broker that has caught up with the metadata log.
     UnfenceBroker(UnfenceBroker),
-    /// Moves leaderships away from a broker that is shutting down.
     ControlledShutdown(ControlledShutdown),
-    /// Unregisters a broker. Its replicas stay assigned to its ID.
     RemoveBroker(RemoveBroker),
     CreateTopic(CreateTopic),
     DeleteTopic(DeleteTopic),
     CreatePartitions(CreatePartitions),
-    /// Changes ISRs at the request of their leader.
     AlterPartition(AlterPartition),
-    /// Runs leader elections at the request of an administrator.
     ElectLeaders(ElectLeaders),
-    /// Transfers partition leaderships at the request of the current leader.
     TransferLeadership(TransferLeadership),
-    /// Changes dynamic configuration.
     SetConfigs(SetConfigs),
-    /// Allocates a block of producer IDs to a broker.
     AllocateProducerIds(AllocateProducerIds),
-    /// Assigns a broker a partition of `__remote_wal_log_metadata`. Registration also does this.
     AssignMetadataPartition(AssignMetadataPartition),
-    /// Opens WAL epochs, which leaders need before they append with object acknowledgement.
     OpenWalEpoch(OpenWalEpoch),
-    /// Permits deletion of the oldest objects in a broker's sequenced WAL stream.
     SetStreamFloor(SetStreamFloor),
-    /// Switches partitions between replica and object acknowledgement.
     SwitchAckMode(SwitchAckMode),
-    /// Reassigns object-acknowledged partitions that have no live replica.
     ReassignOfflinePartitions(ReassignOfflinePartitions),
-    /// Records the ownership marker of an object store, unless the store has one.
     ClaimStore(ClaimStore),
-    /// Records the conditions that limit which partitions a broker can lead.
     SetImpairments(SetImpairments),
-    /// Moves leaderships away from impaired brokers.
     ReplaceImpairedLeaders(ReplaceImpairedLeaders),
-    /// Records that some of a broker's replicas are offline or have lost their logs.
     FailReplicas(FailReplicas),
     UpdateFeatures(UpdateFeatures),
-    /// Starts, replaces or cancels partition reassignments at the request of an administrator.
     ReassignPartitions(ReassignPartitions),
-    /// Creates and deletes ACLs.
     AlterAcls(AlterAcls),
     AlterScramCredentials(AlterScramCredentials),
-    /// Creates the first SCRAM users, unless the cluster has ever had one.
     CreateInitialScramUsers(CreateInitialScramUsers),
     AlterClientQuotas(AlterClientQuotas),
 }
@@ -148,13 +125,14 @@ pub struct UnfenceBroker {
     pub broker_epoch: BrokerEpoch,
 }
 
-/// Starts a controlled shutdown, which a later [`FenceBroker`] completes.
+/// Starts a controlled shutdown, which moves leaderships away from the broker. A later [`FenceBroker`] completes it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ControlledShutdown {
     pub broker: BrokerId,
     pub broker_epoch: BrokerEpoch,
 }
 
+/// Unregisters a broker. Its replicas stay assigned to its ID.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RemoveBroker {
     pub broker: BrokerId,
@@ -288,6 +266,7 @@ pub struct ClaimStore {
     pub url: String,
 }
 
+/// Records the conditions that limit which partitions a broker can lead.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SetImpairments {
     pub broker: BrokerId,
@@ -393,18 +372,9 @@ pub struct AckModeSwitch {
 /// Starts, replaces or cancels partition reassignments. Each partition is accepted or rejected independently.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReassignPartitions {
-    /// Whether a partition may get a different number of replicas.
-    pub replication_factor_change: ReplicationFactorChange,
+    /// Whether a partition may get a different number of replicas (KIP-860).
+    pub allow_replication_factor_change: bool,
     pub partitions: Vec<PartitionReassignment>,
-}
-
-/// Whether a reassignment may change the number of replicas (KIP-860).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ReplicationFactorChange {
-    /// Such a reassignment fails with `INVALID_REPLICATION_FACTOR`.
-    Rejected,
-    /// Any number of replicas is accepted.
-    Allowed,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -486,7 +456,6 @@ pub struct AlterScramCredentials {
 /// Creates the first SCRAM users. It has no effect if the cluster has ever had one, so a deleted user does not return.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CreateInitialScramUsers {
-    /// The credentials of the users.
     /// Applied in order.
     pub changes: Vec<ScramChange>,
 }
@@ -555,9 +524,8 @@ binary_struct!(AssignMetadataPartition { broker });
 binary_struct!(NewWalEpoch { key, leader_epoch, first_object, start, log_start, tiered_end_offset });
 binary_struct!(AckModeSwitch { key, leader_epoch, partition_epoch, to, log_start });
 binary_struct!(SwitchAckMode { broker, broker_epoch, switches });
-binary_enum!(ReplicationFactorChange { Rejected = 0, Allowed = 1 });
 binary_struct!(PartitionReassignment { key, replicas });
-binary_struct!(ReassignPartitions { replication_factor_change, partitions });
+binary_struct!(ReassignPartitions { allow_replication_factor_change, partitions });
 binary_struct!(OfflineReassignment { key, partition_epoch, replicas });
 binary_struct!(ReassignOfflinePartitions { partitions });
 binary_struct!(FailedReplica { key, partition_epoch, failure });

@@ -14,11 +14,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
+use openraft::async_runtime::WatchSender;
 use openraft::errors::{ClientWriteError, RaftError};
 use openraft::{Config, Raft, SnapshotPolicy};
 use sakia_io::sync::select::{Either, either};
 use sakia_io::{
-    Instant, Signal, Task, TaskPriority, fs, now, poll_disk_progress, sleep, spawn, timeout, wall_clock_ms,
+    Instant, Signal, Task, TaskPriority, fs, now, poll_disk_progress, random_bytes, sleep, spawn, timeout,
+    wall_clock_ms,
 };
 use sakia_metadata::event::Event;
 use sakia_metadata::image::{BrokerImage, Image};
@@ -37,7 +39,7 @@ use crate::quorum::voters::Voters;
 use crate::raft_types::{ProposalBytes, Quorum, raft_id};
 use crate::sessions::{Heartbeat, HeartbeatAction, HeartbeatOutcome, Sessions, decide_heartbeat, heartbeat_outcome};
 use crate::snapshot_transfer::SnapshotAssembler;
-use crate::state_machine::{ElectionStats, StateMachine};
+use crate::state_machine::{ElectionStats, StateMachine, metadata_index};
 use crate::store::LogStore;
 use crate::watch;
 
@@ -127,7 +129,15 @@ impl Controller {
         let controller = Self(Rc::new(node));
         controller.load_cluster_evidence().await.map_err(disk)?;
         controller.update_candidacy().await;
-        controller.start_tasks();
+        let tasks = vec![
+            spawn(TaskPriority::Foreground, controller.clone().run_activation_loop()),
+            spawn(TaskPriority::Foreground, controller.clone().run_session_expiry_loop()),
+            spawn(TaskPriority::Foreground, controller.clone().run_announcement_loop()),
+            spawn(TaskPriority::Background, controller.clone().run_membership_loop()),
+            spawn(TaskPriority::Background, controller.clone().run_candidacy_loop()),
+            spawn(TaskPriority::Foreground, controller.clone().run_disk_stall_loop()),
+        ];
+        controller.0.tasks.replace(tasks);
         Ok(controller)
     }
 
@@ -189,11 +199,9 @@ impl Controller {
     /// [`CommandError::StaleBrokerEpoch`] if another process has replaced the sender, or any other [`ProposeError`].
     pub async fn heartbeat(&self, heartbeat: Heartbeat) -> Result<HeartbeatOutcome, ProposeError> {
         self.active_epoch().ok_or_else(|| self.not_active())?;
-        let step = {
-            let mut sessions = self.0.sessions.borrow_mut();
-            decide_heartbeat(&mut sessions, &self.image(), &heartbeat, now().as_duration())?
-        };
-        match step {
+        let action =
+            decide_heartbeat(&mut self.0.sessions.borrow_mut(), &self.image(), &heartbeat, now().as_duration())?;
+        match action {
             HeartbeatAction::Respond(response) => Ok(response),
             HeartbeatAction::Propose(command) => {
                 self.propose(command).await?;
@@ -242,7 +250,7 @@ impl Controller {
 
     pub fn active_epoch(&self) -> Option<ControllerEpoch> {
         let image_epoch = self.image().controller_epoch;
-        (*self.0.active.borrow()).filter(|epoch| *epoch == image_epoch && self.has_quorum_lease())
+        (*self.0.active.borrow_watched()).filter(|epoch| *epoch == image_epoch && self.has_quorum_lease())
     }
 
     /// Returns statistics for partition leader elections since this process first became active.
@@ -294,20 +302,18 @@ impl Controller {
 
     /// Transfers Raft leadership if this node has it, stops Raft and waits for pending log writes.
     pub fn shutdown(&self) -> RaftFuture<'_, ()> {
-        Box::pin(self.stop())
-    }
-
-    async fn stop(&self) {
-        self.0.active.send_replace(None);
-        self.transfer_raft_leadership().await;
-        self.0.tasks.borrow_mut().clear();
-        // The only possible error is a failed join, which cannot happen on this runtime.
-        let _ = self.0.raft.shutdown().await;
-        let writer_task = self.0.writer_task.borrow_mut().take();
-        if let Some(writer_task) = writer_task {
-            // An openraft log reader can outlive its task and keep the writer open, so this wait has a timeout.
-            let _ = timeout(self.0.config.propose_timeout, writer_task).await;
-        }
+        Box::pin(async move {
+            self.0.active.send_replace(None);
+            self.transfer_raft_leadership().await;
+            self.0.tasks.borrow_mut().clear();
+            // The only possible error is a failed join, which cannot happen on this runtime.
+            let _ = self.0.raft.shutdown().await;
+            let writer_task = self.0.writer_task.borrow_mut().take();
+            if let Some(writer_task) = writer_task {
+                // An openraft log reader can outlive its task and keep the writer open, so this wait has a timeout.
+                let _ = timeout(self.0.config.propose_timeout, writer_task).await;
+            }
+        })
     }
 
     pub(crate) fn not_active(&self) -> ProposeError {
@@ -319,38 +325,22 @@ impl Controller {
         controller_epoch: ControllerEpoch,
         command: Command,
     ) -> RaftFuture<'_, Result<Committed, ProposeError>> {
-        Box::pin(self.write_and_wait(controller_epoch, command))
-    }
-
-    async fn write_and_wait(
-        &self,
-        controller_epoch: ControllerEpoch,
-        command: Command,
-    ) -> Result<Committed, ProposeError> {
-        let proposal = Proposal { controller_epoch, wall_clock_ms: wall_clock_ms(), command };
-        let bytes = ProposalBytes(proposal.encode());
-        let started = now();
-        let written = timeout(self.0.config.propose_timeout, self.0.raft.client_write(bytes)).await;
-        let response = written.map_err(|_| ProposeError::Unknown)?.map_err(|error| match error {
-            RaftError::APIError(ClientWriteError::ForwardToLeader(_)) => self.not_active(),
-            RaftError::APIError(_) => ProposeError::Unknown,
-            RaftError::Fatal(_) => ProposeError::Stopped,
-        })?;
-        let CommitStats { count, total_latency: latency } = self.0.commits.get();
-        self.0.commits.set(CommitStats { count: count + 1, total_latency: latency + (now() - started) });
-        let decision = response.data.result.expect("applied command should have a result")?;
-        let index = MetadataIndex::new(i64::try_from(response.log_id.index).expect("log indexes stay below 2^63"));
-        Ok(Committed { index, events: decision.events, rejected: decision.rejected })
-    }
-
-    fn start_tasks(&self) {
-        let activation = spawn(TaskPriority::Foreground, self.clone().run_activation_loop());
-        let fencing = spawn(TaskPriority::Foreground, self.clone().run_session_expiry_loop());
-        let announcements = spawn(TaskPriority::Foreground, self.clone().run_announcement_loop());
-        let membership = spawn(TaskPriority::Background, self.clone().run_membership_loop());
-        let candidacy = spawn(TaskPriority::Background, self.clone().run_candidacy_loop());
-        let disk = spawn(TaskPriority::Foreground, self.clone().run_disk_stall_loop());
-        self.0.tasks.borrow_mut().extend([activation, fencing, announcements, membership, candidacy, disk]);
+        Box::pin(async move {
+            let proposal = Proposal { controller_epoch, wall_clock_ms: wall_clock_ms(), command };
+            let bytes = ProposalBytes(proposal.encode());
+            let started = now();
+            let written = timeout(self.0.config.propose_timeout, self.0.raft.client_write(bytes)).await;
+            let response = written.map_err(|_| ProposeError::Unknown)?.map_err(|error| match error {
+                RaftError::APIError(ClientWriteError::ForwardToLeader(_)) => self.not_active(),
+                RaftError::APIError(_) => ProposeError::Unknown,
+                RaftError::Fatal(_) => ProposeError::Stopped,
+            })?;
+            let CommitStats { count, total_latency: latency } = self.0.commits.get();
+            self.0.commits.set(CommitStats { count: count + 1, total_latency: latency + (now() - started) });
+            let decision = response.data.result.expect("applied command should have a result")?;
+            let index = metadata_index(response.log_id.index);
+            Ok(Committed { index, events: decision.events, rejected: decision.rejected })
+        })
     }
 
     /// Gives up Raft leadership while the disk hangs. Raft's heartbeats need no disk, so the other voters would not
@@ -406,14 +396,14 @@ impl Controller {
     }
 
     async fn activate(&self) -> Result<(), ProposeError> {
-        let cluster_id = self.0.config.cluster_id.clone().unwrap_or_else(random_cluster_id);
-        let command = ActivateController { node: self.0.config.node_id, cluster_id, incarnation: random_uuid() };
+        let cluster_id = self.0.config.cluster_id.clone().unwrap_or_else(|| random_uuid().to_string());
+        let incarnation = Uuid::from_bytes(random_bytes());
+        let command = ActivateController { node: self.0.config.node_id, cluster_id, incarnation };
         let committed = self.write(self.image().controller_epoch, command.into()).await?;
         let Some(Event::ControllerActivated(event)) = committed.events.first() else {
             unreachable!("ActivateController always emits ControllerActivated");
         };
-        let sessions = Sessions::new(self.0.config.session_timeout, now().as_duration());
-        *self.0.sessions.borrow_mut() = sessions;
+        *self.0.sessions.borrow_mut() = Sessions::new(self.0.config.session_timeout, now().as_duration());
         self.0.activated_at.set(now());
         self.0.startup_commit_index.set(Some(0));
         self.0.machine.start_tracking_elections();
@@ -487,15 +477,12 @@ pub(crate) async fn create_dir_durably(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-fn random_uuid() -> Uuid {
-    Uuid::from_bytes(sakia_io::random_bytes())
-}
-
-/// Generates a cluster ID. As in Kafka, it never starts with a dash, which command-line tools would parse as an option.
-fn random_cluster_id() -> String {
+/// Returns a random non-zero ID. As in Kafka, its string form never starts with a dash, which command-line tools would
+/// parse as an option.
+pub(crate) fn random_uuid() -> Uuid {
     loop {
-        let id = random_uuid().to_string();
-        if !id.starts_with('-') {
+        let id = Uuid::from_bytes(random_bytes());
+        if !id.is_zero() && !id.to_string().starts_with('-') {
             return id;
         }
     }

@@ -55,7 +55,7 @@ impl<'a> Brokers<'a> {
     }
 
     fn handicap(&self, broker: BrokerId, wal_ack: WalAck, is_tiered: bool) -> Handicap {
-        self.image.impairments.get(&broker).map_or(Handicap::None, |found| found.handicap(wal_ack, is_tiered))
+        self.image.impairments_of(broker).handicap(wal_ack, is_tiered)
     }
 
     /// Returns the broker as an ISR member if it is active and can therefore be elected.
@@ -91,12 +91,8 @@ impl<'a> ElectionConfig<'a> {
             image.topic_config(topic, UNCLEAN_ELECTION).is_some_and(|text| text.trim().eq_ignore_ascii_case("true"));
         // Nothing depends on the records of the WAL metadata topic, so it never waits for a missing log (R24).
         let allows_unclean = allowed || topic.name == WAL_METADATA_TOPIC;
-        Self {
-            ranking: LeaderRanking::new(image, &topic.configs),
-            min_insync,
-            allows_unclean,
-            is_tiered: topic.is_tiered(),
-        }
+        let ranking = LeaderRanking::new(image, &topic.configs);
+        Self { ranking, min_insync, allows_unclean, is_tiered: topic.is_tiered() }
     }
 }
 
@@ -151,15 +147,6 @@ pub(crate) enum PartitionTrigger {
         index: MetadataIndex,
     },
     ConfigChanged,
-}
-
-/// The brokers that take precedence in an election.
-#[derive(Clone, Copy)]
-struct LeaderPreference {
-    /// The broker to prefer among the ISR members.
-    target: Option<BrokerId>,
-    /// The broker to prefer when the ISR and the ELR are empty.
-    last_known: Option<BrokerId>,
 }
 
 /// Returns the partition's state after `trigger`, or `None` if it does not change.
@@ -226,8 +213,10 @@ pub(crate) fn next_partition_state(
         PartitionTrigger::ConfigChanged => {}
     }
     after.elr = next_elr(before, &after.isr, unclean_broker, rules);
-    let last_known = last_known_leader(before, &after, unclean_broker);
-    elect(before, &mut after, LeaderPreference { target, last_known }, brokers, rules);
+    let was_last_eligible =
+        |broker: &BrokerId| before.is_eligible(*broker) && after.isr.is_empty() && after.elr.is_empty();
+    let last_known = unclean_broker.filter(was_last_eligible).or(before.leader).or(before.last_known_leader);
+    elect(before, &mut after, target, last_known, brokers, rules);
     after.last_known_leader = if after.leader.is_none() { last_known } else { None };
     update_restart_state(&mut after, lost_log, rules);
     let keeps_leader_epoch = after.leader == before.leader && before.unsealed_wal_epoch().is_some();
@@ -312,20 +301,21 @@ fn next_elr(
         return Vec::new();
     }
     let in_isr = |broker: &BrokerId| isr.iter().any(|member| member.broker == *broker);
-    let replicas = before.replicas.iter().copied();
-    replicas
-        .filter(|broker| before.is_eligible(*broker) && !in_isr(broker) && unclean_broker != Some(*broker))
-        .collect()
+    let stays_eligible =
+        |broker: &BrokerId| before.is_eligible(*broker) && !in_isr(broker) && unclean_broker != Some(*broker);
+    before.replicas.iter().copied().filter(stays_eligible).collect()
 }
 
+/// Chooses the leader of `after`, preferring `target` among the ISR members, and `last_known` if there is no eligible
+/// replica.
 fn elect(
     before: &PartitionImage,
     after: &mut PartitionImage,
-    preference: LeaderPreference,
+    target: Option<BrokerId>,
+    last_known: Option<BrokerId>,
     brokers: &Brokers<'_>,
     rules: ElectionConfig,
 ) {
-    let LeaderPreference { target, last_known } = preference;
     if before.unsealed_wal_epoch().is_some_and(|wal_epoch| brokers.is_owner_unfenced(wal_epoch)) {
         return;
     }
@@ -422,22 +412,11 @@ pub(crate) fn is_unclean(before: &PartitionImage, after: &PartitionImage) -> boo
     after.leader.is_some_and(|leader| after.leader != before.leader && !before.is_eligible(leader))
 }
 
-/// Returns the last eligible replica or the last leader, to be recorded if `after` has no leader.
-fn last_known_leader(
-    before: &PartitionImage,
-    after: &PartitionImage,
-    unclean_broker: Option<BrokerId>,
-) -> Option<BrokerId> {
-    let last_eligible =
-        unclean_broker.filter(|&broker| before.is_eligible(broker) && after.isr.is_empty() && after.elr.is_empty());
-    last_eligible.or(before.leader).or(before.last_known_leader)
-}
-
 fn check_invariants(partition: &PartitionImage) {
     assert!(partition.leader.is_none_or(|leader| partition.in_isr(leader)), "the leader must be in the ISR");
     assert!(!partition.elr.iter().any(|broker| partition.in_isr(*broker)), "the ISR and the ELR must be disjoint");
     let is_eligible = |broker: &BrokerId| partition.is_eligible(*broker);
     assert!(!partition.offline_replicas.iter().any(is_eligible), "an offline replica must not be eligible");
-    let replicas = &partition.replicas;
-    assert!(partition.isr.iter().all(|member| replicas.contains(&member.broker)), "every ISR member must be a replica");
+    let is_replica = |member: &IsrMember| partition.replicas.contains(&member.broker);
+    assert!(partition.isr.iter().all(is_replica), "every ISR member must be a replica");
 }

@@ -44,7 +44,7 @@ pub use command::{Command, Proposal};
 pub use controller::Controller;
 pub use error::CommandError;
 pub use node_types::{CommitStats, Committed, ControllerConfig, Leadership, OpenError, ProposeError, RaftFuture};
-pub use peers::{NoPeers, PeerDecodeError, PeerError, PeerMessage, PeerResponseFuture, Peers};
+pub use peers::{PeerDecodeError, PeerError, PeerMessage, PeerResponseFuture, Peers};
 pub use quorum::changes::VoterChangeError;
 pub use quorum::member::Endpoint;
 pub use quorum::voting::ControllerState;

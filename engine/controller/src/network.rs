@@ -61,7 +61,7 @@ impl RaftClient {
         message: PeerMessage,
         request: &Q,
     ) -> Result<A, Unreachable<Quorum>> {
-        self.voters.call((self.to, &self.member), message, request).await.map_err(Unreachable::from_string)
+        self.voters.call(self.to, &self.member, message, request).await.map_err(Unreachable::from_string)
     }
 }
 
@@ -110,10 +110,8 @@ impl RaftNetworkV2<Quorum> for RaftClient {
                     (Some(response), _) => return Ok(response),
                     (None, Some(next)) => position = next,
                     (None, None) => {
-                        return Err(Unreachable::from_string(
-                            "the peer received the last snapshot chunk but did not install the snapshot",
-                        )
-                        .into());
+                        let reason = "the peer received the last snapshot chunk but did not install the snapshot";
+                        return Err(Unreachable::from_string(reason).into());
                     }
                 }
             }

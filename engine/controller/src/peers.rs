@@ -50,12 +50,3 @@ pub trait Peers {
     /// Messages of different types must not block each other.
     fn send(&self, to: &Endpoint, message: PeerMessage, body: Bytes, limit: Duration) -> PeerResponseFuture;
 }
-
-/// The transport for a single-voter quorum, which fails every request.
-pub struct NoPeers;
-
-impl Peers for NoPeers {
-    fn send(&self, to: &Endpoint, _: PeerMessage, _: Bytes, _: Duration) -> PeerResponseFuture {
-        Box::pin(std::future::ready(Err(PeerError { reason: format!("no connection to {to} is configured") })))
-    }
-}

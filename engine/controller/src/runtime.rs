@@ -3,7 +3,7 @@
 //! Channels and locks come from `tokio::sync`, which needs no Tokio runtime, except for `watch`. Everything stays on
 //! one shard (openraft's `single-threaded` feature), so a simulated controller is reproducible from its seed.
 
-use std::fmt;
+use std::convert::Infallible;
 use std::future::Future;
 use std::ops::{Add, AddAssign, Sub, SubAssign};
 use std::pin::Pin;
@@ -78,18 +78,8 @@ impl Sub for ShardInstant {
 /// A task handle that detaches the task when it is dropped, as openraft expects.
 pub struct JoinHandle<T>(Option<Task<T>>);
 
-/// A join error. It is never produced, because a task panic aborts the process.
-#[derive(Debug)]
-pub struct JoinError;
-
-impl fmt::Display for JoinError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("failed to join task")
-    }
-}
-
 impl<T> Future for JoinHandle<T> {
-    type Output = Result<T, JoinError>;
+    type Output = Result<T, Infallible>;
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let task = self.0.as_mut().expect("the task is only taken on drop");
         Pin::new(task).poll(cx).map(Ok)
@@ -124,7 +114,8 @@ impl<F: Future> Future for Deadline<F> {
 pub struct ShardRandom;
 
 impl rand::TryRng for ShardRandom {
-    type Error = std::convert::Infallible;
+    type Error = Infallible;
+
     fn try_next_u32(&mut self) -> Result<u32, Self::Error> {
         Ok(u32::from_le_bytes(sakia_io::random_bytes()))
     }
@@ -138,7 +129,8 @@ impl rand::TryRng for ShardRandom {
 }
 
 impl rt::AsyncRuntime for ShardRuntime {
-    type JoinError = JoinError;
+    // A task panic aborts the process.
+    type JoinError = Infallible;
     type JoinHandle<T: 'static> = JoinHandle<T>;
     type Sleep = sakia_io::Sleep;
     type Instant = ShardInstant;
@@ -170,7 +162,7 @@ impl rt::AsyncRuntime for ShardRuntime {
         Deadline { future: Box::pin(future), sleep: Box::pin(sakia_io::sleep_until(deadline.to_instant())) }
     }
 
-    fn is_panic(_: &JoinError) -> bool {
+    fn is_panic(_: &Infallible) -> bool {
         false
     }
 
@@ -179,7 +171,7 @@ impl rt::AsyncRuntime for ShardRuntime {
     }
 
     type Mpsc = Mailboxes;
-    type Watch = Watches;
+    type Watch = watch::Watches;
     type Oneshot = Oneshots;
     type Mutex<T: 'static> = ShardMutex<T>;
 
@@ -198,42 +190,25 @@ impl rt::AsyncRuntime for ShardRuntime {
 /// The bounded MPSC channel implementation for openraft.
 pub struct Mailboxes;
 
-pub struct MailboxSender<T>(mpsc::Sender<T>);
-
 pub struct MailboxReceiver<T>(mpsc::Receiver<T>);
 
-/// An MPSC sender that does not keep the channel open.
-pub struct WeakMailboxSender<T>(mpsc::WeakSender<T>);
-
-impl<T> Clone for MailboxSender<T> {
-    fn clone(&self) -> Self {
-        Self(self.0.clone())
-    }
-}
-
-impl<T> Clone for WeakMailboxSender<T> {
-    fn clone(&self) -> Self {
-        Self(self.0.clone())
-    }
-}
-
 impl rt::Mpsc for Mailboxes {
-    type Sender<T> = MailboxSender<T>;
+    type Sender<T> = mpsc::Sender<T>;
     type Receiver<T> = MailboxReceiver<T>;
-    type WeakSender<T> = WeakMailboxSender<T>;
+    type WeakSender<T> = mpsc::WeakSender<T>;
 
-    fn channel<T>(buffer: usize) -> (MailboxSender<T>, MailboxReceiver<T>) {
+    fn channel<T>(buffer: usize) -> (mpsc::Sender<T>, MailboxReceiver<T>) {
         let (sender, receiver) = mpsc::channel(buffer);
-        (MailboxSender(sender), MailboxReceiver(receiver))
+        (sender, MailboxReceiver(receiver))
     }
 }
 
-impl<T> rt::MpscSender<Mailboxes, T> for MailboxSender<T> {
+impl<T> rt::MpscSender<Mailboxes, T> for mpsc::Sender<T> {
     async fn send(&self, message: T) -> Result<(), rt::SendError<T>> {
-        self.0.send(message).await.map_err(|error| rt::SendError(error.0))
+        mpsc::Sender::send(self, message).await.map_err(|error| rt::SendError(error.0))
     }
-    fn downgrade(&self) -> WeakMailboxSender<T> {
-        WeakMailboxSender(self.0.downgrade())
+    fn downgrade(&self) -> mpsc::WeakSender<T> {
+        mpsc::Sender::downgrade(self)
     }
 }
 
@@ -249,67 +224,9 @@ impl<T> rt::MpscReceiver<T> for MailboxReceiver<T> {
     }
 }
 
-impl<T> rt::MpscWeakSender<Mailboxes, T> for WeakMailboxSender<T> {
-    fn upgrade(&self) -> Option<MailboxSender<T>> {
-        self.0.upgrade().map(MailboxSender)
-    }
-}
-
-/// The watch channel implementation for openraft.
-pub struct Watches;
-
-pub struct WatchSender<T>(watch::Sender<T>);
-
-pub struct WatchReceiver<T>(watch::Receiver<T>);
-
-impl<T> Clone for WatchSender<T> {
-    fn clone(&self) -> Self {
-        Self(self.0.clone())
-    }
-}
-
-impl<T> Clone for WatchReceiver<T> {
-    fn clone(&self) -> Self {
-        Self(self.0.clone())
-    }
-}
-
-impl rt::Watch for Watches {
-    type Sender<T> = WatchSender<T>;
-    type Receiver<T> = WatchReceiver<T>;
-    type Ref<'a, T: 'a> = std::cell::Ref<'a, T>;
-
-    fn channel<T>(init: T) -> (WatchSender<T>, WatchReceiver<T>) {
-        let sender = watch::Sender::new(init);
-        let receiver = sender.subscribe();
-        (WatchSender(sender), WatchReceiver(receiver))
-    }
-}
-
-impl<T> rt::WatchSender<Watches, T> for WatchSender<T> {
-    fn send(&self, value: T) -> Result<(), rt::watch::SendError<T>> {
-        self.0.send(value).map_err(rt::watch::SendError)
-    }
-    fn send_if_modified<F: FnOnce(&mut T) -> bool>(&self, modify: F) -> bool {
-        self.0.send_if_modified(modify)
-    }
-    fn borrow_watched(&self) -> std::cell::Ref<'_, T> {
-        self.0.borrow()
-    }
-    fn subscribe(&self) -> WatchReceiver<T> {
-        WatchReceiver(self.0.subscribe())
-    }
-}
-
-impl<T> rt::WatchReceiver<Watches, T> for WatchReceiver<T> {
-    async fn changed(&mut self) -> Result<(), rt::RecvError> {
-        self.0.changed().await.map_err(|_| rt::RecvError(()))
-    }
-    fn borrow_watched(&self) -> std::cell::Ref<'_, T> {
-        self.0.borrow()
-    }
-    fn borrow_and_update(&mut self) -> std::cell::Ref<'_, T> {
-        self.0.borrow_and_update()
+impl<T> rt::MpscWeakSender<Mailboxes, T> for mpsc::WeakSender<T> {
+    fn upgrade(&self) -> Option<mpsc::Sender<T>> {
+        mpsc::WeakSender::upgrade(self)
     }
 }
 

@@ -71,10 +71,13 @@ impl Sessions {
         Self { timeout, activated_at: now, by_broker: BTreeMap::new() }
     }
 
+    fn get(&self, broker: BrokerId, broker_epoch: BrokerEpoch) -> Option<&Session> {
+        self.by_broker.get(&broker).filter(|session| session.broker_epoch == broker_epoch)
+    }
+
     /// Renews a session after a heartbeat or registration. The broker epoch must be in the image.
     pub fn touch(&mut self, broker: BrokerId, broker_epoch: BrokerEpoch, applied: MetadataIndex, now: Duration) {
-        let known = self.by_broker.get(&broker).filter(|session| session.broker_epoch == broker_epoch);
-        let stopping = known.and_then(|session| session.stopping);
+        let stopping = self.get(broker, broker_epoch).and_then(|session| session.stopping);
         self.by_broker.insert(broker, Session { broker_epoch, last: Some(now), applied, stopping });
     }
 
@@ -86,17 +89,13 @@ impl Sessions {
 
     /// Returns whether the process with this broker epoch has an unexpired session.
     pub fn is_alive(&self, broker: BrokerId, broker_epoch: BrokerEpoch, now: Duration) -> bool {
-        let last = match self.by_broker.get(&broker).filter(|session| session.broker_epoch == broker_epoch) {
-            Some(session) => session.last,
-            None => Some(self.activated_at),
-        };
+        let last = self.get(broker, broker_epoch).map_or(Some(self.activated_at), |session| session.last);
         last.is_some_and(|last| now.saturating_sub(last) < self.timeout)
     }
 
     /// Returns the last metadata index that the broker reported as applied, and the time of that report.
     pub fn applied(&self, broker: BrokerId, broker_epoch: BrokerEpoch) -> Option<(MetadataIndex, Duration)> {
-        let by_broker = self.by_broker.get(&broker).filter(|session| session.broker_epoch == broker_epoch);
-        by_broker.and_then(|session| Some((session.applied, session.last?)))
+        self.get(broker, broker_epoch).and_then(|session| Some((session.applied, session.last?)))
     }
 
     /// Returns a fencing command for each unfenced broker whose session has expired, ordered by ID.

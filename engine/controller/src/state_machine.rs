@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_core::Stream;
+use openraft::async_runtime::WatchSender;
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine, Snapshot};
 use openraft::{EntryPayload, OptionalSend};
 use sakia_config::internal_topics::WAL_METADATA_TOPIC;
@@ -22,6 +23,7 @@ use sakia_metadata::event::{Event, VotersChanged};
 use sakia_metadata::feature::FORMAT_FEATURE;
 use sakia_metadata::image::{FeatureRange, Image};
 use sakia_protocol::ids::MetadataIndex;
+use usize_cast::FromUsize;
 
 use crate::apply::{Decision, decide_proposal};
 use crate::change_log::log_changes;
@@ -59,10 +61,9 @@ impl ElectionStats {
     fn add(&mut self, image: &Image, events: &[Event], total_latency: Duration) {
         let count = events.iter().filter(|event| is_election(image, event)).count();
         let unclean = events.iter().filter(|event| log_if_unclean(image, event)).count();
-        let number = |count: usize| u32::try_from(count).expect("partition count should fit in u32");
-        self.count += u64::from(number(count));
-        self.unclean += u64::from(number(unclean));
-        self.total_latency += total_latency * number(count);
+        self.count += u64::from_usize(count);
+        self.unclean += u64::from_usize(unclean);
+        self.total_latency += total_latency * u32::try_from(count).expect("partition count should fit in u32");
     }
 }
 
@@ -130,7 +131,7 @@ impl StateMachine {
             }
             EntryPayload::Normal(proposal) => Some(machine.apply_proposal(index, &proposal)?),
         };
-        let mut events = result.iter().flatten().flat_map(|decision| decision.events.clone()).collect::<Vec<_>>();
+        let mut events = if let Some(Ok(decision)) = &result { decision.events.clone() } else { Vec::new() };
         events.extend(machine.update_voters(index));
         machine.recent.add(index, events);
         Arc::make_mut(&mut machine.image).advance(index);
@@ -222,7 +223,7 @@ fn log_if_unclean(image: &Image, event: &Event) -> bool {
     true
 }
 
-fn metadata_index(index: u64) -> MetadataIndex {
+pub(crate) fn metadata_index(index: u64) -> MetadataIndex {
     MetadataIndex::new(i64::try_from(index).expect("log indexes stay below 2^63"))
 }
 

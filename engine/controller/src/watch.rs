@@ -1,4 +1,4 @@
-//! A deterministic, single-threaded watch channel.
+//! A deterministic, single-threaded watch channel, for the controller and for openraft.
 //!
 //! Waiters are woken in the order in which they started to wait. Tokio's watch channel wakes them in a random order,
 //! which would make simulations irreproducible.
@@ -7,6 +7,8 @@ use std::cell::{Cell, Ref, RefCell};
 use std::future::poll_fn;
 use std::rc::Rc;
 use std::task::{Poll, Waker};
+
+use openraft::async_runtime::{self as rt, RecvError, WatchReceiver, WatchSender};
 
 struct Shared<T> {
     value: RefCell<T>,
@@ -18,18 +20,29 @@ struct Shared<T> {
 }
 
 /// The sending half. Clones update the same value.
-pub(crate) struct Sender<T>(Rc<Shared<T>>);
+pub struct Sender<T>(Rc<Shared<T>>);
 
 /// The receiving half, which tracks the last version that it has seen.
-pub(crate) struct Receiver<T> {
+pub struct Receiver<T> {
     shared: Rc<Shared<T>>,
     seen: u64,
     number: u64,
 }
 
-/// The error returned when all senders have been dropped.
-#[derive(Debug)]
-pub(crate) struct Closed;
+/// The watch channel implementation for openraft.
+pub struct Watches;
+
+impl rt::Watch for Watches {
+    type Sender<T> = Sender<T>;
+    type Receiver<T> = Receiver<T>;
+    type Ref<'a, T: 'a> = Ref<'a, T>;
+
+    fn channel<T>(init: T) -> (Sender<T>, Receiver<T>) {
+        let sender = Sender::new(init);
+        let receiver = sender.subscribe();
+        (sender, receiver)
+    }
+}
 
 impl<T> Shared<T> {
     fn changed(&self) {
@@ -57,32 +70,34 @@ impl<T> Sender<T> {
         }))
     }
 
-    /// Creates a receiver that treats the current value as seen.
-    pub(crate) fn subscribe(&self) -> Receiver<T> {
-        Receiver::of(&self.0, self.0.version.get())
-    }
-
-    pub(crate) fn borrow(&self) -> Ref<'_, T> {
-        self.0.value.borrow()
-    }
-
-    /// Sets the value, or returns it as an error if there are no receivers.
-    pub(crate) fn send(&self, value: T) -> Result<(), T> {
-        if self.0.receivers.get() == 0 {
-            return Err(value);
-        }
-        self.send_replace(value);
-        Ok(())
-    }
-
     /// Sets the value even if there are no receivers.
     pub(crate) fn send_replace(&self, value: T) {
         self.0.value.replace(value);
         self.0.changed();
     }
+}
+
+impl<T> WatchSender<Watches, T> for Sender<T> {
+    /// Creates a receiver that treats the current value as seen.
+    fn subscribe(&self) -> Receiver<T> {
+        Receiver::of(&self.0, self.0.version.get())
+    }
+
+    fn borrow_watched(&self) -> Ref<'_, T> {
+        self.0.value.borrow()
+    }
+
+    /// Sets the value, or returns it as an error if there are no receivers.
+    fn send(&self, value: T) -> Result<(), rt::watch::SendError<T>> {
+        if self.0.receivers.get() == 0 {
+            return Err(rt::watch::SendError(value));
+        }
+        self.send_replace(value);
+        Ok(())
+    }
 
     /// Modifies the value in place, and wakes the receivers if `modify` returns `true`.
-    pub(crate) fn send_if_modified(&self, modify: impl FnOnce(&mut T) -> bool) -> bool {
+    fn send_if_modified<F: FnOnce(&mut T) -> bool>(&self, modify: F) -> bool {
         let modified = modify(&mut self.0.value.borrow_mut());
         if modified {
             self.0.changed();
@@ -99,17 +114,29 @@ impl<T> Receiver<T> {
         Self { shared: shared.clone(), seen, number }
     }
 
-    pub(crate) fn borrow(&self) -> Ref<'_, T> {
+    /// Waits until the value satisfies `predicate`.
+    pub(crate) async fn wait_for(&mut self, predicate: impl Fn(&T) -> bool) -> Result<(), RecvError> {
+        loop {
+            if predicate(&self.borrow_and_update()) {
+                return Ok(());
+            }
+            self.changed().await?;
+        }
+    }
+}
+
+impl<T> WatchReceiver<Watches, T> for Receiver<T> {
+    fn borrow_watched(&self) -> Ref<'_, T> {
         self.shared.value.borrow()
     }
 
-    pub(crate) fn borrow_and_update(&mut self) -> Ref<'_, T> {
+    fn borrow_and_update(&mut self) -> Ref<'_, T> {
         self.seen = self.shared.version.get();
         self.shared.value.borrow()
     }
 
-    /// Waits for an unseen value and marks it as seen.
-    pub(crate) async fn changed(&mut self) -> Result<(), Closed> {
+    /// Waits for an unseen value and marks it as seen. Fails if all senders have been dropped.
+    async fn changed(&mut self) -> Result<(), RecvError> {
         poll_fn(|cx| {
             let version = self.shared.version.get();
             if version != self.seen {
@@ -117,7 +144,7 @@ impl<T> Receiver<T> {
                 return Poll::Ready(Ok(()));
             }
             if self.shared.senders.get() == 0 {
-                return Poll::Ready(Err(Closed));
+                return Poll::Ready(Err(RecvError(())));
             }
             let mut waiting = self.shared.waiting.borrow_mut();
             match waiting.iter_mut().find(|(number, _)| *number == self.number) {
@@ -127,16 +154,6 @@ impl<T> Receiver<T> {
             Poll::Pending
         })
         .await
-    }
-
-    /// Waits until the value satisfies `predicate`.
-    pub(crate) async fn wait_for(&mut self, predicate: impl Fn(&T) -> bool) -> Result<(), Closed> {
-        loop {
-            if predicate(&self.borrow_and_update()) {
-                return Ok(());
-            }
-            self.changed().await?;
-        }
     }
 }
 
@@ -213,9 +230,9 @@ mod tests {
         let machine = world.machine("one");
         let done = world.block_on(&machine, Duration::from_secs(1), async {
             let sender = Sender::new(0);
-            assert_eq!(sender.send(1), Err(1), "there are no receivers");
+            assert_eq!(sender.send(1).map_err(|error| error.0), Err(1), "there are no receivers");
             let mut receiver = sender.subscribe();
-            assert_eq!(sender.send(2), Ok(()));
+            assert!(sender.send(2).is_ok());
             receiver.changed().await.expect("a new value");
             assert!(!sender.send_if_modified(|_| false));
             let waiting = spawn(TaskPriority::Foreground, async move { receiver.changed().await.is_err() });

@@ -110,7 +110,6 @@ pub struct AppendNumber(pub u64);
 pub struct Append<R> {
     /// The number with which the runtime reports the result.
     pub number: AppendNumber,
-    /// How the records are written.
     pub kind: AppendKind,
     /// The records. A marker has none, and every other append has at least one.
     pub records: Vec<R>,
@@ -180,4 +179,9 @@ impl<M: StateMachine> Effects<M> {
 /// Converts milliseconds, treating a negative number as zero.
 pub(crate) fn millis(value: impl Into<i64>) -> Duration {
     Duration::from_millis(u64::try_from(value.into()).unwrap_or(0))
+}
+
+/// Converts to milliseconds, saturating at the largest value of a Kafka field.
+pub(crate) fn to_millis(duration: Duration) -> i32 {
+    i32::try_from(duration.as_millis()).unwrap_or(i32::MAX)
 }

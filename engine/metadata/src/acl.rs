@@ -45,121 +45,75 @@ impl AclBinding {
     }
 }
 
-/// The type of a resource. The discriminant is its code in the Kafka protocol.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub enum ResourceType {
-    Topic = 2,
-    Group = 3,
-    Cluster = 4,
-    TransactionalId = 5,
-    DelegationToken = 6,
-    User = 7,
+/// Declares an enum whose discriminants are its codes in the Kafka protocol and in the metadata log.
+macro_rules! coded_enum {
+    ($(#[$doc:meta])* pub enum $name:ident { $($(#[$variant_doc:meta])* $variant:ident = $code:literal,)* }) => {
+        $(#[$doc])*
+        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+        pub enum $name {
+            $($(#[$variant_doc])* $variant = $code,)*
+        }
+
+        impl $name {
+            pub const ALL: [Self; [$($code),*].len()] = [$(Self::$variant),*];
+
+            pub fn from_code(code: i8) -> Option<Self> {
+                Self::ALL.into_iter().find(|value| *value as i8 == code)
+            }
+        }
+
+        binary_enum!($name { $($variant = $code),* });
+    };
 }
 
-impl ResourceType {
-    pub const ALL: [Self; 6] =
-        [Self::Topic, Self::Group, Self::Cluster, Self::TransactionalId, Self::DelegationToken, Self::User];
-
-    /// Looks up a value by its code in the Kafka protocol.
-    pub fn from_code(code: i8) -> Option<Self> {
-        Self::ALL.into_iter().find(|value| *value as i8 == code)
+coded_enum! {
+    /// The type of a resource.
+    pub enum ResourceType {
+        Topic = 2,
+        Group = 3,
+        Cluster = 4,
+        TransactionalId = 5,
+        DelegationToken = 6,
+        User = 7,
     }
 }
 
-/// How an ACL matches resource names. The discriminant is its code in the Kafka protocol.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub enum PatternType {
-    /// The names are equal, or the name in the ACL is [`WILDCARD`].
-    Literal = 3,
-    /// The resource's name starts with the name in the ACL.
-    Prefixed = 4,
-}
-
-impl PatternType {
-    pub const ALL: [Self; 2] = [Self::Literal, Self::Prefixed];
-
-    /// Looks up a value by its code in the Kafka protocol.
-    pub fn from_code(code: i8) -> Option<Self> {
-        Self::ALL.into_iter().find(|value| *value as i8 == code)
+coded_enum! {
+    /// How an ACL matches resource names.
+    pub enum PatternType {
+        /// The names are equal, or the name in the ACL is [`WILDCARD`].
+        Literal = 3,
+        /// The resource's name starts with the name in the ACL.
+        Prefixed = 4,
     }
 }
 
-/// An operation on a resource. The discriminant is its code in the Kafka protocol.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub enum AclOperation {
-    All = 2,
-    Read = 3,
-    Write = 4,
-    Create = 5,
-    Delete = 6,
-    Alter = 7,
-    Describe = 8,
-    ClusterAction = 9,
-    DescribeConfigs = 10,
-    AlterConfigs = 11,
-    IdempotentWrite = 12,
-    CreateTokens = 13,
-    DescribeTokens = 14,
-    TwoPhaseCommit = 15,
-}
-
-impl AclOperation {
-    pub const ALL: [Self; 14] = [
-        Self::All,
-        Self::Read,
-        Self::Write,
-        Self::Create,
-        Self::Delete,
-        Self::Alter,
-        Self::Describe,
-        Self::ClusterAction,
-        Self::DescribeConfigs,
-        Self::AlterConfigs,
-        Self::IdempotentWrite,
-        Self::CreateTokens,
-        Self::DescribeTokens,
-        Self::TwoPhaseCommit,
-    ];
-
-    /// Looks up a value by its code in the Kafka protocol.
-    pub fn from_code(code: i8) -> Option<Self> {
-        Self::ALL.into_iter().find(|value| *value as i8 == code)
+coded_enum! {
+    /// An operation on a resource.
+    pub enum AclOperation {
+        All = 2,
+        Read = 3,
+        Write = 4,
+        Create = 5,
+        Delete = 6,
+        Alter = 7,
+        Describe = 8,
+        ClusterAction = 9,
+        DescribeConfigs = 10,
+        AlterConfigs = 11,
+        IdempotentWrite = 12,
+        CreateTokens = 13,
+        DescribeTokens = 14,
+        TwoPhaseCommit = 15,
     }
 }
 
-/// The effect of an ACL. The discriminant is its code in the Kafka protocol.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub enum Permission {
-    Deny = 2,
-    Allow = 3,
-}
-
-impl Permission {
-    pub const ALL: [Self; 2] = [Self::Deny, Self::Allow];
-
-    /// Looks up a value by its code in the Kafka protocol.
-    pub fn from_code(code: i8) -> Option<Self> {
-        Self::ALL.into_iter().find(|value| *value as i8 == code)
+coded_enum! {
+    /// The effect of an ACL.
+    pub enum Permission {
+        Deny = 2,
+        Allow = 3,
     }
 }
 
 binary_struct!(AclBinding { resource_type, resource_name, pattern_type, principal, host, operation, permission });
-binary_enum!(ResourceType { Topic = 2, Group = 3, Cluster = 4, TransactionalId = 5, DelegationToken = 6, User = 7 });
-binary_enum!(PatternType { Literal = 3, Prefixed = 4 });
-binary_enum!(Permission { Deny = 2, Allow = 3 });
-binary_enum!(AclOperation {
-    All = 2,
-    Read = 3,
-    Write = 4,
-    Create = 5,
-    Delete = 6,
-    Alter = 7,
-    Describe = 8,
-    ClusterAction = 9,
-    DescribeConfigs = 10,
-    AlterConfigs = 11,
-    IdempotentWrite = 12,
-    CreateTokens = 13,
-    DescribeTokens = 14,
-    TwoPhaseCommit = 15,
-});

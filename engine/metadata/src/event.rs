@@ -24,35 +24,25 @@ use crate::store_claim::{StoreClaim, StoreId};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
     ControllerActivated(ControllerActivated),
-    /// A broker registered. A new registration starts out fenced.
     BrokerRegistered(BrokerRegistered),
-    /// A broker was fenced or unfenced, or began a controlled shutdown.
     BrokerStateChanged(BrokerStateChanged),
     BrokerRemoved(BrokerRemoved),
     TopicCreated(TopicCreated),
     TopicDeleted(TopicDeleted),
     PartitionsAdded(PartitionsAdded),
-    /// A partition's leader, ISR or other state changed.
     PartitionChanged(PartitionChanged),
-    /// The controller asks a leader to transfer its leadership. This event does not change the image.
+    /// This event does not change the image.
     LeaderTransferRequested(LeaderTransferRequested),
     ConfigsSet(ConfigsSet),
-    /// A broker was assigned its partition of `__remote_wal_log_metadata`.
     MetadataPartitionAssigned(MetadataPartitionAssigned),
-    /// A block of producer IDs was allocated to a broker.
     ProducerIdsAllocated(ProducerIdsAllocated),
-    /// The deletion floor of a sequenced WAL stream was raised.
     StreamFloorSet(StreamFloorSet),
     StoreClaimed(StoreClaimed),
     ImpairmentsChanged(ImpairmentsChanged),
     FeatureLevelSet(FeatureLevelSet),
-    /// The voters of the controller quorum or their endpoints changed.
     VotersChanged(VotersChanged),
-    /// ACLs were created or deleted.
     AclsChanged(AclsChanged),
-    /// SCRAM credentials were set or deleted.
     ScramCredentialsChanged(ScramCredentialsChanged),
-    /// Client quotas were set or removed.
     ClientQuotasChanged(ClientQuotasChanged),
 }
 
@@ -68,7 +58,7 @@ pub struct ControllerActivated {
     pub incarnation: Uuid,
 }
 
-/// A broker registered. Its epoch is the index of this entry, unless the same process registered again.
+/// A broker registered. A new registration starts out fenced, and its epoch is the index of this entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BrokerRegistered {
     pub broker: BrokerId,
@@ -110,6 +100,7 @@ pub struct PartitionsAdded {
     pub partitions: Vec<PartitionImage>,
 }
 
+/// A partition's leader, ISR or other state changed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PartitionChanged {
     pub key: TopicIdPartition,

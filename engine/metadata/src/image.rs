@@ -17,13 +17,13 @@ use sakia_protocol::ids::{
 };
 
 use crate::acl::Acls;
-use crate::client_quota::{ClientQuotas, QuotaChange};
+use crate::client_quota::ClientQuotas;
 use crate::cordon::{CORDONED_FEATURE, CORDONED_LOG_DIRS, covers_all_log_dirs};
-use crate::event::{ConfigsSet, Event};
+use crate::event::Event;
 use crate::impairment::{Handicap, Impairments};
 use crate::read_replica::is_read_replica;
 use crate::restore::RestorePoint;
-use crate::scram::{ScramChange, ScramCredentials};
+use crate::scram::ScramCredentials;
 use crate::store_claim::{StoreClaim, StoreId};
 
 const FORMAT: Format = Format { name: "metadata image", magic: b"SKIM", version: 1 };
@@ -106,7 +106,6 @@ pub struct BrokerImage {
     pub listeners: Vec<Listener>,
     /// The feature levels that the broker supports, such as `sakia.version`.
     pub features: BTreeMap<String, FeatureRange>,
-    /// Whether the broker is fenced, active or shutting down.
     pub state: BrokerState,
 }
 
@@ -132,24 +131,19 @@ pub struct Listener {
     pub protocol: SecurityProtocol,
 }
 
+/// The security protocol of a listener. The discriminant is Kafka's ID for it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SecurityProtocol {
-    /// `PLAINTEXT`, with ID 0.
-    Plaintext,
-    /// `SSL`, with ID 1.
-    Tls,
-    /// `SASL_PLAINTEXT`, with ID 2.
-    SaslPlaintext,
-    /// `SASL_SSL`, with ID 3.
-    SaslTls,
+    Plaintext = 0,
+    Tls = 1,
+    SaslPlaintext = 2,
+    SaslTls = 3,
 }
 
 /// The inclusive range of supported levels of a feature.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FeatureRange {
-    /// The lowest supported level.
     pub min: i16,
-    /// The highest supported level.
     pub max: i16,
 }
 
@@ -428,7 +422,10 @@ impl Image {
                 self.impairments.remove(&event.broker);
                 self.prune_stream_floors(event.broker);
             }
-            Event::TopicCreated(event) => self.insert_topic(Arc::clone(&event.topic)),
+            Event::TopicCreated(event) => {
+                self.topics.ids_by_name.insert(event.topic.name.clone(), event.topic.id);
+                self.topics.by_id.insert(event.topic.id, Arc::clone(&event.topic));
+            }
             Event::TopicDeleted(event) => {
                 self.topics.by_id.remove(&event.topic_id);
                 self.topics.ids_by_name.remove(&event.name);
@@ -444,7 +441,16 @@ impl Image {
                 slot.expect("changed partition should exist").clone_from(&event.partition);
             }
             Event::LeaderTransferRequested(_) => {}
-            Event::ConfigsSet(event) => self.set_configs(event),
+            Event::ConfigsSet(event) => {
+                let entries = match &event.resource {
+                    ConfigResource::Topic(id) => &mut self.topic_mut(id).configs,
+                    other => self.configs.entry(other.clone()).or_default(),
+                };
+                event.apply_to(entries);
+                if entries.is_empty() {
+                    self.configs.remove(&event.resource);
+                }
+            }
             Event::MetadataPartitionAssigned(event) => {
                 self.metadata_partitions.retain(|_, partition| *partition != event.partition);
                 self.metadata_partitions.insert(event.broker, event.partition);
@@ -467,8 +473,19 @@ impl Image {
             }
             Event::VotersChanged(event) => self.voters.clone_from(&event.voters),
             Event::AclsChanged(event) => event.apply_to(Arc::make_mut(&mut self.acls)),
-            Event::ScramCredentialsChanged(event) => self.change_scram_credentials(&event.changes),
-            Event::ClientQuotasChanged(event) => self.change_client_quotas(&event.changes),
+            Event::ScramCredentialsChanged(event) => {
+                self.has_had_scram_users = true;
+                let credentials = Arc::make_mut(&mut self.scram_credentials);
+                for change in &event.changes {
+                    change.apply_to(credentials);
+                }
+            }
+            Event::ClientQuotasChanged(event) => {
+                let quotas = Arc::make_mut(&mut self.client_quotas);
+                for change in &event.changes {
+                    change.apply_to(quotas);
+                }
+            }
         }
     }
 
@@ -488,10 +505,7 @@ impl Image {
         let mut retained = std::mem::take(&mut self.stream_floors);
         retained.retain(|stream, _| {
             let is_last = |partition: &PartitionImage| {
-                partition
-                    .wal_epochs
-                    .last()
-                    .is_some_and(|wal_epoch| (wal_epoch.broker, wal_epoch.broker_epoch) == *stream)
+                partition.wal_epochs.last().is_some_and(|last| (last.broker, last.broker_epoch) == *stream)
             };
             (stream.0 != broker && self.brokers.contains_key(&stream.0))
                 || Some(stream.1) == current_epoch
@@ -500,39 +514,8 @@ impl Image {
         self.stream_floors = retained;
     }
 
-    fn insert_topic(&mut self, topic: Arc<TopicImage>) {
-        self.topics.ids_by_name.insert(topic.name.clone(), topic.id);
-        self.topics.by_id.insert(topic.id, topic);
-    }
-
     fn topic_mut(&mut self, id: &TopicId) -> &mut TopicImage {
         Arc::make_mut(self.topics.by_id.get_mut(id).expect("event should refer to an existing topic"))
-    }
-
-    fn set_configs(&mut self, event: &ConfigsSet) {
-        let entries = match &event.resource {
-            ConfigResource::Topic(id) => &mut self.topic_mut(id).configs,
-            other => self.configs.entry(other.clone()).or_default(),
-        };
-        event.apply_to(entries);
-        if entries.is_empty() {
-            self.configs.remove(&event.resource);
-        }
-    }
-
-    fn change_scram_credentials(&mut self, changes: &[ScramChange]) {
-        self.has_had_scram_users = true;
-        let credentials = Arc::make_mut(&mut self.scram_credentials);
-        for change in changes {
-            change.apply_to(credentials);
-        }
-    }
-
-    fn change_client_quotas(&mut self, changes: &[QuotaChange]) {
-        let quotas = Arc::make_mut(&mut self.client_quotas);
-        for change in changes {
-            change.apply_to(quotas);
-        }
     }
 
     pub fn encode(&self) -> Vec<u8> {
@@ -688,23 +671,12 @@ impl SecurityProtocol {
 
     /// Returns Kafka's ID for the protocol.
     pub const fn to_wire(self) -> i16 {
-        match self {
-            Self::Plaintext => 0,
-            Self::Tls => 1,
-            Self::SaslPlaintext => 2,
-            Self::SaslTls => 3,
-        }
+        self as i16
     }
 
     /// Returns the protocol with the given Kafka ID.
-    pub const fn from_wire(number: i16) -> Option<Self> {
-        match number {
-            0 => Some(Self::Plaintext),
-            1 => Some(Self::Tls),
-            2 => Some(Self::SaslPlaintext),
-            3 => Some(Self::SaslTls),
-            _ => None,
-        }
+    pub fn from_wire(number: i16) -> Option<Self> {
+        Self::ALL.into_iter().find(|protocol| protocol.to_wire() == number)
     }
 }
 

@@ -47,7 +47,8 @@ impl PartitionImage {
             return self.can_revert_reassignment();
         }
         let shrinks = reassignment.adding.len() < reassignment.removing.len();
-        target.iter().any(in_isr) && if shrinks { target } else { &reassignment.adding }.iter().all(in_isr)
+        let required = if shrinks { target } else { &reassignment.adding };
+        target.iter().any(in_isr) && required.iter().all(in_isr)
     }
 
     /// Returns whether the original replicas suffice: one of them is in sync, or the partition relies on no other.

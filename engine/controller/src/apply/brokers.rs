@@ -31,9 +31,9 @@ pub(super) fn register(
         });
     }
     let existing = image.brokers.get(&command.broker);
-    let is_same = |existing: &&BrokerImage| existing.incarnation == command.incarnation;
-    if let Some(existing) =
-        existing.filter(is_same).filter(|existing| !is_epoch_retired(image, command.broker, existing))
+    if let Some(existing) = existing
+        && existing.incarnation == command.incarnation
+        && !is_epoch_retired(image, command.broker, existing)
     {
         return Ok(vec![registered_event(command, existing.epoch, existing.state)]);
     }
@@ -69,11 +69,14 @@ pub(super) fn register(
 }
 
 pub(super) fn fence(image: &Image, command: &FenceBroker) -> Result<Vec<Event>, CommandError> {
-    let broker = require_broker(image, command.broker, command.broker_epoch)?;
-    match broker.state {
-        BrokerState::Fenced => Ok(Vec::new()),
-        _ => Ok(deactivate_broker(image, command.broker, command.broker_epoch, BrokerState::Fenced)),
+    let FenceBroker { broker, broker_epoch } = *command;
+    if require_broker(image, broker, broker_epoch)?.is_fenced() {
+        return Ok(Vec::new());
     }
+    let brokers = Brokers::with(image, broker, broker_epoch, BrokerState::Fenced);
+    let mut events = vec![state_changed_event(broker, broker_epoch, BrokerState::Fenced)];
+    events.extend(remove_from_isrs(image, &brokers, broker));
+    Ok(events)
 }
 
 pub(super) fn unfence(image: &Image, command: &UnfenceBroker) -> Result<Vec<Event>, CommandError> {
@@ -93,12 +96,21 @@ pub(super) fn unfence(image: &Image, command: &UnfenceBroker) -> Result<Vec<Even
     Ok(events)
 }
 
+/// Moves leaderships away from a broker that begins a controlled shutdown.
+///
+/// The broker stays in the ISRs until it is fenced. The new leader may already be dead, in which case the stopping
+/// broker is the last replica with all acknowledged records.
 pub(super) fn shut_down(image: &Image, command: &ControlledShutdown) -> Result<Vec<Event>, CommandError> {
-    let broker = require_broker(image, command.broker, command.broker_epoch)?;
-    match broker.state {
-        BrokerState::Active => Ok(stop_leading(image, command.broker, command.broker_epoch)),
-        BrokerState::Fenced | BrokerState::ShuttingDown => Ok(Vec::new()),
+    let ControlledShutdown { broker, broker_epoch } = *command;
+    if !require_broker(image, broker, broker_epoch)?.is_active() {
+        return Ok(Vec::new());
     }
+    let brokers = Brokers::with(image, broker, broker_epoch, BrokerState::ShuttingDown);
+    let mut events = vec![state_changed_event(broker, broker_epoch, BrokerState::ShuttingDown)];
+    events.extend(update_partitions(image, &brokers, |partition| {
+        (partition.leader == Some(broker)).then_some(PartitionTrigger::BrokersChanged { without: None })
+    }));
+    Ok(events)
 }
 
 pub(super) fn remove(image: &Image, command: &RemoveBroker) -> Result<Vec<Event>, CommandError> {
@@ -159,26 +171,6 @@ impl<'a> Restart<'a> {
 /// collects it. The broker must register again to get a new broker epoch and a new stream.
 fn is_epoch_retired(image: &Image, broker: BrokerId, existing: &BrokerImage) -> bool {
     existing.is_fenced() && image.stream_floors.contains_key(&(broker, existing.epoch))
-}
-
-fn deactivate_broker(image: &Image, broker: BrokerId, epoch: BrokerEpoch, to: BrokerState) -> Vec<Event> {
-    let brokers = Brokers::with(image, broker, epoch, to);
-    let mut events = vec![state_changed_event(broker, epoch, to)];
-    events.extend(remove_from_isrs(image, &brokers, broker));
-    events
-}
-
-/// Moves leaderships away from a broker that begins a controlled shutdown.
-///
-/// The broker stays in the ISRs until it is fenced. The new leader may already be dead, in which case the stopping
-/// broker is the last replica with all acknowledged records.
-fn stop_leading(image: &Image, broker: BrokerId, epoch: BrokerEpoch) -> Vec<Event> {
-    let brokers = Brokers::with(image, broker, epoch, BrokerState::ShuttingDown);
-    let mut events = vec![state_changed_event(broker, epoch, BrokerState::ShuttingDown)];
-    events.extend(update_partitions(image, &brokers, |partition| {
-        (partition.leader == Some(broker)).then_some(PartitionTrigger::BrokersChanged { without: None })
-    }));
-    events
 }
 
 fn remove_from_isrs(image: &Image, brokers: &Brokers<'_>, broker: BrokerId) -> Vec<Event> {

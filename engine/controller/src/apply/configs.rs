@@ -20,13 +20,12 @@ use crate::limits::GROUP_CONFIG_BYTES_MAX;
 
 pub(super) fn set(image: &Image, command: &SetConfigs) -> Result<Vec<Event>, CommandError> {
     let SetConfigs { ref resource, ref changes } = *command;
-    check(image, resource, changes)?;
     let empty = Configs::new();
     let current = match resource {
-        ConfigResource::Topic(id) => image.topic(id).map(|topic| &topic.configs),
-        other => image.configs.get(other),
+        ConfigResource::Topic(id) => &image.topic(id).ok_or(CommandError::UnknownTopicId { topic_id: *id })?.configs,
+        other => image.configs.get(other).unwrap_or(&empty),
     };
-    let current = current.unwrap_or(&empty);
+    check_changes(resource, changes)?;
     let next = apply_changes(current, changes);
     check_configs(&next)?;
     if let ConfigResource::Group(group_id) = resource {
@@ -45,18 +44,13 @@ pub(super) fn set(image: &Image, command: &SetConfigs) -> Result<Vec<Event>, Com
     Ok(events)
 }
 
-fn check(image: &Image, resource: &ConfigResource, changes: &[ConfigChange]) -> Result<(), CommandError> {
-    match resource {
-        ConfigResource::Topic(id) if image.topic(id).is_none() => {
-            return Err(CommandError::UnknownTopicId { topic_id: *id });
-        }
-        // The ELR is only correct if the controller and the leader use the same value.
-        ConfigResource::Broker(_) if changes.iter().any(|change| change.name == MIN_INSYNC_REPLICAS) => {
-            return Err(CommandError::InvalidConfig {
-                reason: "min.insync.replicas cannot be set for an individual broker",
-            });
-        }
-        _ => {}
+fn check_changes(resource: &ConfigResource, changes: &[ConfigChange]) -> Result<(), CommandError> {
+    // The ELR is only correct if the controller and the leader use the same value.
+    if matches!(resource, ConfigResource::Broker(_)) && changes.iter().any(|change| change.name == MIN_INSYNC_REPLICAS)
+    {
+        return Err(CommandError::InvalidConfig {
+            reason: "min.insync.replicas cannot be set for an individual broker",
+        });
     }
     let mut names = BTreeSet::new();
     for change in changes {
@@ -96,29 +90,25 @@ pub(crate) fn apply_changes(current: &Configs, changes: &[ConfigChange]) -> Conf
 }
 
 fn resolve(current: &Configs, change: &ConfigChange) -> Option<String> {
-    let list = || {
-        let text = current.get(&change.name).map_or("", String::as_str);
-        text.split(',').map(str::trim).filter(|item| !item.is_empty())
-    };
-    let operands = || change.value.split(',').map(str::trim).filter(|item| !item.is_empty());
+    let mut items = split_list(current.get(&change.name).map_or("", String::as_str));
+    let operands = split_list(&change.value);
     match change.operation {
-        ConfigOperation::Set => Some(change.value.clone()),
-        ConfigOperation::Delete => None,
+        ConfigOperation::Set => return Some(change.value.clone()),
+        ConfigOperation::Delete => return None,
         ConfigOperation::Append => {
-            let mut items: Vec<&str> = list().collect();
-            for item in operands() {
+            for item in operands {
                 if !items.contains(&item) {
                     items.push(item);
                 }
             }
-            Some(items.join(","))
         }
-        ConfigOperation::Subtract => {
-            let dropped: Vec<&str> = operands().collect();
-            let items: Vec<&str> = list().filter(|item| !dropped.contains(item)).collect();
-            Some(items.join(","))
-        }
+        ConfigOperation::Subtract => items.retain(|item| !operands.contains(item)),
     }
+    Some(items.join(","))
+}
+
+fn split_list(text: &str) -> Vec<&str> {
+    text.split(',').map(str::trim).filter(|item| !item.is_empty()).collect()
 }
 
 /// Applies the new election config to the partitions that have an ELR or can now have an unclean election.

@@ -106,10 +106,11 @@ fn evaluate(image: &Image, index: MetadataIndex, command: &Command) -> Result<De
 
 fn activate(image: &Image, command: &ActivateController) -> Vec<Event> {
     let first = image.cluster_id.is_empty();
+    let next_epoch = image.controller_epoch.get().checked_add(1).expect("controller epochs stay below 2^31");
     vec![Event::ControllerActivated(ControllerActivated {
         controller: command.node,
-        controller_epoch: next_controller_epoch(image),
-        cluster_id: if first { &command.cluster_id } else { &image.cluster_id }.clone(),
+        controller_epoch: ControllerEpoch::new(next_epoch),
+        cluster_id: if first { command.cluster_id.clone() } else { image.cluster_id.clone() },
         // A restored image has a cluster ID but no incarnation.
         incarnation: if first || image.incarnation.is_zero() { command.incarnation } else { image.incarnation },
     })]
@@ -147,21 +148,11 @@ fn begin_incarnation(image: &Image, command: &BeginIncarnation) -> Result<Vec<Ev
     Ok(events)
 }
 
-fn next_controller_epoch(image: &Image) -> ControllerEpoch {
-    let next = image.controller_epoch.get().checked_add(1);
-    ControllerEpoch::new(next.expect("controller epochs stay below 2^31"))
-}
-
 fn allocate_producer_ids(image: &Image, command: &AllocateProducerIds) -> Result<Vec<Event>, CommandError> {
     let &AllocateProducerIds { broker, broker_epoch } = command;
     brokers::require_broker(image, broker, broker_epoch)?;
-    let first = image.next_producer_id;
-    Ok(vec![Event::ProducerIdsAllocated(ProducerIdsAllocated {
-        broker,
-        broker_epoch,
-        first,
-        count: PRODUCER_ID_BLOCK,
-    })])
+    let block = ProducerIdsAllocated { broker, broker_epoch, first: image.next_producer_id, count: PRODUCER_ID_BLOCK };
+    Ok(vec![block.into()])
 }
 
 /// Updates every partition for which `trigger` returns a trigger, in key order.

@@ -150,7 +150,7 @@ pub(super) fn force_unclean_recovery(before: &PartitionImage) -> Option<Partitio
 fn switch_one(image: &Image, broker: BrokerId, switch: &AckModeSwitch) -> Result<Option<Event>, CommandError> {
     let invalid = |reason| Err(CommandError::InvalidRequest { reason });
     let (topic, before) = find_partition(image, &switch.key)?;
-    check_epochs(broker, (switch.leader_epoch, switch.partition_epoch), before)?;
+    check_epochs(broker, switch.leader_epoch, switch.partition_epoch, before)?;
     if Brokers::current(image).candidate(broker).is_none() {
         // The broker is shutting down. With replica acknowledgement, it would have to give up leadership immediately.
         return Err(CommandError::IneligibleReplica { broker });

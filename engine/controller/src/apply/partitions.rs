@@ -49,8 +49,12 @@ pub(super) fn decide_each<T>(
     let mut decision = Decision::default();
     let mut seen = std::collections::BTreeSet::new();
     for (index, item) in items.iter().enumerate() {
-        let duplicate = Err(CommandError::InvalidRequest { reason: "duplicate partition in request" });
-        match if seen.insert(key(item)) { decide(item) } else { duplicate } {
+        let outcome = if seen.insert(key(item)) {
+            decide(item)
+        } else {
+            Err(CommandError::InvalidRequest { reason: "duplicate partition in request" })
+        };
+        match outcome {
             Ok(event) => decision.events.extend(event),
             Err(error) => decision.rejected.push((index, error)),
         }
@@ -60,8 +64,8 @@ pub(super) fn decide_each<T>(
 
 fn alter_one(image: &Image, command: &AlterPartition, change: &IsrChange) -> Result<Option<Event>, CommandError> {
     let (topic, before) = find_partition(image, &change.key)?;
-    check_epochs(command.broker, (change.leader_epoch, change.partition_epoch), before)?;
-    check_isr(image, command, change, before)?;
+    check_epochs(command.broker, change.leader_epoch, change.partition_epoch, before)?;
+    check_isr(image, command.broker, change, before)?;
     let trigger = PartitionTrigger::AlterIsr { isr: change.isr.clone(), recovery: change.recovery };
     let after = next_partition_state(before, trigger, &Brokers::current(image), ElectionConfig::of(image, topic));
     Ok(after.map(|partition| partition_changed(change.key, partition)))
@@ -70,7 +74,7 @@ fn alter_one(image: &Image, command: &AlterPartition, change: &IsrChange) -> Res
 fn transfer_one(image: &Image, broker: BrokerId, transfer: &LeadershipTransfer) -> Result<Option<Event>, CommandError> {
     let &LeadershipTransfer { key, leader_epoch, partition_epoch, end, to } = transfer;
     let (topic, before) = find_partition(image, &key)?;
-    check_epochs(broker, (leader_epoch, partition_epoch), before)?;
+    check_epochs(broker, leader_epoch, partition_epoch, before)?;
     let brokers = Brokers::current(image);
     let rules = ElectionConfig::of(image, topic);
     // A leader may succeed itself only to complete the removal of followers, which starts a new leader epoch (R27).
@@ -113,7 +117,8 @@ fn fail_one(image: &Image, broker: BrokerId, replica: &FailedReplica) -> Result<
 /// Checks that the sender is the leader and has seen the current partition state.
 pub(super) fn check_epochs(
     sender: BrokerId,
-    (leader_epoch, partition_epoch): (LeaderEpoch, PartitionEpoch),
+    leader_epoch: LeaderEpoch,
+    partition_epoch: PartitionEpoch,
     before: &PartitionImage,
 ) -> Result<(), CommandError> {
     if leader_epoch > before.leader_epoch || partition_epoch > before.partition_epoch {
@@ -131,12 +136,7 @@ pub(super) fn check_epochs(
     Ok(())
 }
 
-fn check_isr(
-    image: &Image,
-    command: &AlterPartition,
-    change: &IsrChange,
-    before: &PartitionImage,
-) -> Result<(), CommandError> {
+fn check_isr(image: &Image, leader: BrokerId, change: &IsrChange, before: &PartitionImage) -> Result<(), CommandError> {
     let invalid = |reason| Err(CommandError::InvalidRequest { reason });
     let members = || change.isr.iter().map(|member| member.broker);
     if members().enumerate().any(|(index, broker)| members().take(index).any(|earlier| earlier == broker)) {
@@ -145,7 +145,7 @@ fn check_isr(
     if !members().all(|broker| before.replicas.contains(&broker)) {
         return invalid("the proposed ISR contains a broker that is not a replica");
     }
-    if !members().any(|broker| broker == command.broker) {
+    if !members().any(|broker| broker == leader) {
         return invalid("the proposed ISR does not contain the leader");
     }
     if change.recovery == LeaderRecovery::Recovering {

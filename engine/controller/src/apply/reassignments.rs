@@ -11,20 +11,24 @@ use sakia_protocol::ids::{BrokerId, MetadataIndex};
 use super::Decision;
 use super::partitions::{decide_each, find_partition, partition_changed};
 use super::topics::check_replicas;
-use crate::command::{PartitionReassignment, ReassignPartitions, ReplicationFactorChange};
+use crate::command::{PartitionReassignment, ReassignPartitions};
 use crate::election::{Brokers, ElectionConfig, PartitionTrigger, next_partition_state};
 use crate::error::CommandError;
 
 pub(super) fn reassign(image: &Image, index: MetadataIndex, command: &ReassignPartitions) -> Decision {
-    let factor_change = command.replication_factor_change;
-    decide_each(&command.partitions, |target| target.key, |target| reassign_one(image, index, target, factor_change))
+    let allow_factor_change = command.allow_replication_factor_change;
+    decide_each(
+        &command.partitions,
+        |target| target.key,
+        |target| reassign_one(image, index, target, allow_factor_change),
+    )
 }
 
 fn reassign_one(
     image: &Image,
     index: MetadataIndex,
     requested: &PartitionReassignment,
-    replication_factor_change: ReplicationFactorChange,
+    allow_factor_change: bool,
 ) -> Result<Option<Event>, CommandError> {
     let (topic, before) = find_partition(image, &requested.key)?;
     let target = match &requested.replicas {
@@ -32,7 +36,7 @@ fn reassign_one(
             check_replicas(image, target)?;
             let from = before.target_replicas().len();
             let to = target.len();
-            if from != to && replication_factor_change == ReplicationFactorChange::Rejected {
+            if from != to && !allow_factor_change {
                 return Err(CommandError::ReplicationFactorChanged { from, to });
             }
             target.clone()

@@ -31,16 +31,13 @@ pub(super) fn create(image: &Image, command: &CreateTopic) -> Result<Vec<Event>,
         });
     }
     check_configs(&command.configs)?;
-    if command.assignments.is_empty() {
-        return Err(CommandError::InvalidPartitions);
-    }
-    let replication = command.assignments.first().map_or(0, Vec::len);
-    let replicas = PartitionSpec { replication, configs: &command.configs };
-    let partitions = new_partitions(image, &command.assignments, replicas, 0)?;
-    let id = command.topic_id;
-    let name = command.name.clone();
-    let configs = command.configs.clone();
-    let topic = Arc::new(TopicImage { id, name, configs, partitions });
+    let Some(first) = command.assignments.first() else { return Err(CommandError::InvalidPartitions) };
+    let topic = Arc::new(TopicImage {
+        id: command.topic_id,
+        name: command.name.clone(),
+        configs: command.configs.clone(),
+        partitions: new_partitions(image, &command.assignments, first.len(), &command.configs, 0)?,
+    });
     Ok(vec![Event::TopicCreated(TopicCreated { topic })])
 }
 
@@ -58,8 +55,7 @@ pub(super) fn add_partitions(image: &Image, command: &CreatePartitions) -> Resul
         return Err(CommandError::InvalidPartitions);
     }
     let replication = topic.partitions.first().map_or(0, |partition| partition.target_replicas().len());
-    let partitions =
-        new_partitions(image, assignments, PartitionSpec { replication, configs: &topic.configs }, existing)?;
+    let partitions = new_partitions(image, assignments, replication, &topic.configs, existing)?;
     Ok(vec![Event::PartitionsAdded(PartitionsAdded { topic_id, first, partitions })])
 }
 
@@ -99,17 +95,11 @@ pub(super) fn check_configs(configs: &Configs) -> Result<(), CommandError> {
     Ok(())
 }
 
-/// The properties that all partitions of a topic share.
-#[derive(Clone, Copy)]
-struct PartitionSpec<'a> {
-    replication: usize,
-    configs: &'a Configs,
-}
-
 fn new_partitions(
     image: &Image,
     assignments: &[Vec<BrokerId>],
-    expected: PartitionSpec,
+    replication: usize,
+    configs: &Configs,
     existing: usize,
 ) -> Result<Vec<PartitionImage>, CommandError> {
     let added = assignments.len();
@@ -121,24 +111,18 @@ fn new_partitions(
         return Err(CommandError::TooMany { resource: "partitions", max: CLUSTER_PARTITIONS_MAX });
     }
     let brokers = Brokers::current(image);
-    assignments.iter().map(|replicas| new_partition(image, &brokers, replicas, expected)).collect()
-}
-
-fn new_partition(
-    image: &Image,
-    brokers: &Brokers<'_>,
-    replicas: &[BrokerId],
-    expected: PartitionSpec,
-) -> Result<PartitionImage, CommandError> {
-    let invalid = |reason| Err(CommandError::InvalidAssignment { reason });
-    check_replicas(image, replicas)?;
-    if replicas.len() != expected.replication {
-        return invalid("all partitions must have the same number of replicas");
+    let ranking = LeaderRanking::new(image, configs);
+    let invalid = |reason| CommandError::InvalidAssignment { reason };
+    let mut partitions = Vec::with_capacity(added);
+    for replicas in assignments {
+        check_replicas(image, replicas)?;
+        if replicas.len() != replication {
+            return Err(invalid("all partitions must have the same number of replicas"));
+        }
+        let partition = initial_partition_state(replicas, WalAck::from_configs(configs), ranking, &brokers);
+        partitions.push(partition.ok_or(invalid("all replicas are fenced or in controlled shutdown"))?);
     }
-    let wal_ack = WalAck::from_configs(expected.configs);
-    let ranking = LeaderRanking::new(image, expected.configs);
-    let record = initial_partition_state(replicas, wal_ack, ranking, brokers);
-    record.map_or_else(|| invalid("all replicas are fenced or in controlled shutdown"), Ok)
+    Ok(partitions)
 }
 
 /// Checks that the replicas of one partition are distinct, registered brokers that can be assigned partitions.

@@ -105,7 +105,7 @@ impl Controller {
             if self.0.raft.is_leader() {
                 announcer.wants_vote = false;
                 warn_at = None;
-            } else if self.should_announce(announcer.wants_vote) {
+            } else if announcer.wants_vote || !self.0.voters.has_leader_contact() || !self.is_recorded() {
                 match self.announce(&mut announcer).await {
                     Some(status) => {
                         warn_at = None;
@@ -188,11 +188,9 @@ impl Controller {
         }
     }
 
-    fn should_announce(&self, wants_vote: bool) -> bool {
-        let voters = &self.0.voters;
-        let membership = voters.membership();
-        let recorded = membership.get_node(&raft_id(self.0.config.node_id));
-        wants_vote || !voters.has_leader_contact() || recorded != Some(&self.own_member())
+    /// Returns whether the latest membership has this node's current entry.
+    fn is_recorded(&self) -> bool {
+        self.0.voters.membership().get_node(&raft_id(self.0.config.node_id)) == Some(&self.own_member())
     }
 
     /// Sends an announcement to one controller after another, until the leader responds or none is left.

@@ -176,26 +176,18 @@ impl Controller {
             raft.append_membership(members.to_raft(), EntryPayload::Blank, unchanged).await
         };
         match timeout(self.0.config.propose_timeout, write).await.map_err(|_| ProposeError::Unknown)? {
-            Ok(_) => {
-                self.on_membership_changed(&change, &voters_before, &members.voters);
-                Ok(())
-            }
-            Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_))) => Err(self.not_active().into()),
+            Ok(_) => {}
+            Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_))) => return Err(self.not_active().into()),
             Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(_)))
-            | Err(RaftError::APIError(ClientWriteError::PreconditionFailed(_))) => Err(VoterChangeError::InProgress),
-            Err(RaftError::APIError(_)) => Err(ProposeError::Unknown.into()),
-            Err(RaftError::Fatal(_)) => Err(ProposeError::Stopped.into()),
+            | Err(RaftError::APIError(ClientWriteError::PreconditionFailed(_))) => {
+                return Err(VoterChangeError::InProgress);
+            }
+            Err(RaftError::APIError(_)) => return Err(ProposeError::Unknown.into()),
+            Err(RaftError::Fatal(_)) => return Err(ProposeError::Stopped.into()),
         }
-    }
 
-    fn on_membership_changed(
-        &self,
-        change: &MembershipChange,
-        before: &BTreeSet<BrokerId>,
-        after: &BTreeSet<BrokerId>,
-    ) {
-        let voters: Vec<i32> = after.iter().map(|id| id.get()).collect();
-        match change {
+        let voters: Vec<i32> = members.voters.iter().map(|id| id.get()).collect();
+        match &change {
             MembershipChange::Update(_) => {}
             MembershipChange::AddObserver(id, _) => info!(controller = %id, "added an observer to the quorum"),
             MembershipChange::Promote(id) => {
@@ -203,13 +195,14 @@ impl Controller {
                 self.0.applicants.borrow_mut().0.remove(id);
                 info!(controller = %id, ?voters, "added a voter to the quorum");
             }
-            MembershipChange::Remove(id) if before.contains(id) => {
+            MembershipChange::Remove(id) if voters_before.contains(id) => {
                 info!(controller = %id, ?voters, "removed a voter from the quorum");
             }
             MembershipChange::Remove(id) => info!(controller = %id, "removed an unreachable observer from the quorum"),
         }
-        if before != after && after.len().is_multiple_of(2) {
+        if voters_before != members.voters && members.voters.len().is_multiple_of(2) {
             warn!(?voters, "an even number of voters tolerates no more failures than one voter fewer");
         }
+        Ok(())
     }
 }

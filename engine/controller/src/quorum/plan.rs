@@ -148,11 +148,11 @@ impl QuorumView {
     /// Checks an operator's request to remove a voter. An initial voter that has never reported its directory ID is
     /// identified by its node ID alone.
     pub(super) fn remove_voter(&self, id: BrokerId, directory_id: Uuid) -> Result<MembershipChange, VoterChangeError> {
-        let voter = if self.members.voters.contains(&id) { self.members.all.get(&id) } else { None };
-        match voter.filter(|voter| voter.directory_id().is_none_or(|recorded| recorded == directory_id)) {
-            Some(_) => self.remove(id),
-            None => Err(VoterChangeError::VoterNotFound(id, directory_id)),
+        let recorded = self.members.all.get(&id).and_then(Member::directory_id);
+        if !self.members.voters.contains(&id) || recorded.is_some_and(|recorded| recorded != directory_id) {
+            return Err(VoterChangeError::VoterNotFound(id, directory_id));
         }
+        self.remove(id)
     }
 
     fn promote(&self, id: BrokerId) -> Result<MembershipChange, VoterChangeError> {

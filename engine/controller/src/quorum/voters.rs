@@ -10,13 +10,13 @@
 use std::cell::{OnceCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
-use std::future::Future;
 use std::io;
 use std::rc::Rc;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use openraft::async_runtime::WatchReceiver;
+use openraft::async_runtime::WatchSender;
 use openraft::metrics::RaftServerMetrics;
 use openraft::type_config::alias::WatchReceiverOf;
 use sakia_io::{Instant, now};
@@ -194,7 +194,7 @@ impl Voters {
     }
 
     pub(crate) fn is_founding(&self) -> bool {
-        *self.is_founding.borrow()
+        *self.is_founding.borrow_watched()
     }
 
     pub(crate) fn end_founding(&self) {
@@ -260,16 +260,13 @@ impl Voters {
     /// # Errors
     /// A [`CallError`] if the transport fails, the response cannot be decoded, or either side rejects the exchange.
     /// Rejections are also logged, because they may need an operator.
-    pub(crate) async fn call<Q, A>(
+    pub(crate) async fn call<A: DeserializeOwned>(
         &self,
-        (id, member): (BrokerId, &Member),
+        id: BrokerId,
+        member: &Member,
         message: PeerMessage,
-        body: &Q,
-    ) -> Result<A, CallError>
-    where
-        Q: Serialize,
-        A: DeserializeOwned,
-    {
+        body: &impl Serialize,
+    ) -> Result<A, CallError> {
         let latest = self.membership().get_node(&raft_id(id)).cloned().unwrap_or_default();
         let storage = member.storage.or(latest.storage);
         let recorded = latest.endpoint.or_else(|| member.endpoint.clone());
@@ -282,7 +279,11 @@ impl Voters {
         let response = async { Ok::<Envelope<Result<A, RemoteError>>, CallError>(decode(&sent.await?)?) }.await;
         if configured.is_some() && !response.as_ref().is_ok_and(|response| response.from == id.get()) {
             let alternating = &mut self.state.borrow_mut().use_configured_address;
-            let _ = if is_configured { alternating.remove(&id) } else { alternating.insert(id) };
+            if is_configured {
+                alternating.remove(&id);
+            } else {
+                alternating.insert(id);
+            }
         }
         let response = response.inspect_err(|error| {
             if self.should_warn(id, Warning::Unreachable) {
@@ -304,16 +305,12 @@ impl Voters {
     ///
     /// # Errors
     /// [`PeerDecodeError`] if the message cannot be decoded.
-    pub(crate) async fn handle<Q, A, F>(
+    pub(crate) async fn handle<Q: DeserializeOwned, A: Serialize>(
         &self,
-        (kind, message): (PeerMessage, &[u8]),
-        handler: impl FnOnce(Q) -> F,
-    ) -> Result<Bytes, PeerDecodeError>
-    where
-        Q: DeserializeOwned,
-        A: Serialize,
-        F: Future<Output = Result<A, HandlerError>>,
-    {
+        kind: PeerMessage,
+        message: &[u8],
+        handler: impl AsyncFnOnce(Q) -> Result<A, HandlerError>,
+    ) -> Result<Bytes, PeerDecodeError> {
         let request: Envelope<Q> = decode(message)?;
         let from = request.from;
         let is_from_leader = !matches!(kind, PeerMessage::Vote | PeerMessage::PreVote);

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use openraft::async_runtime::WatchReceiver;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse};
 use openraft::storage::Snapshot;
-use openraft::{EntryPayload, Raft, ReadPolicy};
+use openraft::{EntryPayload, ReadPolicy};
 use sakia_io::{Instant, sleep, timeout};
 use sakia_protocol::ids::{BrokerId, MetadataIndex, Uuid};
 
@@ -22,7 +22,6 @@ use crate::peers::{PeerDecodeError, PeerMessage};
 use crate::raft_types::{LogId, Quorum, node_id, raft_id};
 use crate::runtime::ShardInstant;
 use crate::snapshot_transfer::{ChunkOutcome, SnapshotChunk};
-use crate::state_machine::StateMachine;
 
 /// A controller as this node sees it. Only the leader knows the progress of other controllers.
 #[derive(Clone, Debug)]
@@ -52,8 +51,6 @@ impl Drop for CandidacyPause<'_> {
     }
 }
 
-type Node = Raft<Quorum, StateMachine>;
-
 fn stopped(_: impl std::fmt::Display) -> HandlerError {
     HandlerError::Stopped
 }
@@ -68,32 +65,29 @@ impl Controller {
         message: PeerMessage,
         body: &'a [u8],
     ) -> RaftFuture<'a, Result<Bytes, PeerDecodeError>> {
-        Box::pin(self.dispatch_to_raft(message, body))
-    }
-
-    async fn dispatch_to_raft(&self, message: PeerMessage, body: &[u8]) -> Result<Bytes, PeerDecodeError> {
         let voters = &self.0.voters;
         let raft = &self.0.raft;
-        let received = (message, body);
-        match message {
-            PeerMessage::AppendEntries | PeerMessage::Heartbeat => {
-                voters.handle(received, async |request| self.append_entries(request).await).await
+        Box::pin(async move {
+            match message {
+                PeerMessage::AppendEntries | PeerMessage::Heartbeat => {
+                    voters.handle(message, body, async |request| self.append_entries(request).await).await
+                }
+                PeerMessage::Vote => {
+                    voters.handle(message, body, async |request| raft.vote(request).await.map_err(stopped)).await
+                }
+                PeerMessage::PreVote => {
+                    voters.handle(message, body, async |request| raft.pre_vote(request).await.map_err(stopped)).await
+                }
+                PeerMessage::InstallSnapshot => {
+                    voters.handle(message, body, async |chunk| self.receive_snapshot_chunk(chunk).await).await
+                }
+                PeerMessage::TransferLeader => {
+                    let transfer = async |request| raft.handle_transfer_leader(request).await.map_err(stopped);
+                    voters.handle(message, body, transfer).await
+                }
+                PeerMessage::Announce => self.handle_announcement(body),
             }
-            PeerMessage::Vote => {
-                voters.handle(received, async |request| raft.vote(request).await.map_err(stopped)).await
-            }
-            PeerMessage::PreVote => {
-                voters.handle(received, async |request| raft.pre_vote(request).await.map_err(stopped)).await
-            }
-            PeerMessage::InstallSnapshot => {
-                voters.handle(received, async |chunk| self.receive_snapshot_chunk(chunk).await).await
-            }
-            PeerMessage::TransferLeader => {
-                let transfer = async |request| raft.handle_transfer_leader(request).await.map_err(stopped);
-                voters.handle(received, transfer).await
-            }
-            PeerMessage::Announce => self.handle_announcement(body),
-        }
+        })
     }
 
     async fn append_entries(
@@ -104,7 +98,8 @@ impl Controller {
         self.0.startup_commit_index.set(known.or(request.leader_commit.map(|commit| commit.index)));
         let changes_members = request.entries.iter().any(|entry| matches!(entry.payload, EntryPayload::Membership(_)));
         let append = self.0.raft.append_entries(request);
-        if changes_members { self.without_candidacy(append).await } else { append.await }.map_err(stopped)
+        let response = if changes_members { self.without_candidacy(append).await } else { append.await };
+        response.map_err(stopped)
     }
 
     /// Runs a Raft call that may change the membership, and allows elections again only after checking the result.
@@ -151,10 +146,8 @@ impl Controller {
             ChunkOutcome::OutOfOrder => Err(HandlerError::SnapshotChunkOutOfOrder),
             ChunkOutcome::Complete(bytes) => {
                 let snapshot = Snapshot { meta, snapshot: Bytes::from(bytes) };
-                self.without_candidacy(self.0.raft.install_full_snapshot(vote, snapshot))
-                    .await
-                    .map(Some)
-                    .map_err(stopped)
+                let install = self.0.raft.install_full_snapshot(vote, snapshot);
+                self.without_candidacy(install).await.map(Some).map_err(stopped)
             }
         }
     }
@@ -210,9 +203,15 @@ impl Controller {
         let last = if id == self.0.config.node_id {
             self.0.raft.data_metrics().borrow_watched().last_log
         } else {
-            last_replicated(&self.0.raft, id)
+            self.last_replicated(id)
         };
         MetadataIndex::from_wire(i64::try_from(last?.index).ok()?)
+    }
+
+    /// Returns the ID of the last entry that a member has acknowledged to this leader.
+    fn last_replicated(&self, id: BrokerId) -> Option<LogId> {
+        let metrics = self.0.raft.data_metrics();
+        *metrics.borrow_watched().replication.as_ref()?.get(&raft_id(id))?
     }
 
     /// Notes which members have all committed entries.
@@ -223,7 +222,7 @@ impl Controller {
 
     /// Returns whether a member has the latest membership and is at most [`CAUGHT_UP_LAG_MAX`] entries behind.
     pub(super) fn is_caught_up(&self, id: BrokerId) -> bool {
-        let is_past_membership = last_replicated(&self.0.raft, id) >= *self.0.voters.membership().log_id();
+        let is_past_membership = self.last_replicated(id) >= *self.0.voters.membership().log_id();
         is_past_membership
             && self.last_index(id).is_some_and(|last| last.get() + CAUGHT_UP_LAG_MAX >= self.commit_index().get())
     }
@@ -239,17 +238,12 @@ impl Controller {
 
     /// Returns the cluster ID from the log or, while the log has none, from another controller.
     pub fn cluster_id(&self) -> Option<String> {
-        Some(self.image().cluster_id.clone())
-            .filter(|id| !id.is_empty())
-            .or_else(|| self.0.voters.reported_cluster_id())
+        let id = self.image().cluster_id.clone();
+        if id.is_empty() { self.0.voters.reported_cluster_id() } else { Some(id) }
     }
 
     pub(super) fn members(&self) -> Members {
         Members::of(&self.0.voters.membership())
-    }
-
-    fn other_voters(&self) -> impl Iterator<Item = BrokerId> {
-        self.members().voters.into_iter().filter(|id| *id != self.0.config.node_id)
     }
 
     /// Returns the metadata index that each broker reported as applied in its last heartbeat to this controller, and
@@ -288,8 +282,8 @@ impl Controller {
         if !metrics.borrow_and_update().state.is_leader() {
             return;
         }
-        let Some(next) = self.other_voters().max_by_key(|voter| (last_replicated(&self.0.raft, *voter), -voter.get()))
-        else {
+        let others = self.members().voters.into_iter().filter(|id| *id != self.0.config.node_id);
+        let Some(next) = others.max_by_key(|voter| (self.last_replicated(*voter), -voter.get())) else {
             return;
         };
         let transfer = async {
@@ -312,11 +306,4 @@ impl Controller {
             self.update_candidacy().await;
         }
     }
-}
-
-/// Returns the ID of the last entry that `voter` has acknowledged to this leader.
-fn last_replicated(raft: &Node, voter: BrokerId) -> Option<LogId> {
-    let metrics = raft.data_metrics();
-    let metrics = metrics.borrow_watched();
-    metrics.replication.as_ref().and_then(|progress| progress.get(&raft_id(voter)).copied().flatten())
 }

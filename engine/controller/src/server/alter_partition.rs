@@ -56,11 +56,15 @@ pub(super) async fn handle(
                     replicas.push(FailedReplica { key, partition_epoch, failure });
                     return RequestedChange::ReplicaFailure(replicas.len() - 1);
                 }
-                if let Some((to, end)) = parse_leader_transfer(entry) {
+                if let Some(to) = BrokerId::from_wire(entry.leadership_transfer.leader_id)
+                    && let Some(end) = Offset::from_wire(entry.leadership_transfer.end_offset)
+                {
                     partitions.push(LeadershipTransfer { key, leader_epoch, partition_epoch, end, to });
                     return RequestedChange::LeaderTransfer(partitions.len() - 1);
                 }
-                if let Some((to, log_start)) = switch(entry) {
+                if let Some(to) = WalAck::from_number(entry.ack_switch.wal_ack)
+                    && let Some(log_start) = Offset::from_wire(entry.ack_switch.log_start_offset)
+                {
                     switches.push(AckModeSwitch { key, leader_epoch, partition_epoch, to, log_start });
                     return RequestedChange::AckMode(switches.len() - 1);
                 }
@@ -153,19 +157,6 @@ fn change(image: &Image, topic_id: TopicId, entry: &PartitionData, version: i16)
         isr: isr?,
         recovery,
     })
-}
-
-/// Returns the new leader and the log end offset if the partition requests a leadership transfer.
-fn parse_leader_transfer(entry: &PartitionData) -> Option<(BrokerId, Offset)> {
-    Some((
-        BrokerId::from_wire(entry.leadership_transfer.leader_id)?,
-        Offset::from_wire(entry.leadership_transfer.end_offset)?,
-    ))
-}
-
-/// Returns the new acknowledgement mode and the log start offset if the partition requests a switch.
-fn switch(entry: &PartitionData) -> Option<(WalAck, Offset)> {
-    Some((WalAck::from_number(entry.ack_switch.wal_ack)?, Offset::from_wire(entry.ack_switch.log_start_offset)?))
 }
 
 fn partition_result(image: &Image, topic_id: TopicId, number: i32, rejected: Option<ErrorCode>) -> PartitionResult {

@@ -19,6 +19,7 @@ use sakia_protocol::messages::create_topics::{
     CreatableTopic, CreatableTopicConfigs, CreatableTopicResult, CreateTopicsRequest, CreateTopicsResponse,
 };
 use tracing::info;
+use usize_cast::IntoUsize;
 
 use super::describe_quorum::METADATA_TOPIC;
 use super::mutation_quota::MutationQuota;
@@ -153,9 +154,8 @@ fn plan_topic(
         return Err(CommandError::TopicExists { name: topic.name.clone() }.into());
     }
     let configs = parse_configs(topic)?;
-    let effective =
-        defaults.topic_defaults.with_overrides(&configs).map_err(|error| invalid_config(error.to_string()))?;
-    TopicConfig::validate_overrides(&configs).map_err(|error| invalid_config(error.to_string()))?;
+    let effective = defaults.topic_defaults.with_overrides(&configs).map_err(invalid_config)?;
+    TopicConfig::validate_overrides(&configs).map_err(invalid_config)?;
     let assignments = if topic.assignments.is_empty() {
         let request = placement_request(defaults, topic)?;
         assign_replicas(image, request, &configs, seed).map_err(|error| placement_error(request, error))?
@@ -170,10 +170,8 @@ fn plan_topic(
         check_brokers_support_object_ack(image, assignments.iter().map(Vec::as_slice))?;
         check_object_ack_is_tiered(&effective, &defaults.wal)?;
     }
-    Ok(TopicPlan {
-        command: CreateTopic { topic_id, name: topic.name.clone(), configs, assignments },
-        config: effective,
-    })
+    let command = CreateTopic { topic_id, name: topic.name.clone(), configs, assignments };
+    Ok(TopicPlan { command, config: effective })
 }
 
 /// Rejects tiered storage for internal topics, because the brokers load those only from local segments.
@@ -259,21 +257,22 @@ fn parse_configs(topic: &CreatableTopic) -> Result<Configs, ApiError> {
 /// Returns the partition count and replication factor for automatic assignment. -1 selects the default.
 fn placement_request(defaults: &BrokerConfig, topic: &CreatableTopic) -> Result<PlacementRequest, ApiError> {
     let count = match topic.num_partitions {
-        -1 => Some(defaults.default_partitions),
-        number => usize::try_from(number).ok().filter(|count| *count > 0),
+        -1 => defaults.default_partitions,
+        number @ 1.. => number.unsigned_abs().into_usize(),
+        _ => {
+            let message = "number of partitions was set to an invalid non-positive value";
+            return Err(ApiError::with_message(ErrorCode::InvalidPartitions, message));
+        }
     };
-    let replication = match topic.replication_factor {
-        -1 => Some(defaults.default_replication_factor),
-        number => usize::try_from(number).ok().filter(|count| *count > 0),
-    };
-    let reject = |code, message: &str| ApiError::with_message(code, message);
-    let count = count.ok_or_else(|| {
-        reject(ErrorCode::InvalidPartitions, "number of partitions was set to an invalid non-positive value")
-    })?;
     check_partition_count(count)?;
-    let replication = replication.ok_or_else(|| {
-        reject(ErrorCode::InvalidReplicationFactor, "replication factor was set to an invalid non-positive value")
-    })?;
+    let replication = match topic.replication_factor {
+        -1 => defaults.default_replication_factor,
+        number @ 1.. => usize::from(number.unsigned_abs()),
+        _ => {
+            let message = "replication factor was set to an invalid non-positive value";
+            return Err(ApiError::with_message(ErrorCode::InvalidReplicationFactor, message));
+        }
+    };
     Ok(PlacementRequest { first: 0, count, replication })
 }
 

@@ -105,11 +105,10 @@ fn describe(
             Err(invalid_request(format!("This is node {node_id}. Send the request to the node that it names.")))
         }
         ResourceType::Broker => Ok(describer.broker()),
-        ResourceType::BrokerLogger => Ok(Loggers::of_process()
-            .describe()
-            .into_iter()
-            .map(|(name, level)| ConfigEntry::logger(name, level))
-            .collect()),
+        ResourceType::BrokerLogger => {
+            let levels = Loggers::of_process().describe();
+            Ok(levels.into_iter().map(|(name, level)| ConfigEntry::logger(name, level)).collect())
+        }
         ResourceType::ClientMetrics => {
             Err(invalid_request("Client metrics subscriptions (KIP-714) are not supported."))
         }
@@ -142,6 +141,9 @@ fn build_result(
         value,
         source: source.to_wire(),
     };
+    let has_documentation = |source, value_type| {
+        source == ConfigSource::BrokerLogger || (request.include_documentation && value_type != ValueType::Unknown)
+    };
     let config = |entry: ConfigEntry| DescribeConfigsResourceResult {
         name: entry.name.into_owned(),
         value: entry.value,
@@ -150,9 +152,7 @@ fn build_result(
         is_sensitive: entry.is_sensitive,
         synonyms: if request.include_synonyms { entry.synonyms.into_iter().map(synonym).collect() } else { Vec::new() },
         config_type: entry.value_type.to_wire(),
-        documentation: (entry.source == ConfigSource::BrokerLogger
-            || (request.include_documentation && entry.value_type != ValueType::Unknown))
-            .then(|| entry.documentation.to_owned()),
+        documentation: has_documentation(entry.source, entry.value_type).then(|| entry.documentation.to_owned()),
     };
     DescribeConfigsResult {
         error_code: error.code(),

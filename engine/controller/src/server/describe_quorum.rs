@@ -43,7 +43,11 @@ pub(super) async fn handle(
         topic_name: topic.topic_name.clone(),
         partitions: topic.partitions.iter().map(describe).collect(),
     });
-    let nodes = if is_known { nodes(controller) } else { Vec::new() };
+    let node = |(id, Endpoint { listener: name, host, port }): (BrokerId, Endpoint)| Node {
+        node_id: id.get(),
+        listeners: vec![Listener { name, host, port }],
+    };
+    let nodes = if is_known { controller_endpoints(controller).into_iter().map(node).collect() } else { Vec::new() };
     Ok(DescribeQuorumResponse { error_code: 0, error_message: Some(String::new()), topics: topics.collect(), nodes })
 }
 
@@ -84,14 +88,6 @@ fn describe_metadata_log(controller: &Controller) -> PartitionResult {
         observers: controllers.iter().filter(|it| !it.is_voter).map(replica_state).chain(brokers).collect(),
         ..PartitionResult::default()
     }
-}
-
-fn nodes(controller: &Controller) -> Vec<Node> {
-    let node = |(id, Endpoint { listener: name, host, port }): (BrokerId, Endpoint)| Node {
-        node_id: id.get(),
-        listeners: vec![Listener { name, host, port }],
-    };
-    controller_endpoints(controller).into_iter().map(node).collect()
 }
 
 /// Returns the endpoint of each voter and observer. A member takes precedence over an applicant with its ID.

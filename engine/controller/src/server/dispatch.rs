@@ -90,17 +90,13 @@ impl ControllerApi {
                 serve(request, |body| registration::register(controller, configs, initial_users, body)).await
             }
             ApiKey::BrokerHeartbeat => {
-                try_serve(controller, request, async |controller, body| {
-                    heartbeat::handle(controller, broker_health, body).await
-                })
-                .await
+                try_serve(controller, request, async |_, body| heartbeat::handle(controller, broker_health, body).await)
+                    .await
             }
             ApiKey::AlterPartition => {
                 let version = request.api_version;
-                try_serve(controller, request, async |controller, body| {
-                    alter_partition::handle(controller, body, version).await
-                })
-                .await
+                try_serve(controller, request, async |_, body| alter_partition::handle(controller, body, version).await)
+                    .await
             }
             ApiKey::AllocateProducerIds => try_serve(controller, request, producer_ids::allocate).await,
             ApiKey::MetadataStream => try_serve(controller, request, metadata_stream::handle).await,

@@ -1,5 +1,7 @@
 //! The error that a request handler returns for a whole request, or for one topic, partition or config resource.
 
+use std::fmt::Display;
+
 use sakia_protocol::api::error::ErrorCode;
 
 use super::ErrorResponse;
@@ -17,8 +19,8 @@ pub(crate) struct ApiError {
 
 impl ApiError {
     /// Creates an error whose message is truncated to [`MAX_MESSAGE_BYTES`].
-    pub(crate) fn with_message(code: ErrorCode, message: impl Into<String>) -> Self {
-        let mut message = message.into();
+    pub(crate) fn with_message(code: ErrorCode, message: impl Display) -> Self {
+        let mut message = message.to_string();
         message.truncate(message.floor_char_boundary(MAX_MESSAGE_BYTES));
         Self { code, message: Some(message) }
     }
@@ -37,31 +39,31 @@ impl From<ErrorCode> for ApiError {
 
 impl From<CommandError> for ApiError {
     fn from(error: CommandError) -> Self {
-        Self::with_message(error.code(), error.to_string())
+        Self::with_message(error.code(), error)
     }
 }
 
 impl From<ProposeError> for ApiError {
     fn from(error: ProposeError) -> Self {
-        Self::with_message(error.code(), error.to_string())
+        Self::with_message(error.code(), error)
     }
 }
 
 impl From<VoterChangeError> for ApiError {
     fn from(error: VoterChangeError) -> Self {
-        Self::with_message(error.code(), error.to_string())
+        Self::with_message(error.code(), error)
     }
 }
 
-pub(super) fn invalid_request(message: impl Into<String>) -> ApiError {
+pub(super) fn invalid_request(message: impl Display) -> ApiError {
     ApiError::with_message(ErrorCode::InvalidRequest, message)
 }
 
-pub(super) fn invalid_config(message: impl Into<String>) -> ApiError {
+pub(super) fn invalid_config(message: impl Display) -> ApiError {
     ApiError::with_message(ErrorCode::InvalidConfig, message)
 }
 
-pub(super) fn invalid_assignment(message: impl Into<String>) -> ApiError {
+pub(super) fn invalid_assignment(message: impl Display) -> ApiError {
     ApiError::with_message(ErrorCode::InvalidReplicaAssignment, message)
 }
 

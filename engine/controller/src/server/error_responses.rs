@@ -57,10 +57,8 @@ impl ErrorResponse for create_topics::CreateTopicsRequest {
             error_message: message.map(str::to_owned),
             ..Default::default()
         };
-        create_topics::CreateTopicsResponse {
-            throttle_time_ms: 0,
-            topics: self.topics.into_iter().map(entry).collect(),
-        }
+        let topics = self.topics.into_iter().map(entry).collect();
+        create_topics::CreateTopicsResponse { throttle_time_ms: 0, topics }
     }
 }
 
@@ -143,30 +141,13 @@ impl ErrorResponse for describe_configs::DescribeConfigsRequest {
 
 impl ErrorResponse for alter_configs::AlterConfigsRequest {
     fn error_response(self, error_code: i16, message: Option<&str>) -> Self::Response {
-        let entry = |resource: alter_configs::AlterConfigsResource| alter_configs::AlterConfigsResourceResponse {
-            error_code,
-            error_message: message.map(str::to_owned),
-            resource_type: resource.resource_type,
-            resource_name: resource.resource_name,
-        };
-        let responses = self.resources.into_iter().map(entry).collect();
-        alter_configs::AlterConfigsResponse { throttle_time_ms: 0, responses }
+        super::alter_configs::error_response(&self, error_code, message)
     }
 }
 
 impl ErrorResponse for incremental_alter_configs::IncrementalAlterConfigsRequest {
     fn error_response(self, error_code: i16, message: Option<&str>) -> Self::Response {
-        use incremental_alter_configs::{
-            AlterConfigsResource, AlterConfigsResourceResponse, IncrementalAlterConfigsResponse,
-        };
-        let entry = |resource: AlterConfigsResource| AlterConfigsResourceResponse {
-            error_code,
-            error_message: message.map(str::to_owned),
-            resource_type: resource.resource_type,
-            resource_name: resource.resource_name,
-        };
-        let responses = self.resources.into_iter().map(entry).collect();
-        IncrementalAlterConfigsResponse { throttle_time_ms: 0, responses }
+        super::alter_configs::error_response(&self, error_code, message)
     }
 }
 

@@ -32,7 +32,14 @@ pub(super) async fn handle(
     } else {
         Assessment::default()
     };
-    let heartbeat = Heartbeat { broker, broker_epoch, applied, target_state: target_state(body, health) };
+    let target_state = if body.want_shut_down {
+        TargetState::Stopped
+    } else if body.want_fence || health.must_be_fenced {
+        TargetState::Fenced
+    } else {
+        TargetState::Active
+    };
+    let heartbeat = Heartbeat { broker, broker_epoch, applied, target_state };
     let HeartbeatOutcome { is_caught_up, is_fenced, should_shut_down } = controller
         .heartbeat(heartbeat)
         .await
@@ -82,12 +89,4 @@ async fn record_store_state(
         controller.propose(SetImpairments { broker, broker_epoch, impairments }).await?;
     }
     Ok(())
-}
-
-fn target_state(body: &BrokerHeartbeatRequest, health: Assessment) -> TargetState {
-    match (body.want_shut_down, body.want_fence || health.must_be_fenced) {
-        (true, _) => TargetState::Stopped,
-        (false, true) => TargetState::Fenced,
-        (false, false) => TargetState::Active,
-    }
 }

@@ -31,19 +31,16 @@ pub(super) async fn handle(
         }
         let commit = controller.commit_index();
         if from > commit {
-            return Err(ApiError::with_message(
-                ErrorCode::OffsetOutOfRange,
-                format!("the metadata log ends at index {commit}"),
-            ));
+            let message = format!("the metadata log ends at index {commit}");
+            return Err(ApiError::with_message(ErrorCode::OffsetOutOfRange, message));
         }
         let wait = Duration::from_millis(u64::try_from(body.max_wait_ms).unwrap_or(0)).min(STREAM_WAIT_MAX);
         controller.wait_for_entry_after(from, wait).await;
         check_requester(controller, body)?;
     }
     let image = controller.image();
-    let controller_epoch = image.controller_epoch.get();
     let commit = image.index;
-    let base = MetadataStreamResponse { controller_epoch, ..MetadataStreamResponse::default() };
+    let base = MetadataStreamResponse { controller_epoch: image.controller_epoch.get(), ..Default::default() };
     Ok(match from.and_then(|from| controller.events_after(from)) {
         Some(events) => {
             let (events, last_index) = encode_events(&events, commit);

@@ -57,7 +57,7 @@ use std::sync::Arc;
 use sakia_config::BrokerConfig;
 use sakia_io::TaskPriority::{Background, Foreground};
 use sakia_io::sync::select::{Either, either};
-use sakia_io::{Listener, Signal, Task, random_bytes, spawn};
+use sakia_io::{Listener, Signal, Task, spawn};
 use sakia_metrics::Registry;
 use sakia_network::acceptor::{Acceptor, AcceptorConfig};
 use sakia_network::access_control::AccessControl;
@@ -71,6 +71,7 @@ use sakia_security::quota::{QuotaManager, QuotaMetrics};
 use tracing::{info, warn};
 
 use crate::broker_health::BrokerHealth;
+use crate::controller::random_uuid;
 use crate::limits::PEER_MESSAGE_BYTES_MAX;
 use crate::{Controller, ControllerConfig, OpenError};
 pub use alter_configs::{AlterConfigsBody, preprocess_alter_configs};
@@ -192,33 +193,16 @@ pub async fn run(process: ControllerProcess) -> Result<(), ControllerError> {
         spawn(Background, voters::warn_about_founding_config(controller.clone(), process_config)),
     ];
     let result = match listen(&security, &api, &registry) {
-        Ok(accept_tasks) => {
-            let result = match either(stop.wait(), controller.failed()).await {
-                Either::Left(()) => Ok(()),
-                Either::Right(()) => Err(ControllerError::LogFailed),
-            };
-            drop(accept_tasks);
-            result
-        }
+        Ok(_accept_tasks) => match either(stop.wait(), controller.failed()).await {
+            Either::Left(()) => Ok(()),
+            Either::Right(()) => Err(ControllerError::LogFailed),
+        },
         Err(error) => Err(error),
     };
-    drop((metrics_task, rebalance_task, reassignment_task, defaults_task));
-    drop(impairment_task);
-    drop(quorum_tasks);
+    drop((metrics_task, rebalance_task, reassignment_task, defaults_task, impairment_task, quorum_tasks));
     running_controller.borrow_mut().take();
     controller.shutdown().await;
     result
-}
-
-/// Returns a function that reads the current connection limits.
-fn connection_policy(api: Rc<ControllerApi>) -> Box<dyn Fn() -> ConnectionPolicy> {
-    Box::new(move || ConnectionPolicy {
-        max_connections: CONTROLLER_CONNECTIONS_MAX,
-        max_connections_with_protected: CONTROLLER_CONNECTIONS_MAX,
-        protected_listener: None,
-        config: api.configs.current().connection_quotas.clone(),
-        client_quotas: api.controller.image().client_quotas.clone(),
-    })
 }
 
 fn listen(
@@ -232,10 +216,18 @@ fn listen(
         idle_timeout: process_config.connection_idle_timeout,
     };
     let quotas = QuotaManager::new(process_config.quota_window, QuotaMetrics::new(registry));
+    let policy_source = api.clone();
+    let current_policy = move || ConnectionPolicy {
+        max_connections: CONTROLLER_CONNECTIONS_MAX,
+        max_connections_with_protected: CONTROLLER_CONNECTIONS_MAX,
+        protected_listener: None,
+        config: policy_source.configs.current().connection_quotas.clone(),
+        client_quotas: policy_source.controller.image().client_quotas.clone(),
+    };
     let config = AcceptorConfig {
         limits,
         request_memory: RequestMemory::new(process_config.memory.request_bytes),
-        connection_policy: connection_policy(api.clone()),
+        connection_policy: Box::new(current_policy),
         connection_quotas: ConnectionQuotas::new(Arc::new(quotas)),
         next_connection_id: Arc::default(),
         metrics: None,
@@ -249,17 +241,6 @@ fn listen(
         accept_tasks.push(spawn(Foreground, acceptor.clone().run(listener, security.listener(&configured.name))));
     }
     Ok(accept_tasks)
-}
-
-/// Returns a random non-zero ID whose string form does not start with a dash, which a command line would parse as an
-/// option.
-fn random_uuid() -> Uuid {
-    loop {
-        let id = Uuid::from_bytes(random_bytes());
-        if !id.is_zero() && !id.to_string().starts_with('-') {
-            return id;
-        }
-    }
 }
 
 /// Returns the names that occur more than once.

@@ -47,25 +47,22 @@ impl MutationQuota {
         partitions: usize,
     ) -> Result<(), ApiError> {
         let command = command.into();
-        if self.quota.is_some() && partitions > 0 {
+        if let Some(quota) = &self.quota
+            && partitions > 0
+        {
             controller.dry_run(&command)?;
-            self.charge(partitions)?;
+            let at = now().as_duration();
+            if self.is_strict && !quota.limiter().throttle_time(at).is_zero() {
+                self.is_throttled.set(true);
+                let message =
+                    "The client has exceeded its controller_mutation_rate quota. Retry after the throttle time.";
+                return Err(ApiError::with_message(ErrorCode::ThrottlingQuotaExceeded, message));
+            }
+            if !quota.record(partitions, at).is_zero() && !self.is_strict {
+                self.is_throttled.set(true);
+            }
         }
         Ok(controller.propose_if_valid(command).await?)
-    }
-
-    fn charge(&self, partitions: usize) -> Result<(), ApiError> {
-        let Some(quota) = &self.quota else { return Ok(()) };
-        let at = now().as_duration();
-        if self.is_strict && !quota.limiter().throttle_time(at).is_zero() {
-            self.is_throttled.set(true);
-            let message = "The client has exceeded its controller_mutation_rate quota. Retry after the throttle time.";
-            return Err(ApiError::with_message(ErrorCode::ThrottlingQuotaExceeded, message));
-        }
-        if !quota.record(partitions, at).is_zero() && !self.is_strict {
-            self.is_throttled.set(true);
-        }
-        Ok(())
     }
 
     /// Returns the `throttle_time_ms` of the response.

@@ -36,8 +36,8 @@ pub(super) async fn run(controller: Controller, after: Duration) {
             continue;
         }
         let at = now();
-        since =
-            recoverable_offline_partitions(&image).map(|key| (key, since.get(&key).copied().unwrap_or(at))).collect();
+        let offline = image.partitions().filter(|(_, it)| it.leader.is_none() && it.wal_ack == WalAck::Object);
+        since = offline.map(|(key, _)| (key, since.get(&key).copied().unwrap_or(at))).collect();
         let overdue = since.iter().filter(|(_, since)| at - **since >= after).map(|(key, _)| *key);
         let partitions: Vec<OfflineReassignment> =
             overdue.filter_map(|key| plan_reassignment(&image, key)).take(ELECTIONS_PER_ENTRY_MAX).collect();
@@ -58,14 +58,6 @@ pub(super) async fn run(controller: Controller, after: Duration) {
             Err(error) => info!(%error, partitions = count, "failed to reassign offline partitions"),
         }
     }
-}
-
-/// Returns the leaderless partitions that can be recovered from the object store.
-fn recoverable_offline_partitions(image: &Image) -> impl Iterator<Item = TopicIdPartition> {
-    image
-        .partitions()
-        .filter(|(_, record)| record.leader.is_none() && record.wal_ack == WalAck::Object)
-        .map(|(key, _)| key)
 }
 
 /// Chooses a new leader for a partition: the first broker in placement order whose object stores support it.

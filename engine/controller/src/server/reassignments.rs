@@ -21,7 +21,7 @@ use sakia_protocol::messages::list_partition_reassignments::{
 use super::create_topics::{check_stores_are_probed, parse_broker_ids};
 use super::elect_leaders::{ELECTIONS_PER_ENTRY_MAX, map_unknown_topic_id};
 use super::{AdminContext, ApiError, error_fields, invalid_assignment};
-use crate::command::{PartitionReassignment, ReassignPartitions, ReplicationFactorChange};
+use crate::command::{PartitionReassignment, ReassignPartitions};
 use crate::{Command, CommandError, Controller};
 
 pub(super) async fn alter(
@@ -68,12 +68,8 @@ async fn reassign(
     body: &AlterPartitionReassignmentsRequest,
 ) -> Result<Vec<Result<(), ApiError>>, ApiError> {
     controller.ensure_active().await?;
-    let replication_factor_change = if body.allow_replication_factor_change {
-        ReplicationFactorChange::Allowed
-    } else {
-        ReplicationFactorChange::Rejected
-    };
-    let command = |partitions| Command::from(ReassignPartitions { replication_factor_change, partitions });
+    let allow_replication_factor_change = body.allow_replication_factor_change;
+    let command = |partitions| Command::from(ReassignPartitions { allow_replication_factor_change, partitions });
     // As in Kafka, every entry is checked against the current state, and the last change of a partition applies.
     let mut outcomes = Vec::new();
     let mut changes = BTreeMap::new();
@@ -107,10 +103,10 @@ pub(super) async fn list(
     controller.ensure_active().await?;
     let image = controller.image();
     let topics = match &body.topics {
-        None => {
-            let all = |topic: &TopicImage| ongoing(topic, topic.keys().map(|key| key.partition.get()));
-            image.topics_by_name().filter_map(|topic| all(topic)).collect()
-        }
+        None => image
+            .topics_by_name()
+            .filter_map(|topic| ongoing(topic, topic.keys().map(|key| key.partition.get())))
+            .collect(),
         Some(topics) => topics
             .iter()
             .filter_map(|topic| ongoing(image.topic_named(&topic.name)?, topic.partition_indexes.iter().copied()))

@@ -157,14 +157,11 @@ fn command(body: BrokerRegistrationRequest) -> Result<RegisterBroker, ErrorCode>
 
 /// Parses a Linux boot ID, which consists of 32 hexadecimal digits separated by dashes.
 fn parse_boot_id(text: &str) -> Option<Uuid> {
-    let digits: Vec<u8> = text.bytes().filter(|byte| *byte != b'-').collect();
-    let digit = |byte: u8| char::from(byte).to_digit(16).and_then(|digit| u8::try_from(digit).ok());
-    let mut bytes = Vec::with_capacity(16);
-    for pair in digits.chunks(2) {
-        let [high, low] = pair else { return None };
-        bytes.push(digit(*high)? << 4 | digit(*low)?);
+    let digits = text.replace('-', "");
+    if digits.len() != 32 || !digits.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+        return None;
     }
-    bytes.try_into().ok().map(Uuid::from_bytes)
+    u128::from_str_radix(&digits, 16).ok().map(|id| Uuid::from_bytes(id.to_be_bytes()))
 }
 
 #[cfg(test)]

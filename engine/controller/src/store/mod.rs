@@ -30,7 +30,7 @@ pub use self::replay::ReplayError;
 use self::replay::{
     BLOCK, LogContents, ReplayedSegment, SegmentPosition, check_contiguous, len_without_padding, read_segment,
 };
-use self::writer::{Job, Waiter, Writer, WriterConfig, end_segment, segment_path};
+use self::writer::{Job, Waiter, Writer, end_segment, segment_path};
 use crate::limits::{LOG_JOBS_WAITING_MAX, PEER_ENTRIES_BYTES_SOFT_MAX};
 use crate::raft_types::{Entry, LogId, Quorum, Vote};
 
@@ -65,8 +65,7 @@ impl LogStore {
         if let Some(last) = read.last() {
             close_last_segment(dir, last).await.map_err(disk)?;
         }
-        let config = WriterConfig { dir: dir.to_owned(), node, segment_bytes };
-        let writer = Writer::start(config, &read, contents.summary).await.map_err(disk)?;
+        let writer = Writer::start(dir.to_owned(), node, segment_bytes, &read, contents.summary).await.map_err(disk)?;
         let (jobs, receiver) = mpsc::channel(LOG_JOBS_WAITING_MAX);
         let writing = spawn(TaskPriority::Foreground, writer.run(receiver));
         Ok((Self { contents: Rc::new(RefCell::new(contents)), jobs }, writing))
@@ -79,16 +78,11 @@ impl LogStore {
 
     /// Makes the records visible to readers and then queues them for writing.
     async fn queue(&self, records: Vec<Record>, waiter: Waiter) -> io::Result<()> {
-        {
-            let mut contents = self.contents.borrow_mut();
-            for record in &records {
-                contents.apply(record.clone()).map_err(io::Error::other)?;
-            }
+        for record in &records {
+            self.contents.borrow_mut().apply(record.clone()).map_err(io::Error::other)?;
         }
-        self.jobs
-            .send(Job { records, waiter })
-            .await
-            .map_err(|_| io::Error::other("the metadata log writer has stopped"))
+        let job = Job { records, waiter };
+        self.jobs.send(job).await.map_err(|_| io::Error::other("the metadata log writer has stopped"))
     }
 
     async fn queue_and_wait(&self, record: Record) -> io::Result<()> {
@@ -108,41 +102,33 @@ async fn read_all(dir: &Path, node: u64) -> Result<(LogContents, Vec<ReplayedSeg
     let mut contents = LogContents::default();
     let mut read: Vec<ReplayedSegment> = Vec::new();
     for &number in &numbers {
+        let corrupt = |reason| replay_error(ReplayError::Corrupt { segment: number, position: 0, reason });
         if read.last().is_some_and(|before| before.number + 1 != number) {
-            let reason = "the previous segment is missing";
-            return Err(replay_error(ReplayError::Corrupt { segment: number, position: 0, reason }));
+            return Err(corrupt("the previous segment is missing"));
         }
         let segment_position =
             if Some(&number) == numbers.last() { SegmentPosition::Last } else { SegmentPosition::Earlier };
         let path = segment_path(dir, number);
         let bytes = fs::read_file(&path).await.map_err(disk)?;
-        match read_segment(&mut contents, node, number, segment_position, &bytes).map_err(replay_error)? {
-            Some(segment) => {
-                warn_if_torn(&path, segment.torn_bytes);
-                read.push(segment);
-            }
-            None => {
-                let torn_bytes = len_without_padding(&bytes);
-                if torn_bytes > BLOCK {
-                    let reason = "the segment header is invalid";
-                    return Err(replay_error(ReplayError::Corrupt { segment: number, position: 0, reason }));
-                }
-                warn_if_torn(&path, torn_bytes);
-                fs::remove_file(&path).await.map_err(disk)?;
-            }
+        let segment = read_segment(&mut contents, node, number, segment_position, &bytes).map_err(replay_error)?;
+        let torn_bytes = segment.as_ref().map_or_else(|| len_without_padding(&bytes), |segment| segment.torn_bytes);
+        if segment.is_none() && torn_bytes > BLOCK {
+            return Err(corrupt("the segment header is invalid"));
+        }
+        if torn_bytes > 0 {
+            tracing::warn!(
+                file = %path.display(),
+                bytes = torn_bytes,
+                "discarded an incomplete write at the end of the metadata log, left by a crash or power loss"
+            );
+        }
+        match segment {
+            Some(segment) => read.push(segment),
+            None => fs::remove_file(&path).await.map_err(disk)?,
         }
     }
     check_contiguous(&contents, numbers.first().copied().unwrap_or(1)).map_err(replay_error)?;
     Ok((contents, read))
-}
-
-fn warn_if_torn(file: &Path, bytes: usize) {
-    if bytes > 0 {
-        tracing::warn!(
-            file = %file.display(), bytes,
-            "discarded an incomplete write at the end of the metadata log, left by a crash or power loss"
-        );
-    }
 }
 
 /// Closes the last segment by overwriting any torn write with the end record, and syncs what a crashed process wrote.

@@ -112,8 +112,7 @@ pub(crate) fn frame_at(bytes: &[u8], position: usize) -> Option<(Frame<'_>, usiz
 pub(crate) fn mark_at(bytes: &[u8], position: usize) -> Option<WriteMark> {
     let frame = bytes.get(position..position.checked_add(MARK_LEN)?)?;
     // Check the length first to avoid computing checksums over unrelated data.
-    let is_long_enough = frame.first_chunk::<4>().is_some_and(|len| *len == MARK_BODY_LEN.to_be_bytes());
-    if !is_long_enough {
+    if !frame.starts_with(&MARK_BODY_LEN.to_be_bytes()) {
         return None;
     }
     let (Frame::Record(body), _) = frame_at(frame, 0)? else { return None };
@@ -126,8 +125,16 @@ pub(crate) fn mark_at(bytes: &[u8], position: usize) -> Option<WriteMark> {
 /// Decodes a record from a frame whose checksum has been verified.
 pub(crate) fn decode_record(body: &[u8]) -> Result<Record, DecodeError> {
     Cursor::new(body).read_to_end(|input| match input.read::<u8>()? {
-        1 => decode_segment_header(input),
-        2 => decode_vote(input).map(Record::Vote),
+        1 => {
+            if (SEGMENT_MAGIC, SEGMENT_FORMAT) != input.read()? {
+                return Err(DecodeError::Invalid("segment format"));
+            }
+            Ok(Record::Segment { number: input.read()?, node: input.read()? })
+        }
+        2 => {
+            let leader_id = LeaderId { term: input.read()?, voted_for: input.read()? };
+            Ok(Record::Vote(Vote { leader_id, committed: input.read()? }))
+        }
         3 => decode_entry(input).map(Record::Entry),
         4 => Ok(Record::Truncate { from: input.read()? }),
         5 => decode_log_id(input).map(Record::Purge),
@@ -156,7 +163,17 @@ fn encode_body(record: &Record, out: &mut Vec<u8>) {
         Record::Entry(entry) => {
             out.push(3);
             encode_log_id(&entry.log_id, out);
-            encode_payload(entry, out);
+            match &entry.payload {
+                EntryPayload::Blank => out.push(0),
+                EntryPayload::Normal(proposal) => {
+                    out.push(1);
+                    out.extend_from_slice(&proposal.0);
+                }
+                EntryPayload::Membership(membership) => {
+                    out.push(2);
+                    ciborium::into_writer(membership, out).expect("serializing a membership to a Vec cannot fail");
+                }
+            }
         }
         Record::Truncate { from } => {
             out.push(4);
@@ -176,32 +193,6 @@ fn encode_body(record: &Record, out: &mut Vec<u8>) {
             mark.put(out);
         }
     }
-}
-
-fn encode_payload(entry: &Entry, out: &mut Vec<u8>) {
-    match &entry.payload {
-        EntryPayload::Blank => out.push(0),
-        EntryPayload::Normal(proposal) => {
-            out.push(1);
-            out.extend_from_slice(&proposal.0);
-        }
-        EntryPayload::Membership(membership) => {
-            out.push(2);
-            ciborium::into_writer(membership, out).expect("serializing a membership to a Vec cannot fail");
-        }
-    }
-}
-
-fn decode_segment_header(input: &mut Cursor<'_>) -> Result<Record, DecodeError> {
-    if (SEGMENT_MAGIC, SEGMENT_FORMAT) != input.read()? {
-        return Err(DecodeError::Invalid("segment format"));
-    }
-    Ok(Record::Segment { number: input.read()?, node: input.read()? })
-}
-
-fn decode_vote(input: &mut Cursor<'_>) -> Result<Vote, DecodeError> {
-    let leader_id = LeaderId { term: input.read()?, voted_for: input.read()? };
-    Ok(Vote { leader_id, committed: input.read()? })
 }
 
 fn decode_entry(input: &mut Cursor<'_>) -> Result<Entry, DecodeError> {

@@ -217,11 +217,8 @@ pub(crate) fn check_contiguous(contents: &LogContents, first_segment: u64) -> Re
         None => first_segment > 1,
     };
     if has_hole {
-        return Err(ReplayError::Corrupt {
-            segment: first_segment,
-            position: 0,
-            reason: "earlier entries are missing",
-        });
+        let reason = "earlier entries are missing";
+        return Err(ReplayError::Corrupt { segment: first_segment, position: 0, reason });
     }
     Ok(())
 }

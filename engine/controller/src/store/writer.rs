@@ -38,11 +38,7 @@ pub(crate) enum Waiter {
 }
 
 impl Waiter {
-    fn complete(self, result: &io::Result<()>) {
-        let result = match result {
-            Ok(()) => Ok(()),
-            Err(error) => Err(io::Error::new(error.kind(), error.to_string())),
-        };
+    fn complete(self, result: io::Result<()>) {
         match self {
             Self::Flushed(callback) => callback.io_completed(result),
             Self::Reply(reply) => drop(reply.send(result)), // A send error only means that the caller stopped waiting.
@@ -77,41 +73,34 @@ struct Segment {
     highest: Option<u64>,
 }
 
-impl From<&ReplayedSegment> for Segment {
-    fn from(read: &ReplayedSegment) -> Self {
-        Self { number: read.number, highest: read.highest }
-    }
-}
-
-#[derive(Clone, Debug)]
-pub(crate) struct WriterConfig {
-    pub(crate) dir: PathBuf,
-    pub(crate) node: u64,
-    /// The disk space that is preallocated for each segment.
-    pub(crate) segment_bytes: usize,
-}
-
 pub(crate) fn segment_path(dir: &Path, number: u64) -> PathBuf {
     dir.join(format!("{number:020}.log"))
 }
 
 impl Writer {
     /// Starts a new segment after the replayed ones. The last of those must have been closed with [`end_segment`].
-    pub(crate) async fn start(config: WriterConfig, read: &[ReplayedSegment], summary: LogSummary) -> io::Result<Self> {
-        let WriterConfig { dir, node, segment_bytes } = config;
+    pub(crate) async fn start(
+        dir: PathBuf,
+        node: u64,
+        segment_bytes: usize,
+        read: &[ReplayedSegment],
+        summary: LogSummary,
+    ) -> io::Result<Self> {
         let number = read.last().map_or(1, |last| last.number + 1);
         let arena = Arena::new(2 * (LOG_RECORD_BYTES_MAX + LOG_WRITE_BYTES_SOFT_MAX));
-        let (file, position, capacity) = create_segment(&dir, &arena, number, node, segment_bytes, summary).await?;
-        let mut segments: VecDeque<Segment> = read.iter().map(Into::into).collect();
+        let file = create_segment(&dir, &arena, number, node, segment_bytes, summary).await?;
+        let mut segments: VecDeque<Segment> =
+            read.iter().map(|it| Segment { number: it.number, highest: it.highest }).collect();
         segments.push_back(Segment { number, highest: None });
-        Ok(Self { dir, node, segment_bytes, arena, segments, file, position, synced: position, capacity, summary })
+        let capacity = segment_bytes;
+        Ok(Self { dir, node, segment_bytes, arena, segments, file, position: BLOCK, synced: BLOCK, capacity, summary })
     }
 
     /// Writes jobs until all senders are dropped, then closes the segment.
     ///
     /// After a clean shutdown, replay can therefore recognize any invalid record as corruption.
     pub(crate) async fn run(mut self, mut jobs: mpsc::Receiver<Job>) {
-        let mut failed: Option<io::Result<()>> = None;
+        let mut failed: Option<io::Error> = None;
         let mut batch = Vec::new();
         while jobs.recv_many(&mut batch, LOG_JOBS_PER_WRITE_MAX).await > 0 {
             let mut waiting = batch.drain(..).peekable();
@@ -123,17 +112,17 @@ impl Writer {
                     group.add(job);
                 }
                 let result = match &failed {
-                    Some(Err(error)) => Err(io::Error::new(error.kind(), error.to_string())),
-                    _ => self.write(&mut group).await,
+                    Some(error) => Err(copy_error(error)),
+                    None => self.write(&mut group).await,
                 };
                 for waiter in group.waiters {
-                    waiter.complete(&result);
+                    waiter.complete(result.as_ref().copied().map_err(copy_error));
                 }
-                if let Err(error) = &result
+                if let Err(error) = result
                     && failed.is_none()
                 {
                     tracing::error!(%error, dir = %self.dir.display(), "failed to write the metadata log; rejecting all further writes");
-                    failed = Some(result);
+                    failed = Some(error);
                 }
             }
         }
@@ -149,7 +138,7 @@ impl Writer {
         if self.position + len + BLOCK > self.capacity {
             self.roll(len).await?;
         }
-        group.mark(self.position, self.synced);
+        put_mark(&mut group.bytes, self.position, self.synced);
         write_at(&self.file, &self.arena, self.position, &group.bytes).await?;
         self.position += len;
         if group.needs_sync {
@@ -173,15 +162,16 @@ impl Writer {
         self.end().await?;
         let number = self.segments.back().expect("there is always an active segment").number + 1;
         let capacity = self.segment_bytes.max(len + 3 * BLOCK);
-        (self.file, self.position, self.capacity) =
-            create_segment(&self.dir, &self.arena, number, self.node, capacity, self.summary).await?;
-        self.synced = self.position;
+        self.file = create_segment(&self.dir, &self.arena, number, self.node, capacity, self.summary).await?;
+        self.capacity = capacity;
+        self.position = BLOCK;
+        self.synced = BLOCK;
         self.segments.push_back(Segment { number, highest: None });
         Ok(())
     }
 
     async fn end(&self) -> io::Result<()> {
-        let mut bytes = WriteBatch::new().bytes;
+        let mut bytes = [0; MARK_LEN];
         put_mark(&mut bytes, self.position, self.synced);
         end_segment(&self.file, &self.arena, self.position, &bytes).await
     }
@@ -216,11 +206,6 @@ impl WriteBatch {
         Self { bytes, waiters: Vec::new(), summary: Vec::new(), highest: None, needs_sync: false }
     }
 
-    /// Fills in the write mark. The position is known only once the batch is complete, because it may roll the segment.
-    fn mark(&mut self, position: usize, synced: usize) {
-        put_mark(&mut self.bytes, position, synced);
-    }
-
     fn add(&mut self, job: Job) {
         for record in job.records {
             encode_record(&record, &mut self.bytes);
@@ -232,6 +217,10 @@ impl WriteBatch {
         self.needs_sync |= !matches!(job.waiter, Waiter::Detached);
         self.waiters.push(job.waiter);
     }
+}
+
+fn copy_error(error: &io::Error) -> io::Error {
+    io::Error::new(error.kind(), error.to_string())
 }
 
 /// Encodes the write mark into the space reserved at the start of `write`.
@@ -255,6 +244,7 @@ pub(crate) async fn end_segment(file: &File, arena: &Arena, position: usize, goo
     file.sync().await
 }
 
+/// Creates a segment and syncs its header, which fills the first block.
 async fn create_segment(
     dir: &Path,
     arena: &Arena,
@@ -262,7 +252,7 @@ async fn create_segment(
     node: u64,
     capacity: usize,
     summary: LogSummary,
-) -> io::Result<(File, usize, usize)> {
+) -> io::Result<File> {
     let options = OpenOptions { create: true, direct: false, write: true };
     let file = File::open(&segment_path(dir, number), options).await?;
     match file.allocate(u64::from_usize(capacity)).await {
@@ -279,7 +269,7 @@ async fn create_segment(
     write_at(&file, arena, 0, &bytes).await?;
     file.sync().await?;
     fs::sync_dir(dir).await?;
-    Ok((file, BLOCK, capacity))
+    Ok(file)
 }
 
 async fn write_at(file: &File, arena: &Arena, position: usize, bytes: &[u8]) -> io::Result<()> {

@@ -7,9 +7,11 @@ use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use sakia_controller::command::{CreateTopic, DeleteTopic, RegisterBroker, UpdateFeatures};
 use sakia_controller::{
-    CommandError, Controller, ControllerConfig, Heartbeat, NoPeers, OpenError, ProposeError, TargetState,
+    CommandError, Controller, ControllerConfig, Endpoint, Heartbeat, OpenError, PeerError, PeerMessage,
+    PeerResponseFuture, Peers, ProposeError, TargetState,
 };
 use sakia_io::sim::{Crash, DiskFault, Machine, World, run_seeds};
 use sakia_io::{ShardSpec, Spawner, TaskPriority, ThreadSpawner, now, sleep, spawn};
@@ -19,6 +21,15 @@ use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, MetadataIndex, TopicId, Uuid};
 
 const MINUTE: Duration = Duration::from_secs(60);
+
+/// The transport for a single-voter quorum, which fails every request.
+struct NoPeers;
+
+impl Peers for NoPeers {
+    fn send(&self, to: &Endpoint, _: PeerMessage, _: Bytes, _: Duration) -> PeerResponseFuture {
+        Box::pin(std::future::ready(Err(PeerError { reason: format!("no connection to {to} is configured") })))
+    }
+}
 
 fn config() -> ControllerConfig {
     ControllerConfig {

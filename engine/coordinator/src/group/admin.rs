@@ -65,10 +65,12 @@ impl GroupCoordinator {
             return Effects::respond(ticket, body.error_response(ErrorCode::GroupIdNotFound));
         };
         match body {
-            GroupRequestBody::DeleteOffsets(request) => {
-                let validated = validate_offset_delete(group, &request);
-                self.delete_offsets(ticket, request, validated, clock)
+            GroupRequestBody::DeleteOffsets(_)
+                if group.classic().is_some_and(ClassicGroup::has_non_consumer_members) =>
+            {
+                Effects::respond(ticket, body.error_response(ErrorCode::NonEmptyGroup))
             }
+            GroupRequestBody::DeleteOffsets(request) => self.delete_offsets(ticket, request, clock),
             // The pending members of a classic group do not prevent its deletion.
             body if !group.membership.is_empty()
                 && group.classic().is_none_or(|group| group.state() != State::Empty) =>
@@ -94,26 +96,29 @@ impl GroupCoordinator {
         }
     }
 
-    fn delete_offsets(
-        &mut self,
-        ticket: Ticket,
-        request: OffsetDeleteRequest,
-        validated: Result<OffsetDeleteResponse, ErrorCode>,
-        clock: Clock,
-    ) -> Effects {
+    /// A group with members keeps the offsets of its subscribed topics, or all offsets if those topics are unknown.
+    fn delete_offsets(&mut self, ticket: Ticket, request: OffsetDeleteRequest, clock: Clock) -> Effects {
         let group_id = request.group_id.clone();
-        let response = match validated {
-            Ok(response) => response,
-            Err(error) => {
-                return Effects::respond(ticket, GroupRequestBody::DeleteOffsets(request).error_response(error));
-            }
-        };
         let group = self.groups.get_mut(&group_id).expect("the caller checked that the group exists");
-        let entries =
-            response.topics.iter().flat_map(|topic| topic.partitions.iter().map(|entry| (topic.name.as_str(), entry)));
-        let deletable =
-            entries.filter(|(_, entry)| entry.error_code == 0).map(|(topic, entry)| (topic, entry.partition_index));
-        let deletable: BTreeSet<(&str, i32)> = deletable.collect();
+        let subscribed = group.membership.subscribed_topics();
+        let mut response = OffsetDeleteResponse::default();
+        let mut deletable = BTreeSet::new();
+        for topic in &request.topics {
+            let error = if subscribed.as_ref().is_none_or(|topics| topics.contains(&topic.name)) {
+                ErrorCode::GroupSubscribedToTopic
+            } else {
+                deletable.extend(topic.partitions.iter().map(|entry| (topic.name.as_str(), entry.partition_index)));
+                ErrorCode::None
+            };
+            let partitions = topic.partitions.iter().map(|entry| OffsetDeleteResponsePartition {
+                partition_index: entry.partition_index,
+                error_code: error.code(),
+            });
+            response
+                .topics
+                .push(OffsetDeleteResponseTopic { name: topic.name.clone(), partitions: partitions.collect() });
+        }
+
         let stored = deletable.iter().filter(|(topic, partition)| group.offsets.contains(topic, *partition));
         let mut removed: Vec<(String, i32)> =
             stored.map(|(topic, partition)| ((*topic).to_owned(), *partition)).collect();
@@ -137,17 +142,16 @@ impl GroupCoordinator {
     ///
     /// The broker calls this every `offsets.retention.check.interval.ms`.
     pub fn expire_offsets(&mut self, clock: Clock) -> Effects {
-        let retention = self.config.offsets_retention;
         let in_flight = self.pending.offsets();
         let mut effects = self.delete_orphaned_offsets(clock.wall_ms.saturating_sub(UNKNOWN_TOPIC_GRACE_MS), clock);
         for group_id in self.groups.keys().cloned().collect::<Vec<_>>() {
             let group = self.groups.get_mut(&group_id).expect("the ID came from the group map");
-            let mut removed = group.expired_offsets(clock.wall_ms, retention);
+            let mut removed = group.expired_offsets(clock.wall_ms, self.config.offsets_retention);
             // Skip offsets with a commit in flight, because their tombstones would follow that commit in the log.
             removed.retain(|(topic, partition)| !in_flight.contains(&(group_id.clone(), topic.clone(), *partition)));
             let mut records = remove_offsets(group, &group_id, removed);
-            let is_unused = group.membership.is_empty() && group.offsets.is_empty();
-            let is_unused = is_unused && !self.pending.has_group(&group_id);
+            let is_unused =
+                group.membership.is_empty() && group.offsets.is_empty() && !self.pending.has_group(&group_id);
             if is_unused {
                 records.extend(group.membership.tombstones(&group_id));
             }
@@ -215,23 +219,4 @@ fn tombstones(group_id: &str, offsets: Vec<(String, i32)>) -> Vec<GroupRecord> {
     let tombstone =
         |(topic, partition)| GroupRecord::Offset { group_id: group_id.to_owned(), topic, partition, committed: None };
     offsets.into_iter().map(tombstone).collect()
-}
-
-/// Determines which offsets may be deleted. A group with members keeps the offsets of its subscribed topics, or all
-/// offsets if its subscriptions are unknown.
-fn validate_offset_delete(group: &Group, request: &OffsetDeleteRequest) -> Result<OffsetDeleteResponse, ErrorCode> {
-    if group.classic().is_some_and(ClassicGroup::has_non_consumer_members) {
-        return Err(ErrorCode::NonEmptyGroup);
-    }
-    let subscribed = group.membership.subscribed_topics();
-    let topics = request.topics.iter().map(|topic| {
-        let is_subscribed = subscribed.as_ref().is_none_or(|topics| topics.contains(&topic.name));
-        let error = if is_subscribed { ErrorCode::GroupSubscribedToTopic } else { ErrorCode::None };
-        let partitions = topic.partitions.iter().map(|entry| OffsetDeleteResponsePartition {
-            partition_index: entry.partition_index,
-            error_code: error.code(),
-        });
-        OffsetDeleteResponseTopic { name: topic.name.clone(), partitions: partitions.collect() }
-    });
-    Ok(OffsetDeleteResponse { topics: topics.collect(), ..Default::default() })
 }

@@ -112,14 +112,10 @@ impl PendingAppends {
         let mut discarded: BTreeMap<String, Vec<(String, i32)>> = BTreeMap::new();
         for (group_id, completion) in self.appends.values_mut() {
             let AppendCompletion::Commit(commit) = completion else { continue };
-            let group_id = group_id.as_str();
-            let commits = std::mem::take(&mut commit.commits).into_iter();
-            let (deleted, retained): (Vec<_>, Vec<_>) =
-                commits.partition(|(topic, partition, _)| is_deleted(group_id, topic, *partition));
-            commit.commits = retained;
-            if !deleted.is_empty() {
-                let offsets = deleted.into_iter().map(|(topic, partition, _)| (topic, partition));
-                discarded.entry(group_id.to_owned()).or_default().extend(offsets);
+            let deleted =
+                commit.commits.extract_if(.., |(topic, partition, _)| is_deleted(group_id, topic, *partition));
+            for (topic, partition, _) in deleted {
+                discarded.entry(group_id.clone()).or_default().push((topic, partition));
             }
         }
         discarded

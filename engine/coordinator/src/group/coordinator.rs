@@ -105,14 +105,14 @@ impl GroupCoordinator {
         self.topics.note_change(topic);
     }
 
-    fn join(&mut self, join_request: JoinAttempt, member_uuid: Uuid, clock: Clock) -> Effects {
-        let group_id = join_request.request.group_id.clone();
+    fn join(&mut self, attempt: JoinAttempt, member_uuid: Uuid, clock: Clock) -> Effects {
+        let group_id = attempt.request.group_id.clone();
         let exists = self.groups.contains_key(&group_id);
         let rejection = if group_id.is_empty() {
             Some(ErrorCode::InvalidGroupId)
-        } else if !self.config.allows_session_timeout(join_request.request.session_timeout_ms) {
+        } else if !self.config.allows_session_timeout(attempt.request.session_timeout_ms) {
             Some(ErrorCode::InvalidSessionTimeout)
-        } else if !exists && !join_request.request.member_id.is_empty() {
+        } else if !exists && !attempt.request.member_id.is_empty() {
             Some(ErrorCode::UnknownMemberId)
         } else if !exists && self.groups.len() >= GROUPS_MAX {
             Some(ErrorCode::CoordinatorNotAvailable)
@@ -120,13 +120,11 @@ impl GroupCoordinator {
             None
         };
         if let Some(error) = rejection {
-            let response = join_error_response(join_request.version, join_request.request.member_id.clone(), error);
-            return Effects::respond(join_request.ticket, GroupResponse::Join(response));
+            let response = join_error_response(attempt.version, attempt.request.member_id, error);
+            return Effects::respond(attempt.ticket, GroupResponse::Join(response));
         }
         self.groups.entry(group_id.clone()).or_insert_with(|| Group::new(clock.wall_ms));
-        self.with_group(&group_id, member_uuid, clock, |group, context| {
-            group.expect_classic().join(join_request, context)
-        })
+        self.with_group(&group_id, member_uuid, clock, |group, context| group.expect_classic().join(attempt, context))
     }
 
     /// Handles a request that only members of an existing group may send.
@@ -141,10 +139,8 @@ impl GroupCoordinator {
                 GroupRequestBody::Sync(request) => group.sync(ticket, request, context),
                 GroupRequestBody::Heartbeat(request) => {
                     let error_code = group.heartbeat(&request, context).code();
-                    context.respond(
-                        ticket,
-                        GroupResponse::Heartbeat(HeartbeatResponse { error_code, ..Default::default() }),
-                    );
+                    let response = HeartbeatResponse { error_code, ..Default::default() };
+                    context.respond(ticket, GroupResponse::Heartbeat(response));
                 }
                 GroupRequestBody::Leave { version, request } => {
                     let response = leave(group, version, &request, context);
@@ -214,7 +210,7 @@ impl StateMachine for GroupCoordinator {
             None => {}
             Some(GroupRecord::Consumer { group_id, record }) => self.replayed.replay(group_id, record),
             Some(GroupRecord::Offset { group_id, topic, partition, committed }) => {
-                self.replay_offset(&group_id, (topic, partition), committed, transaction);
+                self.replay_offset(&group_id, topic, partition, committed, transaction);
             }
             Some(GroupRecord::Group { group_id, state }) => {
                 let group = self.groups.entry(group_id).or_insert_with(|| Group::new(0));
@@ -306,12 +302,15 @@ impl StateMachine for GroupCoordinator {
         }
         self.with_group(&group_id, Uuid::ZERO, clock, |group, context| match completion {
             AppendCompletion::Assign { generation, assignments } => {
-                let group = group.expect_classic();
-                group.complete_assignment(generation, assignments, result.map_err(group_error), context);
+                group.expect_classic().complete_assignment(
+                    generation,
+                    assignments,
+                    result.map_err(group_error),
+                    context,
+                );
             }
             AppendCompletion::Replace(completion) => {
-                let group = group.expect_classic();
-                group.complete_replacement(completion, result.map_err(group_error), context)
+                group.expect_classic().complete_replacement(completion, result.map_err(group_error), context)
             }
             other => context.effects.extend(complete_without_group(other, result)),
         })
@@ -340,14 +339,12 @@ impl StateMachine for GroupCoordinator {
     fn resign(mut self) -> Effects {
         let mut effects = Effects::default();
         effects.responses.extend(self.transactions.fail_markers());
-        let completions: Vec<AppendCompletion> = self.pending.take_all().collect();
-        for completion in completions {
+        for completion in self.pending.take_all() {
             effects.responses.extend(complete_without_group(completion, Err(ErrorCode::NotCoordinator)).responses);
         }
-        let mut pending = PendingAppends::default();
         for (group_id, group) in std::mem::take(&mut self.groups) {
             let clock = Clock { now: Duration::ZERO, wall_ms: 0 };
-            let mut context = new_context(&self.config, &self.topics, &mut pending, group_id, Uuid::ZERO, clock);
+            let mut context = new_context(&self.config, &self.topics, &mut self.pending, group_id, Uuid::ZERO, clock);
             if let Membership::Classic(mut group) = group.membership {
                 group.fail_requests(ErrorCode::NotCoordinator, &mut context);
             }
@@ -412,10 +409,8 @@ fn complete_without_group(completion: AppendCompletion, result: Result<(), Error
         }
         (AppendCompletion::Replace(completion), result) => {
             let error = result.err().map_or(ErrorCode::UnknownMemberId, group_error);
-            Effects::respond(
-                completion.ticket,
-                GroupResponse::Join(join_error_response(completion.version, completion.new_id, error)),
-            )
+            let response = join_error_response(completion.version, completion.new_id, error);
+            Effects::respond(completion.ticket, GroupResponse::Join(response))
         }
         (AppendCompletion::Consumer(completion), result) => {
             completion.fail(result.err().unwrap_or(ErrorCode::NotCoordinator))

@@ -26,6 +26,7 @@ use sakia_protocol::ids::TopicId;
 
 use super::consumer::records::ConsumerGroupRecord;
 use super::offsets::CommittedOffset;
+use crate::state_machine::to_millis;
 use crate::{CoordinatorRecord, RecordError};
 
 const OFFSET_KEY_VERSION: i16 = 1;
@@ -253,10 +254,6 @@ fn read_member(r: &mut Reader<'_>, version: i16) -> Result<MemberMetadata, Recor
     };
     r.skip_tagged()?;
     Ok(member)
-}
-
-fn to_millis(duration: Duration) -> i32 {
-    i32::try_from(duration.as_millis()).unwrap_or(i32::MAX)
 }
 
 fn from_millis(value: i32, field: &'static str) -> Result<Duration, RecordError> {

@@ -5,23 +5,17 @@
 //! formats.
 
 use bytes::Bytes;
-use sakia_protocol::codec::{Reader, WireError};
+use sakia_protocol::codec::Reader;
 
 /// Returns the sorted topics of a subscription, or `None` if the bytes are not a consumer subscription.
 pub(super) fn topics(metadata: &Bytes) -> Option<Vec<String>> {
-    let mut topics = read(metadata).ok()?;
+    let mut reader = Reader::new(metadata);
+    reader.i16().ok()?;
+    let mut topics = reader.array::<String>(0).ok()?;
+    reader.nullable_bytes().ok()?;
     topics.sort_unstable();
     topics.dedup();
     Some(topics)
-}
-
-fn read(metadata: &Bytes) -> Result<Vec<String>, WireError> {
-    let mut reader = Reader::new(metadata);
-    reader.i16()?;
-    let count = reader.count(2)?;
-    let topics = (0..count).map(|_| reader.string()).collect::<Result<_, _>>()?;
-    reader.nullable_bytes()?;
-    Ok(topics)
 }
 
 #[cfg(test)]

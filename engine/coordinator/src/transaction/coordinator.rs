@@ -95,23 +95,21 @@ impl TransactionCoordinator {
                 if !timeout.is_ok_and(|timeout| !timeout.is_zero() && timeout <= self.config.max_timeout) {
                     return Err(ErrorCode::InvalidTransactionTimeout);
                 }
-                if exists { Ok(()) } else { self.create_entry(id) }
+                if !exists {
+                    if id.len() > ID_BYTES_MAX {
+                        return Err(ErrorCode::InvalidRequest);
+                    }
+                    if self.entries.len() >= IDS_MAX {
+                        return Err(ErrorCode::CoordinatorNotAvailable);
+                    }
+                    self.entries.insert(id.to_owned(), TransactionEntry::new(id.to_owned(), None));
+                }
+                Ok(())
             }
             _ if exists => Ok(()),
             TransactionRequest::Describe { .. } => Err(ErrorCode::TransactionalIdNotFound),
             _ => Err(ErrorCode::InvalidProducerIdMapping),
         }
-    }
-
-    fn create_entry(&mut self, id: &str) -> Result<(), ErrorCode> {
-        if id.len() > ID_BYTES_MAX {
-            return Err(ErrorCode::InvalidRequest);
-        }
-        if self.entries.len() >= IDS_MAX {
-            return Err(ErrorCode::CoordinatorNotAvailable);
-        }
-        self.entries.insert(id.to_owned(), TransactionEntry::new(id.to_owned(), None));
-        Ok(())
     }
 
     fn new_context(&self, clock: Clock) -> TransactionContext {

@@ -13,19 +13,20 @@ fn with_replicas(replicas: &[i32], configs: &[(&str, &str)]) -> Cluster {
 }
 
 impl Cluster {
-    fn try_reassign(&mut self, target: Option<&[i32]>, change: ReplicationFactorChange) -> Result<(), CommandError> {
+    fn try_reassign(&mut self, target: Option<&[i32]>, allow_factor_change: bool) -> Result<(), CommandError> {
         let replicas = target.map(|target| target.iter().copied().map(id).collect());
         let partitions = vec![PartitionReassignment { key: key(0), replicas }];
-        let decision = self.apply(ReassignPartitions { replication_factor_change: change, partitions })?;
+        let decision =
+            self.apply(ReassignPartitions { allow_replication_factor_change: allow_factor_change, partitions })?;
         decision.rejected.into_iter().next().map_or(Ok(()), |(_, error)| Err(error))
     }
 
     fn reassign(&mut self, target: &[i32]) {
-        self.try_reassign(Some(target), ReplicationFactorChange::Allowed).unwrap();
+        self.try_reassign(Some(target), true).unwrap();
     }
 
     fn cancel(&mut self) -> Result<(), CommandError> {
-        self.try_reassign(None, ReplicationFactorChange::Allowed)
+        self.try_reassign(None, true)
     }
 
     fn set_isr(&mut self, isr: &[i32]) {
@@ -171,11 +172,11 @@ fn invalid_targets_are_rejected() {
     read_replica.features.insert(READ_REPLICA_FEATURE.to_owned(), FeatureRange { min: 1, max: 1 });
     cluster.apply(read_replica).unwrap();
     for target in [&[][..], &[1, 1], &[1, 7], &[1, 6]] {
-        let rejected = cluster.try_reassign(Some(target), ReplicationFactorChange::Allowed);
+        let rejected = cluster.try_reassign(Some(target), true);
         assert!(matches!(rejected, Err(CommandError::InvalidAssignment { .. })), "{target:?}");
     }
-    cluster.try_reassign(Some(&[3, 4]), ReplicationFactorChange::Rejected).unwrap();
-    let rejected = cluster.try_reassign(Some(&[1, 2, 3, 4]), ReplicationFactorChange::Rejected);
+    cluster.try_reassign(Some(&[3, 4]), false).unwrap();
+    let rejected = cluster.try_reassign(Some(&[1, 2, 3, 4]), false);
     assert_eq!(rejected, Err(CommandError::ReplicationFactorChanged { from: 2, to: 4 }));
 }
 

@@ -139,6 +139,17 @@ fn describe_change(ConfigChange { name, operation, value }: &ConfigChange) -> St
     }
 }
 
+/// Builds the response that fails every resource of a request with the same error.
+pub(super) fn error_response<R: AlterConfigsBody>(body: &R, error_code: i16, message: Option<&str>) -> R::Response {
+    let entry = |resource: AlterConfigsResource| AlterConfigsResourceResponse {
+        error_code,
+        error_message: message.map(str::to_owned),
+        resource_type: resource.resource_type,
+        resource_name: resource.resource_name,
+    };
+    R::response(body.resources().into_iter().map(entry).collect())
+}
+
 fn resource_key(resource: &AlterConfigsResource) -> (i8, String) {
     (resource.resource_type, resource.resource_name.clone())
 }
@@ -162,9 +173,8 @@ fn plan(
             let changes = parse_changes(configs, current, other_keys, topic_list_default)?;
             check_topic_name(name)?;
             let next = apply_changes(current, &changes);
-            TopicConfig::validate_overrides(&next).map_err(|error| invalid_config(error.to_string()))?;
-            let config =
-                defaults.topic_defaults.with_overrides(&next).map_err(|error| invalid_config(error.to_string()))?;
+            TopicConfig::validate_overrides(&next).map_err(invalid_config)?;
+            let config = defaults.topic_defaults.with_overrides(&next).map_err(invalid_config)?;
             let unknown =
                 || ApiError::with_message(ErrorCode::UnknownTopicOrPartition, format!("unknown topic {name}"));
             let topic = image.topic_named(name).ok_or_else(unknown)?;
@@ -174,8 +184,7 @@ fn plan(
         Some(ResourceType::Group) => {
             let current = image.group_configs(name).unwrap_or(&none);
             let changes = parse_changes(configs, current, other_keys, |_| None)?;
-            let validated = defaults.groups.consumer.validate_overrides(&apply_changes(current, &changes));
-            validated.map_err(|error| invalid_config(error.to_string()))?;
+            defaults.groups.consumer.validate_overrides(&apply_changes(current, &changes)).map_err(invalid_config)?;
             Ok(SetConfigs { resource: ConfigResource::Group(name.clone()), changes })
         }
         Some(ResourceType::Broker) => {

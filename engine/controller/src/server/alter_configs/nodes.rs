@@ -48,12 +48,11 @@ pub async fn preprocess_alter_configs<R: AlterConfigsBody>(
         }
         let current = stored(scope);
         let changes = parse_node_changes(resource, scope, &current, other_keys)?;
-        let next = config.validate(scope, apply_changes(&current, &changes));
-        let security = next.map_err(|error| invalid_request(error.to_string()))?.security;
+        let security = config.validate(scope, apply_changes(&current, &changes)).map_err(invalid_request)?.security;
         if security == config.snapshot().security {
             return Ok(());
         }
-        NodeSecurity::check_stores(&security).await.map_err(|error| invalid_request(error.to_string()))
+        NodeSecurity::check_stores(&security).await.map_err(invalid_request)
     };
     let mut results = Vec::with_capacity(resources.len());
     for resource in resources {
@@ -94,8 +93,8 @@ pub(super) fn alter_loggers(
         });
     }
     Loggers::of_process().alter(&changes, validate_only).map_err(|error| match error {
-        LoggerError::RootRemoved => invalid_request(error.to_string()),
-        _ => invalid_config(error.to_string()),
+        LoggerError::RootRemoved => invalid_request(error),
+        _ => invalid_config(error),
     })?;
     if !validate_only {
         for (logger, level) in changes {
@@ -144,7 +143,7 @@ fn parse_node_changes(
     let changes = parse_changes(&resource.configs, current, other_keys, broker_list_default)?;
     let next = apply_changes(current, &changes);
     for (name, value) in changes.iter().filter_map(|change| next.get_key_value(&change.name)) {
-        scope.validate(name, value).map_err(|error| invalid_request(error.to_string()))?;
+        scope.validate(name, value).map_err(invalid_request)?;
     }
     Ok(changes)
 }

@@ -102,7 +102,9 @@ pub(crate) async fn create(
     for creation in creations {
         results.push(match parse_creation(creation) {
             Ok(acl) => {
-                created.extend((!existing.contains(&acl)).then_some(acl));
+                if !existing.contains(&acl) {
+                    created.insert(acl);
+                }
                 AclCreationResult { error_code: 0, error_message: Some(String::new()) }
             }
             Err(ApiError { code, message }) => AclCreationResult { error_code: code.code(), error_message: message },

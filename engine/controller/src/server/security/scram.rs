@@ -61,8 +61,7 @@ pub fn describe_user_scram_credentials(
         };
         let ApiError { code, message } = ApiError::with_message(error, format!("{message}: {user}"));
         let error_code = code.code();
-        let credential_infos = Vec::new();
-        DescribeUserScramCredentialsResult { user, error_code, error_message: message, credential_infos }
+        DescribeUserScramCredentialsResult { user, error_code, error_message: message, credential_infos: Vec::new() }
     };
     let results = counts.into_iter().map(describe).collect();
     DescribeUserScramCredentialsResponse { error_message: Some(String::new()), results, ..Default::default() }

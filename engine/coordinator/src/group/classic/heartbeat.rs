@@ -64,7 +64,7 @@ impl ClassicGroup {
         if let Err(error) = self.check_member(&member_id, instance_id) {
             return error;
         }
-        self.remove_member(&member_id, ErrorCode::UnknownMemberId, context);
+        self.remove_member(&member_id, context);
         ErrorCode::None
     }
 
@@ -95,7 +95,7 @@ impl ClassicGroup {
             return false;
         }
         for member_id in &ids {
-            self.remove_member(member_id, ErrorCode::UnknownMemberId, context);
+            self.remove_member(member_id, context);
         }
         self.after_removal(context);
         true

@@ -59,7 +59,7 @@ impl JoinAttempt {
 }
 
 /// Copies the protocol metadata, so that a member does not keep the whole request buffer in memory.
-fn copy_protocols(mut protocols: Vec<JoinGroupRequestProtocol>) -> Vec<JoinGroupRequestProtocol> {
+pub(crate) fn copy_protocols(mut protocols: Vec<JoinGroupRequestProtocol>) -> Vec<JoinGroupRequestProtocol> {
     for protocol in &mut protocols {
         protocol.metadata = Bytes::copy_from_slice(&protocol.metadata);
     }
@@ -74,10 +74,19 @@ impl ClassicGroup {
             attempt.reject(ErrorCode::InconsistentGroupProtocol, context);
         } else if !attempt.request.member_id.is_empty() {
             self.join_known(attempt, context);
-        } else if let Some(instance) = attempt.request.group_instance_id.clone() {
-            self.join_static(attempt, instance, context);
         } else {
-            self.join_new(attempt, context);
+            let member_id = attempt.new_member_id(context);
+            match attempt.request.group_instance_id.clone() {
+                Some(instance) if self.static_members.contains_key(&instance) => {
+                    self.replace_static(attempt, instance, member_id, context);
+                }
+                None if attempt.version >= 4 => {
+                    self.pending_members.insert(member_id.clone(), context.now() + attempt.session_timeout());
+                    let response = join_error_response(attempt.version, member_id, ErrorCode::MemberIdRequired);
+                    context.respond(attempt.ticket, GroupResponse::Join(response));
+                }
+                _ => self.add_member(member_id, attempt, context),
+            }
         }
     }
 
@@ -103,25 +112,6 @@ impl ClassicGroup {
             && request.protocols.iter().any(|protocol| common(&protocol.name))
     }
 
-    fn join_new(&mut self, attempt: JoinAttempt, context: &mut GroupContext<'_>) {
-        let member_id = attempt.new_member_id(context);
-        if attempt.version < 4 {
-            self.add_member(member_id, attempt, context);
-            return;
-        }
-        self.pending_members.insert(member_id.clone(), context.now() + attempt.session_timeout());
-        let response = join_error_response(attempt.version, member_id, ErrorCode::MemberIdRequired);
-        context.respond(attempt.ticket, GroupResponse::Join(response));
-    }
-
-    fn join_static(&mut self, attempt: JoinAttempt, instance: String, context: &mut GroupContext<'_>) {
-        let member_id = attempt.new_member_id(context);
-        match self.static_members.get(&instance).cloned() {
-            Some(old_id) => self.replace_static(attempt, (instance, old_id, member_id), context),
-            None => self.add_member(member_id, attempt, context),
-        }
-    }
-
     fn join_known(&mut self, attempt: JoinAttempt, context: &mut GroupContext<'_>) {
         let member_id = attempt.request.member_id.clone();
         if attempt.request.group_instance_id.is_none() && self.pending_members.contains_key(&member_id) {
@@ -134,34 +124,21 @@ impl ClassicGroup {
         }
         let unchanged = self.members[&member_id].protocols == attempt.request.protocols;
         let is_leader = self.leader.as_ref() == Some(&member_id);
-        match self.state {
+        let keeps_generation = match self.state {
+            State::Empty => return attempt.reject(ErrorCode::UnknownMemberId, context),
+            State::PreparingRebalance => false,
             // The member is retrying after a lost response, so it gets the same response again.
-            State::CompletingRebalance if unchanged => {
-                self.respond_with_current_generation(&attempt, &member_id, context)
-            }
+            State::CompletingRebalance => unchanged,
             // A rejoining leader always triggers a rebalance, because it wants to compute a new assignment.
-            State::Stable if unchanged && !is_leader => {
-                self.respond_with_current_generation(&attempt, &member_id, context)
-            }
-            State::PreparingRebalance | State::CompletingRebalance | State::Stable => {
-                self.update_member(&member_id, attempt, context);
-                self.prepare_rebalance(context);
-            }
-            State::Empty => attempt.reject(ErrorCode::UnknownMemberId, context),
+            State::Stable => unchanged && !is_leader,
+        };
+        if keeps_generation {
+            self.members.get_mut(&member_id).expect("the member was just checked").touch(context.now());
+            context.respond(attempt.ticket, GroupResponse::Join(self.join_response(&member_id, attempt.version)));
+        } else {
+            self.update_member(&member_id, attempt, context);
+            self.prepare_rebalance(context);
         }
-    }
-
-    fn respond_with_current_generation(
-        &mut self,
-        attempt: &JoinAttempt,
-        member_id: &str,
-        context: &mut GroupContext<'_>,
-    ) {
-        let response = self.join_response(member_id, attempt.version);
-        if let Some(member) = self.members.get_mut(member_id) {
-            member.touch(context.now());
-        }
-        context.respond(attempt.ticket, GroupResponse::Join(response));
     }
 
     fn add_member(&mut self, member_id: String, attempt: JoinAttempt, context: &mut GroupContext<'_>) {
@@ -169,21 +146,18 @@ impl ClassicGroup {
         if self.members.is_empty() {
             self.protocol_type = Some(attempt.request.protocol_type.clone());
         }
-        let waiting = attempt.waiting();
-        let session_timeout = attempt.session_timeout();
-        let rebalance_timeout = attempt.rebalance_timeout();
         self.last_member_order += 1;
         let member = Member {
             order: self.last_member_order,
+            rebalance_timeout: attempt.rebalance_timeout(),
+            session_timeout: attempt.session_timeout(),
+            waiting_join: Some(attempt.waiting()),
             instance_id: attempt.request.group_instance_id,
             client_id: attempt.client_id,
             client_host: attempt.client_host,
-            rebalance_timeout,
-            session_timeout,
             protocols: copy_protocols(attempt.request.protocols),
             assignment: Bytes::new(),
             deadline: Some(context.now() + NEW_MEMBER_JOIN_TIMEOUT),
-            waiting_join: Some(waiting),
             waiting_sync: None,
             synced: false,
         };
@@ -200,29 +174,27 @@ impl ClassicGroup {
 
     /// Updates a rejoining member's metadata and makes it wait for the next generation.
     fn update_member(&mut self, member_id: &str, attempt: JoinAttempt, context: &mut GroupContext<'_>) {
-        let waiting = attempt.waiting();
-        let session_timeout = attempt.session_timeout();
-        let rebalance_timeout = attempt.rebalance_timeout();
         let member = self.members.get_mut(member_id).expect("the caller checked that the member exists");
-        let join = member.waiting_join.replace(waiting);
-        let sync = member.waiting_sync.take();
+        // The new request supersedes any that the client sent on an earlier connection.
+        fail_waiting_requests(member_id, member, ErrorCode::RebalanceInProgress, context);
+        member.waiting_join = Some(attempt.waiting());
+        member.session_timeout = attempt.session_timeout();
+        member.rebalance_timeout = attempt.rebalance_timeout();
         member.client_id = attempt.client_id;
         member.client_host = attempt.client_host;
-        member.session_timeout = session_timeout;
-        member.rebalance_timeout = rebalance_timeout;
         member.protocols = copy_protocols(attempt.request.protocols);
         member.deadline = None;
-        // The new request supersedes any that the client sent on an earlier connection.
-        fail_waiting_requests(member_id, (join, sync), ErrorCode::RebalanceInProgress, context);
     }
 
     /// Replaces a static member that has restarted and now has a new member ID.
     fn replace_static(
         &mut self,
         attempt: JoinAttempt,
-        (instance_id, old_id, new_id): (String, String, String),
+        instance_id: String,
+        new_id: String,
         context: &mut GroupContext<'_>,
     ) {
+        let old_id = self.static_members[&instance_id].clone();
         self.rename_static(&instance_id, &old_id, &new_id, context);
         let ticket = attempt.ticket;
         let version = attempt.version;
@@ -234,9 +206,8 @@ impl ClassicGroup {
             let member = self.members.get_mut(&new_id).expect("the member was just renamed");
             member.waiting_join = None;
             member.touch(context.now());
-            let generation = self.generation;
             let record = self.record(&context.group_id, None);
-            let replacement = Replacement { ticket, version, generation, instance_id, old_id, new_id };
+            let replacement = Replacement { ticket, version, generation: self.generation, instance_id, old_id, new_id };
             context.append(vec![record], AppendCompletion::Replace(replacement));
         } else {
             self.prepare_rebalance(context);
@@ -245,9 +216,7 @@ impl ClassicGroup {
 
     fn rename_static(&mut self, instance_id: &str, old_id: &str, new_id: &str, context: &mut GroupContext<'_>) {
         let mut member = self.members.remove(old_id).expect("every static member is in the member map");
-        let join = member.waiting_join.take();
-        let sync = member.waiting_sync.take();
-        fail_waiting_requests(old_id, (join, sync), ErrorCode::FencedInstanceId, context);
+        fail_waiting_requests(old_id, &mut member, ErrorCode::FencedInstanceId, context);
         self.members.insert(new_id.to_owned(), member);
         self.static_members.insert(instance_id.to_owned(), new_id.to_owned());
         if self.leader.as_deref() == Some(old_id) {
@@ -264,22 +233,18 @@ impl ClassicGroup {
     ) {
         let Replacement { ticket, version, generation, instance_id, old_id, new_id } = replacement;
         let current = self.static_members.get(&instance_id) == Some(&new_id);
-        let rejection = match result {
-            Err(error) => Some(error),
-            Ok(()) if !current => Some(ErrorCode::FencedInstanceId),
-            Ok(()) if self.state != State::Stable || self.generation != generation => {
-                Some(ErrorCode::RebalanceInProgress)
-            }
-            Ok(()) => None,
-        };
-        let response = match rejection {
-            Some(error) => {
-                if result.is_err() && current {
+        let response = match result {
+            Err(error) => {
+                if current {
                     self.rename_static(&instance_id, &new_id, &old_id, context);
                 }
                 join_error_response(version, new_id, error)
             }
-            None => self.static_rejoin_response(&new_id, &old_id, version),
+            Ok(()) if !current => join_error_response(version, new_id, ErrorCode::FencedInstanceId),
+            Ok(()) if self.state != State::Stable || self.generation != generation => {
+                join_error_response(version, new_id, ErrorCode::RebalanceInProgress)
+            }
+            Ok(()) => self.static_rejoin_response(&new_id, &old_id, version),
         };
         context.respond(ticket, GroupResponse::Join(response));
     }

@@ -27,9 +27,8 @@ use sakia_protocol::messages::describe_groups::{DescribedGroup, DescribedGroupMe
 use sakia_protocol::messages::join_group::{JoinGroupRequestProtocol, JoinGroupResponse};
 use sakia_protocol::messages::sync_group::SyncGroupResponse;
 
-use self::member::{Member, WaitingJoin};
+use self::member::Member;
 use super::consumer::CONSUMER;
-use crate::Ticket;
 use crate::group::context::{AppendCompletion, GroupContext};
 use crate::group::limits::EMPTY_JOIN_BACKOFF;
 use crate::group::membership::{CommitApi, Committer, OffsetExpiry};
@@ -37,9 +36,10 @@ use crate::group::records::{GroupMetadata, GroupRecord, MemberMetadata};
 use crate::group::request::{GroupResponse, join_error_response};
 
 /// The states of a classic group, named as in Kafka.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum State {
     /// The group has no members, but may have committed offsets.
+    #[default]
     Empty,
     /// The group is waiting for all members to join.
     PreparingRebalance,
@@ -82,7 +82,7 @@ pub(crate) struct InitialDelay {
     pub(crate) has_new_member: bool,
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct ClassicGroup {
     pub(crate) state: State,
     pub(crate) generation: i32,
@@ -104,21 +104,7 @@ pub struct ClassicGroup {
 
 impl ClassicGroup {
     pub(crate) fn new(wall_ms: i64) -> Self {
-        Self {
-            state: State::Empty,
-            generation: 0,
-            protocol_type: None,
-            protocol: None,
-            leader: None,
-            members: BTreeMap::new(),
-            static_members: BTreeMap::new(),
-            pending_members: BTreeMap::new(),
-            last_member_order: 0,
-            join_phase: None,
-            sync_deadline: None,
-            is_storing: false,
-            state_since_ms: wall_ms,
-        }
+        Self { state_since_ms: wall_ms, ..Self::default() }
     }
 
     /// Restores a group from its record. The group is stable if it has members, and empty otherwise.
@@ -171,7 +157,7 @@ impl ClassicGroup {
     /// Fails every pending `JoinGroup` and `SyncGroup` request with `error`, before the group is discarded.
     pub(crate) fn fail_requests(&mut self, error: ErrorCode, context: &mut GroupContext<'_>) {
         for (member_id, member) in &mut self.members {
-            fail_waiting_requests(member_id, (member.waiting_join.take(), member.waiting_sync.take()), error, context);
+            fail_waiting_requests(member_id, member, error, context);
         }
     }
 
@@ -242,13 +228,12 @@ impl ClassicGroup {
 
     fn new_join_phase(&self, context: &GroupContext<'_>) -> JoinPhase {
         let longest = self.rebalance_timeout();
-        if self.state != State::Empty {
+        let delay = context.config.initial_rebalance_delay.min(longest);
+        if self.state != State::Empty || delay.is_zero() {
             return JoinPhase { deadline: context.now() + longest, initial_delay: None };
         }
-        let delay = context.config.initial_rebalance_delay.min(longest);
-        let initial_delay = InitialDelay { remaining: longest.saturating_sub(delay), has_new_member: false };
-        let initial_delay = (!delay.is_zero()).then_some(initial_delay);
-        JoinPhase { deadline: context.now() + if initial_delay.is_some() { delay } else { longest }, initial_delay }
+        let initial_delay = InitialDelay { remaining: longest - delay, has_new_member: false };
+        JoinPhase { deadline: context.now() + delay, initial_delay: Some(initial_delay) }
     }
 
     /// Completes the join phase if all members have rejoined and there are no pending members or initial delay.
@@ -268,14 +253,12 @@ impl ClassicGroup {
     /// Handles the join phase's timeout by extending the initial delay or completing the phase.
     pub(crate) fn on_join_timeout(&mut self, context: &mut GroupContext<'_>) {
         let Some(join_phase) = self.join_phase.as_mut() else { return };
-        if let Some(initial_delay) = join_phase
-            .initial_delay
-            .filter(|initial_delay| initial_delay.has_new_member && !initial_delay.remaining.is_zero())
+        if let Some(InitialDelay { remaining, has_new_member: true }) = join_phase.initial_delay
+            && !remaining.is_zero()
         {
-            let delay = context.config.initial_rebalance_delay.min(initial_delay.remaining);
+            let delay = context.config.initial_rebalance_delay.min(remaining);
             join_phase.deadline = context.now() + delay;
-            join_phase.initial_delay =
-                Some(InitialDelay { remaining: initial_delay.remaining - delay, has_new_member: false });
+            join_phase.initial_delay = Some(InitialDelay { remaining: remaining - delay, has_new_member: false });
             return;
         }
         self.complete_join_phase(context);
@@ -283,10 +266,17 @@ impl ClassicGroup {
 
     fn complete_join_phase(&mut self, context: &mut GroupContext<'_>) {
         // Dynamic members that did not rejoin are removed. Static members stay until their session expires.
-        let is_absent = |member: &Member| member.waiting_join.is_none() && member.instance_id.is_none();
-        self.members.retain(|_, member| !is_absent(member));
+        self.members.retain(|_, member| member.waiting_join.is_some() || member.instance_id.is_some());
         if self.members.is_empty() {
-            self.become_empty(context);
+            self.join_phase = None;
+            self.sync_deadline = None;
+            self.leader = None;
+            self.protocol = None;
+            self.static_members.clear();
+            self.generation = self.generation.checked_add(1).unwrap_or(1);
+            self.set_state(State::Empty, context);
+            let record = self.record(&context.group_id, None);
+            context.append(vec![record], AppendCompletion::Nothing);
             return;
         }
         if !self.elect_leader() {
@@ -300,19 +290,16 @@ impl ClassicGroup {
         self.protocol = self.select_protocol();
         self.set_state(State::CompletingRebalance, context);
         self.sync_deadline = Some(context.now() + self.rebalance_timeout());
-        self.respond_to_joins(context);
-    }
-
-    fn become_empty(&mut self, context: &mut GroupContext<'_>) {
-        self.join_phase = None;
-        self.sync_deadline = None;
-        self.leader = None;
-        self.protocol = None;
-        self.static_members.clear();
-        self.generation = self.generation.checked_add(1).unwrap_or(1);
-        self.set_state(State::Empty, context);
-        let record = self.record(&context.group_id, None);
-        context.append(vec![record], AppendCompletion::Nothing);
+        let ids: Vec<String> = self.members.keys().cloned().collect();
+        for id in ids {
+            let member = self.members.get_mut(&id).expect("the ID came from the member map");
+            member.synced = false;
+            member.touch(context.now());
+            if let Some(waiting) = member.waiting_join.take() {
+                let response = self.join_response(&id, waiting.version);
+                context.respond(waiting.ticket, GroupResponse::Join(response));
+            }
+        }
     }
 
     /// Keeps the leader if it has rejoined, and otherwise elects the oldest member that has.
@@ -345,26 +332,10 @@ impl ClassicGroup {
             *votes.entry(choice).or_default() += 1;
         }
         let leader = self.leader.as_ref().and_then(|id| self.members.get(id));
-        let rank = |name: &String| {
-            leader
-                .and_then(|member| member.protocols.iter().position(|supported| supported.name == *name))
-                .unwrap_or(usize::MAX)
-        };
+        let preferences = leader.map_or(&[][..], |leader| &leader.protocols);
+        let rank = |name: &String| preferences.iter().position(|it| it.name == *name).unwrap_or(usize::MAX);
         let winner = votes.iter().min_by_key(|(name, votes)| (std::cmp::Reverse(**votes), rank(name)));
         winner.map(|(name, _)| name.clone())
-    }
-
-    fn respond_to_joins(&mut self, context: &mut GroupContext<'_>) {
-        let ids: Vec<String> = self.members.keys().cloned().collect();
-        for id in ids {
-            let member = self.members.get_mut(&id).expect("the ID came from the member map");
-            member.synced = false;
-            member.touch(context.now());
-            if let Some(waiting) = member.waiting_join.take() {
-                let response = self.join_response(&id, waiting.version);
-                context.respond(waiting.ticket, GroupResponse::Join(response));
-            }
-        }
     }
 
     /// Builds the `JoinGroup` response for a member of the current generation. Only the leader gets the member list.
@@ -396,11 +367,10 @@ impl ClassicGroup {
         }
     }
 
-    /// Removes a member and fails its pending requests with `reason`. The caller must then call
-    /// [`Self::after_removal`].
-    pub(crate) fn remove_member(&mut self, member_id: &str, reason: ErrorCode, context: &mut GroupContext<'_>) {
-        let Some(member) = self.members.remove(member_id) else { return };
-        fail_waiting_requests(member_id, (member.waiting_join, member.waiting_sync), reason, context);
+    /// Removes a member and fails its pending requests. The caller must then call [`Self::after_removal`].
+    pub(crate) fn remove_member(&mut self, member_id: &str, context: &mut GroupContext<'_>) {
+        let Some(mut member) = self.members.remove(member_id) else { return };
+        fail_waiting_requests(member_id, &mut member, ErrorCode::UnknownMemberId, context);
         if let Some(instance) = &member.instance_id {
             self.static_members.remove(instance);
         }
@@ -533,16 +503,16 @@ pub(crate) fn sync_error_response(error: ErrorCode) -> GroupResponse {
 /// Fails a member's pending `JoinGroup` and `SyncGroup` requests with `reason`.
 pub(crate) fn fail_waiting_requests(
     member_id: &str,
-    (join, sync): (Option<WaitingJoin>, Option<Ticket>),
+    member: &mut Member,
     reason: ErrorCode,
     context: &mut GroupContext<'_>,
 ) {
-    if let Some(join) = join {
+    if let Some(join) = member.waiting_join.take() {
         let member_id = if reason == ErrorCode::UnknownMemberId { "" } else { member_id };
-        context
-            .respond(join.ticket, GroupResponse::Join(join_error_response(join.version, member_id.to_owned(), reason)));
+        let response = join_error_response(join.version, member_id.to_owned(), reason);
+        context.respond(join.ticket, GroupResponse::Join(response));
     }
-    if let Some(ticket) = sync {
+    if let Some(ticket) = member.waiting_sync.take() {
         context.respond(ticket, sync_error_response(reason));
     }
 }

@@ -34,7 +34,9 @@ impl ClassicGroup {
                 self.store_assignment(request, context);
             }
         }
-        self.clear_sync_deadline_if_all_synced();
+        if self.members.values().all(|member| member.synced) {
+            self.sync_deadline = None;
+        }
     }
 
     fn check_sync(&self, request: &SyncGroupRequest) -> Result<(), ErrorCode> {
@@ -103,11 +105,5 @@ impl ClassicGroup {
             assignment,
             ..Default::default()
         })
-    }
-
-    fn clear_sync_deadline_if_all_synced(&mut self) {
-        if self.members.values().all(|member| member.synced) {
-            self.sync_deadline = None;
-        }
     }
 }

@@ -4,18 +4,18 @@
 //! generation and without a leader. `SyncGroup` returns the assigned partitions. `Heartbeat` responds with
 //! `REBALANCE_IN_PROGRESS` when the member can take its next step, which makes it join again.
 
-use bytes::Bytes;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::Uuid;
 use sakia_protocol::messages::heartbeat::HeartbeatRequest;
 use sakia_protocol::messages::join_group::{JoinGroupRequest, JoinGroupRequestProtocol, JoinGroupResponse};
-use sakia_protocol::messages::leave_group::{LeaveGroupRequest, LeaveGroupResponse, MemberResponse};
+use sakia_protocol::messages::leave_group::{LeaveGroupRequest, LeaveGroupResponse, MemberIdentity, MemberResponse};
 use sakia_protocol::messages::sync_group::{SyncGroupRequest, SyncGroupResponse};
 
 use super::classic_protocol::{read_subscription, write_assignment};
 use super::heartbeat::ClientIdentity;
 use super::member::{ClassicMetadata, ConsumerMember, ConsumerMemberMetadata, MemberState};
 use super::{CONSUMER, ConsumerGroup, GroupUpdate};
+use crate::group::classic::join::copy_protocols;
 use crate::group::limits::{CONSUMER_ID_BYTES_MAX, MEMBER_METADATA_BYTES_MAX, PROTOCOLS_MAX};
 use crate::group::request::join_error_response;
 use crate::state_machine::millis;
@@ -31,7 +31,8 @@ pub(super) fn protocol_bytes(protocols: &[JoinGroupRequestProtocol]) -> usize {
 impl ConsumerGroup {
     pub(super) fn classic_join(
         &mut self,
-        (version, request): (i16, JoinGroupRequest),
+        version: i16,
+        request: JoinGroupRequest,
         client: ClientIdentity,
         member_uuid: Uuid,
         update: &mut GroupUpdate<'_>,
@@ -60,11 +61,6 @@ impl ConsumerGroup {
         update.may_downgrade = instance_id.is_some_and(|instance_id| self.static_members.contains_key(instance_id));
         self.admit(&member_id, if is_new { instance_id } else { None }, update);
         let known = &self.members[&member_id].metadata;
-        // The copies keep the member from holding the whole request buffer in memory.
-        let protocols = request.protocols.iter().map(|protocol| JoinGroupRequestProtocol {
-            name: protocol.name.clone(),
-            metadata: Bytes::copy_from_slice(&protocol.metadata),
-        });
         let session_timeout = millis(request.session_timeout_ms);
         let metadata = ConsumerMemberMetadata {
             instance_id: request.group_instance_id.clone().or_else(|| known.instance_id.clone()),
@@ -79,7 +75,7 @@ impl ConsumerGroup {
                 timeout_ms => timeout_ms,
             },
             assignor: known.assignor.clone(),
-            classic: Some(ClassicMetadata { session_timeout, protocols: protocols.collect() }),
+            classic: Some(ClassicMetadata { session_timeout, protocols: copy_protocols(request.protocols.clone()) }),
         };
         self.advance(&member_id, Some(metadata), Some(&subscription.owned), update);
         let member = self.member_mut(&member_id);
@@ -111,7 +107,8 @@ impl ConsumerGroup {
     /// Looks up a classic member in its current generation, and returns it with its preferred protocol.
     fn classic_member(
         &self,
-        (member_id, instance_id): (&str, Option<&str>),
+        member_id: &str,
+        instance_id: Option<&str>,
         generation: i32,
         update: &GroupUpdate<'_>,
     ) -> Result<(&ConsumerMember, &JoinGroupRequestProtocol), ErrorCode> {
@@ -126,8 +123,8 @@ impl ConsumerGroup {
         request: SyncGroupRequest,
         update: &GroupUpdate<'_>,
     ) -> Result<SyncGroupResponse, ErrorCode> {
-        let identity = (request.member_id.as_str(), request.group_instance_id.as_deref());
-        let (member, protocol) = self.classic_member(identity, request.generation_id, update)?;
+        let instance_id = request.group_instance_id.as_deref();
+        let (member, protocol) = self.classic_member(&request.member_id, instance_id, request.generation_id, update)?;
         if request.protocol_type.as_deref().is_some_and(|protocol_type| protocol_type != CONSUMER)
             || request.protocol_name.as_ref().is_some_and(|name| *name != protocol.name)
         {
@@ -151,8 +148,8 @@ impl ConsumerGroup {
         request: &HeartbeatRequest,
         update: &mut GroupUpdate<'_>,
     ) -> Result<(), ErrorCode> {
-        let identity = (request.member_id.as_str(), request.group_instance_id.as_deref());
-        self.classic_member(identity, request.generation_id, update)?;
+        let instance_id = request.group_instance_id.as_deref();
+        self.classic_member(&request.member_id, instance_id, request.generation_id, update)?;
         self.member_mut(&request.member_id).renew_session(update.clock.now, update.config.session_timeout);
         // The group may have no other members that would notice a change.
         self.update_epoch(false, update);
@@ -188,17 +185,18 @@ impl ConsumerGroup {
             let owner =
                 if member_id.is_empty() { instance_id.and_then(|id| self.static_members.get(id)) } else { None };
             let member_id = owner.map_or(member_id, String::as_str);
-            let found = self.member(member_id, instance_id, &update.group_id);
-            found.map(|_| leaving.push(member_id.to_owned())).map_or_else(ErrorCode::from, |()| ErrorCode::None).code()
+            if let Err(rejection) = self.member(member_id, instance_id, &update.group_id) {
+                return rejection.code.code();
+            }
+            leaving.push(member_id.to_owned());
+            ErrorCode::None.code()
         };
         let mut response = LeaveGroupResponse::default();
         if version < 3 {
             response.error_code = check(&request.member_id, None);
         }
-        for identity in request.members {
-            let error_code = check(&identity.member_id, identity.group_instance_id.as_deref());
-            let member_id = identity.member_id;
-            let group_instance_id = identity.group_instance_id;
+        for MemberIdentity { member_id, group_instance_id, .. } in request.members {
+            let error_code = check(&member_id, group_instance_id.as_deref());
             response.members.push(MemberResponse { member_id, group_instance_id, error_code });
         }
         self.remove_members(&leaving, update);

@@ -21,6 +21,7 @@ use super::heartbeat::{ClientIdentity, JOIN_EPOCH, check_assignor};
 use super::records::ConsumerGroupRecord;
 use super::{ConsumerGroup, GroupUpdate, Rejection, migration};
 use crate::group::classic::ClassicGroup;
+use crate::group::classic::sync_error_response;
 use crate::group::context::{AppendCompletion, GroupContext};
 use crate::group::coordinator::{GroupCoordinator, new_context};
 use crate::group::limits::{BARRIER_RETRY_BACKOFF, GROUPS_MAX};
@@ -74,8 +75,7 @@ impl ConsumerCompletion {
 impl Rejection {
     pub fn into_heartbeat_response(self) -> ConsumerGroupHeartbeatResponse {
         let error_code = self.code.code();
-        let error_message = Some(self.message);
-        ConsumerGroupHeartbeatResponse { error_code, error_message, ..Default::default() }
+        ConsumerGroupHeartbeatResponse { error_code, error_message: Some(self.message), ..Default::default() }
     }
 
     fn unknown_group(group_id: &str, exists: bool) -> Self {
@@ -131,11 +131,12 @@ impl GroupCoordinator {
         match body {
             GroupRequestBody::ConsumerDescribe { .. } if !is_consumer_group => {
                 let Rejection { code, message } = Rejection::unknown_group(group_id, group.is_some());
-                let group_id = group_id.to_owned();
-                let error_code = code.code();
-                let error_message = Some(message);
-                let described = DescribedGroup { group_id, error_code, error_message, ..Default::default() };
-                Some(GroupResponse::ConsumerDescribe(described))
+                Some(GroupResponse::ConsumerDescribe(DescribedGroup {
+                    group_id: group_id.to_owned(),
+                    error_code: code.code(),
+                    error_message: Some(message),
+                    ..Default::default()
+                }))
             }
             GroupRequestBody::ConsumerHeartbeat(request) => {
                 let rejection = match check_assignor(request, &self.topics.source.consumer_config(group_id)) {
@@ -275,13 +276,12 @@ fn handle(
             let result = if group.is_empty() {
                 Err(ErrorCode::UnknownMemberId)
             } else {
-                group.classic_join((version, request), client, member_uuid, update)
+                group.classic_join(version, request, client, member_uuid, update)
             };
             GroupResponse::Join(result.unwrap_or_else(|error| join_error_response(version, String::new(), error)))
         }
         (Membership::Consumer(group), GroupRequestBody::Sync(request)) => {
-            let failed = |error| GroupRequestBody::Sync(Default::default()).error_response(error);
-            group.classic_sync(request, update).map_or_else(failed, GroupResponse::Sync)
+            group.classic_sync(request, update).map_or_else(sync_error_response, GroupResponse::Sync)
         }
         (Membership::Consumer(group), GroupRequestBody::Heartbeat(request)) => {
             let error_code = group.classic_heartbeat(&request, update).err().unwrap_or(ErrorCode::None).code();

@@ -11,6 +11,7 @@ use super::member::{AssignedPartitions, ConsumerMemberMetadata, CurrentAssignmen
 use super::metadata::EffectiveGroupConfig;
 use super::{ConsumerGroup, GroupUpdate, Rejection};
 use crate::group::limits::{CONSUMER_ID_BYTES_MAX, MEMBER_METADATA_BYTES_MAX};
+use crate::state_machine::to_millis;
 
 /// The member epoch with which a client joins.
 pub(super) const JOIN_EPOCH: i32 = 0;
@@ -152,7 +153,7 @@ impl ConsumerGroup {
         ConsumerGroupHeartbeatResponse {
             member_epoch: member.current.epoch,
             member_id: Some(member_id),
-            heartbeat_interval_ms: i32::try_from(update.config.heartbeat_interval.as_millis()).unwrap_or(i32::MAX),
+            heartbeat_interval_ms: to_millis(update.config.heartbeat_interval),
             assignment,
             ..Default::default()
         }

@@ -81,8 +81,8 @@ impl ReplayedGroup {
                 current.previous_epoch = 0;
             }
             let metadata = metadata.unwrap_or_default();
-            let target = target.unwrap_or_default();
-            let mut member = ConsumerMember { metadata, current, target, ..Default::default() };
+            let mut member =
+                ConsumerMember { metadata, current, target: target.unwrap_or_default(), ..Default::default() };
             member.restart_timeouts(clock.now, session_timeout);
             group.insert_member(member_id, member, topics);
         }

@@ -21,6 +21,7 @@ use crate::group::context::GroupContext;
 use crate::group::limits::{DOWNGRADE_BYTES_MAX, MEMBER_METADATA_BYTES_MAX};
 use crate::group::membership::CLASSIC;
 use crate::group::records::{GroupMetadata, GroupRecord, MemberMetadata};
+use crate::state_machine::to_millis;
 
 /// Builds the consumer group that would replace a classic group.
 pub(super) fn upgraded(classic: &ClassicGroup, update: &GroupUpdate<'_>) -> Result<ConsumerGroup, Rejection> {
@@ -77,7 +78,7 @@ fn upgraded_member(
         client_id: member.client_id.clone(),
         client_host: member.client_host.clone(),
         topics: subscription.topics,
-        rebalance_timeout_ms: i32::try_from(member.rebalance_timeout.as_millis()).unwrap_or(i32::MAX),
+        rebalance_timeout_ms: to_millis(member.rebalance_timeout),
         classic: Some(ClassicMetadata { session_timeout: member.session_timeout, protocols: member.protocols.clone() }),
         ..Default::default()
     };

@@ -30,7 +30,7 @@ use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::TopicIdPartition;
 
 use self::assignor::{Assignor, Subscriber};
-use self::member::{ConsumerMember, ConsumerMemberMetadata, CurrentAssignment, MemberState};
+use self::member::{ConsumerMember, ConsumerMemberMetadata, CurrentAssignment};
 use self::metadata::{EffectiveGroupConfig, TopicCatalog};
 use self::reconciliation::Reconciliation;
 use self::records::ConsumerGroupRecord;
@@ -247,8 +247,7 @@ impl ConsumerGroup {
         for (id, member) in self.members.iter().filter(|(_, member)| member.next_deadline() <= update.clock.now) {
             let timeout = if member.session_deadline <= update.clock.now { "session" } else { "rebalance" };
             let group_id = update.group_id.clone();
-            let member_id = id.clone();
-            update.events.push(ConsumerEvent::MemberTimedOut { group_id, member_id, timeout });
+            update.events.push(ConsumerEvent::MemberTimedOut { group_id, member_id: id.clone(), timeout });
             expired.push(id.clone());
         }
         self.remove_members(&expired, update);
@@ -475,7 +474,7 @@ impl ConsumerGroup {
             let mut is_assignable = |key: &TopicIdPartition| {
                 counts.get(&key.topic_id).is_some_and(|count| key.partition.get() < *count) && assigned.insert(*key)
             };
-            let is_done = member.current.state == MemberState::Stable && member.current.epoch == self.assignment_epoch;
+            let is_done = member.current.is_reconciled_to(self.assignment_epoch);
             member.target.iter().all(&mut is_assignable)
                 && (!is_done || member.current.assigned.keys().eq(&member.target))
         });

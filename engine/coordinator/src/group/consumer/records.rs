@@ -14,10 +14,8 @@
 //! ```
 //! Type 4 is obsolete since Kafka 4.1, and type 16 caches the topics that match a regular expression. Both are skipped.
 
-use std::time::Duration;
-
 use bytes::Bytes;
-use sakia_protocol::codec::{Form, Reader, Tagged, WireError, Writer};
+use sakia_protocol::codec::{Encode, Form, Reader, Tagged, WireError, Writer};
 use sakia_protocol::messages::join_group::JoinGroupRequestProtocol;
 
 use super::member::{
@@ -25,6 +23,7 @@ use super::member::{
     of_topic,
 };
 use crate::RecordError;
+use crate::state_machine::{millis, to_millis};
 
 const GROUP_EPOCH: i16 = 3;
 const PARTITION_METADATA: i16 = 4;
@@ -146,13 +145,7 @@ fn read_first_tag<T>(
 
 fn write_epoch(w: &mut Writer, (epoch, tagged): (i32, i64)) -> Result<(), WireError> {
     w.i32(epoch);
-    w.tagged(|tags| match tagged {
-        0 => Ok(()),
-        _ => tags.field(0, |w| {
-            w.i64(tagged);
-            Ok(())
-        }),
-    })
+    w.tagged(|tags| if tagged == 0 { Ok(()) } else { tags.field(0, |w| tagged.encode(w, VALUE_VERSION)) })
 }
 
 fn read_epoch(r: &mut Reader<'_>) -> Result<(i32, i64), RecordError> {
@@ -175,7 +168,7 @@ fn write_member(w: &mut Writer, member: &ConsumerMemberMetadata) -> Result<(), W
 fn write_classic(w: &mut Writer, classic: &ClassicMetadata) -> Result<(), WireError> {
     // A nullable struct in a tagged field starts with 1 if it is present.
     w.uvarint(1);
-    w.i32(i32::try_from(classic.session_timeout.as_millis()).unwrap_or(i32::MAX));
+    w.i32(to_millis(classic.session_timeout));
     w.length(Some(classic.protocols.len()))?;
     for protocol in &classic.protocols {
         w.string(&protocol.name)?;
@@ -204,7 +197,7 @@ fn read_classic(r: &mut Reader<'_>) -> Result<Option<ClassicMetadata>, WireError
     if r.uvarint()? == 0 {
         return Ok(None);
     }
-    let session_timeout = Duration::from_millis(u64::try_from(r.i32()?).unwrap_or(0));
+    let session_timeout = millis(r.i32()?);
     let mut protocols = Vec::new();
     for _ in 0..r.count(3)? {
         protocols.push(JoinGroupRequestProtocol { name: r.string()?, metadata: r.bytes()? });

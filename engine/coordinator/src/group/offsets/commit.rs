@@ -47,11 +47,19 @@ impl GroupCoordinator {
         if let Err(error) = self.admit_commit(request, api) {
             return Effects::respond(ticket, GroupResponse::Commit(commit_error_response(request, error)));
         }
-        if !self.groups.contains_key(&request.group_id) {
-            self.groups.insert(request.group_id.clone(), Group::new(clock.wall_ms));
-        }
+        let committer = Committer {
+            member_id: &request.member_id,
+            instance_id: request.group_instance_id.as_deref(),
+            generation: request.generation_id_or_member_epoch,
+            api,
+        };
+        let partitions = request
+            .topics
+            .iter()
+            .flat_map(|topic| topic.partitions.iter().map(|entry| (topic.name.as_str(), entry.partition_index)));
+        self.groups.entry(request.group_id.clone()).or_insert_with(|| Group::new(clock.wall_ms));
         self.with_group(&request.group_id, Uuid::ZERO, clock, |group, context| {
-            match group.validate_committer(request, api, context) {
+            match group.membership.validate_commit(&committer, partitions, context) {
                 Ok(()) => group.append_offsets(ticket, request, kind, context),
                 Err(error) => context.respond(ticket, GroupResponse::Commit(commit_error_response(request, error))),
             }
@@ -89,7 +97,7 @@ impl GroupCoordinator {
         if result.is_ok() && commit.result != Some(TxnResult::Abort) {
             let transaction = if commit.result.is_none() { commit.transaction } else { None };
             for (topic, partition, value) in std::mem::take(&mut commit.commits) {
-                self.insert_offset(group_id, (topic, partition), LoggedOffset { value, position }, transaction);
+                self.insert_offset(group_id, topic, partition, LoggedOffset { value, position }, transaction);
             }
         }
         let waiting_fetches = std::mem::take(&mut commit.waiting_fetches);
@@ -115,7 +123,8 @@ impl GroupCoordinator {
     pub(crate) fn replay_offset(
         &mut self,
         group_id: &str,
-        (topic, partition): (String, i32),
+        topic: String,
+        partition: i32,
         committed: Option<CommittedOffset>,
         transaction: Option<ProducerId>,
     ) {
@@ -126,13 +135,14 @@ impl GroupCoordinator {
             return;
         };
         let position = self.pending.next_number();
-        self.insert_offset(group_id, (topic, partition), LoggedOffset { value, position }, transaction);
+        self.insert_offset(group_id, topic, partition, LoggedOffset { value, position }, transaction);
     }
 
     fn insert_offset(
         &mut self,
         group_id: &str,
-        (topic, partition): (String, i32),
+        topic: String,
+        partition: i32,
         offset: LoggedOffset,
         transaction: Option<ProducerId>,
     ) {
@@ -151,25 +161,6 @@ impl GroupCoordinator {
 }
 
 impl Group {
-    fn validate_committer(
-        &mut self,
-        request: &OffsetCommitRequest,
-        api: CommitApi,
-        context: &GroupContext<'_>,
-    ) -> Result<(), ErrorCode> {
-        let committer = Committer {
-            member_id: &request.member_id,
-            instance_id: request.group_instance_id.as_deref(),
-            generation: request.generation_id_or_member_epoch,
-            api,
-        };
-        let partitions = request
-            .topics
-            .iter()
-            .flat_map(|topic| topic.partitions.iter().map(|entry| (topic.name.as_str(), entry.partition_index)));
-        self.membership.validate_commit(&committer, partitions, context)
-    }
-
     fn append_offsets(
         &self,
         ticket: Ticket,
@@ -178,17 +169,26 @@ impl Group {
         context: &mut GroupContext<'_>,
     ) {
         let mut commits = Vec::new();
-        let topics = request.topics.iter().map(|topic| {
-            let partitions = topic.partitions.iter().map(|entry| {
-                let validated = self.validate_offset(topic, entry, request.retention_time_ms, context);
-                let error = validated.as_ref().err().copied().unwrap_or(ErrorCode::None);
-                commits.extend(validated.map(|committed| (topic.name.clone(), entry.partition_index, committed)));
-                OffsetCommitResponsePartition { partition_index: entry.partition_index, error_code: error.code() }
+        let mut response = OffsetCommitResponse::default();
+        for topic in &request.topics {
+            let mut partitions = Vec::with_capacity(topic.partitions.len());
+            for entry in &topic.partitions {
+                let partition_index = entry.partition_index;
+                let error = match self.validate_offset(topic, entry, request.retention_time_ms, context) {
+                    Ok(committed) => {
+                        commits.push((topic.name.clone(), partition_index, committed));
+                        ErrorCode::None
+                    }
+                    Err(error) => error,
+                };
+                partitions.push(OffsetCommitResponsePartition { partition_index, error_code: error.code() });
+            }
+            response.topics.push(OffsetCommitResponseTopic {
+                name: topic.name.clone(),
+                topic_id: topic.topic_id,
+                partitions,
             });
-            let partitions = partitions.collect();
-            OffsetCommitResponseTopic { name: topic.name.clone(), topic_id: topic.topic_id, partitions }
-        });
-        let response = OffsetCommitResponse { topics: topics.collect(), ..Default::default() };
+        }
         if commits.is_empty() {
             return context.respond(ticket, GroupResponse::Commit(response));
         }

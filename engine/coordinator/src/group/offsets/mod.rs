@@ -162,7 +162,8 @@ impl Offsets {
     /// marker and therefore remains pending.
     fn apply_marker(
         &mut self,
-        (topic, partition): (&str, i32),
+        topic: &str,
+        partition: i32,
         producer: ProducerId,
         result: TxnResult,
         position: AppendNumber,

@@ -86,7 +86,7 @@ impl OpenTransactions {
         let mut group_ids = BTreeSet::new();
         for (group_id, topic, partition) in self.take(producer) {
             let Some(group) = groups.get_mut(&group_id) else { continue };
-            if !group.offsets.apply_marker((&topic, partition), producer, marker.result, position) {
+            if !group.offsets.apply_marker(&topic, partition, producer, marker.result, position) {
                 self.insert(producer, &group_id, &topic, partition);
             }
             group_ids.insert(group_id);

@@ -39,7 +39,8 @@ pub(super) fn assign(members: &[Subscriber<'_>]) -> Vec<Partitions> {
     let is_homogeneous = topics.iter().all(|topic| topic.subscribers.len() == members.len());
     let mut loads = retain(members, &mut topics, is_homogeneous);
     topics.iter_mut().for_each(|topic| topic.assign_remaining(&mut loads));
-    for _ in 0..if is_homogeneous { 0 } else { BALANCING_PASSES_MAX } {
+    let passes = if is_homogeneous { 0 } else { BALANCING_PASSES_MAX };
+    for _ in 0..passes {
         if topics.iter_mut().map(|topic| topic.balance(&mut loads)).sum::<usize>() == 0 {
             break;
         }
