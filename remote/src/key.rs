@@ -26,9 +26,14 @@ impl ObjectKey {
         Self(Arc::from(name))
     }
 
-    /// Returns the key as a string slice.
     pub fn as_str(&self) -> &str {
         &self.0
+    }
+
+    /// Returns a key that sorts after all WAL objects with `prefix` and before any later key. A listing that continues
+    /// after this key skips the prefix.
+    pub fn after_prefix(prefix: &str) -> Self {
+        Self(Arc::from(format!("{prefix}~")))
     }
 }
 
@@ -41,14 +46,6 @@ impl fmt::Display for ObjectKey {
 impl fmt::Debug for ObjectKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "ObjectKey({})", self.0)
-    }
-}
-
-impl ObjectKey {
-    /// Returns a key that sorts after all WAL objects with `prefix` and before any later key. A listing that continues
-    /// after this key skips the prefix.
-    pub fn after_prefix(prefix: &str) -> Self {
-        Self(Arc::from(format!("{prefix}~")))
     }
 }
 
@@ -72,7 +69,6 @@ const SEQUENCED_OBJECTS_MAX: u64 = SEQUENCED_BASE / 2;
 /// Identifies the WAL stream of one broker process.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct StreamId {
-    /// The broker that writes the stream.
     pub broker: BrokerId,
     /// The broker epoch of the writing process.
     pub broker_epoch: BrokerEpoch,
@@ -133,8 +129,7 @@ impl KeySpace {
     /// Returns the sequenced stream that an object, seal or checkpoint belongs to.
     pub fn parse_sequenced_stream(&self, key: &ObjectKey) -> Option<StreamId> {
         let mut parts = key.as_str().strip_prefix(&*self.root)?.strip_prefix("/gapless/")?.split('/');
-        let broker = BrokerId::from_wire(parts.next()?.parse().ok()?)?;
-        let stream = StreamId { broker, broker_epoch: BrokerEpoch::from_wire(parts.next()?.parse().ok()?)? };
+        let stream = parse_stream(&mut parts)?;
         key.as_str().starts_with(&self.sequenced_prefix(stream)).then_some(stream)
     }
 
@@ -179,15 +174,18 @@ impl KeySpace {
     /// Parses a key into its stream and sequence number. Returns `None` unless it belongs to a regular stream of this
     /// key space.
     pub fn parse_wal_object(&self, key: &ObjectKey) -> Option<(StreamId, u64)> {
-        let rest = key.as_str().strip_prefix(&*self.root)?.strip_prefix("/wal/")?;
-        let mut parts = rest.split('/');
-        let broker = BrokerId::from_wire(parts.next()?.parse().ok()?)?;
-        let broker_epoch = BrokerEpoch::from_wire(parts.next()?.parse().ok()?)?;
+        let mut parts = key.as_str().strip_prefix(&*self.root)?.strip_prefix("/wal/")?.split('/');
+        let stream = parse_stream(&mut parts)?;
         let sequence = parts.next()?.parse().ok()?;
-        let stream = StreamId { broker, broker_epoch };
         // Comparing with the canonical key rejects other spellings of the same numbers.
         (self.wal_object(stream, sequence) == *key).then_some((stream, sequence))
     }
+}
+
+fn parse_stream<'a>(parts: &mut impl Iterator<Item = &'a str>) -> Option<StreamId> {
+    let broker = BrokerId::from_wire(parts.next()?.parse().ok()?)?;
+    let broker_epoch = BrokerEpoch::from_wire(parts.next()?.parse().ok()?)?;
+    Some(StreamId { broker, broker_epoch })
 }
 
 #[cfg(test)]

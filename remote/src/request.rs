@@ -23,7 +23,6 @@ pub struct Put {
     pub key: ObjectKey,
     /// The object's bytes as a sequence of buffers, which are sent without being concatenated.
     pub parts: Vec<Bytes>,
-    /// Whether the request must fail if the key exists.
     pub create_only: CreateOnly,
 }
 
@@ -49,7 +48,6 @@ pub struct ListedObject {
 pub struct Listing {
     /// The objects on this page, at most 1,000.
     pub objects: Vec<ListedObject>,
-    /// Whether more pages follow.
     pub more: More,
 }
 
@@ -58,7 +56,6 @@ pub struct Listing {
 pub enum More {
     /// Request the next page by passing the last key as `after`.
     Yes,
-    /// This is the last page.
     No,
 }
 
@@ -67,17 +64,10 @@ pub enum More {
 pub enum StoreError {
     /// A transient failure that changed nothing, such as a 503, a 429 or expired credentials. Retry with backoff.
     #[error("transient failure: {reason}")]
-    Transient {
-        /// The response status or the underlying error.
-        reason: String,
-    },
+    Transient { reason: String },
     /// No conclusive response arrived, so a PUT may or may not have taken effect. Retry with the same bytes.
     #[error("outcome unknown: {reason}")]
-    Unknown {
-        /// The response status or the underlying error.
-        reason: String,
-        timed_out: bool,
-    },
+    Unknown { reason: String, timed_out: bool },
     /// Another create-only PUT of the same key is in progress (409). Retry.
     #[error("a concurrent write to the same key is in progress")]
     Conflict,
@@ -97,17 +87,11 @@ pub enum StoreError {
     },
     /// The response has the wrong length, range or status for the request. Retry once.
     #[error("invalid response: {reason}")]
-    InvalidResponse {
-        /// A description of the mismatch.
-        reason: String,
-    },
+    InvalidResponse { reason: String },
     /// The store rejected the request because of permissions or configuration (400, 403, 501). Report it and retry only
     /// slowly.
     #[error("request rejected: {reason}")]
-    Rejected {
-        /// The status and error code from the store.
-        reason: String,
-    },
+    Rejected { reason: String },
 }
 
 impl StoreError {

@@ -18,7 +18,6 @@ pub use file::FileUrl;
 pub use gs::GsUrl;
 pub use s3::{Addressing, S3Url};
 
-/// A parsed object store URL.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum StorageUrl {
     /// Amazon S3 or an S3-compatible service.
@@ -31,7 +30,6 @@ pub enum StorageUrl {
     File(FileUrl),
 }
 
-/// The reason why a storage URL is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("remote.wal.storage.url: {reason}")]
 pub struct UrlError {
@@ -47,9 +45,6 @@ impl UrlError {
 
 impl StorageUrl {
     /// Parses a single storage URL.
-    ///
-    /// # Errors
-    /// [`UrlError`] if the scheme, a name or a query parameter is invalid.
     pub fn parse(text: &str) -> Result<Self, UrlError> {
         let (scheme, rest) = text.split_once("://").unwrap_or((text, ""));
         let (path, query) = text.split_once('?').unwrap_or((text, ""));
@@ -157,10 +152,8 @@ impl Parameters {
         for pair in query.split('&').filter(|pair| !pair.is_empty()) {
             let (name, value) = pair.split_once('=').ok_or_else(|| invalid(format!("{pair:?} has no value")))?;
             let Some(known) = known.iter().find(|known| **known == name) else {
-                return Err(invalid(format!(
-                    "unknown parameter {name:?}; supported parameters are {}",
-                    known.join(", ")
-                )));
+                let known = known.join(", ");
+                return Err(invalid(format!("unknown parameter {name:?}; supported parameters are {known}")));
             };
             if read.0.iter().any(|(earlier, _)| earlier == known) {
                 return Err(invalid(format!("{name} is specified twice")));

@@ -36,7 +36,6 @@ const MAX_SEGMENTS_PER_PARTITION: usize = 1 << 20;
 /// The longest time that a copy waits for the quota before it checks again whether this broker still leads.
 const MAX_QUOTA_SLEEP: Duration = Duration::from_secs(1);
 
-/// The result of uploading a segment's record batches.
 struct UploadedParts {
     parts: Vec<SegmentPart>,
     /// The size of each uploaded object.
@@ -44,27 +43,24 @@ struct UploadedParts {
     has_transactions: bool,
 }
 
-/// Copies the next closed segment. Returns `false` if there is none.
+/// Copies the next closed segment below the last stable offset. Returns `false` if there is none.
 pub(crate) async fn copy_next_segment(task: &LeaderTask) -> Result<bool, TieringError> {
-    let Some((segment, from)) = next_segment(&task.state) else { return Ok(false) };
-    task.check_leader()?;
-    if task.state.catalog.borrow().len() >= MAX_SEGMENTS_PER_PARTITION {
-        return Err(TieringError::TooManySegments(MAX_SEGMENTS_PER_PARTITION));
-    }
-    let metrics = task.state.partition.metrics();
-    metrics.remote_copy_requests.increment();
-    copy_segment(task, segment, from).await.inspect_err(|_| metrics.remote_copy_errors.increment())?;
-    Ok(true)
-}
-
-/// Returns the next closed segment below the last stable offset that is not fully copied, and the offset to copy from.
-fn next_segment(state: &TieredPartition) -> Option<(ClosedSegment, Offset)> {
+    let state = &task.state;
     if !state.partition.config().is_remote_copy_enabled() {
-        return None;
+        return Ok(false);
     }
     let from = state.first_uncopied_offset();
     let last_stable = state.partition.replica().last_stable_offset();
-    state.log().next_closed_segment(from, last_stable).map(|segment| (segment, from.max(segment.base)))
+    let Some(segment) = state.log().next_closed_segment(from, last_stable) else { return Ok(false) };
+    let base = from.max(segment.base);
+    task.check_leader()?;
+    if state.catalog.borrow().len() >= MAX_SEGMENTS_PER_PARTITION {
+        return Err(TieringError::TooManySegments(MAX_SEGMENTS_PER_PARTITION));
+    }
+    let metrics = state.partition.metrics();
+    metrics.remote_copy_requests.increment();
+    copy_segment(task, segment, base).await.inspect_err(|_| metrics.remote_copy_errors.increment())?;
+    Ok(true)
 }
 
 async fn copy_segment(task: &LeaderTask, closed: ClosedSegment, base: Offset) -> Result<(), TieringError> {

@@ -173,7 +173,6 @@ impl CostAttribution {
         self.prices.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Records that a GET was sent.
     pub fn record_request(&self, client: &RemoteClient, topic: &str) {
         self.count(client, topic, None, |series| {
             series.requests.increment();
@@ -196,7 +195,6 @@ impl CostAttribution {
                 Ok(bytes) => {
                     series.bytes.add(bytes);
                     series.principal.bytes.add(bytes);
-                    #[expect(clippy::cast_precision_loss, reason = "the size of one part is far below 2^53")]
                     series.add_cost(bytes as f64 / GIB * self.prices().read_gib);
                 }
                 Err(error) => series.errors[error_type(error)].increment(),

@@ -46,5 +46,4 @@ pub use prefetch::PREFETCH_PARTS;
 pub use retry::with_retry;
 pub use segment_catalog::{ApplyOutcome, RemoteSegment, SegmentCatalog, matching_end_offset};
 pub use service::TieredStorage;
-pub use store::TieredStorageResources;
-pub use store::TieredStoreFactory;
+pub use store::{TieredStorageResources, TieredStoreFactory};

@@ -19,12 +19,16 @@ impl<T: Ord + Clone> LruOrder<T> {
     /// Marks `key` as the most recently used, and inserts it if it is new.
     pub fn touch(&mut self, key: &T) {
         self.clock += 1;
-        let previous = self.last_used.get_mut(key).map(|last_used| std::mem::replace(last_used, self.clock));
-        let owned_key = previous.and_then(|before| self.by_last_use.remove(&before));
-        let owned_key = owned_key.unwrap_or_else(|| {
-            self.last_used.insert(key.clone(), self.clock);
-            key.clone()
-        });
+        let owned_key = match self.last_used.get_mut(key) {
+            Some(last_used) => {
+                let previous = std::mem::replace(last_used, self.clock);
+                self.by_last_use.remove(&previous).expect("both maps have the same keys")
+            }
+            None => {
+                self.last_used.insert(key.clone(), self.clock);
+                key.clone()
+            }
+        };
         self.by_last_use.insert(self.clock, owned_key);
     }
 

@@ -114,12 +114,10 @@ impl MetadataTopic {
                 continue;
             };
             let started = now();
-            let fetches: Vec<_> = by_leader
-                .into_iter()
-                .map(|(leader, assignment)| {
-                    spawn(TaskPriority::Background, self.clone().fetch_events(leader, assignment))
-                })
-                .collect();
+            let mut fetches = Vec::new();
+            for (leader, assignment) in by_leader {
+                fetches.push(spawn(TaskPriority::Background, self.clone().fetch_events(leader, assignment)));
+            }
             let mut all_succeeded = true;
             for fetch in fetches {
                 all_succeeded &= fetch.await;
@@ -197,15 +195,11 @@ impl MetadataTopic {
         let mut succeeded = 0;
         let mut out_of_range = Vec::new();
         for data in response.responses.into_iter().flat_map(|topic| topic.partitions) {
-            let index = PartitionIndex::from_wire(data.partition_index);
-            let Some((partitions, from)) =
-                index.and_then(|index| assignment.get(&index).zip(fetch_offsets.get(&index)))
-            else {
-                continue;
-            };
+            let Some(index) = PartitionIndex::from_wire(data.partition_index) else { continue };
+            let Some(partitions) = assignment.get(&index) else { continue };
             match ErrorCode::from_wire(data.error_code) {
                 // A catalog was reset while the fetch was in flight. Applying the response would skip earlier events.
-                ErrorCode::None if fetch_offset(partitions) < *from => {}
+                ErrorCode::None if fetch_offset(partitions) < fetch_offsets[&index] => {}
                 ErrorCode::None if data.diverging_epoch != EpochEndOffset::default() => {
                     reset_after_truncation(data.partition_index, partitions);
                 }
@@ -284,15 +278,13 @@ impl MetadataTopic {
         let round_trip = async {
             let offset = loop {
                 let position = position(state);
-                match self.produce(&subject.key, &value).await {
-                    Some(offset) => {
-                        if offset < position {
-                            self.reset_catalogs(&subject.key);
-                        }
-                        break offset;
+                if let Some(offset) = self.produce(&subject.key, &value).await {
+                    if offset < position {
+                        self.reset_catalogs(&subject.key);
                     }
-                    None => sleep(RETRY_BACKOFF).await,
+                    break offset;
                 }
+                sleep(RETRY_BACKOFF).await;
             };
             while position(state) <= offset {
                 sleep(RETRY_BACKOFF / 10).await;
@@ -304,9 +296,7 @@ impl MetadataTopic {
     /// Resets the catalogs of all partitions that share a metadata partition with `key`. That metadata partition has
     /// lost events and reuses their offsets, which the catalogs would otherwise skip as already consumed.
     fn reset_catalogs(&self, key: &TopicIdPartition) {
-        let count = self
-            .replicas
-            .with_image(|image| image.topic_named(TIER_METADATA_TOPIC).map(|topic| topic.partitions.len()));
+        let count = self.replicas.with_image(|image| Some(image.topic_named(TIER_METADATA_TOPIC)?.partitions.len()));
         let Some(count) = count else { return };
         for state in self.partitions.using_tiered_storage() {
             if metadata_partition_for(&state.key(), count) == metadata_partition_for(key, count) {

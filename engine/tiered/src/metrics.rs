@@ -31,7 +31,6 @@ declare_metrics! {
 pub(crate) struct RemoteLogStats {
     /// The size of the closed segments that have not been copied.
     pub copy_lag_bytes: i64,
-    /// The number of closed segments that have not been copied.
     pub copy_lag_segments: i64,
     /// The size of the readable remote segments.
     pub bytes: i64,
@@ -39,9 +38,7 @@ pub(crate) struct RemoteLogStats {
     pub segments: i64,
     /// The size of the remote segments that are due for deletion.
     pub delete_lag_bytes: i64,
-    /// The number of remote segments that are due for deletion.
     pub delete_lag_segments: i64,
-    /// The time that it took to compute these values.
     pub computation_micros: i64,
 }
 

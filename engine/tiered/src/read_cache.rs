@@ -68,7 +68,6 @@ const THROTTLED_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Clone, Debug)]
 pub(crate) enum CacheLookup<T> {
-    /// The object is in memory.
     Hit(T),
     /// The download is in flight, is waiting for cache space or quota, or was denied. Retry when the callback is
     /// invoked.
@@ -110,7 +109,6 @@ struct CacheEntry {
 }
 
 impl CacheEntry {
-    /// Whether the entry may be evicted at time `at`.
     fn is_evictable(&self, at: Duration) -> bool {
         !matches!(self.state, EntryState::Downloading(_)) && self.pinned_until <= at
     }
@@ -188,7 +186,6 @@ pub(crate) struct Attribution {
 }
 
 impl RemoteReadCache {
-    /// Creates an empty cache with a capacity of `max_bytes`.
     pub fn new(
         (store, handle): (Rc<dyn ObjectStore>, StoreHandle),
         max_bytes: usize,
@@ -401,9 +398,8 @@ impl RemoteReadCache {
         if queue.is_empty() {
             spawn(TaskPriority::Background, self.clone().run_queue()).detach();
         }
-        if let Some(existing) =
-            queue.iter_mut().find(|existing| existing.download.cache_key == queued.download.cache_key)
-        {
+        let cache_key = queued.download.cache_key;
+        if let Some(existing) = queue.iter_mut().find(|existing| existing.download.cache_key == cache_key) {
             *existing = queued;
         } else if queue.len() < MAX_QUEUED_DOWNLOADS {
             queue.push_back(queued);
@@ -437,7 +433,6 @@ impl RemoteReadCache {
     /// reserved.
     pub fn load(&self) -> (usize, f64) {
         let inner = self.inner.borrow();
-        #[expect(clippy::cast_precision_loss, reason = "a ratio of sizes in memory does not need byte precision")]
         let reserved = inner.in_flight_bytes as f64 / self.max_bytes as f64;
         (inner.queue.len(), 1.0 - reserved)
     }
@@ -525,11 +520,9 @@ fn register_waker<T>(waiting: &mut Option<WakeCallback>, on_complete: impl FnOnc
 
 impl CacheState {
     fn find(&mut self, cache_key: CacheKey) -> Option<&mut EntryState> {
-        let is_stale = |state: &EntryState| match state {
-            EntryState::Lost(since) | EntryState::Denied(since) => now().as_duration() > *since + NEGATIVE_ENTRY_TTL,
-            EntryState::Downloading(_) | EntryState::Manifest(_) | EntryState::Part(_) => false,
-        };
-        if self.entries.get(&cache_key).is_some_and(|entry| is_stale(&entry.state)) {
+        if let EntryState::Lost(since) | EntryState::Denied(since) = self.entries.get(&cache_key)?.state
+            && now().as_duration() > since + NEGATIVE_ENTRY_TTL
+        {
             self.remove(cache_key);
         }
         let entry = self.entries.get_mut(&cache_key)?;
@@ -569,11 +562,8 @@ impl CacheState {
             _ => None,
         };
         if let Some(state) = state {
-            let length = if matches!(state, EntryState::Lost(_) | EntryState::Denied(_)) {
-                NEGATIVE_ENTRY_BYTES
-            } else {
-                download.length
-            };
+            let is_negative = matches!(state, EntryState::Lost(_) | EntryState::Denied(_));
+            let length = if is_negative { NEGATIVE_ENTRY_BYTES } else { download.length };
             self.insert(download.cache_key, state, length);
         }
         waiting

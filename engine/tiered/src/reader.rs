@@ -153,14 +153,8 @@ impl<'a> SegmentReader<'a> {
                     self.state.unreadable.set(None);
                 }
                 let end = manifest.parts[number].next.min(valid_end);
-                PartLookup::Cached(CachedPart {
-                    bytes,
-                    segment_id: remote.metadata.id,
-                    number,
-                    manifest,
-                    end,
-                    valid_end,
-                })
+                let segment_id = remote.metadata.id;
+                PartLookup::Cached(CachedPart { bytes, segment_id, number, manifest, end, valid_end })
             }
             CacheLookup::Pending => PartLookup::Pending,
             CacheLookup::Lost => lost(),
@@ -192,9 +186,8 @@ impl<'a> SegmentReader<'a> {
     /// Returns the leader epochs and the producer state of all records below `local_start`.
     pub(crate) fn aux_state(&self, log_start: Offset, local_start: Offset) -> RemoteAuxState {
         let without_history = || {
-            let epochs = EpochCache::default();
-            let producers = None;
-            RemoteAuxState::Ready(Box::new(LogReset { at: local_start, start: log_start, epochs, producers }))
+            let reset = LogReset { at: local_start, start: log_start, epochs: EpochCache::default(), producers: None };
+            RemoteAuxState::Ready(Box::new(reset))
         };
         let remote = {
             let catalog = self.state.catalog.borrow();

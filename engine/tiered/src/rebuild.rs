@@ -40,9 +40,6 @@ pub struct SegmentFinder {
 
 impl SegmentFinder {
     /// Returns the partitions that have objects, with at most one request for each.
-    ///
-    /// # Errors
-    /// [`StoreError`] if a request keeps failing.
     pub async fn partitions(&self) -> Result<BTreeSet<TopicIdPartition>, StoreError> {
         let mut found = BTreeSet::new();
         let mut pages = Pages::new(&*self.store, self.space.root());
@@ -59,9 +56,6 @@ impl SegmentFinder {
     ///
     /// Segments whose upload did not finish, or whose deletion has begun, are omitted. So are those that add nothing to
     /// an earlier segment, and those whose records an unclean election has replaced.
-    ///
-    /// # Errors
-    /// [`StoreError`] if a request keeps failing.
     pub async fn segments(&self, key: TopicIdPartition) -> Result<Vec<RemoteSegment>, StoreError> {
         let prefix = self.space.partition_prefix(&key);
         let mut objects = BTreeMap::<Uuid, Vec<ListedObject>>::new();
@@ -92,9 +86,6 @@ impl SegmentFinder {
     }
 
     /// Reads the manifest of a known segment. Returns `None` if it is missing or corrupt.
-    ///
-    /// # Errors
-    /// [`StoreError`] if the request keeps failing.
     pub async fn manifest(
         &self,
         key: &TopicIdPartition,
@@ -127,20 +118,17 @@ impl SegmentFinder {
         objects: Vec<ListedObject>,
     ) -> Result<Option<(RemoteSegment, SegmentManifest)>, StoreError> {
         // The manifest's key sorts after those of the parts.
-        let Some((last, parts)) = objects.split_last().filter(|(last, _)| TieredKeySpace::is_manifest(&last.key))
-        else {
+        let Some((last, parts)) = objects.split_last() else { return Ok(None) };
+        if !TieredKeySpace::is_manifest(&last.key) {
             return Ok(None);
-        };
+        }
         let Some(manifest) = self.read_manifest(&last.key, last.length).await? else { return Ok(None) };
-        let is_complete = |segment: &RemoteSegment| {
-            let part = |(number, part): (usize, &sakia_remote::tiered::SegmentPart)| {
-                (self.space.part(&key, &segment.metadata, number), u64::from(part.length))
-            };
-            manifest.parts.iter().enumerate().map(part).eq(parts.iter().map(|part| (part.key.clone(), part.length)))
-        };
-        Ok(describe(id, &manifest, last.length, last.modified_ms)
-            .filter(is_complete)
-            .map(|segment| (segment, manifest)))
+        let Some(segment) = describe(id, &manifest, last.length, last.modified_ms) else { return Ok(None) };
+        let expected = manifest.parts.iter().enumerate();
+        let expected =
+            expected.map(|(number, part)| (self.space.part(&key, &segment.metadata, number), u64::from(part.length)));
+        let is_complete = expected.eq(parts.iter().map(|part| (part.key.clone(), part.length)));
+        Ok(is_complete.then_some((segment, manifest)))
     }
 }
 

@@ -13,7 +13,6 @@ use crate::segment_catalog::RemoteSegment;
 /// The state of the log to which retention is applied.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LogExtent {
-    /// The current log start offset.
     pub start: Offset,
     /// The size of the local records that are not in tiered storage.
     pub uncopied_bytes: u64,

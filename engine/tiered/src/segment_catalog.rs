@@ -19,7 +19,6 @@ use sakia_remote::tiered::{RemoteLogEvent, RemoteSegmentMetadata, SegmentState};
 /// A segment in tiered storage.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RemoteSegment {
-    /// The segment's ID, offset range, leader epochs and size.
     pub metadata: RemoteSegmentMetadata,
     /// The size of the manifest object in bytes, or 0 until the copy has finished.
     pub manifest_length: u32,
@@ -28,9 +27,7 @@ pub struct RemoteSegment {
 /// The effect of applying an event.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ApplyOutcome {
-    /// The event changed the catalog.
     Applied,
-    /// The event had already been applied.
     Duplicate,
     /// The event refers to an unknown segment or is an invalid state transition.
     Invalid,
@@ -57,7 +54,6 @@ pub struct SegmentCatalog {
 }
 
 impl Default for SegmentCatalog {
-    /// Returns a catalog that has consumed no events.
     fn default() -> Self {
         Self {
             segments: BTreeMap::new(),
@@ -225,7 +221,7 @@ impl SegmentCatalog {
             SegmentState::DeleteStarted => true,
             SegmentState::CopyFinished | SegmentState::DeleteFinished => false,
         });
-        unfinished.map(|entry| entry.remote.clone()).collect::<Vec<_>>().into_iter()
+        unfinished.map(|entry| entry.remote.clone())
     }
 
     /// Returns the number and total size of the segments that are due for deletion, because their deletion has started

@@ -131,8 +131,8 @@ impl TieredStorage {
     async fn run_metadata_consumer(self: Rc<Self>) {
         let replicas = &self.replicas;
         replicas.metadata().wait_until_loaded().await;
-        self.read_cache
-            .set_key_space(replicas.with_image(|image| TieredKeySpace::new(&self.prefix, &image.cluster_id)));
+        let key_space = replicas.with_image(|image| TieredKeySpace::new(&self.prefix, &image.cluster_id));
+        self.read_cache.set_key_space(key_space);
         // No segment is known before the consumer runs, so nothing reads the index cache before it is open.
         self.index_cache.open(|key| replicas.placement.owner(key) == replicas.id).await;
         self.metadata_topic.clone().run_consumer().await;
@@ -197,7 +197,7 @@ impl TieredStorage {
         let mut byte_seconds = 0.0;
         let mut published_gaps = 0;
         loop {
-            self.publish_metrics();
+            self.publish_task_metrics();
             let gaps = to_gauge_value(self.count_partitions_with_gaps().await);
             self.metrics.partitions_with_gaps.add(gaps - published_gaps);
             published_gaps = gaps;
@@ -219,32 +219,23 @@ impl TieredStorage {
         count
     }
 
-    /// Updates the gauges of this shard's tasks.
-    fn publish_metrics(&self) {
+    fn publish_task_metrics(&self) {
         let shard = self.replicas.id.index().to_string();
         let metrics = &self.metrics.tasks;
         let (queued_reads, read_idle_ratio) = self.read_cache.load();
         metrics.queued_reads.with(&[&shard]).set(to_gauge_value(queued_reads));
         metrics.read_idle_ratio.with(&[&shard]).set(millionths(read_idle_ratio));
-        metrics.copy_idle_ratio.with(&[&shard]).set(millionths(self.idle_copy_fraction()));
-        let at = now().as_duration();
-        metrics.publish_throttle_times(at);
-    }
-
-    /// Returns the share of this shard's limit on concurrent copies that is not in use.
-    fn idle_copy_fraction(&self) -> f64 {
-        let to_f64 = |permits: usize| f64::from(u32::try_from(permits).unwrap_or(u32::MAX));
-        let limit = CONCURRENT_COPIES_MAX - self.unused_copy_permits.borrow().amount();
-        to_f64(CONCURRENT_COPIES_MAX.saturating_sub(self.copy_permits.acquired())) / to_f64(limit)
+        let copy_limit = CONCURRENT_COPIES_MAX - self.unused_copy_permits.borrow().amount();
+        let idle_copies = CONCURRENT_COPIES_MAX.saturating_sub(self.copy_permits.acquired());
+        metrics.copy_idle_ratio.with(&[&shard]).set(millionths(idle_copies as f64 / copy_limit as f64));
+        metrics.publish_throttle_times(now().as_duration());
     }
 
     /// The clients of all shards share their request counters, so one shard reports for the broker.
     fn publish_cost(&self, ledger: &mut CostLedger, byte_seconds: &mut f64) {
         let requests = self.store.metrics();
         let config = self.replicas.current_config();
-        #[expect(clippy::cast_precision_loss, reason = "a cost estimate does not need byte precision")]
-        let stored_bytes = self.metrics.topics.bytes() as f64;
-        *byte_seconds += stored_bytes * METRICS_INTERVAL.as_secs_f64();
+        *byte_seconds += self.metrics.topics.bytes() as f64 * METRICS_INTERVAL.as_secs_f64();
         let metrics = &self.metrics.cost;
         metrics.publish_requests(&requests);
         let costs_at = |prices: &Prices| prices.tiered_costs(&requests, *byte_seconds).to_vec();
@@ -269,7 +260,6 @@ impl ReplicaListener for TieredStorage {
         }
     }
 
-    /// Creates the tiering state of a partition that was just opened.
     fn on_partition_added(self: Rc<Self>, partition: &Rc<Partition>) {
         self.partitions.insert(partition);
     }

@@ -23,7 +23,10 @@ pub(crate) async fn run(context: Rc<CombinerContext>, uploader: Rc<Uploader>, re
     let mut costs = ReplicationCosts::new(PricedStore::Wal);
     loop {
         update_costs(&context, &uploader, &requests, &mut costs);
-        update_queue_metrics(&context, &uploader);
+        for (stream, packer) in [("plain", uploader.plain.packer()), ("sequenced", uploader.sequenced.packer())] {
+            context.metrics.queued_bytes.with(&[stream]).set(to_gauge_value(packer.queued_bytes()));
+            context.metrics.queued_ranges.with(&[stream]).set(to_gauge_value(packer.queued_ranges()));
+        }
         sleep(UPDATE_INTERVAL).await;
     }
 }
@@ -46,14 +49,5 @@ fn update_costs(context: &CombinerContext, uploader: &Uploader, requests: &Store
     let mut rate_limiter = uploader.writer.rate_limiter.borrow_mut();
     rate_limiter.record_other_costs(total - wal.prices.puts(puts), wal.prices.puts(1), now().as_duration());
     let window = rate_limiter.window(wal.upload_interval).min(wal.max_upload_delay());
-    metrics.batching_window.set(i64::try_from(window.as_micros()).unwrap_or(i64::MAX));
-}
-
-fn update_queue_metrics(context: &CombinerContext, uploader: &Uploader) {
-    let metrics = &context.metrics;
-
-    for (stream, packer) in [("plain", uploader.plain.packer()), ("sequenced", uploader.sequenced.packer())] {
-        metrics.queued_bytes.with(&[stream]).set(to_gauge_value(packer.queued_bytes()));
-        metrics.queued_ranges.with(&[stream]).set(to_gauge_value(packer.queued_ranges()));
-    }
+    metrics.batching_window.set(to_gauge_value(window.as_micros()));
 }

@@ -11,7 +11,6 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use sakia_io::{LogRateLimiter, TaskPriority, mailbox, now, sleep, spawn, timeout};
 use sakia_protocol::ids::TopicIdPartition;
 use sakia_remote::StoreError;
@@ -138,14 +137,13 @@ impl Downloader {
             Ok(_) | Err(StoreError::NotFound | StoreError::OutOfRange { .. }) => bucket.record_success(),
             Err(error) => bucket.record_failure(error),
         }
-        let bytes: Bytes = result?;
+        let bytes = result?;
         metrics.object_gets.increment();
         metrics.get_micros.record_time(finished_at - sent_at);
 
         let position = |key: &TopicIdPartition| {
-            request
-                .recipient(key)
-                .map(|slice| FollowerPosition { from: slice.written_offset, epoch: slice.leader_epoch })
+            let recipient = request.recipient(key)?;
+            Some(FollowerPosition { from: recipient.written_offset, epoch: recipient.leader_epoch })
         };
         let selected = select_slices(&request.object, &bytes, position)?;
         request.permit.grow_to(length + selected.decompressed_bytes());
@@ -170,12 +168,8 @@ impl Downloader {
         let mut by_shard: BTreeMap<usize, Vec<FollowerFetchResult>> = BTreeMap::new();
         for SliceRecipient { key, shard, generation, leader_epoch, .. } in request.referenced.iter().copied() {
             let data = FetchedData::DownloadFailed { object: request.object.object, failure };
-            by_shard.entry(shard.index()).or_default().push(FollowerFetchResult {
-                key,
-                generation,
-                leader_epoch,
-                data,
-            });
+            let result = FollowerFetchResult { key, generation, leader_epoch, data };
+            by_shard.entry(shard.index()).or_default().push(result);
         }
         for (shard, results) in by_shard {
             let _ = self.context.shards[shard].send(RemoteWalMessage::DownloadFailed(results)).await;

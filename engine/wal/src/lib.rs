@@ -36,7 +36,6 @@ pub mod recovery;
 pub mod restore;
 mod service;
 mod slice_reader;
-mod tiered_view;
 mod unclean_recovery;
 pub mod upload_queue;
 

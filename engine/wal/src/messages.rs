@@ -84,9 +84,7 @@ pub struct WalMetadataRecord {
     pub bucket: u8,
     /// The epoch of the broker registration that wrote the object.
     pub broker_epoch: BrokerEpoch,
-    /// The object's sequence number in its stream.
     pub sequence: u64,
-    /// What happened to the object.
     pub event: WalObjectEvent,
 }
 
@@ -105,7 +103,6 @@ pub enum WalObjectEvent {
 /// The slices of one object of a sequenced WAL stream.
 #[derive(Clone, Debug)]
 pub struct ObjectSlices {
-    /// The stream that the object belongs to.
     pub stream: StreamId,
     /// The metadata index that the broker had applied when it wrote the object.
     pub metadata_index: MetadataIndex,
@@ -128,7 +125,6 @@ pub struct UploadBatch {
     pub interval: Duration,
 }
 
-/// The reason why a slice could not be read.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum SliceReadError {
     #[error(transparent)]
@@ -153,7 +149,6 @@ pub struct ScanRequest {
     pub key: TopicIdPartition,
     /// The brokers that may have led the partition.
     pub replicas: Vec<BrokerId>,
-    /// The end offset of the local log.
     pub log_end_offset: Offset,
     /// The leader epoch of the last record, or `None` if the log is empty.
     pub last_epoch: Option<LeaderEpoch>,

@@ -33,7 +33,6 @@ use crate::object_ack::backfill::Backfill;
 use crate::object_ack::log_states::LogStateCollector;
 use crate::object_ack::{ack_switch, backfill, log_start, recovery, shard_queries};
 use crate::slice_reader::{LostSlice, SliceReader, WalRecoveryError};
-use crate::tiered_view::TieredView;
 use crate::unclean_recovery;
 
 /// The remote WAL service of one shard.
@@ -42,7 +41,8 @@ pub struct RemoteWal {
     /// The remote WAL services of all shards, by shard number.
     pub(crate) shards: Arc<[Sender<RemoteWalMessage>]>,
     pub(crate) metrics: Arc<RemoteWalMetrics>,
-    pub(crate) tiered: TieredView,
+    /// `None` if tiered storage is disabled.
+    pub(crate) tiered: Option<Rc<TieredStorage>>,
     pub(crate) slice_reader: SliceReader,
     /// `None` if backups are disabled.
     pub(crate) backups: Option<MetadataBackupClient>,
@@ -87,7 +87,7 @@ impl RemoteWal {
         metrics: Arc<RemoteWalMetrics>,
     ) -> Rc<Self> {
         let service = Rc::new(Self {
-            tiered: TieredView::new(tiered),
+            tiered,
             slice_reader: SliceReader::new(combiner),
             backups,
             backfill_permits: Semaphore::new(backfill::MAX_CONCURRENT_BACKFILLS),
@@ -125,7 +125,7 @@ impl RemoteWal {
             RemoteWalMessage::Downloaded(slices) => slices.verify_and_deliver(replicas),
             RemoteWalMessage::DownloadFailed(results) => replicas.handle(ReplicaMessage::FetchResults(results)),
             RemoteWalMessage::MetadataRecords(records) => writer::submit(self, records),
-            RemoteWalMessage::AppendMetadataRecords { key, records: objects } => writer::append(self, key, &objects),
+            RemoteWalMessage::AppendMetadataRecords { key, records } => writer::append(self, key, &records),
             RemoteWalMessage::AreSlicesDeletable { slices, reply } => {
                 let _ = reply.send(shard_queries::are_deletable(replicas, &slices));
             }
@@ -161,7 +161,6 @@ impl RemoteWal {
         Ok(())
     }
 
-    /// Returns the state of a partition, if it has any.
     pub(crate) fn state(&self, key: &TopicIdPartition) -> Option<Rc<PartitionWalState>> {
         self.partitions.borrow().get(key).cloned()
     }

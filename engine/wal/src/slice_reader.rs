@@ -8,7 +8,7 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use sakia_io::sync::semaphore::{Permit, Semaphore};
-use sakia_io::{OneshotSender, Sender, Task, TaskPriority, oneshot, sleep, spawn};
+use sakia_io::{OneshotSender, Sender, Task, TaskPriority, sleep, spawn};
 use sakia_log::LogError;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::Offset;
@@ -91,9 +91,7 @@ impl SliceReader {
         message: impl FnOnce(OneshotSender<T>) -> CombinerMessage,
     ) -> Result<T, WalRecoveryError> {
         let combiner = self.combiner.as_ref().ok_or(WalRecoveryError::ShuttingDown)?;
-        let (reply, response) = oneshot();
-        combiner.send(message(reply)).await.map_err(|_| WalRecoveryError::ShuttingDown)?;
-        response.await.ok_or(WalRecoveryError::ShuttingDown)
+        combiner.request(message).await.ok_or(WalRecoveryError::ShuttingDown)
     }
 
     /// Starts reading a slice. The caller keeps the returned permit until it has consumed the bytes.

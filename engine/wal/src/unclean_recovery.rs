@@ -13,7 +13,6 @@ use std::rc::Rc;
 use sakia_io::{TaskPriority, now, spawn};
 use sakia_metadata::image::{LeaderRecovery, PartitionImage, WalAck};
 use sakia_remote::limits::SEARCH_SLICES_MAX;
-use sakia_remote::wal::scan::LocatedSlice;
 use sakia_replica::partition::Partition;
 use sakia_replica::partition::leader::upload::should_upload;
 use tracing::{info, warn};
@@ -66,7 +65,16 @@ async fn recover(wal: &RemoteWal, partition: &Partition, record: &PartitionImage
     loop {
         partition.wait_until_written().await;
         let had_records = partition.log().latest_epoch().is_some();
-        let slices = scan(wal, partition, record).await?;
+        let request = |reply| {
+            CombinerMessage::Scan(ScanRequest {
+                key: partition.key(),
+                replicas: record.replicas.clone(),
+                log_end_offset: partition.log().log_end_offset(),
+                last_epoch: partition.log().latest_epoch(),
+                reply,
+            })
+        };
+        let slices = wal.slice_reader.request(request).await?.map_err(WalRecoveryError::Scan)?;
         let is_last_scan = slices.is_empty() || had_records && slices.len() < SEARCH_SLICES_MAX;
         let deadline = now() + SCAN_TIMEOUT;
         let check = || {
@@ -85,22 +93,4 @@ async fn recover(wal: &RemoteWal, partition: &Partition, record: &PartitionImage
             return Ok(());
         }
     }
-}
-
-/// Finds the slices that continue the log, in offset order.
-async fn scan(
-    wal: &RemoteWal,
-    partition: &Partition,
-    record: &PartitionImage,
-) -> Result<Vec<LocatedSlice>, WalRecoveryError> {
-    let request = |reply| {
-        CombinerMessage::Scan(ScanRequest {
-            key: partition.key(),
-            replicas: record.replicas.clone(),
-            log_end_offset: partition.log().log_end_offset(),
-            last_epoch: partition.log().latest_epoch(),
-            reply,
-        })
-    };
-    wal.slice_reader.request(request).await?.map_err(WalRecoveryError::Scan)
 }

@@ -17,7 +17,7 @@ use std::time::Duration;
 use sakia_protocol::ids::BrokerId;
 use usize_cast::FromUsize;
 
-use super::{GIB, MONTH_SECONDS, Prices, to_f64};
+use super::{GIB, MONTH_SECONDS, Prices};
 use crate::wal::pack::PlannedSlice;
 
 /// The number of windows in a sampling period, which is the width of [`LoadSample::windows`].
@@ -43,7 +43,6 @@ const DECAY: f64 = 1.0 - 1.0 / 128.0;
 const BACKOFF_PERIODS_MIN: u32 = 16;
 const BACKOFF_PERIODS_MAX: u32 = 512;
 
-/// The settings of an [`AdaptivePolicy`].
 #[derive(Clone, Debug)]
 pub struct AdaptiveConfig {
     /// The prices of the bucket and of cross-zone traffic.
@@ -109,9 +108,7 @@ fn window_number(interval: Duration, at: Duration) -> u64 {
 /// What the same records cost on each path, in dollars.
 #[derive(Clone, Copy, PartialEq, Default, Debug)]
 pub struct CostComparison {
-    /// The cost of replicating them through the remote WAL.
     pub remote_wal: f64,
-    /// The cost of replicating them directly.
     pub direct: f64,
 }
 
@@ -157,7 +154,6 @@ pub struct AdaptivePolicy {
 }
 
 impl AdaptivePolicy {
-    /// Creates a policy that replicates directly.
     pub fn new(config: AdaptiveConfig) -> Self {
         let mode = Mode::Direct { first_period: 0, samples: BTreeMap::new() };
         Self { config, mode, backoff_periods: BACKOFF_PERIODS_MIN }
@@ -212,10 +208,8 @@ impl AdaptivePolicy {
     fn add_sample(&mut self, sample: LoadSample, now: Duration) -> Vec<LoadSample> {
         let incomplete = self.period_at(now).saturating_sub(1);
         let Mode::Direct { first_period, samples } = &mut self.mode else { return Vec::new() };
-        samples
-            .entry(sample.period)
-            .or_insert(LoadSample { period: sample.period, ..LoadSample::default() })
-            .merge(sample);
+        let empty = LoadSample { period: sample.period, ..LoadSample::default() };
+        samples.entry(sample.period).or_insert(empty).merge(sample);
         let complete = samples.extract_if(..incomplete, |_, _| true).map(|(_, sample)| sample);
         let complete: Vec<_> = complete.filter(|sample| sample.period >= *first_period && sample.bytes > 0).collect();
         if let Some(last) = complete.last() {
@@ -231,15 +225,15 @@ impl AdaptivePolicy {
     /// Estimates the costs of a sample. It assumes that an object has as many readers as a partition has followers.
     fn estimate(&self, sample: &LoadSample, put_interval: Duration) -> CostComparison {
         let AdaptiveConfig { interval, upload_bytes, ref prices, .. } = self.config;
-        let bytes = to_f64(sample.bytes);
-        let follower_bytes = to_f64(sample.follower_bytes);
-        let full_objects = bytes / to_f64(u64::from_usize(upload_bytes));
+        let bytes = sample.bytes as f64;
+        let follower_bytes = sample.follower_bytes as f64;
+        let full_objects = bytes / upload_bytes as f64;
         let mut objects = f64::from(sample.windows.count_ones()).max(full_objects);
         if put_interval > interval {
             objects = objects.min((interval * PERIOD_WINDOWS).div_duration_f64(put_interval));
         }
         let usage = BucketUsage {
-            puts: (objects - to_f64(sample.shared_objects)).max(0.0),
+            puts: (objects - sample.shared_objects as f64).max(0.0),
             gets: objects * follower_bytes / bytes,
             written_bytes: bytes,
             read_bytes: follower_bytes,
@@ -266,9 +260,9 @@ impl AdaptiveConfig {
         }
         let usage = BucketUsage {
             puts: if bytes == end { 1.0 } else { 0.0 },
-            gets: to_f64(u64::from_usize(read_bytes.len())),
-            written_bytes: to_f64(bytes),
-            read_bytes: to_f64(read_bytes.values().sum()),
+            gets: read_bytes.len() as f64,
+            written_bytes: bytes as f64,
+            read_bytes: read_bytes.values().sum::<u64>() as f64,
         };
         let direct = self.prices.cross_zone(cross_zone_bytes);
         (bytes > 0).then(|| CostComparison { remote_wal: self.price(&usage), direct })

@@ -16,8 +16,6 @@ pub mod request_metrics;
 use std::borrow::Cow;
 use std::time::Duration;
 
-use usize_cast::FromUsize;
-
 pub use price_list::{S3_EXPRESS_ONE_ZONE, S3_STANDARD};
 pub use request_metrics::{Purpose, StatusClass, StoreCounts, StoreMetrics, Verb};
 
@@ -49,22 +47,15 @@ pub struct Prices {
 /// One of the amounts in [`Prices`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum PriceItem {
-    /// [`Prices::puts_1000`].
     Puts,
-    /// [`Prices::gets_1000`].
     Gets,
-    /// [`Prices::written_gib`].
     Written,
-    /// [`Prices::read_gib`].
     Read,
-    /// [`Prices::storage_gib_month`].
     Storage,
-    /// [`Prices::cross_zone_gib`].
     CrossZone,
 }
 
 impl PriceItem {
-    /// All items, in declaration order.
     pub const ALL: [Self; 6] = [Self::Puts, Self::Gets, Self::Written, Self::Read, Self::Storage, Self::CrossZone];
 
     /// Returns the last part of the config key, which is also the metric label value.
@@ -104,7 +95,6 @@ pub enum PricedStore {
 }
 
 impl PricedStore {
-    /// All values, in declaration order.
     pub const ALL: [Self; 3] = [Self::Wal, Self::Tiered, Self::Network];
 
     /// Returns the metric label value.
@@ -116,7 +106,6 @@ impl PricedStore {
         }
     }
 
-    /// Returns a heading.
     pub const fn title(self) -> &'static str {
         match self {
             Self::Wal => "Remote WAL",
@@ -149,7 +138,6 @@ pub enum ZoneRelation {
 }
 
 impl ZoneRelation {
-    /// All values, in declaration order.
     pub const ALL: [Self; 3] = [Self::Same, Self::Other, Self::Unknown];
 
     /// Returns the metric label value.
@@ -167,9 +155,7 @@ impl ZoneRelation {
 pub enum CostCategory {
     /// Object store requests with the given purpose, including the bytes that they transfer.
     Requests(Purpose),
-    /// Storage of WAL objects.
     WalStorage,
-    /// Storage of segments in tiered storage.
     TieredStorage,
     /// Cross-zone replica fetch requests and responses, excluding record bytes.
     Control,
@@ -178,7 +164,6 @@ pub enum CostCategory {
 }
 
 impl CostCategory {
-    /// Returns all categories.
     pub fn all() -> impl Iterator<Item = Self> {
         let others = [Self::WalStorage, Self::TieredStorage, Self::Control, Self::Records];
         Purpose::ALL.into_iter().map(Self::Requests).chain(others)
@@ -230,7 +215,6 @@ impl CostCategory {
 /// derived from a retention time.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
 pub struct SequencedWalUsage {
-    /// Total bytes uploaded.
     pub sent_bytes: u64,
     /// Stored bytes integrated over time, in byte-seconds.
     pub byte_seconds: f64,
@@ -239,7 +223,6 @@ pub struct SequencedWalUsage {
 /// The billable usage of one broker so far.
 #[derive(Clone, Default, Debug)]
 pub struct Usage {
-    /// Object store request counters.
     pub requests: StoreMetrics,
     /// The retention time of WAL objects that are deleted by age.
     pub retention: Duration,
@@ -305,22 +288,22 @@ impl Prices {
 
     /// Returns the cost of the given requests and the bytes that they transferred, in dollars.
     pub fn requests(&self, counts: &StoreCounts) -> f64 {
-        let gets = to_f64(counts.attempts(Verb::Get) + counts.attempts(Verb::Head));
+        let gets = (counts.attempts(Verb::Get) + counts.attempts(Verb::Head)) as f64;
         self.puts(counts.attempts(Verb::Put) + counts.attempts(Verb::List))
             + gets / 1000.0 * self.gets_1000
-            + to_f64(counts.sent_bytes) / GIB * self.written_gib
-            + to_f64(counts.received_bytes) / GIB * self.read_gib
+            + counts.sent_bytes as f64 / GIB * self.written_gib
+            + counts.received_bytes as f64 / GIB * self.read_gib
     }
 
     /// Returns the cost of `puts` PUT requests in dollars, excluding transfer charges.
     pub fn puts(&self, puts: u64) -> f64 {
-        to_f64(puts) / 1000.0 * self.puts_1000
+        puts as f64 / 1000.0 * self.puts_1000
     }
 
     /// Returns the cost of sending `bytes` to another zone, in dollars. Direct replication and fallback incur this
     /// cost.
     pub fn cross_zone(&self, bytes: u64) -> f64 {
-        to_f64(bytes) / GIB * self.cross_zone_gib
+        bytes as f64 / GIB * self.cross_zone_gib
     }
 
     fn wal_storage_cost(&self, usage: &Usage, sent_bytes: u64) -> f64 {
@@ -335,7 +318,7 @@ impl Prices {
 
     /// Returns the cost of storing `bytes` for `retention`, in dollars.
     pub fn storage(&self, bytes: u64, retention: Duration) -> f64 {
-        to_f64(bytes) / GIB * self.storage_gib_month * retention.as_secs_f64() / MONTH_SECONDS
+        bytes as f64 / GIB * self.storage_gib_month * retention.as_secs_f64() / MONTH_SECONDS
     }
 }
 
@@ -343,17 +326,6 @@ impl Prices {
 pub fn to_nanodollars(dollars: f64) -> u64 {
     // The result is exact up to nine million dollars. The cast saturates outside the range of `u64`.
     (dollars * 1e9).round() as u64
-}
-
-fn size_to_f64(size: usize) -> f64 {
-    to_f64(u64::from_usize(size))
-}
-
-fn to_f64(value: u64) -> f64 {
-    // Each half converts exactly. A sum above 2^53 loses low bits, which are worth far less than a cent.
-    let high = u32::try_from(value >> 32).expect("upper half");
-    let low = u32::try_from(value & 0xffff_ffff).expect("lower half");
-    f64::from(high) * 4_294_967_296.0 + f64::from(low)
 }
 
 #[cfg(test)]

@@ -12,7 +12,7 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use super::rate_limit::PutRateLimitConfig;
-use super::{GIB, MONTH_SECONDS, Prices, size_to_f64, to_f64};
+use super::{GIB, MONTH_SECONDS, Prices};
 use crate::limits::{BACKLOG_BYTES_PER_UPLOAD, OBJECT_BYTES_MAX};
 use crate::wal::object::{MANIFEST_FIXED_LENGTH, PRELUDE_LENGTH, SLICE_ENTRY_LENGTH};
 
@@ -34,7 +34,6 @@ pub struct UploadSettings {
     pub upload_bytes: usize,
     /// The longest time for which the PUT rate limit may delay records.
     pub delay_max: Duration,
-    /// The PUT rate limit and the monthly budget.
     pub put_limit: PutRateLimitConfig,
     /// The number of concurrent uploads at any load and under high load.
     pub puts_in_flight: RangeInclusive<usize>,
@@ -94,7 +93,6 @@ pub struct Traffic {
     pub record_bytes: f64,
     /// The bytes that direct replication would send to other zones.
     pub cross_zone_bytes: f64,
-    /// WAL objects created.
     pub objects: f64,
     /// The size of an object, after compression and with its manifest. This is not a rate.
     pub object_size: f64,
@@ -104,7 +102,6 @@ pub struct Traffic {
     pub puts: f64,
     /// GET requests, including hedged ones.
     pub gets: f64,
-    /// LIST requests.
     pub lists: f64,
     /// Bytes uploaded, including hedged requests.
     pub written_bytes: f64,
@@ -162,7 +159,7 @@ impl Workload {
     }
 
     fn traffic_within(&self, settings: &UploadSettings, puts_max: f64) -> Traffic {
-        let hedged = |percent: u64| 1.0 + to_f64(percent.min(HEDGED_PERCENT_MAX)) / 100.0;
+        let hedged = |percent: u64| 1.0 + percent.min(HEDGED_PERCENT_MAX) as f64 / 100.0;
         let put_attempts = hedged(settings.put_hedge_percent);
         let get_attempts = hedged(settings.get_hedge_percent);
         let (records, cut) = self.records_per_object(settings, puts_max / put_attempts);
@@ -194,7 +191,7 @@ impl Workload {
     fn records_per_object(&self, settings: &UploadSettings, objects_max: f64) -> (f64, ObjectCut) {
         let stream_rate = self.bytes_per_second / f64::from(self.streams);
         let in_window = stream_rate * settings.interval.as_secs_f64();
-        let at_size_limit = (size_to_f64(settings.upload_bytes) / self.request_bytes).ceil() * self.request_bytes;
+        let at_size_limit = (settings.upload_bytes as f64 / self.request_bytes).ceil() * self.request_bytes;
         let due =
             if in_window < at_size_limit { (in_window, ObjectCut::Interval) } else { (at_size_limit, ObjectCut::Size) };
         // The uploads in flight together hold the bytes of one latency. Each extra slot needs a larger backlog.
@@ -202,14 +199,14 @@ impl Workload {
         let with_slots = |slots: usize| {
             let backlog =
                 if slots > *settings.puts_in_flight.start() { (slots - 1) * BACKLOG_BYTES_PER_UPLOAD } else { 0 };
-            (in_flight / size_to_f64(slots)).max(size_to_f64(backlog))
+            (in_flight / slots as f64).max(backlog as f64)
         };
         let for_slots = settings.puts_in_flight.clone().map(with_slots).fold(f64::INFINITY, f64::min);
         let for_limit = (self.bytes_per_second / objects_max).min(stream_rate * settings.delay_max.as_secs_f64());
         let delays = [(for_slots, ObjectCut::Concurrency), (for_limit, ObjectCut::PutLimit)];
         let (bytes, cut) =
             delays.into_iter().fold(due, |longest, delay| if delay.0 > longest.0 { delay } else { longest });
-        let full = size_to_f64(OBJECT_BYTES_MAX);
+        let full = OBJECT_BYTES_MAX as f64;
         if bytes.min(full) < self.request_bytes {
             (self.request_bytes, ObjectCut::Request)
         } else if bytes > full {
@@ -269,21 +266,17 @@ pub const KIP_PRICES: Prices = Prices {
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct LineItem {
     pub name: &'static str,
-    /// The cost with direct replication.
     pub direct: f64,
-    /// The cost with the remote WAL.
     pub remote_wal: f64,
 }
 
 /// The estimated monthly cost of one broker.
 #[derive(Clone, PartialEq, Debug)]
 pub struct CostEstimate {
-    /// One line item per cost category.
     pub lines: Vec<LineItem>,
 }
 
 impl CostEstimate {
-    /// Returns the sum of all line items.
     pub fn total(&self) -> LineItem {
         let sum = |of: fn(&LineItem) -> f64| self.lines.iter().map(of).sum();
         LineItem { name: "total", direct: sum(|line| line.direct), remote_wal: sum(|line| line.remote_wal) }

@@ -57,12 +57,8 @@ impl PutRateLimiter {
     /// Creates a limiter that allows the first PUT immediately.
     pub fn new(config: PutRateLimitConfig) -> Self {
         let put_interval = config.puts_second_max.map_or(Duration::ZERO, |rate| put_interval(f64::from(rate)));
-        Self {
-            config,
-            put_interval,
-            puts: RateLimiter::with_interval(put_interval, 1),
-            last_sample: (Duration::ZERO, 0.0),
-        }
+        let puts = RateLimiter::with_interval(put_interval, 1);
+        Self { config, put_interval, puts, last_sample: (Duration::ZERO, 0.0) }
     }
 
     /// Returns the earliest time at which the next object should be uploaded.

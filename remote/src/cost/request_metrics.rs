@@ -6,6 +6,7 @@
 //!
 //! Each attempt is attributed to exactly one [`Purpose`], so the sum over all purposes is the total.
 
+use std::array::from_fn;
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -36,7 +37,6 @@ pub enum Purpose {
 }
 
 impl Purpose {
-    /// All purposes, in declaration order.
     pub const ALL: [Self; 9] = [
         Self::Wal,
         Self::Follower,
@@ -63,39 +63,19 @@ impl Purpose {
             Self::Backup => "backup",
         }
     }
-
-    const fn index(self) -> usize {
-        match self {
-            Self::Wal => 0,
-            Self::Follower => 1,
-            Self::Recovery => 2,
-            Self::Probe => 3,
-            Self::Gc => 4,
-            Self::Warm => 5,
-            Self::Tier => 6,
-            Self::TierRead => 7,
-            Self::Backup => 8,
-        }
-    }
 }
 
 /// The type of a request, which determines its price.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Verb {
-    /// Writes an object.
     Put,
-    /// Reads an object or a range of it.
     Get,
-    /// Reads the metadata of an object.
     Head,
-    /// Deletes one or more objects.
     Delete,
-    /// Lists keys.
     List,
 }
 
 impl Verb {
-    /// All request types, in declaration order.
     pub const ALL: [Self; 5] = [Self::Put, Self::Get, Self::Head, Self::Delete, Self::List];
 
     /// Returns the label value used in metrics and request ledgers.
@@ -108,38 +88,21 @@ impl Verb {
             Self::List => "list",
         }
     }
-
-    const fn index(self) -> usize {
-        match self {
-            Self::Put => 0,
-            Self::Get => 1,
-            Self::Head => 2,
-            Self::Delete => 3,
-            Self::List => 4,
-        }
-    }
 }
 
 /// The class of an HTTP response status.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum StatusClass {
-    /// A 1xx or 2xx status.
     Success,
-    /// A 3xx status.
     Redirect,
-    /// A 4xx status.
     ClientError,
-    /// A status of 500 or higher.
     ServerError,
-    /// No response was received.
     NoResponse,
 }
 
 impl StatusClass {
-    /// All status classes, in declaration order.
     pub const ALL: [Self; 5] = [Self::Success, Self::Redirect, Self::ClientError, Self::ServerError, Self::NoResponse];
 
-    /// Returns the class of an HTTP status code.
     pub const fn of(status: u16) -> Self {
         match status {
             0..300 => Self::Success,
@@ -168,16 +131,6 @@ impl StatusClass {
             Self::NoResponse => "no_response",
         }
     }
-
-    const fn index(self) -> usize {
-        match self {
-            Self::Success => 0,
-            Self::Redirect => 1,
-            Self::ClientError => 2,
-            Self::ServerError => 3,
-            Self::NoResponse => 4,
-        }
-    }
 }
 
 /// A handle to the live counters of a store client. Clones share the counters, and each handle records under one
@@ -196,7 +149,6 @@ struct Cells {
 }
 
 impl Default for StoreMetrics {
-    /// Creates counters that record under [`Purpose::Wal`].
     fn default() -> Self {
         Self { cells: Arc::default(), purpose: Purpose::Wal }
     }
@@ -209,7 +161,7 @@ impl StoreMetrics {
     }
 
     pub fn record_attempt(&self, verb: Verb, class: StatusClass) {
-        self.purpose_cells().attempts[verb.index()][class.index()].fetch_add(1, Ordering::Relaxed);
+        self.purpose_cells().attempts[verb as usize][class as usize].fetch_add(1, Ordering::Relaxed);
     }
 
     /// Records uploaded object bytes.
@@ -223,7 +175,7 @@ impl StoreMetrics {
     }
 
     fn purpose_cells(&self) -> &Cells {
-        &self.cells[self.purpose.index()]
+        &self.cells[self.purpose as usize]
     }
 
     /// Returns a snapshot of the counters, summed over all purposes.
@@ -231,16 +183,13 @@ impl StoreMetrics {
         Purpose::ALL.into_iter().fold(StoreCounts::default(), |sum, purpose| sum.plus(&self.counts_for(purpose)))
     }
 
-    /// Returns a snapshot of the counters for one purpose.
     pub fn counts_for(&self, purpose: Purpose) -> StoreCounts {
-        let cells = &self.cells[purpose.index()];
+        let cells = &self.cells[purpose as usize];
+        let load = |cell: &AtomicU64| cell.load(Ordering::Relaxed);
         StoreCounts {
-            attempts: cells
-                .attempts
-                .each_ref()
-                .map(|by_class| by_class.each_ref().map(|cell| cell.load(Ordering::Relaxed))),
-            sent_bytes: cells.sent_bytes.load(Ordering::Relaxed),
-            received_bytes: cells.received_bytes.load(Ordering::Relaxed),
+            attempts: cells.attempts.each_ref().map(|by_class| by_class.each_ref().map(load)),
+            sent_bytes: load(&cells.sent_bytes),
+            received_bytes: load(&cells.received_bytes),
         }
     }
 }
@@ -264,12 +213,12 @@ pub struct StoreCounts {
 impl StoreCounts {
     /// Returns the number of attempts of one request type that ended with the given status class.
     pub fn of(&self, verb: Verb, class: StatusClass) -> u64 {
-        self.attempts[verb.index()][class.index()]
+        self.attempts[verb as usize][class as usize]
     }
 
     /// Returns the number of attempts of one request type, regardless of their outcome.
     pub fn attempts(&self, verb: Verb) -> u64 {
-        self.attempts[verb.index()].iter().sum()
+        self.attempts[verb as usize].iter().sum()
     }
 
     /// Returns the number of attempts of one request type that received a response.
@@ -277,30 +226,21 @@ impl StoreCounts {
         self.attempts(verb) - self.of(verb, StatusClass::NoResponse)
     }
 
-    /// Returns the sum of two snapshots.
     pub fn plus(&self, other: &Self) -> Self {
-        let mut sum = *self;
-        for (by_class, more) in sum.attempts.iter_mut().zip(&other.attempts) {
-            for (count, more) in by_class.iter_mut().zip(more) {
-                *count += more;
-            }
-        }
-        sum.sent_bytes += other.sent_bytes;
-        sum.received_bytes += other.received_bytes;
-        sum
+        self.combine(other, |count, more| count + more)
     }
 
     /// Returns the increase since the snapshot `earlier`.
     pub fn since(&self, earlier: &Self) -> Self {
-        let mut difference = *self;
-        for (by_class, before) in difference.attempts.iter_mut().zip(&earlier.attempts) {
-            for (count, before) in by_class.iter_mut().zip(before) {
-                *count -= before;
-            }
+        self.combine(earlier, |count, before| count - before)
+    }
+
+    fn combine(&self, other: &Self, f: fn(u64, u64) -> u64) -> Self {
+        Self {
+            attempts: from_fn(|verb| from_fn(|class| f(self.attempts[verb][class], other.attempts[verb][class]))),
+            sent_bytes: f(self.sent_bytes, other.sent_bytes),
+            received_bytes: f(self.received_bytes, other.received_bytes),
         }
-        difference.sent_bytes -= earlier.sent_bytes;
-        difference.received_bytes -= earlier.received_bytes;
-        difference
     }
 }
 

@@ -55,28 +55,25 @@ pub struct RemoteSegmentMetadata {
     pub broker: BrokerId,
 }
 
-/// The lifecycle states of a remote segment, in order.
+/// The lifecycle states of a remote segment, in order, with their numbers in a record.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum SegmentState {
     /// The segment's objects are being uploaded.
-    CopyStarted,
+    CopyStarted = 0,
     /// The upload is complete and the segment can be read.
-    CopyFinished,
+    CopyFinished = 1,
     /// The segment's objects are being deleted.
-    DeleteStarted,
+    DeleteStarted = 2,
     /// All of the segment's objects have been deleted.
-    DeleteFinished,
+    DeleteFinished = 3,
 }
 
-/// The deletion states of a partition whose topic was deleted, in order.
+/// The deletion states of a partition whose topic was deleted, in order, with their numbers in a record.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum PartitionDeleteState {
-    /// The partition is marked for deletion.
-    DeleteMarked,
-    /// The partition's objects are being deleted.
-    DeleteStarted,
-    /// All of the partition's objects have been deleted.
-    DeleteFinished,
+    DeleteMarked = 0,
+    DeleteStarted = 1,
+    DeleteFinished = 2,
 }
 
 /// The final sizes of a copied segment, stored as custom metadata.
@@ -93,9 +90,7 @@ binary_struct!(CopiedSizes { length, manifest_length });
 /// A state transition of a remote segment.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SegmentUpdate {
-    /// The ID of the segment.
     pub id: Uuid,
-    /// The new state.
     pub state: SegmentState,
     /// The final sizes, present when the copy has finished.
     pub copied: Option<CopiedSizes>,
@@ -108,11 +103,9 @@ pub struct SegmentUpdate {
 pub enum RemoteLogEvent {
     /// A broker has started to copy a segment.
     SegmentAdded(RemoteSegmentMetadata),
-    /// A segment has changed its state.
     SegmentUpdated(SegmentUpdate),
     /// The deletion of a partition has progressed after its topic was deleted.
     PartitionDeleted {
-        /// The new deletion state.
         state: PartitionDeleteState,
         /// The broker that made the transition.
         broker: BrokerId,
@@ -122,7 +115,6 @@ pub enum RemoteLogEvent {
 /// The partition that an event refers to.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct EventPartition {
-    /// The topic ID and the partition index.
     pub key: TopicIdPartition,
     /// The topic name, which is informational only.
     pub topic: String,
@@ -130,15 +122,6 @@ pub struct EventPartition {
 
 impl SegmentState {
     const ALL: [Self; 4] = [Self::CopyStarted, Self::CopyFinished, Self::DeleteStarted, Self::DeleteFinished];
-
-    const fn number(self) -> i8 {
-        match self {
-            Self::CopyStarted => 0,
-            Self::CopyFinished => 1,
-            Self::DeleteStarted => 2,
-            Self::DeleteFinished => 3,
-        }
-    }
 
     /// Returns whether KIP-405 allows the transition to `next`. A failed copy is deleted in the same way as an expired
     /// segment.
@@ -154,14 +137,6 @@ impl SegmentState {
 
 impl PartitionDeleteState {
     const ALL: [Self; 3] = [Self::DeleteMarked, Self::DeleteStarted, Self::DeleteFinished];
-
-    const fn number(self) -> i8 {
-        match self {
-            Self::DeleteMarked => 0,
-            Self::DeleteStarted => 1,
-            Self::DeleteFinished => 2,
-        }
-    }
 }
 
 /// Returns the partition of the metadata topic that holds the events for `key`, given the topic's partition count.
@@ -198,7 +173,7 @@ pub fn encode(subject: &EventPartition, event: &RemoteLogEvent, now_ms: i64) -> 
             }
             w.i32(i32::try_from(segment.length).map_err(|_| WireError::TooLarge(usize::MAX))?);
             w.nullable_bytes(None)?;
-            w.i8(SegmentState::CopyStarted.number());
+            w.i8(SegmentState::CopyStarted as i8);
         }
         RemoteLogEvent::SegmentUpdated(change) => {
             w.uvarint(SEGMENT_UPDATE_RECORD);
@@ -208,7 +183,7 @@ pub fn encode(subject: &EventPartition, event: &RemoteLogEvent, now_ms: i64) -> 
             w.i64(now_ms);
             let custom = change.copied.as_ref().map(binary::encode);
             w.nullable_bytes(custom.as_deref())?;
-            w.i8(change.state.number());
+            w.i8(change.state as i8);
         }
         RemoteLogEvent::PartitionDeleted { state, broker } => {
             w.uvarint(PARTITION_DELETE_RECORD);
@@ -216,7 +191,7 @@ pub fn encode(subject: &EventPartition, event: &RemoteLogEvent, now_ms: i64) -> 
             write_partition(&mut w, subject)?;
             w.i32(broker.get());
             w.i64(now_ms);
-            w.i8(state.number());
+            w.i8(*state as i8);
         }
     }
     w.no_tagged();
@@ -292,7 +267,7 @@ fn read_segment(r: &mut Reader<'_>) -> Option<(EventPartition, RemoteLogEvent)> 
     // Readers advance from one leader epoch to the next, so the epochs must be increasing and lie within the segment.
     let are_inside =
         epochs.first().is_some_and(|(_, first)| *first >= base) && epochs.last().is_some_and(|(_, last)| *last < next);
-    let is_valid = r.i8().ok()? == SegmentState::CopyStarted.number() && are_inside && are_epochs_increasing(&epochs);
+    let is_valid = r.i8().ok()? == SegmentState::CopyStarted as i8 && are_inside && are_epochs_increasing(&epochs);
     let segment = RemoteSegmentMetadata { id, base, next, epochs, max_timestamp_ms, length, broker };
     is_valid.then_some((subject, RemoteLogEvent::SegmentAdded(segment)))
 }
@@ -307,7 +282,7 @@ fn read_segment_update(r: &mut Reader<'_>) -> Option<(EventPartition, RemoteLogE
         return None;
     }
     let number = r.i8().ok()?;
-    let state = SegmentState::ALL.into_iter().find(|state| state.number() == number)?;
+    let state = SegmentState::ALL.into_iter().find(|state| *state as i8 == number)?;
     Some((subject, RemoteLogEvent::SegmentUpdated(SegmentUpdate { id, state, copied, broker })))
 }
 
@@ -316,7 +291,7 @@ fn read_partition_delete(r: &mut Reader<'_>) -> Option<(EventPartition, RemoteLo
     let broker = BrokerId::from_wire(r.i32().ok()?)?;
     let _time = r.i64().ok()?;
     let number = r.i8().ok()?;
-    let state = PartitionDeleteState::ALL.into_iter().find(|state| state.number() == number)?;
+    let state = PartitionDeleteState::ALL.into_iter().find(|state| *state as i8 == number)?;
     Some((subject, RemoteLogEvent::PartitionDeleted { state, broker }))
 }
 
@@ -450,7 +425,7 @@ pub(crate) mod tests {
             .into_iter()
             .flat_map(|from| SegmentState::ALL.into_iter().map(move |to| (from, to)))
             .filter(|(from, to)| from.can_transition_to(*to))
-            .map(|(from, to)| (from.number(), to.number()))
+            .map(|(from, to)| (from as i8, to as i8))
             .collect();
         assert_eq!(legal, [(0, 1), (0, 2), (1, 2), (2, 3)]);
     }

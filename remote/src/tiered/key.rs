@@ -33,14 +33,12 @@ impl TieredKeySpace {
         format!("{}{}/{}/", self.root, key.topic_id, key.partition)
     }
 
-    /// Parses the topic ID from an object key.
     pub fn topic_of(&self, object: &ObjectKey) -> Option<Uuid> {
         let text = object.as_str().strip_prefix(&*self.root)?.split('/').next()?;
         // Accept only the canonical spelling, because the topic's key prefix is built from it.
         Uuid::parse(text).filter(|id| id.to_string() == text)
     }
 
-    /// Parses the topic ID and the partition index from an object key.
     pub fn partition_of(&self, object: &ObjectKey) -> Option<TopicIdPartition> {
         let topic_id = self.topic_of(object)?;
         let number = object.as_str().strip_prefix(&self.topic_prefix(topic_id))?.split('/').next()?.parse().ok()?;
@@ -78,7 +76,6 @@ impl TieredKeySpace {
         object.as_str().ends_with("/contents")
     }
 
-    /// Returns the key of the segment's manifest.
     pub fn manifest(&self, key: &TopicIdPartition, segment: &RemoteSegmentMetadata) -> ObjectKey {
         ObjectKey::new(&format!("{}contents", self.segment_prefix(key, segment)))
     }

@@ -32,7 +32,6 @@ pub struct SegmentPart {
     pub next: Offset,
     /// The length of the part in bytes.
     pub length: u32,
-    /// The CRC-32C of the part.
     pub crc32c: u32,
     /// The largest record timestamp in milliseconds, or -1 if there is none.
     pub max_timestamp_ms: i64,
@@ -41,7 +40,6 @@ pub struct SegmentPart {
 /// An aborted transaction that has records in a segment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct AbortedTxn {
-    /// The producer that wrote the transaction.
     pub producer_id: ProducerId,
     /// The first offset of the transaction within this segment.
     pub first: Offset,
@@ -69,7 +67,6 @@ binary_struct!(AbortedTxn { producer_id, first, marker });
 binary_struct!(SegmentManifest { base, parts, epochs, producers, aborted });
 
 impl SegmentPart {
-    /// Returns whether `bytes` matches the checksum of this part.
     pub fn matches_checksum(&self, bytes: &[u8]) -> bool {
         crc32c::crc32c(bytes) == self.crc32c
     }
@@ -98,7 +95,6 @@ impl SegmentManifest {
         self.aborted.iter().copied().filter(move |one| one.first < offsets.end && one.marker >= offsets.start)
     }
 
-    /// Encodes the manifest.
     pub fn encode(&self) -> Bytes {
         FORMAT.encode(|out| self.put(out)).into()
     }

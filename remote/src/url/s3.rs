@@ -26,7 +26,6 @@ pub struct S3Url {
     pub endpoint: Option<String>,
     /// The region used for signing requests.
     pub region: String,
-    /// Whether requests use path-style or virtual-hosted-style addressing.
     pub addressing: Addressing,
     /// Whether each PUT includes a CRC-32C of its body.
     pub sends_checksum: bool,
@@ -59,12 +58,8 @@ impl S3Url {
         let known = ["endpoint", "region", "path-style", "checksum", "sign-payload", SSE, KEY_ID, BUCKET_KEY];
         let parameters = Parameters::read(query, &known)?;
         let endpoint = parameters.value("endpoint").map(check_endpoint).transpose()?;
-        let default_addressing = if endpoint.is_some() { Addressing::Path } else { Addressing::VirtualHost };
-        let addressing = match parameters.boolean("path-style")? {
-            None => default_addressing,
-            Some(true) => Addressing::Path,
-            Some(false) => Addressing::VirtualHost,
-        };
+        let is_path_style = parameters.boolean("path-style")?.unwrap_or(endpoint.is_some());
+        let addressing = if is_path_style { Addressing::Path } else { Addressing::VirtualHost };
         let sends_checksum = match parameters.value("checksum") {
             None | Some("none") => false,
             Some("crc32c") => true,
@@ -101,9 +96,10 @@ impl fmt::Display for S3Url {
 /// Checks that the name of an S3 Express bucket includes its zone, from which the endpoint is derived.
 fn check_directory(bucket: &str) -> Result<(), UrlError> {
     let Some(named) = bucket.strip_suffix("--x-s3") else { return Ok(()) };
-    let zone = named.rsplit_once("--").filter(|(name, zone)| !name.is_empty() && !zone.is_empty());
-    zone.map(|_| ())
-        .ok_or_else(|| invalid(format!("S3 Express bucket {bucket} must include its zone, as in name--use1-az4--x-s3")))
+    match named.rsplit_once("--") {
+        Some((name, zone)) if !name.is_empty() && !zone.is_empty() => Ok(()),
+        _ => Err(invalid(format!("S3 Express bucket {bucket} must include its zone, as in name--use1-az4--x-s3"))),
+    }
 }
 
 #[cfg(test)]

@@ -43,10 +43,8 @@ pub fn split(text: &str) -> Result<Vec<ZonedUrl<'_>>, UrlError> {
         buckets.push(ZonedUrl { zone: Some(zone), url });
     }
     if buckets.len() > BUCKETS_MAX {
-        return Err(invalid(format!(
-            "{} buckets are configured, but at most {BUCKETS_MAX} are supported",
-            buckets.len()
-        )));
+        let count = buckets.len();
+        return Err(invalid(format!("{count} buckets are configured, but at most {BUCKETS_MAX} are supported")));
     }
     Ok(buckets)
 }

@@ -65,7 +65,6 @@ impl LogAssembler {
         Self { position: committed.start, committed, buffered: BTreeMap::new(), buffered_bytes: 0 }
     }
 
-    /// Returns whether the position has reached the high watermark.
     pub fn is_complete(&self) -> bool {
         self.position >= self.committed.high_watermark
     }
@@ -94,11 +93,8 @@ impl LogAssembler {
         while let Some(first) = self.buffered.first_entry().filter(|first| *first.key() <= self.position) {
             let slice = first.remove();
             self.buffered_bytes -= slice.bytes.len();
-            let end = self
-                .committed
-                .epoch_range(slice.header.leader_epoch)
-                .expect("only slices of committed epochs are buffered")
-                .end;
+            let epoch_range = self.committed.epoch_range(slice.header.leader_epoch);
+            let end = epoch_range.expect("only slices of committed epochs are buffered").end;
             let mut from = 0;
             let mut to = 0;
             for batch in headers(&slice.bytes) {

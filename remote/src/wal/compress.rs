@@ -18,7 +18,6 @@ use crate::wal::batches;
 use crate::wal::object::SliceHeader;
 use crate::wal::pack::{FrozenPlan, PlannedSlice};
 
-/// Returns whether any slice of `plan` is eligible for compression.
 pub fn needs_compression(plan: &FrozenPlan) -> bool {
     plan.slices.iter().any(is_eligible)
 }
@@ -48,26 +47,15 @@ fn is_eligible(slice: &PlannedSlice) -> bool {
         && slice.parts.iter().all(|part| batches::are_uncompressed(part))
 }
 
-/// The reason why a slice cannot be decompressed.
 #[derive(Debug, thiserror::Error)]
 pub enum DecompressSliceError {
-    /// The codec rejected the stored bytes.
     #[error(transparent)]
     Codec(#[from] DecompressError),
-    /// The decompressed length differs from the length in the slice header.
     #[error("decompressed to {actual} bytes, expected {expected}")]
-    LengthMismatch {
-        /// The decompressed length, in bytes.
-        actual: usize,
-        /// The declared length, in bytes.
-        expected: usize,
-    },
+    LengthMismatch { actual: usize, expected: usize },
 }
 
 /// Returns the record batches of a slice, decompressing them if necessary. An uncompressed slice is not copied.
-///
-/// # Errors
-/// [`DecompressSliceError`] if `stored` cannot be decompressed or does not have the declared length afterwards.
 pub fn decompress_slice(header: &SliceHeader, stored: Bytes) -> Result<Bytes, DecompressSliceError> {
     if header.codec == Compression::None {
         return Ok(stored);

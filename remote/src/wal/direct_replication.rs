@@ -3,30 +3,20 @@
 //! Brokers report a reason by its identifier in DescribeReplicas, and the console and the tools explain it. An
 //! identifier never changes. Those of fallbacks equal the `reason` labels of `sakia_wal_fallbacks_total`.
 
-/// Why a partition uses direct replication. The variants are ordered by increasing severity.
+/// Why a partition uses direct replication, as [`Self::description`] explains. The variants are ordered by increasing
+/// severity.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum DirectReplicationReason {
-    /// The topic is internal.
     InternalTopic,
-    /// The leader has no remote WAL.
     BrokerDisabled,
-    /// The topic does not use the remote WAL.
     TopicDisabled,
-    /// Direct replication is cheaper.
     Adaptive,
-    /// The follower needs offsets that have been compacted.
     Compacted,
-    /// A new replica cannot be filled through the bucket.
     NewReplica,
-    /// The follower needs records to which the leader has no reference.
     Behind,
-    /// The follower accepts no references.
     NoReferences,
-    /// The follower failed to read an object.
     FollowerRequested,
-    /// The follower received references but did not advance.
     NoProgress,
-    /// An upload failed or is overdue.
     UploadLate,
 }
 
@@ -46,7 +36,6 @@ impl DirectReplicationReason {
         Self::UploadLate,
     ];
 
-    /// Returns the stable identifier.
     pub const fn id(self) -> &'static str {
         match self {
             Self::InternalTopic => "internal_topic",

@@ -68,7 +68,6 @@ pub struct FollowerFetchState {
     pub is_paused: bool,
     /// The leader epoch of the last record that the follower has written.
     pub last_epoch: Option<LeaderEpoch>,
-    /// The follower's log start offset.
     pub log_start: Option<Offset>,
     /// The leader must send record bytes below this offset, even if it has object references for them (R12).
     pub fallback_until: Option<Offset>,
@@ -79,7 +78,6 @@ pub struct FollowerFetchState {
 pub struct WalRequest {
     /// The position of this request among the follower's fetches.
     pub sequence: FetchSequence,
-    /// Whether the follower accepts object references.
     pub wants: FetchPreference,
     /// The partitions that changed, in ascending index order.
     pub changes: Vec<PartitionDelta>,
@@ -88,7 +86,6 @@ pub struct WalRequest {
 /// Indicates whether the leader can currently serve object references.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ResponseMode {
-    /// The leader serves references normally.
     References,
     /// The leader's uploads are lagging, so it sends record bytes.
     Fallback,
@@ -108,7 +105,6 @@ pub struct WatermarkUpdate {
 /// The value of the tagged field in a Fetch response.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct WalResponse {
-    /// Whether the leader is serving references or has fallen back to record bytes.
     pub mode: ResponseMode,
     /// The objects to download, in the order in which they were written.
     pub objects: Vec<ReferencedObject>,
@@ -139,10 +135,6 @@ impl WalRequest {
         out.into()
     }
 
-    /// Decodes the value of the tagged field.
-    ///
-    /// # Errors
-    /// [`DecodeError`] if the value is malformed or has an unsupported version.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         Cursor::new(bytes).read_to_end(|input| {
             check_version(input)?;
@@ -205,10 +197,6 @@ impl WalResponse {
         out.into()
     }
 
-    /// Decodes the value of the tagged field.
-    ///
-    /// # Errors
-    /// [`DecodeError`] if the value is malformed or has an unsupported version.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         Cursor::new(bytes).read_to_end(|input| {
             check_version(input)?;

@@ -22,7 +22,6 @@ pub struct ObjectIdentity {
     pub bucket: u8,
     /// The stream of the broker process that writes the object.
     pub stream: StreamId,
-    /// The sequence number of the object in its stream.
     pub sequence: u64,
     /// The writer's wall-clock time, in milliseconds since the Unix epoch.
     pub created_at_ms: i64,
@@ -33,13 +32,10 @@ pub struct ObjectIdentity {
 /// A slice of a frozen object, with the routing information that is needed once the upload completes.
 #[derive(Clone, Debug)]
 pub struct FrozenSlice {
-    /// The manifest entry of the slice.
     pub header: SliceHeader,
     /// The generation of the partition when its shard enqueued the data.
     pub generation: u64,
-    /// The shard that owns the partition.
     pub shard: usize,
-    /// The followers that replicate the partition.
     pub followers: BrokerSet,
 }
 

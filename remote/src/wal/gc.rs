@@ -47,7 +47,8 @@ pub struct GcPlanner {
 impl GcPlanner {
     /// Creates a planner for a stream that has no objects yet.
     pub fn new(space: KeySpace, stream: StreamId, retention: Duration) -> Self {
-        Self { space, stream, retention_ms: millis(retention), marks: VecDeque::new(), deleted_below: 0 }
+        let retention_ms = i64::try_from(retention.as_millis()).unwrap_or(i64::MAX);
+        Self { space, stream, retention_ms, marks: VecDeque::new(), deleted_below: 0 }
     }
 
     /// Records that the upload of `sequence` started or finished at `now_ms`. Skipped sequence numbers are tracked too.
@@ -79,8 +80,7 @@ impl GcPlanner {
         if now_ms.saturating_sub(mark.newest_ms) <= self.retention_ms {
             return None;
         }
-        let bound = u64::from_usize(DELETE_KEYS_MAX);
-        let through = mark.sequences.end.min(mark.sequences.start + bound);
+        let through = mark.sequences.end.min(mark.sequences.start + u64::from_usize(DELETE_KEYS_MAX));
         let keys = (mark.sequences.start..through).map(|sequence| self.space.wal_object(self.stream, sequence));
         Some(Deletion { keys: keys.collect(), stream: self.stream, through })
     }
@@ -164,10 +164,6 @@ pub struct OrphanDeletion {
     pub keys: Vec<ObjectKey>,
     /// The key after which the next page starts, or `None` if the listing is complete.
     pub next_after: Option<ObjectKey>,
-}
-
-fn millis(duration: Duration) -> i64 {
-    i64::try_from(duration.as_millis()).unwrap_or(i64::MAX)
 }
 
 #[cfg(test)]

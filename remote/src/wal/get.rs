@@ -22,7 +22,6 @@ use crate::wal::reference::{ObjectReference, ReferencedObject};
 /// The record batches of a slice, validated against the manifest.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SliceBytes {
-    /// The manifest entry of the slice.
     pub header: SliceHeader,
     /// The record batches. They share the download buffer unless the slice was compressed.
     pub bytes: Bytes,
@@ -33,50 +32,21 @@ pub struct SliceBytes {
 /// The follower counts the error, retries once, and then falls back to direct replication (R12).
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum GetError {
-    /// The store returned a different number of bytes than requested.
     #[error("received {received} bytes, expected {requested}")]
     Length { received: usize, requested: u32 },
-    /// The object head is invalid.
     #[error(transparent)]
     Head(#[from] ObjectError),
     /// The object is valid but does not match the reference.
     #[error("object does not match its reference: {field} differs")]
-    ReferenceMismatch {
-        /// The field that differs.
-        field: &'static str,
-    },
-    /// The stored bytes of a slice do not match their checksum.
+    ReferenceMismatch { field: &'static str },
     #[error("slice {index} of {key} has checksum {found:#010x}, expected {expected:#010x}")]
-    SliceChecksum {
-        /// The index of the slice in the manifest.
-        index: usize,
-        /// The partition that the slice belongs to.
-        key: TopicIdPartition,
-        /// The checksum computed from the bytes.
-        found: u32,
-        /// The checksum in the manifest.
-        expected: u32,
-    },
+    SliceChecksum { index: usize, key: TopicIdPartition, found: u32, expected: u32 },
     /// A slice cannot be decompressed, or its decompressed length differs from the manifest.
     #[error("failed to decompress slice {index} of {key}: {reason}")]
-    Decompression {
-        /// The index of the slice in the manifest.
-        index: usize,
-        /// The partition that the slice belongs to.
-        key: TopicIdPartition,
-        /// The decompression error.
-        reason: String,
-    },
+    Decompression { index: usize, key: TopicIdPartition, reason: String },
     /// The batches in a slice do not match the offsets or the leader epoch in the manifest.
     #[error("slice {index} of {key} {reason}")]
-    Batches {
-        /// The index of the slice in the manifest.
-        index: usize,
-        /// The partition that the slice belongs to.
-        key: TopicIdPartition,
-        /// A description of the mismatch.
-        reason: &'static str,
-    },
+    Batches { index: usize, key: TopicIdPartition, reason: &'static str },
 }
 
 /// Slices selected from a downloaded object whose contents have not been validated yet.
@@ -123,9 +93,6 @@ impl SelectedSlices {
     }
 
     /// Validates the slices and decompresses them if necessary. Uncompressed slices share the download buffer.
-    ///
-    /// # Errors
-    /// The error of [`check_slice`] for the first invalid slice.
     pub fn open(self) -> Result<Vec<SliceBytes>, GetError> {
         self.slices.into_iter().map(|(index, header)| extract_slice(index, header, &self.bytes)).collect()
     }
@@ -133,9 +100,6 @@ impl SelectedSlices {
 
 /// Validates the bytes `0..get_end` of an object and returns every slice that lies entirely within them and is not
 /// excluded.
-///
-/// # Errors
-/// Any error of [`select_slices`] or [`SelectedSlices::open`].
 pub fn open_object(object: &ReferencedObject, bytes: &Bytes) -> Result<Vec<SliceBytes>, GetError> {
     select(object, bytes, |_| true)?.open()
 }
@@ -153,9 +117,7 @@ pub fn select_slices(
     bytes: &Bytes,
     follower_position: impl Fn(&TopicIdPartition) -> Option<FollowerPosition>,
 ) -> Result<SelectedSlices, GetError> {
-    select(object, bytes, |slice| {
-        follower_position(&slice.key).is_some_and(|follower_position| follower_position.accepts(slice))
-    })
+    select(object, bytes, |slice| follower_position(&slice.key).is_some_and(|position| position.accepts(slice)))
 }
 
 fn select(
@@ -174,10 +136,9 @@ fn select(
             break;
         }
         let excluded = u32::try_from(index).is_ok_and(|number| object.excluded.binary_search(&number).is_ok());
-        if excluded || !wants(&header) {
-            continue;
+        if !excluded && wants(&header) {
+            slices.push((index, header));
         }
-        slices.push((index, header));
     }
     Ok(SelectedSlices { bytes: bytes.clone(), slices, is_fill: head.prelude().is_fill })
 }
@@ -191,39 +152,35 @@ fn check_identity(reference: &ObjectReference, head: &HeadView<'_>) -> Result<()
         (head.stream() == reference.stream(), "stream"),
         (head.sequence() == reference.sequence, "sequence"),
     ];
-    checks
-        .iter()
-        .find(|(equal, _)| !equal)
-        .map_or(Ok(()), |(_, reason)| Err(GetError::ReferenceMismatch { field: reason }))
+    match checks.into_iter().find(|(is_equal, _)| !is_equal) {
+        Some((_, field)) => Err(GetError::ReferenceMismatch { field }),
+        None => Ok(()),
+    }
 }
 
 fn extract_slice(index: usize, header: SliceHeader, bytes: &Bytes) -> Result<SliceBytes, GetError> {
-    let start = header.start.into_usize();
-    let end = header.end.into_usize();
-    check_slice(index, header, bytes.slice(start..end))
+    check_slice(index, header, bytes.slice(header.start.into_usize()..header.end.into_usize()))
 }
 
 /// Validates the stored bytes of the slice at `index` against its manifest entry. The bytes are copied only if they are
 /// compressed.
-///
-/// # Errors
-/// [`GetError::SliceChecksum`], [`GetError::Decompression`] or [`GetError::Batches`], depending on which check fails.
 pub fn check_slice(index: usize, header: SliceHeader, part: Bytes) -> Result<SliceBytes, GetError> {
+    let key = header.key;
     let found = crc::crc32c(&part);
     if found != header.crc32c {
-        return Err(GetError::SliceChecksum { index, key: header.key, found, expected: header.crc32c });
+        return Err(GetError::SliceChecksum { index, key, found, expected: header.crc32c });
     }
-    let part = decompress_slice(&header, part).map_err(|error| GetError::Decompression {
+    let bytes = decompress_slice(&header, part).map_err(|error| GetError::Decompression {
         index,
-        key: header.key,
+        key,
         reason: error.to_string(),
     })?;
-    batches::validate(&part, header.base, header.next, header.leader_epoch).map_err(|reason| GetError::Batches {
+    batches::validate(&bytes, header.base, header.next, header.leader_epoch).map_err(|reason| GetError::Batches {
         index,
-        key: header.key,
+        key,
         reason,
     })?;
-    Ok(SliceBytes { header, bytes: part })
+    Ok(SliceBytes { header, bytes })
 }
 
 /// A follower's position in one partition, which determines the slices that it can append.

@@ -41,12 +41,10 @@ impl IndexSet {
         self.ranges.iter().cloned().flatten()
     }
 
-    /// Returns the number of indexes in the set.
     pub fn len(&self) -> usize {
         self.ranges.iter().map(ExactSizeIterator::len).sum()
     }
 
-    /// Returns whether the set contains no index.
     pub fn is_empty(&self) -> bool {
         self.ranges.is_empty()
     }

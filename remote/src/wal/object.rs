@@ -31,7 +31,6 @@ use crate::limits::{OBJECT_BYTES_MAX, OBJECT_LENGTH_MAX, OBJECT_SLICES_MAX};
 
 /// The magic bytes at the start of every WAL object.
 pub const MAGIC: &[u8; 8] = b"SAKIAWAL";
-/// The current format version.
 pub const VERSION: u16 = 1;
 /// The length of the prelude, which is also the position of the manifest.
 pub const PRELUDE_LENGTH: u32 = 32;
@@ -74,11 +73,9 @@ pub struct SliceHeader {
 /// The decoded head of a WAL object.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ObjectHead {
-    /// The random ID of the object.
     pub object_id: ObjectId,
     /// The stream of the broker process that wrote the object.
     pub stream: StreamId,
-    /// The sequence number of the object in its stream.
     pub sequence: u64,
     /// The writer's wall-clock time, in milliseconds since the Unix epoch.
     pub created_at_ms: i64,
@@ -92,53 +89,25 @@ pub struct ObjectHead {
 /// bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ObjectError {
-    /// The input ends before the head does.
     #[error("object head is truncated: got {got} bytes, need {needed}")]
-    Truncated {
-        /// The number of bytes available.
-        got: usize,
-        /// The number of bytes required.
-        needed: usize,
-    },
-    /// The input does not start with [`MAGIC`].
+    Truncated { got: usize, needed: usize },
     #[error("not a Sakia WAL object: wrong magic bytes")]
     Magic,
     /// The version or the flags are unsupported, probably because a newer release wrote the object.
     #[error("unsupported object version {version} with flags {flags:#x}")]
     Version { version: u16, flags: u16 },
-    /// The prelude is corrupt.
     #[error("prelude checksum {found:#010x}, expected {expected:#010x}")]
-    PreludeChecksum {
-        /// The checksum computed from the bytes.
-        found: u32,
-        /// The checksum stored in the prelude.
-        expected: u32,
-    },
-    /// The manifest is corrupt.
+    PreludeChecksum { found: u32, expected: u32 },
     #[error("manifest checksum {found:#010x}, expected {expected:#010x}")]
-    ManifestChecksum {
-        /// The checksum computed from the bytes.
-        found: u32,
-        /// The checksum stored in the prelude.
-        expected: u32,
-    },
+    ManifestChecksum { found: u32, expected: u32 },
     /// The object is too long, or too short to contain its manifest.
     #[error("invalid lengths: manifest of {manifest_length} bytes in an object of {object_length} bytes")]
     Lengths { manifest_length: u32, object_length: u64 },
     /// The manifest is not a valid archive, or one of its fields is out of range.
     #[error("invalid manifest: {reason}")]
-    Manifest {
-        /// A description of the violation.
-        reason: &'static str,
-    },
-    /// A slice entry in the manifest is invalid.
+    Manifest { reason: &'static str },
     #[error("invalid slice {index}: {reason}")]
-    Slice {
-        /// The index of the slice in the manifest.
-        index: usize,
-        /// A description of the violation.
-        reason: &'static str,
-    },
+    Slice { index: usize, reason: &'static str },
 }
 
 #[derive(Archive, Serialize)]
@@ -249,7 +218,6 @@ fn to_archive(head: &ObjectHead) -> Manifest {
 pub struct Prelude {
     /// The length of the manifest in bytes.
     pub manifest_length: u32,
-    /// The CRC-32C of the manifest.
     pub manifest_crc32c: u32,
     /// The length of the whole object in bytes.
     pub object_length: u64,
@@ -259,13 +227,9 @@ pub struct Prelude {
 }
 
 /// Decodes and validates the prelude only.
-///
-/// # Errors
-/// [`ObjectError`] if the prelude is truncated, corrupt or inconsistent, or has an unsupported version.
 pub fn read_prelude(bytes: &[u8]) -> Result<Prelude, ObjectError> {
-    let needed = 32;
     let Some(prelude) = bytes.first_chunk::<32>() else {
-        return Err(ObjectError::Truncated { got: bytes.len(), needed });
+        return Err(ObjectError::Truncated { got: bytes.len(), needed: 32 });
     };
     if !prelude.starts_with(MAGIC) {
         return Err(ObjectError::Magic);
@@ -375,12 +339,10 @@ impl HeadView<'_> {
         self.prelude.manifest_length + PRELUDE_LENGTH
     }
 
-    /// Returns the random ID of the object.
     pub fn object_id(&self) -> ObjectId {
         Uuid::from_bytes(self.manifest.object_id)
     }
 
-    /// Returns the stream of the broker process that wrote the object.
     pub fn stream(&self) -> StreamId {
         StreamId {
             broker: BrokerId::new(self.manifest.broker.to_native()),
@@ -388,17 +350,14 @@ impl HeadView<'_> {
         }
     }
 
-    /// Returns the sequence number of the object in its stream.
     pub fn sequence(&self) -> u64 {
         self.manifest.sequence.to_native()
     }
 
-    /// Returns the writer's wall-clock time, in milliseconds since the Unix epoch.
     pub fn created_at_ms(&self) -> i64 {
         self.manifest.created_at_ms.to_native()
     }
 
-    /// Returns the last metadata log index that the writer had applied.
     pub fn metadata_index(&self) -> MetadataIndex {
         MetadataIndex::new(self.manifest.metadata_index.to_native())
     }

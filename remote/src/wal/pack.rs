@@ -38,7 +38,6 @@ pub type BrokerSet = SmallVec<[BrokerId; 2]>;
 /// Record batches of one partition and leader epoch that the owning shard has enqueued for upload.
 #[derive(Clone, Debug)]
 pub struct ReadyRange {
-    /// The partition that the batches belong to.
     pub key: TopicIdPartition,
     /// The leader epoch of every batch in the range.
     pub leader_epoch: LeaderEpoch,
@@ -57,12 +56,10 @@ pub struct ReadyRange {
     pub bytes: Bytes,
     /// The codec that the topic configures for its WAL slices.
     pub compression: Compression,
-    /// The followers that replicate the partition.
     pub followers: BrokerSet,
     /// The number of followers to which direct replication would cost money, or `None` if the records are uploaded
     /// regardless of cost.
     pub cross_zone_followers: Option<usize>,
-    /// The shard that owns the partition.
     pub shard: usize,
     /// The time at which the range was enqueued. [`Packer::offer`] sets it and ensures that it never decreases along
     /// the queue.
@@ -96,11 +93,9 @@ impl Default for PackerConfig {
     }
 }
 
-/// The result of [`Packer::offer`].
 #[derive(Debug)]
 #[must_use = "a rejected range must be returned to its shard"]
 pub enum EnqueueResult {
-    /// The range was added to the queue.
     Accepted,
     /// The queue has no space for the range. The caller returns it to its shard, and the followers use direct
     /// replication.
@@ -134,12 +129,10 @@ pub struct PlannedSlice {
     pub codec: Compression,
     /// The length of the slice before compression.
     pub raw_length: u64,
-    /// The followers that replicate the partition.
     pub followers: BrokerSet,
     /// The number of followers to which direct replication would cost money, or `None` if the records are uploaded
     /// regardless of cost.
     pub cross_zone_followers: Option<usize>,
-    /// The shard that owns the partition.
     pub shard: usize,
 }
 
@@ -184,7 +177,6 @@ pub struct Packer {
     config: PackerConfig,
     queue: VecDeque<ReadyRange>,
     queued_bytes: usize,
-    /// The number of queued bytes per partition.
     bytes_by_partition: BTreeMap<TopicIdPartition, usize>,
     latest: Duration,
     delayed_until: Duration,
@@ -200,12 +192,15 @@ impl Packer {
         assert!(config.upload_bytes > 0, "upload_bytes must be positive");
         assert!(config.upload_bytes <= config.object_bytes_max, "upload_bytes must not exceed object_bytes_max");
         assert!(config.object_bytes_max <= config.queue_bytes_max, "object_bytes_max must not exceed queue_bytes_max");
-        let queue = VecDeque::new();
-        let bytes_by_partition = BTreeMap::new();
-        let latest = Duration::ZERO;
-        let delayed_until = Duration::ZERO;
-        let window = BatchingWindow::new(config.interval);
-        Self { config, queue, queued_bytes: 0, bytes_by_partition, latest, delayed_until, window }
+        Self {
+            config,
+            queue: VecDeque::new(),
+            queued_bytes: 0,
+            bytes_by_partition: BTreeMap::new(),
+            latest: Duration::ZERO,
+            delayed_until: Duration::ZERO,
+            window: BatchingWindow::new(config.interval),
+        }
     }
 
     /// Changes the length of a batching window and the size at which an object is due, also for the queued ranges.
@@ -272,14 +267,10 @@ impl Packer {
             self.window.take_token(now);
         }
         let ranges = self.take_oldest();
-        let bytes = ranges.iter().map(|range| range.bytes.len()).sum::<usize>();
+        let bytes = u64::from_usize(ranges.iter().map(|range| range.bytes.len()).sum());
         let slices = merge::slices(ranges);
-        let bytes = u64::from_usize(bytes);
-        assert_eq!(
-            slices.iter().map(|slice| slice.length).sum::<u64>(),
-            bytes,
-            "merging must preserve the total length"
-        );
+        let merged_bytes: u64 = slices.iter().map(|slice| slice.length).sum();
+        assert_eq!(merged_bytes, bytes, "merging must preserve the total length");
         Some(FrozenPlan { slices, bytes, oldest_at, is_fill: false })
     }
 
@@ -333,7 +324,6 @@ impl Packer {
         self.delayed_until = until;
     }
 
-    /// Returns the total size of the queued ranges.
     pub fn queued_bytes(&self) -> usize {
         self.queued_bytes
     }

@@ -15,9 +15,7 @@ use sakia_protocol::transaction::{TxnMarker, TxnResult};
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("over {bytes_max} bytes follow the open transaction at offset {first}; read this partition from a broker")]
 pub struct TransactionTooLong {
-    /// The first offset of the transaction.
     pub first: Offset,
-    /// The limit that was exceeded.
     pub bytes_max: usize,
 }
 
@@ -46,9 +44,6 @@ impl ReadCommittedFilter {
     }
 
     /// Adds the next whole batches of the partition, and passes each batch that has become visible to `emit`.
-    ///
-    /// # Errors
-    /// Fails if too many bytes have to be held back.
     pub fn add_batches(&mut self, batches: &[u8], mut emit: impl FnMut(&[u8])) -> Result<(), TransactionTooLong> {
         for batch in headers(batches) {
             let attributes = batch.header.attributes;

@@ -21,27 +21,22 @@ use crate::wal::object::{PRELUDE_LENGTH, head_length};
 pub struct ObjectReference {
     /// The index of the bucket, which is fixed for a broker epoch (R13).
     pub bucket: u8,
-    /// The broker that wrote the object.
     pub broker: BrokerId,
     /// The broker epoch of the writing process.
     pub broker_epoch: BrokerEpoch,
-    /// The sequence number of the object in its stream.
     pub sequence: u64,
     /// The length of the whole object in bytes.
     pub object_length: u32,
     /// The length of the manifest in bytes, excluding the prelude.
     pub manifest_length: u32,
-    /// The CRC-32C of the manifest.
     pub manifest_crc32c: u32,
 }
 
 impl ObjectReference {
-    /// Returns the stream that the object belongs to.
     pub fn stream(&self) -> StreamId {
         StreamId { broker: self.broker, broker_epoch: self.broker_epoch }
     }
 
-    /// Returns the key of the object in its bucket.
     pub fn key(&self, space: &KeySpace) -> ObjectKey {
         space.wal_object(self.stream(), self.sequence)
     }
@@ -60,7 +55,6 @@ impl ObjectReference {
 /// An object reference in a fetch response, specific to the follower that receives it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ReferencedObject {
-    /// The referenced object.
     pub object: ObjectReference,
     /// The end position of the last slice that this follower needs. The follower downloads `0..get_end`.
     pub get_end: u32,

@@ -21,11 +21,9 @@ use crate::wal::object::SliceHeader;
 /// A slice together with the location of the object that contains it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LocatedSlice {
-    /// The bucket and key of the object.
     pub object: ObjectLocation,
     /// The index of the slice in the object's manifest.
     pub number: usize,
-    /// The manifest entry of the slice.
     pub header: SliceHeader,
 }
 

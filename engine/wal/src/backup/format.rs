@@ -19,7 +19,6 @@ pub trait BackupObject: Binary {
     /// The number that identifies the type of the body.
     const KIND: u8;
 
-    /// Encodes the whole object.
     fn encode(&self) -> Bytes {
         let bytes = FORMAT.encode(|out| {
             Self::KIND.put(out);

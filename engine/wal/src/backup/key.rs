@@ -50,7 +50,6 @@ impl BackupKeySpace {
         &self.root
     }
 
-    /// Returns the key prefix of the metadata backups.
     pub fn metadata_prefix(&self) -> String {
         format!("{}metadata/", self.root)
     }
@@ -60,7 +59,6 @@ impl BackupKeySpace {
         ObjectKey::new(&format!("{}{:020}", self.metadata_prefix(), index.get()))
     }
 
-    /// Returns the metadata index in the key of a metadata backup.
     pub fn parse_metadata(&self, key: &ObjectKey) -> Option<MetadataIndex> {
         MetadataIndex::from_wire(key.as_str().strip_prefix(&self.metadata_prefix())?.parse().ok()?)
     }
@@ -92,7 +90,6 @@ impl BackupKeySpace {
         PartitionIndex::from_wire(partition.parse().ok()?)
     }
 
-    /// Returns the key prefix of the restore plans.
     pub fn plans_prefix(&self) -> String {
         format!("{}plans/", self.root)
     }

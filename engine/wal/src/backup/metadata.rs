@@ -16,11 +16,10 @@ use sakia_remote::StoreError;
 use sakia_replica::replica_manager::ReplicaManager;
 use tracing::warn;
 
-use super::CHECK_INTERVAL;
 use super::format::{BackupObject, MetadataBackup};
 use super::metrics::WriterMetrics;
 use super::store::Retention;
-use super::{BackupKeySpace, BackupMetrics, BackupStores};
+use super::{BackupKeySpace, BackupMetrics, BackupStores, CHECK_INTERVAL};
 
 /// The number of metadata backups that a bucket keeps.
 const RETAINED_BACKUPS: usize = 10;

@@ -2,6 +2,7 @@
 
 use sakia_io::{Instant, now};
 use sakia_metrics::{Aggregation, Counter, Counters, Gauge, Gauges, Unit, declare_metrics, metric};
+use sakia_replica::metrics::to_gauge_value;
 
 declare_metrics! {
     pub struct BackupMetrics {
@@ -32,6 +33,6 @@ impl WriterMetrics {
     /// Publishes the age, given the time of the oldest change that is not in a backup.
     pub(super) fn publish_age(&self, outdated_since: Option<Instant>) {
         let age_ms = outdated_since.map_or(0, |since| (now() - since).as_millis());
-        self.age_ms.set(i64::try_from(age_ms).unwrap_or(i64::MAX));
+        self.age_ms.set(to_gauge_value(age_ms));
     }
 }

@@ -21,8 +21,7 @@ mod store;
 use std::time::Duration;
 
 pub use key::BackupKeySpace;
-pub use metadata::BackupRequest;
-pub use metadata::{MetadataBackupClient, MetadataBackupWriter};
+pub use metadata::{BackupRequest, MetadataBackupClient, MetadataBackupWriter};
 pub use metrics::BackupMetrics;
 pub use offsets::OffsetsBackupWriter;
 pub use store::{BackupStoreFactory, BackupStores};

@@ -14,11 +14,10 @@ use sakia_replica::coordinators::group::GroupRuntime;
 use sakia_replica::replica_manager::ReplicaManager;
 use tracing::warn;
 
-use super::CHECK_INTERVAL;
 use super::format::{BackupObject, OffsetsBackup, StoredRecord};
 use super::metrics::WriterMetrics;
 use super::store::Retention;
-use super::{BackupKeySpace, BackupMetrics, BackupStores};
+use super::{BackupKeySpace, BackupMetrics, BackupStores, CHECK_INTERVAL};
 
 /// The number of backups of each partition that a bucket keeps.
 const RETAINED_BACKUPS: usize = 3;

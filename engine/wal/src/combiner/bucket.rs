@@ -66,7 +66,6 @@ impl Bucket {
         }
     }
 
-    /// Asks the circuit breaker whether a request may be sent at time `at`.
     pub fn admit(&self, at: Duration) -> Admission {
         self.breaker.borrow_mut().admit(at)
     }

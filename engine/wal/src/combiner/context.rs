@@ -56,7 +56,6 @@ pub(crate) struct CombinerContext {
 }
 
 impl CombinerContext {
-    /// Creates the context, and returns it with the combiner's inbox.
     pub(super) fn new(start: CombinerArgs, stores: &[Rc<dyn ObjectStore>]) -> (Rc<Self>, Receiver<CombinerMessage>) {
         let wal = &start.config.wal;
         assert_eq!(stores.len(), wal.write_order.len(), "every configured bucket needs a store");
@@ -80,7 +79,6 @@ impl CombinerContext {
         (Rc::new(context), start.inbox)
     }
 
-    /// Replaces the registration and returns the new one.
     pub(super) fn register(
         &self,
         broker_epoch: BrokerEpoch,

@@ -93,7 +93,7 @@ pub async fn run(start: CombinerArgs, stores: Vec<Rc<dyn ObjectStore>>) {
 
     // Dropping the handles cancels the tasks.
     let mut tasks = gc.spawn_tasks(uploader.sequenced.clone());
-    tasks.push(recovery.spawn_scan_task());
+    tasks.push(spawn(TaskPriority::Background, recovery.clone().run_scan_loop()));
     tasks.push(spawn(TaskPriority::Background, cost_meter));
     for bucket in &context.buckets {
         tasks.push(spawn(TaskPriority::Background, keepalive::run(context.clone(), bucket.clone())));
@@ -156,7 +156,7 @@ impl Combiner {
             CombinerMessage::Cluster(CombinerUpdate::ActiveBrokers(brokers)) => self.gc.set_active_brokers(brokers),
             CombinerMessage::Cluster(CombinerUpdate::Config(config)) => self.uploader.reconfigure(&config.wal),
             CombinerMessage::Cluster(CombinerUpdate::Placement(placement)) => {
-                drop(self.context.placement.replace(placement))
+                self.context.placement.replace(placement);
             }
             CombinerMessage::Stop { reply } => return Some(reply),
         }

@@ -17,12 +17,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use sakia_config::WalConfig;
 use sakia_io::{LogRateLimiter, OneshotSender, TaskPriority, now, spawn};
+use sakia_remote::FrozenObject;
 use sakia_remote::cost::adaptive::LoadSample;
 use sakia_remote::key::{KeySpace, StreamId};
 use sakia_remote::wal::frozen::ObjectIdentity;
 use sakia_remote::wal::gc::GcPlanner;
 use sakia_remote::wal::pack::{EnqueueResult, FrozenPlan, Packer, PackerConfig, ReadyRange};
-use sakia_remote::{FrozenObject, ObjectReference};
 use sakia_replica::cluster::messages::ControlMessage;
 use sakia_replica::partition::messages::FailedUpload;
 use sakia_replication::{Admission, IndexedSlice};
@@ -185,9 +185,8 @@ impl PlainStream {
         if packer.due(at)? > Duration::ZERO {
             return None;
         }
-        match bucket.admit(at) {
-            Admission::Rejected { .. } => return None,
-            Admission::Allowed | Admission::Probe => {}
+        if let Admission::Rejected { .. } = bucket.admit(at) {
+            return None;
         }
         let plan = packer.freeze(at, self.writer.slots.available())?;
         self.writer.record_attempt(at);
@@ -236,8 +235,8 @@ impl PlainStream {
             let object = freeze(&space, identity, FrozenPlan::fill(ranges, at)).await;
             let result = stream.writer.put_fill(&bucket, &object).await;
             stream.start_retention(&object);
-            let _ =
-                reply.send(result.is_ok().then(|| IndexedSlice::new(object.reference(), &object.slices()[0].header)));
+            let slice = result.is_ok().then(|| IndexedSlice::new(object.reference(), &object.slices()[0].header));
+            let _ = reply.send(slice);
             stream.finish_upload(&object, result);
         })
         .detach();
@@ -276,10 +275,9 @@ impl PlainStream {
             Some(open) if open.id == reference.stream() => open.metadata_order.finish(reference.sequence, head),
             _ => return,
         };
-        let ObjectReference { bucket, broker_epoch, .. } = reference;
         let created = |(sequence, head)| WalMetadataRecord {
-            bucket,
-            broker_epoch,
+            bucket: reference.bucket,
+            broker_epoch: reference.broker_epoch,
             sequence,
             event: WalObjectEvent::Created(head),
         };

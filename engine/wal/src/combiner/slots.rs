@@ -74,12 +74,12 @@ impl PutSlots {
     /// Takes a slot. Panics if none is available.
     pub fn acquire(&self, stream: StreamKind) {
         assert!(self.available() > 0, "an upload was started without a free PUT slot");
-        self.counter(stream).set(self.counter(stream).get() + 1);
+        self.counter(stream).update(|uploads| uploads + 1);
         self.last_acquired_by.set(stream);
     }
 
     pub fn release(&self, stream: StreamKind) {
-        self.counter(stream).set(self.counter(stream).get() - 1);
+        self.counter(stream).update(|uploads| uploads - 1);
     }
 
     fn counter(&self, stream: StreamKind) -> &Cell<usize> {

@@ -122,7 +122,7 @@ impl Uploader {
     /// Returns the time until [`Self::poll`] must be called even if no message or notification arrives.
     pub(super) fn poll_timeout(&self) -> Option<Duration> {
         let at = now().as_duration();
-        let inbox = Some(self.inbox_deadline.get()).filter(|deadline| *deadline > at).map(|deadline| deadline - at);
+        let inbox = self.inbox_deadline.get().checked_sub(at).filter(|remaining| !remaining.is_zero());
         [self.plain.poll_timeout(at), self.sequenced.poll_timeout(at), inbox].into_iter().flatten().min()
     }
 

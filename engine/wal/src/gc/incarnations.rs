@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
-use sakia_io::{oneshot, sleep};
+use sakia_io::sleep;
 use sakia_protocol::ids::Uuid;
 use sakia_remote::key::normalize_prefix;
 use sakia_remote::request::StoreError;
@@ -39,17 +39,16 @@ struct LiveIncarnations {
 
 /// Renews the labels of the live incarnations in one bucket, once it is known to belong to the cluster.
 pub(super) async fn run(context: Rc<CombinerContext>, bucket: Rc<Bucket>) {
-    let context = &*context;
     let mut has_searched = false;
     loop {
-        let live = if bucket.handle.is_owned() { live_incarnations(context).await } else { None };
+        let live = if bucket.handle.is_owned() { live_incarnations(&context).await } else { None };
         let Some(live) = live else {
             sleep(REGISTRATION_POLL_INTERVAL).await;
             continue;
         };
-        let mut result = renew_labels(context, &bucket, &live).await;
+        let mut result = renew_labels(&context, &bucket, &live).await;
         if result.is_ok() && !has_searched {
-            result = warn_about_others(context, &bucket, &live).await.map_err(LabelError::Store);
+            result = warn_about_others(&context, &bucket, &live).await.map_err(LabelError::Store);
             has_searched = result.is_ok();
         }
         if let Err(error) = result {
@@ -62,9 +61,7 @@ pub(super) async fn run(context: Rc<CombinerContext>, bucket: Rc<Bucket>) {
 /// Returns `None` if the broker is not registered yet or is shutting down.
 async fn live_incarnations(context: &CombinerContext) -> Option<LiveIncarnations> {
     let current = context.registration()?.incarnation;
-    let (reply, response) = oneshot();
-    context.shards[0].send(RemoteWalMessage::ReferencedIncarnations { reply }).await.ok()?;
-    let mut all = response.await?;
+    let mut all = context.shards[0].request(|reply| RemoteWalMessage::ReferencedIncarnations { reply }).await?;
     all.extend(context.registration()?.previous_incarnation);
     all.insert(current);
     Some(LiveIncarnations { current, all })

@@ -15,7 +15,7 @@
 
 use bytes::Bytes;
 use sakia_config::internal_topics::wal_metadata_partition_of;
-use sakia_io::{TrySendError, wall_clock_ms};
+use sakia_io::wall_clock_ms;
 use sakia_log::AppendOrigin;
 use sakia_protocol::batch::{BatchBuilder, Compression, NewRecord};
 use sakia_protocol::binary::{self, Binary};
@@ -57,14 +57,13 @@ pub(crate) fn submit(wal: &RemoteWal, records: Vec<WalMetadataRecord>) {
         return;
     }
     let message = RemoteWalMessage::AppendMetadataRecords { key, records };
-    if let Err(TrySendError::Full(_) | TrySendError::Closed(_)) = wal.shards[owner.index()].try_send(message) {
+    if wal.shards[owner.index()].try_send(message).is_err() {
         wal.metrics.metadata_records_dropped.add(count);
     }
 }
 
 /// Appends records to a partition of this shard. Drops them if this broker does not lead the partition.
 pub(crate) fn append(wal: &RemoteWal, key: TopicIdPartition, records: &[WalMetadataRecord]) {
-    let replicas = &wal.replicas;
     let timestamp_ms = wall_clock_ms();
     let mut batch = BatchBuilder::new(Compression::None);
     for record in records {
@@ -73,10 +72,12 @@ pub(crate) fn append(wal: &RemoteWal, key: TopicIdPartition, records: &[WalMetad
             WalObjectEvent::Deleted => (KIND_DELETED, Bytes::from_static(&WHOLE_OBJECT)),
             WalObjectEvent::SliceDiscarded(end) => (KIND_DELETED, binary::encode(&vec![*end]).into()),
         };
-        let key = record_key(kind, record);
+        let mut key = vec![kind, record.bucket];
+        record.broker_epoch.put(&mut key);
+        record.sequence.put(&mut key);
         batch.push(NewRecord { timestamp_ms, key: Some(&key), value: Some(&value), headers: &[] });
     }
-    let appended = replicas.partition(&key).is_some_and(|partition| {
+    let appended = wal.replicas.partition(&key).is_some_and(|partition| {
         batch.record_count() > 0
             && partition
                 .append_as_leader(&batch.build(), AppendOrigin::NonTransactional, Acks::None, timestamp_ms)
@@ -85,11 +86,4 @@ pub(crate) fn append(wal: &RemoteWal, key: TopicIdPartition, records: &[WalMetad
     if !appended {
         wal.metrics.metadata_records_dropped.add(u64::from_usize(records.len()));
     }
-}
-
-fn record_key(kind: u8, record: &WalMetadataRecord) -> Bytes {
-    let mut key = vec![kind, record.bucket];
-    record.broker_epoch.put(&mut key);
-    record.sequence.put(&mut key);
-    key.into()
 }

@@ -268,11 +268,14 @@ pub(crate) fn read(
 
 /// Starts reading the slices at `from` into the cache, and wakes the waiting consumers afterwards.
 fn fill_cache(wal: &Rc<RemoteWal>, state: Rc<PartitionWalState>, partition: &Rc<Partition>, from: Offset) {
-    let found = state.backfill.borrow_mut().as_mut().filter(|backfill| !backfill.is_reading).and_then(|backfill| {
-        let found = backfill.slices_from(from, partition.log().first_segment_base_offset());
-        backfill.is_reading = found.is_some();
-        found
-    });
+    let found = match state.backfill.borrow_mut().as_mut() {
+        Some(backfill) if !backfill.is_reading => {
+            let found = backfill.slices_from(from, partition.log().first_segment_base_offset());
+            backfill.is_reading = found.is_some();
+            found
+        }
+        _ => None,
+    };
     let Some((slices, end)) = found else { return };
     let wal = wal.clone();
     let partition = partition.clone();
@@ -315,10 +318,8 @@ async fn read_slices(
     let mut slice_batches = Vec::new();
     for (base, end) in bases.iter().copied().zip(ends) {
         let free = READ_AHEAD_SLICES - reads.len();
-        let more = slices.by_ref().take(free);
-        reads.extend(more.map(|slice| wal.slice_reader.spawn_read(slice)));
-        let read = reads.pop_front().expect("a read was started for every slice").await;
-        let (bytes, _permit) = read?;
+        reads.extend(slices.by_ref().take(free).map(|slice| wal.slice_reader.spawn_read(slice)));
+        let (bytes, _permit) = reads.pop_front().expect("a read was started for every slice").await?;
         slice_batches.push(SliceBatches { offsets: base..end, bytes: batches_below(&bytes, end)? });
     }
     Ok(slice_batches)
@@ -327,9 +328,10 @@ async fn read_slices(
 /// Returns the batches of a slice below `end`. A later leader may have continued the log from inside the slice.
 fn batches_below(bytes: &Bytes, end: Offset) -> Result<Bytes, WalRecoveryError> {
     let last = headers(bytes).take_while(|batch| batch.header.next_offset() <= end).last();
-    let last = last.filter(|batch| batch.header.next_offset() == end);
-    let length = last.map(|batch| batch.position + batch.header.len);
-    length.map(|length| bytes.slice(..length)).ok_or(WalRecoveryError::NoBatchBoundary(end))
+    match last {
+        Some(last) if last.header.next_offset() == end => Ok(bytes.slice(..last.position + last.header.len)),
+        _ => Err(WalRecoveryError::NoBatchBoundary(end)),
+    }
 }
 
 #[cfg(test)]

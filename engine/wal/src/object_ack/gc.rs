@@ -144,9 +144,7 @@ impl SequencedGc {
     async fn refresh_log_states(&self) {
         let mut reported = CheckpointLogStates::new();
         for shard in self.context.shards.iter() {
-            let (reply, response) = oneshot();
-            let sent = shard.send(RemoteWalMessage::LogStates { reply }).await;
-            let states = if sent.is_ok() { response.await } else { None };
+            let states = shard.request(|reply| RemoteWalMessage::LogStates { reply }).await;
             // A shard does not respond during shutdown. The previous states are kept in that case.
             let Some(states) = states else { return };
             reported.extend(states);
@@ -160,12 +158,10 @@ impl SequencedGc {
     /// and would report it as deleted.
     async fn remove_deleted_partitions(&self) {
         for (shard, partitions) in self.group_by_shard(self.sequenced.partitions(), |key| *key) {
-            let (reply, response) = oneshot();
-            if self.context.shards[shard].send(RemoteWalMessage::DeletedPartitions { partitions, reply }).await.is_ok()
-            {
-                // A shard does not respond during shutdown.
-                self.sequenced.remove_partitions(&response.await.unwrap_or_default());
-            }
+            let request = |reply| RemoteWalMessage::DeletedPartitions { partitions, reply };
+            // A shard does not respond during shutdown.
+            let deleted = self.context.shards[shard].request(request).await.unwrap_or_default();
+            self.sequenced.remove_partitions(&deleted);
         }
     }
 
@@ -182,8 +178,12 @@ impl SequencedGc {
     /// Deletes the unneeded objects at the start of `numbers` from the open stream, up to one page. Returns their
     /// count.
     async fn collect_oldest(&self, stream: &StreamLocation, numbers: Range<u64>) -> Result<usize, GcError> {
-        let page = list_page(stream, numbers.start).await?;
-        let candidates: Vec<(u64, u64)> = page.into_iter().take_while(|(number, _)| numbers.contains(number)).collect();
+        let after = numbers.start.checked_sub(1).map(|previous| stream.object_key(previous));
+        let page = stream.bucket.gc_store.list(&stream.prefix(), after.as_ref()).await?;
+        let parse =
+            |object: &ListedObject| Some((stream.space.parse_sequenced(stream.id, &object.key)?, object.length));
+        let listed = page.objects.iter().filter_map(parse);
+        let candidates: Vec<(u64, u64)> = listed.take_while(|(number, _)| numbers.contains(number)).collect();
         let deletable = self.deletable_prefix(stream, candidates.clone()).await?;
         let Some(last) = deletable.last() else { return Ok(0) };
         let floor = last + 1;
@@ -294,13 +294,10 @@ impl SequencedGc {
         let mut remaining = objects.into_iter();
         let mut concurrency = 1;
         loop {
-            let reads: Vec<_> = remaining
-                .by_ref()
-                .take(concurrency)
-                .map(|(number, length)| {
-                    (number, spawn(TaskPriority::Background, read_slices(stream.clone(), number, length)))
-                })
-                .collect();
+            let mut reads = Vec::new();
+            for (number, length) in remaining.by_ref().take(concurrency) {
+                reads.push((number, spawn(TaskPriority::Background, read_slices(stream.clone(), number, length))));
+            }
             if reads.is_empty() {
                 return Ok(deletable);
             }
@@ -324,12 +321,10 @@ impl SequencedGc {
 
     /// Returns whether every owning shard confirms that it no longer needs its slices.
     async fn are_slices_unneeded(&self, slices: ObjectSlices) -> bool {
-        for (shard, ends) in self.group_by_shard(slices.end_offsets, |(key, _)| *key) {
-            let (reply, response) = oneshot();
-            let slices =
-                ObjectSlices { stream: slices.stream, metadata_index: slices.metadata_index, end_offsets: ends };
-            let sent = self.context.shards[shard].send(RemoteWalMessage::AreSlicesDeletable { slices, reply }).await;
-            if sent.is_err() || response.await != Some(true) {
+        for (shard, end_offsets) in self.group_by_shard(slices.end_offsets, |(key, _)| *key) {
+            let slices = ObjectSlices { end_offsets, ..slices };
+            let request = |reply| RemoteWalMessage::AreSlicesDeletable { slices, reply };
+            if self.context.shards[shard].request(request).await != Some(true) {
                 return false;
             }
         }
@@ -346,9 +341,8 @@ impl SequencedGc {
 
     /// Returns whether no broker will write to the stream, or depend on sealing it, any more.
     async fn is_stream_closed(&self, stream: StreamId) -> bool {
-        let (reply, response) = oneshot();
-        let sent = self.context.shards[0].send(RemoteWalMessage::IsStreamSuperseded { stream, reply }).await;
-        sent.is_ok() && response.await == Some(true)
+        let request = |reply| RemoteWalMessage::IsStreamSuperseded { stream, reply };
+        self.context.shards[0].request(request).await == Some(true)
     }
 }
 
@@ -366,14 +360,6 @@ async fn read_slices(stream: StreamLocation, number: u64, length: u64) -> Result
         Err(HeadReadError::NotFound) => Ok(None),
         Err(error) => Err(GcError::Head { key, error }),
     }
-}
-
-/// Lists one page of a stream, starting at object `from`, as (number, length) pairs.
-async fn list_page(stream: &StreamLocation, from: u64) -> Result<Vec<(u64, u64)>, GcError> {
-    let after = from.checked_sub(1).map(|previous| stream.object_key(previous));
-    let page = stream.bucket.gc_store.list(&stream.prefix(), after.as_ref()).await?;
-    let parse = |object: &ListedObject| Some((stream.space.parse_sequenced(stream.id, &object.key)?, object.length));
-    Ok(page.objects.iter().filter_map(parse).collect())
 }
 
 #[cfg(test)]

@@ -15,12 +15,13 @@ use std::time::Duration;
 use sakia_config::internal_topics::is_coordinator_topic;
 use sakia_controller::command::NewWalEpoch;
 use sakia_io::sync::select::{Either, either};
-use sakia_io::{Backoff, TaskPriority, now, oneshot, sleep, spawn, timeout};
+use sakia_io::{Backoff, TaskPriority, now, sleep, spawn, timeout};
 use sakia_log::{AtLeastOne, LogReset, snapshot};
 use sakia_metadata::image::{LeaderRecovery, PartitionImage, WalAck, WalEpoch};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::epoch_cache::EpochCache;
 use sakia_protocol::ids::{LeaderEpoch, Offset, Uuid};
+use sakia_remote::wal::object::SliceHeader;
 use sakia_remote::wal::object_ack::epoch_scan::WalEpochScanResult;
 use sakia_remote::wal::object_ack::stream_checkpoint::LogState;
 use sakia_remote::wal::scan::LocatedSlice;
@@ -95,9 +96,8 @@ pub(super) fn open_epoch_while_leading(wal: Rc<RemoteWal>, partition: Rc<Partiti
         let opener = EpochOpener { wal: &wal, state: &state, partition: &partition, record: &record };
         let opened = async { opener.open_at(opener.first_required_batch().await?).await };
         if let Err(error) = opened.await {
-            let topic = partition.topic();
             let index = partition.key().partition;
-            debug!(topic, partition = %index, %error, "failed to open a WAL epoch; retrying");
+            debug!(topic = partition.topic(), partition = %index, %error, "failed to open a WAL epoch; retrying");
         }
         state.is_opening_epoch.set(false);
     })
@@ -139,10 +139,8 @@ pub(crate) fn start(wal: Rc<RemoteWal>, partition: Rc<Partition>, record: Box<Pa
 
 /// Asks the controller to open a WAL epoch. For an epoch that is already open, only the log start offset advances.
 pub(super) async fn request_epoch(wal: &RemoteWal, position: WalStreamPosition, epoch: NewWalEpoch) -> ErrorCode {
-    let (reply, response) = oneshot();
-    let sent = wal.replicas.control.send(ControlMessage::OpenWalEpoch { position, wal_epoch: epoch, reply }).await;
-    let code = if sent.is_ok() { response.await } else { None };
-    code.unwrap_or(ErrorCode::NetworkException)
+    let request = |reply| ControlMessage::OpenWalEpoch { position, wal_epoch: epoch, reply };
+    wal.replicas.control.request(request).await.unwrap_or(ErrorCode::NetworkException)
 }
 
 /// How the local records below the first WAL epoch compare with tiered storage.
@@ -168,15 +166,10 @@ impl EpochOpener<'_> {
     /// Returns whether this broker still leads in this leader epoch and the WAL epoch is not open yet.
     fn is_still_opening(&self) -> bool {
         let key = self.partition.key();
-        let epoch = self.record.leader_epoch;
-        let is_open = || {
-            self.wal
-                .replicas
-                .with_image(|image| image.partition(&key).is_some_and(|record| record.current_wal_epoch().is_some()))
-        };
-        self.wal.replicas.is_assigned_leader(&key, epoch)
-            && !self.wal.replicas.context().lifecycle.is_stopping()
-            && !is_open()
+        let replicas = &self.wal.replicas;
+        replicas.is_assigned_leader(&key, self.record.leader_epoch)
+            && !replicas.context().lifecycle.is_stopping()
+            && replicas.with_image(|image| image.partition(&key).and_then(PartitionImage::current_wal_epoch).is_none())
     }
 
     async fn open(&self) -> Result<(), WalRecoveryError> {
@@ -186,15 +179,6 @@ impl EpochOpener<'_> {
             Some(first) => self.restore_log(first.start).await?,
         };
         self.open_at(start).await
-    }
-
-    /// Waits until the log is written up to `end`. Fails if the leadership ends first.
-    async fn wait_for_written_offset(&self, end: Offset) -> Result<(), WalRecoveryError> {
-        while self.partition.log().written_offset() < end {
-            self.check_still_opening()?;
-            sleep(POLL_INTERVAL).await;
-        }
-        Ok(())
     }
 
     /// Returns the base offset of the first batch that the WAL must hold.
@@ -248,10 +232,9 @@ impl EpochOpener<'_> {
             ErrorCode::None => {}
             code => return Err(WalRecoveryError::EpochRejected(code)),
         }
-        let topic = self.partition.topic();
         let index = self.partition.key().partition;
         let end = log.log_end_offset();
-        info!(topic, partition = %index, %start, %end, "opened WAL epoch");
+        info!(topic = self.partition.topic(), partition = %index, %start, %end, "opened WAL epoch");
         self.wait_until_no_longer_opening().await;
         Ok(())
     }
@@ -268,13 +251,11 @@ impl EpochOpener<'_> {
     /// This is not allowed with other replicas, which would also miss those records and might be elected. Neither is it
     /// for a topic that a coordinator replays from the start.
     fn can_start_from_checkpoint(&self) -> bool {
-        let log = self.partition.log();
-        let topic = self.partition.topic();
-        log.bytes() == 0
+        self.partition.log().bytes() == 0
             && self.record.replicas.len() == 1
             && self.record.recovery == LeaderRecovery::Recovered
             && !self.partition.uses_tiered_storage()
-            && !is_coordinator_topic(topic)
+            && !is_coordinator_topic(self.partition.topic())
     }
 
     fn missing_object_policy(&self) -> MissingDataPolicy {
@@ -395,7 +376,10 @@ impl EpochOpener<'_> {
             self.truncate_to(end).await?;
         }
         // Consumers may already have read up to `end`, and only written records are served.
-        self.wait_for_written_offset(end).await?;
+        while log.written_offset() < end {
+            self.check_still_opening()?;
+            sleep(POLL_INTERVAL).await;
+        }
         log.advance_log_start_offset(log_start.min(log.written_offset()));
         match self.record.recovery {
             LeaderRecovery::Recovered => Ok(start),
@@ -414,9 +398,8 @@ impl EpochOpener<'_> {
     ) -> Result<(Offset, Option<LostSlice>), WalRecoveryError> {
         let log = self.partition.log();
         let first_missing = slices.iter().position(|slice| {
-            let epoch = slice.header.leader_epoch;
-            let next = slice.header.next;
-            at = log.with_epochs(|epochs| matching_end_offset(epochs, log.log_end_offset(), at, (epoch, next)));
+            let SliceHeader { leader_epoch, next, .. } = slice.header;
+            at = log.with_epochs(|epochs| matching_end_offset(epochs, log.log_end_offset(), at, (leader_epoch, next)));
             at < next
         });
         let Some(first) = first_missing else { return Ok((at, None)) };
@@ -492,7 +475,7 @@ impl EpochOpener<'_> {
         match found.await? {
             Some(found) => Ok(found),
             // Retention has deleted all remote segments below this offset.
-            None if self.wal.tiered.is_deleted_below(self.partition, at) => Ok(None),
+            None if self.is_deleted_below(at) => Ok(None),
             None => Err(WalRecoveryError::RemoteSegmentUnknown(at)),
         }
     }
@@ -512,8 +495,10 @@ impl EpochOpener<'_> {
 
     /// Restarts the log after the newest remote segment if that ends above `at`, and returns the new log end offset.
     async fn reset_after_newest_remote_segment(&self, at: Offset) -> Result<Option<Offset>, WalRecoveryError> {
-        let Some((latest, next)) = self.wal.tiered.newest_segment_end(self.partition) else { return Ok(None) };
-        let end = divergence_offset(&self.record.wal_epochs, latest, next);
+        let newest = self.wal.tiered.as_ref().and_then(|tiered| tiered.newest_segment(self.partition));
+        let Some(newest) = newest else { return Ok(None) };
+        let latest = newest.metadata.epochs.last().map(|(epoch, _)| *epoch);
+        let end = divergence_offset(&self.record.wal_epochs, latest, newest.metadata.next);
         if end <= at { Ok(None) } else { self.reset_log(end).await.map(Some) }
     }
 
@@ -532,11 +517,7 @@ impl EpochOpener<'_> {
             let is_known =
                 self.await_remote_metadata(|| self.partition.remote_log().is_metadata_loaded().then_some(()));
             is_known.await?.ok_or(WalRecoveryError::RemoteMetadataIncomplete)?;
-            return Ok(if self.wal.tiered.is_deleted_below(self.partition, below) {
-                TieredPrefix::Deleted
-            } else {
-                TieredPrefix::Matches
-            });
+            return Ok(if self.is_deleted_below(below) { TieredPrefix::Deleted } else { TieredPrefix::Matches });
         }
         let reset = self.tiered_initial_state(log.log_start_offset(), below).await?;
         Ok(match reset {
@@ -548,11 +529,14 @@ impl EpochOpener<'_> {
         })
     }
 
+    /// Returns whether every record below `offset` was in tiered storage and has been deleted there.
+    fn is_deleted_below(&self, offset: Offset) -> bool {
+        self.wal.tiered.as_ref().is_some_and(|tiered| tiered.is_deleted_below(self.partition, offset))
+    }
+
     fn log_data_loss(&self, from: Offset, to: Offset) {
-        let topic = self.partition.topic();
-        let key = self.partition.key();
         warn!(
-            topic, partition = %key.partition, %from, %to,
+            topic = self.partition.topic(), partition = %self.partition.key().partition, %from, %to,
             "unclean election: records are missing from the WAL and are lost"
         );
     }
@@ -571,19 +555,17 @@ impl EpochOpener<'_> {
 
     /// Returns the sequence number below which objects of the last WAL epoch's stream may have been deleted (R16).
     fn stream_floor(&self) -> u64 {
-        let stream = self.record.wal_epochs.last().map(|epoch| (epoch.broker, epoch.broker_epoch));
-        self.wal
-            .replicas
-            .with_image(|image| stream.and_then(|stream| image.stream_floors.get(&stream)).copied().unwrap_or(0))
+        let Some(last) = self.record.wal_epochs.last() else { return 0 };
+        let stream = (last.broker, last.broker_epoch);
+        self.wal.replicas.with_image(|image| image.stream_floors.get(&stream).copied().unwrap_or(0))
     }
 
     /// Returns the position in this broker's sequenced WAL stream at which the new WAL epoch begins.
     async fn stream_position(&self) -> Result<WalStreamPosition, WalRecoveryError> {
         // Only ranges of the current or a later generation belong to the new WAL epoch.
         let key = self.partition.key();
-        let before = self.partition.generation().saturating_sub(1);
-        let request =
-            self.wal.slice_reader.request(|reply| CombinerMessage::BeginWalEpoch { key, generation: before, reply });
+        let generation = self.partition.generation().saturating_sub(1);
+        let request = self.wal.slice_reader.request(|reply| CombinerMessage::BeginWalEpoch { key, generation, reply });
         self.while_opening(request).await?
     }
 

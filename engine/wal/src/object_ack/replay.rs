@@ -13,6 +13,7 @@
 //!   only data that the store confirms to be missing or corrupt.
 
 use std::cell::RefCell;
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::rc::Rc;
@@ -86,7 +87,7 @@ impl ReplayGroup {
 type PassKey = (StreamKey, usize);
 
 /// The log states in the latest checkpoint of each stream that a batch has read so far.
-type CheckpointCache = BTreeMap<StreamKey, Rc<LogStates>>;
+type CheckpointCache = BTreeMap<StreamKey, LogStates>;
 
 /// The replay of one WAL epoch for one request.
 struct EpochReplay {
@@ -218,13 +219,9 @@ impl WalReplayer {
             return Ok(None);
         }
         for stream in request.wal_epochs.iter().rev().map(StreamKey::of) {
-            let states = match checkpoints.get(&stream) {
-                Some(states) => states.clone(),
-                None => {
-                    let states = Rc::new(self.locate(stream)?.latest_checkpoint().await?.1.logs);
-                    checkpoints.insert(stream, states.clone());
-                    states
-                }
+            let states = match checkpoints.entry(stream) {
+                Entry::Occupied(cached) => cached.into_mut(),
+                Entry::Vacant(entry) => entry.insert(self.locate(stream)?.latest_checkpoint().await?.1.logs),
             };
             let is_usable = |state: &&LogState| state.end > request.from && is_valid_prefix(&request.wal_epochs, state);
             if let Some(state) = states.get(&request.key).filter(is_usable) {
@@ -275,12 +272,9 @@ impl WalReplayer {
 
         // Read older objects. A partition that is absent from the checkpoint has no slices in them.
         pending.retain(|key| {
-            let replay = replays.get_mut(key);
-            let last = last_slices.get(key);
-            replay.zip(last).is_some_and(|(replay, last)| {
-                // A slice from before the WAL epoch may reach beyond its start, if a transfer abandoned the upload.
-                last.object >= replay.first_object && replay.scan.extend_to(last.end) == ScanControl::Continue
-            })
+            let (Some(replay), Some(last)) = (replays.get_mut(key), last_slices.get(key)) else { return false };
+            // A slice from before the WAL epoch may reach beyond its start, if a transfer abandoned the upload.
+            last.object >= replay.first_object && replay.scan.extend_to(last.end) == ScanControl::Continue
         });
         let newest_of = |key: &TopicIdPartition| {
             let replay = replays.get(key)?;
@@ -297,18 +291,18 @@ impl WalReplayer {
                 handle_missing(policy, MissingData::Objects { prefix: stream.prefix(), from, to: first })?;
             }
             objects += stream.read_heads(page, replays, &mut pending, policy).await?;
-            below = from;
             if has_gap {
-                below = 0;
-            } else if first > from && stream.has_nothing_below(first).await? {
+                break;
+            }
+            if first > from && stream.has_nothing_below(first).await? {
                 // Garbage collection has deleted all older objects.
                 mark_older_deleted(replays, &pending);
-                below = 0;
+                break;
             }
+            below = from;
         }
-        let partitions = replays.len();
         let elapsed = now() - started_at;
-        info!(stream = stream.prefix(), partitions, objects, ?elapsed, "finished WAL recovery scan");
+        info!(stream = stream.prefix(), partitions = replays.len(), objects, ?elapsed, "finished WAL recovery scan");
         Ok(())
     }
 
@@ -479,10 +473,9 @@ impl StreamLocation {
 }
 
 fn mark_older_deleted(replays: &mut EpochReplays, pending: &BTreeSet<TopicIdPartition>) {
-    replays
-        .iter_mut()
-        .filter(|(key, _)| pending.contains(key))
-        .for_each(|(_, replay)| replay.scan.mark_older_deleted());
+    for (_, replay) in replays.iter_mut().filter(|(key, _)| pending.contains(key)) {
+        replay.scan.mark_older_deleted();
+    }
 }
 
 /// Returns an object's slices of `partitions`. `policy` decides whether a missing or corrupt object is an error.

@@ -64,7 +64,6 @@ impl StreamLocation {
         self.space.wal_object(self.id, SEQUENCED_BASE + number)
     }
 
-    /// Returns the common prefix of the stream's object keys.
     pub fn prefix(&self) -> String {
         self.space.sequenced_prefix(self.id)
     }
@@ -371,8 +370,7 @@ impl SequencedStream {
 
     /// Releases the memory that the shards reserved for the object's ranges.
     fn release_memory(&self, object: &FrozenObject) {
-        let lengths = object.slices().iter().map(|slice| slice.header.raw_length);
-        let bytes = lengths.map(|length| length.into_usize()).sum();
+        let bytes = object.slices().iter().map(|slice| slice.header.raw_length.into_usize()).sum();
         self.context.bucket_state.release(bytes);
     }
 }

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use sakia_io::sync::notify::Notify;
-use sakia_io::{OneshotSender, Task, TaskPriority, now, spawn};
+use sakia_io::{OneshotSender, TaskPriority, now, spawn};
 use sakia_remote::wal::object::ObjectError;
 use sakia_remote::wal::object_ack::epoch_scan::WalGap;
 use sakia_remote::wal::scan::LocatedSlice;
@@ -78,9 +78,6 @@ pub enum MissingData {
 }
 
 /// Applies `policy` to missing data. Returns `Ok` if the leader continues without it.
-///
-/// # Errors
-/// [`WalReadError::DataLoss`] or [`WalReadError::BackfillDataLoss`], unless the policy allows skipping the data.
 pub(super) fn handle_missing(policy: MissingDataPolicy, missing: MissingData) -> Result<(), WalReadError> {
     match policy {
         MissingDataPolicy::Wait => Err(WalReadError::DataLoss(missing)),
@@ -103,11 +100,6 @@ pub(super) struct WalRecovery {
 impl WalRecovery {
     pub fn new(context: Rc<CombinerContext>) -> Rc<Self> {
         Rc::new(Self { context, scans: RefCell::default(), scan_enqueued: Notify::default() })
-    }
-
-    /// Spawns the task that processes the queued scans. It runs until the handle is dropped.
-    pub fn spawn_scan_task(self: &Rc<Self>) -> Task<()> {
-        spawn(TaskPriority::Background, self.clone().run_scan_loop())
     }
 
     pub fn enqueue_scan(&self, request: ScanRequest) {

@@ -40,7 +40,6 @@ pub(crate) const CONCURRENT_HEAD_READS: usize = 16;
 /// An object and some of its slices, each with its index in the manifest.
 pub(crate) type ObjectSlices = (ObjectLocation, Vec<(usize, SliceHeader)>);
 
-/// The reason why the head of an object could not be read.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum HeadReadError {
     /// The object does not exist, or it is shorter than its listed length.
@@ -54,9 +53,6 @@ pub(crate) enum HeadReadError {
 }
 
 /// Downloads the head of an object whose listed size is `length`, and returns the result of calling `f` with it.
-///
-/// # Errors
-/// See [`HeadReadError`].
 pub(crate) async fn read_object_head<T>(
     bucket: &Bucket,
     key: &ObjectKey,
@@ -92,8 +88,7 @@ pub(super) async fn read_slice(
     deadline: Instant,
 ) -> Result<Bytes, SliceReadError> {
     let key = &slice.object.key;
-    let index = slice.number;
-    let header = slice.header;
+    let LocatedSlice { number, header, .. } = *slice;
     let mut has_retried = false;
     loop {
         let result = with_retries(deadline, || bucket.recovery_store.get(key, header.start..header.end)).await;
@@ -103,7 +98,7 @@ pub(super) async fn read_slice(
             }
             error => SliceReadError::Unavailable(error),
         })?;
-        match blocking(move || check_slice(index, header, bytes)).await {
+        match blocking(move || check_slice(number, header, bytes)).await {
             Ok(slice) => return Ok(slice.bytes),
             Err(_) if !has_retried => has_retried = true,
             Err(error) => return Err(SliceReadError::Corrupt { key: key.clone(), error }),

@@ -77,7 +77,7 @@ struct BrokerScan {
 }
 
 impl WalRecovery {
-    pub(super) async fn run_scan_loop(self: Rc<Self>) {
+    pub(crate) async fn run_scan_loop(self: Rc<Self>) {
         loop {
             self.scan_enqueued.wait().await;
             sleep(BATCH_DELAY).await;
@@ -122,27 +122,23 @@ impl WalRecovery {
         let mut brokers: Vec<BrokerScan> = Vec::new();
         for (broker, mut partitions) in by_broker {
             partitions.retain(|key| is_last_leader_unknown(scans, key));
-            if !partitions.is_empty() {
-                let mut scan =
-                    BrokerScan::new(&space, broker, self.list_all_buckets(&space, broker).await?, partitions);
-                scan.resume(scans, now() + FIRST_PASS_TIMEOUT).await;
-                for earlier in &mut brokers {
-                    earlier.partitions.retain(|key| is_last_leader_unknown(scans, key));
-                }
-                brokers.push(scan);
+            if partitions.is_empty() {
+                continue;
             }
+            // Each of the broker's registrations may have selected a different bucket.
+            let mut objects = Vec::new();
+            for bucket in &self.context.buckets {
+                let listed = list_objects(bucket, &space, broker).await;
+                objects.extend(listed.map_err(|error| WalReadError::List { bucket: bucket.index, error })?);
+            }
+            let mut scan = BrokerScan::new(&space, broker, objects, partitions);
+            scan.resume(scans, now() + FIRST_PASS_TIMEOUT).await;
+            for earlier in &mut brokers {
+                earlier.partitions.retain(|key| is_last_leader_unknown(scans, key));
+            }
+            brokers.push(scan);
         }
         Ok(brokers)
-    }
-
-    /// Lists a broker's objects in every bucket, because each of its registrations may have selected a different one.
-    async fn list_all_buckets(&self, space: &KeySpace, broker: BrokerId) -> Result<Vec<StreamObject>, WalReadError> {
-        let mut objects = Vec::new();
-        for bucket in &self.context.buckets {
-            let listed = list_objects(bucket, space, broker).await;
-            objects.extend(listed.map_err(|error| WalReadError::List { bucket: bucket.index, error })?);
-        }
-        Ok(objects)
     }
 }
 
@@ -269,8 +265,8 @@ async fn find_slices(
     partitions: Rc<BTreeSet<TopicIdPartition>>,
     deadline: Instant,
 ) -> Result<ObjectSlices, WalReadError> {
-    let slices = match read_object_head(&bucket, &key, length, deadline, |head| filter_slices(head, &partitions)).await
-    {
+    let read = read_object_head(&bucket, &key, length, deadline, |head| filter_slices(head, &partitions));
+    let slices = match read.await {
         Ok(slices) => slices,
         Err(HeadReadError::NotFound) => Vec::new(),
         Err(HeadReadError::Corrupt(error)) => {

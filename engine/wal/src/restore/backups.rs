@@ -7,8 +7,8 @@ use sakia_io::wall_clock_ms;
 use sakia_metadata::Image;
 use sakia_protocol::binary::DecodeError;
 use sakia_protocol::ids::{PartitionIndex, Uuid};
+use sakia_remote::ObjectKey;
 use sakia_remote::request::ListedObject;
-use sakia_remote::{ObjectKey, StoreError};
 use sakia_store::ObjectStore;
 use sakia_store::pages::Pages;
 use sakia_tiered::with_retry;
@@ -145,9 +145,9 @@ impl Source {
             let space = BackupKeySpace::new(&first[0].prefix, &self.image.cluster_id, restore.source_incarnation);
             for key in topic.keys().filter(|key| !restored.contains(&key.partition)) {
                 let seeds = list_backups(first, space.seed(restore.id, &key).as_str()).await?;
-                records.extend(
-                    read_newest::<Seed>(&seeds, warnings).await?.into_iter().flat_map(|(seed, _)| seed.records),
-                );
+                if let Some((seed, _)) = read_newest::<Seed>(&seeds, warnings).await? {
+                    records.extend(seed.records);
+                }
             }
         }
         Ok(records)
@@ -216,9 +216,8 @@ pub(super) async fn read<T: BackupObject>(
 pub(super) async fn list(store: &dyn ObjectStore, prefix: &str) -> Result<Vec<ListedObject>, RestoreError> {
     let mut objects = Vec::new();
     let mut pages = Pages::new(store, prefix);
-    loop {
-        let page: Result<_, StoreError> = with_retry(async || pages.next().await).await;
-        let Some(page) = page.map_err(RestoreError::store(prefix))? else { return Ok(objects) };
+    while let Some(page) = with_retry(async || pages.next().await).await.map_err(RestoreError::store(prefix))? {
         objects.extend(page);
     }
+    Ok(objects)
 }

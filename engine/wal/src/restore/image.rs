@@ -81,7 +81,7 @@ impl ImageBuilder {
             // No data has to move, so a reassignment in progress is complete.
             let mut replicas = partition.target_replicas().to_vec();
             if !self.keeps_replicas {
-                replicas = self.place((&topic.name, topic.id), &topic.configs, index, replicas.len())?;
+                replicas = self.place(&topic.name, topic.id, &topic.configs, index, replicas.len())?;
             }
             partitions.push(empty_partition(replicas, self.leader_epoch));
         }
@@ -101,7 +101,7 @@ impl ImageBuilder {
             request.configs.into_iter().filter_map(|config| Some((config.name, config.value?))).collect();
         let mut partitions = Vec::new();
         for index in 0..usize::try_from(request.num_partitions).unwrap_or(1) {
-            partitions.push(empty_partition(self.place((name, id), &configs, index, replication)?, self.leader_epoch));
+            partitions.push(empty_partition(self.place(name, id, &configs, index, replication)?, self.leader_epoch));
         }
         Ok(TopicImage { id, name: name.to_owned(), configs, partitions })
     }
@@ -109,7 +109,8 @@ impl ImageBuilder {
     /// Chooses the replicas of a partition. There are fewer than `replication` if there are not enough brokers.
     fn place(
         &self,
-        (name, id): (&str, TopicId),
+        name: &str,
+        id: TopicId,
         configs: &Configs,
         index: usize,
         replication: usize,
@@ -152,9 +153,14 @@ pub(super) fn empty_partition(replicas: Vec<BrokerId>, leader_epoch: LeaderEpoch
 }
 
 fn active_broker(rack: Option<String>) -> BrokerImage {
-    let (log_dirs, listeners, features) = Default::default();
-    let epoch = BrokerEpoch::ZERO;
-    let incarnation = Uuid::ZERO;
-    let boot_id = Uuid::ZERO;
-    BrokerImage { epoch, incarnation, boot_id, log_dirs, rack, listeners, features, state: BrokerState::Active }
+    BrokerImage {
+        epoch: BrokerEpoch::ZERO,
+        incarnation: Uuid::ZERO,
+        boot_id: Uuid::ZERO,
+        log_dirs: Default::default(),
+        rack,
+        listeners: Default::default(),
+        features: Default::default(),
+        state: BrokerState::Active,
+    }
 }

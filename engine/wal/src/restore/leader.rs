@@ -18,7 +18,7 @@ use sakia_metadata::restore::RestorePoint;
 use sakia_metadata::store_claim::StoreId;
 use sakia_protocol::batch::{BatchBuilder, Compression, NewRecord, TimestampSource};
 use sakia_protocol::binary::DecodeError;
-use sakia_protocol::ids::{LeaderEpoch, Offset, TopicIdPartition};
+use sakia_protocol::ids::{LeaderEpoch, TopicIdPartition};
 use sakia_protocol::transaction::{TransactionVersion, TxnMarker, TxnProducer, TxnResult};
 use sakia_remote::ObjectKey;
 use sakia_replica::partition::messages::Acks;
@@ -78,8 +78,14 @@ pub struct RestoredLeaders {
 impl RestoredLeaders {
     /// Creates the service and registers it with the replica manager.
     pub fn new(replicas: Rc<ReplicaManager>, wal: Rc<RemoteWal>, stores: Option<Rc<BackupStores>>) -> Rc<Self> {
-        let (seeded, aborting, failure_log) = Default::default();
-        let service = Rc::new(Self { replicas, wal, stores, seeded, aborting, failure_log });
+        let service = Rc::new(Self {
+            replicas,
+            wal,
+            stores,
+            seeded: RefCell::default(),
+            aborting: RefCell::default(),
+            failure_log: LogRateLimiter::default(),
+        });
         service.replicas.add_listener(&service);
         service
     }
@@ -146,10 +152,9 @@ impl RestoredLeaders {
         append_records(partition, &seed.records, LeaderEpoch::new(restore.first_leader_epoch.get() - 1)).await?;
         log.wait_until_written().await?;
         log.advance_log_start_offset(seed.log_start.min(log.written_offset()));
-        let topic = partition.topic();
         let start = log.log_start_offset();
         let end = log.log_end_offset();
-        info!(topic, partition = %key.partition, %start, %end, "restored log");
+        info!(topic = partition.topic(), partition = %key.partition, %start, %end, "restored log");
         Ok(())
     }
 
@@ -253,8 +258,9 @@ fn abort_markers(partition: &Partition, restore: &RestorePoint) -> Vec<TxnMarker
         if producers.first_open_transaction().is_none() {
             return Vec::new();
         }
-        let is_orphaned = |id: i64, first: Option<Offset>| id < restore.first_producer_id && first.is_some();
-        let orphaned = producers.iter().filter(|(id, producer)| is_orphaned(id.get(), producer.open_transaction));
+        let orphaned = producers
+            .iter()
+            .filter(|(id, producer)| id.get() < restore.first_producer_id && producer.open_transaction.is_some());
         let markers = orphaned.map(|(id, producer)| TxnMarker {
             producer: TxnProducer { id, epoch: producer.epoch },
             result: TxnResult::Abort,

@@ -102,7 +102,9 @@ impl LogPlan {
     /// Makes the log reach `offset`, by moving its start there if it is empty. Returns `false` if a gap remains.
     fn skip_to(&mut self, offset: Offset, has_gap_expired: bool) -> bool {
         if self.log.is_empty() && self.log.end < offset {
-            self.lost.extend((!has_gap_expired).then_some(self.log.end..offset));
+            if !has_gap_expired {
+                self.lost.push(self.log.end..offset);
+            }
             self.log = offset..offset;
             self.wal_start = offset;
         }

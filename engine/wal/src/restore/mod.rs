@@ -197,10 +197,12 @@ async fn check_stopped(image: &Image, config: &BrokerConfig) -> Result<(), Resto
     let plaintext = PeerConnector::default();
     let listeners = image.brokers.values().flat_map(|broker| &broker.listeners);
     let probe = |listener: &sakia_metadata::image::Listener| {
-        let host = listener.host.clone();
-        let port = listener.port;
-        let client_id = "sakia-restore".to_owned();
-        let address = PeerAddress { host, port, client_id, max_response_bytes: PEER_RESPONSE_BYTES_MAX };
+        let address = PeerAddress {
+            host: listener.host.clone(),
+            port: listener.port,
+            client_id: "sakia-restore".to_owned(),
+            max_response_bytes: PEER_RESPONSE_BYTES_MAX,
+        };
         let connector = match listener.protocol {
             SecurityProtocol::Plaintext => &plaintext,
             protocol if protocol == config.security.inter_broker.protocol() => security.inter_broker(),
@@ -209,7 +211,7 @@ async fn check_stopped(image: &Image, config: &BrokerConfig) -> Result<(), Resto
         let client = connector.client(address, TaskPriority::Background);
         let request = MetadataRequest { topics: Some(Vec::new()), ..MetadataRequest::default() };
         let cluster_id = async move { client.call(&request, METADATA_VERSION, PROBE_TIMEOUT).await.ok()?.cluster_id };
-        (format!("{}:{port}", listener.host), spawn(TaskPriority::Background, cluster_id))
+        (format!("{}:{}", listener.host, listener.port), spawn(TaskPriority::Background, cluster_id))
     };
     for (address, cluster_id) in listeners.map(probe).collect::<Vec<_>>() {
         if cluster_id.await.as_ref() == Some(&image.cluster_id) {

@@ -35,12 +35,14 @@ pub(super) fn restore_offsets(
             continue;
         }
         if let Some(offset) = Offset::from_wire(committed.offset).filter(|offset| clamp(*offset, log) != *offset) {
-            let group = group_id.clone();
-            let topic = topic.clone();
-            let partition = PartitionIndex::new(partition);
-            let clamped = ClampedOffset { group, topic, partition, committed: offset, restored: clamp(offset, log) };
-            committed.offset = clamped.restored.get();
-            report.clamped_offsets.push(clamped);
+            committed.offset = clamp(offset, log).get();
+            report.clamped_offsets.push(ClampedOffset {
+                group: group_id.clone(),
+                topic: topic.clone(),
+                partition: PartitionIndex::new(partition),
+                committed: offset,
+                restored: clamp(offset, log),
+            });
         }
         // The restored log may not know the leader epoch, which a consumer would take for a truncation (KIP-320).
         committed.leader_epoch = -1;
@@ -48,9 +50,8 @@ pub(super) fn restore_offsets(
         let record = GroupRecord::Offset { group_id: group_id.clone(), topic, partition, committed: Some(committed) };
         restored.extend(StoredRecord::of(&record).map(|record| (group_id, record)));
     }
-    let count = |count: usize| u64::from_usize(count);
-    report.groups = count(restored.iter().map(|(group_id, _)| group_id).collect::<BTreeSet<_>>().len());
-    report.offsets = count(restored.len());
+    report.groups = u64::from_usize(restored.iter().map(|(group_id, _)| group_id).collect::<BTreeSet<_>>().len());
+    report.offsets = u64::from_usize(restored.len());
     restored
 }
 

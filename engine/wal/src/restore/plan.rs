@@ -14,6 +14,7 @@ use sakia_io::{TaskPriority, random_bytes, try_join_bounded, wall_clock_ms};
 use sakia_metadata::image::{LeaderRecovery, PartitionImage, TIERED, TopicImage, WalAck, WalEpoch};
 use sakia_protocol::binary::binary_struct;
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, LeaderEpoch, Offset, PartitionIndex, TopicIdPartition, Uuid};
+use sakia_remote::key::StreamId;
 use sakia_remote::request::{CreateOnly, Put};
 use sakia_remote::tiered::event::{EventPartition, encode, metadata_partition_for};
 use sakia_remote::tiered::{TIER_METADATA_TOPIC, TieredKeySpace};
@@ -212,10 +213,8 @@ impl<'a> Planner<'a> {
             });
         }
         let has_corrupt_object = |epoch: &WalEpoch| {
-            let is_in_stream = |(stream, _): &(super::seed::StreamAddress, ObjectKey)| {
-                (stream.broker, stream.broker_epoch) == (epoch.broker, epoch.broker_epoch)
-            };
-            self.wal.corrupt.iter().any(is_in_stream)
+            let id = StreamId { broker: epoch.broker, broker_epoch: epoch.broker_epoch };
+            self.wal.corrupt.iter().any(|(stream, _)| stream.id() == id)
         };
         if wal_epochs.iter().any(has_corrupt_object) {
             // Otherwise the leader would wait for the object, even if the WAL epochs need nothing from it (R18).

@@ -6,7 +6,6 @@ use sakia_metadata::image::WalAck;
 use sakia_protocol::binary::{binary_enum, binary_struct};
 use sakia_protocol::ids::{MetadataIndex, Offset, PartitionIndex, Uuid};
 
-/// The result of a restore.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RestoreReport {
     /// A random ID that is the same for all controllers that received the same metadata.
@@ -14,7 +13,6 @@ pub struct RestoreReport {
     pub cluster_id: String,
     /// The incarnation that wrote the backup.
     pub incarnation: Uuid,
-    /// The metadata index of the backup.
     pub backup_index: MetadataIndex,
     /// When the backup was written, in milliseconds since the Unix epoch.
     pub backup_time_ms: i64,
@@ -22,7 +20,6 @@ pub struct RestoreReport {
     pub partitions: Vec<PartitionReport>,
     /// The number of groups that have a restored offset.
     pub groups: u64,
-    /// The number of restored offsets.
     pub offsets: u64,
     pub clamped_offsets: Vec<ClampedOffset>,
     /// The keys of the corrupt objects in sequenced WAL streams. Their partitions are unknown.

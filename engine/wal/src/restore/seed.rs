@@ -64,8 +64,14 @@ pub(super) struct SliceLocation {
 impl Seed {
     /// Returns a seed for a log without records that starts at `offset`.
     pub(super) fn starting_at(offset: Offset) -> Self {
-        let (epochs, producers, records) = Default::default();
-        Self { log_start: offset, local_start: offset, epochs, producers, records, wal: None }
+        Self {
+            log_start: offset,
+            local_start: offset,
+            epochs: Vec::new(),
+            producers: Bytes::new(),
+            records: Vec::new(),
+            wal: None,
+        }
     }
 
     /// Returns the log end offset after the seed has been applied.

@@ -55,7 +55,6 @@ pub(super) struct PartitionWal {
     pub(super) unreadable_end: Offset,
 }
 
-/// The result of the scan.
 #[derive(Default)]
 pub(super) struct WalContents {
     pub(super) partitions: BTreeMap<TopicIdPartition, PartitionWal>,
@@ -81,7 +80,8 @@ struct ListedStream {
 /// Scans the streams of one incarnation in one bucket.
 struct Scanner<'a> {
     image: &'a Image,
-    bucket: (u8, &'a BucketLocation),
+    bucket_index: u8,
+    bucket: &'a BucketLocation,
     incarnation: Uuid,
     space: KeySpace,
     contents: &'a mut WalContents,
@@ -89,8 +89,13 @@ struct Scanner<'a> {
 
 impl Default for PartitionWal {
     fn default() -> Self {
-        let (sequenced, plain) = Default::default();
-        Self { sequenced, plain, newest: None, collected_end: Offset::ZERO, unreadable_end: Offset::ZERO }
+        Self {
+            sequenced: Vec::new(),
+            plain: Vec::new(),
+            newest: None,
+            collected_end: Offset::ZERO,
+            unreadable_end: Offset::ZERO,
+        }
     }
 }
 
@@ -111,7 +116,7 @@ pub(super) async fn scan(buckets: &[BucketLocation], image: &Image) -> Result<Wa
                 Err(LabelError::Unlabeled { .. }) if !used.contains(&(incarnation, index)) => {}
                 result => result?,
             }
-            Scanner { image, bucket: (index, bucket), incarnation, space, contents: &mut contents }.run().await?;
+            Scanner { image, bucket_index: index, bucket, incarnation, space, contents: &mut contents }.run().await?;
         }
     }
     Ok(contents)
@@ -149,7 +154,7 @@ impl Scanner<'_> {
 
     async fn list_streams(&mut self, prefix: &str) -> Result<BTreeMap<StreamId, ListedStream>, RestoreError> {
         let mut streams: BTreeMap<StreamId, ListedStream> = BTreeMap::new();
-        let mut pages = Pages::new(&*self.bucket.1.store, prefix);
+        let mut pages = Pages::new(&*self.bucket.store, prefix);
         while let Some(page) = with_retry(async || pages.next().await).await.map_err(RestoreError::store(prefix))? {
             for object in page {
                 let entry = |number| StreamEntry { number, length: object.length };
@@ -158,9 +163,9 @@ impl Scanner<'_> {
                 } else if let Some(id) = self.space.parse_sequenced_stream(&object.key) {
                     let stream = streams.entry(id).or_default();
                     stream.entries.extend(self.space.parse_sequenced(id, &object.key).map(entry));
-                    stream
-                        .checkpoints
-                        .extend(self.space.parse_checkpoint(id, &object.key).map(|covers| (covers, object)));
+                    if let Some(covers) = self.space.parse_checkpoint(id, &object.key) {
+                        stream.checkpoints.push((covers, object));
+                    }
                 }
             }
         }
@@ -178,7 +183,7 @@ impl Scanner<'_> {
         let lowest_seal = entries.iter().find(|entry| entry.length == SEAL_LENGTH).map(|entry| entry.number);
         let end = lowest_seal.unwrap_or_else(|| first_seal_position(covers, &entries));
         if lowest_seal.is_none() {
-            self.contents.open_ends.push((self.bucket.1.clone(), self.space.wal_object(id, SEQUENCED_BASE + end)));
+            self.contents.open_ends.push((self.bucket.clone(), self.space.wal_object(id, SEQUENCED_BASE + end)));
         }
         entries.retain(|entry| entry.number < end);
         // Garbage collection deletes objects in order, and only those that a checkpoint covers.
@@ -233,7 +238,7 @@ impl Scanner<'_> {
     }
 
     fn address(&self, StreamId { broker, broker_epoch }: StreamId) -> StreamAddress {
-        StreamAddress { bucket: self.bucket.0, incarnation: self.incarnation, broker, broker_epoch }
+        StreamAddress { bucket: self.bucket_index, incarnation: self.incarnation, broker, broker_epoch }
     }
 
     /// Records that a slice exists, and returns the summary of its partition if the image has that partition.
@@ -256,7 +261,7 @@ impl Scanner<'_> {
     ) -> Result<Vec<(u64, Option<Vec<SliceHeader>>)>, RestoreError> {
         let start_read = |entry: &StreamEntry| {
             let key = self.space.wal_object(id, first_sequence + entry.number);
-            (entry.number, spawn(TaskPriority::Background, read_slices(self.bucket.1.clone(), key, entry.length)))
+            (entry.number, spawn(TaskPriority::Background, read_slices(self.bucket.clone(), key, entry.length)))
         };
         let mut heads = Vec::new();
         for (number, read) in entries.iter().map(start_read).collect::<Vec<_>>() {
@@ -269,7 +274,7 @@ impl Scanner<'_> {
     async fn read_last_slices(&self, checkpoints: &[(u64, ListedObject)]) -> Result<LastSlices, RestoreError> {
         // Each checkpoint is downloaded twice before it is skipped, in case it was corrupted in transit.
         for (_, ListedObject { key, length, .. }) in checkpoints.iter().rev().flat_map(|one| [one, one]) {
-            let bytes = with_retry(async || self.bucket.1.store.get(key, 0..*length).await).await;
+            let bytes = with_retry(async || self.bucket.store.get(key, 0..*length).await).await;
             if let Some(checkpoint) = decode(&bytes.map_err(RestoreError::store(key))?) {
                 return Ok(checkpoint.last);
             }

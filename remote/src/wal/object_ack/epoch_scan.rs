@@ -52,7 +52,6 @@ pub struct WalEpochScan {
 pub struct WalEpochScanResult {
     /// The checkpointed log state at which the scan started, if it did not start at the requested offset.
     pub checkpoint_state: Option<LogState>,
-    /// The end offset of the WAL epoch.
     pub end: Offset,
     /// The first available offset, if it is above the requested one.
     ///

@@ -31,7 +31,6 @@ pub fn seal() -> Bytes {
     out.freeze()
 }
 
-/// Returns whether `bytes` is exactly a seal.
 pub fn is_seal(bytes: &[u8]) -> bool {
     bytes == seal()
 }

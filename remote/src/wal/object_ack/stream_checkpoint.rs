@@ -51,10 +51,8 @@ pub struct LogState {
     pub producers: Bytes,
 }
 
-/// The last slice of each partition.
 pub type LastSlices = BTreeMap<TopicIdPartition, LastSlice>;
 
-/// The checkpointed log state of each partition.
 pub type LogStates = BTreeMap<TopicIdPartition, LogState>;
 
 /// A decoded checkpoint of a sequenced WAL stream.
@@ -77,7 +75,6 @@ impl LogState {
     }
 }
 
-/// Encodes a checkpoint.
 pub fn encode(checkpoint: &Checkpoint) -> Bytes {
     FORMAT.encode(|out| checkpoint.put(out)).into()
 }

@@ -4,13 +4,12 @@
 
 use std::collections::BTreeMap;
 
-use bytes::Bytes;
 use sakia_protocol::batch::{Compression, crc};
 use sakia_protocol::ids::TopicIdPartition;
 use smallvec::smallvec;
 use usize_cast::FromUsize;
 
-use super::{BrokerSet, PlannedSlice, ReadyRange};
+use super::{PlannedSlice, ReadyRange};
 
 /// Returns the slices of one object in the order in which they will be written.
 pub(super) fn slices(ranges: Vec<ReadyRange>) -> Vec<PlannedSlice> {
@@ -23,15 +22,13 @@ pub(super) fn slices(ranges: Vec<ReadyRange>) -> Vec<PlannedSlice> {
         }
     }
     // All slices of a partition sort by its most recent follower set. Partitions without followers come last.
-    let mut order: Vec<_> = partitions
-        .into_iter()
-        .map(|(key, slices)| {
-            let followers = slices.last().map(|slice| slice.followers.clone()).unwrap_or_default();
-            ((followers.is_empty(), followers, key), slices)
-        })
-        .collect();
-    order.sort_by(|(a, _): &((bool, BrokerSet, TopicIdPartition), _), (b, _)| a.cmp(b));
-    order.into_iter().flat_map(|(_, slices)| slices).collect()
+    // The sort is stable, so partitions with the same followers stay in the order of their keys.
+    let mut partitions: Vec<Vec<PlannedSlice>> = partitions.into_values().collect();
+    partitions.sort_by_cached_key(|slices| {
+        let followers = slices.last().map(|slice| slice.followers.clone()).unwrap_or_default();
+        (followers.is_empty(), followers)
+    });
+    partitions.into_iter().flatten().collect()
 }
 
 fn is_adjacent(last: &PlannedSlice, range: &ReadyRange) -> bool {
@@ -47,7 +44,7 @@ fn append(last: &mut PlannedSlice, range: ReadyRange) {
     last.next = range.next;
     last.max_timestamp_ms = last.max_timestamp_ms.max(range.max_timestamp_ms);
     last.log_start = last.log_start.max(range.log_start);
-    last.length += length(&range.bytes);
+    last.length += u64::from_usize(range.bytes.len());
     last.raw_length = last.length;
     last.configured_codec = range.compression;
     last.followers = range.followers;
@@ -65,8 +62,8 @@ fn slice(range: ReadyRange) -> PlannedSlice {
         max_timestamp_ms: range.max_timestamp_ms,
         crc32c: range.crc32c,
         log_start: range.log_start,
-        length: length(&range.bytes),
-        raw_length: length(&range.bytes),
+        length: u64::from_usize(range.bytes.len()),
+        raw_length: u64::from_usize(range.bytes.len()),
         configured_codec: range.compression,
         codec: Compression::None,
         parts: smallvec![range.bytes],
@@ -74,8 +71,4 @@ fn slice(range: ReadyRange) -> PlannedSlice {
         cross_zone_followers: range.cross_zone_followers,
         shard: range.shard,
     }
-}
-
-fn length(bytes: &Bytes) -> u64 {
-    u64::from_usize(bytes.len())
 }
