@@ -6,7 +6,6 @@ use crate::Gauge;
 pub struct GaugeGuard(Gauge);
 
 impl GaugeGuard {
-    /// Increments `gauge`. Dropping the guard decrements it.
     pub fn new(gauge: &Gauge) -> Self {
         gauge.add(1);
         Self(gauge.clone())

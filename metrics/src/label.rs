@@ -32,11 +32,7 @@ pub fn label_value(name: Option<&[u8]>) -> Cow<'_, str> {
 
 /// Returns the longest prefix of `text` that ends at a character boundary and fits in [`LABEL_BYTES_MAX`].
 pub(crate) fn truncate_label(text: &str) -> &str {
-    if text.len() <= LABEL_BYTES_MAX {
-        return text;
-    }
-    let end = (0..=LABEL_BYTES_MAX).rev().find(|&end| text.is_char_boundary(end)).unwrap_or(0);
-    &text[..end]
+    &text[..text.floor_char_boundary(LABEL_BYTES_MAX)]
 }
 
 #[cfg(test)]

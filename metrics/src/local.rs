@@ -67,7 +67,12 @@ impl<T: Summand> Cells<T> {
     fn fold_dropped(&self, local: &mut Vec<Arc<T>>) {
         // `get_mut` synchronizes with the drop of the handle, so the handle's last update is visible.
         local.retain_mut(|cell| {
-            Arc::strong_count(cell) > 1 || Arc::get_mut(cell).map(|cell| cell.add_to(&self.shared)).is_none()
+            if Arc::strong_count(cell) > 1 {
+                return true;
+            }
+            let Some(dropped) = Arc::get_mut(cell) else { return true };
+            dropped.add_to(&self.shared);
+            false
         });
     }
 

@@ -6,7 +6,7 @@
 
 use std::borrow::Cow;
 
-use crate::text::push_escaped;
+use crate::text::push_labels;
 
 /// One sample of a scrape.
 #[derive(Clone, PartialEq, Debug)]
@@ -27,16 +27,7 @@ impl Sample<'_> {
     /// Returns the name and the labels as they appear in a page, such as `bytes_total{topic="orders"}`.
     pub fn series(&self) -> String {
         let mut series = self.family.to_owned();
-        for (position, (label, value)) in self.labels.iter().enumerate() {
-            series.push(if position == 0 { '{' } else { ',' });
-            series.push_str(label);
-            series.push_str("=\"");
-            value.chars().for_each(|c| push_escaped(&mut series, c));
-            series.push('"');
-        }
-        if !self.labels.is_empty() {
-            series.push('}');
-        }
+        push_labels(&mut series, self.labels.iter().map(|(label, value)| (*label, value.as_ref())));
         series
     }
 }

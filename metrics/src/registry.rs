@@ -23,11 +23,8 @@ pub const SERIES_MAX: usize = 10_000;
 /// Specifies how per-thread gauges are combined into one exported value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Aggregation {
-    /// Exports the sum of the gauges.
     Sum,
-    /// Exports the mean of the gauges.
     Mean,
-    /// Exports the maximum of the gauges.
     Max,
 }
 
@@ -183,20 +180,19 @@ pub(crate) struct Family<S> {
 
 impl<S: Clone> Family<S> {
     fn new(description: Description) -> Arc<Self> {
-        let removals = AtomicU64::new(0);
-        let removed_total = AtomicU64::new(0);
-        Arc::new(Self { description, series: Mutex::new(BTreeMap::new()), removals, removed_total })
+        Arc::new(Self {
+            description,
+            series: Mutex::default(),
+            removals: AtomicU64::new(0),
+            removed_total: AtomicU64::new(0),
+        })
     }
 
     /// Returns the series for `values`, creating it if necessary. At the series limit, returns the overflow series
     /// instead of creating one.
     fn get_or_create(&self, values: &[&str], new: impl FnOnce() -> S) -> S {
-        assert_eq!(
-            values.len(),
-            self.description.labels.len(),
-            "{}: expected one value per label",
-            self.description.name
-        );
+        let Description { name, labels, .. } = self.description;
+        assert_eq!(values.len(), labels.len(), "{name}: expected one value per label");
         let mut key = key(values);
         let mut series = self.lock();
         if let Some(found) = series.get(&key) {
@@ -259,29 +255,17 @@ impl<S: Clone> Family<S> {
     }
 }
 
-macro_rules! family {
-    ($(#[$doc:meta])* $name:ident, $handle:ident) => {
-        $(#[$doc])*
-        #[derive(Clone)]
-        pub struct $name(pub(crate) Arc<Family<$handle>>);
-    };
-}
+/// A family of counters that share a name and differ in their label values.
+#[derive(Clone)]
+pub struct Counters(pub(crate) Arc<Family<Counter>>);
 
-family!(
-    /// A family of counters that share a name and differ in their label values.
-    Counters,
-    Counter
-);
-family!(
-    /// A family of gauges that share a name and differ in their label values.
-    Gauges,
-    Gauge
-);
-family!(
-    /// A family of histograms that share a name and bucket bounds and differ in their label values.
-    Histograms,
-    Histogram
-);
+/// A family of gauges that share a name and differ in their label values.
+#[derive(Clone)]
+pub struct Gauges(pub(crate) Arc<Family<Gauge>>);
+
+/// A family of histograms that share a name and bucket bounds and differ in their label values.
+#[derive(Clone)]
+pub struct Histograms(pub(crate) Arc<Family<Histogram>>);
 
 impl Counters {
     /// Returns the counter for `values`, which must contain one value per label in declaration order.
@@ -378,7 +362,6 @@ impl AnyFamily {
 /// The metadata of a registered family, used to generate the metrics reference.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct FamilyInfo {
-    /// The exported metric name.
     pub name: &'static str,
     /// The metric type: `counter`, `gauge`, `histogram`, `summary` or `untyped`.
     pub kind: &'static str,
@@ -402,7 +385,6 @@ struct Shared {
 }
 
 impl Registry {
-    /// Creates an empty registry.
     pub fn new() -> Self {
         Self::default()
     }

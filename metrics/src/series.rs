@@ -93,7 +93,6 @@ impl Counter {
         self.0.shared.fetch_add(amount, Ordering::Relaxed);
     }
 
-    /// Returns the current total.
     pub fn value(&self) -> u64 {
         self.0.sum_into(AtomicU64::new(0)).into_inner()
     }

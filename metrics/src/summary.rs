@@ -119,23 +119,17 @@ impl Summaries {
 
 /// Estimates the quantile `level` by linear interpolation within a sub-bucket. The result is capped at the highest
 /// bound. The last element of `cumulative` must be the total count.
+#[expect(clippy::cast_precision_loss, reason = "the result is an estimate")]
+#[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the offset is within the sub-bucket")]
 fn quantile(cumulative: &[u64], bounds: &[u64], level: f64) -> u64 {
-    #[expect(clippy::cast_precision_loss, reason = "the rank is an estimate")]
     let rank = cumulative.last().map_or(0.0, |all| *all as f64 * level);
     let mut from = 0;
     let mut below = 0;
     for (part, count) in cumulative.iter().enumerate().take(bounds.len() * SUB_BUCKETS) {
         let end = sub_bucket_bound(bounds, part);
-        #[expect(clippy::cast_precision_loss, reason = "the interpolation is an estimate")]
-        let (reached, before, width) = (*count as f64, below as f64, (end - from) as f64);
-        if reached >= rank && *count > below {
-            #[expect(
-                clippy::cast_possible_truncation,
-                clippy::cast_sign_loss,
-                reason = "the result is within the sub-bucket width"
-            )]
-            let offset = (width * (rank - before) / (reached - before)).round() as u64;
-            return from + offset;
+        if *count as f64 >= rank && *count > below {
+            let offset = (end - from) as f64 * (rank - below as f64) / (*count as f64 - below as f64);
+            return from + offset.round() as u64;
         }
         from = end;
         below = *count;

@@ -16,9 +16,7 @@ const NUMBERS_PER_CHUNK: usize = 2_000;
 /// The text exposition format of a scrape.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Format {
-    /// The Prometheus text format, `text/plain; version=0.0.4; charset=utf-8`.
     Prometheus,
-    /// The OpenMetrics text format, `application/openmetrics-text; version=1.0.0; charset=utf-8`.
     OpenMetrics,
 }
 
@@ -91,11 +89,10 @@ fn infallible(written: fmt::Result) {
 }
 
 fn write_family_header(description: &Description, kind: &str, format: Format, out: &mut String) {
-    let name = match format {
-        Format::Prometheus => description.name,
-        // In OpenMetrics, the family name of a counter omits the `_total` suffix of its samples.
-        Format::OpenMetrics if kind == "counter" => description.name.strip_suffix("_total").unwrap_or(description.name),
-        Format::OpenMetrics => description.name,
+    // In OpenMetrics, the family name of a counter omits the `_total` suffix of its samples.
+    let name = match description.name.strip_suffix("_total") {
+        Some(stem) if format == Format::OpenMetrics && kind == "counter" => stem,
+        _ => description.name,
     };
     infallible(write!(out, "# HELP {name} "));
     for c in description.help.chars() {
@@ -144,8 +141,7 @@ fn write_aggregate(family: &Family<Gauge>, aggregation: Aggregation, out: &mut S
 
 fn write_histograms(family: &Family<Histogram>, after: Option<&LabelValues>, out: &mut String) -> Option<LabelValues> {
     let description = &family.description;
-    let mut bounds: Vec<String> =
-        family.description.bounds.iter().map(|&bound| bound_text(description, bound)).collect();
+    let mut bounds: Vec<String> = description.bounds.iter().map(|&bound| bound_text(description, bound)).collect();
     bounds.push("+Inf".to_owned());
     let (chunk, last) = family.read_chunk(after, HISTOGRAMS_PER_CHUNK, Histogram::snapshot);
     for (values, snapshot) in &chunk {
@@ -202,8 +198,13 @@ fn bound_text(description: &Description, bound: u64) -> String {
 /// Writes the label set of a sample. `extra` is a label that the format defines, such as `le` or `quantile`.
 fn write_labels(description: &Description, values: &[Box<str>], extra: Option<(&str, &str)>, out: &mut String) {
     let labels = description.labels.iter().copied().zip(values.iter().map(AsRef::as_ref));
+    push_labels(out, labels.chain(extra));
+}
+
+/// Appends `{label="value",...}`, or nothing if there are no labels.
+pub(crate) fn push_labels<'a>(out: &mut String, labels: impl Iterator<Item = (&'a str, &'a str)>) {
     let mut separator = '{';
-    for (label, value) in labels.chain(extra) {
+    for (label, value) in labels {
         out.push(separator);
         separator = ',';
         out.push_str(label);
@@ -216,7 +217,7 @@ fn write_labels(description: &Description, values: &[Box<str>], extra: Option<(&
     }
 }
 
-pub(crate) fn push_escaped(out: &mut String, c: char) {
+fn push_escaped(out: &mut String, c: char) {
     match c {
         '\\' => out.push_str("\\\\"),
         '"' => out.push_str("\\\""),

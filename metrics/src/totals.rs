@@ -19,7 +19,7 @@ impl Registry {
     pub fn totals(&self, name: &str, by: &[&str]) -> Option<Vec<(Vec<String>, f64)>> {
         let AnyFamily::Counters(counters) = self.family(name)? else { return None };
         let family = &counters.0;
-        let description = &counters.0.description;
+        let description = &family.description;
         if by.is_empty() {
             return Some(vec![(Vec::new(), description.unit.scale(total(family, |_| true)))]);
         }
@@ -47,13 +47,11 @@ impl Registry {
     /// Returns `None` if there is no such histogram.
     pub fn buckets(&self, name: &str, values: &[&str]) -> Option<Vec<(f64, f64)>> {
         let AnyFamily::Histograms(histograms) = self.family(name)? else { return None };
-        let family = &histograms.0;
+        let description = &histograms.0.description;
         let key: Vec<Box<str>> = values.iter().map(|value| Box::from(*value)).collect();
-        let snapshot = family.lock().get(key.as_slice()).map(Histogram::snapshot)?;
-        let bounds =
-            family.description.bounds.iter().map(|bound| family.description.unit.scale(*bound)).chain([f64::INFINITY]);
-        let counts: Vec<f64> = snapshot.buckets().map(|count| Unit::One.scale(count)).collect();
-        Some(bounds.zip(counts).collect())
+        let snapshot = histograms.0.lock().get(key.as_slice()).map(Histogram::snapshot)?;
+        let bounds = description.bounds.iter().map(|bound| description.unit.scale(*bound)).chain([f64::INFINITY]);
+        Some(bounds.zip(snapshot.buckets().map(|count| Unit::One.scale(count))).collect())
     }
 }
 
@@ -65,10 +63,8 @@ fn total(family: &Family<Counter>, is_included: impl Fn(&[Box<str>]) -> bool) ->
     let mut after = None;
     loop {
         let (chunk, last) = family.read_chunk(after.as_ref(), COUNTERS_PER_CHUNK, Counter::value);
-        sum = chunk
-            .iter()
-            .filter(|(values, _)| is_included(values))
-            .fold(sum, |sum, (_, value)| sum.wrapping_add(*value));
+        let included = chunk.iter().filter(|(values, _)| is_included(values)).map(|(_, value)| *value);
+        sum = included.fold(sum, u64::wrapping_add);
         if last.is_none() {
             break;
         }

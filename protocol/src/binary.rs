@@ -23,10 +23,8 @@ use crate::ids::{
 /// The reason why bytes cannot be decoded. An unknown kind or version usually means that a newer release wrote them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
-    /// The input ends in the middle of a value.
     #[error("the data is truncated")]
     Truncated,
-    /// The input continues after the last field.
     #[error("{0} unexpected bytes after the last field")]
     Trailing(usize),
     /// The named field or type has a value that a correct writer never produces.
@@ -52,7 +50,6 @@ pub trait Binary: Sized {
     fn take(input: &mut Cursor<'_>) -> Result<Self, DecodeError>;
 }
 
-/// Returns the encoding of `value`.
 pub fn encode(value: &impl Binary) -> Vec<u8> {
     let mut out = Vec::new();
     value.put(&mut out);
@@ -132,7 +129,6 @@ impl<'a> Cursor<'a> {
         self.rest.split_off(..len).ok_or(DecodeError::Truncated)
     }
 
-    /// Consumes all remaining bytes.
     pub fn rest(&mut self) -> &'a [u8] {
         std::mem::take(&mut self.rest)
     }

@@ -27,7 +27,6 @@ pub struct EpochEntry {
     pub start: Offset,
 }
 
-/// The leader epoch checkpoint file is malformed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("malformed leader epoch checkpoint at line {line}")]
 pub struct EpochCheckpointError {
@@ -42,6 +41,11 @@ pub struct EpochCache {
 }
 
 impl EpochCache {
+    /// Builds a cache from raw `(epoch, start offset)` pairs.
+    pub fn of(starts: &[(i32, i64)]) -> Self {
+        starts.iter().map(|(epoch, start)| (LeaderEpoch::new(*epoch), Offset::new(*start))).collect()
+    }
+
     /// Records that `epoch` starts at offset `start`, unless it is already the latest epoch. Returns whether the
     /// checkpoint file needs to be rewritten.
     pub fn assign(&mut self, epoch: LeaderEpoch, start: Offset) -> Changed {
@@ -51,9 +55,7 @@ impl EpochCache {
             }
             assert!(latest.epoch < epoch, "leader epoch must not decrease: {epoch} after {}", latest.epoch);
         }
-        while self.entries.last().is_some_and(|last| last.start >= start) {
-            self.entries.pop();
-        }
+        self.truncate_from_end(start);
         if self.entries.len() == EPOCH_ENTRIES_MAX {
             self.entries.remove(0);
         }
@@ -61,7 +63,6 @@ impl EpochCache {
         Changed::Yes
     }
 
-    /// Returns the entry for the latest epoch, if any.
     pub fn latest(&self) -> Option<EpochEntry> {
         self.entries.last().copied()
     }
@@ -102,12 +103,10 @@ impl EpochCache {
         self.entries[0].start = start;
     }
 
-    /// Returns the number of cached epochs.
     pub fn len(&self) -> usize {
         self.entries.len()
     }
 
-    /// Returns whether the cache has no entries.
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
@@ -164,13 +163,6 @@ impl FromIterator<(LeaderEpoch, Offset)> for EpochCache {
             let _ = cache.assign(epoch, start);
         }
         cache
-    }
-}
-
-impl EpochCache {
-    /// Builds a cache from raw `(epoch, start offset)` pairs.
-    pub fn of(starts: &[(i32, i64)]) -> Self {
-        starts.iter().map(|(epoch, start)| (LeaderEpoch::new(*epoch), Offset::new(*start))).collect()
     }
 }
 

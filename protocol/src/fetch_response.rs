@@ -22,14 +22,12 @@
 use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::codec::{Form, WireError, Writer};
-use crate::fetch_view::{FETCH_VERSIONS, PRIVATE_FROM, PRIVATE_TAG};
+use crate::fetch_view::{COMPACT_FROM, FETCH_VERSIONS, PRIVATE_FROM, PRIVATE_TAG, TOPIC_ID_FROM};
+use crate::header::LENGTH_BYTES;
 use crate::ids::{BrokerId, LeaderEpoch, Offset, ProducerId};
 use crate::topic_ref::TopicRef;
 
-const COMPACT_FROM: i16 = 12;
-const TOPIC_ID_FROM: i16 = 13;
 const ENDPOINTS_FROM: i16 = 16;
-const LENGTH_LEN: usize = 4;
 
 /// The fields of a Fetch response that precede the topics.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -46,7 +44,6 @@ pub struct FetchResponseStart {
 /// An aborted transaction whose records a `read_committed` consumer must skip.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct AbortedTransaction {
-    /// The producer that started the transaction.
     pub producer_id: ProducerId,
     /// The offset of the first record of the transaction in this partition.
     pub first_offset: Offset,
@@ -85,9 +82,7 @@ pub struct NodeEndpoint<'a> {
     pub id: BrokerId,
     /// The advertised host name or IP address.
     pub host: &'a str,
-    /// The advertised port.
     pub port: u16,
-    /// The rack of the broker, if configured.
     pub rack: Option<&'a str>,
 }
 
@@ -96,7 +91,6 @@ pub struct NodeEndpoint<'a> {
 pub struct FetchedPartition<'a> {
     /// The partition index from the request.
     pub index: i32,
-    /// The partition-level error code.
     pub error_code: i16,
     /// The high watermark. `None` is encoded as -1.
     pub high_watermark: Option<Offset>,
@@ -149,9 +143,6 @@ impl FetchResponseWriter {
     }
 
     /// Like [`Self::new`], but reuses the allocation of `buffer`, which must be empty.
-    ///
-    /// # Errors
-    /// [`WireError::TooLarge`] if `topic_count` exceeds 2^31 - 1.
     pub fn with_buffer(
         buffer: BytesMut,
         version: i16,
@@ -244,10 +235,10 @@ impl FetchResponseWriter {
         assert_eq!(self.topics_left, 0, "fewer topics written than declared");
         assert_eq!(self.partitions_left, 0, "fewer partitions written than declared");
         self.response_tags(endpoints, private)?;
-        let len = self.out.len() - LENGTH_LEN + self.records_len;
+        let len = self.out.len() - LENGTH_BYTES + self.records_len;
         let wire_len = i32::try_from(len).map_err(|_| WireError::TooLarge(len))?;
         let mut buffer = self.out.into_buffer();
-        (&mut buffer[..LENGTH_LEN]).put_i32(wire_len);
+        (&mut buffer[..LENGTH_BYTES]).put_i32(wire_len);
         if self.chunked_len < buffer.len() {
             self.chunks.push(ResponseChunk::OutUpTo(buffer.len()));
         }

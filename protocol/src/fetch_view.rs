@@ -22,12 +22,12 @@ use bytes::Bytes;
 
 use crate::codec::{Form, Reader, Tagged, WireError};
 use crate::ids::{BrokerEpoch, BrokerId, LeaderEpoch, Offset, Uuid};
-use crate::topic_ref::{Span, TopicEntry, TopicForm, TopicRef, check_partitions, clear_and_shrink, nullable_span};
+use crate::topic_ref::{Span, TopicEntry, TopicRef, clear_and_shrink, nullable_bytes_span, nullable_span, read_topics};
 
 /// The Fetch versions that the view can decode.
 pub const FETCH_VERSIONS: RangeInclusive<i16> = 4..=18;
-const COMPACT_FROM: i16 = 12;
-const TOPIC_ID_FROM: i16 = 13;
+pub(crate) const COMPACT_FROM: i16 = 12;
+pub(crate) const TOPIC_ID_FROM: i16 = 13;
 const REPLICA_STATE_FROM: i16 = 15;
 
 /// The tag of the Sakia-specific top-level field in Fetch requests and responses. Its value is a nullable byte string
@@ -174,52 +174,17 @@ impl FetchView {
         r.take(body_at)?;
         r.set_form(Form::of(version, COMPACT_FROM));
         self.fields.read_leading_fields(r, version)?;
-        // A topic takes at least two bytes, for the name length and the partition count.
-        for _ in 0..r.count(2)? {
-            self.topic(r, version)?;
-        }
+        let has_ids = version >= TOPIC_ID_FROM;
+        // The index, fetch offset and size limit take 16 bytes and exist in every version.
+        read_topics(r, has_ids, &mut self.topics, &mut self.partitions, 16, |r| read_partition(r, version))?;
         if version >= 7 {
-            for _ in 0..r.count(2)? {
-                self.forgotten_topic(r, version)?;
-            }
+            read_topics(r, has_ids, &mut self.forgotten_topics, &mut self.forgotten_partitions, 4, |r| r.i32())?;
         }
         if version >= 11 {
             self.fields.rack_id = Some(nullable_span(r)?.ok_or(WireError::Null)?);
         }
-        let fields = &mut self.fields;
-        r.tagged(|tag, r| fields.read_tagged(tag, r, version))?;
+        r.tagged(|tag, r| self.fields.read_tagged(tag, r, version))?;
         self.trailing = r.remaining();
-        Ok(())
-    }
-
-    fn topic(&mut self, r: &mut Reader<'_>, version: i16) -> Result<(), WireError> {
-        let mut topic = TopicEntry::read(r, topic_form(version))?;
-        let first = self.partitions.len();
-        // The index, fetch offset and size limit take 16 bytes and exist in every version.
-        let count = r.count(16)?;
-        check_partitions(first + count)?;
-        for _ in 0..count {
-            self.partitions.push(read_partition(r, version)?);
-        }
-        r.skip_tagged()?;
-        topic.partitions = first..self.partitions.len();
-        check_partitions(self.topics.len() + 1)?;
-        self.topics.push(topic);
-        Ok(())
-    }
-
-    fn forgotten_topic(&mut self, r: &mut Reader<'_>, version: i16) -> Result<(), WireError> {
-        let mut topic = TopicEntry::read(r, topic_form(version))?;
-        let first = self.forgotten_partitions.len();
-        let count = r.count(4)?;
-        check_partitions(first + count)?;
-        for _ in 0..count {
-            self.forgotten_partitions.push(r.i32()?);
-        }
-        r.skip_tagged()?;
-        topic.partitions = first..self.forgotten_partitions.len();
-        check_partitions(self.forgotten_topics.len() + 1)?;
-        self.forgotten_topics.push(topic);
         Ok(())
     }
 
@@ -244,7 +209,6 @@ impl FetchView {
         self.fields.max_bytes
     }
 
-    /// Returns the isolation level, which determines the records that a consumer may read.
     pub fn isolation(&self) -> Isolation {
         self.fields.isolation
     }
@@ -324,20 +288,11 @@ impl Fields {
                 self.replica_epoch = r.i64()?;
                 r.skip_tagged()?;
             }
-            PRIVATE_TAG if version >= PRIVATE_FROM => {
-                if let Some(len) = r.nullable_count(1)? {
-                    r.take(len)?;
-                    self.private = Some(Span::last_read(r, len)?);
-                }
-            }
+            PRIVATE_TAG if version >= PRIVATE_FROM => self.private = nullable_bytes_span(r)?,
             _ => return Ok(Tagged::Unknown),
         }
         Ok(Tagged::Known)
     }
-}
-
-fn topic_form(version: i16) -> TopicForm {
-    if version >= TOPIC_ID_FROM { TopicForm::Id } else { TopicForm::Name }
 }
 
 fn read_partition(r: &mut Reader<'_>, version: i16) -> Result<FetchPartition, WireError> {

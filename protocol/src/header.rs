@@ -80,9 +80,6 @@ pub fn encode_response_header(w: &mut Writer, api_key: ApiKey, api_version: i16,
 }
 
 /// Decodes a response header, returns its correlation ID and leaves `r` at the start of the body.
-///
-/// # Errors
-/// A [`WireError`] if the header is truncated or malformed.
 pub fn decode_response_header(r: &mut Reader<'_>, api_key: ApiKey, api_version: i16) -> Result<i32, WireError> {
     let correlation_id = r.i32()?;
     r.set_form(Form::of(api_key.response_header_version(api_version), 1));

@@ -12,7 +12,6 @@ macro_rules! number {
         pub struct $name($inner);
 
         impl $name {
-            /// The smallest valid value.
             pub const ZERO: Self = Self(0);
 
             /// Wraps a value that is known to be non-negative. Use `from_wire` for untrusted input.
@@ -37,7 +36,6 @@ macro_rules! number {
                 value.map_or(-1, |v| v.0)
             }
 
-            /// Returns the underlying integer.
             #[must_use]
             pub const fn get(self) -> $inner {
                 self.0
@@ -164,7 +162,6 @@ impl Uuid {
         &self.0
     }
 
-    /// Returns `true` if this is [`Self::ZERO`].
     pub fn is_zero(&self) -> bool {
         self.0 == [0; 16]
     }

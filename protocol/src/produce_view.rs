@@ -16,7 +16,7 @@ use std::ops::RangeInclusive;
 use bytes::Bytes;
 
 use crate::codec::{Form, Reader, WireError};
-use crate::topic_ref::{Span, TopicEntry, TopicForm, TopicRef, check_partitions, clear_and_shrink, nullable_span};
+use crate::topic_ref::{Span, TopicEntry, TopicRef, clear_and_shrink, nullable_bytes_span, nullable_span, read_topics};
 
 /// The Produce versions that the view can decode.
 pub const PRODUCE_VERSIONS: RangeInclusive<i16> = 3..=13;
@@ -130,41 +130,18 @@ impl ProduceView {
         let r = &mut Reader::new(frame);
         r.take(body_at)?;
         r.set_form(Form::of(version, COMPACT_FROM));
-        let topic_form = if version >= TOPIC_ID_FROM { TopicForm::Id } else { TopicForm::Name };
         self.transactional_id = nullable_span(r)?;
         self.acks = r.i16()?;
         self.timeout_ms = r.i32()?;
-        // A topic takes at least two bytes, for the name length (or ID) and the partition count.
-        for _ in 0..r.count(2)? {
-            self.topic(r, topic_form)?;
-        }
+        // A partition takes at least five bytes, for the index and the length of the records.
+        read_topics(r, version >= TOPIC_ID_FROM, &mut self.topics, &mut self.partitions, 5, |r| {
+            let index = r.i32()?;
+            let records = nullable_bytes_span(r)?;
+            r.skip_tagged()?;
+            Ok(PartitionEntry { index, records })
+        })?;
         r.skip_tagged()?;
         self.trailing = r.remaining();
-        Ok(())
-    }
-
-    fn topic(&mut self, r: &mut Reader<'_>, form: TopicForm) -> Result<(), WireError> {
-        let mut topic = TopicEntry::read(r, form)?;
-        let first = self.partitions.len();
-        // A partition takes at least five bytes, for the index and the length of the records.
-        let count = r.count(5)?;
-        check_partitions(first + count)?;
-        for _ in 0..count {
-            let index = r.i32()?;
-            let records = match r.nullable_count(1)? {
-                None => None,
-                Some(len) => {
-                    r.take(len)?;
-                    Some(Span::last_read(r, len)?)
-                }
-            };
-            r.skip_tagged()?;
-            self.partitions.push(PartitionEntry { index, records });
-        }
-        r.skip_tagged()?;
-        topic.partitions = first..self.partitions.len();
-        check_partitions(self.topics.len() + 1)?;
-        self.topics.push(topic);
         Ok(())
     }
 

@@ -19,13 +19,6 @@ pub enum TopicRef<'a> {
     Id(TopicId),
 }
 
-/// Specifies whether a request version identifies topics by name or by ID.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum TopicForm {
-    Name,
-    Id,
-}
-
 /// A byte range in a frame. Frames are smaller than 2 GiB, so 32-bit positions suffice.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Span {
@@ -35,15 +28,14 @@ pub(crate) struct Span {
 
 impl Span {
     /// Returns the span of the last `len` bytes that `r` consumed.
-    pub(crate) fn last_read(r: &Reader<'_>, len: usize) -> Result<Self, WireError> {
+    fn last_read(r: &Reader<'_>, len: usize) -> Result<Self, WireError> {
         let end = u32::try_from(r.position()).map_err(|_| WireError::TooLarge(r.position()))?;
         let len = u32::try_from(len).map_err(|_| WireError::TooLarge(len))?;
         Ok(Self { start: end - len, end })
     }
 
     pub(crate) fn range(self) -> Range<usize> {
-        let widen = |value: u32| value.into_usize();
-        widen(self.start)..widen(self.end)
+        self.start.into_usize()..self.end.into_usize()
     }
 
     pub(crate) fn slice(self, frame: &Bytes) -> Bytes {
@@ -58,10 +50,15 @@ impl Span {
 
 /// Reads a nullable string and returns its position in the frame.
 pub(crate) fn nullable_span(r: &mut Reader<'_>) -> Result<Option<Span>, WireError> {
-    match r.nullable_str()? {
-        None => Ok(None),
-        Some(text) => Span::last_read(r, text.len()).map(Some),
-    }
+    let Some(text) = r.nullable_str()? else { return Ok(None) };
+    Span::last_read(r, text.len()).map(Some)
+}
+
+/// Reads a nullable byte string and returns its position in the frame.
+pub(crate) fn nullable_bytes_span(r: &mut Reader<'_>) -> Result<Option<Span>, WireError> {
+    let Some(len) = r.nullable_count(1)? else { return Ok(None) };
+    r.take(len)?;
+    Span::last_read(r, len).map(Some)
 }
 
 /// A topic in a request view, with the range that it occupies in the view's flat list of partitions.
@@ -78,16 +75,34 @@ enum TopicName {
     Id(TopicId),
 }
 
-impl TopicEntry {
-    /// Reads the topic name or ID. The caller sets `partitions` after reading them.
-    pub(crate) fn read(r: &mut Reader<'_>, form: TopicForm) -> Result<Self, WireError> {
-        let name = match form {
-            TopicForm::Name => TopicName::Span(nullable_span(r)?.ok_or(WireError::Null)?),
-            TopicForm::Id => TopicName::Id(r.uuid()?),
-        };
-        Ok(Self { name, partitions: 0..0 })
+/// Reads an array of topics, each with a name or an ID and an array of partitions, into the flat lists of a view.
+/// `partition_size_min` is the least number of bytes that `read_partition` consumes.
+pub(crate) fn read_topics<P>(
+    r: &mut Reader<'_>,
+    has_ids: bool,
+    topics: &mut Vec<TopicEntry>,
+    partitions: &mut Vec<P>,
+    partition_size_min: usize,
+    read_partition: impl Fn(&mut Reader<'_>) -> Result<P, WireError>,
+) -> Result<(), WireError> {
+    // A topic takes at least two bytes, for the name length (or ID) and the partition count.
+    for _ in 0..r.count(2)? {
+        let name =
+            if has_ids { TopicName::Id(r.uuid()?) } else { TopicName::Span(nullable_span(r)?.ok_or(WireError::Null)?) };
+        let first = partitions.len();
+        let count = r.count(partition_size_min)?;
+        check_partitions(first + count)?;
+        for _ in 0..count {
+            partitions.push(read_partition(r)?);
+        }
+        r.skip_tagged()?;
+        check_partitions(topics.len() + 1)?;
+        topics.push(TopicEntry { name, partitions: first..partitions.len() });
     }
+    Ok(())
+}
 
+impl TopicEntry {
     pub(crate) fn topic<'a>(&self, frame: &'a Bytes) -> TopicRef<'a> {
         match self.name {
             TopicName::Span(span) => TopicRef::Name(span.text(frame)),
@@ -111,7 +126,6 @@ pub(crate) fn clear_and_shrink<T>(list: &mut Vec<T>) {
     list.shrink_to(RETAINED_CAPACITY);
 }
 
-/// Fails if `count` exceeds [`PARTITIONS_MAX`].
-pub(crate) fn check_partitions(count: usize) -> Result<(), WireError> {
+fn check_partitions(count: usize) -> Result<(), WireError> {
     if count > PARTITIONS_MAX { Err(WireError::TooLarge(count)) } else { Ok(()) }
 }

@@ -55,9 +55,7 @@ pub enum TransactionVersion {
 /// transaction if the leader epoch has changed or the producer has a marker at or after `log_end_offset`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct VerificationGuard {
-    /// The partition's leader epoch.
     pub leader_epoch: LeaderEpoch,
-    /// The partition's log end offset.
     pub log_end_offset: Offset,
 }
 
@@ -72,7 +70,6 @@ pub struct VerificationGuard {
 pub struct TxnMarker {
     /// The producer. With [`TransactionVersion::V2`], its epoch is one above that of the transaction's records.
     pub producer: TxnProducer,
-    /// Whether the transaction is committed or aborted.
     pub result: TxnResult,
     /// The leader epoch of the coordinator's partition, which fences earlier coordinators. It can be -1 if an operator
     /// aborts the transaction.

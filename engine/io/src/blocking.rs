@@ -2,9 +2,9 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
-use crate::driver::{Op, Outcome};
+use crate::driver::Op;
 use crate::oneshot::oneshot;
-use crate::operation::submit;
+use crate::operation::{expect_done, submit};
 
 /// Runs `call` on the blocking thread pool and returns its result. The simulator runs it inline.
 ///
@@ -16,10 +16,8 @@ pub async fn blocking<R: Send + 'static>(call: impl FnOnce() -> R + Send + 'stat
         // The send fails if the caller has dropped the future.
         let _unwanted = sender.send(catch_unwind(AssertUnwindSafe(call)));
     };
-    match submit(Op::Blocking(Box::new(job))).await {
-        Outcome::Done(Ok(())) => {}
-        Outcome::Done(Err(error)) => panic!("failed to run blocking call: {error}"),
-        _ => unreachable!("blocking call must complete with Outcome::Done"),
+    if let Err(error) = expect_done(submit(Op::Blocking(Box::new(job))).await) {
+        panic!("failed to run blocking call: {error}");
     }
     match receiver.await.expect("blocking call sends its result before its operation completes") {
         Ok(result) => result,

@@ -259,9 +259,6 @@ pub trait Driver {
     fn turn(&mut self, wait: Wait, completions: &mut Vec<Completion>);
     /// Binds a listener with `SO_REUSEPORT` and returns its handle number and bound address, including the assigned
     /// port if port 0 was requested.
-    ///
-    /// # Errors
-    /// Fails if the socket cannot be created or bound.
     fn listen(&mut self, address: SocketAddr) -> io::Result<(u64, SocketAddr)>;
     /// Returns monotonic time. In production, all shards of a process share one clock.
     fn now(&self) -> Instant;

@@ -112,9 +112,7 @@ impl Remote {
 
     /// Schedules a task on this shard. It may be called from any thread.
     pub(crate) fn schedule(self: &Arc<Self>, class: TaskPriority, runnable: Runnable) {
-        // The thread-local is no longer accessible while a thread is exiting.
-        let current = CURRENT.try_with(|current| current.borrow().clone()).ok().flatten();
-        match current {
+        match try_current() {
             Some(core) if Arc::ptr_eq(&core.remote, self) => core.ready.borrow_mut().push(class, runnable),
             other => {
                 self.lock().push_back((class, runnable));
@@ -140,6 +138,7 @@ pub(crate) fn current() -> Rc<Core> {
 }
 
 pub(crate) fn try_current() -> Option<Rc<Core>> {
+    // The thread-local is no longer accessible while a thread is exiting.
     CURRENT.try_with(|current| current.borrow().clone()).ok().flatten()
 }
 
@@ -311,25 +310,22 @@ impl Core {
     fn complete(&self, completion: Completion) {
         let Completion { id, outcome } = completion;
         self.disk_progress.borrow_mut().on_complete(id);
-        let waker = {
-            let mut operations = self.operations.borrow_mut();
-            let state = operations.get_mut(id).expect("completion must belong to an in-flight operation");
-            match std::mem::replace(state, OpState::Abandoned) {
-                OpState::Waiting(waker) => {
-                    *state = OpState::Done(outcome);
-                    waker
-                }
-                OpState::Done(_) => unreachable!("operation completed twice"),
-                OpState::Abandoned => {
-                    operations.remove(id);
-                    drop(operations);
-                    self.dispose(outcome);
-                    None
+        let mut operations = self.operations.borrow_mut();
+        let state = operations.get_mut(id).expect("completion must belong to an in-flight operation");
+        match std::mem::replace(state, OpState::Abandoned) {
+            OpState::Waiting(waker) => {
+                *state = OpState::Done(outcome);
+                drop(operations);
+                if let Some(waker) = waker {
+                    waker.wake();
                 }
             }
-        };
-        if let Some(waker) = waker {
-            waker.wake();
+            OpState::Done(_) => unreachable!("operation completed twice"),
+            OpState::Abandoned => {
+                operations.remove(id);
+                drop(operations);
+                self.dispose(outcome);
+            }
         }
     }
 

@@ -19,7 +19,7 @@ use crate::driver::{Handle, InFlightGuard, Op, Outcome};
 use crate::executor::current;
 use crate::limits::READ_BYTES_MAX;
 use crate::memory::{BLOCK, BlockLease, ReadBuffer, covering_len, offset_in_block};
-use crate::operation::submit;
+use crate::operation::{expect_done, submit};
 use crate::shortages::{WaitFor, retry_while_exhausted};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -44,13 +44,6 @@ pub struct File {
 
 const BLOCK_U64: u64 = 4096;
 const _: () = assert!(BLOCK == 4096);
-
-fn expect_done(outcome: Outcome) -> io::Result<()> {
-    match outcome {
-        Outcome::Done(result) => result,
-        _ => unreachable!("operation must complete with Outcome::Done"),
-    }
-}
 
 impl File {
     /// Opens the file at `path`, waiting out a shortage of file descriptors or memory.
@@ -162,9 +155,6 @@ impl File {
 
     /// Closes the file now if this is the last clone and no operation is in flight. Otherwise the file is closed when
     /// the last reference is dropped.
-    ///
-    /// # Errors
-    /// Returns the OS error of an immediate close.
     pub async fn close(self) -> io::Result<()> {
         match self.handle.into_number() {
             Some(number) => expect_done(submit(Op::Close { number }).await),

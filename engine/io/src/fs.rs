@@ -64,7 +64,6 @@ async fn call_expecting_done(request: FsCall) -> io::Result<()> {
     }
 }
 
-/// Reads a whole file into memory.
 pub async fn read_file(path: &Path) -> io::Result<Vec<u8>> {
     match call(FsCall::ReadFile(path.to_owned())).await? {
         FsResponse::Content(content) => Ok(content),
@@ -93,7 +92,6 @@ pub async fn rename(from: &Path, to: &Path) -> io::Result<()> {
     call_expecting_done(FsCall::Rename { from: from.to_owned(), to: to.to_owned() }).await
 }
 
-/// Removes a file.
 pub async fn remove_file(path: &Path) -> io::Result<()> {
     call_expecting_done(FsCall::RemoveFile(path.to_owned())).await
 }
@@ -106,7 +104,6 @@ pub async fn remove_dir_all(path: &Path) -> io::Result<()> {
     call_expecting_done(FsCall::RemoveDirAll(path.to_owned())).await
 }
 
-/// Creates a directory and any missing parents.
 pub async fn create_dir_all(path: &Path) -> io::Result<()> {
     call_expecting_done(FsCall::CreateDirAll(path.to_owned())).await
 }
@@ -130,14 +127,10 @@ pub async fn sync_dir(path: &Path) -> io::Result<()> {
 /// Makes all files and directory entries below `path` durable, by syncing the whole file system that holds it.
 ///
 /// This is much faster than syncing thousands of files, but also waits for the dirty pages of other programs.
-///
-/// # Errors
-/// Returns the OS error if the directory cannot be opened or a write to the file system has failed.
 pub async fn sync_file_system(path: &Path) -> io::Result<()> {
     call_expecting_done(FsCall::SyncFileSystem(path.to_owned())).await
 }
 
-/// Returns whether `path` exists.
 pub async fn exists(path: &Path) -> io::Result<bool> {
     match call(FsCall::Exists(path.to_owned())).await? {
         FsResponse::Exists(exists) => Ok(exists),

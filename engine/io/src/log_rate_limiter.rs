@@ -29,7 +29,6 @@ struct Window {
 }
 
 impl<K: Ord> LogRateLimiter<K> {
-    /// Creates a limiter that allows one message per `interval` for each key.
     pub fn new(interval: Duration) -> Self {
         Self { interval, windows: RefCell::default() }
     }

@@ -274,20 +274,14 @@ impl<T: Send> Sender<T> {
         Sender(Arc::new(Mapped { inner: self.clone(), wrap }))
     }
 
-    /// Sends a value without waiting.
-    ///
-    /// # Errors
-    /// Returns the value if the mailbox is full or the receiver was dropped.
+    /// Sends a value without waiting, or returns it if the mailbox is full or the receiver was dropped.
     pub fn try_send(&self, value: T) -> Result<(), TrySendError<T>> {
         self.try_put(value, WakeReceiver::Yes)
     }
 
-    /// Enqueues a value without waking the receiver, which sees it after the next wakeup or on its next poll.
+    /// Like [`Self::try_send`], but does not wake the receiver, which sees the value at its next wakeup or poll.
     ///
     /// Use this when the receiver is known to poll soon. Waking another thread costs more than handling most messages.
-    ///
-    /// # Errors
-    /// Returns the value if the mailbox is full or the receiver was dropped.
     pub fn try_send_without_wake(&self, value: T) -> Result<(), TrySendError<T>> {
         self.try_put(value, WakeReceiver::No)
     }

@@ -13,7 +13,7 @@ use bytes::{Bytes, BytesMut};
 use crate::driver::{Handle, InFlightGuard, Op, Outcome};
 use crate::executor::current;
 use crate::limits::ACCEPT_BACKOFF;
-use crate::operation::{Operation, submit};
+use crate::operation::{Operation, expect_done, submit};
 use crate::sync::select::{Either, either};
 use crate::time::sleep;
 
@@ -29,10 +29,6 @@ pub struct Listener {
 }
 
 impl Listener {
-    /// Binds a listener to `address`.
-    ///
-    /// # Errors
-    /// Returns the OS error, for example `AddrInUse`.
     pub fn bind(address: SocketAddr) -> io::Result<Listener> {
         let core = current();
         let (number, address) = core.driver(|driver| driver.listen(address))?;
@@ -143,9 +139,6 @@ impl Stream {
 
     /// Like [`Stream::recv`], but stops waiting when `stop` completes. It then returns the buffer with an `Interrupted`
     /// error, or with the bytes that arrived in the meantime. No data is lost, so the stream remains usable.
-    ///
-    /// # Panics
-    /// Panics if `buffer` has no spare capacity.
     pub async fn recv_until(&self, buffer: BytesMut, stop: impl Future<Output = ()>) -> (io::Result<usize>, BytesMut) {
         let mut receive = self.submit_recv(buffer);
         match either(&mut receive, stop).await {
@@ -162,10 +155,6 @@ impl Stream {
         submit(Op::Recv { stream: self.handle.clone(), buffer })
     }
 
-    /// Sends all of `bytes`.
-    ///
-    /// # Errors
-    /// See [`Stream::send_all`].
     pub async fn send(&self, bytes: Bytes) -> io::Result<()> {
         self.send_all(vec![bytes]).await
     }
@@ -187,21 +176,12 @@ impl Stream {
         }
         self.sends.borrow_mut().push(0..1);
         let in_flight = InFlightGuard { ranges: Rc::clone(&self.sends), range: 0..1 };
-        match submit(Op::Send { stream: self.handle.clone(), parts, in_flight }).await {
-            Outcome::Done(result) => result,
-            _ => unreachable!("send must complete with Outcome::Done"),
-        }
+        expect_done(submit(Op::Send { stream: self.handle.clone(), parts, in_flight }).await)
     }
 
     /// Shuts down the write half, so that the peer reads EOF. The read half stays open.
-    ///
-    /// # Errors
-    /// Returns the OS error, for example if the connection was reset.
     pub async fn shutdown(&self) -> io::Result<()> {
-        match submit(Op::Shutdown { stream: self.handle.clone() }).await {
-            Outcome::Done(result) => result,
-            _ => unreachable!("shutdown must complete with Outcome::Done"),
-        }
+        expect_done(submit(Op::Shutdown { stream: self.handle.clone() }).await)
     }
 
     pub fn peer(&self) -> SocketAddr {

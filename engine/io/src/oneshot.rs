@@ -46,10 +46,7 @@ fn lock<T>(state: &Mutex<State<T>>) -> MutexGuard<'_, State<T>> {
 }
 
 impl<T: Send> OneshotSender<T> {
-    /// Sends the value to the receiver.
-    ///
-    /// # Errors
-    /// Returns the value if the receiver was dropped.
+    /// Sends the value, or returns it if the receiver was dropped.
     pub fn send(self, value: T) -> Result<(), T> {
         let mut state = lock(&self.0);
         if state.receiver_dropped {

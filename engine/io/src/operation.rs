@@ -4,6 +4,7 @@
 //! If an operation opens a handle and its outcome is never claimed, the handle is closed.
 
 use std::future::Future;
+use std::io;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
@@ -32,6 +33,13 @@ pub(crate) fn submit(op: Op) -> Operation {
     Operation { core, id: Some(id) }
 }
 
+pub(crate) fn expect_done(outcome: Outcome) -> io::Result<()> {
+    match outcome {
+        Outcome::Done(result) => result,
+        _ => unreachable!("operation must complete with Outcome::Done"),
+    }
+}
+
 impl Operation {
     /// Asks the driver to cancel the operation. The future still completes, with the operation's buffers.
     pub(crate) fn request_cancel(&self) {
@@ -44,25 +52,21 @@ impl Future for Operation {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Outcome> {
         let id = self.id.expect("operation polled after completion");
-        let outcome = {
-            let mut operations = self.core.operations.borrow_mut();
-            match operations.get_mut(id).expect("slot is occupied until the future takes the outcome") {
-                OpState::Waiting(waker) => {
-                    match waker {
-                        Some(registered) => registered.clone_from(cx.waker()),
-                        None => *waker = Some(cx.waker().clone()),
-                    }
-                    return Poll::Pending;
-                }
-                OpState::Done(_) => operations.remove(id),
-                OpState::Abandoned => unreachable!("an operation is abandoned only when its future is dropped"),
+        let mut operations = self.core.operations.borrow_mut();
+        let state = operations.get_mut(id).expect("slot is occupied until the future takes the outcome");
+        if let OpState::Waiting(waker) = state {
+            match waker {
+                Some(registered) => registered.clone_from(cx.waker()),
+                None => *waker = Some(cx.waker().clone()),
             }
-        };
-        self.id = None;
-        match outcome {
-            Some(OpState::Done(outcome)) => Poll::Ready(outcome),
-            _ => unreachable!("slot was just observed to be done"),
+            return Poll::Pending;
         }
+        let Some(OpState::Done(outcome)) = operations.remove(id) else {
+            unreachable!("an operation is abandoned only when its future is dropped")
+        };
+        drop(operations);
+        self.id = None;
+        Poll::Ready(outcome)
     }
 }
 

@@ -96,13 +96,11 @@ fn is_direct_io_unsupported(error: &io::Error) -> bool {
 /// any shard.
 ///
 /// A directory on a failed drive is accepted if another one is usable, because the broker can run without it.
-///
-/// # Errors
-/// Returns the first check that failed.
 pub fn preflight(log_dirs: &[PathBuf]) -> Result<(), PreflightError> {
-    match open_files_limit() {
-        Some(limit) if limit < OPEN_FILES_MIN => return Err(PreflightError::OpenFileLimitTooLow { limit }),
-        _ => {}
+    if let Some(limit) = open_files_limit()
+        && limit < OPEN_FILES_MIN
+    {
+        return Err(PreflightError::OpenFileLimitTooLow { limit });
     }
     let mut unusable = Vec::new();
     for dir in log_dirs {
@@ -113,7 +111,10 @@ pub fn preflight(log_dirs: &[PathBuf]) -> Result<(), PreflightError> {
             checked => checked?,
         }
     }
-    if unusable.len() < log_dirs.len() { Ok(()) } else { unusable.into_iter().next().map_or(Ok(()), Err) }
+    if !unusable.is_empty() && unusable.len() == log_dirs.len() {
+        return Err(unusable.remove(0));
+    }
+    Ok(())
 }
 
 /// Returns the process's limit on open file descriptors, or `None` if it is unlimited or unknown.

@@ -66,17 +66,14 @@ impl Drop for Registration {
 }
 
 /// Spawns a task on the current shard. The task is not polled until the caller yields.
-pub fn spawn<F>(priority: TaskPriority, future: F) -> Task<F::Output>
-where
-    F: Future + 'static,
-{
+pub fn spawn<F: Future + 'static>(priority: TaskPriority, future: F) -> Task<F::Output> {
     start(priority, Box::pin(future))
 }
 
 fn start<T: 'static>(priority: TaskPriority, future: Pin<Box<dyn Future<Output = T>>>) -> Task<T> {
     let core = current();
-    let registration = Registration { number: core.next_task(), core: Rc::clone(&core) };
-    let number = registration.number;
+    let number = core.next_task();
+    let registration = Registration { number, core: Rc::clone(&core) };
     let registered = async move {
         let _registration = registration;
         future.await

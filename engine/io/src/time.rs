@@ -1,8 +1,7 @@
 //! Clocks, timers and randomness, all provided by the current shard's driver.
 
 use std::future::Future;
-use std::pin::Pin;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -10,7 +9,6 @@ use crate::driver::ThreadUsage;
 use crate::executor::{current, try_current};
 use crate::instant::Instant;
 
-/// Returns the current monotonic time.
 pub fn now() -> Instant {
     current().now()
 }
@@ -32,9 +30,7 @@ pub fn wall_clock_ms() -> i64 {
 }
 
 pub fn random_u64() -> u64 {
-    let mut bytes = [0; 8];
-    fill_random(&mut bytes);
-    u64::from_le_bytes(bytes)
+    u64::from_le_bytes(random_bytes())
 }
 
 /// Returns a random duration between half of `backoff` and `backoff`, so that callers that failed together do not retry

@@ -5,8 +5,7 @@
 use bytes::{BufMut, Bytes};
 
 use super::compression::{Compression, compress};
-use super::crc;
-use super::header::{Attributes, BatchHeader, BatchProducer, CRC_START, HEADER_LEN, NO_TIMESTAMP_MS, at};
+use super::header::{Attributes, BatchHeader, BatchProducer, HEADER_LEN, NO_TIMESTAMP_MS};
 use super::placed::CheckedBatch;
 use super::record::{Header, put_varint, put_varint_bytes, put_varlong};
 use crate::ids::{Offset, OffsetDelta};
@@ -39,7 +38,6 @@ pub struct BatchBuilder {
 }
 
 impl BatchBuilder {
-    /// Creates an empty builder that compresses the records with `compression`.
     pub fn new(compression: Compression) -> Self {
         Self {
             attributes: Attributes::default().with_compression(compression),
@@ -91,7 +89,6 @@ impl BatchBuilder {
         self
     }
 
-    /// Returns the number of records added so far.
     pub fn record_count(&self) -> u32 {
         self.record_count
     }
@@ -109,7 +106,7 @@ impl BatchBuilder {
         assert!(self.record_count > 0, "cannot build an empty batch");
         let compression = self.attributes.compression().expect("the builder only sets known codecs");
         let body = compress(compression, &self.records);
-        let mut header = BatchHeader {
+        let header = BatchHeader {
             base_offset: Offset::ZERO,
             len: HEADER_LEN + body.len(),
             leader_epoch: None,
@@ -121,11 +118,8 @@ impl BatchBuilder {
             producer: self.producer,
             record_count: self.record_count,
         };
-        let mut bytes = Vec::with_capacity(header.len);
-        bytes.extend_from_slice(&header.encode());
-        bytes.extend_from_slice(&body);
-        header.crc = crc::crc32c(&bytes[CRC_START..]);
-        bytes[at::CRC..CRC_START].copy_from_slice(&header.crc.to_be_bytes());
+        let mut bytes = [&[0; HEADER_LEN][..], &body].concat();
+        let header = header.seal(&mut bytes);
         CheckedBatch::new(Bytes::from(bytes), header, self.max_timestamp_ms)
     }
 }

@@ -37,12 +37,7 @@ pub enum NullKeys {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TimestampRule {
     /// For `message.timestamp.type=CreateTime`: each timestamp must be -1 or lie within the inclusive bounds.
-    Within {
-        /// The earliest accepted timestamp in milliseconds.
-        earliest_ms: i64,
-        /// The latest accepted timestamp in milliseconds.
-        latest_ms: i64,
-    },
+    Within { earliest_ms: i64, latest_ms: i64 },
     /// For `message.timestamp.type=LogAppendTime`: any timestamp is accepted, because the broker overrides it.
     Replaced,
 }
@@ -73,9 +68,7 @@ pub struct CheckLimits {
     pub batch_bytes_max: usize,
     /// The maximum size of the records of a compressed batch after decompression.
     pub decompressed_bytes_max: usize,
-    /// The range of accepted record timestamps.
     pub timestamps: TimestampRule,
-    /// Whether records with a null key are accepted.
     pub null_keys: NullKeys,
 }
 
@@ -150,9 +143,6 @@ pub enum ValidatedBatch {
 
 impl FramedBatch {
     /// Validates the batch for a topic that keeps the producer's codec, and converts it if necessary.
-    ///
-    /// # Errors
-    /// The errors of [`Self::validate`] and [`Conversion::run`].
     pub fn check(self, limits: &CheckLimits) -> Result<CheckedBatch, BatchError> {
         match self.validate(limits, None)? {
             ValidatedBatch::Unchanged(batch) => Ok(batch),
@@ -188,14 +178,33 @@ impl FramedBatch {
                 format!("batch size of {} bytes exceeds the maximum of {} bytes", bytes.len(), limits.batch_bytes_max);
             return Err(BatchError::new(ErrorCode::MessageTooLarge, message));
         }
-        check_crc(header, bytes)?;
+        let stored = read_u32(header, at::CRC);
+        let computed = crc::crc32c(&bytes[CRC_START..]);
+        if stored != computed {
+            let message = format!("batch is corrupt: stored CRC {stored:08x}, computed CRC {computed:08x}");
+            return Err(BatchError::corrupt(message));
+        }
+
         let attributes = Attributes::from_bits(read_i16(header, at::ATTRIBUTES));
-        let compression = known_compression(attributes)?;
-        check_count(header)?;
+        let Some(compression) = attributes.compression() else {
+            let message = format!("unknown compression codec {}", attributes.compression_bits());
+            return Err(BatchError::new(ErrorCode::UnsupportedCompressionType, message));
+        };
+        let count = read_i32(header, at::RECORD_COUNT);
+        let offsets = i64::from(read_i32(header, at::LAST_OFFSET_DELTA)) + 1;
+        if count <= 0 || i64::from(count) != offsets {
+            let message = format!("invalid record count {count} for a batch that spans {offsets} offsets");
+            return Err(BatchError::invalid(message));
+        }
         if attributes.is_control() {
             return Err(BatchError::invalid("clients may not write control batches"));
         }
-        check_producer(header)?;
+        let id = read_i64(header, at::PRODUCER_ID);
+        let sequence = read_i32(header, at::BASE_SEQUENCE);
+        if id >= 0 && sequence < 0 {
+            return Err(BatchError::invalid(format!("batch from producer {id} has invalid base sequence {sequence}")));
+        }
+
         let header = BatchHeader::parse(bytes).map_err(|error| BatchError::invalid(error.to_string()))?;
         let body = &bytes[HEADER_LEN..];
         let records = if compression == Compression::None {
@@ -227,45 +236,4 @@ fn complete_batch_len(bytes: &[u8]) -> Result<Option<usize>, BatchError> {
     }
     let end = usize::try_from(length).expect("length is at least LENGTH_MIN") + LENGTH_END;
     Ok((end <= bytes.len()).then_some(end))
-}
-
-fn known_compression(attributes: Attributes) -> Result<Compression, BatchError> {
-    attributes.compression().ok_or_else(|| {
-        BatchError::new(
-            ErrorCode::UnsupportedCompressionType,
-            format!("unknown compression codec {}", attributes.compression_bits()),
-        )
-    })
-}
-
-fn check_crc(header: &[u8; HEADER_LEN], bytes: &Bytes) -> Result<(), BatchError> {
-    let stored = read_u32(header, at::CRC);
-    let computed = crc::crc32c(&bytes[CRC_START..]);
-    if stored != computed {
-        return Err(BatchError::corrupt(format!(
-            "batch is corrupt: stored CRC {stored:08x}, computed CRC {computed:08x}"
-        )));
-    }
-    Ok(())
-}
-
-fn check_count(header: &[u8; HEADER_LEN]) -> Result<(), BatchError> {
-    let last_delta = read_i32(header, at::LAST_OFFSET_DELTA);
-    let count = read_i32(header, at::RECORD_COUNT);
-    let offsets = i64::from(last_delta) + 1;
-    if offsets <= 0 || count <= 0 || i64::from(count) != offsets {
-        return Err(BatchError::invalid(format!(
-            "invalid record count {count} for a batch that spans {offsets} offsets"
-        )));
-    }
-    Ok(())
-}
-
-fn check_producer(header: &[u8; HEADER_LEN]) -> Result<(), BatchError> {
-    let id = read_i64(header, at::PRODUCER_ID);
-    let sequence = read_i32(header, at::BASE_SEQUENCE);
-    if id >= 0 && sequence < 0 {
-        return Err(BatchError::invalid(format!("batch from producer {id} has invalid base sequence {sequence}")));
-    }
-    Ok(())
 }

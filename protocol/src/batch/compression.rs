@@ -44,7 +44,6 @@ pub enum Compression {
 }
 
 impl Compression {
-    /// All codecs, including `None`.
     pub const ALL: [Self; 5] = [Self::None, Self::Gzip, Self::Snappy, Self::Lz4, Self::Zstd];
 
     /// Converts the three codec bits of the batch attributes, or returns `None` for an unknown codec.
@@ -131,25 +130,12 @@ impl CompressionLevel {
 pub enum DecompressError {
     /// The actual or declared size of the output exceeds the limit.
     #[error("decompressed size exceeds the limit of {output_len_max} bytes")]
-    TooLarge {
-        /// The limit in bytes.
-        output_len_max: usize,
-    },
-    /// The input is not a valid stream for the codec.
+    TooLarge { output_len_max: usize },
     #[error("corrupt {codec} stream: {reason}")]
-    Corrupt {
-        /// The name of the codec.
-        codec: &'static str,
-        /// The error message from the decoder.
-        reason: String,
-    },
+    Corrupt { codec: &'static str, reason: String },
 }
 
 /// Decompresses `input` into a new buffer of at most `output_len_max` bytes.
-///
-/// # Errors
-/// [`DecompressError::TooLarge`] if the output exceeds the limit, or [`DecompressError::Corrupt`] if `input` is
-/// invalid.
 pub fn decompress(codec: Compression, input: &[u8], output_len_max: usize) -> Result<Vec<u8>, DecompressError> {
     let mut stream = Decompressor::new(codec, input, output_len_max)?;
     let mut output = Vec::with_capacity(input.len().saturating_mul(4).min(output_len_max));

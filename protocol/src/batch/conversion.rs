@@ -11,10 +11,9 @@ use std::io::{self, BufWriter, Write};
 use bytes::Bytes;
 
 use super::compression::{CompressionLevel, Decompressor};
-use super::crc;
 use super::cursor::{read_varint, read_varlong};
 use super::error::BatchError;
-use super::header::{Attributes, BatchHeader, CRC_START, HEADER_LEN, at};
+use super::header::{Attributes, BatchHeader, HEADER_LEN};
 use super::placed::CheckedBatch;
 use super::record::{put_varint, put_varlong};
 use super::validate::ValidRecords;
@@ -57,10 +56,7 @@ impl Conversion {
         if self.header.attributes.is_transactional() {
             attributes = attributes.with_transactional();
         }
-        let mut header = BatchHeader { len: bytes.len(), attributes, ..self.header };
-        bytes[..HEADER_LEN].copy_from_slice(&header.encode());
-        header.crc = crc::crc32c(&bytes[CRC_START..]);
-        bytes[at::CRC..CRC_START].copy_from_slice(&header.crc.to_be_bytes());
+        let header = BatchHeader { attributes, ..self.header }.seal(&mut bytes);
         Ok(CheckedBatch::new(Bytes::from(bytes), header, self.records.max_timestamp_ms))
     }
 

@@ -16,7 +16,6 @@ const ONE: u32 = 1 << 31;
 /// `POWERS[n]` is x^(2^n) modulo the polynomial.
 const POWERS: [u32; 64] = powers();
 
-/// Returns the CRC-32C of `bytes`.
 pub fn crc32c(bytes: &[u8]) -> u32 {
     crc_fast::crc32_iscsi(bytes)
 }

@@ -11,7 +11,6 @@ use thiserror::Error;
 pub struct MalformedRecord {
     /// The byte position, relative to the record if the error is inside one and to the first record otherwise.
     pub position: usize,
-    /// A description of the error.
     pub reason: &'static str,
 }
 

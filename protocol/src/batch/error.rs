@@ -22,7 +22,6 @@ pub struct BatchError {
     /// The error code: `CORRUPT_MESSAGE` (the client may retry), `MESSAGE_TOO_LARGE` (the client may split the batch),
     /// or one of the non-retriable codes `INVALID_TIMESTAMP`, `UNSUPPORTED_COMPRESSION_TYPE` and `INVALID_RECORD`.
     pub code: ErrorCode,
-    /// A description of the fault.
     pub message: Cow<'static, str>,
     /// Up to [`RECORD_ERRORS_MAX`] records that violate a rule of the topic, in batch order. Empty if the batch was
     /// rejected for another reason.

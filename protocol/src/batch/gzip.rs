@@ -29,22 +29,17 @@ impl<'a> GzipMembers<'a> {
             if len > 0 {
                 return Ok(len);
             }
-            self.next_member()?;
+            let rest = self.member.take().map_or(&[][..], |ended| ended.into_inner());
+            if rest.is_empty() {
+                break;
+            }
+            if self.members_started == MEMBERS_MAX {
+                return Err(io::Error::new(io::ErrorKind::InvalidData, format!("more than {MEMBERS_MAX} members")));
+            }
+            self.members_started += 1;
+            self.member = Some(Box::new(GzDecoder::new(rest)));
         }
         Ok(0)
-    }
-
-    fn next_member(&mut self) -> io::Result<()> {
-        let rest = self.member.take().map_or(&[][..], |ended| ended.into_inner());
-        if rest.is_empty() {
-            return Ok(());
-        }
-        if self.members_started == MEMBERS_MAX {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, format!("more than {MEMBERS_MAX} members")));
-        }
-        self.members_started += 1;
-        self.member = Some(Box::new(GzDecoder::new(rest)));
-        Ok(())
     }
 }
 

@@ -24,6 +24,7 @@
 use thiserror::Error;
 
 use super::compression::Compression;
+use super::crc::crc32c;
 use crate::ids::{LeaderEpoch, Offset, OffsetDelta, ProducerEpoch, ProducerId};
 
 /// The size of the batch header in bytes.
@@ -63,12 +64,8 @@ const DELETE_HORIZON: i16 = 1 << 6;
 /// An error from parsing a batch header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum HeaderError {
-    /// The input is shorter than the 61-byte header.
     #[error("batch header needs 61 bytes, but only {have} are available")]
-    Short {
-        /// The number of bytes available.
-        have: usize,
-    },
+    Short { have: usize },
     /// The batch length is too small to cover the rest of the header.
     #[error("batch length {0} is below the minimum of 49")]
     Length(i32),
@@ -77,31 +74,14 @@ pub enum HeaderError {
     Magic(i8),
     /// The base offset or last offset delta is negative, or their sum overflows.
     #[error("invalid offset range: base offset {base}, last offset delta {delta}")]
-    Offsets {
-        /// The value of the `base_offset` field.
-        base: i64,
-        /// The value of the `last_offset_delta` field.
-        delta: i32,
-    },
+    Offsets { base: i64, delta: i32 },
     /// The record count is negative or exceeds the number of offsets.
     #[error("invalid record count {count} for a batch that spans {offsets} offsets")]
-    Count {
-        /// The value of the `record_count` field.
-        count: i32,
-        /// The number of offsets that the batch spans.
-        offsets: i64,
-    },
-    /// The attributes specify an unknown compression codec.
+    Count { count: i32, offsets: i64 },
     #[error("unknown compression codec {0}")]
     Compression(u8),
-    /// The batch has a producer ID but a negative producer epoch.
     #[error("producer {id} has invalid epoch {epoch}")]
-    Producer {
-        /// The value of the `producer_id` field.
-        id: i64,
-        /// The value of the `producer_epoch` field.
-        epoch: i16,
-    },
+    Producer { id: i64, epoch: i16 },
 }
 
 /// Specifies whether the producer or the broker assigned the record timestamps.
@@ -138,12 +118,10 @@ impl Attributes {
         u8::try_from(self.0 & COMPRESSION_BITS).expect("three bits fit in a u8")
     }
 
-    /// Returns whether the producer or the broker assigned the timestamps.
     pub fn timestamp_type(self) -> TimestampType {
         if self.0 & LOG_APPEND_TIME == 0 { TimestampType::CreateTime } else { TimestampType::LogAppendTime }
     }
 
-    /// Returns `true` if the batch is part of a transaction.
     pub fn is_transactional(self) -> bool {
         self.0 & TRANSACTIONAL != 0
     }
@@ -153,13 +131,11 @@ impl Attributes {
         self.0 & CONTROL != 0
     }
 
-    /// Returns a copy with the codec set to `compression`.
     #[must_use]
     pub fn with_compression(self, compression: Compression) -> Self {
         Self(self.0 & !COMPRESSION_BITS | i16::from(compression.bits()))
     }
 
-    /// Returns a copy with the timestamp type set to `timestamp_type`.
     #[must_use]
     pub fn with_timestamp_type(self, timestamp_type: TimestampType) -> Self {
         match timestamp_type {
@@ -168,13 +144,11 @@ impl Attributes {
         }
     }
 
-    /// Returns a copy with the transactional flag set.
     #[must_use]
     pub fn with_transactional(self) -> Self {
         Self(self.0 | TRANSACTIONAL)
     }
 
-    /// Returns a copy with the control flag set.
     #[must_use]
     pub fn with_control(self) -> Self {
         Self(self.0 | CONTROL)
@@ -208,7 +182,6 @@ pub struct BatchHeader {
     pub leader_epoch: Option<LeaderEpoch>,
     /// The stored CRC-32C, which covers bytes `21..len`.
     pub crc: u32,
-    /// The compression codec, timestamp type and flags.
     pub attributes: Attributes,
     /// The last offset minus the base offset. Compaction preserves this value when it removes records.
     pub last_offset_delta: OffsetDelta,
@@ -224,9 +197,6 @@ pub struct BatchHeader {
 impl BatchHeader {
     /// Parses the header at the start of `bytes` without allocating. The records need not be present, and the CRC is
     /// not verified.
-    ///
-    /// # Errors
-    /// A [`HeaderError`] if `bytes` is shorter than a header or a field is invalid.
     pub fn parse(bytes: &[u8]) -> Result<Self, HeaderError> {
         let header: &[u8; HEADER_LEN] = bytes.first_chunk().ok_or(HeaderError::Short { have: bytes.len() })?;
         let magic = i8::from_be_bytes([header[at::MAGIC]]);
@@ -252,12 +222,10 @@ impl BatchHeader {
         })
     }
 
-    /// Returns the codec with which the records are compressed.
     pub fn compression(&self) -> Compression {
         self.attributes.compression().expect("parsing rejects unknown codecs")
     }
 
-    /// Returns the last offset that the batch spans.
     pub fn last_offset(&self) -> Offset {
         self.base_offset.advance(self.last_offset_delta)
     }
@@ -295,15 +263,23 @@ impl BatchHeader {
         put(&mut out, at::RECORD_COUNT, self.record_count.to_be_bytes());
         out
     }
+
+    /// Writes this header to the start of `batch` with the length and the CRC that match its body, and returns it.
+    pub(super) fn seal(mut self, batch: &mut [u8]) -> Self {
+        self.len = batch.len();
+        batch[..HEADER_LEN].copy_from_slice(&self.encode());
+        self.crc = crc32c(&batch[CRC_START..]);
+        batch[at::CRC..CRC_START].copy_from_slice(&self.crc.to_be_bytes());
+        self
+    }
 }
 
 fn length(header: &[u8; HEADER_LEN]) -> Result<usize, HeaderError> {
     let length = read_i32(header, at::LENGTH);
-    usize::try_from(length)
-        .ok()
-        .map(|after| after + LENGTH_END)
-        .filter(|&len| len >= HEADER_LEN)
-        .ok_or(HeaderError::Length(length))
+    match usize::try_from(length) {
+        Ok(after) if after + LENGTH_END >= HEADER_LEN => Ok(after + LENGTH_END),
+        _ => Err(HeaderError::Length(length)),
+    }
 }
 
 fn offsets(header: &[u8; HEADER_LEN]) -> Result<(Offset, OffsetDelta), HeaderError> {
@@ -354,6 +330,6 @@ fn field<const N: usize>(header: &[u8; HEADER_LEN], position: usize) -> [u8; N] 
     *header[position..].first_chunk().expect("field must lie within the header")
 }
 
-pub(super) fn put<const N: usize>(header: &mut [u8; HEADER_LEN], position: usize, value: [u8; N]) {
+fn put<const N: usize>(header: &mut [u8; HEADER_LEN], position: usize, value: [u8; N]) {
     header[position..position + N].copy_from_slice(&value);
 }

@@ -17,6 +17,7 @@
 use std::io::{self, Read, Write};
 
 use lz4_flex::frame::{BlockMode, BlockSize, FrameDecoder, FrameEncoder, FrameInfo};
+use usize_cast::IntoUsize;
 
 const MAGIC: u32 = 0x184d_2204;
 const VERSION_BITS: u8 = 0b1100_0000;
@@ -96,7 +97,7 @@ fn frame_len(input: &[u8]) -> Result<usize, &'static str> {
             rest = after;
             break;
         }
-        let len = usize::try_from(field & !UNCOMPRESSED_BLOCK).map_err(|_| "block too large")?;
+        let len = (field & !UNCOMPRESSED_BLOCK).into_usize();
         if len > block_len_max {
             return Err("block too large");
         }

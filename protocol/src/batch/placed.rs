@@ -119,7 +119,6 @@ impl PlacedBatch<'_> {
         &self.header
     }
 
-    /// Returns the encoded header.
     pub fn header_bytes(&self) -> &[u8; HEADER_LEN] {
         &self.header_bytes
     }

@@ -58,7 +58,6 @@ impl<'a> Headers<'a> {
         self.count
     }
 
-    /// Returns `true` if the record has no headers.
     pub fn is_empty(&self) -> bool {
         self.count == 0
     }
@@ -86,7 +85,6 @@ impl<'a> IntoIterator for Headers<'a> {
     }
 }
 
-/// An iterator over [`Headers`].
 pub struct HeadersIter<'a> {
     cursor: Cursor<'a>,
     remaining: usize,

@@ -17,12 +17,9 @@
 use super::compression::{DecompressError, Decompressor};
 use super::cursor::{read_varint, read_varlong};
 
-/// An error from parsing the records of a batch.
 #[derive(Debug)]
 pub(super) enum RecordParseError {
-    /// The decompressed size exceeds the limit.
-    TooLarge(DecompressError),
-    /// The compressed stream is corrupt.
+    /// The compressed stream is corrupt or exceeds the size limit.
     Stream(DecompressError),
     /// The batch ends inside a record or contains fewer records than its header declares.
     EndOfBatch,
@@ -118,6 +115,15 @@ impl<'a> SliceSource<'a> {
     pub(super) fn new(bytes: &'a [u8]) -> Self {
         Self { bytes, position: 0, end: bytes.len() }
     }
+
+    #[cold]
+    fn overrun_error(&self) -> RecordParseError {
+        if self.end == self.bytes.len() {
+            RecordParseError::EndOfBatch
+        } else {
+            RecordParseError::Record("field extends past the end of the record")
+        }
+    }
 }
 
 impl RecordSource for SliceSource<'_> {
@@ -172,17 +178,6 @@ impl RecordSource for SliceSource<'_> {
     }
 }
 
-impl SliceSource<'_> {
-    #[cold]
-    fn overrun_error(&self) -> RecordParseError {
-        if self.end == self.bytes.len() {
-            RecordParseError::EndOfBatch
-        } else {
-            RecordParseError::Record("field extends past the end of the record")
-        }
-    }
-}
-
 /// A source that reads records from a streaming decompressor.
 pub(super) struct DecompressingSource<'a> {
     stream: Decompressor<'a>,
@@ -196,10 +191,7 @@ impl<'a> DecompressingSource<'a> {
     }
 
     fn fill(&mut self) -> Result<&[u8], RecordParseError> {
-        self.stream.fill().map_err(|error| match error {
-            DecompressError::TooLarge { .. } => RecordParseError::TooLarge(error),
-            DecompressError::Corrupt { .. } => RecordParseError::Stream(error),
-        })
+        self.stream.fill().map_err(RecordParseError::Stream)
     }
 }
 
@@ -232,10 +224,8 @@ impl RecordSource for DecompressingSource<'_> {
     }
 
     fn skip(&mut self, len: usize) -> Result<(), RecordParseError> {
-        let remaining = self.remaining.unwrap_or(0);
-        self.remaining = Some(
-            remaining.checked_sub(len).ok_or(RecordParseError::Record("field extends past the end of the record"))?,
-        );
+        let remaining = self.remaining_in_record().checked_sub(len);
+        self.remaining = Some(remaining.ok_or(RecordParseError::Record("field extends past the end of the record"))?);
         let mut rest = len;
         while rest > 0 {
             let chunk_len = self.fill()?.len().min(rest);

@@ -15,21 +15,12 @@ use super::record::Record;
 use super::record_parser::{DecompressingSource, RecordParseError, RecordSource, SliceSource, parse_record};
 use crate::ids::Offset;
 
-/// An error from reading the records of a batch.
 #[derive(Debug, Error)]
 pub enum RecordsError {
-    /// The input ends in the middle of the batch.
     #[error("truncated batch: {have} of {need} bytes available")]
-    Torn {
-        /// The number of bytes available.
-        have: usize,
-        /// The size of the complete batch in bytes.
-        need: usize,
-    },
-    /// The batch header is invalid.
+    Torn { have: usize, need: usize },
     #[error(transparent)]
     Header(#[from] HeaderError),
-    /// Decompression failed or exceeded the size limit.
     #[error(transparent)]
     Decompress(#[from] DecompressError),
     /// A record is malformed, or bytes follow the last record.
@@ -86,15 +77,12 @@ impl<'a> IntoIterator for &'a BatchRecords<'_> {
 /// A record with its absolute offset and timestamp.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PlacedRecord<'a> {
-    /// The offset of the record in the partition.
     pub offset: Offset,
     /// The timestamp in milliseconds. With `LogAppendTime`, this is the max timestamp of the batch.
     pub timestamp_ms: i64,
-    /// The decoded key, value and headers.
     pub record: Record<'a>,
 }
 
-/// The iterator returned by [`BatchRecords::iter`].
 pub struct RecordsIter<'a> {
     header: &'a BatchHeader,
     cursor: Cursor<'a>,
@@ -189,7 +177,7 @@ fn find_in(
         let position = source.position();
         let malformed = |reason| RecordsError::Malformed(MalformedRecord { position, reason });
         let record = parse_record(&mut source).map_err(|error| match error {
-            RecordParseError::TooLarge(error) | RecordParseError::Stream(error) => RecordsError::Decompress(error),
+            RecordParseError::Stream(error) => RecordsError::Decompress(error),
             RecordParseError::EndOfBatch | RecordParseError::TrailingBytes => malformed("unexpected end of input"),
             RecordParseError::Record(reason) => malformed(reason),
         })?;

@@ -6,9 +6,8 @@
 use std::ops::Range;
 
 use super::compression::{Compression, compress};
-use super::crc;
 use super::cursor::{Cursor, MalformedRecord};
-use super::header::{Attributes, BatchHeader, CRC_START, HEADER_LEN, NO_TIMESTAMP_MS, at};
+use super::header::{Attributes, BatchHeader, HEADER_LEN, NO_TIMESTAMP_MS};
 use super::record::{put_varint, put_varlong};
 use super::records::{BatchRecords, PlacedRecord, RecordsError};
 
@@ -22,7 +21,6 @@ pub struct RecordSelection {
 }
 
 impl RecordSelection {
-    /// Returns the number of chosen records.
     pub fn count(&self) -> u32 {
         self.count
     }
@@ -30,9 +28,6 @@ impl RecordSelection {
 
 impl BatchRecords<'_> {
     /// Replaces `selection` with the records for which `is_chosen` returns `true`.
-    ///
-    /// # Errors
-    /// A [`RecordsError`] if a record is malformed.
     pub fn select(
         &self,
         selection: &mut RecordSelection,
@@ -91,7 +86,7 @@ impl BatchRecords<'_> {
             out.truncate(start + HEADER_LEN);
             out.extend_from_slice(&compressed);
         }
-        seal(header, &mut out[start..])
+        header.seal(&mut out[start..])
     }
 }
 
@@ -104,16 +99,7 @@ pub fn write_empty_batch(old: &BatchHeader, out: &mut Vec<u8>) -> BatchHeader {
     }
     let start = out.len();
     out.extend_from_slice(&[0; HEADER_LEN]);
-    seal(BatchHeader { attributes, base_timestamp_ms: NO_TIMESTAMP_MS, record_count: 0, ..*old }, &mut out[start..])
-}
-
-/// Writes the header of `batch` with the length and the CRC that match its body.
-fn seal(mut header: BatchHeader, batch: &mut [u8]) -> BatchHeader {
-    header.len = batch.len();
-    batch[..HEADER_LEN].copy_from_slice(&header.encode());
-    header.crc = crc::crc32c(&batch[CRC_START..]);
-    batch[at::CRC..CRC_START].copy_from_slice(&header.crc.to_be_bytes());
-    header
+    BatchHeader { attributes, base_timestamp_ms: NO_TIMESTAMP_MS, record_count: 0, ..*old }.seal(&mut out[start..])
 }
 
 /// Appends encoded records to `out`, with timestamp deltas that are relative to `to_ms` instead of `from_ms`.

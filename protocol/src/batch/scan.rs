@@ -13,7 +13,6 @@ use super::crc;
 use super::header::{BatchHeader, CRC_START, HEADER_LEN, HeaderError};
 use crate::ids::Offset;
 
-/// A batch returned by a scan.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StoredBatch<'a> {
     pub header: BatchHeader,
@@ -32,7 +31,6 @@ pub enum ScanEnd {
     /// The next batch is incomplete. The caller should read more data, or truncate here if there is none.
     #[error("truncated batch: {have} of {need} bytes available")]
     Torn {
-        /// The number of bytes available.
         have: usize,
         /// The size of the batch, or the size of a header if the header itself is incomplete.
         need: usize,
@@ -40,25 +38,13 @@ pub enum ScanEnd {
     /// The next batch position contains zeros, which indicates space that was never written.
     #[error("found zeros instead of a batch header")]
     Zeros,
-    /// The next batch has an invalid header.
     #[error("invalid batch header: {0}")]
     Header(HeaderError),
-    /// The stored CRC does not match the contents of the batch.
     #[error("CRC mismatch in batch at offset {base}: stored {stated:08x}, computed {computed:08x}")]
-    Crc {
-        base: Offset,
-        /// The CRC stored in the header.
-        stated: u32,
-        /// The CRC computed from the contents.
-        computed: u32,
-    },
+    Crc { base: Offset, stated: u32, computed: u32 },
     /// The offsets of the batch overlap or precede those of the previous batch.
     #[error("out-of-order batch: base offset {base} is below the expected offset {expected}")]
-    Offsets {
-        base: Offset,
-        /// The lowest valid base offset.
-        expected: Offset,
-    },
+    Offsets { base: Offset, expected: Offset },
 }
 
 /// An iterator over the batches in a buffer that stops at the first incomplete or invalid batch.
@@ -67,31 +53,25 @@ pub struct Scan<'a> {
     bytes: &'a [u8],
     position: usize,
     next_offset: Option<Offset>,
-    crc_check: CrcCheck,
+    verifies_crc: bool,
     end: Option<ScanEnd>,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum CrcCheck {
-    Verify,
-    Skip,
 }
 
 /// Scans `bytes`, verifying the header, CRC and offsets of each batch.
 pub fn scan(bytes: &[u8]) -> Scan<'_> {
-    Scan { bytes, position: 0, next_offset: None, crc_check: CrcCheck::Verify, end: None }
+    Scan { bytes, position: 0, next_offset: None, verifies_crc: true, end: None }
 }
 
 /// Scans `bytes` without verifying CRCs. Use this only for data that has already been verified.
 pub fn headers(bytes: &[u8]) -> Scan<'_> {
-    Scan { crc_check: CrcCheck::Skip, ..scan(bytes) }
+    Scan { verifies_crc: false, ..scan(bytes) }
 }
 
 /// Scans replicated data, which must consist entirely of complete, valid batches.
 ///
 /// If `bytes` contains anything else, the last item of the iterator is an error.
 pub fn check_replicated(bytes: &[u8]) -> ReplicatedBatches<'_> {
-    ReplicatedBatches { scan: scan(bytes), reported: None }
+    ReplicatedBatches { scan: scan(bytes) }
 }
 
 impl<'a> Scan<'a> {
@@ -128,7 +108,7 @@ impl<'a> Scan<'a> {
         {
             return Err(ScanEnd::Offsets { base: header.base_offset, expected });
         }
-        if self.crc_check == CrcCheck::Verify {
+        if self.verifies_crc {
             let computed = crc::crc32c(&bytes[CRC_START..]);
             if computed != header.crc {
                 return Err(ScanEnd::Crc { base: header.base_offset, stated: header.crc, computed });
@@ -160,13 +140,12 @@ impl<'a> Iterator for Scan<'a> {
 
 /// Parses the next header, distinguishing a truncated header and unwritten space from an invalid header.
 fn parse_header(rest: &[u8]) -> Result<BatchHeader, ScanEnd> {
-    if rest.len() < HEADER_LEN {
-        let torn = ScanEnd::Torn { have: rest.len(), need: HEADER_LEN };
-        return Err(if rest.iter().all(|&byte| byte == 0) { ScanEnd::Zeros } else { torn });
-    }
     // A valid batch never has length 0, so an all-zero header indicates unwritten space rather than corruption.
-    if rest[..HEADER_LEN].iter().all(|&byte| byte == 0) {
+    if rest.iter().take(HEADER_LEN).all(|&byte| byte == 0) {
         return Err(ScanEnd::Zeros);
+    }
+    if rest.len() < HEADER_LEN {
+        return Err(ScanEnd::Torn { have: rest.len(), need: HEADER_LEN });
     }
     BatchHeader::parse(rest).map_err(ScanEnd::Header)
 }
@@ -175,7 +154,6 @@ fn parse_header(rest: &[u8]) -> Result<BatchHeader, ScanEnd> {
 #[derive(Debug, Clone)]
 pub struct ReplicatedBatches<'a> {
     scan: Scan<'a>,
-    reported: Option<ScanEnd>,
 }
 
 impl ReplicatedBatches<'_> {
@@ -189,15 +167,12 @@ impl<'a> Iterator for ReplicatedBatches<'a> {
     type Item = Result<StoredBatch<'a>, ScanEnd>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        if let Some(batch) = self.scan.next() {
-            return Some(Ok(batch));
+        if self.scan.end.is_some() {
+            return None;
         }
-        match (self.scan.end(), self.reported) {
-            (Some(ScanEnd::Complete) | None, _) | (_, Some(_)) => None,
-            (Some(end), None) => {
-                self.reported = Some(end);
-                Some(Err(end))
-            }
+        match self.scan.next() {
+            Some(batch) => Some(Ok(batch)),
+            None => self.scan.end.filter(|end| *end != ScanEnd::Complete).map(Err),
         }
     }
 }

@@ -4,6 +4,7 @@
 //! continues, so that the response can list all such records. The batch is then rejected at the end.
 
 use super::check::{CheckLimits, NullKeys, TimestampRule};
+use super::compression::DecompressError;
 use super::error::{BatchError, RECORD_ERRORS_MAX, RecordValidationError};
 use super::header::{BatchHeader, NO_TIMESTAMP_MS, TimestampType};
 use super::record_parser::{RecordParseError, RecordSource, RecordSummary, parse_record};
@@ -28,7 +29,6 @@ pub(super) struct ValidRecords {
     pub(super) has_consecutive_offsets: bool,
 }
 
-/// Validates all records of a batch.
 pub(super) fn validate_records<S: RecordSource>(
     mut source: S,
     header: &BatchHeader,
@@ -85,7 +85,8 @@ impl RuleViolations {
             self.has_invalid_timestamp = true;
         }
         if self.records.len() < RECORD_ERRORS_MAX {
-            self.records.push(record_error(index, violation.message()));
+            let batch_index = i32::try_from(index).expect("record index must fit in an i32");
+            self.records.push(RecordValidationError { batch_index, message: violation.message() });
         }
     }
 
@@ -116,7 +117,7 @@ impl RuleViolation {
 /// Converts a parse error in the record at `index` into the error for the batch.
 pub(super) fn to_batch_error(parse_error: RecordParseError, index: u32) -> BatchError {
     match parse_error {
-        RecordParseError::TooLarge(error) => BatchError {
+        RecordParseError::Stream(error @ DecompressError::TooLarge { .. }) => BatchError {
             exceeds_decompression_limit: true,
             is_message_sent: true,
             ..BatchError::new(ErrorCode::MessageTooLarge, error.to_string())
@@ -126,8 +127,4 @@ pub(super) fn to_batch_error(parse_error: RecordParseError, index: u32) -> Batch
         RecordParseError::TrailingBytes => BatchError::invalid("unexpected bytes after the last record"),
         RecordParseError::Record(reason) => BatchError::invalid(format!("record {index}: {reason}")),
     }
-}
-
-fn record_error(index: u32, message: String) -> RecordValidationError {
-    RecordValidationError { batch_index: i32::try_from(index).expect("record index must fit in an i32"), message }
 }

@@ -21,10 +21,8 @@ pub enum FrameError {
     /// The length prefix is the start of a TLS alert.
     #[error("the listener requires TLS; pass --profile or --command-config with security.protocol=SSL or SASL_SSL")]
     TlsAlert,
-    /// The response belongs to another request.
     #[error("the response has the wrong correlation id")]
     WrongCorrelationId,
-    /// A field is malformed.
     #[error(transparent)]
     Wire(#[from] WireError),
 }
@@ -43,9 +41,6 @@ pub fn response_length(prefix: [u8; LENGTH_BYTES]) -> Result<usize, FrameError> 
 
 /// Decodes the response to a request of type `R`. `frame` excludes the length prefix, and records are not copied out of
 /// it. Error codes inside the response are not checked.
-///
-/// # Errors
-/// Fails if the response is malformed or has another correlation id.
 pub fn decode_response<R: Request>(
     frame: &Bytes,
     version: i16,
@@ -58,9 +53,6 @@ pub fn decode_response<R: Request>(
 }
 
 /// Decodes a response like [`decode_response`], for a caller that has already matched it to its request.
-///
-/// # Errors
-/// Fails if the response is malformed.
 pub fn decode_any_response<T: Decode>(frame: &Bytes, api: ApiKey, version: i16) -> Result<T, WireError> {
     let mut reader = Reader::new(frame);
     decode_response_header(&mut reader, api, version)?;

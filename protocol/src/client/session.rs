@@ -47,9 +47,6 @@ impl ClientSession {
     }
 
     /// Decodes the response to the latest request.
-    ///
-    /// # Errors
-    /// Fails like [`decode_response`].
     pub fn decode<R: Request>(&self, frame: &Bytes, version: i16) -> Result<R::Response, FrameError> {
         decode_response::<R>(frame, version, self.correlation_id)
     }

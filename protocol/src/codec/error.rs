@@ -6,40 +6,31 @@
 /// indicates a bug in the sender.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum WireError {
-    /// A field extends past the end of the frame.
     #[error("unexpected end of frame")]
     Short,
-    /// Bytes remain after the last field.
     #[error("{0} unexpected bytes after the last field")]
     Trailing(usize),
-    /// A length or count is less than -1.
     #[error("invalid negative length {0}")]
     NegativeLength(i32),
-    /// An array declares more elements than the rest of the frame can contain.
     #[error("array of {0} elements exceeds the frame size")]
     CountAboveFrame(u32),
     /// The arrays of a request exceed [`REQUEST_ELEMENTS_MAX`](super::REQUEST_ELEMENTS_MAX).
     #[error("the arrays have more than {} elements in total; split the request", super::REQUEST_ELEMENTS_MAX)]
     TooManyElements,
-    /// A non-nullable field is null.
     #[error("field must not be null")]
     Null,
-    /// A string is longer than 32767 bytes.
     #[error("string of {0} bytes is too long")]
     StringTooLong(usize),
     /// A byte string, array or frame exceeds 2^31 - 1 bytes or elements, or a request exceeds the partition limit.
     #[error("length {0} exceeds the protocol limit")]
     TooLarge(usize),
-    /// A string is not valid UTF-8.
     #[error("string is not valid UTF-8")]
     NotUtf8,
-    /// A varint has more bits than its type allows.
     #[error("varint is too long")]
     VarintTooLong,
     /// The presence marker of a nullable struct is neither 1 nor -1.
     #[error("invalid marker {0} for a nullable struct")]
     Marker(i8),
-    /// Tagged fields are not in strictly ascending tag order.
     #[error("tagged field {0} is repeated or out of order")]
     TagOrder(u32),
     /// The value of a tagged field is shorter than its declared size.
@@ -48,10 +39,8 @@ pub enum WireError {
     /// A field has an undefined value, such as an unknown enum discriminant or format version.
     #[error("invalid field value {0}")]
     Value(i64),
-    /// The API key in the request header is unknown.
     #[error("unknown API key {0}")]
     UnknownApi(i16),
-    /// The message version is not supported.
     #[error("unsupported message version {0}")]
     Version(i16),
 }

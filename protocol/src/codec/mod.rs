@@ -71,9 +71,6 @@ pub trait Encode {
 }
 
 /// Decodes a value that must occupy all of `bytes`.
-///
-/// # Errors
-/// Any error from [`Decode::decode`], or [`WireError::Trailing`] if bytes remain.
 pub fn decode_exact<T: Decode>(bytes: &Bytes, version: i16) -> Result<T, WireError> {
     let mut r = Reader::new(bytes);
     let value = T::decode(&mut r, version)?;
@@ -96,58 +93,49 @@ pub fn decode_leading<T: Decode>(bytes: &Bytes, version: i16) -> Result<(T, usiz
 }
 
 /// Encodes a value into a new buffer, without a length prefix.
-///
-/// # Errors
-/// Any error from [`Encode::encode`].
 pub fn encode_to_bytes<T: Encode>(value: &T, version: i16) -> Result<Bytes, WireError> {
     let mut w = Writer::new();
     value.encode(&mut w, version)?;
     Ok(w.into_bytes())
 }
 
-/// Implements `Decode` and `Encode` for a primitive type so that it can be an array element.
-macro_rules! element {
-    ($type:ty, $size:expr, $read:ident, |$w:ident, $value:ident| $write:expr) => {
+/// Implements `Decode` and `Encode` for fixed-size types so that they can be array elements.
+macro_rules! fixed_elements {
+    ($($type:ty => $method:ident),*) => {$(
         impl Decode for $type {
-            const SIZE_MIN: usize = $size;
+            const SIZE_MIN: usize = size_of::<$type>();
 
             fn decode(r: &mut Reader<'_>, _version: i16) -> Result<Self, WireError> {
-                r.$read()
+                r.$method()
             }
         }
 
         impl Encode for $type {
-            fn encode(&self, $w: &mut Writer, _version: i16) -> Result<(), WireError> {
-                let $value = self;
-                $write
+            fn encode(&self, w: &mut Writer, _version: i16) -> Result<(), WireError> {
+                w.$method(*self);
+                Ok(())
             }
         }
-    };
+    )*};
 }
 
-element!(i8, 1, i8, |w, value| {
-    w.i8(*value);
-    Ok(())
-});
-element!(i16, 2, i16, |w, value| {
-    w.i16(*value);
-    Ok(())
-});
-element!(i32, 4, i32, |w, value| {
-    w.i32(*value);
-    Ok(())
-});
-element!(i64, 8, i64, |w, value| {
-    w.i64(*value);
-    Ok(())
-});
-element!(f64, 8, f64, |w, value| {
-    w.f64(*value);
-    Ok(())
-});
-element!(Uuid, 16, uuid, |w, value| {
-    w.uuid(*value);
-    Ok(())
-});
-element!(String, 1, string, |w, value| w.string(value));
-element!(Bytes, 1, bytes, |w, value| w.bytes(value));
+fixed_elements!(i8 => i8, i16 => i16, i32 => i32, i64 => i64, f64 => f64, Uuid => uuid);
+
+/// Like `fixed_elements`, for the types that have a length prefix.
+macro_rules! prefixed_elements {
+    ($($type:ty => $method:ident),*) => {$(
+        impl Decode for $type {
+            fn decode(r: &mut Reader<'_>, _version: i16) -> Result<Self, WireError> {
+                r.$method()
+            }
+        }
+
+        impl Encode for $type {
+            fn encode(&self, w: &mut Writer, _version: i16) -> Result<(), WireError> {
+                w.$method(self)
+            }
+        }
+    )*};
+}
+
+prefixed_elements!(String => string, Bytes => bytes);

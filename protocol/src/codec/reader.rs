@@ -2,6 +2,9 @@
 //!
 //! Byte fields are returned as reference-counted slices of the frame, and strings as `&str` or `String`. Only owned
 //! strings and arrays allocate.
+//!
+//! Every read fails with [`WireError::Short`] if too few bytes remain, and the read of a field that is not nullable
+//! fails with [`WireError::Null`] if it is null.
 
 use std::borrow::Cow;
 use std::str;
@@ -32,16 +35,13 @@ pub enum Tagged {
     Unknown,
 }
 
-macro_rules! fixed {
-    ($(#[$doc:meta])* $name:ident -> $type:ty) => {
-        $(#[$doc])*
-        ///
-        /// # Errors
-        /// [`WireError::Short`] if too few bytes remain.
-        pub fn $name(&mut self) -> Result<$type, WireError> {
-            self.fixed().map(<$type>::from_be_bytes)
+/// Defines the method that reads each of these big-endian numbers. It has the name of the type.
+macro_rules! read_numbers {
+    ($($type:ident),*) => {$(
+        pub fn $type(&mut self) -> Result<$type, WireError> {
+            self.fixed().map($type::from_be_bytes)
         }
-    };
+    )*};
 }
 
 impl<'a> Reader<'a> {
@@ -60,12 +60,10 @@ impl<'a> Reader<'a> {
         self.form = form;
     }
 
-    /// Returns the current encoding.
     pub fn form(&self) -> Form {
         self.form
     }
 
-    /// Returns the number of unread bytes.
     pub fn remaining(&self) -> usize {
         self.end - self.position
     }
@@ -75,10 +73,7 @@ impl<'a> Reader<'a> {
         self.position
     }
 
-    /// Checks that all input has been consumed.
-    ///
-    /// # Errors
-    /// [`WireError::Trailing`] if bytes remain.
+    /// Fails with [`WireError::Trailing`] unless all input has been consumed.
     pub fn end(&self) -> Result<(), WireError> {
         match self.remaining() {
             0 => Ok(()),
@@ -87,18 +82,12 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads the next `len` bytes as a borrowed slice.
-    ///
-    /// # Errors
-    /// [`WireError::Short`] if too few bytes remain.
     pub fn take(&mut self, len: usize) -> Result<&'a [u8], WireError> {
         let start = self.advance(len)?;
         Ok(&self.frame[start..start + len])
     }
 
     /// Reads the next `len` bytes as a reference-counted slice, which keeps the whole frame alive.
-    ///
-    /// # Errors
-    /// [`WireError::Short`] if too few bytes remain.
     pub fn slice(&mut self, len: usize) -> Result<Bytes, WireError> {
         let start = self.advance(len)?;
         Ok(self.frame.slice(start..start + len))
@@ -118,81 +107,30 @@ impl<'a> Reader<'a> {
         Ok(*bytes.first_chunk().expect("slice has exactly N bytes"))
     }
 
-    fixed!(
-        /// Reads a `u8`.
-        u8 -> u8
-    );
-    fixed!(
-        /// Reads an `i8`.
-        i8 -> i8
-    );
-    fixed!(
-        /// Reads a big-endian `i16`.
-        i16 -> i16
-    );
-    fixed!(
-        /// Reads a big-endian `u16`.
-        u16 -> u16
-    );
-    fixed!(
-        /// Reads a big-endian `i32`.
-        i32 -> i32
-    );
-    fixed!(
-        /// Reads a big-endian `u32`.
-        u32 -> u32
-    );
-    fixed!(
-        /// Reads a big-endian `i64`.
-        i64 -> i64
-    );
-    fixed!(
-        /// Reads a big-endian `u64`.
-        u64 -> u64
-    );
-    fixed!(
-        /// Reads a big-endian `f64`.
-        f64 -> f64
-    );
+    read_numbers!(u8, i8, i16, u16, i32, u32, i64, u64, f64);
 
     /// Reads a one-byte boolean. As in Kafka, any non-zero value is `true`.
-    ///
-    /// # Errors
-    /// [`WireError::Short`] if no bytes remain.
     pub fn bool(&mut self) -> Result<bool, WireError> {
         self.u8().map(|byte| byte != 0)
     }
 
-    /// Reads a 16-byte UUID.
-    ///
-    /// # Errors
-    /// [`WireError::Short`] if too few bytes remain.
     pub fn uuid(&mut self) -> Result<Uuid, WireError> {
         self.fixed().map(Uuid::from_bytes)
     }
 
     /// Reads an unsigned varint of one to five bytes, with seven bits per byte and the lowest bits first.
-    ///
-    /// # Errors
-    /// [`WireError::Short`] if the input is truncated, or [`WireError::VarintTooLong`] if the value exceeds 32 bits.
     pub fn uvarint(&mut self) -> Result<u32, WireError> {
         let value = self.uvarlong_within(5)?;
         u32::try_from(value).map_err(|_| WireError::VarintTooLong)
     }
 
     /// Reads a zigzag varint of one to five bytes.
-    ///
-    /// # Errors
-    /// [`WireError::Short`] if the input is truncated, or [`WireError::VarintTooLong`] if the value exceeds 32 bits.
     pub fn varint(&mut self) -> Result<i32, WireError> {
         let value = self.uvarint()?;
         Ok((value >> 1).cast_signed() ^ -(value & 1).cast_signed())
     }
 
     /// Reads a zigzag varlong of one to ten bytes.
-    ///
-    /// # Errors
-    /// [`WireError::Short`] if the input is truncated, or [`WireError::VarintTooLong`] if the value exceeds 64 bits.
     pub fn varlong(&mut self) -> Result<i64, WireError> {
         let value = self.uvarlong_within(10)?;
         Ok((value >> 1).cast_signed() ^ -(value & 1).cast_signed())
@@ -240,9 +178,6 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads a nullable string that borrows from the frame.
-    ///
-    /// # Errors
-    /// A [`WireError`] if the string is truncated, has an invalid or excessive length, or is not valid UTF-8.
     pub fn nullable_str(&mut self) -> Result<Option<&'a str>, WireError> {
         let Some(len) = self.string_length()? else { return Ok(None) };
         let bytes = self.take(len)?;
@@ -251,9 +186,6 @@ impl<'a> Reader<'a> {
 
     /// Reads a nullable string and replaces invalid UTF-8 with U+FFFD. The result is truncated to [`STRING_BYTES_MAX`],
     /// so that it can be encoded again.
-    ///
-    /// # Errors
-    /// A [`WireError`] if the string is truncated or has an invalid or excessive length.
     pub fn nullable_lossy_str(&mut self) -> Result<Option<Cow<'a, str>>, WireError> {
         let Some(len) = self.string_length()? else { return Ok(None) };
         let mut text = String::from_utf8_lossy(self.take(len)?);
@@ -263,45 +195,25 @@ impl<'a> Reader<'a> {
         Ok(Some(text))
     }
 
-    /// Reads a string that borrows from the frame.
-    ///
-    /// # Errors
-    /// [`WireError::Null`] if the string is null, or any error from [`Self::nullable_str`].
     pub fn str(&mut self) -> Result<&'a str, WireError> {
         self.nullable_str()?.ok_or(WireError::Null)
     }
 
-    /// Reads a nullable string into a new `String`.
-    ///
-    /// # Errors
-    /// Any error from [`Self::nullable_str`].
     pub fn nullable_string(&mut self) -> Result<Option<String>, WireError> {
         Ok(self.nullable_str()?.map(str::to_owned))
     }
 
-    /// Reads a string into a new `String`.
-    ///
-    /// # Errors
-    /// Any error from [`Self::str`].
     pub fn string(&mut self) -> Result<String, WireError> {
         self.str().map(str::to_owned)
     }
 
     /// Reads a nullable byte string without copying it. `records` fields use this encoding.
-    ///
-    /// # Errors
-    /// A [`WireError`] if the field is truncated or has an invalid length.
     pub fn nullable_bytes(&mut self) -> Result<Option<Bytes>, WireError> {
-        match self.length()? {
-            None => Ok(None),
-            Some(len) => self.slice(len.into_usize()).map(Some),
-        }
+        let Some(len) = self.length()? else { return Ok(None) };
+        self.slice(len.into_usize()).map(Some)
     }
 
     /// Reads a byte string without copying it.
-    ///
-    /// # Errors
-    /// [`WireError::Null`] if the field is null, or any error from [`Self::nullable_bytes`].
     pub fn bytes(&mut self) -> Result<Bytes, WireError> {
         self.nullable_bytes()?.ok_or(WireError::Null)
     }
@@ -321,17 +233,10 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads the element count of an array whose elements take at least `size_min` bytes each.
-    ///
-    /// # Errors
-    /// [`WireError::Null`] if the array is null, or any error from [`Self::nullable_count`].
     pub fn count(&mut self, size_min: usize) -> Result<usize, WireError> {
         self.nullable_count(size_min)?.ok_or(WireError::Null)
     }
 
-    /// Reads a nullable array.
-    ///
-    /// # Errors
-    /// [`WireError::TooManyElements`], or any error from [`Self::nullable_count`] or from decoding an element.
     pub fn nullable_array<T: Decode>(&mut self, version: i16) -> Result<Option<Vec<T>>, WireError> {
         let Some(count) = self.nullable_count(T::SIZE_MIN)? else { return Ok(None) };
         self.elements_left = self.elements_left.checked_sub(count).ok_or(WireError::TooManyElements)?;
@@ -345,18 +250,11 @@ impl<'a> Reader<'a> {
         Ok(Some(list))
     }
 
-    /// Reads a non-nullable array.
-    ///
-    /// # Errors
-    /// [`WireError::Null`] if the array is null, or any error from [`Self::nullable_array`].
     pub fn array<T: Decode>(&mut self, version: i16) -> Result<Vec<T>, WireError> {
         self.nullable_array(version)?.ok_or(WireError::Null)
     }
 
     /// Reads a nullable struct, which is preceded by a marker byte: 1 if present and -1 if null.
-    ///
-    /// # Errors
-    /// [`WireError::Marker`] for any other marker, or any error from decoding the struct.
     pub fn nullable_struct<T: Decode>(&mut self, version: i16) -> Result<Option<T>, WireError> {
         match self.i8()? {
             -1 => Ok(None),
@@ -397,9 +295,6 @@ impl<'a> Reader<'a> {
     }
 
     /// Skips the tagged fields at the end of a struct that defines none.
-    ///
-    /// # Errors
-    /// Any error from [`Self::tagged`].
     pub fn skip_tagged(&mut self) -> Result<(), WireError> {
         self.tagged(|_, _| Ok(Tagged::Unknown))
     }

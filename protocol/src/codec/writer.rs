@@ -1,4 +1,7 @@
 //! Encodes fields into a growable buffer.
+//!
+//! A write fails with [`WireError::StringTooLong`] if a string exceeds [`STRING_BYTES_MAX`], and with
+//! [`WireError::TooLarge`] if an array or a byte string has more than 2^31 - 1 elements.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -18,13 +21,13 @@ impl Default for Writer {
     }
 }
 
-macro_rules! fixed {
-    ($(#[$doc:meta])* $name:ident($type:ty) = $put:ident) => {
-        $(#[$doc])*
-        pub fn $name(&mut self, value: $type) {
+/// Defines the method that writes each of these big-endian numbers. It has the name of the type.
+macro_rules! write_numbers {
+    ($($type:ident = $put:ident),*) => {$(
+        pub fn $type(&mut self, value: $type) {
             self.buffer.$put(value);
         }
-    };
+    )*};
 }
 
 impl Writer {
@@ -43,17 +46,14 @@ impl Writer {
         self.form = form;
     }
 
-    /// Returns the current encoding.
     pub fn form(&self) -> Form {
         self.form
     }
 
-    /// Returns the number of bytes in the buffer.
     pub fn len(&self) -> usize {
         self.buffer.len()
     }
 
-    /// Returns `true` if the buffer is empty.
     pub fn is_empty(&self) -> bool {
         self.buffer.is_empty()
     }
@@ -63,63 +63,27 @@ impl Writer {
         &mut self.buffer
     }
 
-    /// Consumes the writer and returns its buffer.
     pub fn into_buffer(self) -> BytesMut {
         self.buffer
     }
 
-    /// Consumes the writer and returns the encoded bytes.
     pub fn into_bytes(self) -> Bytes {
         self.buffer.freeze()
     }
 
-    fixed!(
-        /// Writes a `u8`.
-        u8(u8) = put_u8
-    );
-    fixed!(
-        /// Writes an `i8`.
-        i8(i8) = put_i8
-    );
-    fixed!(
-        /// Writes a big-endian `i16`.
-        i16(i16) = put_i16
-    );
-    fixed!(
-        /// Writes a big-endian `u16`.
-        u16(u16) = put_u16
-    );
-    fixed!(
-        /// Writes a big-endian `i32`.
-        i32(i32) = put_i32
-    );
-    fixed!(
-        /// Writes a big-endian `u32`.
-        u32(u32) = put_u32
-    );
-    fixed!(
-        /// Writes a big-endian `i64`.
-        i64(i64) = put_i64
-    );
-    fixed!(
-        /// Writes a big-endian `u64`.
-        u64(u64) = put_u64
-    );
-    fixed!(
-        /// Writes a big-endian `f64`.
-        f64(f64) = put_f64
-    );
-    fixed!(
-        /// Writes bytes without a length prefix.
-        raw(&[u8]) = put_slice
-    );
+    write_numbers!(u8 = put_u8, u16 = put_u16, u32 = put_u32, u64 = put_u64);
+    write_numbers!(i8 = put_i8, i16 = put_i16, i32 = put_i32, i64 = put_i64, f64 = put_f64);
+
+    /// Writes bytes without a length prefix.
+    pub fn raw(&mut self, value: &[u8]) {
+        self.buffer.put_slice(value);
+    }
 
     /// Writes a boolean as one byte, 0 or 1.
     pub fn bool(&mut self, value: bool) {
         self.buffer.put_u8(u8::from(value));
     }
 
-    /// Writes a 16-byte UUID.
     pub fn uuid(&mut self, value: Uuid) {
         self.buffer.put_slice(value.as_bytes());
     }
@@ -140,21 +104,14 @@ impl Writer {
     }
 
     fn uvarlong(&mut self, mut value: u64) {
-        loop {
-            let low = u8::try_from(value & 0x7f).expect("seven bits fit in a u8");
+        while value >= 0x80 {
+            self.buffer.put_u8(value.to_le_bytes()[0] | 0x80);
             value >>= 7;
-            if value == 0 {
-                self.buffer.put_u8(low);
-                return;
-            }
-            self.buffer.put_u8(low | 0x80);
         }
+        self.buffer.put_u8(value.to_le_bytes()[0]);
     }
 
     /// Writes the element count of an array or the length of a byte string. `None` means null.
-    ///
-    /// # Errors
-    /// [`WireError::TooLarge`] if `len` exceeds 2^31 - 1.
     pub fn length(&mut self, len: Option<usize>) -> Result<(), WireError> {
         let len = match len {
             None => None,
@@ -167,10 +124,6 @@ impl Writer {
         Ok(())
     }
 
-    /// Writes a nullable string.
-    ///
-    /// # Errors
-    /// [`WireError::StringTooLong`] if the string exceeds [`STRING_BYTES_MAX`].
     pub fn nullable_string(&mut self, value: Option<&str>) -> Result<(), WireError> {
         let len = value.map(str::len);
         if let Some(len) = len.filter(|&len| len > STRING_BYTES_MAX) {
@@ -188,17 +141,11 @@ impl Writer {
     }
 
     /// Writes a string with its length prefix.
-    ///
-    /// # Errors
-    /// [`WireError::StringTooLong`] if the string exceeds [`STRING_BYTES_MAX`].
     pub fn string(&mut self, value: &str) -> Result<(), WireError> {
         self.nullable_string(Some(value))
     }
 
     /// Writes a nullable byte string. `records` fields use this encoding.
-    ///
-    /// # Errors
-    /// [`WireError::TooLarge`] if the value exceeds 2^31 - 1 bytes.
     pub fn nullable_bytes(&mut self, value: Option<&[u8]>) -> Result<(), WireError> {
         self.length(value.map(<[u8]>::len))?;
         self.raw(value.unwrap_or_default());
@@ -206,17 +153,10 @@ impl Writer {
     }
 
     /// Writes a byte string with its length prefix.
-    ///
-    /// # Errors
-    /// [`WireError::TooLarge`] if the value exceeds 2^31 - 1 bytes.
     pub fn bytes(&mut self, value: &[u8]) -> Result<(), WireError> {
         self.nullable_bytes(Some(value))
     }
 
-    /// Writes a nullable array.
-    ///
-    /// # Errors
-    /// [`WireError::TooLarge`] if the array exceeds 2^31 - 1 elements, or any error from encoding an element.
     pub fn nullable_array<T: Encode>(&mut self, list: Option<&[T]>, version: i16) -> Result<(), WireError> {
         self.length(list.map(<[T]>::len))?;
         for element in list.unwrap_or_default() {
@@ -226,35 +166,18 @@ impl Writer {
     }
 
     /// Writes an array with its element count.
-    ///
-    /// # Errors
-    /// Any error from [`Self::nullable_array`].
     pub fn array<T: Encode>(&mut self, list: &[T], version: i16) -> Result<(), WireError> {
         self.nullable_array(Some(list), version)
     }
 
     /// Writes a nullable struct, preceded by a marker byte: 1 if present and -1 if null.
-    ///
-    /// # Errors
-    /// Any error from encoding the struct.
     pub fn nullable_struct<T: Encode>(&mut self, value: Option<&T>, version: i16) -> Result<(), WireError> {
-        match value {
-            None => {
-                self.i8(-1);
-                Ok(())
-            }
-            Some(value) => {
-                self.i8(1);
-                value.encode(self, version)
-            }
-        }
+        self.i8(if value.is_some() { 1 } else { -1 });
+        value.map_or(Ok(()), |value| value.encode(self, version))
     }
 
     /// Writes the tagged fields at the end of a struct. `fill` must add them in ascending tag order. Does nothing in
     /// [`Form::Plain`].
-    ///
-    /// # Errors
-    /// Any error from `fill`.
     pub fn tagged(&mut self, fill: impl FnOnce(&mut Tags) -> Result<(), WireError>) -> Result<(), WireError> {
         if self.form == Form::Plain {
             return Ok(());

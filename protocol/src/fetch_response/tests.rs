@@ -153,7 +153,7 @@ fn empty_response_is_one_buffer_with_correct_length() {
         let pieces = FetchResponseWriter::new(version, start, 0).unwrap().finish(&[], None).unwrap();
         assert_eq!(pieces.len(), 1);
         let stated = i32::from_be_bytes(*pieces[0].first_chunk().unwrap());
-        assert_eq!(usize::try_from(stated).unwrap(), pieces[0].len() - LENGTH_LEN);
+        assert_eq!(usize::try_from(stated).unwrap(), pieces[0].len() - LENGTH_BYTES);
     }
 }
 

@@ -191,13 +191,8 @@ pub fn xml_element<'a>(body: &'a str, name: &str) -> Option<&'a str> {
 
 /// Formats an error together with its chain of sources, since usually only the innermost one is informative.
 pub fn error_chain(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut source = error.source();
-    while let Some(cause) = source {
-        text = format!("{text}: {cause}");
-        source = cause.source();
-    }
-    text
+    let chain = std::iter::successors(Some(error), |error| error.source());
+    chain.map(ToString::to_string).collect::<Vec<_>>().join(": ")
 }
 
 fn invalid_response(reason: String) -> StoreError {

@@ -68,12 +68,7 @@ impl Check {
 pub enum ConformanceError {
     /// A request that must succeed failed. The failure may be transient.
     #[error("{request} failed: {error}")]
-    Request {
-        /// The kind of request.
-        request: &'static str,
-        /// The error of that request.
-        error: StoreError,
-    },
+    Request { request: &'static str, error: StoreError },
     /// The store behaved differently than brokers require.
     #[error("{0}")]
     Violation(String),
@@ -112,7 +107,8 @@ impl ConformanceSuite<'_> {
     /// # Errors
     /// Fails if objects may remain.
     pub async fn clean_up(&self) -> CheckResult {
-        delete(self.one, &keys_of(&self.list("").await?)).await?;
+        let keys: Vec<_> = self.list("").await?.into_iter().map(|object| object.key).collect();
+        delete(self.one, &keys).await?;
         expect_eq("the number of objects after deleting all", self.list("").await?.len(), 0)
     }
 
@@ -308,10 +304,6 @@ fn expect_keys(subject: &str, listed: &[ListedObject], expected: &[ObjectKey]) -
     expect_eq(format_args!("the number of keys in {subject}"), listed.len(), expected.len())?;
     let mut pairs = listed.iter().zip(expected);
     pairs.try_for_each(|(object, key)| expect_eq(format_args!("a key in {subject}"), &object.key, key))
-}
-
-fn keys_of(objects: &[ListedObject]) -> Vec<ObjectKey> {
-    objects.iter().map(|object| object.key.clone()).collect()
 }
 
 fn filled(byte: u8, length: usize) -> Bytes {

@@ -21,6 +21,7 @@ use sakia_remote::wal::assembler::{CommittedRange, LogAssembler};
 use sakia_remote::wal::get::{SliceBytes, check_slice};
 use sakia_remote::wal::object::read_head;
 use sakia_remote::wal::object_ack::seal::SEAL_LENGTH;
+use usize_cast::FromUsize;
 
 use super::ObjectStore;
 use super::pages::Pages;
@@ -98,9 +99,7 @@ fn enforce_buffer_limit(
     assemblers: &mut BTreeMap<TopicIdPartition, LogAssembler>,
     emit: &mut impl FnMut(TopicIdPartition, DirectReadItem),
 ) {
-    let waiting =
-        |assemblers: &BTreeMap<_, LogAssembler>| assemblers.values().map(LogAssembler::buffered_bytes).sum::<usize>();
-    while u64::try_from(waiting(assemblers)).is_ok_and(|bytes| bytes > DIRECT_BYTES_MAX) {
+    while u64::from_usize(assemblers.values().map(LogAssembler::buffered_bytes).sum()) > DIRECT_BYTES_MAX {
         let most = assemblers.iter_mut().max_by_key(|(_, assembler)| assembler.buffered_bytes());
         let (key, assembler) = most.expect("some partition has buffered slices");
         if let Some(gap) = assembler.skip_gap() {

@@ -15,12 +15,9 @@ use sakia_remote::request::StoreError;
 use super::StoreFuture;
 use super::hedge::HedgePolicy;
 
-/// Indicates whether a request was hedged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum HedgeOutcome {
-    /// Only one attempt was sent.
     Once,
-    /// A second attempt was sent.
     Twice,
 }
 

@@ -25,30 +25,17 @@ pub enum LabelError {
         "bucket {ours} in this broker's remote.wal.storage.url is bucket {theirs} on other brokers; list the \
              buckets in the same order on all brokers, and add new ones at the end"
     )]
-    IndexMismatch {
-        /// The index of the bucket in this broker's configuration.
-        ours: u8,
-        /// The index that the label contains.
-        theirs: String,
-    },
-    /// The bucket has no label, so no broker of this cluster has written to it.
+    IndexMismatch { ours: u8, theirs: String },
     #[error(
         "bucket {ours} in this broker's remote.wal.storage.url has no label of this cluster; check whether \
              the URL now points to a different bucket"
     )]
-    Unlabeled {
-        /// The index of the bucket in this broker's configuration.
-        ours: u8,
-    },
-    /// The label could not be read or written.
+    Unlabeled { ours: u8 },
     #[error(transparent)]
     Store(#[from] StoreError),
 }
 
 /// Labels the bucket with `number` if it has no label yet, and verifies the existing label otherwise.
-///
-/// # Errors
-/// [`LabelError::IndexMismatch`] if the label has a different index, or [`LabelError::Store`] if a request fails.
 pub async fn create_or_verify(store: &dyn ObjectStore, space: &KeySpace, number: u8) -> Result<(), LabelError> {
     let key = space.label();
     match store.put(Put { key: key.clone(), parts: vec![text(number)], create_only: CreateOnly::Yes }).await {
@@ -59,9 +46,6 @@ pub async fn create_or_verify(store: &dyn ObjectStore, space: &KeySpace, number:
 }
 
 /// Verifies and rewrites the label, which marks the cluster's objects in this bucket as still in use.
-///
-/// # Errors
-/// [`LabelError`] if the label is missing or has a different index, or if a request fails.
 pub async fn renew(store: &dyn ObjectStore, space: &KeySpace, number: u8) -> Result<(), LabelError> {
     let key = space.label();
     verify(store.get(&key, 0..LABEL_LENGTH).await, number)?;
@@ -73,18 +57,12 @@ pub async fn renew(store: &dyn ObjectStore, space: &KeySpace, number: u8) -> Res
 ///
 /// While any broker is running, this time is at most an hour old and never in the future. It is therefore a safe
 /// reference for object ages that does not depend on broker clocks.
-///
-/// # Errors
-/// [`StoreError`] if the listing fails.
 pub async fn modified_ms(store: &dyn ObjectStore, space: &KeySpace) -> Result<Option<i64>, StoreError> {
     let listing = store.list(space.label().as_str(), None).await?;
     Ok(listing.objects.first().map(|label| label.modified_ms))
 }
 
 /// Checks the result of reading a label against the expected index `number`.
-///
-/// # Errors
-/// [`LabelError`] if the label is missing, has a different index or could not be read.
 pub fn verify(label: Result<Bytes, StoreError>, number: u8) -> Result<(), LabelError> {
     match label {
         Ok(label) if label == text(number) => Ok(()),

@@ -13,7 +13,6 @@ use super::{ThreadedStore, cloud, file, s3};
 
 /// An open store with the properties derived from its URL.
 pub struct OpenedStore {
-    /// The client for the bucket.
     pub store: ThreadedStore,
     /// The URL as it was given, for messages.
     pub url: String,

@@ -31,11 +31,10 @@ pub fn key_to_path(key: &str) -> Option<PathBuf> {
 
 /// Decodes a file or directory name into a key component. Returns `None` if the name is not a valid encoding.
 pub fn decode_component(name: &str) -> Option<KeyComponent> {
-    let (kind, encoded): (fn(String) -> KeyComponent, _) = match name.strip_prefix(FILE_PREFIX) {
-        Some(rest) => (KeyComponent::Object, rest),
-        None => (KeyComponent::Dir, name),
-    };
-    decode(encoded).map(kind)
+    match name.strip_prefix(FILE_PREFIX) {
+        Some(rest) => decode(rest).map(KeyComponent::Object),
+        None => decode(name).map(KeyComponent::Dir),
+    }
 }
 
 /// One component of an object key.

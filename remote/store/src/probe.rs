@@ -31,16 +31,13 @@ pub struct ProbeLatency {
 /// The result of a completed probe.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ProbeReport {
-    /// The measured latencies.
     pub latency: ProbeLatency,
-    /// The capabilities that the store does not provide.
     pub missing: Vec<MissingCapability>,
 }
 
 /// A required capability that a store does not provide. The message includes advice for the operator.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum MissingCapability {
-    /// A create-only PUT overwrote an existing object.
     #[error(
         "the store overwrites existing objects on create-only writes, so two processes with the same node.id \
              could write to the same key; use a store that supports conditional writes (If-None-Match)"
@@ -55,45 +52,30 @@ pub enum MissingCapability {
         /// The number of PUTs that succeeded or took effect.
         winners: usize,
     },
-    /// A GET returned different bytes than were written.
     #[error("the store returned different bytes than were written; use a different store")]
     Integrity,
-    /// A range GET did not return the requested bytes.
     #[error(
         "the store does not support range reads ({reason}), so followers will fetch records directly from the \
              leader; use a store that supports them, or a proxy that forwards the Range header"
     )]
-    RangeGet {
-        /// The error or the unexpected response.
-        reason: String,
-    },
-    /// A listing failed or did not include a newly written object.
+    RangeGet { reason: String },
     #[error(
         "the store does not list newly written objects ({reason}), so objects of earlier broker epochs will not \
              be deleted and a leader cannot recover lost records; grant permission to list the bucket"
     )]
-    List {
-        /// The error or the unexpected response.
-        reason: String,
-    },
-    /// A delete request failed or had no effect.
+    List { reason: String },
     #[error(
         "the store does not delete objects ({reason}), so storage costs will grow without bound; grant \
              permission to delete, or configure a lifecycle rule that expires objects"
     )]
-    Delete {
-        /// The error or the unexpected response.
-        reason: String,
-    },
+    Delete { reason: String },
 }
 
 /// A request failure that prevented the probe from completing.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{step}: {error}")]
 pub struct ProbeError {
-    /// The step of the probe that failed.
     pub step: &'static str,
-    /// The error of that request.
     pub error: StoreError,
 }
 
@@ -158,14 +140,12 @@ async fn probe_range_get(
     key: &ObjectKey,
     body: &Bytes,
 ) -> Result<Option<MissingCapability>, ProbeError> {
-    let to_index = |at: u64| at.into_usize();
-    match store.get(key, PROBE_RANGE).await {
-        Ok(part) if part == body[to_index(PROBE_RANGE.start)..to_index(PROBE_RANGE.end)] => Ok(None),
-        Ok(part) => Ok(Some(MissingCapability::RangeGet {
-            reason: format!("received {} bytes that do not match the range", part.len()),
-        })),
-        Err(error) => Ok(Some(MissingCapability::RangeGet { reason: permanent_reason("range get", error)? })),
-    }
+    let reason = match store.get(key, PROBE_RANGE).await {
+        Ok(part) if part == body[PROBE_RANGE.start.into_usize()..PROBE_RANGE.end.into_usize()] => return Ok(None),
+        Ok(part) => format!("received {} bytes that do not match the range", part.len()),
+        Err(error) => permanent_reason("range get", error)?,
+    };
+    Ok(Some(MissingCapability::RangeGet { reason }))
 }
 
 /// Tests atomicity with two concurrent create-only PUTs of the same key.
@@ -195,13 +175,12 @@ async fn probe_list(
     key: &ObjectKey,
     written: &ObjectKey,
 ) -> Result<Option<MissingCapability>, ProbeError> {
-    match store.list(&format!("{key}/"), None).await {
-        Ok(page) if page.objects.iter().any(|object| object.key == *written) => Ok(None),
-        Ok(page) => Ok(Some(MissingCapability::List {
-            reason: format!("listed {} keys without the new one", page.objects.len()),
-        })),
-        Err(error) => Ok(Some(MissingCapability::List { reason: permanent_reason("list", error)? })),
-    }
+    let reason = match store.list(&format!("{key}/"), None).await {
+        Ok(page) if page.objects.iter().any(|object| object.key == *written) => return Ok(None),
+        Ok(page) => format!("listed {} keys without the new one", page.objects.len()),
+        Err(error) => permanent_reason("list", error)?,
+    };
+    Ok(Some(MissingCapability::List { reason }))
 }
 
 async fn probe_delete(store: &dyn ObjectStore, keys: Vec<ObjectKey>) -> Result<Option<MissingCapability>, ProbeError> {

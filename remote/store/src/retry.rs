@@ -14,7 +14,6 @@ pub struct RetryPolicy {
     pub attempts_max: u32,
     /// The maximum backoff before the first retry. It doubles with each further retry.
     pub backoff_first: Duration,
-    /// The upper limit of the backoff.
     pub backoff_max: Duration,
     /// The time after the first attempt beyond which no retry starts.
     pub deadline: Duration,
@@ -34,7 +33,6 @@ impl Default for RetryPolicy {
 /// The action to take after a failed attempt.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum RetryAction {
-    /// Retry after this delay.
     RetryAfter(Duration),
     /// Stop retrying and return the error to the caller.
     Abort,

@@ -47,7 +47,6 @@ impl Default for Latency {
 /// The availability of the bucket to all clients.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub enum Availability {
-    /// The bucket serves requests.
     #[default]
     Up,
     /// The bucket does not respond. Attempts time out and have no effect.
@@ -59,7 +58,6 @@ pub enum Availability {
 /// The faults that a test can inject.
 #[derive(Clone, Default, Debug)]
 pub struct Faults {
-    /// The availability of the bucket to all clients.
     pub availability: Availability,
     /// The names of the clients that cannot reach the bucket.
     pub partitioned_clients: BTreeSet<String>,
@@ -109,7 +107,6 @@ impl SimulatedBucket {
         Self::with_latency(seed, Latency::default())
     }
 
-    /// Creates an empty bucket with the given latencies.
     pub fn with_latency(seed: u64, latency: Latency) -> Self {
         Self { state: Arc::new(Mutex::new(State::new(seed, latency))), ledger: StoreMetrics::default() }
     }
@@ -119,7 +116,6 @@ impl SimulatedBucket {
         SimulatedStore { bucket: self.clone(), name: Arc::from(name), metrics: StoreMetrics::default() }
     }
 
-    /// Modifies the injected faults.
     pub fn change_faults(&self, change: impl FnOnce(&mut Faults)) {
         change(&mut self.lock().faults);
     }
@@ -240,19 +236,11 @@ impl ObjectStore for SimulatedStore {
         let store = self.clone();
         Box::pin(async move {
             let length = put.length();
-            let sent = store.metrics.clone();
             let ledger = store.bucket.ledger.clone();
-            sent.record_sent(length);
+            store.metrics.record_sent(length);
             let modified_ms = clock_ms();
-            store
-                .attempt(Verb::Put, move |state| {
-                    let outcome = state.put(put, modified_ms);
-                    if outcome.is_ok() {
-                        ledger.record_sent(length);
-                    }
-                    outcome
-                })
-                .await
+            let apply = move |state: &mut State| state.put(put, modified_ms).inspect(|()| ledger.record_sent(length));
+            store.attempt(Verb::Put, apply).await
         })
     }
 
@@ -266,15 +254,9 @@ impl ObjectStore for SimulatedStore {
         Box::pin(async move {
             let received = store.metrics.clone();
             let ledger = store.bucket.ledger.clone();
-            let bytes = store
-                .attempt(Verb::Get, move |state| {
-                    let outcome = state.get(&key, range);
-                    if let Ok(bytes) = &outcome {
-                        ledger.record_received(length(bytes));
-                    }
-                    outcome
-                })
-                .await?;
+            let apply =
+                move |state: &mut State| state.get(&key, range).inspect(|bytes| ledger.record_received(length(bytes)));
+            let bytes = store.attempt(Verb::Get, apply).await?;
             received.record_received(length(&bytes));
             Ok(bytes)
         })
@@ -282,8 +264,7 @@ impl ObjectStore for SimulatedStore {
 
     fn delete(&self, keys: Vec<ObjectKey>) -> StoreFuture<()> {
         assert!(keys.len() <= DELETE_KEYS_MAX, "one delete request has at most {DELETE_KEYS_MAX} keys");
-        let store = self.clone();
-        Box::pin(store.attempt(Verb::Delete, move |state| {
+        Box::pin(self.clone().attempt(Verb::Delete, move |state| {
             for key in &keys {
                 state.objects.remove(key);
             }
@@ -292,10 +273,9 @@ impl ObjectStore for SimulatedStore {
     }
 
     fn list(&self, prefix: &str, after: Option<&ObjectKey>) -> StoreFuture<Listing> {
-        let store = self.clone();
         let prefix = prefix.to_owned();
         let after = after.cloned();
-        Box::pin(store.attempt(Verb::List, move |state| Ok(state.list(&prefix, after.as_ref()))))
+        Box::pin(self.clone().attempt(Verb::List, move |state| Ok(state.list(&prefix, after.as_ref()))))
     }
 
     fn with_purpose(&self, purpose: Purpose) -> Rc<dyn ObjectStore> {

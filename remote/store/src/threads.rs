@@ -138,8 +138,7 @@ impl ObjectStore for ThreadedStore {
         if range.is_empty() {
             return Box::pin(ready(Ok(Bytes::new())));
         }
-        let key = key.clone();
-        self.submit(|sender| Request::Get(key, range, sender))
+        self.submit(|sender| Request::Get(key.clone(), range, sender))
     }
 
     fn delete(&self, keys: Vec<ObjectKey>) -> StoreFuture<()> {
@@ -148,9 +147,7 @@ impl ObjectStore for ThreadedStore {
     }
 
     fn list(&self, prefix: &str, after: Option<&ObjectKey>) -> StoreFuture<Listing> {
-        let prefix = prefix.to_owned();
-        let after = after.cloned();
-        self.submit(|sender| Request::List(prefix, after, sender))
+        self.submit(|sender| Request::List(prefix.to_owned(), after.cloned(), sender))
     }
 
     fn with_purpose(&self, purpose: Purpose) -> Rc<dyn ObjectStore> {

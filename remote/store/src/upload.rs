@@ -41,11 +41,7 @@ pub enum PutError {
     /// The retry policy was exhausted. The object may or may not exist, so its key must never be reused for different
     /// bytes.
     #[error("upload outcome is unknown after {attempts} attempts: {last}")]
-    RetriesExhausted {
-        /// The number of failed attempts.
-        attempts: u32,
-        last: StoreError,
-    },
+    RetriesExhausted { attempts: u32, last: StoreError },
 }
 
 /// The object that another writer has stored under the key of an upload.

@@ -117,17 +117,14 @@ impl Inbox {
     }
 }
 
-/// Queues a file system call.
 pub(super) fn submit_file_call(inbox: &Arc<Inbox>, id: OpId, run: impl FnOnce() -> BlockingResult + Send + 'static) {
     FILE_SYSTEM_POOL.submit(inbox.track(id, OnShutdown::Wait, run));
 }
 
-/// Queues the deletion of a directory.
 pub(super) fn submit_deletion(inbox: &Arc<Inbox>, id: OpId, run: impl FnOnce() -> BlockingResult + Send + 'static) {
     DELETION_POOL.submit(inbox.track(id, OnShutdown::Wait, run));
 }
 
-/// Queues a closure of `blocking`.
 pub(super) fn submit_closure(inbox: &Arc<Inbox>, id: OpId, call: Box<dyn FnOnce() + Send>) {
     let run = move || {
         call();
@@ -136,7 +133,6 @@ pub(super) fn submit_closure(inbox: &Arc<Inbox>, id: OpId, call: Box<dyn FnOnce(
     BLOCKING_POOL.submit(inbox.track(id, OnShutdown::Detach, run));
 }
 
-/// Queues a DNS lookup on the resolver pool.
 pub(super) fn resolve(inbox: &Arc<Inbox>, id: OpId, host: String, port: u16) {
     let lookup = move || BlockingResult::Resolved((host.as_str(), port).to_socket_addrs().map(Iterator::collect));
     RESOLVER_POOL.submit(inbox.track(id, OnShutdown::Detach, lookup));

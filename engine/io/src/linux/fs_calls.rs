@@ -71,7 +71,10 @@ fn replace_file(path: &Path, content: &[u8]) -> io::Result<()> {
     }
     drop(file);
     fs::rename(&temporary, path)?;
-    sync_dir(path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new(".")))
+    match path.parent() {
+        Some(parent) if !parent.as_os_str().is_empty() => sync_dir(parent),
+        _ => sync_dir(Path::new(".")),
+    }
 }
 
 fn sync_dir(path: &Path) -> io::Result<()> {

@@ -32,7 +32,9 @@ use std::time::{Instant as StdInstant, SystemTime, UNIX_EPOCH};
 use bytes::BufMut;
 use usize_cast::{FromUsize, IntoUsize};
 
-use crate::driver::{Completion, Driver, FsCall, Handle, Op, OpId, Outcome, ThreadUsage, Unpark, Wait, cancelled};
+use crate::driver::{
+    Completion, Driver, FsCall, FsResponse, Handle, Op, OpId, Outcome, ThreadUsage, Unpark, Wait, cancelled,
+};
 use crate::instant::Instant;
 use crate::memory::{Arena, BLOCK};
 
@@ -116,8 +118,7 @@ impl<B: Backend> LinuxDriver<B> {
     }
 
     fn opened(&self, handle: &Handle) -> &OpenFd {
-        let number = handle.number().into_usize();
-        self.open[number].as_ref().expect("handle used after close")
+        self.open[handle.number().into_usize()].as_ref().expect("handle used after close")
     }
 
     fn fd(&self, handle: &Handle) -> RawFd {
@@ -138,8 +139,7 @@ impl<B: Backend> LinuxDriver<B> {
     }
 
     fn close(&mut self, id: OpId, number: u64) {
-        let number = number.into_usize();
-        let open = self.open[number].take().expect("handle closed twice");
+        let open = self.open[number.into_usize()].take().expect("handle closed twice");
         self.backend.start(id, Job::Close { fd: open.fd.into_raw_fd(), is_socket: open.kind == FdKind::Socket });
     }
 
@@ -196,8 +196,7 @@ impl<B: Backend> LinuxDriver<B> {
                     self.backend.start(id, Job::Read { fd, file, buffer, position });
                 }
             }
-            Job::Write { fd, file, source, position, in_flight } => {
-                let mut source = source;
+            Job::Write { fd, file, mut source, position, in_flight } => {
                 match result.and_then(|count| require_progress(count, BLOCK).map(|()| source.advance(count))) {
                     Ok(false) if self.is_cancelled(id) => self.finish(id, Outcome::Done(Err(cancelled()))),
                     Ok(false) => self.backend.start(id, Job::Write { fd, file, source, position, in_flight }),
@@ -217,9 +216,25 @@ impl<B: Backend> LinuxDriver<B> {
             Job::Accept { address, .. } => {
                 // SAFETY: The kernel has just returned this descriptor, so it has no other owner.
                 let socket = result.and_then(|_| unsafe { sys::owned(raw_result) });
-                self.accept_done(id, &address, socket);
+                let accepted = socket.and_then(|fd| {
+                    // Report `ConnectionAborted`, because a connection that has broken is not a listener failure.
+                    let peer = socket::set_no_delay(&fd).and_then(|()| address.to_address());
+                    let peer = peer.map_err(|error| io::Error::new(io::ErrorKind::ConnectionAborted, error))?;
+                    Ok((self.register_fd(fd, FdKind::Socket), peer))
+                });
+                self.finish(id, Outcome::Accepted(accepted));
             }
-            Job::Connect { socket, peer, .. } => self.connect_done(id, socket, peer, result),
+            Job::Connect { socket, peer, .. } => match result {
+                Ok(_) => {
+                    self.connecting.remove(&id);
+                    let number = self.register_fd(socket, FdKind::Socket);
+                    self.finish(id, Outcome::Connected(Ok((number, peer))));
+                }
+                Err(error) => {
+                    self.connecting.get_mut(&id).expect("connect is tracked until it completes").last_error = error;
+                    self.connect_next(id);
+                }
+            },
             Job::Recv { fd, mut buffer, .. } => {
                 if let Ok(count) = result {
                     // SAFETY: The kernel reported that it wrote `count` bytes at the start of the spare capacity.
@@ -232,33 +247,7 @@ impl<B: Backend> LinuxDriver<B> {
         }
     }
 
-    fn accept_done(&mut self, id: OpId, address: &RawAddress, socket: io::Result<OwnedFd>) {
-        let accepted = socket.and_then(|fd| {
-            // Report `ConnectionAborted`, because a connection that is already broken is not a listener failure.
-            let peer = socket::set_no_delay(&fd).and_then(|()| address.to_address());
-            let peer = peer.map_err(|error| io::Error::new(io::ErrorKind::ConnectionAborted, error))?;
-            Ok((self.register_fd(fd, FdKind::Socket), peer))
-        });
-        self.finish(id, Outcome::Accepted(accepted));
-    }
-
-    fn connect_done(&mut self, id: OpId, socket: OwnedFd, peer: SocketAddr, result: io::Result<usize>) {
-        match result {
-            Ok(_) => {
-                self.connecting.remove(&id);
-                let number = self.register_fd(socket, FdKind::Socket);
-                self.finish(id, Outcome::Connected(Ok((number, peer))));
-            }
-            Err(error) => {
-                self.connecting.get_mut(&id).expect("connect is tracked until it completes").last_error = error;
-                self.connect_next(id);
-            }
-        }
-    }
-
-    /// Handles the result of a blocking call.
-    fn blocking_call_done(&mut self, finished: FinishedCall) {
-        let FinishedCall { id, result, .. } = finished;
+    fn blocking_call_done(&mut self, id: OpId, result: BlockingResult) {
         let outcome = match result {
             BlockingResult::Done(result) => Outcome::Done(result),
             BlockingResult::Opened(Ok(opened)) => {
@@ -266,9 +255,10 @@ impl<B: Backend> LinuxDriver<B> {
             }
             BlockingResult::Opened(Err(error)) => Outcome::Opened(Err(error)),
             BlockingResult::Fs(response) => Outcome::Fs(response),
-            BlockingResult::Locked(Ok(fd)) => Outcome::Fs(Ok(crate::driver::FsResponse::Locked(
-                self.register_fd(fd, FdKind::File { stable_writes: false }),
-            ))),
+            BlockingResult::Locked(Ok(fd)) => {
+                let number = self.register_fd(fd, FdKind::File { stable_writes: false });
+                Outcome::Fs(Ok(FsResponse::Locked(number)))
+            }
             BlockingResult::Locked(Err(error)) => Outcome::Fs(Err(error)),
             BlockingResult::Resolved(addresses) => {
                 let connecting = self.connecting.get_mut(&id).expect("connect is tracked until it completes");
@@ -283,8 +273,8 @@ impl<B: Backend> LinuxDriver<B> {
     }
 
     fn drain_blocking_results(&mut self) {
-        for finished in self.inbox.take() {
-            self.blocking_call_done(finished);
+        for FinishedCall { id, result, .. } in self.inbox.take() {
+            self.blocking_call_done(id, result);
         }
     }
 
@@ -339,8 +329,7 @@ impl<B: Backend> Driver for LinuxDriver<B> {
                 self.finish(id, Outcome::Size(size));
             }
             Op::Read { file, buffer, position } => {
-                let fd = self.fd(&file);
-                self.backend.start(id, Job::Read { fd, file, buffer, position });
+                self.backend.start(id, Job::Read { fd: self.fd(&file), file, buffer, position })
             }
             Op::Write { file, mut blocks, position, in_flight } => {
                 let OpenFd { fd, kind, .. } = self.opened(&file);
@@ -368,10 +357,10 @@ impl<B: Backend> Driver for LinuxDriver<B> {
                 self.backend.start(id, Job::Accept { fd, _handle: listener, address: RawAddress::empty() });
             }
             Op::Connect { host, port } => {
-                let last = io::Error::new(io::ErrorKind::NotFound, format!("{host} has no address"));
+                let last_error = io::Error::new(io::ErrorKind::NotFound, format!("{host} has no address"));
                 let known = host.parse::<IpAddr>().map(|ip| SocketAddr::new(ip, port)).ok();
-                let rest = known.into_iter().collect::<Vec<_>>().into_iter();
-                self.connecting.insert(id, PendingConnect { remaining: rest, last_error: last });
+                let remaining = Vec::from_iter(known).into_iter();
+                self.connecting.insert(id, PendingConnect { remaining, last_error });
                 match known {
                     Some(_) => self.connect_next(id),
                     None => blocking_pool::resolve(&self.inbox, id, host, port),
@@ -387,10 +376,7 @@ impl<B: Backend> Driver for LinuxDriver<B> {
                 let fd = self.fd(&stream);
                 self.backend.start(id, Job::Send { fd, stream, rest: SendBuffers::new(parts), in_flight });
             }
-            Op::Shutdown { stream } => {
-                let result = socket::shutdown_writes(self.fd(&stream));
-                self.finish(id, Outcome::Done(result));
-            }
+            Op::Shutdown { stream } => self.finish(id, Outcome::Done(socket::shutdown_writes(self.fd(&stream)))),
         }
     }
 

@@ -249,11 +249,12 @@ impl Drop for Ring {
 fn check_opcodes(ring: &IoUring) -> io::Result<()> {
     let mut probe = Probe::new();
     // The probe needs `io_uring_register`, which the ring can do without.
-    let is_known = ring.submitter().register_probe(&mut probe).is_ok();
-    match OPCODES.into_iter().find(|code| is_known && !probe.is_supported(*code)) {
-        Some(code) => Err(io::Error::new(io::ErrorKind::Unsupported, format!("the kernel lacks opcode {code}"))),
-        None => Ok(()),
+    if ring.submitter().register_probe(&mut probe).is_ok()
+        && let Some(code) = OPCODES.into_iter().find(|code| !probe.is_supported(*code))
+    {
+        return Err(io::Error::new(io::ErrorKind::Unsupported, format!("the kernel lacks opcode {code}")));
     }
+    Ok(())
 }
 
 /// Builds the submission queue entry for a job. Its pointers refer to heap memory that the job owns.

@@ -72,17 +72,11 @@ pub fn fallback_cause() -> Option<&'static IoUringError> {
 }
 
 /// Creates a ring as a shard does, without affecting the selection.
-///
-/// # Errors
-/// Returns why io_uring cannot be used.
 pub fn probe_io_uring() -> Result<(), IoUringError> {
     new_ring_driver().map(|mut driver| driver.stop())
 }
 
 /// Checks that all three io_uring system calls work, as other libraries need. It asks for no recent feature.
-///
-/// # Errors
-/// Returns why io_uring cannot be used.
 pub fn probe_io_uring_calls() -> Result<(), IoUringError> {
     let calls = io_uring::IoUring::new(2).and_then(|ring| {
         ring.submit()?;

@@ -117,11 +117,9 @@ pub(super) fn listening_socket(address: SocketAddr, flags: libc::c_int) -> io::R
     let bound = &mut *bound;
     // SAFETY: Both pointers are valid for the call, and `len` is the size of `storage`.
     check(unsafe { libc::getsockname(socket.as_raw_fd(), (&raw mut bound.storage).cast(), &raw mut bound.len) })?;
-    let address = bound.to_address()?;
-    Ok((socket, address))
+    Ok((socket, bound.to_address()?))
 }
 
-/// Shuts down the write half of a socket.
 pub(super) fn shutdown_writes(fd: RawFd) -> io::Result<()> {
     // SAFETY: The call takes no pointers.
     check(unsafe { libc::shutdown(fd, libc::SHUT_WR) })

@@ -98,9 +98,6 @@ fn set_affinity(set: &libc::cpu_set_t) -> io::Result<()> {
 ///
 /// Shells, systemd and container runtimes keep the soft limit at 1,024 for the sake of `select`, and Kubernetes has no
 /// setting for it.
-///
-/// # Errors
-/// Returns the error of `getrlimit` or `setrlimit`.
 pub fn raise_open_files_limit() -> io::Result<()> {
     // This is the kernel's default for `fs.nr_open`. Some container runtimes have a hard limit of a billion.
     const OPEN_FILES_MAX: libc::rlim_t = 1 << 20;
@@ -109,8 +106,7 @@ pub fn raise_open_files_limit() -> io::Result<()> {
     check(unsafe { libc::getrlimit(libc::RLIMIT_NOFILE, &raw mut limit) })?;
     limit.rlim_cur = limit.rlim_cur.max(limit.rlim_max.min(OPEN_FILES_MAX));
     // SAFETY: `limit` outlives the call.
-    check(unsafe { libc::setrlimit(libc::RLIMIT_NOFILE, &raw const limit) })?;
-    Ok(())
+    check(unsafe { libc::setrlimit(libc::RLIMIT_NOFILE, &raw const limit) })
 }
 
 /// Returns the CPU and the CPU time of the calling thread.
@@ -173,9 +169,7 @@ pub(super) fn disk_space(path: &Path) -> io::Result<DiskSpace> {
     let path = CString::new(path.as_os_str().as_bytes())?;
     let mut stats = MaybeUninit::<libc::statvfs>::zeroed();
     // SAFETY: `path` is NUL-terminated and `stats` is writable. Both outlive the call.
-    if unsafe { libc::statvfs(path.as_ptr(), stats.as_mut_ptr()) } != 0 {
-        return Err(io::Error::last_os_error());
-    }
+    check(unsafe { libc::statvfs(path.as_ptr(), stats.as_mut_ptr()) })?;
     // SAFETY: The struct consists of integers, and all of its bytes are initialized.
     let stats = unsafe { stats.assume_init() };
     let bytes = |blocks: u64| blocks.saturating_mul(stats.f_frsize);

@@ -19,7 +19,7 @@ use crate::sim::network::{Corruptor, MachineId};
 use crate::sim::state::State;
 use crate::sim::world::Machine;
 
-/// Injects network faults. A partitioned link holds back bytes, and the sender times out after `NetworkTimes::timeout`.
+/// Injects network faults. A partitioned link holds back bytes, and the sender times out after 5 to 60 seconds.
 pub struct NetworkControl {
     pub(crate) state: Rc<RefCell<State>>,
 }
@@ -65,8 +65,8 @@ impl NetworkControl {
     /// Sets the one-way latency between two machines, in both directions.
     pub fn delay(&self, one: &Machine, other: &Machine, latency: Range<Duration>) {
         let state = &mut *self.state.borrow_mut();
-        state.network.set_latency(one.machine_id(), other.machine_id(), Some(latency.clone()));
-        state.network.set_latency(other.machine_id(), one.machine_id(), Some(latency));
+        state.network.set_latency(one.machine_id(), other.machine_id(), latency.clone());
+        state.network.set_latency(other.machine_id(), one.machine_id(), latency);
     }
 
     /// Passes every send from `from` to `to` through `corruptor`, until it is replaced with `None` or `heal_all` is
@@ -78,7 +78,8 @@ impl NetworkControl {
     }
 }
 
-/// Inspects a machine's disk and injects faults into it. Each machine has its own file system namespace.
+/// Inspects a machine's disk and injects faults into it. Each machine has its own file system namespace, in which the
+/// methods that take a path fail if they do not find it.
 pub struct DiskControl {
     pub(crate) state: Rc<RefCell<State>>,
     pub(crate) machine_id: MachineId,
@@ -128,17 +129,11 @@ impl DiskControl {
     }
 
     /// Returns the current contents of a file, including unsynced data.
-    ///
-    /// # Errors
-    /// Fails if `path` does not name a file.
     pub fn content(&self, path: impl AsRef<Path>) -> io::Result<Vec<u8>> {
         self.with(|disk| read_file(disk, path.as_ref()))
     }
 
     /// Returns the contents of a file from `position` on, which are empty if the file is shorter.
-    ///
-    /// # Errors
-    /// Fails if `path` does not name a file.
     pub fn content_from(&self, path: impl AsRef<Path>, position: u64) -> io::Result<Vec<u8>> {
         self.with(|disk| {
             let node = disk.find(path.as_ref())?;
@@ -150,17 +145,11 @@ impl DiskControl {
     }
 
     /// Returns the sorted entry names of a directory.
-    ///
-    /// # Errors
-    /// Fails if `path` does not name a directory.
     pub fn list_dir(&self, path: impl AsRef<Path>) -> io::Result<Vec<String>> {
         self.with(|disk| Ok(disk.list(path.as_ref())?.into_iter().map(|entry| entry.name).collect()))
     }
 
     /// Silently overwrites bytes of a file to simulate corruption.
-    ///
-    /// # Errors
-    /// Fails if `path` does not name a file.
     pub fn corrupt(&self, path: impl AsRef<Path>, position: u64, bytes: &[u8]) -> io::Result<()> {
         self.with(|disk| {
             let node = disk.open(path.as_ref(), IfMissing::Fail)?;
@@ -171,9 +160,6 @@ impl DiskControl {
     }
 
     /// Makes reads of the block that contains `position` fail with `EIO`.
-    ///
-    /// # Errors
-    /// Fails if `path` does not exist.
     pub fn make_block_unreadable(&self, path: impl AsRef<Path>, position: u64) -> io::Result<()> {
         self.with(|disk| {
             let node = disk.find(path.as_ref())?;

@@ -93,7 +93,7 @@ pub enum DiskHang {
     Unresponsive,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Disk {
     files: BTreeMap<Inode, FileImage>,
     paths: BTreeMap<Inode, String>,
@@ -125,25 +125,11 @@ pub(crate) struct Disk {
 impl Disk {
     pub(crate) fn new() -> Disk {
         Disk {
-            files: BTreeMap::new(),
             paths: BTreeMap::from([(ROOT, "/".to_owned())]),
             dirs: BTreeMap::from([(ROOT, DirEntries::new())]),
             durable_dirs: BTreeMap::from([(ROOT, DirEntries::new())]),
-            journal: Vec::new(),
-            open: BTreeMap::new(),
-            locked: BTreeSet::new(),
             next_node: 1,
-            removals: 0,
-            allocated: BTreeMap::new(),
-            now_ms: 0,
-            capacity_bytes: None,
-            write_fault: None,
-            sync_fault: None,
-            bad_blocks: BTreeSet::new(),
-            extra_latency: Duration::ZERO,
-            hang: None,
-            reads: DiskReadCounts::default(),
-            mount_marks: BTreeSet::new(),
+            ..Disk::default()
         }
     }
 
@@ -180,7 +166,7 @@ impl Disk {
 
     /// Writes `bytes` at `position`. If the write fails, a random subset of its blocks is still applied.
     pub(crate) fn write(&mut self, node: Inode, position: u64, bytes: &[u8], random: &mut Random) -> io::Result<()> {
-        if let Some(error) = injected_error(&mut self.write_fault, self.paths.get(&node)) {
+        if let Err(error) = check_fault(&mut self.write_fault, self.paths.get(&node)) {
             self.write_torn(node, position, bytes, random);
             return Err(error);
         }
@@ -212,7 +198,7 @@ impl Disk {
 
     /// Preallocates space for the first `len` bytes of a file.
     pub(crate) fn allocate(&mut self, node: Inode, len: u64) -> io::Result<()> {
-        injected_error(&mut self.write_fault, self.paths.get(&node)).map_or(Ok(()), Err)?;
+        check_fault(&mut self.write_fault, self.paths.get(&node))?;
         self.check_space(node, len)?;
         self.allocated.insert(node, len.max(self.bytes_used_by(node)));
         Ok(())
@@ -239,9 +225,7 @@ impl Disk {
     }
 
     pub(crate) fn set_len(&mut self, node: Inode, len: u64) -> io::Result<()> {
-        if let Some(error) = injected_error(&mut self.write_fault, self.paths.get(&node)) {
-            return Err(error);
-        }
+        check_fault(&mut self.write_fault, self.paths.get(&node))?;
         self.file_mut(node)?.set_len(len);
         Ok(())
     }
@@ -252,23 +236,14 @@ impl Disk {
     }
 
     pub(crate) fn end_sync(&mut self, node: Inode, mark: Option<SyncMark>) -> io::Result<()> {
-        let failed = injected_error(&mut self.sync_fault, self.paths.get(&node));
-        match (failed, self.files.get_mut(&node), mark) {
-            (Some(error), file, mark) => {
-                if let (Some(file), Some(mark)) = (file, mark) {
-                    file.fail_sync(mark);
-                }
-                Err(error)
-            }
-            (None, Some(file), Some(mark)) => {
-                file.end_sync(mark);
-                Ok(())
-            }
-            (None, _, _) => {
-                self.sync_dir(node);
-                Ok(())
-            }
+        let result = check_fault(&mut self.sync_fault, self.paths.get(&node));
+        match (self.files.get_mut(&node), mark) {
+            (Some(file), Some(mark)) if result.is_ok() => file.end_sync(mark),
+            (Some(file), Some(mark)) => file.fail_sync(mark),
+            _ if result.is_ok() => self.sync_dir(node),
+            _ => {}
         }
+        result
     }
 
     /// Tries to lock an inode and returns whether it succeeded. A crash releases all locks.
@@ -329,7 +304,7 @@ impl Disk {
             return Err(os_error(libc::EINVAL));
         }
         if self.write_fault.as_ref().is_some_and(|fault| !from.to_string_lossy().contains(&fault.path_contains)) {
-            injected_error(&mut self.write_fault, Some(&to.to_string_lossy().into_owned())).map_or(Ok(()), Err)?;
+            check_fault(&mut self.write_fault, Some(&to.to_string_lossy().into_owned()))?;
         }
         let (from_dir, from_name) = self.parent_and_name(from)?;
         let (to_dir, to_name) = self.parent_and_name(to)?;
@@ -472,11 +447,8 @@ impl Disk {
             change.removes.as_ref().is_some_and(|(node, _)| *node == dir)
                 || change.sets.as_ref().is_some_and(|(node, ..)| *node == dir)
         };
-        let (synced, waiting) = std::mem::take(&mut self.journal).into_iter().partition(touches);
-        self.journal = waiting;
-        let synced: Vec<JournalEntry> = synced;
-        for change in &synced {
-            apply(&mut self.durable_dirs, change);
+        for change in self.journal.extract_if(.., |change| touches(change)) {
+            apply(&mut self.durable_dirs, &change);
         }
     }
 
@@ -514,13 +486,14 @@ fn apply(dirs: &mut BTreeMap<Inode, DirEntries>, change: &JournalEntry) {
     }
 }
 
-fn injected_error(fault: &mut Option<DiskFault>, path: Option<&String>) -> Option<io::Error> {
-    let rule = fault.as_mut()?;
+/// Returns the injected error if `fault` applies to an operation on `path`, and counts that operation.
+fn check_fault(fault: &mut Option<DiskFault>, path: Option<&String>) -> io::Result<()> {
+    let Some(rule) = fault else { return Ok(()) };
     if rule.times == 0 || !path.is_some_and(|path| path.contains(&rule.path_contains)) {
-        return None;
+        return Ok(());
     }
     rule.times -= 1;
-    Some(os_error(rule.error))
+    Err(os_error(rule.error))
 }
 
 fn components(path: &Path) -> io::Result<Vec<&str>> {

@@ -4,7 +4,9 @@
 //! not apply an in-flight namespace change.
 
 use std::io;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use usize_cast::{FromUsize, IntoUsize};
 
@@ -16,24 +18,29 @@ use crate::sim::disk::image::os_error;
 use crate::sim::disk::{Disk, IfMissing, Inode};
 use crate::sim::network::{MachineId, Waiter};
 use crate::sim::random::Random;
-use crate::sim::state::{Pending, Resource, State, WriteSnapshot, bytes_to_write};
+use crate::sim::state::{Pending, Resource, State};
 
 /// The name of the lock file within a locked directory.
 const LOCK_NAME: &str = ".lock";
 
+// Each operation draws its latency from one of these ranges.
+const TRANSFER_LATENCY: Range<Duration> = Duration::from_micros(20)..Duration::from_micros(200);
+const SYNC_LATENCY: Range<Duration> = Duration::from_micros(100)..Duration::from_micros(1000);
+const METADATA_LATENCY: Range<Duration> = Duration::from_micros(20)..Duration::from_micros(100);
+const BLOCKING_LATENCY: Range<Duration> = Duration::from_micros(20)..Duration::from_micros(200);
+
 impl State {
     pub(crate) fn begin_disk_operation(&mut self, waiter: Waiter, op: Op) {
-        let times = &self.times;
         let latency = match &op {
-            Op::Read { .. } | Op::Fs(FsCall::ReadFile(_)) => &times.disk_read,
-            Op::Write { .. } | Op::WriteBuffered { .. } => &times.disk_write,
-            Op::Sync { .. } | Op::Fs(FsCall::SyncDir(_) | FsCall::SyncFileSystem(_) | FsCall::ReplaceFile(..)) => {
-                &times.disk_sync
+            Op::Read { .. } | Op::Write { .. } | Op::WriteBuffered { .. } | Op::Fs(FsCall::ReadFile(_)) => {
+                TRANSFER_LATENCY
             }
-            Op::Blocking(_) => &times.blocking,
-            _ => &times.disk_metadata,
-        }
-        .clone();
+            Op::Sync { .. } | Op::Fs(FsCall::SyncDir(_) | FsCall::SyncFileSystem(_) | FsCall::ReplaceFile(..)) => {
+                SYNC_LATENCY
+            }
+            Op::Blocking(_) => BLOCKING_LATENCY,
+            _ => METADATA_LATENCY,
+        };
         let mark = match &op {
             Op::Sync { file } => {
                 let (node, _) = self.file(waiter.shard, file);
@@ -43,15 +50,15 @@ impl State {
         };
         // A real device may read a growing last block at any time during the write, so simulate both the earliest and
         // the latest read.
-        let result = match &op {
-            Op::Write { blocks, .. } if self.random.ratio(1, 2) => Some(WriteSnapshot(blocks.copy_now())),
+        let snapshot = match &op {
+            Op::Write { blocks, .. } if self.random.ratio(1, 2) => Some(blocks.copy_now()),
             _ => None,
         };
-        self.schedule(waiter, Pending::Disk { op, written: result, mark }, &latency);
+        self.schedule(waiter, Pending::Disk { op, snapshot, mark }, &latency);
     }
 
     pub(crate) fn end_disk_operation(&mut self, waiter: Waiter) {
-        let Some(Pending::Disk { op, written: result, mark }) = self.take_pending(waiter) else { return };
+        let Some(Pending::Disk { op, snapshot, mark }) = self.take_pending(waiter) else { return };
         let shard = waiter.shard;
         let machine = &mut self.machines[self.shards[shard].machine_id.0];
         machine.disk.now_ms = machine.clock.read_ms(self.now);
@@ -66,7 +73,7 @@ impl State {
                 ("read", Outcome::Read(read(self.disk(shard), node, position, buffer)))
             }
             Op::Write { file, blocks, position, in_flight } => {
-                let bytes = bytes_to_write(result, &blocks);
+                let bytes = snapshot.unwrap_or_else(|| blocks.copy_now());
                 let (node, writable) = self.file(shard, &file);
                 let done = writable.and_then(|()| self.write(shard, node, position, &bytes));
                 drop(in_flight);
@@ -105,11 +112,11 @@ impl State {
 
     /// Applies the partial effect of a disk operation that was in flight when its process died.
     pub(crate) fn abandon_disk_operation(&mut self, site: MachineId, shard: usize, pending: &mut Pending) {
-        let Pending::Disk { op, written: result, .. } = pending else { return };
+        let Pending::Disk { op, snapshot, .. } = pending else { return };
         match op {
             Op::Write { file, blocks, position, .. } => {
                 let Resource::File { node, writable: true } = self.resource(shard, file) else { return };
-                let bytes = bytes_to_write(result.take(), blocks);
+                let bytes = snapshot.take().unwrap_or_else(|| blocks.copy_now());
                 self.machines[site.0].disk.write_torn(node, *position, &bytes, &mut self.random);
             }
             Op::WriteBuffered { file, bytes, position } => {
@@ -121,21 +128,13 @@ impl State {
                 drop(self.machines[site.0].disk.set_len(node, *len));
             }
             Op::Open { path, options } if options.create && self.random.ratio(1, 2) => {
-                let path = path.clone();
-                drop(self.open(shard, &path, *options));
+                drop(self.open(shard, path, *options))
             }
             Op::Fs(FsCall::ReplaceFile(path, content)) => {
-                let path = path.clone();
-                let content = std::mem::take(content);
-                self.abandon_replace(site, shard, path, content);
+                self.abandon_replace(site, shard, path.clone(), content.clone())
             }
             Op::Fs(FsCall::RemoveDirAll(path)) => self.machines[site.0].disk.remove_dir_torn(path, &mut self.random),
-            Op::Fs(_) if self.random.ratio(1, 2) => {
-                let Op::Fs(call) = std::mem::replace(op, Op::Close { number: 0 }) else {
-                    unreachable!("variant was just matched")
-                };
-                drop(self.call(shard, call));
-            }
+            Op::Fs(call) if self.random.ratio(1, 2) => drop(self.call(shard, call.clone())),
             _ => {}
         }
     }

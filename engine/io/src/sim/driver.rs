@@ -15,14 +15,8 @@ use crate::sim::network::Waiter;
 use crate::sim::state::State;
 
 pub(crate) struct SimDriver {
-    state: Rc<RefCell<State>>,
-    shard: usize,
-}
-
-impl SimDriver {
-    pub(crate) fn new(state: Rc<RefCell<State>>, shard: usize) -> SimDriver {
-        SimDriver { state, shard }
-    }
+    pub(crate) state: Rc<RefCell<State>>,
+    pub(crate) shard: usize,
 }
 
 impl Driver for SimDriver {

@@ -2,34 +2,28 @@
 //!
 //! The order is deterministic: it never depends on addresses or hashes.
 
-use std::cmp::Ordering;
-use std::collections::BinaryHeap;
+use std::collections::BTreeMap;
 
 use crate::instant::Instant;
 
 pub(crate) struct EventQueue<E> {
-    entries: BinaryHeap<Entry<E>>,
+    /// The events by time and sequence number.
+    entries: BTreeMap<(Instant, u64), E>,
     last_sequence: u64,
-}
-
-struct Entry<E> {
-    at: Instant,
-    sequence: u64,
-    event: E,
 }
 
 impl<E> EventQueue<E> {
     pub(crate) fn new() -> EventQueue<E> {
-        EventQueue { entries: BinaryHeap::new(), last_sequence: 0 }
+        EventQueue { entries: BTreeMap::new(), last_sequence: 0 }
     }
 
     pub(crate) fn push(&mut self, at: Instant, event: E) {
         self.last_sequence += 1;
-        self.entries.push(Entry { at, sequence: self.last_sequence, event });
+        self.entries.insert((at, self.last_sequence), event);
     }
 
     pub(crate) fn next_at(&self) -> Option<Instant> {
-        self.entries.peek().map(|entry| entry.at)
+        self.entries.first_key_value().map(|((at, _), _)| *at)
     }
 
     /// Removes and returns the earliest event that is due at `now`.
@@ -37,30 +31,9 @@ impl<E> EventQueue<E> {
         if self.next_at()? > now {
             return None;
         }
-        self.entries.pop().map(|entry| entry.event)
+        self.entries.pop_first().map(|(_, event)| event)
     }
 }
-
-impl<E> Ord for Entry<E> {
-    /// The order is reversed, because `BinaryHeap` is a max-heap and the earliest entry must come first.
-    fn cmp(&self, other: &Self) -> Ordering {
-        (other.at, other.sequence).cmp(&(self.at, self.sequence))
-    }
-}
-
-impl<E> PartialOrd for Entry<E> {
-    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
-        Some(self.cmp(other))
-    }
-}
-
-impl<E> PartialEq for Entry<E> {
-    fn eq(&self, other: &Self) -> bool {
-        self.sequence == other.sequence
-    }
-}
-
-impl<E> Eq for Entry<E> {}
 
 #[cfg(test)]
 mod tests {

@@ -26,15 +26,21 @@ use crate::sim::random::Random;
 pub(crate) mod connection;
 mod links;
 
-use connection::{Connection, Handshake, Packet, Side};
+use connection::{Connection, End, Handshake, Packet, Side};
 
 /// The accept backlog of a listener. When it is full, further connection attempts retry after one second.
 const BACKLOG: usize = 1024;
 const SYN_RETRY_DELAY: Duration = Duration::from_secs(1);
 const FIRST_EPHEMERAL_PORT: u16 = 32_768;
+/// The default one-way latency between two machines.
+const LATENCY: Range<Duration> = Duration::from_micros(50)..Duration::from_micros(500);
+/// The default one-way latency within a machine.
+const LOOPBACK_LATENCY: Range<Duration> = Duration::from_micros(10)..Duration::from_micros(40);
+/// How long a sender retransmits over a partitioned link, and how long a connection to a silent machine survives.
+const TIMEOUT: Range<Duration> = Duration::from_secs(5)..Duration::from_secs(60);
 
 /// The index of a simulated machine.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct MachineId(pub(crate) usize);
 
 /// Identifies a shard's pending operation.
@@ -49,6 +55,12 @@ pub(crate) struct Waiter {
 pub(crate) struct Endpoint {
     connection: u64,
     side: Side,
+}
+
+impl Endpoint {
+    fn peer(self) -> Endpoint {
+        Endpoint { side: self.side.other(), ..self }
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -79,29 +91,7 @@ enum Event {
     Timeout(Endpoint, Instant),
 }
 
-/// The default latencies and timeouts of links.
-#[derive(Clone, Debug)]
-pub struct NetworkTimes {
-    /// The one-way latency between two machines.
-    pub latency: Range<Duration>,
-    /// The one-way latency within a machine.
-    pub loopback: Range<Duration>,
-    /// How long a sender retransmits over a partitioned link, and how long a connection to a silent machine survives.
-    pub timeout: Range<Duration>,
-}
-
-impl Default for NetworkTimes {
-    fn default() -> NetworkTimes {
-        NetworkTimes {
-            latency: Duration::from_micros(50)..Duration::from_micros(500),
-            loopback: Duration::from_micros(10)..Duration::from_micros(40),
-            timeout: Duration::from_secs(5)..Duration::from_secs(60),
-        }
-    }
-}
-
 pub(crate) struct Network {
-    pub(crate) times: NetworkTimes,
     random: Random,
     events: EventQueue<Event>,
     links: BTreeMap<(MachineId, MachineId), Link>,
@@ -116,7 +106,6 @@ pub(crate) struct Network {
 impl Network {
     pub(crate) fn new(random: Random) -> Network {
         Network {
-            times: NetworkTimes::default(),
             random,
             events: EventQueue::new(),
             links: BTreeMap::new(),
@@ -163,9 +152,8 @@ impl Network {
         let mut connection = Connection::new((from.0, address), to);
         connection.end_mut(Side::Dialer).readers.push(waiter);
         self.connections.insert(number, connection);
-        let port = Endpoint { connection: number, side: Side::Dialer };
         self.send_syn(now, number);
-        port
+        Endpoint { connection: number, side: Side::Dialer }
     }
 
     /// Returns the result of a connection attempt, or `None` if it is still pending. The waiter from `dial` then stays
@@ -231,7 +219,7 @@ impl Network {
     }
 
     pub(crate) fn shutdown(&mut self, now: Instant, port: Endpoint) -> io::Result<()> {
-        let end = self.connections.get_mut(&port.connection).expect("connection is open").end_mut(port.side);
+        let end = self.end_mut(port);
         if let Some(error) = end.broken {
             return Err(os_error(error));
         }
@@ -247,11 +235,8 @@ impl Network {
         let Some(connection) = self.connections.get(&port.connection) else { return };
         if connection.end(port.side).has_unread() {
             self.reset(now, port);
-        } else if self.close_endpoint(port) {
-            let end = self.connections.get_mut(&port.connection).expect("connection still exists").end_mut(port.side);
-            if !std::mem::replace(&mut end.write_shutdown, true) {
-                self.transmit(now, port, Packet::Fin);
-            }
+        } else if self.close_endpoint(port) && !std::mem::replace(&mut self.end_mut(port).write_shutdown, true) {
+            self.transmit(now, port, Packet::Fin);
         }
     }
 
@@ -278,6 +263,10 @@ impl Network {
         into.append(&mut self.woken);
     }
 
+    fn end_mut(&mut self, port: Endpoint) -> &mut End {
+        self.connections.get_mut(&port.connection).expect("connection exists").end_mut(port.side)
+    }
+
     fn number(&mut self) -> u64 {
         self.next_number += 1;
         self.next_number
@@ -290,15 +279,14 @@ impl Network {
     }
 
     fn send_syn(&mut self, now: Instant, number: u64) {
-        let connection = &self.connections[&number];
-        let from = connection.end(Side::Dialer).machine_id;
-        let to = connection.end(Side::Acceptor).machine_id;
+        let dialer = Endpoint { connection: number, side: Side::Dialer };
+        let (from, to) = self.machine_ids(dialer);
         if self.is_open(from, to) && self.is_open(to, from) {
             let at = now + self.latency(from, to);
-            self.connections.get_mut(&number).expect("connection exists").end_mut(Side::Dialer).held_since = None;
+            self.end_mut(dialer).held_since = None;
             self.events.push(at, Event::Syn(number));
-        } else if connection.end(Side::Dialer).held_since.is_none() {
-            self.hold(now, Endpoint { connection: number, side: Side::Dialer });
+        } else if self.end_mut(dialer).held_since.is_none() {
+            self.hold(now, dialer);
         }
     }
 
@@ -359,20 +347,19 @@ impl Network {
 
     /// Sends a packet to the peer, or holds it back if the link is down.
     fn transmit(&mut self, now: Instant, from: Endpoint, packet: Packet) {
-        let connection = &self.connections[&from.connection];
-        let to = Endpoint { side: from.side.other(), ..from };
-        let machine_id = connection.end(from.side).machine_id;
-        let peer_machine_id = connection.end(to.side).machine_id;
-        let behind_held = connection.end(from.side).held_since.is_some();
-        let at = (self.is_open(machine_id, peer_machine_id) && !behind_held)
-            .then(|| now + self.latency(machine_id, peer_machine_id));
-        let peer = self.connections.get_mut(&from.connection).expect("connection exists").end_mut(to.side);
-        let at = at.map(|at| at.max(peer.inbound.last_arrival));
-        peer.inbound.push(at, packet);
-        match at {
-            Some(at) => self.events.push(at, Event::Arrive(to)),
-            None if !behind_held => self.hold(now, from),
-            None => {}
+        let to = from.peer();
+        let (machine_id, peer_machine_id) = self.machine_ids(from);
+        if self.end_mut(from).held_since.is_some() {
+            self.end_mut(to).inbound.push(None, packet);
+        } else if self.is_open(machine_id, peer_machine_id) {
+            let latency = self.latency(machine_id, peer_machine_id);
+            let pipe = &mut self.end_mut(to).inbound;
+            let at = (now + latency).max(pipe.last_arrival);
+            pipe.push(Some(at), packet);
+            self.events.push(at, Event::Arrive(to));
+        } else {
+            self.end_mut(to).inbound.push(None, packet);
+            self.hold(now, from);
         }
     }
 

@@ -50,8 +50,7 @@ impl Random {
 
     /// Returns an index in `0..len`.
     pub fn index(&mut self, len: usize) -> usize {
-        let len = u64::from_usize(len);
-        self.below(len).into_usize()
+        self.below(u64::from_usize(len)).into_usize()
     }
 
     /// Returns a number in `range`, or its start if the range is empty.

@@ -19,7 +19,6 @@ use usize_cast::{FromUsize, IntoUsize};
 
 use crate::driver::{Completion, FsCall, Handle, InFlightGuard, Op, OpId, Outcome};
 use crate::instant::Instant;
-use crate::memory::BlockLease;
 use crate::sim::clock::WallClock;
 use crate::sim::disk::image::SyncMark;
 use crate::sim::disk::{Disk, DiskHang, Inode};
@@ -27,34 +26,6 @@ use crate::sim::event_queue::EventQueue;
 use crate::sim::network::{Endpoint, ListenerId, MachineId, Network, Waiter};
 use crate::sim::random::Random;
 use crate::sim::trace::Trace;
-
-/// The latency ranges of simulated operations. Each operation draws its latency from the matching range.
-#[derive(Clone, Debug)]
-pub struct Latencies {
-    pub disk_read: Range<Duration>,
-    pub disk_write: Range<Duration>,
-    pub disk_sync: Range<Duration>,
-    /// The latency of metadata operations such as open, rename and list.
-    pub disk_metadata: Range<Duration>,
-    /// The latency of a closure passed to `blocking`.
-    pub blocking: Range<Duration>,
-    /// The duration of one step of a shard, during which other shards can run.
-    pub step: Range<Duration>,
-}
-
-impl Default for Latencies {
-    fn default() -> Latencies {
-        let micros = |range: Range<u64>| Duration::from_micros(range.start)..Duration::from_micros(range.end);
-        Latencies {
-            disk_read: micros(20..200),
-            disk_write: micros(20..200),
-            disk_sync: micros(100..1000),
-            disk_metadata: micros(20..100),
-            blocking: micros(20..200),
-            step: micros(1..10),
-        }
-    }
-}
 
 pub(crate) struct MachineState {
     pub(crate) name: String,
@@ -79,7 +50,8 @@ pub(crate) enum Pending {
     /// A disk operation, which takes effect when its scheduled event fires.
     Disk {
         op: Op,
-        written: Option<WriteSnapshot>,
+        /// The bytes of a write as they were at submission. A write without them uses the bytes at completion.
+        snapshot: Option<Vec<u8>>,
         mark: Option<SyncMark>,
     },
     Dial {
@@ -99,10 +71,7 @@ pub(crate) enum Pending {
     },
 }
 
-/// The bytes of a write as they were at submission. A write without a snapshot uses the bytes as they are at
-/// completion.
-pub(crate) struct WriteSnapshot(pub(crate) Vec<u8>);
-
+#[derive(Default)]
 pub(crate) struct ShardState {
     pub(crate) machine_id: MachineId,
     pub(crate) alive: bool,
@@ -123,13 +92,11 @@ pub(crate) struct ShardState {
 pub(crate) struct State {
     pub(crate) now: Instant,
     pub(crate) random: Random,
-    pub(crate) times: Latencies,
     pub(crate) machines: Vec<MachineState>,
     pub(crate) shards: Vec<ShardState>,
     pub(crate) network: Network,
     pub(crate) trace: Trace,
     events: EventQueue<Waiter>,
-    woken: Vec<Waiter>,
 }
 
 impl State {
@@ -137,13 +104,11 @@ impl State {
         State {
             now: Instant::START,
             random: random.fork(),
-            times: Latencies::default(),
             machines: Vec::new(),
             shards: Vec::new(),
             network: Network::new(random.fork()),
             trace: Trace::new(),
             events: EventQueue::new(),
-            woken: Vec::new(),
         }
     }
 
@@ -164,17 +129,7 @@ impl State {
     }
 
     pub(crate) fn new_shard(&mut self, machine_id: MachineId) -> usize {
-        self.shards.push(ShardState {
-            machine_id,
-            alive: true,
-            resources: Vec::new(),
-            free_numbers: Vec::new(),
-            pending: Vec::new(),
-            hanging: Vec::new(),
-            is_blocked: false,
-            completed: Vec::new(),
-            closures: Vec::new(),
-        });
+        self.shards.push(ShardState { machine_id, alive: true, ..ShardState::default() });
         self.shards.len() - 1
     }
 
@@ -234,11 +189,10 @@ impl State {
 
     /// Retries the operations that the network has woken until none are left.
     pub(crate) fn retry_woken(&mut self) {
+        let mut woken = Vec::new();
         loop {
-            let mut woken = std::mem::take(&mut self.woken);
             self.network.take_woken(&mut woken);
             if woken.is_empty() {
-                self.woken = woken;
                 return;
             }
             for waiter in woken.drain(..) {
@@ -246,7 +200,6 @@ impl State {
                     self.try_network(waiter, pending);
                 }
             }
-            self.woken = woken;
         }
     }
 
@@ -319,8 +272,7 @@ impl State {
     }
 
     pub(crate) fn resource(&self, shard: usize, handle: &Handle) -> Resource {
-        let number = handle.number().into_usize();
-        self.shards[shard].resources[number].expect("handle used after close")
+        self.shards[shard].resources[handle.number().into_usize()].expect("handle used after close")
     }
 
     pub(crate) fn disk(&mut self, shard: usize) -> &mut Disk {
@@ -349,7 +301,7 @@ impl State {
     ///
     /// The caller must release its borrow of the state before dropping the returned operations.
     #[must_use]
-    pub(crate) fn end_shard(&mut self, shard: usize) -> Vec<Option<(OpId, Pending)>> {
+    pub(crate) fn end_shard(&mut self, shard: usize) -> Vec<Pending> {
         if !self.shards[shard].alive {
             return Vec::new();
         }
@@ -357,16 +309,14 @@ impl State {
         let mut retained = Vec::new();
         for (id, pending) in pending.into_iter().flatten() {
             match pending {
-                Pending::Disk { op: op @ Op::Blocking(_), .. } => {
-                    retained.push(Some((id, Pending::Disk { op, written: None, mark: None })));
-                }
+                blocking @ Pending::Disk { op: Op::Blocking(_), .. } => retained.push(blocking),
                 disk @ Pending::Disk { .. } => {
                     let waiter = Waiter { shard, op: id };
                     self.put_pending(waiter, disk);
                     self.end_disk_operation(waiter);
                 }
                 Pending::Dial { port } => self.network.close(self.now, port),
-                waiting => retained.push(Some((id, waiting))),
+                waiting => retained.push(waiting),
             }
         }
         for number in 0..self.shards[shard].resources.len() {
@@ -385,23 +335,20 @@ impl State {
     /// Kills all shards of a machine. The caller must release its borrow of the state before dropping the returned
     /// operations.
     #[must_use]
-    pub(crate) fn crash(&mut self, machine_id: MachineId, power_lost: bool) -> Vec<Option<(OpId, Pending)>> {
+    pub(crate) fn crash(&mut self, machine_id: MachineId, power_lost: bool) -> Vec<Pending> {
         let mut abandoned = Vec::new();
         for shard in self.live_shards(machine_id) {
-            let mut pending = std::mem::take(&mut self.shards[shard].pending);
-            for (_, operation) in pending.iter_mut().flatten() {
-                self.abandon_disk_operation(machine_id, shard, operation);
+            for (_, mut operation) in std::mem::take(&mut self.shards[shard].pending).into_iter().flatten() {
+                self.abandon_disk_operation(machine_id, shard, &mut operation);
+                abandoned.push(operation);
             }
-            abandoned.append(&mut pending);
             let dead = &mut self.shards[shard];
             dead.alive = false;
             dead.resources.clear();
             dead.completed.clear();
-            let closures = std::mem::take(&mut dead.closures);
-            let closures = closures.into_iter().map(|(id, closure)| {
-                Some((id, Pending::Disk { op: Op::Blocking(closure), written: None, mark: None }))
-            });
-            abandoned.extend(closures);
+            for (_, closure) in dead.closures.drain(..) {
+                abandoned.push(Pending::Disk { op: Op::Blocking(closure), snapshot: None, mark: None });
+            }
         }
         let machine = &mut self.machines[machine_id.0];
         machine.up.store(false, Ordering::Relaxed);
@@ -442,19 +389,12 @@ fn outcome_word(outcome: &Outcome) -> u64 {
             Err(error) => u64::MAX - u64::from(error.raw_os_error().unwrap_or(0).unsigned_abs()),
         }
     }
-    let wide = |len: usize| u64::from_usize(len);
     match outcome {
         Outcome::Done(done) => of(done, |()| 0),
         Outcome::Opened(number) | Outcome::Size(number) => of(number, |number| *number),
-        Outcome::Read(buffer) => of(buffer, |buffer| wide(buffer.filled())),
+        Outcome::Read(buffer) => of(buffer, |buffer| u64::from_usize(buffer.filled())),
         Outcome::Fs(response) => of(response, |_| 1),
         Outcome::Accepted(accepted) | Outcome::Connected(accepted) => of(accepted, |(number, _)| *number),
-        Outcome::Received(len, _) => of(len, |len| wide(*len)),
+        Outcome::Received(len, _) => of(len, |len| u64::from_usize(*len)),
     }
-}
-
-/// Returns the bytes that a write stores: the snapshot taken at submission if there is one, and otherwise the current
-/// contents of the buffer.
-pub(crate) fn bytes_to_write(written: Option<WriteSnapshot>, blocks: &BlockLease) -> Vec<u8> {
-    written.map_or_else(|| blocks.copy_now(), |written| written.0)
 }

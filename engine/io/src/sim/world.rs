@@ -10,6 +10,7 @@ use std::cell::{Cell, RefCell};
 use std::future::Future;
 use std::io;
 use std::net::IpAddr;
+use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
@@ -23,6 +24,9 @@ use crate::sim::driver::SimDriver;
 use crate::sim::network::MachineId;
 use crate::sim::random::Random;
 use crate::sim::state::State;
+
+/// The duration of one step of a shard, during which other shards can run.
+const STEP_TIME: Range<Duration> = Duration::from_micros(1)..Duration::from_micros(10);
 
 /// The way in which a machine crashes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -196,20 +200,19 @@ impl World {
     /// [`Stalled`] if the condition does not hold within `limit` of virtual time.
     pub fn run_until(&self, limit: Duration, condition: impl Fn(&World) -> bool) -> Result<(), Stalled> {
         let limit = self.now() + limit;
-        let mut checked = false;
-        loop {
-            if !checked && condition(self) {
-                return Ok(());
-            }
-            checked = match self.core.tick(limit) {
-                TickResult::Stepped => false,
-                TickResult::ClockAdvanced => true,
-                TickResult::AtLimit { idle } => {
-                    let cause = if idle { "no events are pending" } else { "timed out" };
-                    return Err(Stalled { seed: self.core.seed, at: self.now().as_duration(), cause });
+        while !condition(self) {
+            loop {
+                match self.core.tick(limit) {
+                    TickResult::Stepped => break,
+                    TickResult::ClockAdvanced => {}
+                    TickResult::AtLimit { idle } => {
+                        let cause = if idle { "no events are pending" } else { "timed out" };
+                        return Err(Stalled { seed: self.core.seed, at: self.now().as_duration(), cause });
+                    }
                 }
-            };
+            }
         }
+        Ok(())
     }
 }
 
@@ -376,7 +379,7 @@ impl WorldInner {
             return;
         }
         let number = self.state.borrow_mut().new_shard(machine_id);
-        let driver = SimDriver::new(Rc::clone(&self.state), number);
+        let driver = SimDriver { state: Rc::clone(&self.state), shard: number };
         let shard = self.print_seed_on_panic(|| Shard::new(name, Box::new(driver), main));
         let slot =
             ShardSlot { shard: Some(shard), busy_until: self.state.borrow().now, progress: ShardStatus::Busy, number };
@@ -414,14 +417,10 @@ impl WorldInner {
         if !alive || progress == ShardStatus::Ended {
             return drop(shard);
         }
-        let cost = {
-            let mut state = self.state.borrow_mut();
-            let range = state.times.step.clone();
-            state.now + state.random.duration(&range)
-        };
+        let mut state = self.state.borrow_mut();
         let slot = &mut self.shards.borrow_mut()[number];
         slot.shard = Some(shard);
-        slot.busy_until = cost;
+        slot.busy_until = state.now + state.random.duration(&STEP_TIME);
         slot.progress = progress;
     }
 
@@ -462,11 +461,10 @@ impl ShardSlot {
         if state.is_paused(self.number) {
             return None;
         }
-        let woken = self.progress == ShardStatus::Busy || shard.is_ready() || state.has_completions(self.number);
-        match self.progress {
-            _ if woken => Some(self.busy_until.max(state.now)),
-            ShardStatus::Idle(Some(timer)) => Some(timer.max(self.busy_until).max(state.now)),
-            ShardStatus::Idle(None) | ShardStatus::Busy | ShardStatus::Ended => None,
+        if self.progress == ShardStatus::Busy || shard.is_ready() || state.has_completions(self.number) {
+            return Some(self.busy_until.max(state.now));
         }
+        let ShardStatus::Idle(Some(timer)) = self.progress else { return None };
+        Some(timer.max(self.busy_until).max(state.now))
     }
 }

@@ -22,7 +22,6 @@ impl BroadcastNotify {
         self.version.get()
     }
 
-    /// Wakes all waiting tasks.
     pub fn notify_all(&self) {
         self.version.set(self.version.get() + 1);
         for waker in self.wakers.take() {

@@ -8,9 +8,7 @@ use std::task::Poll;
 /// The output of the future that completed first.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Either<L, R> {
-    /// The output of the first argument of [`either`].
     Left(L),
-    /// The output of the second argument of [`either`].
     Right(R),
 }
 

@@ -30,7 +30,6 @@ struct SemaphoreState {
 }
 
 impl Semaphore {
-    /// Creates a semaphore with `capacity` units.
     pub fn new(capacity: usize) -> Rc<Self> {
         Rc::new(Self { capacity, state: RefCell::default() })
     }
@@ -88,7 +87,6 @@ impl Semaphore {
         self.state.borrow().acquired
     }
 
-    /// Returns whether any task is waiting to acquire units.
     pub fn has_waiters(&self) -> bool {
         !self.state.borrow().waiters.is_empty()
     }
@@ -130,7 +128,6 @@ pub struct Permit {
 }
 
 impl Permit {
-    /// Returns the number of units that this permit holds.
     pub fn amount(&self) -> usize {
         self.amount
     }
@@ -138,10 +135,9 @@ impl Permit {
     /// Changes the permit to hold `used` units. This never waits, so growing a permit can exceed the semaphore's
     /// capacity.
     pub fn resize(&mut self, used: usize) {
-        {
-            let mut state = self.semaphore.state.borrow_mut();
-            state.acquired = state.acquired - self.amount + used;
-        }
+        let mut state = self.semaphore.state.borrow_mut();
+        state.acquired = state.acquired - self.amount + used;
+        drop(state);
         self.amount = used;
         self.semaphore.wake_first();
     }

@@ -45,18 +45,13 @@ tokio::task_local! {
 pub(super) struct Attempt {
     verb: Verb,
     metrics: StoreMetrics,
-    observed: Mutex<ObservedOutcome>,
-}
-
-enum ObservedOutcome {
-    Nothing,
-    Success,
-    Failure(StoreError),
+    /// `None` until a request has completed.
+    observed: Mutex<Option<Result<(), StoreError>>>,
 }
 
 impl Attempt {
     pub(super) fn new(verb: Verb, metrics: StoreMetrics) -> Arc<Self> {
-        Arc::new(Self { verb, metrics, observed: Mutex::new(ObservedOutcome::Nothing) })
+        Arc::new(Self { verb, metrics, observed: Mutex::default() })
     }
 
     /// Runs a call into `object_store`. A failure observed at the HTTP layer overrides the result of the call.
@@ -65,15 +60,12 @@ impl Attempt {
         call: impl Future<Output = object_store::Result<T>>,
     ) -> Result<T, StoreError> {
         let outcome = ATTEMPT.scope(Arc::clone(&self), call).await;
-        let observed = std::mem::replace(
-            &mut *self.observed.lock().unwrap_or_else(PoisonError::into_inner),
-            ObservedOutcome::Nothing,
-        );
+        let observed = self.observed.lock().unwrap_or_else(PoisonError::into_inner).take();
         match (observed, outcome) {
-            (ObservedOutcome::Failure(failure), _) => Err(failure),
+            (Some(Err(failure)), _) => Err(failure),
             (_, Ok(value)) => Ok(value),
-            (ObservedOutcome::Success, Err(error)) => Err(StoreError::InvalidResponse { reason: error.to_string() }),
-            (ObservedOutcome::Nothing, Err(error)) => Err(StoreError::Transient {
+            (Some(Ok(())), Err(error)) => Err(StoreError::InvalidResponse { reason: error.to_string() }),
+            (None, Err(error)) => Err(StoreError::Transient {
                 reason: format!(
                     "failed to send the request: {error}; check the AZURE_* or GOOGLE_* environment \
                          variables, or the identity of this instance"
@@ -86,10 +78,9 @@ impl Attempt {
         let mut observed = self.observed.lock().unwrap_or_else(PoisonError::into_inner);
         match (&*observed, outcome) {
             // Keep the first failure. Deleting an object that does not exist counts as success.
-            (ObservedOutcome::Failure(_), _) => {}
-            (_, Err(StoreError::NotFound)) if self.verb == Verb::Delete => *observed = ObservedOutcome::Success,
-            (_, Err(failure)) => *observed = ObservedOutcome::Failure(failure),
-            (_, Ok(())) => *observed = ObservedOutcome::Success,
+            (Some(Err(_)), _) => {}
+            (_, Err(StoreError::NotFound)) if self.verb == Verb::Delete => *observed = Some(Ok(())),
+            (_, outcome) => *observed = Some(outcome),
         }
     }
 }
@@ -182,7 +173,9 @@ impl CountingHttpClient {
             guard.class = StatusClass::of(head.status.as_u16());
         }
         let body = body.collect().await.map_err(|error| HttpError::new(HttpErrorKind::Interrupted, error))?.to_bytes();
-        if let Some(guard) = guard.as_ref().filter(|guard| guard.attempt.verb == Verb::Get && head.status.is_success())
+        if let Some(guard) = guard
+            && guard.attempt.verb == Verb::Get
+            && head.status.is_success()
         {
             guard.attempt.metrics.record_received(u64::from_usize(body.len()));
         }

@@ -11,8 +11,7 @@ use sakia_remote::request::StoreError;
 
 /// Maps an error that occurred before the object was published.
 pub(super) fn before_publish(error: &io::Error, path: &Path) -> StoreError {
-    let advice = advice(error);
-    let reason = format!("{}: {error}{advice}", path.display());
+    let reason = describe(error, path);
     if is_permanent(error) { StoreError::Rejected { reason } } else { StoreError::Transient { reason } }
 }
 
@@ -26,7 +25,11 @@ pub(super) fn during_publish(error: &io::Error, path: &Path) -> StoreError {
 
 /// Maps an error that occurred after the object was, or may have been, published.
 pub(super) fn after_publish(error: &io::Error, path: &Path) -> StoreError {
-    StoreError::Unknown { reason: format!("{}: {error}{}", path.display(), advice(error)), timed_out: false }
+    StoreError::Unknown { reason: describe(error, path), timed_out: false }
+}
+
+fn describe(error: &io::Error, path: &Path) -> String {
+    format!("{}: {error}{}", path.display(), advice(error))
 }
 
 /// Maps an error of a read-only operation.

@@ -28,8 +28,9 @@ use bytes::{Bytes, BytesMut};
 use sakia_remote::key::ObjectKey;
 use sakia_remote::limits::{LIST_KEYS_MAX, SYNCED_DIRS_MAX};
 use sakia_remote::request::{CreateOnly, ListedObject, Listing, More, Put, StoreError};
+use usize_cast::IntoUsize;
 
-use super::walk::Walk;
+use super::walk::{Walk, ignore_not_found};
 use super::{failure, walk};
 use crate::path::key_to_path;
 use crate::walk_cache::WalkCache;
@@ -229,10 +230,7 @@ impl Volume {
         if range.end > length {
             return Err(StoreError::OutOfRange { requested: range.end, length: Some(length) });
         }
-        let requested = usize::try_from(range.end - range.start).map_err(|_| StoreError::InvalidResponse {
-            reason: format!("range {range:?} is too large to fit in memory"),
-        })?;
-        let mut bytes = BytesMut::zeroed(requested);
+        let mut bytes = BytesMut::zeroed((range.end - range.start).into_usize());
         file.read_exact_at(&mut bytes, range.start).map_err(|error| failure::during_read(&error, &path))?;
         Ok(bytes.freeze())
     }
@@ -251,11 +249,8 @@ impl Volume {
             let path = self.path(key)?;
             // Delete the object before its claim, so that no other writer can claim the key while the object exists.
             for file in [&path, &claim_of(&path)] {
-                match fs::remove_file(file) {
-                    Err(error) if error.kind() != ErrorKind::NotFound => {
-                        outcome = outcome.and(Err(failure::before_publish(&error, file)));
-                    }
-                    _ => {}
+                if let Err(error) = ignore_not_found(fs::remove_file(file)) {
+                    outcome = outcome.and(Err(failure::before_publish(&error, file)));
                 }
             }
             self.remove_empty(path.parent().expect("an object path has a parent directory"));
@@ -347,10 +342,7 @@ fn is_abandoned(claim: &Path, object: &Path) -> io::Result<bool> {
         let entry = entry?;
         let is_new = entry.file_name().to_str().is_some_and(|name| name.starts_with(TEMP_PREFIX));
         if is_new && is_old(&entry.path()) {
-            match fs::remove_file(entry.path()) {
-                Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
-                _ => {}
-            }
+            ignore_not_found(fs::remove_file(entry.path()))?;
         }
     }
     // The writer may have renamed its file just before the stale files were deleted.

@@ -111,8 +111,8 @@ impl Walker<'_> {
     }
 }
 
-/// Maps `NotFound` to `None`, so that an entry that was removed concurrently does not abort the walk.
-fn ignore_not_found<T>(found: io::Result<T>) -> io::Result<Option<T>> {
+/// Maps `NotFound` to `None`, for an entry that may have been removed concurrently.
+pub(super) fn ignore_not_found<T>(found: io::Result<T>) -> io::Result<Option<T>> {
     match found {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         found => found.map(Some),

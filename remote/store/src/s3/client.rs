@@ -38,7 +38,7 @@ use sakia_remote::request::{CreateOnly, ListedObject, Listing, More, Put, StoreE
 use sakia_remote::url::Addressing;
 use tokio::task::JoinSet;
 use tracing::warn;
-use usize_cast::FromUsize;
+use usize_cast::{FromUsize, IntoUsize};
 
 use super::body::shared_body;
 use super::directory::{Child, ChildPage, Walk};
@@ -288,8 +288,8 @@ impl S3Client {
     async fn read_body(&self, output: GetObjectOutput, requested: Range<u64>) -> Result<Bytes, StoreError> {
         let content_length = output.content_length().and_then(|length| u64::try_from(length).ok());
         let body_range = locate_range(&requested, output.content_range(), content_length)?;
-        let length = usize_of(requested.end - requested.start)?;
-        let mut skip = usize_of(body_range.start)?;
+        let length = (requested.end - requested.start).into_usize();
+        let mut skip = body_range.start.into_usize();
         let mut bytes = BytesMut::with_capacity(length);
         let mut body = output.body;
         while bytes.len() < length {
@@ -390,9 +390,4 @@ fn tls_client() -> SharedHttpClient {
 /// Returns a client builder that closes idle connections before the store does, which is after about 20 s.
 fn connections() -> Builder {
     Builder::new().pool_idle_timeout(CONNECTION_IDLE_MAX)
-}
-
-fn usize_of(value: u64) -> Result<usize, StoreError> {
-    usize::try_from(value)
-        .map_err(|_| StoreError::InvalidResponse { reason: format!("{value} bytes do not fit in memory") })
 }

@@ -62,21 +62,15 @@ impl Walk {
         let mut objects = Vec::new();
         while objects.len() < LIST_KEYS_MAX {
             let Some(dir) = self.open.last_mut() else { break };
-            match (dir.children.pop(), dir.truncated_at.take()) {
-                (Some(child), truncated_at) => {
-                    dir.truncated_at = truncated_at;
-                    match child {
-                        Child::Object(object) => objects.push(object),
-                        Child::Dir(name) => self.enter(client, name).await?,
+            match dir.children.pop() {
+                Some(Child::Object(object)) => objects.push(object),
+                Some(Child::Dir(name)) => self.enter(client, name).await?,
+                None => {
+                    if let Some(OpenDir { name, truncated_at: Some(truncated_at), .. }) = self.open.pop() {
+                        self.after = Some(truncated_at);
+                        self.enter(client, name).await?;
                     }
                 }
-                (None, Some(truncated_at)) => {
-                    let name = std::mem::take(&mut dir.name);
-                    self.open.pop();
-                    self.after = Some(truncated_at);
-                    self.enter(client, name).await?;
-                }
-                (None, None) => drop(self.open.pop()),
             }
         }
         let is_complete = self.open.iter().all(|dir| dir.children.is_empty() && dir.truncated_at.is_none());

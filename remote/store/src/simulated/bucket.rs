@@ -70,9 +70,7 @@ fn flip_bit(bytes: &Bytes, bit: u64) -> Bytes {
 
 impl State {
     pub(super) fn new(seed: u64, latency: Latency) -> Self {
-        let objects = BTreeMap::new();
-        let clients = BTreeMap::new();
-        Self { objects, clients, faults: Faults::default(), latency, random: seed }
+        Self { objects: BTreeMap::new(), clients: BTreeMap::new(), faults: Faults::default(), latency, random: seed }
     }
 
     /// Returns the next random value, using SplitMix64.
@@ -110,7 +108,6 @@ impl State {
         if is_connected { Duration::ZERO } else { self.faults.connect_latency }
     }
 
-    /// Records the end of a request.
     pub(super) fn end(&mut self, client: &Arc<str>, verb: Verb) {
         if verb == Verb::Put
             && let Some(client) = self.clients.get_mut(client)
@@ -166,11 +163,8 @@ impl State {
             }
         }
         // Copy the bytes, as a network would, so that the bucket never shares memory with a writer.
-        let mut bytes = BytesMut::with_capacity(put.parts.iter().map(Bytes::len).sum());
-        for part in &put.parts {
-            bytes.extend_from_slice(part);
-        }
-        self.objects.insert(put.key, Object { bytes: bytes.freeze(), modified_ms });
+        let bytes = Bytes::from(put.parts.concat());
+        self.objects.insert(put.key, Object { bytes, modified_ms });
         Ok(())
     }
 
@@ -188,8 +182,7 @@ impl State {
         if short {
             return Err(StoreError::InvalidResponse { reason: "response body is one byte too short".to_owned() });
         }
-        let position = |at: u64| at.into_usize();
-        let requested = object.slice(position(range.start)..position(range.end));
+        let requested = object.slice(range.start.into_usize()..range.end.into_usize());
         Ok(flipped.map_or(requested.clone(), |bit| flip_bit(&requested, bit)))
     }
 

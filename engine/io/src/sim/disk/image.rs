@@ -58,7 +58,7 @@ impl FileImage {
 
     /// Reads into `into` from `position` and returns the number of bytes read, which is short at the end of the file.
     pub(crate) fn read(&self, position: u64, into: &mut [u8]) -> usize {
-        let len = below(self.len.saturating_sub(position), into.len());
+        let len = self.len.saturating_sub(position).into_usize().min(into.len());
         let mut done = 0;
         while done < len {
             let (index, start) = locate(position, done);
@@ -95,7 +95,7 @@ impl FileImage {
                 let before = self.blocks.remove(&index);
                 self.top().before.entry(index).or_insert(before);
             }
-            let retained = below(len % BLOCK_BYTES, BLOCK);
+            let retained = (len % BLOCK_BYTES).into_usize();
             if retained > 0 && self.blocks.contains_key(&(len / BLOCK_BYTES)) {
                 self.block_for_change(len / BLOCK_BYTES)[retained..].fill(0);
             }
@@ -142,8 +142,8 @@ impl FileImage {
             self.revert_block(index, random);
         }
         let lens: Vec<u64> = self.layers.iter().map(|layer| layer.len_before).chain([self.len]).collect();
-        self.len = *random.pick(&lens);
-        let len = self.len;
+        let len = *random.pick(&lens);
+        self.len = len;
         self.layers = vec![Layer { len_before: len, ..Layer::default() }];
         self.blocks.retain(|index, _| *index < len.div_ceil(BLOCK_BYTES));
         self.last_write = 0..0;
@@ -162,8 +162,8 @@ impl FileImage {
         }
         let retained = if torn {
             let newest = images.pop().flatten();
-            let previous_versions = images.swap_remove(random.index(images.len()));
-            Some(tear(previous_versions, newest, random))
+            let older = images.swap_remove(random.index(images.len()));
+            Some(tear(older, newest, random))
         } else {
             images.swap_remove(random.index(images.len()))
         };
@@ -184,8 +184,8 @@ impl FileImage {
 }
 
 /// Overlays a random subset of the sectors of `newer` on `older`.
-fn tear(previous_versions: Option<Block>, newer: Option<Block>, random: &mut Random) -> Block {
-    let mut block = previous_versions.unwrap_or_else(zeros);
+fn tear(older: Option<Block>, newer: Option<Block>, random: &mut Random) -> Block {
+    let mut block = older.unwrap_or_else(zeros);
     let newer = newer.unwrap_or_else(zeros);
     for (into, from) in block.chunks_mut(SECTOR).zip(newer.chunks(SECTOR)) {
         if random.ratio(1, 2) {
@@ -222,14 +222,9 @@ fn zeros() -> Block {
 /// Returns the block index and the offset within that block of byte `position + done`.
 fn locate(position: u64, done: usize) -> (u64, usize) {
     let at = position + u64::from_usize(done);
-    (at / BLOCK_BYTES, below(at % BLOCK_BYTES, BLOCK))
+    (at / BLOCK_BYTES, (at % BLOCK_BYTES).into_usize())
 }
 
-fn below(value: u64, bound: usize) -> usize {
-    value.into_usize().min(bound)
-}
-
-/// Converts an `errno` into an `io::Error`.
 pub(crate) fn os_error(code: i32) -> io::Error {
     io::Error::from_raw_os_error(code)
 }

@@ -32,13 +32,6 @@ impl Side {
             Side::Acceptor => Side::Dialer,
         }
     }
-
-    fn index(self) -> usize {
-        match self {
-            Side::Dialer => 0,
-            Side::Acceptor => 1,
-        }
-    }
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -101,11 +94,11 @@ impl Connection {
     }
 
     pub(crate) fn end(&self, side: Side) -> &End {
-        &self.ends[side.index()]
+        &self.ends[side as usize]
     }
 
     pub(crate) fn end_mut(&mut self, side: Side) -> &mut End {
-        &mut self.ends[side.index()]
+        &mut self.ends[side as usize]
     }
 
     /// Returns how many more bytes this side can send before its peer must read.

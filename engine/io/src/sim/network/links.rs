@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use crate::instant::Instant;
 use crate::sim::network::connection::{Handshake, Packet, Side};
-use crate::sim::network::{Corruptor, Endpoint, Event, Link, MachineId, Network};
+use crate::sim::network::{Corruptor, Endpoint, Event, LATENCY, LOOPBACK_LATENCY, Link, MachineId, Network, TIMEOUT};
 
 impl Network {
     /// Simulates a process kill. The kernel closes or resets each connection at random, including those not yet
@@ -29,13 +29,11 @@ impl Network {
         self.hold_all(now);
         self.listeners.retain(|_, listener| listener.machine_id != machine_id);
         for port in self.open_ends(machine_id) {
-            let peer = Endpoint { side: port.side.other(), ..port };
             if self.close_endpoint(port) {
-                let end =
-                    self.connections.get_mut(&port.connection).expect("connection still exists").end_mut(peer.side);
-                end.inbound.discard_held();
-                if end.held_since.is_none() {
-                    self.hold(now, peer);
+                let peer = self.end_mut(port.peer());
+                peer.inbound.discard_held();
+                if peer.held_since.is_none() {
+                    self.hold(now, port.peer());
                 }
             }
         }
@@ -73,9 +71,8 @@ impl Network {
         self.release_all(now);
     }
 
-    /// Overrides the latency of a link. `None` restores the default.
-    pub(crate) fn set_latency(&mut self, from: MachineId, to: MachineId, latency: Option<Range<Duration>>) {
-        self.links.entry((from, to)).or_default().latency = latency;
+    pub(crate) fn set_latency(&mut self, from: MachineId, to: MachineId, latency: Range<Duration>) {
+        self.links.entry((from, to)).or_default().latency = Some(latency);
     }
 
     /// Installs a corruptor on a link. `None` removes it.
@@ -94,9 +91,8 @@ impl Network {
 
     /// Marks an endpoint as waiting for its link and schedules its timeout.
     pub(super) fn hold(&mut self, now: Instant, port: Endpoint) {
-        let at = now + self.random.duration(&self.times.timeout);
-        let connection = self.connections.get_mut(&port.connection).expect("connection exists");
-        connection.end_mut(port.side).held_since = Some(now);
+        let at = now + self.random.duration(&TIMEOUT);
+        self.end_mut(port).held_since = Some(now);
         self.events.push(at, Event::Timeout(port, now));
     }
 
@@ -122,9 +118,8 @@ impl Network {
             if self.is_open(from, to) {
                 continue;
             }
-            let connection = self.connections.get_mut(&port.connection).expect("connection exists");
-            let held = connection.end_mut(port.side.other()).inbound.hold();
-            if held && connection.end(port.side).held_since.is_none() {
+            let held = self.end_mut(port.peer()).inbound.hold();
+            if held && self.end_mut(port).held_since.is_none() {
                 self.hold(now, port);
             }
         }
@@ -142,24 +137,18 @@ impl Network {
                 self.send_syn(now, port.connection);
                 continue;
             }
-            self.connections.get_mut(&port.connection).expect("connection exists").end_mut(port.side).held_since = None;
-            self.release(now, port, (from, to));
-        }
-    }
-
-    fn release(&mut self, now: Instant, from: Endpoint, (machine_id, peer_machine_id): (MachineId, MachineId)) {
-        let to = Endpoint { side: from.side.other(), ..from };
-        let count = self.connections[&from.connection].end(to.side).inbound.in_flight.len();
-        for index in 0..count {
-            let latency = self.latency(machine_id, peer_machine_id);
-            let pipe =
-                &mut self.connections.get_mut(&from.connection).expect("connection exists").end_mut(to.side).inbound;
-            let entry = &mut pipe.in_flight[index].0;
-            if entry.is_none() {
-                let at = (now + latency).max(pipe.last_arrival);
-                *entry = Some(at);
-                pipe.last_arrival = at;
-                self.events.push(at, Event::Arrive(to));
+            self.end_mut(port).held_since = None;
+            let peer = port.peer();
+            for index in 0..self.end_mut(peer).inbound.in_flight.len() {
+                let latency = self.latency(from, to);
+                let pipe = &mut self.end_mut(peer).inbound;
+                let (arrival, _) = &mut pipe.in_flight[index];
+                if arrival.is_none() {
+                    let at = (now + latency).max(pipe.last_arrival);
+                    *arrival = Some(at);
+                    pipe.last_arrival = at;
+                    self.events.push(at, Event::Arrive(peer));
+                }
             }
         }
     }
@@ -172,7 +161,7 @@ impl Network {
 
     pub(super) fn latency(&mut self, from: MachineId, to: MachineId) -> Duration {
         let link = self.links.get(&(from, to)).and_then(|link| link.latency.as_ref());
-        let default = if from == to { &self.times.loopback } else { &self.times.latency };
+        let default = if from == to { &LOOPBACK_LATENCY } else { &LATENCY };
         self.random.duration(link.unwrap_or(default))
     }
 
@@ -195,7 +184,7 @@ impl Network {
             .collect()
     }
 
-    fn machine_ids(&self, port: Endpoint) -> (MachineId, MachineId) {
+    pub(super) fn machine_ids(&self, port: Endpoint) -> (MachineId, MachineId) {
         let connection = &self.connections[&port.connection];
         (connection.end(port.side).machine_id, connection.end(port.side.other()).machine_id)
     }
