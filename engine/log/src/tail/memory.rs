@@ -177,7 +177,7 @@ impl Activity {
             return;
         }
         self.since.set(Some(now()));
-        self.memory.active.borrow_mut().push(self.user.get().expect("the writer is attached").clone());
+        self.memory.active.borrow_mut().push_back(self.user.get().expect("the writer is attached").clone());
         if !self.memory.is_sweeping.replace(true) {
             spawn(TaskPriority::Background, self.memory.clone().run_sweep_loop()).detach();
         }
