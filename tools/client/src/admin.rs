@@ -1,15 +1,21 @@
-//! Administrative requests: metadata, topics, offsets, coordinators and broker configs.
+//! Administrative requests for the cluster and its topics: metadata, configs, replicas, elections and reassignments.
 
 use std::collections::BTreeMap;
 
 use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::messages::alter_partition_reassignments::{
+    AlterPartitionReassignmentsRequest, ReassignablePartition, ReassignableTopic,
+};
 use sakia_protocol::messages::create_partitions::{CreatePartitionsRequest, CreatePartitionsTopic};
 use sakia_protocol::messages::create_topics::{
     CreatableTopic, CreatableTopicConfig, CreatableTopicResult, CreateTopicsRequest,
 };
 use sakia_protocol::messages::delete_topics::{DeleteTopicState, DeleteTopicsRequest};
 use sakia_protocol::messages::describe_configs::{DescribeConfigsRequest, DescribeConfigsResource};
+use sakia_protocol::messages::describe_replicas::{DescribeReplicasRequest, TopicReplicas};
+use sakia_protocol::messages::elect_leaders::{ElectLeadersRequest, TopicPartitions};
 use sakia_protocol::messages::find_coordinator::FindCoordinatorRequest;
+use sakia_protocol::messages::list_partition_reassignments::ListPartitionReassignmentsRequest;
 use sakia_protocol::messages::metadata::{MetadataRequest, MetadataResponse};
 use sakia_protocol::messages::offset_fetch::{OffsetFetchRequest, OffsetFetchRequestGroup};
 
@@ -36,6 +42,46 @@ pub struct NewTopic {
 
 /// An offset for each topic name and partition index.
 pub type PartitionOffsets = BTreeMap<TopicPartition, i64>;
+
+/// The number of topics whose configs one request describes.
+const TOPICS_PER_REQUEST: usize = 1_000;
+
+/// Kafka's code for the source of a value that is set on a topic.
+const SOURCE_TOPIC: i8 = 1;
+
+/// The names and values of configs, by topic name.
+pub type TopicConfigs = BTreeMap<String, BTreeMap<String, String>>;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ElectionType {
+    /// Moves leadership to the preferred replica if that is in sync.
+    Preferred,
+    /// Makes any live replica the leader of an offline partition, which can lose acknowledged records.
+    Unclean,
+}
+
+/// The outcome of the election for each topic name and partition index.
+pub type ElectionResults = BTreeMap<(String, i32), Result<(), ClientError>>;
+
+/// A request to change the replicas of one partition.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NewReassignment {
+    pub topic: String,
+    pub partition: i32,
+    /// The new replicas with the preferred leader first, or `None` to cancel the reassignment in progress.
+    pub replicas: Option<Vec<i32>>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct OngoingReassignment {
+    pub topic: String,
+    pub partition: i32,
+    /// The current replicas, which include `adding` and `removing`.
+    pub replicas: Vec<i32>,
+    pub adding: Vec<i32>,
+    /// The replicas that are removed when the reassignment completes.
+    pub removing: Vec<i32>,
+}
 
 impl Client {
     /// Fetches the metadata of the brokers and of the given topics, or of all topics if `topics` is `None`. The request
@@ -198,6 +244,134 @@ impl Client {
         check(result.error_code, resource, result.error_message.as_deref())?;
         Ok(result.configs.into_iter().filter_map(|config| Some((config.name, config.value?))).collect())
     }
+
+    /// Returns the effective values of `keys`, or for `None` the values that are set on the topics themselves. Topics
+    /// that do not exist, and sensitive values, are omitted.
+    ///
+    /// # Errors
+    /// Fails if a request fails or is rejected for any topic.
+    pub fn configs_of_topics(&mut self, topics: &[&str], keys: Option<&[&str]>) -> Result<TopicConfigs, ClientError> {
+        let resource = |topic: &&str| DescribeConfigsResource {
+            resource_type: RESOURCE_TOPIC,
+            resource_name: (*topic).to_owned(),
+            configuration_keys: keys.map(|keys| keys.iter().map(|key| (*key).to_owned()).collect()),
+        };
+        let mut configs = TopicConfigs::new();
+        for topics in topics.chunks(TOPICS_PER_REQUEST) {
+            let request =
+                DescribeConfigsRequest { resources: topics.iter().map(resource).collect(), ..Default::default() };
+            for result in self.call(&request)?.results {
+                if result.error_code == ErrorCode::UnknownTopicOrPartition.code() {
+                    continue;
+                }
+                check(result.error_code, &format!("topic {}", result.resource_name), result.error_message.as_deref())?;
+                let selected =
+                    result.configs.into_iter().filter(|it| keys.is_some() || it.config_source == SOURCE_TOPIC);
+                configs.insert(result.resource_name, selected.filter_map(|it| Some((it.name, it.value?))).collect());
+            }
+        }
+        Ok(configs)
+    }
+
+    /// Returns the offsets, sizes and replication paths of the replicas on this broker. The error codes of the topics
+    /// are not checked, and a `tiered_bytes` of -1 means that the size is not known yet.
+    ///
+    /// # Errors
+    /// [`ClientError::Unsupported`] if the broker closes the connection, as Apache Kafka does. The
+    /// connection must not be used again. Also fails if the request fails or is rejected as a whole.
+    pub fn describe_replicas(&mut self, request: &DescribeReplicasRequest) -> Result<Vec<TopicReplicas>, ClientError> {
+        let response = self.call_with_version(request, 0)?;
+        check(response.error_code, "replicas", None)?;
+        Ok(response.topics)
+    }
+
+    /// Elects the leaders of `partitions`, or of all partitions for `None`. The results omit the partitions that needed
+    /// no election.
+    pub fn elect_leaders(
+        &mut self,
+        election: ElectionType,
+        partitions: Option<&[(String, i32)]>,
+    ) -> Result<ElectionResults, ClientError> {
+        let by_topic = |partitions: &[(String, i32)]| {
+            let mut topics: BTreeMap<String, Vec<i32>> = BTreeMap::new();
+            for (topic, index) in partitions {
+                topics.entry(topic.clone()).or_default().push(*index);
+            }
+            topics.into_iter().map(|(topic, partitions)| TopicPartitions { topic, partitions }).collect()
+        };
+        let request = ElectLeadersRequest {
+            election_type: i8::from(election == ElectionType::Unclean),
+            topic_partitions: partitions.map(by_topic),
+            timeout_ms: BROKER_TIMEOUT_MS,
+        };
+        let response = self.on_controller(|client| {
+            let response = client.call(&request)?;
+            check(response.error_code, "leader election", None).map(|()| response)
+        })?;
+        let mut results = ElectionResults::new();
+        for topic in &response.replica_election_results {
+            for result in &topic.partition_result {
+                if result.error_code == ErrorCode::ElectionNotNeeded.code() {
+                    continue;
+                }
+                let name = format!("{}-{}", topic.topic, result.partition_id);
+                let outcome = check(result.error_code, &name, result.error_message.as_deref());
+                results.insert((topic.topic.clone(), result.partition_id), outcome);
+            }
+        }
+        Ok(results)
+    }
+
+    /// Starts, replaces or cancels reassignments, and returns the outcome of each in the order of `reassignments`.
+    pub fn alter_partition_reassignments(
+        &mut self,
+        reassignments: &[NewReassignment],
+    ) -> Result<Vec<Result<(), ClientError>>, ClientError> {
+        let mut by_topic: BTreeMap<&str, Vec<ReassignablePartition>> = BTreeMap::new();
+        for NewReassignment { topic, partition, replicas } in reassignments {
+            let entry = ReassignablePartition { partition_index: *partition, replicas: replicas.clone() };
+            by_topic.entry(topic).or_default().push(entry);
+        }
+        let topics = by_topic.into_iter().map(|(name, partitions)| ReassignableTopic { name: name.into(), partitions });
+        let request = AlterPartitionReassignmentsRequest {
+            timeout_ms: BROKER_TIMEOUT_MS,
+            allow_replication_factor_change: true,
+            topics: topics.collect(),
+        };
+        let response = self.on_controller(|client| {
+            let response = client.call(&request)?;
+            check(response.error_code, "reassignments", response.error_message.as_deref()).map(|()| response)
+        })?;
+        let mut results = BTreeMap::new();
+        for topic in &response.responses {
+            results.extend(topic.partitions.iter().map(|result| ((&topic.name, result.partition_index), result)));
+        }
+        let outcome = |NewReassignment { topic, partition, .. }: &NewReassignment| {
+            let resource = format!("{topic}-{partition}");
+            let result = results.get(&(topic, *partition)).ok_or_else(|| empty_response(&resource))?;
+            check(result.error_code, &resource, result.error_message.as_deref())
+        };
+        Ok(reassignments.iter().map(outcome).collect())
+    }
+
+    /// Returns all reassignments in progress.
+    pub fn list_partition_reassignments(&mut self) -> Result<Vec<OngoingReassignment>, ClientError> {
+        let request = ListPartitionReassignmentsRequest { timeout_ms: BROKER_TIMEOUT_MS, topics: None };
+        let response = self.on_controller(|client| {
+            let response = client.call(&request)?;
+            check(response.error_code, "reassignments", response.error_message.as_deref()).map(|()| response)
+        })?;
+        let ongoing = response.topics.into_iter().flat_map(|topic| {
+            topic.partitions.into_iter().map(move |partition| OngoingReassignment {
+                topic: topic.name.clone(),
+                partition: partition.partition_index,
+                replicas: partition.replicas,
+                adding: partition.adding_replicas,
+                removing: partition.removing_replicas,
+            })
+        });
+        Ok(ongoing.collect())
+    }
 }
 
 pub(crate) fn empty_response(resource: &str) -> ClientError {
@@ -209,7 +383,11 @@ mod tests {
     use std::time::Duration;
 
     use sakia_protocol::api::ApiKey;
+    use sakia_protocol::api::error::ErrorCode;
     use sakia_protocol::list_offsets::LATEST;
+    use sakia_protocol::messages::alter_partition_reassignments::{
+        AlterPartitionReassignmentsResponse, ReassignablePartitionResponse, ReassignableTopicResponse,
+    };
     use sakia_protocol::messages::create_topics::CreateTopicsResponse;
     use sakia_protocol::messages::list_offsets::{
         ListOffsetsPartitionResponse, ListOffsetsResponse, ListOffsetsTopicResponse,
@@ -275,5 +453,21 @@ mod tests {
         assert!(error.contains("within 0 s: t-0: LEADER_NOT_AVAILABLE"), "{error}");
         let error = client.wait_for_leaders(&topics, Duration::from_secs(60)).unwrap_err();
         assert_eq!(error.code(), Some(ErrorCode::TopicAuthorizationFailed));
+    }
+
+    #[test]
+    fn outcomes_are_returned_in_request_order() {
+        let broker = TestBroker::start();
+        let topic = |name: &str, error: ErrorCode| ReassignableTopicResponse {
+            name: name.to_owned(),
+            partitions: vec![ReassignablePartitionResponse { error_code: error.code(), ..Default::default() }],
+        };
+        let responses = vec![topic("a", ErrorCode::None), topic("b", ErrorCode::NoReassignmentInProgress)];
+        let response = AlterPartitionReassignmentsResponse { responses, ..Default::default() };
+        broker.expect(ApiKey::AlterPartitionReassignments, response);
+        let cancel = |topic: &str| NewReassignment { topic: topic.to_owned(), partition: 0, replicas: None };
+        let outcomes = broker.connect().alter_partition_reassignments(&["b", "a"].map(cancel)).unwrap();
+        let codes: Vec<_> = outcomes.into_iter().map(|outcome| outcome.map_err(|error| error.code())).collect();
+        assert_eq!(codes, [Err(Some(ErrorCode::NoReassignmentInProgress)), Ok(())]);
     }
 }

@@ -11,48 +11,39 @@
 //!
 //! Every [`ClientError`] is one line that can be shown to the user.
 
-mod acls;
 mod address;
 mod admin;
 mod cluster;
 mod connection;
 mod connector;
 mod consumer;
-mod elections;
 mod error;
-mod groups;
 pub mod metrics;
 mod offsets;
 mod producer;
-mod quotas;
-mod reassignments;
-mod replicas;
 mod routing;
 mod sasl;
 mod scraper;
+mod security;
 #[cfg(test)]
 mod test_broker;
 mod tls;
-mod topic_configs;
-mod users;
 
 pub use address::BrokerAddress;
-pub use admin::{NewTopic, PartitionOffsets};
+pub use admin::{
+    ElectionResults, ElectionType, NewReassignment, NewTopic, OngoingReassignment, PartitionOffsets, TopicConfigs,
+};
 pub use cluster::{ClusterClient, PartitionResponses, PartitionResults};
 pub use connection::Client;
 pub use connector::{Bootstrap, Connector};
 pub use consumer::{Consumer, ConsumerEnd};
-pub use elections::{ElectionResults, ElectionType};
 pub use error::{ClientError, check};
 pub use offsets::commit_request;
 pub use producer::{Producer, ProducerRecord, UnwrittenRecords, WrittenRecords};
-pub use quotas::ClientQuotaEntity;
-pub use reassignments::{NewReassignment, OngoingReassignment};
 pub use routing::{Leader, TopicPartition, group_by_topic, partition_name, topic_names};
 pub use sakia_protocol::client::{GroupDescription, MemberDescription};
 pub use sakia_protocol::fetch_view::Isolation;
 pub use sakia_protocol::produce_view::Acks;
 pub use sasl::{SaslCredentials, renewal_time, secure_random};
 pub use scraper::{PageUrl, Scraper};
-pub use topic_configs::TopicConfigs;
-pub use users::ScramUsers;
+pub use security::{ClientQuotaEntity, ScramUsers};

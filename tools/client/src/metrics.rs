@@ -91,7 +91,7 @@ impl MetricsSource {
     pub fn read(&self, connector: &Connector, name_prefixes: &[&str]) -> Result<String, ClientError> {
         match self {
             Self::Broker(address) => {
-                connector.connect_with_timeout(address, COLLECT_TIMEOUT)?.describe_metrics(Some(name_prefixes))
+                describe_metrics(&mut connector.connect_with_timeout(address, COLLECT_TIMEOUT)?, Some(name_prefixes))
             }
             Self::Url(url) => connector.scraper().scrape(url),
         }
@@ -107,16 +107,14 @@ impl fmt::Display for MetricsSource {
     }
 }
 
-impl Client {
-    /// Returns this broker's metrics in the Prometheus text format: the families whose names begin with one of
-    /// `name_prefixes`, or all of them.
-    ///
-    /// # Errors
-    /// [`ClientError::Unsupported`] if the broker closes the connection, as Apache Kafka does, and
-    /// [`ClientError::Rejected`] if the user lacks Describe on the cluster or the metrics exceed the size limit.
-    pub fn describe_metrics(&mut self, name_prefixes: Option<&[&str]>) -> Result<String, ClientError> {
-        Ok(page_of(&request_metrics(self, name_prefixes)?))
-    }
+/// Returns a broker's metrics in the Prometheus text format: the families whose names begin with one of
+/// `name_prefixes`, or all of them.
+///
+/// # Errors
+/// [`ClientError::Unsupported`] if the broker closes the connection, as Apache Kafka does, and
+/// [`ClientError::Rejected`] if the user lacks Describe on the cluster or the metrics exceed the size limit.
+pub fn describe_metrics(client: &mut Client, name_prefixes: Option<&[&str]>) -> Result<String, ClientError> {
+    Ok(page_of(&request_metrics(client, name_prefixes)?))
 }
 
 fn request_metrics(

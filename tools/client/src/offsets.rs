@@ -1,8 +1,11 @@
-//! Looks up the offsets of partitions, deletes records, and changes the committed offsets of groups.
+//! Looks up the offsets of partitions, deletes records, describes groups and changes their committed offsets.
 
+use sakia_protocol::api::ApiKey;
 use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::messages::consumer_group_describe::ConsumerGroupDescribeRequest;
 use sakia_protocol::messages::delete_groups::DeleteGroupsRequest;
 use sakia_protocol::messages::delete_records::{DeleteRecordsPartition, DeleteRecordsRequest, DeleteRecordsTopic};
+use sakia_protocol::messages::describe_groups::DescribeGroupsRequest;
 use sakia_protocol::messages::list_offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic};
 use sakia_protocol::messages::offset_commit::{
     OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic,
@@ -13,8 +16,8 @@ use sakia_protocol::messages::offset_delete::{
 
 use crate::admin::{BROKER_TIMEOUT_MS, empty_response};
 use crate::{
-    Client, ClientError, ClusterClient, Isolation, PartitionOffsets, PartitionResponses, PartitionResults,
-    TopicPartition, check, group_by_topic, partition_name,
+    Client, ClientError, ClusterClient, GroupDescription, Isolation, PartitionOffsets, PartitionResponses,
+    PartitionResults, TopicPartition, check, group_by_topic, partition_name,
 };
 
 impl ClusterClient {
@@ -131,6 +134,26 @@ impl Client {
         let resource = format!("group {group}");
         let result = self.call(&DeleteGroupsRequest { groups_names: vec![group.to_owned()] })?.results.pop();
         check_group(result.ok_or_else(|| empty_response(&resource))?.error_code, &resource)
+    }
+
+    /// Describes a group of either type, or returns `None` if it does not exist. The connected broker must be the
+    /// group's coordinator.
+    pub fn describe_group(&mut self, group: &str) -> Result<Option<GroupDescription>, ClientError> {
+        let request = DescribeGroupsRequest { groups: vec![group.to_owned()], ..Default::default() };
+        let classic = self.call(&request)?.groups.pop().map(GroupDescription::from);
+        // DescribeGroups reports a consumer group like a missing group.
+        let mut found = classic.filter(|found| found.error != ErrorCode::GroupIdNotFound && found.state != "Dead");
+        if found.is_none() && self.versions().highest(ApiKey::ConsumerGroupDescribe).is_some() {
+            let request = ConsumerGroupDescribeRequest { group_ids: vec![group.to_owned()], ..Default::default() };
+            let consumer = self.call(&request)?.groups.pop().map(GroupDescription::from);
+            // Apache Kafka advertises the request even if the protocol is disabled.
+            found = consumer
+                .filter(|found| ![ErrorCode::GroupIdNotFound, ErrorCode::UnsupportedVersion].contains(&found.error));
+        }
+        if let Some(found) = &found {
+            check(found.error.code(), &format!("group {group}"), found.error_message.as_deref())?;
+        }
+        Ok(found)
     }
 }
 

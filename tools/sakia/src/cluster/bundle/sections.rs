@@ -76,7 +76,7 @@ fn read_broker(id: i32, client: &mut Client) -> BrokerSections {
         log_dirs: read(&mut connection, read_log_dirs),
         groups: read(&mut connection, read_groups),
         // This request comes last, because a broker that does not know it closes the connection.
-        metrics: read(&mut connection, |client| client.describe_metrics(None)),
+        metrics: read(&mut connection, |client| sakia_client::metrics::describe_metrics(client, None)),
     }
 }
 
