@@ -165,10 +165,12 @@ pub fn group_digits(number: &str) -> String {
 
 /// Formats the magnitude of a finite value with `format`, and adds the sign.
 fn known(value: f64, format: impl FnOnce(f64) -> String) -> String {
-    match value {
-        _ if !value.is_finite() => UNKNOWN.to_owned(),
-        ..0.0 => format!("-{}", format(-value)),
-        _ => format(value.abs()),
+    if !value.is_finite() {
+        UNKNOWN.to_owned()
+    } else if value < 0.0 {
+        format!("-{}", format(-value))
+    } else {
+        format(value.abs())
     }
 }
 

@@ -69,7 +69,6 @@ impl<'a> ReplicaRequests<'a> {
         }
     }
 
-    /// Returns the request for each broker.
     pub fn into_requests(self) -> Vec<(BrokerId, DescribeReplicasRequest)> {
         let requests = self.0.into_iter().map(|(broker, topics)| {
             let topics = topics.into_iter().map(|(name, indexes)| ReplicaSelection {

@@ -12,7 +12,6 @@ use crate::health::{PartitionHealth, affects_health, min_insync_replicas};
 
 /// The cluster as a node's metadata describes it.
 pub struct Topology {
-    /// The registered brokers.
     pub brokers: BTreeMap<BrokerId, Broker>,
     pub counts: Counts,
 }
@@ -28,7 +27,6 @@ pub struct Counts {
     pub reassigning: usize,
 }
 
-/// A registered broker.
 #[derive(Clone, Serialize)]
 pub struct Broker {
     pub id: i32,

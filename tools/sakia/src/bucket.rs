@@ -21,7 +21,6 @@ Examples:
   # Respond as slowly as a general-purpose bucket.
   sakia bucket --data ./bucket --put-latency 60 --get-latency 25";
 
-/// Arguments of `sakia bucket`.
 #[derive(Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct BucketArgs {

@@ -35,7 +35,6 @@ Examples:
   # Carry it out with at most 50 MB/s per broker.
   sakia cluster rebalance --throttle 50MB";
 
-/// Subcommands of `sakia cluster`.
 #[derive(Subcommand)]
 pub(crate) enum ClusterCommand {
     /// Check whether the cluster is healthy, and say how to fix what is not

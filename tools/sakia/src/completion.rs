@@ -15,7 +15,6 @@ Examples:
   # For fish, save the script.
   sakia completion fish > ~/.config/fish/completions/sakia.fish";
 
-/// Arguments of `sakia completion`.
 #[derive(Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct CompletionArgs {

@@ -56,7 +56,6 @@ Examples:
   # Change a default of all brokers.
   sakia config alter --cluster min.insync.replicas=2";
 
-/// Subcommands of `sakia config`.
 #[derive(Subcommand)]
 pub(crate) enum ConfigCommand {
     /// Check the configuration that `sakia server` would read, without starting anything
@@ -115,7 +114,6 @@ pub(crate) struct NodeArgs {
     loggers: Option<i32>,
 }
 
-/// The resource that a command applies to.
 pub(crate) enum Resource {
     Topic(String),
     Broker(i32),
@@ -126,9 +124,16 @@ pub(crate) enum Resource {
 impl Resource {
     /// Calls `topic` only if no option selects another resource.
     fn select(node: &NodeArgs, topic: impl FnOnce() -> Option<String>) -> Result<Self, CliError> {
-        let selected = node.broker.map(Self::Broker).or(node.loggers.map(Self::Loggers));
-        let selected = selected.or(node.cluster.then_some(Self::Cluster)).or_else(|| topic().map(Self::Topic));
-        selected.ok_or_else(|| CliError::invalid("specify a topic, --broker ID, --cluster or --loggers ID"))
+        if let Some(id) = node.broker {
+            Ok(Self::Broker(id))
+        } else if let Some(id) = node.loggers {
+            Ok(Self::Loggers(id))
+        } else if node.cluster {
+            Ok(Self::Cluster)
+        } else {
+            let missing = || CliError::invalid("specify a topic, --broker ID, --cluster or --loggers ID");
+            topic().map(Self::Topic).ok_or_else(missing)
+        }
     }
 
     /// Returns the type and the name in requests.
@@ -234,18 +239,20 @@ fn check_node(args: &ConfigArgs, output: &OutputArgs) -> Result<(), CliError> {
         let lines = findings.iter().map(|finding| format!("{}: {finding}\n", severity(finding)));
         lines.chain(config.is_some().then(|| "the configuration is valid\n".to_owned())).collect()
     })?;
-    config.map(drop).ok_or_else(|| CliError::invalid("the configuration has errors"))
+    if config.is_some() { Ok(()) } else { Err(CliError::invalid("the configuration has errors")) }
 }
 
 /// Converts the `KEY=VALUE` arguments to set, and the keys to reset, to the entries of a request.
 pub(crate) fn parse_changes(set: &[String], deleted: &[String]) -> Result<Vec<AlterableConfig>, CliError> {
-    let delete = |name: &String| Ok(AlterableConfig { name: name.clone(), config_operation: DELETE, value: None });
-    set.iter().map(|text| parse_config(text)).chain(deleted.iter().map(delete)).collect()
-}
-
-fn parse_config(text: &str) -> Result<AlterableConfig, CliError> {
-    let (name, value) = key_value("config", text)?;
-    Ok(AlterableConfig { name: name.to_owned(), config_operation: SET, value: Some(value.to_owned()) })
+    let mut configs = Vec::new();
+    for text in set {
+        let (name, value) = key_value("config", text)?;
+        configs.push(AlterableConfig { name: name.to_owned(), config_operation: SET, value: Some(value.to_owned()) });
+    }
+    for name in deleted {
+        configs.push(AlterableConfig { name: name.clone(), config_operation: DELETE, value: None });
+    }
+    Ok(configs)
 }
 
 fn describe(resource: &Resource, all: bool, connection: &ConnectionArgs) -> Result<(), CliError> {

@@ -13,7 +13,6 @@ pub(crate) use explain::bill_json;
 
 use crate::error::CliError;
 
-/// Subcommands of `sakia cost`.
 #[derive(Subcommand)]
 pub(crate) enum CostCommand {
     /// Show whether the remote WAL saves or loses money, and the cost of the cluster by cause

@@ -6,21 +6,17 @@ use sakia_bench::error::BenchError;
 use sakia_client::ClientError;
 
 /// An error with a one-line message for the user.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub(crate) enum CliError {
     /// The command did not start, because the configuration, the machine or the arguments are unsuitable. Exit code 2.
+    #[error("{0}")]
     Invalid(String),
     /// The command failed while running. Exit code 1.
+    #[error("{0}")]
     Failed(String),
     /// The command worked, and its result is bad news that scripts can tell from a failure by the exit code.
+    #[error("{reason}")]
     Verdict { reason: String, exit_code: u8 },
-}
-
-impl fmt::Display for CliError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (Self::Invalid(reason) | Self::Failed(reason) | Self::Verdict { reason, .. }) = self;
-        f.write_str(reason)
-    }
 }
 
 impl From<ClientError> for CliError {

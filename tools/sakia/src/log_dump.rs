@@ -1,6 +1,6 @@
 //! `sakia log dump`: validates and lists the record batches of a segment file.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use clap::Subcommand;
 use sakia_protocol::batch::{ScanEnd, StoredBatch, scan};
@@ -16,7 +16,6 @@ Examples:
   # List and validate the batches of a segment.
   sakia log dump /var/lib/sakia/orders-0/00000000000000000000.log";
 
-/// Subcommands of `sakia log`.
 #[derive(Subcommand)]
 pub(crate) enum LogCommand {
     /// List the record batches of a segment file
@@ -31,7 +30,8 @@ pub(crate) enum LogCommand {
 
 pub(crate) fn run(command: &LogCommand) -> Result<(), CliError> {
     let LogCommand::Dump { file, output } = command;
-    let bytes = read(file)?;
+    let bytes =
+        std::fs::read(file).map_err(|error| CliError::failed(format!("cannot read {}: {error}", file.display())))?;
     let mut scanner = scan(&bytes);
     let batches: Vec<StoredBatch<'_>> = scanner.by_ref().collect();
     let valid_bytes = scanner.position();
@@ -50,10 +50,6 @@ pub(crate) fn run(command: &LogCommand) -> Result<(), CliError> {
         ScanEnd::Complete | ScanEnd::Zeros => Ok(()),
         _ => Err(CliError::failed(format!("{}: after {valid_bytes} bytes: {end}", file.display()))),
     }
-}
-
-fn read(file: &Path) -> Result<Vec<u8>, CliError> {
-    std::fs::read(file).map_err(|error| CliError::failed(format!("cannot read {}: {error}", file.display())))
 }
 
 fn to_json(batch: &StoredBatch<'_>) -> Value {

@@ -165,12 +165,11 @@ fn exit_with_usage(error: &clap::Error) -> ! {
 
 /// Returns whether the command prints JSON. The `--json` of a benchmark takes a file, and `-` is standard output.
 fn is_json(matches: &ArgMatches) -> bool {
-    match matches.subcommand() {
-        Some((_, subcommand)) => is_json(subcommand),
-        None => {
-            matches.try_get_raw("json").into_iter().flatten().flatten().any(|value| value == "true" || value == "-")
-        }
+    if let Some((_, subcommand)) = matches.subcommand() {
+        return is_json(subcommand);
     }
+    let Ok(Some(mut values)) = matches.try_get_raw("json") else { return false };
+    values.any(|value| value == "true" || value == "-")
 }
 
 fn run(command: Command) -> Result<(), CliError> {
@@ -182,7 +181,7 @@ fn run(command: Command) -> Result<(), CliError> {
         Command::Config(command) => config::run(command),
         Command::Group(command) => group::run(command),
         Command::Cluster(command) => cluster::run(command),
-        Command::Broker(command) => rebalance::run_broker_command(command),
+        Command::Broker(rebalance::BrokerCommand::Decommission { id, args }) => rebalance::decommission(id, &args),
         Command::User(command) => security::user::run(command),
         Command::Acl(command) => security::acl::run(command),
         Command::Quota(command) => security::quota::run(command),

@@ -18,11 +18,10 @@ pub(crate) enum OutputFormat {
 
 /// Prints `value` as JSON, or the result of `text`. A closed pipe, as with `| head`, is not an error.
 pub(crate) fn print(form: OutputFormat, value: &Value, text: impl FnOnce() -> String) -> Result<(), CliError> {
-    let out = match form {
-        OutputFormat::Json => format!("{value:#}\n"),
-        OutputFormat::Text => text(),
-    };
-    write(&out)
+    match form {
+        OutputFormat::Json => write(&format!("{value:#}\n")),
+        OutputFormat::Text => write(&text()),
+    }
 }
 
 /// Prints one event of a command that runs until it is stopped, as one line of JSON or as `text`. An error may follow.
@@ -119,7 +118,6 @@ pub(crate) fn align_columns(rows: impl IntoIterator<Item = Vec<String>>, numeric
     out
 }
 
-/// Converts cells to a table row.
 pub(crate) fn row<const N: usize>(cells: [&dyn ToString; N]) -> Vec<String> {
     cells.iter().map(|cell| cell.to_string()).collect()
 }
@@ -129,7 +127,6 @@ pub(crate) fn or_none(value: Option<impl ToString>) -> String {
     value.map_or_else(|| "–".to_owned(), |value| value.to_string())
 }
 
-/// Formats numbers as a comma-separated list.
 pub(crate) fn list(numbers: &[i32]) -> String {
     numbers.iter().map(i32::to_string).collect::<Vec<_>>().join(",")
 }

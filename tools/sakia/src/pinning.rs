@@ -41,17 +41,17 @@ fn claim(cpus: &CpuList) -> (Vec<UnixListener>, CpuList) {
     let mut claims = Vec::new();
     let mut contended = Vec::new();
     for &cpu in cpus.iter() {
-        match SocketAddr::from_abstract_name(format!("sakia-cpu-{cpu}")).and_then(|name| UnixListener::bind_addr(&name))
-        {
+        let name = SocketAddr::from_abstract_name(format!("sakia-cpu-{cpu}"));
+        match name.and_then(|name| UnixListener::bind_addr(&name)) {
             Ok(claim) => claims.push(claim),
-            Err(error) => contended.extend((error.kind() == ErrorKind::AddrInUse).then_some(cpu)),
+            Err(error) if error.kind() == ErrorKind::AddrInUse => contended.push(cpu),
+            Err(_) => {}
         }
     }
     (claims, contended.into_iter().collect())
 }
 
 impl Pinning {
-    /// Logs the layout and its warnings.
     pub(crate) fn log(&self, config: &BrokerConfig) {
         let CpuLayout { shards: shard_cpus, other_threads, warnings } = &self.layout;
         let shards = config.shards;

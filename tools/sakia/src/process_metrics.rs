@@ -35,7 +35,6 @@ declare_metrics! {
     }
 }
 
-/// Registers the process metrics.
 pub fn register(registry: &Registry) {
     crate::io_driver::register_metric(registry);
     let metrics = ProcessMetrics::new(registry);

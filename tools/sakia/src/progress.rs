@@ -62,8 +62,7 @@ impl Progress {
 
     /// Like [`Self::set`], for positions in a collection.
     pub(crate) fn set_items(&self, done: usize, total: usize) {
-        let widen = |count| u64::from_usize(count);
-        self.set(widen(done), widen(total));
+        self.set(u64::from_usize(done), u64::from_usize(total));
     }
 
     /// Sets the text after the bar, which is truncated to the width of the terminal.

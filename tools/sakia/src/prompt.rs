@@ -19,7 +19,6 @@ pub(crate) struct ConfirmArgs {
 }
 
 impl ConfirmArgs {
-    /// Returns whether `--yes` was given.
     pub(crate) fn is_confirmed(self) -> bool {
         self.yes
     }

@@ -10,6 +10,7 @@ use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use sakia_admin::format::quantity;
 use sakia_config::{BrokerConfig, ProcessRole, Severity};
 use sakia_engine::server::{
     BrokerStart, ControllerStart, ExitReason, ServerHandle, ShutdownProgress, StoreFactory, start_broker,
@@ -19,6 +20,7 @@ use sakia_io::{ThreadSpawner, with_bulk_threads};
 use sakia_metadata::store_capability::ObjectAckSupport;
 use sakia_metrics::Registry;
 use sakia_replica::cluster::object_ack::store_capabilities::StoreCapabilities;
+use sakia_store::ObjectStore;
 use sakia_store::open::OpenedStore;
 use sakia_tiered::TieredStoreFactory;
 use tracing::{info, warn};
@@ -41,7 +43,6 @@ Examples:
   # Override a config, and log JSON.
   sakia server --config server.properties --override broker.rack=us-east-1a --json";
 
-/// Arguments of `sakia server`.
 #[derive(Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct ServerArgs {
@@ -57,18 +58,31 @@ pub(crate) struct ServerArgs {
 /// Runs the server until it is stopped or fails.
 pub(crate) fn run(args: &ServerArgs) -> Result<(), CliError> {
     logging::init(args.output.format());
-    let mut config = read_config(args)?;
-    check_machine(&config)?;
+    let (config, findings) = args.config.check()?;
+    for finding in &findings {
+        match finding.problem.severity {
+            Severity::Note if config.is_some() => info!("{finding}"),
+            Severity::Warning => warn!("{finding}"),
+            Severity::Note | Severity::Error => {}
+        }
+    }
+    let mut config = config.ok_or_else(|| properties::rejection(&findings))?;
+
+    io_driver::select(&config)?;
+    let metadata_dir = std::slice::from_ref(&config.metadata_log_dir);
+    for role in &config.roles {
+        let dirs = if *role == ProcessRole::Broker { &config.log_dirs } else { metadata_dir };
+        sakia_io::preflight(dirs).map_err(CliError::preflight)?;
+    }
     let pinning = config.has_role(ProcessRole::Broker).then(|| pinning::apply(&mut config)).transpose()?;
     let lowered = limit_connections(&mut config);
     let _ports = listeners::prepare(&mut config)?;
     let config = Arc::new(config);
     let (sender, events) = mpsc::channel();
-    let signals = sender.clone();
-    stop::on_signal(signals, || ServerEvent::Stop("signal")).map_err(CliError::failed)?;
+    stop::on_signal(sender.clone(), || ServerEvent::Stop("signal")).map_err(CliError::failed)?;
     stop::on_input_end(args.input, sender.clone(), ServerEvent::Stop("standard input closed"))
         .map_err(CliError::failed)?;
-    let running = start(&config)?;
+    let running = start(config.clone())?;
     let stopper = running.stop_signal();
     let progress = running.shutdown_progress();
     info!("{}", startup_message(&config));
@@ -86,30 +100,7 @@ pub(crate) fn run(args: &ServerArgs) -> Result<(), CliError> {
     wait(&events, &progress, || stopper.raise())
 }
 
-fn read_config(args: &ServerArgs) -> Result<BrokerConfig, CliError> {
-    let (config, findings) = args.config.check()?;
-    for finding in &findings {
-        match finding.problem.severity {
-            Severity::Note if config.is_some() => info!("{finding}"),
-            Severity::Warning => warn!("{finding}"),
-            Severity::Note | Severity::Error => {}
-        }
-    }
-    config.ok_or_else(|| properties::rejection(&findings))
-}
-
-/// Selects the I/O driver, and checks the limits of the process and the directories of its roles.
-fn check_machine(config: &BrokerConfig) -> Result<(), CliError> {
-    io_driver::select(config)?;
-    let metadata_dir = std::slice::from_ref(&config.metadata_log_dir);
-    config.roles.iter().try_for_each(|role| {
-        let dirs = if *role == ProcessRole::Broker { &config.log_dirs } else { metadata_dir };
-        sakia_io::preflight(dirs).map_err(CliError::preflight)
-    })
-}
-
-fn start(config: &Arc<BrokerConfig>) -> Result<ServerHandle, CliError> {
-    let config = config.clone();
+fn start(config: Arc<BrokerConfig>) -> Result<ServerHandle, CliError> {
     let registry = Registry::new();
     let spawner = Arc::new(ThreadSpawner);
     process_metrics::register(&registry);
@@ -127,9 +118,11 @@ fn start(config: &Arc<BrokerConfig>) -> Result<ServerHandle, CliError> {
         let is_zonal = buckets.iter().any(|bucket| bucket.is_zonal);
         let alone = !is_zonal || config.wal.allow_zonal;
         let ack_capability = if alone { ObjectAckSupport::AllTopics } else { ObjectAckSupport::ReplicatedTopics };
-        store::probe_in_background(&buckets, (capabilities.clone(), ack_capability)).map_err(CliError::failed)?;
+        store::probe_in_background(&buckets, &capabilities, ack_capability).map_err(CliError::failed)?;
         prefix.clone_from(&buckets[0].prefix);
-        factory = Some(Arc::new(move || store::shared(&buckets)));
+        factory = Some(Arc::new(move || {
+            buckets.iter().map(|bucket| Rc::new(bucket.store.clone()) as Rc<dyn ObjectStore>).collect()
+        }));
     }
     let mut tier = None;
     if config.tiered_storage.enabled {
@@ -153,8 +146,7 @@ fn startup_message(config: &BrokerConfig) -> String {
     };
     let mut parts = vec![format!("starting {role} {}: {}", config.node_id, sakia_io::driver_in_use().name())];
     if config.has_role(ProcessRole::Broker) {
-        let shards = if config.shards == 1 { "shard" } else { "shards" };
-        parts.push(format!("{} {shards}", config.shards));
+        parts.push(quantity(config.shards, "shard"));
         parts.push(format!("remote WAL {}", if config.wal.enabled { "on" } else { "off" }));
         if config.tiered_storage.enabled {
             parts.push("tiered storage on".to_owned());
@@ -196,7 +188,6 @@ fn log_memory_budget(config: &BrokerConfig) {
     }
 }
 
-/// An event that the main thread waits for.
 enum ServerEvent {
     Stop(&'static str),
     Ended(ExitReason),

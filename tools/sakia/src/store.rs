@@ -1,7 +1,6 @@
 //! Opens the object stores of a process from their URLs and the environment, and probes their capabilities.
 
-use std::future::Future;
-use std::rc::Rc;
+use std::pin::Pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, mpsc};
 use std::thread;
@@ -12,12 +11,11 @@ use sakia_io::{ShardSpec, Spawner, ThreadSpawner, random_u64};
 use sakia_metadata::store_capability::ObjectAckSupport;
 use sakia_remote::cost::Purpose;
 use sakia_remote::key::ObjectKey;
-use sakia_remote::url::{S3Url, zones};
+use sakia_remote::url::zones;
 use sakia_replica::cluster::object_ack::store_capabilities::StoreCapabilities;
 use sakia_store::open::{OpenError, OpenedStore};
 use sakia_store::probe::{MissingCapability, ProbeReport, probe};
-use sakia_store::s3::{S3Config, S3Credentials};
-use sakia_store::{ObjectStore, ThreadedStore, open, s3};
+use sakia_store::{ThreadedStore, open};
 use tracing::{debug, info, warn};
 
 use crate::error::CliError;
@@ -44,10 +42,9 @@ fn open_error(origin: &'static str) -> impl Fn(OpenError) -> CliError {
 }
 
 /// Opens a broker's tiered storage.
-pub(crate) fn open_tier(
-    BrokerConfig { tiered_storage: tier, wal, .. }: &BrokerConfig,
-) -> Result<OpenedStore, CliError> {
-    open::open(&tier.url, "store-tier".to_owned(), wal.store_threads, tier.request_timeout, variables())
+pub(crate) fn open_tier(config: &BrokerConfig) -> Result<OpenedStore, CliError> {
+    let tier = &config.tiered_storage;
+    open::open(&tier.url, "store-tier".to_owned(), config.wal.store_threads, tier.request_timeout, variables())
         .map_err(open_error("remote.log.storage.url"))
 }
 
@@ -61,17 +58,12 @@ pub(crate) fn open_all_for_tool(urls: &str) -> Result<Vec<OpenedStore>, CliError
     zones::split(urls).map_err(CliError::invalid)?.into_iter().map(|bucket| open(bucket.url)).collect()
 }
 
-/// Opens an S3 bucket with explicit credentials.
-pub(crate) fn open_s3(url: S3Url, threads: usize, credentials: S3Credentials) -> Result<ThreadedStore, CliError> {
-    let config = S3Config { threads, ..S3Config::new(url, credentials) };
-    s3::open(&config).map_err(CliError::failed)
-}
-
 /// Probes each bucket in the background and logs missing capabilities. An unreachable bucket is probed again later. The
 /// broker advertises the given acknowledgement capability once all buckets are known to support conditional writes.
 pub(crate) fn probe_in_background(
     buckets: &[OpenedStore],
-    capabilities: (StoreCapabilities, ObjectAckSupport),
+    capabilities: &StoreCapabilities,
+    ack_capability: ObjectAckSupport,
 ) -> std::io::Result<()> {
     let unverified = Arc::new(AtomicUsize::new(buckets.len()));
     for (number, bucket) in buckets.iter().enumerate() {
@@ -79,7 +71,7 @@ pub(crate) fn probe_in_background(
         let prefix = bucket.prefix.clone();
         let url = bucket.url.clone();
         let unverified = unverified.clone();
-        let (capabilities, ack_capability) = capabilities.clone();
+        let capabilities = capabilities.clone();
         thread::Builder::new().name(format!("probe-{number}")).spawn(move || {
             if !probe_one(&url, &store, &prefix) {
                 capabilities.set(ObjectAckSupport::Unsupported);
@@ -126,22 +118,10 @@ where
 {
     let (sender, result) = mpsc::channel();
     let spec = ShardSpec { name: "tool".to_owned(), cpu: None };
-    let main = Box::new(move || {
+    let main = Box::new(move || -> Pin<Box<dyn Future<Output = ()>>> {
         let future = make();
-        let ended: std::pin::Pin<Box<dyn Future<Output = ()>>> = Box::pin(async move {
-            sender.send(future.await).expect("the caller is waiting");
-        });
-        ended
+        Box::pin(async move { sender.send(future.await).expect("the caller is waiting") })
     });
     ThreadSpawner.start(spec, main).map_err(CliError::failed)?.join();
     result.recv().map_err(|_| CliError::failed("the shard exited without a result"))
-}
-
-/// Converts buckets to the trait objects that a shard uses.
-pub(crate) fn shared(buckets: &[OpenedStore]) -> Vec<Rc<dyn ObjectStore>> {
-    let mut stores: Vec<Rc<dyn ObjectStore>> = Vec::new();
-    for bucket in buckets {
-        stores.push(Rc::new(bucket.store.clone()));
-    }
-    stores
 }

@@ -46,7 +46,6 @@ Examples:
   # Let a cluster use a new bucket.
   sakia store claim 's3://new-wal/prod?region=us-east-1' \"$MARKER\"";
 
-/// Subcommands of `sakia store`.
 #[derive(Subcommand)]
 pub(crate) enum StoreCommand {
     /// Show the directories under a prefix: one per cluster in tiered storage, and one per incarnation in a WAL bucket
@@ -72,7 +71,6 @@ pub(crate) enum StoreCommand {
     },
 }
 
-/// Arguments of `sakia store delete`.
 #[derive(Args)]
 pub(crate) struct DeleteArgs {
     /// URL of one store, as in remote.wal.storage.url or remote.log.storage.url
@@ -121,14 +119,13 @@ pub(crate) fn run(command: StoreCommand) -> Result<(), CliError> {
 fn list(url: &str, output: &OutputArgs) -> Result<(), CliError> {
     let progress = Progress::new(output.format(), "listing objects", Unit::Items, None);
     let found = with_store(url, async move |store, root| survey(store, &root, "", progress).await)?;
-    let dirs = || found.dirs.iter();
     let entry = |(name, usage): (&String, &Usage)| {
         let cluster = found.cluster_of(name);
         let Usage { objects, bytes, newest_ms } = usage;
         json!({ "directory": name, "cluster": cluster, "objects": objects, "bytes": bytes, "newest_ms": newest_ms })
     };
-    print(output.format(), &dirs().map(entry).collect(), || {
-        let rows = dirs().map(|(name, usage)| {
+    print(output.format(), &found.dirs.iter().map(entry).collect(), || {
+        let rows = found.dirs.iter().map(|(name, usage)| {
             let age = format::duration(found.age(usage));
             row([name, &output::or_none(found.cluster_of(name)), &usage.objects, &usage.bytes, &format!("{age} ago")])
         });

@@ -11,10 +11,10 @@ mod verify;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::thread;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use clap::{Args, Subcommand};
+use clap::Subcommand;
 use sakia_admin::format;
 use sakia_client::{BrokerAddress, Client, Connector, check};
 use sakia_protocol::api::error::ErrorCode;
@@ -28,7 +28,7 @@ use sakia_protocol::messages::metadata::{MetadataResponse, MetadataResponseParti
 use sakia_remote::tiered::TIER_METADATA_TOPIC;
 use sakia_remote::tiered::event::decode;
 use sakia_tiered::{RemoteSegment, SegmentCatalog};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::error::CliError;
 use crate::output::{or_none, print, row, table};
@@ -47,23 +47,15 @@ Examples:
   # Show the offsets and the size of each partition in tiered storage.
   sakia tier status";
 
-/// Subcommands of `sakia tier`.
 #[derive(Subcommand)]
 pub(crate) enum TierCommand {
     /// List the remote segments of each partition
     #[command(after_help = STATUS_EXAMPLES)]
-    Status(StatusArgs),
+    Status(ConnectionArgs),
     /// Compare the segment metadata with the object store and the logs, and report every difference
     Verify(verify::VerifyArgs),
     /// Rebuild lost segment metadata, re-upload corrupt remote segments and delete orphaned objects
     Repair(repair::RepairArgs),
-}
-
-/// Arguments of `sakia tier status`.
-#[derive(Args)]
-pub(crate) struct StatusArgs {
-    #[command(flatten)]
-    connection: ConnectionArgs,
 }
 
 /// A partition with remote segments.
@@ -116,7 +108,6 @@ impl ClusterSnapshot {
 }
 
 impl TieredPartition {
-    /// Creates a partition without known segments or offsets.
     fn new(key: TopicIdPartition, topic: String) -> Self {
         Self { topic, key, index: SegmentCatalog::default(), start: None, local_start: None }
     }
@@ -136,7 +127,7 @@ impl TieredPartition {
 
 pub(crate) fn run(command: TierCommand) -> Result<(), CliError> {
     match command {
-        TierCommand::Status(StatusArgs { connection }) => status(&read(&connection)?.tiers, &connection.output),
+        TierCommand::Status(connection) => status(&read(&connection)?.tiers, &connection.output),
         TierCommand::Verify(args) => verify::run(&args),
         TierCommand::Repair(args) => repair::run(&args),
     }
@@ -187,15 +178,14 @@ fn read_catalogs(
 
 fn read_once(connection: &ConnectionArgs) -> Result<ClusterSnapshot, CliError> {
     let (routing, tiers) = read_catalogs(connection)?;
-    let metadata = &routing.metadata;
-    let exists = |tier: &TieredPartition| name_of(metadata, &tier.key).is_some();
-    let (existing, deleted_topics): (Vec<TieredPartition>, Vec<TieredPartition>) =
-        tiers.into_values().partition(exists);
-    let deleted_topics = deleted_topics.into_iter().map(|tier| (tier.key.topic_id, tier.topic)).collect();
-    let id = metadata.cluster_id.clone().unwrap_or_default();
-    let mut cluster = ClusterSnapshot { id, routing, tiers: Vec::new(), deleted_topics };
-    for tier in existing.into_iter().filter(|tier| !tier.index.is_empty()) {
-        cluster.add(tier)?;
+    let id = routing.metadata.cluster_id.clone().unwrap_or_default();
+    let mut cluster = ClusterSnapshot { id, routing, tiers: Vec::new(), deleted_topics: BTreeMap::new() };
+    for tier in tiers.into_values() {
+        if name_of(&cluster.routing.metadata, &tier.key).is_none() {
+            cluster.deleted_topics.insert(tier.key.topic_id, tier.topic);
+        } else if !tier.index.is_empty() {
+            cluster.add(tier)?;
+        }
     }
     Ok(cluster)
 }
@@ -265,10 +255,10 @@ fn starts(routing: &Routing, tier: &TieredPartition) -> Result<(Option<i64>, Opt
 
 /// Connects to the leader of a partition, if it has one.
 fn leader_of(routing: &Routing, tier: &TieredPartition) -> Result<Option<Client>, CliError> {
-    let leader = find_partition(&routing.metadata, &tier.key)
-        .map(|(_, partition)| partition.leader_id)
-        .filter(|leader| *leader >= 0);
-    leader.map(|leader| routing.connect(leader)).transpose()
+    match find_partition(&routing.metadata, &tier.key) {
+        Some((_, partition)) if partition.leader_id >= 0 => routing.connect(partition.leader_id).map(Some),
+        _ => Ok(None),
+    }
 }
 
 /// Sends ListOffsets with one of Kafka's special timestamps.
@@ -284,10 +274,6 @@ fn offset_for(leader: &mut Client, topic: &str, partition: i32, timestamp: i64) 
         check(error.code(), &format!("{topic}-{partition}"), None)?;
     }
     Ok(row.filter(|row| row.error_code == 0 && row.offset >= 0).map(|row| row.offset))
-}
-
-fn unix_time() -> Duration {
-    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
 }
 
 fn bytes_of(tier: &TieredPartition) -> u64 {
@@ -309,8 +295,7 @@ fn status(tiers: &[TieredPartition], output: &OutputArgs) -> Result<(), CliError
             "local_start_offset": tier.local_start,
         })
     };
-    let values: Vec<Value> = tiers.iter().map(value).collect();
-    print(output.format(), &Value::Array(values), || {
+    print(output.format(), &tiers.iter().map(value).collect(), || {
         if tiers.is_empty() {
             return "tiered storage is empty\n".to_owned();
         }

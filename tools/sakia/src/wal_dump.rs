@@ -1,7 +1,5 @@
 //! `sakia wal dump`: shows the header and the slices of a WAL object.
 
-use std::path::Path;
-
 use clap::Subcommand;
 use sakia_admin::format::quantity;
 use sakia_remote::key::ObjectKey;
@@ -24,7 +22,6 @@ Examples:
   # Inspect an object in its bucket.
   sakia wal dump \"$KEY\" --storage-url 's3://my-wal/prod?region=us-east-1'";
 
-/// Subcommands of `sakia wal`.
 #[derive(Subcommand)]
 pub(crate) enum WalCommand {
     /// Show the header and the slices of a WAL object
@@ -44,7 +41,7 @@ pub(crate) fn run(command: &WalCommand) -> Result<(), CliError> {
     let WalCommand::Dump { object, storage_url, output } = command;
     let bytes = match storage_url {
         Some(url) => fetch(object, url)?,
-        None => std::fs::read(Path::new(object)).map_err(|error| {
+        None => std::fs::read(object).map_err(|error| {
             CliError::failed(format!("failed to read {object} (use --storage-url if it is in a bucket): {error}"))
         })?,
     };
@@ -129,18 +126,8 @@ fn to_text(head: &HeadView<'_>) -> String {
         let offsets = format!("{}..{}", slice.base, slice.next);
         let bytes = format!("{}..{}", slice.start, slice.end);
         let crc = format!("{:08x}", slice.crc32c);
-        let key = slice.key;
-        let codec = slice.codec.name();
-        row([
-            &key.topic_id,
-            &key.partition,
-            &slice.leader_epoch,
-            &offsets,
-            &bytes,
-            &codec,
-            &crc,
-            &slice.max_timestamp_ms,
-        ])
+        let SliceHeader { key, leader_epoch, codec, max_timestamp_ms, .. } = slice;
+        row([&key.topic_id, &key.partition, &leader_epoch, &offsets, &bytes, &codec.name(), &crc, &max_timestamp_ms])
     });
     format!(
         "object {} of broker {}, broker epoch {}, id {}, {} bytes, {}\n{}",

@@ -55,7 +55,10 @@ pub(super) fn advice<'a>(samples: impl Iterator<Item = Sample<'a>>) -> Vec<Advic
 impl Producer {
     fn add(&mut self, gauge: &str, value: f64) {
         match gauge {
-            "connections" => (self.connections, self.shards) = (self.connections + value, self.shards + 1.0),
+            "connections" => {
+                self.connections += value;
+                self.shards += 1.0;
+            }
             "limited_connections" => self.limited_connections += value,
             "requests_in_flight" => self.in_flight = self.in_flight.max(value),
             "bytes_per_second" => self.bytes_per_second += value,
@@ -86,10 +89,9 @@ impl Producer {
     fn raise_batch_size(&self, name: &str) -> Advice {
         let requests = if self.in_flight > 1.0 { format!("{} requests", self.in_flight) } else { "one request".into() };
         let title = format!("Producer {name} is limited by its {requests} in flight");
-        let subject = match (self.limited_connections, self.connections) {
-            (limited, all) if limited < all => format!("On {limited} of its {all} connections, it"),
-            _ => "It".to_owned(),
-        };
+        let Self { limited_connections: limited, connections: all, .. } = *self;
+        let subject =
+            if limited < all { format!("On {limited} of its {all} connections, it") } else { "It".to_owned() };
         let evidence = format!(
             "{subject} sends full batches and waits for responses most of the time. A batch has {} and a request takes \
              {}, which holds the producer at {}.",

@@ -127,9 +127,7 @@ pub struct TopicCost {
 /// A price list that at least one broker uses.
 #[derive(Clone, PartialEq, Debug)]
 pub struct PricesInUse {
-    /// What the prices apply to.
     pub store: PricedStore,
-    /// The prices and their source.
     pub prices: Prices,
     /// The number of brokers that use them.
     pub brokers: usize,
@@ -138,7 +136,6 @@ pub struct PricesInUse {
 /// The costs of a set of brokers, in US dollars.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Bill {
-    /// Whether the remote WAL saves money.
     pub verdict: Verdict,
     /// Everything that was paid.
     pub total: Amount,

@@ -23,7 +23,6 @@ const DOLLARS: &str = "kafka_server_remote_fetch_cost_usd_total";
 /// A principal, a client ID and a topic.
 pub type Reader = [String; 3];
 
-/// Reads from tiered storage.
 #[derive(Clone, Copy, PartialEq, Default, Debug, Serialize)]
 pub struct ReadUsage {
     /// GET requests, including retries.
@@ -37,7 +36,6 @@ pub struct ReadUsage {
 }
 
 impl ReadUsage {
-    /// Adds `other` to this usage.
     pub fn accumulate(&mut self, other: &Self) {
         self.requests += other.requests;
         self.errors += other.errors;

@@ -136,8 +136,8 @@ impl BrokerUsage {
         }
     }
 
-    /// Returns whether the samples included cost metrics. They do not if the process is not a Sakia broker, runs an
-    /// older release, or has only just started.
+    /// Returns whether the samples included cost metrics. They do not if the process is not a Sakia broker or has
+    /// only just started.
     pub fn is_measured(&self) -> bool {
         self.seconds > 0.0
     }

@@ -106,11 +106,8 @@ impl BarChart {
             let right = interpolate(bar.value / full_length, (start, end)).max(start + 1);
             let corners = [(start, middle - BAR_HEIGHT / 2), (right, middle + BAR_HEIGHT / 2)];
             canvas.draw(&Rectangle::new(corners, PALETTE[bar.color].filled()))?;
-            canvas.draw_text(
-                &self.value_label(bar),
-                &text_style(12.0, FontStyle::Normal, TEXT),
-                (right + 5, middle),
-            )?;
+            let label = self.value_label(bar);
+            canvas.draw_text(&label, &text_style(12.0, FontStyle::Normal, TEXT), (right + 5, middle))?;
             middle += ROW_HEIGHT;
         }
         Ok(())

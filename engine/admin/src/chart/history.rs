@@ -22,7 +22,6 @@ const LINES_MAX: usize = 4;
 
 const IDLE: &str = "There were no requests in this period.";
 
-/// The unit of the values of a chart.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Unit {
     Bytes,

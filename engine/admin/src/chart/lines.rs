@@ -93,10 +93,11 @@ impl LineChart {
             let color = PALETTE[line.color];
             let width = if line.is_thin { 1 } else { 2 };
             for segment in downsample(&line.points).split(Option::is_none) {
-                match segment.iter().flatten().copied().collect::<Vec<Point>>() {
-                    points if points.len() > 1 => plot.draw(&PathElement::new(points, color.stroke_width(width)))?,
-                    points if points.len() == 1 => plot.draw(&Circle::new(points[0], width + 1, color.filled()))?,
-                    _ => {}
+                let points: Vec<Point> = segment.iter().flatten().copied().collect();
+                match points[..] {
+                    [] => {}
+                    [point] => plot.draw(&Circle::new(point, width + 1, color.filled()))?,
+                    _ => plot.draw(&PathElement::new(points, color.stroke_width(width)))?,
                 }
             }
         }

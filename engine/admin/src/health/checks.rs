@@ -4,7 +4,6 @@ use serde::Serialize;
 
 use super::Severity::{self, Degraded, Healthy, Unhealthy, Unknown};
 
-/// A kind of problem.
 #[derive(Clone, Copy, Serialize)]
 pub struct Check {
     /// A stable name, for scripts.
@@ -168,7 +167,7 @@ pub const NO_METRICS: Check = Check {
     id: "no_metrics",
     severity: Healthy,
     message: "Object stores and full disks were not checked on brokers without DescribeMetrics",
-    fix: "None is needed for Apache Kafka. Upgrade older Sakia brokers.",
+    fix: "None is needed for Apache Kafka.",
 };
 pub const UNCHECKED: Check = Check {
     id: "unchecked",

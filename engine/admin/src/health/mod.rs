@@ -105,7 +105,6 @@ pub struct Health {
 }
 
 impl Health {
-    /// Records that something has a problem.
     pub fn add(&mut self, check: Check, affected: String) {
         self.status = self.status.max(check.severity);
         if let Some(finding) = self.findings.iter_mut().find(|finding| finding.check.id == check.id) {

@@ -22,7 +22,6 @@ impl Distribution {
         }
     }
 
-    /// Returns the number of observations.
     pub fn count(&self) -> f64 {
         self.cumulative.last().map_or(0.0, |(_, count)| *count)
     }

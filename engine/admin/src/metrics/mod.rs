@@ -60,7 +60,6 @@ impl BrokerMetrics {
         Self { id: id.get(), page, history: History::new(response, now_ms) }
     }
 
-    /// Returns the samples of a family.
     pub fn family<'a>(&'a self, family: &'a str) -> impl Iterator<Item = Sample<'a>> {
         let lines = self.page.lines().filter(move |line| line.starts_with(family));
         lines.flat_map(samples).filter(move |sample| sample.family == family)
@@ -117,7 +116,6 @@ impl ClusterMetrics {
         Bill::new(&self.brokers.iter().map(|broker| BrokerUsage::parse(&broker.page)).collect::<Vec<_>>())
     }
 
-    /// Returns the samples of all pages.
     pub fn samples(&self) -> impl Iterator<Item = Sample<'_>> {
         self.brokers.iter().flat_map(|broker| samples(&broker.page))
     }

@@ -12,7 +12,6 @@ pub const SHARD_PREFIX: &str = "sakia_shard_";
 pub struct ShardSamples<'a>(Vec<Sample<'a>>);
 
 impl<'a> ShardSamples<'a> {
-    /// Groups the per-shard samples of a scrape by shard.
     pub fn by_shard(page: &'a str) -> BTreeMap<usize, Self> {
         let mut shards: BTreeMap<usize, Self> = BTreeMap::new();
         for sample in samples(page).filter(|sample| sample.family.starts_with(SHARD_PREFIX)) {

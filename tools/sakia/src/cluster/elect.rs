@@ -41,7 +41,6 @@ Examples:
   # Bring the offline partitions of a topic back, although their in-sync replicas are gone.
   sakia cluster elect orders --unclean";
 
-/// Arguments of `sakia cluster elect`.
 #[derive(Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct ElectArgs {
@@ -62,7 +61,6 @@ pub(crate) struct ElectArgs {
     connection: ConnectionArgs,
 }
 
-/// The election of one partition.
 #[derive(Serialize, PartialEq, Debug)]
 struct Election {
     topic: String,
@@ -100,17 +98,18 @@ pub(super) fn run(args: &ElectArgs) -> Result<(), CliError> {
     let failed = elections.iter().filter(|election| election.error.is_some()).count();
     let kind = if args.unclean { "unclean" } else { "preferred" };
     let value = json!({ "type": kind, "dry_run": args.dry_run, "elections": elections });
-    print(args.connection.output.format(), &value, || match (elections.is_empty(), args.dry_run) {
-        (true, _) if args.unclean => "no partition needs an unclean election\n".to_owned(),
-        (true, _) => "all partitions have their preferred leaders\n".to_owned(),
-        (false, true) => format!("{}dry run; nothing was changed\n", to_table(&elections, "would be elected")),
-        (false, false) if failed == elections.len() => to_table(&elections, "elected"),
-        (false, false) => {
-            format!(
-                "{}elected {kind} leaders for {}\n",
-                to_table(&elections, "elected"),
-                quantity(elections.len() - failed, "partition")
-            )
+    print(args.connection.output.format(), &value, || {
+        if elections.is_empty() && args.unclean {
+            "no partition needs an unclean election\n".to_owned()
+        } else if elections.is_empty() {
+            "all partitions have their preferred leaders\n".to_owned()
+        } else if args.dry_run {
+            to_table(&elections, "would be elected") + "dry run; nothing was changed\n"
+        } else if failed == elections.len() {
+            to_table(&elections, "elected")
+        } else {
+            let elected = quantity(elections.len() - failed, "partition");
+            format!("{}elected {kind} leaders for {elected}\n", to_table(&elections, "elected"))
         }
     })?;
     if failed == 0 || args.dry_run {
@@ -205,11 +204,8 @@ fn execute(args: &ElectArgs, elections: &mut Vec<Election>) -> Result<(), CliErr
         });
         true
     });
-    read_new_leaders(&mut client, args, elections)
-}
 
-/// Fills in the leaders of the successful elections, once the broker's metadata has them.
-fn read_new_leaders(client: &mut Client, args: &ElectArgs, elections: &mut [Election]) -> Result<(), CliError> {
+    // Fill in the new leaders, once the broker's metadata has them.
     let deadline = Instant::now() + METADATA_TIMEOUT;
     loop {
         let mut leaders = BTreeMap::new();

@@ -35,7 +35,6 @@ Examples:
   # Move the leader of orders-3 to its broker's shard 1.
   sakia cluster move-partition orders 3 --to-shard 1";
 
-/// Arguments of `sakia cluster partitions`.
 #[derive(Args)]
 #[command(after_help = PARTITIONS_EXAMPLES)]
 pub(crate) struct PartitionsArgs {
@@ -48,7 +47,6 @@ pub(crate) struct PartitionsArgs {
     connection: ConnectionArgs,
 }
 
-/// Arguments of `sakia cluster move-partition`.
 #[derive(Args)]
 #[command(after_help = MOVE_EXAMPLES)]
 pub(crate) struct MoveArgs {
@@ -90,17 +88,13 @@ struct MissingBroker {
     error: String,
 }
 
-impl MissingBroker {
-    fn describe(&self) -> String {
-        format!("broker {} is missing: {}", self.broker, self.error)
-    }
-}
-
 /// Shows the replicas of the brokers that respond. Fails only if none does.
 pub(super) fn list(args: &PartitionsArgs) -> Result<(), CliError> {
     let topic = args.topic.as_deref();
     let mut bootstrap = args.connection.connect()?;
-    topic.map(|topic| topic_metadata(&mut bootstrap, topic)).transpose()?;
+    if let Some(topic) = topic {
+        topic_metadata(&mut bootstrap, topic)?;
+    }
     let mut brokers = Vec::new();
     let mut missing = Vec::new();
     for (broker, address) in find_brokers(&mut bootstrap, args.broker)? {
@@ -142,11 +136,12 @@ pub(super) fn list(args: &PartitionsArgs) -> Result<(), CliError> {
     }
     missing.sort_by_key(|missing| missing.broker);
     missing.dedup_by_key(|missing| missing.broker);
+    let causes: Vec<_> = missing.iter().map(|it| format!("broker {} is missing: {}", it.broker, it.error)).collect();
     if !has_response {
-        return Err(CliError::failed(missing.iter().map(MissingBroker::describe).collect::<Vec<_>>().join("; ")));
+        return Err(CliError::failed(causes.join("; ")));
     }
-    for broker in &missing {
-        eprintln!("{}", broker.describe());
+    for cause in causes {
+        eprintln!("{cause}");
     }
     reports.retain(|report| args.topic.is_some() || !sakia_config::internal_topics::is_internal(&report.topic));
     reports.sort_by_key(|report| (report.broker, report.shard, Reverse(report.load_bytes_per_second)));
@@ -163,7 +158,10 @@ pub(super) fn list(args: &PartitionsArgs) -> Result<(), CliError> {
 pub(super) fn move_partition(args: &MoveArgs) -> Result<(), CliError> {
     let MoveArgs { topic, partition, to_shard: shard, .. } = args;
     let mut client = args.connection.connect()?;
-    let broker = args.broker.map_or_else(|| find_leader(&mut client, topic, *partition), Ok)?;
+    let broker = match args.broker {
+        Some(broker) => broker,
+        None => find_leader(&mut client, topic, *partition)?,
+    };
     let (_, address) = find_brokers(&mut client, Some(broker))?.remove(0);
     let request = MovePartitionRequest { topic: topic.clone(), partition_index: *partition, shard: *shard };
     let response = connect_to_sakia(&client, broker, &address)?.call_with_version(&request, 0)?;

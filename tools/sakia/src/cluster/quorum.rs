@@ -33,7 +33,6 @@ Examples:
   # Remove controller 3 before you retire or replace it.
   sakia cluster quorum remove 3";
 
-/// Subcommands of `sakia cluster quorum`.
 #[derive(Subcommand)]
 pub(crate) enum QuorumCommand {
     /// Show the voters and observers, and how far each is behind the leader
@@ -68,14 +67,23 @@ pub(super) fn run(command: &QuorumCommand) -> Result<(), CliError> {
     | QuorumCommand::Remove { connection, .. }) = command;
     let mut client = connection.connect()?;
     let quorum = Quorum::describe(&mut client)?;
-    let (id, outcome) = match *command {
-        QuorumCommand::Describe { .. } => return quorum.print(connection),
-        QuorumCommand::Add { id, .. } => (id, add(&mut client, &quorum, id).map(|()| "is now a voter")?),
+    let (id, is_voter) = match *command {
+        QuorumCommand::Describe { .. } => {
+            let (value, rows) = quorum.to_json_and_rows();
+            let header = ["node", "role", "address", "directory", "lag"];
+            return print(connection.output.format(), &value, || table(&header, rows));
+        }
+        QuorumCommand::Add { id, .. } => {
+            add(&mut client, &quorum, id)?;
+            (id, true)
+        }
         QuorumCommand::Remove { id, confirm, .. } => {
-            (id, remove(&mut client, &quorum, id, confirm).map(|()| "is no longer a voter")?)
+            remove(&mut client, &quorum, id, confirm)?;
+            (id, false)
         }
     };
-    let value = json!({ "id": id, "voter": matches!(command, QuorumCommand::Add { .. }) });
+    let outcome = if is_voter { "is now a voter" } else { "is no longer a voter" };
+    let value = json!({ "id": id, "voter": is_voter });
     print(connection.output.format(), &value, || format!("controller {id} {outcome}\n"))
 }
 
@@ -134,11 +142,6 @@ impl Quorum {
 
     fn listener(&self, id: i32) -> Option<&Listener> {
         self.listeners.iter().find(|(node, _)| *node == id).map(|(_, listener)| listener)
-    }
-
-    fn print(&self, connection: &ConnectionArgs) -> Result<(), CliError> {
-        let (value, rows) = self.to_json_and_rows();
-        print(connection.output.format(), &value, || table(&["node", "role", "address", "directory", "lag"], rows))
     }
 
     pub(super) fn to_json_and_rows(&self) -> (Value, Vec<Vec<String>>) {

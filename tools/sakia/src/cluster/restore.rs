@@ -35,7 +35,6 @@ Examples:
   sakia cluster restore --config controller.properties \\
       --wal-url \"$WAL_URL\" --tiered-url \"$TIERED_URL\"";
 
-/// Arguments of `sakia cluster restore`.
 #[derive(Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct RestoreArgs {

@@ -28,7 +28,6 @@ Examples:
   # Average over a longer time.
   sakia cluster shards --interval 30s";
 
-/// Arguments of `sakia cluster shards`.
 #[derive(Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct ShardsArgs {

@@ -11,7 +11,6 @@ use sakia_protocol::messages::describe_cluster::DescribeClusterBroker;
 use sakia_protocol::messages::describe_log_dirs::{DescribeLogDirsRequest, DescribeLogDirsResult};
 use sakia_protocol::messages::metadata::MetadataResponseTopic;
 
-/// The argument that limits the wait for a node.
 #[derive(Args, Clone, Copy)]
 pub(super) struct TimeoutArgs {
     /// Time after which a node counts as unresponsive

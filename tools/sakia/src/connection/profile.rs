@@ -58,7 +58,6 @@ Examples:
   # Delete a profile and its saved credentials.
   sakia profile delete staging";
 
-/// Subcommands of `sakia profile`.
 #[derive(Subcommand)]
 pub(crate) enum ProfileCommand {
     /// Save the connection arguments as a profile
@@ -99,7 +98,6 @@ pub(crate) enum ProfileCommand {
     },
 }
 
-/// Arguments of `sakia profile create`.
 #[derive(Args)]
 pub(crate) struct CreateArgs {
     /// Profile name
@@ -153,8 +151,9 @@ fn create(profiles: &ProfileStore, args: &CreateArgs) -> Result<(), CliError> {
         return Err(CliError::invalid(format!("profile {name} exists; add --replace to replace it")));
     }
     let mut saved = merge(args.client.explicit_file(profiles)?.unwrap_or_default(), args.client.overrides()?);
-    let missing = || CliError::invalid("a profile needs --bootstrap-server, or a file with bootstrap.servers");
-    saved.get(BOOTSTRAP_SERVERS).ok_or_else(missing)?;
+    if !saved.contains_key(BOOTSTRAP_SERVERS) {
+        return Err(CliError::invalid("a profile needs --bootstrap-server, or a file with bootstrap.servers"));
+    }
     match &args.username {
         Some(username) => add_login(&mut saved, username, &args.password)?,
         None if args.password.is_given() => return Err(CliError::invalid("a password needs --username")),

@@ -9,7 +9,6 @@ use crate::error::CliError;
 use crate::private_file;
 use crate::properties::{self, Properties};
 
-/// The variable that selects a profile.
 pub(super) const PROFILE_VARIABLE: &str = "SAKIA_PROFILE";
 
 const EXTENSION: &str = ".properties";

@@ -16,7 +16,6 @@ use crate::error::CliError;
 use crate::group::for_each_broker;
 use crate::output::{print, printable, table_with_numbers};
 
-/// Arguments of `sakia cost clients`.
 #[derive(Args)]
 pub(crate) struct ClientsArgs {
     /// Show one row per principal, which a client cannot forge

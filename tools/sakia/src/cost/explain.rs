@@ -15,7 +15,6 @@ use crate::error::CliError;
 use crate::output::{print, printable, row, table_with_numbers};
 use crate::progress::{Progress, Unit};
 
-/// Arguments of `sakia cost explain`.
 #[derive(Args)]
 pub(crate) struct ExplainArgs {
     /// Measure the load of the next SECONDS [default: use the average since each broker started]

@@ -10,9 +10,9 @@ use clap::builder::PossibleValuesParser;
 use sakia_admin::format;
 use sakia_config::{ConfigValues, WalConfig};
 use sakia_remote::cost::model::{
-    BrokerMachine, KIP_MACHINE, KIP_PRICES, KIP_TRAFFIC, LineItem, ObjectCut, Traffic, Workload, estimate,
+    BrokerMachine, KIP_MACHINE, KIP_PRICES, KIP_TRAFFIC, LineItem, ObjectCut, Workload, estimate,
 };
-use sakia_remote::cost::{Prices, price_list};
+use sakia_remote::cost::price_list;
 use sakia_remote::url::{StorageUrl, UrlError, zones};
 use serde_json::{Value, json};
 
@@ -22,7 +22,6 @@ use crate::{OutputArgs, properties};
 
 const MIB: f64 = 1024.0 * 1024.0;
 
-/// Arguments of `sakia cost model`.
 #[derive(Args)]
 pub(crate) struct ModelArgs {
     /// Reproduce the table in KIP-1176, with its workload and its prices
@@ -168,35 +167,20 @@ fn check_buckets(urls: &str) -> Result<(), UrlError> {
     zones::split(urls)?.iter().try_for_each(|bucket| StorageUrl::parse(bucket.url).map(drop))
 }
 
-/// The inputs of the estimate.
-struct Scenario {
-    traffic: Traffic,
-    machine: BrokerMachine,
-    prices: Prices,
-    /// The lowest throughput at which the remote WAL saves money, in bytes per second.
-    break_even: Option<f64>,
-}
-
-impl ModelArgs {
-    fn scenario(&self) -> Result<Scenario, CliError> {
-        if self.kip {
-            return Ok(Scenario { traffic: KIP_TRAFFIC, machine: KIP_MACHINE, prices: KIP_PRICES, break_even: None });
-        }
-        let workload = self.workload.workload()?;
-        let wal = self.settings.wal_config()?;
-        let MachineArgs { disk_hours, instance_hour, disk_gib_month } = self.machine;
-        let settings = wal.upload_settings();
-        Ok(Scenario {
-            traffic: workload.traffic(&settings, &wal.prices),
-            machine: BrokerMachine { instance_hour, disk_gib_month, disk_hours_direct: disk_hours, disk_hours },
-            break_even: workload.break_even(&settings, &wal.prices),
-            prices: wal.prices,
-        })
-    }
-}
-
 pub(super) fn run(args: &ModelArgs) -> Result<(), CliError> {
-    let Scenario { traffic, machine, prices, break_even } = args.scenario()?;
+    // The lowest throughput at which the remote WAL saves money, in bytes per second.
+    let mut break_even = None;
+    let (traffic, machine, prices) = if args.kip {
+        (KIP_TRAFFIC, KIP_MACHINE, KIP_PRICES)
+    } else {
+        let workload = args.workload.workload()?;
+        let wal = args.settings.wal_config()?;
+        let settings = wal.upload_settings();
+        break_even = workload.break_even(&settings, &wal.prices);
+        let MachineArgs { disk_hours, instance_hour, disk_gib_month } = args.machine;
+        let machine = BrokerMachine { instance_hour, disk_gib_month, disk_hours_direct: disk_hours, disk_hours };
+        (workload.traffic(&settings, &wal.prices), machine, wal.prices)
+    };
     let costs = estimate(&traffic, &machine, &prices);
     let total = costs.total();
     let (cut, cut_description) = describe_cut(traffic.cut);

@@ -22,7 +22,6 @@ pub(super) struct SourceArgs {
     pub(super) connection: ConnectionArgs,
 }
 
-/// The metrics of one broker.
 pub(super) struct Reading {
     /// The id of the broker, or its metrics URL.
     pub(super) name: String,
@@ -75,7 +74,7 @@ impl Readings {
         if usage.is_measured() {
             self.brokers.push(Reading { name, page, usage });
         } else {
-            let reason = "it has no cost metrics, so it is not a broker, has just started or runs an older release";
+            let reason = "it has no cost metrics, so it is not a broker or has just started";
             self.missing.push((name, reason.to_owned()));
         }
     }
@@ -133,7 +132,7 @@ impl Readings {
     /// Returns the outcome of a command that has printed its report.
     pub(super) fn outcome(&self) -> Result<(), CliError> {
         let missing = self.missing.len();
-        let all = self.missing.len() + self.brokers.len();
+        let all = missing + self.brokers.len();
         if missing == 0 { Ok(()) } else { Err(partial(format!("the totals lack {missing} of {all} brokers"))) }
     }
 }

@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 use super::layout::{ClusterProcess, Layout, PORT_BASE};
 use super::round_trip::{OBJECT_BYTES, RoundTrip};
 use super::secure::{self, ADMIN, APP, APP_TOPIC_PREFIX, CURL_FILE};
+use crate::output::or_none;
 
 /// Returns the banner. Its last line is `ready`, which scripts wait for.
 pub(super) fn text(layout: &Layout, io: &str, pids: &[(ClusterProcess, u32)], round_trip: RoundTrip) -> String {
@@ -18,19 +19,16 @@ pub(super) fn text(layout: &Layout, io: &str, pids: &[(ClusterProcess, u32)], ro
     let [put, get] = [round_trip.put, round_trip.get].map(format::duration);
     let _ = writeln!(out, "I/O       {io}");
     let _ = writeln!(out, "bucket    PUT {put} + GET {get} for {} KB, measured at startup", OBJECT_BYTES / 1000);
-    let _ = writeln!(
-        out,
-        "prices    the local bucket simulates S3 Express One Zone; tiered storage is priced as S3 Standard"
-    );
+    out.push_str("prices    the local bucket simulates S3 Express One Zone; tiered storage is priced as S3 Standard\n");
     let _ = writeln!(out, "data      {}  (logs in {})", layout.data.display(), layout.logs().display());
     for (member, pid) in pids {
-        let zone = member.zone().unwrap_or_else(|| "–".to_owned());
+        let zone = or_none(member.zone());
+        let port = layout.port(*member);
         let page = match layout.http_port(*member) {
             Some(port) if layout.is_secure => format!("https://127.0.0.1:{port}/"),
             Some(port) => format!("http://127.0.0.1:{port}/"),
-            None => format!("http://127.0.0.1:{}/_ledger", layout.port(*member)),
+            None => format!("http://127.0.0.1:{port}/_ledger"),
         };
-        let port = layout.port(*member);
         let _ = writeln!(out, "{:<13} {zone:<4} port {port:<6} pid {pid:<8} kill -9 {pid:<8} {page}", member.name());
     }
     out.push_str(&if layout.is_secure { secure_examples(layout) } else { plaintext_examples(layout) });
@@ -50,11 +48,9 @@ pub(super) fn to_json(layout: &Layout, pids: &[(ClusterProcess, u32)]) -> Value 
             "http_port": layout.http_port(*member),
         })
     };
-    let brokers = pids.iter().filter(|(member, _)| member.is_broker());
-    let servers: Vec<_> = brokers.map(|(member, _)| layout.address(*member).to_string()).collect();
     json!({
         "event": "ready",
-        "bootstrap_servers": servers.join(","),
+        "bootstrap_servers": layout.bootstrap_servers(),
         "data_dir": layout.data.display().to_string(),
         "secrets_dir": layout.is_secure.then(|| layout.secure_dir().display().to_string()),
         "processes": pids.iter().map(process).collect::<Value>(),

@@ -51,8 +51,7 @@ impl Process {
         // The generated config files are complete. Environment variables meant for another broker must not override
         // them.
         for (variable, _) in std::env::vars_os() {
-            let text = variable.to_string_lossy();
-            if properties::is_config(&text) {
+            if properties::is_config(&variable.to_string_lossy()) {
                 command.env_remove(&variable);
             }
         }
@@ -123,14 +122,7 @@ pub(super) fn tail(log: &Path) -> String {
         file.read_to_end(&mut bytes)?;
         Ok(String::from_utf8_lossy(&bytes).into_owned())
     };
-    read()
-        .unwrap_or_default()
-        .lines()
-        .rev()
-        .take(5)
-        .collect::<Vec<_>>()
-        .into_iter()
-        .rev()
-        .collect::<Vec<_>>()
-        .join("\n")
+    let text = read().unwrap_or_default();
+    let lines: Vec<&str> = text.lines().collect();
+    lines[lines.len().saturating_sub(5)..].join("\n")
 }

@@ -4,7 +4,6 @@
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, Write as _};
-use std::path::Path;
 
 use super::layout::Layout;
 use crate::error::CliError;
@@ -50,13 +49,12 @@ fn is_ours(layout: &Layout) -> io::Result<bool> {
 
 /// Deletes the files that earlier runs created, and nothing else.
 pub(super) fn reset(layout: &Layout) -> Result<(), CliError> {
-    let to_error =
-        |path: &Path, error: io::Error| CliError::invalid(format!("cannot delete {}: {error}", path.display()));
     for path in layout.persistent_paths() {
         let removed = if path.is_dir() { fs::remove_dir_all(&path) } else { fs::remove_file(&path) };
-        match removed {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(to_error(&path, error)),
-            _ => {}
+        if let Err(error) = removed
+            && error.kind() != io::ErrorKind::NotFound
+        {
+            return Err(CliError::invalid(format!("cannot delete {}: {error}", path.display())));
         }
     }
     Ok(())

@@ -27,7 +27,6 @@ pub(super) const PORT_SPAN: u16 = 844;
 /// The offset of a secured broker's inter-broker port from its client port.
 const INTERNAL_PORT_OFFSET: u16 = 2;
 
-/// A process of the cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum ClusterProcess {
     Bucket,
@@ -38,6 +37,7 @@ pub(super) enum ClusterProcess {
 impl ClusterProcess {
     /// All processes in startup order. They stop in reverse order.
     pub(super) const ALL: [Self; 4] = [Self::Bucket, Self::Controller, Self::Broker(1), Self::Broker(2)];
+    pub(super) const BROKERS: [Self; 2] = [Self::Broker(1), Self::Broker(2)];
 
     /// Returns the process with this `node.id`.
     pub(super) fn of_node(node: u16) -> Option<Self> {
@@ -73,19 +73,6 @@ impl ClusterProcess {
     pub(super) fn name(self) -> String {
         self.file_name().replace('-', " ")
     }
-
-    /// Returns the offset of the process's main port from the base port.
-    fn port(self) -> u16 {
-        match self {
-            Self::Bucket => 0,
-            Self::Controller => 93,
-            Self::Broker(node) => 92 + 100 * (node - 1),
-        }
-    }
-
-    fn http_port(self) -> Option<u16> {
-        self.node().map(|node| 644 + 100 * (node - 1))
-    }
 }
 
 /// The location of one development cluster.
@@ -99,11 +86,16 @@ pub(super) struct Layout {
 
 impl Layout {
     pub(super) fn port(&self, member: ClusterProcess) -> u16 {
-        self.port_base + member.port()
+        let offset = match member {
+            ClusterProcess::Bucket => 0,
+            ClusterProcess::Controller => 93,
+            ClusterProcess::Broker(node) => 92 + 100 * (node - 1),
+        };
+        self.port_base + offset
     }
 
     pub(super) fn http_port(&self, member: ClusterProcess) -> Option<u16> {
-        member.http_port().map(|port| self.port_base + port)
+        member.node().map(|node| self.port_base + 644 + 100 * (node - 1))
     }
 
     pub(super) fn address(&self, member: ClusterProcess) -> BrokerAddress {
@@ -152,23 +144,20 @@ impl Layout {
     /// Returns the config of a broker or controller. The bucket has none.
     pub(super) fn properties(&self, member: ClusterProcess) -> Option<Properties> {
         let node = member.node()?;
-        let port = self.port(member);
-        let (role, listener) = match member {
-            ClusterProcess::Controller => ("controller", format!("CONTROLLER://127.0.0.1:{port}")),
-            _ => ("broker", format!("PLAINTEXT://127.0.0.1:{port}")),
+        let (role, role_name, listener) = match member {
+            ClusterProcess::Controller => (ProcessRole::Controller, "controller", "CONTROLLER"),
+            _ => (ProcessRole::Broker, "broker", "PLAINTEXT"),
         };
         let mut properties = self.cluster_properties();
         let own = [
-            ("process.roles", role.to_owned()),
+            ("process.roles", role_name.to_owned()),
             ("node.id", node.to_string()),
             ("broker.rack", member.zone().expect("every node has a zone")),
-            ("listeners", listener),
+            ("listeners", format!("{listener}://{}", self.address(member))),
             ("log.dirs", self.dir(member).display().to_string()),
             ("http.port", self.http_port(member).expect("every node has an HTTP port").to_string()),
         ];
-        let process_role =
-            if member == ClusterProcess::Controller { ProcessRole::Controller } else { ProcessRole::Broker };
-        properties.retain(|name, _| find_key(BROKER_KEYS, name).is_some_and(|key| key.is_read_by(process_role)));
+        properties.retain(|name, _| find_key(BROKER_KEYS, name).is_some_and(|key| key.is_read_by(role)));
         properties.extend(own.map(|(key, value)| (key.to_owned(), value)));
         if self.is_secure {
             properties.extend(super::secure::node_properties(self, member));

@@ -14,9 +14,8 @@ mod secure;
 use std::fs::{File, TryLockError};
 use std::io::Write as _;
 use std::net::{Ipv4Addr, TcpListener};
-use std::path::{Path, PathBuf};
-use std::sync::mpsc;
-use std::sync::mpsc::{Receiver, RecvTimeoutError};
+use std::path::PathBuf;
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
@@ -34,9 +33,7 @@ use crate::output::{OutputFormat, print_event};
 use crate::properties::Properties;
 use crate::{OutputArgs, host, io_driver, private_file, properties, stop};
 
-/// The time limit for the cluster to become ready.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
-/// The interval for polling processes and ports.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The time limits for the stages of shutdown. Together they stay below 10 seconds.
 const BROKER_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(7);
@@ -57,7 +54,6 @@ Examples:
   # In a second terminal, restart broker 1 after killing it.
   sakia dev --restart 1";
 
-/// Arguments of `sakia dev`.
 #[derive(Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct DevArgs {
@@ -103,16 +99,13 @@ pub(crate) struct DevArgs {
 
 /// Runs the cluster, or one restarted process, until Ctrl-C.
 pub(crate) fn run(args: &DevArgs) -> Result<(), CliError> {
-    let data = absolute(&args.data)?;
+    let data = std::path::absolute(&args.data)
+        .map_err(|error| CliError::invalid(format!("{}: {error}", args.data.display())))?;
     let layout = Layout { data, port_base: args.port_base, partitions: args.partitions, is_secure: args.secure };
     match args.restart {
         Some(node) => restart(node, &layout, args),
         None => run_cluster(&layout, args),
     }
-}
-
-fn absolute(path: &Path) -> Result<PathBuf, CliError> {
-    std::path::absolute(path).map_err(|error| CliError::invalid(format!("{}: {error}", path.display())))
 }
 
 /// An event that ends the main loop.
@@ -124,14 +117,21 @@ enum StopEvent {
 }
 
 fn run_cluster(layout: &Layout, args: &DevArgs) -> Result<(), CliError> {
-    let files = property_files(layout, args)?;
+    let mut files = Vec::new();
+    for member in ClusterProcess::ALL {
+        let Some(texts) = layout.properties(member) else { continue };
+        let texts = with_options(texts, args)?;
+        BrokerConfig::from_properties(&texts).map_err(CliError::invalid)?;
+        files.push((layout.properties_file(member), texts));
+    }
+
     let shards = check_brokers(layout, args)?;
     let lock = data_dir::claim(layout)?;
     sakia_io::preflight(std::slice::from_ref(&layout.data)).map_err(CliError::preflight)?;
-    ClusterProcess::ALL
-        .iter()
-        .try_for_each(|member| check_ports_free(layout, *member))
-        .map_err(|error| CliError::invalid(format!("{error}; --port-base moves all ports of this cluster")))?;
+    for member in ClusterProcess::ALL {
+        check_ports_free(layout, member)
+            .map_err(|error| CliError::invalid(format!("{error}; --port-base moves all ports of this cluster")))?;
+    }
     // Delete data last, so that a start that fails its checks loses nothing.
     if args.fresh {
         data_dir::reset(layout)?;
@@ -167,10 +167,12 @@ fn start_and_monitor(
     for member in ClusterProcess::ALL {
         processes.push(Process::start(member, layout, args)?);
     }
-    if wait_until_ready(processes, layout, events)? == Ready::Stopped {
+    if !wait_until_ready(processes, layout, events)? {
         return Ok(());
     }
-    credentials.map(|credentials| credentials.create_users(layout)).transpose()?;
+    if let Some(credentials) = credentials {
+        credentials.create_users(layout)?;
+    }
     let round_trip = round_trip::measure(&layout.storage_url())?;
     let pids: Vec<(ClusterProcess, u32)> = processes.iter().map(|process| (process.member, process.id())).collect();
     // A limit on locked memory can admit the ring of this process, but not those of all nodes.
@@ -221,42 +223,24 @@ fn check_brokers(layout: &Layout, args: &DevArgs) -> Result<String, CliError> {
     Ok(banner::describe_shards(config.shards, &cpus))
 }
 
-/// Generates and validates the config files. Returns the path and content of each.
-fn property_files(layout: &Layout, args: &DevArgs) -> Result<Vec<(PathBuf, Properties)>, CliError> {
-    let mut files = Vec::new();
-    for member in ClusterProcess::ALL {
-        let Some(texts) = layout.properties(member) else { continue };
-        let texts = with_options(texts, args)?;
-        BrokerConfig::from_properties(&texts).map_err(CliError::invalid)?;
-        files.push((layout.properties_file(member), texts));
-    }
-    Ok(files)
-}
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Ready {
-    Yes,
-    Stopped,
-}
-
-/// Waits until each broker reports both brokers as alive. Fails if a process exits in the meantime.
+/// Waits until each broker reports both brokers as alive. Returns `false` if the user stops the command first,
+/// and fails if a process exits.
 fn wait_until_ready(
     processes: &mut [Process],
     layout: &Layout,
     events: &Receiver<StopEvent>,
-) -> Result<Ready, CliError> {
+) -> Result<bool, CliError> {
     let deadline = Instant::now() + READY_TIMEOUT;
-    let brokers: Vec<ClusterProcess> = ClusterProcess::ALL.into_iter().filter(|member| member.is_broker()).collect();
-    let mut missing = brokers.clone();
+    let mut missing = ClusterProcess::BROKERS.to_vec();
     let connector = secure::node_connector(layout)?;
     while !missing.is_empty() {
         if events.recv_timeout(POLL_INTERVAL) == Ok(StopEvent::Stop) {
-            return Ok(Ready::Stopped);
+            return Ok(false);
         }
         for process in processes.iter_mut() {
             ensure_running(process, layout)?;
         }
-        missing.retain(|broker| live_brokers(&connector, layout, *broker) != Some(brokers.len()));
+        missing.retain(|broker| live_brokers(&connector, layout, *broker) != Some(ClusterProcess::BROKERS.len()));
         if Instant::now() > deadline {
             let names: Vec<String> = missing.iter().map(|member| member.name()).collect();
             let names = names.join(" and ");
@@ -264,7 +248,7 @@ fn wait_until_ready(
             return Err(CliError::failed(format!("{names} did not become ready in time; see {}", logs.display())));
         }
     }
-    Ok(Ready::Yes)
+    Ok(true)
 }
 
 /// Returns an error with the end of the process's log if it has exited.
@@ -287,11 +271,7 @@ fn watch(
     events: &Receiver<StopEvent>,
     format: OutputFormat,
 ) -> Result<(), CliError> {
-    loop {
-        match events.recv_timeout(POLL_INTERVAL) {
-            Ok(_) | Err(RecvTimeoutError::Disconnected) => return Ok(()),
-            Err(RecvTimeoutError::Timeout) => {}
-        }
+    while events.recv_timeout(POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
         for process in processes.iter_mut() {
             let Some(status) = process.poll_exit() else { continue };
             let name = process.member.name();
@@ -304,20 +284,20 @@ fn watch(
             print_event(format, &event, &format!("{name} (pid {}) {how}{hint}\n", process.id()))?;
         }
     }
+    Ok(())
 }
 
 /// Stops the brokers while the controller and the bucket are still available, and then stops those two.
 fn stop_all(processes: &mut [Process], layout: &Layout, format: OutputFormat) -> Result<(), CliError> {
     let _ = print_event(format, &json!({ "event": "stopping" }), "\nstopping\n");
-    let mut late = Vec::new();
     let brokers_until = Instant::now() + BROKER_SHUTDOWN_TIMEOUT;
-    late.extend(stop_selected(processes, |process| process.member.is_broker(), BROKER_SHUTDOWN_TIMEOUT));
-    wait_for_restarted(layout, ClusterProcess::is_broker, brokers_until);
+    let mut late = stop_selected(processes, |process| process.member.is_broker(), BROKER_SHUTDOWN_TIMEOUT);
+    // Processes that a second terminal has restarted stop on their own, and their ports show when.
+    wait_for_ports(layout, &ClusterProcess::BROKERS, brokers_until);
     for member in [ClusterProcess::Controller, ClusterProcess::Bucket] {
         late.extend(stop_selected(processes, |process| process.member == member, OTHER_SHUTDOWN_TIMEOUT));
     }
-    let controller_until = Instant::now() + OTHER_SHUTDOWN_TIMEOUT;
-    wait_for_restarted(layout, |member| member == ClusterProcess::Controller, controller_until);
+    wait_for_ports(layout, &[ClusterProcess::Controller], Instant::now() + OTHER_SHUTDOWN_TIMEOUT);
     if late.is_empty() {
         return print_event(format, &json!({ "event": "stopped" }), "stopped\n");
     }
@@ -335,18 +315,14 @@ fn stop_selected(processes: &mut [Process], selected: impl Fn(&Process) -> bool,
     while !selected.iter_mut().all(|process| process.has_exited()) && Instant::now() < deadline {
         thread::sleep(POLL_INTERVAL);
     }
-    let late = selected.iter_mut().filter_map(|process| {
-        let is_late = !process.has_exited();
-        process.kill();
-        is_late.then(|| process.member.name())
-    });
-    late.collect()
-}
-
-/// Waits for processes that a second terminal restarted. They stop on their own, and their ports show when.
-fn wait_for_restarted(layout: &Layout, selected: impl Fn(ClusterProcess) -> bool, until: Instant) {
-    let members: Vec<ClusterProcess> = ClusterProcess::ALL.into_iter().filter(|member| selected(*member)).collect();
-    wait_for_ports(layout, &members, until);
+    let mut late = Vec::new();
+    for process in selected {
+        if !process.has_exited() {
+            process.kill();
+            late.push(process.member.name());
+        }
+    }
+    late
 }
 
 /// Waits until the ports of these processes are free, or until the deadline.
@@ -361,6 +337,7 @@ fn restart(node: u16, layout: &Layout, args: &DevArgs) -> Result<(), CliError> {
     let member = ClusterProcess::of_node(node).ok_or_else(|| {
         CliError::invalid(format!("--restart {node}: the nodes are 1 and 2 (brokers) and 3 (controller)"))
     })?;
+    let name = member.name();
     if !layout.properties_file(member).exists() {
         let dir = layout.data.display();
         return Err(CliError::invalid(format!(
@@ -369,7 +346,6 @@ fn restart(node: u16, layout: &Layout, args: &DevArgs) -> Result<(), CliError> {
         )));
     }
     if secure::node_connector(layout)?.connect_with_timeout(&layout.internal_address(member), PROBE_TIMEOUT).is_ok() {
-        let name = member.name();
         let port = layout.port(member);
         return Err(CliError::invalid(format!("{name} is still running on port {port}; stop it first")));
     }
@@ -379,16 +355,13 @@ fn restart(node: u16, layout: &Layout, args: &DevArgs) -> Result<(), CliError> {
     stop::on_signal(sender.clone(), || StopEvent::Stop).map_err(CliError::failed)?;
     stop_with_owner(layout, sender)?;
     let mut processes = vec![Process::start(member, layout, args)?];
-    let name = member.name();
     let pid = processes[0].id();
     let text = format!("{name} restarted, pid {pid}; Ctrl-C here or in the first terminal stops it\n");
     print_event(args.output.format(), &json!({ "event": "restarted", "name": name, "pid": pid }), &text)?;
     let result = watch_one(&mut processes[0], layout, &events);
     if matches!(result, Ok(StopEvent::OwnerStopped)) && member == ClusterProcess::Controller {
         // The brokers need the controller to transfer their leaderships.
-        let brokers: Vec<ClusterProcess> =
-            ClusterProcess::ALL.into_iter().filter(|member| member.is_broker()).collect();
-        wait_for_ports(layout, &brokers, Instant::now() + BROKER_SHUTDOWN_TIMEOUT);
+        wait_for_ports(layout, &ClusterProcess::BROKERS, Instant::now() + BROKER_SHUTDOWN_TIMEOUT);
     }
     let late = stop_selected(&mut processes, |_| true, BROKER_SHUTDOWN_TIMEOUT);
     let _ = std::io::stdout().flush();

@@ -8,7 +8,7 @@ use sakia_remote::key::ObjectKey;
 use sakia_remote::request::{CreateOnly, Put, StoreError};
 use sakia_remote::url::StorageUrl;
 use sakia_store::ObjectStore;
-use sakia_store::s3::S3Credentials;
+use sakia_store::s3::{self, S3Config, S3Credentials};
 use usize_cast::FromUsize;
 
 use super::layout::{ACCESS_KEY, SECRET_KEY};
@@ -20,7 +20,6 @@ pub(super) const OBJECT_BYTES: usize = 400_000;
 /// The number of probes. The first one opens the connection and is not counted.
 const ROUNDS: usize = 6;
 
-/// The latencies of one PUT and one GET.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RoundTrip {
     pub(super) put: Duration,
@@ -34,7 +33,7 @@ pub(super) fn measure(url: &str) -> Result<RoundTrip, CliError> {
     let StorageUrl::S3(url) = StorageUrl::parse(url).map_err(CliError::failed)? else {
         unreachable!("the development bucket has an S3 URL");
     };
-    let bucket = store::open_s3(url, 1, credentials)?;
+    let bucket = s3::open(&S3Config { threads: 1, ..S3Config::new(url, credentials) }).map_err(CliError::failed)?;
     let rounds = store::block_on_shard(move || async move {
         let mut rounds = Vec::new();
         for _ in 0..ROUNDS {
@@ -57,8 +56,7 @@ async fn round(store: &dyn ObjectStore) -> Result<RoundTrip, StoreError> {
     let started = now();
     store.put(Put { key: key.clone(), parts, create_only: CreateOnly::No }).await?;
     let written = now();
-    let length = u64::from_usize(OBJECT_BYTES);
-    store.get(&key, 0..length).await?;
+    store.get(&key, 0..u64::from_usize(OBJECT_BYTES)).await?;
     let read = now();
     store.delete(vec![key]).await?;
     Ok(RoundTrip { put: written - started, get: read - written })

@@ -99,7 +99,6 @@ pub(super) fn node_connector(layout: &Layout) -> Result<Connector, CliError> {
     Ok(Connector::from_properties(&properties)?)
 }
 
-/// The secrets of a development cluster.
 pub(super) struct Credentials {
     passwords: [(&'static str, Secret); 2],
     pub(super) http_token: Secret,
@@ -172,7 +171,7 @@ impl Credentials {
         let [.., (user, password)] = &self.passwords;
         let connector = Connector::from_properties(&self.client_properties(layout, user, password))?;
         let deadline = Instant::now() + LOGIN_TIMEOUT;
-        for broker in ClusterProcess::ALL.into_iter().filter(|member| member.is_broker()) {
+        for broker in ClusterProcess::BROKERS {
             while let Err(error) = connector.connect(&layout.address(broker)) {
                 if Instant::now() > deadline {
                     return Err(error.into());

@@ -20,7 +20,6 @@ Examples:
   # Delete only the offsets for a topic that the group no longer reads.
   sakia group delete billing --topic invoices --yes";
 
-/// Arguments of `sakia group delete`.
 #[derive(Args)]
 pub(crate) struct DeleteArgs {
     /// Group ids

@@ -42,7 +42,10 @@ pub(super) fn fetch(
     bootstrap: &Bootstrap,
 ) -> Result<Vec<PartitionLag>, CliError> {
     let committed = coordinator.committed_offsets(&group.group_id)?;
-    let assignees = assignees(group);
+    let mut assignees = BTreeMap::new();
+    for member in &group.members {
+        assignees.extend(member.partitions().into_iter().map(|partition| (partition, member.member_id.clone())));
+    }
     let partitions: BTreeSet<&TopicPartition> = committed.keys().chain(assignees.keys()).collect();
     let mut cluster = ClusterClient::connect(bootstrap, Duration::ZERO)?.with_request_timeout(REQUEST_TIMEOUT);
     cluster.refresh(Some(&topic_names(partitions.iter().copied())))?;
@@ -58,14 +61,6 @@ pub(super) fn fetch(
     Ok(lags.collect())
 }
 
-/// Returns the member that each partition is assigned to.
-fn assignees(group: &GroupDescription) -> BTreeMap<TopicPartition, String> {
-    let members = group.members.iter();
-    members
-        .flat_map(|member| member.partitions().into_iter().map(|partition| (partition, member.member_id.clone())))
-        .collect()
-}
-
 /// Returns the lag of all partitions with a committed offset, or `None` if there are none or a lag is unknown.
 pub(super) fn total(lags: &[PartitionLag]) -> Option<i64> {
     lags.iter().filter(|row| row.current_offset.is_some()).map(|row| row.lag).collect::<Total>().exact()
@@ -77,15 +72,8 @@ pub(super) fn to_text(lags: &[PartitionLag]) -> String {
     }
     let header = ["topic", "partition", "current offset", "log end offset", "lag", "member"];
     let rows = lags.iter().map(|lag| {
-        let member = or_none(lag.member.as_deref());
-        row([
-            &lag.topic,
-            &lag.partition,
-            &or_none(lag.current_offset),
-            &or_none(lag.log_end_offset),
-            &or_none(lag.lag),
-            &member,
-        ])
+        let [current, end, behind] = [lag.current_offset, lag.log_end_offset, lag.lag].map(or_none);
+        row([&lag.topic, &lag.partition, &current, &end, &behind, &or_none(lag.member.as_deref())])
     });
     format!("{}total lag: {}\n", table(&header, rows), or_none(total(lags)))
 }

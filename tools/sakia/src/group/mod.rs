@@ -20,7 +20,6 @@ use crate::output::{or_none, print, printable, row, table};
 /// How long the commands that change a group wait for its coordinator and for partition leaders.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Subcommands of `sakia group`.
 #[derive(Subcommand)]
 pub(crate) enum GroupCommand {
     /// List consumer groups
@@ -114,19 +113,16 @@ fn list_groups(connection: &ConnectionArgs) -> Result<(), CliError> {
         return result;
     }
     groups.sort_unstable_by(|(a, _), (b, _)| a.group_id.cmp(&b.group_id));
-    let value: Vec<Value> = groups
-        .iter()
-        .map(|(group, broker)| {
-            json!({
-                "group": group.group_id,
-                "type": group.group_type,
-                "state": group.group_state,
-                "protocol_type": group.protocol_type,
-                "coordinator": broker,
-            })
+    let values = groups.iter().map(|(group, broker)| {
+        json!({
+            "group": group.group_id,
+            "type": group.group_type,
+            "state": group.group_state,
+            "protocol_type": group.protocol_type,
+            "coordinator": broker,
         })
-        .collect();
-    print(connection.output.format(), &json!(value), || {
+    });
+    print(connection.output.format(), &values.collect(), || {
         let rows = groups.iter().map(|(group, broker)| {
             row([&group.group_id, &group.group_type, &group.group_state, &group.protocol_type, broker])
         });

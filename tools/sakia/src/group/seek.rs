@@ -25,7 +25,6 @@ Examples:
   # Start a new group where another one is.
   sakia group seek billing-v2 --to-group billing --yes";
 
-/// Arguments of `sakia group seek`.
 #[derive(Args)]
 #[command(group(ArgGroup::new("target").required(true).args(["to", "shift", "to_group"])))]
 pub(crate) struct SeekArgs {
@@ -53,7 +52,6 @@ pub(crate) struct SeekArgs {
     connection: ConnectionArgs,
 }
 
-/// The change of one committed offset.
 #[derive(Serialize)]
 struct OffsetChange {
     topic: String,
@@ -105,11 +103,8 @@ fn plan(
     let no_offsets = |remedy: &str| CliError::failed(format!("group {source} has no committed offsets{remedy}"));
     let topics = if args.topics.is_empty() { topic_names(base.keys()) } else { args.topics.clone() };
     if topics.is_empty() {
-        return Err(no_offsets(if args.to.is_some() {
-            "; check its name, or pass --topic"
-        } else {
-            "; check its name"
-        }));
+        let remedy = if args.to.is_some() { "; check its name, or pass --topic" } else { "; check its name" };
+        return Err(no_offsets(remedy));
     }
     let mut partitions = args.partitions.select(cluster, &topics)?;
     if args.to.is_none() {

@@ -17,7 +17,6 @@ use super::{Properties, Sources};
 const PROVIDERS: &str = "config.providers";
 const PACKAGE: &str = "org.apache.kafka.common.config.provider.";
 
-/// Why a placeholder has no value.
 #[derive(Debug, thiserror::Error)]
 enum ResolveError {
     #[error(
@@ -34,7 +33,6 @@ enum ResolveError {
     Unreadable(String),
 }
 
-/// The outcome of [`resolve`].
 #[derive(Default)]
 pub(super) struct Resolution {
     /// The keys whose values contain text from a provider.

@@ -174,13 +174,11 @@ fn check_replicas(session: &mut Session, tasks: &[Task]) -> Result<(), CliError>
             replicas.extend(topic.partitions.iter().map(|it| ((name, it.partition_index), &it.replica_nodes)));
         }
         // Read replicas may follow the assigned ones, but the brokers that the partition has left must not.
-        let is_done = |task: &Task, found: &[i32]| {
-            found
-                .strip_prefix(task.replicas.as_slice())
-                .is_some_and(|rest| rest.iter().all(|id| !task.sources.contains(id)))
+        let differs = |task: &&Task| {
+            let Some(found) = replicas.get(&(task.topic.as_str(), task.partition)) else { return false };
+            let Some(rest) = found.strip_prefix(task.replicas.as_slice()) else { return true };
+            rest.iter().any(|id| task.sources.contains(id))
         };
-        let differs =
-            |task: &&Task| replicas.get(&(task.topic.as_str(), task.partition)).is_some_and(|it| !is_done(task, it));
         let Some(Task { topic, partition, .. }) = tasks.iter().find(differs) else { return Ok(()) };
         if Instant::now() >= deadline {
             return Err(CliError::failed(format!(
@@ -202,8 +200,8 @@ impl TaskProgress<'_> {
     /// Describes the completed batches together with the completed tasks of the current one.
     fn describe(&self, current: &[&Task]) -> String {
         let done = self.tasks[..self.done].iter().chain(current.iter().copied());
-        let [moved, total] = [done.map(|task| task.bytes).sum(), self.tasks.iter().map(|task| task.bytes).sum()];
-        let [moved, total] = [moved, total].map(|bytes: u64| format::bytes(bytes as f64));
+        let moved = format::bytes(done.map(|task| task.bytes).sum::<u64>() as f64);
+        let total = format::bytes(self.tasks.iter().map(|task| task.bytes).sum::<u64>() as f64);
         format!("reassigned {} of {} partitions ({moved} of {total})", self.done + current.len(), self.tasks.len())
     }
 }

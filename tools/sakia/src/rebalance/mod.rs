@@ -51,7 +51,6 @@ pub(crate) struct PlanArgs {
     connection: ConnectionArgs,
 }
 
-/// Subcommands of `sakia broker`.
 #[derive(Subcommand)]
 pub(crate) enum BrokerCommand {
     /// Move all partitions off a running or dead broker, and unregister it
@@ -63,10 +62,6 @@ pub(crate) enum BrokerCommand {
         #[command(flatten)]
         args: PlanArgs,
     },
-}
-
-pub(crate) fn run_broker_command(BrokerCommand::Decommission { id, args }: BrokerCommand) -> Result<(), CliError> {
-    decommission(id, &args)
 }
 
 pub(crate) fn rebalance(args: &PlanArgs) -> Result<(), CliError> {
@@ -86,7 +81,7 @@ pub(crate) fn rebalance(args: &PlanArgs) -> Result<(), CliError> {
     args.print_outcome(&report, "the rebalance is complete")
 }
 
-fn decommission(id: i32, args: &PlanArgs) -> Result<(), CliError> {
+pub(crate) fn decommission(id: i32, args: &PlanArgs) -> Result<(), CliError> {
     let mut session = Session::connect(&args.connection)?;
     let mut snapshot = Snapshot::read(&mut session, Some(id))?;
     if !snapshot.states.contains_key(&id) {
@@ -156,9 +151,10 @@ fn check_drained(snapshot: &Snapshot, id: i32) -> Result<(), CliError> {
 impl PlanArgs {
     /// Prints the plan as text. With `--json`, standard output is reserved for the one document at the end.
     fn print_plan(&self, report: &Report) -> Result<(), CliError> {
+        let will_ask = !self.confirm.is_confirmed() && !self.dry_run && io::stdin().is_terminal();
         match self.connection.output.format() {
             OutputFormat::Text => write(&report.text())?,
-            OutputFormat::Json if self.is_interactive() => eprint!("{}", report.text()),
+            OutputFormat::Json if will_ask => eprint!("{}", report.text()),
             OutputFormat::Json => {}
         }
         Ok(())
@@ -168,9 +164,5 @@ impl PlanArgs {
         let mut value = json!(report);
         value["dry_run"] = json!(self.dry_run);
         print(self.connection.output.format(), &value, || format!("{message}\n"))
-    }
-
-    fn is_interactive(&self) -> bool {
-        !self.confirm.is_confirmed() && !self.dry_run && io::stdin().is_terminal()
     }
 }

@@ -53,9 +53,8 @@ struct ReassignmentReport {
 
 impl Report {
     pub(super) fn new(snapshot: &Snapshot, moves: &[Move], tasks: &[Task]) -> Self {
-        let planned = snapshot.cluster.after(moves);
         let before = loads(&snapshot.cluster);
-        let after = loads(&planned);
+        let after = loads(&snapshot.cluster.after(moves));
         let brokers = snapshot.cluster.brokers.iter().map(|broker| BrokerReport {
             id: broker.id,
             rack: broker.rack.clone(),
@@ -151,7 +150,8 @@ fn warnings(cluster: &Cluster, moves: &[Move]) -> Vec<String> {
     let racks: BTreeMap<_, _> = cluster.brokers.iter().map(|broker| (broker.id, &broker.rack)).collect();
     let spread = |replicas: &[i32]| replicas.iter().filter_map(|id| racks[id].as_ref()).collect::<BTreeSet<_>>().len();
     let narrowed = moves.iter().filter(|it| spread(&it.replicas) < spread(&cluster.partitions[it.partition].replicas));
-    if let count @ 1.. = narrowed.count() {
+    let count = narrowed.count();
+    if count > 0 {
         warnings.push(format!("{count} partitions will span fewer racks; add a broker to the rack to prevent this"));
     }
     warnings

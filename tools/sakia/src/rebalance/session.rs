@@ -70,7 +70,6 @@ impl Session {
         }
     }
 
-    /// Changes the configs of topics.
     pub(super) fn alter_topics(&mut self, topics: &[(&str, [ConfigChange; 2])]) -> Result<(), ClientError> {
         let resources: Vec<_> = topics.iter().map(|(topic, changes)| resource(TOPIC, topic, changes)).collect();
         self.run(|client| alter_configs(client, resources.clone()))

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use sakia_client::{BrokerAddress, Client, ClientError, OngoingReassignment, check};
+use sakia_client::{BrokerAddress, Client, ClientError, OngoingReassignment, TopicConfigs, TopicPartition, check};
 use sakia_config::internal_topics::{WAL_METADATA_TOPIC, is_internal};
 use sakia_metadata::cordon::{CORDONED_LOG_DIRS, covers_all_log_dirs};
 use sakia_metadata::leader_ranking::PREFERRED_LEADER_RACKS;
@@ -17,11 +17,6 @@ use crate::cluster::describe_cluster;
 use crate::config::{READ_REPLICA, WAL_ACK};
 
 const REMOTE_WAL: &str = "remote.wal.storage.enable";
-
-/// A topic's name and a partition's index.
-pub(super) type PartitionName = (String, i32);
-
-type Configs = BTreeMap<String, String>;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum BrokerState {
@@ -64,7 +59,7 @@ struct BrokerReports {
     brokers: BTreeMap<i32, (Option<String>, BrokerState)>,
     addresses: Vec<BrokerAddress>,
     /// The size of the largest replica of each partition.
-    sizes: BTreeMap<PartitionName, u64>,
+    sizes: BTreeMap<TopicPartition, u64>,
 }
 
 impl Snapshot {
@@ -76,7 +71,9 @@ impl Snapshot {
             let mut topics = client.metadata(None)?.topics;
             topics.retain(|topic| topic.name.as_deref().is_some_and(|name| name != WAL_METADATA_TOPIC));
             topics.sort_by(|one, other| one.name.cmp(&other.name));
-            let configs = read_topic_configs(client, &topics)?;
+            let keys = [PREFERRED_LEADER_RACKS, REMOTE_WAL, WAL_ACK, THROTTLED_REPLICAS[0], THROTTLED_REPLICAS[1]];
+            let names: Vec<&str> = topics.iter().filter_map(|topic| topic.name.as_deref()).collect();
+            let configs = client.configs_of_topics(&names, Some(&keys))?;
             Ok((Self::new(&reports, &topics, &configs, ongoing, leaving), reports.addresses))
         })?;
         session.add_addresses(addresses.into_iter());
@@ -86,7 +83,7 @@ impl Snapshot {
     fn new(
         reports: &BrokerReports,
         topics: &[MetadataResponseTopic],
-        configs: &BTreeMap<String, Configs>,
+        configs: &TopicConfigs,
         ongoing: Vec<OngoingReassignment>,
         leaving: Option<i32>,
     ) -> Self {
@@ -175,7 +172,7 @@ fn read_brokers(client: &mut Client) -> Result<BrokerReports, ClientError> {
 fn read_broker(
     client: &mut Client,
     id: i32,
-    sizes: &mut BTreeMap<PartitionName, u64>,
+    sizes: &mut BTreeMap<TopicPartition, u64>,
 ) -> Result<BrokerState, ClientError> {
     let configs = client.broker_configs(id, &[READ_REPLICA, CORDONED_LOG_DIRS])?;
     if configs.get(READ_REPLICA).is_some_and(|value| value.eq_ignore_ascii_case("true")) {
@@ -194,16 +191,6 @@ fn read_broker(
     Ok(if is_cordoned { BrokerState::Cordoned } else { BrokerState::Active })
 }
 
-/// Returns the relevant configs of each topic that still exists.
-fn read_topic_configs(
-    client: &mut Client,
-    topics: &[MetadataResponseTopic],
-) -> Result<BTreeMap<String, Configs>, ClientError> {
-    let keys = [PREFERRED_LEADER_RACKS, REMOTE_WAL, WAL_ACK, THROTTLED_REPLICAS[0], THROTTLED_REPLICAS[1]];
-    let names: Vec<&str> = topics.iter().filter_map(|topic| topic.name.as_deref()).collect();
-    client.configs_of_topics(&names, Some(&keys))
-}
-
 #[cfg(test)]
 mod tests {
     use sakia_protocol::messages::metadata::MetadataResponsePartition;
@@ -217,7 +204,7 @@ mod tests {
         let partition = MetadataResponsePartition { leader_id, replica_nodes: vec![1, 9, 4], ..Default::default() };
         let topic =
             MetadataResponseTopic { name: Some("t".to_owned()), partitions: vec![partition], ..Default::default() };
-        let configs = BTreeMap::from([("t".to_owned(), Configs::from([(WAL_ACK.to_owned(), ack.to_owned())]))]);
+        let configs = BTreeMap::from([("t".to_owned(), BTreeMap::from([(WAL_ACK.to_owned(), ack.to_owned())]))]);
         let ongoing = adding.map(|id| OngoingReassignment {
             topic: "t".to_owned(),
             partition: 0,

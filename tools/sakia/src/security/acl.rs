@@ -8,12 +8,9 @@ use std::net::IpAddr;
 
 use clap::{Args, Subcommand};
 use sakia_admin::format::quantity;
-use sakia_metadata::acl::AclOperation::{
-    All, Alter, AlterConfigs, ClusterAction, Create, CreateTokens, Delete, Describe, DescribeConfigs, DescribeTokens,
-    IdempotentWrite, Read, TwoPhaseCommit, Write,
-};
+use sakia_metadata::acl::AclOperation::{All, Create, Describe, Read, Write};
 use sakia_metadata::acl::{AclBinding, AclOperation, CLUSTER_NAME, PatternType, Permission, ResourceType, WILDCARD};
-use sakia_security::authorizer::host_text;
+use sakia_security::authorizer::{OperationSet, host_text};
 use serde_json::{Value, json};
 
 use crate::ConnectionArgs;
@@ -46,7 +43,6 @@ Examples:
   # Delete all ACLs of a user, without asking.
   sakia acl delete --principal alice --yes";
 
-/// Subcommands of `sakia acl`.
 #[derive(Subcommand)]
 pub(crate) enum AclCommand {
     /// Allow or deny operations on resources
@@ -161,17 +157,7 @@ fn parse_operation(text: &str) -> Result<AclOperation, String> {
 
 /// Returns whether an operation means anything for a type of resource.
 fn applies_to(operation: AclOperation, resource_type: ResourceType) -> bool {
-    let operations: &[AclOperation] = match resource_type {
-        ResourceType::Topic => &[Read, Write, Create, Delete, Alter, Describe, DescribeConfigs, AlterConfigs],
-        ResourceType::Group => &[Read, Delete, Describe, DescribeConfigs, AlterConfigs],
-        ResourceType::Cluster => {
-            &[Create, Alter, Describe, ClusterAction, DescribeConfigs, AlterConfigs, IdempotentWrite]
-        }
-        ResourceType::TransactionalId => &[Write, Describe, TwoPhaseCommit],
-        ResourceType::DelegationToken => &[Describe],
-        ResourceType::User => &[CreateTokens, DescribeTokens],
-    };
-    operation == All || operations.contains(&operation)
+    operation == All || OperationSet::supported_by(resource_type).contains(operation)
 }
 
 impl AclArgs {
@@ -197,25 +183,27 @@ impl AclArgs {
             ResourceType::TransactionalId => (&[Write, Describe], &[]),
             _ => (&[], &[]),
         };
-        let roles = [(self.producer, producer), (self.consumer, consumer)];
-        roles
-            .into_iter()
-            .filter(|(is_selected, _)| *is_selected)
-            .flat_map(|(_, operations)| operations)
-            .copied()
-            .collect()
+        let mut operations = Vec::new();
+        if self.producer {
+            operations.extend(producer);
+        }
+        if self.consumer {
+            operations.extend(consumer);
+        }
+        operations
     }
 
     /// Returns the ACLs to create. It fails for any argument that would have no effect.
     fn bindings(&self) -> Result<Vec<AclBinding>, CliError> {
         let resources = self.resources();
-        let required = [
-            (!self.principals.is_empty(), "--principal"),
-            (!resources.is_empty(), "--topic, --group, --transactional-id or --cluster"),
-            (self.has_operations(), "--operation, --producer or --consumer"),
-        ];
-        if let Some((_, missing)) = required.into_iter().find(|(is_given, _)| !is_given) {
-            return Err(CliError::invalid(format!("an ACL needs {missing}")));
+        if self.principals.is_empty() {
+            return Err(CliError::invalid("an ACL needs --principal"));
+        }
+        if resources.is_empty() {
+            return Err(CliError::invalid("an ACL needs --topic, --group, --transactional-id or --cluster"));
+        }
+        if !self.has_operations() {
+            return Err(CliError::invalid("an ACL needs --operation, --producer or --consumer"));
         }
         let is_used = |operation: AclOperation| resources.iter().any(|(kind, _)| applies_to(operation, *kind));
         if let Some(operation) = self.operations.iter().find(|operation| !is_used(**operation)) {

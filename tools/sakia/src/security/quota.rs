@@ -39,7 +39,6 @@ Examples:
   # List those of one user.
   sakia quota list --user alice";
 
-/// Subcommands of `sakia quota`.
 #[derive(Subcommand)]
 pub(crate) enum QuotaCommand {
     /// Set quotas of a user, a client id, both together, or an IP address
@@ -112,8 +111,11 @@ impl EntityArgs {
     }
 
     fn required(&self) -> Result<ClientQuotaEntity, CliError> {
-        let missing = || CliError::invalid("name an entity with --user, --client-id, --ip or their --default- forms");
-        Some(self.entity()).filter(|entity| !entity.is_empty()).ok_or_else(missing)
+        let entity = self.entity();
+        if entity.is_empty() {
+            return Err(CliError::invalid("name an entity with --user, --client-id, --ip or their --default- forms"));
+        }
+        Ok(entity)
     }
 }
 

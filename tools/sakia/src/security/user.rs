@@ -31,7 +31,6 @@ Examples:
   # Delete several, without asking.
   sakia user delete alice bob --yes";
 
-/// Subcommands of `sakia user`.
 #[derive(Subcommand)]
 pub(crate) enum UserCommand {
     /// Create a user, or change a password
@@ -56,7 +55,6 @@ pub(crate) enum UserCommand {
     },
 }
 
-/// Arguments of `sakia user create`.
 #[derive(Args)]
 pub(crate) struct CreateArgs {
     /// User name

@@ -56,7 +56,6 @@ impl BucketTarget {
     }
 }
 
-/// The measurements of one bucket.
 #[derive(Clone, Debug, Default, Serialize)]
 pub(super) struct BucketResult {
     pub(super) url: String,
@@ -101,11 +100,8 @@ pub(super) fn measure(
     let [one, two] = target.clients.clone();
     let scenario = scenario.clone();
     let limit = limit.clone();
-    let outcome =
-        block_on_shard(
-            move || async move { BucketTest::new(url, &prefix, Rc::new(one), limit).run(&two, &scenario).await },
-        );
-    outcome.unwrap_or_else(|error| (None, vec![error.to_string()]))
+    let run = move || async move { BucketTest::new(url, &prefix, Rc::new(one), limit).run(&two, &scenario).await };
+    block_on_shard(run).unwrap_or_else(|error| (None, vec![error.to_string()]))
 }
 
 /// Describes the failure of the first request, with advice.
@@ -119,7 +115,6 @@ fn explain(error: &StoreError) -> String {
     if matches!(error, StoreError::Rejected { .. }) { text } else { text + "; check the URL and the credentials" }
 }
 
-/// One run against one bucket.
 struct BucketTest {
     url: String,
     /// The prefix of all keys of this run.

@@ -22,7 +22,6 @@ const CHUNKS_IN_FLIGHT: usize = 8;
 /// A test file has at most this size, and takes at most a tenth of the free space.
 const FILE_BYTES_MAX: u64 = 4 << 30;
 
-/// The measurements of one directory.
 #[derive(Clone, Debug, Default, Serialize)]
 pub(super) struct DiskResult {
     pub(super) dir: String,
@@ -61,13 +60,8 @@ async fn measure_dir(dir: &Path, limit: &TimeLimit) -> io::Result<DiskResult> {
     let write = measure_appends(dir, limit, appends_max, false).await?;
     let write_and_sync = measure_appends(dir, limit, appends_max, true).await?;
     let (write_bytes_per_second, read_bytes_per_second) = measure_sequential(dir, limit, file_bytes).await?;
-    Ok(DiskResult {
-        dir: dir.display().to_string(),
-        write_bytes_per_second,
-        read_bytes_per_second,
-        write,
-        write_and_sync,
-    })
+    let dir = dir.display().to_string();
+    Ok(DiskResult { dir, write_bytes_per_second, read_bytes_per_second, write, write_and_sync })
 }
 
 async fn measure_appends(dir: &Path, limit: &TimeLimit, count_max: u64, syncs: bool) -> io::Result<Latency> {

@@ -40,7 +40,6 @@ Examples:
   sakia selftest --listen
   sakia selftest --peer host-1:9099";
 
-/// Arguments of `sakia selftest`.
 #[derive(Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct SelftestArgs {

@@ -39,7 +39,6 @@ impl fmt::Display for NetworkTarget {
     }
 }
 
-/// The measurements of one target.
 #[derive(Clone, Debug, Default, Serialize)]
 pub(super) struct NetworkResult {
     pub(super) target: String,

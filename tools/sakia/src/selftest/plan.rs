@@ -36,9 +36,14 @@ pub(super) struct Plan {
 
 impl Plan {
     pub(super) fn new(args: &SelftestArgs) -> Result<Self, CliError> {
-        let mut config = read_config(args)?;
+        let mut texts = match &args.config {
+            Some(file) => properties::read(Some(file), &[])?,
+            None => Properties::from(MINIMAL_CONFIG.map(|(key, value)| (key.to_owned(), value.to_owned()))),
+        };
+        properties::add_overrides(&mut texts, &args.overrides)?;
+        let (mut config, _) = BrokerConfig::for_host(host::detect(), &texts).map_err(CliError::invalid)?;
         let urls = bucket_urls(args.bucket.as_deref().unwrap_or(&config.wal.url), config.rack.as_deref())?;
-        let has_target = !(urls.is_empty() && args.peers.is_empty() && !args.cluster.is_given());
+        let has_target = !urls.is_empty() || !args.peers.is_empty() || args.cluster.is_given();
         let dirs = if args.dirs.is_empty() && (args.config.is_some() || !has_target) {
             config.log_dirs.iter().map(|dir| nearest_existing(dir)).collect()
         } else {
@@ -62,15 +67,6 @@ impl Plan {
             },
         })
     }
-}
-
-fn read_config(args: &SelftestArgs) -> Result<BrokerConfig, CliError> {
-    let mut texts = match &args.config {
-        Some(file) => properties::read(Some(file), &[])?,
-        None => Properties::from(MINIMAL_CONFIG.map(|(key, value)| (key.to_owned(), value.to_owned()))),
-    };
-    properties::add_overrides(&mut texts, &args.overrides)?;
-    Ok(BrokerConfig::for_host(host::detect(), &texts).map_err(CliError::invalid)?.0)
 }
 
 /// Splits a value of `remote.wal.storage.url` into URLs, in the order in which a broker in `zone` prefers them.

@@ -57,7 +57,6 @@ impl Scenario {
     }
 }
 
-/// The predictions for one scenario.
 #[derive(Debug, Serialize)]
 pub(super) struct Prediction {
     pub(super) bytes_per_second: u64,
@@ -73,7 +72,6 @@ pub(super) struct Prediction {
     pub(super) notes: Vec<String>,
 }
 
-/// The predictions for one replication mode.
 #[derive(Debug, Serialize)]
 pub(super) struct ModePrediction {
     /// `None` if the mode needs a bucket and none was measured.

@@ -27,12 +27,17 @@ pub(super) struct Report {
 
 impl Report {
     pub(super) fn to_text(&self) -> String {
-        let cause =
-            self.io_driver_fallback_cause.as_ref().map(|cause| format!("This is the fallback, because {cause}"));
-        let driver = self.io_driver.map(|name| section(&format!("I/O driver: {name}"), &cause.unwrap_or_default()));
-        let disks = driver.into_iter().chain(self.disks.iter().map(disk_text));
-        let sections = disks.chain(self.network.iter().map(network_text)).chain(self.buckets.iter().map(bucket_text));
-        sections.chain(self.prediction.iter().map(prediction_text)).collect::<Vec<_>>().join("\n")
+        let mut sections = Vec::new();
+        if let Some(name) = self.io_driver {
+            let cause =
+                self.io_driver_fallback_cause.as_ref().map(|cause| format!("This is the fallback, because {cause}"));
+            sections.push(section(&format!("I/O driver: {name}"), &cause.unwrap_or_default()));
+        }
+        sections.extend(self.disks.iter().map(disk_text));
+        sections.extend(self.network.iter().map(network_text));
+        sections.extend(self.buckets.iter().map(bucket_text));
+        sections.extend(self.prediction.iter().map(prediction_text));
+        sections.join("\n")
     }
 }
 
@@ -68,11 +73,8 @@ fn bucket_text(bucket: &BucketResult) -> String {
         rows.push(row([&format!("GET {size}"), &format_latency(latency.get)]));
     }
     if let Some(throughput) = bucket.throughput {
-        let load = format!(
-            "with {} × {} in flight",
-            throughput.requests_in_flight,
-            format::bytes(throughput.object_bytes as f64)
-        );
+        let size = format::bytes(throughput.object_bytes as f64);
+        let load = format!("with {} × {size} in flight", throughput.requests_in_flight);
         rows.push(row([&"upload", &format!("{} {load}", format::byte_rate(throughput.put_bytes_per_second as f64))]));
         rows.push(row([&"download", &format!("{} {load}", format::byte_rate(throughput.get_bytes_per_second as f64))]));
     }
@@ -104,13 +106,10 @@ fn prediction_text(prediction: &Prediction) -> String {
     ];
     lines.extend_from_slice(&prediction.notes);
     let rate = format::byte_rate(prediction.bytes_per_second as f64);
-    let followers = prediction.followers;
-    let followers = quantity(followers, "follower");
+    let followers = quantity(prediction.followers, "follower");
     let title = format!("Predicted, not measured: one broker at {rate} with {followers} across zones");
-    section(
-        &title,
-        &format!("{}{}", table(&["", "acks=all p50", "acks=all p99", "replication per month"], rows), lines.join("\n")),
-    )
+    let modes = table(&["", "acks=all p50", "acks=all p99", "replication per month"], rows);
+    section(&title, &(modes + &lines.join("\n")))
 }
 
 fn section(title: &str, body: &str) -> String {

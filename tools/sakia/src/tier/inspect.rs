@@ -9,9 +9,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::future::Future;
 use std::rc::Rc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use clap::Args;
@@ -22,12 +21,13 @@ use sakia_remote::request::ListedObject;
 use sakia_remote::tiered::{SegmentManifest, SegmentPart, TieredKeySpace};
 use sakia_remote::{ObjectKey, StoreError};
 use sakia_store::ObjectStore;
+use sakia_store::open::OpenedStore;
 use sakia_store::ownership::exclusive_since_ms;
 use sakia_store::pages::list_all;
 use sakia_tiered::rebuild::SegmentFinder;
 use sakia_tiered::{PREFETCH_PARTS, RemoteSegment, SegmentCatalog, with_retry};
 
-use super::{ClusterSnapshot, TieredPartition, name_of, unix_time};
+use super::{ClusterSnapshot, TieredPartition, name_of};
 use crate::error::CliError;
 use crate::output::OutputFormat;
 use crate::progress::{Progress, Unit};
@@ -160,9 +160,8 @@ pub(super) fn inspect_store(
              including its prefix";
         return Err(CliError::invalid(reason));
     }
-    let store = opened.store;
+    let OpenedStore { store, prefix, .. } = opened;
     let reads_records = args.read_records;
-    let prefix = opened.prefix;
     let cluster_id = cluster.id.clone();
     run_on_shard(move || async move {
         let since_ms = exclusive_since_ms(&store, &prefix, &cluster_id).await?;
@@ -191,7 +190,7 @@ pub(super) fn inspect_store(
 /// Keeps the differences that still hold according to the latest metadata. Segments and topics may have been created or
 /// deleted during the inspection, which took `elapsed`.
 pub(super) fn retain_current(
-    differences: Vec<Difference>,
+    mut differences: Vec<Difference>,
     latest: &ClusterSnapshot,
     elapsed: Duration,
 ) -> Vec<Difference> {
@@ -200,7 +199,7 @@ pub(super) fn retain_current(
     let finished: BTreeSet<Uuid> =
         latest.tiers.iter().flat_map(TieredPartition::segments).map(|tiered| tiered.metadata.id).collect();
     let now = unix_time();
-    let is_present = |difference: &Difference| {
+    differences.retain(|difference| {
         let since = |segment| tiers.get(&difference.key).and_then(|index| index.state_since(segment));
         let topic_exists = || name_of(&latest.routing.metadata, &difference.key).is_some();
         match difference.kind {
@@ -217,8 +216,12 @@ pub(super) fn retain_current(
             }
             DifferenceKind::DeletedTopic { .. } | DifferenceKind::UnknownTopic { .. } => !topic_exists(),
         }
-    };
-    differences.into_iter().filter(is_present).collect()
+    });
+    differences
+}
+
+fn unix_time() -> Duration {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
 }
 
 /// Returns whether the store has no object of any partition with segments. In that case the URL is probably wrong, and
@@ -323,11 +326,10 @@ impl Inspector {
                     spawn(TaskPriority::Background, has_valid_checksum(self.store.clone(), name.clone(), *part))
                 };
                 let tasks: Vec<Task<Result<bool, StoreError>>> = some.iter().map(begin).collect();
-                for (has_valid_checksum, (name, _)) in tasks.into_iter().zip(some) {
-                    if !has_valid_checksum.await? {
-                        differences.push(
-                            known.difference(name.clone(), DifferenceKind::Corrupt { segment: tiered.metadata.id }),
-                        );
+                for (task, (name, _)) in tasks.into_iter().zip(some) {
+                    if !task.await? {
+                        let kind = DifferenceKind::Corrupt { segment: tiered.metadata.id };
+                        differences.push(known.difference(name.clone(), kind));
                     }
                 }
             }
@@ -345,17 +347,15 @@ impl Inspector {
     ) -> Result<Option<Difference>, StoreError> {
         let prefix = self.space.partition_prefix(&key);
         let listed = list(&*self.store, &prefix).await?;
-        let newest_ms = listed.iter().map(|object| object.modified_ms).max();
-        Ok(newest_ms.map(|newest_ms| {
-            let bytes = listed.iter().map(|object| object.length).sum();
-            let kind = if since_ms.is_some_and(|since_ms| newest_ms >= since_ms) {
-                DifferenceKind::DeletedTopic { objects: listed.len(), bytes, age: age_of(newest_ms) }
-            } else {
-                DifferenceKind::UnknownTopic { objects: listed.len(), bytes }
-            };
-            let partition = format!("{topic}-{}", key.partition);
-            Difference { key, partition, object: ObjectKey::new(&prefix), kind }
-        }))
+        let Some(newest_ms) = listed.iter().map(|object| object.modified_ms).max() else { return Ok(None) };
+        let bytes = listed.iter().map(|object| object.length).sum();
+        let kind = if since_ms.is_some_and(|since_ms| newest_ms >= since_ms) {
+            DifferenceKind::DeletedTopic { objects: listed.len(), bytes, age: age_of(newest_ms) }
+        } else {
+            DifferenceKind::UnknownTopic { objects: listed.len(), bytes }
+        };
+        let partition = format!("{topic}-{}", key.partition);
+        Ok(Some(Difference { key, partition, object: ObjectKey::new(&prefix), kind }))
     }
 }
 

@@ -54,10 +54,8 @@ pub(super) fn rebuild_metadata(args: &RepairArgs) -> Result<(Vec<String>, Vec<St
             let count = missing.segments.len();
             let base = first.metadata.base;
             let next = last.metadata.next;
-            repairs.push(format!(
-                "{}: the metadata of {count} segments with offsets {base}..{next} is rebuilt",
-                tier.name()
-            ));
+            let name = tier.name();
+            repairs.push(format!("{name}: the metadata of {count} segments with offsets {base}..{next} is rebuilt"));
         }
         if !args.dry_run {
             let subject = EventPartition { key, topic: tier.topic };

@@ -15,7 +15,7 @@
 //! leader uploads in the meantime are found by another pass.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use clap::Args;
 use sakia_client::{Client, check};
@@ -29,19 +29,17 @@ use sakia_remote::tiered::event::{EventPartition, encode, metadata_partition_for
 use sakia_remote::tiered::{RemoteLogEvent, SegmentState, SegmentUpdate, TIER_METADATA_TOPIC};
 use sakia_store::ObjectStore;
 use sakia_store::pages::delete_all;
-use sakia_tiered::ORPHAN_RETENTION;
-use sakia_tiered::with_retry;
+use sakia_tiered::{ORPHAN_RETENTION, with_retry};
 use serde_json::json;
 
 use super::inspect::{ABANDONED_AFTER, Difference, DifferenceKind, StoreArgs, inspect_store, retain_current};
 use super::rebuild::rebuild_metadata;
-use super::{
-    ClusterSnapshot, Routing, TieredPartition, find_partition, leaders, read_again, read_once, unix_time, with_retries,
-};
+use super::{ClusterSnapshot, Routing, TieredPartition, find_partition, leaders, read_again, read_once, with_retries};
 use crate::ConnectionArgs;
 use crate::config::{TOPIC, WAL_ACK};
 use crate::error::CliError;
 use crate::output::print;
+use crate::position::timestamp_ms;
 use crate::progress::{Progress, Unit};
 use crate::prompt::ConfirmArgs;
 use crate::store::{block_on_shard, open};
@@ -55,7 +53,6 @@ Examples:
   # Repair it.
   sakia tier repair 's3://my-tier/prod?region=us-east-1'";
 
-/// Arguments of `sakia tier repair`.
 #[derive(Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct RepairArgs {
@@ -107,9 +104,12 @@ pub(super) fn run(args: &RepairArgs) -> Result<(), CliError> {
     let differences = retain_current(differences, &latest, elapsed);
     let complete: BTreeSet<TopicIdPartition> =
         latest.tiers.iter().filter(|tier| has_complete_metadata(tier)).map(|tier| tier.key).collect();
-    let (discarded, kept) = discard_unreadable(args, &differences)?;
-    lines.extend(discarded);
-    unreadable.extend(kept);
+    loop {
+        if let Some(kept) = with_retries(|| discard_pass(args, &differences, &mut lines))? {
+            unreadable.extend(kept);
+            break;
+        }
+    }
     let left: Vec<Difference> =
         differences.into_iter().filter(|difference| is_deletable(difference, &complete, elapsed)).collect();
     lines.extend(left.iter().map(|left| format!("{} belongs to no segment and is deleted", left.object)));
@@ -130,25 +130,13 @@ pub(super) fn run(args: &RepairArgs) -> Result<(), CliError> {
         return Ok(());
     }
     let advice = "make a replica that has them the leader, or restore the objects, and run the repair again";
-    Err(CliError::failed(format!(
-        "{} segments cannot be read: {advice}; --accept-loss discards them",
-        unreadable.len()
-    )))
+    let count = unreadable.len();
+    Err(CliError::failed(format!("{count} segments cannot be read: {advice}; --accept-loss discards them")))
 }
 
-/// Discards the segments that can be repaired. Returns the messages for those and for the segments that remain
-/// unreadable.
-fn discard_unreadable(args: &RepairArgs, differences: &[Difference]) -> Result<(Vec<String>, Vec<String>), CliError> {
-    let mut lines = Vec::new();
-    loop {
-        if let Some(unreadable) = with_retries(|| discard_pass(args, differences, &mut lines))? {
-            return Ok((lines, unreadable));
-        }
-    }
-}
-
-/// Runs one pass with fresh metadata, because the inspection may have taken hours. Returns `None` if another pass is
-/// needed, because the leaders may have uploaded more in the meantime.
+/// Discards the segments that can be repaired, and adds their messages to `lines`. It reads fresh metadata, because the
+/// inspection may have taken hours. Returns the messages for the segments that remain unreadable, or `None` if another
+/// pass is needed, because the leaders may have uploaded more in the meantime.
 fn discard_pass(
     args: &RepairArgs,
     differences: &[Difference],
@@ -161,11 +149,15 @@ fn discard_pass(
         return Ok(Some(unreadable));
     }
     check_topics(&mut connection.connect()?, &discarded)?;
-    for discarded in discarded.iter().rev() {
+    for DiscardedSegment { tier, segment, line } in discarded.into_iter().rev() {
         if !dry_run {
-            write_delete_event(discarded, &cluster.routing)?;
+            // This event starts the deletion. The partition's leader does the rest.
+            let update =
+                SegmentUpdate { id: segment, state: SegmentState::DeleteStarted, copied: None, broker: BrokerId::ZERO };
+            let subject = EventPartition { key: tier.key, topic: tier.topic.clone() };
+            publish(&subject, &[RemoteLogEvent::SegmentUpdated(update)], &cluster.routing)?;
         }
-        lines.push(discarded.line.clone());
+        lines.push(line);
     }
     Ok(dry_run.then_some(unreadable))
 }
@@ -183,27 +175,18 @@ fn plan<'a>(cluster: &'a ClusterSnapshot, differences: &[Difference], accepts_lo
     let mut plan = RepairPlan::default();
     let none = BTreeMap::new();
     for tier in &cluster.tiers {
-        plan.add(
-            tier,
-            broken.get(&tier.key).unwrap_or(&none),
-            accepts_loss,
-            &other_replicas(&cluster.routing.metadata, tier),
-        );
+        let hint = other_replicas(&cluster.routing.metadata, tier);
+        plan.add(tier, broken.get(&tier.key).unwrap_or(&none), accepts_loss, &hint);
     }
     plan
 }
 
 /// Returns a hint that names the other replicas of a partition.
 fn other_replicas(metadata: &MetadataResponse, tier: &TieredPartition) -> String {
-    let other_replicas = find_partition(metadata, &tier.key).into_iter().flat_map(|(_, partition)| {
-        partition.replica_nodes.iter().filter(|replica| **replica != partition.leader_id).map(ToString::to_string)
-    });
-    let other_replicas: Vec<String> = other_replicas.collect();
-    if other_replicas.is_empty() {
-        String::new()
-    } else {
-        format!(" (it may be on broker {})", other_replicas.join(" or "))
-    }
+    let Some((_, partition)) = find_partition(metadata, &tier.key) else { return String::new() };
+    let others = partition.replica_nodes.iter().filter(|replica| **replica != partition.leader_id);
+    let others: Vec<String> = others.map(ToString::to_string).collect();
+    if others.is_empty() { String::new() } else { format!(" (it may be on broker {})", others.join(" or ")) }
 }
 
 impl<'a> RepairPlan<'a> {
@@ -313,15 +296,6 @@ fn obstacle(name: &str, value: Option<&str>) -> Option<&'static str> {
     }
 }
 
-/// Writes the event that starts a segment's deletion. The partition's leader does the rest.
-fn write_delete_event(discarded: &DiscardedSegment<'_>, routing: &Routing) -> Result<(), CliError> {
-    let DiscardedSegment { tier, segment, .. } = discarded;
-    let change =
-        SegmentUpdate { id: *segment, state: SegmentState::DeleteStarted, copied: None, broker: BrokerId::ZERO };
-    let subject = EventPartition { key: tier.key, topic: tier.topic.clone() };
-    publish(&subject, &[RemoteLogEvent::SegmentUpdated(change)], routing)
-}
-
 /// Writes the events of one partition to `__remote_log_metadata`, in order.
 pub(super) fn publish(subject: &EventPartition, events: &[RemoteLogEvent], routing: &Routing) -> Result<(), CliError> {
     let partitions = leaders(&routing.metadata, TIER_METADATA_TOPIC);
@@ -330,7 +304,7 @@ pub(super) fn publish(subject: &EventPartition, events: &[RemoteLogEvent], routi
     let (_, leader) = found.ok_or_else(|| CliError::failed(format!("{TIER_METADATA_TOPIC} is missing a partition")))?;
     let mut leader = routing.connect(*leader)?;
     for event in events {
-        let now_ms = i64::try_from(unix_time().as_millis()).unwrap_or(i64::MAX);
+        let now_ms = timestamp_ms(SystemTime::now());
         let value = encode(subject, event, now_ms).map_err(CliError::failed)?;
         let response =
             leader.call_with_topic_names(&produce_request(number, &value, now_ms, Duration::from_secs(10)))?;

@@ -17,7 +17,7 @@ use sakia_remote::tiered::RemoteSegmentMetadata;
 use serde_json::json;
 
 use super::inspect::{StoreArgs, inspect_store, retain_current};
-use super::{ClusterSnapshot, Routing, TieredPartition, leader_of, offset_at, read_again, with_retries};
+use super::{ClusterSnapshot, TieredPartition, leader_of, offset_at, read_again, with_retries};
 use crate::ConnectionArgs;
 use crate::error::CliError;
 use crate::output::print;
@@ -29,7 +29,6 @@ Examples:
   # Also download the records and verify their checksums.
   sakia tier verify 's3://my-tier/prod?region=us-east-1' --read-records";
 
-/// Arguments of `sakia tier verify`.
 #[derive(Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct VerifyArgs {
@@ -48,7 +47,10 @@ pub(super) fn run(args: &VerifyArgs) -> Result<(), CliError> {
         let latest = read_again(&args.connection, &cluster)?;
         let mut differences: Vec<String> = latest.tiers.iter().flat_map(overlaps).collect();
         for tier in latest.tiers.iter().filter(|tier| !tier.segments().is_empty()) {
-            differences.extend(beyond_log(&latest.routing, tier)?);
+            let Some(mut leader) = leader_of(&latest.routing, tier)? else { continue };
+            // A new leader cannot report its end offset yet.
+            let Some(end) = offset_at(&mut leader, tier, LATEST)? else { continue };
+            differences.extend(beyond(tier, end, |epoch| epoch_end(&mut leader, tier, epoch))?);
         }
         Ok((latest, differences))
     })?;
@@ -95,10 +97,8 @@ fn gaps(tier: &TieredPartition) -> Vec<String> {
         at = at.max(segment.next.get());
     }
     if at < local_start && !is_deleted(local_start) {
-        messages.push(format!(
-            "{}: offsets {at}..{local_start} are neither in the store nor on the leader's disk",
-            tier.name()
-        ));
+        let name = tier.name();
+        messages.push(format!("{name}: offsets {at}..{local_start} are neither in the store nor on the leader's disk"));
     }
     messages
 }
@@ -121,13 +121,6 @@ fn overlaps(tier: &TieredPartition) -> Vec<String> {
 /// Returns the leader epoch in which an offset of a segment was written.
 fn epoch_at(segment: &RemoteSegmentMetadata, offset: Offset) -> Option<LeaderEpoch> {
     segment.epochs.iter().rev().find(|(_, start)| *start <= offset).map(|(epoch, _)| *epoch)
-}
-
-fn beyond_log(routing: &Routing, tier: &TieredPartition) -> Result<Vec<String>, CliError> {
-    let Some(mut leader) = leader_of(routing, tier)? else { return Ok(Vec::new()) };
-    // A new leader cannot report its end offset yet.
-    let Some(end) = offset_at(&mut leader, tier, LATEST)? else { return Ok(Vec::new()) };
-    beyond(tier, end, |epoch| epoch_end(&mut leader, tier, epoch))
 }
 
 /// Reports remote records beyond the log end offset. `epoch_end` returns the end offset of a leader epoch in the log.
@@ -172,6 +165,7 @@ mod tests {
     use sakia_tiered::SegmentCatalog;
 
     use super::*;
+    use crate::tier::Routing;
 
     /// Builds a partition from finished segments, each given as base offset, end offset and leader epoch.
     fn tier(segments: &[(i64, i64, i32)]) -> TieredPartition {

@@ -1,6 +1,5 @@
 //! `sakia topic alter`: adds partitions to a topic and changes its configs.
 
-use std::fmt::Write as _;
 use std::slice;
 use std::time::Duration;
 
@@ -21,7 +20,6 @@ Examples:
   # Check a new retention time, and the reset of another config, without applying them.
   sakia topic alter orders --set retention.ms=86400000 --delete retention.bytes --dry-run";
 
-/// Arguments of `sakia topic alter`.
 #[derive(Args)]
 #[command(group(ArgGroup::new("change").required(true).multiple(true).args(["partitions", "set", "deleted"])))]
 pub(crate) struct AlterArgs {
@@ -99,11 +97,10 @@ pub(super) fn run(args: &AlterArgs) -> Result<(), CliError> {
         if new_count.is_some() {
             text.push_str("with more partitions, keys map to other partitions; existing records do not move\n");
         }
-        let _ = if args.dry_run {
-            writeln!(text, "the changes to topic {topic} are valid; nothing was changed")
+        if args.dry_run {
+            format!("{text}the changes to topic {topic} are valid; nothing was changed\n")
         } else {
-            writeln!(text, "altered topic {topic}")
-        };
-        text
+            format!("{text}altered topic {topic}\n")
+        }
     })
 }

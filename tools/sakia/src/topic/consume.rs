@@ -7,7 +7,7 @@ use std::io::{self, BufWriter, Write};
 use std::ops::ControlFlow;
 use std::os::fd::AsFd;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use clap::Args;
@@ -41,7 +41,6 @@ const COMMIT_INTERVAL: Duration = Duration::from_secs(5);
 
 const OUTPUT_BUFFER_BYTES: usize = 64 << 10;
 
-/// Arguments of `sakia topic consume`.
 #[derive(Args)]
 pub(crate) struct ConsumeArgs {
     /// Topic names
@@ -114,7 +113,7 @@ pub(super) fn run(args: &ConsumeArgs) -> Result<(), CliError> {
     let mut cluster = ClusterClient::connect(args.connection.bootstrap()?, args.timeout)?;
     let isolation = if args.read_committed { Isolation::ReadCommitted } else { Isolation::ReadUncommitted };
     let partitions = args.partitions.select(&mut cluster, &args.topics)?;
-    let group = args.group.as_deref().map(|group| GroupOffsets::load(&mut cluster, group)).transpose()?;
+    let mut group = args.group.as_deref().map(|group| GroupOffsets::load(&mut cluster, group)).transpose()?;
     let ranges = LogRanges::fetch(&mut cluster, &partitions, isolation)?;
     let positions = start_positions(&mut cluster, &ranges, group.as_ref(), args.from)?;
     let end = match args.until {
@@ -128,46 +127,8 @@ pub(super) fn run(args: &ConsumeArgs) -> Result<(), CliError> {
         }
     };
     let interrupt = watch_signals().map_err(CliError::failed)?;
-    let consumer = Consumer::new(cluster.with_interrupt(Arc::clone(&interrupt)), positions, &end, isolation);
-    print_records(consumer, group, &interrupt, args)
-}
+    let mut consumer = Consumer::new(cluster.with_interrupt(Arc::clone(&interrupt)), positions, &end, isolation);
 
-/// Returns the first offset to read in each partition, and warns if a requested offset is outside the log.
-fn start_positions(
-    cluster: &mut ClusterClient,
-    ranges: &LogRanges,
-    group: Option<&GroupOffsets<'_>>,
-    from: Position,
-) -> Result<PartitionOffsets, CliError> {
-    let mut positions = ranges.resolve(cluster, from)?;
-    let explicit = if let Position::Offset(offset) = from { Some(offset) } else { None };
-    let mut outside = Vec::new();
-    for (partition, range) in &ranges.by_partition {
-        let committed = group.and_then(|group| group.committed.get(partition).copied());
-        let Some(requested) = committed.or(explicit) else { continue };
-        let position = range.clamp(requested);
-        positions.insert(partition.clone(), position);
-        if position != requested {
-            outside.push((partition, requested, position));
-        }
-    }
-    if let Some(((partition, requested, position), others)) = outside.split_first() {
-        let name = partition_name(partition);
-        let others = match others.len() {
-            0 => String::new(),
-            count => format!(", and likewise in {}", quantity(count, "other partition")),
-        };
-        eprintln!("warning: {name} does not have offset {requested}; starting at {position}{others}");
-    }
-    Ok(positions)
-}
-
-fn print_records(
-    mut consumer: Consumer,
-    mut group: Option<GroupOffsets<'_>>,
-    interrupt: &AtomicBool,
-    args: &ConsumeArgs,
-) -> Result<(), CliError> {
     let output_format = args.connection.output.format();
     let format = match output_format {
         OutputFormat::Json => RecordFormat::Json,
@@ -207,4 +168,34 @@ fn print_records(
     }
     let committed = group.map_or(Ok(()), |mut group| group.commit(&mut consumer));
     result.map_err(CliError::from).and(committed)
+}
+
+/// Returns the first offset to read in each partition, and warns if a requested offset is outside the log.
+fn start_positions(
+    cluster: &mut ClusterClient,
+    ranges: &LogRanges,
+    group: Option<&GroupOffsets<'_>>,
+    from: Position,
+) -> Result<PartitionOffsets, CliError> {
+    let mut positions = ranges.resolve(cluster, from)?;
+    let explicit = if let Position::Offset(offset) = from { Some(offset) } else { None };
+    let mut outside = Vec::new();
+    for (partition, range) in &ranges.by_partition {
+        let committed = group.and_then(|group| group.committed.get(partition).copied());
+        let Some(requested) = committed.or(explicit) else { continue };
+        let position = range.clamp(requested);
+        positions.insert(partition.clone(), position);
+        if position != requested {
+            outside.push((partition, requested, position));
+        }
+    }
+    if let Some(((partition, requested, position), others)) = outside.split_first() {
+        let name = partition_name(partition);
+        let others = match others.len() {
+            0 => String::new(),
+            count => format!(", and likewise in {}", quantity(count, "other partition")),
+        };
+        eprintln!("warning: {name} does not have offset {requested}; starting at {position}{others}");
+    }
+    Ok(positions)
 }

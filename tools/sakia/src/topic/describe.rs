@@ -33,7 +33,6 @@ Examples:
 /// How long a leader may take before its partitions are shown without offsets and sizes.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Arguments of `sakia topic describe`.
 #[derive(Args)]
 pub(crate) struct DescribeArgs {
     /// Topic names [default: all topics that are not internal]
@@ -74,17 +73,19 @@ pub(super) fn run(args: &DescribeArgs) -> Result<(), CliError> {
     let mut errors = Vec::new();
     topics.retain_mut(|topic| {
         topic.partitions.sort_unstable_by_key(|partition| partition.partition_index);
-        let found = check(topic.error_code, &format!("topic {}", name(topic)), None);
-        found.map_err(|error| errors.push(error.into())).is_ok()
-            && (names.is_some() || args.internal || !is_internal(topic))
+        if let Err(error) = check(topic.error_code, &format!("topic {}", name(topic)), None) {
+            errors.push(error.into());
+            return false;
+        }
+        names.is_some() || args.internal || !is_internal(topic)
     });
     if topics.is_empty() && !errors.is_empty() {
         return CliError::combine(&errors);
     }
     cluster.on_any_broker(|client| read_assignments(client, &mut topics))?;
     let states = (!args.metadata_only).then(|| fetch_states(&mut cluster, &topics));
-    let value: Vec<Value> = topics.iter().map(|topic| to_json(topic, states.as_ref())).collect();
-    print(args.connection.output.format(), &json!(value), || to_text(&topics, states.as_ref()))?;
+    let value: Value = topics.iter().map(|topic| to_json(topic, states.as_ref())).collect();
+    print(args.connection.output.format(), &value, || to_text(&topics, states.as_ref()))?;
     CliError::combine(&errors)
 }
 
@@ -183,8 +184,7 @@ fn fetch_sizes(
             return Ok(sizes);
         }
     }
-    let _ =
-        warn.send("tiered sizes are unknown, because Apache Kafka and older releases do not report them".to_owned());
+    let _ = warn.send("tiered sizes are unknown, because Apache Kafka does not report them".to_owned());
     let topics = by_topic().map(|(topic, partitions)| DescribableLogDirTopic { topic, partitions });
     let response = client.call(&DescribeLogDirsRequest { topics: Some(topics.collect()) })?;
     check(response.error_code, "log directories", None)?;
@@ -238,10 +238,8 @@ fn to_text(topics: &[MetadataResponseTopic], states: Option<&LogStates>) -> Stri
             if let Some(state) = states.map(|states| states.get(&key(topic, partition))) {
                 let size = state.map(|state| state.size).unwrap_or_default();
                 cells.extend([state.map(|state| state.start_offset), state.map(|state| state.end_offset)].map(or_none));
-                cells.extend(
-                    [size.local_bytes, size.tiered_bytes]
-                        .map(|bytes| or_none(bytes.map(|bytes| format::bytes(bytes as f64)))),
-                );
+                let format_size = |bytes: Option<u64>| or_none(bytes.map(|bytes| format::bytes(bytes as f64)));
+                cells.extend([size.local_bytes, size.tiered_bytes].map(format_size));
             }
             rows.push(cells);
         }

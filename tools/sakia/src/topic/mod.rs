@@ -19,7 +19,6 @@ use crate::output::{print, print_deleted};
 use crate::prompt::ConfirmArgs;
 use crate::properties::key_value;
 
-/// Subcommands of `sakia topic`.
 #[derive(Subcommand)]
 pub(crate) enum TopicCommand {
     /// Create a topic
@@ -97,7 +96,9 @@ Examples:
 pub(crate) fn run(command: TopicCommand) -> Result<(), CliError> {
     match command {
         TopicCommand::Create { name, partitions, replication_factor, configs, connection } => {
-            let configs = configs.iter().map(|text| config(text)).collect::<Result<_, _>>()?;
+            let configs =
+                configs.iter().map(|text| key_value("--config", text).map(|(key, value)| (key.into(), value.into())));
+            let configs = configs.collect::<Result<_, _>>()?;
             create(&NewTopic { name, partitions, replication_factor, configs }, &connection)
         }
         TopicCommand::List { internal, connection } => list(internal, &connection),
@@ -110,11 +111,6 @@ pub(crate) fn run(command: TopicCommand) -> Result<(), CliError> {
     }
 }
 
-fn config(text: &str) -> Result<(String, String), CliError> {
-    let (name, value) = key_value("--config", text)?;
-    Ok((name.to_owned(), value.to_owned()))
-}
-
 fn create(topic: &NewTopic, connection: &ConnectionArgs) -> Result<(), CliError> {
     let topic = connection.connect()?.create_topic(topic)?;
     let value = json!({
@@ -124,9 +120,8 @@ fn create(topic: &NewTopic, connection: &ConnectionArgs) -> Result<(), CliError>
         "replication_factor": topic.replication_factor,
     });
     print(connection.output.format(), &value, || {
-        let partitions = topic.num_partitions;
         let each = if topic.num_partitions == 1 { "" } else { " each" };
-        let partitions = quantity(partitions, "partition");
+        let partitions = quantity(topic.num_partitions, "partition");
         let replicas = quantity(topic.replication_factor, "replica");
         format!("created topic {}: {partitions}, {replicas}{each}\n", topic.name)
     })

@@ -61,7 +61,6 @@ enum InputFormat {
     Json,
 }
 
-/// Arguments of `sakia topic produce`.
 #[derive(Args)]
 pub(crate) struct ProduceArgs {
     /// Topic name
@@ -127,8 +126,10 @@ impl ProduceArgs {
         if self.repartition || self.partition.is_some() {
             record.partition = self.partition;
         }
-        record.key = self.key.clone().map(String::into_bytes).or(record.key);
-        record.value = record.value.filter(|value| !(self.tombstones && value.is_empty()));
+        if let Some(key) = &self.key {
+            record.key = Some(key.as_bytes().to_vec());
+        }
+        record.value.take_if(|value| self.tombstones && value.is_empty());
         record.headers.extend(self.headers.iter().map(|header| match header.split_once('=') {
             Some((key, value)) => (key.as_bytes().to_vec(), Some(value.as_bytes().to_vec())),
             None => (header.as_bytes().to_vec(), None),
@@ -170,7 +171,9 @@ pub(super) fn run(args: &ProduceArgs) -> Result<(), CliError> {
         )),
         _ => error.into(),
     })?;
-    args.partition.map(|partition| producer.check_partition(partition)).transpose()?;
+    if let Some(partition) = args.partition {
+        producer.check_partition(partition)?;
+    }
 
     let is_interactive = io::stdin().is_terminal();
     if is_interactive {
@@ -325,12 +328,14 @@ fn summary(producer: &Producer, total: u64, args: &ProduceArgs) -> String {
 
 fn describe_unwritten(unwritten: &UnwrittenRecords) -> String {
     let Some(last) = unwritten.last_id else { return "nothing was written".to_owned() };
-    let rest = format!("nothing was written from line {} on", last + 1);
-    let exceptions =
-        [(&unwritten.rejected, "not written"), (&unwritten.unacknowledged, "not acknowledged but possibly written")];
-    let exceptions = exceptions.iter().filter(|(lines, _)| !lines.is_empty());
-    let exceptions: String = exceptions.map(|(lines, state)| format!("; {state}: {}", line_ranges(lines))).collect();
-    format!("{rest}{exceptions}")
+    let mut text = format!("nothing was written from line {} on", last + 1);
+    if !unwritten.rejected.is_empty() {
+        text += &format!("; not written: {}", line_ranges(&unwritten.rejected));
+    }
+    if !unwritten.unacknowledged.is_empty() {
+        text += &format!("; not acknowledged but possibly written: {}", line_ranges(&unwritten.unacknowledged));
+    }
+    text
 }
 
 /// Formats ascending line numbers, as in `lines 1-3, 7`.

@@ -18,7 +18,6 @@ use crate::output::printable;
 /// The first timestamp whose year has five digits, which RFC 3339 cannot express.
 const YEAR_10000_MS: u64 = 253_402_300_800_000;
 
-/// The reason why a line is not a record.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum LineError {
     #[error("it does not contain the key separator")]
@@ -139,11 +138,8 @@ impl RecordFormat {
         match self {
             Self::Text { key_separator, is_raw } => {
                 let write = |out: &mut dyn Write, bytes: Option<&[u8]>| {
-                    if *is_raw {
-                        out.write_all(bytes.unwrap_or_default())
-                    } else {
-                        write_escaped(out, bytes.unwrap_or_default())
-                    }
+                    let bytes = bytes.unwrap_or_default();
+                    if *is_raw { out.write_all(bytes) } else { write_escaped(out, bytes) }
                 };
                 if let Some(separator) = key_separator {
                     write(out, placed.record.key)?;

@@ -29,7 +29,6 @@ Examples:
 /// How long the command waits for partition leaders.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Arguments of `sakia topic trim`.
 #[derive(Args)]
 pub(crate) struct TrimArgs {
     /// Topic name

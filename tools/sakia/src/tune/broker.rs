@@ -39,7 +39,6 @@ pub(super) struct BrokerPlan {
 }
 
 impl BrokerPlan {
-    /// # Errors
     /// Fails if a broker would not start on this host with the `configured` properties.
     pub(super) fn new(root: &Root, configured: Option<Properties>) -> Result<Self, CliError> {
         let read = |path: &Path| root.read(path).ok();

@@ -94,10 +94,11 @@ pub(super) fn check(root: &Root, dir: &Path, mount: Option<&Mount>) -> Finding {
         return FILE_SYSTEM.finding(Status::Unknown, format!("{dir} {verb} on no mount in /proc/self/mountinfo"));
     };
     let observed = format!("{dir} {verb} on {} ({} at {})", mount.file_system, mount.source, mount.point.display());
-    match mount.advice() {
-        advice if advice.is_empty() => FILE_SYSTEM.finding(Status::Ok, observed),
-        advice => FILE_SYSTEM.finding(Status::ShouldChange, observed).with_fix(advice.join(" ")),
+    let advice = mount.advice();
+    if advice.is_empty() {
+        return FILE_SYSTEM.finding(Status::Ok, observed);
     }
+    FILE_SYSTEM.finding(Status::ShouldChange, observed).with_fix(advice.join(" "))
 }
 
 pub(super) fn no_log_dirs() -> Finding {

@@ -37,7 +37,6 @@ pub(super) struct Check {
     pub(super) why: &'static str,
 }
 
-/// What a check has found.
 #[derive(Debug, Serialize)]
 pub(super) struct Finding {
     #[serde(flatten)]

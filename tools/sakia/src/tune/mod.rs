@@ -41,7 +41,6 @@ Examples:
   sudo sakia tune --config server.properties --apply
   sudo sakia tune --revert";
 
-/// Arguments of `sakia tune`.
 #[derive(Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct TuneArgs {
@@ -66,7 +65,6 @@ pub(crate) struct TuneArgs {
     output: OutputArgs,
 }
 
-/// The result of all checks.
 #[derive(Serialize)]
 struct Inspection {
     findings: Vec<Finding>,
@@ -80,7 +78,6 @@ impl Inspection {
     }
 }
 
-/// The output of the command.
 #[derive(Default, Serialize)]
 struct Report {
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -135,17 +132,17 @@ fn execute(args: &TuneArgs) -> Result<Report, CliError> {
     let log_dirs: Vec<PathBuf> =
         log_dirs.iter().map(std::path::absolute).collect::<Result<_, _>>().map_err(CliError::invalid)?;
     // The lock is taken before the inspection, so that no other run changes the values that are saved as originals.
-    let state = args.apply.then(|| StateFile::open(&root)).transpose()?;
-    let apply = |state: StateFile<'_>| {
+    let mut applied = None;
+    if args.apply {
+        let state = StateFile::open(&root)?;
         let changes = inspect(&root, &plan, &log_dirs).changes();
         if !changes.is_empty() {
-            let count = changes.len();
-            args.confirm
-                .confirm(&format!("Change {count} kernel settings? Without --apply, the command lists them."))?;
+            let question =
+                format!("Change {} kernel settings? Without --apply, the command lists them.", changes.len());
+            args.confirm.confirm(&question)?;
         }
-        state.apply(changes)
-    };
-    let applied = state.map(apply).transpose()?;
+        applied = Some(state.apply(changes)?);
+    }
     Ok(Report { applied, reverted: None, inspection: Some(inspect(&root, &plan, &log_dirs)) })
 }
 

@@ -19,7 +19,6 @@ use crate::error::CliError;
 pub(super) const STATE_FILE: &str = "/var/lib/sakia-tune/state.json";
 const BOOT_ID_FILE: &str = "/proc/sys/kernel/random/boot_id";
 
-/// The contents of the state file.
 #[derive(Serialize, Deserialize)]
 struct State {
     boot_id: String,
@@ -33,7 +32,6 @@ struct Original {
     value: String,
 }
 
-/// The outcome of a change.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 #[serde(rename_all = "snake_case", tag = "result", content = "reason")]
 pub(super) enum WriteResult {
@@ -75,10 +73,7 @@ pub(super) struct StateFile<'a> {
 }
 
 impl<'a> StateFile<'a> {
-    /// Locks and reads the state file.
-    ///
-    /// # Errors
-    /// Fails if the user is not root, another process holds the lock, or the file is unreadable or corrupt.
+    /// Locks and reads the state file. Only root may do so.
     pub(super) fn open(root: &'a Root) -> Result<Self, CliError> {
         require_root(root)?;
         let boot_id = root.read(BOOT_ID_FILE);

@@ -52,7 +52,8 @@ fn read_tail(path: &Path, limit: u64) -> io::Result<String> {
     }
     let text = String::from_utf8_lossy(&bytes);
     // The rest of a line may be a secret without the key that identifies it.
-    Ok(if is_truncated { text.split_once('\n').unwrap_or_default().1 } else { &text }.to_owned())
+    let lines = if is_truncated { text.split_once('\n').unwrap_or_default().1 } else { &text };
+    Ok(lines.to_owned())
 }
 
 /// Opens a file and returns its first bytes, unless it is binary and may therefore contain records.

@@ -38,7 +38,6 @@ Examples:
   # Take the log from the journal.
   journalctl -u sakia --since -2h | sakia cluster bundle --log /dev/stdin --output bundle.tar.gz";
 
-/// Arguments of `sakia cluster bundle`.
 #[derive(Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct BundleArgs {
@@ -98,20 +97,17 @@ pub(super) fn run(args: &BundleArgs) -> Result<(), CliError> {
     let manifest = archive.finish(&time)?;
 
     let bytes = path.metadata().map_err(CliError::failed)?.len();
-    print(
-        args.connection.output.format(),
-        &json!({ "file": path.to_string_lossy(), "bytes": bytes, "manifest": manifest }),
-        || {
-            let failed = manifest.failed.iter().map(|it| format!("missing {}: {}\n", it.file, printable(&it.error)));
-            let redacted: usize = manifest.included.iter().flat_map(|file| file.redacted.values()).sum();
-            format!(
-                "{}wrote {} ({}) with {} and {}; read it before you share it\n",
-                failed.collect::<String>(),
-                path.display(),
-                format::bytes(bytes as f64),
-                quantity(manifest.included.len(), "file"),
-                quantity(redacted, "redaction")
-            )
-        },
-    )
+    let value = json!({ "file": path.to_string_lossy(), "bytes": bytes, "manifest": manifest });
+    print(args.connection.output.format(), &value, || {
+        let failed = manifest.failed.iter().map(|it| format!("missing {}: {}\n", it.file, printable(&it.error)));
+        let redacted: usize = manifest.included.iter().flat_map(|file| file.redacted.values()).sum();
+        format!(
+            "{}wrote {} ({}) with {} and {}; read it before you share it\n",
+            failed.collect::<String>(),
+            path.display(),
+            format::bytes(bytes as f64),
+            quantity(manifest.included.len(), "file"),
+            quantity(redacted, "redaction")
+        )
+    })
 }

@@ -7,7 +7,7 @@ use sakia_client::{BrokerAddress, Client, ClientError, check};
 use sakia_config::{ConfigSource, ResourceType};
 use sakia_protocol::messages::api_versions::ApiVersionsRequest;
 use sakia_protocol::messages::describe_configs::{DescribeConfigsRequest, DescribeConfigsResource};
-use sakia_protocol::messages::list_groups::ListGroupsRequest;
+use sakia_protocol::messages::list_groups::{ListGroupsRequest, ListedGroup};
 use serde_json::{Value, json};
 
 use super::archive::Archive;
@@ -20,7 +20,6 @@ use crate::properties::Properties;
 /// The number of groups per broker whose members and offsets are included. The others are only listed.
 const DESCRIBED_GROUPS_MAX: usize = 1_000;
 
-/// The parts that one broker contributes.
 struct BrokerSections {
     configs: Result<Vec<(String, Properties)>, CliError>,
     features: Result<Value, CliError>,
@@ -199,10 +198,8 @@ fn read_groups(client: &mut Client) -> Result<Value, ClientError> {
             Some(Err(error)) => json!({ "error": error.to_string() }),
             None => json!({ "error": format!("only {DESCRIBED_GROUPS_MAX} groups per broker are described") }),
         };
-        let group = listed.group_id;
-        let kind = listed.group_type;
-        let state = listed.group_state;
-        groups.push(json!({ "group": group, "type": kind, "state": state, "details": details }));
+        let ListedGroup { group_id, group_type, group_state, .. } = listed;
+        groups.push(json!({ "group": group_id, "type": group_type, "state": group_state, "details": details }));
     }
     Ok(groups.into())
 }

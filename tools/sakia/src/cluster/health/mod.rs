@@ -44,7 +44,6 @@ Examples:
   # Print only the verdict.
   sakia cluster health --json | jq -r .status";
 
-/// Arguments of `sakia cluster health`.
 #[derive(Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct HealthArgs {
@@ -104,7 +103,6 @@ fn poll(args: &HealthArgs) -> Result<Report, CliError> {
     }
 }
 
-/// Checks the cluster once.
 pub(super) fn check(survey: &Survey) -> Report {
     Report::new(&Observation::gather(survey), VOTER_LAG_MAX)
 }

@@ -23,7 +23,6 @@ use crate::output::{or_none, printable};
 /// The number of affected objects that the text names per finding. The JSON has all of them.
 const NAMES_MAX: usize = 6;
 
-/// The numbers of nodes and partitions.
 #[derive(Serialize)]
 struct Summary {
     brokers: usize,
@@ -34,7 +33,6 @@ struct Summary {
     partitions: usize,
 }
 
-/// The output of the command.
 #[derive(Serialize)]
 pub(in crate::cluster) struct Report {
     #[serde(flatten)]

@@ -67,10 +67,14 @@ impl<'a> Layout<'a> {
         let Cluster { brokers, partitions } = cluster;
         let total: u64 = partitions.iter().map(|partition| partition.bytes).sum();
         let large = (total / count(partitions.len()).max(1) / LARGE_FRACTION_OF_MEAN).max(LARGE_BYTES_MIN);
-        let classify = |partition: &Partition| match partition {
-            _ if partition.bytes >= large => Class::Large,
-            _ if is_internal(&partition.topic) => Class::Internal,
-            _ => Class::Small,
+        let classify = |partition: &Partition| {
+            if partition.bytes >= large {
+                Class::Large
+            } else if is_internal(&partition.topic) {
+                Class::Internal
+            } else {
+                Class::Small
+            }
         };
         let first_in_rack = |at: usize| (0..at).find(|&other| brokers[other].rack == brokers[at].rack).unwrap_or(at);
         let mut layout = Self {

@@ -18,7 +18,6 @@ mod tests;
 
 use layout::Layout;
 
-/// The brokers and partitions of a cluster.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Cluster {
     /// The brokers, ordered by ID. Every replica is on one of them.
@@ -89,9 +88,6 @@ pub(super) fn rebalance(cluster: &Cluster) -> Vec<Move> {
 }
 
 /// Returns the moves that empty the drained brokers. No other replica moves, and pinned partitions stay.
-///
-/// # Errors
-/// [`TooFewBrokers`] if a partition would lose a replica.
 pub(super) fn drain(cluster: &Cluster) -> Result<Vec<Move>, TooFewBrokers> {
     let mut layout = Layout::new(cluster);
     if let Some(partition) = repair::drain_brokers(&mut layout) {
