@@ -9,7 +9,7 @@ use sakia_engine::server::metrics::BrokerMetrics;
 use sakia_metrics::{Description, LATENCY_MICROS, Registry, Unit};
 use sakia_remote::cost::S3_STANDARD;
 use sakia_replica::partition::messages::RemoteClient;
-use sakia_replica::shard::metrics::{LeaderStats, LogStats};
+use sakia_replica::shard::metrics::LeaderStats;
 use sakia_tiered::{ClientCostMetrics, CostAttribution};
 
 const CLIENTS: usize = 1_000;
@@ -122,12 +122,15 @@ fn attribute_get(costs: &CostAttribution, client: &RemoteClient) {
 fn large_broker_registry() -> Registry {
     let registry = Registry::new();
     let counters = BrokerMetrics::new(&registry).replicas;
-    let stats = LogStats { bytes: 1 << 33, segments: 9, start: 1 << 30, end: 1 << 40, last_stable_lag: 0 };
     for topic in 0..2_000 {
         let topic = format!("a-topic-with-a-usual-name-{topic}");
         counters.for_topic(&topic).bytes_in.add(1 << 40);
         for partition in (0..10).map(|partition| partition.to_string()) {
-            counters.replication.per_partition.set(&topic, &partition, &stats);
+            let log = counters.replication.per_partition.log(&topic, &partition);
+            log.bytes.set(1 << 33);
+            log.segments.set(9);
+            log.start.set(1 << 30);
+            log.end.set(1 << 40);
             counters.replication.per_partition.set_leader(&topic, &partition, LeaderStats::default());
         }
     }

@@ -11,16 +11,16 @@ use std::time::Duration;
 
 use super::limits::{BREAKER_FAILURES, BREAKER_OPEN_DURATION_MAX, BREAKER_OPEN_MIN};
 
-/// The breaker's decision about a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[must_use]
 pub enum Admission {
-    /// The breaker is closed, so the request may be sent.
     Allowed,
     /// The request may be sent as a probe. Its outcome decides whether the breaker closes.
     Probe,
     /// The request must not be sent. `until` is the time of the next probe, or `None` if a probe is in flight.
-    Rejected { until: Option<Duration> },
+    Rejected {
+        until: Option<Duration>,
+    },
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

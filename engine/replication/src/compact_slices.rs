@@ -17,9 +17,9 @@
 
 use std::collections::VecDeque;
 use std::iter::from_fn;
-use std::slice::Iter;
 use std::time::Duration;
 
+use sakia_protocol::binary::{Cursor, put_uvarint};
 use sakia_protocol::ids::{BrokerId, LeaderEpoch, Offset, OffsetDelta};
 use sakia_remote::ObjectReference;
 use usize_cast::FromUsize;
@@ -239,9 +239,9 @@ impl SliceBlock {
         let records = slice.next.since(self.next).expect("slice must end after its base offset").get();
         let records = u64::try_from(records).expect("record count is non-negative");
         let skipped = number - self.last - 1;
-        put_uvarint(&mut self.codes, records * 2 + u64::from(skipped > 0));
+        put_uvarint(records * 2 + u64::from(skipped > 0), &mut self.codes);
         if skipped > 0 {
-            put_uvarint(&mut self.codes, skipped);
+            put_uvarint(skipped, &mut self.codes);
         }
         self.next = slice.next;
         self.last = number;
@@ -251,15 +251,14 @@ impl SliceBlock {
 
     /// Decodes the slices whose objects have not been evicted.
     fn slices(&self, objects: &CompactObjects) -> impl Iterator<Item = IndexedSlice> {
-        let leader_epoch = self.leader_epoch;
         let mean = self.raw_bytes / u64::from(self.count);
         let raw_length = u32::try_from(mean).expect("mean of u32 values fits in u32");
-        let mut codes = self.codes.iter();
+        let mut codes = Cursor::new(&self.codes);
         let mut number = self.before;
         let mut next = self.base;
         let slices = from_fn(move || {
-            let code = read_uvarint(&mut codes)?;
-            let skipped = if code % 2 == 1 { read_uvarint(&mut codes)? } else { 0 };
+            let code = codes.uvarint().ok()?;
+            let skipped = if code % 2 == 1 { codes.uvarint().ok()? } else { 0 };
             number += skipped + 1;
             let base = next;
             next = base
@@ -270,33 +269,10 @@ impl SliceBlock {
                 end: object.object_length,
                 base,
                 next,
-                leader_epoch,
+                leader_epoch: self.leader_epoch,
                 raw_length,
             }))
         });
         slices.flatten()
     }
-}
-
-/// Appends an unsigned varint: seven bits per byte, least significant first.
-fn put_uvarint(codes: &mut Vec<u8>, mut number: u64) {
-    while number >= 0x80 {
-        codes.push(u8::try_from(number & 0x7f).expect("seven bits fit in u8") | 0x80);
-        number >>= 7;
-    }
-    codes.push(u8::try_from(number).expect("seven bits fit in u8"));
-}
-
-/// Decodes the next unsigned varint, or returns `None` at the end of the input.
-fn read_uvarint(codes: &mut Iter<'_, u8>) -> Option<u64> {
-    let mut number = 0;
-    let mut shift = 0;
-    for code in codes {
-        number |= u64::from(code & 0x7f) << shift;
-        if *code < 0x80 {
-            return Some(number);
-        }
-        shift += 7;
-    }
-    None
 }

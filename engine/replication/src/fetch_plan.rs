@@ -97,14 +97,14 @@ pub fn check_fetch(
     if fetch.fetch_offset < log.start {
         return Err(ReplicaFetchError::OutOfRange);
     }
-    let lineage = EpochHistory {
+    let history = EpochHistory {
         epochs: log.epochs,
         leader_epoch: leader.leader_epoch(),
         epoch_start: leader.epoch_start(),
         end: log.log_end_offset,
     };
-    if let Some(diverging_epoch) =
-        fetch.last_fetched_epoch.and_then(|last| diverging_epoch(lineage, last, fetch.fetch_offset))
+    if let Some(last_epoch) = fetch.last_fetched_epoch
+        && let Some(diverging_epoch) = diverging_epoch(history, last_epoch, fetch.fetch_offset)
     {
         return Err(ReplicaFetchError::Diverging(diverging_epoch));
     }
@@ -133,7 +133,6 @@ pub enum FallbackReason {
     Compacted,
 }
 
-/// The planned response for one partition.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum FetchPlan {
     /// Send references to these contiguous slices.
@@ -189,11 +188,7 @@ pub fn plan(fetch: &CheckedFetch, context: FetchPlanContext<'_>, budget: &mut Re
         SentStatus::Nothing => (fetch.fetch_offset, None),
         SentStatus::TimedOut => return direct(fetch.fetch_offset, written_offset, FallbackReason::NoProgress),
         SentStatus::InFlight { next, by: DeliveryMode::Reference, .. } if requires_direct(fetch) => {
-            return direct(
-                fetch.fetch_offset,
-                written_offset.min(next.max(fetch.fetch_offset)),
-                FallbackReason::FollowerRequested,
-            );
+            return direct(fetch.fetch_offset, written_offset.min(next), FallbackReason::FollowerRequested);
         }
         SentStatus::InFlight { by: DeliveryMode::Direct, until, .. } => return FetchPlan::Empty { until: Some(until) },
         SentStatus::InFlight { next, until, .. } if is_in_flight_limit_reached(fetch.fetch_offset, next, context) => {
@@ -216,7 +211,12 @@ pub fn plan(fetch: &CheckedFetch, context: FetchPlanContext<'_>, budget: &mut Re
         // Slices beyond the read-ahead limit or the response budget are left for the next fetch.
         return if admitted.is_empty() { FetchPlan::Empty { until } } else { FetchPlan::References(admitted) };
     }
-    without_references(fetch, from, upload, context)
+    if from > fetch.fetch_offset {
+        // References are in flight, and a direct response would duplicate them. Wait until they are written or time
+        // out.
+        return FetchPlan::Empty { until };
+    }
+    without_references(from, upload, context)
 }
 
 /// Returns whether the follower has lagged for longer than the fallback time, so that the read-ahead limit applies to
@@ -252,11 +252,14 @@ fn is_in_flight_limit_reached(end: Offset, next: Offset, context: FetchPlanConte
     let slices = context.index.references_from(context.key, end).take_while(|slice| slice.base < next);
     let mut bytes = 0;
     let mut count = 0;
-    slices.into_iter().any(|slice| {
+    for slice in slices {
         bytes += slice.raw_length.into_usize();
         count += 1;
-        bytes >= IN_FLIGHT_BYTES_MAX || count >= IN_FLIGHT_SLICES_MAX
-    })
+        if bytes >= IN_FLIGHT_BYTES_MAX || count >= IN_FLIGHT_SLICES_MAX {
+            return true;
+        }
+    }
+    false
 }
 
 pub(super) fn requires_direct(fetch: &ReplicaFetch) -> bool {
@@ -265,12 +268,10 @@ pub(super) fn requires_direct(fetch: &ReplicaFetch) -> bool {
 
 /// The status of data that was sent to the follower beyond its written offset.
 pub(super) enum SentStatus {
+    /// Everything that was sent has been written.
     Nothing,
-    InFlight {
-        next: Offset,
-        by: DeliveryMode,
-        until: Duration,
-    },
+    /// The records below `next` were sent, and time out at `until`.
+    InFlight { next: Offset, by: DeliveryMode, until: Duration },
     /// The follower made no progress on the data within the fallback time.
     TimedOut,
 }
@@ -290,19 +291,8 @@ pub(super) fn sent_status(end: Offset, progress: &FollowerProgress, context: Fet
 
 /// Plans the response when the index has no slice at `from`: either wait for an upload or fall back to direct
 /// replication.
-fn without_references(
-    fetch: &ReplicaFetch,
-    from: Offset,
-    upload: &UploadProgress,
-    context: FetchPlanContext<'_>,
-) -> FetchPlan {
+fn without_references(from: Offset, upload: &UploadProgress, context: FetchPlanContext<'_>) -> FetchPlan {
     let written_offset = context.leader.written_offset();
-    if from > fetch.fetch_offset {
-        // References are in flight, and a direct response would duplicate them. Wait until they are written or time
-        // out.
-        let until = context.follower.and_then(FollowerProgress::in_flight);
-        return FetchPlan::Empty { until: until.map(|in_flight| in_flight.at + context.fallback_after) };
-    }
     // Computed lazily, because most partitions have nothing to send.
     let below = || {
         let indexed = context.index.next_indexed_offset(context.key, from).filter(|indexed| *indexed > from);

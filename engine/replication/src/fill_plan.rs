@@ -105,13 +105,12 @@ impl ReplicaFill {
         let previous = wait.last_fetch.replace(now).unwrap_or(now);
         wait.elapsed += now.saturating_sub(previous).min(START_INTERVAL_MAX);
         wait.target = wait.target.or_else(first_offset);
-        match wait.target.filter(|target| fetch.fetch_offset >= *target) {
-            None if wait.elapsed < FILL_START_TIMEOUT => wait.target.map_or(FillStart::Wait, |_| FillStart::Skip),
-            _ => {
-                self.start = None;
-                FillStart::Proceed
-            }
+        let has_reached_target = wait.target.is_some_and(|target| fetch.fetch_offset >= target);
+        if has_reached_target || wait.elapsed >= FILL_START_TIMEOUT {
+            self.start = None;
+            return FillStart::Proceed;
         }
+        if wait.target.is_some() { FillStart::Skip } else { FillStart::Wait }
     }
 
     /// Plans the response to an accepted fetch that takes references. References are charged to `budget`.

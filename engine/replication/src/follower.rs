@@ -25,11 +25,9 @@ pub struct FetchedSlice {
     pub base: Offset,
     /// The offset after the last record.
     pub next: Offset,
-    /// The encoded batches.
     pub bytes: Bytes,
 }
 
-/// The outcome of offering a slice to the follower.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum OfferResult {
     /// Append the slice now, skipping batches that the log already has (see [`first_needed`]).
@@ -42,7 +40,6 @@ pub enum OfferResult {
     BufferFull,
 }
 
-/// The reason that a slice was not needed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum DropReason {
     /// It was requested in an earlier generation (R7).
@@ -135,7 +132,6 @@ impl FollowerState {
         self.written_offset >= self.initial_end_offset
     }
 
-    /// Returns the offset after the last appended record.
     pub fn log_end_offset(&self) -> Offset {
         self.log_end_offset
     }
@@ -173,7 +169,6 @@ impl FollowerState {
         self.fallback_until
     }
 
-    /// Returns the total size of the slices in the reorder buffer.
     pub fn buffered_bytes(&self) -> usize {
         self.buffered_bytes
     }
@@ -333,9 +328,6 @@ pub enum SliceMismatch {
 /// `end` (R9).
 ///
 /// `slice_epoch` is the epoch from the manifest, or `None` for directly replicated batches, which may span epochs.
-///
-/// # Errors
-/// Returns a [`SliceMismatch`] if a batch has an unexpected offset or leader epoch.
 pub fn first_needed(
     batches: impl IntoIterator<Item = BatchSpan>,
     end: Offset,

@@ -4,12 +4,15 @@
 //! This module performs no I/O. A consumer never gets `OFFSET_OUT_OF_RANGE` because a follower lags, since it would
 //! reset its position. A follower never serves records above the high watermark that the current leader reported (R25).
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{BrokerId, Offset};
 
 use super::leader::LeaderState;
+use super::progress::FollowerProgress;
 
 /// How long the leader serves a consumer that returned from a replica. librdkafka ignores redirects for this long.
 const STAY_ON_LEADER: Duration = Duration::from_mins(1);
@@ -32,37 +35,26 @@ pub fn preferred_replica<'a>(
     if consumer_rack.is_empty() || leader_rack == Some(consumer_rack) {
         return None;
     }
-    let fits = |broker: BrokerId, end: Offset, log_start: Option<Offset>| {
-        leader.isr().contains(&broker)
-            && rack_of(broker) == Some(consumer_rack)
-            && end >= fetch_offset
-            && log_start.is_none_or(|start| start <= fetch_offset)
+    let fits = |follower: &&FollowerProgress| {
+        follower.live_epoch().is_some()
+            && leader.isr().contains(&follower.broker)
+            && rack_of(follower.broker) == Some(consumer_rack)
+            && follower.end().is_some_and(|end| end >= fetch_offset)
+            && follower.log_start().is_none_or(|start| start <= fetch_offset)
     };
-    let candidates = leader.followers().iter().filter(|follower| follower.live_epoch().is_some());
-    let ends = candidates.filter_map(|follower| Some((follower.broker, follower.end()?, follower.log_start())));
-    let fitting = ends.filter(|(broker, end, log_start)| fits(*broker, *end, *log_start));
-    fitting.min_by_key(|(broker, end, _)| (std::cmp::Reverse(*end), *broker)).map(|(broker, ..)| broker)
+    let candidates = leader.followers().iter().filter(fits);
+    candidates.min_by_key(|follower| (Reverse(follower.end()), follower.broker)).map(|follower| follower.broker)
 }
 
-/// How a follower responds to a consumer fetch.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum FollowerRead {
-    /// Serve the records below the high watermark, if there are any.
-    Serve,
-    /// Return `OFFSET_NOT_AVAILABLE` (78), because the leader may have the offset.
-    NotAvailable,
-    /// Return `OFFSET_OUT_OF_RANGE` (1), because the offset is below the log start offset.
-    OutOfRange,
-}
-
-/// Decides how a follower responds to a consumer fetch at the given offset.
-pub fn follower_read(fetch_offset: Offset, log_start: Offset, high_watermark: Offset) -> FollowerRead {
+/// Checks a consumer's fetch offset on a follower. An offset above the high watermark is not out of range, because the
+/// leader may have it.
+pub fn check_follower_read(fetch_offset: Offset, log_start: Offset, high_watermark: Offset) -> Result<(), ErrorCode> {
     if fetch_offset < log_start {
-        FollowerRead::OutOfRange
-    } else if fetch_offset <= high_watermark {
-        FollowerRead::Serve
+        Err(ErrorCode::OffsetOutOfRange)
+    } else if fetch_offset > high_watermark {
+        Err(ErrorCode::OffsetNotAvailable)
     } else {
-        FollowerRead::NotAvailable
+        Ok(())
     }
 }
 

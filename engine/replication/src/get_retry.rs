@@ -20,95 +20,68 @@ pub enum GetFailure {
     Other,
 }
 
-/// The action to take after a failed GET.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[must_use]
 pub enum RetryDecision {
-    /// Retry after this backoff.
     Retry { after: Duration },
-    /// Fall back to direct replication for the object's partitions.
     Fallback,
 }
 
 #[derive(Clone, Copy, Debug)]
 pub struct GetRetry {
-    started_at: Duration,
-    rechecked: Option<GetFailure>,
+    /// The time from which failures of the bucket are no longer retried.
+    fallback_at: Duration,
+    was_missing_or_corrupt: bool,
     attempts: u32,
 }
 
 impl GetRetry {
-    /// Creates the state for an object that is first requested at the given time.
-    pub const fn new(started_at: Duration) -> Self {
-        Self { started_at, rechecked: None, attempts: 0 }
+    /// Creates the state for an object that is first requested `now`, given `remote.wal.fallback.after.ms`.
+    pub fn new(now: Duration, fallback_after: Duration) -> Self {
+        Self { fallback_at: now + fallback_after, was_missing_or_corrupt: false, attempts: 0 }
     }
 
     /// Returns the timeout for the next attempt: the time left until fallback, but always enough to receive a response.
-    pub fn attempt_timeout(&self, at: FailureTime) -> Duration {
-        self.time_left(at).max(GET_RETRY_BACKOFF_MAX)
-    }
-
-    fn time_left(&self, at: FailureTime) -> Duration {
-        (self.started_at + at.fallback_after).saturating_sub(at.now)
+    pub fn attempt_timeout(&self, now: Duration) -> Duration {
+        self.fallback_at.saturating_sub(now).max(GET_RETRY_BACKOFF_MAX)
     }
 
     /// Records a failure and decides whether to retry, given the current state of the bucket's circuit breaker.
-    pub fn failed(&mut self, failure: GetFailure, breaker: BreakerView, at: FailureTime) -> RetryDecision {
+    pub fn failed(&mut self, failure: GetFailure, is_breaker_open: bool, now: Duration) -> RetryDecision {
         let backoff = GET_RETRY_MIN.saturating_mul(1 << self.attempts.min(8)).min(GET_RETRY_BACKOFF_MAX);
         self.attempts += 1;
-        let again = RetryDecision::Retry { after: backoff };
-        match failure {
-            GetFailure::Missing | GetFailure::Corrupt => match self.rechecked.replace(failure) {
-                None => again,
-                Some(_) => RetryDecision::Fallback,
-            },
-            GetFailure::Other if breaker == BreakerView::Open => RetryDecision::Fallback,
-            GetFailure::Other if self.time_left(at).is_zero() => RetryDecision::Fallback,
-            GetFailure::Other => again,
-        }
+        let must_fall_back = match failure {
+            GetFailure::Missing | GetFailure::Corrupt => std::mem::replace(&mut self.was_missing_or_corrupt, true),
+            GetFailure::Other => is_breaker_open || now >= self.fallback_at,
+        };
+        if must_fall_back { RetryDecision::Fallback } else { RetryDecision::Retry { after: backoff } }
     }
-}
-
-/// The state of the bucket's circuit breaker at the time of a failure.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum BreakerView {
-    /// Requests are admitted.
-    Closed,
-    /// Requests are rejected.
-    Open,
-}
-
-/// The timing inputs of a retry decision.
-#[derive(Clone, Copy, Debug)]
-pub struct FailureTime {
-    /// The current time since broker start.
-    pub now: Duration,
-    /// The value of `remote.wal.fallback.after.ms`.
-    pub fallback_after: Duration,
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn at(now_ms: u64) -> FailureTime {
-        FailureTime { now: Duration::from_millis(now_ms), fallback_after: Duration::from_millis(1000) }
+    const FALLBACK_AFTER: Duration = Duration::from_secs(1);
+
+    fn at(now_ms: u64) -> Duration {
+        Duration::from_millis(now_ms)
     }
 
     #[test]
     fn missing_or_corrupt_object_is_retried_once() {
         for failure in [GetFailure::Missing, GetFailure::Corrupt] {
-            let mut retry = GetRetry::new(Duration::ZERO);
-            assert!(matches!(retry.failed(failure, BreakerView::Closed, at(0)), RetryDecision::Retry { .. }));
-            assert_eq!(retry.failed(failure, BreakerView::Closed, at(20)), RetryDecision::Fallback);
+            let mut retry = GetRetry::new(Duration::ZERO, FALLBACK_AFTER);
+            assert!(matches!(retry.failed(failure, false, at(0)), RetryDecision::Retry { .. }));
+            assert_eq!(retry.failed(failure, false, at(20)), RetryDecision::Fallback);
         }
     }
 
     #[test]
     fn other_failures_are_retried_until_fallback_time() {
-        let mut retry = GetRetry::new(Duration::ZERO);
+        let mut retry = GetRetry::new(Duration::ZERO, FALLBACK_AFTER);
         let mut now = 0;
-        while let RetryDecision::Retry { after } = retry.failed(GetFailure::Other, BreakerView::Closed, at(now)) {
+        while let RetryDecision::Retry { after } = retry.failed(GetFailure::Other, false, at(now)) {
             now += u64::try_from(after.as_millis()).expect("backoff fits in u64");
         }
         assert!((1000..1300).contains(&now), "{now}");
@@ -116,16 +89,16 @@ mod tests {
 
     #[test]
     fn hanging_attempt_times_out_at_fallback_time() {
-        let mut retry = GetRetry::new(Duration::from_millis(500));
+        let mut retry = GetRetry::new(Duration::from_millis(500), FALLBACK_AFTER);
         assert_eq!(retry.attempt_timeout(at(700)), Duration::from_millis(800));
-        assert!(matches!(retry.failed(GetFailure::Other, BreakerView::Closed, at(1499)), RetryDecision::Retry { .. }));
+        assert!(matches!(retry.failed(GetFailure::Other, false, at(1499)), RetryDecision::Retry { .. }));
         assert_eq!(retry.attempt_timeout(at(1490)), GET_RETRY_BACKOFF_MAX);
-        assert_eq!(retry.failed(GetFailure::Other, BreakerView::Closed, at(1500)), RetryDecision::Fallback);
+        assert_eq!(retry.failed(GetFailure::Other, false, at(1500)), RetryDecision::Fallback);
     }
 
     #[test]
     fn open_breaker_causes_immediate_fallback() {
-        let mut retry = GetRetry::new(Duration::ZERO);
-        assert_eq!(retry.failed(GetFailure::Other, BreakerView::Open, at(0)), RetryDecision::Fallback);
+        let mut retry = GetRetry::new(Duration::ZERO, FALLBACK_AFTER);
+        assert_eq!(retry.failed(GetFailure::Other, true, at(0)), RetryDecision::Fallback);
     }
 }

@@ -71,7 +71,6 @@ pub struct IsrProposal {
     pub kind: ProposalKind,
 }
 
-/// The kind of change that a leader proposes to the controller.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ProposalKind {
     Isr,
@@ -210,7 +209,6 @@ impl LeaderState {
         self.maybe_advance_high_watermark(now)
     }
 
-    /// Returns where records must be written before acks=all is acknowledged.
     pub fn ack_rule(&self) -> AckRule {
         self.ack_rule
     }
@@ -228,11 +226,8 @@ impl LeaderState {
             Some(self.leader_epoch),
             "fetch must have been validated in this leader epoch"
         );
-        let broker = fetch.fetch().broker;
         let written_offset = self.written_offset;
-        let Some(follower) = self.progress_mut(broker) else {
-            return FetchOutcome::NotAReplica;
-        };
+        let Some(follower) = self.progress_mut(fetch.fetch().broker) else { return FetchOutcome::NotAReplica };
         if !follower.on_fetch(fetch, written_offset, now) {
             return FetchOutcome::Stale;
         }
@@ -346,11 +341,8 @@ impl LeaderState {
     /// Proposes removing the followers that have lagged for longer than `replica.lag.time.max.ms`. Returns `None` if
     /// there are none or a proposal is pending.
     pub fn maybe_shrink_isr(&mut self, now: Duration) -> Option<IsrProposal> {
-        let written_offset = self.written_offset;
-        let lag_max = self.lag_max;
-        let stays = |broker: &BrokerId| {
-            *broker == self.me || self.progress(*broker).is_some_and(|f| f.is_caught_up(written_offset, now, lag_max))
-        };
+        let is_caught_up = |follower: &FollowerProgress| follower.is_caught_up(self.written_offset, now, self.lag_max);
+        let stays = |broker: &BrokerId| *broker == self.me || self.progress(*broker).is_some_and(is_caught_up);
         // Avoid allocating in the common case, because this runs ten times a second for each busy partition.
         if self.isr.iter().all(stays) {
             return None;
@@ -386,9 +378,9 @@ impl LeaderState {
     /// Returns the latest pending proposal whose members are all alive, to resend after a lost response. Only a new
     /// partition epoch shows whether it was applied.
     pub fn retry_isr_proposal(&mut self) -> Option<IsrProposal> {
-        let candidates = self.pending.iter().enumerate().rev();
+        let mut candidates = self.pending.iter().enumerate().rev();
         let (index, proposal) =
-            candidates.filter_map(|(index, pending)| Some((index, self.proposal(&pending.members)?))).next()?;
+            candidates.find_map(|(index, pending)| Some((index, self.proposal(&pending.members)?)))?;
         self.pending[index].sent += 1;
         Some(proposal)
     }
@@ -507,10 +499,8 @@ impl LeaderState {
     }
 }
 
-/// The updated fields of a partition's metadata record.
 #[derive(Clone, Debug)]
 pub struct PartitionChange {
-    /// The version of the record.
     pub partition_epoch: PartitionEpoch,
     /// The ISR as committed by the controller.
     pub isr: Vec<BrokerId>,

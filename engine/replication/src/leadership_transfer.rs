@@ -132,8 +132,9 @@ impl LeaderState {
 
     /// Clears a proposed transfer that is no longer pending, so that this broker resumes appends.
     pub(super) fn clear_finished_transfer(&mut self) {
-        let is_open = self.proposed_end().is_some();
-        self.transfer = self.transfer.filter(|transfer| transfer.stage != TransferStage::Proposed || is_open);
+        if self.proposed_end().is_none() {
+            self.transfer.take_if(|transfer| transfer.stage == TransferStage::Proposed);
+        }
     }
 
     /// Returns whether the broker is the leader itself or a live follower in the ISR.

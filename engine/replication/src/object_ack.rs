@@ -15,21 +15,16 @@ use sakia_protocol::ids::Offset;
 
 use super::leader::{IsrProposal, LeaderState, ProposalKind};
 
-/// Where a record must be written before an acks=all request is acknowledged.
+/// Where a record must be written before an acks=all request is acknowledged. All records below `uploaded_offset` are
+/// in the bucket.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum AckRule {
     /// On every in-sync replica.
     Replicas,
     /// On every in-sync replica and in the bucket.
-    Both {
-        /// The offset below which all records are in the bucket.
-        uploaded_offset: Offset,
-    },
+    Both { uploaded_offset: Offset },
     /// In the bucket only (R18).
-    Objects {
-        /// The offset below which all records are in the bucket.
-        uploaded_offset: Offset,
-    },
+    Objects { uploaded_offset: Offset },
 }
 
 /// A proposed change of the ack mode.
@@ -95,11 +90,14 @@ pub enum UploadTargetStatus {
 impl UploadTarget {
     /// Compares the range of offsets that are not yet uploaded with this target.
     pub fn check(self, missing: &Range<Offset>, now: Duration) -> UploadTargetStatus {
-        match (missing.start >= self.end, now <= self.deadline) {
-            _ if missing.is_empty() => UploadTargetStatus::CaughtUp,
-            (true, true) => UploadTargetStatus::CaughtUp,
-            (false, true) => UploadTargetStatus::Pending,
-            (_, false) => UploadTargetStatus::Expired,
+        if missing.is_empty() {
+            UploadTargetStatus::CaughtUp
+        } else if now > self.deadline {
+            UploadTargetStatus::Expired
+        } else if missing.start >= self.end {
+            UploadTargetStatus::CaughtUp
+        } else {
+            UploadTargetStatus::Pending
         }
     }
 }

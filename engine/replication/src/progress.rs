@@ -15,15 +15,13 @@ use sakia_remote::wal::fetch_tags::FetchSequence;
 
 use super::fetch_plan::CheckedFetch;
 
-/// The outcome of applying a fetch to the leader state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum FetchOutcome {
     /// The fetch was applied. Contains the high watermark if it advanced.
-    Accepted {
-        high_watermark: Option<Offset>,
-    },
+    Accepted { high_watermark: Option<Offset> },
     /// The fetch was ignored, because it has an older broker epoch or precedes a fetch that was already applied.
     Stale,
+    /// The broker is not assigned to the partition. It may be a read replica.
     NotAReplica,
 }
 
@@ -90,7 +88,6 @@ pub struct FollowerProgress {
     last_caught_up: Option<Duration>,
     /// The offset that the follower had reached when it last passed a mark.
     caught_up_offset: Offset,
-    fallback_until: Option<Offset>,
     in_flight: Option<InFlightRecords>,
 }
 
@@ -110,7 +107,6 @@ impl FollowerProgress {
             mark: None,
             last_caught_up,
             caught_up_offset: Offset::ZERO,
-            fallback_until: None,
             in_flight: None,
         }
     }
@@ -174,7 +170,6 @@ impl FollowerProgress {
         self.fetch_sequence = Some(fetch.sequence);
         self.is_silent_since_removal = false;
         self.log_start = fetch.log_start;
-        self.fallback_until = fetch.fallback_until;
         self.update_end(fetch.fetch_offset, now);
         self.update_caught_up(fetch.fetch_offset, written_offset, now);
         true

@@ -27,12 +27,12 @@ pub struct ReadAheadLimit {
 }
 
 impl ReadAheadLimit {
-    /// A limit that allows every object.
     pub const ALL: Self = Self { plain: u64::MAX, sequenced: u64::MAX };
 
     /// Returns whether the object with this sequence number may be referenced.
     pub fn allows(self, sequence: u64) -> bool {
-        sequence <= if sequence < SEQUENCED_BASE { self.plain } else { self.sequenced }
+        let limit = if sequence < SEQUENCED_BASE { self.plain } else { self.sequenced };
+        sequence <= limit
     }
 }
 
@@ -44,23 +44,15 @@ pub struct ReadAhead {
     object_bytes: usize,
 }
 
-/// Whether an update raised the read-ahead limit.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-#[must_use]
-pub enum LimitChange {
-    /// Objects that were held back may now be referenced.
-    Raised,
-    /// No additional objects may be referenced.
-    NotRaised,
-}
-
 impl ReadAhead {
     pub fn limit(&self) -> ReadAheadLimit {
         self.limit
     }
 
     /// Recomputes the limit from the first object needed by each lagging partition that is making progress.
-    pub fn update(&mut self, first_missing: impl IntoIterator<Item = u64>) -> LimitChange {
+    /// Returns whether the limit was raised, so that objects that were held back may now be referenced.
+    #[must_use]
+    pub fn update(&mut self, first_missing: impl IntoIterator<Item = u64>) -> bool {
         let mut plain = None;
         let mut sequenced = None;
         for first in first_missing {
@@ -75,8 +67,7 @@ impl ReadAhead {
                 *limit = first.saturating_add(ahead - 1);
             }
         }
-        let is_further = self.limit.plain > before.plain || self.limit.sequenced > before.sequenced;
-        if is_further { LimitChange::Raised } else { LimitChange::NotRaised }
+        self.limit.plain > before.plain || self.limit.sequenced > before.sequenced
     }
 
     /// Updates the object size estimate from the objects that were just referenced.
@@ -112,23 +103,15 @@ mod tests {
     fn read_ahead_is_bounded_by_object_count_and_size() {
         let mut ahead = ReadAhead::default();
         let update = |ahead: &mut ReadAhead, first: Option<u64>| (ahead.update(first), ahead.limit().plain);
-        assert_eq!(update(&mut ahead, Some(1000)), (LimitChange::Raised, 1127));
-        assert_eq!(update(&mut ahead, Some(1000)), (LimitChange::NotRaised, 1127));
+        assert_eq!(update(&mut ahead, Some(1000)), (true, 1127));
+        assert_eq!(update(&mut ahead, Some(1000)), (false, 1127));
         ahead.on_referenced(&objects(5, 8 << 20));
-        assert_eq!(update(&mut ahead, Some(1001)), (LimitChange::NotRaised, 1003), "three objects of 8 MiB");
+        assert_eq!(update(&mut ahead, Some(1001)), (false, 1003), "three objects of 8 MiB");
         ahead.on_referenced(&[]);
-        assert_eq!(
-            update(&mut ahead, Some(2000)),
-            (LimitChange::Raised, 2002),
-            "an empty response keeps the size estimate"
-        );
+        assert_eq!(update(&mut ahead, Some(2000)), (true, 2002), "an empty response keeps the size estimate");
         ahead.on_referenced(&objects(1, 100 << 20));
-        assert_eq!(
-            update(&mut ahead, Some(2001)),
-            (LimitChange::NotRaised, 2001),
-            "at least one object is always allowed"
-        );
-        assert_eq!(update(&mut ahead, None), (LimitChange::NotRaised, 2001));
+        assert_eq!(update(&mut ahead, Some(2001)), (false, 2001), "at least one object is always allowed");
+        assert_eq!(update(&mut ahead, None), (false, 2001));
     }
 
     #[test]
@@ -136,7 +119,7 @@ mod tests {
         let mut ahead = ReadAhead::default();
         for first in [10, 5000, 1_000_000] {
             let sequenced = SEQUENCED_BASE + first / 10;
-            assert_eq!(ahead.update([first + 3, sequenced, first, sequenced + 1]), LimitChange::Raised);
+            assert!(ahead.update([first + 3, sequenced, first, sequenced + 1]));
             let limit = ahead.limit();
             let referenced = [first, first + 127, sequenced, sequenced + 127].map(|sequence| limit.allows(sequence));
             let held_back = [first + 128, sequenced + 128].map(|sequence| limit.allows(sequence));

@@ -36,7 +36,6 @@ impl ReadReplicaTracker {
         self.0.values_mut().for_each(|replica| replica.on_leader_write(previous, now));
     }
 
-    /// Returns whether no read replica follows the partition.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -83,7 +82,6 @@ impl ReadReplicaTracker {
     }
 }
 
-/// How a read replica responds to a consumer fetch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ReadReplicaAction {
     /// Serve the records below the high watermark.
@@ -149,7 +147,6 @@ impl ReadReplicaLag {
         self.direct_bytes > READ_REPLICA_DIRECT_BYTES_MAX
     }
 
-    /// Clears the byte count after the replica's log is reset.
     pub fn reset(&mut self) {
         self.direct_bytes = 0;
     }

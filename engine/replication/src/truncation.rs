@@ -42,8 +42,7 @@ pub fn leader_end_offset_for(history: EpochHistory<'_>, epoch: LeaderEpoch) -> O
     if epoch == history.leader_epoch {
         return Some(EpochEndOffset { epoch, end: history.end });
     }
-    let latest = history.epochs.latest();
-    match latest {
+    match history.epochs.latest() {
         Some(latest) if epoch < latest.epoch => {
             history.epochs.end_offset_for(epoch, history.end).map(|(epoch, end)| EpochEndOffset { epoch, end })
         }
@@ -67,9 +66,8 @@ pub fn truncation_offset(epochs: &EpochCache, end: Offset, leader: EpochEndOffse
     let target = match epochs.end_offset_for(leader.epoch, end) {
         // If both logs have the epoch, they agree up to the smaller end offset. If the follower has only an earlier
         // epoch, the leader lacks what follows it, and the next fetch checks the earlier epoch.
-        Some((found, own_end)) if found == leader.epoch => own_end.min(leader.end),
-        Some((_, own_end)) => own_end.min(leader.end).min(end),
-        None => leader.end.min(end),
+        Some((_, own_end)) => own_end.min(leader.end),
+        None => leader.end,
     };
     (target < end).then_some(target)
 }

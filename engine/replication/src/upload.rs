@@ -107,27 +107,17 @@ impl UploadProgress {
         if next <= self.in_flight {
             return;
         }
-        self.record_finished(base, next);
-        while let Some(first) = self.finished_early.first().copied().filter(|first| first.0 <= self.in_flight) {
-            self.in_flight = self.in_flight.max(first.1);
-            self.finished_early.remove(0);
-        }
-        self.prune_marks();
-    }
-
-    /// Records a finished range. Adjacent ranges are merged, so there are about as many as there are PUTs in flight.
-    fn record_finished(&mut self, base: Offset, next: Offset) {
+        // Adjacent ranges are merged, so there are about as many as there are PUTs in flight.
         let position = self.finished_early.partition_point(|range| range.0 < base);
         match position.checked_sub(1).map(|before| &mut self.finished_early[before]) {
             Some(before) if before.1 >= base => before.1 = before.1.max(next),
             _ => self.finished_early.insert(position, (base, next)),
         }
-    }
-
-    fn prune_marks(&mut self) {
-        while self.marks.front().is_some_and(|mark| mark.next <= self.in_flight) {
-            self.marks.pop_front();
+        while let Some(first) = self.finished_early.first().copied().filter(|first| first.0 <= self.in_flight) {
+            self.in_flight = self.in_flight.max(first.1);
+            self.finished_early.remove(0);
         }
+        while self.marks.pop_front_if(|mark| mark.next <= self.in_flight).is_some() {}
     }
 
     /// Returns the time at which the oldest pending upload times out.
@@ -138,11 +128,12 @@ impl UploadProgress {
     /// Abandons all pending uploads if the oldest has timed out, and resumes at the log end offset. Everything in
     /// between becomes a gap.
     ///
-    /// If this returns `Yes`, the caller must reclaim the leases that the combiner still holds. Uploads that complete
-    /// later are still accepted.
-    pub fn abandon_if_overdue(&mut self, log_end_offset: Offset, now: Duration) -> UploadTimedOut {
+    /// Returns whether it did, in which case the caller must reclaim the leases that the combiner still holds. Uploads
+    /// that complete later are still accepted.
+    #[must_use]
+    pub fn abandon_if_overdue(&mut self, log_end_offset: Offset, now: Duration) -> bool {
         if self.deadline().is_none_or(|at| now < at) {
-            return UploadTimedOut::No;
+            return false;
         }
         assert!(log_end_offset >= self.enqueued_end, "enqueued offset must not exceed the log end offset");
         self.enqueued_end = log_end_offset;
@@ -150,7 +141,7 @@ impl UploadProgress {
         self.marks.clear();
         self.finished_early.clear();
         self.fallback_from = Some(log_end_offset);
-        UploadTimedOut::Yes
+        true
     }
 
     /// Skips to the given offset because the records below it are no longer in memory. They become a gap.
@@ -181,15 +172,6 @@ impl UploadProgress {
         let mark = self.marks.iter().find(|mark| offset < mark.next)?;
         Some(mark.at + self.fallback_after)
     }
-}
-
-/// Whether pending uploads timed out.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-#[must_use]
-pub enum UploadTimedOut {
-    /// The uploads were abandoned, and the caller must reclaim their leases.
-    Yes,
-    No,
 }
 
 #[cfg(test)]
@@ -223,8 +205,8 @@ mod tests {
     fn timed_out_upload_causes_fallback_until_a_later_upload_succeeds() {
         let mut upload = UploadProgress::new(at(0), FALLBACK);
         upload.on_enqueued(at(10), ms(0));
-        assert_eq!(upload.abandon_if_overdue(at(12), ms(999)), UploadTimedOut::No);
-        assert_eq!(upload.abandon_if_overdue(at(12), ms(1000)), UploadTimedOut::Yes);
+        assert!(!upload.abandon_if_overdue(at(12), ms(999)));
+        assert!(upload.abandon_if_overdue(at(12), ms(1000)));
         assert_eq!((upload.in_flight(), upload.enqueued_end()), (at(12), at(12)));
         assert!(upload.is_in_fallback());
         upload.on_published(at(0), at(10));

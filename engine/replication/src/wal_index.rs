@@ -81,7 +81,6 @@ impl LocalLogRange<'_> {
     }
 }
 
-/// The outcome of inserting a slice into the index.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum InsertResult {
     Inserted,
@@ -149,7 +148,6 @@ impl WalIndex {
         partition.generation = generation;
     }
 
-    /// Removes a partition and its slices from the index.
     pub fn close(&mut self, key: TopicIdPartition) {
         self.partitions.remove(&key);
     }
@@ -273,10 +271,10 @@ impl WalIndex {
 
     /// Iterates over the slices that end after `from`, in offset order.
     fn slices_from(&self, key: TopicIdPartition, from: Offset) -> impl Iterator<Item = IndexedSlice> {
-        let compact = &self.compact;
         self.partitions.get(&key).into_iter().flat_map(move |partition| {
             let first = partition.slices.partition_point(|entry| entry.slice.next <= from);
-            partition.compact.slices_from(from, compact).chain(partition.slices.range(first..).map(|entry| entry.slice))
+            let exact = partition.slices.range(first..).map(|entry| entry.slice);
+            partition.compact.slices_from(from, &self.compact).chain(exact)
         })
     }
 

@@ -28,7 +28,7 @@ use sakia_replica::fetch_session::{
 use sakia_replica::partition::messages::{ReplicaFetchParams, ReplicaReadResult};
 use sakia_replica::replica_manager::messages::{ReplicaFetchRequest, ReplicaMessage};
 use sakia_replication::fetch_session::{FetchSessionError, ReplicaFetchSession, SessionPartition};
-use sakia_replication::read_ahead::{LimitChange, ReadAheadLimit};
+use sakia_replication::read_ahead::ReadAheadLimit;
 
 use super::ApiContext;
 use super::fetch::{FetchLimits, FetchResponseBody, encode_fetch_response, read_on_shards};
@@ -179,7 +179,8 @@ async fn wait_for_results(
             })
             .await;
         session.on_results(&latest);
-        let reach = session.state.read_ahead.update(latest.iter().filter_map(|result| result.first_missing_object));
+        let is_limit_raised =
+            session.state.read_ahead.update(latest.iter().filter_map(|result| result.first_missing_object));
         let must_respond = latest.iter().any(ReplicaReadResult::must_respond_now);
         latest.retain(|result| result.must_respond_now() || has_watermark_update(&session.state, result));
         // Later results go first, so that they survive the removal of duplicates.
@@ -190,7 +191,7 @@ async fn wait_for_results(
         if must_respond {
             return results;
         }
-        if reach == LimitChange::Raised {
+        if is_limit_raised {
             continue;
         }
         if is_last_attempt {

@@ -17,7 +17,6 @@ use sakia_remote::StoreError;
 use sakia_remote::wal::get::{FollowerPosition, GetError, SelectedSlices, select_slices};
 use sakia_replica::partition::messages::{FetchedData, FollowerFetchResult};
 use sakia_replica::replica_fetcher::download::{DownloadRequest, SliceRecipient};
-use sakia_replication::get_retry::{BreakerView, FailureTime};
 use sakia_replication::{Admission, GetFailure, GetRetry, RetryDecision};
 use sakia_store::hedged::{HedgeOutcome, hedged};
 use tracing::warn;
@@ -79,23 +78,22 @@ impl Downloader {
     }
 
     async fn download(self: Rc<Self>, request: DownloadRequest) {
-        let mut retry = GetRetry::new(now().as_duration());
+        let mut retry = GetRetry::new(now().as_duration(), self.context.config.wal.fallback_after);
         let bucket = self.context.bucket(request.object.object.bucket).ok();
         loop {
-            let attempt_timeout = retry.attempt_timeout(self.failure_time());
+            let attempt_timeout = retry.attempt_timeout(now().as_duration());
             let Err(error) = self.try_download(&request, attempt_timeout).await else { return };
             self.context.metrics.get_failures.with(&[error.metric_label()]).increment();
             let is_breaker_open = bucket.is_none_or(|bucket| bucket.is_breaker_open());
-            let breaker = if is_breaker_open { BreakerView::Open } else { BreakerView::Closed };
-            let time = self.failure_time();
-            match retry.failed(error.kind(), breaker, time) {
+            let time = now().as_duration();
+            match retry.failed(error.kind(), is_breaker_open, time) {
                 RetryDecision::Retry { after } => sleep(after).await,
                 RetryDecision::Fallback => {
                     // The checker of the bucket logs the failures that do not concern a particular object.
                     let is_logged =
                         |bucket: &Rc<Bucket>| error.kind() == GetFailure::Other || bucket.handle.is_foreign();
                     if !bucket.is_some_and(is_logged)
-                        && let Some(objects) = self.failure_log.record(1, time.now)
+                        && let Some(objects) = self.failure_log.record(1, time)
                     {
                         warn!(
                             object = ?request.object.object, objects, %error,
@@ -106,10 +104,6 @@ impl Downloader {
                 }
             }
         }
-    }
-
-    fn failure_time(&self) -> FailureTime {
-        FailureTime { now: now().as_duration(), fallback_after: self.context.config.wal.fallback_after }
     }
 
     /// Sends one GET, hedged if it is slow, and delivers the slices that were requested.

@@ -138,25 +138,24 @@ impl AlterPartitionManager {
         let fail_all = |code| proposals.keys().map(|key| (*key, code)).collect();
         let Some(epoch) = self.context.broker_epoch() else { return fail_all(ErrorCode::BrokerIdNotRegistered) };
         let request = build_request(self.context.broker_id(), epoch, &proposals);
-        match self.context.controller.call(Channel::Internal, &request, 3, ALTER_PARTITION_TIMEOUT).await {
-            Ok(response) => {
-                let code = ErrorCode::from_wire(response.error_code);
-                if code != ErrorCode::None {
-                    debug!(code = code.name(), "the controller rejected an AlterPartition request");
-                    return fail_all(code);
-                }
-                let codes: BTreeMap<_, _> =
-                    proposals.keys().map(|key| (*key, partition_error(&response, key))).collect();
-                for (key, code) in codes.iter().filter(|(_, code)| !code.is_none()) {
-                    debug!(partition = %key, code = code.name(), "the controller rejected a partition change");
-                }
-                codes
-            }
+        let response = match self.context.controller.call(Channel::Internal, &request, 3, ALTER_PARTITION_TIMEOUT).await
+        {
+            Ok(response) => response,
             Err(error) => {
                 warn!(%error, partitions = proposals.len(), "AlterPartition request to the controller failed");
-                fail_all(ErrorCode::NetworkException)
+                return fail_all(ErrorCode::NetworkException);
             }
+        };
+        let code = ErrorCode::from_wire(response.error_code);
+        if code != ErrorCode::None {
+            debug!(code = code.name(), "the controller rejected an AlterPartition request");
+            return fail_all(code);
         }
+        let codes: BTreeMap<_, _> = proposals.keys().map(|key| (*key, partition_error(&response, key))).collect();
+        for (key, code) in codes.iter().filter(|(_, code)| !code.is_none()) {
+            debug!(partition = %key, code = code.name(), "the controller rejected a partition change");
+        }
+        codes
     }
 }
 
@@ -168,9 +167,8 @@ fn build_request(
 ) -> AlterPartitionRequest {
     let mut topics: Vec<TopicData> = Vec::new();
     for (key, proposal) in proposals {
-        let topic_id = key.topic_id;
-        if topics.last().is_none_or(|topic| topic.topic_id != topic_id) {
-            topics.push(TopicData { topic_id, partitions: Vec::new() });
+        if topics.last().is_none_or(|topic| topic.topic_id != key.topic_id) {
+            topics.push(TopicData { topic_id: key.topic_id, partitions: Vec::new() });
         }
         let member = |(broker, epoch): &(BrokerId, BrokerEpoch)| BrokerState {
             broker_id: broker.get(),

@@ -41,7 +41,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 const CREATE_TOPICS_VERSION: i16 = 7;
 
-/// The error code for each topic name.
 type TopicResults = Vec<(String, ErrorCode)>;
 
 /// Creates missing topics through the controller, like Kafka's `AutoTopicCreationManager`.
@@ -54,8 +53,7 @@ pub(super) struct AutoTopicCreator {
 
 impl AutoTopicCreator {
     pub(super) fn new(context: Rc<ClusterContext>) -> Self {
-        let in_flight = Semaphore::new(IN_FLIGHT_MAX);
-        Self { context, in_flight, last_results: RefCell::default() }
+        Self { context, in_flight: Semaphore::new(IN_FLIGHT_MAX), last_results: RefCell::default() }
     }
 
     /// Starts creating those of the topics that do not exist. `reply` receives a result for every distinct name.

@@ -151,8 +151,7 @@ fn connect(
     address: &ControllerAddress,
     max_response_bytes: usize,
 ) -> PeerClient {
-    let host = address.host.clone();
-    let port = address.port;
+    let ControllerAddress { host, port } = address.clone();
     let client_id = format!("broker-{broker}");
     connector.client(PeerAddress { host, port, client_id, max_response_bytes }, TaskPriority::Foreground)
 }
@@ -242,7 +241,11 @@ impl ControllerClient {
         let leader = self.connections_to(ControllerAddress { host: leader.host, port: leader.port.try_into().ok()? });
         let is_own_cluster = ["", &response.cluster_id].contains(&self.cluster_id.borrow().as_str());
         let is_new = self.candidates().iter().all(|candidate| !Rc::ptr_eq(candidate, &leader));
-        (is_own_cluster && is_new).then(|| self.select(leader))
+        if !is_own_cluster || !is_new {
+            return None;
+        }
+        self.select(leader);
+        Some(())
     }
 
     fn select(&self, connections: Rc<ControllerConnections>) {
@@ -345,7 +348,6 @@ impl ControllerClient {
     }
 }
 
-/// The outcome of forwarding a client's request.
 pub(super) enum ForwardOutcome {
     /// The controller's response frame.
     Response(Bytes),

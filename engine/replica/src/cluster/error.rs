@@ -4,7 +4,6 @@ use sakia_network::peer::RpcError;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::binary::DecodeError;
 
-/// The reason why a request to the controller failed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum RequestError {
     #[error(transparent)]

@@ -61,16 +61,14 @@ const HEARTBEAT_TIMEOUT_MIN: Duration = Duration::from_millis(500);
 /// Whether the process is meant to keep running. This is independent of the registration state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum ProcessState {
+    /// The broker registers and sends heartbeats.
     Running,
     /// A controlled shutdown is in progress.
     Stopping,
     /// A fatal error occurred. The broker sends no more registrations or heartbeats and waits for the process to exit.
-    Failed {
-        is_stopping: bool,
-    },
+    Failed { is_stopping: bool },
 }
 
-/// The reason why the heartbeat loop returned.
 enum HeartbeatExit {
     /// The controlled shutdown has completed or timed out.
     Shutdown,
@@ -527,7 +525,13 @@ impl BrokerLifecycle {
                 return HeartbeatExit::Shutdown;
             }
             let request = self.heartbeat_request(epoch);
-            let call = controller.call(Channel::Heartbeat, &request, 1, self.heartbeat_timeout());
+            // Half the session timeout leaves time to retry on a new connection before the session expires.
+            let timeout = if self.is_stopping() {
+                HEARTBEAT_TIMEOUT_MIN
+            } else {
+                (self.context.config.session_timeout / 2).max(HEARTBEAT_TIMEOUT_MIN)
+            };
+            let call = controller.call(Channel::Heartbeat, &request, 1, timeout);
             let result = match either(call, self.state_changed.wait()).await {
                 Either::Left(result) => result,
                 // A shutdown or renewal must not wait for a response that may never arrive.
@@ -541,16 +545,6 @@ impl BrokerLifecycle {
                 interval = interval.min(FAST_HEARTBEAT_INTERVAL);
             }
             either(sleep(interval.saturating_sub(now() - sent_at)), self.state_changed.wait()).await;
-        }
-    }
-
-    /// Returns half the session timeout, which leaves time to retry on a new connection before the session expires.
-    /// During a controlled shutdown the timeout is shorter.
-    fn heartbeat_timeout(&self) -> Duration {
-        if self.is_stopping() {
-            HEARTBEAT_TIMEOUT_MIN
-        } else {
-            (self.context.config.session_timeout / 2).max(HEARTBEAT_TIMEOUT_MIN)
         }
     }
 
@@ -628,11 +622,21 @@ impl BrokerLifecycle {
         if let Some(since) = state.failing_since.take() {
             info!(%broker, %epoch, outage = ?(now() - since), "heartbeats to the controller have resumed");
         }
-        if self.is_stopping() {
-            self.log_leadership_transfer(state, response);
+        if self.is_stopping() && !state.has_logged_leadership_transfer {
+            // The controller moves leadership in the same metadata entry that marks the broker as shutting down.
+            let own_state = self.context.image.borrow().brokers.get(&broker).map(|own| own.state);
+            if own_state == Some(BrokerState::ShuttingDown) || response.should_shut_down {
+                state.has_logged_leadership_transfer = true;
+                info!(%broker, %epoch, "the controller has moved partition leadership away for controlled shutdown");
+            }
         }
         state.is_fenced = response.is_fenced;
-        self.log_fencing_change(epoch, response.is_fenced);
+        let was_unfenced = self.logged_unfenced_epoch.replace((!state.is_fenced).then_some(epoch)) == Some(epoch);
+        match (was_unfenced, state.is_fenced) {
+            (false, false) => info!(%broker, %epoch, "the broker has been unfenced"),
+            (true, true) => info!(%broker, %epoch, "the broker has been fenced"),
+            _ => {}
+        }
         if !(self.wants_shutdown() && response.should_shut_down) {
             return None;
         }
@@ -642,30 +646,5 @@ impl BrokerLifecycle {
         let elapsed = state.shutdown_started_at.map_or(Duration::ZERO, |started_at| now() - started_at);
         info!(%broker, %epoch, ?elapsed, "controlled shutdown is complete");
         Some(HeartbeatExit::Shutdown)
-    }
-
-    fn log_fencing_change(&self, epoch: BrokerEpoch, is_fenced: bool) {
-        let broker = self.context.broker_id();
-        let was_unfenced = self.logged_unfenced_epoch.replace((!is_fenced).then_some(epoch)) == Some(epoch);
-        match (was_unfenced, is_fenced) {
-            (false, false) => info!(%broker, %epoch, "the broker has been unfenced"),
-            (true, true) => info!(%broker, %epoch, "the broker has been fenced"),
-            _ => {}
-        }
-    }
-
-    /// Logs once that leadership has moved. The controller moves it in the same metadata entry that marks the broker as
-    /// shutting down.
-    fn log_leadership_transfer(&self, state: &mut HeartbeatState, response: &BrokerHeartbeatResponse) {
-        let broker = self.context.broker_id();
-        let image = self.context.image.borrow();
-        let is_marked = image.brokers.get(&broker).is_some_and(|own| own.state == BrokerState::ShuttingDown);
-        if (is_marked || response.should_shut_down) && !state.has_logged_leadership_transfer {
-            state.has_logged_leadership_transfer = true;
-            info!(
-                %broker, epoch = %state.epoch,
-                "the controller has moved partition leadership away for controlled shutdown"
-            );
-        }
     }
 }

@@ -250,40 +250,31 @@ impl MetadataListener {
         if has_incarnation_changed || cluster_id.as_ref().is_some_and(|id| *id != image.cluster_id) {
             return Err(context.inconsistent_cluster_id());
         }
-        if context.image.borrow().cluster_id.is_empty() {
-            // This precedes the first write by a shard, so that a log directory with data always names its owner.
-            self.write_identities(&image.cluster_id).await;
-            self.set_mount_marks().await;
-            *context.cluster_id.borrow_mut() = Some(image.cluster_id.clone());
+        if !context.image.borrow().cluster_id.is_empty() {
+            return Ok(());
         }
-        Ok(())
-    }
-
-    /// Writes `meta.properties` in each new log directory.
-    async fn write_identities(&self, cluster_id: &str) {
-        let log_dirs = &self.context.log_dirs;
-        for dir in log_dirs.online().filter(|dir| dir.at_startup.origin == LogDirOrigin::New) {
+        // This precedes the first write by a shard, so that a log directory with data always names its owner.
+        for dir in context.log_dirs.online().filter(|dir| dir.at_startup.origin == LogDirOrigin::New) {
             let properties = MetaProperties {
-                node: self.context.broker_id(),
+                node: context.broker_id(),
                 role: LogDirRole::Broker,
-                cluster: cluster_id.to_owned(),
+                cluster: image.cluster_id.clone(),
                 directory: dir.at_startup.directory_id,
             };
             if let Err(error) = properties.write(&dir.path).await {
-                log_dirs.fail(dir, &format_args!("failed to write meta.properties: {error}"));
+                context.log_dirs.fail(dir, &format_args!("failed to write meta.properties: {error}"));
             }
         }
-    }
-
-    /// Lets the next process find out whether the log directories have stayed mounted (R3). This follows the
-    /// registration, so a remount is reported even if the first process after it exits early.
-    async fn set_mount_marks(&self) {
-        for dir in self.context.log_dirs.online() {
+        // The marks let the next process find out whether the log directories have stayed mounted (R3). They follow the
+        // registration, so a remount is reported even if the first process after it exits early.
+        for dir in context.log_dirs.online() {
             if let Err(error) = fs::set_mount_mark(&dir.path).await {
                 let log_dir = dir.path.display();
                 info!(%log_dir, %error, "cannot detect a remount, so every crash will count as an unclean restart");
             }
         }
+        *context.cluster_id.borrow_mut() = Some(image.cluster_id.clone());
+        Ok(())
     }
 
     /// Checks that no other process has registered with this broker's ID since `epoch`. The leaderships in the image
@@ -361,7 +352,15 @@ impl MetadataListener {
             return Ok(());
         }
         let image = Arc::new(self.context.image.borrow().clone());
-        self.check_tiered_storage_enabled(&image)?;
+        // A broker without tiered storage must not start in a cluster that has tiered topics, because it could not read
+        // their whole logs. If a topic becomes tiered later, the broker keeps running without its partitions.
+        let is_first_image = self.strays.checkpoint().is_none();
+        if is_first_image
+            && !self.context.config.tiered_storage.enabled
+            && let Some(topic) = image.topics().find(|topic| topic.is_tiered())
+        {
+            return Err(FatalError::TieredStorageDisabled { topic: topic.name.to_string() });
+        }
         // Which directories a read replica keeps depends on the topic defaults.
         self.update_config().await;
         self.strays.on_image(&image).await?;
@@ -373,19 +372,6 @@ impl MetadataListener {
         }
         self.is_image_published = true;
         self.published_index.store(index.get(), Ordering::Release);
-        Ok(())
-    }
-
-    /// Prevents a broker without tiered storage from starting in a cluster that has tiered topics, because it could not
-    /// read their whole logs. If a topic becomes tiered later, the broker keeps running without its partitions.
-    fn check_tiered_storage_enabled(&self, image: &Image) -> Result<(), FatalError> {
-        let is_first_image = self.strays.checkpoint().is_none();
-        if is_first_image
-            && !self.context.config.tiered_storage.enabled
-            && let Some(topic) = image.topics().find(|topic| topic.is_tiered())
-        {
-            return Err(FatalError::TieredStorageDisabled { topic: topic.name.to_string() });
-        }
         Ok(())
     }
 

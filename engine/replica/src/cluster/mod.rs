@@ -112,7 +112,6 @@ pub struct ClusterParams {
     pub placement_metrics: PlacementMetrics,
 }
 
-/// The result of [`run`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ClusterExit {
     /// The last broker epoch of this process, which belongs in the clean shutdown marker.

@@ -55,9 +55,7 @@ impl Registration {
     pub(super) fn epoch(&self) -> Option<BrokerEpoch> {
         match self.state {
             RegistrationState::Registered { epoch } | RegistrationState::Retiring { epoch } => Some(epoch),
-            RegistrationState::Unregistered | RegistrationState::Lost { .. } | RegistrationState::Retired { .. } => {
-                None
-            }
+            _ => None,
         }
     }
 

@@ -19,7 +19,6 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use sakia_io::{Sender, now, oneshot, sleep, timeout};
-use sakia_protocol::ids::BrokerEpoch;
 use tracing::{info, warn};
 
 use super::context::ClusterContext;
@@ -54,27 +53,24 @@ pub(super) async fn run(context: Rc<ClusterContext>, lifecycle: Rc<BrokerLifecyc
             sleep(delay).await;
         }
         // If the registration is lost at this point and later regains its epoch, the lifecycle repeats the request.
-        let epoch = context.registration.get().epoch_to_renew();
-        if let Some(epoch) = epoch
+        if let Some(epoch) = context.registration.get().epoch_to_renew()
             && !lifecycle.is_stopping()
         {
             earliest = now() + RENEWAL_INTERVAL;
-            retire(&context, &lifecycle, epoch).await;
+            info!(%broker, %epoch, "moving partition leadership away to obtain a new broker epoch");
+            pause_and_drain(&context.shards, &context.handoff_lock).await;
+            lifecycle.begin_retiring(epoch);
+            if timeout(CONTROLLED_SHUTDOWN_TIMEOUT, lifecycle.wait_until_retired(epoch)).await.is_err() {
+                warn!(
+                    %broker, %epoch,
+                    "the controller has not retired the broker epoch yet; resuming produce requests"
+                );
+            }
+            // Partitions that are still led here must accept records, however long the controller takes.
+            for shard in context.shards.iter() {
+                let _ = shard.send(ClusterUpdate::Resume).await;
+            }
         }
-    }
-}
-
-async fn retire(context: &ClusterContext, lifecycle: &BrokerLifecycle, epoch: BrokerEpoch) {
-    let broker = context.broker_id();
-    info!(%broker, %epoch, "moving partition leadership away to obtain a new broker epoch");
-    pause_and_drain(&context.shards, &context.handoff_lock).await;
-    lifecycle.begin_retiring(epoch);
-    if timeout(CONTROLLED_SHUTDOWN_TIMEOUT, lifecycle.wait_until_retired(epoch)).await.is_err() {
-        warn!(%broker, %epoch, "the controller has not retired the broker epoch yet; resuming produce requests");
-    }
-    // Partitions that are still led here must accept records, however long the controller takes.
-    for shard in context.shards.iter() {
-        let _ = shard.send(ClusterUpdate::Resume).await;
     }
 }
 

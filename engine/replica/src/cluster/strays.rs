@@ -100,7 +100,8 @@ fn is_removed_replica(
     key: &TopicIdPartition,
     seen: Option<MetadataIndex>,
 ) -> bool {
-    let (broker, Some(partition)) = (config.node_id, image.partition(key)) else { return false };
+    let broker = config.node_id;
+    let Some(partition) = image.partition(key) else { return false };
     if !partition.replicas.contains(&broker) {
         let is_kept = wal_metadata_partition_of(image, broker) == Some(*key);
         return !is_kept && !partition.is_offline() && config.wal.read_replica_retention.is_none();
@@ -150,9 +151,6 @@ impl StrayCleaner {
     ///
     /// The first image marks stray directories, which is safe because no shard has opened a log yet. Later images only
     /// advance the checkpoint, because they can contain topics for which no event was received.
-    ///
-    /// # Errors
-    /// [`FatalError::AllLogDirsFailed`] if no log directory can be written.
     pub(super) async fn on_image(&self, image: &Image) -> Result<(), FatalError> {
         if self.checkpoint.get().is_some() {
             return self.advance_checkpoint(image.index).await;
@@ -215,9 +213,6 @@ impl StrayCleaner {
     }
 
     /// Records on disk that metadata up to `index` is about to be published to the shards.
-    ///
-    /// # Errors
-    /// [`FatalError::AllLogDirsFailed`] if no log directory can be written.
     pub(super) async fn advance_checkpoint(&self, index: MetadataIndex) -> Result<(), FatalError> {
         match self.checkpoint.get() {
             Some(current) if current.index < index => {
@@ -232,7 +227,10 @@ impl StrayCleaner {
         let _writing = self.write_lock.lock().await;
         self.write_files(checkpoint).await;
         self.checkpoint.set(Some(checkpoint));
-        self.context.log_dirs.online().next().map(drop).ok_or(FatalError::AllLogDirsFailed)
+        if self.context.log_dirs.online().next().is_none() {
+            return Err(FatalError::AllLogDirsFailed);
+        }
+        Ok(())
     }
 
     /// Writes the checkpoint again for as long as a full disk rejects it.

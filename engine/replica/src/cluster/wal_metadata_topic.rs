@@ -38,15 +38,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The topic's configs. They set no retention, because each broker keeps the records as long as its WAL objects.
 const CONFIGS: &[(&str, &str)] = &[("remote.wal.storage.enable", "false")];
 
-/// What to do about a lower-numbered partition whose broker is not active.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum InactiveOwnerPolicy {
-    /// Wait, because the partition belongs on that broker.
-    Wait,
-    /// Create the partition on this broker. Its owner may never return, and partition numbers cannot have gaps.
-    HostLocally,
-}
-
 /// The next step towards creating this broker's partition.
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum CreationStep {
@@ -66,8 +57,7 @@ pub(super) async fn ensure_partition(context: Rc<ClusterContext>, has_remote_wal
     let deadline = now() + INACTIVE_OWNER_TIMEOUT;
     loop {
         sleep(POLL_INTERVAL).await;
-        let policy = if now() < deadline { InactiveOwnerPolicy::Wait } else { InactiveOwnerPolicy::HostLocally };
-        let step = next_step(&context.image.borrow(), context.broker_id(), policy);
+        let step = next_step(&context.image.borrow(), context.broker_id(), now() >= deadline);
         let result = match step {
             CreationStep::Done => return,
             CreationStep::Wait => continue,
@@ -120,12 +110,16 @@ async fn create_partitions(
 }
 
 /// Decides which partitions have to be created so that the partition of `local_id` exists.
-fn next_step(image: &Image, local_id: BrokerId, policy: InactiveOwnerPolicy) -> CreationStep {
+///
+/// A lower-numbered partition belongs on its own broker. If that broker is not active, it may never return, and
+/// partition numbers cannot have gaps. This broker therefore hosts the partition once it `has_waited`.
+fn next_step(image: &Image, local_id: BrokerId, has_waited: bool) -> CreationStep {
     let may_own = |broker: &BrokerImage| broker.is_active() && !broker.is_read_replica();
     let is_active = |id: BrokerId| image.brokers.get(&id).is_some_and(may_own);
-    let (Some(number), true) = (image.metadata_partitions.get(&local_id), is_active(local_id)) else {
+    if !is_active(local_id) {
         return CreationStep::Wait;
-    };
+    }
+    let Some(number) = image.metadata_partitions.get(&local_id) else { return CreationStep::Wait };
     let first = image.topic_named(WAL_METADATA_TOPIC).map_or(0, |topic| topic.partitions.len());
     if number.index() < first {
         return CreationStep::Done;
@@ -138,8 +132,8 @@ fn next_step(image: &Image, local_id: BrokerId, policy: InactiveOwnerPolicy) -> 
     for number in first..=number.index() {
         match owner_of(number).filter(|owner| is_active(*owner)) {
             Some(owner) => owners.push(owner),
-            None if policy == InactiveOwnerPolicy::Wait => return CreationStep::Wait,
-            None => owners.push(local_id),
+            None if has_waited => owners.push(local_id),
+            None => return CreationStep::Wait,
         }
     }
     CreationStep::Add { first, owners }
@@ -168,11 +162,11 @@ mod tests {
         let [seven, nine] = [7, 9].map(BrokerId::new);
         let with_fenced_owner = image(&[BrokerState::Active, BrokerState::Fenced, BrokerState::Active]);
         let add = |owners: &[BrokerId]| CreationStep::Add { first: 0, owners: owners.to_vec() };
-        assert_eq!(next_step(&with_fenced_owner, seven, InactiveOwnerPolicy::Wait), add(&[seven]));
-        assert_eq!(next_step(&with_fenced_owner, nine, InactiveOwnerPolicy::Wait), CreationStep::Wait);
-        assert_eq!(next_step(&with_fenced_owner, nine, InactiveOwnerPolicy::HostLocally), add(&[seven, nine, nine]));
+        assert_eq!(next_step(&with_fenced_owner, seven, false), add(&[seven]));
+        assert_eq!(next_step(&with_fenced_owner, nine, false), CreationStep::Wait);
+        assert_eq!(next_step(&with_fenced_owner, nine, true), add(&[seven, nine, nine]));
         assert_eq!(
-            next_step(&with_fenced_owner, BrokerId::new(8), InactiveOwnerPolicy::HostLocally),
+            next_step(&with_fenced_owner, BrokerId::new(8), true),
             CreationStep::Wait,
             "a fenced broker creates no partitions"
         );

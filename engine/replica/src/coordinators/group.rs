@@ -25,7 +25,6 @@ use super::runtime::{CoordinatorHost, CoordinatorId, CoordinatorRuntime};
 use crate::partition::Partition;
 use crate::replica_manager::{ReplicaListener, ReplicaManager};
 
-/// The runtime of a shard's group coordinators.
 pub type GroupRuntime = CoordinatorRuntime<GroupHost>;
 
 /// What the group coordinators of a shard share.

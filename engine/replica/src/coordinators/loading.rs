@@ -118,7 +118,10 @@ impl<M: StateMachine> Loader<'_, M> {
                 continue;
             }
             match self.replay_next(from..below, failed_reads).await {
-                Ok(reached) => (from, failed_reads) = (reached, 0),
+                Ok(reached) => {
+                    from = reached;
+                    failed_reads = 0;
+                }
                 Err(error) => {
                     let topic = self.partition.topic();
                     let partition = self.partition.key().partition;
@@ -162,7 +165,10 @@ impl<M: StateMachine> Loader<'_, M> {
 
     fn replay(&mut self, batch: &StoredBatch<'_>) {
         if batch.header.attributes.is_control() {
-            return TxnMarker::from_batch(batch.bytes).into_iter().for_each(|one| self.coordinator.replay_marker(one));
+            if let Some(marker) = TxnMarker::from_batch(batch.bytes) {
+                self.coordinator.replay_marker(marker);
+            }
+            return;
         }
         let topic = self.partition.topic();
         let partition = self.partition.key().partition;

@@ -25,7 +25,6 @@ use crate::replica_manager::ReplicaManager;
 
 /// The part of the runtime that is specific to one kind of coordinator.
 pub trait CoordinatorHost: Sized + 'static {
-    /// The coordinator's state machine.
     type Machine: StateMachine;
 
     /// The internal topic that stores the coordinators' state.
@@ -235,7 +234,11 @@ impl<H: CoordinatorHost> CoordinatorRuntime<H> {
         }
         self.respond(effects.responses);
         if effects.reload {
-            return self.reload(id.key, epoch);
+            self.resign(id.key);
+            if let Some(partition) = self.replicas.partition(&id.key) {
+                self.maybe_start_loading(&partition, epoch);
+            }
+            return;
         }
         effects.appends.into_iter().for_each(|append| self.append(id, &append));
         effects.commands.into_iter().for_each(|command| H::execute(self, id, command));
@@ -255,13 +258,6 @@ impl<H: CoordinatorHost> CoordinatorRuntime<H> {
             if let Some(reply) = self.pending_responses.borrow_mut().remove(&ticket) {
                 let _ = reply.send(response);
             }
-        }
-    }
-
-    fn reload(self: &Rc<Self>, key: TopicIdPartition, epoch: LeaderEpoch) {
-        self.resign(key);
-        if let Some(partition) = self.replicas.partition(&key) {
-            self.maybe_start_loading(&partition, epoch);
         }
     }
 

@@ -18,6 +18,7 @@ use sakia_protocol::fetch_view::FetchView;
 use sakia_security::Principal;
 
 use super::{ConsumerSession, FetchSessionMetrics};
+use crate::metrics::to_gauge_value;
 use crate::placement::ShardId;
 
 /// The session id of a response that belongs to no session.
@@ -165,14 +166,16 @@ impl FetchSessionCache {
                 if self.reserve_partitions(&session, now) && self.reserve_slot(session.len(), principal, now) =>
             {
                 let id = self.unused_id(random);
-                let epoch = next_epoch(INITIAL_EPOCH);
-                let partitions = session.len();
-                let session = Some(session);
-                let owner = principal.clone();
-                self.insert(
-                    id,
-                    Slot { session, owner, epoch, uses_topic_ids, partitions, created_at: now, last_used: now },
-                );
+                let slot = Slot {
+                    partitions: session.len(),
+                    session: Some(session),
+                    owner: principal.clone(),
+                    epoch: next_epoch(INITIAL_EPOCH),
+                    uses_topic_ids,
+                    created_at: now,
+                    last_used: now,
+                };
+                self.insert(id, slot);
                 id
             }
             FetchKind::Full { .. } | FetchKind::Sessionless => NO_SESSION_ID,
@@ -245,8 +248,8 @@ impl FetchSessionCache {
     }
 
     fn publish_metrics(&self) {
-        self.sessions_gauge.set(i64::try_from(self.slots.len()).unwrap_or(i64::MAX));
-        self.partitions_gauge.set(i64::try_from(self.partitions).unwrap_or(i64::MAX));
+        self.sessions_gauge.set(to_gauge_value(self.slots.len()));
+        self.partitions_gauge.set(to_gauge_value(self.partitions));
     }
 }
 

@@ -5,7 +5,6 @@ use sakia_metrics::{Counter, Gauges, declare_metrics, metric};
 use crate::metrics::summed_over_shards;
 
 declare_metrics! {
-    /// The metrics of the fetch session caches of all shards.
     pub struct FetchSessionMetrics {
         /// Cached fetch sessions of consumers.
         pub(super) sessions: Gauges = summed_over_shards("kafka_server_fetchsessioncache_numincrementalfetchsessions")

@@ -27,8 +27,7 @@ pub use cache::{FetchKind, FetchSessionCache, NO_SESSION_ID};
 pub use consumer::ConsumerSession;
 pub use metrics::FetchSessionMetrics;
 pub use replica::ReplicaSession;
-pub use replica_registry::ReplicaSessionSlot;
-pub use replica_registry::{ReplicaSessionRegistry, TooManyPartitions};
+pub use replica_registry::{ReplicaSessionRegistry, ReplicaSessionSlot, TooManyPartitions};
 
 use std::rc::Rc;
 

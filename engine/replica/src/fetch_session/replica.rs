@@ -52,15 +52,11 @@ impl ReplicaSession {
     }
 
     /// Applies a fetch, so that its first attempt reads the partitions that it updates.
-    ///
-    /// # Errors
-    /// Fails if the fetch does not continue this session.
     pub fn apply(&mut self, replica: FetchReplica, request: &WalRequest) -> Result<(), FetchSessionError> {
         self.state.apply_changes(request.sequence.number, &request.changes)?;
         let params = (replica, request.sequence.session, request.wants);
         if self.params.replace(params) == Some(params) {
-            let indexes = request.changes.iter().map(|change| change.index.into_usize());
-            self.waiter.mark(indexes);
+            self.waiter.mark(request.changes.iter().map(|change| change.index.into_usize()));
         } else {
             self.waiter.mark(0..self.schedules.len());
         }

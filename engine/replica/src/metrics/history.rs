@@ -65,7 +65,6 @@ pub struct MetricsHistory {
     enabled: Signal,
 }
 
-/// A part of the history.
 #[derive(Default, PartialEq, Debug)]
 pub struct HistoryExcerpt {
     /// The times of the points, oldest first.
@@ -75,7 +74,6 @@ pub struct HistoryExcerpt {
 }
 
 impl MetricsHistory {
-    /// Creates an empty history of the metrics in `registry`.
     pub fn new(registry: &Registry) -> Self {
         Self { registry: registry.clone(), ring: Arc::default(), enabled: Signal::new() }
     }

@@ -10,7 +10,7 @@ use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::fetch_response::AbortedTransaction;
 use sakia_protocol::fetch_view::Isolation;
 use sakia_protocol::ids::Offset;
-use sakia_replication::follower_fetching::{FollowerRead, RedirectDecision, follower_read};
+use sakia_replication::follower_fetching::{RedirectDecision, check_follower_read};
 use sakia_replication::read_replicas::{ReadReplicaAction, read_replica_action};
 
 use super::messages::{ConsumerFetchParams, ConsumerReadResult, FetchPartitionData, PartitionRead, ReadStatus};
@@ -66,7 +66,9 @@ impl ConsumerRead<'_> {
         self.check_preferred_replica(fetch_offset)?;
         self.check_read_replica_has(fetch_offset)?;
         self.check_last_fetched_epoch(fetch_offset)?;
-        self.check_fetch_offset(fetch_offset)?;
+        if let Err(code) = self.check_fetch_offset(fetch_offset) {
+            return Break(self.error(code));
+        }
         let below = replica.visible_end(self.partition.readable_end(), self.consumer.isolation);
         if fetch_offset >= below {
             return Break(self.empty(ReadStatus::CaughtUp));
@@ -136,17 +138,13 @@ impl ConsumerRead<'_> {
         }
     }
 
-    fn check_fetch_offset(&self, fetch_offset: Offset) -> ControlFlow<ConsumerReadResult> {
+    fn check_fetch_offset(&self, fetch_offset: Offset) -> Result<(), ErrorCode> {
         let log = self.partition.log();
-        if self.partition.is_leader() {
-            let is_in_log = (log.log_start_offset()..=log.written_offset()).contains(&fetch_offset);
-            return if is_in_log { Continue(()) } else { Break(self.error(ErrorCode::OffsetOutOfRange)) };
+        if !self.partition.is_leader() {
+            return check_follower_read(fetch_offset, log.log_start_offset(), self.partition.readable_end());
         }
-        match follower_read(fetch_offset, log.log_start_offset(), self.partition.readable_end()) {
-            FollowerRead::Serve => Continue(()),
-            FollowerRead::NotAvailable => Break(self.error(ErrorCode::OffsetNotAvailable)),
-            FollowerRead::OutOfRange => Break(self.error(ErrorCode::OffsetOutOfRange)),
-        }
+        let is_in_log = (log.log_start_offset()..=log.written_offset()).contains(&fetch_offset);
+        if is_in_log { Ok(()) } else { Err(ErrorCode::OffsetOutOfRange) }
     }
 
     /// Reads records that are not backfilled yet from the remote WAL. The WAL has no transaction index, so a

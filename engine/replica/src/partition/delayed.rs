@@ -17,7 +17,6 @@ pub(super) enum AckCondition {
     Committed,
 }
 
-/// The delayed operations of one partition.
 #[derive(Default)]
 pub(super) struct DelayedOperations {
     written: AckWaiters,
@@ -57,10 +56,6 @@ impl DelayedOperations {
     /// Wakes consumer and replica fetches. Each reads the partition again.
     pub(super) fn wake_fetches(&mut self) {
         self.consumer_fetches.wake_all();
-        self.wake_replica_fetches();
-    }
-
-    pub(super) fn wake_replica_fetches(&mut self) {
         self.replica_fetches.wake_all();
     }
 

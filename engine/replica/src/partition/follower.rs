@@ -24,7 +24,7 @@ use sakia_replication::follower::{BatchSpan, FollowerInit, SliceMismatch, first_
 use sakia_replication::limits::BUFFERED_SLICES_MAX;
 use sakia_replication::read_replicas::ReadReplicaLag;
 use sakia_replication::truncation::{EpochEndOffset, truncation_offset};
-use sakia_replication::{FetchedSlice, FollowerState, GetFailure, IndexedSlice, OfferResult};
+use sakia_replication::{FetchedSlice, FollowerState, IndexedSlice, OfferResult};
 use tracing::{debug, info, warn};
 use usize_cast::FromUsize;
 
@@ -76,7 +76,6 @@ impl ReplicaStatus {
     }
 }
 
-/// Where replicated records came from.
 #[derive(Clone, Copy)]
 enum Source {
     Leader,
@@ -100,7 +99,6 @@ pub struct BehindLeaderLog {
     pub(crate) tiered_end_offset: Option<Offset>,
 }
 
-/// The reason why replicated records cannot be appended.
 #[derive(Debug, thiserror::Error)]
 pub enum ReplicationError {
     #[error("invalid record batch: {0}")]
@@ -210,11 +208,22 @@ impl Follower {
                 }));
             }
             FetchedData::DownloadFailed { object, failure } => {
-                self.on_download_failed(replica, object, failure);
+                // The follower falls back to direct replication (R12).
+                debug!(
+                    topic = %replica.topic, partition = %replica.key.partition, ?object, ?failure,
+                    "requesting direct replication from the leader"
+                );
+                replica.context.metrics.fallbacks.with(&["object_unreadable"]).increment();
+                self.state.request_fallback();
+                self.update_fetcher(replica);
                 None
             }
             FetchedData::LeaderUnavailable => {
-                self.on_leader_unavailable(replica);
+                // Consumers must not wait at a read replica for records that may never arrive.
+                if replica.context.is_read_replica() {
+                    self.state.on_leader_unreachable();
+                    replica.mark_fetches();
+                }
                 None
             }
         };
@@ -344,26 +353,6 @@ impl Follower {
         Some(Truncation::To(offset))
     }
 
-    /// Falls back to direct replication because a WAL object cannot be read (R12).
-    fn on_download_failed(&mut self, replica: &LocalReplica, object: ObjectReference, failure: GetFailure) {
-        debug!(
-            topic = %replica.topic, partition = %replica.key.partition, ?object, ?failure,
-            "requesting direct replication from the leader"
-        );
-        replica.context.metrics.fallbacks.with(&["object_unreadable"]).increment();
-        self.state.request_fallback();
-        self.update_fetcher(replica);
-    }
-
-    /// Forgets the leader's high watermark on a read replica, so that consumers do not wait for records that may never
-    /// arrive.
-    fn on_leader_unavailable(&mut self, replica: &LocalReplica) {
-        if replica.context.is_read_replica() {
-            self.state.on_leader_unreachable();
-            replica.mark_fetches();
-        }
-    }
-
     /// Appends a slice if it continues the log, and buffers it otherwise.
     fn offer(&mut self, replica: &LocalReplica, slice: FetchedSlice, source: Source) -> Option<Truncation> {
         if let Some(base_offset) = straddling_batch_offset(&replica.log, &slice.bytes) {
@@ -387,17 +376,16 @@ impl Follower {
                 Err(error) => return self.on_append_failed(replica, &error),
             };
             self.state.on_appended(log_end_offset);
-            if log_end_offset >= slice.next {
-                if matches!(source, Source::RemoteWal) {
-                    self.record_copied(replica, slice.bytes.len(), source);
-                }
-                let Some(next) = self.state.take_ready() else { return };
-                slice = next;
-                source = Source::RemoteWal;
-            } else {
+            if log_end_offset < slice.next {
                 self.stalled = Some((slice, source));
                 return;
             }
+            if matches!(source, Source::RemoteWal) {
+                self.record_copied(replica, slice.bytes.len(), source);
+            }
+            let Some(next) = self.state.take_ready() else { return };
+            slice = next;
+            source = Source::RemoteWal;
         }
     }
 

@@ -234,7 +234,7 @@ impl LocalReplica {
     }
 
     pub(super) fn wake_replica_fetches(&self) {
-        self.delayed.borrow_mut().wake_replica_fetches();
+        self.delayed.borrow_mut().replica_fetches.wake_all();
     }
 
     /// Makes consumer and replica fetches read this partition in their next attempt, without waking them.

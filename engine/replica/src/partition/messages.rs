@@ -40,7 +40,6 @@ pub struct ProduceAck {
     pub log_start_offset: Offset,
 }
 
-/// The error for one partition of a request.
 #[derive(Clone, Debug)]
 pub struct PartitionError {
     pub code: ErrorCode,
@@ -190,7 +189,6 @@ impl FetchPartitionData {
     }
 }
 
-/// The result of reading one partition for a consumer.
 #[derive(Clone, Debug)]
 pub struct ConsumerReadResult {
     pub data: FetchPartitionData,
@@ -235,7 +233,6 @@ impl From<FetchPartitionData> for ConsumerReadResult {
     }
 }
 
-/// The result of reading one partition for a follower.
 #[derive(Clone, Debug)]
 pub struct ReplicaReadResult {
     pub data: FetchPartitionData,
@@ -286,7 +283,6 @@ pub struct SliceReference {
     pub end: u32,
 }
 
-/// The parameters for a timestamp lookup in tiered storage.
 #[derive(Clone, Debug)]
 pub struct RemoteLookupParams {
     pub timeout: Duration,
@@ -294,7 +290,6 @@ pub struct RemoteLookupParams {
     pub client: Option<Arc<RemoteClient>>,
 }
 
-/// An offset lookup in one partition.
 #[derive(Clone, Debug)]
 pub enum OffsetQuery {
     /// ListOffsets with a timestamp or one of Kafka's negative special values.
@@ -308,17 +303,13 @@ pub enum OffsetQuery {
     EndOfEpoch { epoch: Option<LeaderEpoch> },
 }
 
-/// The result of an offset lookup.
 #[derive(Clone, Debug)]
 pub enum OffsetQueryResult {
     /// The timestamp, offset and leader epoch of the matching record, as far as they are known.
-    Offset {
-        timestamp: Option<i64>,
-        offset: Option<Offset>,
-        epoch: Option<LeaderEpoch>,
-    },
+    Offset { timestamp: Option<i64>, offset: Option<Offset>, epoch: Option<LeaderEpoch> },
     /// The largest leader epoch that is not above the requested one, and its end offset.
     Epoch(Option<(LeaderEpoch, Offset)>),
+    /// The lookup has failed.
     Error(PartitionError),
 }
 
@@ -353,7 +344,6 @@ pub struct FollowerFetchResult {
     pub data: FetchedData,
 }
 
-/// The contents of a [`FollowerFetchResult`].
 pub enum FetchedData {
     /// The leader's high watermark and log start offset.
     Watermarks { high_watermark: Offset, log_start_offset: Offset },

@@ -72,8 +72,7 @@ pub(crate) use ack_waiters::AckListener;
 pub(crate) use append::{Backpressure, LeaderAppendError};
 pub(crate) use consumer_read::{ConsumerRead, read_error_code};
 pub use fetch_waiter::FetchWaiter;
-pub use follower::has_read_replicas;
-pub use follower::{APPEND_RETRY_INTERVAL, BehindLeaderLog, ReplicationError, append_recovered};
+pub use follower::{APPEND_RETRY_INTERVAL, BehindLeaderLog, ReplicationError, append_recovered, has_read_replicas};
 pub use handoff::DetachedPartition;
 pub use leader::{Leader, ProposalOutcome};
 pub use local_replica::LocalReplica;
@@ -127,7 +126,6 @@ impl Partition {
         partition
     }
 
-    /// Returns the state that does not depend on the role.
     pub fn replica(&self) -> &LocalReplica {
         &self.replica
     }
@@ -352,9 +350,15 @@ impl Partition {
         leader.append(replica, batch, origin, acks, now_ms)
     }
 
-    /// Begins to verify that the partition is in a producer's transaction. See [`Leader::begin_verification`].
+    /// Begins to verify that the partition is in a producer's transaction (KIP-890). Returns the guard for its next
+    /// batch, or `None` if the transaction is already open in the log. Fails if the producer is fenced.
     pub(crate) fn begin_verification(&self, producer: TxnProducer) -> Result<Option<VerificationGuard>, ErrorCode> {
-        self.leader().ok_or_else(|| self.replica.not_leader_error())?.begin_verification(&self.replica, producer)
+        let leader_epoch = self.leader_epoch().ok_or_else(|| self.replica.not_leader_error())?;
+        match self.log().with_producers(|producers| producers.has_open_transaction(producer)) {
+            Ok(true) => Ok(None),
+            Ok(false) => Ok(Some(VerificationGuard { leader_epoch, log_end_offset: self.log().log_end_offset() })),
+            Err(error) => Err(append::producer_error_code(&error)),
+        }
     }
 
     /// Handles a slice that is durable in the bucket. Followers may now be sent a reference to it.

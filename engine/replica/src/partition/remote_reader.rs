@@ -33,7 +33,6 @@ pub struct ReadBounds {
     pub at_least_one: AtLeastOne,
 }
 
-/// The result of a read below the local log start offset.
 pub enum RemoteRead {
     /// Whole record batches, and the aborted transactions that overlap them.
     Records { records: Vec<Bytes>, aborted: Vec<AbortedTransaction> },

@@ -13,7 +13,6 @@ use sakia_io::{OneshotReceiver, OneshotSender, oneshot};
 use super::follower::Follower;
 use super::leader::Leader;
 
-/// What a replica is currently doing.
 pub(super) enum Role {
     /// The replica serves nothing: the partition has no leader, this broker is fenced, or the log is closed.
     Offline,

@@ -67,9 +67,7 @@ impl Partition {
         spawn(TaskPriority::Foreground, async move {
             match partition.run_truncation(truncation.clone(), generation).await {
                 Ok(()) => {}
-                Err(error @ (LogError::Closed | LogError::Offline(_))) => {
-                    partition.replica.report_error(&error);
-                }
+                Err(error @ (LogError::Closed | LogError::Offline(_))) => partition.replica.report_error(&error),
                 Err(LogError::DiskFull(_)) => {
                     sleep(DISK_FULL_RETRY_INTERVAL).await;
                     if generation == partition.generation() {

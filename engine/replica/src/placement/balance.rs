@@ -31,7 +31,6 @@ pub(crate) struct PartitionLoad {
     pub(crate) is_movable: bool,
 }
 
-/// The estimated load of each shard.
 #[derive(Clone, Debug)]
 pub(crate) struct ShardLoads {
     loads: Vec<u64>,

@@ -31,9 +31,6 @@ pub struct Placement {
 
 impl Placement {
     /// Creates a placement for `shards` shards in which no partition is assigned.
-    ///
-    /// # Panics
-    /// Panics if `shards` is zero.
     pub fn new(shards: usize) -> Self {
         assert!(shards > 0, "a broker has at least one shard");
         Self { shards, owners: Arc::default() }
@@ -53,7 +50,6 @@ impl Placement {
         })
     }
 
-    /// Returns the shard to which a partition has been assigned.
     pub(crate) fn assigned(&self, key: &TopicIdPartition) -> Option<ShardId> {
         *self.owners.get(&key.topic_id)?.get(key.partition.index())?
     }
@@ -66,7 +62,6 @@ impl Placement {
         owners[index] = Some(shard);
     }
 
-    /// Returns the topics that have an assigned partition.
     pub(crate) fn topics(&self) -> impl Iterator<Item = TopicId> {
         self.owners.keys().copied()
     }

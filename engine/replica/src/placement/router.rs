@@ -29,7 +29,6 @@ pub struct RouteGuard {
     _period: Rc<()>,
 }
 
-/// Routes the requests of one shard.
 pub struct Router {
     placement: RefCell<Placement>,
     /// The partition that is moving, and the requests that wait for it. One partition moves at a time.

@@ -62,6 +62,8 @@ const RECONNECT_BACKOFF: Duration = Duration::from_millis(100);
 /// Interval between warnings about a leader that cannot be reached.
 const UNREACHABLE_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
+type ResultsByShard = BTreeMap<ShardId, Vec<FollowerFetchResult>>;
+
 /// A fetch in flight and the session that its response refers to.
 struct InFlightFetch {
     session: Rc<RefCell<ReplicaFetchSession>>,
@@ -296,7 +298,7 @@ async fn handle_response(
     if response.error_code != ErrorCode::None.code() {
         return Err(SessionError::Rejected(ErrorCode::from_wire(response.error_code)));
     }
-    let mut by_shard: BTreeMap<ShardId, Vec<FollowerFetchResult>> = BTreeMap::new();
+    let mut by_shard = ResultsByShard::new();
     if let Some(wal) = &response.sakia_wal {
         let wal = WalResponse::decode(wal)?;
         for update in &wal.updates {
@@ -307,7 +309,7 @@ async fn handle_response(
                 high_watermark: entry.high_watermark,
                 log_start_offset: entry.log_start_offset,
             };
-            by_shard.entry(entry.fetch_state.shard).or_default().push(fetch_result(&entry.fetch_state, data));
+            add_result(&mut by_shard, &entry.fetch_state, data);
         }
         request_downloads(fetcher, session, wal).await;
     }
@@ -326,7 +328,7 @@ async fn handle_response(
                 continue;
             }
             let Some(data) = partition_result(fetcher, fetch_state, entry) else { continue };
-            by_shard.entry(fetch_state.shard).or_default().push(fetch_result(fetch_state, data));
+            add_result(&mut by_shard, fetch_state, data);
         }
     }
     deliver(fetcher, by_shard).await;
@@ -334,17 +336,13 @@ async fn handle_response(
     Ok(())
 }
 
-/// Tags a result with the generation and leader epoch that requested it (R7).
-fn fetch_result(fetch_state: &PartitionFetchState, data: FetchedData) -> FollowerFetchResult {
-    FollowerFetchResult {
-        key: fetch_state.key,
-        generation: fetch_state.generation,
-        leader_epoch: fetch_state.leader_epoch,
-        data,
-    }
+/// Adds a result, tagged with the generation and leader epoch that requested it (R7).
+fn add_result(by_shard: &mut ResultsByShard, fetch_state: &PartitionFetchState, data: FetchedData) {
+    let PartitionFetchState { key, shard, generation, leader_epoch, .. } = *fetch_state;
+    by_shard.entry(shard).or_default().push(FollowerFetchResult { key, generation, leader_epoch, data });
 }
 
-async fn deliver(fetcher: &Fetcher, by_shard: BTreeMap<ShardId, Vec<FollowerFetchResult>>) {
+async fn deliver(fetcher: &Fetcher, by_shard: ResultsByShard) {
     for (owner, results) in by_shard {
         fetcher.replicas.deliver(owner, ReplicaMessage::FetchResults(results)).await;
     }
@@ -352,9 +350,9 @@ async fn deliver(fetcher: &Fetcher, by_shard: BTreeMap<ShardId, Vec<FollowerFetc
 
 /// Notifies all partitions that the leader is unavailable. The next session resends their high watermarks.
 async fn notify_leader_unavailable(fetcher: &Fetcher) {
-    let mut by_shard: BTreeMap<ShardId, Vec<FollowerFetchResult>> = BTreeMap::new();
+    let mut by_shard = ResultsByShard::new();
     for FetchedPartition { fetch_state, .. } in fetcher.partitions.borrow().iter() {
-        by_shard.entry(fetch_state.shard).or_default().push(fetch_result(fetch_state, FetchedData::LeaderUnavailable));
+        add_result(&mut by_shard, fetch_state, FetchedData::LeaderUnavailable);
     }
     deliver(fetcher, by_shard).await;
 }
@@ -434,16 +432,12 @@ fn request_log_bounds(fetcher: &Rc<Fetcher>, peer: &Rc<PeerClient>, states: Vec<
 
 /// Returns the leader's log bounds, grouped by the owning shard. A partition for which the leader returns none is left
 /// out, and is retried when its next fetch fails.
-async fn fetch_log_bounds(
-    fetcher: &Fetcher,
-    peer: &PeerClient,
-    states: &[PartitionFetchState],
-) -> BTreeMap<ShardId, Vec<FollowerFetchResult>> {
+async fn fetch_log_bounds(fetcher: &Fetcher, peer: &PeerClient, states: &[PartitionFetchState]) -> ResultsByShard {
     let log_starts = list_offsets(fetcher, peer, states, EARLIEST).await;
     let local_log_starts = list_offsets(fetcher, peer, states, EARLIEST_LOCAL).await;
     let last_tiered = list_offsets(fetcher, peer, states, LATEST_TIERED).await;
     let ends = list_offsets(fetcher, peer, states, LATEST).await;
-    let mut by_shard: BTreeMap<ShardId, Vec<FollowerFetchResult>> = BTreeMap::new();
+    let mut by_shard = ResultsByShard::new();
     let mut unknown = 0_usize;
     for fetch_state in states {
         let key = &fetch_state.key;
@@ -456,7 +450,7 @@ async fn fetch_log_bounds(
         let tiered_end_offset = last_tiered.get(key).map(|last| last.next());
         let data =
             FetchedData::OutOfRange { log_start_offset, local_log_start_offset, tiered_end_offset, log_end_offset };
-        by_shard.entry(fetch_state.shard).or_default().push(fetch_result(fetch_state, data));
+        add_result(&mut by_shard, fetch_state, data);
     }
     if unknown > 0 {
         warn!(leader = %fetcher.leader, partitions = unknown, "failed to get the leader's log start and end offsets for out-of-range partitions");

@@ -45,7 +45,6 @@ pub struct ReplicaFetcherManager {
 /// A fetcher, and the tasks that fetch from its leader and probe it.
 type RunningFetcher = (Rc<Fetcher>, [Task<()>; 2]);
 
-/// Fetches from one leader broker.
 struct Fetcher {
     replicas: Rc<ReplicaManager>,
     leader: BrokerId,

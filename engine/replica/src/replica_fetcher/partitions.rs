@@ -181,8 +181,6 @@ impl FetchedPartitions {
 
     /// Returns the partitions that have changed since the last call, in ascending order.
     pub(super) fn take_changed(&mut self) -> impl Iterator<Item = &FetchedPartition> {
-        let changed = std::mem::take(&mut self.changed);
-        let entries = &self.entries;
-        changed.into_iter().map(move |key| &entries[&key])
+        std::mem::take(&mut self.changed).into_iter().map(|key| &self.entries[&key])
     }
 }

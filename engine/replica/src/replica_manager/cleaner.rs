@@ -14,13 +14,14 @@ use sakia_io::sync::notify::Notify;
 use sakia_io::{Backoff, Instant, now, timeout, wall_clock_ms, yield_to_io};
 use sakia_log::LogError;
 use sakia_log::cleaner::{CleanError, CleanableRange, Cleaner, CleanerStats};
-use sakia_metadata::image::WalAck;
+use sakia_metadata::image::{PartitionImage, WalAck};
 use sakia_metrics::Gauges;
 use sakia_protocol::ids::TopicIdPartition;
 use tracing::{debug, info, warn};
 
 use super::registry::PartitionRegistry;
 use super::{PARTITIONS_PER_YIELD, ReplicaListener};
+use crate::metrics::to_gauge_value;
 use crate::partition::Partition;
 use crate::shard::ShardContext;
 use crate::shard::log_dir::LogDirs;
@@ -136,7 +137,8 @@ impl LogCleaner {
         };
         let failure = self.candidates.borrow().get(&key).copied().flatten();
         // The bucket must have an exact copy of the log until the switch to `remote.wal.ack=replica` is complete.
-        let has_wal_epoch = self.context.metadata.with_image(|image| {
+        let metadata = &self.context.metadata;
+        let has_wal_epoch = metadata.with_image(|image| {
             let record = image.partition(&key);
             record.is_some_and(|record| record.wal_ack == WalAck::Object || record.current_wal_epoch().is_some())
         });
@@ -152,10 +154,8 @@ impl LogCleaner {
         let found = partition.log().find_cleanable(partition.replica().last_stable_offset(), wall_clock_ms()).await;
         let mut cleanable = found.inspect_err(|error| self.on_cleaning_failed(&partition, 0, error)).ok()??;
         // A replica that missed an abort marker would apply the producer's next commit to the aborted records.
-        cleanable.retains_expired = self
-            .context
-            .metadata
-            .with_image(|image| image.partition(&key).is_none_or(|record| record.isr.len() < record.replicas.len()));
+        let is_under_replicated = |record: &PartitionImage| record.isr.len() < record.replicas.len();
+        cleanable.retains_expired = metadata.with_image(|image| image.partition(&key).is_none_or(is_under_replicated));
         Some((partition, cleanable))
     }
 
@@ -217,7 +217,7 @@ impl LogCleaner {
     }
 
     fn set_gauge(&self, gauges: &Gauges, value: impl TryInto<i64>) {
-        gauges.with(&[&self.context.shard_id.index().to_string()]).set(value.try_into().unwrap_or(i64::MAX));
+        gauges.with(&[&self.context.shard_id.index().to_string()]).set(to_gauge_value(value));
     }
 }
 

@@ -188,9 +188,8 @@ impl ProducePurgatory {
 
 fn check_isr_after_append(partitions: &PartitionRegistry, result: &mut AppendResult) {
     if let Ok(ack) = &result.outcome
-        && partitions
-            .get(&result.key)
-            .is_some_and(|partition| partition.leader().is_some_and(|leader| leader.has_too_few_replicas_for(ack)))
+        && let Some(partition) = partitions.get(&result.key)
+        && partition.leader().is_some_and(|leader| leader.has_too_few_replicas_for(ack))
     {
         result.outcome = Err(PartitionError::code(ErrorCode::NotEnoughReplicasAfterAppend));
     }

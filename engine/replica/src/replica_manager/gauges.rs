@@ -16,7 +16,7 @@ use super::{PARTITIONS_PER_YIELD, ReplicaListener};
 use crate::metrics::to_gauge_value;
 use crate::partition::Partition;
 use crate::shard::ShardContext;
-use crate::shard::metrics::{LeaderStats, LogStats};
+use crate::shard::metrics::LeaderStats;
 
 /// How long a coordinator may take to abort a transaction that has timed out, even if it fails over.
 const LATE_TRANSACTION_MARGIN: Duration = Duration::from_secs(30);
@@ -57,7 +57,7 @@ struct Totals {
 impl Totals {
     fn of(partition: &Partition) -> Self {
         Self {
-            bytes: i64::try_from(partition.log().bytes()).unwrap_or(i64::MAX),
+            bytes: to_gauge_value(partition.log().bytes()),
             leaders: i64::from(partition.is_leader()),
             offline: i64::from(partition.log().is_offline()),
             reassigning: i64::from(partition.leader().is_some_and(|leader| leader.replication_status().is_reassigning)),
@@ -166,7 +166,14 @@ impl ShardGauges {
             self.update_totals(&partition);
             if self.context.config.partition_metrics_enabled {
                 let label = partition.key().partition.to_string();
-                gauges.set(partition.topic(), &label, &log_stats(&partition));
+                let log = partition.log();
+                let log_gauges = gauges.log(partition.topic(), &label);
+                log_gauges.bytes.set(to_gauge_value(log.bytes()));
+                log_gauges.segments.set(to_gauge_value(log.segments()));
+                log_gauges.start.set(log.log_start_offset().get());
+                log_gauges.end.set(log.written_offset().get());
+                let last_stable_offset = partition.replica().last_stable_offset();
+                log_gauges.last_stable_lag.set(partition.high_watermark().get() - last_stable_offset.get());
                 gauges.set_leader(partition.topic(), &label, leader_stats(&partition));
             }
             last = Some(partition);
@@ -235,36 +242,22 @@ impl ReplicaListener for ShardGauges {
     /// Removes the series of the partition, and those of its topic if it was the last one on this shard.
     fn on_partition_removed(self: Rc<Self>, partition: &Rc<Partition>) {
         self.state.borrow_mut().remove(partition.key());
-        self.context
-            .metrics
-            .replication
-            .per_partition
-            .remove(partition.topic(), &partition.key().partition.to_string());
+        let gauges = &self.context.metrics.replication.per_partition;
+        gauges.remove(partition.topic(), &partition.key().partition.to_string());
         self.publish_topic(partition);
-    }
-}
-
-fn log_stats(partition: &Partition) -> LogStats {
-    let log = partition.log();
-    LogStats {
-        bytes: i64::try_from(log.bytes()).unwrap_or(i64::MAX),
-        segments: to_gauge_value(log.segments()),
-        start: log.log_start_offset().get(),
-        end: log.written_offset().get(),
-        last_stable_lag: partition.high_watermark().get() - partition.replica().last_stable_offset().get(),
     }
 }
 
 /// Returns zeros for a partition that is not led here.
 fn leader_stats(partition: &Partition) -> LeaderStats {
-    partition.leader().map(|leader| leader.replication_status()).map_or_else(LeaderStats::default, |status| {
-        LeaderStats {
-            replicas: to_gauge_value(status.replicas),
-            at_min_isr: i64::from(status.spare_replicas == Some(0)),
-            under_min_isr: i64::from(status.spare_replicas.is_some_and(|spare| spare < 0)),
-            under_replicated: i64::from(status.is_under_replicated),
-        }
-    })
+    let Some(leader) = partition.leader() else { return LeaderStats::default() };
+    let status = leader.replication_status();
+    LeaderStats {
+        replicas: to_gauge_value(status.replicas),
+        at_min_isr: i64::from(status.spare_replicas == Some(0)),
+        under_min_isr: i64::from(status.spare_replicas.is_some_and(|spare| spare < 0)),
+        under_replicated: i64::from(status.is_under_replicated),
+    }
 }
 
 #[cfg(test)]

@@ -3,7 +3,6 @@
 //! Directories and checkpoint entries are named after the topic, and a name may have belonged to a different topic id
 //! before. What was read from the log directory at startup is therefore applied only to the log that it describes.
 
-use std::io;
 use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -173,7 +172,11 @@ impl LogManager {
             // A new replica starts empty. A stray log of its partition is from an earlier assignment.
             None if self.is_being_added(&key) => None,
             None => {
-                restore_stray_of(&self.log_dirs, dir, key).await.map_err(open_error)?;
+                // A stray directory's topic exists again after the controller was restored from an outdated backup.
+                if let Some((index, stray)) = self.log_dirs.restorable_stray(&key, dir) {
+                    warn!(dir = stray.name, "restoring a stray partition directory because its topic exists again");
+                    restore_stray(&self.log_dirs.all()[index].path, stray, dir).await.map_err(open_error)?;
+                }
                 None
             }
         };
@@ -333,14 +336,6 @@ impl LogManager {
         metrics.offline_log_dirs.set(to_gauge_value(self.log_dirs.all().len() - online().count()));
         metrics.full_log_dirs.set(to_gauge_value(online().filter(|dir| dir.full.is_raised()).count()));
     }
-}
-
-/// Restores a stray directory whose topic exists again, which happens after the controller was restored from an
-/// outdated backup.
-async fn restore_stray_of(log_dirs: &LogDirs, dir: &PartitionDir, key: TopicIdPartition) -> io::Result<()> {
-    let Some((index, stray)) = log_dirs.restorable_stray(&key, dir) else { return Ok(()) };
-    warn!(dir = stray.name, "restoring a stray partition directory because its topic exists again");
-    restore_stray(&log_dirs.all()[index].path, stray, dir).await
 }
 
 /// Returns whether the checkpoint files may have an entry that an earlier topic left under this directory's name.

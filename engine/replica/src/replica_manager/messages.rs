@@ -29,21 +29,14 @@ pub enum ReplicaMessage {
     /// Appends batches to leader partitions.
     Produce(AppendRequest),
     /// Finds the batches that the transaction coordinator must verify. Responds with one result per batch, in order.
-    BeginVerification {
-        batches: Vec<TxnBatch>,
-        reply: OneshotSender<Vec<VerificationResult>>,
-    },
+    BeginVerification { batches: Vec<TxnBatch>, reply: OneshotSender<Vec<VerificationResult>> },
     /// Reports that a batch failed verification, so that its producer's later batches cannot overtake its retry.
-    VerificationFailed {
-        batch: TxnBatch,
-        code: ErrorCode,
-    },
+    VerificationFailed { batch: TxnBatch, code: ErrorCode },
     /// Lists the producers of a partition.
-    DescribeProducers {
-        key: TopicIdPartition,
-        reply: OneshotSender<Result<Vec<ProducerState>, ErrorCode>>,
-    },
+    DescribeProducers { key: TopicIdPartition, reply: OneshotSender<Result<Vec<ProducerState>, ErrorCode>> },
+    /// Makes one attempt of a consumer's fetch, without waiting for new records.
     ConsumerFetch(ConsumerFetchRequest),
+    /// Makes one attempt of a follower's fetch, and records the follower's progress.
     ReplicaFetch(ReplicaFetchRequest),
     /// Looks up an offset or the end of a leader epoch.
     QueryOffset {
@@ -55,30 +48,17 @@ pub enum ReplicaMessage {
     /// Passes the contents of a leader's fetch response to follower partitions.
     FetchResults(Vec<FollowerFetchResult>),
     /// Waits until this shard no longer uses the partition's directory, so that another shard can open a log in it.
-    Release {
-        key: TopicIdPartition,
-        reply: OneshotSender<()>,
-    },
+    Release { key: TopicIdPartition, reply: OneshotSender<()> },
     /// Takes the replicas offline whose log directory has failed.
     LogDirFailed,
     /// Returns this shard's entries for the checkpoint files of the directory at position `log_dir` of `log.dirs`.
-    Checkpoint {
-        log_dir: usize,
-        reply: OneshotSender<ShardCheckpoint>,
-    },
+    Checkpoint { log_dir: usize, reply: OneshotSender<ShardCheckpoint> },
     /// Returns the sizes of this shard's logs.
-    LogSizes {
-        reply: OneshotSender<Vec<LogSize>>,
-    },
+    LogSizes { reply: OneshotSender<Vec<LogSize>> },
     /// Returns the offsets, sizes and replication paths of this shard's partitions.
-    DescribeReplicas {
-        query: Arc<ReplicaQuery>,
-        reply: OneshotSender<BTreeMap<TopicId, TopicReplicas>>,
-    },
+    DescribeReplicas { query: Arc<ReplicaQuery>, reply: OneshotSender<BTreeMap<TopicId, TopicReplicas>> },
     /// Returns the work counters of this shard's partitions.
-    Survey {
-        reply: OneshotSender<Vec<PartitionWork>>,
-    },
+    Survey { reply: OneshotSender<Vec<PartitionWork>> },
     /// Advances the log start offset of a leader partition to `offset`, or to the high watermark if `None`. Responds
     /// with the low watermark once all live replicas have reached it.
     DeleteRecords {

@@ -40,8 +40,7 @@ mod target_role;
 #[cfg(test)]
 mod tests;
 
-pub use describe::ReplicaQuery;
-pub use describe::merge_topic_replicas;
+pub use describe::{ReplicaQuery, merge_topic_replicas};
 pub use listener::ReplicaListener;
 pub use maintenance::PARTITIONS_PER_YIELD;
 pub use peers::PeerPool;
@@ -83,7 +82,6 @@ use reconcile_queue::ReconcileQueue;
 use registry::PartitionRegistry;
 use replica_failures::FailureReporter;
 
-/// What a [`ReplicaManager`] is created from.
 pub struct ReplicaManagerOptions {
     pub id: ShardId,
     pub config: Arc<BrokerConfig>,
@@ -222,7 +220,6 @@ impl ReplicaManager {
         self.partitions.snapshot()
     }
 
-    /// Returns the state that this shard's partitions share.
     pub fn context(&self) -> &ShardContext {
         &self.context
     }
@@ -232,7 +229,6 @@ impl ReplicaManager {
         &self.partitions.hooks
     }
 
-    /// Returns this shard's copy of the cluster metadata.
     pub fn metadata(&self) -> &MetadataCache {
         &self.context.metadata
     }
@@ -242,7 +238,6 @@ impl ReplicaManager {
         self.context.metadata.broker_config().current()
     }
 
-    /// Reads this shard's metadata image.
     pub fn with_image<T>(&self, read: impl FnOnce(&Image) -> T) -> T {
         self.context.metadata.with_image(read)
     }

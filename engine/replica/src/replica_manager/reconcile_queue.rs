@@ -19,13 +19,11 @@ const CONCURRENCY_MAX: usize = 8;
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(200);
 const RETRY_DELAY_MAX: Duration = Duration::from_mins(1);
 
-/// The consecutive failures of one partition.
 struct Failures {
     attempts: u32,
     backoff: Backoff,
 }
 
-/// The reconciliation work of one shard.
 #[derive(Default)]
 pub(super) struct ReconcileQueue {
     removals: RefCell<BTreeSet<TopicIdPartition>>,
@@ -74,8 +72,7 @@ impl ReconcileQueue {
 
     /// Marks the next role change as in progress and returns it, unless the concurrency limit is reached.
     pub(super) fn start_role_change(&self) -> Option<TopicIdPartition> {
-        let has_capacity = self.in_progress.borrow().len() < CONCURRENCY_MAX;
-        has_capacity.then(|| self.start_next(&self.role_changes)).flatten()
+        if self.in_progress.borrow().len() < CONCURRENCY_MAX { self.start_next(&self.role_changes) } else { None }
     }
 
     fn start_next(&self, queued: &RefCell<BTreeSet<TopicIdPartition>>) -> Option<TopicIdPartition> {

@@ -44,7 +44,8 @@ impl FailureReporter {
     pub(super) fn check(&self, key: TopicIdPartition) -> bool {
         let Some(failure) = self.locations.failure(&key) else { return false };
         let node_id = self.context.config.node_id;
-        let is_unreported = self.context.metadata.with_image(|image| {
+        let metadata = &self.context.metadata;
+        let is_unreported = metadata.with_image(|image| {
             // The controller relies neither on a read replica nor on a replica that it has removed.
             let record = image.partition(&key).filter(|record| record.replicas.contains(&node_id));
             record.is_some_and(|record| match failure {
@@ -56,7 +57,7 @@ impl FailureReporter {
         let mut unreported = self.unreported.borrow_mut();
         if is_unreported {
             if unreported.insert(key, failure).is_none() && failure == ReplicaFailure::Lost {
-                let topic = self.context.metadata.topic_name(&key.topic_id);
+                let topic = metadata.topic_name(&key.topic_id);
                 warn!(
                     topic, partition = %key,
                     "found no log for an assigned replica; check that its volume is mounted"
@@ -67,10 +68,8 @@ impl FailureReporter {
         }
         unreported.remove(&key);
         // While the partition waits for the log, the controller expects a new report after each registration.
-        let is_leaderless = self
-            .context
-            .metadata
-            .with_image(|image| image.partition(&key).is_some_and(|record| record.leader.is_none()));
+        let is_leaderless =
+            metadata.with_image(|image| image.partition(&key).is_some_and(|record| record.leader.is_none()));
         if failure == ReplicaFailure::Lost && !is_leaderless {
             self.locations.remove(&key);
         }

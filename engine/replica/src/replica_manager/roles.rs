@@ -26,7 +26,6 @@ use crate::cluster::messages::{ClusterUpdate, ControlMessage};
 use crate::partition::Partition;
 
 impl ReplicaManager {
-    /// Applies an update from the control thread.
     pub fn apply_cluster_update(self: &Rc<Self>, update: ClusterUpdate) {
         match update {
             ClusterUpdate::Image { index, image } => self.apply_image(index, &image),
@@ -250,7 +249,10 @@ impl ReplicaManager {
                 Ok(())
             }
             TargetRole::Offline => {
-                self.make_offline(key);
+                if let Some(partition) = self.partition(&key) {
+                    partition.go_offline();
+                    self.partitions.listeners.notify(|listener| listener.on_resign_leadership(key));
+                }
                 Ok(())
             }
             TargetRole::Leader { record, broker_epoch } => self.make_leader(key, record, broker_epoch).await,
@@ -267,13 +269,6 @@ impl ReplicaManager {
         self.reconcile_queue.finish(&key);
         self.notify_released();
         self.reconcile_queue.wake();
-    }
-
-    fn make_offline(&self, key: TopicIdPartition) {
-        if let Some(partition) = self.partition(&key) {
-            partition.go_offline();
-            self.partitions.listeners.notify(|listener| listener.on_resign_leadership(key));
-        }
     }
 
     async fn make_leader(
@@ -344,7 +339,13 @@ impl ReplicaManager {
         let partition = key.partition;
         let (attempts, retry_in) = self.reconcile_queue.record_failure(key);
         if matches!(error, LogError::DataLoss { .. }) {
-            self.report_data_loss(key);
+            // The broker registers again as one that may have lost records (R3). Until then the partition takes no
+            // role, and the shard reports no metadata as applied, so a starting broker stays fenced.
+            self.reconcile_queue.record_data_loss(key);
+            if let Some(broker_epoch) = self.metadata().broker_epoch() {
+                // If the mailbox is full, the next attempt reports the loss again.
+                let _ = self.control.try_send(ControlMessage::LogLost { broker_epoch });
+            }
         }
         error!(topic, %partition, attempts, ?retry_in, %error, "failed to open or remove partition; retrying");
         let manager = self.clone();
@@ -356,16 +357,6 @@ impl ReplicaManager {
             }
         })
         .detach();
-    }
-
-    /// Makes the broker register again as one that may have lost records (R3). Until then the partition takes no role,
-    /// and the shard reports no metadata as applied, so a starting broker stays fenced.
-    fn report_data_loss(&self, key: TopicIdPartition) {
-        self.reconcile_queue.record_data_loss(key);
-        if let Some(broker_epoch) = self.metadata().broker_epoch() {
-            // If the mailbox is full, the next attempt reports the loss again.
-            let _ = self.control.try_send(ControlMessage::LogLost { broker_epoch });
-        }
     }
 
     /// Returns whether this broker keeps a replica of the partition, and keeps it on this shard.

@@ -19,14 +19,10 @@ pub(super) enum TargetRole {
     /// The partition has no leader, this broker is its leader but is fenced, or a stand-in hosts this broker's
     /// partition of the WAL metadata topic.
     Offline,
-    Leader {
-        record: Box<PartitionImage>,
-        broker_epoch: BrokerEpoch,
-    },
-    Follower {
-        record: Box<PartitionImage>,
-        leader: BrokerId,
-    },
+    /// This broker is the leader, and is unfenced in `broker_epoch`.
+    Leader { record: Box<PartitionImage>, broker_epoch: BrokerEpoch },
+    /// Another broker is the leader.
+    Follower { record: Box<PartitionImage>, leader: BrokerId },
 }
 
 impl TargetRole {

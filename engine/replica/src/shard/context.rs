@@ -33,7 +33,6 @@ use crate::placement::ShardId;
 /// The number of open segment files if the process has no limit on descriptors.
 const OPEN_SEGMENTS_DEFAULT: usize = 1 << 19;
 
-/// What the partitions of one shard share.
 pub struct ShardContext {
     pub(crate) shard_id: ShardId,
     pub(crate) config: Arc<BrokerConfig>,

@@ -97,7 +97,6 @@ impl MetadataCache {
         has_changed
     }
 
-    /// Returns the broker's config, including its dynamic values.
     pub fn broker_config(&self) -> &DynamicBrokerConfig {
         &self.broker_config
     }
@@ -184,10 +183,9 @@ impl MetadataCache {
 
     /// Returns this broker's epoch, or `None` while the broker is fenced or unregistered.
     pub fn unfenced_broker_epoch(&self) -> Option<BrokerEpoch> {
-        self.with_image(|image| {
-            let broker = image.brokers.get(&self.config.node_id)?;
-            (broker.state != BrokerState::Fenced).then_some(broker.epoch)
-        })
+        let image = self.image.borrow();
+        let broker = image.brokers.get(&self.config.node_id)?;
+        (broker.state != BrokerState::Fenced).then_some(broker.epoch)
     }
 
     /// Returns this broker's epoch even if the broker is fenced, or `None` while it is unregistered.
@@ -197,10 +195,9 @@ impl MetadataCache {
 
     /// Returns the brokers that may join an ISR, which are those that are neither fenced nor shutting down.
     pub(crate) fn live_brokers(&self) -> BTreeMap<BrokerId, BrokerEpoch> {
-        self.with_image(|image| {
-            let live = image.brokers.iter().filter(|(_, broker)| broker.state == BrokerState::Active);
-            live.map(|(id, broker)| (*id, broker.epoch)).collect()
-        })
+        let image = self.image.borrow();
+        let live = image.brokers.iter().filter(|(_, broker)| broker.state == BrokerState::Active);
+        live.map(|(id, broker)| (*id, broker.epoch)).collect()
     }
 
     /// Returns the epoch of `broker` if it is one of the [`Self::live_brokers`].
@@ -210,20 +207,18 @@ impl MetadataCache {
 
     /// Returns whether `broker` is registered as a read replica with this broker epoch.
     pub(crate) fn is_read_replica(&self, broker: BrokerId, epoch: Option<BrokerEpoch>) -> bool {
-        self.with_image(|image| {
-            epoch.and_then(|epoch| image.broker_at(broker, epoch)).is_some_and(BrokerImage::is_read_replica)
-        })
+        let image = self.image.borrow();
+        epoch.and_then(|epoch| image.broker_at(broker, epoch)).is_some_and(BrokerImage::is_read_replica)
     }
 
     /// Returns where `broker` is, relative to this broker.
     pub fn zone_of(&self, broker: BrokerId) -> ZoneRelation {
-        self.with_image(|image| {
-            match (&self.config.rack, image.brokers.get(&broker).and_then(|broker| broker.rack.as_ref())) {
-                (Some(own), Some(other)) if own == other => ZoneRelation::Same,
-                (Some(_), Some(_)) => ZoneRelation::Other,
-                _ => ZoneRelation::Unknown,
-            }
-        })
+        let image = self.image.borrow();
+        match (&self.config.rack, image.brokers.get(&broker).and_then(|broker| broker.rack.as_ref())) {
+            (Some(own), Some(other)) if own == other => ZoneRelation::Same,
+            (Some(_), Some(_)) => ZoneRelation::Other,
+            _ => ZoneRelation::Unknown,
+        }
     }
 
     /// Counts the unfenced brokers among `brokers` that may be in another zone, which includes those without a rack.
@@ -242,40 +237,37 @@ impl MetadataCache {
     ) -> Vec<(BrokerId, String, u16, Option<String>)> {
         brokers.sort_unstable();
         brokers.dedup();
-        self.with_image(|image| {
-            let endpoints = brokers.iter().filter_map(|id| {
-                let broker = image.brokers.get(id)?;
-                let listener = broker.listener(listener)?;
-                Some((*id, listener.host.clone(), listener.port, broker.rack.clone()))
-            });
-            endpoints.collect()
-        })
+        let image = self.image.borrow();
+        let endpoints = brokers.iter().filter_map(|id| {
+            let broker = image.brokers.get(id)?;
+            let listener = broker.listener(listener)?;
+            Some((*id, listener.host.clone(), listener.port, broker.rack.clone()))
+        });
+        endpoints.collect()
     }
 
     /// Returns the host and port of a broker's inter-broker listener, or `None` if it has not registered one.
     pub fn peer_address(&self, broker: BrokerId) -> Option<(String, u16)> {
-        self.with_image(|image| {
-            let registration = image.brokers.get(&broker)?;
-            let name = &self.config.inter_broker_listener;
-            let listener = registration.listener(name);
-            if listener.is_none() && self.warned_epoch.get() < Some(registration.epoch) {
-                self.warned_epoch.set(Some(registration.epoch));
-                warn!(
-                    %broker, listener = name,
-                    "cannot connect to a broker that does not advertise the inter-broker listener; add it to that \
-                     broker's advertised.listeners, or change inter.broker.listener.name"
-                );
-            }
-            listener.map(|listener| (listener.host.clone(), listener.port))
-        })
+        let image = self.image.borrow();
+        let registration = image.brokers.get(&broker)?;
+        let name = &self.config.inter_broker_listener;
+        let listener = registration.listener(name);
+        if listener.is_none() && self.warned_epoch.get() < Some(registration.epoch) {
+            self.warned_epoch.set(Some(registration.epoch));
+            warn!(
+                %broker, listener = name,
+                "cannot connect to a broker that does not advertise the inter-broker listener; add it to that \
+                 broker's advertised.listeners, or change inter.broker.listener.name"
+            );
+        }
+        listener.map(|listener| (listener.host.clone(), listener.port))
     }
 
     /// Returns the current leader of a partition and its leader epoch.
     pub fn leader_of(&self, key: &TopicIdPartition) -> Option<(BrokerId, LeaderEpoch)> {
-        self.with_image(|image| {
-            let partition = image.partition(key)?;
-            Some((partition.leader?, partition.leader_epoch))
-        })
+        let image = self.image.borrow();
+        let partition = image.partition(key)?;
+        Some((partition.leader?, partition.leader_epoch))
     }
 
     /// Returns whether the log directory of `broker`'s replica has failed.

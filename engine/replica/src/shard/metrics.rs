@@ -335,20 +335,21 @@ declare_metrics! {
 }
 
 declare_metrics! {
-    struct LogGauges in LogFamilies {
+    pub struct LogGauges in LogFamilies {
         /// Size of a log in bytes. Summed per topic and shard unless `metrics.partitions.enable` is set.
-        bytes: Gauge = per_partition("kafka_log_log_size").kafka("kafka.log:type=Log,name=Size,topic=*,partition=*"),
+        pub bytes: Gauge = per_partition("kafka_log_log_size")
+            .kafka("kafka.log:type=Log,name=Size,topic=*,partition=*"),
         /// Number of segments in a log.
-        segments: Gauge = per_partition("kafka_log_log_numlogsegments")
+        pub segments: Gauge = per_partition("kafka_log_log_numlogsegments")
             .kafka("kafka.log:type=Log,name=NumLogSegments,topic=*,partition=*"),
         /// Log start offset of a partition.
-        start: Gauge = per_partition("kafka_log_log_logstartoffset")
+        pub start: Gauge = per_partition("kafka_log_log_logstartoffset")
             .kafka("kafka.log:type=Log,name=LogStartOffset,topic=*,partition=*"),
         /// Offset after the last written record of a partition.
-        end: Gauge = per_partition("kafka_log_log_logendoffset")
+        pub end: Gauge = per_partition("kafka_log_log_logendoffset")
             .kafka("kafka.log:type=Log,name=LogEndOffset,topic=*,partition=*"),
         /// Offsets below the high watermark that open transactions hide from read_committed consumers.
-        last_stable_lag: Gauge = per_partition("kafka_cluster_partition_laststableoffsetlag")
+        pub last_stable_lag: Gauge = per_partition("kafka_cluster_partition_laststableoffsetlag")
             .kafka("kafka.cluster:type=Partition,name=LastStableOffsetLag,topic=*,partition=*"),
     }
 }
@@ -372,19 +373,6 @@ declare_metrics! {
         under_replicated: Gauge = per_partition("kafka_cluster_partition_underreplicated")
             .kafka("kafka.cluster:type=Partition,name=UnderReplicated,topic=*,partition=*"),
     }
-}
-
-/// The size and offsets of one log.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct LogStats {
-    pub bytes: i64,
-    pub segments: i64,
-    /// The log start offset.
-    pub start: i64,
-    /// The written offset.
-    pub end: i64,
-    /// The high watermark minus the last stable offset.
-    pub last_stable_lag: i64,
 }
 
 /// The replication health of one leader partition, or the sum over several. Dashboards also discover topic names from
@@ -412,14 +400,8 @@ impl LeaderStats {
 }
 
 impl PartitionGauges {
-    /// Sets the log gauges of one partition.
-    pub fn set(&self, topic: &str, partition: &str, stats: &LogStats) {
-        let gauges = self.log.with(&[topic, partition]);
-        gauges.bytes.set(stats.bytes);
-        gauges.segments.set(stats.segments);
-        gauges.start.set(stats.start);
-        gauges.end.set(stats.end);
-        gauges.last_stable_lag.set(stats.last_stable_lag);
+    pub fn log(&self, topic: &str, partition: &str) -> LogGauges {
+        self.log.with(&[topic, partition])
     }
 
     /// Sets the leader gauges of one partition, or of several partitions of a topic together.

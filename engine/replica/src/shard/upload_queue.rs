@@ -59,7 +59,6 @@ impl UploadQueue {
         }
     }
 
-    /// Returns whether the broker has a remote WAL.
     pub fn is_enabled(&self) -> bool {
         self.is_enabled
     }

@@ -25,7 +25,7 @@ fn leader(rng: &mut TestRng) -> Case {
             case.publish(slice(sequence, base, next));
         }
         base = next;
-        sequence = sequence + 1;
+        sequence += 1;
     }
     case
 }

@@ -5,7 +5,7 @@ use super::super::fetch_plan::{
 };
 use super::super::progress::DeliveryMode;
 use super::super::read_ahead::ReadAheadLimit;
-use super::super::upload::{UploadProgress, UploadTimedOut};
+use super::super::upload::UploadProgress;
 use super::super::wal_index::{LocalLogRange, WalIndex};
 use super::*;
 
@@ -149,7 +149,7 @@ fn pending_upload_is_awaited_until_fallback_time() {
 fn upload_timeout_falls_back_until_an_upload_succeeds() {
     let mut case = Case::new(20);
     case.upload().on_enqueued(at(20), ms(0));
-    assert_eq!(case.upload().abandon_if_overdue(at(20), ms(1000)), UploadTimedOut::Yes);
+    assert!(case.upload().abandon_if_overdue(at(20), ms(1000)));
     assert_eq!(case.handle_fetch(fetch(OTHER, (1, 1), 0), 1001), bytes(0, 20, FallbackReason::UploadLate));
     // New records are also sent directly, without waiting for their upload.
     case.appended = 30;

@@ -41,9 +41,15 @@ impl PlacementManager {
         let mut was_uneven = false;
         loop {
             sleep(config.shard_balance_interval).await;
-            let deleted = self.topics_deleted_on_all_shards();
+            let mut deleted = self.topics_deleted_on_all_shards();
             let Some(survey) = self.survey().await else { return };
-            self.forget_topics(deleted, &survey);
+            // A topic is forgotten once no shard has it open. The shards learn of this with the next table.
+            for key in survey.partitions.keys() {
+                deleted.remove(&key.topic_id);
+            }
+            for topic_id in &deleted {
+                self.placement.borrow_mut().remove_topic(topic_id);
+            }
             let loads = survey.loads_since(&previous);
             self.loads.replace(ShardLoads::new(shards, &loads));
             previous = survey;
@@ -81,16 +87,12 @@ impl PlacementManager {
         Some(survey)
     }
 
+    /// Returns the assigned topics that are no longer in the image, once every shard has applied it.
     fn topics_deleted_on_all_shards(&self) -> BTreeSet<TopicId> {
         let image = self.context.image.borrow();
-        if self.context.applied_index() >= Some(image.index) { self.deleted_topics(&image) } else { BTreeSet::new() }
-    }
-
-    /// Removes the deleted topics that no shard has open any more. The shards learn of this with the next table.
-    fn forget_topics(&self, mut deleted: BTreeSet<TopicId>, survey: &Survey) {
-        for key in survey.partitions.keys() {
-            deleted.remove(&key.topic_id);
+        if self.context.applied_index() < Some(image.index) {
+            return BTreeSet::new();
         }
-        deleted.iter().for_each(|topic_id| self.placement.borrow_mut().remove_topic(topic_id));
+        self.placement.borrow().topics().filter(|topic_id| image.topic(topic_id).is_none()).collect()
     }
 }

@@ -106,9 +106,9 @@ impl PlacementManager {
             has_waited_long = true;
             sleep(THROTTLE_INTERVAL).await;
         }
-        let [bytes, limit] =
-            [bytes, self.bytes_per_interval()].map(|n| f64::from(u32::try_from(n).unwrap_or(u32::MAX)));
-        sleep(THROTTLE_INTERVAL.mul_f64((bytes / limit).min(1.0))).await;
+        let to_f64 = |bytes: usize| f64::from(u32::try_from(bytes).unwrap_or(u32::MAX));
+        let share = to_f64(bytes) / to_f64(self.bytes_per_interval());
+        sleep(THROTTLE_INTERVAL.mul_f64(share.min(1.0))).await;
         has_waited_long
     }
 

@@ -52,7 +52,6 @@ pub struct LogCopy {
 /// Returns a [`LogCopy`] to the control thread.
 pub type LogCopyReply = OneshotSender<Result<(Box<LogCopy>, LogCopyOutcome), MoveError>>;
 
-/// The result of one step of a move between log directories.
 pub enum LogCopyOutcome {
     /// The copy has advanced.
     Copied(CopyStep),
@@ -96,7 +95,6 @@ pub enum MoveError {
 }
 
 impl MoveError {
-    /// Returns the error code for a MovePartition response.
     pub fn code(self) -> ErrorCode {
         match self {
             Self::UnknownShard { .. } | Self::InternalTopic => ErrorCode::InvalidRequest,

@@ -12,14 +12,13 @@ pub mod messages;
 mod mover;
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use sakia_io::sync::local_mutex::LocalMutex;
 use sakia_io::sync::semaphore::{Permit, Semaphore};
 use sakia_io::{OneshotReceiver, OneshotSender, Sender, oneshot};
+use sakia_metadata::Event;
 use sakia_metadata::image::TopicImage;
-use sakia_metadata::{Event, Image};
 use sakia_metrics::{Counter, Counters, Histogram, LATENCY_MICROS, Unit, declare_metrics, metric};
 use sakia_protocol::ids::{TopicId, TopicIdPartition};
 
@@ -54,7 +53,6 @@ impl HandoffLock {
 }
 
 declare_metrics! {
-    /// The metrics of moves between shards.
     #[derive(Clone)]
     pub struct PlacementMetrics {
         moved: Counter => |registry| MoveAttempts::new(registry).by_result.with(&["moved"]),
@@ -144,11 +142,6 @@ impl PlacementManager {
             placement.assign(*key, shard);
         }
         new.len()
-    }
-
-    /// Returns the assigned topics that are no longer in `image`.
-    fn deleted_topics(&self, image: &Image) -> BTreeSet<TopicId> {
-        self.placement.borrow().topics().filter(|topic_id| image.topic(topic_id).is_none()).collect()
     }
 
     /// Sends the current table. The combiner gets it first, so that it knows the owner of any partition that it hears of.

@@ -68,7 +68,8 @@ impl PlacementManager {
         self.broadcast(|| PlacementUpdate::Resume).await;
         let pause = now() - paused_at;
         self.metrics.pause_micros.record_time(pause);
-        if result.is_ok() { &self.metrics.moved } else { &self.metrics.abandoned }.increment();
+        let attempts = if result.is_ok() { &self.metrics.moved } else { &self.metrics.abandoned };
+        attempts.increment();
         result?;
         let from = from.index();
         let to = to.index();

@@ -22,6 +22,7 @@ use sakia_store::ObjectStore;
 
 use super::context::ClusterContext;
 use super::lifecycle::BrokerLifecycle;
+use crate::metrics::to_gauge_value;
 use crate::shard::bucket_state::BucketState;
 use checker::StoreChecker;
 use handle::Ownership;
@@ -62,7 +63,6 @@ impl MonitoredStore {
 }
 
 declare_metrics! {
-    /// The metrics of the store monitor.
     #[derive(Clone)]
     pub struct StoreHealthMetrics {
         /// 1 while this broker's requests to a WAL bucket (`wal0`, `wal1`, ...) or to tiered storage (`tiered`) fail or
@@ -126,7 +126,7 @@ impl StoreMonitor {
             self.metrics.impaired.set(i64::from(impairments != Impairments::NONE));
             self.metrics.heartbeat_failing.set(i64::from(lifecycle.is_heartbeat_failing()));
             self.metrics.stalled.set(i64::from(lifecycle.is_stalled()));
-            self.metrics.unreachable_brokers.set(lifecycle.count_unreachable_brokers().try_into().unwrap_or(i64::MAX));
+            self.metrics.unreachable_brokers.set(to_gauge_value(lifecycle.count_unreachable_brokers()));
             lifecycle.report_impairments(impairments);
             sleep(POLL_INTERVAL).await;
         }
@@ -144,8 +144,10 @@ impl StoreMonitor {
     /// A broker with any foreign bucket counts too, because it could not take over from the brokers that write there.
     fn has_no_usable_bucket(&self) -> bool {
         let buckets = || self.stores.iter().filter(|store| store.id != StoreId::Tiered).map(|store| &store.handle);
+        if buckets().any(StoreHandle::is_foreign) {
+            return true;
+        }
         match buckets().find(|bucket| bucket.has_streams()) {
-            _ if buckets().any(StoreHandle::is_foreign) => true,
             Some(bucket) => bucket.is_unusable(),
             None => buckets().next().is_some() && buckets().all(StoreHandle::is_unusable),
         }

@@ -14,15 +14,12 @@ use super::MonitoredStore;
 /// The minimum interval between two messages about a problem that continues with another cause.
 const REPEAT_INTERVAL: Duration = Duration::from_mins(1);
 
-/// The reason why a store failed its check.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Problem {
+    /// A request has failed or timed out.
     Unavailable(StoreError),
     /// The location does not have the ownership marker of the cluster's claim.
-    NoMarker {
-        marker: String,
-        claimed_url: String,
-    },
+    NoMarker { marker: String, claimed_url: String },
 }
 
 impl From<StoreError> for Problem {

@@ -22,7 +22,6 @@ use crate::replica_manager::{PeerPool, ReplicaListener};
 
 pub use client::TransactionClient;
 
-/// The runtime of a shard's transaction coordinators.
 pub type TransactionRuntime = CoordinatorRuntime<TransactionHost>;
 
 /// What the transaction coordinators of a shard share.
@@ -73,7 +72,10 @@ impl TransactionRuntime {
     pub fn publish_metrics(&self, metrics: &CoordinatorMetrics, shard: &str) {
         let mut ids = 0;
         let mut open = 0;
-        self.for_each(|coordinator| (ids, open) = (ids + coordinator.len(), open + coordinator.count_open()));
+        self.for_each(|coordinator| {
+            ids += coordinator.len();
+            open += coordinator.count_open();
+        });
         metrics.publish_transactions(shard, ids, open);
     }
 }

@@ -35,14 +35,13 @@ use sakia_metadata::image::PartitionImage;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::batch::CheckedBatch;
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, LeaderEpoch, Offset};
-use sakia_protocol::transaction::{TransactionVersion, TxnProducer, VerificationGuard};
+use sakia_protocol::transaction::TransactionVersion;
 use sakia_replication::follower_fetching::{RedirectTracker, preferred_replica};
 use sakia_replication::read_replicas::ReadReplicaTracker;
 use sakia_replication::{AcksAllStatus, IsrProposal, LeaderInit, LeaderState, UploadProgress};
 use tracing::info;
 use usize_cast::FromUsize;
 
-use super::append::producer_error_code;
 use super::messages::{Acks, ProduceAck};
 use super::{Backpressure, LeaderAppendError, LocalReplica, clock};
 use crate::shard::ShardContext;
@@ -260,22 +259,6 @@ impl Leader {
             });
         }
         Ok(())
-    }
-
-    /// Returns the guard for the producer's next batch, or `None` if its transaction is already open in the log and
-    /// needs no verification (KIP-890).
-    ///
-    /// # Errors
-    /// Fails if the producer is fenced.
-    pub(super) fn begin_verification(
-        &self,
-        replica: &LocalReplica,
-        producer: TxnProducer,
-    ) -> Result<Option<VerificationGuard>, ErrorCode> {
-        let is_open = replica.log.with_producers(|producers| producers.has_open_transaction(producer));
-        let is_open = is_open.map_err(|error| producer_error_code(&error))?;
-        Ok((!is_open)
-            .then(|| VerificationGuard { leader_epoch: self.epoch(), log_end_offset: replica.log.log_end_offset() }))
     }
 
     pub(super) fn on_written(&mut self, replica: &LocalReplica, written_offset: Offset) {

@@ -11,7 +11,6 @@ use sakia_metadata::image::WalAck;
 use sakia_remote::cost::adaptive::LoadSample;
 use sakia_remote::wal::pack::ReadyRange;
 use sakia_replication::limits::FILL_OBJECT_BYTES;
-use sakia_replication::upload::UploadTimedOut;
 use sakia_replication::{IndexedSlice, ReplicaFill, UploadProgress};
 
 use super::direct_replication::DirectReplication;
@@ -68,7 +67,7 @@ impl Leader {
     /// Falls back to direct replication for records whose upload has taken too long (R12).
     pub(super) fn abandon_overdue_uploads(&mut self, replica: &LocalReplica, now: Duration) {
         if let Some(upload) = &mut self.upload
-            && upload.abandon_if_overdue(replica.log.log_end_offset(), now) == UploadTimedOut::Yes
+            && upload.abandon_if_overdue(replica.log.log_end_offset(), now)
         {
             replica.wake_replica_fetches();
         }
