@@ -22,7 +22,7 @@ use bytes::Bytes;
 use sakia_io::{blocking, wall_clock_ms};
 use sakia_protocol::ids::Offset;
 
-use crate::checkpoint::CheckpointParseError;
+use crate::checkpoint::{CheckpointParseError, as_text};
 use crate::files::read_or_warn;
 use crate::index::SegmentIndex;
 use crate::retention::RetentionConfig;
@@ -32,7 +32,6 @@ use crate::tail::LogWriter;
 use crate::walk::walk;
 use crate::{LogError, ReplicaAppendError};
 
-/// The name of the backfill marker file in the partition directory.
 pub(super) const BACKFILL_FILE: &str = "older-in-bucket";
 
 /// Reads the log start offset and the backfill start time from the marker. An unreadable marker yields conservative
@@ -46,15 +45,11 @@ fn encode(start: Offset, since_ms: i64) -> Vec<u8> {
 }
 
 fn decode(bytes: &[u8]) -> Result<(Offset, i64), CheckpointParseError> {
-    let text = std::str::from_utf8(bytes).map_err(|_| CheckpointParseError { line: 1 })?;
-    let rest = text.strip_prefix("0\n").ok_or(CheckpointParseError { line: 1 })?;
+    let rest = as_text(bytes)?.strip_prefix("0\n").ok_or(CheckpointParseError { line: 1 })?;
     let (start, since_ms) = rest.split_once('\n').ok_or(CheckpointParseError { line: 2 })?;
     let start = start.parse().ok().and_then(Offset::from_wire).ok_or(CheckpointParseError { line: 2 })?;
-    let since_ms = since_ms
-        .strip_suffix('\n')
-        .and_then(|since_ms| since_ms.parse().ok())
-        .ok_or(CheckpointParseError { line: 3 })?;
-    Ok((start, since_ms))
+    let since_ms = since_ms.strip_suffix('\n').and_then(|since_ms| since_ms.parse().ok());
+    Ok((start, since_ms.ok_or(CheckpointParseError { line: 3 })?))
 }
 
 pub(crate) struct Backfill {
@@ -72,10 +67,9 @@ impl Backfill {
         self.since_ms.get()
     }
 
-    /// Returns whether records before the first local segment are still missing.
     pub(crate) fn is_needed(&self) -> bool {
         let segments = self.store.segments();
-        self.since_ms().is_some() && segments.log_start_offset < segments.first_base()
+        self.since_ms().is_some() && segments.log_start_offset() < segments.first_base()
     }
 
     /// Returns the effective retention limits.

@@ -44,7 +44,6 @@ pub enum LogError {
     /// The record exists only in tiered storage, and the caller must read it from there.
     #[error("offset {requested} is below the local log start offset {local_start}")]
     InTieredStorage { requested: Offset, local_start: Offset },
-    /// The aborted transactions of a range are unknown until all earlier records have been backfilled.
     #[error("the transaction index cannot be built before the backfill has finished")]
     AwaitingBackfill,
     /// Replicated batches do not continue this log. None of them was appended.

@@ -37,7 +37,6 @@ const SEGMENT_FILES: [FileKind; 4] =
 pub struct FutureLog {
     log_dir: PathBuf,
     partition: PartitionDir,
-    /// The name of the copy's directory.
     name: String,
     /// The version of the log that is being copied, or `None` before the first step.
     version: Option<Arc<()>>,
@@ -114,7 +113,7 @@ impl FutureLog {
             self.version = Some(log.reader().disk_reads.version());
         }
         let segments = stable_segments(&log.store().segments());
-        let file_end_offset = log.store().segments().file_end.offset;
+        let file_end_offset = log.store().segments().file_end().offset;
         let first = log.first_segment_base_offset();
         while let Some(deleted) = self.segments.first_entry().filter(|copied| *copied.key() < first) {
             let (base, _) = deleted.remove_entry();
@@ -160,9 +159,6 @@ impl FutureLog {
     /// removes. `journal` is a journal of the new log directory.
     ///
     /// [`Self::is_copy_of`] must have held when the log was detached.
-    ///
-    /// # Errors
-    /// Each [`SwitchError`] states where the log is.
     pub async fn switch(
         &mut self,
         log: &mut DetachedLog,
@@ -233,8 +229,8 @@ impl FutureLog {
                 }
                 _ if entry.is_dir || entry.name == MOVE_CHECKPOINT_FILE => {}
                 _ => {
-                    fs::replace_file(&path.join(&entry.name), fs::read_file(&log.id.dir.join(&entry.name)).await?)
-                        .await?
+                    let content = fs::read_file(&log.id.dir.join(&entry.name)).await?;
+                    fs::replace_file(&path.join(&entry.name), content).await?;
                 }
             }
         }

@@ -19,7 +19,6 @@ pub trait LogListener {
     fn on_failed(self: Rc<Self>, error: &LogError);
 }
 
-/// Identifies a log and its partition directory.
 #[derive(Clone)]
 pub(crate) struct LogId {
     pub(crate) dir: PathBuf,

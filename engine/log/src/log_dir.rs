@@ -222,7 +222,6 @@ impl LogDir {
     }
 }
 
-/// Deletes [`RESERVE_FILE`] if it exists.
 pub async fn release_reserve(log_dir: &Path) -> io::Result<()> {
     remove_if_exists(&log_dir.join(RESERVE_FILE)).await
 }
@@ -232,7 +231,6 @@ pub async fn partitions(log_dir: &Path) -> io::Result<Vec<PartitionDir>> {
     list_dirs(log_dir, PartitionDir::parse).await
 }
 
-/// Lists the stray partition directories.
 pub async fn strays(log_dir: &Path) -> io::Result<Vec<StrayDir>> {
     list_dirs(log_dir, StrayDir::parse).await
 }

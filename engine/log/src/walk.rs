@@ -7,7 +7,6 @@ use std::ops::Range;
 use sakia_protocol::batch::{BatchHeader, HEADER_LEN, HeaderError};
 use sakia_protocol::ids::Offset;
 
-/// An iterator over the complete batches at the start of a buffer.
 pub(crate) struct BatchIter<'a> {
     bytes: &'a [u8],
     position: usize,
@@ -27,7 +26,6 @@ pub(crate) fn walk(bytes: &[u8]) -> BatchIter<'_> {
 }
 
 impl BatchIter<'_> {
-    /// Returns the number of bytes consumed so far.
     pub(crate) fn position(&self) -> usize {
         self.position
     }

@@ -40,13 +40,12 @@ where
     }
     let api_key = request.api_key;
     let api_version = request.api_version;
-    let correlation_id = request.correlation_id;
     let failed =
         |error| Response::Close(format!("failed to forward a part of the {} request: {error}", api_key.name()));
     let mut forwarded = Vec::new().into_iter();
     if local.iter().any(Option::is_none) {
         let client_id = request.client_id.as_deref().map(Cow::Borrowed);
-        let header = RequestHeader { api_key, api_version, correlation_id, client_id };
+        let header = RequestHeader { api_key, api_version, correlation_id: request.correlation_id, client_id };
         let frame = match replace_body(&header, &body) {
             Ok(frame) => frame,
             Err(error) => return failed(error),
@@ -61,10 +60,8 @@ where
             Err(error) => return failed(error),
         };
     }
-    respond(
-        &request,
-        &R::response(local.into_iter().filter_map(|result| result.or_else(|| forwarded.next())).collect()),
-    )
+    let results = local.into_iter().filter_map(|result| result.or_else(|| forwarded.next()));
+    respond(&request, &R::response(results.collect()))
 }
 
 /// Encodes a request without its length prefix. Also returns the position of its body.

@@ -5,9 +5,7 @@ use sakia_coordinator::group::{GroupRequestBody, GroupResponse};
 use sakia_metadata::acl::ResourceType;
 use sakia_network::connection::Request;
 use sakia_protocol::api::error::ErrorCode;
-use sakia_protocol::messages::consumer_group_describe::{
-    ConsumerGroupDescribeRequest, ConsumerGroupDescribeResponse, DescribedGroup,
-};
+use sakia_protocol::messages::consumer_group_describe::{ConsumerGroupDescribeRequest, ConsumerGroupDescribeResponse};
 use sakia_protocol::messages::consumer_group_heartbeat::{
     ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse,
 };
@@ -36,22 +34,17 @@ pub(super) async fn describe(
     request: &Request,
     body: ConsumerGroupDescribeRequest,
 ) -> ConsumerGroupDescribeResponse {
-    let describe = |group_id| describe_group(context, request, group_id, body.include_authorized_operations);
+    let describe = |group_id| async move {
+        let mut group = match call_coordinator(context, request, GroupRequestBody::ConsumerDescribe { group_id }).await
+        {
+            GroupResponse::ConsumerDescribe(group) => group,
+            other => unreachable!("unexpected response to ConsumerGroupDescribe: {other:?}"),
+        };
+        if body.include_authorized_operations && group.error_code == ErrorCode::None.code() {
+            group.authorized_operations = supported_operations(true, ResourceType::Group);
+        }
+        group
+    };
     let groups = respond_to_each(body.group_ids, request.api_version, String::clone, describe).await;
     ConsumerGroupDescribeResponse { groups, ..Default::default() }
-}
-
-async fn describe_group(
-    context: &ApiContext,
-    request: &Request,
-    group_id: String,
-    includes_operations: bool,
-) -> DescribedGroup {
-    match call_coordinator(context, request, GroupRequestBody::ConsumerDescribe { group_id }).await {
-        GroupResponse::ConsumerDescribe(group) if includes_operations && group.error_code == ErrorCode::None.code() => {
-            DescribedGroup { authorized_operations: supported_operations(true, ResourceType::Group), ..group }
-        }
-        GroupResponse::ConsumerDescribe(group) => group,
-        other => unreachable!("unexpected response to ConsumerGroupDescribe: {other:?}"),
-    }
 }

@@ -7,9 +7,10 @@ use std::time::Duration;
 use sakia_io::OneshotReceiver;
 use sakia_network::connection::Request;
 use sakia_protocol::api::error::ErrorCode;
-use sakia_protocol::ids::{Offset, TopicIdPartition};
+use sakia_protocol::ids::Offset;
 use sakia_protocol::messages::delete_records::{
-    DeleteRecordsPartitionResult, DeleteRecordsRequest, DeleteRecordsResponse, DeleteRecordsTopicResult,
+    DeleteRecordsPartition, DeleteRecordsPartitionResult, DeleteRecordsRequest, DeleteRecordsResponse,
+    DeleteRecordsTopicResult,
 };
 use sakia_protocol::topic_ref::TopicRef;
 use sakia_remote::tiered::TIER_METADATA_TOPIC;
@@ -41,11 +42,7 @@ pub(super) async fn handle(
     for (name, partitions) in merge_entries(requested, |partition| partition.partition_index) {
         let mut deletions = Vec::with_capacity(partitions.len());
         for MergedEntry { entry, .. } in partitions {
-            let deletion = match resolve_deletable_partition(context, &name, entry.partition_index) {
-                Ok(key) => start_deletion(context, key, entry.offset, max_wait).await,
-                Err(code) => Err(code),
-            };
-            deletions.push((entry.partition_index, deletion));
+            deletions.push((entry.partition_index, start_deletion(context, &name, &entry, max_wait).await));
         }
         pending.push((name, deletions));
     }
@@ -68,29 +65,21 @@ pub(super) async fn handle(
     DeleteRecordsResponse { topics, ..DeleteRecordsResponse::default() }
 }
 
-fn resolve_deletable_partition(
+/// Asks the shard that owns the partition to delete the records before the entry's offset.
+async fn start_deletion(
     context: &ApiContext,
     topic: &str,
-    partition: i32,
-) -> Result<TopicIdPartition, ErrorCode> {
-    let key = resolve_partition(&*resolve_topic(context, TopicRef::Name(topic))?, partition)?;
+    entry: &DeleteRecordsPartition,
+    max_wait: Duration,
+) -> PendingDeletion {
+    let key = resolve_partition(&*resolve_topic(context, TopicRef::Name(topic))?, entry.partition_index)?;
     if INTERNAL_TOPICS.contains(&topic) || topic == TIER_METADATA_TOPIC {
         return Err(ErrorCode::InvalidTopicException);
     }
-    Ok(key)
-}
-
-/// Asks the shard that owns the partition to delete the records before `offset`.
-async fn start_deletion(
-    context: &ApiContext,
-    key: TopicIdPartition,
-    offset: i64,
-    max_wait: Duration,
-) -> PendingDeletion {
-    let before = match offset {
+    let offset = match entry.offset {
         HIGH_WATERMARK => None,
         offset => Some(Offset::from_wire(offset).ok_or(ErrorCode::OffsetOutOfRange)?),
     };
-    let message = |reply| ReplicaMessage::DeleteRecords { key, offset: before, max_wait, reply };
+    let message = |reply| ReplicaMessage::DeleteRecords { key, offset, max_wait, reply };
     Ok(context.replicas.send_to_owner(key, message).await)
 }

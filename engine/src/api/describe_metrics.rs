@@ -94,7 +94,6 @@ fn render(registry: &Registry, is_selected: impl Fn(&str) -> bool) -> Result<Str
     Ok(page)
 }
 
-/// Returns the names of the topics that a page mentions.
 fn topics_in(page: &str) -> BTreeSet<String> {
     let mut topics = BTreeSet::new();
     for sample in samples(page) {

@@ -3,9 +3,8 @@
 use sakia_controller::apply::check_topic_name;
 use sakia_network::connection::{Request, Response};
 use sakia_protocol::api::error::ErrorCode;
-use sakia_protocol::ids::TopicIdPartition;
 use sakia_protocol::messages::describe_producers::{
-    DescribeProducersRequest, DescribeProducersResponse, PartitionResponse, ProducerState, TopicResponse,
+    DescribeProducersRequest, DescribeProducersResponse, PartitionResponse, TopicResponse,
 };
 use sakia_protocol::topic_ref::TopicRef;
 use sakia_replica::replica_manager::messages::ReplicaMessage;
@@ -34,7 +33,11 @@ pub(super) async fn handle(
             let key =
                 topic.as_ref().map_err(|(code, _)| *code).and_then(|topic| resolve_partition(topic, partition_index));
             let producers = match key {
-                Ok(key) => describe(context, key).await,
+                Ok(key) => {
+                    let message = |reply| ReplicaMessage::DescribeProducers { key, reply };
+                    let response = context.replicas.send_to_owner(key, message).await;
+                    response.await.unwrap_or(Err(ErrorCode::NotLeaderOrFollower))
+                }
                 Err(code) => Err(code),
             };
             described += producers.as_ref().map_or(0, Vec::len);
@@ -54,9 +57,4 @@ pub(super) async fn handle(
         topics.push(TopicResponse { name: entry.name, partitions });
     }
     Ok(DescribeProducersResponse { throttle_time_ms: 0, topics })
-}
-
-async fn describe(context: &ApiContext, key: TopicIdPartition) -> Result<Vec<ProducerState>, ErrorCode> {
-    let response = context.replicas.send_to_owner(key, |reply| ReplicaMessage::DescribeProducers { key, reply }).await;
-    response.await.unwrap_or(Err(ErrorCode::NotLeaderOrFollower))
 }

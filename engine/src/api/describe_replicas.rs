@@ -78,7 +78,9 @@ async fn add_shard_results(
             maybe_yield(step).await;
             match topics.get_mut(&topic_id) {
                 Some(sum) => merge_topic_replicas(sum, part),
-                None => drop(topics.insert(topic_id, part)),
+                None => {
+                    topics.insert(topic_id, part);
+                }
             }
         }
     }

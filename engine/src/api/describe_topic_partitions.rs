@@ -68,10 +68,10 @@ fn build_page(image: &Image, body: &DescribeTopicPartitionsRequest, listener: &s
     } else {
         body.topics.iter().map(|topic| topic.name.as_str()).collect()
     };
-    let (first_topic, first) = body
-        .cursor
-        .as_ref()
-        .map_or(("", 0), |cursor| (cursor.topic_name.as_str(), usize::try_from(cursor.partition_index).unwrap_or(0)));
+    let (first_topic, first) = match &body.cursor {
+        Some(cursor) => (cursor.topic_name.as_str(), usize::try_from(cursor.partition_index).unwrap_or(0)),
+        None => ("", 0),
+    };
     let mut response = DescribeTopicPartitionsResponse::default();
     for name in names.range(first_topic..) {
         let first = if *name == first_topic { first } else { 0 };
@@ -113,9 +113,10 @@ fn describe_partition(
     listener: &str,
 ) -> DescribeTopicPartitionsResponsePartition {
     let leader = live_leader(image, partition);
+    let error = if leader.is_some() { ErrorCode::None } else { ErrorCode::LeaderNotAvailable };
     let ids = |brokers: &[BrokerId]| brokers.iter().map(|id| id.get()).collect::<Vec<_>>();
     DescribeTopicPartitionsResponsePartition {
-        error_code: if leader.is_some() { ErrorCode::None } else { ErrorCode::LeaderNotAvailable }.code(),
+        error_code: error.code(),
         partition_index: index,
         leader_id: BrokerId::to_wire(leader.filter(|leader| is_reachable(image, *leader, listener))),
         leader_epoch: partition.leader_epoch.get(),

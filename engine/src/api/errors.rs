@@ -2,9 +2,7 @@
 
 use sakia_network::connection::RequestStats;
 
-/// A response, or a part of one, that contains error codes.
 pub(super) trait ErrorCodes {
-    /// Records every error code in the request's statistics.
     fn record_errors(&self, stats: &RequestStats);
 }
 

@@ -51,7 +51,6 @@ const STORAGE_ERROR_FROM: i16 = 6;
 /// The first version in which an error names the current leader (KIP-951).
 const CURRENT_LEADER_FROM: i16 = 16;
 
-/// The size and time limits of a Fetch request.
 #[derive(Clone, Copy)]
 pub(super) struct FetchLimits {
     pub(super) bytes_max: usize,

@@ -68,14 +68,13 @@ async fn find_coordinator(context: &ApiContext, key: String, key_type: i8, liste
     let Some((_, host, port, _)) = context.replicas.metadata().endpoints(vec![leader], listener).pop() else {
         return unavailable(key, &format!("Its broker does not advertise the listener {listener}."));
     };
-    let error_message = Some(String::new());
     Coordinator {
         key,
         node_id: leader.get(),
         host,
         port: port.into(),
         error_code: ErrorCode::None.code(),
-        error_message,
+        error_message: Some(String::new()),
     }
 }
 

@@ -13,23 +13,7 @@ use sakia_network::connection::{Request, Response};
 use sakia_network::forwarded_client::ForwardedClient;
 use sakia_protocol::api::ApiKey;
 use sakia_protocol::api::error::ErrorCode;
-use sakia_protocol::messages::add_raft_voter::AddRaftVoterRequest;
-use sakia_protocol::messages::alter_client_quotas::AlterClientQuotasRequest;
-use sakia_protocol::messages::alter_configs::AlterConfigsRequest;
-use sakia_protocol::messages::alter_partition_reassignments::AlterPartitionReassignmentsRequest;
-use sakia_protocol::messages::alter_user_scram_credentials::AlterUserScramCredentialsRequest;
-use sakia_protocol::messages::create_acls::CreateAclsRequest;
-use sakia_protocol::messages::create_partitions::CreatePartitionsRequest;
-use sakia_protocol::messages::create_topics::CreateTopicsRequest;
-use sakia_protocol::messages::delete_acls::DeleteAclsRequest;
-use sakia_protocol::messages::delete_topics::DeleteTopicsRequest;
-use sakia_protocol::messages::describe_quorum::DescribeQuorumRequest;
-use sakia_protocol::messages::elect_leaders::ElectLeadersRequest;
-use sakia_protocol::messages::incremental_alter_configs::IncrementalAlterConfigsRequest;
-use sakia_protocol::messages::list_partition_reassignments::ListPartitionReassignmentsRequest;
-use sakia_protocol::messages::remove_raft_voter::RemoveRaftVoterRequest;
-use sakia_protocol::messages::unregister_broker::UnregisterBrokerRequest;
-use sakia_protocol::messages::update_features::UpdateFeaturesRequest;
+use sakia_protocol::messages;
 use sakia_replica::cluster::messages::ControlMessage;
 
 use super::authorization::Delegated;
@@ -57,10 +41,8 @@ const DEFAULT_TIMEOUT_MS: i32 = 30_000;
 /// topics.
 const FORWARDED_BYTES_MAX: usize = 16 << 20;
 
-/// The error message that the client gets if no controller responds.
 const TIMEOUT_MESSAGE: &str = "Timed out waiting for a response from the controller.";
 
-/// Enforces [`FORWARDED_BYTES_MAX`].
 pub(super) fn check_size(request: &Request) -> Result<(), Response> {
     if request.frame.len() <= FORWARDED_BYTES_MAX {
         return Ok(());
@@ -68,9 +50,8 @@ pub(super) fn check_size(request: &Request) -> Result<(), Response> {
     Err(Response::Close(format!("{} request is too large to forward to the controller", request.api_key.name())))
 }
 
-/// Sends a request to the controller and returns its response.
 pub(super) async fn relay(context: &ApiContext, request: &Request) -> Response {
-    let forwarded = match check_size(request).and_then(|()| ForwardedRequest::new(request)) {
+    let forwarded = match check_size(request).and_then(|()| decode_forwarded(request)) {
         Ok(forwarded) => forwarded,
         Err(close) => return close,
     };
@@ -89,61 +70,56 @@ pub(super) async fn relay(context: &ApiContext, request: &Request) -> Response {
     }
 }
 
+/// Defines `decode_forwarded` for the listed APIs, and exempts them from the broker's authorization step.
+macro_rules! forwarded_apis {
+    ($($key:ident, $module:ident::$request:ident => $summarize:expr;)*) => {
+        $(impl Delegated for messages::$module::$request {})*
+
+        fn decode_forwarded(request: &Request) -> Result<ForwardedRequest, Response> {
+            match request.api_key {
+                $(ApiKey::$key => ForwardedRequest::of::<messages::$module::$request>(request, $summarize),)*
+                key => Err(Response::Close(format!("{} requests cannot be forwarded to the controller", key.name()))),
+            }
+        }
+    };
+}
+
+// The controller's `FORWARDED_APIS`, each with the number of entries and the timeout of a request.
+forwarded_apis! {
+    CreateTopics, create_topics::CreateTopicsRequest => |it| (it.topics.len(), it.timeout_ms);
+    DeleteTopics, delete_topics::DeleteTopicsRequest => |it| (it.topic_names.len() + it.topics.len(), it.timeout_ms);
+    CreatePartitions, create_partitions::CreatePartitionsRequest => |it| (it.topics.len(), it.timeout_ms);
+    UnregisterBroker, unregister_broker::UnregisterBrokerRequest => |_| (1, DEFAULT_TIMEOUT_MS);
+    DescribeQuorum, describe_quorum::DescribeQuorumRequest =>
+        |it| (it.topics.iter().map(|topic| topic.partitions.len()).sum(), DEFAULT_TIMEOUT_MS);
+    AddRaftVoter, add_raft_voter::AddRaftVoterRequest => |it| (1, it.timeout_ms);
+    RemoveRaftVoter, remove_raft_voter::RemoveRaftVoterRequest => |_| (1, DEFAULT_TIMEOUT_MS);
+    UpdateFeatures, update_features::UpdateFeaturesRequest => |it| (it.feature_updates.len(), it.timeout_ms);
+    ElectLeaders, elect_leaders::ElectLeadersRequest =>
+        |it| (it.topic_partitions.iter().flatten().map(|topic| topic.partitions.len()).sum(), it.timeout_ms);
+    AlterPartitionReassignments, alter_partition_reassignments::AlterPartitionReassignmentsRequest =>
+        |it| (it.topics.iter().map(|topic| topic.partitions.len().max(1)).sum(), it.timeout_ms);
+    ListPartitionReassignments, list_partition_reassignments::ListPartitionReassignmentsRequest =>
+        |it| (it.topics.iter().flatten().map(|topic| topic.partition_indexes.len()).sum(), it.timeout_ms);
+    AlterConfigs, alter_configs::AlterConfigsRequest => |it| (it.resources.len(), DEFAULT_TIMEOUT_MS);
+    IncrementalAlterConfigs, incremental_alter_configs::IncrementalAlterConfigsRequest =>
+        |it| (it.resources.len(), DEFAULT_TIMEOUT_MS);
+    CreateAcls, create_acls::CreateAclsRequest => |it| (it.creations.len(), DEFAULT_TIMEOUT_MS);
+    DeleteAcls, delete_acls::DeleteAclsRequest => |it| (it.filters.len(), DEFAULT_TIMEOUT_MS);
+    AlterUserScramCredentials, alter_user_scram_credentials::AlterUserScramCredentialsRequest =>
+        |it| (it.deletions.len() + it.upsertions.len(), DEFAULT_TIMEOUT_MS);
+    AlterClientQuotas, alter_client_quotas::AlterClientQuotasRequest => |it| (it.entries.len(), DEFAULT_TIMEOUT_MS);
+}
+
 /// What the broker keeps of a request while it waits for the controller.
 struct ForwardedRequest {
     /// The number of entries that the response will have.
     entry_count: usize,
-    /// The client's timeout.
     timeout_ms: i32,
     respond_with_timeout: Box<dyn FnOnce(&Request) -> Response>,
 }
 
 impl ForwardedRequest {
-    fn new(request: &Request) -> Result<Self, Response> {
-        match request.api_key {
-            ApiKey::CreateTopics => Self::of(request, |it: &CreateTopicsRequest| (it.topics.len(), it.timeout_ms)),
-            ApiKey::DeleteTopics => {
-                Self::of(request, |it: &DeleteTopicsRequest| (it.topic_names.len() + it.topics.len(), it.timeout_ms))
-            }
-            ApiKey::CreatePartitions => {
-                Self::of(request, |it: &CreatePartitionsRequest| (it.topics.len(), it.timeout_ms))
-            }
-            ApiKey::UnregisterBroker => Self::of(request, |_: &UnregisterBrokerRequest| (1, DEFAULT_TIMEOUT_MS)),
-            ApiKey::DescribeQuorum => Self::of(request, |it: &DescribeQuorumRequest| {
-                (it.topics.iter().map(|topic| topic.partitions.len()).sum(), DEFAULT_TIMEOUT_MS)
-            }),
-            ApiKey::AddRaftVoter => Self::of(request, |it: &AddRaftVoterRequest| (1, it.timeout_ms)),
-            ApiKey::RemoveRaftVoter => Self::of(request, |_: &RemoveRaftVoterRequest| (1, DEFAULT_TIMEOUT_MS)),
-            ApiKey::UpdateFeatures => {
-                Self::of(request, |it: &UpdateFeaturesRequest| (it.feature_updates.len(), it.timeout_ms))
-            }
-            ApiKey::ElectLeaders => Self::of(request, |it: &ElectLeadersRequest| {
-                (it.topic_partitions.iter().flatten().map(|topic| topic.partitions.len()).sum(), it.timeout_ms)
-            }),
-            ApiKey::AlterPartitionReassignments => Self::of(request, |it: &AlterPartitionReassignmentsRequest| {
-                (it.topics.iter().map(|topic| topic.partitions.len().max(1)).sum(), it.timeout_ms)
-            }),
-            ApiKey::ListPartitionReassignments => Self::of(request, |it: &ListPartitionReassignmentsRequest| {
-                (it.topics.iter().flatten().map(|topic| topic.partition_indexes.len()).sum(), it.timeout_ms)
-            }),
-            ApiKey::AlterConfigs => {
-                Self::of(request, |it: &AlterConfigsRequest| (it.resources.len(), DEFAULT_TIMEOUT_MS))
-            }
-            ApiKey::IncrementalAlterConfigs => {
-                Self::of(request, |it: &IncrementalAlterConfigsRequest| (it.resources.len(), DEFAULT_TIMEOUT_MS))
-            }
-            ApiKey::CreateAcls => Self::of(request, |it: &CreateAclsRequest| (it.creations.len(), DEFAULT_TIMEOUT_MS)),
-            ApiKey::DeleteAcls => Self::of(request, |it: &DeleteAclsRequest| (it.filters.len(), DEFAULT_TIMEOUT_MS)),
-            ApiKey::AlterUserScramCredentials => Self::of(request, |it: &AlterUserScramCredentialsRequest| {
-                (it.deletions.len() + it.upsertions.len(), DEFAULT_TIMEOUT_MS)
-            }),
-            ApiKey::AlterClientQuotas => {
-                Self::of(request, |it: &AlterClientQuotasRequest| (it.entries.len(), DEFAULT_TIMEOUT_MS))
-            }
-            other => Err(Response::Close(format!("{} requests cannot be forwarded to the controller", other.name()))),
-        }
-    }
-
     /// Decodes the request. `summarize` returns its number of entries and its timeout.
     fn of<R>(request: &Request, summarize: fn(&R) -> (usize, i32)) -> Result<Self, Response>
     where

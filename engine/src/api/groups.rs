@@ -12,7 +12,7 @@ use sakia_network::connection::Request;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{TopicIdPartition, Uuid};
 use sakia_protocol::messages::delete_groups::{DeletableGroupResult, DeleteGroupsRequest, DeleteGroupsResponse};
-use sakia_protocol::messages::describe_groups::{DescribeGroupsRequest, DescribeGroupsResponse, DescribedGroup};
+use sakia_protocol::messages::describe_groups::{DescribeGroupsRequest, DescribeGroupsResponse};
 use sakia_protocol::messages::heartbeat::{HeartbeatRequest, HeartbeatResponse};
 use sakia_protocol::messages::join_group::{JoinGroupRequest, JoinGroupResponse};
 use sakia_protocol::messages::leave_group::{LeaveGroupRequest, LeaveGroupResponse};
@@ -37,8 +37,7 @@ pub(super) async fn handle_sync(context: &ApiContext, request: &Request, body: S
     if let Err(response) = check_sync_protocol(&body, request.api_version) {
         return response;
     }
-    let body = GroupRequestBody::Sync(body);
-    match call_coordinator(context, request, body).await {
+    match call_coordinator(context, request, GroupRequestBody::Sync(body)).await {
         GroupResponse::Sync(response) => response,
         other => unreachable!("unexpected response to SyncGroup: {other:?}"),
     }
@@ -60,8 +59,7 @@ pub(super) async fn handle_heartbeat(
     request: &Request,
     body: HeartbeatRequest,
 ) -> HeartbeatResponse {
-    let body = GroupRequestBody::Heartbeat(body);
-    match call_coordinator(context, request, body).await {
+    match call_coordinator(context, request, GroupRequestBody::Heartbeat(body)).await {
         GroupResponse::Heartbeat(response) => response,
         other => unreachable!("unexpected response to Heartbeat: {other:?}"),
     }
@@ -79,7 +77,6 @@ pub(super) async fn handle_leave(
     }
 }
 
-/// Validates the group id, sends the request to the group's coordinator and waits for the response.
 pub(super) async fn call_coordinator(context: &ApiContext, request: &Request, body: GroupRequestBody) -> GroupResponse {
     match locate_coordinator(context, body.group_id().unwrap_or_default(), allows_empty_group_id(&body)).await {
         Ok(key) => call_coordinator_at(context, request, key, body).await,
@@ -157,25 +154,19 @@ pub(super) async fn handle_describe_groups(
     request: &Request,
     body: DescribeGroupsRequest,
 ) -> DescribeGroupsResponse {
-    let describe = |group_id| describe_group(context, request, group_id, body.include_authorized_operations);
+    let describe = |group_id| async move {
+        let group_request = GroupRequestBody::Describe { version: request.api_version, group_id };
+        let mut group = match call_coordinator(context, request, group_request).await {
+            GroupResponse::Describe(group) => group,
+            other => unreachable!("unexpected response to DescribeGroups: {other:?}"),
+        };
+        if body.include_authorized_operations && group.error_code == ErrorCode::None.code() {
+            group.authorized_operations = supported_operations(true, ResourceType::Group);
+        }
+        group
+    };
     let groups = respond_to_each(body.groups, request.api_version, String::clone, describe).await;
     DescribeGroupsResponse { groups, ..DescribeGroupsResponse::default() }
-}
-
-async fn describe_group(
-    context: &ApiContext,
-    request: &Request,
-    group_id: String,
-    includes_operations: bool,
-) -> DescribedGroup {
-    let body = GroupRequestBody::Describe { version: request.api_version, group_id };
-    match call_coordinator(context, request, body).await {
-        GroupResponse::Describe(group) if includes_operations && group.error_code == ErrorCode::None.code() => {
-            DescribedGroup { authorized_operations: supported_operations(true, ResourceType::Group), ..group }
-        }
-        GroupResponse::Describe(group) => group,
-        other => unreachable!("unexpected response to DescribeGroups: {other:?}"),
-    }
 }
 
 pub(super) async fn handle_delete_groups(

@@ -103,7 +103,6 @@ where
     outputs
 }
 
-/// The parameters that apply to all partitions of a request.
 #[derive(Clone)]
 struct ListOffsetsParams {
     version: i16,
@@ -118,10 +117,9 @@ async fn list_partition_offset(
     partition: ListOffsetsPartition,
     params: ListOffsetsParams,
 ) -> ListOffsetsPartitionResponse {
-    let (key, epoch) = match key.and_then(|key| Ok((key, parse_current_leader_epoch(partition.current_leader_epoch)?)))
-    {
-        Ok(parsed) => parsed,
-        Err(error) => return error_entry(&partition, error),
+    let (key, epoch) = match (key, parse_current_leader_epoch(partition.current_leader_epoch)) {
+        (Ok(key), Ok(epoch)) => (key, epoch),
+        (Err(error), _) | (_, Err(error)) => return error_entry(&partition, error),
     };
     let query = match partition.timestamp {
         // For a replica or a debugging tool, the latest offset is the log end offset rather than the high watermark.

@@ -43,7 +43,10 @@ pub(crate) const INTERNAL_TOPICS: &[&str] = &[OFFSETS_TOPIC, TRANSACTION_STATE_T
 
 pub(super) async fn handle(context: &ApiContext, request: &Request, body: MetadataRequest) -> MetadataResponse {
     let Some(requested) = requested_topics(body.topics.as_deref(), request.api_version) else {
-        return invalid_request_response(body.topics.unwrap_or_default());
+        let error = ErrorCode::InvalidRequest;
+        let entries = body.topics.into_iter().flatten();
+        let topics = entries.map(|topic| topic_error(Some(topic.name.unwrap_or_default()), topic.topic_id, error));
+        return MetadataResponse { topics: topics.collect(), error_code: error.code(), ..MetadataResponse::default() };
     };
     wait_for_live_broker(context).await;
     let creation_errors = match &requested {
@@ -104,13 +107,6 @@ pub(super) fn requested_topics(topics: Option<&[MetadataRequestTopic]>, version:
     }
     let names: Vec<&str> = topics.iter().map(|topic| topic.name.as_deref()).collect::<Option<_>>()?;
     Some(RequestedTopics::Names(deduplicate_by(names, |name| *name)))
-}
-
-fn invalid_request_response(topics: Vec<MetadataRequestTopic>) -> MetadataResponse {
-    let error = ErrorCode::InvalidRequest;
-    let entry = |topic: MetadataRequestTopic| topic_error(Some(topic.name.unwrap_or_default()), topic.topic_id, error);
-    let topics = topics.into_iter().map(entry).collect();
-    MetadataResponse { topics, error_code: error.code(), ..MetadataResponse::default() }
 }
 
 /// Asks the controller to auto-create the requested topics that do not exist. Returns the error of each topic that

@@ -106,7 +106,6 @@ pub(super) struct RequestMetrics {
 }
 
 impl RequestFamilies {
-    /// Returns the series of the request type called `name`.
     pub fn for_request(&self, name: &'static str) -> RequestMetrics {
         RequestMetrics {
             name,
@@ -130,7 +129,6 @@ impl RequestMetrics {
         }
     }
 
-    /// Records a request and its times.
     pub fn record_time(&self, completed: &CompletedRequest) {
         let CompletedRequest { total_time, local_time, remote_time, send_time, .. } = *completed;
         self.requests.increment();

@@ -64,7 +64,7 @@ use sakia_protocol::api::ApiKey;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::codec::Encode;
 use sakia_protocol::header::encode_response;
-use sakia_protocol::ids::{PartitionIndex, TopicId, TopicIdPartition};
+use sakia_protocol::ids::{PartitionIndex, TopicIdPartition};
 use sakia_protocol::messages::alter_configs::AlterConfigsRequest;
 use sakia_protocol::messages::incremental_alter_configs::IncrementalAlterConfigsRequest;
 use sakia_protocol::topic_ref::TopicRef;
@@ -360,7 +360,6 @@ fn missing_topic_error(name: &str) -> ErrorCode {
     }
 }
 
-/// Looks up a topic by the name or id in a request.
 fn resolve_topic(context: &ApiContext, topic: TopicRef<'_>) -> Result<Arc<TopicImage>, ErrorCode> {
     context.replicas.with_image(|image| find_topic(image, topic).cloned())
 }
@@ -378,14 +377,6 @@ fn resolve_partition(topic: &TopicImage, index: i32) -> Result<TopicIdPartition,
     let partition = PartitionIndex::from_wire(index).filter(|partition| partition.index() < topic.partitions.len());
     let partition = partition.ok_or(ErrorCode::UnknownTopicOrPartition)?;
     Ok(TopicIdPartition { topic_id: topic.id, partition })
-}
-
-/// Returns the topic name and id for the response. Only the one that the request used is set.
-fn name_and_id(topic: TopicRef<'_>) -> (String, TopicId) {
-    match topic {
-        TopicRef::Name(name) => (name.to_owned(), TopicId::ZERO),
-        TopicRef::Id(id) => (String::new(), id),
-    }
 }
 
 /// Encodes a response and records its error codes.

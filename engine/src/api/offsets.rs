@@ -190,8 +190,7 @@ pub(super) async fn handle_fetch(
     body: OffsetFetchRequest,
 ) -> OffsetFetchResponse {
     let version = request.api_version;
-    let require_stable = body.require_stable;
-    let fetch = |group| fetch_group(context, request, group, require_stable);
+    let fetch = |group| fetch_group(context, request, group, body.require_stable);
     if version >= GROUPS_VERSION {
         let groups = respond_to_each(body.groups, version, |group| group.group_id.clone(), fetch).await;
         return OffsetFetchResponse { groups, ..Default::default() };
@@ -211,7 +210,17 @@ pub(super) async fn handle_fetch(
         let error = ErrorCode::from_wire(fetched.error_code);
         fetched.topics = requested.iter().flatten().map(|topic| fetch_error(topic, error)).collect();
     }
-    single_group_response(fetched)
+    let topics = fetched.topics.into_iter().map(|topic| {
+        let partitions = topic.partitions.into_iter().map(|partition| OffsetFetchResponsePartition {
+            partition_index: partition.partition_index,
+            committed_offset: partition.committed_offset,
+            committed_leader_epoch: partition.committed_leader_epoch,
+            metadata: partition.metadata,
+            error_code: partition.error_code,
+        });
+        OffsetFetchResponseTopic { name: topic.name, partitions: partitions.collect() }
+    });
+    OffsetFetchResponse { topics: topics.collect(), error_code: fetched.error_code, ..OffsetFetchResponse::default() }
 }
 
 async fn fetch_group(
@@ -268,25 +277,6 @@ pub(super) fn fetch_error(topic: &OffsetFetchRequestTopics, error: ErrorCode) ->
         error_code: error.code(),
     });
     OffsetFetchResponseTopics { name: topic.name.clone(), topic_id: topic.topic_id, partitions: partitions.collect() }
-}
-
-/// Converts one group's result to the response format used before version 8.
-fn single_group_response(group: OffsetFetchResponseGroup) -> OffsetFetchResponse {
-    let topics = group.topics.into_iter().map(|topic| OffsetFetchResponseTopic {
-        name: topic.name,
-        partitions: topic
-            .partitions
-            .into_iter()
-            .map(|partition| OffsetFetchResponsePartition {
-                partition_index: partition.partition_index,
-                committed_offset: partition.committed_offset,
-                committed_leader_epoch: partition.committed_leader_epoch,
-                metadata: partition.metadata,
-                error_code: partition.error_code,
-            })
-            .collect(),
-    });
-    OffsetFetchResponse { topics: topics.collect(), error_code: group.error_code, ..OffsetFetchResponse::default() }
 }
 
 #[cfg(test)]

@@ -37,7 +37,7 @@ use super::metadata::INTERNAL_TOPICS;
 use super::produce_validation::{BatchRules, BatchValidator, Validation};
 use super::producer_metrics::ProducerConnection;
 use super::txn_verification::ProduceVerification;
-use super::{ApiContext, find_topic, log_trailing_bytes, name_and_id, ready, respond};
+use super::{ApiContext, find_topic, log_trailing_bytes, ready, respond};
 
 /// The maximum number of batches per shard for which memory is reserved before they are known to be valid.
 const RESERVED_BATCHES_MAX: usize = 1024;
@@ -220,7 +220,11 @@ async fn dispatch_batches(
     for (position, topic) in view.topics().enumerate() {
         let allowed = denied.check(position).map_err(PartitionError::code);
         let target = allowed.and_then(|()| TargetTopic::new(context, topic.topic(), view, version));
-        let (name, topic_id) = name_and_id(topic.topic());
+        // The response identifies a topic only in the way that the request did.
+        let (name, topic_id) = match topic.topic() {
+            TopicRef::Name(name) => (name.to_owned(), TopicId::ZERO),
+            TopicRef::Id(id) => (String::new(), id),
+        };
         let not_leader = |index| partition_response(index, Err(PartitionError::code(ErrorCode::NotLeaderOrFollower)));
         let partition_responses = topic.partitions().map(|partition| not_leader(partition.index())).collect();
         pending.topics.push(TopicProduceResponse { name, topic_id, partition_responses });
@@ -274,7 +278,6 @@ fn includes_partition(context: &ApiContext, view: &ProduceView, key: &TopicIdPar
     topics.any(|topic| topic.partitions().any(|partition| partition.index() == key.partition.get()))
 }
 
-/// A topic to which a request produces.
 struct TargetTopic {
     topic_id: TopicId,
     partition_count: usize,
@@ -370,7 +373,6 @@ fn reports_log_start(code: ErrorCode) -> bool {
     )
 }
 
-/// Adds the log start offsets to the errors that report them.
 async fn add_log_start_offsets(context: &ApiContext, pending: &mut PendingProduce) {
     let mut offsets = BTreeMap::new();
     for (request_index, key) in std::mem::take(&mut pending.needs_log_start) {
@@ -397,27 +399,28 @@ async fn await_response(context: &ApiContext, request: &Request, mut pending: Pe
         }
     }
     if pending.acks == Acks::None {
-        return complete_without_response(&pending.topics);
+        // As in Kafka, an error closes the connection, because that is the only way to notify the client.
+        let entries = pending.topics.iter().flat_map(|topic| &topic.partition_responses);
+        return match entries.map(|entry| ErrorCode::from_wire(entry.error_code)).find(|code| *code != ErrorCode::None) {
+            None => Response::NoResponse,
+            Some(code) => Response::Close(format!("produce request with acks=0 failed: {}", code.name())),
+        };
     }
     if !pending.needs_log_start.is_empty() {
         Box::pin(add_log_start_offsets(context, &mut pending)).await;
     }
     pending.topics.retain(|topic| !topic.partition_responses.is_empty());
-    let node_endpoints = endpoints(context, pending.leaders, &request.listener.name);
+    let leaders = context.replicas.metadata().endpoints(pending.leaders, &request.listener.name);
+    let node_endpoints = leaders
+        .into_iter()
+        .map(|(id, host, port, rack)| NodeEndpoint { node_id: id.get(), host, port: port.into(), rack })
+        .collect();
     respond(request, &ProduceResponse { responses: pending.topics, throttle_time_ms: 0, node_endpoints })
 }
 
-/// Completes an `acks=0` request, which has no response. As in Kafka, an error closes the connection, because that is
-/// the only way to notify the client.
-fn complete_without_response(topics: &[TopicProduceResponse]) -> Response {
-    let entries = topics.iter().flat_map(|topic| &topic.partition_responses);
-    match entries.map(|entry| ErrorCode::from_wire(entry.error_code)).find(|code| *code != ErrorCode::None) {
-        None => Response::NoResponse,
-        Some(code) => Response::Close(format!("produce request with acks=0 failed: {}", code.name())),
-    }
-}
-
 fn partition_response(index: i32, outcome: Result<ProduceAck, PartitionError>) -> PartitionProduceResponse {
+    let record_error =
+        |(batch_index, batch_index_error_message)| BatchIndexAndErrorMessage { batch_index, batch_index_error_message };
     match outcome {
         Ok(ack) => PartitionProduceResponse {
             index,
@@ -433,14 +436,7 @@ fn partition_response(index: i32, outcome: Result<ProduceAck, PartitionError>) -
             base_offset: -1,
             log_append_time_ms: -1,
             log_start_offset: -1,
-            record_errors: error
-                .record_errors
-                .into_iter()
-                .map(|(batch_index, message)| BatchIndexAndErrorMessage {
-                    batch_index,
-                    batch_index_error_message: message,
-                })
-                .collect(),
+            record_errors: error.record_errors.into_iter().map(record_error).collect(),
             error_message: error.message,
             current_leader: LeaderIdAndEpoch {
                 leader_id: BrokerId::to_wire(error.current_leader.map(|(leader, _)| leader)),
@@ -448,14 +444,4 @@ fn partition_response(index: i32, outcome: Result<ProduceAck, PartitionError>) -
             },
         },
     }
-}
-
-fn endpoints(context: &ApiContext, leaders: Vec<BrokerId>, listener: &str) -> Vec<NodeEndpoint> {
-    let endpoint = |(id, host, port, rack): (BrokerId, _, u16, _)| NodeEndpoint {
-        node_id: id.get(),
-        host,
-        port: i32::from(port),
-        rack,
-    };
-    context.replicas.metadata().endpoints(leaders, listener).into_iter().map(endpoint).collect()
 }

@@ -115,7 +115,6 @@ impl BatchRules {
     }
 }
 
-/// The result of [`BatchValidator::start`].
 pub(super) enum Validation {
     Done(Result<CheckedBatch, BatchError>),
     /// The batch must be passed to [`BatchValidator::finish`].

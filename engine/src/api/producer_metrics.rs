@@ -115,14 +115,12 @@ impl ClientTotals {
     }
 }
 
-/// The produce requests of one connection.
 #[derive(Default)]
 pub(super) struct ProducerConnection {
     in_flight: Cell<u64>,
     counts: Cell<Counts>,
 }
 
-/// A produce request that is being measured.
 pub(super) struct StartedProduce {
     connection: Rc<ProducerConnection>,
     started_at: Instant,
@@ -142,7 +140,6 @@ impl ProducerConnection {
     }
 }
 
-/// The producers of one shard.
 pub(super) struct ProducerMetrics {
     families: ProducerFamilies,
     shard: String,
@@ -196,7 +193,8 @@ impl ProducerMetrics {
                 self.families.remove(&[&self.shard, client_id]);
             }
             if current.is_empty() {
-                return self.is_publishing.set(false);
+                self.is_publishing.set(false);
+                return;
             }
             published = current;
         }

@@ -120,12 +120,10 @@ fn take_session(
     if view.partition_count() > 0 {
         let mut registry = context.replica_sessions.borrow_mut();
         context.replicas.with_image(|image| registry.admit(slot, replica, view.partition_count(), image))?;
-        let quota = session.quota;
-        session = ReplicaSession::begin(
-            initial_session_entries(view).ok_or(InvalidReplicaFetch::InvalidPartitionEntry)?,
-            wal_request.sequence.number,
-        );
+        let entries = initial_session_entries(view).ok_or(InvalidReplicaFetch::InvalidPartitionEntry)?;
         // During a reassignment, sessions change too often for each to start with a quota of its own.
+        let quota = session.quota;
+        session = ReplicaSession::begin(entries, wal_request.sequence.number);
         session.quota = quota;
     }
     session.apply(replica, &wal_request)?;
@@ -145,12 +143,8 @@ fn initial_session_entries(view: &FetchView) -> Option<Vec<SessionPartition>> {
                 log_start: entry.log_start_offset,
                 ..FollowerFetchState::default()
             };
-            entries.push(SessionPartition::new(
-                key,
-                entry.current_leader_epoch,
-                Offset::from_wire(entry.fetch_offset)?,
-                state,
-            ));
+            let fetch_offset = Offset::from_wire(entry.fetch_offset)?;
+            entries.push(SessionPartition::new(key, entry.current_leader_epoch, fetch_offset, state));
         }
     }
     Some(entries)
@@ -202,10 +196,9 @@ async fn wait_for_results(
         }
         let until = session.next_timer().map_or(deadline, |timer| timer.min(deadline)).max(now());
         let woken = either(sleep_until(until), either(session.waiter.wait(), request.next_request_arrived.wait()));
-        match request.wait_for(woken).await {
+        if let Either::Right(Either::Right(())) = request.wait_for(woken).await {
             // The follower's next fetch has arrived, and it reads whatever has changed since the last attempt.
-            Either::Right(Either::Right(())) => return results,
-            Either::Left(()) | Either::Right(Either::Left(())) => {}
+            return results;
         }
     }
 }
@@ -248,8 +241,7 @@ fn split_results(
         if result.needs_partition_entry() {
             let TopicIdPartition { topic_id, partition } = session.partitions()[index].key;
             let topic = SessionTopic::Id(topic_id);
-            let partition = partition.get();
-            entries.push(ResponsePartition { topic, partition, data: result.data });
+            entries.push(ResponsePartition { topic, partition: partition.get(), data: result.data });
         }
     }
     (entries, wal_response)

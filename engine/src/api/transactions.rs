@@ -48,50 +48,44 @@ pub(super) async fn init_producer_id(
     request: &Request,
     body: InitProducerIdRequest,
 ) -> InitProducerIdResponse {
-    let result = request.wait_for(init_producer(context, body)).await;
+    let init = async move {
+        if (body.producer_id == -1) != (body.producer_epoch == -1) {
+            return Err(ErrorCode::InvalidRequest);
+        }
+        let unused_producer_id = generate_producer_id(context).await?;
+        let Some(transactional_id) = body.transactional_id else {
+            return Ok(TxnProducer { id: ProducerId::new(unused_producer_id), epoch: ProducerEpoch::new(0) });
+        };
+        let key = partition_of(context, &transactional_id)?;
+        let request = TransactionRequest::InitProducerId {
+            transactional_id,
+            timeout_ms: body.transaction_timeout_ms,
+            expected: (body.producer_id != -1)
+                .then(|| TxnProducer::from_wire(body.producer_id, body.producer_epoch).unwrap_or(UNKNOWN_PRODUCER)),
+            unused_producer_id,
+        };
+        call_for_producer(context, key, request).await
+    };
+    let result = request.wait_for(init).await;
     let (error_code, producer_id, producer_epoch) = producer_fields(result, request.api_version >= 4);
     InitProducerIdResponse { error_code, producer_id, producer_epoch, ..Default::default() }
 }
 
-async fn init_producer(context: &ApiContext, body: InitProducerIdRequest) -> Result<TxnProducer, ErrorCode> {
-    if (body.producer_id == -1) != (body.producer_epoch == -1) {
-        return Err(ErrorCode::InvalidRequest);
-    }
-    let unused_producer_id = generate_producer_id(context).await?;
-    let Some(transactional_id) = body.transactional_id else {
-        return Ok(TxnProducer { id: ProducerId::new(unused_producer_id), epoch: ProducerEpoch::new(0) });
-    };
-    let key = partition_of(context, &transactional_id)?;
-    let request = TransactionRequest::InitProducerId {
-        transactional_id,
-        timeout_ms: body.transaction_timeout_ms,
-        expected: (body.producer_id != -1)
-            .then(|| TxnProducer::from_wire(body.producer_id, body.producer_epoch).unwrap_or(UNKNOWN_PRODUCER)),
-        unused_producer_id,
-    };
-    call_for_producer(context, key, request).await
-}
-
 pub(super) async fn end_txn(context: &ApiContext, request: &Request, body: EndTxnRequest) -> EndTxnResponse {
     let version = if request.api_version >= 5 { TransactionVersion::V2 } else { TransactionVersion::V1 };
-    let result = request.wait_for(end_transaction(context, body, version)).await;
+    let end = async move {
+        let key = partition_of(context, &body.transactional_id)?;
+        let producer = producer_of(body.producer_id, body.producer_epoch)?;
+        let is_epoch_exhausted = body.producer_epoch >= i16::MAX - 1;
+        let unused_producer_id = if is_epoch_exhausted { Some(generate_producer_id(context).await?) } else { None };
+        let transactional_id = body.transactional_id;
+        let result = TxnResult::from_committed(body.committed);
+        let request = TransactionRequest::EndTxn { transactional_id, producer, result, version, unused_producer_id };
+        call_for_producer(context, key, request).await
+    };
+    let result = request.wait_for(end).await;
     let (error_code, producer_id, producer_epoch) = producer_fields(result, request.api_version >= 2);
     EndTxnResponse { error_code, producer_id, producer_epoch, ..Default::default() }
-}
-
-async fn end_transaction(
-    context: &ApiContext,
-    body: EndTxnRequest,
-    version: TransactionVersion,
-) -> Result<TxnProducer, ErrorCode> {
-    let key = partition_of(context, &body.transactional_id)?;
-    let producer = producer_of(body.producer_id, body.producer_epoch)?;
-    let is_epoch_exhausted = body.producer_epoch >= i16::MAX - 1;
-    let unused_producer_id = if is_epoch_exhausted { Some(generate_producer_id(context).await?) } else { None };
-    let transactional_id = body.transactional_id;
-    let result = TxnResult::from_committed(body.committed);
-    let request = TransactionRequest::EndTxn { transactional_id, producer, result, version, unused_producer_id };
-    call_for_producer(context, key, request).await
 }
 
 /// Handles AddOffsetsToTxn, which adds the group's partition of `__consumer_offsets` to the transaction.
@@ -114,8 +108,7 @@ pub(super) async fn add_offsets(
         }
         None => ErrorCode::CoordinatorNotAvailable,
     };
-    let error_code = wire_code(code, request.api_version >= 2);
-    AddOffsetsToTxnResponse { error_code, ..Default::default() }
+    AddOffsetsToTxnResponse { error_code: wire_code(code, request.api_version >= 2), ..Default::default() }
 }
 
 /// Starts AddPartitionsToTxn. The coordinators get the request before the next one is read, so that the requests that

@@ -11,7 +11,6 @@ use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{TopicId, TopicIdPartition};
 use sakia_protocol::messages::offset_commit::{
     OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic, OffsetCommitResponsePartition,
-    OffsetCommitResponseTopic,
 };
 use sakia_protocol::messages::txn_offset_commit::{
     TxnOffsetCommitRequest, TxnOffsetCommitResponse, TxnOffsetCommitResponsePartition, TxnOffsetCommitResponseTopic,
@@ -48,7 +47,15 @@ pub(super) async fn handle(
             Err(error) => commit_error_response(&body, error).topics,
         };
     }
-    txn_commit_response(merge_commit(unknown, committed), request.api_version)
+    let convert = |entry: OffsetCommitResponsePartition| {
+        let error_code = downgrade_error(ErrorCode::from_wire(entry.error_code), request.api_version).code();
+        TxnOffsetCommitResponsePartition { partition_index: entry.partition_index, error_code }
+    };
+    let topics = merge_commit(unknown, committed).into_iter().map(|topic| TxnOffsetCommitResponseTopic {
+        name: topic.name,
+        partitions: topic.partitions.into_iter().map(convert).collect(),
+    });
+    TxnOffsetCommitResponse { topics: topics.collect(), ..Default::default() }
 }
 
 /// Checks that the group's partition is part of the producer's transaction, or adds it.
@@ -85,18 +92,6 @@ fn take_commit(txn: &mut TxnOffsetCommitRequest) -> OffsetCommitRequest {
         topics: topics.collect(),
         ..Default::default()
     }
-}
-
-fn txn_commit_response(topics: Vec<OffsetCommitResponseTopic>, version: i16) -> TxnOffsetCommitResponse {
-    let convert = |entry: OffsetCommitResponsePartition| {
-        let error_code = downgrade_error(ErrorCode::from_wire(entry.error_code), version).code();
-        TxnOffsetCommitResponsePartition { partition_index: entry.partition_index, error_code }
-    };
-    let topics = topics.into_iter().map(|topic| TxnOffsetCommitResponseTopic {
-        name: topic.name,
-        partitions: topic.partitions.into_iter().map(convert).collect(),
-    });
-    TxnOffsetCommitResponse { topics: topics.collect(), ..Default::default() }
 }
 
 /// Replaces the errors that the clients of a version do not handle.

@@ -16,8 +16,8 @@ use sakia_network::connection::{LocalFuture, Request, Response};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::TopicIdPartition;
 use sakia_protocol::messages::write_txn_markers::{
-    WritableTxnMarker, WritableTxnMarkerPartitionResult, WritableTxnMarkerResult, WritableTxnMarkerTopicResult,
-    WriteTxnMarkersRequest, WriteTxnMarkersResponse,
+    WritableTxnMarkerPartitionResult, WritableTxnMarkerResult, WritableTxnMarkerTopicResult, WriteTxnMarkersRequest,
+    WriteTxnMarkersResponse,
 };
 use sakia_protocol::topic_ref::TopicRef;
 use sakia_protocol::transaction::{TransactionVersion, TxnMarker, TxnProducer, TxnResult};
@@ -56,10 +56,37 @@ pub(super) async fn start(context: Rc<ApiContext>, mut request: Request) -> Loca
         Err(response) => return ready(response),
     };
     request.stats.mark_inter_broker();
-    let mut entries = Vec::new();
+    let mut entries: Vec<Entry> = Vec::new();
     let mut writes = Vec::new();
-    for marker in &body.markers {
-        plan_writes(&context, marker, &mut entries, &mut writes);
+    // Each distinct partition of a marker gets an entry, and a write if it is valid.
+    for wire in &body.markers {
+        let result = TxnResult::from_committed(wire.transaction_result);
+        let marker = TxnProducer::from_wire(wire.producer_id, wire.producer_epoch).map(|producer| TxnMarker {
+            producer,
+            result,
+            coordinator_epoch: wire.coordinator_epoch,
+        });
+        let version = if wire.transaction_version >= 2 { TransactionVersion::V2 } else { TransactionVersion::V1 };
+        // A name can be long, so it is not looked up for each partition.
+        let mut seen: BTreeMap<&str, BTreeSet<i32>> = BTreeMap::new();
+        for topic in &wire.topics {
+            let name: Rc<str> = Rc::from(topic.name.as_str());
+            let found = resolve_topic(&context, TopicRef::Name(&name));
+            let seen = seen.entry(&topic.name).or_default();
+            for &partition in topic.partition_indexes.iter().filter(|index| seen.insert(**index)) {
+                let found = found.as_ref().map_err(|code| *code);
+                let code = match (found.and_then(|topic| resolve_local_partition(&context, topic, partition)), marker) {
+                    (Err(code), _) => code,
+                    (Ok(_), None) => ErrorCode::UnknownServerError,
+                    (Ok(key), Some(marker)) => {
+                        writes.push(MarkerWrite { request_index: entries.len(), key, marker, version });
+                        // This remains the result if the shard stops.
+                        ErrorCode::NotLeaderOrFollower
+                    }
+                };
+                entries.push(Entry { producer_id: wire.producer_id, topic: name.clone(), partition, code });
+            }
+        }
     }
     let (offset_writes, writes): (Vec<_>, _) =
         writes.into_iter().partition(|write| &*entries[write.request_index].topic == OFFSETS_TOPIC);
@@ -80,42 +107,6 @@ pub(super) async fn start(context: Rc<ApiContext>, mut request: Request) -> Loca
         }
         responder.respond(&context, &request, to_response(&entries))
     })
-}
-
-/// Adds an entry for each distinct partition of a marker, and a write for each one that is valid.
-fn plan_writes(
-    context: &ApiContext,
-    wire: &WritableTxnMarker,
-    entries: &mut Vec<Entry>,
-    writes: &mut Vec<MarkerWrite>,
-) {
-    let result = TxnResult::from_committed(wire.transaction_result);
-    let marker = TxnProducer::from_wire(wire.producer_id, wire.producer_epoch).map(|producer| TxnMarker {
-        producer,
-        result,
-        coordinator_epoch: wire.coordinator_epoch,
-    });
-    let version = if wire.transaction_version >= 2 { TransactionVersion::V2 } else { TransactionVersion::V1 };
-    // A name can be long, so it is not looked up for each partition.
-    let mut seen: BTreeMap<&str, BTreeSet<i32>> = BTreeMap::new();
-    for topic in &wire.topics {
-        let name: Rc<str> = Rc::from(topic.name.as_str());
-        let found = resolve_topic(context, TopicRef::Name(&name));
-        let seen = seen.entry(&topic.name).or_default();
-        for &partition in topic.partition_indexes.iter().filter(|index| seen.insert(**index)) {
-            let found = found.as_ref().map_err(|code| *code);
-            let code = match (found.and_then(|topic| resolve_local_partition(context, topic, partition)), marker) {
-                (Err(code), _) => code,
-                (Ok(_), None) => ErrorCode::UnknownServerError,
-                (Ok(key), Some(marker)) => {
-                    writes.push(MarkerWrite { request_index: entries.len(), key, marker, version });
-                    // This remains the result if the shard stops.
-                    ErrorCode::NotLeaderOrFollower
-                }
-            };
-            entries.push(Entry { producer_id: wire.producer_id, topic: name.clone(), partition, code });
-        }
-    }
 }
 
 /// Finds a partition that can have transactions. As in Kafka, one without a replica on this broker is unknown.

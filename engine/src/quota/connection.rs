@@ -61,7 +61,6 @@ struct Mute {
     client: Rc<ClientQuotaSet>,
 }
 
-/// The quota state of one connection.
 #[derive(Default)]
 pub(crate) struct ConnectionThrottle {
     /// The quotas of the latest request that needed them.

@@ -19,7 +19,6 @@ use super::throttle_time::to_wire_millis;
 /// The number of fetches in a row that a connection can lose to other connections of the same quota.
 const THROTTLED_FETCHES_MAX: u32 = 4;
 
-/// The fetch quota of one request.
 pub(crate) struct FetchThrottle {
     connection: Rc<ConnectionThrottle>,
     client: Rc<ClientQuotaSet>,

@@ -4,22 +4,21 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
-use sakia_config::BrokerConfig;
 use sakia_io::sync::select::{Either, either};
-use sakia_io::{OneshotSender, Receiver, Signal, Task, TaskPriority, mailbox, spawn, timeout};
+use sakia_io::{OneshotSender, Receiver, Signal, TaskPriority, mailbox, spawn, timeout};
 use sakia_network::connection_quotas::ConnectionQuotas;
 use sakia_network::node_security::NodeSecurity;
 use sakia_network::request_memory::RequestMemory;
 use sakia_replica::cluster;
 use sakia_replica::cluster::messages::ControlMessage;
 use sakia_replica::cluster::placement::HandoffLock;
-use sakia_replica::cluster::stores::{MonitoredStore, StoreHandle, StoreMonitor};
+use sakia_replica::cluster::stores::{MonitoredStore, StoreMonitor};
 use sakia_replica::cluster::{ClusterParams, pause_and_drain};
 use sakia_replica::placement::ShardId;
 use sakia_replica::shard::ReplicationQuotas;
 use sakia_replica::shard::bucket_state::BucketState;
 use sakia_security::quota::QuotaManager;
-use sakia_tiered::{TieredStorageResources, TieredStoreFactory};
+use sakia_tiered::TieredStorageResources;
 use sakia_wal::backup::BackupStoreFactory;
 use sakia_wal::combiner::CombinerArgs;
 use sakia_wal::messages::CombinerMessage;
@@ -33,7 +32,7 @@ use crate::server::metrics::BrokerMetrics;
 use crate::server::shard::ShardStart;
 use crate::server::status::{BrokerPhase, BrokerStatus};
 use crate::server::threads::{self, ThreadHandles, halt, stop_combiner, stop_shards};
-use crate::server::{BrokerStart, SHUTDOWN_TIMEOUT, ShutdownProgress, StoreFactory, serve_http, socket_address};
+use crate::server::{BrokerStart, SHUTDOWN_TIMEOUT, ShutdownProgress, serve_http, socket_address};
 
 /// Runs the broker until `stop` is raised or a fatal error occurs.
 pub(super) async fn run_broker(
@@ -82,8 +81,26 @@ pub(super) async fn run_on_log_dirs(
     let checkpoints: Vec<_> = checkpoints.map(|(_, requests)| requests).collect();
 
     let metrics = Arc::new(BrokerMetrics::new(&registry));
-    let _sampling = start_history(&config, &metrics);
-    let Stores { monitored, buckets, tier, backup } = Stores::open(&config, store.as_ref(), &prefix, tier, &metrics);
+    // Without an HTTP listener, a broker is probably not part of a cluster with a console, so the history of its
+    // metrics begins with the first request for it.
+    if config.http_address.is_some() {
+        metrics.api.history.enable();
+    }
+    let _sampling = spawn(TaskPriority::Background, metrics.api.history.clone().run_sampling_loop());
+
+    let mut monitored = store.as_ref().map_or_else(Vec::new, |open| MonitoredStore::wal(&config, &open(), &prefix));
+    let buckets: Vec<_> = monitored.iter().map(|bucket| bucket.handle.clone()).collect();
+    // Backups go to the WAL buckets, or else to tiered storage.
+    let wal = if config.wal.enabled { store.as_ref() } else { None };
+    let mut backup = wal.map(|open| BackupStoreFactory::for_wal(open.clone(), buckets.clone(), &prefix));
+    let tier = tier.map(|factory| {
+        let store = MonitoredStore::tiered(&config, &*(factory.open)(), &factory.prefix);
+        let handle = store.handle.clone();
+        monitored.push(store);
+        backup.get_or_insert_with(|| BackupStoreFactory::for_tiered_storage(factory.clone(), handle.clone()));
+        TieredStorageResources::new(factory, handle, &config.tiered_storage, metrics.tiered_storage.clone())
+    });
+
     let bucket_state = BucketState::default();
     let control = ClusterParams {
         config: config.clone(),
@@ -158,48 +175,6 @@ pub(super) async fn run_on_log_dirs(
         }
     }
     result
-}
-
-/// Starts the task that records the history of the metrics. Without an HTTP listener, a broker is probably not part
-/// of a cluster with a console, so its history begins with the first request for it.
-fn start_history(config: &BrokerConfig, metrics: &BrokerMetrics) -> Task<()> {
-    let history = metrics.api.history.clone();
-    if config.http_address.is_some() {
-        history.enable();
-    }
-    spawn(TaskPriority::Background, history.run_sampling_loop())
-}
-
-/// The broker's object stores, in the forms in which its threads use them.
-struct Stores {
-    monitored: Vec<MonitoredStore>,
-    buckets: Vec<StoreHandle>,
-    tier: Option<TieredStorageResources>,
-    /// The WAL buckets, or else tiered storage.
-    backup: Option<BackupStoreFactory>,
-}
-
-impl Stores {
-    fn open(
-        config: &BrokerConfig,
-        wal: Option<&StoreFactory>,
-        prefix: &str,
-        tier: Option<TieredStoreFactory>,
-        metrics: &BrokerMetrics,
-    ) -> Self {
-        let mut monitored = wal.map_or_else(Vec::new, |open| MonitoredStore::wal(config, &open(), prefix));
-        let buckets: Vec<_> = monitored.iter().map(|bucket| bucket.handle.clone()).collect();
-        let wal = if config.wal.enabled { wal } else { None };
-        let mut backup = wal.map(|open| BackupStoreFactory::for_wal(open.clone(), buckets.clone(), prefix));
-        let tier = tier.map(|factory| {
-            let store = MonitoredStore::tiered(config, &*(factory.open)(), &factory.prefix);
-            let handle = store.handle.clone();
-            monitored.push(store);
-            backup.get_or_insert_with(|| BackupStoreFactory::for_tiered_storage(factory.clone(), handle.clone()));
-            TieredStorageResources::new(factory, handle, &config.tiered_storage, metrics.tiered_storage.clone())
-        });
-        Self { monitored, buckets, tier, backup }
-    }
 }
 
 /// Runs the control thread's tasks, and then shuts the broker down. `log_dirs` has the locked log directories, each

@@ -38,22 +38,13 @@ impl MetadataDir {
             // The broker reports a directory that it cannot use.
             has_used_log_dir |= log_dir_identity::check(path, config).await.is_ok_and(|it| it.directory().is_some());
         }
-        let new = |formatted_cluster_id| Self {
-            directory_id: Uuid::from_bytes(random_bytes()),
-            formatted_cluster_id,
-            needs_identity: true,
-            has_used_log_dir,
+        let needs_identity = identity.directory().is_none();
+        let directory_id = identity.directory().unwrap_or_else(|| Uuid::from_bytes(random_bytes()));
+        let formatted_cluster_id = match identity {
+            DirIdentity::Formatted { cluster } => Some(cluster),
+            DirIdentity::Missing | DirIdentity::Existing(_) => None,
         };
-        Ok(match identity {
-            DirIdentity::Missing => new(None),
-            DirIdentity::Formatted { cluster } => new(Some(cluster)),
-            DirIdentity::Existing(identity) => Self {
-                directory_id: identity.directory,
-                formatted_cluster_id: None,
-                needs_identity: false,
-                has_used_log_dir,
-            },
-        })
+        Ok(Self { directory_id, formatted_cluster_id, needs_identity, has_used_log_dir })
     }
 
     /// Leaves `meta.properties` to the broker, which uses the same directory.

@@ -9,7 +9,6 @@ use sakia_log::checkpoint::LogDirRole;
 use sakia_network::node_security::NodeSecurityError;
 use sakia_protocol::ids::BrokerId;
 
-/// Why a process failed to start or had to stop.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ServerError {
     #[error("log directory {} is in use by another process, or is listed twice in log.dirs", path.display())]

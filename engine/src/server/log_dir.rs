@@ -42,7 +42,6 @@ pub(super) struct BrokerLogDir {
     /// The position of the directory in `log.dirs`.
     pub(super) index: usize,
     dirs: Arc<LogDirs>,
-    /// Raised to stop the checkpoint loop.
     closing: Signal,
     has_recorded_failure: Cell<bool>,
 }
@@ -52,7 +51,6 @@ impl BrokerLogDir {
         Self { dir, index, dirs, closing: Signal::new(), has_recorded_failure: Cell::new(false) }
     }
 
-    /// Returns the state that is shared with the shards.
     pub(super) fn state(&self) -> &LogDirState {
         &self.dirs.all()[self.index]
     }
@@ -191,7 +189,6 @@ async fn collect_checkpoints(shards: &[Sender<ReplicaMessage>], log_dir: usize) 
     Some(merged)
 }
 
-/// Adds one shard's entries to `merged`.
 pub(super) fn merge_checkpoint(merged: &mut ShardCheckpoint, more: ShardCheckpoint) {
     merged.entries.extend(more.entries);
     merged.is_complete &= more.is_complete;

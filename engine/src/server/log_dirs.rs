@@ -24,7 +24,6 @@ use super::error::ServerError;
 use super::log_dir::{BrokerLogDir, lock};
 use super::log_dir_identity::{self, DirIdentity};
 
-/// The log directories of a broker that is starting.
 pub(super) struct OpenedLogDirs {
     /// The state that is shared with the shards. It includes the directories that could not be opened.
     pub(super) shared: Arc<LogDirs>,
@@ -32,7 +31,6 @@ pub(super) struct OpenedLogDirs {
     pub(super) locked: Vec<Rc<BrokerLogDir>>,
     /// `cluster.id`, or `None` if every directory is new and the key is not set.
     pub(super) cluster_id: Option<String>,
-    /// The kernel's boot id.
     pub(super) boot_id: Option<String>,
     /// The broker epoch that shut down cleanly, if every directory in use has its clean shutdown marker (R3).
     pub(super) previous_epoch: Option<BrokerEpoch>,
@@ -114,7 +112,9 @@ async fn read_all(
     }
     let fatal = if locked.is_empty() { failures.pop() } else { None };
     failures.iter().for_each(log_failure);
-    fatal.map_or(Ok(()), Err)?;
+    if let Some(error) = fatal {
+        return Err(error);
+    }
     for index in 0..states.len() {
         if let Err(error) = recover_moves(index, locked, &mut states).await {
             take_offline(index, error, locked, &mut states)?;
@@ -258,10 +258,8 @@ fn check_duplicate_partitions(states: &[LogDirState]) -> Result<(), ServerError>
     for state in states {
         for name in state.at_startup.partitions.keys() {
             if let Some(first) = owners.insert((name, state.at_startup.topic_ids.get(name)), &state.path) {
-                let partition = name.name();
-                let first = first.clone();
                 let second = state.path.clone();
-                return Err(ServerError::DuplicatePartition { partition, first, second });
+                return Err(ServerError::DuplicatePartition { partition: name.name(), first: first.clone(), second });
             }
         }
     }

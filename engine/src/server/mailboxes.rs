@@ -45,7 +45,6 @@ pub(super) enum ShardMessage {
     Halt,
 }
 
-/// The sending ends of all mailboxes.
 #[derive(Clone)]
 pub(super) struct Mailboxes {
     /// Indexed by shard number.
@@ -55,7 +54,6 @@ pub(super) struct Mailboxes {
     pub(super) control: Sender<ControlMessage>,
 }
 
-/// The receiving ends of all mailboxes.
 pub(super) struct Inboxes {
     pub(super) shards: Vec<Receiver<ShardMessage>>,
     pub(super) combiner: Receiver<CombinerMessage>,

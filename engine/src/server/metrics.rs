@@ -6,7 +6,7 @@ use sakia_metrics::{Aggregation, Counter, Description, Gauge, Gauges, Unit, decl
 use sakia_replica::cluster::placement::PlacementMetrics;
 use sakia_replica::cluster::stores::StoreHealthMetrics;
 use sakia_replica::coordinators::metrics::CoordinatorMetrics;
-use sakia_replica::metrics::{millionths, replication_control_bytes_out, to_gauge_value};
+use sakia_replica::metrics::replication_control_bytes_out;
 use sakia_replica::shard::metrics::ReplicaMetrics;
 use sakia_tiered::TieredStorageMetrics;
 use sakia_wal::backup::BackupMetrics;
@@ -49,17 +49,17 @@ declare_metrics! {
     /// The broker's state and the load of its shards.
     pub(super) struct ServerMetrics {
         /// Broker state: 1 while starting, 3 while running, 6 while shutting down.
-        state: Gauge = metric("kafka_server_kafkaserver_brokerstate")
+        pub(super) state: Gauge = metric("kafka_server_kafkaserver_brokerstate")
             .kafka("kafka.server:type=KafkaServer,name=BrokerState"),
         /// Bytes of `queued.max.request.bytes` that are reserved for receive buffers.
-        request_memory_used: Gauge = metric("kafka_network_socketserver_memorypoolused")
+        pub(super) request_memory_used: Gauge = metric("kafka_network_socketserver_memorypoolused")
             .kafka("kafka.network:type=SocketServer,name=MemoryPoolUsed"),
         /// Messages waiting in the shard's mailbox, including requests.
-        mailbox_size: Gauges = metric("kafka_network_requestchannel_requestqueuesize")
+        pub(super) mailbox_size: Gauges = metric("kafka_network_requestchannel_requestqueuesize")
             .labels(&["shard"])
             .kafka("kafka.network:type=RequestChannel,name=RequestQueueSize"),
         /// Fraction of the last second for which shards were idle, from 0 to 1.
-        idle: [Gauges; 3] = [
+        pub(super) idle: [Gauges; 3] = [
             idle_ratio("kafka_server_kafkarequesthandlerpool_requesthandleravgidle_percent")
                 .aggregation(Aggregation::Mean)
                 .kafka("kafka.server:type=KafkaRequestHandlerPool,name=RequestHandlerAvgIdlePercent"),
@@ -68,26 +68,6 @@ declare_metrics! {
                 .kafka("kafka.network:type=SocketServer,name=NetworkProcessorAvgIdlePercent"),
             idle_ratio("sakia_shard_idle_ratio"),
         ],
-    }
-}
-
-impl ServerMetrics {
-    pub(super) fn set_state(&self, state: ReportedState) {
-        self.state.set(state as i64);
-    }
-
-    pub(super) fn set_request_memory_used(&self, bytes: usize) {
-        self.request_memory_used.set(to_gauge_value(bytes));
-    }
-
-    pub(super) fn set_mailbox_size(&self, shard: &str, messages: usize) {
-        self.mailbox_size.with(&[shard]).set(to_gauge_value(messages));
-    }
-
-    pub(super) fn set_idle_ratio(&self, shard: &str, ratio: f64) {
-        for family in &self.idle {
-            family.with(&[shard]).set(millionths(ratio));
-        }
     }
 }
 

@@ -67,14 +67,12 @@ const _: () = assert!(sakia_replica::cluster::CONTROLLED_SHUTDOWN_TIMEOUT.as_mil
 /// Creates clients for the calling thread, indexed by bucket number. All clients share their metrics.
 pub type StoreFactory = Arc<dyn Fn() -> Vec<Rc<dyn ObjectStore>> + Send + Sync>;
 
-/// The arguments of [`start_broker`].
 pub struct BrokerStart {
     pub config: Arc<BrokerConfig>,
     /// Starts real or simulated threads.
     pub spawner: Arc<dyn Spawner>,
     /// The remote WAL's object stores, or `None` if the remote WAL is disabled.
     pub store: Option<StoreFactory>,
-    /// The registry for all metrics of the process.
     pub registry: Registry,
     /// The key prefix in all WAL buckets.
     pub prefix: String,
@@ -84,16 +82,13 @@ pub struct BrokerStart {
     pub tier: Option<TieredStoreFactory>,
 }
 
-/// The arguments of [`start_controller`].
 pub struct ControllerStart {
     pub config: Arc<BrokerConfig>,
     /// Starts real or simulated threads.
     pub spawner: Arc<dyn Spawner>,
-    /// The registry for all metrics of the process.
     pub registry: Registry,
 }
 
-/// How a process ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ExitReason {
     /// The process shut down on request.
@@ -153,31 +148,20 @@ impl ServerHandle {
 /// Fails if the control thread cannot be started. Later errors are logged and end the process as
 /// [`ExitReason::Failed`].
 pub fn start_broker(start: BrokerStart) -> io::Result<ServerHandle> {
-    start_broker_with(start, None)
-}
-
-/// Starts a broker and a controller in one process. Both must have the same config and registry, which the broker
-/// serves over HTTP. A fatal error in either stops both.
-///
-/// # Errors
-/// Fails if the control thread cannot be started. Later errors are logged and end the process as
-/// [`ExitReason::Failed`].
-pub fn start_combined(broker: BrokerStart, controller: ControllerStart) -> io::Result<ServerHandle> {
-    start_broker_with(broker, Some(controller))
-}
-
-fn start_broker_with(start: BrokerStart, controller: Option<ControllerStart>) -> io::Result<ServerHandle> {
-    start_control_thread(&*start.spawner.clone(), async move |stop, threads, progress| match controller {
-        Some(controller) => run_combined(start, controller, stop, threads, progress).await,
-        None => run_broker(start, stop, threads, progress).await,
+    start_control_thread(&*start.spawner.clone(), async move |stop, threads, progress| {
+        run_broker(start, stop, threads, progress).await
     })
 }
 
-/// Starts a controller.
-///
-/// # Errors
-/// Fails if the controller's thread cannot be started. Later errors are logged and end the process as
-/// [`ExitReason::Failed`].
+/// Starts a broker and a controller in one process. Both must have the same config and registry, which the broker
+/// serves over HTTP. A fatal error in either stops both. Errors are reported as by [`start_broker`].
+pub fn start_combined(broker: BrokerStart, controller: ControllerStart) -> io::Result<ServerHandle> {
+    start_control_thread(&*broker.spawner.clone(), async move |stop, threads, progress| {
+        run_combined(broker, controller, stop, threads, progress).await
+    })
+}
+
+/// Starts a controller. Errors are reported as by [`start_broker`].
 pub fn start_controller(start: ControllerStart) -> io::Result<ServerHandle> {
     start_control_thread(&*start.spawner.clone(), async move |stop, _, _| run_controller(start, stop).await)
 }

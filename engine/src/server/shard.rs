@@ -18,6 +18,7 @@ use sakia_remote::cost::{PricedStore, Usage};
 use sakia_replica::coordinators::group::{GroupHost, GroupRuntime};
 use sakia_replica::coordinators::transaction::{TransactionHost, TransactionRuntime};
 use sakia_replica::metrics::cost::ReplicationCosts;
+use sakia_replica::metrics::{millionths, to_gauge_value};
 use sakia_replica::placement::ShardId;
 use sakia_replica::replica_fetcher::ReplicaFetcherManager;
 use sakia_replica::replica_manager::messages::ShardCheckpoint;
@@ -44,10 +45,8 @@ use crate::server::shard_metrics::{ShardState, TimeSample};
 /// The maximum number of messages that a shard handles before it yields to its other tasks.
 pub(super) const MESSAGES_PER_YIELD: usize = 256;
 
-/// Interval between updates of the gauges.
 const METRICS_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The arguments of [`run`].
 pub(super) struct ShardStart {
     pub id: ShardId,
     pub config: Arc<BrokerConfig>,
@@ -102,7 +101,6 @@ struct Shard {
 }
 
 impl Shard {
-    /// Creates the services and connects them.
     fn new(start: &ShardStart) -> Self {
         let mailboxes = &start.mailboxes;
         let replicas = ReplicaManager::new(ReplicaManagerOptions {
@@ -162,8 +160,7 @@ impl Shard {
             start.connection_quotas.manager().clone(),
             tiered.as_deref(),
         ));
-        let metrics = start.metrics.clone();
-        let mailbox = mailboxes.shards[start.id.index()].clone();
+
         Self {
             replicas,
             remote_wal,
@@ -174,8 +171,8 @@ impl Shard {
             metadata_backups,
             _restored_leaders: restored_leaders,
             api,
-            metrics,
-            mailbox,
+            metrics: start.metrics.clone(),
+            mailbox: mailboxes.shards[start.id.index()].clone(),
             mailbox_peak: Cell::new(0),
             request_memory: start.request_memory.clone(),
         }
@@ -207,21 +204,24 @@ impl Shard {
             self.replicas.publish_metrics().await;
             self.groups.publish_metrics(&self.metrics.coordinators, &label);
             self.transactions.publish_metrics(&self.metrics.coordinators, &label);
-            metrics.set_mailbox_size(&label, self.mailbox.len());
+            metrics.mailbox_size.with(&[&label]).set(to_gauge_value(self.mailbox.len()));
             let sample = TimeSample::take();
             let times = sample.since(&std::mem::replace(&mut previous, sample));
             self.metrics.shards.publish(&label, times, &self.state());
             if let Some(ratio) = times.idle_ratio() {
-                metrics.set_idle_ratio(&label, ratio);
+                for family in &metrics.idle {
+                    family.with(&[&label]).set(millionths(ratio));
+                }
             }
             if shard == 0 {
                 self.publish_costs(&mut costs);
-                metrics.set_request_memory_used(self.request_memory.used_bytes());
-                metrics.set_state(match self.replicas.metadata().unfenced_broker_epoch() {
+                metrics.request_memory_used.set(to_gauge_value(self.request_memory.used_bytes()));
+                let state = match self.replicas.metadata().unfenced_broker_epoch() {
                     _ if self.replicas.context().lifecycle.is_shutting_down() => ReportedState::ShuttingDown,
                     Some(_) => ReportedState::Running,
                     None => ReportedState::Starting,
-                });
+                };
+                metrics.state.set(state as i64);
             }
             sleep(METRICS_INTERVAL).await;
         }
@@ -257,13 +257,6 @@ impl Shard {
         }
     }
 
-    /// Records the backlog from which the shard has just taken `received` messages.
-    fn record_backlog(&self, received: usize) {
-        // A smaller batch has emptied the mailbox, which saves locking it again.
-        let remaining = if received == MESSAGES_PER_YIELD { self.mailbox.len() } else { 0 };
-        self.mailbox_peak.set(self.mailbox_peak.get().max(received + remaining));
-    }
-
     /// Passes a message to its service without waiting. Returns `Some` if the message stops the shard.
     fn dispatch(&self, message: ShardMessage) -> Option<StopMode> {
         match message {
@@ -274,10 +267,8 @@ impl Shard {
             ShardMessage::Group(request) => self.groups.handle(request),
             ShardMessage::Transaction(request) => self.transactions.handle(request),
             ShardMessage::Backup(request) => {
-                self.metadata_backups
-                    .as_ref()
-                    .expect("only a broker that writes backups requests them")
-                    .handle(request);
+                let backups = self.metadata_backups.as_ref().expect("only a broker that writes backups requests them");
+                backups.handle(request);
             }
             ShardMessage::Stop { progress, reply } => return Some(StopMode::Clean(progress, reply)),
             ShardMessage::Halt => return Some(StopMode::Immediate),
@@ -320,7 +311,9 @@ pub(super) async fn run(start: ShardStart) {
         if inbox.recv_many(&mut messages, MESSAGES_PER_YIELD).await == 0 {
             break StopMode::Immediate;
         }
-        shard.record_backlog(messages.len());
+        // A smaller batch has emptied the mailbox, which saves locking it again.
+        let remaining = if messages.len() == MESSAGES_PER_YIELD { shard.mailbox.len() } else { 0 };
+        shard.mailbox_peak.update(|peak| peak.max(messages.len() + remaining));
         if let Some(mode) = messages.drain(..).find_map(|message| shard.dispatch(message)) {
             break mode;
         }
@@ -348,7 +341,6 @@ fn connection_policy(replicas: Rc<ReplicaManager>) -> Box<dyn Fn() -> Connection
     })
 }
 
-/// How a shard stops.
 enum StopMode {
     /// The shard closes its logs and responds with its final checkpoint entries.
     Clean(ShutdownProgress, OneshotSender<Vec<ShardCheckpoint>>),

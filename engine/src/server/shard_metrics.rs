@@ -33,7 +33,6 @@ declare_metrics! {
     }
 }
 
-/// The values of one shard's gauges.
 pub(super) struct ShardState {
     pub(super) is_pinned: bool,
     pub(super) partitions: i64,

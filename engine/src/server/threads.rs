@@ -40,7 +40,6 @@ pub(super) fn start_all(
     start(spawner, handles, spec, Box::new(move || Box::pin(async move { combiner::run(args, open_stores()).await })))
 }
 
-/// Starts a thread and adds it to `handles`.
 pub(super) fn start(
     spawner: &dyn Spawner,
     handles: &ThreadHandles,

@@ -29,7 +29,8 @@ pub(crate) async fn read_first_dirty(dir: &Path, end: Offset) -> io::Result<Offs
         Some(first_dirty) if first_dirty <= end => Ok(first_dirty),
         _ => {
             remove_if_exists(&path).await?;
-            fs::sync_dir(dir).await.map(|()| Offset::ZERO)
+            fs::sync_dir(dir).await?;
+            Ok(Offset::ZERO)
         }
     }
 }

@@ -50,15 +50,11 @@ impl CleanableRange {
         100 * self.dirty_bytes() / self.segments.iter().map(|segment| segment.len.in_file()).sum::<u64>().max(1)
     }
 
-    /// Returns the share of the dirty segments in the size of all that would be cleaned.
-    fn dirty_ratio(&self) -> f64 {
-        let bytes = |segments: &[SegmentSpan]| segments.iter().map(|segment| f64::from(segment.len.get())).sum::<f64>();
-        bytes(self.dirty_segments()) / bytes(&self.segments).max(1.0)
-    }
-
     /// Returns whether the log has exceeded `min.cleanable.dirty.ratio` or `max.compaction.lag.ms`.
     pub fn is_due(&self) -> bool {
-        self.dirty_ratio() > self.config.min_dirty_ratio || !self.overdue.is_zero()
+        let bytes = |segments: &[SegmentSpan]| segments.iter().map(|segment| f64::from(segment.len.get())).sum::<f64>();
+        let dirty_ratio = bytes(self.dirty_segments()) / bytes(&self.segments).max(1.0);
+        dirty_ratio > self.config.min_dirty_ratio || !self.overdue.is_zero()
     }
 
     /// Returns the finalized segments that end at or below `below` and are older than `min.compaction.lag.ms`, if any

@@ -61,7 +61,6 @@ impl AbortedTxns {
     }
 }
 
-/// Fills the key map.
 pub(super) struct KeyCollector {
     keys: KeyMap,
     /// The offsets whose keys are collected. The end is lowered to the first record that does not fit.

@@ -57,7 +57,6 @@ impl Table {
     }
 }
 
-/// Returns the number of keys that a table of this size may hold.
 fn capacity(slots: usize) -> usize {
     slots * 3 / 4
 }
@@ -71,7 +70,6 @@ fn scale(hash: u128, len: usize) -> usize {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct KeyMapFull;
 
-/// Maps keys to the offsets of their latest records.
 pub(super) struct KeyMap {
     hasher: SipHasher13,
     base: Offset,

@@ -74,9 +74,6 @@ impl Cleaner {
     /// Runs one pass over the segments that [`Log::find_cleanable`] has returned since the previous pass.
     ///
     /// The future may be dropped only if the log is not used afterwards, because a swap may be in progress.
-    ///
-    /// # Errors
-    /// Returns a [`CleanError`] if the pass was abandoned.
     pub async fn clean(&self, log: &Log, cleanable: &CleanableRange) -> Result<CleanerStats, CleanError> {
         let _cleaning = CleaningGuard::new(&log.cleaner_state().is_cleaning);
         let needs_from = cleanable.dirty_segments()[0].base;
@@ -141,9 +138,9 @@ impl<'a> Pass<'a> {
         let mut segments =
             cleanable.segments.get(count_below(local_start)..count_below(first_dirty)).unwrap_or_default();
         while !segments.is_empty() {
-            let group;
-            (group, segments) = segments.split_at(group_len(segments, log.config().roll.bytes));
+            let (group, rest) = segments.split_at(group_len(segments, log.config().roll.bytes));
             filter = self.clean_group(filter, group, &mut stats).await?;
+            segments = rest;
         }
 
         let _maintenance = self.store.maintenance_lock.lock().await;

@@ -24,7 +24,6 @@ use crate::{LogError, is_resource_exhausted};
 
 const INDEX_KINDS: [FileKind; 3] = [FileKind::OffsetIndex, FileKind::TimeIndex, FileKind::TransactionIndex];
 
-/// Returns the path under which a file of a cleaned segment is written.
 pub(super) fn cleaned_path(dir: &Path, base: Offset, kind: FileKind) -> PathBuf {
     kind.path(dir, base).with_added_extension("cleaned")
 }

@@ -57,12 +57,11 @@ impl JournalFiles {
 
     /// Makes `file` the current file.
     pub(super) fn begin(&mut self, file: File, first_sequence: u64) {
-        let pins = Vec::new();
         self.live.push_back(LiveFile {
             file,
             first_sequence,
             end: 0,
-            pins,
+            pins: Vec::new(),
             needs_sync: false,
             has_requested_writes: false,
         });

@@ -77,7 +77,6 @@ pub struct Journal {
     /// The segment writes of this journal's logs.
     pub(crate) write_queue: Rc<WriteQueue>,
     pub(crate) disk_full: DiskFullFlag,
-    /// Whether the commit task is waiting for disk space.
     is_waiting_for_space: Cell<bool>,
     pub(crate) metrics: LogMetrics,
 }
@@ -138,7 +137,6 @@ impl Journal {
         delete_dir(&self.log_dir, &self.id.dir_name()).await
     }
 
-    /// Queues a log for the next group commit.
     pub(crate) fn enqueue(&self, log: &Rc<LogWriter>) {
         self.queued.borrow_mut().push_back(Rc::downgrade(log));
         self.has_queued.notify();
@@ -153,7 +151,8 @@ impl Journal {
     /// Returns the number of uncommitted bytes from which a log writes to its segment instead. A log that needs syncs
     /// uses the journal for as long as it can, because it shares them there.
     pub(crate) fn bypass_bytes(&self, is_durable: bool) -> usize {
-        if is_durable { JOURNAL_RECORD_BYTES } else { JOURNAL_BYPASS_BYTES }.min(self.file_bytes)
+        let limit = if is_durable { JOURNAL_RECORD_BYTES } else { JOURNAL_BYPASS_BYTES };
+        limit.min(self.file_bytes)
     }
 
     /// Returns a fence that excludes the records of all journals in the log directory so far.

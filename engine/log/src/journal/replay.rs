@@ -27,7 +27,6 @@ use crate::segment::{FileKind, Position};
 /// longer assumes that the replica is intact (R3).
 pub(crate) const RECORDS_LOST_FILE: &str = "journal-corrupt";
 
-/// The batches of one entry.
 struct Extent {
     sequence: u64,
     position: Position,

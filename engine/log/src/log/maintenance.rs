@@ -135,8 +135,7 @@ impl Log {
     /// offset. Segments are deleted by the next `apply_retention`.
     pub fn advance_log_start_offset(&self, to: Offset) {
         assert!(to <= self.written_offset(), "log start offset must not exceed the written offset");
-        let mut segments = self.0.store.segments_mut();
-        segments.log_start_offset = segments.log_start_offset.max(to);
+        self.0.store.segments_mut().advance_log_start_offset(to);
     }
 
     /// Advances the log start offset past the expired segments of a tiered log that no longer copies its segments.
@@ -267,13 +266,14 @@ impl Log {
             return writer.trim_rolled_segments(next).await;
         }
         let removed = store.segments_mut().remove_oldest(count);
-        flusher.update_offsets(|offset| offset.max(next));
+        flusher.on_deleted_below(next);
         if !self.is_tiered() {
             self.advance_log_start_offset(next);
         }
         // Keep epochs from the first remaining segment on, because a crash can roll back the log start offset to there.
         epochs.borrow_mut().cache.truncate_from_start(self.log_start_offset().min(next));
         reader.disk_reads.invalidate_below(next);
+        self.debug_assert_offsets();
         for base in removed {
             tracing::info!(topic = %self.topic(), partition = %self.key().partition, %base, "deleted segment");
             remove_segment(self.dir(), base).await.map_err(|error| health.fail("deletion", self.dir(), &error))?;

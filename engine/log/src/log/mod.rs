@@ -6,6 +6,8 @@
 //! log to another shard.
 //!
 //! # Offsets
+//! These relations hold whenever another task can run. `Log::debug_assert_offsets` checks them.
+//!
 //! ```text
 //! recovery_point <= segments_synced <= file_end <= written <= log_end_offset
 //!                   segments_synced <= synced                 log_start_offset <= written
@@ -70,7 +72,7 @@ use crate::producers::{ProducerError, ProducerState, ProducerStateManager, Seque
 use crate::read::{LogReader, ReadBounds, TimestampSearch, salvage_batches};
 use crate::recovery::{LogState, recover};
 use crate::segment::{Position, Segment, SegmentStage};
-use crate::segments::{LogFlusher, LogSegments, SegmentStore};
+use crate::segments::{Durability, LogFlusher, LogSegments, SegmentStore};
 use crate::tail::{AppendContext, LogWriter};
 use crate::walk::walk;
 use crate::{
@@ -116,9 +118,7 @@ struct Parts {
 /// What a log shares with other logs of its shard.
 #[derive(Clone)]
 pub struct LogResources {
-    /// The shard's memory for tails.
     pub memory: Rc<TailMemory>,
-    /// The shard's open segment files.
     pub open_files: Rc<OpenFiles>,
     /// The shard's journal in the log directory that contains the log.
     pub journal: Rc<Journal>,
@@ -126,7 +126,6 @@ pub struct LogResources {
     pub search_permit: Rc<Semaphore>,
 }
 
-/// The result of a successful leader append.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LogAppendInfo {
     /// The offset of the batch's first record. For a duplicate, this is the offset of the original batch.
@@ -137,11 +136,9 @@ pub struct LogAppendInfo {
     /// The timestamp (ms) assigned to the records if the topic uses `LogAppendTime`, or the largest timestamp of a
     /// duplicate's original.
     pub log_append_time_ms: Option<i64>,
-    /// Whether the batch was appended or detected as a duplicate.
     pub kind: AppendKind,
 }
 
-/// Distinguishes a newly appended batch from a producer retry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum AppendKind {
     New,
@@ -195,7 +192,7 @@ impl Log {
         let writer =
             LogWriter::new(store.clone(), flusher.clone(), &resources, state.partial_block, state.has_journal_entries);
         let reader = Rc::new(LogReader::new(store.clone(), writer.clone()));
-        Self(Rc::new(Parts {
+        let log = Self(Rc::new(Parts {
             config: Cell::new(config),
             resources,
             producers: RefCell::new(state.producers),
@@ -208,7 +205,19 @@ impl Log {
             flusher,
             writer,
             reader,
-        }))
+        }));
+        log.debug_assert_offsets();
+        log
+    }
+
+    /// Checks the relations between the offsets that the module's header lists.
+    fn debug_assert_offsets(&self) {
+        let Durability { recovery_point, segments_synced, synced, .. } = self.0.flusher.durability();
+        let written = self.written_offset();
+        let chain = [recovery_point, segments_synced, self.0.writer.file_end().offset, written, self.log_end_offset()];
+        debug_assert!(chain.is_sorted(), "offsets from the recovery point to the log end are out of order: {chain:?}");
+        debug_assert!(segments_synced <= synced, "batches that are synced in the segments must count as synced");
+        debug_assert!(self.log_start_offset() <= written, "log start offset must not exceed the written offset");
     }
 
     /// Sets the listener. Only the first call takes effect.
@@ -234,7 +243,6 @@ impl Log {
         &self.0.health.id.topic
     }
 
-    /// Returns the path of the partition directory.
     pub fn dir(&self) -> &Path {
         &self.0.health.id.dir
     }
@@ -286,7 +294,7 @@ impl Log {
 
     /// Returns the first offset that clients may read.
     pub fn log_start_offset(&self) -> Offset {
-        self.0.store.segments().log_start_offset
+        self.0.store.segments().log_start_offset()
     }
 
     /// Returns the first offset readable from the local disk. It exceeds [`Self::log_start_offset`] if earlier records
@@ -303,7 +311,7 @@ impl Log {
 
     /// Returns the offset after the last appended record, including records that are not yet written (R1).
     pub fn log_end_offset(&self) -> Offset {
-        self.0.store.segments().log_end_offset
+        self.0.store.segments().log_end_offset()
     }
 
     /// Returns the offset after the last record that survives a process crash, because it is in the journal or in its
@@ -669,7 +677,6 @@ impl Log {
         self.with_producers(snapshot::encode)
     }
 
-    /// Returns the number of producer ids in the producer state.
     pub fn producer_ids(&self) -> usize {
         self.with_producers(ProducerState::len)
     }

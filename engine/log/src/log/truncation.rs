@@ -97,11 +97,12 @@ impl Log {
         );
         writer.restart_at(end, plan.partial_block);
         let removed = store.segments_mut().truncate(plan.point, plan.txn_index);
-        flusher.update_offsets(|offset| offset.min(end.offset));
+        flusher.truncate_to(end.offset);
         epochs.borrow_mut().truncate(end.offset);
         producers.borrow_mut().truncate(plan.producers, end.offset, end.offset);
         reader.disk_reads.invalidate_all();
 
+        self.debug_assert_offsets();
         cleaner.truncate(store, end.offset).await?;
         store.truncate_files(end, &removed, self.with_epochs(EpochCache::encode)).await
     }
@@ -130,11 +131,12 @@ impl Log {
         let snapshot = reset.producers.as_ref().map(snapshot::encode);
         writer.restart_at(LogPosition::start_of(reset.at), Vec::new());
         let old = store.segments_mut().reset(reset.start, reset.at, wall_clock_ms());
-        flusher.update_offsets(|_| reset.at);
+        flusher.reset_to(reset.at);
         epochs.replace(LeaderEpochs::new(reset.epochs.clone()));
         producers.borrow_mut().truncate(reset.producers.unwrap_or_default(), reset.at, Offset::ZERO);
         reader.disk_reads.invalidate_all();
 
+        self.debug_assert_offsets();
         cleaner.truncate(store, Offset::ZERO).await?;
         store.reset_files(reset.at, &old, snapshot, reset.epochs.encode()).await
     }

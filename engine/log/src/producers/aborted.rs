@@ -49,7 +49,6 @@ impl TxnIndexes {
         Self { store: reader.store.clone(), backfill, reader, load_lock: LocalMutex::default() }
     }
 
-    /// Returns the aborted transactions that overlap `range`, in the order of their markers.
     pub(crate) async fn aborted_in(self: &Rc<Self>, range: Range<Offset>) -> Result<Vec<AbortedTxn>, LogError> {
         let mut found = Vec::new();
         let mut from = range.start;
@@ -63,7 +62,7 @@ impl TxnIndexes {
                     from = range.start;
                 }
                 let local_start = segments.first_base();
-                if from < local_start.min(segments.log_start_offset) {
+                if from < local_start.min(segments.log_start_offset()) {
                     return Err(segments.out_of_range(from));
                 } else if from < local_start {
                     return Err(LogError::InTieredStorage { requested: from, local_start });

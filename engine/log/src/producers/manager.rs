@@ -48,7 +48,6 @@ impl ProducerStateManager {
         Self { state, unreplicated: VecDeque::new(), last_expiration_offset: end }
     }
 
-    /// Checks that a batch may be appended in `leader_epoch` as far as its transaction is concerned.
     pub(crate) fn check_origin(
         &self,
         batch: &CheckedBatch,

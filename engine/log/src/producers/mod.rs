@@ -50,12 +50,10 @@ pub struct BatchMetadata {
 }
 
 impl BatchMetadata {
-    /// Returns the offset of the batch's first record.
     pub fn base(&self) -> Offset {
         Offset::new(self.last_offset.get() - self.offset_delta.get())
     }
 
-    /// Returns the offset after the batch's last record.
     pub fn next(&self) -> Offset {
         self.last_offset.next()
     }
@@ -68,7 +66,6 @@ impl BatchMetadata {
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ProducerEntry {
-    /// The latest producer epoch seen.
     pub epoch: ProducerEpoch,
     /// The most recent batches in that epoch, oldest first. Empty after a transaction marker bumps the epoch.
     pub window: SmallVec<[BatchMetadata; PRODUCER_WINDOW_BATCHES]>,
@@ -118,7 +115,6 @@ pub struct CompletedTxn {
 }
 
 impl CompletedTxn {
-    /// Returns the entry for the transaction index if the transaction was aborted.
     pub(crate) fn as_aborted(&self) -> Option<AbortedTxn> {
         let Self { producer_id, first, marker, last_stable, is_aborted } = *self;
         is_aborted.then_some(AbortedTxn { producer_id, first, marker, last_stable })
@@ -132,7 +128,6 @@ pub enum SequenceCheck {
     Duplicate(BatchMetadata),
 }
 
-/// The reason that a batch failed producer state validation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ProducerError {
     /// The producer epoch is outdated. Maps to `INVALID_PRODUCER_EPOCH` (47).
@@ -163,7 +158,6 @@ pub enum ProducerError {
 /// Sequence numbers range from 0 to 2^31-1 and then wrap around.
 const SEQUENCES: i64 = 1 << 31;
 
-/// The state of all producers of one partition.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct ProducerState {
     entries: BTreeMap<ProducerId, ProducerEntry>,
@@ -173,15 +167,12 @@ pub struct ProducerState {
 
 impl ProducerState {
     /// Validates a batch's producer epoch and sequence number without modifying the state.
-    ///
-    /// # Errors
-    /// Returns a [`ProducerError`] if the batch must be rejected.
     pub fn check(&self, batch: &BatchHeader) -> Result<SequenceCheck, ProducerError> {
         let Some(BatchProducer { id, epoch, base_sequence }) = batch.producer else { return Ok(SequenceCheck::Append) };
         let known = self.unfenced(id, epoch)?;
         if let (Some(known), Some(sequence)) = (known, base_sequence) {
             let window = if epoch == known.epoch { &known.window[..] } else { &[] };
-            let last_sequence = last_sequence(sequence, batch.last_offset_delta);
+            let last_sequence = advance_sequence(sequence, batch.last_offset_delta);
             let repeated =
                 |old: &&BatchMetadata| old.first_sequence() == sequence && old.last_sequence == last_sequence;
             // After an abort, librdkafka reuses the sequence numbers of batches whose response it has missed. New
@@ -194,7 +185,8 @@ impl ProducerState {
             if let Some(original) = window.iter().find(repeated).filter(is_current) {
                 return Ok(SequenceCheck::Duplicate(*original));
             }
-            check_sequence(id, sequence, window.last().map_or(0, |last| last_sequence_next(last.last_sequence)))?;
+            let expected = window.last().map_or(0, |last| advance_sequence(last.last_sequence, OffsetDelta::new(1)));
+            check_sequence(id, sequence, expected)?;
         }
         let is_open = known.is_some_and(|known| known.open_transaction.is_some());
         match (is_open, batch.attributes.is_transactional()) {
@@ -252,9 +244,8 @@ impl ProducerState {
             return Err(ProducerError::Fenced { id, epoch, newest: known.epoch });
         }
         if marker.coordinator_epoch < known.coordinator_epoch {
-            let epoch = marker.coordinator_epoch;
             let newest = known.coordinator_epoch;
-            return Err(ProducerError::CoordinatorFenced { epoch, newest });
+            return Err(ProducerError::CoordinatorFenced { epoch: marker.coordinator_epoch, newest });
         }
         Ok(())
     }
@@ -310,7 +301,7 @@ impl ProducerState {
             entry.window.remove(0);
         }
         entry.window.push(BatchMetadata {
-            last_sequence: last_sequence(sequence, batch.last_offset_delta),
+            last_sequence: advance_sequence(sequence, batch.last_offset_delta),
             last_offset: batch.last_offset(),
             offset_delta: batch.last_offset_delta,
             timestamp_ms: batch.max_timestamp_ms,
@@ -345,7 +336,6 @@ impl ProducerState {
         self.open.keys().next().copied()
     }
 
-    /// Returns the producer of the oldest open transaction.
     pub fn oldest_open_producer(&self) -> Option<&ProducerEntry> {
         self.entries.get(self.open.values().next()?)
     }
@@ -415,13 +405,9 @@ fn check_sequence(id: ProducerId, sequence: i32, expected: i32) -> Result<(), Pr
     if sequence == expected { Ok(()) } else { Err(ProducerError::OutOfOrder { id, sequence, expected }) }
 }
 
-fn last_sequence(first: i32, offset_delta: OffsetDelta) -> i32 {
+fn advance_sequence(first: i32, offset_delta: OffsetDelta) -> i32 {
     let last = (i64::from(first) + offset_delta.get()).rem_euclid(SEQUENCES);
     i32::try_from(last).expect("a value modulo 2^31 fits in i32")
-}
-
-fn last_sequence_next(last: i32) -> i32 {
-    last_sequence(last, OffsetDelta::new(1))
 }
 
 /// Returns whether `sequence` equals or follows `other`. Sequence numbers wrap, so a number that is ahead by half the

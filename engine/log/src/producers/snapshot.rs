@@ -35,7 +35,6 @@ struct Header {
 
 binary_struct!(Header { version, crc, count });
 
-/// The reason that a producer snapshot failed validation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum SnapshotError {
     /// The file is too short, or its size does not match its entry count.

@@ -25,7 +25,6 @@ pub(crate) const UNBOUNDED: Offset = Offset::new(i64::MAX);
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct AbortedTxn {
     pub producer_id: ProducerId,
-    /// The offset of the transaction's first record.
     pub first: Offset,
     /// The offset of the abort marker.
     pub marker: Offset,
@@ -35,7 +34,6 @@ pub struct AbortedTxn {
 
 binary_struct!(AbortedTxn { producer_id, first, marker, last_stable });
 
-/// The reason that a transaction index failed validation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum TxnIndexError {
     /// The file ends inside an entry.

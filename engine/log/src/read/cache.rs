@@ -333,7 +333,6 @@ impl LogCache {
         ExtentKey { log: self.log, segment, start }
     }
 
-    /// Returns the extent that contains `at`.
     pub(crate) fn get(&self, segment: SegmentVersion, at: Position) -> Option<Rc<Extent>> {
         self.cache.entries.borrow().containing(self.key(segment, at)).map(|(_, entry)| entry.extent.clone())
     }
@@ -420,7 +419,8 @@ impl LogCache {
 
     pub(crate) fn count_lookup(&self, is_hit: bool) {
         let metrics = &self.cache.metrics;
-        if is_hit { &metrics.hits } else { &metrics.misses }.increment();
+        let counter = if is_hit { &metrics.hits } else { &metrics.misses };
+        counter.increment();
     }
 }
 

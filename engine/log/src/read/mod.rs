@@ -58,7 +58,6 @@ impl LogRead {
         self.bytes.first().and_then(|bytes| BatchHeader::parse(bytes).ok()).map(|batch| batch.base_offset)
     }
 
-    /// Returns the total size of all buffers in bytes.
     pub fn len(&self) -> usize {
         self.bytes.iter().map(Bytes::len).sum()
     }
@@ -72,7 +71,6 @@ impl LogRead {
     }
 }
 
-/// The source of the next buffer of a read.
 enum Source {
     Memory(Bytes),
     Disk { segment: Offset },
@@ -183,7 +181,7 @@ impl LogReader {
     fn choose_source(&self, bounds: ReadBounds, segment: Option<Offset>) -> Result<Source, LogError> {
         let ReadBounds { from, below, .. } = bounds;
         let segments = self.store.segments();
-        if from < segments.log_start_offset || from > segments.log_end_offset {
+        if from < segments.log_start_offset() || from > segments.log_end_offset() {
             return Err(segments.out_of_range(from));
         }
         if from < segments.first_base() {
@@ -351,10 +349,11 @@ impl LogReader {
                 }
             };
             segment.discard(corruption);
-            match segment.index_entry_after(corruption) {
-                Some(next) => (at, needed) = (next, HEADER_LEN),
-                None => return Err(self.store.corruption_error(base, corruption, &reason)),
-            }
+            let Some(next) = segment.index_entry_after(corruption) else {
+                return Err(self.store.corruption_error(base, corruption, &reason));
+            };
+            at = next;
+            needed = HEADER_LEN;
             skipped_corruption = Some((corruption, reason));
         }
         Ok(None)

@@ -28,7 +28,7 @@ pub(crate) async fn salvage_batches(
     let base = store.segments().containing(from).base;
     let mut at = store.segments().position_before(base, from);
     let limit = store.segments().end_in_file(base);
-    let next = store.segments().offsets_of(base).end.min(store.segments().file_end.offset);
+    let next = store.segments().offsets_of(base).end.min(store.segments().file_end().offset);
     let options = OpenOptions { direct: true, ..OpenOptions::default() };
     let Ok(file) = File::open(&store.path(FileKind::Log, base), options).await else {
         // The file cannot be opened, so there is nothing to salvage.

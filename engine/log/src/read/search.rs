@@ -151,7 +151,7 @@ impl<'a> TimestampSearch<'a> {
     }
 
     fn log_start_offset(&self) -> Offset {
-        self.store.segments().log_start_offset
+        self.store.segments().log_start_offset()
     }
 
     fn segment_bases(&self) -> Vec<Offset> {

@@ -38,7 +38,7 @@ use crate::journal::RECORDS_LOST_FILE;
 use crate::limits::{BATCH_BYTES_MAX, SCAN_BYTES, SMALL_SEGMENT_BYTES, TAIL_CHUNK_BYTES_MAX};
 use crate::producers::aborted::read_or_remove;
 use crate::producers::replay::Replay;
-use crate::producers::{ProducerState, ProducerStateManager};
+use crate::producers::{ProducerState, ProducerStateManager, snapshot};
 use crate::segment::{FileKind, Position, Segment};
 use crate::segments::{Durability, read_index, remove_segment, write_index};
 use crate::txn_index::{TxnIndex, UNBOUNDED};
@@ -47,6 +47,9 @@ use scan::{ProducerReplay, ScanStop, ScannedSegment, Scanner, replay_batches};
 
 const CREATE: OpenOptions = OpenOptions { create: true, direct: true, write: true };
 const EXISTING: OpenOptions = OpenOptions { create: false, ..CREATE };
+
+/// The suffixes of the files that an interrupted operation leaves behind.
+const LEFTOVER_SUFFIXES: [&str; 4] = [fs::TEMP_FILE_SUFFIX, ".deleted", ".cleaned", ".swap"];
 
 const BLOCK_BYTES: u64 = 4096;
 const _: () = assert!(sakia_io::BLOCK == 4096);
@@ -142,13 +145,6 @@ enum ScanDepth {
     All,
 }
 
-struct ScanStart {
-    /// The position of the segment in the directory listing.
-    at: usize,
-    /// The trusted part of the segment's index. The scan starts at its last entry.
-    index: SegmentIndex,
-}
-
 /// The result of a scan that is consistent with the state files.
 struct ScanResult {
     /// The position in the directory listing of the first segment in `scanned`.
@@ -180,7 +176,15 @@ pub(super) async fn recover(
     if !fs::exists(dir).await.map_err(failed)? {
         create_dir_durably(dir).await.map_err(failed)?;
     }
-    check_topic(dir, key).await?;
+    let topic_file = dir.join(PARTITION_FILE);
+    match read_or_warn(&topic_file, decode_topic_id).await.map_err(failed)? {
+        Some(found) if found != key.topic_id => {
+            return Err(LogError::TopicIdMismatch { dir: dir.to_owned(), found, expected: key.topic_id });
+        }
+        Some(_) => {}
+        None => fs::replace_file(&topic_file, encode_topic_id(key.topic_id)).await.map_err(failed)?,
+    }
+
     let found = list_partition_dir(dir).await.map_err(failed)?;
     let mut backfill_since_ms = None;
     if found.is_backfilling {
@@ -196,19 +200,6 @@ pub(super) async fn recover(
         state.cleaner = CleanerState::new(read_first_dirty(dir, state.log_end_offset).await.map_err(failed)?);
     }
     Ok(state)
-}
-
-/// Checks the topic id in `partition.metadata`, and writes the file if it is missing or corrupt.
-async fn check_topic(dir: &Path, key: TopicIdPartition) -> Result<(), LogError> {
-    let failed = |error: io::Error| LogError::from_open_error(dir, &error);
-    let path = dir.join(PARTITION_FILE);
-    match read_or_warn(&path, decode_topic_id).await.map_err(failed)? {
-        Some(found) if found != key.topic_id => {
-            Err(LogError::TopicIdMismatch { dir: dir.to_owned(), found, expected: key.topic_id })
-        }
-        Some(_) => Ok(()),
-        None => fs::replace_file(&path, encode_topic_id(key.topic_id)).await.map_err(failed),
-    }
 }
 
 /// Lists segments and snapshots. After a crash, this completes a swap of the cleaner, and removes temporary files and
@@ -231,18 +222,17 @@ async fn list_partition_dir(dir: &Path) -> io::Result<DirListing> {
             }
             Some((offset, FileKind::Snapshot)) => found.snapshots.push(offset),
             Some((base, kind)) => {
-                found.txn_indexes.extend((kind == FileKind::TransactionIndex).then_some(base));
-                found.newest_offset_index =
-                    found.newest_offset_index.max((kind == FileKind::OffsetIndex).then_some(base));
+                match kind {
+                    FileKind::TransactionIndex => found.txn_indexes.push(base),
+                    FileKind::OffsetIndex => found.newest_offset_index = found.newest_offset_index.max(Some(base)),
+                    _ => {}
+                }
                 indexes.push((base, entry.name));
             }
             None if name == RECORDS_LOST_FILE => found.may_have_lost_records = true,
             None if name == CLEANER_CHECKPOINT_FILE => found.has_cleaner_checkpoint = true,
             None if name == BACKFILL_FILE => found.is_backfilling = true,
-            None if [fs::TEMP_FILE_SUFFIX, ".deleted", ".cleaned", ".swap"]
-                .iter()
-                .any(|ending| name.ends_with(ending)) =>
-            {
+            None if LEFTOVER_SUFFIXES.iter().any(|suffix| name.ends_with(suffix)) => {
                 remove_if_exists(&dir.join(name)).await?;
             }
             None => {}
@@ -396,23 +386,21 @@ impl Recovery<'_> {
         loop {
             let epochs =
                 if depth < ScanDepth::All { epochs.clone().unwrap_or_default() } else { EpochCache::default() };
-            match self.try_scan(depth, epochs).await? {
-                Some(verified) => return Ok(verified),
-                None => {
-                    depth = if depth == ScanDepth::Resume { ScanDepth::Segment } else { ScanDepth::All };
-                    tracing::warn!(
-                        dir = %self.dir.display(),
-                        ?depth,
-                        "state files are inconsistent with the log; scanning more of it"
-                    );
-                }
+            if let Some(verified) = self.try_scan(depth, epochs).await? {
+                return Ok(verified);
             }
+            depth = if depth == ScanDepth::Resume { ScanDepth::Segment } else { ScanDepth::All };
+            tracing::warn!(
+                dir = %self.dir.display(),
+                ?depth,
+                "state files are inconsistent with the log; scanning more of it"
+            );
         }
     }
 
     /// Scans the log at the given depth. Returns `None` if the state files contradict the log.
     async fn try_scan(&self, depth: ScanDepth, epochs: EpochCache) -> io::Result<Option<ScanResult>> {
-        let ScanStart { at: first, index } = self.scan_start(depth).await?;
+        let (first, index) = self.scan_start(depth).await?;
         let resumed = index.last_entry().is_some();
         // A log under backfill cannot be replayed from its start, so its producer state must come from a snapshot.
         let is_full_scan = first == 0 && !resumed && !self.listing.is_backfilling;
@@ -424,11 +412,11 @@ impl Recovery<'_> {
         for (base, len) in &self.listing.segments[first..] {
             // A gap between segments means lost data, so the segments after it are not part of a valid prefix.
             // The cleaner never removes the last batch of a segment.
-            if scanned.last().is_some_and(|last| scanner.end().unwrap_or(last.base) != *base) {
+            if scanned.last().is_some_and(|last| scanner.end.unwrap_or(last.base) != *base) {
                 break;
             }
             if let Some(last) = scanned.last_mut() {
-                last.snapshot_at_end = scanner.snapshot(*base);
+                last.snapshot_at_end = scanner.replay(*base).map(|replay| snapshot::encode(&replay.producers.state));
             }
             let index = index.take().unwrap_or_else(|| SegmentIndex::new(*base));
             let expects_batches = index.last_entry().is_some();
@@ -442,16 +430,17 @@ impl Recovery<'_> {
             scanned.push(segment);
         }
         let last = scanned.last().expect("at least one segment was scanned");
-        let end = scanner.end().unwrap_or(last.base).max(last.base);
+        let end = scanner.end.unwrap_or(last.base).max(last.base);
         let replay = match scanner.replay(end) {
             Some(replay) => replay.clone(),
-            None => self.replay(&scanned, scanner.begin().unwrap_or(end)..end).await?,
+            None => self.replay(&scanned, scanner.begin.unwrap_or(end)..end).await?,
         };
         Ok(Some(ScanResult { first, scanned, end, epochs: scanner.into_epochs(end), replay }))
     }
 
-    /// Chooses the segment and index entry at which the scan starts.
-    async fn scan_start(&self, depth: ScanDepth) -> io::Result<ScanStart> {
+    /// Chooses where the scan starts. Returns the position of a segment in the directory listing, and the trusted part
+    /// of its index. The scan starts at the last entry of that part.
+    async fn scan_start(&self, depth: ScanDepth) -> io::Result<(usize, SegmentIndex)> {
         let segments = &self.listing.segments;
         let last = segments.len() - 1;
         let point = self.info.recovery_point;
@@ -465,7 +454,7 @@ impl Recovery<'_> {
             }
         };
         let (base, len) = segments[at];
-        let fresh = ScanStart { at, index: SegmentIndex::new(base) };
+        let fresh = (at, SegmentIndex::new(base));
         let closed = self.info.last_shutdown == ShutdownKind::Clean;
         // Trust a recovery point inside a segment only if the snapshot that was written with it exists.
         let inside = point.filter(|point| *point > base && self.listing.snapshots.binary_search(point).is_ok());
@@ -478,12 +467,12 @@ impl Recovery<'_> {
             return Ok(fresh);
         }
         let Some(mut index) = read_index(self.dir, base, end).await? else { return Ok(fresh) };
-        let known_end = match (closed, inside) {
-            (true, _) | (_, None) => end.get(),
-            (false, Some(point)) => index.position_before(point),
+        let known_end = match inside {
+            Some(point) if !closed => index.position_before(point),
+            _ => end.get(),
         };
         index.truncate(index.entry_at_or_below(known_end).map_or(0, |(_, position)| position).saturating_add(1));
-        Ok(ScanStart { at, index })
+        Ok((at, index))
     }
 
     /// Loads the newest valid producer snapshot. After an unclean shutdown, snapshots above the recovery point are
@@ -572,16 +561,58 @@ impl Recovery<'_> {
             segments.push(existing(*base, end));
         }
         // Use the scanned lengths. The listed file sizes include block padding and can exceed the maximum segment size.
-        segments
-            .extend(verified.scanned.iter().map(|closed_segment| existing(closed_segment.base, closed_segment.end)));
-        let synced = match (self.info.last_shutdown, verified.scanned.is_empty()) {
-            (ShutdownKind::Clean, _) => verified.end,
-            (ShutdownKind::Killed | ShutdownKind::Crashed, false) => active.base,
-            (ShutdownKind::Killed | ShutdownKind::Crashed, true) => {
-                self.info.recovery_point.map_or(self.listing.segments[0].0, |point| point.min(verified.end))
+        segments.extend(verified.scanned.iter().map(|segment| existing(segment.base, segment.end)));
+        let synced = if self.info.last_shutdown == ShutdownKind::Clean {
+            verified.end
+        } else if verified.scanned.is_empty() {
+            self.info.recovery_point.map_or(self.listing.segments[0].0, |point| point.min(verified.end))
+        } else {
+            active.base
+        };
+
+        let block = active.end.block();
+        let partial = active.file.read(block.in_file(), active.end.since(block)).await?.to_vec();
+        assert_eq!(partial.len(), active.end.in_block(), "the last block was readable during the scan");
+        let mut first_timestamp_ms = None;
+        if active.end > Position::ZERO {
+            let head = active.file.read(0, HEADER_LEN).await?;
+            first_timestamp_ms =
+                BatchHeader::parse(&head).ok().map(|batch| batch.max_timestamp_ms).filter(|ms| *ms >= 0);
+        }
+        // Preserve the segment's age across restarts. Otherwise a broker that restarts often would never roll an idle
+        // log.
+        let now_ms = wall_clock_ms();
+        let modified_ms = if active.end == Position::ZERO { now_ms } else { self.listing.modified_ms[&active.base] };
+        let created_ms = first_timestamp_ms.unwrap_or(modified_ms).min(now_ms);
+        segments.push(Segment {
+            end: active.end,
+            max_timestamp: active.index.max_timestamp(),
+            first_timestamp_ms,
+            modified_ms,
+            index: Some(active.index),
+            txn_index: self.txn_index(&verified.replay, active.base..verified.end).await?,
+            ..Segment::new(active.base, created_ms)
+        });
+        let first = segments[0].base;
+        let start = match self.deleted_records {
+            DeletedRecords::Discarded => self.info.log_start.map_or(first, |start| start.max(first)),
+            // Without a checkpoint, the start of the oldest cached leader epoch is the best estimate of the log start
+            // offset.
+            DeletedRecords::InTieredStorage => {
+                let oldest = verified.epochs.entries().first().map_or(first, |oldest| oldest.start.min(first));
+                self.info.log_start.unwrap_or(oldest)
             }
         };
-        self.finish(verified, active, segments, synced).await
+        let end = verified.end;
+        let mut state = LogState::new(start..end, segments, synced);
+        state.partial_block = partial;
+        state.epochs.cache = verified.epochs;
+        state.epochs.cache.truncate_from_start(start.min(first));
+        state.producers = verified.replay.producers;
+        state.producers.last_expiration_offset = end;
+        state.producers.state.remove_below(start);
+        tracing::debug!(topic = self.topic, partition = %self.key.partition, %start, %end, "log opened");
+        Ok(state)
     }
 
     /// Returns the transaction index of the scanned segment with `offsets`.
@@ -619,53 +650,6 @@ impl Recovery<'_> {
             None => is_active_rescanned,
         };
         if is_sufficient { Ok(()) } else { fs::replace_file(&path, epochs).await }
-    }
-
-    async fn finish(
-        self,
-        verified: ScanResult,
-        active: ScannedSegment,
-        mut segments: Vec<Segment<()>>,
-        synced: Offset,
-    ) -> io::Result<LogState> {
-        let block = active.end.block();
-        let partial = active.file.read(block.in_file(), active.end.since(block)).await?.to_vec();
-        assert_eq!(partial.len(), active.end.in_block(), "the last block was readable during the scan");
-        let first_timestamp_ms = first_timestamp(&active).await?;
-        // Preserve the segment's age across restarts. Otherwise a broker that restarts often would never roll an idle
-        // log.
-        let now_ms = wall_clock_ms();
-        let modified_ms = if active.end == Position::ZERO { now_ms } else { self.listing.modified_ms[&active.base] };
-        let created_ms = first_timestamp_ms.unwrap_or(modified_ms).min(now_ms);
-        segments.push(Segment {
-            end: active.end,
-            max_timestamp: active.index.max_timestamp(),
-            first_timestamp_ms,
-            modified_ms,
-            index: Some(active.index),
-            txn_index: self.txn_index(&verified.replay, active.base..verified.end).await?,
-            ..Segment::new(active.base, created_ms)
-        });
-        let first = segments[0].base;
-        let start = match self.deleted_records {
-            DeletedRecords::Discarded => self.info.log_start.map_or(first, |start| start.max(first)),
-            // Without a checkpoint, the start of the oldest cached leader epoch is the best estimate of the log start
-            // offset.
-            DeletedRecords::InTieredStorage => {
-                let oldest = verified.epochs.entries().first().map_or(first, |oldest| oldest.start.min(first));
-                self.info.log_start.unwrap_or(oldest)
-            }
-        };
-        let end = verified.end;
-        let mut state = LogState::new(start..end, segments, synced);
-        state.partial_block = partial;
-        state.epochs.cache = verified.epochs;
-        state.epochs.cache.truncate_from_start(start.min(first));
-        state.producers = verified.replay.producers;
-        state.producers.last_expiration_offset = end;
-        state.producers.state.remove_below(start);
-        tracing::debug!(topic = self.topic, partition = %self.key.partition, %start, %end, "log opened");
-        Ok(state)
     }
 
     /// Durably removes padding and corrupt data after the last valid batch.
@@ -719,15 +703,6 @@ impl Recovery<'_> {
     async fn open(&self, base: Offset, options: OpenOptions) -> io::Result<File> {
         File::open(&FileKind::Log.path(self.dir, base), options).await
     }
-}
-
-async fn first_timestamp(active: &ScannedSegment) -> io::Result<Option<i64>> {
-    if active.end == Position::ZERO {
-        return Ok(None);
-    }
-    let head = active.file.read(0, HEADER_LEN).await?;
-    let first = BatchHeader::parse(&head).ok();
-    Ok(first.map(|batch| batch.max_timestamp_ms).filter(|timestamp_ms| *timestamp_ms >= 0))
 }
 
 fn too_long(base: Offset, len: u64) -> io::Error {

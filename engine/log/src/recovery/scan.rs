@@ -17,7 +17,6 @@ use crate::index::SegmentIndex;
 use crate::limits::{BATCH_BYTES_MAX, SCAN_BYTES};
 use crate::producers::replay::Replay;
 use crate::segment::{FileKind, Position, indexed};
-use crate::snapshot;
 use crate::walk::walk;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -59,24 +58,15 @@ pub(super) struct Scanner<'a> {
     dir: &'a Path,
     epochs: EpochCache,
     /// The base offset of the first scanned batch.
-    begin: Option<Offset>,
-    end: Option<Offset>,
+    pub(super) begin: Option<Offset>,
+    /// The offset after the last valid batch.
+    pub(super) end: Option<Offset>,
     known: ProducerReplay,
 }
 
 impl<'a> Scanner<'a> {
     pub(super) fn new(dir: &'a Path, epochs: EpochCache, known: ProducerReplay) -> Self {
         Self { dir, epochs, begin: None, end: None, known }
-    }
-
-    /// Returns the offset after the last valid batch.
-    pub(super) fn end(&self) -> Option<Offset> {
-        self.end
-    }
-
-    /// Returns the base offset of the first scanned batch.
-    pub(super) fn begin(&self) -> Option<Offset> {
-        self.begin
     }
 
     /// Validates one segment, starting at the last entry of `index`.
@@ -176,11 +166,6 @@ impl<'a> Scanner<'a> {
             ProducerReplay::Snapshot(replay) if batch.base_offset >= replay.from => replay.record(batch, bytes),
             ProducerReplay::Snapshot(..) | ProducerReplay::Unavailable => {}
         }
-    }
-
-    /// Serializes the producer state at `end`, the scan's current offset.
-    pub(super) fn snapshot(&self, end: Offset) -> Option<Vec<u8>> {
-        self.replay(end).map(|replay| snapshot::encode(&replay.producers.state))
     }
 
     /// Returns the replay up to `end`, or `None` if the snapshot and the scanned batches do not cover the log up to

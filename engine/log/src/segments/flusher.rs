@@ -78,12 +78,29 @@ impl LogFlusher {
         *self.durability.borrow()
     }
 
-    /// Applies `update` to each of the durable offsets, because records have been deleted.
-    pub(crate) fn update_offsets(&self, update: impl Fn(Offset) -> Offset) {
-        let Durability { recovery_point, segments_synced, synced, .. } = &mut *self.durability.borrow_mut();
-        for offset in [recovery_point, segments_synced, synced] {
-            *offset = update(*offset);
-        }
+    /// Lowers the durable offsets to `end`, because the records that replace the truncated ones have not been synced.
+    pub(crate) fn truncate_to(&self, end: Offset) {
+        let mut durability = self.durability.borrow_mut();
+        durability.recovery_point = durability.recovery_point.min(end);
+        durability.segments_synced = durability.segments_synced.min(end);
+        durability.synced = durability.synced.min(end);
+    }
+
+    /// Moves the durable offsets up or down to `at`, where the log restarts without records.
+    pub(crate) fn reset_to(&self, at: Offset) {
+        let mut durability = self.durability.borrow_mut();
+        durability.recovery_point = at;
+        durability.segments_synced = at;
+        durability.synced = at;
+    }
+
+    /// Raises the durable offsets to `first_base`, because deleted records need no sync. The file of the segment at
+    /// that offset must be durable.
+    pub(crate) fn on_deleted_below(&self, first_base: Offset) {
+        let mut durability = self.durability.borrow_mut();
+        durability.recovery_point = durability.recovery_point.max(first_base);
+        durability.segments_synced = durability.segments_synced.max(first_base);
+        durability.synced = durability.synced.max(first_base);
     }
 
     /// Records that the batches below `end` have just been synced, possibly only in the journal.
@@ -101,7 +118,7 @@ impl LogFlusher {
 
     /// Records that the segments below `end` and everything that recovery needs there have just been synced.
     pub(crate) fn advance_recovery_point(&self, end: Offset) {
-        assert!(end <= self.store.segments().file_end.offset, "recovery point must not exceed the segment files");
+        assert!(end <= self.store.segments().file_end().offset, "recovery point must not exceed the segment files");
         self.on_segments_synced(end);
         let mut durability = self.durability.borrow_mut();
         durability.recovery_point = durability.recovery_point.max(end);

@@ -47,7 +47,6 @@ impl Default for IndexConfig {
     }
 }
 
-/// The fields of a batch that are needed to index it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct IndexedBatch {
     /// The offset of the batch's last record.
@@ -105,7 +104,6 @@ pub struct SegmentIndex {
 }
 
 impl SegmentIndex {
-    /// Creates empty indexes for a segment with base offset `base`.
     pub fn new(base: Offset) -> Self {
         Self { base, offsets: Vec::new(), times: Vec::new(), bytes_since_entry: 0, max_timestamp: None }
     }
@@ -140,7 +138,11 @@ impl SegmentIndex {
                 assert!(last.position < entry.position, "positions must increase within a segment");
             }
             self.offsets.push(entry);
-            self.add_time_entry();
+            if let Some(entry) = self.max_time_entry()
+                && self.times.last().is_none_or(|last| { last.timestamp_ms } < entry.timestamp_ms)
+            {
+                self.times.push(entry);
+            }
             self.bytes_since_entry = 0;
         }
         self.bytes_since_entry = self.bytes_since_entry.saturating_add(batch.len);
@@ -178,7 +180,6 @@ impl SegmentIndex {
         found.checked_sub(1).map_or(self.base, |at| self.absolute(self.times[at].relative))
     }
 
-    /// Returns the largest timestamp indexed so far.
     pub fn max_timestamp(&self) -> Option<MaxTimestamp> {
         self.max_timestamp
     }
@@ -223,11 +224,10 @@ impl SegmentIndex {
     /// Serializes the `.timeindex` file. As in Kafka, the last entry holds the segment's largest timestamp.
     pub fn encode_times(&self) -> Vec<u8> {
         let mut complete = self.times.clone();
-        if let Some(max) = self.max_timestamp {
-            let entry = TimeEntry { timestamp_ms: max.timestamp_ms, relative: self.relative(max.offset) };
-            if complete.last().is_none_or(|last| { last.relative } < entry.relative) {
-                complete.push(entry);
-            }
+        if let Some(entry) = self.max_time_entry()
+            && complete.last().is_none_or(|last| { last.relative } < entry.relative)
+        {
+            complete.push(entry);
         }
         let mut bytes = Vec::with_capacity(complete.len() * TIME_ENTRY_BYTES);
         for entry in &complete {
@@ -260,12 +260,9 @@ impl SegmentIndex {
         Ok(index)
     }
 
-    fn add_time_entry(&mut self) {
-        let Some(max) = self.max_timestamp else { return };
-        let entry = TimeEntry { timestamp_ms: max.timestamp_ms, relative: self.relative(max.offset) };
-        if self.times.last().is_none_or(|last| { last.timestamp_ms } < entry.timestamp_ms) {
-            self.times.push(entry);
-        }
+    fn max_time_entry(&self) -> Option<TimeEntry> {
+        let max = self.max_timestamp?;
+        Some(TimeEntry { timestamp_ms: max.timestamp_ms, relative: self.relative(max.offset) })
     }
 
     fn last_time_entry(&self) -> Option<MaxTimestamp> {

@@ -76,10 +76,10 @@ pub struct ClosedSegment {
 pub(crate) struct LogSegments {
     /// Sorted by base offset, and never empty. The last segment is the active one.
     list: VecDeque<Segment>,
-    pub(crate) log_start_offset: Offset,
-    pub(crate) log_end_offset: Offset,
+    log_start_offset: Offset,
+    log_end_offset: Offset,
     /// The end of the batches in the files. Later batches are only in the tail and the journal.
-    pub(crate) file_end: LogPosition,
+    file_end: LogPosition,
     /// The finalized segments with an open file or loaded index and their last use, least recently used first.
     open_finalized: VecDeque<(Offset, Instant)>,
     /// The number of truncations since the log was opened.
@@ -103,6 +103,18 @@ impl LogSegments {
         let file_end = LogPosition { segment: active.base, position: active.end, offset: log_end_offset };
         let open_finalized = VecDeque::new();
         Self { list, log_start_offset, log_end_offset, file_end, open_finalized, truncations: 0, swaps: 0 }
+    }
+
+    pub(crate) fn log_start_offset(&self) -> Offset {
+        self.log_start_offset
+    }
+
+    pub(crate) fn log_end_offset(&self) -> Offset {
+        self.log_end_offset
+    }
+
+    pub(crate) fn file_end(&self) -> LogPosition {
+        self.file_end
     }
 
     pub(crate) fn iter(&self) -> vec_deque::Iter<'_, Segment> {
@@ -181,7 +193,6 @@ impl LogSegments {
         }
     }
 
-    /// Returns the index of a segment if it is loaded.
     pub(crate) fn index_of(&self, base: Offset) -> Option<&SegmentIndex> {
         self.get(base)?.index.as_ref()
     }
@@ -201,7 +212,6 @@ impl LogSegments {
         LogError::OutOfRange { requested, start: self.log_start_offset, end: self.log_end_offset }
     }
 
-    /// Returns the number of oldest segments that are finalized.
     pub(crate) fn count_finalized(&self) -> usize {
         self.iter().take_while(|segment| segment.stage == SegmentStage::Finalized).count()
     }
@@ -234,10 +244,19 @@ impl LogSegments {
         })
     }
 
-    /// Adds a batch to the active segment.
     pub(crate) fn append(&mut self, batch: &BatchHeader, config: IndexConfig, now_ms: i64) {
         self.active_mut().add(batch, config, now_ms);
         self.log_end_offset = batch.next_offset();
+    }
+
+    /// Records that a write has put the batches below `end` into the files.
+    pub(crate) fn set_file_end(&mut self, end: LogPosition) {
+        self.file_end = end;
+    }
+
+    /// Raises the log start offset to `to`, unless it is higher already.
+    pub(crate) fn advance_log_start_offset(&mut self, to: Offset) {
+        self.log_start_offset = self.log_start_offset.max(to);
     }
 
     /// Closes the active segment and starts a new one. `snapshot` is the producer state at the log end offset, and

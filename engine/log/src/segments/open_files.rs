@@ -11,7 +11,6 @@ use sakia_protocol::ids::Offset;
 
 use super::SegmentStore;
 
-/// The open segment files of one shard.
 pub struct OpenFiles {
     capacity: usize,
     /// The logs and segment base offsets, in the order of opening. An entry may outlive its file.

@@ -43,7 +43,6 @@ impl Position {
         self.0
     }
 
-    /// Returns the position as a file offset.
     pub fn in_file(self) -> u64 {
         u64::from(self.0)
     }
@@ -70,7 +69,6 @@ impl Position {
         Self(self.0 - in_block)
     }
 
-    /// Returns the position's offset within its block.
     pub fn in_block(self) -> usize {
         self.0.into_usize() % BLOCK
     }
@@ -164,7 +162,6 @@ impl<F> Segment<F> {
         }
     }
 
-    /// Sets the index, and the largest timestamp that it has.
     pub(crate) fn set_index(&mut self, index: SegmentIndex) {
         self.max_timestamp = index.max_timestamp();
         self.max_timestamp_known = true;
@@ -234,7 +231,6 @@ impl<F> Segment<F> {
     }
 }
 
-/// Extracts the indexed fields of a batch at `position`.
 pub(crate) fn indexed(batch: &BatchHeader, position: Position) -> IndexedBatch {
     IndexedBatch {
         last: batch.last_offset(),
@@ -255,7 +251,6 @@ pub enum FileKind {
     Log,
     OffsetIndex,
     TimeIndex,
-    /// The index of aborted transactions.
     TransactionIndex,
     /// The producer state as of the offset in the file name.
     Snapshot,
@@ -266,7 +261,6 @@ impl FileKind {
     pub(crate) const ALL: [Self; 5] =
         [Self::Log, Self::OffsetIndex, Self::TimeIndex, Self::TransactionIndex, Self::Snapshot];
 
-    /// Returns the file extension that Kafka uses.
     pub fn extension(self) -> &'static str {
         match self {
             Self::Log => "log",
@@ -277,7 +271,6 @@ impl FileKind {
         }
     }
 
-    /// Returns the path of this kind of file for `offset` in a partition directory.
     pub fn path(self, dir: &Path, offset: Offset) -> PathBuf {
         dir.join(format!("{offset:020}.{}", self.extension()))
     }

@@ -25,7 +25,6 @@ use crate::tail::Activity;
 use crate::walk::parse_header_in_range;
 use crate::{LogError, LogResources};
 
-/// The segments of one log and their files.
 pub(crate) struct SegmentStore {
     pub(crate) health: Rc<LogHealth>,
     segments: RefCell<LogSegments>,
@@ -91,23 +90,26 @@ impl SegmentStore {
 
     /// Returns a segment's open file and ensures that its index is loaded.
     pub(crate) async fn open_for_read(self: &Rc<Self>, base: Offset) -> Result<File, LogError> {
-        let file = match self.file_if_open(base) {
+        if let Some(file) = self.file_if_open(base) {
+            self.segments_mut().touch(base, now());
+            return Ok(file);
+        }
+        let opening = self.open_lock.lock().await;
+        self.health.check_open()?;
+        let file = match self.file_of(base)? {
             Some(file) => file,
             None => {
-                let _opening = self.open_lock.lock().await;
-                self.health.check_open()?;
-                let file = match self.file_of(base)? {
-                    Some(file) => file,
-                    None => self.open_existing(base).await?,
-                };
-                // The segment may have been deleted while it was opened.
-                self.file_of(base)?;
-                if self.segments().index_of(base).is_none() {
-                    self.load_index(base, &file).await?;
-                }
-                file
+                let options = OpenOptions { create: false, direct: true, write: true };
+                let opened = File::open(&self.path(FileKind::Log, base), options).await;
+                self.keep_open(base, opened.map_err(|error| self.read_error(base, &error))?)
             }
         };
+        // The segment may have been deleted while it was opened.
+        self.file_of(base)?;
+        if self.segments().index_of(base).is_none() {
+            self.load_index(base, &file).await?;
+        }
+        drop(opening);
         self.segments_mut().touch(base, now());
         Ok(file)
     }
@@ -120,12 +122,6 @@ impl SegmentStore {
     fn file_of(&self, base: Offset) -> Result<Option<File>, LogError> {
         let segments = self.segments();
         segments.get(base).map(|segment| segment.file.clone()).ok_or_else(|| segments.out_of_range(base))
-    }
-
-    async fn open_existing(self: &Rc<Self>, base: Offset) -> Result<File, LogError> {
-        let options = OpenOptions { create: false, direct: true, write: true };
-        let opened = File::open(&self.path(FileKind::Log, base), options).await;
-        Ok(self.keep_open(base, opened.map_err(|error| self.read_error(base, &error))?))
     }
 
     /// Keeps a newly opened segment file for later use, and returns it. If another task has opened the file meanwhile,

@@ -155,7 +155,6 @@ impl LogWriter {
         self.store.segments().truncations
     }
 
-    /// Returns whether every appended batch has been written.
     pub(crate) fn is_written(&self) -> bool {
         self.written_offset() == self.log_end_offset()
     }

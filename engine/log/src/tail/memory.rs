@@ -46,7 +46,6 @@ pub(super) trait MemoryUser {
     fn sweep(self: Rc<Self>, now: Instant) -> bool;
 }
 
-/// The tail memory of one shard.
 pub struct TailMemory {
     pub(crate) arena: Arena,
     /// Holds at most one chunk, outside the capacity. See [`Self::overflow_chunk`].

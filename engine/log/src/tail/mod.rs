@@ -43,16 +43,13 @@ const FILLED_FAST: Duration = Duration::from_millis(500);
 /// If a chunk takes longer than this to fill, the next one is half as large.
 const FILLED_SLOWLY: Duration = Duration::from_secs(2);
 
-/// The reason that the tail cannot accept a batch at the moment.
 #[derive(Debug, thiserror::Error)]
 pub enum TailFull {
     /// The shard's memory budget is exhausted.
     #[error(transparent)]
     Memory(#[from] ArenaFull),
-    /// Too many chunks are waiting to be written to disk.
     #[error("{0} tail chunks are waiting to be written")]
     Unwritten(usize),
-    /// Another large replicated batch is using the shard's only overflow chunk.
     #[error("the overflow chunk for large replicated batches is in use")]
     Overflow,
 }
@@ -60,7 +57,6 @@ pub enum TailFull {
 /// Whole batches of one leader epoch, leased to the combiner for upload without copying.
 #[derive(Debug, Clone)]
 pub struct LeasedBatches {
-    /// The offset of the first record.
     pub base: Offset,
     /// The offset after the last record.
     pub next: Offset,
@@ -285,7 +281,6 @@ impl Tail {
         }
     }
 
-    /// Returns the first offset that is in memory.
     fn first(&self) -> Option<Offset> {
         self.chunks.front().map(|chunk| chunk.first)
     }
@@ -316,7 +311,9 @@ impl Tail {
     }
 
     fn chunk_with(&self, offset: Offset) -> Option<&TailChunk> {
-        self.first().filter(|first| *first <= offset)?;
+        if offset < self.first()? {
+            return None;
+        }
         self.chunks.get(self.chunks.partition_point(|chunk| chunk.next <= offset))
     }
 

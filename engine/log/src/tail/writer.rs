@@ -64,7 +64,7 @@ impl LogWriter {
         partial_block: Vec<u8>,
         has_journal_entries: bool,
     ) -> Rc<Self> {
-        let end = store.segments().file_end;
+        let end = store.segments().file_end();
         let writer = Rc::new(Self {
             health: store.health.clone(),
             store,
@@ -91,12 +91,11 @@ impl LogWriter {
     }
 
     pub(super) fn log_end_offset(&self) -> Offset {
-        self.store.segments().log_end_offset
+        self.store.segments().log_end_offset()
     }
 
-    /// Returns the end of the batches in the segment files.
     pub(crate) fn file_end(&self) -> LogPosition {
-        self.store.segments().file_end
+        self.store.segments().file_end()
     }
 
     pub(crate) fn is_truncating(&self) -> bool {
@@ -178,7 +177,7 @@ impl LogWriter {
     fn is_write_due(&self) -> bool {
         let segments = self.store.segments();
         let full_chunk_end = || self.tail.borrow().unwritten_full_chunk_end(segments.active().base);
-        segments.file_end.offset < self.write_target.get()
+        segments.file_end().offset < self.write_target.get()
             || full_chunk_end().is_some_and(|end| end <= self.written_offset())
     }
 
@@ -233,15 +232,15 @@ impl LogWriter {
         let metrics = &self.journal.metrics;
         metrics.segment_writes.increment();
         metrics.segment_bytes.add(u64::from_usize(blocks.len()));
-        let cancel_guard = WriteCancelGuard { health: &self.health, done: Cell::new(false) };
+        let mut cancel_guard = WriteCancelGuard { health: &self.health, done: false };
         let written = file.write_range(blocks, write.position).await;
-        cancel_guard.done.set(true);
+        cancel_guard.done = true;
         written.map_err(|error| self.on_write_error("write", end.segment, &error))?;
         if end.offset > self.written_offset() && self.flusher.reaches_flush_messages(end.offset) {
             self.flusher.sync_segments(end).await?;
         }
         self.tail.borrow_mut().complete(&write);
-        self.store.segments_mut().file_end = end;
+        self.store.segments_mut().set_file_end(end);
         let has_advanced = self.advance_written(end, false);
         self.cache_full_chunks();
         self.on_progress(has_advanced);
@@ -383,12 +382,12 @@ impl Drop for LogWriter {
 /// Takes the log offline if a write is cancelled before it completes.
 struct WriteCancelGuard<'a> {
     health: &'a LogHealth,
-    done: Cell<bool>,
+    done: bool,
 }
 
 impl Drop for WriteCancelGuard<'_> {
     fn drop(&mut self) {
-        if !self.done.get() {
+        if !self.done {
             self.health.set_offline("a write was cancelled");
         }
     }

@@ -1,7 +1,7 @@
 //! The authorization step, and the rule of each API. See docs/design/authorization.md.
 //!
 //! A request body can be decoded in only two ways. [`admit`] requires a [`Rule`], and applies it before the handler
-//! sees the body. [`decode`] requires that the API is listed in `delegated`, because its permissions are checked
+//! sees the body. [`decode`] requires that the API is [`Delegated`], because its permissions are checked
 //! elsewhere. An API without either does not compile. Produce and Fetch have borrowed views instead of decoded bodies,
 //! and their rules are the functions in `records`.
 //!

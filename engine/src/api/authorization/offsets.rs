@@ -117,7 +117,6 @@ impl Rule for OffsetDeleteRequest {
     }
 }
 
-/// The denied parts of an OffsetFetch request.
 #[derive(Default)]
 pub(in crate::api) struct DeniedOffsets {
     /// The topics of the only group, in the versions that have one.

@@ -72,12 +72,7 @@ pub(super) struct HttpSecurity {
     pub(super) token: Option<Secret>,
 }
 
-/// Binds `address` and serves HTTP in background tasks until the shard stops.
-///
-/// This function must be called on a shard.
-///
-/// # Errors
-/// Returns an error if the address cannot be bound.
+/// Binds `address` and serves HTTP in background tasks of the current shard until that stops.
 pub(super) fn serve(address: SocketAddr, security: HttpSecurity, handler: HttpHandler) -> io::Result<()> {
     serve_on(Listener::bind(address)?, security, handler);
     Ok(())
@@ -254,7 +249,6 @@ impl HttpServer {
     }
 }
 
-/// What the server serves.
 pub(super) struct HttpHandler {
     pub(super) registry: Registry,
     pub(super) status: Rc<dyn NodeStatus>,

@@ -17,7 +17,6 @@ use hyper::rt::{Read, ReadBufCursor, Write};
 use sakia_io::{Sleep, sleep};
 use sakia_network::transport::Transport;
 
-/// Size of the buffer for one receive.
 const RECEIVE_BUFFER_BYTES: usize = 4 << 10;
 
 /// Maximum size of one send. A larger write is accepted partially, and hyper submits the rest later.

@@ -8,7 +8,6 @@ use sakia_security::Secret;
 /// The `WWW-Authenticate` challenges. Browsers have no prompt for a bearer token, so they send it as a password.
 pub(super) const CHALLENGES: [&str; 2] = ["Bearer realm=\"sakia\"", "Basic realm=\"sakia\", charset=\"UTF-8\""];
 
-/// The reason that a request is not authenticated.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, thiserror::Error)]
 pub(super) enum TokenError {
     #[error("the request has no token")]
