@@ -8,7 +8,6 @@ use std::borrow::Cow;
 
 use crate::text::push_labels;
 
-/// One sample of a scrape.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Sample<'a> {
     /// The metric name.

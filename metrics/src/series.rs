@@ -231,7 +231,6 @@ impl Histogram {
         self.totals().sub_buckets.into_iter().map(AtomicU64::into_inner).sum()
     }
 
-    /// Returns the sum of all observations.
     pub fn sum(&self) -> u64 {
         self.totals().sum.into_inner()
     }

@@ -29,7 +29,6 @@ impl Format {
         }
     }
 
-    /// Returns the `Content-Type` header for the response.
     pub const fn content_type(self) -> &'static str {
         match self {
             Self::Prometheus => "text/plain; version=0.0.4; charset=utf-8",

@@ -60,7 +60,6 @@ pub struct FetchReplica {
     pub epoch: Option<BrokerEpoch>,
 }
 
-/// The fetch parameters for one partition.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct FetchPartition {
     /// The partition index as sent. A negative index is treated as an unknown partition.
@@ -108,7 +107,6 @@ struct Fields {
     private: Option<Span>,
 }
 
-/// A topic in a Fetch request, with the partitions to fetch.
 #[derive(Clone, Copy, Debug)]
 pub struct FetchTopic<'a> {
     /// The topic name or ID, depending on the request version.

@@ -72,14 +72,12 @@ struct PartitionEntry {
     records: Option<Span>,
 }
 
-/// A topic in a Produce request.
 #[derive(Clone, Copy, Debug)]
 pub struct ProduceTopic<'a> {
     view: &'a ProduceView,
     entry: &'a TopicEntry,
 }
 
-/// A partition in a Produce request, with its records.
 #[derive(Clone, Copy, Debug)]
 pub struct ProducePartition<'a> {
     frame: &'a Bytes,

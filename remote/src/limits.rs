@@ -70,7 +70,6 @@ pub const STORE_IN_FLIGHT_MAX: usize = 64;
 /// The timeout of one WAL request, including its body. After a timeout, the outcome of the request is unknown.
 pub const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// The timeout for establishing a connection to a store.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long an idle connection is kept open. Stores close idle connections after about 20 s, and a request that races

@@ -21,7 +21,6 @@ pub fn marker_name(cluster_id: &str, incarnation: Uuid, store: &str, broker_epoc
     format!("{OWNERS_DIR}/{cluster_id}/{incarnation}/{store}-{broker_epoch}")
 }
 
-/// Returns the key of the marker called `name` under `prefix`.
 pub fn marker_key(prefix: &str, name: &str) -> ObjectKey {
     ObjectKey::new(&format!("{}{name}", normalize_prefix(prefix)))
 }

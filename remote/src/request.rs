@@ -33,7 +33,6 @@ impl Put {
     }
 }
 
-/// One entry of a listing.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ListedObject {
     pub key: ObjectKey,

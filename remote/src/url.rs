@@ -44,7 +44,6 @@ impl UrlError {
 }
 
 impl StorageUrl {
-    /// Parses a single storage URL.
     pub fn parse(text: &str) -> Result<Self, UrlError> {
         let (scheme, rest) = text.split_once("://").unwrap_or((text, ""));
         let (path, query) = text.split_once('?').unwrap_or((text, ""));

@@ -6,7 +6,6 @@
 use std::fmt::Display;
 use std::time::{Duration, UNIX_EPOCH};
 
-/// The text of an unknown value.
 pub const UNKNOWN: &str = "—";
 
 /// The start of the year 10000, which RFC 3339 cannot express.

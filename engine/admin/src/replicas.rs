@@ -35,7 +35,6 @@ impl FromIterator<Option<i64>> for Total {
     }
 }
 
-/// The sizes of a topic.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug, Serialize)]
 pub struct TopicTotals {
     /// The size on disk of all replicas.
@@ -98,7 +97,6 @@ impl Replicas {
         self.0.get(&broker)?.get(&topic.name)
     }
 
-    /// Returns a broker's replica of a partition.
     pub fn replica(&self, topic: &TopicImage, index: i32, broker: BrokerId) -> Option<&ReplicaDescription> {
         let replicas = &self.topic(topic, broker)?.partitions;
         replicas.get(replicas.binary_search_by_key(&index, |replica| replica.partition_index).ok()?)

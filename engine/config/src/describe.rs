@@ -79,7 +79,6 @@ impl ConfigSource {
 /// The type of a config as clients see it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ValueType {
-    /// The type is not declared.
     Unknown = 0,
     Boolean = 1,
     String = 2,
@@ -162,7 +161,6 @@ pub struct ConfigSynonym {
     pub source: ConfigSource,
 }
 
-/// The description of one config of a resource.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ConfigEntry {
     pub name: Cow<'static, str>,
@@ -222,7 +220,6 @@ impl<'a> ConfigDescriber<'a> {
         Self { config, cluster_defaults }
     }
 
-    /// Describes a topic that has the given overrides and effective config.
     pub fn topic(&self, overrides: &Configs, effective: &TopicConfig) -> Vec<ConfigEntry> {
         let describe = |key: &'static ConfigKey| {
             let inherited = match key.effect {

@@ -12,11 +12,9 @@ pub(crate) enum Verdict {
     MatchesBehavior,
     /// The key is accepted but has no effect, for the given reason.
     Ignored(&'static str),
-    /// The key is rejected for the given reason.
     Rejected(&'static str),
 }
 
-/// The reason that the keys of Kafka's storage plugins are ignored.
 pub(crate) const PLUGIN_KEY_REASON: &str = "This key configures a Kafka plugin. Sakia has built-in remote storage.";
 
 pub(crate) struct UnsupportedKeys {

@@ -114,7 +114,6 @@ impl ConfigValues {
         self.get(name).text()
     }
 
-    /// Returns the error for the value or default of a key.
     pub(crate) fn invalid(&self, name: &str, expected: &str) -> ConfigError {
         invalid(name, self.text(name), expected)
     }

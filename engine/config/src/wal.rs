@@ -53,7 +53,6 @@ pub struct WalConfig {
     pub allow_untiered: bool,
     /// `remote.wal.object.move.after.ms`, or `None` if offline partitions are never reassigned.
     pub offline_reassignment_delay: Option<Duration>,
-    /// The PUT rate limit and the monthly budget.
     pub put_limit: PutRateLimitConfig,
     /// The prices of the WAL's object store and of cross-zone traffic.
     pub prices: Prices,

@@ -45,7 +45,6 @@ pub(crate) struct Notice {
     text: String,
 }
 
-/// The state of one request for a page.
 pub(crate) struct PageContext {
     services: Rc<Services>,
     params: Vec<(String, String)>,

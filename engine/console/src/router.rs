@@ -79,7 +79,6 @@ enum Access {
     UntrustedHost,
 }
 
-/// The sender of a request.
 struct Visitor {
     user: Option<Principal>,
     has_session: bool,

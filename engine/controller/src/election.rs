@@ -72,7 +72,6 @@ impl<'a> Brokers<'a> {
     }
 }
 
-/// The topic configuration that affects elections.
 #[derive(Clone, Copy)]
 pub(crate) struct ElectionConfig<'a> {
     pub(crate) ranking: LeaderRanking<'a>,
@@ -101,7 +100,6 @@ pub(crate) fn affects_elections(config: &str) -> bool {
     config == MIN_INSYNC_REPLICAS || config == UNCLEAN_ELECTION
 }
 
-/// The cause of a partition update.
 pub(crate) enum PartitionTrigger {
     /// The set of active brokers changed. `without` is removed from the ISR unless it is the last member.
     BrokersChanged {

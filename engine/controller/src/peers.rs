@@ -18,7 +18,6 @@ pub enum PeerMessage {
     AppendEntries,
     /// An `AppendEntries` without entries. It is a separate type so that replication cannot delay it.
     Heartbeat,
-    /// Requests a vote for a candidate.
     Vote,
     /// Checks whether a vote would be granted, before the sender starts an election.
     PreVote,

@@ -66,7 +66,6 @@ pub fn seed(topic_id: &TopicId) -> u64 {
 /// The partitions that need replicas.
 #[derive(Clone, Copy, Debug)]
 pub struct PlacementRequest {
-    /// The index of the first new partition.
     pub first: usize,
     pub count: usize,
     pub replication: usize,

@@ -11,7 +11,6 @@ use crate::snapshot::SnapshotMeta;
 
 #[derive(Serialize, Deserialize)]
 pub(crate) struct SnapshotChunk {
-    /// The vote of the leader that sends the snapshot.
     pub(crate) vote: Vote,
     pub(crate) meta: SnapshotMeta,
     /// The byte offset of this chunk in the snapshot.
@@ -23,7 +22,6 @@ pub(crate) struct SnapshotChunk {
 }
 
 impl SnapshotChunk {
-    /// Returns the chunk of `snapshot` that starts at `position`.
     pub(crate) fn at(vote: Vote, meta: &SnapshotMeta, snapshot: &[u8], position: usize) -> Self {
         let rest = snapshot.get(position..).unwrap_or_default();
         let bytes = rest.get(..SNAPSHOT_CHUNK_BYTES).unwrap_or(rest).to_vec();
@@ -46,7 +44,6 @@ pub(crate) struct SnapshotAssembler {
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum ChunkOutcome {
-    /// More chunks are expected.
     Incomplete,
     Complete(Vec<u8>),
     /// The chunk does not follow the previous one, so the sender must restart the transfer.

@@ -41,7 +41,6 @@ pub trait StateMachine: Sized + 'static {
 
     fn replay_marker(&mut self, _marker: TxnMarker) {}
 
-    /// Ends the replay.
     fn finish_loading(&mut self, clock: Clock) -> Effects<Self>;
 
     /// Handles a request. The response is in the effects of this call or of a later one.
@@ -157,7 +156,6 @@ impl<M: StateMachine> Default for Effects<M> {
 }
 
 impl<M: StateMachine> Effects<M> {
-    /// Returns effects that consist of a single response.
     pub fn respond(ticket: Ticket, response: M::Response) -> Self {
         Self { responses: vec![(ticket, response)], ..Self::default() }
     }

@@ -235,7 +235,6 @@ pub enum Outcome {
     Received(io::Result<usize>, BytesMut),
 }
 
-/// Returns the error with which a cancelled operation completes.
 pub fn cancelled() -> io::Error {
     io::Error::new(io::ErrorKind::Interrupted, "the operation was cancelled")
 }

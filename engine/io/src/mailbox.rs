@@ -333,7 +333,6 @@ impl<T> Clone for Sender<T> {
     }
 }
 
-/// The state of a pending `send`.
 struct PendingSend<'a, T> {
     port: &'a dyn Port<T>,
     value: Option<T>,

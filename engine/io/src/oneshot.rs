@@ -8,7 +8,6 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 
-/// The sending half of a oneshot channel.
 #[must_use = "dropping the sender closes the channel without a value"]
 pub struct OneshotSender<T>(Arc<Mutex<State<T>>>);
 /// The receiving half of a oneshot channel. It resolves to `None` if the sender is dropped without sending.

@@ -15,7 +15,6 @@ use crate::{Backoff, sleep};
 const RETRY_BACKOFF_MIN: Duration = Duration::from_millis(10);
 const RETRY_BACKOFF_MAX: Duration = Duration::from_secs(1);
 
-/// The resources that an operation waits for.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum WaitFor {
     Descriptor,

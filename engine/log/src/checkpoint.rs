@@ -97,7 +97,6 @@ fn parse_offset_line(line: &str) -> Option<((String, PartitionIndex), Offset)> {
     Some(((topic.to_owned(), partition), Offset::from_wire(offset.parse().ok()?)?))
 }
 
-/// The role of the process that owns a log directory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum LogDirRole {
     /// A broker. This is the default if `process.roles` is absent.

@@ -182,7 +182,6 @@ impl FutureLog {
         self.log_dir.join(&self.name)
     }
 
-    /// Extends the copy of a segment to `end`.
     async fn copy_segment(&mut self, dir: &Path, base: Offset, end: Position) -> io::Result<()> {
         let mut position = self.segments.get(&base).map_or(Position::ZERO, |copied| copied.end.min(end).block());
         let options = OpenOptions { direct: true, ..OpenOptions::default() };

@@ -67,7 +67,6 @@ macro_rules! coded_enum {
 }
 
 coded_enum! {
-    /// The type of a resource.
     pub enum ResourceType {
         Topic = 2,
         Group = 3,
@@ -89,7 +88,6 @@ coded_enum! {
 }
 
 coded_enum! {
-    /// An operation on a resource.
     pub enum AclOperation {
         All = 2,
         Read = 3,
@@ -109,7 +107,6 @@ coded_enum! {
 }
 
 coded_enum! {
-    /// The effect of an ACL.
     pub enum Permission {
         Deny = 2,
         Allow = 3,

@@ -7,7 +7,6 @@ use sakia_protocol::binary::{binary_as, binary_enum, binary_struct};
 /// The quotas of each entity that has any.
 pub type ClientQuotas = BTreeMap<QuotaEntity, BTreeMap<QuotaKind, QuotaValue>>;
 
-/// The subject of a quota.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum QuotaEntity {
     /// A user, with any client ID.
@@ -42,7 +41,6 @@ impl QuotaEntity {
     }
 }
 
-/// One component of a [`QuotaEntity`].
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum EntityName {
     /// Every name that has no quota of its own.
@@ -111,7 +109,6 @@ impl QuotaValue {
     }
 }
 
-/// The new state of one quota.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct QuotaChange {
     pub entity: QuotaEntity,

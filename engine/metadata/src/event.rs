@@ -94,7 +94,6 @@ pub struct TopicDeleted {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PartitionsAdded {
     pub topic_id: TopicId,
-    /// The index of the first new partition.
     pub first: PartitionIndex,
     /// The new partitions, in index order.
     pub partitions: Vec<PartitionImage>,
@@ -116,7 +115,6 @@ pub struct LeaderTransferRequested {
     pub key: TopicIdPartition,
     /// The leader epoch that the request applies to.
     pub leader_epoch: LeaderEpoch,
-    /// The requested new leader.
     pub to: BrokerId,
 }
 

@@ -36,7 +36,6 @@ pub const FIXED_FEATURES: [(&str, i16); 5] = [
     ("transaction.version", 2),
 ];
 
-/// Returns whether a broker supports a format level, given the features in its registration.
 pub fn supports_format_level(features: &BTreeMap<String, FeatureRange>, level: i16) -> bool {
     features.get(FORMAT_FEATURE).map_or(level == FIRST_LEVEL, |supported| supported.contains(level))
 }

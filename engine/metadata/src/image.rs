@@ -38,7 +38,6 @@ pub const TIERED: &str = "remote.storage.enable";
 /// Every change of leader involves such a recovery, which normally takes a few requests to the object store.
 pub const WAL_RECOVERY_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
-/// Configuration values by key.
 pub type Configs = BTreeMap<String, String>;
 
 /// The cluster metadata at one log index.
@@ -109,7 +108,6 @@ pub struct BrokerImage {
     pub state: BrokerState,
 }
 
-/// The state of a registered broker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BrokerState {
     /// The broker has no session or has not caught up. It cannot lead partitions or join an ISR.
@@ -120,7 +118,6 @@ pub enum BrokerState {
     ShuttingDown,
 }
 
-/// An advertised listener of a broker.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Listener {
     /// The listener name, such as `PLAINTEXT`.

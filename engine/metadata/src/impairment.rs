@@ -28,7 +28,6 @@ pub enum Handicap {
 }
 
 impl Impairments {
-    /// The empty set.
     pub const NONE: Self = Self(0);
     /// The broker cannot add to its sequenced WAL stream, or one of its WAL buckets is not the cluster's.
     pub const WAL_STREAM: Self = Self(1 << 16);

@@ -28,7 +28,6 @@ pub struct LeaderRanking<'a> {
 }
 
 impl<'a> LeaderRanking<'a> {
-    /// Returns the ranking of a topic that has the given config overrides.
     pub fn new(image: &'a Image, configs: &'a Configs) -> Self {
         Self { racks: configs.get(PREFERRED_LEADER_RACKS).map_or("", String::as_str), brokers: &image.brokers }
     }

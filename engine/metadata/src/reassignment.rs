@@ -19,12 +19,10 @@ impl PartitionImage {
         self.reassignment.as_ref().map_or(&self.replicas, |reassignment| &reassignment.original)
     }
 
-    /// Returns whether a reassignment is adding a replica on the broker.
     pub fn is_adding(&self, broker: BrokerId) -> bool {
         self.reassignment.as_ref().is_some_and(|reassignment| reassignment.adding.contains(&broker))
     }
 
-    /// Returns whether a reassignment is removing the broker's replica.
     pub fn is_removing(&self, broker: BrokerId) -> bool {
         self.reassignment.as_ref().is_some_and(|reassignment| reassignment.removing.contains(&broker))
     }

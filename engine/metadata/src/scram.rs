@@ -54,7 +54,6 @@ impl fmt::Debug for ScramCredential {
     }
 }
 
-/// The new state of one credential.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ScramChange {
     pub user: String,

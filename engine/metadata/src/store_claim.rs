@@ -9,7 +9,6 @@ use std::fmt;
 use sakia_protocol::binary::{binary_as, binary_struct};
 use sakia_protocol::ids::{BrokerEpoch, Uuid};
 
-/// One of the object stores of a cluster.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum StoreId {
     /// The bucket at this position in `remote.wal.storage.url`.
@@ -50,7 +49,6 @@ impl StoreId {
         }
     }
 
-    /// Returns the config key that holds the store's URL.
     pub const fn config_key(self) -> &'static str {
         match self {
             Self::Wal(_) => "remote.wal.storage.url",

@@ -193,7 +193,6 @@ impl RequestStats {
     }
 }
 
-/// The outcome of a request.
 pub enum Response {
     /// A complete frame, including its length prefix, as a list of buffers.
     Frame(Vec<Bytes>),
@@ -224,7 +223,6 @@ impl Response {
     }
 }
 
-/// Handles the requests of a listener.
 pub trait RequestHandler: 'static {
     /// State that the handler keeps between the requests of one connection.
     type ConnectionState: Default;

@@ -80,7 +80,6 @@ pub struct SocketTraffic {
 }
 
 impl SocketTraffic {
-    /// Records the sizes of a request and its response.
     pub fn record(&self, request: &CompletedRequest) {
         self.received_bytes.iter().for_each(|counter| counter.add(request.received_bytes));
         self.sent_bytes.iter().for_each(|counter| counter.add(request.sent_bytes));

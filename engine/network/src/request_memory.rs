@@ -37,7 +37,6 @@ pub(crate) enum RequestClass {
 }
 
 impl RequestClass {
-    /// Classifies a request by the API key and the size of its frame.
     pub(crate) fn of(api_key: i16, frame_bytes: usize) -> Self {
         if frame_bytes > REGULAR_REQUEST_BYTES_MAX {
             Self::Large

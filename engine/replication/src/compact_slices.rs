@@ -131,7 +131,6 @@ pub(super) fn release_spare_capacity<T>(queue: &mut VecDeque<T>) {
     }
 }
 
-/// The compactly encoded slices of one partition.
 #[derive(Default, Debug)]
 pub(super) struct CompactSlices {
     /// Sorted by base offset.

@@ -45,7 +45,6 @@ struct StartWait {
     elapsed: Duration,
 }
 
-/// The records of one fill object.
 #[derive(Clone, Debug)]
 struct FillRange {
     offsets: Range<Offset>,

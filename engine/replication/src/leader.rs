@@ -21,7 +21,6 @@ use super::limits::{ISR_CANDIDATE_LAG_MAX, ISR_PROPOSAL_TIMEOUT, PENDING_ISR_MAX
 use super::object_ack::{AckRule, AckSwitch};
 use super::progress::{DeliveryMode, FetchOutcome, FollowerProgress, SessionClock};
 
-/// The initial state of a leader in a new leader epoch.
 #[derive(Clone, Debug)]
 pub struct LeaderInit {
     pub me: BrokerId,
@@ -98,7 +97,6 @@ pub struct LeaderState {
     generation: u64,
     isr: Vec<BrokerId>,
     pub(super) pending: Vec<PendingIsr>,
-    /// The leadership transfer in progress, if any.
     pub(super) transfer: Option<TransferState>,
     followers: Vec<FollowerProgress>,
     min_insync: usize,

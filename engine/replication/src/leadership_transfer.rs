@@ -23,7 +23,6 @@ use super::limits::{TRANSFER_CATCH_UP_TIMEOUT, TRANSFER_DRAIN_TIMEOUT, TRANSFER_
 use super::object_ack::AckRule;
 use super::progress::FollowerProgress;
 
-/// A leader's proposal of its successor.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LeadershipTransfer {
     pub to: BrokerId,

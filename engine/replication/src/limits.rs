@@ -99,7 +99,6 @@ pub const BREAKER_OPEN_DURATION_MAX: Duration = Duration::from_secs(5);
 /// The initial backoff before retrying a GET. It doubles after each attempt.
 pub const GET_RETRY_MIN: Duration = Duration::from_millis(20);
 
-/// The maximum backoff between attempts of a GET.
 pub const GET_RETRY_BACKOFF_MAX: Duration = Duration::from_millis(250);
 
 const _: () = assert!(IN_FLIGHT_BYTES_MAX <= BUFFERED_BYTES_MAX / 2);

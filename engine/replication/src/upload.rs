@@ -54,7 +54,6 @@ impl UploadProgress {
         }
     }
 
-    /// Returns the next offset to enqueue for upload.
     pub fn enqueued_end(&self) -> Offset {
         self.enqueued_end
     }

@@ -89,7 +89,6 @@ impl ValidationResources {
     }
 }
 
-/// The requirements of one topic for its batches.
 #[derive(Clone, Copy)]
 pub(super) struct BatchRules {
     limits: CheckLimits,

@@ -40,7 +40,6 @@ struct Entry {
     code: ErrorCode,
 }
 
-/// A marker for a partition of this broker.
 struct MarkerWrite {
     /// The position of the write's [`Entry`].
     request_index: usize,

@@ -16,7 +16,6 @@ use sakia_security::quota::{Quota, QuotaManager};
 /// How often a muted connection checks whether its client's quotas have changed.
 const CHANGE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The quotas of one principal and client ID.
 pub(crate) struct ClientQuotaSet {
     principal: Rc<Principal>,
     client_id: Option<Rc<str>>,

@@ -36,7 +36,6 @@ pub(super) const MAX_CHECKPOINT_REQUESTS: usize = 256;
 /// Delay before a checkpoint write is retried when the system is out of memory or disk space.
 const CHECKPOINT_RETRY_BACKOFF: Duration = Duration::from_secs(1);
 
-/// A locked log directory.
 pub(super) struct BrokerLogDir {
     dir: LogDir,
     /// The position of the directory in `log.dirs`.

@@ -26,7 +26,6 @@ const COMBINER_MAILBOX_CAPACITY: usize = 4096;
 const SHARD_MAILBOX_CAPACITY: usize = 4096;
 const _: () = assert!(super::shard::MESSAGES_PER_YIELD <= SHARD_MAILBOX_CAPACITY);
 
-/// A message to one of a shard's services, or to the shard itself.
 pub(super) enum ShardMessage {
     Replica(ReplicaMessage),
     Cluster(ClusterUpdate),

@@ -277,7 +277,6 @@ impl Shard {
     }
 }
 
-/// Runs a shard until it is stopped.
 pub(super) async fn run(start: ShardStart) {
     let shard = Rc::new(Shard::new(&start));
     let reconciling =

@@ -129,7 +129,6 @@ impl RemoteIndexCache {
         .detach();
     }
 
-    /// Removes the entry of a segment that was deleted.
     pub fn remove_segment(self: &Rc<Self>, key: TopicIdPartition, id: Uuid) {
         self.remove_range((key, id)..=(key, id));
     }

@@ -16,7 +16,6 @@ use sakia_replica::partition::{LocalReplica, Partition};
 use crate::metrics::RemoteLogStats;
 use crate::segment_catalog::{RemoteSegment, SegmentCatalog, matching_end_offset};
 
-/// The [`TieredPartition`]s of a shard.
 #[derive(Default)]
 pub(crate) struct TieredPartitions {
     all: RefCell<BTreeMap<TopicIdPartition, Rc<TieredPartition>>>,

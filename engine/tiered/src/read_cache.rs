@@ -149,7 +149,6 @@ pub(crate) struct RemoteReadCache {
     metrics: Arc<TaskMetrics>,
 }
 
-/// Locates one part of a remote segment.
 #[derive(Clone, Copy)]
 pub(crate) struct PartLocation<'a> {
     pub key: &'a TopicIdPartition,
@@ -181,7 +180,6 @@ impl Download {
 pub(crate) struct Attribution {
     pub client: Arc<RemoteClient>,
     pub topic: Arc<str>,
-    /// The topic's remote fetch counters.
     pub topic_metrics: RemoteReadMetrics,
 }
 

@@ -24,7 +24,6 @@ pub struct RemoteSegment {
     pub manifest_length: u32,
 }
 
-/// The effect of applying an event.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ApplyOutcome {
     Applied,
@@ -40,7 +39,6 @@ struct CatalogEntry {
     state_since: Duration,
 }
 
-/// The remote segments of one partition.
 pub struct SegmentCatalog {
     segments: BTreeMap<Uuid, CatalogEntry>,
     /// The readable segments, ordered by base offset.
@@ -255,7 +253,6 @@ impl SegmentCatalog {
         self.segments.get(&id).map(|entry| entry.state_since)
     }
 
-    /// Whether the deletion of the segment has started.
     pub fn is_being_deleted(&self, id: Uuid) -> bool {
         self.segments.get(&id).is_some_and(|entry| entry.state == SegmentState::DeleteStarted)
     }

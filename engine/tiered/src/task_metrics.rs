@@ -77,7 +77,6 @@ pub(crate) struct ThrottleTime {
 }
 
 impl ThrottleTime {
-    /// Records that a transfer was delayed by `wait`.
     pub fn record(&self, wait: Duration, now: Duration) {
         self.recent.lock().unwrap_or_else(PoisonError::into_inner).record(wait, now);
     }
@@ -121,7 +120,6 @@ impl RecentDelays {
         sample.max = sample.max.max(wait);
     }
 
-    /// Returns the average and the maximum delay.
     fn average_and_max(&mut self, now: Duration) -> (Duration, Duration) {
         self.rotate(now);
         let [current, previous] = self.windows;

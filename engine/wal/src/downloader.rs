@@ -26,7 +26,6 @@ use crate::combiner::context::CombinerContext;
 use crate::downloaded_slices::DownloadedSlices;
 use crate::messages::RemoteWalMessage;
 
-/// The failure of one download attempt.
 #[derive(Debug, thiserror::Error)]
 enum DownloadError {
     #[error(transparent)]

@@ -49,7 +49,6 @@ pub enum RemoteWalMessage {
     DeletedPartitions { partitions: Vec<TopicIdPartition>, reply: OneshotSender<Vec<TopicIdPartition>> },
 }
 
-/// A message to the combiner thread.
 pub enum CombinerMessage {
     /// Uploads ranges to the plain stream. Each range comes back as `Published` or `Returned`.
     Upload(UploadBatch),
@@ -88,7 +87,6 @@ pub struct WalMetadataRecord {
     pub event: WalObjectEvent,
 }
 
-/// An event in the life of a WAL object.
 #[derive(Clone, Debug)]
 pub enum WalObjectEvent {
     /// The object is durable. The value is its prelude and manifest.

@@ -54,7 +54,6 @@ pub struct RemoteWal {
     partitions: RefCell<BTreeMap<TopicIdPartition, Rc<PartitionWalState>>>,
 }
 
-/// The service's state for one partition.
 #[derive(Default)]
 pub(crate) struct PartitionWalState {
     /// Whether a task is opening a WAL epoch in the middle of a leadership.
@@ -72,7 +71,6 @@ pub(crate) struct PartitionWalState {
     pub(crate) disk_read_errors: LogRateLimiter,
     /// The leader epoch for which unclean recovery has finished.
     pub(crate) recovered_epoch: Cell<Option<LeaderEpoch>>,
-    /// The backfill in progress.
     pub(crate) backfill: RefCell<Option<Backfill>>,
 }
 

@@ -65,7 +65,6 @@ pub(crate) enum WalRecoveryError {
 
 /// A slice whose object is missing or corrupt.
 pub(crate) struct LostSlice {
-    /// The offsets that the slice held.
     pub(crate) offsets: WalGap,
     pub(crate) error: SliceReadError,
 }

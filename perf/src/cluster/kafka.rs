@@ -25,7 +25,6 @@ const CLUSTER_ID: &str = "c2FraWEtcGVyZi1rYWZrYQ";
 /// also the interval at which Kafka looks for such topics, so a much shorter one would cost it CPU time.
 pub(super) const CONFIGS: &str = "log.initial.task.delay.ms=0\nlog.segment.delete.delay.ms=100\n";
 
-/// A directory with the jars of Apache Kafka.
 pub(crate) struct KafkaJars {
     dir: PathBuf,
     pub(super) version: String,

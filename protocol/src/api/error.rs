@@ -7,7 +7,6 @@ use std::fmt;
 
 macro_rules! error_codes {
     ($($code:literal $name:ident $kafka:literal)*) => {
-        /// An error code of the Kafka protocol.
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
         #[repr(i16)]
         pub enum ErrorCode {

@@ -132,7 +132,6 @@ pub struct FramedBatch {
     header: [u8; HEADER_LEN],
 }
 
-/// A batch that has passed validation.
 #[derive(Debug)]
 pub enum ValidatedBatch {
     /// The records can be stored as they are.

@@ -74,7 +74,6 @@ impl Compression {
     }
 }
 
-/// A codec and the level at which it compresses.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct CompressionLevel {
     pub codec: Compression,
@@ -125,7 +124,6 @@ impl CompressionLevel {
     }
 }
 
-/// An error from decompressing a batch.
 #[derive(Debug, Error)]
 pub enum DecompressError {
     /// The actual or declared size of the output exceeds the limit.

@@ -61,7 +61,6 @@ const TRANSACTIONAL: i16 = 1 << 4;
 const CONTROL: i16 = 1 << 5;
 const DELETE_HORIZON: i16 = 1 << 6;
 
-/// An error from parsing a batch header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum HeaderError {
     #[error("batch header needs 61 bytes, but only {have} are available")]
@@ -171,7 +170,6 @@ pub struct BatchProducer {
     pub base_sequence: Option<i32>,
 }
 
-/// A parsed record batch header.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct BatchHeader {
     /// The offset of the first record. It is 0 in a batch received from a producer.

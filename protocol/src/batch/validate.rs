@@ -114,7 +114,6 @@ impl RuleViolation {
     }
 }
 
-/// Converts a parse error in the record at `index` into the error for the batch.
 pub(super) fn to_batch_error(parse_error: RecordParseError, index: u32) -> BatchError {
     match parse_error {
         RecordParseError::Stream(error @ DecompressError::TooLarge { .. }) => BatchError {

@@ -48,7 +48,6 @@ impl Form {
     }
 }
 
-/// A value that can be decoded from a frame.
 pub trait Decode: Sized {
     /// The minimum encoded size over all versions. It is used to check array counts against the remaining bytes.
     const SIZE_MIN: usize = 1;
@@ -60,7 +59,6 @@ pub trait Decode: Sized {
     fn decode(r: &mut Reader<'_>, version: i16) -> Result<Self, WireError>;
 }
 
-/// A value that can be encoded into a frame.
 pub trait Encode {
     /// Encodes the value using the layout of message version `version`. Fields that do not exist in that version are
     /// omitted.

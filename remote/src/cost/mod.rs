@@ -88,7 +88,6 @@ impl PriceItem {
 pub enum PricedStore {
     /// The buckets of the remote WAL, and cross-zone traffic.
     Wal,
-    /// The store of tiered storage.
     Tiered,
     /// Only cross-zone traffic, on a broker without the remote WAL.
     Network,
@@ -150,7 +149,6 @@ impl ZoneRelation {
     }
 }
 
-/// A category in the cost breakdown of a broker.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum CostCategory {
     /// Object store requests with the given purpose, including the bytes that they transfer.

@@ -270,7 +270,6 @@ pub struct LineItem {
     pub remote_wal: f64,
 }
 
-/// The estimated monthly cost of one broker.
 #[derive(Clone, PartialEq, Debug)]
 pub struct CostEstimate {
     pub lines: Vec<LineItem>,

@@ -7,7 +7,6 @@ use std::borrow::Cow;
 use super::Prices;
 use crate::url::StorageUrl;
 
-/// List prices of S3 Express One Zone.
 pub const S3_EXPRESS_ONE_ZONE: Prices = Prices {
     source: Cow::Borrowed("S3 Express One Zone us-east-1, aws.amazon.com/s3/pricing, 2025-04"),
     puts_1000: 0.00113,
@@ -18,7 +17,6 @@ pub const S3_EXPRESS_ONE_ZONE: Prices = Prices {
     cross_zone_gib: 0.02,
 };
 
-/// List prices of S3 Standard.
 pub const S3_STANDARD: Prices = Prices {
     source: Cow::Borrowed("S3 Standard us-east-1, aws.amazon.com/s3/pricing, 2025-04"),
     puts_1000: 0.005,

@@ -30,7 +30,6 @@ pub enum Purpose {
     Warm,
     /// Uploading, listing and deleting segments in tiered storage.
     Tier,
-    /// Reading segments from tiered storage.
     TierRead,
     /// Writing backups to a WAL bucket, and deleting old ones.
     Backup,
@@ -90,7 +89,6 @@ impl Verb {
     }
 }
 
-/// The class of an HTTP response status.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum StatusClass {
     Success,
@@ -230,7 +228,6 @@ impl StoreCounts {
         self.combine(other, |count, more| count + more)
     }
 
-    /// Returns the increase since the snapshot `earlier`.
     pub fn since(&self, earlier: &Self) -> Self {
         self.combine(earlier, |count, before| count - before)
     }

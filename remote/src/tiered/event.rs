@@ -35,7 +35,6 @@ const SEGMENT_UPDATE_RECORD: u32 = 1;
 const PARTITION_DELETE_RECORD: u32 = 2;
 const VERSION: u32 = 0;
 
-/// The metadata of one segment in tiered storage.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RemoteSegmentMetadata {
     /// A random ID that is unique to each attempt to copy the segment.
@@ -112,7 +111,6 @@ pub enum RemoteLogEvent {
     },
 }
 
-/// The partition that an event refers to.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct EventPartition {
     pub key: TopicIdPartition,

@@ -71,7 +71,6 @@ impl TieredKeySpace {
         ObjectKey::new(&format!("{}{number:06}", self.segment_prefix(key, segment)))
     }
 
-    /// Returns whether the key of one of a segment's objects is that of its manifest.
     pub fn is_manifest(object: &ObjectKey) -> bool {
         object.as_str().ends_with("/contents")
     }

@@ -10,7 +10,6 @@ use super::{Parameters, UrlError, check_endpoint, check_name, decode, invalid, s
 /// The location of an Azure Blob Storage container.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct AzUrl {
-    /// The name of the storage account.
     pub account: String,
     pub container: String,
     /// The key prefix without leading or trailing slashes. It may be empty.

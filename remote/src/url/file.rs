@@ -8,7 +8,6 @@ use std::path::PathBuf;
 
 use super::{UrlError, decode, invalid};
 
-/// The location of a file store.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct FileUrl {
     /// The root directory, as an absolute path without `.` or `..` components.

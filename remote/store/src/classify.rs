@@ -8,7 +8,6 @@ use std::ops::Range;
 use sakia_remote::key::ObjectKey;
 use sakia_remote::request::{Listing, More, StoreError};
 
-/// The details of a failed HTTP request.
 #[derive(Clone, Copy, Debug)]
 pub struct HttpFailure<'a> {
     /// The HTTP status, or `None` if no response arrived.

@@ -22,7 +22,6 @@ const CONCURRENT_PUTS: usize = 16;
 const RACES: usize = 10;
 const DELETE_ATTEMPTS: usize = 5;
 
-/// One check of the suite.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Check {
     /// A new object is visible to other clients at once, and a GET returns exactly the requested range.

@@ -37,7 +37,6 @@ pub fn decode_component(name: &str) -> Option<KeyComponent> {
     }
 }
 
-/// One component of an object key.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum KeyComponent {
     /// An inner component, stored as a directory.

@@ -28,7 +28,6 @@ pub struct ProbeLatency {
     pub get: Duration,
 }
 
-/// The result of a completed probe.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ProbeReport {
     pub latency: ProbeLatency,

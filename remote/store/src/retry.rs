@@ -38,7 +38,6 @@ pub enum RetryAction {
     Abort,
 }
 
-/// The retry state of one request.
 #[derive(Clone, Debug)]
 pub struct RetryState {
     policy: RetryPolicy,

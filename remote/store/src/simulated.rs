@@ -84,7 +84,6 @@ pub struct Faults {
     pub connect_latency: Duration,
 }
 
-/// The request counts for one client and request type.
 #[derive(Clone, Copy, Default, Debug)]
 pub struct RequestCounts {
     /// The number of requests that the client has started.
@@ -131,7 +130,6 @@ impl SimulatedBucket {
         self.lock().clients.get_mut(client).map_or(0, bucket::Client::take_puts_max)
     }
 
-    /// Returns the client's request counts for `verb`.
     pub fn requests(&self, client: &str, verb: Verb) -> RequestCounts {
         self.lock().clients.get(client).map_or_else(RequestCounts::default, |client| client.requests(verb))
     }
@@ -173,7 +171,6 @@ fn clock_ms() -> i64 {
     WALL_CLOCK_START_MS + i64::try_from(now().as_duration().as_millis()).expect("simulated time should not overflow")
 }
 
-/// One client of a [`SimulatedBucket`].
 #[derive(Clone)]
 pub struct SimulatedStore {
     bucket: SimulatedBucket,

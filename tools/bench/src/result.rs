@@ -6,7 +6,6 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-/// The value of [`RunResult::format_version`].
 pub const FORMAT_VERSION: u32 = 1;
 
 /// Everything that is known about one run.
@@ -88,7 +87,6 @@ pub struct Latency {
     pub histogram: Vec<(u64, u64)>,
 }
 
-/// One interval of the time series.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct SeriesPoint {
     /// The end of the interval, in seconds since the load started.

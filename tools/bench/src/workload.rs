@@ -52,7 +52,6 @@ pub enum ByteLimit {
     Unlimited,
 }
 
-/// The topics of a load.
 #[derive(Clone, PartialEq, Debug)]
 pub struct TopicSpec {
     /// Existing topics to use. If this is empty, the benchmark creates `count` topics and deletes them afterwards.
@@ -142,7 +141,6 @@ pub struct ConsumerSpec {
     pub fetch_max_wait: Duration,
 }
 
-/// Where consumers start.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum StartOffset {
     /// At the log start offsets. Without a producer, the load ends when the consumers have caught up.

@@ -41,7 +41,6 @@ pub(crate) struct SessionAuthenticator {
     session_duration: Duration,
 }
 
-/// The temporary credentials of one session.
 pub(crate) struct Session {
     pub(crate) access_key: String,
     pub(crate) secret_key: String,
@@ -134,7 +133,6 @@ fn text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     headers.get(name).and_then(|value| value.to_str().ok())
 }
 
-/// A parsed `Authorization` header.
 struct Authorization<'a> {
     access_key: &'a str,
     date: &'a str,

@@ -27,7 +27,6 @@ use usize_cast::IntoUsize;
 use crate::disk::{Disk, Entry, PutMode, WriteError};
 use crate::express::{SessionAuthenticator, is_directory_bucket};
 
-/// The maximum number of keys in one page of a listing.
 const PAGE_KEYS_MAX: usize = 1000;
 /// The number of bytes read from a file at a time.
 const READ_LENGTH: u64 = 256 * 1024;

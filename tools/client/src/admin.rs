@@ -36,7 +36,6 @@ pub struct NewTopic {
     pub partitions: Option<i32>,
     /// The number of replicas, or `None` for the broker's `default.replication.factor`.
     pub replication_factor: Option<i16>,
-    /// The names and values of the topic's configs.
     pub configs: Vec<(String, String)>,
 }
 

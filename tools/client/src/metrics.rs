@@ -22,7 +22,6 @@ pub struct ClusterMetrics {
     pub missing: Vec<MissingBroker>,
 }
 
-/// The metrics of one broker.
 #[derive(Clone, Debug)]
 pub struct BrokerMetrics {
     pub id: i32,
@@ -79,7 +78,6 @@ impl From<ClientError> for MissingReason {
 pub enum MetricsSource {
     /// The Kafka listener of a broker.
     Broker(BrokerAddress),
-    /// The URL of a metrics page.
     Url(String),
 }
 

@@ -25,7 +25,6 @@ pub struct SourceFile {
     pub text: String,
 }
 
-/// Returns the root directory of the protocol crate.
 pub fn protocol_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../protocol")
 }

@@ -11,7 +11,6 @@ struct Line<'a> {
     comment: &'a str,
 }
 
-/// Parses the text of one schema file.
 pub fn parse(text: &str) -> Result<Api, SchemaError> {
     let mut comment = Vec::new();
     let mut lines = Vec::new();

@@ -44,7 +44,6 @@ impl Versions {
         self.first <= version && version <= self.last
     }
 
-    /// Returns `true` if every version of `other` is in the range.
     pub fn covers(self, other: Self) -> bool {
         self.contains(other.first) && self.contains(other.last)
     }
@@ -117,7 +116,6 @@ pub struct Field {
     /// Kafka's name for the field, in snake case.
     pub name: String,
     pub kind: Type,
-    /// The versions in which the field exists.
     pub versions: Versions,
     /// The versions in which the field may be null. If set, the generated field is an `Option`.
     pub nullable: Option<Versions>,

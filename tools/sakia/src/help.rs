@@ -27,7 +27,6 @@ Examples:
   # Show the options and the examples of a command.
   sakia help topic create";
 
-/// Returns the parser of the command line.
 pub(crate) fn command() -> Command {
     let command = crate::Cli::command();
     let header = *command.get_styles().get_header();

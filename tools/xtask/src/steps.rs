@@ -23,7 +23,6 @@ pub(crate) fn root() -> PathBuf {
     xtask.ancestors().nth(2).expect("xtask is two directories below the root").to_owned()
 }
 
-/// Returns cargo's target directory.
 pub(crate) fn target_dir() -> PathBuf {
     root().join(env::var_os("CARGO_TARGET_DIR").unwrap_or_else(|| "target".into()))
 }
@@ -174,7 +173,6 @@ impl std::fmt::Display for Counts {
     }
 }
 
-/// The results of the steps that have run.
 #[derive(Default)]
 pub(crate) struct Steps {
     total: Counts,

@@ -94,7 +94,6 @@ impl Verdict {
     }
 }
 
-/// The usage and the cost of one cause.
 #[derive(Clone, PartialEq, Debug, Serialize)]
 pub struct CauseCost {
     /// The value of the metric label `cause`.
@@ -103,9 +102,7 @@ pub struct CauseCost {
     /// This and `caused_by_wal` are `None` for a cause that only a newer release knows.
     pub description: Option<&'static str>,
     pub caused_by_wal: Option<bool>,
-    /// Object store requests.
     pub requests: Amount,
-    /// Bytes transferred.
     pub bytes: Amount,
     pub dollars: Amount,
 }

@@ -27,7 +27,6 @@ pub type Reader = [String; 3];
 pub struct ReadUsage {
     /// GET requests, including retries.
     pub requests: f64,
-    /// The requests that failed.
     pub errors: f64,
     /// Bytes downloaded.
     pub bytes: f64,

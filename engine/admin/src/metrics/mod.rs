@@ -42,7 +42,6 @@ pub struct ClusterMetrics {
     pub brokers: Vec<BrokerMetrics>,
     /// The brokers that were not asked because they are fenced, or whose request failed.
     pub missing: Vec<BrokerId>,
-    /// The length of the requested history.
     length_ms: i64,
 }
 

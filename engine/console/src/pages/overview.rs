@@ -137,7 +137,6 @@ fn problem(Finding { check, affected }: &Finding) -> Problem {
     Problem { check: *check, affected: format::list(affected), page }
 }
 
-/// Returns the charts of the clients' traffic.
 pub(super) fn traffic_charts(metrics: &ClusterMetrics) -> Vec<HistoryChart> {
     let bytes = HistoryChart::new("Throughput", Unit::BytesPerSecond, metrics)
         .line("In", metrics.rates("broker:bytes_in"))

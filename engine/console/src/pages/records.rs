@@ -44,7 +44,6 @@ struct View<'a> {
     newer: Option<String>,
 }
 
-/// Where a page starts.
 enum Start {
     Newest,
     Oldest,

@@ -129,7 +129,6 @@ async fn propose_entries(
     }
 }
 
-/// Converts one partition of the request into an ISR change.
 fn change(image: &Image, topic_id: TopicId, entry: &PartitionData, version: i16) -> Result<IsrChange, ErrorCode> {
     let partition = PartitionIndex::from_wire(entry.partition_index).ok_or(ErrorCode::UnknownTopicOrPartition)?;
     let recovery = match entry.leader_recovery_state {

@@ -23,7 +23,6 @@ use crate::command::{LeaderReplacement, ReplaceImpairedLeaders};
 /// a broker notices that a store has failed or recovered.
 const SETTLE_TIME: Duration = Duration::from_secs(5);
 
-/// The interval at which the impairments are compared.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The minimum interval between two searches for partitions to move.

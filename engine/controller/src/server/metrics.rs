@@ -17,7 +17,6 @@ use crate::{CommitStats, Controller, ElectionStats};
 /// How long the metrics task waits for a new entry before it updates the metrics anyway.
 const IDLE_UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The minimum interval between updates.
 const MIN_UPDATE_INTERVAL: Duration = Duration::from_millis(200);
 
 declare_metrics! {

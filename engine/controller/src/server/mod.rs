@@ -249,7 +249,6 @@ fn duplicates<N: Ord + Clone>(names: impl Iterator<Item = N>) -> BTreeSet<N> {
     names.filter(|name| !seen.insert(name.clone())).collect()
 }
 
-/// Parses the ID and the epoch of the broker that has sent a request.
 fn parse_sender(id: i32, epoch: i64) -> Result<(BrokerId, BrokerEpoch), ErrorCode> {
     BrokerId::from_wire(id).zip(BrokerEpoch::from_wire(epoch)).ok_or(ErrorCode::StaleBrokerEpoch)
 }

@@ -65,7 +65,6 @@ impl MutationQuota {
         Ok(controller.propose_if_valid(command).await?)
     }
 
-    /// Returns the `throttle_time_ms` of the response.
     pub(super) fn into_throttle_time_ms(self) -> i32 {
         if !self.is_throttled.get() {
             return 0;

@@ -24,7 +24,6 @@ const SEGMENT_FORMAT: u16 = 1;
 pub(crate) const FRAME_HEAD: usize = 8;
 const MARK_BODY_LEN: u32 = 25;
 
-/// A record of the metadata log.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Record {
     /// The header, which is the first record of a segment.

@@ -64,7 +64,6 @@ impl LogSummary {
     }
 }
 
-/// The in-memory state of the log.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct LogContents {
     /// The vote and the committed and purged log IDs.
@@ -102,7 +101,6 @@ impl LogContents {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ReplayedSegment {
     pub(crate) number: u64,
-    /// The highest entry index in the segment.
     pub(crate) highest: Option<u64>,
     /// The valid bytes of the last partial block, which must be preserved when the end record is written there.
     pub(crate) partial_block: Vec<u8>,
@@ -113,7 +111,6 @@ pub(crate) struct ReplayedSegment {
     pub(crate) torn_bytes: usize,
 }
 
-/// Whether a segment is the last one in the log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum SegmentPosition {
     /// Other segments follow, so this one must be complete.

@@ -190,7 +190,6 @@ impl Writer {
     }
 }
 
-/// The jobs that are combined into one write.
 struct WriteBatch {
     /// The encoded records, preceded by space for the write mark.
     bytes: Vec<u8>,

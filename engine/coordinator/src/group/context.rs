@@ -132,7 +132,6 @@ impl PendingAppends {
         }
     }
 
-    /// Returns whether the group has an append in flight.
     pub(super) fn has_group(&self, group_id: &str) -> bool {
         self.appends.values().any(|(id, _)| id == group_id)
     }

@@ -71,11 +71,9 @@ pub struct Committer<'a> {
     pub instance_id: Option<&'a str>,
     /// The generation or member epoch, which is negative for a client that is not a member.
     pub generation: i32,
-    /// The request that carries the commit.
     pub api: CommitApi,
 }
 
-/// The requests that commit offsets.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum CommitApi {
     OffsetCommit { version: i16 },
@@ -189,7 +187,6 @@ impl Membership {
         }
     }
 
-    /// Returns the tombstones of all records that store the membership.
     pub(super) fn tombstones(&self, group_id: &str) -> Vec<GroupRecord> {
         match self {
             Self::Classic(_) => vec![GroupRecord::Group { group_id: group_id.to_owned(), state: None }],

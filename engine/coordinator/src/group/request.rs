@@ -41,7 +41,6 @@ pub struct GroupRequest {
     pub body: GroupRequestBody,
 }
 
-/// The requests that a coordinator handles.
 #[derive(Clone, Debug)]
 pub enum GroupRequestBody {
     /// Joins the group or its next generation.
@@ -96,7 +95,6 @@ pub enum GroupRequestBody {
     Delete {
         group_id: String,
     },
-    /// Deletes committed offsets of one group.
     DeleteOffsets(OffsetDeleteRequest),
 }
 

@@ -49,7 +49,6 @@ impl ListFilter {
         })))
     }
 
-    /// Returns the state filters that name no state.
     pub fn unknown_states(&self) -> &[String] {
         &self.0.unknown_states
     }

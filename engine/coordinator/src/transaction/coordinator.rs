@@ -246,7 +246,6 @@ fn is_open(entry: &TransactionEntry) -> bool {
     entry.metadata().is_some_and(|metadata| metadata.state.is_open())
 }
 
-/// Applies a request to the entry of its transactional ID.
 fn dispatch(
     entry: &mut TransactionEntry,
     ticket: Ticket,

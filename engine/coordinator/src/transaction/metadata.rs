@@ -20,7 +20,6 @@ const LAST_ISSUED_EPOCH: ProducerEpoch = ProducerEpoch::new(i16::MAX - 1);
 /// One record lists all partitions, and stays below 13 MB with this limit even if each has its own topic.
 pub(super) const PARTITIONS_MAX: usize = 50_000;
 
-/// The state of a transactional ID's latest transaction.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum TransactionState {
     /// The producer is initialized and has not started a transaction.
@@ -110,7 +109,6 @@ pub struct TransactionMetadata {
     /// The time after its start at which a transaction is aborted.
     pub timeout_ms: i32,
     pub state: TransactionState,
-    /// The partitions of the open transaction.
     pub partitions: TransactionPartitions,
     /// The start of the latest transaction in milliseconds since the Unix epoch, or -1 in the state `Empty`.
     pub started_ms: i64,

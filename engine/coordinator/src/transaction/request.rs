@@ -9,7 +9,6 @@ use sakia_protocol::transaction::{TransactionVersion, TxnMarker, TxnProducer, Tx
 
 use super::admin::{ListFilter, describe_error};
 
-/// The broker configs of the transaction coordinator.
 #[derive(Clone, Debug)]
 pub struct TransactionCoordinatorConfig {
     /// `transaction.max.timeout.ms`: the longest transaction timeout that a producer may request.

@@ -136,7 +136,6 @@ impl Drop for JobTable {
     }
 }
 
-/// The buffers and progress of a write.
 pub(super) struct WriteBuffers {
     blocks: BlockLease,
     /// A copy of the last block, for devices that require stable writes.
@@ -186,7 +185,6 @@ impl WriteBuffers {
     }
 }
 
-/// The unsent buffers of a send.
 pub(super) struct SendBuffers {
     parts: VecDeque<Bytes>,
     vectors: Vec<libc::iovec>,

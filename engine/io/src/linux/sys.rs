@@ -37,7 +37,6 @@ pub(super) fn check(result: impl Into<i64>) -> io::Result<()> {
     if result.into() < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
-/// Returns a descriptor as an index into a table.
 pub(super) fn fd_index(fd: RawFd) -> usize {
     usize::try_from(fd).expect("open descriptor is not negative")
 }

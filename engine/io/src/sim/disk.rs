@@ -84,7 +84,6 @@ impl DiskFault {
     }
 }
 
-/// The way in which a disk hangs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum DiskHang {
     /// Like `fsfreeze`: reads and syncs complete, but changes do not. A buffered write blocks its whole shard.

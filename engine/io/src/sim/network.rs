@@ -39,7 +39,6 @@ const LOOPBACK_LATENCY: Range<Duration> = Duration::from_micros(10)..Duration::f
 /// How long a sender retransmits over a partitioned link, and how long a connection to a silent machine survives.
 const TIMEOUT: Range<Duration> = Duration::from_secs(5)..Duration::from_secs(60);
 
-/// The index of a simulated machine.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct MachineId(pub(crate) usize);
 
@@ -50,7 +49,6 @@ pub(crate) struct Waiter {
     pub(crate) op: OpId,
 }
 
-/// One end of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Endpoint {
     connection: u64,

@@ -28,7 +28,6 @@ use crate::sim::state::State;
 /// The duration of one step of a shard, during which other shards can run.
 const STEP_TIME: Range<Duration> = Duration::from_micros(1)..Duration::from_micros(10);
 
-/// The way in which a machine crashes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Crash {
     /// Kills all processes, like `kill -9`. Completed writes and namespace changes survive, and in-flight writes may be
@@ -158,7 +157,6 @@ impl World {
         self.core.test_random.borrow_mut().fork()
     }
 
-    /// Runs `future` on a new shard on `machine`.
     pub fn spawn_client<T: 'static>(&self, machine: &Machine, future: impl Future<Output = T> + 'static) -> Client<T> {
         let client = Client { result: Rc::new(RefCell::new(None)), done: Rc::new(Cell::new(false)) };
         let result = Rc::clone(&client.result);

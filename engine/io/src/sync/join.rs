@@ -18,7 +18,6 @@ pub async fn join_all<F: Future>(futures: impl IntoIterator<Item = F>) -> Vec<F:
     slots.into_iter().filter_map(|(_, output)| output).collect()
 }
 
-/// Returns the outputs of both futures.
 pub async fn join<A: Future, B: Future>(first: A, second: B) -> (A::Output, B::Output) {
     let mut first = pin!(first);
     let mut second = pin!(second);

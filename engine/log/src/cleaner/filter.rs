@@ -119,7 +119,6 @@ impl ActiveProducers {
     }
 }
 
-/// The segment that the filter is producing.
 pub(crate) struct CleanedSegment {
     /// The offset at which the segment must end.
     pub(super) next: Offset,

@@ -47,7 +47,6 @@ pub struct CleanerStats {
     pub bytes_before: u64,
     /// Their size after it.
     pub bytes_after: u64,
-    /// How full the key map was.
     pub key_map_percent: usize,
 }
 

@@ -12,7 +12,6 @@ use crate::tail::JournalPin;
 
 pub(super) struct LiveFile {
     pub(super) file: File,
-    /// The sequence of the file's first record.
     pub(super) first_sequence: u64,
     /// The position of the next record.
     pub(super) end: usize,

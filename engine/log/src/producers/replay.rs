@@ -18,7 +18,6 @@ use crate::segments::{SegmentStore, list_snapshots};
 /// The state that results from the batches at and after an offset.
 #[derive(Clone, Debug)]
 pub(crate) struct Replay {
-    /// The offset at which the replay began.
     pub(crate) from: Offset,
     pub(crate) producers: ProducerStateManager,
     aborted: Vec<AbortedTxn>,

@@ -93,7 +93,6 @@ impl TxnIndex {
         Self { start, entries: Vec::new(), needs_file: false, stable_end: None }
     }
 
-    /// Creates the complete index of the segment at `base`.
     pub(crate) fn complete(base: Offset, entries: Vec<AbortedTxn>) -> Self {
         Self { start: base, entries, needs_file: true, stable_end: None }
     }

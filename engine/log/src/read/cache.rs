@@ -401,7 +401,6 @@ impl LogCache {
         }
     }
 
-    /// Removes the extents of the segments that `is_removed` selects.
     pub(crate) fn remove_segments(&self, is_removed: impl Fn(SegmentVersion) -> bool) {
         let first = self.key(SegmentVersion { rewrites: 0, base: Offset::ZERO }, Position::ZERO);
         self.cache.remove_where(first..ExtentKey { log: self.log + 1, ..first }, |key, _| is_removed(key.segment));

@@ -212,7 +212,6 @@ impl SegmentIndex {
         self.add(batch);
     }
 
-    /// Serializes the `.index` file.
     pub fn encode_offsets(&self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(self.offsets.len() * OFFSET_ENTRY_BYTES);
         for entry in &self.offsets {

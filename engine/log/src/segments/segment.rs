@@ -76,7 +76,6 @@ impl Position {
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum SegmentStage {
-    /// The segment accepts appends.
     Active,
     /// The segment is rolled, but its file is still padded or not fully written. Holds the producer snapshot taken at
     /// the roll.

@@ -136,7 +136,6 @@ struct PendingWrite {
     filled: usize,
 }
 
-/// A leased view of the batches in one chunk.
 struct ChunkView {
     segment: Offset,
     /// The segment position of the first byte.

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use sakia_security::Principal;
 
-/// The interval to which the limits apply.
 const INTERVAL: Duration = Duration::from_secs(10);
 
 /// The number of characters after which a string is truncated.

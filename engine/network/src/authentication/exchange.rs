@@ -272,7 +272,6 @@ impl Framing {
     }
 }
 
-/// A request of a client that is authenticating.
 struct SaslRequest {
     api_key: ApiKey,
     version: i16,

@@ -80,7 +80,6 @@ pub(super) enum Channel {
     Internal,
 }
 
-/// The connections to one controller.
 struct ControllerConnections {
     address: ControllerAddress,
     heartbeat: PeerClient,
@@ -349,7 +348,6 @@ impl ControllerClient {
 }
 
 pub(super) enum ForwardOutcome {
-    /// The controller's response frame.
     Response(Bytes),
     /// The controller was not active and did nothing. The client has selected the next controller.
     NotController,

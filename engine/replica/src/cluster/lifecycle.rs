@@ -43,7 +43,6 @@ pub const CONTROLLED_SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(2_500);
 const UNREACHABLE_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 const _: () = assert!(UNREACHABLE_SHUTDOWN_TIMEOUT.as_millis() <= CONTROLLED_SHUTDOWN_TIMEOUT.as_millis());
 
-/// The timeout of one BrokerRegistration request.
 const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The maximum delay between two registration attempts.
@@ -55,7 +54,6 @@ const LOGGED_ERRORS_MAX: usize = 32;
 /// The heartbeat interval while the broker is waiting to be unfenced or to be allowed to shut down.
 const FAST_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The minimum timeout of one BrokerHeartbeat request.
 const HEARTBEAT_TIMEOUT_MIN: Duration = Duration::from_millis(500);
 
 /// Whether the process is meant to keep running. This is independent of the registration state.
@@ -125,7 +123,6 @@ pub(super) struct BrokerLifecycle {
     state_changed: Notify,
     /// Wakes the metadata listener.
     registered: Notify,
-    /// Wakes the registration renewer.
     renewal_requested: Notify,
     /// Wakes the registration renewer while it waits for the controller.
     retired: Notify,

@@ -36,7 +36,6 @@ pub enum ClusterUpdate {
     Placement(PlacementUpdate),
 }
 
-/// An update from the control thread to the combiner.
 pub enum CombinerUpdate {
     /// The broker has registered, and new WAL objects are named after this registration. `lost_incarnation` is the
     /// cluster incarnation, if any, for which the log directory holds metadata that the controller has lost.

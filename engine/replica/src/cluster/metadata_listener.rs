@@ -61,7 +61,6 @@ enum MetadataFetchError {
     IndexOutOfOrder,
 }
 
-/// The events of one metadata index.
 type MetadataEntry = (MetadataIndex, Vec<Event>);
 
 /// Keeps the broker's metadata image up to date.

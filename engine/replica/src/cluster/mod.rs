@@ -75,7 +75,6 @@ use strays::StrayCleaner;
 pub use lifecycle::CONTROLLED_SHUTDOWN_TIMEOUT;
 pub use renewal::pause_and_drain;
 
-/// The inputs of [`run`].
 pub struct ClusterParams {
     pub config: Arc<BrokerConfig>,
     /// The credentials of the process.

@@ -24,7 +24,6 @@ pub fn coordinator_partition(image: &Image, topic: &str, key: &str) -> Option<To
     Some(TopicIdPartition { topic_id: topic.id, partition })
 }
 
-/// Returns the partitions of a coordinator topic that a broker leads.
 pub fn led_partitions(image: &Image, topic: &str, broker: BrokerId) -> Vec<TopicIdPartition> {
     let Some(topic) = image.topic_named(topic) else { return Vec::new() };
     let led = topic.partitions.iter().zip(0..).filter(|(partition, _)| partition.leader == Some(broker));

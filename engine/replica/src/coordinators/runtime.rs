@@ -34,7 +34,6 @@ pub trait CoordinatorHost: Sized + 'static {
     /// that a further leader change removes.
     const LOAD_WAITS_FOR_COMMIT: bool;
 
-    /// Creates the empty coordinator for a leader epoch.
     fn new_coordinator(&self, epoch: LeaderEpoch) -> Self::Machine;
 
     /// Starts the work that a coordinator has asked for.
@@ -45,7 +44,6 @@ pub trait CoordinatorHost: Sized + 'static {
     );
 }
 
-/// A request for the coordinator of one partition.
 pub struct CoordinatorRequest<M: StateMachine> {
     pub key: TopicIdPartition,
     pub request: M::Request,

@@ -48,7 +48,6 @@ pub(super) fn append_to_log<R: CoordinatorRecord>(
     }
 }
 
-/// Encodes an append into one or more batches.
 fn build_batches(
     records: &[impl CoordinatorRecord],
     kind: AppendKind,

@@ -61,7 +61,6 @@ impl From<TopicRef<'_>> for SessionTopic {
     }
 }
 
-/// One partition entry of a Fetch response.
 pub struct ResponsePartition {
     pub topic: SessionTopic,
     /// The partition index as the request sent it.

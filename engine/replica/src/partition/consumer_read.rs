@@ -17,7 +17,6 @@ use super::messages::{ConsumerFetchParams, ConsumerReadResult, FetchPartitionDat
 use super::remote_reader::{ReadBounds, RemoteRead};
 use super::{Partition, clock};
 
-/// One attempt to read one partition for a consumer.
 pub(crate) struct ConsumerRead<'a> {
     pub(crate) partition: &'a Rc<Partition>,
     pub(crate) read: &'a PartitionRead,

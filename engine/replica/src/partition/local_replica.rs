@@ -278,7 +278,6 @@ impl LocalReplica {
         }
     }
 
-    /// Queues a proposal for the controller.
     pub(super) fn propose(&self, proposal: IsrProposal) {
         self.context.isr_proposals.push((self.key, proposal));
     }

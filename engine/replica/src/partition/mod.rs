@@ -113,7 +113,6 @@ pub struct Partition {
 }
 
 impl Partition {
-    /// Creates an offline partition.
     pub(crate) fn new(replica: LocalReplica) -> Rc<Self> {
         let partition = Rc::new(Self {
             replica,

@@ -12,7 +12,6 @@ use super::Partition;
 use super::messages::{OffsetQuery, OffsetQueryResult, PartitionError, RemoteLookupParams};
 use super::read_error_code;
 
-/// One offset lookup in one partition.
 pub(crate) struct OffsetLookup<'a> {
     pub(crate) partition: &'a Partition,
     /// The leader epoch that the client expects (KIP-320).

@@ -20,7 +20,6 @@ const IMBALANCE_START_PERCENT: u64 = 125;
 /// Balancing ends when the shard is down to this percentage of the mean load.
 const IMBALANCE_STOP_PERCENT: u64 = 105;
 
-/// The maximum number of moves in one plan.
 const MOVES_MAX: usize = 32;
 
 #[derive(Clone, Copy, Debug)]

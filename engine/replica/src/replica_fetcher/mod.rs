@@ -36,7 +36,6 @@ pub struct ReplicaFetcherManager {
     replicas: Rc<ReplicaManager>,
     /// The downloader's mailbox, or `None` if the remote WAL is disabled.
     downloads: Option<Sender<Vec<DownloadRequest>>>,
-    /// Counts the bytes of fetch requests.
     sent_bytes: Counter,
     /// A fetcher and its tasks are dropped once they are idle and their broker has been unregistered.
     by_leader: RefCell<BTreeMap<BrokerId, RunningFetcher>>,

@@ -147,12 +147,10 @@ impl FetchedPartitions {
         }
     }
 
-    /// Returns the time at which the earliest backoff ends.
     pub(super) fn next_backoff_end(&self) -> Option<Instant> {
         self.backoffs.first().map(|(until, _)| *until)
     }
 
-    /// Resumes the partitions whose backoff has ended.
     pub(super) fn end_backoffs(&mut self, now: Instant) {
         while let Some(&(_, key)) = self.backoffs.first().filter(|(until, _)| *until <= now) {
             self.backoffs.pop_first();

@@ -26,7 +26,6 @@ pub struct ReplicaQuery {
     pub topics: Option<BTreeMap<TopicId, Option<BTreeSet<i32>>>>,
     /// Whether only the partitions that use direct replication are listed.
     pub direct_replication_only: bool,
-    /// The maximum number of partitions to list.
     pub max_partitions: usize,
 }
 
@@ -113,7 +112,6 @@ fn describe_replica(partition: &Partition, shard: ShardId) -> ReplicaDescription
     }
 }
 
-/// Returns what one replica contributes to the totals of its topic.
 fn totals_of(replica: &ReplicaDescription) -> TopicReplicas {
     TopicReplicas {
         local_bytes: replica.local_bytes,

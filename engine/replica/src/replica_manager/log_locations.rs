@@ -104,7 +104,6 @@ impl LogLocations {
         offline.map(|(key, _)| *key).collect()
     }
 
-    /// Returns every replica that has a location.
     pub(super) fn keys(&self) -> Vec<TopicIdPartition> {
         self.locations.borrow().keys().copied().collect()
     }

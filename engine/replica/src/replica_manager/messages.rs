@@ -85,7 +85,6 @@ pub struct AppendRequest {
     pub reply: OneshotSender<Vec<AppendResult>>,
 }
 
-/// A validated batch and its partition.
 pub struct AppendBatch {
     /// The index of the partition entry in the request.
     pub request_index: usize,
@@ -149,7 +148,6 @@ pub struct ShardCheckpoint {
     pub is_complete: bool,
 }
 
-/// One partition's entry in the checkpoint files.
 #[derive(Clone, Debug)]
 pub struct CheckpointEntry {
     pub topic: String,

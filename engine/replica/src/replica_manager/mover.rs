@@ -198,7 +198,6 @@ impl PartitionMover {
         self.reconcile_queue.request(key, &TargetRole::of(&key, &self.context));
     }
 
-    /// Copies at most `bytes_max` further bytes of a log.
     async fn copy_log(&self, copy: &mut LogCopy, bytes_max: usize) -> LogCopyOutcome {
         let destination = &self.logs.handles[copy.to];
         let Some(partition) = self.partitions.get(&copy.key).filter(|partition| partition.log_dir().index != copy.to)

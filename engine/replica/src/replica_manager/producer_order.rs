@@ -77,7 +77,6 @@ impl ProducerOrderGuard {
         is_at_or_after(sequence, first.sequence).then_some(first.code)
     }
 
-    /// Records that a batch was rejected with `code`.
     pub(super) fn record_rejection(
         &self,
         key: TopicIdPartition,

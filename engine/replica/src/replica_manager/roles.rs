@@ -120,7 +120,6 @@ impl ReplicaManager {
         self.partitions.listeners.notify(|listener| listener.on_topic_changed(topic));
     }
 
-    /// Queues those of `keys` that belong to this shard.
     fn queue_owned(&self, keys: impl IntoIterator<Item = TopicIdPartition>) {
         for key in keys.into_iter().filter(|key| self.placement.owner(key) == self.id) {
             self.reconcile_queue.push(key, &self.target_role(&key));

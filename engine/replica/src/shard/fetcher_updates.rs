@@ -76,7 +76,6 @@ pub(crate) struct FetcherUpdateQueue {
 }
 
 impl FetcherUpdateQueue {
-    /// Queues an update for the fetcher that replicates from `leader`.
     pub(crate) fn push(&self, leader: BrokerId, message: FetcherMessage) {
         let subject = match &message {
             FetcherMessage::Follow(state) => Subject::Partition(state.key),

@@ -13,7 +13,6 @@ use sakia_protocol::ids::{Offset, TopicIdPartition};
 /// The maximum number of preferred directories. Clients can name any partition, so the first is dropped at the limit.
 const PREFERENCES_MAX: usize = CLUSTER_PARTITIONS_MAX;
 
-/// A requested move of one replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct LogDirMove {
     /// The position of the destination in `log.dirs`.

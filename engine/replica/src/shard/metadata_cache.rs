@@ -211,7 +211,6 @@ impl MetadataCache {
         epoch.and_then(|epoch| image.broker_at(broker, epoch)).is_some_and(BrokerImage::is_read_replica)
     }
 
-    /// Returns where `broker` is, relative to this broker.
     pub fn zone_of(&self, broker: BrokerId) -> ZoneRelation {
         let image = self.image.borrow();
         match (&self.config.rack, image.brokers.get(&broker).and_then(|broker| broker.rack.as_ref())) {

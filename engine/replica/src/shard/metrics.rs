@@ -379,7 +379,6 @@ declare_metrics! {
 /// these series.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct LeaderStats {
-    /// The number of assigned replicas.
     pub replicas: i64,
     /// The number of partitions that reject acks=all if they lose one more in-sync replica.
     pub at_min_isr: i64,

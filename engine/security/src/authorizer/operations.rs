@@ -15,7 +15,6 @@ impl OperationSet {
         Self(operations.iter().fold(0, |bits, operation| bits | (1 << *operation as u16)))
     }
 
-    /// Returns the operations that apply to a type of resource.
     pub fn supported_by(resource_type: ResourceType) -> Self {
         use AclOperation::{
             Alter, AlterConfigs, ClusterAction, Create, CreateTokens, Delete, Describe, DescribeConfigs,

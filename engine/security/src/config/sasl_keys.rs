@@ -33,13 +33,11 @@ pub(super) struct Login<'a> {
 }
 
 impl<'a> Login<'a> {
-    /// Returns the login of a tool.
     pub(super) fn of_client(root: &Scope<'a>) -> Self {
         let sections = vec!["KafkaClient".to_owned()];
         Self { scope: root.clone(), jaas_scope: root.clone(), sections, root: root.clone() }
     }
 
-    /// Returns the login of a node on a listener.
     pub(super) fn of_node(root: &Scope<'a>, listener: &str, mechanism: &str) -> Self {
         let scope = root.listener(listener).nested(mechanism);
         let sections = vec![format!("{}.KafkaServer", listener.to_ascii_lowercase()), "KafkaServer".to_owned()];

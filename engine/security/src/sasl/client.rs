@@ -28,7 +28,6 @@ pub enum SaslClientError {
     InvalidExtension(PeerText),
 }
 
-/// The client's state in one exchange.
 pub struct SaslClient(State);
 
 enum State {

@@ -40,7 +40,6 @@ pub fn record_len(bytes: &[u8]) -> Result<usize, Error> {
     }
 }
 
-/// What a received record contained.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Record {
     /// At least one byte of application data.

@@ -57,7 +57,6 @@ impl PrincipalMapper {
         }
     }
 
-    /// Returns the principal for an encoded certificate.
     pub(super) fn principal(&self, certificate: &[u8]) -> Result<Principal, NoMatchingRule> {
         let parsed = x509_parser::parse_x509_certificate(certificate).ok();
         let subject = parsed.and_then(|(_, parsed)| format_name(parsed.subject().as_raw()));

@@ -225,7 +225,6 @@ fn parse(certificate: &[u8]) -> Result<X509Certificate<'_>, StoreError> {
     x509_parser::parse_x509_certificate(certificate).map(|(_, parsed)| parsed).map_err(|_| StoreError::Malformed)
 }
 
-/// Decrypts an encrypted PKCS8 key.
 fn decrypt_key(encrypted: &[u8], password: &str) -> Result<Vec<u8>, StoreError> {
     if let Ok(info) = pkcs8::EncryptedPrivateKeyInfoRef::try_from(encrypted) {
         return info.decrypt(password).map(|key| key.as_bytes().to_vec()).map_err(|_| StoreError::WrongKeyPassword);

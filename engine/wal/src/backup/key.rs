@@ -31,7 +31,6 @@ impl BackupKeySpace {
         Self::new(prefix, &image.cluster_id, image.incarnation)
     }
 
-    /// Returns the key prefix of the backups of all clusters.
     pub fn common_prefix(prefix: &str) -> String {
         format!("{}backups/", normalize_prefix(prefix))
     }
@@ -45,7 +44,6 @@ impl BackupKeySpace {
         is_canonical.then(|| (cluster_id.to_owned(), incarnation))
     }
 
-    /// Returns the prefix of all keys in this key space.
     pub fn root(&self) -> &str {
         &self.root
     }
@@ -54,7 +52,6 @@ impl BackupKeySpace {
         format!("{}metadata/", self.root)
     }
 
-    /// Returns the key of the backup of the image at `index`.
     pub fn metadata(&self, index: MetadataIndex) -> ObjectKey {
         ObjectKey::new(&format!("{}{:020}", self.metadata_prefix(), index.get()))
     }

@@ -23,7 +23,6 @@ impl BackupMetrics {
     }
 }
 
-/// The series of one writer.
 pub(super) struct WriterMetrics {
     age_ms: Gauge,
     pub(super) failures: Counter,

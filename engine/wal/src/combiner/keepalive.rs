@@ -21,7 +21,6 @@ use super::context::CombinerContext;
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 const _: () = assert!(KEEPALIVE_INTERVAL.as_secs() < sakia_remote::limits::CONNECTION_IDLE_MAX.as_secs());
 
-/// Runs the keepalive loop of one bucket.
 pub(super) async fn run(context: Rc<CombinerContext>, bucket: Rc<Bucket>) {
     loop {
         let idle = now() - bucket.last_used_at.get();

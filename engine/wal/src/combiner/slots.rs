@@ -60,7 +60,6 @@ impl PutSlots {
         self.counter(stream).get()
     }
 
-    /// Returns the order in which the streams are offered the next slot.
     pub fn priority_order(&self) -> [StreamKind; 2] {
         let plain = self.plain.get();
         let sequenced = self.sequenced.get();

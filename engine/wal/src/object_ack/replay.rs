@@ -89,7 +89,6 @@ type PassKey = (StreamKey, usize);
 /// The log states in the latest checkpoint of each stream that a batch has read so far.
 type CheckpointCache = BTreeMap<StreamKey, LogStates>;
 
-/// The replay of one WAL epoch for one request.
 struct EpochReplay {
     /// The position of the request in its batch.
     request_index: usize,

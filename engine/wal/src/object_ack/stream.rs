@@ -127,10 +127,8 @@ struct Upload {
     backoff: Backoff,
 }
 
-/// A checkpoint that is ready to be written.
 pub(crate) struct PendingCheckpoint {
     pub location: StreamLocation,
-    /// The number of objects that the checkpoint covers.
     pub covers: u64,
     pub contents: Checkpoint,
     /// The number of objects that the previous checkpoint covers, or 0 if there is none.
@@ -189,7 +187,6 @@ impl SequencedStream {
         }
     }
 
-    /// Returns whether `location` is the stream that this broker is currently writing.
     pub fn is_writing_to(&self, location: &StreamLocation) -> bool {
         let is_same = |open: &OpenStream| open.location.id == location.id && open.location.space == location.space;
         self.open.borrow().as_ref().is_some_and(is_same)

@@ -23,7 +23,6 @@ use crate::messages::SliceReadError;
 /// How long one read is retried.
 pub(crate) const READ_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The timeout of a single attempt.
 pub(crate) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The initial delay between attempts.

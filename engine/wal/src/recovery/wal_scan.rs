@@ -47,7 +47,6 @@ struct StreamObject {
     length: u64,
 }
 
-/// The progress of the scan for one partition.
 struct PartitionScan {
     slices: SliceScan,
     /// An error if some objects that may contain the partition's records have not been read.

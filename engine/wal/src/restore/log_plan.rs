@@ -25,7 +25,6 @@ pub(super) enum CollectedRecords {
     MaybeTiered,
 }
 
-/// The contents of a restored log.
 #[derive(Clone, Debug)]
 pub(super) struct LogPlan {
     /// The log start offset and the log end offset.

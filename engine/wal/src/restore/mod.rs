@@ -76,7 +76,6 @@ pub struct NewBroker {
     pub rack: Option<String>,
 }
 
-/// What to restore, and where.
 #[derive(Clone)]
 pub struct RestoreOptions {
     /// The config of the controller whose directory receives the metadata.
@@ -93,7 +92,6 @@ pub struct RestoreOptions {
     pub is_dry_run: bool,
 }
 
-/// How a restore ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum RestoreOutcome {
     /// The controller's directory has the restored metadata.
@@ -116,7 +114,6 @@ impl RestoreOptions {
 }
 
 impl RestoreBuckets {
-    /// Returns the buckets that hold backups.
     fn with_backups(&self) -> &[BucketLocation] {
         if self.wal.is_empty() { self.tiered.as_slice() } else { &self.wal }
     }

@@ -31,7 +31,6 @@ pub struct RestoreReport {
     pub warnings: Vec<String>,
 }
 
-/// What a restore recovers of one partition.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PartitionReport {
     pub topic: String,

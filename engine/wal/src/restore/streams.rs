@@ -42,7 +42,6 @@ pub(super) struct SequencedRange {
     pub(super) follows_collected: bool,
 }
 
-/// What the remote WAL holds of one partition.
 #[derive(Clone, Debug)]
 pub(super) struct PartitionWal {
     pub(super) sequenced: Vec<SequencedRange>,

@@ -31,7 +31,6 @@ pub struct ScanRange {
     pub from: Offset,
 }
 
-/// The state of a scan for the slices of one WAL epoch.
 #[derive(Clone, Debug)]
 pub struct WalEpochScan {
     range: ScanRange,

@@ -28,7 +28,6 @@ use sakia_protocol::ids::{LeaderEpoch, Offset, TopicIdPartition};
 
 const FORMAT: Format = Format { name: "WAL checkpoint", magic: b"SAKIAEND", version: 1 };
 
-/// The last slice of a partition in a stream.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LastSlice {
     /// The number of the object that contains the slice.

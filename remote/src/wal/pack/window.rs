@@ -40,7 +40,6 @@ struct Burst {
 }
 
 impl BurstDetector {
-    /// Creates a detector for windows of length `interval`.
     pub fn new(interval: Duration) -> Self {
         Self { interval, current: None, previous_batches: 0 }
     }

@@ -183,7 +183,6 @@ impl CountingHttpClient {
     }
 }
 
-/// Parses the `Range` header of a request.
 fn requested_range(request: &HttpRequest) -> Option<Range<u64>> {
     let range = request.headers().get(RANGE)?.to_str().ok()?;
     let (first, last) = range.strip_prefix("bytes=")?.split_once('-')?;

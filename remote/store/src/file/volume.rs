@@ -35,7 +35,6 @@ use super::{failure, walk};
 use crate::path::key_to_path;
 use crate::walk_cache::WalkCache;
 
-/// The name prefix of temporary files.
 pub(super) const TEMP_PREFIX: &str = ".new-";
 pub(super) const CLAIM_PREFIX: &str = ".claim";
 

@@ -48,7 +48,6 @@ use crate::classify::{HttpFailure, classify, error_chain, locate_range, parse_un
 use crate::threads::Client;
 use crate::walk_cache::WalkCache;
 
-/// The raw HTTP response attached to an SDK error.
 type RawResponse = aws_sdk_s3::config::http::HttpResponse;
 
 /// The S3 client of one store thread.

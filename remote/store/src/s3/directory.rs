@@ -10,7 +10,6 @@ use sakia_remote::request::{ListedObject, Listing, More, StoreError};
 
 use super::client::S3Client;
 
-/// An immediate child of a directory.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Child {
     Object(ListedObject),

@@ -25,7 +25,6 @@ pub(super) struct Object {
     pub(super) modified_ms: i64,
 }
 
-/// The bucket's state for one client.
 #[derive(Default)]
 pub(super) struct Client {
     /// The start time of the client's most recent request.
@@ -60,7 +59,6 @@ pub(super) struct BucketResponse<T> {
     pub(super) response_lost: bool,
 }
 
-/// Returns a copy of `bytes` with one bit flipped.
 fn flip_bit(bytes: &Bytes, bit: u64) -> Bytes {
     let bit = (bit % (super::length(bytes) * 8)).into_usize();
     let mut flipped = BytesMut::from(&bytes[..]);

@@ -22,7 +22,6 @@ const CPU_AXIS: (&str, Scale) = ("CPU (cores)", Scale::Linear);
 const NINES_MAX: f64 = 5.0;
 const POINTS_PER_NINE: f64 = 20.0;
 
-/// A chart with its caption.
 #[derive(Serialize)]
 pub(super) struct Figure {
     title: String,

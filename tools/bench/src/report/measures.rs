@@ -63,7 +63,6 @@ const BUCKET_REQUESTS: Measure = Measure::new("Bucket requests", "per GB", |run|
 pub(super) const OVERVIEW: &[Measure] =
     &[THROUGHPUT, PRODUCE_P99, E2E_P99, BROKER_CPU, COST, BUCKET_REQUESTS, GENERATOR_CPU];
 
-/// The columns of the summary table.
 pub(super) const SUMMARY: &[Measure] =
     &[THROUGHPUT, RECORD_RATE, PRODUCE_P50, PRODUCE_P99, PRODUCE_P999, E2E_P50, E2E_P99, BROKER_CPU, COST];
 

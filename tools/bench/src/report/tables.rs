@@ -14,7 +14,6 @@ use crate::units::to_f64;
 /// The number of pauses that the notice of a run describes.
 const LISTED_PAUSES_MAX: usize = 5;
 
-/// The name of a run with the index of its color.
 #[derive(Clone, PartialEq, Serialize)]
 pub(super) struct RunName {
     name: String,

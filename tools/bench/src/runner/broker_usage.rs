@@ -56,7 +56,6 @@ impl Counters {
     }
 }
 
-/// The values of one scrape.
 #[derive(Clone, Copy, Default)]
 struct Scrape {
     counters: Counters,

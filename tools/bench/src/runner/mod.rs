@@ -44,7 +44,6 @@ const IDLE_PROBE_TIME: Duration = Duration::from_millis(200);
 /// A catch-up read that is shorter than this gets a warning.
 const CATCH_UP_TIME_MIN: Duration = Duration::from_millis(250);
 
-/// What to run, and against which cluster.
 #[derive(Clone, Debug)]
 pub struct RunOptions {
     pub bootstrap: Bootstrap,

@@ -38,7 +38,6 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 /// The interval between messages about a lasting failure.
 const REPORT_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Where a consumer stops.
 #[derive(Clone, Debug)]
 pub enum ConsumerEnd {
     /// Before these offsets. The consumer fails if it makes no progress for the retry timeout of its client.

@@ -134,7 +134,6 @@ pub(super) fn describe_shards(shards: usize, cpus: &CpuLayout) -> String {
     out
 }
 
-/// Returns the command that restarts a killed process.
 pub(super) fn restart_command(layout: &Layout, node: u16) -> String {
     let base = if layout.port_base == PORT_BASE { String::new() } else { format!(" --port-base {}", layout.port_base) };
     let secure = if layout.is_secure { " --secure" } else { "" };

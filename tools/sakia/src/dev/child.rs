@@ -23,7 +23,6 @@ pub(super) struct Process {
     child: Child,
     /// The position in the log file at which the output of this process begins.
     log_start: u64,
-    /// The exit status, once the process has exited.
     exit_status: Option<ExitStatus>,
 }
 

@@ -39,7 +39,6 @@ impl ClusterProcess {
     pub(super) const ALL: [Self; 4] = [Self::Bucket, Self::Controller, Self::Broker(1), Self::Broker(2)];
     pub(super) const BROKERS: [Self; 2] = [Self::Broker(1), Self::Broker(2)];
 
-    /// Returns the process with this `node.id`.
     pub(super) fn of_node(node: u16) -> Option<Self> {
         Self::ALL.into_iter().find(|member| member.node() == Some(node))
     }

@@ -53,7 +53,6 @@ pub(super) struct Snapshot {
     pub throttled_topics: BTreeSet<String>,
 }
 
-/// What the brokers report about themselves.
 #[derive(Default)]
 struct BrokerReports {
     brokers: BTreeMap<i32, (Option<String>, BrokerState)>,

@@ -79,7 +79,6 @@ pub(super) fn random_data(length: usize) -> Vec<u8> {
 
 /// The outcome of [`repeat`].
 pub(super) struct Repetitions {
-    /// The latency of each operation.
     pub(super) latencies: Vec<Duration>,
     pub(super) elapsed: Duration,
 }

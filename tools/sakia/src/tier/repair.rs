@@ -70,7 +70,6 @@ pub(crate) struct RepairArgs {
     pub(super) connection: ConnectionArgs,
 }
 
-/// A segment to remove from the metadata.
 struct DiscardedSegment<'a> {
     tier: &'a TieredPartition,
     segment: Uuid,

@@ -11,7 +11,6 @@ use std::{fs, io};
 use crate::steps::root;
 use impl_blocks::ImplBlocks;
 
-/// The directories that contain Rust sources.
 const SOURCE_DIRS: &[&str] = &["protocol", "metrics", "remote", "engine", "tools", "benches", "perf"];
 
 pub(crate) fn violations() -> Vec<String> {

@@ -20,7 +20,6 @@ use crate::{Controller, ProposeError};
 /// The longest interval between two checks of whether this controller can create the users.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The credentials of the configured users.
 pub(crate) struct InitialUsers {
     changes: Vec<ScramChange>,
     credentials: Arc<ScramCredentials>,

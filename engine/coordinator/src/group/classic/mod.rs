@@ -169,7 +169,6 @@ impl ClassicGroup {
         self.generation
     }
 
-    /// Returns the number of members.
     pub fn size(&self) -> usize {
         self.members.len()
     }

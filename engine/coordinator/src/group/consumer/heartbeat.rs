@@ -13,7 +13,6 @@ use super::{ConsumerGroup, GroupUpdate, Rejection};
 use crate::group::limits::{CONSUMER_ID_BYTES_MAX, MEMBER_METADATA_BYTES_MAX};
 use crate::state_machine::to_millis;
 
-/// The member epoch with which a client joins.
 pub(super) const JOIN_EPOCH: i32 = 0;
 
 /// The member epoch with which a static member leaves if it will return. -1 leaves for good.
@@ -80,7 +79,6 @@ pub(super) fn check_assignor(
 }
 
 impl ConsumerGroup {
-    /// Checks a request against the state of the group.
     pub(super) fn check_heartbeat(
         &self,
         request: &ConsumerGroupHeartbeatRequest,

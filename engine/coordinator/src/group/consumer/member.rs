@@ -68,7 +68,6 @@ pub struct CurrentAssignment {
     pub epoch: i32,
     /// The epoch before the latest change, which the member still has if the response was lost.
     pub previous_epoch: i32,
-    /// The progress of the reconciliation.
     pub state: MemberState,
     /// The partitions that the member may consume.
     pub assigned: AssignedPartitions,
@@ -130,7 +129,6 @@ impl ConsumerMember {
         if self.is_classic() { ErrorCode::IllegalGeneration } else { ErrorCode::StaleMemberEpoch }
     }
 
-    /// Returns the records that store the member.
     pub(super) fn records(&self, member_id: &str) -> [ConsumerGroupRecord; 3] {
         [
             ConsumerGroupRecord::Member { member_id: member_id.to_owned(), metadata: Some(self.metadata.clone()) },

@@ -10,7 +10,6 @@ use crate::limits::EPOLL_EVENTS_MAX;
 use crate::linux::job::Timeout;
 use crate::linux::sys::{check, eventfd, owned, with_file};
 
-/// What a job waits for.
 #[derive(Clone, Copy)]
 pub(super) enum Interest {
     Readable,

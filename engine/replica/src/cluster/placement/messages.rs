@@ -67,7 +67,6 @@ pub enum LogCopyOutcome {
     LogDirFailed,
 }
 
-/// One partition's entry in a survey.
 #[derive(Clone, Copy, Debug)]
 pub struct PartitionWork {
     pub key: TopicIdPartition,

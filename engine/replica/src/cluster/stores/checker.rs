@@ -49,7 +49,6 @@ enum Expectation {
     Claimed(StoreClaim),
 }
 
-/// The task that checks one store.
 pub(super) struct StoreChecker {
     store: Rc<MonitoredStore>,
     context: Rc<ClusterContext>,

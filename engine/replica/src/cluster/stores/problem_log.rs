@@ -30,7 +30,6 @@ impl From<StoreError> for Problem {
 
 pub(super) struct ProblemLog {
     store: Rc<MonitoredStore>,
-    /// The problem that the log currently shows.
     logged: Option<Problem>,
     new_problems: LogRateLimiter,
     new_causes: LogRateLimiter,

@@ -27,7 +27,6 @@ use crate::partition::{LocalReplica, clock};
 /// Among other things, this repeats an ISR expansion that the controller has rejected.
 pub(crate) const UNSETTLED_READ_INTERVAL: Duration = Duration::from_millis(200);
 
-/// What to send to a follower.
 pub(crate) struct PlannedFetch {
     pub(crate) fetch_offset: Offset,
     pub(crate) plan: FetchPlan,

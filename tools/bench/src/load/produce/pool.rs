@@ -129,7 +129,6 @@ pub(super) struct BatchPool {
     templates_per_partition: usize,
     /// The mean size of a record's key and value.
     pub mean_record_bytes: f64,
-    /// The mean number of records in a full batch.
     pub mean_batch_records: f64,
 }
 
