@@ -31,22 +31,17 @@ use crate::server::mailboxes::{Mailboxes, ShardMessage};
 use crate::server::metrics::BrokerMetrics;
 use crate::server::shard::ShardStart;
 use crate::server::status::{BrokerPhase, BrokerStatus};
-use crate::server::threads::{self, ThreadHandles, halt, stop_combiner, stop_shards};
-use crate::server::{BrokerStart, SHUTDOWN_TIMEOUT, ShutdownProgress, serve_http, socket_address};
+use crate::server::threads::{self, halt, stop_combiner, stop_shards};
+use crate::server::{BrokerStart, Process, SHUTDOWN_TIMEOUT, serve_http, socket_address};
 
-/// Runs the broker until `stop` is raised or a fatal error occurs.
-pub(super) async fn run_broker(
-    start: BrokerStart,
-    stop: Signal,
-    handles: ThreadHandles,
-    progress: ShutdownProgress,
-) -> Result<(), ServerError> {
+/// Runs the broker until the process is stopped or a fatal error occurs.
+pub(super) async fn run_broker(start: BrokerStart, process: Process) -> Result<(), ServerError> {
     let failure = Signal::new();
     let security = NodeSecurity::load(&start.config.security, &start.registry).await?;
     let status = BrokerStatus::new(&start.config);
     serve_http(&start.config, &security, start.registry.clone(), status.clone())?;
     let log_dirs = log_dirs::open(&start.config, failure.clone()).await?;
-    run_on_log_dirs(start, OpenedNode { security, status, log_dirs, failure }, stop, handles, progress).await
+    run_on_log_dirs(start, OpenedNode { security, status, log_dirs, failure }, process).await
 }
 
 /// What a process sets up before the threads of its broker start.
@@ -59,13 +54,7 @@ pub(super) struct OpenedNode {
 }
 
 /// Like [`run_broker`], with credentials that are loaded and log directories that are open already.
-pub(super) async fn run_on_log_dirs(
-    start: BrokerStart,
-    node: OpenedNode,
-    stop: Signal,
-    handles: ThreadHandles,
-    progress: ShutdownProgress,
-) -> Result<(), ServerError> {
+pub(super) async fn run_on_log_dirs(start: BrokerStart, node: OpenedNode, process: Process) -> Result<(), ServerError> {
     let BrokerStart { config, spawner, store, registry, prefix, store_capabilities, tier } = start;
     let OpenedNode { security, status, log_dirs, failure } = node;
     let _reloading = security.watch_stores();
@@ -161,10 +150,10 @@ pub(super) async fn run_on_log_dirs(
         buckets,
         bucket_state,
     };
-    let result = match threads::start_all(&*spawner, &handles, shards, Some(combiner).zip(store)) {
+    let result = match threads::start_all(&*spawner, &process.threads, shards, Some(combiner).zip(store)) {
         Ok(()) => {
             let log_dirs = log_dirs.locked.iter().cloned().zip(checkpoints).collect();
-            run_until_stopped(control, log_dirs, &mailboxes, &status, &stop, &progress).await
+            run_until_stopped(control, log_dirs, &mailboxes, &status, &process).await
         }
         Err(error) => Err(error),
     };
@@ -184,8 +173,7 @@ async fn run_until_stopped(
     log_dirs: Vec<(Rc<BrokerLogDir>, Receiver<OneshotSender<()>>)>,
     mailboxes: &Mailboxes,
     status: &BrokerStatus,
-    stop: &Signal,
-    progress: &ShutdownProgress,
+    process: &Process,
 ) -> Result<(), ServerError> {
     let failure = control.failure.clone();
     let shared_log_dirs = control.log_dirs.clone();
@@ -199,7 +187,7 @@ async fn run_until_stopped(
     };
     let log_dir_tasks: Vec<_> = log_dirs.into_iter().map(start_task).collect();
     let broker = spawn(TaskPriority::Foreground, cluster::run(control));
-    let cause = either(failure.wait(), stop.wait()).await;
+    let cause = either(failure.wait(), process.stop.wait()).await;
     status.phase.set(BrokerPhase::ShuttingDown);
     if let Either::Left(()) = cause {
         return Err(ServerError::Fatal);
@@ -219,19 +207,18 @@ async fn run_until_stopped(
     }
     // A shard begins no handoff after `pause_and_drain`, so this waits at most for one that had already begun.
     let _no_handoff = handoff_lock.prevent_handoff().await;
-    let mut states = stop_shards(mailboxes, &shared_log_dirs, progress).await;
+    let states = stop_shards(mailboxes, &shared_log_dirs, &process.progress).await;
     stop_combiner(mailboxes).await;
     if log_dirs.iter().all(|(log_dir, _)| log_dir.state().has_failed()) {
         return Err(ServerError::LogDirFailed);
     }
     for (log_dir, is_loop_stopped) in log_dirs {
-        let state = match &mut states {
-            Some(states) if is_loop_stopped => Some(std::mem::take(&mut states[log_dir.index])),
-            _ => None,
-        };
         if log_dir.state().has_failed() {
             log_dir.record_failure().await;
-        } else if let Err(error) = log_dir.close(state, broker_epoch).await {
+        } else if is_loop_stopped
+            && let Some(states) = &states
+            && let Err(error) = log_dir.close(&states[log_dir.index], broker_epoch).await
+        {
             let log_dir = log_dir.state().path.display();
             warn!(%log_dir, %error, "failed to record the clean shutdown; the next start will recover the logs");
         }

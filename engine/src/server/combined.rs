@@ -13,16 +13,14 @@ use super::broker::{OpenedNode, run_on_log_dirs};
 use super::controller::{self, MetadataDir};
 use super::error::ServerError;
 use super::status::BrokerStatus;
-use super::threads::{self, ThreadHandles};
-use super::{BrokerStart, ControllerStart, SHUTDOWN_TIMEOUT, ShutdownProgress, log_dirs, serve_http};
+use super::threads;
+use super::{BrokerStart, ControllerStart, Process, SHUTDOWN_TIMEOUT, log_dirs, serve_http};
 
-/// Runs both roles until `stop` is raised or either has a fatal error.
+/// Runs both roles until the process is stopped or either has a fatal error.
 pub(super) async fn run_combined(
     broker: BrokerStart,
     controller: ControllerStart,
-    stop: Signal,
-    handles: ThreadHandles,
-    progress: ShutdownProgress,
+    process: Process,
 ) -> Result<(), ServerError> {
     let config = broker.config.clone();
     let failure = Signal::new();
@@ -63,10 +61,10 @@ pub(super) async fn run_combined(
             let _ = reply.send(result.is_ok());
         })
     });
-    threads::start(&*spawner, &handles, ShardSpec { name: "controller".to_owned(), cpu: None }, main)?;
+    threads::start(&*spawner, &process.threads, ShardSpec { name: "controller".to_owned(), cpu: None }, main)?;
 
     let node = OpenedNode { security, status, log_dirs, failure };
-    let result = run_on_log_dirs(broker, node, stop, handles, progress).await;
+    let result = run_on_log_dirs(broker, node, process).await;
     stop_controller.raise();
     match timeout(SHUTDOWN_TIMEOUT, has_stopped_cleanly).await {
         Ok(Some(true)) => result,

@@ -89,11 +89,9 @@ impl BrokerLogDir {
         }
     }
 
-    /// Writes the final checkpoints and then the clean shutdown marker. Writes nothing if `state` is `None`, which
-    /// means that a shard did not report its logs.
-    pub(super) async fn close(&self, state: Option<ShardCheckpoint>, epoch: Option<BrokerEpoch>) -> io::Result<()> {
-        let Some(state) = state else { return Ok(()) };
-        self.write_checkpoints(&state).await?;
+    /// Writes the final checkpoints and then the clean shutdown marker.
+    pub(super) async fn close(&self, state: &ShardCheckpoint, epoch: Option<BrokerEpoch>) -> io::Result<()> {
+        self.write_checkpoints(state).await?;
         if state.is_complete {
             self.dir.clear_failure_marker().await?;
         } else if self.dir.clean_shutdown().is_none() {

@@ -97,29 +97,37 @@ pub enum ExitReason {
     Failed,
 }
 
-/// A handle to a running broker or controller.
-pub struct ServerHandle {
+/// What the control thread of a process shares with its [`ServerHandle`].
+#[derive(Clone)]
+struct Process {
+    /// Requests a clean shutdown.
     stop: Signal,
-    failed: Arc<AtomicBool>,
-    control: ShardHandle,
+    /// The control thread registers the threads that it starts here.
     threads: ThreadHandles,
     progress: ShutdownProgress,
+}
+
+/// A handle to a running broker or controller.
+pub struct ServerHandle {
+    process: Process,
+    failed: Arc<AtomicBool>,
+    control: ShardHandle,
 }
 
 impl ServerHandle {
     /// Returns a signal that requests a clean shutdown when it is raised.
     pub fn stop_signal(&self) -> Signal {
-        self.stop.clone()
+        self.process.stop.clone()
     }
 
     /// Returns a handle that shows whether a long shutdown makes progress.
     pub fn shutdown_progress(&self) -> ShutdownProgress {
-        self.progress.clone()
+        self.process.progress.clone()
     }
 
     /// Requests a clean shutdown and returns immediately.
     pub fn stop(&self) {
-        self.stop.raise();
+        self.process.stop.raise();
     }
 
     /// Returns whether the process had a fatal error. Its threads may not have stopped yet.
@@ -136,7 +144,7 @@ impl ServerHandle {
         if self.failed.load(Ordering::Acquire) {
             return ExitReason::Failed;
         }
-        let threads = std::mem::take(&mut *self.threads.lock().unwrap_or_else(PoisonError::into_inner));
+        let threads = std::mem::take(&mut *self.process.threads.lock().unwrap_or_else(PoisonError::into_inner));
         threads.into_iter().for_each(ShardHandle::join);
         ExitReason::Stopped
     }
@@ -148,41 +156,33 @@ impl ServerHandle {
 /// Fails if the control thread cannot be started. Later errors are logged and end the process as
 /// [`ExitReason::Failed`].
 pub fn start_broker(start: BrokerStart) -> io::Result<ServerHandle> {
-    start_control_thread(&*start.spawner.clone(), async move |stop, threads, progress| {
-        run_broker(start, stop, threads, progress).await
-    })
+    start_control_thread(&*start.spawner.clone(), async move |process| run_broker(start, process).await)
 }
 
 /// Starts a broker and a controller in one process. Both must have the same config and registry, which the broker
 /// serves over HTTP. A fatal error in either stops both. Errors are reported as by [`start_broker`].
 pub fn start_combined(broker: BrokerStart, controller: ControllerStart) -> io::Result<ServerHandle> {
-    start_control_thread(&*broker.spawner.clone(), async move |stop, threads, progress| {
-        run_combined(broker, controller, stop, threads, progress).await
-    })
+    start_control_thread(&*broker.spawner.clone(), async move |process| run_combined(broker, controller, process).await)
 }
 
 /// Starts a controller. Errors are reported as by [`start_broker`].
 pub fn start_controller(start: ControllerStart) -> io::Result<ServerHandle> {
-    start_control_thread(&*start.spawner.clone(), async move |stop, _, _| run_controller(start, stop).await)
+    start_control_thread(&*start.spawner.clone(), async move |process| run_controller(start, process.stop).await)
 }
 
-/// Starts the first thread of a process. `run` gets the stop signal, and registers the threads that it starts.
+/// Starts the first thread of a process.
 fn start_control_thread(
     spawner: &dyn Spawner,
-    run: impl AsyncFnOnce(Signal, ThreadHandles, ShutdownProgress) -> Result<(), ServerError> + Send + 'static,
+    run: impl AsyncFnOnce(Process) -> Result<(), ServerError> + Send + 'static,
 ) -> io::Result<ServerHandle> {
-    let stop = Signal::new();
+    let process = Process { stop: Signal::new(), threads: Arc::default(), progress: ShutdownProgress::default() };
     let failed = Arc::new(AtomicBool::new(false));
-    let threads = ThreadHandles::default();
-    let progress = ShutdownProgress::default();
     let main: ShardMain = {
-        let stop = stop.clone();
+        let process = process.clone();
         let failed = failed.clone();
-        let threads = threads.clone();
-        let progress = progress.clone();
         Box::new(move || {
             Box::pin(async move {
-                match run(stop, threads, progress).await {
+                match run(process).await {
                     Ok(()) => info!("stopped"),
                     Err(error) => {
                         error!("{error}");
@@ -193,7 +193,7 @@ fn start_control_thread(
         })
     };
     let control = spawner.start(ShardSpec { name: "control".to_owned(), cpu: None }, main)?;
-    Ok(ServerHandle { stop, failed, control, threads, progress })
+    Ok(ServerHandle { process, failed, control })
 }
 
 /// Returns the address to bind. The caller of [`start_broker`] or [`start_controller`] resolves host names.

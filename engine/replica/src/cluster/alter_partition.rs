@@ -167,34 +167,30 @@ fn build_request(
 ) -> AlterPartitionRequest {
     let mut topics: Vec<TopicData> = Vec::new();
     for (key, proposal) in proposals {
-        if topics.last().is_none_or(|topic| topic.topic_id != key.topic_id) {
-            topics.push(TopicData { topic_id: key.topic_id, partitions: Vec::new() });
-        }
-        let member = |(broker, epoch): &(BrokerId, BrokerEpoch)| BrokerState {
-            broker_id: broker.get(),
-            broker_epoch: epoch.get(),
-        };
-        topics.last_mut().expect("the topic was added above").partitions.push(PartitionData {
+        let members =
+            proposal.isr.iter().map(|(id, epoch)| BrokerState { broker_id: id.get(), broker_epoch: epoch.get() });
+        let mut partition = PartitionData {
             partition_index: key.partition.get(),
             leader_epoch: proposal.leader_epoch.get(),
-            new_isr: Vec::new(),
-            new_isr_with_epochs: proposal.isr.iter().map(member).collect(),
-            leader_recovery_state: 0,
+            new_isr_with_epochs: members.collect(),
             partition_epoch: proposal.partition_epoch.get(),
-            leadership_transfer: match proposal.kind {
-                ProposalKind::Leader(next) => {
-                    LeadershipTransfer { leader_id: next.to.get(), end_offset: next.end.get() }
-                }
-                ProposalKind::Isr | ProposalKind::Ack(_) => LeadershipTransfer::default(),
-            },
-            ack_switch: match proposal.kind {
-                ProposalKind::Ack(switch) => {
-                    AckSwitch { wal_ack: switch.to.number(), log_start_offset: switch.log_start.get() }
-                }
-                ProposalKind::Isr | ProposalKind::Leader(_) => AckSwitch::default(),
-            },
-            replica_failure: 0,
-        });
+            ..PartitionData::default()
+        };
+        match proposal.kind {
+            ProposalKind::Isr => {}
+            ProposalKind::Leader(next) => {
+                partition.leadership_transfer =
+                    LeadershipTransfer { leader_id: next.to.get(), end_offset: next.end.get() };
+            }
+            ProposalKind::Ack(switch) => {
+                partition.ack_switch =
+                    AckSwitch { wal_ack: switch.to.number(), log_start_offset: switch.log_start.get() };
+            }
+        }
+        match topics.last_mut() {
+            Some(topic) if topic.topic_id == key.topic_id => topic.partitions.push(partition),
+            _ => topics.push(TopicData { topic_id: key.topic_id, partitions: vec![partition] }),
+        }
     }
     AlterPartitionRequest { broker_id: broker.get(), broker_epoch: epoch.get(), topics }
 }

@@ -452,14 +452,13 @@ impl BrokerLifecycle {
     fn advertise_features(&self) -> Vec<Feature> {
         let capability_level = self.params.store_capabilities.level();
         self.advertised_capability_level.set(capability_level);
-        let read_replica_level = i16::from(self.context.is_read_replica());
         let config = &self.context.config;
         let is_cordoned =
             config.value(CORDONED_LOG_DIRS).is_some_and(|it| covers_all_log_dirs(it, config.log_dirs.len()));
         let levels = [
             (OBJECT_ACK_FEATURE, capability_level.unwrap_or(0)),
             (STORE_PROBE_FEATURE, i16::from(capability_level.is_none())),
-            (READ_REPLICA_FEATURE, read_replica_level),
+            (READ_REPLICA_FEATURE, i16::from(self.context.is_read_replica())),
             (CORDONED_FEATURE, i16::from(is_cordoned)),
         ];
         let feature = |(name, level): (&str, i16)| Feature {

@@ -9,7 +9,7 @@
 //! - The events of one metadata index are published together.
 //! - An event that this binary cannot decode is never skipped. It stops the broker.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -166,8 +166,8 @@ impl MetadataListener {
         let commit_index = MetadataIndex::from_wire(response.commit_index).ok_or(MetadataFetchError::NegativeIndex)?;
         let mut entries = decode_entries(&response.events)?;
         // Entries without events must advance the index too, because the controller waits for brokers to reach it.
-        if entries.back().is_none_or(|(last, _)| *last < commit_index) {
-            entries.push_back((commit_index, Vec::new()));
+        if entries.last().is_none_or(|(last, _)| *last < commit_index) {
+            entries.push((commit_index, Vec::new()));
         }
         for (index, events) in entries {
             if self.is_image_published && events.iter().any(|event| self.requires_checkpoint(event)) {
@@ -406,15 +406,15 @@ impl MetadataListener {
 }
 
 /// Decodes events and groups them by metadata index, in ascending order.
-fn decode_entries(events: &[MetadataEvent]) -> Result<VecDeque<MetadataEntry>, MetadataFetchError> {
-    let mut entries: VecDeque<MetadataEntry> = VecDeque::new();
+fn decode_entries(events: &[MetadataEvent]) -> Result<Vec<MetadataEntry>, MetadataFetchError> {
+    let mut entries: Vec<MetadataEntry> = Vec::new();
     for event in events {
         let index = MetadataIndex::from_wire(event.index).ok_or(MetadataFetchError::NegativeIndex)?;
         let body = Event::decode(&event.body).map_err(FatalError::UndecodableMetadata)?;
-        match entries.back_mut() {
+        match entries.last_mut() {
             Some((last, events)) if *last == index => events.push(body),
             Some((last, _)) if *last > index => return Err(MetadataFetchError::IndexOutOfOrder),
-            _ => entries.push_back((index, vec![body])),
+            _ => entries.push((index, vec![body])),
         }
     }
     Ok(entries)

@@ -35,9 +35,6 @@ const INACTIVE_OWNER_TIMEOUT: Duration = Duration::from_secs(30);
 /// The interval between checks whether the partition exists.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The topic's configs. They set no retention, because each broker keeps the records as long as its WAL objects.
-const CONFIGS: &[(&str, &str)] = &[("remote.wal.storage.enable", "false")];
-
 /// The next step towards creating this broker's partition.
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum CreationStep {
@@ -77,16 +74,14 @@ async fn create_topic(controller: &ControllerClient, owners: &[BrokerId]) -> Res
         partition_index,
         broker_ids: vec![owner.get()],
     };
-    let config = |(name, value): &(&str, &str)| CreatableTopicConfig {
-        name: (*name).to_owned(),
-        value: Some((*value).to_owned()),
-    };
+    // No retention is set, because each broker keeps the records as long as its WAL objects.
+    let config = CreatableTopicConfig { name: "remote.wal.storage.enable".to_owned(), value: Some("false".to_owned()) };
     let topic = CreatableTopic {
         name: WAL_METADATA_TOPIC.to_owned(),
         num_partitions: -1,
         replication_factor: -1,
         assignments: owners.iter().zip(0..).map(assign).collect(),
-        configs: CONFIGS.iter().map(config).collect(),
+        configs: vec![config],
     };
     let request = CreateTopicsRequest { topics: vec![topic], ..CreateTopicsRequest::default() };
     let response = controller.call(Channel::Internal, &request, 7, REQUEST_TIMEOUT).await?;

@@ -2,13 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use bytes::Bytes;
 use sakia_config::internal_topics::{OFFSETS_TOPIC, is_internal};
 use sakia_io::wall_clock_ms;
 use sakia_metadata::Image;
 use sakia_protocol::binary::DecodeError;
 use sakia_protocol::ids::{PartitionIndex, Uuid};
-use sakia_remote::ObjectKey;
-use sakia_remote::request::ListedObject;
+use sakia_remote::request::{CreateOnly, ListedObject, Put};
+use sakia_remote::{ObjectKey, StoreError};
 use sakia_store::ObjectStore;
 use sakia_store::pages::Pages;
 use sakia_tiered::with_retry;
@@ -202,13 +203,24 @@ pub(super) async fn read<T: BackupObject>(
     store: &dyn ObjectStore,
     object: &ListedObject,
 ) -> Result<Result<T, DecodeError>, RestoreError> {
-    let attempt = async || {
-        let bytes = with_retry(async || store.get(&object.key, 0..object.length).await).await;
-        Ok(T::decode(&bytes.map_err(RestoreError::store(&object.key))?))
-    };
-    match attempt().await {
-        Ok(Err(_)) => attempt().await,
-        result => result,
+    match T::decode(&download(store, &object.key, object.length).await?) {
+        Err(_) => Ok(T::decode(&download(store, &object.key, object.length).await?)),
+        decoded => Ok(decoded),
+    }
+}
+
+/// Downloads the first `length` bytes of an object.
+pub(super) async fn download(store: &dyn ObjectStore, key: &ObjectKey, length: u64) -> Result<Bytes, RestoreError> {
+    with_retry(async || store.get(key, 0..length).await).await.map_err(RestoreError::store(key))
+}
+
+/// Uploads an object unless its key exists. Returns whether it was uploaded.
+pub(super) async fn put_if_absent(store: &dyn ObjectStore, key: &ObjectKey, body: Bytes) -> Result<bool, RestoreError> {
+    let put = Put { key: key.clone(), parts: vec![body], create_only: CreateOnly::Yes };
+    match with_retry(async || store.put(put.clone()).await).await {
+        Ok(()) => Ok(true),
+        Err(StoreError::AlreadyExists) => Ok(false),
+        Err(error) => Err(RestoreError::store(key)(error)),
     }
 }
 

@@ -63,11 +63,12 @@ impl ImageBuilder {
         });
 
         let mut placement = Image::default();
-        placement.brokers = brokers.iter().map(|broker| (broker.id, active_broker(broker.rack.clone()))).collect();
-        if brokers.is_empty() {
+        placement.brokers = if brokers.is_empty() {
             let replicas = backup.brokers.iter().filter(|(_, broker)| !broker.is_read_replica());
-            placement.brokers = replicas.map(|(id, broker)| (*id, active_broker(broker.rack.clone()))).collect();
-        }
+            replicas.map(|(id, broker)| (*id, active_broker(broker.rack.clone()))).collect()
+        } else {
+            brokers.iter().map(|broker| (broker.id, active_broker(broker.rack.clone()))).collect()
+        };
         Self { image, brokers: placement, keeps_replicas: brokers.is_empty(), leader_epoch }
     }
 

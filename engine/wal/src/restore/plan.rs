@@ -15,14 +15,12 @@ use sakia_metadata::image::{LeaderRecovery, PartitionImage, TIERED, TopicImage, 
 use sakia_protocol::binary::binary_struct;
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, LeaderEpoch, Offset, PartitionIndex, TopicIdPartition, Uuid};
 use sakia_remote::key::StreamId;
-use sakia_remote::request::{CreateOnly, Put};
 use sakia_remote::tiered::event::{EventPartition, encode, metadata_partition_for};
 use sakia_remote::tiered::{TIER_METADATA_TOPIC, TieredKeySpace};
 use sakia_remote::{ObjectKey, StoreError};
 use sakia_tiered::rebuild::{SegmentFinder, copy_events, deletion_events};
-use sakia_tiered::with_retry;
 
-use super::backups::{Source, list, read};
+use super::backups::{Source, list, put_if_absent, read};
 use super::image::ImageBuilder;
 use super::log_plan::{CollectedRecords, LogPlan};
 use super::offsets::restore_offsets;
@@ -292,11 +290,8 @@ fn sorted(brokers: &[NewBroker]) -> Vec<NewBroker> {
 
 /// Uploads an object unless its key exists.
 async fn create(bucket: BucketLocation, key: ObjectKey, object: impl BackupObject) -> Result<(), RestoreError> {
-    let put = Put { key: key.clone(), parts: vec![object.encode()], create_only: CreateOnly::Yes };
-    match with_retry(async || bucket.store.put(put.clone()).await).await {
-        Ok(()) | Err(StoreError::AlreadyExists) => Ok(()),
-        Err(error) => Err(RestoreError::store(key)(error)),
-    }
+    put_if_absent(&*bucket.store, &key, object.encode()).await?;
+    Ok(())
 }
 
 impl BackupObject for Plan {

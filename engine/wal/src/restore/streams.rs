@@ -9,17 +9,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use sakia_io::{TaskPriority, spawn};
 use sakia_metadata::Image;
 use sakia_protocol::ids::{BrokerEpoch, LeaderEpoch, Offset, TopicId, TopicIdPartition, Uuid};
+use sakia_remote::ObjectKey;
 use sakia_remote::key::{KeySpace, SEQUENCED_BASE, StreamId};
 use sakia_remote::limits::HEAD_BYTES;
-use sakia_remote::request::{CreateOnly, ListedObject, Put};
+use sakia_remote::request::ListedObject;
 use sakia_remote::wal::object::{ObjectError, SliceHeader, read_head};
 use sakia_remote::wal::object_ack::seal::{SEAL_LENGTH, is_seal, seal};
 use sakia_remote::wal::object_ack::stream_checkpoint::{LastSlices, decode};
-use sakia_remote::{ObjectKey, StoreError};
 use sakia_store::label::{LABEL_LENGTH, LabelError, verify};
 use sakia_store::pages::Pages;
 use sakia_tiered::with_retry;
 
+use super::backups::{download, put_if_absent};
 use super::seed::{SliceLocation, StreamAddress, WalSlices};
 use super::{BucketLocation, RestoreError};
 use crate::object_ack::replay::{StreamEntry, first_seal_position};
@@ -125,14 +126,9 @@ impl WalContents {
     /// Seals the streams where the scan found them to end, so that a surviving broker can acknowledge nothing more.
     pub(super) async fn seal_streams(&self) -> Result<(), RestoreError> {
         for (BucketLocation { store, .. }, key) in &self.open_ends {
-            let put = Put { key: key.clone(), parts: vec![seal()], create_only: CreateOnly::Yes };
-            let is_sealed = match with_retry(async || store.put(put.clone()).await).await {
-                Err(StoreError::AlreadyExists) => {
-                    with_retry(async || store.get(key, 0..SEAL_LENGTH).await).await.map(|bytes| is_seal(&bytes))
-                }
-                result => result.map(|()| true),
-            };
-            if !is_sealed.map_err(RestoreError::store(key))? {
+            let is_sealed =
+                put_if_absent(&**store, key, seal()).await? || is_seal(&download(&**store, key, SEAL_LENGTH).await?);
+            if !is_sealed {
                 return Err(RestoreError::StreamActive(key.clone()));
             }
         }
@@ -273,8 +269,7 @@ impl Scanner<'_> {
     async fn read_last_slices(&self, checkpoints: &[(u64, ListedObject)]) -> Result<LastSlices, RestoreError> {
         // Each checkpoint is downloaded twice before it is skipped, in case it was corrupted in transit.
         for (_, ListedObject { key, length, .. }) in checkpoints.iter().rev().flat_map(|one| [one, one]) {
-            let bytes = with_retry(async || self.bucket.store.get(key, 0..*length).await).await;
-            if let Some(checkpoint) = decode(&bytes.map_err(RestoreError::store(key))?) {
+            if let Some(checkpoint) = decode(&download(&*self.bucket.store, key, *length).await?) {
                 return Ok(checkpoint.last);
             }
         }
@@ -291,8 +286,7 @@ async fn read_slices(
     let mut head_length = HEAD_BYTES.min(length);
     let mut has_retried = false;
     loop {
-        let bytes = with_retry(async || bucket.store.get(&key, 0..head_length).await).await;
-        let bytes = bytes.map_err(RestoreError::store(&key))?;
+        let bytes = download(&*bucket.store, &key, head_length).await?;
         let needed = match read_head(&bytes) {
             // A fill object holds copies of older records, out of order (R30).
             Ok(head) if head.prelude().is_fill => return Ok(Some(Vec::new())),
