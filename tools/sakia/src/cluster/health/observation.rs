@@ -75,6 +75,6 @@ fn read_status(id: i32, client: &mut Client) -> Result<BrokerStatus, ClientError
         is_read_replica: configs.get(READ_REPLICA).is_some_and(|value| value.eq_ignore_ascii_case("true")),
         log_dirs: responded(survey::log_dirs(client, false))?,
         // This request comes last, because a broker that does not know it closes the connection.
-        metrics: responded(sakia_client::metrics::describe_metrics(&mut client, Some(METRICS)))?,
+        metrics: responded(sakia_client::metrics::describe_metrics(client, Some(METRICS)))?,
     })
 }
