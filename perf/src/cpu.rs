@@ -4,6 +4,7 @@ use std::fs;
 use std::process::Command;
 
 use sakia_bench::error::BenchError;
+use sakia_config::CpuList;
 
 use crate::process::{list_dir, output_of};
 
@@ -93,13 +94,9 @@ pub(crate) fn online_count() -> usize {
     parse_list(&fs::read_to_string("/sys/devices/system/cpu/online").unwrap_or_default()).len()
 }
 
-/// Parses a list such as `0-3,8`.
-fn parse_list(list: &str) -> Vec<usize> {
-    let parse_range = |range: &str| {
-        let (first, last) = range.split_once('-').unwrap_or((range, range));
-        Some(first.parse::<usize>().ok()?..=last.parse().ok()?)
-    };
-    list.trim().split(',').filter_map(parse_range).flatten().collect()
+/// Parses a list such as `0-3,8`. A malformed one is empty.
+fn parse_list(list: &str) -> CpuList {
+    list.parse().unwrap_or_default()
 }
 
 /// Restricts this process, and thereby the load generator's future threads, to the CPUs in the list `cpus`.

@@ -25,7 +25,7 @@ use serde::Serialize;
 
 use crate::auth::is_cluster_secured;
 use crate::brokers::{BrokerClients, CALL_TIMEOUT, ConsoleRequest};
-use crate::{BrokerError, ConsoleNode, Level, PageError, QuorumLeadership, join_all};
+use crate::{BrokerError, ConsoleNode, Level, PageError, join_all};
 
 /// The maximum number of a page's own notices. Further ones are dropped.
 const NOTICES_MAX: usize = 20;
@@ -105,8 +105,8 @@ impl PageContext {
         &self.services.config
     }
 
-    pub(crate) fn leadership(&self) -> Option<QuorumLeadership> {
-        self.services.node.leadership()
+    pub(crate) fn is_leaderless(&self) -> bool {
+        self.services.node.is_leaderless()
     }
 
     /// Reads the node's metadata image. The caller must filter what it shows with [`Self::is_allowed`].

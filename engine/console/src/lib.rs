@@ -33,7 +33,7 @@ mod templates;
 #[cfg(test)]
 mod tests;
 
-pub use node::{ConsoleNode, QuorumLeadership};
+pub use node::ConsoleNode;
 pub use router::{Admission, BODY_BYTES_MAX, Console, HttpPeer};
 
 use brokers::BrokerError;

@@ -1,15 +1,14 @@
 //! What the console needs from the process that serves it.
 
 use sakia_metadata::Image;
-use sakia_protocol::ids::BrokerId;
 
 /// The state of the broker or controller that serves the console.
 pub trait ConsoleNode {
     /// Calls `read` with the latest metadata image, unless the node has not loaded one.
     fn read_image(&self, read: &mut dyn FnMut(&Image));
 
-    /// Returns the leadership of the controller quorum, if the node is only a controller and is running.
-    fn leadership(&self) -> Option<QuorumLeadership>;
+    /// Returns whether the node is only a controller, is running, and knows no leader of the quorum.
+    fn is_leaderless(&self) -> bool;
 }
 
 impl dyn ConsoleNode {
@@ -20,11 +19,4 @@ impl dyn ConsoleNode {
         self.read_image(&mut |image| result = read.take().map(|read| read(image)));
         result
     }
-}
-
-/// A controller's view of the Raft leadership.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct QuorumLeadership {
-    pub leader: Option<BrokerId>,
-    pub term: u64,
 }

@@ -22,7 +22,7 @@ use sakia_security::{Principal, Secret};
 
 use crate::brokers::BrokerClients;
 use crate::context::Services;
-use crate::{Console, ConsoleNode, HttpPeer, ListQuery, PageContext, PageError, QuorumLeadership};
+use crate::{Console, ConsoleNode, HttpPeer, ListQuery, PageContext, PageError};
 
 const AUTHORIZER: (&str, &str) = ("authorizer.class.name", "org.apache.kafka.metadata.authorizer.StandardAuthorizer");
 const TOKEN: (&str, &str) = ("http.auth.token", "token");
@@ -49,8 +49,8 @@ impl ConsoleNode for TestNode {
         read(&self.0.borrow());
     }
 
-    fn leadership(&self) -> Option<QuorumLeadership> {
-        None
+    fn is_leaderless(&self) -> bool {
+        false
     }
 }
 
@@ -244,7 +244,7 @@ fn panic_fails_only_its_request() {
             read(&Image::default());
         }
 
-        fn leadership(&self) -> Option<QuorumLeadership> {
+        fn is_leaderless(&self) -> bool {
             panic!("a bug that only the overview has");
         }
     }

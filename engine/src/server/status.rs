@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
 use sakia_config::BrokerConfig;
-use sakia_console::{ConsoleNode, QuorumLeadership};
+use sakia_console::ConsoleNode;
 use sakia_controller::Controller;
 use sakia_io::{Instant, now};
 use sakia_metadata::Image;
@@ -123,8 +123,8 @@ impl ConsoleNode for BrokerStatus {
         }
     }
 
-    fn leadership(&self) -> Option<QuorumLeadership> {
-        None
+    fn is_leaderless(&self) -> bool {
+        false
     }
 }
 
@@ -161,9 +161,8 @@ impl ConsoleNode for ControllerStatus {
         }
     }
 
-    fn leadership(&self) -> Option<QuorumLeadership> {
-        let leadership = self.controller.borrow().as_ref()?.leadership();
-        Some(QuorumLeadership { leader: leadership.leader, term: leadership.term })
+    fn is_leaderless(&self) -> bool {
+        self.controller.borrow().as_ref().is_some_and(|controller| controller.leadership().leader.is_none())
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use sakia_protocol::api::ApiKey;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::messages::alter_partition_reassignments::{
     AlterPartitionReassignmentsRequest, ReassignablePartition, ReassignableTopic,
@@ -11,7 +12,11 @@ use sakia_protocol::messages::create_topics::{
     CreatableTopic, CreatableTopicConfig, CreatableTopicResult, CreateTopicsRequest,
 };
 use sakia_protocol::messages::delete_topics::{DeleteTopicState, DeleteTopicsRequest};
+use sakia_protocol::messages::describe_cluster::{DescribeClusterRequest, DescribeClusterResponse};
 use sakia_protocol::messages::describe_configs::{DescribeConfigsRequest, DescribeConfigsResource};
+use sakia_protocol::messages::describe_log_dirs::{
+    DescribableLogDirTopic, DescribeLogDirsRequest, DescribeLogDirsResult,
+};
 use sakia_protocol::messages::describe_replicas::{DescribeReplicasRequest, TopicReplicas};
 use sakia_protocol::messages::elect_leaders::{ElectLeadersRequest, TopicPartitions};
 use sakia_protocol::messages::find_coordinator::FindCoordinatorRequest;
@@ -25,7 +30,7 @@ use crate::{BrokerAddress, Client, ClientError, TopicPartition, check};
 pub(crate) const BROKER_TIMEOUT_MS: i32 = 10_000;
 
 // Kafka's codes for the types of resources.
-pub(crate) const RESOURCE_TOPIC: i8 = 2;
+const RESOURCE_TOPIC: i8 = 2;
 const RESOURCE_BROKER: i8 = 4;
 
 /// A topic to create.
@@ -90,6 +95,24 @@ impl Client {
     /// Fails if the request fails. The error codes of topics and partitions are not checked.
     pub fn metadata(&mut self, topics: Option<&[String]>) -> Result<MetadataResponse, ClientError> {
         self.call(&MetadataRequest::for_topics(topics))
+    }
+
+    /// Returns the cluster id and all registered brokers, including fenced ones.
+    pub fn describe_cluster(&mut self) -> Result<DescribeClusterResponse, ClientError> {
+        let include_fenced_brokers = self.versions().highest(ApiKey::DescribeCluster) >= Some(2);
+        let response = self.call(&DescribeClusterRequest { include_fenced_brokers, ..Default::default() })?;
+        check(response.error_code, "cluster", response.error_message.as_deref())?;
+        Ok(response)
+    }
+
+    /// Returns the log directories of the connected broker, with the sizes of `topics`, or of all topics for `None`.
+    pub fn describe_log_dirs(
+        &mut self,
+        topics: Option<Vec<DescribableLogDirTopic>>,
+    ) -> Result<Vec<DescribeLogDirsResult>, ClientError> {
+        let response = self.call(&DescribeLogDirsRequest { topics })?;
+        check(response.error_code, "log directories", None)?;
+        Ok(response.results)
     }
 
     /// Creates a topic. Call [`crate::ClusterClient::wait_for_leaders`] before using it.

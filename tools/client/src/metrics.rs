@@ -7,7 +7,7 @@ use std::time::Duration;
 pub use sakia_metrics::{Sample, samples};
 use sakia_protocol::api::ApiKey;
 use sakia_protocol::api::error::ErrorCode;
-use sakia_protocol::messages::describe_cluster::{DescribeClusterBroker, DescribeClusterRequest};
+use sakia_protocol::messages::describe_cluster::DescribeClusterBroker;
 use sakia_protocol::messages::describe_metrics::{DescribeMetricsRequest, DescribeMetricsResponse};
 
 use crate::{BrokerAddress, Client, ClientError, Connector, check};
@@ -138,9 +138,7 @@ fn page_of(response: &DescribeMetricsResponse) -> String {
 /// # Errors
 /// Fails only if the DescribeCluster request on `client` fails.
 pub fn collect(client: &mut Client, name_prefixes: Option<&[&str]>) -> Result<ClusterMetrics, ClientError> {
-    let include_fenced_brokers = client.versions().highest(ApiKey::DescribeCluster) >= Some(2);
-    let mut cluster = client.call(&DescribeClusterRequest { include_fenced_brokers, ..Default::default() })?;
-    check(cluster.error_code, "cluster", cluster.error_message.as_deref())?;
+    let mut cluster = client.describe_cluster()?;
     cluster.brokers.sort_unstable_by_key(|broker| broker.broker_id);
     let connector = client.connector();
     let mut metrics = ClusterMetrics::default();

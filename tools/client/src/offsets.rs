@@ -6,6 +6,7 @@ use sakia_protocol::messages::consumer_group_describe::ConsumerGroupDescribeRequ
 use sakia_protocol::messages::delete_groups::DeleteGroupsRequest;
 use sakia_protocol::messages::delete_records::{DeleteRecordsPartition, DeleteRecordsRequest, DeleteRecordsTopic};
 use sakia_protocol::messages::describe_groups::DescribeGroupsRequest;
+use sakia_protocol::messages::list_groups::{ListGroupsRequest, ListedGroup};
 use sakia_protocol::messages::list_offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic};
 use sakia_protocol::messages::offset_commit::{
     OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic,
@@ -134,6 +135,13 @@ impl Client {
         let resource = format!("group {group}");
         let result = self.call(&DeleteGroupsRequest { groups_names: vec![group.to_owned()] })?.results.pop();
         check_group(result.ok_or_else(|| empty_response(&resource))?.error_code, &resource)
+    }
+
+    /// Returns the groups that the connected broker coordinates.
+    pub fn list_groups(&mut self) -> Result<Vec<ListedGroup>, ClientError> {
+        let response = self.call(&ListGroupsRequest::default())?;
+        check(response.error_code, "groups", None)?;
+        Ok(response.groups)
     }
 
     /// Describes a group of either type, or returns `None` if it does not exist. The connected broker must be the

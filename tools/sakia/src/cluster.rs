@@ -10,10 +10,7 @@ mod shards;
 mod survey;
 
 use clap::Subcommand;
-use sakia_client::{Client, ClientError, check};
-use sakia_protocol::messages::describe_cluster::{
-    DescribeClusterBroker, DescribeClusterRequest, DescribeClusterResponse,
-};
+use sakia_protocol::messages::describe_cluster::DescribeClusterBroker;
 use serde_json::{Value, json};
 
 use crate::ConnectionArgs;
@@ -80,13 +77,6 @@ pub(crate) fn run(command: ClusterCommand) -> Result<(), CliError> {
     }
 }
 
-/// Returns the cluster id and all registered brokers, including fenced ones.
-pub(crate) fn describe_cluster(client: &mut Client) -> Result<DescribeClusterResponse, ClientError> {
-    let response = client.call(&DescribeClusterRequest { include_fenced_brokers: true, ..Default::default() })?;
-    check(response.error_code, "cluster", response.error_message.as_deref())?;
-    Ok(response)
-}
-
 fn broker_json(broker: &DescribeClusterBroker) -> Value {
     json!({
         "id": broker.broker_id,
@@ -98,7 +88,7 @@ fn broker_json(broker: &DescribeClusterBroker) -> Value {
 }
 
 fn describe(connection: &ConnectionArgs) -> Result<(), CliError> {
-    let response = describe_cluster(&mut connection.connect()?)?;
+    let response = connection.connect()?.describe_cluster()?;
     let brokers: Value = response.brokers.iter().map(broker_json).collect();
     let value = json!({ "cluster_id": response.cluster_id, "brokers": brokers });
     print(connection.output.format(), &value, || {

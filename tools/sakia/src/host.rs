@@ -2,6 +2,7 @@
 
 use std::num::NonZero;
 use std::path::{Path, PathBuf};
+use std::str::FromStr;
 
 use sakia_config::{CpuList, CpuTopology, HostResources};
 
@@ -35,12 +36,14 @@ pub(crate) fn memory_limit(read: &dyn Fn(&Path) -> Option<String>) -> Option<usi
     let files = mounts.lines().filter_map(|mount| limit_files(mount, &cgroups)).flatten();
     // A cgroup without a limit has `max` in its file (v2) or a number far above the physical memory (v1).
     let limits = files.filter_map(|file| read(&file)?.trim().parse().ok());
-    limits.chain(physical_memory(&meminfo)).min()
+    let physical = labeled_number::<usize>(&meminfo, "MemTotal:").and_then(|kib| kib.checked_mul(1024));
+    limits.chain(physical).min()
 }
 
-fn physical_memory(meminfo: &str) -> Option<usize> {
-    let total = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
-    total.split_whitespace().next()?.parse::<usize>().ok()?.checked_mul(1024)
+/// Returns the first number after `label` in a file of `/proc` that has one line per value.
+pub(crate) fn labeled_number<T: FromStr>(text: &str, label: &str) -> Option<T> {
+    let line = text.lines().find_map(|line| line.strip_prefix(label))?;
+    line.split_whitespace().next()?.parse().ok()
 }
 
 /// Returns the files with the memory limits of the process's cgroup and its ancestors, if `mount` is a cgroup

@@ -5,6 +5,8 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use sakia_metrics::{Counter, Gauge, Gauges, Registry, Unit, declare_metrics, metric};
 
+use crate::host::labeled_number;
+
 /// The length of a clock tick. `CLK_TCK` is 100 on all supported Linux systems.
 const TICK_MICROS: u64 = 10_000;
 
@@ -53,14 +55,14 @@ impl ProcessMetrics {
         }
         let status = text("status");
         let io = text("io");
-        for (gauge, text, key, unit) in [
-            (&self.resident, &status, "VmRSS", 1024),
-            (&self.virtual_memory, &status, "VmSize", 1024),
-            (&self.threads, &status, "Threads", 1),
-            (&self.disk_read, &io, "read_bytes", 1),
-            (&self.disk_written, &io, "write_bytes", 1),
+        for (gauge, text, label, unit) in [
+            (&self.resident, &status, "VmRSS:", 1024),
+            (&self.virtual_memory, &status, "VmSize:", 1024),
+            (&self.threads, &status, "Threads:", 1),
+            (&self.disk_read, &io, "read_bytes:", 1),
+            (&self.disk_written, &io, "write_bytes:", 1),
         ] {
-            if let Some(value) = value_of(text, key) {
+            if let Some(value) = labeled_number::<i64>(text, label) {
                 gauge.set(value * unit);
             }
         }
@@ -68,7 +70,8 @@ impl ProcessMetrics {
             // Do not count the descriptor that this listing uses.
             self.files.set(i64::try_from(files.count()).unwrap_or(i64::MAX) - 1);
         }
-        if let Some(files_max) = files_max(&text("limits")) {
+        // The first number is the soft limit.
+        if let Some(files_max) = labeled_number(&text("limits"), "Max open files") {
             self.files_max.set(files_max);
         }
     }
@@ -80,17 +83,6 @@ fn cpu_ticks(stat: &str) -> Option<u64> {
     let (_, fields) = stat.rsplit_once(") ")?;
     let mut fields = fields.split(' ').skip(11);
     Some(fields.next()?.parse::<u64>().ok()? + fields.next()?.parse::<u64>().ok()?)
-}
-
-fn value_of(text: &str, key: &str) -> Option<i64> {
-    let line = text.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(':'))?;
-    line.split_whitespace().next()?.parse().ok()
-}
-
-/// Returns the soft limit on open files.
-fn files_max(limits: &str) -> Option<i64> {
-    let line = limits.lines().find_map(|line| line.strip_prefix("Max open files"))?;
-    line.split_whitespace().next()?.parse().ok()
 }
 
 #[cfg(test)]
@@ -106,14 +98,17 @@ mod tests {
     #[test]
     fn keys_must_match_exactly() {
         let io = "rchar: 9\nread_bytes: 0\nwrite_bytes: 4096\ncancelled_write_bytes: 7\n";
-        assert_eq!(["write_bytes", "bytes", "write"].map(|key| value_of(io, key)), [Some(4096), None, None]);
+        assert_eq!(
+            ["write_bytes:", "bytes:", "write:"].map(|label| labeled_number(io, label)),
+            [Some(4096), None, None]
+        );
     }
 
     #[test]
     fn open_file_limit_is_the_soft_limit() {
         let limits = "Limit  Soft Limit  Hard Limit  Units\nMax processes  7  7  processes\nMax open files  1024  524288  files\n";
-        assert_eq!(files_max(limits), Some(1024));
-        assert_eq!(files_max("Max open files  unlimited  unlimited  files\n"), None);
+        assert_eq!(labeled_number(limits, "Max open files"), Some(1024));
+        assert_eq!(labeled_number::<i64>("Max open files  unlimited  unlimited  files\n", "Max open files"), None);
     }
 
     #[test]

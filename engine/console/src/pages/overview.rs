@@ -80,7 +80,7 @@ struct Saving {
 pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
     let range = TimeRange::parse(context)?;
     let mut topology = context.topology()?;
-    let is_leaderless = context.leadership().is_some_and(|leadership| leadership.leader.is_none());
+    let is_leaderless = context.is_leaderless();
     let sees_all = context.can_describe_cluster();
     let mut metrics = None;
     let mut health = Health::default();

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use sakia_client::{Bootstrap, BrokerAddress, Client, ClusterClient, NewTopic, check, metrics};
-use sakia_protocol::messages::describe_log_dirs::DescribeLogDirsRequest;
 use sakia_protocol::messages::metadata::MetadataResponseBroker;
 
 use crate::error::BenchError;
@@ -105,10 +104,9 @@ impl Cluster {
     }
 
     fn least_free_bytes(&self) -> Option<u64> {
-        let request = DescribeLogDirsRequest { topics: Some(Vec::new()) };
-        let responses = self.connections().filter_map(|(_, mut client)| client.call(&request).ok());
+        let dirs = self.connections().filter_map(|(_, mut client)| client.describe_log_dirs(Some(Vec::new())).ok());
         // A broker reports -1 if it does not know the free space.
-        responses.flat_map(|response| response.results).filter_map(|dir| u64::try_from(dir.usable_bytes).ok()).min()
+        dirs.flatten().filter_map(|dir| u64::try_from(dir.usable_bytes).ok()).min()
     }
 
     /// Checks that the named topics exist, or creates topics, and waits until their leaders serve them.

@@ -106,7 +106,7 @@ pub(super) fn list(args: &PartitionsArgs) -> Result<(), CliError> {
         }
     }
     if args.broker.is_none() {
-        let fenced = super::describe_cluster(&mut bootstrap)?.brokers.into_iter().filter(|broker| broker.is_fenced);
+        let fenced = bootstrap.describe_cluster()?.brokers.into_iter().filter(|broker| broker.is_fenced);
         missing.extend(fenced.map(|found| MissingBroker { broker: found.broker_id, error: super::FENCED.to_owned() }));
     }
     thread::sleep(INTERVAL);

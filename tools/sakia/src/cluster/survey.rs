@@ -6,9 +6,8 @@ use std::time::Duration;
 
 use clap::Args;
 use sakia_admin::parse;
-use sakia_client::{Bootstrap, BrokerAddress, Client, ClientError, Connector, check};
+use sakia_client::{Bootstrap, BrokerAddress, Client, ClientError, Connector};
 use sakia_protocol::messages::describe_cluster::DescribeClusterBroker;
-use sakia_protocol::messages::describe_log_dirs::{DescribeLogDirsRequest, DescribeLogDirsResult};
 use sakia_protocol::messages::metadata::MetadataResponseTopic;
 
 #[derive(Args, Clone, Copy)]
@@ -69,7 +68,7 @@ impl Survey {
     fn read(address: BrokerAddress, connector: Connector, timeout: Duration) -> Result<Self, ClientError> {
         let mut client = connector.connect_with_timeout(&address, timeout)?;
         let topics = client.metadata(None)?.topics;
-        let mut cluster = super::describe_cluster(&mut client)?;
+        let mut cluster = client.describe_cluster()?;
         cluster.brokers.sort_unstable_by_key(|broker| broker.broker_id);
         Ok(Self { cluster_id: cluster.cluster_id, brokers: cluster.brokers, topics, address, connector, timeout })
     }
@@ -107,11 +106,4 @@ pub(super) fn join<T>(thread: thread::ScopedJoinHandle<'_, T>) -> T {
 /// Returns whether a node is down or hung, as opposed to having rejected the client or its request.
 pub(super) fn is_unresponsive(error: &ClientError) -> bool {
     matches!(error, ClientError::Unreachable { .. } | ClientError::Request { .. } | ClientError::Multiple(_))
-}
-
-/// Returns the log directories of the connected broker, with or without the sizes of its partitions.
-pub(super) fn log_dirs(client: &mut Client, has_partitions: bool) -> Result<Vec<DescribeLogDirsResult>, ClientError> {
-    let response = client.call(&DescribeLogDirsRequest { topics: (!has_partitions).then(Vec::new) })?;
-    check(response.error_code, "log directories", None)?;
-    Ok(response.results)
 }

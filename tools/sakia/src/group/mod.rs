@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use sakia_admin::format::quantity;
-use sakia_client::{BrokerAddress, Client, ClusterClient, GroupDescription, PartitionOffsets, check};
-use sakia_protocol::messages::list_groups::{ListGroupsRequest, ListedGroup};
+use sakia_client::{BrokerAddress, Client, ClusterClient, GroupDescription, PartitionOffsets};
+use sakia_protocol::messages::list_groups::ListedGroup;
 use serde_json::{Value, json};
 
 use self::lag::PartitionLag;
@@ -92,9 +92,8 @@ pub(crate) fn for_each_broker(
     for broker in bootstrap.metadata(Some(&[]))?.brokers {
         let mut visit_broker = || {
             let mut client = bootstrap.connect_to(&BrokerAddress::of(&broker)?)?;
-            let response = client.call(&ListGroupsRequest::default())?;
-            check(response.error_code, "groups", None)?;
-            visit(&mut client, broker.node_id, response.groups)
+            let groups = client.list_groups()?;
+            visit(&mut client, broker.node_id, groups)
         };
         if let Err(error) = visit_broker() {
             errors.push(CliError::failed(format!("the groups of broker {} are missing: {error}", broker.node_id)));

@@ -13,7 +13,6 @@ use sakia_protocol::messages::metadata::MetadataResponseTopic;
 use super::planner::{Broker, Cluster, Partition, Role};
 use super::session::Session;
 use super::throttle::THROTTLED_REPLICAS;
-use crate::cluster::describe_cluster;
 use crate::config::{READ_REPLICA, WAL_ACK};
 
 const REMOTE_WAL: &str = "remote.wal.storage.enable";
@@ -155,7 +154,7 @@ impl Snapshot {
 
 fn read_brokers(client: &mut Client) -> Result<BrokerReports, ClientError> {
     let mut reports = BrokerReports::default();
-    for broker in describe_cluster(client)?.brokers {
+    for broker in client.describe_cluster()?.brokers {
         let mut state = BrokerState::Fenced;
         if !broker.is_fenced {
             let address = BrokerAddress::advertised(broker.broker_id, &broker.host, broker.port)?;

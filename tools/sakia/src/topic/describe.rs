@@ -11,7 +11,7 @@ use sakia_client::{
 };
 use sakia_protocol::api::ApiKey;
 use sakia_protocol::list_offsets::{EARLIEST, LATEST};
-use sakia_protocol::messages::describe_log_dirs::{DescribableLogDirTopic, DescribeLogDirsRequest};
+use sakia_protocol::messages::describe_log_dirs::DescribableLogDirTopic;
 use sakia_protocol::messages::describe_replicas::{DescribeReplicasRequest, ReplicaSelection};
 use sakia_protocol::messages::describe_topic_partitions::{DescribeTopicPartitionsRequest, TopicRequest};
 use sakia_protocol::messages::metadata::{MetadataResponsePartition, MetadataResponseTopic};
@@ -186,9 +186,7 @@ fn fetch_sizes(
     }
     let _ = warn.send("tiered sizes are unknown, because Apache Kafka does not report them".to_owned());
     let topics = by_topic().map(|(topic, partitions)| DescribableLogDirTopic { topic, partitions });
-    let response = client.call(&DescribeLogDirsRequest { topics: Some(topics.collect()) })?;
-    check(response.error_code, "log directories", None)?;
-    for topic in response.results.into_iter().flat_map(|log_dir| log_dir.topics) {
+    for topic in client.describe_log_dirs(Some(topics.collect()))?.into_iter().flat_map(|log_dir| log_dir.topics) {
         for row in topic.partitions.iter().filter(|row| !row.is_future_key) {
             let size = LogSize { local_bytes: u64::try_from(row.partition_size).ok(), tiered_bytes: None };
             sizes.insert((topic.name.clone(), row.partition_index), size);

@@ -7,13 +7,13 @@ use sakia_client::{BrokerAddress, Client, ClientError, check};
 use sakia_config::{ConfigSource, ResourceType};
 use sakia_protocol::messages::api_versions::ApiVersionsRequest;
 use sakia_protocol::messages::describe_configs::{DescribeConfigsRequest, DescribeConfigsResource};
-use sakia_protocol::messages::list_groups::{ListGroupsRequest, ListedGroup};
+use sakia_protocol::messages::list_groups::ListedGroup;
 use serde_json::{Value, json};
 
 use super::archive::Archive;
 use crate::cluster::health;
 use crate::cluster::quorum::Quorum;
-use crate::cluster::survey::{self, Survey, is_unresponsive, join};
+use crate::cluster::survey::{Survey, is_unresponsive, join};
 use crate::error::CliError;
 use crate::properties::Properties;
 
@@ -162,7 +162,7 @@ fn read_features(client: &mut Client) -> Result<Value, ClientError> {
 }
 
 fn read_log_dirs(client: &mut Client) -> Result<Value, ClientError> {
-    let dirs = survey::log_dirs(client, true)?.into_iter().map(|dir| {
+    let dirs = client.describe_log_dirs(None)?.into_iter().map(|dir| {
         let replicas = dir.topics.iter().flat_map(|topic| {
             topic.partitions.iter().map(|it| {
                 json!({
@@ -188,10 +188,8 @@ fn read_log_dirs(client: &mut Client) -> Result<Value, ClientError> {
 
 /// Returns the groups that the broker coordinates. The metadata that clients attach to offsets is left out.
 fn read_groups(client: &mut Client) -> Result<Value, ClientError> {
-    let response = client.call(&ListGroupsRequest::default())?;
-    check(response.error_code, "groups", None)?;
     let mut groups = Vec::new();
-    for listed in response.groups {
+    for listed in client.list_groups()? {
         let details = match (groups.len() < DESCRIBED_GROUPS_MAX).then(|| read_group(client, &listed.group_id)) {
             Some(Ok(details)) => details,
             Some(Err(error)) if is_unresponsive(&error) => return Err(error),

@@ -11,7 +11,7 @@ use sakia_protocol::messages::describe_quorum::PartitionResult;
 use sakia_protocol::messages::metadata::MetadataResponseTopic;
 
 use crate::cluster::quorum::Quorum;
-use crate::cluster::survey::{self, Survey, is_unresponsive, join};
+use crate::cluster::survey::{Survey, is_unresponsive, join};
 use crate::config::{READ_REPLICA, WAL_ACK};
 
 /// What the nodes have responded.
@@ -73,7 +73,7 @@ fn read_status(id: i32, client: &mut Client) -> Result<BrokerStatus, ClientError
     let configs = responded(client.broker_configs(id, &[READ_REPLICA]))?.unwrap_or_default();
     Ok(BrokerStatus {
         is_read_replica: configs.get(READ_REPLICA).is_some_and(|value| value.eq_ignore_ascii_case("true")),
-        log_dirs: responded(survey::log_dirs(client, false))?,
+        log_dirs: responded(client.describe_log_dirs(Some(Vec::new())))?,
         // This request comes last, because a broker that does not know it closes the connection.
         metrics: responded(sakia_client::metrics::describe_metrics(client, Some(METRICS)))?,
     })
