@@ -25,7 +25,9 @@ pub(super) async fn handle(
     let requested = body.topics.map(group_by_topic);
     let log_dirs = context.replicas.log_dirs.all();
     let mut topics_by_dir = vec![PartitionsByTopic::new(); log_dirs.len()];
-    for LogSize { log_dir, topic, key, bytes, lag, is_future } in collect_log_sizes(context).await {
+    let wants_no_logs = requested.as_ref().is_some_and(BTreeMap::is_empty);
+    let sizes = if wants_no_logs { Vec::new() } else { collect_log_sizes(context).await };
+    for LogSize { log_dir, topic, key, bytes, lag, is_future } in sizes {
         let partition_index = key.partition.get();
         let is_requested = |requested: &RequestedPartitions| {
             requested.get(&topic).is_some_and(|indexes| indexes.contains(&partition_index))

@@ -81,6 +81,8 @@ impl Position {
             (_, Some(count)) if text.starts_with('-') => Some(Self::BeforeEnd(count)),
             (_, Some(offset)) => Some(Self::Offset(offset)),
             _ if text.starts_with('@') => number(&text[1..]).map(Self::Timestamp),
+            // Only an age may have a minus sign. A date is recognized by its hyphens.
+            _ if unsigned.contains('-') => parse::timestamp_ms(text, now_ms).map(Self::Timestamp),
             _ => parse::timestamp_ms(unsigned, now_ms).map(Self::Timestamp),
         }
     }
@@ -196,7 +198,9 @@ mod tests {
     #[test]
     fn malformed_positions_are_rejected() {
         // A negative timestamp would select one of the special offsets of ListOffsets.
-        for text in ["", "-", "--5", "+5", "@", "@-2", "soon", "2026-13-01", "99999999999999999999", "ééééé"] {
+        for text in
+            ["", "-", "--5", "+5", "@", "@-2", "soon", "2026-13-01", "-2026-01-31", "99999999999999999999", "ééééé"]
+        {
             assert_eq!(parse(text), None, "{text}");
         }
     }

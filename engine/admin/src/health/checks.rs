@@ -173,5 +173,6 @@ pub const UNCHECKED: Check = Check {
     id: "unchecked",
     severity: Unknown,
     message: "Checks could not be made",
-    fix: "Connect as a user who has Describe on the cluster, and Describe and DescribeConfigs on the topics.",
+    fix: "Check again. If access was denied, connect as a user who has Describe on the cluster, and Describe and \
+          DescribeConfigs on the topics.",
 };

@@ -10,6 +10,7 @@ mod partition;
 mod tests;
 
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use sakia_metadata::Image;
@@ -102,6 +103,12 @@ pub struct Finding {
 pub struct Health {
     pub status: Severity,
     pub findings: Vec<Finding>,
+    /// Unlike a Metadata response, the image omits no topic, so a gauge that disagrees with it is only out of step.
+    #[serde(skip)]
+    has_image: bool,
+    /// The brokers whose offline replicas have been listed from the image.
+    #[serde(skip)]
+    offline_replica_hosts: BTreeSet<i32>,
 }
 
 impl Health {
@@ -172,6 +179,7 @@ impl Health {
 
     /// Checks the brokers of `topology`, and the partitions of the topics that `is_visible` accepts.
     pub fn check_image(&mut self, image: &Image, topology: &Topology, is_visible: impl Fn(&str) -> bool) {
+        self.has_image = true;
         if topology.available_brokers() == 0 {
             self.add(checks::NO_BROKER, format!("{} registered", topology.brokers.len()));
         }
@@ -186,6 +194,7 @@ impl Health {
                 self.check_partition(&topic.name, index, PartitionHealth::of(partition, min_isr));
                 if !partition.offline_replicas.is_empty() {
                     self.add(checks::OFFLINE_REPLICA_LOGS, format!("{}-{index}", topic.name));
+                    self.offline_replica_hosts.extend(partition.offline_replicas.iter().map(|id| id.get()));
                 }
             }
         }
@@ -217,10 +226,12 @@ impl Health {
                 HEARTBEAT_FAILING if !self.has(checks::NO_CONTROLLER) => {
                     self.add(checks::DISCONNECTED_BROKERS, broker())
                 }
-                UNDER_REPLICATED if !self.has(checks::UNDER_REPLICATED_PARTITIONS) => {
+                UNDER_REPLICATED if !self.has_image && !self.has(checks::UNDER_REPLICATED_PARTITIONS) => {
                     self.add(checks::UNLISTED_PARTITIONS, counted())
                 }
-                OFFLINE_REPLICAS => self.add(checks::OFFLINE_REPLICA_LOGS, counted()),
+                OFFLINE_REPLICAS if !self.offline_replica_hosts.contains(&id) => {
+                    self.add(checks::OFFLINE_REPLICA_LOGS, counted())
+                }
                 TIER_GAPS => self.add(checks::TIERED_LOG_GAPS, counted()),
                 LATE_TRANSACTIONS => self.add(checks::HANGING_TRANSACTIONS, counted()),
                 FULL_LOG_DIRS => self.add(checks::NO_SPACE, counted()),

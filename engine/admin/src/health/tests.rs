@@ -1,3 +1,4 @@
+use sakia_metadata::event::{Event, TopicCreated};
 use sakia_protocol::ids::BrokerId;
 use sakia_protocol::messages::describe_metrics::DescribeMetricsResponse;
 
@@ -63,4 +64,22 @@ fn heartbeats_reveal_a_lost_controller() {
     assert_eq!([with_heartbeats(false, &[1, 1]), with_heartbeats(true, &[])], [lost; 2]);
     assert!(with_heartbeats(true, &[0, 0]).starts_with("degraded; isolated_controller"));
     assert_eq!(with_heartbeats(false, &[0, 1]), "degraded; disconnected_brokers broker 2");
+}
+
+#[test]
+fn gauges_neither_contradict_nor_repeat_the_image() {
+    let mut partition = fixtures::partition(&[1, 2], &[1, 2]);
+    partition.offline_replicas.push(BrokerId::new(2));
+    let mut image = Image::default();
+    image.apply(image.index, &Event::TopicCreated(TopicCreated { topic: fixtures::topic(vec![partition]).into() }));
+    let topology = Topology::new(&image, true, |_| true);
+    let with_gauge = |id, family| {
+        assess(|health| {
+            health.check_image(&image, &topology, |_| true);
+            health.check_metrics(id, &format!("{family} 1"));
+        })
+    };
+    let from_image = "unhealthy; no_broker 0 registered; offline_replicas orders-0";
+    assert_eq!([with_gauge(1, UNDER_REPLICATED), with_gauge(2, OFFLINE_REPLICAS)], [from_image; 2]);
+    assert_eq!(with_gauge(1, OFFLINE_REPLICAS), format!("{from_image},1 on broker 1"));
 }

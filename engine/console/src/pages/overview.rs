@@ -90,11 +90,17 @@ pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
         let request = LogDir::request();
         let (gathered, log_dirs) =
             join(context.metrics(None, &prefixes, range.length()), context.call_all(&request)).await;
-        metrics = Some(gathered);
-        topology.mark_unresponsive(context.missing_brokers());
+        // A slow disk can delay DescribeLogDirs, so a broker that has returned its metrics counts as responsive.
+        let (unchecked, unresponsive): (Vec<_>, _) =
+            context.missing_brokers().into_iter().partition(|id| gathered.broker(*id).is_some());
+        topology.mark_unresponsive(unresponsive);
+        for id in unchecked {
+            health.add(checks::UNCHECKED, format!("log directories of broker {id}"));
+        }
         for (id, response) in log_dirs {
             health.check_log_dirs(id.get(), &response.results);
         }
+        metrics = Some(gathered);
     }
     health.check_controller_contact(metrics.as_ref(), is_leaderless);
     context.with_image(|image| {
