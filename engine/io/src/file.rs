@@ -117,7 +117,8 @@ impl File {
 
     /// Like [`Self::read`], but into a buffer that [`ReadBuffer::for_range`] allocated for this range.
     pub async fn read_into(&self, buffer: ReadBuffer, position: u64, len: usize) -> io::Result<Bytes> {
-        assert_eq!((buffer.filled(), buffer.capacity()), (0, covering_len(position, len)), "buffer must fit the range");
+        assert_eq!(buffer.filled(), 0, "buffer must be empty");
+        assert_eq!(buffer.capacity(), covering_len(position, len), "buffer must fit the range");
         let skip = offset_in_block(position);
         let start = position - position % BLOCK_U64;
         match submit(Op::Read { file: self.handle.clone(), buffer, position: start }).await {

@@ -127,6 +127,7 @@ pub async fn sync_dir(path: &Path) -> io::Result<()> {
 /// Makes all files and directory entries below `path` durable, by syncing the whole file system that holds it.
 ///
 /// This is much faster than syncing thousands of files, but also waits for the dirty pages of other programs.
+/// It fails if a write to the file system has failed.
 pub async fn sync_file_system(path: &Path) -> io::Result<()> {
     call_expecting_done(FsCall::SyncFileSystem(path.to_owned())).await
 }

@@ -58,7 +58,8 @@ pub struct ControllerActivated {
     pub incarnation: Uuid,
 }
 
-/// A broker registered. A new registration starts out fenced, and its epoch is the index of this entry.
+/// A broker registered. A new registration starts out fenced, and its epoch is the index of this entry, unless the
+/// same process registered again.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BrokerRegistered {
     pub broker: BrokerId,

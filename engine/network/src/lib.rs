@@ -7,7 +7,8 @@
 //!
 //! Both sides use a [`transport`], which is plaintext or [`tls`]. [`node_security`] holds their credentials.
 //!
-//! On a secured listener, [`authentication`] runs SASL before the first request.
+//! On a secured listener, [`authentication`] runs SASL before the first request. [`access_control`] authorizes
+//! requests and writes the audit log.
 //!
 //! This crate understands frames and request headers. It knows nothing about partitions or replication.
 

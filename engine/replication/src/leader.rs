@@ -245,7 +245,8 @@ impl LeaderState {
         &mut self,
         broker: BrokerId,
         fetch_sequence: FetchSequence,
-        (next, by): (Offset, DeliveryMode),
+        next: Offset,
+        by: DeliveryMode,
         now: Duration,
     ) {
         if let Some(follower) = self.progress_mut(broker) {

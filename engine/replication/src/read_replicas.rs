@@ -49,7 +49,8 @@ impl ReadReplicaTracker {
         &mut self,
         broker: BrokerId,
         fetch_sequence: FetchSequence,
-        (next, by): (Offset, DeliveryMode),
+        next: Offset,
+        by: DeliveryMode,
         now: Duration,
     ) {
         if let Some(replica) = self.0.get_mut(&broker) {
@@ -97,7 +98,8 @@ pub enum ReadReplicaAction {
 /// A redirected consumer may know a newer high watermark than the read replica does, so it waits for the update.
 pub fn read_replica_action(
     fetch_offset: Offset,
-    (start, written_offset): (Offset, Offset),
+    start: Offset,
+    written_offset: Offset,
     readable_end: Option<Offset>,
 ) -> ReadReplicaAction {
     if fetch_offset < start || fetch_offset > written_offset {
@@ -163,7 +165,7 @@ mod tests {
     #[test]
     fn offset_outside_local_log_is_redirected_to_leader() {
         let read =
-            |fetch_offset, below: Option<i64>| read_replica_action(at(fetch_offset), (at(5), at(9)), below.map(at));
+            |fetch_offset, below: Option<i64>| read_replica_action(at(fetch_offset), at(5), at(9), below.map(at));
         assert_eq!(read(4, Some(9)), ReadReplicaAction::RedirectToLeader);
         assert_eq!(read(5, Some(7)), ReadReplicaAction::Serve);
         assert_eq!(read(7, Some(7)), ReadReplicaAction::Wait);

@@ -1,6 +1,7 @@
 //! The decisions that secure a cluster: who a peer is, and what it may do.
 //!
-//! [`config`] holds the typed security settings of nodes and tools. Authentication yields a [`Principal`].
+//! [`config`] holds the typed security settings of nodes and tools. Authentication by [`tls`] or [`sasl`] yields a
+//! [`Principal`]. The [`authorizer`] decides what it may do, and [`quota`] how much.
 //!
 //! This crate performs no I/O and reads no clock. Its callers pass in the contents of files, the time and randomness.
 

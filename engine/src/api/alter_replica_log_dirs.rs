@@ -38,7 +38,7 @@ pub(super) async fn handle(
     let results = context.replicas.with_image(|image| {
         let results = requested.into_iter().map(|(topic, partitions)| {
             let partitions = partitions.into_iter().map(|(partition_index, destination)| {
-                let result = destination.and_then(|to| alter(context, image, &open, (topic, partition_index), to));
+                let result = destination.and_then(|to| alter(context, image, &open, topic, partition_index, to));
                 let error_code = result.err().unwrap_or(ErrorCode::None).code();
                 AlterReplicaLogDirPartitionResult { partition_index, error_code }
             });
@@ -68,7 +68,8 @@ fn alter(
     context: &ApiContext,
     image: &Image,
     open: &BTreeSet<TopicIdPartition>,
-    (topic, partition): (&str, i32),
+    topic: &str,
+    partition: i32,
     to: usize,
 ) -> Result<(), ErrorCode> {
     let partition = PartitionIndex::from_wire(partition).ok_or(ErrorCode::UnknownTopicOrPartition)?;

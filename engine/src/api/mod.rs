@@ -240,9 +240,10 @@ async fn start_with_quotas(
     let Some(client) = state.throttle.limited_client(&context.quotas, &context.replicas, &request) else {
         return start(request).await;
     };
-    let services = (context.quotas.clone(), context.replicas.clone());
+    let quotas = context.quotas.clone();
+    let replicas = context.replicas.clone();
     // Boxing keeps this future out of the state of every other connection.
-    Box::pin(state.throttle.clone().run(client, services, request, start)).await
+    Box::pin(state.throttle.clone().run(client, quotas, replicas, request, start)).await
 }
 
 async fn start(context: Rc<ApiContext>, request: Request, state: ConnectionState) -> LocalFuture<Response> {

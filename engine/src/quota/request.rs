@@ -41,7 +41,8 @@ impl ConnectionThrottle {
     pub(crate) async fn run<F: Future<Output = LocalFuture<Response>>>(
         self: Rc<Self>,
         client: Rc<ClientQuotaSet>,
-        (manager, replicas): (Arc<QuotaManager>, Rc<ReplicaManager>),
+        manager: Arc<QuotaManager>,
+        replicas: Rc<ReplicaManager>,
         request: Request,
         start: impl FnOnce(Request) -> F,
     ) -> LocalFuture<Response> {

@@ -409,8 +409,8 @@ impl TestBroker {
 
     /// Delivers a leader's fetch response data to the follower partition, as the replica fetcher would.
     async fn replicate(&self, fetch_state: &PartitionFetchState, payload: FetchedData) {
-        let PartitionFetchState { key, generation, leader_epoch, .. } = *fetch_state;
-        let entries = vec![FollowerFetchResult { key, generation, leader_epoch, data: payload }];
+        let PartitionFetchState { key, generation, .. } = *fetch_state;
+        let entries = vec![FollowerFetchResult { key, generation, data: payload }];
         self.send(fetch_state.shard.index(), ReplicaMessage::FetchResults(entries)).await;
     }
 

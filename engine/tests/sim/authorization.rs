@@ -332,7 +332,7 @@ fn pages_and_regular_expressions_include_only_describable_topics() {
 #[test]
 fn brokers_need_only_cluster_action_for_replication_tiering_and_transactions() {
     let configs = [&AUTHORIZER_CONFIGS[..], &TRANSACTION_CONFIGS[..]].concat();
-    let mut fixture = tier::Fixture::with_replicas(22, (2, 2), &[], &configs);
+    let mut fixture = tier::Fixture::with_replicas(22, 2, 2, &[], &configs);
     (0..2).for_each(|number| fixture.cluster.stop_broker(number));
     fixture.cluster.brokers.iter_mut().for_each(add_users_listener);
     fixture.cluster.start_missing();

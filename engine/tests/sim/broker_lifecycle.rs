@@ -36,7 +36,8 @@ fn run<T: 'static>(cluster: &Cluster, client: impl Future<Output = T> + 'static)
 fn start_topic(
     cluster: &Cluster,
     history: &Rc<History>,
-    (name, replicas): (&'static str, i16),
+    name: &'static str,
+    replicas: i16,
     configs: &[(&'static str, &'static str)],
 ) -> TopicPartition {
     let admin = KafkaClient::new("admin", &cluster.hosts());
@@ -81,8 +82,8 @@ fn rolling_restart_shows_no_offline_partition_and_keeps_the_wal_metadata() {
     let mut cluster = three_brokers(1, &[]);
     let history = History::new();
     let partitions = [
-        start_topic(&cluster, &history, ("plain", 3), &[]),
-        start_topic(&cluster, &history, ("durable", 3), &[OBJECT_ACK]),
+        start_topic(&cluster, &history, "plain", 3, &[]),
+        start_topic(&cluster, &history, "durable", 3, &[OBJECT_ACK]),
     ];
     cluster.world.run_for(2 * SECOND);
     let created =
@@ -134,9 +135,9 @@ fn unregistered_broker_stays_out_and_its_objects_are_collected() {
         three_brokers(2, &[("remote.wal.retention.ms", "1000"), ("log.retention.check.interval.ms", "500")]);
     let history = History::new();
     let in_first_rack = ("preferred.leader.racks", "az1");
-    start_topic(&cluster, &history, ("plain", 2), &[in_first_rack]);
+    start_topic(&cluster, &history, "plain", 2, &[in_first_rack]);
     let configs = [OBJECT_ACK, in_first_rack, ("retention.ms", "10000"), ("segment.ms", "1000")];
-    let tp = start_topic(&cluster, &history, ("durable", 2), &configs);
+    let tp = start_topic(&cluster, &history, "durable", 2, &configs);
     cluster.world.run_for(3 * SECOND);
     assert_eq!(unregister(&cluster, 1, 1), ErrorCode::None);
     for unknown in [1, 77, -1] {
@@ -173,7 +174,7 @@ fn unregistered_broker_stays_out_and_its_objects_are_collected() {
 fn empty_broker_that_reuses_an_id_does_not_erase_the_records_of_other_replicas() {
     let mut cluster = three_brokers(3, &[]);
     let history = History::new();
-    let tp = start_topic(&cluster, &history, ("orders", 2), &[("preferred.leader.racks", "az1")]);
+    let tp = start_topic(&cluster, &history, "orders", 2, &[("preferred.leader.racks", "az1")]);
     cluster.world.run_for(SECOND);
     cluster.stop_clients(&history);
     let end = checks::high_watermarks(&cluster, std::slice::from_ref(&tp))[&tp];
@@ -199,7 +200,7 @@ fn leadership_follows_the_preferred_racks_through_a_restart() {
     for (racks, first, second) in [("az1,az2", 0, 1), ("az1,az3", 0, 2)] {
         let mut cluster = three_brokers(4, &[("leader.imbalance.check.interval.seconds", "1")]);
         let history = History::new();
-        let tp = start_topic(&cluster, &history, ("orders", 3), &[("preferred.leader.racks", racks)]);
+        let tp = start_topic(&cluster, &history, "orders", 3, &[("preferred.leader.racks", racks)]);
         assert_eq!(checks::leader_of(&cluster, &tp), first);
         cluster.world.run_for(SECOND);
         cluster.stop_broker(first);

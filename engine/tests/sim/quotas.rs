@@ -437,8 +437,7 @@ async fn consume_tiered(peer: Rc<PeerClient>, offset: i64, bytes: Rc<Cell<usize>
 #[test]
 fn remote_fetch_quota_caps_the_downloads_of_one_client_only() {
     const RATE: u32 = 60_000;
-    let fixture =
-        tier::Fixture::with_replicas(1, (1, 1), &[], &[("remote.log.metadata.topic.replication.factor", "1")]);
+    let fixture = tier::Fixture::with_replicas(1, 1, 1, &[], &[("remote.log.metadata.topic.replication.factor", "1")]);
     fixture.wait_for_local_start(8000);
     let cluster = &fixture.cluster;
     cluster.stop_clients(&fixture.history);

@@ -87,7 +87,7 @@ fn remote_read_throughput_is_close_to_plain_gets() {
 /// The topic has one replica, so the restarted broker also serves the second read.
 #[test]
 fn remote_segment_index_cache_survives_restart() {
-    let mut fixture = Fixture::with_replicas(1, (2, 1), &[], &[]);
+    let mut fixture = Fixture::with_replicas(1, 2, 1, &[], &[]);
     fixture.wait_for_local_start(300);
     fixture.cluster.stop_clients(&fixture.history);
     fixture.cluster.world.run_for(5 * SECOND);
@@ -111,7 +111,7 @@ fn remote_segment_index_cache_survives_restart() {
 /// Fetches from offset 0 of all partitions of `topic` that share a leader with partition 0. `min_bytes` exceeds the
 /// available data. Returns the bytes received per partition and the elapsed time.
 async fn fetch_together(kafka: Rc<KafkaClient>, topic: &'static str, max_wait_ms: i32) -> (Vec<usize>, Duration) {
-    fetch_topics(kafka, &[topic], (max_wait_ms, i32::MAX)).await
+    fetch_topics(kafka, &[topic], max_wait_ms, i32::MAX).await
 }
 
 /// Like [`fetch_together`], for several topics and with a given `min_bytes`. The request goes to the leader of the
@@ -119,7 +119,8 @@ async fn fetch_together(kafka: Rc<KafkaClient>, topic: &'static str, max_wait_ms
 async fn fetch_topics(
     kafka: Rc<KafkaClient>,
     topics: &[&'static str],
-    (max_wait_ms, min_bytes): (i32, i32),
+    max_wait_ms: i32,
+    min_bytes: i32,
 ) -> (Vec<usize>, Duration) {
     let (_, first) = kafka.partition(topics[0], 0).await.expect("metadata should be available");
     let mut fetch_topics = Vec::new();
@@ -194,7 +195,7 @@ fn fetch_returns_local_partitions_while_tiered_storage_is_down() {
     fixture.cluster.tier.change_faults(|faults| faults.availability = Availability::Down);
     for bytes_min in [1, i32::MAX] {
         let request =
-            fetch_topics(KafkaClient::new("reader", &fixture.cluster.hosts()), &["cold", "warm"], (500, bytes_min));
+            fetch_topics(KafkaClient::new("reader", &fixture.cluster.hosts()), &["cold", "warm"], 500, bytes_min);
         let (bytes, elapsed) = fixture
             .cluster
             .world
@@ -209,7 +210,7 @@ fn fetch_returns_local_partitions_while_tiered_storage_is_down() {
 /// The store returns corrupt bytes for a consumer's read from tiered storage.
 #[test]
 fn corrupt_remote_read_is_retried_and_counted_as_error() {
-    let fixture = Fixture::with_replicas(1, (2, 2), &[], &[("remote.fetch.max.wait.ms", "10000")]);
+    let fixture = Fixture::with_replicas(1, 2, 2, &[], &[("remote.fetch.max.wait.ms", "10000")]);
     fixture.wait_for_local_start(100);
     fixture.cluster.stop_clients(&fixture.history);
     let tier = &fixture.cluster.tier;
@@ -258,7 +259,7 @@ fn access_denied_is_retried_with_backoff() {
 
 #[test]
 fn timestamp_lookup_does_not_steal_wakeup_from_fetch_of_same_part() {
-    let fixture = Fixture::with_replicas(1, (2, 2), &[], &[("remote.fetch.max.wait.ms", "10000")]);
+    let fixture = Fixture::with_replicas(1, 2, 2, &[], &[("remote.fetch.max.wait.ms", "10000")]);
     fixture.wait_for_local_start(100);
     fixture.cluster.stop_clients(&fixture.history);
     fixture.cluster.tier.change_faults(|faults| faults.extra_latency = SECOND);
@@ -279,7 +280,7 @@ fn timestamp_lookup_does_not_steal_wakeup_from_fetch_of_same_part() {
 
 #[test]
 fn partitions_of_one_fetch_are_read_concurrently() {
-    let mut fixture = Fixture::with_replicas(1, (2, 2), &[], &[("remote.fetch.max.wait.ms", "10000")]);
+    let mut fixture = Fixture::with_replicas(1, 2, 2, &[], &[("remote.fetch.max.wait.ms", "10000")]);
     let kafka = KafkaClient::new("admin", &fixture.cluster.hosts());
     let creating = async move { kafka.create_topic("wide", 6, 2, TIERED_TOPIC_CONFIGS).await };
     fixture

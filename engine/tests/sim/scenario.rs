@@ -519,7 +519,7 @@ impl Simulation {
         let history = self.history.clone();
         let partitions = self.all_partitions();
         let random = self.cluster.world.random();
-        let moving = shard_moves::run(kafka, history, (brokers, shards), partitions, random);
+        let moving = shard_moves::run(kafka, history, brokers, shards, partitions, random);
         self.cluster.world.spawn_client(&self.cluster.client_machine, moving);
     }
 

@@ -84,7 +84,7 @@ impl SecurityMetadata {
         assert!(call(admin, &users, 0).await.results.iter().all(|result| result.error_code == 0));
         let quotas = AlterClientQuotasRequest { entries: vec![default_user_quota()], validate_only: false };
         call(admin, &quotas, 1).await;
-        allow_alice(admin, AclOperation::Create, (ResourceType::Topic, "alice"), "*").await;
+        allow_alice(admin, AclOperation::Create, ResourceType::Topic, "alice", "*").await;
         let metadata = Self::describe(admin).await;
         assert_eq!((metadata.acls.len(), metadata.users[0].as_str(), metadata.quotas.len()), (1, "alice", 1));
         metadata
@@ -147,7 +147,7 @@ async fn call<R: Request>(peer: &PeerClient, request: &R, version: i16) -> R::Re
 }
 
 /// Creates a prefixed ACL, and waits until all nodes know it.
-async fn allow_alice(admin: &PeerClient, operation: AclOperation, (kind, name): (ResourceType, &str), host: &str) {
+async fn allow_alice(admin: &PeerClient, operation: AclOperation, kind: ResourceType, name: &str, host: &str) {
     let pattern = if kind == ResourceType::Cluster { PatternType::Literal } else { PatternType::Prefixed };
     let creation = AclCreation {
         resource_type: kind as i8,
@@ -211,8 +211,8 @@ fn forwarded_request_has_the_principal_and_the_address_of_the_client() {
         let admin = connect("node", BROKER).await;
         let alice = connect("alice", BROKER).await;
         SecurityMetadata::populate(&admin).await;
-        allow_alice(&admin, AclOperation::Create, (ResourceType::Topic, "own"), &own).await;
-        allow_alice(&admin, AclOperation::Create, (ResourceType::Topic, "broker"), &broker).await;
+        allow_alice(&admin, AclOperation::Create, ResourceType::Topic, "own", &own).await;
+        allow_alice(&admin, AclOperation::Create, ResourceType::Topic, "broker", &broker).await;
         assert_eq!(create_topic(&alice, "own").await, ErrorCode::None);
         assert_eq!(create_topic(&alice, "broker").await, ErrorCode::TopicAuthorizationFailed);
         let created = call(&alice, &creation("alice"), 7).await.topics.remove(0);
@@ -241,7 +241,7 @@ fn requests_of_nodes_need_cluster_action_on_the_controller_listener() {
         let admin = connect("node", CONTROLLER).await;
         let alice = connect("alice", CONTROLLER).await;
         SecurityMetadata::populate(&admin).await;
-        allow_alice(&admin, AclOperation::Alter, (ResourceType::Cluster, CLUSTER_NAME), "*").await;
+        allow_alice(&admin, AclOperation::Alter, ResourceType::Cluster, CLUSTER_NAME, "*").await;
         let forged = envelope("node", [10, 0, 0, 1], &creation("forged"), 7);
         let stream = call(&alice, &MetadataStreamRequest::default(), 0).await;
         let codes = [

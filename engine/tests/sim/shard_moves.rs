@@ -27,7 +27,8 @@ const TOPIC: &str = "orders";
 pub async fn run(
     kafka: Rc<KafkaClient>,
     history: Rc<History>,
-    (brokers, shards): (Vec<i32>, usize),
+    brokers: Vec<i32>,
+    shards: usize,
     partitions: Vec<TopicPartition>,
     mut random: Random,
 ) {

@@ -52,7 +52,7 @@ impl Fixture {
     /// Starts three brokers for a topic with two replicas. The metadata topic has a replica on each broker, so tiering
     /// continues while one of them is down.
     fn with_spare_broker(seed: u64) -> Self {
-        Self::with_replicas(seed, (3, 2), &[], &[("remote.log.metadata.topic.replication.factor", "3")])
+        Self::with_replicas(seed, 3, 2, &[], &[("remote.log.metadata.topic.replication.factor", "3")])
     }
 
     /// Returns the indexes in `cluster.brokers` of the leader and the follower of a topic with two replicas.
@@ -70,14 +70,15 @@ impl Fixture {
         configs: &[(&'static str, &'static str)],
         broker_configs: &[(&'static str, &'static str)],
     ) -> Self {
-        Self::with_replicas(seed, (brokers, brokers), configs, broker_configs)
+        Self::with_replicas(seed, brokers, brokers, configs, broker_configs)
     }
 
     /// Starts `brokers` brokers and creates the topic with `replicas` replicas. `configs` overrides topic configs, and
     /// `broker_configs` overrides broker configs.
     pub fn with_replicas(
         seed: u64,
-        (brokers, replicas): (usize, usize),
+        brokers: usize,
+        replicas: usize,
         configs: &[(&'static str, &'static str)],
         broker_configs: &[(&'static str, &'static str)],
     ) -> Self {
@@ -342,7 +343,7 @@ fn new_leader_serves_segments_tiered_by_earlier_leaders() {
 
 #[test]
 fn tiered_offsets_are_unavailable_until_metadata_is_loaded() {
-    let mut fixture = Fixture::with_replicas(1, (2, 1), &[], &[]);
+    let mut fixture = Fixture::with_replicas(1, 2, 1, &[], &[]);
     fixture.wait_for_local_start(100);
     fixture.cluster.stop_clients(&fixture.history);
     fixture.cluster.world.run_for(3 * SECOND);
@@ -506,7 +507,7 @@ fn retention_counts_both_tiers_and_topic_deletion_removes_remote_segments() {
 
 #[test]
 fn segments_of_topic_deleted_without_leader_are_removed_after_grace_period() {
-    let mut fixture = Fixture::with_replicas(1, (3, 1), &[], &[]);
+    let mut fixture = Fixture::with_replicas(1, 3, 1, &[], &[]);
     fixture.wait_for_local_start(100);
     fixture.cluster.stop_clients(&fixture.history);
     let leader = checks::leader_of(&fixture.cluster, &fixture.tp);
@@ -932,7 +933,7 @@ fn retention_runs_despite_copy_backlog() {
 fn empty_broker_leads_from_tiered_storage_and_remaining_wal() {
     let configs = [("remote.wal.object.move.after.ms", "5000"), ("remote.wal.retention.ms", "2000")];
     for seed in sample_seeds(1..=3) {
-        let mut fixture = Fixture::with_replicas(seed, (3, 1), &[("remote.wal.ack", "object")], &configs);
+        let mut fixture = Fixture::with_replicas(seed, 3, 1, &[("remote.wal.ack", "object")], &configs);
         fixture.wait_for_local_start(300);
         fixture.cluster.world.run_for(10 * SECOND);
         let written = fixture.cluster.metric("sakia_wal_objects_total", "");
@@ -954,7 +955,7 @@ fn empty_broker_leads_from_tiered_storage_and_remaining_wal() {
 fn quiet_topic_does_not_block_wal_collection_of_busy_topic() {
     // Each segment waits for two replicated metadata events, so tiering keeps up only if segments are large enough.
     let configs = [("remote.wal.ack", "object"), ("internal.segment.bytes", "60000")];
-    let fixture = Fixture::with_replicas(1, (2, 1), &configs, &[("remote.wal.retention.ms", "2000")]);
+    let fixture = Fixture::with_replicas(1, 2, 1, &configs, &[("remote.wal.retention.ms", "2000")]);
     let busy_leader = fixture.cluster.brokers[checks::leader_of(&fixture.cluster, &fixture.tp)].id;
     let kafka = KafkaClient::new("quiet", &fixture.cluster.hosts());
     let writing = async move {
@@ -997,7 +998,7 @@ fn quiet_topic_does_not_block_wal_collection_of_busy_topic() {
 fn long_offline_replica_leads_from_tiered_storage() {
     let configs = [("remote.wal.retention.ms", "2000"), ("remote.log.metadata.topic.replication.factor", "3")];
     for seed in sample_seeds(1..=3) {
-        let mut fixture = Fixture::with_replicas(seed, (3, 2), &[("remote.wal.ack", "object")], &configs);
+        let mut fixture = Fixture::with_replicas(seed, 3, 2, &[("remote.wal.ack", "object")], &configs);
         for _ in 0..2 {
             let leader = checks::leader_of(&fixture.cluster, &fixture.tp);
             let offline = checks::assigned(&fixture.cluster, &fixture.tp).into_iter().map(|node| node.id);
@@ -1031,12 +1032,8 @@ fn long_offline_replica_leads_from_tiered_storage() {
 #[test]
 fn tiered_storage_outage_does_not_block_leadership() {
     for seed in sample_seeds(1..=3) {
-        let mut fixture = Fixture::with_replicas(
-            seed,
-            (2, 1),
-            &[("remote.wal.ack", "object")],
-            &[("remote.wal.retention.ms", "2000")],
-        );
+        let mut fixture =
+            Fixture::with_replicas(seed, 2, 1, &[("remote.wal.ack", "object")], &[("remote.wal.retention.ms", "2000")]);
         let leader = checks::leader_of(&fixture.cluster, &fixture.tp);
         for reach in [Availability::Up, Availability::Down] {
             fixture.wait_for_more(seed);
@@ -1059,7 +1056,7 @@ fn tiered_storage_outage_does_not_block_leadership() {
 fn tiered_storage_emptied_by_retention_does_not_block_leadership() {
     let configs = [("remote.wal.object.move.after.ms", "5000"), ("remote.wal.retention.ms", "2000")];
     for seed in sample_seeds(1..=3) {
-        let mut fixture = Fixture::with_replicas(seed, (3, 1), &[("remote.wal.ack", "object")], &configs);
+        let mut fixture = Fixture::with_replicas(seed, 3, 1, &[("remote.wal.ack", "object")], &configs);
         fixture.wait_for_local_start(100);
         fixture.alter("local.retention.bytes", "-2");
         fixture.alter("retention.bytes", "1");

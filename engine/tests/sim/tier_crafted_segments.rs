@@ -195,7 +195,7 @@ fn of_producer(number: usize, base_sequence: Option<i32>) -> BatchBuilder {
 /// The last marker is in the local log, while its transaction's records are in tiered storage.
 #[test]
 fn read_committed_filters_aborted_records_in_tiered_storage() {
-    let mut fixture = Fixture::with_replicas(1, (2, 1), &[], &[]);
+    let mut fixture = Fixture::with_replicas(1, 2, 1, &[], &[]);
     fixture.alter("local.retention.bytes", "1");
     fixture.cluster.world.run_for(2 * SECOND);
     fixture.cluster.stop_clients(&fixture.history);

@@ -171,7 +171,7 @@ fn lose_newest_events(fixture: &mut Fixture, metadata_leader: usize) {
 /// end of the metadata topic.
 #[test]
 fn lost_metadata_events_do_not_cause_endless_copies() {
-    let mut fixture = Fixture::with_replicas(1, (2, 2), &[], &SINGLE_METADATA_REPLICA);
+    let mut fixture = Fixture::with_replicas(1, 2, 2, &[], &SINGLE_METADATA_REPLICA);
     fixture.wait_for_local_start(1500);
     let metadata_leader = checks::leader_of(&fixture.cluster, &(TIER_METADATA_TOPIC.to_owned(), 0));
     lose_newest_events(&mut fixture, metadata_leader);
@@ -190,7 +190,7 @@ fn lost_metadata_events_do_not_cause_endless_copies() {
 
 /// Returns a cluster that has lost the events of segments which no broker has on its disk any more.
 fn with_gap(before_restart: impl FnOnce(&Fixture)) -> Fixture {
-    let mut fixture = Fixture::with_replicas(1, (2, 2), &[], &SINGLE_METADATA_REPLICA);
+    let mut fixture = Fixture::with_replicas(1, 2, 2, &[], &SINGLE_METADATA_REPLICA);
     fixture.wait_for_local_start(1000);
     fixture.cluster.stop_clients(&fixture.history);
     let metadata_leader = checks::leader_of(&fixture.cluster, &(TIER_METADATA_TOPIC.to_owned(), 0));
@@ -216,7 +216,7 @@ fn leader_rebuilds_lost_events_from_the_store() {
 
 #[test]
 fn lost_events_are_rebuilt_while_copying_is_disabled() {
-    let mut fixture = Fixture::with_replicas(1, (2, 2), &[], &SINGLE_METADATA_REPLICA);
+    let mut fixture = Fixture::with_replicas(1, 2, 2, &[], &SINGLE_METADATA_REPLICA);
     fixture.wait_for_local_start(1000);
     fixture.cluster.stop_clients(&fixture.history);
     fixture.alter("local.retention.bytes", "-2");
@@ -231,7 +231,7 @@ fn lost_events_are_rebuilt_while_copying_is_disabled() {
 
 #[test]
 fn segments_that_expired_without_a_copy_are_no_gap_after_a_power_loss() {
-    let mut fixture = Fixture::with_replicas(1, (1, 1), &[], &SINGLE_METADATA_REPLICA);
+    let mut fixture = Fixture::with_replicas(1, 1, 1, &[], &SINGLE_METADATA_REPLICA);
     fixture.wait_for_local_start(100);
     fixture.alter("local.retention.bytes", "-2");
     fixture.alter("remote.log.copy.disable", "true");
@@ -331,7 +331,7 @@ fn wait_for_events(fixture: &Fixture, events: &TopicPartition, end: i64) {
 /// The isolated broker has read the lost events, so its position is in the middle of the events that replaced them.
 #[test]
 fn isolated_broker_reloads_metadata_after_events_were_replaced() {
-    let mut fixture = Fixture::with_replicas(1, (2, 2), &[], &SINGLE_METADATA_REPLICA);
+    let mut fixture = Fixture::with_replicas(1, 2, 2, &[], &SINGLE_METADATA_REPLICA);
     // Keep the segments of the lost events in the local log, so that they are copied again.
     fixture.alter("local.retention.bytes", "100000000");
     let events = (TIER_METADATA_TOPIC.to_owned(), 0);

@@ -22,7 +22,7 @@ const MINUTE: Duration = Duration::from_mins(1);
 fn start_with_object_acks(seed: u64, brokers: &'static str) -> Fixture {
     let configs = [("remote.wal.retention.ms", "2000"), ("remote.log.metadata.topic.replication.factor", brokers)];
     let brokers = brokers.parse().expect("value should be a number");
-    let fixture = Fixture::with_replicas(seed, (brokers, 1), &[("remote.wal.ack", "object")], &configs);
+    let fixture = Fixture::with_replicas(seed, brokers, 1, &[("remote.wal.ack", "object")], &configs);
     fixture.wait_for_local_start(100);
     fixture
 }

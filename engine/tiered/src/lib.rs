@@ -1,6 +1,7 @@
 //! Tiered storage (KIP-405): closed log segments in an object store, tracked in `__remote_log_metadata`.
 //!
-//! Each shard runs one [`TieredStorage`] service. Partitions reach it only through `partition::RemoteReader`.
+//! Each shard runs one [`TieredStorage`] service. Partitions reach it only through
+//! [`sakia_replica::partition::remote_reader::RemoteReader`].
 //!
 //! - **Upload.** The leader's `copier` uploads a closed segment as several part objects and one manifest object,
 //!   and publishes events to the `metadata_topic`. Every replica applies the events to its

@@ -185,7 +185,8 @@ pub(crate) struct Attribution {
 
 impl RemoteReadCache {
     pub fn new(
-        (store, handle): (Rc<dyn ObjectStore>, StoreHandle),
+        store: Rc<dyn ObjectStore>,
+        handle: StoreHandle,
         max_bytes: usize,
         quota: Arc<RateLimiter>,
         index_cache: Rc<RemoteIndexCache>,

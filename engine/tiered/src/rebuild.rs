@@ -73,7 +73,8 @@ impl SegmentFinder {
         let mut objects = objects.into_iter();
         while objects.len() > 0 {
             let read = |(id, objects)| spawn(TaskPriority::Background, self.clone().read_segment(key, id, objects));
-            for read in objects.by_ref().take(CONCURRENT_MANIFEST_READS).map(read).collect::<Vec<_>>() {
+            let concurrent_reads: Vec<_> = objects.by_ref().take(CONCURRENT_MANIFEST_READS).map(read).collect();
+            for read in concurrent_reads {
                 let Some((segment, manifest)) = read.await? else { continue };
                 if Some(end_position(&segment)) > newest {
                     newest = Some(end_position(&segment));

@@ -93,7 +93,8 @@ impl TieredStorage {
             replicas,
             partitions,
             read_cache: RemoteReadCache::new(
-                (read_client, handle.clone()),
+                read_client,
+                handle.clone(),
                 cache_bytes,
                 fetch_quota,
                 index_cache.clone(),

@@ -69,7 +69,6 @@ impl Delivery {
             .map(|(SliceBytes { header, bytes }, follower)| FollowerFetchResult {
                 key: header.key,
                 generation: follower.generation,
-                leader_epoch: follower.leader_epoch,
                 data: FetchedData::Slice { object: self.object, header, bytes, is_fill: self.is_fill },
             })
             .collect();

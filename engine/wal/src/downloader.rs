@@ -159,9 +159,9 @@ impl Downloader {
     /// Notifies the partitions for which the leader referenced the object. Other partitions are not affected.
     async fn report_failure(&self, request: &DownloadRequest, failure: GetFailure) {
         let mut by_shard: BTreeMap<usize, Vec<FollowerFetchResult>> = BTreeMap::new();
-        for SliceRecipient { key, shard, generation, leader_epoch, .. } in request.referenced.iter().copied() {
+        for SliceRecipient { key, shard, generation, .. } in request.referenced.iter().copied() {
             let data = FetchedData::DownloadFailed { object: request.object.object, failure };
-            let result = FollowerFetchResult { key, generation, leader_epoch, data };
+            let result = FollowerFetchResult { key, generation, data };
             by_shard.entry(shard.index()).or_default().push(result);
         }
         for (shard, results) in by_shard {

@@ -137,6 +137,7 @@ pub enum ZoneRelation {
 }
 
 impl ZoneRelation {
+    /// All values, in declaration order.
     pub const ALL: [Self; 3] = [Self::Same, Self::Other, Self::Unknown];
 
     /// Returns the metric label value.

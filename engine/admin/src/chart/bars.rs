@@ -82,14 +82,14 @@ impl BarChart {
         for row in self.groups.chunks(columns) {
             for (column, group) in (0..).zip(row) {
                 let left = origin.0 + column * (column_width + DOCUMENT_MARGIN);
-                self.draw_group(canvas, group, (left, top), column_width)?;
+                self.draw_group(canvas, group, left, top, column_width)?;
             }
             top += row_height(row);
         }
         Ok(())
     }
 
-    fn draw_group(&self, canvas: &Canvas<'_>, group: &BarGroup, (left, top): (i32, i32), width: i32) -> DrawResult {
+    fn draw_group(&self, canvas: &Canvas<'_>, group: &BarGroup, left: i32, top: i32, width: i32) -> DrawResult {
         let start = left + column_width(self.bars().map(|bar| bar.name.chars().count()));
         let end = left + width - column_width(self.bars().map(|bar| self.value_label(bar).len()));
         let full_length =

@@ -90,21 +90,26 @@ pub(crate) fn apply_changes(current: &Configs, changes: &[ConfigChange]) -> Conf
 }
 
 fn resolve(current: &Configs, change: &ConfigChange) -> Option<String> {
-    let mut items = split_list(current.get(&change.name).map_or("", String::as_str));
-    let operands = split_list(&change.value);
+    let current_items = || split_list(current.get(&change.name).map_or("", String::as_str));
     match change.operation {
-        ConfigOperation::Set => return Some(change.value.clone()),
-        ConfigOperation::Delete => return None,
+        ConfigOperation::Set => Some(change.value.clone()),
+        ConfigOperation::Delete => None,
         ConfigOperation::Append => {
-            for item in operands {
+            let mut items = current_items();
+            for item in split_list(&change.value) {
                 if !items.contains(&item) {
                     items.push(item);
                 }
             }
+            Some(items.join(","))
         }
-        ConfigOperation::Subtract => items.retain(|item| !operands.contains(item)),
+        ConfigOperation::Subtract => {
+            let removed = split_list(&change.value);
+            let mut items = current_items();
+            items.retain(|item| !removed.contains(item));
+            Some(items.join(","))
+        }
     }
-    Some(items.join(","))
 }
 
 fn split_list(text: &str) -> Vec<&str> {

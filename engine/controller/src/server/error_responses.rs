@@ -141,13 +141,30 @@ impl ErrorResponse for describe_configs::DescribeConfigsRequest {
 
 impl ErrorResponse for alter_configs::AlterConfigsRequest {
     fn error_response(self, error_code: i16, message: Option<&str>) -> Self::Response {
-        super::alter_configs::error_response(&self, error_code, message)
+        let entry = |resource: alter_configs::AlterConfigsResource| alter_configs::AlterConfigsResourceResponse {
+            error_code,
+            error_message: message.map(str::to_owned),
+            resource_type: resource.resource_type,
+            resource_name: resource.resource_name,
+        };
+        let responses = self.resources.into_iter().map(entry).collect();
+        alter_configs::AlterConfigsResponse { throttle_time_ms: 0, responses }
     }
 }
 
 impl ErrorResponse for incremental_alter_configs::IncrementalAlterConfigsRequest {
     fn error_response(self, error_code: i16, message: Option<&str>) -> Self::Response {
-        super::alter_configs::error_response(&self, error_code, message)
+        use incremental_alter_configs::{
+            AlterConfigsResource, AlterConfigsResourceResponse, IncrementalAlterConfigsResponse,
+        };
+        let entry = |resource: AlterConfigsResource| AlterConfigsResourceResponse {
+            error_code,
+            error_message: message.map(str::to_owned),
+            resource_type: resource.resource_type,
+            resource_name: resource.resource_name,
+        };
+        let responses = self.resources.into_iter().map(entry).collect();
+        IncrementalAlterConfigsResponse { throttle_time_ms: 0, responses }
     }
 }
 

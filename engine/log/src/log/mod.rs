@@ -6,7 +6,8 @@
 //! log to another shard.
 //!
 //! # Offsets
-//! These relations hold whenever another task can run. `Log::debug_assert_offsets` checks them.
+//! These relations hold whenever another task can run. Debug builds check them when the log is opened, truncated or
+//! reset, and when its oldest segments are deleted.
 //!
 //! ```text
 //! recovery_point <= segments_synced <= file_end <= written <= log_end_offset

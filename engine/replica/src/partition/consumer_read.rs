@@ -105,8 +105,12 @@ impl ConsumerRead<'_> {
             return Continue(());
         }
         let readable_end = follower.state.readable_end();
-        let log_range = (replica.log.log_start_offset(), replica.log.written_offset());
-        match read_replica_action(fetch_offset, log_range, readable_end) {
+        match read_replica_action(
+            fetch_offset,
+            replica.log.log_start_offset(),
+            replica.log.written_offset(),
+            readable_end,
+        ) {
             ReadReplicaAction::Serve => Continue(()),
             ReadReplicaAction::RedirectToLeader => Break(self.redirect_from_read_replica("not_in_log")),
             ReadReplicaAction::Wait => {

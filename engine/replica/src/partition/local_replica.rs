@@ -54,7 +54,6 @@ pub struct LocalReplica {
 }
 
 impl LocalReplica {
-    #[expect(clippy::too_many_arguments, reason = "each argument becomes a field")]
     pub(crate) fn new(
         context: Rc<ShardContext>,
         hooks: Rc<PartitionHooks>,

@@ -339,8 +339,6 @@ pub struct FollowerFetchResult {
     pub key: TopicIdPartition,
     /// The partition's generation when the data was requested (R7).
     pub generation: u64,
-    /// The leader epoch in which the data was requested.
-    pub leader_epoch: LeaderEpoch,
     pub data: FetchedData,
 }
 

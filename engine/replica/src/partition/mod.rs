@@ -25,6 +25,8 @@
 //! `ShardContext`, and reaches tiered storage and the remote WAL through the traits in `hooks`.
 //!
 //! # Invariants
+//! - The high watermark advances only up to the log's written offset, even if the bucket already has later records
+//!   under object acknowledgement. It does not wait for a sync, so it can be ahead of the log's synced offset.
 //! - The high watermark never decreases within a generation. A produce that waits for an offset is completed in the
 //!   same call that publishes the offset.
 //! - The log reports each completed write to `on_written`, which performs everything that the write enables.

@@ -338,8 +338,8 @@ async fn handle_response(
 
 /// Adds a result, tagged with the generation and leader epoch that requested it (R7).
 fn add_result(by_shard: &mut ResultsByShard, fetch_state: &PartitionFetchState, data: FetchedData) {
-    let PartitionFetchState { key, shard, generation, leader_epoch, .. } = *fetch_state;
-    by_shard.entry(shard).or_default().push(FollowerFetchResult { key, generation, leader_epoch, data });
+    let PartitionFetchState { key, shard, generation, .. } = *fetch_state;
+    by_shard.entry(shard).or_default().push(FollowerFetchResult { key, generation, data });
 }
 
 async fn deliver(fetcher: &Fetcher, by_shard: ResultsByShard) {

@@ -2,6 +2,8 @@
 
 use std::rc::Rc;
 
+use sakia_protocol::ids::Offset;
+
 use super::registry::PartitionRegistry;
 use crate::partition::messages::FollowerFetchResult;
 use crate::partition::remote_reader::RemoteAuxState;
@@ -22,12 +24,7 @@ pub(super) fn apply_fetch_results(partitions: &PartitionRegistry, results: Vec<F
 /// (KIP-405, KIP-1023).
 fn reset_follower(partition: &Rc<Partition>, behind: BehindLeaderLog) {
     let lookup = |offset| (offset, partition.remote_log().aux_state(behind.leader_log_start_offset, offset));
-    // The leader still has these records, so the replica skips them only if that loses no state (R29).
-    let after_tiered = behind.tiered_end_offset.map(lookup).filter(|(offset, state)| match state {
-        RemoteAuxState::Pending => true,
-        RemoteAuxState::NotTiered => false,
-        RemoteAuxState::Ready(reset) => reset.at == *offset && reset.producers.is_some(),
-    });
+    let after_tiered = behind.tiered_end_offset.map(lookup).filter(|(offset, state)| may_skip_to(*offset, state));
     let Some((offset, state)) = after_tiered.or_else(|| behind.leader_local_log_start_offset.map(lookup)) else {
         return partition.update_fetcher();
     };
@@ -46,5 +43,15 @@ fn reset_follower(partition: &Rc<Partition>, behind: BehindLeaderLog) {
             }
             partition.truncate_as_follower(Truncation::Reset(reset));
         }
+    }
+}
+
+/// Returns whether a new replica may start at `tiered_end`, or should wait to find out. The leader still has the
+/// earlier records, so the replica skips them only if that loses no state (R29).
+fn may_skip_to(tiered_end: Offset, state: &RemoteAuxState) -> bool {
+    match state {
+        RemoteAuxState::Pending => true,
+        RemoteAuxState::NotTiered => false,
+        RemoteAuxState::Ready(reset) => reset.at == tiered_end && reset.producers.is_some(),
     }
 }

@@ -86,7 +86,8 @@ impl Fixture {
                 self.case.leader.on_response_sent(
                     OTHER,
                     request.sequence,
-                    (at(next), DeliveryMode::Direct),
+                    at(next),
+                    DeliveryMode::Direct,
                     ms(self.now),
                 );
                 self.arrive(&SentRange { base: from.get(), next, by: DeliveryMode::Direct });

@@ -82,8 +82,8 @@ impl Case {
             FetchPlan::Direct { below, .. } => Some((*below, DeliveryMode::Direct)),
             FetchPlan::Empty { .. } => None,
         };
-        if let Some(sent) = sent {
-            self.leader.on_response_sent(OTHER, request.sequence, sent, ms(now));
+        if let Some((next, by)) = sent {
+            self.leader.on_response_sent(OTHER, request.sequence, next, by, ms(now));
         }
         plan
     }

@@ -38,14 +38,14 @@ fn in_flight_records_are_tracked_per_fetch_session() {
     let mut tracker = ReadReplicaTracker::default();
     let request = fetch(READER, (1, 1), 0);
     tracker.on_fetch(&checked(request, &leader, 100), &SessionClock::default(), at(100), ms(1));
-    tracker.on_response_sent(READER, request.sequence, (at(50), DeliveryMode::Reference), ms(1));
+    tracker.on_response_sent(READER, request.sequence, at(50), DeliveryMode::Reference, ms(1));
     assert_eq!(
         tracker.progress(READER).and_then(FollowerProgress::in_flight).map(|in_flight| in_flight.next),
         Some(at(50))
     );
     tracker.on_fetch(&checked(fetch(READER, (2, 1), 0), &leader, 100), &SessionClock::default(), at(100), ms(2));
     assert_eq!(tracker.progress(READER).and_then(FollowerProgress::in_flight), None);
-    tracker.on_response_sent(READER, request.sequence, (at(60), DeliveryMode::Reference), ms(2));
+    tracker.on_response_sent(READER, request.sequence, at(60), DeliveryMode::Reference, ms(2));
     assert_eq!(
         tracker.progress(READER).and_then(FollowerProgress::in_flight),
         None,

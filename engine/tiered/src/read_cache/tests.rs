@@ -45,7 +45,8 @@ impl Fixture {
         let quota = Arc::new(RateLimiter::new(bytes_per_second, Duration::ZERO));
         let index_cache = RemoteIndexCache::new(Path::new("/data"), 1);
         let cache = RemoteReadCache::new(
-            (Rc::new(bucket.client("broker")), StoreHandle::owned()),
+            Rc::new(bucket.client("broker")),
+            StoreHandle::owned(),
             CAPACITY,
             quota,
             index_cache,

@@ -67,7 +67,7 @@ fn divergence_offset(wal_epochs: &[WalEpoch], last_epoch: Option<LeaderEpoch>, e
 ///
 /// A leader epoch and an offset identify a record. The start offsets of the WAL epochs are not enough to find a
 /// divergence, because an epoch that was opened in the middle of a leadership also holds records of earlier leaders.
-fn matching_end_offset(epochs: &EpochCache, end: Offset, at: Offset, (epoch, next): (LeaderEpoch, Offset)) -> Offset {
+fn matching_end_offset(epochs: &EpochCache, end: Offset, at: Offset, epoch: LeaderEpoch, next: Offset) -> Offset {
     if at >= end || epochs.epoch_at(at) != Some(epoch) {
         return at;
     }
@@ -399,7 +399,7 @@ impl EpochOpener<'_> {
         let log = self.partition.log();
         let first_missing = slices.iter().position(|slice| {
             let SliceHeader { leader_epoch, next, .. } = slice.header;
-            at = log.with_epochs(|epochs| matching_end_offset(epochs, log.log_end_offset(), at, (leader_epoch, next)));
+            at = log.with_epochs(|epochs| matching_end_offset(epochs, log.log_end_offset(), at, leader_epoch, next));
             at < next
         });
         let Some(first) = first_missing else { return Ok((at, None)) };
@@ -588,7 +588,7 @@ mod tests {
     fn log_matches_wal_until_leader_epochs_diverge() {
         let epochs = EpochCache::of(&[(1, 0), (2, 40)]);
         let matching = |at, epoch, next| {
-            matching_end_offset(&epochs, Offset::new(50), Offset::new(at), (LeaderEpoch::new(epoch), Offset::new(next)))
+            matching_end_offset(&epochs, Offset::new(50), Offset::new(at), LeaderEpoch::new(epoch), Offset::new(next))
                 .get()
         };
         assert_eq!(matching(10, 1, 30), 30);

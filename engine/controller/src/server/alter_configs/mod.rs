@@ -139,17 +139,6 @@ fn describe_change(ConfigChange { name, operation, value }: &ConfigChange) -> St
     }
 }
 
-/// Builds the response that fails every resource of a request with the same error.
-pub(super) fn error_response<R: AlterConfigsBody>(body: &R, error_code: i16, message: Option<&str>) -> R::Response {
-    let entry = |resource: AlterConfigsResource| AlterConfigsResourceResponse {
-        error_code,
-        error_message: message.map(str::to_owned),
-        resource_type: resource.resource_type,
-        resource_name: resource.resource_name,
-    };
-    R::response(body.resources().into_iter().map(entry).collect())
-}
-
 fn resource_key(resource: &AlterConfigsResource) -> (i8, String) {
     (resource.resource_type, resource.resource_name.clone())
 }

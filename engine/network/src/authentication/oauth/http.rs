@@ -30,7 +30,8 @@ pub(super) fn get(url: &str, tls: &TlsConfig) -> Result<Vec<u8>, OAuthError> {
 pub(super) fn post_form(
     url: &str,
     tls: &TlsConfig,
-    (user, password): (&str, &Secret),
+    user: &str,
+    password: &Secret,
     form: Vec<(&str, &str)>,
 ) -> Result<Vec<u8>, OAuthError> {
     let authorization = format!("Basic {}", BASE64_STANDARD.encode(format!("{user}:{}", password.expose())));

@@ -42,7 +42,7 @@ fn fetch(source: &TokenSource) -> Result<FetchedToken, OAuthError> {
         TokenSource::ClientCredentials { url, client_id, secret, scope, tls } => {
             let mut form = vec![("grant_type", "client_credentials")];
             form.extend(scope.as_deref().map(|scope| ("scope", scope)));
-            (url, http::post_form(url, tls, (client_id.as_str(), secret), form)?)
+            (url, http::post_form(url, tls, client_id.as_str(), secret, form)?)
         }
     };
     let response: Value = serde_json::from_slice(&body).unwrap_or_default();

@@ -202,8 +202,8 @@ impl Leader {
     /// Records that the response covers everything below `end`, so that it is not sent again in this fetch session.
     fn on_sent(&mut self, params: &ReplicaFetchParams, end: Offset, mode: DeliveryMode) {
         let now = clock();
-        self.state.on_response_sent(params.broker, params.position, (end, mode), now);
-        self.read_replicas.on_response_sent(params.broker, params.position, (end, mode), now);
+        self.state.on_response_sent(params.broker, params.position, end, mode, now);
+        self.read_replicas.on_response_sent(params.broker, params.position, end, mode, now);
     }
 
     pub(super) fn throttle(&self, replica: &LocalReplica, follower: BrokerId, now: Duration) -> SendThrottle {
