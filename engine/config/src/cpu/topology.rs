@@ -13,7 +13,7 @@ pub struct Cpu {
     /// The physical core, identified by the lowest CPU number among its SMT siblings.
     pub core: usize,
     /// The package, also called the socket.
-    pub package: usize,
+    package: usize,
     /// The NUMA node.
     pub node: usize,
 }

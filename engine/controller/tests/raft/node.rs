@@ -198,6 +198,8 @@ fn wait_returns_on_next_entry_or_timeout() {
     run(6, async {
         let controller = active().await;
         join(&controller, 1, 1).await;
+        // A new quorum commits entries of its own, which would end the waits.
+        sleep(Duration::from_secs(1)).await;
         let index = controller.commit_index();
         let other = controller.clone();
         let started = now();
