@@ -91,7 +91,9 @@ pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
     }
     let configs = if can_describe_configs { overridden_configs(context, id).await } else { None };
     let configs = configs.map(|configs| config_list.paginate(configs));
-    topology.mark_unresponsive(context.missing_brokers());
+    if details.is_none() {
+        topology.mark_unresponsive(context.missing_brokers());
+    }
     let broker = topology.brokers.remove(&id).ok_or_else(not_found)?;
     let view = View { broker, range, can_describe_cluster, details, log_dirs, can_describe_configs, configs };
     Ok(Page::new("broker.html", format!("Broker {id}"), view))

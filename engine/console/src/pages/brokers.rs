@@ -115,10 +115,13 @@ pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
     let mut quorum = None;
     if context.can_describe_cluster() {
         let request = LogDir::request();
-        let gathered = join(context.metrics(None, &Load::PREFIXES, RECENT), context.call_all(&request)).await;
-        metrics = Some(gathered.0);
-        log_dirs = gathered.1;
-        topology.mark_unresponsive(context.missing_brokers());
+        let (gathered, dirs) = join(context.metrics(None, &Load::PREFIXES, RECENT), context.call_all(&request)).await;
+        // A slow disk can delay DescribeLogDirs, so a broker that has returned its metrics counts as responsive.
+        let mut unresponsive = context.missing_brokers();
+        unresponsive.retain(|id| gathered.broker(*id).is_none());
+        topology.mark_unresponsive(unresponsive);
+        metrics = Some(gathered);
+        log_dirs = dirs;
         quorum = Some(context.with_image(Quorum::of)?);
     }
     let row = |(id, broker): (BrokerId, Broker)| {
