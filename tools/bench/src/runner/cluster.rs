@@ -20,16 +20,15 @@ const FALLBACK_BYTE_LIMIT: u64 = 10_000_000_000;
 const BROKER_REMOTE_WAL_KEY: &str = "remote.log.wal.storage.system.enable";
 const TOPIC_REMOTE_WAL_KEY: &str = "remote.wal.storage.enable";
 
-/// A broker config that only Sakia has.
+/// A broker config that only Sakia has. Asking for metrics instead would make Apache Kafka log an error.
 const SAKIA_KEY: &str = "shards";
 
-/// Returns whether the first broker that describes its configs is Sakia. Asking for metrics instead would make Apache
-/// Kafka log an error.
-fn is_sakia(client: &Client, brokers: &[MetadataResponseBroker]) -> bool {
+/// Returns the value of `key` on the first broker that describes its configs.
+fn broker_config(client: &Client, brokers: &[MetadataResponseBroker], key: &str) -> Option<String> {
     let configs = |broker: &MetadataResponseBroker| {
-        client.connect_to(&BrokerAddress::of(broker).ok()?).ok()?.broker_configs(broker.node_id, &[SAKIA_KEY]).ok()
+        client.connect_to(&BrokerAddress::of(broker).ok()?).ok()?.broker_configs(broker.node_id, &[key]).ok()
     };
-    brokers.iter().find_map(configs).is_some_and(|configs| configs.contains_key(SAKIA_KEY))
+    brokers.iter().find_map(configs)?.remove(key)
 }
 
 /// A connection to the cluster under test.
@@ -47,7 +46,7 @@ impl Cluster {
     pub(crate) fn connect(bootstrap: &Bootstrap) -> Result<Self, BenchError> {
         let mut client = bootstrap.connect()?;
         let metadata = client.metadata(Some(&[]))?;
-        let sakia = if is_sakia(&client, &metadata.brokers) {
+        let sakia = if broker_config(&client, &metadata.brokers, SAKIA_KEY).is_some() {
             Some(metrics::collect(&mut client, Some(&["sakia_build_info"]))?)
         } else {
             None
@@ -82,16 +81,9 @@ impl Cluster {
     }
 
     fn has_remote_wal(&self) -> bool {
-        let configs =
-            || self.connections().find_map(|(id, mut client)| client.broker_configs(id, &[BROKER_REMOTE_WAL_KEY]).ok());
-        let is_enabled = |value: &String| value.trim().eq_ignore_ascii_case("true");
-        self.sakia.is_some() && configs().is_some_and(|found| found.get(BROKER_REMOTE_WAL_KEY).is_some_and(is_enabled))
-    }
-
-    /// Connects to each broker that is reachable.
-    fn connections(&self) -> impl Iterator<Item = (i32, Client)> {
-        let connect = |broker| BrokerAddress::of(broker).and_then(|address| self.client.connect_to(&address));
-        self.brokers.iter().filter_map(move |broker| Some((broker.node_id, connect(broker).ok()?)))
+        let is_enabled = |value: String| value.trim().eq_ignore_ascii_case("true");
+        let value = || broker_config(&self.client, &self.brokers, BROKER_REMOTE_WAL_KEY);
+        self.sakia.is_some() && value().is_some_and(is_enabled)
     }
 
     /// Returns the number of bytes that a run may produce.
@@ -104,7 +96,8 @@ impl Cluster {
     }
 
     fn least_free_bytes(&self) -> Option<u64> {
-        let dirs = self.connections().filter_map(|(_, mut client)| client.describe_log_dirs(Some(Vec::new())).ok());
+        let clients = self.brokers.iter().filter_map(|it| self.client.connect_to(&BrokerAddress::of(it).ok()?).ok());
+        let dirs = clients.filter_map(|mut client| client.describe_log_dirs(Some(Vec::new())).ok());
         // A broker reports -1 if it does not know the free space.
         dirs.flatten().filter_map(|dir| u64::try_from(dir.usable_bytes).ok()).min()
     }

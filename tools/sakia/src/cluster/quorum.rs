@@ -67,24 +67,22 @@ pub(super) fn run(command: &QuorumCommand) -> Result<(), CliError> {
     | QuorumCommand::Remove { connection, .. }) = command;
     let mut client = connection.connect()?;
     let quorum = Quorum::describe(&mut client)?;
-    let (id, is_voter) = match *command {
+    let format = connection.output.format();
+    match *command {
         QuorumCommand::Describe { .. } => {
             let (value, rows) = quorum.to_json_and_rows();
             let header = ["node", "role", "address", "directory", "lag"];
-            return print(connection.output.format(), &value, || table(&header, rows));
+            print(format, &value, || table(&header, rows))
         }
         QuorumCommand::Add { id, .. } => {
             add(&mut client, &quorum, id)?;
-            (id, true)
+            print(format, &json!({ "id": id, "voter": true }), || format!("controller {id} is now a voter\n"))
         }
         QuorumCommand::Remove { id, confirm, .. } => {
             remove(&mut client, &quorum, id, confirm)?;
-            (id, false)
+            print(format, &json!({ "id": id, "voter": false }), || format!("controller {id} is no longer a voter\n"))
         }
-    };
-    let outcome = if is_voter { "is now a voter" } else { "is no longer a voter" };
-    let value = json!({ "id": id, "voter": is_voter });
-    print(connection.output.format(), &value, || format!("controller {id} {outcome}\n"))
+    }
 }
 
 fn add(client: &mut Client, quorum: &Quorum, id: i32) -> Result<(), CliError> {

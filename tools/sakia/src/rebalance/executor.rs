@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use sakia_admin::format;
 use sakia_client::{ClientError, NewReassignment};
+use serde::Serialize;
 
 use super::planner::Move;
 use super::session::{Session, ignore_deleted};
@@ -34,19 +35,23 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 const METADATA_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The reassignment of one partition.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub(super) struct Task {
     pub topic: String,
     pub partition: i32,
     /// The brokers that have the partition's records.
+    #[serde(rename = "from")]
     pub sources: Vec<i32>,
     /// The brokers that need them.
+    #[serde(skip)]
     pub adding: Vec<i32>,
     /// The replicas in the end.
+    #[serde(rename = "to")]
     pub replicas: Vec<i32>,
     /// The total size of the new replicas.
     pub bytes: u64,
     /// Whether the cluster is already performing this reassignment.
+    #[serde(rename = "in_progress")]
     pub is_started: bool,
 }
 

@@ -17,7 +17,7 @@ const LISTED_MAX: usize = 20;
 #[derive(Serialize)]
 pub(super) struct Report {
     brokers: Vec<BrokerReport>,
-    reassignments: Vec<ReassignmentReport>,
+    reassignments: Vec<Task>,
     /// The total size of the new replicas.
     moved_bytes: u64,
     warnings: Vec<String>,
@@ -41,16 +41,6 @@ struct Load {
     follower_brokers: usize,
 }
 
-#[derive(Serialize)]
-struct ReassignmentReport {
-    topic: String,
-    partition: i32,
-    from: Vec<i32>,
-    to: Vec<i32>,
-    bytes: u64,
-    in_progress: bool,
-}
-
 impl Report {
     pub(super) fn new(snapshot: &Snapshot, moves: &[Move], tasks: &[Task]) -> Self {
         let before = loads(&snapshot.cluster);
@@ -62,17 +52,9 @@ impl Report {
             before: before.get(&broker.id).copied().unwrap_or_default(),
             after: after.get(&broker.id).copied().unwrap_or_default(),
         });
-        let reassignments = tasks.iter().map(|task| ReassignmentReport {
-            topic: task.topic.clone(),
-            partition: task.partition,
-            from: task.sources.clone(),
-            to: task.replicas.clone(),
-            bytes: task.bytes,
-            in_progress: task.is_started,
-        });
         Self {
             brokers: brokers.collect(),
-            reassignments: reassignments.collect(),
+            reassignments: tasks.to_vec(),
             moved_bytes: tasks.iter().map(|task| task.bytes).sum(),
             warnings: warnings(&snapshot.cluster, moves),
         }
@@ -97,8 +79,8 @@ impl Report {
         if count > 0 {
             let rows = self.reassignments.iter().take(LISTED_MAX).map(|it| {
                 let name = format!("{}-{}", it.topic, it.partition);
-                let state = if it.in_progress { "in progress" } else { "" };
-                row([&name, &change(list(&it.from), list(&it.to)), &size(it.bytes), &state])
+                let state = if it.is_started { "in progress" } else { "" };
+                row([&name, &change(list(&it.sources), list(&it.replicas)), &size(it.bytes), &state])
             });
             let _ = write!(text, "\n{}", table(&["partition", "replicas", "to copy", ""], rows));
         }

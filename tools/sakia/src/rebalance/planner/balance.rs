@@ -7,8 +7,10 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use usize_cast::FromUsize;
+
 use super::Role;
-use super::layout::{Class, Layout, Share, count, led_by};
+use super::layout::{Class, Layout, Share, led_by};
 
 /// Balancing starts if the gap between two brokers exceeds this share of the mean and a move can narrow it.
 const TRIGGER_PERCENT: u64 = 10;
@@ -116,7 +118,7 @@ fn shift_leaders(layout: &mut Layout<'_>, step: Step) -> bool {
         cheapest_first(layout, transfers.map(|(at, to)| (at, led_by(layout.replicas(at).to_vec(), to))))
     };
     let hops: Vec<_> = path.windows(2).map(hop).collect();
-    let amount = hops.iter().map(|hop| count(hop.len())).fold(step.amount.min(gap / 2), u64::min);
+    let amount = hops.iter().map(|hop| u64::from_usize(hop.len())).fold(step.amount.min(gap / 2), u64::min);
     for ((partition, replicas), _) in hops.into_iter().flat_map(|hop| hop.into_iter().zip(0..amount)) {
         layout.assign(partition, replicas);
     }
@@ -166,7 +168,7 @@ fn cheapest_first(layout: &Layout<'_>, changes: impl Iterator<Item = (usize, Vec
     let mut changes: Vec<_> = changes.collect();
     changes.sort_by_cached_key(|(partition, replicas)| {
         let result = (replicas[0], replicas.iter().sum::<usize>());
-        let scattered = count(*partition).wrapping_mul(SCATTER);
+        let scattered = u64::from_usize(*partition).wrapping_mul(SCATTER);
         (layout.new_links(*partition, replicas), result, Reverse(layout.weight(*partition)), scattered)
     });
     changes

@@ -66,7 +66,7 @@ impl<'a> Layout<'a> {
     pub(super) fn new(cluster: &'a Cluster) -> Self {
         let Cluster { brokers, partitions } = cluster;
         let total: u64 = partitions.iter().map(|partition| partition.bytes).sum();
-        let large = (total / count(partitions.len()).max(1) / LARGE_FRACTION_OF_MEAN).max(LARGE_BYTES_MIN);
+        let large = (total / u64::from_usize(partitions.len()).max(1) / LARGE_FRACTION_OF_MEAN).max(LARGE_BYTES_MIN);
         let classify = |partition: &Partition| {
             if partition.bytes >= large {
                 Class::Large
@@ -167,7 +167,7 @@ impl<'a> Layout<'a> {
     /// Returns the mean of `measure` over the shares of the targets.
     pub(super) fn mean(&self, class: Class, measure: impl Fn(&Share) -> u64) -> u64 {
         let total: u64 = self.targets.iter().map(|&broker| measure(self.share(broker, class))).sum();
-        total / count(self.targets.len()).max(1)
+        total / u64::from_usize(self.targets.len()).max(1)
     }
 
     /// Returns how many of `replicas`, other than `except`, are in the rack of `broker`.
@@ -218,8 +218,4 @@ impl<'a> Layout<'a> {
 pub(super) fn led_by(mut replicas: Vec<usize>, leader: usize) -> Vec<usize> {
     replicas.sort_by_key(|broker| *broker != leader);
     replicas
-}
-
-pub(super) fn count(length: usize) -> u64 {
-    u64::from_usize(length)
 }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use sakia_io::sim::World;
-use usize_cast::IntoUsize;
+use usize_cast::{FromUsize, IntoUsize};
 
 use super::*;
 
@@ -208,7 +208,7 @@ fn random_cluster(seed: u64, brokers_max: u64, partitions: u64) -> Cluster {
     for index in 0..partitions {
         let mut replicas = Vec::new();
         let wanted = (1 + below(4)).min(occupied);
-        while layout::count(replicas.len()) < wanted {
+        while u64::from_usize(replicas.len()) < wanted {
             let id = i32::try_from(below(occupied)).unwrap();
             replicas.extend(Some(id).filter(|id| !replicas.contains(id)));
         }
