@@ -86,6 +86,7 @@ number!(
 );
 number!(
     /// Identifies one term of the active controller.
+    #[derive(Default)]
     ControllerEpoch(i32)
 );
 number!(
@@ -98,6 +99,7 @@ number!(
 );
 number!(
     /// The index of an entry in the controller log.
+    #[derive(Default)]
     MetadataIndex(i64)
 );
 

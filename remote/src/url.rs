@@ -10,8 +10,6 @@ mod gs;
 mod s3;
 pub mod zones;
 
-use std::fmt;
-
 pub use az::AzUrl;
 pub use encryption::Encryption;
 pub use file::FileUrl;
@@ -83,17 +81,6 @@ impl StorageUrl {
             Self::Gs(url) => &url.prefix,
             Self::Az(url) => &url.prefix,
             Self::File(_) => "",
-        }
-    }
-}
-
-impl fmt::Display for StorageUrl {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::S3(url) => url.fmt(f),
-            Self::Gs(url) => url.fmt(f),
-            Self::Az(url) => url.fmt(f),
-            Self::File(url) => url.fmt(f),
         }
     }
 }

@@ -41,7 +41,7 @@ pub const WAL_RECOVERY_GRACE_PERIOD: Duration = Duration::from_secs(10);
 pub type Configs = BTreeMap<String, String>;
 
 /// The cluster metadata at one log index.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Image {
     /// The index of the last entry that this image includes.
     pub index: MetadataIndex,
@@ -271,33 +271,6 @@ pub enum LeaderRecovery {
     Recovered,
     /// State 1: the leader was elected uncleanly and must first recover records from the object store (R20).
     Recovering,
-}
-
-impl Default for Image {
-    fn default() -> Self {
-        Self {
-            index: MetadataIndex::ZERO,
-            cluster_id: String::new(),
-            incarnation: Uuid::ZERO,
-            controller_id: None,
-            controller_epoch: ControllerEpoch::ZERO,
-            brokers: BTreeMap::new(),
-            configs: BTreeMap::new(),
-            metadata_partitions: BTreeMap::new(),
-            next_producer_id: 0,
-            stream_floors: BTreeMap::new(),
-            features: BTreeMap::new(),
-            stores: BTreeMap::new(),
-            impairments: BTreeMap::new(),
-            voters: BTreeMap::new(),
-            restore: None,
-            acls: Arc::default(),
-            scram_credentials: Arc::default(),
-            client_quotas: Arc::default(),
-            has_had_scram_users: false,
-            topics: TopicIndex::default(),
-        }
-    }
 }
 
 impl Image {

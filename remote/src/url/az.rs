@@ -3,8 +3,6 @@
 //! The optional `endpoint` supports emulators, which expect the account in the path, and other Azure clouds, which
 //! expect it in the host name, as in `https://account.blob.core.usgovcloudapi.net`.
 
-use std::fmt;
-
 use super::{Parameters, UrlError, check_endpoint, check_name, decode, invalid, split};
 
 /// The location of an Azure Blob Storage container.
@@ -43,35 +41,22 @@ impl AzUrl {
     }
 }
 
-impl fmt::Display for AzUrl {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "az://{}/{}", self.account, self.container)?;
-        if !self.prefix.is_empty() {
-            write!(f, "/{}", self.prefix)?;
-        }
-        match &self.endpoint {
-            Some(endpoint) => write!(f, "?endpoint={endpoint}"),
-            None => Ok(()),
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use crate::url::StorageUrl;
 
     #[test]
     fn service_url_has_account_in_host_or_path() {
-        for (text, service) in [
-            ("az://acc/box", "https://acc.blob.core.windows.net"),
-            ("az://acc/box/p?endpoint=http://127.0.0.1:10000", "http://127.0.0.1:10000/acc"),
-            ("az://acc/box/a/b?endpoint=https://acc.blob.example.org", "https://acc.blob.example.org"),
-            ("az://acc/box?endpoint=https://accounts.example.org", "https://accounts.example.org/acc"),
+        for (text, prefix, service) in [
+            ("az://acc/box", "", "https://acc.blob.core.windows.net"),
+            ("az://acc/box/p?endpoint=http://127.0.0.1:10000", "p", "http://127.0.0.1:10000/acc"),
+            ("az://acc/box/a/b?endpoint=https://acc.blob.example.org", "a/b", "https://acc.blob.example.org"),
+            ("az://acc/box?endpoint=https://accounts.example.org", "", "https://accounts.example.org/acc"),
         ] {
             let read = StorageUrl::parse(text);
             let Ok(StorageUrl::Az(url)) = &read else { panic!("{text}: {read:?}") };
             assert_eq!((url.account.as_str(), url.container.as_str()), ("acc", "box"));
-            assert_eq!((url.service().as_str(), url.to_string().as_str()), (service, text));
+            assert_eq!((url.prefix.as_str(), url.service().as_str()), (prefix, service));
         }
     }
 

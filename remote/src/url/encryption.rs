@@ -6,8 +6,6 @@
 //! | `sse-kms-key-id` | The ID, alias or ARN of the KMS key. The default is the key that AWS manages. |
 //! | `sse-bucket-key-enabled` | Whether S3 uses a bucket key, which avoids one KMS request for each object. |
 
-use std::fmt;
-
 use super::{Parameters, UrlError, invalid};
 
 pub(super) const SSE: &str = "sse";
@@ -55,18 +53,6 @@ impl Encryption {
     }
 }
 
-/// Formats the parameters, each with a leading `&`.
-impl fmt::Display for Encryption {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "&{SSE}={}", self.algorithm())?;
-        if let Self::Kms { key_id, bucket_key } = self {
-            key_id.iter().try_for_each(|id| write!(f, "&{KEY_ID}={id}"))?;
-            bucket_key.iter().try_for_each(|enabled| write!(f, "&{BUCKET_KEY}={enabled}"))?;
-        }
-        Ok(())
-    }
-}
-
 /// Rejects the encryption parameters in the query string of a store other than S3.
 pub(super) fn reject_parameters(query: &str) -> Result<(), UrlError> {
     let mut names = query.split('&').filter_map(|pair| pair.split('=').next());
@@ -84,7 +70,7 @@ mod tests {
     use crate::url::StorageUrl;
 
     #[test]
-    fn parameters_are_parsed_and_formatted() {
+    fn parameters_are_parsed() {
         let key = "arn:aws:kms:eu-west-1:111122223333:key/1234abcd";
         for (query, expected) in [
             ("region=a".to_owned(), None),
@@ -97,7 +83,6 @@ mod tests {
         ] {
             let Ok(StorageUrl::S3(url)) = StorageUrl::parse(&format!("s3://bucket?{query}")) else { panic!("{query}") };
             assert_eq!(url.encryption, expected);
-            assert_eq!(StorageUrl::parse(&url.to_string()), Ok(StorageUrl::S3(url)));
         }
     }
 

@@ -3,7 +3,6 @@
 //! The whole path is the bucket: a directory on a volume that every broker mounts at the same location. The directory
 //! must already exist, because creating it would hide a volume that is not mounted.
 
-use std::fmt;
 use std::path::PathBuf;
 
 use super::{UrlError, decode, invalid};
@@ -38,13 +37,6 @@ impl FileUrl {
     }
 }
 
-impl fmt::Display for FileUrl {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let path = self.dir.to_str().expect("the path was parsed from UTF-8");
-        write!(f, "file://{}", path.replace('%', "%25").replace('?', "%3F"))
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -60,7 +52,6 @@ mod tests {
         for (text, dir) in cases {
             let url = StorageUrl::parse(text).expect(text);
             assert_eq!(url, StorageUrl::File(FileUrl { dir: PathBuf::from(dir) }));
-            assert_eq!(StorageUrl::parse(&url.to_string()), Ok(url.clone()));
             assert_eq!(url.prefix(), "");
         }
     }

@@ -2,8 +2,6 @@
 //!
 //! The optional `endpoint` supports emulators and private gateways.
 
-use std::fmt;
-
 use super::{Parameters, UrlError, check_endpoint, check_name, split};
 
 /// The location of a Google Cloud Storage bucket.
@@ -32,19 +30,6 @@ impl GsUrl {
     }
 }
 
-impl fmt::Display for GsUrl {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "gs://{}", self.bucket)?;
-        if !self.prefix.is_empty() {
-            write!(f, "/{}", self.prefix)?;
-        }
-        match &self.endpoint {
-            Some(endpoint) => write!(f, "?endpoint={endpoint}"),
-            None => Ok(()),
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use crate::url::StorageUrl;
@@ -58,7 +43,6 @@ mod tests {
             let read = StorageUrl::parse(text);
             let Ok(StorageUrl::Gs(url)) = &read else { panic!("{text}: {read:?}") };
             assert_eq!((url.bucket.as_str(), url.prefix.as_str(), url.service()), (bucket, prefix, service));
-            assert_eq!(url.to_string(), text);
         }
     }
 

@@ -11,8 +11,6 @@
 //! Objects contain their own checksums, so the last two options are only needed for stores that require them. The
 //! parameters of server-side encryption are in `encryption`.
 
-use std::fmt;
-
 use super::encryption::{BUCKET_KEY, Encryption, KEY_ID, SSE};
 use super::{Parameters, UrlError, check_endpoint, check_name, invalid, split};
 
@@ -72,27 +70,6 @@ impl S3Url {
     }
 }
 
-impl fmt::Display for S3Url {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "s3://{}", self.bucket)?;
-        if !self.prefix.is_empty() {
-            write!(f, "/{}", self.prefix)?;
-        }
-        write!(f, "?region={}", self.region)?;
-        if let Some(endpoint) = &self.endpoint {
-            write!(f, "&endpoint={endpoint}")?;
-        }
-        write!(f, "&path-style={}", self.addressing == Addressing::Path)?;
-        if self.sends_checksum {
-            f.write_str("&checksum=crc32c")?;
-        }
-        if self.signs_payload {
-            f.write_str("&sign-payload=true")?;
-        }
-        self.encryption.iter().try_for_each(|encryption| write!(f, "{encryption}"))
-    }
-}
-
 /// Checks that the name of an S3 Express bucket includes its zone, from which the endpoint is derived.
 fn check_directory(bucket: &str) -> Result<(), UrlError> {
     let Some(named) = bucket.strip_suffix("--x-s3") else { return Ok(()) };
@@ -123,7 +100,6 @@ mod tests {
         assert_eq!(url.endpoint.as_deref(), Some("http://127.0.0.1:9000"));
         assert_eq!((url.region.as_str(), url.addressing), ("eu-west-1", Addressing::Path));
         assert!(url.sends_checksum && url.signs_payload);
-        assert_eq!(parse(&url.to_string()), Ok(url));
     }
 
     #[test]

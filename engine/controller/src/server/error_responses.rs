@@ -37,6 +37,7 @@ top_level_errors! {
     broker_heartbeat::{BrokerHeartbeatRequest, BrokerHeartbeatResponse};
     broker_registration::{BrokerRegistrationRequest, BrokerRegistrationResponse};
     describe_acls::{DescribeAclsRequest, DescribeAclsResponse} error_message;
+    describe_client_quotas::{DescribeClientQuotasRequest, DescribeClientQuotasResponse} error_message;
     describe_cluster::{DescribeClusterRequest, DescribeClusterResponse} error_message;
     describe_quorum::{DescribeQuorumRequest, DescribeQuorumResponse} error_message;
     envelope::{EnvelopeRequest, EnvelopeResponse};
@@ -222,17 +223,5 @@ impl ErrorResponse for alter_client_quotas::AlterClientQuotasRequest {
             entity: alteration.entity.into_iter().map(component).collect(),
         };
         AlterClientQuotasResponse { throttle_time_ms: 0, entries: self.entries.into_iter().map(entry).collect() }
-    }
-}
-
-impl ErrorResponse for describe_client_quotas::DescribeClientQuotasRequest {
-    fn error_response(self, error_code: i16, message: Option<&str>) -> Self::Response {
-        let error_message = message.map(str::to_owned);
-        describe_client_quotas::DescribeClientQuotasResponse {
-            throttle_time_ms: 0,
-            error_code,
-            error_message,
-            entries: None,
-        }
     }
 }

@@ -22,6 +22,32 @@ use sakia_protocol::messages::move_partition::{MovePartitionRequest, MovePartiti
 
 use super::{Rule, RuleContext, denial_code, describe_change};
 
+/// Implements [`Rule`] for requests that need one permission on the cluster and are denied with a top-level error code.
+macro_rules! cluster_rules {
+    ($($request:ident, $response:ident: $operation:ident;)*) => {$(
+        impl Rule for $request {
+            type Denied = ();
+
+            fn authorize(&mut self, access: &RuleContext<'_>) -> Result<(), $response> {
+                access
+                    .require($operation, Cluster, CLUSTER_NAME)
+                    .map_err(|error_code| $response { error_code, ..Default::default() })
+            }
+        }
+    )*};
+}
+
+cluster_rules! {
+    // The sender acts as any user that it names. The request inside is authorized separately, for that user.
+    ConsoleEnvelopeRequest, ConsoleEnvelopeResponse: ClusterAction;
+    DescribeClientQuotasRequest, DescribeClientQuotasResponse: DescribeConfigs;
+    DescribeLogDirsRequest, DescribeLogDirsResponse: Describe;
+    // The handler hides the topics without the Describe permission, because rewriting a page would stall the shard.
+    DescribeMetricsRequest, DescribeMetricsResponse: Describe;
+    DescribePlacementRequest, DescribePlacementResponse: ClusterAction;
+    ListConfigResourcesRequest, ListConfigResourcesResponse: DescribeConfigs;
+}
+
 impl Rule for DescribeClusterRequest {
     type Denied = ();
 
@@ -32,27 +58,6 @@ impl Rule for DescribeClusterRequest {
 
     fn complete((): (), response: &mut DescribeClusterResponse, access: &RuleContext<'_>) {
         access.restrict_operations(&mut response.cluster_authorized_operations, Cluster, CLUSTER_NAME);
-    }
-}
-
-impl Rule for DescribeLogDirsRequest {
-    type Denied = ();
-
-    fn authorize(&mut self, access: &RuleContext<'_>) -> Result<(), DescribeLogDirsResponse> {
-        access
-            .require(Describe, Cluster, CLUSTER_NAME)
-            .map_err(|error_code| DescribeLogDirsResponse { error_code, ..Default::default() })
-    }
-}
-
-impl Rule for DescribeMetricsRequest {
-    type Denied = ();
-
-    /// The handler hides the topics without the Describe permission, because rewriting a page would stall the shard.
-    fn authorize(&mut self, access: &RuleContext<'_>) -> Result<(), DescribeMetricsResponse> {
-        access
-            .require(Describe, Cluster, CLUSTER_NAME)
-            .map_err(|error_code| DescribeMetricsResponse { error_code, ..Default::default() })
     }
 }
 
@@ -78,16 +83,6 @@ impl Rule for AlterReplicaLogDirsRequest {
     }
 }
 
-impl Rule for ListConfigResourcesRequest {
-    type Denied = ();
-
-    fn authorize(&mut self, access: &RuleContext<'_>) -> Result<(), ListConfigResourcesResponse> {
-        access
-            .require(DescribeConfigs, Cluster, CLUSTER_NAME)
-            .map_err(|error_code| ListConfigResourcesResponse { error_code, ..Default::default() })
-    }
-}
-
 impl Rule for DescribeAclsRequest {
     type Denied = ();
 
@@ -109,40 +104,6 @@ impl Rule for DescribeUserScramCredentialsRequest {
             let results = vec![entry; self.users.as_ref().map_or(0, Vec::len)];
             DescribeUserScramCredentialsResponse { throttle_time_ms: 0, error_code, error_message: None, results }
         })
-    }
-}
-
-impl Rule for DescribeClientQuotasRequest {
-    type Denied = ();
-
-    fn authorize(&mut self, access: &RuleContext<'_>) -> Result<(), DescribeClientQuotasResponse> {
-        access.require(DescribeConfigs, Cluster, CLUSTER_NAME).map_err(|error_code| DescribeClientQuotasResponse {
-            throttle_time_ms: 0,
-            error_code,
-            error_message: None,
-            entries: None,
-        })
-    }
-}
-
-impl Rule for ConsoleEnvelopeRequest {
-    type Denied = ();
-
-    /// The sender acts as any user that it names. The request inside is authorized separately, for that user.
-    fn authorize(&mut self, access: &RuleContext<'_>) -> Result<(), ConsoleEnvelopeResponse> {
-        access
-            .require(ClusterAction, Cluster, CLUSTER_NAME)
-            .map_err(|error_code| ConsoleEnvelopeResponse { error_code, response_data: None })
-    }
-}
-
-impl Rule for DescribePlacementRequest {
-    type Denied = ();
-
-    fn authorize(&mut self, access: &RuleContext<'_>) -> Result<(), DescribePlacementResponse> {
-        access
-            .require(ClusterAction, Cluster, CLUSTER_NAME)
-            .map_err(|error_code| DescribePlacementResponse { error_code, ..Default::default() })
     }
 }
 

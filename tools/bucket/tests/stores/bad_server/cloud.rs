@@ -19,7 +19,7 @@ fn open(server: &MockServer, bucket: &str) -> ThreadedStore {
     match url.expect("valid") {
         StorageUrl::Gs(url) => cloud::open_gs(&url, &config),
         StorageUrl::Az(url) => cloud::open_az(&url, &config),
-        other => panic!("{other}"),
+        other => panic!("{other:?}"),
     }
     .expect("threads should start")
 }
