@@ -34,7 +34,7 @@ fn main() {
 #[divan::bench]
 fn full_request(bencher: Bencher) {
     let (frame, body_at) = request();
-    let mut view = FetchView::new();
+    let mut view = FetchView::default();
     bencher.counter(ItemsCount::new(PARTITIONS.unsigned_abs())).bench_local(|| {
         view.decode(&frame, body_at, VERSION).expect("valid request");
         black_box(view.partition_count());

@@ -58,6 +58,7 @@ macro_rules! number {
 
 number!(
     /// The logical position of a record in a partition's log.
+    #[derive(Default)]
     Offset(i64)
 );
 number!(

@@ -85,10 +85,6 @@ pub struct ProducePartition<'a> {
 }
 
 impl ProduceView {
-    pub fn new() -> Self {
-        Self::default()
-    }
-
     /// Decodes the request whose body starts at byte `body_at` of `frame`, replacing the contents of the view. The view
     /// is empty after an error. As in Kafka, trailing bytes are allowed (see [`Self::trailing`]).
     ///

@@ -43,14 +43,14 @@ pub(crate) fn run(input: &[u8]) -> bool {
 /// Decodes Produce and Fetch requests in place, as the broker does.
 fn decode_view(key: ApiKey, version: i16, body: &Bytes) {
     if key == ApiKey::Produce && PRODUCE_VERSIONS.contains(&version) {
-        let mut view = ProduceView::new();
+        let mut view = ProduceView::default();
         if view.decode(body, 0, version).is_ok() {
             let partitions = view.topics().flat_map(|topic| topic.partitions());
             assert!(partitions.map(|partition| partition.records().len()).sum::<usize>() <= body.len());
         }
     }
     if key == ApiKey::Fetch && FETCH_VERSIONS.contains(&version) {
-        let mut view = FetchView::new();
+        let mut view = FetchView::default();
         if view.decode(body, 0, version).is_ok() {
             assert_eq!(view.topics().map(|topic| topic.partitions.len()).sum::<usize>(), view.partition_count());
             drop(view.private_field().map(|field| WalRequest::decode(&field)));

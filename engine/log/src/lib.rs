@@ -53,7 +53,7 @@ pub use log::{AppendKind, DetachedLog, GapPolicy, Log, LogAppendInfo, LogReset, 
 pub use metrics::LogMetrics;
 pub use producers::txn_index::AbortedTxn;
 pub use producers::{AppendOrigin, has_transactional_batch, snapshot, txn_index};
-pub use read::{AtLeastOne, LogRead, ReadCache, ReadCacheMetrics, ReaderKind, TimestampQuery};
+pub use read::{AtLeastOne, LogRead, ReadBounds, ReadCache, ReadCacheMetrics, ReaderKind, TimestampQuery};
 pub use recovery::{RecoveryInfo, ShutdownKind};
 pub use segments::{ClosedSegment, OpenFiles, index, retention, segment};
 pub use tail::{LeasedBatches, TailFull, TailMemory};

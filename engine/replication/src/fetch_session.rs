@@ -37,7 +37,7 @@ pub struct SessionPartition {
 }
 
 /// The leader's high watermark and log start offset, as sent to the follower.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Default, Debug)]
 struct SentWatermarks {
     high_watermark: Offset,
     log_start: Offset,
@@ -116,7 +116,7 @@ impl ReplicaFetchSession {
         log_start: Offset,
     ) -> Option<WatermarkUpdate> {
         let before = self.partitions[row].last_sent;
-        let known = before.unwrap_or(SentWatermarks { high_watermark: Offset::ZERO, log_start: Offset::ZERO });
+        let known = before.unwrap_or_default();
         // Neither watermark decreases within a session.
         let now = SentWatermarks {
             high_watermark: high_watermark.max(known.high_watermark),

@@ -103,7 +103,7 @@ fn unwrap_request(context: &ApiContext, outer: Request, body: ConsoleEnvelopeReq
 fn is_from_consumer(request: &Request) -> bool {
     match request.api_key {
         ApiKey::Fetch => {
-            let mut view = FetchView::new();
+            let mut view = FetchView::default();
             view.decode(&request.frame, request.body_start, request.api_version).is_ok()
                 && view.replica().is_none()
                 && (view.session_id(), view.session_epoch()) == (NO_SESSION_ID, SESSIONLESS_EPOCH)

@@ -95,7 +95,7 @@ impl FetchResponseBody<'_> {
 
 pub(super) fn start(context: Rc<ApiContext>, request: Request, state: super::ConnectionState) -> LocalFuture<Response> {
     Box::pin(async move {
-        let mut view = FetchView::new();
+        let mut view = FetchView::default();
         if let Err(error) = view.decode(&request.frame, request.body_start, request.api_version) {
             return Response::Close(format!("invalid Fetch request version {}: {error}", request.api_version));
         }

@@ -2,10 +2,9 @@
 
 use std::ops::Range;
 
-use sakia_log::AtLeastOne;
+use sakia_log::ReadBounds;
 use sakia_protocol::batch::{StoredBatch, headers};
 use sakia_protocol::ids::Offset;
-use sakia_replica::partition::remote_reader::ReadBounds;
 
 /// The batches of a buffer that satisfy the bounds of a read.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -25,8 +24,7 @@ pub fn select_batches(bytes: &[u8], bounds: ReadBounds) -> BatchSelection {
         let end = position + batch.len;
         if batch.next_offset() > bounds.from {
             let start = selected.as_ref().map_or(position, |(range, _)| range.start);
-            let is_first = selected.is_none() && bounds.at_least_one == AtLeastOne::Yes;
-            if batch.next_offset() > bounds.below || (end - start > bounds.bytes_max && !is_first) {
+            if batch.next_offset() > bounds.below || !bounds.has_space_for(position - start, batch.len) {
                 return selected.map_or(BatchSelection::Withheld, |(range, next)| BatchSelection::Batches(range, next));
             }
             selected = Some((start..end, batch.next_offset()));
@@ -37,6 +35,7 @@ pub fn select_batches(bytes: &[u8], bounds: ReadBounds) -> BatchSelection {
 
 #[cfg(test)]
 mod tests {
+    use sakia_log::AtLeastOne;
     use sakia_protocol::batch::{BatchBuilder, Compression, NewRecord, TimestampSource};
     use sakia_protocol::ids::LeaderEpoch;
 

@@ -13,16 +13,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use sakia_io::sleep;
 use sakia_io::sync::semaphore::Semaphore;
-use sakia_log::{AtLeastOne, LogReset, TimestampQuery, snapshot};
+use sakia_log::{AtLeastOne, LogReset, ReadBounds, TimestampQuery, snapshot};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::epoch_cache::EpochCache;
 use sakia_protocol::fetch_response::AbortedTransaction;
 use sakia_protocol::ids::{Offset, Uuid};
 use sakia_remote::tiered::SegmentManifest;
 use sakia_replica::partition::messages::RemoteClient;
-use sakia_replica::partition::remote_reader::{
-    ReadBounds, RemoteAuxState, RemoteOffsetQuery, RemoteOffsetResult, RemoteRead,
-};
+use sakia_replica::partition::remote_reader::{RemoteAuxState, RemoteOffsetQuery, RemoteOffsetResult, RemoteRead};
 
 use crate::RemoteSegment;
 use crate::batches::{BatchSelection, select_batches};

@@ -39,6 +39,7 @@ struct CatalogEntry {
     state_since: Duration,
 }
 
+#[derive(Default)]
 pub struct SegmentCatalog {
     segments: BTreeMap<Uuid, CatalogEntry>,
     /// The readable segments, ordered by base offset.
@@ -49,19 +50,6 @@ pub struct SegmentCatalog {
     /// The leader epoch in which the event before `next_offset` was written to the metadata topic, if it is known.
     last_epoch: Option<LeaderEpoch>,
     is_complete: bool,
-}
-
-impl Default for SegmentCatalog {
-    fn default() -> Self {
-        Self {
-            segments: BTreeMap::new(),
-            finished: BTreeSet::new(),
-            deleted_end: Offset::ZERO,
-            next_offset: Offset::ZERO,
-            last_epoch: None,
-            is_complete: false,
-        }
-    }
 }
 
 /// The largest UUID, for use as a range bound.

@@ -9,6 +9,7 @@ use std::time::Duration;
 use sakia_config::{BrokerConfig, CONCURRENT_COPIES_MAX, TieredStorageConfig};
 use sakia_io::sync::semaphore::{Permit, Semaphore};
 use sakia_io::{RateLimiter, TaskPriority, now, sleep, spawn, timeout, yield_to_io};
+use sakia_log::ReadBounds;
 use sakia_metadata::Image;
 use sakia_metrics::GaugeGuard;
 use sakia_network::remote_read_throttle::RemoteReadThrottle;
@@ -21,7 +22,7 @@ use sakia_replica::metrics::cost::CostLedger;
 use sakia_replica::metrics::{millionths, to_gauge_value};
 use sakia_replica::partition::messages::RemoteClient;
 use sakia_replica::partition::remote_reader::{
-    ReadBounds, RemoteAuxState, RemoteOffsetQuery, RemoteOffsetResult, RemoteRead, RemoteReader,
+    RemoteAuxState, RemoteOffsetQuery, RemoteOffsetResult, RemoteRead, RemoteReader,
 };
 use sakia_replica::partition::{LocalReplica, Partition};
 use sakia_replica::replica_manager::{PARTITIONS_PER_YIELD, ReplicaListener, ReplicaManager};

@@ -50,4 +50,4 @@ pub use placed::{CheckedBatch, PlacedBatch, TimestampSource};
 pub use record::{Header, Headers, HeadersIter, Record};
 pub use records::{BatchRecords, PlacedRecord, RecordsError, RecordsIter, find_record, for_each_record};
 pub use rewrite::{RecordSelection, write_empty_batch};
-pub use scan::{ReplicatedBatches, Scan, ScanEnd, StoredBatch, check_replicated, headers, scan, slice_crc};
+pub use scan::{Scan, ScanEnd, StoredBatch, check_replicated, headers, scan, slice_crc};

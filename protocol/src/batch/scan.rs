@@ -70,8 +70,17 @@ pub fn headers(bytes: &[u8]) -> Scan<'_> {
 /// Scans replicated data, which must consist entirely of complete, valid batches.
 ///
 /// If `bytes` contains anything else, the last item of the iterator is an error.
-pub fn check_replicated(bytes: &[u8]) -> ReplicatedBatches<'_> {
-    ReplicatedBatches { scan: scan(bytes) }
+pub fn check_replicated(bytes: &[u8]) -> impl Iterator<Item = Result<StoredBatch<'_>, ScanEnd>> {
+    let mut batches = scan(bytes);
+    std::iter::from_fn(move || {
+        if batches.end.is_some() {
+            return None;
+        }
+        match batches.next() {
+            Some(batch) => Some(Ok(batch)),
+            None => batches.end.filter(|end| *end != ScanEnd::Complete).map(Err),
+        }
+    })
 }
 
 impl<'a> Scan<'a> {
@@ -128,13 +137,9 @@ impl<'a> Iterator for Scan<'a> {
         if self.end.is_some() {
             return None;
         }
-        match self.step() {
-            Ok(batch) => Some(batch),
-            Err(end) => {
-                self.end = Some(end);
-                None
-            }
-        }
+        let step = self.step();
+        self.end = step.err();
+        step.ok()
     }
 }
 
@@ -148,33 +153,6 @@ fn parse_header(rest: &[u8]) -> Result<BatchHeader, ScanEnd> {
         return Err(ScanEnd::Torn { have: rest.len(), need: HEADER_LEN });
     }
     BatchHeader::parse(rest).map_err(ScanEnd::Header)
-}
-
-/// The iterator returned by [`check_replicated`].
-#[derive(Debug, Clone)]
-pub struct ReplicatedBatches<'a> {
-    scan: Scan<'a>,
-}
-
-impl ReplicatedBatches<'_> {
-    /// Returns the offset after the last batch returned, or `None` before the first batch.
-    pub fn next_offset(&self) -> Option<Offset> {
-        self.scan.next_offset()
-    }
-}
-
-impl<'a> Iterator for ReplicatedBatches<'a> {
-    type Item = Result<StoredBatch<'a>, ScanEnd>;
-
-    fn next(&mut self) -> Option<Self::Item> {
-        if self.scan.end.is_some() {
-            return None;
-        }
-        match self.scan.next() {
-            Some(batch) => Some(Ok(batch)),
-            None => self.scan.end.filter(|end| *end != ScanEnd::Complete).map(Err),
-        }
-    }
 }
 
 /// Returns the CRC-32C of a sequence of batches whose own CRCs have already been verified.

@@ -32,9 +32,10 @@ pub const LIST_RESERVE_MAX: usize = 1024;
 pub const REQUEST_ELEMENTS_MAX: usize = 1_000_000;
 
 /// The encoding of a message version.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub enum Form {
     /// The encoding of non-flexible versions: lengths are `i16` or `i32`, and there are no tagged fields.
+    #[default]
     Plain,
     /// The encoding of flexible versions (KIP-482): lengths are unsigned varints of length + 1, and every struct ends
     /// with tagged fields.

@@ -9,16 +9,10 @@ use super::{Encode, Form, STRING_BYTES_MAX, WireError};
 use crate::ids::Uuid;
 
 /// An encoder that appends fields to a buffer.
-#[derive(Debug)]
+#[derive(Default, Debug)]
 pub struct Writer {
     buffer: BytesMut,
     form: Form,
-}
-
-impl Default for Writer {
-    fn default() -> Self {
-        Self::new()
-    }
 }
 
 /// Defines the method that writes each of these big-endian numbers. It has the name of the type.

@@ -57,7 +57,7 @@ fn request(version: i16) -> FetchRequest {
 }
 
 fn decode(body: &[u8], version: i16) -> Result<FetchView, WireError> {
-    let mut view = FetchView::new();
+    let mut view = FetchView::default();
     let frame = Bytes::from([HEADER, body].concat());
     view.decode(&frame, HEADER.len(), version).map(|()| view)
 }
@@ -144,7 +144,7 @@ fn unknown_tagged_fields_are_skipped() {
 
 #[test]
 fn view_is_reusable_and_cleared_after_error() {
-    let mut view = FetchView::new();
+    let mut view = FetchView::default();
     for version in FETCH_VERSIONS.rev() {
         let frame = encode_to_bytes(&request(version), version).unwrap();
         view.decode(&frame, 0, version).unwrap();

@@ -35,7 +35,7 @@ fn framed(body: &[u8]) -> Bytes {
 }
 
 fn decode(body: &[u8], version: i16) -> Result<ProduceView, WireError> {
-    let mut view = ProduceView::new();
+    let mut view = ProduceView::default();
     view.decode(&framed(body), HEADER.len(), version).map(|()| view)
 }
 
@@ -82,7 +82,7 @@ fn view_matches_generated_message_in_every_version() {
 #[test]
 fn records_are_slices_of_the_frame() {
     let frame = framed(&encode_to_bytes(&request(9), 9).unwrap());
-    let mut view = ProduceView::new();
+    let mut view = ProduceView::default();
     view.decode(&frame, HEADER.len(), 9).unwrap();
     let records = view.topics().next().unwrap().partitions().next().unwrap().records();
     assert!(frame.as_ptr_range().contains(&records.as_ptr()));

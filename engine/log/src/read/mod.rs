@@ -77,17 +77,22 @@ enum Source {
     End,
 }
 
+/// The offset range and the size limit of a read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct ReadBounds {
-    pub(crate) from: Offset,
-    pub(crate) below: Offset,
-    pub(crate) bytes_max: usize,
-    pub(crate) at_least_one: AtLeastOne,
+pub struct ReadBounds {
+    /// The first offset to read. If it lies in a gap, the read starts at the next record.
+    pub from: Offset,
+    /// The exclusive upper bound. A batch that extends beyond it is not returned.
+    pub below: Offset,
+    /// The maximum total size of the returned batches.
+    pub bytes_max: usize,
+    /// Whether the first batch is returned even if it exceeds `bytes_max` (KIP-74).
+    pub at_least_one: AtLeastOne,
 }
 
 impl ReadBounds {
     /// Returns whether a batch of `len` bytes may be added after `taken` bytes.
-    fn has_space_for(&self, taken: usize, len: usize) -> bool {
+    pub fn has_space_for(&self, taken: usize, len: usize) -> bool {
         taken + len <= self.bytes_max || (taken == 0 && self.at_least_one == AtLeastOne::Yes)
     }
 }

@@ -19,14 +19,8 @@ struct Model {
 }
 
 /// The log start offset, which defaults to 0.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Default)]
 struct Start(Offset);
-
-impl Default for Start {
-    fn default() -> Self {
-        Self(Offset::ZERO)
-    }
-}
 
 impl Model {
     fn end(&self) -> Offset {

@@ -89,7 +89,7 @@ impl Broker {
             RequestHeader { api_key: ApiKey::Fetch, api_version: self.version, correlation_id: 1, client_id: None };
         let frame = encode_request(&header, request).unwrap().slice(LENGTH_BYTES..);
         let mut reader = Reader::new(&frame);
-        let mut view = FetchView::new();
+        let mut view = FetchView::default();
         RequestHeader::decode(&mut reader).unwrap();
         view.decode(&frame, reader.position(), self.version).unwrap();
         self.cache.begin_fetch(&view, self.version, &self.principal, Instant::from_duration(self.now))

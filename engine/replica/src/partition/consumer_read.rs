@@ -5,7 +5,7 @@
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::rc::Rc;
 
-use sakia_log::{AtLeastOne, LogError, LogRead, ReaderKind, has_transactional_batch};
+use sakia_log::{AtLeastOne, LogError, LogRead, ReadBounds, ReaderKind, has_transactional_batch};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::fetch_response::AbortedTransaction;
 use sakia_protocol::fetch_view::Isolation;
@@ -14,7 +14,7 @@ use sakia_replication::follower_fetching::{RedirectDecision, check_follower_read
 use sakia_replication::read_replicas::{ReadReplicaAction, read_replica_action};
 
 use super::messages::{ConsumerFetchParams, ConsumerReadResult, FetchPartitionData, PartitionRead, ReadStatus};
-use super::remote_reader::{ReadBounds, RemoteRead};
+use super::remote_reader::RemoteRead;
 use super::{Partition, clock};
 
 pub(crate) struct ConsumerRead<'a> {

@@ -7,13 +7,14 @@ use std::cell::OnceCell;
 use std::pin::Pin;
 use std::rc::{Rc, Weak};
 
+use sakia_log::ReadBounds;
 use sakia_metadata::image::PartitionImage;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_replication::IndexedSlice;
 
 use super::Partition;
 use super::messages::ConsumerReadResult;
-use super::remote_reader::{ReadBounds, RemoteReader};
+use super::remote_reader::RemoteReader;
 
 /// The services that the partitions of one shard call.
 #[derive(Default)]

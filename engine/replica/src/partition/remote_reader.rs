@@ -12,26 +12,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use sakia_log::{AtLeastOne, LogReset, TimestampQuery};
+use sakia_log::{LogReset, ReadBounds, TimestampQuery};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::fetch_response::AbortedTransaction;
 use sakia_protocol::ids::Offset;
 
 use super::LocalReplica;
 use super::messages::{RemoteClient, RemoteLookupParams};
-
-/// The offset range and the size limit of a read.
-#[derive(Clone, Copy, Debug)]
-pub struct ReadBounds {
-    /// The first offset to read. If it lies in a gap, the read starts at the next record.
-    pub from: Offset,
-    /// The exclusive upper bound. A batch that extends beyond it is not returned.
-    pub below: Offset,
-    /// The maximum total size of the returned batches.
-    pub bytes_max: usize,
-    /// Whether the first batch is returned even if it exceeds `bytes_max` (KIP-74).
-    pub at_least_one: AtLeastOne,
-}
 
 pub enum RemoteRead {
     /// Whole record batches, and the aborted transactions that overlap them.

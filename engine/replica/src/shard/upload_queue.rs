@@ -29,6 +29,7 @@ pub enum UploadStream {
 }
 
 /// The partitions and ranges of one shard that wait to be uploaded.
+#[derive(Default)]
 pub struct UploadQueue {
     is_enabled: bool,
     pub(crate) bucket: BucketState,
@@ -46,17 +47,7 @@ pub struct UploadQueue {
 impl UploadQueue {
     /// Creates an empty queue. `is_enabled` is `false` on a broker without a remote WAL.
     pub fn new(is_enabled: bool, bucket: BucketState) -> Self {
-        Self {
-            is_enabled,
-            bucket,
-            scheduled: OutgoingQueue::default(),
-            best_effort: RefCell::default(),
-            sequenced: RefCell::default(),
-            current_sample: RefCell::default(),
-            ended_sample: Cell::default(),
-            range_pushed: Notify::default(),
-            last_progress: Cell::new(None),
-        }
+        Self { is_enabled, bucket, ..Self::default() }
     }
 
     pub fn is_enabled(&self) -> bool {

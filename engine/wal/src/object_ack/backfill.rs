@@ -15,14 +15,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use sakia_io::{Backoff, TaskPriority, now, sleep, spawn};
-use sakia_log::AtLeastOne;
+use sakia_log::{AtLeastOne, ReadBounds};
 use sakia_metadata::image::WalEpoch;
 use sakia_protocol::batch::headers;
 use sakia_protocol::ids::Offset;
 use sakia_remote::wal::scan::LocatedSlice;
 use sakia_replica::partition::Partition;
 use sakia_replica::partition::messages::{ConsumerReadResult, ReadStatus};
-use sakia_replica::partition::remote_reader::ReadBounds;
 use sakia_tiered::batches::{BatchSelection, select_batches};
 use tracing::{debug, info, warn};
 use usize_cast::IntoUsize;

@@ -43,7 +43,7 @@ pub(super) struct SequencedRange {
     pub(super) follows_collected: bool,
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Default, Debug)]
 pub(super) struct PartitionWal {
     pub(super) sequenced: Vec<SequencedRange>,
     pub(super) plain: Vec<WalSlices>,
@@ -85,18 +85,6 @@ struct Scanner<'a> {
     incarnation: Uuid,
     space: KeySpace,
     contents: &'a mut WalContents,
-}
-
-impl Default for PartitionWal {
-    fn default() -> Self {
-        Self {
-            sequenced: Vec::new(),
-            plain: Vec::new(),
-            newest: None,
-            collected_end: Offset::ZERO,
-            unreadable_end: Offset::ZERO,
-        }
-    }
 }
 
 /// Scans the streams of the image's incarnation and of the earlier ones that may still hold its records.

@@ -116,7 +116,7 @@ fn overwrite(frame: &mut Vec<u8>, position: usize, bytes: &[u8]) {
 fn view(key: ApiKey, version: i16, frame: &Bytes) {
     match key {
         ApiKey::Produce if PRODUCE_VERSIONS.contains(&version) => {
-            let mut view = ProduceView::new();
+            let mut view = ProduceView::default();
             if view.decode(frame, 0, version).is_ok() {
                 for partition in view.topics().flat_map(|topic| topic.partitions()) {
                     drop(RawBatch::new(&partition.records()).framed(version));
@@ -124,7 +124,7 @@ fn view(key: ApiKey, version: i16, frame: &Bytes) {
             }
         }
         ApiKey::Fetch if FETCH_VERSIONS.contains(&version) => {
-            let mut view = FetchView::new();
+            let mut view = FetchView::default();
             if view.decode(frame, 0, version).is_ok() {
                 assert!(view.topics().len() <= frame.len(), "a topic takes at least one byte");
             }
@@ -144,7 +144,7 @@ fn produce_view_does_not_allocate_per_partition() {
         };
         let request = ProduceRequest { acks: 1, topic_data: vec![topic], ..Default::default() };
         let frame = encode_to_bytes(&request, 9).unwrap();
-        let mut view = ProduceView::new();
+        let mut view = ProduceView::default();
         let before = ALLOCATIONS.get();
         view.decode(&frame, 0, 9).unwrap();
         let sum: usize = view.topics().flat_map(|topic| topic.partitions()).map(|p| p.records_bytes().len()).sum();

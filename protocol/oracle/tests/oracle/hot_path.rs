@@ -88,7 +88,7 @@ fn produce_request(random: &mut Random, version: i16) -> ProduceRequest {
 #[test]
 fn produce_view_matches_reference_crate() {
     let mut random = Random::new(SEED);
-    let mut view = ProduceView::new();
+    let mut view = ProduceView::default();
     for version in PRODUCE_VERSIONS {
         for _ in 0..MESSAGES_PER_VERSION {
             let request = produce_request(&mut random, version);
@@ -186,7 +186,7 @@ fn own_partition(theirs: &fetch_request::FetchPartition) -> FetchPartition {
 #[test]
 fn fetch_view_matches_reference_crate() {
     let mut random = Random::new(SEED);
-    let mut view = FetchView::new();
+    let mut view = FetchView::default();
     for version in FETCH_VERSIONS {
         for _ in 0..MESSAGES_PER_VERSION {
             let request = fetch_request(&mut random, version);
