@@ -66,12 +66,12 @@ pub(crate) enum Target {
 }
 
 impl Target {
-    /// Prints a figure with this target, and whether it was met. NaN misses every target, and so does the
-    /// negative infinity that results from subtracting a quantile beyond the last bucket.
+    /// Prints a figure with this target, and whether it was met. A figure that is not finite, such as a quantile beyond
+    /// the last bucket, misses every target.
     pub(crate) fn print(self, name: &str, value: f64, unit: &str) {
         let (bound, limit, is_met) = match self {
             Self::AtMost(limit) => ("at most", limit, value.is_finite() && value <= limit),
-            Self::AtLeast(limit) => ("at least", limit, value >= limit),
+            Self::AtLeast(limit) => ("at least", limit, value.is_finite() && value >= limit),
         };
         println!("{name:<58} {value:>7.2} {unit:<8} {} ({bound} {limit})", if is_met { "met" } else { "missed" });
     }

@@ -106,11 +106,13 @@ number!(
 
 impl Offset {
     /// Returns the offset plus `delta`. Panics on overflow.
+    #[must_use]
     pub fn advance(self, delta: OffsetDelta) -> Self {
         Self(self.0.checked_add(delta.0).expect("offset overflow"))
     }
 
     /// Returns the offset plus one. Panics on overflow.
+    #[must_use]
     pub fn next(self) -> Self {
         self.advance(OffsetDelta(1))
     }
@@ -128,6 +130,7 @@ impl Offset {
 
 impl LeaderEpoch {
     /// Returns the next epoch. Panics on overflow.
+    #[must_use]
     pub fn next(self) -> Self {
         Self(self.0.checked_add(1).expect("leader epoch overflow"))
     }
@@ -135,6 +138,7 @@ impl LeaderEpoch {
 
 impl PartitionEpoch {
     /// Returns the next epoch. Panics on overflow.
+    #[must_use]
     pub fn next(self) -> Self {
         Self(self.0.checked_add(1).expect("partition epoch overflow"))
     }

@@ -11,6 +11,7 @@ use crate::recovery::LogState;
 use crate::segment::Segment;
 
 /// A log that belongs to no shard. All of its batches are in its segment files.
+#[must_use]
 pub struct DetachedLog {
     pub(crate) id: LogId,
     config: LogConfig,

@@ -47,11 +47,13 @@ impl Position {
         u64::from(self.0)
     }
 
+    #[must_use]
     pub fn advance(self, len: usize) -> Self {
         let len = u32::try_from(len).expect("a batch is below 2 GiB");
         Self::new(self.0.checked_add(len).expect("a segment is below 2 GiB"))
     }
 
+    #[must_use]
     pub fn rewind(self, len: usize) -> Self {
         let earlier = u32::try_from(len).ok().and_then(|len| self.0.checked_sub(len));
         Self(earlier.expect("position must not precede the start of the segment"))

@@ -83,6 +83,7 @@ pub struct Access<'a> {
 
 impl Access<'_> {
     /// Checks an operation that the request asks for. A denial is logged and counted.
+    #[must_use]
     pub fn authorize(&self, operation: AclOperation, resource_type: ResourceType, name: &str) -> bool {
         let is_allowed = self.is_allowed(operation, resource_type, name);
         if !is_allowed {
@@ -92,6 +93,7 @@ impl Access<'_> {
     }
 
     /// Like [`Self::authorize`], for the cluster resource.
+    #[must_use]
     pub fn authorize_cluster(&self, operation: AclOperation) -> bool {
         self.authorize(operation, ResourceType::Cluster, CLUSTER_NAME)
     }

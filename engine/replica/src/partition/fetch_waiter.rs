@@ -33,6 +33,7 @@ impl FetchWaiter {
     }
 
     /// Empties the set and returns its indexes in ascending order.
+    #[must_use]
     pub fn take_changed(&self) -> Vec<usize> {
         let mut indexes = {
             let mut changes = self.lock();

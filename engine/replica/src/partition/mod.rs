@@ -376,6 +376,7 @@ impl Partition {
     /// Applies a result from the replica fetcher or the downloader, unless it is stale.
     ///
     /// If this returns a value, the caller decides where the log restarts and calls [`Self::truncate_as_follower`].
+    #[must_use]
     pub(crate) fn on_fetch_result(self: &Rc<Self>, result: FollowerFetchResult) -> Option<BehindLeaderLog> {
         let action = self.follower_mut()?.on_fetch_result(&self.replica, result)?;
         match action {

@@ -336,7 +336,7 @@ async fn handle_response(
     Ok(())
 }
 
-/// Adds a result, tagged with the generation and leader epoch that requested it (R7).
+/// Adds a result, tagged with the generation that requested it (R7).
 fn add_result(by_shard: &mut ResultsByShard, fetch_state: &PartitionFetchState, data: FetchedData) {
     let PartitionFetchState { key, shard, generation, .. } = *fetch_state;
     by_shard.entry(shard).or_default().push(FollowerFetchResult { key, generation, data });

@@ -63,6 +63,7 @@ impl BucketState {
     ///
     /// `own` is the partition's current reservation. A partition never gets more than it leaves for the others, so a
     /// busy one cannot take the whole budget.
+    #[must_use]
     pub fn try_reserve(&self, bytes: usize, own: usize, bytes_max: usize) -> bool {
         let fits = |reserved: usize| {
             let after = reserved + bytes;
