@@ -47,18 +47,6 @@ impl<T> fmt::Debug for Closed<T> {
     }
 }
 
-impl<T> fmt::Debug for Sender<T> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Sender")
-    }
-}
-
-impl<T> fmt::Debug for Receiver<T> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Receiver")
-    }
-}
-
 /// Whether a send wakes a waiting receiver.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum WakeReceiver {

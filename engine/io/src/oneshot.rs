@@ -2,7 +2,6 @@
 //!
 //! It uses no mailbox capacity, so responses and requests cannot block each other.
 
-use std::fmt;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -25,18 +24,6 @@ pub fn oneshot<T: Send>() -> (OneshotSender<T>, OneshotReceiver<T>) {
     let state = State { value: None, waker: None, sender_dropped: false, receiver_dropped: false };
     let state = Arc::new(Mutex::new(state));
     (OneshotSender(Arc::clone(&state)), OneshotReceiver(state))
-}
-
-impl<T> fmt::Debug for OneshotSender<T> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("OneshotSender")
-    }
-}
-
-impl<T> fmt::Debug for OneshotReceiver<T> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("OneshotReceiver")
-    }
 }
 
 fn lock<T>(state: &Mutex<State<T>>) -> MutexGuard<'_, State<T>> {
