@@ -145,13 +145,8 @@ async fn list_partition_offset(
 }
 
 pub(super) fn error_entry(partition: &ListOffsetsPartition, error: ErrorCode) -> ListOffsetsPartitionResponse {
-    ListOffsetsPartitionResponse {
-        partition_index: partition.partition_index,
-        error_code: error.code(),
-        timestamp: -1,
-        offset: -1,
-        leader_epoch: -1,
-    }
+    let partition_index = partition.partition_index;
+    ListOffsetsPartitionResponse { partition_index, error_code: error.code(), ..Default::default() }
 }
 
 #[cfg(test)]

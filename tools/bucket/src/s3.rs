@@ -199,13 +199,7 @@ impl S3 for Operations {
             secret_access_key: session.secret_key,
             session_token: session.token,
         };
-        Ok(S3Response::new(CreateSessionOutput {
-            credentials,
-            bucket_key_enabled: None,
-            ssekms_encryption_context: None,
-            ssekms_key_id: None,
-            server_side_encryption: None,
-        }))
+        Ok(S3Response::new(CreateSessionOutput { credentials, ..Default::default() }))
     }
 
     async fn create_bucket(&self, request: S3Request<CreateBucketInput>) -> S3Result<S3Response<CreateBucketOutput>> {

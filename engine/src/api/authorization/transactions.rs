@@ -29,12 +29,7 @@ impl Rule for InitProducerIdRequest {
             None if access.has_cluster_permission(IdempotentWrite) || access.is_allowed_on_any(Write, Topic) => Ok(()),
             None => access.require(IdempotentWrite, Cluster, CLUSTER_NAME),
         };
-        allowed.map_err(|error_code| InitProducerIdResponse {
-            throttle_time_ms: 0,
-            error_code,
-            producer_id: -1,
-            producer_epoch: -1,
-        })
+        allowed.map_err(|error_code| InitProducerIdResponse { error_code, producer_epoch: -1, ..Default::default() })
     }
 }
 
@@ -77,12 +72,9 @@ impl Rule for EndTxnRequest {
     type Denied = ();
 
     fn authorize(&mut self, access: &RuleContext<'_>) -> Result<(), EndTxnResponse> {
-        access.require(Write, TransactionalId, &self.transactional_id).map_err(|error_code| EndTxnResponse {
-            throttle_time_ms: 0,
-            error_code,
-            producer_id: -1,
-            producer_epoch: -1,
-        })
+        access
+            .require(Write, TransactionalId, &self.transactional_id)
+            .map_err(|error_code| EndTxnResponse { error_code, ..Default::default() })
     }
 }
 
