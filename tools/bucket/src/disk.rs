@@ -25,14 +25,6 @@ pub(crate) struct Entry {
     pub(crate) modified: SystemTime,
 }
 
-impl Entry {
-    /// Returns the ETag, which changes whenever the object changes.
-    pub(crate) fn etag(&self) -> String {
-        let nanos = self.modified.duration_since(SystemTime::UNIX_EPOCH).map_or(0, |d| d.as_nanos());
-        format!("{nanos:x}-{:x}", self.length)
-    }
-}
-
 #[derive(Debug)]
 pub(crate) enum WriteError {
     NoBucket,

@@ -79,20 +79,21 @@ pub enum BucketError {
     Runtime(io::Error),
 }
 
-/// Runs a server on the calling thread until the process exits.
-pub fn run(config: BucketConfig) -> Result<(), BucketError> {
-    let bucket = BoundServer::open(config)?;
-    tracing::info!(address = %bucket.address, "bucket server listening");
-    let (_never_stopped, stop) = oneshot::channel();
-    bucket.serve(stop);
-    Ok(())
-}
-
 /// Starts a server on a background thread. It runs until the returned handle is dropped.
 pub fn start(config: BucketConfig) -> Result<RunningBucket, BucketError> {
-    let bucket = BoundServer::open(config)?;
-    let address = bucket.address;
-    let thread = StoppableThread::spawn("bucket".to_owned(), move |stop| bucket.serve(stop));
+    let listen = |error| BucketError::Listen { address: config.listen, error };
+    let listener = std::net::TcpListener::bind(config.listen).map_err(listen)?;
+    listener.set_nonblocking(true).map_err(listen)?;
+    let address = listener.local_addr().map_err(listen)?;
+    let disk = Disk::open(&config.data, &config.buckets);
+    let disk = disk.map_err(|error| BucketError::Data { dir: config.data.clone(), error })?;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let runtime = runtime.map_err(BucketError::Runtime)?;
+    let count = std::thread::available_parallelism().map_or(1, NonZero::get).min(WORKERS_MAX);
+    let workers = (0..count).map(Worker::start).collect::<io::Result<_>>().map_err(BucketError::Runtime)?;
+    let handler = Arc::new(RequestHandler::new(&config, disk));
+    let thread =
+        StoppableThread::spawn("bucket".to_owned(), move |stop| serve(listener, runtime, workers, handler, stop));
     Ok(RunningBucket { address, _thread: thread.map_err(BucketError::Runtime)? })
 }
 
@@ -132,14 +133,6 @@ impl Drop for StoppableThread {
     }
 }
 
-struct BoundServer {
-    listener: std::net::TcpListener,
-    address: SocketAddr,
-    runtime: tokio::runtime::Runtime,
-    workers: Vec<Worker>,
-    handler: Arc<RequestHandler>,
-}
-
 /// A thread that serves connections. Dropping it closes them and joins the thread.
 struct Worker {
     runtime: tokio::runtime::Handle,
@@ -155,34 +148,23 @@ impl Worker {
     }
 }
 
-impl BoundServer {
-    fn open(config: BucketConfig) -> Result<Self, BucketError> {
-        let listen = |error| BucketError::Listen { address: config.listen, error };
-        let listener = std::net::TcpListener::bind(config.listen).map_err(listen)?;
-        listener.set_nonblocking(true).map_err(listen)?;
-        let address = listener.local_addr().map_err(listen)?;
-        let disk = Disk::open(&config.data, &config.buckets);
-        let disk = disk.map_err(|error| BucketError::Data { dir: config.data.clone(), error })?;
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        let runtime = runtime.map_err(BucketError::Runtime)?;
-        let count = std::thread::available_parallelism().map_or(1, NonZero::get).min(WORKERS_MAX);
-        let workers = (0..count).map(Worker::start).collect::<io::Result<_>>().map_err(BucketError::Runtime)?;
-        Ok(Self { listener, address, runtime, workers, handler: Arc::new(RequestHandler::new(&config, disk)) })
-    }
-
-    /// Serves until `stop` fires, then drops all open connections.
-    fn serve(self, stop: oneshot::Receiver<()>) {
-        let Self { listener, runtime, workers, handler, .. } = self;
-        let runtimes = workers.iter().map(|worker| worker.runtime.clone()).collect();
-        runtime.block_on(async move {
-            let listener =
-                tokio::net::TcpListener::from_std(listener).expect("called inside a Tokio runtime with I/O enabled");
-            tokio::spawn(accept(listener, runtimes, handler));
-            // This also completes if the sender is dropped.
-            let _ = stop.await;
-        });
-        drop((runtime, workers));
-    }
+/// Serves until `stop` fires, then drops all open connections.
+fn serve(
+    listener: std::net::TcpListener,
+    runtime: tokio::runtime::Runtime,
+    workers: Vec<Worker>,
+    handler: Arc<RequestHandler>,
+    stop: oneshot::Receiver<()>,
+) {
+    let runtimes = workers.iter().map(|worker| worker.runtime.clone()).collect();
+    runtime.block_on(async move {
+        let listener =
+            tokio::net::TcpListener::from_std(listener).expect("called inside a Tokio runtime with I/O enabled");
+        tokio::spawn(accept(listener, runtimes, handler));
+        // This also completes if the sender is dropped.
+        let _ = stop.await;
+    });
+    drop((runtime, workers));
 }
 
 /// Accepts connections and assigns them to the workers in turn.

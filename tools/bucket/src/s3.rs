@@ -42,11 +42,6 @@ impl Operations {
         Self { disk: Arc::new(disk), authenticator }
     }
 
-    fn find(&self, bucket: &str, key: &str) -> S3Result<Entry> {
-        self.check_bucket(bucket)?;
-        self.disk.entry(bucket, key).ok_or_else(|| s3_error!(NoSuchKey, "no object {key}"))
-    }
-
     fn check_bucket(&self, bucket: &str) -> S3Result<()> {
         if self.disk.has_bucket(bucket) { Ok(()) } else { Err(s3_error!(NoSuchBucket, "no bucket {bucket}")) }
     }
@@ -114,7 +109,9 @@ impl S3 for Operations {
     }
 
     async fn head_object(&self, request: S3Request<HeadObjectInput>) -> S3Result<S3Response<HeadObjectOutput>> {
-        let entry = self.find(&request.input.bucket, &request.input.key)?;
+        let HeadObjectInput { bucket, key, .. } = &request.input;
+        self.check_bucket(bucket)?;
+        let entry = self.disk.entry(bucket, key).ok_or_else(|| s3_error!(NoSuchKey, "no object {key}"))?;
         Ok(S3Response::new(HeadObjectOutput {
             content_length: i64::try_from(entry.length).ok(),
             e_tag: Some(etag(&entry)),
@@ -234,15 +231,11 @@ impl Operations {
         limit: usize,
     ) -> Option<Page> {
         let mut found: BTreeMap<String, Option<Entry>> = BTreeMap::new();
-        let mut after: Option<String> = None;
-        loop {
-            let names = self.disk.list(bucket, prefix, after.as_deref(), PAGE_KEYS_MAX)?;
-            let Some((last, _)) = names.last() else { break };
-            after = Some(last.clone());
-            found.extend(names.into_iter().map(|(key, entry)| match common_prefix(&key, prefix, delimiter) {
-                Some(common) => (common, None),
-                None => (key, Some(entry)),
-            }));
+        for (key, entry) in self.disk.list(bucket, prefix, None, usize::MAX)? {
+            match common_prefix(&key, prefix, delimiter) {
+                Some(common) => found.insert(common, None),
+                None => found.insert(key, Some(entry)),
+            };
         }
         let mut page = Page::default();
         let mut rest = found.into_iter().rev().filter(|(name, _)| before.as_ref().is_none_or(|before| name < before));
@@ -326,8 +319,10 @@ fn listed(key: String, entry: &Entry) -> Object {
     }
 }
 
+/// Returns the ETag, which changes whenever the object changes.
 fn etag(entry: &Entry) -> ETag {
-    ETag::Strong(entry.etag())
+    let nanos = entry.modified.duration_since(SystemTime::UNIX_EPOCH).map_or(0, |since| since.as_nanos());
+    ETag::Strong(format!("{nanos:x}-{:x}", entry.length))
 }
 
 /// Checks a body's CRC-32C against the header value, which is big-endian and base64-encoded.
