@@ -1,5 +1,7 @@
 //! `sakia cluster quorum`: shows the controller quorum, and adds and removes voters (KIP-853).
 
+use std::collections::BTreeMap;
+
 use clap::Subcommand;
 use sakia_client::{Client, ClientError, check};
 use sakia_protocol::ids::Uuid;
@@ -87,21 +89,18 @@ pub(super) fn run(command: &QuorumCommand) -> Result<(), CliError> {
 
 fn add(client: &mut Client, quorum: &Quorum, id: i32) -> Result<(), CliError> {
     let mut replicas = quorum.state.observers.iter().chain(&quorum.state.current_voters);
-    let (Some(replica), Some(listener)) = (replicas.find(|it| it.replica_id == id), quorum.listener(id)) else {
+    let (Some(replica), Some(listener)) = (replicas.find(|it| it.replica_id == id), quorum.listeners.get(&id)) else {
         return Err(CliError::failed(format!(
             "controller {id} is not an observer; start it with controller.quorum.bootstrap.servers set to the voters. \
              If it was started or removed just now, try again in a few seconds"
         )));
     };
+    let Listener { name, host, port } = listener.clone();
     let response = client.call(&AddRaftVoterRequest {
         timeout_ms: ADD_TIMEOUT_MS,
         voter_id: id,
         voter_directory_id: replica.replica_directory_id,
-        listeners: vec![VoterListener {
-            name: listener.name.clone(),
-            host: listener.host.clone(),
-            port: listener.port,
-        }],
+        listeners: vec![VoterListener { name, host, port }],
         ..Default::default()
     })?;
     Ok(check(response.error_code, &format!("controller {id}"), response.error_message.as_deref())?)
@@ -122,7 +121,7 @@ fn remove(client: &mut Client, quorum: &Quorum, id: i32, confirm: ConfirmArgs) -
 pub(super) struct Quorum {
     pub(super) state: PartitionResult,
     /// The listener of each controller. Brokers have none.
-    listeners: Vec<(i32, Listener)>,
+    listeners: BTreeMap<i32, Listener>,
 }
 
 impl Quorum {
@@ -138,19 +137,15 @@ impl Quorum {
         Ok(Self { state, listeners })
     }
 
-    fn listener(&self, id: i32) -> Option<&Listener> {
-        self.listeners.iter().find(|(node, _)| *node == id).map(|(_, listener)| listener)
-    }
-
     pub(super) fn to_json_and_rows(&self) -> (Value, Vec<Vec<String>>) {
         let PartitionResult { leader_id, leader_epoch, high_watermark, current_voters, observers, .. } = &self.state;
         let voters = current_voters.iter().map(|it| (it, if it.replica_id == *leader_id { "leader" } else { "voter" }));
-        let role = |it: &ReplicaState| if self.listener(it.replica_id).is_some() { "observer" } else { "broker" };
+        let role = |it: &ReplicaState| if self.listeners.contains_key(&it.replica_id) { "observer" } else { "broker" };
         let mut rows = Vec::new();
         let mut nodes = Vec::new();
         for (replica, role) in voters.chain(observers.iter().map(|it| (it, role(it)))) {
             let id = replica.replica_id;
-            let address = self.listener(id).map(|listener| format!("{}:{}", listener.host, listener.port));
+            let address = self.listeners.get(&id).map(|listener| format!("{}:{}", listener.host, listener.port));
             let directory = Some(replica.replica_directory_id).filter(|id| *id != Uuid::ZERO).map(|id| id.to_string());
             let lag = (replica.log_end_offset >= 0).then(|| (high_watermark - replica.log_end_offset).max(0));
             rows.push(row([&id, &role, &or_none(address.as_deref()), &or_none(directory.as_deref()), &or_none(lag)]));

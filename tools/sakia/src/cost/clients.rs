@@ -97,17 +97,13 @@ pub(super) fn run(args: &ClientsArgs) -> Result<(), CliError> {
         _ => Grouping::Reader,
     };
     let mut notes = Vec::from_iter(reads.gap());
-    let groups = if args.by_principal || reads.readers.is_empty() {
-        Ok(Groups::default())
-    } else {
-        Groups::describe(connection)
-    };
-    let groups = match groups {
+    let needs_groups = !args.by_principal && !reads.readers.is_empty();
+    let groups = match needs_groups.then(|| Groups::describe(connection)).transpose() {
         Err(error) if !args.by_group => {
             notes.push(format!("The groups of the clients are unknown: {error}"));
             Groups::default()
         }
-        groups => groups?,
+        groups => groups?.unwrap_or_default(),
     };
     let rows = rows_by_cost(&reads, &groups, grouping);
     let mut total = ReadUsage::default();

@@ -94,11 +94,9 @@ impl Process {
 
     /// Sends SIGKILL and waits for the process to exit.
     pub(super) fn kill(&mut self) {
-        if !self.has_exited() {
-            // An error means that the process has just exited on its own.
-            let _ = self.child.kill();
-            self.exit_status = self.child.wait().ok();
-        }
+        // An error means that the process has just exited on its own.
+        let _ = self.child.kill();
+        self.exit_status = self.child.wait().ok();
     }
 }
 

@@ -375,9 +375,8 @@ fn restart(node: u16, layout: &Layout, args: &DevArgs) -> Result<(), CliError> {
 /// Sends an event when the owner of the data directory shuts down.
 fn stop_with_owner(layout: &Layout, sender: mpsc::Sender<StopEvent>) -> Result<(), CliError> {
     let lock = File::open(layout.lock_file()).map_err(CliError::invalid)?;
-    match lock.try_lock_shared() {
-        Err(TryLockError::WouldBlock) => {}
-        _ => return Err(CliError::invalid("the first terminal's `sakia dev` has exited; start it without --restart")),
+    if !matches!(lock.try_lock_shared(), Err(TryLockError::WouldBlock)) {
+        return Err(CliError::invalid("the first terminal's `sakia dev` has exited; start it without --restart"));
     }
     thread::Builder::new()
         .name("owner".to_owned())
