@@ -12,6 +12,7 @@ use ureq::http::StatusCode;
 use ureq::unversioned::resolver::DefaultResolver;
 use ureq::unversioned::transport::{self, Buffers, ConnectionDetails, LazyBuffers, NextTimeout};
 
+use crate::connection::is_timeout;
 use crate::tls::{self, Transport};
 use crate::{BrokerAddress, ClientError};
 
@@ -157,7 +158,13 @@ impl transport::Transport for HttpConnection {
     }
 
     fn await_input(&mut self, _: NextTimeout) -> Result<bool, ureq::Error> {
-        let amount = self.stream.read(self.buffers.input_append_buf())?;
+        let amount = match self.stream.read(self.buffers.input_append_buf()) {
+            Err(error) if is_timeout(&error) => {
+                let message = format!("no response within {} s", HTTP_TIMEOUT.as_secs());
+                return Err(io::Error::new(io::ErrorKind::TimedOut, message).into());
+            }
+            result => result?,
+        };
         self.buffers.input_appended(amount);
         Ok(amount > 0)
     }
@@ -229,6 +236,14 @@ mod tests {
     fn truncated_response_is_an_error() {
         assert!(scrape("http", "expected", b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n7\r\na 1").is_err());
         assert!(scrape("http", "expected", b"HTTP/1.1 200 OK\r\nContent-Length: 7\r\n\r\na 1").is_err());
+    }
+
+    #[test]
+    fn silent_server_is_reported_as_a_timeout() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let error = Scraper::default().scrape(&format!("http://{}/metrics", listener.local_addr().unwrap()));
+        let error = error.unwrap_err().to_string();
+        assert!(error.contains("no response within 5 s"), "{error}");
     }
 
     #[test]
