@@ -167,7 +167,9 @@ def test_pages_name_a_broker_that_hangs_or_was_killed(browser, cluster):
         assert "Data from broker 2 is missing" in browser.text(".notice")
     cluster.kill(2)
     for link in links:
-        browser.visit(link)
+        # A group has no page while its coordinator is down, and broker 2 may be that coordinator.
+        if not link.startswith("/group?"):
+            browser.visit(link)
     wait_for("broker 2 to be fenced", lambda: "missing: fenced" in browser.visit("/"), 60)
     browser.screenshots("killed-broker")
     for link in links:
