@@ -32,6 +32,7 @@ const READ_ONLY_APIS: &[ApiKey] = &[
     ApiKey::ListGroups,
     ApiKey::DescribeConfigs,
     ApiKey::DescribeLogDirs,
+    ApiKey::DescribeQuorum,
     ApiKey::ConsumerGroupDescribe,
     ApiKey::DescribeMetrics,
     ApiKey::DescribeReplicas,

@@ -169,6 +169,24 @@ fn broker_that_hangs_or_is_dead_delays_a_page_by_one_second_at_most() {
 }
 
 #[test]
+fn overview_reports_a_voter_that_is_down() {
+    const FINDING: &str = "Controllers are down or behind";
+    for voter in 0..3 {
+        let mut cluster = Cluster::new(23, &ClusterSpec { controllers: 3, ..ClusterSpec::default() });
+        cluster.brokers[0].set_properties(&HTTP);
+        cluster.start_missing();
+        cluster.world.run_for(10 * SECOND);
+        let overview = |cluster: &Cluster| run(cluster, async |_| get("az1", "/", "").await.1);
+        let page = overview(&cluster);
+        assert!(page.contains("Healthy") && !page.contains(FINDING), "{page}");
+        cluster.crash_controller(voter, Crash::PowerLoss);
+        cluster.world.run_for(20 * SECOND);
+        let page = overview(&cluster);
+        assert!(page.contains(FINDING), "{page}");
+    }
+}
+
+#[test]
 fn broker_is_ready_once_it_has_joined_its_isrs_and_stays_so_without_a_controller() {
     let mut cluster = new_cluster(&[]);
     cluster.start_broker(0);

@@ -16,7 +16,7 @@ use std::time::Duration;
 use sakia_metadata::Image;
 use sakia_metrics::samples;
 use sakia_protocol::messages::describe_log_dirs::DescribeLogDirsResult;
-use sakia_protocol::messages::describe_quorum::ReplicaState;
+use sakia_protocol::messages::describe_quorum::{DescribeQuorumRequest, PartitionData, ReplicaState, TopicData};
 use serde::Serialize;
 
 use self::checks::Check;
@@ -41,6 +41,15 @@ const STORE_UNAVAILABLE: &str = "sakia_store_unavailable";
 const STORE_FOREIGN: &str = "sakia_store_foreign";
 pub(crate) const FALLBACK_PARTITIONS: &str = "sakia_wal_fallback_partitions";
 const TIER_GAPS: &str = "sakia_tier_partitions_with_gaps";
+
+/// A voter that has not been in sync with the active controller for longer than this is reported.
+pub const VOTER_LAG_MAX: Duration = Duration::from_secs(3);
+
+/// Returns the request whose response has the voters for [`Health::check_voters`].
+pub fn quorum_request() -> DescribeQuorumRequest {
+    let partitions = vec![PartitionData { partition_index: 0 }];
+    DescribeQuorumRequest { topics: vec![TopicData { topic_name: "__cluster_metadata".to_owned(), partitions }] }
+}
 
 /// The families that [`Health::check_metrics`] needs.
 pub const METRICS: &[&str] = &[
@@ -122,7 +131,8 @@ impl Health {
         }
     }
 
-    fn has(&self, check: Check) -> bool {
+    /// Returns whether `check` has failed.
+    pub fn has(&self, check: Check) -> bool {
         self.findings.iter().any(|finding| finding.check.id == check.id)
     }
 

@@ -22,6 +22,7 @@ console_requests! {
     describe_groups::DescribeGroupsRequest = 5,
     describe_log_dirs::DescribeLogDirsRequest = 4,
     describe_metrics::DescribeMetricsRequest = 0,
+    describe_quorum::DescribeQuorumRequest = 1,
     describe_replicas::DescribeReplicasRequest = 0,
     fetch::FetchRequest = 12,
     list_groups::ListGroupsRequest = 5,

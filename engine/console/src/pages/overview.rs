@@ -12,6 +12,8 @@ use sakia_admin::chart::{HistoryChart, Unit};
 use sakia_admin::health::{self, Finding, Health, Severity, checks};
 use sakia_admin::metrics::ClusterMetrics;
 use sakia_admin::topology::{Broker, Counts, Topology};
+use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::ids::BrokerId;
 use sakia_remote::cost::MONTH_SECONDS;
 use serde::Serialize;
 
@@ -25,6 +27,9 @@ pub(super) const TRAFFIC_PREFIXES: [&str; 3] = ["broker:bytes_", "broker:records
 
 /// The period whose saving is projected to a month.
 const SAVING_WINDOW: Duration = Duration::from_mins(5);
+
+/// A broker holds DescribeQuorum back during an election, so the request uses the connections for slow requests.
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The number of brokers that the overview lists. Those with problems come first.
 const BROKERS_MAX: usize = 60;
@@ -109,6 +114,14 @@ pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
     for broker in metrics.iter().flat_map(|metrics| &metrics.brokers) {
         health.check_metrics(broker.id, &broker.page);
     }
+    let advice = advice::gather(context).await?;
+    // This comes last, because a timeout makes the page skip its further requests to that broker.
+    if let Some(broker) = metrics.iter().flat_map(|metrics| &metrics.brokers).next()
+        && !health.has(checks::NO_CONTROLLER)
+        && context.with_image(|image| image.voters.len() > 1)?
+    {
+        check_voters(context, BrokerId::new(broker.id), &mut health).await;
+    }
     let measured = metrics.map(|metrics| Measured {
         saving: (!metrics.brokers.is_empty()).then(|| saving(&metrics)),
         charts: chart::draw(traffic_charts(&metrics)),
@@ -118,7 +131,7 @@ pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
         status: health.status,
         // The notes are covered by the advice and by the pages of brokers.
         problems: health.findings.iter().filter(|it| it.check.severity > Severity::Healthy).map(problem).collect(),
-        advice: advice::gather(context).await?,
+        advice,
         counts: topology.counts,
         broker_count: topology.brokers.len(),
         available_brokers: topology.available_brokers(),
@@ -128,6 +141,18 @@ pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
         measured,
     };
     Ok(Page::new("overview.html", "Overview", view))
+}
+
+/// Asks the active controller, through `broker`, which voters are in sync.
+async fn check_voters(context: &PageContext, broker: BrokerId, health: &mut Health) {
+    let response = context.call_within(broker, &health::quorum_request(), QUORUM_TIMEOUT).await;
+    let state = response.iter().flat_map(|response| &response.topics).flat_map(|topic| &topic.partitions).next();
+    match state {
+        Some(state) if state.error_code == ErrorCode::None.code() => {
+            health.check_voters(&state.current_voters, health::VOTER_LAG_MAX);
+        }
+        _ => health.add(checks::UNCHECKED, "the controller quorum".to_owned()),
+    }
 }
 
 fn problem(Finding { check, affected }: &Finding) -> Problem {

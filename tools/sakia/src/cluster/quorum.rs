@@ -3,12 +3,11 @@
 use std::collections::BTreeMap;
 
 use clap::Subcommand;
+use sakia_admin::health::quorum_request;
 use sakia_client::{Client, ClientError, check};
 use sakia_protocol::ids::Uuid;
 use sakia_protocol::messages::add_raft_voter::{AddRaftVoterRequest, VoterListener};
-use sakia_protocol::messages::describe_quorum::{
-    DescribeQuorumRequest, Listener, PartitionData, PartitionResult, ReplicaState, TopicData,
-};
+use sakia_protocol::messages::describe_quorum::{Listener, PartitionResult, ReplicaState};
 use sakia_protocol::messages::remove_raft_voter::RemoveRaftVoterRequest;
 use serde_json::{Value, json};
 
@@ -126,9 +125,7 @@ pub(super) struct Quorum {
 
 impl Quorum {
     pub(super) fn describe(client: &mut Client) -> Result<Self, ClientError> {
-        let partitions = vec![PartitionData { partition_index: 0 }];
-        let topics = vec![TopicData { topic_name: "__cluster_metadata".to_owned(), partitions }];
-        let response = client.call(&DescribeQuorumRequest { topics })?;
+        let response = client.call(&quorum_request())?;
         check(response.error_code, "controller quorum", response.error_message.as_deref())?;
         let state = response.topics.into_iter().flat_map(|topic| topic.partitions).next().unwrap_or_default();
         check(state.error_code, "controller quorum", state.error_message.as_deref())?;

@@ -12,7 +12,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use sakia_admin::health::Severity;
+use sakia_admin::health::{Severity, VOTER_LAG_MAX};
 use sakia_client::BrokerAddress;
 use serde_json::json;
 
@@ -28,9 +28,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The number of brokers that `--wait` remembers in addition to the bootstrap servers.
 const KNOWN_BROKERS_MAX: usize = 3;
-
-/// A voter that has not been in sync with the active controller for longer than this is reported.
-const VOTER_LAG_MAX: Duration = Duration::from_secs(3);
 
 const EXAMPLES: &str = "\
 The exit code is 0 if the cluster is healthy, 3 if it is degraded or a check could not be made,
