@@ -1,6 +1,7 @@
 """The APIs of consumer groups (KIP-848), and the classic APIs where they meet such a group."""
 
 import struct
+import uuid
 
 from differential.normalize import listing, unordered
 from differential.registry import Area
@@ -55,6 +56,14 @@ def heartbeat(group_id, topic, member_id="a", epoch=0, owned=(), **fields):
     }
 
 
+def assignable_topic(session, partitions):
+    """Creates a topic and waits for the group coordinator, which in Kafka learns of it last."""
+    topic = session.topic(partitions)
+    probe = heartbeat(f"probe-{uuid.uuid4()}", topic)
+    session.prepare(HEARTBEAT, 1, probe, until=lambda response: (response["assignment"] or {}).get("topic_partitions"))
+    return topic
+
+
 def joined(session, topic, **fields):
     """Returns the next heartbeat of the only member of a new group."""
     request = heartbeat(session.name("group"), topic, **fields)
@@ -77,7 +86,7 @@ def classic_join(group_id, topic, member_id=""):
 @area.scenario(HEARTBEAT)
 def join(session, version):
     wait_for_coordinator(session)
-    topic = session.topic(2)
+    topic = assignable_topic(session, 2)
     values = {"subscribed_topic_regex": ["[", "a)|(b"]}
     session.vary("new group", HEARTBEAT, version, lambda: heartbeat(session.name("group"), topic), values)
     if version >= 1:
@@ -88,7 +97,7 @@ def join(session, version):
 @area.scenario(HEARTBEAT)
 def stay_and_leave(session, version):
     wait_for_coordinator(session)
-    topic = session.topic(1)
+    topic = assignable_topic(session, 1)
     # Whether a changed subscription gets its target at once depends on the time since the last one.
     values = {"subscribed_topic_names": [], "subscribed_topic_regex": ["["]}
     session.vary("member", HEARTBEAT, version, lambda: joined(session, topic), values)
@@ -104,7 +113,7 @@ def stay_and_leave(session, version):
 @area.scenario(DESCRIBE)
 def describe(session, version):
     wait_for_coordinator(session)
-    member = joined(session, session.topic(2), instance_id="i", rack_id="rack")
+    member = joined(session, assignable_topic(session, 2), instance_id="i", rack_id="rack")
     request = {"group_ids": [member["group_id"]], "include_authorized_operations": True}
     session.vary("stable group", DESCRIBE, version, request)
 
@@ -112,7 +121,7 @@ def describe(session, version):
 @area.scenario(HEARTBEAT, first=1)
 def reconciliation(session, version):
     wait_for_coordinator(session)
-    group_id, topic = new_group(session), session.topic(4)
+    group_id, topic = new_group(session), assignable_topic(session, 4)
 
     def commit(label, member_id, epoch, partition):
         topics = [{"name": topic.name, "partitions": [{"partition_index": partition}]}]
@@ -148,7 +157,7 @@ def reconciliation(session, version):
 @area.scenario(HEARTBEAT, first=1)
 def migration(session, version):
     wait_for_coordinator(session)
-    group_id, topic = new_group(session), session.topic(4)
+    group_id, topic = new_group(session), assignable_topic(session, 4)
     member_id = session.prepare("JoinGroup", 3, classic_join(group_id, topic), until=has_no_errors)["member_id"]
 
     def classic(label, api, generation):
