@@ -128,7 +128,11 @@ fn is_transient(error: &ClientError) -> bool {
     match error {
         ClientError::Unreachable { .. } | ClientError::Request { .. } | ClientError::TimedOut(_) => true,
         ClientError::Multiple(errors) => errors.iter().all(is_transient),
-        _ => matches!(error.code(), Some(ErrorCode::NotController | ErrorCode::RequestTimedOut)),
+        // The controller returns KAFKA_STORAGE_ERROR until a broker that has just started has checked its bucket.
+        _ => matches!(
+            error.code(),
+            Some(ErrorCode::NotController | ErrorCode::RequestTimedOut | ErrorCode::KafkaStorageError)
+        ),
     }
 }
 
@@ -152,4 +156,16 @@ fn alter_configs(client: &mut Client, resources: Vec<AlterConfigsResource>) -> R
         let resource = format!("configs of {kind} {}", result.resource_name);
         ignore_deleted(check(result.error_code, &resource, result.error_message.as_deref()))
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn move_to_a_starting_broker_is_retried_and_an_invalid_move_is_not() {
+        let rejection = |code: ErrorCode| check(code.code(), "orders-0", None).unwrap_err();
+        assert!(is_transient(&rejection(ErrorCode::KafkaStorageError)));
+        assert!(!is_transient(&rejection(ErrorCode::InvalidReplicaAssignment)));
+    }
 }
