@@ -31,8 +31,9 @@ from support.security import CertificateAuthority
 from support.wait import wait_for
 
 SESSION_MS = 2000
-# The number of seconds after which the broker logs the next closed connection, with a margin.
-LOG_INTERVAL = 0.45
+# The number of seconds after which the broker logs the next closed connection, with a margin. The previous client may
+# still connect again, and the broker's count of such suppressed lines delays the next line too.
+LOG_INTERVAL = 1
 METRIC_PREFIX = "kafka_server_socket_server_metrics_"
 
 
