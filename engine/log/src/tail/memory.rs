@@ -182,3 +182,63 @@ impl Activity {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use sakia_io::sim::World;
+
+    use super::*;
+
+    /// A log that is idle at every sweep.
+    #[derive(Default)]
+    struct IdleLog {
+        evicted_below: Cell<Offset>,
+        sweeps: Cell<usize>,
+    }
+
+    impl MemoryUser for IdleLog {
+        fn evict_below(&self, offset: Offset) {
+            self.evicted_below.set(offset);
+        }
+
+        fn give_up_tail(self: Rc<Self>) {}
+
+        fn sweep(self: Rc<Self>, _: Instant) -> bool {
+            self.sweeps.set(self.sweeps.get() + 1);
+            false
+        }
+    }
+
+    #[test]
+    fn cache_evicts_the_oldest_chunk_of_any_log_beyond_a_quarter_of_the_capacity() {
+        let memory = TailMemory::new(8 << 20);
+        let logs: [Rc<IdleLog>; 2] = Default::default();
+        let cache = |log: usize, next| {
+            memory.cache(Rc::<IdleLog>::downgrade(&logs[log]), Offset::new(next), 1 << 20);
+            logs.each_ref().map(|log| log.evicted_below.get().get())
+        };
+        assert_eq!(cache(0, 70), [0, 0]);
+        assert_eq!(cache(1, 10), [0, 0]);
+        assert_eq!(cache(1, 20), [70, 0]);
+        assert_eq!(cache(0, 80), [70, 10]);
+    }
+
+    #[test]
+    fn sweep_visits_an_idle_log_once_and_restarts_after_it_has_stopped() {
+        let world = World::new(1);
+        let test = async {
+            let activity = Activity::new(Rc::new(TailMemory::new(8 << 20)));
+            let log = Rc::new(IdleLog::default());
+            activity.user.set(Rc::<IdleLog>::downgrade(&log)).unwrap();
+            for round in 1..=2 {
+                activity.mark_active();
+                activity.mark_active();
+                sleep(2 * SPARE_TIMEOUT).await;
+                assert_eq!(log.sweeps.get(), round);
+                assert!(!activity.memory.is_sweeping.get());
+                activity.since.set(None);
+            }
+        };
+        world.block_on(&world.machine("broker"), Duration::from_hours(1), test).unwrap();
+    }
+}

@@ -64,3 +64,45 @@ impl DelayedOperations {
         self.replica_fetches.mark_all();
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use sakia_io::oneshot;
+
+    use super::*;
+    use crate::partition::FetchWaiter;
+
+    /// Returns the delayed operations of one produce that waits for offset 10.
+    fn waiting_for(condition: AckCondition) -> DelayedOperations {
+        let mut delayed = DelayedOperations::default();
+        delayed.watch_offset(condition, Offset::new(10), AckWaiter::Task(oneshot().0));
+        delayed
+    }
+
+    #[test]
+    fn write_completes_acks_1_but_not_acks_all() {
+        let mut acks_1 = waiting_for(AckCondition::Written);
+        acks_1.on_written(Offset::new(10));
+        assert!(!acks_1.has_ack_waiters());
+
+        let mut acks_all = waiting_for(AckCondition::Committed);
+        acks_all.on_written(Offset::new(10));
+        assert!(acks_all.has_ack_waiters());
+        acks_all.on_high_watermark(Offset::new(10));
+        assert!(!acks_all.has_ack_waiters());
+    }
+
+    #[test]
+    fn loss_of_leadership_ends_every_produce_and_notifies_every_fetch() {
+        for condition in [AckCondition::Written, AckCondition::Committed] {
+            let mut delayed = waiting_for(condition);
+            let fetch = FetchWaiter::default();
+            delayed.consumer_fetches.subscribe(&fetch, 0);
+            delayed.replica_fetches.subscribe(&fetch, 1);
+            assert!(delayed.has_ack_waiters());
+            delayed.on_leadership_lost(ErrorCode::NotLeaderOrFollower);
+            assert!(!delayed.has_ack_waiters(), "{condition:?}");
+            assert_eq!(fetch.take_changed(), [0, 1]);
+        }
+    }
+}

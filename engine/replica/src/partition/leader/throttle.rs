@@ -99,3 +99,26 @@ pub(super) fn has_throttled_replica(replica: &LocalReplica, record: &PartitionIm
     config.leader_throttled_replicas.contains(index, replica.context.config.node_id)
         || record.replicas.iter().any(|broker| config.follower_throttled_replicas.contains(index, *broker))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn leader_rate_limits_neither_references_nor_an_in_sync_follower() {
+        let throttle = SendThrottle { leader_rate: Some(1000), follower_rate: Some(5000), is_in_sync: false };
+        assert_eq!(throttle.limit_send(9999), 100);
+        assert_eq!(throttle.limit_references(9999), 500);
+
+        let in_sync = SendThrottle { follower_rate: None, is_in_sync: true, ..throttle };
+        assert!(!in_sync.is_active());
+        assert_eq!(in_sync.limit_send(9999), 9999);
+    }
+
+    #[test]
+    fn follower_rate_never_raises_the_size_limit_or_lowers_it_to_zero() {
+        let throttle = |rate| SendThrottle { follower_rate: Some(rate), ..SendThrottle::default() };
+        assert_eq!(throttle(1_000_000).limit_send(50), 50);
+        assert_eq!(throttle(1).limit_send(50), 1);
+    }
+}
