@@ -235,7 +235,7 @@ mutation_tests! {
         expected_failures ["is out of order"];
 
     detects_reuse_of_leased_chunk:
-        ReuseLeasedChunk within 60 seeds of Scenario(targeted_scenarios::upload_backlog_on_slow_bucket),
+        ReuseLeasedChunk within 10 seeds of Targeted(targeted_scenarios::upload_backlog_on_slow_bucket),
         expected_failures [BAD_OBJECT, "received corrupt batches", "contains an invalid batch header", MISSING_FROM_WAL];
 
     detects_slice_spanning_leader_epochs:

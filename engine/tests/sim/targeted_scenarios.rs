@@ -78,10 +78,15 @@ pub fn retries_of_uncommitted_batches(random: &mut Random) -> ScenarioBuilder {
         .during(at..at + 5000, &Fault::Disconnect(Endpoint::Broker(0), Endpoint::Broker(1)))
 }
 
-/// Memory chunks fill up while their bytes are still waiting for upload.
+/// More bytes wait for upload than the 4 MiB cache of recent batches holds, so the log releases chunks that are leased.
 pub fn upload_backlog_on_slow_bucket(random: &mut Random) -> ScenarioBuilder {
-    let load = Load { writers: 3, value_bytes: 3000..9000, pause: ms(1)..ms(4), in_flight: 3, ..Load::default() };
-    ScenarioBuilder::new(2, MinIsr::One).load(load).during(1000..6000, &Fault::SlowBucket(ms(random.within(50..250))))
+    let load =
+        Load { leader_writers: 2, value_bytes: 10_000..20_000, pause: ms(1)..ms(4), in_flight: 3, ..Load::default() };
+    ScenarioBuilder::new(2, MinIsr::One)
+        .partitions(1)
+        .broker_config("memory.tail.bytes", "16777216")
+        .load(load)
+        .during(1000..2500, &Fault::SlowBucket(ms(random.within(300..600))))
 }
 
 /// A leader is disconnected from the controller and from its successor. Its fetch responses reach the third replica
