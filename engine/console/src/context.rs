@@ -280,6 +280,14 @@ impl PageContext {
         self.reported.borrow().keys().copied().collect()
     }
 
+    /// Returns the missing brokers that have not returned their `metrics` either. A slow disk can delay other requests,
+    /// such as DescribeLogDirs, on a broker that is running.
+    pub(crate) fn unresponsive_brokers(&self, metrics: Option<&ClusterMetrics>) -> Vec<BrokerId> {
+        let mut brokers = self.missing_brokers();
+        brokers.retain(|id| metrics.is_none_or(|metrics| metrics.broker(*id).is_none()));
+        brokers
+    }
+
     /// Adds a banner to the page, unless it has the same one already.
     pub(crate) fn notice(&self, level: Level, text: impl Into<String>) {
         let notice = Notice { level, text: text.into() };

@@ -79,21 +79,21 @@ pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
     }
     let can_describe_cluster = context.can_describe_cluster();
     let can_describe_configs = context.is_allowed(AclOperation::DescribeConfigs, ResourceType::Cluster, CLUSTER_NAME);
+    let mut metrics = None;
     let mut details = None;
     let mut log_dirs = Vec::new();
     if can_describe_cluster {
         let own = [START_TIME, IO_DRIVER, SHARD_PREFIX, "shard:"];
         let prefixes = [&own[..], &Load::PREFIXES, &TRAFFIC_PREFIXES].concat();
-        let metrics = context.metrics(Some(id), &prefixes, range.length());
-        let (metrics, dirs) = join(metrics, context.call_each(vec![(id, LogDir::request())])).await;
-        details = metrics.broker(id).map(|broker| describe(&metrics, broker, &shard_list));
+        let gathering = context.metrics(Some(id), &prefixes, range.length());
+        let (gathered, dirs) = join(gathering, context.call_each(vec![(id, LogDir::request())])).await;
+        details = gathered.broker(id).map(|broker| describe(&gathered, broker, &shard_list));
+        metrics = Some(gathered);
         log_dirs = dirs.iter().flat_map(|(_, response)| LogDir::all_in(response)).collect();
     }
     let configs = if can_describe_configs { overridden_configs(context, id).await } else { None };
     let configs = configs.map(|configs| config_list.paginate(configs));
-    if details.is_none() {
-        topology.mark_unresponsive(context.missing_brokers());
-    }
+    topology.mark_unresponsive(context.unresponsive_brokers(metrics.as_ref()));
     let broker = topology.brokers.remove(&id).ok_or_else(not_found)?;
     let view = View { broker, range, can_describe_cluster, details, log_dirs, can_describe_configs, configs };
     Ok(Page::new("broker.html", format!("Broker {id}"), view))

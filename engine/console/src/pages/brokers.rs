@@ -116,10 +116,7 @@ pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
     if context.can_describe_cluster() {
         let request = LogDir::request();
         let (gathered, dirs) = join(context.metrics(None, &Load::PREFIXES, RECENT), context.call_all(&request)).await;
-        // A slow disk can delay DescribeLogDirs, so a broker that has returned its metrics counts as responsive.
-        let mut unresponsive = context.missing_brokers();
-        unresponsive.retain(|id| gathered.broker(*id).is_none());
-        topology.mark_unresponsive(unresponsive);
+        topology.mark_unresponsive(context.unresponsive_brokers(Some(&gathered)));
         metrics = Some(gathered);
         log_dirs = dirs;
         quorum = Some(context.with_image(Quorum::of)?);

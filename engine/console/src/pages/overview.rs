@@ -28,7 +28,8 @@ pub(super) const TRAFFIC_PREFIXES: [&str; 3] = ["broker:bytes_", "broker:records
 /// The period whose saving is projected to a month.
 const SAVING_WINDOW: Duration = Duration::from_mins(5);
 
-/// A broker holds DescribeQuorum back during an election, so the request uses the connections for slow requests.
+/// How long the overview waits for DescribeQuorum, which takes longer during an election. A timeout above
+/// `CALL_TIMEOUT` selects a separate connection pool, so a delayed response does not block the requests of other pages.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The number of brokers that the overview lists. Those with problems come first.
@@ -95,13 +96,11 @@ pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
         let request = LogDir::request();
         let (gathered, log_dirs) =
             join(context.metrics(None, &prefixes, range.length()), context.call_all(&request)).await;
-        // A slow disk can delay DescribeLogDirs, so a broker that has returned its metrics counts as responsive.
-        let (unchecked, unresponsive): (Vec<_>, _) =
-            context.missing_brokers().into_iter().partition(|id| gathered.broker(*id).is_some());
-        topology.mark_unresponsive(unresponsive);
-        for id in unchecked {
+        let unresponsive = context.unresponsive_brokers(Some(&gathered));
+        for id in context.missing_brokers().into_iter().filter(|id| !unresponsive.contains(id)) {
             health.add(checks::UNCHECKED, format!("log directories of broker {id}"));
         }
+        topology.mark_unresponsive(unresponsive);
         for (id, response) in log_dirs {
             health.check_log_dirs(id.get(), &response.results);
         }
