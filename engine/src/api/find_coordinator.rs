@@ -3,7 +3,7 @@
 use sakia_config::internal_topics::{OFFSETS_TOPIC, TRANSACTION_STATE_TOPIC};
 use sakia_network::connection::Request;
 use sakia_protocol::api::error::ErrorCode;
-use sakia_protocol::ids::TopicIdPartition;
+use sakia_protocol::ids::{BrokerId, TopicIdPartition};
 use sakia_protocol::messages::find_coordinator::{Coordinator, FindCoordinatorRequest, FindCoordinatorResponse};
 use sakia_replica::cluster::messages::ControlMessage;
 use sakia_replica::coordinators::coordinator_partition;
@@ -83,8 +83,14 @@ fn unavailable(key: String, reason: &str) -> Coordinator {
 }
 
 fn error_entry(key: String, code: ErrorCode, message: &str) -> Coordinator {
-    let error_message = Some(message.to_owned());
-    Coordinator { key, node_id: -1, host: String::new(), port: -1, error_code: code.code(), error_message }
+    Coordinator {
+        key,
+        node_id: BrokerId::to_wire(None),
+        host: String::new(),
+        port: -1,
+        error_code: code.code(),
+        error_message: Some(message.to_owned()),
+    }
 }
 
 /// Returns the `__consumer_offsets` partition that stores a group, creating the topic if it does not exist. Returns

@@ -81,6 +81,13 @@ struct Snapshot {
     replicas: BTreeMap<(String, i32), PlacedPartition>,
 }
 
+/// A broker whose replicas are not in the report.
+#[derive(Serialize)]
+struct MissingBroker {
+    broker: i32,
+    error: String,
+}
+
 /// Shows the replicas of the brokers that respond. Fails only if none does.
 pub(super) fn list(args: &PartitionsArgs) -> Result<(), CliError> {
     let topic = args.topic.as_deref();
@@ -89,19 +96,18 @@ pub(super) fn list(args: &PartitionsArgs) -> Result<(), CliError> {
         topic_metadata(&mut bootstrap, topic)?;
     }
     let mut brokers = Vec::new();
-    // The brokers whose replicas are not in the report, and why.
     let mut missing = Vec::new();
     for (broker, address) in find_brokers(&mut bootstrap, args.broker)? {
         match connect_to_sakia(&bootstrap, broker, &address)
             .and_then(|mut client| Ok((snapshot(&mut client, topic)?, client)))
         {
             Ok((before, client)) => brokers.push((broker, client, before)),
-            Err(error) => missing.push((broker, error.to_string())),
+            Err(error) => missing.push(MissingBroker { broker, error: error.to_string() }),
         }
     }
     if args.broker.is_none() {
         let fenced = bootstrap.describe_cluster()?.brokers.into_iter().filter(|broker| broker.is_fenced);
-        missing.extend(fenced.map(|found| (found.broker_id, super::FENCED.to_owned())));
+        missing.extend(fenced.map(|found| MissingBroker { broker: found.broker_id, error: super::FENCED.to_owned() }));
     }
     thread::sleep(INTERVAL);
     let mut reports = Vec::new();
@@ -110,7 +116,7 @@ pub(super) fn list(args: &PartitionsArgs) -> Result<(), CliError> {
         let after = match snapshot(&mut client, topic) {
             Ok(after) => after,
             Err(error) => {
-                missing.push((broker, error.to_string()));
+                missing.push(MissingBroker { broker, error: error.to_string() });
                 continue;
             }
         };
@@ -128,9 +134,9 @@ pub(super) fn list(args: &PartitionsArgs) -> Result<(), CliError> {
             });
         }
     }
-    missing.sort_by_key(|(broker, _)| *broker);
-    missing.dedup_by_key(|(broker, _)| *broker);
-    let causes: Vec<_> = missing.iter().map(|(broker, error)| format!("broker {broker} is missing: {error}")).collect();
+    missing.sort_by_key(|missing| missing.broker);
+    missing.dedup_by_key(|missing| missing.broker);
+    let causes: Vec<_> = missing.iter().map(|it| format!("broker {} is missing: {}", it.broker, it.error)).collect();
     if !has_response {
         return Err(CliError::failed(causes.join("; ")));
     }
@@ -139,7 +145,6 @@ pub(super) fn list(args: &PartitionsArgs) -> Result<(), CliError> {
     }
     reports.retain(|report| args.topic.is_some() || !sakia_config::internal_topics::is_internal(&report.topic));
     reports.sort_by_key(|report| (report.broker, report.shard, Reverse(report.load_bytes_per_second)));
-    let missing: Vec<_> = missing.iter().map(|(broker, error)| json!({ "broker": broker, "error": error })).collect();
     print(args.connection.output.format(), &json!({ "partitions": reports, "missing_brokers": missing }), || {
         let rows = reports.iter().map(|report| {
             let role = if report.leader { "leader" } else { "follower" };
