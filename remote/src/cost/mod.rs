@@ -125,14 +125,14 @@ impl PricedStore {
     }
 }
 
-/// Where a replica is, relative to its leader.
+/// Where a replica or a client is, relative to the broker that serves it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum ZoneRelation {
-    /// Both brokers have the same `broker.rack`.
+    /// Both are in the same zone.
     Same,
-    /// The brokers have different values of `broker.rack`.
+    /// They are in different zones.
     Other,
-    /// At least one of them has no `broker.rack`.
+    /// The zone of at least one of them is not known.
     Unknown,
 }
 
@@ -160,11 +160,15 @@ pub enum CostCategory {
     Control,
     /// Record bytes sent to followers in other zones, during fallback or for topics that do not use the remote WAL.
     Records,
+    /// Produce requests and responses exchanged with clients in other zones.
+    Produce,
+    /// Fetch requests and responses exchanged with consumers in other zones.
+    Fetch,
 }
 
 impl CostCategory {
     pub fn all() -> impl Iterator<Item = Self> {
-        let others = [Self::WalStorage, Self::TieredStorage, Self::Control, Self::Records];
+        let others = [Self::WalStorage, Self::TieredStorage, Self::Control, Self::Records, Self::Produce, Self::Fetch];
         Purpose::ALL.into_iter().map(Self::Requests).chain(others)
     }
 
@@ -173,7 +177,7 @@ impl CostCategory {
         match self {
             Self::Requests(purpose) => !matches!(purpose, Purpose::Tier | Purpose::TierRead | Purpose::Backup),
             Self::WalStorage => true,
-            Self::TieredStorage | Self::Control | Self::Records => false,
+            Self::TieredStorage | Self::Control | Self::Records | Self::Produce | Self::Fetch => false,
         }
     }
 
@@ -193,6 +197,8 @@ impl CostCategory {
             Self::TieredStorage => "Storing tiered segments",
             Self::Control => "Cross-zone replica fetches, excluding records",
             Self::Records => "Records replicated directly across zones",
+            Self::Produce => "Producers writing across zones",
+            Self::Fetch => "Consumers reading across zones",
         }
     }
 
@@ -204,6 +210,8 @@ impl CostCategory {
             Self::TieredStorage => "tiered_storage",
             Self::Control => "control",
             Self::Records => "records",
+            Self::Produce => "produce",
+            Self::Fetch => "fetch",
         }
     }
 }
