@@ -445,6 +445,14 @@ pub(crate) mod tests {
     }
 
     #[test]
+    fn broker_with_a_rack_is_rack_aware_unless_it_names_another_selector() {
+        let rack = ("broker.rack", "az1");
+        let leader = ("replica.selector.class", "org.apache.kafka.common.replica.LeaderSelector");
+        let is_rack_aware = |pairs: &[(&str, &str)]| read(pairs).unwrap().replica.rack_aware;
+        assert_eq!([&[][..], &[rack], &[rack, leader]].map(is_rack_aware), [false, true, false]);
+    }
+
+    #[test]
     fn typical_kafka_broker_config_is_accepted() {
         let kafka = [
             ("process.roles", "broker"),

@@ -316,7 +316,7 @@ impl<'a> ConfigDescriber<'a> {
 
     /// Returns the effective value of a broker key, which is empty if it is not set and has no default.
     fn broker_value(&self, name: &str) -> &str {
-        let default = || find_key(BROKER_KEYS, name).map_or("", |key| key.default);
+        let default = || find_key(BROKER_KEYS, name).map_or("", |key| key.default_for(&self.config.properties));
         self.config.value(name).unwrap_or_else(default)
     }
 
@@ -344,13 +344,13 @@ impl<'a> ConfigDescriber<'a> {
         // Only the dynamic lists and strings have an empty default in Kafka. For other keys it stands for none.
         let has_default = |key: &&ConfigKey| {
             let is_text = matches!(key.config_type, ConfigType::List | ConfigType::String);
-            !key.default.is_empty()
+            !key.default_for(&self.config.properties).is_empty()
                 || (is_text && key.update_mode != UpdateMode::ReadOnly && !matches!(key.effect, Effect::Security))
                 || EMPTY_DEFAULTS.contains(&key.name)
         };
         synonyms.extend(keys.into_iter().filter(has_default).map(|key| ConfigSynonym {
             name: key.name.into(),
-            value: Some(key.default.to_owned()),
+            value: Some(key.default_for(&self.config.properties).to_owned()),
             source: ConfigSource::Default,
         }));
         synonyms.into_iter().skip_while(|synonym| synonym.name != name).collect()
@@ -454,6 +454,19 @@ mod tests {
             "5 StaticBroker, log.roll.ms=5 StaticBroker, log.roll.hours=168 Default"
         );
         assert_eq!(describe(&[], "delete.topic.enable"), "true Default, delete.topic.enable=true Default");
+    }
+
+    #[test]
+    fn default_that_depends_on_another_key_is_described_with_its_effective_value() {
+        let describe = |properties, name| summary(&ConfigDescriber::new(&read(properties).unwrap()).broker(), name);
+        let wal = "remote.log.wal.storage.system.enable";
+        let url = [("remote.wal.storage.url", "s3://bucket/wal")];
+        assert_eq!(describe(&[], wal), format!("false Default, {wal}=false Default"));
+        assert_eq!(describe(&url, wal), format!("true Default, {wal}=true Default"));
+        assert_eq!(describe(&[], "replica.selector.class"), "null Default");
+        assert!(
+            describe(&[("broker.rack", "az1")], "replica.selector.class").contains("RackAwareReplicaSelector Default")
+        );
     }
 
     #[test]

@@ -80,8 +80,7 @@ mod tests {
     use super::*;
     use crate::broker::tests::read_on;
 
-    const WAL: [(&str, &str); 2] =
-        [("remote.log.wal.storage.system.enable", "true"), ("remote.wal.storage.url", "s3://bucket/wal")];
+    const WAL: [(&str, &str); 1] = [("remote.wal.storage.url", "s3://bucket/wal")];
 
     fn threads(cpus: usize, memory_gib: usize, pairs: &[(&str, &str)]) -> (usize, usize) {
         let config = read_on(HostResources { cpus, memory_bytes: memory_gib << 30 }, pairs).unwrap();

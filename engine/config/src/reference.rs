@@ -54,7 +54,10 @@ pub fn reference_markdown() -> String {
 
 /// Returns the table cells with the name, the type and the default of a key.
 fn first_cells(key: &ConfigKey) -> String {
-    let default = if key.default.is_empty() { "–".to_owned() } else { format!("`{}`", key.default) };
+    let mut default = if key.default.is_empty() { "–".to_owned() } else { format!("`{}`", key.default) };
+    if let Some((other_key, value)) = key.default_if_set {
+        default = format!("`{value}` if `{other_key}` is set, otherwise {default}");
+    }
     format!("`{}` | {} | {default}", key.name, describe(key.config_type))
 }
 

@@ -106,7 +106,8 @@ impl ConfigValues {
     /// Returns the value of a key, or its default if it is not set.
     pub(crate) fn get(&self, name: &str) -> Value<'_> {
         let key = find_key(BROKER_KEYS, name).expect("only declared keys are read");
-        Value(self.properties.get(name).or_else(|| self.inherited.get(name)).map_or(key.default, |value| value.trim()))
+        let value = self.properties.get(name).or_else(|| self.inherited.get(name));
+        Value(value.map_or_else(|| key.default_for(&self.properties), |value| value.trim()))
     }
 
     /// Returns the value or default of a key as a string, which is empty if there is neither.
@@ -120,7 +121,7 @@ impl ConfigValues {
 
     /// Returns whether the key was set to a non-empty value.
     pub(crate) fn is_set(&self, name: &str) -> bool {
-        self.properties.get(name).is_some_and(|value| !value.trim().is_empty())
+        is_set(&self.properties, name)
     }
 
     /// Returns the trimmed, non-empty items of a comma-separated list. As in Kafka, repeated items are dropped.
@@ -128,6 +129,11 @@ impl ConfigValues {
         let mut seen = BTreeSet::new();
         self.text(name).split(',').map(str::trim).filter(move |item| !item.is_empty() && seen.insert(*item))
     }
+}
+
+/// Returns whether `properties` has a non-empty value for the key.
+pub(crate) fn is_set(properties: &BTreeMap<String, String>, name: &str) -> bool {
+    properties.get(name).is_some_and(|value| !value.trim().is_empty())
 }
 
 /// A trimmed value that is valid for its key. A conversion panics if the key's type and range do not allow it.

@@ -136,8 +136,11 @@ pub(crate) fn parse_read_replica(config: &mut BrokerConfig, values: &ConfigValue
     if !values.get("remote.wal.read.replica.enable").is_true() {
         return Ok(());
     }
+    if config.wal.url.is_empty() {
+        return Err(missing("remote.wal.storage.url", "a read replica reads from the remote WAL"));
+    }
     if !config.wal.enabled {
-        return Err(missing("remote.log.wal.storage.system.enable", "a read replica reads from the remote WAL"));
+        return Err(values.invalid("remote.log.wal.storage.system.enable", "a read replica reads from the remote WAL"));
     }
     if config.rack.is_none() {
         return Err(missing("broker.rack", "a read replica serves the consumers in its zone"));
@@ -162,15 +165,12 @@ mod tests {
 
     #[test]
     fn read_replica_requires_a_bucket_and_a_rack() {
-        let bucket = [
-            ("remote.wal.read.replica.enable", "true"),
-            ("remote.log.wal.storage.system.enable", "true"),
-            ("remote.wal.storage.url", "s3://bucket/prefix"),
-        ];
+        let bucket = [("remote.wal.read.replica.enable", "true"), ("remote.wal.storage.url", "s3://bucket/prefix")];
         assert!(read(&[bucket[0], ("broker.rack", "az3")]).is_err());
         assert!(read(&bucket).is_err());
         let all = [&bucket[..], &[("broker.rack", "az3"), ("remote.wal.read.replica.retention.ms", "5000")]].concat();
         assert_eq!(read(&all).expect("the config is valid").wal.read_replica_retention, Some(Duration::from_secs(5)));
+        assert!(read(&[&all[..], &[("remote.log.wal.storage.system.enable", "false")]].concat()).is_err());
         assert_eq!(read(&all[1..]).expect("the config is valid").wal.read_replica_retention, None);
     }
 
@@ -181,6 +181,22 @@ mod tests {
         assert_eq!(range(("memory.budget.bytes", "1073741824")), (4, 12));
         assert_eq!(range(("memory.budget.bytes", "68719476736")), (4, 64));
         assert_eq!(range(("remote.wal.log.manager.combiner.thread.pool.size", "20")), (20, 20));
+    }
+
+    #[test]
+    fn url_alone_enables_the_remote_wal_and_each_switch_disables_it() {
+        let url = ("remote.wal.storage.url", "s3://bucket/wal");
+        let switches = |pairs: &[(&str, &str)]| {
+            let BrokerConfig { wal, topic_defaults, .. } = read(pairs).expect("the config is valid");
+            [wal.enabled, topic_defaults.remote_wal_enabled, topic_defaults.wal_adaptive]
+        };
+        assert_eq!(switches(&[url]), [true, true, true]);
+        assert_eq!(switches(&[url, ("remote.log.wal.storage.system.enable", "false")]), [false, true, true]);
+        assert_eq!(switches(&[url, ("log.remote.wal.storage.enable", "false")]), [true, false, true]);
+        assert_eq!(switches(&[url, ("remote.wal.adaptive.enable", "false")]), [true, true, false]);
+        // A controller has no URL, and must have the same topic defaults as the brokers.
+        assert_eq!(switches(&[]), [false, true, true]);
+        assert_eq!(switches(&[(url.0, " ")]), [false, true, true]);
     }
 
     #[test]

@@ -594,17 +594,16 @@ const DEFAULT_CONFIGS: &[(&str, &str)] = &[
     ("default.replication.factor", "2"),
     ("offsets.topic.replication.factor", "2"),
     ("offsets.topic.num.partitions", "2"),
-    ("remote.log.wal.storage.system.enable", "true"),
     ("remote.wal.storage.url", "s3://sakia-wal/wal"),
     // The simulated bucket has the latency of S3 Express One Zone.
     ("remote.wal.price.list", "s3-express"),
-    ("log.remote.wal.storage.enable", "true"),
+    // Most tests follow records through the bucket, at loads for which direct replication would be cheaper.
+    ("remote.wal.adaptive.enable", "false"),
     ("remote.wal.fallback.after.ms", "400"),
     ("remote.wal.object.allow.untiered", "true"),
     ("replica.lag.time.max.ms", "1500"),
     ("replica.fetch.wait.max.ms", "200"),
     ("replica.high.watermark.checkpoint.interval.ms", "1000"),
-    ("replica.selector.class", "org.apache.kafka.common.replica.RackAwareReplicaSelector"),
     ("memory.tail.bytes", "67108864"),
 ];
 

@@ -24,6 +24,9 @@ const FAULT_DURATION: Range<Duration> = Duration::from_millis(100)..Duration::fr
 /// Separates the random stream of the backup config from that of the rest of a seed's scenario.
 const BACKUP_STREAM: u64 = 0x6261_636b_7570;
 
+/// Separates the random stream that selects the default replication settings from that of the rest of the scenario.
+const DEFAULTS_STREAM: u64 = 0x64_6566_6175_6c74;
+
 /// Broker configs that enable tiered storage and upload closed segments promptly.
 pub const TIERED_STORAGE_CONFIGS: [(&str, &str); 6] = [
     ("remote.log.storage.system.enable", "true"),
@@ -99,6 +102,9 @@ impl Scenario {
         scenario.ack_switch_topic = by_objects.filter(|_| random.ratio(1, 2)).map(|topic| topic.name.clone());
         if random.ratio(1, 4) {
             scenario.enable_adaptive_replication(random);
+            for topic in scenario.topics.iter_mut().filter(|_| random.ratio(1, 4)) {
+                topic.configs.push(("remote.wal.adaptive.enable", "false".to_owned()));
+            }
         }
         // A small journal reuses its files and fills up within one run.
         if random.ratio(1, 2) {
@@ -107,7 +113,7 @@ impl Scenario {
         scenario
     }
 
-    /// Makes most topics adaptive, at prices that put the break-even size within the range of the workloads' objects.
+    /// Makes the topics adaptive, at prices that put the break-even size within the range of the workloads' objects.
     /// Short windows shorten the backoff, so that a broker can switch several times in one run.
     fn enable_adaptive_replication(&mut self, random: &mut Random) {
         let configs = [
@@ -117,9 +123,23 @@ impl Scenario {
             ("remote.wal.log.manager.combiner.task.interval.ms", *random.pick(&["1", "2", "10"])),
         ];
         self.spec.configs.extend(configs.map(|(name, value)| (name, value.to_owned())));
-        for topic in self.topics.iter_mut().filter(|_| random.ratio(1, 4)) {
-            topic.configs.push(("remote.wal.adaptive.enable", "false".to_owned()));
+    }
+
+    /// Gives half of the scenarios the replication of a cluster that has a bucket URL and no other settings.
+    pub fn with_random_default_replication(self, seed: u64) -> Self {
+        let random = &mut Random::seeded(seed ^ DEFAULTS_STREAM);
+        if random.ratio(1, 2) { self.with_default_replication(random) } else { self }
+    }
+
+    /// Lets the brokers choose between the remote WAL and direct replication for every topic.
+    pub fn with_default_replication(mut self, random: &mut Random) -> Self {
+        self.enable_adaptive_replication(random);
+        for topic in &mut self.topics {
+            topic
+                .configs
+                .retain(|(name, _)| !["remote.wal.storage.enable", "remote.wal.adaptive.enable"].contains(name));
         }
+        self
     }
 
     /// Enables tiered storage and adds a topic whose closed segments are uploaded promptly.

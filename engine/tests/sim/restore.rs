@@ -365,9 +365,8 @@ fn acls_users_and_quotas_are_restored() {
 
 #[test]
 fn cluster_without_remote_wal_is_restored_from_tiered_storage() {
-    let configs =
-        ["remote.log.wal.storage.system.enable", "log.remote.wal.storage.enable"].map(|key| (key, "false".to_owned()));
-    let mut fixture = Fixture::new(2, ClusterSpec { configs: configs.into(), ..ClusterSpec::default() });
+    let configs = vec![("remote.log.wal.storage.system.enable", "false".to_owned())];
+    let mut fixture = Fixture::new(2, ClusterSpec { configs, ..ClusterSpec::default() });
     fixture.add_topic("orders", 2, &[TIERED_TOPIC_CONFIGS]);
     fixture.wait_for_records("orders", 500);
     fixture.commit("billing", "orders", 7);

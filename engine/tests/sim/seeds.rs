@@ -1,14 +1,16 @@
 //! Random scenarios, one per seed. Every fourth seed runs a case of the failover matrix, and every eighth adds a tiered
 //! topic. Independently of that, half of the seeds add transactions, and half add a compacted topic.
+//! Half of them have the default replication settings, with which brokers switch between the bucket and the network.
 //! Every seed varies the settings of its clients, adds a consumer group, and checks that all clients make progress.
 //!
 //! `SAKIA_SIM_SEEDS` sets the number of seeds (default 50) and `SAKIA_SIM_START` the first one (default 1). No other
 //! test reads these two variables. `SAKIA_SIM_SEED` replays a single seed with logging enabled.
 
-use sakia_io::sim::{env_u64, run_seeds, sample_seeds};
+use sakia_io::sim::{Random, env_u64, run_seeds, sample_seeds};
 use usize_cast::FromUsize;
 
-use crate::{failover_matrix, scenario};
+use crate::failover_matrix;
+use crate::scenario::{self, Scenario, Simulation};
 
 /// Seeds that run in addition to the configured range. Add every seed that exposes a bug.
 ///
@@ -35,7 +37,7 @@ fn run(seed: u64) -> u64 {
             let scenario = scenario.with_random_config_changes(seed).with_random_reassignments(seed);
             let scenario = scenario.with_random_power_outages(seed).with_random_odd_timestamps(seed);
             let scenario = scenario.with_random_bucket_loss(seed).with_random_quorum_changes(seed);
-            let scenario = scenario.with_random_backups(seed);
+            let scenario = scenario.with_random_backups(seed).with_random_default_replication(seed);
             // These depend on the faults above, and add topics that would not survive a power outage.
             if scenario.has_power_outage() {
                 return scenario;
@@ -64,6 +66,18 @@ fn random_scenarios_never_lose_duplicate_or_reorder_records() {
         }
     }
     run_seeds(seeds, check);
+}
+
+#[test]
+fn scenarios_with_default_replication_switch_in_both_directions() {
+    let switches_back = |seed| {
+        let random = &mut Random::seeded(seed).fork();
+        let scenario = Scenario::generate(random).with_default_replication(random);
+        let run = scenario::run_and_keep_cluster(seed, &scenario, Simulation::start_load);
+        // A broker starts with direct replication, so its second switch returns to that.
+        run.cluster.brokers.iter().any(|broker| broker.metric("sakia_wal_adaptive_switches_total", "") >= 2)
+    };
+    assert!((1..=10).any(switches_back));
 }
 
 #[test]

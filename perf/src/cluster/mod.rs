@@ -246,8 +246,10 @@ fn sakia_properties(spec: &ClusterSpec, http_port: u16, bucket_port: u16) -> Str
     let mut properties = format!("http.port={http_port}\nmemory.budget.bytes={}\n", 4_u64 << 30);
     if spec.bucket_get_latency.is_some() {
         let query = format!("endpoint=http://127.0.0.1:{bucket_port}&region=us-east-1&path-style=true");
+        // Each scenario measures one path: only topics with `REMOTE_WAL` use the bucket, and they do so at any load.
         properties += &format!(
-            "remote.log.wal.storage.system.enable=true\n\
+            "log.remote.wal.storage.enable=false\n\
+             remote.wal.adaptive.enable=false\n\
              remote.wal.storage.url=s3://sakia-wal/wal?{query}\n\
              remote.wal.price.list=s3-express\n\
              remote.log.storage.url=s3://sakia-wal/tier?{query}\n\

@@ -85,12 +85,14 @@ impl DirectReplicationReason {
     pub const fn remedy(self) -> &'static str {
         match self {
             Self::InternalTopic => "No action is needed.",
-            Self::BrokerDisabled => "Configure a bucket and set remote.log.wal.storage.system.enable=true.",
+            Self::BrokerDisabled => {
+                "Set remote.wal.storage.url on the broker, and remove remote.log.wal.storage.system.enable=false."
+            }
             Self::TopicDisabled => "Set remote.wal.storage.enable=true on the topic.",
             Self::Adaptive => "No action is needed. To always upload, set remote.wal.adaptive.enable=false.",
             Self::Compacted | Self::Behind => "No action is needed. This ends when the follower has caught up.",
             Self::NewReplica => "Check the leader's log for bucket errors. This ends when the replica has caught up.",
-            Self::NoReferences => "Enable the remote WAL on the follower, and check its access to the bucket.",
+            Self::NoReferences => "Check the follower's remote.wal.storage.url, and its access to the bucket.",
             Self::FollowerRequested => "Check the follower's log for GET errors, and its access to the bucket.",
             Self::NoProgress => "Check the follower's GET latency and its disk, or raise remote.wal.fallback.after.ms.",
             Self::UploadLate => "Check the leader's PUT latency and errors, and its access to the bucket.",

@@ -38,12 +38,9 @@ x-config: &config
   SAKIA_NUM_PARTITIONS: "6"
   SAKIA_DEFAULT_REPLICATION_FACTOR: "3"
   SAKIA_MIN_INSYNC_REPLICAS: "2"
-  SAKIA_REPLICA_SELECTOR_CLASS: org.apache.kafka.common.replica.RackAwareReplicaSelector
   # The nodes share one machine, so they must not size themselves for all of it.
   SAKIA_SHARDS: "1"
   SAKIA_MEMORY_BUDGET_BYTES: 512MiB
-  SAKIA_REMOTE_LOG_WAL_STORAGE_SYSTEM_ENABLE: "true"
-  SAKIA_LOG_REMOTE_WAL_STORAGE_ENABLE: "true"
   SAKIA_REMOTE_WAL_STORAGE_URL: s3://sakia-wal/wal?endpoint=http://bucket:9000&region=us-east-1&path-style=true
   # The bucket imitates the latency of S3 Express One Zone, so the cost reports use its prices.
   SAKIA_REMOTE_WAL_PRICE_LIST: s3-express

@@ -181,8 +181,7 @@ mod tests {
     use crate::cpu::topology::tests::two_sockets;
 
     const AUTO: (&str, &str) = ("shard.cpus", "auto");
-    const WAL: [(&str, &str); 2] =
-        [("remote.log.wal.storage.system.enable", "true"), ("remote.wal.storage.url", "s3://bucket/wal")];
+    const WAL: (&str, &str) = ("remote.wal.storage.url", "s3://bucket/wal");
 
     /// Plans for a machine on which CPU 127 is offline. `cpus` is the lower of the cgroup's quota and the mask's size.
     fn plan(allowed: &str, cpus: usize, pairs: &[(&str, &str)]) -> Result<CpuLayout, ConfigError> {
@@ -206,7 +205,7 @@ mod tests {
     #[test]
     fn automatic_layout_leaves_the_remaining_cpus_to_the_store_threads() {
         let allowed = "0-3,32-35,64-67,96-99";
-        let pairs = [AUTO, WAL[0], WAL[1]];
+        let pairs = [AUTO, WAL];
         assert_eq!(plan(allowed, 16, &pairs), layout("0-3,32-35,64-65,96-97", "66-67,98-99", &[]));
     }
 
@@ -214,7 +213,7 @@ mod tests {
     fn other_threads_use_all_cpus_if_too_few_are_spare() {
         let seven = ("shard.cpus", "0-6");
         assert_eq!(plan("0-7", 8, &[seven]), layout("0-6", "7", &[]));
-        assert_eq!(plan("0-7", 8, &[seven, WAL[0], WAL[1]]), layout("0-6", "0-7", &[]));
+        assert_eq!(plan("0-7", 8, &[seven, WAL]), layout("0-6", "0-7", &[]));
         assert_eq!(plan("0-1", 2, &[AUTO]), layout("0-1", "0-1", &[]));
     }
 

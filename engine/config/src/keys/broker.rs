@@ -14,6 +14,8 @@ use crate::{PUTS_IN_FLIGHT_MAX, broker, consumer_group, cpu, dynamic, listeners,
 
 const UPDATE_PRICES: Effect = Effect::Set(|config, _| prices::update(config));
 
+const RACK_AWARE_SELECTOR: &str = "org.apache.kafka.common.replica.RackAwareReplicaSelector";
+
 /// All keys except those of security, in the order in which they are applied.
 pub(super) const GENERAL_KEYS: &[ConfigKey] = &[
     // Identity and listeners
@@ -750,16 +752,14 @@ pub(super) const GENERAL_KEYS: &[ConfigKey] = &[
     .cluster_wide(),
     key(
         "replica.selector.class",
-        ConfigType::OneOf(&[
-            "",
-            "org.apache.kafka.common.replica.LeaderSelector",
-            "org.apache.kafka.common.replica.RackAwareReplicaSelector",
-        ]),
+        ConfigType::OneOf(&["", "org.apache.kafka.common.replica.LeaderSelector", RACK_AWARE_SELECTOR]),
         "",
-        Effect::Set(|c, v| c.replica.rack_aware = v.text().ends_with("RackAwareReplicaSelector")),
+        Effect::Set(|c, v| c.replica.rack_aware = v.text() == RACK_AWARE_SELECTOR),
         "Selects the replica that a consumer fetches from. `RackAwareReplicaSelector` directs a consumer to a \
-         replica in its `client.rack`. By default, consumers fetch from the leader.",
-    ),
+         replica in its `client.rack`. It is the default if `broker.rack` is set. Otherwise, and with \
+         `LeaderSelector`, consumers fetch from the leader.",
+    )
+    .if_set("broker.rack", RACK_AWARE_SELECTOR),
     key(
         "unclean.leader.election.enable",
         ConfigType::Boolean,
@@ -1150,23 +1150,26 @@ pub(super) const GENERAL_KEYS: &[ConfigKey] = &[
         ConfigType::Boolean,
         "false",
         Effect::Set(|c, v| c.wal.enabled = v.is_true()),
-        "Whether this broker uses the remote WAL (KIP-1176), which replicates records through an object store. If \
-         `false`, all topics use direct replication, regardless of their own configuration.",
-    ),
+        "Whether this broker uses the remote WAL (KIP-1176), which replicates records through an object store. \
+         Setting `remote.wal.storage.url` enables it. If `false`, all topics use direct replication, regardless of \
+         their own configuration.",
+    )
+    .if_set("remote.wal.storage.url", "true"),
+    // This default does not depend on the URL, so that controllers, which have none, agree with the brokers.
     key(
         "log.remote.wal.storage.enable",
         ConfigType::Boolean,
-        "false",
+        "true",
         Effect::TopicDefault,
-        "Whether topics use the remote WAL by default.",
+        "Whether topics use the remote WAL by default, on brokers that have one.",
     ),
     key(
         "remote.wal.adaptive.enable",
         ConfigType::Boolean,
-        "false",
+        "true",
         Effect::TopicDefault,
-        "Whether topics by default use the remote WAL only while that is cheaper than direct replication. This is \
-         recommended.",
+        "Whether topics by default use the remote WAL only while that is cheaper than direct replication. If \
+         `false`, every record passes through the bucket, as in KIP-1176.",
     ),
     key(
         "remote.wal.storage.url",

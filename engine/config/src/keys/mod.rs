@@ -8,8 +8,10 @@ mod security;
 pub(crate) mod tests;
 mod topic;
 
+use std::collections::BTreeMap;
+
 use crate::consumer_group::Setting;
-use crate::values::Value;
+use crate::values::{Value, is_set};
 use crate::{BrokerConfig, CleanupPolicy, ConfigError, ConfigValues, ConsumerGroupConfig, ProcessRole, TopicConfig};
 pub use group::GROUP_KEYS;
 pub(crate) use inert::INERT_DYNAMIC_KEYS;
@@ -85,6 +87,8 @@ pub struct ConfigKey {
     /// The default value of a broker key, or the name of the broker key that supplies the default of a topic or group
     /// key. It is empty if there is none.
     pub default: &'static str,
+    /// The name of another broker key, and the value that replaces `default` if that key is set.
+    pub(crate) default_if_set: Option<(&'static str, &'static str)>,
     /// The description in `docs/CONFIGURATION.md` and in DescribeConfigs responses.
     pub documentation: &'static str,
     pub(crate) effect: Effect,
@@ -131,6 +135,10 @@ impl UpdateMode {
 }
 
 impl ConfigKey {
+    const fn if_set(self, other_key: &'static str, default: &'static str) -> Self {
+        Self { default_if_set: Some((other_key, default)), ..self }
+    }
+
     const fn per_broker(self) -> Self {
         Self { update_mode: UpdateMode::PerBroker, ..self }
     }
@@ -153,6 +161,14 @@ impl ConfigKey {
 
     const fn on_any_node(self) -> Self {
         Self { role: KeyRole::Any, ..self }
+    }
+
+    /// Returns the default of a broker key in a process that has the given properties.
+    pub(crate) fn default_for(&self, properties: &BTreeMap<String, String>) -> &'static str {
+        match self.default_if_set {
+            Some((other_key, default)) if is_set(properties, other_key) => default,
+            _ => self.default,
+        }
     }
 
     /// Returns the processes that read a broker key. A synonym has the role of the key that it stands for.
@@ -237,7 +253,17 @@ const fn key(
     let update_mode =
         if matches!(effect, Effect::TopicDefault) { UpdateMode::ClusterWide } else { UpdateMode::ReadOnly };
     let role = if matches!(effect, Effect::TopicDefault) { KeyRole::Both } else { KeyRole::Broker };
-    ConfigKey { name, config_type: kind, default, documentation, effect, role, update_mode, is_per_listener: false }
+    ConfigKey {
+        name,
+        config_type: kind,
+        default,
+        default_if_set: None,
+        documentation,
+        effect,
+        role,
+        update_mode,
+        is_per_listener: false,
+    }
 }
 
 const fn int(min: i64, max: i64) -> ConfigType {

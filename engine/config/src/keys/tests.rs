@@ -20,7 +20,6 @@ const ALTERNATIVE: &[(&str, &str)] = &[
     ("controller.quorum.bootstrap.servers", "c:9093"),
     ("listeners", "PLAINTEXT://b:9092"),
     ("broker.rack", "az1"),
-    ("remote.log.wal.storage.system.enable", "true"),
     ("remote.wal.storage.url", "s3://bucket/wal"),
     ("remote.wal.read.replica.enable", "true"),
     ("remote.log.metrics.cost.attribution.enabled", "true"),
@@ -95,6 +94,10 @@ fn effects_are_consistent_with_their_declarations() {
             _ => true,
         };
         assert!(is_consistent, "{}", key.name);
+        if let Some((other_key, default)) = key.default_if_set {
+            assert!(find_key(BROKER_KEYS, other_key).is_some_and(|other| other.update_mode == UpdateMode::ReadOnly));
+            crate::values::validate_value(key, default).expect(key.name);
+        }
     }
 }
 

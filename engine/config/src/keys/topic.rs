@@ -209,8 +209,8 @@ pub static TOPIC_KEYS: &[ConfigKey] = &[
         ConfigType::Boolean,
         "log.remote.wal.storage.enable",
         Effect::Topic { set: |c, v| c.remote_wal_enabled = v.is_true(), get: |c| c.remote_wal_enabled.to_string() },
-        "Whether followers replicate through the remote WAL (KIP-1176). This requires \
-         `remote.log.wal.storage.system.enable` on the brokers. It has no effect on internal topics.",
+        "Whether followers replicate through the remote WAL (KIP-1176). It has no effect on internal topics, or on \
+         brokers without `remote.wal.storage.url`.",
     ),
     key(
         "remote.wal.adaptive.enable",

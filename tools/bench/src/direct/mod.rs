@@ -48,7 +48,7 @@ pub(crate) fn run(
     if content.records > 0 && read.from_brokers.records == content.records {
         return Err(BenchError::new(
             "found no WAL object with records of this topic: check that the URL matches remote.wal.storage.url, and \
-             check remote.wal.storage.enable and remote.wal.retention.ms",
+             check remote.wal.storage.enable, remote.wal.adaptive.enable and remote.wal.retention.ms",
         ));
     }
     print(&format!("bucket   {}\n", format_summary(&content, elapsed)))?;

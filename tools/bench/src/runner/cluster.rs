@@ -17,9 +17,6 @@ const FREE_SPACE_DIVISOR: u64 = 5;
 /// The value of [`ByteLimit::Auto`] if no broker reports its free space, which requires Kafka 3.3 (KIP-827).
 const FALLBACK_BYTE_LIMIT: u64 = 10_000_000_000;
 
-const BROKER_REMOTE_WAL_KEY: &str = "remote.log.wal.storage.system.enable";
-const TOPIC_REMOTE_WAL_KEY: &str = "remote.wal.storage.enable";
-
 /// A broker config that only Sakia has. Asking for metrics instead would make Apache Kafka log an error.
 const SAKIA_KEY: &str = "shards";
 
@@ -74,16 +71,7 @@ impl Cluster {
             let reason = format!("--replication-factor is {replicas}, but the cluster has only {brokers} brokers");
             return Err(BenchError::Invalid(reason));
         }
-        if replicas > 1 && self.has_remote_wal() {
-            spec.configs.entry(TOPIC_REMOTE_WAL_KEY.to_owned()).or_insert_with(|| "true".to_owned());
-        }
         Ok(())
-    }
-
-    fn has_remote_wal(&self) -> bool {
-        let is_enabled = |value: String| value.trim().eq_ignore_ascii_case("true");
-        let value = || broker_config(&self.client, &self.brokers, BROKER_REMOTE_WAL_KEY);
-        self.sakia.is_some() && value().is_some_and(is_enabled)
     }
 
     /// Returns the number of bytes that a run may produce.

@@ -170,7 +170,7 @@ impl Layout {
         let url = self.storage_url();
         let partitions = self.partitions.to_string();
         let tier = url.replacen("/dev?", "/dev-tier?", 1);
-        let texts: [(&str, &str); 25] = [
+        let texts: [(&str, &str); 23] = [
             ("controller.quorum.voters", &voters),
             ("controller.listener.names", "CONTROLLER"),
             ("num.partitions", &partitions),
@@ -182,13 +182,12 @@ impl Layout {
             ("min.insync.replicas", "1"),
             ("broker.session.timeout.ms", "3000"),
             ("group.initial.rebalance.delay.ms", "0"),
-            ("replica.selector.class", "org.apache.kafka.common.replica.RackAwareReplicaSelector"),
             // The defaults assume that a broker has the machine to itself.
             ("shards", "1"),
             ("memory.budget.bytes", "1280MiB"),
-            ("remote.log.wal.storage.system.enable", "true"),
-            ("log.remote.wal.storage.enable", "true"),
             ("remote.wal.storage.url", &url),
+            // Even a single record passes through the bucket, as in KIP-1176.
+            ("remote.wal.adaptive.enable", "false"),
             // The bucket's default latency is that of S3 Express One Zone.
             ("remote.wal.price.list", "s3-express"),
             ("remote.log.price.list", "s3"),
@@ -240,7 +239,8 @@ mod tests {
             assert!(warnings.is_empty(), "{warnings:?}");
             assert_eq!(config.has_role(ProcessRole::Controller), member == ClusterProcess::Controller);
             assert_eq!(config.rack, member.zone());
-            assert_eq!(config.wal.enabled && config.replica.rack_aware, config.has_role(ProcessRole::Broker));
+            assert_eq!(config.wal.enabled, config.has_role(ProcessRole::Broker));
+            assert!(config.replica.rack_aware && !config.topic_defaults.wal_adaptive);
         }
     }
 

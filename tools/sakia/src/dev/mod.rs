@@ -44,6 +44,9 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 const PORT_RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
 const EXAMPLES: &str = "\
+Every record passes through the bucket, as in KIP-1176, even where direct replication would be cheaper or faster.
+Other clusters choose between the two, and so does this one with --override remote.wal.adaptive.enable=true.
+
 With --json, each event is one line of JSON. The event `ready` has the addresses and pids.
 
 Examples:

@@ -15,6 +15,7 @@ use super::session::Session;
 use super::throttle::THROTTLED_REPLICAS;
 use crate::config::{READ_REPLICA, WAL_ACK};
 
+const BROKER_REMOTE_WAL: &str = "remote.log.wal.storage.system.enable";
 const REMOTE_WAL: &str = "remote.wal.storage.enable";
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -58,6 +59,8 @@ struct BrokerReports {
     addresses: Vec<BrokerAddress>,
     /// The size of the largest replica of each partition.
     sizes: BTreeMap<TopicPartition, u64>,
+    /// Whether any broker has a remote WAL. Without one, the configs of the topics have no effect.
+    has_remote_wal: bool,
 }
 
 impl Snapshot {
@@ -124,7 +127,8 @@ impl Snapshot {
                     replicas,
                     bytes: reports.sizes.get(&key).copied().unwrap_or(0),
                     leader_racks: config(PREFERRED_LEADER_RACKS).to_owned(),
-                    uses_remote_wal: (has_object_ack || config(REMOTE_WAL).eq_ignore_ascii_case("true"))
+                    uses_remote_wal: reports.has_remote_wal
+                        && (has_object_ack || config(REMOTE_WAL).eq_ignore_ascii_case("true"))
                         && !is_internal(name),
                     is_pinned,
                     topic: key.0,
@@ -158,7 +162,7 @@ fn read_brokers(client: &mut Client) -> Result<BrokerReports, ClientError> {
         let mut state = BrokerState::Fenced;
         if !broker.is_fenced {
             let address = BrokerAddress::advertised(broker.broker_id, &broker.host, broker.port)?;
-            state = read_broker(&mut client.connect_to(&address)?, broker.broker_id, &mut reports.sizes)?;
+            state = read_broker(&mut client.connect_to(&address)?, broker.broker_id, &mut reports)?;
             reports.addresses.push(address);
         }
         reports.brokers.insert(broker.broker_id, (broker.rack, state));
@@ -166,21 +170,19 @@ fn read_brokers(client: &mut Client) -> Result<BrokerReports, ClientError> {
     Ok(reports)
 }
 
-/// Returns the state of the connected broker, and adds the sizes of its replicas to `sizes`.
-fn read_broker(
-    client: &mut Client,
-    id: i32,
-    sizes: &mut BTreeMap<TopicPartition, u64>,
-) -> Result<BrokerState, ClientError> {
-    let configs = client.broker_configs(id, &[READ_REPLICA, CORDONED_LOG_DIRS])?;
-    if configs.get(READ_REPLICA).is_some_and(|value| value.eq_ignore_ascii_case("true")) {
+/// Returns the state of the connected broker, and adds what else it reports to `reports`.
+fn read_broker(client: &mut Client, id: i32, reports: &mut BrokerReports) -> Result<BrokerState, ClientError> {
+    let configs = client.broker_configs(id, &[READ_REPLICA, CORDONED_LOG_DIRS, BROKER_REMOTE_WAL])?;
+    let is_true = |key: &str| configs.get(key).is_some_and(|value| value.eq_ignore_ascii_case("true"));
+    reports.has_remote_wal |= is_true(BROKER_REMOTE_WAL);
+    if is_true(READ_REPLICA) {
         return Ok(BrokerState::ReadReplica);
     }
     let log_dirs = client.call(&DescribeLogDirsRequest { topics: None })?;
     check(log_dirs.error_code, &format!("log directories of broker {id}"), None)?;
     for topic in log_dirs.results.iter().flat_map(|log_dir| &log_dir.topics) {
         for partition in &topic.partitions {
-            let size = sizes.entry((topic.name.clone(), partition.partition_index)).or_default();
+            let size = reports.sizes.entry((topic.name.clone(), partition.partition_index)).or_default();
             *size = u64::try_from(partition.partition_size).unwrap_or(0).max(*size);
         }
     }

@@ -14,13 +14,12 @@ use crate::host;
 use crate::properties::Properties;
 
 /// The broker that is assumed if there is no config file. Only its use of an object store affects the result.
-const ASSUMED_BROKER: [(&str, &str); 7] = [
+const ASSUMED_BROKER: [(&str, &str); 6] = [
     ("process.roles", "broker"),
     ("node.id", "1"),
     ("listeners", "PLAINTEXT://localhost:9092"),
     ("controller.quorum.voters", "101@localhost:9093"),
     ("log.dirs", "/var/lib/sakia"),
-    ("remote.log.wal.storage.system.enable", "true"),
     ("remote.wal.storage.url", "s3://bucket/wal"),
 ];
 

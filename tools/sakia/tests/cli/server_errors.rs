@@ -75,10 +75,7 @@ fn unusable_log_directory_is_reported() {
 /// Credentials may become available later, so the broker starts and followers use direct replication until then.
 #[test]
 fn missing_credentials_are_logged_with_the_remedy() {
-    let configs = [
-        "remote.log.wal.storage.system.enable=true",
-        "remote.wal.storage.url=s3://some-bucket/prefix?endpoint=http://127.0.0.1:1",
-    ];
+    let configs = ["remote.wal.storage.url=s3://some-bucket/prefix?endpoint=http://127.0.0.1:1"];
     let mut command = server_command("keys", &configs);
     command.env("AWS_EC2_METADATA_DISABLED", "true").env("RUST_LOG", "info").stderr(Stdio::piped());
     let mut child = command.spawn().expect("server should start");
@@ -98,7 +95,7 @@ fn missing_credentials_are_logged_with_the_remedy() {
 fn missing_file_store_directory_is_rejected_and_not_created() {
     let missing = test_dir("volume").join("not-mounted");
     let url = format!("remote.wal.storage.url=file://{}", missing.display());
-    let stderr = rejection_message(&server("volume-broker", &["remote.log.wal.storage.system.enable=true", &url]));
+    let stderr = rejection_message(&server("volume-broker", &[&url]));
     assert!(stderr.contains("not-mounted") && stderr.contains("mount the volume"), "{stderr}");
     assert!(!missing.exists());
 }

@@ -58,8 +58,7 @@ def assert_reported_once(sandbox, endpoint, fragments, variables=None):
         "remote.wal.storage.url": f"s3://anywhere/wal?endpoint={endpoint}",
         "remote.log.storage.url": f"s3://anywhere/tier?endpoint={endpoint}",
     }
-    enabled = {"remote.log.wal.storage.system.enable": "true", "remote.log.storage.system.enable": "true"}
-    process = start_lone_broker(sandbox, {**enabled, **urls}, variables)
+    process = start_lone_broker(sandbox, {"remote.log.storage.system.enable": "true", **urls}, variables)
     expected = (messages.WAL_UNAVAILABLE, messages.TIER_UNAVAILABLE)
     wait_for("both warnings", lambda: all(message in process.log() for message in expected), 20)
     time.sleep(1.5)

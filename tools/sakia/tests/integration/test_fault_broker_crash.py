@@ -12,7 +12,7 @@ import time
 import pytest
 from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource, ResourceType
 
-from support.cluster import BROKERS, CONTROLLER
+from support.cluster import BROKERS, CONTROLLER, DEFAULT_REPLICATION
 from support.scale import latency_bound, scaled
 from support.wait import wait_for
 from support.workload import BackgroundConsumer, BackgroundProducer, assert_replicas_identical, verify_producer
@@ -109,14 +109,18 @@ def run_round(cluster, producer, rng, fault):
 
 
 @pytest.mark.parametrize(
-    ("ack_mode", "rounds"),
-    [pytest.param("replica", 10, marks=pytest.mark.kill_rounds), ("object", 6), ("alternating", 6)],
-    ids=["replica", "object", "alternating"],
+    ("ack_mode", "rounds", "config"),
+    [
+        pytest.param("replica", 10, {}, marks=pytest.mark.kill_rounds, id="replica"),
+        pytest.param("replica", 10, DEFAULT_REPLICATION, marks=pytest.mark.full, id="defaults"),
+        pytest.param("object", 6, {}, id="object"),
+        pytest.param("alternating", 6, {}, id="alternating"),
+    ],
 )
-def test_no_acknowledged_record_is_lost(sandbox, pytestconfig, ack_mode, rounds):
+def test_no_acknowledged_record_is_lost(sandbox, pytestconfig, ack_mode, rounds, config):
     rng = random.Random(sandbox.seed)
     # The topic is not tiered, so that the whole log stays on disk for the final comparison.
-    cluster = sandbox.dev_cluster({"remote.wal.object.allow.untiered": "true"})
+    cluster = sandbox.dev_cluster({"remote.wal.object.allow.untiered": "true", **config})
     cluster.create_topic(
         TOPIC, PARTITIONS, {"segment.bytes": 1 << 20, "remote.wal.ack": "object" if ack_mode == "object" else "replica"}
     )

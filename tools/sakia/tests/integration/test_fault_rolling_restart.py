@@ -9,6 +9,7 @@ import time
 
 import pytest
 
+from support.cluster import DEFAULT_REPLICATION
 from support.scale import latency_bound, scaled
 from support.workload import BackgroundProducer, assert_replicas_identical, verify_producer
 
@@ -20,9 +21,12 @@ ACKS_BY_TOPIC = {"acks-1": "1", "acks-all": "all"}
 MAX_ACK_GAP = latency_bound(2.0)
 
 
-def test_rolling_restart_loses_nothing_and_does_not_stall_producers(sandbox):
+@pytest.mark.parametrize(
+    "config", [{}, pytest.param(DEFAULT_REPLICATION, marks=pytest.mark.full)], ids=["always-uploaded", "defaults"]
+)
+def test_rolling_restart_loses_nothing_and_does_not_stall_producers(sandbox, config):
     rng = random.Random(sandbox.seed)
-    cluster = sandbox.dev_cluster()
+    cluster = sandbox.dev_cluster(config)
     for topic in ACKS_BY_TOPIC:
         cluster.create_topic(topic, PARTITIONS, {"segment.bytes": 1 << 20})
     producers = [BackgroundProducer(cluster, topic, PARTITIONS, RATE, acks) for topic, acks in ACKS_BY_TOPIC.items()]

@@ -7,6 +7,7 @@ import time
 
 import pytest
 
+from support.cluster import DEFAULT_REPLICATION
 from support.three_zones import NamespacedCluster, wait_for_writes
 from support.workload import BackgroundConsumer, BackgroundProducer, verify_producer
 
@@ -21,11 +22,16 @@ ACK_CONFIGS = {"replica": {}, "object": {"remote.wal.ack": "object", "remote.sto
 # With ack=object, the only other copy of the newest records is in the leader's bucket. If that bucket is cut off with
 # the leader, the partition must wait for the zone to return.
 @pytest.mark.parametrize(
-    ("has_zonal_buckets", "available_acks"),
-    [pytest.param(True, ["replica"], id="zonal"), pytest.param(False, ["replica", "object"], id="regional")],
+    ("has_zonal_buckets", "available_acks", "config"),
+    [
+        pytest.param(True, ["replica"], {}, id="zonal"),
+        pytest.param(True, ["replica"], DEFAULT_REPLICATION, id="zonal-defaults"),
+        pytest.param(False, ["replica", "object"], {}, id="regional"),
+    ],
 )
-def test_writes_resume_without_a_zone_and_nothing_is_lost(sandbox, has_zonal_buckets, available_acks):
-    cluster = NamespacedCluster(sandbox, {"broker.session.timeout.ms": SESSION_TIMEOUT * 1000}, has_zonal_buckets)
+def test_writes_resume_without_a_zone_and_nothing_is_lost(sandbox, has_zonal_buckets, available_acks, config):
+    config = {"broker.session.timeout.ms": SESSION_TIMEOUT * 1000, **config}
+    cluster = NamespacedCluster(sandbox, config, has_zonal_buckets)
     cluster.start_all()
     topics = {f"{purpose}-{ack}": ACK_CONFIGS[ack] for purpose in ("probe", "outside", "inside") for ack in ACK_CONFIGS}
     for topic, config in topics.items():

@@ -146,6 +146,7 @@ def test_compose_services_form_a_cluster_that_replicates_through_the_bucket(sand
     assert racks(nodes[0]) == {1: "az1", 2: "az2", 3: "az3"}
     produce(nodes[0])
     assert_has_records(running["bucket"], "-b", "sakia-2:19092")
+    nodes[0].output_of("sakia", "config", "alter", "orders", "remote.wal.adaptive.enable=false")
     wait_for_replication_through_the_bucket(nodes)
 
     # The brokers must advertise their published ports to clients on the host.

@@ -148,12 +148,7 @@ def test_invalid_storage_url_is_rejected(sandbox):
 def test_brokers_replicate_directly_if_the_store_is_unreachable(sandbox):
     cluster = ServerCluster(sandbox)
     url = f"s3://nowhere/p?endpoint=http://127.0.0.1:{cluster.unused_port}&region=r&path-style=true"
-    cluster.config = {
-        "remote.log.wal.storage.system.enable": "true",
-        "log.remote.wal.storage.enable": "true",
-        "remote.wal.storage.url": url,
-        "min.insync.replicas": 2,
-    }
+    cluster.config = {"remote.wal.storage.url": url, "remote.wal.adaptive.enable": "false", "min.insync.replicas": 2}
     topic = BrokerUnderTest(cluster.start_all()).new_topic("direct", partitions=2)
     with cluster.connect() as client:
         for number in range(50):
@@ -212,9 +207,7 @@ def test_store_error_is_logged_with_advice(sandbox, status, code, advice):
     """The broker keeps running, because its disk holds the records and the store may be fixed later."""
     with failing_store(status, code) as port:
         url = f"s3://anywhere/p?endpoint=http://127.0.0.1:{port}&region=r&path-style=true"
-        process = start_lone_broker(
-            sandbox, {"remote.log.wal.storage.system.enable": "true", "remote.wal.storage.url": url}
-        )
+        process = start_lone_broker(sandbox, {"remote.wal.storage.url": url})
         wait_for(f"advice about {code}", lambda: advice in process.log(), 10)
         assert process.wait(0.5) is None
         process.kill()

@@ -2,7 +2,8 @@
 
 Three brokers and three controllers run in three network namespaces, which requires root. There are two workloads:
 
-- A bulk load on two topics. One is acknowledged by its replicas and the other by the object store.
+- A bulk load on three topics. One has the default settings, one uploads every record, and one is acknowledged by the
+  object store.
 - A pipeline of two groups of exactly-once copiers, one for each group protocol, which commit as often as they can.
 
 Each record's value is derived from its partition and number, so consumers detect loss, duplication and reordering at
@@ -23,6 +24,7 @@ from typing import NamedTuple
 import pytest
 from confluent_kafka import Consumer, Producer, TopicPartition
 
+from support.cluster import DEFAULT_REPLICATION
 from support.confluent import close_consumer
 from support.copier import ExactlyOnceCopier
 from support.process import ProcessMonitor
@@ -34,7 +36,11 @@ from support.workload import BackgroundTask
 pytestmark = [pytest.mark.soak, pytest.mark.timed]
 
 RETENTION = {"retention.bytes": str(256 << 20), "segment.bytes": str(64 << 20)}
-BULK_TOPICS = {"soak": RETENTION, "soak-object-ack": {**RETENTION, "remote.wal.ack": "object"}}
+BULK_TOPICS = {
+    "soak": RETENTION,
+    "soak-always-uploaded": {**RETENTION, "remote.wal.adaptive.enable": "false"},
+    "soak-object-ack": {**RETENTION, "remote.wal.ack": "object"},
+}
 # Without tiering, the few records of such a topic would retain the WAL objects of the bulk load.
 TIERED_OBJECT_ACK = {**RETENTION, "remote.wal.ack": "object", "remote.storage.enable": "true"}
 PIPELINE_TOPICS = {"input": TIERED_OBJECT_ACK, "intermediate": TIERED_OBJECT_ACK, "output": RETENTION}
@@ -54,6 +60,7 @@ WAL_RETENTION_MS = 60_000
 BUCKET_EMPTY_TIMEOUT = WAL_RETENTION_MS / 1000 + 720
 SEAL_BYTES = 32
 BROKER_CONFIG = {
+    **DEFAULT_REPLICATION,
     "remote.wal.retention.ms": WAL_RETENTION_MS,
     "remote.wal.object.allow.untiered": "true",
     "log.retention.check.interval.ms": 10_000,

@@ -109,10 +109,6 @@ sakia/{{ .Release.Namespace }}/{{ .Release.Name }}
   "default.replication.factor" $replicas
   "min.insync.replicas" $minIsr
 -}}
-{{- if $walUrl -}}
-  {{- $_ := set $config "log.remote.wal.storage.enable" true -}}
-  {{- $_ := set $config "remote.wal.adaptive.enable" true -}}
-{{- end -}}
 {{- if $values.tieredStorage.url -}}
   {{- $_ := set $config "remote.log.storage.system.enable" true -}}
 {{- end -}}
@@ -123,14 +119,12 @@ sakia/{{ .Release.Namespace }}/{{ .Release.Name }}
     "listeners" "CLIENT://:9092,INTERNAL://:9094"
     "inter.broker.listener.name" "INTERNAL"
     "http.console.allowed.hosts" (printf "%[1]s.%[2]s,%[1]s.%[2]s.svc,%[1]s.%[3]s" $name $namespace $domain)
-    "replica.selector.class" "org.apache.kafka.common.replica.RackAwareReplicaSelector"
     "offsets.topic.replication.factor" $replicas
     "remote.log.metadata.topic.replication.factor" $replicas
     "transaction.state.log.replication.factor" $replicas
     "transaction.state.log.min.isr" $minIsr
   ) -}}
   {{- if $walUrl -}}
-    {{- $_ := set $config "remote.log.wal.storage.system.enable" true -}}
     {{- $_ := set $config "remote.wal.storage.url" $walUrl -}}
   {{- end -}}
   {{- with $values.tieredStorage.url -}}

@@ -31,6 +31,13 @@ BUCKET = "sakia-wal"
 # The access key and secret key of the embedded bucket.
 CREDENTIALS = ("sakia", "sakia-secret")
 DEV_STOP_TIMEOUT = 11
+# The clusters of this module upload every record. This restores the default, with which brokers choose the cheaper
+# path, at request prices for which the light load of a test can be worth uploading.
+DEFAULT_REPLICATION = {
+    "remote.wal.adaptive.enable": "true",
+    "remote.wal.price.puts.1000": "0.00001",
+    "remote.wal.price.gets.1000": "0",
+}
 
 
 class CommandError(Exception):
@@ -410,11 +417,9 @@ class RemoteWalCluster(ServerCluster):
             "broker.rack": f"az{node}",
             "default.replication.factor": 2,
             "group.initial.rebalance.delay.ms": 0,
-            "replica.selector.class": "org.apache.kafka.common.replica.RackAwareReplicaSelector",
             "shards": 1,
             "memory.budget.bytes": 1280 << 20,
-            "remote.log.wal.storage.system.enable": "true",
-            "log.remote.wal.storage.enable": "true",
+            "remote.wal.adaptive.enable": "false",
             "remote.wal.storage.url": self.wal_url(node),
             "remote.wal.price.list": "s3-express",
             **super().node_config(node),

@@ -29,7 +29,6 @@ READ_TIMEOUT = scaled(60, soak=600)
 
 CONFIG = {
     "remote.log.wal.storage.system.enable": "false",
-    "log.remote.wal.storage.enable": "false",
     "remote.log.storage.system.enable": "true",
     "remote.log.metadata.topic.num.partitions": 1,
     "remote.log.metadata.topic.replication.factor": 2,
