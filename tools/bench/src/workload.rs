@@ -18,7 +18,7 @@ pub struct Workload {
     pub warmup: Duration,
     /// The length of the measurement.
     pub duration: Duration,
-    /// `client.rack`, which lets consumers fetch from a replica in their own rack.
+    /// `client.rack` of all clients. It lets consumers fetch from a replica in their own rack.
     pub client_rack: Option<String>,
     /// Whether consumers check that every acknowledged record arrives exactly once and in order.
     pub verify: bool,
@@ -86,6 +86,9 @@ pub struct ProducerSpec {
     pub compression: Compression,
     pub acks: Acks,
     pub idempotence: bool,
+    /// `partitioner.rack.aware`: whether records without keys go only to leaders in [`Workload::client_rack`], if their
+    /// topic has any there (KIP-1123).
+    pub is_rack_aware: bool,
 }
 
 /// The distribution of value sizes, in bytes.

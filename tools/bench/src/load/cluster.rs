@@ -105,6 +105,7 @@ impl PartitionTable {
 pub(super) struct Broker {
     pub node_id: i32,
     pub address: BrokerAddress,
+    pub rack: Option<String>,
 }
 
 impl Broker {
@@ -138,13 +139,33 @@ impl Routing {
         self.brokers.iter().position(|broker| broker.node_id == node_id)
     }
 
+    /// Returns the partitions that a rack-aware producer writes to (KIP-1123): those whose leader is in `rack`, and all
+    /// partitions of a topic that has no such leader. Also returns the names of these topics.
+    pub(super) fn rack_aware_targets<'a>(&self, rack: &str, table: &'a PartitionTable) -> (Vec<usize>, Vec<&'a str>) {
+        let is_local = |partition: &usize| {
+            self.leaders[*partition].broker.is_some_and(|broker| self.brokers[broker].rack.as_deref() == Some(rack))
+        };
+        let mut targets = Vec::new();
+        let mut remote_topics = Vec::new();
+        for (topic, partitions) in &table.topics {
+            if partitions.clone().any(|partition| is_local(&partition)) {
+                targets.extend(partitions.clone().filter(is_local));
+            } else {
+                targets.extend(partitions.clone());
+                remote_topics.push(topic.as_str());
+            }
+        }
+        (targets, remote_topics)
+    }
+
     /// Applies a response, except for leaders that are older than the known ones.
     fn update(&mut self, metadata: &MetadataResponse, partitions: &PartitionTable) {
         for listed in &metadata.brokers {
             let Ok(address) = BrokerAddress::of(listed) else { continue };
+            let broker = Broker { node_id: listed.node_id, address, rack: listed.rack.clone() };
             match self.find_broker(listed.node_id) {
-                Some(known) => self.brokers[known].address = address,
-                None => self.brokers.push(Broker { node_id: listed.node_id, address }),
+                Some(known) => self.brokers[known] = broker,
+                None => self.brokers.push(broker),
             }
         }
         for topic in &metadata.topics {
@@ -286,6 +307,18 @@ mod tests {
         assert_eq!([table.find("a", 2), table.find("a", -1), table.find("c", 0)], [None; 3]);
         let runs: Vec<_> = table.by_topic(&[1, 2, 4], |partition| *partition).collect();
         assert_eq!(runs, [("a", &[1][..]), ("b", &[2, 4][..])]);
+    }
+
+    #[test]
+    fn rack_aware_targets_fall_back_to_all_partitions_for_each_topic_separately() {
+        let broker =
+            |rack: &str| Broker { node_id: 0, address: BrokerAddress::new("host", 1), rack: Some(rack.into()) };
+        let leaders = [Some(1), Some(1), Some(0), None, Some(1)].map(|broker| Leader { broker, epoch: 0 });
+        let routing = Routing { brokers: vec![broker("az1"), broker("az2")], leaders: leaders.into() };
+        let table = table();
+        assert_eq!(routing.rack_aware_targets("az2", &table), (vec![0, 1, 4], vec![]));
+        assert_eq!(routing.rack_aware_targets("az1", &table), (vec![0, 1, 2], vec!["a"]));
+        assert_eq!(routing.rack_aware_targets("az3", &table), (vec![0, 1, 2, 3, 4], vec!["a", "b"]));
     }
 
     #[test]

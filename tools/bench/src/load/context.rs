@@ -53,7 +53,9 @@ impl LoadContext {
         if workload.verify && !consumes {
             return Err(BenchError::invalid("verification needs a consumer"));
         }
-        let connector = bootstrap.connector.with_default_client_id(CLIENT_ID);
+        // A Produce request has no field for the rack, so brokers take the zone from the end of the client ID.
+        let zone_suffix = workload.client_rack.as_ref().map(|rack| format!(",az={rack}")).unwrap_or_default();
+        let connector = bootstrap.connector.with_default_client_id(&format!("{CLIENT_ID}{zone_suffix}"));
         let identified = Bootstrap { addresses: bootstrap.addresses.clone(), connector: connector.clone() };
         let mut client = ClusterClient::connect(&identified, SETUP_TIMEOUT)?;
         let metadata = client.wait_for_leaders(topics, SETUP_TIMEOUT)?;

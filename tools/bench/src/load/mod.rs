@@ -36,7 +36,7 @@ pub use self::stats::StreamStats;
 use self::verify::Verifier;
 use self::watchdog::Watchdog;
 use self::worker::WorkerState;
-pub(crate) use self::worker::check_io_uring;
+pub use self::worker::check_io_uring;
 use crate::error::BenchError;
 use crate::result::{Pause, Verification};
 use crate::workload::{StartOffset, Workload};

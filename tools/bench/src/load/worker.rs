@@ -112,7 +112,7 @@ impl Worker {
 }
 
 /// Fails with advice if io_uring is missing or forbidden, in which case glommio would panic.
-pub(crate) fn check_io_uring() -> Result<(), BenchError> {
+pub fn check_io_uring() -> Result<(), BenchError> {
     sakia_io::probe_io_uring_calls().map_err(|cause| {
         BenchError::Invalid(format!(
             "the load generator needs io_uring and has no fallback, but {cause}. Otherwise, run `sakia bench` on \

@@ -126,6 +126,15 @@ pub(crate) const KEYS: &[Key] = &[
         get: |draft| draft.has_topics().then(|| draft.workload.topics.names.join(",")),
     },
     Key {
+        name: "client-rack",
+        syntax: "RACK",
+        kind: ValueKind::Single,
+        section: Section::Run,
+        help: "The zone of all clients, as in broker.rack; consumers fetch from a replica in that zone",
+        set: |draft, text| non_empty(text).map(|rack| draft.workload.client_rack = Some(rack)),
+        get: |draft| draft.workload.client_rack.clone(),
+    },
+    Key {
         name: "topics",
         syntax: "N",
         kind: ValueKind::Single,
@@ -246,6 +255,15 @@ pub(crate) const KEYS: &[Key] = &[
         get: |draft| draft.idempotence.map(|flag| flag.to_string()),
     },
     Key {
+        name: "rack-aware",
+        syntax: "BOOL",
+        kind: ValueKind::Flag,
+        section: Section::Producers,
+        help: "Send records without keys only to leaders in --client-rack, like partitioner.rack.aware (KIP-1123)",
+        set: |draft, text| choose(BOOLEANS, text).map(|flag| draft.producer.is_rack_aware = flag),
+        get: |draft| draft.producer.is_rack_aware.then(|| true.to_string()),
+    },
+    Key {
         name: "record-size",
         syntax: "SIZE",
         kind: ValueKind::Single,
@@ -360,15 +378,6 @@ pub(crate) const KEYS: &[Key] = &[
         help: "How long a fetch waits for records",
         set: |draft, text| parse::duration(text).map(|time| draft.consumer.fetch_max_wait = time),
         get: |draft| Some(exact_duration(draft.consumer.fetch_max_wait)),
-    },
-    Key {
-        name: "client-rack",
-        syntax: "RACK",
-        kind: ValueKind::Single,
-        section: Section::Consumers,
-        help: "The consumers' client.rack, which lets them fetch from a replica in that rack",
-        set: |draft, text| non_empty(text).map(|rack| draft.workload.client_rack = Some(rack)),
-        get: |draft| draft.workload.client_rack.clone(),
     },
 ];
 

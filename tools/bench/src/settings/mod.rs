@@ -57,14 +57,22 @@ impl Mode {
 impl Workload {
     /// Reads a workload file. The load has producers if the file has a key for producers, and likewise consumers.
     pub fn read(file: &str) -> Result<Self, BenchError> {
-        let settings = Settings::load(file)?;
+        Self::from_settings(&Settings::load(file)?)
+    }
+
+    /// Like [`Self::read`], for the text of a workload file. Errors refer to it as `name`.
+    pub fn parse(name: &str, text: &str) -> Result<Self, BenchError> {
+        Self::from_settings(&Settings::parse(name, text)?)
+    }
+
+    fn from_settings(settings: &Settings) -> Result<Self, BenchError> {
         let has = |section| KEYS.iter().any(|key| key.section == section && settings.values.contains_key(key.name));
         let mut draft = Draft::new(match (has(Section::Producers), has(Section::Consumers)) {
             (_, false) => Mode::Produce,
             (false, true) => Mode::Consume,
             (true, true) => Mode::EndToEnd,
         });
-        draft.apply(&settings)?;
+        draft.apply(settings)?;
         draft.finish()
     }
 }
@@ -206,6 +214,7 @@ impl Draft {
                 compression: Compression::None,
                 acks: Acks::All,
                 idempotence: true,
+                is_rack_aware: false,
             },
             consumer: default_consumer(),
             rate: if is_end_to_end { Rate::Bytes(10_000_000) } else { Rate::Unlimited },

@@ -139,6 +139,8 @@ fn errors_name_the_setting_and_its_source() {
     check(Mode::Produce, "", &[("payload-file", "/no/such/file")], "cannot read the payload file");
     check(Mode::Produce, "acks = 1", &[("idempotence", "true")], "requires --acks all");
     check(Mode::Produce, "acks = 0", &[("verify", "true")], "--verify needs acknowledgements");
+    check(Mode::Produce, "", &[("rack-aware", "true")], "add --client-rack");
+    check(Mode::Produce, "client-rack = 'a'\nkeys = 'uniform:9'", &[("rack-aware", "true")], "combined with --keys");
     check(Mode::Consume, "", &[("verify", "true")], "--verify needs the producers'");
     check(Mode::Consume, "", &[("from", "latest")], "would skip the backlog");
     check(Mode::Consume, "", &[("backlog", "0")], "nothing to consume");

@@ -4,7 +4,7 @@ use std::fs::File;
 
 use super::IDEMPOTENT_IN_FLIGHT_MAX;
 use crate::error::BenchError;
-use crate::workload::{Acks, Payload, ProducerSpec, StartOffset, Workload};
+use crate::workload::{Acks, KeyDistribution, Payload, ProducerSpec, StartOffset, Workload};
 
 /// Checks everything that can be checked without the cluster. `finds_max` is whether `--find-max` is given.
 pub(crate) fn validate(workload: &Workload, finds_max: bool) -> Result<(), BenchError> {
@@ -15,6 +15,8 @@ pub(crate) fn validate(workload: &Workload, finds_max: bool) -> Result<(), Bench
     let has_backlog = creates_topics && workload.backlog.is_some();
     let starts_at_end = workload.consumer.as_ref().is_some_and(|consumer| consumer.start == StartOffset::Latest);
     let lacks_acks = producer.is_some_and(|producer| producer.acks == Acks::None);
+    let is_rack_aware = producer.is_some_and(|producer| producer.is_rack_aware);
+    let has_keys = producer.is_some_and(|producer| producer.keys != KeyDistribution::None);
     let contradictions = [
         (producer.is_none() && workload.consumer.is_none(), "the workload has neither producers nor consumers"),
         (workload.duration.is_zero(), "--duration must be above zero"),
@@ -28,6 +30,8 @@ pub(crate) fn validate(workload: &Workload, finds_max: bool) -> Result<(), Bench
             producer.is_none() && creates_topics && !has_backlog,
             "there is nothing to consume: give --topic, or a --backlog above zero",
         ),
+        (is_rack_aware && workload.client_rack.is_none(), "--rack-aware needs the producers' zone: add --client-rack"),
+        (is_rack_aware && has_keys, "--rack-aware cannot be combined with --keys, because a key selects its partition"),
         (finds_max && producer.is_none(), "--find-max needs producers: use `produce` or `e2e`"),
         (finds_max && has_backlog, "--find-max cannot be combined with --backlog"),
     ];

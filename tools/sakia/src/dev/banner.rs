@@ -20,6 +20,10 @@ pub(super) fn text(layout: &Layout, io: &str, pids: &[(ClusterProcess, u32)], ro
     let _ = writeln!(out, "I/O       {io}");
     let _ = writeln!(out, "bucket    PUT {put} + GET {get} for {} KB, measured at startup", OBJECT_BYTES / 1000);
     out.push_str("prices    the local bucket simulates S3 Express One Zone; tiered storage is priced as S3 Standard\n");
+    if let Some(rate) = layout.load_rate {
+        let rate = format::byte_rate(rate as f64);
+        let _ = writeln!(out, "load      {rate} to the topic {0}, read by the group {0}", super::load::NAME);
+    }
     let _ = writeln!(out, "data      {}  (logs in {})", layout.data.display(), layout.logs().display());
     for (member, pid) in pids {
         let zone = or_none(member.zone());
@@ -148,7 +152,8 @@ mod tests {
 
     #[test]
     fn banner_contains_the_example_commands() {
-        let layout = Layout { data: "/d".into(), port_base: PORT_BASE, partitions: 3, is_secure: false };
+        let layout =
+            Layout { data: "/d".into(), port_base: PORT_BASE, partitions: 3, is_secure: false, load_rate: None };
         let round_trip = RoundTrip { put: Duration::from_micros(5_449), get: Duration::from_micros(4_050) };
         let text = text(&layout, "", &[(ClusterProcess::Bucket, 7), (ClusterProcess::Broker(1), 8)], round_trip);
         for part in

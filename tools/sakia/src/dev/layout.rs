@@ -81,6 +81,8 @@ pub(super) struct Layout {
     pub(super) port_base: u16,
     pub(super) partitions: u16,
     pub(super) is_secure: bool,
+    /// The bytes per second of the background workload, if there is one.
+    pub(super) load_rate: Option<u64>,
 }
 
 impl Layout {
@@ -198,7 +200,8 @@ impl Layout {
             ("auto.create.topics.enable", "true"),
             ("http.host", "127.0.0.1"),
         ];
-        texts.into_iter().map(|(key, value)| (key.to_owned(), value.to_owned())).collect()
+        let for_load = self.load_rate.map(|_| super::load::NODE_CONFIGS).into_iter().flatten();
+        texts.into_iter().chain(for_load).map(|(key, value)| (key.to_owned(), value.to_owned())).collect()
     }
 
     /// Returns the paths that `--fresh` deletes.
@@ -218,7 +221,7 @@ mod tests {
     use super::*;
 
     fn layout() -> Layout {
-        Layout { data: PathBuf::from("/d"), port_base: PORT_BASE, partitions: 6, is_secure: false }
+        Layout { data: PathBuf::from("/d"), port_base: PORT_BASE, partitions: 6, is_secure: false, load_rate: None }
     }
 
     #[test]
@@ -234,7 +237,9 @@ mod tests {
     fn generated_configs_are_valid_and_produce_no_warnings() {
         for (member, is_secure) in ClusterProcess::ALL.into_iter().flat_map(|member| [(member, false), (member, true)])
         {
-            let Some(properties) = (Layout { is_secure, ..layout() }).properties(member) else { continue };
+            let Some(properties) = (Layout { is_secure, load_rate: Some(1_000), ..layout() }).properties(member) else {
+                continue;
+            };
             let (config, warnings) = BrokerConfig::from_properties(&properties).expect("valid");
             assert!(warnings.is_empty(), "{warnings:?}");
             assert_eq!(config.has_role(ProcessRole::Controller), member == ClusterProcess::Controller);

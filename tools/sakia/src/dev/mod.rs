@@ -8,6 +8,7 @@ mod banner;
 mod child;
 mod data_dir;
 mod layout;
+mod load;
 mod round_trip;
 mod secure;
 
@@ -27,6 +28,7 @@ use serde_json::json;
 
 use self::child::Process;
 use self::layout::{ClusterProcess, Layout, PORT_BASE, PORT_SPAN};
+use self::load::BackgroundLoad;
 use self::secure::Credentials;
 use crate::error::CliError;
 use crate::output::{OutputFormat, print_event};
@@ -52,6 +54,8 @@ With --json, each event is one line of JSON. The event `ready` has the addresses
 Examples:
   # Start the cluster with the data of the last run. Ctrl-C stops it.
   sakia dev
+  # Also run producers and consumers, so that the console shows traffic and the saving.
+  sakia dev --load 30MB/s
   # Start an empty cluster with TLS, SASL and ACLs.
   sakia dev --fresh --secure
   # In a second terminal, restart broker 1 after killing it.
@@ -72,6 +76,9 @@ pub(crate) struct DevArgs {
     /// Use TLS, SCRAM users, ACLs and an HTTP token; the certificates and passwords are generated in DIR/secure
     #[arg(long)]
     secure: bool,
+    /// Produce and consume this much in the background, such as 30MB/s, on a topic with short retention
+    #[arg(long, value_name = "RATE", value_parser = load::parse_rate, conflicts_with = "restart")]
+    load: Option<u64>,
     /// Restart one killed node (1, 2 or 3) of a running cluster, from a second terminal
     #[arg(long, value_name = "NODE", conflicts_with = "fresh")]
     restart: Option<u16>,
@@ -104,7 +111,13 @@ pub(crate) struct DevArgs {
 pub(crate) fn run(args: &DevArgs) -> Result<(), CliError> {
     let data = std::path::absolute(&args.data)
         .map_err(|error| CliError::invalid(format!("{}: {error}", args.data.display())))?;
-    let layout = Layout { data, port_base: args.port_base, partitions: args.partitions, is_secure: args.secure };
+    let layout = Layout {
+        data,
+        port_base: args.port_base,
+        partitions: args.partitions,
+        is_secure: args.secure,
+        load_rate: args.load,
+    };
     match args.restart {
         Some(node) => restart(node, &layout, args),
         None => run_cluster(&layout, args),
@@ -129,6 +142,9 @@ fn run_cluster(layout: &Layout, args: &DevArgs) -> Result<(), CliError> {
     }
 
     let shards = check_brokers(layout, args)?;
+    if layout.load_rate.is_some() {
+        sakia_bench::load::check_io_uring().map_err(|error| CliError::invalid(format!("--load: {error}")))?;
+    }
     let lock = data_dir::claim(layout)?;
     sakia_io::preflight(std::slice::from_ref(&layout.data)).map_err(CliError::preflight)?;
     for member in ClusterProcess::ALL {
@@ -177,6 +193,8 @@ fn start_and_monitor(
         credentials.create_users(layout)?;
     }
     let round_trip = round_trip::measure(&layout.storage_url())?;
+    // The load stops when this function returns, while the brokers are still running.
+    let _load = layout.load_rate.map(|rate| BackgroundLoad::start(layout, rate, args.output.format())).transpose()?;
     let pids: Vec<(ClusterProcess, u32)> = processes.iter().map(|process| (process.member, process.id())).collect();
     // A limit on locked memory can admit the ring of this process, but not those of all nodes.
     let fallback_cause = sakia_io::fallback_cause()

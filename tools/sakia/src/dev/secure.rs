@@ -234,7 +234,7 @@ mod tests {
     #[test]
     fn files_are_private_and_survive_a_restart() {
         let data = std::env::temp_dir().join(format!("sakia-dev-secure-{}", std::process::id()));
-        let layout = Layout { data, port_base: 9000, partitions: 1, is_secure: true };
+        let layout = Layout { data, port_base: 9000, partitions: 1, is_secure: true, load_rate: None };
         let start = || {
             Credentials::prepare(&layout).unwrap();
             let files = fs::read_dir(layout.secure_dir()).unwrap().map(|entry| entry.unwrap().path());

@@ -129,6 +129,18 @@ def test_end_to_end_latency_from_a_workload_file_at_the_follower(sandbox, cluste
     assert sent[leader] == 0 < sent[3 - leader]
 
 
+@pytest.mark.full
+def test_rack_aware_producers_write_only_to_their_zone_or_warn(cluster):
+    def produce(topic, rack):
+        options = ("--topic", topic, "--rate", "200/s", "--client-rack", rack, "--rack-aware", *SHORT)
+        warnings = [warning for warning in bench(cluster, "produce", *options)["warnings"] if "no leader" in warning]
+        return [cluster.topic_metric("bytesin_total", topic, [node]) > 0 for node in (1, 2)], len(warnings)
+
+    cluster.create_topic("zonal", 4)
+    assert produce("zonal", "az2") == ([False, True], 0)
+    assert produce("zonal", "az3") == ([True, True], 1)
+
+
 def test_find_max_says_so_if_no_rate_meets_the_limit(cluster):
     steps = ("--warmup", "0s", "--duration", "300ms")
     result = bench(cluster, "produce", "--find-max", "--p99", "1us", "--acks", 1, *SMALL_WINDOW, *steps)

@@ -8,11 +8,12 @@
 //! change, it sends one at a time until one is acknowledged, so a later batch cannot overtake one that must be retried.
 
 use std::collections::BTreeSet;
+use std::mem;
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::RecordPlan;
-use super::schedule::Schedule;
+use super::schedule::{Schedule, Turns};
 use crate::settings::IDEMPOTENT_IN_FLIGHT_MAX;
 
 /// `max.request.size`, before compression. A larger batch is sent alone.
@@ -85,6 +86,7 @@ pub(super) struct Accumulator {
     producer: usize,
     /// `None` before the start and after the end, when only retries are sent.
     schedule: Option<Schedule>,
+    turns: Turns,
     /// Without a rate, this takes the place of the current time.
     horizon: Option<Duration>,
     partitions: Vec<PartitionState>,
@@ -100,6 +102,7 @@ impl Accumulator {
         let partitions =
             (0..plan.partitions).map(|_| PartitionState { batches: producer, ..Default::default() }).collect();
         Self {
+            turns: Turns::new(&plan, producer, (0..plan.partitions).collect()),
             plan,
             producer,
             schedule: None,
@@ -131,6 +134,19 @@ impl Accumulator {
         (0..self.partitions.len()).for_each(|partition| self.requeue(partition));
     }
 
+    /// Sends new records without keys, including the backlog, only to `targets`. [`Self::route`] must be called next.
+    pub(super) fn set_targets(&mut self, targets: Vec<usize>) {
+        let turns = Turns::new(&self.plan, self.producer, targets);
+        if turns == self.turns || self.plan.keys.is_some() {
+            return;
+        }
+        self.turns = turns;
+        let sent = self.partitions.iter_mut().map(|state| mem::take(&mut state.position)).sum();
+        if let Some(schedule) = &mut self.schedule {
+            schedule.skip(sent);
+        }
+    }
+
     /// Assigns the partitions to their leaders among `brokers` brokers, which also releases the pending retries.
     pub(super) fn route(&mut self, brokers: usize, leader: impl Fn(usize) -> Option<usize>) {
         self.queues = (0..brokers).map(|_| BrokerQueue::default()).collect();
@@ -146,7 +162,8 @@ impl Accumulator {
                 state.position = 0;
             }
             if let Some(broker) = broker {
-                self.queues[broker].is_used = true;
+                let has_batches = state.in_flight > 0 || !state.retries.is_empty();
+                self.queues[broker].is_used |= has_batches || self.turns.contains(partition);
             }
             self.requeue(partition);
         }
@@ -156,13 +173,16 @@ impl Accumulator {
     /// of the slowest, as if they shared a producer's buffer.
     pub(super) fn advance_horizon(&mut self) {
         if let (Some(schedule), Some(horizon), Some(_)) = (&self.schedule, &mut self.horizon, &self.plan.keys) {
-            let due =
-                self.partitions.iter().enumerate().map(|(partition, state)| schedule.due(partition, state.position));
+            let due = self
+                .partitions
+                .iter()
+                .enumerate()
+                .map(|(partition, state)| schedule.due(&self.turns, partition, state.position));
             *horizon = due.min().unwrap_or_default().saturating_add(Schedule::LOOKAHEAD);
         }
     }
 
-    /// Returns `true` if the metadata names the broker as a leader.
+    /// Returns `true` if the metadata names the broker as the leader of a partition that this producer writes to.
     pub(super) fn uses(&self, broker: usize) -> bool {
         self.queues[broker].is_used
     }
@@ -178,8 +198,9 @@ impl Accumulator {
     /// Returns `true` if no record of the partition is due or unacknowledged.
     pub(super) fn is_idle(&self, partition: usize, now: Duration) -> bool {
         let state = &self.partitions[partition];
-        let is_due = |schedule: &Schedule| schedule.due(partition, state.position) <= self.horizon.unwrap_or(now);
-        state.in_flight == 0 && state.retries.is_empty() && !self.schedule.as_ref().is_some_and(is_due)
+        let is_due =
+            |schedule: &Schedule| schedule.due(&self.turns, partition, state.position) <= self.horizon.unwrap_or(now);
+        state.in_flight == 0 && state.retries.is_empty() && !self.schedule_of(partition).is_some_and(is_due)
     }
 
     pub(super) fn is_drained(&self) -> bool {
@@ -220,6 +241,11 @@ impl Accumulator {
         batches
     }
 
+    /// Returns the schedule if the partition gets new records.
+    fn schedule_of(&self, partition: usize) -> Option<&Schedule> {
+        self.schedule.as_ref().filter(|_| self.turns.contains(partition))
+    }
+
     fn next_batch(&self, partition: usize, now: Duration) -> Batch {
         let state = &self.partitions[partition];
         if let Some(retry) = state.retries.first() {
@@ -231,7 +257,7 @@ impl Accumulator {
         let (records, first_due, last_due) = if self.horizon.is_some() {
             (template.record_count(), now, now)
         } else {
-            let due = |bytes_before| schedule.due(partition, state.position + bytes_before);
+            let due = |bytes_before| schedule.due(&self.turns, partition, state.position + bytes_before);
             let records = template.count_while(|bytes_before| due(bytes_before) <= now).max(1);
             (records, due(0), due(template.payload_bytes(records - 1)))
         };
@@ -325,13 +351,14 @@ impl Accumulator {
         if !state.retries.is_empty() {
             return Some(QueueEntry { ready_at: Duration::ZERO, opened_at: None });
         }
-        let schedule = self.schedule.as_ref()?;
-        let opened_at = schedule.due(partition, state.position);
+        let schedule = self.schedule_of(partition)?;
+        let opened_at = schedule.due(&self.turns, partition, state.position);
         if self.horizon.is_some() || spec.linger.is_zero() {
             return Some(QueueEntry { ready_at: opened_at, opened_at: None });
         }
         let template = self.plan.pool.template(self.plan.pool.choose(partition, state.batches));
-        let full_at = schedule.due(partition, state.position + template.payload_bytes(template.record_count() - 1));
+        let full_at =
+            schedule.due(&self.turns, partition, state.position + template.payload_bytes(template.record_count() - 1));
         // With keys, many batches are open at once, and a request takes them all. Without keys, a batch that left early
         // would leave a remainder that never fills.
         let ready_at = full_at.min(opened_at.saturating_add(spec.linger));

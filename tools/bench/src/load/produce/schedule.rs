@@ -2,7 +2,8 @@
 //!
 //! A producer emits its share of the rate as one steady stream of bytes. The schedule maps a position in a partition's
 //! bytes to a position in that stream, and thereby to a time. It is a pure function, so nothing that the cluster does
-//! can delay a record's intended send time or move it to a faster partition.
+//! can delay a record's intended send time or move it to a faster partition. Only a rack-aware producer changes its
+//! partitions, when their leaders move.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,10 +24,34 @@ pub(super) struct Schedule {
     producer: usize,
     origin: Duration,
     bytes_per_second: f64,
-    /// Without keys, the stream goes to the partitions in turn, in stripes of this size.
+    /// Without keys, the stream goes to the target partitions in turn, in stripes of this size.
     stripe_bytes: u64,
-    /// The partition that gets the first stripe.
-    first_partition: usize,
+}
+
+/// The order in which the partitions get the stripes of a stream without keys.
+#[derive(PartialEq, Eq)]
+pub(super) struct Turns {
+    /// The position of each partition in a round, or `None` if it is not a target.
+    by_partition: Vec<Option<u64>>,
+    /// The number of stripes in a round.
+    count: u64,
+}
+
+impl Turns {
+    /// Orders the partitions in `targets`. The producers begin at different ones.
+    pub(super) fn new(plan: &RecordPlan, producer: usize, mut targets: Vec<usize>) -> Self {
+        let count = targets.len();
+        targets.rotate_left(producer * count / plan.spec.connections);
+        let mut by_partition = vec![None; plan.partitions];
+        for (turn, partition) in (0..).zip(targets) {
+            by_partition[partition] = Some(turn);
+        }
+        Self { by_partition, count: u64::from_usize(count) }
+    }
+
+    pub(super) fn contains(&self, partition: usize) -> bool {
+        self.by_partition[partition].is_some()
+    }
 }
 
 impl Schedule {
@@ -54,21 +79,25 @@ impl Schedule {
             origin: now.saturating_add(stagger),
             bytes_per_second,
             stripe_bytes: (stripe_records * record_bytes).round().max(1.0) as u64,
-            first_partition: producer * plan.partitions / producers,
             plan,
         }
     }
 
+    /// Removes the first `bytes` from the stream, so that the rest keeps its times when the positions restart at zero.
+    pub(super) fn skip(&mut self, bytes: u64) {
+        self.origin = self.origin.saturating_add(seconds(bytes as f64 / self.bytes_per_second));
+    }
+
     /// Returns the intended send time of the record that follows `position` bytes in a partition. It is
     /// [`Duration::MAX`] if the partition gets no records.
-    pub(super) fn due(&self, partition: usize, position: u64) -> Duration {
+    pub(super) fn due(&self, turns: &Turns, partition: usize, position: u64) -> Duration {
         let partitions = self.plan.partitions;
         let stream_position = if let Some(keys) = &self.plan.keys {
             let phase = ((partition + self.producer * partitions) as f64 * GOLDEN_RATIO).fract();
             (position as f64 + phase * self.plan.pool.mean_record_bytes) / keys.share(partition)
         } else {
-            let turn = u64::from_usize((partition + partitions - self.first_partition) % partitions);
-            let stripe = position / self.stripe_bytes * u64::from_usize(partitions) + turn;
+            let Some(turn) = turns.by_partition[partition] else { return Duration::MAX };
+            let stripe = position / self.stripe_bytes * turns.count + turn;
             (stripe * self.stripe_bytes + position % self.stripe_bytes) as f64
         };
         self.origin.saturating_add(seconds(stream_position / self.bytes_per_second))

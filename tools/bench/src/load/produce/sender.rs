@@ -70,17 +70,39 @@ pub(super) struct Sender {
     paused: PausedPartitions,
     acks: Acks,
     in_flight_max: usize,
+    is_rack_aware: bool,
 }
 
 impl Sender {
     pub(super) fn new(worker: Worker, spec: &ProducerSpec, accumulator: Accumulator, encoder: BatchEncoder) -> Self {
         // Without responses, the size of a write is the only limit.
         let in_flight_max = if spec.acks == Acks::None { usize::MAX } else { spec.in_flight.max(1) };
-        Self { accumulator, worker, encoder, paused: PausedPartitions::default(), acks: spec.acks, in_flight_max }
+        Self {
+            accumulator,
+            worker,
+            encoder,
+            paused: PausedPartitions::default(),
+            acks: spec.acks,
+            in_flight_max,
+            is_rack_aware: spec.is_rack_aware,
+        }
     }
 
     pub(super) fn route(&mut self, routing: &Routing) {
         let load = &*self.worker.load;
+        if self.is_rack_aware
+            && let Some(rack) = &load.workload.client_rack
+        {
+            let (targets, remote_topics) = routing.rack_aware_targets(rack, &load.partitions);
+            self.accumulator.set_targets(targets);
+            if let Some(topic) = remote_topics.first() {
+                let warning = format!(
+                    "topic {topic} had no leader in zone {rack}, so the producers wrote to other zones; check \
+                     --client-rack, or add partitions"
+                );
+                load.control.warn("rack", warning);
+            }
+        }
         self.accumulator.route(routing.brokers.len(), |partition| routing.leaders[partition].broker);
         for (partition, _) in routing.leaders.iter().enumerate().filter(|(_, leader)| leader.broker.is_none()) {
             self.paused.pause(&load.pauses, partition, load.clock.now(), ErrorCode::LeaderNotAvailable.name());
@@ -281,7 +303,7 @@ impl Sender {
     }
 
     /// Keeps the metadata fresh while partitions are paused. An acknowledgement ends a pause, but a partition with
-    /// nothing to send resumes as soon as its leader is connected.
+    /// nothing to send resumes as soon as its leader is connected, or needs no connection.
     pub(super) fn review_pauses(&mut self, is_connected: impl Fn(usize) -> bool) -> Result<(), BenchError> {
         let load = &*self.worker.load;
         if self.paused.is_empty() {
@@ -289,9 +311,8 @@ impl Sender {
         }
         let now = load.clock.now();
         for partition in self.paused.partitions() {
-            if self.accumulator.broker_of(partition).is_some_and(&is_connected)
-                && self.accumulator.is_idle(partition, now)
-            {
+            let is_ready = |broker| is_connected(broker) || !self.accumulator.uses(broker);
+            if self.accumulator.broker_of(partition).is_some_and(is_ready) && self.accumulator.is_idle(partition, now) {
                 self.paused.resume(&load.pauses, partition, now);
             }
         }

@@ -28,6 +28,7 @@ fn spec() -> ProducerSpec {
         compression: Compression::None,
         acks: Acks::All,
         idempotence: true,
+        is_rack_aware: false,
     }
 }
 
@@ -66,6 +67,36 @@ fn with_batches_in_flight(count: usize) -> (Accumulator, Vec<Batch>) {
     accumulator.acknowledge(0);
     let batches = (0..count).flat_map(|_| accumulator.drain(0, ms(0))).collect();
     (accumulator, batches)
+}
+
+#[test]
+fn targets_get_the_whole_rate_and_keep_the_backlog_when_they_change() {
+    let mut accumulator = start(&spec(), 4, Some(1_000_000));
+    let mut run = |targets: &[usize], from, to| {
+        accumulator.set_targets(targets.to_vec());
+        accumulator.route(2, |_| Some(0));
+        bytes_by_partition(run_between(&mut accumulator, ms(from), ms(to)).into_iter().flat_map(|(_, it)| it), 4)
+    };
+    assert_eq!(run(&[1, 3], 0, 640), [0, 320_000, 0, 320_000]);
+    // Nothing was sent for 640 ms, so twice as much is due.
+    assert_eq!(run(&[0, 1, 2, 3], 1280, 1920), [320_000; 4]);
+}
+
+#[test]
+fn other_partitions_send_only_their_retries_and_then_need_no_connection() {
+    let mut accumulator = start(&spec(), 2, None);
+    let leader = |partition| Some(partition);
+    accumulator.route(2, leader);
+    let failed = accumulator.drain(1, ms(0))[0];
+    accumulator.retry(failed);
+    accumulator.set_targets(vec![0]);
+    accumulator.route(2, leader);
+    assert!(accumulator.uses(1));
+    assert_eq!(accumulator.drain(1, ms(0)), [failed]);
+    accumulator.acknowledge(1);
+    accumulator.route(2, leader);
+    assert!(accumulator.is_idle(1, ms(0)) && !accumulator.uses(1));
+    assert_eq!((accumulator.drain(0, ms(0)).len(), accumulator.drain(1, ms(0)).len()), (1, 0));
 }
 
 #[test]
