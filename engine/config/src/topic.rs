@@ -91,6 +91,8 @@ pub struct TopicConfig {
     pub remote_wal_enabled: bool,
     /// `remote.wal.adaptive.enable`.
     pub wal_adaptive: bool,
+    /// Whether `remote.wal.adaptive.priority` is `cost`.
+    pub wal_prefers_cost: bool,
     /// `remote.wal.ack`.
     pub wal_ack: WalAck,
     /// `remote.wal.compression.type`.

@@ -60,7 +60,7 @@ const REQUESTS_IN_FLIGHT_BYTES_MAX: usize = 32 << 20;
 
 /// The maximum number of in-flight requests per connection. At the limit, reading pauses, which applies TCP
 /// backpressure.
-const REQUESTS_IN_FLIGHT_MAX: usize = 32;
+pub const REQUESTS_IN_FLIGHT_MAX: usize = 32;
 
 /// A boxed future that stays on the current shard.
 pub type LocalFuture<T> = Pin<Box<dyn Future<Output = T>>>;

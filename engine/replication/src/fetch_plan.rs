@@ -129,6 +129,8 @@ pub enum FallbackReason {
     NoProgress,
     /// The records were not uploaded because direct replication is cheaper (`remote.wal.adaptive.enable`).
     Adaptive,
+    /// The records were not uploaded because the bucket would throttle a producer.
+    LimitedProducer,
     /// Compaction has processed the offset, so the WAL objects no longer match the log.
     Compacted,
 }
@@ -301,7 +303,7 @@ fn without_references(from: Offset, upload: &UploadProgress, context: FetchPlanC
     if upload.is_in_fallback() {
         return direct(from, below(), FallbackReason::UploadLate);
     }
-    let gap_reason = if upload.is_bypassed(from) { FallbackReason::Adaptive } else { FallbackReason::Behind };
+    let gap_reason = upload.bypass_reason(from).unwrap_or(FallbackReason::Behind);
     match upload.wait_until(from) {
         Some(until) if context.now < until => FetchPlan::Empty { until: Some(until) },
         Some(_) => direct(from, below(), FallbackReason::UploadLate),

@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use sakia_protocol::ids::Offset;
 
+use super::fetch_plan::FallbackReason;
 use super::limits::UPLOAD_MARKS_MAX;
 
 /// The records after the previous mark and below `next` were enqueued no earlier than `at`.
@@ -36,8 +37,8 @@ pub struct UploadProgress {
     /// Set after a failed or timed-out upload, to the offset at which uploads resumed. A successful upload from there
     /// on clears it.
     fallback_from: Option<Offset>,
-    /// The end of the last records that were not uploaded because direct replication was cheaper.
-    bypassed_end: Option<Offset>,
+    /// The end of the last records that adaptive replication chose not to upload, and the reason.
+    bypassed: Option<(Offset, FallbackReason)>,
 }
 
 impl UploadProgress {
@@ -50,7 +51,7 @@ impl UploadProgress {
             marks: VecDeque::new(),
             finished_early: Vec::new(),
             fallback_from: None,
-            bypassed_end: None,
+            bypassed: None,
         }
     }
 
@@ -65,12 +66,12 @@ impl UploadProgress {
 
     /// Returns whether followers use direct replication until an upload succeeds again.
     pub fn is_in_fallback(&self) -> bool {
-        self.fallback_from.is_some() && self.bypassed_end != Some(self.enqueued_end)
+        self.fallback_from.is_some() && self.bypassed.is_none_or(|(end, _)| end != self.enqueued_end)
     }
 
-    /// Returns whether `offset` precedes the end of the records that were last passed to [`Self::bypass_to`].
-    pub fn is_bypassed(&self, offset: Offset) -> bool {
-        self.bypassed_end.is_some_and(|end| offset < end)
+    /// Returns the reason of the last [`Self::bypass_to`], if `offset` precedes the end of its records.
+    pub fn bypass_reason(&self, offset: Offset) -> Option<FallbackReason> {
+        self.bypassed.filter(|(end, _)| offset < *end).map(|(_, reason)| reason)
     }
 
     /// Records that all records below `next` have been enqueued with the combiner.
@@ -152,11 +153,11 @@ impl UploadProgress {
         }
     }
 
-    /// Skips to the given offset because direct replication is cheaper. No upload follows that could end a fallback, so
+    /// Skips to the given offset because direct replication was chosen. No upload follows that could end a fallback, so
     /// this ends it.
-    pub fn bypass_to(&mut self, offset: Offset) {
+    pub fn bypass_to(&mut self, offset: Offset, reason: FallbackReason) {
         self.skip_to(offset);
-        self.bypassed_end = Some(offset);
+        self.bypassed = Some((offset, reason));
         self.fallback_from = None;
     }
 
@@ -241,11 +242,12 @@ mod tests {
     fn bypass_is_no_fallback_even_if_an_earlier_upload_fails() {
         let mut upload = UploadProgress::new(at(0), FALLBACK);
         upload.on_enqueued(at(10), ms(0));
-        upload.bypass_to(at(20));
+        upload.bypass_to(at(20), FallbackReason::Adaptive);
         assert_eq!((upload.wait_until(at(5)), upload.wait_until(at(15))), (Some(ms(1000)), None));
         upload.on_failed(at(0), at(10));
-        assert!(!upload.is_in_fallback() && upload.is_bypassed(at(19)) && !upload.is_bypassed(at(20)));
-        upload.bypass_to(at(30));
+        assert!(!upload.is_in_fallback());
+        assert_eq!([19, 20].map(|offset| upload.bypass_reason(at(offset))), [Some(FallbackReason::Adaptive), None]);
+        upload.bypass_to(at(30), FallbackReason::Adaptive);
         upload.on_enqueued(at(40), ms(100));
         assert!(!upload.is_in_fallback());
     }

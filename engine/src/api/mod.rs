@@ -27,6 +27,7 @@ mod fetch;
 mod find_coordinator;
 mod forward;
 mod groups;
+mod limited_producer;
 mod list_config_resources;
 mod list_offsets;
 mod metadata;

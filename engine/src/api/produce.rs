@@ -27,12 +27,15 @@ use sakia_protocol::messages::produce::{
 };
 use sakia_protocol::produce_view::{PRODUCE_VERSIONS, ProduceView};
 use sakia_protocol::topic_ref::TopicRef;
-use sakia_replica::partition::messages::{Acks, OffsetQuery, OffsetQueryResult, PartitionError, ProduceAck};
+use sakia_replica::partition::messages::{
+    Acks, OffsetQuery, OffsetQueryResult, PartitionError, ProduceAck, ReplicationPath,
+};
 use sakia_replica::placement::{Access, ShardId};
 use sakia_replica::replica_manager::messages::{AppendBatch, AppendRequest, AppendResult, ReplicaMessage};
 use smallvec::SmallVec;
 
 use super::authorization::{DeniedTopics, authorize_produce};
+use super::limited_producer::RequestShape;
 use super::metadata::INTERNAL_TOPICS;
 use super::produce_validation::{BatchRules, BatchValidator, Validation};
 use super::producer_metrics::ProducerConnection;
@@ -55,6 +58,9 @@ struct PendingProduce {
     appends: SmallVec<[OneshotReceiver<Vec<AppendResult>>; 4]>,
     /// The request indexes and partitions of the errors that are reported with the log start offset.
     needs_log_start: Vec<(usize, TopicIdPartition)>,
+    shape: RequestShape,
+    /// The slowest path that the response waits for.
+    path: ReplicationPath,
 }
 
 impl PendingProduce {
@@ -73,8 +79,10 @@ impl PendingProduce {
         key: TopicIdPartition,
         outcome: Result<ProduceAck, PartitionError>,
     ) {
-        if outcome.as_ref().is_err_and(|error| reports_log_start(error.code)) {
-            self.needs_log_start.push((request_index, key));
+        match &outcome {
+            Ok(ack) if self.acks == Acks::All => self.path = self.path.max(ack.path),
+            Err(error) if reports_log_start(error.code) => self.needs_log_start.push((request_index, key)),
+            Ok(_) | Err(_) => {}
         }
         self.set_outcome(request_index, outcome);
     }
@@ -101,6 +109,8 @@ impl PendingProduce {
 struct Dispatcher<'a> {
     context: &'a ApiContext,
     timeout: Duration,
+    /// Whether the bucket would throttle the producer.
+    is_limited: bool,
     /// The number of batches that each shard is expected to get.
     reserved_batches: usize,
     by_shard: SmallVec<[(ShardId, Vec<AppendBatch>); 4]>,
@@ -140,7 +150,13 @@ impl Dispatcher<'_> {
         }
         for (owner, batches) in std::mem::take(&mut self.by_shard) {
             let (reply, receiver) = oneshot();
-            let request = AppendRequest { batches, acks: pending.acks, timeout: self.timeout, reply };
+            let request = AppendRequest {
+                batches,
+                acks: pending.acks,
+                timeout: self.timeout,
+                is_limited: self.is_limited,
+                reply,
+            };
             if self.context.replicas.deliver(owner, ReplicaMessage::Produce(request)).await {
                 pending.appends.push(receiver);
             }
@@ -178,13 +194,14 @@ pub(super) async fn start(
         }
         None => Ok(None),
     };
-    let pending = dispatch_batches(&context, &view, &denied, request.api_version, verification).await;
+    let is_limited = connection.detector.borrow().needs_direct_replication();
+    let mut pending = dispatch_batches(&context, &view, &denied, request.api_version, verification, is_limited).await;
     view.clear();
     context.spare_produce_view.set(view);
     request.release_frame();
     Box::pin(async move {
-        let response = await_response(&context, &request, pending).await;
-        context.producer_metrics.complete(measured, request.client_id.as_ref());
+        let response = await_response(&context, &request, &mut pending).await;
+        context.producer_metrics.complete(measured, pending.shape, pending.path, request.client_id.as_ref());
         response
     })
 }
@@ -195,6 +212,7 @@ async fn dispatch_batches(
     denied: &DeniedTopics,
     version: i16,
     verification: Result<Option<ProduceVerification>, ErrorCode>,
+    is_limited: bool,
 ) -> PendingProduce {
     let mut pending = PendingProduce {
         acks: view.acks().unwrap_or(Acks::Leader),
@@ -203,6 +221,8 @@ async fn dispatch_batches(
         leaders: Vec::new(),
         appends: SmallVec::new(),
         needs_log_start: Vec::new(),
+        shape: RequestShape::default(),
+        path: ReplicationPath::Direct,
     };
     let request_error = verification.as_ref().err().copied();
     let verification = verification.ok().flatten();
@@ -211,6 +231,7 @@ async fn dispatch_batches(
     let mut dispatcher = Dispatcher {
         context,
         timeout: Duration::from_millis(u64::try_from(view.timeout_ms()).unwrap_or(0)),
+        is_limited,
         reserved_batches: view.partition_count().div_ceil(placement.shard_count()).min(RESERVED_BATCHES_MAX),
         by_shard: SmallVec::new(),
         request_error,
@@ -251,7 +272,10 @@ async fn dispatch_batches(
                 }
             };
             match checked {
-                Ok(batch) => dispatcher.push(request_index, key, batch, txn_origin),
+                Ok(batch) => {
+                    pending.shape.add_batch(key, batch.len(), batch.header().record_count);
+                    dispatcher.push(request_index, key, batch, txn_origin);
+                }
                 Err(error) => {
                     let error = target.partition_error(context, &key).unwrap_or_else(|| reject(context, &key, error));
                     pending.set_append_outcome(request_index, key, Err(error));
@@ -388,7 +412,7 @@ async fn add_log_start_offsets(context: &ApiContext, pending: &mut PendingProduc
     }
 }
 
-async fn await_response(context: &ApiContext, request: &Request, mut pending: PendingProduce) -> Response {
+async fn await_response(context: &ApiContext, request: &Request, pending: &mut PendingProduce) -> Response {
     for receiver in std::mem::take(&mut pending.appends) {
         let results = match pending.acks {
             Acks::All => request.wait_for(receiver).await,
@@ -407,15 +431,16 @@ async fn await_response(context: &ApiContext, request: &Request, mut pending: Pe
         };
     }
     if !pending.needs_log_start.is_empty() {
-        Box::pin(add_log_start_offsets(context, &mut pending)).await;
+        Box::pin(add_log_start_offsets(context, pending)).await;
     }
     pending.topics.retain(|topic| !topic.partition_responses.is_empty());
-    let leaders = context.replicas.metadata().endpoints(pending.leaders, &request.listener.name);
+    let leaders = context.replicas.metadata().endpoints(std::mem::take(&mut pending.leaders), &request.listener.name);
     let node_endpoints = leaders
         .into_iter()
         .map(|(id, host, port, rack)| NodeEndpoint { node_id: id.get(), host, port: port.into(), rack })
         .collect();
-    respond(request, &ProduceResponse { responses: pending.topics, throttle_time_ms: 0, node_endpoints })
+    let responses = std::mem::take(&mut pending.topics);
+    respond(request, &ProduceResponse { responses, throttle_time_ms: 0, node_endpoints })
 }
 
 fn partition_response(index: i32, outcome: Result<ProduceAck, PartitionError>) -> PartitionProduceResponse {

@@ -12,6 +12,9 @@ use std::time::Duration;
 use sakia_io::{Instant, TaskPriority, now, sleep, spawn};
 use sakia_metrics::{Description, Gauge, Unit, declare_metrics, label_value, metric};
 use sakia_replica::metrics::to_gauge_value;
+use sakia_replica::partition::messages::ReplicationPath;
+
+use super::limited_producer::{FULL_BATCH_BYTES_MIN, LimitDetector, RequestShape};
 
 /// The period that the gauges describe.
 const WINDOW: Duration = Duration::from_secs(10);
@@ -21,12 +24,6 @@ const CONNECTIONS_MAX: usize = 4096;
 
 /// The maximum number of client IDs that a shard exports. Those with the most bytes are chosen.
 const CLIENTS_MAX: usize = 20;
-
-/// An idempotent producer has at most this many requests in flight per connection, which is also Java's default.
-const CLIENT_IN_FLIGHT_MAX: u64 = 5;
-
-/// A smaller batch is assumed to have been sent before it was full. Java's default `batch.size` is 16 KiB.
-const FULL_BATCH_BYTES_MIN: u64 = 8 << 10;
 
 const fn per_client(name: &'static str) -> Description {
     metric(name).labels(&["shard", "client_id"])
@@ -59,8 +56,8 @@ struct Counts {
     batches: u64,
     bytes: u64,
     latency_micros: u64,
-    /// The highest mean size of the batches of one request.
-    batch_bytes_max: u64,
+    /// The time for which the producer could not send faster.
+    limited_micros: u64,
     in_flight_max: u64,
 }
 
@@ -71,7 +68,7 @@ impl Counts {
             batches: self.batches + other.batches,
             bytes: self.bytes + other.bytes,
             latency_micros: self.latency_micros + other.latency_micros,
-            batch_bytes_max: self.batch_bytes_max.max(other.batch_bytes_max),
+            limited_micros: self.limited_micros + other.limited_micros,
             in_flight_max: self.in_flight_max.max(other.in_flight_max),
         }
     }
@@ -80,16 +77,9 @@ impl Counts {
         self.bytes / self.batches.max(1)
     }
 
-    /// Returns whether these counts of one connection show a producer that cannot send faster.
-    ///
-    /// A busy window of requests is not enough, because a producer with spare capacity also keeps it busy, with smaller
-    /// batches. The batches must be full as well, which shows in that nearly all are as large as the largest.
+    /// Returns whether these counts of one connection show a producer that larger batches would make faster.
     fn is_limited(&self, elapsed_micros: u64) -> bool {
-        // By Little's law, the sum of the latencies divided by the elapsed time is the mean number in flight.
-        let is_window_busy = self.latency_micros * 10 >= self.in_flight_max * elapsed_micros * 7;
-        let are_batches_full =
-            self.batch_bytes() >= FULL_BATCH_BYTES_MIN && self.batch_bytes() * 10 >= self.batch_bytes_max * 8;
-        self.in_flight_max <= CLIENT_IN_FLIGHT_MAX && is_window_busy && are_batches_full
+        self.limited_micros * 2 >= elapsed_micros && self.batch_bytes() >= FULL_BATCH_BYTES_MIN as u64
     }
 }
 
@@ -117,7 +107,7 @@ impl ClientTotals {
 
 #[derive(Default)]
 pub(super) struct ProducerConnection {
-    in_flight: Cell<u64>,
+    pub(super) detector: RefCell<LimitDetector>,
     counts: Cell<Counts>,
 }
 
@@ -132,11 +122,12 @@ impl ProducerConnection {
     pub(super) fn start(self: &Rc<Self>, batches: usize, bytes: usize) -> StartedProduce {
         let batches = batches as u64;
         let bytes = bytes as u64;
-        let in_flight_max = self.in_flight.get() + 1;
-        self.in_flight.set(in_flight_max);
-        let batch_bytes_max = bytes / batches.max(1);
-        let counts = Counts { requests: 1, batches, bytes, latency_micros: 0, batch_bytes_max, in_flight_max };
-        StartedProduce { connection: self.clone(), started_at: now(), counts }
+        let started_at = now();
+        let mut detector = self.detector.borrow_mut();
+        detector.on_request(started_at.as_duration());
+        let in_flight_max = detector.in_flight().into();
+        let counts = Counts { requests: 1, batches, bytes, in_flight_max, ..Counts::default() };
+        StartedProduce { connection: self.clone(), started_at, counts }
     }
 }
 
@@ -158,15 +149,24 @@ impl ProducerMetrics {
         })
     }
 
-    /// Records a request whose response is ready.
-    pub(super) fn complete(self: &Rc<Self>, request: StartedProduce, client_id: Option<&Rc<str>>) {
+    /// Records a request whose response is ready. `path` is the slowest one that the response has waited for.
+    pub(super) fn complete(
+        self: &Rc<Self>,
+        request: StartedProduce,
+        shape: RequestShape,
+        path: ReplicationPath,
+        client_id: Option<&Rc<str>>,
+    ) {
         let StartedProduce { connection, started_at, counts } = request;
-        connection.in_flight.set(connection.in_flight.get() - 1);
+        let completed_at = now();
+        let latency = completed_at - started_at;
+        let limited = connection.detector.borrow_mut().on_response(shape, path, latency, completed_at.as_duration());
         let earlier = connection.counts.get();
         if earlier.requests == 0 && !self.activate(&connection, client_id) {
             return;
         }
-        connection.counts.set(earlier.merge(Counts { latency_micros: micros_since(started_at), ..counts }));
+        let counts = Counts { latency_micros: micros(latency), limited_micros: micros(limited), ..counts };
+        connection.counts.set(earlier.merge(counts));
     }
 
     fn activate(self: &Rc<Self>, connection: &Rc<ProducerConnection>, client_id: Option<&Rc<str>>) -> bool {
@@ -188,7 +188,7 @@ impl ProducerMetrics {
         loop {
             let started_at = now();
             sleep(WINDOW).await;
-            let current = self.publish(micros_since(started_at).max(1));
+            let current = self.publish(micros(now() - started_at).max(1));
             for client_id in published.iter().filter(|client_id| !current.contains(client_id)) {
                 self.families.remove(&[&self.shard, client_id]);
             }
@@ -220,14 +220,15 @@ impl ProducerMetrics {
     }
 }
 
-fn micros_since(start: Instant) -> u64 {
-    u64::try_from((now() - start).as_micros()).unwrap_or(u64::MAX)
+fn micros(duration: Duration) -> u64 {
+    u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]
 mod tests {
     use sakia_io::sim::World;
     use sakia_metrics::Registry;
+    use sakia_protocol::ids::{PartitionIndex, TopicId, TopicIdPartition};
 
     use super::*;
 
@@ -240,6 +241,7 @@ mod tests {
             let registry = Registry::new();
             let metrics = ProducerMetrics::new(ProducerFamilies::new(&registry), 0);
             let connection = Rc::new(ProducerConnection::default());
+            let key = TopicIdPartition { topic_id: TopicId::ZERO, partition: PartitionIndex::from_wire(0).unwrap() };
             let start_sender = |_| {
                 let metrics = metrics.clone();
                 let connection = connection.clone();
@@ -248,7 +250,9 @@ mod tests {
                     for sent in 0.. {
                         let request = connection.start(1, batch_bytes(sent));
                         sleep(LATENCY).await;
-                        metrics.complete(request, Some(&client_id));
+                        let mut shape = RequestShape::default();
+                        shape.add_batch(key, batch_bytes(sent), 10);
+                        metrics.complete(request, shape, ReplicationPath::Direct, Some(&client_id));
                         sleep(pause).await;
                     }
                 })
@@ -289,6 +293,5 @@ mod tests {
         assert!(!is_limited(scrapes(5, LATENCY, |_| 16_000)), "it pauses between requests");
         assert!(!is_limited(scrapes(5, Duration::ZERO, |_| 500)), "its batches are small");
         assert!(!is_limited(scrapes(5, Duration::ZERO, |sent| 10_000 << (sent % 3))), "its batches are not full");
-        assert!(!is_limited(scrapes(20, Duration::ZERO, |_| 16_000)), "it has a higher limit");
     }
 }

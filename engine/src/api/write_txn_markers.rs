@@ -137,7 +137,8 @@ async fn append_markers(context: &ApiContext, writes: Vec<MarkerWrite>) -> Vec<O
     }
     let mut appends = Vec::with_capacity(by_shard.len());
     for (owner, batches) in by_shard {
-        let append = |reply| AppendRequest { batches, acks: Acks::All, timeout: COMMIT_TIMEOUT, reply };
+        let append =
+            |reply| AppendRequest { batches, acks: Acks::All, timeout: COMMIT_TIMEOUT, is_limited: false, reply };
         appends.push(context.replicas.send_request(owner, |reply| ReplicaMessage::Produce(append(reply))).await);
     }
     appends

@@ -354,7 +354,8 @@ impl TestBroker {
             let (reply, response) = oneshot();
             let batches =
                 vec![AppendBatch { request_index: 0, key, batch: batch(records), origin: Default::default() }];
-            let request = AppendRequest { batches, acks, timeout: Duration::from_millis(500), reply };
+            let request =
+                AppendRequest { batches, acks, timeout: Duration::from_millis(500), is_limited: false, reply };
             self.send(shard, ReplicaMessage::Produce(request)).await;
             let outcome = response.await.expect("the shard stopped").remove(0).outcome;
             match outcome {
@@ -939,7 +940,8 @@ fn leadership_transfer_rejects_appends_and_completes_when_followers_catch_up() {
         broker.send(1, ClusterUpdate::PauseAndDrain { reply }).await;
         let (reply, response) = oneshot();
         let batches = vec![AppendBatch { request_index: 0, key, batch: batch(1), origin: Default::default() }];
-        let request = AppendRequest { batches, acks: Acks::Leader, timeout: Duration::from_secs(1), reply };
+        let request =
+            AppendRequest { batches, acks: Acks::Leader, timeout: Duration::from_secs(1), is_limited: false, reply };
         broker.send(1, ReplicaMessage::Produce(request)).await;
         let rejected =
             response.await.expect("the shard stopped").remove(0).outcome.expect_err("the append should fail");
@@ -1091,7 +1093,8 @@ fn acks_all_fails_if_isr_shrinks_below_minimum_after_append() {
         let batches = [late, key]
             .map(|key| AppendBatch { request_index: 0, key, batch: batch(2), origin: Default::default() })
             .into();
-        let request = AppendRequest { batches, acks: Acks::All, timeout: Duration::from_secs(10), reply };
+        let request =
+            AppendRequest { batches, acks: Acks::All, timeout: Duration::from_secs(10), is_limited: false, reply };
         broker.send(1, ReplicaMessage::Produce(request)).await;
         let mut number = 1;
         broker.fetch(key, 0, replica(number)).await;
@@ -1124,7 +1127,8 @@ fn disk_failure_raises_failure_signal_and_halt_stops_shards() {
         disk.fail_writes(sakia_io::sim::DiskFault::all());
         let (reply, response) = oneshot();
         let batches = vec![AppendBatch { request_index: 0, key, batch: batch(1), origin: Default::default() }];
-        let request = AppendRequest { batches, acks: Acks::Leader, timeout: Duration::from_secs(1), reply };
+        let request =
+            AppendRequest { batches, acks: Acks::Leader, timeout: Duration::from_secs(1), is_limited: false, reply };
         broker.send(1, ReplicaMessage::Produce(request)).await;
         broker.failure.wait().await;
         let rejected = response.await.expect("the shard stopped").remove(0).outcome.expect_err("the write should fail");

@@ -24,6 +24,7 @@ const KEYS: &[(&str, &[&str])] = &[
     ("remote.wal.put.rate.max", &["0", "20"]),
     ("remote.wal.price.puts.1000", &["0", "0.00001", "1"]),
     ("remote.wal.adaptive.enable", &["true", "false"]),
+    ("remote.wal.adaptive.priority", &["cost", "throughput"]),
     ("remote.wal.compression.type", &["lz4", "zstd"]),
     ("log.remote.wal.storage.enable", &["true", "false"]),
     ("log.index.interval.bytes", &["0", "1000"]),

@@ -6,8 +6,11 @@
 //!
 //! - While replication is direct, [`LoadSample`]s give an *estimate* of the objects that the load would make. A
 //!   favorable estimate starts the uploads.
-//! - While the broker uploads, it prices the objects that it *really* makes. It stops as soon as they no longer save
-//!   money, and then ignores the estimates for a time that doubles with each short-lived attempt.
+//! - While the broker uploads, it prices the objects that it *really* makes.
+//!
+//! An estimate can be wrong, and the load can drop at any time, so objects that lose money are paid from an *allowance*.
+//! Savings add to it, and so does one percent of the cost of direct replication. Uploads stop when it is used up. Under
+//! any load, adaptive topics therefore cost at most one percent more than direct replication, plus the last objects.
 //!
 //! The caller supplies the time.
 
@@ -21,26 +24,25 @@ use super::{GIB, MONTH_SECONDS, Prices};
 use crate::wal::pack::PlannedSlice;
 
 /// The number of windows in a sampling period, which is the width of [`LoadSample::windows`].
-const PERIOD_WINDOWS: u32 = u64::BITS;
+const PERIOD_WINDOWS: u32 = u16::BITS;
 
 /// Uploads start if their estimated cost is below this share of the cost of direct replication.
 const START_COST_RATIO: f64 = 0.8;
 
-/// Uploads stop if their measured cost exceeds this share of the cost of direct replication. The margin covers retries,
+/// An object loses money if it costs more than this share of the cost of direct replication. The margin covers retries,
 /// hedged requests and WAL metadata records, and avoids paying the bucket's latency for a negligible saving.
 const STOP_COST_RATIO: f64 = 0.9;
 
-/// The number of objects after which uploads are first judged.
-const TRIAL_OBJECTS: u32 = 16;
+/// The share of the cost of direct replication that is added to the allowance.
+const ALLOWANCE_RATIO: f64 = 0.01;
 
-/// The number of objects after which an attempt counts as a success, which resets the backoff.
-const SUCCESS_OBJECTS: u32 = 1024;
+/// The allowance that uploads need to start, the most that direct replication earns, and the most that savings earn.
+/// The unit is the price of a PUT.
+const START_ALLOWANCE_PUTS: f64 = 2.0;
+const DIRECT_ALLOWANCE_PUTS_MAX: f64 = 8.0;
+const ALLOWANCE_PUTS_MAX: f64 = 128.0;
 
-/// The factor by which each object reduces the weight of all earlier ones. About 128 objects make up the average.
-const DECAY: f64 = 1.0 - 1.0 / 128.0;
-
-/// The bounds of the backoff, in sampling periods. With 10 ms windows, they are 10 seconds and 5.5 minutes.
-const BACKOFF_PERIODS_MIN: u32 = 16;
+/// The longest backoff, in sampling periods. With 10 ms windows, it is 82 seconds.
 const BACKOFF_PERIODS_MAX: u32 = 512;
 
 #[derive(Clone, Debug)]
@@ -61,7 +63,7 @@ pub struct LoadSample {
     /// The number of the period, counted from the origin of the monotonic clock.
     period: u64,
     /// One bit for each window of the period that had records.
-    windows: u64,
+    windows: u16,
     bytes: u64,
     /// The bytes multiplied by their number of followers.
     follower_bytes: u64,
@@ -112,13 +114,20 @@ pub struct CostComparison {
     pub direct: f64,
 }
 
+impl CostComparison {
+    /// Returns what the remote WAL saves beyond the required margin, which is negative if it loses money.
+    fn margin(self) -> f64 {
+        STOP_COST_RATIO * self.direct - self.remote_wal
+    }
+}
+
 /// A change of the mode, with the comparison that caused it.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub enum ModeSwitch {
     /// Adaptive topics are uploaded from now on.
     ToRemoteWal(CostComparison),
-    /// Adaptive topics are replicated directly for at least this long.
-    ToDirect(CostComparison, Duration),
+    /// Adaptive topics are replicated directly from now on.
+    ToDirect(CostComparison),
 }
 
 /// The billable quantities that adaptive topics add when they are uploaded.
@@ -137,11 +146,8 @@ enum Mode {
         /// The samples of the periods for which shards may still report. There are at most three.
         samples: BTreeMap<u64, LoadSample>,
     },
-    RemoteWal {
-        objects: u32,
-        /// The sums over these objects, with decaying weights.
-        costs: CostComparison,
-    },
+    /// Has the sums over the objects since the uploads started.
+    RemoteWal(CostComparison),
 }
 
 /// Decides how a broker replicates its adaptive topics. It starts with direct replication.
@@ -149,14 +155,17 @@ enum Mode {
 pub struct AdaptivePolicy {
     config: AdaptiveConfig,
     mode: Mode,
-    /// The length of the next backoff, in sampling periods.
+    /// The dollars that objects may still lose.
+    allowance: f64,
+    /// The number of sampling periods that were ignored after uploads last stopped. It doubles whenever they have saved
+    /// nothing, which happens again and again with a producer that slows down for the bucket.
     backoff_periods: u32,
 }
 
 impl AdaptivePolicy {
     pub fn new(config: AdaptiveConfig) -> Self {
         let mode = Mode::Direct { first_period: 0, samples: BTreeMap::new() };
-        Self { config, mode, backoff_periods: BACKOFF_PERIODS_MIN }
+        Self { config, mode, allowance: 0.0, backoff_periods: 1 }
     }
 
     /// Changes the settings without changing the mode.
@@ -171,35 +180,42 @@ impl AdaptivePolicy {
     /// Takes a shard's sample of a period that has ended. `put_interval` is the shortest average interval between PUTs
     /// that the rate limit allows.
     pub fn on_sample(&mut self, sample: LoadSample, put_interval: Duration, now: Duration) -> Option<ModeSwitch> {
+        let put_price = self.config.prices.puts(1);
+        let earned = self.allowance + ALLOWANCE_RATIO * self.config.prices.cross_zone(sample.cross_zone_bytes);
+        self.allowance = self.allowance.max(earned.min(DIRECT_ALLOWANCE_PUTS_MAX * put_price));
         let complete = self.add_sample(sample, now);
+        if self.allowance < START_ALLOWANCE_PUTS * put_price {
+            return None;
+        }
         let mut estimates = complete.iter().map(|sample| self.estimate(sample, put_interval));
         let estimate = estimates.rfind(|costs| costs.remote_wal < START_COST_RATIO * costs.direct)?;
-        self.mode = Mode::RemoteWal { objects: 0, costs: CostComparison::default() };
+        self.mode = Mode::RemoteWal(CostComparison::default());
         Some(ModeSwitch::ToRemoteWal(estimate))
     }
 
     /// Takes the slices of an object of the plain stream that is about to be uploaded.
     pub fn on_object(&mut self, slices: &[PlannedSlice], now: Duration) -> Option<ModeSwitch> {
         let period = self.period_at(now);
-        let (objects, costs) = match &mut self.mode {
+        // Records that were enqueued before the uploads stopped are charged too.
+        let measured = self.config.measure(slices).unwrap_or_default();
+        self.allowance = (self.allowance + measured.margin()).min(ALLOWANCE_PUTS_MAX * self.config.prices.puts(1));
+        let costs = match &mut self.mode {
             Mode::Direct { samples, .. } => {
                 samples.retain(|sampled, _| *sampled + 2 >= period);
                 samples.entry(period).or_insert(LoadSample { period, ..LoadSample::default() }).shared_objects += 1;
                 return None;
             }
-            Mode::RemoteWal { objects, costs } => (objects, costs),
+            Mode::RemoteWal(costs) => costs,
         };
-        let measured = self.config.measure(slices)?;
-        *objects = objects.saturating_add(1);
-        costs.remote_wal = costs.remote_wal * DECAY + measured.remote_wal;
-        costs.direct = costs.direct * DECAY + measured.direct;
-        if *objects < TRIAL_OBJECTS || costs.remote_wal <= STOP_COST_RATIO * costs.direct {
+        costs.remote_wal += measured.remote_wal;
+        costs.direct += measured.direct;
+        if self.allowance >= 0.0 {
             return None;
         }
-        let backoff = if *objects >= SUCCESS_OBJECTS { BACKOFF_PERIODS_MIN } else { self.backoff_periods };
-        let switch = ModeSwitch::ToDirect(*costs, self.config.interval * PERIOD_WINDOWS * backoff);
-        self.backoff_periods = (backoff * 2).min(BACKOFF_PERIODS_MAX);
-        self.mode = Mode::Direct { first_period: period + u64::from(backoff), samples: BTreeMap::new() };
+        let has_saved = costs.margin() > 0.0;
+        self.backoff_periods = if has_saved { 1 } else { (self.backoff_periods * 2).min(BACKOFF_PERIODS_MAX) };
+        let switch = ModeSwitch::ToDirect(*costs);
+        self.mode = Mode::Direct { first_period: period + u64::from(self.backoff_periods), samples: BTreeMap::new() };
         Some(switch)
     }
 
@@ -301,6 +317,9 @@ mod tests {
         has_other_topic: bool,
         now: Duration,
         switches: Vec<Duration>,
+        /// The dollars that the adaptive topic has cost, and that it would have cost with direct replication.
+        paid: f64,
+        direct_cost: f64,
     }
 
     impl Broker {
@@ -312,11 +331,13 @@ mod tests {
                 has_other_topic: false,
                 now: Duration::ZERO,
                 switches: Vec::new(),
+                paid: 0.0,
+                direct_cost: 0.0,
             }
         }
 
         fn is_uploading(&self) -> bool {
-            matches!(self.policy.mode, Mode::RemoteWal { .. })
+            matches!(self.policy.mode, Mode::RemoteWal(_))
         }
 
         /// Appends `direct` or `uploaded` bytes, depending on the mode, `count` times at intervals of `gap`.
@@ -328,6 +349,10 @@ mod tests {
                 let slices = [(self.is_uploading(), &adaptive), (self.has_other_topic, &other)];
                 let slices: Vec<_> =
                     slices.iter().filter(|(is_in, _)| *is_in).map(|(_, slice)| (*slice).clone()).collect();
+                let direct_cost = S3_EXPRESS_ONE_ZONE.cross_zone(u64::from_usize(direct));
+                let costs = self.policy.config.measure(&slices);
+                self.paid += costs.map_or(direct_cost, |costs| costs.remote_wal);
+                self.direct_cost += costs.map_or(direct_cost, |costs| costs.direct);
                 let sample = (!self.is_uploading()).then(|| LoadSample::new(direct, 1, 1, INTERVAL, self.now));
                 let mut switch = if slices.is_empty() { None } else { self.policy.on_object(&slices, self.now) };
                 if let Some(ended) = sample.and_then(|sample| self.sample.merge(sample)) {
@@ -368,23 +393,48 @@ mod tests {
     #[test]
     fn producer_that_slows_down_for_the_bucket_is_tried_ever_more_rarely() {
         let mut broker = Broker::new();
-        broker.run(150_000, INTERVAL, 700_000, 5 * 16_384);
+        broker.run(40_000, INTERVAL, 700_000, 16_384);
         let trials: Vec<_> = broker.switches.chunks_exact(2).collect();
-        assert!(trials.iter().all(|trial| trial[1] - trial[0] == INTERVAL * TRIAL_OBJECTS));
+        assert!(trials.iter().all(|trial| trial[1] - trial[0] < INTERVAL * 12));
         let pauses: Vec<_> = trials.windows(2).map(|pair| (pair[1][0] - pair[0][1]).as_secs()).collect();
-        assert_eq!(pauses, [11, 21, 42, 83, 164, 328, 328, 328]);
+        assert_eq!(pauses, [0, 0, 1, 2, 5, 10, 20, 41, 82, 82, 82]);
 
-        broker.run(40_000, INTERVAL, 700_000, 700_000);
+        broker.run(10_000, INTERVAL, 700_000, 700_000);
         broker.switches.clear();
-        broker.run(2000, INTERVAL, 700_000, 5 * 16_384);
-        assert_eq!((broker.switches[1] - broker.switches[0]).as_secs(), 11, "a success resets the backoff");
+        broker.run(500, INTERVAL, 700_000, 16_384);
+        assert!(broker.switches[1] - broker.switches[0] < Duration::from_secs(1), "a saving resets the backoff");
+    }
+
+    #[test]
+    fn heavy_load_is_uploaded_within_a_second() {
+        let mut broker = Broker::new();
+        broker.run(100, INTERVAL, 300_000, 300_000);
+        assert!(broker.is_uploading());
+    }
+
+    #[test]
+    fn no_pattern_of_bursts_costs_more_than_the_allowance() {
+        for burst_bytes in [50_000, 150_000, 500_000] {
+            for burst_windows in [1, 16, 40, 100, 1000] {
+                for pause_windows in [1, 20, 200, 2000] {
+                    let mut broker = Broker::new();
+                    while broker.now < Duration::from_secs(60) {
+                        broker.run(burst_windows, INTERVAL, burst_bytes, u64::from_usize(burst_bytes));
+                        broker.run(pause_windows, INTERVAL, 100, 100);
+                    }
+                    let excess = broker.paid - broker.direct_cost * (1.0 + ALLOWANCE_RATIO);
+                    let case = (burst_bytes, burst_windows, pause_windows);
+                    assert!(excess < 1.1 * S3_EXPRESS_ONE_ZONE.puts(1), "{case:?} cost ${excess} too much");
+                }
+            }
+        }
     }
 
     #[test]
     fn rare_large_batches_are_uploaded_although_the_rate_is_low() {
         let mut broker = Broker::new();
         broker.run(100, Duration::from_secs(5), 500_000, 500_000);
-        assert_eq!(broker.switches, [Duration::from_secs(10)]);
+        assert!(broker.is_uploading() && broker.switches.len() == 1);
     }
 
     #[test]
@@ -395,13 +445,14 @@ mod tests {
         limited.run(2000, INTERVAL, 10_000, 200_000);
         assert_eq!([sharing.switches.len(), limited.switches.len()], [1, 1]);
         sharing.has_other_topic = false;
-        sharing.run(20, INTERVAL, 10_000, 10_000);
+        sharing.run(200, INTERVAL, 10_000, 10_000);
         assert!(!sharing.is_uploading());
     }
 
     #[test]
     fn samples_of_several_shards_share_their_windows() {
         let mut policy = AdaptivePolicy::new(config(S3_EXPRESS_ONE_ZONE));
+        policy.allowance = 1.0;
         let period = INTERVAL * PERIOD_WINDOWS;
         let sample = |at| LoadSample::new(30_000, 1, 1, INTERVAL, at);
         assert!((0..4).all(|_| policy.on_sample(sample(Duration::ZERO), Duration::ZERO, period).is_none()));

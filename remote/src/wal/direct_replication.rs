@@ -11,6 +11,7 @@ pub enum DirectReplicationReason {
     BrokerDisabled,
     TopicDisabled,
     Adaptive,
+    LimitedProducer,
     Compacted,
     NewReplica,
     Behind,
@@ -22,11 +23,12 @@ pub enum DirectReplicationReason {
 
 impl DirectReplicationReason {
     /// Every reason, in order of increasing severity.
-    pub const ALL: [Self; 11] = [
+    pub const ALL: [Self; 12] = [
         Self::InternalTopic,
         Self::BrokerDisabled,
         Self::TopicDisabled,
         Self::Adaptive,
+        Self::LimitedProducer,
         Self::Compacted,
         Self::NewReplica,
         Self::Behind,
@@ -42,6 +44,7 @@ impl DirectReplicationReason {
             Self::BrokerDisabled => "broker_disabled",
             Self::TopicDisabled => "topic_disabled",
             Self::Adaptive => "adaptive",
+            Self::LimitedProducer => "limited_producer",
             Self::Compacted => "compacted",
             Self::NewReplica => "new_replica",
             Self::Behind => "behind",
@@ -71,6 +74,7 @@ impl DirectReplicationReason {
             Self::Adaptive => {
                 "Direct replication is cheaper, because the throughput is low or the followers are in the same zone."
             }
+            Self::LimitedProducer => "The bucket's latency would throttle a producer that sends small batches.",
             Self::Compacted => "A follower needs records that have been compacted since they were uploaded.",
             Self::NewReplica => "A new replica is copying the log from the leader, because an upload for it failed.",
             Self::Behind => "A follower needs records that were not uploaded, are too old, or precede a leader change.",
@@ -90,6 +94,9 @@ impl DirectReplicationReason {
             }
             Self::TopicDisabled => "Set remote.wal.storage.enable=true on the topic.",
             Self::Adaptive => "No action is needed. To always upload, set remote.wal.adaptive.enable=false.",
+            Self::LimitedProducer => {
+                "Raise the batch.size of the producer that the bill names, or set remote.wal.adaptive.priority=cost."
+            }
             Self::Compacted | Self::Behind => "No action is needed. This ends when the follower has caught up.",
             Self::NewReplica => "Check the leader's log for bucket errors. This ends when the replica has caught up.",
             Self::NoReferences => "Check the follower's remote.wal.storage.url, and its access to the bucket.",

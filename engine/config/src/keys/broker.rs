@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::{
     CLEANUP_POLICIES, COMPRESSION_TYPES, ConfigKey, ConfigType, Effect, GZIP_LEVELS, I16, I32, I64, LZ4_LEVELS, RATIO,
-    TIMESTAMP_TYPES, WAL_CODECS, ZSTD_LEVELS, bytes, int, key, ms,
+    TIMESTAMP_TYPES, WAL_CODECS, WAL_PRIORITIES, ZSTD_LEVELS, bytes, int, key, ms,
 };
 use crate::host::{self, SHARDS_MAX, STORE_THREADS_MAX};
 use crate::memory::{self, BUDGET_BYTES_MIN, MemoryConfig};
@@ -1170,6 +1170,14 @@ pub(super) const GENERAL_KEYS: &[ConfigKey] = &[
         Effect::TopicDefault,
         "Whether topics by default use the remote WAL only while that is cheaper than direct replication. If \
          `false`, every record passes through the bucket, as in KIP-1176.",
+    ),
+    key(
+        "remote.wal.adaptive.priority",
+        WAL_PRIORITIES,
+        "throughput",
+        Effect::TopicDefault,
+        "Whether topics by default leave the remote WAL for producers that it would throttle (`throughput`), or only \
+         if it is not cheaper (`cost`).",
     ),
     key(
         "remote.wal.storage.url",

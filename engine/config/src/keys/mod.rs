@@ -289,4 +289,5 @@ const COMPRESSION_TYPES: ConfigType = ConfigType::OneOf(&["producer", "uncompres
 const GZIP_LEVELS: ConfigType = int(-1, 9);
 const LZ4_LEVELS: ConfigType = int(1, 17);
 const ZSTD_LEVELS: ConfigType = int(-131_072, 22);
+const WAL_PRIORITIES: ConfigType = ConfigType::OneOf(&["throughput", "cost"]);
 const WAL_CODECS: ConfigType = ConfigType::OneOf(&["none", "lz4", "zstd"]);

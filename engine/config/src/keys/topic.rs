@@ -6,7 +6,7 @@ use sakia_protocol::batch::{Compression, TimestampType};
 
 use super::{
     CLEANUP_POLICIES, COMPRESSION_TYPES, ConfigKey, ConfigType, Effect, GZIP_LEVELS, I32, I64, LZ4_LEVELS, RATIO,
-    TIMESTAMP_TYPES, WAL_CODECS, ZSTD_LEVELS, bytes, int, key, ms,
+    TIMESTAMP_TYPES, WAL_CODECS, WAL_PRIORITIES, ZSTD_LEVELS, bytes, int, key, ms,
 };
 use crate::describe::format_double;
 use crate::values::Value;
@@ -218,8 +218,19 @@ pub static TOPIC_KEYS: &[ConfigKey] = &[
         "remote.wal.adaptive.enable",
         Effect::Topic { set: |c, v| c.wal_adaptive = v.is_true(), get: |c| c.wal_adaptive.to_string() },
         "Whether the topic uses the remote WAL only while that is cheaper than direct replication at the \
-         `remote.wal.price.*` prices. This has no effect with `remote.wal.ack=object`, or while a read replica \
-         follows the topic.",
+         `remote.wal.price.*` prices and throttles no producer. This has no effect with `remote.wal.ack=object`, or \
+         while a read replica follows the topic.",
+    ),
+    key(
+        "remote.wal.adaptive.priority",
+        WAL_PRIORITIES,
+        "remote.wal.adaptive.priority",
+        Effect::Topic {
+            set: |c, v| c.wal_prefers_cost = v.text() == "cost",
+            get: |c| if c.wal_prefers_cost { "cost" } else { "throughput" }.to_owned(),
+        },
+        "What adaptive replication does when the bucket's latency limits a producer of small batches. With \
+         `throughput`, the partitions that it writes are replicated directly. With `cost`, the producer is slower.",
     ),
     key(
         "remote.wal.ack",

@@ -39,7 +39,13 @@ pub(super) fn append_to_log<R: CoordinatorRecord>(
         let batches = batches.into_iter().enumerate();
         let batches = batches.map(|(request_index, batch)| AppendBatch { request_index, key, batch, origin }).collect();
         let (reply, response) = oneshot();
-        replicas.append_records(AppendRequest { batches, acks: Acks::All, timeout: COMMIT_TIMEOUT, reply });
+        replicas.append_records(AppendRequest {
+            batches,
+            acks: Acks::All,
+            timeout: COMMIT_TIMEOUT,
+            is_limited: false,
+            reply,
+        });
         response
     });
     async move {

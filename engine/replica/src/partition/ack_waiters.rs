@@ -110,7 +110,13 @@ mod tests {
     fn add(waiters: &mut AckWaiters, listener: &Rc<Recorder>, index: usize, offset: i64) {
         let zero = Offset::ZERO;
         let end_offset = Offset::new(offset);
-        let ack = ProduceAck { base_offset: zero, end_offset, log_append_time_ms: None, log_start_offset: zero };
+        let ack = ProduceAck {
+            base_offset: zero,
+            end_offset,
+            log_append_time_ms: None,
+            log_start_offset: zero,
+            path: Default::default(),
+        };
         waiters.add(end_offset, AckWaiter::Batch { listener: listener.clone(), index, ack });
     }
 

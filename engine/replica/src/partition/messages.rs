@@ -38,6 +38,21 @@ pub struct ProduceAck {
     /// The timestamp that the leader assigned, if the topic uses `LogAppendTime`, or that of a duplicate's original.
     pub log_append_time_ms: Option<i64>,
     pub log_start_offset: Offset,
+    pub path: ReplicationPath,
+}
+
+/// How a leader replicates new records. The paths through the bucket, which are the slow ones, sort last.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
+pub enum ReplicationPath {
+    /// Directly, because the partition is not uploaded, uploads fail, or that is cheaper.
+    #[default]
+    Direct,
+    /// Directly, because the bucket would throttle a producer of the partition.
+    Bypassed,
+    /// Through the bucket, unless that throttles a producer.
+    RemoteWal,
+    /// Through the bucket, even if that throttles a producer.
+    RemoteWalOnly,
 }
 
 #[derive(Clone, Debug)]

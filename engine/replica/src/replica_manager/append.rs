@@ -59,7 +59,7 @@ impl ReplicaManager {
     /// Appends or queues all batches before it returns, which preserves the order of requests. The response is sent
     /// when all batches are acknowledged or rejected, or when the request times out.
     pub fn append_records(self: &Rc<Self>, request: AppendRequest) {
-        let AppendRequest { batches, acks, timeout, reply } = request;
+        let AppendRequest { batches, acks, timeout, is_limited, reply } = request;
         // As in Kafka, the timeout does not apply to the leader's own write.
         let is_local = |batch: &AppendBatch| {
             self.partition(&batch.key)
@@ -69,6 +69,9 @@ impl ReplicaManager {
         let produce = self.produce_purgatory.begin(&batches, acks, timeout, reply);
         let now_ms = wall_clock_ms();
         for (index, AppendBatch { key, batch, origin, .. }) in batches.into_iter().enumerate() {
+            if is_limited && let Some(partition) = self.partition(&key) {
+                partition.with_leader(|leader, _| leader.on_limited_producer());
+            }
             self.append_or_block(PendingBatch { produce: produce.clone(), index, key, batch, origin }, now_ms);
         }
         if needs_timer {

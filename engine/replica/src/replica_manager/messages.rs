@@ -81,6 +81,8 @@ pub struct AppendRequest {
     pub acks: Acks,
     /// The maximum time to wait for space in the logs, and for acks=all.
     pub timeout: Duration,
+    /// Whether the remote WAL would throttle the producer, so that the partitions should be replicated directly.
+    pub is_limited: bool,
     /// Receives one result per batch, in order. This also applies to acks=0, where an error closes the connection.
     pub reply: OneshotSender<Vec<AppendResult>>,
 }

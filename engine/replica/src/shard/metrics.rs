@@ -31,9 +31,13 @@ declare_metrics! {
         /// Fallbacks to direct replication, by reason: the bucket was slow or unavailable (`upload_late`), or the
         /// follower was behind the WAL index (`behind`), could not read an object (`object_unreadable`,
         /// `follower_requested`), made no progress (`no_progress`) or accepts no references (`no_references`).
-        /// `adaptive` and `compacted` are no failures: direct replication was cheaper, or the follower needed offsets
-        /// that have been compacted.
+        /// `adaptive`, `limited_producer` and `compacted` are no failures: direct replication was cheaper, the bucket
+        /// would have throttled a producer, or the follower needed offsets that have been compacted.
         pub fallbacks: Counters = metric("sakia_wal_fallbacks_total").labels(&["reason"]),
+        /// Record bytes that leaders did not upload because the bucket would have throttled a producer.
+        pub bypassed_bytes: Counter = metric("sakia_wal_bypassed_bytes_total"),
+        /// `sakia_wal_bypassed_bytes_total`, counted once for each follower in another zone.
+        pub bypassed_cross_zone_bytes: Counter = metric("sakia_wal_bypassed_cross_zone_bytes_total"),
         /// Partitions that have fallen back to direct replication.
         pub fallback_partitions: Gauge = metric("sakia_wal_fallback_partitions"),
         pub replication: ReplicationMetrics,

@@ -41,7 +41,12 @@ type PendingResponse = OneshotReceiver<Vec<AppendResult>>;
 async fn send(broker: &TestBroker, key: TopicIdPartition, batch: CheckedBatch, timeout: Duration) -> PendingResponse {
     let (reply, response) = oneshot();
     let batches = vec![AppendBatch { request_index: 0, key, batch, origin: Default::default() }];
-    broker.send(1, ReplicaMessage::Produce(AppendRequest { batches, acks: Acks::Leader, timeout, reply })).await;
+    broker
+        .send(
+            1,
+            ReplicaMessage::Produce(AppendRequest { batches, acks: Acks::Leader, timeout, is_limited: false, reply }),
+        )
+        .await;
     response
 }
 
@@ -140,7 +145,18 @@ fn each_acks_all_request_times_out_at_its_own_deadline() {
         for timeout in [2000, 500, 1000].map(Duration::from_millis) {
             let (reply, response) = oneshot();
             let batches = vec![AppendBatch { request_index: 0, key, batch: batch(1), origin: Default::default() }];
-            broker.send(1, ReplicaMessage::Produce(AppendRequest { batches, acks: Acks::All, timeout, reply })).await;
+            broker
+                .send(
+                    1,
+                    ReplicaMessage::Produce(AppendRequest {
+                        batches,
+                        acks: Acks::All,
+                        timeout,
+                        is_limited: false,
+                        reply,
+                    }),
+                )
+                .await;
             responses.insert(timeout, response);
         }
         for (timeout, response) in responses {

@@ -5,8 +5,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use sakia_config::WalConfig;
-use sakia_io::now;
-use sakia_remote::cost::adaptive::{AdaptiveConfig, AdaptivePolicy, CostComparison, LoadSample, ModeSwitch};
+use sakia_io::{LogRateLimiter, now};
+use sakia_remote::cost::adaptive::{AdaptiveConfig, AdaptivePolicy, LoadSample, ModeSwitch};
 use sakia_remote::wal::pack::FrozenPlan;
 use tracing::info;
 
@@ -16,12 +16,14 @@ use super::context::CombinerContext;
 pub(super) struct AdaptiveReplication {
     context: Rc<CombinerContext>,
     policy: RefCell<AdaptivePolicy>,
+    /// A load with bursts can switch every few seconds.
+    switch_log: LogRateLimiter<&'static str>,
 }
 
 impl AdaptiveReplication {
     pub fn new(context: Rc<CombinerContext>) -> Self {
         let policy = AdaptivePolicy::new(policy_config(&context.config.wal));
-        Self { context, policy: RefCell::new(policy) }
+        Self { context, policy: RefCell::new(policy), switch_log: LogRateLimiter::default() }
     }
 
     pub fn reconfigure(&self, wal: &WalConfig) {
@@ -38,18 +40,15 @@ impl AdaptiveReplication {
     }
 
     fn apply(&self, switch: Option<ModeSwitch>) {
-        let ratio = |costs: CostComparison| format!("{:.2}", costs.remote_wal / costs.direct);
-        let is_uploading = match switch {
+        let (is_uploading, path, costs) = match switch {
             None => return,
-            Some(ModeSwitch::ToRemoteWal(costs)) => {
-                info!(estimated_cost_ratio = %ratio(costs), "adaptive topics switched to the remote WAL");
-                true
-            }
-            Some(ModeSwitch::ToDirect(costs, backoff)) => {
-                info!(measured_cost_ratio = %ratio(costs), ?backoff, "adaptive topics switched to direct replication");
-                false
-            }
+            Some(ModeSwitch::ToRemoteWal(costs)) => (true, "the remote WAL", costs),
+            Some(ModeSwitch::ToDirect(costs)) => (false, "direct replication", costs),
         };
+        if let Some(occurrences) = self.switch_log.record_for(path, 1, now().as_duration()) {
+            let cost_ratio = format!("{:.2}", costs.remote_wal / costs.direct);
+            info!(%cost_ratio, occurrences, "adaptive topics switched to {path}");
+        }
         self.context.bucket_state.set_uploads_adaptive_topics(is_uploading);
         self.context.metrics.adaptive_uploading.set(i64::from(is_uploading));
         self.context.metrics.adaptive_switches.increment();

@@ -208,7 +208,13 @@ impl RestoredLeaders {
                 batches.map(|(request_index, batch)| AppendBatch { request_index, key, batch, origin }).collect();
             let (reply, response) = oneshot();
             // If the markers are lost with this leader, the next one appends them again.
-            self.replicas.append_records(AppendRequest { batches, acks: Acks::Leader, timeout: MARKER_TIMEOUT, reply });
+            self.replicas.append_records(AppendRequest {
+                batches,
+                acks: Acks::Leader,
+                timeout: MARKER_TIMEOUT,
+                is_limited: false,
+                reply,
+            });
             if response.await.is_some_and(|results| results.iter().all(|result| result.outcome.is_ok())) {
                 let topic = partition.topic();
                 let partition = key.partition;

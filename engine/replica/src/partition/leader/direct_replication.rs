@@ -4,8 +4,8 @@
 //! The metrics count every fallback. The log reports only the start of an episode and, once references have worked for
 //! [`STABLE_PERIOD`], its end.
 //!
-//! Direct replication that was chosen because it is cheaper does not indicate a failure. It is counted once per
-//! episode, and never in the gauge.
+//! Direct replication that adaptive replication has chosen does not indicate a failure. It is counted once per episode,
+//! and never in the gauge.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -28,8 +28,8 @@ pub(super) struct DirectReplication {
     followers: BTreeMap<BrokerId, FallbackReason>,
     /// Counts the partition in the fallback gauge while `followers` is not empty.
     gauge: Option<GaugeGuard>,
-    /// The followers that have received records because that is cheaper, and no reference since.
-    adaptive: BTreeSet<BrokerId>,
+    /// The followers that have received records by choice, and no reference since, each with the latest reason.
+    adaptive: BTreeMap<BrokerId, FallbackReason>,
     episodes: Episodes,
     /// The followers whose current episode was logged at info level. Its end is logged at the same level.
     reported: BTreeSet<BrokerId>,
@@ -39,9 +39,9 @@ impl DirectReplication {
     /// Records that `follower` was sent records instead of references.
     pub(super) fn enter(&mut self, replica: &LocalReplica, follower: BrokerId, reason: FallbackReason) {
         let context = &replica.context;
-        let is_new = if reason == FallbackReason::Adaptive {
+        let is_new = if matches!(reason, FallbackReason::Adaptive | FallbackReason::LimitedProducer) {
             self.end_fallback(follower);
-            self.adaptive.insert(follower)
+            self.adaptive.insert(follower, reason) != Some(reason)
         } else {
             self.gauge.get_or_insert_with(|| GaugeGuard::new(&context.metrics.fallback_partitions));
             self.followers.insert(follower, reason).is_none()
@@ -66,14 +66,14 @@ impl DirectReplication {
 
     /// Records that `follower` was sent references or is no longer live.
     pub(super) fn leave(&mut self, follower: BrokerId) {
-        if self.end_fallback(follower) | self.adaptive.remove(&follower) {
+        if self.end_fallback(follower) | self.adaptive.remove(&follower).is_some() {
             self.episodes.pause(follower, clock());
         }
     }
 
-    /// Records that `follower` has caught up, which ends a fallback but says nothing about the cheaper path.
+    /// Records that `follower` has caught up, which ends a fallback but says nothing about the chosen path.
     pub(super) fn on_caught_up(&mut self, follower: BrokerId) {
-        if self.end_fallback(follower) && !self.adaptive.contains(&follower) {
+        if self.end_fallback(follower) && !self.adaptive.contains_key(&follower) {
             self.episodes.pause(follower, clock());
         }
     }
@@ -90,17 +90,17 @@ impl DirectReplication {
     /// Calls [`Self::leave`] for every follower that is no longer live.
     pub(super) fn retain_live(&mut self, is_live: impl Fn(&BrokerId) -> bool) {
         let offline: Vec<BrokerId> =
-            self.followers.keys().chain(&self.adaptive).copied().filter(|follower| !is_live(follower)).collect();
+            self.followers.keys().chain(self.adaptive.keys()).copied().filter(|follower| !is_live(follower)).collect();
         offline.into_iter().for_each(|follower| self.leave(follower));
     }
 
     /// Returns the most severe reason for which a follower receives records, or `None` if all receive references.
     pub(super) fn reason(&self, is_new_replica: impl Fn(BrokerId) -> bool) -> Option<DirectReplicationReason> {
-        let fallbacks = self.followers.iter().map(|(follower, reason)| match reason {
+        let reasons = self.followers.iter().chain(&self.adaptive).map(|(follower, reason)| match reason {
             FallbackReason::Behind if is_new_replica(*follower) => DirectReplicationReason::NewReplica,
             _ => describe_fallback(*reason),
         });
-        fallbacks.max().or_else(|| (!self.adaptive.is_empty()).then_some(DirectReplicationReason::Adaptive))
+        reasons.max()
     }
 
     /// Returns the time at which the next episode ends, unless its follower needs records again.
@@ -152,6 +152,7 @@ fn describe_fallback(reason: FallbackReason) -> DirectReplicationReason {
         FallbackReason::UploadLate => DirectReplicationReason::UploadLate,
         FallbackReason::NoProgress => DirectReplicationReason::NoProgress,
         FallbackReason::Adaptive => DirectReplicationReason::Adaptive,
+        FallbackReason::LimitedProducer => DirectReplicationReason::LimitedProducer,
         FallbackReason::Compacted => DirectReplicationReason::Compacted,
     }
 }

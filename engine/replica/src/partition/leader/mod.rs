@@ -67,6 +67,8 @@ pub struct Leader {
     upload: Option<UploadProgress>,
     /// Whether the partition is in the shard's upload queue.
     is_upload_scheduled: bool,
+    /// The time until which nothing is uploaded, because the bucket would throttle a producer.
+    bypass_until: Option<Duration>,
     /// Present while the bucket acknowledges writes, or the ack mode is being switched.
     wal_epoch: Option<WalEpochProgress>,
     direct_replication: DirectReplication,
@@ -125,6 +127,7 @@ impl Leader {
             transfers: TransferScheduler::default(),
             upload: should_upload(replica, wal_epoch, record.replicas.len()).then(|| begin_uploads(replica)),
             is_upload_scheduled: false,
+            bypass_until: None,
             wal_epoch,
             direct_replication: DirectReplication::default(),
             wal_deliveries: WalDeliveries::default(),
@@ -229,6 +232,7 @@ impl Leader {
             end_offset: appended.next,
             log_append_time_ms: appended.log_append_time_ms,
             log_start_offset: replica.log.log_start_offset(),
+            path: self.replication_path(replica),
         })
     }
 
@@ -266,8 +270,10 @@ impl Leader {
         self.read_replicas.on_leader_write(first_written, clock());
         replica.advance_high_watermark(self.state.on_written(written_offset, clock()));
         // Followers that replicate through the remote WAL are woken when the object is published instead.
-        let replicates_directly =
-            self.upload.as_ref().is_none_or(|upload| upload.is_in_fallback() || upload.is_bypassed(first_written));
+        let replicates_directly = self
+            .upload
+            .as_ref()
+            .is_none_or(|upload| upload.is_in_fallback() || upload.bypass_reason(first_written).is_some());
         if replicates_directly && !self.state.followers().is_empty() {
             replica.wake_replica_fetches();
         } else {

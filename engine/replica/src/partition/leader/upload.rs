@@ -11,18 +11,23 @@ use sakia_metadata::image::WalAck;
 use sakia_remote::cost::adaptive::LoadSample;
 use sakia_remote::wal::pack::ReadyRange;
 use sakia_replication::limits::FILL_OBJECT_BYTES;
-use sakia_replication::{IndexedSlice, ReplicaFill, UploadProgress};
+use sakia_replication::{FallbackReason, IndexedSlice, ReplicaFill, UploadProgress};
+use usize_cast::FromUsize;
 
 use super::direct_replication::DirectReplication;
 use super::object_ack::{DiskBacklog, WalEpochProgress};
 use super::{FillRead, Leader, new_replicas};
-use crate::partition::messages::FailedUpload;
+use crate::partition::messages::{FailedUpload, ReplicationPath};
 use crate::partition::{LocalReplica, clock};
 use crate::shard::fill_queue::FillId;
 use crate::shard::upload_queue::UploadStream;
 
 /// The maximum size of one range. More appended data is split into several ranges.
 pub const UPLOAD_RANGE_BYTES_MAX: usize = 1 << 20;
+
+/// How long a partition is replicated directly after a batch of a producer that the bucket would throttle. The records
+/// of other producers are included, because that producer's next batch is acknowledged only after them.
+const BYPASS_PERIOD: Duration = Duration::from_secs(1);
 
 /// Returns whether a leader uploads its records, given the number of assigned replicas.
 ///
@@ -73,14 +78,47 @@ impl Leader {
         }
     }
 
-    /// Returns the number of followers to which direct replication costs money, or `None` if the partition is uploaded
-    /// regardless of cost. Object acknowledgement and read replicas need every record in the bucket.
-    fn cross_zone_followers(&self, replica: &LocalReplica) -> Option<usize> {
+    /// Returns whether the leader may choose the path. Object acknowledgement and read replicas need every record in
+    /// the bucket.
+    fn is_adaptive(&self, replica: &LocalReplica) -> bool {
         let config = replica.config();
         let needs_bucket =
             config.wal_ack == WalAck::Object || self.wal_epoch.is_some() || !self.read_replicas.is_empty();
+        config.wal_adaptive && !needs_bucket
+    }
+
+    /// Returns the number of followers to which direct replication costs money.
+    fn cross_zone_followers(&self, replica: &LocalReplica) -> usize {
         let followers = self.state.followers().iter().map(|follower| follower.broker);
-        (config.wal_adaptive && !needs_bucket).then(|| replica.context.metadata.count_possibly_in_other_zone(followers))
+        replica.context.metadata.count_possibly_in_other_zone(followers)
+    }
+
+    /// Replicates directly for a while, if the topic allows it, because the bucket would throttle a producer.
+    pub(crate) fn on_limited_producer(&mut self) {
+        self.bypass_until = Some(clock() + BYPASS_PERIOD);
+    }
+
+    /// Returns the path that is chosen for new records, whether or not the bucket is available.
+    fn chosen_path(&self, replica: &LocalReplica) -> ReplicationPath {
+        if !self.is_adaptive(replica) {
+            return ReplicationPath::RemoteWalOnly;
+        }
+        let may_bypass = !replica.config().wal_prefers_cost;
+        if may_bypass && self.bypass_until.is_some() {
+            ReplicationPath::Bypassed
+        } else if !replica.context.uploads.bucket.uploads_adaptive_topics() {
+            ReplicationPath::Direct
+        } else if may_bypass {
+            ReplicationPath::RemoteWal
+        } else {
+            ReplicationPath::RemoteWalOnly
+        }
+    }
+
+    /// Returns the path that new records take.
+    pub(super) fn replication_path(&self, replica: &LocalReplica) -> ReplicationPath {
+        let is_uploaded = self.upload.as_ref().is_some_and(|upload| !upload.is_in_fallback());
+        if is_uploaded { self.chosen_path(replica) } else { ReplicationPath::Direct }
     }
 
     /// Enqueues the records that are in memory and have not been enqueued yet. Called for each scheduled partition.
@@ -97,21 +135,32 @@ impl Leader {
     fn enqueue_best_effort(&mut self, replica: &LocalReplica) {
         let log = &replica.log;
         let context = &replica.context;
-        let bypass =
-            if context.uploads.bucket.uploads_adaptive_topics() { None } else { self.cross_zone_followers(replica) };
+        self.bypass_until.take_if(|until| clock() >= *until);
+        let path = self.chosen_path(replica);
         while let Some(upload) = &mut self.upload
             && let Some(lease) = log.lease(upload.enqueued_end(), UPLOAD_RANGE_BYTES_MAX)
         {
-            let Some(cross_zone) = bypass else {
-                upload.on_enqueued(lease.next, clock());
-                context.uploads.push_range(UploadStream::BestEffort, self.ready_range(replica, lease));
-                continue;
-            };
-            upload.bypass_to(lease.next);
-            let interval = context.metadata.broker_config().current().wal.upload_interval;
-            let sample =
-                LoadSample::new(lease.bytes.len(), self.state.followers().len(), cross_zone, interval, clock());
-            context.uploads.record_bypassed(sample);
+            let bytes = lease.bytes.len();
+            match path {
+                ReplicationPath::RemoteWal | ReplicationPath::RemoteWalOnly => {
+                    upload.on_enqueued(lease.next, clock());
+                    context.uploads.push_range(UploadStream::BestEffort, self.ready_range(replica, lease));
+                    continue;
+                }
+                ReplicationPath::Bypassed => {
+                    upload.bypass_to(lease.next, FallbackReason::LimitedProducer);
+                    let cross_zone = self.cross_zone_followers(replica);
+                    context.metrics.bypassed_bytes.add(u64::from_usize(bytes));
+                    context.metrics.bypassed_cross_zone_bytes.add(u64::from_usize(bytes * cross_zone));
+                }
+                ReplicationPath::Direct => {
+                    upload.bypass_to(lease.next, FallbackReason::Adaptive);
+                    let interval = context.metadata.broker_config().current().wal.upload_interval;
+                    let followers = self.state.followers().len();
+                    let cross_zone = self.cross_zone_followers(replica);
+                    context.uploads.record_bypassed(LoadSample::new(bytes, followers, cross_zone, interval, clock()));
+                }
+            }
             // Records that are not written yet wake the fetches when they are.
             if lease.base < self.state.written_offset() {
                 replica.wake_replica_fetches();
@@ -138,7 +187,7 @@ impl Leader {
             bytes: lease.bytes,
             compression: replica.config().wal_compression,
             followers: self.state.followers().iter().map(|follower| follower.broker).collect(),
-            cross_zone_followers: self.cross_zone_followers(replica),
+            cross_zone_followers: self.is_adaptive(replica).then(|| self.cross_zone_followers(replica)),
             shard: replica.context.shard_id.index(),
             offered_at: clock(),
         }
