@@ -109,8 +109,6 @@ impl PendingProduce {
 struct Dispatcher<'a> {
     context: &'a ApiContext,
     timeout: Duration,
-    /// Whether the bucket would throttle the producer.
-    is_limited: bool,
     /// The number of batches that each shard is expected to get.
     reserved_batches: usize,
     by_shard: SmallVec<[(ShardId, Vec<AppendBatch>); 4]>,
@@ -150,13 +148,8 @@ impl Dispatcher<'_> {
         }
         for (owner, batches) in std::mem::take(&mut self.by_shard) {
             let (reply, receiver) = oneshot();
-            let request = AppendRequest {
-                batches,
-                acks: pending.acks,
-                timeout: self.timeout,
-                is_limited: self.is_limited,
-                reply,
-            };
+            let is_limited = pending.shape.needs_direct_replication();
+            let request = AppendRequest { batches, acks: pending.acks, timeout: self.timeout, is_limited, reply };
             if self.context.replicas.deliver(owner, ReplicaMessage::Produce(request)).await {
                 pending.appends.push(receiver);
             }
@@ -194,8 +187,8 @@ pub(super) async fn start(
         }
         None => Ok(None),
     };
-    let is_limited = connection.detector.borrow().needs_direct_replication();
-    let mut pending = dispatch_batches(&context, &view, &denied, request.api_version, verification, is_limited).await;
+    let shape = connection.detector.borrow().empty_shape();
+    let mut pending = dispatch_batches(&context, &view, &denied, request.api_version, verification, shape).await;
     view.clear();
     context.spare_produce_view.set(view);
     request.release_frame();
@@ -212,7 +205,7 @@ async fn dispatch_batches(
     denied: &DeniedTopics,
     version: i16,
     verification: Result<Option<ProduceVerification>, ErrorCode>,
-    is_limited: bool,
+    shape: RequestShape,
 ) -> PendingProduce {
     let mut pending = PendingProduce {
         acks: view.acks().unwrap_or(Acks::Leader),
@@ -221,7 +214,7 @@ async fn dispatch_batches(
         leaders: Vec::new(),
         appends: SmallVec::new(),
         needs_log_start: Vec::new(),
-        shape: RequestShape::default(),
+        shape,
         path: ReplicationPath::Direct,
     };
     let request_error = verification.as_ref().err().copied();
@@ -231,7 +224,6 @@ async fn dispatch_batches(
     let mut dispatcher = Dispatcher {
         context,
         timeout: Duration::from_millis(u64::try_from(view.timeout_ms()).unwrap_or(0)),
-        is_limited,
         reserved_batches: view.partition_count().div_ceil(placement.shard_count()).min(RESERVED_BATCHES_MAX),
         by_shard: SmallVec::new(),
         request_error,

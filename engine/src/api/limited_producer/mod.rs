@@ -22,6 +22,9 @@ const PERIOD_REQUESTS_MIN: u32 = 16;
 /// A smaller batch is assumed to have been sent before it was full. Java's default `batch.size` is 16 KiB.
 pub(super) const FULL_BATCH_BYTES_MIN: usize = 8 << 10;
 
+/// The factor by which the estimate of `batch.size` shrinks in each period, so that it forgets an outlier.
+const FULL_BATCH_DECAY: f64 = 0.9995;
+
 /// A producer of larger batches stays on the bucket. It has been tuned, and its direct replication would cost the most.
 const SMALL_BATCH_BYTES_MAX: f64 = 192.0 * 1024.0;
 
@@ -46,36 +49,40 @@ const GRACE_MAX: Duration = Duration::from_secs(32);
 #[derive(Clone, Copy, Default)]
 pub(super) struct RequestShape {
     bytes: usize,
-    records: u64,
     largest_batch_bytes: usize,
-    /// One bit for each partition whose batch may be full. Several partitions can share a bit.
+    /// The size of the largest batch of several records. A single record can exceed `batch.size`.
+    largest_filled_bytes: usize,
+    /// The partitions whose batch may be full, as a set of [`partition_bit`]s.
     full_partitions: u64,
+    /// The partitions for which the producer was limited, and the bytes of their batches.
+    limited_partitions: u64,
+    limited_bytes: usize,
 }
 
 impl RequestShape {
     pub(super) fn add_batch(&mut self, key: TopicIdPartition, bytes: usize, records: u32) {
         self.bytes += bytes;
-        self.records += u64::from(records);
         self.largest_batch_bytes = self.largest_batch_bytes.max(bytes);
+        if records > 1 {
+            self.largest_filled_bytes = self.largest_filled_bytes.max(bytes);
+        }
         if bytes >= FULL_BATCH_BYTES_MIN {
-            // The modulus is prime, because the partitions of a broker are often evenly spaced.
-            self.full_partitions |= 1 << ((key.partition.index() + usize::from(key.topic_id.as_bytes()[0])) % 61);
+            self.full_partitions |= partition_bit(key);
+        }
+        if self.limited_partitions & partition_bit(key) != 0 {
+            self.limited_bytes += bytes;
         }
     }
-}
 
-/// The sum and the maximum of one size over the requests of a period.
-#[derive(Default)]
-struct Sizes {
-    sum: f64,
-    max: f64,
-}
-
-impl Sizes {
-    fn add(&mut self, bytes: usize) {
-        self.sum += bytes as f64;
-        self.max = self.max.max(bytes as f64);
+    /// Returns whether the bucket would throttle the producer of this request.
+    pub(super) fn needs_direct_replication(&self) -> bool {
+        self.limited_partitions != 0
     }
+}
+
+/// Returns a bit that few other partitions have. The modulus is prime, because those of a broker are evenly spaced.
+fn partition_bit(key: TopicIdPartition) -> u64 {
+    1 << ((key.partition.index() + usize::from(key.topic_id.as_bytes()[0])) % 61)
 }
 
 /// What a connection has done since it was last judged.
@@ -86,9 +93,12 @@ struct Period {
     request_time: Duration,
     time_at_limit: Duration,
     requests: u32,
-    records: u64,
-    request_bytes: Sizes,
-    largest_batch_bytes: Sizes,
+    bytes: usize,
+    limited_bytes: usize,
+    request_bytes_max: usize,
+    /// The sum over the requests of the size of their largest batch.
+    largest_batch_bytes: usize,
+    has_filled_batches: bool,
     /// The complement of the bits that [`RequestShape::full_partitions`] had in every request.
     drained_partitions: u64,
     /// The slowest path of any request.
@@ -99,24 +109,29 @@ struct Period {
 }
 
 impl Period {
-    fn mean(&self, sizes: &Sizes) -> f64 {
-        sizes.sum / f64::from(self.requests)
+    fn request_bytes(&self) -> f64 {
+        self.bytes as f64 / f64::from(self.requests)
     }
 
-    /// Returns whether the producer could not have sent faster with `in_flight_limit` requests in flight.
-    ///
-    /// It is not enough that all these requests are in use, because a producer with spare capacity also uses them. That
-    /// producer sends whatever has accumulated, however, so its requests vary with the intervals between responses.
-    fn is_limited(&self, in_flight_limit: u32) -> bool {
-        let is_waiting =
-            self.request_time * 10 >= self.length * in_flight_limit * 8 && self.time_at_limit * 10 >= self.length * 4;
-        let is_uniform = |sizes: &Sizes, ratio: f64| self.mean(sizes) >= ratio * sizes.max;
-        let has_partition_backlog = self.drained_partitions != u64::MAX && is_uniform(&self.largest_batch_bytes, 0.85);
-        // At the broker's own limit, requests queue up in the socket, and the producer enlarges them only after that.
-        let has_fixed_requests = (in_flight_limit as usize) < REQUESTS_IN_FLIGHT_MAX
-            && (is_uniform(&self.request_bytes, 0.97) || self.records == u64::from(self.requests));
-        self.requests >= PERIOD_REQUESTS_MIN && is_waiting && (has_partition_backlog || has_fixed_requests)
+    fn batch_bytes(&self) -> f64 {
+        self.largest_batch_bytes as f64 / f64::from(self.requests)
     }
+
+    /// Returns whether the producer had `in_flight_limit` requests in flight nearly all the time.
+    fn is_waiting(&self, in_flight_limit: u32) -> bool {
+        // A producer without any limit that sends at regular intervals also has a steady number in flight. If that
+        // number is small, it is close to the highest, so the test has to be stricter.
+        let percent = if in_flight_limit < 5 { 92 } else { 80 };
+        self.request_time * 100 >= self.length * in_flight_limit * percent && self.time_at_limit * 5 >= self.length * 2
+    }
+}
+
+/// The most that a producer sends to some partitions in one request.
+#[derive(Clone, Copy)]
+struct Limit {
+    /// A partition that had a backlog, or all partitions if whole requests could not grow.
+    partitions: u64,
+    request_bytes: f64,
 }
 
 enum Mode {
@@ -129,7 +144,9 @@ enum Mode {
 
 struct DirectEpisode {
     length: Duration,
-    /// The bytes per second that the producer can send through the bucket, and its size of a batch at that rate.
+    /// See [`Limit::partitions`].
+    partitions: u64,
+    /// The bytes per second that the producer can send to them through the bucket, and its size of a batch at that rate.
     capacity: f64,
     batch_bytes: f64,
     /// The highest rate of any period, in bytes per second.
@@ -143,6 +160,8 @@ pub(super) struct LimitDetector {
     in_flight: u32,
     /// The most requests that were ever in flight, which is taken to be the producer's limit.
     in_flight_limit: u32,
+    /// The size of the largest recent batch, which is taken to be the producer's `batch.size`.
+    full_batch_bytes: f64,
     /// The time up to which `period` is complete, or `None` before the first request.
     updated_at: Option<Duration>,
     period: Period,
@@ -157,6 +176,7 @@ impl Default for LimitDetector {
         Self {
             in_flight: 0,
             in_flight_limit: 0,
+            full_batch_bytes: 0.0,
             updated_at: None,
             period: Period::default(),
             fastest_bucket_latency: Duration::MAX,
@@ -171,9 +191,12 @@ impl LimitDetector {
         self.in_flight
     }
 
-    /// Returns whether the bucket would throttle the producer.
-    pub(super) fn needs_direct_replication(&self) -> bool {
-        matches!(self.mode, Mode::Direct(_))
+    /// Returns the shape to which the batches of the next request must be added.
+    pub(super) fn empty_shape(&self) -> RequestShape {
+        match &self.mode {
+            Mode::Default { .. } => RequestShape::default(),
+            Mode::Direct(episode) => RequestShape { limited_partitions: episode.partitions, ..RequestShape::default() },
+        }
     }
 
     /// Returns the `batch.size` with which a producer that needs direct replication would not, or `None` if it does not
@@ -204,10 +227,17 @@ impl LimitDetector {
         self.advance_to(now);
         self.in_flight -= 1;
         let period = &mut self.period;
+        if path == ReplicationPath::RemoteWal && period.path < path && period.requests > 0 {
+            // Uploads have just started, and what the producer did before says nothing about them.
+            *period = Period::default();
+        }
         period.requests += 1;
-        period.records += shape.records;
-        period.request_bytes.add(shape.bytes);
-        period.largest_batch_bytes.add(shape.largest_batch_bytes);
+        period.bytes += shape.bytes;
+        period.limited_bytes += shape.limited_bytes;
+        period.request_bytes_max = period.request_bytes_max.max(shape.bytes);
+        period.largest_batch_bytes += shape.largest_batch_bytes;
+        period.has_filled_batches |= shape.largest_filled_bytes > 0;
+        self.full_batch_bytes = self.full_batch_bytes.max(shape.largest_filled_bytes as f64);
         period.drained_partitions |= !shape.full_partitions;
         period.path = period.path.max(path);
         if path == ReplicationPath::RemoteWal {
@@ -220,9 +250,10 @@ impl LimitDetector {
             return Duration::ZERO;
         }
         let period = std::mem::take(period);
-        let is_limited = period.is_limited(self.in_flight_limit);
-        self.judge(&period, is_limited);
-        if is_limited { period.length } else { Duration::ZERO }
+        let limit = self.find_limit(&period);
+        self.full_batch_bytes *= FULL_BATCH_DECAY;
+        self.judge(&period, limit);
+        if limit.is_some() { period.length } else { Duration::ZERO }
     }
 
     fn advance_to(&mut self, now: Duration) {
@@ -234,25 +265,43 @@ impl LimitDetector {
         }
     }
 
-    fn judge(&mut self, period: &Period, is_limited: bool) {
+    /// Returns what kept the producer from sending faster, if anything.
+    ///
+    /// It is not enough that it was waiting for responses, because a producer with spare capacity does that too. Its
+    /// requests carry whatever has accumulated, however, so they vary in size, and its batches are rarely full.
+    fn find_limit(&self, period: &Period) -> Option<Limit> {
+        if period.requests < PERIOD_REQUESTS_MIN || !period.is_waiting(self.in_flight_limit) {
+            return None;
+        }
+        let is_full = period.batch_bytes() >= (0.85 * self.full_batch_bytes).max(FULL_BATCH_BYTES_MIN as f64);
+        let is_uniform = period.request_bytes() >= 0.97 * period.request_bytes_max as f64;
+        let has_single_records = !period.has_filled_batches && period.bytes == period.largest_batch_bytes;
+        let has_fixed_requests = has_single_records || (is_uniform && (is_full || !period.has_filled_batches));
+        // At the broker's own limit, requests queue up in the socket, and the producer enlarges them only after that.
+        let is_own_limit = (self.in_flight_limit as usize) < REQUESTS_IN_FLIGHT_MAX;
+        if has_fixed_requests && is_own_limit {
+            return Some(Limit { partitions: u64::MAX, request_bytes: period.request_bytes() });
+        }
+        let backlogged = 1_u64.checked_shl(period.drained_partitions.trailing_ones()).filter(|_| is_full)?;
+        Some(Limit { partitions: backlogged, request_bytes: period.batch_bytes() })
+    }
+
+    fn judge(&mut self, period: &Period, limit: Option<Limit>) {
         match &mut self.mode {
-            Mode::Default { grace } => {
-                let is_throttled = is_limited
-                    && period.path == ReplicationPath::RemoteWal
-                    && period.mean(&period.largest_batch_bytes) <= SMALL_BATCH_BYTES_MAX;
-                if !is_throttled {
-                    *grace = (*grace + period.length / LIMITED_WEIGHT).min(self.grace_max);
-                } else if period.length <= *grace {
-                    *grace -= period.length;
-                } else {
-                    self.mode = Mode::Direct(self.begin_episode(period));
-                }
-            }
+            Mode::Default { .. } if period.path != ReplicationPath::RemoteWal => {}
+            Mode::Default { grace } => match limit.filter(|_| period.batch_bytes() <= SMALL_BATCH_BYTES_MAX) {
+                None => *grace = (*grace + period.length / LIMITED_WEIGHT).min(self.grace_max),
+                Some(_) if period.length <= *grace => *grace -= period.length,
+                Some(limit) => self.mode = Mode::Direct(self.begin_episode(period, limit)),
+            },
             Mode::Direct(episode) => {
-                let rate = period.request_bytes.sum / period.length.as_secs_f64();
+                let rate = period.limited_bytes as f64 / period.length.as_secs_f64();
                 episode.length += period.length;
                 episode.peak_rate = episode.peak_rate.max(rate);
-                if rate > episode.capacity {
+                // With one request in flight, a steady rate is easily mistaken for a limit, and then equals the capacity.
+                let has_shrunk = self.in_flight_limit == 1 && period.batch_bytes() * 2.0 < episode.batch_bytes;
+                let capacity = if has_shrunk { 1.5 * episode.capacity } else { episode.capacity };
+                if rate > capacity {
                     episode.hold = (episode.hold + period.length * LIMITED_WEIGHT).min(HOLD_MAX);
                 } else if period.length < episode.hold {
                     episode.hold -= period.length;
@@ -266,15 +315,16 @@ impl LimitDetector {
         }
     }
 
-    fn begin_episode(&self, period: &Period) -> DirectEpisode {
+    fn begin_episode(&self, period: &Period, limit: Limit) -> DirectEpisode {
         // The period may have been unusually slow, and the bucket is not measured again until the producer returns. A
         // typical round trip is within twice the fastest.
         let mean_latency = period.bucket_latency / period.bucket_requests;
         let round_trip = mean_latency.min(self.fastest_bucket_latency * 2).max(BUCKET_ROUND_TRIP_MIN);
         DirectEpisode {
             length: Duration::ZERO,
-            capacity: f64::from(self.in_flight_limit) * period.mean(&period.request_bytes) / round_trip.as_secs_f64(),
-            batch_bytes: period.mean(&period.largest_batch_bytes),
+            partitions: limit.partitions,
+            capacity: f64::from(self.in_flight_limit) * limit.request_bytes / round_trip.as_secs_f64(),
+            batch_bytes: period.batch_bytes(),
             peak_rate: 0.0,
             hold: HOLD_MIN,
         }
