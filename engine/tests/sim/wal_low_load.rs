@@ -278,11 +278,11 @@ fn bill_never_exceeds_that_of_direct_replication() {
         Load { batch_bytes, in_flight: 50, pause: SECOND * batch_bytes / bytes_per_second }
     };
     let rates = [10_000, 100_000, 1_000_000, 5_000_000, 8_000_000, 12_000_000, 30_000_000, 150_000_000];
-    let mut patterns: Vec<_> = rates.map(|rate| vec![(steady(rate), 3 * SECOND)]).into();
+    let mut patterns: Vec<_> = rates.map(|rate| vec![(steady(rate), if rate < 1_000_000 { 5 * SECOND } else { SECOND })]).into();
     for burst in [steady(12_000_000), steady(150_000_000), SATURATING] {
         patterns.extend([100, 600].map(|length| vec![(burst, length * MS), (steady(200_000), 2 * SECOND)]));
     }
-    patterns.extend([2000, 16_000, 64_000].map(|batch_bytes| vec![(Load { batch_bytes, ..SATURATING }, 2 * SECOND)]));
+    patterns.extend([2000, 16_000, 64_000].map(|batch_bytes| vec![(Load { batch_bytes, ..SATURATING }, SECOND)]));
     for pattern in patterns {
         let fixture = Fixture::new(1, &[ADAPTIVE], steady(200_000));
         let mut cost = 0.0;

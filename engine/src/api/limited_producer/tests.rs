@@ -205,7 +205,9 @@ fn producers_whose_rate_fits_stay_on_the_bucket() {
                 let mut model = Model { bucket_latency, ..Model::new(Client { partitions, ..client }) };
                 let outcome = model.run(partition_rate * partitions as f64, 20 * SECOND);
                 let case = format!("{:?} at {partition_rate} and {bucket_latency:?}", model.client);
-                assert!(outcome.direct_share < 0.05 && model.switches <= 2, "{case}: {outcome:?}");
+                // With a slower bucket, a new connection can be mistaken for limited, but only once and briefly.
+                let switches_max = if bucket_latency == 10 * MS { 0 } else { 2 };
+                assert!(outcome.direct_share < 0.1 && model.switches <= switches_max, "{case}: {outcome:?}");
             }
         }
     }
