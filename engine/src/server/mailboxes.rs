@@ -13,7 +13,7 @@ use sakia_replica::coordinators::CoordinatorRequest;
 use sakia_replica::replica_manager::ShutdownProgress;
 use sakia_replica::replica_manager::messages::{ReplicaMessage, ShardCheckpoint};
 use sakia_replica::shard::fetcher_updates::FetcherUpdate;
-use sakia_wal::backup::BackupRequest;
+use sakia_wal::backup::{BackupRequest, ChangedOffsetsRequest};
 use sakia_wal::messages::{CombinerMessage, RemoteWalMessage};
 
 /// Capacity of the control thread's mailbox. Senders wait when it is full.
@@ -35,6 +35,7 @@ pub(super) enum ShardMessage {
     Transaction(CoordinatorRequest<TransactionCoordinator>),
     /// Only shard 0 receives these requests.
     Backup(BackupRequest),
+    ChangedOffsets(ChangedOffsetsRequest),
     /// Flushes and closes all logs, responds with the checkpoint entries for each log directory, and stops the shard.
     Stop {
         progress: ShutdownProgress,

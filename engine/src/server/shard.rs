@@ -29,7 +29,7 @@ use sakia_replica::shard::log_dir::LogDirs;
 use sakia_replica::shard::upload_queue::UploadQueue;
 use sakia_tiered::{TieredStorage, TieredStorageResources};
 use sakia_wal::backup::{
-    BackupStoreFactory, BackupStores, MetadataBackupClient, MetadataBackupWriter, OffsetsBackupWriter,
+    BackupStoreFactory, BackupStores, MetadataBackupClient, MetadataBackupWriter, OffsetsBackupWriter, OffsetsTracker,
 };
 use sakia_wal::messages::CombinerMessage;
 use sakia_wal::restore::RestoredLeaders;
@@ -90,6 +90,8 @@ struct Shard {
     transactions: Rc<TransactionRuntime>,
     /// Only shard 0 backs up the metadata.
     metadata_backups: Option<Rc<MetadataBackupWriter>>,
+    /// `None` if backups are disabled.
+    offsets_tracker: Option<Rc<OffsetsTracker>>,
     _restored_leaders: Rc<RestoredLeaders>,
     api: Rc<ApiContext>,
     metrics: Arc<BrokerMetrics>,
@@ -146,10 +148,14 @@ impl Shard {
             mailboxes.to_shards(ShardMessage::Transaction),
         ));
         replicas.add_listener(&transactions);
-        let metadata_backups = backups.and_then(|(stores, interval)| {
-            let metrics = &start.metrics.backups;
-            OffsetsBackupWriter::start(replicas.clone(), groups.clone(), stores.clone(), interval, metrics);
-            (start.id.index() == 0).then(|| MetadataBackupWriter::start(replicas.clone(), stores, interval, metrics))
+        let backup_metrics = &start.metrics.backups;
+        let offsets_tracker = backups
+            .as_ref()
+            .map(|(_, interval)| OffsetsTracker::start(replicas.clone(), groups.clone(), *interval, backup_metrics));
+        let metadata_backups = backups.filter(|_| start.id.index() == 0).map(|(stores, interval)| {
+            let trackers = mailboxes.to_shards(ShardMessage::ChangedOffsets);
+            OffsetsBackupWriter::start(replicas.clone(), stores.clone(), trackers, interval, backup_metrics);
+            MetadataBackupWriter::start(replicas.clone(), stores, interval, backup_metrics)
         });
         let restored_leaders = RestoredLeaders::new(replicas.clone(), remote_wal.clone(), backup_stores);
         let api = Rc::new(ApiContext::new(
@@ -169,6 +175,7 @@ impl Shard {
             groups,
             transactions,
             metadata_backups,
+            offsets_tracker,
             _restored_leaders: restored_leaders,
             api,
             metrics: start.metrics.clone(),
@@ -269,6 +276,9 @@ impl Shard {
             ShardMessage::Backup(request) => {
                 let backups = self.metadata_backups.as_ref().expect("only a broker that writes backups requests them");
                 backups.handle(request);
+            }
+            ShardMessage::ChangedOffsets(request) => {
+                self.offsets_tracker.as_ref().expect("only a broker that writes backups collects them").handle(request);
             }
             ShardMessage::Stop { progress, reply } => return Some(StopMode::Clean(progress, reply)),
             ShardMessage::Halt => return Some(StopMode::Immediate),

@@ -378,7 +378,7 @@ impl KafkaClient {
     }
 
     /// Finds the group's coordinator and returns the connection to it.
-    async fn coordinator(&self, group: &str) -> Result<Rc<PeerClient>, ClientError> {
+    pub async fn coordinator(&self, group: &str) -> Result<Rc<PeerClient>, ClientError> {
         self.find_coordinator(CoordinatorType::Group, group).await
     }
 

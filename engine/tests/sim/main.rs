@@ -88,6 +88,7 @@ mod format_levels;
 mod generator;
 mod group_workload;
 mod history;
+mod idle_cost;
 mod impaired_leaders;
 mod incarnations;
 mod internal_topic_retention;

@@ -9,6 +9,10 @@ use sakia_io::sim::{Client, Crash, sample_seeds};
 use sakia_io::{sleep, timeout};
 use sakia_protocol::ids::{BrokerId, Uuid};
 use sakia_protocol::list_offsets::{EARLIEST, LATEST};
+use sakia_protocol::messages::delete_groups::DeleteGroupsRequest;
+use sakia_protocol::messages::offset_commit::{
+    OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic,
+};
 use sakia_protocol::transaction::{TransactionVersion, TxnResult};
 use sakia_remote::ObjectKey;
 use sakia_remote::wal::object_ack::seal::seal;
@@ -349,6 +353,66 @@ fn configs_offsets_and_tiered_records_are_restored() {
     assert_eq!(fixture.committed("billing", "orders"), 50);
 }
 
+/// Each coordinator's last backup has other offsets, and the newest ones are in objects of different brokers.
+#[test]
+fn newest_offsets_are_restored_after_coordinators_have_moved_and_groups_were_deleted() {
+    const GROUPS: [&str; 8] = ["a", "b", "c", "d", "e", "f", "g", "h"];
+    let configs = vec![("offsets.topic.num.partitions", "8".to_owned())];
+    let mut fixture = Fixture::new(13, ClusterSpec { brokers: 3, shards: 2, configs, ..ClusterSpec::default() });
+    fixture.add_topic("ledger", 3, &[&[OBJECT_ACK]]);
+    fixture.wait_for_records("ledger", 20);
+    let commit = |fixture: &Fixture, groups: &[&'static str], offset| {
+        groups.iter().for_each(|group| fixture.commit(group, "ledger", offset));
+        fixture.cluster.world.run_for(3 * SECOND);
+    };
+    commit(&fixture, &GROUPS, 1);
+    // The brokers with the greatest keys write the oldest backups, and the last one never returns.
+    fixture.cluster.stop_broker(1);
+    commit(&fixture, &GROUPS, 2);
+    fixture.cluster.start_broker(1);
+    fixture.cluster.world.run_for(5 * SECOND);
+    fixture.cluster.stop_broker(2);
+    commit(&fixture, &GROUPS[..6], 1);
+    fixture.run(|kafka| async move {
+        let coordinator = kafka.coordinator("b").await.unwrap();
+        let request = DeleteGroupsRequest { groups_names: vec!["b".to_owned()] };
+        assert_eq!(coordinator.call(&request, 2, SECOND).await.unwrap().results[0].error_code, 0);
+    });
+    // The backups of one busy group must not displace those of the idle ones.
+    (3..=9).for_each(|offset| commit(&fixture, &GROUPS[..1], offset));
+    fixture.lose_everything();
+    fixture.restore_and_start();
+    assert_eq!(GROUPS.map(|group| fixture.committed(group, "ledger")), [9, -1, 1, 1, 1, 1, 2, 2]);
+}
+
+/// The backups have the time of the first commit, because later commits of the same offset are not backed up.
+#[test]
+fn retention_of_restored_offsets_starts_with_the_restore() {
+    let configs = [("offsets.retention.minutes", "60"), ("offsets.retention.check.interval.ms", "1000")];
+    let configs = configs.map(|(name, value)| (name, value.to_owned()));
+    let mut fixture = Fixture::new(14, ClusterSpec { configs: configs.into(), ..ClusterSpec::default() });
+    fixture.add_topic("ledger", 2, &[&[OBJECT_ACK]]);
+    fixture.commit("default", "ledger", 0);
+    fixture.run(|kafka| async move {
+        let partitions = vec![OffsetCommitRequestPartition::default()];
+        let topics = vec![OffsetCommitRequestTopic { name: "ledger".to_owned(), partitions, ..Default::default() }];
+        let request = OffsetCommitRequest {
+            group_id: "own-retention".to_owned(),
+            retention_time_ms: 3_600_000,
+            topics,
+            ..Default::default()
+        };
+        let response = kafka.coordinator(&request.group_id).await.unwrap().call(&request, 4, SECOND).await.unwrap();
+        assert_eq!(response.topics[0].partitions[0].error_code, 0);
+    });
+    fixture.cluster.world.run_for(3 * SECOND);
+    fixture.lose_everything();
+    fixture.cluster.advance_clocks(120 * MINUTE);
+    fixture.restore_and_start();
+    fixture.cluster.world.run_for(10 * SECOND);
+    assert_eq!(["default", "own-retention"].map(|group| fixture.committed(group, "ledger")), [0, 0]);
+}
+
 #[test]
 fn acls_users_and_quotas_are_restored() {
     let users = ("initial.scram.users", "SCRAM-SHA-256=[name=deleted,password=secret]");
@@ -581,10 +645,11 @@ fn operator_chooses_between_the_lost_cluster_and_an_empty_one_on_the_same_prefix
 fn corrupt_backups_are_skipped_without_losing_records() {
     let mut fixture = Fixture::new(7, ClusterSpec::default());
     fixture.add_topic("ledger", 2, &[&[OBJECT_ACK]]);
-    for offset in [1, 2] {
+    let [first_offsets, _] = [1, 2].map(|offset| {
         fixture.commit("billing", "ledger", offset);
         fixture.cluster.world.run_for(3 * SECOND);
-    }
+        fixture.keys("/offsets/")
+    });
     let before_failover = fixture.keys("/metadata/").pop();
     let leader = checks::leader_of(&fixture.cluster, &partition("ledger"));
     fixture.cluster.crash_broker(leader, Crash::Kill);
@@ -593,7 +658,7 @@ fn corrupt_backups_are_skipped_without_losing_records() {
     fixture.lose_everything();
     let mut corrupt = fixture.keys("/metadata/");
     corrupt.retain(|key| Some(key) > before_failover.as_ref());
-    corrupt.extend(fixture.keys("/offsets/").split_off(1));
+    corrupt.extend(fixture.keys("/offsets/").into_iter().filter(|key| !first_offsets.contains(key)));
     corrupt.iter().for_each(|key| fixture.corrupt(key));
     let report = fixture.restore_and_start();
     assert!(corrupt.len() >= 2 && report.warnings.len() == corrupt.len(), "{corrupt:?} {report:?}");
@@ -655,7 +720,7 @@ fn backups_follow_changes_and_are_bounded() {
     }
     fixture.cluster.world.run_for(8 * SECOND);
     let backups = fixture.keys("/backups/");
-    assert!(fixture.keys("/metadata/").len() == 10 && fixture.keys("/offsets/").len() <= 6, "{backups:?}");
+    assert!(fixture.keys("/metadata/").len() == 10 && fixture.keys("/offsets/").len() == 3, "{backups:?}");
     fixture.cluster.world.run_for(12 * SECOND);
     assert_eq!(fixture.keys("/backups/"), backups, "records and their garbage collection change nothing");
 

@@ -278,7 +278,8 @@ fn bill_never_exceeds_that_of_direct_replication() {
         Load { batch_bytes, in_flight: 50, pause: SECOND * batch_bytes / bytes_per_second }
     };
     let rates = [10_000, 100_000, 1_000_000, 5_000_000, 8_000_000, 12_000_000, 30_000_000, 150_000_000];
-    let mut patterns: Vec<_> = rates.map(|rate| vec![(steady(rate), if rate < 1_000_000 { 5 * SECOND } else { SECOND })]).into();
+    let mut patterns: Vec<_> =
+        rates.map(|rate| vec![(steady(rate), if rate < 1_000_000 { 5 * SECOND } else { SECOND })]).into();
     for burst in [steady(12_000_000), steady(150_000_000), SATURATING] {
         patterns.extend([100, 600].map(|length| vec![(burst, length * MS), (steady(200_000), 2 * SECOND)]));
     }

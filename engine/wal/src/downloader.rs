@@ -70,7 +70,6 @@ impl Downloader {
 
     /// Spawns one task per object. The fetchers bound the number of downloads in flight.
     pub fn start_downloads(self: &Rc<Self>, requests: Vec<DownloadRequest>) {
-        self.context.bucket_state.mark_used();
         for request in requests {
             spawn(TaskPriority::Foreground, self.clone().download(request)).detach();
         }

@@ -114,21 +114,22 @@ impl GcPlanner {
     ///
     /// The listing skips streams that are cleaned up in another way, because they can span thousands of pages.
     pub fn plan_orphan_deletion(&self, page: &Listing, active: &BTreeSet<BrokerId>, now_ms: i64) -> OrphanDeletion {
-        let is_expired_orphan = |object: &&ListedObject| {
+        let is_orphan = |object: &&ListedObject| {
             self.space
                 .parse_wal_object(&object.key)
                 .is_some_and(|location| self.managed_prefix(location, active).is_none())
-                && now_ms.saturating_sub(object.modified_ms) > self.retention_ms
         };
-        let keys = page.objects.iter().filter(is_expired_orphan).map(|object| object.key.clone());
-        let keys = keys.take(DELETE_KEYS_MAX).collect();
+        let mut orphans = page.objects.iter().filter(is_orphan).peekable();
+        let has_orphans = orphans.peek().is_some();
+        let expired = orphans.filter(|object| now_ms.saturating_sub(object.modified_ms) > self.retention_ms);
+        let keys = expired.map(|object| object.key.clone()).take(DELETE_KEYS_MAX).collect();
         let last = if page.more == More::Yes { page.objects.last().map(|object| &object.key) } else { None };
         let next_after = last.map(|key| {
             let managed_prefix =
                 self.space.parse_wal_object(key).and_then(|location| self.managed_prefix(location, active));
             managed_prefix.map_or_else(|| key.clone(), |prefix| ObjectKey::after_prefix(&prefix))
         });
-        OrphanDeletion { keys, next_after }
+        OrphanDeletion { keys, has_orphans, next_after }
     }
 
     /// Returns a key prefix to skip if the object is deleted by another active broker or through this broker's age
@@ -162,6 +163,8 @@ pub struct Deletion {
 pub struct OrphanDeletion {
     /// The keys of the expired orphans. The list may be empty.
     pub keys: Vec<ObjectKey>,
+    /// Whether the page has any orphan, even one that has not expired yet.
+    pub has_orphans: bool,
     /// The key after which the next page starts, or `None` if the listing is complete.
     pub next_after: Option<ObjectKey>,
 }
@@ -254,6 +257,11 @@ mod tests {
         let orphans = planner().plan_orphan_deletion(&page, &brokers(&[1, 2]), HOUR_MS + 1);
         assert_eq!(orphans.keys, [space.wal_object(stream(1, 9), 1), space.wal_object(stream(3, 12), 1)]);
         assert_eq!(orphans.next_after, None);
+        let has_orphans = |stream| {
+            let page = Listing { objects: vec![listed(stream, 0)], more: More::No };
+            planner().plan_orphan_deletion(&page, &brokers(&[1, 2]), 0).has_orphans
+        };
+        assert_eq!([stream(1, 9), stream(1, 10), stream(2, 9)].map(has_orphans), [true, false, false]);
     }
 
     #[test]

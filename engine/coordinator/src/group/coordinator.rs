@@ -22,7 +22,7 @@ use super::consumer::metadata::{MetadataSource, TopicCatalog};
 use super::context::{AppendCompletion, GroupContext, PendingAppends};
 use super::limits::GROUPS_MAX;
 use super::membership::{CommitApi, Group, GroupState, Membership};
-use super::offsets::{OffsetQuery, OpenTransactions};
+use super::offsets::{CommittedOffset, OffsetQuery, OpenTransactions};
 use super::records::GroupRecord;
 use super::request::{Effects, GroupConfig, GroupRequest, GroupRequestBody, GroupResponse, join_error_response};
 use crate::state_machine::append_error;
@@ -88,15 +88,10 @@ impl GroupCoordinator {
         }
     }
 
-    /// Returns a record for each committed offset of each group.
-    pub fn committed_offsets(&self) -> impl Iterator<Item = GroupRecord> {
+    /// Returns the group ID, topic, partition and value of every committed offset.
+    pub fn committed_offsets(&self) -> impl Iterator<Item = (&str, &str, i32, &CommittedOffset)> {
         self.groups.iter().flat_map(|(group_id, group)| {
-            group.offsets.iter().map(|(topic, partition, committed)| GroupRecord::Offset {
-                group_id: group_id.clone(),
-                topic: topic.to_owned(),
-                partition,
-                committed: Some(committed.clone()),
-            })
+            group.offsets.iter().map(|(topic, partition, committed)| (group_id.as_str(), topic, partition, committed))
         })
     }
 

@@ -63,7 +63,7 @@ pub struct Revision {
     id: CoordinatorId,
     pub epoch: LeaderEpoch,
     /// The number of appends that the coordinator has completed.
-    pub appends: u64,
+    appends: u64,
 }
 
 /// A partition that this shard leads.

@@ -22,7 +22,6 @@ pub struct BucketState {
     pub(crate) releases: Arc<AtomicU64>,
     /// The bytes of WAL objects that the replica fetchers have requested and not yet received.
     pub(crate) download_bytes: Arc<AtomicU64>,
-    pub(crate) is_used: Arc<AtomicBool>,
     uploads_adaptive_topics: Arc<AtomicBool>,
 }
 
@@ -38,16 +37,6 @@ impl BucketState {
     /// Returns whether a download from this bucket should be attempted.
     pub fn is_usable(&self, bucket: u8, now: Instant) -> bool {
         now.as_nanos() >= self.breaker_open_until[usize::from(bucket)].load(Ordering::Relaxed)
-    }
-
-    /// Records that a partition of this broker uses the remote WAL.
-    pub fn mark_used(&self) {
-        self.is_used.store(true, Ordering::Relaxed);
-    }
-
-    /// Returns whether any partition has used the remote WAL since the process started.
-    pub fn is_used(&self) -> bool {
-        self.is_used.load(Ordering::Relaxed)
     }
 
     pub fn set_uploads_adaptive_topics(&self, is_uploading: bool) {

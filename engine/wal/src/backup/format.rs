@@ -8,9 +8,12 @@
 //!     crc32c   u32      over all preceding bytes
 //! ```
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use sakia_metadata::Image;
 use sakia_protocol::binary::{Binary, Cursor, DecodeError, Format, binary_struct};
+use sakia_protocol::ids::{LeaderEpoch, Offset, PartitionIndex};
 
 const FORMAT: Format = Format { name: "backup", magic: b"SAKIABAK", version: 1 };
 
@@ -69,11 +72,35 @@ impl BackupObject for MetadataBackup {
     const KIND: u8 = 1;
 }
 
-/// A backup of the committed offsets in one partition of `__consumer_offsets`.
+/// A backup of those partitions of `__consumer_offsets` that one broker leads and that have changed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct OffsetsBackup {
-    /// One record for each committed offset.
+    pub partitions: BTreeMap<PartitionIndex, PartitionOffsets>,
+}
+
+/// All committed offsets in one partition of `__consumer_offsets`.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct PartitionOffsets {
+    pub version: OffsetsVersion,
+    /// One record for each committed offset. It is empty if the partition's groups have been deleted.
     pub records: Vec<StoredRecord>,
+}
+
+/// Orders the backups of one partition of `__consumer_offsets`. Of two with the same version, the one with the greater
+/// key is newer.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct OffsetsVersion {
+    pub epoch: LeaderEpoch,
+    /// The log end offset.
+    pub end: Offset,
+}
+
+pub(super) type OffsetsVersions = BTreeMap<PartitionIndex, OffsetsVersion>;
+
+impl OffsetsBackup {
+    pub(super) fn versions(&self) -> OffsetsVersions {
+        self.partitions.iter().map(|(partition, offsets)| (*partition, offsets.version)).collect()
+    }
 }
 
 impl BackupObject for OffsetsBackup {
@@ -81,7 +108,9 @@ impl BackupObject for OffsetsBackup {
 }
 
 binary_struct!(StoredRecord { key, value });
-binary_struct!(OffsetsBackup { records });
+binary_struct!(OffsetsVersion { epoch, end });
+binary_struct!(PartitionOffsets { version, records });
+binary_struct!(OffsetsBackup { partitions });
 
 #[cfg(test)]
 pub(crate) mod tests {
@@ -119,15 +148,18 @@ pub(crate) mod tests {
     #[test]
     fn offsets_backup_has_a_stable_format() {
         let record = StoredRecord { key: Some("key".into()), value: "value".into() };
+        let version = OffsetsVersion { epoch: LeaderEpoch::new(3), end: Offset::new(4) };
+        let offsets = PartitionOffsets { version, records: vec![record] };
         assert_format(
-            &OffsetsBackup { records: vec![record] },
-            "53414b494142414b0001020000000101000000036b65790000000576616c756574774b17",
+            &OffsetsBackup { partitions: [(PartitionIndex::new(12), offsets)].into() },
+            "53414b494142414b000102000000010000000c0000000300000000000000040000000101000000036b65790000000576
+             616c7565635ca143",
         );
     }
 
     #[test]
     fn other_kinds_and_later_versions_are_rejected() {
-        let offsets = OffsetsBackup { records: Vec::new() }.encode();
+        let offsets = OffsetsBackup { partitions: BTreeMap::new() }.encode();
         assert!(matches!(MetadataBackup::decode(&offsets), Err(DecodeError::UnknownKind(_, 2))));
         let mut later = offsets[..offsets.len() - 4].to_vec();
         later[9] = 2;

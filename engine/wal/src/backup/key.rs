@@ -2,15 +2,16 @@
 //!
 //! ```text
 //! <prefix>/backups/<cluster id>/<incarnation>/metadata/<metadata index>
-//!                                             offsets/<partition>/<leader epoch>-<log end offset>-<appends>
+//!                                             offsets/<broker>-<writer id>-<sequence>
 //!                                             plans/<fingerprint of the backups>
 //!                                             seeds/<restore id>/<topic id>/<partition>/seed
 //! ```
-//! Versions are zero-padded, so the last key of a directory is its newest backup. The incarnation separates clusters
-//! that have the same ID, such as a lost cluster and an empty one that was started in its place.
+//! Numbers are zero-padded, so the keys of the metadata, and those of one writer of offsets, sort by age. The
+//! incarnation separates clusters that have the same ID, such as a lost cluster and an empty one that was started in
+//! its place.
 
 use sakia_metadata::Image;
-use sakia_protocol::ids::{LeaderEpoch, MetadataIndex, Offset, PartitionIndex, TopicIdPartition, Uuid};
+use sakia_protocol::ids::{BrokerId, MetadataIndex, TopicIdPartition, Uuid};
 use sakia_remote::ObjectKey;
 use sakia_remote::key::normalize_prefix;
 
@@ -60,31 +61,14 @@ impl BackupKeySpace {
         MetadataIndex::from_wire(key.as_str().strip_prefix(&self.metadata_prefix())?.parse().ok()?)
     }
 
-    /// Returns the key prefix of the backups of all partitions of `__consumer_offsets`.
-    pub fn offsets_root(&self) -> String {
+    pub fn offsets_prefix(&self) -> String {
         format!("{}offsets/", self.root)
     }
 
-    /// Returns the key prefix of the backups of one partition of `__consumer_offsets`.
-    pub fn offsets_prefix(&self, partition: PartitionIndex) -> String {
-        format!("{}{partition}/", self.offsets_root())
-    }
-
-    /// Returns the key of a backup of committed offsets. `appends` is the number of appends that the coordinator has
-    /// completed, which orders the backups that are taken at the same log end offset.
-    pub fn offsets(&self, partition: PartitionIndex, epoch: LeaderEpoch, end: Offset, appends: u64) -> ObjectKey {
-        ObjectKey::new(&format!(
-            "{}{:010}-{:020}-{appends:020}",
-            self.offsets_prefix(partition),
-            epoch.get(),
-            end.get()
-        ))
-    }
-
-    /// Returns the partition of `__consumer_offsets` in the key of a backup of committed offsets.
-    pub fn parse_offsets(&self, key: &ObjectKey) -> Option<PartitionIndex> {
-        let (partition, _) = key.as_str().strip_prefix(&self.offsets_root())?.split_once('/')?;
-        PartitionIndex::from_wire(partition.parse().ok()?)
+    /// Returns the key of a backup of committed offsets. `writer` identifies the broker's process, which numbers its
+    /// backups.
+    pub fn offsets(&self, broker: BrokerId, writer: Uuid, sequence: u64) -> ObjectKey {
+        ObjectKey::new(&format!("{}{broker}-{writer}-{sequence:020}", self.offsets_prefix()))
     }
 
     pub fn plans_prefix(&self) -> String {
@@ -115,12 +99,9 @@ mod tests {
         assert!(metadata(9) < metadata(10));
         assert_eq!(space.parse_metadata(&metadata(10)), Some(MetadataIndex::new(10)));
 
-        let partition = PartitionIndex::new(12);
-        let offsets =
-            |epoch, end, appends| space.offsets(partition, LeaderEpoch::new(epoch), Offset::new(end), appends);
-        assert!(offsets(9, 500, 500) < offsets(10, 20, 0), "a deposed coordinator's backup is older");
-        assert!(offsets(9, 99, 7) < offsets(9, 100, 0) && offsets(9, 100, 9) < offsets(9, 100, 10));
-        assert_eq!(space.parse_offsets(&offsets(0, 0, 0)), Some(partition));
+        let offsets = |sequence| space.offsets(BrokerId::new(2), Uuid::ZERO, sequence);
+        assert!(offsets(9).as_str().ends_with("Bw/offsets/2-AAAAAAAAAAAAAAAAAAAAAA-00000000000000000009"));
+        assert!(offsets(9) < offsets(10));
 
         assert_eq!(BackupKeySpace::parse_owner("p", &metadata(1)), Some(("id".to_owned(), incarnation)));
         assert_eq!(BackupKeySpace::parse_owner("p", &ObjectKey::new("p/backups/id/notes/a")), None);

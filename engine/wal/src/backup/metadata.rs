@@ -11,18 +11,16 @@ use std::time::Duration;
 use sakia_io::sync::notify::Notify;
 use sakia_io::{Instant, LogRateLimiter, OneshotSender, RateLimiter, Sender, TaskPriority, now, sleep, spawn, timeout};
 use sakia_metadata::Image;
+use sakia_metrics::Counter;
 use sakia_protocol::ids::MetadataIndex;
 use sakia_remote::StoreError;
 use sakia_replica::replica_manager::ReplicaManager;
 use tracing::warn;
 
 use super::format::{BackupObject, MetadataBackup};
-use super::metrics::WriterMetrics;
-use super::store::Retention;
+use super::metrics::AgeGauge;
+use super::retention::Retention;
 use super::{BackupKeySpace, BackupMetrics, BackupStores, CHECK_INTERVAL};
-
-/// The number of metadata backups that a bucket keeps.
-const RETAINED_BACKUPS: usize = 10;
 
 /// The number of backups that may follow each other without the configured interval.
 const BURST: u32 = 20;
@@ -54,7 +52,8 @@ pub struct MetadataBackupWriter {
     replicas: Rc<ReplicaManager>,
     stores: Rc<BackupStores>,
     interval: Duration,
-    metrics: WriterMetrics,
+    age: AgeGauge,
+    failures: Counter,
     /// The requests for the next attempt, which responds to all of them. Each led partition waits for at most one.
     requests: RefCell<Vec<BackupRequest>>,
     requested: Notify,
@@ -74,7 +73,8 @@ impl MetadataBackupWriter {
         metrics: &BackupMetrics,
     ) -> Rc<Self> {
         let writer = Rc::new(Self {
-            metrics: metrics.for_writer("metadata", replicas.id.index()),
+            age: metrics.age_of("metadata", replicas.id.index()),
+            failures: metrics.failures_of("metadata"),
             replicas,
             stores,
             interval,
@@ -107,7 +107,7 @@ impl MetadataBackupWriter {
                 }
                 previous = current;
             }
-            self.metrics.publish_age(self.outdated.get().map(|(_, since)| since));
+            self.age.publish(self.outdated.get().map(|(_, since)| since));
             sleep(CHECK_INTERVAL.min(self.interval)).await;
         }
     }
@@ -125,7 +125,7 @@ impl MetadataBackupWriter {
             let Some(index) = requests.iter().map(|request| request.index).chain(due).max() else { continue };
             let result = self.back_up(index).await;
             if let Err(error) = &result {
-                self.metrics.failures.increment();
+                self.failures.increment();
                 if let Some(failures) = self.failure_log.record(1, now().as_duration()) {
                     let prefix = BackupKeySpace::common_prefix(&self.stores.prefix);
                     warn!(failures, prefix, %error, "failed to back up the cluster metadata; retrying");
@@ -179,8 +179,8 @@ impl MetadataBackupWriter {
         sakia_config::remove_secret_configs(&mut image);
         let index = image.index;
         let bytes = sakia_io::blocking(move || MetadataBackup { wal_buckets, image }.encode()).await;
-        let retention = Retention { prefix: space.metadata_prefix(), count: RETAINED_BACKUPS };
-        self.stores.write(space.metadata(index), bytes, Some(retention)).await.map(|()| index)
+        let retention = Retention::Metadata { prefix: space.metadata_prefix() };
+        self.stores.write(space.metadata(index), bytes, retention).await.map(|()| index)
     }
 
     fn index(&self) -> MetadataIndex {

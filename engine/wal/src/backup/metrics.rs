@@ -18,20 +18,21 @@ declare_metrics! {
 }
 
 impl BackupMetrics {
-    pub(super) fn for_writer(&self, kind: &str, shard: usize) -> WriterMetrics {
-        WriterMetrics { age_ms: self.age.with(&[kind, &shard.to_string()]), failures: self.failures.with(&[kind]) }
+    pub(super) fn age_of(&self, kind: &str, shard: usize) -> AgeGauge {
+        AgeGauge(self.age.with(&[kind, &shard.to_string()]))
+    }
+
+    pub(super) fn failures_of(&self, kind: &str) -> Counter {
+        self.failures.with(&[kind])
     }
 }
 
-pub(super) struct WriterMetrics {
-    age_ms: Gauge,
-    pub(super) failures: Counter,
-}
+pub(super) struct AgeGauge(Gauge);
 
-impl WriterMetrics {
+impl AgeGauge {
     /// Publishes the age, given the time of the oldest change that is not in a backup.
-    pub(super) fn publish_age(&self, outdated_since: Option<Instant>) {
+    pub(super) fn publish(&self, outdated_since: Option<Instant>) {
         let age_ms = outdated_since.map_or(0, |since| (now() - since).as_millis());
-        self.age_ms.set(to_gauge_value(age_ms));
+        self.0.set(to_gauge_value(age_ms));
     }
 }

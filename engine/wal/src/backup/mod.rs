@@ -1,12 +1,12 @@
 //! Backs up the metadata image and the committed offsets to the object store, from which [`crate::restore`] rebuilds a
 //! cluster that has lost all of its disks.
 //!
-//! Shard 0 of each broker backs up the image (`metadata`), and every shard backs up the offsets of the groups that it
-//! coordinates (`offsets`).
+//! Shard 0 of each broker backs up the image (`metadata`) and the offsets of the groups that the broker coordinates
+//! (`offsets`), whenever they have changed.
 //!
 //! # Invariants
-//! - A key contains the version of its backup, and keys sort by version. A stale writer can therefore add an old
-//!   backup, but can neither replace nor delete a newer one.
+//! - Backups are ordered by the version of their contents, and not by the time of their upload. A stale writer can
+//!   therefore add an old backup, but can neither replace nor delete a newer one (`retention`).
 //! - A partition is in a backup before it acknowledges a record with `remote.wal.ack=object`.
 //!
 //! See docs/design/backup.md.
@@ -16,6 +16,7 @@ mod key;
 mod metadata;
 mod metrics;
 mod offsets;
+mod retention;
 mod store;
 
 use std::time::Duration;
@@ -23,7 +24,7 @@ use std::time::Duration;
 pub use key::BackupKeySpace;
 pub use metadata::{BackupRequest, MetadataBackupClient, MetadataBackupWriter};
 pub use metrics::BackupMetrics;
-pub use offsets::OffsetsBackupWriter;
+pub use offsets::{ChangedOffsetsRequest, OffsetsBackupWriter, OffsetsTracker};
 pub use store::{BackupStoreFactory, BackupStores};
 
 /// How often the writers check for changes, unless `backup.interval.ms` is shorter.

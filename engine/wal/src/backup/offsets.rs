@@ -1,138 +1,255 @@
-//! Backs up the committed offsets of the partitions of `__consumer_offsets` that a shard leads.
+//! Backs up the committed offsets of the partitions of `__consumer_offsets` that a broker leads.
+//!
+//! An [`OffsetsTracker`] on each shard knows which of its partitions have changed. The [`OffsetsBackupWriter`] on shard
+//! 0 collects those partitions from all shards and uploads them as one object.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use sakia_coordinator::CoordinatorRecord;
-use sakia_coordinator::group::GroupRecord;
-use sakia_io::{Instant, LogRateLimiter, RateLimiter, TaskPriority, now, sleep, spawn};
-use sakia_protocol::ids::{Offset, TopicIdPartition};
+use sakia_coordinator::group::{GroupCoordinator, GroupRecord};
+use sakia_io::sync::notify::Notify;
+use sakia_io::{
+    Instant, LogRateLimiter, OneshotReceiver, OneshotSender, RateLimiter, Sender, TaskPriority, now, oneshot,
+    random_bytes, sleep, spawn, timeout, yield_now,
+};
+use sakia_metrics::Counter;
+use sakia_protocol::ids::{Offset, PartitionIndex, TopicIdPartition, Uuid};
 use sakia_remote::StoreError;
 use sakia_replica::coordinators::Revision;
 use sakia_replica::coordinators::group::GroupRuntime;
 use sakia_replica::replica_manager::ReplicaManager;
 use tracing::warn;
 
-use super::format::{BackupObject, OffsetsBackup, StoredRecord};
-use super::metrics::WriterMetrics;
-use super::store::Retention;
+use super::format::{BackupObject, OffsetsBackup, OffsetsVersion, PartitionOffsets, StoredRecord};
+use super::metrics::AgeGauge;
+use super::retention::Retention;
 use super::{BackupKeySpace, BackupMetrics, BackupStores, CHECK_INTERVAL};
 
-/// The number of backups of each partition that a bucket keeps.
-const RETAINED_BACKUPS: usize = 3;
-
-/// Old backups are deleted after every so many uploads, because the listing costs as much as an upload.
-const UPLOADS_PER_DELETION: u64 = 4;
-
-/// The number of backups of one partition that may follow each other without the configured interval.
+/// The number of backups that may follow each other without the configured interval.
 const BURST: u32 = 10;
 
-/// Writes a shard's backups of committed offsets.
-pub struct OffsetsBackupWriter {
-    replicas: Rc<ReplicaManager>,
-    groups: Rc<GroupRuntime>,
-    stores: Rc<BackupStores>,
-    interval: Duration,
-    metrics: WriterMetrics,
-    failure_log: LogRateLimiter,
+/// The committed offsets of partitions of `__consumer_offsets`, before they are encoded.
+type Snapshots = BTreeMap<PartitionIndex, (OffsetsVersion, Vec<GroupRecord>)>;
+
+/// A request for the partitions of a shard that have changed since their latest backup.
+pub struct ChangedOffsetsRequest {
+    reply: OneshotSender<Snapshots>,
+    /// Receives a value once a bucket has the partitions, and is closed if the upload fails.
+    stored: OneshotReceiver<()>,
 }
 
-/// The state of the backups of one led partition.
-struct PartitionBackups {
-    limiter: RateLimiter,
-    /// The coordinator's revision when the latest backup was last found to be current.
-    revision: Option<Revision>,
-    /// The checksum of the latest backup.
-    checksum: Option<u32>,
-    outdated_since: Option<Instant>,
-    uploads: u64,
+/// Writes a broker's backups of committed offsets.
+pub struct OffsetsBackupWriter {
+    replicas: Rc<ReplicaManager>,
+    stores: Rc<BackupStores>,
+    trackers: Arc<[Sender<ChangedOffsetsRequest>]>,
+    /// Makes the keys unique, even if an earlier process of this broker is still running.
+    id: Uuid,
+    failures: Counter,
 }
 
 impl OffsetsBackupWriter {
     /// Spawns the writer, which runs until the shard stops.
     pub fn start(
         replicas: Rc<ReplicaManager>,
-        groups: Rc<GroupRuntime>,
         stores: Rc<BackupStores>,
+        trackers: Arc<[Sender<ChangedOffsetsRequest>]>,
         interval: Duration,
         metrics: &BackupMetrics,
     ) {
-        let metrics = metrics.for_writer("offsets", replicas.id.index());
-        let writer = Self { replicas, groups, stores, interval, metrics, failure_log: LogRateLimiter::default() };
-        spawn(TaskPriority::Background, writer.run()).detach();
+        let id = Uuid::from_bytes(random_bytes());
+        let writer = Self { replicas, stores, trackers, id, failures: metrics.failures_of("offsets") };
+        spawn(TaskPriority::Background, writer.run(interval)).detach();
     }
 
-    async fn run(self) {
-        let mut partitions: BTreeMap<TopicIdPartition, PartitionBackups> = BTreeMap::new();
+    async fn run(self, interval: Duration) {
+        let limiter = RateLimiter::with_interval(interval, BURST);
+        let failure_log = LogRateLimiter::default();
+        let mut sequence = 0;
         loop {
-            sleep(CHECK_INTERVAL.min(self.interval)).await;
-            let revisions = self.groups.revisions();
-            partitions.retain(|key, _| revisions.contains_key(key));
-            for (key, revision) in &revisions {
-                let backups = partitions.entry(*key).or_insert_with(|| PartitionBackups {
-                    limiter: RateLimiter::with_interval(self.interval, BURST),
-                    revision: None,
-                    checksum: None,
-                    outdated_since: None,
-                    uploads: 0,
-                });
-                if backups.revision != Some(*revision) {
-                    backups.outdated_since.get_or_insert_with(now);
-                }
+            sleep(CHECK_INTERVAL.min(interval)).await;
+            if !limiter.is_ready(now().as_duration()) || !self.stores.is_usable() {
+                continue;
             }
-            // The partitions that have waited longest go first, because a failure ends the pass.
-            let mut outdated: Vec<_> =
-                partitions.iter_mut().filter(|(_, backups)| backups.is_due() && self.stores.is_usable()).collect();
-            outdated.sort_by_key(|(_, backups)| backups.outdated_since);
-            for (key, backups) in outdated {
-                if let Err(error) = self.back_up(*key, backups).await {
-                    self.metrics.failures.increment();
-                    if let Some(failures) = self.failure_log.record(1, now().as_duration()) {
-                        let prefix = BackupKeySpace::common_prefix(&self.stores.prefix);
-                        warn!(failures, prefix, %error, "failed to back up committed offsets; retrying");
-                    }
-                    break;
-                }
+            let Some((snapshots, confirmations)) = self.collect_changes().await else { return };
+            if snapshots.is_empty() {
+                continue;
             }
-            self.metrics.publish_age(partitions.values().filter_map(|backups| backups.outdated_since).min());
+            limiter.record(1, now().as_duration());
+            sequence += 1;
+            if let Err(error) = self.write_backup(snapshots, sequence).await {
+                self.failures.increment();
+                if let Some(failures) = failure_log.record(1, now().as_duration()) {
+                    let prefix = BackupKeySpace::common_prefix(&self.stores.prefix);
+                    warn!(failures, prefix, %error, "failed to back up committed offsets; retrying");
+                }
+                continue;
+            }
+            for confirmation in confirmations {
+                // The receiver is gone if the shard had no changes.
+                let _ = confirmation.send(());
+            }
         }
     }
 
-    /// Writes a backup of the partition's offsets, unless they are the same as in the latest one.
-    async fn back_up(&self, key: TopicIdPartition, backups: &mut PartitionBackups) -> Result<(), StoreError> {
-        let offsets = self.groups.read(&key, |coordinator| coordinator.committed_offsets().collect::<Vec<_>>());
-        let Some(((revision, offsets), partition)) = offsets.zip(self.replicas.partition(&key)) else { return Ok(()) };
-        let end = partition.log().log_end_offset();
-        // Most partitions of a small cluster are never used.
-        if end > Offset::ZERO {
-            let encode =
-                move || OffsetsBackup { records: offsets.iter().filter_map(StoredRecord::of).collect() }.encode();
-            let bytes = sakia_io::blocking(encode).await;
-            let checksum = bytes.last_chunk().copied().map(u32::from_be_bytes);
-            if backups.checksum != checksum {
-                let space = self.replicas.with_image(|image| BackupKeySpace::of(&self.stores.prefix, image));
-                let retention = Retention { prefix: space.offsets_prefix(key.partition), count: RETAINED_BACKUPS };
-                let retention = backups.uploads.is_multiple_of(UPLOADS_PER_DELETION).then_some(retention);
-                let object = space.offsets(key.partition, revision.epoch, end, revision.appends);
-                backups.limiter.record(1, now().as_duration());
-                // An upload that reports a failure may still take effect.
-                backups.checksum = None;
-                self.stores.write(object, bytes, retention).await?;
-                backups.checksum = checksum;
-                backups.uploads += 1;
-            }
+    /// Returns the changed partitions of all shards, and the senders that confirm their backup. Returns `None` if the
+    /// broker is stopping.
+    async fn collect_changes(&self) -> Option<(Snapshots, Vec<OneshotSender<()>>)> {
+        let mut snapshots = Snapshots::new();
+        let mut confirmations = Vec::new();
+        for tracker in self.trackers.iter() {
+            let (confirmation, stored) = oneshot();
+            snapshots.extend(tracker.request(|reply| ChangedOffsetsRequest { reply, stored }).await?);
+            confirmations.push(confirmation);
         }
-        backups.revision = Some(revision);
-        backups.outdated_since = None;
-        Ok(())
+        Some((snapshots, confirmations))
+    }
+
+    async fn write_backup(&self, snapshots: Snapshots, sequence: u64) -> Result<(), StoreError> {
+        let space = self.replicas.with_image(|image| BackupKeySpace::of(&self.stores.prefix, image));
+        let encode = move || {
+            let partitions = snapshots.into_iter().map(|(partition, (version, records))| {
+                let records = records.iter().filter_map(StoredRecord::of).collect();
+                (partition, PartitionOffsets { version, records })
+            });
+            let backup = OffsetsBackup { partitions: partitions.collect() };
+            (backup.encode(), backup.versions())
+        };
+        let (bytes, versions) = sakia_io::blocking(encode).await;
+        let key = space.offsets(self.replicas.config.node_id, self.id, sequence);
+        self.stores.write(key, bytes, Retention::Offsets { prefix: space.offsets_prefix(), versions }).await
     }
 }
 
-impl PartitionBackups {
-    fn is_due(&self) -> bool {
-        self.outdated_since.is_some() && self.limiter.is_ready(now().as_duration())
+/// Tracks which of the partitions that a shard leads differ from their latest backup.
+pub struct OffsetsTracker {
+    replicas: Rc<ReplicaManager>,
+    groups: Rc<GroupRuntime>,
+    /// The writer sends one request at a time.
+    request: Cell<Option<ChangedOffsetsRequest>>,
+    requested: Notify,
+}
+
+enum BackupState {
+    /// The latest backup had the coordinator's offsets at `revision`.
+    Current {
+        revision: Revision,
+        digest: u64,
+    },
+    Outdated {
+        since: Instant,
+    },
+}
+
+impl OffsetsTracker {
+    /// Creates the tracker and spawns its task, which runs until the shard stops.
+    pub fn start(
+        replicas: Rc<ReplicaManager>,
+        groups: Rc<GroupRuntime>,
+        interval: Duration,
+        metrics: &BackupMetrics,
+    ) -> Rc<Self> {
+        let age = metrics.age_of("offsets", replicas.id.index());
+        let tracker = Rc::new(Self { replicas, groups, request: Cell::default(), requested: Notify::default() });
+        spawn(TaskPriority::Background, tracker.clone().run(interval, age)).detach();
+        tracker
     }
+
+    pub fn handle(&self, request: ChangedOffsetsRequest) {
+        self.request.set(Some(request));
+        self.requested.notify();
+    }
+
+    async fn run(self: Rc<Self>, interval: Duration, age: AgeGauge) {
+        let mut states = BTreeMap::new();
+        let mut incarnation = Uuid::ZERO;
+        loop {
+            let _ = timeout(CHECK_INTERVAL.min(interval), self.requested.wait()).await;
+            let current = self.replicas.with_image(|image| image.incarnation);
+            if std::mem::replace(&mut incarnation, current) != current {
+                // Each incarnation has its own backups.
+                states.clear();
+            }
+            self.detect_changes(&mut states).await;
+            if let Some(request) = self.request.take() {
+                self.respond(request, &mut states).await;
+            }
+            let outdated_since = states.values().filter_map(|state| match state {
+                BackupState::Current { .. } => None,
+                BackupState::Outdated { since } => Some(*since),
+            });
+            age.publish(outdated_since.min());
+        }
+    }
+
+    async fn detect_changes(&self, states: &mut BTreeMap<TopicIdPartition, BackupState>) {
+        let mut revisions = self.groups.revisions();
+        // Most partitions of a small cluster are never used.
+        revisions.retain(|key, _| self.log_end_offset(key) > Some(Offset::ZERO));
+        states.retain(|key, _| revisions.contains_key(key));
+        for (key, latest) in revisions {
+            let state = states.entry(key).or_insert_with(|| BackupState::Outdated { since: now() });
+            if let BackupState::Current { revision, digest } = *state
+                && revision != latest
+            {
+                *state = match self.groups.read(&key, digest_of) {
+                    // In a new leader epoch, the latest backup may be that of a coordinator in between.
+                    Some((latest, found)) if found == digest && latest.epoch == revision.epoch => {
+                        BackupState::Current { revision: latest, digest }
+                    }
+                    _ => BackupState::Outdated { since: now() },
+                };
+                yield_now().await;
+            }
+        }
+    }
+
+    /// Sends the outdated partitions to the writer, and marks them as current once it has stored them.
+    async fn respond(&self, request: ChangedOffsetsRequest, states: &mut BTreeMap<TopicIdPartition, BackupState>) {
+        let mut snapshots = Snapshots::new();
+        let mut sent = Vec::new();
+        for (key, _) in states.iter().filter(|(_, state)| matches!(state, BackupState::Outdated { .. })) {
+            let read = self.groups.read(key, |coordinator| (snapshot_of(coordinator), digest_of(coordinator)));
+            if let Some(((revision, (records, digest)), end)) = read.zip(self.log_end_offset(key)) {
+                snapshots.insert(key.partition, (OffsetsVersion { epoch: revision.epoch, end }, records));
+                sent.push((*key, BackupState::Current { revision, digest }));
+            }
+            yield_now().await;
+        }
+        if request.reply.send(snapshots).is_ok() && !sent.is_empty() && request.stored.await.is_some() {
+            states.extend(sent);
+        }
+    }
+
+    fn log_end_offset(&self, key: &TopicIdPartition) -> Option<Offset> {
+        self.replicas.partition(key).map(|partition| partition.log().log_end_offset())
+    }
+}
+
+fn snapshot_of(coordinator: &GroupCoordinator) -> Vec<GroupRecord> {
+    let records = coordinator.committed_offsets().map(|(group_id, topic, partition, committed)| GroupRecord::Offset {
+        group_id: group_id.to_owned(),
+        topic: topic.to_owned(),
+        partition,
+        committed: Some(committed.clone()),
+    });
+    records.collect()
+}
+
+/// Hashes what a restore keeps of the offsets. That excludes the commit time, so an idle consumer that commits the same
+/// offsets again changes nothing.
+fn digest_of(coordinator: &GroupCoordinator) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    for (group_id, topic, partition, committed) in coordinator.committed_offsets() {
+        (group_id, topic, committed.topic_id, partition).hash(&mut hasher);
+        (committed.offset, &committed.metadata, committed.retention_ms()).hash(&mut hasher);
+    }
+    hasher.finish()
 }
 
 impl StoredRecord {

@@ -7,14 +7,14 @@ use std::sync::Arc;
 use bytes::Bytes;
 use sakia_io::{TaskPriority, mailbox, spawn};
 use sakia_remote::cost::Purpose;
-use sakia_remote::limits::DELETE_KEYS_MAX;
 use sakia_remote::request::{CreateOnly, Put};
 use sakia_remote::{ObjectKey, StoreError};
 use sakia_replica::cluster::stores::StoreHandle;
 use sakia_store::ObjectStore;
-use sakia_store::pages::list_all;
 use sakia_tiered::{TieredStoreFactory, with_retry};
 use tracing::debug;
+
+use super::retention::{BackupCleaner, Retention};
 
 /// The number of backups that a shard uploads to one bucket at once. A bucket that has fallen further behind the others
 /// misses the next backups.
@@ -53,22 +53,19 @@ struct BackupBucket {
     store: Rc<dyn ObjectStore>,
     handle: StoreHandle,
     uploads: Cell<usize>,
-}
-
-/// Which backups to keep after a new one has been written.
-#[derive(Clone)]
-pub(super) struct Retention {
-    /// The key prefix of all versions of the backup.
-    pub(super) prefix: String,
-    /// The number of the newest versions to keep.
-    pub(super) count: usize,
+    cleaner: BackupCleaner,
 }
 
 impl BackupStores {
     pub fn new(factory: &BackupStoreFactory) -> Rc<Self> {
         let buckets = (factory.open)().into_iter().zip(&factory.handles).map(|(store, handle)| {
             let store = store.with_purpose(factory.purpose);
-            Rc::new(BackupBucket { store, handle: handle.clone(), uploads: Cell::new(0) })
+            Rc::new(BackupBucket {
+                store,
+                handle: handle.clone(),
+                uploads: Cell::new(0),
+                cleaner: BackupCleaner::default(),
+            })
         });
         Rc::new(Self { buckets: buckets.collect(), prefix: factory.prefix.clone() })
     }
@@ -94,12 +91,7 @@ impl BackupStores {
     ///
     /// # Errors
     /// The last error, if no bucket accepted the backup.
-    pub(super) async fn write(
-        &self,
-        key: ObjectKey,
-        bytes: Bytes,
-        retention: Option<Retention>,
-    ) -> Result<(), StoreError> {
+    pub(super) async fn write(&self, key: ObjectKey, bytes: Bytes, retention: Retention) -> Result<(), StoreError> {
         // Writers that use the same key write the same version, so the PUT need not be conditional.
         let put = Put { key, parts: vec![bytes], create_only: CreateOnly::No };
         let (sender, mut results) = mailbox(self.buckets.len());
@@ -115,13 +107,11 @@ impl BackupStores {
                 let result = with_retry(async || bucket.store.put(put.clone()).await).await;
                 let result = result.inspect_err(|error| bucket.handle.report_failure(error));
                 bucket.uploads.update(|uploads| uploads - 1);
-                let retention = if result.is_ok() { retention } else { None };
+                let is_stored = result.is_ok();
                 // The receiver is gone if another bucket was faster.
                 let _ = sender.try_send(result);
-                if let Some(retention) = retention
-                    && let Err(error) = delete_old_backups(&*bucket.store, &retention).await
-                {
-                    debug!(prefix = retention.prefix, %error, "failed to delete old backups; retrying later");
+                if is_stored && let Err(error) = bucket.cleaner.clean_up(&*bucket.store, put.key, retention).await {
+                    debug!(url = bucket.handle.url(), %error, "failed to delete old backups; retrying later");
                 }
             })
             .detach();
@@ -136,13 +126,4 @@ impl BackupStores {
         }
         Err(last_error)
     }
-}
-
-async fn delete_old_backups(store: &dyn ObjectStore, retention: &Retention) -> Result<(), StoreError> {
-    let listed = list_all(store, &retention.prefix).await?;
-    let surplus = listed.len().saturating_sub(retention.count).min(DELETE_KEYS_MAX);
-    if surplus == 0 {
-        return Ok(());
-    }
-    store.delete(listed.into_iter().take(surplus).map(|object| object.key).collect()).await
 }

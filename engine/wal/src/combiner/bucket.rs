@@ -30,8 +30,8 @@ pub(crate) struct Bucket {
     pub gc_store: Rc<dyn ObjectStore>,
     pub probe_store: Rc<dyn ObjectStore>,
     pub keepalive_store: Rc<dyn ObjectStore>,
-    /// The time of the last successful upload or download, or of the last keepalive check.
-    pub last_used_at: Cell<Instant>,
+    /// The time of the last successful upload or download.
+    pub last_used_at: Cell<Option<Instant>>,
     /// Decides when a slow PUT is sent a second time.
     pub put_hedge: RefCell<HedgePolicy>,
     /// Decides when a slow GET for followers is sent a second time.
@@ -58,7 +58,7 @@ impl Bucket {
             gc_store: store.with_purpose(Purpose::Gc),
             probe_store: store.with_purpose(Purpose::Probe),
             keepalive_store: store.with_purpose(Purpose::Warm),
-            last_used_at: Cell::new(now()),
+            last_used_at: Cell::new(None),
             put_hedge: RefCell::new(HedgePolicy::new(config.put_hedge_percent)),
             get_hedge: RefCell::new(HedgePolicy::new(config.get_hedge_percent)),
             breaker: RefCell::new(CircuitBreaker::default()),
@@ -79,7 +79,7 @@ impl Bucket {
     pub fn record_success(&self) {
         self.breaker.borrow_mut().succeeded();
         self.shared_state.set_available(self.index);
-        self.last_used_at.set(now());
+        self.last_used_at.set(Some(now()));
     }
 
     /// Records a store or network failure, which may open the circuit breaker, and has the bucket checked.

@@ -1,4 +1,4 @@
-//! Keeps the connections to an idle bucket open.
+//! Keeps the connections to a bucket open between occasional uploads and downloads.
 //!
 //! The HTTP client closes a connection that has been idle for `CONNECTION_IDLE_MAX`, shortly before the store would.
 //! The next upload, and the downloads that follow it, would then each pay for two round trips, a few milliseconds of
@@ -6,7 +6,7 @@
 //! a bucket whenever the bucket has been idle for ten seconds.
 //!
 //! This adds at most 259,200 GET requests per bucket and month, which cost $0.01 on S3 Express and $0.10 on S3
-//! Standard. Nothing is sent until a partition on this broker uses the remote WAL.
+//! Standard. A broker that has transferred no WAL object for ten minutes sends none.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -21,19 +21,22 @@ use super::context::CombinerContext;
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 const _: () = assert!(KEEPALIVE_INTERVAL.as_secs() < sakia_remote::limits::CONNECTION_IDLE_MAX.as_secs());
 
+/// How long after the last upload or download the connection is kept open.
+const KEEPALIVE_DURATION: Duration = Duration::from_mins(10);
+
 pub(super) async fn run(context: Rc<CombinerContext>, bucket: Rc<Bucket>) {
     loop {
-        let idle = now() - bucket.last_used_at.get();
+        let idle = bucket.last_used_at.get().map_or(Duration::MAX, |used_at| now() - used_at);
         if idle < KEEPALIVE_INTERVAL {
             sleep(KEEPALIVE_INTERVAL - idle).await;
             continue;
         }
-        if let Some(space) = context.space()
-            && context.bucket_state.is_used()
+        if idle < KEEPALIVE_DURATION
+            && let Some(space) = context.space()
         {
             // At low load, the same store thread takes every request. An error response keeps its connection open too.
             let _ = bucket.keepalive_store.get(&space.label(), 0..LABEL_LENGTH).await;
         }
-        bucket.last_used_at.set(now());
+        sleep(KEEPALIVE_INTERVAL).await;
     }
 }

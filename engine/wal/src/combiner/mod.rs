@@ -152,6 +152,7 @@ impl Combiner {
             CombinerMessage::Cluster(CombinerUpdate::Registered { broker_epoch, incarnation, lost_incarnation }) => {
                 let registration = self.context.register(broker_epoch, incarnation, lost_incarnation);
                 self.uploader.restart_streams(registration);
+                self.gc.on_membership_change();
             }
             CombinerMessage::Cluster(CombinerUpdate::ActiveBrokers(brokers)) => self.gc.set_active_brokers(brokers),
             CombinerMessage::Cluster(CombinerUpdate::Config(config)) => self.uploader.reconfigure(&config.wal),

@@ -7,11 +7,12 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use sakia_io::{Backoff, sleep};
+use sakia_io::{Backoff, now, sleep};
 use sakia_remote::ObjectKey;
 use sakia_remote::wal::gc::Deletion;
 use sakia_store::label::modified_ms;
 
+use super::schedule::ListingSchedule;
 use super::{GcError, WalGc};
 use crate::combiner::bucket::Bucket;
 use crate::combiner::plain_stream::monotonic_ms;
@@ -22,27 +23,35 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The longest interval while deletes fail, which they may do until an operator grants the permission.
 const RETRY_BACKOFF_MAX: Duration = Duration::from_secs(10);
 
-/// The number of checks between two searches for orphaned objects. They are rare because LIST requests cost money.
+/// The fewest checks between two searches for orphaned objects. They are rare because LIST requests cost money.
 const CHECKS_PER_LISTING: u32 = 1200;
+
+/// The state of the search for orphaned objects in one bucket.
+#[derive(Clone, Default)]
+struct OrphanSearch {
+    schedule: ListingSchedule,
+    /// The key after which an unfinished listing continues.
+    cursor: Option<ObjectKey>,
+}
 
 impl WalGc {
     pub(super) async fn run_expiration_loop(self: Rc<Self>) {
         let mut checks: u32 = 0;
         let mut backoff = Backoff::new(CHECK_INTERVAL, RETRY_BACKOFF_MAX);
-        // For each bucket, the key after which an unfinished listing continues.
-        let mut cursors: Vec<Option<ObjectKey>> = vec![None; self.context.buckets.len()];
+        let mut searches = vec![OrphanSearch::default(); self.context.buckets.len()];
         loop {
             sleep(backoff.next_delay()).await;
             match self.delete_expired().await {
                 Ok(()) => backoff.reset(),
                 Err(error) => self.log_failure(&error),
             }
-            for (bucket, cursor) in self.context.buckets.iter().zip(&mut cursors) {
-                if (checks.is_multiple_of(CHECKS_PER_LISTING) || cursor.is_some()) && !bucket.handle.is_foreign() {
-                    match self.delete_orphans(bucket, cursor.take()).await {
-                        Ok(next) => *cursor = next,
-                        Err(error) => self.log_failure(&error),
-                    }
+            for (bucket, search) in self.context.buckets.iter().zip(&mut searches) {
+                let is_due = checks.is_multiple_of(CHECKS_PER_LISTING) && self.is_listing_due(&search.schedule);
+                if (is_due || search.cursor.is_some())
+                    && !bucket.handle.is_foreign()
+                    && let Err(error) = self.delete_orphans(bucket, search).await
+                {
+                    self.log_failure(&error);
                 }
             }
             checks = checks.wrapping_add(1);
@@ -62,25 +71,29 @@ impl WalGc {
         self.plain.with_gc_planner(|bucket, planner| Some((bucket.clone(), planner.next_expired(monotonic_ms())?)))?
     }
 
-    /// Deletes the expired orphans on one page of the listing. Returns the key after which the listing continues, or
-    /// `None` if it is finished.
-    async fn delete_orphans(&self, bucket: &Bucket, after: Option<ObjectKey>) -> Result<Option<ObjectKey>, GcError> {
+    /// Deletes the expired orphans on the next page of the listing. A failure ends the listing.
+    async fn delete_orphans(&self, bucket: &Bucket, search: &mut OrphanSearch) -> Result<(), GcError> {
+        let started_at = now().as_duration();
+        let after = search.cursor.take();
         let active = &self.active_brokers;
         let prefix = self.plain.with_gc_planner(|_, planner| planner.orphan_scan_prefix(&active.borrow()));
-        let Some(prefix) = prefix else { return Ok(None) };
+        let Some(prefix) = prefix else { return Ok(()) };
         let page = bucket.gc_store.list(&prefix, after.as_ref()).await?;
         if page.objects.is_empty() {
-            return Ok(None);
+            search.schedule.record(false, started_at);
+            return Ok(());
         }
-        let Some(space) = self.context.space() else { return Ok(None) };
-        let Some(now_ms) = modified_ms(&*bucket.gc_store, &space).await? else { return Ok(None) };
+        let Some(space) = self.context.space() else { return Ok(()) };
+        let Some(now_ms) = modified_ms(&*bucket.gc_store, &space).await? else { return Ok(()) };
         let orphans =
             self.plain.with_gc_planner(|_, planner| planner.plan_orphan_deletion(&page, &active.borrow(), now_ms));
-        let Some(orphans) = orphans else { return Ok(None) };
+        let Some(orphans) = orphans else { return Ok(()) };
+        search.schedule.record(orphans.has_orphans, started_at);
         if !orphans.keys.is_empty() {
             self.delete_keys(bucket, &orphans.keys).await?;
         }
-        Ok(orphans.next_after)
+        search.cursor = orphans.next_after;
+        Ok(())
     }
 
     /// Deletes objects and reports them to the metadata topic. Keys whose upload failed are reported too; a reader of

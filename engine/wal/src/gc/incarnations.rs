@@ -69,9 +69,12 @@ async fn live_incarnations(context: &CombinerContext) -> Option<LiveIncarnations
 
 async fn renew_labels(context: &CombinerContext, bucket: &Bucket, live: &LiveIncarnations) -> Result<(), LabelError> {
     let store = &*bucket.gc_store;
-    create_or_verify(store, &context.space_of(live.current), bucket.index).await?;
     for incarnation in &live.all {
-        match renew(store, &context.space_of(*incarnation), bucket.index).await {
+        let space = context.space_of(*incarnation);
+        match renew(store, &space, bucket.index).await {
+            Err(LabelError::Unlabeled { .. }) if *incarnation == live.current => {
+                create_or_verify(store, &space, bucket.index).await?;
+            }
             // An incarnation without a label has never written to this bucket.
             Ok(()) | Err(LabelError::Unlabeled { .. }) => {}
             Err(error) => return Err(error),

@@ -2,6 +2,7 @@
 //!
 //! - `by_age` deletes the objects of plain streams after `remote.wal.retention.ms`.
 //! - `incarnations` renews the labels of the incarnations in use, and warns about the objects of others.
+//! - `schedule` spaces out the listings that find nothing to delete.
 //! - `object_ack::gc` deletes the objects of sequenced streams once no partition needs them.
 //!
 //! Every broker deletes its own objects. One active broker, the elected collector, also deletes those of inactive
@@ -9,10 +10,12 @@
 
 mod by_age;
 pub mod incarnations;
+pub(crate) mod schedule;
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::rc::Rc;
+use std::time::Duration;
 
 use sakia_io::{LogRateLimiter, Task, TaskPriority, now, spawn};
 use sakia_protocol::api::error::ErrorCode;
@@ -30,6 +33,7 @@ use super::object_ack::stream::SequencedStream;
 use super::recovery::WalReadError;
 use super::recovery::reader::HeadReadError;
 use crate::messages::{WalMetadataRecord, WalObjectEvent};
+use schedule::ListingSchedule;
 
 /// The reason why a garbage collection pass stopped early. The next pass tries again.
 #[derive(Debug, thiserror::Error)]
@@ -52,12 +56,20 @@ pub(super) struct WalGc {
     plain: Rc<PlainStream>,
     /// The brokers that are currently active, and therefore delete their own objects.
     pub(super) active_brokers: RefCell<BTreeSet<BrokerId>>,
+    /// The time at which `active_brokers` or this broker's registration last changed.
+    membership_changed_at: Cell<Duration>,
     failure_log: LogRateLimiter,
 }
 
 impl WalGc {
     pub fn new(context: Rc<CombinerContext>, plain: Rc<PlainStream>) -> Rc<Self> {
-        Rc::new(Self { context, plain, active_brokers: RefCell::default(), failure_log: LogRateLimiter::default() })
+        Rc::new(Self {
+            context,
+            plain,
+            active_brokers: RefCell::default(),
+            membership_changed_at: Cell::default(),
+            failure_log: LogRateLimiter::default(),
+        })
     }
 
     /// Spawns the garbage collection tasks. They run until the handles are dropped.
@@ -76,6 +88,16 @@ impl WalGc {
 
     pub fn set_active_brokers(&self, brokers: BTreeSet<BrokerId>) {
         *self.active_brokers.borrow_mut() = brokers;
+        self.on_membership_change();
+    }
+
+    /// Resumes the listings, because a stream may have lost its writer or its collector.
+    pub fn on_membership_change(&self) {
+        self.membership_changed_at.set(now().as_duration());
+    }
+
+    pub(super) fn is_listing_due(&self, schedule: &ListingSchedule) -> bool {
+        schedule.is_due(self.membership_changed_at.get(), now().as_duration())
     }
 
     /// Returns whether this broker is responsible for the objects of inactive brokers (R23).

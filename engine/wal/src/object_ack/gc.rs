@@ -12,6 +12,7 @@
 //! - The objects of a closed stream that no checkpoint covers are deleted only when none of them is needed. Above the
 //!   last checkpoint, a restore or a late seal takes the first missing object for the end of the stream.
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::rc::Rc;
@@ -32,6 +33,7 @@ use sakia_store::label::modified_ms;
 use super::stream::{SequencedStream, StreamLocation};
 use crate::combiner::bucket::Bucket;
 use crate::combiner::context::CombinerContext;
+use crate::gc::schedule::ListingSchedule;
 use crate::gc::{GcError, WalGc};
 use crate::messages::{CheckpointLogStates, ObjectSlices, RemoteWalMessage};
 use crate::recovery::reader::{CONCURRENT_HEAD_READS, HeadReadError, READ_TIMEOUT, read_object_head};
@@ -40,8 +42,8 @@ use crate::recovery::reader::{CONCURRENT_HEAD_READS, HeadReadError, READ_TIMEOUT
 /// must learn that its registration has ended before it finds the sealed position free.
 const SEAL_RETENTION: Duration = Duration::from_hours(24);
 
-/// The interval between passes over closed streams. It is long because LIST requests cost money. While a pass deletes
-/// whole pages of objects, the next one follows after [`CHECKPOINT_INTERVAL`].
+/// The interval between passes over closed streams, while there are any. It is long because LIST requests cost money.
+/// While a pass deletes whole pages of objects, the next one follows after [`CHECKPOINT_INTERVAL`].
 const CLOSED_STREAMS_INTERVAL: Duration = Duration::from_mins(10);
 
 /// The interval between checkpoints of the open stream, each of which is followed by a deletion pass. A new leader has
@@ -53,6 +55,8 @@ const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(10);
 struct PassSummary {
     /// The largest number of objects that were deleted from a single stream.
     deleted_max: usize,
+    /// Whether the pass found a stream that this broker has to collect, now or later.
+    has_streams: bool,
     first_error: Option<GcError>,
 }
 
@@ -71,11 +75,14 @@ pub(crate) struct SequencedGc {
     sequenced: Rc<SequencedStream>,
     /// What is shared with the collection of plain streams.
     gc: Rc<WalGc>,
+    /// The oldest object of the open stream if it was needed at the last pass. Until the shards release its slices, a
+    /// pass sends no requests.
+    oldest_needed: RefCell<Option<(ObjectKey, ObjectSlices)>>,
 }
 
 impl SequencedGc {
     pub fn new(context: Rc<CombinerContext>, sequenced: Rc<SequencedStream>, gc: Rc<WalGc>) -> Rc<Self> {
-        Rc::new(Self { context, sequenced, gc })
+        Rc::new(Self { context, sequenced, gc, oldest_needed: RefCell::default() })
     }
 
     /// Periodically checkpoints the stream that this broker is writing and deletes its oldest objects.
@@ -95,14 +102,20 @@ impl SequencedGc {
     pub async fn run_closed_streams_loop(self: Rc<Self>) {
         let interval = CLOSED_STREAMS_INTERVAL.min(self.context.config.wal.retention);
         let mut delay = interval;
+        let mut schedule = ListingSchedule::default();
         loop {
             sleep(delay).await;
             self.remove_deleted_partitions().await;
-            let PassSummary { deleted_max, first_error } = self.collect_closed_streams().await;
+            if !self.gc.is_listing_due(&schedule) {
+                continue;
+            }
+            let started_at = now().as_duration();
+            let PassSummary { deleted_max, has_streams, first_error } = self.collect_closed_streams().await;
             // A full page may be followed by another one.
             delay = if deleted_max < LIST_KEYS_MAX { interval } else { interval.min(CHECKPOINT_INTERVAL) };
-            if let Some(error) = first_error {
-                self.gc.log_failure(&error);
+            match first_error {
+                Some(error) => self.gc.log_failure(&error),
+                None => schedule.record(has_streams, started_at),
             }
         }
     }
@@ -178,6 +191,13 @@ impl SequencedGc {
     /// Deletes the unneeded objects at the start of `numbers` from the open stream, up to one page. Returns their
     /// count.
     async fn collect_oldest(&self, stream: &StreamLocation, numbers: Range<u64>) -> Result<usize, GcError> {
+        let oldest = stream.object_key(numbers.start);
+        let known = self.oldest_needed.borrow().clone().filter(|(key, _)| *key == oldest);
+        if let Some((_, slices)) = known
+            && !self.are_slices_unneeded(slices).await
+        {
+            return Ok(0);
+        }
         let after = numbers.start.checked_sub(1).map(|previous| stream.object_key(previous));
         let page = stream.bucket.gc_store.list(&stream.prefix(), after.as_ref()).await?;
         let parse =
@@ -185,7 +205,13 @@ impl SequencedGc {
         let listed = page.objects.iter().filter_map(parse);
         let candidates: Vec<(u64, u64)> = listed.take_while(|(number, _)| numbers.contains(number)).collect();
         let deletable = self.deletable_prefix(stream, candidates.clone()).await?;
-        let Some(last) = deletable.last() else { return Ok(0) };
+        let Some(last) = deletable.last() else {
+            if let Some((number, length)) = candidates.first() {
+                let slices = read_slices(stream.clone(), *number, *length).await?;
+                self.oldest_needed.replace(slices.map(|slices| (oldest, slices)));
+            }
+            return Ok(0);
+        };
         let floor = last + 1;
         let (reply, response) = oneshot();
         let request = ControlMessage::SetStreamFloor { broker_epoch: stream.id.broker_epoch, floor, reply };
@@ -238,7 +264,11 @@ impl SequencedGc {
             // A pass handles only the first page of each stream, because one needed object retains all later ones.
             after = Some(ObjectKey::after_prefix(&space.sequenced_prefix(id)));
             let stream = StreamLocation { bucket: bucket.clone(), space: space.clone(), id };
-            if !self.sequenced.is_writing_to(&stream) && self.is_stream_closed(id).await {
+            if self.sequenced.is_writing_to(&stream) {
+                continue;
+            }
+            summary.has_streams = true;
+            if self.is_stream_closed(id).await {
                 summary.record(self.collect_page(&stream, &page).await);
             }
         }

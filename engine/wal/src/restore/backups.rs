@@ -17,7 +17,7 @@ use sakia_tiered::with_retry;
 use super::seed::Seed;
 use super::{BucketLocation, RestoreBuckets, RestoreError, RestoreOptions};
 use crate::backup::BackupKeySpace;
-use crate::backup::format::{BackupObject, MetadataBackup, OffsetsBackup, StoredRecord};
+use crate::backup::format::{BackupObject, MetadataBackup, OffsetsBackup, PartitionOffsets, StoredRecord};
 
 /// The cluster incarnation that is restored.
 pub(super) struct Source {
@@ -26,12 +26,12 @@ pub(super) struct Source {
     pub(super) image: Image,
     /// When that backup was written, in milliseconds since the Unix epoch.
     pub(super) time_ms: i64,
-    /// A checksum of the keys of the newest backups. It changes whenever the cluster writes another one.
+    /// A checksum of the keys of that backup and of the offsets backups. It changes with every further backup.
     pub(super) fingerprint: u32,
     /// One sentence for each newer metadata backup that was skipped.
     pub(super) warnings: Vec<String>,
-    /// The backups of each partition of `__consumer_offsets`.
-    offsets: BTreeMap<PartitionIndex, Vec<StoredBackup>>,
+    /// The backups of committed offsets, in descending order of their keys.
+    offsets: Vec<StoredBackup>,
 }
 
 /// One copy of a backup.
@@ -111,15 +111,9 @@ impl Candidate {
         if let Some(topic) = image.topics().find(|topic| topic.is_tiered() && buckets.tiered.is_none()) {
             return Err(RestoreError::TieredStorageMissing { topic: topic.name.clone() });
         }
-        let mut offsets: BTreeMap<PartitionIndex, Vec<StoredBackup>> = BTreeMap::new();
-        for backup in list_backups(buckets.with_backups(), &space.offsets_root()).await? {
-            if let Some(partition) = space.parse_offsets(&backup.object.key) {
-                offsets.entry(partition).or_default().push(backup);
-            }
-        }
-        let newest_offsets = offsets.values().filter_map(|backups| Some(backups.first()?.object.key.clone()));
-        let newest = newest_offsets.chain([space.metadata(image.index)]);
-        let fingerprint = newest.fold(0, |sum, key| crc32c::crc32c_append(sum, key.as_str().as_bytes()));
+        let offsets = list_backups(buckets.with_backups(), &space.offsets_prefix()).await?;
+        let keys = offsets.iter().map(|backup| backup.object.key.clone()).chain([space.metadata(image.index)]);
+        let fingerprint = keys.fold(0, |sum, key| crc32c::crc32c_append(sum, key.as_str().as_bytes()));
         Ok(Source { space, image, time_ms, fingerprint, warnings, offsets })
     }
 }
@@ -133,24 +127,27 @@ impl Source {
         buckets: &RestoreBuckets,
         warnings: &mut Vec<String>,
     ) -> Result<Vec<StoredRecord>, RestoreError> {
-        let mut records = Vec::new();
-        let mut restored = BTreeSet::new();
-        for (partition, backups) in &self.offsets {
-            if let Some((backup, _)) = read_newest::<OffsetsBackup>(backups, warnings).await? {
-                records.extend(backup.records);
-                restored.insert(*partition);
+        let mut newest: BTreeMap<PartitionIndex, PartitionOffsets> = BTreeMap::new();
+        for copies in self.offsets.chunk_by(|one, other| one.object.key == other.object.key) {
+            let Some((backup, _)) = read_newest::<OffsetsBackup>(copies, warnings).await? else { continue };
+            for (partition, offsets) in backup.partitions {
+                if newest.get(&partition).is_none_or(|known| known.version < offsets.version) {
+                    newest.insert(partition, offsets);
+                }
             }
         }
+        let mut records = Vec::new();
         if let Some((restore, topic)) = self.image.restore.as_ref().zip(self.image.topic_named(OFFSETS_TOPIC)) {
             let first = &buckets.with_backups()[..1];
             let space = BackupKeySpace::new(&first[0].prefix, &self.image.cluster_id, restore.source_incarnation);
-            for key in topic.keys().filter(|key| !restored.contains(&key.partition)) {
+            for key in topic.keys().filter(|key| !newest.contains_key(&key.partition)) {
                 let seeds = list_backups(first, space.seed(restore.id, &key).as_str()).await?;
                 if let Some((seed, _)) = read_newest::<Seed>(&seeds, warnings).await? {
                     records.extend(seed.records);
                 }
             }
         }
+        records.extend(newest.into_values().flat_map(|offsets| offsets.records));
         Ok(records)
     }
 }
@@ -172,7 +169,7 @@ async fn list_incarnations(locations: &[BucketLocation]) -> Result<BTreeSet<(Str
     Ok(found)
 }
 
-/// Lists the objects with a key prefix in all buckets, newest first.
+/// Lists the objects with a key prefix in all buckets, in descending order of their keys.
 async fn list_backups(locations: &[BucketLocation], prefix: &str) -> Result<Vec<StoredBackup>, RestoreError> {
     let mut backups = Vec::new();
     for bucket in locations {

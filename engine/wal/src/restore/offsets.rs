@@ -13,8 +13,8 @@ use crate::backup::format::StoredRecord;
 /// Returns the group ID and the record of each offset whose partition is restored, and adds them to `report`, which
 /// must already list the partitions.
 ///
-/// The restored records count as committed at `now_ms`. Their groups have no members yet, so an old offset would
-/// otherwise expire before its consumer returns.
+/// The restored records count as committed at `now_ms`. A backup has the time at which an offset last changed, and the
+/// groups have no members yet, so an idle consumer's offset would otherwise expire before the consumer returns.
 pub(super) fn restore_offsets(
     records: Vec<StoredRecord>,
     image: &Image,
@@ -46,6 +46,7 @@ pub(super) fn restore_offsets(
         }
         // The restored log may not know the leader epoch, which a consumer would take for a truncation (KIP-320).
         committed.leader_epoch = -1;
+        committed.expires_ms = committed.retention_ms().map(|retention_ms| now_ms.saturating_add(retention_ms));
         committed.committed_ms = now_ms;
         let record = GroupRecord::Offset { group_id: group_id.clone(), topic, partition, committed: Some(committed) };
         restored.extend(StoredRecord::of(&record).map(|record| (group_id, record)));

@@ -43,6 +43,13 @@ pub struct CommittedOffset {
     pub topic_id: TopicId,
 }
 
+impl CommittedOffset {
+    /// Returns the retention time that the client has set, if any.
+    pub fn retention_ms(&self) -> Option<i64> {
+        self.expires_ms.map(|expires_ms| expires_ms.saturating_sub(self.committed_ms))
+    }
+}
+
 /// An offset and the place of its record in the log.
 #[derive(Clone, Debug)]
 struct LoggedOffset {

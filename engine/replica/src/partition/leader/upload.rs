@@ -42,7 +42,6 @@ pub fn should_upload(replica: &LocalReplica, wal_epoch: Option<WalEpochProgress>
 
 /// Returns the upload state for uploads that start at the end of the log.
 pub(super) fn begin_uploads(replica: &LocalReplica) -> UploadProgress {
-    replica.context.uploads.bucket.mark_used();
     UploadProgress::new(replica.log.log_end_offset(), replica.context.config.wal.fallback_after)
 }
 

@@ -1,0 +1,174 @@
+//! Deletes the backups that later ones have superseded. It runs only after an upload, so an idle broker sends nothing.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use sakia_io::{Instant, now};
+use sakia_protocol::ids::PartitionIndex;
+use sakia_remote::limits::DELETE_KEYS_MAX;
+use sakia_remote::{ObjectKey, StoreError};
+use sakia_store::ObjectStore;
+use sakia_store::pages::list_all;
+
+use super::format::{BackupObject, OffsetsBackup, OffsetsVersions};
+
+/// The number of metadata backups that a bucket keeps.
+const RETAINED_IMAGES: usize = 10;
+
+/// The number of backups of each partition of `__consumer_offsets` that a bucket keeps.
+const RETAINED_OFFSETS: usize = 3;
+
+/// The minimum interval between searches for the offsets backups of other writers and of uploads that seemed to fail.
+const SCAN_INTERVAL: Duration = Duration::from_hours(1);
+
+/// Describes a new backup. `prefix` is the key prefix of all backups of its kind.
+#[derive(Clone)]
+pub(super) enum Retention {
+    Metadata { prefix: String },
+    Offsets { prefix: String, versions: OffsetsVersions },
+}
+
+/// Deletes old backups from one bucket.
+#[derive(Default)]
+pub(super) struct BackupCleaner {
+    /// The offsets backups that are known to have reached the bucket, and are not known to be superseded.
+    offsets: RefCell<BTreeMap<ObjectKey, OffsetsVersions>>,
+    scanned_at: Cell<Option<Instant>>,
+}
+
+impl BackupCleaner {
+    /// Deletes what is no longer needed now that the bucket has the backup `key`.
+    pub(super) async fn clean_up(
+        &self,
+        store: &dyn ObjectStore,
+        key: ObjectKey,
+        retention: Retention,
+    ) -> Result<(), StoreError> {
+        match retention {
+            Retention::Metadata { prefix } => {
+                let listed = list_all(store, &prefix).await?;
+                let surplus = listed.len().saturating_sub(RETAINED_IMAGES);
+                delete(store, listed.into_iter().take(surplus).map(|object| object.key).collect()).await
+            }
+            Retention::Offsets { prefix, versions } => {
+                self.offsets.borrow_mut().insert(key, versions);
+                // A broker that may not delete stops here, and does not download a growing number of backups.
+                delete(store, self.take_superseded(&prefix)).await?;
+                if self.scanned_at.get().is_none_or(|scanned_at| now() - scanned_at >= SCAN_INTERVAL) {
+                    self.scanned_at.set(Some(now()));
+                    self.scan(store, &prefix).await?;
+                    delete(store, self.take_superseded(&prefix)).await?;
+                }
+                Ok(())
+            }
+        }
+    }
+
+    /// Reads the offsets backups that this broker does not know. One that cannot be decoded is left alone, because
+    /// nothing shows that it is superseded.
+    async fn scan(&self, store: &dyn ObjectStore, prefix: &str) -> Result<(), StoreError> {
+        for object in list_all(store, prefix).await? {
+            if object.length == 0 || self.offsets.borrow().contains_key(&object.key) {
+                continue;
+            }
+            let bytes = match store.get(&object.key, 0..object.length).await {
+                Err(StoreError::NotFound) => continue,
+                bytes => bytes?,
+            };
+            let decode = move || OffsetsBackup::decode(&bytes).map(|backup| backup.versions());
+            if let Ok(versions) = sakia_io::blocking(decode).await {
+                self.offsets.borrow_mut().insert(object.key, versions);
+            }
+        }
+        Ok(())
+    }
+
+    /// Forgets the superseded offsets backups and returns their keys. If their deletion fails, a scan finds them again.
+    fn take_superseded(&self, prefix: &str) -> Vec<ObjectKey> {
+        let mut backups = self.offsets.borrow_mut();
+        // The backups of an earlier incarnation are never deleted (R23).
+        backups.retain(|key, _| key.as_str().starts_with(prefix));
+        let needed = needed_backups(&backups);
+        backups.extract_if(.., |key, _| !needed.contains(key)).map(|(key, _)| key).collect()
+    }
+}
+
+/// Returns the backups that are among the newest [`RETAINED_OFFSETS`] of any partition.
+///
+/// `backups` may be incomplete or outdated. The newest backups in the bucket are also the newest in any set that
+/// contains them, so no writer ever deletes them.
+fn needed_backups(backups: &BTreeMap<ObjectKey, OffsetsVersions>) -> BTreeSet<ObjectKey> {
+    let mut by_partition: BTreeMap<PartitionIndex, BTreeSet<_>> = BTreeMap::new();
+    for (key, versions) in backups {
+        for (partition, version) in versions {
+            by_partition.entry(*partition).or_default().insert((version, key));
+        }
+    }
+    let newest = by_partition.values().flat_map(|backups| backups.iter().rev().take(RETAINED_OFFSETS));
+    newest.map(|(_, key)| (*key).clone()).collect()
+}
+
+async fn delete(store: &dyn ObjectStore, keys: Vec<ObjectKey>) -> Result<(), StoreError> {
+    for keys in keys.chunks(DELETE_KEYS_MAX) {
+        store.delete(keys.to_vec()).await?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use sakia_io::sim::World;
+    use sakia_io::sleep;
+    use sakia_protocol::ids::{LeaderEpoch, Offset};
+    use sakia_remote::cost::Verb;
+    use sakia_store::SimulatedBucket;
+
+    use super::*;
+    use crate::backup::format::{OffsetsVersion, PartitionOffsets};
+
+    /// Uploads a backup of `partitions` in one leader epoch as the writer that owns `cleaner`.
+    async fn write(bucket: &SimulatedBucket, cleaner: &BackupCleaner, key: &str, partitions: &[i32], epoch: i32) {
+        let version = OffsetsVersion { epoch: LeaderEpoch::new(epoch), end: Offset::new(1) };
+        let offsets = PartitionOffsets { version, records: Vec::new() };
+        let partitions = partitions.iter().map(|index| (PartitionIndex::new(*index), offsets.clone())).collect();
+        let backup = OffsetsBackup { partitions };
+        let retention = Retention::Offsets { prefix: key[..2].to_owned(), versions: backup.versions() };
+        bucket.overwrite(&ObjectKey::new(key), backup.encode());
+        cleaner.clean_up(&bucket.client("one"), ObjectKey::new(key), retention).await.unwrap();
+    }
+
+    fn keys(bucket: &SimulatedBucket) -> String {
+        bucket.keys().iter().map(ObjectKey::as_str).collect::<Vec<_>>().join(" ")
+    }
+
+    #[test]
+    fn backup_is_kept_until_all_of_its_partitions_have_enough_later_ones() {
+        let world = World::new(1);
+        let bucket = SimulatedBucket::new(1);
+        let test = async move {
+            let [deposed, successor] = [BackupCleaner::default(), BackupCleaner::default()];
+            bucket.overwrite(&ObjectKey::new("i/corrupt"), "corrupt".into());
+            write(&bucket, &deposed, "i/z1", &[0, 1], 1).await;
+            for key in ["i/z2", "i/z3", "i/z4", "i/z5"] {
+                write(&bucket, &deposed, key, &[0], 1).await;
+            }
+            assert_eq!(keys(&bucket), "i/corrupt i/z1 i/z3 i/z4 i/z5", "only z1 has partition 1");
+            assert_eq!(bucket.ledger().attempts(Verb::List), 1, "a writer knows its own backups");
+
+            for key in ["i/a1", "i/a2", "i/a3"] {
+                write(&bucket, &successor, key, &[0, 1], 2).await;
+            }
+            assert_eq!(keys(&bucket), "i/a1 i/a2 i/a3 i/corrupt");
+
+            write(&bucket, &deposed, "i/z6", &[0, 1], 1).await;
+            sleep(SCAN_INTERVAL).await;
+            write(&bucket, &deposed, "i/z7", &[0, 1], 1).await;
+            assert_eq!(keys(&bucket), "i/a1 i/a2 i/a3 i/corrupt", "a deposed writer's backups are older");
+
+            write(&bucket, &successor, "j/a4", &[0, 1], 3).await;
+            assert_eq!(keys(&bucket), "i/a1 i/a2 i/a3 i/corrupt j/a4", "another incarnation supersedes nothing");
+        };
+        world.block_on(&world.machine("one"), 2 * SCAN_INTERVAL, test).expect("the test finishes in time");
+    }
+}
