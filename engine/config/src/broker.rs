@@ -14,7 +14,7 @@ use crate::values::{first_error, invalid, missing};
 use crate::{
     BROKER_KEYS, CleanerConfig, ConfigError, ConfigKey, ConfigValues, ConfigWarning, ConsumerGroupConfig,
     DynamicValues, HostResources, IoDriverChoice, Listener, MemoryConfig, QuorumConfig, RawProperties, ShardCpus,
-    TieredStorageConfig, TopicConfig, WalConfig, consumer_group, security, tiered, wal,
+    TieredStorageConfig, TopicConfig, WalConfig, ZoneRanges, consumer_group, security, tiered, wal,
 };
 
 /// A value of `process.roles`.
@@ -116,6 +116,8 @@ pub struct BrokerConfig {
     pub cluster_id: Option<String>,
     /// `broker.rack`.
     pub rack: Option<String>,
+    /// `client.zone.address.ranges`.
+    pub zone_ranges: Arc<ZoneRanges>,
     /// The entries of `listeners` that serve clients and other brokers.
     pub listeners: Vec<Listener>,
     /// The addresses that the broker registers, which may omit some of `listeners`. The inter-broker listener is first.
@@ -255,6 +257,7 @@ impl BrokerConfig {
             node_id: BrokerId::new(0),
             cluster_id: None,
             rack: None,
+            zone_ranges: Arc::default(),
             listeners: Vec::new(),
             advertised_listeners: Vec::new(),
             inter_broker_listener: String::new(),

@@ -22,7 +22,7 @@ use crate::unsupported::{UNSUPPORTED_BROKER_KEYS, Verdict};
 use crate::values::{closest_name, first_error, invalid, validate_value};
 use crate::{
     BROKER_KEYS, BrokerConfig, CORDONED_LOG_DIRS, ConfigError, ConfigKey, ConfigValues, TOPIC_KEYS, UNCLEAN_ELECTION,
-    consumer_group, find_key, find_scoped_key, is_security_key, keys, quota, security, wal,
+    consumer_group, find_key, find_scoped_key, is_security_key, keys, quota, security, wal, zone_ranges,
 };
 
 /// The name under which the metadata log stores an operator's cluster default for [`UNCLEAN_ELECTION`].
@@ -297,6 +297,7 @@ fn apply(at_startup: &BrokerConfig, values: DynamicValues) -> Result<BrokerConfi
     config.dynamic = values;
     apply_security(&mut config)?;
     quota::apply_connection_limits(&mut config)?;
+    zone_ranges::apply(&mut config)?;
     crate::prices::update(&mut config);
     wal::validate_upload_interval(&config.wal)?;
     config.topic_defaults.compaction.validate("log.cleaner.")?;

@@ -45,6 +45,7 @@ mod unsupported;
 mod values;
 mod voters;
 mod wal;
+mod zone_ranges;
 
 pub use broker::{BrokerConfig, ProcessRole};
 pub use compaction::{CleanerConfig, CleanupPolicy, TopicCompactionConfig};
@@ -75,3 +76,4 @@ pub use topic::{LocalRetention, RetentionLimits, TopicConfig};
 pub use values::{ConfigError, ConfigValues, ConfigWarning};
 pub use voters::{ControllerAddress, QuorumConfig, Voter};
 pub use wal::{PUTS_IN_FLIGHT_MAX, WalConfig};
+pub use zone_ranges::ZoneRanges;

@@ -35,9 +35,10 @@ pub struct TieredStorageConfig {
     pub metadata_replicas: usize,
     /// The retention time of `__remote_log_metadata`. `None` means unlimited.
     pub metadata_retention: Option<Duration>,
-    /// The maximum number of client ID and topic pairs whose cost is tracked separately, or `None` if cost attribution
-    /// is disabled.
-    pub max_client_sensors: Option<usize>,
+    /// Whether the cost of reads is attributed to clients (KIP-1267).
+    pub cost_attribution_enabled: bool,
+    /// The maximum number of combinations of principal, client ID and topic that have their own series.
+    pub max_client_sensors: usize,
     /// The timeout for looking up an offset by timestamp.
     pub list_offsets_timeout: Duration,
     pub prices: Prices,
@@ -95,9 +96,7 @@ fn quota_window(values: &ConfigValues, quota: &str) -> Duration {
 
 pub(crate) fn parse_cost_attribution(config: &mut BrokerConfig, values: &ConfigValues) -> Result<(), ConfigError> {
     let names = ["remote.log.metrics.cost.attribution.enabled", "remote.log.metrics.client.id.enabled"];
-    let is_enabled = names.iter().any(|name| values.get(name).is_true());
-    config.tiered_storage.max_client_sensors =
-        is_enabled.then(|| values.get("remote.log.metrics.max.client.sensors").usize());
+    config.tiered_storage.cost_attribution_enabled = names.iter().any(|name| values.get(name).is_true());
     Ok(())
 }
 
@@ -116,11 +115,11 @@ mod tests {
 
     #[test]
     fn either_key_enables_cost_attribution() {
-        let clients_max =
-            |more: &[(&str, &str)]| read(more).expect("the config is valid").tiered_storage.max_client_sensors;
-        assert_eq!(clients_max(&[]), None);
+        let is_enabled =
+            |more: &[(&str, &str)]| read(more).expect("the config is valid").tiered_storage.cost_attribution_enabled;
+        assert!(!is_enabled(&[]));
         for name in ["remote.log.metrics.cost.attribution.enabled", "remote.log.metrics.client.id.enabled"] {
-            assert_eq!(clients_max(&[(name, "true")]), Some(1000), "{name}");
+            assert!(is_enabled(&[(name, "true")]), "{name}");
         }
     }
 

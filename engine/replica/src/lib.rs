@@ -8,7 +8,7 @@
 //! | 3 | [`replica_manager`], [`cluster`] | a shard's partitions; the broker's session with the controller |
 //! | 2 | [`partition`] | one replica: its log, role and delayed operations |
 //! | 1 | [`shard`] | what all partitions of a shard share |
-//! | 0 | [`metrics`], [`placement`] | shared metric families; the assignment of partitions to shards |
+//! | 0 | [`metrics`], [`placement`], [`lru`] | shared metrics; the shard of each partition; the order of eviction |
 //!
 //! A lower layer reaches a higher one only through a queue or a trait that it owns. The crates `sakia-wal` and
 //! `sakia-tiered` attach to a partition in the same way.
@@ -16,6 +16,7 @@
 pub mod cluster;
 pub mod coordinators;
 pub mod fetch_session;
+pub mod lru;
 pub mod metrics;
 pub mod partition;
 pub mod placement;

@@ -17,9 +17,12 @@ use super::progress::FollowerProgress;
 /// How long the leader serves a consumer that returned from a replica. librdkafka ignores redirects for this long.
 const STAY_ON_LEADER: Duration = Duration::from_mins(1);
 
-/// The number of redirected consumers tracked per partition. At the limit, the one with the lowest connection id is
-/// evicted and may be redirected again.
+/// The number of redirected consumers tracked per partition. At the limit, the leader serves further consumers until an
+/// entry expires, because an untracked consumer that ignores redirects would never get records.
 const REDIRECTS_MAX: usize = 256;
+
+/// How long a redirected consumer has to return before its entry may be evicted.
+const RETURN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Selects the preferred read replica for a consumer, or returns `None` if the leader should serve it.
 ///
@@ -61,7 +64,7 @@ pub fn check_follower_read(fetch_offset: Offset, log_start: Offset, high_waterma
 /// Tracks the consumers that the leader redirected to a replica.
 ///
 /// A consumer that keeps returning with the same offset could not be served there, for example because of corruption or
-/// a stalled disk. The leader then serves it, to break the redirect loop.
+/// a stalled disk, or it ignores redirects. The leader then serves it, to break the redirect loop.
 #[derive(Default, Debug)]
 pub struct RedirectTracker(BTreeMap<u64, RedirectEntry>);
 
@@ -69,13 +72,15 @@ pub struct RedirectTracker(BTreeMap<u64, RedirectEntry>);
 struct RedirectEntry {
     fetch_offset: Offset,
     returned: ReturnState,
+    expires_at: Duration,
 }
 
 #[derive(Debug)]
 enum ReturnState {
     No,
     Once,
-    StaysUntil(Duration),
+    /// The leader serves the consumer until the entry expires.
+    Stays,
 }
 
 /// How the leader responds to a consumer that has a replica in its zone.
@@ -93,22 +98,30 @@ impl RedirectTracker {
     pub fn decide(&mut self, session: u64, fetch_offset: Offset, now: Duration) -> RedirectDecision {
         if let Some(sent) = self.0.get_mut(&session) {
             match sent.returned {
-                ReturnState::StaysUntil(until) if now < until => return RedirectDecision::Serve,
+                ReturnState::Stays if now < sent.expires_at => return RedirectDecision::Serve,
                 ReturnState::No if sent.fetch_offset == fetch_offset => {
                     sent.returned = ReturnState::Once;
+                    sent.expires_at = now + RETURN_TIMEOUT;
                     return RedirectDecision::RespondEmpty;
                 }
                 ReturnState::Once if sent.fetch_offset == fetch_offset => {
-                    sent.returned = ReturnState::StaysUntil(now + STAY_ON_LEADER);
+                    sent.returned = ReturnState::Stays;
+                    sent.expires_at = now + STAY_ON_LEADER;
                     return RedirectDecision::Serve;
                 }
                 _ => {}
             }
         }
         if self.0.len() >= REDIRECTS_MAX && !self.0.contains_key(&session) {
-            self.0.pop_first();
+            self.0.retain(|_, sent| now < sent.expires_at);
+            if self.0.len() >= REDIRECTS_MAX {
+                return RedirectDecision::Serve;
+            }
         }
-        self.0.insert(session, RedirectEntry { fetch_offset, returned: ReturnState::No });
+        self.0.insert(
+            session,
+            RedirectEntry { fetch_offset, returned: ReturnState::No, expires_at: now + RETURN_TIMEOUT },
+        );
         RedirectDecision::Redirect
     }
 }
@@ -137,11 +150,22 @@ mod tests {
     }
 
     #[test]
-    fn redirect_tracking_is_bounded() {
+    fn any_number_of_consumers_that_ignore_redirects_is_served() {
         let mut sent = RedirectTracker::default();
-        assert!((0..1000).all(|session| sent.decide(session, Offset::ZERO, Duration::ZERO) == Redirect));
+        let mut count_served =
+            || (0..1000).filter(|id| sent.decide(*id, Offset::ZERO, Duration::ZERO) == Serve).count();
+        let untracked = 1000 - REDIRECTS_MAX;
+        assert_eq!([count_served(), count_served(), count_served()], [untracked, untracked, 1000]);
         assert_eq!(sent.0.len(), REDIRECTS_MAX);
-        assert_eq!(sent.decide(999, Offset::ZERO, Duration::ZERO), RespondEmpty);
-        assert_eq!(sent.decide(0, Offset::ZERO, Duration::ZERO), Redirect, "the entry was evicted");
+    }
+
+    #[test]
+    fn consumers_beyond_the_limit_are_redirected_once_earlier_ones_have_left() {
+        let mut sent = RedirectTracker::default();
+        let mut waiting: Vec<u64> = (0..1000).collect();
+        for round in 0..4 {
+            waiting.retain(|id| sent.decide(*id, Offset::ZERO, RETURN_TIMEOUT * round) != Redirect);
+        }
+        assert_eq!(waiting, [0_u64; 0]);
     }
 }

@@ -18,6 +18,8 @@ use sakia_replica::replica_manager::ReplicaManager;
 use sakia_security::quota::QuotaManager;
 use sakia_tiered::TieredStorage;
 
+use super::client_traffic::ClientTraffic;
+use super::client_zone::ZoneResolver;
 use super::fetch::CONSUMER_RESPONSE_BYTES_PER_SHARD_MIN;
 use super::metrics::ApiMetrics;
 use super::produce_validation::ValidationResources;
@@ -33,9 +35,11 @@ pub struct ApiContext {
     pub(super) groups: Rc<GroupRuntime>,
     pub(super) transactions: Rc<TransactionRuntime>,
     pub(super) txn_client: TransactionClient,
+    pub(super) zones: ZoneResolver,
 
     pub(super) metrics: Arc<ApiMetrics>,
     pub(super) producer_metrics: Rc<ProducerMetrics>,
+    pub(super) traffic: ClientTraffic,
     pub(super) fetch_sessions: RefCell<FetchSessionCache>,
     pub(super) replica_sessions: RefCell<ReplicaSessionRegistry>,
     pub(super) quotas: Arc<QuotaManager>,
@@ -77,6 +81,8 @@ impl ApiContext {
             ),
             producer_metrics: ProducerMetrics::new(metrics.producers.clone(), replicas.id.index()),
             txn_client: TransactionClient::new(replicas.clone()),
+            zones: ZoneResolver::new(replicas.clone()),
+            traffic: ClientTraffic::new(replicas.clone(), &metrics),
             replicas,
             groups,
             transactions,
@@ -102,6 +108,11 @@ impl ApiContext {
     pub(super) fn authorize(&self, request: &Request, operation: AclOperation, kind: ResourceType, name: &str) -> bool {
         self.replicas
             .with_image(|image| self.access_control.access(&image.acls, request).authorize(operation, kind, name))
+    }
+
+    /// Publishes the counts that the handlers have collected since the previous call.
+    pub(crate) async fn publish_metrics(&self) {
+        self.traffic.publish().await;
     }
 
     /// Returns the number of bytes that this shard's fetch responses have reserved.

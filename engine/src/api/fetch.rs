@@ -28,6 +28,7 @@ use sakia_replica::placement::{Access, ShardId};
 use sakia_replica::replica_manager::messages::{ConsumerFetchRequest, ReplicaMessage};
 
 use super::authorization::{authorize_read, deny_replica_fetch, review_session};
+use super::client_zone::ClientZone;
 use super::{ApiContext, replica_fetch, resolve_partition, resolve_topic};
 use crate::quota::{ConnectionThrottle, FetchThrottle};
 
@@ -47,6 +48,9 @@ const FETCH_BYTES_MAX: usize = 55 << 20;
 
 /// The first version whose clients know that they can retry `KAFKA_STORAGE_ERROR`.
 const STORAGE_ERROR_FROM: i16 = 6;
+
+/// The first version whose response can name a preferred read replica (KIP-392).
+const PREFERRED_REPLICA_FROM: i16 = 11;
 
 /// The first version in which an error names the current leader (KIP-951).
 const CURRENT_LEADER_FROM: i16 = 16;
@@ -115,7 +119,13 @@ pub(super) fn start(context: Rc<ApiContext>, request: Request, state: super::Con
                 request.stats.mark_from_follower();
                 replica_fetch::handle(context, request, &state.replica_session, view, replica, limits).await
             }
-            None => handle_consumer_fetch(&context, request, &state.throttle, view, limits).await,
+            None => {
+                let zone = context.zones.resolve(&state.zone, &request, view.rack_id());
+                context.traffic.fetch.record_request(zone.relation, &request);
+                let response = handle_consumer_fetch(&context, request, &state.throttle, &zone, view, limits).await;
+                context.traffic.fetch.record_response(zone.relation, &response);
+                response
+            }
         }
     })
 }
@@ -124,6 +134,7 @@ async fn handle_consumer_fetch(
     context: &ApiContext,
     mut request: Request,
     connection: &Rc<ConnectionThrottle>,
+    zone: &ClientZone,
     view: FetchView,
     limits: FetchLimits,
 ) -> Response {
@@ -139,8 +150,10 @@ async fn handle_consumer_fetch(
             return encode_fetch_response(context, request, body);
         }
     };
+    let rack = if request.api_version >= PREFERRED_REPLICA_FROM { zone.name.clone() } else { None };
+    session.set_rack(rack.as_ref());
     let client = context.remote_client(connection, request);
-    let params = ConsumerFetchParams { connection_id: request.connection_id, rack: session.rack(), client, isolation };
+    let params = ConsumerFetchParams { connection_id: request.connection_id, rack, client, isolation };
     let throttle = connection.limited_client(&context.quotas, &context.replicas, request);
     let throttle = throttle.and_then(|client| FetchThrottle::new(connection, client));
     let maybe_throttle = || throttle.as_ref().and_then(FetchThrottle::maybe_throttle);
@@ -160,6 +173,7 @@ async fn handle_consumer_fetch(
         SendPriority::Normal
     };
     let mut partitions = session.complete(results);
+    context.traffic.record_fetched(zone.relation, request, &partitions);
     // Kafka lists the partitions that are unknown or denied last.
     partitions.sort_by_key(|entry| is_rejected_before_read(entry.data.error));
     let session_id =

@@ -4,6 +4,8 @@
 //! fetch is also counted as `FetchConsumer` or `FetchFollower`, because followers wait for records all the time and
 //! would hide the latency of consumers.
 
+use std::sync::Arc;
+
 use sakia_metrics::{
     Counter, Counters, Description, Gauge, Gauges, Histograms, LATENCY_MICROS, LocalCounter, LocalHistogram, Registry,
     Summary, Unit, declare_metrics, metric,
@@ -12,11 +14,13 @@ use sakia_network::access_control::AccessControl;
 use sakia_network::connection::CompletedRequest;
 use sakia_network::metrics::SocketMetrics;
 use sakia_replica::fetch_session::FetchSessionMetrics;
+use sakia_replica::metrics::client_series::ClientSeriesTable;
 use sakia_replica::metrics::cost::CostMetrics;
 use sakia_replica::metrics::history::MetricsHistory;
 use sakia_replica::metrics::{purgatory_size, replication_control_bytes_out};
 use sakia_security::quota::QuotaMetrics;
 
+use super::client_traffic::TrafficFamilies;
 use super::producer_metrics::ProducerFamilies;
 
 declare_metrics! {
@@ -24,6 +28,8 @@ declare_metrics! {
     pub struct ApiMetrics {
         pub(super) requests: RequestFamilies,
         pub(super) producers: ProducerFamilies,
+        pub(super) client_traffic: Arc<ClientSeriesTable<TrafficFamilies>> =>
+            |registry| Arc::new(ClientSeriesTable::new(TrafficFamilies::new(registry))),
         pub sockets: SocketMetrics,
         pub quotas: QuotaMetrics,
         /// Connections closed because of an invalid request.

@@ -10,6 +10,8 @@ mod alter_configs;
 mod alter_replica_log_dirs;
 mod api_versions;
 mod authorization;
+mod client_traffic;
+mod client_zone;
 mod console_envelope;
 mod consumer_groups;
 mod context;
@@ -75,6 +77,7 @@ use tracing::debug;
 use crate::api::metrics::RequestMetrics;
 use crate::quota::ConnectionThrottle;
 use authorization::{decode, serve, try_serve};
+use client_zone::ConnectionZone;
 use errors::ErrorCodes;
 use producer_metrics::ProducerConnection;
 
@@ -184,6 +187,7 @@ pub struct ClientConnection {
     replica_session: Rc<ReplicaSessionSlot>,
     throttle: Rc<ConnectionThrottle>,
     producer: Rc<ProducerConnection>,
+    zone: ConnectionZone,
 }
 
 type ConnectionState = Rc<ClientConnection>;
@@ -259,7 +263,10 @@ async fn start(context: Rc<ApiContext>, request: Request, state: ConnectionState
     // The image includes the ACLs, so no request is authorized before they are known.
     context.replicas.metadata().wait_until_loaded().await;
     match key {
-        ApiKey::Produce => produce::start(context, request, &state.producer).await,
+        ApiKey::Produce => {
+            let zone = context.zones.resolve(&state.zone, &request, "").relation;
+            produce::start(context, request, &state.producer, zone).await
+        }
         ApiKey::Fetch => fetch::start(context, request, state),
         ApiKey::ListOffsets => serve(context.clone(), request, async move |_: &ApiContext, request: &Request, body| {
             list_offsets::handle(context, request, body, state).await

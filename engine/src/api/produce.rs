@@ -27,6 +27,7 @@ use sakia_protocol::messages::produce::{
 };
 use sakia_protocol::produce_view::{PRODUCE_VERSIONS, ProduceView};
 use sakia_protocol::topic_ref::TopicRef;
+use sakia_remote::cost::ZoneRelation;
 use sakia_replica::partition::messages::{
     Acks, OffsetQuery, OffsetQueryResult, PartitionError, ProduceAck, ReplicationPath,
 };
@@ -162,6 +163,7 @@ pub(super) async fn start(
     context: Rc<ApiContext>,
     mut request: Request,
     connection: &Rc<ProducerConnection>,
+    zone: ZoneRelation,
 ) -> LocalFuture<Response> {
     if !PRODUCE_VERSIONS.contains(&request.api_version) {
         let reason = format!(
@@ -175,6 +177,7 @@ pub(super) async fn start(
         let reason = format!("invalid Produce request version {}: {error}", request.api_version);
         return ready(Response::Close(reason));
     }
+    context.traffic.record_produce(zone, &request, &view);
     log_trailing_bytes(&request, view.trailing());
     let measured = connection.start(view.partition_count(), request.frame.len() - request.body_start);
     let denied = authorize_produce(&context, &request, &view);
@@ -195,6 +198,7 @@ pub(super) async fn start(
     Box::pin(async move {
         let response = await_response(&context, &request, &mut pending).await;
         context.producer_metrics.complete(measured, pending.shape, pending.path, request.client_id.as_ref());
+        context.traffic.produce.record_response(zone, &response);
         response
     })
 }

@@ -14,7 +14,7 @@ use sakia_network::connection::{ConnectionLimits, ListenerInfo};
 use sakia_network::connection_quotas::{ConnectionPolicy, ConnectionQuotas};
 use sakia_network::peer::PeerConnector;
 use sakia_network::request_memory::RequestMemory;
-use sakia_remote::cost::{PricedStore, Usage};
+use sakia_remote::cost::PricedStore;
 use sakia_replica::coordinators::group::{GroupHost, GroupRuntime};
 use sakia_replica::coordinators::transaction::{TransactionHost, TransactionRuntime};
 use sakia_replica::metrics::cost::ReplicationCosts;
@@ -209,6 +209,7 @@ impl Shard {
         let mut costs = ReplicationCosts::new(PricedStore::Network);
         loop {
             self.replicas.publish_metrics().await;
+            self.api.publish_metrics().await;
             self.groups.publish_metrics(&self.metrics.coordinators, &label);
             self.transactions.publish_metrics(&self.metrics.coordinators, &label);
             metrics.mailbox_size.with(&[&label]).set(to_gauge_value(self.mailbox.len()));
@@ -240,9 +241,7 @@ impl Shard {
         let config = self.replicas.current_config();
         metrics.publish_tracking(&config);
         if !self.replicas.context().uploads.is_enabled() {
-            let control_bytes = metrics.control_bytes.value();
-            let record_bytes = metrics.record_bytes.value();
-            costs.publish(metrics, &config.wal.prices, &Usage { control_bytes, record_bytes, ..Usage::default() });
+            costs.publish(metrics, &config.wal.prices, &metrics.network_usage());
         }
     }
 

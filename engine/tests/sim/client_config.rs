@@ -26,6 +26,8 @@ pub struct ClientConfig {
     pub fetch_max_wait_ms: i32,
     pub partition_max_bytes: i32,
     pub uses_fetch_sessions: bool,
+    /// Whether a consumer that reads in its zone sets `client.rack`. Otherwise the broker must infer the zone.
+    pub sends_rack: bool,
 }
 
 impl Default for ClientConfig {
@@ -39,6 +41,7 @@ impl Default for ClientConfig {
             fetch_max_wait_ms: 100,
             partition_max_bytes: 1 << 16,
             uses_fetch_sessions: false,
+            sends_rack: true,
         }
     }
 }
@@ -94,6 +97,7 @@ impl ClientConfigSource {
             2 | 3 => config.fetch_min_bytes = *random.pick(&[200, 2000]),
             _ => {}
         }
+        config.sends_rack = random.ratio(1, 2);
         config
     }
 }

@@ -118,8 +118,8 @@ impl Consumer {
         let Ok((id, view)) = self.kafka.partition(&self.tp.0, index).await else { return false };
         let Some(from) = self.select_replica(&view) else { return false };
         let rack = match &self.source {
-            FetchSource::Zone(zone) => zone.as_str(),
-            FetchSource::Leader | FetchSource::Follower | FetchSource::Broker(_) => "",
+            FetchSource::Zone(zone) if self.kafka.config.sends_rack => zone.as_str(),
+            _ => "",
         };
         let offset = self.position.get();
         let bytes_max = self.kafka.config.partition_max_bytes;

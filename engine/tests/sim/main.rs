@@ -56,6 +56,7 @@ mod checks;
 mod clean_shutdown;
 mod client;
 mod client_config;
+mod client_zones;
 mod clocks;
 mod cluster;
 mod compaction;

@@ -473,7 +473,12 @@ impl Simulation {
     }
 
     pub fn start_consumer(&mut self, tp: &TopicPartition, source: FetchSource, isolation: IsolationLevel) {
-        let kafka = KafkaClient::with_config("reader", &self.cluster.hosts(), self.client_configs.next_consumer());
+        let config = self.client_configs.next_consumer();
+        let client_id = match &source {
+            FetchSource::Zone(zone) if !config.sends_rack => format!("reader,az={zone}"),
+            _ => "reader".to_owned(),
+        };
+        let kafka = KafkaClient::with_config(&client_id, &self.cluster.hosts(), config);
         let consumer = Consumer::with_isolation(kafka, self.history.clone(), tp, source, isolation);
         self.cluster.world.spawn_client(&self.cluster.client_machine, consumer.clone().run());
         self.consumers.push(consumer);

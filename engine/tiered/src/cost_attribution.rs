@@ -3,31 +3,22 @@
 //! Each GET counts as a request when it is sent. It then counts its bytes if it succeeds, or an error of some type if
 //! it fails. Requests therefore match what the store bills, and a failed request adds no bytes.
 //!
-//! Invariant: at most `remote.log.metrics.max.client.sensors` readers have their own series. Beyond that, the principal
-//! with the most series loses its least recently used one, whose totals are added to the `__other__` series, so sums
-//! stay exact. A client chooses its ID freely, so each principal also has totals that are never evicted.
+//! The series of a reader can be evicted, and a client chooses its ID freely, so each principal also has totals that
+//! are never evicted.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use sakia_metrics::{
-    Counter, Counters, Description, Histogram, Histograms, STORE_MICROS, Summary, Unit, declare_metrics, metric,
-};
+use sakia_metrics::{Counter, Counters, Histogram, Histograms, STORE_MICROS, Summary, Unit, declare_metrics, metric};
 use sakia_remote::StoreError;
 use sakia_remote::cost::{GIB, Prices, to_nanodollars};
+use sakia_replica::metrics::client_series::{ClientFamilies, ClientKey, ClientSeriesTable, per_client};
 use sakia_replica::partition::messages::RemoteClient;
-
-use crate::lru::LruOrder;
 
 /// The principal and client ID label of reads that the broker makes itself, when a replica starts its log after the
 /// remote segments. With it, the series add up to all reads.
 pub(crate) const BROKER_CLIENT_ID: &str = "__broker__";
-
-const fn by_client(name: &'static str) -> Description {
-    // `CostAttribution` enforces its own limit on the number of series.
-    metric(name).labels(&["principal", "client_id", "topic"]).series_max(usize::MAX)
-}
 
 declare_metrics! {
     /// The metric families that are labelled by principal, client ID and topic, or by principal alone.
@@ -35,27 +26,27 @@ declare_metrics! {
     pub struct ClientCostMetrics {
         /// GETs to tiered storage for fetches and timestamp lookups, including retries. The client ID `__broker__`
         /// counts reads by replicas that rebuild their state.
-        requests: Counters = by_client("kafka_server_remote_fetch_requests_total")
+        requests: Counters = per_client("kafka_server_remote_fetch_requests_total")
             .kafka("kafka.server:type=RemoteFetchMetrics,name=RemoteFetchRequestsPerSec,client-id=*,topic=*"),
         /// Bytes downloaded from tiered storage on behalf of a client.
-        bytes: Counters = by_client("kafka_server_remote_fetch_bytes_total")
+        bytes: Counters = per_client("kafka_server_remote_fetch_bytes_total")
             .kafka("kafka.server:type=RemoteFetchMetrics,name=RemoteFetchBytesPerSec,client-id=*,topic=*"),
         /// Failed GETs to tiered storage on behalf of a client, by type: `timeout`, `not_found`, `throttled` or
         /// `storage_error`.
-        errors: Counters = by_client("kafka_server_remote_fetch_errors_total")
+        errors: Counters = per_client("kafka_server_remote_fetch_errors_total")
             .labels(&["principal", "client_id", "topic", "error_type"])
             .kafka("kafka.server:type=RemoteFetchMetrics,name=RemoteFetchErrorsPerSec,client-id=*,topic=*"),
         /// Cost of a client's reads from tiered storage, priced by `remote.log.price.gets.1000` and
         /// `remote.log.price.read.gib`.
-        dollars: Counters = by_client("kafka_server_remote_fetch_cost_usd_total").unit(Unit::Billionth),
+        dollars: Counters = per_client("kafka_server_remote_fetch_cost_usd_total").unit(Unit::Billionth),
         /// Latency of GETs to tiered storage on behalf of a client.
-        latency: Histograms = by_client("kafka_server_remote_fetch_latency_seconds")
+        latency: Histograms = per_client("kafka_server_remote_fetch_latency_seconds")
             .unit(Unit::Millionth)
             .buckets(STORE_MICROS)
             .precise(),
         /// Latency quantiles of GETs to tiered storage on behalf of a client, across all shards for the last 2.5 to 5
         /// minutes, accurate to 1%.
-        _recent_latency: Summary = by_client("kafka_server_remote_fetch_recent_latency_seconds")
+        _recent_latency: Summary = per_client("kafka_server_remote_fetch_recent_latency_seconds")
             .summary_of("kafka_server_remote_fetch_latency_seconds")
             .unit(Unit::Millionth)
             .kafka("kafka.server:type=RemoteFetchMetrics,name=RemoteFetchLatency,client-id=*,topic=*"),
@@ -74,11 +65,8 @@ declare_metrics! {
     }
 }
 
-/// A reader: a principal, a client ID and a topic name.
-type AttributionKey = [Box<str>; 3];
-
-/// The series of one reader. No other handles to them exist, so they can be evicted.
-struct ClientSeries {
+/// The series of one reader, which is a combination of principal, client ID and topic.
+pub struct ClientSeries {
     requests: Counter,
     bytes: Counter,
     dollars: Counter,
@@ -94,74 +82,43 @@ impl ClientSeries {
     }
 }
 
-#[derive(Default)]
-struct SeriesTable {
-    readers: BTreeMap<AttributionKey, ClientSeries>,
-    /// The readers of each principal that has any, in the order of their last read.
-    by_principal: BTreeMap<Box<str>, LruOrder<AttributionKey>>,
-}
+impl ClientFamilies for ClientCostMetrics {
+    type Series = ClientSeries;
 
-impl SeriesTable {
-    /// Updates the series of a reader. Returns `false` if they do not exist yet, or if the counter for the error type
-    /// does not.
-    fn count(&mut self, reader: &AttributionKey, kind: Option<&'static str>, count: &impl Fn(&ClientSeries)) -> bool {
-        let Some(series) = self.readers.get(reader) else { return false };
-        if kind.is_some_and(|kind| !series.errors.contains_key(kind)) {
-            return false;
+    fn create(&self, labels: [&str; 3]) -> ClientSeries {
+        ClientSeries {
+            requests: self.requests.with(&labels),
+            bytes: self.bytes.with(&labels),
+            dollars: self.dollars.with(&labels),
+            latency: self.latency.with(&labels),
+            errors: BTreeMap::new(),
+            principal: self.principals.with(&labels[..1]),
         }
-        if let Some(lru) = self.by_principal.get_mut(&reader[0]) {
-            lru.touch(reader);
-        }
-        count(series);
-        true
     }
 
-    /// If the limit has been reached, removes the least recently used reader of the principal with the most readers.
-    fn evict_if_full(&mut self, max_readers: usize) -> Option<(AttributionKey, ClientSeries)> {
-        if self.readers.len() < max_readers {
-            return None;
+    fn fold_into_other(&self, labels: [&str; 3], series: ClientSeries) {
+        // These are the only handles, and no principal is named `__other__`, so folding does not fail.
+        let _ = self.requests.retire(&labels, series.requests);
+        let _ = self.bytes.retire(&labels, series.bytes);
+        let _ = self.dollars.retire(&labels, series.dollars);
+        let _ = self.latency.retire(&labels, series.latency);
+        for (kind, errors) in series.errors {
+            let _ = self.errors.retire(&[labels[0], labels[1], labels[2], kind], errors);
         }
-        let oldest = self.by_principal.values().max_by_key(|lru| lru.len())?.oldest_first().next()?.clone();
-        self.remove(&oldest)
-    }
-
-    fn remove(&mut self, reader: &AttributionKey) -> Option<(AttributionKey, ClientSeries)> {
-        let lru = self.by_principal.get_mut(&reader[0])?;
-        lru.remove(reader);
-        if lru.len() == 0 {
-            self.by_principal.remove(&reader[0]);
-        }
-        self.readers.remove_entry(reader)
-    }
-
-    fn add(&mut self, reader: &AttributionKey, series: ClientSeries) {
-        self.by_principal.entry(reader[0].clone()).or_default().touch(reader);
-        self.readers.insert(reader.clone(), series);
     }
 }
 
 /// Records requests, bytes, errors, latency and cost for each reader. All shards share one instance.
 pub struct CostAttribution {
-    families: ClientCostMetrics,
+    table: ClientSeriesTable<ClientCostMetrics>,
     max_readers: usize,
     prices: Mutex<Prices>,
-    /// This lock is held while counting, but never while a family is accessed, because that may wait for a running
-    /// scrape.
-    table: Mutex<SeriesTable>,
-    /// Serializes the creation and eviction of series. Clients whose series exist keep counting without this lock.
-    creation_lock: Mutex<()>,
 }
 
 impl CostAttribution {
     /// Creates an instance that keeps series for at most `max_readers` readers.
     pub fn new(families: ClientCostMetrics, max_readers: usize, prices: Prices) -> Self {
-        Self {
-            families,
-            max_readers,
-            prices: Mutex::new(prices),
-            table: Mutex::default(),
-            creation_lock: Mutex::default(),
-        }
+        Self { table: ClientSeriesTable::new(families), max_readers, prices: Mutex::new(prices) }
     }
 
     /// Changes the prices of later requests.
@@ -204,72 +161,30 @@ impl CostAttribution {
 
     /// Removes the series of a topic that has left this broker, and adds their totals to `__other__`.
     pub fn remove_topic(&self, topic: &str) {
-        let _creation_guard = self.creation_lock.lock().unwrap_or_else(PoisonError::into_inner);
-        let removed: Vec<_> = {
-            let mut table = self.table();
-            let keys: Vec<_> = table.readers.keys().filter(|reader| &*reader[2] == topic).cloned().collect();
-            keys.iter().filter_map(|reader| table.remove(reader)).collect()
-        };
-        for (reader, series) in removed {
-            self.fold_into_other(&reader, series);
-        }
-    }
-
-    fn table(&self) -> MutexGuard<'_, SeriesTable> {
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+        self.table.remove_topics(|name| name == topic);
     }
 
     /// Updates the series of a reader, and creates them first if necessary. If `kind` is set, the error counter of that
     /// type is created too.
     fn count(&self, client: &RemoteClient, topic: &str, kind: Option<&'static str>, count: impl Fn(&ClientSeries)) {
-        let reader: AttributionKey = [client.principal.clone(), client.client_id.clone(), topic.into()];
-        if self.table().count(&reader, kind, &count) {
+        let reader: ClientKey = [client.principal.clone(), client.client_id.clone(), topic.into()];
+        let try_count = |series: &ClientSeries| {
+            let is_complete = kind.is_none_or(|kind| series.errors.contains_key(kind));
+            if is_complete {
+                count(series);
+            }
+            is_complete
+        };
+        if self.table.try_update(&reader, try_count) {
             return;
         }
-        let _creation_guard = self.creation_lock.lock().unwrap_or_else(PoisonError::into_inner);
-        self.create_series(&reader, kind);
-        let is_counted = self.table().count(&reader, kind, &count);
-        assert!(is_counted, "series are evicted only under the creation lock");
-    }
-
-    /// Creates the series that are missing. Another thread may have created them in the meantime.
-    fn create_series(&self, reader: &AttributionKey, kind: Option<&'static str>) {
-        let labels = reader.each_ref().map(|label| &**label);
-        if !self.table().readers.contains_key(reader) {
-            let oldest = self.table().evict_if_full(self.max_readers);
-            // The counting lock has been released at this point.
-            if let Some((reader, series)) = oldest {
-                self.fold_into_other(&reader, series);
+        self.table.update(&reader, self.max_readers, |series| {
+            if let Some(kind) = kind {
+                let labels = [&*client.principal, &*client.client_id, topic, kind];
+                series.errors.insert(kind, self.table.families().errors.with(&labels));
             }
-            let series = ClientSeries {
-                requests: self.families.requests.with(&labels),
-                bytes: self.families.bytes.with(&labels),
-                dollars: self.families.dollars.with(&labels),
-                latency: self.families.latency.with(&labels),
-                errors: BTreeMap::new(),
-                principal: self.families.principals.with(&labels[..1]),
-            };
-            self.table().add(reader, series);
-        }
-        if let Some(kind) = kind {
-            let errors = self.families.errors.with(&[labels[0], labels[1], labels[2], kind]);
-            if let Some(series) = self.table().readers.get_mut(reader) {
-                series.errors.insert(kind, errors);
-            }
-        }
-    }
-
-    /// Removes the series of a reader and adds their totals to `__other__`.
-    fn fold_into_other(&self, reader: &AttributionKey, series: ClientSeries) {
-        let labels = reader.each_ref().map(|label| &**label);
-        // These are the only handles, and no principal is named `__other__`, so folding does not fail.
-        let _ = self.families.requests.retire(&labels, series.requests);
-        let _ = self.families.bytes.retire(&labels, series.bytes);
-        let _ = self.families.dollars.retire(&labels, series.dollars);
-        let _ = self.families.latency.retire(&labels, series.latency);
-        for (kind, errors) in series.errors {
-            let _ = self.families.errors.retire(&[labels[0], labels[1], labels[2], kind], errors);
-        }
+            count(series);
+        });
     }
 }
 
@@ -372,16 +287,16 @@ mod tests {
         let (registry, costs) = costs(10);
         costs.record_request(&alice("billing"), "orders");
         let costs = Arc::new(costs);
-        // Holding this lock simulates a new client that waits for a scrape to release a family.
-        let creation_lock = costs.creation_lock.lock().unwrap();
-        let (done, is_done) = mpsc::channel();
-        let counting = costs.clone();
-        std::thread::spawn(move || {
-            counting.record_response(&alice("billing"), "orders", Ok(7), Duration::ZERO);
-            done.send(()).unwrap();
+        // The closure stands for a new client that waits for a scrape to release a family.
+        costs.table.update(&["User:bob", "search", "orders"].map(Box::from), 10, |_| {
+            let (done, is_done) = mpsc::channel();
+            let counting = costs.clone();
+            std::thread::spawn(move || {
+                counting.record_response(&alice("billing"), "orders", Ok(7), Duration::ZERO);
+                done.send(()).unwrap();
+            });
+            is_done.recv_timeout(Duration::from_secs(10)).expect("counting must not wait for the creation lock");
         });
-        is_done.recv_timeout(Duration::from_secs(10)).expect("counting must not wait for the creation lock");
-        drop(creation_lock);
         assert!(
             scrape(&registry)
                 .contains("fetch_bytes_total{principal=\"User:alice\",client_id=\"billing\",topic=\"orders\"} 7\n")

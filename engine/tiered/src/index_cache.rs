@@ -25,10 +25,10 @@ use sakia_io::fs::TEMP_FILE_SUFFIX;
 use sakia_io::{TaskPriority, fs, spawn};
 use sakia_protocol::ids::{PartitionIndex, TopicIdPartition, Uuid};
 use sakia_remote::tiered::SegmentManifest;
+use sakia_replica::lru::LruOrder;
 use tracing::{debug, warn};
 use usize_cast::FromUsize;
 
-use crate::lru::LruOrder;
 use crate::segment_catalog::MAX_UUID;
 
 /// The directory has the same name as in Kafka.

@@ -24,7 +24,6 @@ mod expiration;
 mod gaps;
 mod index_cache;
 mod leader_task;
-mod lru;
 mod metadata_topic;
 mod metrics;
 mod orphan_cleanup;

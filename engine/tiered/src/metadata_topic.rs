@@ -35,8 +35,9 @@ use crate::index_cache::RemoteIndexCache;
 use crate::partitions::{TieredPartition, TieredPartitions};
 use crate::segment_catalog::ApplyOutcome;
 
-/// API versions that identify topics by name.
-const FETCH_VERSION: i16 = 12;
+/// The last version in which the leader cannot redirect the consumer to a replica in its zone.
+const FETCH_VERSION: i16 = 10;
+/// A version that identifies topics by name.
 const PRODUCE_VERSION: i16 = 9;
 const LIST_OFFSETS_VERSION: i16 = 8;
 

@@ -24,6 +24,7 @@ use sakia_protocol::ids::{TopicIdPartition, Uuid};
 use sakia_remote::tiered::{SegmentManifest, TieredKeySpace};
 use sakia_remote::{ObjectKey, StoreError};
 use sakia_replica::cluster::stores::StoreHandle;
+use sakia_replica::lru::LruOrder;
 use sakia_replica::partition::messages::RemoteClient;
 use sakia_replica::shard::metrics::RemoteReadMetrics;
 use sakia_store::ObjectStore;
@@ -32,7 +33,6 @@ use usize_cast::{FromUsize, IntoUsize};
 
 use crate::cost_attribution::CostAttribution;
 use crate::index_cache::RemoteIndexCache;
-use crate::lru::LruOrder;
 use crate::segment_catalog::RemoteSegment;
 use crate::task_metrics::TaskMetrics;
 use crate::with_retry;

@@ -40,11 +40,13 @@ impl TieredStorageResources {
         config: &TieredStorageConfig,
         metrics: Arc<TieredStorageMetrics>,
     ) -> Self {
-        let new_costs = |max| Arc::new(CostAttribution::new(metrics.clients.clone(), max, config.prices.clone()));
+        let new_costs = || {
+            Arc::new(CostAttribution::new(metrics.clients.clone(), config.max_client_sensors, config.prices.clone()))
+        };
         Self {
             store,
             handle,
-            costs: config.max_client_sensors.map(new_costs),
+            costs: config.cost_attribution_enabled.then(new_costs),
             copy_quota: Arc::new(RateLimiter::new(config.copy_quota.bytes_per_second, config.copy_quota.window)),
             fetch_quota: Arc::new(RateLimiter::new(config.fetch_quota.bytes_per_second, config.fetch_quota.window)),
             metrics,

@@ -38,12 +38,13 @@ fn update_costs(context: &CombinerContext, uploader: &Uploader, requests: &Store
         requests: requests.clone(),
         retention: wal.retention,
         sequenced: uploader.sequenced.accrue_usage(UPDATE_INTERVAL),
-        control_bytes: metrics.control_bytes.value(),
-        record_bytes: metrics.record_bytes.value(),
+        ..metrics.network_usage()
     };
     metrics.publish_requests(&usage.requests);
     costs.publish(metrics, &wal.prices, &usage);
 
+    // The budget is for replication. Slower uploads would not reduce the traffic with clients.
+    let usage = Usage { produce_bytes: 0, fetch_bytes: 0, ..usage };
     let total: f64 = wal.prices.costs(&usage).iter().map(|(_, dollars)| dollars).sum();
     let puts = usage.requests.counts_for(Purpose::Wal).attempts(Verb::Put);
     let mut rate_limiter = uploader.writer.rate_limiter.borrow_mut();

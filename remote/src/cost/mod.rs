@@ -239,6 +239,10 @@ pub struct Usage {
     pub control_bytes: u64,
     /// Record bytes sent to followers in other zones.
     pub record_bytes: u64,
+    /// Bytes exchanged with producers in other zones.
+    pub produce_bytes: u64,
+    /// Bytes exchanged with consumers in other zones.
+    pub fetch_bytes: u64,
 }
 
 impl Prices {
@@ -269,7 +273,7 @@ impl Prices {
         PricedStore::Tiered.items().iter().any(|item| self.get(*item) > 0.0)
     }
 
-    /// Returns the cost of the remote WAL and of replication by category, in dollars.
+    /// Returns the cost of the remote WAL and of cross-zone traffic by category, in dollars.
     ///
     /// Tiered storage uses a different store with its own prices; see [`Self::tiered_costs`].
     pub fn costs(&self, usage: &Usage) -> Vec<(CostCategory, f64)> {
@@ -281,6 +285,8 @@ impl Prices {
             (CostCategory::WalStorage, self.wal_storage_cost(usage, of(Purpose::Wal).sent_bytes)),
             (CostCategory::Control, self.cross_zone(usage.control_bytes)),
             (CostCategory::Records, self.cross_zone(usage.record_bytes)),
+            (CostCategory::Produce, self.cross_zone(usage.produce_bytes)),
+            (CostCategory::Fetch, self.cross_zone(usage.fetch_bytes)),
         ];
         requests.chain(others).collect()
     }
@@ -361,8 +367,8 @@ mod tests {
         follower.record_received(1 << 29);
         requests.with_purpose(Purpose::Gc).record_attempt(Verb::Delete, StatusClass::Success);
         let retention = Duration::from_secs(3600);
-        let sequenced = SequencedWalUsage::default();
-        let usage = Usage { requests, retention, sequenced, control_bytes: 1 << 20, record_bytes: 1 << 30 };
+        let clients = Usage { produce_bytes: 2 << 30, fetch_bytes: 3 << 30, ..Usage::default() };
+        let usage = Usage { requests, retention, control_bytes: 1 << 20, record_bytes: 1 << 30, ..clients };
         let costs = S3_EXPRESS_ONE_ZONE.costs(&usage);
         let billed: Vec<_> = costs.iter().map(|(cause, dollars)| (cause.name(), to_nanodollars(*dollars))).collect();
         let expected = [
@@ -376,6 +382,8 @@ mod tests {
             ("wal_storage", 152_778),
             ("control", 19_531),
             ("records", 20_000_000),
+            ("produce", 40_000_000),
+            ("fetch", 60_000_000),
         ];
         assert_eq!(billed, expected);
     }
@@ -385,7 +393,7 @@ mod tests {
         let requests = StoreMetrics::default();
         requests.record_sent(3 << 30);
         let sequenced = SequencedWalUsage { sent_bytes: 2 << 30, byte_seconds: GIB * MONTH_SECONDS };
-        let usage = Usage { requests, retention: Duration::ZERO, sequenced, control_bytes: 0, record_bytes: 0 };
+        let usage = Usage { requests, sequenced, ..Usage::default() };
         let storage = S3_STANDARD
             .costs(&usage)
             .iter()

@@ -8,6 +8,7 @@ use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::api::{ApiKey, Request};
 use sakia_protocol::client::{ApiVersions, ClientSession, FrameError, response_length};
 use sakia_protocol::header::LENGTH_BYTES;
+use sakia_protocol::messages::fetch::{FetchRequest, FetchResponse};
 use sakia_protocol::messages::sasl_handshake::SaslHandshakeRequest;
 use sakia_security::sasl::SaslLogin;
 use sakia_security::sasl::scram::SaltedPasswordCache;
@@ -17,6 +18,9 @@ use crate::{BrokerAddress, ClientError, Connector, renewal_time};
 
 /// How long to wait for a response before printing a progress message.
 const SLOW_RESPONSE: Duration = Duration::from_secs(2);
+
+/// The last Fetch version in which a broker cannot redirect the consumer to a replica in its zone (KIP-392).
+const FETCH_VERSION_MAX: i16 = 10;
 
 const NOT_TLS: &str = "the listener closed the connection or does not use TLS; check the port, or set \
                        security.protocol to PLAINTEXT or SASL_PLAINTEXT";
@@ -115,6 +119,12 @@ impl Client {
     pub fn call_with_topic_names<R: Request>(&mut self, request: &R) -> Result<R::Response, ClientError> {
         let version = self.versions().highest_with_topic_names(R::KEY).ok_or_else(|| self.unsupported(R::KEY))?;
         self.call_with_version(request, version)
+    }
+
+    /// Fetches from this broker, which never responds with a preferred read replica.
+    pub fn fetch(&mut self, request: &FetchRequest) -> Result<FetchResponse, ClientError> {
+        let version = self.versions().highest(ApiKey::Fetch).ok_or_else(|| self.unsupported(ApiKey::Fetch))?;
+        self.call_with_version(request, version.min(FETCH_VERSION_MAX))
     }
 
     /// Sends a request with the given version, and waits for the response.

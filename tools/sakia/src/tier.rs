@@ -221,7 +221,7 @@ fn read_events(
     let mut from = start.and_then(Offset::from_wire).unwrap_or(Offset::ZERO);
     loop {
         let request = FetchRequest::for_partition(TIER_METADATA_TOPIC, partition, from.get(), FETCH_BYTES);
-        let row = leader.call_with_topic_names(&request)?.into_partition();
+        let row = leader.fetch(&request)?.into_partition();
         let row = row.ok_or_else(|| CliError::failed("the leader's response does not include the metadata topic"))?;
         check(row.error_code, "reading the metadata topic", None)?;
         let records = row.records.unwrap_or_default();

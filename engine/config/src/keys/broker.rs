@@ -10,7 +10,9 @@ use super::{
 use crate::host::{self, SHARDS_MAX, STORE_THREADS_MAX};
 use crate::memory::{self, BUDGET_BYTES_MIN, MemoryConfig};
 use crate::prices::{self, PRICE_LISTS};
-use crate::{PUTS_IN_FLIGHT_MAX, broker, consumer_group, cpu, dynamic, listeners, quota, tiered, voters, wal};
+use crate::{
+    PUTS_IN_FLIGHT_MAX, broker, consumer_group, cpu, dynamic, listeners, quota, tiered, voters, wal, zone_ranges,
+};
 
 const UPDATE_PRICES: Effect = Effect::Set(|config, _| prices::update(config));
 
@@ -53,6 +55,16 @@ pub(super) const GENERAL_KEYS: &[ConfigKey] = &[
          from a replica in their own rack.",
     )
     .on_any_node(),
+    key(
+        zone_ranges::KEY,
+        ConfigType::List,
+        "",
+        Effect::Parse(|c, _| zone_ranges::apply(c)),
+        "The zones of clients by address, such as `10.0.1.0/24=az1,10.0.2.0/24=az2`, for clients that have neither \
+         `client.rack` nor `az=ZONE` in their client ID. The ranges must not overlap, and each zone should be a \
+         `broker.rack`.",
+    )
+    .cluster_wide(),
     key(
         "listener.security.protocol.map",
         ConfigType::List,
@@ -1334,8 +1346,8 @@ pub(super) const GENERAL_KEYS: &[ConfigKey] = &[
         "0",
         Effect::Set(|c, v| c.wal.put_limit.dollars_month_max = Some(v.f64()).filter(|budget| *budget > 0.0)),
         "This broker's budget for a month of 720 hours, as calculated by `sakia cost explain` but excluding tiered \
-         storage. The budget is spread evenly over time and enforced in the same way as `remote.wal.put.rate.max`. \
-         0 means unlimited.",
+         storage and the traffic of clients. The budget is spread evenly over time and enforced in the same way as \
+         `remote.wal.put.rate.max`. 0 means unlimited.",
     )
     .cluster_wide(),
     key(
@@ -1563,8 +1575,7 @@ pub(super) const GENERAL_KEYS: &[ConfigKey] = &[
         ConfigType::Boolean,
         "false",
         Effect::Parse(tiered::parse_cost_attribution),
-        "Whether reads from tiered storage and their cost are tracked by client ID and topic (KIP-1267). If \
-         enabled, client IDs appear in `/metrics`.",
+        "Whether reads from tiered storage and their cost are tracked by client ID and topic (KIP-1267).",
     ),
     key(
         "remote.log.metrics.client.id.enabled",
@@ -1578,9 +1589,10 @@ pub(super) const GENERAL_KEYS: &[ConfigKey] = &[
         "remote.log.metrics.max.client.sensors",
         int(1, 1_000_000),
         "1000",
-        Effect::ParsedWith("remote.log.metrics.cost.attribution.enabled"),
-        "The maximum number of combinations of principal, client ID and topic that are tracked separately. At the \
-         limit, the least recently active one of the principal with the most is merged into `__other__`.",
+        Effect::Set(|c, v| c.tiered_storage.max_client_sensors = v.usize()),
+        "The maximum number of combinations of principal, client ID and topic that are tracked separately, for reads \
+         from tiered storage and again for cross-zone traffic. At the limit, the least recently active one of the \
+         principal with the most is merged into `__other__`.",
     ),
     key(
         "remote.log.price.list",

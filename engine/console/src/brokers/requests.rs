@@ -24,7 +24,8 @@ console_requests! {
     describe_metrics::DescribeMetricsRequest = 0,
     describe_quorum::DescribeQuorumRequest = 1,
     describe_replicas::DescribeReplicasRequest = 0,
-    fetch::FetchRequest = 12,
+    // In a later version, the leader could redirect the console to a replica in the zone of its user.
+    fetch::FetchRequest = 10,
     list_groups::ListGroupsRequest = 5,
     list_offsets::ListOffsetsRequest = 7,
     offset_fetch::OffsetFetchRequest = 8,

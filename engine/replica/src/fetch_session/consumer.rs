@@ -63,9 +63,12 @@ impl ConsumerSession {
         self.partitions.is_empty()
     }
 
-    /// Returns the consumer's `client.rack`.
-    pub fn rack(&self) -> Option<Arc<str>> {
-        self.rack.clone()
+    /// Sets the consumer's zone. After a change, every partition is read again, because it may redirect the consumer.
+    pub fn set_rack(&mut self, rack: Option<&Arc<str>>) {
+        if self.rack.as_ref() != rack {
+            self.rack = rack.cloned();
+            self.waiter.mark(self.partitions.keys().copied());
+        }
     }
 
     /// Returns whether the session's memory is bounded by its number of partitions.
@@ -76,10 +79,8 @@ impl ConsumerSession {
     /// Adds or updates the partitions that a request lists. As in Kafka, the last of several entries for a partition
     /// applies.
     pub(super) fn update(&mut self, request: &FetchView) {
-        let rack = Some(request.rack_id()).filter(|rack| !rack.is_empty());
-        if (self.isolation, self.rack.as_deref()) != (request.isolation(), rack) {
+        if self.isolation != request.isolation() {
             self.isolation = request.isolation();
-            self.rack = rack.map(Arc::from);
             self.waiter.mark(self.partitions.keys().copied());
         }
         let mut updated = Vec::with_capacity(request.partition_count());

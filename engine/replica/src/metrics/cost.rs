@@ -34,6 +34,10 @@ declare_metrics! {
         pub control_bytes: Counter => |registry| cross_zone_bytes(registry, CostCategory::Control),
         /// The record bytes sent to followers in other zones.
         pub record_bytes: Counter => |registry| cross_zone_bytes(registry, CostCategory::Records),
+        /// The bytes exchanged with producers in other zones.
+        produce_bytes: Counter => |registry| cross_zone_bytes(registry, CostCategory::Produce),
+        /// The bytes exchanged with consumers in other zones.
+        fetch_bytes: Counter => |registry| cross_zone_bytes(registry, CostCategory::Fetch),
         /// Estimated cumulative cost in US dollars at the configured prices.
         dollars: Counters = dollars("sakia_cost_dollars_total").labels(&["cause"]),
         /// The part of `sakia_cost_dollars_total` that would not exist without the remote WAL.
@@ -50,7 +54,8 @@ declare_metrics! {
         price_sources: Gauges = metric("sakia_cost_prices").labels(&["store", "source"]),
         /// The prices in use. The item is the last part of the config key, such as `puts.1000`.
         prices: Gauges = dollars("sakia_cost_price_dollars").labels(&["store", "item"]),
-        /// 1 if the broker can tell `zones` apart, which needs `broker.rack`, or attributes reads to `clients`.
+        /// 1 if the broker can tell `zones` apart, which needs `broker.rack`, attributes reads to `clients`, uses the
+        /// `rack_aware_selector`, or has a `zone_map` in `client.zone.address.ranges`.
         tracking: Gauges = metric("sakia_cost_tracking").labels(&["item"]),
         /// Interval between WAL uploads under load, after the PUT rate limit and the budget are applied.
         pub batching_window: Gauge = metric("sakia_wal_window_seconds").unit(Unit::Millionth),
@@ -68,7 +73,8 @@ const fn dollars(name: &'static str) -> Description {
     metric(name).unit(Unit::Billionth)
 }
 
-fn cross_zone_bytes(registry: &Registry, cause: CostCategory) -> Counter {
+/// Returns the counter of the bytes that have crossed zones for the given cause.
+pub fn cross_zone_bytes(registry: &Registry, cause: CostCategory) -> Counter {
     SharedMetrics::new(registry).cross_zone_bytes.with(&[cause.name()])
 }
 
@@ -103,6 +109,17 @@ impl CostMetrics {
         }
     }
 
+    /// Returns the cross-zone traffic so far, without any use of a store.
+    pub fn network_usage(&self) -> Usage {
+        Usage {
+            control_bytes: self.control_bytes.value(),
+            record_bytes: self.record_bytes.value(),
+            produce_bytes: self.produce_bytes.value(),
+            fetch_bytes: self.fetch_bytes.value(),
+            ..Usage::default()
+        }
+    }
+
     /// Publishes the cumulative costs, which are given in dollars.
     pub fn publish_costs(&self, costs: &[(CostCategory, f64)]) {
         for (cause, dollars) in costs {
@@ -113,7 +130,9 @@ impl CostMetrics {
     /// Publishes which parts of the bill this broker can measure.
     pub fn publish_tracking(&self, config: &BrokerConfig) {
         self.tracking.with(&["zones"]).set(config.rack.is_some().into());
-        self.tracking.with(&["clients"]).set(config.tiered_storage.max_client_sensors.is_some().into());
+        self.tracking.with(&["clients"]).set(config.tiered_storage.cost_attribution_enabled.into());
+        self.tracking.with(&["rack_aware_selector"]).set(config.replica.rack_aware.into());
+        self.tracking.with(&["zone_map"]).set((!config.zone_ranges.is_empty()).into());
     }
 
     fn publish_prices(&self, store: PricedStore, prices: &Prices) {

@@ -3,6 +3,7 @@
 //! Each module declares its own metrics with `declare_metrics!`, and the server registers them. Registering a name
 //! twice returns the same family.
 
+pub mod client_series;
 pub mod cost;
 pub mod history;
 
@@ -39,7 +40,7 @@ declare_metrics! {
         /// remote WAL, before WAL compression. The replica is in the `same` zone, in an `other` one, or its zone is
         /// `unknown` because either broker has no `broker.rack`.
         wal_replicated_bytes: Counters = metric("sakia_wal_replicated_bytes_total").labels(&["zone"]),
-        /// Bytes exchanged with followers in other zones.
+        /// Bytes exchanged with followers and clients in other zones.
         cross_zone_bytes: Counters = metric("sakia_cross_zone_bytes_total").labels(&["cause"]),
     }
 }

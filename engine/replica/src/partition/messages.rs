@@ -102,7 +102,7 @@ impl RemoteClient {
 #[derive(Clone, Debug)]
 pub struct ConsumerFetchParams {
     pub connection_id: u64,
-    /// The consumer's `client.rack`.
+    /// The consumer's zone, if it is known and the response can name a preferred read replica.
     pub rack: Option<Arc<str>>,
     /// The client to which reads from tiered storage are charged. `None` without tiered storage.
     pub client: Option<Arc<RemoteClient>>,

@@ -64,7 +64,7 @@ pub(super) fn read_range(
         check_interrupt(interrupt)?;
         let request = FetchRequest::for_partition(&log.topic, log.key.partition.get(), next.get(), FETCH_BYTES);
         let request = FetchRequest { max_wait_ms: FETCH_WAIT_MS, min_bytes: 1, ..request };
-        let data = client.call_with_topic_names(&request)?.into_partition().unwrap_or_default();
+        let data = client.fetch(&request)?.into_partition().unwrap_or_default();
         let error = ErrorCode::from_wire(data.error_code);
         if error != ErrorCode::None {
             return Err(BenchError::with_context(format!("{} at offset {next}", log.name()), error));

@@ -259,7 +259,7 @@ impl Consumer {
         self.busy_brokers.insert(address);
         thread::spawn(move || {
             let response = broker.run(|client| {
-                let response = client.call_with_topic_names(&request)?;
+                let response = client.fetch(&request)?;
                 check(response.error_code, &format!("fetch from {}", client.address()), None).map(|()| response)
             });
             // The receiver is gone if the consumer has been dropped.

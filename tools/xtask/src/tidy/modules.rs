@@ -18,6 +18,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "shard",
             "metrics",
             "placement",
+            "lru",
         ],
     ),
 ];

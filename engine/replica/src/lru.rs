@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 /// A set of keys ordered by their last use. The caller stores the values and decides when to evict.
-pub(crate) struct LruOrder<T> {
+pub struct LruOrder<T> {
     last_used: BTreeMap<T, u64>,
     by_last_use: BTreeMap<u64, T>,
     clock: u64,
@@ -40,6 +40,10 @@ impl<T: Ord + Clone> LruOrder<T> {
 
     pub fn len(&self) -> usize {
         self.last_used.len()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.last_used.is_empty()
     }
 
     /// Iterates over the keys from the least to the most recently used.

@@ -1,0 +1,289 @@
+//! Counts the traffic with producers and consumers by zone, and attributes the part that crosses zones to clients.
+//!
+//! The totals count whole frames, as a cloud provider does. The series of single clients count record batches, which
+//! belong to a topic. All shards share those series, so a shard collects its counts in a map of its own, and publishes
+//! them once a second.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use sakia_io::yield_now;
+use sakia_metrics::{Counter, Counters, Gauges, LocalCounter, OTHER, declare_metrics, label_value, metric};
+use sakia_network::connection::{Request, Response};
+use sakia_protocol::header::LENGTH_BYTES;
+use sakia_protocol::ids::{MetadataIndex, TopicId};
+use sakia_protocol::produce_view::ProduceView;
+use sakia_protocol::topic_ref::TopicRef;
+use sakia_remote::cost::{CostCategory, ZoneRelation};
+use sakia_replica::fetch_session::ResponsePartition;
+use sakia_replica::metrics::client_series::{ClientFamilies, ClientSeriesTable, labels, per_client};
+use sakia_replica::metrics::cost::cross_zone_bytes;
+use sakia_replica::metrics::to_gauge_value;
+use sakia_replica::replica_manager::ReplicaManager;
+use usize_cast::FromUsize;
+
+use super::find_topic;
+use super::metrics::ApiMetrics;
+
+/// The maximum number of pairs of connection and topic whose counts a shard collects between two publications. The
+/// counts of further pairs are added to `__other__`.
+const PENDING_MAX: usize = 16_384;
+
+/// The key of those further pairs. No topic has this ID.
+const OVERFLOW: (u64, TopicId) = (0, TopicId::ZERO);
+
+/// The number of pairs that a shard publishes before it yields to its other tasks.
+const PENDING_PER_YIELD: usize = 32;
+
+/// The `cause` of bytes that were replicated directly because the bucket would have throttled their producer.
+const DIRECT: &str = "direct";
+
+declare_metrics! {
+    pub(super) struct TrafficFamilies {
+        /// Bytes of `produce` and consumer `fetch` requests and their responses. The client is in the `same` zone as
+        /// this broker, in an `other` one, or its zone is `unknown`, which includes zones without a broker.
+        bytes: Counters = metric("sakia_client_bytes_total").labels(&["cause", "zone"]),
+        /// Bytes of record batches that a client in another zone has sent (`produce`) or received (`fetch`). The cause
+        /// `direct` counts, once, what a client in any zone has produced while its partitions were replicated directly
+        /// because the bucket would have throttled it.
+        cross_zone_bytes: Counters = per_client("sakia_client_cross_zone_bytes_total")
+            .labels(&["principal", "client_id", "topic", "cause"]),
+        /// The `batch.size` with which the bucket would not throttle a client that has `direct` bytes, or 0 if the
+        /// client does not fill its batches.
+        recommended_batch_bytes: Gauges = per_client("sakia_client_recommended_batch_bytes"),
+    }
+}
+
+impl TrafficFamilies {
+    fn add_to_other(&self, cause: &str, bytes: u64) {
+        self.cross_zone_bytes.with(&[OTHER, OTHER, OTHER, cause]).add(bytes);
+    }
+}
+
+impl ClientFamilies for TrafficFamilies {
+    /// The counter of each cause that has occurred.
+    type Series = BTreeMap<&'static str, Counter>;
+
+    fn create(&self, _labels: [&str; 3]) -> Self::Series {
+        BTreeMap::new()
+    }
+
+    fn fold_into_other(&self, labels @ [principal, client_id, topic]: [&str; 3], series: Self::Series) {
+        self.recommended_batch_bytes.remove(&labels);
+        // `Counters::retire` would also replace the cause, which the bill needs.
+        for (cause, bytes) in series {
+            self.cross_zone_bytes.remove(&[principal, client_id, topic, cause]);
+            self.add_to_other(cause, bytes.value());
+        }
+    }
+}
+
+/// One shard's totals of the frames of one API.
+pub(super) struct FrameCounters {
+    /// In the order of `ZoneRelation::ALL`.
+    by_zone: [LocalCounter; 3],
+    cross_zone: LocalCounter,
+}
+
+impl FrameCounters {
+    fn new(metrics: &ApiMetrics, cause: CostCategory) -> Self {
+        let bytes = &metrics.client_traffic.families().bytes;
+        Self {
+            by_zone: ZoneRelation::ALL.map(|zone| bytes.with(&[cause.name(), zone.name()]).local()),
+            cross_zone: cross_zone_bytes(&metrics.registry, cause).local(),
+        }
+    }
+
+    /// Counts a request, which must still have its frame.
+    pub(super) fn record_request(&self, zone: ZoneRelation, request: &Request) {
+        self.add(zone, LENGTH_BYTES + request.frame.len());
+    }
+
+    pub(super) fn record_response(&self, zone: ZoneRelation, response: &Response) {
+        self.add(zone, response.length());
+    }
+
+    fn add(&self, zone: ZoneRelation, bytes: usize) {
+        self.by_zone[zone as usize].add(u64::from_usize(bytes));
+        if zone == ZoneRelation::Other {
+            self.cross_zone.add(u64::from_usize(bytes));
+        }
+    }
+}
+
+/// The unpublished counts of one connection for one topic.
+#[derive(Default)]
+struct PendingCounts {
+    principal: Box<str>,
+    client_id: Box<str>,
+    produced: u64,
+    fetched: u64,
+    direct: u64,
+    recommended_batch_bytes: u64,
+}
+
+impl PendingCounts {
+    fn new(request: &Request) -> Self {
+        let label = |name: Option<&str>| label_value(name.map(str::as_bytes)).into();
+        let principal = label(Some(request.principal.as_str()));
+        Self { principal, client_id: label(request.client_id.as_deref()), ..Self::default() }
+    }
+
+    fn publish(self, topic: Option<String>, table: &ClientSeriesTable<TrafficFamilies>, max_keys: usize) {
+        let families = table.families();
+        let causes = [
+            (CostCategory::Produce.name(), self.produced),
+            (CostCategory::Fetch.name(), self.fetched),
+            (DIRECT, self.direct),
+        ];
+        let causes = causes.into_iter().filter(|(_, bytes)| *bytes > 0);
+        let Some(topic) = topic else {
+            causes.for_each(|(cause, bytes)| families.add_to_other(cause, bytes));
+            return;
+        };
+        let key = [self.principal, self.client_id, topic.into()];
+        let labels @ [principal, client_id, topic] = labels(&key);
+        table.update(&key, max_keys, |series| {
+            for (cause, bytes) in causes {
+                let create = || families.cross_zone_bytes.with(&[principal, client_id, topic, cause]);
+                series.entry(cause).or_insert_with(create).add(bytes);
+            }
+            if self.direct > 0 {
+                families.recommended_batch_bytes.with(&labels).set(to_gauge_value(self.recommended_batch_bytes));
+            }
+        });
+    }
+}
+
+/// Counts the traffic of one shard's clients.
+pub(super) struct ClientTraffic {
+    pub(super) produce: FrameCounters,
+    pub(super) fetch: FrameCounters,
+    replicas: Rc<ReplicaManager>,
+    table: Arc<ClientSeriesTable<TrafficFamilies>>,
+    /// The counts since the last publication, by connection ID and topic.
+    pending: RefCell<BTreeMap<(u64, TopicId), PendingCounts>>,
+    /// The metadata in which the shard has last looked for deleted topics.
+    checked_index: Cell<Option<MetadataIndex>>,
+}
+
+impl ClientTraffic {
+    pub(super) fn new(replicas: Rc<ReplicaManager>, metrics: &ApiMetrics) -> Self {
+        Self {
+            produce: FrameCounters::new(metrics, CostCategory::Produce),
+            fetch: FrameCounters::new(metrics, CostCategory::Fetch),
+            replicas,
+            table: metrics.client_traffic.clone(),
+            pending: RefCell::default(),
+            checked_index: Cell::new(None),
+        }
+    }
+
+    /// Counts the frame of a produce request, and attributes its batches if they have crossed zones.
+    pub(super) fn record_produce(&self, zone: ZoneRelation, request: &Request, view: &ProduceView) {
+        self.produce.record_request(zone, request);
+        if zone != ZoneRelation::Other {
+            return;
+        }
+        for topic in view.topics() {
+            let bytes = topic.partitions().map(|partition| partition.records_bytes().len()).sum();
+            self.attribute(request, topic.topic(), bytes, |counts| &mut counts.produced);
+        }
+    }
+
+    /// Attributes the batches of a fetch response if they cross zones.
+    pub(super) fn record_fetched(&self, zone: ZoneRelation, request: &Request, partitions: &[ResponsePartition]) {
+        if zone != ZoneRelation::Other {
+            return;
+        }
+        for entries in partitions.chunk_by(|one, next| one.topic == next.topic) {
+            let bytes = entries.iter().map(|entry| entry.data.record_bytes()).sum();
+            self.attribute(request, entries[0].topic.as_topic_ref(), bytes, |counts| &mut counts.fetched);
+        }
+    }
+
+    /// Attributes `bytes` of batches that are replicated directly because the bucket would throttle their producer.
+    /// `recommended_batch_bytes` is the `batch.size` that would avoid this, or 0 if none would.
+    #[expect(dead_code, reason = "the produce handler does not report direct replication yet")]
+    pub(super) fn record_direct(&self, request: &Request, topic: TopicId, bytes: usize, recommended_batch_bytes: u64) {
+        self.attribute(request, TopicRef::Id(topic), bytes, |counts| {
+            counts.recommended_batch_bytes = recommended_batch_bytes;
+            &mut counts.direct
+        });
+    }
+
+    /// Adds `bytes` to the count that `select` returns, unless the topic does not exist.
+    fn attribute(
+        &self,
+        request: &Request,
+        topic: TopicRef<'_>,
+        bytes: usize,
+        select: impl FnOnce(&mut PendingCounts) -> &mut u64,
+    ) {
+        if bytes == 0 {
+            return;
+        }
+        let Ok(topic) = self.replicas.with_image(|image| find_topic(image, topic).map(|topic| topic.id)) else {
+            return;
+        };
+        let mut pending = self.pending.borrow_mut();
+        let mut key = (request.connection_id, topic);
+        if pending.len() >= PENDING_MAX && !pending.contains_key(&key) {
+            key = OVERFLOW;
+        }
+        *select(pending.entry(key).or_insert_with(|| PendingCounts::new(request))) += u64::from_usize(bytes);
+    }
+
+    /// Adds the collected counts to the series of their clients, and evicts the series of deleted topics.
+    pub(super) async fn publish(&self) {
+        let metadata = self.replicas.metadata();
+        let max_keys = self.replicas.config.tiered_storage.max_client_sensors;
+        for (count, ((_, topic), counts)) in (1..).zip(self.pending.take()) {
+            counts.publish(metadata.topic_name(&topic), &self.table, max_keys);
+            if count % PENDING_PER_YIELD == 0 {
+                yield_now().await;
+            }
+        }
+        if self.checked_index.replace(metadata.index()) != metadata.index() {
+            metadata.with_image(|image| self.table.remove_topics(|name| image.topic_named(name).is_none()));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use sakia_metrics::Registry;
+
+    use super::*;
+
+    #[test]
+    fn evicted_client_keeps_its_causes_in_other_and_loses_its_recommendation() {
+        let registry = Registry::new();
+        let table = ClientSeriesTable::new(TrafficFamilies::new(&registry));
+        let publish = |client_id: &str, topic: Option<&str>, produced, direct| {
+            let names = PendingCounts { principal: "User:a".into(), client_id: client_id.into(), ..Default::default() };
+            let counts = PendingCounts { produced, direct, recommended_batch_bytes: 65_536, ..names };
+            counts.publish(topic.map(str::to_owned), &table, 1);
+            let mut page = String::new();
+            registry.render(&mut page);
+            let page = page.replace('"', "").replace(OTHER, "*");
+            page.lines().filter(|line| !line.starts_with('#')).collect::<Vec<_>>().join("\n")
+        };
+        publish("first", Some("orders"), 1, 20);
+        assert_eq!(
+            publish("first", Some("orders"), 2, 0),
+            "sakia_client_cross_zone_bytes_total{principal=User:a,client_id=first,topic=orders,cause=direct} 20\n\
+             sakia_client_cross_zone_bytes_total{principal=User:a,client_id=first,topic=orders,cause=produce} 3\n\
+             sakia_client_recommended_batch_bytes{principal=User:a,client_id=first,topic=orders} 65536"
+        );
+        publish("first", None, 4, 0);
+        assert_eq!(
+            publish("second", Some("orders"), 5, 0),
+            "sakia_client_cross_zone_bytes_total{principal=User:a,client_id=second,topic=orders,cause=produce} 5\n\
+             sakia_client_cross_zone_bytes_total{principal=*,client_id=*,topic=*,cause=direct} 20\n\
+             sakia_client_cross_zone_bytes_total{principal=*,client_id=*,topic=*,cause=produce} 7"
+        );
+    }
+}

@@ -1,0 +1,60 @@
+"""Consumers without `client.rack` follow the preferred read replica for the zone of their address."""
+
+import contextlib
+import time
+
+import kafka
+import pytest
+
+from support import confluent, replication
+from support.cluster import run_binary
+from support.records import total_value_bytes
+from support.wait import wait_for
+
+pytestmark = pytest.mark.full
+
+TOPIC = "zones"
+RECORDS = 2_000
+
+
+@pytest.fixture(scope="module")
+def cluster(module_sandbox):
+    """A cluster in which every client is in the zone of broker 2."""
+    cluster = module_sandbox.dev_cluster()
+    confluent.create_topic(cluster, TOPIC)
+    confluent.produce(cluster, TOPIC, RECORDS)
+    cluster.admin("config", "alter", "--cluster", "client.zone.address.ranges=127.0.0.0/8=az2,::1/128=az2")
+    wait_for("the map to apply", lambda: 'sakia_cost_tracking{item="zone_map"} 1' in cluster.scrape(1), 30)
+    return cluster
+
+
+def served_in_zone(cluster):
+    return replication.assert_served_by_broker_2(cluster, TOPIC, total_value_bytes(RECORDS))
+
+
+def test_librdkafka_reads_in_its_zone(cluster):
+    with served_in_zone(cluster):
+        confluent.consume_and_commit(cluster, TOPIC, RECORDS, "librdkafka")
+
+
+def test_kafka_python_reads_in_its_zone(cluster):
+    consumer = kafka.KafkaConsumer(TOPIC, bootstrap_servers=cluster.bootstrap.split(","), auto_offset_reset="earliest")
+    with served_in_zone(cluster), contextlib.closing(consumer):
+        count, deadline = 0, time.monotonic() + 60
+        while count < RECORDS:
+            assert time.monotonic() < deadline, f"timed out after {count} records"
+            count += sum(map(len, consumer.poll(timeout_ms=1000).values()))
+
+
+def test_java_reads_in_its_zone(cluster, kafka_tools):
+    tool = kafka_tools.connected_to(cluster.address(1))
+    args = ["--from-beginning", "--max-messages", RECORDS, "--timeout-ms", 30_000]
+    with served_in_zone(cluster):
+        tool("consumer.ConsoleConsumer", "--topic", TOPIC, "--formatter-property", "print.value=false", *args)
+
+
+def test_command_line_consumer_is_not_redirected(cluster):
+    before = replication.bytes_out(cluster, TOPIC)
+    result = run_binary("sakia", "topic", "consume", TOPIC, "--json", "--bootstrap-server", cluster.bootstrap)
+    assert len(result.stdout.splitlines()) == RECORDS, result.stderr
+    assert replication.bytes_out(cluster, TOPIC)[1] > before[1]
