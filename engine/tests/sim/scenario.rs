@@ -283,6 +283,8 @@ pub struct Simulation {
     client_configs: ClientConfigSource,
     /// The segment size of each topic that sets one. No batch may be larger.
     segment_bytes: BTreeMap<String, u64>,
+    /// Whether the topics use adaptive replication by default.
+    is_adaptive: bool,
     pub consumers: Vec<Rc<Consumer>>,
     /// The partitions of the scenario's topics that are not compacted.
     pub partitions: Vec<TopicPartition>,
@@ -300,6 +302,7 @@ impl Simulation {
             history: History::new(),
             client_configs: ClientConfigSource::new(scenario.client_config_seed),
             segment_bytes: scenario.topics.iter().filter_map(segment_bytes).collect(),
+            is_adaptive: scenario.spec.configs.contains(&("remote.wal.adaptive.enable", "true".to_owned())),
             consumers: Vec::new(),
             partitions: Vec::new(),
             compacted: Vec::new(),
@@ -421,6 +424,18 @@ impl Simulation {
                 self.start_consumer(tp, source, IsolationLevel::ReadUncommitted);
             }
         }
+        if self.is_adaptive && !partitions.is_empty() {
+            self.start_limited_producer(random.pick(&partitions), random.fork());
+        }
+    }
+
+    /// Starts a producer that sends each record as soon as the previous one is acknowledged. The bucket would throttle
+    /// it, so its partition leaves the bucket for a while, and returns when the producer has finished.
+    fn start_limited_producer(&mut self, tp: &TopicPartition, random: Random) {
+        let pause = Duration::from_micros(10)..Duration::from_micros(20);
+        let writing = Workload { records: 1..2, pause, records_max: 800, ..Workload::steady(tp, "limited", Acks::All) };
+        let kafka = KafkaClient::new("limited", &self.cluster.hosts());
+        self.cluster.spawn_awaited(&self.history, producer::run(kafka, self.history.clone(), writing, random));
     }
 
     /// Starts two idempotent producers on each compacted partition. A replica that catches up knows only the last batch
