@@ -187,9 +187,8 @@ impl ClientTraffic {
         if zone != ZoneRelation::Other {
             return;
         }
-        for topic in view.topics() {
-            let bytes = topic.partitions().map(|partition| partition.records_bytes().len()).sum();
-            self.attribute(request, topic.topic(), bytes, |counts| &mut counts.produced);
+        for (topic, bytes) in topic_bytes(view) {
+            self.attribute(request, topic, bytes, |counts| &mut counts.produced);
         }
     }
 
@@ -204,14 +203,15 @@ impl ClientTraffic {
         }
     }
 
-    /// Attributes `bytes` of batches that are replicated directly because the bucket would throttle their producer.
-    /// `recommended_batch_bytes` is the `batch.size` that would avoid this, or 0 if none would.
-    #[expect(dead_code, reason = "the produce handler does not report direct replication yet")]
-    pub(super) fn record_direct(&self, request: &Request, topic: TopicId, bytes: usize, recommended_batch_bytes: u64) {
-        self.attribute(request, TopicRef::Id(topic), bytes, |counts| {
-            counts.recommended_batch_bytes = recommended_batch_bytes;
-            &mut counts.direct
-        });
+    /// Attributes the batches of a producer that the bucket would throttle. `recommended_batch_bytes` is the
+    /// `batch.size` that would avoid this, if there is one.
+    pub(super) fn record_direct(&self, request: &Request, view: &ProduceView, recommended_batch_bytes: Option<u32>) {
+        for (topic, bytes) in topic_bytes(view) {
+            self.attribute(request, topic, bytes, |counts| {
+                counts.recommended_batch_bytes = recommended_batch_bytes.unwrap_or(0).into();
+                &mut counts.direct
+            });
+        }
     }
 
     /// Adds `bytes` to the count that `select` returns, unless the topic does not exist.
@@ -250,6 +250,11 @@ impl ClientTraffic {
             metadata.with_image(|image| self.table.remove_topics(|name| image.topic_named(name).is_none()));
         }
     }
+}
+
+/// Returns each topic of a produce request with the size of its batches.
+fn topic_bytes(view: &ProduceView) -> impl Iterator<Item = (TopicRef<'_>, usize)> {
+    view.topics().map(|topic| (topic.topic(), topic.partitions().map(|entry| entry.records_bytes().len()).sum()))
 }
 
 #[cfg(test)]

@@ -191,6 +191,9 @@ pub(super) async fn start(
         None => Ok(None),
     };
     let shape = connection.detector.borrow().empty_shape();
+    if shape.needs_direct_replication() {
+        context.traffic.record_direct(&request, &view, connection.detector.borrow().recommended_batch_bytes());
+    }
     let mut pending = dispatch_batches(&context, &view, &denied, request.api_version, verification, shape).await;
     view.clear();
     context.spare_produce_view.set(view);

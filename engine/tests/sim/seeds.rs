@@ -75,7 +75,8 @@ fn scenarios_with_default_replication_switch_in_both_directions_and_for_a_limite
         let scenario = Scenario::generate(random).with_default_replication(random);
         let run = scenario::run_and_keep_cluster(seed, &scenario, Simulation::start_load);
         // A broker starts with direct replication, so its second switch returns to that.
-        run.cluster.brokers.iter().any(|broker| broker.metric("sakia_wal_adaptive_switches_total", "") >= 2) && run.cluster.metric("sakia_wal_bypassed_bytes_total", "") > 0
+        run.cluster.brokers.iter().any(|broker| broker.metric("sakia_wal_adaptive_switches_total", "") >= 2)
+            && run.cluster.metric("sakia_wal_bypassed_bytes_total", "") > 0
     };
     assert!((1..=10).any(switches_back));
 }

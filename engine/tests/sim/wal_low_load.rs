@@ -249,6 +249,8 @@ fn limited_producer_runs_at_the_speed_of_direct_replication_until_its_rate_fits(
         let limited = fixture.measure(5 * SECOND);
         assert!(limited.requests * 100 >= direct.requests * 5 * 97, "{limited:?} against {direct:?}");
         assert_eq!((limited.puts, limited.switches), (0, 0), "there should be no trials");
+        let attributed = fixture.cluster.metric("sakia_client_cross_zone_bytes_total", r#"cause="direct""#);
+        assert!((80..=101).contains(&(attributed * 100 / fixture.bypassed_bytes())), "{attributed} bytes");
 
         fixture.load.set(Load { pause: 10 * MS, ..PIPELINED });
         fixture.measure(7 * SECOND);
