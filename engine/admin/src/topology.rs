@@ -1,7 +1,8 @@
 //! Summarizes the metadata image: the brokers, and the counts of partitions.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
+use sakia_config::internal_topics::is_internal;
 use sakia_metadata::Image;
 use sakia_metadata::image::{BrokerImage, BrokerState};
 use sakia_metadata::impairment::Impairments;
@@ -123,7 +124,44 @@ impl Broker {
     }
 }
 
+/// The zone of each broker that can lead partitions.
+pub struct LeaderZones<'a>(pub BTreeMap<i32, &'a str>);
+
+impl LeaderZones<'_> {
+    /// Names a topic with the zones that lead none of its partitions, as in `orders (az3)`, if there are any. Producers
+    /// in those zones cannot keep their records there (KIP-1123). `leaders` has the leader of each partition, or -1.
+    ///
+    /// Internal topics have no such producers, and a topic with one partition has it for the sake of ordering.
+    pub fn missing_in(&self, topic: &str, leaders: impl ExactSizeIterator<Item = i32>) -> Option<String> {
+        if is_internal(topic) || leaders.len() < 2 {
+            return None;
+        }
+        let mut missing: BTreeSet<&str> = self.0.values().copied().collect();
+        for leader in leaders {
+            // An offline partition is a failure, and a leader without a zone could be in any.
+            missing.remove(self.0.get(&leader)?);
+        }
+        (!missing.is_empty()).then(|| format!("{topic} ({})", Vec::from_iter(missing).join(", ")))
+    }
+}
+
 /// Formats a host and a port, with brackets around an IPv6 address.
 pub fn address(host: &str, port: u16) -> String {
     if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn zone_without_a_leader_is_named_only_if_more_leaders_would_help() {
+        let zones = LeaderZones([(1, "a"), (2, "a"), (3, "b"), (4, "c")].into());
+        let missing = |topic, leaders: &[i32]| zones.missing_in(topic, leaders.iter().copied());
+        assert_eq!(missing("orders", &[1, 2]).unwrap(), "orders (b, c)");
+        assert_eq!(missing("orders", &[2, 3, 4]), None);
+        assert_eq!(missing("orders", &[1]), None);
+        assert_eq!(missing("orders", &[1, 9]), None);
+        assert_eq!(missing("__consumer_offsets", &[1, 2]), None);
+    }
 }

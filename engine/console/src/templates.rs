@@ -43,6 +43,7 @@ const TEMPLATES: &[(&str, &str)] = &[
     template!("reassignments.html"),
     // Cost
     template!("cost.html"),
+    template!("verdict.html"),
 ];
 
 /// The number of characters that the `clip` filter keeps by default.

@@ -92,10 +92,10 @@ impl Fixture {
         batch_bytes
     }
 
-    /// Produces for a second, and waits until everything is replicated and priced.
+    /// Produces enough for a verdict, and waits until everything is replicated and priced.
     fn produce(&self, value_bytes: usize) -> Bill {
         self.start_producer(value_bytes, 100);
-        self.cluster.world.run_for(SECOND);
+        self.cluster.world.run_for(2 * SECOND);
         self.is_producing.set(false);
         self.cluster.world.run_for(2 * SECOND);
         Bill::new(&self.usages())
@@ -202,7 +202,7 @@ fn every_byte_is_avoided_once_for_each_replica_in_another_zone() {
         let fixture = Fixture::new(cluster, &[&[1, 2, 3]], topic_configs);
         let bill = fixture.produce(60_000);
         assert_eq!(bill.avoided_bytes().so_far, fixture.produced_bytes() * (2.0 + read_replicas as f64));
-        assert_eq!((bill.verdict, bill.notes()), (Verdict::Saves, Vec::new()), "{}", bill.summary());
+        assert_eq!(bill.verdict, Verdict::Saves, "{}", bill.summary());
         let [topic] = &bill.topics()[..] else { panic!("one topic was uploaded") };
         assert_eq!((topic.topic.as_str(), topic.wal, topic.avoided), (TOPIC, bill.wal, bill.avoided));
     }
@@ -219,10 +219,24 @@ fn wal_compression_shrinks_the_objects_but_not_the_avoided_traffic() {
 }
 
 #[test]
+fn advice_to_enable_adaptive_replication_ends_when_it_is_followed() {
+    let cluster = Cluster::started(1, &spec(2, &[]));
+    let fixture = Fixture::new(cluster, &[&[1, 2]], &[("remote.wal.adaptive.enable", "false")]);
+    let is_advised = |bill: Bill| bill.advice().concat().contains("remote.wal.adaptive.enable=true");
+    assert!(is_advised(fixture.produce(1000)));
+    let cluster = &fixture.cluster;
+    let kafka = KafkaClient::new("admin", &cluster.hosts());
+    let altering = async move { kafka.alter_topic(TOPIC, "remote.wal.adaptive.enable", "true").await };
+    cluster.world.block_on(&cluster.client_machine, MINUTE, altering).expect("the config change timed out");
+    cluster.world.run_for(3 * SECOND);
+    assert!(!is_advised(Bill::new(&fixture.usages())));
+}
+
+#[test]
 fn records_that_a_follower_cannot_download_save_nothing() {
     let fixture = two_brokers(&[]);
     fixture.cluster.bucket.change_faults(|faults| faults.corrupt_gets_per_mille = 1000);
-    let bill = fixture.produce(20_000);
+    let bill = fixture.produce(60_000);
     assert!(fixture.cluster.metric("sakia_references_out_total", "") > 0);
     assert_eq!((bill.verdict, bill.avoided_bytes().so_far), (Verdict::Loses, 0.0));
     assert!(bill.advice()[0].contains("sakia_wal_fallbacks_total"), "{:?}", bill.advice());
@@ -234,18 +248,18 @@ fn verdict_says_why_nothing_is_saved() {
     assert!(same_zone.verdict == Verdict::NoCrossZoneReplicas && same_zone.saving().unwrap().so_far < 0.0);
     for racks in [[None, Some("az2")], [Some("az1"), None]] {
         let bill = Fixture::with_racks(racks).produce(1000);
-        assert_eq!((bill.verdict, bill.saving(), bill.total_without_wal()), (Verdict::ZonesUnknown, None, None));
+        assert_eq!((bill.verdict, bill.saving(), bill.kafka_total()), (Verdict::ZonesUnknown, None, None));
     }
     let single = |configs| Fixture::new(Cluster::started(1, &spec(2, &[])), &[&[1]], configs).produce(1000).verdict;
-    assert_eq!(single(&[]), Verdict::NoTraffic);
+    assert_eq!(single(&[]), Verdict::TooLittleTraffic);
     assert_eq!(single(&[("remote.wal.ack", "object")]), Verdict::NoCrossZoneReplicas);
 }
 
 #[test]
 fn direct_replication_costs_what_the_remote_wal_claims_to_avoid() {
-    let direct = two_brokers(&[("log.remote.wal.storage.enable", "false")]).produce(10_000);
-    assert_eq!(direct.verdict, Verdict::NoTraffic);
+    let direct = two_brokers(&[("log.remote.wal.storage.enable", "false")]).produce(60_000);
+    assert_eq!(direct.verdict, Verdict::Even);
     let records = direct.causes().into_iter().find(|cause| cause.name == "records").expect("records cross zones");
-    let avoided = two_brokers(&[]).produce(10_000).avoided;
+    let avoided = two_brokers(&[]).produce(60_000).avoided;
     assert!((avoided.so_far / records.dollars.so_far - 1.0).abs() < 0.02, "{avoided:?} against {records:?}");
 }

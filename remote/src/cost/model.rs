@@ -217,6 +217,37 @@ impl Workload {
     }
 }
 
+/// The producers and consumers of a [`Workload`], which are spread evenly over the zones.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Clients {
+    /// The number of zones, which is at least 1.
+    pub zones: u32,
+    /// Whether producers write only to leaders in their own zone (KIP-1123).
+    pub rack_aware_producers: bool,
+    /// The number of consumer groups, each of which reads every record once.
+    pub consumer_groups: u32,
+    /// Whether consumers read from a replica in their own zone if there is one (KIP-392).
+    pub rack_aware_consumers: bool,
+}
+
+impl Clients {
+    /// Returns the monthly cost of their cross-zone traffic, which does not depend on how records are replicated.
+    pub fn costs(&self, workload: &Workload, prices: &Prices) -> [LineItem; 2] {
+        let all_records = workload.bytes_per_second * MONTH_SECONDS / GIB * prices.cross_zone_gib;
+        let line = |name, copies: u32, zones_served: u32| {
+            let crossing = f64::from(self.zones.saturating_sub(zones_served)) / f64::from(self.zones);
+            let dollars = all_records * f64::from(copies) * crossing;
+            LineItem { name, direct: dollars, remote_wal: dollars }
+        };
+        let producer_zones = if self.rack_aware_producers { self.zones } else { 1 };
+        let consumer_zones = if self.rack_aware_consumers { 1 + workload.cross_zone_followers } else { 1 };
+        [
+            line("producers across zones", 1, producer_zones),
+            line("consumers across zones", self.consumer_groups, consumer_zones),
+        ]
+    }
+}
+
 /// The instance and the disk of a broker. Prices are in US dollars.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct BrokerMachine {
@@ -297,7 +328,7 @@ pub fn replication_costs(traffic: &Traffic, prices: &Prices) -> CostEstimate {
     let direct = gib(traffic.cross_zone_bytes) * prices.cross_zone_gib;
     CostEstimate {
         lines: vec![
-            LineItem { name: "record bytes between zones", direct, remote_wal: 0.0 },
+            LineItem { name: "replication across zones", direct, remote_wal: 0.0 },
             bucket("object storage", stored_gib * prices.storage_gib_month),
             bucket("PUT requests", thousands(traffic.puts) * prices.puts_1000),
             bucket("GET requests", thousands(traffic.gets) * prices.gets_1000),
@@ -353,7 +384,7 @@ mod tests {
         let of = |name: &str| *estimate.lines.iter().find(|line| line.name == name).expect("the line item exists");
         let total = estimate.total();
         let amounts =
-            [of("record bytes between zones").direct, of("PUT requests").remote_wal, total.direct, total.remote_wal];
+            [of("replication across zones").direct, of("PUT requests").remote_wal, total.direct, total.remote_wal];
         assert_eq!(amounts.map(|dollars| format!("{dollars:.2}")), ["1612.80", "648.00", "2478.72", "1424.32"]);
         assert_eq!(format!("{:.1}", estimate.saving_percent()), "42.5");
     }
@@ -387,6 +418,21 @@ mod tests {
         let traffic = workload.traffic(&settings(), &S3_EXPRESS_ONE_ZONE);
         let ratios = [traffic.gets / traffic.puts, traffic.read_bytes / traffic.written_bytes];
         assert_eq!((ratios.map(f64::round), traffic.cross_zone_bytes), ([5.0, 4.0], 30.0 * MIB));
+    }
+
+    #[test]
+    fn clients_cross_zones_unless_their_own_zone_can_serve_them() {
+        let dollars = |is_rack_aware, followers| {
+            let clients = Clients {
+                zones: 3,
+                rack_aware_producers: is_rack_aware,
+                consumer_groups: 2,
+                rack_aware_consumers: is_rack_aware,
+            };
+            clients.costs(&Workload::new(30.0 * MIB, followers), &S3_STANDARD).map(|line| line.direct.floor())
+        };
+        assert_eq!(dollars(false, 2), [1012.0, 2025.0]);
+        assert_eq!([dollars(true, 1), dollars(true, 2)], [[0.0, 1012.0], [0.0, 0.0]]);
     }
 
     #[test]

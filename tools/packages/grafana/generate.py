@@ -171,7 +171,7 @@ def cost_rows():
             stat("Remote WAL per month", "What exists only because of the remote WAL.", spent, "currencyUSD"),
             stat(
                 "Total per month",
-                "Requests, storage and cross-zone replication. Instances and disks are not included.",
+                "Requests, storage and cross-zone traffic. Instances and disks are not included.",
                 per_month("sakia_cost_dollars_total"),
                 "currencyUSD",
             ),

@@ -1,7 +1,7 @@
 //! `sakia cost`: estimates and explains object store and network costs.
 //!
-//! `model` predicts the monthly cost of a broker. `explain` compares the cost of running brokers with the same traffic
-//! without the remote WAL, and `clients` attributes tiered storage reads to clients.
+//! `model` predicts the monthly cost of a broker. `explain` compares the cost of running brokers with that of Apache
+//! Kafka, and `clients` attributes cross-zone traffic and tiered storage reads to clients.
 
 mod clients;
 mod explain;
@@ -15,7 +15,7 @@ use crate::error::CliError;
 
 #[derive(Subcommand)]
 pub(crate) enum CostCommand {
-    /// Show whether the remote WAL saves or loses money, and the cost of the cluster by cause
+    /// Show what the network and the buckets cost, beside Apache Kafka, and what would lower it
     #[command(after_help = "\
 Examples:
   # Show the bill since the brokers started. The exit code is 3 if a broker is missing.
@@ -25,19 +25,21 @@ Examples:
   # Print the monthly saving, which is negative for a loss.
   sakia cost explain --json | jq .saving.per_month")]
     Explain(explain::ExplainArgs),
-    /// Show which clients read from tiered storage and what that has cost
+    /// Show what each client costs in cross-zone traffic and in reads from tiered storage
     #[command(after_help = "\
 Examples:
   # Show one row per principal, client id and topic.
   sakia cost clients
-  # Charge the reads to consumer groups.
+  # Charge the costs to consumer groups.
   sakia cost clients --by-group")]
     Clients(clients::ClientsArgs),
-    /// Predict a broker's monthly cost with direct replication and with the remote WAL
+    /// Predict a broker's monthly cost with Apache Kafka and with the remote WAL
     #[command(after_help = "\
 Examples:
   # A broker that leads 100 MiB/s with three replicas in three zones, on S3 Standard.
   sakia cost model --record-mib-per-second 100 --followers 2 --store s3
+  # Three consumer groups, and clients that stay in their zone.
+  sakia cost model --followers 2 --consumer-groups 3 --rack-aware-producers --rack-aware-consumers
   # The same broker as in a config file, but with a limit on PUT requests.
   sakia cost model --config server.properties --override remote.wal.put.rate.max=20")]
     Model(Box<model::ModelArgs>),

@@ -1,7 +1,6 @@
-//! Advice about the cost, the hosts and the load of the brokers, from their metrics.
+//! Advice about the hosts and the load of the brokers, from their metrics.
 
 use super::{Advice, LOAD_PERIOD, Level};
-use crate::bill::Verdict;
 use crate::format;
 use crate::health::FALLBACK_PARTITIONS;
 use crate::metrics::{BrokerMetrics, ClusterMetrics, SHARD_SECONDS};
@@ -20,7 +19,7 @@ const CERTIFICATE_WARNING_SECONDS: f64 = 30.0 * 86_400.0;
 
 pub(super) fn advice(metrics: &ClusterMetrics, now_ms: i64) -> Vec<Advice> {
     let now_seconds = std::time::Duration::from_millis(now_ms.unsigned_abs()).as_secs_f64();
-    let rules = [cost(metrics), fallback(metrics), saturation(metrics), driver(metrics), expiry(metrics, now_seconds)];
+    let rules = [fallback(metrics), saturation(metrics), driver(metrics), expiry(metrics, now_seconds)];
     rules.into_iter().flatten().collect()
 }
 
@@ -29,13 +28,6 @@ fn brokers_where(metrics: &ClusterMetrics, matches: impl Fn(&BrokerMetrics) -> b
     let matching = metrics.brokers.iter().filter(|broker| matches(broker));
     let names: Vec<_> = matching.map(|broker| format!("broker {}", broker.id)).collect();
     (!names.is_empty()).then(|| format::list(&names))
-}
-
-fn cost(metrics: &ClusterMetrics) -> Option<Advice> {
-    let bill = metrics.bill();
-    let title = "The remote WAL costs more than it saves";
-    (bill.verdict == Verdict::Loses)
-        .then(|| Advice::new(Level::Warning, title, bill.summary(), bill.advice().join(" ")))
 }
 
 fn fallback(metrics: &ClusterMetrics) -> Option<Advice> {

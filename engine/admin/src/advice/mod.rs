@@ -1,9 +1,10 @@
 //! Finds settings that cost throughput, money or durability, and names the fix for each.
 //!
 //! Failures are not advice: [`crate::health`] reports them. Each submodule holds rules that are functions
-//! of the brokers' metrics or of the metadata image.
+//! of the brokers' metrics, of the bill or of the metadata image.
 
 mod brokers;
+mod cost;
 mod producers;
 mod topology;
 
@@ -12,7 +13,7 @@ use std::time::Duration;
 use sakia_metadata::Image;
 use serde::Serialize;
 
-use crate::bill;
+use crate::bill::Bill;
 use crate::metrics::ClusterMetrics;
 
 /// The period over which the load of a shard is judged, and therefore the history that the advice needs.
@@ -52,19 +53,21 @@ impl Advice {
 
 /// Returns the prefixes of the metrics that [`find`] needs.
 pub fn metric_prefixes() -> Vec<&'static str> {
-    [&[producers::PREFIX], brokers::PREFIXES, bill::METRIC_PREFIXES].concat()
+    [&[producers::PREFIX], brokers::PREFIXES, cost::PREFIXES].concat()
 }
 
-/// Returns the advice with the warnings first. Without `metrics`, that is only the advice about the visible topics.
+/// Returns the advice with the warnings first. Without the metrics and the bill, which should include its clients,
+/// that is only the advice about the visible topics.
 pub fn find(
     image: &Image,
     is_visible: impl Fn(&str) -> bool,
-    metrics: Option<&ClusterMetrics>,
+    measured: Option<(&ClusterMetrics, &Bill)>,
     now_ms: i64,
 ) -> Vec<Advice> {
     let mut advice = Vec::new();
-    if let Some(metrics) = metrics {
-        advice.extend(producers::advice(metrics.samples()));
+    if let Some((metrics, bill)) = measured {
+        advice.extend(producers::advice(metrics.samples(), &bill.clients(), cost::direct_byte_rate(metrics)));
+        advice.extend(cost::advice(metrics, bill));
         advice.extend(brokers::advice(metrics, now_ms));
         advice.extend(topology::cluster_advice(image));
     }

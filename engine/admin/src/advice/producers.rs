@@ -1,12 +1,14 @@
-//! Advice about producers, from the gauges in which each shard describes its busiest client IDs.
+//! Advice about producers, from the gauges in which each shard describes its busiest client IDs, and from the bill.
 //!
-//! The recommended values are those of "Configure the producers" in docs/TUNING.md.
+//! A client ID gets at most one piece of advice. The recommended values are those of "Configure the producers" in
+//! docs/TUNING.md.
 
 use std::collections::BTreeMap;
 
-use sakia_metrics::Sample;
+use sakia_metrics::{OTHER, Sample};
 
 use super::{Advice, Level};
+use crate::bill::{ClientCost, NEGLIGIBLE_DOLLARS};
 use crate::format;
 
 pub(super) const PREFIX: &str = "sakia_producer_";
@@ -25,6 +27,9 @@ const SLOW_REQUEST_SECONDS: f64 = 0.06;
 const BUSY_REQUESTS_PER_SECOND: f64 = 500.0;
 const TINY_BATCH_BYTES: f64 = 1024.0;
 
+/// A producer counts as being back on the bucket if direct replication is less than this share of its rate.
+const DIRECT_SHARE_MIN: f64 = 0.1;
+
 /// The connections of one client ID to all brokers.
 #[derive(Default)]
 struct Producer {
@@ -37,18 +42,35 @@ struct Producer {
     batch_bytes_sum: f64,
     latency_sum: f64,
     shards: f64,
+    /// What the bucket would have saved per month, had it not been bypassed so as not to throttle the producer.
+    bucket_saving: f64,
+    /// The `batch.size` that the brokers recommend for that.
+    batch_size: Option<f64>,
 }
 
-pub(super) fn advice<'a>(samples: impl Iterator<Item = Sample<'a>>) -> Vec<Advice> {
+/// `direct_byte_rate` is the current rate of direct replication across zones, for all producers together.
+pub(super) fn advice<'a>(
+    samples: impl Iterator<Item = Sample<'a>>,
+    clients: &[ClientCost],
+    direct_byte_rate: f64,
+) -> Vec<Advice> {
     let mut producers = BTreeMap::<String, Producer>::new();
     for sample in samples {
         if let Some(gauge) = sample.family.strip_prefix(PREFIX) {
             producers.entry(sample.label("client_id").to_owned()).or_default().add(gauge, sample.value);
         }
     }
+    for client in clients.iter().filter(|client| client.client_id != OTHER) {
+        if let Some(saving) = client.bucket_saving {
+            let producer = producers.entry(client.client_id.clone()).or_default();
+            producer.bucket_saving += saving.per_month;
+            producer.batch_size = producer.batch_size.into_iter().chain(client.batch_size).reduce(f64::max);
+        }
+    }
     let mut producers = Vec::from_iter(producers);
     producers.sort_by(|(_, a), (_, b)| b.bytes_per_second.total_cmp(&a.bytes_per_second));
-    let advise = |(client_id, producer): &(String, Producer)| producer.advice(&format::clip(client_id, 60));
+    let advise =
+        |(client_id, producer): &(String, Producer)| producer.advice(&format::clip(client_id, 60), direct_byte_rate);
     producers.iter().filter_map(advise).take(PRODUCERS_MAX).collect()
 }
 
@@ -77,13 +99,33 @@ impl Producer {
         self.latency_sum / self.shards
     }
 
-    fn advice(&self, name: &str) -> Option<Advice> {
+    fn advice(&self, name: &str, direct_byte_rate: f64) -> Option<Advice> {
         let is_busy = self.requests_per_second >= self.connections * BUSY_REQUESTS_PER_SECOND;
-        if self.limited_connections > 0.0 {
+        // A producer that has stopped keeps its advice, but not one whose records now pass through the bucket.
+        let uses_bucket = self.bytes_per_second * DIRECT_SHARE_MIN > direct_byte_rate;
+        if self.bucket_saving >= NEGLIGIBLE_DOLLARS && !uses_bucket {
+            Some(self.return_to_bucket(name))
+        } else if self.limited_connections > 0.0 {
             Some(self.raise_batch_size(name))
         } else {
             (is_busy && self.batch_bytes() < TINY_BATCH_BYTES).then(|| self.linger(name))
         }
+    }
+
+    fn return_to_bucket(&self, name: &str) -> Advice {
+        let title = format!("Producer {name} is too fast for the bucket with its settings");
+        let evidence = format!(
+            "Its records were replicated directly, so as not to throttle it. The bucket would have saved up to {} per \
+             month.",
+            format::dollars(self.bucket_saving)
+        );
+        let alternative = "Or set remote.wal.adaptive.priority=cost on its topics, and accept less throughput.";
+        let Some(size) = self.batch_size else {
+            let fix = format!("Do not wait for each record's response, so that the batches fill up. {alternative}");
+            return Advice::new(Level::Info, title, evidence, fix);
+        };
+        let fix = format!("Raise the producer's batch size, as in these settings for the Java client. {alternative}");
+        Advice::new(Level::Info, title, evidence, fix).with_snippet(java_settings(size))
     }
 
     fn raise_batch_size(&self, name: &str) -> Advice {
@@ -110,12 +152,7 @@ impl Producer {
              the settings for the Java client:",
             size / self.batch_bytes(),
         );
-        let snippet = if size > MEDIUM_BATCH_BYTES {
-            format!("batch.size={size}\nlinger.ms=25\nmax.request.size=6291456\nbuffer.memory=268435456")
-        } else {
-            format!("batch.size={size}\nmax.request.size=4194304\nbuffer.memory=134217728")
-        };
-        Advice::new(Level::Warning, title, evidence, fix).with_snippet(snippet)
+        Advice::new(Level::Warning, title, evidence, fix).with_snippet(java_settings(size))
     }
 
     fn linger(&self, name: &str) -> Advice {
@@ -132,14 +169,23 @@ impl Producer {
     }
 }
 
+fn java_settings(batch_size: f64) -> String {
+    if batch_size > MEDIUM_BATCH_BYTES {
+        format!("batch.size={batch_size}\nlinger.ms=25\nmax.request.size=6291456\nbuffer.memory=268435456")
+    } else {
+        format!("batch.size={batch_size}\nmax.request.size=4194304\nbuffer.memory=134217728")
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use sakia_metrics::samples;
 
     use super::*;
+    use crate::bill::{Amount, ClientCause};
 
-    /// Returns the advice for a client with one connection to each of two shards.
-    fn advise(is_limited: bool, requests_per_second: f64, batch_bytes: f64, latency: f64) -> Vec<Advice> {
+    /// Returns the gauges of a client with one connection to each of two shards.
+    fn page(is_limited: bool, requests_per_second: f64, batch_bytes: f64, latency: f64) -> String {
         let gauges = [
             ("connections", 1.0),
             ("limited_connections", f64::from(u8::from(is_limited))),
@@ -152,7 +198,11 @@ mod tests {
         let lines = |shard| {
             gauges.map(|(name, value)| format!("{PREFIX}{name}{{shard=\"{shard}\",client_id=\"app\"}} {value}\n"))
         };
-        advice(samples(&[lines(0), lines(1)].concat().concat()))
+        [lines(0), lines(1)].concat().concat()
+    }
+
+    fn advise(is_limited: bool, requests_per_second: f64, batch_bytes: f64, latency: f64) -> Vec<Advice> {
+        advice(samples(&page(is_limited, requests_per_second, batch_bytes, latency)), &[], 0.0)
     }
 
     fn first_setting(advice: &[Advice]) -> Option<&str> {
@@ -169,6 +219,29 @@ mod tests {
         assert_eq!(first_setting(&advise(true, 40.0, 16_000.0, 0.125)), Some("batch.size=1000000"));
         assert_eq!(first_setting(&advise(true, 200.0, 260_000.0, 0.025)), Some("batch.size=1000000"));
         assert_eq!(first_setting(&advise(true, 200.0, 990_000.0, 0.025)), None);
+    }
+
+    #[test]
+    fn directly_replicated_producer_gets_one_advice_until_it_is_back_on_the_bucket() {
+        let amount = Amount { so_far: 0.01, per_month: 200.0 };
+        let client = |topic: &str, batch_size| ClientCost {
+            principal: "User:a".to_owned(),
+            client_id: "app".to_owned(),
+            topic: topic.to_owned(),
+            cause: ClientCause::Direct,
+            bytes: amount,
+            dollars: amount,
+            bucket_saving: Some(amount),
+            batch_size,
+        };
+        let clients = [client("orders", Some(131_072.0)), client("logs", None)];
+        for (page, direct_byte_rate) in [(page(true, 2_000.0, 16_000.0, 0.002), 64e6), (String::new(), 0.0)] {
+            let advice = advice(samples(&page), &clients, direct_byte_rate);
+            assert_eq!((advice.len(), first_setting(&advice)), (1, Some("batch.size=131072")));
+            assert!(advice[0].evidence.ends_with("up to $400.00 per month."), "{advice:?}");
+        }
+        assert!(advice(samples(&page(false, 250.0, 130_000.0, 0.02)), &clients, 0.0).is_empty());
+        assert_eq!(first_setting(&advice(samples(""), &clients[1..], 0.0)), None);
     }
 
     #[test]

@@ -9,7 +9,8 @@ use sakia_protocol::ids::BrokerId;
 
 use super::{Advice, Level};
 use crate::format;
-use crate::health::min_insync_replicas;
+use crate::health::{checks, min_insync_replicas};
+use crate::topology::LeaderZones;
 
 /// An imbalance of fewer partitions than this is not worth a change.
 const IMBALANCE_MIN: usize = 10;
@@ -30,7 +31,7 @@ fn racks(image: &Image) -> Racks<'_> {
     hosts.map(|(id, broker)| (*id, broker.rack.as_deref())).collect()
 }
 
-/// Returns the advice about the durability of the topics that `is_visible` accepts.
+/// Returns the advice about the durability and the leaders of the topics that `is_visible` accepts.
 pub(super) fn topic_advice(image: &Image, is_visible: impl Fn(&str) -> bool) -> Vec<Advice> {
     let racks = racks(image);
     let has_zones = racks.values().flatten().collect::<BTreeSet<_>>().len() > 1;
@@ -48,7 +49,25 @@ pub(super) fn topic_advice(image: &Image, is_visible: impl Fn(&str) -> bool) -> 
             exposed.entry(exposure).or_default().push(topic.name.clone());
         }
     }
-    exposed.iter().map(|(exposure, topics)| exposure.advice(topics)).collect()
+    let exposed = exposed.iter().map(|(exposure, topics)| exposure.advice(topics));
+    exposed.chain(zones_without_leader(image, &racks, is_visible)).collect()
+}
+
+fn zones_without_leader(image: &Image, racks: &Racks<'_>, is_visible: impl Fn(&str) -> bool) -> Option<Advice> {
+    let active = racks.iter().filter(|(id, _)| image.brokers[*id].is_active());
+    let zones = LeaderZones(active.filter_map(|(id, rack)| Some((id.get(), (*rack)?))).collect());
+    let missing = |topic: &TopicImage| {
+        let leaders = topic.partitions.iter().map(|partition| partition.leader.map_or(-1, BrokerId::get));
+        zones.missing_in(&topic.name, leaders).filter(|_| is_visible(&topic.name))
+    };
+    let topics: Vec<String> = image.topics_by_name().filter_map(|topic| missing(topic)).collect();
+    (!topics.is_empty()).then(|| {
+        let evidence = format!(
+            "Producers in such a zone write across zones, even with partitioner.rack.aware=true. This affects {}.",
+            format::list(&topics)
+        );
+        Advice::new(Level::Info, "Topics have no leader in some zones", evidence, checks::ZONES_WITHOUT_LEADER.fix)
+    })
 }
 
 /// Returns the most severe exposure of a partition that the cluster has the brokers to avoid.

@@ -3,7 +3,7 @@
 use sakia_remote::cost::{CostCategory, GIB, MONTH_SECONDS, PricedStore, Purpose, ZoneRelation};
 use sakia_remote::limits::{OBJECT_BYTES_MAX, UPLOAD_BYTES};
 
-use super::{Bill, Quantity, Verdict};
+use super::{Bill, NEGLIGIBLE_DOLLARS, Quantity, VERDICT_BYTES_MIN, Verdict};
 use crate::format;
 
 /// The longest upload interval that the default of `remote.wal.fallback.after.ms` allows, in seconds.
@@ -12,30 +12,53 @@ const INTERVAL_MAX: f64 = 0.25;
 /// The manifest is a large part of a smaller object, so an extrapolation from it would overstate the break-even size.
 const REPRESENTATIVE_OBJECT_BYTES: f64 = 2048.0;
 
-const ADAPTIVE: &str = "Set remote.wal.adaptive.enable=true on the topics. Brokers then replicate them directly \
-                        whenever that is cheaper.";
-const DISABLE: &str = "Set remote.wal.storage.enable=false on the topics, unless they need the bucket for \
-                       remote.wal.ack=object or for read replicas.";
+const ADAPTIVE: &str = "Set remote.wal.adaptive.enable=true on the topics that have it off. Brokers then replicate \
+                        them directly whenever that is cheaper.";
+const ALREADY_ADAPTIVE: &str = "Adaptive replication is on wherever it can be, so the loss comes from earlier traffic, \
+                                or from topics that need the bucket for remote.wal.ack=object or for read replicas.";
 
 impl Bill {
+    /// Returns the verdict in a few words.
+    pub fn headline(&self) -> String {
+        match self.verdict {
+            Verdict::Saves => format!("{} saved per month", self.difference()),
+            Verdict::Loses | Verdict::NoCrossZoneReplicas => format!("{} lost per month", self.difference()),
+            Verdict::Even => "Same cost as Kafka".into(),
+            Verdict::ZonesUnknown => "Zones unknown".into(),
+            Verdict::TooLittleTraffic => "Too little traffic".into(),
+            Verdict::WalDisabled => "Remote WAL disabled".into(),
+            Verdict::NotMeasured => "Not measured".into(),
+        }
+    }
+
+    fn difference(&self) -> String {
+        format::dollars((self.avoided.per_month - self.wal.per_month).abs())
+    }
+
     /// Returns the verdict as a sentence with the amounts.
     pub fn summary(&self) -> String {
         let wal = format::dollars(self.wal.per_month);
         let avoided = format::dollars(self.avoided.per_month);
-        let difference = format::dollars((self.avoided.per_month - self.wal.per_month).abs());
+        let difference = self.difference();
+        let total = format::dollars(self.total.per_month);
+        let kafka = format::dollars(self.kafka_total().map_or(f64::NAN, |kafka| kafka.per_month));
+        let totals = format!("network and buckets cost {total}, and would cost {kafka} with Apache Kafka");
         match self.verdict {
             Verdict::Saves if self.is_wal_unpriced() => format!(
                 "The remote WAL avoids {avoided} of cross-zone traffic per month, but its store has no prices, so the \
                  saving is less by what the store costs."
             ),
-            Verdict::Saves => format!(
-                "Sakia saves {difference} per month: the remote WAL costs {wal}, and direct replication of the same \
-                 records would cost {avoided}."
+            Verdict::Saves => format!("Sakia saves {difference} per month: {totals}."),
+            Verdict::Even if self.has_used_wal() => format!("Sakia costs about as much as Kafka: per month, {totals}."),
+            Verdict::Even if self.wal.per_month >= NEGLIGIBLE_DOLLARS => format!(
+                "All records were replicated directly, as in Apache Kafka, so network and buckets cost the same: \
+                 {kafka} per month, apart from {wal} for keeping the bucket ready."
             ),
-            Verdict::Loses => format!(
-                "Sakia loses {difference} per month: the remote WAL costs {wal}, and direct replication of the same \
-                 records would cost {avoided}."
+            Verdict::Even => format!(
+                "All records were replicated directly, as in Apache Kafka, so network and buckets cost the same: \
+                 {total} per month."
             ),
+            Verdict::Loses => format!("Sakia loses {difference} per month: {totals}."),
             Verdict::NoCrossZoneReplicas => format!(
                 "Sakia loses {difference} per month: the remote WAL costs that much, and no replica in another zone \
                  reads from it."
@@ -49,7 +72,10 @@ impl Bill {
                      and direct replication would cost between {avoided} and {at_most}."
                 )
             }
-            Verdict::NoTraffic => "No records have gone through the remote WAL, so there is nothing to compare.".into(),
+            Verdict::TooLittleTraffic => format!(
+                "The comparison with Apache Kafka begins when clients have sent or received {}.",
+                format::bytes(VERDICT_BYTES_MIN)
+            ),
             Verdict::WalDisabled => {
                 "No broker has the remote WAL enabled, so all records are replicated directly.".into()
             }
@@ -66,12 +92,7 @@ impl Bill {
                 self.brokers_without_rack
             ));
         }
-        let of = |purpose: Purpose| self.get(&Quantity::Dollars(purpose.name().to_owned())).per_month;
-        if of(Purpose::Probe) + of(Purpose::Recovery) > self.total.per_month / 2.0 {
-            notes.push(
-                "Most of the cost so far comes from starting brokers, so the monthly amounts are too high.".into(),
-            );
-        }
+        notes.extend(self.unknown_clients_note());
         for (store, prefix) in [(PricedStore::Wal, "remote.wal"), (PricedStore::Tiered, "remote.log")] {
             if self.prices.iter().any(|list| list.store == store && !list.prices.has_store_prices()) {
                 let title = store.title();
@@ -83,17 +104,20 @@ impl Bill {
 
     /// Returns why the remote WAL does not save money and what to change, or nothing if there is no such problem.
     pub fn advice(&self) -> Vec<String> {
-        let lines: &[&str] = match self.verdict {
-            Verdict::Loses => return self.explain_loss(),
-            Verdict::NoCrossZoneReplicas => &[
+        let mut advice = match self.verdict {
+            Verdict::Loses => self.explain_loss(),
+            Verdict::NoCrossZoneReplicas => vec![
                 "The topics have one replica, their followers are down, or all replicas have the same broker.rack. \
-                 Replication within a zone is free.",
-                DISABLE,
+                 Replication within a zone is free."
+                    .to_owned(),
             ],
-            Verdict::ZonesUnknown => &["Set broker.rack to the availability zone on every broker."],
-            Verdict::Saves | Verdict::NoTraffic | Verdict::WalDisabled | Verdict::NotMeasured => &[],
+            Verdict::ZonesUnknown => {
+                return vec!["Set broker.rack to the availability zone on every broker.".to_owned()];
+            }
+            _ => return Vec::new(),
         };
-        lines.iter().map(|line| (*line).to_owned()).collect()
+        advice.push(if self.has_nonadaptive_topics { ADAPTIVE } else { ALREADY_ADAPTIVE }.to_owned());
+        advice
     }
 
     fn is_wal_unpriced(&self) -> bool {
@@ -106,7 +130,7 @@ impl Bill {
         if prices.cross_zone_gib == 0.0 {
             let cause = "Cross-zone traffic is free at these prices (remote.wal.price.cross.zone.gib), so the remote \
                          WAL has nothing to save.";
-            return vec![cause.to_owned(), DISABLE.to_owned()];
+            return vec![cause.to_owned()];
         }
         // Requests are paid per object, and transfer and storage per byte. The rest does not depend on the load.
         let requests = (monthly(Quantity::WalPuts) * prices.puts_1000
@@ -114,11 +138,10 @@ impl Bill {
             / 1000.0;
         let of_objects =
             [CostCategory::Requests(Purpose::Wal), CostCategory::Requests(Purpose::Follower), CostCategory::WalStorage];
-        let of_objects: f64 = of_objects.map(|cause| monthly(Quantity::Dollars(cause.name().to_owned()))).iter().sum();
+        let of_objects: f64 = of_objects.map(|cause| self.dollars(cause).per_month).iter().sum();
         if self.avoided.per_month > of_objects {
             return vec![format!(
-                "The objects pay for themselves, but checks of the bucket, garbage collection and recovery add {} per \
-                 month. Most of that accrues when a broker starts, so its average falls over time.",
+                "The objects pay for themselves, but garbage collection and other requests add {} per month.",
                 format::dollars(self.wal.per_month - of_objects)
             )];
         }
@@ -133,14 +156,14 @@ impl Bill {
                  model` calculates.",
                 format::bytes(size)
             );
-            return vec![cause, ADAPTIVE.to_owned()];
+            return vec![cause];
         }
         let needed_size = size * growth;
         if objects == 0.0 || margin <= 0.0 || needed_size > OBJECT_BYTES_MAX as f64 {
             let cause = "Larger objects would not help: too few of the uploaded records are read by replicas in other \
                          zones to pay for the bucket. Check sakia_wal_fallbacks_total for followers that fall back to \
                          direct replication, and look for topics whose replicas are all in one zone.";
-            return vec![cause.to_owned(), ADAPTIVE.to_owned()];
+            return vec![cause.to_owned()];
         }
         let broker_seconds = MONTH_SECONDS * f64::from(self.uploading_brokers);
         let mut advice = vec![format!(
@@ -166,7 +189,6 @@ impl Bill {
                  cut at that size."
             ));
         }
-        advice.push(ADAPTIVE.to_owned());
         advice
     }
 }

@@ -1,28 +1,46 @@
-//! Turns the metrics of running brokers into a bill, and compares it with the same traffic without the remote WAL.
+//! Turns the metrics of running brokers into a bill, and compares it with what Apache Kafka would cost.
 //!
 //! The bill has three parts:
 //!
-//! | Part | With the remote WAL | Without it |
+//! | Part | Sakia | Apache Kafka |
 //! | --- | --- | --- |
 //! | [`Bill::wal`]: requests, transfer and storage of WAL objects | paid | |
 //! | [`Bill::avoided`]: the records that replicas in other zones read from WAL objects | | paid |
-//! | Tiered storage, backups, fallback, other direct replication, fetch overhead | paid | paid |
+//! | Clients in other zones, direct replication, fetch overhead, tiered storage, backups | paid | assumed the same |
 //!
 //! Leaders count the avoided bytes, so the two largest items of a partition, its PUTs and its saving, come from the
 //! same process. A broker that is missing or has restarted therefore does not tilt the comparison.
+//!
+//! Every monthly amount that the console and the commands show comes from here, and has the same period.
 
 mod advice;
+mod clients;
+mod lines;
 pub mod readers;
 mod usage;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::{Add, Sub};
+use std::iter::Sum;
+use std::ops::{Add, Mul, Sub};
 
-use sakia_remote::cost::{CostCategory, MONTH_SECONDS, PricedStore, Prices, ZoneRelation};
+use sakia_remote::cost::{CostCategory, PricedStore, Prices, ZoneRelation};
 use serde::Serialize;
 
+pub use self::clients::{ClientCause, ClientCost};
+pub use self::lines::{BillLine, Item};
+use self::readers::Reader;
 use self::usage::Quantity;
-pub use self::usage::{BrokerUsage, METRIC_PREFIXES, TOPIC_METRIC_PREFIXES};
+pub use self::usage::{BrokerUsage, CLIENT_METRIC_PREFIXES, METRIC_PREFIXES, TOPIC_METRIC_PREFIXES};
+
+/// There is a verdict once the brokers have handled this many bytes or uploaded this many objects.
+const VERDICT_BYTES_MIN: f64 = 10.0 * 1024.0 * 1024.0;
+const VERDICT_OBJECTS_MIN: f64 = 100.0;
+
+/// A smaller monthly amount is neither a saving nor a loss, and is not worth a change.
+pub(crate) const NEGLIGIBLE_DOLLARS: f64 = 1.0;
+
+/// Neither is a smaller share of what replication would cost with Kafka. Adaptive replication stays within it.
+const NEGLIGIBLE_SHARE: f64 = 0.02;
 
 /// A quantity, usually dollars, as counted and as projected to a month of 720 hours.
 #[derive(Clone, Copy, PartialEq, Default, Debug, Serialize)]
@@ -42,6 +60,10 @@ impl Amount {
             per_month: self.per_month * ratio(part.per_month, whole.per_month),
         }
     }
+
+    fn at_least_zero(self) -> Self {
+        Self { so_far: self.so_far.max(0.0), per_month: self.per_month.max(0.0) }
+    }
 }
 
 impl Add for Amount {
@@ -60,38 +82,40 @@ impl Sub for Amount {
     }
 }
 
-/// The result of comparing the remote WAL with direct replication.
+impl Mul<f64> for Amount {
+    type Output = Self;
+
+    fn mul(self, factor: f64) -> Self {
+        Self { so_far: self.so_far * factor, per_month: self.per_month * factor }
+    }
+}
+
+impl Sum for Amount {
+    fn sum<I: Iterator<Item = Self>>(amounts: I) -> Self {
+        amounts.fold(Self::default(), Self::add)
+    }
+}
+
+/// The result of comparing the bill with that of Apache Kafka.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Verdict {
     /// The remote WAL costs less than the cross-zone traffic that it avoids.
     Saves,
-    /// The remote WAL costs at least as much as the cross-zone traffic that it avoids.
+    /// No records went through the remote WAL, or the difference is negligible.
+    Even,
+    /// The remote WAL costs more than the cross-zone traffic that it avoids.
     Loses,
     /// Records are uploaded, but no replica in another zone reads them. All that the remote WAL costs is a loss.
     NoCrossZoneReplicas,
     /// Brokers lack `broker.rack`, so the avoided traffic is unknown.
     ZonesUnknown,
-    /// No records were uploaded.
-    NoTraffic,
+    /// The brokers have handled too few records for a projection to a month.
+    TooLittleTraffic,
     /// No broker has the remote WAL enabled.
     WalDisabled,
     /// No broker has reported cost metrics.
     NotMeasured,
-}
-
-impl Verdict {
-    pub const fn title(self) -> &'static str {
-        match self {
-            Self::Saves => "Saves money",
-            Self::Loses => "Loses money",
-            Self::NoCrossZoneReplicas => "No cross-zone replicas",
-            Self::ZonesUnknown => "Zones unknown",
-            Self::NoTraffic => "No WAL traffic",
-            Self::WalDisabled => "Remote WAL disabled",
-            Self::NotMeasured => "Not measured",
-        }
-    }
 }
 
 #[derive(Clone, PartialEq, Debug, Serialize)]
@@ -143,7 +167,13 @@ pub struct Bill {
     pub prices: Vec<PricesInUse>,
     pub seconds: MeasuredSeconds,
     quantities: BTreeMap<Quantity, Amount>,
+    /// The largest `batch.size` that a broker recommends to each client.
+    batch_sizes: BTreeMap<Reader, f64>,
     brokers_without_rack: usize,
+    lacks_rack_aware_selector: bool,
+    has_zone_map: bool,
+    /// Whether a topic that has records is uploaded regardless of cost, although it does not need the bucket.
+    pub(crate) has_nonadaptive_topics: bool,
     uploading_brokers: u32,
     /// The longest interval between uploads under load, in seconds.
     upload_interval_seconds: f64,
@@ -153,6 +183,7 @@ pub struct Bill {
 #[derive(Serialize)]
 pub struct BillReport {
     verdict: Verdict,
+    headline: String,
     summary: String,
     advice: Vec<String>,
     notes: Vec<String>,
@@ -161,10 +192,12 @@ pub struct BillReport {
     total: Amount,
     wal: Amount,
     /// These three are `None` if the zones are unknown.
-    total_without_wal: Option<Amount>,
+    kafka_total: Option<Amount>,
     avoided: Option<Amount>,
     avoided_bytes: Option<Amount>,
+    unknown_clients_max: Amount,
     seconds: MeasuredSeconds,
+    lines: Vec<BillLine>,
     causes: Vec<CauseCost>,
 }
 
@@ -180,10 +213,15 @@ impl Bill {
     pub fn new(brokers: &[BrokerUsage]) -> Self {
         let brokers: Vec<&BrokerUsage> = brokers.iter().filter(|broker| broker.is_measured()).collect();
         let mut quantities: BTreeMap<Quantity, Amount> = BTreeMap::new();
+        let mut batch_sizes: BTreeMap<Reader, f64> = BTreeMap::new();
         for broker in &brokers {
-            for (quantity, &so_far) in &broker.quantities {
+            for quantity in broker.quantities.keys() {
                 let sum = quantities.entry(quantity.clone()).or_default();
-                *sum = *sum + Amount { so_far, per_month: so_far / broker.seconds * MONTH_SECONDS };
+                *sum = *sum + broker.amount(quantity);
+            }
+            for (client, size) in &broker.batch_sizes {
+                let largest = batch_sizes.entry(client.clone()).or_default();
+                *largest = largest.max(*size);
             }
         }
         let get = |quantity: Quantity| quantities.get(&quantity).copied().unwrap_or_default();
@@ -191,7 +229,7 @@ impl Bill {
         let seconds = || brokers.iter().map(|broker| broker.seconds);
         let mut bill = Self {
             verdict: Verdict::NotMeasured,
-            total: dollars.fold(Amount::default(), |sum, (_, amount)| sum + *amount),
+            total: dollars.map(|(_, amount)| *amount).sum(),
             wal: get(Quantity::WalDollars),
             avoided: get(Quantity::AvoidedDollars),
             prices: prices_in_use(&brokers),
@@ -200,9 +238,13 @@ impl Bill {
                 longest: seconds().fold(0.0, f64::max),
             },
             brokers_without_rack: brokers.iter().filter(|broker| !broker.has_rack).count(),
+            lacks_rack_aware_selector: brokers.iter().any(|broker| !broker.has_rack_aware_selector),
+            has_zone_map: brokers.iter().any(|broker| broker.has_zone_map),
+            has_nonadaptive_topics: brokers.iter().any(|broker| broker.has_nonadaptive_topics),
             uploading_brokers: brokers.iter().map(|broker| u32::from(broker.get(&Quantity::Objects) > 0.0)).sum(),
             upload_interval_seconds: brokers.iter().map(|broker| broker.upload_interval_seconds).fold(0.0, f64::max),
             quantities,
+            batch_sizes,
         };
         if !brokers.is_empty() {
             bill.verdict = bill.compare();
@@ -211,9 +253,10 @@ impl Bill {
     }
 
     pub fn report(&self) -> BillReport {
-        let total_without_wal = self.total_without_wal();
+        let kafka_total = self.kafka_total();
         BillReport {
             verdict: self.verdict,
+            headline: self.headline(),
             summary: self.summary(),
             advice: self.advice(),
             notes: self.notes(),
@@ -221,10 +264,12 @@ impl Bill {
             saving_percent: self.saving_percent(),
             total: self.total,
             wal: self.wal,
-            total_without_wal,
-            avoided: total_without_wal.and(Some(self.avoided)),
-            avoided_bytes: total_without_wal.and(Some(self.avoided_bytes())),
+            kafka_total,
+            avoided: kafka_total.and(Some(self.avoided)),
+            avoided_bytes: kafka_total.and(Some(self.avoided_bytes())),
+            unknown_clients_max: self.unknown_clients_max(),
             seconds: self.seconds,
+            lines: self.lines(),
             causes: self.causes(),
         }
     }
@@ -232,14 +277,19 @@ impl Bill {
     fn compare(&self) -> Verdict {
         let has = |quantity| self.get(&quantity).so_far > 0.0;
         let is_replicated = |zone| has(Quantity::Replicated(zone));
+        let saving = self.avoided.per_month - self.wal.per_month;
+        let kafka_replication = self.avoided + self.dollars(CostCategory::Records);
+        let negligible = NEGLIGIBLE_DOLLARS.max(kafka_replication.per_month * NEGLIGIBLE_SHARE);
         if self.wal_prices().is_none() {
             Verdict::WalDisabled
-        } else if !has(Quantity::WalPuts) && !ZoneRelation::ALL.into_iter().any(is_replicated) {
-            Verdict::NoTraffic
-        } else if self.avoided.per_month > self.wal.per_month {
+        } else if !self.has_enough_traffic() {
+            Verdict::TooLittleTraffic
+        } else if saving >= negligible {
             Verdict::Saves
         } else if is_replicated(ZoneRelation::Unknown) {
             Verdict::ZonesUnknown
+        } else if -saving < negligible || !self.has_used_wal() {
+            Verdict::Even
         } else if !is_replicated(ZoneRelation::Other)
             && (is_replicated(ZoneRelation::Same) || (has(Quantity::Objects) && !has(Quantity::References)))
         {
@@ -247,6 +297,21 @@ impl Bill {
         } else {
             Verdict::Loses
         }
+    }
+
+    fn has_enough_traffic(&self) -> bool {
+        let client_bytes: Amount =
+            ZoneRelation::ALL.into_iter().map(|zone| self.get(&Quantity::ClientBytes(zone))).sum();
+        client_bytes.so_far >= VERDICT_BYTES_MIN || self.get(&Quantity::Objects).so_far >= VERDICT_OBJECTS_MIN
+    }
+
+    fn has_used_wal(&self) -> bool {
+        let is_replicated = |zone| self.get(&Quantity::Replicated(zone)).so_far > 0.0;
+        self.get(&Quantity::WalPuts).so_far > 0.0 || ZoneRelation::ALL.into_iter().any(is_replicated)
+    }
+
+    fn dollars(&self, cause: CostCategory) -> Amount {
+        self.get(&Quantity::Dollars(cause.name().to_owned()))
     }
 
     fn get(&self, quantity: &Quantity) -> Amount {
@@ -258,26 +323,25 @@ impl Bill {
         lists.max_by_key(|list| list.brokers).map(|list| &list.prices)
     }
 
-    /// Returns what the remote WAL has saved, which is negative for a loss, or `None` if there is nothing to compare or
-    /// the saving is unknown.
+    /// Returns what Sakia has saved against Kafka, which is negative for a loss, or `None` if there is nothing to
+    /// compare or the saving is unknown.
     pub fn saving(&self) -> Option<Amount> {
-        let is_known = matches!(self.verdict, Verdict::Saves | Verdict::Loses | Verdict::NoCrossZoneReplicas);
+        let is_known =
+            matches!(self.verdict, Verdict::Saves | Verdict::Even | Verdict::Loses | Verdict::NoCrossZoneReplicas);
         is_known.then(|| self.avoided - self.wal)
     }
 
-    /// Returns the monthly saving as a percentage of what direct replication of the same records would cost, or `None`
-    /// if that is unknown or nothing.
+    /// Returns the monthly saving as a percentage of Kafka's bill, or `None` if that is unknown or nothing.
     pub fn saving_percent(&self) -> Option<f64> {
-        let saving = self.saving()?;
-        (self.avoided.per_month > 0.0).then(|| saving.per_month / self.avoided.per_month * 100.0)
+        let kafka = self.kafka_total().filter(|kafka| kafka.per_month > 0.0)?;
+        Some(self.saving()?.per_month / kafka.per_month * 100.0)
     }
 
-    /// Returns what the same traffic would have cost without the remote WAL, or `None` if that is unknown.
-    pub fn total_without_wal(&self) -> Option<Amount> {
+    /// Returns what the same traffic would have cost with Apache Kafka, or `None` if that is unknown.
+    pub fn kafka_total(&self) -> Option<Amount> {
         let is_known = !matches!(self.verdict, Verdict::ZonesUnknown | Verdict::NotMeasured);
         // The counters are rounded separately, so their difference can be slightly negative.
-        let Amount { so_far, per_month } = self.total - self.wal + self.avoided;
-        is_known.then(|| Amount { so_far: so_far.max(0.0), per_month: per_month.max(0.0) })
+        is_known.then(|| (self.total - self.wal + self.avoided).at_least_zero())
     }
 
     /// Returns the record bytes that replicas in other zones read from the remote WAL, before WAL compression.

@@ -23,6 +23,10 @@ const DOLLARS: &str = "kafka_server_remote_fetch_cost_usd_total";
 /// A principal, a client ID and a topic.
 pub type Reader = [String; 3];
 
+pub(super) fn reader_of(sample: &Sample<'_>) -> Reader {
+    ["principal", "client_id", "topic"].map(|label| sample.label(label).to_owned())
+}
+
 #[derive(Clone, Copy, PartialEq, Default, Debug, Serialize)]
 pub struct ReadUsage {
     /// GET requests, including retries.
@@ -113,7 +117,7 @@ impl TieredReads {
         let mut readers = BTreeMap::<Reader, ReadUsage>::new();
         let mut evicted = BTreeMap::<String, ReadUsage>::new();
         for sample in samples.filter(|sample| sample.value.is_finite()) {
-            let reader = || ["principal", "client_id", "topic"].map(|label| sample.label(label).to_owned());
+            let reader = || reader_of(&sample);
             let principal = || sample.label("principal").to_owned();
             let field = match sample.family {
                 REQUESTS => &mut readers.entry(reader()).or_default().requests,

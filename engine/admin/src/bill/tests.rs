@@ -18,6 +18,7 @@ fn page(prices: &Prices, seconds: f64, object_bytes: f64, zone: &str) -> String 
 sakia_cost_measured_seconds_total {seconds}
 sakia_cost_tracking{{item=\"zones\"}} {}
 sakia_wal_window_seconds 0.01
+sakia_wal_nonadaptive_partitions 1
 sakia_cost_dollars_total{{cause=\"wal\"}} {wal}
 sakia_cost_dollars_total{{cause=\"tier\"}} {}
 sakia_cost_dollars_total{{cause=\"gc\"}} 0
@@ -46,6 +47,22 @@ fn usage(seconds: f64, object_bytes: f64, zone: &str) -> BrokerUsage {
     BrokerUsage::parse(&page(&S3_EXPRESS_ONE_ZONE, seconds, object_bytes, zone))
 }
 
+/// A broker that has replicated `gib` directly in an hour, after checking its bucket for a tenth of a cent.
+fn direct(gib: f64, more: &str) -> Bill {
+    let page = page(&S3_EXPRESS_ONE_ZONE, 0.0, 0.0, "other");
+    let bytes = gib * GIB;
+    let dollars = gib * 0.02;
+    Bill::new(&[BrokerUsage::parse(&format!(
+        r#"{page}sakia_cost_measured_seconds_total 3600
+sakia_cost_dollars_total{{cause="probe"}} 0.001
+sakia_cost_wal_dollars_total 0.001
+sakia_client_bytes_total{{cause="produce",zone="same"}} {bytes}
+sakia_cross_zone_bytes_total{{cause="records"}} {bytes}
+sakia_cost_dollars_total{{cause="records"}} {dollars}
+{more}"#
+    ))])
+}
+
 fn assert_close(actual: f64, expected: f64) {
     assert!((actual - expected).abs() <= expected.abs() * 1e-9, "{actual} is not {expected}");
 }
@@ -56,11 +73,10 @@ fn saving_compares_only_what_the_wal_changes() {
     assert_eq!((bill.verdict, bill.advice(), bill.notes()), (Verdict::Saves, vec![], vec![]));
     assert_eq!(
         bill.summary(),
-        "Sakia saves $872.53 per month: the remote WAL costs $575.87, and direct replication of the same records \
-         would cost $1,448.39."
+        "Sakia saves $872.53 per month: network and buckets cost $578.46, and would cost $1,450.98 with Apache Kafka."
     );
     assert_close(bill.total.per_month - bill.wal.per_month, 2.592);
-    assert_close(bill.total_without_wal().unwrap().per_month, bill.avoided.per_month + 2.592);
+    assert_close(bill.kafka_total().unwrap().per_month, bill.avoided.per_month + 2.592);
     assert_eq!(bill.causes().iter().map(|cause| cause.name.as_str()).collect::<Vec<_>>(), ["wal", "tier"]);
     assert_eq!(bill.prices, [PricesInUse { store: PricedStore::Wal, prices: S3_EXPRESS_ONE_ZONE, brokers: 1 }]);
 }
@@ -82,7 +98,7 @@ fn loss_names_the_break_even_point_and_an_interval_that_reaches_it() {
     assert!(advice[0].contains("only from 75.1 KiB") && advice[0].contains("7.33 MiB/s per broker"), "{advice:?}");
     assert!(advice[1].contains("interval.ms above 77") && advice[2].contains("adaptive"), "{advice:?}");
     let verdict = |bytes| Bill::new(&[usage(60.0, bytes, "other")]).verdict;
-    assert_eq!([verdict(75.0 * 1024.0), verdict(75.2 * 1024.0)], [Verdict::Loses, Verdict::Saves]);
+    assert_eq!([72.0, 75.1, 78.0].map(|kib| verdict(kib * 1024.0)), [Verdict::Loses, Verdict::Even, Verdict::Saves]);
     let trickle = Bill::new(&[usage(60.0, 2_500.0, "other")]).advice();
     assert!(!trickle.concat().contains("interval.ms"), "no allowed interval is long enough: {trickle:?}");
     let idle = Bill::new(&[usage(60.0, 200.0, "other")]).advice();
@@ -90,13 +106,91 @@ fn loss_names_the_break_even_point_and_an_interval_that_reaches_it() {
 }
 
 #[test]
-fn costs_of_the_start_do_not_move_the_break_even_point() {
+fn other_requests_do_not_move_the_break_even_point() {
     let advice = |object_bytes| {
-        let probe = "sakia_cost_dollars_total{cause=\"probe\"} 0.5\nsakia_cost_wal_dollars_total 0.5\n";
-        Bill::new(&[BrokerUsage::parse(&(page(&S3_EXPRESS_ONE_ZONE, 60.0, object_bytes, "other") + probe))]).advice()
+        let gc = "sakia_cost_dollars_total{cause=\"gc\"} 0.5\nsakia_cost_wal_dollars_total 0.5\n";
+        Bill::new(&[BrokerUsage::parse(&(page(&S3_EXPRESS_ONE_ZONE, 60.0, object_bytes, "other") + gc))]).advice()
     };
     assert!(advice(10_000.0)[0].contains("only from 75.1 KiB"));
     assert!(advice(300_000.0)[0].starts_with("The objects pay for themselves"));
+}
+
+#[test]
+fn adaptive_replication_is_advised_only_if_a_topic_has_it_off() {
+    for zone in ["other", "same"] {
+        let off = page(&S3_EXPRESS_ONE_ZONE, 60.0, 10_000.0, zone);
+        let on = off.replace("nonadaptive_partitions 1", "nonadaptive_partitions 0");
+        let is_advised =
+            |page: String| Bill::new(&[BrokerUsage::parse(&page)]).advice().concat().contains("enable=true");
+        assert_eq!([off, on].map(is_advised), [true, false]);
+    }
+}
+
+#[test]
+fn a_few_records_get_no_verdict_and_no_advice() {
+    let bill = Bill::new(&[usage(0.01, 100.0, "other")]);
+    assert_eq!((bill.verdict, bill.saving(), bill.advice()), (Verdict::TooLittleTraffic, None, vec![]));
+    assert!(!bill.summary().contains('$'), "{}", bill.summary());
+    assert_eq!(direct(0.001, "").verdict, Verdict::TooLittleTraffic);
+}
+
+#[test]
+fn direct_replication_costs_the_same_as_kafka_and_the_start_is_counted_once() {
+    let bill = direct(1.0, "");
+    assert_eq!((bill.verdict, bill.advice(), bill.notes()), (Verdict::Even, vec![], vec![]));
+    assert!(bill.summary().ends_with("cost the same: $14.40 per month."), "{}", bill.summary());
+    assert_close(bill.wal.per_month, 0.001);
+    assert!(bill.lines().iter().all(|line| line.remedy.is_none()));
+}
+
+#[test]
+fn clients_cost_the_same_as_with_kafka_and_share_their_lines() {
+    let clients = r#"sakia_cost_dollars_total{cause="produce"} 1
+sakia_cost_dollars_total{cause="fetch"} 2
+sakia_cost_dollars_total{cause="backup"} 4
+sakia_client_cross_zone_bytes_total{principal="User:a",client_id="in",topic="t",cause="produce"} 10
+sakia_client_cross_zone_bytes_total{principal="User:a",client_id="small",topic="t",cause="fetch"} 10
+sakia_client_cross_zone_bytes_total{principal="User:a",client_id="large",topic="t",cause="fetch"} 30
+"#;
+    let bill = direct(50.0, clients);
+    let lines = bill.lines();
+    assert_eq!(Vec::from_iter(lines.iter().map(|line| line.sakia.so_far)), [1.0, 0.001, 1.0, 2.0, 4.0]);
+    assert_close(lines.iter().map(|line| line.sakia.per_month).sum(), bill.total.per_month);
+    assert_close(lines.iter().map(|line| line.kafka.unwrap().per_month).sum(), bill.kafka_total().unwrap().per_month);
+    let rows = Vec::from_iter(bill.clients().iter().map(|it| format!("{} {:.0}", it.client_id, it.dollars.per_month)));
+    assert_eq!(rows, ["large 1080", "in 720", "small 360"]);
+
+    let remedy = |bill: &Bill, index: usize| bill.lines().remove(index).remedy.unwrap();
+    assert!(remedy(&bill, 2).contains("partitioner.rack.aware") && remedy(&bill, 3).contains("replica.selector.class"));
+    let with_selector = direct(50.0, &format!("{clients}sakia_cost_tracking{{item=\"rack_aware_selector\"}} 1\n"));
+    assert!(!remedy(&with_selector, 3).contains("replica.selector.class"));
+}
+
+#[test]
+fn clients_in_unknown_zones_are_bounded_but_not_billed() {
+    let bill = direct(1.0, "sakia_client_bytes_total{cause=\"fetch\",zone=\"unknown\"} 10737418240\n");
+    assert_eq!(bill.total, direct(1.0, "").total);
+    assert!(bill.notes()[0].contains("as much as $144.00 per month"), "{:?}", bill.notes());
+}
+
+#[test]
+fn bypassed_records_are_charged_to_the_producers_that_caused_them() {
+    let bill = direct(
+        4.0,
+        r#"sakia_wal_bypassed_bytes_total 2147483648
+sakia_wal_bypassed_cross_zone_bytes_total 2147483648
+sakia_client_cross_zone_bytes_total{client_id="fast",topic="t",cause="direct"} 300
+sakia_client_cross_zone_bytes_total{client_id="sync",topic="t",cause="direct"} 100
+sakia_client_recommended_batch_bytes{client_id="fast",topic="t"} 262144
+sakia_client_recommended_batch_bytes{client_id="sync",topic="t"} 0
+"#,
+    );
+    let [fast, sync] = &bill.clients()[..] else { panic!("two clients were replicated directly") };
+    assert_close(fast.dollars.per_month, 21.6);
+    assert_eq!(fast.description(), "replicated directly; batch.size=262144 saves up to $14.93");
+    assert_eq!(sync.description(), "replicated directly; the bucket saves up to $4.98");
+    let remedy = bill.lines().remove(0).remedy.unwrap();
+    assert!(remedy.starts_with("$28.80 of it") && remedy.contains("up to $19.91 per month"), "{remedy}");
 }
 
 #[test]

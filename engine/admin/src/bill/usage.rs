@@ -3,13 +3,19 @@
 use std::collections::BTreeMap;
 
 use sakia_metrics::{Sample, samples};
-use sakia_remote::cost::{PriceItem, Prices, Purpose, ZoneRelation};
+use sakia_remote::cost::{MONTH_SECONDS, PriceItem, Prices, Purpose, ZoneRelation};
+
+use super::readers::{Reader, reader_of};
+use super::{Amount, ClientCause};
 
 /// The prefixes of the metric families that a [`super::Bill`] needs. None of them has a series per topic or client.
 pub const METRIC_PREFIXES: &[&str] = &[
+    "sakia_client_bytes_total",
     "sakia_cost_",
     "sakia_cross_zone_bytes_total",
     "sakia_references_out_total",
+    "sakia_wal_bypassed_",
+    "sakia_wal_nonadaptive_partitions",
     "sakia_wal_object",
     "sakia_wal_replicated_bytes_total",
     "sakia_wal_slice_bytes_total",
@@ -25,6 +31,11 @@ pub const METRIC_PREFIXES: &[&str] = &[
 /// The prefixes of the families that [`super::Bill::topics`] needs in addition.
 pub const TOPIC_METRIC_PREFIXES: &[&str] = &[TOPIC_UPLOADED, TOPIC_AVOIDED];
 
+/// The prefixes of the families that [`super::Bill::clients`] needs in addition.
+pub const CLIENT_METRIC_PREFIXES: &[&str] = &[CLIENT_CROSS_ZONE, CLIENT_BATCH_SIZE];
+
+const CLIENT_CROSS_ZONE: &str = "sakia_client_cross_zone_bytes_total";
+const CLIENT_BATCH_SIZE: &str = "sakia_client_recommended_batch_bytes";
 const PUTS: &str = "kafka_server_remote_wal_put_requests_total";
 const GETS: &str = "kafka_server_remote_wal_get_requests_total";
 const TOPIC_UPLOADED: &str = "sakia_topic_wal_uploaded_bytes_total";
@@ -50,6 +61,12 @@ pub(super) enum Quantity {
     SliceBytes,
     TopicUploaded(String),
     TopicAvoided(String),
+    /// The bytes of all producers and consumers.
+    ClientBytes(ZoneRelation),
+    Client(ClientCause, Reader),
+    /// The record bytes that were not uploaded so as not to throttle producers, and their copies in other zones.
+    Bypassed,
+    BypassedCrossZone,
 }
 
 /// The cost metrics of one broker, since its start or in a later period.
@@ -62,7 +79,12 @@ pub struct BrokerUsage {
     pub(super) prices: BTreeMap<String, Prices>,
     /// The interval between uploads under load, in seconds.
     pub(super) upload_interval_seconds: f64,
+    /// The `batch.size` that would return each client to the bucket.
+    pub(super) batch_sizes: BTreeMap<Reader, f64>,
     pub(super) has_rack: bool,
+    pub(super) has_rack_aware_selector: bool,
+    pub(super) has_zone_map: bool,
+    pub(super) has_nonadaptive_topics: bool,
     pub(super) attributes_reads: bool,
 }
 
@@ -81,6 +103,10 @@ impl BrokerUsage {
             return;
         }
         let text = |name: &str| sample.label(name).to_owned();
+        let zone = || {
+            let zone = ZoneRelation::ALL.into_iter().find(|zone| zone.name() == sample.label("zone"));
+            zone.unwrap_or(ZoneRelation::Unknown)
+        };
         let quantity = match family {
             "sakia_cost_dollars_total" => Quantity::Dollars(text("cause")),
             "sakia_cost_wal_dollars_total" => Quantity::WalDollars,
@@ -97,9 +123,14 @@ impl BrokerUsage {
             "sakia_wal_objects_total" => Quantity::Objects,
             "sakia_wal_object_bytes_total" => Quantity::ObjectBytes,
             "sakia_references_out_total" => Quantity::References,
-            "sakia_wal_replicated_bytes_total" => {
-                let zone = ZoneRelation::ALL.into_iter().find(|zone| zone.name() == sample.label("zone"));
-                Quantity::Replicated(zone.unwrap_or(ZoneRelation::Unknown))
+            "sakia_wal_replicated_bytes_total" => Quantity::Replicated(zone()),
+            "sakia_wal_bypassed_bytes_total" => Quantity::Bypassed,
+            "sakia_wal_bypassed_cross_zone_bytes_total" => Quantity::BypassedCrossZone,
+            "sakia_client_bytes_total" => Quantity::ClientBytes(zone()),
+            CLIENT_CROSS_ZONE => {
+                let cause = ClientCause::ALL.into_iter().find(|cause| cause.name() == sample.label("cause"));
+                let Some(cause) = cause else { return };
+                Quantity::Client(cause, reader_of(sample))
             }
             "sakia_wal_slice_bytes_total" => Quantity::SliceBytes,
             TOPIC_UPLOADED if value > 0.0 => Quantity::TopicUploaded(text("topic")),
@@ -124,6 +155,12 @@ impl BrokerUsage {
             "sakia_wal_window_seconds" => self.upload_interval_seconds = value,
             "sakia_cost_tracking" if item == "zones" => self.has_rack = value > 0.0,
             "sakia_cost_tracking" if item == "clients" => self.attributes_reads = value > 0.0,
+            "sakia_cost_tracking" if item == "rack_aware_selector" => self.has_rack_aware_selector = value > 0.0,
+            "sakia_cost_tracking" if item == "zone_map" => self.has_zone_map = value > 0.0,
+            "sakia_wal_nonadaptive_partitions" => self.has_nonadaptive_topics |= value > 0.0,
+            CLIENT_BATCH_SIZE => {
+                self.batch_sizes.insert(reader_of(sample), value);
+            }
             "sakia_cost_prices" => {
                 self.prices.entry(store.to_owned()).or_default().source = sample.label("source").to_owned().into();
             }
@@ -147,15 +184,30 @@ impl BrokerUsage {
         let mut later = Self { seconds: self.seconds - earlier.seconds, ..self.clone() };
         for (quantity, before) in &earlier.quantities {
             let value = later.quantities.entry(quantity.clone()).or_default();
-            // The series of a topic starts again if the topic is deleted and created.
-            let is_per_topic = matches!(quantity, Quantity::TopicUploaded(_) | Quantity::TopicAvoided(_));
+            // The series of a topic starts again if the topic is deleted and created, and that of a client if it is
+            // evicted.
+            let can_restart =
+                matches!(quantity, Quantity::TopicUploaded(_) | Quantity::TopicAvoided(_) | Quantity::Client(..));
             if *value >= *before {
                 *value -= before;
-            } else if !is_per_topic {
+            } else if !can_restart {
                 return None;
             }
         }
         later.is_measured().then_some(later)
+    }
+
+    /// Projects a quantity to a month. What a broker spends when it starts is counted once.
+    pub(super) fn amount(&self, quantity: &Quantity) -> Amount {
+        let so_far = self.get(quantity);
+        let at_start = [Purpose::Probe, Purpose::Recovery].map(Purpose::name);
+        let once = match quantity {
+            Quantity::WalDollars => at_start.iter().map(|&cause| self.get(&Quantity::Dollars(cause.into()))).sum(),
+            Quantity::Dollars(cause) if at_start.contains(&cause.as_str()) => so_far,
+            _ => 0.0,
+        };
+        let months = self.seconds / MONTH_SECONDS;
+        Amount { so_far, per_month: (so_far - once).max(0.0) / months + once / months.max(1.0) }
     }
 
     pub(super) fn get(&self, quantity: &Quantity) -> f64 {

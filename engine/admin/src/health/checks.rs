@@ -157,6 +157,13 @@ pub const FALLBACK: Check = Check {
     message: "Partitions have fallen back to direct replication, which may cross zones",
     fix: "This ends when the bucket and the followers keep up. sakia_wal_fallbacks_total has the reasons.",
 };
+pub const ZONES_WITHOUT_LEADER: Check = Check {
+    id: "zones_without_leader",
+    severity: Healthy,
+    message: "Topics have no leader in some zones, so even rack-aware producers there write across zones",
+    fix: "Give each topic at least one partition per zone, and let the preferred replicas lead with `sakia cluster \
+          elect`. If none of those is in the zone, reassign a partition.",
+};
 pub const REASSIGNMENTS: Check = Check {
     id: "reassignments",
     severity: Healthy,

@@ -2,8 +2,10 @@
 
 use minijinja::context;
 use sakia_admin::advice::{self, Advice};
+use sakia_admin::bill::Bill;
 use sakia_io::wall_clock_ms;
 
+use super::cost;
 use crate::{Level, Page, PageContext, PageError};
 
 pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
@@ -12,15 +14,16 @@ pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
             "This page covers only your topics. Advice about producers and brokers needs Describe on the cluster.";
         context.notice(Level::Info, text);
     }
-    Ok(Page::new("advice.html", "Advice", context! { advice => gather(context).await? }))
+    let bill = cost::read_bill(context).await;
+    Ok(Page::new("advice.html", "Advice", context! { advice => gather(context, bill.as_ref()).await? }))
 }
 
 /// Returns the advice that the user may see.
-pub(super) async fn gather(context: &PageContext) -> Result<Vec<Advice>, PageError> {
+pub(super) async fn gather(context: &PageContext, bill: Option<&Bill>) -> Result<Vec<Advice>, PageError> {
     let mut metrics = None;
     if context.can_describe_cluster() {
         metrics = Some(context.metrics(None, &advice::metric_prefixes(), advice::LOAD_PERIOD).await);
     }
     let is_visible = |topic: &str| context.can_describe_topic(topic);
-    context.with_image(|image| advice::find(image, is_visible, metrics.as_ref(), wall_clock_ms()))
+    context.with_image(|image| advice::find(image, is_visible, metrics.as_ref().zip(bill), wall_clock_ms()))
 }

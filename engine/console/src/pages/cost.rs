@@ -1,11 +1,14 @@
-//! The cost of the cluster: the comparison with direct replication, and the cost by cause, topic, client and principal.
+//! The cost of the cluster: the comparison with Apache Kafka, and the cost by cause, topic, client and principal.
 //!
 //! The figures come from the same [`Bill`] as those of `sakia cost explain`.
+
+use std::time::Duration;
 
 use minijinja::Value;
 use sakia_admin::bill::readers::{self, ReadUsage, TieredReads};
 use sakia_admin::bill::{
-    Bill, BillReport, BrokerUsage, METRIC_PREFIXES, PricesInUse, TOPIC_METRIC_PREFIXES, TopicCost,
+    Bill, BillReport, BrokerUsage, CLIENT_METRIC_PREFIXES, ClientCost, METRIC_PREFIXES, PricesInUse,
+    TOPIC_METRIC_PREFIXES, TopicCost,
 };
 use sakia_admin::chart::{HistoryChart, Unit};
 use sakia_admin::metrics::ClusterMetrics;
@@ -26,6 +29,8 @@ const TOTAL: &str = "broker:cost_dollars";
 #[serde(rename_all = "snake_case")]
 enum Tab {
     Causes,
+    /// Cross-zone traffic by client.
+    Zones,
     Topics,
     Clients,
     Principals,
@@ -37,17 +42,21 @@ impl Tab {
     fn parse(context: &PageContext) -> Result<Self, PageError> {
         match context.param("tab") {
             None | Some("causes") => Ok(Self::Causes),
+            Some("zones") => Ok(Self::Zones),
             Some("topics") => Ok(Self::Topics),
             Some("clients") => Ok(Self::Clients),
             Some("principals") => Ok(Self::Principals),
             Some("reads") => Ok(Self::Reads),
-            Some(_) => Err(PageError::bad_parameter("tab", "must be causes, topics, clients, principals or reads")),
+            Some(_) => {
+                Err(PageError::bad_parameter("tab", "must be causes, zones, topics, clients, principals or reads"))
+            }
         }
     }
 
     fn metric_prefixes(self) -> &'static [&'static str] {
         match self {
             Self::Causes => &[],
+            Self::Zones => CLIENT_METRIC_PREFIXES,
             Self::Topics => TOPIC_METRIC_PREFIXES,
             Self::Clients | Self::Principals | Self::Reads => readers::METRIC_PREFIXES,
         }
@@ -59,11 +68,12 @@ struct View<'a> {
     tab: Tab,
     range: TimeRange,
     bill: BillReport,
-    verdict_title: &'static str,
     /// Whether the bill lacks a broker.
     is_partial: bool,
     charts: Vec<Value>,
     caveat: Option<String>,
+    /// The description and the cost of each client.
+    clients: Vec<(String, ClientCost)>,
     topics: Vec<TopicCost>,
     /// The name of the row for the topics that the user may not describe, or that exceed the limit on series.
     other_topics: &'static str,
@@ -90,6 +100,7 @@ struct PriceRow {
 /// What the blocking pool derives from the brokers' pages, which can have a series for every topic and client.
 struct Parsed {
     bill: Bill,
+    clients: Vec<ClientCost>,
     topics: Vec<TopicCost>,
     reads: TieredReads,
     unmeasured: Vec<i32>,
@@ -99,40 +110,54 @@ pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
     context.require_describe_cluster()?;
     let tab = Tab::parse(context)?;
     let range = TimeRange::parse(context)?;
-    let columns: &[&str] = if tab == Tab::Topics {
-        &["-cost", "name", "-bytes", "-saving"]
-    } else {
-        &["-cost", "name", "-bytes", "-requests"]
+    let columns: &[&str] = match tab {
+        Tab::Zones => &["-cost", "name", "-bytes"],
+        Tab::Topics => &["-cost", "name", "-bytes", "-saving"],
+        _ => &["-cost", "name", "-bytes", "-requests"],
     };
     let list = ListQuery::parse(context, columns)?;
     let prefixes = [METRIC_PREFIXES, tab.metric_prefixes(), &[AVOIDED, WAL, TOTAL]].concat();
     let mut metrics = context.metrics(None, &prefixes, range.length()).await;
     let pages: Vec<_> =
         metrics.brokers.iter_mut().map(|broker| (broker.id, std::mem::take(&mut broker.page))).collect();
-    let Parsed { bill, topics, reads, unmeasured } = blocking(move || parse(&pages)).await;
+    let Parsed { bill, clients, topics, reads, unmeasured } = blocking(move || parse(&pages)).await;
     for id in &unmeasured {
         context.notice(Level::Warning, format!("Broker {id} has not reported its costs yet."));
     }
+    let (clients, client_pagination) = list.paginate(select_clients(clients, &list));
     let (topics, topic_pagination) = list.paginate(select_topics(topics, &list));
     let (readers, reader_pagination) = list.paginate(select_readers(&reads, tab, &list));
     let view = View {
         tab,
         range,
         bill: bill.report(),
-        verdict_title: bill.verdict.title(),
         is_partial: !(metrics.missing.is_empty() && unmeasured.is_empty()),
         charts: if tab == Tab::Causes { charts(&metrics, &bill) } else { Vec::new() },
         caveat: metrics.caveat(),
+        clients: clients.into_iter().map(|client| (client.description(), client)).collect(),
         topics,
         other_topics: OTHER,
         readers,
         gap: reads.gap(),
         has_attribution: reads.attributing_brokers > 0,
-        pagination: if tab == Tab::Topics { topic_pagination } else { reader_pagination },
+        pagination: match tab {
+            Tab::Zones => client_pagination,
+            Tab::Topics => topic_pagination,
+            _ => reader_pagination,
+        },
         price_items: PriceItem::ALL.map(PriceItem::title),
         prices: bill.prices.iter().map(price_row).collect(),
     };
     Ok(Page::new("cost.html", "Cost", view))
+}
+
+/// Returns the bill with its clients, or `None` if the user may not read metrics.
+pub(super) async fn read_bill(context: &PageContext) -> Option<Bill> {
+    if !context.can_describe_cluster() {
+        return None;
+    }
+    let metrics = context.metrics(None, &[METRIC_PREFIXES, CLIENT_METRIC_PREFIXES].concat(), Duration::ZERO).await;
+    Some(blocking(move || metrics.bill()).await)
 }
 
 fn parse(pages: &[(i32, String)]) -> Parsed {
@@ -149,7 +174,7 @@ fn parse(pages: &[(i32, String)]) -> Parsed {
         }
     }
     let bill = Bill::new(&usages);
-    Parsed { topics: bill.topics(), bill, reads, unmeasured }
+    Parsed { clients: bill.clients(), topics: bill.topics(), bill, reads, unmeasured }
 }
 
 fn charts(metrics: &ClusterMetrics, bill: &Bill) -> Vec<Value> {
@@ -158,11 +183,26 @@ fn charts(metrics: &ClusterMetrics, bill: &Bill) -> Vec<Value> {
     };
     let mut replication =
         HistoryChart::new("Replication, per month", Unit::Dollars, metrics).line("Remote WAL", monthly(WAL));
-    if bill.total_without_wal().is_some() {
+    if bill.kafka_total().is_some() {
         replication = replication.line("Cross-zone traffic avoided", monthly(AVOIDED));
     }
     let total = HistoryChart::new("All causes, per month", Unit::Dollars, metrics).line("Total", monthly(TOTAL));
     chart::draw([replication, total])
+}
+
+fn select_clients(mut clients: Vec<ClientCost>, list: &ListQuery) -> Vec<ClientCost> {
+    fn names(client: &ClientCost) -> [&str; 3] {
+        [&client.principal, &client.client_id, &client.topic]
+    }
+    clients.retain(|client| names(client).iter().any(|name| list.matches(name)));
+    clients.sort_by(|a, b| {
+        list.order(match list.column() {
+            "name" => names(a).cmp(&names(b)),
+            "bytes" => a.bytes.so_far.total_cmp(&b.bytes.so_far),
+            _ => a.dollars.per_month.total_cmp(&b.dollars.per_month),
+        })
+    });
+    clients
 }
 
 /// `topics` must be ordered by name.
@@ -224,7 +264,9 @@ mod tests {
         let context = crate::tests::anonymous_context();
         let range = TimeRange::parse(&context).unwrap();
         let list = ListQuery::parse(&context, &["-cost"]).unwrap();
-        let page = "sakia_cost_measured_seconds_total 10\nsakia_cost_dollars_total{cause=\"tier_read\"} 2\n";
+        let page = "sakia_cost_measured_seconds_total 10\nsakia_cost_dollars_total{cause=\"tier_read\"} 2\n\
+            sakia_cost_dollars_total{cause=\"fetch\"} 2\n\
+            sakia_client_cross_zone_bytes_total{client_id=\"billing\",cause=\"fetch\"} 3072\n";
         let bill = Bill::new(&[BrokerUsage::parse(page)]);
         let response = DescribeMetricsResponse { history_timestamps_ms: vec![-9_000, 0], ..Default::default() };
         let brokers = vec![BrokerMetrics::new(BrokerId::new(1), response, 0)];
@@ -237,8 +279,9 @@ mod tests {
             avoided: amount,
             saving: Some(amount),
         };
-        let cases: [(Tab, &[&str]); 3] = [
-            (Tab::Causes, &["$518,400.00", "100%", "<polyline", "headline neutral"]),
+        let cases: [(Tab, &[&str]); 4] = [
+            (Tab::Causes, &["$518,400.00", "50%", "<polyline", "headline neutral", "$1,036,800.00"]),
+            (Tab::Zones, &["billing", "3 KiB", "reads across zones"]),
             (Tab::Topics, &["Other topics", "2 KiB", "$7.00"]),
             (Tab::Clients, &["audit", "$3.00"]),
         ];
@@ -247,10 +290,10 @@ mod tests {
                 tab,
                 range,
                 bill: bill.report(),
-                verdict_title: bill.verdict.title(),
                 is_partial: false,
                 charts: charts(&metrics, &bill),
                 caveat: None,
+                clients: bill.clients().into_iter().map(|client| (client.description(), client)).collect(),
                 topics: vec![topic.clone()],
                 other_topics: OTHER,
                 readers: vec![(["User:a", "audit", "orders"], ReadUsage { dollars: 3.0, ..ReadUsage::default() })],

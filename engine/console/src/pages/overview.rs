@@ -7,26 +7,22 @@ use std::time::Duration;
 
 use minijinja::Value;
 use sakia_admin::advice::Advice;
-use sakia_admin::bill;
+use sakia_admin::bill::BillReport;
 use sakia_admin::chart::{HistoryChart, Unit};
 use sakia_admin::health::{self, Finding, Health, Severity, checks};
 use sakia_admin::metrics::ClusterMetrics;
 use sakia_admin::topology::{Broker, Counts, Topology};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::BrokerId;
-use sakia_remote::cost::MONTH_SECONDS;
 use serde::Serialize;
 
-use super::advice;
 use super::brokers::LogDir;
+use super::{advice, cost};
 use crate::chart::{self, TimeRange};
 use crate::{Page, PageContext, PageError, format, join};
 
 /// The series of [`traffic_charts`].
 pub(super) const TRAFFIC_PREFIXES: [&str; 3] = ["broker:bytes_", "broker:records_in", "broker:produce_seconds"];
-
-/// The period whose saving is projected to a month.
-const SAVING_WINDOW: Duration = Duration::from_mins(5);
 
 /// How long the overview waits for DescribeQuorum, which takes longer during an election. A timeout above
 /// `CALL_TIMEOUT` selects a separate connection pool, so a delayed response does not block the requests of other pages.
@@ -66,21 +62,11 @@ struct Zone {
 
 #[derive(Serialize)]
 struct Measured {
-    /// `None` if no broker has responded.
-    saving: Option<Saving>,
+    bill: BillReport,
+    /// Whether the bill lacks a broker.
+    is_partial: bool,
     charts: Vec<Value>,
     caveat: Option<String>,
-}
-
-/// The comparison with cross-zone replication. Amounts are in dollars, and negative for a loss.
-#[derive(Serialize)]
-struct Saving {
-    title: &'static str,
-    summary: String,
-    so_far: Option<f64>,
-    /// At the rate of the last [`SAVING_WINDOW`].
-    per_month: Option<f64>,
-    is_partial: bool,
 }
 
 pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
@@ -91,8 +77,7 @@ pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
     let mut metrics = None;
     let mut health = Health::default();
     if sees_all {
-        let cost = ["broker:cost_avoided_dollars", "broker:cost_wal_dollars"];
-        let prefixes = [health::METRICS, &cost, &TRAFFIC_PREFIXES, bill::METRIC_PREFIXES].concat();
+        let prefixes = [health::METRICS, &TRAFFIC_PREFIXES].concat();
         let request = LogDir::request();
         let (gathered, log_dirs) =
             join(context.metrics(None, &prefixes, range.length()), context.call_all(&request)).await;
@@ -113,7 +98,8 @@ pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
     for broker in metrics.iter().flat_map(|metrics| &metrics.brokers) {
         health.check_metrics(broker.id, &broker.page);
     }
-    let advice = advice::gather(context).await?;
+    let bill = cost::read_bill(context).await;
+    let advice = advice::gather(context, bill.as_ref()).await?;
     // This comes last, because a timeout makes the page skip its further requests to that broker.
     if let Some(broker) = metrics.iter().flat_map(|metrics| &metrics.brokers).next()
         && !health.has(checks::NO_CONTROLLER)
@@ -121,8 +107,9 @@ pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
     {
         check_voters(context, BrokerId::new(broker.id), &mut health).await;
     }
-    let measured = metrics.map(|metrics| Measured {
-        saving: (!metrics.brokers.is_empty()).then(|| saving(&metrics)),
+    let measured = metrics.zip(bill).map(|(metrics, bill)| Measured {
+        bill: bill.report(),
+        is_partial: !metrics.missing.is_empty(),
         charts: chart::draw(traffic_charts(&metrics)),
         caveat: metrics.caveat(),
     });
@@ -174,20 +161,6 @@ pub(super) fn traffic_charts(metrics: &ClusterMetrics) -> Vec<HistoryChart> {
     let records =
         HistoryChart::new("Records", Unit::PerSecond, metrics).line("Produced", metrics.rates("broker:records_in"));
     vec![bytes, HistoryChart::latency("Produce latency", metrics, "broker:produce_seconds"), records]
-}
-
-fn saving(metrics: &ClusterMetrics) -> Saving {
-    let bill = metrics.bill();
-    let so_far = bill.saving().map(|amount| amount.so_far);
-    let rate = |selector| metrics.rate(selector, SAVING_WINDOW);
-    let rates = rate("broker:cost_avoided_dollars").zip(rate("broker:cost_wal_dollars"));
-    Saving {
-        title: bill.verdict.title(),
-        summary: bill.summary(),
-        so_far,
-        per_month: so_far.and(rates).map(|(avoided, paid)| (avoided - paid) * MONTH_SECONDS),
-        is_partial: !metrics.missing.is_empty(),
-    }
 }
 
 fn zones(topology: Topology) -> Vec<Zone> {

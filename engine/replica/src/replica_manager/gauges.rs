@@ -51,6 +51,7 @@ struct Totals {
     leaders: i64,
     offline: i64,
     reassigning: i64,
+    nonadaptive: i64,
     leader: LeaderStats,
 }
 
@@ -61,6 +62,9 @@ impl Totals {
             leaders: i64::from(partition.is_leader()),
             offline: i64::from(partition.log().is_offline()),
             reassigning: i64::from(partition.leader().is_some_and(|leader| leader.replication_status().is_reassigning)),
+            nonadaptive: i64::from(
+                partition.leader().is_some_and(|leader| leader.has_adaptive_disabled(partition.replica())),
+            ),
             leader: leader_stats(partition),
         }
     }
@@ -71,6 +75,7 @@ impl Totals {
         self.leaders += new.leaders - old.leaders;
         self.offline += new.offline - old.offline;
         self.reassigning += new.reassigning - old.reassigning;
+        self.nonadaptive += new.nonadaptive - old.nonadaptive;
         self.leader.replace(old.leader, new.leader);
     }
 }
@@ -232,6 +237,7 @@ impl ShardGauges {
         metrics.leaders.with(&[&shard]).set(totals.leaders);
         metrics.under_replicated.with(&[&shard]).set(totals.leader.under_replicated);
         metrics.reassigning.with(&[&shard]).set(totals.reassigning);
+        metrics.nonadaptive.with(&[&shard]).set(totals.nonadaptive);
         metrics.under_min_isr.with(&[&shard]).set(totals.leader.under_min_isr);
         metrics.at_min_isr.with(&[&shard]).set(totals.leader.at_min_isr);
         metrics.offline.with(&[&shard]).set(totals.offline + to_gauge_value(unopened + recovering));
@@ -274,7 +280,7 @@ mod tests {
         };
         let led = |bytes, under_replicated| {
             let leader = LeaderStats { replicas: 2, under_replicated, ..LeaderStats::default() };
-            Totals { bytes, leaders: 1, offline: 0, reassigning: 0, leader }
+            Totals { bytes, leaders: 1, leader, ..Totals::default() }
         };
         let mut state = GaugeState::default();
         state.set(key(1, 0), led(10, 1), 0);

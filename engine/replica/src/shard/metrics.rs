@@ -284,6 +284,9 @@ declare_metrics! {
         /// Leader partitions that are being reassigned.
         pub reassigning: Gauges = summed_over_shards("kafka_server_replicamanager_reassigningpartitions")
             .kafka("kafka.server:type=ReplicaManager,name=ReassigningPartitions"),
+        /// Leader partitions with records that use the remote WAL whatever it costs, only because their topic has
+        /// `remote.wal.adaptive.enable=false`.
+        pub nonadaptive: Gauges = summed_over_shards("sakia_wal_nonadaptive_partitions"),
         /// Leader partitions with too few in-sync replicas for acks=all.
         pub under_min_isr: Gauges = summed_over_shards("kafka_server_replicamanager_underminisrpartitioncount")
             .kafka("kafka.server:type=ReplicaManager,name=UnderMinIsrPartitionCount"),

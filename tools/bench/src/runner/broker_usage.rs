@@ -18,7 +18,7 @@ const START_TIME: &str = "process_start_time_seconds";
 const DOLLARS: &str = "sakia_cost_dollars_total";
 
 /// The causes in [`DOLLARS`] that are not a cost of replication.
-const TIERED_STORAGE_CAUSES: [&str; 3] = ["tier", "tier_read", "tiered_storage"];
+const OTHER_CAUSES: [&str; 5] = ["tier", "tier_read", "tiered_storage", "produce", "fetch"];
 
 /// The verbs of requests to the WAL buckets, with the metric that counts each.
 const REQUESTS: [(&str, &str); 5] = [
@@ -70,7 +70,7 @@ impl Scrape {
             match sample.family {
                 CPU => scrape.counters.cpu_seconds = sample.value,
                 START_TIME => scrape.start_time = sample.value,
-                DOLLARS if !TIERED_STORAGE_CAUSES.contains(&sample.label("cause")) => {
+                DOLLARS if !OTHER_CAUSES.contains(&sample.label("cause")) => {
                     scrape.counters.dollars += sample.value;
                     // A broker without a bucket and without a rack has nothing that it could price.
                     scrape.has_costs |= sample.value > 0.0;

@@ -1,11 +1,14 @@
-//! `sakia cost clients`: attributes tiered storage reads and their cost to clients (KIP-1267).
+//! `sakia cost clients`: attributes cross-zone traffic, and tiered storage reads (KIP-1267), to clients.
 //!
-//! The command adds each client's consumer groups to the brokers' [`TieredReads`], and sorts the rows by cost.
+//! The command adds each client's consumer groups to the clients of the [`Bill`] and to the brokers' [`TieredReads`],
+//! and sorts the rows by cost.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use clap::Args;
 use sakia_admin::bill::readers::{METRIC_PREFIXES, ReadUsage, TieredReads};
+use sakia_admin::bill::{Amount, Bill, CLIENT_METRIC_PREFIXES, ClientCause, ClientCost};
+use sakia_admin::format;
 use sakia_metrics::{label_value, samples};
 use sakia_remote::cost::GIB;
 use serde_json::{Value, json};
@@ -40,6 +43,14 @@ enum Grouping {
 /// The key of a row: groups, principal, client id and topic.
 type RowKey = [String; 4];
 
+/// The cross-zone traffic of one row with one cause.
+struct CrossZoneRow {
+    key: RowKey,
+    cause: ClientCause,
+    bytes: Amount,
+    dollars: Amount,
+}
+
 /// The label of the row for clients without a group, with `--by-group`.
 const NO_GROUP: &str = "clients without a group";
 
@@ -71,6 +82,17 @@ impl Groups {
         Ok(found)
     }
 
+    /// Returns the key of the row that a principal, a client id and a topic belong to.
+    fn row_key(&self, grouping: Grouping, [principal, client, topic]: [&str; 3]) -> RowKey {
+        let group = self.group_of(client);
+        let key = match grouping {
+            Grouping::Reader => [&group, principal, client, topic],
+            Grouping::Principal => ["", principal, "", ""],
+            Grouping::Group => [&group, "", "", ""],
+        };
+        key.map(str::to_owned)
+    }
+
     /// Returns the group of a client, or an empty string if it is unknown. A client id that several groups use is
     /// attributed to all of them jointly.
     fn group_of(&self, client: &str) -> String {
@@ -85,7 +107,8 @@ impl Groups {
 }
 
 pub(super) fn run(args: &ClientsArgs) -> Result<(), CliError> {
-    let readings = args.source.read(METRIC_PREFIXES)?;
+    let readings = args.source.read(&[METRIC_PREFIXES, CLIENT_METRIC_PREFIXES].concat())?;
+    let clients = Bill::new(&readings.usages()).clients();
     let connection = &args.source.connection;
     let mut reads = TieredReads::default();
     for broker in &readings.brokers {
@@ -97,7 +120,8 @@ pub(super) fn run(args: &ClientsArgs) -> Result<(), CliError> {
         _ => Grouping::Reader,
     };
     let mut notes = Vec::from_iter(reads.gap());
-    let needs_groups = !args.by_principal && !reads.readers.is_empty();
+    let has_rows = !reads.readers.is_empty() || !clients.is_empty();
+    let needs_groups = has_rows && !args.by_principal;
     let groups = match needs_groups.then(|| Groups::describe(connection)).transpose() {
         Err(error) if !args.by_group => {
             notes.push(format!("The groups of the clients are unknown: {error}"));
@@ -106,11 +130,13 @@ pub(super) fn run(args: &ClientsArgs) -> Result<(), CliError> {
         groups => groups?.unwrap_or_default(),
     };
     let rows = rows_by_cost(&reads, &groups, grouping);
+    let cross_zone = cross_zone_rows(&clients, &groups, grouping);
     let mut total = ReadUsage::default();
     rows.iter().for_each(|(_, sums)| total.accumulate(sums));
     let is_measured = reads.attributing_brokers > 0;
     let has_gap = !reads.unattributed_brokers.is_empty();
     let mut value = json!({
+        "cross_zone": cross_zone.iter().map(cross_zone_json).collect::<Value>(),
         "readers": rows.iter().map(to_json).collect::<Value>(),
         "total_dollars": is_measured.then_some(total.dollars),
         "unattributed_brokers": reads.unattributed_brokers,
@@ -130,22 +156,66 @@ pub(super) fn run(args: &ClientsArgs) -> Result<(), CliError> {
         } else {
             to_text(&rows, if is_partial { "total (partial)" } else { "total" }, &total)
         };
-        readings.warning() + &table + &notes.iter().map(|note| printable(note) + "\n").collect::<String>()
+        let notes: String = notes.iter().map(|note| printable(note) + "\n").collect();
+        format!("{}{}\n{table}{notes}", readings.warning(), cross_zone_text(&cross_zone))
     })?;
     readings.outcome()?;
     if has_gap { Err(partial("cost attribution is not enabled on every broker".to_owned())) } else { Ok(()) }
 }
 
-fn rows_by_cost(reads: &TieredReads, groups: &Groups, grouping: Grouping) -> Vec<(RowKey, ReadUsage)> {
-    let mut rows = reads.sum_by(|[principal, client, topic]| {
-        let group = groups.group_of(client);
-        let key = match grouping {
-            Grouping::Reader => [&group, principal, client, topic],
-            Grouping::Principal => ["", principal, "", ""],
-            Grouping::Group => [&group, "", "", ""],
-        };
-        key.map(str::to_owned)
+fn cross_zone_rows(clients: &[ClientCost], groups: &Groups, grouping: Grouping) -> Vec<CrossZoneRow> {
+    let mut sums = BTreeMap::<(RowKey, ClientCause), (Amount, Amount)>::new();
+    for client in clients {
+        let key = groups.row_key(grouping, [&client.principal, &client.client_id, &client.topic]);
+        let (bytes, dollars) = sums.entry((key, client.cause)).or_default();
+        *bytes = *bytes + client.bytes;
+        *dollars = *dollars + client.dollars;
+    }
+    let rows = sums.into_iter().map(|((key, cause), (bytes, dollars))| CrossZoneRow { key, cause, bytes, dollars });
+    let mut rows = Vec::from_iter(rows);
+    rows.sort_by(|one, other| other.dollars.per_month.total_cmp(&one.dollars.per_month));
+    rows
+}
+
+fn cross_zone_json(row: &CrossZoneRow) -> Value {
+    let [group, principal, client, topic] = &row.key;
+    json!({
+        "groups": group,
+        "principal": principal,
+        "client_id": client,
+        "topic": topic,
+        "cause": row.cause,
+        "bytes": row.bytes,
+        "dollars": row.dollars,
+    })
+}
+
+fn cross_zone_text(rows: &[CrossZoneRow]) -> String {
+    if rows.is_empty() {
+        return "No client is known to have caused cross-zone traffic since the brokers started.\n".to_owned();
+    }
+    let rows = rows.iter().map(|row| {
+        let [so_far, per_month] = [row.dollars.so_far, row.dollars.per_month].map(format::dollars);
+        let details = [row.cause.name().to_owned(), format!("{:.3}", row.bytes.so_far / GIB), so_far, per_month];
+        [name_cells(&row.key), details].concat()
     });
+    table_with_numbers(
+        &["group", "principal", "client", "topic", "across zones", "GiB", "so far", "per month"],
+        5..8,
+        rows,
+    )
+}
+
+fn name_cells(key: &RowKey) -> [String; 4] {
+    let names = match key.each_ref().map(String::as_str) {
+        ["", "", "", ""] => [NO_GROUP, "", "", ""],
+        names => names,
+    };
+    names.map(|name| if name.is_empty() { "–".to_owned() } else { name.escape_debug().to_string() })
+}
+
+fn rows_by_cost(reads: &TieredReads, groups: &Groups, grouping: Grouping) -> Vec<(RowKey, ReadUsage)> {
+    let mut rows = reads.sum_by(|names| groups.row_key(grouping, names));
     rows.sort_by(|(_, one), (_, other)| other.dollars.total_cmp(&one.dollars));
     rows
 }
@@ -164,17 +234,13 @@ fn to_json(([group, principal, client, topic], sums): &(RowKey, ReadUsage)) -> V
 }
 
 fn to_text(rows: &[(RowKey, ReadUsage)], total_label: &str, total: &ReadUsage) -> String {
-    let cells = |names: [&str; 4], sums: &ReadUsage| {
-        let names = names.map(|name| if name.is_empty() { "–".to_owned() } else { name.escape_debug().to_string() });
+    let cells = |key: &RowKey, sums: &ReadUsage| {
         let numbers = [(sums.requests, 0), (sums.errors, 0), (sums.bytes / GIB, 3), (sums.dollars, 6)];
-        [names, numbers.map(|(number, decimals): (f64, usize)| format!("{number:.decimals$}"))].concat()
+        [name_cells(key), numbers.map(|(number, decimals): (f64, usize)| format!("{number:.decimals$}"))].concat()
     };
-    let rows = rows.iter().map(|(name, sums)| match name.each_ref().map(String::as_str) {
-        ["", "", "", ""] => cells([NO_GROUP, "", "", ""], sums),
-        name => cells(name, sums),
-    });
-    let header = ["group", "principal", "client", "topic", "requests", "errors", "GiB", "dollars"];
-    table_with_numbers(&header, 4..8, rows.chain([cells([total_label, "", "", ""], total)]))
+    let total = cells(&[total_label, "", "", ""].map(str::to_owned), total);
+    let header = ["group", "principal", "client", "topic", "tiered reads", "errors", "GiB", "dollars"];
+    table_with_numbers(&header, 4..8, rows.iter().map(|(key, sums)| cells(key, sums)).chain([total]))
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@ use std::thread;
 use std::time::Duration;
 
 use clap::Args;
-use sakia_admin::bill::{Amount, Bill, PricesInUse, TOPIC_METRIC_PREFIXES, TopicCost};
+use sakia_admin::bill::{Amount, Bill, CLIENT_METRIC_PREFIXES, PricesInUse, TOPIC_METRIC_PREFIXES, TopicCost, Verdict};
 use sakia_admin::format;
 use sakia_client::metrics::ClusterMetrics;
 use sakia_remote::cost::GIB;
@@ -14,6 +14,9 @@ use super::readings::{Readings, SourceArgs};
 use crate::error::CliError;
 use crate::output::{print, printable, row, table_with_numbers};
 use crate::progress::{Progress, Unit};
+
+/// The number of clients that the report names. `sakia cost clients` lists all of them.
+const CLIENTS_MAX: usize = 10;
 
 #[derive(Args)]
 pub(crate) struct ExplainArgs {
@@ -29,15 +32,15 @@ pub(crate) struct ExplainArgs {
 
 pub(super) fn run(args: &ExplainArgs) -> Result<(), CliError> {
     let format = args.source.connection.output.format();
-    let prefixes = if args.topics { TOPIC_METRIC_PREFIXES } else { &[] };
-    let mut readings = args.source.read(prefixes)?;
+    let prefixes = [CLIENT_METRIC_PREFIXES, if args.topics { TOPIC_METRIC_PREFIXES } else { &[] }].concat();
+    let mut readings = args.source.read(&prefixes)?;
     if let Some(seconds) = args.seconds {
         let progress = Progress::new(format, "measuring", Unit::Items, Some(seconds));
         for _ in 0..seconds {
             thread::sleep(Duration::from_secs(1));
             progress.advance(1);
         }
-        readings = args.source.read(prefixes)?.since(&readings).require_any()?;
+        readings = args.source.read(&prefixes)?.since(&readings).require_any()?;
     }
     let bill = Bill::new(&readings.usages());
     let mut topics = args.topics.then(|| bill.topics());
@@ -63,16 +66,22 @@ fn to_json(bill: &Bill, readings: &Readings) -> Value {
         json!({ "store": list.store.name(), "source": list.prices.source, "brokers": list.brokers, "dollars": dollars })
     };
     let mut value = json!(bill.report());
+    value["clients"] = bill.clients().iter().take(CLIENTS_MAX).map(|client| json!(client)).collect();
     value["prices"] = bill.prices.iter().map(prices).collect();
     readings.describe_in(&mut value);
     value
 }
 
 fn to_text(bill: &Bill, readings: &Readings, topics: Option<&[TopicCost]>) -> String {
-    let bullets = |lines: Vec<String>| lines.iter().map(|line| format!("  - {line}\n")).collect::<String>();
-    let verdict =
-        format!("{}{}\n{}", readings.warning(), bill.summary(), bullets([bill.advice(), bill.notes()].concat()));
-    let mut sections = vec![verdict, comparison(bill, readings.is_partial()), causes(bill)];
+    let bullets: String =
+        [bill.advice(), bill.notes()].concat().iter().map(|line| format::wrap("  - ", line)).collect();
+    let mut sections = vec![readings.warning() + &format::wrap("", &bill.summary()) + &bullets];
+    if bill.verdict != Verdict::TooLittleTraffic {
+        sections.push(comparison(bill, readings.is_partial()));
+        sections.extend(remedies(bill));
+        sections.extend(top_clients(bill));
+    }
+    sections.push(causes(bill));
     sections.extend(topics.map(topic_table));
     let [shortest, longest] =
         [bill.seconds.shortest, bill.seconds.longest].map(|seconds| format::duration_seconds(seconds.round()));
@@ -85,18 +94,31 @@ fn to_text(bill: &Bill, readings: &Readings, topics: Option<&[TopicCost]>) -> St
     sections.join("\n")
 }
 
-fn dollars_row(name: &str, amount: Option<Amount>) -> Vec<String> {
-    let cell = |dollars: Option<f64>| dollars.map_or_else(|| "unknown".to_owned(), format::dollars);
-    row([&name, &cell(amount.map(|amount| amount.so_far)), &cell(amount.map(|amount| amount.per_month))])
+fn comparison(bill: &Bill, is_partial: bool) -> String {
+    let cells = |title: &str, sakia: Amount, kafka: Option<Amount>| {
+        let kafka = kafka.map_or_else(|| "unknown".to_owned(), |kafka| format::dollars(kafka.per_month));
+        row([&title, &format::dollars(sakia.per_month), &kafka])
+    };
+    let lines = bill.lines().into_iter().map(|line| cells(line.title, line.sakia, line.kafka));
+    let total = cells(if is_partial { "Total (partial)" } else { "Total" }, bill.total, bill.kafka_total());
+    table_with_numbers(&["per month", "Sakia", "Apache Kafka"], 1..3, lines.chain([total]))
+        + "Kafka is assumed to have the same clients, tiered storage and backups, and to replicate directly.\n"
 }
 
-fn comparison(bill: &Bill, is_partial: bool) -> String {
-    let mut rows = vec![
-        dollars_row("as it runs", Some(bill.total)),
-        dollars_row("without the remote WAL", bill.total_without_wal()),
-    ];
-    rows.extend(bill.saving().map(|saving| dollars_row("saving", Some(saving))));
-    table_with_numbers(&[if is_partial { "total (partial)" } else { "total" }, "so far", "per month"], 1..3, rows)
+fn remedies(bill: &Bill) -> Option<String> {
+    let remedies = bill.lines().into_iter().filter_map(|line| Some(format!("{}: {}", line.title, line.remedy?)));
+    let text: String = remedies.map(|remedy| format::wrap("  - ", &remedy)).collect();
+    (!text.is_empty()).then(|| format!("To lower the bill:\n{text}"))
+}
+
+fn top_clients(bill: &Bill) -> Option<String> {
+    let clients = bill.clients();
+    let rows = clients.iter().take(CLIENTS_MAX).map(|client| {
+        let dollars = format::dollars(client.dollars.per_month);
+        row([&client.principal, &client.client_id, &client.topic, &dollars, &client.description()])
+    });
+    (!clients.is_empty())
+        .then(|| table_with_numbers(&["principal", "client", "topic", "per month", "cause"], 3..4, rows))
 }
 
 fn causes(bill: &Bill) -> String {

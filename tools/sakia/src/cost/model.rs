@@ -10,7 +10,7 @@ use clap::builder::PossibleValuesParser;
 use sakia_admin::format;
 use sakia_config::{ConfigValues, WalConfig};
 use sakia_remote::cost::model::{
-    BrokerMachine, KIP_MACHINE, KIP_PRICES, KIP_TRAFFIC, LineItem, ObjectCut, Workload, estimate,
+    BrokerMachine, Clients, KIP_MACHINE, KIP_PRICES, KIP_TRAFFIC, LineItem, ObjectCut, Workload, estimate,
 };
 use sakia_remote::cost::price_list;
 use sakia_remote::url::{StorageUrl, UrlError, zones};
@@ -25,12 +25,14 @@ const MIB: f64 = 1024.0 * 1024.0;
 #[derive(Args)]
 pub(crate) struct ModelArgs {
     /// Reproduce the table in KIP-1176, with its workload and its prices
-    #[arg(long, conflicts_with_all = ["WorkloadArgs", "SettingArgs", "MachineArgs"])]
+    #[arg(long, conflicts_with_all = ["WorkloadArgs", "ClientArgs", "SettingArgs", "MachineArgs"])]
     kip: bool,
     #[command(flatten)]
     output: OutputArgs,
     #[command(flatten)]
     workload: WorkloadArgs,
+    #[command(flatten)]
+    clients: ClientArgs,
     #[command(flatten)]
     settings: SettingArgs,
     #[command(flatten)]
@@ -67,6 +69,23 @@ struct WorkloadArgs {
     /// Latency of a PUT request; a slower bucket makes fewer and larger objects at high throughput
     #[arg(long, default_value = "5", value_name = "MS", value_parser = clap::value_parser!(u64).range(0..=60_000))]
     put_latency_ms: u64,
+}
+
+#[derive(Args)]
+#[command(next_help_heading = "Clients")]
+struct ClientArgs {
+    /// Zones over which the producers and the consumers are spread evenly
+    #[arg(long, default_value = "3", value_parser = clap::value_parser!(u32).range(1..))]
+    zones: u32,
+    /// Producers write only to leaders in their own zone (KIP-1123), which needs records without keys
+    #[arg(long)]
+    rack_aware_producers: bool,
+    /// Consumer groups, each of which reads every record
+    #[arg(long, default_value = "1", value_name = "GROUPS")]
+    consumer_groups: u32,
+    /// The zones of the consumers are known, so they read from a replica in their own zone if there is one
+    #[arg(long)]
+    rack_aware_consumers: bool,
 }
 
 #[derive(Args)]
@@ -170,6 +189,7 @@ fn check_buckets(urls: &str) -> Result<(), UrlError> {
 pub(super) fn run(args: &ModelArgs) -> Result<(), CliError> {
     // The lowest throughput at which the remote WAL saves money, in bytes per second.
     let mut break_even = None;
+    let mut client_costs = Vec::new();
     let (traffic, machine, prices) = if args.kip {
         (KIP_TRAFFIC, KIP_MACHINE, KIP_PRICES)
     } else {
@@ -177,11 +197,15 @@ pub(super) fn run(args: &ModelArgs) -> Result<(), CliError> {
         let wal = args.settings.wal_config()?;
         let settings = wal.upload_settings();
         break_even = workload.break_even(&settings, &wal.prices);
+        let ClientArgs { zones, rack_aware_producers, consumer_groups, rack_aware_consumers } = args.clients;
+        let clients = Clients { zones, rack_aware_producers, consumer_groups, rack_aware_consumers };
+        client_costs.extend(clients.costs(&workload, &wal.prices));
         let MachineArgs { disk_hours, instance_hour, disk_gib_month } = args.machine;
         let machine = BrokerMachine { instance_hour, disk_gib_month, disk_hours_direct: disk_hours, disk_hours };
         (workload.traffic(&settings, &wal.prices), machine, wal.prices)
     };
-    let costs = estimate(&traffic, &machine, &prices);
+    let mut costs = estimate(&traffic, &machine, &prices);
+    costs.lines.extend(client_costs);
     let total = costs.total();
     let (cut, cut_description) = describe_cut(traffic.cut);
     let line =
@@ -212,12 +236,17 @@ pub(super) fn run(args: &ModelArgs) -> Result<(), CliError> {
             Some(rate) => format!(" It breaks even at {}/s.", format::bytes(rate)),
             None => " With these settings, it does not save money at high throughput.".to_owned(),
         };
+        let adaptive = if verdict == "loses" {
+            "Adaptive replication avoids this loss by replicating directly, as Apache Kafka does.\n"
+        } else {
+            ""
+        };
         format!(
-            "{}\nThe remote WAL {verdict} {} per month ({:.1}% of the total).{break_even}\n\
+            "{}\nThe remote WAL {verdict} {} per month ({:.1}% of the total).{break_even}\n{adaptive}\
              The broker uploads {:.1} objects of {} per second; {cut_description}.\n\
              That takes {:.1} PUTs and {:.1} GETs per second, including hedged requests.\n\
              Prices: {}\n",
-            table_with_numbers(&["dollars per broker and month", "between zones", "through a bucket"], 1..3, rows),
+            table_with_numbers(&["dollars per broker and month", "Apache Kafka", "remote WAL"], 1..3, rows),
             format::dollars((total.direct - total.remote_wal).abs()),
             costs.saving_percent().abs(),
             traffic.objects,

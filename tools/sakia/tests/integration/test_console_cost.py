@@ -3,6 +3,7 @@
 import os
 
 import pytest
+from confluent_kafka import Producer
 
 from support import cost_attribution
 from support.console import ConsoleBrowser
@@ -54,8 +55,12 @@ def assert_page_agrees_with_the_command(browser, cluster, verdict):
     browser.visit("/cost")
     bill = cluster.admin("cost", "explain")
     assert browser.evaluate("document.querySelector('#verdict').dataset.verdict") == bill["verdict"] == verdict
-    so_far = browser.texts("#verdict .headline-value")[1]
-    assert dollars(so_far) == pytest.approx(abs(bill["saving"]["so_far"]), abs=1e-4)
+    # The average falls while the cluster is idle.
+    monthly = pytest.approx(abs(bill["saving"]["per_month"]), rel=0.05)
+    assert dollars(browser.text("#verdict .headline-value")) == monthly
+    browser.visit("/")
+    assert dollars(browser.text("#saving .headline-value")) == monthly
+    browser.visit("/cost")
 
 
 def test_small_objects_lose_money_and_the_page_says_what_to_change(browser, cluster):
@@ -86,6 +91,23 @@ def test_topics_share_the_cost_and_the_saving(browser):
     assert [row[0] for row in browser.rows(BREAKDOWN)] == [TINY_SEGMENTS_TOPIC]
 
 
+def test_client_in_another_zone_is_named_with_its_cost(browser, cluster):
+    client_id = "ingest,az=az2"
+    producer = Producer({"bootstrap.servers": cluster.bootstrap, "client.id": client_id})
+    producer.produce("orders", os.urandom(100_000))
+    assert producer.flush(60) == 0
+
+    def assert_named():
+        browser.visit("/cost", tab="zones")
+        assert [row[1:3] + row[5:] for row in browser.rows(BREAKDOWN)] == [[client_id, "orders", "writes across zones"]]
+        [row] = cluster.admin("cost", "clients")["cross_zone"]
+        assert (row["client_id"], row["cause"]) == (client_id, "produce") and row["dollars"]["so_far"] > 0
+
+    eventually(assert_named, 30)
+    browser.screenshots("cost-zones")
+    browser.assert_accessible()
+
+
 def test_hostile_client_ids_are_escaped_and_paginated(browser, cluster):
     requests = cluster.metric(f"{cost_attribution.METRIC_PREFIX}requests_total")
     browser.visit("/cost", tab="clients", sort="name")
@@ -108,7 +130,7 @@ def test_reads_that_are_not_attributed_are_not_shown_as_zero(sandbox):
     cluster = sandbox.dev_cluster({"remote.log.metrics.cost.attribution.enabled": "false"})
     browser = ConsoleBrowser(sandbox, cluster)
     browser.visit("/cost", tab="clients")
-    assert "No WAL traffic" in browser.text("#verdict")
+    assert "Too little traffic" in browser.text("#verdict")
     assert "Not measured" in browser.text(BREAKDOWN) and "attribution.enabled=true" in browser.text(BREAKDOWN)
     browser.screenshots("cost-empty")
 

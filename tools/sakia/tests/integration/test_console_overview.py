@@ -52,7 +52,8 @@ def test_controller_shows_the_health_and_the_metrics_of_the_brokers(sandbox):
     cluster = start(sandbox)
     produce(cluster, 2)
     client = ConsoleClient(cluster, CONTROLLER)
-    wait_for("a verdict on the cost", lambda: re.search(r"\$[\d.]+ (saved|lost)", client.page("/")), 30)
+    wait_for("the bill", lambda: "Too little traffic" in client.page("/"), 30)
+    assert "Needs attention" not in client.page("/")
     wait_for("a healthy cluster", lambda: ">Healthy<" in client.page("/"), 30)
     assert all("2 of 2" in client.page("/", range=name) for name in ("5m", "15m", "1h"))
     assert client.page("/wal").count("wal0 available") == len(BROKERS)
@@ -82,9 +83,10 @@ def test_charts_and_tables_match_a_known_load(sandbox):
     assert integral(line(browser, "Records")) == pytest.approx(records, rel=0.02)
     assert line(browser, "Throughput")[0] == "", "the time before the start is a gap, not zero"
     assert any(line(browser, "Produce latency", 1)) and line(browser, "Produce latency", 1)[-1] == ""
-    saving = cluster.metric("sakia_cost_avoided_dollars_total") - cluster.metric("sakia_cost_wal_dollars_total")
-    amount, outcome = re.search(r"\$([\d.]+) (saved|lost)", browser.text("#saving")).groups()
-    assert float(amount) * (1 if outcome == "saved" else -1) == pytest.approx(saving, rel=0.1, abs=1e-4)
+    browser.visit("/")
+    saving = cluster.admin("cost", "explain")["saving"]["per_month"]
+    amount, outcome = re.search(r"\$([\d.]+) (saved|lost) per month", browser.text("#saving")).groups()
+    assert float(amount) * (1 if outcome == "saved" else -1) == pytest.approx(saving, rel=0.1)
     assert browser.text("#health .headline-value") == "Healthy"
 
     browser.evaluate("document.querySelector('.chart-plot').focus()")

@@ -75,7 +75,8 @@ def test_model_bill_and_missing_broker(sandbox):
         assert (code, bill["verdict"], bill["partial"], bill["brokers"]) == (0, "saves", False, ["1", "2"])
         produced = cluster.topic_metric("bytesin_total", TOPIC)
         assert bill["avoided"]["so_far"] == pytest.approx(produced / (1 << 30) * 0.02, rel=1e-4)
-        assert bill["saving"]["so_far"] == pytest.approx(bill["total_without_wal"]["so_far"] - bill["total"]["so_far"])
+        assert bill["saving"]["so_far"] == pytest.approx(bill["kafka_total"]["so_far"] - bill["total"]["so_far"])
+        assert sum(line["sakia"]["so_far"] for line in bill["lines"]) == pytest.approx(bill["total"]["so_far"])
         assert [topic["topic"] for topic in bill["topics"]] == [TOPIC]
         assert bill["prices"][0]["source"].startswith("assumed for an unknown S3-compatible store: S3 Standard")
 
@@ -87,7 +88,7 @@ def test_model_bill_and_missing_broker(sandbox):
     code, bill = cost(cluster, "explain", "--json")
     assert (code, bill["partial"], [broker["broker"] for broker in bill["missing_brokers"]]) == (PARTIAL, True, ["2"])
     code, text = cost(cluster, "explain")
-    assert code == PARTIAL and text.startswith("PARTIAL: broker 2 is missing") and "total (partial)" in text
+    assert code == PARTIAL and text.startswith("PARTIAL: broker 2 is missing") and "Total (partial)" in text
 
 
 @pytest.mark.full

@@ -77,13 +77,22 @@ impl Leader {
         }
     }
 
-    /// Returns whether the leader may choose the path. Object acknowledgement and read replicas need every record in
-    /// the bucket.
+    /// Object acknowledgement and read replicas need every record in the bucket.
+    fn needs_bucket(&self, replica: &LocalReplica) -> bool {
+        replica.config().wal_ack == WalAck::Object || self.wal_epoch.is_some() || !self.read_replicas.is_empty()
+    }
+
+    /// Returns whether the leader may choose the path.
     fn is_adaptive(&self, replica: &LocalReplica) -> bool {
-        let config = replica.config();
-        let needs_bucket =
-            config.wal_ack == WalAck::Object || self.wal_epoch.is_some() || !self.read_replicas.is_empty();
-        config.wal_adaptive && !needs_bucket
+        replica.config().wal_adaptive && !self.needs_bucket(replica)
+    }
+
+    /// Returns whether the partition has records, and only its topic's config keeps the leader from choosing the path.
+    pub(crate) fn has_adaptive_disabled(&self, replica: &LocalReplica) -> bool {
+        self.upload.is_some()
+            && !replica.config().wal_adaptive
+            && !self.needs_bucket(replica)
+            && replica.log.bytes() > 0
     }
 
     /// Returns the number of followers to which direct replication costs money.

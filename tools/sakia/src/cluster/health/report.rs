@@ -10,7 +10,7 @@ use sakia_admin::format::quantity;
 use sakia_admin::health::{
     Finding, Health, PartitionHealth, ReplicaCounts, Severity, affects_health, checks, effective_min_isr,
 };
-use sakia_admin::topology::BrokerStatus;
+use sakia_admin::topology::{BrokerStatus, LeaderZones};
 use sakia_client::ClientError;
 use sakia_config::MIN_INSYNC_REPLICAS;
 use sakia_protocol::api::error::ErrorCode;
@@ -122,6 +122,8 @@ fn check_partitions(health: &mut Health, seen: &Observation<'_>) {
     let read_replicas = seen.statuses.iter().filter(|(_, it)| it.as_ref().is_ok_and(|it| it.is_read_replica));
     let read_replicas: BTreeSet<i32> = read_replicas.map(|(id, _)| *id).collect();
     let count = |ids: &[i32]| ids.iter().filter(|id| !read_replicas.contains(id)).count();
+    let can_lead = seen.brokers.iter().filter(|it| !it.is_fenced && !read_replicas.contains(&it.broker_id));
+    let zones = LeaderZones(can_lead.filter_map(|it| Some((it.broker_id, it.rack.as_deref()?))).collect());
     if let Err(error) = &seen.topic_configs {
         health.add(checks::UNCHECKED, cause(error));
     }
@@ -146,6 +148,9 @@ fn check_partitions(health: &mut Health, seen: &Observation<'_>) {
             let state =
                 if is_offline { PartitionHealth::Offline } else { PartitionHealth::from_counts(replicas, min_isr) };
             health.check_partition(name, partition.partition_index, state);
+        }
+        if let Some(missing) = zones.missing_in(name, topic.partitions.iter().map(|partition| partition.leader_id)) {
+            health.add(checks::ZONES_WITHOUT_LEADER, missing);
         }
     }
 }

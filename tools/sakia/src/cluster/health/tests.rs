@@ -67,6 +67,19 @@ fn internal_topics_are_listed_last() {
 }
 
 #[test]
+fn zone_without_a_leader_is_only_a_note() {
+    let broker =
+        |broker_id| DescribeClusterBroker { broker_id, rack: Some(format!("az{broker_id}")), ..Default::default() };
+    let partitions = [1, 2].map(|leader_id| MetadataResponsePartition { leader_id, ..Default::default() }).into();
+    let topic = MetadataResponseTopic { name: Some("t".to_owned()), partitions, ..Default::default() };
+    let report = assess(1, &[], |seen| {
+        seen.brokers = Vec::from([1, 2, 3].map(broker)).leak();
+        seen.topics = vec![topic].leak();
+    });
+    assert_eq!(report, "healthy; zones_without_leader t (az3)");
+}
+
+#[test]
 fn min_isr_ignores_read_replicas_and_object_acknowledgement() {
     let report = assess(1, &[1, 3], |seen| seen.statuses[2].1.as_mut().unwrap().is_read_replica = true);
     assert!(report.starts_with("unhealthy; under_min_isr"), "{report}");

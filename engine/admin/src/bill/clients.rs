@@ -1,0 +1,129 @@
+//! Attributes the cross-zone traffic of a bill to clients.
+//!
+//! A broker evicts the series of clients at its limit, so the rows share out the totals of the bill by their bytes.
+
+use sakia_metrics::OTHER;
+use sakia_remote::cost::{CostCategory, GIB};
+use sakia_remote::limits::UPLOAD_BYTES;
+use serde::Serialize;
+
+use super::readers::Reader;
+use super::{Amount, Bill, Quantity};
+use crate::format;
+
+/// Why the records of a client cross zones.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ClientCause {
+    /// It writes to leaders in other zones.
+    Produce,
+    /// It reads from replicas in other zones.
+    Fetch,
+    /// Its records are replicated directly, because the bucket would throttle it.
+    Direct,
+}
+
+impl ClientCause {
+    pub(super) const ALL: [Self; 3] = [Self::Produce, Self::Fetch, Self::Direct];
+
+    /// Returns the metric label value.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Produce => "produce",
+            Self::Fetch => "fetch",
+            Self::Direct => "direct",
+        }
+    }
+}
+
+/// The cross-zone traffic that one client causes in one topic.
+#[derive(Clone, PartialEq, Debug, Serialize)]
+pub struct ClientCost {
+    pub principal: String,
+    pub client_id: String,
+    pub topic: String,
+    pub cause: ClientCause,
+    /// The bytes that the client has sent or received.
+    pub bytes: Amount,
+    pub dollars: Amount,
+    /// For [`ClientCause::Direct`], the most that the bucket would have saved of `dollars`.
+    pub bucket_saving: Option<Amount>,
+    /// The `batch.size` with which the bucket would not throttle the client, if there is one.
+    pub batch_size: Option<f64>,
+}
+
+impl Bill {
+    /// Returns the clients that cause cross-zone traffic, the most expensive first. The brokers' samples must include
+    /// [`super::CLIENT_METRIC_PREFIXES`].
+    pub fn clients(&self) -> Vec<ClientCost> {
+        let series = || {
+            self.quantities.iter().filter_map(|(quantity, bytes)| match quantity {
+                Quantity::Client(cause, client) if bytes.so_far > 0.0 => Some((*cause, client, *bytes)),
+                _ => None,
+            })
+        };
+        let mut clients = Vec::new();
+        for cause in ClientCause::ALL {
+            let of_cause = || series().filter(|(other, ..)| *other == cause);
+            let all_bytes: Amount = of_cause().map(|(.., bytes)| bytes).sum();
+            let (dollars, bucket_saving) = match cause {
+                ClientCause::Produce => (self.dollars(CostCategory::Produce), None),
+                ClientCause::Fetch => (self.dollars(CostCategory::Fetch), None),
+                ClientCause::Direct => (self.bypass_cost(), Some(self.bypass_saving())),
+            };
+            for (_, client, bytes) in of_cause() {
+                let [principal, client_id, topic] = client.clone();
+                clients.push(ClientCost {
+                    principal,
+                    client_id,
+                    topic,
+                    cause,
+                    bytes,
+                    dollars: dollars.share(bytes, all_bytes),
+                    bucket_saving: bucket_saving.map(|saving| saving.share(bytes, all_bytes)),
+                    batch_size: if cause == ClientCause::Direct { self.batch_size(client) } else { None },
+                });
+            }
+        }
+        clients.sort_by(|one, other| other.dollars.per_month.total_cmp(&one.dollars.per_month));
+        clients
+    }
+
+    fn batch_size(&self, client: &Reader) -> Option<f64> {
+        // The series of hidden topics are added up, which makes no sense for a size.
+        let [.., topic] = client;
+        self.batch_sizes.get(client).copied().filter(|size| *size > 0.0 && topic != OTHER)
+    }
+
+    /// Returns what it has cost to replicate records directly so as not to throttle producers.
+    pub(super) fn bypass_cost(&self) -> Amount {
+        let all_bytes = self.get(&Quantity::Bytes(CostCategory::Records.name().to_owned()));
+        self.dollars(CostCategory::Records).share(self.get(&Quantity::BypassedCrossZone), all_bytes)
+    }
+
+    /// Returns how much less those records would have cost in objects of the default size. Smaller ones save less.
+    pub(super) fn bypass_saving(&self) -> Amount {
+        let Some(prices) = self.wal_prices() else { return Amount::default() };
+        let per_byte = |requests_1000: f64, gib: f64| requests_1000 / 1000.0 / UPLOAD_BYTES as f64 + gib / GIB;
+        let uploads = self.get(&Quantity::Bypassed) * per_byte(prices.puts_1000, prices.written_gib);
+        let downloads = self.get(&Quantity::BypassedCrossZone) * per_byte(prices.gets_1000, prices.read_gib);
+        (self.bypass_cost() - uploads - downloads).at_least_zero()
+    }
+}
+
+impl ClientCost {
+    /// Returns what the client does, and for direct replication what would have avoided the cost.
+    pub fn description(&self) -> String {
+        match (self.cause, self.bucket_saving, self.batch_size) {
+            (ClientCause::Produce, ..) => "writes across zones".to_owned(),
+            (ClientCause::Fetch, ..) => "reads across zones".to_owned(),
+            (ClientCause::Direct, Some(saving), Some(size)) if saving.per_month > 0.0 => {
+                format!("replicated directly; batch.size={size} saves up to {}", format::dollars(saving.per_month))
+            }
+            (ClientCause::Direct, Some(saving), None) if saving.per_month > 0.0 => {
+                format!("replicated directly; the bucket saves up to {}", format::dollars(saving.per_month))
+            }
+            (ClientCause::Direct, ..) => "replicated directly".to_owned(),
+        }
+    }
+}

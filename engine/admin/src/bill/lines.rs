@@ -1,0 +1,117 @@
+//! Divides a bill into a few lines, each with what Apache Kafka would cost and with the settings that lower it.
+
+use sakia_remote::cost::{CostCategory, GIB, ZoneRelation};
+use serde::Serialize;
+
+use super::{Amount, Bill, CauseCost, NEGLIGIBLE_DOLLARS, Quantity, Verdict};
+use crate::format;
+
+const RACK_AWARE_SELECTOR: &str = "org.apache.kafka.common.replica.RackAwareReplicaSelector";
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Item {
+    Replication,
+    RemoteWal,
+    Producers,
+    Consumers,
+    /// Tiered storage, backups, and the causes that only a newer release knows.
+    Other,
+}
+
+#[derive(Clone, PartialEq, Debug, Serialize)]
+pub struct BillLine {
+    pub item: Item,
+    pub title: &'static str,
+    pub sakia: Amount,
+    /// `None` if the zones of brokers are unknown.
+    pub kafka: Option<Amount>,
+    /// What would lower Sakia's amount, unless that is negligible.
+    pub remedy: Option<String>,
+}
+
+impl Bill {
+    /// Returns the lines of the bill, which add up to [`Self::total`] and [`Self::kafka_total`].
+    pub fn lines(&self) -> Vec<BillLine> {
+        let replication = self.dollars(CostCategory::Records) + self.dollars(CostCategory::Control);
+        let producers = self.dollars(CostCategory::Produce);
+        let consumers = self.dollars(CostCategory::Fetch);
+        let named = [CostCategory::Records, CostCategory::Control, CostCategory::Produce, CostCategory::Fetch];
+        let is_other = |cause: &CauseCost| {
+            cause.caused_by_wal != Some(true) && named.iter().all(|category| category.name() != cause.name)
+        };
+        let other = self.causes().into_iter().filter(is_other).map(|cause| cause.dollars).sum();
+        let line = |item, title, sakia: Amount, kafka| {
+            let is_worth_it = self.has_enough_traffic() && sakia.per_month >= NEGLIGIBLE_DOLLARS;
+            BillLine { item, title, sakia, kafka, remedy: if is_worth_it { self.remedy(item) } else { None } }
+        };
+        let kafka_replication = self.kafka_total().and(Some(replication + self.avoided));
+        vec![
+            line(Item::Replication, "Replication across zones", replication, kafka_replication),
+            line(Item::RemoteWal, "Remote WAL bucket", self.wal, Some(Amount::default())),
+            line(Item::Producers, "Producers across zones", producers, Some(producers)),
+            line(Item::Consumers, "Consumers across zones", consumers, Some(consumers)),
+            line(Item::Other, "Tiered storage and backups", other, Some(other)),
+        ]
+    }
+
+    fn remedy(&self, item: Item) -> Option<String> {
+        match item {
+            Item::Replication => self.replication_remedy(),
+            Item::Producers => Some(
+                "Records without a key stay in their zone if the producer has partitioner.rack.aware=true and \
+                 client.rack (Java client 4.4, KIP-1123), and the topic has a leader in every zone. Records with a key \
+                 must go to their partition."
+                    .to_owned(),
+            ),
+            Item::Consumers if self.lacks_rack_aware_selector => Some(format!(
+                "Set replica.selector.class={RACK_AWARE_SELECTOR} on the brokers, so that consumers read in their own \
+                 zone."
+            )),
+            Item::Consumers => Some(
+                "These consumers' zones are known, but they read in their own zone only if the partition has an \
+                 in-sync replica there. Give their topics a replica in every zone."
+                    .to_owned(),
+            ),
+            Item::RemoteWal | Item::Other => None,
+        }
+    }
+
+    fn replication_remedy(&self) -> Option<String> {
+        if self.verdict == Verdict::WalDisabled {
+            return Some("The remote WAL (remote.wal.storage.url) replicates through a bucket instead.".to_owned());
+        }
+        let saving = self.bypass_saving().per_month;
+        (saving >= NEGLIGIBLE_DOLLARS).then(|| {
+            format!(
+                "{} of it was for producers that the bucket would have throttled. With a larger batch.size, or with \
+                 remote.wal.adaptive.priority=cost on their topics and less throughput, the bucket would have saved up \
+                 to {} per month.",
+                format::dollars(self.bypass_cost().per_month),
+                format::dollars(saving),
+            )
+        })
+    }
+
+    /// Returns what the traffic of clients in unknown zones would cost if all of it crossed zones.
+    pub fn unknown_clients_max(&self) -> Amount {
+        let price = self.prices.iter().map(|list| list.prices.cross_zone_gib).fold(0.0, f64::max);
+        self.get(&Quantity::ClientBytes(ZoneRelation::Unknown)) * (price / GIB)
+    }
+
+    /// Says how much the clients in unknown zones could add, and how to make their zones known.
+    pub(super) fn unknown_clients_note(&self) -> Option<String> {
+        let dollars = self.unknown_clients_max().per_month;
+        // Without the zones of the brokers, those of the clients are of no use.
+        if !self.has_enough_traffic() || dollars < NEGLIGIBLE_DOLLARS || self.brokers_without_rack > 0 {
+            return None;
+        }
+        let ranges = if self.has_zone_map { "add their addresses to" } else { "map addresses to zones in" };
+        Some(format!(
+            "Clients whose zone is unknown are not counted. They could add as much as {} per month, with Kafka too. To \
+             count them, and to let consumers read in their own zone, set client.rack on consumers, end client IDs in \
+             az=ZONE, or {ranges} the brokers' client.zone.address.ranges.",
+            format::dollars(dollars)
+        ))
+    }
+}
