@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, Offset};
-use sakia_remote::wal::fetch_tags::FetchSequence;
+use sakia_remote::wal::fetch_tags::{FetchPreference, FetchSequence};
 
 use super::fetch_plan::CheckedFetch;
 
@@ -80,6 +80,7 @@ pub struct FollowerProgress {
     pub(super) is_silent_since_removal: bool,
     broker_epoch: Option<BrokerEpoch>,
     fetch_sequence: Option<FetchSequence>,
+    wants: FetchPreference,
     /// The clock of the session that reported `end`.
     session: Option<SessionClock>,
     end: Option<Offset>,
@@ -101,6 +102,7 @@ impl FollowerProgress {
             is_silent_since_removal: false,
             broker_epoch: None,
             fetch_sequence: None,
+            wants: FetchPreference::References,
             session: None,
             end: None,
             log_start: None,
@@ -114,6 +116,11 @@ impl FollowerProgress {
     /// Returns the follower's written offset, or `None` before its first fetch in this leader epoch.
     pub fn end(&self) -> Option<Offset> {
         self.end
+    }
+
+    /// Returns `false` if the follower's last fetch asked for records only, because it cannot use the bucket.
+    pub fn accepts_references(&self) -> bool {
+        self.wants == FetchPreference::References
     }
 
     pub fn log_start(&self) -> Option<Offset> {
@@ -168,6 +175,7 @@ impl FollowerProgress {
         }
         self.broker_epoch = fetch.broker_epoch;
         self.fetch_sequence = Some(fetch.sequence);
+        self.wants = fetch.wants;
         self.is_silent_since_removal = false;
         self.log_start = fetch.log_start;
         self.update_end(fetch.fetch_offset, now);

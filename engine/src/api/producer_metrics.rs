@@ -1,5 +1,6 @@
 //! Measures how each producer uses its connections, so that the console can tell when its settings limit it.
 //!
+//! The connection's [`LimitDetector`], which also chooses the replication path, decides whether it is limited.
 //! A connection counts its produce requests in plain cells. Every [`WINDOW`], a background task of the shard converts
 //! the counts of the active connections into gauges by client ID. The task ends when no connection is active.
 

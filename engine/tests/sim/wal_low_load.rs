@@ -301,6 +301,19 @@ fn bill_never_exceeds_that_of_direct_replication() {
 }
 
 #[test]
+fn nothing_is_uploaded_for_a_follower_without_the_remote_wal() {
+    let mut fixture = Fixture::new(1, &[ADAPTIVE], paced(200));
+    assert!(fixture.measure(2 * SECOND).puts > 0);
+    let cluster = &mut fixture.cluster;
+    let follower = cluster.brokers.iter().position(|broker| broker.metric("sakia_wal_objects_total", "") == 0).unwrap();
+    cluster.stop_broker(follower);
+    cluster.brokers[follower].set_properties(&[("remote.log.wal.storage.system.enable", "false")]);
+    cluster.start_broker(follower);
+    cluster.world.run_for(4 * SECOND);
+    assert_eq!(fixture.measure(SECOND).puts, 0);
+}
+
+#[test]
 fn adaptive_topic_that_replicates_directly_ignores_a_bucket_outage() {
     let fixture = Fixture::new(1, &[ADAPTIVE], paced(5));
     fixture.cluster.bucket.change_faults(|faults| faults.availability = Availability::Down);

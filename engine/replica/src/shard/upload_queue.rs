@@ -36,7 +36,7 @@ pub struct UploadQueue {
     pub scheduled: OutgoingQueue<TopicIdPartition>,
     best_effort: RefCell<Vec<ReadyRange>>,
     sequenced: RefCell<Vec<ReadyRange>>,
-    /// The records of adaptive topics that bypassed the remote WAL in the current sampling period.
+    /// The records of adaptive topics that were cheaper to send directly in the current sampling period.
     current_sample: RefCell<LoadSample>,
     ended_sample: Cell<Option<LoadSample>>,
     range_pushed: Notify,
@@ -68,7 +68,7 @@ impl UploadQueue {
     }
 
     /// Records a range that is not uploaded because direct replication is cheaper.
-    pub(crate) fn record_bypassed(&self, range: LoadSample) {
+    pub(crate) fn record_direct_load(&self, range: LoadSample) {
         if let Some(ended) = self.current_sample.borrow_mut().merge(range) {
             self.ended_sample.set(Some(ended));
             self.range_pushed.notify();

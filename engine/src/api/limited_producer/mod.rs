@@ -22,6 +22,17 @@ const PERIOD_REQUESTS_MIN: u32 = 16;
 /// A smaller batch is assumed to have been sent before it was full. Java's default `batch.size` is 16 KiB.
 pub(super) const FULL_BATCH_BYTES_MIN: usize = 8 << 10;
 
+/// The least ratios of the mean size to the largest for uniform requests, full batches, and full batches in bursts.
+const UNIFORM_RATIO: f64 = 0.97;
+const FULL_RATIO: f64 = 0.85;
+const BURST_FULL_RATIO: f64 = 0.7;
+
+/// A request that follows the previous one more closely than this has not waited for records.
+const BURST_GAP: Duration = Duration::from_millis(1);
+
+/// A limited producer is at its limit for at least this share of the time. For the rest, it replaces its requests.
+const TIME_AT_LIMIT_PERCENT_MIN: u32 = 40;
+
 /// The factor by which the estimate of `batch.size` shrinks in each period, so that it forgets an outlier.
 const FULL_BATCH_DECAY: f64 = 0.9995;
 
@@ -31,7 +42,8 @@ const SMALL_BATCH_BYTES_MAX: f64 = 192.0 * 1024.0;
 /// The values of `batch.size` that are recommended. The second is the largest that fits into `max.message.bytes`.
 const RECOMMENDED_BATCH_BYTES: [u32; 2] = [262_144, 1_000_000];
 
-/// No object store completes an upload and a download faster. A shorter round trip was replicated directly.
+/// No object store completes an upload and a download faster. A faster request did not wait for both, as
+/// happens with a duplicate batch or during a fallback.
 const BUCKET_ROUND_TRIP_MIN: Duration = Duration::from_millis(10);
 
 /// A limited period outweighs this many others. A producer with bursts thus keeps its path instead of following them.
@@ -45,6 +57,9 @@ const HOLD_MAX: Duration = Duration::from_secs(5);
 const GRACE_MIN: Duration = Duration::from_secs(1);
 const GRACE_MAX: Duration = Duration::from_secs(32);
 
+/// A grace above the minimum shrinks by one second in this many seconds without a limit.
+const GRACE_DECAY_DIVISOR: u32 = 16;
+
 /// What the detector needs to know about the batches of one request.
 #[derive(Clone, Copy, Default)]
 pub(super) struct RequestShape {
@@ -52,8 +67,8 @@ pub(super) struct RequestShape {
     largest_batch_bytes: usize,
     /// The size of the largest batch of several records. A single record can exceed `batch.size`.
     largest_filled_bytes: usize,
-    /// The partitions whose batch may be full, as a set of [`partition_bit`]s.
-    full_partitions: u64,
+    /// The partitions whose batch is about as large as the largest, as a set of [`partition_bit`]s.
+    busy_partitions: u64,
     /// The partitions for which the producer was limited, and the bytes of their batches.
     limited_partitions: u64,
     limited_bytes: usize,
@@ -62,12 +77,15 @@ pub(super) struct RequestShape {
 impl RequestShape {
     pub(super) fn add_batch(&mut self, key: TopicIdPartition, bytes: usize, records: u32) {
         self.bytes += bytes;
+        if bytes > 2 * self.largest_batch_bytes {
+            self.busy_partitions = 0;
+        }
+        if 2 * bytes >= self.largest_batch_bytes {
+            self.busy_partitions |= partition_bit(key);
+        }
         self.largest_batch_bytes = self.largest_batch_bytes.max(bytes);
         if records > 1 {
             self.largest_filled_bytes = self.largest_filled_bytes.max(bytes);
-        }
-        if bytes >= FULL_BATCH_BYTES_MIN {
-            self.full_partitions |= partition_bit(key);
         }
         if self.limited_partitions & partition_bit(key) != 0 {
             self.limited_bytes += bytes;
@@ -98,8 +116,11 @@ struct Period {
     request_bytes_max: usize,
     /// The sum over the requests of the size of their largest batch.
     largest_batch_bytes: usize,
+    batch_bytes_max: usize,
     has_filled_batches: bool,
-    /// The complement of the bits that [`RequestShape::full_partitions`] had in every request.
+    /// The requests that arrived within [`BURST_GAP`] of the previous one.
+    burst_requests: u32,
+    /// The complement of the bits that [`RequestShape::busy_partitions`] had in every request.
     drained_partitions: u64,
     /// The slowest path of any request.
     path: ReplicationPath,
@@ -117,12 +138,18 @@ impl Period {
         self.largest_batch_bytes as f64 / f64::from(self.requests)
     }
 
+    /// Returns the bit of a partition that was busy in every request.
+    fn always_busy_partition(&self) -> Option<u64> {
+        1_u64.checked_shl(self.drained_partitions.trailing_ones())
+    }
+
     /// Returns whether the producer had `in_flight_limit` requests in flight nearly all the time.
     fn is_waiting(&self, in_flight_limit: u32) -> bool {
         // A producer without any limit that sends at regular intervals also has a steady number in flight. If that
         // number is small, it is close to the highest, so the test has to be stricter.
         let percent = if in_flight_limit < 5 { 92 } else { 80 };
-        self.request_time * 100 >= self.length * in_flight_limit * percent && self.time_at_limit * 5 >= self.length * 2
+        let is_mean_near_limit = self.request_time * 100 >= self.length * in_flight_limit * percent;
+        is_mean_near_limit && self.time_at_limit * 100 >= self.length * TIME_AT_LIMIT_PERCENT_MIN
     }
 }
 
@@ -149,6 +176,7 @@ struct DirectEpisode {
     /// The bytes per second that the producer can send to them through the bucket, and its size of a batch at that rate.
     capacity: f64,
     batch_bytes: f64,
+    has_filled_batches: bool,
     /// The highest rate of any period, in bytes per second.
     peak_rate: f64,
     /// The time for which the rate still has to fit.
@@ -164,6 +192,7 @@ pub(super) struct LimitDetector {
     full_batch_bytes: f64,
     /// The time up to which `period` is complete, or `None` before the first request.
     updated_at: Option<Duration>,
+    last_request_at: Option<Duration>,
     period: Period,
     fastest_bucket_latency: Duration,
     mode: Mode,
@@ -178,6 +207,7 @@ impl Default for LimitDetector {
             in_flight_limit: 0,
             full_batch_bytes: 0.0,
             updated_at: None,
+            last_request_at: None,
             period: Period::default(),
             fastest_bucket_latency: Duration::MAX,
             mode: Mode::Default { grace: Duration::ZERO },
@@ -199,18 +229,20 @@ impl LimitDetector {
         }
     }
 
-    /// Returns the `batch.size` with which a producer that needs direct replication would not, or `None` if it does not
-    /// fill its batches.
+    /// Returns the `batch.size` with which a producer that needs direct replication would not, or `None` if each of its
+    /// batches has one record.
     pub(super) fn recommended_batch_bytes(&self) -> Option<u32> {
         let Mode::Direct(episode) = &self.mode else { return None };
         let [medium, large] = RECOMMENDED_BATCH_BYTES;
         let needed = episode.batch_bytes * episode.peak_rate / episode.capacity;
         let size = if needed <= f64::from(medium) { medium } else { large };
-        (episode.batch_bytes >= FULL_BATCH_BYTES_MIN as f64).then_some(size)
+        episode.has_filled_batches.then_some(size)
     }
 
     pub(super) fn on_request(&mut self, now: Duration) {
         self.advance_to(now);
+        let previous = self.last_request_at.replace(now);
+        self.period.burst_requests += u32::from(previous.is_some_and(|previous| now < previous + BURST_GAP));
         self.in_flight += 1;
         self.in_flight_limit = self.in_flight_limit.max(self.in_flight);
     }
@@ -236,14 +268,17 @@ impl LimitDetector {
         period.limited_bytes += shape.limited_bytes;
         period.request_bytes_max = period.request_bytes_max.max(shape.bytes);
         period.largest_batch_bytes += shape.largest_batch_bytes;
+        period.batch_bytes_max = period.batch_bytes_max.max(shape.largest_batch_bytes);
         period.has_filled_batches |= shape.largest_filled_bytes > 0;
         self.full_batch_bytes = self.full_batch_bytes.max(shape.largest_filled_bytes as f64);
-        period.drained_partitions |= !shape.full_partitions;
+        period.drained_partitions |= !shape.busy_partitions;
         period.path = period.path.max(path);
         if path == ReplicationPath::RemoteWal {
             period.bucket_requests += 1;
             period.bucket_latency += latency;
-            self.fastest_bucket_latency = self.fastest_bucket_latency.min(latency);
+            if latency >= BUCKET_ROUND_TRIP_MIN {
+                self.fastest_bucket_latency = self.fastest_bucket_latency.min(latency);
+            }
         }
         let needs_evidence = period.requests < PERIOD_REQUESTS_MIN && !matches!(self.mode, Mode::Direct(_));
         if period.length < PERIOD || needs_evidence {
@@ -273,24 +308,36 @@ impl LimitDetector {
         if period.requests < PERIOD_REQUESTS_MIN || !period.is_waiting(self.in_flight_limit) {
             return None;
         }
-        let is_full = period.batch_bytes() >= (0.85 * self.full_batch_bytes).max(FULL_BATCH_BYTES_MIN as f64);
-        let is_uniform = period.request_bytes() >= 0.97 * period.request_bytes_max as f64;
+        let is_uniform = period.request_bytes() >= UNIFORM_RATIO * period.request_bytes_max as f64;
         let has_single_records = !period.has_filled_batches && period.bytes == period.largest_batch_bytes;
+        let is_full = self.has_full_batches(period);
         let has_fixed_requests = has_single_records || (is_uniform && (is_full || !period.has_filled_batches));
         // At the broker's own limit, requests queue up in the socket, and the producer enlarges them only after that.
         let is_own_limit = (self.in_flight_limit as usize) < REQUESTS_IN_FLIGHT_MAX;
         if has_fixed_requests && is_own_limit {
             return Some(Limit { partitions: u64::MAX, request_bytes: period.request_bytes() });
         }
-        let backlogged = 1_u64.checked_shl(period.drained_partitions.trailing_ones()).filter(|_| is_full)?;
+        let backlogged = period.always_busy_partition().filter(|_| is_full)?;
         Some(Limit { partitions: backlogged, request_bytes: period.batch_bytes() })
+    }
+
+    /// Returns whether the largest batch of each request was cut because of its size, rather than by the clock.
+    fn has_full_batches(&self, period: &Period) -> bool {
+        let size = period.batch_bytes();
+        let is_near_batch_size = size >= (FULL_RATIO * self.full_batch_bytes).max(FULL_BATCH_BYTES_MIN as f64);
+        // Compression hides `batch.size`. But if a request follows another at once, its records were already waiting.
+        let is_burst = period.burst_requests * 2 >= period.requests;
+        is_near_batch_size || (is_burst && size >= BURST_FULL_RATIO * period.batch_bytes_max as f64)
     }
 
     fn judge(&mut self, period: &Period, limit: Option<Limit>) {
         match &mut self.mode {
             Mode::Default { .. } if period.path != ReplicationPath::RemoteWal => {}
             Mode::Default { grace } => match limit.filter(|_| period.batch_bytes() <= SMALL_BATCH_BYTES_MAX) {
-                None => *grace = (*grace + period.length / LIMITED_WEIGHT).min(self.grace_max),
+                None => {
+                    self.grace_max = self.grace_max.saturating_sub(period.length / GRACE_DECAY_DIVISOR).max(GRACE_MIN);
+                    *grace = (*grace + period.length / LIMITED_WEIGHT).min(self.grace_max);
+                }
                 Some(_) if period.length <= *grace => *grace -= period.length,
                 Some(limit) => self.mode = Mode::Direct(self.begin_episode(period, limit)),
             },
@@ -301,7 +348,8 @@ impl LimitDetector {
                 // With one request in flight, a steady rate is easily mistaken for a limit, and then equals the capacity.
                 let has_shrunk = self.in_flight_limit == 1 && period.batch_bytes() * 2.0 < episode.batch_bytes;
                 let capacity = if has_shrunk { 1.5 * episode.capacity } else { episode.capacity };
-                if rate > capacity {
+                // Direct replication does not help a producer that waits for the bucket on behalf of another topic.
+                if rate > capacity && period.path != ReplicationPath::RemoteWalOnly {
                     episode.hold = (episode.hold + period.length * LIMITED_WEIGHT).min(HOLD_MAX);
                 } else if period.length < episode.hold {
                     episode.hold -= period.length;
@@ -319,12 +367,13 @@ impl LimitDetector {
         // The period may have been unusually slow, and the bucket is not measured again until the producer returns. A
         // typical round trip is within twice the fastest.
         let mean_latency = period.bucket_latency / period.bucket_requests;
-        let round_trip = mean_latency.min(self.fastest_bucket_latency * 2).max(BUCKET_ROUND_TRIP_MIN);
+        let round_trip = mean_latency.min(self.fastest_bucket_latency.saturating_mul(2)).max(BUCKET_ROUND_TRIP_MIN);
         DirectEpisode {
             length: Duration::ZERO,
             partitions: limit.partitions,
             capacity: f64::from(self.in_flight_limit) * limit.request_bytes / round_trip.as_secs_f64(),
             batch_bytes: period.batch_bytes(),
+            has_filled_batches: period.has_filled_batches,
             peak_rate: 0.0,
             hold: HOLD_MIN,
         }

@@ -23,6 +23,8 @@ struct Client {
     partitions_per_request: usize,
     /// Whether it fills a batch for one partition before it picks another, as for records without keys.
     is_sticky: bool,
+    /// Whether batches shrink to a varying share of their size, around one fifth.
+    is_compressed: bool,
 }
 
 const JAVA: Client = Client {
@@ -33,6 +35,7 @@ const JAVA: Client = Client {
     partitions: 1,
     partitions_per_request: 64,
     is_sticky: true,
+    is_compressed: false,
 };
 const LIBRDKAFKA: Client =
     Client { in_flight: 32, batch_bytes: 1_000_000, partitions_per_request: 1, is_sticky: false, ..JAVA };
@@ -148,9 +151,11 @@ impl Model {
             self.next_partition = partition + 1;
             let partition = PartitionIndex::from_wire(partition as i32).unwrap();
             let key = TopicIdPartition { topic_id: TopicId::ZERO, partition };
-            shape.add_batch(key, records * record_bytes, records as u32);
+            let percent = if self.client.is_compressed { 16 + self.random.index(9) } else { 100 };
+            shape.add_batch(key, records * record_bytes * percent / 100, records as u32);
         }
-        let path = if shape.needs_direct_replication() { ReplicationPath::Bypassed } else { self.path };
+        let may_bypass = self.path != ReplicationPath::RemoteWalOnly;
+        let path = if may_bypass && shape.needs_direct_replication() { ReplicationPath::Bypassed } else { self.path };
         let due = if path >= ReplicationPath::RemoteWal {
             // All requests of an upload window share an object, and so its latency. One in 100 is slow.
             let window = self.now.as_millis() as u64 / 10 + 1;
@@ -175,6 +180,9 @@ fn saturating_producers_of_small_batches_switch_once_and_at_once() {
         (Client { partitions: 6, is_sticky: false, ..JAVA }, Some(1_000_000)),
         (Client { partitions: 6, partitions_per_request: 1, ..JAVA }, Some(1_000_000)),
         (Client { in_flight: 32, ..JAVA }, Some(262_144)),
+        (Client { is_compressed: true, ..JAVA }, Some(262_144)),
+        (Client { is_compressed: true, partitions: 6, ..JAVA }, Some(262_144)),
+        (Client { batch_bytes: 4096, ..JAVA }, Some(262_144)),
         (synchronous, None),
     ] {
         let mut model = Model::new(client);
@@ -199,7 +207,8 @@ fn producers_whose_rate_fits_stay_on_the_bucket() {
     let keyed = Client { is_sticky: false, ..JAVA };
     let eager = Client { linger: Duration::ZERO, ..keyed };
     let serial = Client { in_flight: 1, batch_bytes: 1_000_000, ..eager };
-    for client in [JAVA, keyed, eager, serial, LIBRDKAFKA, Client { in_flight: 5, ..LIBRDKAFKA }] {
+    let compressed = Client { is_compressed: true, ..eager };
+    for client in [JAVA, keyed, compressed, eager, serial, LIBRDKAFKA, Client { in_flight: 5, ..LIBRDKAFKA }] {
         for partitions in [1, 4, 30] {
             for (bucket_latency, partition_rate) in [(10 * MS, 1e6), (30 * MS, 1e6), (10 * MS, 1e5), (80 * MS, 2e5)] {
                 let mut model = Model { bucket_latency, ..Model::new(Client { partitions, ..client }) };
@@ -262,4 +271,23 @@ fn bursts_do_not_make_a_producer_alternate() {
         }
         assert!(model.switches <= switches_max, "{} switches with bursts of {burst:?}", model.switches);
     }
+}
+
+#[test]
+fn episode_ends_when_the_topic_must_use_the_bucket() {
+    let mut model = Model::new(JAVA);
+    model.run(SATURATING, 2 * SECOND);
+    model.path = ReplicationPath::RemoteWalOnly;
+    model.bucket_latency = 5 * MS;
+    model.run(SATURATING, HOLD_MAX + SECOND);
+    assert_eq!((model.is_direct(), model.switches), (false, 2));
+}
+
+#[test]
+fn immediate_response_to_a_duplicate_does_not_inflate_the_capacity() {
+    let mut model = Model { bucket_latency: 80 * MS, ..Model::new(JAVA) };
+    model.detector.on_request(Duration::ZERO);
+    model.detector.on_response(RequestShape::default(), ReplicationPath::RemoteWal, TICK, TICK);
+    model.run(2e6, 30 * SECOND);
+    assert_eq!(model.switches, 1);
 }

@@ -95,10 +95,10 @@ impl Leader {
             && replica.log.bytes() > 0
     }
 
-    /// Returns the number of followers to which direct replication costs money.
+    /// Returns the number of followers for which an upload saves cross-zone traffic.
     fn cross_zone_followers(&self, replica: &LocalReplica) -> usize {
-        let followers = self.state.followers().iter().map(|follower| follower.broker);
-        replica.context.metadata.count_possibly_in_other_zone(followers)
+        let readers = self.state.followers().iter().filter(|follower| follower.accepts_references());
+        replica.context.metadata.count_possibly_in_other_zone(readers.map(|follower| follower.broker))
     }
 
     /// Replicates directly for a while, if the topic allows it, because the bucket would throttle a producer.
@@ -166,7 +166,13 @@ impl Leader {
                     let interval = context.metadata.broker_config().current().wal.upload_interval;
                     let followers = self.state.followers().len();
                     let cross_zone = self.cross_zone_followers(replica);
-                    context.uploads.record_bypassed(LoadSample::new(bytes, followers, cross_zone, interval, clock()));
+                    context.uploads.record_direct_load(LoadSample::new(
+                        bytes,
+                        followers,
+                        cross_zone,
+                        interval,
+                        clock(),
+                    ));
                 }
             }
             // Records that are not written yet wake the fetches when they are.
