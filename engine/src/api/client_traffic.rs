@@ -8,9 +8,10 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
-use sakia_io::yield_now;
-use sakia_metrics::{Counter, Counters, Gauges, LocalCounter, OTHER, declare_metrics, label_value, metric};
+use sakia_io::{Instant, now, yield_now};
+use sakia_metrics::{Counter, Counters, Gauge, Gauges, LocalCounter, OTHER, declare_metrics, label_value, metric};
 use sakia_network::connection::{Request, Response};
 use sakia_protocol::header::LENGTH_BYTES;
 use sakia_protocol::ids::{MetadataIndex, TopicId};
@@ -40,6 +41,9 @@ const PENDING_PER_YIELD: usize = 32;
 /// The `cause` of bytes that were replicated directly because the bucket would have throttled their producer.
 const DIRECT: &str = "direct";
 
+/// How long a client counts as active after its last bytes.
+const ACTIVE_PERIOD: Duration = Duration::from_mins(1);
+
 declare_metrics! {
     pub(super) struct TrafficFamilies {
         /// Bytes of `produce` and consumer `fetch` requests and their responses. The client is in the `same` zone as
@@ -49,6 +53,9 @@ declare_metrics! {
         /// `direct` counts, once, what a client in any zone has produced while its partitions were replicated directly
         /// because the bucket would have throttled it.
         cross_zone_bytes: Counters = per_client("sakia_client_cross_zone_bytes_total")
+            .labels(&["principal", "client_id", "topic", "cause"]),
+        /// 1 if the same series of `sakia_client_cross_zone_bytes_total` has grown in the last minute, and otherwise 0.
+        active: Gauges = per_client("sakia_client_cross_zone_active")
             .labels(&["principal", "client_id", "topic", "cause"]),
         /// The `batch.size` with which the bucket would not throttle a client that has `direct` bytes, or 0 if the
         /// client does not fill its batches.
@@ -62,9 +69,16 @@ impl TrafficFamilies {
     }
 }
 
+/// The series of one client, topic and cause.
+pub(super) struct CauseSeries {
+    bytes: Counter,
+    active: Gauge,
+    active_until: Instant,
+}
+
 impl ClientFamilies for TrafficFamilies {
-    /// The counter of each cause that has occurred.
-    type Series = BTreeMap<&'static str, Counter>;
+    /// The series of each cause that has occurred.
+    type Series = BTreeMap<&'static str, CauseSeries>;
 
     fn create(&self, _labels: [&str; 3]) -> Self::Series {
         BTreeMap::new()
@@ -73,7 +87,8 @@ impl ClientFamilies for TrafficFamilies {
     fn fold_into_other(&self, labels @ [principal, client_id, topic]: [&str; 3], series: Self::Series) {
         self.recommended_batch_bytes.remove(&labels);
         // `Counters::retire` would also replace the cause, which the bill needs.
-        for (cause, bytes) in series {
+        for (cause, CauseSeries { bytes, .. }) in series {
+            self.active.remove(&[principal, client_id, topic, cause]);
             self.cross_zone_bytes.remove(&[principal, client_id, topic, cause]);
             self.add_to_other(cause, bytes.value());
         }
@@ -131,7 +146,13 @@ impl PendingCounts {
         Self { principal, client_id: label(request.client_id.as_deref()), ..Self::default() }
     }
 
-    fn publish(self, topic: Option<String>, table: &ClientSeriesTable<TrafficFamilies>, max_keys: usize) {
+    fn publish(
+        self,
+        topic: Option<String>,
+        table: &ClientSeriesTable<TrafficFamilies>,
+        max_keys: usize,
+        time: Instant,
+    ) {
         let families = table.families();
         let causes = [
             (CostCategory::Produce.name(), self.produced),
@@ -147,8 +168,15 @@ impl PendingCounts {
         let labels @ [principal, client_id, topic] = labels(&key);
         table.update(&key, max_keys, |series| {
             for (cause, bytes) in causes {
-                let create = || families.cross_zone_bytes.with(&[principal, client_id, topic, cause]);
-                series.entry(cause).or_insert_with(create).add(bytes);
+                let labels = [principal, client_id, topic, cause];
+                let series = series.entry(cause).or_insert_with(|| CauseSeries {
+                    bytes: families.cross_zone_bytes.with(&labels),
+                    active: families.active.with(&labels),
+                    active_until: time,
+                });
+                series.bytes.add(bytes);
+                series.active.set(1);
+                series.active_until = time + ACTIVE_PERIOD;
             }
             if self.direct > 0 {
                 families.recommended_batch_bytes.with(&labels).set(to_gauge_value(self.recommended_batch_bytes));
@@ -241,15 +269,22 @@ impl ClientTraffic {
         let metadata = self.replicas.metadata();
         let max_keys = self.replicas.config.tiered_storage.max_client_sensors;
         for (count, ((_, topic), counts)) in (1..).zip(self.pending.take()) {
-            counts.publish(metadata.topic_name(&topic), &self.table, max_keys);
+            counts.publish(metadata.topic_name(&topic), &self.table, max_keys, now());
             if count % PENDING_PER_YIELD == 0 {
                 yield_now().await;
             }
         }
+        mark_inactive(&self.table, now());
         if self.checked_index.replace(metadata.index()) != metadata.index() {
             metadata.with_image(|image| self.table.remove_topics(|name| image.topic_named(name).is_none()));
         }
     }
+}
+
+fn mark_inactive(table: &ClientSeriesTable<TrafficFamilies>, time: Instant) {
+    table.for_each(|causes| {
+        causes.values().filter(|series| series.active_until <= time).for_each(|series| series.active.set(0));
+    });
 }
 
 /// Returns each topic of a produce request with the size of its batches.
@@ -264,17 +299,41 @@ mod tests {
     use super::*;
 
     #[test]
+    fn each_cause_is_active_until_it_has_paused_or_is_evicted() {
+        let registry = Registry::new();
+        let table = ClientSeriesTable::new(TrafficFamilies::new(&registry));
+        let active_after = |seconds, produced, direct| {
+            let time = Instant::from_duration(Duration::from_secs(seconds));
+            PendingCounts { produced, direct, ..Default::default() }.publish(Some("orders".into()), &table, 1, time);
+            mark_inactive(&table, time);
+            let mut page = String::new();
+            registry.render(&mut page);
+            page.lines()
+                .filter(|line| line.starts_with("sakia_client_cross_zone_active") && line.ends_with(" 1"))
+                .count()
+        };
+        let steps = [(0, 1, 1), (59, 1, 0), (60, 0, 0), (119, 0, 0), (120, 0, 1)];
+        let active = steps.map(|(seconds, produced, direct)| active_after(seconds, produced, direct));
+        assert_eq!(active, [2, 2, 1, 0, 1]);
+        table.remove_topics(|_| true);
+        assert_eq!(active_after(121, 0, 0), 0);
+    }
+
+    #[test]
     fn evicted_client_keeps_its_causes_in_other_and_loses_its_recommendation() {
         let registry = Registry::new();
         let table = ClientSeriesTable::new(TrafficFamilies::new(&registry));
         let publish = |client_id: &str, topic: Option<&str>, produced, direct| {
             let names = PendingCounts { principal: "User:a".into(), client_id: client_id.into(), ..Default::default() };
             let counts = PendingCounts { produced, direct, recommended_batch_bytes: 65_536, ..names };
-            counts.publish(topic.map(str::to_owned), &table, 1);
+            counts.publish(topic.map(str::to_owned), &table, 1, Instant::from_duration(Duration::ZERO));
             let mut page = String::new();
             registry.render(&mut page);
             let page = page.replace('"', "").replace(OTHER, "*");
-            page.lines().filter(|line| !line.starts_with('#')).collect::<Vec<_>>().join("\n")
+            page.lines()
+                .filter(|line| !line.starts_with('#') && !line.contains("_active"))
+                .collect::<Vec<_>>()
+                .join("\n")
         };
         publish("first", Some("orders"), 1, 20);
         assert_eq!(

@@ -8,6 +8,8 @@ DATASOURCE = {"type": "prometheus", "uid": "${datasource}"}
 GRID_COLUMNS = 24
 # The cost reports count a month as 720 hours.
 MONTH_SECONDS = 720 * 3600
+# With less client traffic, in bytes per second, a projection to a month is noise.
+SAVING_TRAFFIC_MIN = 32 * 1024
 CONTROLLER = "kafka_controller_kafkacontroller_"
 REPLICAS = "kafka_server_replicamanager_"
 TOPICS = "kafka_server_brokertopicmetrics_"
@@ -79,15 +81,20 @@ def chart(title, description, unit, queries, stacked=False, missing="No data"):
 
 
 def saving():
-    """The saving per month. It has no value while brokers do not know the zones of their followers."""
+    """The saving per month. It has no value with little traffic, or while brokers do not know followers' zones."""
     difference = f"{per_month('sakia_cost_avoided_dollars_total')} - {per_month('sakia_cost_wal_dollars_total')}"
     unknown = rate("sakia_wal_replicated_bytes_total", 'zone="unknown"')
-    return f"({difference}) unless on () {unknown} > 0"
+    traffic = rate("sakia_client_bytes_total")
+    return f"({difference}) and on () {traffic} >= {SAVING_TRAFFIC_MIN} unless on () {unknown} > 0"
 
 
 def saving_stat():
-    description = "Avoided cross-zone traffic less the cost of the remote WAL. It is unknown without broker.rack."
-    return stat("Saved per month", description, saving(), "currencyUSD", ("orange", "green"), 0)
+    description = (
+        "Avoided cross-zone traffic less the cost of the remote WAL, if the recent rate lasted for a month. It is "
+        "not the console's average since the brokers started. It is unknown without broker.rack, and below "
+        f"{SAVING_TRAFFIC_MIN // 1024} KiB/s of client traffic."
+    )
+    return stat("Monthly saving at recent rate", description, saving(), "currencyUSD", ("orange", "green"), 0)
 
 
 def overview():

@@ -10,29 +10,33 @@ use crate::bill::{Bill, BillLine, ClientCause, Item, NEGLIGIBLE_DOLLARS, Verdict
 use crate::format;
 use crate::metrics::ClusterMetrics;
 
-/// The series of the history that have the dollars and the cross-zone bytes of each cause.
+/// The series of the history.
 const DOLLARS: &str = "broker:cost_dollars";
-const BYTES: &str = "broker:cross_zone_bytes";
+const WAL_DOLLARS: &str = "broker:cost_wal_dollars";
+const AVOIDED_DOLLARS: &str = "broker:cost_avoided_dollars";
+const OBJECTS: &str = "broker:wal_objects";
 
-pub(super) const PREFIXES: &[&str] = &[DOLLARS, BYTES];
+pub(super) const PREFIXES: &[&str] = &[DOLLARS, WAL_DOLLARS, AVOIDED_DOLLARS, OBJECTS];
 
 pub(super) fn advice(metrics: &ClusterMetrics, bill: &Bill) -> Vec<Advice> {
     let clients = bill.lines().into_iter().filter_map(|line| clients(metrics, bill, line));
-    loss(bill).into_iter().chain(clients).collect()
+    loss(metrics, bill).into_iter().chain(clients).collect()
 }
 
-/// Returns the record bytes per second that leaders have recently sent to other zones.
-pub(super) fn direct_byte_rate(metrics: &ClusterMetrics) -> f64 {
-    recent_rate(metrics, BYTES, CostCategory::Records)
+/// Projects the recent increase of a series to a month.
+fn recent_per_month(metrics: &ClusterMetrics, selector: &str) -> f64 {
+    metrics.rate(selector, LOAD_PERIOD).unwrap_or(0.0) * MONTH_SECONDS
 }
 
-fn recent_rate(metrics: &ClusterMetrics, series: &str, cause: CostCategory) -> f64 {
-    metrics.rate(&format!("{series}{{cause=\"{}\"}}", cause.name()), LOAD_PERIOD).unwrap_or(0.0)
+fn is_losing_now(metrics: &ClusterMetrics) -> bool {
+    let [objects, wal, avoided] = [OBJECTS, WAL_DOLLARS, AVOIDED_DOLLARS].map(|name| recent_per_month(metrics, name));
+    // Garbage collection goes on for a while after the last upload.
+    objects > 0.0 && wal - avoided >= NEGLIGIBLE_DOLLARS
 }
 
-fn loss(bill: &Bill) -> Option<Advice> {
+fn loss(metrics: &ClusterMetrics, bill: &Bill) -> Option<Advice> {
     let title = "The remote WAL costs more than it saves";
-    (bill.verdict == Verdict::Loses && bill.has_nonadaptive_topics)
+    (bill.verdict == Verdict::Loses && bill.has_nonadaptive_topics && is_losing_now(metrics))
         .then(|| Advice::new(Level::Warning, title, bill.summary(), bill.advice().join(" ")))
 }
 
@@ -43,17 +47,53 @@ fn clients(metrics: &ClusterMetrics, bill: &Bill, line: BillLine) -> Option<Advi
         _ => return None,
     };
     let remedy = line.remedy?;
-    if recent_rate(metrics, DOLLARS, category) * MONTH_SECONDS < NEGLIGIBLE_DOLLARS {
+    if recent_per_month(metrics, &format!("{DOLLARS}{{cause=\"{}\"}}", category.name())) < NEGLIGIBLE_DOLLARS {
         return None;
     }
-    let mut evidence = format!("That costs {} per month.", format::dollars(line.sakia.per_month));
-    if let Some(top) = bill.clients().iter().find(|client| client.cause == cause) {
-        evidence += &format!(
-            " The largest part, {}, is that of {} on the topic {}.",
-            format::dollars(top.dollars.per_month),
-            format::clip(&top.client_id, 60),
-            top.topic,
-        );
-    }
+    let top = bill.clients().into_iter().find(|client| client.cause == cause && client.is_active)?;
+    let evidence = format!(
+        "That costs {} per month. The largest part of an active client, {}, is that of {} on the topic {}.",
+        format::dollars(line.sakia.per_month),
+        format::dollars(top.dollars.per_month),
+        format::clip(&top.client_id, 60),
+        top.topic,
+    );
     Some(Advice::new(Level::Info, title, evidence, remedy))
+}
+
+#[cfg(test)]
+mod tests {
+    use sakia_protocol::ids::BrokerId;
+    use sakia_protocol::messages::describe_metrics::{DescribeMetricsResponse, MetricHistory};
+
+    use super::*;
+    use crate::metrics::BrokerMetrics;
+
+    #[test]
+    fn loss_needs_attention_only_while_it_continues() {
+        let page = r#"sakia_cost_measured_seconds_total 3600
+sakia_cost_prices{store="wal",source="list"} 1
+sakia_cost_wal_dollars_total 1
+sakia_wal_nonadaptive_partitions 1
+sakia_wal_objects_total 10000
+sakia_wal_replicated_bytes_total{zone="other"} 1000
+"#;
+        let warns = |objects, wal, avoided| {
+            let increases = [(OBJECTS, objects), (WAL_DOLLARS, wal), (AVOIDED_DOLLARS, avoided)];
+            let response = DescribeMetricsResponse {
+                page: page.to_owned().into(),
+                history_timestamps_ms: vec![-60_000, 0],
+                history: increases
+                    .map(|(name, value)| MetricHistory { name: name.into(), values: vec![0.0, value] })
+                    .into(),
+                ..Default::default()
+            };
+            let brokers = vec![BrokerMetrics::new(BrokerId::new(1), response, 0)];
+            let metrics = ClusterMetrics::new(brokers, Vec::new(), LOAD_PERIOD);
+            !advice(&metrics, &metrics.bill().0).is_empty()
+        };
+        assert!(warns(100.0, 0.01, 0.0));
+        assert!(!warns(100.0, 0.01, 0.02), "the objects have grown");
+        assert!(!warns(0.0, 0.01, 0.0), "the cluster is idle");
+    }
 }

@@ -66,7 +66,7 @@ pub fn find(
 ) -> Vec<Advice> {
     let mut advice = Vec::new();
     if let Some((metrics, bill)) = measured {
-        advice.extend(producers::advice(metrics.samples(), &bill.clients(), cost::direct_byte_rate(metrics)));
+        advice.extend(producers::advice(metrics.samples(), &bill.clients()));
         advice.extend(cost::advice(metrics, bill));
         advice.extend(brokers::advice(metrics, now_ms));
         advice.extend(topology::cluster_advice(image));

@@ -27,9 +27,6 @@ const SLOW_REQUEST_SECONDS: f64 = 0.06;
 const BUSY_REQUESTS_PER_SECOND: f64 = 500.0;
 const TINY_BATCH_BYTES: f64 = 1024.0;
 
-/// A producer counts as being back on the bucket if direct replication is less than this share of its rate.
-const DIRECT_SHARE_MIN: f64 = 0.1;
-
 /// The connections of one client ID to all brokers.
 #[derive(Default)]
 struct Producer {
@@ -44,23 +41,18 @@ struct Producer {
     shards: f64,
     /// What the bucket would have saved per month, had it not been bypassed so as not to throttle the producer.
     bucket_saving: f64,
-    /// The `batch.size` that the brokers recommend for that.
+    /// The `batch.size` that the brokers recommend for that, as in [`ClientCost::batch_size`].
     batch_size: Option<f64>,
 }
 
-/// `direct_byte_rate` is the current rate of direct replication across zones, for all producers together.
-pub(super) fn advice<'a>(
-    samples: impl Iterator<Item = Sample<'a>>,
-    clients: &[ClientCost],
-    direct_byte_rate: f64,
-) -> Vec<Advice> {
+pub(super) fn advice<'a>(samples: impl Iterator<Item = Sample<'a>>, clients: &[ClientCost]) -> Vec<Advice> {
     let mut producers = BTreeMap::<String, Producer>::new();
     for sample in samples {
         if let Some(gauge) = sample.family.strip_prefix(PREFIX) {
             producers.entry(sample.label("client_id").to_owned()).or_default().add(gauge, sample.value);
         }
     }
-    for client in clients.iter().filter(|client| client.client_id != OTHER) {
+    for client in clients.iter().filter(|client| client.is_active && client.client_id != OTHER) {
         if let Some(saving) = client.bucket_saving {
             let producer = producers.entry(client.client_id.clone()).or_default();
             producer.bucket_saving += saving.per_month;
@@ -69,8 +61,7 @@ pub(super) fn advice<'a>(
     }
     let mut producers = Vec::from_iter(producers);
     producers.sort_by(|(_, a), (_, b)| b.bytes_per_second.total_cmp(&a.bytes_per_second));
-    let advise =
-        |(client_id, producer): &(String, Producer)| producer.advice(&format::clip(client_id, 60), direct_byte_rate);
+    let advise = |(client_id, producer): &(String, Producer)| producer.advice(&format::clip(client_id, 60));
     producers.iter().filter_map(advise).take(PRODUCERS_MAX).collect()
 }
 
@@ -99,11 +90,9 @@ impl Producer {
         self.latency_sum / self.shards
     }
 
-    fn advice(&self, name: &str, direct_byte_rate: f64) -> Option<Advice> {
+    fn advice(&self, name: &str) -> Option<Advice> {
         let is_busy = self.requests_per_second >= self.connections * BUSY_REQUESTS_PER_SECOND;
-        // A producer that has stopped keeps its advice, but not one whose records now pass through the bucket.
-        let uses_bucket = self.bytes_per_second * DIRECT_SHARE_MIN > direct_byte_rate;
-        if self.bucket_saving >= NEGLIGIBLE_DOLLARS && !uses_bucket {
+        if self.bucket_saving >= NEGLIGIBLE_DOLLARS {
             Some(self.return_to_bucket(name))
         } else if self.limited_connections > 0.0 {
             Some(self.raise_batch_size(name))
@@ -120,12 +109,15 @@ impl Producer {
             format::dollars(self.bucket_saving)
         );
         let alternative = "Or set remote.wal.adaptive.priority=cost on its topics, and accept less throughput.";
-        let Some(size) = self.batch_size else {
-            let fix = format!("Do not wait for each record's response, so that the batches fill up. {alternative}");
-            return Advice::new(Level::Info, title, evidence, fix);
-        };
-        let fix = format!("Raise the producer's batch size, as in these settings for the Java client. {alternative}");
-        Advice::new(Level::Info, title, evidence, fix).with_snippet(java_settings(size))
+        let advise = |fix| Advice::new(Level::Info, title, evidence, format!("{fix} {alternative}"));
+        match self.batch_size {
+            Some(size) if size > 0.0 => {
+                advise("Raise the producer's batch size, as in these settings for the Java client.")
+                    .with_snippet(java_settings(size))
+            }
+            Some(_) => advise("Do not wait for each record's response, so that the batches fill up."),
+            None => advise("Let the producer send larger batches. The recommended size needs Describe on its topics."),
+        }
     }
 
     fn raise_batch_size(&self, name: &str) -> Advice {
@@ -202,7 +194,7 @@ mod tests {
     }
 
     fn advise(is_limited: bool, requests_per_second: f64, batch_bytes: f64, latency: f64) -> Vec<Advice> {
-        advice(samples(&page(is_limited, requests_per_second, batch_bytes, latency)), &[], 0.0)
+        advice(samples(&page(is_limited, requests_per_second, batch_bytes, latency)), &[])
     }
 
     fn first_setting(advice: &[Advice]) -> Option<&str> {
@@ -233,15 +225,20 @@ mod tests {
             dollars: amount,
             bucket_saving: Some(amount),
             batch_size,
+            is_active: true,
         };
-        let clients = [client("orders", Some(131_072.0)), client("logs", None)];
-        for (page, direct_byte_rate) in [(page(true, 2_000.0, 16_000.0, 0.002), 64e6), (String::new(), 0.0)] {
-            let advice = advice(samples(&page), &clients, direct_byte_rate);
+        let clients = [client("orders", Some(131_072.0)), client("logs", Some(0.0))];
+        for page in [page(true, 2_000.0, 16_000.0, 0.002), String::new()] {
+            let advice = advice(samples(&page), &clients);
             assert_eq!((advice.len(), first_setting(&advice)), (1, Some("batch.size=131072")));
             assert!(advice[0].evidence.ends_with("up to $400.00 per month."), "{advice:?}");
         }
-        assert!(advice(samples(&page(false, 250.0, 130_000.0, 0.02)), &clients, 0.0).is_empty());
-        assert_eq!(first_setting(&advice(samples(""), &clients[1..], 0.0)), None);
+        let ended = clients.map(|client| ClientCost { is_active: false, ..client });
+        for page in [page(false, 250.0, 130_000.0, 0.02), String::new()] {
+            assert!(advice(samples(&page), &ended).is_empty());
+        }
+        let fix = |batch_size| advice(samples(""), &[client("logs", batch_size)]).remove(0).fix;
+        assert!(fix(Some(0.0)).starts_with("Do not wait") && fix(None).contains("needs Describe"));
     }
 
     #[test]

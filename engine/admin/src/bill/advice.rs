@@ -73,7 +73,8 @@ impl Bill {
                 )
             }
             Verdict::TooLittleTraffic => format!(
-                "The comparison with Apache Kafka begins when clients have sent or received {}.",
+                "The comparison with Apache Kafka needs {} of client traffic in the measured period. Measure for \
+                 longer, or with more load.",
                 format::bytes(VERDICT_BYTES_MIN)
             ),
             Verdict::WalDisabled => {

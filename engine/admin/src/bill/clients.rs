@@ -2,7 +2,7 @@
 //!
 //! A broker evicts the series of clients at its limit, so the rows share out the totals of the bill by their bytes.
 
-use sakia_metrics::OTHER;
+use sakia_metrics::{OTHER, Sample};
 use sakia_remote::cost::{CostCategory, GIB};
 use sakia_remote::limits::UPLOAD_BYTES;
 use serde::Serialize;
@@ -26,6 +26,10 @@ pub enum ClientCause {
 impl ClientCause {
     pub(super) const ALL: [Self; 3] = [Self::Produce, Self::Fetch, Self::Direct];
 
+    pub(super) fn of(sample: &Sample<'_>) -> Option<Self> {
+        Self::ALL.into_iter().find(|cause| cause.name() == sample.label("cause"))
+    }
+
     /// Returns the metric label value.
     pub const fn name(self) -> &'static str {
         match self {
@@ -48,8 +52,11 @@ pub struct ClientCost {
     pub dollars: Amount,
     /// For [`ClientCause::Direct`], the most that the bucket would have saved of `dollars`.
     pub bucket_saving: Option<Amount>,
-    /// The `batch.size` with which the bucket would not throttle the client, if there is one.
+    /// For [`ClientCause::Direct`], the `batch.size` with which the bucket would not throttle the client, unless it is
+    /// unknown. It is 0 if no size helps, because every batch has a single record.
     pub batch_size: Option<f64>,
+    /// Whether the client has caused this traffic in the last minute.
+    pub is_active: bool,
 }
 
 impl Bill {
@@ -82,6 +89,7 @@ impl Bill {
                     dollars: dollars.share(bytes, all_bytes),
                     bucket_saving: bucket_saving.map(|saving| saving.share(bytes, all_bytes)),
                     batch_size: if cause == ClientCause::Direct { self.batch_size(client) } else { None },
+                    is_active: self.active_clients.contains(&(cause, client.clone())),
                 });
             }
         }
@@ -90,9 +98,14 @@ impl Bill {
     }
 
     fn batch_size(&self, client: &Reader) -> Option<f64> {
-        // The series of hidden topics are added up, which makes no sense for a size.
+        // The series of hidden topics are added up, and a sum of sizes has a meaning only if it is 0.
         let [.., topic] = client;
-        self.batch_sizes.get(client).copied().filter(|size| *size > 0.0 && topic != OTHER)
+        self.batch_sizes.get(client).copied().filter(|size| *size == 0.0 || topic != OTHER)
+    }
+
+    /// Returns whether any client has caused such traffic in the last minute.
+    pub(super) fn is_occurring(&self, cause: ClientCause) -> bool {
+        self.active_clients.iter().any(|(active, _)| *active == cause)
     }
 
     /// Returns what it has cost to replicate records directly so as not to throttle producers.
@@ -112,18 +125,31 @@ impl Bill {
 }
 
 impl ClientCost {
+    /// Adds the traffic of another client with the same cause.
+    pub fn accumulate(&mut self, other: &Self) {
+        self.bytes = self.bytes + other.bytes;
+        self.dollars = self.dollars + other.dollars;
+        self.bucket_saving = self.bucket_saving.zip(other.bucket_saving).map(|(one, other)| one + other);
+        self.batch_size = self.batch_size.into_iter().chain(other.batch_size).reduce(f64::max);
+        self.is_active |= other.is_active;
+    }
+
     /// Returns what the client does, and for direct replication what would have avoided the cost.
     pub fn description(&self) -> String {
-        match (self.cause, self.bucket_saving, self.batch_size) {
-            (ClientCause::Produce, ..) => "writes across zones".to_owned(),
-            (ClientCause::Fetch, ..) => "reads across zones".to_owned(),
-            (ClientCause::Direct, Some(saving), Some(size)) if saving.per_month > 0.0 => {
-                format!("replicated directly; batch.size={size} saves up to {}", format::dollars(saving.per_month))
-            }
-            (ClientCause::Direct, Some(saving), None) if saving.per_month > 0.0 => {
-                format!("replicated directly; the bucket saves up to {}", format::dollars(saving.per_month))
-            }
-            (ClientCause::Direct, ..) => "replicated directly".to_owned(),
-        }
+        let action = match (self.cause, self.is_active) {
+            (ClientCause::Produce, true) => "writes across zones",
+            (ClientCause::Produce, false) => "wrote across zones (ended)",
+            (ClientCause::Fetch, true) => "reads across zones",
+            (ClientCause::Fetch, false) => "read across zones (ended)",
+            (ClientCause::Direct, true) => "replicated directly",
+            (ClientCause::Direct, false) => "replicated directly (ended)",
+        };
+        let Some(saving) = self.bucket_saving.filter(|saving| saving.per_month > 0.0) else { return action.to_owned() };
+        let means = match self.batch_size {
+            Some(size) if size > 0.0 => format!("batch.size={size}"),
+            _ => "the bucket".to_owned(),
+        };
+        let saves = if self.is_active { "saves" } else { "would have saved" };
+        format!("{action}; {means} {saves} up to {}", format::dollars(saving.per_month))
     }
 }

@@ -3,10 +3,12 @@
 use sakia_remote::cost::{CostCategory, GIB, ZoneRelation};
 use serde::Serialize;
 
-use super::{Amount, Bill, CauseCost, NEGLIGIBLE_DOLLARS, Quantity, Verdict};
+use super::{Amount, Bill, CauseCost, ClientCause, NEGLIGIBLE_DOLLARS, Quantity, Verdict};
 use crate::format;
 
 const RACK_AWARE_SELECTOR: &str = "org.apache.kafka.common.replica.RackAwareReplicaSelector";
+
+const ENDED: &str = "No client has caused this in the last minute, so the average is falling.";
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 #[serde(rename_all = "snake_case")]
@@ -26,7 +28,7 @@ pub struct BillLine {
     pub sakia: Amount,
     /// `None` if the zones of brokers are unknown.
     pub kafka: Option<Amount>,
-    /// What would lower Sakia's amount, unless that is negligible.
+    /// What would lower Sakia's amount, unless that is negligible. If the cause has ended, it says so instead.
     pub remedy: Option<String>,
 }
 
@@ -58,6 +60,8 @@ impl Bill {
     fn remedy(&self, item: Item) -> Option<String> {
         match item {
             Item::Replication => self.replication_remedy(),
+            Item::Producers if !self.is_occurring(ClientCause::Produce) => Some(ENDED.to_owned()),
+            Item::Consumers if !self.is_occurring(ClientCause::Fetch) => Some(ENDED.to_owned()),
             Item::Producers => Some(
                 "Records without a key stay in their zone if the producer has partitioner.rack.aware=true and \
                  client.rack (Java client 4.4, KIP-1123), and the topic has a leader in every zone. Records with a key \
@@ -82,15 +86,19 @@ impl Bill {
             return Some("The remote WAL (remote.wal.storage.url) replicates through a bucket instead.".to_owned());
         }
         let saving = self.bypass_saving().per_month;
-        (saving >= NEGLIGIBLE_DOLLARS).then(|| {
-            format!(
-                "{} of it was for producers that the bucket would have throttled. With a larger batch.size, or with \
-                 remote.wal.adaptive.priority=cost on their topics and less throughput, the bucket would have saved up \
-                 to {} per month.",
-                format::dollars(self.bypass_cost().per_month),
-                format::dollars(saving),
-            )
-        })
+        if saving < NEGLIGIBLE_DOLLARS {
+            return None;
+        }
+        let cost = format::dollars(self.bypass_cost().per_month);
+        let cause = format!("{cost} of it was for producers that the bucket would have throttled.");
+        if !self.is_occurring(ClientCause::Direct) {
+            return Some(format!("{cause} {ENDED}"));
+        }
+        Some(format!(
+            "{cause} With a larger batch.size, or with remote.wal.adaptive.priority=cost on their topics and less \
+             throughput, the bucket would have saved up to {} per month.",
+            format::dollars(saving),
+        ))
     }
 
     /// Returns what the traffic of clients in unknown zones would cost if all of it crossed zones.

@@ -169,6 +169,7 @@ pub struct Bill {
     quantities: BTreeMap<Quantity, Amount>,
     /// The largest `batch.size` that a broker recommends to each client.
     batch_sizes: BTreeMap<Reader, f64>,
+    active_clients: BTreeSet<(ClientCause, Reader)>,
     brokers_without_rack: usize,
     lacks_rack_aware_selector: bool,
     has_zone_map: bool,
@@ -237,6 +238,7 @@ impl Bill {
                 shortest: seconds().reduce(f64::min).unwrap_or(0.0),
                 longest: seconds().fold(0.0, f64::max),
             },
+            active_clients: brokers.iter().flat_map(|broker| &broker.active_clients).cloned().collect(),
             brokers_without_rack: brokers.iter().filter(|broker| !broker.has_rack).count(),
             lacks_rack_aware_selector: brokers.iter().any(|broker| !broker.has_rack_aware_selector),
             has_zone_map: brokers.iter().any(|broker| broker.has_zone_map),

@@ -131,6 +131,7 @@ fn a_few_records_get_no_verdict_and_no_advice() {
     let bill = Bill::new(&[usage(0.01, 100.0, "other")]);
     assert_eq!((bill.verdict, bill.saving(), bill.advice()), (Verdict::TooLittleTraffic, None, vec![]));
     assert!(!bill.summary().contains('$'), "{}", bill.summary());
+    assert!(bill.summary().contains("in the measured period. Measure for longer"), "{}", bill.summary());
     assert_eq!(direct(0.001, "").verdict, Verdict::TooLittleTraffic);
 }
 
@@ -151,6 +152,8 @@ sakia_cost_dollars_total{cause="backup"} 4
 sakia_client_cross_zone_bytes_total{principal="User:a",client_id="in",topic="t",cause="produce"} 10
 sakia_client_cross_zone_bytes_total{principal="User:a",client_id="small",topic="t",cause="fetch"} 10
 sakia_client_cross_zone_bytes_total{principal="User:a",client_id="large",topic="t",cause="fetch"} 30
+sakia_client_cross_zone_active{principal="User:a",client_id="in",topic="t",cause="produce"} 1
+sakia_client_cross_zone_active{principal="User:a",client_id="large",topic="t",cause="fetch"} 1
 "#;
     let bill = direct(50.0, clients);
     let lines = bill.lines();
@@ -164,6 +167,8 @@ sakia_client_cross_zone_bytes_total{principal="User:a",client_id="large",topic="
     assert!(remedy(&bill, 2).contains("partitioner.rack.aware") && remedy(&bill, 3).contains("replica.selector.class"));
     let with_selector = direct(50.0, &format!("{clients}sakia_cost_tracking{{item=\"rack_aware_selector\"}} 1\n"));
     assert!(!remedy(&with_selector, 3).contains("replica.selector.class"));
+    let ended = direct(50.0, &clients.replace("_active", "_unknown"));
+    assert!([2, 3].into_iter().all(|line| remedy(&ended, line).starts_with("No client has caused this")));
 }
 
 #[test]
@@ -175,22 +180,45 @@ fn clients_in_unknown_zones_are_bounded_but_not_billed() {
 
 #[test]
 fn bypassed_records_are_charged_to_the_producers_that_caused_them() {
-    let bill = direct(
-        4.0,
-        r#"sakia_wal_bypassed_bytes_total 2147483648
+    let page = r#"sakia_wal_bypassed_bytes_total 2147483648
 sakia_wal_bypassed_cross_zone_bytes_total 2147483648
 sakia_client_cross_zone_bytes_total{client_id="fast",topic="t",cause="direct"} 300
 sakia_client_cross_zone_bytes_total{client_id="sync",topic="t",cause="direct"} 100
 sakia_client_recommended_batch_bytes{client_id="fast",topic="t"} 262144
 sakia_client_recommended_batch_bytes{client_id="sync",topic="t"} 0
-"#,
-    );
+"#;
+    let active =
+        |value| format!(r#"{page}sakia_client_cross_zone_active{{client_id="fast",topic="t",cause="direct"}} {value}"#);
+    let bill = direct(4.0, &active(1));
     let [fast, sync] = &bill.clients()[..] else { panic!("two clients were replicated directly") };
     assert_close(fast.dollars.per_month, 21.6);
     assert_eq!(fast.description(), "replicated directly; batch.size=262144 saves up to $14.93");
-    assert_eq!(sync.description(), "replicated directly; the bucket saves up to $4.98");
+    assert_eq!(sync.description(), "replicated directly (ended); the bucket would have saved up to $4.98");
     let remedy = bill.lines().remove(0).remedy.unwrap();
     assert!(remedy.starts_with("$28.80 of it") && remedy.contains("up to $19.91 per month"), "{remedy}");
+
+    let ended = direct(4.0, &active(0));
+    assert!(ended.clients()[0].description().ends_with("(ended); batch.size=262144 would have saved up to $14.93"));
+    let remedy = ended.lines().remove(0).remedy.unwrap();
+    assert!(remedy.starts_with("$28.80 of it") && !remedy.contains("priority=cost"), "{remedy}");
+
+    let hidden = direct(4.0, &page.replace("topic=\"t\"", "topic=\"__other__\"")).clients();
+    assert_eq!([hidden[0].batch_size, hidden[1].batch_size], [None, Some(0.0)]);
+}
+
+#[test]
+fn period_does_not_include_the_earlier_bytes_of_an_evicted_client() {
+    let reading = |seconds: u32, series: [(&str, u32); 2]| {
+        let lines = series.map(|(name, bytes)| {
+            let labels = format!(r#"principal="{name}",client_id="{name}",topic="{name}",cause="fetch""#);
+            format!("sakia_client_cross_zone_bytes_total{{{labels}}} {bytes}\n")
+        });
+        BrokerUsage::parse(&format!("sakia_cost_measured_seconds_total {seconds}\n{}", lines.concat()))
+    };
+    let earlier = reading(10, [("old", 1000), ("__other__", 50)]);
+    let period = reading(20, [("new", 30), ("__other__", 1057)]).since(&earlier).unwrap();
+    let rows = Vec::from_iter(Bill::new(&[period]).clients().into_iter().map(|it| (it.client_id, it.bytes.so_far)));
+    assert_eq!(rows, [("__other__".to_owned(), 7.0), ("new".to_owned(), 30.0)]);
 }
 
 #[test]

@@ -1,8 +1,8 @@
 //! Reads the cost metrics of one broker.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use sakia_metrics::{Sample, samples};
+use sakia_metrics::{OTHER, Sample, samples};
 use sakia_remote::cost::{MONTH_SECONDS, PriceItem, Prices, Purpose, ZoneRelation};
 
 use super::readers::{Reader, reader_of};
@@ -31,10 +31,11 @@ pub const METRIC_PREFIXES: &[&str] = &[
 /// The prefixes of the families that [`super::Bill::topics`] needs in addition.
 pub const TOPIC_METRIC_PREFIXES: &[&str] = &[TOPIC_UPLOADED, TOPIC_AVOIDED];
 
-/// The prefixes of the families that [`super::Bill::clients`] needs in addition.
-pub const CLIENT_METRIC_PREFIXES: &[&str] = &[CLIENT_CROSS_ZONE, CLIENT_BATCH_SIZE];
+/// The prefixes of the families that [`super::Bill::clients`] and the remedies of the lines need in addition.
+pub const CLIENT_METRIC_PREFIXES: &[&str] = &[CLIENT_CROSS_ZONE, CLIENT_ACTIVE, CLIENT_BATCH_SIZE];
 
 const CLIENT_CROSS_ZONE: &str = "sakia_client_cross_zone_bytes_total";
+const CLIENT_ACTIVE: &str = "sakia_client_cross_zone_active";
 const CLIENT_BATCH_SIZE: &str = "sakia_client_recommended_batch_bytes";
 const PUTS: &str = "kafka_server_remote_wal_put_requests_total";
 const GETS: &str = "kafka_server_remote_wal_get_requests_total";
@@ -81,6 +82,8 @@ pub struct BrokerUsage {
     pub(super) upload_interval_seconds: f64,
     /// The `batch.size` that would return each client to the bucket.
     pub(super) batch_sizes: BTreeMap<Reader, f64>,
+    /// The clients that have caused cross-zone traffic in the last minute.
+    pub(super) active_clients: BTreeSet<(ClientCause, Reader)>,
     pub(super) has_rack: bool,
     pub(super) has_rack_aware_selector: bool,
     pub(super) has_zone_map: bool,
@@ -128,8 +131,7 @@ impl BrokerUsage {
             "sakia_wal_bypassed_cross_zone_bytes_total" => Quantity::BypassedCrossZone,
             "sakia_client_bytes_total" => Quantity::ClientBytes(zone()),
             CLIENT_CROSS_ZONE => {
-                let cause = ClientCause::ALL.into_iter().find(|cause| cause.name() == sample.label("cause"));
-                let Some(cause) = cause else { return };
+                let Some(cause) = ClientCause::of(sample) else { return };
                 Quantity::Client(cause, reader_of(sample))
             }
             "sakia_wal_slice_bytes_total" => Quantity::SliceBytes,
@@ -158,6 +160,9 @@ impl BrokerUsage {
             "sakia_cost_tracking" if item == "rack_aware_selector" => self.has_rack_aware_selector = value > 0.0,
             "sakia_cost_tracking" if item == "zone_map" => self.has_zone_map = value > 0.0,
             "sakia_wal_nonadaptive_partitions" => self.has_nonadaptive_topics |= value > 0.0,
+            CLIENT_ACTIVE if value > 0.0 => {
+                self.active_clients.extend(ClientCause::of(sample).map(|cause| (cause, reader_of(sample))));
+            }
             CLIENT_BATCH_SIZE => {
                 self.batch_sizes.insert(reader_of(sample), value);
             }
@@ -182,16 +187,21 @@ impl BrokerUsage {
     /// Returns the usage since an `earlier` reading of the same broker, or `None` if it has restarted in between.
     pub fn since(&self, earlier: &Self) -> Option<Self> {
         let mut later = Self { seconds: self.seconds - earlier.seconds, ..self.clone() };
+        let mut evicted = Vec::new();
         for (quantity, before) in &earlier.quantities {
             let value = later.quantities.entry(quantity.clone()).or_default();
-            // The series of a topic starts again if the topic is deleted and created, and that of a client if it is
-            // evicted.
-            let can_restart =
-                matches!(quantity, Quantity::TopicUploaded(_) | Quantity::TopicAvoided(_) | Quantity::Client(..));
-            if *value >= *before {
-                *value -= before;
-            } else if !can_restart {
-                return None;
+            match quantity {
+                _ if *value >= *before => *value -= before,
+                Quantity::Client(cause, _) => evicted.push((*cause, before)),
+                // The series of a topic starts again if the topic is deleted and created.
+                Quantity::TopicUploaded(_) | Quantity::TopicAvoided(_) => {}
+                _ => return None,
+            }
+        }
+        // An eviction adds all bytes of a client to `__other__`, including those from before the period.
+        for (cause, before) in evicted {
+            if let Some(other) = later.quantities.get_mut(&Quantity::Client(cause, [OTHER; 3].map(str::to_owned))) {
+                *other = (*other - before).max(0.0);
             }
         }
         later.is_measured().then_some(later)

@@ -110,9 +110,12 @@ impl ClusterMetrics {
         self.brokers.iter().find(|broker| broker.id == id.get())
     }
 
-    /// Returns the bill of these brokers. Their pages must include the families of the bill's `METRIC_PREFIXES`.
-    pub fn bill(&self) -> Bill {
-        Bill::new(&self.brokers.iter().map(|broker| BrokerUsage::parse(&broker.page)).collect::<Vec<_>>())
+    /// Returns the bill of these brokers, and whether it lacks a broker. Their pages must include the families of the
+    /// bill's `METRIC_PREFIXES`.
+    pub fn bill(&self) -> (Bill, bool) {
+        let usages = Vec::from_iter(self.brokers.iter().map(|broker| BrokerUsage::parse(&broker.page)));
+        let is_complete = self.missing.is_empty() && usages.iter().all(BrokerUsage::is_measured);
+        (Bill::new(&usages), !is_complete)
     }
 
     pub fn samples(&self) -> impl Iterator<Item = Sample<'_>> {

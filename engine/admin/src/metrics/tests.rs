@@ -91,3 +91,14 @@ fn only_common_bucket_bounds_are_merged() {
     merged.merge(vec![(2.0, 6.0), (f64::INFINITY, 6.0)]);
     assert_eq!(merged.buckets().collect::<Vec<_>>(), [(0.0, 2.0, 8.0), (2.0, f64::INFINITY, 0.0)]);
 }
+
+#[test]
+fn bill_is_partial_if_a_broker_is_missing_or_has_not_measured_yet() {
+    let is_partial = |page: &str, missing| {
+        let brokers = vec![BrokerMetrics { id: 1, page: page.to_owned(), history: History::default() }];
+        ClusterMetrics::new(brokers, missing, Duration::ZERO).bill().1
+    };
+    let measured = "sakia_cost_measured_seconds_total 5\n";
+    assert!(!is_partial(measured, Vec::new()));
+    assert!(is_partial(measured, vec![BrokerId::new(2)]) && is_partial("", Vec::new()));
+}

@@ -14,7 +14,7 @@ pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
             "This page covers only your topics. Advice about producers and brokers needs Describe on the cluster.";
         context.notice(Level::Info, text);
     }
-    let bill = cost::read_bill(context).await;
+    let bill = cost::read_bill(context).await.map(|(bill, _)| bill);
     Ok(Page::new("advice.html", "Advice", context! { advice => gather(context, bill.as_ref()).await? }))
 }
 

@@ -55,8 +55,7 @@ impl Tab {
 
     fn metric_prefixes(self) -> &'static [&'static str] {
         match self {
-            Self::Causes => &[],
-            Self::Zones => CLIENT_METRIC_PREFIXES,
+            Self::Causes | Self::Zones => &[],
             Self::Topics => TOPIC_METRIC_PREFIXES,
             Self::Clients | Self::Principals | Self::Reads => readers::METRIC_PREFIXES,
         }
@@ -116,7 +115,7 @@ pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
         _ => &["-cost", "name", "-bytes", "-requests"],
     };
     let list = ListQuery::parse(context, columns)?;
-    let prefixes = [METRIC_PREFIXES, tab.metric_prefixes(), &[AVOIDED, WAL, TOTAL]].concat();
+    let prefixes = [METRIC_PREFIXES, CLIENT_METRIC_PREFIXES, tab.metric_prefixes(), &[AVOIDED, WAL, TOTAL]].concat();
     let mut metrics = context.metrics(None, &prefixes, range.length()).await;
     let pages: Vec<_> =
         metrics.brokers.iter_mut().map(|broker| (broker.id, std::mem::take(&mut broker.page))).collect();
@@ -151,8 +150,8 @@ pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
     Ok(Page::new("cost.html", "Cost", view))
 }
 
-/// Returns the bill with its clients, or `None` if the user may not read metrics.
-pub(super) async fn read_bill(context: &PageContext) -> Option<Bill> {
+/// Returns the bill with its clients and whether it lacks a broker, or `None` if the user may not read metrics.
+pub(super) async fn read_bill(context: &PageContext) -> Option<(Bill, bool)> {
     if !context.can_describe_cluster() {
         return None;
     }
@@ -281,7 +280,7 @@ mod tests {
         };
         let cases: [(Tab, &[&str]); 4] = [
             (Tab::Causes, &["$518,400.00", "50%", "<polyline", "headline neutral", "$1,036,800.00"]),
-            (Tab::Zones, &["billing", "3 KiB", "reads across zones"]),
+            (Tab::Zones, &["billing", "3 KiB", "read across zones (ended)"]),
             (Tab::Topics, &["Other topics", "2 KiB", "$7.00"]),
             (Tab::Clients, &["audit", "$3.00"]),
         ];

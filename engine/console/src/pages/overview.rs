@@ -99,7 +99,7 @@ pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
         health.check_metrics(broker.id, &broker.page);
     }
     let bill = cost::read_bill(context).await;
-    let advice = advice::gather(context, bill.as_ref()).await?;
+    let advice = advice::gather(context, bill.as_ref().map(|(bill, _)| bill)).await?;
     // This comes last, because a timeout makes the page skip its further requests to that broker.
     if let Some(broker) = metrics.iter().flat_map(|metrics| &metrics.brokers).next()
         && !health.has(checks::NO_CONTROLLER)
@@ -107,9 +107,9 @@ pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
     {
         check_voters(context, BrokerId::new(broker.id), &mut health).await;
     }
-    let measured = metrics.zip(bill).map(|(metrics, bill)| Measured {
+    let measured = metrics.zip(bill).map(|(metrics, (bill, is_partial))| Measured {
         bill: bill.report(),
-        is_partial: !metrics.missing.is_empty(),
+        is_partial,
         charts: chart::draw(traffic_charts(&metrics)),
         caveat: metrics.caveat(),
     });

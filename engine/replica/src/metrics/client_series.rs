@@ -71,6 +71,11 @@ impl<F: ClientFamilies> ClientSeriesTable<F> {
         lock(&self.entries).insert(key, series);
     }
 
+    /// Calls `visit` with the series of every key. It must not access a family.
+    pub fn for_each(&self, visit: impl FnMut(&F::Series)) {
+        lock(&self.entries).series.values().for_each(visit);
+    }
+
     /// Evicts the series of the topics whose names `is_removed` selects.
     pub fn remove_topics(&self, is_removed: impl Fn(&str) -> bool) {
         let _creation_guard = lock(&self.creation_lock);

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use clap::Args;
 use sakia_admin::bill::readers::{METRIC_PREFIXES, ReadUsage, TieredReads};
-use sakia_admin::bill::{Amount, Bill, CLIENT_METRIC_PREFIXES, ClientCause, ClientCost};
+use sakia_admin::bill::{Bill, CLIENT_METRIC_PREFIXES, ClientCause, ClientCost};
 use sakia_admin::format;
 use sakia_metrics::{label_value, samples};
 use sakia_remote::cost::GIB;
@@ -46,9 +46,8 @@ type RowKey = [String; 4];
 /// The cross-zone traffic of one row with one cause.
 struct CrossZoneRow {
     key: RowKey,
-    cause: ClientCause,
-    bytes: Amount,
-    dollars: Amount,
+    /// The sum over the row's clients. It has the largest of their batch sizes, and the names of one of them.
+    sum: ClientCost,
 }
 
 /// The label of the row for clients without a group, with `--by-group`.
@@ -164,16 +163,14 @@ pub(super) fn run(args: &ClientsArgs) -> Result<(), CliError> {
 }
 
 fn cross_zone_rows(clients: &[ClientCost], groups: &Groups, grouping: Grouping) -> Vec<CrossZoneRow> {
-    let mut sums = BTreeMap::<(RowKey, ClientCause), (Amount, Amount)>::new();
+    let mut sums = BTreeMap::<(RowKey, ClientCause), ClientCost>::new();
     for client in clients {
         let key = groups.row_key(grouping, [&client.principal, &client.client_id, &client.topic]);
-        let (bytes, dollars) = sums.entry((key, client.cause)).or_default();
-        *bytes = *bytes + client.bytes;
-        *dollars = *dollars + client.dollars;
+        sums.entry((key, client.cause)).and_modify(|sum| sum.accumulate(client)).or_insert_with(|| client.clone());
     }
-    let rows = sums.into_iter().map(|((key, cause), (bytes, dollars))| CrossZoneRow { key, cause, bytes, dollars });
+    let rows = sums.into_iter().map(|((key, _), sum)| CrossZoneRow { key, sum });
     let mut rows = Vec::from_iter(rows);
-    rows.sort_by(|one, other| other.dollars.per_month.total_cmp(&one.dollars.per_month));
+    rows.sort_by(|one, other| other.sum.dollars.per_month.total_cmp(&one.sum.dollars.per_month));
     rows
 }
 
@@ -184,9 +181,12 @@ fn cross_zone_json(row: &CrossZoneRow) -> Value {
         "principal": principal,
         "client_id": client,
         "topic": topic,
-        "cause": row.cause,
-        "bytes": row.bytes,
-        "dollars": row.dollars,
+        "cause": row.sum.cause,
+        "bytes": row.sum.bytes,
+        "dollars": row.sum.dollars,
+        "bucket_saving": row.sum.bucket_saving,
+        "batch_size": row.sum.batch_size,
+        "is_active": row.sum.is_active,
     })
 }
 
@@ -194,16 +194,12 @@ fn cross_zone_text(rows: &[CrossZoneRow]) -> String {
     if rows.is_empty() {
         return "No client is known to have caused cross-zone traffic since the brokers started.\n".to_owned();
     }
-    let rows = rows.iter().map(|row| {
-        let [so_far, per_month] = [row.dollars.so_far, row.dollars.per_month].map(format::dollars);
-        let details = [row.cause.name().to_owned(), format!("{:.3}", row.bytes.so_far / GIB), so_far, per_month];
-        [name_cells(&row.key), details].concat()
+    let rows = rows.iter().map(|CrossZoneRow { key, sum }| {
+        let [so_far, per_month] = [sum.dollars.so_far, sum.dollars.per_month].map(format::dollars);
+        let details = [format!("{:.3}", sum.bytes.so_far / GIB), so_far, per_month, sum.description()];
+        [name_cells(key), details].concat()
     });
-    table_with_numbers(
-        &["group", "principal", "client", "topic", "across zones", "GiB", "so far", "per month"],
-        5..8,
-        rows,
-    )
+    table_with_numbers(&["group", "principal", "client", "topic", "GiB", "so far", "per month", "cause"], 4..7, rows)
 }
 
 fn name_cells(key: &RowKey) -> [String; 4] {
@@ -245,7 +241,29 @@ fn to_text(rows: &[(RowKey, ReadUsage)], total_label: &str, total: &ReadUsage) -
 
 #[cfg(test)]
 mod tests {
+    use sakia_admin::bill::Amount;
+
     use super::*;
+
+    #[test]
+    fn row_has_the_saving_of_its_clients_and_their_largest_batch_size() {
+        let amount = Amount { so_far: 1.0, per_month: 20.0 };
+        let clients = [(1e6, false), (262_144.0, true)].map(|(size, is_active)| ClientCost {
+            principal: "User:a".to_owned(),
+            client_id: size.to_string(),
+            topic: "orders".to_owned(),
+            cause: ClientCause::Direct,
+            bytes: amount,
+            dollars: amount,
+            bucket_saving: Some(amount),
+            batch_size: Some(size),
+            is_active,
+        });
+        let rows = cross_zone_rows(&clients, &Groups::default(), Grouping::Principal);
+        assert_eq!(cross_zone_json(&rows[0])["batch_size"], 1e6);
+        let text = cross_zone_text(&rows);
+        assert!(text.contains("batch.size=1000000 saves up to $40.00"), "{text}");
+    }
 
     #[test]
     fn each_dollar_appears_in_exactly_one_row() {

@@ -117,8 +117,9 @@ fn top_clients(bill: &Bill) -> Option<String> {
         let dollars = format::dollars(client.dollars.per_month);
         row([&client.principal, &client.client_id, &client.topic, &dollars, &client.description()])
     });
+    let more = if clients.len() > CLIENTS_MAX { "`sakia cost clients` lists all clients.\n" } else { "" };
     (!clients.is_empty())
-        .then(|| table_with_numbers(&["principal", "client", "topic", "per month", "cause"], 3..4, rows))
+        .then(|| table_with_numbers(&["principal", "client", "topic", "per month", "cause"], 3..4, rows) + more)
 }
 
 fn causes(bill: &Bill) -> String {

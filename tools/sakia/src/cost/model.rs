@@ -12,7 +12,7 @@ use sakia_config::{ConfigValues, WalConfig};
 use sakia_remote::cost::model::{
     BrokerMachine, Clients, KIP_MACHINE, KIP_PRICES, KIP_TRAFFIC, LineItem, ObjectCut, Workload, estimate,
 };
-use sakia_remote::cost::price_list;
+use sakia_remote::cost::{Prices, price_list};
 use sakia_remote::url::{StorageUrl, UrlError, zones};
 use serde_json::{Value, json};
 
@@ -190,6 +190,7 @@ pub(super) fn run(args: &ModelArgs) -> Result<(), CliError> {
     // The lowest throughput at which the remote WAL saves money, in bytes per second.
     let mut break_even = None;
     let mut client_costs = Vec::new();
+    let mut remedies = Vec::new();
     let (traffic, machine, prices) = if args.kip {
         (KIP_TRAFFIC, KIP_MACHINE, KIP_PRICES)
     } else {
@@ -200,6 +201,7 @@ pub(super) fn run(args: &ModelArgs) -> Result<(), CliError> {
         let ClientArgs { zones, rack_aware_producers, consumer_groups, rack_aware_consumers } = args.clients;
         let clients = Clients { zones, rack_aware_producers, consumer_groups, rack_aware_consumers };
         client_costs.extend(clients.costs(&workload, &wal.prices));
+        remedies = client_remedies(clients, &workload, &wal.prices);
         let MachineArgs { disk_hours, instance_hour, disk_gib_month } = args.machine;
         let machine = BrokerMachine { instance_hour, disk_gib_month, disk_hours_direct: disk_hours, disk_hours };
         (workload.traffic(&settings, &wal.prices), machine, wal.prices)
@@ -215,6 +217,7 @@ pub(super) fn run(args: &ModelArgs) -> Result<(), CliError> {
         "verdict": verdict,
         "dollars_per_month": costs.lines.iter().map(line).collect::<Value>(),
         "total": line(&total),
+        "remedies": remedies,
         "saving_percent": costs.saving_percent(),
         "break_even_mib_per_second": break_even.map(|rate| rate / MIB),
         "object_mib": traffic.object_size / MIB,
@@ -241,8 +244,9 @@ pub(super) fn run(args: &ModelArgs) -> Result<(), CliError> {
         } else {
             ""
         };
+        let remedies: String = remedies.iter().map(|remedy| format::wrap("  - ", remedy)).collect();
         format!(
-            "{}\nThe remote WAL {verdict} {} per month ({:.1}% of the total).{break_even}\n{adaptive}\
+            "{}{remedies}\nThe remote WAL {verdict} {} per month ({:.1}% of the total).{break_even}\n{adaptive}\
              The broker uploads {:.1} objects of {} per second; {cut_description}.\n\
              That takes {:.1} PUTs and {:.1} GETs per second, including hedged requests.\n\
              Prices: {}\n",
@@ -258,6 +262,25 @@ pub(super) fn run(args: &ModelArgs) -> Result<(), CliError> {
     })
 }
 
+/// Returns the setting that lowers each amount of the clients, and the option that models it.
+fn client_remedies(clients: Clients, workload: &Workload, prices: &Prices) -> Vec<String> {
+    let settings = [
+        "Producers with partitioner.rack.aware=true and client.rack (Java client 4.4, records without a key)",
+        "Consumers with client.rack, or with addresses in the brokers' client.zone.address.ranges,",
+    ];
+    let options = ["--rack-aware-producers", "--rack-aware-consumers"];
+    let rack_aware = Clients { rack_aware_producers: true, rack_aware_consumers: true, ..clients };
+    let costs = clients.costs(workload, prices).into_iter().zip(rack_aware.costs(workload, prices));
+    let mut remedies = Vec::new();
+    for ((cost, lower), (setting, option)) in costs.zip(settings.into_iter().zip(options)) {
+        if lower.direct < cost.direct {
+            let saving = format::dollars(cost.direct - lower.direct);
+            remedies.push(format!("{setting} cost {saving} less, with Kafka too. Add {option} to see that."));
+        }
+    }
+    remedies
+}
+
 /// Returns the identifier and the explanation of a rule.
 fn describe_cut(cut: ObjectCut) -> (&'static str, &'static str) {
     match cut {
@@ -267,5 +290,26 @@ fn describe_cut(cut: ObjectCut) -> (&'static str, &'static str) {
         ObjectCut::Concurrency => ("concurrency", "they grow while they wait for other uploads"),
         ObjectCut::PutLimit => ("put_limit", "they grow while they wait for the PUT limit or the budget"),
         ObjectCut::Full => ("full", "they cannot be larger"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::{Command, FromArgMatches};
+
+    use super::*;
+
+    #[test]
+    fn setting_is_named_only_if_it_lowers_an_amount() {
+        let matches = ModelArgs::augment_args(Command::new("model")).get_matches_from(["model"]);
+        let args = ModelArgs::from_arg_matches(&matches).unwrap();
+        let workload = args.workload.workload().unwrap();
+        let remedies = |zones, rack_aware_producers| {
+            let clients = Clients { zones, rack_aware_producers, consumer_groups: 1, rack_aware_consumers: false };
+            client_remedies(clients, &workload, &KIP_PRICES)
+        };
+        assert!(remedies(3, false)[0].contains("partitioner.rack.aware=true"));
+        assert!(remedies(3, true)[0].starts_with("Consumers with client.rack"));
+        assert!(remedies(1, false).is_empty());
     }
 }
