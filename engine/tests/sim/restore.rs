@@ -385,6 +385,51 @@ fn newest_offsets_are_restored_after_coordinators_have_moved_and_groups_were_del
     assert_eq!(GROUPS.map(|group| fixture.committed(group, "ledger")), [9, -1, 1, 1, 1, 1, 2, 2]);
 }
 
+/// Nothing changes after the outage, so only a repair can bring the backups to the second bucket.
+#[test]
+fn bucket_that_missed_backups_receives_them_when_it_is_usable_again() {
+    let configs = vec![("remote.wal.storage.url", TWO_BUCKETS.to_owned())];
+    let mut fixture = Fixture::new(15, ClusterSpec { configs, ..ClusterSpec::default() });
+    fixture.run(|kafka| async move { kafka.create_topic("orders", 1, 2, &[]).await });
+    fixture.commit("early", "orders", 0);
+    fixture.cluster.world.run_for(5 * SECOND);
+    let second = fixture.cluster.buckets[1].clone();
+    second.change_faults(|faults| faults.availability = Availability::Down);
+    fixture.commit("late", "orders", 0);
+    fixture.cluster.world.run_for(MINUTE);
+    let backups = fixture.keys("/offsets/");
+    fixture.cluster.world.run_for(MINUTE);
+    assert_eq!(fixture.keys("/offsets/"), backups, "the outage causes no periodic uploads");
+    second.change_faults(|faults| faults.availability = Availability::Up);
+    fixture.cluster.world.run_for(15 * SECOND);
+    fixture.lose_everything();
+    fixture.keys("/backups/").iter().for_each(|key| fixture.cluster.bucket.remove(key));
+    fixture.restore_and_start();
+    assert_eq!(["early", "late"].map(|group| fixture.committed(group, "orders")), [0, 0]);
+}
+
+#[test]
+fn emptied_bucket_receives_backups_when_it_is_claimed_again() {
+    let mut fixture = Fixture::new(16, ClusterSpec::default());
+    fixture.run(|kafka| async move { kafka.create_topic("orders", 1, 2, &[]).await });
+    fixture.commit("billing", "orders", 0);
+    fixture.cluster.world.run_for(5 * SECOND);
+    let bucket = fixture.cluster.bucket.clone();
+    let markers: Vec<_> = fixture.keys("/owners/").into_iter().map(|key| (bucket.object(&key).unwrap(), key)).collect();
+    bucket.keys().iter().for_each(|key| bucket.remove(key));
+    // The restarted broker checks the bucket, and its report makes the other one check too.
+    fixture.cluster.stop_broker(0);
+    fixture.cluster.world.run_for(10 * SECOND);
+    fixture.keys("/backups/").iter().for_each(|key| bucket.remove(key));
+    fixture.cluster.start_broker(0);
+    fixture.cluster.world.run_for(10 * SECOND);
+    fixture.run(|_| async move { markers.into_iter().for_each(|(bytes, key)| bucket.overwrite(&key, bytes)) });
+    fixture.cluster.world.run_for(10 * SECOND);
+    fixture.lose_everything();
+    fixture.restore_and_start();
+    assert_eq!(fixture.committed("billing", "orders"), 0);
+}
+
 /// The backups have the time of the first commit, because later commits of the same offset are not backed up.
 #[test]
 fn retention_of_restored_offsets_starts_with_the_restore() {
@@ -660,6 +705,8 @@ fn corrupt_backups_are_skipped_without_losing_records() {
     corrupt.retain(|key| Some(key) > before_failover.as_ref());
     corrupt.extend(fixture.keys("/offsets/").into_iter().filter(|key| !first_offsets.contains(key)));
     corrupt.iter().for_each(|key| fixture.corrupt(key));
+    let (outcome, _) = fixture.try_restore(0, MINUTE, |it| it.accepts_loss = false).unwrap().unwrap();
+    assert_eq!(outcome, RestoreOutcome::LossNotAccepted, "committed offsets are lost");
     let report = fixture.restore_and_start();
     assert!(corrupt.len() >= 2 && report.warnings.len() == corrupt.len(), "{corrupt:?} {report:?}");
     fixture.assert_complete(report_of(&report, "ledger"));

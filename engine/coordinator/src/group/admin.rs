@@ -200,7 +200,9 @@ impl GroupCoordinator {
         effects
     }
 
+    /// Appends the tombstones of a deletion, which takes effect in memory immediately.
     fn append(&mut self, group_id: &str, records: Vec<GroupRecord>, then: AppendCompletion, clock: Clock) -> Effects {
+        self.offset_changes += 1;
         self.with_group(group_id, Uuid::ZERO, clock, |_, context| {
             context.append(records, then);
         })

@@ -51,6 +51,7 @@ pub struct GroupCoordinator {
     /// Whether a failed append may have left offsets or groups in the log that are not in memory. A deletion would
     /// write no tombstones for them.
     pub(super) has_forgotten_records: bool,
+    pub(super) offset_changes: u64,
 }
 
 impl GroupCoordinator {
@@ -65,6 +66,7 @@ impl GroupCoordinator {
             replayed: ReplayedGroups::default(),
             barrier: Barrier::Needed,
             has_forgotten_records: false,
+            offset_changes: 0,
         }
     }
 
@@ -93,6 +95,12 @@ impl GroupCoordinator {
         self.groups.iter().flat_map(|(group_id, group)| {
             group.offsets.iter().map(|(topic, partition, committed)| (group_id.as_str(), topic, partition, committed))
         })
+    }
+
+    /// Returns a number that grows whenever the committed offsets may have changed. It stays the same while idle
+    /// consumers commit the same offsets again.
+    pub fn offset_changes(&self) -> u64 {
+        self.offset_changes
     }
 
     /// Notes that a topic was created, extended or deleted. Consumer groups react at their next heartbeat.

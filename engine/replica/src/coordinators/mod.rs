@@ -15,7 +15,7 @@ use sakia_coordinator::partition_for;
 use sakia_metadata::Image;
 use sakia_protocol::ids::{BrokerId, PartitionIndex, TopicIdPartition};
 
-pub use runtime::{CoordinatorRequest, Revision};
+pub use runtime::{CoordinatorGeneration, CoordinatorRequest};
 
 /// Returns the partition of a coordinator topic that stores a group or transactional ID, if the topic exists.
 pub fn coordinator_partition(image: &Image, topic: &str, key: &str) -> Option<TopicIdPartition> {

@@ -57,28 +57,19 @@ pub struct CoordinatorId {
     generation: u64,
 }
 
-/// Identifies a state of a coordinator. It changes whenever the coordinator's durable state may have changed.
+/// Identifies a coordinator from the loading of its partition until it resigns.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Revision {
+pub struct CoordinatorGeneration {
     id: CoordinatorId,
     pub epoch: LeaderEpoch,
-    /// The number of appends that the coordinator has completed.
-    appends: u64,
 }
 
 /// A partition that this shard leads.
 struct LedPartition<M> {
     id: CoordinatorId,
     epoch: LeaderEpoch,
-    completed_appends: u64,
     /// `None` while the coordinator is being loaded.
     coordinator: Option<M>,
-}
-
-impl<M> LedPartition<M> {
-    fn revision(&self) -> Revision {
-        Revision { id: self.id, epoch: self.epoch, appends: self.completed_appends }
-    }
 }
 
 type Response<H> = <<H as CoordinatorHost>::Machine as StateMachine>::Response;
@@ -165,7 +156,7 @@ impl<H: CoordinatorHost> CoordinatorRuntime<H> {
         self.resign(key);
         debug!(topic = H::TOPIC, partition = %key.partition, %epoch, "loading coordinator");
         let id = CoordinatorId { key, generation: self.next_generation.replace(self.next_generation.get() + 1) };
-        self.partitions.borrow_mut().insert(key, LedPartition { id, epoch, completed_appends: 0, coordinator: None });
+        self.partitions.borrow_mut().insert(key, LedPartition { id, epoch, coordinator: None });
         let coordinator = self.host.new_coordinator(epoch);
         spawn(TaskPriority::Foreground, loading::load(self.clone(), partition.clone(), id, coordinator)).detach();
     }
@@ -197,21 +188,20 @@ impl<H: CoordinatorHost> CoordinatorRuntime<H> {
         self.partitions.borrow().values().filter_map(|led| led.coordinator.as_ref()).for_each(read);
     }
 
-    /// Returns the revision of every coordinator that is in service.
-    pub fn revisions(&self) -> BTreeMap<TopicIdPartition, Revision> {
-        let partitions = self.partitions.borrow();
-        partitions
-            .iter()
-            .filter(|(_, led)| led.coordinator.is_some())
-            .map(|(key, led)| (*key, led.revision()))
-            .collect()
+    /// Returns the partitions whose coordinator is in service.
+    pub fn loaded_partitions(&self) -> Vec<TopicIdPartition> {
+        self.partitions.borrow().iter().filter(|(_, led)| led.coordinator.is_some()).map(|(key, _)| *key).collect()
     }
 
-    /// Calls `read` with the partition's coordinator if it is in service, and returns the revision that it has read.
-    pub fn read<T>(&self, key: &TopicIdPartition, read: impl FnOnce(&H::Machine) -> T) -> Option<(Revision, T)> {
+    /// Calls `read` with the partition's coordinator if it is in service.
+    pub fn read<T>(
+        &self,
+        key: &TopicIdPartition,
+        read: impl FnOnce(&H::Machine) -> T,
+    ) -> Option<(CoordinatorGeneration, T)> {
         let partitions = self.partitions.borrow();
         let led = partitions.get(key)?;
-        Some((led.revision(), read(led.coordinator.as_ref()?)))
+        Some((CoordinatorGeneration { id: led.id, epoch: led.epoch }, read(led.coordinator.as_ref()?)))
     }
 
     /// Runs an operation on a coordinator and applies its effects. Does nothing if the coordinator is not in service.
@@ -270,9 +260,6 @@ impl<H: CoordinatorHost> CoordinatorRuntime<H> {
             if let Err(code) = result {
                 let partition = id.key.partition;
                 debug!(topic = H::TOPIC, %partition, code = code.name(), "failed to commit coordinator records");
-            }
-            if let Some(led) = runtime.partitions.borrow_mut().get_mut(&id.key).filter(|led| led.id == id) {
-                led.completed_appends += 1;
             }
             runtime.update(id, |coordinator, clock| coordinator.append_finished(number, result, clock));
         })

@@ -2,7 +2,7 @@
 //!
 //! The active broker with the lowest ID backs up each change. Every other broker waits for one interval, and writes a
 //! backup only if the bucket still has none that contains the change. A leader can also request a backup, which is then
-//! written without delay.
+//! written without delay. A broker that finds a bucket incomplete writes the image again.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -114,6 +114,8 @@ impl MetadataBackupWriter {
 
     async fn run_writer(self: Rc<Self>) {
         let limiter = RateLimiter::with_interval(self.interval, BURST);
+        let mut repairs = 0;
+        self.replicas.metadata().wait_until_loaded().await;
         loop {
             let _ = timeout(CHECK_INTERVAL.min(self.interval), self.requested.wait()).await;
             let requests = self.requests.take();
@@ -122,8 +124,12 @@ impl MetadataBackupWriter {
             if due.is_some() {
                 limiter.record(1, now().as_duration());
             }
-            let Some(index) = requests.iter().map(|request| request.index).chain(due).max() else { continue };
-            let result = self.back_up(index).await;
+            let latest_repairs = self.stores.poll_repairs();
+            let is_repair = std::mem::replace(&mut repairs, latest_repairs) != latest_repairs;
+            let repaired = is_repair.then(|| self.index());
+            let indexes = requests.iter().map(|request| request.index).chain(due).chain(repaired);
+            let Some(index) = indexes.max() else { continue };
+            let result = self.back_up(index, is_repair).await;
             if let Err(error) = &result {
                 self.failures.increment();
                 if let Some(failures) = self.failure_log.record(1, now().as_duration()) {
@@ -146,16 +152,17 @@ impl MetadataBackupWriter {
         (is_first || now() - since > self.interval + 2 * CHECK_INTERVAL).then_some(index)
     }
 
-    /// Makes sure that a bucket has the metadata at `index` or later.
-    async fn back_up(&self, index: MetadataIndex) -> Result<(), StoreError> {
-        if self.backed_up.get() >= Some(index) {
+    /// Makes sure that a bucket has the metadata at `index` or later. A repair does not rely on earlier backups.
+    async fn back_up(&self, index: MetadataIndex, is_repair: bool) -> Result<(), StoreError> {
+        if !is_repair && self.backed_up.get() >= Some(index) {
             return Ok(());
         }
         while self.index() < index {
             sleep(POLL_INTERVAL).await;
         }
         let space = self.replicas.with_image(|image| BackupKeySpace::of(&self.stores.prefix, image));
-        let backed_up = match self.newest_backup(&space).await.filter(|newest| *newest >= index) {
+        let newest = if is_repair { None } else { self.newest_backup(&space).await };
+        let backed_up = match newest.filter(|newest| *newest >= index) {
             Some(newest) => newest,
             None => self.write_backup(&space).await?,
         };

@@ -1,15 +1,15 @@
 //! Backs up the committed offsets of the partitions of `__consumer_offsets` that a broker leads.
 //!
 //! An [`OffsetsTracker`] on each shard knows which of its partitions have changed. The [`OffsetsBackupWriter`] on shard
-//! 0 collects those partitions from all shards and uploads them as one object.
+//! 0 collects those partitions from all shards and uploads them in as few objects as their size allows.
 
 use std::cell::Cell;
-use std::collections::BTreeMap;
-use std::hash::{DefaultHasher, Hash, Hasher};
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use sakia_coordinator::CoordinatorRecord;
 use sakia_coordinator::group::{GroupCoordinator, GroupRecord};
 use sakia_io::sync::notify::Notify;
@@ -20,12 +20,12 @@ use sakia_io::{
 use sakia_metrics::Counter;
 use sakia_protocol::ids::{Offset, PartitionIndex, TopicIdPartition, Uuid};
 use sakia_remote::StoreError;
-use sakia_replica::coordinators::Revision;
+use sakia_replica::coordinators::CoordinatorGeneration;
 use sakia_replica::coordinators::group::GroupRuntime;
 use sakia_replica::replica_manager::ReplicaManager;
 use tracing::warn;
 
-use super::format::{BackupObject, OffsetsBackup, OffsetsVersion, PartitionOffsets, StoredRecord};
+use super::format::{BackupObject, OffsetsBackup, OffsetsVersion, OffsetsVersions, PartitionOffsets, StoredRecord};
 use super::metrics::AgeGauge;
 use super::retention::Retention;
 use super::{BackupKeySpace, BackupMetrics, BackupStores, CHECK_INTERVAL};
@@ -33,14 +33,19 @@ use super::{BackupKeySpace, BackupMetrics, BackupStores, CHECK_INTERVAL};
 /// The number of backups that may follow each other without the configured interval.
 const BURST: u32 = 10;
 
+/// The size at which a backup is split between two partitions, so that each upload ends within its timeout.
+const OBJECT_BYTES_MAX: usize = 8 << 20;
+
 /// The committed offsets of partitions of `__consumer_offsets`, before they are encoded.
 type Snapshots = BTreeMap<PartitionIndex, (OffsetsVersion, Vec<GroupRecord>)>;
 
 /// A request for the partitions of a shard that have changed since their latest backup.
 pub struct ChangedOffsetsRequest {
+    /// Whether a bucket lacks backups, which makes all partitions count as changed.
+    is_repair: bool,
     reply: OneshotSender<Snapshots>,
-    /// Receives a value once a bucket has the partitions, and is closed if the upload fails.
-    stored: OneshotReceiver<()>,
+    /// Receives the partitions that a bucket has accepted.
+    stored: OneshotReceiver<BTreeSet<PartitionIndex>>,
 }
 
 /// Writes a broker's backups of committed offsets.
@@ -71,59 +76,83 @@ impl OffsetsBackupWriter {
         let limiter = RateLimiter::with_interval(interval, BURST);
         let failure_log = LogRateLimiter::default();
         let mut sequence = 0;
+        let mut repairs = 0;
         loop {
             sleep(CHECK_INTERVAL.min(interval)).await;
+            let latest_repairs = self.stores.poll_repairs();
             if !limiter.is_ready(now().as_duration()) || !self.stores.is_usable() {
                 continue;
             }
-            let Some((snapshots, confirmations)) = self.collect_changes().await else { return };
+            let is_repair = std::mem::replace(&mut repairs, latest_repairs) != latest_repairs;
+            let Some((snapshots, confirmations)) = self.collect_changes(is_repair).await else { return };
             if snapshots.is_empty() {
                 continue;
             }
             limiter.record(1, now().as_duration());
-            sequence += 1;
-            if let Err(error) = self.write_backup(snapshots, sequence).await {
-                self.failures.increment();
-                if let Some(failures) = failure_log.record(1, now().as_duration()) {
-                    let prefix = BackupKeySpace::common_prefix(&self.stores.prefix);
-                    warn!(failures, prefix, %error, "failed to back up committed offsets; retrying");
+            let mut stored = BTreeSet::new();
+            for (bytes, versions) in sakia_io::blocking(move || encode(snapshots)).await {
+                sequence += 1;
+                if let Err(error) = self.write_backup(bytes, versions.clone(), sequence).await {
+                    self.failures.increment();
+                    if let Some(failures) = failure_log.record(1, now().as_duration()) {
+                        let prefix = BackupKeySpace::common_prefix(&self.stores.prefix);
+                        warn!(failures, prefix, %error, "failed to back up committed offsets; retrying");
+                    }
+                    break;
                 }
-                continue;
+                stored.extend(versions.into_keys());
             }
             for confirmation in confirmations {
                 // The receiver is gone if the shard had no changes.
-                let _ = confirmation.send(());
+                let _ = confirmation.send(stored.clone());
             }
         }
     }
 
     /// Returns the changed partitions of all shards, and the senders that confirm their backup. Returns `None` if the
     /// broker is stopping.
-    async fn collect_changes(&self) -> Option<(Snapshots, Vec<OneshotSender<()>>)> {
+    async fn collect_changes(
+        &self,
+        is_repair: bool,
+    ) -> Option<(Snapshots, Vec<OneshotSender<BTreeSet<PartitionIndex>>>)> {
         let mut snapshots = Snapshots::new();
         let mut confirmations = Vec::new();
         for tracker in self.trackers.iter() {
             let (confirmation, stored) = oneshot();
-            snapshots.extend(tracker.request(|reply| ChangedOffsetsRequest { reply, stored }).await?);
+            snapshots.extend(tracker.request(|reply| ChangedOffsetsRequest { is_repair, reply, stored }).await?);
             confirmations.push(confirmation);
         }
         Some((snapshots, confirmations))
     }
 
-    async fn write_backup(&self, snapshots: Snapshots, sequence: u64) -> Result<(), StoreError> {
+    async fn write_backup(&self, bytes: Bytes, versions: OffsetsVersions, sequence: u64) -> Result<(), StoreError> {
         let space = self.replicas.with_image(|image| BackupKeySpace::of(&self.stores.prefix, image));
-        let encode = move || {
-            let partitions = snapshots.into_iter().map(|(partition, (version, records))| {
-                let records = records.iter().filter_map(StoredRecord::of).collect();
-                (partition, PartitionOffsets { version, records })
-            });
-            let backup = OffsetsBackup { partitions: partitions.collect() };
-            (backup.encode(), backup.versions())
-        };
-        let (bytes, versions) = sakia_io::blocking(encode).await;
         let key = space.offsets(self.replicas.config.node_id, self.id, sequence);
         self.stores.write(key, bytes, Retention::Offsets { prefix: space.offsets_prefix(), versions }).await
     }
+}
+
+/// Encodes the partitions as objects of about [`OBJECT_BYTES_MAX`] at most. A larger partition gets its own object.
+/// The smallest partitions come first, so that one whose upload times out does not keep them from being backed up.
+fn encode(snapshots: Snapshots) -> Vec<(Bytes, OffsetsVersions)> {
+    let mut partitions = Vec::new();
+    for (partition, (version, records)) in snapshots {
+        let records: Vec<StoredRecord> = records.iter().filter_map(StoredRecord::of).collect();
+        let sizes = records.iter().map(|record| record.key.as_ref().map_or(0, Bytes::len) + record.value.len());
+        partitions.push((sizes.sum::<usize>(), partition, PartitionOffsets { version, records }));
+    }
+    partitions.sort_by_key(|(size, ..)| *size);
+    let mut backups: Vec<(usize, OffsetsBackup)> = Vec::new();
+    for (size, partition, offsets) in partitions {
+        match backups.last_mut() {
+            Some((total, backup)) if *total + size <= OBJECT_BYTES_MAX => {
+                *total += size;
+                backup.partitions.insert(partition, offsets);
+            }
+            _ => backups.push((size, OffsetsBackup { partitions: [(partition, offsets)].into() })),
+        }
+    }
+    backups.into_iter().map(|(_, backup)| (backup.encode(), backup.versions())).collect()
 }
 
 /// Tracks which of the partitions that a shard leads differ from their latest backup.
@@ -135,15 +164,13 @@ pub struct OffsetsTracker {
     requested: Notify,
 }
 
+/// A coordinator and its [`GroupCoordinator::offset_changes`]. A new coordinator counts as a change, because the latest
+/// backup may be that of another broker in between.
+type Revision = (CoordinatorGeneration, u64);
+
 enum BackupState {
-    /// The latest backup had the coordinator's offsets at `revision`.
-    Current {
-        revision: Revision,
-        digest: u64,
-    },
-    Outdated {
-        since: Instant,
-    },
+    Current(Revision),
+    Outdated { since: Instant },
 }
 
 impl OffsetsTracker {
@@ -167,45 +194,31 @@ impl OffsetsTracker {
 
     async fn run(self: Rc<Self>, interval: Duration, age: AgeGauge) {
         let mut states = BTreeMap::new();
-        let mut incarnation = Uuid::ZERO;
         loop {
             let _ = timeout(CHECK_INTERVAL.min(interval), self.requested.wait()).await;
-            let current = self.replicas.with_image(|image| image.incarnation);
-            if std::mem::replace(&mut incarnation, current) != current {
-                // Each incarnation has its own backups.
-                states.clear();
-            }
-            self.detect_changes(&mut states).await;
-            if let Some(request) = self.request.take() {
+            let request = self.request.take();
+            self.detect_changes(&mut states, request.as_ref().is_some_and(|request| request.is_repair));
+            if let Some(request) = request {
                 self.respond(request, &mut states).await;
             }
             let outdated_since = states.values().filter_map(|state| match state {
-                BackupState::Current { .. } => None,
+                BackupState::Current(_) => None,
                 BackupState::Outdated { since } => Some(*since),
             });
             age.publish(outdated_since.min());
         }
     }
 
-    async fn detect_changes(&self, states: &mut BTreeMap<TopicIdPartition, BackupState>) {
-        let mut revisions = self.groups.revisions();
+    fn detect_changes(&self, states: &mut BTreeMap<TopicIdPartition, BackupState>, is_repair: bool) {
+        let mut previous = std::mem::take(states);
         // Most partitions of a small cluster are never used.
-        revisions.retain(|key, _| self.log_end_offset(key) > Some(Offset::ZERO));
-        states.retain(|key, _| revisions.contains_key(key));
-        for (key, latest) in revisions {
-            let state = states.entry(key).or_insert_with(|| BackupState::Outdated { since: now() });
-            if let BackupState::Current { revision, digest } = *state
-                && revision != latest
-            {
-                *state = match self.groups.read(&key, digest_of) {
-                    // In a new leader epoch, the latest backup may be that of a coordinator in between.
-                    Some((latest, found)) if found == digest && latest.epoch == revision.epoch => {
-                        BackupState::Current { revision: latest, digest }
-                    }
-                    _ => BackupState::Outdated { since: now() },
-                };
-                yield_now().await;
-            }
+        for key in self.groups.loaded_partitions().iter().filter(|key| self.log_end_offset(key) > Some(Offset::ZERO)) {
+            let latest = self.groups.read(key, GroupCoordinator::offset_changes);
+            let state = previous.remove(key).filter(|state| match state {
+                BackupState::Current(revision) => !is_repair && latest == Some(*revision),
+                BackupState::Outdated { .. } => true,
+            });
+            states.insert(*key, state.unwrap_or_else(|| BackupState::Outdated { since: now() }));
         }
     }
 
@@ -214,15 +227,18 @@ impl OffsetsTracker {
         let mut snapshots = Snapshots::new();
         let mut sent = Vec::new();
         for (key, _) in states.iter().filter(|(_, state)| matches!(state, BackupState::Outdated { .. })) {
-            let read = self.groups.read(key, |coordinator| (snapshot_of(coordinator), digest_of(coordinator)));
-            if let Some(((revision, (records, digest)), end)) = read.zip(self.log_end_offset(key)) {
-                snapshots.insert(key.partition, (OffsetsVersion { epoch: revision.epoch, end }, records));
-                sent.push((*key, BackupState::Current { revision, digest }));
+            let read = self.groups.read(key, |coordinator| (snapshot_of(coordinator), coordinator.offset_changes()));
+            if let Some(((generation, (records, changes)), end)) = read.zip(self.log_end_offset(key)) {
+                snapshots.insert(key.partition, (OffsetsVersion { epoch: generation.epoch, end }, records));
+                sent.push((*key, BackupState::Current((generation, changes))));
             }
             yield_now().await;
         }
-        if request.reply.send(snapshots).is_ok() && !sent.is_empty() && request.stored.await.is_some() {
-            states.extend(sent);
+        if request.reply.send(snapshots).is_ok()
+            && !sent.is_empty()
+            && let Some(stored) = request.stored.await
+        {
+            states.extend(sent.into_iter().filter(|(key, _)| stored.contains(&key.partition)));
         }
     }
 
@@ -241,21 +257,45 @@ fn snapshot_of(coordinator: &GroupCoordinator) -> Vec<GroupRecord> {
     records.collect()
 }
 
-/// Hashes what a restore keeps of the offsets. That excludes the commit time, so an idle consumer that commits the same
-/// offsets again changes nothing.
-fn digest_of(coordinator: &GroupCoordinator) -> u64 {
-    let mut hasher = DefaultHasher::new();
-    for (group_id, topic, partition, committed) in coordinator.committed_offsets() {
-        (group_id, topic, committed.topic_id, partition).hash(&mut hasher);
-        (committed.offset, &committed.metadata, committed.retention_ms()).hash(&mut hasher);
-    }
-    hasher.finish()
-}
-
 impl StoredRecord {
     /// Encodes a record of `__consumer_offsets`. Returns `None` for a tombstone, and for a record that is too large to
     /// be in the log.
     pub(crate) fn of(record: &GroupRecord) -> Option<Self> {
         Some(Self { key: Some(record.key().ok()?), value: record.value().ok()?? })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use sakia_coordinator::group::offsets::CommittedOffset;
+    use sakia_protocol::ids::{LeaderEpoch, TopicId};
+
+    use super::*;
+
+    #[test]
+    fn large_backup_is_split_between_partitions_with_the_smallest_first() {
+        let committed = CommittedOffset {
+            offset: 1,
+            leader_epoch: -1,
+            metadata: "m".repeat(16 << 10),
+            committed_ms: 0,
+            expires_ms: None,
+            topic_id: TopicId::ZERO,
+        };
+        let record = |partition| GroupRecord::Offset {
+            group_id: "group".to_owned(),
+            topic: "topic".to_owned(),
+            partition,
+            committed: Some(committed.clone()),
+        };
+        let version = OffsetsVersion { epoch: LeaderEpoch::new(1), end: Offset::new(1) };
+        let snapshot =
+            |(index, mib): (i32, i32)| (PartitionIndex::new(index), (version, (0..64 * mib).map(record).collect()));
+        let mut objects = Vec::new();
+        for (bytes, versions) in encode((0..).zip([9, 3, 0, 4, 2]).map(snapshot).collect()) {
+            assert_eq!(OffsetsBackup::decode(&bytes).unwrap().versions(), versions);
+            objects.push((bytes.len() >> 20, versions.keys().map(|partition| partition.get()).collect::<Vec<_>>()));
+        }
+        assert_eq!(objects, [(5, vec![1, 2, 4]), (4, vec![3]), (9, vec![0])]);
     }
 }

@@ -1,11 +1,12 @@
-//! Writes backups to every bucket and deletes old ones.
+//! Writes backups to every bucket, notices when a bucket lacks some, and deletes old ones.
 
 use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
-use sakia_io::{TaskPriority, mailbox, spawn};
+use sakia_io::{RateLimiter, TaskPriority, mailbox, now, spawn};
 use sakia_remote::cost::Purpose;
 use sakia_remote::request::{CreateOnly, Put};
 use sakia_remote::{ObjectKey, StoreError};
@@ -19,6 +20,11 @@ use super::retention::{BackupCleaner, Retention};
 /// The number of backups that a shard uploads to one bucket at once. A bucket that has fallen further behind the others
 /// misses the next backups.
 const UPLOADS_PER_BUCKET_MAX: usize = 16;
+
+/// Limits the repairs of a bucket that passes its checks but keeps rejecting backups, because each repair also writes
+/// to the other buckets.
+const REPAIR_INTERVAL: Duration = Duration::from_mins(10);
+const REPAIR_BURST: u32 = 5;
 
 /// Creates one client per bucket, in the configured order, on the thread that will use them.
 type OpenBuckets = Arc<dyn Fn() -> Vec<Rc<dyn ObjectStore>> + Send + Sync>;
@@ -47,13 +53,23 @@ impl BackupStoreFactory {
 pub struct BackupStores {
     buckets: Vec<Rc<BackupBucket>>,
     pub(crate) prefix: String,
+    repairs: Cell<u64>,
 }
 
 struct BackupBucket {
     store: Rc<dyn ObjectStore>,
     handle: StoreHandle,
     uploads: Cell<usize>,
+    /// Whether the bucket may lack a backup that no repair has been started for.
+    is_incomplete: Cell<bool>,
+    repair_limiter: RateLimiter,
     cleaner: BackupCleaner,
+}
+
+impl BackupBucket {
+    fn is_usable(&self) -> bool {
+        self.handle.is_owned() && !self.handle.is_unusable()
+    }
 }
 
 impl BackupStores {
@@ -64,10 +80,12 @@ impl BackupStores {
                 store,
                 handle: handle.clone(),
                 uploads: Cell::new(0),
+                is_incomplete: Cell::new(false),
+                repair_limiter: RateLimiter::with_interval(REPAIR_INTERVAL, REPAIR_BURST),
                 cleaner: BackupCleaner::default(),
             })
         });
-        Rc::new(Self { buckets: buckets.collect(), prefix: factory.prefix.clone() })
+        Rc::new(Self { buckets: buckets.collect(), prefix: factory.prefix.clone(), repairs: Cell::new(0) })
     }
 
     /// Returns the client for the first bucket, which also holds the plans and seeds of restores.
@@ -83,7 +101,23 @@ impl BackupStores {
     /// Returns whether a bucket belongs to the cluster and is not known to fail. If none does, the store monitor logs
     /// the reason.
     pub(super) fn is_usable(&self) -> bool {
-        self.buckets.iter().any(|bucket| bucket.handle.is_owned() && !bucket.handle.is_unusable())
+        self.buckets.iter().any(|bucket| bucket.is_usable())
+    }
+
+    /// Returns how often a bucket that may lack backups has become usable. A writer polls this number, and backs up
+    /// everything again when it has grown.
+    pub(super) fn poll_repairs(&self) -> u64 {
+        let at = now().as_duration();
+        for bucket in &self.buckets {
+            if bucket.handle.is_foreign() {
+                // The bucket has been emptied or replaced.
+                bucket.is_incomplete.set(true);
+            } else if bucket.is_usable() && bucket.repair_limiter.is_ready(at) && bucket.is_incomplete.take() {
+                bucket.repair_limiter.record(1, at);
+                self.repairs.update(|repairs| repairs + 1);
+            }
+        }
+        self.repairs.get()
     }
 
     /// Uploads a backup to all buckets that belong to the cluster, and returns as soon as one of them has it. Each
@@ -95,9 +129,11 @@ impl BackupStores {
         // Writers that use the same key write the same version, so the PUT need not be conditional.
         let put = Put { key, parts: vec![bytes], create_only: CreateOnly::No };
         let (sender, mut results) = mailbox(self.buckets.len());
-        let is_ready =
-            |bucket: &BackupBucket| bucket.handle.is_owned() && bucket.uploads.get() < UPLOADS_PER_BUCKET_MAX;
-        for bucket in self.buckets.iter().filter(|bucket| is_ready(bucket)) {
+        for bucket in &self.buckets {
+            if !bucket.handle.is_owned() || bucket.uploads.get() >= UPLOADS_PER_BUCKET_MAX {
+                bucket.is_incomplete.set(true);
+                continue;
+            }
             bucket.uploads.update(|uploads| uploads + 1);
             let bucket = bucket.clone();
             let put = put.clone();
@@ -105,7 +141,10 @@ impl BackupStores {
             let sender = sender.clone();
             spawn(TaskPriority::Background, async move {
                 let result = with_retry(async || bucket.store.put(put.clone()).await).await;
-                let result = result.inspect_err(|error| bucket.handle.report_failure(error));
+                if let Err(error) = &result {
+                    bucket.handle.report_failure(error);
+                    bucket.is_incomplete.set(true);
+                }
                 bucket.uploads.update(|uploads| uploads - 1);
                 let is_stored = result.is_ok();
                 // The receiver is gone if another bucket was faster.

@@ -205,13 +205,7 @@ impl SequencedGc {
         let listed = page.objects.iter().filter_map(parse);
         let candidates: Vec<(u64, u64)> = listed.take_while(|(number, _)| numbers.contains(number)).collect();
         let deletable = self.deletable_prefix(stream, candidates.clone()).await?;
-        let Some(last) = deletable.last() else {
-            if let Some((number, length)) = candidates.first() {
-                let slices = read_slices(stream.clone(), *number, *length).await?;
-                self.oldest_needed.replace(slices.map(|slices| (oldest, slices)));
-            }
-            return Ok(0);
-        };
+        let Some(last) = deletable.last() else { return Ok(0) };
         let floor = last + 1;
         let (reply, response) = oneshot();
         let request = ControlMessage::SetStreamFloor { broker_epoch: stream.id.broker_epoch, floor, reply };
@@ -333,7 +327,13 @@ impl SequencedGc {
             }
             for (number, read) in reads {
                 let is_deletable = match read.await {
-                    Ok(Some(slices)) => self.are_slices_unneeded(slices).await,
+                    Ok(Some(slices)) => {
+                        let is_unneeded = self.are_slices_unneeded(slices.clone()).await;
+                        if !is_unneeded && self.sequenced.is_writing_to(stream) {
+                            self.oldest_needed.replace(Some((stream.object_key(number), slices)));
+                        }
+                        is_unneeded
+                    }
                     Ok(None) => true,
                     // The next pass starts at this object and reports the error.
                     Err(_) if !deletable.is_empty() => false,

@@ -15,7 +15,7 @@ use sakia_store::pages::Pages;
 use sakia_tiered::with_retry;
 
 use super::seed::Seed;
-use super::{BucketLocation, RestoreBuckets, RestoreError, RestoreOptions};
+use super::{BucketLocation, RestoreBuckets, RestoreError, RestoreOptions, RestoreReport};
 use crate::backup::BackupKeySpace;
 use crate::backup::format::{BackupObject, MetadataBackup, OffsetsBackup, PartitionOffsets, StoredRecord};
 
@@ -125,11 +125,11 @@ impl Source {
     pub(super) async fn read_offsets(
         &self,
         buckets: &RestoreBuckets,
-        warnings: &mut Vec<String>,
+        report: &mut RestoreReport,
     ) -> Result<Vec<StoredRecord>, RestoreError> {
         let mut newest: BTreeMap<PartitionIndex, PartitionOffsets> = BTreeMap::new();
         for copies in self.offsets.chunk_by(|one, other| one.object.key == other.object.key) {
-            let Some((backup, _)) = read_newest::<OffsetsBackup>(copies, warnings).await? else { continue };
+            let Some(backup) = read_any_copy::<OffsetsBackup>(copies, report).await? else { continue };
             for (partition, offsets) in backup.partitions {
                 if newest.get(&partition).is_none_or(|known| known.version < offsets.version) {
                     newest.insert(partition, offsets);
@@ -142,7 +142,7 @@ impl Source {
             let space = BackupKeySpace::new(&first[0].prefix, &self.image.cluster_id, restore.source_incarnation);
             for key in topic.keys().filter(|key| !newest.contains_key(&key.partition)) {
                 let seeds = list_backups(first, space.seed(restore.id, &key).as_str()).await?;
-                if let Some((seed, _)) = read_newest::<Seed>(&seeds, warnings).await? {
+                if let Some(seed) = read_any_copy::<Seed>(&seeds, report).await? {
                     records.extend(seed.records);
                 }
             }
@@ -193,6 +193,18 @@ async fn read_newest<T: BackupObject>(
         }
     }
     Ok(None)
+}
+
+/// Returns a valid copy of an object with committed offsets. If all copies are corrupt, the report counts it as a loss.
+async fn read_any_copy<T: BackupObject>(
+    copies: &[StoredBackup],
+    report: &mut RestoreReport,
+) -> Result<Option<T>, RestoreError> {
+    let valid = read_newest(copies, &mut report.warnings).await?;
+    if valid.is_none() {
+        report.corrupt_objects.extend(copies.first().map(|copy| copy.object.key.to_string()));
+    }
+    Ok(valid.map(|(backup, _)| backup))
 }
 
 /// Downloads and decodes an object. A second download rules out corruption in transit.

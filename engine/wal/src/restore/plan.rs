@@ -80,7 +80,7 @@ pub(super) async fn draft(
     for topic in source.image.topics_by_name() {
         planner.add_topic(topic).await?;
     }
-    let offsets = source.read_offsets(buckets, &mut planner.report.warnings).await?;
+    let offsets = source.read_offsets(buckets, &mut planner.report).await?;
     let offsets = restore_offsets(offsets, planner.image.image(), &mut planner.report, wall_clock_ms());
     planner.seed_internal_topic(OFFSETS_TOPIC, offsets, options, |group_id, partitions| {
         partition_for(group_id, i32::try_from(partitions).expect("bounded by TOPIC_PARTITIONS_MAX"))

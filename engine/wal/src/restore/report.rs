@@ -22,7 +22,8 @@ pub struct RestoreReport {
     pub groups: u64,
     pub offsets: u64,
     pub clamped_offsets: Vec<ClampedOffset>,
-    /// The keys of the corrupt objects in sequenced WAL streams. Their partitions are unknown.
+    /// The keys of the corrupt objects in sequenced WAL streams, and of the backups of committed offsets that have no
+    /// valid copy. Their partitions are unknown.
     pub corrupt_objects: Vec<String>,
     /// The topics that have records in partitions that the backup does not know, which are not restored. A topic is
     /// named by its ID if the backup does not know it at all.
@@ -87,7 +88,7 @@ impl RestoreReport {
         topics.filter(|loss| loss.lost > 0 || loss.may_have_lost_later_records)
     }
 
-    /// Returns whether the buckets prove that every acknowledged record is restored.
+    /// Returns whether the buckets prove that every acknowledged record and every backed-up offset is restored.
     pub fn is_lossless(&self) -> bool {
         self.losses().next().is_none() && self.corrupt_objects.is_empty() && self.unknown_topics.is_empty()
     }

@@ -219,7 +219,9 @@ fn to_text(outcome: RestoreOutcome, report: &RestoreReport) -> String {
     lines.extend(report.unknown_topics.iter().map(|topic| {
         format!("  {topic}: partitions that were deleted, or created after the backup, are not restored")
     }));
-    lines.extend(report.corrupt_objects.iter().map(|key| format!("  unknown topics: WAL object {key} is corrupt")));
+    lines.extend(
+        report.corrupt_objects.iter().map(|key| format!("  unknown topics or groups: object {key} is corrupt")),
+    );
     lines.push(match outcome {
         RestoreOutcome::Restored => format!(
             "installed restore {}; run this command for every other controller, and then start all nodes",

@@ -113,6 +113,7 @@ impl GroupCoordinator {
         let Some((ticket, marker)) = self.transactions.take_marker(number) else { return Effects::default() };
         if result.is_ok() {
             for group_id in self.transactions.apply_marker(marker, number, &mut self.groups, &mut self.pending) {
+                self.offset_changes += 1;
                 self.remove_group_if_unused(&group_id);
             }
         }
@@ -149,6 +150,8 @@ impl GroupCoordinator {
         let group = self.groups.entry(group_id.to_owned()).or_insert_with(|| Group::new(0));
         if let Some(producer) = transaction {
             self.transactions.insert(producer, group_id, &topic, partition);
+        } else if !group.offsets.get(&topic, partition).is_some_and(|known| offset.value.is_repetition_of(known)) {
+            self.offset_changes += 1;
         }
         group.offsets.insert(topic, partition, offset, transaction);
     }

@@ -48,6 +48,14 @@ impl CommittedOffset {
     pub fn retention_ms(&self) -> Option<i64> {
         self.expires_ms.map(|expires_ms| expires_ms.saturating_sub(self.committed_ms))
     }
+
+    /// Returns whether the offsets differ at most in the commit time and the leader epoch, which a restore replaces.
+    fn is_repetition_of(&self, other: &Self) -> bool {
+        self.offset == other.offset
+            && self.metadata == other.metadata
+            && self.topic_id == other.topic_id
+            && self.retention_ms() == other.retention_ms()
+    }
 }
 
 /// An offset and the place of its record in the log.
