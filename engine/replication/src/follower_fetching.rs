@@ -65,12 +65,17 @@ pub fn check_follower_read(fetch_offset: Offset, log_start: Offset, high_waterma
 ///
 /// A consumer that keeps returning with the same offset could not be served there, for example because of corruption or
 /// a stalled disk, or it ignores redirects. The leader then serves it, to break the redirect loop.
+///
+/// A return proves nothing if there were no records to read: kafka-python returns after every response of a replica,
+/// even an empty one. Such a consumer waits at the leader, and is redirected again when there are records.
 #[derive(Default, Debug)]
 pub struct RedirectTracker(BTreeMap<u64, RedirectEntry>);
 
 #[derive(Debug)]
 struct RedirectEntry {
     fetch_offset: Offset,
+    /// Whether the leader had records at `fetch_offset` when it redirected the consumer.
+    had_records: bool,
     returned: ReturnState,
     expires_at: Duration,
 }
@@ -95,7 +100,8 @@ pub enum RedirectDecision {
 
 impl RedirectTracker {
     /// Decides whether to redirect the consumer on connection `session` that fetches at the given offset.
-    pub fn decide(&mut self, session: u64, fetch_offset: Offset, now: Duration) -> RedirectDecision {
+    /// `has_records` is whether the leader has records there that the consumer may read.
+    pub fn decide(&mut self, session: u64, fetch_offset: Offset, has_records: bool, now: Duration) -> RedirectDecision {
         if let Some(sent) = self.0.get_mut(&session) {
             match sent.returned {
                 ReturnState::Stays if now < sent.expires_at => return RedirectDecision::Serve,
@@ -104,7 +110,10 @@ impl RedirectTracker {
                     sent.expires_at = now + RETURN_TIMEOUT;
                     return RedirectDecision::RespondEmpty;
                 }
-                ReturnState::Once if sent.fetch_offset == fetch_offset => {
+                ReturnState::Once if sent.fetch_offset == fetch_offset && !has_records => {
+                    return RedirectDecision::Serve;
+                }
+                ReturnState::Once if sent.fetch_offset == fetch_offset && sent.had_records => {
                     sent.returned = ReturnState::Stays;
                     sent.expires_at = now + STAY_ON_LEADER;
                     return RedirectDecision::Serve;
@@ -120,7 +129,12 @@ impl RedirectTracker {
         }
         self.0.insert(
             session,
-            RedirectEntry { fetch_offset, returned: ReturnState::No, expires_at: now + RETURN_TIMEOUT },
+            RedirectEntry {
+                fetch_offset,
+                had_records: has_records,
+                returned: ReturnState::No,
+                expires_at: now + RETURN_TIMEOUT,
+            },
         );
         RedirectDecision::Redirect
     }
@@ -135,7 +149,7 @@ mod tests {
     fn consumer_returning_with_same_offset_stays_on_leader_for_a_minute() {
         let mut sent = RedirectTracker::default();
         let mut direct = |session, fetch_offset, second| {
-            sent.decide(session, Offset::new(fetch_offset), Duration::from_secs(second))
+            sent.decide(session, Offset::new(fetch_offset), true, Duration::from_secs(second))
         };
         assert_eq!(direct(1, 5, 0), Redirect, "first fetch");
         assert_eq!(direct(1, 5, 0), RespondEmpty, "the consumer may not have switched yet");
@@ -153,7 +167,7 @@ mod tests {
     fn any_number_of_consumers_that_ignore_redirects_is_served() {
         let mut sent = RedirectTracker::default();
         let mut count_served =
-            || (0..1000).filter(|id| sent.decide(*id, Offset::ZERO, Duration::ZERO) == Serve).count();
+            || (0..1000).filter(|id| sent.decide(*id, Offset::ZERO, true, Duration::ZERO) == Serve).count();
         let untracked = 1000 - REDIRECTS_MAX;
         assert_eq!([count_served(), count_served(), count_served()], [untracked, untracked, 1000]);
         assert_eq!(sent.0.len(), REDIRECTS_MAX);
@@ -164,7 +178,7 @@ mod tests {
         let mut sent = RedirectTracker::default();
         let mut waiting: Vec<u64> = (0..1000).collect();
         for round in 0..4 {
-            waiting.retain(|id| sent.decide(*id, Offset::ZERO, RETURN_TIMEOUT * round) != Redirect);
+            waiting.retain(|id| sent.decide(*id, Offset::ZERO, true, RETURN_TIMEOUT * round) != Redirect);
         }
         assert_eq!(waiting, [0_u64; 0]);
     }

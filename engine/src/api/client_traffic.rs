@@ -3,6 +3,9 @@
 //! The totals count whole frames, as a cloud provider does. The series of single clients count record batches, which
 //! belong to a topic. All shards share those series, so a shard collects its counts in a map of its own, and publishes
 //! them once a second.
+//!
+//! Shards publish in the same order every time, so if a full table evicted its least recently used key for each new
+//! one, no key would last until its next update. A new key is instead counted in `__other__` until idle ones make room.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -146,13 +149,14 @@ impl PendingCounts {
         Self { principal, client_id: label(request.client_id.as_deref()), ..Self::default() }
     }
 
+    /// Adds the counts to the series of their key, or else to `__other__`. Returns `false` if the table had no room.
     fn publish(
         self,
         topic: Option<String>,
         table: &ClientSeriesTable<TrafficFamilies>,
         max_keys: usize,
         time: Instant,
-    ) {
+    ) -> bool {
         let families = table.families();
         let causes = [
             (CostCategory::Produce.name(), self.produced),
@@ -162,9 +166,13 @@ impl PendingCounts {
         let causes = causes.into_iter().filter(|(_, bytes)| *bytes > 0);
         let Some(topic) = topic else {
             causes.for_each(|(cause, bytes)| families.add_to_other(cause, bytes));
-            return;
+            return true;
         };
         let key = [self.principal, self.client_id, topic.into()];
+        if !table.has_room_for(&key, max_keys) {
+            causes.for_each(|(cause, bytes)| families.add_to_other(cause, bytes));
+            return false;
+        }
         let labels @ [principal, client_id, topic] = labels(&key);
         table.update(&key, max_keys, |series| {
             for (cause, bytes) in causes {
@@ -182,6 +190,7 @@ impl PendingCounts {
                 families.recommended_batch_bytes.with(&labels).set(to_gauge_value(self.recommended_batch_bytes));
             }
         });
+        true
     }
 }
 
@@ -264,17 +273,23 @@ impl ClientTraffic {
         *select(pending.entry(key).or_insert_with(|| PendingCounts::new(request))) += u64::from_usize(bytes);
     }
 
-    /// Adds the collected counts to the series of their clients, and evicts the series of deleted topics.
+    /// Adds the collected counts to the series of their clients. Evicts the series of deleted topics, and the idle
+    /// ones if the table is full.
     pub(super) async fn publish(&self) {
         let metadata = self.replicas.metadata();
         let max_keys = self.replicas.config.tiered_storage.max_client_sensors;
+        let mut had_room = true;
         for (count, ((_, topic), counts)) in (1..).zip(self.pending.take()) {
-            counts.publish(metadata.topic_name(&topic), &self.table, max_keys, now());
+            had_room &= counts.publish(metadata.topic_name(&topic), &self.table, max_keys, now());
             if count % PENDING_PER_YIELD == 0 {
                 yield_now().await;
             }
         }
-        mark_inactive(&self.table, now());
+        let time = now();
+        mark_inactive(&self.table, time);
+        if !had_room {
+            self.table.remove_if(|_, series| series.values().all(|cause| cause.active_until <= time));
+        }
         if self.checked_index.replace(metadata.index()) != metadata.index() {
             metadata.with_image(|image| self.table.remove_topics(|name| image.topic_named(name).is_none()));
         }
@@ -343,11 +358,27 @@ mod tests {
              sakia_client_recommended_batch_bytes{principal=User:a,client_id=first,topic=orders} 65536"
         );
         publish("first", None, 4, 0);
+        table.remove_if(|_, _| true);
         assert_eq!(
             publish("second", Some("orders"), 5, 0),
             "sakia_client_cross_zone_bytes_total{principal=User:a,client_id=second,topic=orders,cause=produce} 5\n\
              sakia_client_cross_zone_bytes_total{principal=*,client_id=*,topic=*,cause=direct} 20\n\
              sakia_client_cross_zone_bytes_total{principal=*,client_id=*,topic=*,cause=produce} 7"
         );
+    }
+
+    #[test]
+    fn full_table_keeps_its_active_keys_once_principals_have_equal_shares() {
+        let table = ClientSeriesTable::new(TrafficFamilies::new(&Registry::new()));
+        let admitted = |principal: &str| {
+            let publish = |client_id: &&str| {
+                let names = PendingCounts { principal: principal.into(), produced: 1, ..Default::default() };
+                let counts = PendingCounts { client_id: (*client_id).into(), ..names };
+                counts.publish(Some("orders".to_owned()), &table, 5, Instant::from_duration(Duration::ZERO))
+            };
+            ["1", "2", "3", "4", "5", "6"].into_iter().filter(publish).collect::<String>()
+        };
+        assert_eq!(["a", "a"].map(admitted), ["12345", "12345"]);
+        assert_eq!(["b", "a", "b", "a"].map(admitted), ["12", "345", "12", "345"]);
     }
 }

@@ -40,10 +40,12 @@ fn run<T: 'static>(cluster: &Cluster, client_id: &str, call: impl AsyncFnOnce(&K
 }
 
 fn produce(cluster: &Cluster, client_id: &str) {
-    run(cluster, client_id, async |kafka| {
-        let value = (0..VALUE_BYTES).map(|_| b'x').collect::<Bytes>();
-        kafka.send(TOPIC, &encode(BatchBuilder::new(Compression::None), &[value])).await
-    });
+    run(cluster, client_id, async |kafka| send(kafka).await);
+}
+
+async fn send(kafka: &KafkaClient) {
+    let value = (0..VALUE_BYTES).map(|_| b'x').collect::<Bytes>();
+    kafka.send(TOPIC, &encode(BatchBuilder::new(Compression::None), &[value])).await;
 }
 
 async fn fetch(kafka: &KafkaClient, from: i32, offset: i64, rack: &str) -> PartitionData {
@@ -107,12 +109,58 @@ fn leader_serves_consumers_that_cannot_follow_a_redirect() {
             assert_eq!(has_records(&fetch(kafka, 1, 0, "").await), is_served);
         }
     });
+    run(&cluster, "ignores-redirects-at-the-end", async |kafka| {
+        for replica in [2, NO_REPLICA, NO_REPLICA, NO_REPLICA] {
+            assert_eq!(fetch(kafka, 1, 1, "").await.preferred_read_replica, replica);
+        }
+        send(kafka).await;
+        for is_served in [false, false, true] {
+            assert_eq!(has_records(&fetch(kafka, 1, 1, "").await), is_served);
+        }
+    });
     let response = run(&cluster, "old-version", async |kafka| {
         kafka.refresh(&[TOPIC]).await.expect("the topic exists");
         let leader = kafka.peer(1).expect("the leader is known");
         leader.call(&FetchRequest::for_partition(TOPIC, 0, 0, 1), 10, REQUEST_TIMEOUT).await.expect("it responds")
     });
     assert!(response.into_partition().is_some_and(|entry| has_records(&entry)));
+}
+
+/// Like kafka-python, the consumer returns to the leader after each response of the follower.
+#[test]
+fn consumer_that_returns_from_an_idle_follower_is_redirected_when_records_arrive() {
+    let cluster = start(&[]);
+    run(&cluster, "app,az=az2", async |kafka| {
+        for offset in 1..4 {
+            assert_eq!(fetch(kafka, 1, offset, "").await.preferred_read_replica, 2);
+            for from in [2, 1, 1, 1] {
+                assert_eq!(fetch(kafka, from, offset, "").await.preferred_read_replica, NO_REPLICA);
+            }
+            send(kafka).await;
+            sleep(SECOND).await;
+            assert_eq!(fetch(kafka, 1, offset, "").await.preferred_read_replica, 2);
+            assert!(has_records(&fetch(kafka, 2, offset, "").await));
+        }
+    });
+}
+
+#[test]
+fn follower_that_leaves_the_isr_sends_its_consumers_to_the_leader() {
+    for (uses_fetch_sessions, rack) in [(false, ""), (true, ""), (true, "az2")] {
+        let cluster = start(&[]);
+        let config = ClientConfig { uses_fetch_sessions, ..ClientConfig::default() };
+        let kafka = KafkaClient::with_config("app,az=az2", &cluster.hosts(), config);
+        cluster.world.network().partition(&cluster.brokers[0].machine, &cluster.brokers[1].machine);
+        let tailing = async move {
+            assert_eq!(fetch(&kafka, 2, 1, rack).await.preferred_read_replica, NO_REPLICA);
+            send(&kafka).await;
+            sleep(SECOND).await;
+            assert_eq!(fetch(&kafka, 2, 1, rack).await.preferred_read_replica, 1);
+            assert!(has_records(&fetch(&kafka, 1, 1, rack).await));
+        };
+        cluster.world.block_on(&cluster.client_machine, 60 * SECOND, tailing).expect("the client timed out");
+        assert!(has_records(&run(&cluster, "no-zone", async |kafka| fetch(kafka, 2, 0, "").await)));
+    }
 }
 
 #[test]
@@ -154,14 +202,20 @@ fn traffic_is_counted_by_zone_and_priced_with_and_without_the_remote_wal() {
 }
 
 #[test]
-fn evicted_clients_and_deleted_topics_keep_their_bytes_in_other() {
+fn new_clients_replace_only_idle_ones_and_all_bytes_are_kept_in_other() {
     let cluster = start(&[("remote.log.metrics.max.client.sensors", "2")]);
-    (0..5).for_each(|number| produce(&cluster, &format!("app-{number},az=az2")));
+    let produce_as = |name| {
+        produce(&cluster, &format!("{name},az=az2"));
+        cluster.world.run_for(2 * SECOND);
+    };
     let records = |labels| cluster.metric("sakia_client_cross_zone_bytes_total", labels) / VALUE_BYTES;
     let other = "topic=\"__other__\",cause=\"produce\"";
-    cluster.world.run_for(2 * SECOND);
-    assert_eq!((records(TOPIC), records(other)), (2, 3));
+    ["app-0", "app-1", "app-2", "app-3", "app-4"].into_iter().for_each(produce_as);
+    assert_eq!(["app-0", "app-1", other].map(records), [1, 1, 3]);
+    cluster.world.run_for(60 * SECOND);
+    ["app-0", "new", "new"].into_iter().for_each(produce_as);
+    assert_eq!(["app-0", "app-1", "new", other].map(records), [2, 0, 1, 5]);
     run(&cluster, "admin", async |kafka| kafka.delete_topic(TOPIC).await);
     cluster.world.run_for(2 * SECOND);
-    assert_eq!((records(TOPIC), records(other)), (0, 5));
+    assert_eq!((records(TOPIC), records(other)), (0, 8));
 }

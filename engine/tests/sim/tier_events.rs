@@ -355,6 +355,25 @@ fn isolated_broker_reloads_metadata_after_events_were_replaced() {
 }
 
 #[test]
+fn readers_of_the_metadata_topic_are_not_redirected() {
+    let fixture = Fixture::new(1, 2, &[]);
+    fixture.wait_for_local_start(100);
+    checks::wait_full_isr(&fixture.cluster, &[(TIER_METADATA_TOPIC.to_owned(), 0)]);
+    for client_id in ["broker,az=az1", "broker,az=az2"] {
+        let kafka = KafkaClient::new(client_id, &fixture.cluster.hosts());
+        let reading = async move {
+            let (id, view) = kafka.partition(TIER_METADATA_TOPIC, 0).await.expect("metadata should be available");
+            assert_eq!(view.replicas.len(), 2);
+            let read =
+                FetchParams { id, partition: 0, offset: 0, leader_epoch: view.leader_epoch, bytes_max: 1, rack: "" };
+            let leader = view.leader.expect("partition should have a leader");
+            kafka.fetch(leader, read).await.expect("request should complete").preferred_read_replica
+        };
+        assert_eq!(fixture.cluster.world.block_on(&fixture.cluster.client_machine, MINUTE, reading).ok(), Some(-1));
+    }
+}
+
+#[test]
 fn copying_continues_after_restart_when_oldest_events_are_deleted() {
     let mut fixture = Fixture::new(1, 2, &[]);
     fixture.wait_for_local_start(100);

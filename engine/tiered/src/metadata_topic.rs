@@ -35,9 +35,8 @@ use crate::index_cache::RemoteIndexCache;
 use crate::partitions::{TieredPartition, TieredPartitions};
 use crate::segment_catalog::ApplyOutcome;
 
-/// The last version in which the leader cannot redirect the consumer to a replica in its zone.
-const FETCH_VERSION: i16 = 10;
-/// A version that identifies topics by name.
+/// API versions that identify topics by name. Fetch has `last_fetched_epoch` only from version 12 on.
+const FETCH_VERSION: i16 = 12;
 const PRODUCE_VERSION: i16 = 9;
 const LIST_OFFSETS_VERSION: i16 = 8;
 

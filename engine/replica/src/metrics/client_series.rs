@@ -76,10 +76,30 @@ impl<F: ClientFamilies> ClientSeriesTable<F> {
         lock(&self.entries).series.values().for_each(visit);
     }
 
+    /// Returns whether [`Self::update`] would evict nothing, or only bring the principals closer to equal shares.
+    pub fn has_room_for(&self, key: &ClientKey, max_keys: usize) -> bool {
+        // A key is missing from the entries while it is being updated.
+        let _creation_guard = lock(&self.creation_lock);
+        let entries = lock(&self.entries);
+        if entries.series.len() < max_keys || entries.series.contains_key(key) {
+            return true;
+        }
+        let own_keys = entries.by_principal.get(&key[0]).map_or(0, LruOrder::len);
+        entries.by_principal.values().any(|keys| keys.len() > own_keys + 1)
+    }
+
     /// Evicts the series of the topics whose names `is_removed` selects.
     pub fn remove_topics(&self, is_removed: impl Fn(&str) -> bool) {
+        self.remove_if(|[.., topic], _| is_removed(topic));
+    }
+
+    /// Evicts the series that `is_removed` selects, which must not access a family.
+    pub fn remove_if(&self, is_removed: impl Fn(&ClientKey, &F::Series) -> bool) {
         let _creation_guard = lock(&self.creation_lock);
-        let keys: Vec<_> = lock(&self.entries).series.keys().filter(|[.., topic]| is_removed(topic)).cloned().collect();
+        let entries = lock(&self.entries);
+        let keys: Vec<_> =
+            entries.series.iter().filter(|(key, series)| is_removed(key, series)).map(|(key, _)| key.clone()).collect();
+        drop(entries);
         keys.iter().for_each(|key| self.evict(key));
     }
 

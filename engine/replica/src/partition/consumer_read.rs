@@ -10,6 +10,7 @@ use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::fetch_response::AbortedTransaction;
 use sakia_protocol::fetch_view::Isolation;
 use sakia_protocol::ids::Offset;
+use sakia_remote::tiered::TIER_METADATA_TOPIC;
 use sakia_replication::follower_fetching::{RedirectDecision, check_follower_read};
 use sakia_replication::read_replicas::{ReadReplicaAction, read_replica_action};
 
@@ -62,13 +63,14 @@ impl ConsumerRead<'_> {
         let Some(fetch_offset) = Offset::from_wire(self.read.fetch_offset) else {
             return Break(self.error(ErrorCode::OffsetOutOfRange));
         };
-        self.check_preferred_replica(fetch_offset)?;
+        let below = replica.visible_end(self.partition.readable_end(), self.consumer.isolation);
+        self.check_preferred_replica(fetch_offset, fetch_offset < below)?;
+        self.check_follower_is_in_isr()?;
         self.check_read_replica_has(fetch_offset)?;
         self.check_last_fetched_epoch(fetch_offset)?;
         if let Err(code) = self.check_fetch_offset(fetch_offset) {
             return Break(self.error(code));
         }
-        let below = replica.visible_end(self.partition.readable_end(), self.consumer.isolation);
         if fetch_offset >= below {
             return Break(self.empty(ReadStatus::CaughtUp));
         }
@@ -78,21 +80,38 @@ impl ConsumerRead<'_> {
         Continue(ReadBounds { from: fetch_offset, below, bytes_max, at_least_one })
     }
 
+    /// Returns the consumer's rack if it may be redirected. Brokers must read the metadata of tiered storage from its
+    /// leader, because only the leader detects that they have read events which were lost.
+    fn rack(&self) -> Option<&str> {
+        self.consumer.rack.as_deref().filter(|_| self.partition.replica.topic != TIER_METADATA_TOPIC)
+    }
+
     /// Breaks if this is the leader and the consumer should read from a replica in its own rack.
-    fn check_preferred_replica(&self, fetch_offset: Offset) -> ControlFlow<ConsumerReadResult> {
+    fn check_preferred_replica(&self, fetch_offset: Offset, has_records: bool) -> ControlFlow<ConsumerReadResult> {
         let context = &self.partition.replica.context;
         if let Some(mut leader) = self.partition.leader_mut()
             && context.config.replica.rack_aware
-            && let Some(rack) = &self.consumer.rack
+            && let Some(rack) = self.rack()
             && let Some(preferred) = leader.preferred_replica(context, rack, fetch_offset)
         {
-            match leader.redirects.decide(self.consumer.connection_id, fetch_offset, clock()) {
+            match leader.redirects.decide(self.consumer.connection_id, fetch_offset, has_records, clock()) {
                 RedirectDecision::Redirect => {
                     return Break(FetchPartitionData { preferred_replica: Some(preferred), ..self.offsets() }.into());
                 }
                 RedirectDecision::RespondEmpty => return Break(self.empty(ReadStatus::RespondNow)),
                 RedirectDecision::Serve => {}
             }
+        }
+        Continue(())
+    }
+
+    /// Breaks if the consumer can be redirected and this follower has left the ISR, so it may get no more records.
+    fn check_follower_is_in_isr(&self) -> ControlFlow<ConsumerReadResult> {
+        if self.partition.follower().is_some_and(|follower| !follower.is_in_isr())
+            && !self.partition.replica.context.is_read_replica()
+            && self.rack().is_some()
+        {
+            return Break(self.redirect_to_leader_or(ErrorCode::NotLeaderOrFollower));
         }
         Continue(())
     }
@@ -235,7 +254,7 @@ impl ConsumerRead<'_> {
     /// no rack and so was never redirected here.
     fn redirect_to_leader_or(&self, code: ErrorCode) -> ConsumerReadResult {
         match self.partition.replica.context.metadata.leader_of(&self.read.key) {
-            Some((leader, _)) if self.consumer.rack.is_some() => {
+            Some((leader, _)) if self.rack().is_some() => {
                 FetchPartitionData { preferred_replica: Some(leader), ..self.offsets() }.into()
             }
             _ => self.error(code),

@@ -149,11 +149,18 @@ impl Follower {
 
     /// Applies a new partition record with the same leader and leader epoch.
     pub(super) fn update(&mut self, replica: &LocalReplica, record: &PartitionImage) {
-        let was_paced = self.status.is_paced();
-        self.status = ReplicaStatus::new(replica, record);
-        if was_paced || self.status.is_paced() {
+        let previous = std::mem::replace(&mut self.status, ReplicaStatus::new(replica, record));
+        if previous.is_paced() || self.status.is_paced() {
             self.update_fetcher(replica);
         }
+        if previous.is_in_isr && !self.status.is_in_isr {
+            // Waiting consumers return to the leader.
+            replica.wake_fetches();
+        }
+    }
+
+    pub(super) fn is_in_isr(&self) -> bool {
+        self.status.is_in_isr
     }
 
     /// Returns `false` from the start of a truncation until it has succeeded.

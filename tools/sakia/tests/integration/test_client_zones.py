@@ -5,6 +5,8 @@ import time
 
 import kafka
 import pytest
+from confluent_kafka import Producer
+from confluent_kafka.admin import AdminClient, NewTopic
 
 from support import confluent, replication
 from support.cluster import run_binary
@@ -44,6 +46,23 @@ def test_kafka_python_reads_in_its_zone(cluster):
         while count < RECORDS:
             assert time.monotonic() < deadline, f"timed out after {count} records"
             count += sum(map(len, consumer.poll(timeout_ms=1000).values()))
+
+
+def test_kafka_python_stays_in_its_zone_at_the_end_of_a_partition(cluster):
+    topic, value, count = "tail", b"x" * 10_000, 4
+    servers = cluster.bootstrap.split(",")
+    admin = AdminClient({"bootstrap.servers": cluster.bootstrap})
+    admin.create_topics([NewTopic(topic, 1, replica_assignment=[[1, 2]])])[topic].result(30)
+    cluster.wait_for_topic(topic, 1)
+    producer = Producer({"bootstrap.servers": cluster.bootstrap})
+    consumer = kafka.KafkaConsumer(topic, bootstrap_servers=servers, auto_offset_reset="earliest")
+    with replication.assert_served_by_broker_2(cluster, topic, count * len(value)), contextlib.closing(consumer):
+        for _ in range(count):
+            # This outlasts several fetches without records.
+            assert not consumer.poll(timeout_ms=2000)
+            producer.produce(topic, value)
+            assert producer.flush(30) == 0
+            wait_for("the record", lambda: consumer.poll(timeout_ms=1000), 30)
 
 
 def test_java_reads_in_its_zone(cluster, kafka_tools):
