@@ -14,7 +14,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sakia_io::{Instant, now, yield_now};
-use sakia_metrics::{Counter, Counters, Gauge, Gauges, LocalCounter, OTHER, declare_metrics, label_value, metric};
+use sakia_metrics::{
+    Counter, Counters, Gauge, GaugeGuard, Gauges, LocalCounter, OTHER, declare_metrics, label_value, metric,
+};
 use sakia_network::connection::{Request, Response};
 use sakia_protocol::header::LENGTH_BYTES;
 use sakia_protocol::ids::{MetadataIndex, TopicId};
@@ -57,11 +59,11 @@ declare_metrics! {
         /// because the bucket would have throttled it.
         cross_zone_bytes: Counters = per_client("sakia_client_cross_zone_bytes_total")
             .labels(&["principal", "client_id", "topic", "cause"]),
-        /// 1 if the same series of `sakia_client_cross_zone_bytes_total` has grown in the last minute, and otherwise 0.
+        /// Positive if the same series of `sakia_client_cross_zone_bytes_total` has had traffic in the last minute.
         active: Gauges = per_client("sakia_client_cross_zone_active")
             .labels(&["principal", "client_id", "topic", "cause"]),
-        /// The `batch.size` with which the bucket would not throttle a client that has `direct` bytes, or 0 if the
-        /// client does not fill its batches.
+        /// The `batch.size` with which the bucket would not throttle a client that has `direct` bytes, or 0 if each of
+        /// its batches has a single record.
         recommended_batch_bytes: Gauges = per_client("sakia_client_recommended_batch_bytes"),
     }
 }
@@ -149,6 +151,16 @@ impl PendingCounts {
         Self { principal, client_id: label(request.client_id.as_deref()), ..Self::default() }
     }
 
+    /// Returns the causes that have any bytes.
+    fn causes(&self) -> impl Iterator<Item = (&'static str, u64)> + use<> {
+        let causes = [
+            (CostCategory::Produce.name(), self.produced),
+            (CostCategory::Fetch.name(), self.fetched),
+            (DIRECT, self.direct),
+        ];
+        causes.into_iter().filter(|(_, bytes)| *bytes > 0)
+    }
+
     /// Adds the counts to the series of their key, or else to `__other__`. Returns `false` if the table had no room.
     fn publish(
         self,
@@ -158,12 +170,7 @@ impl PendingCounts {
         time: Instant,
     ) -> bool {
         let families = table.families();
-        let causes = [
-            (CostCategory::Produce.name(), self.produced),
-            (CostCategory::Fetch.name(), self.fetched),
-            (DIRECT, self.direct),
-        ];
-        let causes = causes.into_iter().filter(|(_, bytes)| *bytes > 0);
+        let causes = self.causes();
         let Some(topic) = topic else {
             causes.for_each(|(cause, bytes)| families.add_to_other(cause, bytes));
             return true;
@@ -202,6 +209,8 @@ pub(super) struct ClientTraffic {
     table: Arc<ClientSeriesTable<TrafficFamilies>>,
     /// The counts since the last publication, by connection ID and topic.
     pending: RefCell<BTreeMap<(u64, TopicId), PendingCounts>>,
+    /// The causes for which this shard keeps `__other__` active because the table had no room, and until when.
+    active_overflows: RefCell<BTreeMap<&'static str, (GaugeGuard, Instant)>>,
     /// The metadata in which the shard has last looked for deleted topics.
     checked_index: Cell<Option<MetadataIndex>>,
 }
@@ -214,6 +223,7 @@ impl ClientTraffic {
             replicas,
             table: metrics.client_traffic.clone(),
             pending: RefCell::default(),
+            active_overflows: RefCell::default(),
             checked_index: Cell::new(None),
         }
     }
@@ -280,13 +290,21 @@ impl ClientTraffic {
         let max_keys = self.replicas.config.tiered_storage.max_client_sensors;
         let mut had_room = true;
         for (count, ((_, topic), counts)) in (1..).zip(self.pending.take()) {
-            had_room &= counts.publish(metadata.topic_name(&topic), &self.table, max_keys, now());
+            let causes = counts.causes();
+            if !counts.publish(metadata.topic_name(&topic), &self.table, max_keys, now()) {
+                had_room = false;
+                for (cause, _) in causes {
+                    let active = GaugeGuard::new(&self.table.families().active.with(&[OTHER, OTHER, OTHER, cause]));
+                    self.active_overflows.borrow_mut().insert(cause, (active, now() + ACTIVE_PERIOD));
+                }
+            }
             if count % PENDING_PER_YIELD == 0 {
                 yield_now().await;
             }
         }
         let time = now();
         mark_inactive(&self.table, time);
+        self.active_overflows.borrow_mut().retain(|_, (_, active_until)| *active_until > time);
         if !had_room {
             self.table.remove_if(|_, series| series.values().all(|cause| cause.active_until <= time));
         }

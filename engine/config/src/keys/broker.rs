@@ -1591,8 +1591,8 @@ pub(super) const GENERAL_KEYS: &[ConfigKey] = &[
         "1000",
         Effect::Set(|c, v| c.tiered_storage.max_client_sensors = v.usize()),
         "The maximum number of combinations of principal, client ID and topic that are tracked separately, for reads \
-         from tiered storage and again for cross-zone traffic. At the limit, the least recently active one of the \
-         principal with the most is merged into `__other__`.",
+         from tiered storage and again for cross-zone traffic. At the limit, the least recently active ones are \
+         merged into `__other__`. Cross-zone traffic of a new one is counted there until another has become idle.",
     ),
     key(
         "remote.log.price.list",
