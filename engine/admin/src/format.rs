@@ -78,13 +78,15 @@ pub fn duration_seconds(seconds: f64) -> String {
 }
 
 /// Formats US dollars, as in `$1,234.56`. An amount below ten cents keeps two significant digits, so that it does not
-/// look like nothing.
+/// look like nothing, and one below a hundredth of a cent is `<$0.0001`.
 pub fn dollars(value: f64) -> String {
-    known(value, |value| {
-        let has_two_digits = |decimals: &u8| value * 10_f64.powi(i32::from(*decimals)) >= 9.95;
-        let decimals = usize::from((2..=10).find(has_two_digits).unwrap_or(2));
-        format!("${}", group_digits(&format!("{value:.decimals$}")))
-    })
+    let has_two_digits = |decimals: &u8| value.abs() * 10_f64.powi(i32::from(*decimals)) >= 9.95;
+    let decimals = (2..=5).find(has_two_digits);
+    if decimals.is_none() && value.abs() > 0.0 {
+        return "<$0.0001".to_owned();
+    }
+    let decimals = usize::from(decimals.unwrap_or(2));
+    known(value, |value| format!("${}", group_digits(&format!("{value:.decimals$}"))))
 }
 
 /// Formats milliseconds since the Unix epoch, as in `2026-01-31 12:00:00 UTC`. Negative values are unknown.
@@ -215,11 +217,12 @@ mod tests {
 
     #[test]
     fn dollars_are_grouped_and_small_amounts_keep_two_digits() {
-        let amounts = [0.0, 0.000_004_21, 0.042, 0.5, -12.345_1, 999.999, -1_234_567.891];
+        let amounts = [0.0, 0.000_421, 0.042, 0.5, -12.345_1, 999.999, -1_234_567.891];
         assert_eq!(
             amounts.map(dollars),
-            ["$0.00", "$0.0000042", "$0.042", "$0.50", "-$12.35", "$1,000.00", "-$1,234,567.89"]
+            ["$0.00", "$0.00042", "$0.042", "$0.50", "-$12.35", "$1,000.00", "-$1,234,567.89"]
         );
+        assert_eq!([8e-9, -8e-9, 0.000_1, f64::NAN].map(dollars), ["<$0.0001", "<$0.0001", "$0.00010", UNKNOWN]);
     }
 
     #[test]

@@ -11,6 +11,9 @@ use serde::Serialize;
 
 use crate::health::{PartitionHealth, affects_health, min_insync_replicas};
 
+/// The broker config that maps the addresses of clients to zones.
+pub const ZONE_RANGES: &str = "client.zone.address.ranges";
+
 /// The cluster as a node's metadata describes it.
 pub struct Topology {
     pub brokers: BTreeMap<BrokerId, Broker>,
@@ -145,6 +148,16 @@ impl LeaderZones<'_> {
     }
 }
 
+/// Returns the zones that the values of [`ZONE_RANGES`] in `lists` name, but that are not among the brokers' `racks`.
+pub fn zones_without_broker<'a>(
+    lists: impl Iterator<Item = &'a str>,
+    racks: impl Iterator<Item = &'a str>,
+) -> Vec<String> {
+    let entries = lists.flat_map(|list| list.split(','));
+    let zones: BTreeSet<&str> = entries.filter_map(|entry| Some(entry.split_once('=')?.1.trim())).collect();
+    zones.difference(&racks.collect()).map(|zone| (*zone).to_owned()).collect()
+}
+
 /// Formats a host and a port, with brackets around an IPv6 address.
 pub fn address(host: &str, port: u16) -> String {
     if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
@@ -153,6 +166,12 @@ pub fn address(host: &str, port: u16) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn mapped_zone_that_no_broker_has_is_named_once() {
+        let lists = ["10.0.1.0/24 = az1, 10.0.2.0/24=us-east-1a,", "10.0.2.0/24=us-east-1a", ""];
+        assert_eq!(zones_without_broker(lists.into_iter(), ["az1", "az2"].into_iter()), ["us-east-1a"]);
+    }
 
     #[test]
     fn zone_without_a_leader_is_named_only_if_more_leaders_would_help() {

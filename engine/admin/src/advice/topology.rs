@@ -10,7 +10,7 @@ use sakia_protocol::ids::BrokerId;
 use super::{Advice, Level};
 use crate::format;
 use crate::health::{checks, min_insync_replicas};
-use crate::topology::LeaderZones;
+use crate::topology::{LeaderZones, ZONE_RANGES, zones_without_broker};
 
 /// An imbalance of fewer partitions than this is not worth a change.
 const IMBALANCE_MIN: usize = 10;
@@ -128,7 +128,21 @@ pub(super) fn cluster_advice(image: &Image) -> Vec<Advice> {
     let is_settled = partitions().all(|partition| partition.reassignment.is_none());
     let displaced = partitions().filter(|partition| has_displaced_leader(partition)).count();
     let uneven = if is_settled { uneven_replicas(&replicas) } else { None };
-    [missing_racks(&racks), uneven, displaced_leaders(displaced)].into_iter().flatten().collect()
+    [missing_racks(&racks), unknown_client_zones(image), uneven, displaced_leaders(displaced)]
+        .into_iter()
+        .flatten()
+        .collect()
+}
+
+/// The image has only the ranges that were set at run time, and not those in the brokers' files.
+fn unknown_client_zones(image: &Image) -> Option<Advice> {
+    let lists = image.brokers.keys().filter_map(|id| image.broker_config(*id, ZONE_RANGES));
+    let zones = zones_without_broker(lists, image.brokers.values().filter_map(|broker| broker.rack.as_deref()));
+    (!zones.is_empty()).then(|| {
+        let check = checks::ZONES_WITHOUT_BROKER;
+        let evidence = format!("{}: {}.", check.message, format::list(&zones));
+        Advice::new(Level::Info, "Clients are mapped to zones without a broker", evidence, check.fix)
+    })
 }
 
 fn missing_racks(racks: &Racks<'_>) -> Option<Advice> {

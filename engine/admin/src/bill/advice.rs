@@ -1,13 +1,13 @@
 //! Explains a bill in words: its verdict, what it leaves out, and what to change if the remote WAL loses money.
 
-use sakia_remote::cost::{CostCategory, GIB, MONTH_SECONDS, PricedStore, Purpose, ZoneRelation};
+use sakia_remote::cost::{CostCategory, GIB, PricedStore, Purpose, ZoneRelation};
 use sakia_remote::limits::{OBJECT_BYTES_MAX, UPLOAD_BYTES};
 
-use super::{Bill, NEGLIGIBLE_DOLLARS, Quantity, VERDICT_BYTES_MIN, Verdict};
+use super::{Amount, Bill, NEGLIGIBLE_DOLLARS, Quantity, VERDICT_BYTES_MIN, Verdict};
 use crate::format;
 
 /// The longest upload interval that the default of `remote.wal.fallback.after.ms` allows, in seconds.
-const INTERVAL_MAX: f64 = 0.25;
+pub(super) const INTERVAL_MAX: f64 = 0.25;
 
 /// The manifest is a large part of a smaller object, so an extrapolation from it would overstate the break-even size.
 const REPRESENTATIVE_OBJECT_BYTES: f64 = 2048.0;
@@ -74,7 +74,7 @@ impl Bill {
             }
             Verdict::TooLittleTraffic => format!(
                 "The comparison with Apache Kafka needs {} of client traffic in the measured period. Measure for \
-                 longer, or with more load.",
+                 longer, or with more load. To try it out, run `sakia dev --load 30MB/s`.",
                 format::bytes(VERDICT_BYTES_MIN)
             ),
             Verdict::WalDisabled => {
@@ -125,6 +125,14 @@ impl Bill {
         self.wal_prices().is_some_and(|prices| !prices.has_store_prices())
     }
 
+    /// Returns the cost of the requests that upload and download WAL objects, which larger objects would lower.
+    pub(super) fn object_requests(&self) -> Amount {
+        let Some(prices) = self.wal_prices() else { return Amount::default() };
+        let puts = self.get(&Quantity::WalPuts) * (prices.puts_1000 / 1000.0);
+        let gets = self.get(&Quantity::FollowerGets) * (prices.gets_1000 / 1000.0);
+        puts + gets
+    }
+
     fn explain_loss(&self) -> Vec<String> {
         let Some(prices) = self.wal_prices() else { return Vec::new() };
         let monthly = |quantity| self.get(&quantity).per_month;
@@ -134,9 +142,7 @@ impl Bill {
             return vec![cause.to_owned()];
         }
         // Requests are paid per object, and transfer and storage per byte. The rest does not depend on the load.
-        let requests = (monthly(Quantity::WalPuts) * prices.puts_1000
-            + monthly(Quantity::FollowerGets) * prices.gets_1000)
-            / 1000.0;
+        let requests = self.object_requests().per_month;
         let of_objects =
             [CostCategory::Requests(Purpose::Wal), CostCategory::Requests(Purpose::Follower), CostCategory::WalStorage];
         let of_objects: f64 = of_objects.map(|cause| self.dollars(cause).per_month).iter().sum();
@@ -166,28 +172,28 @@ impl Bill {
                          direct replication, and look for topics whose replicas are all in one zone.";
             return vec![cause.to_owned()];
         }
-        let broker_seconds = MONTH_SECONDS * f64::from(self.uploading_brokers);
+        // Idle time dilutes the average rates, but not the size of the objects.
+        let interval = self.upload_interval_seconds.max(0.001);
         let mut advice = vec![format!(
             "WAL objects average {}, and an object pays for its requests only from {}. With an upload every {:.0} ms, \
-             the break-even throughput is {}/s per broker; the brokers upload {}/s each.",
+             the break-even throughput is {}/s per broker.",
             format::bytes(size),
             format::bytes(needed_size),
-            self.upload_interval_seconds * 1000.0,
-            format::bytes(needed_size / self.upload_interval_seconds.max(0.001)),
-            format::bytes(bytes / broker_seconds),
+            interval * 1000.0,
+            format::bytes(needed_size / interval),
         )];
-        let interval = broker_seconds / objects * growth;
-        if interval > self.upload_interval_seconds && interval <= INTERVAL_MAX {
+        let needed_interval = interval * growth;
+        if needed_interval <= INTERVAL_MAX {
             advice.push(format!(
-                "Raise remote.wal.log.manager.combiner.task.interval.ms above {:.0} to make the objects large enough. \
-                 acks=all waits up to that long for the upload.",
-                (interval * 1000.0).ceil()
+                "Raise remote.wal.log.manager.combiner.task.interval.ms to at least {:.0} ms, so that the objects can \
+                 grow large enough. acks=all waits up to that long for the upload.",
+                (needed_interval * 1000.0).ceil()
             ));
         }
         if needed_size > UPLOAD_BYTES as f64 {
             advice.push(format!(
-                "Keep remote.wal.log.manager.combiner.task.upload.bytes above {needed_size:.0}, because objects are \
-                 cut at that size."
+                "Keep remote.wal.log.manager.combiner.task.upload.bytes above {needed_size:.0} bytes, because objects \
+                 are cut at that size."
             ));
         }
         advice

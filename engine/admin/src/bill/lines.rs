@@ -3,12 +3,16 @@
 use sakia_remote::cost::{CostCategory, GIB, ZoneRelation};
 use serde::Serialize;
 
+use super::advice::INTERVAL_MAX;
 use super::{Amount, Bill, CauseCost, ClientCause, NEGLIGIBLE_DOLLARS, Quantity, Verdict};
 use crate::format;
 
 const RACK_AWARE_SELECTOR: &str = "org.apache.kafka.common.replica.RackAwareReplicaSelector";
 
-const ENDED: &str = "No client has caused this in the last minute, so the average is falling.";
+const ENDED: &str = "No change is needed: that traffic has stopped, so the average is falling.";
+
+/// Larger objects are advised if requests are at least this share of what the remote WAL costs.
+const REQUEST_SHARE_MIN: f64 = 1.0 / 3.0;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 #[serde(rename_all = "snake_case")]
@@ -60,6 +64,7 @@ impl Bill {
     fn remedy(&self, item: Item) -> Option<String> {
         match item {
             Item::Replication => self.replication_remedy(),
+            Item::RemoteWal => self.bucket_remedy(),
             Item::Producers if !self.is_occurring(ClientCause::Produce) => Some(ENDED.to_owned()),
             Item::Consumers if !self.is_occurring(ClientCause::Fetch) => Some(ENDED.to_owned()),
             Item::Producers => Some(
@@ -77,7 +82,7 @@ impl Bill {
                  in-sync replica there. Give their topics a replica in every zone."
                     .to_owned(),
             ),
-            Item::RemoteWal | Item::Other => None,
+            Item::Other => None,
         }
     }
 
@@ -101,6 +106,18 @@ impl Bill {
         ))
     }
 
+    fn bucket_remedy(&self) -> Option<String> {
+        let requests = self.object_requests().per_month;
+        let is_large = requests >= self.wal.per_month * REQUEST_SHARE_MIN;
+        (is_large && self.upload_interval_seconds < INTERVAL_MAX).then(|| {
+            format!(
+                "{} of it is for requests. A longer remote.wal.log.manager.combiner.task.interval.ms makes fewer PUTs, \
+                 until objects reach the upload size, but acks=all waits longer.",
+                format::dollars(requests)
+            )
+        })
+    }
+
     /// Returns what the traffic of clients in unknown zones would cost if all of it crossed zones.
     pub fn unknown_clients_max(&self) -> Amount {
         let price = self.prices.iter().map(|list| list.prices.cross_zone_gib).fold(0.0, f64::max);
@@ -118,7 +135,8 @@ impl Bill {
         Some(format!(
             "Clients whose zone is unknown are not counted. They could add as much as {} per month, with Kafka too. To \
              count them, and to let consumers read in their own zone, set client.rack on consumers, end client IDs in \
-             az=ZONE, or {ranges} the brokers' client.zone.address.ranges.",
+             az=ZONE, or {ranges} the brokers' client.zone.address.ranges. A zone that is no broker's broker.rack \
+             also counts as unknown, and the brokers log a warning with its name.",
             format::dollars(dollars)
         ))
     }

@@ -96,13 +96,23 @@ fn loss_names_the_break_even_point_and_an_interval_that_reaches_it() {
     assert!(bill.verdict == Verdict::Loses && bill.saving().unwrap().per_month < 0.0);
     let advice = bill.advice();
     assert!(advice[0].contains("only from 75.1 KiB") && advice[0].contains("7.33 MiB/s per broker"), "{advice:?}");
-    assert!(advice[1].contains("interval.ms above 77") && advice[2].contains("adaptive"), "{advice:?}");
+    assert!(advice[1].contains("at least 77 ms") && advice[2].contains("adaptive"), "{advice:?}");
+    let burst = page(&S3_EXPRESS_ONE_ZONE, 60.0, 10_000.0, "other");
+    let then_idle = burst.replace("measured_seconds_total 60", "measured_seconds_total 600");
+    assert_eq!(Bill::new(&[BrokerUsage::parse(&then_idle)]).advice(), advice, "idle time changes nothing");
     let verdict = |bytes| Bill::new(&[usage(60.0, bytes, "other")]).verdict;
     assert_eq!([72.0, 75.1, 78.0].map(|kib| verdict(kib * 1024.0)), [Verdict::Loses, Verdict::Even, Verdict::Saves]);
     let trickle = Bill::new(&[usage(60.0, 2_500.0, "other")]).advice();
     assert!(!trickle.concat().contains("interval.ms"), "no allowed interval is long enough: {trickle:?}");
     let idle = Bill::new(&[usage(60.0, 200.0, "other")]).advice();
     assert!(idle[0].contains("far below the break-even throughput") && !idle[0].contains("/s"), "{idle:?}");
+}
+
+#[test]
+fn longer_interval_is_advised_only_if_requests_are_much_of_the_buckets_cost() {
+    let remedy = |object_bytes| Bill::new(&[usage(60.0, object_bytes, "other")]).lines().remove(1).remedy;
+    assert!(remedy(300_000.0).unwrap().starts_with("$300.67 of it is for requests. A longer"));
+    assert_eq!(remedy(4_000_000.0), None);
 }
 
 #[test]
@@ -168,7 +178,7 @@ sakia_client_cross_zone_active{principal="User:a",client_id="large",topic="t",ca
     let with_selector = direct(50.0, &format!("{clients}sakia_cost_tracking{{item=\"rack_aware_selector\"}} 1\n"));
     assert!(!remedy(&with_selector, 3).contains("replica.selector.class"));
     let ended = direct(50.0, &clients.replace("_active", "_unknown"));
-    assert!([2, 3].into_iter().all(|line| remedy(&ended, line).starts_with("No client has caused this")));
+    assert!([2, 3].into_iter().all(|line| remedy(&ended, line).starts_with("No change is needed")));
 }
 
 #[test]

@@ -164,6 +164,12 @@ pub const ZONES_WITHOUT_LEADER: Check = Check {
     fix: "Give each topic at least one partition per zone, and let the preferred replicas lead with `sakia cluster \
           elect`. If none of those is in the zone, reassign a partition.",
 };
+pub const ZONES_WITHOUT_BROKER: Check = Check {
+    id: "zones_without_broker",
+    severity: Healthy,
+    message: "client.zone.address.ranges names zones that no broker has",
+    fix: "Use the names in the brokers' broker.rack. Until then, those clients read from leaders and are not billed.",
+};
 pub const REASSIGNMENTS: Check = Check {
     id: "reassignments",
     severity: Healthy,

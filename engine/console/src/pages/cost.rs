@@ -14,7 +14,7 @@ use sakia_admin::chart::{HistoryChart, Unit};
 use sakia_admin::metrics::ClusterMetrics;
 use sakia_io::blocking;
 use sakia_metrics::{OTHER, samples};
-use sakia_remote::cost::{MONTH_SECONDS, PriceItem};
+use sakia_remote::cost::PriceItem;
 use serde::Serialize;
 
 use crate::chart::{self, TimeRange};
@@ -23,6 +23,8 @@ use crate::{Level, ListQuery, Page, PageContext, PageError, Pagination};
 const AVOIDED: &str = "broker:cost_avoided_dollars";
 const WAL: &str = "broker:cost_wal_dollars";
 const TOTAL: &str = "broker:cost_dollars";
+
+const HOUR_SECONDS: f64 = 3600.0;
 
 /// The breakdown that the page shows. Each requests only the series that it needs.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize)]
@@ -69,6 +71,8 @@ struct View<'a> {
     bill: BillReport,
     /// Whether the bill lacks a broker.
     is_partial: bool,
+    /// Whether any line of the bill has a remedy.
+    has_remedies: bool,
     charts: Vec<Value>,
     caveat: Option<String>,
     /// The description and the cost of each client.
@@ -131,6 +135,7 @@ pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
         range,
         bill: bill.report(),
         is_partial: !(metrics.missing.is_empty() && unmeasured.is_empty()),
+        has_remedies: bill.lines().iter().any(|line| line.remedy.is_some()),
         charts: if tab == Tab::Causes { charts(&metrics, &bill) } else { Vec::new() },
         caveat: metrics.caveat(),
         clients: clients.into_iter().map(|client| (client.description(), client)).collect(),
@@ -176,16 +181,17 @@ fn parse(pages: &[(i32, String)]) -> Parsed {
     Parsed { clients: bill.clients(), topics: bill.topics(), bill, reads, unmeasured }
 }
 
+/// Draws the rates per hour, so that they cannot be mistaken for the monthly amounts of the bill.
 fn charts(metrics: &ClusterMetrics, bill: &Bill) -> Vec<Value> {
-    let monthly = |selector: &str| -> Vec<Option<f64>> {
-        metrics.rates(selector).into_iter().map(|rate| Some(rate? * MONTH_SECONDS)).collect()
+    let hourly = |selector: &str| -> Vec<Option<f64>> {
+        metrics.rates(selector).into_iter().map(|rate| Some(rate? * HOUR_SECONDS)).collect()
     };
     let mut replication =
-        HistoryChart::new("Replication, per month", Unit::Dollars, metrics).line("Remote WAL", monthly(WAL));
+        HistoryChart::new("Replication, per hour", Unit::Dollars, metrics).line("Remote WAL", hourly(WAL));
     if bill.kafka_total().is_some() {
-        replication = replication.line("Cross-zone traffic avoided", monthly(AVOIDED));
+        replication = replication.line("Cross-zone traffic avoided", hourly(AVOIDED));
     }
-    let total = HistoryChart::new("All causes, per month", Unit::Dollars, metrics).line("Total", monthly(TOTAL));
+    let total = HistoryChart::new("All causes, per hour", Unit::Dollars, metrics).line("Total", hourly(TOTAL));
     chart::draw([replication, total])
 }
 
@@ -290,6 +296,7 @@ mod tests {
                 range,
                 bill: bill.report(),
                 is_partial: false,
+                has_remedies: false,
                 charts: charts(&metrics, &bill),
                 caveat: None,
                 clients: bill.clients().into_iter().map(|client| (client.description(), client)).collect(),

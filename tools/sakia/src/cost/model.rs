@@ -285,8 +285,8 @@ fn client_remedies(clients: Clients, workload: &Workload, prices: &Prices) -> Ve
 fn describe_cut(cut: ObjectCut) -> (&'static str, &'static str) {
     match cut {
         ObjectCut::Request => ("request", "each produce request becomes an object"),
-        ObjectCut::Interval => ("interval", "the upload interval cuts them"),
-        ObjectCut::Size => ("size", "the upload size cuts them"),
+        ObjectCut::Interval => ("interval", "each has the records of one upload interval"),
+        ObjectCut::Size => ("size", "each is uploaded once it reaches the upload size"),
         ObjectCut::Concurrency => ("concurrency", "they grow while they wait for other uploads"),
         ObjectCut::PutLimit => ("put_limit", "they grow while they wait for the PUT limit or the budget"),
         ObjectCut::Full => ("full", "they cannot be larger"),

@@ -3,6 +3,7 @@
 use std::thread;
 
 use sakia_admin::health::METRICS;
+use sakia_admin::topology::ZONE_RANGES;
 use sakia_client::{Client, ClientError, OngoingReassignment, TopicConfigs};
 use sakia_config::MIN_INSYNC_REPLICAS;
 use sakia_protocol::messages::describe_cluster::DescribeClusterBroker;
@@ -30,6 +31,8 @@ pub(super) struct Observation<'a> {
 /// What a broker says about itself.
 pub(super) struct BrokerStatus {
     pub(super) is_read_replica: bool,
+    /// The value of [`ZONE_RANGES`].
+    pub(super) zone_ranges: Option<String>,
     pub(super) log_dirs: Result<Vec<DescribeLogDirsResult>, ClientError>,
     /// The families in [`METRICS`], in the Prometheus text format.
     pub(super) metrics: Result<String, ClientError>,
@@ -70,9 +73,10 @@ fn read_status(id: i32, client: &mut Client) -> Result<BrokerStatus, ClientError
             result => Ok(result),
         }
     }
-    let configs = responded(client.broker_configs(id, &[READ_REPLICA]))?.unwrap_or_default();
+    let configs = responded(client.broker_configs(id, &[READ_REPLICA, ZONE_RANGES]))?.unwrap_or_default();
     Ok(BrokerStatus {
         is_read_replica: configs.get(READ_REPLICA).is_some_and(|value| value.eq_ignore_ascii_case("true")),
+        zone_ranges: configs.get(ZONE_RANGES).cloned(),
         log_dirs: responded(client.describe_log_dirs(Some(Vec::new())))?,
         // This request comes last, because a broker that does not know it closes the connection.
         metrics: responded(sakia_client::metrics::describe_metrics(client, Some(METRICS)))?,

@@ -10,7 +10,7 @@ use sakia_admin::format::quantity;
 use sakia_admin::health::{
     Finding, Health, PartitionHealth, ReplicaCounts, Severity, affects_health, checks, effective_min_isr,
 };
-use sakia_admin::topology::{BrokerStatus, LeaderZones};
+use sakia_admin::topology::{BrokerStatus, LeaderZones, zones_without_broker};
 use sakia_client::ClientError;
 use sakia_config::MIN_INSYNC_REPLICAS;
 use sakia_protocol::api::error::ErrorCode;
@@ -61,6 +61,7 @@ impl Report {
         }
         check_partitions(&mut health, seen);
         check_brokers(&mut health, seen);
+        check_client_zones(&mut health, seen);
         Self { health, cluster_id: Some(seen.cluster_id.to_owned()), summary: Some(summary) }
     }
 
@@ -173,6 +174,13 @@ fn check_brokers(health: &mut Health, seen: &Observation<'_>) {
             Err(ClientError::Unsupported { .. }) => health.add(checks::NO_METRICS, format!("broker {id}")),
             Err(error) => health.add(checks::UNCHECKED, format!("broker {id}, {}", cause(error))),
         }
+    }
+}
+
+fn check_client_zones(health: &mut Health, seen: &Observation<'_>) {
+    let lists = seen.statuses.iter().filter_map(|(_, status)| status.as_ref().ok()?.zone_ranges.as_deref());
+    for zone in zones_without_broker(lists, seen.brokers.iter().filter_map(|broker| broker.rack.as_deref())) {
+        health.add(checks::ZONES_WITHOUT_BROKER, zone);
     }
 }
 

@@ -23,7 +23,12 @@ fn assess(leader_id: i32, isr: &[i32], change: impl FnOnce(&mut Observation<'_>)
     let partitions = vec![MetadataResponsePartition { leader_id, replica_nodes, isr_nodes, ..Default::default() }];
     let topics = [MetadataResponseTopic { name: Some("t".to_owned()), partitions, ..Default::default() }];
     let voter = |replica_id| ReplicaState { replica_id, last_caught_up_timestamp: 60_000, ..Default::default() };
-    let status = || BrokerStatus { is_read_replica: false, log_dirs: Ok(Vec::new()), metrics: Ok(String::new()) };
+    let status = || BrokerStatus {
+        is_read_replica: false,
+        zone_ranges: None,
+        log_dirs: Ok(Vec::new()),
+        metrics: Ok(String::new()),
+    };
     let configs = BTreeMap::from([(MIN_INSYNC_REPLICAS.to_owned(), "2".to_owned())]);
     let mut seen = Observation {
         cluster_id: "c",
@@ -77,6 +82,12 @@ fn zone_without_a_leader_is_only_a_note() {
         seen.topics = vec![topic].leak();
     });
     assert_eq!(report, "healthy; zones_without_leader t (az3)");
+}
+
+#[test]
+fn mapped_zone_without_a_broker_is_only_a_note() {
+    let report = assess_status(|status| status.zone_ranges = Some("10.0.1.0/24=us-east-1a".to_owned()));
+    assert_eq!(report, "healthy; zones_without_broker us-east-1a");
 }
 
 #[test]
