@@ -210,6 +210,7 @@ mod tests {
             batches_per_request: None,
             record_size: RecordSize::Fixed(1_000),
             keys: KeyDistribution::None,
+            is_rack_aware: false,
             payload: Payload::Random { compressibility: 0.0 },
             compression: Compression::None,
             acks: Acks::Leader,

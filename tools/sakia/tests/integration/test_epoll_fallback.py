@@ -103,7 +103,7 @@ def test_benchmark_says_what_it_needs(call):
 @pytest.mark.timed
 def test_no_acknowledged_record_is_lost_when_nodes_are_killed(sandbox, pytestconfig):
     sandbox.wrapper = seccomp.denying()
-    broker_crash.test_no_acknowledged_record_is_lost(sandbox, pytestconfig, "alternating", rounds=4)
+    broker_crash.test_no_acknowledged_record_is_lost(sandbox, pytestconfig, "alternating", rounds=4, config={})
 
 
 @pytest.mark.full
