@@ -433,7 +433,12 @@ impl Simulation {
     /// it, so its partition leaves the bucket for a while, and returns when the producer has finished.
     fn start_limited_producer(&mut self, tp: &TopicPartition, random: Random) {
         let pause = Duration::from_micros(10)..Duration::from_micros(20);
-        let writing = Workload { records: 1..2, pause, records_max: 800, ..Workload::steady(tp, "limited", Acks::All) };
+        // The records are large enough for the bucket to be the cheaper path at most of the scenarios' prices.
+        let steady = Workload::steady(tp, "limited", Acks::All);
+        let mut writing = Workload { records: 1..2, value_bytes: 100..2000, pause, records_max: 1000, ..steady };
+        if let Some(segment_bytes) = self.segment_bytes.get(&tp.0) {
+            writing.limit_batch_bytes(*segment_bytes);
+        }
         let kafka = KafkaClient::new("limited", &self.cluster.hosts());
         self.cluster.spawn_awaited(&self.history, producer::run(kafka, self.history.clone(), writing, random));
     }

@@ -146,8 +146,9 @@ impl Period {
     /// Returns whether the producer had `in_flight_limit` requests in flight nearly all the time.
     fn is_waiting(&self, in_flight_limit: u32) -> bool {
         // A producer without any limit that sends at regular intervals also has a steady number in flight. If that
-        // number is small, it is close to the highest, so the test has to be stricter.
-        let percent = if in_flight_limit < 5 { 92 } else { 80 };
+        // number is small, it is close to the highest, so the test is stricter for the limits that are unusual.
+        // The margin has to cover the network's round trip, in which the broker sees fewer requests in flight.
+        let percent = if (2..5).contains(&in_flight_limit) { 92 } else { 80 };
         let is_mean_near_limit = self.request_time * 100 >= self.length * in_flight_limit * percent;
         is_mean_near_limit && self.time_at_limit * 100 >= self.length * TIME_AT_LIMIT_PERCENT_MIN
     }

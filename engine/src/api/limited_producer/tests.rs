@@ -47,6 +47,10 @@ struct Model {
     /// The path while the detector does not ask for direct replication, and its least latency after the upload window.
     path: ReplicationPath,
     bucket_latency: Duration,
+    /// The time for which a response and the next request are in the network.
+    network_round_trip: Duration,
+    /// When the producer receives each response that the broker has sent.
+    responses: VecDeque<Duration>,
     /// The share of the records that goes to partition 0 regardless of the partitioner.
     skew_percent: u64,
     now: Duration,
@@ -76,6 +80,8 @@ impl Model {
             random: Random::seeded(7),
             path: ReplicationPath::RemoteWal,
             bucket_latency: 10 * MS,
+            network_round_trip: Duration::ZERO,
+            responses: VecDeque::new(),
             skew_percent: 0,
             now: Duration::ZERO,
             unsent_bytes: 0.0,
@@ -104,9 +110,11 @@ impl Model {
                 let was_direct = self.is_direct();
                 self.detector.on_response(shape, path, now - sent_at, now);
                 self.switches += u32::from(was_direct != self.is_direct());
+                self.responses.push_back(now + self.network_round_trip);
                 bytes += shape.bytes as f64;
                 direct_bytes += if path == ReplicationPath::Bypassed { shape.bytes as f64 } else { 0.0 };
             }
+            self.responses.retain(|arrival| *arrival > now);
             self.buffer_records(rate);
             self.maybe_send();
         }
@@ -140,7 +148,7 @@ impl Model {
         let is_ready = |(records, due): (usize, Duration)| records >= batch_records || (records > 0 && due <= self.now);
         let order = || (0..partitions).map(|step| (self.next_partition + step) % partitions);
         let Some(first) = order().find(|partition| is_ready(self.buffers[*partition])) else { return };
-        if self.in_flight.len() == in_flight {
+        if self.in_flight.len() + self.responses.len() == in_flight {
             return;
         }
         let waiting = (0..partitions).map(|step| (first + step) % partitions).filter(|it| self.buffers[*it].0 > 0);
@@ -290,4 +298,13 @@ fn immediate_response_to_a_duplicate_does_not_inflate_the_capacity() {
     model.detector.on_response(RequestShape::default(), ReplicationPath::RemoteWal, TICK, TICK);
     model.run(2e6, 30 * SECOND);
     assert_eq!(model.switches, 1);
+}
+
+#[test]
+fn producer_in_another_zone_is_detected() {
+    for in_flight in [1, 5] {
+        let mut model = Model { network_round_trip: 2 * MS, ..Model::new(Client { in_flight, ..JAVA }) };
+        model.run(SATURATING, 5 * SECOND);
+        assert_eq!(model.switches, 1, "{in_flight} in flight");
+    }
 }
