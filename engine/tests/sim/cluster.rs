@@ -189,7 +189,7 @@ impl Cluster {
         let start = BrokerStart {
             config: node.config.clone(),
             spawner: node.spawner(),
-            store: Some(factory(stores)),
+            store: node.config.wal.enabled.then(|| factory(stores)),
             registry: node.registry.clone(),
             prefix: node.wal_prefix.to_owned(),
             store_capabilities: node.store_capabilities.clone(),
