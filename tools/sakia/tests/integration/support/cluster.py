@@ -185,7 +185,18 @@ class Cluster:
     def create_topic(self, topic, partitions, config=None):
         """Creates a topic and waits until both brokers report a full ISR for each partition."""
         config_args = [arg for key, value in (config or {}).items() for arg in ("--config", f"{key}={value}")]
-        self.admin("topic", "create", topic, "--partitions", partitions, *config_args, node=1)
+
+        def create():
+            try:
+                self.admin("topic", "create", topic, "--partitions", partitions, *config_args, node=1)
+            except CommandError as error:
+                # A broker serves clients before it knows whether its bucket can acknowledge writes.
+                if "has not finished checking" in str(error):
+                    return False
+                raise
+            return True
+
+        wait_for("the brokers to check their buckets", create, 30)
         self.wait_for_topic(topic, partitions)
         self.wait_for_isr([topic], timeout=30)
 

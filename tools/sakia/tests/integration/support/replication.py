@@ -87,7 +87,8 @@ def assert_efficient_remote_wal(cluster, topic):
         return delta
 
     delta = eventually(counts_matching_ledger, 20)
-    assert not any(delta[f"unexpected {verb}"] for verb in REQUEST_METRICS), delta
+    for verb, name in REQUEST_METRICS.items():
+        assert not delta[f"unexpected {verb}"], f"{verb} requests so far: {cluster.metric_by_label(name, 'purpose')}"
     assert delta["multi-partition objects"] > 0 and delta["get"] > 0, delta
     # Both ratios depend on the speed of the client and the brokers, so only an optimized build has to meet them.
     if scaled(True, gate=False):
