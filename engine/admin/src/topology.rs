@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use sakia_config::ZoneRanges;
 use sakia_config::internal_topics::is_internal;
 use sakia_metadata::Image;
 use sakia_metadata::image::{BrokerImage, BrokerState};
@@ -10,9 +11,6 @@ use sakia_protocol::ids::BrokerId;
 use serde::Serialize;
 
 use crate::health::{PartitionHealth, affects_health, min_insync_replicas};
-
-/// The broker config that maps the addresses of clients to zones.
-pub const ZONE_RANGES: &str = "client.zone.address.ranges";
 
 /// The cluster as a node's metadata describes it.
 pub struct Topology {
@@ -148,14 +146,17 @@ impl LeaderZones<'_> {
     }
 }
 
-/// Returns the zones that the values of [`ZONE_RANGES`] in `lists` name, but that are not among the brokers' `racks`.
+/// Returns the zones that the values of [`ZoneRanges::KEY`] in `lists` name, but that are not among `racks`.
 pub fn zones_without_broker<'a>(
     lists: impl Iterator<Item = &'a str>,
     racks: impl Iterator<Item = &'a str>,
 ) -> Vec<String> {
-    let entries = lists.flat_map(|list| list.split(','));
-    let zones: BTreeSet<&str> = entries.filter_map(|entry| Some(entry.split_once('=')?.1.trim())).collect();
-    zones.difference(&racks.collect()).map(|zone| (*zone).to_owned()).collect()
+    let ranges = lists.filter_map(|list| ZoneRanges::parse(list).ok());
+    let mut zones: BTreeSet<String> = ranges.flat_map(ZoneRanges::into_zones).collect();
+    for rack in racks {
+        zones.remove(rack);
+    }
+    zones.into_iter().collect()
 }
 
 /// Formats a host and a port, with brackets around an IPv6 address.

@@ -8,8 +8,6 @@ use ipnet::{IpNet, Ipv4Net};
 use crate::values::invalid;
 use crate::{BrokerConfig, ConfigError};
 
-pub(crate) const KEY: &str = "client.zone.address.ranges";
-
 /// The length of the prefix `::ffff:0:0/96`, which IPv4 addresses have in IPv6 form.
 const IPV4_MAPPED_PREFIX_BITS: u8 = 96;
 
@@ -18,8 +16,14 @@ const IPV4_MAPPED_PREFIX_BITS: u8 = 96;
 pub struct ZoneRanges(Vec<(IpNet, String)>);
 
 impl ZoneRanges {
+    /// The broker config that holds the ranges.
+    pub const KEY: &str = "client.zone.address.ranges";
+
     /// Parses a list of `range=zone`, such as `10.0.1.0/24=az1,2001:db8:2::/48=az2`.
-    fn parse(list: &str) -> Result<Self, ConfigError> {
+    ///
+    /// # Errors
+    /// If an entry is malformed, or if two ranges overlap.
+    pub fn parse(list: &str) -> Result<Self, ConfigError> {
         let entries = list.split(',').map(str::trim).filter(|entry| !entry.is_empty());
         let mut ranges = entries.map(parse_entry).collect::<Result<Vec<_>, _>>()?;
         // Of two ranges that overlap, one contains the other, and therefore also its own successor in this order.
@@ -27,7 +31,7 @@ impl ZoneRanges {
         for ((outer, outer_zone), (inner, inner_zone)) in ranges.iter().zip(ranges.iter().skip(1)) {
             if outer.contains(inner) {
                 let expected = format!("overlaps with `{outer}={outer_zone}`; an address may be in only one range");
-                return Err(invalid(KEY, &format!("{inner}={inner_zone}"), &expected));
+                return Err(invalid(Self::KEY, &format!("{inner}={inner_zone}"), &expected));
             }
         }
         Ok(Self(ranges))
@@ -35,6 +39,11 @@ impl ZoneRanges {
 
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
+    }
+
+    /// Returns the zone of each range. Several ranges can have the same zone.
+    pub fn into_zones(self) -> impl Iterator<Item = String> {
+        self.0.into_iter().map(|(_, zone)| zone)
     }
 
     /// Returns the zone of the range that contains `address`.
@@ -46,7 +55,7 @@ impl ZoneRanges {
 
 /// Sets the ranges from the static or the dynamic value of `config`.
 pub(crate) fn apply(config: &mut BrokerConfig) -> Result<(), ConfigError> {
-    config.zone_ranges = Arc::new(ZoneRanges::parse(config.value(KEY).unwrap_or_default())?);
+    config.zone_ranges = Arc::new(ZoneRanges::parse(config.value(ZoneRanges::KEY).unwrap_or_default())?);
     Ok(())
 }
 
@@ -54,7 +63,7 @@ fn parse_entry(entry: &str) -> Result<(IpNet, String), ConfigError> {
     let malformed = || {
         let expected =
             "must be a comma-separated list of `<address>/<prefix length>=<zone>`, such as `10.0.1.0/24=az1`";
-        invalid(KEY, entry, expected)
+        invalid(ZoneRanges::KEY, entry, expected)
     };
     let (range, zone) = entry.split_once('=').ok_or_else(malformed)?;
     let range: IpNet = range.trim().parse().map_err(|_| malformed())?;
@@ -63,7 +72,7 @@ fn parse_entry(entry: &str) -> Result<(IpNet, String), ConfigError> {
     }
     if range != range.trunc() {
         let expected = format!("has address bits beyond its prefix length; did you mean `{}`?", range.trunc());
-        return Err(invalid(KEY, entry, &expected));
+        return Err(invalid(ZoneRanges::KEY, entry, &expected));
     }
     Ok((to_canonical(range), zone.trim().to_owned()))
 }
@@ -84,7 +93,7 @@ mod tests {
     #[test]
     fn address_has_the_zone_of_its_range_in_either_form() {
         let list = "10.0.2.0/24=az2, 10.0.1.0/24 = az1,2001:db8::/32=az3,::ffff:10.0.4.0/120=az4,10.0.3.7/32=az1,";
-        let ranges = read(&[(KEY, list)]).unwrap().zone_ranges;
+        let ranges = read(&[(ZoneRanges::KEY, list)]).unwrap().zone_ranges;
         for (address, zone) in [
             ("10.0.1.0", Some("az1")),
             ("10.0.1.255", Some("az1")),
@@ -115,7 +124,7 @@ mod tests {
             ("10.0.1.0/24=az1,::ffff:10.0.1.0/120=az2", "overlaps with `10.0.1.0/24=az1`"),
             ("2001:db8::/32=az1,2001:db8:1::/48=az2", "overlaps"),
         ] {
-            let error = read(&[(KEY, list)]).expect_err(list).to_string();
+            let error = read(&[(ZoneRanges::KEY, list)]).expect_err(list).to_string();
             assert!(error.contains(expected), "{error}");
         }
     }

@@ -5,7 +5,7 @@
 //! them once a second.
 //!
 //! Shards publish in the same order every time, so if a full table evicted its least recently used key for each new
-//! one, no key would last until its next update. A new key is instead counted in `__other__` until idle ones make room.
+//! one, no key would last until its next update. A new key is instead counted in `__other__` until idle keys expire.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -152,7 +152,7 @@ impl PendingCounts {
     }
 
     /// Returns the causes that have any bytes.
-    fn causes(&self) -> impl Iterator<Item = (&'static str, u64)> + use<> {
+    fn causes(&self) -> impl Iterator<Item = (&'static str, u64)> {
         let causes = [
             (CostCategory::Produce.name(), self.produced),
             (CostCategory::Fetch.name(), self.fetched),
@@ -161,28 +161,24 @@ impl PendingCounts {
         causes.into_iter().filter(|(_, bytes)| *bytes > 0)
     }
 
-    /// Adds the counts to the series of their key, or else to `__other__`. Returns `false` if the table had no room.
+    /// Adds the counts to the series of their key, or else to `__other__`. Returns `false` if the table was full.
     fn publish(
-        self,
+        &self,
         topic: Option<String>,
         table: &ClientSeriesTable<TrafficFamilies>,
         max_keys: usize,
         time: Instant,
     ) -> bool {
         let families = table.families();
-        let causes = self.causes();
+        let add_to_other = || self.causes().for_each(|(cause, bytes)| families.add_to_other(cause, bytes));
         let Some(topic) = topic else {
-            causes.for_each(|(cause, bytes)| families.add_to_other(cause, bytes));
+            add_to_other();
             return true;
         };
-        let key = [self.principal, self.client_id, topic.into()];
-        if !table.has_room_for(&key, max_keys) {
-            causes.for_each(|(cause, bytes)| families.add_to_other(cause, bytes));
-            return false;
-        }
+        let key = [self.principal.clone(), self.client_id.clone(), topic.into()];
         let labels @ [principal, client_id, topic] = labels(&key);
-        table.update(&key, max_keys, |series| {
-            for (cause, bytes) in causes {
+        let is_admitted = table.update_if_admitted(&key, max_keys, |series| {
+            for (cause, bytes) in self.causes() {
                 let labels = [principal, client_id, topic, cause];
                 let series = series.entry(cause).or_insert_with(|| CauseSeries {
                     bytes: families.cross_zone_bytes.with(&labels),
@@ -197,7 +193,10 @@ impl PendingCounts {
                 families.recommended_batch_bytes.with(&labels).set(to_gauge_value(self.recommended_batch_bytes));
             }
         });
-        true
+        if !is_admitted {
+            add_to_other();
+        }
+        is_admitted
     }
 }
 
@@ -209,7 +208,7 @@ pub(super) struct ClientTraffic {
     table: Arc<ClientSeriesTable<TrafficFamilies>>,
     /// The counts since the last publication, by connection ID and topic.
     pending: RefCell<BTreeMap<(u64, TopicId), PendingCounts>>,
-    /// The causes for which this shard keeps `__other__` active because the table had no room, and until when.
+    /// The causes for which this shard keeps `__other__` active because a limit was reached, and until when.
     active_overflows: RefCell<BTreeMap<&'static str, (GaugeGuard, Instant)>>,
     /// The metadata in which the shard has last looked for deleted topics.
     checked_index: Cell<Option<MetadataIndex>>,
@@ -288,12 +287,12 @@ impl ClientTraffic {
     pub(super) async fn publish(&self) {
         let metadata = self.replicas.metadata();
         let max_keys = self.replicas.config.tiered_storage.max_client_sensors;
-        let mut had_room = true;
-        for (count, ((_, topic), counts)) in (1..).zip(self.pending.take()) {
-            let causes = counts.causes();
-            if !counts.publish(metadata.topic_name(&topic), &self.table, max_keys, now()) {
-                had_room = false;
-                for (cause, _) in causes {
+        let mut is_table_full = false;
+        for (count, (key, counts)) in (1..).zip(self.pending.take()) {
+            let is_admitted = counts.publish(metadata.topic_name(&key.1), &self.table, max_keys, now());
+            is_table_full |= !is_admitted;
+            if !is_admitted || key == OVERFLOW {
+                for (cause, _) in counts.causes() {
                     let active = GaugeGuard::new(&self.table.families().active.with(&[OTHER, OTHER, OTHER, cause]));
                     self.active_overflows.borrow_mut().insert(cause, (active, now() + ACTIVE_PERIOD));
                 }
@@ -305,7 +304,7 @@ impl ClientTraffic {
         let time = now();
         mark_inactive(&self.table, time);
         self.active_overflows.borrow_mut().retain(|_, (_, active_until)| *active_until > time);
-        if !had_room {
+        if is_table_full {
             self.table.remove_if(|_, series| series.values().all(|cause| cause.active_until <= time));
         }
         if self.checked_index.replace(metadata.index()) != metadata.index() {

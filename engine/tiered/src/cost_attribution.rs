@@ -287,7 +287,7 @@ mod tests {
         let (registry, costs) = costs(10);
         costs.record_request(&alice("billing"), "orders");
         let costs = Arc::new(costs);
-        // The closure stands for a new client that waits for a scrape to release a family.
+        // The closure simulates a new client that waits for a scrape to release a family.
         costs.table.update(&["User:bob", "search", "orders"].map(Box::from), 10, |_| {
             let (done, is_done) = mpsc::channel();
             let counting = costs.clone();

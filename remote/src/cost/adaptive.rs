@@ -8,9 +8,10 @@
 //!   favorable estimate starts the uploads.
 //! - While the broker uploads, it prices the objects that it *really* makes.
 //!
-//! An estimate can be wrong, and the load can drop at any time, so objects that lose money are paid from an *allowance*.
-//! Savings add to it, and so does one percent of the cost of direct replication. Uploads stop when it is used up. Under
-//! any load, adaptive topics therefore cost at most one percent more than direct replication, plus the last objects.
+//! An estimate can be wrong, and the load can drop at any time, so objects that lose money are paid from an
+//! *allowance*. Savings add to it, and so does one percent of the cost of direct replication. Uploads stop when it is
+//! used up. Under any load, adaptive topics therefore cost at most one percent more than direct replication, plus the
+//! last objects.
 //!
 //! The caller supplies the time.
 

@@ -25,6 +25,12 @@ pub const GIB: f64 = 1024.0 * 1024.0 * 1024.0;
 /// Seconds in a billing month of 720 hours.
 pub const MONTH_SECONDS: f64 = 720.0 * 3600.0;
 
+/// The smaller of the two values of `batch.size` that are recommended to producers. It suffices for a fast store.
+pub const MEDIUM_BATCH_BYTES: u32 = 262_144;
+
+/// The larger recommended `batch.size`, which is the largest that fits into the default `max.message.bytes`.
+pub const LARGE_BATCH_BYTES: u32 = 1_000_000;
+
 /// A price list for an object store and for cross-zone traffic, in US dollars.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct Prices {

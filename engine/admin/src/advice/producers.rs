@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use sakia_metrics::{OTHER, Sample};
+use sakia_remote::cost::{LARGE_BATCH_BYTES, MEDIUM_BATCH_BYTES};
 
 use super::{Advice, Level};
 use crate::bill::{ClientCost, NEGLIGIBLE_DOLLARS};
@@ -15,10 +16,6 @@ pub(super) const PREFIX: &str = "sakia_producer_";
 
 /// The maximum number of producers that get advice. Those with the most bytes are chosen.
 const PRODUCERS_MAX: usize = 10;
-
-/// The `batch.size` for a fast store, and the largest that fits into the default `max.message.bytes`.
-const MEDIUM_BATCH_BYTES: f64 = 262_144.0;
-const LARGE_BATCH_BYTES: f64 = 1_000_000.0;
 
 /// Requests that take longer than this call for large batches.
 const SLOW_REQUEST_SECONDS: f64 = 0.06;
@@ -134,7 +131,7 @@ impl Producer {
             format::byte_rate(self.bytes_per_second),
         );
         let is_slow = self.latency() > SLOW_REQUEST_SECONDS;
-        let mut sizes = [MEDIUM_BATCH_BYTES, LARGE_BATCH_BYTES].into_iter().skip(usize::from(is_slow));
+        let mut sizes = [MEDIUM_BATCH_BYTES, LARGE_BATCH_BYTES].map(f64::from).into_iter().skip(usize::from(is_slow));
         let Some(size) = sizes.find(|size| *size >= 2.0 * self.batch_bytes()) else {
             let fix = "Its batches are already large. Compress them, or use more partitions or more producers.";
             return Advice::new(Level::Info, title, evidence, fix);
@@ -162,7 +159,7 @@ impl Producer {
 }
 
 fn java_settings(batch_size: f64) -> String {
-    if batch_size > MEDIUM_BATCH_BYTES {
+    if batch_size > f64::from(MEDIUM_BATCH_BYTES) {
         format!("batch.size={batch_size}\nlinger.ms=25\nmax.request.size=6291456\nbuffer.memory=268435456")
     } else {
         format!("batch.size={batch_size}\nmax.request.size=4194304\nbuffer.memory=134217728")

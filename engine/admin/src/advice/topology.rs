@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use sakia_config::ZoneRanges;
 use sakia_config::internal_topics::is_internal;
 use sakia_metadata::Image;
 use sakia_metadata::image::{PartitionImage, TopicImage, WalAck};
@@ -10,7 +11,7 @@ use sakia_protocol::ids::BrokerId;
 use super::{Advice, Level};
 use crate::format;
 use crate::health::{checks, min_insync_replicas};
-use crate::topology::{LeaderZones, ZONE_RANGES, zones_without_broker};
+use crate::topology::{LeaderZones, zones_without_broker};
 
 /// An imbalance of fewer partitions than this is not worth a change.
 const IMBALANCE_MIN: usize = 10;
@@ -136,7 +137,7 @@ pub(super) fn cluster_advice(image: &Image) -> Vec<Advice> {
 
 /// The image has only the ranges that were set at run time, and not those in the brokers' files.
 fn unknown_client_zones(image: &Image) -> Option<Advice> {
-    let lists = image.brokers.keys().filter_map(|id| image.broker_config(*id, ZONE_RANGES));
+    let lists = image.brokers.keys().filter_map(|id| image.broker_config(*id, ZoneRanges::KEY));
     let zones = zones_without_broker(lists, image.brokers.values().filter_map(|broker| broker.rack.as_deref()));
     (!zones.is_empty()).then(|| {
         let check = checks::ZONES_WITHOUT_BROKER;

@@ -186,7 +186,8 @@ impl Bill {
         if needed_interval <= INTERVAL_MAX {
             advice.push(format!(
                 "Raise remote.wal.log.manager.combiner.task.interval.ms to at least {:.0} ms, so that the objects can \
-                 grow large enough. acks=all waits up to that long for the upload.",
+                 grow large enough, or further if records do not arrive in every interval. acks=all waits up to that \
+                 long for the upload.",
                 (needed_interval * 1000.0).ceil()
             ));
         }

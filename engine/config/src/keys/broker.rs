@@ -11,7 +11,8 @@ use crate::host::{self, SHARDS_MAX, STORE_THREADS_MAX};
 use crate::memory::{self, BUDGET_BYTES_MIN, MemoryConfig};
 use crate::prices::{self, PRICE_LISTS};
 use crate::{
-    PUTS_IN_FLIGHT_MAX, broker, consumer_group, cpu, dynamic, listeners, quota, tiered, voters, wal, zone_ranges,
+    PUTS_IN_FLIGHT_MAX, ZoneRanges, broker, consumer_group, cpu, dynamic, listeners, quota, tiered, voters, wal,
+    zone_ranges,
 };
 
 const UPDATE_PRICES: Effect = Effect::Set(|config, _| prices::update(config));
@@ -56,7 +57,7 @@ pub(super) const GENERAL_KEYS: &[ConfigKey] = &[
     )
     .on_any_node(),
     key(
-        zone_ranges::KEY,
+        ZoneRanges::KEY,
         ConfigType::List,
         "",
         Effect::Parse(|c, _| zone_ranges::apply(c)),
@@ -1592,7 +1593,8 @@ pub(super) const GENERAL_KEYS: &[ConfigKey] = &[
         Effect::Set(|c, v| c.tiered_storage.max_client_sensors = v.usize()),
         "The maximum number of combinations of principal, client ID and topic that are tracked separately, for reads \
          from tiered storage and again for cross-zone traffic. At the limit, the least recently active ones are \
-         merged into `__other__`. Cross-zone traffic of a new one is counted there until another has become idle.",
+         merged into `__other__`. Cross-zone traffic of a new one is counted there until another has become idle, \
+         unless another principal has more than its share.",
     ),
     key(
         "remote.log.price.list",

@@ -64,8 +64,6 @@ pub struct LeasedBatches {
     pub leader_epoch: LeaderEpoch,
     /// The largest timestamp (ms), or -1 if there is none.
     pub max_timestamp_ms: i64,
-    /// The CRC-32C of `bytes`, derived from the batches' own checksums.
-    pub crc32c: u32,
     pub bytes: Lease,
 }
 
@@ -75,7 +73,7 @@ impl LeasedBatches {
         let first = BatchHeader::parse(batches).expect("tail must contain only whole batches");
         let leader_epoch = first.leader_epoch.expect("appended batch must have a leader epoch");
         let base = first.base_offset;
-        let mut leased = Self { base, next: base, leader_epoch, max_timestamp_ms: -1, crc32c: 0, bytes: Lease::new() };
+        let mut leased = Self { base, next: base, leader_epoch, max_timestamp_ms: -1, bytes: Lease::new() };
         let mut len = 0;
         for batch in headers(batches) {
             let end = batch.position + batch.header.len;
@@ -88,8 +86,12 @@ impl LeasedBatches {
             len = end;
         }
         leased.bytes = batches.slice(..len);
-        leased.crc32c = slice_crc(&leased.bytes).expect("tail must contain only whole batches");
         leased
+    }
+
+    /// Derives the CRC-32C of `bytes` from the batches' own checksums, without reading their records.
+    pub fn crc32c(&self) -> u32 {
+        slice_crc(&self.bytes).expect("tail must contain only whole batches")
     }
 }
 

@@ -148,9 +148,10 @@ fn lease(log: &Log, model: &mut Model, random: &mut Random) {
     };
     let (expected, _) = model.read(base, leased.next, usize::MAX, AtLeastOne::Yes);
     assert_eq!((leased.base, leased.leader_epoch), (base, epoch));
-    assert!(leased.bytes == expected && leased.crc32c == crc32c(&expected) && !expected.is_empty());
+    let leased_crc = leased.crc32c();
+    assert!(leased.bytes == expected && leased_crc == crc32c(&expected) && !expected.is_empty());
     assert_eq!(model.epoch_at(Offset::new(leased.next.get() - 1)), Some(epoch));
-    model.leased.push((leased.bytes, leased.crc32c));
+    model.leased.push((leased.bytes, leased_crc));
 }
 
 async fn read(log: &Log, model: &Model, random: &mut Random) {

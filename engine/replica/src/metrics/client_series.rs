@@ -59,6 +59,22 @@ impl<F: ClientFamilies> ClientSeriesTable<F> {
     /// series. `update` may add further series from the families.
     pub fn update(&self, key: &ClientKey, max_keys: usize, update: impl FnOnce(&mut F::Series)) {
         let _creation_guard = lock(&self.creation_lock);
+        self.create_or_update(key, max_keys, update);
+    }
+
+    /// Like [`Self::update`], but evicts another key only if that brings the principals closer to equal shares. Returns
+    /// `false`, without calling `update`, if `key` is not admitted.
+    pub fn update_if_admitted(&self, key: &ClientKey, max_keys: usize, update: impl FnOnce(&mut F::Series)) -> bool {
+        let _creation_guard = lock(&self.creation_lock);
+        let is_admitted = lock(&self.entries).admits(key, max_keys);
+        if is_admitted {
+            self.create_or_update(key, max_keys, update);
+        }
+        is_admitted
+    }
+
+    /// The caller must hold the creation lock, because the key is missing from the entries while it is being updated.
+    fn create_or_update(&self, key: &ClientKey, max_keys: usize, update: impl FnOnce(&mut F::Series)) {
         let existing = lock(&self.entries).remove(key);
         let mut series = existing.unwrap_or_else(|| {
             let oldest = lock(&self.entries).next_to_evict(max_keys);
@@ -74,18 +90,6 @@ impl<F: ClientFamilies> ClientSeriesTable<F> {
     /// Calls `visit` with the series of every key. It must not access a family.
     pub fn for_each(&self, visit: impl FnMut(&F::Series)) {
         lock(&self.entries).series.values().for_each(visit);
-    }
-
-    /// Returns whether [`Self::update`] would evict nothing, or only bring the principals closer to equal shares.
-    pub fn has_room_for(&self, key: &ClientKey, max_keys: usize) -> bool {
-        // A key is missing from the entries while it is being updated.
-        let _creation_guard = lock(&self.creation_lock);
-        let entries = lock(&self.entries);
-        if entries.series.len() < max_keys || entries.series.contains_key(key) {
-            return true;
-        }
-        let own_keys = entries.by_principal.get(&key[0]).map_or(0, LruOrder::len);
-        entries.by_principal.values().any(|keys| keys.len() > own_keys + 1)
     }
 
     /// Evicts the series of the topics whose names `is_removed` selects.
@@ -120,6 +124,15 @@ impl<S> Entries<S> {
         let series = self.series.get(key)?;
         self.by_principal.get_mut(&key[0])?.touch(key);
         Some(series)
+    }
+
+    /// Returns whether adding `key` would evict nothing, or only bring the principals closer to equal shares.
+    fn admits(&self, key: &ClientKey, max_keys: usize) -> bool {
+        if self.series.len() < max_keys || self.series.contains_key(key) {
+            return true;
+        }
+        let own_keys = self.by_principal.get(&key[0]).map_or(0, LruOrder::len);
+        self.by_principal.values().any(|keys| keys.len() > own_keys + 1)
     }
 
     /// If the limit has been reached, returns the least recently used key of the principal with the most keys.

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use sakia_network::connection::REQUESTS_IN_FLIGHT_MAX;
 use sakia_protocol::ids::TopicIdPartition;
+use sakia_remote::cost::{LARGE_BATCH_BYTES, MEDIUM_BATCH_BYTES};
 use sakia_replica::partition::messages::ReplicationPath;
 
 /// A connection is judged after each period of at least this length. A limit also needs this many requests as evidence.
@@ -33,14 +34,20 @@ const BURST_GAP: Duration = Duration::from_millis(1);
 /// A limited producer is at its limit for at least this share of the time. For the rest, it replaces its requests.
 const TIME_AT_LIMIT_PERCENT_MIN: u32 = 40;
 
+/// The least mean number of requests in flight of a limited producer, as a share of its limit. The margin covers the
+/// network's round trip, in which the broker sees fewer requests in flight.
+const MEAN_IN_FLIGHT_PERCENT_MIN: u32 = 80;
+const STRICT_MEAN_IN_FLIGHT_PERCENT_MIN: u32 = 92;
+
+/// With one request in flight, a steady rate is easily mistaken for a limit, and then equals the measured capacity.
+/// If the batches shrink during direct replication, the capacity is therefore assumed to be this much higher.
+const SHRUNK_BATCH_CAPACITY_FACTOR: f64 = 1.5;
+
 /// The factor by which the estimate of `batch.size` shrinks in each period, so that it forgets an outlier.
 const FULL_BATCH_DECAY: f64 = 0.9995;
 
 /// A producer of larger batches stays on the bucket. It has been tuned, and its direct replication would cost the most.
 const SMALL_BATCH_BYTES_MAX: f64 = 192.0 * 1024.0;
-
-/// The values of `batch.size` that are recommended. The second is the largest that fits into `max.message.bytes`.
-const RECOMMENDED_BATCH_BYTES: [u32; 2] = [262_144, 1_000_000];
 
 /// No object store completes an upload and a download faster. A faster request did not wait for both, as
 /// happens with a duplicate batch or during a fallback.
@@ -115,7 +122,7 @@ struct Period {
     limited_bytes: usize,
     request_bytes_max: usize,
     /// The sum over the requests of the size of their largest batch.
-    largest_batch_bytes: usize,
+    largest_batch_bytes_sum: usize,
     batch_bytes_max: usize,
     has_filled_batches: bool,
     /// The requests that arrived within [`BURST_GAP`] of the previous one.
@@ -135,7 +142,7 @@ impl Period {
     }
 
     fn batch_bytes(&self) -> f64 {
-        self.largest_batch_bytes as f64 / f64::from(self.requests)
+        self.largest_batch_bytes_sum as f64 / f64::from(self.requests)
     }
 
     /// Returns the bit of a partition that was busy in every request.
@@ -144,11 +151,12 @@ impl Period {
     }
 
     /// Returns whether the producer had `in_flight_limit` requests in flight nearly all the time.
-    fn is_waiting(&self, in_flight_limit: u32) -> bool {
+    fn is_waiting(&self, in_flight_limit: u32, has_full_batches: bool) -> bool {
         // A producer without any limit that sends at regular intervals also has a steady number in flight. If that
-        // number is small, it is close to the highest, so the test is stricter for the limits that are unusual.
-        // The margin has to cover the network's round trip, in which the broker sees fewer requests in flight.
-        let percent = if (2..5).contains(&in_flight_limit) { 92 } else { 80 };
+        // number is small, it is close to the highest, so the test is stricter. One request of full batches is exempt,
+        // because the network's round trip weighs most there.
+        let is_strict = (2..5).contains(&in_flight_limit) || (in_flight_limit == 1 && !has_full_batches);
+        let percent = if is_strict { STRICT_MEAN_IN_FLIGHT_PERCENT_MIN } else { MEAN_IN_FLIGHT_PERCENT_MIN };
         let is_mean_near_limit = self.request_time * 100 >= self.length * in_flight_limit * percent;
         is_mean_near_limit && self.time_at_limit * 100 >= self.length * TIME_AT_LIMIT_PERCENT_MIN
     }
@@ -174,7 +182,7 @@ struct DirectEpisode {
     length: Duration,
     /// See [`Limit::partitions`].
     partitions: u64,
-    /// The bytes per second that the producer can send to them through the bucket, and its size of a batch at that rate.
+    /// The bytes per second that the producer can send to them through the bucket, and its batch size at that rate.
     capacity: f64,
     batch_bytes: f64,
     has_filled_batches: bool,
@@ -234,9 +242,8 @@ impl LimitDetector {
     /// batches has one record.
     pub(super) fn recommended_batch_bytes(&self) -> Option<u32> {
         let Mode::Direct(episode) = &self.mode else { return None };
-        let [medium, large] = RECOMMENDED_BATCH_BYTES;
         let needed = episode.batch_bytes * episode.peak_rate / episode.capacity;
-        let size = if needed <= f64::from(medium) { medium } else { large };
+        let size = if needed <= f64::from(MEDIUM_BATCH_BYTES) { MEDIUM_BATCH_BYTES } else { LARGE_BATCH_BYTES };
         episode.has_filled_batches.then_some(size)
     }
 
@@ -268,7 +275,7 @@ impl LimitDetector {
         period.bytes += shape.bytes;
         period.limited_bytes += shape.limited_bytes;
         period.request_bytes_max = period.request_bytes_max.max(shape.bytes);
-        period.largest_batch_bytes += shape.largest_batch_bytes;
+        period.largest_batch_bytes_sum += shape.largest_batch_bytes;
         period.batch_bytes_max = period.batch_bytes_max.max(shape.largest_batch_bytes);
         period.has_filled_batches |= shape.largest_filled_bytes > 0;
         self.full_batch_bytes = self.full_batch_bytes.max(shape.largest_filled_bytes as f64);
@@ -306,12 +313,15 @@ impl LimitDetector {
     /// It is not enough that it was waiting for responses, because a producer with spare capacity does that too. Its
     /// requests carry whatever has accumulated, however, so they vary in size, and its batches are rarely full.
     fn find_limit(&self, period: &Period) -> Option<Limit> {
-        if period.requests < PERIOD_REQUESTS_MIN || !period.is_waiting(self.in_flight_limit) {
+        if period.requests < PERIOD_REQUESTS_MIN {
+            return None;
+        }
+        let is_full = self.has_full_batches(period);
+        if !period.is_waiting(self.in_flight_limit, is_full) {
             return None;
         }
         let is_uniform = period.request_bytes() >= UNIFORM_RATIO * period.request_bytes_max as f64;
-        let has_single_records = !period.has_filled_batches && period.bytes == period.largest_batch_bytes;
-        let is_full = self.has_full_batches(period);
+        let has_single_records = !period.has_filled_batches && period.bytes == period.largest_batch_bytes_sum;
         let has_fixed_requests = has_single_records || (is_uniform && (is_full || !period.has_filled_batches));
         // At the broker's own limit, requests queue up in the socket, and the producer enlarges them only after that.
         let is_own_limit = (self.in_flight_limit as usize) < REQUESTS_IN_FLIGHT_MAX;
@@ -346,9 +356,9 @@ impl LimitDetector {
                 let rate = period.limited_bytes as f64 / period.length.as_secs_f64();
                 episode.length += period.length;
                 episode.peak_rate = episode.peak_rate.max(rate);
-                // With one request in flight, a steady rate is easily mistaken for a limit, and then equals the capacity.
                 let has_shrunk = self.in_flight_limit == 1 && period.batch_bytes() * 2.0 < episode.batch_bytes;
-                let capacity = if has_shrunk { 1.5 * episode.capacity } else { episode.capacity };
+                let capacity =
+                    if has_shrunk { SHRUNK_BATCH_CAPACITY_FACTOR * episode.capacity } else { episode.capacity };
                 // Direct replication does not help a producer that waits for the bucket on behalf of another topic.
                 if rate > capacity && period.path != ReplicationPath::RemoteWalOnly {
                     episode.hold = (episode.hold + period.length * LIMITED_WEIGHT).min(HOLD_MAX);

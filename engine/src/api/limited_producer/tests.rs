@@ -308,3 +308,14 @@ fn producer_in_another_zone_is_detected() {
         assert_eq!(model.switches, 1, "{in_flight} in flight");
     }
 }
+
+#[test]
+fn paced_producer_with_one_request_in_flight_stays_on_the_bucket() {
+    let client = Client { in_flight: 1, linger: Duration::ZERO, ..JAVA };
+    for interval_ms in [12, 18, 21, 23, 27, 33] {
+        let mut model = Model::new(client);
+        let rate = client.record_bytes as f64 * 1000.0 / f64::from(interval_ms);
+        model.run(rate, 60 * SECOND);
+        assert_eq!(model.switches, 0, "one record every {interval_ms} ms");
+    }
+}

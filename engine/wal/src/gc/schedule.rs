@@ -1,4 +1,4 @@
-//! Spaces out the listings that search for objects which nobody deletes, while they find none.
+//! Spaces out the listings that search for orphaned objects, while they find none.
 //!
 //! Such objects appear when a broker registers or becomes inactive, and rarely later, when a delayed upload completes.
 //! Each pause is therefore as long as the time since the last such change or finding, up to a day. This module performs

@@ -196,7 +196,7 @@ impl Leader {
             base: lease.base,
             next: lease.next,
             max_timestamp_ms: lease.max_timestamp_ms,
-            crc32c: lease.crc32c,
+            crc32c: lease.crc32c(),
             log_start: replica.log.log_start_offset(),
             bytes: lease.bytes,
             compression: replica.config().wal_compression,

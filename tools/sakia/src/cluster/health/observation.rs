@@ -3,9 +3,8 @@
 use std::thread;
 
 use sakia_admin::health::METRICS;
-use sakia_admin::topology::ZONE_RANGES;
 use sakia_client::{Client, ClientError, OngoingReassignment, TopicConfigs};
-use sakia_config::MIN_INSYNC_REPLICAS;
+use sakia_config::{MIN_INSYNC_REPLICAS, ZoneRanges};
 use sakia_protocol::messages::describe_cluster::DescribeClusterBroker;
 use sakia_protocol::messages::describe_log_dirs::DescribeLogDirsResult;
 use sakia_protocol::messages::describe_quorum::PartitionResult;
@@ -31,7 +30,7 @@ pub(super) struct Observation<'a> {
 /// What a broker says about itself.
 pub(super) struct BrokerStatus {
     pub(super) is_read_replica: bool,
-    /// The value of [`ZONE_RANGES`].
+    /// The value of [`ZoneRanges::KEY`].
     pub(super) zone_ranges: Option<String>,
     pub(super) log_dirs: Result<Vec<DescribeLogDirsResult>, ClientError>,
     /// The families in [`METRICS`], in the Prometheus text format.
@@ -73,10 +72,10 @@ fn read_status(id: i32, client: &mut Client) -> Result<BrokerStatus, ClientError
             result => Ok(result),
         }
     }
-    let configs = responded(client.broker_configs(id, &[READ_REPLICA, ZONE_RANGES]))?.unwrap_or_default();
+    let configs = responded(client.broker_configs(id, &[READ_REPLICA, ZoneRanges::KEY]))?.unwrap_or_default();
     Ok(BrokerStatus {
         is_read_replica: configs.get(READ_REPLICA).is_some_and(|value| value.eq_ignore_ascii_case("true")),
-        zone_ranges: configs.get(ZONE_RANGES).cloned(),
+        zone_ranges: configs.get(ZoneRanges::KEY).cloned(),
         log_dirs: responded(client.describe_log_dirs(Some(Vec::new())))?,
         // This request comes last, because a broker that does not know it closes the connection.
         metrics: responded(sakia_client::metrics::describe_metrics(client, Some(METRICS)))?,

@@ -57,6 +57,10 @@ def _request_counts(cluster):
         counts[verb] = by_purpose.total()
         expected = by_purpose[STEADY_STATE_PURPOSES[verb]] + by_purpose[KEEPALIVE_PURPOSE] + by_purpose["backup"]
         counts[f"unexpected {verb}"] = counts[verb] - expected
+    # If the second attempt of a hedged PUT finds the object, the broker reads it back to check that it is its own.
+    counts["hedged puts"] = cluster.metric('sakia_wal_hedged_requests_total{verb="put"}')
+    counts["read-backs"] = cluster.metric_by_label(REQUEST_METRICS["get"], "purpose")["wal"]
+    counts["unexpected get"] -= counts["read-backs"]
     counts["objects"] = cluster.metric("sakia_wal_objects_total")
     counts["multi-partition objects"] = cluster.metric("sakia_wal_multi_partition_objects_total")
     counts["fallbacks"] = cluster.metric(FALLBACKS)
@@ -89,6 +93,7 @@ def assert_efficient_remote_wal(cluster, topic):
     delta = eventually(counts_matching_ledger, 20)
     for verb, name in REQUEST_METRICS.items():
         assert not delta[f"unexpected {verb}"], f"{verb} requests so far: {cluster.metric_by_label(name, 'purpose')}"
+    assert delta["read-backs"] <= delta["hedged puts"], delta
     assert delta["multi-partition objects"] > 0 and delta["get"] > 0, delta
     # Both ratios depend on the speed of the client and the brokers, so only an optimized build has to meet them.
     if scaled(True, gate=False):
