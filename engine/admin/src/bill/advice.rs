@@ -1,6 +1,6 @@
 //! Explains a bill in words: its verdict, what it leaves out, and what to change if the remote WAL loses money.
 
-use sakia_remote::cost::{CostCategory, GIB, PricedStore, Purpose, ZoneRelation};
+use sakia_remote::cost::{CostCategory, GIB, MONTH_SECONDS, PricedStore, Purpose, ZoneRelation};
 use sakia_remote::limits::{OBJECT_BYTES_MAX, UPLOAD_BYTES};
 
 use super::{Amount, Bill, NEGLIGIBLE_DOLLARS, Quantity, VERDICT_BYTES_MIN, Verdict};
@@ -55,8 +55,8 @@ impl Bill {
                  {kafka} per month, apart from {wal} for keeping the bucket ready."
             ),
             Verdict::Even => format!(
-                "All records were replicated directly, as in Apache Kafka, so network and buckets cost the same: \
-                 {total} per month."
+                "All records were replicated directly, as in Apache Kafka, so network and buckets cost about the \
+                 same: {total} per month."
             ),
             Verdict::Loses => format!("Sakia loses {difference} per month: {totals}."),
             Verdict::NoCrossZoneReplicas => format!(
@@ -73,8 +73,8 @@ impl Bill {
                 )
             }
             Verdict::TooLittleTraffic => format!(
-                "The comparison with Apache Kafka needs {} of client traffic in the measured period. Measure for \
-                 longer, or with more load. To try it out, run `sakia dev --load 30MB/s`.",
+                "The comparison with Apache Kafka needs {} of client traffic in the measured period. To try it \
+                 out, start sakia dev with --load 30MB/s.",
                 format::bytes(VERDICT_BYTES_MIN)
             ),
             Verdict::WalDisabled => {
@@ -172,7 +172,6 @@ impl Bill {
                          direct replication, and look for topics whose replicas are all in one zone.";
             return vec![cause.to_owned()];
         }
-        // Idle time dilutes the average rates, but not the size of the objects.
         let interval = self.upload_interval_seconds.max(0.001);
         let mut advice = vec![format!(
             "WAL objects average {}, and an object pays for its requests only from {}. With an upload every {:.0} ms, \
@@ -182,12 +181,14 @@ impl Bill {
             interval * 1000.0,
             format::bytes(needed_size / interval),
         )];
-        let needed_interval = interval * growth;
+        // Objects are further apart than the interval if records do not arrive in each one. Idle time is included, so
+        // the advice errs on the long side.
+        let spacing = MONTH_SECONDS * f64::from(self.uploading_brokers) / objects;
+        let needed_interval = spacing.max(interval) * growth;
         if needed_interval <= INTERVAL_MAX {
             advice.push(format!(
-                "Raise remote.wal.log.manager.combiner.task.interval.ms to at least {:.0} ms, so that the objects can \
-                 grow large enough, or further if records do not arrive in every interval. acks=all waits up to that \
-                 long for the upload.",
+                "Raise remote.wal.log.manager.combiner.task.interval.ms to {:.0} ms, so that the objects grow large \
+                 enough at the average throughput. acks=all waits up to that long for the upload.",
                 (needed_interval * 1000.0).ceil()
             ));
         }

@@ -175,6 +175,7 @@ pub struct Bill {
     has_zone_map: bool,
     /// Whether a topic that has records is uploaded regardless of cost, although it does not need the bucket.
     pub(crate) has_nonadaptive_topics: bool,
+    uploading_brokers: u32,
     /// The longest interval between uploads under load, in seconds.
     upload_interval_seconds: f64,
 }
@@ -242,6 +243,7 @@ impl Bill {
             lacks_rack_aware_selector: brokers.iter().any(|broker| !broker.has_rack_aware_selector),
             has_zone_map: brokers.iter().any(|broker| broker.has_zone_map),
             has_nonadaptive_topics: brokers.iter().any(|broker| broker.has_nonadaptive_topics),
+            uploading_brokers: brokers.iter().map(|broker| u32::from(broker.get(&Quantity::Objects) > 0.0)).sum(),
             upload_interval_seconds: brokers.iter().map(|broker| broker.upload_interval_seconds).fold(0.0, f64::max),
             quantities,
             batch_sizes,

@@ -96,10 +96,11 @@ fn loss_names_the_break_even_point_and_an_interval_that_reaches_it() {
     assert!(bill.verdict == Verdict::Loses && bill.saving().unwrap().per_month < 0.0);
     let advice = bill.advice();
     assert!(advice[0].contains("only from 75.1 KiB") && advice[0].contains("7.33 MiB/s per broker"), "{advice:?}");
-    assert!(advice[1].contains("at least 77 ms") && advice[2].contains("adaptive"), "{advice:?}");
-    let burst = page(&S3_EXPRESS_ONE_ZONE, 60.0, 10_000.0, "other");
-    let then_idle = burst.replace("measured_seconds_total 60", "measured_seconds_total 600");
-    assert_eq!(Bill::new(&[BrokerUsage::parse(&then_idle)]).advice(), advice, "idle time changes nothing");
+    assert!(advice[1].contains("interval.ms to 77 ms") && advice[2].contains("adaptive"), "{advice:?}");
+    let dense = page(&S3_EXPRESS_ONE_ZONE, 60.0, 10_000.0, "other");
+    let sparse = dense.replace("measured_seconds_total 60", "measured_seconds_total 120");
+    let sparse = Bill::new(&[BrokerUsage::parse(&sparse)]).advice();
+    assert!(sparse[0] == advice[0] && sparse[1].contains("interval.ms to 154 ms"), "{sparse:?}");
     let verdict = |bytes| Bill::new(&[usage(60.0, bytes, "other")]).verdict;
     assert_eq!([72.0, 75.1, 78.0].map(|kib| verdict(kib * 1024.0)), [Verdict::Loses, Verdict::Even, Verdict::Saves]);
     let trickle = Bill::new(&[usage(60.0, 2_500.0, "other")]).advice();
@@ -141,7 +142,7 @@ fn a_few_records_get_no_verdict_and_no_advice() {
     let bill = Bill::new(&[usage(0.01, 100.0, "other")]);
     assert_eq!((bill.verdict, bill.saving(), bill.advice()), (Verdict::TooLittleTraffic, None, vec![]));
     assert!(!bill.summary().contains('$'), "{}", bill.summary());
-    assert!(bill.summary().contains("in the measured period. Measure for longer"), "{}", bill.summary());
+    assert!(bill.summary().contains("of client traffic in the measured period"), "{}", bill.summary());
     assert_eq!(direct(0.001, "").verdict, Verdict::TooLittleTraffic);
 }
 
@@ -149,7 +150,7 @@ fn a_few_records_get_no_verdict_and_no_advice() {
 fn direct_replication_costs_the_same_as_kafka_and_the_start_is_counted_once() {
     let bill = direct(1.0, "");
     assert_eq!((bill.verdict, bill.advice(), bill.notes()), (Verdict::Even, vec![], vec![]));
-    assert!(bill.summary().ends_with("cost the same: $14.40 per month."), "{}", bill.summary());
+    assert!(bill.summary().ends_with("about the same: $14.40 per month."), "{}", bill.summary());
     assert_close(bill.wal.per_month, 0.001);
     assert!(bill.lines().iter().all(|line| line.remedy.is_none()));
 }

@@ -16,9 +16,10 @@ use sakia_remote::cost::{Prices, price_list};
 use sakia_remote::url::{StorageUrl, UrlError, zones};
 use serde_json::{Value, json};
 
+use crate::OutputArgs;
 use crate::error::CliError;
 use crate::output::{print, printable, row, table_with_numbers};
-use crate::{OutputArgs, properties};
+use crate::properties::{self, Properties};
 
 const MIB: f64 = 1024.0 * 1024.0;
 
@@ -160,7 +161,7 @@ impl WorkloadArgs {
 }
 
 impl SettingArgs {
-    fn wal_config(&self) -> Result<WalConfig, CliError> {
+    fn properties(&self) -> Result<Properties, CliError> {
         let options = [
             ("price.list", self.store.clone()),
             ("log.manager.combiner.task.interval.ms", self.put_interval_ms.map(|ms| ms.to_string())),
@@ -170,11 +171,30 @@ impl SettingArgs {
         ];
         let mut texts = properties::read(self.config.as_deref(), &self.overrides)?;
         texts.extend(options.into_iter().filter_map(|(key, value)| Some((format!("remote.wal.{key}"), value?))));
-        let (values, _) = ConfigValues::validate(&texts).map_err(CliError::invalid)?;
-        let wal = WalConfig::from_values(&values).map_err(CliError::invalid)?;
-        check_buckets(&wal.url)
-            .map_err(|error| CliError::invalid(format!("remote.wal.storage.url is invalid: {}", error.reason())))?;
-        Ok(wal)
+        Ok(texts)
+    }
+}
+
+fn wal_config(texts: &Properties) -> Result<WalConfig, CliError> {
+    let (values, _) = ConfigValues::validate(texts).map_err(CliError::invalid)?;
+    let wal = WalConfig::from_values(&values).map_err(CliError::invalid)?;
+    check_buckets(&wal.url)
+        .map_err(|error| CliError::invalid(format!("remote.wal.storage.url is invalid: {}", error.reason())))?;
+    Ok(wal)
+}
+
+/// Returns a sentence if a broker with these properties would not pay the amounts of the remote WAL, or need not.
+fn describe_switches(texts: &Properties, is_saving: bool) -> Option<String> {
+    let is_off = |key: &str| texts.get(key).is_some_and(|value| value.trim().eq_ignore_ascii_case("false"));
+    let switches = ["remote.log.wal.storage.system.enable", "log.remote.wal.storage.enable"];
+    if let Some(key) = switches.into_iter().find(|key| is_off(key)) {
+        Some(format!("With {key}=false, however, records are replicated directly, as in Apache Kafka."))
+    } else if is_saving {
+        None
+    } else if is_off("remote.wal.adaptive.enable") {
+        Some("Set remote.wal.adaptive.enable=true to avoid this loss by replicating directly.".to_owned())
+    } else {
+        Some("Adaptive replication avoids this loss by replicating directly, as Apache Kafka does.".to_owned())
     }
 }
 
@@ -191,11 +211,13 @@ pub(super) fn run(args: &ModelArgs) -> Result<(), CliError> {
     let mut break_even = None;
     let mut client_costs = Vec::new();
     let mut remedies = Vec::new();
+    let mut texts = Properties::new();
     let (traffic, machine, prices) = if args.kip {
         (KIP_TRAFFIC, KIP_MACHINE, KIP_PRICES)
     } else {
         let workload = args.workload.workload()?;
-        let wal = args.settings.wal_config()?;
+        texts = args.settings.properties()?;
+        let wal = wal_config(&texts)?;
         let settings = wal.upload_settings();
         break_even = workload.break_even(&settings, &wal.prices);
         let ClientArgs { zones, rack_aware_producers, consumer_groups, rack_aware_consumers } = args.clients;
@@ -239,14 +261,10 @@ pub(super) fn run(args: &ModelArgs) -> Result<(), CliError> {
             Some(rate) => format!(" It breaks even at {}/s.", format::bytes(rate)),
             None => " With these settings, it does not save money at high throughput.".to_owned(),
         };
-        let adaptive = if verdict == "loses" {
-            "Adaptive replication avoids this loss by replicating directly, as Apache Kafka does.\n"
-        } else {
-            ""
-        };
+        let switches = describe_switches(&texts, verdict == "saves").map(|text| text + "\n").unwrap_or_default();
         let remedies: String = remedies.iter().map(|remedy| format::wrap("  - ", remedy)).collect();
         format!(
-            "{}{remedies}\nThe remote WAL {verdict} {} per month ({:.1}% of the total).{break_even}\n{adaptive}\
+            "{}{remedies}\nThe remote WAL {verdict} {} per month ({:.1}% of the total).{break_even}\n{switches}\
              The broker uploads {:.1} objects of {} per second; {cut_description}.\n\
              That takes {:.1} PUTs and {:.1} GETs per second, including hedged requests.\n\
              Prices: {}\n",
@@ -311,5 +329,16 @@ mod tests {
         assert!(remedies(3, false)[0].contains("partitioner.rack.aware=true"));
         assert!(remedies(3, true)[0].starts_with("Consumers with client.rack"));
         assert!(remedies(1, false).is_empty());
+    }
+
+    #[test]
+    fn switch_that_changes_the_outcome_is_named() {
+        let describe = |key: &str, is_saving| describe_switches(&[(key.into(), "false".into())].into(), is_saving);
+        for key in ["remote.log.wal.storage.system.enable", "log.remote.wal.storage.enable"] {
+            assert!(describe(key, true).unwrap().contains(key));
+        }
+        assert!(describe("remote.wal.adaptive.enable", false).unwrap().starts_with("Set remote.wal.adaptive.enable"));
+        assert_eq!(describe("remote.wal.adaptive.enable", true), None);
+        assert!(describe("other", false).unwrap().starts_with("Adaptive replication avoids"));
     }
 }
