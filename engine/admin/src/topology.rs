@@ -146,7 +146,7 @@ impl LeaderZones<'_> {
     }
 }
 
-/// Returns the zones that the values of [`ZoneRanges::KEY`] in `lists` name, but that are not among `racks`.
+/// Returns the zones that appear in `lists` but not in `racks`. Each list is one broker's value of [`ZoneRanges::KEY`].
 pub fn zones_without_broker<'a>(
     lists: impl Iterator<Item = &'a str>,
     racks: impl Iterator<Item = &'a str>,

@@ -124,6 +124,11 @@ impl ConfigValues {
         is_set(&self.properties, name)
     }
 
+    /// Returns whether the boolean key `name` has been set to `false`.
+    pub fn is_switched_off(&self, name: &str) -> bool {
+        self.is_set(name) && !self.get(name).is_true()
+    }
+
     /// Returns the trimmed, non-empty items of a comma-separated list. As in Kafka, repeated items are dropped.
     pub(crate) fn list(&self, name: &str) -> impl Iterator<Item = &str> {
         let mut seen = BTreeSet::new();

@@ -135,6 +135,8 @@ pub(super) fn cluster_advice(image: &Image) -> Vec<Advice> {
         .collect()
 }
 
+/// Reports the zones to which clients are mapped, but in which no broker runs.
+///
 /// The image has only the ranges that were set at run time, and not those in the brokers' files.
 fn unknown_client_zones(image: &Image) -> Option<Advice> {
     let lists = image.brokers.keys().filter_map(|id| image.broker_config(*id, ZoneRanges::KEY));

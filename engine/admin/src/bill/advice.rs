@@ -73,8 +73,8 @@ impl Bill {
                 )
             }
             Verdict::TooLittleTraffic => format!(
-                "The comparison with Apache Kafka needs {} of client traffic in the measured period. To try it \
-                 out, start sakia dev with --load 30MB/s.",
+                "The comparison with Apache Kafka needs {} of client traffic in the measured period. Measure for \
+                 longer, or try it out by starting sakia dev with --load 30MB/s.",
                 format::bytes(VERDICT_BYTES_MIN)
             ),
             Verdict::WalDisabled => {

@@ -142,7 +142,7 @@ fn a_few_records_get_no_verdict_and_no_advice() {
     let bill = Bill::new(&[usage(0.01, 100.0, "other")]);
     assert_eq!((bill.verdict, bill.saving(), bill.advice()), (Verdict::TooLittleTraffic, None, vec![]));
     assert!(!bill.summary().contains('$'), "{}", bill.summary());
-    assert!(bill.summary().contains("of client traffic in the measured period"), "{}", bill.summary());
+    assert!(bill.summary().contains("in the measured period. Measure for longer"), "{}", bill.summary());
     assert_eq!(direct(0.001, "").verdict, Verdict::TooLittleTraffic);
 }
 

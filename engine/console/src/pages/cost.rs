@@ -71,8 +71,6 @@ struct View<'a> {
     bill: BillReport,
     /// Whether the bill lacks a broker.
     is_partial: bool,
-    /// Whether any line of the bill has a remedy.
-    has_remedies: bool,
     charts: Vec<Value>,
     caveat: Option<String>,
     /// The description and the cost of each client.
@@ -135,7 +133,6 @@ pub(crate) async fn render(context: &PageContext) -> Result<Page, PageError> {
         range,
         bill: bill.report(),
         is_partial: !(metrics.missing.is_empty() && unmeasured.is_empty()),
-        has_remedies: bill.lines().iter().any(|line| line.remedy.is_some()),
         charts: if tab == Tab::Causes { charts(&metrics, &bill) } else { Vec::new() },
         caveat: metrics.caveat(),
         clients: clients.into_iter().map(|client| (client.description(), client)).collect(),

@@ -37,10 +37,13 @@ const TIME_AT_LIMIT_PERCENT_MIN: u32 = 40;
 /// The least mean number of requests in flight of a limited producer, as a share of its limit. The margin covers the
 /// network's round trip, in which the broker sees fewer requests in flight.
 const MEAN_IN_FLIGHT_PERCENT_MIN: u32 = 80;
+
+/// The same share for a producer with few requests in flight, which a steady rate alone keeps close to its limit.
 const STRICT_MEAN_IN_FLIGHT_PERCENT_MIN: u32 = 92;
 
-/// With one request in flight, a steady rate is easily mistaken for a limit, and then equals the measured capacity.
-/// If the batches shrink during direct replication, the capacity is therefore assumed to be this much higher.
+/// A producer with one request in flight and a steady rate can be mistaken for a limited one. Its batches then shrink
+/// during direct replication, because they were never full. Its rate is compared with this multiple of the measured
+/// capacity, so that it returns to the bucket.
 const SHRUNK_BATCH_CAPACITY_FACTOR: f64 = 1.5;
 
 /// The factor by which the estimate of `batch.size` shrinks in each period, so that it forgets an outlier.
@@ -153,8 +156,8 @@ impl Period {
     /// Returns whether the producer had `in_flight_limit` requests in flight nearly all the time.
     fn is_waiting(&self, in_flight_limit: u32, has_full_batches: bool) -> bool {
         // A producer without any limit that sends at regular intervals also has a steady number in flight. If that
-        // number is small, it is close to the highest, so the test is stricter. One request of full batches is exempt,
-        // because the network's round trip weighs most there.
+        // number is small, it is close to the highest, so the test is stricter. A producer with one request in
+        // flight and full batches keeps the lower bound, because the broker sees none in flight during each round trip.
         let is_strict = (2..5).contains(&in_flight_limit) || (in_flight_limit == 1 && !has_full_batches);
         let percent = if is_strict { STRICT_MEAN_IN_FLIGHT_PERCENT_MIN } else { MEAN_IN_FLIGHT_PERCENT_MIN };
         let is_mean_near_limit = self.request_time * 100 >= self.length * in_flight_limit * percent;

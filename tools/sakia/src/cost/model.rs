@@ -16,10 +16,9 @@ use sakia_remote::cost::{Prices, price_list};
 use sakia_remote::url::{StorageUrl, UrlError, zones};
 use serde_json::{Value, json};
 
-use crate::OutputArgs;
 use crate::error::CliError;
 use crate::output::{print, printable, row, table_with_numbers};
-use crate::properties::{self, Properties};
+use crate::{OutputArgs, properties};
 
 const MIB: f64 = 1024.0 * 1024.0;
 
@@ -161,7 +160,7 @@ impl WorkloadArgs {
 }
 
 impl SettingArgs {
-    fn properties(&self) -> Result<Properties, CliError> {
+    fn values(&self) -> Result<ConfigValues, CliError> {
         let options = [
             ("price.list", self.store.clone()),
             ("log.manager.combiner.task.interval.ms", self.put_interval_ms.map(|ms| ms.to_string())),
@@ -171,27 +170,26 @@ impl SettingArgs {
         ];
         let mut texts = properties::read(self.config.as_deref(), &self.overrides)?;
         texts.extend(options.into_iter().filter_map(|(key, value)| Some((format!("remote.wal.{key}"), value?))));
-        Ok(texts)
+        let (values, _) = ConfigValues::validate(&texts).map_err(CliError::invalid)?;
+        Ok(values)
     }
 }
 
-fn wal_config(texts: &Properties) -> Result<WalConfig, CliError> {
-    let (values, _) = ConfigValues::validate(texts).map_err(CliError::invalid)?;
-    let wal = WalConfig::from_values(&values).map_err(CliError::invalid)?;
+fn wal_config(values: &ConfigValues) -> Result<WalConfig, CliError> {
+    let wal = WalConfig::from_values(values).map_err(CliError::invalid)?;
     check_buckets(&wal.url)
         .map_err(|error| CliError::invalid(format!("remote.wal.storage.url is invalid: {}", error.reason())))?;
     Ok(wal)
 }
 
 /// Returns a sentence if a broker with these properties would not pay the amounts of the remote WAL, or need not.
-fn describe_switches(texts: &Properties, is_saving: bool) -> Option<String> {
-    let is_off = |key: &str| texts.get(key).is_some_and(|value| value.trim().eq_ignore_ascii_case("false"));
+fn describe_switches(values: &ConfigValues, is_saving: bool) -> Option<String> {
     let switches = ["remote.log.wal.storage.system.enable", "log.remote.wal.storage.enable"];
-    if let Some(key) = switches.into_iter().find(|key| is_off(key)) {
+    if let Some(key) = switches.into_iter().find(|key| values.is_switched_off(key)) {
         Some(format!("With {key}=false, however, records are replicated directly, as in Apache Kafka."))
     } else if is_saving {
         None
-    } else if is_off("remote.wal.adaptive.enable") {
+    } else if values.is_switched_off("remote.wal.adaptive.enable") {
         Some("Set remote.wal.adaptive.enable=true to avoid this loss by replicating directly.".to_owned())
     } else {
         Some("Adaptive replication avoids this loss by replicating directly, as Apache Kafka does.".to_owned())
@@ -211,13 +209,12 @@ pub(super) fn run(args: &ModelArgs) -> Result<(), CliError> {
     let mut break_even = None;
     let mut client_costs = Vec::new();
     let mut remedies = Vec::new();
-    let mut texts = Properties::new();
+    let mut values = None;
     let (traffic, machine, prices) = if args.kip {
         (KIP_TRAFFIC, KIP_MACHINE, KIP_PRICES)
     } else {
         let workload = args.workload.workload()?;
-        texts = args.settings.properties()?;
-        let wal = wal_config(&texts)?;
+        let wal = wal_config(values.insert(args.settings.values()?))?;
         let settings = wal.upload_settings();
         break_even = workload.break_even(&settings, &wal.prices);
         let ClientArgs { zones, rack_aware_producers, consumer_groups, rack_aware_consumers } = args.clients;
@@ -261,7 +258,8 @@ pub(super) fn run(args: &ModelArgs) -> Result<(), CliError> {
             Some(rate) => format!(" It breaks even at {}/s.", format::bytes(rate)),
             None => " With these settings, it does not save money at high throughput.".to_owned(),
         };
-        let switches = describe_switches(&texts, verdict == "saves").map(|text| text + "\n").unwrap_or_default();
+        let switches = values.and_then(|values| describe_switches(&values, verdict == "saves"));
+        let switches = switches.map(|text| text + "\n").unwrap_or_default();
         let remedies: String = remedies.iter().map(|remedy| format::wrap("  - ", remedy)).collect();
         format!(
             "{}{remedies}\nThe remote WAL {verdict} {} per month ({:.1}% of the total).{break_even}\n{switches}\
@@ -333,7 +331,10 @@ mod tests {
 
     #[test]
     fn switch_that_changes_the_outcome_is_named() {
-        let describe = |key: &str, is_saving| describe_switches(&[(key.into(), "false".into())].into(), is_saving);
+        let describe = |key: &str, is_saving| {
+            let (values, _) = ConfigValues::validate(&[(key.into(), "false".into())].into()).unwrap();
+            describe_switches(&values, is_saving)
+        };
         for key in ["remote.log.wal.storage.system.enable", "log.remote.wal.storage.enable"] {
             assert!(describe(key, true).unwrap().contains(key));
         }
