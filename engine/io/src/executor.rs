@@ -12,24 +12,27 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
+use std::panic::Location;
 use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Waker;
 use std::time::Duration;
 
-use async_task::Runnable;
-
 use crate::disk_progress::DiskProgress;
 use crate::driver::{Completion, Driver, FsResponse, Op, OpId, Outcome, Unpark, Wait};
 use crate::instant::Instant;
-use crate::limits::{
-    FOREGROUND_PER_BACKGROUND, READ_ARENA_BYTES, RUN_CLOCK_CHECK_INTERVAL, RUN_TASKS_MAX, RUN_TIME_MAX,
-};
+use crate::limits::{FOREGROUND_PER_BACKGROUND, READ_ARENA_BYTES, RUN_TASKS_MAX, RUN_TIME_MAX};
 use crate::memory::Arena;
 use crate::operation::OpState;
+use crate::poll_monitor::PollMonitor;
 use crate::slab::Slab;
 use crate::task::TaskPriority;
+
+/// Where a task was spawned, which identifies it in the log.
+pub(crate) type SpawnLocation = &'static Location<'static>;
+
+type Runnable = async_task::Runnable<SpawnLocation>;
 
 thread_local! {
     static CURRENT: RefCell<Option<Rc<Core>>> = const { RefCell::new(None) };
@@ -46,6 +49,7 @@ pub(crate) struct Core {
     pub(crate) operations: RefCell<Slab<OpState>>,
     pub(crate) disk_progress: RefCell<DiskProgress>,
     ready: RefCell<RunQueue>,
+    pub(crate) polls: PollMonitor,
     /// Tasks suspended in `yield_to_io`. One of them resumes per tick.
     pub(crate) deferred: RefCell<VecDeque<Waker>>,
     timers: RefCell<BTreeMap<(Instant, u64), Waker>>,
@@ -171,6 +175,7 @@ impl Core {
             operations: RefCell::new(Slab::new()),
             disk_progress: RefCell::default(),
             ready: RefCell::new(RunQueue::default()),
+            polls: PollMonitor::default(),
             deferred: RefCell::default(),
             timers: RefCell::new(BTreeMap::new()),
             next_timer: Cell::new(0),
@@ -237,14 +242,23 @@ impl Core {
     fn run_ready(&self) {
         self.drain_remote_queue();
         let started = self.now();
-        for count in 1..=RUN_TASKS_MAX {
+        let mut now = started;
+        for _ in 0..RUN_TASKS_MAX {
             let Some(runnable) = self.next_ready() else { break };
+            let task = *runnable.metadata();
+            self.polls.begin_poll(now, || self.cpu_time());
             runnable.run();
-            if count % RUN_CLOCK_CHECK_INTERVAL == 0 && self.now() - started >= RUN_TIME_MAX {
+            now = self.now();
+            self.polls.end_poll(now, task, || self.cpu_time());
+            if now - started >= RUN_TIME_MAX {
                 break;
             }
         }
         self.flush();
+    }
+
+    fn cpu_time(&self) -> Duration {
+        self.driver.borrow().thread_usage().map_or(Duration::ZERO, |usage| usage.cpu_time)
     }
 
     /// Returns how long the next `poll_events` may block, and sets the `sleeping` flag if it may block at all.

@@ -5,6 +5,7 @@
 //! - [`driver`] defines the interface to the environment. `linux` implements it for production, with io_uring or
 //!   with epoll and a thread pool, and `sim` implements it for deterministic simulation.
 //! - `executor` schedules tasks, timers and I/O operations on any driver, and `shard` runs the executor.
+//!   `poll_monitor` gives each task a time slice, and detects the tasks that stall a shard.
 //! - `memory` provides aligned chunks and zero-copy leases.
 //! - `file`, `net` and [`fs`] provide completion-based I/O with owned buffers. `disk_progress` notices when
 //!   it hangs.
@@ -28,6 +29,7 @@ mod memory;
 mod net;
 mod oneshot;
 mod operation;
+mod poll_monitor;
 mod preflight;
 mod shard;
 mod shortages;
@@ -52,6 +54,7 @@ pub use mailbox::{Closed, Receiver, Sender, TrySendError, mailbox};
 pub use memory::{Arena, ArenaFull, BLOCK, BlockLease, ChunkWriter, Lease, ReadBuffer};
 pub use net::{Listener, Stream};
 pub use oneshot::{OneshotReceiver, OneshotSender, oneshot};
+pub use poll_monitor::{attribute_stall, maybe_yield, should_yield, take_longest_poll};
 pub use preflight::{IoUringError, PreflightError, open_files_limit, preflight, write_remedy};
 pub use sakia_rate_limiter::RateLimiter;
 pub use shard::{

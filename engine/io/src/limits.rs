@@ -4,10 +4,15 @@ use std::time::Duration;
 
 /// The maximum number of tasks run before the executor polls for completions and timers again.
 pub const RUN_TASKS_MAX: usize = 128;
-/// The time budget for running tasks between two polls, checked every `RUN_CLOCK_CHECK_INTERVAL` tasks. It bounds how
-/// long busy tasks can delay a timer.
+/// The time after which the executor polls for completions and timers again, even if tasks are still ready.
 pub const RUN_TIME_MAX: Duration = Duration::from_micros(500);
-pub const RUN_CLOCK_CHECK_INTERVAL: usize = 16;
+/// The time for which one poll of a task may run before `maybe_yield` yields.
+pub const TASK_TIME_SLICE: Duration = Duration::from_micros(500);
+/// `maybe_yield` also yields after this many calls in one poll. Simulated time stands still during a poll, so this is
+/// how the simulator reaches the yields.
+pub const TASK_STEPS_MAX: u32 = 1024;
+/// A poll that uses the CPU for this long is logged as a stall.
+pub const STALL_THRESHOLD: Duration = Duration::from_millis(25);
 /// When both priorities have ready tasks, one background task runs after this many foreground tasks.
 pub const FOREGROUND_PER_BACKGROUND: usize = 8;
 

@@ -6,12 +6,13 @@
 
 use std::collections::VecDeque;
 use std::future::Future;
+use std::panic::Location;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
-use crate::executor::{Core, current};
+use crate::executor::{Core, SpawnLocation, current};
 
 /// The scheduling priority of a task. Background tasks get a guaranteed share (`limits::FOREGROUND_PER_BACKGROUND`).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -27,7 +28,7 @@ pub enum TaskPriority {
 /// A panic in a task aborts the process, or fails the run in the simulator. Polling a task that was cancelled by shard
 /// shutdown panics, but shutdown also drops the tasks that could poll it.
 #[must_use = "a dropped task is cancelled; detach it to let it run"]
-pub struct Task<T>(async_task::Task<T>);
+pub struct Task<T>(async_task::Task<T, SpawnLocation>);
 
 impl<T> Task<T> {
     /// Lets the task keep running in the background and discards its output.
@@ -66,11 +67,16 @@ impl Drop for Registration {
 }
 
 /// Spawns a task on the current shard. The task is not polled until the caller yields.
+#[track_caller]
 pub fn spawn<F: Future + 'static>(priority: TaskPriority, future: F) -> Task<F::Output> {
-    start(priority, Box::pin(future))
+    start(priority, Location::caller(), Box::pin(future))
 }
 
-fn start<T: 'static>(priority: TaskPriority, future: Pin<Box<dyn Future<Output = T>>>) -> Task<T> {
+fn start<T: 'static>(
+    priority: TaskPriority,
+    location: SpawnLocation,
+    future: Pin<Box<dyn Future<Output = T>>>,
+) -> Task<T> {
     let core = current();
     let number = core.next_task();
     let registration = Registration { number, core: Rc::clone(&core) };
@@ -79,7 +85,8 @@ fn start<T: 'static>(priority: TaskPriority, future: Pin<Box<dyn Future<Output =
         future.await
     };
     let remote = Arc::clone(core.remote());
-    let (runnable, task) = async_task::spawn_local(registered, move |runnable| remote.schedule(priority, runnable));
+    let schedule = move |runnable| remote.schedule(priority, runnable);
+    let (runnable, task) = async_task::Builder::new().metadata(location).spawn_local(move |_| registered, schedule);
     core.register_task(number, runnable.waker());
     runnable.schedule();
     Task(task)

@@ -6,8 +6,8 @@
 use std::time::Duration;
 
 use sakia_io::driver::ThreadUsage;
-use sakia_io::{Instant, idle_time, now, thread_usage};
-use sakia_metrics::{Counters, Gauges, Unit, declare_metrics, metric};
+use sakia_io::{Instant, idle_time, now, take_longest_poll, thread_usage};
+use sakia_metrics::{Counters, Gauges, Histograms, LATENCY_MICROS, Unit, declare_metrics, metric};
 use sakia_replica::metrics::to_gauge_value;
 
 declare_metrics! {
@@ -17,6 +17,11 @@ declare_metrics! {
         time: Counters = metric("sakia_shard_time_seconds_total").labels(&["shard", "state"]).unit(Unit::Millionth),
         /// User and system CPU time of the shard's thread.
         cpu_time: Counters = metric("sakia_shard_cpu_seconds_total").labels(&["shard"]).unit(Unit::Millionth),
+        /// The longest time for which one task kept the shard from its other tasks, observed once per second.
+        longest_poll: Histograms = metric("sakia_shard_longest_poll_seconds")
+            .labels(&["shard"])
+            .unit(Unit::Millionth)
+            .buckets(LATENCY_MICROS),
         /// The number of the CPU on which the shard was last seen running.
         cpu: Gauges = metric("sakia_shard_cpu").labels(&["shard"]),
         /// 1 if the shard is pinned to its CPU, and 0 otherwise.
@@ -52,6 +57,7 @@ impl ShardMetrics {
             self.cpu_time.with(&[shard]).add(micros(cpu_time));
             self.cpu.with(&[shard]).set(to_gauge_value(cpu));
         }
+        self.longest_poll.with(&[shard]).record_time(take_longest_poll());
         self.pinned.with(&[shard]).set(state.is_pinned.into());
         self.partitions.with(&[shard]).set(state.partitions);
         self.leaders.with(&[shard]).set(state.leaders);
