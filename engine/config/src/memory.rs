@@ -22,6 +22,10 @@ pub struct MemoryConfig {
     pub tail_bytes: usize,
     /// Requests that are being received or handled (`queued.max.request.bytes`). It can be smaller than one request.
     pub request_bytes: usize,
+    /// Decoded requests, and responses apart from their records (`memory.handler.bytes`).
+    pub handler_bytes: usize,
+    /// Producer state and fetch sessions (`memory.client.state.bytes`).
+    pub client_state_bytes: usize,
     /// Records in fetch responses that are being read or sent (`memory.response.bytes`).
     pub response_bytes: usize,
     /// Records that were read from local segments (`memory.read.cache.bytes`).
@@ -40,10 +44,12 @@ impl MemoryConfig {
         let percent = |share: usize| budget_bytes * share / 100;
         Self {
             budget_bytes,
-            tail_bytes: percent(40),
+            tail_bytes: percent(35),
             request_bytes: percent(10),
-            response_bytes: percent(20),
-            read_cache_bytes: percent(10),
+            handler_bytes: percent(5),
+            client_state_bytes: percent(7),
+            response_bytes: percent(15),
+            read_cache_bytes: percent(8),
             wal_index_bytes: percent(5),
             wal_download_bytes: percent(5),
             tiered_cache_bytes: percent(10),
@@ -53,7 +59,7 @@ impl MemoryConfig {
     /// Returns the default size of the upload queue. The queue holds leases on log tails, so it is a part of their
     /// share and not a pool of its own.
     pub(crate) fn default_upload_queue_bytes(&self) -> usize {
-        Self::divide(self.budget_bytes).tail_bytes / 4
+        self.budget_bytes / 10
     }
 
     /// Returns the total size of the pools, which exceeds the budget only if a key raises a pool above its share.
@@ -61,10 +67,12 @@ impl MemoryConfig {
         self.pools().iter().map(|(_, bytes)| bytes).sum()
     }
 
-    fn pools(&self) -> [(&'static str, usize); 7] {
+    fn pools(&self) -> [(&'static str, usize); 9] {
         [
             ("log tails", self.tail_bytes),
             ("requests", self.request_bytes),
+            ("handlers", self.handler_bytes),
+            ("client state", self.client_state_bytes),
             ("responses", self.response_bytes),
             ("read cache", self.read_cache_bytes),
             ("WAL index", self.wal_index_bytes),
@@ -106,7 +114,7 @@ mod tests {
     fn key_of_a_pool_overrides_only_its_share() {
         let budget = ("memory.budget.bytes", "1000000000");
         let shares = read(&[budget]).unwrap().memory;
-        assert_eq!((shares.tail_bytes, shares.request_bytes), (400_000_000, 100_000_000));
+        assert_eq!((shares.tail_bytes, shares.request_bytes), (350_000_000, 100_000_000));
         let raised = read(&[budget, ("queued.max.request.bytes", "300000000")]).unwrap().memory;
         assert_eq!(raised, MemoryConfig { request_bytes: 300_000_000, ..shares });
         assert_eq!(raised.total_bytes(), 1_200_000_000);

@@ -276,7 +276,7 @@ pub(super) const GENERAL_KEYS: &[ConfigKey] = &[
         bytes(16 << 20, 1 << 40),
         "",
         Effect::Set(|c, v| c.memory.tail_bytes = v.optional_usize().unwrap_or(c.memory.tail_bytes)),
-        "The total memory of all shards for buffering the most recent records of their logs. The default is 40% of \
+        "The total memory of all shards for buffering the most recent records of their logs. The default is 35% of \
          `memory.budget.bytes`.",
     ),
     key(
@@ -289,19 +289,35 @@ pub(super) const GENERAL_KEYS: &[ConfigKey] = &[
     )
     .on_any_node(),
     key(
+        "memory.handler.bytes",
+        bytes(1 << 20, 1 << 40),
+        "",
+        Effect::Set(|c, v| c.memory.handler_bytes = v.optional_usize().unwrap_or(c.memory.handler_bytes)),
+        "The total memory for decoded requests, and for responses apart from their records. At the limit, large \
+         requests wait. The default is 5% of `memory.budget.bytes`.",
+    ),
+    key(
+        "memory.client.state.bytes",
+        bytes(1 << 20, 1 << 40),
+        "",
+        Effect::Set(|c, v| c.memory.client_state_bytes = v.optional_usize().unwrap_or(c.memory.client_state_bytes)),
+        "The total memory for the state of idempotent producers and for fetch sessions. The default is 7% of \
+         `memory.budget.bytes`.",
+    ),
+    key(
         "memory.response.bytes",
         bytes(1 << 20, 1 << 40),
         "",
         Effect::Set(|c, v| c.memory.response_bytes = v.optional_usize().unwrap_or(c.memory.response_bytes)),
         "The total memory for fetch responses to consumers. At the limit, fetches return fewer records. The \
-         default is 20% of `memory.budget.bytes`.",
+         default is 15% of `memory.budget.bytes`.",
     ),
     key(
         "memory.read.cache.bytes",
         bytes(1 << 20, 1 << 40),
         "",
         Effect::Set(|c, v| c.memory.read_cache_bytes = v.optional_usize().unwrap_or(c.memory.read_cache_bytes)),
-        "The total memory for caching records that were read from local segments. The default is 10% of \
+        "The total memory for caching records that were read from local segments. The default is 8% of \
          `memory.budget.bytes`.",
     ),
     key(
