@@ -18,6 +18,7 @@
 mod declare;
 mod gauge_guard;
 mod label;
+mod limit;
 mod local;
 mod parse;
 mod registry;
@@ -30,6 +31,7 @@ mod window;
 pub use declare::{Declaration, Series, Summary};
 pub use gauge_guard::GaugeGuard;
 pub use label::{LABEL_BYTES_MAX, NONE, OTHER, label_value};
+pub use limit::{LimitGauge, Limits};
 pub use local::{LocalCounter, LocalGauge, LocalHistogram};
 pub use parse::{Sample, samples};
 pub use registry::{Aggregation, Counters, Description, FamilyInfo, Gauges, Histograms, Registry, SERIES_MAX, metric};

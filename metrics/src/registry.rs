@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crate::label::{OTHER, truncate_label};
+use crate::limit::Limits;
 use crate::series::{Counter, Gauge, Histogram, Unit};
 use crate::summary::Summaries;
 use crate::text::{Format, Scrape};
@@ -382,11 +383,16 @@ struct Shared {
     families: Mutex<BTreeMap<&'static str, AnyFamily>>,
     /// Callbacks that update metrics from external state before each scrape.
     scrape_callbacks: Mutex<Vec<Box<dyn Fn() + Send + Sync>>>,
+    limits: Limits,
 }
 
 impl Registry {
     pub fn new() -> Self {
         Self::default()
+    }
+
+    pub fn limits(&self) -> &Limits {
+        &self.0.limits
     }
 
     /// Registers a counter family. Panics unless its name ends in `_total`.

@@ -32,14 +32,14 @@ use crate::server::metrics::BrokerMetrics;
 use crate::server::shard::ShardStart;
 use crate::server::status::{BrokerPhase, BrokerStatus};
 use crate::server::threads::{self, halt, stop_combiner, stop_shards};
-use crate::server::{BrokerStart, Process, SHUTDOWN_TIMEOUT, serve_http, socket_address};
+use crate::server::{BrokerStart, Process, SHUTDOWN_TIMEOUT, socket_address, start_monitoring};
 
 /// Runs the broker until the process is stopped or a fatal error occurs.
 pub(super) async fn run_broker(start: BrokerStart, process: Process) -> Result<(), ServerError> {
     let failure = Signal::new();
     let security = NodeSecurity::load(&start.config.security, &start.registry).await?;
     let status = BrokerStatus::new(&start.config);
-    serve_http(&start.config, &security, start.registry.clone(), status.clone())?;
+    start_monitoring(&start.config, &security, start.registry.clone(), status.clone())?;
     let log_dirs = log_dirs::open(&start.config, failure.clone()).await?;
     run_on_log_dirs(start, OpenedNode { security, status, log_dirs, failure }, process).await
 }

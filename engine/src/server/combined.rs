@@ -14,7 +14,7 @@ use super::controller::{self, MetadataDir};
 use super::error::ServerError;
 use super::status::BrokerStatus;
 use super::threads;
-use super::{BrokerStart, ControllerStart, Process, SHUTDOWN_TIMEOUT, log_dirs, serve_http};
+use super::{BrokerStart, ControllerStart, Process, SHUTDOWN_TIMEOUT, log_dirs, start_monitoring};
 
 /// Runs both roles until the process is stopped or either has a fatal error.
 pub(super) async fn run_combined(
@@ -26,7 +26,7 @@ pub(super) async fn run_combined(
     let failure = Signal::new();
     let security = NodeSecurity::load(&config.security, &broker.registry).await?;
     let status = BrokerStatus::new(&config);
-    serve_http(&config, &security, broker.registry.clone(), status.clone())?;
+    start_monitoring(&config, &security, broker.registry.clone(), status.clone())?;
     let mut metadata_dir = MetadataDir::check(&config).await?;
     let shared_index = config.log_dirs.iter().position(|path| *path == config.metadata_log_dir);
     let _own_lock = match shared_index {

@@ -15,7 +15,7 @@ use super::log_dir;
 use super::log_dir_identity::{self, DirIdentity};
 use crate::server::error::ServerError;
 use crate::server::status::ControllerStatus;
-use crate::server::{ControllerStart, serve_http};
+use crate::server::{ControllerStart, start_monitoring};
 
 /// The identity of `metadata.log.dir`.
 pub(super) struct MetadataDir {
@@ -62,7 +62,7 @@ pub(super) async fn run_controller(start: ControllerStart, stop: Signal) -> Resu
     let _lock = log_dir::lock(&start.config.metadata_log_dir).await?;
     let running_controller: Rc<RefCell<Option<Controller>>> = Rc::default();
     let status = Rc::new(ControllerStatus { id: start.config.node_id, controller: running_controller.clone() });
-    serve_http(&start.config, &security, start.registry.clone(), status)?;
+    start_monitoring(&start.config, &security, start.registry.clone(), status)?;
     run_in_dir(start, security, dir, running_controller, stop).await
 }
 

@@ -6,6 +6,7 @@ use sakia_controller::server as controller;
 use sakia_metrics::{FamilyInfo, Registry};
 use sakia_network::metrics::SecurityMetrics;
 
+use super::limit_monitor::LimitMetrics;
 use super::metrics::BrokerMetrics;
 
 /// Returns the page as Markdown. `register_process_metrics` registers the metrics of the surrounding program.
@@ -20,6 +21,7 @@ pub fn markdown(register_process_metrics: impl FnOnce(&Registry)) -> String {
     let process = Registry::new();
     register_process_metrics(&process);
     drop(SecurityMetrics::new(&process));
+    drop(LimitMetrics::new(&process));
     let mut page = String::from(
         "# Metrics\n\n\
          This page is generated from the code by `cargo xtask docs`, and a test fails if it is out of date. Every\n\

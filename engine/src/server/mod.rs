@@ -19,6 +19,7 @@ mod controller;
 mod disk_reserve;
 mod error;
 mod http;
+mod limit_monitor;
 mod log_dir;
 mod log_dir_identity;
 mod log_dirs;
@@ -41,7 +42,7 @@ use std::time::Duration;
 
 use sakia_config::{BrokerConfig, Listener};
 use sakia_console::Console;
-use sakia_io::{ShardHandle, ShardMain, ShardSpec, Signal, Spawner};
+use sakia_io::{ShardHandle, ShardMain, ShardSpec, Signal, Spawner, TaskPriority, spawn};
 use sakia_metrics::Registry;
 use sakia_network::node_security::NodeSecurity;
 use sakia_replica::cluster::object_ack::store_capabilities::StoreCapabilities;
@@ -201,13 +202,14 @@ fn socket_address(listener: &Listener) -> Result<SocketAddr, ServerError> {
     listener.socket_address().ok_or_else(|| ServerError::InvalidListenerHost(listener.clone()))
 }
 
-/// Starts the HTTP listener, unless `http.port` is 0.
-fn serve_http(
+/// Starts the monitor of the node's limits, and the HTTP listener unless `http.port` is 0.
+fn start_monitoring(
     config: &Arc<BrokerConfig>,
     security: &NodeSecurity,
     registry: Registry,
     status: Rc<dyn NodeStatus>,
 ) -> Result<(), ServerError> {
+    spawn(TaskPriority::Background, limit_monitor::run_limit_monitor_loop(registry.clone())).detach();
     let Some((host, port)) = config.http_address.clone() else { return Ok(()) };
     let address = socket_address(&Listener { name: "http".to_owned(), host, port })?;
     if metrics_bypass_acls(&config.security, address) {

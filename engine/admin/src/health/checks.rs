@@ -151,6 +151,14 @@ pub const FOREIGN_STORES: Check = Check {
     message: "Store URLs point to locations that do not belong to this cluster",
     fix: "Correct the URL, or run the `sakia store claim` command in the broker's log.",
 };
+pub const REACHED_LIMITS: Check = Check {
+    id: "reached_limits",
+    severity: Degraded,
+    message: "Clients have reached limits within the last minute",
+    fix: "Raise these settings, or find the client that uses them up. docs/operations/limits.md describes each.",
+};
+pub const NEAR_LIMITS: Check =
+    Check { id: "near_limits", severity: Healthy, message: "Limits are almost reached", fix: REACHED_LIMITS.fix };
 pub const FALLBACK: Check = Check {
     id: "fallback_partitions",
     severity: Healthy,

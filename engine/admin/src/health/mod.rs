@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use sakia_metadata::Image;
-use sakia_metrics::samples;
+use sakia_metrics::{Limits, samples};
 use sakia_protocol::messages::describe_log_dirs::DescribeLogDirsResult;
 use sakia_protocol::messages::describe_quorum::{DescribeQuorumRequest, PartitionData, ReplicaState, TopicData};
 use serde::Serialize;
@@ -41,6 +41,7 @@ const STORE_UNAVAILABLE: &str = "sakia_store_unavailable";
 const STORE_FOREIGN: &str = "sakia_store_foreign";
 pub(crate) const FALLBACK_PARTITIONS: &str = "sakia_wal_fallback_partitions";
 const TIER_GAPS: &str = "sakia_tier_partitions_with_gaps";
+const LIMIT_USAGE: &str = "sakia_limit_usage_ratio";
 
 /// A voter that has not been in sync with the active controller for longer than this is reported.
 pub const VOTER_LAG_MAX: Duration = Duration::from_secs(3);
@@ -65,6 +66,7 @@ pub const METRICS: &[&str] = &[
     STORE_FOREIGN,
     FALLBACK_PARTITIONS,
     TIER_GAPS,
+    LIMIT_USAGE,
 ];
 
 /// A log directory with less than this percentage of free space gets a note.
@@ -250,8 +252,17 @@ impl Health {
                 STORE_UNAVAILABLE => self.add(checks::UNAVAILABLE_STORES, store()),
                 STORE_FOREIGN => self.add(checks::FOREIGN_STORES, store()),
                 FALLBACK_PARTITIONS => self.add(checks::FALLBACK, counted()),
+                LIMIT_USAGE => self.check_limit(id, &sample.label("setting"), (sample.value * 100.0).round()),
                 _ => {}
             }
+        }
+    }
+
+    fn check_limit(&mut self, id: i32, setting: &str, percent: f64) {
+        if percent >= 100.0 {
+            self.add(checks::REACHED_LIMITS, format!("{setting} on broker {id}"));
+        } else if percent >= f64::from(Limits::WARNING_PERCENT) {
+            self.add(checks::NEAR_LIMITS, format!("{setting} on broker {id} ({percent}%)"));
         }
     }
 }
