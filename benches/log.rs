@@ -150,6 +150,7 @@ async fn open(dir: &Path) -> Log {
     let resources = LogResources {
         memory: Rc::new(TailMemory::new(ARENA_BYTES)),
         open_files: Rc::new(OpenFiles::new(16)),
+        producer_memory: sakia_log::ProducerMemory::unlimited(),
         search_permit: Semaphore::new(1),
         journal: Journal::start(
             log_dir,

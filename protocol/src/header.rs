@@ -19,10 +19,13 @@ use std::borrow::Cow;
 use bytes::{BufMut, Bytes};
 
 use crate::api::ApiKey;
-use crate::codec::{Encode, Form, Reader, WireError, Writer};
+use crate::codec::{Encode, Form, Reader, Tagged, WireError, Writer};
 
 /// The size in bytes of the length prefix of a frame.
 pub const LENGTH_BYTES: usize = 4;
+
+/// Kafka defines no tagged field for the request header. The limit bounds the time that it takes to skip unknown ones.
+const HEADER_TAGS_MAX: usize = 1024;
 
 /// A request header that borrows from its frame.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -51,7 +54,11 @@ impl<'a> RequestHeader<'a> {
         r.set_form(Form::Plain);
         let client_id = if header_version >= 1 { r.nullable_lossy_str()? } else { None };
         r.set_form(Form::of(header_version, 2));
-        r.skip_tagged()?;
+        let mut tags = 0;
+        r.tagged(|_, _| {
+            tags += 1;
+            if tags > HEADER_TAGS_MAX { Err(WireError::TooManyElements) } else { Ok(Tagged::Unknown) }
+        })?;
         r.set_form(Form::Plain);
         Ok(Self { api_key, api_version, correlation_id, client_id })
     }
@@ -109,7 +116,19 @@ pub fn encode_response<T: Encode>(
     correlation_id: i32,
     body: &T,
 ) -> Result<Bytes, WireError> {
+    encode_response_within(api_key, api_version, correlation_id, body, usize::MAX)
+}
+
+/// Like [`encode_response`], but fails with [`WireError::TooManyElements`] as soon as it exceeds `elements_max`.
+pub fn encode_response_within<T: Encode>(
+    api_key: ApiKey,
+    api_version: i16,
+    correlation_id: i32,
+    body: &T,
+    elements_max: usize,
+) -> Result<Bytes, WireError> {
     framed(|w| {
+        w.limit_elements(elements_max);
         encode_response_header(w, api_key, api_version, correlation_id);
         body.encode(w, api_version)
     })

@@ -67,10 +67,12 @@ pub const STORE_QUEUE_MAX: usize = 256;
 /// The maximum number of in-flight requests per store thread. Further requests stay in the queue.
 pub const STORE_IN_FLIGHT_MAX: usize = 64;
 
-/// The timeout of one WAL request, including its body. After a timeout, the outcome of the request is unknown.
+/// The default timeout of one request, including its body. After a timeout, the outcome of the request is unknown.
 pub const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(4);
 
-pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// The time for connecting to a store. The HTTP client divides it among the addresses of the host, of which S3 has
+/// eight, and each share must cover a round trip to another continent.
+pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long an idle connection is kept open. Stores close idle connections after about 20 s, and a request that races
 /// with the close fails, so the client closes them first.
@@ -104,8 +106,15 @@ pub const SEARCH_SLICES_MAX: usize = 100_000;
 pub const HEAD_BYTES: u64 = 8192;
 
 /// The target size of one part of a tiered segment, which a part may exceed by one batch. An upload holds one part in
-/// memory, and a reader holds a few.
+/// memory.
 pub const TIER_PART_BYTES: usize = 4 << 20;
+
+/// The size limit of a block of a small segment, unless a single batch is larger. A block is the least that a reader
+/// downloads.
+pub const TIER_BLOCK_BYTES_MIN: usize = 16 << 10;
+
+/// The blocks of a large segment are this fraction of it, which keeps the manifest at a few hundred kilobytes.
+pub const TIER_BLOCKS_PER_SEGMENT: usize = 8192;
 
 /// The maximum number of in-flight GET requests of a direct bucket read.
 pub const DIRECT_GETS_MAX: usize = 32;

@@ -75,6 +75,7 @@ async fn open_log() -> Option<Log> {
     let resources = LogResources {
         memory: Rc::new(TailMemory::new(4 << 20)),
         open_files: Rc::new(OpenFiles::new(8)),
+        producer_memory: sakia_log::ProducerMemory::unlimited(),
         search_permit: Semaphore::new(1),
         journal: Journal::start(log_dir.path(), 1 << 20, JournalRegistry::default(), DiskFullFlag::default(), metrics),
     };

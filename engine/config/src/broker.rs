@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use sakia_metadata::cluster_limit::ClusterLimit;
 use sakia_protocol::ids::BrokerId;
 use sakia_security::config::SecurityConfig;
 use sakia_security::quota::{ConnectionQuotaConfig, QuotaWindow};
@@ -54,6 +55,8 @@ pub struct GroupConfig {
     pub offsets_retention: Duration,
     /// `offsets.retention.check.interval.ms`.
     pub offsets_retention_check_interval: Duration,
+    /// `offsets.commit.timeout.ms`.
+    pub commit_timeout: Duration,
     /// `offset.metadata.max.bytes`.
     pub max_offset_metadata_bytes: usize,
     /// `group.initial.rebalance.delay.ms`.
@@ -64,6 +67,8 @@ pub struct GroupConfig {
     pub max_session_timeout: Duration,
     /// `group.max.size`.
     pub max_group_size: usize,
+    /// Whether `group.coordinator.rebalance.protocols` includes `consumer`.
+    pub consumer_protocol_enabled: bool,
     /// The config of a consumer group (KIP-848) that has no overrides.
     pub consumer: ConsumerGroupConfig,
 }
@@ -84,6 +89,10 @@ pub struct TransactionConfig {
     pub id_expiration: Duration,
     /// `producer.id.expiration.ms`.
     pub producer_id_expiration: Duration,
+    /// `producer.id.expiration.check.interval.ms`.
+    pub producer_id_expiration_check_interval: Duration,
+    /// `producer.id.eviction.idle.ms`.
+    pub producer_id_eviction_idle: Duration,
     /// `transaction.partition.verification.enable`.
     pub verification_enabled: bool,
     /// `add.partitions.to.txn.retry.backoff.ms`.
@@ -98,8 +107,8 @@ pub struct ConsoleConfig {
     pub enabled: bool,
     /// `http.console.records.enable`.
     pub records_enabled: bool,
-    /// `http.console.allowed.hosts`.
-    pub allowed_hosts: Vec<String>,
+    /// `http.console.anonymous.records.enable`.
+    pub anonymous_records_enabled: bool,
 }
 
 /// The configuration of a broker or controller process.
@@ -137,6 +146,8 @@ pub struct BrokerConfig {
     /// The host and port of the HTTP listener, or `None` if it is disabled.
     pub http_address: Option<(String, u16)>,
     pub console: ConsoleConfig,
+    /// `http.allowed.hosts`.
+    pub http_allowed_hosts: Vec<String>,
     /// `metrics.partitions.enable`.
     pub partition_metrics_enabled: bool,
     /// The resources from which the defaults of the thread counts and the memory budget were derived.
@@ -153,6 +164,10 @@ pub struct BrokerConfig {
     pub auto_create_topics: bool,
     /// `delete.topic.enable`.
     pub topic_deletion_enabled: bool,
+    /// This node's value of each of [`ClusterLimit::ALL`]. Only those of the active controller take effect.
+    pub cluster_limits: [usize; ClusterLimit::ALL.len()],
+    /// `max.forwarded.request.bytes`.
+    pub max_forwarded_request_bytes: usize,
     /// `num.partitions`.
     pub default_partitions: usize,
     /// `default.replication.factor`.
@@ -171,6 +186,8 @@ pub struct BrokerConfig {
     pub max_decompressed_bytes: usize,
     /// `connections.max.idle.ms`.
     pub connection_idle_timeout: Duration,
+    /// `connection.authentication.timeout.ms`.
+    pub authentication_timeout: Duration,
     /// `max.connections`.
     pub max_connections: usize,
     /// The other limits on connections.
@@ -179,6 +196,10 @@ pub struct BrokerConfig {
     pub quota_window: QuotaWindow,
     /// `controller.quota.window.*`.
     pub controller_quota_window: QuotaWindow,
+    /// `fetch.max.bytes`.
+    pub max_fetch_bytes: usize,
+    /// `max.request.partition.size.limit`.
+    pub max_partitions_per_page: usize,
     /// `max.incremental.fetch.session.cache.slots`.
     pub fetch_session_cache_slots: usize,
     /// `log.journal.bytes`.
@@ -269,6 +290,7 @@ impl BrokerConfig {
             metadata_log_dir: PathBuf::new(),
             http_address: None,
             console: ConsoleConfig::default(),
+            http_allowed_hosts: Vec::new(),
             partition_metrics_enabled: false,
             host,
             io_driver: IoDriverChoice::Auto,
@@ -278,6 +300,8 @@ impl BrokerConfig {
             memory: MemoryConfig::default(),
             auto_create_topics: false,
             topic_deletion_enabled: false,
+            cluster_limits: Default::default(),
+            max_forwarded_request_bytes: 0,
             default_partitions: 0,
             default_replication_factor: 0,
             session_timeout: Duration::ZERO,
@@ -287,10 +311,13 @@ impl BrokerConfig {
             max_request_bytes: 0,
             max_decompressed_bytes: 0,
             connection_idle_timeout: Duration::ZERO,
+            authentication_timeout: Duration::ZERO,
             max_connections: 0,
             connection_quotas: Arc::default(),
             quota_window: QuotaWindow::default(),
             controller_quota_window: QuotaWindow::default(),
+            max_fetch_bytes: 0,
+            max_partitions_per_page: 0,
             fetch_session_cache_slots: 0,
             journal_bytes: 0,
             shard_balance_enabled: false,
@@ -383,12 +410,12 @@ pub(crate) fn parse_http_address(config: &mut BrokerConfig, values: &ConfigValue
     Ok(())
 }
 
-pub(crate) fn parse_console_hosts(config: &mut BrokerConfig, values: &ConfigValues) -> Result<(), ConfigError> {
-    const KEY: &str = "http.console.allowed.hosts";
+pub(crate) fn parse_http_hosts(config: &mut BrokerConfig, values: &ConfigValues) -> Result<(), ConfigError> {
+    const KEY: &str = "http.allowed.hosts";
     if let Some(entry) = values.list(KEY).find(|entry| entry.contains([':', '/'])) {
         return Err(invalid(KEY, entry, "must be a host name without a scheme or a port"));
     }
-    config.console.allowed_hosts = values.list(KEY).map(str::to_owned).collect();
+    config.http_allowed_hosts = values.list(KEY).map(str::to_owned).collect();
     Ok(())
 }
 

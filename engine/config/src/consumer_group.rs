@@ -191,6 +191,13 @@ pub(crate) fn parse_assignors(config: &mut BrokerConfig, values: &ConfigValues) 
     Ok(())
 }
 
+pub(crate) fn parse_rebalance_protocols(config: &mut BrokerConfig, values: &ConfigValues) -> Result<(), ConfigError> {
+    const KEY: &str = "group.coordinator.rebalance.protocols";
+    let is_enabled = |protocol| values.list(KEY).any(|enabled| enabled == protocol);
+    config.groups.consumer_protocol_enabled = is_enabled("consumer");
+    if is_enabled("classic") { Ok(()) } else { Err(values.invalid(KEY, "must include classic")) }
+}
+
 pub(crate) fn parse_migration_policy(config: &mut BrokerConfig, values: &ConfigValues) -> Result<(), ConfigError> {
     const KEY: &str = "group.consumer.migration.policy";
     config.groups.consumer.migration_policy = match values.text(KEY).to_ascii_lowercase().as_str() {

@@ -12,6 +12,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use sakia_metadata::Image;
+use sakia_metadata::cluster_limit::ClusterLimit;
 use sakia_metadata::image::{ConfigResource, Configs};
 use sakia_protocol::ids::BrokerId;
 use thiserror::Error;
@@ -25,11 +26,20 @@ use crate::{
     consumer_group, find_key, find_scoped_key, is_security_key, keys, quota, security, wal, zone_ranges,
 };
 
-/// The name under which the metadata log stores an operator's cluster default for [`UNCLEAN_ELECTION`].
+/// Precedes the name under which the metadata log stores an operator's cluster default for one of [`published_keys`].
+const STORED_PREFIX: &str = "dynamic.";
+
+/// Returns the keys on which the outcome of a command depends, which every voter must compute from the log alone.
 ///
-/// The entry with the key's own name holds the value that elections use. The active controller derives it from all of
-/// its sources, because every voter must compute the same election from the log alone.
-const STORED_UNCLEAN_ELECTION: &str = "dynamic.unclean.leader.election.enable";
+/// The cluster default with such a key's own name holds the value in effect. The active controller derives it from all
+/// of its sources.
+fn published_keys() -> impl Iterator<Item = &'static str> {
+    ClusterLimit::ALL.into_iter().map(ClusterLimit::key).chain([UNCLEAN_ELECTION])
+}
+
+fn is_stored_name(name: &str) -> bool {
+    name.strip_prefix(STORED_PREFIX).is_some_and(|name| published_keys().any(|key| key == name))
+}
 
 /// The reason that a dynamic broker config is rejected or skipped.
 #[derive(Debug, Error, PartialEq, Eq)]
@@ -66,18 +76,21 @@ impl DynamicScope {
     /// Returns the values of this scope as operators see them.
     pub fn values(self, image: &Image) -> Configs {
         let mut values = image.configs.get(&self.resource()).cloned().unwrap_or_default();
-        if self == Self::Cluster {
-            values.remove(UNCLEAN_ELECTION);
-            if let Some(value) = values.remove(STORED_UNCLEAN_ELECTION) {
-                values.insert(UNCLEAN_ELECTION.to_owned(), value);
+        if self == Self::Cluster && !values.is_empty() {
+            for key in published_keys() {
+                values.remove(key);
+                if let Some(value) = values.remove(&self.stored_name(key)) {
+                    values.insert(key.to_owned(), value);
+                }
             }
         }
         values
     }
 
     /// Returns the name under which the metadata log stores an operator's value for a key.
-    pub fn stored_name(self, name: &str) -> &str {
-        if self == Self::Cluster && name == UNCLEAN_ELECTION { STORED_UNCLEAN_ELECTION } else { name }
+    pub fn stored_name(self, name: &str) -> String {
+        let is_published = self == Self::Cluster && published_keys().any(|key| key == name);
+        if is_published { format!("{STORED_PREFIX}{name}") } else { name.to_owned() }
     }
 
     /// Checks the rules for one value that are the same on every node.
@@ -104,7 +117,7 @@ impl DynamicScope {
             (None, None) if name.starts_with(LISTENER_PREFIX) => {
                 unsupported("It cannot be changed for a running listener.")
             }
-            (None, None) if ["", STORED_UNCLEAN_ELECTION].contains(&name) => unsupported("The name is reserved."),
+            (None, None) if name.is_empty() || is_stored_name(name) => unsupported("The name is reserved."),
             (None, None) => match intended_name(name) {
                 "" => Ok(()),
                 nearest => Err(ConfigError::UnknownKey { name: name.to_owned(), nearest }.into()),
@@ -118,7 +131,7 @@ pub fn remove_secret_configs(image: &mut Image) {
     for (resource, values) in &mut image.configs {
         if matches!(resource, ConfigResource::Cluster | ConfigResource::Broker(_)) {
             let is_secret = |name: &str, value: &str| is_security_key(name) || is_sensitive(name, value);
-            values.retain(|name, value| name == STORED_UNCLEAN_ELECTION || !is_secret(name, value));
+            values.retain(|name, value| is_stored_name(name) || !is_secret(name, value));
         }
     }
     image.configs.retain(|_, values| !values.is_empty());

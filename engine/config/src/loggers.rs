@@ -12,12 +12,15 @@ use thiserror::Error;
 /// The logger whose level applies to every module that no other logger covers.
 const ROOT: &str = "root";
 
+/// The logger of the audit log. A request cannot silence it, because that would hide all later changes.
+const AUDIT: &str = "audit";
+
 /// Kafka's level names. Sakia logs nothing above `ERROR`, so `FATAL` disables a logger.
 const LEVELS: [&str; 6] = ["DEBUG", "ERROR", "FATAL", "INFO", "TRACE", "WARN"];
 
 /// The loggers that are always listed. Kafka's tools alter only listed loggers, but any module below these has one too.
 const MODULES: &[&str] = &[
-    "audit",
+    AUDIT,
     "aws_config",
     "aws_sdk_s3",
     "aws_smithy_runtime",
@@ -63,6 +66,8 @@ pub enum LoggerError {
     UnknownLevel { logger: String, level: String },
     #[error("Removing the log level of the root logger is not allowed")]
     RootRemoved,
+    #[error("The audit log cannot be turned off at runtime; set RUST_LOG=info,audit=off and restart the node")]
+    AuditSilenced,
     #[error("At most {LOGGERS_MAX} loggers can have a level of their own")]
     TooMany,
 }
@@ -121,6 +126,7 @@ impl Loggers {
                 return Err(LoggerError::UnknownLogger(name.to_owned()));
             }
             match level {
+                None | Some("WARN" | "ERROR" | "FATAL") if name == AUDIT => return Err(LoggerError::AuditSilenced),
                 None if name == ROOT => return Err(LoggerError::RootRemoved),
                 None => levels.remove(name),
                 Some(level) => {
@@ -197,6 +203,8 @@ mod tests {
             ("sakia_log::", None),
             ("sakia_log", Some("debug")),
             ("root", None),
+            ("audit", None),
+            ("audit", Some("WARN")),
         ] {
             assert!(loggers.alter(&[("sakia_io", Some("WARN")), change], false).is_err(), "{change:?}");
         }

@@ -5,12 +5,17 @@
 
 use std::fmt;
 
+use sakia_protocol::codec::REQUEST_ELEMENTS_MAX;
 use usize_cast::IntoUsize;
 
 use crate::HostResources;
 
 /// The lower bound of `memory.budget.bytes`.
 pub(crate) const BUDGET_BYTES_MIN: u32 = 128 << 20;
+
+/// The budget for each element of the largest request. An element takes about 512 bytes while it is handled, so that
+/// request takes at most a quarter of the budget.
+const BUDGET_BYTES_PER_ELEMENT: usize = 2048;
 
 /// The sizes of a broker's memory pools. Each size is for the whole broker, not for one shard. The sizes are upper
 /// bounds: memory is allocated when it is needed.
@@ -24,6 +29,8 @@ pub struct MemoryConfig {
     pub request_bytes: usize,
     /// Decoded requests, and responses apart from their records (`memory.handler.bytes`).
     pub handler_bytes: usize,
+    /// The number of elements that one request may have (`socket.request.max.elements`).
+    pub request_elements_max: usize,
     /// Producer state and fetch sessions (`memory.client.state.bytes`).
     pub client_state_bytes: usize,
     /// Records in fetch responses that are being read or sent (`memory.response.bytes`).
@@ -36,6 +43,9 @@ pub struct MemoryConfig {
     pub wal_download_bytes: usize,
     /// Records that were read from tiered storage (`memory.tiered.cache.bytes`).
     pub tiered_cache_bytes: usize,
+    /// Groups, offsets and transactional IDs (`memory.coordinator.bytes`). They cannot be evicted or made to wait, so
+    /// they are not a pool and come on top of the budget.
+    pub coordinator_bytes: usize,
 }
 
 impl MemoryConfig {
@@ -47,12 +57,14 @@ impl MemoryConfig {
             tail_bytes: percent(35),
             request_bytes: percent(10),
             handler_bytes: percent(5),
+            request_elements_max: (budget_bytes / BUDGET_BYTES_PER_ELEMENT).min(REQUEST_ELEMENTS_MAX),
             client_state_bytes: percent(7),
             response_bytes: percent(15),
             read_cache_bytes: percent(8),
             wal_index_bytes: percent(5),
             wal_download_bytes: percent(5),
             tiered_cache_bytes: percent(10),
+            coordinator_bytes: percent(25),
         }
     }
 
@@ -118,6 +130,15 @@ mod tests {
         let raised = read(&[budget, ("queued.max.request.bytes", "300000000")]).unwrap().memory;
         assert_eq!(raised, MemoryConfig { request_bytes: 300_000_000, ..shares });
         assert_eq!(raised.total_bytes(), 1_200_000_000);
+    }
+
+    #[test]
+    fn limit_on_elements_follows_the_budget_unless_it_is_set() {
+        let elements = |pairs: &[(&str, &str)]| read(pairs).unwrap().memory.request_elements_max;
+        assert_eq!(elements(&[("memory.budget.bytes", "128MiB")]), 65_536);
+        assert_eq!(elements(&[("memory.budget.bytes", "1024MiB")]), 524_288);
+        assert_eq!(elements(&[("memory.budget.bytes", "8192MiB")]), 1_000_000);
+        assert_eq!(elements(&[("memory.budget.bytes", "128MiB"), ("socket.request.max.elements", "99000")]), 99_000);
     }
 
     #[test]

@@ -121,7 +121,6 @@ pub(crate) static UNSUPPORTED_BROKER_KEYS: UnsupportedKeys = UnsupportedKeys {
             ],
         ),
         ("Regular expressions are evaluated again when topics change.", &["group.consumer.regex.refresh.interval.ms"]),
-        ("The classic and consumer protocols are always enabled.", &["group.coordinator.rebalance.protocols"]),
         (
             "Streams groups are not supported yet.",
             &[
@@ -265,10 +264,7 @@ pub(crate) static UNSUPPORTED_BROKER_KEYS: UnsupportedKeys = UnsupportedKeys {
                 "socket.send.buffer.bytes",
             ],
         ),
-        (
-            "In-flight requests have a fixed limit per connection.",
-            &["max.request.partition.size.limit", "queued.max.requests"],
-        ),
+        ("In-flight requests have a fixed limit per connection.", &["queued.max.requests"]),
         (
             "Delayed operations are removed when they complete, so there is nothing to purge.",
             &[
@@ -277,18 +273,17 @@ pub(crate) static UNSUPPORTED_BROKER_KEYS: UnsupportedKeys = UnsupportedKeys {
                 "producer.purgatory.purge.interval.requests",
             ],
         ),
-        ("The fetch response limit is fixed at 55 MiB.", &["fetch.max.bytes"]),
         (
             "Recovery points are saved when a segment rolls and at shutdown.",
             &["log.flush.offset.checkpoint.interval.ms", "log.flush.start.offset.checkpoint.interval.ms"],
         ),
         (
-            "`__consumer_offsets` is not compressed, and its buffers and timeouts are fixed.",
-            &["offsets.commit.timeout.ms", "offsets.load.buffer.size", "offsets.topic.compression.codec"],
+            "`__consumer_offsets` is not compressed, and its buffers are fixed.",
+            &["offsets.load.buffer.size", "offsets.topic.compression.codec"],
         ),
         ("All listeners start together. Requests are denied until the ACLs are loaded.", &["early.start.listeners"]),
         ("A broker reports a failed log directory until the controller responds.", &["log.dir.failure.timeout.ms"]),
-        ("Replicas cannot be moved between log directories.", &["num.replica.alter.log.dirs.threads"]),
+        ("Each shard moves its own replicas between log directories.", &["num.replica.alter.log.dirs.threads"]),
         ("A clean shutdown always transfers leadership to other brokers.", &["controlled.shutdown.enable"]),
         (
             "A broker retries its registration indefinitely.",
@@ -299,7 +294,6 @@ pub(crate) static UNSUPPORTED_BROKER_KEYS: UnsupportedKeys = UnsupportedKeys {
             "This key is internal to Apache Kafka.",
             &[
                 "log.initial.task.delay.ms",
-                "producer.id.expiration.check.interval.ms",
                 "unclean.leader.election.interval.ms",
                 "unstable.api.versions.enable",
                 "unstable.feature.versions.enable",
@@ -378,7 +372,6 @@ pub(crate) static UNSUPPORTED_BROKER_KEYS: UnsupportedKeys = UnsupportedKeys {
                 "sasl.login.retry.backoff.ms",
                 "sasl.oauthbearer.jwks.endpoint.retry.backoff.max.ms",
                 "sasl.oauthbearer.jwks.endpoint.retry.backoff.ms",
-                "sasl.server.max.receive.size",
             ],
         ),
         ("Two-phase commit is not supported.", &["transaction.two.phase.commit.enable"]),
@@ -404,8 +397,32 @@ pub(crate) static UNSUPPORTED_BROKER_KEYS: UnsupportedKeys = UnsupportedKeys {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
     use super::*;
-    use crate::{BROKER_KEYS, TOPIC_KEYS, find_key};
+    use crate::keys::Effect;
+    use crate::{BROKER_KEYS, GROUP_KEYS, TOPIC_KEYS, find_key};
+
+    #[test]
+    fn compatibility_page_lists_exactly_the_ignored_keys() {
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/COMPATIBILITY.md");
+        let page = std::fs::read_to_string(path).unwrap();
+        let (_, section) = page.split_once("\n## Ignored settings\n").expect("the page has the section");
+        let section = section.split("\n## ").next().unwrap();
+        // The keys follow the reason, in the indented lines of each list item.
+        let key_lines = section.lines().filter(|line| line.starts_with("  `"));
+        let listed: BTreeSet<&str> = key_lines.flat_map(|line| line.split('`').skip(1).step_by(2)).collect();
+
+        let declared = BROKER_KEYS.iter().chain(TOPIC_KEYS).chain(GROUP_KEYS);
+        let mut ignored: BTreeSet<&str> =
+            declared.filter(|key| matches!(key.effect, Effect::None)).map(|key| key.name).collect();
+        // This key takes effect before the config is built.
+        ignored.remove("config.providers");
+        ignored.extend(UNSUPPORTED_BROKER_KEYS.ignored.iter().flat_map(|(_, names)| names.iter().copied()));
+        ignored.extend(UNSUPPORTED_BROKER_KEYS.plugin_prefixes);
+        let wrong: Vec<_> = listed.symmetric_difference(&ignored).collect();
+        assert!(wrong.is_empty(), "add or remove {wrong:?} under \"Ignored settings\" in docs/COMPATIBILITY.md");
+    }
 
     #[test]
     fn every_kafka_key_is_either_supported_or_listed_as_unsupported() {

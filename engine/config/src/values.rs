@@ -342,8 +342,27 @@ pub(crate) fn closest_name(keys: &'static [ConfigKey], name: &str) -> &'static s
 
 /// Like [`closest_name`], for any list of names.
 pub(crate) fn closest(known: impl Iterator<Item = &'static str>, name: &str) -> Option<&'static str> {
-    let (distance, closest) = known.map(|known| (edit_distance(known, name), known)).min()?;
-    (distance <= 2.max(name.chars().count() / 4)).then_some(closest)
+    let length = name.chars().count();
+    let distance_max = 2.max(length / 4);
+    let mut counts = [0_u8; 256];
+    name.bytes().take(usize::from(u8::MAX)).for_each(|byte| counts[usize::from(byte)] += 1);
+    // A request can have hundreds of unknown names, so two lower bounds on the distance rule out most keys cheaply.
+    let candidates = known
+        .filter(|known| known.len().abs_diff(length) <= distance_max)
+        .filter(|known| known.len().max(length) - shared_bytes(known, counts) <= distance_max);
+    let (distance, closest) = candidates.map(|known| (edit_distance(known, name), known)).min()?;
+    (distance <= distance_max).then_some(closest)
+}
+
+/// Returns how many bytes `text` shares, in any order, with a text that has each byte as often as `counts` says.
+fn shared_bytes(text: &str, mut counts: [u8; 256]) -> usize {
+    let mut shared = 0;
+    for byte in text.bytes() {
+        let count = &mut counts[usize::from(byte)];
+        shared += usize::from(*count > 0);
+        *count = count.saturating_sub(1);
+    }
+    shared
 }
 
 fn suggestion(closest: &str) -> String {
@@ -377,6 +396,17 @@ mod tests {
 
     fn texts(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
         pairs.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned())).collect()
+    }
+
+    #[test]
+    fn closest_name_is_within_a_quarter_of_the_length() {
+        let suggest = |name: &str| closest(["retention.ms"].into_iter(), name);
+        for name in ["retention.", "retention.ms.max", "retXXXion.ms", "rétention.ms"] {
+            assert_eq!(suggest(name), Some("retention.ms"), "{name}");
+        }
+        for name in ["retention", "reXXXXion.ms", "sm.noitneter", "x".repeat(1_000).as_str()] {
+            assert_eq!(suggest(name), None, "{name}");
+        }
     }
 
     #[test]

@@ -29,6 +29,8 @@ pub struct WalConfig {
     pub write_order: Vec<u8>,
     /// The number of threads in the client of each object store.
     pub store_threads: usize,
+    /// The timeout of one request to a bucket, including its body.
+    pub request_timeout: Duration,
     pub put_hedge_percent: u64,
     pub get_hedge_percent: u64,
     /// How long a WAL object accumulates records before it is uploaded.

@@ -159,13 +159,31 @@ impl PageContext {
     }
 
     /// Fails if the record browser is disabled, or if the user is anonymous and Kafka clients might not be.
+    ///
+    /// The HTTP port is often open to more networks than the Kafka ports are, so beyond the loopback interface an
+    /// anonymous user also needs the token or the operator's consent.
     pub(crate) fn require_records(&self) -> Result<(), PageError> {
         if !self.shows_records() {
             let message = "The record browser is disabled on this node by http.console.records.enable=false.";
             return Err(PageError::NotFound(message.to_owned()));
         }
         let is_secured = self.with_image(|image| is_cluster_secured(self.config(), image))?;
-        if is_secured && self.principal == Principal::anonymous() { Err(PageError::LoginRequired) } else { Ok(()) }
+        if self.principal != Principal::anonymous() {
+            return Ok(());
+        }
+        if is_secured {
+            return Err(PageError::LoginRequired);
+        }
+        let config = self.config();
+        let host = config.http_address.as_ref().map_or("", |(host, _)| host);
+        let is_loopback = host == "localhost" || host.parse().is_ok_and(|address: IpAddr| address.is_loopback());
+        // The router lets no anonymous request without the token get this far.
+        let has_token = config.security.http.token.is_some();
+        if is_loopback || has_token || config.console.anonymous_records_enabled {
+            Ok(())
+        } else {
+            Err(PageError::AnonymousRecordsDisabled)
+        }
     }
 }
 

@@ -33,6 +33,7 @@ mod templates;
 #[cfg(test)]
 mod tests;
 
+pub use auth::origin::{UNTRUSTED_HOST_MESSAGE, is_trusted_host};
 pub use node::ConsoleNode;
 pub use router::{Admission, BODY_BYTES_MAX, Console, HttpPeer};
 

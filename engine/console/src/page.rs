@@ -48,6 +48,11 @@ pub(crate) enum PageError {
     /// The page is not shown to anonymous users.
     #[error("Log in to see this page.")]
     LoginRequired,
+    #[error(
+        "This node shows no records without authentication, because other machines can reach its HTTP port. Set \
+         http.auth.token, or set http.console.anonymous.records.enable=true to let all of them read every record."
+    )]
+    AnonymousRecordsDisabled,
 }
 
 impl PageError {
@@ -60,7 +65,9 @@ impl PageError {
     pub(crate) fn into_page(self) -> Page {
         let (status, title) = match self {
             Self::NotFound(_) => (StatusCode::NOT_FOUND, "Not found"),
-            Self::Forbidden { .. } | Self::LoginRequired => (StatusCode::FORBIDDEN, "Access denied"),
+            Self::Forbidden { .. } | Self::LoginRequired | Self::AnonymousRecordsDisabled => {
+                (StatusCode::FORBIDDEN, "Access denied")
+            }
             Self::BadParameter { .. } => (StatusCode::BAD_REQUEST, "Invalid request"),
             Self::MetadataNotLoaded => (StatusCode::SERVICE_UNAVAILABLE, "Waiting for metadata"),
             Self::Unavailable(_) => (StatusCode::SERVICE_UNAVAILABLE, "Unavailable"),

@@ -34,7 +34,7 @@ use crate::templates::{self, Frame};
 use crate::{ConsoleNode, Page, PageContext, PageError, assets, response};
 
 /// The maximum size of a request body, which is enough for a login with a token.
-pub const BODY_BYTES_MAX: usize = 16 << 10;
+pub const BODY_BYTES_MAX: usize = 64 << 10;
 
 /// The maximum size of a query string, and its maximum number of parameters. Pages repeat the parameters in their links
 /// and forms, so both count against their weight.
@@ -162,10 +162,9 @@ impl Console {
         let principal = visitor.user.clone().unwrap_or_else(Principal::anonymous);
         let context = PageContext::new(self.services.clone(), query, principal, peer.address.to_canonical());
         match (path, visitor.access) {
-            (_, Access::UntrustedHost) => response::text(
-                StatusCode::MISDIRECTED_REQUEST,
-                "the console does not know this host name; add it to http.console.allowed.hosts, or use an IP address",
-            ),
+            (_, Access::UntrustedHost) => {
+                response::text(StatusCode::MISDIRECTED_REQUEST, origin::UNTRUSTED_HOST_MESSAGE)
+            }
             (LOGIN, _) if self.offers_login() => self.log_in(request, peer, &visitor, &context).await,
             (LOGOUT, _) if self.offers_login() => with_cookie(LOGIN, self.authenticator.log_out(request.headers())),
             (_, Access::NeedsToken) => response::text(StatusCode::UNAUTHORIZED, "http.auth.token is required"),

@@ -156,7 +156,7 @@ fn token_opens_pages_only_without_an_authorizer() {
 #[test]
 fn anonymous_requests_need_a_trusted_host_name() {
     run(async {
-        let fixture = Fixture::new(&[("http.console.allowed.hosts", "*.svc.local,ui.test")]);
+        let fixture = Fixture::new(&[("http.allowed.hosts", "*.svc.local,ui.test")]);
         for host in ["localhost:1", "127.0.0.1:1", "[::1]:1", "Broker.example.com:1", "a.svc.local", "ui.test"] {
             assert_eq!(fixture.status(("host", host)).await, 404, "{host}");
         }
@@ -280,6 +280,21 @@ fn records_are_hidden_from_anonymous_users_of_a_secured_cluster() {
     assert_eq!(context(secured, "", Principal::user("alice")).require_records(), Ok(()));
     let disabled = config(&[("http.console.records.enable", "false")]);
     assert!(context(disabled, "", Principal::user("alice")).require_records().is_err());
+}
+
+#[test]
+fn anonymous_users_see_records_beyond_loopback_only_with_a_setting_or_the_token() {
+    let check = |overrides: &[(&str, &str)], user| context(config(overrides), "", user).require_records();
+    for host in ["0.0.0.0", "::", "10.0.0.1", ""] {
+        let host = ("http.host", host);
+        assert_eq!(check(&[host], Principal::anonymous()), Err(PageError::AnonymousRecordsDisabled));
+        assert_eq!(check(&[host], Principal::user("CN=a")), Ok(()));
+        assert_eq!(check(&[host, TOKEN], Principal::anonymous()), Ok(()));
+        assert_eq!(check(&[host, ("http.console.anonymous.records.enable", "true")], Principal::anonymous()), Ok(()));
+    }
+    for host in ["::1", "127.0.0.2", "localhost"] {
+        assert_eq!(check(&[("http.host", host)], Principal::anonymous()), Ok(()));
+    }
 }
 
 #[test]

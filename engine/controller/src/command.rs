@@ -63,6 +63,43 @@ pub enum Command {
     AlterScramCredentials(AlterScramCredentials),
     CreateInitialScramUsers(CreateInitialScramUsers),
     AlterClientQuotas(AlterClientQuotas),
+    TopicBatch(TopicBatch),
+}
+
+impl Command {
+    /// Returns the topic that the command creates, deletes or alters, which makes it eligible for a [`TopicBatch`].
+    pub(crate) fn topic_id(&self) -> Option<TopicId> {
+        match *self {
+            Self::CreateTopic(CreateTopic { topic_id, .. })
+            | Self::DeleteTopic(DeleteTopic { topic_id })
+            | Self::CreatePartitions(CreatePartitions { topic_id, .. })
+            | Self::SetConfigs(SetConfigs { resource: ConfigResource::Topic(topic_id), .. }) => Some(topic_id),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn new_partition_count(&self) -> usize {
+        match self {
+            Self::CreateTopic(CreateTopic { assignments, .. })
+            | Self::CreatePartitions(CreatePartitions { assignments, .. }) => assignments.len(),
+            _ => 0,
+        }
+    }
+
+    /// Returns whether clients choose the size and the number of such commands.
+    pub(crate) fn is_admin_change(&self) -> bool {
+        self.topic_id().is_some()
+            || matches!(
+                self,
+                Self::TopicBatch(_)
+                    | Self::SetConfigs(_)
+                    | Self::ElectLeaders(_)
+                    | Self::ReassignPartitions(_)
+                    | Self::AlterAcls(_)
+                    | Self::AlterScramCredentials(_)
+                    | Self::AlterClientQuotas(_)
+            )
+    }
 }
 
 /// Activates a controller and increments the controller epoch.
@@ -162,6 +199,12 @@ pub struct CreatePartitions {
     pub first: PartitionIndex,
     /// The replicas of each new partition.
     pub assignments: Vec<Vec<BrokerId>>,
+}
+
+/// Creates, deletes, extends or configures distinct topics. Each command is accepted or rejected independently.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TopicBatch {
+    pub commands: Vec<Command>,
 }
 
 /// Changes the ISRs of a leader's partitions. Each change is accepted or rejected independently.
@@ -514,6 +557,7 @@ binary_struct!(RemoveBroker { broker });
 binary_struct!(CreateTopic { topic_id, name, configs, assignments });
 binary_struct!(DeleteTopic { topic_id });
 binary_struct!(CreatePartitions { topic_id, first, assignments });
+binary_struct!(TopicBatch { commands });
 binary_struct!(AlterPartition { broker, broker_epoch, changes });
 binary_struct!(ElectLeaders { election, partitions });
 binary_struct!(LeadershipTransfer { key, leader_epoch, partition_epoch, end, to });
@@ -568,6 +612,7 @@ binary_kinds!(Command {
     AlterScramCredentials = 28,
     CreateInitialScramUsers = 29,
     AlterClientQuotas = 30,
+    TopicBatch = 31,
 });
 binary_struct!(Proposal { controller_epoch, wall_clock_ms, command });
 

@@ -18,6 +18,7 @@ use openraft::async_runtime::WatchSender;
 use openraft::errors::{ClientWriteError, RaftError};
 use openraft::{Config, Raft, SnapshotPolicy};
 use sakia_io::sync::select::{Either, either};
+use sakia_io::sync::semaphore::Semaphore;
 use sakia_io::{
     Instant, Signal, Task, TaskPriority, fs, now, poll_disk_progress, random_bytes, sleep, spawn, timeout,
     wall_clock_ms,
@@ -29,7 +30,7 @@ use sakia_protocol::ids::{BrokerEpoch, BrokerId, ControllerEpoch, MetadataIndex,
 use crate::apply::{Decision, decide};
 use crate::command::{ActivateController, Command, FenceBroker, Proposal, RegisterBroker};
 use crate::error::CommandError;
-use crate::limits::CONCURRENT_FENCES_MAX;
+use crate::limits::{CONCURRENT_ADMIN_CHANGES_MAX, CONCURRENT_FENCES_MAX};
 use crate::network::Network;
 use crate::node_types::{CommitStats, Committed, ControllerConfig, OpenError, ProposeError, RaftFuture};
 use crate::peers::Peers;
@@ -74,6 +75,7 @@ pub(crate) struct Node {
     /// The commit index that this process first learned from a leader. Its image is outdated below that index.
     pub(crate) startup_commit_index: Cell<Option<u64>>,
     commits: Cell<CommitStats>,
+    admin_changes: Rc<Semaphore>,
     failed: Signal,
     tasks: RefCell<Vec<Task<()>>>,
     writer_task: RefCell<Option<Task<()>>>,
@@ -121,6 +123,7 @@ impl Controller {
             active: watch::Sender::new(None),
             startup_commit_index: Cell::new(None),
             commits: Cell::default(),
+            admin_changes: Semaphore::new(CONCURRENT_ADMIN_CHANGES_MAX),
             failed: Signal::new(),
             tasks: RefCell::new(Vec::new()),
             writer_task: RefCell::new(Some(writer_task)),
@@ -146,8 +149,14 @@ impl Controller {
     /// # Errors
     /// A [`ProposeError`] if this node is not active, the command is rejected or the outcome is unknown.
     pub async fn propose(&self, command: impl Into<Command>) -> Result<Committed, ProposeError> {
+        let command = command.into();
+        // The epoch is that in which the caller has validated the command.
         let epoch = self.active_epoch().ok_or_else(|| self.not_active())?;
-        self.write(epoch, command.into()).await
+        let _permit = if command.is_admin_change() { Some(self.0.admin_changes.acquire_one().await) } else { None };
+        if self.active_epoch() != Some(epoch) {
+            return Err(self.not_active());
+        }
+        self.write(epoch, command).await
     }
 
     /// Evaluates a command against the current image without proposing it.
@@ -173,11 +182,11 @@ impl Controller {
     pub async fn register(&self, command: RegisterBroker) -> Result<BrokerEpoch, ProposeError> {
         let broker = command.broker;
         let incarnation = command.incarnation;
-        let image = self.image();
-        if let Some(other) = image.brokers.get(&broker).filter(|known| known.incarnation != incarnation) {
+        let other = self.image().brokers.get(&broker).filter(|known| known.incarnation != incarnation).cloned();
+        if let Some(other) = other {
             let broker_epoch = other.epoch;
             let may_be_alive = self.0.sessions.borrow().is_alive(broker, broker_epoch, now().as_duration());
-            if may_be_alive && !has_locked_log_dir_of(&command, other) {
+            if may_be_alive && !has_locked_log_dir_of(&command, &other) {
                 return Err(CommandError::DuplicateRegistration { broker }.into());
             }
             if !other.is_fenced() {
@@ -216,6 +225,8 @@ impl Controller {
     }
 
     /// Returns the metadata image as of the last applied entry.
+    ///
+    /// Do not hold it across an `.await`, because the next entry would then have to copy the image.
     pub fn image(&self) -> Arc<Image> {
         self.0.machine.image()
     }

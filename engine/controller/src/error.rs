@@ -2,6 +2,7 @@
 //!
 //! A rejected command remains in the metadata log like any other entry, but does not change the image.
 
+use sakia_metadata::cluster_limit::ClusterLimit;
 use sakia_metadata::feature::FORMAT_FEATURE;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{BrokerId, TopicId};
@@ -74,6 +75,8 @@ pub enum CommandError {
     /// The command would exceed one of the [`crate::limits`].
     #[error("too many {resource}; the limit is {max}")]
     TooMany { resource: &'static str, max: usize },
+    #[error("the change would exceed {}={max}; raise it with `sakia config alter --cluster`", limit.key())]
+    LimitExceeded { limit: ClusterLimit, max: usize },
 }
 
 impl CommandError {
@@ -91,7 +94,7 @@ impl CommandError {
             Self::InvalidConfig { .. } => ErrorCode::InvalidConfig,
             Self::NotController => ErrorCode::NotController,
             Self::InvalidRequest { .. } => ErrorCode::InvalidRequest,
-            Self::TooMany { .. } => ErrorCode::PolicyViolation,
+            Self::TooMany { .. } | Self::LimitExceeded { .. } => ErrorCode::PolicyViolation,
             Self::FencedLeaderEpoch => ErrorCode::FencedLeaderEpoch,
             Self::StaleBrokerEpoch { .. } => ErrorCode::StaleBrokerEpoch,
             Self::PreferredLeaderNotAvailable => ErrorCode::PreferredLeaderNotAvailable,

@@ -1,42 +1,33 @@
 //! Limits of the control plane.
 //!
-//! A command that would exceed a metadata limit is rejected with `CommandError::TooMany` when it is applied. These
-//! limits therefore bound the size of every broker's image.
+//! A command that would exceed a metadata limit is rejected when it is applied. These limits, and the configurable
+//! ones in [`ClusterLimit`], therefore bound the size of every broker's image.
 
 use std::time::Duration;
+
+use sakia_io::sleep;
+use sakia_metadata::cluster_limit::ClusterLimit;
+use sakia_metrics::Registry;
+
+/// How often a node reports the use of each [`ClusterLimit`].
+const USAGE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The maximum time that a broker's metadata stream request may wait for new events.
 pub const STREAM_WAIT_MAX: Duration = Duration::from_secs(30);
 
-pub const BROKERS_MAX: usize = 1_000;
-/// The maximum number of distinct broker IDs ever registered. Each keeps a partition of the WAL metadata topic.
-pub const BROKER_IDS_MAX: usize = 10_000;
-/// The maximum number of partitions in a topic. Kafka has the same limit for one request.
-pub const TOPIC_PARTITIONS_MAX: usize = 10_000;
-/// The maximum number of partitions in the cluster, which keeps an image below about 130 MB.
-pub const CLUSTER_PARTITIONS_MAX: usize = 200_000;
-/// The maximum number of WAL epochs per partition.
-///
-/// Each leader that wrote records which are neither deleted nor tiered needs one. At the limit, new WAL epochs are
-/// rejected and the partition accepts no writes until retention or tiering frees one, so that records that exist only
-/// in the WAL stay reachable.
-pub const WAL_EPOCHS_MAX: usize = 1_000;
+/// The maximum number of partitions that one request creates explicitly, as in Kafka.
+pub const NEW_PARTITIONS_MAX: usize = 10_000;
+/// The maximum number of topics, partitions or other entries that one admin request lists.
+pub const ADMIN_ENTRIES_MAX: usize = 200_000;
 pub const REPLICAS_MAX: usize = 32;
 /// The maximum number of configuration overrides per resource.
 pub const CONFIG_ENTRIES_MAX: usize = 500;
-/// The maximum total size of the configuration overrides of all groups, each counted with its group ID. That is enough
-/// for about 50,000 overrides. They outlive their groups, so only an administrator can free the space.
-pub const GROUP_CONFIG_BYTES_MAX: usize = 4 << 20;
 /// The maximum size in bytes of a configuration key or value, host name or rack.
 pub const TEXT_BYTES_MAX: usize = 32 * 1024;
 /// The maximum number of listeners, log directories or features in a registration.
 pub const REGISTRATION_ITEMS_MAX: usize = 64;
 /// The maximum length of a topic name. As in Kafka, the partition directory's name must fit file system limits.
 pub const TOPIC_NAME_LEN_MAX: usize = 249;
-/// The maximum number of ACLs. The same limit applies to SCRAM users, and to entities with quotas.
-pub const SECURITY_ENTRIES_MAX: usize = 100_000;
-/// The maximum total size of the names in all ACLs. The same limit applies to SCRAM users, and to quota entities.
-pub const SECURITY_NAMES_TOTAL_BYTES_MAX: usize = 16 << 20;
 /// The maximum size in bytes of one name in an ACL, a SCRAM credential or a quota entity.
 pub const SECURITY_NAME_BYTES_MAX: usize = 4_096;
 /// The maximum size in bytes of the salt of a SCRAM credential. Clients use about 32 bytes.
@@ -71,6 +62,9 @@ pub const LOG_JOBS_PER_WRITE_MAX: usize = 256;
 pub const LOG_JOBS_WAITING_MAX: usize = 1_024;
 
 pub const CONCURRENT_FENCES_MAX: usize = 64;
+/// The maximum number of admin changes that are in the log but not yet applied. Further ones wait outside the log, so
+/// that a change of an ISR or of a broker's state never queues behind more than these.
+pub const CONCURRENT_ADMIN_CHANGES_MAX: usize = 8;
 
 /// The size at which an `AppendEntries` message stops accepting entries.
 pub const PEER_ENTRIES_BYTES_SOFT_MAX: usize = 1 << 20;
@@ -106,5 +100,16 @@ pub const ANNOUNCE_TIMEOUT: Duration = Duration::from_millis(500);
 pub const LEADER_SEARCH_WARNING_DELAY: Duration = Duration::from_secs(5);
 
 const _: () = assert!(SNAPSHOT_CHUNK_BYTES < PEER_MESSAGE_BYTES_MAX);
-const _: () = assert!(TOPIC_PARTITIONS_MAX <= CLUSTER_PARTITIONS_MAX);
+const _: () = assert!(NEW_PARTITIONS_MAX <= ADMIN_ENTRIES_MAX);
 const _: () = assert!(CONCURRENT_FENCES_MAX < LOG_JOBS_PER_WRITE_MAX);
+
+/// Reports the use of every [`ClusterLimit`] for as long as it runs. `measure` returns the use and the value of one.
+pub async fn run_usage_loop(registry: Registry, measure: impl Fn(ClusterLimit) -> (usize, usize)) {
+    loop {
+        sleep(USAGE_INTERVAL).await;
+        for limit in ClusterLimit::ALL {
+            let (used, max) = measure(limit);
+            registry.limits().gauge(limit.key()).record(used, max);
+        }
+    }
+}

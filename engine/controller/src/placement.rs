@@ -32,29 +32,55 @@ pub fn assign_replicas(
     configs: &Configs,
     seed: u64,
 ) -> Result<Vec<Vec<BrokerId>>, CommandError> {
-    let active = alternate_racks(image, BrokerImage::is_active);
-    let others = alternate_racks(image, |broker| !broker.is_active());
-    let live = active.len();
-    if request.replication == 0 || live == 0 || request.replication > live + others.len() {
-        let known = if live == 0 { 0 } else { live + others.len() };
-        return Err(CommandError::InvalidReplicationFactor { known });
+    ReplicaPlacer::default().assign_replicas(image, request, configs, seed)
+}
+
+/// Places the replicas of many topics. It keeps the followers of each leader for as long as the brokers stay the same,
+/// because choosing them takes time in proportion to the square of the number of brokers.
+#[derive(Default)]
+pub(crate) struct ReplicaPlacer {
+    active: Vec<Candidate>,
+    /// The [`replica_sets`] of `active`, by replication factor.
+    sets: BTreeMap<usize, Vec<Vec<Candidate>>>,
+}
+
+impl ReplicaPlacer {
+    /// Does the same as [`assign_replicas`].
+    pub(crate) fn assign_replicas(
+        &mut self,
+        image: &Image,
+        request: PlacementRequest,
+        configs: &Configs,
+        seed: u64,
+    ) -> Result<Vec<Vec<BrokerId>>, CommandError> {
+        let active = alternate_racks(image, BrokerImage::is_active);
+        let others = alternate_racks(image, |broker| !broker.is_active());
+        let live = active.len();
+        if request.replication == 0 || live == 0 || request.replication > live + others.len() {
+            let known = if live == 0 { 0 } else { live + others.len() };
+            return Err(CommandError::InvalidReplicationFactor { known });
+        }
+        if active != self.active {
+            *self = Self { active, sets: BTreeMap::new() };
+        }
+        let ranking = LeaderRanking::new(image, configs);
+        let best_rank = self.active.iter().map(|broker| ranking.rank(broker.id)).min();
+        let replication = request.replication.min(live);
+        let sets = self.sets.entry(replication).or_insert_with(|| replica_sets(&self.active, replication));
+        let sets: Vec<_> = sets.iter().filter(|set| Some(ranking.rank(set[0].id)) == best_rank).collect();
+        let start = remainder(seed, sets.len());
+        let indexes = request.first..request.first.saturating_add(request.count);
+        let assign_partition = |number: usize| {
+            let mut chosen = sets[(start + number) % sets.len()].clone();
+            // The followers take turns to come first, so that they share the partitions of a failed leader.
+            let followers = &mut chosen[1..];
+            let turn = remainder(seed.rotate_left(32), followers.len()) + number / sets.len();
+            followers.rotate_left(turn % followers.len().max(1));
+            let missing = others.iter().cycle().skip(number % others.len().max(1));
+            chosen.iter().chain(missing).take(request.replication).map(|broker| broker.id).collect()
+        };
+        Ok(indexes.map(assign_partition).collect())
     }
-    let ranking = LeaderRanking::new(image, configs);
-    let best_rank = active.iter().map(|broker| ranking.rank(broker.id)).min();
-    let mut sets = replica_sets(&active, request.replication.min(live));
-    sets.retain(|set| Some(ranking.rank(set[0].id)) == best_rank);
-    let start = remainder(seed, sets.len());
-    let indexes = request.first..request.first.saturating_add(request.count);
-    let assign_partition = |number: usize| {
-        let mut chosen = sets[(start + number) % sets.len()].clone();
-        // The followers take turns to come first, so that they share the partitions of a failed leader.
-        let followers = &mut chosen[1..];
-        let turn = remainder(seed.rotate_left(32), followers.len()) + number / sets.len();
-        followers.rotate_left(turn % followers.len().max(1));
-        let missing = others.iter().cycle().skip(number % others.len().max(1)).take(request.replication - chosen.len());
-        chosen.iter().chain(missing).map(|broker| broker.id).collect()
-    };
-    Ok(indexes.map(assign_partition).collect())
 }
 
 /// Derives a placement seed from the topic's random ID.
@@ -72,7 +98,7 @@ pub struct PlacementRequest {
 }
 
 /// A broker that can be assigned replicas.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 struct Candidate {
     id: BrokerId,
     /// A number that identifies the broker's rack.

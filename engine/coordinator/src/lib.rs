@@ -7,12 +7,14 @@
 //! This code performs no I/O. The caller supplies the time and random IDs with each call.
 
 pub mod group;
+mod memory;
 pub mod partition;
 mod pattern;
 pub mod state_machine;
 pub mod transaction;
 
+pub use memory::StateBudget;
 pub use partition::partition_for;
 pub use state_machine::{
-    Append, AppendKind, AppendNumber, Clock, CoordinatorRecord, Effects, RecordError, StateMachine, Ticket,
+    Append, AppendKind, AppendNumber, Clock, CoordinatorRecord, Effects, RecordError, StateMachine, Step, Ticket,
 };

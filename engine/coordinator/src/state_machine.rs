@@ -12,20 +12,26 @@ use sakia_protocol::codec::WireError;
 use sakia_protocol::ids::ProducerId;
 use sakia_protocol::transaction::{TransactionVersion, TxnMarker, TxnProducer, VerificationGuard};
 
+/// The amount of state and request data that a step may process on a shard, which takes a few milliseconds at most.
+pub(crate) const STEP_BYTES_MAX: usize = 256 << 10;
+
 /// The coordinator of one partition of an internal topic.
 ///
 /// The runtime creates one for each leader epoch, replays the partition's log into it and calls
 /// [`Self::finish_loading`]. Only then does it deliver requests, append results and timers.
-pub trait StateMachine: Sized + 'static {
+pub trait StateMachine: Sized + Send + 'static {
     /// A request from a client or another broker.
     type Request: Send + 'static;
     type Response: Send + 'static;
     /// A record of the internal topic.
     type Record: CoordinatorRecord;
     /// Work other than an append that the coordinator needs its host to do.
-    type Command;
+    type Command: Send;
 
     fn error_response(request: &Self::Request, error: ErrorCode) -> Self::Response;
+
+    /// Returns whether a step may take so long that it must not run on a shard. This check itself is quick.
+    fn is_expensive(&self, step: Step<'_, Self::Request>) -> bool;
 
     /// Replays one record, in log order. `transaction` is the producer ID if the record is part of a transaction.
     ///
@@ -57,6 +63,26 @@ pub trait StateMachine: Sized + 'static {
 
     /// Fails all pending requests with `NOT_COORDINATOR`. The runtime applies only the responses.
     fn resign(self) -> Effects<Self>;
+}
+
+/// A call to a [`StateMachine`] that the runtime is about to make.
+#[derive(Debug)]
+pub enum Step<'a, R> {
+    Request(&'a R),
+    AppendFinished(AppendNumber),
+    /// Fires the timers that are due at the given time.
+    Timer(Duration),
+    /// Visits or drops the whole state.
+    Scan,
+}
+
+/// Returns whether the sizes add up to more than [`STEP_BYTES_MAX`]. It reads no more of them than it needs to.
+pub(crate) fn exceeds_step(sizes: impl IntoIterator<Item = usize>) -> bool {
+    let mut total: usize = 0;
+    sizes.into_iter().any(|bytes| {
+        total = total.saturating_add(bytes);
+        total > STEP_BYTES_MAX
+    })
 }
 
 /// A record that a coordinator writes to its partition.

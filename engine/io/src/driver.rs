@@ -259,6 +259,8 @@ pub trait Driver {
     /// Binds a listener with `SO_REUSEPORT` and returns its handle number and bound address, including the assigned
     /// port if port 0 was requested.
     fn listen(&mut self, address: SocketAddr) -> io::Result<(u64, SocketAddr)>;
+    /// Implements [`crate::Stream::buffer_in_kernel`].
+    fn buffer_in_kernel(&mut self, stream: &Handle, bytes: usize) -> usize;
     /// Returns monotonic time. In production, all shards of a process share one clock.
     fn now(&self) -> Instant;
     fn wall_clock_ms(&self) -> i64;

@@ -31,8 +31,8 @@ pub const EPOLL_EVENTS_MAX: usize = 256;
 pub const DISK_THREADS_MAX: usize = 16;
 /// The maximum number of buffers in one vectored send (`IOV_MAX`). The remainder is sent by the next call.
 pub const SEND_PARTS_MAX: usize = 1024;
-/// The `listen` backlog. When it is full, the kernel delays new connections.
-pub const LISTEN_BACKLOG: i32 = 1024;
+/// The `listen` backlog. The kernel lowers it to `net.core.somaxconn`, and delays new connections while it is full.
+pub const LISTEN_BACKLOG: i32 = 65_535;
 /// How long to back off from accepting when the process is out of file descriptors. Clients wait in the backlog.
 pub const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 

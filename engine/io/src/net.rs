@@ -150,6 +150,13 @@ impl Stream {
         }
     }
 
+    /// Asks the kernel to accept `bytes` from the peer before any of them are read, and returns how many it holds now.
+    ///
+    /// The kernel may accept fewer. No receive may be in flight. This costs up to four system calls, and never waits.
+    pub fn buffer_in_kernel(&self, bytes: usize) -> usize {
+        current().driver(|driver| driver.buffer_in_kernel(&self.handle, bytes))
+    }
+
     fn submit_recv(&self, buffer: BytesMut) -> Operation {
         assert!(buffer.capacity() > buffer.len(), "receive buffer has no spare capacity");
         submit(Op::Recv { stream: self.handle.clone(), buffer })

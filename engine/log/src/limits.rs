@@ -60,7 +60,7 @@ pub const PRODUCER_WINDOW_BATCHES: usize = 5;
 
 /// The maximum number of producer ids per partition. At the limit, the least recently active eighth is evicted, except
 /// for producers with an open transaction. An evicted producer is treated as unknown, so its next batch is accepted
-/// with any sequence number.
+/// with any sequence number. The limit bounds the time for which a snapshot or an eviction occupies the shard.
 pub const PRODUCER_IDS_MAX: usize = 65_536;
 
 /// The maximum number of open transactions per partition. At the limit, the leader rejects the first batch of another.

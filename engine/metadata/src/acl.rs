@@ -31,6 +31,11 @@ pub struct AclBinding {
 }
 
 impl AclBinding {
+    /// Returns the total size of the resource name, the principal and the host.
+    pub fn name_bytes(&self) -> usize {
+        self.resource_name.len() + self.principal.len() + self.host.len()
+    }
+
     /// Returns the key that sorts at or before all ACLs of a resource.
     pub fn first_of(resource_type: ResourceType, name: &str) -> Self {
         Self {

@@ -39,6 +39,11 @@ impl QuotaEntity {
             EntityName::Exact(name) => (entity_type, Some(name.as_str())),
         })
     }
+
+    /// Returns the total size of the entity's names.
+    pub fn name_bytes(&self) -> usize {
+        self.components().filter_map(|(_, name)| name).map(str::len).sum()
+    }
 }
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]

@@ -6,7 +6,7 @@
 //!
 //! This module performs no I/O.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -87,6 +87,35 @@ pub struct Image {
 struct TopicIndex {
     by_id: BTreeMap<TopicId, Arc<TopicImage>>,
     ids_by_name: BTreeMap<String, TopicId>,
+    /// The [`metric_name`] of each topic whose name contains a dot.
+    dotted_names: BTreeSet<String>,
+    partition_count: usize,
+}
+
+impl TopicIndex {
+    fn insert(&mut self, topic: Arc<TopicImage>) {
+        self.remove(&topic.id);
+        self.ids_by_name.insert(topic.name.clone(), topic.id);
+        if topic.name.contains('.') {
+            self.dotted_names.insert(metric_name(&topic.name));
+        }
+        self.partition_count += topic.partitions.len();
+        self.by_id.insert(topic.id, topic);
+    }
+
+    fn remove(&mut self, id: &TopicId) {
+        let Some(topic) = self.by_id.remove(id) else { return };
+        self.ids_by_name.remove(&topic.name);
+        if topic.name.contains('.') {
+            self.dotted_names.remove(&metric_name(&topic.name));
+        }
+        self.partition_count -= topic.partitions.len();
+    }
+}
+
+/// Returns the name of a topic in Kafka's metrics, in which `.` becomes `_`. No two topics may have the same one.
+pub fn metric_name(topic: &str) -> String {
+    topic.replace('.', "_")
 }
 
 /// The registration of one broker process.
@@ -292,6 +321,16 @@ impl Image {
         self.topics.by_id.get(self.topics.ids_by_name.get(name)?)
     }
 
+    /// Returns whether a topic has the same [`metric_name`] as `name`.
+    pub fn has_colliding_topic(&self, name: &str) -> bool {
+        let name = metric_name(name);
+        self.topics.ids_by_name.contains_key(&name) || self.topics.dotted_names.contains(&name)
+    }
+
+    pub fn partition_count(&self) -> usize {
+        self.topics.partition_count
+    }
+
     /// Looks up a partition by topic ID and index.
     pub fn partition(&self, key: &TopicIdPartition) -> Option<&PartitionImage> {
         self.topics.by_id.get(&key.topic_id)?.partitions.get(key.partition.index())
@@ -392,18 +431,15 @@ impl Image {
                 self.impairments.remove(&event.broker);
                 self.prune_stream_floors(event.broker);
             }
-            Event::TopicCreated(event) => {
-                self.topics.ids_by_name.insert(event.topic.name.clone(), event.topic.id);
-                self.topics.by_id.insert(event.topic.id, Arc::clone(&event.topic));
-            }
-            Event::TopicDeleted(event) => {
-                self.topics.by_id.remove(&event.topic_id);
-                self.topics.ids_by_name.remove(&event.name);
-            }
+            Event::TopicCreated(event) => self.topics.insert(Arc::clone(&event.topic)),
+            Event::TopicDeleted(event) => self.topics.remove(&event.topic_id),
             Event::PartitionsAdded(event) => {
                 let topic = self.topic_mut(&event.topic_id);
+                let previous_count = topic.partitions.len();
                 topic.partitions.truncate(event.first.index());
                 topic.partitions.extend(event.partitions.iter().cloned());
+                let count = topic.partitions.len();
+                self.topics.partition_count = self.topics.partition_count + count - previous_count;
             }
             Event::PartitionChanged(event) => {
                 let topic = self.topic_mut(&event.key.topic_id);
@@ -505,7 +541,7 @@ impl TopicImage {
     /// Returns the IDs of the topic's partitions, in index order.
     pub fn keys(&self) -> impl Iterator<Item = TopicIdPartition> + use<> {
         let topic_id = self.id;
-        let count = i32::try_from(self.partitions.len()).expect("bounded by TOPIC_PARTITIONS_MAX");
+        let count = i32::try_from(self.partitions.len()).expect("bounded by max.partitions.per.topic");
         (0..count).map(move |number| TopicIdPartition { topic_id, partition: PartitionIndex::new(number) })
     }
 
@@ -709,11 +745,12 @@ impl Binary for TopicIndex {
     }
 
     fn take(input: &mut Cursor<'_>) -> Result<Self, DecodeError> {
-        let mut index = Self { by_id: input.read()?, ids_by_name: BTreeMap::new() };
-        for (id, topic) in &index.by_id {
-            if topic.id != *id || index.ids_by_name.insert(topic.name.clone(), *id).is_some() {
+        let mut index = Self::default();
+        for (id, topic) in input.read::<BTreeMap<TopicId, Arc<TopicImage>>>()? {
+            if topic.id != id || index.ids_by_name.contains_key(&topic.name) {
                 return Err(DecodeError::Invalid("topic identity"));
             }
+            index.insert(topic);
         }
         Ok(index)
     }

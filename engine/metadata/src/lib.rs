@@ -5,6 +5,7 @@
 
 pub mod acl;
 pub mod client_quota;
+pub mod cluster_limit;
 pub mod cordon;
 pub mod event;
 pub mod feature;

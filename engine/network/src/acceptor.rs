@@ -1,6 +1,7 @@
 //! Accepts connections, enforces the connection quotas, and authenticates and serves each one in its own task.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,11 +16,10 @@ use crate::close_log::CloseLog;
 use crate::connection::{CloseReason, Connection, ConnectionLimits, ListenerInfo, RequestHandler, serve};
 use crate::connection_quotas::{ConnectionPermit, ConnectionPolicy, ConnectionQuotas, ConnectionRejection};
 use crate::metrics::ConnectionMetrics;
-use crate::offload::Offload;
 use crate::request_memory::RequestMemory;
 use crate::tls::HandshakeError;
 use crate::transport::Transport;
-use crate::unauthenticated::UnauthenticatedConnections;
+use crate::unauthenticated::{Attempt, UnauthenticatedConnections};
 
 /// The delay after a failed accept, which keeps a persistent error from occupying the shard.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(20);
@@ -48,8 +48,8 @@ pub struct Acceptor<H> {
     config: AcceptorConfig,
     close_log: Rc<CloseLog>,
     delayed_closes: Cell<usize>,
-    unauthenticated: UnauthenticatedConnections,
-    offload: Offload,
+    /// The connections that are authenticating, by the name of their listener.
+    unauthenticated: RefCell<BTreeMap<String, Rc<UnauthenticatedConnections>>>,
 }
 
 impl<H: RequestHandler> Acceptor<H> {
@@ -60,14 +60,15 @@ impl<H: RequestHandler> Acceptor<H> {
             config,
             close_log: Rc::default(),
             delayed_closes: Cell::new(0),
-            unauthenticated: UnauthenticatedConnections::default(),
-            offload: Offload::default(),
+            unauthenticated: RefCell::default(),
         })
     }
 
     /// Accepts connections until the future is dropped. Dropping it does not close the connections that are open.
     pub async fn run(self: Rc<Self>, listener: Listener, info: ListenerInfo) {
         let info = Rc::new(info);
+        let unauthenticated = UnauthenticatedConnections::new(self.config.limits.authentication_timeout);
+        self.unauthenticated.borrow_mut().entry(info.name.clone()).or_insert(unauthenticated);
         loop {
             match listener.accept().await {
                 Ok((stream, _)) => self.admit(stream, info.clone()).await,
@@ -99,8 +100,13 @@ impl<H: RequestHandler> Acceptor<H> {
             }
             Err(rejection) => {
                 self.close_log.warn(stream.peer(), &rejection.to_string());
-                if let ConnectionRejection::AddressThrottled(delay) = rejection {
-                    self.close_after(stream, delay);
+                match rejection {
+                    ConnectionRejection::NodeFull | ConnectionRejection::ListenerFull => {
+                        // Any peer can fill the limit, and one that counts as reached would degrade the health.
+                        self.config.connection_quotas.gauge().record(99, 100);
+                    }
+                    ConnectionRejection::AddressFull(_) => {}
+                    ConnectionRejection::AddressThrottled(delay) => self.close_after(stream, delay),
                 }
             }
         }
@@ -109,11 +115,14 @@ impl<H: RequestHandler> Acceptor<H> {
     /// Evicts an unauthenticated connection that counts towards the limit that has rejected a new one on `listener`.
     /// Peers without credentials could otherwise take all connections. Returns `false` if this shard has none.
     fn evict_for(&self, rejection: ConnectionRejection, policy: &ConnectionPolicy, listener: &str) -> bool {
-        self.unauthenticated.evict_one(|other| match rejection {
+        let is_eligible = |other: &str| match rejection {
             ConnectionRejection::NodeFull => other == listener || !policy.is_protected(other),
             ConnectionRejection::ListenerFull => other == listener,
             ConnectionRejection::AddressFull(_) | ConnectionRejection::AddressThrottled(_) => false,
-        })
+        };
+        let listeners = self.unauthenticated.borrow();
+        let eligible = listeners.iter().filter(|(name, _)| is_eligible(name)).map(|(_, connections)| connections);
+        eligible.max_by_key(|connections| connections.count()).is_some_and(|connections| connections.evict_one())
     }
 
     fn close_after(self: &Rc<Self>, stream: Stream, delay: Duration) {
@@ -139,7 +148,8 @@ impl<H: RequestHandler> Acceptor<H> {
         spawn(TaskPriority::Foreground, async move {
             let Self { handler, config, close_log, .. } = &*acceptor;
             if let Some(connection) = acceptor.establish(stream, listener, connection_id).await {
-                serve(connection, handler, &config.request_memory, close_log).await;
+                // The box keeps the state of a served connection out of those that are authenticating.
+                Box::pin(serve(connection, handler, &config.request_memory, close_log)).await;
             }
             drop(permit);
             if let Some(metrics) = &config.metrics {
@@ -156,11 +166,14 @@ impl<H: RequestHandler> Acceptor<H> {
             return Some(Connection::new(transport, Principal::anonymous(), listener, id, self.config.limits));
         }
         let peer = stream.peer();
+        let attempt = self.unauthenticated.borrow()[&listener.name].register(peer.ip(), id);
         // The box frees the state of the authentication before the connection is served.
-        let authentication = Box::pin(self.authenticate(stream, listener.clone(), id));
-        let cause = match self.unauthenticated.run(&listener.name, peer.ip(), id, authentication).await {
+        let authentication = Box::pin(self.authenticate(stream, listener.clone(), id, &attempt));
+        let cause = match attempt.run(authentication).await {
             Ok(Ok(connection)) => {
                 listener.metrics.iter().for_each(|metrics| metrics.successes.increment());
+                // Any peer can time out at will, so only successes count, and none of them reaches the limit.
+                listener.timeout_usage.record(attempt.timeout_usage_percent().min(99), 100);
                 return Some(connection);
             }
             Ok(Err(CloseReason::Disconnected)) => return None,
@@ -178,14 +191,15 @@ impl<H: RequestHandler> Acceptor<H> {
         stream: Stream,
         listener: Rc<ListenerInfo>,
         id: u64,
+        attempt: &Attempt,
     ) -> Result<Connection, CloseReason> {
         let (transport, principal) = match &listener.tls {
-            Some(tls) => tls.accept(stream, &self.offload).await?,
+            Some(tls) => tls.accept(stream, attempt).await?,
             None => (Transport::plain(stream), Principal::anonymous()),
         };
         let mut connection = Connection::new(transport, principal, listener.clone(), id, self.config.limits);
         if let Some(sasl) = &listener.sasl {
-            authentication::authenticate(sasl, &mut connection, &*self.handler).await?;
+            Box::pin(authentication::authenticate(sasl, &mut connection, &*self.handler, attempt)).await?;
         }
         Ok(connection)
     }

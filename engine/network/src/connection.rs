@@ -6,7 +6,8 @@
 //! (`responses`) and the idle timeout run concurrently in one task, so passing a request on costs no wakeup.
 //!
 //! Other requests keep their frames until it is their turn. One that needs request memory is therefore read only after
-//! the earlier responses have been sent, because the client decides how long that takes.
+//! the earlier responses have been sent, because the client decides how long that takes. The same holds for a produce
+//! request that follows a request of another type, because it cannot reserve handler memory before then.
 //!
 //! A malformed frame closes only its own connection.
 
@@ -30,17 +31,19 @@ use bytes::Bytes;
 use sakia_io::sync::notify::Notify;
 use sakia_io::sync::select::Either;
 use sakia_io::sync::semaphore::Permit;
-use sakia_io::{Instant, now, sleep_until, timeout};
+use sakia_io::{Instant, attribute_stall, now, should_yield, sleep_until, timeout, yield_now};
 use sakia_metadata::scram::ScramCredentials;
-use sakia_metrics::GaugeGuard;
+use sakia_metrics::{GaugeGuard, LimitGauge};
 use sakia_protocol::api::ApiKey;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::codec::Reader;
 use sakia_protocol::header::{LENGTH_BYTES, RequestHeader};
 use sakia_security::Principal;
 
-use crate::authentication::{Admission, SASL_FRAME_BYTES_MAX, SaslListener, Session, frame_too_large};
+use crate::access_control::Quoted;
+use crate::authentication::{Admission, SaslListener, Session};
 use crate::close_log::CloseLog;
+use crate::handler_memory::{ConnectionMemory, HandlerResources, MemoryAccount};
 use crate::metrics::AuthenticationMetrics;
 use crate::remote_read_throttle::RemoteReadThrottle;
 use crate::request_memory::RequestMemory;
@@ -76,6 +79,8 @@ pub struct ListenerInfo {
     pub sasl: Option<Arc<SaslListener>>,
     /// Present unless the listener is `PLAINTEXT`.
     pub metrics: Option<AuthenticationMetrics>,
+    /// The use of `connection.authentication.timeout.ms`.
+    pub timeout_usage: LimitGauge,
 }
 
 impl ListenerInfo {
@@ -109,6 +114,8 @@ pub struct Request {
     pub next_request_arrived: NextRequestSignal,
     /// The statistics that the handler collects while it processes the request.
     pub stats: Rc<RequestStats>,
+    /// The request's share of the handler memory budget. See [`Self::reserve_memory`].
+    pub memory: MemoryAccount,
 }
 
 impl Request {
@@ -122,6 +129,19 @@ impl Request {
         self.body_start = 0;
     }
 
+    /// Runs the work of this request in a task other than the connection's, so that a stall is attributed to it.
+    pub fn attribute_stalls<F: Future>(self, work: impl FnOnce(Self) -> F) -> impl Future<Output = F::Output> {
+        let label = RequestLabel::of(&self);
+        let principal = self.principal.clone();
+        let peer = self.peer;
+        let mut work = Box::pin(work(self));
+        poll_fn(move |cx| {
+            let poll = work.as_mut().poll(cx);
+            attribute_stall(|| label.describe(&principal, peer));
+            poll
+        })
+    }
+
     /// Awaits an external event, such as replication, new records or a rebalance, and counts the wait as remote time in
     /// the request metrics.
     pub async fn wait_for<T>(&self, others: impl Future<Output = T>) -> T {
@@ -129,6 +149,25 @@ impl Request {
         let output = others.await;
         self.stats.remote_time.set(self.stats.remote_time.get() + (now() - started_at));
         output
+    }
+}
+
+/// Identifies a request in the log of the stall detector.
+#[derive(Clone)]
+struct RequestLabel {
+    api_key: ApiKey,
+    client_id: Option<Rc<str>>,
+}
+
+impl RequestLabel {
+    fn of(request: &Request) -> Self {
+        Self { api_key: request.api_key, client_id: request.client_id.clone() }
+    }
+
+    fn describe(&self, principal: &Principal, peer: SocketAddr) -> String {
+        let api = self.api_key.name();
+        let client_id = Quoted(self.client_id.as_deref().unwrap_or_default());
+        format!("{api} request of client {client_id}, principal {}, from {peer}", Quoted(principal.as_str()))
     }
 }
 
@@ -191,6 +230,13 @@ impl RequestStats {
             *self.errors.borrow_mut().entry(ErrorCode::from_wire(code)).or_default() += 1;
         }
     }
+
+    /// Adds the error codes that were counted in `other`.
+    pub fn merge_errors(&self, other: Self) {
+        for (code, count) in other.errors.into_inner() {
+            *self.errors.borrow_mut().entry(code).or_default() += count;
+        }
+    }
 }
 
 pub enum Response {
@@ -237,6 +283,11 @@ pub trait RequestHandler: 'static {
         request: Request,
         state: &Self::ConnectionState,
     ) -> impl Future<Output = LocalFuture<Response>>;
+
+    /// Returns the budget that requests and responses count against. The default is unlimited.
+    fn resources(&self) -> Rc<HandlerResources> {
+        Rc::default()
+    }
 
     /// Returns a future if the connection is muted because of a quota (KIP-219). The next request is not read until that
     /// future completes, so a throttled client holds no request memory for it.
@@ -300,7 +351,9 @@ pub struct CompletedRequest {
 
 /// What the writer needs to report a request as completed.
 struct InFlightRequest {
-    api_key: ApiKey,
+    label: RequestLabel,
+    /// The position of the request on its connection.
+    position: u64,
     bytes: usize,
     arrived_at: Instant,
     stats: Rc<RequestStats>,
@@ -318,6 +371,8 @@ pub struct ConnectionLimits {
     pub max_request_bytes: usize,
     /// How long the connection may be idle before it is closed.
     pub idle_timeout: Duration,
+    /// How long the peer may take for each step of its first authentication.
+    pub authentication_timeout: Duration,
 }
 
 /// The reason that reading from or writing to a connection stopped.
@@ -352,6 +407,8 @@ pub(crate) struct Connection {
     is_draining: Cell<bool>,
     /// When the peer last sent bytes, or accepted a response or a chunk of one.
     last_active_at: Cell<Instant>,
+    /// The request that was last started or polled.
+    active_request: RefCell<Option<RequestLabel>>,
     /// The statistics of completed requests, which later requests reuse. The in-flight limit bounds their number.
     spare_stats: RefCell<Vec<Rc<RequestStats>>>,
 }
@@ -379,13 +436,14 @@ impl Connection {
             is_starting: Cell::new(false),
             is_draining: Cell::new(false),
             last_active_at: Cell::new(now()),
+            active_request: RefCell::default(),
             spare_stats: RefCell::default(),
         }
     }
 
     /// Parses a request that arrives before the connection is served. Returns `None` if its header is invalid.
     pub(crate) fn parse_request(&self, frame: Bytes) -> Option<Request> {
-        RequestParser::new(self).parse(frame).ok()
+        RequestParser::new(self, Rc::default()).parse(frame).ok()
     }
 
     /// Waits until the in-flight limits admit a request of `bytes`.
@@ -434,6 +492,13 @@ impl Connection {
         }
     }
 
+    fn attribute_stall(&self) {
+        attribute_stall(|| match &*self.active_request.borrow() {
+            Some(label) => label.describe(&self.principal, self.peer),
+            None => format!("the first request from {}", self.peer),
+        });
+    }
+
     fn recycle_stats(&self, mut stats: Rc<RequestStats>) {
         if let Some(unshared) = Rc::get_mut(&mut stats) {
             *unshared = RequestStats::default();
@@ -463,25 +528,30 @@ async fn read_and_write(
     handler: &Rc<impl RequestHandler>,
     memory: &RequestMemory,
 ) -> Option<String> {
-    let mut writer = pin!(write_responses(connection, &**handler));
+    let handler_memory = Rc::new(ConnectionMemory::new(handler.resources()));
+    let mut writer = pin!(write_responses(connection, &**handler, &handler_memory));
     // When either half ends, the other is stopped too. Otherwise a peer could keep a connection that the handler
     // closed.
     let end = {
-        let mut reader = pin!(read_requests(connection, handler, memory));
+        let mut reader = pin!(read_requests(connection, handler, memory, &handler_memory));
         let mut idle = pin!(connection.wait_until_idle());
         poll_fn(|cx| {
             // The reader must be polled first, because it does not wake the writer.
-            if let Poll::Ready(Err(end)) = reader.as_mut().poll(cx) {
+            let read = reader.as_mut().poll(cx);
+            connection.attribute_stall();
+            if let Poll::Ready(Err(end)) = read {
                 return Poll::Ready(Either::Left(end));
             }
-            if let Poll::Ready(reason) = writer.as_mut().poll(cx) {
+            let written = writer.as_mut().poll(cx);
+            connection.attribute_stall();
+            if let Poll::Ready(reason) = written {
                 return Poll::Ready(Either::Right(reason));
             }
             idle.as_mut().poll(cx).map(|()| Either::Left(CloseReason::Disconnected))
         })
         .await
     };
-    match end {
+    let reason = match end {
         // The peer is gone, so pending responses are discarded.
         Either::Left(CloseReason::Disconnected) => None,
         Either::Left(CloseReason::Rejected(reason)) => {
@@ -489,20 +559,26 @@ async fn read_and_write(
             Some(timeout(DRAIN_TIMEOUT, writer).await.ok().flatten().unwrap_or(reason))
         }
         Either::Right(reason) => reason,
-    }
+    };
+    handler_memory.close();
+    reason
 }
 
 async fn read_requests<H: RequestHandler>(
     connection: &Connection,
     handler: &Rc<H>,
     memory: &RequestMemory,
+    handler_memory: &Rc<ConnectionMemory>,
 ) -> Result<Infallible, CloseReason> {
     let mut frames = FrameReader::new(connection, memory);
-    let mut parser = RequestParser::new(connection);
+    let mut parser = RequestParser::new(connection, handler_memory.clone());
     let state = H::ConnectionState::default();
     loop {
         let bytes = frames.next_frame_bytes().await?;
-        if !H::IS_CONCURRENT && bytes > BASE_BUFFER_BYTES && frames.next_api_key().await? != ApiKey::Produce.key() {
+        if !H::IS_CONCURRENT
+            && bytes > BASE_BUFFER_BYTES
+            && (frames.next_api_key().await? != ApiKey::Produce.key() || handler_memory.has_barrier())
+        {
             parser.announce_next_request();
             connection.wait_for_responses().await;
         }
@@ -521,18 +597,25 @@ async fn read_requests<H: RequestHandler>(
                 Admission::Reauthenticate => {
                     // Boxing keeps this future out of the state of every other connection.
                     Box::pin(reauthenticate(connection, session, &**handler, &mut frames, request.frame)).await?;
+                    handler_memory.complete(parser.parsed);
                     continue;
                 }
                 Admission::Close(reason) => return Err(CloseReason::Rejected(reason)),
             }
         }
-        let in_flight = InFlightRequest { api_key: request.api_key, bytes, arrived_at, stats: request.stats.clone() };
+        let label = RequestLabel::of(&request);
+        connection.active_request.replace(Some(label.clone()));
+        let stats = request.stats.clone();
+        let in_flight = InFlightRequest { label, position: parser.parsed, bytes, arrived_at, stats };
         connection.is_starting.set(true);
         let response = handler.start(request, &state).await;
         connection.is_starting.set(false);
         let pending = PendingResponse { request: in_flight, queued_guard: handler.track_queued_response(), response };
         connection.in_flight.borrow_mut().push_back(pending);
         connection.in_flight_bytes.set(connection.in_flight_bytes.get() + bytes);
+        if should_yield() {
+            yield_now().await;
+        }
     }
 }
 
@@ -545,9 +628,7 @@ async fn reauthenticate(
     frames: &mut FrameReader<'_>,
     handshake: Bytes,
 ) -> Result<(), CloseReason> {
-    if handshake.len() > SASL_FRAME_BYTES_MAX {
-        return Err(frame_too_large(handshake.len()));
-    }
+    session.listener().check_frame_size(handshake.len())?;
     connection.wait_for_responses().await;
     let mut handshake = Some(handshake);
     let next_frame = async || -> Result<Bytes, CloseReason> {
@@ -555,9 +636,7 @@ async fn reauthenticate(
             return Ok(frame);
         }
         let bytes = frames.next_frame_bytes().await?;
-        if bytes - LENGTH_BYTES > SASL_FRAME_BYTES_MAX {
-            return Err(frame_too_large(bytes - LENGTH_BYTES));
-        }
+        session.listener().check_frame_size(bytes - LENGTH_BYTES)?;
         Ok(frames.read_frame(bytes).await?.0)
     };
     session.reauthenticate(connection, handler, next_frame).await
@@ -566,6 +645,7 @@ async fn reauthenticate(
 /// Turns the frames of one connection into requests.
 struct RequestParser<'a> {
     connection: &'a Connection,
+    memory: Rc<ConnectionMemory>,
     arrivals: Rc<Arrivals>,
     parsed: u64,
     /// The client ID of the previous request, which the next one almost always repeats.
@@ -573,8 +653,8 @@ struct RequestParser<'a> {
 }
 
 impl<'a> RequestParser<'a> {
-    fn new(connection: &'a Connection) -> Self {
-        Self { connection, arrivals: Rc::default(), parsed: 0, client_id: None }
+    fn new(connection: &'a Connection, memory: Rc<ConnectionMemory>) -> Self {
+        Self { connection, memory, arrivals: Rc::default(), parsed: 0, client_id: None }
     }
 
     fn announce_next_request(&self) {
@@ -603,6 +683,7 @@ impl<'a> RequestParser<'a> {
             connection_id: self.connection.id,
             next_request_arrived: NextRequestSignal { arrivals: self.arrivals.clone(), position: self.parsed },
             stats: self.connection.spare_stats.borrow_mut().pop().unwrap_or_default(),
+            memory: self.memory.open(self.parsed, header.api_key),
             frame,
         })
     }

@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use sakia_io::RateLimiter;
 use sakia_metadata::client_quota::ClientQuotas;
+use sakia_metrics::LimitGauge;
 use sakia_security::quota::{ConnectionQuotaConfig, ListenerQuotaConfig, QuotaManager};
 
 /// The limits that are in effect when a connection is accepted.
@@ -52,6 +53,7 @@ pub(crate) enum ConnectionRejection {
 pub struct ConnectionQuotas {
     quotas: Arc<QuotaManager>,
     usage: Arc<Mutex<ConnectionUsage>>,
+    gauge: LimitGauge,
 }
 
 #[derive(Default)]
@@ -74,7 +76,17 @@ pub(crate) struct ConnectionPermit {
 impl ConnectionQuotas {
     /// Creates the state of a node without connections.
     pub fn new(quotas: Arc<QuotaManager>) -> Self {
-        Self { quotas, usage: Arc::default() }
+        Self { quotas, usage: Arc::default(), gauge: LimitGauge::default() }
+    }
+
+    /// Reports the use of `max.connections` to `gauge`.
+    #[must_use]
+    pub fn with_gauge(self, gauge: LimitGauge) -> Self {
+        Self { gauge, ..self }
+    }
+
+    pub(crate) fn gauge(&self) -> &LimitGauge {
+        &self.gauge
     }
 
     /// Returns the manager of the node's other quotas.
@@ -116,8 +128,14 @@ impl ConnectionQuotas {
             delay = delay.max(limiter.record(1, now));
             limiter.limit_debt(window.total(), now);
         }
+        // The counts exclude this connection, so the gauge stays below the limit, which any peer can fill.
+        if !policy.is_protected(listener) {
+            self.gauge.record(usage.total, policy.max_connections);
+        }
         usage.total += 1;
-        *usage.by_listener.entry(listener.to_owned()).or_default() += 1;
+        let of_listener = usage.by_listener.entry(listener.to_owned()).or_default();
+        self.gauge.record(*of_listener, policy.listener_max(listener));
+        *of_listener += 1;
         *usage.by_address.entry(address).or_default() += 1;
         let permit = ConnectionPermit { usage: self.usage.clone(), listener: listener.to_owned(), address };
         Ok((permit, delay.min(window.total())))
@@ -127,6 +145,10 @@ impl ConnectionQuotas {
 impl ConnectionPolicy {
     pub(crate) fn is_protected(&self, listener: &str) -> bool {
         self.protected_listener.as_deref() == Some(listener)
+    }
+
+    fn listener_max(&self, listener: &str) -> usize {
+        self.listener_limits(listener).max_connections.unwrap_or(self.max_connections)
     }
 
     fn listener_limits(&self, listener: &str) -> ListenerQuotaConfig {
@@ -150,8 +172,7 @@ impl ConnectionUsage {
         if self.total >= node_max {
             return Err(ConnectionRejection::NodeFull);
         }
-        let listener_max = policy.listener_limits(listener).max_connections.unwrap_or(policy.max_connections);
-        if self.by_listener.get(listener).copied().unwrap_or(0) >= listener_max {
+        if self.by_listener.get(listener).copied().unwrap_or(0) >= policy.listener_max(listener) {
             return Err(ConnectionRejection::ListenerFull);
         }
         Ok(())

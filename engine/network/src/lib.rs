@@ -2,8 +2,9 @@
 //!
 //! An [`acceptor`] accepts connections within the [`connection_quotas`]. Each [`connection`] splits its byte stream
 //! into requests, passes them to a request handler and sends the responses in request order. Its receive buffers count
-//! against the [`request_memory`] budget. Responses that were read from tiered storage are paced by the
-//! [`remote_read_throttle`]. [`peer`] is the client that sends requests to other brokers and controllers.
+//! against the [`request_memory`] budget, and decoded requests and responses against the [`handler_memory`] budget.
+//! Responses that were read from tiered storage are paced by the [`remote_read_throttle`]. [`peer`] is the client that
+//! sends requests to other brokers and controllers.
 //!
 //! Both sides use a [`transport`], which is plaintext or [`tls`]. [`node_security`] holds their credentials.
 //!
@@ -19,12 +20,14 @@ mod close_log;
 pub mod connection;
 pub mod connection_quotas;
 pub mod forwarded_client;
+pub mod handler_memory;
 pub mod metrics;
 pub mod node_security;
 pub mod offload;
 pub mod peer;
 pub mod remote_read_throttle;
 pub mod request_memory;
+pub mod rotating;
 pub mod tls;
 pub mod transport;
 pub mod unauthenticated;

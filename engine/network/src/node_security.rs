@@ -6,23 +6,29 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sakia_io::{Signal, Task, TaskPriority, spawn, timeout};
-use sakia_metrics::Registry;
+use sakia_metrics::{Limits, Registry};
+use sakia_security::Secret;
 use sakia_security::config::{
-    ClientSecurityConfig, JwtValidatorConfig, ListenerSecurityConfig, SecurityConfig, TlsConfig,
+    ClientSecurityConfig, JwtValidatorConfig, ListenerSecurityConfig, SaslServerConfig, SecurityConfig, TlsConfig,
 };
 use sakia_security::tls::{ClientEndpoint, ServerEndpoint, TlsConfigError, TlsEndpoint};
+use tracing::warn;
 
 use crate::authentication::oauth::{Jwks, OAuthError};
 use crate::authentication::{SaslConnector, SaslListener};
 use crate::connection::ListenerInfo;
 use crate::metrics::SecurityMetrics;
 use crate::peer::PeerConnector;
+use crate::rotating::Rotating;
 use crate::tls::{
-    ReloadableEndpoint, StoreCheck, TlsAcceptor, TlsConnector, check_tls_stores, read_tls_inputs_blocking,
+    ConfigSource, ReloadableEndpoint, StoreCheck, TlsAcceptor, TlsConnector, check_tls_stores, read_tls_inputs_blocking,
 };
 
 /// How often the files of keystores and truststores are checked for changes.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The time until a rotated client secret that has yielded no token is tried again.
+const ROTATION_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The names of the endpoints that are not Kafka listeners. The names of those are in upper case.
 const HTTP: &str = "http";
@@ -48,6 +54,21 @@ impl NodeSecurityError {
     }
 }
 
+/// Carries the static security settings to a running node, after the files behind their secrets have changed.
+#[derive(Clone, Default)]
+pub struct CredentialUpdates {
+    latest: Rotating<SecurityConfig>,
+    changed: Signal,
+}
+
+impl CredentialUpdates {
+    /// Makes the node adopt the credentials in `config`. Its protocols, mechanisms and authorizer do not change.
+    pub fn send(&self, config: SecurityConfig) {
+        self.latest.replace(config);
+        self.changed.raise();
+    }
+}
+
 /// The loaded security settings of a process, which all its threads share. The default is plaintext everywhere.
 #[derive(Clone, Default)]
 pub struct NodeSecurity {
@@ -55,6 +76,7 @@ pub struct NodeSecurity {
     inter_broker: PeerConnector,
     controller: PeerConnector,
     http: Option<TlsAcceptor>,
+    http_token: Option<Rotating<Secret>>,
     reconfigured: Signal,
 }
 
@@ -66,13 +88,15 @@ impl NodeSecurity {
         let mut listeners = BTreeMap::new();
         let mut key_sets = Vec::new();
         for (name, listener) in &config.listeners {
-            listeners.insert(name.clone(), load_listener(name, listener, &mut key_sets, &metrics).await?);
+            listeners
+                .insert(name.clone(), load_listener(name, listener, &mut key_sets, &metrics, registry.limits()).await?);
         }
         Ok(Self {
             listeners: Arc::new(listeners),
             inter_broker: load_connector(INTER_BROKER, &config.inter_broker, &metrics).await?,
             controller: load_connector(CONTROLLER, &config.controller, &metrics).await?,
             http: load_endpoint(HTTP, config.http.tls.as_ref(), &metrics).await?.map(TlsAcceptor),
+            http_token: config.http.token.clone().map(Rotating::new),
             reconfigured: Signal::new(),
         })
     }
@@ -111,23 +135,75 @@ impl NodeSecurity {
         self.http.clone()
     }
 
+    /// Returns `http.auth.token`, if it is set.
+    pub fn http_token(&self) -> Option<Rotating<Secret>> {
+        self.http_token.clone()
+    }
+
     /// Adopts changed TLS settings in the background. If they cannot be loaded, the previous certificates stay in use.
     /// The security protocol of a listener cannot change.
     pub fn reconfigure(&self, config: &SecurityConfig) {
+        self.set_tls_configs(config, ConfigSource::Dynamic);
+    }
+
+    fn set_tls_configs(&self, config: &SecurityConfig, source: ConfigSource) {
         let mut is_changed = false;
         let listeners = config.listeners.iter();
         let servers = listeners.filter_map(|(name, new)| self.listeners.get(name)?.tls.as_ref().zip(new.tls.as_ref()));
         for (acceptor, new) in servers.chain(self.http.as_ref().zip(config.http.tls.as_ref())) {
-            is_changed |= acceptor.0.set_config(new);
+            is_changed |= acceptor.0.set_config(new, source);
         }
         for (connector, new) in [(&self.inter_broker, &config.inter_broker), (&self.controller, &config.controller)] {
             if let Some((connector, new)) = connector.tls.as_ref().zip(new.tls.as_ref()) {
-                is_changed |= connector.0.set_config(new);
+                is_changed |= connector.0.set_config(new, source);
             }
         }
         if is_changed {
             self.reconfigured.raise();
         }
+    }
+
+    /// Starts the task that adopts rotated credentials. Connections that are open are not affected.
+    pub fn watch_credentials(&self, updates: CredentialUpdates) -> Task<()> {
+        let security = self.clone();
+        spawn(TaskPriority::Background, async move {
+            loop {
+                updates.changed.wait().await;
+                while let Err(error) = security.rotate(&updates.latest.current()).await {
+                    warn!("kept the previous OAuth credentials: {error}");
+                    let _ = timeout(ROTATION_RETRY_INTERVAL, updates.changed.wait()).await;
+                }
+            }
+        })
+    }
+
+    async fn rotate(&self, config: &SecurityConfig) -> Result<(), NodeSecurityError> {
+        self.set_tls_configs(config, ConfigSource::Static);
+        if let Some((token, new)) = self.http_token.as_ref().zip(config.http.token.as_ref()) {
+            token.replace(new.clone());
+        }
+        for (name, new) in &config.listeners {
+            let listener = self.listeners.get(name).and_then(|listener| listener.sasl.as_ref());
+            let users = new.sasl.as_ref().and_then(|sasl| sasl.plain.clone());
+            if let Some(listener) = listener.filter(|listener| listener.config().plain.is_some() && users.is_some()) {
+                listener
+                    .config
+                    .replace(SaslServerConfig { plain: users, ..SaslServerConfig::clone(&listener.config()) });
+            }
+        }
+        let connectors = [
+            (INTER_BROKER, &self.inter_broker, &config.inter_broker),
+            (CONTROLLER, &self.controller, &config.controller),
+        ];
+        let mut outcome = Ok(());
+        for (name, connector, new) in connectors {
+            if let Some((sasl, new)) = connector.sasl.as_ref().zip(new.sasl.as_ref())
+                && let Err(source) = sasl.rotate(new).await
+            {
+                outcome = Err(NodeSecurityError::Token { endpoint: name.to_owned(), source });
+            }
+        }
+        outcome
     }
 
     /// Starts the task that reloads changed stores, unless there are none. A process runs one such task.
@@ -173,16 +249,21 @@ async fn load_listener(
     config: &ListenerSecurityConfig,
     key_sets: &mut Vec<(JwtValidatorConfig, Arc<Jwks>)>,
     metrics: &SecurityMetrics,
+    limits: &Limits,
 ) -> Result<ListenerInfo, NodeSecurityError> {
     let jwks = match config.sasl.as_ref().and_then(|sasl| sasl.oauthbearer.as_ref()) {
         Some(validator) => Some(load_jwks(name, validator, key_sets).await?),
         None => None,
     };
     let tls = load_endpoint(name, config.tls.as_ref(), metrics).await?.map(TlsAcceptor);
-    let sasl =
-        config.sasl.clone().map(|config| Arc::new(SaslListener { config, jwks, metrics: metrics.listener(name) }));
+    let sasl = config.sasl.clone().map(|config| {
+        let frame_usage = limits.gauge("sasl.server.max.receive.size");
+        Arc::new(SaslListener { config: Rotating::new(config), jwks, metrics: metrics.listener(name), frame_usage })
+    });
     let is_secured = tls.is_some() || sasl.is_some();
-    Ok(ListenerInfo { name: name.to_owned(), tls, sasl, metrics: is_secured.then(|| metrics.listener(name)) })
+    let metrics = is_secured.then(|| metrics.listener(name));
+    let timeout_usage = limits.gauge("connection.authentication.timeout.ms");
+    Ok(ListenerInfo { name: name.to_owned(), tls, sasl, metrics, timeout_usage })
 }
 
 /// Loads a key set, unless an earlier listener has the same source.

@@ -5,14 +5,18 @@
 //! shard that happens. The lock is therefore taken per buffer, not per request. A connection reuses its buffer where it
 //! can, and requests that fit its base buffer need no reservation at all.
 //!
-//! The budget is split into one pool per [`RequestClass`], so that one kind of traffic cannot block another. As in
-//! Kafka, a pool grants a reservation of any size while it is not exhausted. A request that is larger than its pool
-//! therefore still succeeds, and a pool exceeds its capacity by at most one request.
+//! The budget is split by [`RequestClass`], so that one kind of traffic cannot block another. Each class has two pools.
+//! Any request can use the general one, for as long as its client takes to send it. The other one is only for requests
+//! that have arrived in the socket's buffer, as far as the connection can tell. A client that stalls nevertheless is
+//! closed within about two seconds if others wait for that pool.
+//!
+//! As in Kafka, a pool grants a reservation of any size while it is not exhausted. A request that is larger than its
+//! pool therefore still succeeds, and a pool exceeds its capacity by at most one request.
 //!
 //! # Invariants
-//! - Waiters are served in FIFO order, and a pool has waiters only while it is exhausted.
-//! - A connection that waits holds no reservation other than a read-ahead buffer, and those take at most half of a
-//!   pool. Waiting connections can therefore never hold all the memory that they are waiting for.
+//! - A pool has waiters only while it is exhausted. They are served in FIFO order, except after a stall.
+//! - A connection that waits holds no reservation other than a read-ahead buffer, and those take at most two thirds of
+//!   a pool. Waiting connections can therefore never hold all the memory that they are waiting for.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -48,12 +52,19 @@ impl RequestClass {
     }
 }
 
+#[derive(Clone)]
+struct ClassPools {
+    general: Arc<Pool>,
+    /// The pool for requests that can be read without waiting for their client.
+    arrived: Arc<Pool>,
+}
+
 /// The request memory budget. Clones share it, across threads.
 #[derive(Clone)]
 pub struct RequestMemory {
-    produce: Arc<Pool>,
-    other: Arc<Pool>,
-    large: Arc<Pool>,
+    produce: ClassPools,
+    other: ClassPools,
+    large: ClassPools,
     /// The bytes that were reserved through this handle and its clones.
     account: Arc<AtomicUsize>,
 }
@@ -61,10 +72,9 @@ pub struct RequestMemory {
 impl RequestMemory {
     /// Creates a budget of `capacity_bytes`, which may be less than the size of one request.
     pub fn new(capacity_bytes: usize) -> Self {
-        let pool = |eighths: usize| {
-            Arc::new(Pool { capacity_bytes: (capacity_bytes / 8 * eighths).max(1), state: Mutex::default() })
-        };
-        Self { produce: pool(4), other: pool(1), large: pool(3), account: Arc::default() }
+        let pool = |sixteenths: usize| Pool::new(capacity_bytes / 16 * sixteenths);
+        let pools = |general, arrived| ClassPools { general: pool(general), arrived: pool(arrived) };
+        Self { produce: pools(6, 2), other: pools(1, 1), large: pools(4, 2), account: Arc::default() }
     }
 
     /// Returns a handle to the same budget that counts its own reservations, for use by one shard.
@@ -78,41 +88,44 @@ impl RequestMemory {
     }
 
     pub fn used_bytes(&self) -> usize {
-        [&self.produce, &self.other, &self.large].iter().map(|pool| pool.lock().used_bytes).sum()
+        let classes = [&self.produce, &self.other, &self.large];
+        classes.iter().map(|pools| pools.general.lock().used_bytes + pools.arrived.lock().used_bytes).sum()
     }
 
-    /// Reserves `bytes`, waiting while the pool of `class` is exhausted. This method is cancel safe.
-    pub(crate) async fn reserve(&self, class: RequestClass, bytes: usize) -> Reservation {
-        let pool = match class {
+    fn pools(&self, class: RequestClass) -> &ClassPools {
+        match class {
             RequestClass::Produce => &self.produce,
             RequestClass::Other => &self.other,
             RequestClass::Large => &self.large,
-        };
-        let granted = {
-            let mut state = pool.lock();
-            if state.used_bytes < pool.capacity_bytes {
-                return pool.grant(&mut state, bytes, self.account.clone());
-            }
-            // Cancelled waiters are removed before the queue grows, so the number of connections bounds its size.
-            if state.waiters.len() == state.waiters.capacity() {
-                state.waiters.retain(|waiter| !waiter.grant.is_closed());
-            }
-            let (grant, granted) = oneshot();
-            state.waiters.push_back(Waiter { bytes, account: self.account.clone(), grant });
-            granted
-        };
-        granted.await.expect("the pool outlives its waiters")
+        }
     }
 
-    /// Reserves a producer's read-ahead buffer, unless more than half of the pool would then be in use.
+    /// Reserves `bytes`, waiting while the general pool of `class` is exhausted. This method is cancel safe.
+    pub(crate) async fn reserve(&self, class: RequestClass, bytes: usize) -> Reservation {
+        self.pools(class).general.reserve(bytes, &self.account).await
+    }
+
+    /// Like [`Self::reserve`], for a request that is in the socket's buffer.
+    pub(crate) async fn reserve_for_arrived(&self, class: RequestClass, bytes: usize) -> Reservation {
+        self.pools(class).arrived.reserve(bytes, &self.account).await
+    }
+
+    /// Returns whether `reservation` came from [`Self::reserve_for_arrived`] for `class`.
+    pub(crate) fn is_for_arrived(&self, class: RequestClass, reservation: &Reservation) -> bool {
+        reservation.is_from(&self.pools(class).arrived)
+    }
+
+    /// Reserves a producer's read-ahead buffer, unless more than two thirds of the pool would then be in use.
     pub(crate) fn try_reserve_read_ahead(&self, bytes: usize) -> Option<Reservation> {
-        let mut state = self.produce.lock();
-        let fits = state.used_bytes + bytes <= self.produce.capacity_bytes / 2;
-        fits.then(|| self.produce.grant(&mut state, bytes, self.account.clone()))
+        let pool = &self.produce.general;
+        let mut state = pool.lock();
+        let fits = state.used_bytes + bytes <= pool.capacity_bytes / 3 * 2;
+        fits.then(|| pool.grant(&mut state, bytes, self.account.clone()))
     }
 }
 
-struct Pool {
+/// A number of bytes that all threads share.
+pub(crate) struct Pool {
     capacity_bytes: usize,
     state: Mutex<PoolState>,
 }
@@ -130,6 +143,37 @@ struct Waiter {
 }
 
 impl Pool {
+    pub(crate) fn new(capacity_bytes: usize) -> Arc<Self> {
+        Arc::new(Self { capacity_bytes: capacity_bytes.max(1), state: Mutex::default() })
+    }
+
+    /// Reserves `bytes` and adds them to `account`, waiting while the pool is exhausted. This method is cancel safe.
+    pub(crate) async fn reserve(self: &Arc<Self>, bytes: usize, account: &Arc<AtomicUsize>) -> Reservation {
+        let granted = {
+            let mut state = self.lock();
+            if state.used_bytes < self.capacity_bytes {
+                return self.grant(&mut state, bytes, account.clone());
+            }
+            // Cancelled waiters are removed before the queue grows, so the number of connections bounds its size.
+            if state.waiters.len() == state.waiters.capacity() {
+                state.waiters.retain(|waiter| !waiter.grant.is_closed());
+            }
+            let (grant, granted) = oneshot();
+            state.waiters.push_back(Waiter { bytes, account: account.clone(), grant });
+            granted
+        };
+        granted.await.expect("the pool outlives its waiters")
+    }
+
+    /// Counts memory that is in use already, even if the pool is exhausted.
+    pub(crate) fn charge(self: &Arc<Self>, bytes: usize, account: &Arc<AtomicUsize>) -> Reservation {
+        self.grant(&mut self.lock(), bytes, account.clone())
+    }
+
+    pub(crate) fn is_exhausted(&self) -> bool {
+        self.lock().used_bytes >= self.capacity_bytes
+    }
+
     fn lock(&self) -> MutexGuard<'_, PoolState> {
         // No caller code runs under this lock, so poisoning is ignored.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
@@ -160,7 +204,7 @@ impl Pool {
     }
 }
 
-/// Bytes of a [`RequestMemory`], which are released when the reservation is dropped on any thread.
+/// Bytes of a [`Pool`], which are released when the reservation is dropped on any thread.
 pub(crate) struct Reservation {
     pool: Arc<Pool>,
     bytes: usize,
@@ -168,6 +212,29 @@ pub(crate) struct Reservation {
 }
 
 impl Reservation {
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    pub(crate) fn is_from(&self, pool: &Arc<Pool>) -> bool {
+        Arc::ptr_eq(&self.pool, pool)
+    }
+
+    /// Changes the size of the reservation without waiting.
+    pub(crate) fn resize(&mut self, bytes: usize) {
+        *self = self.pool.charge(bytes, &self.account);
+    }
+
+    /// Moves the newest waiter of the pool to the front. After a stall, the oldest ones are likely to have stalled too.
+    pub(crate) fn promote_newest_waiter(&self) {
+        let waiters = &mut self.pool.lock().waiters;
+        while let Some(waiter) = waiters.pop_back() {
+            if !waiter.grant.is_closed() {
+                return waiters.push_front(waiter);
+            }
+        }
+    }
+
     /// Returns whether any connection is waiting for the pool of this reservation.
     pub(crate) fn has_waiters(&self) -> bool {
         self.pool.lock().waiters.iter().any(|waiter| !waiter.grant.is_closed())

@@ -42,7 +42,7 @@ impl Transport {
     pub async fn recv(&self, buffer: BytesMut) -> (io::Result<usize>, BytesMut) {
         match &self.tls {
             None => self.stream.recv(buffer).await,
-            Some(tls) => tls.recv_until(&self.stream, buffer, pending()).await,
+            Some(tls) => tls.recv_until(&self.stream, buffer, pending(), |_| {}).await,
         }
     }
 
@@ -50,7 +50,31 @@ impl Transport {
     pub async fn recv_until(&self, buffer: BytesMut, stop: impl Future<Output = ()>) -> (io::Result<usize>, BytesMut) {
         match &self.tls {
             None => self.stream.recv_until(buffer, stop).await,
-            Some(tls) => tls.recv_until(&self.stream, buffer, stop).await,
+            Some(tls) => tls.recv_until(&self.stream, buffer, stop, |_| {}).await,
+        }
+    }
+
+    /// Like [`Self::recv`], but passes the total size of the receive buffers to `on_buffers` before it waits.
+    pub(crate) async fn recv_metered(
+        &self,
+        buffer: BytesMut,
+        on_buffers: impl Fn(usize),
+    ) -> (io::Result<usize>, BytesMut) {
+        let capacity = buffer.capacity();
+        match &self.tls {
+            None => {
+                on_buffers(capacity);
+                self.stream.recv(buffer).await
+            }
+            Some(tls) => tls.recv_until(&self.stream, buffer, pending(), |bytes| on_buffers(capacity + bytes)).await,
+        }
+    }
+
+    /// Like [`Stream::buffer_in_kernel`]. With TLS, the result is an estimate that can be too high.
+    pub(crate) fn buffer_in_kernel(&self, bytes: usize) -> usize {
+        match &self.tls {
+            None => self.stream.buffer_in_kernel(bytes),
+            Some(tls) => tls.buffer_in_kernel(&self.stream, bytes),
         }
     }
 

@@ -18,6 +18,7 @@ pub mod coordinators;
 pub mod fetch_session;
 pub mod lru;
 pub mod metrics;
+pub mod pacing;
 pub mod partition;
 pub mod placement;
 pub mod replica_fetcher;

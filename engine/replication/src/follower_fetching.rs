@@ -1,14 +1,13 @@
 //! Follower fetching (KIP-392): the leader's choice of a preferred read replica, and how a follower responds to
 //! consumers.
 //!
-//! This module performs no I/O. A consumer never gets `OFFSET_OUT_OF_RANGE` because a follower lags, since it would
-//! reset its position. A follower never serves records above the high watermark that the current leader reported (R25).
+//! This module performs no I/O. A follower never serves records above the high watermark that the current leader
+//! reported (R25).
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{BrokerId, Offset};
 
 use super::leader::LeaderState;
@@ -47,18 +46,6 @@ pub fn preferred_replica<'a>(
     };
     let candidates = leader.followers().iter().filter(fits);
     candidates.min_by_key(|follower| (Reverse(follower.end()), follower.broker)).map(|follower| follower.broker)
-}
-
-/// Checks a consumer's fetch offset on a follower. An offset above the high watermark is not out of range, because the
-/// leader may have it.
-pub fn check_follower_read(fetch_offset: Offset, log_start: Offset, high_watermark: Offset) -> Result<(), ErrorCode> {
-    if fetch_offset < log_start {
-        Err(ErrorCode::OffsetOutOfRange)
-    } else if fetch_offset > high_watermark {
-        Err(ErrorCode::OffsetNotAvailable)
-    } else {
-        Ok(())
-    }
 }
 
 /// Tracks the consumers that the leader redirected to a replica.

@@ -1,28 +1,36 @@
 //! Handles AlterConfigs and IncrementalAlterConfigs.
 //!
-//! As in Kafka, a broker changes its own log levels, and checks broker configs against its `server.properties`. It
-//! forwards the resources that this does not settle to the controller, and merges the results.
+//! A broker rejects the resources that the client may not alter. As in Kafka, it changes its own log levels, and checks
+//! broker configs against its `server.properties`. It forwards the remaining resources to the controller, and merges
+//! the results.
 
 use std::borrow::Cow;
 use std::rc::Rc;
 
 use bytes::Bytes;
 use sakia_config::DynamicScope;
-use sakia_controller::server::{AlterConfigsBody, preprocess_alter_configs};
+use sakia_controller::server::{AlterConfigsBody, ErrorResponse, preprocess_alter_configs};
 use sakia_network::connection::{Request, Response};
 use sakia_protocol::client::decode_any_response;
 use sakia_protocol::codec::{Reader, WireError};
 use sakia_protocol::header::{LENGTH_BYTES, RequestHeader, encode_request};
+use sakia_protocol::messages::alter_configs::AlterConfigsRequest;
+use sakia_protocol::messages::incremental_alter_configs::IncrementalAlterConfigsRequest;
 
 use super::authorization::Delegated;
 use super::errors::ErrorCodes;
-use super::{ApiContext, decode, forward, respond};
+use super::forward::{DEFAULT_TIMEOUT_MS, relay};
+use super::{ApiContext, decode, respond_with};
+
+impl Delegated for AlterConfigsRequest {}
+
+impl Delegated for IncrementalAlterConfigsRequest {}
 
 pub(super) async fn handle<R>(context: Rc<ApiContext>, mut request: Request) -> Response
 where
-    R: AlterConfigsBody<Response: ErrorCodes> + Delegated,
+    R: AlterConfigsBody + ErrorResponse<Response: ErrorCodes> + Delegated,
 {
-    let mut body: R = match forward::check_size(&request).and_then(|()| decode(&request)) {
+    let mut body: R = match decode(&request).await {
         Ok(body) => body,
         Err(close) => return close,
     };
@@ -35,33 +43,37 @@ where
         let node = context.config.node_id;
         context.access_control.log_change(&request, format_args!("altered the log levels of node {node}"));
     }
-    if local.iter().all(Option::is_none) {
-        return forward::relay(&context, &request).await;
-    }
-    let api_key = request.api_key;
-    let api_version = request.api_version;
+    let Request { api_key, api_version, correlation_id, .. } = request;
     let failed =
         |error| Response::Close(format!("failed to forward a part of the {} request: {error}", api_key.name()));
-    let mut forwarded = Vec::new().into_iter();
-    if local.iter().any(Option::is_none) {
-        let client_id = request.client_id.as_deref().map(Cow::Borrowed);
-        let header = RequestHeader { api_key, api_version, correlation_id: request.correlation_id, client_id };
-        let frame = match replace_body(&header, &body) {
-            Ok(frame) => frame,
+    let remaining_count = local.iter().filter(|result| result.is_none()).count();
+    let mut frame = None;
+    if remaining_count > 0 {
+        if remaining_count == local.len() {
+            request.run_sized(move || drop((body, local))).await;
+            request.shrink_memory(0);
+            return relay::<R>(&context, &request, remaining_count, DEFAULT_TIMEOUT_MS).await;
+        }
+        let client_id = request.client_id.as_deref().map(|id| Cow::Owned(id.to_owned()));
+        let header = RequestHeader { api_key, api_version, correlation_id, client_id };
+        (request.frame, request.body_start) = match request.run_sized(move || replace_body(&header, &body)).await {
+            Ok(replaced) => replaced,
             Err(error) => return failed(error),
         };
-        (request.frame, request.body_start) = frame;
-        let frame = match forward::relay(&context, &request).await {
-            Response::Frame(parts) => Bytes::from(parts.concat()),
+        frame = match relay::<R>(&context, &request, remaining_count, DEFAULT_TIMEOUT_MS).await {
+            Response::Frame(parts) => Some(Bytes::from(parts.concat()).slice(LENGTH_BYTES..)),
             other => return other,
         };
-        forwarded = match decode_any_response::<R::Response>(&frame.slice(LENGTH_BYTES..), api_key, api_version) {
-            Ok(response) => R::results(response).into_iter(),
-            Err(error) => return failed(error),
-        };
     }
-    let results = local.into_iter().filter_map(|result| result.or_else(|| forwarded.next()));
-    respond(&request, &R::response(results.collect()))
+    let merge = move || {
+        let response = frame.map(|frame| decode_any_response::<R::Response>(&frame, api_key, api_version));
+        let mut forwarded = response.transpose()?.map(R::results).unwrap_or_default().into_iter();
+        Ok(R::response(local.into_iter().filter_map(|result| result.or_else(|| forwarded.next())).collect()))
+    };
+    match request.run_sized(merge).await {
+        Ok(response) => respond_with(&request, response).await,
+        Err(error) => failed(error),
+    }
 }
 
 /// Encodes a request without its length prefix. Also returns the position of its body.

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use sakia_controller::apply::check_topic_name;
+use sakia_io::maybe_yield;
 use sakia_log::log_dir::PartitionDir;
 use sakia_metadata::Image;
 use sakia_network::connection::Request;
@@ -20,32 +21,41 @@ use super::describe_log_dirs::collect_log_sizes;
 
 pub(super) async fn handle(
     context: &ApiContext,
-    _request: &Request,
+    request: &Request,
     body: AlterReplicaLogDirsRequest,
 ) -> AlterReplicaLogDirsResponse {
     // As in Kafka, the last directory that is requested for a partition applies.
-    let mut requested: BTreeMap<&str, BTreeMap<i32, Result<usize, ErrorCode>>> = BTreeMap::new();
-    for dir in &body.dirs {
+    let mut requested: BTreeMap<String, BTreeMap<i32, Result<usize, ErrorCode>>> = BTreeMap::new();
+    for dir in body.dirs {
+        maybe_yield().await;
         let destination = find_destination(context, &dir.path);
-        for topic in dir.topics.iter().filter(|topic| !topic.partitions.is_empty()) {
-            requested
-                .entry(&topic.name)
-                .or_default()
-                .extend(topic.partitions.iter().map(|index| (*index, destination)));
+        for topic in dir.topics {
+            maybe_yield().await;
+            let destinations = requested.entry(topic.name).or_default();
+            for index in topic.partitions {
+                maybe_yield().await;
+                destinations.insert(index, destination);
+            }
         }
     }
-    let open: BTreeSet<TopicIdPartition> = collect_log_sizes(context).await.iter().map(|log| log.key).collect();
-    let results = context.replicas.with_image(|image| {
-        let results = requested.into_iter().map(|(topic, partitions)| {
-            let partitions = partitions.into_iter().map(|(partition_index, destination)| {
-                let result = destination.and_then(|to| alter(context, image, &open, topic, partition_index, to));
-                let error_code = result.err().unwrap_or(ErrorCode::None).code();
-                AlterReplicaLogDirPartitionResult { partition_index, error_code }
+    let logs = collect_log_sizes(context, request).await;
+    let open: BTreeSet<TopicIdPartition> = request.run_sized(|| logs.into_iter().map(|log| log.key).collect()).await;
+    let mut results = Vec::new();
+    for (topic_name, destinations) in requested {
+        maybe_yield().await;
+        let mut partitions = Vec::with_capacity(destinations.len());
+        for (partition_index, destination) in destinations {
+            maybe_yield().await;
+            let result = destination.and_then(|to| {
+                context.replicas.with_image(|image| alter(context, image, &open, &topic_name, partition_index, to))
             });
-            AlterReplicaLogDirTopicResult { topic_name: topic.to_owned(), partitions: partitions.collect() }
-        });
-        results.collect()
-    });
+            let error_code = result.err().unwrap_or(ErrorCode::None).code();
+            partitions.push(AlterReplicaLogDirPartitionResult { partition_index, error_code });
+        }
+        if !partitions.is_empty() {
+            results.push(AlterReplicaLogDirTopicResult { topic_name, partitions });
+        }
+    }
     AlterReplicaLogDirsResponse { throttle_time_ms: 0, results }
 }
 

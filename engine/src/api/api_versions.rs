@@ -8,14 +8,15 @@ use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::header::encode_response;
 use sakia_protocol::messages::api_versions::{ApiVersion, ApiVersionsRequest, ApiVersionsResponse};
 
-use super::{ApiContext, SUPPORTED, decode, respond};
+use super::authorization::decode_flat;
+use super::{ApiContext, SUPPORTED, respond};
 
 pub(super) fn handle(context: &ApiContext, request: &Request) -> Response {
     let (_, min, max) = supported_range(ApiKey::ApiVersions);
     if !(min..=max).contains(&request.api_version) {
         return unsupported_version_response(request);
     }
-    match decode::<ApiVersionsRequest>(request) {
+    match decode_flat::<ApiVersionsRequest>(request) {
         Ok(body) => {
             let format_levels = context.config.quorum.format_levels;
             let features = context.replicas.with_image(|image| image.describe_features(format_levels));

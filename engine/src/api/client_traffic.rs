@@ -27,6 +27,7 @@ use sakia_replica::fetch_session::ResponsePartition;
 use sakia_replica::metrics::client_series::{ClientFamilies, ClientSeriesTable, labels, per_client};
 use sakia_replica::metrics::cost::cross_zone_bytes;
 use sakia_replica::metrics::to_gauge_value;
+use sakia_replica::pacing::pace;
 use sakia_replica::replica_manager::ReplicaManager;
 use usize_cast::FromUsize;
 
@@ -228,12 +229,13 @@ impl ClientTraffic {
     }
 
     /// Counts the frame of a produce request, and attributes its batches if they have crossed zones.
-    pub(super) fn record_produce(&self, zone: ZoneRelation, request: &Request, view: &ProduceView) {
+    pub(super) async fn record_produce(&self, zone: ZoneRelation, request: &Request, view: &ProduceView) {
         self.produce.record_request(zone, request);
         if zone != ZoneRelation::Other {
             return;
         }
-        for (topic, bytes) in topic_bytes(view) {
+        for (position, (topic, bytes)) in topic_bytes(view).enumerate() {
+            pace(position).await;
             self.attribute(request, topic, bytes, |counts| &mut counts.produced);
         }
     }
@@ -251,8 +253,14 @@ impl ClientTraffic {
 
     /// Attributes the batches of a producer that the bucket would throttle. `recommended_batch_bytes` is the
     /// `batch.size` that would avoid this, if there is one.
-    pub(super) fn record_direct(&self, request: &Request, view: &ProduceView, recommended_batch_bytes: Option<u32>) {
-        for (topic, bytes) in topic_bytes(view) {
+    pub(super) async fn record_direct(
+        &self,
+        request: &Request,
+        view: &ProduceView,
+        recommended_batch_bytes: Option<u32>,
+    ) {
+        for (position, (topic, bytes)) in topic_bytes(view).enumerate() {
+            pace(position).await;
             self.attribute(request, topic, bytes, |counts| {
                 counts.recommended_batch_bytes = recommended_batch_bytes.unwrap_or(0).into();
                 &mut counts.direct

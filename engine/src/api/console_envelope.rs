@@ -5,17 +5,16 @@
 
 use std::rc::Rc;
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use sakia_network::connection::{LocalFuture, Request, Response};
 use sakia_network::forwarded_client::ForwardedClient;
 use sakia_protocol::api::ApiKey;
 use sakia_protocol::api::error::ErrorCode;
-use sakia_protocol::codec::decode_leading;
+use sakia_protocol::codec::{Reader, WireError, Writer};
 use sakia_protocol::fetch_view::FetchView;
-use sakia_protocol::header::{LENGTH_BYTES, encode_response};
+use sakia_protocol::header::{LENGTH_BYTES, encode_response, encode_response_header};
 use sakia_protocol::messages::console_envelope::{ConsoleEnvelopeRequest, ConsoleEnvelopeResponse};
 use sakia_protocol::messages::envelope::EnvelopeRequest;
-use sakia_protocol::messages::list_offsets::ListOffsetsRequest;
 use sakia_replica::fetch_session::NO_SESSION_ID;
 use tracing::debug;
 
@@ -43,7 +42,7 @@ const SESSIONLESS_EPOCH: i32 = -1;
 
 pub(super) fn start(context: Rc<ApiContext>, mut request: Request) -> LocalFuture<Response> {
     Box::pin(async move {
-        let envelope = match admit::<ConsoleEnvelopeRequest>(&context, &mut request) {
+        let envelope = match admit::<ConsoleEnvelopeRequest>(&context, &mut request).await {
             Ok((envelope, _)) => envelope,
             Err(response) => return response,
         };
@@ -68,17 +67,40 @@ pub(super) fn start(context: Rc<ApiContext>, mut request: Request) -> LocalFutur
             Ok(Response::NoResponse) => (Err(ErrorCode::UnknownServerError), None),
             Err(error) => (Err(error), None),
         };
-        let body = ConsoleEnvelopeResponse {
-            error_code: response_data.as_ref().err().map_or(ErrorCode::None, |error| *error).code(),
-            response_data: response_data.ok().map(|parts| Bytes::from(parts.concat()).slice(LENGTH_BYTES..)),
+        let frame = match response_data {
+            Ok(parts) => wrap_response(correlation_id, parts),
+            Err(error) => {
+                stats.record_error(error.code());
+                let body = ConsoleEnvelopeResponse { error_code: error.code(), response_data: None };
+                encode_response(ApiKey::ConsoleEnvelope, 0, correlation_id, &body).map(|frame| vec![frame])
+            }
         };
-        stats.record_error(body.error_code);
-        match (encode_response(ApiKey::ConsoleEnvelope, 0, correlation_id, &body), budget) {
-            (Ok(frame), Some((permit, priority))) => Response::BudgetedFrame(vec![frame], permit, priority),
-            (Ok(frame), None) => Response::Frame(vec![frame]),
+        match (frame, budget) {
+            (Ok(frame), Some((permit, priority))) => Response::BudgetedFrame(frame, permit, priority),
+            (Ok(frame), None) => Response::Frame(frame),
             (Err(error), _) => Response::Close(format!("failed to encode the ConsoleEnvelope response: {error}")),
         }
     })
+}
+
+/// Turns the frame of the inner response into that of a [`ConsoleEnvelopeResponse`], without copying its megabytes.
+fn wrap_response(correlation_id: i32, mut parts: Vec<Bytes>) -> Result<Vec<Bytes>, WireError> {
+    parts[0].advance(LENGTH_BYTES);
+    let inner_bytes = parts.iter().map(Bytes::len).sum();
+    let mut writer = Writer::new();
+    encode_response_header(&mut writer, ApiKey::ConsoleEnvelope, 0, correlation_id);
+    writer.set_form(ApiKey::ConsoleEnvelope.form(0)?);
+    writer.length(Some(inner_bytes))?;
+    let head_bytes = writer.len();
+    writer.i16(ErrorCode::None.code());
+    writer.no_tagged();
+    let length = writer.len() + inner_bytes;
+    let prefix = i32::try_from(length).map_err(|_| WireError::TooLarge(length))?.to_be_bytes();
+    let fields = writer.into_bytes();
+    parts.insert(0, Bytes::from([&prefix, &fields[..head_bytes]].concat()));
+    parts.push(fields.slice(head_bytes..));
+    parts.retain(|part| !part.is_empty());
+    Ok(parts)
 }
 
 fn unwrap_request(context: &ApiContext, outer: Request, body: ConsoleEnvelopeRequest) -> Result<Request, ErrorCode> {
@@ -109,8 +131,22 @@ fn is_from_consumer(request: &Request) -> bool {
                 && view.replica().is_none()
                 && (view.session_id(), view.session_epoch()) == (NO_SESSION_ID, SESSIONLESS_EPOCH)
         }
-        ApiKey::ListOffsets => decode_leading::<ListOffsetsRequest>(&request.body(), request.api_version)
-            .is_ok_and(|(body, _)| body.replica_id == CONSUMER_REPLICA_ID),
+        // The replica ID is the first field in every version.
+        ApiKey::ListOffsets => Reader::new(&request.body()).i32() == Ok(CONSUMER_REPLICA_ID),
         _ => true,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn wrapped_parts_are_the_encoding_of_the_envelope() {
+        let parts = vec![Bytes::from_static(b"\0\0\x01\x2ehi"), Bytes::from(vec![7; 300])];
+        let response_data = Some(Bytes::from(parts.concat()).slice(LENGTH_BYTES..));
+        let body = ConsoleEnvelopeResponse { error_code: 0, response_data };
+        let expected = encode_response(ApiKey::ConsoleEnvelope, 0, 9, &body).unwrap();
+        assert_eq!(wrap_response(9, parts).unwrap().concat(), expected);
     }
 }

@@ -5,7 +5,9 @@ use sakia_coordinator::group::{GroupRequestBody, GroupResponse};
 use sakia_metadata::acl::ResourceType;
 use sakia_network::connection::Request;
 use sakia_protocol::api::error::ErrorCode;
-use sakia_protocol::messages::consumer_group_describe::{ConsumerGroupDescribeRequest, ConsumerGroupDescribeResponse};
+use sakia_protocol::messages::consumer_group_describe::{
+    ConsumerGroupDescribeRequest, ConsumerGroupDescribeResponse, DescribedGroup,
+};
 use sakia_protocol::messages::consumer_group_heartbeat::{
     ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse,
 };
@@ -20,9 +22,16 @@ pub(super) async fn heartbeat(
     request: &Request,
     body: ConsumerGroupHeartbeatRequest,
 ) -> ConsumerGroupHeartbeatResponse {
-    if let Err(rejection) = validate_heartbeat(&body, request.api_version) {
-        return rejection.into_heartbeat_response();
+    if !context.config.groups.consumer_protocol_enabled {
+        let error_code = ErrorCode::UnsupportedVersion.code();
+        return ConsumerGroupHeartbeatResponse { error_code, ..Default::default() };
     }
+    let version = request.api_version;
+    let validate = move || validate_heartbeat(&body, version).map(|()| body);
+    let body = match request.run_sized(validate).await {
+        Ok(body) => body,
+        Err(rejection) => return rejection.into_heartbeat_response(),
+    };
     match call_coordinator(context, request, GroupRequestBody::ConsumerHeartbeat(body)).await {
         GroupResponse::ConsumerHeartbeat(response) => response,
         other => unreachable!("unexpected response to ConsumerGroupHeartbeat: {other:?}"),
@@ -35,6 +44,11 @@ pub(super) async fn describe(
     body: ConsumerGroupDescribeRequest,
 ) -> ConsumerGroupDescribeResponse {
     let describe = |group_id| async move {
+        if !context.config.groups.consumer_protocol_enabled {
+            // On this error, admin clients fall back to DescribeGroups.
+            let error_code = ErrorCode::UnsupportedVersion.code();
+            return DescribedGroup { group_id, error_code, ..Default::default() };
+        }
         let mut group = match call_coordinator(context, request, GroupRequestBody::ConsumerDescribe { group_id }).await
         {
             GroupResponse::ConsumerDescribe(group) => group,

@@ -50,9 +50,10 @@ pub struct ApiContext {
     ///
     /// Kafka needs no such budget because it sends from the page cache. Grants shrink as the budget runs low. When it
     /// is exhausted, a fetch waits up to its `max_wait_ms` and then returns a single batch, so that slow clients cannot
-    /// starve healthy ones. Memory use is therefore bounded by `memory.response.bytes` plus, per connection, one batch
-    /// and the metadata of one response.
+    /// starve healthy ones.
     pub(super) response_memory: Rc<Semaphore>,
+    /// The use of `response_memory` from which a fetch no longer gets even a single batch, unless that is small.
+    pub(super) overdrawn_response_bytes: usize,
     pub(super) validation: ValidationResources,
     /// An empty view whose allocations the next produce request reuses.
     pub(super) spare_produce_view: Cell<ProduceView>,
@@ -70,9 +71,16 @@ impl ApiContext {
         tiered: Option<&TieredStorage>,
     ) -> Self {
         let response_bytes = replicas.config.memory.response_bytes / replicas.placement.shard_count();
+        let response_bytes = response_bytes.max(CONSUMER_RESPONSE_BYTES_PER_SHARD_MIN);
+        let session_bytes = replicas.config.memory.client_state_bytes / 4;
         let slots = replicas.config.fetch_session_cache_slots;
-        let fetch_sessions =
-            FetchSessionCache::new(slots, replicas.id, replicas.placement.shard_count(), &metrics.fetch_sessions);
+        let fetch_sessions = FetchSessionCache::new(
+            slots,
+            session_bytes,
+            replicas.id,
+            replicas.placement.shard_count(),
+            &metrics.fetch_sessions,
+        );
         Self {
             config: replicas.config.clone(),
             access_control: AccessControl::with_counters(
@@ -92,7 +100,8 @@ impl ApiContext {
             quotas,
             has_tiered_storage: tiered.is_some(),
             remote_read_throttle: tiered.map(TieredStorage::throttle).unwrap_or_default(),
-            response_memory: Semaphore::new(response_bytes.max(CONSUMER_RESPONSE_BYTES_PER_SHARD_MIN)),
+            response_memory: Semaphore::new(response_bytes),
+            overdrawn_response_bytes: response_bytes / 2 * 3,
             validation: ValidationResources::new(),
             spare_produce_view: Cell::default(),
             metrics_renders: Semaphore::new(super::describe_metrics::RENDERS_PER_SHARD_MAX),
@@ -113,6 +122,10 @@ impl ApiContext {
     /// Publishes the counts that the handlers have collected since the previous call.
     pub(crate) async fn publish_metrics(&self) {
         self.traffic.publish().await;
+    }
+
+    pub(crate) fn fetch_session_bytes_in_use(&self) -> usize {
+        self.fetch_sessions.borrow().bytes_in_use()
     }
 
     /// Returns the number of bytes that this shard's fetch responses have reserved.

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use sakia_io::fs;
+use sakia_metadata::Image;
 use sakia_network::connection::Request;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::messages::describe_log_dirs::{
@@ -15,32 +16,19 @@ use sakia_replica::replica_manager::messages::{LogSize, ReplicaMessage};
 use sakia_replica::shard::log_dir::LogDirState;
 use tracing::warn;
 
-use super::ApiContext;
+use super::{ApiContext, ENTRY_BYTES};
 
 pub(super) async fn handle(
     context: &ApiContext,
-    _request: &Request,
+    request: &Request,
     body: DescribeLogDirsRequest,
 ) -> DescribeLogDirsResponse {
-    let requested = body.topics.map(group_by_topic);
+    let requested = request.run_sized(move || body.topics.map(group_by_topic)).await;
     let log_dirs = context.replicas.log_dirs.all();
-    let mut topics_by_dir = vec![PartitionsByTopic::new(); log_dirs.len()];
+    let dir_count = log_dirs.len();
     let wants_no_logs = requested.as_ref().is_some_and(BTreeMap::is_empty);
-    let sizes = if wants_no_logs { Vec::new() } else { collect_log_sizes(context).await };
-    for LogSize { log_dir, topic, key, bytes, lag, is_future } in sizes {
-        let partition_index = key.partition.get();
-        let is_requested = |requested: &RequestedPartitions| {
-            requested.get(&topic).is_some_and(|indexes| indexes.contains(&partition_index))
-        };
-        if requested.as_ref().is_none_or(is_requested) {
-            topics_by_dir[log_dir].entry(topic).or_default().push(DescribeLogDirsPartition {
-                partition_index,
-                partition_size: bytes_to_wire(bytes),
-                offset_lag: lag,
-                is_future_key: is_future,
-            });
-        }
-    }
+    let sizes = if wants_no_logs { Vec::new() } else { collect_log_sizes(context, request).await };
+    let topics_by_dir = request.run_sized(move || group_by_dir(sizes, requested.as_ref(), dir_count)).await;
     let mut results = Vec::new();
     for (log_dir, topics) in log_dirs.iter().zip(topics_by_dir) {
         let is_cordoned = !log_dir.has_failed() && context.replicas.metadata().is_log_dir_cordoned(&log_dir.path);
@@ -49,10 +37,38 @@ pub(super) async fn handle(
     DescribeLogDirsResponse { results, ..DescribeLogDirsResponse::default() }
 }
 
+/// Returns the requested logs of each directory, in order.
+fn group_by_dir(
+    sizes: Vec<LogSize>,
+    requested: Option<&RequestedPartitions>,
+    dir_count: usize,
+) -> Vec<Vec<DescribeLogDirsTopic>> {
+    let mut topics_by_dir = vec![PartitionsByTopic::new(); dir_count];
+    for LogSize { log_dir, topic, key, bytes, lag, is_future } in sizes {
+        let partition_index = key.partition.get();
+        let is_requested = |requested: &RequestedPartitions| {
+            requested.get(&topic).is_some_and(|indexes| indexes.contains(&partition_index))
+        };
+        if requested.is_none_or(is_requested) {
+            topics_by_dir[log_dir].entry(topic).or_default().push(DescribeLogDirsPartition {
+                partition_index,
+                partition_size: bytes_to_wire(bytes),
+                offset_lag: lag,
+                is_future_key: is_future,
+            });
+        }
+    }
+    let sorted = |(name, mut partitions): (String, Vec<DescribeLogDirsPartition>)| {
+        partitions.sort_unstable_by_key(|entry| entry.partition_index);
+        DescribeLogDirsTopic { name, partitions }
+    };
+    topics_by_dir.into_iter().map(|topics| topics.into_iter().map(sorted).collect()).collect()
+}
+
 type PartitionsByTopic = BTreeMap<String, Vec<DescribeLogDirsPartition>>;
 
 /// Describes one directory. As in Kafka, a failed directory has an error and no partitions.
-async fn describe(log_dir: &LogDirState, topics: PartitionsByTopic) -> DescribeLogDirsResult {
+async fn describe(log_dir: &LogDirState, topics: Vec<DescribeLogDirsTopic>) -> DescribeLogDirsResult {
     let result = DescribeLogDirsResult { log_dir: log_dir.path.display().to_string(), ..Default::default() };
     if log_dir.has_failed() {
         return DescribeLogDirsResult { error_code: ErrorCode::KafkaStorageError.code(), ..result };
@@ -64,13 +80,9 @@ async fn describe(log_dir: &LogDirState, topics: PartitionsByTopic) -> DescribeL
             return DescribeLogDirsResult { error_code: ErrorCode::UnknownServerError.code(), ..result };
         }
     };
-    let topics = topics.into_iter().map(|(name, mut partitions)| {
-        partitions.sort_unstable_by_key(|entry| entry.partition_index);
-        DescribeLogDirsTopic { name, partitions }
-    });
     let total_bytes = bytes_to_wire(space.total_bytes);
     let usable_bytes = bytes_to_wire(space.usable_bytes);
-    DescribeLogDirsResult { topics: topics.collect(), total_bytes, usable_bytes, ..result }
+    DescribeLogDirsResult { topics, total_bytes, usable_bytes, ..result }
 }
 
 fn bytes_to_wire(bytes: u64) -> i64 {
@@ -88,8 +100,10 @@ fn group_by_topic(topics: Vec<DescribableLogDirTopic>) -> RequestedPartitions {
     requested
 }
 
-/// Collects the log sizes from all shards. A shard that has stopped contributes none.
-pub(super) async fn collect_log_sizes(context: &ApiContext) -> Vec<LogSize> {
+/// Collects the log sizes from all shards, and reserves their memory. A shard that has stopped contributes none.
+pub(super) async fn collect_log_sizes(context: &ApiContext, request: &Request) -> Vec<LogSize> {
+    let earlier = request.reserved_memory();
+    request.reserve_memory(context.replicas.with_image(Image::partition_count) * ENTRY_BYTES).await;
     let mut receivers = Vec::new();
     let _route = context.replicas.placement.enter(Access::Read, |_| true).await;
     for shard in (0..context.replicas.placement.shard_count()).map(ShardId::new) {
@@ -99,6 +113,7 @@ pub(super) async fn collect_log_sizes(context: &ApiContext) -> Vec<LogSize> {
     for receiver in receivers {
         sizes.extend(receiver.await.unwrap_or_default());
     }
+    request.shrink_memory(earlier + sizes.len() * ENTRY_BYTES);
     sizes
 }
 

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use sakia_io::{now, wall_clock_ms, yield_now};
+use sakia_io::{maybe_yield, now, wall_clock_ms};
 use sakia_metadata::acl::{AclOperation, ResourceType};
 use sakia_metrics::{Format, NONE, OTHER, Registry, samples};
 use sakia_network::connection::Request;
@@ -25,9 +25,6 @@ const PAGE_BYTES_MAX: usize = 32 << 20;
 
 /// A request with more prefixes fails with INVALID_REQUEST.
 const PREFIXES_MAX: usize = 256;
-
-/// The number of topics whose permissions are checked before the shard runs its other tasks.
-const TOPICS_PER_YIELD: usize = 200;
 
 const TOPIC_LABEL: &str = "topic";
 
@@ -53,6 +50,7 @@ async fn describe(
     if prefixes.len() > PREFIXES_MAX {
         return Err(ErrorCode::InvalidRequest);
     }
+    request.reserve_for_listing().await;
     let metrics = context.metrics.clone();
     let has_authorizer = context.access_control.is_enabled();
     if !length.is_zero() {
@@ -69,6 +67,7 @@ async fn describe(
     let (mut page, topics, history) = run_blocking(&context.metrics_renders, read).await?;
     let time = now();
     let timestamp_ms = wall_clock_ms();
+    request.reserve_memory(2 * page.len()).await;
     let hidden = denied_topics(context, request, topics).await;
     if !hidden.is_empty() {
         page = run_blocking(&context.metrics_renders, move || hide_topics(&page, &hidden)).await;
@@ -108,7 +107,7 @@ fn topics_in(page: &str) -> BTreeSet<String> {
 /// Returns those of `topics` that the sender of `request` may not describe. As for any listing, no denial is logged.
 async fn denied_topics(context: &ApiContext, request: &Request, topics: BTreeSet<String>) -> BTreeSet<String> {
     let mut denied = BTreeSet::new();
-    for (index, topic) in topics.into_iter().enumerate() {
+    for topic in topics {
         let is_allowed = context.replicas.with_image(|image| {
             let access = context.access_control.access(&image.acls, request);
             access.is_allowed(AclOperation::Describe, ResourceType::Topic, &topic)
@@ -116,9 +115,7 @@ async fn denied_topics(context: &ApiContext, request: &Request, topics: BTreeSet
         if !is_allowed {
             denied.insert(topic);
         }
-        if (index + 1) % TOPICS_PER_YIELD == 0 {
-            yield_now().await;
-        }
+        maybe_yield().await;
     }
     denied
 }

@@ -1,7 +1,9 @@
 //! Handles DescribeProducers, which lists the idempotent and transactional producers that a replica knows (KIP-664).
 
 use sakia_controller::apply::check_topic_name;
+use sakia_io::maybe_yield;
 use sakia_network::connection::{Request, Response};
+use sakia_network::handler_memory::ELEMENT_BYTES;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::messages::describe_producers::{
     DescribeProducersRequest, DescribeProducersResponse, PartitionResponse, TopicResponse,
@@ -11,18 +13,21 @@ use sakia_replica::replica_manager::messages::ReplicaMessage;
 
 use super::{ApiContext, resolve_partition, resolve_topic};
 
-/// The maximum number of producers in a response, which a request that repeats a partition could otherwise make
-/// arbitrarily large. At the limit, the connection is closed.
-const DESCRIBED_PRODUCERS_MAX: usize = 1 << 21;
+/// The estimated memory of a producer in the response, including its encoding.
+const PRODUCER_BYTES: usize = 128;
 
+/// Closes the connection if the response would take more memory than the largest request, because a request that
+/// repeats a partition could make it arbitrarily large.
 pub(super) async fn handle(
     context: &ApiContext,
-    _request: &Request,
+    request: &Request,
     body: DescribeProducersRequest,
 ) -> Result<DescribeProducersResponse, Response> {
     let mut topics = Vec::with_capacity(body.topics.len());
+    let described_max = context.config.memory.request_elements_max * ELEMENT_BYTES / PRODUCER_BYTES;
     let mut described = 0;
     for entry in body.topics {
+        maybe_yield().await;
         let topic = match check_topic_name(&entry.name) {
             Ok(()) => resolve_topic(context, TopicRef::Name(&entry.name))
                 .map_err(|code| (code, "This server does not host this topic-partition.")),
@@ -30,6 +35,7 @@ pub(super) async fn handle(
         };
         let mut partitions = Vec::with_capacity(entry.partition_indexes.len());
         for partition_index in entry.partition_indexes {
+            maybe_yield().await;
             let key =
                 topic.as_ref().map_err(|(code, _)| *code).and_then(|topic| resolve_partition(topic, partition_index));
             let producers = match key {
@@ -40,13 +46,15 @@ pub(super) async fn handle(
                 }
                 Err(code) => Err(code),
             };
-            described += producers.as_ref().map_or(0, Vec::len);
-            if described > DESCRIBED_PRODUCERS_MAX {
-                let reason = format!(
-                    "the response would list over {DESCRIBED_PRODUCERS_MAX} producers; describe fewer partitions"
-                );
-                return Err(Response::Close(reason));
+            let count = producers.as_ref().map_or(0, Vec::len);
+            described += count;
+            if described > described_max {
+                return Err(Response::Close(format!(
+                    "the response would list over {described_max} producers; describe fewer partitions, or raise \
+                     socket.request.max.elements"
+                )));
             }
+            request.reserve_memory(count * PRODUCER_BYTES).await;
             partitions.push(PartitionResponse {
                 partition_index,
                 error_code: producers.as_ref().err().map_or(0, |code| code.code()),

@@ -3,34 +3,53 @@
 //! The shards scan their partitions in the background. The request does not hold back moves between shards, so a
 //! partition that moves during the scan may be missing, or count twice in the totals.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
 
-use sakia_io::yield_to_io;
+use sakia_io::{TaskPriority, maybe_yield, spawn};
+use sakia_network::connection::Request;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::TopicId;
 use sakia_protocol::messages::describe_replicas::{DescribeReplicasRequest, DescribeReplicasResponse, TopicReplicas};
 use sakia_replica::placement::ShardId;
 use sakia_replica::replica_manager::messages::ReplicaMessage;
-use sakia_replica::replica_manager::{PARTITIONS_PER_YIELD, ReplicaQuery, merge_topic_replicas};
+use sakia_replica::replica_manager::{ReplicaQuery, merge_topic_replicas};
 
-use super::{ApiContext, missing_topic_error};
+use super::{ApiContext, ENTRY_BYTES, missing_topic_error};
 
 /// The most partitions that a response lists, whatever the request asks for. They take less than 8 MB.
 const LISTED_PARTITIONS_MAX: usize = 100_000;
 
-pub(super) async fn handle(context: Rc<ApiContext>, body: DescribeReplicasRequest) -> DescribeReplicasResponse {
+pub(super) async fn handle(
+    context: Rc<ApiContext>,
+    request: &Request,
+    body: DescribeReplicasRequest,
+) -> DescribeReplicasResponse {
+    let entries = context.replicas.with_image(|image| {
+        let partitions = max_partitions(&body).min(image.partition_count());
+        if body.topics.is_none() { partitions + image.topics().len() } else { partitions }
+    });
+    request.reserve_memory(entries * ENTRY_BYTES).await;
+    spawn(TaskPriority::Background, describe(context, body)).await
+}
+
+fn max_partitions(body: &DescribeReplicasRequest) -> usize {
+    usize::try_from(body.max_partitions).unwrap_or(0).min(LISTED_PARTITIONS_MAX)
+}
+
+async fn describe(context: Rc<ApiContext>, body: DescribeReplicasRequest) -> DescribeReplicasResponse {
+    let max_partitions = max_partitions(&body);
     let mut response = DescribeReplicasResponse::default();
     let mut topics: BTreeMap<TopicId, TopicReplicas> = BTreeMap::new();
     let mut selected = body.topics.is_some().then(BTreeMap::new);
-    for (step, selection) in (1..).zip(body.topics.into_iter().flatten()) {
-        maybe_yield(step).await;
+    for selection in body.topics.into_iter().flatten() {
+        maybe_yield().await;
         let topic_id = context.replicas.with_image(|image| Some(image.topic_named(&selection.name)?.id));
         let topic = TopicReplicas { name: selection.name, ..TopicReplicas::default() };
         match topic_id.zip(selected.as_mut()) {
             Some((topic_id, selected)) => {
-                selected.insert(topic_id, selection.partitions.map(|indexes| indexes.into_iter().collect()));
+                selected.insert(topic_id, to_set(selection.partitions).await);
                 topics.insert(topic_id, topic);
             }
             None => {
@@ -41,15 +60,15 @@ pub(super) async fn handle(context: Rc<ApiContext>, body: DescribeReplicasReques
     let query = Arc::new(ReplicaQuery {
         topics: selected,
         direct_replication_only: body.direct_replication_only,
-        max_partitions: usize::try_from(body.max_partitions).unwrap_or(0).min(LISTED_PARTITIONS_MAX),
+        max_partitions,
     });
     if add_shard_results(&context, &query, &mut topics).await.is_none() {
         return DescribeReplicasResponse { error_code: ErrorCode::BrokerNotAvailable.code(), topics: Vec::new() };
     }
     let omits_topics = query.topics.is_none() && query.direct_replication_only;
     let mut remaining = query.max_partitions;
-    for (step, mut topic) in (1..).zip(topics.into_values()) {
-        maybe_yield(step).await;
+    for mut topic in topics.into_values() {
+        maybe_yield().await;
         // The list consists of one sorted run per shard, which a stable sort merges in linear time.
         topic.partitions.sort_by_key(|replica| replica.partition_index);
         topic.partitions.dedup_by_key(|replica| replica.partition_index);
@@ -74,8 +93,8 @@ async fn add_shard_results(
         results.push(context.replicas.send_request(shard, message).await);
     }
     for result in results {
-        for (step, (topic_id, part)) in (1..).zip(result.await?) {
-            maybe_yield(step).await;
+        for (topic_id, part) in result.await? {
+            maybe_yield().await;
             match topics.get_mut(&topic_id) {
                 Some(sum) => merge_topic_replicas(sum, part),
                 None => {
@@ -87,8 +106,11 @@ async fn add_shard_results(
     Some(())
 }
 
-async fn maybe_yield(step: usize) {
-    if step.is_multiple_of(PARTITIONS_PER_YIELD) {
-        yield_to_io().await;
+async fn to_set(indexes: Option<Vec<i32>>) -> Option<BTreeSet<i32>> {
+    let mut set = BTreeSet::new();
+    for index in indexes? {
+        maybe_yield().await;
+        set.insert(index);
     }
+    Some(set)
 }

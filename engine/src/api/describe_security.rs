@@ -2,7 +2,9 @@
 //! handlers that brokers share with controllers.
 
 use sakia_controller::server::{describe_acls, describe_client_quotas, describe_user_scram_credentials};
+use sakia_metadata::Image;
 use sakia_network::connection::Request;
+use sakia_network::handler_memory::ELEMENT_BYTES;
 use sakia_protocol::messages::describe_acls::{DescribeAclsRequest, DescribeAclsResponse};
 use sakia_protocol::messages::describe_client_quotas::{DescribeClientQuotasRequest, DescribeClientQuotasResponse};
 use sakia_protocol::messages::describe_user_scram_credentials::{
@@ -11,22 +13,38 @@ use sakia_protocol::messages::describe_user_scram_credentials::{
 
 use super::ApiContext;
 
-pub(super) async fn acls(context: &ApiContext, _: &Request, body: DescribeAclsRequest) -> DescribeAclsResponse {
-    context.replicas.with_image(|image| describe_acls(body, &context.config.security, image))
+pub(super) async fn acls(context: &ApiContext, request: &Request, body: DescribeAclsRequest) -> DescribeAclsResponse {
+    let config = context.config.clone();
+    let describe = move |image: &Image| describe_acls(body, &config.security, image);
+    scan(context, request, |image| image.acls.len(), describe).await
 }
 
 pub(super) async fn users(
     context: &ApiContext,
-    _: &Request,
+    request: &Request,
     body: DescribeUserScramCredentialsRequest,
 ) -> DescribeUserScramCredentialsResponse {
-    context.replicas.with_image(|image| describe_user_scram_credentials(body, image))
+    let describe = move |image: &Image| describe_user_scram_credentials(body, image);
+    scan(context, request, |image| image.scram_credentials.len(), describe).await
 }
 
 pub(super) async fn quotas(
     context: &ApiContext,
-    _: &Request,
+    request: &Request,
     body: DescribeClientQuotasRequest,
 ) -> DescribeClientQuotasResponse {
-    context.replicas.with_image(|image| describe_client_quotas(body, image))
+    let describe = move |image: &Image| describe_client_quotas(body, image);
+    scan(context, request, |image| image.client_quotas.len(), describe).await
+}
+
+/// Calls `describe`, which may read and return as many entries of the image as `count` says.
+async fn scan<T: Send + 'static>(
+    context: &ApiContext,
+    request: &Request,
+    count: impl FnOnce(&Image) -> usize,
+    describe: impl FnOnce(&Image) -> T + Send + 'static,
+) -> T {
+    request.reserve_memory(context.replicas.with_image(count) * ELEMENT_BYTES).await;
+    let image = context.replicas.metadata().snapshot();
+    request.run_sized(move || describe(&image)).await
 }

@@ -17,24 +17,33 @@ use sakia_protocol::messages::describe_topic_partitions::{
 };
 
 use super::authorization::supported_operations;
-use super::metadata::{INTERNAL_TOPICS, is_reachable, live_leader, offline_replicas};
-use super::{ApiContext, missing_topic_error};
-
-/// The maximum number of partitions in one response, which is Kafka's default. The client requests the rest with the
-/// returned cursor.
-const PARTITIONS_PER_PAGE_MAX: usize = 2000;
+use super::metadata::{INTERNAL_TOPICS, is_reachable, isr_nodes, live_leader, offline_replicas};
+use super::{ApiContext, ENTRY_BYTES, missing_topic_error};
 
 pub(super) async fn handle(
     context: &ApiContext,
     request: &Request,
-    body: DescribeTopicPartitionsRequest,
+    mut body: DescribeTopicPartitionsRequest,
 ) -> DescribeTopicPartitionsResponse {
-    if !has_valid_cursor(&body) {
+    let broker_limit = i32::try_from(context.config.max_partitions_per_page).unwrap_or(i32::MAX);
+    body.response_partition_limit = body.response_partition_limit.min(broker_limit);
+    let entries = context.replicas.with_image(|image| {
+        let page = usize::try_from(body.response_partition_limit).unwrap_or(0).min(image.partition_count());
+        if body.topics.is_empty() { page + image.topics().len() } else { page }
+    });
+    request.reserve_memory(entries * ENTRY_BYTES).await;
+    let image = context.replicas.metadata().snapshot();
+    let listener = request.listener.name.clone();
+    request.run_sized(move || describe(&image, &body, &listener)).await
+}
+
+fn describe(image: &Image, body: &DescribeTopicPartitionsRequest, listener: &str) -> DescribeTopicPartitionsResponse {
+    if !has_valid_cursor(body) {
         let entry = |topic: &TopicRequest| topic_entry(&topic.name, ErrorCode::InvalidRequest);
         let topics = body.topics.iter().map(entry).collect();
         return DescribeTopicPartitionsResponse { topics, ..Default::default() };
     }
-    let mut response = context.replicas.with_image(|image| build_page(image, &body, &request.listener.name));
+    let mut response = build_page(image, body, listener);
     // The request has no flag for this field, so Kafka always fills it in.
     for topic in &mut response.topics {
         topic.topic_authorized_operations = supported_operations(true, ResourceType::Topic);
@@ -62,7 +71,7 @@ fn topic_entry(name: &str, error: ErrorCode) -> DescribeTopicPartitionsResponseT
 /// Builds the page that starts at the request's cursor and holds up to the requested number of partitions. Topics are
 /// sorted by name, including those that do not exist.
 fn build_page(image: &Image, body: &DescribeTopicPartitionsRequest, listener: &str) -> DescribeTopicPartitionsResponse {
-    let mut remaining = usize::try_from(body.response_partition_limit).unwrap_or(0).clamp(1, PARTITIONS_PER_PAGE_MAX);
+    let mut remaining = usize::try_from(body.response_partition_limit).unwrap_or(0).max(1);
     let names: BTreeSet<&str> = if body.topics.is_empty() {
         image.topics_by_name().map(|topic| topic.name.as_str()).collect()
     } else {
@@ -113,16 +122,17 @@ fn describe_partition(
     listener: &str,
 ) -> DescribeTopicPartitionsResponsePartition {
     let leader = live_leader(image, partition);
-    let error = if leader.is_some() { ErrorCode::None } else { ErrorCode::LeaderNotAvailable };
-    let ids = |brokers: &[BrokerId]| brokers.iter().map(|id| id.get()).collect::<Vec<_>>();
+    let isr_nodes = isr_nodes(partition);
+    let eligible = partition.replicas.iter().filter(|id| partition.is_eligible(**id)).map(|id| id.get());
+    let elr = eligible.filter(|id| !isr_nodes.contains(id)).collect();
     DescribeTopicPartitionsResponsePartition {
-        error_code: error.code(),
+        error_code: ErrorCode::None.code(),
         partition_index: index,
         leader_id: BrokerId::to_wire(leader.filter(|leader| is_reachable(image, *leader, listener))),
         leader_epoch: partition.leader_epoch.get(),
-        replica_nodes: ids(&partition.replicas),
-        isr_nodes: partition.isr.iter().map(|member| member.broker.get()).collect(),
-        eligible_leader_replicas: Some(ids(&partition.elr)),
+        replica_nodes: partition.replicas.iter().map(|id| id.get()).collect(),
+        isr_nodes,
+        eligible_leader_replicas: Some(elr),
         last_known_elr: Some(partition.last_known_leader.iter().map(|id| id.get()).collect()),
         offline_replicas: offline_replicas(image, partition, listener),
     }

@@ -73,7 +73,6 @@ errors! {
     describe_acls { DescribeAclsResponse: error_code; }
     describe_client_quotas { DescribeClientQuotasResponse: error_code; }
     describe_cluster { DescribeClusterResponse: error_code; }
-    describe_configs { DescribeConfigsResponse: results; DescribeConfigsResult: error_code; }
     describe_groups { DescribeGroupsResponse: groups; DescribedGroup: error_code; }
     describe_log_dirs { DescribeLogDirsResponse: error_code results; DescribeLogDirsResult: error_code; }
     describe_metrics { DescribeMetricsResponse: error_code; }

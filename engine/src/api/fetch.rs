@@ -4,22 +4,30 @@
 //! Each attempt sends one read request to each shard that owns a changed partition. The handler makes another attempt
 //! whenever a partition changes, until it has enough bytes or the deadline passes. The response refers to the log's own
 //! buffers, so record bytes are never copied.
+//!
+//! A consumer's fetch reserves handler memory for its entries, and stops waiting when other requests need that memory.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
+use sakia_io::sync::select::{Either, either};
 use sakia_io::sync::semaphore::Permit;
-use sakia_io::{Elapsed, Instant, OneshotSender, now, random_u64, timeout};
+use sakia_io::{Elapsed, Instant, OneshotSender, now, random_u64, release_free_memory, timeout};
 use sakia_log::AtLeastOne;
 use sakia_metrics::GaugeGuard;
 use sakia_network::connection::{LocalFuture, Request, Response, SendPriority};
+use sakia_network::handler_memory::ELEMENT_BYTES;
 use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::codec::WireError;
 use sakia_protocol::fetch_response::{
-    CurrentLeader, DivergingEpoch, FetchResponseStart, FetchResponseWriter, FetchedPartition, NodeEndpoint,
+    DivergingEpoch, FetchResponseStart, FetchResponseWriter, FetchedPartition, NodeEndpoint,
 };
 use sakia_protocol::fetch_view::{FetchView, Isolation};
-use sakia_replica::fetch_session::{ConsumerSession, FetchKind, NO_SESSION_ID, ResponsePartition};
+use sakia_replica::fetch_session::{
+    ConsumerSession, FetchKind, FetchSessionCache, NO_SESSION_ID, ResponsePartition, is_full_fetch,
+};
+use sakia_replica::pacing::pace;
 use sakia_replica::partition::FetchWaiter;
 use sakia_replica::partition::messages::{
     ConsumerFetchParams, ConsumerReadResult, FetchPartitionData, PartitionRead, ReadStatus,
@@ -27,8 +35,9 @@ use sakia_replica::partition::messages::{
 use sakia_replica::placement::{Access, ShardId};
 use sakia_replica::replica_manager::messages::{ConsumerFetchRequest, ReplicaMessage};
 
-use super::authorization::{authorize_read, deny_replica_fetch, review_session};
+use super::authorization::{authorize_read, authorize_replica_fetch, review_session};
 use super::client_zone::ClientZone;
+use super::fetch_screening::{SMALL_FETCH_BYTES_MAX, ScreenedFetch};
 use super::{ApiContext, replica_fetch, resolve_partition, resolve_topic};
 use crate::quota::{ConnectionThrottle, FetchThrottle};
 
@@ -42,9 +51,11 @@ pub(super) const CONSUMER_RESPONSE_BYTES_PER_SHARD_MIN: usize = 1 << 20;
 const MEMORY_GRANT_BYTES_MIN: usize = 256 << 10;
 const _: () = assert!(MEMORY_GRANT_BYTES_MIN <= CONSUMER_RESPONSE_BYTES_PER_SHARD_MIN / 4);
 
-/// The upper bound on a consumer's `max_bytes`, which is the default of Kafka's broker config `fetch.max.bytes`. A
-/// response can exceed it by one batch.
-const FETCH_BYTES_MAX: usize = 55 << 20;
+/// The record bytes that a response may have even if the response memory is overdrawn.
+const SMALL_RESPONSE_BYTES_MAX: usize = 16 << 10;
+
+/// The largest request that is decoded on the shard.
+const INLINE_DECODE_BYTES_MAX: usize = 256 << 10;
 
 /// The first version whose clients know that they can retry `KAFKA_STORAGE_ERROR`.
 const STORAGE_ERROR_FROM: i16 = 6;
@@ -63,10 +74,10 @@ pub(super) struct FetchLimits {
 }
 
 impl FetchLimits {
-    fn new(view: &FetchView) -> Self {
+    fn new(view: &FetchView, consumer_bytes_max: usize) -> Self {
         let wait = Duration::from_millis(u64::try_from(view.max_wait_ms()).unwrap_or(0)).min(FETCH_WAIT_MAX);
         let bytes_max = usize::try_from(view.max_bytes()).unwrap_or(0);
-        let bytes_max = if view.replica().is_some() { bytes_max } else { bytes_max.min(FETCH_BYTES_MAX) };
+        let bytes_max = if view.replica().is_some() { bytes_max } else { bytes_max.min(consumer_bytes_max) };
         let bytes_min = usize::try_from(view.min_bytes()).unwrap_or(0).min(bytes_max);
         Self { bytes_max, bytes_min, deadline: now() + wait }
     }
@@ -84,6 +95,8 @@ pub(super) struct FetchResponseBody<'a> {
     pub(super) session_id: i32,
     pub(super) isolation: Isolation,
     pub(super) partitions: Vec<ResponsePartition>,
+    /// The request, if it has errors that follow `partitions`.
+    pub(super) screened: Option<ScreenedFetch>,
     /// The remote WAL field of a response to a follower.
     pub(super) private_field: Option<&'a [u8]>,
 }
@@ -93,16 +106,23 @@ impl FetchResponseBody<'_> {
     pub(super) fn new(partitions: Vec<ResponsePartition>) -> Self {
         let error = ErrorCode::None;
         let isolation = Isolation::ReadUncommitted;
-        Self { error, throttle_time_ms: 0, session_id: NO_SESSION_ID, isolation, partitions, private_field: None }
+        let session_id = NO_SESSION_ID;
+        Self { error, throttle_time_ms: 0, session_id, isolation, partitions, screened: None, private_field: None }
+    }
+
+    fn error(error: ErrorCode) -> Self {
+        Self { error, ..Self::new(Vec::new()) }
     }
 }
 
 pub(super) fn start(context: Rc<ApiContext>, request: Request, state: super::ConnectionState) -> LocalFuture<Response> {
     Box::pin(async move {
-        let mut view = FetchView::default();
-        if let Err(error) = view.decode(&request.frame, request.body_start, request.api_version) {
-            return Response::Close(format!("invalid Fetch request version {}: {error}", request.api_version));
-        }
+        let (view, is_follower) = match admit(&context, &request).await {
+            Ok(admitted) => admitted,
+            Err(error) => {
+                return Response::Close(format!("invalid Fetch request version {}: {error}", request.api_version));
+            }
+        };
         if view.replica().is_some() && view.trailing() > 0 {
             return Response::Close(format!(
                 "invalid Fetch request from a replica: {} trailing bytes",
@@ -110,12 +130,10 @@ pub(super) fn start(context: Rc<ApiContext>, request: Request, state: super::Con
             ));
         }
         super::log_trailing_bytes(&request, view.trailing());
-        let limits = FetchLimits::new(&view);
+        let limits = FetchLimits::new(&view, context.config.max_fetch_bytes);
         match view.replica() {
+            Some(_) if !is_follower => Box::pin(deny_replica_fetch(&context, &request, view)).await,
             Some(replica) => {
-                if let Some(denial) = deny_replica_fetch(&context, &request, &view) {
-                    return encode_fetch_response(&context, &request, denial);
-                }
                 request.stats.mark_from_follower();
                 replica_fetch::handle(context, request, &state.replica_session, view, replica, limits).await
             }
@@ -130,6 +148,84 @@ pub(super) fn start(context: Rc<ApiContext>, request: Request, state: super::Con
     })
 }
 
+/// Decodes a request, and returns whether it comes from a follower. Any other request waits for handler memory.
+async fn admit(context: &ApiContext, request: &Request) -> Result<(FetchView, bool), WireError> {
+    // The view of a large request is too large to keep while it waits, so such a request is decoded twice.
+    let is_small = request.frame.len() <= SMALL_FETCH_BYTES_MAX;
+    let is_offloaded = request.frame.len() > INLINE_DECODE_BYTES_MAX;
+    let inspect = move |view: FetchView| {
+        let entries = view.partition_count() + view.topics().len() + view.forgotten_topics().len();
+        let inspected = (entries, view.replica().is_some(), is_small.then_some(view));
+        if is_offloaded {
+            // Each thread of the blocking pool would otherwise keep the memory of one view.
+            release_free_memory();
+        }
+        inspected
+    };
+    let (entries, has_replica_id, view) = decode(request, inspect).await?;
+    let is_follower = has_replica_id && authorize_replica_fetch(context, request);
+    if !is_follower {
+        request.reserve_memory(entries * ELEMENT_BYTES + request.frame.len()).await;
+    }
+    let view = match view {
+        Some(view) => view,
+        None => decode(request, |view| view).await?,
+    };
+    Ok((view, is_follower))
+}
+
+async fn decode<T: Send + 'static>(
+    request: &Request,
+    convert: impl FnOnce(FetchView) -> T + Send + 'static,
+) -> Result<T, WireError> {
+    let Request { body_start, api_version, .. } = *request;
+    let decode = move |frame: &bytes::Bytes| {
+        let mut view = FetchView::default();
+        view.decode(frame, body_start, api_version).map(|()| convert(view))
+    };
+    if request.frame.len() <= INLINE_DECODE_BYTES_MAX {
+        return decode(&request.frame);
+    }
+    let frame = request.frame.clone();
+    request.run_blocking(move || decode(&frame)).await
+}
+
+/// Responds to a fetch with a replica ID whose sender may not act as a replica.
+async fn deny_replica_fetch(context: &ApiContext, request: &Request, view: FetchView) -> Response {
+    let body = if view.private_field().is_some() {
+        // Only the first request of a Sakia follower lists partitions, so their errors would not end its session.
+        FetchResponseBody::error(ErrorCode::ClusterAuthorizationFailed)
+    } else {
+        FetchResponseBody { screened: Some(ScreenedFetch::denied(view).await), ..FetchResponseBody::new(Vec::new()) }
+    };
+    encode_fetch_response(context, request, body).await
+}
+
+/// Applies a consumer's request to its session. Also returns the request if some of it was kept out of the session.
+async fn begin_consumer_fetch(
+    context: &ApiContext,
+    request: &Request,
+    mut view: FetchView,
+) -> Result<(FetchKind, ConsumerSession, Option<ScreenedFetch>), ErrorCode> {
+    if request.frame.len() > SMALL_FETCH_BYTES_MAX {
+        view = match Box::pin(ScreenedFetch::of_consumer(context, request, view)).await {
+            // This makes the client send a full request.
+            Ok(screened) if !is_full_fetch(&screened.view) => return Err(ErrorCode::FetchSessionIdNotFound),
+            Ok(screened) => {
+                let mut session = ConsumerSession::default();
+                session.update(&screened.view, |topic, partition| screened.is_accepted(topic, partition)).await;
+                return Ok((FetchKind::Sessionless, session, Some(screened)));
+            }
+            Err(view) => view,
+        };
+    }
+    let Request { api_version, principal, .. } = request;
+    let (kind, session) =
+        FetchSessionCache::begin_fetch(&context.fetch_sessions, &view, *api_version, principal, now()).await?;
+    request.shrink_memory(session.bytes());
+    Ok((kind, session, None))
+}
+
 async fn handle_consumer_fetch(
     context: &ApiContext,
     mut request: Request,
@@ -138,52 +234,49 @@ async fn handle_consumer_fetch(
     view: FetchView,
     limits: FetchLimits,
 ) -> Response {
-    let begun = context.fetch_sessions.borrow_mut().begin_fetch(&view, request.api_version, &request.principal, now());
     let isolation = view.isolation();
-    drop(view);
+    let begun = begin_consumer_fetch(context, &request, view).await;
     request.release_frame();
     let request = &request;
-    let (kind, mut session) = match begun {
+    let (kind, mut session, screened) = match begun {
         Ok(begun) => begun,
-        Err(error) => {
-            let body = FetchResponseBody { error, ..FetchResponseBody::new(Vec::new()) };
-            return encode_fetch_response(context, request, body);
-        }
+        Err(error) => return encode_fetch_response(context, request, FetchResponseBody::error(error)).await,
     };
     let rack = if request.api_version >= PREFERRED_REPLICA_FROM { zone.name.clone() } else { None };
     session.set_rack(rack.as_ref());
     let client = context.remote_client(connection, request);
-    let params = ConsumerFetchParams { connection_id: request.connection_id, rack, client, isolation };
+    let is_leader_only = request.api_version < PREFERRED_REPLICA_FROM;
+    let params = ConsumerFetchParams { connection_id: request.connection_id, rack, client, isolation, is_leader_only };
     let throttle = connection.limited_client(&context.quotas, &context.replicas, request);
     let throttle = throttle.and_then(|client| FetchThrottle::new(connection, client));
     let maybe_throttle = || throttle.as_ref().and_then(FetchThrottle::maybe_throttle);
     if let Some(throttle_time_ms) = maybe_throttle() {
-        return throttled_response(context, request, kind, session, throttle_time_ms);
+        return throttled_response(context, request, kind, session, throttle_time_ms).await;
     }
     let limits = throttle.as_ref().map_or(limits, |throttle| limits.capped(throttle.bytes_max()));
     let (results, mut permit) = wait_for_records(context, request, limits, &params, kind, &mut session).await;
     // Other connections may have used up the quota in the meantime.
     if let Some(throttle_time_ms) = maybe_throttle() {
-        session.withhold(results);
-        return throttled_response(context, request, kind, session, throttle_time_ms);
+        session.withhold(results).await;
+        return throttled_response(context, request, kind, session, throttle_time_ms).await;
     }
     let priority = if results.iter().any(|result| result.status == ReadStatus::FromTieredStorage) {
         SendPriority::Throttled(context.remote_read_throttle.clone())
     } else {
         SendPriority::Normal
     };
-    let mut partitions = session.complete(results);
+    let mut partitions = session.complete(results).await;
     context.traffic.record_fetched(zone.relation, request, &partitions);
     // Kafka lists the partitions that are unknown or denied last.
     partitions.sort_by_key(|entry| is_rejected_before_read(entry.data.error));
     let session_id =
         context.fetch_sessions.borrow_mut().end_fetch(kind, session, &request.principal, now(), random_u64);
-    let body = FetchResponseBody { session_id, isolation, ..FetchResponseBody::new(partitions) };
-    match encode_fetch_response(context, request, body) {
+    let body = FetchResponseBody { session_id, isolation, screened, ..FetchResponseBody::new(partitions) };
+    match encode_fetch_response(context, request, body).await {
         Response::Frame(pieces) => {
-            // The entries of many partitions take megabytes even without records.
             let bytes: usize = pieces.iter().map(bytes::Bytes::len).sum();
-            permit.resize(bytes);
+            // The entries count as handler memory as far as the request has reserved that.
+            permit.resize(permit.amount().max(bytes.saturating_sub(request.reserved_memory())));
             if let Some(throttle) = &throttle {
                 throttle.charge(bytes);
             }
@@ -195,7 +288,7 @@ async fn handle_consumer_fetch(
 
 /// Returns the empty response of a throttled fetch (KIP-219). An incremental session continues, and reports its changes
 /// in the next response. A full fetch gets no session, so the client repeats it.
-fn throttled_response(
+async fn throttled_response(
     context: &ApiContext,
     request: &Request,
     kind: FetchKind,
@@ -206,7 +299,7 @@ fn throttled_response(
     let session_id =
         context.fetch_sessions.borrow_mut().end_fetch(kind, session, &request.principal, now(), random_u64);
     let body = FetchResponseBody { session_id, throttle_time_ms, ..FetchResponseBody::new(Vec::new()) };
-    encode_fetch_response(context, request, body)
+    encode_fetch_response(context, request, body).await
 }
 
 fn is_rejected_before_read(error: ErrorCode) -> bool {
@@ -236,24 +329,35 @@ async fn wait_for_records(
     let mut needs_remote_read = false;
     let mut initially_unknown = None;
     loop {
-        review_session(context, request, session);
-        let (reads, rejected) = session.take_reads(|topic, index| {
-            authorize_read(context, request, topic)?;
-            resolve_partition(&*resolve_topic(context, topic)?, index)
-        });
+        review_session(context, request, session).await;
+        let (reads, rejected) = session
+            .take_reads(|topic, index| {
+                authorize_read(context, request, topic)?;
+                resolve_partition(&*resolve_topic(context, topic)?, index)
+            })
+            .await;
         let requested_bytes =
             reads.iter().fold(0, |sum: usize, read| sum.saturating_add(read.bytes_max)).min(limits.bytes_max);
-        let mut permit = acquire_response_memory(context, requested_bytes, limits.deadline).await;
+        let mut permit = acquire_response_memory(context, request, requested_bytes, limits.deadline).await;
         let is_memory_limited = permit.amount() < requested_bytes;
-        let bytes_max = if is_memory_limited { permit.amount() } else { limits.bytes_max };
+        let is_overdrawn =
+            |permit: &Permit| context.response_memory.acquired() - permit.amount() >= context.overdrawn_response_bytes;
+        let may_exceed = !is_overdrawn(&permit);
+        let granted_bytes = if may_exceed { permit.amount() } else { permit.amount().max(SMALL_RESPONSE_BYTES_MAX) };
+        let bytes_max = if is_memory_limited { granted_bytes.min(limits.bytes_max) } else { limits.bytes_max };
         let expired = now() >= limits.deadline;
         let waiter = (!expired || kind != FetchKind::Sessionless).then_some(&session.waiter);
-        let mut results = read_for_consumer(context, &reads, bytes_max, params, waiter).await;
+        let mut results = read_for_consumer(context, &reads, bytes_max, may_exceed, params, waiter).await;
         let failed = results.iter().any(ConsumerReadResult::must_respond_now)
             || rejected.len() == session.len()
             || rejected.len() > *initially_unknown.get_or_insert(rejected.len());
         results.extend(rejected);
         let bytes: usize = results.iter().map(|result| result.data.record_bytes()).sum();
+        // Other fetches may have overdrawn the memory during the read.
+        if bytes > permit.amount().max(SMALL_RESPONSE_BYTES_MAX) && is_overdrawn(&permit) {
+            results.iter_mut().for_each(withhold_records);
+            return (results, context.response_memory.empty_permit());
+        }
         let is_remote_read_pending = !failed && results.iter().any(|result| result.status == ReadStatus::RemotePending);
         if is_remote_read_pending && !needs_remote_read {
             needs_remote_read = true;
@@ -261,14 +365,15 @@ async fn wait_for_records(
             if expired {
                 // The client's deadline had passed, so the reads may not have subscribed. Repeat them.
                 session.waiter.mark(reads.iter().map(|read| read.request_index));
-                session.defer(results);
+                session.defer(results).await;
                 continue;
             }
         } else if is_remote_read_pending && expired {
             context.metrics.expired_remote_fetches.increment();
         }
         permit.resize(bytes);
-        if expired || failed || bytes >= limits.bytes_min {
+        let is_starved = !may_exceed && results.iter().any(|result| result.status == ReadStatus::Withheld);
+        if expired || failed || is_starved || bytes >= limits.bytes_min {
             return (results, permit);
         }
         // Waiting cannot help to reach `min_bytes` if the memory grant was too small. Completed remote reads are also
@@ -278,7 +383,7 @@ async fn wait_for_records(
         if bytes > 0 && (is_complete || session.available_bytes(&results) >= limits.bytes_min) {
             return (results, permit);
         }
-        session.defer(results);
+        session.defer(results).await;
         drop(permit);
         let metrics = &context.metrics;
         let _delayed_guard = GaugeGuard::new(if is_remote_read_pending {
@@ -286,19 +391,36 @@ async fn wait_for_records(
         } else {
             &metrics.delayed_fetches
         });
-        let _ = request.wait_for(timeout(limits.deadline - now(), session.waiter.wait())).await;
+        let woken = either(request.wait_for_memory_contention(), session.waiter.wait());
+        if let Ok(Either::Left(())) = request.wait_for(timeout(limits.deadline - now(), woken)).await {
+            limits.deadline = now();
+        }
+    }
+}
+
+fn withhold_records(result: &mut ConsumerReadResult) {
+    if !result.data.records.is_empty() {
+        result.data.records.clear();
+        result.data.aborted_transactions.clear();
+        result.status = ReadStatus::Withheld;
     }
 }
 
 /// Acquires memory for a response, or returns an empty permit at the deadline. One batch is read even with an empty
 /// permit.
-async fn acquire_response_memory(context: &ApiContext, requested_bytes: usize, deadline: Instant) -> Permit {
+async fn acquire_response_memory(
+    context: &ApiContext,
+    request: &Request,
+    requested_bytes: usize,
+    deadline: Instant,
+) -> Permit {
     if requested_bytes == 0 {
         return context.response_memory.empty_permit();
     }
-    match timeout(deadline - now(), context.response_memory.acquire(requested_bytes, MEMORY_GRANT_BYTES_MIN)).await {
-        Ok(permit) => permit,
-        Err(Elapsed) => context.response_memory.empty_permit(),
+    let granted = context.response_memory.acquire(requested_bytes, MEMORY_GRANT_BYTES_MIN);
+    match timeout(deadline - now(), either(granted, request.wait_for_memory_contention())).await {
+        Ok(Either::Left(permit)) => permit,
+        Ok(Either::Right(())) | Err(Elapsed) => context.response_memory.empty_permit(),
     }
 }
 
@@ -306,30 +428,31 @@ async fn acquire_response_memory(context: &ApiContext, requested_bytes: usize, d
 ///
 /// Only the first partition with records may exceed the limits by one batch (KIP-74), so only the shard of the first
 /// partition is allowed to. If that yields no records at all, the first partition whose batch did not fit is read
-/// again.
+/// again. No partition exceeds the limits unless `may_exceed` is set.
 async fn read_for_consumer(
     context: &ApiContext,
     reads: &[PartitionRead],
     bytes_max: usize,
+    may_exceed: bool,
     consumer: &ConsumerFetchParams,
     waiter: Option<&FetchWaiter>,
 ) -> Vec<ConsumerReadResult> {
-    let request = |reads, bytes_max, at_least_one, waiter, reply| {
+    let request = |reads, bytes_max, is_first: bool, waiter, reply| {
+        let at_least_one = if is_first && may_exceed { AtLeastOne::Yes } else { AtLeastOne::No };
         let consumer = consumer.clone();
         ReplicaMessage::ConsumerFetch(ConsumerFetchRequest { reads, bytes_max, at_least_one, consumer, waiter, reply })
     };
     let mut results: Vec<ConsumerReadResult> =
         read_on_shards(context, reads, bytes_max, |shard_reads, share, reply| {
             let has_first_read = shard_reads[0].request_index == reads[0].request_index;
-            let at_least_one = if has_first_read { AtLeastOne::Yes } else { AtLeastOne::No };
-            request(shard_reads, share, at_least_one, waiter.cloned(), reply)
+            request(shard_reads, share, has_first_read, waiter.cloned(), reply)
         })
         .await;
     if results.iter().all(|result| result.data.records.is_empty())
         && let Some((read, position)) = first_withheld(reads, &results)
     {
         let retried = read_on_shards(context, std::slice::from_ref(read), bytes_max, |reads, bytes_max, reply| {
-            request(reads, bytes_max, AtLeastOne::Yes, None, reply)
+            request(reads, bytes_max, true, None, reply)
         });
         results.splice(position..=position, retried.await);
     }
@@ -358,7 +481,8 @@ pub(super) async fn read_on_shards<T: Send + From<FetchPartitionData>>(
     let _route = context.replicas.placement.enter(Access::Read, |key| reads.iter().any(|read| read.key == *key)).await;
     let owner_of = |read: &PartitionRead| context.replicas.placement.owner(&read.key);
     let mut by_shard: BTreeMap<ShardId, Vec<PartitionRead>> = BTreeMap::new();
-    for read in reads {
+    for (position, read) in reads.iter().enumerate() {
+        pace(position).await;
         by_shard.entry(owner_of(read)).or_default().push(read.clone());
     }
     let share = bytes_max / by_shard.len().max(1);
@@ -381,14 +505,18 @@ pub(super) async fn read_on_shards<T: Send + From<FetchPartitionData>>(
 }
 
 /// Encodes a response, with the addresses of the leaders that it names (KIP-951).
-pub(super) fn encode_fetch_response(context: &ApiContext, request: &Request, body: FetchResponseBody<'_>) -> Response {
-    let leaders: Vec<_> = body.partitions.iter().filter_map(|entry| Some(entry.data.current_leader?.0)).collect();
+pub(super) async fn encode_fetch_response(
+    context: &ApiContext,
+    request: &Request,
+    body: FetchResponseBody<'_>,
+) -> Response {
+    let leaders: Vec<_> = body.partitions.iter().filter_map(|entry| entry.data.current_leader?.leader_id).collect();
     let addresses = context.replicas.metadata().endpoints(leaders, &request.listener.name);
     let endpoints: Vec<NodeEndpoint<'_>> = addresses
         .iter()
         .map(|(id, host, port, rack)| NodeEndpoint { id: *id, host, port: *port, rack: rack.as_deref() })
         .collect();
-    match encode_body(request, body, &endpoints) {
+    match encode_body(request, body, &endpoints).await {
         Ok(pieces) => Response::Frame(pieces),
         Err(error) => Response::Close(format!("failed to encode the Fetch response: {error}")),
     }
@@ -401,11 +529,11 @@ fn lists_aborted_transactions(data: &FetchPartitionData, isolation: Isolation) -
 }
 
 /// Encodes the partitions in order. As in Kafka, only adjacent partitions of a topic share a topic entry.
-fn encode_body(
+async fn encode_body(
     request: &Request,
     mut body: FetchResponseBody<'_>,
     endpoints: &[NodeEndpoint<'_>],
-) -> Result<Vec<bytes::Bytes>, sakia_protocol::codec::WireError> {
+) -> Result<Vec<bytes::Bytes>, WireError> {
     request.stats.record_error(body.error.code());
     let start = FetchResponseStart {
         correlation_id: request.correlation_id,
@@ -415,10 +543,13 @@ fn encode_body(
     };
     let is_same_topic = |one: &ResponsePartition, next: &ResponsePartition| one.topic == next.topic;
     let topic_count = body.partitions.chunk_by(is_same_topic).count();
+    let topic_count = topic_count + body.screened.as_ref().map_or(0, ScreenedFetch::rejected_topics);
     let mut writer = FetchResponseWriter::new(request.api_version, start, topic_count)?;
-    for entries in body.partitions.chunk_by_mut(is_same_topic) {
+    for (position, entries) in body.partitions.chunk_by_mut(is_same_topic).enumerate() {
+        pace(position).await;
         writer.topic(entries[0].topic.as_topic_ref(), entries.len())?;
-        for ResponsePartition { partition: index, data, .. } in entries {
+        for (number, ResponsePartition { partition: index, data, .. }) in entries.iter_mut().enumerate() {
+            pace(number).await;
             let error = match data.error {
                 ErrorCode::KafkaStorageError if request.api_version < STORAGE_ERROR_FROM => {
                     ErrorCode::NotLeaderOrFollower
@@ -437,12 +568,14 @@ fn encode_body(
                     .then_some(&data.aborted_transactions),
                 preferred_read_replica: data.preferred_replica,
                 diverging_epoch: data.diverging_epoch.map(|(epoch, end_offset)| DivergingEpoch { epoch, end_offset }),
-                current_leader: current_leader
-                    .map(|(leader, leader_epoch)| CurrentLeader { leader_id: Some(leader), leader_epoch }),
+                current_leader,
                 snapshot_id: None,
             };
             writer.partition(&partition, std::mem::take(&mut data.records))?;
         }
+    }
+    if let Some(screened) = &body.screened {
+        Box::pin(screened.encode_errors(request, &mut writer)).await?;
     }
     writer.finish(endpoints, body.private_field)
 }

@@ -28,12 +28,19 @@ pub(super) async fn handle(
     request: &Request,
     body: FindCoordinatorRequest,
 ) -> FindCoordinatorResponse {
-    if request.api_version >= BATCHED_VERSION {
-        let find = |key| find_coordinator(context, key, body.key_type, &request.listener.name);
+    let topic = CoordinatorTopic::of(body.key_type);
+    let is_batched = request.api_version >= BATCHED_VERSION;
+    if let Some(topic) = topic
+        && !(is_batched && body.coordinator_keys.is_empty())
+    {
+        create_if_missing(context, topic.name).await;
+    }
+    if is_batched {
+        let find = |key| std::future::ready(find_coordinator(context, key, topic, &request.listener.name));
         let coordinators = respond_to_each(body.coordinator_keys, request.api_version, String::clone, find).await;
         return FindCoordinatorResponse { coordinators, ..FindCoordinatorResponse::default() };
     }
-    let found = find_coordinator(context, body.key, body.key_type, &request.listener.name).await;
+    let found = find_coordinator(context, body.key, topic, &request.listener.name);
     FindCoordinatorResponse {
         error_code: found.error_code,
         // In these versions Kafka also has a message for success.
@@ -49,13 +56,29 @@ pub(super) async fn handle(
     }
 }
 
-async fn find_coordinator(context: &ApiContext, key: String, key_type: i8, listener: &str) -> Coordinator {
-    let (topic, replication_factor_key) = match key_type {
-        KEY_GROUP => (OFFSETS_TOPIC, "offsets.topic.replication.factor"),
-        KEY_TRANSACTION => (TRANSACTION_STATE_TOPIC, "transaction.state.log.replication.factor"),
-        _ => return error_entry(key, ErrorCode::InvalidRequest, INVALID_KEY_TYPE),
+/// The internal topic of one type of coordinator.
+#[derive(Clone, Copy)]
+struct CoordinatorTopic {
+    name: &'static str,
+    replication_factor_key: &'static str,
+}
+
+impl CoordinatorTopic {
+    fn of(key_type: i8) -> Option<Self> {
+        let (name, replication_factor_key) = match key_type {
+            KEY_GROUP => (OFFSETS_TOPIC, "offsets.topic.replication.factor"),
+            KEY_TRANSACTION => (TRANSACTION_STATE_TOPIC, "transaction.state.log.replication.factor"),
+            _ => return None,
+        };
+        Some(Self { name, replication_factor_key })
+    }
+}
+
+fn find_coordinator(context: &ApiContext, key: String, topic: Option<CoordinatorTopic>, listener: &str) -> Coordinator {
+    let Some(CoordinatorTopic { name: topic, replication_factor_key }) = topic else {
+        return error_entry(key, ErrorCode::InvalidRequest, INVALID_KEY_TYPE);
     };
-    let Some(partition) = find_or_create_partition(context, topic, &key).await else {
+    let Some(partition) = context.replicas.with_image(|image| coordinator_partition(image, topic, &key)) else {
         let reason = format!(
             "{topic} does not exist yet. If this persists, check that there are at least {replication_factor_key} \
              brokers."
@@ -96,15 +119,14 @@ fn error_entry(key: String, code: ErrorCode, message: &str) -> Coordinator {
 /// Returns the `__consumer_offsets` partition that stores a group, creating the topic if it does not exist. Returns
 /// `None` if the topic is not available yet.
 pub(super) async fn offsets_partition(context: &ApiContext, group: &str) -> Option<TopicIdPartition> {
-    find_or_create_partition(context, OFFSETS_TOPIC, group).await
+    create_if_missing(context, OFFSETS_TOPIC).await;
+    context.replicas.with_image(|image| coordinator_partition(image, OFFSETS_TOPIC, group))
 }
 
-async fn find_or_create_partition(context: &ApiContext, topic: &str, key: &str) -> Option<TopicIdPartition> {
-    let lookup = || context.replicas.with_image(|image| coordinator_partition(image, topic, key));
-    if let Some(found) = lookup() {
-        return Some(found);
+async fn create_if_missing(context: &ApiContext, topic: &str) {
+    if context.replicas.with_image(|image| image.topic_named(topic).is_none()) {
+        let names = vec![topic.to_owned()];
+        let message = |reply| ControlMessage::AutoCreateTopics { names, requester: None, reply };
+        context.replicas.control.request(message).await;
     }
-    let message = |reply| ControlMessage::AutoCreateTopics { names: vec![topic.to_owned()], requester: None, reply };
-    context.replicas.control.request(message).await?;
-    lookup()
 }

@@ -6,9 +6,10 @@ use sakia_config::internal_topics::OFFSETS_TOPIC;
 use sakia_coordinator::group::consumer::metadata::ClientPrincipal;
 use sakia_coordinator::group::limits::GROUP_ID_BYTES_MAX;
 use sakia_coordinator::group::{GroupRequest, GroupRequestBody, GroupResponse, matching_states};
-use sakia_io::{oneshot, random_bytes};
+use sakia_io::{maybe_yield, oneshot, random_bytes};
 use sakia_metadata::acl::ResourceType;
 use sakia_network::connection::Request;
+use sakia_network::handler_memory::INLINE_ELEMENTS_MAX;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{TopicIdPartition, Uuid};
 use sakia_protocol::messages::delete_groups::{DeletableGroupResult, DeleteGroupsRequest, DeleteGroupsResponse};
@@ -22,8 +23,12 @@ use sakia_replica::coordinators::{CoordinatorRequest, led_partitions};
 
 use super::authorization::supported_operations;
 use super::find_coordinator::offsets_partition;
+use super::large_work::offload_if;
 use super::repeats::respond_to_each;
 use super::{ApiContext, deduplicate_by};
+
+/// The size up to which the state that a coordinator returns needs no reservation of its own.
+const UNRESERVED_RESPONSE_BYTES: usize = 4096;
 
 pub(super) async fn handle_join(context: &ApiContext, request: &Request, body: JoinGroupRequest) -> JoinGroupResponse {
     let body = GroupRequestBody::Join { version: request.api_version, request: body };
@@ -35,6 +40,7 @@ pub(super) async fn handle_join(context: &ApiContext, request: &Request, body: J
 
 pub(super) async fn handle_sync(context: &ApiContext, request: &Request, body: SyncGroupRequest) -> SyncGroupResponse {
     if let Err(response) = check_sync_protocol(&body, request.api_version) {
+        request.run_sized(move || drop(body)).await;
         return response;
     }
     match call_coordinator(context, request, GroupRequestBody::Sync(body)).await {
@@ -80,7 +86,25 @@ pub(super) async fn handle_leave(
 pub(super) async fn call_coordinator(context: &ApiContext, request: &Request, body: GroupRequestBody) -> GroupResponse {
     match locate_coordinator(context, body.group_id().unwrap_or_default(), allows_empty_group_id(&body)).await {
         Ok(key) => call_coordinator_at(context, request, key, body).await,
-        Err(error) => body.error_response(error),
+        Err(error) => reject(request, body, error).await,
+    }
+}
+
+async fn reject(request: &Request, body: GroupRequestBody, error: ErrorCode) -> GroupResponse {
+    offload_if(is_large(request, &body), request, move || body.error_response(error)).await
+}
+
+/// A large request that names many groups has a small body for each.
+fn is_large(request: &Request, body: &GroupRequestBody) -> bool {
+    match body {
+        GroupRequestBody::FetchOffsets { request, .. } => {
+            request.topics.as_ref().is_some_and(|topics| topics.len() > INLINE_ELEMENTS_MAX)
+        }
+        GroupRequestBody::Describe { .. }
+        | GroupRequestBody::ConsumerDescribe { .. }
+        | GroupRequestBody::Delete { .. }
+        | GroupRequestBody::List { .. } => false,
+        _ => request.is_large(),
     }
 }
 
@@ -117,36 +141,52 @@ pub(super) async fn call_coordinator_at(
     key: TopicIdPartition,
     body: GroupRequestBody,
 ) -> GroupResponse {
-    request.wait_for(send_to_coordinator(context, request, key, body).await).await
+    if !is_leader(context, key) {
+        return reject(request, body, ErrorCode::NotCoordinator).await;
+    }
+    let is_large = is_large(request, &body);
+    let awaits_members = matches!(body, GroupRequestBody::Join { .. } | GroupRequestBody::Sync(_));
+    let prepare = move || (body.error_response(ErrorCode::CoordinatorNotAvailable), body);
+    let (unavailable, body) = offload_if(is_large, request, prepare).await;
+    let sent = send_to_coordinator(context, request, key, body, UNRESERVED_RESPONSE_BYTES).await;
+    if awaits_members {
+        // Clients choose how long a rebalance takes, so it must not keep handler memory from other requests.
+        request.shrink_memory(0);
+    }
+    let mut response = request.wait_for(sent).await;
+    if let Some(GroupResponse::NeedsMemory { bytes, body }) = response {
+        request.reserve_memory(bytes).await;
+        response = request.wait_for(send_to_coordinator(context, request, key, *body, usize::MAX).await).await;
+    }
+    offload_if(is_large, request, move || response.unwrap_or(unavailable)).await
 }
 
-/// Delivers a request to the coordinator of a partition, and returns a future that resolves to the response.
+pub(super) fn is_leader(context: &ApiContext, key: TopicIdPartition) -> bool {
+    context.replicas.metadata().leader_of(&key).is_some_and(|(leader, _)| leader == context.config.node_id)
+}
+
+/// Delivers a request to the coordinator of a partition. The returned future yields `None` if its shard has stopped.
 pub(super) async fn send_to_coordinator(
     context: &ApiContext,
     request: &Request,
     key: TopicIdPartition,
     body: GroupRequestBody,
-) -> impl Future<Output = GroupResponse> + use<> {
-    let leader = context.replicas.metadata().leader_of(&key).map(|(leader, _)| leader);
-    let is_leader = leader == Some(context.config.node_id);
-    let error = if is_leader { ErrorCode::CoordinatorNotAvailable } else { ErrorCode::NotCoordinator };
-    let rejected = body.error_response(error);
+    response_bytes_max: usize,
+) -> impl Future<Output = Option<GroupResponse>> + use<> {
+    let group_request = GroupRequest {
+        client_id: request.client_id.as_deref().unwrap_or_default().to_owned(),
+        client_host: format!("/{}", request.peer.ip()),
+        principal: context
+            .access_control
+            .is_enabled()
+            .then(|| ClientPrincipal { name: request.principal.to_string(), address: request.peer.ip() }),
+        member_uuid: Uuid::from_bytes(random_bytes()),
+        response_bytes_max,
+        body,
+    };
     let (reply, response) = oneshot();
-    if is_leader {
-        let group_request = GroupRequest {
-            client_id: request.client_id.as_deref().unwrap_or_default().to_owned(),
-            client_host: format!("/{}", request.peer.ip()),
-            principal: context
-                .access_control
-                .is_enabled()
-                .then(|| ClientPrincipal { name: request.principal.to_string(), address: request.peer.ip() }),
-            member_uuid: Uuid::from_bytes(random_bytes()),
-            body,
-        };
-        context.groups.deliver(CoordinatorRequest { key, request: group_request, reply }).await;
-    }
-    // If the request was not delivered, `reply` has been dropped by the time that this future is polled.
-    async move { response.await.unwrap_or(rejected) }
+    context.groups.deliver(CoordinatorRequest { key, request: group_request, reply }).await;
+    response
 }
 
 pub(super) async fn handle_describe_groups(
@@ -175,7 +215,9 @@ pub(super) async fn handle_delete_groups(
     body: DeleteGroupsRequest,
 ) -> DeleteGroupsResponse {
     let mut results = Vec::with_capacity(body.groups_names.len());
-    for group_id in deduplicate_by(body.groups_names, String::clone) {
+    let deduplicate = move || deduplicate_by(body.groups_names, String::clone);
+    for group_id in request.run_sized(deduplicate).await {
+        maybe_yield().await;
         let response =
             call_coordinator(context, request, GroupRequestBody::Delete { group_id: group_id.clone() }).await;
         let GroupResponse::Delete(error) = response else { continue };
@@ -192,8 +234,10 @@ pub(super) async fn handle_list_groups(
 ) -> ListGroupsResponse {
     let led = context.replicas.with_image(|image| led_partitions(image, OFFSETS_TOPIC, context.config.node_id));
     let mut response = ListGroupsResponse::default();
-    let states = matching_states(&body.states_filter, &body.types_filter);
+    let ListGroupsRequest { states_filter, types_filter } = body;
+    let states = request.run_sized(move || matching_states(&states_filter, &types_filter)).await;
     for key in led {
+        maybe_yield().await;
         let group_request = GroupRequestBody::List { states: states.clone() };
         if let GroupResponse::List { error, groups } = call_coordinator_at(context, request, key, group_request).await {
             if error != ErrorCode::None {

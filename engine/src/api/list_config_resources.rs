@@ -8,7 +8,7 @@ use sakia_protocol::messages::list_config_resources::{
     ConfigResource, ListConfigResourcesRequest, ListConfigResourcesResponse,
 };
 
-use super::ApiContext;
+use super::{ApiContext, ENTRY_BYTES};
 
 pub(super) async fn handle(
     context: &ApiContext,
@@ -16,9 +16,12 @@ pub(super) async fn handle(
     body: ListConfigResourcesRequest,
 ) -> ListConfigResourcesResponse {
     // Version 0 has no list of types, and returns only client metrics subscriptions.
-    let only_subscriptions = [ResourceType::ClientMetrics.to_wire()];
-    let types = if request.api_version == 0 { &only_subscriptions[..] } else { &body.resource_types };
-    context.replicas.with_image(|image| list(image, types))
+    let types =
+        if request.api_version == 0 { vec![ResourceType::ClientMetrics.to_wire()] } else { body.resource_types };
+    let resources = context.replicas.with_image(|image| image.topics().len() + image.configs.len());
+    request.reserve_memory(resources * ENTRY_BYTES).await;
+    let image = context.replicas.metadata().snapshot();
+    request.run_sized(move || list(&image, &types)).await
 }
 
 /// Lists the resources of the given types, or of all types if none is given.

@@ -4,30 +4,29 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 use std::time::Duration;
 
-use sakia_io::{TaskPriority, spawn};
+use sakia_io::{TaskPriority, maybe_yield, spawn};
 use sakia_network::connection::Request;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::fetch_view::Isolation;
 use sakia_protocol::ids::{LeaderEpoch, Offset, TopicIdPartition};
-use sakia_protocol::list_offsets::{
-    EARLIEST, EARLIEST_LOCAL, EARLIEST_PENDING_UPLOAD, LATEST, LATEST_TIERED, MAX_TIMESTAMP,
-};
+use sakia_protocol::list_offsets::{EARLIEST, EARLIEST_LOCAL, EARLIEST_PENDING_UPLOAD, LATEST_TIERED, MAX_TIMESTAMP};
 use sakia_protocol::messages::list_offsets::{
     ListOffsetsPartition, ListOffsetsPartitionResponse, ListOffsetsRequest, ListOffsetsResponse,
     ListOffsetsTopicResponse,
 };
 use sakia_protocol::topic_ref::TopicRef;
-use sakia_replica::partition::messages::{OffsetQuery, OffsetQueryResult, RemoteLookupParams};
+use sakia_replica::partition::messages::{OffsetQuery, OffsetQueryResult, OffsetRequester, RemoteLookupParams};
 
 use super::offset_for_leader_epoch::parse_current_leader_epoch;
 use super::partition_entries::{MergedEntry, merge_entries};
 use super::{ApiContext, resolve_partition, resolve_topic};
 
 /// The maximum number of a topic's partitions that one request queries concurrently. Each query is a task, and a
-/// request can list millions of partitions. At the limit, the next query waits for the oldest one.
-const CONCURRENT_QUERIES_MAX: usize = 1000;
+/// request can list any number of partitions. At the limit, the next query waits for the oldest one.
+const CONCURRENT_QUERIES_MAX: usize = 256;
 
 pub(super) const CONSUMER_REPLICA_ID: i32 = -1;
+const DEBUGGING_REPLICA_ID: i32 = -2;
 
 /// The first version whose clients know that they can retry `OFFSET_NOT_AVAILABLE` (KIP-207).
 const OFFSET_NOT_AVAILABLE_FROM: i16 = 5;
@@ -52,8 +51,12 @@ pub(super) async fn handle(
     let request_timeout = u64::try_from(body.timeout_ms).ok().filter(|ms| *ms > 0).map(Duration::from_millis);
     let params = ListOffsetsParams {
         version: request.api_version,
-        is_from_consumer: body.replica_id == CONSUMER_REPLICA_ID,
-        isolation: if body.isolation_level == 1 { Isolation::ReadCommitted } else { Isolation::ReadUncommitted },
+        requester: match body.replica_id {
+            CONSUMER_REPLICA_ID if body.isolation_level == 1 => OffsetRequester::Consumer(Isolation::ReadCommitted),
+            CONSUMER_REPLICA_ID => OffsetRequester::Consumer(Isolation::ReadUncommitted),
+            DEBUGGING_REPLICA_ID => OffsetRequester::Debugger,
+            _ => OffsetRequester::Replica,
+        },
         remote: RemoteLookupParams {
             timeout: request_timeout
                 .unwrap_or_else(|| context.replicas.current_config().tiered_storage.list_offsets_timeout),
@@ -62,7 +65,8 @@ pub(super) async fn handle(
     };
     let mut response = ListOffsetsResponse::default();
     let requested = body.topics.into_iter().map(|topic| (topic.name, topic.partitions));
-    for (name, partitions) in merge_entries(requested, |partition| partition.partition_index) {
+    let merged = request.run_sized(move || merge_entries(requested, |partition| partition.partition_index)).await;
+    for (name, partitions) in merged {
         let topic = resolve_topic(&context, TopicRef::Name(&name));
         let queries = partitions.into_iter().map(|MergedEntry { entry, is_duplicated }| {
             let key = if is_duplicated {
@@ -90,6 +94,7 @@ where
     let mut running = VecDeque::new();
     let mut outputs = Vec::new();
     for future in futures {
+        maybe_yield().await;
         running.push_back(spawn(TaskPriority::Foreground, future));
         if running.len() == max_concurrency
             && let Some(first) = running.pop_front()
@@ -106,8 +111,7 @@ where
 #[derive(Clone)]
 struct ListOffsetsParams {
     version: i16,
-    is_from_consumer: bool,
-    isolation: Isolation,
+    requester: OffsetRequester,
     remote: RemoteLookupParams,
 }
 
@@ -121,11 +125,8 @@ async fn list_partition_offset(
         (Ok(key), Ok(epoch)) => (key, epoch),
         (Err(error), _) | (_, Err(error)) => return error_entry(&partition, error),
     };
-    let query = match partition.timestamp {
-        // For a replica or a debugging tool, the latest offset is the log end offset rather than the high watermark.
-        LATEST if !params.is_from_consumer => OffsetQuery::LogEnd,
-        timestamp => OffsetQuery::ByTimestamp { timestamp, isolation: params.isolation, remote: params.remote },
-    };
+    let query =
+        OffsetQuery::ByTimestamp { timestamp: partition.timestamp, requester: params.requester, remote: params.remote };
     match context.replicas.query_offset(key, epoch, query).await {
         OffsetQueryResult::Offset { timestamp, offset, epoch } => ListOffsetsPartitionResponse {
             partition_index: partition.partition_index,

@@ -7,10 +7,12 @@
 //! A client sees only the brokers that advertise the listener to which it has connected.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use sakia_config::internal_topics::{OFFSETS_TOPIC, TRANSACTION_STATE_TOPIC, WAL_METADATA_TOPIC};
-use sakia_io::{now, sleep};
+use sakia_controller::apply::check_topic_name;
+use sakia_io::{maybe_yield, now, sleep};
 use sakia_metadata::Image;
 use sakia_metadata::acl::ResourceType;
 use sakia_metadata::image::{BrokerState, PartitionImage, TopicImage};
@@ -26,7 +28,7 @@ use sakia_replica::cluster::messages::{ControlMessage, TopicRequester};
 use sakia_replica::partition::has_read_replicas;
 
 use super::authorization::supported_operations;
-use super::{ApiContext, deduplicate_by, missing_topic_error};
+use super::{ApiContext, ENTRY_BYTES, deduplicate_by, missing_topic_error};
 
 /// The first version in which a request can select topics by id. The two before it have the field but reject its use.
 const TOPIC_IDS_FROM: i16 = 12;
@@ -38,15 +40,20 @@ const LISTENER_NOT_FOUND_FROM: i16 = 6;
 const LIVE_BROKER_WAIT_MAX: Duration = Duration::from_secs(90);
 const LIVE_BROKER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
+/// The number of topics that one request creates. The others are reported as unknown, so the client asks again.
+const AUTO_CREATED_TOPICS_MAX: usize = 1000;
+
 /// The topics that only brokers may write to. Metadata responses mark them as internal.
 pub(crate) const INTERNAL_TOPICS: &[&str] = &[OFFSETS_TOPIC, TRANSACTION_STATE_TOPIC, WAL_METADATA_TOPIC];
 
 pub(super) async fn handle(context: &ApiContext, request: &Request, body: MetadataRequest) -> MetadataResponse {
-    let Some(requested) = requested_topics(body.topics.as_deref(), request.api_version) else {
-        let error = ErrorCode::InvalidRequest;
-        let entries = body.topics.into_iter().flatten();
-        let topics = entries.map(|topic| topic_error(Some(topic.name.unwrap_or_default()), topic.topic_id, error));
-        return MetadataResponse { topics: topics.collect(), error_code: error.code(), ..MetadataResponse::default() };
+    // The authorization rule lists the allowed topics, so after it an empty list means none even in version 0.
+    let version = request.api_version.max(context.access_control.is_enabled().into());
+    let topics = body.topics;
+    let select = move || requested_topics(topics.as_deref(), version).ok_or_else(|| reject(topics));
+    let requested = match request.run_sized(select).await {
+        Ok(requested) => requested,
+        Err(response) => return response,
     };
     wait_for_live_broker(context).await;
     let creation_errors = match &requested {
@@ -55,23 +62,36 @@ pub(super) async fn handle(context: &ApiContext, request: &Request, body: Metada
         }
         _ => BTreeMap::new(),
     };
+    request.reserve_memory(count_entries(context, &requested).await * ENTRY_BYTES).await;
+
+    let image = context.replicas.metadata().snapshot();
     let listener = &request.listener.name;
-    let mut response = context.replicas.with_image(|image| MetadataResponse {
-        brokers: brokers(image, listener),
+    let reachable = image.read_replicas().filter(|id| is_reachable(&image, *id, listener));
+    let describer = TopicDescriber {
+        context,
+        request,
+        image: &image,
+        read_replicas: reachable.map(BrokerId::get).collect(),
+        operations: supported_operations(body.include_topic_authorized_operations, ResourceType::Topic),
+    };
+    MetadataResponse {
+        brokers: brokers(&image, listener),
         cluster_id: Some(image.cluster_id.clone()),
-        controller_id: advertised_controller_id(context, image, listener),
-        topics: describe_requested_topics(context, request, image, &requested, &creation_errors),
+        controller_id: advertised_controller_id(context, &image, listener),
+        topics: describer.describe_all(requested, &creation_errors).await,
         cluster_authorized_operations: supported_operations(
             body.include_cluster_authorized_operations,
             ResourceType::Cluster,
         ),
         ..MetadataResponse::default()
-    });
-    for topic in response.topics.iter_mut().filter(|topic| topic.name.is_some()) {
-        topic.topic_authorized_operations =
-            supported_operations(body.include_topic_authorized_operations, ResourceType::Topic);
     }
-    response
+}
+
+fn reject(topics: Option<Vec<MetadataRequestTopic>>) -> MetadataResponse {
+    let error = ErrorCode::InvalidRequest;
+    let entries = topics.into_iter().flatten();
+    let topics = entries.map(|topic| topic_error(Some(topic.name.unwrap_or_default()), topic.topic_id, error));
+    MetadataResponse { topics: topics.collect(), error_code: error.code(), ..MetadataResponse::default() }
 }
 
 /// Waits while all brokers are fenced, as they are when a whole cluster starts.
@@ -87,37 +107,49 @@ async fn wait_for_live_broker(context: &ApiContext) {
 }
 
 /// The topics that a request selects, without duplicates.
-pub(super) enum RequestedTopics<'a> {
+pub(super) enum RequestedTopics {
     All,
-    Names(Vec<&'a str>),
+    Names(Vec<String>),
     Ids(Vec<TopicId>),
+}
+
+/// In version 0, which has no null list, an empty list means all topics. In later versions it means none.
+pub(super) fn is_for_all_topics(topics: Option<&[MetadataRequestTopic]>, version: i16) -> bool {
+    topics.is_none_or(|topics| version == 0 && topics.is_empty())
 }
 
 /// Interprets the request's topic list, or returns `None` if it is invalid.
 ///
-/// In version 0, which has no null list, an empty list means all topics. In later versions it means none. If any entry
-/// has an id, all names are ignored, because the Java admin client sends an empty name with each id.
-pub(super) fn requested_topics(topics: Option<&[MetadataRequestTopic]>, version: i16) -> Option<RequestedTopics<'_>> {
-    let Some(topics) = topics.filter(|topics| version > 0 || !topics.is_empty()) else {
+/// If any entry has an id, all names are ignored, because the Java admin client sends an empty name with each id.
+pub(super) fn requested_topics(topics: Option<&[MetadataRequestTopic]>, version: i16) -> Option<RequestedTopics> {
+    if is_for_all_topics(topics, version) {
         return Some(RequestedTopics::All);
-    };
+    }
+    let topics = topics.unwrap_or_default();
     let ids: Vec<TopicId> = topics.iter().map(|topic| topic.topic_id).filter(|id| !id.is_zero()).collect();
     if !ids.is_empty() {
         return (version >= TOPIC_IDS_FROM).then(|| RequestedTopics::Ids(deduplicate_by(ids, |id| *id)));
     }
     let names: Vec<&str> = topics.iter().map(|topic| topic.name.as_deref()).collect::<Option<_>>()?;
-    Some(RequestedTopics::Names(deduplicate_by(names, |name| *name)))
+    Some(RequestedTopics::Names(deduplicate_by(names, |name| *name).into_iter().map(str::to_owned).collect()))
 }
 
 /// Asks the controller to auto-create the requested topics that do not exist. Returns the error of each topic that
 /// could not be created.
-async fn create_missing(context: &ApiContext, request: &Request, names: &[&str]) -> BTreeMap<String, ErrorCode> {
+async fn create_missing(context: &ApiContext, request: &Request, names: &[String]) -> BTreeMap<String, ErrorCode> {
     if !context.config.auto_create_topics {
         return BTreeMap::new();
     }
-    let missing: Vec<String> = context.replicas.with_image(|image| {
-        names.iter().copied().filter(|name| image.topic_named(name).is_none()).map(str::to_owned).collect()
-    });
+    let mut missing = Vec::new();
+    for name in names {
+        if missing.len() == AUTO_CREATED_TOPICS_MAX {
+            break;
+        }
+        if context.replicas.with_image(|image| image.topic_named(name).is_none()) && check_topic_name(name).is_ok() {
+            missing.push(name.clone());
+        }
+        maybe_yield().await;
+    }
     if missing.is_empty() {
         return BTreeMap::new();
     }
@@ -129,57 +161,114 @@ async fn create_missing(context: &ApiContext, request: &Request, names: &[&str])
     results.unwrap_or_default().into_iter().filter(|(_, error)| *error != ErrorCode::None).collect()
 }
 
-fn describe_requested_topics(
-    context: &ApiContext,
-    request: &Request,
-    image: &Image,
-    requested: &RequestedTopics<'_>,
-    creation_errors: &BTreeMap<String, ErrorCode>,
-) -> Vec<MetadataResponseTopic> {
-    let by_name = |name: &&str| match image.topic_named(name) {
-        Some(topic) => describe_topic(context, request, image, topic),
-        None => {
-            let error = creation_errors.get(*name).copied().unwrap_or_else(|| missing_topic_error(name));
-            let is_internal = INTERNAL_TOPICS.contains(name);
-            MetadataResponseTopic { is_internal, ..topic_error(Some((*name).to_owned()), TopicId::ZERO, error) }
-        }
-    };
-    let by_id = |id: &TopicId| match image.topic(id) {
-        Some(topic) => describe_topic(context, request, image, topic),
-        None => topic_error(None, *id, ErrorCode::UnknownTopicId),
-    };
+/// Returns the number of entries that the response will have in addition to those of the request.
+async fn count_entries(context: &ApiContext, requested: &RequestedTopics) -> usize {
+    let partitions = |topic: Option<&Arc<TopicImage>>| topic.map_or(0, |topic| topic.partitions.len());
+    let mut count = 0;
     match requested {
         RequestedTopics::All => {
-            image.topics_by_name().map(|topic| describe_topic(context, request, image, topic)).collect()
+            count = context.replicas.with_image(|image| image.topics().len() + image.partition_count());
         }
-        RequestedTopics::Names(names) => names.iter().map(by_name).collect(),
-        RequestedTopics::Ids(ids) => ids.iter().map(by_id).collect(),
+        RequestedTopics::Names(names) => {
+            for name in names {
+                count += context.replicas.with_image(|image| partitions(image.topic_named(name)));
+                maybe_yield().await;
+            }
+        }
+        RequestedTopics::Ids(ids) => {
+            for id in ids {
+                count += context.replicas.with_image(|image| partitions(image.topic(id)));
+                maybe_yield().await;
+            }
+        }
     }
+    count
 }
 
 pub(super) fn topic_error(name: Option<String>, topic_id: TopicId, error: ErrorCode) -> MetadataResponseTopic {
     MetadataResponseTopic { error_code: error.code(), name, topic_id, ..MetadataResponseTopic::default() }
 }
 
-fn describe_topic(context: &ApiContext, request: &Request, image: &Image, topic: &TopicImage) -> MetadataResponseTopic {
-    let reachable = image.read_replicas().filter(|id| is_reachable(image, *id, &request.listener.name));
-    let mut read_replicas: Vec<i32> = reachable.map(BrokerId::get).collect();
-    if !read_replicas.is_empty() && !has_read_replicas(topic, &context.replicas.metadata().topic_config(topic)) {
-        read_replicas.clear();
+/// Builds the topic entries of one response from one image.
+struct TopicDescriber<'a> {
+    context: &'a ApiContext,
+    request: &'a Request,
+    image: &'a Image,
+    /// The read replicas that the client can reach.
+    read_replicas: Vec<i32>,
+    /// The value of `topic_authorized_operations`.
+    operations: i32,
+}
+
+impl TopicDescriber<'_> {
+    async fn describe_all(
+        &self,
+        requested: RequestedTopics,
+        creation_errors: &BTreeMap<String, ErrorCode>,
+    ) -> Vec<MetadataResponseTopic> {
+        let mut topics = Vec::new();
+        match requested {
+            RequestedTopics::All => {
+                for topic in self.image.topics_by_name() {
+                    topics.push(self.describe(topic).await);
+                }
+            }
+            RequestedTopics::Names(names) => {
+                for name in names {
+                    topics.push(match self.image.topic_named(&name) {
+                        Some(topic) => self.describe(topic).await,
+                        None => self.describe_missing(name, creation_errors),
+                    });
+                    maybe_yield().await;
+                }
+            }
+            RequestedTopics::Ids(ids) => {
+                for id in ids {
+                    topics.push(match self.image.topic(&id) {
+                        Some(topic) => self.describe(topic).await,
+                        None => topic_error(None, id, ErrorCode::UnknownTopicId),
+                    });
+                    maybe_yield().await;
+                }
+            }
+        }
+        topics
     }
-    let entries = topic.partitions.iter().zip(0..).map(|(partition, index)| {
-        let mut entry = describe_partition(request, image, partition, index);
-        entry.replica_nodes.extend(&read_replicas);
-        entry.isr_nodes.extend(&read_replicas);
-        entry
-    });
-    MetadataResponseTopic {
-        error_code: ErrorCode::None.code(),
-        name: Some(topic.name.clone()),
-        topic_id: topic.id,
-        is_internal: INTERNAL_TOPICS.contains(&topic.name.as_str()),
-        partitions: entries.collect(),
-        ..MetadataResponseTopic::default()
+
+    fn describe_missing(&self, name: String, creation_errors: &BTreeMap<String, ErrorCode>) -> MetadataResponseTopic {
+        let error = creation_errors.get(&name).copied().unwrap_or_else(|| missing_topic_error(&name));
+        MetadataResponseTopic {
+            is_internal: INTERNAL_TOPICS.contains(&name.as_str()),
+            topic_authorized_operations: self.operations,
+            ..topic_error(Some(name), TopicId::ZERO, error)
+        }
+    }
+
+    async fn describe(&self, topic: &TopicImage) -> MetadataResponseTopic {
+        let read_replicas = if self.has_read_replicas(topic) { &self.read_replicas[..] } else { &[] };
+        let mut partitions = Vec::with_capacity(topic.partitions.len());
+        for (partition, index) in topic.partitions.iter().zip(0..) {
+            let mut entry = describe_partition(self.request, self.image, partition, index);
+            entry.replica_nodes.extend(read_replicas);
+            if partition.leader.is_some() {
+                entry.isr_nodes.extend(read_replicas);
+            }
+            partitions.push(entry);
+            maybe_yield().await;
+        }
+        MetadataResponseTopic {
+            error_code: ErrorCode::None.code(),
+            name: Some(topic.name.clone()),
+            topic_id: topic.id,
+            is_internal: INTERNAL_TOPICS.contains(&topic.name.as_str()),
+            partitions,
+            topic_authorized_operations: self.operations,
+        }
+    }
+
+    fn has_read_replicas(&self, topic: &TopicImage) -> bool {
+        let metadata = self.context.replicas.metadata();
+        !self.read_replicas.is_empty() && has_read_replicas(topic, &metadata.topic_config(topic))
     }
 }
 
@@ -195,15 +284,34 @@ fn describe_partition(
         Some(_) if request.api_version >= LISTENER_NOT_FOUND_FROM => (None, ErrorCode::ListenerNotFound),
         _ => (None, ErrorCode::LeaderNotAvailable),
     };
-    MetadataResponsePartition {
+    let mut entry = MetadataResponsePartition {
         error_code: error.code(),
         partition_index: index,
         leader_id: BrokerId::to_wire(leader),
         leader_epoch: partition.leader_epoch.get(),
         replica_nodes: partition.replicas.iter().map(|id| id.get()).collect(),
-        isr_nodes: partition.isr.iter().map(|member| member.broker.get()).collect(),
+        isr_nodes: isr_nodes(partition),
         offline_replicas: offline_replicas(image, partition, listener),
+    };
+    if request.api_version == 0 {
+        // The clients of version 0 expect to find every replica in the list of brokers.
+        for nodes in [&mut entry.replica_nodes, &mut entry.isr_nodes] {
+            nodes.retain(|id| is_reachable(image, BrokerId::new(*id), listener));
+        }
+        if leader.is_some() && entry.replica_nodes.len() < partition.replicas.len() {
+            entry.error_code = ErrorCode::ReplicaNotAvailable.code();
+        }
     }
+    entry
+}
+
+/// Returns the ISR that clients see. The controller keeps the last member of an offline partition's ISR, whereas Kafka
+/// lists it as an eligible leader replica (KIP-966).
+pub(super) fn isr_nodes(partition: &PartitionImage) -> Vec<i32> {
+    if partition.leader.is_none() {
+        return Vec::new();
+    }
+    partition.isr.iter().map(|member| member.broker.get()).collect()
 }
 
 /// Returns the replicas whose broker cannot be reached through `listener`, or whose log directory has failed.

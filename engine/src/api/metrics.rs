@@ -7,8 +7,8 @@
 use std::sync::Arc;
 
 use sakia_metrics::{
-    Counter, Counters, Description, Gauge, Gauges, Histograms, LATENCY_MICROS, LocalCounter, LocalHistogram, Registry,
-    Summary, Unit, declare_metrics, metric,
+    Counter, Counters, Description, Gauge, Gauges, Histograms, LATENCY_MICROS, LimitGauge, LocalCounter,
+    LocalHistogram, Registry, Summary, Unit, declare_metrics, metric,
 };
 use sakia_network::access_control::AccessControl;
 use sakia_network::connection::CompletedRequest;
@@ -34,6 +34,8 @@ declare_metrics! {
         pub quotas: QuotaMetrics,
         /// Connections closed because of an invalid request.
         pub(super) bad_connections: Counter = metric("sakia_bad_connections_total"),
+        pub(super) forwarded_request_bytes: LimitGauge =>
+            |registry| registry.limits().gauge("max.forwarded.request.bytes"),
         pub(super) authorization_denials: Counters => AccessControl::register_metrics,
         /// Started requests whose responses are queued behind earlier responses on the same connection.
         pub(super) response_queue_size: Gauges = metric("kafka_network_requestchannel_responsequeuesize")

@@ -26,9 +26,11 @@ mod describe_security;
 mod describe_topic_partitions;
 mod errors;
 mod fetch;
+mod fetch_screening;
 mod find_coordinator;
 mod forward;
 mod groups;
+mod large_work;
 mod limited_producer;
 mod list_config_resources;
 mod list_offsets;
@@ -52,6 +54,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use sakia_controller::apply::check_topic_name;
 use sakia_controller::server::FORWARDED_APIS;
 use sakia_io::sync::semaphore::Semaphore;
@@ -61,12 +64,13 @@ use sakia_metadata::image::TopicImage;
 use sakia_metadata::scram::ScramCredentials;
 use sakia_metrics::{Gauge, GaugeGuard};
 use sakia_network::authentication::reject_sasl_request;
-use sakia_network::connection::{CompletedRequest, LocalFuture, Request, RequestHandler, Response};
+use sakia_network::connection::{CompletedRequest, LocalFuture, Request, RequestHandler, RequestStats, Response};
+use sakia_network::handler_memory::{HandlerResources, INLINE_ELEMENTS_MAX};
 use sakia_network::metrics::SocketTraffic;
 use sakia_protocol::api::ApiKey;
 use sakia_protocol::api::error::ErrorCode;
-use sakia_protocol::codec::Encode;
-use sakia_protocol::header::encode_response;
+use sakia_protocol::codec::{Encode, WireError};
+use sakia_protocol::header::{encode_response, encode_response_within};
 use sakia_protocol::ids::{PartitionIndex, TopicIdPartition};
 use sakia_protocol::messages::alter_configs::AlterConfigsRequest;
 use sakia_protocol::messages::incremental_alter_configs::IncrementalAlterConfigsRequest;
@@ -156,9 +160,13 @@ const UNADVERTISED: &[(ApiKey, i16, i16)] = &[
     (ApiKey::DescribeReplicas, 0, 0),
 ];
 
+/// The estimated memory of an entry that a response has in addition to those of its request, including its encoding.
+const ENTRY_BYTES: usize = 256;
+
 /// Dispatches the requests of one shard's client connections to their handlers and records request metrics.
 pub struct BrokerApi {
     context: Rc<ApiContext>,
+    resources: Rc<HandlerResources>,
     /// The metrics of each API in the order of `SUPPORTED`, followed by one entry for all other API keys. The handles
     /// are cached so that recording takes no lock.
     request_metrics: Vec<RequestMetrics>,
@@ -170,14 +178,14 @@ pub struct BrokerApi {
 }
 
 impl BrokerApi {
-    pub fn new(context: Rc<ApiContext>) -> Rc<Self> {
+    pub fn new(context: Rc<ApiContext>, resources: Rc<HandlerResources>) -> Rc<Self> {
         let names = SUPPORTED.iter().map(|(key, ..)| key.name()).chain(["other"]);
         let request_metrics = names.map(|name| context.metrics.requests.for_request(name)).collect();
         let fetch_metrics = ["FetchConsumer", "FetchFollower"].map(|name| context.metrics.requests.for_request(name));
         let shard = context.replicas.id.index().to_string();
         let queued_responses = context.metrics.response_queue_size.with(&[&shard]);
         let traffic = context.metrics.sockets.traffic(&shard);
-        Rc::new(Self { context, request_metrics, fetch_metrics, queued_responses, traffic })
+        Rc::new(Self { context, resources, request_metrics, fetch_metrics, queued_responses, traffic })
     }
 }
 
@@ -197,6 +205,10 @@ impl RequestHandler for BrokerApi {
 
     async fn start(self: &Rc<Self>, request: Request, state: &ConnectionState) -> LocalFuture<Response> {
         start_with_quotas(&self.context, request, state).await
+    }
+
+    fn resources(&self) -> Rc<HandlerResources> {
+        self.resources.clone()
     }
 
     fn wait_if_muted(&self, state: &ConnectionState) -> Option<LocalFuture<()>> {
@@ -281,14 +293,14 @@ async fn start(context: Rc<ApiContext>, request: Request, state: ConnectionState
         ApiKey::IncrementalAlterConfigs => {
             Box::pin(alter_configs::handle::<IncrementalAlterConfigsRequest>(context, request))
         }
-        key if FORWARDED_APIS.contains(&key) => Box::pin(async move { forward::relay(&context, &request).await }),
+        key if FORWARDED_APIS.contains(&key) => forward::start(context, request),
         ApiKey::InitProducerId => serve(context, request, transactions::init_producer_id),
         ApiKey::AddPartitionsToTxn => transactions::start_add_partitions(context, request).await,
         ApiKey::AddOffsetsToTxn => serve(context, request, transactions::add_offsets),
         ApiKey::EndTxn => serve(context, request, transactions::end_txn),
         ApiKey::WriteTxnMarkers => write_txn_markers::start(context, request).await,
         ApiKey::DescribeProducers => try_serve(context, request, describe_producers::handle),
-        ApiKey::DescribeTransactions => try_serve(context, request, transactions::describe),
+        ApiKey::DescribeTransactions => serve(context, request, transactions::describe),
         ApiKey::ListTransactions => try_serve(context, request, transactions::list),
         ApiKey::OffsetForLeaderEpoch => serve(context, request, offset_for_leader_epoch::handle),
         ApiKey::DescribeConfigs => Box::pin(describe_configs::handle(context, request)),
@@ -302,8 +314,8 @@ async fn start(context: Rc<ApiContext>, request: Request, state: ConnectionState
         ApiKey::DescribeLogDirs => serve(context, request, describe_log_dirs::handle),
         ApiKey::DescribeMetrics => serve(context, request, describe_metrics::handle),
         ApiKey::DescribeCluster => serve(context, request, describe_cluster::handle),
-        ApiKey::DescribeReplicas => serve(context.clone(), request, async move |_: &ApiContext, _: &Request, body| {
-            spawn(TaskPriority::Background, describe_replicas::handle(context, body)).await
+        ApiKey::DescribeReplicas => serve(context.clone(), request, async move |_: &_, request: &Request, body| {
+            describe_replicas::handle(context, request, body).await
         }),
         ApiKey::DescribeTopicPartitions => serve(context, request, describe_topic_partitions::handle),
         ApiKey::ConsumerGroupHeartbeat => serve(context, request, consumer_groups::heartbeat),
@@ -388,10 +400,32 @@ fn resolve_partition(topic: &TopicImage, index: i32) -> Result<TopicIdPartition,
     Ok(TopicIdPartition { topic_id: topic.id, partition })
 }
 
-/// Encodes a response and records its error codes.
+/// Encodes a response on the shard and records its error codes. If its size has no low bound, use [`respond_with`].
 fn respond<T: Encode + ErrorCodes>(request: &Request, body: &T) -> Response {
     body.record_errors(&request.stats);
-    match encode_response(request.api_key, request.api_version, request.correlation_id, body) {
+    to_response(request, encode_response(request.api_key, request.api_version, request.correlation_id, body))
+}
+
+/// Like [`respond`], but a large response is encoded and dropped on the blocking pool.
+async fn respond_with<T: Encode + ErrorCodes + Send + 'static>(request: &Request, body: T) -> Response {
+    let Request { api_key, api_version, correlation_id, .. } = *request;
+    let frame = encode_response_within(api_key, api_version, correlation_id, &body, INLINE_ELEMENTS_MAX);
+    if frame != Err(WireError::TooManyElements) {
+        body.record_errors(&request.stats);
+        return to_response(request, frame);
+    }
+    let encode = move || {
+        let stats = RequestStats::default();
+        body.record_errors(&stats);
+        (encode_response(api_key, api_version, correlation_id, &body), stats)
+    };
+    let (frame, stats) = request.run_blocking(encode).await;
+    request.stats.merge_errors(stats);
+    to_response(request, frame)
+}
+
+fn to_response(request: &Request, frame: Result<Bytes, WireError>) -> Response {
+    match frame {
         Ok(frame) => Response::Frame(vec![frame]),
         Err(error) => Response::Close(format!("failed to encode the {} response: {error}", request.api_key.name())),
     }

@@ -2,6 +2,7 @@
 //!
 //! Consumers and followers use it to find their truncation point.
 
+use sakia_io::maybe_yield;
 use sakia_network::connection::Request;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{LeaderEpoch, Offset, TopicIdPartition};
@@ -21,6 +22,7 @@ pub(super) async fn handle(
 ) -> OffsetForLeaderEpochResponse {
     let mut response = OffsetForLeaderEpochResponse::default();
     for topic in body.topics {
+        maybe_yield().await;
         let found = resolve_topic(context, TopicRef::Name(&topic.topic));
         let mut entries = Vec::with_capacity(topic.partitions.len());
         for partition in &topic.partitions {
@@ -29,6 +31,7 @@ pub(super) async fn handle(
                 Err(error) => response_entry(partition, error, None),
             };
             entries.push(entry);
+            maybe_yield().await;
         }
         response.topics.push(OffsetForLeaderTopicResult { topic: topic.topic, partitions: entries });
     }

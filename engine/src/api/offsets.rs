@@ -10,6 +10,7 @@ use std::collections::btree_map::Entry;
 use sakia_coordinator::group::{GroupRequestBody, GroupResponse};
 use sakia_metadata::Image;
 use sakia_network::connection::Request;
+use sakia_network::handler_memory::INLINE_ELEMENTS_MAX;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{TopicId, TopicIdPartition};
 use sakia_protocol::messages::offset_commit::{
@@ -27,7 +28,8 @@ use sakia_protocol::messages::offset_fetch::{
 use sakia_protocol::topic_ref::TopicRef;
 use sakia_protocol::transaction::{TransactionVersion, TxnMarker};
 
-use super::groups::{call_coordinator, send_to_coordinator};
+use super::groups::{call_coordinator, is_leader, send_to_coordinator};
+use super::large_work::offload_with_image_if;
 use super::repeats::respond_to_each;
 use super::{ApiContext, find_topic, resolve_partition};
 
@@ -46,13 +48,15 @@ pub(super) async fn handle_commit(
     mut body: OffsetCommitRequest,
 ) -> OffsetCommitResponse {
     let version = request.api_version;
-    let unknown = context.replicas.with_image(|image| resolve_commit(image, &mut body, version >= TOPIC_IDS_VERSION));
+    let resolve = move |image: &Image| (resolve_commit(image, &mut body, version >= TOPIC_IDS_VERSION), body);
+    let (unknown, body) = offload_with_image_if(request.is_large(), context, request, resolve).await;
     let mut committed = Vec::new();
     if !body.topics.is_empty() {
         let body = GroupRequestBody::Commit { version, request: body };
         committed = committed_topics(call_coordinator(context, request, body).await);
     }
-    OffsetCommitResponse { topics: merge_commit(unknown, committed), ..Default::default() }
+    let topics = request.run_sized(move || merge_commit(unknown, committed)).await;
+    OffsetCommitResponse { topics, ..Default::default() }
 }
 
 /// Writes a marker to a partition of `__consumer_offsets` through its group coordinator, which then commits or discards
@@ -64,9 +68,12 @@ pub(super) async fn complete_transaction(
     marker: TxnMarker,
     version: TransactionVersion,
 ) -> impl Future<Output = ErrorCode> + use<> {
-    let response = send_to_coordinator(context, request, key, GroupRequestBody::CompleteTxn { marker, version }).await;
+    let body = GroupRequestBody::CompleteTxn { marker, version };
+    let sent =
+        if is_leader(context, key) { Some(send_to_coordinator(context, request, key, body, 0).await) } else { None };
     async move {
-        match response.await {
+        let Some(sent) = sent else { return ErrorCode::NotLeaderOrFollower };
+        match sent.await.unwrap_or(GroupResponse::CompleteTxn(ErrorCode::NotCoordinator)) {
             // A transaction coordinator expects the errors of a partition leader, and retries this one.
             GroupResponse::CompleteTxn(
                 ErrorCode::NotCoordinator | ErrorCode::CoordinatorNotAvailable | ErrorCode::CoordinatorLoadInProgress,
@@ -150,16 +157,20 @@ pub(super) async fn handle_delete(
     request: &Request,
     mut body: OffsetDeleteRequest,
 ) -> OffsetDeleteResponse {
-    let unknown = context.replicas.with_image(|image| resolve_delete(image, &mut body));
+    let resolve = move |image: &Image| (resolve_delete(image, &mut body), body);
+    let (unknown, body) = offload_with_image_if(request.is_large(), context, request, resolve).await;
     let mut response = match call_coordinator(context, request, GroupRequestBody::DeleteOffsets(body)).await {
         GroupResponse::DeleteOffsets(response) => response,
         other => unreachable!("unexpected response to OffsetDelete: {other:?}"),
     };
-    if response.error_code == ErrorCode::None.code() {
-        response.topics =
-            merge_topics(unknown, response.topics, |topic| topic.name.clone(), |topic| &mut topic.partitions);
-    }
-    response
+    let merge = move || {
+        if response.error_code == ErrorCode::None.code() {
+            response.topics =
+                merge_topics(unknown, response.topics, |topic| topic.name.clone(), |topic| &mut topic.partitions);
+        }
+        response
+    };
+    request.run_sized(merge).await
 }
 
 /// Removes the topics and partitions that do not exist from a deletion, and returns their error entries.
@@ -190,25 +201,38 @@ pub(super) async fn handle_fetch(
     body: OffsetFetchRequest,
 ) -> OffsetFetchResponse {
     let version = request.api_version;
-    let fetch = |group| fetch_group(context, request, group, body.require_stable);
+    let require_stable = body.require_stable;
+    let fetch = |group| fetch_group(context, request, group, require_stable);
     if version >= GROUPS_VERSION {
         let groups = respond_to_each(body.groups, version, |group| group.group_id.clone(), fetch).await;
         return OffsetFetchResponse { groups, ..Default::default() };
     }
-    let topics: Option<Vec<_>> = body.topics.map(|topics| {
-        let topics = topics.into_iter().map(|topic| OffsetFetchRequestTopics {
-            name: topic.name,
-            topic_id: TopicId::ZERO,
-            partition_indexes: topic.partition_indexes,
+    let OffsetFetchRequest { group_id, topics, .. } = body;
+    let convert = move || {
+        let topics: Option<Vec<_>> = topics.map(|topics| {
+            let topics = topics.into_iter().map(|topic| OffsetFetchRequestTopics {
+                name: topic.name,
+                topic_id: TopicId::ZERO,
+                partition_indexes: topic.partition_indexes,
+            });
+            topics.collect()
         });
-        topics.collect()
-    });
-    // Version 1 has no top-level error code, so it reports the group's error for each partition.
-    let requested = if version < GROUP_ERROR_VERSION { topics.clone() } else { None };
-    let mut fetched = fetch(OffsetFetchRequestGroup { group_id: body.group_id, topics, ..Default::default() }).await;
+        // Version 1 has no top-level error code, so it reports the group's error for each partition.
+        (if version < GROUP_ERROR_VERSION { topics.clone() } else { None }, topics)
+    };
+    let (requested, topics) = request.run_sized(convert).await;
+    let fetched = fetch(OffsetFetchRequestGroup { group_id, topics, ..Default::default() }).await;
+    request.run_sized(move || single_group_response(fetched, requested)).await
+}
+
+/// Builds the response of the versions that have one group. An error of the group is reported for all of `requested`.
+fn single_group_response(
+    mut fetched: OffsetFetchResponseGroup,
+    requested: Option<Vec<OffsetFetchRequestTopics>>,
+) -> OffsetFetchResponse {
     if fetched.error_code != ErrorCode::None.code() {
         let error = ErrorCode::from_wire(fetched.error_code);
-        fetched.topics = requested.iter().flatten().map(|topic| fetch_error(topic, error)).collect();
+        fetched.topics = requested.into_iter().flatten().map(|topic| fetch_error(&topic, error)).collect();
     }
     let topics = fetched.topics.into_iter().map(|topic| {
         let partitions = topic.partitions.into_iter().map(|partition| OffsetFetchResponsePartition {
@@ -231,27 +255,32 @@ async fn fetch_group(
 ) -> OffsetFetchResponseGroup {
     let by_id = request.api_version >= TOPIC_IDS_VERSION;
     let is_listing = group.topics.is_none();
-    let unknown = match &mut group.topics {
-        Some(topics) if by_id => context.replicas.with_image(|image| resolve_topic_ids(image, topics)),
-        _ => Vec::new(),
-    };
+    let mut unknown = Vec::new();
+    if by_id && let Some(mut topics) = group.topics.take() {
+        let elements: usize = topics.iter().map(|topic| 1 + topic.partition_indexes.len()).sum();
+        let resolve = move |image: &Image| (resolve_topic_ids(image, &mut topics), Some(topics));
+        (unknown, group.topics) =
+            offload_with_image_if(elements > INLINE_ELEMENTS_MAX, context, request, resolve).await;
+    }
     let body = GroupRequestBody::FetchOffsets { request: group, require_stable };
     let mut fetched = match call_coordinator(context, request, body).await {
         GroupResponse::FetchOffsets(fetched) => fetched,
         other => unreachable!("unexpected response to OffsetFetch: {other:?}"),
     };
-    if by_id && is_listing {
-        context.replicas.with_image(|image| {
+    let is_large = fetched.topics.len() + unknown.len() > INLINE_ELEMENTS_MAX;
+    let complete = move |image: &Image| {
+        if by_id && is_listing {
             fetched.topics.retain_mut(|topic| {
                 topic.topic_id = image.topic_named(&topic.name).map_or(TopicId::ZERO, |found| found.id);
                 !topic.topic_id.is_zero()
             });
-        });
-    }
-    if fetched.error_code == ErrorCode::None.code() {
-        fetched.topics.extend(unknown);
-    }
-    fetched
+        }
+        if fetched.error_code == ErrorCode::None.code() {
+            fetched.topics.extend(unknown);
+        }
+        fetched
+    };
+    offload_with_image_if(is_large, context, request, complete).await
 }
 
 /// Sets the name of each topic. Removes the topics that do not exist, and returns their error entries.

@@ -1,5 +1,7 @@
 //! Handles Sakia's DescribePlacement and MovePartition, which show and change the shard of each partition.
 
+use sakia_io::maybe_yield;
+use sakia_metadata::Image;
 use sakia_network::connection::Request;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{PartitionIndex, TopicIdPartition};
@@ -12,11 +14,11 @@ use sakia_replica::cluster::placement::messages::MoveError;
 use sakia_replica::placement::{Access, ShardId};
 use sakia_replica::replica_manager::messages::ReplicaMessage;
 
-use super::ApiContext;
+use super::{ApiContext, ENTRY_BYTES};
 
 pub(super) async fn describe(
     context: &ApiContext,
-    _request: &Request,
+    request: &Request,
     body: DescribePlacementRequest,
 ) -> DescribePlacementResponse {
     let replicas = &context.replicas;
@@ -26,10 +28,12 @@ pub(super) async fn describe(
         response.error_code = ErrorCode::UnknownTopicOrPartition.code();
         return response;
     }
+    request.reserve_memory(replicas.with_image(Image::partition_count) * ENTRY_BYTES).await;
     let _route = replicas.placement.enter(Access::Read, |_| true).await;
     for (index, shard) in (0..).zip(0..shard_count) {
         let survey = replicas.send_request(ShardId::new(index), |reply| ReplicaMessage::Survey { reply }).await;
         for partition in survey.await.unwrap_or_default() {
+            maybe_yield().await;
             let name = replicas.metadata().topic_name(&partition.key.topic_id);
             if let Some(topic) = name.filter(|name| body.topic.as_ref().is_none_or(|requested| requested == name)) {
                 response.partitions.push(PlacedPartition {

@@ -8,6 +8,9 @@
 //! Batches from one connection reach their shards in request order, because the append requests are dispatched before
 //! the next request is read. A rejected batch writes nothing and does not affect the other batches of the request.
 //! The wait for the transaction coordinator also precedes the next request, so it delays only the same connection.
+//!
+//! A large request reserves handler memory for its entries, and is dispatched in parts, because a shard appends the
+//! batches of one append request without yielding.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -18,8 +21,10 @@ use sakia_io::{OneshotReceiver, oneshot};
 use sakia_log::AppendOrigin;
 use sakia_metadata::image::WalAck;
 use sakia_network::connection::{LocalFuture, Request, Response};
+use sakia_network::handler_memory::ELEMENT_BYTES;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::batch::{BatchError, CheckedBatch, FramedBatch, RawBatch};
+use sakia_protocol::codec::WireError;
 use sakia_protocol::ids::{BrokerId, LeaderEpoch, Offset, PartitionIndex, TopicId, TopicIdPartition};
 use sakia_protocol::messages::produce::{
     BatchIndexAndErrorMessage, LeaderIdAndEpoch, NodeEndpoint, PartitionProduceResponse, ProduceResponse,
@@ -28,6 +33,7 @@ use sakia_protocol::messages::produce::{
 use sakia_protocol::produce_view::{PRODUCE_VERSIONS, ProduceView};
 use sakia_protocol::topic_ref::TopicRef;
 use sakia_remote::cost::ZoneRelation;
+use sakia_replica::pacing::pace;
 use sakia_replica::partition::messages::{
     Acks, OffsetQuery, OffsetQueryResult, PartitionError, ProduceAck, ReplicationPath,
 };
@@ -35,16 +41,27 @@ use sakia_replica::placement::{Access, ShardId};
 use sakia_replica::replica_manager::messages::{AppendBatch, AppendRequest, AppendResult, ReplicaMessage};
 use smallvec::SmallVec;
 
-use super::authorization::{DeniedTopics, authorize_produce};
+use super::authorization::{DeniedTopics, authorize_produce, is_transactional};
 use super::limited_producer::RequestShape;
 use super::metadata::INTERNAL_TOPICS;
 use super::produce_validation::{BatchRules, BatchValidator, Validation};
 use super::producer_metrics::ProducerConnection;
 use super::txn_verification::ProduceVerification;
-use super::{ApiContext, find_topic, log_trailing_bytes, ready, respond};
+use super::{ApiContext, find_topic, log_trailing_bytes, ready, respond_with};
 
-/// The maximum number of batches per shard for which memory is reserved before they are known to be valid.
-const RESERVED_BATCHES_MAX: usize = 1024;
+/// The collected batches of a request are dispatched when they reach this number or size.
+const DISPATCH_BATCHES_MAX: usize = 512;
+const DISPATCH_BYTES_MAX: usize = 4 << 20;
+
+/// The largest request that is decoded on the shard.
+const INLINE_DECODE_BYTES_MAX: usize = 2 << 20;
+
+/// The number of topics and partitions up to which a request keeps its view while it waits for handler memory.
+const SMALL_VIEW_ENTRIES_MAX: usize = 1024;
+
+/// The size of a response's error messages after which further errors have only their codes. The messages about one
+/// small batch can be ten times its size.
+const ERROR_DETAIL_BYTES_MAX: usize = 64 << 10;
 
 /// The state of a dispatched produce request that is needed to build its response.
 struct PendingProduce {
@@ -59,15 +76,23 @@ struct PendingProduce {
     appends: SmallVec<[OneshotReceiver<Vec<AppendResult>>; 4]>,
     /// The request indexes and partitions of the errors that are reported with the log start offset.
     needs_log_start: Vec<(usize, TopicIdPartition)>,
+    error_detail_bytes: usize,
     shape: RequestShape,
     /// The slowest path that the response waits for.
     path: ReplicationPath,
 }
 
 impl PendingProduce {
-    fn set_outcome(&mut self, request_index: usize, outcome: Result<ProduceAck, PartitionError>) {
-        if let Err(PartitionError { current_leader: Some((leader, _)), .. }) = &outcome {
-            self.leaders.push(*leader);
+    fn set_outcome(&mut self, request_index: usize, mut outcome: Result<ProduceAck, PartitionError>) {
+        if let Err(error) = &mut outcome {
+            let leader = error.current_leader.and_then(|current| current.leader_id);
+            self.leaders.extend(leader.filter(|id| !self.leaders.contains(id)));
+            if self.error_detail_bytes >= ERROR_DETAIL_BYTES_MAX {
+                error.message = None;
+                error.record_errors = Vec::new();
+            }
+            let messages = error.record_errors.iter().map(|(_, message)| message).chain([&error.message]);
+            self.error_detail_bytes += messages.flatten().map(String::len).sum::<usize>();
         }
         let entry = self.entry_mut(request_index);
         *entry = partition_response(entry.index, outcome);
@@ -93,15 +118,17 @@ impl PendingProduce {
         &mut self.topics[topic].partition_responses[request_index - self.topic_starts[topic]]
     }
 
-    fn reject_all(&mut self, code: ErrorCode) {
+    async fn reject_all(&mut self, entries: usize, code: ErrorCode) {
         let error = match code {
             ErrorCode::InvalidProducerIdMapping => {
                 PartitionError::with_message(code, "The transactional batches have different producer IDs or epochs.")
             }
             _ => PartitionError::code(code),
         };
-        for entry in self.topics.iter_mut().flat_map(|topic| &mut topic.partition_responses) {
-            *entry = partition_response(entry.index, Err(error.clone()));
+        self.error_detail_bytes = 0;
+        for request_index in 0..entries {
+            pace(request_index).await;
+            self.set_outcome(request_index, Err(error.clone()));
         }
     }
 }
@@ -113,6 +140,9 @@ struct Dispatcher<'a> {
     /// The number of batches that each shard is expected to get.
     reserved_batches: usize,
     by_shard: SmallVec<[(ShardId, Vec<AppendBatch>); 4]>,
+    /// The number and the size of the batches in `by_shard`.
+    batch_count: usize,
+    batch_bytes: usize,
     /// The error that rejects the whole request.
     request_error: Option<ErrorCode>,
 }
@@ -139,7 +169,13 @@ impl Dispatcher<'_> {
             self.by_shard.insert(slot, (owner, Vec::with_capacity(self.reserved_batches)));
             slot
         });
+        self.batch_count += 1;
+        self.batch_bytes += batch.len();
         self.by_shard[slot].1.push(AppendBatch { request_index, key, batch, origin });
+    }
+
+    fn is_full(&self) -> bool {
+        self.batch_count >= DISPATCH_BATCHES_MAX || self.batch_bytes >= DISPATCH_BYTES_MAX
     }
 
     /// Sends the collected batches to their shards, or drops them if the request is rejected.
@@ -147,6 +183,8 @@ impl Dispatcher<'_> {
         if self.request_error.is_some() {
             self.by_shard.clear();
         }
+        self.batch_count = 0;
+        self.batch_bytes = 0;
         for (owner, batches) in std::mem::take(&mut self.by_shard) {
             let (reply, receiver) = oneshot();
             let is_limited = pending.shape.needs_direct_replication();
@@ -172,15 +210,17 @@ pub(super) async fn start(
         );
         return ready(Response::Close(reason));
     }
-    let mut view = context.spare_produce_view.take();
-    if let Err(error) = view.decode(&request.frame, request.body_start, request.api_version) {
-        let reason = format!("invalid Produce request version {}: {error}", request.api_version);
-        return ready(Response::Close(reason));
-    }
-    context.traffic.record_produce(zone, &request, &view);
+    let view = match admit(&context, &request).await {
+        Ok(view) => view,
+        Err(error) => {
+            let reason = format!("invalid Produce request version {}: {error}", request.api_version);
+            return ready(Response::Close(reason));
+        }
+    };
+    context.traffic.record_produce(zone, &request, &view).await;
     log_trailing_bytes(&request, view.trailing());
     let measured = connection.start(view.partition_count(), request.frame.len() - request.body_start);
-    let denied = authorize_produce(&context, &request, &view);
+    let denied = authorize_produce(&context, &request, &view).await;
     let verification = match view.transactional_id() {
         // Boxing keeps this future out of the state of every other request.
         Some(id) => {
@@ -188,15 +228,21 @@ pub(super) async fn start(
                 .await
                 .map(Some)
         }
+        // A request that is dispatched in parts must be rejected before the first one.
+        None if (view.partition_count() > DISPATCH_BATCHES_MAX || request.frame.len() > DISPATCH_BYTES_MAX)
+            && is_transactional(&view).await =>
+        {
+            Err(ErrorCode::TransactionalIdAuthorizationFailed)
+        }
         None => Ok(None),
     };
     let shape = connection.detector.borrow().empty_shape();
     if shape.needs_direct_replication() {
-        context.traffic.record_direct(&request, &view, connection.detector.borrow().recommended_batch_bytes());
+        let recommended_batch_bytes = connection.detector.borrow().recommended_batch_bytes();
+        context.traffic.record_direct(&request, &view, recommended_batch_bytes).await;
     }
     let mut pending = dispatch_batches(&context, &view, &denied, request.api_version, verification, shape).await;
-    view.clear();
-    context.spare_produce_view.set(view);
+    recycle(&context, view);
     request.release_frame();
     Box::pin(async move {
         let response = await_response(&context, &request, &mut pending).await;
@@ -204,6 +250,42 @@ pub(super) async fn start(
         context.traffic.produce.record_response(zone, &response);
         response
     })
+}
+
+/// Decodes a request, and waits for the handler memory that it holds until its response has been sent.
+async fn admit(context: &ApiContext, request: &Request) -> Result<ProduceView, WireError> {
+    let view = decode(context, request).await?;
+    let entries = view.partition_count() + view.topics().len();
+    let partitions = view.topics().flat_map(|topic| topic.partitions());
+    let record_bytes: usize = partitions.map(|partition| partition.records_bytes().len()).sum();
+    // The response repeats the topic names, first as strings and then encoded.
+    let bytes = entries * ELEMENT_BYTES + 2 * (request.frame.len() - record_bytes);
+    if entries <= SMALL_VIEW_ENTRIES_MAX {
+        request.reserve_memory(bytes).await;
+        return Ok(view);
+    }
+    recycle(context, view);
+    request.reserve_memory(bytes).await;
+    decode(context, request).await
+}
+
+async fn decode(context: &ApiContext, request: &Request) -> Result<ProduceView, WireError> {
+    let Request { body_start, api_version, .. } = *request;
+    if request.frame.len() <= INLINE_DECODE_BYTES_MAX {
+        let mut view = context.spare_produce_view.take();
+        return view.decode(&request.frame, body_start, api_version).map(|()| view);
+    }
+    let frame = request.frame.clone();
+    let decode = move || {
+        let mut view = ProduceView::default();
+        view.decode(&frame, body_start, api_version).map(|()| view)
+    };
+    request.run_blocking(decode).await
+}
+
+fn recycle(context: &ApiContext, mut view: ProduceView) {
+    view.clear();
+    context.spare_produce_view.set(view);
 }
 
 async fn dispatch_batches(
@@ -221,6 +303,7 @@ async fn dispatch_batches(
         leaders: Vec::new(),
         appends: SmallVec::new(),
         needs_log_start: Vec::new(),
+        error_detail_bytes: 0,
         shape,
         path: ReplicationPath::Direct,
     };
@@ -231,13 +314,15 @@ async fn dispatch_batches(
     let mut dispatcher = Dispatcher {
         context,
         timeout: Duration::from_millis(u64::try_from(view.timeout_ms()).unwrap_or(0)),
-        reserved_batches: view.partition_count().div_ceil(placement.shard_count()).min(RESERVED_BATCHES_MAX),
+        reserved_batches: view.partition_count().min(DISPATCH_BATCHES_MAX).div_ceil(placement.shard_count()),
         by_shard: SmallVec::new(),
+        batch_count: 0,
+        batch_bytes: 0,
         request_error,
     };
     let mut validator = BatchValidator::new(&context.validation);
     let mut topic_start = 0;
-    for (position, topic) in view.topics().enumerate() {
+    for (position, topic) in view.topics().enumerate().filter(|(_, topic)| topic.partitions().len() > 0) {
         let allowed = denied.check(position).map_err(PartitionError::code);
         let target = allowed.and_then(|()| TargetTopic::new(context, topic.topic(), view, version));
         // The response identifies a topic only in the way that the request did.
@@ -245,14 +330,20 @@ async fn dispatch_batches(
             TopicRef::Name(name) => (name.to_owned(), TopicId::ZERO),
             TopicRef::Id(id) => (String::new(), id),
         };
-        let not_leader = |index| partition_response(index, Err(PartitionError::code(ErrorCode::NotLeaderOrFollower)));
-        let partition_responses = topic.partitions().map(|partition| not_leader(partition.index())).collect();
+        let partition_responses = Vec::with_capacity(topic.partitions().len());
         pending.topics.push(TopicProduceResponse { name, topic_id, partition_responses });
         pending.topic_starts.push(topic_start);
         for (request_index, partition) in (topic_start..).zip(topic.partitions()) {
+            if dispatcher.is_full() {
+                Box::pin(dispatcher.send(&mut pending)).await;
+                validator.record_unknown_cost();
+            }
             if validator.is_check_due() {
                 validator.maybe_pause().await;
             }
+            let not_leader = Err(PartitionError::code(ErrorCode::NotLeaderOrFollower));
+            let entries = &mut pending.topics.last_mut().expect("the topic was just added").partition_responses;
+            entries.push(partition_response(partition.index(), not_leader));
             let admitted = target.as_ref().map_err(Clone::clone).and_then(|target| {
                 Ok((target, target.admit(context, partition.index(), &partition.records(), verification.as_ref())?))
             });
@@ -264,7 +355,7 @@ async fn dispatch_batches(
                     continue;
                 }
             };
-            let checked = match validator.start(batch, &target.rules) {
+            let checked = match validator.start(batch, partition.records_bytes().len(), &target.rules) {
                 Validation::Done(checked) => checked,
                 Validation::Deferred(work) => {
                     Box::pin(validator.finish(work, target.rules, async || dispatcher.send(&mut pending).await)).await
@@ -285,7 +376,7 @@ async fn dispatch_batches(
     }
     if let Some(code) = dispatcher.request_error {
         pending.needs_log_start.clear();
-        pending.reject_all(code);
+        pending.reject_all(view.partition_count(), code).await;
     }
     dispatcher.send(&mut pending).await;
     if validator.is_check_due() {
@@ -365,7 +456,7 @@ impl TargetTopic {
         context.replicas.with_image(|image| {
             let Some(record) = image.partition(key).filter(|record| record.leader == Some(context.config.node_id))
             else {
-                let current_leader = context.replicas.metadata().leader_of(key);
+                let current_leader = context.replicas.metadata().current_leader(key);
                 return Some(PartitionError { current_leader, ..PartitionError::code(ErrorCode::NotLeaderOrFollower) });
             };
             let has_too_few_replicas = self.acks == Some(Acks::All)
@@ -398,7 +489,8 @@ fn reports_log_start(code: ErrorCode) -> bool {
 
 async fn add_log_start_offsets(context: &ApiContext, pending: &mut PendingProduce) {
     let mut offsets = BTreeMap::new();
-    for (request_index, key) in std::mem::take(&mut pending.needs_log_start) {
+    for (position, (request_index, key)) in std::mem::take(&mut pending.needs_log_start).into_iter().enumerate() {
+        pace(position).await;
         let offset = match offsets.get(&key) {
             Some(offset) => *offset,
             None => match context.replicas.query_offset(key, None, OffsetQuery::LogStart).await {
@@ -412,12 +504,15 @@ async fn add_log_start_offsets(context: &ApiContext, pending: &mut PendingProduc
 }
 
 async fn await_response(context: &ApiContext, request: &Request, pending: &mut PendingProduce) -> Response {
+    let mut count = 0;
     for receiver in std::mem::take(&mut pending.appends) {
         let results = match pending.acks {
             Acks::All => request.wait_for(receiver).await,
             Acks::None | Acks::Leader => receiver.await,
         };
         for result in results.unwrap_or_default() {
+            pace(count).await;
+            count += 1;
             pending.set_append_outcome(result.request_index, result.key, result.outcome);
         }
     }
@@ -432,14 +527,14 @@ async fn await_response(context: &ApiContext, request: &Request, pending: &mut P
     if !pending.needs_log_start.is_empty() {
         Box::pin(add_log_start_offsets(context, pending)).await;
     }
-    pending.topics.retain(|topic| !topic.partition_responses.is_empty());
     let leaders = context.replicas.metadata().endpoints(std::mem::take(&mut pending.leaders), &request.listener.name);
     let node_endpoints = leaders
         .into_iter()
         .map(|(id, host, port, rack)| NodeEndpoint { node_id: id.get(), host, port: port.into(), rack })
         .collect();
     let responses = std::mem::take(&mut pending.topics);
-    respond(request, &ProduceResponse { responses, throttle_time_ms: 0, node_endpoints })
+    let body = ProduceResponse { responses, throttle_time_ms: 0, node_endpoints };
+    respond_with(request, body).await
 }
 
 fn partition_response(index: i32, outcome: Result<ProduceAck, PartitionError>) -> PartitionProduceResponse {
@@ -463,8 +558,8 @@ fn partition_response(index: i32, outcome: Result<ProduceAck, PartitionError>) -
             record_errors: error.record_errors.into_iter().map(record_error).collect(),
             error_message: error.message,
             current_leader: LeaderIdAndEpoch {
-                leader_id: BrokerId::to_wire(error.current_leader.map(|(leader, _)| leader)),
-                leader_epoch: LeaderEpoch::to_wire(error.current_leader.map(|(_, epoch)| epoch)),
+                leader_id: BrokerId::to_wire(error.current_leader.and_then(|current| current.leader_id)),
+                leader_epoch: LeaderEpoch::to_wire(error.current_leader.map(|current| current.leader_epoch)),
             },
         },
     }

@@ -40,6 +40,9 @@ const VALIDATION_CLOCK_INTERVAL_BYTES: usize = 64 << 10;
 /// gzip, and much less with the other codecs.
 const INLINE_CONVERSION_BYTES_MAX: usize = 64 << 10;
 
+/// The largest batch that the shard validates itself. Only a topic with a raised `max.message.bytes` accepts more.
+const INLINE_VALIDATION_BYTES_MAX: usize = 2 << 20;
+
 /// The memory per shard for converted batches that have not been appended yet. At the limit, requests that need a
 /// conversion wait. A larger batch waits until it is the only one.
 const CONVERTED_BYTES_MAX: usize = 16 << 20;
@@ -139,8 +142,11 @@ impl<'a> BatchValidator<'a> {
         Self { resources, slice_start: now(), unchecked_bytes: 0 }
     }
 
-    /// Validates a batch as far as that is possible without waiting.
-    pub(super) fn start(&mut self, batch: FramedBatch, rules: &BatchRules) -> Validation {
+    /// Validates a batch of `bytes` as far as that is possible without waiting.
+    pub(super) fn start(&mut self, batch: FramedBatch, bytes: usize, rules: &BatchRules) -> Validation {
+        if bytes > INLINE_VALIDATION_BYTES_MAX {
+            return Validation::Deferred(DeferredWork::Validate(batch));
+        }
         let validated = if batch.is_compressed() {
             self.record_unknown_cost();
             let decompressed_bytes_max = rules.limits.decompressed_bytes_max.min(INLINE_DECOMPRESSION_BYTES_MAX);

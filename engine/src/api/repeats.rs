@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 
+use sakia_io::maybe_yield;
 use sakia_protocol::codec::{Encode, Writer};
 
 /// The encoded size of repeated entries after which a response omits further ones.
@@ -21,6 +22,7 @@ pub(super) async fn respond_to_each<T, K: Ord, R: Encode, F: Future<Output = R>>
     let mut repeated = Writer::new();
     let mut responses = Vec::new();
     for entry in entries {
+        maybe_yield().await;
         let is_repeated = !seen.insert(key(&entry));
         if is_repeated && repeated.len() >= REPEATED_BYTES_MAX {
             continue;
@@ -30,13 +32,18 @@ pub(super) async fn respond_to_each<T, K: Ord, R: Encode, F: Future<Output = R>>
             responses.push(response);
         }
     }
+    // Freeing the keys takes long too.
+    for _key in seen {
+        maybe_yield().await;
+    }
     responses
 }
 
 #[cfg(test)]
 mod tests {
-    use std::task::{Context, Poll, Waker};
+    use std::time::Duration;
 
+    use sakia_io::sim::World;
     use sakia_protocol::messages::describe_groups::DescribedGroup;
 
     use super::*;
@@ -50,8 +57,9 @@ mod tests {
             let protocol_data = "x".repeat(BYTES);
             std::future::ready(DescribedGroup { group_id, protocol_data, ..Default::default() })
         };
-        let responding = std::pin::pin!(respond_to_each(names, 0, |name| *name, describe));
-        let Poll::Ready(groups) = responding.poll(&mut Context::from_waker(Waker::noop())) else { panic!("pending") };
+        let world = World::new(1);
+        let responding = respond_to_each(names, 0, |name| *name, describe);
+        let groups = world.block_on(&world.machine("broker"), Duration::from_secs(1), responding).unwrap();
         let ids: Vec<&str> = groups.iter().map(|group| group.group_id.as_str()).collect();
         assert_eq!(ids, [vec!["a"; 65], vec!["b"]].concat());
     }

@@ -90,7 +90,7 @@ pub(super) async fn handle(
     state.session.replace(session);
     let private_field = wal_response.encode();
     let body = FetchResponseBody { private_field: Some(&private_field), ..FetchResponseBody::new(partitions) };
-    let response = encode_fetch_response(&context, &request, body);
+    let response = encode_fetch_response(&context, &request, body).await;
     if let Response::Frame(pieces) = &response {
         let response_bytes: usize = pieces.iter().map(bytes::Bytes::len).sum();
         let control_bytes = u64::try_from(response_bytes.saturating_sub(records)).unwrap_or(0);

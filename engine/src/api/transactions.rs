@@ -6,13 +6,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
+use std::sync::Arc;
 
 use sakia_config::internal_topics::{OFFSETS_TOPIC, TRANSACTION_STATE_TOPIC, is_internal};
-use sakia_coordinator::StateMachine;
-use sakia_coordinator::transaction::{ListFilter, TransactionCoordinator, TransactionRequest, TransactionResponse};
-use sakia_io::oneshot;
+use sakia_coordinator::transaction::{IdPattern, ListFilter, TransactionRequest, TransactionResponse};
+use sakia_io::{maybe_yield, oneshot};
 use sakia_metadata::Image;
+use sakia_metadata::acl::{AclOperation, ResourceType};
+use sakia_network::access_control::Access;
 use sakia_network::connection::{LocalFuture, Request, Response};
+use sakia_network::handler_memory::{ELEMENT_BYTES, INLINE_ELEMENTS_MAX};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{ProducerEpoch, ProducerId, TopicIdPartition};
 use sakia_protocol::messages::add_offsets_to_txn::{AddOffsetsToTxnRequest, AddOffsetsToTxnResponse};
@@ -20,24 +23,30 @@ use sakia_protocol::messages::add_partitions_to_txn::{
     AddPartitionsToTxnPartitionResult, AddPartitionsToTxnRequest, AddPartitionsToTxnResponse, AddPartitionsToTxnResult,
     AddPartitionsToTxnTopic, AddPartitionsToTxnTopicResult, AddPartitionsToTxnTransaction,
 };
-use sakia_protocol::messages::describe_transactions::{DescribeTransactionsRequest, DescribeTransactionsResponse};
+use sakia_protocol::messages::describe_transactions::{
+    DescribeTransactionsRequest, DescribeTransactionsResponse, TransactionState,
+};
 use sakia_protocol::messages::end_txn::{EndTxnRequest, EndTxnResponse};
 use sakia_protocol::messages::init_producer_id::{InitProducerIdRequest, InitProducerIdResponse};
-use sakia_protocol::messages::list_transactions::{ListTransactionsRequest, ListTransactionsResponse};
+use sakia_protocol::messages::list_transactions::{
+    ListTransactionsRequest, ListTransactionsResponse, ListedTransaction,
+};
 use sakia_protocol::transaction::{TransactionVersion, TxnProducer, TxnResult};
 use sakia_replica::cluster::messages::ControlMessage;
 use sakia_replica::coordinators::{CoordinatorRequest, coordinator_partition, led_partitions};
 
 use super::authorization::admit;
 use super::find_coordinator::offsets_partition;
+use super::large_work::{offload_if, offload_with_image_if};
+use super::repeats::respond_to_each;
 use super::{ApiContext, ready, resolve_partition};
 
 /// The first version of AddPartitionsToTxn that brokers send. It can have several transactions.
 pub(super) const ADD_PARTITIONS_BROKER_VERSION: i16 = 4;
 
-/// The maximum number of partitions in a DescribeTransactions response, which a request that repeats a transactional
-/// ID could otherwise make arbitrarily large. At the limit, the connection is closed.
-const DESCRIBED_PARTITIONS_MAX: usize = 1 << 22;
+/// The size of the transactional IDs that one call on the blocking pool matches against a pattern. The most expensive
+/// pattern needs a few dozen milliseconds for them.
+const MATCHED_BYTES_PER_CALL: usize = 4096;
 
 /// Represents a negative producer ID or epoch in InitProducerId. No transactional ID ever has this producer.
 const UNKNOWN_PRODUCER: TxnProducer = TxnProducer { id: ProducerId::new(i64::MAX), epoch: ProducerEpoch::new(0) };
@@ -114,7 +123,7 @@ pub(super) async fn add_offsets(
 /// Starts AddPartitionsToTxn. The coordinators get the request before the next one is read, so that the requests that
 /// a broker pipelines for different producers are processed concurrently.
 pub(super) async fn start_add_partitions(context: Rc<ApiContext>, mut request: Request) -> LocalFuture<Response> {
-    let (body, responder) = match admit::<AddPartitionsToTxnRequest>(&context, &mut request) {
+    let (body, responder) = match admit::<AddPartitionsToTxnRequest>(&context, &mut request).await {
         Ok(admitted) => admitted,
         Err(response) => return ready(response),
     };
@@ -134,8 +143,13 @@ pub(super) async fn start_add_partitions(context: Rc<ApiContext>, mut request: R
     };
     let mut pending = Vec::with_capacity(transactions.len());
     for transaction in transactions {
-        let distinct = distinct_partitions(&transaction.topics);
-        let checked = context.replicas.with_image(|image| check_partitions(image, &distinct, is_from_broker));
+        maybe_yield().await;
+        let is_large = has_many_partitions(&transaction.topics);
+        let check = move |image: &Image| {
+            let distinct = distinct_partitions(&transaction.topics);
+            (check_partitions(image, &distinct, is_from_broker), distinct, transaction)
+        };
+        let (checked, distinct, transaction) = offload_with_image_if(is_large, &context, &request, check).await;
         let is_added = checked.is_ok() && !transaction.verify_only;
         let codes = match checked {
             Ok(partitions) => submit_partitions(&context, &transaction, partitions, version).await,
@@ -147,21 +161,31 @@ pub(super) async fn start_add_partitions(context: Rc<ApiContext>, mut request: R
         let mut response = AddPartitionsToTxnResponse::default();
         for (AddPartitionsToTxnTransaction { transactional_id, topics, .. }, is_added, distinct, codes) in pending {
             let codes = request.wait_for(codes).await;
-            let codes: Vec<i16> = codes.into_iter().map(|code| wire_code(code, request.api_version >= 2)).collect();
-            // An addition has one result, which Kafka reports for every entry of the request, even a repeated one.
-            let topic_results = if is_added {
-                topic_results(topics, std::iter::repeat(codes.first().copied().unwrap_or_default()))
-            } else {
-                topic_results(distinct, codes.into_iter())
+            let is_large = has_many_partitions(&topics);
+            let knows_producer_fenced = request.api_version >= 2;
+            let build = move || {
+                let mut codes = codes.into_iter().map(|code| wire_code(code, knows_producer_fenced));
+                // An addition has one result, which Kafka reports for every entry of the request, even a repeated one.
+                if is_added {
+                    topic_results(topics, std::iter::repeat(codes.next().unwrap_or_default()))
+                } else {
+                    topic_results(distinct, codes)
+                }
             };
+            let topic_results = offload_if(is_large, &request, build).await;
+            maybe_yield().await;
             if is_from_broker {
                 response.results_by_transaction.push(AddPartitionsToTxnResult { transactional_id, topic_results });
             } else {
                 response.results_by_topic_v3_and_below = topic_results;
             }
         }
-        responder.respond(&context, &request, response)
+        responder.respond(&context, &request, response).await
     })
+}
+
+fn has_many_partitions(topics: &[AddPartitionsToTxnTopic]) -> bool {
+    topics.iter().map(|topic| 1 + topic.partitions.len()).sum::<usize>() > INLINE_ELEMENTS_MAX
 }
 
 /// Sorts the topics and their partitions, and removes repetitions. A name can be long, so it is neither copied nor
@@ -259,55 +283,107 @@ pub(super) fn topic_results(
 
 pub(super) async fn describe(
     context: &ApiContext,
-    _request: &Request,
+    request: &Request,
     body: DescribeTransactionsRequest,
-) -> Result<DescribeTransactionsResponse, Response> {
-    let mut response = DescribeTransactionsResponse::default();
-    let mut partitions = 0;
-    for transactional_id in body.transactional_ids {
-        let key = partition_of(context, &transactional_id);
-        let describe = TransactionRequest::Describe { transactional_id };
-        let described = match key {
-            Ok(key) => submit(context, key, describe).await.await,
-            Err(code) => Some(TransactionCoordinator::error_response(&describe, code)),
+) -> DescribeTransactionsResponse {
+    let describe = |transactional_id: String| async move {
+        let error = match partition_of(context, &transactional_id) {
+            Ok(key) => {
+                let describe = TransactionRequest::Describe { transactional_id: transactional_id.clone() };
+                if let Some(TransactionResponse::Describe(state)) = submit(context, key, describe).await.await {
+                    request.reserve_memory(state.topics.len() * ELEMENT_BYTES).await;
+                    return state;
+                }
+                ErrorCode::NotCoordinator
+            }
+            Err(error) => error,
         };
-        let Some(TransactionResponse::Describe(state)) = described else { return Err(stopping()) };
-        partitions += state.topics.iter().map(|topic| topic.partitions.len()).sum::<usize>();
-        if partitions > DESCRIBED_PARTITIONS_MAX {
-            return Err(Response::Close("the DescribeTransactions response would be too large".to_owned()));
-        }
-        response.transaction_states.push(state);
-    }
-    Ok(response)
+        TransactionState { transactional_id, error_code: error.code(), ..Default::default() }
+    };
+    let states = respond_to_each(body.transactional_ids, request.api_version, String::clone, describe).await;
+    DescribeTransactionsResponse { transaction_states: states, ..Default::default() }
 }
 
 /// Handles ListTransactions by querying every coordinator on this broker. Clients send the request to every broker.
+///
+/// Only the IDs that the client may describe are matched against its pattern.
 pub(super) async fn list(
     context: &ApiContext,
-    _request: &Request,
+    request: &Request,
     body: ListTransactionsRequest,
 ) -> Result<ListTransactionsResponse, Response> {
     let failed = |code: ErrorCode| ListTransactionsResponse { error_code: code.code(), ..Default::default() };
-    let filter = match ListFilter::new(&body) {
-        Ok(filter) => filter,
+    let prepare = move || {
+        let pattern = IdPattern::new(&body)?.map(Arc::new);
+        let filter = ListFilter::new(&body);
+        Ok((filter.unknown_states().to_vec(), filter, pattern))
+    };
+    let (unknown_state_filters, filter, pattern) = match request.run_blocking(prepare).await {
+        Ok(prepared) => prepared,
         Err(code) => return Ok(failed(code)),
     };
-    let mut response =
-        ListTransactionsResponse { unknown_state_filters: filter.unknown_states().to_vec(), ..Default::default() };
+    // An entry and its encoding take at most half as much as the state of its ID.
+    let request_bytes = request.reserved_memory();
+    request.reserve_memory(context.transactions.broker_state_bytes() / 2).await;
     let node_id = context.config.node_id;
+    let mut listed = Vec::new();
+    let mut error = None;
     for key in context.replicas.with_image(|image| led_partitions(image, TRANSACTION_STATE_TOPIC, node_id)) {
+        maybe_yield().await;
         match submit(context, key, TransactionRequest::List(filter.clone())).await.await {
-            Some(TransactionResponse::List(Ok(listed))) => response.transaction_states.extend(listed),
+            Some(TransactionResponse::List(Ok(part))) => listed.push(part),
             // The image already names this broker as the leader, so the coordinator is about to be loaded.
-            Some(_) => return Ok(failed(ErrorCode::CoordinatorLoadInProgress)),
-            None => return Err(stopping()),
+            Some(_) => error = Some(ErrorCode::CoordinatorLoadInProgress),
+            None => return Err(Response::Close("the broker is shutting down".to_owned())),
         }
     }
-    Ok(response)
+    let acls = context.replicas.with_image(|image| image.acls.clone());
+    let authorize = move |access: Access<'_>| {
+        drop(filter);
+        let is_visible = |it: &ListedTransaction| {
+            error.is_none()
+                && access.is_allowed(AclOperation::Describe, ResourceType::TransactionalId, &it.transactional_id)
+        };
+        let visible: Vec<_> = listed.into_iter().flatten().filter(is_visible).collect();
+        let bytes: usize = visible.iter().map(|it| ELEMENT_BYTES / 2 + 2 * it.transactional_id.len()).sum();
+        (visible, bytes)
+    };
+    let (mut transaction_states, bytes) = context.access_control.check_blocking(acls, request, authorize).await;
+    request.shrink_memory(request_bytes + bytes);
+    if let Some(code) = error {
+        return Ok(failed(code));
+    }
+    if let Some(pattern) = pattern {
+        transaction_states = retain_matches(request, transaction_states, pattern).await;
+    }
+    Ok(ListTransactionsResponse { unknown_state_filters, transaction_states, ..Default::default() })
 }
 
-fn stopping() -> Response {
-    Response::Close("the broker is shutting down".to_owned())
+/// Matches in short calls, so that other requests get their turns and a closed connection ends the work.
+async fn retain_matches(
+    request: &Request,
+    listed: Vec<ListedTransaction>,
+    pattern: Arc<IdPattern>,
+) -> Vec<ListedTransaction> {
+    let mut remaining = listed.into_iter();
+    let mut matches = Vec::new();
+    while remaining.len() > 0 {
+        let pattern = pattern.clone();
+        let match_some = move || {
+            let mut bytes = 0;
+            while bytes < MATCHED_BYTES_PER_CALL
+                && let Some(transaction) = remaining.next()
+            {
+                bytes += transaction.transactional_id.len();
+                if pattern.is_match(&transaction.transactional_id) {
+                    matches.push(transaction);
+                }
+            }
+            (remaining, matches)
+        };
+        (remaining, matches) = request.run_blocking(match_some).await;
+    }
+    matches
 }
 
 /// Passes a request to the coordinator's shard. The returned future yields `None` if that shard has stopped.

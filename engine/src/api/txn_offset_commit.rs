@@ -6,11 +6,13 @@
 use sakia_coordinator::group::GroupRequestBody;
 use sakia_coordinator::group::coordinator::group_error;
 use sakia_coordinator::group::request::commit_error_response;
+use sakia_metadata::Image;
 use sakia_network::connection::Request;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{TopicId, TopicIdPartition};
 use sakia_protocol::messages::offset_commit::{
     OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic, OffsetCommitResponsePartition,
+    OffsetCommitResponseTopic,
 };
 use sakia_protocol::messages::txn_offset_commit::{
     TxnOffsetCommitRequest, TxnOffsetCommitResponse, TxnOffsetCommitResponsePartition, TxnOffsetCommitResponseTopic,
@@ -19,6 +21,7 @@ use sakia_protocol::transaction::{TransactionVersion, TxnProducer, VerificationG
 
 use super::ApiContext;
 use super::groups::{call_coordinator_at, locate_coordinator};
+use super::large_work::offload_with_image_if;
 use super::offsets::{committed_topics, merge_commit, resolve_commit};
 use super::txn_verification::verify_partition;
 
@@ -33,8 +36,11 @@ pub(super) async fn handle(
     request: &Request,
     mut txn: TxnOffsetCommitRequest,
 ) -> TxnOffsetCommitResponse {
-    let mut body = take_commit(&mut txn);
-    let unknown = context.replicas.with_image(|image| resolve_commit(image, &mut body, false));
+    let resolve = move |image: &Image| {
+        let mut body = take_commit(&mut txn);
+        (resolve_commit(image, &mut body, false), body, txn)
+    };
+    let (unknown, body, txn) = offload_with_image_if(request.is_large(), context, request, resolve).await;
     let mut committed = Vec::new();
     if !body.topics.is_empty() {
         let is_v2 = request.api_version >= TRANSACTION_V2_VERSION;
@@ -44,14 +50,19 @@ pub(super) async fn handle(
                 let body = GroupRequestBody::TxnCommit { producer, guard, version, request: body };
                 committed_topics(call_coordinator_at(context, request, key, body).await)
             }
-            Err(error) => commit_error_response(&body, error).topics,
+            Err(error) => request.run_sized(move || commit_error_response(&body, error)).await.topics,
         };
     }
+    let api_version = request.api_version;
+    request.run_sized(move || to_response(merge_commit(unknown, committed), api_version)).await
+}
+
+fn to_response(topics: Vec<OffsetCommitResponseTopic>, api_version: i16) -> TxnOffsetCommitResponse {
     let convert = |entry: OffsetCommitResponsePartition| {
-        let error_code = downgrade_error(ErrorCode::from_wire(entry.error_code), request.api_version).code();
+        let error_code = downgrade_error(ErrorCode::from_wire(entry.error_code), api_version).code();
         TxnOffsetCommitResponsePartition { partition_index: entry.partition_index, error_code }
     };
-    let topics = merge_commit(unknown, committed).into_iter().map(|topic| TxnOffsetCommitResponseTopic {
+    let topics = topics.into_iter().map(|topic| TxnOffsetCommitResponseTopic {
         name: topic.name,
         partitions: topic.partitions.into_iter().map(convert).collect(),
     });

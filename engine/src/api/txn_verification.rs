@@ -4,7 +4,7 @@
 //! Without this step, a batch that arrives after its transaction has ended would open a hanging transaction,
 //! or become part of the producer's next one.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use sakia_config::internal_topics::is_internal;
 use sakia_log::AppendOrigin;
@@ -13,6 +13,7 @@ use sakia_protocol::batch::{BatchHeader, BatchProducer};
 use sakia_protocol::ids::TopicIdPartition;
 use sakia_protocol::produce_view::ProduceView;
 use sakia_protocol::transaction::{TransactionVersion, TxnProducer, VerificationGuard};
+use sakia_replica::pacing::pace;
 use sakia_replica::partition::messages::PartitionError;
 use sakia_replica::replica_manager::messages::{TxnBatch, VerificationResult};
 
@@ -45,11 +46,7 @@ impl ProduceVerification {
     ) -> Result<Self, ErrorCode> {
         let is_v2 = api_version >= PRODUCE_ADD_PARTITION_VERSION;
         let version = if is_v2 { TransactionVersion::V2 } else { TransactionVersion::V1 };
-        let batches = transactional_batches(context, view, denied);
-        let mut producers = batches.iter().map(|batch| txn_producer(batch.producer));
-        if producers.next().is_some_and(|first| producers.any(|other| other != first)) {
-            return Err(ErrorCode::InvalidProducerIdMapping);
-        }
+        let batches = transactional_batches(context, view, denied).await?;
         let to_error = |code| produce_error(code, api_version);
         let results = verify(context, transactional_id, &batches, !is_v2, to_error).await;
         Ok(Self { version, results: batches.iter().map(|batch| batch.key).zip(results).collect() })
@@ -80,20 +77,32 @@ pub(super) async fn verify_partition(
     results.remove(0).map_err(|error| error.code)
 }
 
-/// Lists the transactional batches for existing, allowed partitions. As in Kafka, they are not yet validated.
-fn transactional_batches(context: &ApiContext, view: &ProduceView, denied: &DeniedTopics) -> Vec<TxnBatch> {
-    let mut batches = Vec::new();
-    for (_, entry) in view.topics().enumerate().filter(|(position, _)| denied.check(*position).is_ok()) {
-        let Some(topic) = resolve_topic(context, entry.topic()).ok().filter(|topic| !is_internal(&topic.name)) else {
-            continue;
-        };
-        batches.extend(entry.partitions().filter_map(|partition| {
-            let header = BatchHeader::parse(partition.records_bytes()).ok()?;
-            let producer = if header.attributes.is_transactional() { header.producer? } else { return None };
-            Some(TxnBatch { key: resolve_partition(&topic, partition.index()).ok()?, producer })
-        }));
+/// Lists the first transactional batch of each existing, allowed partition. As in Kafka, they are not yet validated.
+async fn transactional_batches(
+    context: &ApiContext,
+    view: &ProduceView,
+    denied: &DeniedTopics,
+) -> Result<Vec<TxnBatch>, ErrorCode> {
+    let mut batches: Vec<TxnBatch> = Vec::new();
+    let mut seen = BTreeSet::new();
+    for (position, entry) in view.topics().enumerate() {
+        pace(position).await;
+        let topic = denied.check(position).and_then(|()| resolve_topic(context, entry.topic()));
+        let Some(topic) = topic.ok().filter(|topic| !is_internal(&topic.name)) else { continue };
+        for (number, partition) in entry.partitions().enumerate() {
+            pace(number).await;
+            let Ok(header) = BatchHeader::parse(partition.records_bytes()) else { continue };
+            let Some(producer) = header.producer.filter(|_| header.attributes.is_transactional()) else { continue };
+            let Ok(key) = resolve_partition(&topic, partition.index()) else { continue };
+            if batches.first().is_some_and(|first| txn_producer(first.producer) != txn_producer(producer)) {
+                return Err(ErrorCode::InvalidProducerIdMapping);
+            }
+            if seen.insert(key) {
+                batches.push(TxnBatch { key, producer });
+            }
+        }
     }
-    batches
+    Ok(batches)
 }
 
 /// Returns one result for each of the batches, which must have the same producer. `to_error` converts the error codes

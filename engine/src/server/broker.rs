@@ -4,9 +4,11 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
+use sakia_coordinator::StateBudget;
 use sakia_io::sync::select::{Either, either};
 use sakia_io::{OneshotSender, Receiver, Signal, TaskPriority, mailbox, spawn, timeout};
 use sakia_network::connection_quotas::ConnectionQuotas;
+use sakia_network::handler_memory::HandlerMemory;
 use sakia_network::node_security::NodeSecurity;
 use sakia_network::request_memory::RequestMemory;
 use sakia_replica::cluster;
@@ -58,6 +60,7 @@ pub(super) async fn run_on_log_dirs(start: BrokerStart, node: OpenedNode, proces
     let BrokerStart { config, spawner, store, registry, prefix, store_capabilities, tier } = start;
     let OpenedNode { security, status, log_dirs, failure } = node;
     let _reloading = security.watch_stores();
+    let _rotating = security.watch_credentials(process.credentials.clone());
     let listen =
         config.listeners.iter().map(|listener| Ok((socket_address(listener)?, security.listener(&listener.name))));
     let listen = listen.collect::<Result<Vec<_>, ServerError>>()?;
@@ -110,11 +113,17 @@ pub(super) async fn run_on_log_dirs(start: BrokerStart, node: OpenedNode, proces
         is_stalled: status.is_stalled.clone(),
         handoff_lock: HandoffLock::default(),
         placement_metrics: metrics.placement.clone(),
+        registry: registry.clone(),
     };
     let next_connection_id = Arc::new(AtomicU64::new(1));
     let quotas = QuotaManager::new(config.quota_window, metrics.api.quotas.clone());
-    let connection_quotas = ConnectionQuotas::new(Arc::new(quotas));
+    let connection_quotas =
+        ConnectionQuotas::new(Arc::new(quotas)).with_gauge(registry.limits().gauge("max.connections"));
     let request_memory = RequestMemory::new(config.memory.request_bytes);
+    let coordinator_memory =
+        StateBudget::new(config.memory.coordinator_bytes, registry.limits().gauge("memory.coordinator.bytes"));
+    let handler_memory =
+        HandlerMemory::new(config.memory.handler_bytes, config.memory.request_elements_max, registry.limits());
     let replication_quotas = ReplicationQuotas::default();
     let shards = inboxes.shards.into_iter().enumerate().map(|(number, inbox)| ShardStart {
         id: ShardId::new(number),
@@ -133,6 +142,8 @@ pub(super) async fn run_on_log_dirs(start: BrokerStart, node: OpenedNode, proces
         next_connection_id: next_connection_id.clone(),
         connection_quotas: connection_quotas.clone(),
         request_memory: request_memory.for_shard(),
+        handler_memory: handler_memory.clone(),
+        coordinator_memory: coordinator_memory.clone(),
         tier: tier.clone(),
         backup: backup.clone(),
     });

@@ -15,7 +15,7 @@ use super::log_dir;
 use super::log_dir_identity::{self, DirIdentity};
 use crate::server::error::ServerError;
 use crate::server::status::ControllerStatus;
-use crate::server::{ControllerStart, start_monitoring};
+use crate::server::{ControllerStart, Process, start_monitoring};
 
 /// The identity of `metadata.log.dir`.
 pub(super) struct MetadataDir {
@@ -54,10 +54,12 @@ impl MetadataDir {
     }
 }
 
-/// Runs a process that is only a controller until `stop` is raised or a fatal error occurs.
-pub(super) async fn run_controller(start: ControllerStart, stop: Signal) -> Result<(), ServerError> {
+/// Runs a process that is only a controller until it is stopped or a fatal error occurs.
+pub(super) async fn run_controller(start: ControllerStart, process: Process) -> Result<(), ServerError> {
     let security = NodeSecurity::load(&start.config.security, &start.registry).await?;
     let _reloading = security.watch_stores();
+    let _rotating = security.watch_credentials(process.credentials);
+    let stop = process.stop;
     let dir = MetadataDir::check(&start.config).await?;
     let _lock = log_dir::lock(&start.config.metadata_log_dir).await?;
     let running_controller: Rc<RefCell<Option<Controller>>> = Rc::default();

@@ -45,6 +45,22 @@ pub(super) enum ShardMessage {
     Halt,
 }
 
+impl ShardMessage {
+    /// Names the receiver of the message, for the log of the stall detector.
+    pub(super) fn kind(&self) -> &'static str {
+        match self {
+            Self::Replica(_) => "the replica manager",
+            Self::Cluster(_) => "the metadata cache",
+            Self::RemoteWal(_) => "the remote WAL",
+            Self::Fetcher(_) => "the replica fetchers",
+            Self::Group(_) => "the group coordinator",
+            Self::Transaction(_) => "the transaction coordinator",
+            Self::Backup(_) | Self::ChangedOffsets(_) => "the backup writer",
+            Self::Stop { .. } | Self::Halt => "the shard",
+        }
+    }
+}
+
 #[derive(Clone)]
 pub(super) struct Mailboxes {
     /// Indexed by shard number.

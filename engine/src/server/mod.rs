@@ -44,7 +44,7 @@ use sakia_config::{BrokerConfig, Listener};
 use sakia_console::Console;
 use sakia_io::{ShardHandle, ShardMain, ShardSpec, Signal, Spawner, TaskPriority, spawn};
 use sakia_metrics::Registry;
-use sakia_network::node_security::NodeSecurity;
+use sakia_network::node_security::{CredentialUpdates, NodeSecurity};
 use sakia_replica::cluster::object_ack::store_capabilities::StoreCapabilities;
 use sakia_security::config::{ClientAuth, SecurityConfig};
 use sakia_store::ObjectStore;
@@ -106,6 +106,7 @@ struct Process {
     /// The control thread registers the threads that it starts here.
     threads: ThreadHandles,
     progress: ShutdownProgress,
+    credentials: CredentialUpdates,
 }
 
 /// A handle to a running broker or controller.
@@ -124,6 +125,11 @@ impl ServerHandle {
     /// Returns a handle that shows whether a long shutdown makes progress.
     pub fn shutdown_progress(&self) -> ShutdownProgress {
         self.process.progress.clone()
+    }
+
+    /// Returns a handle through which the process receives rotated credentials.
+    pub fn credential_updates(&self) -> CredentialUpdates {
+        self.process.credentials.clone()
     }
 
     /// Requests a clean shutdown and returns immediately.
@@ -168,7 +174,7 @@ pub fn start_combined(broker: BrokerStart, controller: ControllerStart) -> io::R
 
 /// Starts a controller. Errors are reported as by [`start_broker`].
 pub fn start_controller(start: ControllerStart) -> io::Result<ServerHandle> {
-    start_control_thread(&*start.spawner.clone(), async move |process| run_controller(start, process.stop).await)
+    start_control_thread(&*start.spawner.clone(), async move |process| run_controller(start, process).await)
 }
 
 /// Starts the first thread of a process.
@@ -176,7 +182,12 @@ fn start_control_thread(
     spawner: &dyn Spawner,
     run: impl AsyncFnOnce(Process) -> Result<(), ServerError> + Send + 'static,
 ) -> io::Result<ServerHandle> {
-    let process = Process { stop: Signal::new(), threads: Arc::default(), progress: ShutdownProgress::default() };
+    let process = Process {
+        stop: Signal::new(),
+        threads: Arc::default(),
+        progress: ShutdownProgress::default(),
+        credentials: CredentialUpdates::default(),
+    };
     let failed = Arc::new(AtomicBool::new(false));
     let main: ShardMain = {
         let process = process.clone();
@@ -216,8 +227,8 @@ fn start_monitoring(
         warn!(%address, "/metrics shows all topic and user names to anybody, despite ACLs; set http.auth.token");
     }
     let console = config.console.enabled.then(|| Console::new(config.clone(), security, status.clone()));
-    let handler = HttpHandler { registry, status, console };
-    let security = HttpSecurity { tls: security.http(), token: config.security.http.token.clone() };
+    let handler = HttpHandler { config: config.clone(), registry, status, console };
+    let security = HttpSecurity { tls: security.http(), token: security.http_token() };
     http::serve(address, security, handler).map_err(|source| ServerError::Http { address, source })
 }
 

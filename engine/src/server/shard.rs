@@ -8,10 +8,15 @@ use std::sync::atomic::{AtomicI64, AtomicU64};
 use std::time::Duration;
 
 use sakia_config::BrokerConfig;
-use sakia_io::{Listener, OneshotSender, Receiver, Sender, Signal, TaskPriority, open_files_limit, sleep, spawn};
+use sakia_coordinator::StateBudget;
+use sakia_io::{
+    Listener, OneshotSender, Receiver, Sender, Signal, TaskPriority, attribute_stall, open_files_limit, should_yield,
+    sleep, spawn, yield_now,
+};
 use sakia_network::acceptor::{Acceptor, AcceptorConfig};
 use sakia_network::connection::{ConnectionLimits, ListenerInfo};
 use sakia_network::connection_quotas::{ConnectionPolicy, ConnectionQuotas};
+use sakia_network::handler_memory::{HandlerMemory, HandlerResources};
 use sakia_network::peer::PeerConnector;
 use sakia_network::request_memory::RequestMemory;
 use sakia_remote::cost::PricedStore;
@@ -74,6 +79,10 @@ pub(super) struct ShardStart {
     pub connection_quotas: ConnectionQuotas,
     /// The memory budget for the requests of all shards.
     pub request_memory: RequestMemory,
+    /// The memory budget for the decoded requests and the responses of all shards.
+    pub handler_memory: HandlerMemory,
+    /// The memory budget for the groups and transactional IDs of all shards.
+    pub coordinator_memory: StateBudget,
     /// `None` if tiered storage is disabled.
     pub tier: Option<TieredStorageResources>,
     /// `None` if the broker has no bucket.
@@ -100,6 +109,7 @@ struct Shard {
     /// The longest backlog that the shard has found in its mailbox since it last published its metrics.
     mailbox_peak: Cell<usize>,
     request_memory: RequestMemory,
+    handler_resources: Rc<HandlerResources>,
 }
 
 impl Shard {
@@ -137,13 +147,13 @@ impl Shard {
         ));
         replicas.add_listener(&fetchers);
         let groups = Rc::new(GroupRuntime::new(
-            GroupHost::new(&replicas),
+            GroupHost::new(&replicas, start.coordinator_memory.clone(), &start.metrics.coordinators),
             replicas.clone(),
             mailboxes.to_shards(ShardMessage::Group),
         ));
         replicas.add_listener(&groups);
         let transactions = Rc::new(TransactionRuntime::new(
-            TransactionHost::new(&replicas.config),
+            TransactionHost::new(&replicas.config, start.coordinator_memory.clone()),
             replicas.clone(),
             mailboxes.to_shards(ShardMessage::Transaction),
         ));
@@ -182,6 +192,7 @@ impl Shard {
             mailbox: mailboxes.shards[start.id.index()].clone(),
             mailbox_peak: Cell::new(0),
             request_memory: start.request_memory.clone(),
+            handler_resources: Rc::new(HandlerResources::new(start.handler_memory.clone())),
         }
     }
 
@@ -194,6 +205,7 @@ impl Shard {
         spawn(TaskPriority::Foreground, self.groups.clone().run_timer_loop()).detach();
         spawn(TaskPriority::Foreground, self.transactions.clone().run_timer_loop()).detach();
         spawn(TaskPriority::Background, self.groups.clone().run_offset_expiration_loop()).detach();
+        spawn(TaskPriority::Background, self.transactions.clone().run_eviction_loop()).detach();
         spawn(TaskPriority::Background, self.clone().run_metrics_loop()).detach();
         if let Some(tiered) = &self.tiered {
             tiered.start();
@@ -252,6 +264,8 @@ impl Shard {
         memory.extend([
             ("tiered_cache", self.tiered.as_ref().map_or(0, |tiered| tiered.cached_bytes())),
             ("requests", self.request_memory.used_bytes_of_shard()),
+            ("handlers", self.handler_resources.used_bytes()),
+            ("fetch_sessions", self.api.fetch_session_bytes_in_use()),
             ("responses", self.api.response_bytes_in_use()),
         ]);
         ShardState {
@@ -261,6 +275,21 @@ impl Shard {
             mailbox_peak: self.mailbox_peak.take(),
             memory,
         }
+    }
+
+    /// Dispatches messages in order, and yields between them if they take long. Returns `Some` if one stops the shard.
+    async fn dispatch_all(&self, messages: &mut Vec<ShardMessage>) -> Option<StopMode> {
+        for message in messages.drain(..) {
+            let kind = message.kind();
+            if let Some(mode) = self.dispatch(message) {
+                return Some(mode);
+            }
+            if should_yield() {
+                attribute_stall(|| format!("a message for {kind}"));
+                yield_now().await;
+            }
+        }
+        None
     }
 
     /// Passes a message to its service without waiting. Returns `Some` if the message stops the shard.
@@ -296,6 +325,7 @@ pub(super) async fn run(start: ShardStart) {
         limits: ConnectionLimits {
             max_request_bytes: config.max_request_bytes,
             idle_timeout: config.connection_idle_timeout,
+            authentication_timeout: config.authentication_timeout,
         },
         request_memory: start.request_memory,
         connection_policy: connection_policy(shard.replicas.clone()),
@@ -303,7 +333,7 @@ pub(super) async fn run(start: ShardStart) {
         next_connection_id: start.next_connection_id,
         metrics: Some(start.metrics.api.sockets.connections(&start.id.index().to_string())),
     };
-    let acceptor = Acceptor::new(BrokerApi::new(shard.api.clone()), acceptor_config);
+    let acceptor = Acceptor::new(BrokerApi::new(shard.api.clone(), shard.handler_resources.clone()), acceptor_config);
     for (address, info) in start.listen {
         match Listener::bind(address) {
             Ok(listener) => spawn(TaskPriority::Foreground, acceptor.clone().run(listener, info)).detach(),
@@ -322,7 +352,7 @@ pub(super) async fn run(start: ShardStart) {
         // A smaller batch has emptied the mailbox, which saves locking it again.
         let remaining = if messages.len() == MESSAGES_PER_YIELD { shard.mailbox.len() } else { 0 };
         shard.mailbox_peak.update(|peak| peak.max(messages.len() + remaining));
-        if let Some(mode) = messages.drain(..).find_map(|message| shard.dispatch(message)) {
+        if let Some(mode) = shard.dispatch_all(&mut messages).await {
             break mode;
         }
     };

@@ -32,8 +32,8 @@ declare_metrics! {
         leaders: Gauges = metric("sakia_shard_leaders").labels(&["shard"]),
         /// The highest number of messages that waited in the shard's mailbox during the last second.
         mailbox_peak: Gauges = metric("sakia_shard_mailbox_peak_messages").labels(&["shard"]),
-        /// Memory that the shard uses in each pool: `tail`, `read_cache`, `tiered_cache`, `wal_index`, `requests` and
-        /// `responses`.
+        /// Memory that the shard uses in each pool: `tail`, `producer_state`, `fetch_sessions`, `read_cache`,
+        /// `tiered_cache`, `wal_index`, `requests`, `handlers` and `responses`.
         memory: Gauges = metric("sakia_shard_memory_bytes").labels(&["shard", "pool"]),
     }
 }

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use sakia_config::BrokerConfig;
-use sakia_controller::limits::CLUSTER_PARTITIONS_MAX;
+use sakia_controller::limits::ADMIN_ENTRIES_MAX;
 use sakia_io::sim::{Machine, World};
 use sakia_io::{
     Instant, OneshotSender, Receiver, Sender, ShardSpec, Signal, Stream, TaskPriority, mailbox, now, oneshot, sleep,
@@ -32,6 +32,7 @@ use sakia_metadata::image::{
 use sakia_metadata::{Event, Image};
 use sakia_metrics::{Description, Registry};
 use sakia_network::connection_quotas::ConnectionQuotas;
+use sakia_network::handler_memory::HandlerMemory;
 use sakia_network::peer::{PeerAddress, PeerClient, RpcError};
 use sakia_network::request_memory::RequestMemory;
 use sakia_protocol::api::error::ErrorCode;
@@ -180,6 +181,8 @@ impl Harness {
                     metrics.api.quotas.clone(),
                 ))),
                 request_memory: RequestMemory::new(128 << 20),
+                coordinator_memory: Default::default(),
+                handler_memory: HandlerMemory::new(64 << 20, 1_000_000, registry.limits()),
                 tier: None,
                 backup: None,
             };
@@ -455,6 +458,7 @@ fn consumer() -> Reader {
         rack: None,
         client: None,
         isolation: Isolation::default(),
+        is_leader_only: false,
     })
 }
 
@@ -1352,9 +1356,9 @@ fn request_with_more_topics_than_cluster_limit_is_not_forwarded_to_controller() 
             // Version 4 has no error messages, so either response would fit within this client's size limit.
             client().call(&request, 4, Duration::from_secs(60)).await
         };
-        let response = delete(CLUSTER_PARTITIONS_MAX).await.expect("a request within the limit should get a response");
-        assert_eq!(response.responses.len(), CLUSTER_PARTITIONS_MAX);
-        let response = delete(CLUSTER_PARTITIONS_MAX + 1).await;
+        let response = delete(ADMIN_ENTRIES_MAX).await.expect("a request within the limit should get a response");
+        assert_eq!(response.responses.len(), ADMIN_ENTRIES_MAX);
+        let response = delete(ADMIN_ENTRIES_MAX + 1).await;
         assert!(matches!(response, Err(RpcError::Disconnected { .. })));
     });
 }
@@ -1404,6 +1408,7 @@ fn cold_partitions_of_a_fetch_are_read_concurrently_within_the_response_limit() 
                 rack: None,
                 client: None,
                 isolation: Isolation::default(),
+                is_leader_only: false,
             },
             waiter: None,
             reply,
@@ -1446,6 +1451,7 @@ fn corrupt_follower_redirects_consumers_and_corrupt_leader_returns_error() {
                 rack: rack.map(Arc::from),
                 client: None,
                 isolation: Isolation::default(),
+                is_leader_only: false,
             })
         };
         while broker.fetch(key, 1990, consumer(None)).await.records.is_empty() {

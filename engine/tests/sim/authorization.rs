@@ -28,6 +28,7 @@ use sakia_protocol::messages::describe_replicas::{DescribeReplicasRequest, Repli
 use sakia_protocol::messages::describe_topic_partitions::DescribeTopicPartitionsRequest;
 use sakia_protocol::messages::describe_transactions::DescribeTransactionsRequest;
 use sakia_protocol::messages::fetch::{FetchPartition, FetchRequest, FetchResponse, FetchTopic, ReplicaState};
+use sakia_protocol::messages::find_coordinator::FindCoordinatorRequest;
 use sakia_protocol::messages::init_producer_id::InitProducerIdRequest;
 use sakia_protocol::messages::metadata::{MetadataRequest, MetadataRequestTopic};
 use sakia_protocol::messages::move_partition::MovePartitionRequest;
@@ -392,4 +393,70 @@ fn flood_of_denials_is_counted_and_does_not_hide_an_admin_change() {
     assert!(lines[20].starts_with("admin change") && lines[20].contains("api=DeleteGroups"), "{}", lines[20]);
     assert!(lines[21].ends_with(r#"resource="payroll" suppressed=980"#), "{}", lines[21]);
     assert_eq!(cluster.metric(DENIALS_METRIC, "request=\"Metadata\""), 1001);
+}
+
+#[test]
+fn large_requests_are_authorized_and_audited_like_small_ones() {
+    const COUNT: usize = 6000;
+    let cluster = start();
+    let lines = trace::capture_audit_log(|| {
+        run(&cluster, async |admin| {
+            add_acls(&admin, "alice", &[(Allow, Describe, Topic, "orders"), (Allow, Describe, Group, "7")]).await;
+            let alice = connect("alice").await;
+            let numbers = || (0..COUNT).map(|number| number.to_string());
+            let names = numbers().chain(["payroll".to_owned(), "orders".to_owned()]);
+            let topics = names.map(|name| MetadataRequestTopic { name: Some(name), ..Default::default() });
+            let metadata = MetadataRequest { topics: Some(topics.collect()), ..Default::default() };
+            let topics = call(&alice, &metadata, 12).await.topics;
+            assert_eq!((topics[0].name.as_deref(), topics[0].partitions.len()), (Some("orders"), 1));
+            assert_eq!(topics.iter().filter(|topic| topic.error_code == DENIED).count(), COUNT + 1);
+
+            let find = FindCoordinatorRequest { coordinator_keys: numbers().collect(), ..Default::default() };
+            let coordinators = call(&alice, &find, 4).await.coordinators;
+            assert!(coordinators.iter().map(|it| it.key.clone()).eq(numbers()));
+            let denied = ErrorCode::GroupAuthorizationFailed.code();
+            assert!(coordinators.iter().all(|it| (it.error_code == denied) == (it.key != "7")));
+        });
+    });
+    assert_eq!(lines.iter().filter(|line| line.starts_with("denied") && line.contains("User:alice")).count(), 20);
+    assert_eq!(cluster.metric(DENIALS_METRIC, "request=\"Metadata\""), 6001);
+}
+
+#[test]
+fn metadata_for_all_topics_lists_only_the_allowed_ones_in_every_version() {
+    run(&start(), async |admin| {
+        add_acls(&admin, "alice", &[(Allow, Describe, Topic, "orders")]).await;
+        let names = async |user, topics, version| {
+            let request = MetadataRequest { topics, ..Default::default() };
+            let topics = call(&connect(user).await, &request, version).await.topics;
+            topics.into_iter().filter_map(|topic| topic.name).collect::<Vec<_>>()
+        };
+        for (all, version) in [(Some(Vec::new()), 0), (None, 12)] {
+            assert_eq!(names("alice", all.clone(), version).await, ["orders"]);
+            assert!(names("bob", all, version).await.is_empty());
+        }
+        assert!(names("alice", Some(Vec::new()), 12).await.is_empty());
+    });
+}
+
+#[test]
+fn audit_log_has_every_change_of_large_requests_in_full() {
+    let cluster = start();
+    let long_name = format!("{}-end", "x".repeat(3000));
+    let mut names: Vec<String> = (0..3000).map(|number| format!("harmless-{number}.")).collect();
+    names.push(long_name.clone());
+    let lines = trace::capture_audit_log(|| {
+        let names = names.clone();
+        run(&cluster, async move |admin| {
+            let acls: Vec<_> = names.iter().map(|name| (Allow, Delete, Group, name.as_str())).collect();
+            add_acls(&admin, "alice", &acls).await;
+            call(&connect("alice").await, &DeleteGroupsRequest { groups_names: names }, 2).await;
+        });
+    });
+    for api in ["api=CreateAcls", "api=DeleteGroups"] {
+        let lines = lines.iter().filter(|line| line.contains(api));
+        let changes: String = lines.filter_map(|line| line.split_once("change=\"")?.1.split('"').next()).collect();
+        assert_eq!(changes.matches("harmless-").count(), 3000, "{api}");
+        assert!(changes.contains(&long_name), "{api}");
+    }
 }

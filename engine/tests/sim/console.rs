@@ -32,7 +32,8 @@ use crate::producer;
 use crate::txn_client::{TRANSACTION_CONFIGS, TxnClient};
 
 const SECOND: Duration = Duration::from_secs(1);
-const HTTP: [(&str, &str); 2] = [("http.host", "0.0.0.0"), ("http.port", "9644")];
+const HTTP: [(&str, &str); 3] =
+    [("http.host", "0.0.0.0"), ("http.port", "9644"), ("http.console.anonymous.records.enable", "true")];
 const RECORD: &str = "confidential";
 
 /// Returns two brokers and a controller that serve HTTP and have not been started.

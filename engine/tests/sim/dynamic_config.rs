@@ -203,7 +203,7 @@ fn connection_limit_applies_to_new_connections() {
 
 #[test]
 fn producer_id_expiration_forgets_an_idle_producer() {
-    let cluster = start(&[("log.retention.check.interval.ms", "200")], &[]);
+    let cluster = start(&[("producer.id.expiration.check.interval.ms", "200")], &[]);
     let history = History::new();
     let tp = ("orders".to_owned(), 0);
     let kafka = KafkaClient::new("w0", &cluster.hosts());

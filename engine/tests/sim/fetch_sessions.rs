@@ -256,10 +256,10 @@ fn unknown_topic(partitions: i32) -> FetchTopic {
 }
 
 #[test]
-fn unread_response_without_records_counts_against_the_response_memory() {
+fn unread_response_without_records_counts_against_the_handler_memory() {
     let configs = vec![("memory.response.bytes", "1048576".to_owned())];
     let fixture = Fixture { cluster: Cluster::started(18, &ClusterSpec { brokers: 1, configs, ..Default::default() }) };
-    fixture.run(|kafka| async move {
+    let _stream = fixture.run(|kafka| async move {
         kafka.create_topic("busy", 1, 1, &[]).await;
         for _ in 0..2 {
             kafka.send("busy", &batch()).await;
@@ -271,11 +271,12 @@ fn unread_response_without_records_counts_against_the_response_memory() {
         let header = RequestHeader { api_key: ApiKey::Fetch, api_version: 15, correlation_id: 1, client_id: None };
         let request = FetchRequest { topics: vec![unknown_topic(30_000)], ..Default::default() };
         stream.send(encode_request(&header, &request).expect("the request is valid")).await.expect("send failed");
-        sleep(SECOND).await;
-        assert_eq!(consumer.fetch(vec![consumer.topic("busy", 1, 0)], 1).await, [(2, 0, len)], "memory is exhausted");
-        drop(stream);
-        assert_eq!(consumer.fetch(vec![], 1).await, [(2, 0, 2 * len)]);
+        sleep(SECOND * 3).await;
+        let entries = consumer.fetch(vec![consumer.topic("busy", 1, 0)], 1).await;
+        assert_eq!(entries, [(2, 0, 2 * len)], "the memory for records is free");
+        stream
     });
+    assert!(fixture.cluster.metric("sakia_shard_memory_bytes", "\"handlers\"") > 1 << 20);
 }
 
 /// Sends fetch `number` of a replica fetch session to broker 1, as a broker that is not registered. Returns whether it

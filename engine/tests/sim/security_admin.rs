@@ -5,8 +5,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use sakia_io::TaskPriority;
 use sakia_io::sim::Crash;
-use sakia_io::{TaskPriority, sleep};
 use sakia_metadata::acl::{AclOperation, CLUSTER_NAME, PatternType, Permission, ResourceType};
 use sakia_metadata::scram::ScramMechanism;
 use sakia_metrics::Registry;
@@ -16,6 +16,7 @@ use sakia_network::peer::{PeerAddress, PeerClient};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::api::{ApiKey, Request};
 use sakia_protocol::header::{LENGTH_BYTES, RequestHeader, encode_request};
+use sakia_protocol::ids::Uuid;
 use sakia_protocol::messages::alter_client_quotas::{
     AlterClientQuotasRequest, AlteredEntity, QuotaAlteration, QuotaOperation,
 };
@@ -25,11 +26,15 @@ use sakia_protocol::messages::alter_user_scram_credentials::{
 use sakia_protocol::messages::broker_heartbeat::BrokerHeartbeatRequest;
 use sakia_protocol::messages::broker_registration::BrokerRegistrationRequest;
 use sakia_protocol::messages::create_acls::{AclCreation, CreateAclsRequest};
+use sakia_protocol::messages::create_partitions::{CreatePartitionsRequest, CreatePartitionsTopic};
 use sakia_protocol::messages::create_topics::{CreatableTopic, CreateTopicsRequest};
+use sakia_protocol::messages::delete_topics::{DeleteTopicState, DeleteTopicsRequest};
 use sakia_protocol::messages::describe_acls::{DescribeAclsRequest, DescribeAclsResource};
 use sakia_protocol::messages::describe_client_quotas::{DescribeClientQuotasRequest, DescribedQuotas};
 use sakia_protocol::messages::describe_user_scram_credentials::DescribeUserScramCredentialsRequest;
+use sakia_protocol::messages::elect_leaders::ElectLeadersRequest;
 use sakia_protocol::messages::envelope::EnvelopeRequest;
+use sakia_protocol::messages::incremental_alter_configs::{AlterConfigsResource, IncrementalAlterConfigsRequest};
 use sakia_protocol::messages::metadata_stream::MetadataStreamRequest;
 use sakia_security::config::{ClientSecurityConfig, SaslClientConfig, SecurityConfig};
 use sakia_security::sasl::scram::salt_password;
@@ -109,7 +114,7 @@ impl SecurityMetadata {
     }
 }
 
-fn default_user_quota() -> QuotaAlteration {
+pub fn default_user_quota() -> QuotaAlteration {
     QuotaAlteration {
         entity: vec![AlteredEntity { entity_type: "user".to_owned(), entity_name: None }],
         ops: vec![QuotaOperation { key: "consumer_byte_rate".to_owned(), value: 1e9, remove: false }],
@@ -146,7 +151,7 @@ async fn call<R: Request>(peer: &PeerClient, request: &R, version: i16) -> R::Re
     peer.call(request, version, MINUTE).await.expect("the node should respond")
 }
 
-/// Creates a prefixed ACL, and waits until all nodes know it.
+/// Creates a prefixed ACL.
 async fn allow_alice(admin: &PeerClient, operation: AclOperation, kind: ResourceType, name: &str, host: &str) {
     let pattern = if kind == ResourceType::Cluster { PatternType::Literal } else { PatternType::Prefixed };
     let creation = AclCreation {
@@ -159,7 +164,6 @@ async fn allow_alice(admin: &PeerClient, operation: AclOperation, kind: Resource
         permission_type: Permission::Allow as i8,
     };
     assert_eq!(call(admin, &CreateAclsRequest { creations: vec![creation] }, 3).await.results[0].error_code, 0);
-    sleep(SECOND).await;
 }
 
 fn creation(name: &str) -> CreateTopicsRequest {
@@ -221,6 +225,68 @@ fn forwarded_request_has_the_principal_and_the_address_of_the_client() {
     });
 }
 
+/// Sends forwarded APIs with entries that need a permission and with entries that fail before any is checked.
+async fn send_admin_requests(peer: &PeerClient) -> Vec<String> {
+    let names = ["orders", "twice", "twice", "__cluster_metadata", ""].map(str::to_owned);
+    let topics = names.iter().flat_map(|name| creation(name).topics).collect();
+    let extension = |name: &String| CreatePartitionsTopic { name: name.clone(), count: 2, assignments: None };
+    let extensions = CreatePartitionsRequest { topics: names.iter().map(extension).collect(), ..Default::default() };
+    let by_id = |topic_id| DeleteTopicState { name: None, topic_id };
+    let by_name = names.iter().map(|name| DeleteTopicState { name: Some(name.clone()), topic_id: Uuid::ZERO });
+    let deletions = by_name.chain([Uuid::ZERO, Uuid::from_bytes([7; 16])].map(by_id)).collect();
+    let resource = |resource_type, name: &String| AlterConfigsResource {
+        resource_type,
+        resource_name: name.clone(),
+        configs: Vec::new(),
+    };
+    let resources = [2, 4, 32, 99].into_iter().flat_map(|kind| names.iter().map(move |name| resource(kind, name)));
+    let configs = IncrementalAlterConfigsRequest { resources: resources.collect(), validate_only: false };
+    let quotas = AlterClientQuotasRequest { entries: vec![default_user_quota()], validate_only: false };
+    vec![
+        format!("{:?}", call(peer, &CreateTopicsRequest { topics, ..Default::default() }, 7).await),
+        format!("{:?}", call(peer, &CreateTopicsRequest::default(), 7).await),
+        format!("{:?}", call(peer, &extensions, 3).await),
+        format!("{:?}", call(peer, &DeleteTopicsRequest { topics: deletions, ..Default::default() }, 6).await),
+        format!("{:?}", call(peer, &DeleteTopicsRequest { topic_names: names.into(), ..Default::default() }, 5).await),
+        format!("{:?}", call(peer, &configs, 1).await),
+        format!("{:?}", call(peer, &IncrementalAlterConfigsRequest::default(), 1).await),
+        format!("{:?}", call(peer, &quotas, 1).await),
+        format!("{:?}", call(peer, &ElectLeadersRequest::default(), 2).await),
+        format!("{:?}", call(peer, &CreateAclsRequest::default(), 3).await),
+    ]
+}
+
+#[test]
+fn broker_gives_a_user_without_acls_the_responses_of_the_controller_without_asking_it() {
+    let mut cluster = start(&spec(1, &[]));
+    let expected = run(&cluster, async {
+        assert_eq!(create_topic(&connect("node", BROKER).await, "orders").await, ErrorCode::None);
+        send_admin_requests(&connect("deleted", CONTROLLER).await).await
+    });
+    cluster.crash_controller(0, Crash::Kill);
+    assert_eq!(run(&cluster, async { send_admin_requests(&connect("deleted", BROKER).await).await }), expected);
+    let denials = "sakia_authorization_denials_total";
+    assert_eq!(cluster.metric(denials, ""), cluster.controllers[0].metric(denials, ""));
+    assert!(cluster.metric(denials, "CreateTopics") > 0);
+}
+
+#[test]
+fn partly_denied_request_is_authorized_once_with_an_acl_from_another_broker() {
+    let cluster = start(&spec(1, &[]));
+    run(&cluster, async {
+        let admin = connect("node", ("az2", 9092)).await;
+        let alice = connect("alice", BROKER).await;
+        SecurityMetadata::populate(&admin).await;
+        allow_alice(&admin, AclOperation::Create, ResourceType::Topic, "new", "*").await;
+        let topics = ["denied", "new"].into_iter().flat_map(|name| creation(name).topics).collect();
+        let results = call(&alice, &CreateTopicsRequest { topics, ..Default::default() }, 7).await.topics;
+        let codes: Vec<_> = results.iter().map(|result| ErrorCode::from_wire(result.error_code)).collect();
+        assert_eq!(codes, [ErrorCode::TopicAuthorizationFailed, ErrorCode::None]);
+    });
+    let denials = "sakia_authorization_denials_total";
+    assert_eq!((cluster.metric(denials, ""), cluster.controllers[0].metric(denials, "")), (0, 1));
+}
+
 #[test]
 fn controller_without_an_authorizer_rejects_the_requests_that_a_broker_with_one_forwards() {
     let mut cluster = Cluster::new(22, &spec(1, &[]));
@@ -228,7 +294,7 @@ fn controller_without_an_authorizer_rejects_the_requests_that_a_broker_with_one_
     cluster.start_missing();
     cluster.world.run_for(5 * SECOND);
     run(&cluster, async {
-        let rejected = call(&connect("deleted", BROKER).await, &creation("orders"), 7).await.topics.remove(0);
+        let rejected = call(&connect("node", BROKER).await, &creation("orders"), 7).await.topics.remove(0);
         assert_eq!(rejected.error_code, ErrorCode::ClusterAuthorizationFailed.code());
         assert!(rejected.error_message.unwrap().contains(AUTHORIZER.0));
         assert_eq!(create_topic(&connect("node", CONTROLLER).await, "orders").await, ErrorCode::None);

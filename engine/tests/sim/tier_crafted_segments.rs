@@ -393,7 +393,8 @@ fn publish(
 /// end diverges from the next leader's log.
 #[test]
 fn fetch_skips_offset_gap_at_end_of_remote_segment() {
-    let mut fixture = Fixture::new(2, 2, &[]);
+    // Each segment is a single block.
+    let mut fixture = Fixture::new(2, 2, &[("internal.segment.bytes", "15000")]);
     fixture.wait_for_local_start(100);
     let first = view(&fixture).1;
     let gone = checks::leader_of(&fixture.cluster, &fixture.tp);

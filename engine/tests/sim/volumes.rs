@@ -112,16 +112,12 @@ fn wait_until_in_sync_or_offline(cluster: &mut Cluster) {
     // The metadata shows the effects of the last faults only after the sessions have expired.
     cluster.world.run_for(2 * SECOND);
     let kafka = KafkaClient::new("waiting", &cluster.hosts());
-    // Metadata lists a read replica in the ISR even of an offline partition.
-    let read_replicas: Vec<i32> =
-        cluster.brokers.iter().filter(|node| node.is_read_replica).map(|node| node.id).collect();
     let waited = cluster.world.block_on(&cluster.client_machine, RECOVERY_TIMEOUT, async move {
-        let is_offline = |isr: &[i32]| isr.iter().all(|id| read_replicas.contains(id));
         let request = MetadataRequest { topics: None, ..Default::default() };
         loop {
             if let Ok(metadata) = kafka.any_peer().call(&request, 9, SECOND).await {
                 let mut partitions = metadata.topics.iter().flat_map(|topic| &topic.partitions);
-                if partitions.all(|it| is_offline(&it.isr_nodes) || it.isr_nodes.len() == it.replica_nodes.len()) {
+                if partitions.all(|it| it.isr_nodes.is_empty() || it.isr_nodes.len() == it.replica_nodes.len()) {
                     return;
                 }
             }

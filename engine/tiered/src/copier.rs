@@ -12,9 +12,9 @@ use bytes::Bytes;
 use sakia_io::{blocking, now, random_bytes, sleep, wall_clock_ms};
 use sakia_log::retention::is_far_ahead;
 use sakia_log::{AtLeastOne, ClosedSegment, has_transactional_batch};
-use sakia_protocol::batch::{ScanEnd, crc, headers, scan};
+use sakia_protocol::batch::{ScanEnd, StoredBatch, crc, headers, scan};
 use sakia_protocol::ids::{LeaderEpoch, Offset, Uuid};
-use sakia_remote::limits::TIER_PART_BYTES;
+use sakia_remote::limits::{TIER_BLOCK_BYTES_MIN, TIER_BLOCKS_PER_SEGMENT, TIER_PART_BYTES};
 use sakia_remote::request::{CreateOnly, Put};
 use sakia_remote::tiered::{
     AbortedTxn, CopiedSizes, RemoteLogEvent, RemoteSegmentMetadata, SegmentManifest, SegmentPart, SegmentState,
@@ -28,7 +28,7 @@ use usize_cast::IntoUsize;
 use crate::error::TieringError;
 use crate::leader_task::LeaderTask;
 use crate::partitions::TieredPartition;
-use crate::with_retry;
+use crate::{TieredStorage, with_retry};
 
 /// The maximum number of remote segments of one partition. At the limit, copying stops and a warning is logged.
 const MAX_SEGMENTS_PER_PARTITION: usize = 1 << 20;
@@ -38,6 +38,7 @@ const MAX_QUOTA_SLEEP: Duration = Duration::from_secs(1);
 
 struct UploadedParts {
     parts: Vec<SegmentPart>,
+    blocks: Vec<SegmentPart>,
     /// The size of each uploaded object.
     objects: BTreeMap<ObjectKey, u64>,
     has_transactions: bool,
@@ -85,7 +86,7 @@ async fn copy_segment(task: &LeaderTask, closed: ClosedSegment, base: Offset) ->
     };
     service.metadata_topic.publish(state, &RemoteLogEvent::SegmentAdded(segment.clone())).await?;
     check_contiguous(state, copied_before)?;
-    let UploadedParts { parts, mut objects, has_transactions } = upload_parts(task, &segment).await?;
+    let UploadedParts { parts, blocks, mut objects, has_transactions } = upload_parts(task, &segment).await?;
     // The manifest also lists the transactions whose markers are in later segments, so a read needs no other index.
     let aborted = if has_transactions { log.aborted_transactions(base..closed.next).await? } else { Vec::new() };
     let aborted = aborted
@@ -94,11 +95,11 @@ async fn copy_segment(task: &LeaderTask, closed: ClosedSegment, base: Offset) ->
         .collect();
     let producers = log.snapshot_at(closed.next).await?;
     let length = parts.iter().map(|part| part.length).sum();
-    let manifest = SegmentManifest { base, parts, epochs, producers, aborted }.encode();
+    let manifest = SegmentManifest { base, parts, epochs, producers, aborted, blocks }.encode();
     let manifest_length = u32::try_from(manifest.len()).expect("a segment manifest is smaller than 4 GiB");
     let manifest_key = service.key_space().manifest(&key, &segment);
     objects.insert(manifest_key.clone(), u64::from(manifest_length));
-    put_with_retry(&*service.store, manifest_key, vec![manifest]).await?;
+    put_with_retry(service, manifest_key, vec![manifest]).await?;
     verify_upload(&*service.store, service.key_space().segment_prefix(&key, &segment), &objects).await?;
     task.check_leader()?;
     check_contiguous(state, copied_before)?;
@@ -130,7 +131,9 @@ fn check_contiguous(state: &TieredPartition, copied_before: Option<Offset>) -> R
 /// Uploads the record batches of a segment, one part at a time.
 async fn upload_parts(task: &LeaderTask, segment: &RemoteSegmentMetadata) -> Result<UploadedParts, TieringError> {
     let LeaderTask { service, state, .. } = task;
+    let block_bytes = (segment.length.into_usize() / TIER_BLOCKS_PER_SEGMENT).max(TIER_BLOCK_BYTES_MIN);
     let mut parts = Vec::new();
+    let mut blocks = Vec::new();
     let mut objects = BTreeMap::new();
     let mut offset = segment.base;
     let mut has_transactions = false;
@@ -144,22 +147,26 @@ async fn upload_parts(task: &LeaderTask, segment: &RemoteSegmentMetadata) -> Res
         let next = read.next;
         let (part, is_transactional, chunks) = blocking(move || {
             let is_transactional = read.bytes.iter().any(|chunk| has_transactional_batch(chunk));
-            (validate_part(&read.bytes, next), is_transactional, read.bytes)
+            (validate_part(&read.bytes, next, block_bytes), is_transactional, read.bytes)
         })
         .await;
-        let part = part.map_err(TieringError::CorruptSegment)?;
+        let (part, part_blocks) = part.map_err(TieringError::CorruptSegment)?;
         has_transactions |= is_transactional;
         let key = service.key_space().part(&state.key(), segment, parts.len());
         objects.insert(key.clone(), u64::from(part.length));
         service.copy_quota.record(part.length.into_usize(), now().as_duration());
-        put_with_retry(&*service.store, key, chunks).await?;
+        put_with_retry(service, key, chunks).await?;
         parts.push(part);
+        blocks.extend(part_blocks);
         offset = next;
     }
     if parts.is_empty() {
         return Err(TieringError::EmptySegment);
     }
-    Ok(UploadedParts { parts, objects, has_transactions })
+    if blocks.len() == parts.len() {
+        blocks.clear();
+    }
+    Ok(UploadedParts { parts, blocks, objects, has_transactions })
 }
 
 async fn wait_for_quota(task: &LeaderTask) -> Result<(), TieringError> {
@@ -176,8 +183,13 @@ async fn wait_for_quota(task: &LeaderTask) -> Result<(), TieringError> {
 }
 
 /// Uploads one object. The key is unique to this copy, so an existing object comes from an earlier attempt.
-async fn put_with_retry(store: &dyn ObjectStore, key: ObjectKey, parts: Vec<Bytes>) -> Result<(), TieringError> {
-    let put = async || store.put(Put { key: key.clone(), parts: parts.clone(), create_only: CreateOnly::Yes }).await;
+async fn put_with_retry(service: &TieredStorage, key: ObjectKey, parts: Vec<Bytes>) -> Result<(), TieringError> {
+    let put = async || {
+        let sent_at = now();
+        service.store.put(Put { key: key.clone(), parts: parts.clone(), create_only: CreateOnly::Yes }).await?;
+        service.metrics.tasks.record_transfer(now() - sent_at);
+        Ok(())
+    };
     match with_retry(put).await {
         Ok(()) | Err(StoreError::AlreadyExists) => Ok(()),
         Err(source) => Err(TieringError::Upload { key, source }),
@@ -202,20 +214,39 @@ pub(crate) fn epochs_from(epochs: &[(LeaderEpoch, Offset)], base: Offset) -> Vec
     epochs[first..].iter().map(|(epoch, start)| (*epoch, (*start).max(base))).collect()
 }
 
-/// Validates every batch of a part, so that local corruption is never uploaded, and returns the part's manifest entry.
-fn validate_part(chunks: &[Bytes], next: Offset) -> Result<SegmentPart, ScanEnd> {
-    let mut part = SegmentPart { next, length: 0, crc32c: 0, max_timestamp_ms: -1 };
+/// Validates every batch of a part, so that local corruption is never uploaded. Returns the manifest entries of the
+/// part and of its blocks, which exceed `block_bytes` only if they are a single batch.
+fn validate_part(
+    chunks: &[Bytes],
+    next: Offset,
+    block_bytes: usize,
+) -> Result<(SegmentPart, Vec<SegmentPart>), ScanEnd> {
+    let empty = SegmentPart { next, length: 0, crc32c: 0, max_timestamp_ms: -1 };
+    let mut part = empty;
+    let mut block = empty;
+    let mut blocks = Vec::new();
     for chunk in chunks {
         let end = scan(chunk).finish();
         if end != ScanEnd::Complete {
             return Err(end);
         }
-        part.length += u32::try_from(chunk.len()).expect("a part is smaller than 2 GiB");
-        part.crc32c = crc::append(part.crc32c, chunk);
-        let max_timestamp_ms = headers(chunk).map(|batch| batch.header.max_timestamp_ms).max();
-        part.max_timestamp_ms = part.max_timestamp_ms.max(max_timestamp_ms.unwrap_or(-1));
+        for batch in headers(chunk) {
+            if block.length > 0 && block.length.into_usize() + batch.bytes.len() > block_bytes {
+                blocks.push(std::mem::replace(&mut block, empty));
+            }
+            append_batch(&mut block, &batch);
+            append_batch(&mut part, &batch);
+        }
     }
-    Ok(part)
+    blocks.push(SegmentPart { next, ..block });
+    Ok((SegmentPart { next, ..part }, blocks))
+}
+
+fn append_batch(entry: &mut SegmentPart, batch: &StoredBatch<'_>) {
+    entry.next = batch.header.next_offset();
+    entry.length += u32::try_from(batch.bytes.len()).expect("a batch is smaller than 2 GiB");
+    entry.crc32c = crc::append(entry.crc32c, batch.bytes);
+    entry.max_timestamp_ms = entry.max_timestamp_ms.max(batch.header.max_timestamp_ms);
 }
 
 #[cfg(test)]

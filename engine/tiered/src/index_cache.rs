@@ -48,12 +48,19 @@ pub(crate) struct RemoteIndexCache {
     dir: PathBuf,
     max_bytes: Cell<u64>,
     entries: RefCell<IndexEntries>,
+    /// The manifest objects whose files are still being written.
+    unwritten: RefCell<BTreeMap<FileKey, Bytes>>,
 }
 
 impl RemoteIndexCache {
     /// Creates an empty cache. [`Self::open`] loads the files that already exist.
     pub fn new(log_dir: &Path, max_bytes: u64) -> Rc<Self> {
-        Rc::new(Self { dir: log_dir.join(DIR_NAME), max_bytes: Cell::new(max_bytes), entries: RefCell::default() })
+        Rc::new(Self {
+            dir: log_dir.join(DIR_NAME),
+            max_bytes: Cell::new(max_bytes),
+            entries: RefCell::default(),
+            unwritten: RefCell::default(),
+        })
     }
 
     /// Changes the capacity, and evicts the files that no longer fit.
@@ -94,6 +101,9 @@ impl RemoteIndexCache {
         if !self.entries.borrow_mut().touch((key, id)) {
             return None;
         }
+        if let Some(object) = self.unwritten.borrow().get(&(key, id)) {
+            return SegmentManifest::decode(object);
+        }
         let path = self.path((key, id));
         let found = fs::read_file(&path).await.ok().and_then(|file| decode(id, file));
         if found.is_none() {
@@ -104,18 +114,21 @@ impl RemoteIndexCache {
     }
 
     /// Caches the manifest object of a segment. The file is written in the background.
-    pub fn insert(self: &Rc<Self>, key: TopicIdPartition, id: Uuid, object: &[u8]) {
+    pub fn insert(self: &Rc<Self>, key: TopicIdPartition, id: Uuid, object: &Bytes) {
         let name = (key, id);
-        let file = [id.as_bytes().as_slice(), object].concat();
+        let file = [id.as_bytes().as_slice(), &object[..]].concat();
         self.entries.borrow_mut().insert(name, u64::from_usize(file.len()));
         self.evict();
         if !self.contains(name) {
             return;
         }
+        self.unwritten.borrow_mut().insert(name, object.clone());
         let files = self.clone();
         spawn(TaskPriority::Background, async move {
             let path = files.path(name);
-            if let Err(error) = fs::replace_file(&path, file).await {
+            let written = fs::replace_file(&path, file).await;
+            files.unwritten.borrow_mut().remove(&name);
+            if let Err(error) = written {
                 debug!(file = %path.display(), "failed to cache a remote segment manifest: {error}");
                 files.entries.borrow_mut().remove(name);
                 // A partial file would take space on a full disk without counting against the capacity.
@@ -268,7 +281,8 @@ mod tests {
         let epochs = Vec::new();
         let producers = Bytes::new();
         let aborted = Vec::new();
-        SegmentManifest { base: Offset::new(base), parts: vec![part], epochs, producers, aborted }.encode()
+        let blocks = Vec::new();
+        SegmentManifest { base: Offset::new(base), parts: vec![part], epochs, producers, aborted, blocks }.encode()
     }
 
     fn path(name: &str) -> String {
@@ -321,6 +335,15 @@ mod tests {
         assert_eq!([1, 2, 3].map(read), [None, Some(2), None]);
         insert(&[1, 3]);
         assert_eq!([1, 2, 3].map(read), [Some(1), Some(2), Some(3)], "the invalid files were replaced");
+    }
+
+    #[test]
+    fn entry_is_readable_while_its_file_is_being_written() {
+        let world = World::new(1);
+        run(&world, &world.machine("broker"), |files| async move {
+            files.insert(key(0), id(1), &object(0));
+            assert!(files.read(key(0), id(1)).await.is_some());
+        });
     }
 
     #[test]

@@ -10,8 +10,9 @@
 //!   that no metadata refers to.
 //! - **Repair.** `rebuild` derives the events from the objects in the store, after the metadata topic has lost them.
 //!   A leader that finds `gaps` in its log does so by itself.
-//! - **Reads.** The `reader` finds the segment in the catalog and gets its parts from the `read_cache`, which downloads
-//!   them on a miss. The `index_cache` keeps segment manifests on disk across restarts.
+//! - **Reads.** The `reader` finds the segment in the catalog and gets its records from the `read_cache`, which
+//!   downloads them with ranged GETs. `read_ahead` decides how much is downloaded before a consumer asks for it. The
+//!   `index_cache` keeps segment manifests on disk across restarts.
 //!
 //! Invariant: a record is deleted from the local log only after every replica can find it in tiered storage.
 //! See docs/design/tiered-storage.md.
@@ -28,7 +29,7 @@ mod metadata_topic;
 mod metrics;
 mod orphan_cleanup;
 mod partitions;
-mod prefetch;
+mod read_ahead;
 mod read_cache;
 mod reader;
 pub mod rebuild;
@@ -42,7 +43,6 @@ mod task_metrics;
 pub use cost_attribution::{ClientCostMetrics, CostAttribution};
 pub use metrics::TieredStorageMetrics;
 pub use orphan_cleanup::ORPHAN_RETENTION;
-pub use prefetch::PREFETCH_PARTS;
 pub use retry::with_retry;
 pub use segment_catalog::{ApplyOutcome, RemoteSegment, SegmentCatalog, matching_end_offset};
 pub use service::TieredStorage;

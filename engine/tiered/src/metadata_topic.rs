@@ -40,7 +40,7 @@ const FETCH_VERSION: i16 = 12;
 const PRODUCE_VERSION: i16 = 9;
 const LIST_OFFSETS_VERSION: i16 = 8;
 
-/// The fetch size for each metadata partition.
+/// The size of a fetch. It is small enough to arrive within [`REQUEST_TIMEOUT`] over a slow link.
 const FETCH_MAX_BYTES: i32 = 1 << 20;
 
 /// The `max_wait_ms` of a fetch. A newly assigned partition waits up to this long before its metadata is requested.
@@ -184,7 +184,7 @@ impl MetadataTopic {
             replica_id: -1,
             max_wait_ms: i32::try_from(FETCH_MAX_WAIT.as_millis()).expect("the wait in milliseconds fits in i32"),
             min_bytes: 1,
-            max_bytes: i32::MAX,
+            max_bytes: FETCH_MAX_BYTES,
             session_epoch: -1,
             topics: vec![topic],
             ..FetchRequest::default()

@@ -1,49 +1,56 @@
-//! A shard's in-memory cache of remote segment parts and manifests.
+//! A shard's in-memory cache of manifests and of *extents*, the blocks of a remote segment that one GET has read.
 //!
-//! A lookup never waits for the object store. On a miss it starts a download and calls back when that completes, so a
-//! fetch that times out finds the object on its next attempt and the object is paid for only once. Manifests are looked
-//! up in the on-disk `index_cache` first. If cache space or quota is exhausted, downloads wait in a queue and nothing
-//! is prefetched. A download for a client that has exceeded its own quota is not queued, where it would delay those of
-//! other clients. Its reader is woken to repeat the lookup instead.
+//! A lookup never waits for the object store. A download calls back when it completes, so a fetch that times out finds
+//! the records on its next attempt and they are paid for only once. For the same reason, an entry is *pinned* until it
+//! has been read. Manifests are looked up in the on-disk `index_cache` first.
+//!
+//! Downloads that no reader strictly needs take only [spare](RemoteReadCache::has_spare) space. The others wait in a
+//! queue if cache space or quota is exhausted. A download for a client that has exceeded its own quota is not queued,
+//! where it would delay those of other clients. Its reader is woken to repeat the lookup instead.
 //!
 //! Invariants:
-//! - An object is returned only if its checksum is correct.
-//! - An object counts as lost only if the store reports it missing or returns corrupt bytes twice.
-//! - The cache size is bounded, and the least recently used object is evicted first.
+//! - Bytes are returned only if their checksum is correct.
+//! - They count as lost only if the store reports their object missing or returns corrupt bytes twice.
+//! - The extents of a segment do not overlap.
+//! - The cache exceeds its capacity only to hold a single larger batch or manifest.
+
+mod entries;
 
 use std::cell::{OnceCell, RefCell};
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
+use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use sakia_io::{RateLimiter, TaskPriority, blocking, now, sleep, spawn};
-use sakia_protocol::batch::crc;
-use sakia_protocol::ids::{TopicIdPartition, Uuid};
-use sakia_remote::tiered::{SegmentManifest, TieredKeySpace};
+use sakia_protocol::ids::{Offset, TopicIdPartition, Uuid};
+use sakia_remote::limits::TIER_PART_BYTES;
+use sakia_remote::tiered::{AbortedTxn, PartRange, SegmentManifest, SegmentPart, TieredKeySpace};
 use sakia_remote::{ObjectKey, StoreError};
 use sakia_replica::cluster::stores::StoreHandle;
-use sakia_replica::lru::LruOrder;
 use sakia_replica::partition::messages::RemoteClient;
 use sakia_replica::shard::metrics::RemoteReadMetrics;
 use sakia_store::ObjectStore;
 use tracing::warn;
 use usize_cast::{FromUsize, IntoUsize};
 
+use self::entries::{CacheKey, Entries, Entry, EntryState, SegmentObject};
 use crate::cost_attribution::CostAttribution;
 use crate::index_cache::RemoteIndexCache;
 use crate::segment_catalog::RemoteSegment;
 use crate::task_metrics::TaskMetrics;
 use crate::with_retry;
 
-/// How long a downloaded object that is still unread is protected from eviction, and how long a queued download
-/// keeps its place without being requested again.
-const UNREAD_PIN_TIME: Duration = Duration::from_secs(10);
+/// How long an entry stays pinned without being used.
+pub(crate) const PIN_TIME: Duration = Duration::from_secs(30);
 
-/// How long a partly read part is protected from eviction for the consumer's next fetch. A longer time would delay
-/// consumers that seek randomly.
-const PARTIAL_READ_PIN_TIME: Duration = Duration::from_secs(2);
+/// One byte in this many is reserved for the downloads that readers cannot do without.
+const RESERVE_DIVISOR: usize = 4;
+
+/// A cache holds at least this many GETs of the largest size.
+const GETS_PER_CACHE_MIN: usize = 8;
 
 /// The maximum number of downloads that wait for cache space or quota on one shard. A fetch that finds the queue full
 /// requests its object again after it times out.
@@ -54,10 +61,6 @@ const NEGATIVE_ENTRY_TTL: Duration = Duration::from_secs(10);
 
 /// The nominal size of such a negative entry.
 const NEGATIVE_ENTRY_BYTES: usize = 128;
-
-/// One byte in this many is reserved for manifests. Without its manifest, no reader could finish a cached part and free
-/// its space.
-const MANIFEST_RESERVE_DIVISOR: usize = 64;
 
 /// How often the download queue is polled. Cache space and quota become available through the passage of time too.
 const QUEUE_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -76,64 +79,18 @@ pub(crate) enum CacheLookup<T> {
     Lost,
 }
 
-/// Identifies an object within a segment: the manifest, or a part by its number.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-enum SegmentObject {
-    Manifest,
-    Part(usize),
-}
-
-/// A segment ID and one of the segment's objects.
-type CacheKey = (Uuid, SegmentObject);
-
 /// A callback that makes a partition's delayed fetches retry.
-type WakeCallback = Box<dyn FnOnce()>;
+pub(crate) type WakeCallback = Box<dyn FnOnce()>;
 
-enum EntryState {
-    /// The download is in flight. The callback is invoked when it completes.
-    Downloading(Option<WakeCallback>),
-    Manifest(Rc<SegmentManifest>),
-    Part(Bytes),
-    /// The object was missing or corrupt at the given time.
-    Lost(Duration),
-    /// The store denied access at the given time. The object may still exist.
-    Denied(Duration),
-}
-
-struct CacheEntry {
-    state: EntryState,
-    /// The size that counts against the capacity.
-    length: usize,
-    /// The entry is not evicted before this time, because a reader still needs it and would pay for a second download.
-    pinned_until: Duration,
-}
-
-impl CacheEntry {
-    fn is_evictable(&self, at: Duration) -> bool {
-        !matches!(self.state, EntryState::Downloading(_)) && self.pinned_until <= at
-    }
-}
-
-/// A download that a reader is waiting for and that has not been admitted yet.
-struct QueuedDownload {
-    download: Download,
-    wake: WakeCallback,
-    /// When a reader last requested the object.
-    requested_at: Duration,
-}
-
-#[derive(Default)]
-struct CacheState {
-    entries: BTreeMap<CacheKey, CacheEntry>,
-    lru: LruOrder<CacheKey>,
-    bytes: usize,
-    /// The part of `bytes` that is reserved for downloads in flight.
-    in_flight_bytes: usize,
-    /// Downloads in the order of their first request. `run_queue` runs while this is not empty, and is the only code
-    /// that removes entries.
-    queue: VecDeque<QueuedDownload>,
-    /// The objects whose readers wait for their client's quota. There are at most `MAX_QUEUED_DOWNLOADS`.
-    throttled: BTreeSet<CacheKey>,
+/// Consecutive blocks of a part, with all that a fetch needs to return them.
+#[derive(Debug)]
+pub(crate) struct Extent {
+    segment: Uuid,
+    /// See [`PartRange::offsets`].
+    pub offsets: Range<Offset>,
+    pub bytes: Bytes,
+    /// The aborted transactions that overlap `offsets`.
+    pub aborted: Vec<AbortedTxn>,
 }
 
 /// Downloads and caches remote objects for the readers of one shard.
@@ -143,44 +100,60 @@ pub(crate) struct RemoteReadCache {
     key_space: OnceCell<TieredKeySpace>,
     max_bytes: usize,
     quota: Arc<RateLimiter>,
-    inner: RefCell<CacheState>,
+    entries: RefCell<Entries>,
+    /// The downloads that have not been admitted, oldest first. `run_queue` runs while this is not empty, and is the
+    /// only code that removes them.
+    queue: RefCell<VecDeque<Download>>,
+    /// The entries whose readers wait for their client's quota. There are at most `MAX_QUEUED_DOWNLOADS`.
+    throttled: RefCell<BTreeSet<CacheKey>>,
     index_cache: Rc<RemoteIndexCache>,
     costs: Option<Arc<CostAttribution>>,
     metrics: Arc<TaskMetrics>,
 }
 
-#[derive(Clone, Copy)]
-pub(crate) struct PartLocation<'a> {
-    pub key: &'a TopicIdPartition,
-    pub remote: &'a RemoteSegment,
-    pub manifest: &'a SegmentManifest,
-    /// The index of the part in the manifest.
-    pub number: usize,
-}
-
 struct Download {
-    key: TopicIdPartition,
-    cache_key: CacheKey,
+    key: CacheKey,
     object: ObjectKey,
-    length: usize,
-    crc32c: Option<u32>,
-    attribution: Attribution,
+    bytes: Range<usize>,
+    offsets: Range<Offset>,
+    /// The blocks of an extent. There are none for a manifest.
+    blocks: Vec<SegmentPart>,
+    aborted: Vec<AbortedTxn>,
+    requester: Requester,
 }
 
 impl Download {
-    /// Returns how long the download must wait for its client's `remote_fetch_byte_rate`.
-    fn client_throttle_time(&self) -> Duration {
-        let quota = self.attribution.client.quota.as_ref();
-        quota.map_or(Duration::ZERO, |quota| quota.limiter().throttle_time(now().as_duration()))
+    fn is_manifest(&self) -> bool {
+        self.key.object == SegmentObject::Manifest
+    }
+
+    /// Returns the memory that the cache entry takes.
+    fn size(&self) -> usize {
+        self.bytes.len() + size_of_val(self.aborted.as_slice())
     }
 }
 
-/// The client and topic to which a download is attributed.
+/// The reader of a partition for which entries are pinned, and to which downloads are attributed.
 #[derive(Clone)]
-pub(crate) struct Attribution {
+pub(crate) struct Requester {
+    pub key: TopicIdPartition,
+    /// The connection, if the reader is a consumer.
+    pub connection_id: Option<u64>,
     pub client: Arc<RemoteClient>,
     pub topic: Arc<str>,
     pub topic_metrics: RemoteReadMetrics,
+}
+
+impl Requester {
+    fn cache_key(&self, segment: Uuid, object: SegmentObject) -> CacheKey {
+        CacheKey { partition: self.key, segment, object }
+    }
+
+    /// Returns how long a download must wait for the client's `remote_fetch_byte_rate`.
+    fn throttle_time(&self) -> Duration {
+        let quota = self.client.quota.as_ref();
+        quota.map_or(Duration::ZERO, |quota| quota.limiter().throttle_time(now().as_duration()))
+    }
 }
 
 impl RemoteReadCache {
@@ -199,7 +172,9 @@ impl RemoteReadCache {
             key_space: OnceCell::new(),
             max_bytes,
             quota,
-            inner: RefCell::default(),
+            entries: RefCell::default(),
+            queue: RefCell::default(),
+            throttled: RefCell::default(),
             index_cache,
             costs,
             metrics,
@@ -216,111 +191,204 @@ impl RemoteReadCache {
         self.key_space.get().expect("the cluster ID is known before any segment is")
     }
 
-    /// Looks up the manifest of a segment. On a miss, `on_complete` is called when the caller should retry.
+    /// Returns the size limit of a GET, unless a single block is larger.
+    pub fn max_get_bytes(&self) -> usize {
+        (self.max_bytes / GETS_PER_CACHE_MIN).min(TIER_PART_BYTES)
+    }
+
+    /// Returns the size of a GET that leaves space for other readers. It falls as more of them share the cache.
+    pub fn fair_get_bytes(&self) -> usize {
+        let mut entries = self.entries.borrow_mut();
+        self.max_bytes.saturating_sub(entries.pinned_bytes()) / (RESERVE_DIVISOR + entries.loading_count())
+    }
+
+    /// Whether a reader that holds `held_bytes` may download `length` more bytes that it could do without.
+    ///
+    /// A reader may hold twice the spare space that is left. A lone reader thus gets half of the cache, and many
+    /// readers get equal shares, of which those that need less leave the rest to the others.
+    pub fn has_spare(&self, requester: &Requester, held_bytes: usize, length: usize) -> bool {
+        let pinned = self.entries.borrow_mut().pinned_bytes();
+        let spare = self.unreserved_bytes().saturating_sub(pinned + length);
+        held_bytes + length <= (2 * spare).min(self.max_bytes / 2)
+            && self.queue.borrow().is_empty()
+            && self.quota.throttle_time(now().as_duration()).is_zero()
+            && requester.throttle_time().is_zero()
+    }
+
+    fn unreserved_bytes(&self) -> usize {
+        self.max_bytes - self.max_bytes / RESERVE_DIVISOR
+    }
+
+    /// Looks up the manifest of a segment, and downloads it on a miss. `wake` is called when the caller should retry.
     pub fn manifest(
         self: &Rc<Self>,
-        key: &TopicIdPartition,
+        requester: &Requester,
         remote: &RemoteSegment,
-        attribution: &Attribution,
-        on_complete: impl FnOnce() + 'static,
+        wake: WakeCallback,
     ) -> CacheLookup<Rc<SegmentManifest>> {
-        let cache_key = (remote.metadata.id, SegmentObject::Manifest);
-        match self.inner.borrow_mut().find(cache_key) {
-            Some(EntryState::Manifest(manifest)) => return CacheLookup::Hit(manifest.clone()),
-            Some(EntryState::Lost(_)) => return CacheLookup::Lost,
-            Some(EntryState::Denied(_)) => return CacheLookup::Pending,
-            Some(EntryState::Downloading(waiting)) => return register_waker(waiting, on_complete),
-            Some(EntryState::Part(_)) | None => {}
+        let key = requester.cache_key(remote.metadata.id, SegmentObject::Manifest);
+        if !self.contains(key) {
+            self.request_manifest(requester, remote, Some(wake));
+            return CacheLookup::Pending;
         }
-        self.submit(self.manifest_download(key, remote, attribution), Some(Box::new(on_complete)));
-        CacheLookup::Pending
+        self.use_manifest(key).map_or_else(|| self.wait_for(key, wake), CacheLookup::Hit)
     }
 
-    /// Looks up a part. On a miss, `on_complete` is called when the caller should retry.
-    ///
-    /// A hit protects the part from eviction for the reader's next fetch, unless the reader [releases
-    /// it](Self::release_part).
-    pub fn part(
-        self: &Rc<Self>,
-        location: PartLocation<'_>,
-        attribution: &Attribution,
-        on_complete: impl FnOnce() + 'static,
-    ) -> CacheLookup<Bytes> {
-        let cache_key = (location.remote.metadata.id, SegmentObject::Part(location.number));
-        match self.inner.borrow_mut().find(cache_key) {
-            Some(EntryState::Part(bytes)) => return CacheLookup::Hit(bytes.clone()),
-            Some(EntryState::Lost(_)) => return CacheLookup::Lost,
-            Some(EntryState::Denied(_)) => return CacheLookup::Pending,
-            Some(EntryState::Downloading(waiting)) => return register_waker(waiting, on_complete),
-            Some(EntryState::Manifest(_)) | None => {}
-        }
-        self.submit(self.part_download(location, attribution), Some(Box::new(on_complete)));
-        CacheLookup::Pending
-    }
-
-    /// Allows a part to be evicted, because its reader has finished with it.
-    pub fn release_part(&self, segment: Uuid, number: usize) {
-        if let Some(entry) = self.inner.borrow_mut().entries.get_mut(&(segment, SegmentObject::Part(number))) {
-            entry.pinned_until = Duration::ZERO;
-        }
-    }
-
-    /// Returns the manifest of a segment if it is cached. Otherwise starts to download it, without a callback.
+    /// Returns the manifest of a segment if it is cached. Otherwise downloads it, if there is space to spare.
     pub fn prefetch_manifest(
         self: &Rc<Self>,
-        key: &TopicIdPartition,
+        requester: &Requester,
         remote: &RemoteSegment,
-        attribution: &Attribution,
     ) -> Option<Rc<SegmentManifest>> {
-        if !self.contains_manifest(remote) {
-            self.submit(self.manifest_download(key, remote, attribution), None);
+        let key = requester.cache_key(remote.metadata.id, SegmentObject::Manifest);
+        if !self.contains(key) && self.has_spare(requester, 0, remote.manifest_length.into_usize()) {
+            self.request_manifest(requester, remote, None);
         }
-        match &self.inner.borrow().entries.get(&(remote.metadata.id, SegmentObject::Manifest))?.state {
-            EntryState::Manifest(manifest) => Some(manifest.clone()),
-            EntryState::Downloading(_) | EntryState::Part(_) | EntryState::Lost(_) | EntryState::Denied(_) => None,
-        }
+        self.use_manifest(key)
     }
 
-    /// Starts to download a part that is not cached, without a callback.
-    pub fn prefetch_part(self: &Rc<Self>, location: PartLocation<'_>, attribution: &Attribution) {
-        if !self.contains_part(location.remote, location.number) {
-            self.submit(self.part_download(location, attribution), None);
-        }
+    /// Returns a cached manifest and unpins it, because the index cache can provide it again.
+    fn use_manifest(&self, key: CacheKey) -> Option<Rc<SegmentManifest>> {
+        let mut entries = self.entries.borrow_mut();
+        let EntryState::Manifest(manifest) = &entries.get(key)?.state else { return None };
+        let manifest = manifest.clone();
+        entries.update(key, |entry| entry.is_pinned = false);
+        Some(manifest)
     }
 
-    /// Whether a part is cached or is being downloaded.
-    pub fn contains_part(&self, remote: &RemoteSegment, number: usize) -> bool {
-        self.inner.borrow().entries.contains_key(&(remote.metadata.id, SegmentObject::Part(number)))
-    }
-
-    /// Whether the manifest of a segment is cached or is being downloaded.
-    pub fn contains_manifest(&self, remote: &RemoteSegment) -> bool {
-        self.inner.borrow().entries.contains_key(&(remote.metadata.id, SegmentObject::Manifest))
-    }
-
-    fn manifest_download(&self, key: &TopicIdPartition, remote: &RemoteSegment, attribution: &Attribution) -> Download {
-        let cache_key = (remote.metadata.id, SegmentObject::Manifest);
-        let object = self.key_space().manifest(key, &remote.metadata);
-        let length = remote.manifest_length.into_usize();
-        Download { key: *key, cache_key, object, length, crc32c: None, attribution: attribution.clone() }
-    }
-
-    fn part_download(
+    /// Looks up the extent that contains `offset`, and [pins](Self::pin) it. Returns `None` if nobody has requested it.
+    pub fn extent(
         &self,
-        PartLocation { key, remote, manifest, number }: PartLocation<'_>,
-        attribution: &Attribution,
-    ) -> Download {
-        let cache_key = (remote.metadata.id, SegmentObject::Part(number));
-        let part = manifest.parts[number];
-        let object = self.key_space().part(key, &remote.metadata, number);
-        let length = part.length.into_usize();
-        Download { key: *key, cache_key, object, length, crc32c: Some(part.crc32c), attribution: attribution.clone() }
+        requester: &Requester,
+        remote: &RemoteSegment,
+        offset: Offset,
+        wake: WakeCallback,
+    ) -> Option<CacheLookup<Rc<Extent>>> {
+        let key = self.extent_key(requester, remote, offset)?;
+        self.pin(requester, remote, offset);
+        if let EntryState::Extent(extent) = &self.entries.borrow().get(key)?.state {
+            return Some(CacheLookup::Hit(extent.clone()));
+        }
+        Some(self.wait_for(key, wake))
     }
 
-    /// Starts a download, or queues it if it cannot start and a reader is waiting. A part never overtakes queued
-    /// downloads.
+    /// Returns the end and the length of the extent that contains `offset`, in whatever state it is.
+    pub fn peek(&self, requester: &Requester, remote: &RemoteSegment, offset: Offset) -> Option<(Offset, usize)> {
+        let key = self.extent_key(requester, remote, offset)?;
+        let SegmentObject::Extent(end) = key.object else { return None };
+        Some((end, self.entries.borrow().get(key)?.length))
+    }
+
+    /// Renews the pin of the extent that contains `offset`. One that has been read is pinned again only if there is
+    /// space to spare, so that slow readers cannot fill the cache with the large extents of a fast one.
+    pub fn pin(&self, requester: &Requester, remote: &RemoteSegment, offset: Offset) {
+        let Some(key) = self.extent_key(requester, remote, offset) else { return };
+        let mut entries = self.entries.borrow_mut();
+        let spare = self.unreserved_bytes().saturating_sub(entries.pinned_bytes());
+        entries.update(key, |entry| {
+            entry.is_pinned |= entry.size <= spare / 2;
+            entry.connection_id = requester.connection_id;
+        });
+    }
+
+    /// Allows an extent to be evicted, because its reader has finished with it.
+    pub fn unpin(&self, requester: &Requester, extent: &Extent) {
+        let key = requester.cache_key(extent.segment, SegmentObject::Extent(extent.offsets.end));
+        self.entries.borrow_mut().update(key, |entry| entry.is_pinned = false);
+    }
+
+    /// Allows everything to be evicted that a consumer has left behind by seeking.
+    pub fn unpin_all(&self, requester: &Requester) {
+        let mut entries = self.entries.borrow_mut();
+        for key in entries.pinned_for(requester.key, requester.connection_id) {
+            entries.update(key, |entry| entry.is_pinned = false);
+        }
+    }
+
+    fn extent_key(&self, requester: &Requester, remote: &RemoteSegment, offset: Offset) -> Option<CacheKey> {
+        let before = requester.cache_key(remote.metadata.id, SegmentObject::Extent(offset));
+        let (key, start) = self.entries.borrow().after(before).map(|(key, entry)| (key, entry.start))?;
+        (start <= offset && self.contains(key)).then_some(key)
+    }
+
+    /// Returns whether an entry exists. A negative entry that has expired is removed first.
+    fn contains(&self, key: CacheKey) -> bool {
+        let mut entries = self.entries.borrow_mut();
+        if let Some(Entry { state: EntryState::Lost(since) | EntryState::Denied(since), .. }) = entries.get(key)
+            && now() - *since > NEGATIVE_ENTRY_TTL
+        {
+            entries.remove(key);
+        }
+        entries.get(key).is_some()
+    }
+
+    /// Returns the result of looking up an entry that has no contents, and registers `wake` with its download.
+    fn wait_for<T>(&self, key: CacheKey, wake: WakeCallback) -> CacheLookup<T> {
+        let mut lookup = CacheLookup::Pending;
+        self.entries.borrow_mut().update(key, |entry| match &mut entry.state {
+            EntryState::Loading(waiting) => {
+                *waiting = Some(wake);
+                entry.is_pinned = true;
+            }
+            EntryState::Lost(_) => lookup = CacheLookup::Lost,
+            _ => {}
+        });
+        lookup
+    }
+
+    /// Like [`SegmentManifest::range_at`], but stops at the next extent. No extent may contain `offsets.start`.
+    pub fn range_at<'a>(
+        &self,
+        requester: &Requester,
+        remote: &RemoteSegment,
+        manifest: &'a SegmentManifest,
+        mut offsets: Range<Offset>,
+        max_bytes: usize,
+    ) -> Option<PartRange<'a>> {
+        let before = requester.cache_key(remote.metadata.id, SegmentObject::Extent(offsets.start));
+        if let Some((_, next)) = self.entries.borrow().after(before) {
+            offsets.end = offsets.end.min(next.start);
+        }
+        manifest.range_at(offsets, max_bytes)
+    }
+
+    /// Downloads a range of which no block is in an extent. `wake` is called when the caller should retry.
+    pub fn request_range(
+        self: &Rc<Self>,
+        requester: &Requester,
+        remote: &RemoteSegment,
+        manifest: &SegmentManifest,
+        range: &PartRange<'_>,
+        wake: Option<WakeCallback>,
+    ) {
+        let download = Download {
+            key: requester.cache_key(remote.metadata.id, SegmentObject::Extent(range.offsets.end)),
+            object: self.key_space().part(&requester.key, &remote.metadata, range.part),
+            bytes: range.bytes.clone(),
+            offsets: range.offsets.clone(),
+            blocks: range.blocks.to_vec(),
+            aborted: manifest.aborted_in(range.offsets.clone()).collect(),
+            requester: requester.clone(),
+        };
+        self.submit(download, wake);
+    }
+
+    fn request_manifest(self: &Rc<Self>, requester: &Requester, remote: &RemoteSegment, wake: Option<WakeCallback>) {
+        let download = Download {
+            key: requester.cache_key(remote.metadata.id, SegmentObject::Manifest),
+            object: self.key_space().manifest(&requester.key, &remote.metadata),
+            bytes: 0..remote.manifest_length.into_usize(),
+            offsets: remote.metadata.base..remote.metadata.next,
+            blocks: Vec::new(),
+            aborted: Vec::new(),
+            requester: requester.clone(),
+        };
+        self.submit(download, wake);
+    }
+
+    /// Starts a download, or queues it if it cannot start. An extent never overtakes queued downloads.
     fn submit(self: &Rc<Self>, download: Download, wake: Option<WakeCallback>) {
-        let client_wait = download.client_throttle_time();
+        let client_wait = download.requester.throttle_time();
         if !client_wait.is_zero() {
             if let Some(wake) = wake {
                 self.wake_throttled(&download, client_wait.min(THROTTLED_RETRY_INTERVAL), wake);
@@ -328,96 +396,116 @@ impl RemoteReadCache {
             return;
         }
         let at = now().as_duration();
-        let is_part = download.cache_key.1 != SegmentObject::Manifest;
         let wait = self.quota.throttle_time(at);
-        if is_part && !wait.is_zero() {
+        if !download.is_manifest() && !wait.is_zero() {
             self.metrics.read_throttle.record(wait, at);
         }
-        let is_next = !is_part || self.inner.borrow().queue.is_empty();
-        if is_next && self.admit(&download) {
-            self.start(download, wake);
-        } else if let Some(wake) = wake {
-            self.enqueue(QueuedDownload { download, wake, requested_at: at });
-        }
-    }
-
-    /// Wakes the readers of an object after `delay`, unless that is already scheduled.
-    fn wake_throttled(self: &Rc<Self>, download: &Download, delay: Duration, wake: WakeCallback) {
-        let cache = self.clone();
-        let cache_key = download.cache_key;
-        let mut inner = self.inner.borrow_mut();
-        if inner.throttled.len() >= MAX_QUEUED_DOWNLOADS || !inner.throttled.insert(cache_key) {
+        let queued = self.queue.borrow().len();
+        if queued >= MAX_QUEUED_DOWNLOADS {
             return;
         }
-        if let Some(quota) = &download.attribution.client.quota {
+        let entry = Entry {
+            state: EntryState::Loading(wake),
+            start: download.offsets.start,
+            length: download.bytes.len(),
+            size: 0,
+            is_pinned: true,
+            connection_id: download.requester.connection_id,
+            used_at: now(),
+        };
+        self.entries.borrow_mut().insert(download.key, entry);
+        if (queued == 0 || download.is_manifest()) && self.admit(&download) {
+            self.start(download);
+            return;
+        }
+        if queued == 0 {
+            spawn(TaskPriority::Background, self.clone().run_queue()).detach();
+        }
+        self.queue.borrow_mut().push_back(download);
+    }
+
+    /// Wakes the readers of an entry after `delay`, unless that is already scheduled.
+    fn wake_throttled(self: &Rc<Self>, download: &Download, delay: Duration, wake: WakeCallback) {
+        let cache = self.clone();
+        let key = download.key;
+        let mut throttled = self.throttled.borrow_mut();
+        if throttled.len() >= MAX_QUEUED_DOWNLOADS || !throttled.insert(key) {
+            return;
+        }
+        if let Some(quota) = &download.requester.client.quota {
             quota.count_throttle(delay);
         }
         spawn(TaskPriority::Background, async move {
             sleep(delay).await;
-            cache.inner.borrow_mut().throttled.remove(&cache_key);
+            cache.throttled.borrow_mut().remove(&key);
             wake();
         })
         .detach();
     }
 
-    /// Reserves cache space for a download and, for a part, charges the quota. Returns `false` if either is exhausted.
+    /// Reserves cache space for a download and, for an extent, charges the quota. Returns `false` if either is
+    /// exhausted. A download that exceeds the capacity is admitted into an empty cache.
     fn admit(&self, download: &Download) -> bool {
         let at = now().as_duration();
-        let mut inner = self.inner.borrow_mut();
-        if download.cache_key.1 == SegmentObject::Manifest {
-            return inner.reserve(download.cache_key, download.length, self.max_bytes);
+        if !download.is_manifest() && !self.quota.throttle_time(at).is_zero() {
+            return false;
         }
-        let max_bytes = self.max_bytes - self.max_bytes / MANIFEST_RESERVE_DIVISOR;
-        let is_admitted =
-            self.quota.throttle_time(at).is_zero() && inner.reserve(download.cache_key, download.length, max_bytes);
-        if is_admitted {
-            self.quota.record(download.length, at);
+        let mut entries = self.entries.borrow_mut();
+        let reserve = self.max_bytes / RESERVE_DIVISOR;
+        let reserve_used = entries.pinned_bytes().saturating_sub(self.unreserved_bytes());
+        // Waiting for space is backpressure. The limit is reached only when records are evicted before they are read.
+        self.metrics.cache_limit.record(reserve_used.min(reserve.saturating_sub(1)), reserve);
+        let Some(was_pinned) = entries.shrink_to(self.max_bytes.saturating_sub(download.size())) else { return false };
+        if was_pinned {
+            self.metrics.cache_limit.record_reached();
         }
-        is_admitted
+        entries.update(download.key, |entry| entry.size = download.size());
+        if !download.is_manifest() {
+            self.quota.record(download.bytes.len(), at);
+        }
+        true
     }
 
     /// Charges an admitted download to its client, and sends its GET.
-    fn start(self: &Rc<Self>, download: Download, wake: Option<WakeCallback>) {
-        if let Some(quota) = &download.attribution.client.quota {
-            quota.record(download.length, now().as_duration());
+    fn start(self: &Rc<Self>, download: Download) {
+        if let Some(quota) = &download.requester.client.quota {
+            quota.record(download.bytes.len(), now().as_duration());
         }
         let cache = self.clone();
         spawn(TaskPriority::Foreground, async move {
             let state = cache.read(&download).await;
-            let waiting = cache.inner.borrow_mut().complete(&download, state);
-            wake.into_iter().chain(waiting).for_each(|wake| wake());
+            cache.complete(download.key, state);
         })
         .detach();
     }
 
-    /// Queues a download. An object that is already queued keeps its place and gets the new callback, as in
-    /// [`register_waker`].
-    fn enqueue(self: &Rc<Self>, queued: QueuedDownload) {
-        let queue = &mut self.inner.borrow_mut().queue;
-        if queue.is_empty() {
-            spawn(TaskPriority::Background, self.clone().run_queue()).detach();
+    /// Stores the outcome of a download, if it has one, and wakes its readers.
+    fn complete(&self, key: CacheKey, state: Option<EntryState>) {
+        let mut entry = self.entries.borrow_mut().remove(key).expect("an entry is not evicted while it is loading");
+        let EntryState::Loading(wake) = entry.state else { unreachable!("an entry is downloaded once") };
+        if let Some(state) = state {
+            if matches!(state, EntryState::Lost(_) | EntryState::Denied(_)) {
+                entry.size = NEGATIVE_ENTRY_BYTES;
+            }
+            self.entries.borrow_mut().insert(key, Entry { state, used_at: now(), ..entry });
         }
-        let cache_key = queued.download.cache_key;
-        if let Some(existing) = queue.iter_mut().find(|existing| existing.download.cache_key == cache_key) {
-            *existing = queued;
-        } else if queue.len() < MAX_QUEUED_DOWNLOADS {
-            queue.push_back(queued);
+        if let Some(wake) = wake {
+            wake();
         }
     }
 
     /// Starts queued downloads as cache space and quota become available, until the queue is empty.
     async fn run_queue(self: Rc<Self>) {
         loop {
-            let Some(first) = self.inner.borrow_mut().queue.pop_front() else { return };
-            let is_abandoned = now().as_duration() > first.requested_at + UNREAD_PIN_TIME;
-            let is_throttled = !first.download.client_throttle_time().is_zero();
-            if is_abandoned || is_throttled || self.inner.borrow().entries.contains_key(&first.download.cache_key) {
+            let Some(first) = self.queue.borrow_mut().pop_front() else { return };
+            let is_wanted = self.entries.borrow().get(first.key).is_some_and(|it| it.is_pinned && !it.is_idle());
+            if !is_wanted || !first.requester.throttle_time().is_zero() {
                 // Do not download for a reader that may have left. A reader that is still waiting repeats its lookup.
-                (first.wake)();
-            } else if self.admit(&first.download) {
-                self.start(first.download, Some(first.wake));
+                self.complete(first.key, None);
+            } else if self.admit(&first) {
+                self.start(first);
             } else {
-                self.inner.borrow_mut().queue.push_front(first);
+                self.queue.borrow_mut().push_front(first);
                 sleep(QUEUE_POLL_INTERVAL).await;
             }
         }
@@ -425,23 +513,21 @@ impl RemoteReadCache {
 
     /// Returns the number of bytes that are cached or reserved for downloads.
     pub fn in_use(&self) -> usize {
-        self.inner.borrow().bytes
+        self.entries.borrow().bytes()
     }
 
     /// Returns the number of queued downloads, and the fraction of the capacity that downloads in flight have not
     /// reserved.
     pub fn load(&self) -> (usize, f64) {
-        let inner = self.inner.borrow();
-        let reserved = inner.in_flight_bytes as f64 / self.max_bytes as f64;
-        (inner.queue.len(), 1.0 - reserved)
+        let reserved = self.entries.borrow().loading_bytes() as f64 / self.max_bytes as f64;
+        (self.queue.borrow().len(), (1.0 - reserved).max(0.0))
     }
 
     /// Loads an object from the index cache or the store. Returns `None` if the store is unreachable, in which case the
     /// next lookup starts a new download.
     async fn read(&self, download: &Download) -> Option<EntryState> {
-        let (id, object) = download.cache_key;
-        if object == SegmentObject::Manifest
-            && let Some(manifest) = self.index_cache.read(download.key, id).await
+        if download.is_manifest()
+            && let Some(manifest) = self.index_cache.read(download.key.partition, download.key.segment).await
         {
             return Some(EntryState::Manifest(Rc::new(manifest)));
         }
@@ -454,27 +540,28 @@ impl RemoteReadCache {
             // An object that is missing from a location that may not be the cluster's is not lost.
             Err(error) if matches!(error, StoreError::Rejected { .. }) || !self.handle.is_owned() => {
                 self.handle.report_failure(&error);
-                Some(EntryState::Denied(now().as_duration()))
+                Some(EntryState::Denied(now()))
             }
             Err(error) => {
-                let topic = &download.attribution.topic;
-                let partition = download.key.partition;
+                let topic = &download.requester.topic;
+                let partition = download.key.partition.partition;
                 warn!(%topic, %partition, object = %download.object, %error, "failed to read a remote segment object");
-                Some(EntryState::Lost(now().as_duration()))
+                Some(EntryState::Lost(now()))
             }
         }
     }
 
     /// Sends one GET and records it in the metrics as the store bills it. A corrupt response counts as an error.
     async fn get(&self, download: &Download) -> Result<EntryState, StoreError> {
-        let Attribution { client, topic, topic_metrics } = &download.attribution;
+        let Requester { client, topic, topic_metrics, .. } = &download.requester;
         topic_metrics.requests.increment();
         if let Some(costs) = &self.costs {
             costs.record_request(client, topic);
         }
         let sent_at = now();
-        let length = u64::from_usize(download.length);
-        let response = self.store.get(&download.object, 0..length).await;
+        let length = u64::from_usize(download.bytes.len());
+        let start = u64::from_usize(download.bytes.start);
+        let response = self.store.get(&download.object, start..start + length).await;
         let latency = now() - sent_at;
         let read = match response {
             Ok(bytes) => self.verify(download, bytes).await,
@@ -486,7 +573,10 @@ impl RemoteReadCache {
         };
         let outcome = read.as_ref().map(|_| length);
         match outcome {
-            Ok(bytes) => topic_metrics.bytes.add(bytes),
+            Ok(bytes) => {
+                topic_metrics.bytes.add(bytes);
+                self.metrics.record_transfer(latency);
+            }
             Err(_) => topic_metrics.errors.increment(),
         }
         self.metrics.read_micros.record_time(latency);
@@ -496,91 +586,28 @@ impl RemoteReadCache {
         read
     }
 
-    /// Verifies the checksum of a downloaded object and turns it into a cache entry.
+    /// Verifies the checksums of downloaded bytes and turns them into a cache entry.
     async fn verify(&self, download: &Download, bytes: Bytes) -> Result<EntryState, StoreError> {
         let corrupt = || StoreError::InvalidResponse { reason: "the object is corrupt".to_owned() };
-        let Some(crc32c) = download.crc32c else {
+        let CacheKey { partition, segment, .. } = download.key;
+        if download.is_manifest() {
             let manifest = SegmentManifest::decode(&bytes).ok_or_else(corrupt)?;
-            self.index_cache.insert(download.key, download.cache_key.0, &bytes);
+            self.index_cache.insert(partition, segment, &bytes);
             return Ok(EntryState::Manifest(Rc::new(manifest)));
-        };
-        let read = bytes.clone();
-        let is_valid = blocking(move || crc::crc32c(&read) == crc32c).await;
-        if is_valid { Ok(EntryState::Part(bytes)) } else { Err(corrupt()) }
+        }
+        let blocks = download.blocks.clone();
+        let bytes =
+            blocking(move || has_valid_checksums(&bytes, &blocks).then_some(bytes)).await.ok_or_else(corrupt)?;
+        let offsets = download.offsets.clone();
+        Ok(EntryState::Extent(Rc::new(Extent { segment, offsets, bytes, aborted: download.aborted.clone() })))
     }
 }
 
-/// Replaces the callback of a download in flight. One is enough, because all of its readers wait on the same partition
-/// and are woken together.
-fn register_waker<T>(waiting: &mut Option<WakeCallback>, on_complete: impl FnOnce() + 'static) -> CacheLookup<T> {
-    *waiting = Some(Box::new(on_complete));
-    CacheLookup::Pending
-}
-
-impl CacheState {
-    fn find(&mut self, cache_key: CacheKey) -> Option<&mut EntryState> {
-        if let EntryState::Lost(since) | EntryState::Denied(since) = self.entries.get(&cache_key)?.state
-            && now().as_duration() > since + NEGATIVE_ENTRY_TTL
-        {
-            self.remove(cache_key);
-        }
-        let entry = self.entries.get_mut(&cache_key)?;
-        self.lru.touch(&cache_key);
-        let is_part = matches!(entry.state, EntryState::Part(_));
-        entry.pinned_until = if is_part { now().as_duration() + PARTIAL_READ_PIN_TIME } else { Duration::ZERO };
-        Some(&mut entry.state)
-    }
-
-    /// Evicts entries until a download of `length` bytes fits, and reserves the space. Returns `false`, without
-    /// evicting anything, if too many entries are protected. An object that exceeds the capacity is admitted into an
-    /// empty cache.
-    fn reserve(&mut self, cache_key: CacheKey, length: usize, max_bytes: usize) -> bool {
-        let at = now().as_duration();
-        let mut remaining = self.bytes;
-        let mut evicted = Vec::new();
-        let mut evictable = self.lru.oldest_first().filter(|cache_key| self.entries[*cache_key].is_evictable(at));
-        while remaining > max_bytes.saturating_sub(length) {
-            let Some(oldest) = evictable.next() else { return false };
-            remaining -= self.entries[oldest].length;
-            evicted.push(*oldest);
-        }
-        drop(evictable);
-        for cache_key in evicted {
-            self.remove(cache_key);
-        }
-        self.insert(cache_key, EntryState::Downloading(None), length);
-        self.in_flight_bytes += length;
-        true
-    }
-
-    /// Stores the outcome of a download. Returns the callback of a reader that started to wait in the meantime.
-    fn complete(&mut self, download: &Download, state: Option<EntryState>) -> Option<WakeCallback> {
-        self.in_flight_bytes -= download.length;
-        let waiting = match self.remove(download.cache_key) {
-            Some(EntryState::Downloading(waiting)) => waiting,
-            _ => None,
-        };
-        if let Some(state) = state {
-            let is_negative = matches!(state, EntryState::Lost(_) | EntryState::Denied(_));
-            let length = if is_negative { NEGATIVE_ENTRY_BYTES } else { download.length };
-            self.insert(download.cache_key, state, length);
-        }
-        waiting
-    }
-
-    fn insert(&mut self, cache_key: CacheKey, state: EntryState, length: usize) {
-        self.bytes += length;
-        let pinned_until = now().as_duration() + UNREAD_PIN_TIME;
-        self.entries.insert(cache_key, CacheEntry { state, length, pinned_until });
-        self.lru.touch(&cache_key);
-    }
-
-    fn remove(&mut self, cache_key: CacheKey) -> Option<EntryState> {
-        let entry = self.entries.remove(&cache_key)?;
-        self.lru.remove(&cache_key);
-        self.bytes -= entry.length;
-        Some(entry.state)
-    }
+fn has_valid_checksums(mut bytes: &[u8], blocks: &[SegmentPart]) -> bool {
+    let is_valid = |block: &SegmentPart| {
+        bytes.split_off(..block.length.into_usize()).is_some_and(|bytes| block.matches_checksum(bytes))
+    };
+    blocks.iter().all(is_valid) && bytes.is_empty()
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,51 +18,39 @@ use sakia_log::{AtLeastOne, LogReset, ReadBounds, TimestampQuery, snapshot};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::epoch_cache::EpochCache;
 use sakia_protocol::fetch_response::AbortedTransaction;
-use sakia_protocol::ids::{Offset, Uuid};
+use sakia_protocol::ids::Offset;
 use sakia_remote::tiered::SegmentManifest;
 use sakia_replica::partition::messages::RemoteClient;
-use sakia_replica::partition::remote_reader::{RemoteAuxState, RemoteOffsetQuery, RemoteOffsetResult, RemoteRead};
+use sakia_replica::partition::remote_reader::{
+    RemoteAuxState, RemoteFetch, RemoteOffsetQuery, RemoteOffsetResult, RemoteRead,
+};
+use usize_cast::IntoUsize;
 
 use crate::RemoteSegment;
 use crate::batches::{BatchSelection, select_batches};
 use crate::cost_attribution::BROKER_CLIENT_ID;
 use crate::partitions::TieredPartition;
-use crate::prefetch::prefetch;
-use crate::read_cache::{Attribution, CacheLookup, PartLocation, RemoteReadCache};
+use crate::read_ahead::{ReadCursor, ReadCursors, read_ahead};
+use crate::read_cache::{CacheLookup, Extent, RemoteReadCache, Requester, WakeCallback};
 
 /// How often a timestamp lookup checks whether the metadata or a download has arrived.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// A part of a remote segment that is in the read cache.
-struct CachedPart {
-    bytes: Bytes,
-    segment_id: Uuid,
-    number: usize,
-    manifest: Rc<SegmentManifest>,
-    /// The offset after the last readable record of the part.
-    end: Offset,
-    /// The offset up to which the segment matches the log's epoch history.
-    valid_end: Offset,
-}
-
-/// The result of looking for the part that contains an offset.
-enum PartLookup {
-    Cached(CachedPart),
-    /// The part or the segment's manifest is being downloaded, or a new leader waits for late metadata events.
-    Pending,
-    /// The object is missing or corrupt, or the leader knows no segment for the offset.
-    Lost,
+/// The result of looking for the records at an offset.
+enum ExtentLookup {
+    /// The extent with the records, and the offset up to which its segment matches the log's epoch history.
+    Cached(Rc<Extent>, Offset),
     /// The offset lies in a gap, for example one that compaction left. The log continues at this offset.
     Gap(Offset),
-    /// This follower knows no segment for the offset.
-    LeaderOnly,
+    /// The records are not cached. This is the result of a read that starts with them.
+    Unavailable(RemoteRead),
 }
 
 /// Reads the remote segments of one partition on behalf of one client.
 pub(crate) struct SegmentReader<'a> {
     pub(crate) cache: &'a Rc<RemoteReadCache>,
     pub(crate) state: &'a Rc<TieredPartition>,
-    pub(crate) attribution: Attribution,
+    pub(crate) requester: Requester,
 }
 
 impl<'a> SegmentReader<'a> {
@@ -72,113 +61,195 @@ impl<'a> SegmentReader<'a> {
         client: Option<&Arc<RemoteClient>>,
     ) -> Self {
         let broker = || Arc::new(RemoteClient::new(BROKER_CLIENT_ID, BROKER_CLIENT_ID, None));
-        let attribution = Attribution {
+        let requester = Requester {
+            key: state.key(),
+            connection_id: None,
             client: client.cloned().unwrap_or_else(broker),
             topic: Arc::from(state.topic()),
             topic_metrics: state.partition.metrics().remote_reads.clone(),
         };
-        Self { cache, state, attribution }
+        Self { cache, state, requester }
     }
 
     /// Returns the consecutive cached batches within `bounds` that lie below the local log start offset.
-    pub(crate) fn read(&self, mut bounds: ReadBounds) -> RemoteRead {
+    pub(crate) fn read(
+        &self,
+        mut bounds: ReadBounds,
+        fetch: &RemoteFetch<'_>,
+        cursors: &mut ReadCursors,
+    ) -> RemoteRead {
         if !self.state.is_metadata_loaded() {
             return RemoteRead::Pending;
         }
+        let cursor = cursors.get(&self.requester, bounds.from);
+        if !cursor.begin_read(bounds) {
+            self.cache.unpin_all(&self.requester);
+        }
+        let end = bounds.below.min(self.state.log().local_log_start_offset());
         let mut records: Vec<Bytes> = Vec::new();
-        // The key is the offset of the abort marker, because every segment that a transaction spans lists it.
+        // The key is the offset of the abort marker, because every extent that a transaction spans lists it.
         let mut aborted: BTreeMap<Offset, AbortedTransaction> = BTreeMap::new();
-        while bounds.from < self.state.log().local_log_start_offset() && bounds.from < bounds.below {
-            let part = match self.find_part(bounds.from) {
-                PartLookup::Cached(part) => part,
-                PartLookup::Gap(next) => {
+        while bounds.from < end {
+            // What follows the first records is left to read-ahead.
+            let demand = records.is_empty().then_some((fetch, &*cursor));
+            let (extent, valid_end) = match self.find_extent(bounds.from..end, demand) {
+                ExtentLookup::Cached(extent, valid_end) => (extent, valid_end),
+                ExtentLookup::Gap(next) => {
                     bounds.from = next;
                     continue;
                 }
-                _ if !records.is_empty() => break,
-                PartLookup::Lost => return RemoteRead::Failed,
-                PartLookup::LeaderOnly => return RemoteRead::LeaderOnly,
-                PartLookup::Pending => return RemoteRead::Pending,
+                ExtentLookup::Unavailable(result) if records.is_empty() => return result,
+                ExtentLookup::Unavailable(_) => break,
             };
             // After an unclean election, the log may diverge from the segment before the segment ends.
-            match select_batches(&part.bytes, ReadBounds { below: bounds.below.min(part.valid_end), ..bounds }) {
-                BatchSelection::Empty => bounds.from = part.end,
+            let extent_end = extent.offsets.end.min(valid_end);
+            match select_batches(&extent.bytes, ReadBounds { below: bounds.below.min(valid_end), ..bounds }) {
+                BatchSelection::Empty => bounds.from = extent_end,
                 BatchSelection::Withheld if records.is_empty() => return RemoteRead::Withheld,
                 BatchSelection::Withheld => break,
                 BatchSelection::Batches(range, next) => {
                     bounds.bytes_max = bounds.bytes_max.saturating_sub(range.len());
                     bounds.at_least_one = AtLeastOne::No;
-                    for txn in part.manifest.aborted_in(bounds.from..next) {
+                    for txn in extent.aborted.iter().filter(|txn| txn.overlaps(&(bounds.from..next))) {
                         let entry = AbortedTransaction { producer_id: txn.producer_id, first_offset: txn.first };
                         aborted.entry(txn.marker).or_insert(entry);
                     }
                     bounds.from = next;
-                    records.push(part.bytes.slice(range));
+                    records.push(extent.bytes.slice(range));
                 }
             }
-            if bounds.from >= part.end {
-                self.cache.release_part(part.segment_id, part.number);
+            if bounds.from >= extent_end.min(end) {
+                self.cache.unpin(&self.requester, &extent);
             }
         }
         if records.is_empty() && bounds.from < bounds.below {
-            RemoteRead::ContinueLocally(bounds.from)
-        } else {
-            RemoteRead::Records { records, aborted: aborted.into_values().collect() }
+            return RemoteRead::ContinueLocally(bounds.from);
         }
+        let bytes = records.iter().map(Bytes::len).sum();
+        fetch.returned_bytes.set(fetch.returned_bytes.get() + bytes);
+        cursor.end_read(bounds.from, bytes);
+        read_ahead(self, bounds.from..end, cursor.window_bytes(), cursor.fetch_bytes());
+        RemoteRead::Records { records, aborted: aborted.into_values().collect() }
     }
 
-    /// Finds the part that contains `offset` or the next record after it, and starts the downloads that it needs.
-    fn find_part(&self, offset: Offset) -> PartLookup {
-        let key = &self.state.key();
+    /// Finds the extent with the first record in `offsets`. On a miss, starts its download if there is a `demand`.
+    fn find_extent(&self, offsets: Range<Offset>, demand: Option<(&RemoteFetch<'_>, &ReadCursor)>) -> ExtentLookup {
+        let offset = offsets.start;
         let Some((remote, valid_end)) = self.state.segment_at(offset) else { return self.without_segment() };
-        let lost = || {
-            self.state.unreadable.set(Some((self.state.generation(), remote.metadata.id, offset)));
-            PartLookup::Lost
-        };
-        let manifest = match self.cache.manifest(key, &remote, &self.attribution, self.waker()) {
-            CacheLookup::Hit(manifest) => manifest,
-            CacheLookup::Pending => return PartLookup::Pending,
-            CacheLookup::Lost => return lost(),
-        };
-        let Some(number) = manifest.part_at(offset) else { return PartLookup::Gap(valid_end) };
-        let location = PartLocation { key, remote: &remote, manifest: &manifest, number };
-        let part = self.cache.part(location, &self.attribution, self.waker());
-        prefetch(self, location, valid_end);
-        match part {
-            CacheLookup::Hit(bytes) => {
-                let is_this_part = |(_, id, at)| id == remote.metadata.id && manifest.part_at(at) == Some(number);
-                if self.state.unreadable.get().is_some_and(is_this_part) {
+        let result = match (self.cache.extent(&self.requester, &remote, offset, self.waker()), demand) {
+            (Some(CacheLookup::Hit(extent)), _) => {
+                let is_this_extent = |(_, id, at)| id == remote.metadata.id && extent.offsets.contains(&at);
+                if self.state.unreadable.get().is_some_and(is_this_extent) {
                     self.state.unreadable.set(None);
                 }
-                let end = manifest.parts[number].next.min(valid_end);
-                let segment_id = remote.metadata.id;
-                PartLookup::Cached(CachedPart { bytes, segment_id, number, manifest, end, valid_end })
+                return ExtentLookup::Cached(extent, valid_end);
             }
-            CacheLookup::Pending => PartLookup::Pending,
-            CacheLookup::Lost => lost(),
+            (Some(CacheLookup::Lost), _) => self.report_lost(&remote, offset),
+            (_, None) => RemoteRead::Pending,
+            (Some(CacheLookup::Pending), Some((fetch, cursor))) => self.wait(&remote, offsets, fetch, cursor),
+            (None, Some((fetch, cursor))) => {
+                match self.download(&remote, offset..offsets.end.min(valid_end), fetch, cursor) {
+                    Some(RemoteRead::Pending) => self.wait(&remote, offsets, fetch, cursor),
+                    // The fetch must not return before it has records, and must not wait when nothing would wake it.
+                    Some(RemoteRead::Withheld) if fetch.pending_bytes.get() > 0 => RemoteRead::Pending,
+                    Some(result) => result,
+                    None => return ExtentLookup::Gap(valid_end),
+                }
+            }
+        };
+        ExtentLookup::Unavailable(result)
+    }
+
+    /// Starts to download what a fetch can take of `offsets`. Returns `None` if the segment has no such records.
+    ///
+    /// The first partition of a fetch is always served. A further one is withheld unless the response can hold its
+    /// records and the cache has space to spare, because they may stay there until the consumer's next fetch.
+    fn download(
+        &self,
+        remote: &RemoteSegment,
+        offsets: Range<Offset>,
+        fetch: &RemoteFetch<'_>,
+        cursor: &ReadCursor,
+    ) -> Option<RemoteRead> {
+        let claimed = fetch.claimed_bytes();
+        let is_first = claimed == 0;
+        let is_allowed = |length: usize| {
+            is_first
+                || (claimed + length <= fetch.bytes_max
+                    && !cursor.is_likely_to_pause()
+                    && self.cache.has_spare(&self.requester, claimed, length))
+        };
+        let mut max_bytes = self.wanted_bytes(remote, cursor);
+        if is_first {
+            max_bytes = max_bytes.min(self.cache.fair_get_bytes());
+        } else if !is_allowed(max_bytes) {
+            return Some(RemoteRead::Withheld);
         }
+        let manifest = match self.cache.manifest(&self.requester, remote, self.waker()) {
+            CacheLookup::Hit(manifest) => manifest,
+            CacheLookup::Pending => return Some(RemoteRead::Pending),
+            CacheLookup::Lost => return Some(self.report_lost(remote, offsets.start)),
+        };
+        let range = self.cache.range_at(&self.requester, remote, &manifest, offsets, max_bytes)?;
+        if !is_allowed(range.bytes.len()) {
+            return Some(RemoteRead::Withheld);
+        }
+        self.cache.request_range(&self.requester, remote, &manifest, &range, Some(self.waker()));
+        Some(RemoteRead::Pending)
+    }
+
+    /// Returns how much of a segment to download for one fetch.
+    fn wanted_bytes(&self, remote: &RemoteSegment, cursor: &ReadCursor) -> usize {
+        cursor.fetch_bytes().min(self.cache.max_get_bytes()).min(remote.metadata.length.into_usize())
+    }
+
+    /// Records that a fetch waits for the first records in `offsets`, and reads ahead in the meantime.
+    fn wait(
+        &self,
+        remote: &RemoteSegment,
+        offsets: Range<Offset>,
+        fetch: &RemoteFetch<'_>,
+        cursor: &ReadCursor,
+    ) -> RemoteRead {
+        let download = self.cache.peek(&self.requester, remote, offsets.start);
+        let mut pending = download.map_or_else(|| self.wanted_bytes(remote, cursor), |(_, length)| length);
+        if cursor.is_sequential() {
+            // The records for one fetch may span several small segments.
+            let space = fetch.bytes_max.saturating_sub(fetch.claimed_bytes());
+            let demand = cursor.fetch_bytes().min(self.cache.max_get_bytes()).min(space);
+            let ahead = read_ahead(self, offsets, cursor.window_bytes().max(demand), cursor.fetch_bytes());
+            pending = pending.max(ahead.min(demand));
+        }
+        fetch.pending_bytes.set(fetch.pending_bytes.get() + pending);
+        RemoteRead::Pending
+    }
+
+    fn report_lost(&self, remote: &RemoteSegment, offset: Offset) -> RemoteRead {
+        self.state.unreadable.set(Some((self.state.generation(), remote.metadata.id, offset)));
+        RemoteRead::Failed
     }
 
     /// Decides how a read continues at an offset for which the catalog has no segment.
-    fn without_segment(&self) -> PartLookup {
+    fn without_segment(&self) -> ExtentLookup {
         // The remote segments may have been deleted. Only the leader's local log proves that nothing is left.
         let local_start = self.state.log().local_log_start_offset();
         if !self.state.partition.is_leader() {
-            PartLookup::LeaderOnly
+            ExtentLookup::Unavailable(RemoteRead::LeaderOnly)
         } else if !self.state.catalog.borrow().has_deleted(local_start) {
-            PartLookup::Lost
+            ExtentLookup::Unavailable(RemoteRead::Failed)
         } else if self.state.has_scanned_as_leader() {
-            PartLookup::Gap(local_start)
+            ExtentLookup::Gap(local_start)
         } else {
-            PartLookup::Pending
+            // A new leader waits for late metadata events.
+            ExtentLookup::Unavailable(RemoteRead::Pending)
         }
     }
 
     /// Returns a callback that wakes the partition's delayed fetches. Callers that poll must pass it too, because the
     /// cache keeps only the latest callback for each download.
-    fn waker(&self) -> impl FnOnce() + 'static {
+    fn waker(&self) -> WakeCallback {
         let state = self.state.clone();
-        move || state.partition.replica().wake_fetches()
+        Box::new(move || state.partition.replica().wake_fetches())
     }
 
     /// Returns the leader epochs and the producer state of all records below `local_start`.
@@ -203,7 +274,7 @@ impl<'a> SegmentReader<'a> {
         // The metadata may arrive later than the leader's fetch response. Without waiting for it, this log would appear
         // to start at `local_start`, and this replica would delete the remote segments once it became the leader.
         let Some(remote) = remote else { return RemoteAuxState::Pending };
-        let manifest = match self.cache.manifest(&self.state.key(), &remote, &self.attribution, self.waker()) {
+        let manifest = match self.cache.manifest(&self.requester, &remote, self.waker()) {
             CacheLookup::Hit(manifest) => manifest,
             CacheLookup::Pending => return RemoteAuxState::Pending,
             CacheLookup::Lost => return without_history(),
@@ -257,34 +328,38 @@ impl<'a> SegmentReader<'a> {
         segments: &[(Rc<RemoteSegment>, Offset)],
         mut max_ms: i64,
     ) -> Result<i64, ErrorCode> {
-        let key = &self.state.key();
         let mut newest_first: Vec<&Rc<RemoteSegment>> = segments.iter().map(|(remote, _)| remote).collect();
         newest_first.sort_by_key(|remote| Reverse(remote.metadata.max_timestamp_ms));
         for remote in newest_first {
             if remote.metadata.max_timestamp_ms <= max_ms {
                 break;
             }
-            let manifest =
-                wait_for_download(|| self.cache.manifest(key, remote, &self.attribution, self.waker())).await?;
+            let manifest = wait_for_download(|| self.cache.manifest(&self.requester, remote, self.waker())).await?;
             max_ms = max_ms.max(manifest.max_timestamp_ms().unwrap_or(max_ms));
         }
         Ok(max_ms)
     }
 
     async fn search_segment(&self, remote: &RemoteSegment, timestamp_ms: i64) -> RemoteOffsetResult {
-        let key = &self.state.key();
-        let manifest = wait_for_download(|| self.cache.manifest(key, remote, &self.attribution, self.waker())).await?;
-        let Some(first) = manifest.part_since(timestamp_ms) else { return Ok(None) };
-        for number in first..manifest.parts.len() {
-            let location = PartLocation { key, remote, manifest: &manifest, number };
-            let bytes = wait_for_download(|| self.cache.part(location, &self.attribution, self.waker())).await?;
-            self.cache.release_part(remote.metadata.id, number);
-            let found = self.state.log().search_batches(&bytes, timestamp_ms).await;
+        let manifest = wait_for_download(|| self.cache.manifest(&self.requester, remote, self.waker())).await?;
+        for offset in manifest.blocks_since(timestamp_ms) {
+            let extent = wait_for_download(|| self.block_at(remote, &manifest, offset)).await?;
+            self.cache.unpin(&self.requester, &extent);
+            let found = self.state.log().search_batches(&extent.bytes, timestamp_ms).await;
             if let Some(found) = found.map_err(|_| ErrorCode::CorruptMessage)? {
                 return Ok(Some(found));
             }
         }
         Ok(None)
+    }
+
+    /// Looks up the extent that contains `offset`. On a miss, downloads a single block.
+    fn block_at(&self, remote: &RemoteSegment, manifest: &SegmentManifest, offset: Offset) -> CacheLookup<Rc<Extent>> {
+        self.cache.extent(&self.requester, remote, offset, self.waker()).unwrap_or_else(|| {
+            let range = manifest.range_at(offset..offset, 0).expect("the offset is that of a block");
+            self.cache.request_range(&self.requester, remote, manifest, &range, Some(self.waker()));
+            CacheLookup::Pending
+        })
     }
 }
 

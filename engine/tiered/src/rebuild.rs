@@ -279,6 +279,7 @@ mod tests {
             epochs: epochs.iter().map(|(epoch, start)| (LeaderEpoch::new(*epoch), Offset::new(*start))).collect(),
             producers: Bytes::new(),
             aborted: Vec::new(),
+            blocks: Vec::new(),
         }
     }
 

@@ -20,9 +20,8 @@ use sakia_remote::tiered::TieredKeySpace;
 use sakia_replica::cluster::stores::StoreHandle;
 use sakia_replica::metrics::cost::CostLedger;
 use sakia_replica::metrics::{millionths, to_gauge_value};
-use sakia_replica::partition::messages::RemoteClient;
 use sakia_replica::partition::remote_reader::{
-    RemoteAuxState, RemoteOffsetQuery, RemoteOffsetResult, RemoteRead, RemoteReader,
+    RemoteAuxState, RemoteFetch, RemoteOffsetQuery, RemoteOffsetResult, RemoteRead, RemoteReader,
 };
 use sakia_replica::partition::{LocalReplica, Partition};
 use sakia_replica::replica_manager::{PARTITIONS_PER_YIELD, ReplicaListener, ReplicaManager};
@@ -34,16 +33,13 @@ use crate::leader_task::LeaderTask;
 use crate::metadata_topic::MetadataTopic;
 use crate::metrics::{RemoteLogStats, TieredStorageMetrics};
 use crate::partitions::{TieredPartition, TieredPartitions};
+use crate::read_ahead::ReadCursors;
 use crate::read_cache::RemoteReadCache;
 use crate::reader::SegmentReader;
 use crate::{RemoteSegment, TieredStorageResources, expiration, orphan_cleanup};
 
 /// The minimum capacity of one shard's read cache, which applies if its share of `memory.tiered.cache.bytes` is less.
-const MIN_READ_CACHE_BYTES_PER_SHARD: usize = 24 << 20;
-
-// The cache must have space for the part that a sequential reader is at and for its prefetched parts.
-const _: () =
-    assert!(MIN_READ_CACHE_BYTES_PER_SHARD > (super::PREFETCH_PARTS + 1) * sakia_remote::limits::TIER_PART_BYTES);
+const MIN_READ_CACHE_BYTES_PER_SHARD: usize = 1 << 20;
 
 /// The number of remote timestamp lookups that a shard runs at once. Each one takes cache space from consumers.
 const MAX_CONCURRENT_LOOKUPS: usize = 4;
@@ -56,6 +52,7 @@ pub struct TieredStorage {
     partitions: Rc<TieredPartitions>,
     pub(crate) metadata_topic: Rc<MetadataTopic>,
     read_cache: Rc<RemoteReadCache>,
+    cursors: RefCell<ReadCursors>,
     index_cache: Rc<RemoteIndexCache>,
     /// The client for uploads, listings and deletions. The read cache has its own, so that reads are counted apart.
     pub(crate) store: Rc<dyn ObjectStore>,
@@ -102,6 +99,7 @@ impl TieredStorage {
                 costs,
                 metrics.tasks.clone(),
             ),
+            cursors: RefCell::new(ReadCursors::new(cache_bytes)),
             index_cache,
             store: client.with_purpose(Purpose::Tier),
             handle,
@@ -230,6 +228,7 @@ impl TieredStorage {
         let copy_limit = CONCURRENT_COPIES_MAX - self.unused_copy_permits.borrow().amount();
         let idle_copies = CONCURRENT_COPIES_MAX.saturating_sub(self.copy_permits.acquired());
         metrics.copy_idle_ratio.with(&[&shard]).set(millionths(idle_copies as f64 / copy_limit as f64));
+        metrics.publish_timeout_use(self.replicas.config.tiered_storage.request_timeout);
         metrics.publish_throttle_times(now().as_duration());
     }
 
@@ -338,9 +337,11 @@ impl RemoteReader for TieredStorage {
         state.log().with_epochs(|epochs| state.catalog.borrow().confirmed_copied_end(epochs, written))
     }
 
-    fn read(&self, replica: &LocalReplica, client: Option<&Arc<RemoteClient>>, bounds: ReadBounds) -> RemoteRead {
+    fn read(&self, replica: &LocalReplica, fetch: &RemoteFetch<'_>, bounds: ReadBounds) -> RemoteRead {
         let Some(state) = self.partitions.of_replica(replica) else { return RemoteRead::Pending };
-        SegmentReader::new(&self.read_cache, &state, client).read(bounds)
+        let mut reader = SegmentReader::new(&self.read_cache, &state, fetch.consumer.client.as_ref());
+        reader.requester.connection_id = Some(fetch.consumer.connection_id);
+        reader.read(bounds, fetch, &mut self.cursors.borrow_mut())
     }
 
     fn offset_for_timestamp<'a>(

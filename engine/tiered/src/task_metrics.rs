@@ -1,13 +1,16 @@
 //! Metrics that correspond to those of Kafka's `RemoteLogManager` and its thread pools: utilization of copies and
 //! reads, quota throttling (KIP-956), and expired lookups.
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use sakia_metrics::{
-    Aggregation, Counter, Description, Gauge, Gauges, Histogram, STORE_MICROS, Summary, Unit, declare_metrics, metric,
+    Aggregation, Counter, Description, Gauge, Gauges, Histogram, LimitGauge, STORE_MICROS, Summary, Unit,
+    declare_metrics, metric,
 };
 use sakia_replica::metrics::to_gauge_value;
+use usize_cast::IntoUsize;
 
 /// The length of one sample window. Averages and maxima cover the current and the previous window.
 const SAMPLE_WINDOW: Duration = Duration::from_secs(30);
@@ -41,6 +44,10 @@ declare_metrics! {
         pub copy_idle_ratio: Gauges =
             idle_ratio("kafka_log_remote_remotelogmanager_remotelogmanagertasksavgidle_percent")
                 .kafka("kafka.log.remote:type=RemoteLogManager,name=RemoteLogManagerTasksAvgIdlePercent"),
+        pub cache_limit: LimitGauge => |registry| registry.limits().gauge("memory.tiered.cache.bytes"),
+        timeout_limit: LimitGauge => |registry| registry.limits().gauge("remote.log.storage.request.timeout.ms"),
+        /// The duration of the slowest successful transfer that has not been published yet.
+        slowest_transfer_ms: AtomicU64 => |_| AtomicU64::default(),
         pub copy_throttle: ThrottleTime => |_| ThrottleTime::default(),
         /// Average time in milliseconds that the quota delayed copies to tiered storage in the last minute.
         copy_throttle_average: Gauge = metric("kafka_server_remotelogmanager_remote_copy_throttle_time_avg")
@@ -63,6 +70,18 @@ declare_metrics! {
 }
 
 impl TaskMetrics {
+    /// Records the duration of a successful GET or PUT.
+    pub fn record_transfer(&self, duration: Duration) {
+        self.slowest_transfer_ms.fetch_max(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX), Ordering::Relaxed);
+    }
+
+    /// Publishes how close transfers come to the request timeout. Those that exceed it count as failures of the store.
+    pub fn publish_timeout_use(&self, timeout: Duration) {
+        let timeout_ms = usize::try_from(timeout.as_millis()).unwrap_or(usize::MAX);
+        let slowest_ms = self.slowest_transfer_ms.swap(0, Ordering::Relaxed).into_usize();
+        self.timeout_limit.record(slowest_ms.min(timeout_ms - 1), timeout_ms);
+    }
+
     /// Updates the gauges of the throttle times. They are 0 if nothing was delayed recently.
     pub fn publish_throttle_times(&self, now: Duration) {
         self.copy_throttle.publish(&self.copy_throttle_average, &self.copy_throttle_max, now);

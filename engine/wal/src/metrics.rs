@@ -1,6 +1,8 @@
 //! Metrics of WAL uploads and downloads.
 
-use sakia_metrics::{Counter, Counters, Description, Gauge, Gauges, Histogram, Unit, declare_metrics, metric};
+use sakia_metrics::{
+    Counter, Counters, Description, Gauge, Gauges, Histogram, LimitGauge, Unit, declare_metrics, metric,
+};
 use sakia_replica::metrics::cost::CostMetrics;
 
 /// Histogram bounds for object latencies, in microseconds. They are 0.25 ms apart in the range of fast stores, so that
@@ -54,6 +56,7 @@ declare_metrics! {
         pub get_micros: Histogram = latency("kafka_server_remote_wal_get_seconds"),
         /// Age of a WAL object's oldest record when its upload completed.
         pub publish_micros: Histogram = latency("sakia_wal_publish_age_seconds"),
+        pub timeout_limit: LimitGauge => |registry| registry.limits().gauge("remote.wal.storage.request.timeout.ms"),
         pub cost: CostMetrics,
     }
 }

@@ -1,7 +1,7 @@
 //! The `tier` scenario: measures the throughput of reads from tiered storage, and their effect on tailing consumers.
 //!
 //! The bucket delays every GET, so that the read-ahead limits a consumer and the machine does not. The throughput is
-//! compared with what the read-ahead would deliver if it always had all its GETs in flight. Then the latency of single
+//! compared with what the bucket would deliver if four of these GETs were always in flight. Then the latency of single
 //! records is measured in trials that alternate between having a reader of tiered storage and having none.
 
 use std::sync::atomic::Ordering;
@@ -22,8 +22,8 @@ use crate::results::{mb_per_second, p99_ms, print_run};
 use crate::runner::{Trial, fill, measure, measure_beside, run_options, run_trials, workload};
 
 const GET_LATENCY: Duration = Duration::from_millis(100);
-/// The number of GETs that a broker sends ahead of a consumer.
-const PREFETCH_PARTS: f64 = 4.0;
+/// The number of parallel GETs with which a consumer must keep up. Its read-ahead starts with fewer and grows to eight.
+const PARALLEL_GETS: f64 = 4.0;
 /// The `segment.bytes` of the workload `tiered-fill`.
 const SEGMENT_BYTES: i64 = 64 << 20;
 
@@ -87,7 +87,7 @@ pub(crate) fn run(options: &Options) -> Result<Vec<RunResult>, BenchError> {
     let metrics = Metrics::read(&tiered.cluster.brokers)?;
     let fetched_mb = metrics.get("kafka_server_remote_fetch_bytes_total") / 1e6;
     let get_mb_per_second = fetched_mb / metrics.get("kafka_server_remote_fetch_latency_seconds_sum");
-    let share = mb_per_second(&read) / (PREFETCH_PARTS * get_mb_per_second);
+    let share = mb_per_second(&read) / (PARALLEL_GETS * get_mb_per_second);
     AtLeast(80.0).print("consumer rate, relative to four parallel GETs", share * 100.0, "%");
 
     let tailing = workload("tailing", options)?;

@@ -14,8 +14,8 @@ pub enum WireError {
     NegativeLength(i32),
     #[error("array of {0} elements exceeds the frame size")]
     CountAboveFrame(u32),
-    /// The arrays of a request exceed [`REQUEST_ELEMENTS_MAX`](super::REQUEST_ELEMENTS_MAX).
-    #[error("the arrays have more than {} elements in total; split the request", super::REQUEST_ELEMENTS_MAX)]
+    /// A message has more [elements](super::REQUEST_ELEMENTS_MAX) than its reader or writer allows.
+    #[error("too many elements; split the request, or raise socket.request.max.elements")]
     TooManyElements,
     #[error("field must not be null")]
     Null,

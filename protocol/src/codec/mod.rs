@@ -27,9 +27,15 @@ pub const STRING_BYTES_MAX: usize = 32_767;
 /// The maximum number of array elements that are preallocated. A longer array grows as its elements are decoded.
 pub const LIST_RESERVE_MAX: usize = 1024;
 
-/// The maximum total number of array elements in a client's request. An element of one byte can take hundreds of bytes
-/// once it has been decoded and has a response entry, so the size of the frame does not bound the memory.
+/// The highest default for the number of elements in a client's request. An element of one byte can take hundreds of
+/// bytes once it has been decoded and has a response entry, so the size of the frame does not bound the memory.
+///
+/// The elements of a message are its array entries at any depth, its tagged fields, and every [`BYTES_PER_ELEMENT`] of
+/// a string that is copied. Their number measures the memory and the time that the message takes.
 pub const REQUEST_ELEMENTS_MAX: usize = 1_000_000;
+
+/// The length of a string that counts as one element.
+pub const BYTES_PER_ELEMENT: usize = 128;
 
 /// The encoding of a message version.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]

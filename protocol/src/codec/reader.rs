@@ -12,7 +12,7 @@ use std::str;
 use bytes::Bytes;
 use usize_cast::IntoUsize;
 
-use super::{Decode, Form, LIST_RESERVE_MAX, STRING_BYTES_MAX, WireError};
+use super::{BYTES_PER_ELEMENT, Decode, Form, LIST_RESERVE_MAX, STRING_BYTES_MAX, WireError};
 use crate::ids::Uuid;
 
 /// A forward-only cursor over a frame.
@@ -22,7 +22,7 @@ pub struct Reader<'a> {
     position: usize,
     end: usize,
     form: Form,
-    /// The number of elements that all further arrays may have together.
+    /// The number of elements that may still be decoded.
     elements_left: usize,
 }
 
@@ -50,9 +50,18 @@ impl<'a> Reader<'a> {
         Self { frame, position: 0, end: frame.len(), form: Form::Plain, elements_left: usize::MAX }
     }
 
-    /// Limits the total number of elements in the arrays that are decoded from now on, at any depth.
-    pub(super) fn limit_elements(&mut self, count: usize) {
+    /// Limits the number of [elements](super::REQUEST_ELEMENTS_MAX) that are decoded from now on.
+    pub fn limit_elements(&mut self, count: usize) {
         self.elements_left = count;
+    }
+
+    pub fn elements_left(&self) -> usize {
+        self.elements_left
+    }
+
+    fn count_elements(&mut self, count: usize) -> Result<(), WireError> {
+        self.elements_left = self.elements_left.checked_sub(count).ok_or(WireError::TooManyElements)?;
+        Ok(())
     }
 
     /// Sets the encoding for subsequent reads.
@@ -200,11 +209,13 @@ impl<'a> Reader<'a> {
     }
 
     pub fn nullable_string(&mut self) -> Result<Option<String>, WireError> {
-        Ok(self.nullable_str()?.map(str::to_owned))
+        let Some(text) = self.nullable_str()? else { return Ok(None) };
+        self.count_elements(text.len() / BYTES_PER_ELEMENT)?;
+        Ok(Some(text.to_owned()))
     }
 
     pub fn string(&mut self) -> Result<String, WireError> {
-        self.str().map(str::to_owned)
+        self.nullable_string()?.ok_or(WireError::Null)
     }
 
     /// Reads a nullable byte string without copying it. `records` fields use this encoding.
@@ -239,7 +250,7 @@ impl<'a> Reader<'a> {
 
     pub fn nullable_array<T: Decode>(&mut self, version: i16) -> Result<Option<Vec<T>>, WireError> {
         let Some(count) = self.nullable_count(T::SIZE_MIN)? else { return Ok(None) };
-        self.elements_left = self.elements_left.checked_sub(count).ok_or(WireError::TooManyElements)?;
+        self.count_elements(count)?;
         let mut list = Vec::with_capacity(count.min(LIST_RESERVE_MAX));
         while list.len() < count {
             if list.len() == list.capacity() {
@@ -278,6 +289,7 @@ impl<'a> Reader<'a> {
         }
         let mut previous_tag = None;
         for _ in 0..self.uvarint()? {
+            self.count_elements(1)?;
             let tag = self.uvarint()?;
             if previous_tag.is_some_and(|previous| tag <= previous) {
                 return Err(WireError::TagOrder(tag));

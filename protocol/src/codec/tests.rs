@@ -137,8 +137,9 @@ fn element_limit_applies_to_all_arrays_together_including_those_in_tagged_fields
         r.tagged(|_, field| field.array::<i16>(0).map(|_| Tagged::Known))?;
         r.array::<i16>(0)
     };
-    assert_eq!(decode(5), Ok(vec![5]));
-    for limit in 0..5 {
+    // The tagged field is an element itself.
+    assert_eq!(decode(6), Ok(vec![5]));
+    for limit in 0..6 {
         assert_eq!(decode(limit), Err(WireError::TooManyElements), "{limit}");
     }
 }
@@ -150,4 +151,30 @@ fn request_with_too_many_elements_is_rejected() {
     let request = DescribeGroupsRequest { groups: vec![String::new(); REQUEST_ELEMENTS_MAX + 1], ..Default::default() };
     let body = encode_to_bytes(&request, 5).unwrap();
     assert_eq!(decode_leading::<DescribeGroupsRequest>(&body, 5).err(), Some(WireError::TooManyElements));
+}
+
+#[test]
+fn long_strings_count_as_elements_in_both_directions() {
+    use crate::messages::describe_groups::DescribeGroupsRequest;
+
+    let groups = vec!["x".repeat(10 * BYTES_PER_ELEMENT), "short".to_owned()];
+    let request = DescribeGroupsRequest { groups, ..Default::default() };
+    let body = encode_to_bytes(&request, 5).unwrap();
+    for (limit, expected) in [(12, None), (11, Some(WireError::TooManyElements))] {
+        let mut r = Reader::new(&body);
+        r.limit_elements(limit);
+        assert_eq!(DescribeGroupsRequest::decode(&mut r, 5).err(), expected);
+        let mut w = Writer::new();
+        w.limit_elements(limit);
+        assert_eq!(request.encode(&mut w, 5).err(), expected);
+    }
+}
+
+#[test]
+fn unknown_tagged_fields_count_as_elements() {
+    let fields = Bytes::from_static(&[3, 0, 0, 1, 0, 2, 0]);
+    let mut r = Reader::new(&fields);
+    r.set_form(Form::Compact);
+    r.limit_elements(2);
+    assert_eq!(r.skip_tagged(), Err(WireError::TooManyElements));
 }

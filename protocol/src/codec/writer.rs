@@ -5,7 +5,7 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::{Encode, Form, STRING_BYTES_MAX, WireError};
+use super::{BYTES_PER_ELEMENT, Encode, Form, STRING_BYTES_MAX, WireError};
 use crate::ids::Uuid;
 
 /// An encoder that appends fields to a buffer.
@@ -13,6 +13,8 @@ use crate::ids::Uuid;
 pub struct Writer {
     buffer: BytesMut,
     form: Form,
+    /// The number of elements that may still be encoded, if it is limited.
+    elements_left: Option<usize>,
 }
 
 /// Defines the method that writes each of these big-endian numbers. It has the name of the type.
@@ -32,7 +34,19 @@ impl Writer {
 
     /// Creates a writer that appends to `buffer` and uses [`Form::Plain`].
     pub fn with_buffer(buffer: BytesMut) -> Self {
-        Self { buffer, form: Form::Plain }
+        Self { buffer, form: Form::Plain, elements_left: None }
+    }
+
+    /// Limits the number of [elements](super::REQUEST_ELEMENTS_MAX) that are encoded from now on.
+    pub fn limit_elements(&mut self, count: usize) {
+        self.elements_left = Some(count);
+    }
+
+    fn count_elements(&mut self, count: usize) -> Result<(), WireError> {
+        if let Some(left) = &mut self.elements_left {
+            *left = left.checked_sub(count).ok_or(WireError::TooManyElements)?;
+        }
+        Ok(())
     }
 
     /// Sets the encoding for subsequent writes.
@@ -130,6 +144,7 @@ impl Writer {
                 self.i16(len);
             }
         }
+        self.count_elements(len.unwrap_or(0) / BYTES_PER_ELEMENT)?;
         self.raw(value.unwrap_or_default().as_bytes());
         Ok(())
     }
@@ -142,6 +157,7 @@ impl Writer {
     /// Writes a nullable byte string. `records` fields use this encoding.
     pub fn nullable_bytes(&mut self, value: Option<&[u8]>) -> Result<(), WireError> {
         self.length(value.map(<[u8]>::len))?;
+        self.count_elements(value.map_or(0, <[u8]>::len) / BYTES_PER_ELEMENT)?;
         self.raw(value.unwrap_or_default());
         Ok(())
     }
@@ -153,6 +169,7 @@ impl Writer {
 
     pub fn nullable_array<T: Encode>(&mut self, list: Option<&[T]>, version: i16) -> Result<(), WireError> {
         self.length(list.map(<[T]>::len))?;
+        self.count_elements(list.map_or(0, <[T]>::len))?;
         for element in list.unwrap_or_default() {
             element.encode(self, version)?;
         }
@@ -176,7 +193,7 @@ impl Writer {
         if self.form == Form::Plain {
             return Ok(());
         }
-        let mut tags = Tags { count: 0, last: None, fields: Self { buffer: BytesMut::new(), form: self.form } };
+        let mut tags = Tags { count: 0, last: None, fields: Self { form: self.form, ..Self::new() } };
         fill(&mut tags)?;
         self.uvarint(tags.count);
         self.raw(&tags.fields.buffer);
@@ -213,7 +230,7 @@ impl Tags {
         if self.last.is_some_and(|last| tag <= last) {
             return Err(WireError::TagOrder(tag));
         }
-        let mut field = Writer { buffer: BytesMut::new(), form: self.fields.form };
+        let mut field = Writer { form: self.fields.form, ..Writer::new() };
         write(&mut field)?;
         let size = u32::try_from(field.len()).map_err(|_| WireError::TooLarge(field.len()))?;
         self.fields.uvarint(tag);

@@ -5,7 +5,7 @@
 use bytes::Bytes;
 
 use crate::api::{ApiKey, Request};
-use crate::codec::{Decode, Encode, Reader, WireError, Writer};
+use crate::codec::{Decode, Encode, Reader, Tagged, WireError, Writer};
 
 /// The Envelope request.
 #[derive(Clone, PartialEq, Debug, Default)]
@@ -46,13 +46,23 @@ pub struct EnvelopeResponse {
     pub response_data: Option<Bytes>,
     /// Present in all versions.
     pub error_code: i16,
+    /// Sakia extension: the metadata index that the broker must apply before it responds, or 0.
+    ///
+    /// Present in all versions, tagged field 23061.
+    pub metadata_index: i64,
 }
 
 impl Decode for EnvelopeResponse {
     fn decode(r: &mut Reader<'_>, version: i16) -> Result<Self, WireError> {
         r.set_form(ApiKey::Envelope.form(version)?);
-        let out = Self { response_data: r.nullable_bytes()?, error_code: r.i16()? };
-        r.skip_tagged()?;
+        let mut out = Self { response_data: r.nullable_bytes()?, error_code: r.i16()?, metadata_index: 0 };
+        r.tagged(|tag, r| {
+            match tag {
+                23061 => out.metadata_index = r.i64()?,
+                _ => return Ok(Tagged::Unknown),
+            }
+            Ok(Tagged::Known)
+        })?;
         Ok(out)
     }
 }
@@ -62,7 +72,15 @@ impl Encode for EnvelopeResponse {
         w.set_form(ApiKey::Envelope.form(version)?);
         w.nullable_bytes(self.response_data.as_deref())?;
         w.i16(self.error_code);
-        w.no_tagged();
+        w.tagged(|tags| {
+            if self.metadata_index != 0 {
+                tags.field(23061, |w| {
+                    w.i64(self.metadata_index);
+                    Ok(())
+                })?;
+            }
+            Ok(())
+        })?;
         Ok(())
     }
 }

@@ -8,24 +8,27 @@
 //!     epochs     u32, each: leader epoch i32 · first offset i64     all epochs of the log up to the segment's end
 //!     producers  u32 · producer state snapshot at the segment's end, in Kafka's format
 //!     aborted    u32, each: producer id i64 · first offset in this segment i64 · offset of the abort marker i64
+//!     blocks     u32, each like a part                              omitted if every part is a single block
 //!     crc32c     u32 over all preceding bytes
 //! ```
-//! Integers are big-endian. The parts are contiguous and contain whole batches.
+//! Integers are big-endian. The parts are contiguous and contain whole batches. Each part is divided into *blocks* of
+//! whole batches, so that a reader can download and verify less than a part.
 //!
-//! The list includes every aborted transaction with records in this segment, even if its marker is in a later one, so a
-//! reader needs no other segment to filter them.
+//! `aborted` includes every aborted transaction with records in this segment, even if its marker is in a later one, so
+//! a reader needs no other segment to filter them.
 
 use std::ops::Range;
 
 use bytes::Bytes;
-use sakia_protocol::binary::{Binary, Format, binary_struct};
+use sakia_protocol::binary::{Binary, Cursor, DecodeError, Format, binary_struct};
 use sakia_protocol::ids::{LeaderEpoch, Offset, ProducerId};
+use usize_cast::IntoUsize;
 
 use crate::wal::object_ack::stream_checkpoint::are_epochs_increasing;
 
 const FORMAT: Format = Format { name: "segment manifest", magic: b"SAKIATIR", version: 1 };
 
-/// One part of a remote segment, stored as an object of whole batches.
+/// One part of a remote segment, stored as an object of whole batches, or one block of a part.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SegmentPart {
     /// The offset after the part's last record.
@@ -60,11 +63,48 @@ pub struct SegmentManifest {
     pub producers: Bytes,
     /// The aborted transactions, ordered by marker offset.
     pub aborted: Vec<AbortedTxn>,
+    /// The blocks of all parts in offset order. The list is empty if every part is a single block.
+    pub blocks: Vec<SegmentPart>,
+}
+
+/// Consecutive blocks of one part, which one ranged GET reads.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct PartRange<'a> {
+    /// The index of the part in the manifest.
+    pub part: usize,
+    /// The location of the blocks in the part.
+    pub bytes: Range<usize>,
+    /// The offsets for which a read starts in these blocks. For a segment's first block, they begin at zero.
+    pub offsets: Range<Offset>,
+    pub blocks: &'a [SegmentPart],
 }
 
 binary_struct!(SegmentPart { next, length, crc32c, max_timestamp_ms });
 binary_struct!(AbortedTxn { producer_id, first, marker });
-binary_struct!(SegmentManifest { base, parts, epochs, producers, aborted });
+
+impl Binary for SegmentManifest {
+    fn put(&self, out: &mut Vec<u8>) {
+        self.base.put(out);
+        self.parts.put(out);
+        self.epochs.put(out);
+        self.producers.put(out);
+        self.aborted.put(out);
+        if !self.blocks.is_empty() {
+            self.blocks.put(out);
+        }
+    }
+
+    fn take(input: &mut Cursor<'_>) -> Result<Self, DecodeError> {
+        Ok(Self {
+            base: input.read()?,
+            parts: input.read()?,
+            epochs: input.read()?,
+            producers: input.read()?,
+            aborted: input.read()?,
+            blocks: if input.is_empty() { Vec::new() } else { input.read()? },
+        })
+    }
+}
 
 impl SegmentPart {
     pub fn matches_checksum(&self, bytes: &[u8]) -> bool {
@@ -72,12 +112,36 @@ impl SegmentPart {
     }
 }
 
+impl AbortedTxn {
+    pub fn overlaps(&self, offsets: &Range<Offset>) -> bool {
+        self.first < offsets.end && self.marker >= offsets.start
+    }
+}
+
 impl SegmentManifest {
-    /// Returns the index of the part that contains the first record at or after `offset`, or `None` if the segment ends
-    /// before it.
-    pub fn part_at(&self, offset: Offset) -> Option<usize> {
-        let found = self.parts.partition_point(|part| part.next <= offset);
-        (found < self.parts.len()).then_some(found)
+    fn all_blocks(&self) -> &[SegmentPart] {
+        if self.blocks.is_empty() { &self.parts } else { &self.blocks }
+    }
+
+    /// Returns the block with the first record at or after `offsets.start`, and as many of the part's following blocks
+    /// as begin within `offsets` and keep the total within `max_bytes`. Returns `None` if the segment ends before.
+    pub fn range_at(&self, offsets: Range<Offset>, max_bytes: usize) -> Option<PartRange<'_>> {
+        let all = self.all_blocks();
+        let first = all.partition_point(|block| block.next <= offsets.start);
+        let mut length = all.get(first)?.length.into_usize();
+        let part = self.parts.partition_point(|part| part.next <= offsets.start);
+        let end = offsets.end.min(self.parts[part].next);
+        let mut last = first;
+        while all[last].next < end && length + all[last + 1].length.into_usize() <= max_bytes {
+            last += 1;
+            length += all[last].length.into_usize();
+        }
+        let end_of = |earlier: &[SegmentPart]| earlier.last().map_or(Offset::ZERO, |previous| previous.next);
+        let part_start = end_of(&self.parts[..part]);
+        let before = all[..first].iter().rev().take_while(|block| block.next > part_start);
+        let position = before.map(|block| block.length.into_usize()).sum();
+        let offsets = end_of(&all[..first])..all[last].next;
+        Some(PartRange { part, bytes: position..position + length, offsets, blocks: &all[first..=last] })
     }
 
     /// Returns the largest record timestamp in milliseconds, or `None` if no record has one.
@@ -85,14 +149,15 @@ impl SegmentManifest {
         self.parts.iter().map(|part| part.max_timestamp_ms).max().filter(|timestamp_ms| *timestamp_ms >= 0)
     }
 
-    /// Returns the index of the first part with a record at or after `timestamp_ms`.
-    pub fn part_since(&self, timestamp_ms: i64) -> Option<usize> {
-        self.parts.iter().position(|part| part.max_timestamp_ms >= timestamp_ms)
+    /// Returns the last offset of each block that has a record at or after `timestamp_ms`.
+    pub fn blocks_since(&self, timestamp_ms: i64) -> impl Iterator<Item = Offset> {
+        let blocks = self.all_blocks().iter().filter(move |block| block.max_timestamp_ms >= timestamp_ms);
+        blocks.filter_map(|block| block.next.previous())
     }
 
     /// Returns the aborted transactions that overlap `offsets`.
     pub fn aborted_in(&self, offsets: Range<Offset>) -> impl Iterator<Item = AbortedTxn> {
-        self.aborted.iter().copied().filter(move |one| one.first < offsets.end && one.marker >= offsets.start)
+        self.aborted.iter().copied().filter(move |txn| txn.overlaps(&offsets))
     }
 
     pub fn encode(&self) -> Bytes {
@@ -105,10 +170,25 @@ impl SegmentManifest {
     }
 
     fn is_consistent(&self) -> bool {
-        self.parts.first().is_some_and(|first| self.base < first.next)
-            && self.parts.is_sorted_by(|part, later| part.next < later.next)
-            && self.parts.iter().all(|part| part.length > 0)
+        let blocks = self.all_blocks();
+        blocks.first().is_some_and(|first| self.base < first.next)
+            && blocks.is_sorted_by(|block, later| block.next < later.next)
+            && blocks.iter().all(|block| block.length > 0)
+            && self.do_blocks_fill_parts()
             && are_epochs_increasing(&self.epochs)
+    }
+
+    fn do_blocks_fill_parts(&self) -> bool {
+        let mut remaining = self.all_blocks();
+        for part in &self.parts {
+            let Some(last) = remaining.iter().position(|block| block.next == part.next) else { return false };
+            let (blocks, later) = remaining.split_at(last + 1);
+            if blocks.iter().map(|block| u64::from(block.length)).sum::<u64>() != u64::from(part.length) {
+                return false;
+            }
+            remaining = later;
+        }
+        remaining.is_empty()
     }
 }
 
@@ -129,15 +209,56 @@ mod tests {
             epochs: vec![(LeaderEpoch::new(0), Offset::ZERO), (LeaderEpoch::new(4), Offset::new(12))],
             producers: Bytes::from_static(b"snapshot"),
             aborted: vec![aborted(1, 12, 18), aborted(2, 30, 55)],
+            blocks: Vec::new(),
         }
     }
 
+    /// Returns a manifest whose second part has three blocks.
+    fn with_blocks() -> SegmentManifest {
+        let block = |(next, length, max_timestamp_ms)| SegmentPart {
+            next: Offset::new(next),
+            length,
+            crc32c: 7,
+            max_timestamp_ms,
+        };
+        let blocks = [(20, 9, 1000), (25, 2, 800), (30, 3, 900), (35, 4, 700), (40, 9, 3000)].map(block).into();
+        SegmentManifest { blocks, ..contents() }
+    }
+
     #[test]
-    fn finds_part_by_offset_and_timestamp() {
-        let contents = contents();
-        let at = |offset| contents.part_at(Offset::new(offset));
-        assert_eq!([10, 19, 20, 34, 39, 40].map(at), [Some(0), Some(0), Some(1), Some(1), Some(2), None]);
-        assert_eq!([0, 1000, 1001, 3001].map(|time| contents.part_since(time)), [Some(0), Some(0), Some(2), None]);
+    fn range_has_whole_blocks_of_one_part_within_the_limits() {
+        let range = |manifest: SegmentManifest, from, end, max_bytes| {
+            let found = manifest.range_at(Offset::new(from)..Offset::new(end), max_bytes)?;
+            Some((found.part, found.bytes, found.offsets.start.get()..found.offsets.end.get()))
+        };
+        assert_eq!(range(with_blocks(), 10, 99, 99), Some((0, 0..9, 0..20)));
+        assert_eq!(range(with_blocks(), 20, 99, 99), Some((1, 0..9, 20..35)));
+        assert_eq!(range(with_blocks(), 24, 99, 8), Some((1, 0..5, 20..30)));
+        assert_eq!(range(with_blocks(), 25, 30, 99), Some((1, 2..5, 25..30)));
+        assert_eq!(range(with_blocks(), 34, 99, 0), Some((1, 5..9, 30..35)));
+        assert_eq!(range(with_blocks(), 40, 99, 99), None);
+        assert_eq!(range(contents(), 34, 99, 0), Some((1, 0..9, 20..35)));
+    }
+
+    #[test]
+    fn finds_blocks_by_timestamp() {
+        let since = |time| with_blocks().blocks_since(time).map(Offset::get).collect::<Vec<_>>();
+        assert_eq!([900, 1001, 3001].map(since), [vec![19, 29, 39], vec![39], vec![]]);
+    }
+
+    #[test]
+    fn rejects_blocks_that_do_not_fill_the_parts() {
+        let edits: [fn(&mut SegmentManifest); 4] = [
+            |manifest| manifest.blocks[2].length += 1,
+            |manifest| manifest.blocks[3].next = Offset::new(34),
+            |manifest| manifest.blocks.truncate(4),
+            |manifest| manifest.parts.truncate(2),
+        ];
+        for edit in edits {
+            let mut manifest = with_blocks();
+            edit(&mut manifest);
+            assert_eq!(SegmentManifest::decode(&manifest.encode()), None);
+        }
     }
 
     #[test]
@@ -154,6 +275,7 @@ mod tests {
     #[test]
     fn manifest_matches_golden_bytes() {
         assert_eq!(contents().encode(), include_bytes!("../../testdata/tier-contents-1.bin")[..]);
+        assert_eq!(with_blocks().encode(), include_bytes!("../../testdata/tier-contents-1-blocks.bin")[..]);
     }
 
     #[test]
@@ -174,8 +296,9 @@ mod tests {
 
     #[test]
     fn manifest_round_trips_and_corruption_is_detected() {
-        let bytes = contents().encode();
-        assert_eq!(SegmentManifest::decode(&bytes), Some(contents()));
+        assert_eq!(SegmentManifest::decode(&contents().encode()), Some(contents()));
+        let bytes = with_blocks().encode();
+        assert_eq!(SegmentManifest::decode(&bytes), Some(with_blocks()));
         for len in 0..bytes.len() {
             assert_eq!(SegmentManifest::decode(&bytes.slice(..len)), None, "truncated to {len} bytes");
         }

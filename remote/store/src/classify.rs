@@ -118,7 +118,7 @@ fn transport_advice(failure: HttpFailure<'_>) -> Option<&'static str> {
         None if mentions(&["corrupt message", "tls", "handshake"]) => {
             Some("the TLS handshake failed; check whether `endpoint` must begin with http:// instead of https://")
         }
-        None if mentions(&["connection refused", "unreachable", "no route", "connect timeout"]) => {
+        None if mentions(&["connection refused", "unreachable", "no route", "tcp connect error"]) => {
             Some("check the host and port in the `endpoint` parameter of the URL, and that the store is running")
         }
         None => None,

@@ -1,28 +1,31 @@
 //! Object stores for Google Cloud Storage and Azure Blob Storage.
 //!
-//! Requests run on store threads and are signed by the `object_store` crate. That crate also loads and refreshes
+//! Requests run on store threads and are signed by the `object_store` crate. That crate also loads
 //! credentials from the usual sources: environment variables, a credentials file, workload identity or instance
-//! identity.
+//! identity. The module `credentials` refreshes them in the background.
 //!
 //! The crate's own retries are disabled and its HTTP client is replaced, so that every request sent is counted and
 //! classified here.
 
 mod client;
+mod credentials;
 pub mod http;
 pub mod page_tokens;
 
 use std::io;
+use std::path::PathBuf;
 use std::str::FromStr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use object_store::RetryConfig;
 use object_store::azure::MicrosoftAzureBuilder;
-use object_store::gcp::GoogleCloudStorageBuilder;
+use object_store::gcp::{GoogleCloudStorageBuilder, GoogleConfigKey};
 use sakia_remote::limits::ATTEMPT_TIMEOUT;
 use sakia_remote::url::{AzUrl, GsUrl};
 
 use self::client::{CloudClient, Pagination};
+use super::credentials::Rejections;
 use super::threads::ThreadedStore;
 use http::Connector;
 use page_tokens::PageTokenCache;
@@ -58,21 +61,34 @@ impl CloudConfig {
 /// # Errors
 /// If the endpoint or the credential configuration is invalid, or a thread cannot be started.
 pub fn open_gs(url: &GsUrl, config: &CloudConfig) -> io::Result<ThreadedStore> {
+    let rejections = Arc::<Rejections>::default();
+    let variables = config.options_for("GOOGLE_");
+    let mut builder = variables.fold(GoogleCloudStorageBuilder::new(), |b, (key, value)| b.with_config(key, value));
+    if url.service().starts_with("http://") {
+        // Emulators need no token, and a real token must never be sent over plain HTTP.
+        builder = builder.with_bearer_token("");
+    }
+    let builder = builder
+        .with_bucket_name(&url.bucket)
+        .with_base_url(url.service())
+        .with_retry(no_retries())
+        .with_http_connector(Connector::new(config, Arc::clone(&rejections)));
+    let template = builder.clone();
+    let build = move || Ok(Arc::clone(template.clone().build()?.credentials()));
+    let credentials = credentials::cached(&url.bucket, google_key_files(&builder, config), rejections, build)?;
+    let builder = builder.with_credentials(credentials);
     ThreadedStore::start(&config.thread_name, config.threads, |metrics| {
-        let variables = config.options_for("GOOGLE_");
-        let mut builder = variables.fold(GoogleCloudStorageBuilder::new(), |b, (key, value)| b.with_config(key, value));
-        if url.service().starts_with("http://") {
-            // Emulators need no token, and a real token must never be sent over plain HTTP.
-            builder = builder.with_bearer_token("");
-        }
-        let store = builder
-            .with_bucket_name(&url.bucket)
-            .with_base_url(url.service())
-            .with_retry(no_retries())
-            .with_http_connector(Connector::new(url.service(), config)?)
-            .build()?;
-        Ok(CloudClient::new(store, Pagination::StartAfterKey, metrics))
+        Ok(CloudClient::new(builder.clone().build()?, Pagination::StartAfterKey, metrics))
     })
+}
+
+/// Returns the files in which `object_store` looks for a key.
+fn google_key_files(builder: &GoogleCloudStorageBuilder, config: &CloudConfig) -> Vec<PathBuf> {
+    let keys = [GoogleConfigKey::ServiceAccount, GoogleConfigKey::ApplicationCredentials];
+    let named = keys.iter().filter_map(|key| builder.get_config_value(key));
+    let home = config.variables.iter().find(|(name, _)| name == "HOME");
+    let default = home.map(|(_, home)| format!("{home}/.config/gcloud/application_default_credentials.json"));
+    named.chain(default).map(PathBuf::from).collect()
 }
 
 /// Starts the store threads for an Azure Blob Storage container. No request is sent yet.
@@ -81,22 +97,26 @@ pub fn open_gs(url: &GsUrl, config: &CloudConfig) -> io::Result<ThreadedStore> {
 /// If the endpoint or the credential configuration is invalid, or a thread cannot be started.
 pub fn open_az(url: &AzUrl, config: &CloudConfig) -> io::Result<ThreadedStore> {
     let tokens = Arc::new(Mutex::new(PageTokenCache::default()));
+    let rejections = Arc::<Rejections>::default();
+    let variables = config.options_for("AZURE_");
+    let mut builder = variables.fold(MicrosoftAzureBuilder::new(), |b, (key, value)| b.with_config(key, value));
+    if let Some((_, endpoint)) = config.variables.iter().find(|(name, _)| name == "IDENTITY_ENDPOINT") {
+        builder = builder.with_msi_endpoint(endpoint);
+    }
+    let builder = builder
+        // Only the URL selects the endpoint. Ignore an emulator setting in the environment.
+        .with_use_emulator(false)
+        .with_account(&url.account)
+        .with_container_name(&url.container)
+        .with_endpoint(url.service())
+        .with_retry(no_retries())
+        .with_http_connector(Connector::new(config, Arc::clone(&rejections)));
+    let template = builder.clone();
+    let build = move || Ok(Arc::clone(template.clone().build()?.credentials()));
+    // Azure's only file is that of a federated token, which the provider reads for each renewal.
+    let builder = builder.with_credentials(credentials::cached(&url.container, Vec::new(), rejections, build)?);
     ThreadedStore::start(&config.thread_name, config.threads, |metrics| {
-        let variables = config.options_for("AZURE_");
-        let mut builder = variables.fold(MicrosoftAzureBuilder::new(), |b, (key, value)| b.with_config(key, value));
-        if let Some((_, endpoint)) = config.variables.iter().find(|(name, _)| name == "IDENTITY_ENDPOINT") {
-            builder = builder.with_msi_endpoint(endpoint);
-        }
-        let store = builder
-            // Only the URL selects the endpoint. Ignore an emulator setting in the environment.
-            .with_use_emulator(false)
-            .with_account(&url.account)
-            .with_container_name(&url.container)
-            .with_endpoint(url.service())
-            .with_retry(no_retries())
-            .with_http_connector(Connector::new(&url.service(), config)?)
-            .build()?;
-        Ok(CloudClient::new(store, Pagination::ContinuationToken(Arc::clone(&tokens)), metrics))
+        Ok(CloudClient::new(builder.clone().build()?, Pagination::ContinuationToken(Arc::clone(&tokens)), metrics))
     })
 }
 

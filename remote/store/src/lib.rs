@@ -11,11 +11,15 @@ pub mod classify;
 #[cfg(feature = "cloud")]
 pub mod cloud;
 pub mod conformance;
+#[cfg(feature = "https")]
+mod credentials;
 pub mod direct;
 #[cfg(feature = "file")]
 pub mod file;
 pub mod hedge;
 pub mod hedged;
+#[cfg(feature = "https")]
+mod https;
 pub mod label;
 #[cfg(all(feature = "cloud", feature = "file", feature = "s3"))]
 pub mod open;

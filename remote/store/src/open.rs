@@ -3,7 +3,6 @@
 use std::io;
 use std::time::Duration;
 
-use sakia_remote::limits::ATTEMPT_TIMEOUT;
 use sakia_remote::url::{StorageUrl, UrlError, zones};
 
 use super::cloud::CloudConfig;
@@ -74,11 +73,16 @@ pub fn open(
 ///
 /// # Errors
 /// [`OpenError::PrefixMismatch`] if the key prefixes differ, or any error of [`open`].
-pub fn open_all(urls: &str, threads: usize, variables: &[(String, String)]) -> Result<Vec<OpenedStore>, OpenError> {
+pub fn open_all(
+    urls: &str,
+    threads: usize,
+    attempt_timeout: Duration,
+    variables: &[(String, String)],
+) -> Result<Vec<OpenedStore>, OpenError> {
     let mut all: Vec<OpenedStore> = Vec::new();
     for bucket in zones::split(urls)? {
         let mut opened =
-            open(bucket.url, format!("store-wal{}", all.len()), threads, ATTEMPT_TIMEOUT, variables.to_vec())?;
+            open(bucket.url, format!("store-wal{}", all.len()), threads, attempt_timeout, variables.to_vec())?;
         if let Some(first) = all.first() {
             if first.prefix != opened.prefix {
                 return Err(OpenError::PrefixMismatch);

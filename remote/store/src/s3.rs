@@ -5,9 +5,10 @@
 
 mod body;
 mod client;
-pub mod credentials;
+mod credentials;
 mod directory;
 mod encryption;
+mod http;
 
 use std::time::Duration;
 use std::{fmt, io};
@@ -16,6 +17,7 @@ use sakia_remote::limits::ATTEMPT_TIMEOUT;
 use sakia_remote::url::S3Url;
 
 use self::client::S3Client;
+use self::credentials::CachingProvider;
 use self::encryption::RequiredEncryption;
 use super::threads::ThreadedStore;
 
@@ -82,7 +84,8 @@ impl S3Config {
 /// If a store thread or its runtime cannot be started.
 pub fn open(config: &S3Config) -> io::Result<ThreadedStore> {
     let encryption = RequiredEncryption::new(config.url.encryption.clone());
+    let provider = CachingProvider::new(&config.url);
     ThreadedStore::start(&config.thread_name, config.threads, |metrics| {
-        Ok(S3Client::new(config, encryption.clone(), metrics))
+        Ok(S3Client::new(config, encryption.clone(), provider.clone(), metrics))
     })
 }

@@ -1,4 +1,6 @@
 //! The log of `sakia server` and `sakia bucket`: text on standard error, or lines of JSON on standard output.
+//!
+//! Each line is written by the thread that logs it. There is no queue that could drop lines of the audit log.
 
 use std::time::SystemTime;
 use std::{fmt, io};
@@ -22,6 +24,8 @@ const DEFAULT_LOG_FILTER: &str = "info,openraft=error,aws_config=warn";
 /// Starts to log, with levels that IncrementalAlterConfigs can change.
 pub(crate) fn init(format: OutputFormat) {
     let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(DEFAULT_LOG_FILTER));
+    // The audit log does not inherit the root level. A later directive of its own replaces this one.
+    let filter = EnvFilter::new(format!("audit=info,{filter}"));
     let directives = filter.to_string();
     let (writer, line_format) = match format {
         OutputFormat::Text => (BoxMakeWriter::new(io::stderr), LineFormat::Text(Format::default().with_ansi(false))),

@@ -27,7 +27,7 @@ use tracing::{info, warn};
 use usize_cast::IntoUsize;
 
 use crate::error::CliError;
-use crate::properties::ConfigArgs;
+use crate::properties::{ConfigArgs, SecretWatcher};
 use crate::stop::Input;
 use crate::{OutputArgs, io_driver, listeners, logging, pinning, process_metrics, properties, stop, store};
 
@@ -58,7 +58,8 @@ pub(crate) struct ServerArgs {
 /// Runs the server until it is stopped or fails.
 pub(crate) fn run(args: &ServerArgs) -> Result<(), CliError> {
     logging::init(args.output.format());
-    let (config, findings) = args.config.check()?;
+    let mut secrets = SecretWatcher::new(&args.config)?;
+    let (config, findings) = secrets.check()?;
     for finding in &findings {
         match finding.problem.severity {
             Severity::Note if config.is_some() => info!("{finding}"),
@@ -93,6 +94,11 @@ pub(crate) fn run(args: &ServerArgs) -> Result<(), CliError> {
     if let Some(warning) = lowered {
         warn!("{warning}");
     }
+    let updates = running.credential_updates();
+    std::thread::Builder::new()
+        .name("secrets".to_owned())
+        .spawn(move || secrets.run(&updates))
+        .map_err(CliError::failed)?;
     std::thread::Builder::new()
         .name("end".to_owned())
         .spawn(move || sender.send(ServerEvent::Ended(running.join())))
@@ -114,7 +120,7 @@ fn start(config: Arc<BrokerConfig>) -> Result<ServerHandle, CliError> {
     let mut factory: Option<StoreFactory> = None;
     let capabilities = if config.wal.enabled { StoreCapabilities::probing() } else { StoreCapabilities::default() };
     if config.wal.enabled {
-        let buckets = store::open_all(&config.wal.url, config.wal.store_threads)?;
+        let buckets = store::open_all(&config)?;
         let is_zonal = buckets.iter().any(|bucket| bucket.is_zonal);
         let alone = !is_zonal || config.wal.allow_zonal;
         let ack_capability = if alone { ObjectAckSupport::AllTopics } else { ObjectAckSupport::ReplicatedTopics };

@@ -49,8 +49,10 @@ pub(crate) fn open_tier(config: &BrokerConfig) -> Result<OpenedStore, CliError> 
 }
 
 /// Opens the buckets in `remote.wal.storage.url`, in the order of their indexes.
-pub(crate) fn open_all(urls: &str, threads: usize) -> Result<Vec<OpenedStore>, CliError> {
-    open::open_all(urls, threads, &variables()).map_err(open_error("remote.wal.storage.url"))
+pub(crate) fn open_all(config: &BrokerConfig) -> Result<Vec<OpenedStore>, CliError> {
+    let wal = &config.wal;
+    open::open_all(&wal.url, wal.store_threads, wal.request_timeout, &variables())
+        .map_err(open_error("remote.wal.storage.url"))
 }
 
 /// Opens the buckets in `remote.wal.storage.url` for an admin command, in the order of their indexes.

@@ -29,6 +29,10 @@ const SLOW_TESTS: &[&str] = &[
     "liveness::",
     "read_replicas::consumers_fall_back_to_leader_while_read_replica_is_unavailable",
     "read_replicas::late_read_replica_skips_old_records",
+    "remote_read_amplification::consumers_that_seek_pause_or_share_a_partition_waste_little",
+    "remote_read_amplification::fast_consumer_gets_parallel_gets_of_large_ranges",
+    "remote_read_amplification::hundreds_of_partitions_with_small_batches_share_a_small_cache",
+    "remote_read_amplification::small_cache_on_several_shards_serves_any_fetch_size",
     "targeted_scenarios::",
     "tier::failed_copy_keeps_local_segment_and_is_logged_and_retried",
 ];

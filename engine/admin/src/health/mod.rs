@@ -252,7 +252,7 @@ impl Health {
                 STORE_UNAVAILABLE => self.add(checks::UNAVAILABLE_STORES, store()),
                 STORE_FOREIGN => self.add(checks::FOREIGN_STORES, store()),
                 FALLBACK_PARTITIONS => self.add(checks::FALLBACK, counted()),
-                LIMIT_USAGE => self.check_limit(id, &sample.label("setting"), (sample.value * 100.0).round()),
+                LIMIT_USAGE => self.check_limit(id, sample.label("setting"), (sample.value * 100.0).round()),
                 _ => {}
             }
         }

@@ -4,6 +4,8 @@ use super::*;
 use crate::broker::tests::{configs, read};
 use crate::keys::tests::sample_values;
 
+const STORED_UNCLEAN_ELECTION: &str = "dynamic.unclean.leader.election.enable";
+
 type Pairs<'a> = &'a [(&'a str, &'a str)];
 
 const NODE: DynamicScope = DynamicScope::Node(BrokerId::new(1));
@@ -145,4 +147,11 @@ fn secrets_and_security_keys_are_removed_for_backups() {
     let mut image = image(&[&public[..], &[("plugin.secret", "secret")]].concat(), &stores);
     remove_secret_configs(&mut image);
     assert_eq!(image.configs, [(ConfigResource::Cluster, configs(&public))].into());
+}
+
+#[test]
+fn default_limits_need_no_entry_in_the_metadata_log() {
+    for limit in ClusterLimit::ALL {
+        assert_eq!(find_broker_key(limit.key()).unwrap().default, limit.initial_value().to_string());
+    }
 }

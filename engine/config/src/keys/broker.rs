@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use sakia_metadata::cluster_limit::ClusterLimit;
+
 use super::{
     CLEANUP_POLICIES, COMPRESSION_TYPES, ConfigKey, ConfigType, Effect, GZIP_LEVELS, I16, I32, I64, LZ4_LEVELS, RATIO,
     TIMESTAMP_TYPES, WAL_CODECS, WAL_PRIORITIES, ZSTD_LEVELS, bytes, int, key, ms,
@@ -203,7 +205,7 @@ pub(super) const GENERAL_KEYS: &[ConfigKey] = &[
         Effect::None,
         "The providers of `${provider:[path:]key}` placeholders in other values, each with its class in \
          `config.providers.<name>.class`. Kafka's environment, file and directory providers are built in. \
-         Placeholders are resolved only at startup.",
+         Changed credentials are adopted within 10 seconds, and other values at the next start.",
     )
     .cluster_wide()
     .on_any_node(),
@@ -242,13 +244,22 @@ pub(super) const GENERAL_KEYS: &[ConfigKey] = &[
     )
     .on_any_node(),
     key(
-        "http.console.allowed.hosts",
+        "http.console.anonymous.records.enable",
+        ConfigType::Boolean,
+        "false",
+        Effect::Set(|c, v| c.console.anonymous_records_enabled = v.is_true()),
+        "Whether the console shows records without a login or token although `http.host` is not a loopback address. \
+         Everybody who can reach the port can then read all records. It has no effect if a listener uses TLS or SASL.",
+    )
+    .on_any_node(),
+    key(
+        "http.allowed.hosts",
         ConfigType::List,
         "",
-        Effect::Parse(broker::parse_console_hosts),
-        "Further host names under which the console serves anonymous users, such as `sakia.example.com`, \
-         `*.example.com` or `*`. IP addresses, names without a dot and the node's advertised names are always \
-         allowed. Other names are rejected to prevent DNS rebinding.",
+        Effect::Parse(broker::parse_http_hosts),
+        "Further host names under which `/metrics` and the console are served without a login, token or client \
+         certificate, such as `sakia.example.com`, `*.example.com` or `*`. IP addresses, names without a dot and the \
+         names of the node's listeners are always allowed. Other names are rejected to prevent DNS rebinding.",
     )
     .on_any_node(),
     key(
@@ -295,13 +306,34 @@ pub(super) const GENERAL_KEYS: &[ConfigKey] = &[
         Effect::Set(|c, v| c.memory.handler_bytes = v.optional_usize().unwrap_or(c.memory.handler_bytes)),
         "The total memory for decoded requests, and for responses apart from their records. At the limit, large \
          requests wait. The default is 5% of `memory.budget.bytes`.",
-    ),
+    )
+    .on_any_node(),
+    key(
+        "socket.request.max.elements",
+        int(10_000, 100_000_000),
+        "",
+        Effect::Set(|c, v| c.memory.request_elements_max = v.optional_usize().unwrap_or(c.memory.request_elements_max)),
+        "The number of topics, partitions and other list entries that one request may have, where every 128 bytes of \
+         a string count as one more. A request with more closes its connection. The default is one for every 2 KiB \
+         of `memory.budget.bytes`, up to 1,000,000.",
+    )
+    .on_any_node(),
     key(
         "memory.client.state.bytes",
         bytes(1 << 20, 1 << 40),
         "",
         Effect::Set(|c, v| c.memory.client_state_bytes = v.optional_usize().unwrap_or(c.memory.client_state_bytes)),
         "The total memory for the state of idempotent producers and for fetch sessions. The default is 7% of \
+         `memory.budget.bytes`.",
+    ),
+    key(
+        "memory.coordinator.bytes",
+        bytes(1 << 20, 1 << 40),
+        "",
+        Effect::Set(|c, v| c.memory.coordinator_bytes = v.optional_usize().unwrap_or(c.memory.coordinator_bytes)),
+        "The memory for the groups, committed offsets and transactional IDs that this broker coordinates, in addition \
+         to `memory.budget.bytes`. Near the limit, transactional IDs that have been idle for an hour expire early. At \
+         the limit, requests that need more get `COORDINATOR_NOT_AVAILABLE`. The default is 25% of \
          `memory.budget.bytes`.",
     ),
     key(
@@ -343,8 +375,8 @@ pub(super) const GENERAL_KEYS: &[ConfigKey] = &[
         bytes(1 << 20, 1 << 40),
         "",
         Effect::Set(|c, v| c.memory.tiered_cache_bytes = v.optional_usize().unwrap_or(c.memory.tiered_cache_bytes)),
-        "The total memory for caching records that were read from tiered storage. Each shard gets at least 24 MiB. \
-         The default is 10% of `memory.budget.bytes`.",
+        "The total memory for caching records that were read from tiered storage. The shards divide it equally, \
+         and each gets at least 1 MiB. The default is 10% of `memory.budget.bytes`.",
     ),
     // Threads
     key(
@@ -401,6 +433,70 @@ pub(super) const GENERAL_KEYS: &[ConfigKey] = &[
         "Whether topics can be deleted.",
     )
     .on_controllers(),
+    key(
+        ClusterLimit::Brokers.key(),
+        int(1, 10_000),
+        "1000",
+        Effect::Set(|c, v| c.cluster_limits[ClusterLimit::Brokers as usize] = v.usize()),
+        "The maximum number of registered brokers, including those that are down and have not been unregistered.",
+    )
+    .cluster_wide()
+    .on_controllers(),
+    key(
+        ClusterLimit::Partitions.key(),
+        int(1, 1_000_000),
+        "200000",
+        Effect::Set(|c, v| c.cluster_limits[ClusterLimit::Partitions as usize] = v.usize()),
+        "The maximum number of partitions in the cluster, not counting their replicas.",
+    )
+    .cluster_wide()
+    .on_controllers(),
+    key(
+        ClusterLimit::PartitionsPerTopic.key(),
+        int(10_000, 100_000),
+        "10000",
+        Effect::Set(|c, v| c.cluster_limits[ClusterLimit::PartitionsPerTopic as usize] = v.usize()),
+        "The maximum number of partitions in a topic. As in Kafka, one request creates at most 10,000.",
+    )
+    .cluster_wide()
+    .on_controllers(),
+    key(
+        ClusterLimit::WalEpochsPerPartition.key(),
+        int(1_000, 100_000),
+        "1000",
+        Effect::Set(|c, v| c.cluster_limits[ClusterLimit::WalEpochsPerPartition as usize] = v.usize()),
+        "The maximum number of leader changes among the records of a partition with `remote.wal.ack=object` that are \
+         neither tiered nor deleted. At the limit, the next leader accepts no writes.",
+    )
+    .cluster_wide()
+    .on_controllers(),
+    key(
+        ClusterLimit::SecurityEntries.key(),
+        int(1, 1_000_000),
+        "100000",
+        Effect::Set(|c, v| c.cluster_limits[ClusterLimit::SecurityEntries as usize] = v.usize()),
+        "The maximum number of ACLs, of SCRAM users, and of entities with quotas. Their names may have 168 bytes per \
+         permitted entry.",
+    )
+    .cluster_wide()
+    .on_controllers(),
+    key(
+        ClusterLimit::GroupConfigBytes.key(),
+        bytes(0, 1 << 26),
+        "4194304",
+        Effect::Set(|c, v| c.cluster_limits[ClusterLimit::GroupConfigBytes as usize] = v.usize()),
+        "The maximum total size of the config overrides of all groups. The default is enough for about 50,000.",
+    )
+    .cluster_wide()
+    .on_controllers(),
+    key(
+        "max.forwarded.request.bytes",
+        bytes(1 << 20, 96 << 20),
+        "16777216",
+        Effect::Set(|c, v| c.max_forwarded_request_bytes = v.usize()),
+        "The maximum size of an admin request that a broker forwards to the controller. MirrorMaker sends about 1 KiB \
+         per topic. Keep it below `socket.request.max.bytes` of the controllers.",
+    ),
     key(
         "num.partitions",
         int(1, I32),
@@ -881,10 +977,26 @@ pub(super) const GENERAL_KEYS: &[ConfigKey] = &[
         ms(1, I32),
         "86400000",
         Effect::Set(|c, v| c.transactions.producer_id_expiration = v.millis()),
-        "How long a partition remembers an idle producer. Keep it at or above the producers' `delivery.timeout.ms`. \
-         Producers expire when retention is checked.",
+        "How long a partition remembers an idle producer. Keep it at or above the producers' `delivery.timeout.ms`.",
     )
     .cluster_wide(),
+    key(
+        "producer.id.expiration.check.interval.ms",
+        ms(1, I32),
+        "600000",
+        Effect::Set(|c, v| c.transactions.producer_id_expiration_check_interval = v.millis()),
+        "How often partitions forget the producers that have been idle for `producer.id.expiration.ms`.",
+    ),
+    key(
+        "producer.id.eviction.idle.ms",
+        ms(1000, I32),
+        "120000",
+        Effect::Set(|c, v| c.transactions.producer_id_eviction_idle = v.millis()),
+        "How long a producer must have been idle before a partition may forget it because \
+         `memory.client.state.bytes` is scarce. A later retry would be appended again. Until then, new producers of \
+         the partitions with the most state are slowed down instead. The default is the Java client's \
+         `delivery.timeout.ms`.",
+    ),
     key(
         "transaction.partition.verification.enable",
         ConfigType::Boolean,
@@ -944,6 +1056,14 @@ pub(super) const GENERAL_KEYS: &[ConfigKey] = &[
         "600000",
         Effect::Set(|c, v| c.groups.offsets_retention_check_interval = v.millis()),
         "How often the group coordinator deletes expired offsets and unused groups.",
+    ),
+    key(
+        "offsets.commit.timeout.ms",
+        ms(1, I32),
+        "5000",
+        Effect::Set(|c, v| c.groups.commit_timeout = v.millis()),
+        "How long the group coordinator waits for the replicas of `__consumer_offsets` to receive an offset commit or \
+         a change of a group.",
     ),
     key(
         "offset.metadata.max.bytes",
@@ -1068,6 +1188,14 @@ pub(super) const GENERAL_KEYS: &[ConfigKey] = &[
         "The server-side assignors that members can select: `uniform`, `range` or both. The first one is the default.",
     ),
     key(
+        "group.coordinator.rebalance.protocols",
+        ConfigType::ListOf(&["classic", "consumer", "share", "streams"]),
+        "classic,consumer,streams",
+        Effect::Parse(consumer_group::parse_rebalance_protocols),
+        "The enabled group protocols, which must include `classic`. Without `consumer`, the broker rejects consumers \
+         that use the protocol of KIP-848. `share` and `streams` have no effect.",
+    ),
+    key(
         "group.consumer.migration.policy",
         ConfigType::String,
         "bidirectional",
@@ -1090,6 +1218,15 @@ pub(super) const GENERAL_KEYS: &[ConfigKey] = &[
         "600000",
         Effect::Set(|c, v| c.connection_idle_timeout = v.millis()),
         "How long a connection may be idle before it is closed.",
+    )
+    .on_any_node(),
+    key(
+        "connection.authentication.timeout.ms",
+        ms(1000, I32),
+        "7000",
+        Effect::Set(|c, v| c.authentication_timeout = v.millis()),
+        "How long a client may take for each step of its TLS handshake and SASL authentication. The time for which it \
+         waits for this node does not count.",
     )
     .on_any_node(),
     key(
@@ -1166,6 +1303,22 @@ pub(super) const GENERAL_KEYS: &[ConfigKey] = &[
         "The length of each window of the controller mutation quota.",
     )
     .on_controllers(),
+    key(
+        "fetch.max.bytes",
+        bytes(1024, I32),
+        "57671680",
+        Effect::Set(|c, v| c.max_fetch_bytes = v.usize()),
+        "The maximum size of the records in a response to a consumer, whatever the consumer requests. The first batch \
+         is returned even if it is larger.",
+    ),
+    key(
+        "max.request.partition.size.limit",
+        int(1, I32),
+        "2000",
+        Effect::Set(|c, v| c.max_partitions_per_page = v.usize()),
+        "The maximum number of partitions in a DescribeTopicPartitions response. Clients request the rest with the \
+         returned cursor.",
+    ),
     key(
         "max.incremental.fetch.session.cache.slots",
         int(0, I32),
@@ -1279,6 +1432,14 @@ pub(super) const GENERAL_KEYS: &[ConfigKey] = &[
         Effect::Parse(wal::parse_puts_in_flight),
         "A fixed limit on concurrent WAL object uploads, across all topics. By default, the limit is 4 and rises \
          with the load, up to one upload per 8 MiB of `remote.wal.log.manager.combiner.queue.size` and at most 64.",
+    ),
+    key(
+        "remote.wal.storage.request.timeout.ms",
+        ms(1000, 600_000),
+        "4000",
+        Effect::Set(|c, v| c.wal.request_timeout = v.millis()),
+        "How long a request to a WAL bucket may take before it is retried. A WAL object has up to 8 MiB, so increase \
+         this value if one connection cannot transfer that much within the timeout.",
     ),
     key(
         "remote.wal.fallback.after.ms",

@@ -123,6 +123,12 @@ pub(super) const SECURITY_KEYS: &[ConfigKey] = &[
         "How long the response to a failed SASL authentication is delayed.",
     ),
     listener(
+        "sasl.server.max.receive.size",
+        int(1, I32),
+        "524288",
+        "The maximum size of a request during a SASL authentication, which limits the size of an OAuth token.",
+    ),
+    listener(
         "sasl.oauthbearer.jwks.endpoint.url",
         Url,
         "",

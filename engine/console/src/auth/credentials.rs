@@ -19,8 +19,8 @@ pub(super) struct Login {
 
 enum Credential {
     Scram(ScramMechanism, ScramCredential),
-    /// A password from the static config, which cannot change while the process runs.
-    Plain,
+    /// A password from the static config of a listener.
+    Plain(Arc<SaslListener>, Secret),
     Token {
         expires_at_ms: Option<i64>,
     },
@@ -33,7 +33,7 @@ impl Login {
             Credential::Scram(mechanism, credential) => {
                 users.get(self.principal.name()).and_then(|user| user.get(mechanism)) == Some(credential)
             }
-            Credential::Plain => true,
+            Credential::Plain(listener, password) => has_plain_user(listener, self.principal.name(), password),
             Credential::Token { expires_at_ms } => expires_at_ms.is_none_or(|expiry| wall_clock_ms() < expiry),
         }
     }
@@ -62,9 +62,9 @@ impl CredentialVerifier {
         password: &Secret,
         users: &ScramCredentials,
     ) -> Option<Login> {
-        let mut plain = self.listeners.iter().filter_map(|listener| listener.config().plain.as_ref()?.get(user));
-        let credential = if plain.any(|expected| expected == password) {
-            Credential::Plain
+        let plain = self.listeners.iter().find(|listener| has_plain_user(listener, user, password));
+        let credential = if let Some(listener) = plain {
+            Credential::Plain(listener.clone(), password.clone())
         } else {
             // An unknown user waits in the same queue as a known one.
             let stored = users.get(user).cloned().unwrap_or_default();
@@ -84,6 +84,10 @@ impl CredentialVerifier {
         let user = self.offload.run(validate).await?;
         Some(Login { principal: user.principal, credential: Credential::Token { expires_at_ms: user.expires_at_ms } })
     }
+}
+
+fn has_plain_user(listener: &SaslListener, user: &str, password: &Secret) -> bool {
+    listener.config().plain.as_ref().is_some_and(|users| users.get(user) == Some(password))
 }
 
 /// The comparison need not take constant time, because it compares hashes that the user cannot choose.

@@ -293,7 +293,6 @@ mod tests {
                 range,
                 bill: bill.report(),
                 is_partial: false,
-                has_remedies: false,
                 charts: charts(&metrics, &bill),
                 caveat: None,
                 clients: bill.clients().into_iter().map(|client| (client.description(), client)).collect(),

@@ -3,18 +3,19 @@
 //! The partition changes that follow from a broker's state change are part of the same log entry. No image therefore
 //! shows a fenced leader, or a restarted broker that leads in its old leader epoch. This module performs no I/O.
 
+use sakia_metadata::cluster_limit::ClusterLimit;
 use sakia_metadata::event::{BrokerRegistered, BrokerRemoved, BrokerStateChanged, Event};
 use sakia_metadata::image::{BrokerImage, BrokerState, Image, IsrMember};
 use sakia_metadata::read_replica::is_read_replica;
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, MetadataIndex, Uuid};
 
-use super::{update_partitions, wal_metadata};
+use super::{check_limit, update_partitions, wal_metadata};
 use crate::command::{
     AssignMetadataPartition, ControlledShutdown, FenceBroker, RegisterBroker, RemoveBroker, UnfenceBroker,
 };
 use crate::election::{Brokers, PartitionTrigger};
 use crate::error::CommandError;
-use crate::limits::{BROKERS_MAX, REGISTRATION_ITEMS_MAX, TEXT_BYTES_MAX};
+use crate::limits::{REGISTRATION_ITEMS_MAX, TEXT_BYTES_MAX};
 
 /// Registers a broker. A process that registers again keeps its broker epoch, unless that epoch is retired.
 pub(super) fn register(
@@ -211,11 +212,9 @@ fn registered_event(command: &RegisterBroker, epoch: BrokerEpoch, state: BrokerS
 }
 
 fn check_bounds(image: &Image, command: &RegisterBroker) -> Result<(), CommandError> {
-    let new = !image.brokers.contains_key(&command.broker);
-    if new && image.brokers.len() >= BROKERS_MAX {
-        return Err(CommandError::TooMany { resource: "brokers", max: BROKERS_MAX });
+    if !image.brokers.contains_key(&command.broker) {
+        check_limit(image, ClusterLimit::Brokers, image.brokers.len() + 1)?;
     }
-    wal_metadata::check_capacity(image, command.broker)?;
     let items = [command.listeners.len(), command.log_dirs.len(), command.features.len()];
     if items.into_iter().any(|count| count > REGISTRATION_ITEMS_MAX) {
         return Err(CommandError::TooMany {

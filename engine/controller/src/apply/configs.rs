@@ -8,15 +8,15 @@
 use std::collections::BTreeSet;
 
 use sakia_config::MIN_INSYNC_REPLICAS;
+use sakia_metadata::cluster_limit::{ClusterLimit, group_config_bytes};
 use sakia_metadata::event::{ConfigsSet, Event, PartitionChanged};
-use sakia_metadata::image::{ConfigResource, Configs, Image, PartitionImage};
-use sakia_protocol::ids::TopicId;
+use sakia_metadata::image::{ConfigResource, Configs, Image, PartitionImage, TopicImage};
 
+use super::check_limit;
 use super::topics::check_configs;
 use crate::command::{ConfigChange, ConfigOperation, SetConfigs};
 use crate::election::{Brokers, ElectionConfig, PartitionTrigger, affects_elections, next_partition_state};
 use crate::error::CommandError;
-use crate::limits::GROUP_CONFIG_BYTES_MAX;
 
 pub(super) fn set(image: &Image, command: &SetConfigs) -> Result<Vec<Event>, CommandError> {
     let SetConfigs { ref resource, ref changes } = *command;
@@ -38,8 +38,19 @@ pub(super) fn set(image: &Image, command: &SetConfigs) -> Result<Vec<Event>, Com
     }
     let changes = names.iter().map(|&name| (name.clone(), next.get(name).cloned())).collect();
     let mut events = vec![Event::ConfigsSet(ConfigsSet { resource: resource.clone(), changes })];
-    if names.iter().any(|name| affects_elections(name)) {
-        events.extend(update_partitions(image, resource, &events));
+    if !names.iter().any(|name| affects_elections(name)) {
+        return Ok(events);
+    }
+    if let ConfigResource::Topic(id) = resource {
+        let topic = image.topic(id).expect("the topic was found above");
+        let configured = TopicImage { id: *id, name: topic.name.clone(), configs: next, partitions: Vec::new() };
+        update_partitions(image, topic, ElectionConfig::of(image, &configured), &mut events);
+    } else {
+        let mut configured = image.clone();
+        configured.apply(image.index, &events[0]);
+        for topic in image.topics() {
+            update_partitions(image, topic, ElectionConfig::of(&configured, topic), &mut events);
+        }
     }
     Ok(events)
 }
@@ -65,17 +76,13 @@ fn check_changes(resource: &ConfigResource, changes: &[ConfigChange]) -> Result<
     Ok(())
 }
 
-/// Enforces [`GROUP_CONFIG_BYTES_MAX`]. A change that needs no additional space is always allowed.
+/// Enforces [`ClusterLimit::GroupConfigBytes`]. A change that needs no additional space is always allowed.
 fn check_group_capacity(image: &Image, group_id: &str, current: &Configs, next: &Configs) -> Result<(), CommandError> {
-    let bytes = |group_id: &str, configs: &Configs| -> usize {
-        configs.iter().map(|(name, value)| group_id.len() + name.len() + value.len()).sum()
-    };
-    let added = bytes(group_id, next).saturating_sub(bytes(group_id, current));
-    let used: usize = image.configured_groups().map(|(group_id, configs)| bytes(group_id, configs)).sum();
-    if added > 0 && used + added > GROUP_CONFIG_BYTES_MAX {
-        return Err(CommandError::TooMany { resource: "bytes of group configs", max: GROUP_CONFIG_BYTES_MAX });
+    let limit = ClusterLimit::GroupConfigBytes;
+    match group_config_bytes(group_id, next).saturating_sub(group_config_bytes(group_id, current)) {
+        0 => Ok(()),
+        added => check_limit(image, limit, limit.usage(image) + added),
     }
-    Ok(())
 }
 
 pub(crate) fn apply_changes(current: &Configs, changes: &[ConfigChange]) -> Configs {
@@ -96,15 +103,12 @@ fn resolve(current: &Configs, change: &ConfigChange) -> Option<String> {
         ConfigOperation::Delete => None,
         ConfigOperation::Append => {
             let mut items = current_items();
-            for item in split_list(&change.value) {
-                if !items.contains(&item) {
-                    items.push(item);
-                }
-            }
+            let mut known: BTreeSet<&str> = items.iter().copied().collect();
+            items.extend(split_list(&change.value).into_iter().filter(|item| known.insert(item)));
             Some(items.join(","))
         }
         ConfigOperation::Subtract => {
-            let removed = split_list(&change.value);
+            let removed = BTreeSet::from_iter(split_list(&change.value));
             let mut items = current_items();
             items.retain(|item| !removed.contains(item));
             Some(items.join(","))
@@ -117,26 +121,12 @@ fn split_list(text: &str) -> Vec<&str> {
 }
 
 /// Applies the new election config to the partitions that have an ELR or can now have an unclean election.
-fn update_partitions(image: &Image, resource: &ConfigResource, set: &[Event]) -> Vec<Event> {
-    let mut next = image.clone();
-    for event in set {
-        next.apply(image.index, event);
-    }
-    let is_affected = |id: &TopicId| match resource {
-        ConfigResource::Topic(topic) => topic == id,
-        _ => true,
-    };
+fn update_partitions(image: &Image, topic: &TopicImage, rules: ElectionConfig<'_>, events: &mut Vec<Event>) {
     let brokers = Brokers::current(image);
-    let mut events = Vec::new();
-    for topic in next.topics().filter(|topic| is_affected(&topic.id)) {
-        let rules = ElectionConfig::of(&next, topic);
-        let may_change = |partition: &PartitionImage| {
-            !partition.elr.is_empty() || (partition.leader.is_none() && rules.allows_unclean)
-        };
-        for (key, before) in topic.keys().zip(&topic.partitions).filter(|(_, before)| may_change(before)) {
-            let after = next_partition_state(before, PartitionTrigger::ConfigChanged, &brokers, rules);
-            events.extend(after.map(|partition| Event::PartitionChanged(PartitionChanged { key, partition })));
-        }
+    let may_change =
+        |partition: &PartitionImage| !partition.elr.is_empty() || (partition.leader.is_none() && rules.allows_unclean);
+    for (key, before) in topic.keys().zip(&topic.partitions).filter(|(_, before)| may_change(before)) {
+        let after = next_partition_state(before, PartitionTrigger::ConfigChanged, &brokers, rules);
+        events.extend(after.map(|partition| Event::PartitionChanged(PartitionChanged { key, partition })));
     }
-    events
 }

@@ -13,6 +13,7 @@ mod partitions;
 pub(crate) mod reassignments;
 mod security;
 mod store_failures;
+mod topic_batch;
 mod topics;
 mod wal_metadata;
 
@@ -22,6 +23,7 @@ pub use topics::check_topic_name;
 #[cfg(test)]
 mod tests;
 
+use sakia_metadata::cluster_limit::ClusterLimit;
 use sakia_metadata::event::{ControllerActivated, Event, PartitionChanged, ProducerIdsAllocated};
 use sakia_metadata::image::{Image, PartitionImage};
 use sakia_protocol::ids::{BrokerEpoch, ControllerEpoch, LeaderEpoch, MetadataIndex};
@@ -81,6 +83,7 @@ fn evaluate(image: &Image, index: MetadataIndex, command: &Command) -> Result<De
         Command::CreateTopic(command) => topics::create(image, command).map(Into::into),
         Command::DeleteTopic(command) => topics::delete(image, command).map(Into::into),
         Command::CreatePartitions(command) => topics::add_partitions(image, command).map(Into::into),
+        Command::TopicBatch(command) => Ok(topic_batch::decide(image, index, command)),
         Command::AlterPartition(command) => partitions::alter(image, command),
         Command::ElectLeaders(command) => Ok(partitions::elect(image, command)),
         Command::TransferLeadership(command) => partitions::transfer_leadership(image, command),
@@ -102,6 +105,15 @@ fn evaluate(image: &Image, index: MetadataIndex, command: &Command) -> Result<De
         Command::CreateInitialScramUsers(command) => security::alter_scram(image, &command.changes).map(Into::into),
         Command::AlterClientQuotas(command) => security::alter_quotas(image, &command.changes).map(Into::into),
     }
+}
+
+/// Checks that a limit permits a command that would raise its use to `usage`.
+fn check_limit(image: &Image, limit: ClusterLimit, usage: usize) -> Result<(), CommandError> {
+    let max = limit.value(image);
+    if usage > max {
+        return Err(CommandError::LimitExceeded { limit, max });
+    }
+    Ok(())
 }
 
 fn activate(image: &Image, command: &ActivateController) -> Vec<Event> {

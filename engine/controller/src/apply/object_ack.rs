@@ -8,21 +8,21 @@
 //! acknowledges only records that both the ISR and the object store have. Nothing relies on that WAL epoch until the
 //! leader reports that it extends down to the log start offset (R19). This module performs no I/O.
 
+use sakia_metadata::cluster_limit::ClusterLimit;
 use sakia_metadata::event::{Event, StreamFloorSet};
 use sakia_metadata::image::{Image, LeaderRecovery, PartitionImage, WalAck, WalEpoch};
 use sakia_protocol::ids::{BrokerId, Offset};
 
-use super::Decision;
 use super::brokers::require_broker;
 use super::partitions::{check_epochs, decide_each, find_partition, partition_changed};
 use super::reassignments::replace_replicas;
+use super::{Decision, check_limit};
 use crate::command::{
     AckModeSwitch, NewWalEpoch, OfflineReassignment, OpenWalEpoch, ReassignOfflinePartitions, SetStreamFloor,
     SwitchAckMode,
 };
 use crate::election::Brokers;
 use crate::error::CommandError;
-use crate::limits::WAL_EPOCHS_MAX;
 
 pub(super) fn open(image: &Image, command: &OpenWalEpoch) -> Result<Decision, CommandError> {
     let OpenWalEpoch { broker, broker_epoch, incarnation, ref wal_epochs, .. } = *command;
@@ -110,9 +110,7 @@ fn open_one(image: &Image, command: &OpenWalEpoch, new: &NewWalEpoch) -> Result<
         end: None,
     });
     prune_wal_epochs(&mut partition.wal_epochs, new);
-    if partition.wal_epochs.len() > WAL_EPOCHS_MAX {
-        return Err(CommandError::TooMany { resource: "WAL epochs for one partition", max: WAL_EPOCHS_MAX });
-    }
+    check_limit(image, ClusterLimit::WalEpochsPerPartition, partition.wal_epochs.len())?;
     partition.partition_epoch = before.partition_epoch.next();
     Ok(Some(partition_changed(new.key, partition)))
 }

@@ -4,16 +4,18 @@ use std::collections::BTreeSet;
 
 use sakia_metadata::acl::AclBinding;
 use sakia_metadata::client_quota::{QuotaChange, QuotaEntity};
+use sakia_metadata::cluster_limit::{ClusterLimit, count_security_entries};
 use sakia_metadata::event::{AclsChanged, ClientQuotasChanged, Event, ScramCredentialsChanged};
 use sakia_metadata::image::Image;
 use sakia_metadata::scram::ScramChange;
 
+use super::check_limit;
 use crate::command::AlterAcls;
 use crate::error::CommandError;
-use crate::limits::{SECURITY_CHANGE_BYTES_MAX, SECURITY_ENTRIES_MAX, SECURITY_NAMES_TOTAL_BYTES_MAX};
+use crate::limits::SECURITY_CHANGE_BYTES_MAX;
 
 pub(super) fn alter_acls(image: &Image, command: &AlterAcls) -> Result<Vec<Event>, CommandError> {
-    check_change_size(command.deleted.iter().chain(&command.created).map(acl_bytes))?;
+    check_change_size(command.deleted.iter().chain(&command.created).map(AclBinding::name_bytes))?;
     let deleted: BTreeSet<_> = command.deleted.iter().filter(|acl| image.acls.contains(*acl)).collect();
     let is_new = |acl: &&AclBinding| !image.acls.contains(*acl) || deleted.contains(acl);
     let created: BTreeSet<_> = command.created.iter().filter(is_new).collect();
@@ -22,7 +24,7 @@ pub(super) fn alter_acls(image: &Image, command: &AlterAcls) -> Result<Vec<Event
     }
     if !created.is_empty() {
         let kept = image.acls.iter().filter(|acl| !deleted.contains(acl));
-        check_total("ACLs", kept.chain(created.iter().copied()).map(acl_bytes))?;
+        check_total(image, kept.chain(created.iter().copied()).map(AclBinding::name_bytes))?;
     }
     let deleted = deleted.into_iter().cloned().collect();
     let created = created.into_iter().cloned().collect();
@@ -38,7 +40,7 @@ pub(super) fn alter_scram(image: &Image, changes: &[ScramChange]) -> Result<Vec<
         |change: &&ScramChange| change.credential.is_some() && !image.scram_credentials.contains_key(&change.user);
     let added: BTreeSet<_> = changes.iter().filter(is_new).map(|change| &change.user).collect();
     if !added.is_empty() {
-        check_total("SCRAM users", image.scram_credentials.keys().chain(added).map(String::len))?;
+        check_total(image, image.scram_credentials.keys().chain(added).map(String::len))?;
     }
     Ok(vec![ScramCredentialsChanged { changes: changes.to_vec() }.into()])
 }
@@ -47,21 +49,13 @@ pub(super) fn alter_quotas(image: &Image, changes: &[QuotaChange]) -> Result<Vec
     if changes.is_empty() {
         return Ok(Vec::new());
     }
-    check_change_size(changes.iter().map(|change| entity_bytes(&change.entity)))?;
+    check_change_size(changes.iter().map(|change| change.entity.name_bytes()))?;
     let is_new = |change: &&QuotaChange| change.value.is_some() && !image.client_quotas.contains_key(&change.entity);
     let added: BTreeSet<_> = changes.iter().filter(is_new).map(|change| &change.entity).collect();
     if !added.is_empty() {
-        check_total("entities with quotas", image.client_quotas.keys().chain(added).map(entity_bytes))?;
+        check_total(image, image.client_quotas.keys().chain(added).map(QuotaEntity::name_bytes))?;
     }
     Ok(vec![ClientQuotasChanged { changes: changes.to_vec() }.into()])
-}
-
-fn acl_bytes(acl: &AclBinding) -> usize {
-    acl.resource_name.len() + acl.principal.len() + acl.host.len()
-}
-
-fn entity_bytes(entity: &QuotaEntity) -> usize {
-    entity.components().filter_map(|(_, name)| name).map(str::len).sum()
 }
 
 /// Checks the size of a command, given the bytes of the names in each of its entries.
@@ -73,13 +67,6 @@ fn check_change_size(name_bytes: impl Iterator<Item = usize>) -> Result<(), Comm
 }
 
 /// Checks the size of a collection after a change, given the bytes of the names in each of its entries.
-fn check_total(resource: &'static str, name_bytes: impl Iterator<Item = usize>) -> Result<(), CommandError> {
-    let (count, bytes) = name_bytes.fold((0, 0), |(count, total), bytes| (count + 1, total + bytes));
-    if count > SECURITY_ENTRIES_MAX {
-        return Err(CommandError::TooMany { resource, max: SECURITY_ENTRIES_MAX });
-    }
-    if bytes > SECURITY_NAMES_TOTAL_BYTES_MAX {
-        return Err(CommandError::TooMany { resource: "bytes of names", max: SECURITY_NAMES_TOTAL_BYTES_MAX });
-    }
-    Ok(())
+fn check_total(image: &Image, name_bytes: impl Iterator<Item = usize>) -> Result<(), CommandError> {
+    check_limit(image, ClusterLimit::SecurityEntries, count_security_entries(name_bytes))
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use sakia_config::UNCLEAN_ELECTION;
+use sakia_metadata::cluster_limit::ClusterLimit;
 use sakia_metadata::event::{Event, LeaderTransferRequested};
 use sakia_metadata::image::*;
 use sakia_metadata::read_replica::READ_REPLICA_FEATURE;
@@ -18,7 +19,7 @@ use sakia_protocol::ids::{
 use super::{Decision, decide};
 use crate::command::*;
 use crate::error::CommandError;
-use crate::limits::{GROUP_CONFIG_BYTES_MAX, PRODUCER_ID_BLOCK, TEXT_BYTES_MAX};
+use crate::limits::{PRODUCER_ID_BLOCK, TEXT_BYTES_MAX};
 
 mod broker_health;
 mod features;
@@ -26,6 +27,7 @@ mod leader_racks;
 mod reassignments;
 mod restarts;
 mod security;
+mod topic_batches;
 mod wal_epochs;
 mod wal_metadata;
 
@@ -643,9 +645,9 @@ fn group_configs_are_bounded_and_can_always_shrink() {
     let mut set = |group: usize, value: &str| {
         cluster.apply(set_config(ConfigResource::Group(group.to_string()), "key", value)).map(drop)
     };
-    let full = GROUP_CONFIG_BYTES_MAX / TEXT_BYTES_MAX - 1;
+    let full = ClusterLimit::GroupConfigBytes.initial_value() / TEXT_BYTES_MAX - 1;
     (0..full).for_each(|group| set(group, &value).unwrap());
-    assert!(matches!(set(full, &value), Err(CommandError::TooMany { .. })));
+    assert!(matches!(set(full, &value), Err(CommandError::LimitExceeded { .. })));
     set(0, "1").unwrap();
     set(full, &value).unwrap();
     assert_eq!(Image::decode(&cluster.image.encode()).unwrap().group_configs("0").unwrap()["key"], "1");

@@ -5,16 +5,20 @@
 
 use std::sync::Arc;
 
+use sakia_metadata::cluster_limit::ClusterLimit;
 use sakia_metadata::event::{Event, PartitionsAdded, TopicCreated, TopicDeleted};
 use sakia_metadata::image::{BrokerImage, Configs, Image, PartitionImage, TopicImage, WalAck};
 use sakia_metadata::leader_ranking::LeaderRanking;
 use sakia_protocol::ids::BrokerId;
 
+use super::check_limit;
 use crate::command::{CreatePartitions, CreateTopic, DeleteTopic};
 use crate::election::{Brokers, initial_partition_state};
 use crate::error::CommandError;
-use crate::limits::{
-    CLUSTER_PARTITIONS_MAX, CONFIG_ENTRIES_MAX, REPLICAS_MAX, TEXT_BYTES_MAX, TOPIC_NAME_LEN_MAX, TOPIC_PARTITIONS_MAX,
+use crate::limits::{CONFIG_ENTRIES_MAX, REPLICAS_MAX, TEXT_BYTES_MAX, TOPIC_NAME_LEN_MAX};
+
+pub(super) const NAME_COLLISION: CommandError = CommandError::InvalidTopic {
+    reason: "it collides with an existing topic, because '.' and '_' are equivalent in metric names",
 };
 
 pub(super) fn create(image: &Image, command: &CreateTopic) -> Result<Vec<Event>, CommandError> {
@@ -25,10 +29,8 @@ pub(super) fn create(image: &Image, command: &CreateTopic) -> Result<Vec<Event>,
     if command.topic_id.is_zero() || image.topic(&command.topic_id).is_some() {
         return Err(CommandError::InvalidRequest { reason: "the topic ID is already in use" });
     }
-    if collides(image, &command.name) {
-        return Err(CommandError::InvalidTopic {
-            reason: "it collides with an existing topic, because '.' and '_' are equivalent in metric names",
-        });
+    if image.has_colliding_topic(&command.name) {
+        return Err(NAME_COLLISION);
     }
     check_configs(&command.configs)?;
     let Some(first) = command.assignments.first() else { return Err(CommandError::InvalidPartitions) };
@@ -75,16 +77,6 @@ pub fn check_topic_name(name: &str) -> Result<(), CommandError> {
     Err(CommandError::InvalidTopic { reason })
 }
 
-/// Returns whether an existing topic would have the same metric names, in which `.` becomes `_`.
-fn collides(image: &Image, name: &str) -> bool {
-    let normalize = |text: &str| text.replace('.', "_");
-    if !name.contains(['.', '_']) {
-        return false;
-    }
-    let expected = normalize(name);
-    image.topics().any(|topic| normalize(&topic.name) == expected)
-}
-
 pub(super) fn check_configs(configs: &Configs) -> Result<(), CommandError> {
     if configs.len() > CONFIG_ENTRIES_MAX {
         return Err(CommandError::TooMany { resource: "configuration entries", max: CONFIG_ENTRIES_MAX });
@@ -103,13 +95,8 @@ fn new_partitions(
     existing: usize,
 ) -> Result<Vec<PartitionImage>, CommandError> {
     let added = assignments.len();
-    if existing.saturating_add(added) > TOPIC_PARTITIONS_MAX {
-        return Err(CommandError::TooMany { resource: "partitions in a topic", max: TOPIC_PARTITIONS_MAX });
-    }
-    let total: usize = image.topics().map(|topic| topic.partitions.len()).sum();
-    if total.saturating_add(added) > CLUSTER_PARTITIONS_MAX {
-        return Err(CommandError::TooMany { resource: "partitions", max: CLUSTER_PARTITIONS_MAX });
-    }
+    check_limit(image, ClusterLimit::PartitionsPerTopic, existing + added)?;
+    check_limit(image, ClusterLimit::Partitions, image.partition_count() + added)?;
     let brokers = Brokers::current(image);
     let ranking = LeaderRanking::new(image, configs);
     let invalid = |reason| CommandError::InvalidAssignment { reason };

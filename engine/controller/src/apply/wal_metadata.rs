@@ -13,8 +13,6 @@ use sakia_protocol::ids::{BrokerId, PartitionIndex, TopicIdPartition};
 
 use super::partitions::partition_changed;
 use crate::election::Brokers;
-use crate::error::CommandError;
-use crate::limits::BROKER_IDS_MAX;
 
 /// Assigns the broker a partition unless it has one.
 ///
@@ -24,18 +22,9 @@ pub(super) fn assign_partition(image: &Image, broker: BrokerId) -> Option<Event>
     if image.metadata_partitions.contains_key(&broker) {
         return None;
     }
-    let next = i32::try_from(image.metadata_partitions.len()).expect("the count is bounded by BROKER_IDS_MAX");
+    let next = i32::try_from(image.metadata_partitions.len()).expect("the count is bounded by max.brokers");
     let partition = reusable_partition(image).unwrap_or(PartitionIndex::new(next));
     Some(MetadataPartitionAssigned { broker, partition }.into())
-}
-
-/// Checks that the broker has a partition or can be assigned one.
-pub(super) fn check_capacity(image: &Image, broker: BrokerId) -> Result<(), CommandError> {
-    let is_full = image.metadata_partitions.len() >= BROKER_IDS_MAX && reusable_partition(image).is_none();
-    if is_full && !image.metadata_partitions.contains_key(&broker) {
-        return Err(CommandError::TooMany { resource: "broker ids", max: BROKER_IDS_MAX });
-    }
-    Ok(())
 }
 
 fn reusable_partition(image: &Image) -> Option<PartitionIndex> {

@@ -1,5 +1,8 @@
 //! The table of the APIs that the controller listener serves. Each entry declares who may use the API.
 
+use std::future::ready;
+use std::pin::Pin;
+
 use sakia_metadata::acl::AclOperation::{self, Alter, AlterConfigs, ClusterAction, Describe, DescribeConfigs};
 use sakia_network::connection::{Request, Response};
 use sakia_protocol::api::ApiKey;
@@ -13,8 +16,9 @@ use sakia_protocol::messages::{
     stream_floor, unregister_broker, update_features,
 };
 
+use super::ErrorResponse;
+use super::dispatch::reject;
 use super::peers::reject_raft_message;
-use super::{ErrorResponse, decode, respond};
 
 /// The client requests that brokers forward to the controller. Only these may be in an Envelope.
 pub const FORWARDED_APIS: &[ApiKey] = &[
@@ -88,7 +92,9 @@ pub(super) struct Api {
 }
 
 /// Responds to a request with an error instead of handling it.
-pub(super) type Reject = fn(&Request, ErrorCode, &str) -> Response;
+pub(super) type Reject = for<'a> fn(&'a Request, ErrorCode, &'static str) -> Rejection<'a>;
+
+pub(super) type Rejection<'a> = Pin<Box<dyn Future<Output = Response> + 'a>>;
 
 /// Who may use an API.
 #[derive(Clone, Copy)]
@@ -109,6 +115,19 @@ impl Api {
     }
 }
 
+/// Returns the operation on the cluster that an API needs, or `None` if it has another rule.
+pub fn required_cluster_operation(key: ApiKey) -> Option<AclOperation> {
+    match APIS.iter().find(|api| api.key == key)?.rule {
+        Rule::Cluster(operation, _) => Some(operation),
+        Rule::Open | Rule::PerEntry(_) => None,
+    }
+}
+
+/// Returns whether an admin API can change the metadata.
+pub(super) fn is_alteration(key: ApiKey) -> bool {
+    FORWARDED_APIS.contains(&key) && !matches!(key, ApiKey::DescribeQuorum | ApiKey::ListPartitionReassignments)
+}
+
 const fn open(key: ApiKey, min_version: i16, max_version: i16) -> Api {
     Api { key, min_version, max_version, rule: Rule::Open }
 }
@@ -122,14 +141,8 @@ const fn per_entry<R: ErrorResponse>(min_version: i16, max_version: i16) -> Api 
 }
 
 const fn raft(key: ApiKey) -> Api {
-    Api { key, min_version: 0, max_version: 0, rule: Rule::Cluster(ClusterAction, reject_raft_message) }
-}
-
-fn reject<R: ErrorResponse>(request: &Request, error: ErrorCode, message: &str) -> Response {
-    match decode::<R>(request) {
-        Ok(body) => respond(request, request.api_version, &body.error_response(error.code(), Some(message))),
-        Err(close) => close,
-    }
+    let reject: Reject = |request, error, message| Box::pin(ready(reject_raft_message(request, error, message)));
+    Api { key, min_version: 0, max_version: 0, rule: Rule::Cluster(ClusterAction, reject) }
 }
 
 #[cfg(test)]

@@ -1,13 +1,13 @@
-//! Follows the controller's dynamic config, and writes its defaults for elections to the metadata log.
+//! Follows the controller's dynamic config, and writes its limits and its defaults for elections to the metadata log.
 //!
-//! Elections are computed when a command is applied, so every controller must find the same values in the log. A key is
-//! absent until it first differs from Kafka's default.
+//! These are used when a command is applied, so every controller must find the same values in the log. A key is absent
+//! until it first differs from its default.
 //!
 //! - `min.insync.replicas` is copied from `server.properties` only while it is absent, as Kafka does with eligible
 //!   leader replicas. It then overrides the file on every node, so leaders and controllers agree. While it is absent,
 //!   elections assume 1, which is safe whatever the leaders use.
-//! - `unclean.leader.election.enable` always follows the active controller's effective value. An operator's cluster
-//!   default is one of its sources, and is stored under another name.
+//! - `unclean.leader.election.enable` and each `ClusterLimit` always follow the active controller's effective value. An
+//!   operator's cluster default is one of its sources, and is stored under another name.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -18,6 +18,7 @@ use sakia_config::{
 };
 use sakia_io::sleep;
 use sakia_io::sync::local_mutex::{LocalMutex, LocalMutexGuard};
+use sakia_metadata::cluster_limit::ClusterLimit;
 use sakia_metadata::image::{ConfigResource, Configs};
 use sakia_network::node_security::NodeSecurity;
 use tracing::{info, warn};
@@ -108,7 +109,7 @@ impl ConfigManager {
             return Ok(());
         }
         for ConfigChange { name, value, .. } in &changes {
-            info!(name, value, "setting a default for leader elections");
+            info!(name, value, "setting a default for all controllers");
         }
         self.controller.propose(SetConfigs { resource: ConfigResource::Cluster, changes }).await.map(drop)
     }
@@ -126,7 +127,10 @@ impl ConfigManager {
         ];
         let set =
             |(name, value): (&str, _)| ConfigChange { name: name.to_owned(), operation: ConfigOperation::Set, value };
-        changes.into_iter().flatten().map(set).collect()
+        let limits = ClusterLimit::ALL.into_iter().zip(config.cluster_limits);
+        let limits = limits.filter(|(limit, value)| limit.value(&image) != *value);
+        let limits = limits.map(|(limit, value)| (limit.key(), value.to_string()));
+        changes.into_iter().flatten().chain(limits).map(set).collect()
     }
 
     fn warn_if_min_insync_is_overridden(&self) {

@@ -3,16 +3,16 @@
 //! `plan_topic` validates a topic by Kafka's rules and fills in defaults and replica assignments. The command is
 //! validated again in log order, and the response is sent after it has been applied.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
+use std::collections::BTreeMap;
 
 use sakia_config::internal_topics::{WAL_METADATA_TOPIC, is_internal};
 use sakia_config::{BrokerConfig, ConfigDescriber, ConfigEntry, TopicConfig, WalConfig};
-use sakia_io::{now, random_u64, yield_now};
+use sakia_io::{maybe_yield, random_u64};
 use sakia_metadata::Image;
 use sakia_metadata::acl::{AclOperation, CLUSTER_NAME, ResourceType};
 use sakia_metadata::image::{Configs, WalAck};
 use sakia_metadata::store_capability::{OBJECT_ACK_FEATURE, STORE_PROBE_FEATURE, required_level};
+use sakia_network::access_control::Access;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{BrokerId, Uuid};
 use sakia_protocol::messages::create_topics::{
@@ -23,18 +23,19 @@ use usize_cast::IntoUsize;
 
 use super::describe_quorum::METADATA_TOPIC;
 use super::mutation_quota::MutationQuota;
+use super::topic_batches::commit_in_batches;
 use super::{
-    AdminContext, ApiError, ConfigManager, TOPICS_PER_REQUEST_MAX, duplicates, invalid_assignment, invalid_config,
-    invalid_request, random_uuid,
+    AdminContext, ApiError, ClientAccess, ConfigManager, TOPICS_PER_REQUEST_MAX, admit_topics, any_entry,
+    invalid_assignment, invalid_config, invalid_request, random_uuid,
 };
-use crate::CommandError;
 use crate::apply::check_topic_name;
 use crate::command::CreateTopic;
-use crate::limits::TOPIC_PARTITIONS_MAX;
-use crate::placement::{PlacementRequest, assign_replicas};
+use crate::limits::{CONFIG_ENTRIES_MAX, NEW_PARTITIONS_MAX};
+use crate::placement::{PlacementRequest, ReplicaPlacer};
+use crate::{Command, CommandError};
 
-/// The lower bound on a request's timeout.
-const TIMEOUT_MIN: Duration = Duration::from_secs(1);
+/// The estimated size of the result for one topic, which lists all of its configs.
+const RESULT_BYTES: usize = 8 << 10;
 
 /// A validated topic that is ready to be created.
 #[derive(Debug)]
@@ -43,6 +44,9 @@ struct TopicPlan {
     config: TopicConfig,
 }
 
+/// A topic of the request, and whether it may be planned.
+type AdmittedTopic = (CreatableTopic, Result<(), ApiError>);
+
 pub(super) async fn handle(
     context: &AdminContext<'_>,
     configs: &ConfigManager,
@@ -50,74 +54,99 @@ pub(super) async fn handle(
     body: CreateTopicsRequest,
 ) -> CreateTopicsResponse {
     let CreateTopicsRequest { topics, timeout_ms, validate_only } = body;
-    let active = context.controller.ensure_active().await.map_err(ApiError::from);
-    let active = active.and_then(|()| check_request_size(&topics));
-    let deadline = now() + Duration::from_millis(u64::try_from(timeout_ms).unwrap_or(0)).max(TIMEOUT_MIN);
-    let duplicated = duplicates(topics.iter().map(|topic| topic.name.clone()));
+    let controller = context.controller;
+    let active = controller.ensure_active().await.map_err(ApiError::from);
+    let topics = admit(context, active, topics).await;
+    let admitted_count = topics.iter().filter(|(_, admitted)| admitted.is_ok()).count();
+    context.request.reserve_memory(admitted_count * RESULT_BYTES).await;
     let config = configs.current();
     let describer = ConfigDescriber::new(&config);
-    let mut responded = BTreeSet::new();
-    let mut results = Vec::with_capacity(topics.len());
-    for topic in topics {
-        // Rejected and validate-only topics never wait, so yield to keep a large request from delaying broker
-        // heartbeats.
-        yield_now().await;
-        let created = match &active {
-            Err(rejection) => Err(rejection.clone()),
-            Ok(()) if duplicated.contains(&topic.name) => Err(invalid_request("duplicate topic in request")),
-            Ok(()) if !may_create_topic(context, &topic.name) => {
-                Err(ApiError::with_message(ErrorCode::TopicAuthorizationFailed, "Authorization failed."))
-            }
-            Ok(()) if now() >= deadline => Err(ErrorCode::RequestTimedOut.into()),
-            Ok(()) => create_topic(context, configs, &quota, &topic, validate_only).await,
-        };
-        if responded.insert(topic.name.clone()) {
-            let may_describe = context.with_access(|access| {
-                access.is_allowed(AclOperation::DescribeConfigs, ResourceType::Topic, &topic.name)
-            });
-            results.push(result(may_describe.then_some(&describer), topic.name, created));
+    let mut placer = ReplicaPlacer::default();
+    let plan = |(topic, admitted): &AdmittedTopic| {
+        admitted.clone()?;
+        context.check_deadline(Some(timeout_ms))?;
+        let plan = plan_topic(&controller.image(), &config, &mut placer, topic, random_uuid(), random_u64())?;
+        let command = Command::from(plan.command.clone());
+        controller.dry_run(&command)?;
+        // Brokers create the internal topics on demand, and a default quota must not keep them from it.
+        if !validate_only && !is_internal(&topic.name) {
+            quota.charge(command.new_partition_count())?;
         }
-    }
+        Ok(((!validate_only).then_some(command), plan))
+    };
+    let mut results = Vec::with_capacity(topics.len());
+    let finish = |(topic, _): AdmittedTopic, mut created: Result<TopicPlan, ApiError>| {
+        context.audit_if_unknown(&created, format_args!("created topic {}", topic.name));
+        match &created {
+            Ok(plan) if !validate_only => log_creation(context, &plan.command),
+            // If the controller chose the replicas, this error means that those brokers have been fenced since.
+            Err(error) if topic.assignments.is_empty() && error.code == ErrorCode::InvalidReplicaAssignment => {
+                created = Err(no_brokers_available());
+            }
+            _ => {}
+        }
+        let may_describe = context.with_access(|_, access| {
+            access.is_allowed(AclOperation::DescribeConfigs, ResourceType::Topic, &topic.name)
+        });
+        results.push(result(may_describe.then_some(&describer), topic.name, created));
+    };
+    commit_in_batches(controller, topics, plan, finish).await;
     CreateTopicsResponse { throttle_time_ms: quota.into_throttle_time_ms(), topics: results }
 }
 
-fn may_create_topic(context: &AdminContext<'_>, name: &str) -> bool {
-    context.with_access(|access| {
-        let on_cluster = |operation| access.is_allowed(operation, ResourceType::Cluster, CLUSTER_NAME);
-        // The name of the metadata log is rejected as invalid for every principal.
-        name == METADATA_TOPIC
-            || on_cluster(AclOperation::Create)
-            // Brokers create internal topics in their own name.
-            || (is_internal(name) && on_cluster(AclOperation::ClusterAction))
-            || access.authorize(AclOperation::Create, ResourceType::Topic, name)
-    })
+/// Returns the controller's response, and empties the request, if the client may create none of its topics.
+pub async fn deny_create_topics(
+    client: &impl ClientAccess,
+    body: &mut CreateTopicsRequest,
+) -> Option<CreateTopicsResponse> {
+    let is_allowed = |topic: &CreatableTopic| client.with_access(|_, access| may_create(access, &topic.name));
+    if any_entry(&body.topics, is_allowed).await {
+        return None;
+    }
+    let mut topics = Vec::new();
+    for (topic, admitted) in admit(client, Ok(()), std::mem::take(&mut body.topics)).await {
+        maybe_yield().await;
+        topics.push(result(None, topic.name, Err(admitted.err().unwrap_or_else(denial))));
+    }
+    Some(CreateTopicsResponse { throttle_time_ms: 0, topics })
 }
 
-async fn create_topic(
-    context: &AdminContext<'_>,
-    configs: &ConfigManager,
-    quota: &MutationQuota,
-    topic: &CreatableTopic,
-    validate_only: bool,
-) -> Result<TopicPlan, ApiError> {
-    let plan = plan_topic(&context.controller.image(), &configs.current(), topic, random_uuid(), random_u64())?;
-    if validate_only {
-        context.controller.dry_run(&plan.command.clone().into())?;
-        return Ok(plan);
-    }
-    // Brokers create the internal topics on demand, and a default quota must not keep them from it.
-    let partitions = if is_internal(&topic.name) { 0 } else { plan.command.assignments.len() };
-    if let Err(rejection) = quota.propose(context.controller, plan.command.clone(), partitions).await {
-        // If the controller chose the replicas, this error means that those brokers have been fenced since.
-        let chosen_brokers_fenced =
-            topic.assignments.is_empty() && rejection.code == ErrorCode::InvalidReplicaAssignment;
-        return Err(if chosen_brokers_fenced { no_brokers_available() } else { rejection });
-    }
-    let CreateTopic { topic_id, name, assignments, .. } = &plan.command;
+/// Makes the checks that precede those of a topic's content. An error in `active` fails every topic.
+async fn admit(
+    client: &impl ClientAccess,
+    active: Result<(), ApiError>,
+    topics: Vec<CreatableTopic>,
+) -> Vec<AdmittedTopic> {
+    let request = active.and_then(|()| check_request_size(&topics));
+    let authorize = |name: &str| {
+        // The name of the metadata log is rejected as invalid for every principal.
+        if name == METADATA_TOPIC {
+            return Err(invalid_request("this name is reserved for the metadata log"));
+        }
+        let is_allowed = client.with_access(|_, access| {
+            may_create(access, name) || access.authorize(AclOperation::Create, ResourceType::Topic, name)
+        });
+        if is_allowed { Ok(()) } else { Err(denial()) }
+    };
+    admit_topics(topics, |topic| &topic.name, request, authorize).await
+}
+
+fn may_create(access: Access<'_>, name: &str) -> bool {
+    let on_cluster = |operation| access.is_allowed(operation, ResourceType::Cluster, CLUSTER_NAME);
+    on_cluster(AclOperation::Create)
+        // Brokers create internal topics in their own name.
+        || (is_internal(name) && on_cluster(AclOperation::ClusterAction))
+        || access.is_allowed(AclOperation::Create, ResourceType::Topic, name)
+}
+
+fn denial() -> ApiError {
+    ApiError::with_message(ErrorCode::TopicAuthorizationFailed, "Authorization failed.")
+}
+
+fn log_creation(context: &AdminContext<'_>, CreateTopic { topic_id, name, assignments, .. }: &CreateTopic) {
     info!(topic = name, id = %topic_id, partitions = assignments.len(), "created topic");
     let plural = if assignments.len() == 1 { "" } else { "s" };
     context.audit(format_args!("created topic {name} with {} partition{plural}", assignments.len()));
-    Ok(plan)
 }
 
 /// Enforces the limits on topics and, as in Kafka, on the total number of partitions in one request.
@@ -132,8 +161,8 @@ fn check_request_size(topics: &[CreatableTopic]) -> Result<(), ApiError> {
         0 => usize::try_from(topic.num_partitions).unwrap_or(0),
         assigned => assigned,
     });
-    if counts.sum::<usize>() > TOPIC_PARTITIONS_MAX {
-        return Err(CommandError::TooMany { resource: "partitions in one request", max: TOPIC_PARTITIONS_MAX }.into());
+    if counts.sum::<usize>() > NEW_PARTITIONS_MAX {
+        return Err(CommandError::TooMany { resource: "partitions in one request", max: NEW_PARTITIONS_MAX }.into());
     }
     Ok(())
 }
@@ -142,14 +171,12 @@ fn check_request_size(topics: &[CreatableTopic]) -> Result<(), ApiError> {
 fn plan_topic(
     image: &Image,
     defaults: &BrokerConfig,
+    placer: &mut ReplicaPlacer,
     topic: &CreatableTopic,
     topic_id: Uuid,
     seed: u64,
 ) -> Result<TopicPlan, ApiError> {
     check_topic_name(&topic.name)?;
-    if topic.name == METADATA_TOPIC {
-        return Err(invalid_request("this name is reserved for the metadata log"));
-    }
     if image.topic_named(&topic.name).is_some() {
         return Err(CommandError::TopicExists { name: topic.name.clone() }.into());
     }
@@ -158,7 +185,7 @@ fn plan_topic(
     TopicConfig::validate_overrides(&configs).map_err(invalid_config)?;
     let assignments = if topic.assignments.is_empty() {
         let request = placement_request(defaults, topic)?;
-        assign_replicas(image, request, &configs, seed).map_err(|error| placement_error(request, error))?
+        placer.assign_replicas(image, request, &configs, seed).map_err(|error| placement_error(request, error))?
     } else {
         manual_assignments(topic)?
     };
@@ -244,6 +271,9 @@ pub(super) fn check_object_ack_is_tiered(topic: &TopicConfig, wal: &WalConfig) -
 }
 
 fn parse_configs(topic: &CreatableTopic) -> Result<Configs, ApiError> {
+    if topic.configs.len() > CONFIG_ENTRIES_MAX {
+        return Err(invalid_config("too many config entries"));
+    }
     let mut configs = BTreeMap::new();
     for config in &topic.configs {
         let Some(value) = &config.value else {
@@ -277,8 +307,8 @@ fn placement_request(defaults: &BrokerConfig, topic: &CreatableTopic) -> Result<
 }
 
 pub(super) fn check_partition_count(count: usize) -> Result<(), CommandError> {
-    if count > TOPIC_PARTITIONS_MAX {
-        return Err(CommandError::TooMany { resource: "partitions per topic", max: TOPIC_PARTITIONS_MAX });
+    if count > NEW_PARTITIONS_MAX {
+        return Err(CommandError::TooMany { resource: "partitions in one request", max: NEW_PARTITIONS_MAX });
     }
     Ok(())
 }
@@ -343,13 +373,13 @@ fn result(
             CreatableTopicResult {
                 name,
                 topic_id: command.topic_id,
-                num_partitions: i32::try_from(command.assignments.len()).expect("bounded by TOPIC_PARTITIONS_MAX"),
+                num_partitions: i32::try_from(command.assignments.len()).expect("bounded by NEW_PARTITIONS_MAX"),
                 replication_factor: i16::try_from(replication).expect("bounded by REPLICAS_MAX"),
                 configs: Some(describe_configs(describer, &effective, &command.configs)),
                 ..CreatableTopicResult::default()
             }
         }
-        (Err(ApiError { code, message }), _) => CreatableTopicResult {
+        (Err(ApiError { code, message, .. }), _) => CreatableTopicResult {
             name,
             error_code: code.code(),
             error_message: message,
@@ -406,7 +436,14 @@ pub(super) mod tests {
     }
 
     fn code(topic: &CreatableTopic) -> ErrorCode {
-        let planned = plan_topic(&Image::default(), &broker_config(), topic, Uuid::from_bytes([1; 16]), 7);
+        let planned = plan_topic(
+            &Image::default(),
+            &broker_config(),
+            &mut ReplicaPlacer::default(),
+            topic,
+            Uuid::from_bytes([1; 16]),
+            7,
+        );
         planned.map_or_else(|rejection| rejection.code, |_| ErrorCode::None)
     }
 
@@ -434,7 +471,6 @@ pub(super) mod tests {
     fn invalid_names_and_configs_are_rejected() {
         assert_eq!(code(&topic("")), ErrorCode::InvalidTopicException);
         assert_eq!(code(&topic("a b")), ErrorCode::InvalidTopicException);
-        assert_eq!(code(&topic("__cluster_metadata")), ErrorCode::InvalidRequest);
         let with = |name: &str, value: Option<&str>| CreatableTopic {
             configs: vec![CreatableTopicConfig { name: name.to_owned(), value: value.map(str::to_owned) }],
             ..topic("t")
@@ -450,7 +486,14 @@ pub(super) mod tests {
             let config = CreatableTopicConfig { name: "remote.wal.ack".to_owned(), value: Some("object".to_owned()) };
             let entry = CreatableReplicaAssignment { partition_index: 0, broker_ids: vec![1] };
             let topic = CreatableTopic { assignments: vec![entry], configs: vec![config], ..topic(name) };
-            let planned = plan_topic(&Image::default(), &broker_config(), &topic, Uuid::from_bytes([1; 16]), 7);
+            let planned = plan_topic(
+                &Image::default(),
+                &broker_config(),
+                &mut ReplicaPlacer::default(),
+                &topic,
+                Uuid::from_bytes([1; 16]),
+                7,
+            );
             planned.expect_err("no broker is registered").message.unwrap_or_default()
         };
         assert!(error_message(WAL_METADATA_TOPIC).contains("describes WAL objects"));

@@ -1,9 +1,11 @@
 //! Handles DeleteTopics. Topics are identified by name or, from version 6, by ID.
 
+use std::cell::LazyCell;
 use std::collections::BTreeSet;
 
 use sakia_config::BrokerConfig;
 use sakia_config::internal_topics::is_internal;
+use sakia_io::maybe_yield;
 use sakia_metadata::Image;
 use sakia_metadata::acl::{AclOperation, CLUSTER_NAME, ResourceType};
 use sakia_network::access_control::Access;
@@ -15,7 +17,8 @@ use sakia_protocol::messages::delete_topics::{
 use tracing::info;
 
 use super::mutation_quota::MutationQuota;
-use super::{AdminContext, ApiError, TOPICS_PER_REQUEST_MAX, duplicates, invalid_request};
+use super::topic_batches::commit_in_batches;
+use super::{AdminContext, ApiError, ClientAccess, TOPICS_PER_REQUEST_MAX, any_entry, invalid_request};
 use crate::CommandError;
 use crate::command::DeleteTopic;
 
@@ -26,80 +29,132 @@ pub(super) async fn handle(
     context: &AdminContext<'_>,
     config: &BrokerConfig,
     quota: MutationQuota,
-    body: DeleteTopicsRequest,
+    mut body: DeleteTopicsRequest,
 ) -> DeleteTopicsResponse {
-    let version = context.request.api_version;
-    let named = |name: String| DeleteTopicState { name: Some(name), topic_id: Uuid::ZERO };
-    let topics: Vec<DeleteTopicState> = match version {
-        ..6 => body.topic_names.into_iter().map(named).collect(),
-        _ => body.topics,
+    let controller = context.controller;
+    let active = controller.ensure_active().await.map_err(ApiError::from);
+    let topics = admit(context, active, config, context.request.api_version, &mut body).await;
+    let plan = |(_, resolved): &(DeleteTopicState, Resolved)| {
+        let (topic_id, name) = resolved.clone()?;
+        context.check_deadline(Some(body.timeout_ms))?;
+        let partitions = controller.image().topic(&topic_id).map(|topic| topic.partitions.len());
+        quota.charge(partitions.ok_or(CommandError::UnknownTopicId { topic_id })?)?;
+        Ok((Some(DeleteTopic { topic_id }.into()), (topic_id, name)))
     };
-    let admitted = match context.controller.ensure_active().await {
-        Err(error) => Err(error.into()),
-        Ok(()) if topics.len() > TOPICS_PER_REQUEST_MAX => Err(invalid_request("too many topics in one request")),
-        Ok(()) if config.topic_deletion_enabled => Ok(()),
-        // Older clients do not know the error code.
-        Ok(()) if version < 3 => Err(invalid_request("topic deletion is disabled")),
-        Ok(()) => Err(ApiError::with_message(ErrorCode::TopicDeletionDisabled, "Topic deletion is disabled.")),
-    };
-    let planned = match admitted {
-        Ok(()) => context.with_access(|access| plan_deletions(&context.controller.image(), access, topics)),
-        Err(rejection) => topics.into_iter().map(|topic| (topic, Err(rejection.clone()))).collect(),
-    };
-    let mut responses = Vec::with_capacity(planned.len());
-    for (topic, resolved) in planned {
-        let deleted = match resolved {
-            Ok((id, name)) => match delete_topic(context, id, &name, &quota).await {
-                Ok(()) => Ok((id, name)),
-                Err(rejection) => Err(map_unknown_topic_id(&topic, rejection)),
-            },
-            Err(rejection) => Err(rejection),
-        };
+    let mut responses = Vec::with_capacity(topics.len());
+    let finish = |(topic, resolved): (DeleteTopicState, Resolved), deleted: Resolved| {
+        if let Ok((_, name)) = resolved {
+            context.audit_if_unknown(&deleted, format_args!("deleted topic {name}"));
+        }
+        if let Ok((topic_id, name)) = &deleted {
+            info!(topic = name, id = %topic_id, "deleted topic");
+            context.audit(format_args!("deleted topic {name}"));
+        }
+        let deleted = deleted.map_err(|rejection| map_unknown_topic_id(&topic, rejection));
         responses.push(result(topic, deleted));
-    }
+    };
+    commit_in_batches(controller, topics, plan, finish).await;
     DeleteTopicsResponse { throttle_time_ms: quota.into_throttle_time_ms(), responses }
 }
 
-async fn delete_topic(
-    context: &AdminContext<'_>,
-    topic_id: TopicId,
-    name: &str,
-    quota: &MutationQuota,
-) -> Result<(), ApiError> {
-    let partitions = context.controller.image().topic(&topic_id).map_or(0, |topic| topic.partitions.len());
-    quota.propose(context.controller, DeleteTopic { topic_id }, partitions).await?;
-    info!(topic = name, id = %topic_id, "deleted topic");
-    context.audit(format_args!("deleted topic {name}"));
-    Ok(())
+/// Returns the controller's response, and empties the request, if the client may delete none of its topics.
+pub async fn deny_delete_topics(
+    client: &impl ClientAccess,
+    config: &BrokerConfig,
+    version: i16,
+    body: &mut DeleteTopicsRequest,
+) -> Option<DeleteTopicsResponse> {
+    let may_delete = |access: Access<'_>, name: &str| {
+        access.is_allowed(AclOperation::Delete, ResourceType::Cluster, CLUSTER_NAME)
+            || access.is_allowed(AclOperation::Delete, ResourceType::Topic, name)
+    };
+    let may_delete_any = LazyCell::new(|| {
+        client.with_access(|_, access| {
+            access.is_allowed(AclOperation::Delete, ResourceType::Cluster, CLUSTER_NAME)
+                || access.is_allowed_on_any(AclOperation::Delete, ResourceType::Topic)
+        })
+    });
+    let is_allowed = |topic: &DeleteTopicState| {
+        let is_allowed = client.with_access(|image, access| {
+            let name = topic.name.as_ref().or_else(|| Some(&image.topic(&topic.topic_id)?.name))?;
+            Some(may_delete(access, name))
+        });
+        // The controller may already know the ID.
+        is_allowed.unwrap_or_else(|| *may_delete_any)
+    };
+    if any_entry(&body.topic_names, |name| client.with_access(|_, access| may_delete(access, name))).await
+        || any_entry(&body.topics, is_allowed).await
+    {
+        return None;
+    }
+    let mut responses = Vec::new();
+    for (topic, resolved) in admit(client, Ok(()), config, version, body).await {
+        maybe_yield().await;
+        responses.push(result(topic, resolved.and(Err(denial()))));
+    }
+    Some(DeleteTopicsResponse { throttle_time_ms: 0, responses })
+}
+
+/// Takes the entries out of a request, and resolves those that may be deleted. An error in `active` fails all of them.
+async fn admit(
+    client: &impl ClientAccess,
+    active: Result<(), ApiError>,
+    config: &BrokerConfig,
+    version: i16,
+    body: &mut DeleteTopicsRequest,
+) -> Vec<(DeleteTopicState, Resolved)> {
+    let DeleteTopicsRequest { topic_names, topics, .. } = std::mem::take(body);
+    let count = topic_names.len() + topics.len();
+    let named = |name: String| DeleteTopicState { name: Some(name), topic_id: Uuid::ZERO };
+    let topics = topic_names.into_iter().map(named).chain(topics);
+    let rejection = match active {
+        Err(error) => error,
+        Ok(()) if count > TOPICS_PER_REQUEST_MAX => invalid_request("too many topics in one request"),
+        Ok(()) if config.topic_deletion_enabled => return plan_deletions(client, topics.collect()).await,
+        // Older clients do not know the error code.
+        Ok(()) if version < 3 => invalid_request("topic deletion is disabled"),
+        Ok(()) => ApiError::with_message(ErrorCode::TopicDeletionDisabled, "Topic deletion is disabled."),
+    };
+    let mut rejected = Vec::with_capacity(count);
+    for topic in topics {
+        maybe_yield().await;
+        rejected.push((topic, Err(rejection.clone())));
+    }
+    rejected
 }
 
 /// Resolves the entries of a request. As in Kafka, a name or an ID that is repeated gets one entry with an error, and
 /// so does a topic that is requested both by name and by ID.
-fn plan_deletions(
-    image: &Image,
-    access: Access<'_>,
+async fn plan_deletions(
+    client: &impl ClientAccess,
     topics: Vec<DeleteTopicState>,
 ) -> Vec<(DeleteTopicState, Resolved)> {
     let key = |topic: &DeleteTopicState| (topic.name.clone(), topic.topic_id);
     let is_well_formed = |topic: &DeleteTopicState| topic.name.is_some() == topic.topic_id.is_zero();
-    let duplicated = duplicates(topics.iter().filter(|topic| is_well_formed(topic)).map(key));
-    let requested: BTreeSet<_> = topics.iter().map(key).collect();
+    let mut requested = BTreeSet::new();
+    let mut duplicated = BTreeSet::new();
+    for topic in &topics {
+        maybe_yield().await;
+        if !requested.insert(key(topic)) && is_well_formed(topic) {
+            duplicated.insert(key(topic));
+        }
+    }
     let is_requested_once = |key| requested.contains(&key) && !duplicated.contains(&key);
     let mut responded = BTreeSet::new();
     let mut planned = Vec::new();
     for topic in topics {
+        maybe_yield().await;
         if duplicated.contains(&key(&topic)) {
             if responded.insert(key(&topic)) {
                 planned.push((topic, Err(invalid_request("duplicate topic in request"))));
             }
             continue;
         }
-        if let Some(denied) = find_denial(image, access, &topic) {
-            let error = ApiError::with_message(ErrorCode::TopicAuthorizationFailed, "Topic authorization failed.");
-            planned.push((denied, Err(error)));
+        if let Some(denied) = client.with_access(|image, access| find_denial(image, access, &topic)) {
+            planned.push((denied, Err(denial())));
             continue;
         }
-        match resolve_topic(image, &topic) {
+        match client.with_access(|image, _| resolve_topic(image, &topic)) {
             Ok((topic_id, _)) if topic.name.is_some() && requested.contains(&(None, topic_id)) => {
                 let rejection = invalid_request("the topic is requested both by name and by ID");
                 planned.push((DeleteTopicState { topic_id, ..topic }, Err(rejection)));
@@ -110,6 +165,10 @@ fn plan_deletions(
         }
     }
     planned
+}
+
+fn denial() -> ApiError {
+    ApiError::with_message(ErrorCode::TopicAuthorizationFailed, "Topic authorization failed.")
 }
 
 /// Returns the entry to report if the client may not delete the topic. Without permission to describe the topic, the

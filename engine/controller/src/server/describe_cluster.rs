@@ -8,7 +8,7 @@ use sakia_protocol::messages::describe_cluster::{
 };
 
 use super::describe_quorum::controller_endpoints;
-use super::{AdminContext, ApiError};
+use super::{AdminContext, ApiError, ClientAccess};
 
 const ENDPOINT_BROKERS: i8 = 1;
 
@@ -40,7 +40,7 @@ pub(super) fn handle(context: &AdminContext<'_>, body: DescribeClusterRequest) -
         controller_id: BrokerId::to_wire(context.controller.leader().filter(|id| endpoints.contains_key(id))),
         brokers: endpoints.into_iter().map(node).collect(),
         cluster_authorized_operations: if body.include_cluster_authorized_operations {
-            context.with_access(|it| it.authorized_operations(ResourceType::Cluster, CLUSTER_NAME))
+            context.with_access(|_, it| it.authorized_operations(ResourceType::Cluster, CLUSTER_NAME))
         } else {
             i32::MIN
         },

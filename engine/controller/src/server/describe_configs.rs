@@ -9,7 +9,7 @@ use sakia_config::{
     BrokerConfig, ConfigDescriber, ConfigEntry, ConfigSource, ConfigSynonym, Loggers, ResourceType, TopicConfig,
     ValueType,
 };
-use sakia_io::yield_now;
+use sakia_io::maybe_yield;
 use sakia_metadata::acl::{self, AclOperation};
 use sakia_metadata::image::Configs;
 use sakia_protocol::api::error::ErrorCode;
@@ -29,8 +29,11 @@ use crate::apply::check_topic_name;
 /// thousands of times larger. Further resources get `INVALID_REQUEST`.
 const EXTRA_CONFIGS_MAX: usize = 30_000;
 
-/// The number of resources after which the handler lets other tasks run, because tools describe all topics at once.
-const RESOURCES_PER_YIELD: usize = 8;
+/// The estimated number of configs of a topic and of any other resource, and the encoded size of a config.
+const TOPIC_CONFIGS: usize = 50;
+const OTHER_CONFIGS: usize = 400;
+const CONFIG_BYTES: usize = 128;
+const DOCUMENTATION_BYTES: usize = 512;
 
 /// The message starts with Kafka's default text for `INVALID_REQUEST`.
 const UNKNOWN_TYPE: &str = "This most likely occurs because of a request being malformed by the client library or the \
@@ -48,6 +51,15 @@ pub trait ConfigRepository {
     fn group(&self, group_id: &str) -> Option<Configs>;
 }
 
+/// Estimates the size of the configs in the encoded response, in a cluster that has `topic_count` topics.
+pub fn estimate_described_bytes(body: &DescribeConfigsRequest, topic_count: usize) -> usize {
+    let topics = body.resources.iter().filter(|it| it.resource_type == ResourceType::Topic.to_wire()).count();
+    let distinct = topics.min(topic_count);
+    let extra = (topics - distinct) * TOPIC_CONFIGS + (body.resources.len() - topics) * OTHER_CONFIGS;
+    let config_bytes = if body.include_documentation { CONFIG_BYTES + DOCUMENTATION_BYTES } else { CONFIG_BYTES };
+    (distinct * TOPIC_CONFIGS + extra.min(EXTRA_CONFIGS_MAX)) * config_bytes
+}
+
 /// Builds the response of the node whose current config is `config`. `authorize` checks a permission of the client.
 pub async fn describe_configs(
     body: DescribeConfigsRequest,
@@ -55,25 +67,35 @@ pub async fn describe_configs(
     repository: &impl ConfigRepository,
     authorize: impl Fn(AclOperation, acl::ResourceType, &str) -> bool,
 ) -> DescribeConfigsResponse {
+    let mut results = Vec::with_capacity(body.resources.len());
+    describe_each_resource(&body, config, repository, authorize, |result| results.push(result)).await;
+    DescribeConfigsResponse { results, ..DescribeConfigsResponse::default() }
+}
+
+/// Like [`describe_configs`], but passes the results to `accept` in the order of the response, one for each resource.
+pub async fn describe_each_resource(
+    body: &DescribeConfigsRequest,
+    config: &BrokerConfig,
+    repository: &impl ConfigRepository,
+    authorize: impl Fn(AclOperation, acl::ResourceType, &str) -> bool,
+    mut accept: impl FnMut(DescribeConfigsResult),
+) {
     let describer = ConfigDescriber::new(config);
     // As in Kafka, one unknown type fails the whole request.
     let has_unknown_type = body.resources.iter().any(|it| ResourceType::from_wire(it.resource_type).is_none());
     let mut topics = BTreeSet::new();
     let mut extra_configs = 0;
-    let mut results = Vec::with_capacity(body.resources.len());
     let mut denied = Vec::new();
-    for (index, resource) in body.resources.iter().enumerate() {
-        if index % RESOURCES_PER_YIELD == RESOURCES_PER_YIELD - 1 {
-            yield_now().await;
-        }
+    for resource in &body.resources {
+        maybe_yield().await;
         let name = resource.resource_name.as_str();
         let resource_type = if has_unknown_type { None } else { ResourceType::from_wire(resource.resource_type) };
         let check = |kind| authorize_config_resource(&authorize, AclOperation::DescribeConfigs, kind, name);
         if let Some(Err(error)) = resource_type.map(check) {
-            denied.push(build_result(&body, resource, Err(error)));
+            denied.push(build_result(body, resource, Err(error)));
             continue;
         }
-        let described = match resource_type {
+        let mut described = match resource_type {
             None => Err(invalid_request(UNKNOWN_TYPE)),
             Some(ResourceType::Topic) if topics.insert(name) => describe_topic(repository, &describer, name),
             Some(_) if extra_configs >= EXTRA_CONFIGS_MAX => {
@@ -82,11 +104,17 @@ pub async fn describe_configs(
             Some(resource_type) => describe(config.node_id, repository, &describer, resource_type, name)
                 .inspect(|entries| extra_configs += entries.len()),
         };
-        results.push(build_result(&body, resource, described));
+        // An empty list selects all keys, as a null list does.
+        if let (Ok(entries), Some(keys @ [_, ..])) = (&mut described, resource.configuration_keys.as_deref()) {
+            retain_keys(entries, keys).await;
+        }
+        accept(build_result(body, resource, described));
     }
     // As in Kafka, the denied resources come last.
-    results.append(&mut denied);
-    DescribeConfigsResponse { results, ..DescribeConfigsResponse::default() }
+    for result in denied {
+        maybe_yield().await;
+        accept(result);
+    }
 }
 
 fn describe(
@@ -121,21 +149,25 @@ fn describe_topic(repository: &impl ConfigRepository, describer: &ConfigDescribe
     Ok(describer.topic(&overrides, &effective))
 }
 
+async fn retain_keys(entries: &mut Vec<ConfigEntry>, keys: &[String]) {
+    let mut unselected: BTreeSet<String> = entries.iter().map(|entry| entry.name.to_string()).collect();
+    for key in keys {
+        maybe_yield().await;
+        unselected.remove(key);
+    }
+    entries.retain(|entry| !unselected.contains(&*entry.name));
+}
+
 fn build_result(
     request: &DescribeConfigsRequest,
     resource: &DescribeConfigsResource,
     described: Described,
 ) -> DescribeConfigsResult {
-    let (error, message, mut entries) = match described {
+    let (error, message, entries) = match described {
         Ok(entries) => (ErrorCode::None, String::new(), entries),
         // As in Kafka, a missing message is empty rather than null.
-        Err(ApiError { code, message }) => (code, message.unwrap_or_default(), Vec::new()),
+        Err(ApiError { code, message, .. }) => (code, message.unwrap_or_default(), Vec::new()),
     };
-    // An empty list selects all keys, as a null list does.
-    if let Some(keys) = resource.configuration_keys.as_ref().filter(|keys| !keys.is_empty()) {
-        let keys: BTreeSet<&str> = keys.iter().map(String::as_str).collect();
-        entries.retain(|entry| keys.contains(&*entry.name));
-    }
     let synonym = |ConfigSynonym { name, value, source }| DescribeConfigsSynonym {
         name: name.into_owned(),
         value,

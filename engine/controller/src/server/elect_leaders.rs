@@ -5,9 +5,10 @@
 //! `ReplicationControlManager`.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
-use sakia_io::{Instant, now, sleep};
+use sakia_io::{Instant, maybe_yield, now, sleep, yield_now};
 use sakia_metadata::event::LeaderTransferRequested;
 use sakia_metadata::{Event, Image};
 use sakia_protocol::api::error::ErrorCode;
@@ -19,7 +20,7 @@ use tracing::{info, warn};
 
 use super::{AdminContext, ApiError, error_fields, invalid_request};
 use crate::command::{ElectLeaders, ElectionType};
-use crate::limits::CLUSTER_PARTITIONS_MAX;
+use crate::limits::ADMIN_ENTRIES_MAX;
 use crate::{CommandError, Controller};
 
 /// The maximum time that a response waits for leadership transfers, regardless of the client's timeout.
@@ -44,19 +45,22 @@ pub(super) async fn handle(
     body: &ElectLeadersRequest,
 ) -> Result<ElectLeadersResponse, ApiError> {
     let named = body.topic_partitions.as_deref().unwrap_or_default();
-    if named.iter().map(|topic| topic.partitions.len()).sum::<usize>() > CLUSTER_PARTITIONS_MAX {
+    if named.iter().map(|topic| topic.partitions.len()).sum::<usize>() > ADMIN_ENTRIES_MAX {
         // Omit the per-partition results, which would be as large as the request.
         return Ok(ElectLeadersResponse { error_code: ErrorCode::InvalidRequest.code(), ..Default::default() });
     }
     let elections = run_elections(context.controller, body).await?;
     let kind = if body.election_type == 0 { "preferred" } else { "unclean" };
     for TopicElections { topic, partitions } in &elections {
-        let elected: Vec<_> = partitions.iter().filter(|it| it.1.is_ok()).map(|it| it.0).collect();
-        if !elected.is_empty() {
-            context.audit(format_args!("ran {kind} elections in topic {topic} for {elected:?}"));
+        for (partition, outcome) in partitions {
+            maybe_yield().await;
+            context.audit_if_unknown(outcome, format_args!("run the {kind} election of {topic}-{partition}"));
         }
+        let elected = partitions.iter().filter(|it| it.1.is_ok()).map(|it| it.0);
+        let action = format!("ran {kind} elections in topic {topic} for the partitions");
+        context.access_control.log_changes(context.request, &action, elected).await;
     }
-    Ok(ElectLeadersResponse { replica_election_results: results(elections), ..Default::default() })
+    Ok(ElectLeadersResponse { replica_election_results: results(elections).await, ..Default::default() })
 }
 
 async fn run_elections(controller: &Controller, body: &ElectLeadersRequest) -> Result<Vec<TopicElections>, ApiError> {
@@ -69,27 +73,46 @@ async fn run_elections(controller: &Controller, body: &ElectLeadersRequest) -> R
     let limit = Duration::from_millis(u64::try_from(body.timeout_ms).unwrap_or(0));
     // Respond before the broker that forwarded the request times out.
     let deadline = now() + (limit / 2).min(ELECTION_WAIT_MAX);
-    let image = controller.image();
     let is_for_all = body.topic_partitions.is_none();
     let mut elections = match &body.topic_partitions {
-        Some(topics) => requested_elections(&image, topics),
-        None => elections_for_all_partitions(&image),
+        Some(topics) => requested_elections(|| controller.image(), topics).await,
+        None => elections_for_all_partitions(controller).await,
     };
     // A partition that is listed twice is elected once, and both entries report the outcome.
-    let outcomes = elections.iter().flat_map(|topic| &topic.partitions);
-    let keys: BTreeSet<_> = outcomes.filter_map(|(_, outcome)| outcome.as_ref().ok().copied()).collect();
+    let mut keys = BTreeSet::new();
+    for (_, outcome) in elections.iter().flat_map(|topic| &topic.partitions) {
+        maybe_yield().await;
+        keys.extend(outcome.as_ref().ok().copied());
+    }
     let mut transfer = BTreeMap::new();
     let mut errors = BTreeMap::new();
-    for keys in Vec::from_iter(keys).chunks(ELECTIONS_PER_ENTRY_MAX) {
-        let (requested, rejected) = elect(controller, election, keys.to_vec()).await?;
-        transfer.extend(requested.into_iter().map(|requested| (requested.key, requested)));
-        errors.extend(rejected.iter().map(|(index, error)| (keys[*index], map_unknown_topic_id(error))));
+    let mut failure: Option<ErrorCode> = None;
+    for (position, keys) in Vec::from_iter(keys).chunks(ELECTIONS_PER_ENTRY_MAX).enumerate() {
+        yield_now().await;
+        let elected = match failure {
+            None => elect(controller, election, keys.to_vec()).await,
+            Some(code) => Err(ApiError::from(code)),
+        };
+        match elected {
+            Ok((requested, rejected)) => {
+                transfer.extend(requested.into_iter().map(|requested| (requested.key, requested)));
+                errors.extend(rejected.iter().map(|(index, error)| (keys[*index], map_unknown_topic_id(error))));
+            }
+            // The request fails as a whole only if there is nothing to audit.
+            Err(error) if position == 0 && !error.is_outcome_unknown => return Err(error),
+            Err(error) => {
+                failure = Some(error.code);
+                errors.extend(keys.iter().map(|key| (*key, error.clone())));
+            }
+        }
     }
     wait_for_transfers(controller, &transfer, deadline).await;
-    let image = controller.image();
-    let failed = transfer.iter().filter_map(|(key, transfer)| Some((*key, check_transferred(&image, transfer).err()?)));
-    errors.extend(failed);
+    for (key, transfer) in &transfer {
+        maybe_yield().await;
+        errors.extend(check_transferred(&controller.image(), transfer).err().map(|error| (*key, error)));
+    }
     for topic in &mut elections {
+        maybe_yield().await;
         topic.partitions.retain_mut(|(_, outcome)| {
             let Some(error) = outcome.as_ref().ok().and_then(|key| errors.get(key)) else { return true };
             *outcome = Err(error.clone());
@@ -123,16 +146,14 @@ async fn wait_for_transfers(
     transfer: &BTreeMap<TopicIdPartition, LeaderTransferRequested>,
     deadline: Instant,
 ) {
-    loop {
-        let image = controller.image();
-        let is_pending = |transfer: &LeaderTransferRequested| {
-            image.partition(&transfer.key).is_some_and(|record| record.leader_epoch == transfer.leader_epoch)
-        };
-        let remaining = deadline - now();
-        if remaining.is_zero() || !transfer.values().any(is_pending) || !controller.is_active() {
-            return;
+    let is_pending = |transfer: &LeaderTransferRequested| {
+        controller.image().partition(&transfer.key).is_some_and(|record| record.leader_epoch == transfer.leader_epoch)
+    };
+    for transfer in transfer.values() {
+        maybe_yield().await;
+        while is_pending(transfer) && now() < deadline && controller.is_active() {
+            controller.wait_for_entry_after(controller.commit_index(), deadline - now()).await;
         }
-        controller.wait_for_entry_after(image.index, remaining).await;
     }
 }
 
@@ -196,43 +217,57 @@ fn resolve_partition(image: &Image, topic: &str, partition: i32) -> Result<Topic
     key.ok_or_else(|| CommandError::UnknownPartition.into())
 }
 
-fn requested_elections(image: &Image, topics: &[TopicPartitions]) -> Vec<TopicElections> {
-    let entry = |TopicPartitions { topic, partitions }: &TopicPartitions| TopicElections {
-        topic: topic.clone(),
-        partitions: partitions.iter().map(|&index| (index, resolve_partition(image, topic, index))).collect(),
-    };
-    topics.iter().map(entry).collect()
+async fn requested_elections(image: impl Fn() -> Arc<Image>, topics: &[TopicPartitions]) -> Vec<TopicElections> {
+    let mut elections = Vec::with_capacity(topics.len());
+    for TopicPartitions { topic, partitions: indexes } in topics {
+        maybe_yield().await;
+        let mut partitions = Vec::with_capacity(indexes.len());
+        for &index in indexes {
+            maybe_yield().await;
+            partitions.push((index, resolve_partition(&image(), topic, index)));
+        }
+        elections.push(TopicElections { topic: topic.clone(), partitions });
+    }
+    elections
 }
 
-fn elections_for_all_partitions(image: &Image) -> Vec<TopicElections> {
-    let entries = image.topics_by_name().map(|topic| TopicElections {
-        topic: topic.name.clone(),
-        partitions: topic.keys().map(|key| (key.partition.get(), Ok(key))).collect(),
-    });
-    entries.collect()
+async fn elections_for_all_partitions(controller: &Controller) -> Vec<TopicElections> {
+    let topics: Vec<_> = controller.image().topics_by_name().cloned().collect();
+    let mut elections = Vec::with_capacity(topics.len());
+    for topic in topics {
+        maybe_yield().await;
+        let partitions = topic.keys().map(|key| (key.partition.get(), Ok(key))).collect();
+        elections.push(TopicElections { topic: topic.name.clone(), partitions });
+    }
+    elections
 }
 
-fn results(elections: Vec<TopicElections>) -> Vec<ReplicaElectionResult> {
+async fn results(elections: Vec<TopicElections>) -> Vec<ReplicaElectionResult> {
     let partition = |(partition_id, outcome): (i32, Result<_, ApiError>)| {
         let (error_code, error_message) = error_fields(outcome);
         PartitionResult { partition_id, error_code, error_message }
     };
-    let topic = |TopicElections { topic, partitions }| ReplicaElectionResult {
-        topic,
-        partition_result: partitions.into_iter().map(partition).collect(),
-    };
-    elections.into_iter().map(topic).collect()
+    let mut results = Vec::with_capacity(elections.len());
+    for TopicElections { topic, partitions } in elections {
+        maybe_yield().await;
+        results
+            .push(ReplicaElectionResult { topic, partition_result: partitions.into_iter().map(partition).collect() });
+    }
+    results
 }
 
 #[cfg(test)]
 mod tests {
+    use sakia_io::sim::World;
+
     use super::*;
 
     #[test]
     fn topic_name_is_shared_by_all_its_partitions() {
         let requested = TopicPartitions { topic: "x".repeat(32_000), partitions: vec![0; 100] };
-        let elections = requested_elections(&Image::default(), &[requested]);
-        let results = results(elections);
+        let respond = async move { results(requested_elections(Arc::default, &[requested]).await).await };
+        let world = World::new(1);
+        let results = world.block_on(&world.machine("controller"), Duration::from_secs(1), respond).unwrap();
         assert_eq!((results.len(), results[0].topic.len(), results[0].partition_result.len()), (1, 32_000, 100));
         let first = &results[0].partition_result[0];
         assert_eq!(first.error_code, ErrorCode::UnknownTopicOrPartition.code());

@@ -15,6 +15,8 @@ const MAX_MESSAGE_BYTES: usize = 1024;
 pub(crate) struct ApiError {
     pub(crate) code: ErrorCode,
     pub(crate) message: Option<String>,
+    /// Whether a change has been proposed and can still take effect.
+    pub(crate) is_outcome_unknown: bool,
 }
 
 impl ApiError {
@@ -22,7 +24,7 @@ impl ApiError {
     pub(crate) fn with_message(code: ErrorCode, message: impl Display) -> Self {
         let mut message = message.to_string();
         message.truncate(message.floor_char_boundary(MAX_MESSAGE_BYTES));
-        Self { code, message: Some(message) }
+        Self { message: Some(message), ..Self::from(code) }
     }
 
     /// Returns the response to a request that has failed as a whole with this error.
@@ -33,7 +35,7 @@ impl ApiError {
 
 impl From<ErrorCode> for ApiError {
     fn from(code: ErrorCode) -> Self {
-        Self { code, message: None }
+        Self { code, message: None, is_outcome_unknown: false }
     }
 }
 
@@ -45,7 +47,8 @@ impl From<CommandError> for ApiError {
 
 impl From<ProposeError> for ApiError {
     fn from(error: ProposeError) -> Self {
-        Self::with_message(error.code(), error)
+        let is_outcome_unknown = matches!(error, ProposeError::Unknown);
+        Self { is_outcome_unknown, ..Self::with_message(error.code(), error) }
     }
 }
 

@@ -14,7 +14,7 @@ use sakia_protocol::messages::{
 };
 
 /// A request to which a node can respond with one error, in the places where Kafka puts it.
-pub trait ErrorResponse: Request {
+pub trait ErrorResponse: Request<Response: Send + 'static> + Send + 'static {
     fn error_response(self, error_code: i16, error_message: Option<&str>) -> Self::Response;
 }
 

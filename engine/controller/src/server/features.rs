@@ -118,6 +118,7 @@ async fn apply_updates(
     if body.validate_only {
         return Ok(());
     }
+    context.audit(format_args!("requested the finalization of {FORMAT_FEATURE}={level}"));
     match controller.propose(command).await {
         Ok(_) => info!("finalized {FORMAT_FEATURE}={level}; nodes can no longer be rolled back"),
         Err(ProposeError::Rejected(error @ crate::CommandError::FormatLevelUnsupported { .. })) => {
@@ -125,7 +126,6 @@ async fn apply_updates(
         }
         Err(error) => return Err(error.into()),
     }
-    context.audit(format_args!("finalized {FORMAT_FEATURE}={level}"));
     Ok(())
 }
 

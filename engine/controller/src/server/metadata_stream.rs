@@ -3,26 +3,67 @@
 //! If those events are no longer buffered, the broker receives the full image. A response contains only whole log
 //! entries and is complete up to its commit index.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use sakia_metadata::Event;
+use openraft::async_runtime::WatchSender;
+use sakia_io::{blocking, timeout};
+use sakia_metadata::{Event, Image};
 use sakia_protocol::api::error::ErrorCode;
-use sakia_protocol::ids::MetadataIndex;
+use sakia_protocol::ids::{BrokerId, MetadataIndex};
 use sakia_protocol::messages::metadata_stream::{MetadataEvent, MetadataStreamRequest, MetadataStreamResponse};
 
 use super::{ApiError, parse_sender};
-use crate::Controller;
 use crate::limits::STREAM_WAIT_MAX;
+use crate::{Controller, watch};
 
 /// A response ends at the first entry boundary at which its events have reached this size.
 const STREAM_EVENT_BYTES_SOFT_MAX: usize = 8 << 20;
 
+/// How long the response to an admin change waits for the brokers to fetch the change.
+const PROPAGATION_WAIT_MAX: Duration = Duration::from_millis(100);
+
+/// The index after which each registered broker has last asked for events. It has sent all earlier ones to its shards.
+pub(super) struct BrokerProgress(watch::Sender<BTreeMap<BrokerId, MetadataIndex>>);
+
+impl Default for BrokerProgress {
+    fn default() -> Self {
+        Self(watch::Sender::new(BTreeMap::new()))
+    }
+}
+
+impl BrokerProgress {
+    fn record(&self, image: &Image, broker: BrokerId, index: MetadataIndex) {
+        self.0.send_if_modified(|indexes| {
+            let previous = indexes.insert(broker, index);
+            if previous.is_none() {
+                indexes.retain(|broker, _| image.brokers.contains_key(broker));
+            }
+            previous != Some(index)
+        });
+    }
+
+    /// Waits briefly until the brokers have reached `index`, because a client may send its next request to any broker.
+    /// One that does not is forgotten until it asks again, so a broker that is down delays only one response.
+    pub(super) async fn wait_for(&self, index: MetadataIndex) {
+        let mut progress = self.0.subscribe();
+        let propagated = progress.wait_for(|indexes| indexes.values().all(|at| *at >= index));
+        if timeout(PROPAGATION_WAIT_MAX, propagated).await.is_err() {
+            self.0.send_if_modified(|indexes| {
+                indexes.retain(|_, at| *at >= index);
+                true
+            });
+        }
+    }
+}
+
 pub(super) async fn handle(
     controller: &Controller,
+    progress: &BrokerProgress,
     body: &MetadataStreamRequest,
 ) -> Result<MetadataStreamResponse, ApiError> {
-    check_requester(controller, body)?;
+    let broker = check_requester(controller, body)?;
     let from = MetadataIndex::from_wire(body.from_index);
     if let Some(from) = from {
         if from > controller.commit_index() && !controller.verify_leadership().await {
@@ -34,6 +75,7 @@ pub(super) async fn handle(
             let message = format!("the metadata log ends at index {commit}");
             return Err(ApiError::with_message(ErrorCode::OffsetOutOfRange, message));
         }
+        progress.record(&controller.image(), broker, from);
         let wait = Duration::from_millis(u64::try_from(body.max_wait_ms).unwrap_or(0)).min(STREAM_WAIT_MAX);
         controller.wait_for_entry_after(from, wait).await;
         check_requester(controller, body)?;
@@ -48,7 +90,7 @@ pub(super) async fn handle(
         }
         None => MetadataStreamResponse {
             commit_index: commit.get(),
-            image: Some(Bytes::from(image.encode())),
+            image: Some(blocking(move || Bytes::from(image.encode())).await),
             image_index: commit.get(),
             ..base
         },
@@ -58,7 +100,7 @@ pub(super) async fn handle(
 /// Checks that this controller is active, so that its image is current, and that the broker is registered with the
 /// given epoch. A broker that was unregistered while it runs is served too, so that it gives up its leaderships and
 /// directs its clients to the new leaders.
-fn check_requester(controller: &Controller, body: &MetadataStreamRequest) -> Result<(), ApiError> {
+fn check_requester(controller: &Controller, body: &MetadataStreamRequest) -> Result<BrokerId, ApiError> {
     if !controller.is_active() {
         return Err(ErrorCode::NotController.into());
     }
@@ -68,7 +110,7 @@ fn check_requester(controller: &Controller, body: &MetadataStreamRequest) -> Res
     if image.broker_at(id, epoch).is_none() && !was_unregistered {
         return Err(ErrorCode::StaleBrokerEpoch.into());
     }
-    Ok(())
+    Ok(id)
 }
 
 /// Encodes whole entries up to the size limit. Also returns the index up to which the result is complete.

@@ -75,11 +75,13 @@ impl ControllerMetrics {
                 self.update_from_image(&image);
                 offline.update(&image, now());
             }
+            let index = image.index;
+            drop(image);
             self.offline_partitions.set(number(offline.count(now())));
             self.active.set(i64::from(controller.is_active()));
             self.raft.update(&controller, node);
             sakia_io::sleep(MIN_UPDATE_INTERVAL).await;
-            controller.wait_for_entry_after(image.index, IDLE_UPDATE_INTERVAL).await;
+            controller.wait_for_entry_after(index, IDLE_UPDATE_INTERVAL).await;
         }
     }
 

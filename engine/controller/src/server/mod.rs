@@ -15,7 +15,8 @@
 //! outlives a request belongs to a type of its own, such as `ConfigManager` or `InitialUsers`, and only the handlers
 //! that use it receive it. `impaired_leaders` and `offline_reassignment` are background tasks.
 //!
-//! A change is acknowledged only after it has been committed and applied, so it survives a controller crash. The
+//! A change is acknowledged only after it has been committed and applied, so it survives a controller crash.
+//! `topic_batches` commits those of many topics together. Admin requests run at background priority and yield. The
 //! requests of one connection are processed concurrently, and their responses are sent in request order.
 
 mod alter_configs;
@@ -46,10 +47,11 @@ mod producer_ids;
 mod reassignments;
 mod registration;
 mod security;
+mod topic_batches;
 mod voters;
 
 use std::cell::RefCell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -57,41 +59,55 @@ use std::sync::Arc;
 use sakia_config::BrokerConfig;
 use sakia_io::TaskPriority::{Background, Foreground};
 use sakia_io::sync::select::{Either, either};
-use sakia_io::{Listener, Signal, Task, spawn};
+use sakia_io::sync::semaphore::Semaphore;
+use sakia_io::{Listener, Signal, Task, maybe_yield, spawn};
+use sakia_metadata::cluster_limit::ClusterLimit;
 use sakia_metrics::Registry;
 use sakia_network::acceptor::{Acceptor, AcceptorConfig};
 use sakia_network::access_control::AccessControl;
 use sakia_network::connection::ConnectionLimits;
 use sakia_network::connection_quotas::{ConnectionPolicy, ConnectionQuotas};
+use sakia_network::handler_memory::{HandlerMemory, HandlerResources};
 use sakia_network::node_security::NodeSecurity;
 use sakia_network::request_memory::RequestMemory;
 use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::codec::REQUEST_ELEMENTS_MAX;
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, Uuid};
 use sakia_security::quota::{QuotaManager, QuotaMetrics};
 use tracing::{info, warn};
 
 use crate::broker_health::BrokerHealth;
 use crate::controller::random_uuid;
-use crate::limits::PEER_MESSAGE_BYTES_MAX;
+use crate::limits::{PEER_MESSAGE_BYTES_MAX, run_usage_loop};
 use crate::{Controller, ControllerConfig, OpenError};
 pub use alter_configs::{AlterConfigsBody, preprocess_alter_configs};
-pub use apis::FORWARDED_APIS;
+pub use apis::{FORWARDED_APIS, required_cluster_operation};
 use config_manager::ConfigManager;
 use context::AdminContext;
+pub use context::ClientAccess;
+pub use create_partitions::deny_create_partitions;
+pub use create_topics::deny_create_topics;
+pub use delete_topics::deny_delete_topics;
 pub use describe_cluster::ENDPOINT_CONTROLLERS;
-pub use describe_configs::{ConfigRepository, describe_configs};
+pub use describe_configs::{ConfigRepository, describe_each_resource, estimate_described_bytes};
 use dispatch::{ControllerApi, decode, handle_unsupported, respond};
 use error::{ApiError, error_fields, invalid_assignment, invalid_config, invalid_request};
 pub use error_responses::ErrorResponse;
+use metadata_stream::BrokerProgress;
 use metrics::ControllerMetrics;
 use peers::VoterTransport;
 use security::{Authorization, InitialUsers};
-pub use security::{check_acl_codes, describe_acls, describe_client_quotas, describe_user_scram_credentials};
+pub use security::{
+    CLUSTER_DENIED, check_acl_codes, describe_acls, describe_client_quotas, describe_user_scram_credentials,
+};
 
-/// The maximum number of open connections to a controller. Further connections are closed.
-const CONTROLLER_CONNECTIONS_MAX: usize = 4_000;
+/// The number of connections that a controller accepts for each of `max.brokers`. A broker needs four.
+const CONNECTIONS_PER_BROKER: usize = 5;
 
-/// The maximum number of topics in one admin request. A larger request is rejected.
+/// The maximum number of admin requests in progress. Further ones wait.
+const ADMIN_REQUESTS_MAX: usize = 1_024;
+
+/// The maximum number of topics that one request creates, extends or deletes, as in Kafka.
 const TOPICS_PER_REQUEST_MAX: usize = 10_000;
 
 /// The directory of the metadata log within the log directory. Kafka uses the same name.
@@ -176,7 +192,18 @@ pub async fn run(process: ControllerProcess) -> Result<(), ControllerError> {
         authorization: Authorization::new(&process_config.security, &registry),
         initial_users: Rc::new(InitialUsers::new(&process_config.quorum.initial_scram_users)),
         broker_health: RefCell::new(BrokerHealth::new(process_config.session_timeout)),
+        broker_progress: BrokerProgress::default(),
+        admin_requests: Semaphore::new(ADMIN_REQUESTS_MAX),
+        resources: Rc::new(HandlerResources::new(HandlerMemory::new(
+            process_config.memory.handler_bytes,
+            // A broker with a larger budget than this node forwards requests with more elements.
+            process_config.memory.request_elements_max.max(REQUEST_ELEMENTS_MAX),
+            registry.limits(),
+        ))),
     });
+    let measured = controller.clone();
+    let measure = move |limit: ClusterLimit| (limit.usage(&measured.image()), limit.value(&measured.image()));
+    let usage_task = spawn(Background, run_usage_loop(registry.clone(), measure));
     let rebalance_task = process_config
         .leader_rebalance_interval
         .map(|interval| spawn(Background, elect_leaders::run_rebalance_loop(controller.clone(), interval)));
@@ -199,7 +226,7 @@ pub async fn run(process: ControllerProcess) -> Result<(), ControllerError> {
         },
         Err(error) => Err(error),
     };
-    drop((metrics_task, rebalance_task, reassignment_task, defaults_task, impairment_task, quorum_tasks));
+    drop((metrics_task, usage_task, rebalance_task, reassignment_task, defaults_task, impairment_task, quorum_tasks));
     running_controller.borrow_mut().take();
     controller.shutdown().await;
     result
@@ -214,12 +241,13 @@ fn listen(
     let limits = ConnectionLimits {
         max_request_bytes: process_config.max_request_bytes.max(PEER_MESSAGE_BYTES_MAX),
         idle_timeout: process_config.connection_idle_timeout,
+        authentication_timeout: process_config.authentication_timeout,
     };
     let quotas = QuotaManager::new(process_config.quota_window, QuotaMetrics::new(registry));
     let policy_source = api.clone();
     let current_policy = move || ConnectionPolicy {
-        max_connections: CONTROLLER_CONNECTIONS_MAX,
-        max_connections_with_protected: CONTROLLER_CONNECTIONS_MAX,
+        max_connections: max_connections(&policy_source.controller),
+        max_connections_with_protected: max_connections(&policy_source.controller),
         protected_listener: None,
         config: policy_source.configs.current().connection_quotas.clone(),
         client_quotas: policy_source.controller.image().client_quotas.clone(),
@@ -241,6 +269,48 @@ fn listen(
         accept_tasks.push(spawn(Foreground, acceptor.clone().run(listener, security.listener(&configured.name))));
     }
     Ok(accept_tasks)
+}
+
+fn max_connections(controller: &Controller) -> usize {
+    let limit = ClusterLimit::Brokers;
+    limit.value(&controller.image()).max(limit.initial_value()) * CONNECTIONS_PER_BROKER
+}
+
+/// Keeps the first entry for each topic of a request. As in Kafka, it fails if the topic is repeated. Otherwise it gets
+/// the result of `authorize`. An error in `request` takes precedence over both.
+async fn admit_topics<T>(
+    topics: Vec<T>,
+    name: fn(&T) -> &str,
+    request: Result<(), ApiError>,
+    authorize: impl Fn(&str) -> Result<(), ApiError>,
+) -> Vec<(T, Result<(), ApiError>)> {
+    let mut positions = BTreeMap::new();
+    let mut admitted: Vec<(T, Result<(), ApiError>)> = Vec::new();
+    for topic in topics {
+        maybe_yield().await;
+        let position = *positions.entry(name(&topic).to_owned()).or_insert(admitted.len());
+        match admitted.get_mut(position) {
+            Some((_, outcome @ Ok(()))) => *outcome = Err(invalid_request("duplicate topic in request")),
+            Some(_) => {}
+            None => admitted.push((topic, request.clone())),
+        }
+    }
+    for (topic, outcome) in admitted.iter_mut().filter(|(_, outcome)| outcome.is_ok()) {
+        maybe_yield().await;
+        *outcome = authorize(name(topic));
+    }
+    admitted
+}
+
+/// Like [`Iterator::any`], for the entries of a request.
+async fn any_entry<T>(entries: &[T], predicate: impl Fn(&T) -> bool) -> bool {
+    for entry in entries {
+        maybe_yield().await;
+        if predicate(entry) {
+            return true;
+        }
+    }
+    false
 }
 
 /// Returns the names that occur more than once.

@@ -15,7 +15,6 @@ use sakia_protocol::api::error::ErrorCode;
 use sakia_security::quota::{Quota, QuotaManager};
 
 use super::ApiError;
-use crate::{Command, Controller};
 
 /// The `controller_mutation_rate` quota of one request.
 pub(super) struct MutationQuota {
@@ -39,30 +38,19 @@ impl MutationQuota {
         Self { quota, is_strict: request.api_version >= strict_from, is_throttled: Cell::new(false) }
     }
 
-    /// Like [`Controller::propose_if_valid`], but charges a valid command's `partitions` to the quota first.
-    pub(super) async fn propose(
-        &self,
-        controller: &Controller,
-        command: impl Into<Command>,
-        partitions: usize,
-    ) -> Result<(), ApiError> {
-        let command = command.into();
-        if let Some(quota) = &self.quota
-            && partitions > 0
-        {
-            controller.dry_run(&command)?;
-            let at = now().as_duration();
-            if self.is_strict && !quota.limiter().throttle_time(at).is_zero() {
-                self.is_throttled.set(true);
-                let message =
-                    "The client has exceeded its controller_mutation_rate quota. Retry after the throttle time.";
-                return Err(ApiError::with_message(ErrorCode::ThrottlingQuotaExceeded, message));
-            }
-            if !quota.record(partitions, at).is_zero() && !self.is_strict {
-                self.is_throttled.set(true);
-            }
+    /// Charges the partitions of a valid change to the quota.
+    pub(super) fn charge(&self, partitions: usize) -> Result<(), ApiError> {
+        let Some(quota) = self.quota.as_ref().filter(|_| partitions > 0) else { return Ok(()) };
+        let at = now().as_duration();
+        if self.is_strict && !quota.limiter().throttle_time(at).is_zero() {
+            self.is_throttled.set(true);
+            let message = "The client has exceeded its controller_mutation_rate quota. Retry after the throttle time.";
+            return Err(ApiError::with_message(ErrorCode::ThrottlingQuotaExceeded, message));
         }
-        Ok(controller.propose_if_valid(command).await?)
+        if !quota.record(partitions, at).is_zero() && !self.is_strict {
+            self.is_throttled.set(true);
+        }
+        Ok(())
     }
 
     pub(super) fn into_throttle_time_ms(self) -> i32 {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use sakia_config::internal_topics::WAL_METADATA_TOPIC;
-use sakia_io::yield_now;
+use sakia_io::maybe_yield;
 use sakia_metadata::Image;
 use sakia_metadata::image::{PartitionImage, TopicImage, WalAck};
 use sakia_metadata::store_capability::{OBJECT_ACK_FEATURE, required_level};
@@ -39,6 +39,8 @@ pub(super) async fn alter(
     for ReassignableTopic { name, partitions: requested } in body.topics {
         let mut partitions = Vec::with_capacity(requested.len());
         for (ReassignablePartition { partition_index, replicas }, outcome) in requested.into_iter().zip(&mut outcomes) {
+            maybe_yield().await;
+            context.audit_if_unknown(&outcome, format_args!("altered the reassignment of {name}-{partition_index}"));
             if outcome.is_ok() {
                 match replicas {
                     Some(replicas) => {
@@ -83,14 +85,29 @@ async fn reassign(
                 decision.rejected.first().map_or(Ok(()), |(_, error)| Err(api_error(error)))
             });
             outcomes.push(checked);
-            // A large request must not delay broker heartbeats.
-            yield_now().await;
+            maybe_yield().await;
         }
     }
-    for chunk in Vec::from_iter(changes.into_values()).chunks(ELECTIONS_PER_ENTRY_MAX) {
-        let proposed = controller.propose(command(chunk.iter().map(|(_, change)| change.clone()).collect()));
-        for (index, error) in proposed.await?.rejected {
-            outcomes[chunk[index].0] = Err(api_error(&error));
+    let mut failure: Option<ErrorCode> = None;
+    for (position, chunk) in Vec::from_iter(changes.into_values()).chunks(ELECTIONS_PER_ENTRY_MAX).enumerate() {
+        maybe_yield().await;
+        let partitions = chunk.iter().map(|(_, change)| change.clone()).collect();
+        let proposed = match failure {
+            None => controller.propose(command(partitions)).await.map_err(ApiError::from),
+            Some(code) => Err(ApiError::from(code)),
+        };
+        match proposed {
+            Ok(committed) => {
+                for (index, error) in committed.rejected {
+                    outcomes[chunk[index].0] = Err(api_error(&error));
+                }
+            }
+            // The request fails as a whole only if there is nothing to audit.
+            Err(error) if position == 0 && !error.is_outcome_unknown => return Err(error),
+            Err(error) => {
+                failure = Some(error.code);
+                chunk.iter().for_each(|(index, _)| outcomes[*index] = Err(error.clone()));
+            }
         }
     }
     Ok(outcomes)
@@ -101,17 +118,19 @@ pub(super) async fn list(
     body: &ListPartitionReassignmentsRequest,
 ) -> Result<ListPartitionReassignmentsResponse, ApiError> {
     controller.ensure_active().await?;
-    let image = controller.image();
-    let topics = match &body.topics {
-        None => image
-            .topics_by_name()
-            .filter_map(|topic| ongoing(topic, topic.keys().map(|key| key.partition.get())))
-            .collect(),
-        Some(topics) => topics
-            .iter()
-            .filter_map(|topic| ongoing(image.topic_named(&topic.name)?, topic.partition_indexes.iter().copied()))
-            .collect(),
-    };
+    let mut topics = Vec::new();
+    if let Some(requested) = &body.topics {
+        for requested in requested {
+            maybe_yield().await;
+            let Some(topic) = controller.image().topic_named(&requested.name).cloned() else { continue };
+            topics.extend(ongoing(&topic, requested.partition_indexes.iter().copied()).await);
+        }
+    } else {
+        let all: Vec<_> = controller.image().topics_by_name().cloned().collect();
+        for topic in all {
+            topics.extend(ongoing(&topic, topic.keys().map(|key| key.partition.get())).await);
+        }
+    }
     Ok(ListPartitionReassignmentsResponse { topics, ..Default::default() })
 }
 
@@ -169,7 +188,7 @@ fn api_error(error: &CommandError) -> ApiError {
 }
 
 /// Returns those of the topic's partitions at `indexes` that are being reassigned, or `None` if there are none.
-fn ongoing(topic: &TopicImage, indexes: impl IntoIterator<Item = i32>) -> Option<OngoingTopicReassignment> {
+async fn ongoing(topic: &TopicImage, indexes: impl IntoIterator<Item = i32>) -> Option<OngoingTopicReassignment> {
     let ids = |brokers: &[BrokerId]| brokers.iter().map(|broker| broker.get()).collect();
     let describe = |partition_index: i32| {
         let partition = topic.partitions.get(usize::try_from(partition_index).ok()?)?;
@@ -181,6 +200,10 @@ fn ongoing(topic: &TopicImage, indexes: impl IntoIterator<Item = i32>) -> Option
             removing_replicas: ids(&reassignment.removing),
         })
     };
-    let partitions: Vec<_> = indexes.into_iter().filter_map(describe).collect();
+    let mut partitions = Vec::new();
+    for index in indexes {
+        maybe_yield().await;
+        partitions.extend(describe(index));
+    }
     (!partitions.is_empty()).then(|| OngoingTopicReassignment { name: topic.name.clone(), partitions })
 }

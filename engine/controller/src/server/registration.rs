@@ -89,9 +89,9 @@ pub(super) async fn unregister(
     let id = body.broker_id;
     let unknown = || ApiError::with_message(ErrorCode::BrokerIdNotRegistered, format!("broker {id} is not registered"));
     let broker = BrokerId::from_wire(id).ok_or_else(unknown)?;
+    context.audit(format_args!("requested the unregistration of broker {broker}"));
     context.controller.propose_if_valid(RemoveBroker { broker }).await?;
     info!(%broker, "unregistered broker");
-    context.audit(format_args!("unregistered broker {broker}"));
     Ok(UnregisterBrokerResponse { throttle_time_ms: 0, error_code: 0, error_message: None })
 }
 

@@ -80,8 +80,8 @@ pub(super) async fn add(
     }
     // Half of the client's timeout remains for the commit.
     let max_wait = Duration::from_millis(u64::try_from(body.timeout_ms / 2).unwrap_or(0));
+    context.audit(format_args!("requested the addition of voter {id}"));
     controller.add_voter(id, body.voter_directory_id, max_wait.min(VOTER_CHANGE_WAIT_MAX)).await?;
-    context.audit(format_args!("added voter {id}"));
     Ok(AddRaftVoterResponse { throttle_time_ms: 0, error_code: 0, error_message: None })
 }
 
@@ -96,8 +96,8 @@ pub(super) async fn remove(
     if body.voter_directory_id.is_zero() && !has_no_directory() {
         return Err(invalid_request("The request has no directory ID."));
     }
+    context.audit(format_args!("requested the removal of voter {id}"));
     controller.remove_voter(id, body.voter_directory_id, VOTER_CHANGE_WAIT_MAX).await?;
-    context.audit(format_args!("removed voter {id}"));
     Ok(RemoveRaftVoterResponse { throttle_time_ms: 0, error_code: 0, error_message: None })
 }
 

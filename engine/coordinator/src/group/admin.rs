@@ -165,14 +165,15 @@ impl GroupCoordinator {
         effects
     }
 
-    /// Deletes the offsets up to `committed_until_ms` whose topic ID no longer exists, which [`Self::on_topic_deleted`]
-    /// has missed or failed to delete.
+    /// Deletes the offsets up to `committed_until_ms` whose topic ID no longer exists, which
+    /// [`Self::on_topics_deleted`] has missed or failed to delete.
     pub(super) fn delete_orphaned_offsets(&mut self, committed_until_ms: i64, clock: Clock) -> Effects {
         let in_flight = self.pending.offsets();
         let mut effects = Effects::default();
         for group_id in self.groups.keys().cloned().collect::<Vec<_>>() {
             let group = self.groups.get_mut(&group_id).expect("the ID came from the group map");
             let mut removed = group.offsets.remove_orphans(|name| self.topics.topic_id(name), committed_until_ms);
+            self.usage.update(&group_id, group);
             removed.retain(|(topic, partition)| !in_flight.contains(&(group_id.clone(), topic.clone(), *partition)));
             if !removed.is_empty() {
                 let records = tombstones(&group_id, removed);
@@ -182,18 +183,17 @@ impl GroupCoordinator {
         effects
     }
 
-    /// Deletes the committed and pending offsets of a deleted topic from all groups.
-    pub fn on_topic_deleted(&mut self, topic: &str, clock: Clock) -> Effects {
-        let mut in_flight = self.pending.discard_offsets(|_, name, _| name == topic);
+    /// Deletes the committed and pending offsets of deleted topics from all groups.
+    pub fn on_topics_deleted(&mut self, topics: &BTreeSet<String>, clock: Clock) -> Effects {
+        let mut in_flight = self.pending.discard_offsets(|_, name, _| topics.contains(name));
         let mut effects = Effects::default();
-        for group_id in self.groups.keys().cloned().collect::<Vec<_>>() {
+        let affected =
+            self.groups.iter().filter(|(id, it)| it.offsets.has_any_topic(topics) || in_flight.contains_key(*id));
+        for group_id in affected.map(|(id, _)| id.clone()).collect::<Vec<_>>() {
             let group = self.groups.get_mut(&group_id).expect("the ID came from the group map");
-            let of_topic = group.offsets.partitions().filter(|(name, _)| *name == topic);
+            let of_topic = group.offsets.partitions().filter(|(name, _)| topics.contains(*name));
             let stored = of_topic.map(|(name, partition)| (name.to_owned(), partition));
             let removed: Vec<(String, i32)> = stored.chain(in_flight.remove(&group_id).unwrap_or_default()).collect();
-            if removed.is_empty() {
-                continue;
-            }
             let records = remove_offsets(group, &group_id, removed);
             effects.extend(self.append(&group_id, records, AppendCompletion::Tombstones, clock));
         }

@@ -13,7 +13,7 @@ use super::request::{Append, Effects, GroupConfig, GroupRequestBody, GroupRespon
 use crate::{AppendKind, AppendNumber, Clock, Ticket};
 
 /// The action to take when an append finishes.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub(super) enum AppendCompletion {
     /// Applies the assignment, which is keyed by member ID.
     Assign { generation: i32, assignments: BTreeMap<String, bytes::Bytes> },
@@ -29,6 +29,12 @@ pub(super) enum AppendCompletion {
     Consumer(ConsumerCompletion),
     /// No request is waiting for the append.
     Nothing,
+}
+
+impl AppendCompletion {
+    fn commit_bytes(&self) -> usize {
+        if let Self::Commit(commit) = self { commit.record_bytes } else { 0 }
+    }
 }
 
 /// The replacement of a static member that rejoined a stable group with a new member ID.
@@ -50,6 +56,8 @@ pub(crate) struct GroupContext<'a> {
     pub(super) member_uuid: Uuid,
     pub(super) effects: Effects,
     pub(super) group_id: String,
+    /// The group's memory before the operation.
+    pub(super) group_bytes: usize,
     pub(super) pending: &'a mut PendingAppends,
 }
 
@@ -58,6 +66,9 @@ pub(crate) struct GroupContext<'a> {
 pub(super) struct PendingAppends {
     next: u64,
     appends: BTreeMap<AppendNumber, (String, AppendCompletion)>,
+    /// The number of appends of each group that has any.
+    by_group: BTreeMap<String, usize>,
+    commit_bytes: usize,
 }
 
 impl PendingAppends {
@@ -79,7 +90,31 @@ impl PendingAppends {
     }
 
     pub(super) fn take(&mut self, number: AppendNumber) -> Option<(String, AppendCompletion)> {
-        self.appends.remove(&number)
+        let (group_id, completion) = self.appends.remove(&number)?;
+        let count = self.by_group.get_mut(&group_id).expect("every append is counted");
+        *count -= 1;
+        if *count == 0 {
+            self.by_group.remove(&group_id);
+        }
+        self.commit_bytes -= completion.commit_bytes();
+        Some((group_id, completion))
+    }
+
+    fn insert(&mut self, group_id: &str, completion: AppendCompletion) -> AppendNumber {
+        let number = self.next_number();
+        *self.by_group.entry(group_id.to_owned()).or_default() += 1;
+        self.commit_bytes += completion.commit_bytes();
+        self.appends.insert(number, (group_id.to_owned(), completion));
+        number
+    }
+
+    /// Returns the size of the records of all offset commits in flight.
+    pub(super) fn commit_bytes(&self) -> usize {
+        self.commit_bytes
+    }
+
+    pub(super) fn get(&self, number: AppendNumber) -> Option<&(String, AppendCompletion)> {
+        self.appends.get(&number)
     }
 
     pub(super) fn get_mut(&mut self, number: AppendNumber) -> Option<&mut AppendCompletion> {
@@ -87,7 +122,7 @@ impl PendingAppends {
     }
 
     pub(super) fn take_all(&mut self) -> impl Iterator<Item = AppendCompletion> + use<> {
-        std::mem::take(&mut self.appends).into_values().map(|(_, completion)| completion)
+        std::mem::take(self).appends.into_values().map(|(_, completion)| completion)
     }
 
     /// Returns the group, topic and partition of every offset with a commit in flight.
@@ -133,13 +168,18 @@ impl PendingAppends {
     }
 
     pub(super) fn has_group(&self, group_id: &str) -> bool {
-        self.appends.values().any(|(id, _)| id == group_id)
+        self.by_group.contains_key(group_id)
     }
 }
 
 impl GroupContext<'_> {
     pub(super) fn now(&self) -> Duration {
         self.clock.now
+    }
+
+    /// Returns whether the group may grow by `bytes`.
+    pub(super) fn has_memory_for(&self, bytes: usize) -> bool {
+        self.config.memory.admits_growth(self.group_bytes, bytes)
     }
 
     pub(super) fn respond(&mut self, ticket: Ticket, response: GroupResponse) {
@@ -157,8 +197,7 @@ impl GroupContext<'_> {
         completion: AppendCompletion,
     ) -> AppendNumber {
         assert!(!records.is_empty(), "an append must have at least one record");
-        let number = self.pending.next_number();
-        self.pending.appends.insert(number, (self.group_id.clone(), completion));
+        let number = self.pending.insert(&self.group_id, completion);
         self.effects.appends.push(Append { number, kind, records });
         number
     }

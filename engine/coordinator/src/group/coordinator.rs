@@ -3,7 +3,7 @@
 //! Each ticket gets exactly one response, and a group with no state is removed. This module performs no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -20,20 +20,14 @@ use super::consumer::dispatch::Barrier;
 use super::consumer::loading::ReplayedGroups;
 use super::consumer::metadata::{MetadataSource, TopicCatalog};
 use super::context::{AppendCompletion, GroupContext, PendingAppends};
-use super::limits::GROUPS_MAX;
-use super::membership::{CommitApi, Group, GroupState, Membership};
+use super::cost;
+use super::membership::{CommitApi, GROUP_BYTES, Group, Membership};
 use super::offsets::{CommittedOffset, OffsetQuery, OpenTransactions};
 use super::records::GroupRecord;
 use super::request::{Effects, GroupConfig, GroupRequest, GroupRequestBody, GroupResponse, join_error_response};
+use super::usage::{GroupCounts, GroupUsage};
 use crate::state_machine::append_error;
-use crate::{AppendKind, AppendNumber, Clock, RecordError, StateMachine, Ticket};
-
-/// The numbers of groups and committed offsets.
-#[derive(Debug, Default)]
-pub struct GroupCounts {
-    pub by_state: BTreeMap<GroupState, usize>,
-    pub offsets: usize,
-}
+use crate::{AppendKind, AppendNumber, Clock, RecordError, StateMachine, Step, Ticket};
 
 /// The state of all groups that map to one partition.
 #[derive(Debug)]
@@ -41,6 +35,7 @@ pub struct GroupCoordinator {
     pub(super) config: GroupConfig,
     pub(super) topics: TopicCatalog,
     pub(super) groups: BTreeMap<String, Group>,
+    pub(super) usage: GroupUsage,
     /// The next timer of each group. A timer may fire before the group's deadline, but never after it.
     timers: BTreeSet<(Duration, String)>,
     pub(super) pending: PendingAppends,
@@ -55,19 +50,25 @@ pub struct GroupCoordinator {
 }
 
 impl GroupCoordinator {
-    pub fn new(config: GroupConfig, metadata: Rc<dyn MetadataSource>) -> Self {
+    pub fn new(config: GroupConfig) -> Self {
         Self {
-            config,
-            topics: TopicCatalog::new(metadata),
+            topics: TopicCatalog::default(),
+            usage: GroupUsage::new(config.memory.empty_charge()),
             groups: BTreeMap::new(),
             timers: BTreeSet::new(),
             pending: PendingAppends::default(),
-            transactions: OpenTransactions::default(),
+            transactions: OpenTransactions::new(config.memory.empty_charge()),
             replayed: ReplayedGroups::default(),
             barrier: Barrier::Needed,
             has_forgotten_records: false,
             offset_changes: 0,
+            config,
         }
+    }
+
+    /// Sets the view of the cluster, which every call after the replay needs. It may be removed between calls.
+    pub fn set_metadata(&mut self, metadata: Option<Arc<dyn MetadataSource>>) {
+        self.topics.set_source(metadata);
     }
 
     pub fn group(&self, group_id: &str) -> Option<&Group> {
@@ -84,10 +85,10 @@ impl GroupCoordinator {
 
     /// Adds this coordinator's groups and committed offsets to `counts`.
     pub fn count(&self, counts: &mut GroupCounts) {
-        for group in self.groups.values() {
-            *counts.by_state.entry(group.membership.state()).or_default() += 1;
-            counts.offsets += group.offsets.len();
+        for (state, count) in &self.usage.counts.by_state {
+            *counts.by_state.entry(*state).or_default() += count;
         }
+        counts.offsets += self.usage.counts.offsets;
     }
 
     /// Returns the group ID, topic, partition and value of every committed offset.
@@ -108,6 +109,15 @@ impl GroupCoordinator {
         self.topics.note_change(topic);
     }
 
+    pub(super) fn has_memory_for_new_group(&self, group_id: &str) -> bool {
+        self.config.memory.admits_new(GROUP_BYTES + 2 * group_id.len())
+    }
+
+    /// Returns the groups whose timer fires at or before `now`.
+    pub(super) fn due_groups(&self, now: Duration) -> impl Iterator<Item = &Group> {
+        self.timers.iter().take_while(move |(timer, _)| *timer <= now).filter_map(|(_, id)| self.groups.get(id))
+    }
+
     fn join(&mut self, attempt: JoinAttempt, member_uuid: Uuid, clock: Clock) -> Effects {
         let group_id = attempt.request.group_id.clone();
         let exists = self.groups.contains_key(&group_id);
@@ -117,7 +127,7 @@ impl GroupCoordinator {
             Some(ErrorCode::InvalidSessionTimeout)
         } else if !exists && !attempt.request.member_id.is_empty() {
             Some(ErrorCode::UnknownMemberId)
-        } else if !exists && self.groups.len() >= GROUPS_MAX {
+        } else if !exists && !self.has_memory_for_new_group(&group_id) {
             Some(ErrorCode::CoordinatorNotAvailable)
         } else {
             None
@@ -154,7 +164,8 @@ impl GroupCoordinator {
         })
     }
 
-    /// Runs `operation` on an existing group, then reschedules its timer or removes the group if it has no state.
+    /// Runs `operation` on an existing group, then counts it again and reschedules its timer, or removes it if it has
+    /// no state.
     pub(super) fn with_group(
         &mut self,
         group_id: &str,
@@ -165,7 +176,9 @@ impl GroupCoordinator {
         let mut context =
             new_context(&self.config, &self.topics, &mut self.pending, group_id.to_owned(), member_uuid, clock);
         let group = self.groups.get_mut(group_id).expect("the caller checked that the group exists");
+        context.group_bytes = group.counted_bytes();
         operation(group, &mut context);
+        self.usage.update(group_id, group);
         let effects = context.effects;
         if group.is_unused() && !self.pending.has_group(group_id) {
             self.remove_group(group_id);
@@ -187,7 +200,9 @@ impl GroupCoordinator {
     }
 
     pub(super) fn remove_group(&mut self, group_id: &str) {
-        if let Some(timer) = self.groups.remove(group_id).and_then(|group| group.timer) {
+        let Some(group) = self.groups.remove(group_id) else { return };
+        self.usage.remove(&group);
+        if let Some(timer) = group.timer {
             self.timers.remove(&(timer, group_id.to_owned()));
         }
     }
@@ -201,6 +216,10 @@ impl StateMachine for GroupCoordinator {
 
     fn error_response(request: &GroupRequest, error: ErrorCode) -> GroupResponse {
         request.body.error_response(error)
+    }
+
+    fn is_expensive(&self, step: Step<'_, GroupRequest>) -> bool {
+        cost::is_expensive(self, step)
     }
 
     fn replay(
@@ -243,6 +262,7 @@ impl StateMachine for GroupCoordinator {
             if let Membership::Classic(classic) = &mut group.membership {
                 classic.resume(clock.now);
             }
+            self.usage.update(group_id, group);
             group.timer = group.membership.next_deadline();
             self.timers.extend(group.timer.map(|timer| (timer, group_id.clone())));
         }
@@ -250,6 +270,10 @@ impl StateMachine for GroupCoordinator {
     }
 
     fn handle(&mut self, ticket: Ticket, request: GroupRequest, clock: Clock) -> Effects {
+        let bytes = cost::response_bytes(self, &request.body);
+        if bytes > request.response_bytes_max {
+            return Effects::respond(ticket, GroupResponse::NeedsMemory { bytes, body: Box::new(request.body) });
+        }
         if let GroupRequestBody::List { states } = &request.body {
             return Effects::respond(ticket, self.list(states));
         }
@@ -365,7 +389,7 @@ pub(super) fn new_context<'a>(
     member_uuid: Uuid,
     clock: Clock,
 ) -> GroupContext<'a> {
-    GroupContext { clock, config, topics, member_uuid, effects: Effects::default(), group_id, pending }
+    GroupContext { clock, config, topics, member_uuid, effects: Effects::default(), group_id, group_bytes: 0, pending }
 }
 
 fn unknown_group(body: &GroupRequestBody) -> GroupResponse {

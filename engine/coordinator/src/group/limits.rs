@@ -2,14 +2,6 @@
 
 use std::time::Duration;
 
-/// The maximum number of groups per `__consumer_offsets` partition. Further groups get `COORDINATOR_NOT_AVAILABLE`.
-pub const GROUPS_MAX: usize = 100_000;
-
-/// The maximum number of members in a group, regardless of `group.max.size`, because one record stores them all.
-///
-/// Further members get `GROUP_MAX_SIZE_REACHED`.
-pub const MEMBERS_MAX: usize = 10_000;
-
 /// The maximum number of protocols per member, which bounds the cost of protocol selection.
 ///
 /// A member with more gets `INCONSISTENT_GROUP_PROTOCOL`.
@@ -19,15 +11,9 @@ pub const PROTOCOLS_MAX: usize = 32;
 /// `INVALID_GROUP_ID`.
 pub const GROUP_ID_BYTES_MAX: usize = 1024;
 
-/// The maximum number of committed offsets per group.
-///
-/// Further partitions get `INVALID_COMMIT_OFFSET_SIZE`, as does a whole commit that has more partitions than this.
-pub const OFFSETS_PER_GROUP_MAX: usize = 200_000;
-
-/// The maximum number of offsets in open transactions per `__consumer_offsets` partition.
-///
-/// Further transactional commits get `COORDINATOR_NOT_AVAILABLE`, which clients retry.
-pub const PENDING_OFFSETS_MAX: usize = 2 * OFFSETS_PER_GROUP_MAX;
+/// The maximum size of the records of one offset commit. A larger one gets `INVALID_COMMIT_OFFSET_SIZE`, which Kafka
+/// returns from 1 MiB by default.
+pub const COMMIT_BYTES_MAX: usize = 8 << 20;
 
 /// How many entries of an `OffsetFetch` response may repeat a partition of the same group.
 ///

@@ -14,9 +14,13 @@ use super::consumer::{CONSUMER, ConsumerGroup, ConsumerState, dispatch};
 use super::context::GroupContext;
 use super::offsets::Offsets;
 use super::records::GroupRecord;
+use super::usage::Footprint;
 
 /// Kafka's name for the type of a classic group.
 pub(super) const CLASSIC: &str = "classic";
+
+/// The estimated memory for a group without members or offsets, apart from its ID.
+pub(super) const GROUP_BYTES: usize = 700;
 
 /// The state of one group ID.
 #[derive(Clone, Debug)]
@@ -25,6 +29,7 @@ pub struct Group {
     pub(super) membership: Membership,
     /// The time of the timer that the coordinator has scheduled for this group.
     pub(super) timer: Option<Duration>,
+    pub(super) footprint: Option<Footprint>,
 }
 
 /// The members of a group and the protocol that coordinates them.
@@ -105,7 +110,18 @@ impl OffsetExpiry {
 impl Group {
     /// Creates a classic group without members or offsets.
     pub(super) fn new(wall_ms: i64) -> Self {
-        Self { offsets: Offsets::default(), membership: Membership::Classic(ClassicGroup::new(wall_ms)), timer: None }
+        let membership = Membership::Classic(ClassicGroup::new(wall_ms));
+        Self { offsets: Offsets::default(), membership, timer: None, footprint: None }
+    }
+
+    /// Estimates the group's memory, in time proportional to the number of members.
+    pub(super) fn bytes(&self, group_id: &str) -> usize {
+        GROUP_BYTES + 2 * group_id.len() + self.offsets.bytes(group_id) + self.membership.bytes()
+    }
+
+    /// Returns the result of [`Self::bytes`] after the previous step.
+    pub(super) fn counted_bytes(&self) -> usize {
+        self.footprint.map_or(0, |footprint| footprint.bytes)
     }
 
     pub fn classic(&self) -> Option<&ClassicGroup> {
@@ -140,6 +156,13 @@ impl Membership {
         match self {
             Self::Classic(group) => GroupState::Classic(group.state),
             Self::Consumer(group) => GroupState::Consumer(group.state()),
+        }
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        match self {
+            Self::Classic(group) => group.bytes(),
+            Self::Consumer(group) => group.bytes(),
         }
     }
 

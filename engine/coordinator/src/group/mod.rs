@@ -7,18 +7,21 @@ pub mod classic;
 pub mod consumer;
 mod context;
 pub mod coordinator;
+mod cost;
 pub mod limits;
 pub mod membership;
 pub mod offsets;
 pub mod records;
 pub mod request;
 mod subscription;
+mod usage;
 
 #[cfg(test)]
 mod tests;
 
 pub use admin::matching_states;
-pub use coordinator::{GroupCoordinator, GroupCounts};
+pub use coordinator::GroupCoordinator;
 pub use membership::GroupState;
 pub use records::GroupRecord;
-pub use request::{GroupConfig, GroupRequest, GroupRequestBody, GroupResponse};
+pub use request::{GroupConfig, GroupLimitGauges, GroupRequest, GroupRequestBody, GroupResponse};
+pub use usage::GroupCounts;

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use sakia_metrics::LimitGauge;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::Uuid;
 use sakia_protocol::messages::consumer_group_describe;
@@ -24,6 +25,7 @@ use sakia_protocol::transaction::{TransactionVersion, TxnMarker, TxnProducer, Ve
 use super::consumer::metadata::ClientPrincipal;
 use super::membership::GroupState;
 use super::records::GroupRecord;
+use crate::StateBudget;
 use crate::state_machine::millis;
 
 /// A request for one group or, in the case of `List` and `CompleteTxn`, for all groups of a coordinator.
@@ -37,11 +39,13 @@ pub struct GroupRequest {
     pub principal: Option<ClientPrincipal>,
     /// A random UUID, unique to this request, that becomes part of any new member ID.
     pub member_uuid: Uuid,
+    /// The size up to which the sender has memory for the state that it reads. See [`GroupResponse::NeedsMemory`].
+    pub response_bytes_max: usize,
     /// The API-specific part of the request.
     pub body: GroupRequestBody,
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone, PartialEq, Debug)]
 pub enum GroupRequestBody {
     /// Joins the group or its next generation.
     Join {
@@ -123,6 +127,12 @@ pub enum GroupResponse {
     /// One group's result in a `DeleteGroups` response.
     Delete(ErrorCode),
     DeleteOffsets(OffsetDeleteResponse),
+    /// Returns a request that reads more state than its `response_bytes_max`. The sender reserves `bytes` and sends it
+    /// again.
+    NeedsMemory {
+        bytes: usize,
+        body: Box<GroupRequestBody>,
+    },
 }
 
 impl GroupRequestBody {
@@ -230,6 +240,16 @@ pub struct GroupConfig {
     pub offset_metadata_bytes_max: usize,
     /// How long unused offsets are retained (`offsets.retention.minutes`).
     pub offsets_retention: Duration,
+    pub memory: StateBudget,
+    pub gauges: GroupLimitGauges,
+}
+
+/// Receive the use of the limits in [`GroupConfig`], and of `group.consumer.max.size`.
+#[derive(Clone, Debug, Default)]
+pub struct GroupLimitGauges {
+    pub classic_group_size: LimitGauge,
+    pub consumer_group_size: LimitGauge,
+    pub offset_metadata_bytes: LimitGauge,
 }
 
 impl GroupConfig {
@@ -246,9 +266,11 @@ impl Default for GroupConfig {
             initial_rebalance_delay: Duration::from_secs(3),
             session_timeout_min: Duration::from_secs(6),
             session_timeout_max: Duration::from_secs(30 * 60),
-            group_size_max: super::limits::MEMBERS_MAX,
+            group_size_max: 10_000,
             offset_metadata_bytes_max: super::limits::OFFSET_METADATA_BYTES_MAX,
             offsets_retention: Duration::from_secs(7 * 24 * 60 * 60),
+            memory: StateBudget::default(),
+            gauges: GroupLimitGauges::default(),
         }
     }
 }

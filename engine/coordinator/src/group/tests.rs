@@ -5,6 +5,7 @@ mod commits;
 mod consumer;
 mod deletions;
 mod joins;
+mod memory;
 mod randomized;
 mod records;
 mod responses;
@@ -12,7 +13,7 @@ mod static_members;
 mod syncs;
 mod transactions;
 
-use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -74,11 +75,18 @@ impl Random {
     }
 }
 
+fn new_coordinator(config: GroupConfig, metadata: Arc<FakeMetadata>) -> GroupCoordinator {
+    let mut coordinator = GroupCoordinator::new(config);
+    coordinator.set_metadata(Some(metadata));
+    coordinator
+}
+
 /// A coordinator with an in-memory log. Appends commit immediately unless the test pauses them.
 struct Harness {
     coordinator: GroupCoordinator,
-    metadata: Rc<FakeMetadata>,
+    metadata: Arc<FakeMetadata>,
     needs_reload: bool,
+    response_bytes_max: usize,
     events: Vec<ConsumerEvent>,
     now: u64,
     ticket: u64,
@@ -94,12 +102,13 @@ impl Harness {
 
     fn with(config: GroupConfig) -> Self {
         let metadata = FakeMetadata::new();
-        let mut coordinator = GroupCoordinator::new(config, metadata.clone());
+        let mut coordinator = new_coordinator(config, metadata.clone());
         coordinator.finish_loading(Clock { now: Duration::ZERO, wall_ms: 1_000_000 });
         Self {
             coordinator,
             metadata,
             needs_reload: false,
+            response_bytes_max: usize::MAX,
             events: Vec::new(),
             now: 0,
             ticket: 0,
@@ -114,6 +123,7 @@ impl Harness {
     }
 
     fn process(&mut self, effects: Effects) {
+        self.assert_usage_is_current();
         self.responses.extend(effects.responses);
         self.events.extend(effects.commands);
         self.needs_reload |= effects.reload;
@@ -123,6 +133,21 @@ impl Harness {
                 None => self.finish(append, Ok(())),
             }
         }
+    }
+
+    /// Compares the totals that the coordinator maintains with those of its groups, if there are few.
+    fn assert_usage_is_current(&self) {
+        let GroupCoordinator { groups, usage, .. } = &self.coordinator;
+        if groups.len() > 10 {
+            return;
+        }
+        assert_eq!(usage.bytes(), groups.iter().map(|(id, group)| group.bytes(id)).sum());
+        assert_eq!(usage.counts.offsets, groups.values().map(|group| group.offsets.len()).sum());
+        for state in GroupState::all() {
+            let count = groups.values().filter(|group| group.membership.state() == state).count();
+            assert_eq!(usage.counts.by_state.get(&state).copied().unwrap_or(0), count);
+        }
+        assert!(groups.iter().all(|(id, group)| !group.offsets.is_empty() || group.offsets.bytes(id) == 0));
     }
 
     fn finish(&mut self, append: Append, result: Result<(), ErrorCode>) {
@@ -152,8 +177,14 @@ impl Harness {
         let client_id = "client".to_owned();
         let client_host = "/10.0.0.1".to_owned();
         let principal = Some(ClientPrincipal { name: "User:alice".to_owned(), address: [10, 0, 0, 1].into() });
-        let request =
-            GroupRequest { client_id, client_host, principal, member_uuid: Uuid::from_bytes(member_uuid), body };
+        let request = GroupRequest {
+            client_id,
+            client_host,
+            principal,
+            member_uuid: Uuid::from_bytes(member_uuid),
+            response_bytes_max: self.response_bytes_max,
+            body,
+        };
         let effects = self.coordinator.handle(ticket, request, self.clock());
         self.process(effects);
         ticket
@@ -281,8 +312,9 @@ impl Harness {
 
     /// Replaces the coordinator with a new one that replays the log.
     fn restart(&mut self) {
-        let config = GroupConfig { initial_rebalance_delay: Duration::ZERO, ..GroupConfig::default() };
-        let mut coordinator = GroupCoordinator::new(config, self.metadata.clone());
+        let memory = self.coordinator.config.memory.clone();
+        let config = GroupConfig { initial_rebalance_delay: Duration::ZERO, memory, ..GroupConfig::default() };
+        let mut coordinator = new_coordinator(config, self.metadata.clone());
         self.needs_reload = false;
         for append in &self.log {
             let transaction = match append.kind {

@@ -14,7 +14,30 @@ use crate::pattern::compile_full_match;
 /// The states that Kafka accepts in a filter, although it never lists a transaction in them.
 const TRANSIENT_STATE_NAMES: [&str; 2] = ["Dead", "PrepareEpochFence"];
 
-/// The filters of a ListTransactions request. Clones share them, because every partition's coordinator gets one.
+/// The pattern of a ListTransactions request.
+///
+/// Compiling it takes milliseconds, and matching it microseconds per byte. The caller therefore does both outside the
+/// shards, and matches only the IDs that the client may describe.
+#[derive(Debug)]
+pub struct IdPattern(Regex);
+
+impl IdPattern {
+    /// Compiles the pattern of `request`, if it has one.
+    ///
+    /// # Errors
+    /// `INVALID_REGULAR_EXPRESSION` if the pattern is malformed or too large.
+    pub fn new(request: &ListTransactionsRequest) -> Result<Option<Self>, ErrorCode> {
+        let pattern = request.transactional_id_pattern.as_deref().filter(|pattern| !pattern.is_empty());
+        let regex = pattern.map(compile_full_match).transpose().map_err(|_| ErrorCode::InvalidRegularExpression)?;
+        Ok(regex.map(Self))
+    }
+
+    pub fn is_match(&self, transactional_id: &str) -> bool {
+        self.0.is_match(transactional_id)
+    }
+}
+
+/// The other filters of a ListTransactions request. Clones share them, because every partition's coordinator gets one.
 #[derive(Clone, Debug)]
 pub struct ListFilter(Arc<ListConditions>);
 
@@ -26,27 +49,20 @@ struct ListConditions {
     /// The producer IDs to list. An empty set lists all.
     producer_ids: BTreeSet<i64>,
     older_than_ms: Option<i64>,
-    pattern: Option<Regex>,
 }
 
 impl ListFilter {
-    /// Prepares the filters of `request`.
-    ///
-    /// # Errors
-    /// `INVALID_REGULAR_EXPRESSION` if the pattern is malformed or too large.
-    pub fn new(request: &ListTransactionsRequest) -> Result<Self, ErrorCode> {
+    pub fn new(request: &ListTransactionsRequest) -> Self {
         let mut names: BTreeSet<&str> = request.state_filters.iter().map(String::as_str).collect();
         let states = (!names.is_empty())
             .then(|| TransactionState::ALL.into_iter().filter(|state| names.remove(state.name())).collect());
         names.retain(|name| !TRANSIENT_STATE_NAMES.contains(name));
-        let pattern = request.transactional_id_pattern.as_deref().filter(|pattern| !pattern.is_empty());
-        Ok(Self(Arc::new(ListConditions {
+        Self(Arc::new(ListConditions {
             states,
             unknown_states: names.into_iter().map(str::to_owned).collect(),
             producer_ids: request.producer_id_filters.iter().copied().collect(),
             older_than_ms: Some(request.duration_filter).filter(|duration_ms| *duration_ms >= 0),
-            pattern: pattern.map(compile_full_match).transpose().map_err(|_| ErrorCode::InvalidRegularExpression)?,
-        })))
+        }))
     }
 
     pub fn unknown_states(&self) -> &[String] {
@@ -55,12 +71,11 @@ impl ListFilter {
 
     /// Returns the entry of a transactional ID in the response, if the ID passes all filters.
     pub(super) fn list(&self, id: &str, metadata: &TransactionMetadata, now_ms: i64) -> Option<ListedTransaction> {
-        let ListConditions { states, producer_ids, older_than_ms, pattern, .. } = &*self.0;
+        let ListConditions { states, producer_ids, older_than_ms, .. } = &*self.0;
         let producer_id = metadata.producer.id.get();
         let is_listed = states.as_ref().is_none_or(|states| states.contains(&metadata.state))
             && (producer_ids.is_empty() || producer_ids.contains(&producer_id))
-            && older_than_ms.is_none_or(|duration_ms| now_ms.saturating_sub(metadata.started_ms) > duration_ms)
-            && pattern.as_ref().is_none_or(|pattern| pattern.is_match(id));
+            && older_than_ms.is_none_or(|duration_ms| now_ms.saturating_sub(metadata.started_ms) > duration_ms);
         is_listed.then(|| ListedTransaction {
             transactional_id: id.to_owned(),
             producer_id,

@@ -10,15 +10,19 @@ use sakia_protocol::transaction::TxnMarker;
 
 use super::Effects;
 use super::admin::{describe, describe_error};
-use super::entry::{PartitionAddition, TransactionContext, TransactionEntry};
-use super::metadata::{EndDecision, TransactionMetadata, TransactionState};
+use super::entry::{PartitionAddition, TransactionContext, TransactionEntry, id_bytes};
+use super::metadata::{EndDecision, TransactionMetadata, TransactionState, partition_bytes};
 use super::records::TransactionRecord;
 use super::request::{TransactionCoordinatorConfig, TransactionRequest, TransactionResponse, WriteMarkers};
-use crate::state_machine::append_error;
-use crate::{Append, AppendKind, AppendNumber, Clock, RecordError, StateMachine, Ticket};
+use crate::memory::StateCharge;
+use crate::state_machine::{append_error, exceeds_step, millis};
+use crate::{Append, AppendKind, AppendNumber, Clock, RecordError, StateMachine, Step, Ticket};
 
-/// The maximum number of transactional IDs per partition. Further IDs get `COORDINATOR_NOT_AVAILABLE`.
-pub(super) const IDS_MAX: usize = 100_000;
+/// How long an ID must have been idle to expire early.
+pub(super) const EVICTION_IDLE_MIN: Duration = Duration::from_hours(1);
+
+/// The number of IDs that never expire early. A coordinator with so few is not what has filled the memory.
+pub(super) const EVICTION_KEPT_IDS: usize = 256;
 
 /// The maximum size of a transactional ID in bytes. A longer ID gets `INVALID_REQUEST`.
 pub(super) const ID_BYTES_MAX: usize = 1024;
@@ -38,12 +42,15 @@ pub struct TransactionCoordinator {
     appends: BTreeMap<AppendNumber, Vec<String>>,
     next_append: AppendNumber,
     open: usize,
+    /// The memory of the entries.
+    charge: StateCharge,
 }
 
 impl TransactionCoordinator {
     /// Creates an empty coordinator. `coordinator_epoch` is the leader epoch of its partition.
     pub fn new(config: TransactionCoordinatorConfig, coordinator_epoch: i32) -> Self {
         Self {
+            charge: config.memory.empty_transaction_charge(),
             config,
             coordinator_epoch,
             entries: BTreeMap::new(),
@@ -83,6 +90,23 @@ impl TransactionCoordinator {
         self.finish(context)
     }
 
+    /// Deletes up to a tenth of the IDs before they expire, starting with those that have been idle the longest.
+    ///
+    /// The broker calls this while the memory for coordinators is almost full. The effect on a producer is that of
+    /// `transactional.id.expiration.ms`.
+    pub fn evict_idle_ids(&mut self, clock: Clock) -> Effects {
+        let idle = self.entries.iter().filter_map(|(id, entry)| Some((entry.idle_since_ms()?, id)));
+        let mut evictable: Vec<_> =
+            idle.filter(|(since_ms, _)| millis(clock.wall_ms.saturating_sub(*since_ms)) >= EVICTION_IDLE_MIN).collect();
+        evictable.sort_unstable();
+        evictable.truncate(self.entries.len().saturating_sub(EVICTION_KEPT_IDS) / 10);
+        let mut context = self.new_context(clock);
+        for id in evictable.into_iter().map(|(_, id)| id.clone()).collect::<Vec<_>>() {
+            self.update(&id, &mut context, |entry, context| entry.start_transition(None, Vec::new(), context));
+        }
+        self.finish(context)
+    }
+
     /// Checks the parts of a request that do not depend on the state of its ID, and creates the entry of a new ID.
     fn admit(&mut self, id: &str, request: &TransactionRequest) -> Result<(), ErrorCode> {
         if id.is_empty() {
@@ -99,12 +123,22 @@ impl TransactionCoordinator {
                     if id.len() > ID_BYTES_MAX {
                         return Err(ErrorCode::InvalidRequest);
                     }
-                    if self.entries.len() >= IDS_MAX {
+                    if !self.config.memory.admits_new(id_bytes(id)) {
                         return Err(ErrorCode::CoordinatorNotAvailable);
                     }
+                    self.charge.resize(self.charge.bytes() + id_bytes(id));
                     self.entries.insert(id.to_owned(), TransactionEntry::new(id.to_owned(), None));
                 }
                 Ok(())
+            }
+            TransactionRequest::AddPartitions { partitions, .. } if exists => {
+                let entry = &self.entries[id];
+                let is_new = |(topic, index): &&(String, i32)| {
+                    entry.metadata().is_none_or(|metadata| !metadata.partitions.contains(topic, *index))
+                };
+                let growth = partitions.iter().filter(is_new).map(|(topic, _)| partition_bytes(topic)).sum();
+                let fits = self.config.memory.admits_growth(entry.bytes(), growth);
+                if fits { Ok(()) } else { Err(ErrorCode::CoordinatorNotAvailable) }
             }
             _ if exists => Ok(()),
             TransactionRequest::Describe { .. } => Err(ErrorCode::TransactionalIdNotFound),
@@ -131,8 +165,10 @@ impl TransactionCoordinator {
     ) {
         let Some(entry) = self.entries.get_mut(id) else { return };
         self.open -= usize::from(is_open(entry));
+        let other_bytes = self.charge.bytes() - entry.bytes();
         operation(entry, context);
         entry.advance(context);
+        self.charge.resize(other_bytes + if entry.is_unused() { 0 } else { entry.bytes() });
         self.open += usize::from(is_open(entry));
         let superseded_timer = if entry.is_unused() {
             self.entries.remove(id).and_then(|entry| entry.timer)
@@ -174,6 +210,27 @@ impl StateMachine for TransactionCoordinator {
         request.error_response(error)
     }
 
+    fn is_expensive(&self, step: Step<'_, TransactionRequest>) -> bool {
+        let entry_bytes = |id: &str| self.entries.get(id).map_or(0, TransactionEntry::step_bytes);
+        match step {
+            Step::Scan | Step::Request(TransactionRequest::List(_)) => exceeds_step([self.charge.bytes()]),
+            Step::Request(
+                TransactionRequest::AddPartitions { transactional_id, partitions, .. }
+                | TransactionRequest::VerifyPartitions { transactional_id, partitions, .. },
+            ) => {
+                let requested = partitions.iter().map(|(topic, _)| partition_bytes(topic));
+                exceeds_step(requested.chain([entry_bytes(transactional_id)]))
+            }
+            Step::Request(request) => exceeds_step(request.transactional_id().map(entry_bytes)),
+            Step::AppendFinished(number) => {
+                exceeds_step(self.appends.get(&number).into_iter().flatten().map(|id| entry_bytes(id)))
+            }
+            Step::Timer(now) => {
+                exceeds_step(self.timers.iter().take_while(|(timer, _)| *timer <= now).map(|(_, id)| entry_bytes(id)))
+            }
+        }
+    }
+
     fn replay(&mut self, key: &Bytes, value: Option<&Bytes>, _: Option<ProducerId>) -> Result<(), RecordError> {
         match TransactionRecord::decode(key, value)? {
             None => {}
@@ -190,6 +247,7 @@ impl StateMachine for TransactionCoordinator {
     /// Asks again for the markers of every prepared transaction, because any of them may be missing.
     fn finish_loading(&mut self, clock: Clock) -> Effects {
         self.open = self.entries.values().filter(|entry| is_open(entry)).count();
+        self.charge.resize(self.entries.values().map(TransactionEntry::bytes).sum());
         let mut context = self.new_context(clock);
         for id in self.entries.keys().cloned().collect::<Vec<_>>() {
             self.update(&id, &mut context, TransactionEntry::request_markers);

@@ -11,7 +11,7 @@ use sakia_protocol::ids::ProducerId;
 use sakia_protocol::transaction::{TransactionVersion, TxnMarker, TxnProducer, TxnResult};
 
 use super::Effects;
-use super::metadata::{EndDecision, TransactionMetadata, TransactionState};
+use super::metadata::{EndDecision, TransactionMetadata, TransactionState, partition_bytes};
 use super::records::TransactionRecord;
 use super::request::{TransactionResponse, WriteMarkers};
 use crate::state_machine::millis;
@@ -29,6 +29,11 @@ pub(super) const RETRY_BACKOFF: Duration = Duration::from_millis(200);
 
 /// The delay after a failed append before an idle ID is deleted. Many IDs can be due at once, and none is urgent.
 pub(super) const EXPIRATION_RETRY_BACKOFF: Duration = Duration::from_secs(60);
+
+/// Estimates the memory for an idle ID, whose text is in its entry, the entry's key and its timer.
+pub(super) fn id_bytes(id: &str) -> usize {
+    600 + 3 * id.len()
+}
 
 /// The inputs and accumulated effects of one call to the coordinator.
 pub(super) struct TransactionContext {
@@ -76,7 +81,7 @@ pub(super) struct TransactionEntry {
     id: String,
     /// The committed state. It is `None` before the first record and after the tombstone.
     metadata: Option<TransactionMetadata>,
-    transition: Option<Transition>,
+    transition: Option<Box<Transition>>,
     /// Whether every partition of the prepared transaction has its marker.
     has_markers: bool,
     /// The time at which the latest append failed, if it did.
@@ -93,6 +98,25 @@ impl TransactionEntry {
 
     pub(super) fn metadata(&self) -> Option<&TransactionMetadata> {
         self.metadata.as_ref()
+    }
+
+    /// Estimates the entry's memory.
+    pub(super) fn bytes(&self) -> usize {
+        let next = self.transition.as_ref().and_then(|transition| transition.next.as_ref());
+        let partitions = self.metadata.iter().chain(next).map(|metadata| metadata.partitions.bytes());
+        id_bytes(&self.id) + partitions.max().unwrap_or(0)
+    }
+
+    /// Estimates the size of the state and the parked requests that an operation on the entry may process.
+    pub(super) fn step_bytes(&self) -> usize {
+        let parked: usize = self.parked.iter().map(|addition| addition.partitions.len()).sum();
+        self.bytes() + parked * partition_bytes("")
+    }
+
+    /// Returns the time of the latest transition, unless the ID is busy or has an open transaction.
+    pub(super) fn idle_since_ms(&self) -> Option<i64> {
+        let metadata = self.metadata.as_ref()?;
+        (!self.is_busy() && !metadata.state.is_open()).then_some(metadata.updated_ms)
     }
 
     /// Returns whether the entry can be removed.
@@ -188,12 +212,12 @@ impl TransactionEntry {
             assert!(is_completion && self.has_markers, "a prepared transaction can only complete, after its markers");
         }
         context.records.push(TransactionRecord { transactional_id: self.id.clone(), metadata: next.clone() });
-        self.transition = Some(Transition { next, responses });
+        self.transition = Some(Box::new(Transition { next, responses }));
     }
 
     /// Applies the transition in flight if its record is committed, and discards it otherwise.
     pub(super) fn finish_transition(&mut self, result: Result<(), ErrorCode>, context: &mut TransactionContext) {
-        let Transition { next, responses } = self.transition.take().expect("an append belongs to a transition");
+        let Transition { next, responses } = *self.transition.take().expect("an append belongs to a transition");
         self.failed_at = result.is_err().then_some(context.clock.now);
         match result {
             Ok(()) => {

@@ -20,6 +20,11 @@ const LAST_ISSUED_EPOCH: ProducerEpoch = ProducerEpoch::new(i16::MAX - 1);
 /// One record lists all partitions, and stays below 13 MB with this limit even if each has its own topic.
 pub(super) const PARTITIONS_MAX: usize = 50_000;
 
+/// Estimates the memory for a partition of a transaction, including the copy from which its marker is sent.
+pub(super) fn partition_bytes(topic: &str) -> usize {
+    128 + topic.len()
+}
+
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum TransactionState {
     /// The producer is initialized and has not started a transaction.
@@ -64,11 +69,17 @@ impl TransactionState {
 pub struct TransactionPartitions {
     by_topic: BTreeMap<String, BTreeSet<i32>>,
     len: usize,
+    /// The estimated memory.
+    bytes: usize,
 }
 
 impl TransactionPartitions {
     pub(super) fn len(&self) -> usize {
         self.len
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -84,7 +95,10 @@ impl TransactionPartitions {
             Some(partitions) => partitions,
             None => self.by_topic.entry(topic.to_owned()).or_default(),
         };
-        self.len += usize::from(partitions.insert(partition));
+        if partitions.insert(partition) {
+            self.len += 1;
+            self.bytes += partition_bytes(topic);
+        }
     }
 
     pub(super) fn by_topic(&self) -> &BTreeMap<String, BTreeSet<i32>> {

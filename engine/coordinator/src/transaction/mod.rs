@@ -26,7 +26,7 @@ mod request;
 #[cfg(test)]
 mod tests;
 
-pub use admin::ListFilter;
+pub use admin::{IdPattern, ListFilter};
 pub use coordinator::TransactionCoordinator;
 pub use metadata::{TransactionMetadata, TransactionPartitions, TransactionState};
 pub use records::TransactionRecord;

@@ -8,6 +8,7 @@ use sakia_protocol::messages::list_transactions::ListedTransaction;
 use sakia_protocol::transaction::{TransactionVersion, TxnMarker, TxnProducer, TxnResult};
 
 use super::admin::{ListFilter, describe_error};
+use crate::StateBudget;
 
 #[derive(Clone, Debug)]
 pub struct TransactionCoordinatorConfig {
@@ -15,6 +16,7 @@ pub struct TransactionCoordinatorConfig {
     pub max_timeout: Duration,
     /// `transactional.id.expiration.ms`: the time without a transition after which a transactional ID is deleted.
     pub id_expiration: Duration,
+    pub memory: StateBudget,
 }
 
 /// A request to the coordinator of one partition of `__transaction_state`.

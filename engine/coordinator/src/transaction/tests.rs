@@ -3,6 +3,7 @@
 mod admin;
 mod completion;
 mod exhaustion;
+mod memory;
 mod randomized;
 mod records;
 mod tables;
@@ -18,7 +19,7 @@ use sakia_protocol::transaction::{TxnMarker, TxnProducer};
 
 use super::TransactionState::{Complete, Empty, Ongoing, Prepare};
 use super::*;
-use crate::{Append, Clock, CoordinatorRecord, StateMachine, Ticket};
+use crate::{Append, Clock, CoordinatorRecord, StateBudget, StateMachine, Step, Ticket};
 
 const ID: &str = "txn";
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -86,7 +87,18 @@ fn idle_record(id: &str, producer: TxnProducer) -> TransactionRecord {
 }
 
 fn replay(log: &[TransactionRecord], coordinator_epoch: i32) -> TransactionCoordinator {
-    let config = TransactionCoordinatorConfig { max_timeout: TIMEOUT, id_expiration: EXPIRATION };
+    replay_with(config(), log, coordinator_epoch)
+}
+
+fn config() -> TransactionCoordinatorConfig {
+    TransactionCoordinatorConfig { max_timeout: TIMEOUT, id_expiration: EXPIRATION, memory: StateBudget::default() }
+}
+
+fn replay_with(
+    config: TransactionCoordinatorConfig,
+    log: &[TransactionRecord],
+    coordinator_epoch: i32,
+) -> TransactionCoordinator {
     let mut coordinator = TransactionCoordinator::new(config, coordinator_epoch);
     for record in log {
         coordinator.replay(&record.key().unwrap(), record.value().unwrap().as_ref(), None).unwrap();

@@ -43,7 +43,7 @@ use job::{Backend, FinishedJob, Job, SendBuffers, Timeout, WriteBuffers};
 use socket::RawAddress;
 use sys::fd_index;
 pub(crate) use sys::schedule_as_bulk;
-pub use sys::{raise_open_files_limit, set_thread_cpus};
+pub use sys::{raise_open_files_limit, release_free_memory, set_thread_cpus};
 
 /// The origin of the monotonic clock that all shards of the process share.
 static START: OnceLock<StdInstant> = OnceLock::new();
@@ -401,6 +401,11 @@ impl<B: Backend> Driver for LinuxDriver<B> {
     fn listen(&mut self, address: SocketAddr) -> io::Result<(u64, SocketAddr)> {
         let (socket, address) = socket::listening_socket(address, B::SOCKET_FLAGS)?;
         Ok((self.register_fd(socket, FdKind::Socket), address))
+    }
+
+    fn buffer_in_kernel(&mut self, stream: &Handle, bytes: usize) -> usize {
+        // The next receive reports the error of a broken socket.
+        socket::buffer_in_kernel(&self.opened(stream).fd, bytes).unwrap_or(0)
     }
 
     fn now(&self) -> Instant {

@@ -85,15 +85,14 @@ fn socket(address: &SocketAddr, flags: libc::c_int) -> io::Result<OwnedFd> {
     unsafe { owned(libc::socket(family, libc::SOCK_STREAM | libc::SOCK_CLOEXEC | flags, 0)) }
 }
 
-fn set_option(fd: &OwnedFd, level: libc::c_int, option: libc::c_int) -> io::Result<()> {
-    let on: libc::c_int = 1;
+fn set_option(fd: &OwnedFd, level: libc::c_int, option: libc::c_int, value: libc::c_int) -> io::Result<()> {
     let len = socklen(size_of::<libc::c_int>());
-    // SAFETY: `on` outlives the call and is `len` bytes long.
-    check(unsafe { libc::setsockopt(fd.as_raw_fd(), level, option, (&raw const on).cast(), len) })
+    // SAFETY: `value` outlives the call and is `len` bytes long.
+    check(unsafe { libc::setsockopt(fd.as_raw_fd(), level, option, (&raw const value).cast(), len) })
 }
 
 pub(super) fn set_no_delay(fd: &OwnedFd) -> io::Result<()> {
-    set_option(fd, libc::IPPROTO_TCP, libc::TCP_NODELAY)
+    set_option(fd, libc::IPPROTO_TCP, libc::TCP_NODELAY, 1)
 }
 
 /// Creates a socket for `Job::Connect`.
@@ -106,8 +105,8 @@ pub(super) fn stream_socket(address: &SocketAddr, flags: libc::c_int) -> io::Res
 /// Creates a listening socket and returns it with its bound address.
 pub(super) fn listening_socket(address: SocketAddr, flags: libc::c_int) -> io::Result<(OwnedFd, SocketAddr)> {
     let socket = socket(&address, flags)?;
-    set_option(&socket, libc::SOL_SOCKET, libc::SO_REUSEADDR)?;
-    set_option(&socket, libc::SOL_SOCKET, libc::SO_REUSEPORT)?;
+    set_option(&socket, libc::SOL_SOCKET, libc::SO_REUSEADDR, 1)?;
+    set_option(&socket, libc::SOL_SOCKET, libc::SO_REUSEPORT, 1)?;
     let raw = RawAddress::new(address);
     // SAFETY: `raw` outlives the call and holds an address of `raw.len` bytes.
     check(unsafe { libc::bind(socket.as_raw_fd(), (&raw const raw.storage).cast(), raw.len) })?;
@@ -118,6 +117,27 @@ pub(super) fn listening_socket(address: SocketAddr, flags: libc::c_int) -> io::R
     // SAFETY: Both pointers are valid for the call, and `len` is the size of `storage`.
     check(unsafe { libc::getsockname(socket.as_raw_fd(), (&raw mut bound.storage).cast(), &raw mut bound.len) })?;
     Ok((socket, bound.to_address()?))
+}
+
+/// Returns the number of received bytes that have not been read. If they are fewer than `bytes`, it enlarges the
+/// receive buffer to hold that many.
+pub(super) fn buffer_in_kernel(socket: &OwnedFd, bytes: usize) -> io::Result<usize> {
+    let mut unread: libc::c_int = 0;
+    // SAFETY: `FIONREAD` writes one `c_int`, and `unread` outlives the call.
+    check(unsafe { libc::ioctl(socket.as_raw_fd(), libc::FIONREAD, &raw mut unread) })?;
+    let unread = usize::try_from(unread).unwrap_or(0);
+    if (1..bytes).contains(&unread) {
+        // Linux enlarges the buffer to hold the low-water mark, up to half of the limit in `net.ipv4.tcp_rmem`. Unlike
+        // `SO_RCVBUF`, this leaves automatic tuning on. The extra quarter covers the kernel's own overhead.
+        let mark = libc::c_int::try_from(bytes.saturating_add(bytes / 4)).unwrap_or(libc::c_int::MAX);
+        set_option(socket, libc::SOL_SOCKET, libc::SO_RCVLOWAT, mark)?;
+        set_option(socket, libc::SOL_SOCKET, libc::SO_RCVLOWAT, 1)?;
+        // Only a read makes the kernel announce the larger window. The peer would otherwise probe for it after 200 ms.
+        let mut byte = 0_u8;
+        // SAFETY: `byte` outlives the call and is one byte long.
+        unsafe { libc::recv(socket.as_raw_fd(), (&raw mut byte).cast(), 1, libc::MSG_PEEK | libc::MSG_DONTWAIT) };
+    }
+    Ok(unread)
 }
 
 pub(super) fn shutdown_writes(fd: RawFd) -> io::Result<()> {

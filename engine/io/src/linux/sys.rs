@@ -26,6 +26,17 @@ pub(super) unsafe fn owned(result: RawFd) -> io::Result<OwnedFd> {
     }
 }
 
+/// Returns the free memory of the allocator to the OS. This takes milliseconds, so it belongs on the blocking pool.
+///
+/// glibc keeps what a thread has freed in that thread's arena, so each thread would otherwise stay at its own peak.
+pub fn release_free_memory() {
+    #[cfg(target_env = "gnu")]
+    // SAFETY: The call has no preconditions, and touches only memory that is not allocated.
+    unsafe {
+        libc::malloc_trim(0);
+    }
+}
+
 /// Calls a closure with a borrowed descriptor wrapped as a `std::fs::File`.
 pub(super) fn with_file<R>(fd: BorrowedFd<'_>, action: impl FnOnce(&File) -> R) -> R {
     // SAFETY: The descriptor is borrowed for the whole call, and `ManuallyDrop` prevents it from being closed.

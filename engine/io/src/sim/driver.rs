@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use crate::driver::{Completion, Driver, Op, OpId, Outcome, Unpark, Wait};
+use crate::driver::{Completion, Driver, Handle, Op, OpId, Outcome, Unpark, Wait};
 use crate::instant::Instant;
 use crate::sim::network::Waiter;
 use crate::sim::state::State;
@@ -46,6 +46,10 @@ impl Driver for SimDriver {
 
     fn listen(&mut self, address: SocketAddr) -> io::Result<(u64, SocketAddr)> {
         self.state.borrow_mut().listen(self.shard, address)
+    }
+
+    fn buffer_in_kernel(&mut self, stream: &Handle, bytes: usize) -> usize {
+        self.state.borrow_mut().buffer_in_kernel(self.shard, stream, bytes)
     }
 
     fn now(&self) -> Instant {

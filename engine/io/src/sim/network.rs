@@ -216,6 +216,13 @@ impl Network {
         received
     }
 
+    /// Lets the peer send `bytes` that have not been read, and returns how many have arrived.
+    pub(crate) fn widen_window(&mut self, port: Endpoint, bytes: usize) -> usize {
+        let connection = self.connections.get_mut(&port.connection).expect("connection is open");
+        self.woken.append(&mut connection.end_mut(port.side.other()).writers);
+        connection.end_mut(port.side).widen_window(bytes)
+    }
+
     pub(crate) fn shutdown(&mut self, now: Instant, port: Endpoint) -> io::Result<()> {
         let end = self.end_mut(port);
         if let Some(error) = end.broken {

@@ -104,6 +104,15 @@ impl State {
         }
     }
 
+    pub(crate) fn buffer_in_kernel(&mut self, shard: usize, stream: &Handle, bytes: usize) -> usize {
+        if !self.shards[shard].alive {
+            return 0;
+        }
+        let arrived = self.network.widen_window(self.stream(shard, stream), bytes);
+        self.retry_woken();
+        arrived
+    }
+
     pub(crate) fn stream(&self, shard: usize, handle: &Handle) -> Endpoint {
         let Resource::Stream(port) = self.resource(shard, handle) else { panic!("handle is not a stream") };
         port

@@ -114,7 +114,12 @@ impl QueueEntry {
 
 impl Drop for QueueEntry {
     fn drop(&mut self) {
-        self.semaphore.state.borrow_mut().waiters.retain(|waiter| !Rc::ptr_eq(waiter, &self.waiter));
+        let mut state = self.semaphore.state.borrow_mut();
+        // The waiter is usually the first, so draining a long queue takes linear time.
+        if let Some(index) = state.waiters.iter().position(|waiter| Rc::ptr_eq(waiter, &self.waiter)) {
+            state.waiters.remove(index);
+        }
+        drop(state);
         // Whether this waiter succeeded or was cancelled, enough units may be available for the next one.
         self.semaphore.wake_first();
     }

@@ -70,6 +70,7 @@ mod on_streams {
     conformance_tests!(streams:
         echo_returns_every_byte
         many_connections_echo_at_once
+        kernel_collects_more_than_its_default_window
         connect_resolves_host_name
         two_listeners_share_an_address
         half_closed_stream_still_receives

@@ -69,7 +69,10 @@ use crate::epochs::LeaderEpochs;
 use crate::files::create_dir_durably;
 use crate::health::{LogHealth, LogId};
 use crate::producers::aborted::TxnIndexes;
-use crate::producers::{ProducerError, ProducerState, ProducerStateManager, SequenceCheck};
+use crate::producers::{
+    ProducerError, ProducerMemory, ProducerMemoryShare, ProducerState, ProducerStateManager, ProducerThrottle,
+    SequenceCheck,
+};
 use crate::read::{LogReader, ReadBounds, TimestampSearch, salvage_batches};
 use crate::recovery::{LogState, recover};
 use crate::segment::{Position, Segment, SegmentStage};
@@ -96,6 +99,8 @@ struct Parts {
     resources: LogResources,
     /// The producers and their transactions at the log end offset.
     producers: RefCell<ProducerStateManager>,
+    /// The memory that `producers` takes.
+    producer_share: ProducerMemoryShare,
     /// Where each leader epoch starts, and the epoch in which this broker leads.
     epochs: Rc<RefCell<LeaderEpochs>>,
     /// The first dirty offset, and whether a pass of the cleaner is in progress.
@@ -120,6 +125,7 @@ struct Parts {
 #[derive(Clone)]
 pub struct LogResources {
     pub memory: Rc<TailMemory>,
+    pub producer_memory: Rc<ProducerMemory>,
     pub open_files: Rc<OpenFiles>,
     /// The shard's journal in the log directory that contains the log.
     pub journal: Rc<Journal>,
@@ -181,7 +187,7 @@ impl Log {
         Ok(Self::from_state(LogId { dir: dir.to_owned(), topic: topic.to_owned(), key }, config, resources, state))
     }
 
-    fn from_state(id: LogId, config: LogConfig, resources: LogResources, state: LogState) -> Self {
+    fn from_state(id: LogId, config: LogConfig, resources: LogResources, mut state: LogState) -> Self {
         let epochs = Rc::new(RefCell::new(state.epochs));
         let health = Rc::new(LogHealth::new(id, resources.journal.disk_full.clone()));
         let segments = state.segments.iter().map(Segment::without_file).collect();
@@ -193,10 +199,13 @@ impl Log {
         let writer =
             LogWriter::new(store.clone(), flusher.clone(), &resources, state.partial_block, state.has_journal_entries);
         let reader = Rc::new(LogReader::new(store.clone(), writer.clone()));
+        state.producers.state.mark_all_active(now());
+        let producer_share = ProducerMemoryShare::new(resources.producer_memory.clone(), state.producers.state.bytes());
         let log = Self(Rc::new(Parts {
             config: Cell::new(config),
             resources,
             producers: RefCell::new(state.producers),
+            producer_share,
             epochs,
             cleaner: state.cleaner,
             txn_indexes: Rc::new(TxnIndexes::new(reader.clone(), backfill.clone())),
@@ -426,7 +435,10 @@ impl Log {
         if batch.len() > roll.bytes.into_usize() {
             return Err(AppendError::TooLarge { bytes: batch.len(), segment_bytes: roll.bytes });
         }
-        if let SequenceCheck::Duplicate(original) = self.0.producers.borrow().state.check(batch.header())? {
+        let check = self.0.producers.borrow().state.check(batch.header())?;
+        if let (SequenceCheck::Duplicate(original), Some(producer)) = (check, batch.header().producer) {
+            // A producer that keeps retrying is not idle.
+            self.0.producers.borrow_mut().state.mark_active(producer.id, now());
             return Ok(LogAppendInfo {
                 base: original.base(),
                 next: original.next(),
@@ -505,7 +517,11 @@ impl Log {
         segments.append(batch, index, context.now_ms);
         let mut producers = producers.borrow_mut();
         let txn_index = &mut segments.active_mut().txn_index;
-        txn_index.entries.extend(producers.record(batch, &[head, body]));
+        if batch.producer.is_some() {
+            producers.state.set_clock(context.now);
+            txn_index.entries.extend(producers.record(batch, &[head, body]));
+            self.0.producer_share.resize(producers.state.bytes());
+        }
         if batch.attributes.is_transactional() || producers.state.first_open_transaction().is_some() {
             txn_index.needs_file = true;
         }
@@ -686,6 +702,26 @@ impl Log {
     /// check. Kafka runs this check every ten minutes.
     pub fn expire_producers(&self, now_ms: i64, expiration: Duration) {
         self.0.producers.borrow_mut().expire(now_ms, expiration, self.log_end_offset());
+        self.0.producer_share.resize(self.producer_bytes());
+    }
+
+    /// Returns how a leader must slow down the producer of a client's batch. That is necessary only if the log does not
+    /// know the producer yet, and the memory for producer state is scarce.
+    pub fn throttle_new_producer(&self, batch: &BatchHeader) -> Option<ProducerThrottle> {
+        let memory = &self.0.resources.producer_memory;
+        let producer = batch.producer.filter(|producer| memory.is_scarce() && producer.base_sequence.is_some())?;
+        let is_known = self.with_producers(|producers| producers.producer(producer.id).is_some());
+        if is_known { None } else { memory.throttle(self.producer_bytes()) }
+    }
+
+    pub(crate) fn producer_bytes(&self) -> usize {
+        self.with_producers(ProducerState::bytes)
+    }
+
+    /// See [`ProducerState::evict`].
+    pub(crate) fn evict_producers(&self, bytes_max: usize, idle_since: u32) {
+        self.0.producers.borrow_mut().state.evict(bytes_max, idle_since);
+        self.0.producer_share.resize(self.producer_bytes());
     }
 
     /// Checks that a batch may be appended in `epoch` as far as its transaction is concerned. The caller must append it

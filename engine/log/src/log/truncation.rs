@@ -89,7 +89,7 @@ impl Log {
     }
 
     async fn apply_truncation(&self, plan: TruncationPlan) -> Result<(), LogError> {
-        let Parts { store, flusher, writer, reader, producers, epochs, cleaner, .. } = &*self.0;
+        let Parts { store, flusher, writer, reader, epochs, cleaner, .. } = &*self.0;
         let end = plan.point.end;
         assert!(
             end.segment <= end.offset && end.offset <= self.written_offset(),
@@ -99,7 +99,7 @@ impl Log {
         let removed = store.segments_mut().truncate(plan.point, plan.txn_index);
         flusher.truncate_to(end.offset);
         epochs.borrow_mut().truncate(end.offset);
-        producers.borrow_mut().truncate(plan.producers, end.offset, end.offset);
+        self.replace_producers(plan.producers, end.offset, end.offset);
         reader.disk_reads.invalidate_all();
 
         self.debug_assert_offsets();
@@ -127,18 +127,24 @@ impl Log {
     }
 
     async fn apply_reset(&self, reset: LogReset) -> Result<(), LogError> {
-        let Parts { store, flusher, writer, reader, producers, epochs, cleaner, .. } = &*self.0;
+        let Parts { store, flusher, writer, reader, epochs, cleaner, .. } = &*self.0;
         let snapshot = reset.producers.as_ref().map(snapshot::encode);
         writer.restart_at(LogPosition::start_of(reset.at), Vec::new());
         let old = store.segments_mut().reset(reset.start, reset.at, wall_clock_ms());
         flusher.reset_to(reset.at);
         epochs.replace(LeaderEpochs::new(reset.epochs.clone()));
-        producers.borrow_mut().truncate(reset.producers.unwrap_or_default(), reset.at, Offset::ZERO);
+        self.replace_producers(reset.producers.unwrap_or_default(), reset.at, Offset::ZERO);
         reader.disk_reads.invalidate_all();
 
         self.debug_assert_offsets();
         cleaner.truncate(store, Offset::ZERO).await?;
         store.reset_files(reset.at, &old, snapshot, reset.epochs.encode()).await
+    }
+
+    fn replace_producers(&self, mut state: ProducerState, end: Offset, retained_end: Offset) {
+        state.mark_all_active(sakia_io::now());
+        self.0.producer_share.resize(state.bytes());
+        self.0.producers.borrow_mut().truncate(state, end, retained_end);
     }
 
     /// Swaps in a cleaned segment whose files are durable. The caller must hold the maintenance lock, and must have

@@ -1,8 +1,8 @@
 //! Producer state of a partition: sequence validation, duplicate detection and open transactions.
 //!
 //! This module performs no I/O. A batch is checked before it is copied into the tail and recorded afterwards. The state
-//! is rebuilt from a snapshot (see `snapshot`) and the batches after it, so it always equals the result of
-//! replaying the log.
+//! is rebuilt from a snapshot (see `snapshot`) and the batches after it, so it equals the result of replaying the log,
+//! apart from the producers that have expired or been evicted.
 //!
 //! The rules are the same as in Kafka:
 //! - A retry of one of a producer's last five batches gets the original offsets, once the original is acknowledged
@@ -17,16 +17,20 @@
 //! The state holds at most `PRODUCER_IDS_MAX` producers, each with at most five batches, oldest first.
 //!
 //! `manager` holds the state at the log end offset, and `replay` rebuilds it at an earlier offset from a [`snapshot`].
-//! `aborted` searches the segments' [`txn_index`].
+//! `aborted` searches the segments' [`txn_index`]. `memory` bounds the state of all logs of a shard.
 
 pub(crate) mod aborted;
 mod manager;
+mod memory;
 pub(crate) mod replay;
 pub mod snapshot;
+mod stored;
 pub mod txn_index;
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
+use sakia_io::Instant;
 use sakia_protocol::batch::{BatchHeader, BatchProducer};
 use sakia_protocol::ids::{Offset, OffsetDelta, ProducerEpoch, ProducerId};
 use sakia_protocol::transaction::{TransactionVersion, TxnMarker, TxnProducer, TxnResult};
@@ -34,6 +38,9 @@ use smallvec::SmallVec;
 
 pub(crate) use manager::ProducerStateManager;
 pub use manager::{AppendOrigin, has_transactional_batch};
+pub(crate) use memory::ProducerMemoryShare;
+pub use memory::{NEW_PRODUCER_DELAY_MAX, ProducerMemory, ProducerThrottle};
+use stored::{FULL_PRODUCER_BYTES, PRODUCER_BYTES, StoredProducer};
 
 use crate::limits::{OPEN_TRANSACTIONS_MAX, PRODUCER_IDS_MAX, PRODUCER_WINDOW_BATCHES};
 use crate::txn_index::AbortedTxn;
@@ -91,11 +98,35 @@ impl ProducerEntry {
         }
     }
 
-    fn update_epoch(&mut self, epoch: ProducerEpoch) {
-        if self.epoch != epoch {
-            self.epoch = epoch;
+    fn record(&mut self, batch: &BatchHeader, producer: BatchProducer, marker: Option<TxnMarker>) {
+        if self.epoch != producer.epoch {
+            self.epoch = producer.epoch;
             self.window.clear();
         }
+        self.last_timestamp_ms = batch.max_timestamp_ms;
+        if batch.attributes.is_control() {
+            self.last_marker = Some(batch.base_offset);
+            self.coordinator_epoch = marker.map_or(self.coordinator_epoch, |marker| marker.coordinator_epoch);
+            self.open_transaction = None;
+            return;
+        }
+        if batch.attributes.is_transactional() {
+            self.open_transaction.get_or_insert(batch.base_offset);
+        }
+        // The batches that a coordinator writes for a producer have no sequence numbers.
+        let Some(sequence) = producer.base_sequence else { return };
+        if let Some(last) = self.last_offset() {
+            assert!(last < batch.base_offset, "producer batches must be recorded in log order");
+        }
+        if self.window.len() == PRODUCER_WINDOW_BATCHES {
+            self.window.remove(0);
+        }
+        self.window.push(BatchMetadata {
+            last_sequence: advance_sequence(sequence, batch.last_offset_delta),
+            last_offset: batch.last_offset(),
+            offset_delta: batch.last_offset_delta,
+            timestamp_ms: batch.max_timestamp_ms,
+        });
     }
 
     fn last_offset(&self) -> Option<Offset> {
@@ -158,11 +189,21 @@ pub enum ProducerError {
 /// Sequence numbers range from 0 to 2^31-1 and then wrap around.
 const SEQUENCES: i64 = 1 << 31;
 
-#[derive(Clone, Default, PartialEq, Eq, Debug)]
+#[derive(Clone, Default, Debug)]
 pub struct ProducerState {
-    entries: BTreeMap<ProducerId, ProducerEntry>,
+    entries: BTreeMap<ProducerId, StoredProducer>,
+    /// The number of entries that are not compact.
+    full_count: usize,
     /// The producers with an open transaction by its first offset, because every fetch needs the smallest.
     open: BTreeMap<Offset, ProducerId>,
+    /// The second at which the producers of the next batches count as active.
+    clock: u32,
+}
+
+impl PartialEq for ProducerState {
+    fn eq(&self, other: &Self) -> bool {
+        self.iter().eq(other.iter())
+    }
 }
 
 impl ProducerState {
@@ -170,6 +211,7 @@ impl ProducerState {
     pub fn check(&self, batch: &BatchHeader) -> Result<SequenceCheck, ProducerError> {
         let Some(BatchProducer { id, epoch, base_sequence }) = batch.producer else { return Ok(SequenceCheck::Append) };
         let known = self.unfenced(id, epoch)?;
+        let known = known.as_deref();
         if let (Some(known), Some(sequence)) = (known, base_sequence) {
             let window = if epoch == known.epoch { &known.window[..] } else { &[] };
             let last_sequence = advance_sequence(sequence, batch.last_offset_delta);
@@ -219,7 +261,8 @@ impl ProducerState {
         if self.has_open_transaction(TxnProducer { id, epoch })? {
             return Ok(());
         }
-        let known = self.entries.get(&id);
+        let known = self.producer(id);
+        let known = known.as_deref();
         // In version 2, the transaction's own marker fences this epoch. A marker that does not ends the previous one.
         let last_marker =
             if version == TransactionVersion::V1 { known.and_then(|known| known.last_marker) } else { None };
@@ -251,8 +294,8 @@ impl ProducerState {
     }
 
     /// Returns the state of a producer, unless it has a later epoch than `epoch`.
-    fn unfenced(&self, id: ProducerId, epoch: ProducerEpoch) -> Result<Option<&ProducerEntry>, ProducerError> {
-        match self.entries.get(&id) {
+    fn unfenced(&self, id: ProducerId, epoch: ProducerEpoch) -> Result<Option<Cow<'_, ProducerEntry>>, ProducerError> {
+        match self.producer(id) {
             Some(known) if epoch < known.epoch => Err(ProducerError::Fenced { id, epoch, newest: known.epoch }),
             known => Ok(known),
         }
@@ -260,8 +303,8 @@ impl ProducerState {
 
     /// Returns whether this base sequence, or a later one, has been recorded for the producer in the same epoch.
     pub fn has_sequence(&self, producer: BatchProducer) -> bool {
-        let known = self.entries.get(&producer.id).filter(|known| known.epoch == producer.epoch);
-        let last = known.and_then(|known| known.window.last()).map(|last| last.last_sequence);
+        let known = self.producer(producer.id).filter(|known| known.epoch == producer.epoch);
+        let last = known.and_then(|known| known.window.last().map(|last| last.last_sequence));
         last.zip(producer.base_sequence).is_some_and(|(last, sequence)| is_at_or_after(last, sequence))
     }
 
@@ -271,42 +314,81 @@ impl ProducerState {
     /// Replicated and replayed batches are recorded without validation, because the log is authoritative.
     pub fn record(&mut self, batch: &BatchHeader, marker: Option<TxnMarker>) -> Option<CompletedTxn> {
         let producer = batch.producer?;
-        self.evict_if_full(producer.id);
-        let entry = self.entries.entry(producer.id).or_insert_with(|| ProducerEntry::new(producer.epoch));
-        entry.update_epoch(producer.epoch);
-        entry.last_timestamp_ms = batch.max_timestamp_ms;
-        if batch.attributes.is_control() {
-            entry.last_marker = Some(batch.base_offset);
-            entry.coordinator_epoch = marker.map_or(entry.coordinator_epoch, |marker| marker.coordinator_epoch);
-            let first = entry.open_transaction.take()?;
-            self.open.remove(&first);
-            return Some(CompletedTxn {
-                producer_id: producer.id,
-                first,
-                marker: batch.base_offset,
-                last_stable: self.stable_end(batch.next_offset()),
-                is_aborted: marker.is_some_and(|marker| marker.result == TxnResult::Abort),
-            });
-        }
-        if batch.attributes.is_transactional() && entry.open_transaction.is_none() {
-            entry.open_transaction = Some(batch.base_offset);
-            self.open.insert(batch.base_offset, producer.id);
-        }
-        // The batches that a coordinator writes for a producer have no sequence numbers.
-        let sequence = producer.base_sequence?;
-        if let Some(last) = entry.last_offset() {
-            assert!(last < batch.base_offset, "producer batches must be recorded in log order");
-        }
-        if entry.window.len() == PRODUCER_WINDOW_BATCHES {
-            entry.window.remove(0);
-        }
-        entry.window.push(BatchMetadata {
-            last_sequence: advance_sequence(sequence, batch.last_offset_delta),
-            last_offset: batch.last_offset(),
-            offset_delta: batch.last_offset_delta,
-            timestamp_ms: batch.max_timestamp_ms,
+        let (was_open, is_open) = self.update(producer, |entry| {
+            let was_open = entry.open_transaction;
+            entry.record(batch, producer, marker);
+            (was_open, entry.open_transaction)
         });
-        None
+        if let (None, Some(first)) = (was_open, is_open) {
+            self.open.insert(first, producer.id);
+        }
+        let (Some(first), None) = (was_open, is_open) else { return None };
+        self.open.remove(&first);
+        Some(CompletedTxn {
+            producer_id: producer.id,
+            first,
+            marker: batch.base_offset,
+            last_stable: self.stable_end(batch.next_offset()),
+            is_aborted: marker.is_some_and(|marker| marker.result == TxnResult::Abort),
+        })
+    }
+
+    /// Changes a producer's entry, which is created if necessary, and marks the producer as active.
+    fn update<T>(&mut self, producer: BatchProducer, change: impl FnOnce(&mut ProducerEntry) -> T) -> T {
+        let mut entry = match self.entries.get_mut(&producer.id) {
+            Some(StoredProducer::Full { entry, active_at }) => {
+                *active_at = self.clock;
+                return change(entry);
+            }
+            Some(compact) => compact.entry().into_owned(),
+            None => {
+                if self.len() >= PRODUCER_IDS_MAX {
+                    // Evicting in bulk amortizes the sort.
+                    self.evict(self.bytes() / 8 * 7, u32::MAX);
+                }
+                ProducerEntry::new(producer.epoch)
+            }
+        };
+        let output = change(&mut entry);
+        self.insert(producer.id, entry);
+        output
+    }
+
+    /// Sets the time at which the producers of the next batches count as active.
+    pub(crate) fn set_clock(&mut self, now: Instant) {
+        self.clock = memory::to_second(now);
+    }
+
+    pub(crate) fn mark_active(&mut self, id: ProducerId, now: Instant) {
+        if let Some(producer) = self.entries.get_mut(&id) {
+            producer.set_active_at(memory::to_second(now));
+        }
+    }
+
+    /// Marks all producers as active, because neither a snapshot nor the log shows when their batches were appended.
+    pub(crate) fn mark_all_active(&mut self, now: Instant) {
+        self.set_clock(now);
+        self.entries.values_mut().for_each(|producer| producer.set_active_at(self.clock));
+    }
+
+    /// Evicts the least recently active producers until the state takes at most `bytes_max`. Only producers without an
+    /// open transaction that were last active before the second `idle_since` are evicted.
+    ///
+    /// Producers with several batches may keep half of `bytes_max`, so that short-lived ones do not displace them.
+    pub(crate) fn evict(&mut self, bytes_max: usize, idle_since: u32) {
+        let rank = |(id, producer): (&ProducerId, &StoredProducer)| {
+            Some((producer.eviction_rank(idle_since)?, *id, producer.is_full()))
+        };
+        let mut candidates: Vec<_> = self.entries.iter().filter_map(rank).collect();
+        candidates.sort_unstable();
+        for (_, id, is_full) in candidates {
+            if self.bytes() <= bytes_max {
+                break;
+            }
+            if !is_full || self.full_count * FULL_PRODUCER_BYTES > bytes_max / 2 {
+                self.remove(id);
+            }
+        }
     }
 
     /// Removes producers whose last record is older than `after_ms` and that have no open transaction.
@@ -314,7 +396,7 @@ impl ProducerState {
     /// A producer that appended at or above offset `recent` is kept regardless of its timestamps, because it may still
     /// retry.
     pub fn expire(&mut self, now_ms: i64, after_ms: i64, recent: Offset) {
-        self.entries.retain(|_, producer| {
+        self.retain(|producer| {
             producer.open_transaction.is_some()
                 || producer.last_offset().is_some_and(|last| last >= recent)
                 || now_ms.saturating_sub(producer.last_timestamp_ms) < after_ms
@@ -326,7 +408,7 @@ impl ProducerState {
     /// This is called only during recovery. A running leader keeps such producers so that it still detects their
     /// retries.
     pub fn remove_below(&mut self, start: Offset) {
-        self.entries.retain(|_, producer| {
+        self.retain(|producer| {
             producer.open_transaction.is_some() || producer.last_offset().is_none_or(|last| last >= start)
         });
     }
@@ -336,8 +418,8 @@ impl ProducerState {
         self.open.keys().next().copied()
     }
 
-    pub fn oldest_open_producer(&self) -> Option<&ProducerEntry> {
-        self.entries.get(self.open.values().next()?)
+    pub fn oldest_open_producer(&self) -> Option<Cow<'_, ProducerEntry>> {
+        self.producer(*self.open.values().next()?)
     }
 
     /// Returns the offset below which every transaction has ended, given that the log ends at `end`.
@@ -345,13 +427,18 @@ impl ProducerState {
         self.first_open_transaction().unwrap_or(end)
     }
 
-    pub fn producer(&self, id: ProducerId) -> Option<&ProducerEntry> {
-        self.entries.get(&id)
+    pub fn producer(&self, id: ProducerId) -> Option<Cow<'_, ProducerEntry>> {
+        self.entries.get(&id).map(StoredProducer::entry)
     }
 
     /// Iterates over all producers in id order.
-    pub fn iter(&self) -> impl Iterator<Item = (ProducerId, &ProducerEntry)> {
-        self.entries.iter().map(|(id, producer)| (*id, producer))
+    pub fn iter(&self) -> impl Iterator<Item = (ProducerId, Cow<'_, ProducerEntry>)> {
+        self.entries.iter().map(|(id, producer)| (*id, producer.entry()))
+    }
+
+    /// Returns an estimate of the memory that the state takes.
+    pub fn bytes(&self) -> usize {
+        (self.len() - self.full_count) * PRODUCER_BYTES + self.full_count * FULL_PRODUCER_BYTES
     }
 
     pub fn len(&self) -> usize {
@@ -373,31 +460,34 @@ impl ProducerState {
             producer.window.insert_many(0, before.window);
         }
         self.open.extend(producer.open_transaction.map(|first| (first, id)));
-        self.entries.insert(id, producer);
+        self.insert(id, producer);
         true
     }
 
+    fn insert(&mut self, id: ProducerId, producer: ProducerEntry) {
+        let stored = StoredProducer::new(producer, self.clock);
+        self.full_count += usize::from(stored.is_full());
+        let replaced = self.entries.insert(id, stored);
+        assert!(replaced.is_none_or(|replaced| !replaced.is_full()), "a full entry must be changed in place");
+    }
+
     fn remove(&mut self, id: ProducerId) -> Option<ProducerEntry> {
-        let producer = self.entries.remove(&id)?;
+        let stored = self.entries.remove(&id)?;
+        self.full_count -= usize::from(stored.is_full());
+        let producer = stored.entry().into_owned();
         if let Some(first) = &producer.open_transaction {
             self.open.remove(first);
         }
         Some(producer)
     }
 
-    /// Evicts the least recently active eighth of the producers when the limit is reached. Evicting in bulk amortizes
-    /// the sort.
-    fn evict_if_full(&mut self, new_id: ProducerId) {
-        if self.entries.len() < PRODUCER_IDS_MAX || self.entries.contains_key(&new_id) {
-            return;
-        }
-        let evictable = self.entries.iter().filter(|(_, producer)| producer.open_transaction.is_none());
-        let mut by_age: Vec<(i64, ProducerId)> =
-            evictable.map(|(id, producer)| (producer.last_timestamp_ms, *id)).collect();
-        by_age.sort_unstable();
-        for (_, id) in by_age.iter().take(PRODUCER_IDS_MAX / 8) {
-            self.remove(*id);
-        }
+    /// Removes the producers that `keep` rejects, which must have no open transaction.
+    fn retain(&mut self, keep: impl Fn(&ProducerEntry) -> bool) {
+        self.entries.retain(|_, stored| {
+            let is_kept = keep(&stored.entry());
+            self.full_count -= usize::from(!is_kept && stored.is_full());
+            is_kept
+        });
     }
 }
 
@@ -560,6 +650,7 @@ mod tests {
         assert!(producers.len() < PRODUCER_IDS_MAX);
         assert_eq!(code(producers.check(&transactional(bound + 1))), 89);
         assert_eq!(code(producers.check(&transactional(0))), 0);
+        producers.evict(0, u32::MAX);
         producers.expire(i64::MAX, 1, Offset::new(i64::MAX));
         producers.remove_below(Offset::new(i64::MAX));
         assert_eq!((producers.len(), producers.first_open_transaction()), (OPEN_TRANSACTIONS_MAX, Some(Offset::ZERO)));
@@ -581,6 +672,56 @@ mod tests {
         producers.remove_below(Offset::new(1099));
         assert_eq!(producers.len(), 1);
         producers.remove_below(Offset::new(1100));
+        assert!(producers.is_empty());
+    }
+
+    #[test]
+    fn producer_with_one_batch_is_compact_and_its_retry_is_a_duplicate() {
+        let mut producers = ProducerState::default();
+        producers.record(&batch(5, 3, 0, 10, 1000), None);
+        assert_eq!(producers.bytes(), PRODUCER_BYTES);
+        let is_duplicate = |producers: &ProducerState| match producers.check(&batch(5, 3, 0, 10, 0)) {
+            Ok(SequenceCheck::Duplicate(original)) => original.base() == Offset::new(1000),
+            _ => false,
+        };
+        assert!(is_duplicate(&producers));
+        producers.record(&batch(5, 3, 10, 10, 1010), None);
+        assert_eq!(producers.bytes(), FULL_PRODUCER_BYTES);
+        assert!(is_duplicate(&producers));
+        producers.remove_below(Offset::new(2000));
+        assert_eq!(producers.bytes(), 0);
+    }
+
+    #[test]
+    fn eviction_goes_by_arrival_and_spares_active_and_long_lived_producers() {
+        let mut producers = ten();
+        for id in 100..200 {
+            producers.set_clock(Instant::from_duration(std::time::Duration::from_secs(id)));
+            let id = i64::try_from(id).unwrap();
+            producers.record(&BatchHeader { max_timestamp_ms: -id, ..batch(id, 0, 0, 1, 2000 + id) }, None);
+        }
+        let oldest = |producers: &ProducerState| producers.iter().take(2).map(|(id, _)| id.get()).collect::<Vec<_>>();
+        let bytes_max = FULL_PRODUCER_BYTES + 10 * PRODUCER_BYTES;
+        producers.evict(bytes_max, 150);
+        assert_eq!(oldest(&producers), [5, 150]);
+        producers.evict(bytes_max, u32::MAX);
+        assert_eq!(oldest(&producers), [5, 190]);
+        producers.evict(0, 195);
+        assert_eq!(oldest(&producers), [195, 196]);
+    }
+
+    #[test]
+    fn producer_that_is_marked_active_is_not_evicted_as_idle() {
+        let mut producers = ProducerState::default();
+        for (id, sequence, offset) in [(1, 0, 10), (2, 0, 11), (2, 1, 12), (3, 0, 13)] {
+            producers.record(&batch(id, 0, sequence, 1, offset), None);
+        }
+        for id in [1, 2, 4] {
+            producers.mark_active(ProducerId::new(id), Instant::from_duration(std::time::Duration::from_secs(100)));
+        }
+        producers.evict(0, 100);
+        assert_eq!(producers.iter().map(|(id, _)| id.get()).collect::<Vec<_>>(), [1, 2]);
+        producers.evict(0, 101);
         assert!(producers.is_empty());
     }
 

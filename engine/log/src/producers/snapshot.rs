@@ -53,6 +53,7 @@ pub fn encode(producers: &ProducerState) -> Vec<u8> {
     let mut bytes = vec![0; HEADER_BYTES];
     let mut count: i32 = 0;
     for (id, producer) in producers.iter() {
+        let producer = &*producer;
         let (last, earlier) =
             producer.window.split_last().map_or((None, &[][..]), |(last, earlier)| (Some(last), earlier));
         for batch in earlier {

@@ -260,7 +260,8 @@ async fn assert_replica_catches_up(log: &Log, appended: &[u8], context: &str) {
     assert_equivalent(&replica, appended, context).await;
     let retries = |log: &Log| {
         log.with_producers(|producers| {
-            let batches = producers.iter().flat_map(|(id, entry)| entry.window.iter().map(move |batch| (id, batch)));
+            let batches =
+                producers.iter().flat_map(|(id, entry)| entry.window.clone().into_iter().map(move |batch| (id, batch)));
             batches.map(|(id, batch)| (id, batch.last_sequence, batch.base(), batch.next())).collect::<Vec<_>>()
         })
     };

@@ -274,7 +274,7 @@ fn check_producers(log: &Log, left: &History, start: i64, context: &str) {
     let ids = |producers: &ProducerState| producers.iter().map(|(id, _)| id).collect::<Vec<_>>();
     assert_eq!(ids(&recovered), ids(&replayed), "{context}");
     for (id, producer) in recovered.iter() {
-        let all = &replayed.producer(id).unwrap().window;
+        let all = replayed.producer(id).unwrap().window.clone();
         let there = all.iter().filter(|batch| batch.base() >= Offset::new(start)).count();
         let is_whole = producer.window.len() >= there.max(1) && all.ends_with(&producer.window);
         assert!(is_whole, "{context}: {producer:?} {all:?}");

@@ -94,6 +94,7 @@ pub(super) fn resources_in(log_dir: &Path, memory_bytes: usize) -> LogResources 
     LogResources {
         memory: Rc::new(TailMemory::new(memory_bytes)),
         open_files: Rc::new(OpenFiles::new(8)),
+        producer_memory: crate::ProducerMemory::unlimited(),
         search_permit: Semaphore::new(1),
         journal: Journal::start(
             log_dir,

@@ -14,6 +14,7 @@ use sakia_security::sasl::scram::SaltedPasswordCache;
 use sakia_security::sasl::{LoginError, SaslLogin};
 
 use super::oauth::{NodeToken, OAuthError};
+use crate::rotating::Rotating;
 
 /// The correlation ID of SASL requests. Those of a peer client's other requests are never negative.
 pub(crate) const SASL_CORRELATION_ID: i32 = -1;
@@ -33,7 +34,9 @@ pub(crate) enum SaslConnectError {
 }
 
 /// The SASL credentials for one kind of peer, which all shards share.
-pub(crate) struct SaslConnector {
+pub(crate) struct SaslConnector(Rotating<SaslCredentials>);
+
+struct SaslCredentials {
     config: SaslClientConfig,
     /// Present for OAUTHBEARER.
     token: Option<NodeToken>,
@@ -41,14 +44,35 @@ pub(crate) struct SaslConnector {
     salted_passwords: Mutex<SaltedPasswordCache>,
 }
 
-impl SaslConnector {
-    /// Obtains the first token if the mechanism needs one.
-    pub(crate) async fn load(config: &SaslClientConfig) -> Result<Self, OAuthError> {
+impl SaslCredentials {
+    async fn load(config: &SaslClientConfig) -> Result<Self, OAuthError> {
         let token = match config {
             SaslClientConfig::OAuthBearer { token, .. } => Some(NodeToken::load(token).await?),
             SaslClientConfig::Plain { .. } | SaslClientConfig::Scram { .. } => None,
         };
         Ok(Self { config: config.clone(), token, salted_passwords: Mutex::default() })
+    }
+}
+
+impl SaslConnector {
+    /// Obtains the first token if the mechanism needs one.
+    pub(crate) async fn load(config: &SaslClientConfig) -> Result<Self, OAuthError> {
+        Ok(Self(Rotating::new(SaslCredentials::load(config).await?)))
+    }
+
+    /// Uses `config` for later authentications, unless it has another mechanism or yields no token.
+    pub(crate) async fn rotate(&self, config: &SaslClientConfig) -> Result<(), OAuthError> {
+        let current = self.0.current();
+        let has_same_mechanism = match (&current.config, config) {
+            (SaslClientConfig::Scram { mechanism: old, .. }, SaslClientConfig::Scram { mechanism: new, .. }) => {
+                old == new
+            }
+            (old, new) => std::mem::discriminant(old) == std::mem::discriminant(new),
+        };
+        if has_same_mechanism && current.config != *config {
+            self.0.replace(SaslCredentials::load(config).await?);
+        }
+        Ok(())
     }
 
     /// Authenticates or re-authenticates a connection, and returns when its session must be renewed.
@@ -58,18 +82,19 @@ impl SaslConnector {
         &self,
         round_trip: impl AsyncFn(Bytes) -> Option<Bytes>,
     ) -> Result<Option<Instant>, SaslConnectError> {
-        let token = match &self.token {
+        let credentials = self.0.current();
+        let token = match &credentials.token {
             Some(token) => Some(token.current().await?),
             None => None,
         };
-        let mut login = SaslLogin::start(&self.config, &random_bytes(), token.as_ref())?;
+        let mut login = SaslLogin::start(&credentials.config, &random_bytes(), token.as_ref())?;
         let response = call(&login.handshake(), SaslLogin::HANDSHAKE_VERSION, &round_trip).await?;
         let mut request = login.accept_handshake(response)?;
         loop {
             // The server starts the session after this time, so a slow response cannot delay the renewal.
             let sent_at = now();
             let response = call(&request, AUTHENTICATE_VERSION, &round_trip).await?;
-            let mut cache = self.salted_passwords.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut cache = credentials.salted_passwords.lock().unwrap_or_else(PoisonError::into_inner);
             match login.advance(&response, &mut cache)? {
                 Some(next) => request = next,
                 None => return Ok(renewal_delay(response.session_lifetime_ms).map(|delay| sent_at + delay)),

@@ -22,7 +22,7 @@ use sakia_protocol::messages::sasl_handshake::{SaslHandshakeRequest, SaslHandsha
 
 pub(crate) use client::{SASL_CORRELATION_ID, SaslConnector};
 pub use server::SaslListener;
-pub(crate) use server::{Admission, SASL_FRAME_BYTES_MAX, Session, authenticate, frame_too_large};
+pub(crate) use server::{Admission, Session, authenticate};
 
 use crate::connection::{Request, Response};
 

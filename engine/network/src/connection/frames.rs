@@ -10,12 +10,16 @@
 //!
 //! Base and read-ahead buffers are reused once all their frames have been dropped. Nothing is reserved for a frame
 //! until its length has been validated and the peer has sent enough to fill the base buffer.
+//!
+//! While a connection waits for memory, the kernel collects its frame. A frame that has arrived there gets memory from
+//! a second pool. Arrival is an estimate for large frames and with TLS, so a stalled client loses that memory sooner.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
-use sakia_io::{Instant, Sleep, now, sleep_until};
+use sakia_io::sync::select::{Either, either};
+use sakia_io::{Instant, Sleep, now, sleep, sleep_until};
 use sakia_protocol::header::LENGTH_BYTES;
 
 use super::{CloseReason, Connection};
@@ -36,10 +40,21 @@ const READ_BYTES_MIN: usize = 512;
 /// How often a connection that holds reserved memory checks that it is still using it.
 const PROGRESS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// While other connections wait for memory, a connection is closed if it neither completes its frame nor receives
-/// `PROGRESS_BYTES_MIN` within this many check intervals.
-const STALLED_CHECKS_MAX: u32 = 10;
-const PROGRESS_BYTES_MIN: usize = 256 << 10;
+/// While other connections wait for memory, a connection is closed if it receives less than one of `PROGRESS_PARTS`
+/// parts of its frame within this many check intervals. At that rate, the frame would take over five minutes.
+const STALLED_CHECKS_MAX: u32 = 5;
+const PROGRESS_PARTS: usize = 64;
+
+/// Replaces `STALLED_CHECKS_MAX` for a frame that has counted as arrived.
+const ARRIVED_STALLED_CHECKS_MAX: u32 = 1;
+
+/// The range of the interval at which a connection that waits for memory checks whether its frame has arrived.
+const ARRIVAL_CHECK_INTERVAL_MIN: Duration = Duration::from_micros(500);
+const ARRIVAL_CHECK_INTERVAL_MAX: Duration = Duration::from_millis(100);
+
+/// The kernel collects at most `REGULAR_REQUEST_BYTES_MAX` of a frame. That much counts as the arrival of a frame of up
+/// to this size.
+const ARRIVED_FRAME_BYTES_MAX: usize = 16 << 20;
 
 /// A receive buffer together with its share of the budget.
 #[derive(Default)]
@@ -118,10 +133,10 @@ impl Progress {
         Self { next_check_at, timer, bytes_since_check: 0, bytes_since_progress: 0, checks_since_progress: 0 }
     }
 
-    fn record_read(&mut self, bytes: usize) {
+    fn record_read(&mut self, bytes: usize, frame_bytes: usize) {
         self.bytes_since_check += bytes;
         self.bytes_since_progress += bytes;
-        if self.bytes_since_progress >= PROGRESS_BYTES_MIN {
+        if self.bytes_since_progress >= frame_bytes / PROGRESS_PARTS {
             self.record_progress();
         }
     }
@@ -211,7 +226,7 @@ impl<'a> FrameReader<'a> {
         if !self.try_prepare_buffer(needed) {
             // The extra space lets the last read fetch the start of the next frame too.
             let bytes = needed + BASE_BUFFER_BYTES;
-            let reservation = self.memory.reserve(self.class, bytes).await;
+            let reservation = self.reserve(bytes, needed).await;
             self.buffer.reallocate(bytes, Some(reservation));
             self.buffer.is_single_frame = true;
             self.progress.record_progress();
@@ -230,7 +245,7 @@ impl<'a> FrameReader<'a> {
             Ok(count @ 1..) => {
                 self.last_read_bytes = count;
                 self.last_read_at = now;
-                self.progress.record_read(count);
+                self.progress.record_read(count, needed);
                 self.connection.last_active_at.set(now);
             }
             Err(error) if is_reserved && error.kind() == std::io::ErrorKind::Interrupted => {}
@@ -240,6 +255,25 @@ impl<'a> FrameReader<'a> {
             Ok(_) | Err(_) => return Err(CloseReason::Disconnected),
         }
         if is_reserved && now >= self.progress.next_check_at { self.check_progress(needed, now) } else { Ok(()) }
+    }
+
+    /// Reserves `bytes` for a frame of `frame_bytes`, from whichever pool grants them first.
+    async fn reserve(&self, bytes: usize, frame_bytes: usize) -> Reservation {
+        let for_arrived = async {
+            if frame_bytes > ARRIVED_FRAME_BYTES_MAX {
+                return std::future::pending().await;
+            }
+            let missing = (frame_bytes - self.buffer.bytes.len()).min(REGULAR_REQUEST_BYTES_MAX);
+            let mut interval = ARRIVAL_CHECK_INTERVAL_MIN;
+            while self.connection.transport.buffer_in_kernel(missing) < missing {
+                sleep(interval).await;
+                interval = (interval * 3 / 2).min(ARRIVAL_CHECK_INTERVAL_MAX);
+            }
+            self.memory.reserve_for_arrived(self.class, bytes).await
+        };
+        let (Either::Left(reservation) | Either::Right(reservation)) =
+            either(self.memory.reserve(self.class, bytes), for_arrived).await;
+        reservation
     }
 
     /// Prepares the buffer for a read without waiting. Returns `false` if the frame needs a buffer of its own.
@@ -279,8 +313,11 @@ impl<'a> FrameReader<'a> {
             self.buffer.shrink();
         }
         let received = self.buffer.bytes.len();
-        let is_stalled = received < needed && self.progress.checks_since_progress > STALLED_CHECKS_MAX;
-        if is_stalled && self.buffer.reservation.as_deref().is_some_and(Reservation::has_waiters) {
+        let Some(reservation) = &self.buffer.reservation else { return Ok(()) };
+        let has_arrived = self.memory.is_for_arrived(self.class, reservation);
+        let checks_max = if has_arrived { ARRIVED_STALLED_CHECKS_MAX } else { STALLED_CHECKS_MAX };
+        if received < needed && self.progress.checks_since_progress > checks_max && reservation.has_waiters() {
+            reservation.promote_newest_waiter();
             return Err(CloseReason::Rejected(format!(
                 "the client stalled after {received} of the {needed} bytes of a request while other connections were \
                  waiting for request memory (queued.max.request.bytes)"

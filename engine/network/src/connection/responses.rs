@@ -1,7 +1,7 @@
 //! Sends a connection's responses in request order.
 //!
 //! The responses to consecutive produce requests that are complete at the same time share one send. A response that
-//! holds a memory permit is sent in chunks, so that a client that stops reading can be detected.
+//! counts against a memory budget is sent in chunks, so that a client that stops reading can be detected.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -9,17 +9,24 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
+use sakia_io::sync::select::{Either, either};
 use sakia_io::sync::semaphore::Permit;
-use sakia_io::{Instant, now, sleep_until, timeout, yield_to_io};
+use sakia_io::{Instant, now, sleep, sleep_until, timeout, yield_to_io};
 use sakia_protocol::api::ApiKey;
 use usize_cast::FromUsize;
 
 use super::{CloseReason, CompletedRequest, Connection, InFlightRequest, RequestHandler, Response, SendPriority};
+use crate::handler_memory::ConnectionMemory;
 
 /// A client that accepts no chunk of a response for this long is disconnected if other requests are waiting for the
 /// memory that the response holds. Otherwise the limit is `connections.max.idle.ms`, as in Kafka, because a consumer
 /// may be busy processing earlier records.
 const SEND_STALL_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// While other requests wait for the handler memory that a connection holds, its client must accept a chunk within this
+/// time, and the whole response within `CONTENDED_SEND_TIMEOUT`. Those requests cannot proceed without the memory.
+const CONTENDED_STALL_TIMEOUT: Duration = Duration::from_secs(5);
+const CONTENDED_SEND_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The chunk size for responses read from tiered storage. The shard does nothing else while the kernel copies a chunk,
 /// so this bounds the delay that such responses add to produce and replication traffic.
@@ -33,8 +40,13 @@ const COMBINED_SEND_BYTES_MAX: usize = 64 << 10;
 
 /// Sends responses until the connection must be closed, and returns the reason if it is to be logged. It also returns
 /// once the connection is draining and all responses have been sent.
-pub(super) async fn write_responses(connection: &Connection, handler: &impl RequestHandler) -> Option<String> {
-    let mut writer = ResponseWriter { connection, handler, buffers: Vec::new(), unsent: Vec::new(), free_since: now() };
+pub(super) async fn write_responses(
+    connection: &Connection,
+    handler: &impl RequestHandler,
+    memory: &ConnectionMemory,
+) -> Option<String> {
+    let mut writer =
+        ResponseWriter { connection, handler, memory, buffers: Vec::new(), unsent: Vec::new(), free_since: now() };
     loop {
         match writer.write_next().await {
             Ok(()) => {
@@ -50,6 +62,7 @@ pub(super) async fn write_responses(connection: &Connection, handler: &impl Requ
 struct ResponseWriter<'a, H> {
     connection: &'a Connection,
     handler: &'a H,
+    memory: &'a ConnectionMemory,
     /// The buffers of the next send.
     buffers: Vec<Bytes>,
     /// The requests that the next send completes, each with the size of its response.
@@ -72,13 +85,18 @@ impl<H: RequestHandler> ResponseWriter<'_, H> {
         loop {
             let (request, response) = next;
             let length = response.length();
+            let is_counted = self.count_response(&request, &response, length);
             match response {
+                Response::Frame(buffers) if is_counted => {
+                    self.flush(ready_at).await?;
+                    send_in_chunks(connection, self.memory, buffers, &SendPriority::Normal, None).await?;
+                }
                 Response::Frame(buffers) if self.buffers.is_empty() => self.buffers = buffers,
                 Response::Frame(buffers) => self.buffers.extend(buffers),
                 Response::NoResponse => {}
                 Response::BudgetedFrame(buffers, permit, priority) => {
                     self.flush(ready_at).await?;
-                    send_in_chunks(connection, buffers, &priority, &permit).await?;
+                    send_in_chunks(connection, self.memory, buffers, &priority, Some(&permit)).await?;
                 }
                 Response::Close(reason) => {
                     self.flush(ready_at).await?;
@@ -97,18 +115,35 @@ impl<H: RequestHandler> ResponseWriter<'_, H> {
         }
     }
 
+    /// Counts a response against the handler memory budget, and returns whether it is large enough for that.
+    fn count_response(&self, request: &InFlightRequest, response: &Response, length: usize) -> bool {
+        let mut bytes = match response {
+            Response::BudgetedFrame(_, permit, _) => length.saturating_sub(permit.amount()),
+            _ => length,
+        };
+        if request.label.api_key == ApiKey::Fetch {
+            // Records belong to other pools, and the handler has reserved the rest.
+            bytes = bytes.min(self.memory.reserved_bytes(request.position));
+        }
+        self.memory.count_response(request.position, bytes)
+    }
+
     /// Sends the collected buffers and reports their requests as completed.
     async fn flush(&mut self, ready_at: Instant) -> Result<(), CloseReason> {
         if self.unsent.is_empty() {
             return Ok(());
         }
         let buffers = std::mem::take(&mut self.buffers);
-        self.connection.transport.send_all(buffers).await.map_err(|_| CloseReason::Disconnected)?;
+        match either(self.connection.transport.send_all(buffers), wait_until_blocking_others(self.memory)).await {
+            Either::Left(sent) => sent.map_err(|_| CloseReason::Disconnected)?,
+            Either::Right(()) => return Err(too_slow()),
+        };
         let sent_at = now();
-        for (InFlightRequest { api_key, bytes, arrived_at, stats }, length) in self.unsent.drain(..) {
+        for (InFlightRequest { label, position, bytes, arrived_at, stats }, length) in self.unsent.drain(..) {
+            self.memory.complete(position);
             let remote_time = stats.remote_time.get();
             self.handler.on_request_completed(&CompletedRequest {
-                api_key,
+                api_key: label.api_key,
                 is_from_follower: stats.is_from_follower.get(),
                 total_time: sent_at - arrived_at,
                 local_time: (ready_at - arrived_at.max(self.free_since)).saturating_sub(remote_time),
@@ -137,10 +172,11 @@ impl Connection {
     ) -> Poll<(InFlightRequest, Response)> {
         // Only the connection's own task uses the queue, so the response cannot reach it while it is borrowed.
         let mut queue = self.in_flight.borrow_mut();
-        let Some(oldest) = queue.front_mut().filter(|oldest| may_poll(oldest.request.api_key)) else {
+        let Some(oldest) = queue.front_mut().filter(|oldest| may_poll(oldest.request.label.api_key)) else {
             return Poll::Pending;
         };
         oldest.queued_guard = None;
+        self.active_request.replace(Some(oldest.request.label.clone()));
         let response = std::task::ready!(oldest.response.as_mut().poll(cx));
         let request = queue.pop_front().expect("the oldest request was just polled").request;
         self.in_flight_bytes.set(self.in_flight_bytes.get() - request.bytes);
@@ -154,17 +190,36 @@ impl Connection {
     }
 }
 
-/// Sends a response that holds a memory permit, one chunk at a time.
+/// Completes when a send has taken too long, while others wait for memory that the connection's later requests hold.
+async fn wait_until_blocking_others(memory: &ConnectionMemory) {
+    // Most sends need no timer. No waker is needed either, because the reader reserves memory earlier in the same task.
+    poll_fn(|_| if memory.has_reservations() { Poll::Ready(()) } else { Poll::Pending }).await;
+    loop {
+        sleep(CONTENDED_STALL_TIMEOUT).await;
+        if memory.is_contended() {
+            return;
+        }
+    }
+}
+
+fn too_slow() -> CloseReason {
+    let reason = "the client was slow to read its responses while other requests waited for memory.handler.bytes";
+    CloseReason::Rejected(reason.to_owned())
+}
+
+/// Sends a response that counts against a memory budget, one chunk at a time.
 ///
-/// The send is abandoned if the client accepts no chunk for the idle timeout, or for `SEND_STALL_TIMEOUT` while other
-/// requests wait for the memory. The stream is then in the middle of a frame, so the caller must close it.
+/// The send is abandoned if the client accepts no chunk for the idle timeout, or is too slow while other requests wait
+/// for the memory. The stream is then in the middle of a frame, so the caller must close it.
 async fn send_in_chunks(
     connection: &Connection,
+    memory: &ConnectionMemory,
     buffers: Vec<Bytes>,
     priority: &SendPriority,
-    permit: &Permit,
+    permit: Option<&Permit>,
 ) -> Result<(), CloseReason> {
     let idle_timeout = connection.limits.idle_timeout;
+    let deadline = now() + CONTENDED_SEND_TIMEOUT;
     let chunk_bytes =
         if matches!(priority, SendPriority::Throttled(_)) { REMOTE_SEND_CHUNK_BYTES } else { SEND_CHUNK_BYTES };
     for chunk in chunks(buffers, chunk_bytes) {
@@ -175,14 +230,20 @@ async fn send_in_chunks(
                 yield_to_io().await;
             }
         }
-        let mut sending = pin!(connection.transport.send_all(chunk));
         let started_at = now();
+        if started_at >= deadline && memory.is_contended() {
+            return Err(too_slow());
+        }
+        let mut sending = pin!(connection.transport.send_all(chunk));
         let sent = loop {
-            if let Ok(sent) = timeout(SEND_STALL_TIMEOUT.min(idle_timeout), sending.as_mut()).await {
+            if let Ok(sent) = timeout(CONTENDED_STALL_TIMEOUT.min(idle_timeout), sending.as_mut()).await {
                 break sent;
             }
+            if memory.is_contended() {
+                return Err(too_slow());
+            }
             let stalled = now() - started_at;
-            if permit.has_waiters() || stalled >= idle_timeout {
+            if stalled >= idle_timeout || (stalled >= SEND_STALL_TIMEOUT && permit.is_some_and(Permit::has_waiters)) {
                 let reason = format!("the client did not read its response for {} s", stalled.as_secs());
                 return Err(CloseReason::Rejected(reason));
             }

@@ -81,7 +81,7 @@ impl RequestHandler for SlowHandler {
 async fn serve_one(handler: impl RequestHandler, idle_timeout: Duration) {
     let listener = Listener::bind(SocketAddr::from(([0, 0, 0, 0], 9092))).unwrap();
     let (stream, _) = listener.accept().await.unwrap();
-    let limits = ConnectionLimits { max_request_bytes: 100 << 20, idle_timeout };
+    let limits = ConnectionLimits { max_request_bytes: 100 << 20, idle_timeout, authentication_timeout: SECOND };
     serve(
         Connection::new(Transport::plain(stream), Principal::anonymous(), Rc::default(), 1, limits),
         &Rc::new(handler),
@@ -198,9 +198,13 @@ impl Fixture {
         let clients = world.machine("clients");
         let shards = [(); 2].map(|()| {
             let config = AcceptorConfig {
-                limits: ConnectionLimits { max_request_bytes: 100 << 20, idle_timeout: Duration::from_mins(10) },
+                limits: ConnectionLimits {
+                    max_request_bytes: 100 << 20,
+                    idle_timeout: Duration::from_mins(10),
+                    authentication_timeout: SECOND,
+                },
                 request_memory: memory.clone(),
-                connection_policy: Box::new(|| quota_tests::policy(100, Default::default())),
+                connection_policy: Box::new(|| quota_tests::policy(1000, Default::default())),
                 connection_quotas: quota_tests::quotas(),
                 next_connection_id: Arc::default(),
                 metrics: None,
@@ -288,20 +292,54 @@ fn frames_of_all_sizes_arrive_intact_with_any_budget() {
 
 #[test]
 fn stalled_senders_stay_within_the_budget_and_are_closed_only_while_others_wait() {
-    let fixture = Fixture::new(16 * MIB);
-    let stall = || fixture.stall(4 * MIB, 4 * MIB - 1000);
+    let fixture = Fixture::new(32 * MIB);
+    let stall = || fixture.stall(4 * MIB, MIB);
     let _first = [stall(), stall()];
     fixture.world.run_for(30 * SECOND);
     assert_eq!(fixture.handler.rejected.get(), 0, "no other connection is waiting for the memory");
-    let _later = [stall(), stall(), stall(), stall()];
+    let _later: Vec<_> = (0..20).map(|_| stall()).collect();
     fixture.world.run_for(3 * SECOND);
     assert_eq!(fixture.handler.rejected.get(), 2);
+    assert!((8 * MIB..9 * MIB).contains(&fixture.memory.used_bytes()));
     let (is_large_done, _large) = fixture.send(ApiKey::Produce, vec![4 * MIB]);
-    let (is_regular_done, _regular) = fixture.send(ApiKey::Produce, vec![MIB; 3]);
-    fixture.wait_for(&is_regular_done, SECOND);
-    assert!(!is_large_done.get(), "the large request waits behind the stalled ones");
-    let peak = fixture.wait_for(&is_large_done, 30 * SECOND);
-    assert!((8 * MIB..16 * MIB).contains(&peak), "{peak} bytes were reserved");
+    fixture.wait_for(&is_large_done, SECOND / 10);
+    // The kernel cannot vouch for a request of this size, but it does not wait for every stalled one.
+    let (is_huge_done, _huge) = fixture.send(ApiKey::Produce, vec![17 * MIB]);
+    fixture.wait_for(&is_huge_done, 7 * SECOND);
+}
+
+#[test]
+fn hundreds_of_stalled_senders_do_not_delay_a_new_producer() {
+    for (frame_bytes, sent_bytes) in [(MIB, 5000), (MIB, MIB / 2), (MIB, MIB - 100), (20_000, 19_900)] {
+        let fixture = Fixture::new(8 * MIB);
+        let _stalled: Vec<_> = (0..300).map(|_| fixture.stall(frame_bytes, sent_bytes)).collect();
+        // The second round follows the closing of the first stalled connections.
+        for _round in 0..2 {
+            fixture.world.run_for(4 * SECOND);
+            for bytes in [5000, 100_000, MIB] {
+                let (is_done, _producer) = fixture.send(ApiKey::Produce, vec![bytes; 3]);
+                let peak = fixture.wait_for(&is_done, SECOND / 50);
+                assert!((3 * MIB..6 * MIB).contains(&peak), "{peak} bytes were reserved");
+            }
+        }
+    }
+}
+
+#[test]
+fn producer_on_a_slow_link_is_not_closed_while_others_wait() {
+    let fixture = Fixture::new(0);
+    let producer = fixture.world.spawn_client(&fixture.clients, async {
+        let stream = Stream::connect("broker", 9092).await.unwrap();
+        for part in frame(ApiKey::Produce, 7, MIB).chunks(20_000) {
+            stream.send(Bytes::copy_from_slice(part)).await.unwrap();
+            sleep(3 * SECOND).await;
+        }
+        stream.recv(BytesMut::with_capacity(4)).await.1
+    });
+    fixture.world.run_for(SECOND);
+    let _waiting = fixture.stall(MIB, 5000);
+    fixture.world.run_for(180 * SECOND);
+    assert_eq!(producer.take().unwrap()[..], 7_i32.to_be_bytes());
 }
 
 #[test]
@@ -319,7 +357,7 @@ fn producers_wait_while_frames_are_in_use_but_other_requests_are_read() {
     let producers = [(); 3].map(|()| fixture.send(ApiKey::Produce, vec![50_000; 40]));
     fixture.world.run_for(60 * SECOND);
     let kept_bytes: usize = fixture.handler.kept_frames.borrow().iter().map(Bytes::len).sum();
-    assert!((MIB / 2..MIB + 50_000).contains(&kept_bytes), "{kept_bytes} bytes were read");
+    assert!((MIB / 2..MIB + 100_000).contains(&kept_bytes), "{kept_bytes} bytes were read");
     let (is_done, _follower) = fixture.send(ApiKey::Fetch, vec![100, 300_000, 100]);
     fixture.wait_for(&is_done, SECOND);
     fixture.handler.keeps_frames.set(false);
@@ -378,4 +416,27 @@ fn ready_produce_responses_share_a_send() {
     let combined = operations(ApiKey::Produce);
     let separate = operations(ApiKey::Metadata);
     assert!(combined + 15 < separate, "{combined} and {separate} I/O operations");
+}
+
+#[test]
+fn produce_behind_an_unread_response_holds_no_request_memory() {
+    let fixture = Fixture::new(MIB);
+    fixture.handler.first_fetch.set(FirstFetch::LargeResponse);
+    fixture.handler.keeps_frames.set(true);
+    let _client = fixture.world.spawn_client(&fixture.clients, async {
+        let stream = Stream::connect("broker", 9092).await.unwrap();
+        stream.send(frame(ApiKey::Fetch, 0, 100)).await.unwrap();
+        sleep(SECOND).await;
+        stream.send(frame(ApiKey::Produce, 1, 200_000)).await.unwrap();
+        std::future::pending::<()>().await;
+    });
+    fixture.world.run_for(3 * SECOND);
+    assert_eq!(fixture.memory.used_bytes(), 0);
+}
+
+#[test]
+fn description_of_a_stall_names_the_request_and_cannot_be_forged() {
+    let label = RequestLabel { api_key: ApiKey::Metadata, client_id: Some("a\nb".into()) };
+    let text = label.describe(&Principal::user("alice"), SocketAddr::from(([10, 0, 0, 1], 5)));
+    assert_eq!(text, r#"Metadata request of client "a\nb", principal "User:alice", from 10.0.0.1:5"#);
 }

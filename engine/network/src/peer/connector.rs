@@ -19,7 +19,7 @@ pub(super) const AUTHENTICATION_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Clone, Default)]
 pub struct PeerConnector {
     pub(crate) tls: Option<TlsConnector>,
-    pub(super) sasl: Option<Arc<SaslConnector>>,
+    pub(crate) sasl: Option<Arc<SaslConnector>>,
     /// Limits the messages about each host and port, for all threads together.
     failure_log: Arc<Mutex<LogRateLimiter<(String, u16)>>>,
 }

@@ -2,26 +2,37 @@
 //!
 //! The callers enforce the deadlines.
 
+use std::future::Future;
+use std::io::ErrorKind;
+use std::pin::pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::BytesMut;
-use sakia_io::Stream;
+use sakia_io::{Stream, timeout};
 use sakia_security::Principal;
-use sakia_security::tls::{ClientEndpoint, Handshake, NoMatchingRule, ServerEndpoint, describe_error};
+use sakia_security::tls::{ClientEndpoint, Handshake, NoMatchingRule, ServerEndpoint, describe_error, record_len};
 
 use super::session::TlsSession;
 use super::stores::ReloadableEndpoint;
 use crate::offload::Offload;
 use crate::transport::Transport;
+use crate::unauthenticated::{Attempt, HandshakeAdmission};
 
-/// The number of bytes that a client may send during its handshake. rustls keeps up to two copies of them, so this
-/// bounds the memory of an unauthenticated peer. It is enough for a chain of about ten certificates.
-const CLIENT_HANDSHAKE_BYTES_MAX: usize = 16 << 10;
+/// The number of bytes that a peer may send during its handshake. Java accepts certificate chains of half this size.
+const HANDSHAKE_BYTES_MAX: usize = 64 << 10;
 
-/// The number of bytes that a server may send during its handshake.
-const SERVER_HANDSHAKE_BYTES_MAX: usize = 64 << 10;
+/// The number of records that a peer may send during its handshake. Each part of a message causes a copy of the others.
+const HANDSHAKE_RECORDS_MAX: usize = 512;
 
+/// The size of the first read, which holds a ClientHello.
 const READ_BYTES_MIN: usize = 2 << 10;
+
+/// The time after which a handshake that is still queued starts to watch whether its client has left.
+const WATCH_DELAY: Duration = Duration::from_millis(100);
+
+/// The number of bytes that are read while watching. They cover the alerts with which a client leaves.
+const WATCH_BYTES: usize = 64;
 
 #[derive(Debug, thiserror::Error)]
 pub enum HandshakeError {
@@ -30,8 +41,11 @@ pub enum HandshakeError {
     Disconnected,
     #[error("the peer sent plaintext on a TLS connection; set its security protocol to SSL or SASL_SSL")]
     Plaintext,
-    #[error("the TLS handshake of the peer exceeds {0} bytes; shorten its certificate chain")]
-    TooLarge(usize),
+    #[error(
+        "the TLS handshake of the peer exceeds {HANDSHAKE_BYTES_MAX} bytes or {HANDSHAKE_RECORDS_MAX} records; shorten \
+         its certificate chain"
+    )]
+    TooLarge,
     /// One side rejected the other.
     #[error("TLS handshake failed: {}", describe_error(.0))]
     Tls(#[from] rustls::Error),
@@ -50,15 +64,50 @@ impl TlsAcceptor {
     ///
     /// # Errors
     /// Returns the cause of the failure, after the client has had the chance to read the alert.
-    pub async fn accept(&self, stream: Stream, offload: &Offload) -> Result<(Transport, Principal), HandshakeError> {
+    pub async fn accept(&self, stream: Stream, attempt: &Attempt) -> Result<(Transport, Principal), HandshakeError> {
+        let mut socket = HandshakeSocket::new(stream);
+        socket.read_record(|bytes| attempt.record_buffers(bytes)).await?;
+        // A queued connection keeps only its ClientHello.
+        socket.incoming = BytesMut::from(&socket.incoming[..]);
+        let admission = attempt.wait_for_node(socket.unless_closed(attempt.admit_handshake())).await?;
+        // The box keeps the state of the remaining steps out of the connections that are queued.
+        Box::pin(self.complete(socket, attempt, admission)).await
+    }
+
+    async fn complete(
+        &self,
+        mut socket: HandshakeSocket,
+        attempt: &Attempt,
+        admission: HandshakeAdmission,
+    ) -> Result<(Transport, Principal), HandshakeError> {
         let endpoint = self.0.current();
-        let (handshake, received) = complete(&stream, endpoint.accept()?, CLIENT_HANDSHAKE_BYTES_MAX, offload).await?;
+        // The first record ends the first step, even if it is only a part of the ClientHello.
+        attempt.record_step();
+        let mut step = attempt.wait_for_node(socket.advance(endpoint.accept()?, attempt.offload())).await?;
+        let slot = attempt.record_handshake_started(admission);
+        let handshake = loop {
+            let handshake = socket.send(step).await?;
+            if handshake.is_complete() {
+                break handshake;
+            }
+            socket.read_record(|bytes| attempt.record_buffers(bytes)).await?;
+            let advance = async {
+                let _turn = attempt.wait_for_turn().await;
+                socket.advance(handshake, attempt.offload()).await
+            };
+            step = attempt.wait_for_node(advance).await?;
+            if !step.outgoing.is_empty() || step.handshake.is_complete() {
+                attempt.record_step();
+            }
+        };
+        attempt.record_handshake_completed();
+        drop(slot);
         let principal = endpoint.principal(handshake.peer_certificate());
-        let transport = Transport::encrypted(stream, TlsSession::new(handshake.finish()?, &received));
+        let transport = socket.finish(handshake)?;
         match principal {
             Ok(principal) => Ok((transport, principal)),
             Err(error) => {
-                transport.close_gracefully().await;
+                Box::pin(transport.close_gracefully()).await;
                 Err(error.into())
             }
         }
@@ -76,56 +125,128 @@ impl TlsConnector {
         let endpoint = self.0.current();
         let host = host.to_owned();
         let offload = Offload::default();
-        let handshake = offload.run(move || endpoint.connect(&host)).await?;
-        let (handshake, received) = complete(&stream, handshake, SERVER_HANDSHAKE_BYTES_MAX, &offload).await?;
-        Ok(Transport::encrypted(stream, TlsSession::new(handshake.finish()?, &received)))
+        let mut socket = HandshakeSocket::new(stream);
+        let mut handshake = offload.run(move || endpoint.connect(&host)).await?;
+        loop {
+            let step = socket.advance(handshake, &offload).await?;
+            handshake = socket.send(step).await?;
+            if handshake.is_complete() {
+                return socket.finish(handshake);
+            }
+            socket.read_record(|_| {}).await?;
+        }
     }
 }
 
-/// Runs a handshake to its end, and returns it with the bytes that followed it.
-async fn complete(
-    stream: &Stream,
-    mut handshake: Handshake,
-    bytes_max: usize,
-    offload: &Offload,
-) -> Result<(Handshake, BytesMut), HandshakeError> {
-    let mut incoming = BytesMut::new();
-    let mut received_bytes = 0;
-    while !handshake.is_complete() {
-        let missing = handshake.missing_bytes(&incoming).map_err(|error| match error {
-            rustls::Error::InvalidMessage(_) if received_bytes == incoming.len() => HandshakeError::Plaintext,
-            error => error.into(),
-        })?;
-        if missing > 0 {
-            if received_bytes + missing > bytes_max {
-                return Err(HandshakeError::TooLarge(bytes_max));
+/// The result of processing the records that have arrived.
+struct Step {
+    handshake: Handshake,
+    outgoing: Vec<u8>,
+    result: Result<(), rustls::Error>,
+}
+
+/// Moves the records of one handshake, on either side.
+struct HandshakeSocket {
+    stream: Stream,
+    /// The bytes that have been received and not processed.
+    incoming: BytesMut,
+    processed_bytes: usize,
+    processed_records: usize,
+}
+
+impl HandshakeSocket {
+    fn new(stream: Stream) -> Self {
+        Self { stream, incoming: BytesMut::new(), processed_bytes: 0, processed_records: 0 }
+    }
+
+    /// Reads until `incoming` starts with a whole record. `on_buffers` gets the size of the buffers before each read.
+    async fn read_record(&mut self, on_buffers: impl Fn(usize)) -> Result<(), HandshakeError> {
+        loop {
+            let length = record_len(&self.incoming).map_err(|error| match error {
+                rustls::Error::InvalidMessage(_) if self.processed_bytes == 0 => HandshakeError::Plaintext,
+                error => error.into(),
+            })?;
+            if self.processed_bytes + length > HANDSHAKE_BYTES_MAX {
+                return Err(HandshakeError::TooLarge);
             }
-            if incoming.capacity() < incoming.len() + missing {
+            if self.incoming.len() >= length {
+                return Ok(());
+            }
+            if self.incoming.capacity() < length {
                 // `reserve` could double the allocation.
-                let mut larger = BytesMut::with_capacity(incoming.len() + missing + READ_BYTES_MIN);
-                larger.extend_from_slice(&incoming);
-                incoming = larger;
+                let mut larger = BytesMut::with_capacity(length.max(READ_BYTES_MIN));
+                larger.extend_from_slice(&self.incoming);
+                self.incoming = larger;
             }
-            let (Ok(count @ 1..), filled) = stream.recv(incoming).await else {
+            // rustls keeps a copy of the certificates and of incomplete messages.
+            on_buffers(self.incoming.capacity() + self.processed_bytes);
+            let (Ok(1..), filled) = self.stream.recv(std::mem::take(&mut self.incoming)).await else {
                 return Err(HandshakeError::Disconnected);
             };
-            incoming = filled;
-            received_bytes += count;
-            continue;
+            self.incoming = filled;
         }
+    }
+
+    /// Awaits `wait`, unless the peer closes the connection first. No work is then wasted on it.
+    async fn unless_closed<T>(&mut self, wait: impl Future<Output = T>) -> Result<T, HandshakeError> {
+        let mut wait = pin!(wait);
+        if let Ok(output) = timeout(WATCH_DELAY, wait.as_mut()).await {
+            return Ok(output);
+        }
+        let mut output = None;
+        let mut received = BytesMut::with_capacity(WATCH_BYTES);
+        while output.is_none() && received.len() < received.capacity() {
+            let result;
+            (result, received) = self.stream.recv_until(received, async { output = Some(wait.as_mut().await) }).await;
+            match result {
+                Ok(1..) => {}
+                Err(error) if error.kind() == ErrorKind::Interrupted => {}
+                Ok(0) | Err(_) => return Err(HandshakeError::Disconnected),
+            }
+        }
+        self.incoming.extend_from_slice(&received);
+        match output {
+            Some(output) => Ok(output),
+            None => Ok(wait.await),
+        }
+    }
+
+    /// Processes the whole records in `incoming` on the blocking pool.
+    async fn advance(&mut self, mut handshake: Handshake, offload: &Offload) -> Result<Step, HandshakeError> {
+        let mut rest = &self.incoming[..];
+        while let Some(later) = record_len(rest).ok().and_then(|length| rest.get(length..)) {
+            self.processed_records += 1;
+            rest = later;
+        }
+        if self.processed_records > HANDSHAKE_RECORDS_MAX {
+            return Err(HandshakeError::TooLarge);
+        }
+        let mut incoming = std::mem::take(&mut self.incoming);
+        let length = incoming.len();
         let advance = move || {
             let mut outgoing = Vec::new();
             let result = handshake.advance(&mut incoming, &mut outgoing);
-            (handshake, incoming, outgoing, result)
+            (Step { handshake, outgoing, result }, incoming)
         };
-        let (outgoing, result);
-        (handshake, incoming, outgoing, result) = offload.run_for(stream.peer().ip(), advance).await;
-        let sent = stream.send(outgoing.into()).await;
-        if let Err(error) = result {
-            Transport::plain(stream.clone()).close_gracefully().await;
+        let (step, rest) = offload.run(advance).await;
+        self.processed_bytes += length - rest.len();
+        // The copy frees the space of the processed records.
+        self.incoming = BytesMut::from(&rest[..]);
+        Ok(step)
+    }
+
+    /// Sends the output of a step. After a failure, the peer has the chance to read the alert.
+    async fn send(&self, step: Step) -> Result<Handshake, HandshakeError> {
+        let sent = self.stream.send(step.outgoing.into()).await;
+        if let Err(error) = step.result {
+            Box::pin(Transport::plain(self.stream.clone()).close_gracefully()).await;
             return Err(error.into());
         }
         sent.map_err(|_| HandshakeError::Disconnected)?;
+        Ok(step.handshake)
     }
-    Ok((handshake, incoming))
+
+    fn finish(self, handshake: Handshake) -> Result<Transport, HandshakeError> {
+        Ok(Transport::encrypted(self.stream, TlsSession::new(handshake.finish()?, &self.incoming)))
+    }
 }

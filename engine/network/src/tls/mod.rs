@@ -13,4 +13,4 @@ pub(crate) use handshake::TlsConnector;
 pub use handshake::{HandshakeError, TlsAcceptor};
 pub(crate) use session::TlsSession;
 pub use stores::read_tls_inputs_blocking;
-pub(crate) use stores::{ReloadableEndpoint, StoreCheck, check_tls_stores};
+pub(crate) use stores::{ConfigSource, ReloadableEndpoint, StoreCheck, check_tls_stores, log_skipped_entries};

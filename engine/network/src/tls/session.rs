@@ -14,8 +14,14 @@ use bytes::{Buf, Bytes, BytesMut};
 use sakia_io::{Stream, timeout};
 use sakia_security::tls::{PLAINTEXT_BYTES_MAX, RECORD_BYTES_MAX, Record, TlsConnection, describe_error, record_len};
 
-/// The size of the receive buffer of an idle connection.
-const RECEIVE_BYTES_MIN: usize = 4 << 10;
+/// The size of the receive buffer of a connection that sends little.
+const RECEIVE_BYTES_MIN: usize = 1 << 10;
+
+/// The size of the receive buffer once a read has filled the smallest one. An idle connection keeps at most twice this.
+const SMALL_RECEIVE_BYTES: usize = 4 << 10;
+
+/// The largest difference between the size of a record and that of its plaintext, without padding.
+const RECORD_OVERHEAD_BYTES_MAX: usize = 29;
 
 /// A caller with a buffer of at least this size is receiving in bulk, so several records are read at once.
 const BULK_BYTES_MIN: usize = 64 << 10;
@@ -53,6 +59,8 @@ struct ReceivedRecords {
     /// The position in `buffer` of the first record that is still encrypted.
     next_record: usize,
     control_records: usize,
+    /// The difference between the size of the latest record and that of its plaintext.
+    record_overhead: usize,
     /// Set once the peer has closed the session or the session has failed.
     end: Option<Result<(), rustls::Error>>,
 }
@@ -85,7 +93,12 @@ impl ReceivedRecords {
         let Some(record) = self.buffer.get_mut(start..end) else { return Ok(false) };
         self.next_record = end;
         let overflow = &mut self.plaintext;
-        match connection.open(record, |data| *overflow = Bytes::copy_from_slice(&data[fill(out, data)..]))? {
+        let overhead = &mut self.record_overhead;
+        let deliver = |data: &[u8]| {
+            *overhead = (end - start).saturating_sub(data.len());
+            *overflow = Bytes::copy_from_slice(&data[fill(out, data)..]);
+        };
+        match connection.open(record, deliver)? {
             Record::Data => {}
             Record::Control if self.control_records < CONTROL_RECORDS_MAX => self.control_records += 1,
             Record::Control => return Err(rustls::Error::General("the peer sent too many empty TLS records".into())),
@@ -96,13 +109,16 @@ impl ReceivedRecords {
 
     /// Takes the buffer for a read. It starts with the incomplete record and has space for the rest of it.
     fn take_buffer(&mut self, caller_capacity: usize) -> BytesMut {
-        let Self { mut buffer, next_record, .. } = std::mem::take(self);
+        let Self { mut buffer, next_record, record_overhead, .. } = std::mem::take(self);
+        self.record_overhead = record_overhead;
         let incomplete = &buffer[next_record..];
+        let min_bytes = if buffer.len() < RECEIVE_BYTES_MIN { RECEIVE_BYTES_MIN } else { SMALL_RECEIVE_BYTES };
         let wanted = match caller_capacity {
             BULK_BYTES_MIN.. => caller_capacity.min(CHUNK_BYTES).next_multiple_of(BULK_BYTES_MIN) + RECORD_BYTES_MAX,
-            _ => record_len(incomplete).unwrap_or(RECORD_BYTES_MAX).max(RECEIVE_BYTES_MIN),
+            _ => record_len(incomplete).unwrap_or(RECORD_BYTES_MAX).max(min_bytes),
         };
-        let is_oversized = caller_capacity <= RECEIVE_BYTES_MIN && buffer.capacity() > 2 * wanted;
+        let is_oversized =
+            caller_capacity <= SMALL_RECEIVE_BYTES && buffer.capacity() > 2 * wanted.max(SMALL_RECEIVE_BYTES);
         if buffer.capacity() < wanted || is_oversized {
             let mut resized = BytesMut::with_capacity(wanted);
             resized.extend_from_slice(incomplete);
@@ -122,11 +138,23 @@ impl TlsSession {
         Self { connection: RefCell::new(connection), received: RefCell::new(received), is_sending: Cell::new(false) }
     }
 
+    /// Implements [`crate::transport::Transport::buffer_in_kernel`]. The result assumes that all records are full.
+    pub(crate) fn buffer_in_kernel(&self, stream: &Stream, bytes: usize) -> usize {
+        let unread = stream.buffer_in_kernel(TlsConnection::sealed_bytes_max(bytes) + RECORD_BYTES_MAX);
+        let received = self.received.borrow();
+        let encrypted = received.buffer.len() - received.next_record + unread;
+        let overhead = received.record_overhead.min(RECORD_OVERHEAD_BYTES_MAX);
+        let records = encrypted.div_ceil(PLAINTEXT_BYTES_MAX + overhead);
+        received.plaintext.len() + encrypted.saturating_sub(records * overhead)
+    }
+
+    /// `on_buffer` receives the size of the session's own buffer before each read from the socket.
     pub(crate) async fn recv_until(
         &self,
         stream: &Stream,
         mut out: BytesMut,
         stop: impl Future<Output = ()>,
+        on_buffer: impl Fn(usize),
     ) -> (io::Result<usize>, BytesMut) {
         assert!(out.capacity() > out.len(), "receive buffer has no spare capacity");
         let is_stopped = Cell::new(false);
@@ -147,6 +175,7 @@ impl TlsSession {
                 }
                 received.take_buffer(out.capacity())
             };
+            on_buffer(buffer.capacity());
             let (result, buffer) = stream.recv_until(buffer, stop.as_mut()).await;
             self.received.borrow_mut().buffer = buffer;
             // EOF without a closing alert is not an error, because the length of each frame reveals a truncation.

@@ -1,5 +1,7 @@
 //! Tests of TLS listeners and peer connections in the simulator.
 
+mod storms;
+
 use std::net::SocketAddr;
 use std::path::Path;
 use std::rc::Rc;
@@ -21,12 +23,12 @@ use crate::acceptor::{Acceptor, AcceptorConfig};
 use crate::connection::{ConnectionLimits, LocalFuture, Request, RequestHandler, Response};
 use crate::connection_quotas::tests as quota_tests;
 use crate::node_security::NodeSecurity;
-use crate::offload::Offload;
 use crate::peer::{PeerAddress, PeerClient};
 use crate::request_memory::RequestMemory;
 use crate::transport::Transport;
-use crate::unauthenticated::{AUTHENTICATION_TIMEOUT, UNAUTHENTICATED_MAX};
+use crate::unauthenticated::UnauthenticatedConnections;
 
+const AUTHENTICATION_TIMEOUT: Duration = Duration::from_secs(8);
 const PORT: u16 = 9093;
 const KEYSTORE: &str = "/keystore.pem";
 const LIMIT: Duration = Duration::from_secs(60);
@@ -126,6 +128,10 @@ struct Fixture {
 
 impl Fixture {
     fn new() -> Self {
+        Self::with_limits(20_000, 128 << 20)
+    }
+
+    fn with_limits(max_connections: usize, request_bytes: usize) -> Self {
         let world = World::new(1);
         let ca = Authority::new();
         let registry = Registry::new();
@@ -140,9 +146,13 @@ impl Fixture {
         };
         let security = world.block_on(&broker, LIMIT, load).unwrap();
         let config = AcceptorConfig {
-            limits: ConnectionLimits { max_request_bytes: 8 << 20, idle_timeout: Duration::from_mins(10) },
-            request_memory: RequestMemory::new(128 << 20),
-            connection_policy: Box::new(|| quota_tests::policy(2 * UNAUTHENTICATED_MAX, Default::default())),
+            limits: ConnectionLimits {
+                max_request_bytes: 8 << 20,
+                idle_timeout: Duration::from_mins(10),
+                authentication_timeout: AUTHENTICATION_TIMEOUT,
+            },
+            request_memory: RequestMemory::new(request_bytes),
+            connection_policy: Box::new(move || quota_tests::policy(max_connections, Default::default())),
             connection_quotas: quota_tests::quotas(),
             next_connection_id: Arc::default(),
             metrics: None,
@@ -219,7 +229,9 @@ fn interrupted_receive_loses_no_part_of_a_record() {
     let sent = data.clone();
     let _server = fixture.world.spawn_client(&fixture.broker, async move {
         let listener = Listener::bind(SocketAddr::from(([0, 0, 0, 0], PORT + 1))).unwrap();
-        let (transport, _) = acceptor.accept(listener.accept().await.unwrap().0, &Offload::default()).await.unwrap();
+        let (stream, peer) = listener.accept().await.unwrap();
+        let attempt = UnauthenticatedConnections::new(LIMIT).register(peer.ip(), 0);
+        let (transport, _) = acceptor.accept(stream, &attempt).await.unwrap();
         transport.send(sent).await.unwrap();
         transport.close_gracefully().await;
     });
@@ -265,8 +277,15 @@ fn rejected_client_receives_the_alert_although_it_keeps_sending() {
 #[test]
 fn plaintext_and_oversized_handshakes_fail_at_once_and_port_probes_are_ignored() {
     let fixture = Fixture::new();
-    for (bytes, failures) in [(&[][..], 0), (&[0, 0, 0, 20, 0, 18][..], 1), (&[22, 3, 1, 0x40, 0][..], 2)] {
-        let bytes = Bytes::copy_from_slice(bytes);
+    // A ClientHello of almost 64 KiB, in records of the given size.
+    let hello = |record_bytes: u16| {
+        let message = [&[1, 0, 0xff, 0xf0][..], &[0; 0xfff0]].concat();
+        let header = [&[22, 3, 1][..], &record_bytes.to_be_bytes()].concat();
+        message.chunks(record_bytes.into()).flat_map(|part| [&header[..], part].concat()).collect::<Vec<u8>>()
+    };
+    let cases = [Vec::new(), vec![0, 0, 0, 20, 0, 18], hello(0x4000)[..50_000].to_vec(), hello(4)[..9000].to_vec()];
+    for (failures, bytes) in cases.into_iter().enumerate() {
+        let bytes = Bytes::from(bytes);
         fixture.run(async move {
             let stream = Stream::connect("broker", PORT).await.unwrap();
             stream.send(bytes).await.unwrap();
@@ -279,8 +298,9 @@ fn plaintext_and_oversized_handshakes_fail_at_once_and_port_probes_are_ignored()
 
 #[test]
 fn stalled_handshakes_are_bounded_and_do_not_lock_out_other_clients() {
-    const STALLED: usize = 3 * UNAUTHENTICATED_MAX;
-    let fixture = Fixture::new();
+    const CONNECTIONS_MAX: usize = 1024;
+    const STALLED: usize = 3 * CONNECTIONS_MAX;
+    let fixture = Fixture::with_limits(CONNECTIONS_MAX, 128 << 20);
     let alice = fixture.client("alice");
     let attacker = fixture.world.machine("attacker");
     // This connection is the oldest, but it comes from another address.
@@ -303,7 +323,7 @@ fn stalled_handshakes_are_bounded_and_do_not_lock_out_other_clients() {
         std::future::pending::<()>().await;
     });
     fixture.world.run_for(2 * SECOND);
-    assert_eq!(fixture.failures(), STALLED + 1 - UNAUTHENTICATED_MAX);
+    assert_eq!(fixture.failures(), STALLED + 1 - CONNECTIONS_MAX);
     assert!(fixture.is_served(&fixture.client("alice")));
     fixture.world.run_for(AUTHENTICATION_TIMEOUT);
     assert_eq!((slow.take(), fixture.failures()), (Some(true), STALLED));
@@ -337,4 +357,24 @@ fn valid_keystore_replaces_the_certificate_of_new_connections() {
     fixture.security.reconfigure(&server_config(fixture.client("broker")));
     fixture.world.run_for(SECOND / 10);
     assert_eq!((fixture.is_served(&old), fixture.is_served(&new)), (true, false));
+}
+
+#[test]
+fn rotated_keystore_is_not_undone_by_an_unrelated_dynamic_config() {
+    let fixture = Fixture::new();
+    let new_ca = Authority::new();
+    let client = TlsConfig { truststore: Some(inline(&new_ca.certificate)), ..fixture.client("alice") };
+    let rotated = server_config(fixture.ca.config(inline(&new_ca.keystore("broker"))));
+    let security = fixture.security.clone();
+    let _rotating = fixture.world.spawn_client(&fixture.broker, async move {
+        let updates = crate::node_security::CredentialUpdates::default();
+        updates.send(rotated);
+        security.watch_credentials(updates).await;
+    });
+    fixture.world.run_for(SECOND);
+    assert!(fixture.is_served(&client));
+    let at_startup = fixture.ca.config(StoreSource::File { path: KEYSTORE.into(), password: None });
+    fixture.security.reconfigure(&server_config(at_startup));
+    fixture.world.run_for(10 * SECOND);
+    assert!(fixture.is_served(&client));
 }

@@ -10,9 +10,9 @@ use std::time::Duration;
 use sakia_config::BrokerConfig;
 use sakia_config::internal_topics::{OFFSETS_TOPIC, TRANSACTION_STATE_TOPIC, is_coordinator_topic, is_internal};
 use sakia_controller::apply::check_topic_name;
-use sakia_controller::limits::TOPIC_PARTITIONS_MAX;
+use sakia_controller::limits::NEW_PARTITIONS_MAX;
 use sakia_io::sync::semaphore::Semaphore;
-use sakia_io::{Instant, OneshotSender, TaskPriority, now, sleep, spawn, timeout};
+use sakia_io::{Instant, OneshotSender, TaskPriority, maybe_yield, now, sleep, spawn, timeout};
 use sakia_network::peer::RpcError;
 use sakia_protocol::api::ApiKey;
 use sakia_protocol::api::error::ErrorCode;
@@ -24,7 +24,7 @@ use sakia_protocol::messages::create_topics::{
 use sakia_remote::tiered::{TIER_METADATA_MIN_INSYNC_REPLICAS, TIER_METADATA_TOPIC};
 use tracing::{info, warn};
 
-use super::context::ClusterContext;
+use super::context::{ClusterContext, METADATA_POLL_INTERVAL};
 use super::controller_client::{Channel, ControllerResponse, NOT_CONTROLLER_RETRY_DELAY};
 use super::forward::forward_with_retry;
 use super::messages::TopicRequester;
@@ -36,8 +36,8 @@ const AUTO_CREATE_TIMEOUT: Duration = Duration::from_secs(5);
 /// retry.
 const IN_FLIGHT_MAX: usize = 64;
 
-/// The interval between checks whether the shards have applied a new topic.
-const POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// Keeps a response, which lists the configs of each topic, small enough to decode without delaying heartbeats.
+const TOPICS_PER_REQUEST_MAX: usize = 500;
 
 const CREATE_TOPICS_VERSION: i16 = 7;
 
@@ -85,18 +85,27 @@ impl AutoTopicCreator {
         let config = &self.context.config;
         let deadline = now() + AUTO_CREATE_TIMEOUT;
         let mut codes: BTreeMap<String, ErrorCode> = BTreeMap::new();
+        let mut topics = Vec::new();
         for name in names {
-            let code = if self.topic_exists(&name) { ErrorCode::None } else { validate_name(&name, config) };
+            maybe_yield().await;
+            let exists = self.topic_exists(&name);
+            let code = if exists { ErrorCode::None } else { validate_name(&name, config) };
+            if !exists && code == ErrorCode::None && !codes.contains_key(&name) {
+                topics.push(creatable_topic(&name, config));
+            }
             codes.insert(name, code);
         }
-        let missing = codes.iter().filter(|(name, code)| **code == ErrorCode::None && !self.topic_exists(name));
-        let topics: Vec<CreatableTopic> = missing.map(|(name, _)| creatable_topic(name, config)).collect();
         // The controller limits the total number of partitions that one request specifies explicitly.
         let most_partitions = topics.iter().filter_map(|topic| usize::try_from(topic.num_partitions).ok()).max();
-        let per_request = (TOPIC_PARTITIONS_MAX / most_partitions.unwrap_or(1)).max(1);
+        let per_request = (NEW_PARTITIONS_MAX / most_partitions.unwrap_or(1)).clamp(1, TOPICS_PER_REQUEST_MAX);
         let (internal, other): (Vec<_>, Vec<_>) = topics.into_iter().partition(|topic| is_internal(&topic.name));
         let internal = internal.chunks(per_request).map(|topics| (topics, None));
         for (topics, requester) in internal.chain(other.chunks(per_request).map(|topics| (topics, requester))) {
+            if now() >= deadline {
+                // The request would time out at once, so the client has to ask again.
+                codes.extend(topics.iter().map(|topic| (topic.name.clone(), ErrorCode::LeaderNotAvailable)));
+                continue;
+            }
             let timeout_ms = i32::try_from(AUTO_CREATE_TIMEOUT.as_millis()).expect("the timeout fits in an i32");
             let request = CreateTopicsRequest { topics: topics.to_vec(), timeout_ms, validate_only: false };
             let results = match requester {
@@ -141,7 +150,7 @@ impl AutoTopicCreator {
         let header = RequestHeader { api_key, api_version, correlation_id: 0, client_id };
         let exchange = async {
             let frame = encode_request(&header, request).ok()?.slice(LENGTH_BYTES..);
-            let response = forward_with_retry(&self.context, &frame, &requester.client, deadline - now()).await?;
+            let (response, _) = forward_with_retry(&self.context, &frame, &requester.client, deadline).await?;
             decode_any_response::<CreateTopicsResponse>(&response.slice(LENGTH_BYTES..), api_key, api_version).ok()
         };
         let response = exchange.await;
@@ -173,16 +182,20 @@ impl AutoTopicCreator {
 
     /// Waits until every shard has applied metadata that contains these topics, or until the deadline.
     async fn wait_for_topics(&self, names: &[&String], deadline: Instant) {
-        let applied = async {
-            while !names.iter().all(|name| self.topic_exists(name)) {
-                sleep(POLL_INTERVAL).await;
+        let created = async {
+            for name in names {
+                maybe_yield().await;
+                while !self.topic_exists(name) {
+                    sleep(METADATA_POLL_INTERVAL).await;
+                }
             }
-            let index = self.context.image.borrow().index;
-            while self.context.applied_index() < Some(index) {
-                sleep(POLL_INTERVAL).await;
-            }
+            self.context.image.borrow().index
         };
-        if timeout(deadline - now(), applied).await.is_err() {
+        let is_visible = match timeout(deadline - now(), created).await {
+            Ok(index) => self.context.wait_for_metadata(index, deadline).await,
+            Err(_) => false,
+        };
+        if !is_visible {
             info!(topics = names.len(), "timed out waiting for auto-created topics to appear in the metadata");
         }
     }

@@ -4,9 +4,10 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
+use std::time::Duration;
 
 use sakia_config::{BrokerConfig, DynamicBrokerConfig};
-use sakia_io::Sender;
+use sakia_io::{Instant, Sender, now, sleep, timeout};
 use sakia_metadata::Image;
 use sakia_network::node_security::NodeSecurity;
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, MetadataIndex};
@@ -17,6 +18,13 @@ use super::messages::ClusterUpdate;
 use super::placement::HandoffLock;
 use super::registration::Registration;
 use crate::shard::log_dir::LogDirs;
+
+/// The interval at which a request checks whether metadata has arrived.
+pub(super) const METADATA_POLL_INTERVAL: Duration = Duration::from_millis(1);
+
+/// How long a request waits for the shards to open logs and change roles. That can take seconds for many partitions,
+/// and clients retry the errors that they get until then.
+const RECONCILIATION_WAIT_MAX: Duration = Duration::from_millis(500);
 
 /// The broker's identity, its view of the cluster, and its connections to the controller and the shards.
 pub(super) struct ClusterContext {
@@ -38,6 +46,8 @@ pub(super) struct ClusterContext {
     pub(super) shards: Arc<[Sender<ClusterUpdate>]>,
     /// The metadata index that each shard has applied, or a negative value before its first image.
     pub(super) applied_indexes: Arc<[Arc<AtomicI64>]>,
+    /// The last metadata index that was sent to the shards. Only the metadata listener changes it.
+    pub(super) published_index: Arc<AtomicI64>,
 }
 
 impl ClusterContext {
@@ -65,5 +75,22 @@ impl ClusterContext {
     pub(super) fn applied_index(&self) -> Option<MetadataIndex> {
         let lowest = self.applied_indexes.iter().map(|index| index.load(Ordering::Acquire)).min();
         lowest.and_then(MetadataIndex::from_wire)
+    }
+
+    /// Waits until a request on any shard sees the metadata up to `index`. Returns `false` if `deadline` comes first.
+    pub(super) async fn wait_for_metadata(&self, index: MetadataIndex, deadline: Instant) -> bool {
+        let reconciliation_deadline = now() + RECONCILIATION_WAIT_MAX.min((deadline - now()) / 2);
+        let visible = async {
+            while self.applied_index() < Some(index) {
+                if now() >= reconciliation_deadline && self.published_index.load(Ordering::Acquire) >= index.get() {
+                    for shard in self.shards.iter() {
+                        shard.request(|reply| ClusterUpdate::Barrier { reply }).await;
+                    }
+                    return;
+                }
+                sleep(METADATA_POLL_INTERVAL).await;
+            }
+        };
+        timeout(deadline - now(), visible).await.is_ok()
     }
 }

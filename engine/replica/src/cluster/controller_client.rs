@@ -15,7 +15,7 @@ use bytes::Bytes;
 use sakia_config::{BrokerConfig, ControllerAddress};
 use sakia_controller::server::ENDPOINT_CONTROLLERS;
 use sakia_io::sync::select::{Either, either};
-use sakia_io::{Signal, TaskPriority};
+use sakia_io::{Signal, TaskPriority, blocking};
 use sakia_metadata::Image;
 use sakia_network::forwarded_client::ForwardedClient;
 use sakia_network::peer::{PeerAddress, PeerClient, PeerConnector, RpcError};
@@ -23,7 +23,7 @@ use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::api::{ApiKey, Request};
 use sakia_protocol::codec::{Decode, Reader, decode_exact};
 use sakia_protocol::header::{LENGTH_BYTES, decode_response_header};
-use sakia_protocol::ids::BrokerId;
+use sakia_protocol::ids::{BrokerId, MetadataIndex};
 use sakia_protocol::messages::add_raft_voter::AddRaftVoterResponse;
 use sakia_protocol::messages::allocate_producer_ids::AllocateProducerIdsResponse;
 use sakia_protocol::messages::alter_client_quotas::AlterClientQuotasResponse;
@@ -60,12 +60,15 @@ const FAILOVER_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// The timeout for asking an inactive controller for the leader.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// The maximum size of a response on any channel other than [`Channel::Metadata`].
+/// The maximum size of a response to one of the broker's own requests. A larger response closes the connection.
 const RESPONSE_BYTES_MAX: usize = 64 << 20;
 
-/// The maximum size of a metadata response. The image of a cluster with `CLUSTER_PARTITIONS_MAX` partitions takes about
-/// 130 MB. A larger response closes the connection.
-const METADATA_RESPONSE_BYTES_MAX: usize = 512 << 20;
+/// The maximum size of a response with metadata or for a client. The image of a cluster with the highest possible
+/// `max.partitions` takes up to about 650 MB.
+const LARGE_RESPONSE_BYTES_MAX: usize = 1 << 30;
+
+/// A larger response for a client is inspected on the blocking pool, so that it does not delay heartbeats.
+const INLINE_RESPONSE_BYTES_MAX: usize = 256 << 10;
 
 /// Selects one of the connections to a controller. Requests on different channels do not delay each other.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -74,7 +77,7 @@ pub(super) enum Channel {
     Heartbeat,
     /// The long poll for metadata.
     Metadata,
-    /// Requests on behalf of clients.
+    /// Admin requests, most of them on behalf of clients.
     Admin,
     /// The broker's own requests, such as AlterPartition.
     Internal,
@@ -93,8 +96,8 @@ impl ControllerConnections {
         let peer = |response_bytes_max| connect(connector, broker, &address, response_bytes_max);
         Self {
             heartbeat: peer(RESPONSE_BYTES_MAX),
-            metadata: peer(METADATA_RESPONSE_BYTES_MAX),
-            admin: peer(RESPONSE_BYTES_MAX),
+            metadata: peer(LARGE_RESPONSE_BYTES_MAX),
+            admin: peer(LARGE_RESPONSE_BYTES_MAX),
             internal: peer(RESPONSE_BYTES_MAX),
             address,
         }
@@ -302,11 +305,17 @@ impl ControllerClient {
         // A client's request cannot be repeated once its outcome is unknown. It therefore outlasts the rejections of
         // other requests during an election, which this controller may still win.
         let result = selected.abort_on(&selected.unresponsive, exchange).await;
-        let is_not_controller = result.as_ref().map(|outcome| match outcome {
-            ForwardOutcome::Response(frame) => is_not_controller_frame(prefix, frame).unwrap_or(false),
-            ForwardOutcome::NotController => true,
-            ForwardOutcome::Rejected(_) => false,
-        });
+        let is_not_controller = match &result {
+            Ok(ForwardOutcome::Response { frame, .. }) => {
+                let is_large = frame.len() > INLINE_RESPONSE_BYTES_MAX;
+                let frame = frame.clone();
+                let inspect = move || is_not_controller_frame(prefix, &frame).unwrap_or(false);
+                Ok(if is_large { blocking(inspect).await } else { inspect() })
+            }
+            Ok(ForwardOutcome::NotController) => Ok(true),
+            Ok(ForwardOutcome::Rejected(_)) => Ok(false),
+            Err(error) => Err(error),
+        };
         self.maybe_fail_over(&selected, Channel::Admin, is_not_controller);
         let should_retry = matches!(is_not_controller, Ok(true)) && selected.deselected.is_raised();
         if should_retry { Ok(ForwardOutcome::NotController) } else { result }
@@ -348,7 +357,8 @@ impl ControllerClient {
 }
 
 pub(super) enum ForwardOutcome {
-    Response(Bytes),
+    /// The metadata at `index` includes the change. It is `None` if the API changes nothing.
+    Response { frame: Bytes, index: Option<MetadataIndex> },
     /// The controller was not active and did nothing. The client has selected the next controller.
     NotController,
     /// The controller rejected the Envelope and did nothing.
@@ -359,8 +369,9 @@ impl ForwardOutcome {
     fn from_envelope(response: EnvelopeResponse) -> Self {
         match (ErrorCode::from_wire(response.error_code), response.response_data) {
             (ErrorCode::None, Some(data)) => {
-                let length = u32::try_from(data.len()).expect("bounded by RESPONSE_BYTES_MAX").to_be_bytes();
-                Self::Response([&length[..], &data[..]].concat().into())
+                let length = u32::try_from(data.len()).expect("bounded by LARGE_RESPONSE_BYTES_MAX").to_be_bytes();
+                let index = MetadataIndex::from_wire(response.metadata_index).filter(|index| index.get() > 0);
+                Self::Response { frame: [&length[..], &data[..]].concat().into(), index }
             }
             (ErrorCode::NotController, _) => Self::NotController,
             (error, _) => Self::Rejected(error),

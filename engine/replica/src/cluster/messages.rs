@@ -25,6 +25,8 @@ pub enum ClusterUpdate {
     Image { index: MetadataIndex, image: Arc<Image> },
     /// Applies metadata events to the shard's image.
     Delta { index: MetadataIndex, events: Arc<[Event]> },
+    /// Responds at once, which shows that the shard's image includes all earlier updates.
+    Barrier { reply: OneshotSender<()> },
     /// Stops accepting produce requests before leadership moves away. Responds once every appended record is committed,
     /// so that the next leader also has the records produced with `acks=1`.
     PauseAndDrain { reply: OneshotSender<()> },
@@ -67,8 +69,8 @@ pub enum ControlMessage {
     /// Requests permission to delete the objects numbered below `floor` from the sequenced WAL stream of `broker_epoch`
     /// (R16).
     SetStreamFloor { broker_epoch: BrokerEpoch, floor: u64, reply: OneshotSender<ErrorCode> },
-    /// Forwards a client's request frame unchanged to the controller. Responds with the response frame, or with `None`
-    /// if the request failed or timed out.
+    /// Forwards a client's request frame unchanged to the controller. Responds with the response frame once the
+    /// shards see its change, or with `None` if the request failed or timed out.
     Forward { frame: Bytes, client: ForwardedClient, timeout: Duration, reply: OneshotSender<Option<Bytes>> },
     /// Creates those of the named topics that do not exist, and responds with an error code for each name. Internal
     /// topics are created in the broker's name, and the others in that of `requester`.

@@ -12,11 +12,11 @@
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use sakia_config::SkippedValue;
-use sakia_io::{Sender, fs, sleep};
+use sakia_io::{Sender, fs, maybe_yield, sleep};
 use sakia_log::checkpoint::{LogDirRole, MetaProperties};
 use sakia_metadata::image::PartitionImage;
 use sakia_metadata::{Event, Image};
@@ -70,8 +70,6 @@ pub(super) struct MetadataListener {
     strays: Rc<StrayCleaner>,
     placement: Rc<PlacementManager>,
     combiner: Option<Sender<CombinerUpdate>>,
-    /// The last metadata index that was sent to the shards.
-    published_index: Arc<AtomicI64>,
     /// The highest controller epoch in any response so far.
     controller_epoch: ControllerEpoch,
     /// Whether the shards have received the current image, so that further changes can be sent as deltas.
@@ -89,7 +87,6 @@ impl MetadataListener {
         strays: Rc<StrayCleaner>,
         placement: Rc<PlacementManager>,
         combiner: Option<Sender<CombinerUpdate>>,
-        published_index: Arc<AtomicI64>,
     ) -> Self {
         Self {
             context,
@@ -97,7 +94,6 @@ impl MetadataListener {
             strays,
             placement,
             combiner,
-            published_index,
             controller_epoch: ControllerEpoch::ZERO,
             is_image_published: false,
             combiner_epoch: None,
@@ -175,6 +171,7 @@ impl MetadataListener {
                 self.strays.advance_checkpoint(commit_index).await?;
             }
             self.apply_entry(index, events, epoch).await?;
+            maybe_yield().await;
         }
         self.update_config().await;
         self.context.controller.update_voters(&self.context.image.borrow());
@@ -339,7 +336,7 @@ impl MetadataListener {
             // A shard closes its mailbox only when the process is exiting.
             let _ = shard.send(ClusterUpdate::Delta { index, events: events.clone() }).await;
         }
-        self.published_index.store(index.get(), Ordering::Release);
+        self.context.published_index.store(index.get(), Ordering::Release);
         Ok(())
     }
 
@@ -370,7 +367,7 @@ impl MetadataListener {
             let _ = shard.send(ClusterUpdate::Image { index, image: image.clone() }).await;
         }
         self.is_image_published = true;
-        self.published_index.store(index.get(), Ordering::Release);
+        self.context.published_index.store(index.get(), Ordering::Release);
         Ok(())
     }
 

@@ -49,9 +49,12 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicI64;
 
 use sakia_config::{BrokerConfig, DynamicBrokerConfig};
+use sakia_controller::limits::run_usage_loop;
 use sakia_io::sync::select::{Either, either};
 use sakia_io::{OneshotSender, Receiver, Sender, Signal, TaskPriority, random_bytes, spawn};
 use sakia_metadata::Image;
+use sakia_metadata::cluster_limit::ClusterLimit;
+use sakia_metrics::Registry;
 use sakia_network::node_security::NodeSecurity;
 use sakia_protocol::ids::{BrokerEpoch, Uuid};
 
@@ -109,6 +112,8 @@ pub struct ClusterParams {
     /// Shared with the other tasks on the control thread that address all shards.
     pub handoff_lock: HandoffLock,
     pub placement_metrics: PlacementMetrics,
+    /// Receives the use of the cluster's limits, because cluster health reads only the metrics of brokers.
+    pub registry: Registry,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -132,6 +137,7 @@ pub async fn run(params: ClusterParams) -> ClusterExit {
         handoff_lock: params.handoff_lock,
         shards: params.shards,
         applied_indexes: params.applied_indexes,
+        published_index: params.metadata_index,
     });
     let lifecycle_params = LifecycleParams {
         previous_broker_epoch: params.previous_broker_epoch,
@@ -143,20 +149,17 @@ pub async fn run(params: ClusterParams) -> ClusterExit {
     let strays = Rc::new(StrayCleaner::new(context.clone()));
     let has_remote_wal = params.combiner.is_some();
     let placement = Rc::new(PlacementManager::new(context.clone(), params.combiner.clone(), params.placement_metrics));
-    let listener = MetadataListener::new(
-        context.clone(),
-        lifecycle.clone(),
-        strays.clone(),
-        placement.clone(),
-        params.combiner,
-        params.metadata_index,
-    );
+    let listener =
+        MetadataListener::new(context.clone(), lifecycle.clone(), strays.clone(), placement.clone(), params.combiner);
     let (producer_ids, allocator) = ProducerIdManager::new(context.clone());
     let topic_creator = Rc::new(AutoTopicCreator::new(context.clone()));
     let forwarder = Forwarder::new(context.clone());
     let wal_epochs = Rc::new(WalEpochManager::new(context.clone()));
     let alter_partition = Rc::new(AlterPartitionManager::new(context.clone()));
+    let image = context.image.clone();
+    let measure = move |limit: ClusterLimit| (limit.usage(&image.borrow()), limit.value(&image.borrow()));
     let tasks = [
+        spawn(TaskPriority::Background, run_usage_loop(params.registry, measure)),
         spawn(TaskPriority::Foreground, listener.run()),
         spawn(TaskPriority::Foreground, alter_partition.clone().run()),
         spawn(TaskPriority::Foreground, wal_epochs.clone().run()),

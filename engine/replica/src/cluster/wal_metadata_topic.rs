@@ -84,7 +84,7 @@ async fn create_topic(controller: &ControllerClient, owners: &[BrokerId]) -> Res
         configs: vec![config],
     };
     let request = CreateTopicsRequest { topics: vec![topic], ..CreateTopicsRequest::default() };
-    let response = controller.call(Channel::Internal, &request, 7, REQUEST_TIMEOUT).await?;
+    let response = controller.call(Channel::Admin, &request, 7, REQUEST_TIMEOUT).await?;
     Ok(response.topics.first().map_or(ErrorCode::UnknownServerError, |result| ErrorCode::from_wire(result.error_code)))
 }
 
@@ -100,7 +100,7 @@ async fn create_partitions(
         assignments: Some(owners.iter().map(assign).collect()),
     };
     let request = CreatePartitionsRequest { topics: vec![topic], ..CreatePartitionsRequest::default() };
-    let response = controller.call(Channel::Internal, &request, 3, REQUEST_TIMEOUT).await?;
+    let response = controller.call(Channel::Admin, &request, 3, REQUEST_TIMEOUT).await?;
     Ok(response.results.first().map_or(ErrorCode::UnknownServerError, |result| ErrorCode::from_wire(result.error_code)))
 }
 

@@ -3,18 +3,22 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
 
-use sakia_config::AssignorKind;
 use sakia_config::internal_topics::OFFSETS_TOPIC;
-use sakia_coordinator::Effects;
+use sakia_config::{AssignorKind, BrokerConfig, ConsumerGroupConfig};
 use sakia_coordinator::group::consumer::ConsumerEvent;
 use sakia_coordinator::group::consumer::assignor::Assignor;
 use sakia_coordinator::group::consumer::metadata::{
     ClientPrincipal, EffectiveGroupConfig, MetadataSource, TopicMetadata,
 };
 use sakia_coordinator::group::{GroupConfig, GroupCoordinator, GroupCounts};
+use sakia_coordinator::{Effects, StateBudget};
 use sakia_io::sleep;
+use sakia_metadata::Image;
 use sakia_metadata::acl::{AclOperation, ResourceType};
+use sakia_metrics::LimitGauge;
 use sakia_protocol::ids::{LeaderEpoch, TopicId, TopicIdPartition};
 use sakia_security::Principal;
 use sakia_security::authorizer::{AclWatcher, Authorizer, Requester};
@@ -22,6 +26,7 @@ use tracing::info;
 
 use super::metrics::CoordinatorMetrics;
 use super::runtime::{CoordinatorHost, CoordinatorId, CoordinatorRuntime};
+use super::step::OperationCost;
 use crate::partition::Partition;
 use crate::replica_manager::{ReplicaListener, ReplicaManager};
 
@@ -30,14 +35,18 @@ pub type GroupRuntime = CoordinatorRuntime<GroupHost>;
 /// What the group coordinators of a shard share.
 pub struct GroupHost {
     config: GroupConfig,
-    metadata: Rc<ImageMetadata>,
+    replicas: Rc<ReplicaManager>,
+    assignors: Arc<[Assignor]>,
+    acls: RefCell<AclWatcher>,
+    acl_version: Cell<u64>,
+    commit_timeout_gauge: LimitGauge,
     /// The epochs that consumer groups have started since the metrics were last published.
     rebalances: Cell<u64>,
     published: RefCell<GroupCounts>,
 }
 
 impl GroupHost {
-    pub fn new(replicas: &Rc<ReplicaManager>) -> Self {
+    pub fn new(replicas: &Rc<ReplicaManager>, memory: StateBudget, metrics: &CoordinatorMetrics) -> Self {
         let groups = &replicas.config.groups;
         let config = GroupConfig {
             initial_rebalance_delay: groups.initial_rebalance_delay,
@@ -46,54 +55,53 @@ impl GroupHost {
             group_size_max: groups.max_group_size,
             offsets_retention: groups.offsets_retention,
             offset_metadata_bytes_max: groups.max_offset_metadata_bytes,
+            memory,
+            gauges: metrics.group_limits.clone(),
         };
         let assignors = groups.consumer.assignors.iter().map(|kind| match kind {
             AssignorKind::Uniform => Assignor::Uniform,
             AssignorKind::Range => Assignor::Range,
         });
-        let metadata = Rc::new(ImageMetadata {
+        Self {
+            config,
             replicas: replicas.clone(),
             assignors: assignors.collect(),
-            authorizer: replicas.config.security.authorizer.clone().map(Authorizer::new),
             acls: RefCell::default(),
             acl_version: Cell::new(0),
-        });
-        Self { config, metadata, rebalances: Cell::new(0), published: RefCell::default() }
+            commit_timeout_gauge: metrics.commit_timeout.clone(),
+            rebalances: Cell::new(0),
+            published: RefCell::default(),
+        }
     }
 }
 
-/// Gives consumer groups the topics, group configs and ACLs of the shard's metadata image.
+/// Gives one step of a coordinator the topics, group configs and ACLs of the shard's metadata image.
 struct ImageMetadata {
-    replicas: Rc<ReplicaManager>,
-    assignors: Rc<[Assignor]>,
-    authorizer: Option<Authorizer>,
-    acls: RefCell<AclWatcher>,
-    acl_version: Cell<u64>,
+    image: Arc<Image>,
+    broker_config: Arc<BrokerConfig>,
+    /// The config of a consumer group without overrides, including the broker's dynamic values.
+    defaults: ConsumerGroupConfig,
+    assignors: Arc<[Assignor]>,
+    acl_version: u64,
 }
 
 impl MetadataSource for ImageMetadata {
     fn topic(&self, name: &str) -> Option<TopicMetadata> {
-        self.replicas.with_image(|image| {
-            let topic = image.topic_named(name)?;
-            Some(TopicMetadata { id: topic.id, partitions: i32::try_from(topic.partitions.len()).ok()? })
-        })
+        let topic = self.image.topic_named(name)?;
+        Some(TopicMetadata { id: topic.id, partitions: i32::try_from(topic.partitions.len()).ok()? })
     }
 
     fn topic_name(&self, id: TopicId) -> Option<String> {
-        self.replicas.metadata().topic_name(&id)
+        self.image.topic(&id).map(|topic| topic.name.clone())
     }
 
     fn topic_names(&self, predicate: &dyn Fn(&str) -> bool) -> Vec<String> {
-        self.replicas.with_image(|image| {
-            image.topics().map(|topic| &topic.name).filter(|name| predicate(name)).cloned().collect()
-        })
+        self.image.topics().map(|topic| &topic.name).filter(|name| predicate(name)).cloned().collect()
     }
 
     fn consumer_config(&self, group_id: &str) -> EffectiveGroupConfig {
-        let defaults = &self.replicas.current_config().groups.consumer;
-        let overridden =
-            self.replicas.with_image(|image| Some(defaults.with_overrides(image.group_configs(group_id)?)));
-        let config = overridden.as_ref().unwrap_or(defaults);
+        let overridden = self.image.group_configs(group_id).map(|overrides| self.defaults.with_overrides(overrides));
+        let config = overridden.as_ref().unwrap_or(&self.defaults);
         EffectiveGroupConfig {
             session_timeout: config.session_timeout,
             heartbeat_interval: config.heartbeat_interval,
@@ -105,22 +113,18 @@ impl MetadataSource for ImageMetadata {
         }
     }
 
-    fn acl_version(&self) -> u64 {
-        if self.replicas.with_image(|image| self.acls.borrow_mut().has_changed(&image.acls)) {
-            self.acl_version.update(|version| version + 1);
-        }
-        self.acl_version.get()
+    fn acl_version(&self) -> Option<u64> {
+        self.broker_config.security.authorizer.is_some().then_some(self.acl_version)
     }
 
     fn denied_topics(&self, client: &ClientPrincipal, topics: &BTreeSet<String>) -> BTreeSet<String> {
-        let Some(authorizer) = &self.authorizer else { return BTreeSet::new() };
+        let Some(authorizer) = self.broker_config.security.authorizer.clone().map(Authorizer::new) else {
+            return BTreeSet::new();
+        };
         let Some(principal) = Principal::parse(&client.name) else { return topics.clone() };
         let requester = Requester { principal: &principal, address: client.address };
-        self.replicas.with_image(|image| {
-            let allowed =
-                |topic: &str| authorizer.allowed_operations(&image.acls, requester, ResourceType::Topic, topic);
-            topics.iter().filter(|topic| !allowed(topic).contains(AclOperation::Describe)).cloned().collect()
-        })
+        let allowed = |topic| authorizer.allowed_operations(&self.image.acls, requester, ResourceType::Topic, topic);
+        topics.iter().filter(|topic| !allowed(topic.as_str()).contains(AclOperation::Describe)).cloned().collect()
     }
 }
 
@@ -133,7 +137,37 @@ impl CoordinatorHost for GroupHost {
     const LOAD_WAITS_FOR_COMMIT: bool = false;
 
     fn new_coordinator(&self, _epoch: LeaderEpoch) -> GroupCoordinator {
-        GroupCoordinator::new(self.config.clone(), self.metadata.clone())
+        GroupCoordinator::new(self.config.clone())
+    }
+
+    fn begin_step(&self, coordinator: &mut GroupCoordinator) {
+        let image = self.replicas.metadata().snapshot();
+        if self.acls.borrow_mut().has_changed(&image.acls) {
+            self.acl_version.update(|version| version + 1);
+        }
+        coordinator.set_metadata(Some(Arc::new(ImageMetadata {
+            image,
+            broker_config: self.replicas.config.clone(),
+            defaults: self.replicas.current_config().groups.consumer.clone(),
+            assignors: self.assignors.clone(),
+            acl_version: self.acl_version.get(),
+        })));
+    }
+
+    /// The shard would have to copy its image for every change while a coordinator kept the snapshot.
+    fn end_step(coordinator: &mut GroupCoordinator) {
+        coordinator.set_metadata(None);
+    }
+
+    fn commit_timeout(&self) -> Duration {
+        self.replicas.config.groups.commit_timeout
+    }
+
+    /// Appends that time out are not recorded, because a failed replica causes those too.
+    fn on_committed(&self, elapsed: Duration) {
+        let millis = |duration: Duration| usize::try_from(duration.as_millis()).unwrap_or(usize::MAX);
+        let timeout_ms = millis(self.commit_timeout());
+        self.commit_timeout_gauge.record(millis(elapsed).min(timeout_ms - 1), timeout_ms);
     }
 
     fn execute(runtime: &Rc<GroupRuntime>, _coordinator: CoordinatorId, event: ConsumerEvent) {
@@ -160,15 +194,16 @@ impl ReplicaListener for GroupRuntime {
 
     /// A coordinator that is still loading reads the topics when it finishes.
     fn on_topic_changed(self: Rc<Self>, topic: &str) {
-        self.update_all(|coordinator, _| {
-            coordinator.on_topic_changed(topic);
+        let topic: Arc<str> = topic.into();
+        self.update_all(OperationCost::Constant, move |coordinator, _| {
+            coordinator.on_topic_changed(&topic);
             Effects::default()
         });
     }
 
-    /// A coordinator that is still loading deletes the topic's offsets when it finishes.
-    fn on_topic_deleted(self: Rc<Self>, topic: &str) {
-        self.update_all(|coordinator, clock| coordinator.on_topic_deleted(topic, clock));
+    /// A coordinator that is still loading deletes the topics' offsets when it finishes.
+    fn on_topics_deleted(self: Rc<Self>, topics: Arc<BTreeSet<String>>) {
+        self.update_all(OperationCost::Scan, move |coordinator, clock| coordinator.on_topics_deleted(&topics, clock));
     }
 }
 
@@ -177,14 +212,17 @@ impl GroupRuntime {
     pub async fn run_offset_expiration_loop(self: Rc<Self>) {
         loop {
             sleep(self.replicas.config.groups.offsets_retention_check_interval).await;
-            self.update_all(GroupCoordinator::expire_offsets);
+            self.update_all(OperationCost::Scan, GroupCoordinator::expire_offsets);
         }
     }
 
-    /// Updates this shard's metrics. `shard` is the label value.
+    /// Updates this shard's metrics, unless a coordinator is busy. `shard` is the label value.
     pub fn publish_metrics(&self, metrics: &CoordinatorMetrics, shard: &str) {
+        self.host.config.memory.record_use();
         let mut counts = GroupCounts::default();
-        self.for_each(|coordinator| coordinator.count(&mut counts));
+        if !self.for_each(|coordinator| coordinator.count(&mut counts)) {
+            return;
+        }
         metrics.publish_groups(shard, &counts, &self.host.published.borrow(), self.host.rebalances.take());
         self.host.published.replace(counts);
     }

@@ -10,18 +10,22 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use sakia_coordinator::StateMachine;
-use sakia_io::{now, sleep};
+use sakia_io::{blocking, maybe_yield, now, sleep};
 use sakia_log::{AtLeastOne, LogError, LogRead};
 use sakia_protocol::batch::{DECOMPRESSED_BYTES_MAX, ScanEnd, StoredBatch, for_each_record, headers, scan};
-use sakia_protocol::ids::{Offset, OffsetDelta};
+use sakia_protocol::ids::{Offset, OffsetDelta, PartitionIndex};
 use sakia_protocol::transaction::TxnMarker;
 use tracing::{error, info, warn};
 
 use super::runtime::{CoordinatorHost, CoordinatorId, CoordinatorRuntime};
+use super::step::OperationCost;
 use crate::partition::{Partition, read_error_code};
 
 /// The maximum bytes per read.
 const REPLAY_BYTES: usize = 1 << 20;
+
+/// The size of a read above which its records are checked and replayed on the blocking pool.
+const INLINE_REPLAY_BYTES_MAX: usize = 64 << 10;
 
 /// Delay before a failed read is retried.
 const READ_RETRY_BACKOFF: Duration = Duration::from_secs(1);
@@ -51,16 +55,21 @@ pub(super) async fn load<H: CoordinatorHost>(
     }
     let started = now();
     let end = partition.log().log_end_offset();
-    let mut loader = Loader { partition: &partition, coordinator, skipped: SkippedOffsets::default(), records: 0 };
+    let replayer = Replayer { coordinator, topic: H::TOPIC, partition: partition.key().partition, records: 0 };
+    let mut loader = Loader { partition: &partition, replayer: Some(replayer), skipped: SkippedOffsets::default() };
     loader.replay_below(end, || runtime.is_current(id)).await;
     let elapsed = now() - started;
     while H::LOAD_WAITS_FOR_COMMIT && runtime.is_current(id) && partition.high_watermark() < end {
         sleep(POLL_INTERVAL).await;
     }
+    let Replayer { coordinator, records, .. } = loader.take_replayer();
     if runtime.is_current(id) {
         loader.skipped.log(&partition);
-        runtime.loads.record(loader.records, elapsed);
-        runtime.finish_loading(id, loader.coordinator);
+        runtime.loads.record(records, elapsed);
+        let cost = if records == 0 { OperationCost::Constant } else { OperationCost::Unbounded };
+        runtime.finish_loading(id, coordinator, cost);
+    } else {
+        blocking(move || drop(coordinator)).await;
     }
     runtime.loads.finish(H::TOPIC).await;
 }
@@ -98,13 +107,16 @@ impl LoadSummary {
 
 struct Loader<'a, M> {
     partition: &'a Partition,
-    coordinator: M,
+    /// `None` while it replays a read.
+    replayer: Option<Replayer<M>>,
     skipped: SkippedOffsets,
-    /// The number of records replayed so far.
-    records: u64,
 }
 
 impl<M: StateMachine> Loader<'_, M> {
+    fn take_replayer(&mut self) -> Replayer<M> {
+        self.replayer.take().expect("each replay returns the replayer")
+    }
+
     /// Replays the log up to `end`, for as long as `is_current` holds.
     async fn replay_below(&mut self, end: Offset, is_current: impl Fn() -> bool) {
         let log = self.partition.log();
@@ -121,6 +133,7 @@ impl<M: StateMachine> Loader<'_, M> {
                 Ok(reached) => {
                     from = reached;
                     failed_reads = 0;
+                    maybe_yield().await;
                 }
                 Err(error) => {
                     let topic = self.partition.topic();
@@ -138,31 +151,58 @@ impl<M: StateMachine> Loader<'_, M> {
     async fn replay_next(&mut self, range: Range<Offset>, failed_reads: u32) -> Result<Offset, LogError> {
         let from = range.start;
         match self.partition.log().read(from, range.end, REPLAY_BYTES, AtLeastOne::Yes).await {
-            Ok(read) if is_valid(&read) => {
-                read.bytes.iter().flat_map(|piece| headers(piece)).for_each(|batch| self.replay(&batch));
-                Ok(read.next)
+            Ok(read) => {
+                let next = read.next;
+                if self.replay_if_valid(read).await { Ok(next) } else { self.salvage(from).await }
             }
             Err(LogError::OutOfRange { start, .. }) if start > from => Ok(start),
-            Ok(_) | Err(LogError::Corrupt { .. }) => self.salvage(from).await,
+            Err(LogError::Corrupt { .. }) => self.salvage(from).await,
             Err(LogError::Unreadable { .. }) if failed_reads >= MAX_FAILED_READS => self.salvage(from).await,
             Err(error) => Err(error),
         }
     }
 
+    async fn replay_if_valid(&mut self, read: LogRead) -> bool {
+        let is_large = read.len() > INLINE_REPLAY_BYTES_MAX;
+        let mut replayer = self.take_replayer();
+        let replay = move || {
+            let is_valid = is_valid(&read);
+            if is_valid {
+                read.bytes.iter().flat_map(|piece| headers(piece)).for_each(|batch| replayer.replay(&batch));
+            }
+            (replayer, is_valid)
+        };
+        let (replayer, is_valid) = if is_large { blocking(replay).await } else { replay() };
+        self.replayer = Some(replayer);
+        is_valid
+    }
+
     /// Replays the valid batches of a corrupt segment.
     async fn salvage(&mut self, from: Offset) -> Result<Offset, LogError> {
         let partition = self.partition;
+        let replayer = self.replayer.as_mut().expect("each replay returns the replayer");
         let mut reached = from;
         let replay = |batch: StoredBatch<'_>| {
             self.skipped.add(reached..batch.header.base_offset);
             reached = batch.header.next_offset();
-            self.replay(&batch);
+            replayer.replay(&batch);
         };
         let next = partition.log().salvage_batches(from, replay).await?;
         self.skipped.add(reached..next);
         Ok(next)
     }
+}
 
+/// The part of a load that can move to the blocking pool.
+struct Replayer<M> {
+    coordinator: M,
+    topic: &'static str,
+    partition: PartitionIndex,
+    /// The number of records replayed so far.
+    records: u64,
+}
+
+impl<M: StateMachine> Replayer<M> {
     fn replay(&mut self, batch: &StoredBatch<'_>) {
         if batch.header.attributes.is_control() {
             if let Some(marker) = TxnMarker::from_batch(batch.bytes) {
@@ -170,8 +210,7 @@ impl<M: StateMachine> Loader<'_, M> {
             }
             return;
         }
-        let topic = self.partition.topic();
-        let partition = self.partition.key().partition;
+        let Self { topic, partition, .. } = *self;
         let producer = if batch.header.attributes.is_transactional() { batch.header.producer } else { None };
         let read = for_each_record(batch.bytes, DECOMPRESSED_BYTES_MAX, |placed| {
             let Some(key) = placed.record.key.map(Bytes::copy_from_slice) else { return };

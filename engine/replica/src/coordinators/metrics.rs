@@ -1,8 +1,8 @@
 //! Metrics of the coordinators.
 
 use sakia_coordinator::group::classic::State;
-use sakia_coordinator::group::{GroupCounts, GroupState};
-use sakia_metrics::{Counter, Gauges, declare_metrics, metric};
+use sakia_coordinator::group::{GroupCounts, GroupLimitGauges, GroupState};
+use sakia_metrics::{Counter, Gauges, LimitGauge, Registry, declare_metrics, metric};
 
 use crate::metrics::{summed_over_shards, to_gauge_value};
 
@@ -44,6 +44,18 @@ declare_metrics! {
         transactional_ids: Gauges = summed_over_shards("sakia_transactional_ids"),
         /// Transactions coordinated by this broker that have begun and are not complete.
         open_transactions: Gauges = summed_over_shards("sakia_open_transactions"),
+        pub(super) group_limits: GroupLimitGauges => group_limit_gauges,
+        pub(super) commit_timeout: LimitGauge =>
+            |registry: &Registry| registry.limits().gauge("offsets.commit.timeout.ms"),
+    }
+}
+
+fn group_limit_gauges(registry: &Registry) -> GroupLimitGauges {
+    let limits = registry.limits();
+    GroupLimitGauges {
+        classic_group_size: limits.gauge("group.max.size"),
+        consumer_group_size: limits.gauge("group.consumer.max.size"),
+        offset_metadata_bytes: limits.gauge("offset.metadata.max.bytes"),
     }
 }
 

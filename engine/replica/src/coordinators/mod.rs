@@ -8,6 +8,7 @@ pub mod group;
 mod loading;
 pub mod metrics;
 mod runtime;
+mod step;
 pub mod transaction;
 mod writer;
 
@@ -16,6 +17,7 @@ use sakia_metadata::Image;
 use sakia_protocol::ids::{BrokerId, PartitionIndex, TopicIdPartition};
 
 pub use runtime::{CoordinatorGeneration, CoordinatorRequest};
+pub use step::OperationCost;
 
 /// Returns the partition of a coordinator topic that stores a group or transactional ID, if the topic exists.
 pub fn coordinator_partition(image: &Image, topic: &str, key: &str) -> Option<TopicIdPartition> {

@@ -1,27 +1,42 @@
 //! Runs the coordinators of one internal topic on a shard.
 //!
+//! A coordinator cannot yield within a step. For an expensive step, it therefore moves to the blocking pool, and its
+//! later events wait in a queue. Such a step delays only its own partition and other expensive steps of the shard.
+//!
 //! Invariants:
+//! - A coordinator receives its events one at a time, in the order in which they arrived.
 //! - A coordinator's records are appended in the order in which it produced them.
 //! - A coordinator receives nothing until it has replayed its whole log.
 //! - An asynchronous result reaches only the coordinator that asked for it, never a successor.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use sakia_coordinator::{Append, Clock, Effects, StateMachine, Ticket};
+use sakia_coordinator::{Clock, Effects, StateMachine, Step, Ticket};
 use sakia_io::sync::notify::Notify;
-use sakia_io::{OneshotSender, Sender, TaskPriority, now, spawn, timeout, wall_clock_ms};
+use sakia_io::sync::semaphore::Semaphore;
+use sakia_io::{
+    LogRateLimiter, OneshotSender, Sender, TaskPriority, blocking, maybe_yield, now, oneshot, spawn, timeout,
+    wall_clock_ms,
+};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{LeaderEpoch, TopicIdPartition};
-use tracing::debug;
+use tracing::{debug, warn};
 
 use super::loading::{self, LoadSummary};
-use super::writer;
+use super::step::{CoordinatorEvent, OperationCost, StepOutcome};
+use super::writer::{self, EncodedAppend};
 use crate::partition::Partition;
 use crate::replica_manager::ReplicaManager;
+
+/// The number of steps that a runtime has on the blocking pool, so that one long step does not hold up the others.
+const BLOCKING_STEPS_MAX: usize = 2;
+
+/// The number of queued events after which the requests of closed connections are removed again.
+const QUEUE_PRUNE_INTERVAL: usize = 64;
 
 /// The part of the runtime that is specific to one kind of coordinator.
 pub trait CoordinatorHost: Sized + 'static {
@@ -35,6 +50,17 @@ pub trait CoordinatorHost: Sized + 'static {
     const LOAD_WAITS_FOR_COMMIT: bool;
 
     fn new_coordinator(&self, epoch: LeaderEpoch) -> Self::Machine;
+
+    /// Lends a coordinator what it needs for one step.
+    fn begin_step(&self, _coordinator: &mut Self::Machine) {}
+
+    /// Takes back what [`Self::begin_step`] has lent. It may be called on any thread.
+    fn end_step(_coordinator: &mut Self::Machine) {}
+
+    /// Returns how long an append may take to commit before it is reported to the coordinator as failed.
+    fn commit_timeout(&self) -> Duration;
+
+    fn on_committed(&self, _elapsed: Duration) {}
 
     /// Starts the work that a coordinator has asked for.
     fn execute(
@@ -65,11 +91,28 @@ pub struct CoordinatorGeneration {
 }
 
 /// A partition that this shard leads.
-struct LedPartition<M> {
+struct LedPartition<M: StateMachine> {
     id: CoordinatorId,
     epoch: LeaderEpoch,
-    /// `None` while the coordinator is being loaded.
-    coordinator: Option<M>,
+    phase: Phase<M>,
+}
+
+enum Phase<M: StateMachine> {
+    Loading,
+    Idle(M),
+    /// A task has taken the coordinator to work through these events. The requests of open connections, the appends in
+    /// flight and the changes of topics bound their number.
+    Busy(VecDeque<CoordinatorEvent<M>>),
+}
+
+impl<M: StateMachine> Phase<M> {
+    fn idle(&self) -> Option<&M> {
+        if let Self::Idle(coordinator) = self { Some(coordinator) } else { None }
+    }
+}
+
+fn clock() -> Clock {
+    Clock { now: now().as_duration(), wall_ms: wall_clock_ms() }
 }
 
 type Response<H> = <<H as CoordinatorHost>::Machine as StateMachine>::Response;
@@ -90,6 +133,8 @@ pub struct CoordinatorRuntime<H: CoordinatorHost> {
     timer: Cell<Option<Duration>>,
     /// Wakes the timer loop when a coordinator has an earlier deadline.
     deadline_changed: Notify,
+    blocking_steps: Rc<Semaphore>,
+    oversized_records: LogRateLimiter,
 }
 
 impl<H: CoordinatorHost> CoordinatorRuntime<H> {
@@ -105,6 +150,8 @@ impl<H: CoordinatorHost> CoordinatorRuntime<H> {
             loads: LoadSummary::default(),
             timer: Cell::new(None),
             deadline_changed: Notify::default(),
+            blocking_steps: Semaphore::new(BLOCKING_STEPS_MAX),
+            oversized_records: LogRateLimiter::default(),
         }
     }
 
@@ -122,8 +169,8 @@ impl<H: CoordinatorHost> CoordinatorRuntime<H> {
     /// Handles a request for a partition that this shard owns.
     pub fn handle(self: &Rc<Self>, CoordinatorRequest { key, request, reply }: CoordinatorRequest<H::Machine>) {
         let loaded = match self.partitions.borrow().get(&key) {
-            Some(LedPartition { id, coordinator: Some(_), .. }) => Ok(*id),
-            Some(_) => Err(ErrorCode::CoordinatorLoadInProgress),
+            Some(LedPartition { phase: Phase::Loading, .. }) => Err(ErrorCode::CoordinatorLoadInProgress),
+            Some(led) => Ok(led.id),
             None if self.is_about_to_lead(key) => Err(ErrorCode::CoordinatorLoadInProgress),
             None => Err(ErrorCode::NotCoordinator),
         };
@@ -131,7 +178,7 @@ impl<H: CoordinatorHost> CoordinatorRuntime<H> {
             Ok(id) => {
                 let ticket = Ticket(self.next_ticket.replace(self.next_ticket.get() + 1));
                 self.pending_responses.borrow_mut().insert(ticket, reply);
-                self.update(id, |coordinator, clock| coordinator.handle(ticket, request, clock));
+                self.submit(id, CoordinatorEvent::Request(ticket, request));
             }
             Err(error) => {
                 let _ = reply.send(H::Machine::error_response(&request, error));
@@ -156,26 +203,44 @@ impl<H: CoordinatorHost> CoordinatorRuntime<H> {
         self.resign(key);
         debug!(topic = H::TOPIC, partition = %key.partition, %epoch, "loading coordinator");
         let id = CoordinatorId { key, generation: self.next_generation.replace(self.next_generation.get() + 1) };
-        self.partitions.borrow_mut().insert(key, LedPartition { id, epoch, coordinator: None });
+        self.partitions.borrow_mut().insert(key, LedPartition { id, epoch, phase: Phase::Loading });
         let coordinator = self.host.new_coordinator(epoch);
         spawn(TaskPriority::Foreground, loading::load(self.clone(), partition.clone(), id, coordinator)).detach();
     }
 
     /// Puts a coordinator into service that has replayed its log, unless it has been superseded.
-    pub(super) fn finish_loading(self: &Rc<Self>, id: CoordinatorId, coordinator: H::Machine) {
+    pub(super) fn finish_loading(self: &Rc<Self>, id: CoordinatorId, coordinator: H::Machine, cost: OperationCost) {
         if let Some(led) = self.partitions.borrow_mut().get_mut(&id.key).filter(|led| led.id == id) {
-            led.coordinator = Some(coordinator);
+            led.phase = Phase::Idle(coordinator);
         }
-        self.update(id, StateMachine::finish_loading);
+        self.update(id, cost, StateMachine::finish_loading);
     }
 
     /// Unloads the partition's coordinator, if it has one, and fails its pending requests.
-    pub(super) fn resign(&self, key: TopicIdPartition) {
+    pub(super) fn resign(self: &Rc<Self>, key: TopicIdPartition) {
         let Some(led) = self.partitions.borrow_mut().remove(&key) else { return };
         debug!(topic = H::TOPIC, partition = %key.partition, "unloading coordinator");
-        if let Some(coordinator) = led.coordinator {
-            self.respond(coordinator.resign().responses);
+        match led.phase {
+            Phase::Loading => {}
+            Phase::Idle(coordinator) => self.discard(coordinator),
+            // The task that has the coordinator discards it.
+            Phase::Busy(events) => {
+                for event in events {
+                    if let CoordinatorEvent::Request(ticket, request) = event {
+                        self.respond([(ticket, H::Machine::error_response(&request, ErrorCode::NotCoordinator))]);
+                    }
+                }
+            }
         }
+    }
+
+    fn discard(self: &Rc<Self>, coordinator: H::Machine) {
+        if !coordinator.is_expensive(Step::Scan) {
+            return self.respond(coordinator.resign().responses);
+        }
+        let runtime = self.clone();
+        let resign = async move { runtime.respond(blocking(move || coordinator.resign().responses).await) };
+        spawn(TaskPriority::Foreground, resign).detach();
     }
 
     /// Returns whether the coordinator is loading or in service.
@@ -183,65 +248,210 @@ impl<H: CoordinatorHost> CoordinatorRuntime<H> {
         self.partitions.borrow().get(&id.key).is_some_and(|led| led.id == id)
     }
 
-    /// Calls `read` with every coordinator that is in service.
-    pub(super) fn for_each(&self, read: impl FnMut(&H::Machine)) {
-        self.partitions.borrow().values().filter_map(|led| led.coordinator.as_ref()).for_each(read);
+    /// Calls `read` with every coordinator that is in service. Returns `false` if it has missed one that is busy.
+    pub(super) fn for_each(&self, read: impl FnMut(&H::Machine)) -> bool {
+        let partitions = self.partitions.borrow();
+        partitions.values().filter_map(|led| led.phase.idle()).for_each(read);
+        !partitions.values().any(|led| matches!(led.phase, Phase::Busy(_)))
     }
 
     /// Returns the partitions whose coordinator is in service.
     pub fn loaded_partitions(&self) -> Vec<TopicIdPartition> {
-        self.partitions.borrow().iter().filter(|(_, led)| led.coordinator.is_some()).map(|(key, _)| *key).collect()
+        let partitions = self.partitions.borrow();
+        partitions.iter().filter(|(_, led)| !matches!(led.phase, Phase::Loading)).map(|(key, _)| *key).collect()
     }
 
     /// Calls `read` with the partition's coordinator if it is in service.
-    pub fn read<T>(
-        &self,
+    pub async fn read<T: Send + 'static>(
+        self: &Rc<Self>,
         key: &TopicIdPartition,
-        read: impl FnOnce(&H::Machine) -> T,
+        cost: OperationCost,
+        read: impl FnOnce(&H::Machine) -> T + Send + 'static,
     ) -> Option<(CoordinatorGeneration, T)> {
-        let partitions = self.partitions.borrow();
-        let led = partitions.get(key)?;
-        Some((CoordinatorGeneration { id: led.id, epoch: led.epoch }, read(led.coordinator.as_ref()?)))
+        let generation =
+            self.partitions.borrow().get(key).map(|it| CoordinatorGeneration { id: it.id, epoch: it.epoch })?;
+        let (reply, result) = oneshot();
+        self.update(generation.id, cost, move |coordinator, _| {
+            let _ = reply.send(read(coordinator));
+            Effects::default()
+        });
+        Some((generation, result.await?))
     }
 
-    /// Runs an operation on a coordinator and applies its effects. Does nothing if the coordinator is not in service.
+    /// Runs an operation on a coordinator, after its earlier events. Does nothing if the coordinator is not in service.
     pub(super) fn update(
         self: &Rc<Self>,
         id: CoordinatorId,
-        operation: impl FnOnce(&mut H::Machine, Clock) -> Effects<H::Machine>,
+        cost: OperationCost,
+        operation: impl FnOnce(&mut H::Machine, Clock) -> Effects<H::Machine> + Send + 'static,
     ) {
-        let mut partitions = self.partitions.borrow_mut();
-        let Some(led) = partitions.get_mut(&id.key).filter(|led| led.id == id) else { return };
-        let Some(coordinator) = &mut led.coordinator else { return };
-        let effects = operation(coordinator, Clock { now: now().as_duration(), wall_ms: wall_clock_ms() });
-        let deadline = coordinator.next_deadline();
-        let epoch = led.epoch;
-        drop(partitions);
-        if deadline.is_some_and(|deadline| self.timer.get().is_none_or(|timer| deadline < timer)) {
-            self.deadline_changed.notify();
-        }
-        self.respond(effects.responses);
-        if effects.reload {
-            self.resign(id.key);
-            if let Some(partition) = self.replicas.partition(&id.key) {
-                self.maybe_start_loading(&partition, epoch);
-            }
-            return;
-        }
-        effects.appends.into_iter().for_each(|append| self.append(id, &append));
-        effects.commands.into_iter().for_each(|command| H::execute(self, id, command));
+        self.submit(id, CoordinatorEvent::Operation(cost, Box::new(operation)));
     }
 
     /// Runs an operation on every coordinator that is in service.
     pub(super) fn update_all(
         self: &Rc<Self>,
-        mut operation: impl FnMut(&mut H::Machine, Clock) -> Effects<H::Machine>,
+        cost: OperationCost,
+        operation: impl FnOnce(&mut H::Machine, Clock) -> Effects<H::Machine> + Clone + Send + 'static,
     ) {
         let ids: Vec<CoordinatorId> = self.partitions.borrow().values().map(|led| led.id).collect();
-        ids.into_iter().for_each(|id| self.update(id, &mut operation));
+        // Many scans that are each cheap enough for the shard would add up, so each gets a task of its own.
+        for id in ids {
+            let event = CoordinatorEvent::Operation(cost, Box::new(operation.clone()));
+            if cost == OperationCost::Constant { self.submit(id, event) } else { self.enqueue(id, event) }
+        }
     }
 
-    fn respond(&self, responses: Vec<(Ticket, Response<H>)>) {
+    /// Runs a step at once if it is cheap and the coordinator is idle, and otherwise queues it.
+    fn submit(self: &Rc<Self>, id: CoordinatorId, event: CoordinatorEvent<H::Machine>) {
+        let mut partitions = self.partitions.borrow_mut();
+        let Some(led) = partitions.get_mut(&id.key).filter(|led| led.id == id) else { return };
+        if let Phase::Idle(coordinator) = &mut led.phase {
+            let clock = clock();
+            self.host.begin_step(coordinator);
+            if !event.is_expensive(coordinator, clock.now) {
+                let outcome = event.run(coordinator, clock);
+                H::end_step(coordinator);
+                self.schedule_timer(coordinator);
+                drop(partitions);
+                let Some(outcome) = self.respond_or_reload(id, outcome) else { return };
+                outcome.appends.into_iter().for_each(|append| self.append(id, append));
+                outcome.commands.into_iter().for_each(|command| H::execute(self, id, command));
+                return;
+            }
+            H::end_step(coordinator);
+        }
+        drop(partitions);
+        self.enqueue(id, event);
+    }
+
+    /// Adds an event to the coordinator's queue, and starts the task for that queue if there is none.
+    fn enqueue(self: &Rc<Self>, id: CoordinatorId, event: CoordinatorEvent<H::Machine>) {
+        let mut partitions = self.partitions.borrow_mut();
+        let Some(led) = partitions.get_mut(&id.key).filter(|led| led.id == id) else { return };
+        let mut events = match std::mem::replace(&mut led.phase, Phase::Loading) {
+            Phase::Loading => return,
+            Phase::Busy(events) => events,
+            Phase::Idle(coordinator) => {
+                spawn(TaskPriority::Foreground, self.clone().run_queue(id, coordinator)).detach();
+                VecDeque::new()
+            }
+        };
+        events.push_back(event);
+        if events.len().is_multiple_of(QUEUE_PRUNE_INTERVAL)
+            && matches!(events.back(), Some(CoordinatorEvent::Request(..)))
+        {
+            events.retain(|event| !self.forget_if_abandoned(event));
+        }
+        led.phase = Phase::Busy(events);
+    }
+
+    /// Returns whether the event is a request whose sender no longer waits.
+    fn forget_if_abandoned(&self, event: &CoordinatorEvent<H::Machine>) -> bool {
+        let CoordinatorEvent::Request(ticket, _) = event else { return false };
+        let mut pending = self.pending_responses.borrow_mut();
+        pending.get(ticket).is_some_and(OneshotSender::is_closed) && pending.remove(ticket).is_some()
+    }
+
+    /// Runs the queued steps of a coordinator, and returns it to its partition when there are no more.
+    async fn run_queue(self: Rc<Self>, id: CoordinatorId, mut coordinator: H::Machine) {
+        let mut has_queued_timer = false;
+        while let Some(event) = self.with_queue(id, VecDeque::pop_front).flatten() {
+            has_queued_timer &= !matches!(event, CoordinatorEvent::Timer);
+            let outcome;
+            (coordinator, outcome) = self.run_step(coordinator, event).await;
+            if let Some(outcome) = self.respond_or_reload(id, outcome) {
+                self.apply_yielding(id, outcome).await;
+            }
+            // The timer follows the heartbeats that have waited, so the delay does not expire their sessions.
+            if !has_queued_timer && coordinator.next_deadline().is_some_and(|it| it <= now().as_duration()) {
+                self.with_queue(id, |events| {
+                    has_queued_timer = !events.is_empty();
+                    events.extend(has_queued_timer.then_some(CoordinatorEvent::Timer));
+                });
+            }
+            maybe_yield().await;
+        }
+        if !self.is_current(id) {
+            return self.discard(coordinator);
+        }
+        self.schedule_timer(&coordinator);
+        let mut partitions = self.partitions.borrow_mut();
+        partitions.get_mut(&id.key).expect("the coordinator is current").phase = Phase::Idle(coordinator);
+    }
+
+    fn with_queue<T>(
+        &self,
+        id: CoordinatorId,
+        access: impl FnOnce(&mut VecDeque<CoordinatorEvent<H::Machine>>) -> T,
+    ) -> Option<T> {
+        match self.partitions.borrow_mut().get_mut(&id.key).filter(|led| led.id == id) {
+            Some(LedPartition { phase: Phase::Busy(events), .. }) => Some(access(events)),
+            _ => None,
+        }
+    }
+
+    async fn run_step(
+        &self,
+        mut coordinator: H::Machine,
+        event: CoordinatorEvent<H::Machine>,
+    ) -> (H::Machine, StepOutcome<H::Machine>) {
+        self.host.begin_step(&mut coordinator);
+        let started = clock();
+        let is_expensive = event.is_expensive(&coordinator, started.now);
+        let is_timer = matches!(event, CoordinatorEvent::Timer);
+        let run = move |clock| {
+            let outcome = event.run(&mut coordinator, clock);
+            H::end_step(&mut coordinator);
+            (coordinator, outcome)
+        };
+        if !is_expensive {
+            return run(started);
+        }
+        let _permit = self.blocking_steps.acquire_one().await;
+        // A timer must not expire the sessions whose heartbeats have queued behind it while it waited for the permit.
+        let clock = if is_timer { started } else { clock() };
+        blocking(move || run(clock)).await
+    }
+
+    async fn apply_yielding(self: &Rc<Self>, id: CoordinatorId, outcome: StepOutcome<H::Machine>) {
+        for append in outcome.appends {
+            // A successor may have started to replay the log.
+            if !self.is_current(id) {
+                return;
+            }
+            self.append(id, append);
+            maybe_yield().await;
+        }
+        for command in outcome.commands {
+            H::execute(self, id, command);
+            maybe_yield().await;
+        }
+    }
+
+    /// Sends the responses of a step. Returns the rest of its outcome, unless the coordinator has to be reloaded.
+    fn respond_or_reload(
+        self: &Rc<Self>,
+        id: CoordinatorId,
+        mut outcome: StepOutcome<H::Machine>,
+    ) -> Option<StepOutcome<H::Machine>> {
+        self.respond(std::mem::take(&mut outcome.responses));
+        if !outcome.reload {
+            return Some(outcome);
+        }
+        let epoch = self.partitions.borrow().get(&id.key).filter(|led| led.id == id)?.epoch;
+        self.resign(id.key);
+        self.maybe_start_loading(&self.replicas.partition(&id.key)?, epoch);
+        None
+    }
+
+    fn schedule_timer(&self, coordinator: &H::Machine) {
+        if coordinator.next_deadline().is_some_and(|deadline| self.timer.get().is_none_or(|timer| deadline < timer)) {
+            self.deadline_changed.notify();
+        }
+    }
+
+    fn respond(&self, responses: impl IntoIterator<Item = (Ticket, Response<H>)>) {
         for (ticket, response) in responses {
             if let Some(reply) = self.pending_responses.borrow_mut().remove(&ticket) {
                 let _ = reply.send(response);
@@ -251,17 +461,26 @@ impl<H: CoordinatorHost> CoordinatorRuntime<H> {
 
     /// Submits the append immediately, which preserves the order of appends, and waits for the commit in a separate
     /// task.
-    fn append(self: &Rc<Self>, id: CoordinatorId, append: &Append<<H::Machine as StateMachine>::Record>) {
+    fn append(self: &Rc<Self>, id: CoordinatorId, append: EncodedAppend) {
         let runtime = self.clone();
         let number = append.number;
-        let committed = writer::append_to_log(&self.replicas, id.key, append);
+        let started = now();
+        let committed = writer::append_to_log(&self.replicas, id.key, append, self.host.commit_timeout());
         spawn(TaskPriority::Foreground, async move {
             let result = committed.await;
-            if let Err(code) = result {
-                let partition = id.key.partition;
-                debug!(topic = H::TOPIC, %partition, code = code.name(), "failed to commit coordinator records");
+            let partition = id.key.partition;
+            match result {
+                Ok(()) => runtime.host.on_committed(now() - started),
+                Err(ErrorCode::MessageTooLarge)
+                    if runtime.oversized_records.record(1, now().as_duration()).is_some() =>
+                {
+                    warn!(topic = H::TOPIC, %partition, "a coordinator record is too large to store; split the group");
+                }
+                Err(code) => {
+                    debug!(topic = H::TOPIC, %partition, code = code.name(), "failed to commit coordinator records");
+                }
             }
-            runtime.update(id, |coordinator, clock| coordinator.append_finished(number, result, clock));
+            runtime.submit(id, CoordinatorEvent::AppendFinished(number, result));
         })
         .detach();
     }
@@ -279,8 +498,14 @@ impl<H: CoordinatorHost> CoordinatorRuntime<H> {
                     let _ = timeout(remaining, self.deadline_changed.wait()).await;
                 }
             }
-            if deadline.is_some_and(|deadline| now().as_duration() >= deadline) {
-                self.update_all(StateMachine::on_timer);
+            let now = now().as_duration();
+            let is_due = |led: &&LedPartition<H::Machine>| {
+                led.phase.idle().and_then(StateMachine::next_deadline).is_some_and(|deadline| deadline <= now)
+            };
+            let due: Vec<CoordinatorId> = self.partitions.borrow().values().filter(is_due).map(|led| led.id).collect();
+            for id in due {
+                self.submit(id, CoordinatorEvent::Timer);
+                maybe_yield().await;
             }
         }
     }

@@ -4,8 +4,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use sakia_coordinator::{Append, AppendKind, CoordinatorRecord};
-use sakia_io::{oneshot, wall_clock_ms};
+use sakia_coordinator::{Append, AppendKind, AppendNumber, CoordinatorRecord};
+use sakia_io::oneshot;
 use sakia_log::AppendOrigin;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::batch::{BatchBuilder, BatchProducer, CheckedBatch, Compression, NewRecord};
@@ -20,32 +20,37 @@ use crate::replica_manager::messages::{AppendBatch, AppendRequest};
 const MAX_BATCH_BYTES: usize = 16 << 20;
 const _: () = assert!(MAX_BATCH_BYTES < sakia_network::peer::PEER_RESPONSE_BYTES_MAX / 2);
 
-/// How long an append may take to commit before it is reported to the coordinator as failed.
-const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
+/// An [`Append`] whose records have been encoded.
+pub(super) struct EncodedAppend {
+    pub(super) number: AppendNumber,
+    origin: AppendOrigin,
+    batches: Result<Vec<CheckedBatch>, ErrorCode>,
+}
+
+impl EncodedAppend {
+    pub(super) fn new(append: &Append<impl CoordinatorRecord>, timestamp_ms: i64) -> Self {
+        let origin = match append.kind {
+            AppendKind::Plain => AppendOrigin::NonTransactional,
+            AppendKind::Transactional { guard, version, .. } => AppendOrigin::Transactional { guard, version },
+            AppendKind::Marker { version, .. } => AppendOrigin::Marker(version),
+        };
+        Self { number: append.number, origin, batches: build_batches(&append.records, append.kind, timestamp_ms) }
+    }
+}
 
 /// Appends the records to the partition's log, or queues them if the log has no space, before it returns. The returned
-/// future resolves when they are committed or [`COMMIT_TIMEOUT`] has passed.
-pub(super) fn append_to_log<R: CoordinatorRecord>(
+/// future resolves when they are committed or `timeout` has passed.
+pub(super) fn append_to_log(
     replicas: &Rc<ReplicaManager>,
     key: TopicIdPartition,
-    append: &Append<R>,
-) -> impl Future<Output = Result<(), ErrorCode>> + use<R> {
-    let origin = match append.kind {
-        AppendKind::Plain => AppendOrigin::NonTransactional,
-        AppendKind::Transactional { guard, version, .. } => AppendOrigin::Transactional { guard, version },
-        AppendKind::Marker { version, .. } => AppendOrigin::Marker(version),
-    };
-    let submitted = build_batches(&append.records, append.kind, wall_clock_ms()).map(|batches| {
+    EncodedAppend { origin, batches, .. }: EncodedAppend,
+    timeout: Duration,
+) -> impl Future<Output = Result<(), ErrorCode>> + use<> {
+    let submitted = batches.map(|batches| {
         let batches = batches.into_iter().enumerate();
         let batches = batches.map(|(request_index, batch)| AppendBatch { request_index, key, batch, origin }).collect();
         let (reply, response) = oneshot();
-        replicas.append_records(AppendRequest {
-            batches,
-            acks: Acks::All,
-            timeout: COMMIT_TIMEOUT,
-            is_limited: false,
-            reply,
-        });
+        replicas.append_records(AppendRequest { batches, acks: Acks::All, timeout, is_limited: false, reply });
         response
     });
     async move {

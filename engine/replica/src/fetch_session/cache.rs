@@ -7,11 +7,13 @@
 //! A session belongs to the principal that created it. Another principal can neither use nor close it, and evicts it
 //! only once it is stale.
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
 use sakia_io::Instant;
+use sakia_io::sync::semaphore::{Permit, Semaphore};
 use sakia_metrics::{Counter, Gauge};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::fetch_view::FetchView;
@@ -36,13 +38,6 @@ const TOPIC_IDS_FROM: i16 = 13;
 /// As in Kafka, a session may be evicted once it has been unused for this long. A larger session may also evict it once
 /// it has been in use for this long.
 pub(super) const EVICTION_AGE: Duration = Duration::from_secs(120);
-
-/// The maximum number of partitions in all sessions of a broker, at about 300 bytes each. At the limit, unused sessions
-/// are evicted. If there are none, no session is created, and a session that grows is closed.
-const CACHED_PARTITIONS_MAX: usize = 250_000;
-
-/// The minimum share of `CACHED_PARTITIONS_MAX` per shard, so that every shard can hold a large session.
-const CACHED_PARTITIONS_PER_SHARD_MIN: usize = 25_000;
 
 /// How a fetch relates to the cache.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -70,7 +65,10 @@ struct Slot {
 /// The cached fetch sessions of one shard.
 pub struct FetchSessionCache {
     slots_max: usize,
-    pub(super) partitions_max: usize,
+    /// At this limit, unused sessions are evicted. If there are none, no session is created, and one that grows is
+    /// closed.
+    bytes_max: usize,
+    memory: Rc<Semaphore>,
     slots: BTreeMap<i32, Slot>,
     /// The sum of the slots' partitions.
     partitions: usize,
@@ -83,12 +81,13 @@ pub struct FetchSessionCache {
 }
 
 impl FetchSessionCache {
-    /// Creates the cache of one shard, with an equal share of the broker's `slots`.
-    pub fn new(slots: usize, shard: ShardId, shards: usize, metrics: &FetchSessionMetrics) -> Self {
+    /// Creates the cache of one shard, with an equal share of the broker's `slots` and `bytes`.
+    pub fn new(slots: usize, bytes: usize, shard: ShardId, shards: usize, metrics: &FetchSessionMetrics) -> Self {
         let label = shard.index().to_string();
         Self {
             slots_max: slots.div_ceil(shards),
-            partitions_max: (CACHED_PARTITIONS_MAX / shards).max(CACHED_PARTITIONS_PER_SHARD_MIN),
+            bytes_max: bytes / shards,
+            memory: Semaphore::new(bytes / shards),
             slots: BTreeMap::new(),
             partitions: 0,
             by_last_use: BTreeSet::new(),
@@ -99,28 +98,45 @@ impl FetchSessionCache {
         }
     }
 
+    pub fn bytes_in_use(&self) -> usize {
+        self.memory.acquired()
+    }
+
     /// Returns the session of a request, with the request applied. Pass both values to [`Self::end_fetch`].
     ///
     /// # Errors
     /// Returns the top-level error of the response if an incremental request does not continue a cached session.
-    pub fn begin_fetch(
-        &mut self,
+    pub async fn begin_fetch(
+        cache: &RefCell<Self>,
         request: &FetchView,
         version: i16,
         principal: &Rc<Principal>,
         now: Instant,
     ) -> Result<(FetchKind, ConsumerSession), ErrorCode> {
+        let (mut kind, mut session) = cache.borrow_mut().take_session(request, version, principal)?;
+        session.update(request, |_, _| true).await;
+        if let FetchKind::Incremental { id } = kind {
+            session.forget(request).await;
+            kind = cache.borrow_mut().resize(id, &mut session, now)?;
+        }
+        Ok((kind, session))
+    }
+
+    fn take_session(
+        &mut self,
+        request: &FetchView,
+        version: i16,
+        principal: &Rc<Principal>,
+    ) -> Result<(FetchKind, ConsumerSession), ErrorCode> {
         let id = request.session_id();
         let epoch = request.session_epoch();
         let uses_topic_ids = version >= TOPIC_IDS_FROM;
-        if epoch == INITIAL_EPOCH || epoch == FINAL_EPOCH {
+        if is_full_fetch(request) {
             if self.slots.get(&id).is_some_and(|slot| slot.owner == *principal) {
                 self.remove(id);
             }
-            let mut session = ConsumerSession::default();
-            session.update(request);
             let kind = if epoch == FINAL_EPOCH { FetchKind::Sessionless } else { FetchKind::Full { uses_topic_ids } };
-            return Ok((kind, session));
+            return Ok((kind, ConsumerSession::default()));
         }
         let slot = self.slots.get_mut(&id).filter(|slot| slot.owner == *principal);
         let slot = slot.ok_or(ErrorCode::FetchSessionIdNotFound)?;
@@ -130,26 +146,30 @@ impl FetchSessionCache {
         if slot.uses_topic_ids != uses_topic_ids {
             return Err(ErrorCode::FetchSessionTopicIdError);
         }
-        let mut session = slot.session.take().ok_or(ErrorCode::InvalidFetchSessionEpoch)?;
-        let slot = self.remove(id).expect("the session was found above");
-        session.update(request);
-        session.forget(request);
+        let session = slot.session.take().ok_or(ErrorCode::InvalidFetchSessionEpoch)?;
+        slot.epoch = next_epoch(epoch);
+        Ok((FetchKind::Incremental { id }, session))
+    }
+
+    /// Accounts for a session to which an incremental request has been applied, or closes it.
+    fn resize(&mut self, id: i32, session: &mut ConsumerSession, now: Instant) -> Result<FetchKind, ErrorCode> {
+        let slot = self.remove(id).ok_or(ErrorCode::FetchSessionIdNotFound)?;
         if session.is_empty() {
-            return Ok((FetchKind::Sessionless, session));
+            return Ok(FetchKind::Sessionless);
         }
-        if !self.reserve_partitions(&session, now) {
+        if !self.reserve_memory(session, now) {
             self.evictions.increment();
             return Err(ErrorCode::FetchSessionIdNotFound);
         }
-        self.insert(id, Slot { epoch: next_epoch(epoch), partitions: session.len(), last_used: now, ..slot });
-        Ok((FetchKind::Incremental { id }, session))
+        self.insert(id, Slot { partitions: session.len(), last_used: now, ..slot });
+        Ok(FetchKind::Incremental { id })
     }
 
     /// Caches the session of a fetch whose response is ready, and returns the session id for that response.
     pub fn end_fetch(
         &mut self,
         kind: FetchKind,
-        session: ConsumerSession,
+        mut session: ConsumerSession,
         principal: &Rc<Principal>,
         now: Instant,
         random: impl FnMut() -> u64,
@@ -162,9 +182,10 @@ impl FetchSessionCache {
                 }
                 id
             }
-            FetchKind::Full { uses_topic_ids }
-                if self.reserve_partitions(&session, now) && self.reserve_slot(session.len(), principal, now) =>
-            {
+            FetchKind::Full { uses_topic_ids } => {
+                if !self.reserve_memory(&mut session, now) || !self.reserve_slot(session.len(), principal, now) {
+                    return NO_SESSION_ID;
+                }
                 let id = self.unused_id(random);
                 let slot = Slot {
                     partitions: session.len(),
@@ -178,7 +199,7 @@ impl FetchSessionCache {
                 self.insert(id, slot);
                 id
             }
-            FetchKind::Full { .. } | FetchKind::Sessionless => NO_SESSION_ID,
+            FetchKind::Sessionless => NO_SESSION_ID,
         }
     }
 
@@ -192,15 +213,18 @@ impl FetchSessionCache {
         }
     }
 
-    /// Evicts unused sessions until the partitions of `session` fit. Returns whether they do.
-    fn reserve_partitions(&mut self, session: &ConsumerSession, now: Instant) -> bool {
-        if !session.is_cacheable() || session.len() > self.partitions_max {
+    /// Evicts unused sessions until `session` fits. Returns whether it does.
+    fn reserve_memory(&mut self, session: &mut ConsumerSession, now: Instant) -> bool {
+        let bytes = session.bytes();
+        if bytes > self.bytes_max {
             return false;
         }
-        while self.partitions + session.len() > self.partitions_max {
+        let held = session.memory.as_ref().map_or(0, Permit::amount);
+        while self.bytes_in_use() - held + bytes > self.bytes_max {
             let Some(id) = self.stale_session(now) else { return false };
             self.evict(id);
         }
+        session.memory.get_or_insert_with(|| self.memory.empty_permit()).resize(bytes);
         true
     }
 
@@ -251,6 +275,11 @@ impl FetchSessionCache {
         self.sessions_gauge.set(to_gauge_value(self.slots.len()));
         self.partitions_gauge.set(to_gauge_value(self.partitions));
     }
+}
+
+/// Returns whether a request lists all of its partitions, rather than the changes to a session.
+pub fn is_full_fetch(request: &FetchView) -> bool {
+    matches!(request.session_epoch(), INITIAL_EPOCH | FINAL_EPOCH)
 }
 
 /// Returns the epoch that follows `epoch`. It wraps around to 1, because smaller epochs denote full requests.

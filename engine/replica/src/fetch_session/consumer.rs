@@ -10,6 +10,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use sakia_io::sync::semaphore::Permit;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::fetch_view::{FetchPartition, FetchView, Isolation};
 use sakia_protocol::ids::{Offset, TopicIdPartition};
@@ -17,11 +18,12 @@ use sakia_protocol::topic_ref::TopicRef;
 use sakia_security::authorizer::AclWatcher;
 
 use super::{ResponsePartition, SessionTopic};
+use crate::pacing::pace;
 use crate::partition::FetchWaiter;
 use crate::partition::messages::{ConsumerReadResult, FetchPartitionData, PartitionRead, ReadStatus};
 
-/// The length of the longest valid topic name.
-const TOPIC_NAME_BYTES_MAX: usize = 249;
+/// The memory of one partition in the two maps, whose nodes are about half full, in the waiter and in a subscription.
+pub(super) const PARTITION_BYTES: usize = 400;
 
 /// The partitions that one consumer fetches from this broker.
 #[derive(Default)]
@@ -42,7 +44,10 @@ pub struct ConsumerSession {
     counted_bytes: BTreeMap<usize, usize>,
     /// Whether the full response has been built, after which responses list only changes.
     is_incremental: bool,
-    has_oversized_name: bool,
+    /// The sum of the lengths of the partitions' topic names.
+    name_bytes: usize,
+    /// The session's part of the cache's memory. It stays counted if the session is evicted while a fetch uses it.
+    pub(super) memory: Option<Permit>,
 }
 
 struct CachedPartition {
@@ -71,41 +76,53 @@ impl ConsumerSession {
         }
     }
 
-    /// Returns whether the session's memory is bounded by its number of partitions.
-    pub(super) fn is_cacheable(&self) -> bool {
-        !self.has_oversized_name
+    /// Returns an estimate of the memory that the session takes.
+    pub fn bytes(&self) -> usize {
+        self.len() * PARTITION_BYTES + self.name_bytes
     }
 
-    /// Adds or updates the partitions that a request lists. As in Kafka, the last of several entries for a partition
-    /// applies.
-    pub(super) fn update(&mut self, request: &FetchView) {
+    /// Adds or updates the partitions of a request that `includes` accepts, given the position of their topic and their
+    /// index. As in Kafka, the last of several entries for a partition applies.
+    pub async fn update(&mut self, request: &FetchView, includes: impl Fn(usize, i32) -> bool) {
         if self.isolation != request.isolation() {
             self.isolation = request.isolation();
             self.waiter.mark(self.partitions.keys().copied());
         }
         let mut updated = Vec::with_capacity(request.partition_count());
-        for entry in request.topics() {
-            self.has_oversized_name |= matches!(entry.topic, TopicRef::Name(name) if name.len() > TOPIC_NAME_BYTES_MAX);
-            let topic = SessionTopic::from(entry.topic);
-            for &params in entry.partitions {
-                let index = *self.indexes.entry((topic.clone(), params.index)).or_insert_with(|| {
-                    self.next_position += 1;
-                    self.next_position
-                });
-                let added = || CachedPartition { topic: topic.clone(), params, position: index, last_sent: None };
-                self.partitions.entry(index).or_insert_with(added).params = params;
-                updated.push(index);
+        for (position, entry) in request.topics().enumerate() {
+            pace(position).await;
+            let mut topic = None;
+            for (number, &params) in entry.partitions.iter().enumerate() {
+                pace(number).await;
+                if includes(position, params.index) {
+                    updated.push(self.insert(topic.get_or_insert_with(|| entry.topic.into()), params));
+                }
             }
         }
         self.waiter.mark(updated);
     }
 
+    /// Adds or updates a partition, and returns its index.
+    fn insert(&mut self, topic: &SessionTopic, params: FetchPartition) -> usize {
+        let index = *self.indexes.entry((topic.clone(), params.index)).or_insert_with(|| {
+            self.name_bytes += topic.name_bytes();
+            self.next_position += 1;
+            self.next_position
+        });
+        let added = || CachedPartition { topic: topic.clone(), params, position: index, last_sent: None };
+        self.partitions.entry(index).or_insert_with(added).params = params;
+        index
+    }
+
     /// Removes the partitions that an incremental request lists as forgotten.
-    pub(super) fn forget(&mut self, request: &FetchView) {
-        for entry in request.forgotten_topics() {
+    pub(super) async fn forget(&mut self, request: &FetchView) {
+        for (position, entry) in request.forgotten_topics().enumerate() {
+            pace(position).await;
             let topic = SessionTopic::from(entry.topic);
-            for &partition in entry.partitions {
+            for (number, &partition) in entry.partitions.iter().enumerate() {
+                pace(number).await;
                 if let Some(index) = self.indexes.remove(&(topic.clone(), partition)) {
+                    self.name_bytes -= topic.name_bytes();
                     self.partitions.remove(&index);
                 }
             }
@@ -113,14 +130,18 @@ impl ConsumerSession {
     }
 
     /// Makes the next attempt read all partitions of the selected topics.
-    pub fn mark_topics(&self, is_selected: impl Fn(TopicRef<'_>) -> bool) {
-        let selected = self.partitions.iter().filter(|(_, partition)| is_selected(partition.topic.as_topic_ref()));
-        self.waiter.mark(selected.map(|(index, _)| *index));
+    pub async fn mark_topics(&self, is_selected: impl Fn(TopicRef<'_>) -> bool) {
+        for (position, (index, partition)) in self.partitions.iter().enumerate() {
+            pace(position).await;
+            if is_selected(partition.topic.as_topic_ref()) {
+                self.waiter.mark([*index]);
+            }
+        }
     }
 
     /// Starts an attempt. Returns its reads in order of priority, and the results of the partitions that `resolve`
     /// rejects. The caller must pass all results to [`Self::defer`] or [`Self::complete`].
-    pub fn take_reads(
+    pub async fn take_reads(
         &self,
         resolve: impl Fn(TopicRef<'_>, i32) -> Result<TopicIdPartition, ErrorCode>,
     ) -> (Vec<PartitionRead>, Vec<ConsumerReadResult>) {
@@ -129,7 +150,8 @@ impl ConsumerSession {
         changed.sort_unstable_by_key(|(_, partition)| partition.position);
         let mut reads = Vec::with_capacity(changed.len());
         let mut rejected = Vec::new();
-        for (index, CachedPartition { topic, params, .. }) in changed {
+        for (position, (index, CachedPartition { topic, params, .. })) in changed.into_iter().enumerate() {
+            pace(position).await;
             match resolve(topic.as_topic_ref(), params.index) {
                 Ok(key) => reads.push(PartitionRead {
                     request_index: index,
@@ -163,19 +185,23 @@ impl ConsumerSession {
     }
 
     /// Ends an attempt after which the fetch waits. Records are dropped, and the next attempt reads them again.
-    pub fn defer(&mut self, results: Vec<ConsumerReadResult>) {
+    pub async fn defer(&mut self, results: Vec<ConsumerReadResult>) {
         self.mark_unfinished(&results);
-        for ConsumerReadResult { data, .. } in results.iter().filter(|result| !result.data.records.is_empty()) {
-            let counted = self.counted_bytes.entry(data.request_index).or_default();
-            *counted = data.record_bytes().max(*counted);
+        for (position, ConsumerReadResult { data, status }) in results.into_iter().enumerate() {
+            pace(position).await;
+            if !data.records.is_empty() {
+                let counted = self.counted_bytes.entry(data.request_index).or_default();
+                *counted = data.record_bytes().max(*counted);
+            }
+            if status == ReadStatus::CaughtUp {
+                self.deferred.insert(data.request_index, data);
+            }
         }
-        let caught_up = results.into_iter().filter(|result| result.status == ReadStatus::CaughtUp);
-        self.deferred.extend(caught_up.map(|result| (result.data.request_index, result.data)));
     }
 
     /// Ends the last attempt of a throttled fetch, whose response is empty. The next fetch repeats all of its reads.
-    pub fn withhold(&mut self, results: Vec<ConsumerReadResult>) {
-        self.defer(results);
+    pub async fn withhold(&mut self, results: Vec<ConsumerReadResult>) {
+        self.defer(results).await;
         self.waiter.mark(std::mem::take(&mut self.deferred).into_keys());
     }
 
@@ -183,17 +209,19 @@ impl ConsumerSession {
     ///
     /// A partition for which an incremental response has records moves behind the others, so that none starves when
     /// responses are full.
-    pub fn complete(&mut self, results: Vec<ConsumerReadResult>) -> Vec<ResponsePartition> {
+    pub async fn complete(&mut self, results: Vec<ConsumerReadResult>) -> Vec<ResponsePartition> {
         self.mark_unfinished(&results);
         self.counted_bytes.clear();
         let mut deferred = std::mem::take(&mut self.deferred);
-        for result in &results {
+        for (position, result) in results.iter().enumerate() {
+            pace(position).await;
             deferred.remove(&result.data.request_index);
         }
         let mut results: Vec<_> = results.into_iter().map(|result| result.data).chain(deferred.into_values()).collect();
         results.sort_by_cached_key(|data| self.partitions[&data.request_index].position);
         let mut entries = Vec::with_capacity(results.len());
-        for data in results {
+        for (position, data) in results.into_iter().enumerate() {
+            pace(position).await;
             let partition = self.partitions.get_mut(&data.request_index).expect("only session partitions are read");
             if !partition.record_response(&data) && self.is_incremental {
                 continue;

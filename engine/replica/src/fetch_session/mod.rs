@@ -23,7 +23,7 @@ mod replica_registry;
 #[cfg(test)]
 mod tests;
 
-pub use cache::{FetchKind, FetchSessionCache, NO_SESSION_ID};
+pub use cache::{FetchKind, FetchSessionCache, NO_SESSION_ID, is_full_fetch};
 pub use consumer::ConsumerSession;
 pub use metrics::FetchSessionMetrics;
 pub use replica::ReplicaSession;
@@ -44,6 +44,13 @@ pub enum SessionTopic {
 }
 
 impl SessionTopic {
+    fn name_bytes(&self) -> usize {
+        match self {
+            Self::Name(name) => name.len(),
+            Self::Id(_) => 0,
+        }
+    }
+
     pub fn as_topic_ref(&self) -> TopicRef<'_> {
         match self {
             Self::Name(name) => TopicRef::Name(name),

@@ -1,6 +1,8 @@
 //! Tests of the sessions and their cache, with the results of reads supplied by hand.
 
+use std::cell::RefCell;
 use std::ops::Range;
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -18,11 +20,20 @@ use sakia_replication::fetch_session::SessionPartition;
 use sakia_security::Principal;
 
 use super::cache::{EVICTION_AGE, next_epoch};
+use super::consumer::PARTITION_BYTES;
 use super::*;
 use crate::partition::messages::{ConsumerReadResult, NextRead, PartitionRead, ReadStatus, ReplicaReadResult};
 use crate::placement::ShardId;
 
 const TOPIC: Uuid = Uuid::from_bytes([7; 16]);
+
+/// Runs a step of a session that is too small to yield.
+fn run<T>(step: impl Future<Output = T>) -> T {
+    match std::pin::pin!(step).poll(&mut Context::from_waker(Waker::noop())) {
+        Poll::Ready(output) => output,
+        Poll::Pending => panic!("the step has yielded"),
+    }
+}
 
 fn key(partition: i32) -> TopicIdPartition {
     TopicIdPartition { topic_id: TOPIC, partition: PartitionIndex::new(partition) }
@@ -61,7 +72,7 @@ struct Fetched {
 }
 
 struct Broker {
-    cache: FetchSessionCache,
+    cache: RefCell<FetchSessionCache>,
     registry: Registry,
     version: i16,
     principal: Rc<Principal>,
@@ -71,9 +82,13 @@ struct Broker {
 
 impl Broker {
     fn new(slots: usize) -> Self {
+        Self::with_memory(slots, 1 << 20)
+    }
+
+    fn with_memory(slots: usize, bytes: usize) -> Self {
         let registry = Registry::new();
         let metrics = FetchSessionMetrics::new(&registry);
-        let cache = FetchSessionCache::new(slots, ShardId::new(0), 1, &metrics);
+        let cache = RefCell::new(FetchSessionCache::new(slots, bytes, ShardId::new(0), 1, &metrics));
         Self {
             cache,
             registry,
@@ -92,7 +107,8 @@ impl Broker {
         let mut view = FetchView::default();
         RequestHeader::decode(&mut reader).unwrap();
         view.decode(&frame, reader.position(), self.version).unwrap();
-        self.cache.begin_fetch(&view, self.version, &self.principal, Instant::from_duration(self.now))
+        let now = Instant::from_duration(self.now);
+        run(FetchSessionCache::begin_fetch(&self.cache, &view, self.version, &self.principal, now))
     }
 
     fn fetch_with(
@@ -101,12 +117,14 @@ impl Broker {
         result: impl FnMut(&PartitionRead) -> ConsumerReadResult,
     ) -> Result<Fetched, ErrorCode> {
         let (kind, mut session) = self.begin(request)?;
-        let (reads, _) = session.take_reads(|_, partition| Ok(key(partition)));
-        let listed = session.complete(reads.iter().map(result).collect()).iter().map(|entry| entry.partition).collect();
-        let id = self.cache.end_fetch(kind, session, &self.principal, Instant::from_duration(self.now), || {
-            self.last_id += 1;
-            self.last_id << 33
-        });
+        let (reads, _) = run(session.take_reads(|_, partition| Ok(key(partition))));
+        let listed =
+            run(session.complete(reads.iter().map(result).collect())).iter().map(|entry| entry.partition).collect();
+        let id =
+            self.cache.get_mut().end_fetch(kind, session, &self.principal, Instant::from_duration(self.now), || {
+                self.last_id += 1;
+                self.last_id << 33
+            });
         Ok(Fetched { id, read: reads.iter().map(|read| read.key.partition.get()).collect(), listed })
     }
 
@@ -200,11 +218,11 @@ fn request_that_does_not_continue_its_session_is_rejected() {
 #[test]
 fn full_cache_evicts_unused_sessions_and_old_smaller_ones() {
     let mut broker = Broker::new(2);
-    let unused = broker.open(50);
+    let unused = broker.open(20);
     let small = broker.open(2);
     broker.now = EVICTION_AGE;
     broker.resume(small, 1).unwrap();
-    assert_eq!(broker.open(100), NO_SESSION_ID, "both sessions are recent");
+    assert_eq!(broker.open(30), NO_SESSION_ID, "both sessions are recent");
 
     broker.now += Duration::from_millis(1);
     broker.resume(small, 2).unwrap();
@@ -219,9 +237,8 @@ fn full_cache_evicts_unused_sessions_and_old_smaller_ones() {
 }
 
 #[test]
-fn cached_partitions_are_bounded() {
-    let mut broker = Broker::new(9);
-    broker.cache.partitions_max = 10;
+fn memory_of_sessions_is_bounded() {
+    let mut broker = Broker::with_memory(9, 10 * PARTITION_BYTES);
     let first = broker.open(6);
     let second = broker.open(3);
     assert_eq!(broker.open(2), NO_SESSION_ID);
@@ -232,11 +249,21 @@ fn cached_partitions_are_bounded() {
     assert_eq!(broker.resume(first, 1), Err(ErrorCode::FetchSessionIdNotFound));
     assert_eq!(broker.metrics(), [1, 10, 2]);
 
-    let mut broker = Broker::new(9);
+    let mut broker = Broker::with_memory(9, 10 * PARTITION_BYTES);
     let mut oversized = request(0, 0, 0..1);
     broker.version = 12;
-    oversized.topics[0].topic = "x".repeat(250);
+    oversized.topics[0].topic = "x".repeat(10 * PARTITION_BYTES);
     assert_eq!(broker.fetch(&oversized).unwrap().id, NO_SESSION_ID);
+}
+
+#[test]
+fn closed_session_is_counted_until_its_waiting_fetch_ends() {
+    let mut broker = Broker::with_memory(9, 10 * PARTITION_BYTES);
+    let id = broker.open(10);
+    let waiting = broker.begin(&request(id, 1, 0..0)).unwrap();
+    assert_eq!(broker.fetch(&request(id, 0, 0..10)).unwrap().id, NO_SESSION_ID);
+    drop(waiting);
+    assert_ne!(broker.open(10), NO_SESSION_ID);
 }
 
 #[test]
@@ -285,7 +312,7 @@ fn another_principal_cannot_use_close_or_displace_a_session() {
     let owner = std::mem::replace(&mut broker.principal, Rc::new(Principal::user("mallory")));
     assert_eq!(broker.fetch(&request(id, 2, 0..0)).unwrap_err(), ErrorCode::FetchSessionIdNotFound);
     assert_eq!(broker.fetch(&request(id, -1, 0..0)).unwrap().id, NO_SESSION_ID);
-    assert_eq!(broker.fetch(&request(id, 0, 0..100)).unwrap().id, NO_SESSION_ID);
+    assert_eq!(broker.fetch(&request(id, 0, 0..30)).unwrap().id, NO_SESSION_ID);
     broker.principal = owner;
     assert_eq!(broker.fetch(&request(id, 2, 0..0)).unwrap().id, id);
 }

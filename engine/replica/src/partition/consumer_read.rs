@@ -11,17 +11,18 @@ use sakia_protocol::fetch_response::AbortedTransaction;
 use sakia_protocol::fetch_view::Isolation;
 use sakia_protocol::ids::Offset;
 use sakia_remote::tiered::TIER_METADATA_TOPIC;
-use sakia_replication::follower_fetching::{RedirectDecision, check_follower_read};
+use sakia_replication::follower_fetching::RedirectDecision;
 use sakia_replication::read_replicas::{ReadReplicaAction, read_replica_action};
 
 use super::messages::{ConsumerFetchParams, ConsumerReadResult, FetchPartitionData, PartitionRead, ReadStatus};
-use super::remote_reader::RemoteRead;
+use super::remote_reader::{RemoteFetch, RemoteRead};
 use super::{Partition, clock};
 
 pub(crate) struct ConsumerRead<'a> {
     pub(crate) partition: &'a Rc<Partition>,
     pub(crate) read: &'a PartitionRead,
     pub(crate) consumer: &'a ConsumerFetchParams,
+    pub(crate) remote: &'a RemoteFetch<'a>,
 }
 
 impl ConsumerRead<'_> {
@@ -59,6 +60,9 @@ impl ConsumerRead<'_> {
                 return Break(self.redirect_from_read_replica("unknown_epoch"));
             }
             Err(code) => return Break(self.error(code)),
+        }
+        if self.consumer.is_leader_only && !self.partition.is_leader() {
+            return Break(self.error(ErrorCode::NotLeaderOrFollower));
         }
         let Some(fetch_offset) = Offset::from_wire(self.read.fetch_offset) else {
             return Break(self.error(ErrorCode::OffsetOutOfRange));
@@ -144,14 +148,14 @@ impl ConsumerRead<'_> {
         }
     }
 
-    /// Breaks if the leader's log diverges from what a consumer with a `last_fetched_epoch` has read (KIP-595).
+    /// Breaks if the log diverges from what a consumer with a `last_fetched_epoch` has read (KIP-595).
     fn check_last_fetched_epoch(&self, fetch_offset: Offset) -> ControlFlow<ConsumerReadResult> {
         let log = self.partition.log();
         let Some(last_epoch) = self.read.last_fetched_epoch else { return Continue(()) };
-        if !self.partition.is_leader() || fetch_offset < log.log_start_offset() {
+        if !self.has_committed_records() || fetch_offset < log.log_start_offset() {
             return Continue(());
         }
-        match log.end_offset_for_epoch(last_epoch) {
+        match self.partition.replica.visible_end_of_epoch(last_epoch) {
             None => Break(self.error(ErrorCode::OffsetOutOfRange)),
             diverging_epoch @ Some((epoch, end)) if epoch < last_epoch || end < fetch_offset => {
                 Break(FetchPartitionData { diverging_epoch, ..self.offsets() }.into())
@@ -162,11 +166,17 @@ impl ConsumerRead<'_> {
 
     fn check_fetch_offset(&self, fetch_offset: Offset) -> Result<(), ErrorCode> {
         let log = self.partition.log();
-        if !self.partition.is_leader() {
-            return check_follower_read(fetch_offset, log.log_start_offset(), self.partition.readable_end());
+        if !self.has_committed_records() && fetch_offset > self.partition.readable_end().max(log.log_start_offset()) {
+            // The leader may have the offset. On OFFSET_OUT_OF_RANGE, some consumers would skip or repeat records.
+            return Err(ErrorCode::OffsetNotAvailable);
         }
         let is_in_log = (log.log_start_offset()..=log.written_offset()).contains(&fetch_offset);
         if is_in_log { Ok(()) } else { Err(ErrorCode::OffsetOutOfRange) }
+    }
+
+    /// Returns whether this replica has everything that a consumer can have read, so that it can judge its position.
+    fn has_committed_records(&self) -> bool {
+        self.partition.follower().is_none_or(|follower| follower.has_committed_records())
     }
 
     /// Reads records that are not backfilled yet from the remote WAL. The WAL has no transaction index, so a
@@ -185,7 +195,7 @@ impl ConsumerRead<'_> {
 
     /// Reads from tiered storage. Continues with an offset in the local log if there are no remote records before it.
     fn read_tiered(&self, bounds: ReadBounds) -> ControlFlow<ConsumerReadResult, Offset> {
-        Break(match self.partition.remote_log().read(self.consumer.client.as_ref(), bounds) {
+        Break(match self.partition.remote_log().read(self.remote, bounds) {
             RemoteRead::ContinueLocally(offset) => return Continue(offset),
             RemoteRead::Records { records, aborted } => ConsumerReadResult {
                 data: FetchPartitionData { records, aborted_transactions: aborted, ..self.offsets() },

@@ -10,10 +10,6 @@ use std::future::poll_fn;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::task::{Poll, Waker};
 
-/// The maximum number of consumer fetches, and of replica fetches, that are subscribed to one partition. A further
-/// fetch is not woken by changes, and reads the partition in each of its attempts.
-const SUBSCRIPTIONS_MAX: usize = 4096;
-
 /// The set of partitions that a fetch has to read, identified by their indexes in its session. Clones share the set.
 #[derive(Clone, Default)]
 pub struct FetchWaiter(Arc<Mutex<Changes>>);
@@ -93,28 +89,22 @@ struct Subscription {
     reported: Reported,
 }
 
-/// The fetches that are subscribed to one partition.
+/// The fetches that are subscribed to one partition. Each has a connection or a cached session, which bounds them.
 #[derive(Default)]
 pub(super) struct FetchSubscribers(Vec<Subscription>);
 
 impl FetchSubscribers {
     /// Reports the partition's next change to `waiter` under `index`.
-    ///
-    /// No subscriber is evicted at the limit, because the fetches of an idle partition would keep waking each other.
     pub(super) fn subscribe(&mut self, waiter: &FetchWaiter, index: usize) {
         if let Some(subscription) = self.find(waiter) {
             subscription.index = index;
             subscription.reported = Reported::Nothing;
             return;
         }
-        if self.0.len() >= self.0.capacity().min(SUBSCRIPTIONS_MAX) {
+        if self.0.len() >= self.0.capacity() {
             self.0.retain(|subscription| subscription.waiter.strong_count() > 0);
         }
-        if self.0.len() < SUBSCRIPTIONS_MAX {
-            self.0.push(Subscription { waiter: Arc::downgrade(&waiter.0), index, reported: Reported::Nothing });
-        } else {
-            waiter.mark([index]);
-        }
+        self.0.push(Subscription { waiter: Arc::downgrade(&waiter.0), index, reported: Reported::Nothing });
     }
 
     /// Reports nothing to `waiter` until it subscribes again.
@@ -194,13 +184,10 @@ mod tests {
     }
 
     #[test]
-    fn fetch_beyond_the_limit_reads_again_and_evicts_no_subscriber() {
+    fn change_wakes_every_consumer_of_a_large_fleet() {
         let mut subscribers = FetchSubscribers::default();
-        let waiters: Vec<FetchWaiter> = (0..SUBSCRIPTIONS_MAX).map(|_| FetchWaiter::default()).collect();
+        let waiters: Vec<FetchWaiter> = (0..5000).map(|_| FetchWaiter::default()).collect();
         waiters.iter().for_each(|waiter| subscribers.subscribe(waiter, 0));
-        let excess = FetchWaiter::default();
-        subscribers.subscribe(&excess, 3);
-        assert_eq!(take(&excess), (false, vec![3]));
         assert!(waiters.iter().all(|waiter| take(waiter) == (false, vec![])), "the partition is idle");
         subscribers.wake_all();
         assert!(waiters.iter().all(|waiter| take(waiter) == (true, vec![0])));

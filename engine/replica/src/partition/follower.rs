@@ -47,12 +47,15 @@ pub(super) struct Follower {
     /// Used only on a read replica.
     pub(super) read_replica: ReadReplicaLag,
     status: ReplicaStatus,
+    /// Whether a fetch has failed since the leader last reported its offsets. `status` may then be out of date.
+    is_cut_off: bool,
 }
 
 /// What the cluster metadata says about a follower.
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
 struct ReplicaStatus {
     is_in_isr: bool,
+    wal_ack: WalAck,
     /// Whether the replica was added or has lost its log, and has not been in sync since.
     is_new: bool,
     /// Whether `follower.replication.throttled.replicas` contains the replica.
@@ -64,6 +67,7 @@ impl ReplicaStatus {
         let me = replica.context.config.node_id;
         Self {
             is_in_isr: record.in_isr(me),
+            wal_ack: record.wal_ack,
             is_new: is_new_replica(record, me),
             is_listed_as_throttled: record.replicas.contains(&me)
                 && replica.config().follower_throttled_replicas.contains(replica.key.partition, me),
@@ -121,6 +125,7 @@ impl Follower {
             stalled: None,
             read_replica: ReadReplicaLag::default(),
             status: ReplicaStatus::default(),
+            is_cut_off: false,
         }
     }
 
@@ -163,6 +168,14 @@ impl Follower {
         self.status.is_in_isr
     }
 
+    /// Returns whether this replica has every committed record, because the leader waits for it before it commits one.
+    pub(super) fn has_committed_records(&self) -> bool {
+        self.status.is_in_isr
+            && !self.is_cut_off
+            && self.status.wal_ack == WalAck::Replica
+            && self.state.reported_high_watermark().is_some_and(|committed| committed <= self.state.written_offset())
+    }
+
     /// Returns `false` from the start of a truncation until it has succeeded.
     fn is_current(&self, replica: &LocalReplica) -> bool {
         self.state.generation() == replica.generation()
@@ -192,6 +205,7 @@ impl Follower {
         }
         let truncation = match result.data {
             FetchedData::Watermarks { high_watermark, log_start_offset } => {
+                self.is_cut_off = false;
                 self.on_leader_offsets(replica, high_watermark, log_start_offset);
                 return Some(FollowerAction::FollowLogStart);
             }
@@ -226,6 +240,7 @@ impl Follower {
                 None
             }
             FetchedData::LeaderUnavailable => {
+                self.is_cut_off = true;
                 // Consumers must not wait at a read replica for records that may never arrive.
                 if replica.context.is_read_replica() {
                     self.state.on_leader_unreachable();

@@ -13,7 +13,7 @@ use sakia_log::log_dir::PartitionDir;
 use sakia_log::{Log, LogError};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::fetch_view::Isolation;
-use sakia_protocol::ids::{Offset, TopicIdPartition};
+use sakia_protocol::ids::{LeaderEpoch, Offset, TopicIdPartition};
 use sakia_replication::wal_index::LocalLogRange;
 use sakia_replication::{IndexedSlice, IsrProposal};
 use usize_cast::FromUsize;
@@ -160,6 +160,14 @@ impl LocalReplica {
             Isolation::ReadUncommitted => high_watermark,
             Isolation::ReadCommitted => self.log.last_stable_offset(high_watermark),
         }
+    }
+
+    /// Returns a client's view of [`Log::end_offset_for_epoch`]. The log knows the epochs of deleted records until it
+    /// deletes their segment, but for a client they all end at the log start offset.
+    pub(super) fn visible_end_of_epoch(&self, epoch: LeaderEpoch) -> Option<(LeaderEpoch, Offset)> {
+        let log_start = self.log.log_start_offset();
+        let (found, end) = self.log.end_offset_for_epoch(epoch)?;
+        Some(if end <= log_start { (epoch, log_start) } else { (found, end) })
     }
 
     pub fn advance_log_start(&self, offset: Offset) {

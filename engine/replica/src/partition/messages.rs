@@ -9,7 +9,7 @@ use bytes::Bytes;
 use sakia_io::Lease;
 use sakia_metrics::label_value;
 use sakia_protocol::api::error::ErrorCode;
-use sakia_protocol::fetch_response::AbortedTransaction;
+use sakia_protocol::fetch_response::{AbortedTransaction, CurrentLeader};
 use sakia_protocol::fetch_view::Isolation;
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, LeaderEpoch, Offset, TopicIdPartition};
 use sakia_remote::ObjectReference;
@@ -63,7 +63,7 @@ pub struct PartitionError {
     /// The invalid records, each with its index in the batch and an optional message (KIP-467).
     pub record_errors: Vec<(i32, Option<String>)>,
     /// The current leader and its epoch, if known (KIP-951).
-    pub current_leader: Option<(BrokerId, LeaderEpoch)>,
+    pub current_leader: Option<CurrentLeader>,
 }
 
 impl PartitionError {
@@ -107,6 +107,8 @@ pub struct ConsumerFetchParams {
     /// The client to which reads from tiered storage are charged. `None` without tiered storage.
     pub client: Option<Arc<RemoteClient>>,
     pub isolation: Isolation,
+    /// Whether the consumer predates fetching from followers (KIP-392), and so takes this broker for the leader.
+    pub is_leader_only: bool,
 }
 
 /// The parameters of a follower's fetch that apply to all of its partitions.
@@ -155,7 +157,7 @@ impl PartitionRead {
     pub(crate) fn error(&self, code: ErrorCode, metadata: &MetadataCache) -> FetchPartitionData {
         let mut data = FetchPartitionData::error(self.request_index, code);
         if matches!(code, ErrorCode::NotLeaderOrFollower | ErrorCode::FencedLeaderEpoch) {
-            data.current_leader = metadata.leader_of(&self.key);
+            data.current_leader = metadata.current_leader(&self.key);
         }
         data
     }
@@ -174,7 +176,7 @@ pub struct FetchPartitionData {
     /// The last leader epoch that the reader has in common with the leader, and its end offset (KIP-595).
     pub diverging_epoch: Option<(LeaderEpoch, Offset)>,
     /// The leader to which the reader should send its next fetch (KIP-951).
-    pub current_leader: Option<(BrokerId, LeaderEpoch)>,
+    pub current_leader: Option<CurrentLeader>,
     /// The replica from which a consumer should read instead (KIP-392).
     pub preferred_replica: Option<BrokerId>,
     /// Whole record batches.
@@ -305,13 +307,21 @@ pub struct RemoteLookupParams {
     pub client: Option<Arc<RemoteClient>>,
 }
 
+/// The sender of a ListOffsets request, according to its replica ID.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum OffsetRequester {
+    /// Sees only the records that its isolation level allows.
+    Consumer(Isolation),
+    /// Sees every written record of the leader.
+    Replica,
+    /// Sees every written record of any replica.
+    Debugger,
+}
+
 #[derive(Clone, Debug)]
 pub enum OffsetQuery {
     /// ListOffsets with a timestamp or one of Kafka's negative special values.
-    ByTimestamp { timestamp: i64, isolation: Isolation, remote: RemoteLookupParams },
-    /// ListOffsets for the latest offset, sent by a replica. It returns the written offset instead of the high
-    /// watermark.
-    LogEnd,
+    ByTimestamp { timestamp: i64, requester: OffsetRequester, remote: RemoteLookupParams },
     /// The log start offset, for the response to a rejected batch.
     LogStart,
     /// OffsetForLeaderEpoch, which returns the end offset of `epoch`. Without one, only the leader is validated.

@@ -344,7 +344,7 @@ impl Partition {
     ) -> Result<ProduceAck, LeaderAppendError> {
         let replica = &self.replica;
         let Some(mut leader) = self.leader_mut() else {
-            let current_leader = replica.context.metadata.leader_of(&replica.key);
+            let current_leader = replica.context.metadata.current_leader(&replica.key);
             let error = PartitionError { current_leader, ..PartitionError::code(replica.not_leader_error()) };
             return Err(LeaderAppendError::Rejected(error));
         };
@@ -394,10 +394,14 @@ impl Partition {
         }
     }
 
+    /// Returns the epoch in which this replica leads or follows.
+    fn current_epoch(&self) -> Option<LeaderEpoch> {
+        self.leader_epoch().or_else(|| Some(self.follower()?.state.leader_epoch()))
+    }
+
     /// Compares a client's `current_leader_epoch` with the epoch of this replica (KIP-320).
     fn check_leader_epoch(&self, requested: Option<LeaderEpoch>) -> Result<(), ErrorCode> {
-        let current = self.leader_epoch().or_else(|| Some(self.follower()?.state.leader_epoch()));
-        let current = current.ok_or_else(|| self.replica.not_leader_error())?;
+        let current = self.current_epoch().ok_or_else(|| self.replica.not_leader_error())?;
         match requested {
             Some(requested) if requested < current => Err(ErrorCode::FencedLeaderEpoch),
             Some(requested) if requested > current => Err(ErrorCode::UnknownLeaderEpoch),

@@ -1,15 +1,14 @@
-//! Offset lookups for ListOffsets and OffsetForLeaderEpoch. As in Kafka, only the leader serves them.
+//! Offset lookups for ListOffsets and OffsetForLeaderEpoch. As in Kafka, followers serve only debugging tools.
 
 use sakia_log::TimestampQuery;
 use sakia_protocol::api::error::ErrorCode;
-use sakia_protocol::fetch_view::Isolation;
 use sakia_protocol::ids::{LeaderEpoch, Offset};
 use sakia_protocol::list_offsets::{
     EARLIEST, EARLIEST_LOCAL, EARLIEST_PENDING_UPLOAD, LATEST, LATEST_TIERED, MAX_TIMESTAMP,
 };
 
 use super::Partition;
-use super::messages::{OffsetQuery, OffsetQueryResult, PartitionError, RemoteLookupParams};
+use super::messages::{OffsetQuery, OffsetQueryResult, OffsetRequester, PartitionError, RemoteLookupParams};
 use super::read_error_code;
 
 pub(crate) struct OffsetLookup<'a> {
@@ -22,22 +21,23 @@ impl OffsetLookup<'_> {
     pub(crate) async fn run(self, query: OffsetQuery) -> OffsetQueryResult {
         let log = self.partition.log();
         let remote_log = self.partition.remote_log();
-        if !self.partition.is_leader() {
-            return error(ErrorCode::NotLeaderOrFollower);
-        }
         if let Err(code) = self.partition.check_leader_epoch(self.current_leader_epoch) {
             return error(code);
         }
-        let (timestamp, isolation, search) = match query {
+        let is_from_debugger = matches!(query, OffsetQuery::ByTimestamp { requester: OffsetRequester::Debugger, .. });
+        if !self.partition.is_leader() && !is_from_debugger {
+            return error(ErrorCode::NotLeaderOrFollower);
+        }
+        let (timestamp, requester, search) = match query {
             OffsetQuery::EndOfEpoch { epoch } => {
-                return OffsetQueryResult::Epoch(epoch.and_then(|epoch| log.end_offset_for_epoch(epoch)));
+                let end = epoch.and_then(|epoch| self.partition.replica.visible_end_of_epoch(epoch));
+                return OffsetQueryResult::Epoch(end);
             }
             OffsetQuery::LogStart => return self.offset_result(None, Some(log.log_start_offset())),
-            OffsetQuery::LogEnd => return self.offset_result(None, Some(log.written_offset())),
-            OffsetQuery::ByTimestamp { timestamp, isolation, remote: search } => (timestamp, isolation, search),
+            OffsetQuery::ByTimestamp { timestamp, requester, remote: search } => (timestamp, requester, search),
         };
         let offset = match timestamp {
-            LATEST => return self.latest_offset(isolation),
+            LATEST => return self.latest_offset(requester),
             EARLIEST => Some(log.log_start_offset()),
             EARLIEST_LOCAL => Some(log.local_log_start_offset()),
             LATEST_TIERED | EARLIEST_PENDING_UPLOAD if !self.partition.is_tiered() => None,
@@ -52,31 +52,40 @@ impl OffsetLookup<'_> {
                     remote_log.copied_end().or((log.local_log_start_offset() == log_start).then_some(log_start));
                 pending.map(|pending| pending.max(log_start))
             }
-            MAX_TIMESTAMP => return self.offset_for_timestamp(TimestampQuery::Max, isolation, &search).await,
-            _ => return self.offset_for_timestamp(TimestampQuery::At(timestamp), isolation, &search).await,
+            MAX_TIMESTAMP => return self.offset_for_timestamp(TimestampQuery::Max, requester, &search).await,
+            _ => return self.offset_for_timestamp(TimestampQuery::At(timestamp), requester, &search).await,
         };
         self.offset_result(None, offset)
     }
 
     /// Returns whether the high watermark is below the start of the leader epoch. It may then be below the one that the
-    /// previous leader reported, so results that depend on it must wait (KIP-207).
-    fn is_high_watermark_stale(&self) -> bool {
-        self.partition.leader().is_some_and(|leader| leader.state.high_watermark() < leader.state.epoch_start())
+    /// previous leader reported, so the results for consumers that depend on it must wait (KIP-207).
+    fn is_high_watermark_stale(&self, requester: OffsetRequester) -> bool {
+        matches!(requester, OffsetRequester::Consumer(_))
+            && self.partition.leader().is_some_and(|leader| leader.state.high_watermark() < leader.state.epoch_start())
     }
 
-    fn latest_offset(&self, isolation: Isolation) -> OffsetQueryResult {
-        if self.is_high_watermark_stale() {
+    /// Returns the offset below which the requester may see records.
+    fn visible_end(&self, requester: OffsetRequester) -> Offset {
+        let replica = &self.partition.replica;
+        match requester {
+            OffsetRequester::Consumer(isolation) => replica.visible_end(replica.high_watermark(), isolation),
+            OffsetRequester::Replica | OffsetRequester::Debugger => replica.log.written_offset(),
+        }
+    }
+
+    fn latest_offset(&self, requester: OffsetRequester) -> OffsetQueryResult {
+        if self.is_high_watermark_stale(requester) {
             return error(ErrorCode::OffsetNotAvailable);
         }
-        let Some(leader) = self.partition.leader() else { return error(ErrorCode::NotLeaderOrFollower) };
-        let offset = Some(self.partition.replica.visible_end(leader.state.high_watermark(), isolation));
-        OffsetQueryResult::Offset { timestamp: None, offset, epoch: Some(leader.state.leader_epoch()) }
+        let offset = Some(self.visible_end(requester));
+        OffsetQueryResult::Offset { timestamp: None, offset, epoch: self.partition.current_epoch() }
     }
 
     async fn offset_for_timestamp(
         &self,
         query: TimestampQuery,
-        isolation: Isolation,
+        requester: OffsetRequester,
         search: &RemoteLookupParams,
     ) -> OffsetQueryResult {
         let log = self.partition.log();
@@ -85,7 +94,7 @@ impl OffsetLookup<'_> {
             return error(ErrorCode::OffsetNotAvailable);
         }
         // The local log is searched first, so that a segment that is deleted meanwhile is found in tiered storage.
-        let below = self.partition.replica.visible_end(self.partition.high_watermark(), isolation);
+        let below = self.visible_end(requester);
         let local = log.offset_for_timestamp(query, below).await;
         let min_remote_timestamp_ms = match (query, &local) {
             (TimestampQuery::At(timestamp_ms), _) => Some(timestamp_ms),
@@ -105,7 +114,7 @@ impl OffsetLookup<'_> {
             (Ok(Some((timestamp, offset))), _) | (Ok(None), Ok(Some((timestamp, offset)))) if offset < below => {
                 self.offset_result(Some(timestamp), Some(offset))
             }
-            (Ok(Some(_)), _) | (Ok(None), Ok(_)) if self.is_high_watermark_stale() => {
+            (Ok(Some(_)), _) | (Ok(None), Ok(_)) if self.is_high_watermark_stale(requester) => {
                 error(ErrorCode::OffsetNotAvailable)
             }
             (Ok(Some(_)), _) | (Ok(None), Ok(_)) => self.offset_result(None, None),
@@ -116,10 +125,11 @@ impl OffsetLookup<'_> {
     }
 
     fn offset_result(&self, timestamp: Option<i64>, offset: Option<Offset>) -> OffsetQueryResult {
-        // The next record will have the current epoch.
         let log = self.partition.log();
-        let epoch = offset.and_then(|offset| {
-            if offset >= log.written_offset() { self.partition.leader_epoch() } else { log.epoch_at(offset) }
+        let epoch = offset.and_then(|offset| match self.partition.leader_epoch() {
+            // The next record will have the leader's epoch.
+            Some(epoch) if offset >= log.written_offset() => Some(epoch),
+            _ => log.with_epochs(|epochs| epochs.epoch_at(offset)),
         });
         OffsetQueryResult::Offset { timestamp, offset, epoch }
     }

@@ -6,6 +6,7 @@
 //! Invariant: a local segment or a WAL object is deleted only if its remote copy is certain. While the remote segment
 //! metadata is not loaded, nothing counts as copied.
 
+use std::cell::Cell;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -18,14 +19,14 @@ use sakia_protocol::fetch_response::AbortedTransaction;
 use sakia_protocol::ids::Offset;
 
 use super::LocalReplica;
-use super::messages::{RemoteClient, RemoteLookupParams};
+use super::messages::{ConsumerFetchParams, RemoteClient, RemoteLookupParams};
 
 pub enum RemoteRead {
     /// Whole record batches, and the aborted transactions that overlap them.
     Records { records: Vec<Bytes>, aborted: Vec<AbortedTransaction> },
     /// The records or their metadata are not in memory yet. The partition's readers are notified when they arrive.
     Pending,
-    /// The next batch does not fit the [`ReadBounds`].
+    /// The next batch does not fit the [`ReadBounds`], or its download is left to a later fetch.
     Withheld,
     /// This follower knows no remote segment with the records. The leader's local log may still have them.
     LeaderOnly,
@@ -33,6 +34,28 @@ pub enum RemoteRead {
     Failed,
     /// Tiered storage has no more records in the range. The read continues in the local log at this offset.
     ContinueLocally(Offset),
+}
+
+/// What one attempt of a consumer's fetch has taken from tiered storage on this shard so far. The [`RemoteReader`]
+/// updates it, so that a fetch of many partitions downloads no more than its response can hold.
+pub struct RemoteFetch<'a> {
+    pub consumer: &'a ConsumerFetchParams,
+    /// This shard's share of the response.
+    pub bytes_max: usize,
+    /// The records that earlier partitions have returned.
+    pub returned_bytes: Cell<usize>,
+    /// The downloads that earlier partitions are waiting for.
+    pub pending_bytes: Cell<usize>,
+}
+
+impl<'a> RemoteFetch<'a> {
+    pub fn new(consumer: &'a ConsumerFetchParams, bytes_max: usize) -> Self {
+        Self { consumer, bytes_max, returned_bytes: Cell::new(0), pending_bytes: Cell::new(0) }
+    }
+
+    pub fn claimed_bytes(&self) -> usize {
+        self.returned_bytes.get() + self.pending_bytes.get()
+    }
 }
 
 /// A timestamp lookup in the remote segments of a partition.
@@ -85,7 +108,7 @@ pub trait RemoteReader {
     fn confirmed_copied_end(&self, replica: &LocalReplica) -> Offset;
 
     /// Returns the batches that are cached and starts to download those that are not. It never waits for the store.
-    fn read(&self, replica: &LocalReplica, client: Option<&Arc<RemoteClient>>, bounds: ReadBounds) -> RemoteRead;
+    fn read(&self, replica: &LocalReplica, fetch: &RemoteFetch<'_>, bounds: ReadBounds) -> RemoteRead;
 
     /// Finds the first remote record that matches a timestamp query.
     fn offset_for_timestamp<'a>(
@@ -166,8 +189,8 @@ impl<'a> RemoteLog<'a> {
         self.confirmed_copied_end().min(self.replica.high_watermark()).max(self.replica.log.log_start_offset())
     }
 
-    pub(super) fn read(&self, client: Option<&Arc<RemoteClient>>, bounds: ReadBounds) -> RemoteRead {
-        self.reader().map_or(RemoteRead::Failed, |reader| reader.read(self.replica, client, bounds))
+    pub(super) fn read(&self, fetch: &RemoteFetch<'_>, bounds: ReadBounds) -> RemoteRead {
+        self.reader().map_or(RemoteRead::Failed, |reader| reader.read(self.replica, fetch, bounds))
     }
 
     pub fn aux_state(&self, log_start: Offset, local_start: Offset) -> RemoteAuxState {

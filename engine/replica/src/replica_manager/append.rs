@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 use std::time::Duration;
 
-use sakia_io::{TaskPriority, now, spawn, timeout, wall_clock_ms};
+use sakia_io::{TaskPriority, now, should_yield, spawn, timeout, wall_clock_ms, yield_to_io};
 use sakia_log::AppendOrigin;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::batch::CheckedBatch;
@@ -106,6 +106,27 @@ impl ReplicaManager {
             return Ok(());
         }
         let PendingBatch { produce, index, batch, origin, .. } = pending;
+        if let Some(throttle) = partition.log().throttle_new_producer(batch.header())
+            && partition.is_leader()
+        {
+            produce.delay_response(throttle.delay);
+            if throttle.is_rejected {
+                partition.metrics().failed_produce_requests.increment();
+                // Every client retries after this error, and none changes its producer epoch.
+                let message = "The broker has no memory for another producer (memory.client.state.bytes).";
+                let code = ErrorCode::RequestTimedOut;
+                self.producer_order.record_new_producer_rejection(pending.key, batch.header().producer, code, now());
+                produce.set_result(*index, Err(PartitionError::with_message(code, message)));
+                return Ok(());
+            }
+        }
+        let is_in_log = |batch| partition.log().has_sequence(batch);
+        if self.producer_order.may_follow_untracked(pending.key, batch.header().producer, now, is_in_log)
+            && partition.is_leader()
+        {
+            self.reject(pending, PartitionError::code(ErrorCode::RequestTimedOut));
+            return Ok(());
+        }
         match partition.append_as_leader(batch, *origin, produce.acks, now_ms) {
             Ok(ack) => partition.replica().notify_when_acknowledged(ack, produce.acks, produce.clone(), *index),
             Err(LeaderAppendError::Rejected(error)) => {
@@ -132,13 +153,20 @@ impl ReplicaManager {
                         && !self.reject_if_out_of_order(&partition, &blocked.pending)
                 });
             }
-            let Err(cause) = self.append_from_queue(&partition, &mut queue) else { return };
+            let appended = self.append_from_queue(&partition, &mut queue);
+            if queue.is_empty() {
+                return;
+            }
             self.blocked_batches.0.borrow_mut().insert(key, queue);
-            let _ = timeout(BLOCKED_CHECK_INTERVAL, cause.wait(partition.log())).await;
+            match appended {
+                Ok(()) => yield_to_io().await,
+                Err(cause) => drop(timeout(BLOCKED_CHECK_INTERVAL, cause.wait(partition.log())).await),
+            }
         }
     }
 
-    /// Appends or rejects batches from the front of the queue, until it is empty or a batch has to wait.
+    /// Appends or rejects batches from the front of the queue, until it is empty, a batch has to wait, or the task
+    /// has used up its time slice.
     fn append_from_queue(&self, partition: &Partition, queue: &mut VecDeque<BlockedBatch>) -> Result<(), Backpressure> {
         let now_ms = wall_clock_ms();
         while let Some(blocked) = queue.front() {
@@ -146,6 +174,9 @@ impl ReplicaManager {
                 self.try_append(partition, &blocked.pending, now_ms)?;
             }
             queue.pop_front();
+            if should_yield() {
+                break;
+            }
         }
         Ok(())
     }
@@ -246,7 +277,8 @@ impl ReplicaManager {
 
     /// Returns an error that names the current leader if it sends the producer to another broker (KIP-951).
     fn error_with_leader(&self, key: &TopicIdPartition, code: ErrorCode) -> PartitionError {
-        let current_leader = if code == ErrorCode::NotLeaderOrFollower { self.metadata().leader_of(key) } else { None };
+        let current_leader =
+            if code == ErrorCode::NotLeaderOrFollower { self.metadata().current_leader(key) } else { None };
         PartitionError { current_leader, ..PartitionError::code(code) }
     }
 }

@@ -1,5 +1,6 @@
 //! Collects a shard's part of the DescribeReplicas and DescribeProducers responses.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::rc::Rc;
@@ -127,7 +128,7 @@ pub(super) fn describe_producers(partition: &Partition) -> Vec<ProducerState> {
     partition.log().with_producers(|producers| producers.iter().map(describe_producer).collect())
 }
 
-fn describe_producer((id, producer): (ProducerId, &ProducerEntry)) -> ProducerState {
+fn describe_producer((id, producer): (ProducerId, Cow<'_, ProducerEntry>)) -> ProducerState {
     ProducerState {
         producer_id: id.get(),
         producer_epoch: producer.epoch.get().into(),

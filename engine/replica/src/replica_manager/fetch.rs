@@ -12,7 +12,9 @@ use usize_cast::FromUsize;
 use super::ReplicaManager;
 use super::messages::{ConsumerFetchRequest, ReplicaFetchRequest};
 use super::prefetch::PrefetchWindow;
+use crate::pacing::pace;
 use crate::partition::messages::FetchPartitionData;
+use crate::partition::remote_reader::RemoteFetch;
 use crate::partition::{ConsumerRead, Partition, ReplicaRead};
 
 impl ReplicaManager {
@@ -20,7 +22,9 @@ impl ReplicaManager {
         let ConsumerFetchRequest { reads, mut bytes_max, mut at_least_one, consumer, waiter, reply } = request;
         let mut results = Vec::with_capacity(reads.len());
         let mut prefetches = PrefetchWindow::default();
+        let remote = RemoteFetch::new(&consumer, bytes_max);
         for (index, read) in reads.iter().enumerate() {
+            pace(index).await;
             let Some(partition) = self.partition(&read.key) else {
                 results.push(read.error(self.logs.missing_partition_error(&read.key), &self.context.metadata).into());
                 continue;
@@ -32,8 +36,9 @@ impl ReplicaManager {
                 prefetches.advance_to(index, &reads, bytes_max, &self.partitions).await;
             }
             let limit = read.bytes_max.min(bytes_max);
-            let result =
-                ConsumerRead { partition: &partition, read, consumer: &consumer }.run(limit, at_least_one).await;
+            let result = ConsumerRead { partition: &partition, read, consumer: &consumer, remote: &remote }
+                .run(limit, at_least_one)
+                .await;
             count_fetch(&partition, &result.data);
             let len = result.data.record_bytes();
             if len > 0 {
@@ -50,7 +55,8 @@ impl ReplicaManager {
         let ReplicaFetchRequest { reads, bytes_max, replica, waiter, reply } = request;
         let mut budget = ResponseBudget::new(u64::from_usize(bytes_max)).shared(self.shards.len());
         let mut results = Vec::with_capacity(reads.len());
-        for read in &reads {
+        for (index, read) in reads.iter().enumerate() {
+            pace(index).await;
             let Some(partition) = self.partition(&read.key) else {
                 results.push(read.error(self.logs.missing_partition_error(&read.key), &self.context.metadata).into());
                 continue;

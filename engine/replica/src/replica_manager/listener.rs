@@ -1,7 +1,9 @@
 //! Notifications from the replica manager to its own parts and to the services above it.
 
 use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::rc::{Rc, Weak};
+use std::sync::Arc;
 
 use sakia_config::BrokerConfig;
 use sakia_metadata::image::PartitionImage;
@@ -50,8 +52,8 @@ pub trait ReplicaListener {
     /// The topic was created, extended or deleted.
     fn on_topic_changed(self: Rc<Self>, _topic: &str) {}
 
-    /// The topic was removed from the metadata image.
-    fn on_topic_deleted(self: Rc<Self>, _topic: &str) {}
+    /// The topics were removed from the metadata image.
+    fn on_topics_deleted(self: Rc<Self>, _topics: Arc<BTreeSet<String>>) {}
 
     /// A dynamic config of this broker has changed.
     fn on_broker_config_changed(self: Rc<Self>, _config: &BrokerConfig) {}

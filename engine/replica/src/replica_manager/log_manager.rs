@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering;
 use sakia_config::TopicConfig;
 use sakia_controller::command::ReplicaFailure;
 use sakia_io::fs::is_disk_full;
-use sakia_io::{OneshotSender, Sender, TaskPriority, random_u64, spawn, timeout, wall_clock_ms};
+use sakia_io::{OneshotSender, Sender, TaskPriority, maybe_yield, random_u64, spawn, timeout, wall_clock_ms};
 use sakia_log::log_dir::{PartitionDir, delete_partition, mark_stray, read_topic_id, restore_stray};
 use sakia_log::{DISK_FULL_RETRY_INTERVAL, Journal, Log, LogError, RecoveryInfo};
 use sakia_metadata::Image;
@@ -306,9 +306,11 @@ impl LogManager {
             .filter(|key| !self.partitions.contains(key))
     }
 
-    pub(super) fn log_sizes(&self) -> Vec<LogSize> {
+    pub(super) async fn log_sizes(self: Rc<Self>) -> Vec<LogSize> {
         let mut sizes = Vec::new();
-        for (&key, partition) in self.partitions.ordered().iter() {
+        for key in self.partitions.keys() {
+            maybe_yield().await;
+            let Some(partition) = self.partitions.get(&key) else { continue };
             let log = partition.log();
             let log_dir = partition.log_dir().index;
             let topic = partition.topic().to_owned();

@@ -1,15 +1,15 @@
 //! The background tasks that maintain a shard's partitions.
 //!
 //! ISR and upload deadlines, segment rolls and flushes are driven by the shard's maintenance queue, which holds only
-//! the partitions that have changed or have a deadline (see `partition::maintenance`). Retention and a rare sweep are
-//! the only tasks that visit every partition. All of them yield regularly, so that they do not delay requests.
+//! the partitions that have changed or have a deadline (see `partition::maintenance`). Only retention, the expiry of
+//! producers and a rare sweep visit every partition. All of them yield regularly, so that they do not delay requests.
 
 use std::collections::BTreeSet;
 use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
-use sakia_io::{TaskPriority, now, sleep, spawn, timeout, wall_clock_ms, yield_to_io};
+use sakia_io::{TaskPriority, maybe_yield, now, sleep, spawn, timeout, wall_clock_ms, yield_to_io};
 use sakia_log::LogError;
 use sakia_protocol::ids::TopicIdPartition;
 use sakia_replication::limits::REFERENCE_READ_MAX;
@@ -51,7 +51,12 @@ impl Maintenance {
         spawn(TaskPriority::Background, self.clone().run_sweep_loop()).detach();
         spawn(TaskPriority::Background, self.clone().run_wal_index_expiry_loop()).detach();
         spawn(TaskPriority::Background, self.clone().run_retention_loop()).detach();
+        spawn(TaskPriority::Background, self.clone().run_producer_expiry_loop()).detach();
         spawn(TaskPriority::Background, self.cleaner.clone().run()).detach();
+        // Eviction has to keep up with the appends, which run in the foreground.
+        let memory = self.context.producer_memory.clone();
+        let logs = move || self.partitions.ordered().values().map(|partition| partition.log().clone()).collect();
+        spawn(TaskPriority::Foreground, memory.run_eviction_loop(logs)).detach();
     }
 
     async fn run_maintenance_loop(self: Rc<Self>) {
@@ -97,6 +102,17 @@ impl Maintenance {
         }
     }
 
+    async fn run_producer_expiry_loop(self: Rc<Self>) {
+        loop {
+            sleep(self.context.config.transactions.producer_id_expiration_check_interval).await;
+            let expiration = self.context.metadata.broker_config().current().transactions.producer_id_expiration;
+            for partition in self.partitions.keys().iter().filter_map(|key| self.partitions.get(key)) {
+                partition.log().expire_producers(wall_clock_ms(), expiration);
+                maybe_yield().await;
+            }
+        }
+    }
+
     async fn run_retention_loop(self: Rc<Self>) {
         loop {
             sleep(self.context.config.retention_check_interval).await;
@@ -104,9 +120,7 @@ impl Maintenance {
                 self.expire_uncopied_segments(keys).await;
                 // Each partition is looked up in its turn, because it may have been removed in the meantime.
                 for partition in keys.iter().filter_map(|key| self.partitions.get(key)) {
-                    let expiration =
-                        self.context.metadata.broker_config().current().transactions.producer_id_expiration;
-                    partition.log().expire_producers(wall_clock_ms(), expiration);
+                    maybe_yield().await;
                     if let Err(error) = apply_retention(&partition).await {
                         partition.log_dir().report_error(partition.key(), &error);
                     }

@@ -330,7 +330,7 @@ impl ReplicaManager {
             ReplicaMessage::LogDirFailed => self.logs.on_log_dir_failed(&self.reconcile_queue),
             ReplicaMessage::Checkpoint { log_dir, reply } => drop(reply.send(self.checkpoint_state(log_dir))),
             ReplicaMessage::Survey { reply } => drop(reply.send(self.mover.survey())),
-            ReplicaMessage::LogSizes { reply } => drop(reply.send(self.logs.log_sizes())),
+            ReplicaMessage::LogSizes { reply } => respond_later(reply, self.logs.clone().log_sizes()),
             ReplicaMessage::DescribeReplicas { query, reply } => {
                 let description = describe::describe_replicas(self.partitions.clone(), self.id, query);
                 spawn(TaskPriority::Background, async move { drop(reply.send(description.await)) }).detach();
@@ -360,6 +360,7 @@ impl ReplicaManager {
         self.publish_role_gauges();
         self.cleaner.publish_gauges();
         self.gauges.publish_delays();
+        self.context.producer_memory.record_usage();
         if self.id.index() == 0 {
             self.logs.publish_gauges();
         }

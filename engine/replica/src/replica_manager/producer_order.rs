@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use sakia_io::Instant;
-use sakia_log::producers::is_at_or_after;
+use sakia_log::producers::{NEW_PRODUCER_DELAY_MAX, is_at_or_after};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::batch::BatchProducer;
 use sakia_protocol::ids::{ProducerEpoch, ProducerId, TopicIdPartition};
@@ -18,9 +18,16 @@ use sakia_protocol::ids::{ProducerEpoch, ProducerId, TopicIdPartition};
 /// The maximum number of tracked producers per shard. Further producers may get `OUT_OF_ORDER_SEQUENCE_NUMBER`.
 const TRACKED_PRODUCERS_MAX: usize = 10_000;
 
+/// Rejected new producers are tracked only below this count, so that a flood of them leaves room for the others.
+const TRACKED_NEW_PRODUCERS_MAX: usize = TRACKED_PRODUCERS_MAX / 2;
+
 /// How long the guard waits for a rejected batch to be retried. Clients retry within a second (`retry.backoff.max.ms`).
 /// A producer that has abandoned the batch is out of order afterwards, as in Kafka.
 const RETRY_WINDOW: Duration = Duration::from_secs(5);
+const _: () = assert!(NEW_PRODUCER_DELAY_MAX.as_secs() + 1 < RETRY_WINDOW.as_secs());
+
+/// The minimum time between two searches of a full map for expired entries.
+const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A batch that must be retried before its producer's later batches are accepted.
 #[derive(Clone, Copy, Debug)]
@@ -35,8 +42,11 @@ struct RejectedBatch {
 #[derive(Default)]
 pub(super) struct ProducerOrderGuard {
     rejected: RefCell<BTreeMap<(TopicIdPartition, ProducerId), RejectedBatch>>,
+    /// The partitions that have rejected a new producer without tracking it, and until when its retry is expected.
+    untracked: RefCell<BTreeMap<TopicIdPartition, Instant>>,
     /// When the newest entry expires. Entries of producers that have moved to another leader are removed then.
     all_expire_at: Cell<Instant>,
+    next_sweep_at: Cell<Instant>,
 }
 
 impl ProducerOrderGuard {
@@ -88,20 +98,62 @@ impl ProducerOrderGuard {
         if !is_retriable(code) {
             return;
         }
-        let mut rejected = self.rejected.borrow_mut();
+        let rejected = self.rejected.borrow();
         if rejected
             .get(&(key, id))
             .is_some_and(|first| first.epoch == epoch && is_at_or_after(sequence, first.sequence))
         {
             return;
         }
-        if rejected.len() >= TRACKED_PRODUCERS_MAX {
-            rejected.retain(|_, first| now < first.until);
-        }
-        if rejected.len() < TRACKED_PRODUCERS_MAX {
-            rejected.insert((key, id), RejectedBatch { epoch, sequence, code, until: now + RETRY_WINDOW });
+        drop(rejected);
+        if self.has_room(TRACKED_PRODUCERS_MAX, now) {
+            let first = RejectedBatch { epoch, sequence, code, until: now + RETRY_WINDOW };
+            self.rejected.borrow_mut().insert((key, id), first);
             self.all_expire_at.set(now + RETRY_WINDOW);
         }
+    }
+
+    /// Records the rejection of a producer that the partition does not know.
+    pub(super) fn record_new_producer_rejection(
+        &self,
+        key: TopicIdPartition,
+        producer: Option<BatchProducer>,
+        code: ErrorCode,
+        now: Instant,
+    ) {
+        if self.has_room(TRACKED_NEW_PRODUCERS_MAX, now) {
+            self.record_rejection(key, producer, code, now);
+        } else {
+            self.untracked.borrow_mut().insert(key, now + RETRY_WINDOW);
+        }
+    }
+
+    /// Returns whether the batch may be the successor of a new producer's batch whose rejection was not tracked. The
+    /// log would accept it, because an unknown producer may start at any sequence number.
+    pub(super) fn may_follow_untracked(
+        &self,
+        key: TopicIdPartition,
+        producer: Option<BatchProducer>,
+        now: impl FnOnce() -> Instant,
+        is_in_log: impl FnOnce(BatchProducer) -> bool,
+    ) -> bool {
+        let Some(until) = self.untracked.borrow().get(&key).copied() else { return false };
+        if now() >= until {
+            self.untracked.borrow_mut().remove(&key);
+            return false;
+        }
+        let Some(BatchProducer { id, epoch, base_sequence: Some(sequence) }) = producer else { return false };
+        sequence > 0 && !is_in_log(BatchProducer { id, epoch, base_sequence: Some(sequence - 1) })
+    }
+
+    fn has_room(&self, producers_max: usize, now: Instant) -> bool {
+        let mut rejected = self.rejected.borrow_mut();
+        if rejected.len() >= producers_max && now >= self.next_sweep_at.get() {
+            self.next_sweep_at.set(now + SWEEP_INTERVAL);
+            rejected.retain(|_, first| now < first.until);
+            self.untracked.borrow_mut().retain(|_, until| now < *until);
+        }
+        rejected.len() < producers_max
     }
 }
 
@@ -181,6 +233,27 @@ mod tests {
         let guard = ProducerOrderGuard::default();
         guard.record_rejection(KEY, batch(1, 0, 10), ErrorCode::RecordListTooLarge, at(0));
         assert_eq!(guard.check(KEY, batch(1, 0, 14), at(1), |_| false), None);
+    }
+
+    #[test]
+    fn flood_of_new_producers_neither_fills_the_guard_nor_lets_a_batch_overtake() {
+        let guard = ProducerOrderGuard::default();
+        let producers = i64::try_from(TRACKED_PRODUCERS_MAX).unwrap();
+        for id in 0..=producers {
+            guard.record_new_producer_rejection(KEY, batch(id, 0, 0), CODE, at(0));
+        }
+        let other = TopicIdPartition { partition: PartitionIndex::new(1), ..KEY };
+        guard.record_rejection(other, batch(1, 0, 10), CODE, at(0));
+        assert_eq!(guard.check(other, batch(1, 0, 14), at(1), |_| false), Some(CODE));
+
+        let is_held = |key: TopicIdPartition, sequence: i32, now: Instant, is_in_log: bool| {
+            guard.may_follow_untracked(key, batch(producers, 0, sequence), || now, |_| is_in_log)
+        };
+        assert!(is_held(KEY, 1, at(1), false));
+        assert!(!is_held(KEY, 0, at(1), false), "the retry of the first batch");
+        assert!(!is_held(KEY, 1, at(1), true), "the first batch has been appended");
+        assert!(!is_held(other, 1, at(1), false));
+        assert!(!is_held(KEY, 1, at(0) + RETRY_WINDOW, false));
     }
 
     #[test]

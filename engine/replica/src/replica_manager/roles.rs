@@ -7,11 +7,12 @@
 //! waits only for the disk, so a task that waits for its directory always gets it. Role changes run concurrently. When
 //! nothing is left, the shard publishes the metadata index that it has applied.
 
+use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
-use sakia_io::{OneshotSender, TaskPriority, poll_disk_progress, sleep, spawn};
+use sakia_io::{OneshotSender, TaskPriority, maybe_yield, poll_disk_progress, sleep, spawn};
 use sakia_log::LogError;
 use sakia_metadata::event::ConfigsSet;
 use sakia_metadata::image::{ConfigResource, PartitionImage};
@@ -30,6 +31,9 @@ impl ReplicaManager {
         match update {
             ClusterUpdate::Image { index, image } => self.apply_image(index, &image),
             ClusterUpdate::Delta { index, events } => self.apply_delta(index, &events),
+            ClusterUpdate::Barrier { reply } => {
+                let _ = reply.send(());
+            }
             ClusterUpdate::PauseAndDrain { reply } => self.transfer_all_leaderships(reply),
             ClusterUpdate::CheckProgress { reply } => {
                 // The control thread stops waiting when the process is exiting.
@@ -47,10 +51,8 @@ impl ReplicaManager {
         if is_first {
             self.logs.locate_existing_logs(image, |key| self.should_host(key));
         }
-        for topic in previous.topics().filter(|topic| image.topic(&topic.id).is_none()) {
-            self.partitions.listeners.notify(|listener| listener.on_topic_deleted(&topic.name));
-            self.on_topic_changed(&topic.name);
-        }
+        let deleted = previous.topics().filter(|topic| image.topic(&topic.id).is_none());
+        self.on_topics_deleted(deleted.map(|topic| topic.name.clone()).collect());
         for topic in image.topics() {
             if previous.topic(&topic.id).is_none_or(|known| known.partitions.len() != topic.partitions.len()) {
                 self.on_topic_changed(&topic.name);
@@ -63,6 +65,7 @@ impl ReplicaManager {
 
     fn apply_delta(&self, index: MetadataIndex, events: &[Event]) {
         let synced_coordinator_topics = self.metadata().syncs_coordinator_topics();
+        let mut deleted = BTreeSet::new();
         for event in events {
             // A deletion's partitions are only in the old image, and a creation's only in the new one.
             let affected_before = self.affected_partitions(event);
@@ -75,8 +78,7 @@ impl ReplicaManager {
                     }
                 }
                 Event::TopicDeleted(event) => {
-                    self.partitions.listeners.notify(|listener| listener.on_topic_deleted(&event.name));
-                    self.on_topic_changed(&event.name);
+                    deleted.insert(event.name.clone());
                 }
                 Event::ConfigsSet(ConfigsSet {
                     resource: ConfigResource::Cluster | ConfigResource::Broker(_), ..
@@ -94,6 +96,7 @@ impl ReplicaManager {
                 self.on_brokers_changed();
             }
         }
+        self.on_topics_deleted(deleted);
         if self.metadata().syncs_coordinator_topics() != synced_coordinator_topics {
             self.queue_owned(self.keys_in_image());
         }
@@ -118,6 +121,14 @@ impl ReplicaManager {
 
     fn on_topic_changed(&self, topic: &str) {
         self.partitions.listeners.notify(|listener| listener.on_topic_changed(topic));
+    }
+
+    fn on_topics_deleted(&self, topics: BTreeSet<String>) {
+        if !topics.is_empty() {
+            let topics = Arc::new(topics);
+            self.partitions.listeners.notify(|listener| listener.on_topics_deleted(topics.clone()));
+            topics.iter().for_each(|topic| self.on_topic_changed(topic));
+        }
     }
 
     fn queue_owned(&self, keys: impl IntoIterator<Item = TopicIdPartition>) {
@@ -194,6 +205,8 @@ impl ReplicaManager {
             while !lifecycle.is_stopping() {
                 if let Some(key) = queue.start_removal() {
                     self.clone().reconcile(key).await;
+                    // The removal of a partition that was never here does not wait for anything.
+                    maybe_yield().await;
                 } else if let Some(key) = queue.start_role_change() {
                     spawn(TaskPriority::Foreground, self.clone().reconcile(key)).detach();
                 } else {

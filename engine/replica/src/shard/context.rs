@@ -14,7 +14,7 @@ use sakia_log::cleaner::CompactionConfig;
 use sakia_log::index::IndexConfig;
 use sakia_log::retention::RetentionConfig;
 use sakia_log::segment::RollConfig;
-use sakia_log::{DeletedRecords, LogConfig, LogResources, OpenFiles, ReadCache, TailMemory};
+use sakia_log::{DeletedRecords, LogConfig, LogResources, OpenFiles, ProducerMemory, ReadCache, TailMemory};
 use sakia_metadata::image::WalAck;
 use sakia_protocol::ids::TopicIdPartition;
 use sakia_replication::{IsrProposal, WalIndex};
@@ -41,6 +41,7 @@ pub struct ShardContext {
     pub(crate) metadata: MetadataCache,
     pub lifecycle: Lifecycle,
     tail_memory: Rc<TailMemory>,
+    pub(crate) producer_memory: Rc<ProducerMemory>,
     open_files: Rc<OpenFiles>,
     search_permit: Rc<Semaphore>,
     pub(crate) read_cache: Rc<ReadCache>,
@@ -76,8 +77,14 @@ impl ShardContext {
         quotas: ReplicationQuotas,
     ) -> Self {
         let read_cache = ReadCache::new(config.memory.read_cache_bytes / shard_count, metrics.read_cache.clone());
+        let producer_memory = ProducerMemory::new(
+            config.memory.client_state_bytes / 4 * 3 / shard_count,
+            config.transactions.producer_id_eviction_idle,
+            metrics.producer_state_limit.clone(),
+        );
         Self {
             shard_id,
+            producer_memory,
             wal_totals: metrics.wal_totals(),
             metrics,
             metadata: MetadataCache::new(config.clone()),
@@ -115,9 +122,10 @@ impl ShardContext {
     }
 
     /// Returns the name of each memory pool of the shard's partitions, with the number of bytes in use.
-    pub fn memory_in_use(&self) -> [(&'static str, usize); 3] {
+    pub fn memory_in_use(&self) -> [(&'static str, usize); 4] {
         [
             ("tail", self.tail_memory.in_use()),
+            ("producer_state", self.producer_memory.in_use()),
             ("read_cache", self.read_cache.in_use()),
             ("wal_index", self.wal_index.borrow().bytes()),
         ]
@@ -127,6 +135,7 @@ impl ShardContext {
     pub(crate) fn log_resources(&self, log_dir: &LogDirHandle) -> LogResources {
         LogResources {
             memory: self.tail_memory.clone(),
+            producer_memory: self.producer_memory.clone(),
             open_files: self.open_files.clone(),
             journal: log_dir.journal.clone(),
             search_permit: self.search_permit.clone(),

@@ -5,13 +5,13 @@
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use sakia_controller::limits::CLUSTER_PARTITIONS_MAX;
+use sakia_controller::limits::ADMIN_ENTRIES_MAX;
 use sakia_io::Signal;
 use sakia_log::log_dir::PartitionDir;
 use sakia_protocol::ids::{Offset, TopicIdPartition};
 
 /// The maximum number of preferred directories. Clients can name any partition, so the first is dropped at the limit.
-const PREFERENCES_MAX: usize = CLUSTER_PARTITIONS_MAX;
+const PREFERENCES_MAX: usize = ADMIN_ENTRIES_MAX;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct LogDirMove {

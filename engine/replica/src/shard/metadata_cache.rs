@@ -11,9 +11,10 @@ use std::sync::Arc;
 use sakia_config::internal_topics::{OFFSETS_TOPIC, TRANSACTION_STATE_TOPIC, WAL_METADATA_TOPIC, is_internal};
 use sakia_config::{BrokerConfig, CORDONED_LOG_DIRS, CleanupPolicy, DynamicBrokerConfig, TopicConfig};
 use sakia_io::Signal;
-use sakia_metadata::event::ConfigsSet;
+use sakia_metadata::event::{ConfigsSet, TopicDeleted};
 use sakia_metadata::image::{BrokerImage, BrokerState, ConfigResource, TopicImage, WalAck};
 use sakia_metadata::{Event, Image};
+use sakia_protocol::fetch_response::CurrentLeader;
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, LeaderEpoch, MetadataIndex, TopicId, TopicIdPartition};
 use sakia_remote::cost::ZoneRelation;
 use sakia_remote::tiered::{TIER_METADATA_MIN_INSYNC_REPLICAS, TIER_METADATA_TOPIC};
@@ -23,12 +24,13 @@ use tracing::warn;
 pub struct MetadataCache {
     config: Arc<BrokerConfig>,
     broker_config: DynamicBrokerConfig,
-    image: RefCell<Image>,
+    /// An update copies the image if a request still has a [snapshot](Self::snapshot) of it.
+    image: RefCell<Arc<Image>>,
     /// The index of the last applied metadata entry, or `None` before the first image.
     index: Cell<Option<MetadataIndex>>,
     /// Raised when the first image arrives.
     loaded: Signal,
-    /// Parsed topic configs. Cleared whenever any config changes.
+    /// The parsed configs of topics in the image. An entry is removed when its topic or a default changes.
     topic_configs: RefCell<BTreeMap<TopicId, Rc<TopicConfig>>>,
     /// Whether any topic has had `remote.wal.ack=object` since this process started.
     has_object_acks: Cell<bool>,
@@ -55,7 +57,7 @@ impl MetadataCache {
         if image.topics().any(|topic| topic.wal_ack() == WalAck::Object) {
             self.has_object_acks.set(true);
         }
-        let previous = self.image.replace(image);
+        let previous = Arc::unwrap_or_clone(self.image.replace(Arc::new(image)));
         self.topic_configs.borrow_mut().clear();
         self.index.set(Some(index));
         self.loaded.raise();
@@ -64,9 +66,11 @@ impl MetadataCache {
 
     /// Applies one event of the metadata entry at `index`. Call [`Self::set_index`] after the entry's last event.
     pub(crate) fn apply(&self, index: MetadataIndex, event: &Event) {
-        self.image.borrow_mut().apply(index, event);
-        if matches!(event, Event::ConfigsSet(_) | Event::TopicDeleted(_)) {
-            self.topic_configs.borrow_mut().clear();
+        Arc::make_mut(&mut self.image.borrow_mut()).apply(index, event);
+        if let Event::ConfigsSet(ConfigsSet { resource: ConfigResource::Topic(topic_id), .. })
+        | Event::TopicDeleted(TopicDeleted { topic_id, .. }) = event
+        {
+            self.topic_configs.borrow_mut().remove(topic_id);
         }
         let configured = match event {
             Event::TopicCreated(event) => event.topic.id,
@@ -123,6 +127,11 @@ impl MetadataCache {
         read(&self.image.borrow())
     }
 
+    /// Returns the current image, for work that yields or runs on another thread. Do not keep it during a long wait.
+    pub fn snapshot(&self) -> Arc<Image> {
+        self.image.borrow().clone()
+    }
+
     pub fn topic_name(&self, id: &TopicId) -> Option<String> {
         self.with_image(|image| image.topic(id).map(|topic| topic.name.clone()))
     }
@@ -133,7 +142,10 @@ impl MetadataCache {
             return cached.clone();
         }
         let config = Rc::new(self.resolve_topic_config(topic));
-        self.topic_configs.borrow_mut().insert(topic.id, config.clone());
+        // The caller may have the topic from an earlier image.
+        if self.with_image(|image| image.topic(&topic.id).is_some_and(|current| current.configs == topic.configs)) {
+            self.topic_configs.borrow_mut().insert(topic.id, config.clone());
+        }
         config
     }
 
@@ -267,6 +279,13 @@ impl MetadataCache {
         let image = self.image.borrow();
         let partition = image.partition(key)?;
         Some((partition.leader?, partition.leader_epoch))
+    }
+
+    /// Like [`Self::leader_of`], for a response (KIP-951), which has the epoch even if there is no leader.
+    pub fn current_leader(&self, key: &TopicIdPartition) -> Option<CurrentLeader> {
+        let image = self.image.borrow();
+        let partition = image.partition(key)?;
+        Some(CurrentLeader { leader_id: partition.leader, leader_epoch: partition.leader_epoch })
     }
 
     /// Returns whether the log directory of `broker`'s replica has failed.

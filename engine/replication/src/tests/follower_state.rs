@@ -1,12 +1,11 @@
 //! Tests the follower state (ordering, buffer limits and high watermark) and follower fetching.
 
 use bytes::Bytes;
-use sakia_protocol::api::error::ErrorCode;
 
 use super::super::follower::{
     BatchSpan, DropReason, FetchedSlice, FollowerInit, FollowerState, OfferResult, SliceMismatch, first_needed,
 };
-use super::super::follower_fetching::{check_follower_read, preferred_replica};
+use super::super::follower_fetching::preferred_replica;
 use super::super::limits::{BUFFERED_BYTES_MAX, BUFFERED_SLICES_MAX};
 use super::*;
 
@@ -174,14 +173,6 @@ fn preferred_replica_is_in_rack_in_sync_and_has_the_offset() {
     assert_eq!(to(&leader, "c", 50), None);
     leader.on_broker_change(THIRD, None);
     assert_eq!(to(&leader, "b", 80), Some(OTHER));
-}
-
-#[test]
-fn lagging_follower_does_not_return_out_of_range() {
-    assert_eq!(check_follower_read(at(4), at(5), at(9)), Err(ErrorCode::OffsetOutOfRange));
-    assert_eq!(check_follower_read(at(5), at(5), at(9)), Ok(()));
-    assert_eq!(check_follower_read(at(9), at(5), at(9)), Ok(()));
-    assert_eq!(check_follower_read(at(10), at(5), at(9)), Err(ErrorCode::OffsetNotAvailable));
 }
 
 #[test]

@@ -155,6 +155,8 @@ pub struct SaslServerConfig {
     pub max_session_lifetimes: BTreeMap<String, Duration>,
     /// `connection.failed.authentication.delay.ms`.
     pub failure_delay: Duration,
+    /// `sasl.server.max.receive.size`: the maximum size of a frame during an authentication, without its length prefix.
+    pub max_frame_bytes: usize,
 }
 
 /// How a listener validates OAUTHBEARER tokens. The keys start with `sasl.oauthbearer.`.

@@ -95,7 +95,8 @@ pub(super) fn read_server(root: &Scope<'_>, listener: &str) -> SaslServerConfig 
     const HANDLER: &str = "sasl.server.callback.handler.class";
     let scope = root.listener(listener);
     let failure_delay = Duration::from_millis(scope.number("connection.failed.authentication.delay.ms"));
-    let mut config = SaslServerConfig { failure_delay, ..SaslServerConfig::default() };
+    let max_frame_bytes = scope.number("sasl.server.max.receive.size");
+    let mut config = SaslServerConfig { failure_delay, max_frame_bytes, ..SaslServerConfig::default() };
     let mechanisms = scope.list(ENABLED_MECHANISMS);
     if mechanisms.is_empty() {
         scope.reject(ENABLED_MECHANISMS, &format!("must enable a mechanism for listener {listener}: {SUPPORTED}"));

@@ -163,7 +163,7 @@ fn select_algorithms(
     if versions.is_empty() {
         return Err(TlsConfigError::NoProtocol);
     }
-    let mut provider = rustls::crypto::ring::default_provider();
+    let mut provider = sakia_crypto::provider();
     let mut supported = std::mem::take(&mut provider.cipher_suites);
     supported.retain(|suite| versions.contains(&suite.version()));
     // AES-128-GCM needs the least CPU time.

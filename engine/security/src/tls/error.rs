@@ -56,7 +56,7 @@ pub enum StoreError {
     NoKey,
     #[error("it contains no certificate")]
     NoCertificate,
-    #[error("the private key is not supported; use RSA with 2048 to 4096 bits, EC with P-256 or P-384, or Ed25519")]
+    #[error("the private key is not supported; use RSA with 2048 to 4096 bits, P-256, P-384, P-521 or Ed25519")]
     UnsupportedKey,
     #[error("the private key does not match the first certificate")]
     KeyMismatch,

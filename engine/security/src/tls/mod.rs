@@ -13,6 +13,7 @@ mod principal_mapper;
 mod stores;
 #[cfg(test)]
 mod tests;
+mod truststore_report;
 mod verifier;
 
 pub use connection::{PLAINTEXT_BYTES_MAX, RECORD_BYTES_MAX, Record, TlsConnection, record_len};
@@ -21,3 +22,4 @@ pub use error::{StoreError, TlsConfigError, describe_error};
 pub use handshake::Handshake;
 pub use principal_mapper::NoMatchingRule;
 pub use stores::{TlsInputs, store_paths, trusted_certificates};
+pub use truststore_report::{SkippedEntry, TruststoreReport};

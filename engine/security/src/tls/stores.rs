@@ -8,7 +8,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use p12_keystore::Pkcs12Archive;
 use rustls::crypto::ring::sign::any_supported_type;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, alg_id};
 use rustls::sign::{CertifiedKey, SigningKey};
 use rustls::time_provider::TimeProvider;
 use x509_parser::certificate::X509Certificate;
@@ -16,6 +16,7 @@ use x509_parser::oid_registry::OID_KEY_TYPE_EC_PUBLIC_KEY;
 
 use super::der::{self, BIT_STRING, EXPLICIT, INTEGER, OBJECT_IDENTIFIER, OCTET_STRING, SEQUENCE};
 use super::error::{StoreError, TlsConfigError, format_date};
+use super::truststore_report::SkippedEntry;
 use crate::Secret;
 use crate::config::{StoreSource, TlsConfig};
 
@@ -54,10 +55,17 @@ pub fn trusted_certificates(
     config: &TlsConfig,
     inputs: &TlsInputs,
 ) -> Result<Vec<CertificateDer<'static>>, TlsConfigError> {
+    truststore_entries(config, inputs).map(|(certificates, _)| certificates)
+}
+
+/// The certificates that a store marks as trusted, and its other entries.
+type TruststoreEntries = (Vec<CertificateDer<'static>>, Vec<SkippedEntry>);
+
+pub(super) fn truststore_entries(config: &TlsConfig, inputs: &TlsInputs) -> Result<TruststoreEntries, TlsConfigError> {
     match &config.truststore {
         Some(source) => decode(source, "ssl.truststore.certificates", config, inputs, Store::into_trusted),
         None if inputs.system_roots.is_empty() => Err(TlsConfigError::NoTrustedCertificates),
-        None => Ok(inputs.system_roots.clone()),
+        None => Ok((inputs.system_roots.clone(), Vec::new())),
     }
 }
 
@@ -160,21 +168,33 @@ impl Store {
         if blocks.is_empty() { Err(StoreError::Malformed) } else { Ok(Self::Pem(blocks)) }
     }
 
-    fn into_trusted(self) -> Result<Vec<CertificateDer<'static>>, StoreError> {
+    fn into_trusted(self) -> Result<TruststoreEntries, StoreError> {
+        let mut skipped = Vec::new();
         let certificates = match self {
-            Self::Pem(blocks) => pem_certificates(&blocks),
+            Self::Pem(blocks) => {
+                // A keystore may also serve as the truststore, so a key is not worth a report.
+                let others =
+                    blocks.iter().filter(|(label, _)| label != "CERTIFICATE" && !label.ends_with("PRIVATE KEY"));
+                let reason = "only PEM blocks with the label CERTIFICATE are read";
+                skipped.extend(others.map(|(label, _)| SkippedEntry { name: label.clone(), reason }));
+                pem_certificates(&blocks)
+            }
             Self::Pkcs12(archive) => {
                 // As in Java, the issuers in the chain of a key are not trusted. A store without keys has no chains,
                 // so its certificates do not need Java's trust attribute, which openssl does not write.
                 let bags = archive.certs.iter();
-                let trusted = bags.filter(|bag| archive.keys.is_empty() || bag.trusted || bag.local_key_id.is_some());
-                trusted.map(|bag| CertificateDer::from(bag.cert.as_der().to_vec())).collect()
+                let (trusted, others): (Vec<_>, Vec<_>) =
+                    bags.partition(|bag| archive.keys.is_empty() || bag.trusted || bag.local_key_id.is_some());
+                let reason = "it is only in the chain of a key; import it as a trusted certificate";
+                let others = others.iter().filter(|bag| trusted.iter().all(|it| it.cert.as_der() != bag.cert.as_der()));
+                skipped.extend(others.map(|bag| SkippedEntry { name: bag.cert.subject().to_owned(), reason }));
+                trusted.iter().map(|bag| CertificateDer::from(bag.cert.as_der().to_vec())).collect()
             }
         };
         for certificate in &certificates {
             parse(certificate)?;
         }
-        if certificates.is_empty() { Err(StoreError::NoCertificate) } else { Ok(certificates) }
+        if certificates.is_empty() { Err(StoreError::NoCertificate) } else { Ok((certificates, skipped)) }
     }
 
     /// Returns the first private key with its chain, which starts with the key's own certificate.
@@ -274,6 +294,10 @@ fn encode_typed(oid: &[u8], value: &[u8]) -> Vec<u8> {
 fn load_key(key: &PrivateKeyDer<'_>, certificate: &X509Certificate<'_>) -> Result<Arc<dyn SigningKey>, StoreError> {
     let loaded = match any_supported_type(key) {
         Ok(loaded) => loaded,
+        Err(_) if has_p521_key(certificate) => {
+            let scalar = sec1_fields(key).and_then(|fields| Some(fields.get(1)?.content));
+            scalar.and_then(sakia_crypto::p521_signing_key).ok_or(StoreError::KeyMismatch)?
+        }
         Err(_) => {
             let completed = add_public_key(key, certificate).ok_or(StoreError::UnsupportedKey)?;
             any_supported_type(&completed).map_err(|_| StoreError::KeyMismatch)?
@@ -283,6 +307,19 @@ fn load_key(key: &PrivateKeyDer<'_>, certificate: &X509Certificate<'_>) -> Resul
     if is_match { Ok(loaded) } else { Err(StoreError::KeyMismatch) }
 }
 
+fn has_p521_key(certificate: &X509Certificate<'_>) -> bool {
+    let fields = der::elements(certificate.public_key().raw).unwrap_or_default();
+    fields.first().is_some_and(|key_type| key_type.content == alg_id::ECDSA_P521.as_ref())
+}
+
+/// Returns the fields of an EC private key, which begin with the version and the scalar (RFC 5915).
+fn sec1_fields<'a>(key: &'a PrivateKeyDer<'_>) -> Option<Vec<der::Element<'a>>> {
+    match key {
+        PrivateKeyDer::Pkcs8(_) => der::elements(der::elements(key.secret_der())?.get(2)?.content),
+        _ => der::elements(key.secret_der()),
+    }
+}
+
 /// Adds the certificate's public key to a P-256 or P-384 private key. Java omits it, but ring requires it.
 fn add_public_key(key: &PrivateKeyDer<'_>, certificate: &X509Certificate<'_>) -> Option<PrivateKeyDer<'static>> {
     let public = certificate.public_key();
@@ -290,11 +327,7 @@ fn add_public_key(key: &PrivateKeyDer<'_>, certificate: &X509Certificate<'_>) ->
     if public.algorithm.algorithm != OID_KEY_TYPE_EC_PUBLIC_KEY || !matches!(point.len(), 65 | 97) {
         return None;
     }
-    let sec1 = match key {
-        PrivateKeyDer::Pkcs8(_) => der::elements(key.secret_der())?.get(2)?.content,
-        _ => key.secret_der(),
-    };
-    let fields = der::elements(sec1)?;
+    let fields = sec1_fields(key)?;
     let public = der::encode(EXPLICIT + 1, &[&der::encode(BIT_STRING, &[&[0], point])]);
     let completed = der::encode(SEQUENCE, &[fields.first()?.encoded, fields.get(1)?.encoded, &public]);
     Some(PrivateKeyDer::Sec1(completed.into()))

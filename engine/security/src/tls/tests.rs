@@ -10,6 +10,8 @@ use rcgen::{
     NameConstraints, PKCS_ECDSA_P256_SHA256, PKCS_ED25519, SigningKey, date_time_ymd,
 };
 use rustls::crypto::cipher::{MessageEncrypter, OutboundPlainMessage};
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
 use rustls::time_provider::DefaultTimeProvider;
 use rustls::{
     AlertDescription, ClientConnection, ConnectionTrafficSecrets, ContentType, Error, ProtocolVersion,
@@ -535,4 +537,44 @@ fn mutated_frames_cause_no_panic_and_no_forged_certificate_is_accepted() {
             }
         }
     }
+}
+
+/// Returns the CA certificate and the keystore in a file of `testdata`.
+fn openssl_credentials(name: &str) -> (String, String) {
+    let path = format!("{}/src/tls/testdata/{name}.pem", env!("CARGO_MANIFEST_DIR"));
+    let text = std::fs::read_to_string(path).unwrap();
+    let (ca, keystore) = text.split_at(text.rfind("-----BEGIN CERTIFICATE").unwrap());
+    (ca.to_owned(), keystore.to_owned())
+}
+
+#[test]
+fn signatures_of_company_cas_are_verified() {
+    let ecdsa = ["p256-sha512", "p384-sha512", "p521-sha224", "p521-sha256", "p521-sha384", "p521-sha512"];
+    for name in ecdsa.into_iter().chain(["rsa-sha512", "rsa-pss-sha512", "pss-key-sha512"]) {
+        let (ca, keystore) = openssl_credentials(name);
+        let config = TlsConfig {
+            keystore: inline(keystore.clone()),
+            truststore: inline(ca),
+            client_auth: ClientAuth::Required,
+            ..TlsConfig::default()
+        };
+        assert_eq!(connect(&config, &config), "User:CN=broker", "{name}");
+
+        let mut forged = CertificateDer::from_pem_slice(keystore.as_bytes()).unwrap().to_vec();
+        let subject = forged.windows(6).position(|it| it == b"broker").unwrap();
+        forged[subject] = b'B';
+        let key = &keystore[keystore.find("-----BEGIN PRIVATE").unwrap()..];
+        let forger = TlsConfig { keystore: inline(pem("CERTIFICATE", &forged) + key), ..config.clone() };
+        assert_contains(&connect(&forger, &config), "unknown CA");
+        assert_contains(&connect(&config, &forger), "unknown CA");
+    }
+}
+
+#[test]
+fn unusable_entries_of_a_truststore_are_reported() {
+    let cas = ["p521-sha512", "rsa-sha512", "rsa1024", "brainpool"].map(|name| openssl_credentials(name).0);
+    let config = TlsConfig { truststore: inline(cas.concat() + &pem("X509 CRL", b"0")), ..TlsConfig::default() };
+    let report = TruststoreReport::new(&config, &inputs()).unwrap();
+    let skipped: Vec<_> = report.skipped.iter().map(|entry| entry.name.as_str()).collect();
+    assert_eq!((report.trusted.len(), skipped), (2, vec!["X509 CRL", "CN=rsa1024", "CN=brainpool"]));
 }

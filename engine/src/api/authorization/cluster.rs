@@ -20,7 +20,7 @@ use sakia_protocol::messages::describe_user_scram_credentials::{
 use sakia_protocol::messages::list_config_resources::{ListConfigResourcesRequest, ListConfigResourcesResponse};
 use sakia_protocol::messages::move_partition::{MovePartitionRequest, MovePartitionResponse};
 
-use super::{Rule, RuleContext, denial_code, describe_change};
+use super::{AdminChange, Rule, RuleContext, denial_code, describe_change};
 
 /// Implements [`Rule`] for requests that need one permission on the cluster and are denied with a top-level error code.
 macro_rules! cluster_rules {
@@ -77,9 +77,13 @@ impl Rule for AlterReplicaLogDirsRequest {
         Err(AlterReplicaLogDirsResponse { throttle_time_ms: 0, results: results.collect() })
     }
 
-    fn admin_change(&self) -> Option<String> {
-        let topics = self.dirs.iter().flat_map(|dir| &dir.topics);
-        describe_change("requested other log directories for replicas of", topics.map(|topic| &topic.name))
+    fn admin_change(&self) -> Option<AdminChange> {
+        let mut moves = Vec::new();
+        for dir in &self.dirs {
+            moves.extend(dir.topics.iter().map(|topic| format!("{} {:?}", topic.name, topic.partitions)));
+            moves.push(format!("to {}", dir.path));
+        }
+        describe_change("requested the move of the replicas", moves.into_iter())
     }
 }
 
@@ -116,7 +120,8 @@ impl Rule for MovePartitionRequest {
             .map_err(|error_code| MovePartitionResponse { error_code, ..Default::default() })
     }
 
-    fn admin_change(&self) -> Option<String> {
-        Some(format!("requested the move of {}-{} to shard {}", self.topic, self.partition_index, self.shard))
+    fn admin_change(&self) -> Option<AdminChange> {
+        let resource = format!("{}-{} to shard {}", self.topic, self.partition_index, self.shard);
+        describe_change("requested the move of", std::iter::once(resource))
     }
 }

@@ -1,6 +1,7 @@
 //! The APIs for which this step checks nothing.
 //!
-//! `api::forward` adds the requests that are forwarded with the client's principal, which the controller authorizes.
+//! `api::forward` adds the requests that are forwarded with the client's principal, and authorizes them with the
+//! controller's rules.
 
 use sakia_protocol::codec::Decode;
 use sakia_protocol::messages;

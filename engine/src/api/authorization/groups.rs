@@ -18,7 +18,7 @@ use sakia_protocol::messages::leave_group::{LeaveGroupRequest, LeaveGroupRespons
 use sakia_protocol::messages::list_groups::{ListGroupsRequest, ListGroupsResponse};
 use sakia_protocol::messages::sync_group::{SyncGroupRequest, SyncGroupResponse};
 
-use super::{DeniedEntries, Rule, RuleContext, denial_code, describe_change};
+use super::{AdminChange, DeniedEntries, Rule, RuleContext, denial_code, describe_change};
 use crate::api::deduplicate_by;
 use crate::api::find_coordinator::{BATCHED_VERSION, KEY_GROUP, KEY_TRANSACTION};
 use crate::api::groups::check_sync_protocol;
@@ -150,8 +150,8 @@ impl Rule for DeleteGroupsRequest {
         denied.merge_into(&mut response.results);
     }
 
-    fn admin_change(&self) -> Option<String> {
-        describe_change("requested the deletion of the groups", self.groups_names.iter())
+    fn admin_change(&self) -> Option<AdminChange> {
+        describe_change("requested the deletion of the groups", self.groups_names.iter().cloned())
     }
 }
 

@@ -5,7 +5,8 @@
 //! elsewhere. An API without either does not compile. Produce and Fetch have borrowed views instead of decoded bodies,
 //! and their rules are the functions in `records`.
 //!
-//! Without an authorizer, no rule runs.
+//! Without an authorizer, no rule runs. The rule of a large request or response runs on the blocking pool, with a
+//! snapshot of the metadata image, so rules are plain loops that need not yield.
 
 mod cluster;
 mod delegated;
@@ -24,23 +25,31 @@ use sakia_metadata::Image;
 use sakia_metadata::acl::{AclOperation, CLUSTER_NAME, ResourceType};
 use sakia_network::access_control::Access;
 use sakia_network::connection::{LocalFuture, Request, Response};
+use sakia_network::handler_memory::{ELEMENT_BYTES, INLINE_ELEMENTS_MAX};
 use sakia_protocol::api::error::ErrorCode;
-use sakia_protocol::codec::{Decode, decode_leading};
+use sakia_protocol::codec::{Decode, Encode, WireError, Writer, decode_leading};
 use sakia_security::authorizer::OperationSet;
 
 use super::errors::ErrorCodes;
-use super::{ApiContext, log_trailing_bytes, respond};
+use super::{ApiContext, log_trailing_bytes, respond_with};
 
 pub(super) use delegated::Delegated;
-pub(super) use records::{DeniedTopics, authorize_produce, authorize_read, deny_replica_fetch, review_session};
+pub(super) use records::{
+    DeniedTopics, authorize_produce, authorize_read, authorize_replica_fetch, is_transactional, review_session,
+};
 
 /// The value of an `authorized_operations` field that the client has not asked for.
 const OPERATIONS_NOT_REQUESTED: i32 = i32::MIN;
 
 /// The permissions that the requests of an API need, and the response to a request without them.
-pub(super) trait Rule: sakia_protocol::api::Request<Response: ErrorCodes> + 'static {
+pub(super) trait Rule: sakia_protocol::api::Request<Response: ErrorCodes + Send> + Send + 'static {
     /// What [`Self::authorize`] passes on to [`Self::complete`].
-    type Denied;
+    type Denied: Send;
+
+    /// Returns whether [`Self::authorize`] checks every topic of the cluster.
+    fn selects_all_topics(&self, _version: i16) -> bool {
+        false
+    }
 
     /// Removes the entries that are denied from the request.
     ///
@@ -52,7 +61,7 @@ pub(super) trait Rule: sakia_protocol::api::Request<Response: ErrorCodes> + 'sta
     fn complete(_denied: Self::Denied, _response: &mut Self::Response, _access: &RuleContext<'_>) {}
 
     /// Describes the admin change that the authorized request asks for, for the audit log.
-    fn admin_change(&self) -> Option<String> {
+    fn admin_change(&self) -> Option<AdminChange> {
         None
     }
 }
@@ -104,31 +113,81 @@ fn apply<T>(context: &ApiContext, request: &Request, rule: impl FnOnce(&RuleCont
     })
 }
 
+/// Like [`apply`], on the blocking pool. Without an authorizer, `rule` is called with `None`.
+async fn apply_blocking<T: Send + 'static>(
+    context: &ApiContext,
+    request: &Request,
+    rule: impl FnOnce(Option<&RuleContext<'_>>) -> T + Send + 'static,
+) -> T {
+    if !context.access_control.is_enabled() {
+        return request.run_blocking(move || rule(None)).await;
+    }
+    let image = context.replicas.metadata().snapshot();
+    let acls = image.acls.clone();
+    let config = context.config.clone();
+    let version = request.api_version;
+    let check = move |access: Access<'_>| rule(Some(&RuleContext { access, image: &image, config: &config, version }));
+    Box::pin(context.access_control.check_blocking(acls, request, check)).await
+}
+
 /// Sends the response to an admitted request.
 #[must_use]
 pub(super) struct Responder<R: Rule>(Option<R::Denied>);
 
 impl<R: Rule> Responder<R> {
     /// Lets the rule complete the handler's response, and encodes it.
-    pub(super) fn respond(self, context: &ApiContext, request: &Request, mut response: R::Response) -> Response {
-        if let Some(denied) = self.0 {
-            apply(context, request, |access| R::complete(denied, &mut response, access));
+    pub(super) async fn respond(self, context: &ApiContext, request: &Request, mut response: R::Response) -> Response {
+        let Some(denied) = self.0 else { return respond_with(request, response).await };
+        if request.is_large() || has_many_elements(&response, request.api_version) {
+            let complete = move |access: Option<&RuleContext<'_>>| {
+                R::complete(denied, &mut response, access.expect("only an authorizer denies anything"));
+                response
+            };
+            return respond_with(request, apply_blocking(context, request, complete).await).await;
         }
-        respond(request, &response)
+        apply(context, request, |access| R::complete(denied, &mut response, access));
+        respond_with(request, response).await
     }
 }
 
-/// Decodes a request, releases its frame, and returns the part of it that is authorized.
+fn has_many_elements(response: &impl Encode, version: i16) -> bool {
+    let mut writer = Writer::new();
+    writer.limit_elements(INLINE_ELEMENTS_MAX);
+    response.encode(&mut writer, version) == Err(WireError::TooManyElements)
+}
+
+/// Decodes a request within the handler memory budget, releases its frame, and returns the part that is authorized.
 ///
 /// # Errors
 /// Returns the final response if the request is malformed or denied as a whole.
-pub(super) fn admit<R: Rule>(context: &ApiContext, request: &mut Request) -> Result<(R, Responder<R>), Response> {
-    let mut body: R = decode_body(request)?;
+pub(super) async fn admit<R: Rule>(context: &ApiContext, request: &mut Request) -> Result<(R, Responder<R>), Response> {
+    let mut body: R = decode_body(request).await?;
     request.release_frame();
-    let denied = apply(context, request, |access| body.authorize(access)).transpose();
-    let denied = denied.map_err(|response| respond(request, &response))?;
-    if let Some(change) = body.admin_change() {
-        context.access_control.log_change(request, format_args!("{change}"));
+    if context.access_control.is_enabled() && body.selects_all_topics(request.api_version) {
+        let (topics, partitions) = context.replicas.with_image(|image| (image.topics().len(), image.partition_count()));
+        // If the handler made the request large, it would wait with memory that regular requests need.
+        if topics * ELEMENT_BYTES + partitions * super::ENTRY_BYTES > INLINE_ELEMENTS_MAX * ELEMENT_BYTES {
+            request.reserve_for_listing().await;
+        }
+        request.reserve_memory(topics * ELEMENT_BYTES).await;
+    }
+    let authorize = move |access: Option<&RuleContext<'_>>| -> Result<_, R::Response> {
+        let denied = access.map(|access| body.authorize(access)).transpose()?;
+        Ok((body.admin_change(), body, denied))
+    };
+    let authorized = if request.is_large() {
+        apply_blocking(context, request, authorize).await
+    } else if context.access_control.is_enabled() {
+        apply(context, request, |access| authorize(Some(access))).expect("the broker has an authorizer")
+    } else {
+        authorize(None)
+    };
+    let (change, body, denied) = match authorized {
+        Ok(authorized) => authorized,
+        Err(response) => return Err(respond_with(request, response).await),
+    };
+    if let Some(AdminChange { action, resources }) = change {
+        context.access_control.log_changes(request, &action, resources).await;
     }
     Ok((body, Responder(denied)))
 }
@@ -151,9 +210,9 @@ pub(super) fn try_serve<R: Rule>(
     handler: impl AsyncFnOnce(&ApiContext, &Request, R) -> Result<R::Response, Response> + 'static,
 ) -> LocalFuture<Response> {
     Box::pin(async move {
-        match admit::<R>(&context, &mut request) {
+        match admit::<R>(&context, &mut request).await {
             Ok((body, responder)) => match handler(&context, &request, body).await {
-                Ok(response) => responder.respond(&context, &request, response),
+                Ok(response) => responder.respond(&context, &request, response).await,
                 Err(close) => close,
             },
             Err(response) => response,
@@ -161,15 +220,24 @@ pub(super) fn try_serve<R: Rule>(
     })
 }
 
-/// Decodes a request whose permissions are checked elsewhere.
-pub(super) fn decode<T: Delegated>(request: &Request) -> Result<T, Response> {
-    decode_body(request)
+/// Decodes a request whose permissions are checked elsewhere, within the handler memory budget.
+pub(super) async fn decode<T: Delegated + Send + 'static>(request: &Request) -> Result<T, Response> {
+    decode_body(request).await
+}
+
+/// Like [`decode`], for a request that has no arrays.
+pub(super) fn decode_flat<T: Delegated>(request: &Request) -> Result<T, Response> {
+    accept_body(request, decode_leading(&request.body(), request.api_version))
+}
+
+async fn decode_body<T: Decode + Send + 'static>(request: &Request) -> Result<T, Response> {
+    let body = accept_body(request, request.decode().await)?;
+    check_acl_codes(request, &body)?;
+    Ok(body)
 }
 
 /// As in Kafka, a malformed body closes the connection.
-fn decode_body<T: Decode>(request: &Request) -> Result<T, Response> {
-    check_acl_codes(request)?;
-    let decoded = decode_leading(&request.body(), request.api_version);
+fn accept_body<T>(request: &Request, decoded: Result<(T, usize), WireError>) -> Result<T, Response> {
     let (body, trailing) = decoded.map_err(|error| {
         Response::Close(format!("invalid {} request version {}: {error}", request.api_key.name(), request.api_version))
     })?;
@@ -195,10 +263,16 @@ fn denial_code(resource_type: ResourceType) -> i16 {
     error.code()
 }
 
+/// An entry of the audit log.
+pub(super) struct AdminChange {
+    action: String,
+    resources: Vec<String>,
+}
+
 /// Describes an admin change of the named resources, or returns `None` if there are none.
-fn describe_change<'a>(action: &str, names: impl Iterator<Item = &'a String>) -> Option<String> {
-    let names: Vec<&str> = names.map(String::as_str).collect();
-    (!names.is_empty()).then(|| format!("{action} {}", names.join(", ")))
+fn describe_change(action: &str, resources: impl Iterator<Item = String>) -> Option<AdminChange> {
+    let resources: Vec<String> = resources.collect();
+    (!resources.is_empty()).then(|| AdminChange { action: action.to_owned(), resources })
 }
 
 /// The response entries of the denied entries of a request, each with its position in the request.

@@ -24,7 +24,7 @@ use sakia_protocol::messages::txn_offset_commit::{
     TxnOffsetCommitResponseTopic,
 };
 
-use super::{DeniedEntries, Rule, RuleContext, denial_code, describe_change};
+use super::{AdminChange, DeniedEntries, Rule, RuleContext, denial_code, describe_change};
 use crate::api::offsets::{GROUP_ERROR_VERSION, GROUPS_VERSION, TOPIC_IDS_VERSION, fetch_error};
 
 /// Checks a topic of an OffsetCommit or OffsetFetch request. An unknown ID passes, because the handler rejects it.
@@ -111,9 +111,13 @@ impl Rule for OffsetDeleteRequest {
         }
     }
 
-    fn admin_change(&self) -> Option<String> {
+    fn admin_change(&self) -> Option<AdminChange> {
         let action = format!("requested the deletion of the offsets of group {} for", self.group_id);
-        describe_change(&action, self.topics.iter().map(|topic| &topic.name))
+        let topics = self.topics.iter().map(|topic| {
+            let partitions: Vec<i32> = topic.partitions.iter().map(|entry| entry.partition_index).collect();
+            format!("{} {partitions:?}", topic.name)
+        });
+        describe_change(&action, topics)
     }
 }
 

@@ -6,16 +6,14 @@ use sakia_metadata::acl::ResourceType::{Topic, TransactionalId};
 use sakia_network::connection::Request;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::batch::BatchHeader;
-use sakia_protocol::fetch_view::FetchView;
 use sakia_protocol::produce_view::ProduceView;
 use sakia_protocol::topic_ref::TopicRef;
 use sakia_remote::tiered::TIER_METADATA_TOPIC;
-use sakia_replica::fetch_session::{ConsumerSession, ResponsePartition, SessionTopic};
-use sakia_replica::partition::messages::FetchPartitionData;
+use sakia_replica::fetch_session::ConsumerSession;
+use sakia_replica::pacing::pace;
 
 use super::{RuleContext, apply};
 use crate::api::ApiContext;
-use crate::api::fetch::FetchResponseBody;
 
 /// The errors of the topics to which a Produce request may not write, in the order of their positions in the request.
 #[derive(Default)]
@@ -32,34 +30,47 @@ impl DeniedTopics {
 }
 
 /// Checks the topics of a Produce request, and its transactional ID if it has a transactional batch.
-pub(in crate::api) fn authorize_produce(context: &ApiContext, request: &Request, view: &ProduceView) -> DeniedTopics {
-    let denied = apply(context, request, |access| {
-        let reject_transaction = || {
-            let positions = 0..view.topics().len();
-            DeniedTopics(positions.map(|position| (position, ErrorCode::TransactionalIdAuthorizationFailed)).collect())
-        };
-        if let Some(id) = view.transactional_id()
-            && is_transactional(view)
-            && !access.authorize(Write, TransactionalId, id)
-        {
-            return reject_transaction();
+pub(in crate::api) async fn authorize_produce(
+    context: &ApiContext,
+    request: &Request,
+    view: &ProduceView,
+) -> DeniedTopics {
+    let mut denied = DeniedTopics::default();
+    if !context.access_control.is_enabled() {
+        return denied;
+    }
+    let reject_transaction = || {
+        let positions = 0..view.topics().len();
+        DeniedTopics(positions.map(|position| (position, ErrorCode::TransactionalIdAuthorizationFailed)).collect())
+    };
+    if let Some(id) = view.transactional_id()
+        && is_transactional(view).await
+        && !context.authorize(request, Write, TransactionalId, id)
+    {
+        return reject_transaction();
+    }
+    for (position, topic) in view.topics().enumerate() {
+        pace(position).await;
+        if let Some(Err(error)) = apply(context, request, |access| authorize_topic(access, Write, topic.topic())) {
+            denied.0.push((position, error));
         }
-        let errors = view.topics().enumerate().filter_map(|(position, topic)| {
-            authorize_topic(access, Write, topic.topic()).err().map(|error| (position, error))
-        });
-        let denied = DeniedTopics(errors.collect());
-        // The handler rejects a transactional batch without a transactional ID, but it does not read denied batches.
-        if !denied.0.is_empty() && view.transactional_id().is_none() && is_transactional(view) {
-            return reject_transaction();
-        }
-        denied
-    });
-    denied.unwrap_or_default()
+    }
+    // The handler rejects a transactional batch without a transactional ID, but it does not read denied batches.
+    if !denied.0.is_empty() && view.transactional_id().is_none() && is_transactional(view).await {
+        return reject_transaction();
+    }
+    denied
 }
 
-fn is_transactional(view: &ProduceView) -> bool {
-    let mut partitions = view.topics().flat_map(|topic| topic.partitions());
-    partitions.any(|it| BatchHeader::parse(it.records_bytes()).is_ok_and(|header| header.attributes.is_transactional()))
+/// Returns whether any batch of the request claims to be transactional.
+pub(in crate::api) async fn is_transactional(view: &ProduceView) -> bool {
+    for (position, partition) in view.topics().flat_map(|topic| topic.partitions()).enumerate() {
+        pace(position).await;
+        if BatchHeader::parse(partition.records_bytes()).is_ok_and(|header| header.attributes.is_transactional()) {
+            return true;
+        }
+    }
+    false
 }
 
 /// Checks a topic from which a consumer is about to read. A fetch calls this before every read, including those that
@@ -73,40 +84,23 @@ pub(in crate::api) fn authorize_read(
 }
 
 /// After a change of the ACLs, makes the session read its denied partitions, so that even idle ones report the error.
-pub(in crate::api) fn review_session(context: &ApiContext, request: &Request, session: &mut ConsumerSession) {
-    apply(context, request, |access| {
-        if session.acls.has_changed(&access.image.acls) {
-            session.mark_topics(|topic| {
-                !topic_name(access, topic)
-                    .is_ok_and(|name| name != WAL_METADATA_TOPIC && access.is_allowed(Read, Topic, name))
-            });
-        }
-    });
+pub(in crate::api) async fn review_session(context: &ApiContext, request: &Request, session: &mut ConsumerSession) {
+    if apply(context, request, |access| session.acls.has_changed(&access.image.acls)) != Some(true) {
+        return;
+    }
+    let is_denied = |topic: TopicRef<'_>| {
+        let is_allowed = apply(context, request, |access| {
+            topic_name(access, topic)
+                .is_ok_and(|name| name != WAL_METADATA_TOPIC && access.is_allowed(Read, Topic, name))
+        });
+        is_allowed == Some(false)
+    };
+    session.mark_topics(is_denied).await;
 }
 
-/// Returns the response to a fetch with a replica ID, if its sender may not act as a replica.
-pub(in crate::api) fn deny_replica_fetch(
-    context: &ApiContext,
-    request: &Request,
-    view: &FetchView,
-) -> Option<FetchResponseBody<'static>> {
-    if apply(context, request, |access| access.authorize_cluster(ClusterAction))? {
-        return None;
-    }
-    if view.private_field().is_some() {
-        // Only the first request of a Sakia follower lists partitions, so their errors would not end its session.
-        let error = ErrorCode::ClusterAuthorizationFailed;
-        return Some(FetchResponseBody { error, ..FetchResponseBody::new(Vec::new()) });
-    }
-    let partitions = view.topics().flat_map(|entry| {
-        let topic = SessionTopic::from(entry.topic);
-        entry.partitions.iter().map(move |partition| ResponsePartition {
-            topic: topic.clone(),
-            partition: partition.index,
-            data: FetchPartitionData::error(0, ErrorCode::TopicAuthorizationFailed),
-        })
-    });
-    Some(FetchResponseBody::new(partitions.collect()))
+/// Checks whether the sender of a fetch with a replica ID may act as a replica.
+pub(in crate::api) fn authorize_replica_fetch(context: &ApiContext, request: &Request) -> bool {
+    apply(context, request, |access| access.authorize_cluster(ClusterAction)).unwrap_or(true)
 }
 
 fn topic_name<'a>(access: &'a RuleContext<'_>, topic: TopicRef<'a>) -> Result<&'a str, ErrorCode> {

@@ -32,34 +32,43 @@ use sakia_protocol::messages::offset_for_leader_epoch::{
 };
 use sakia_remote::tiered::TIER_METADATA_TOPIC;
 
-use super::{DeniedEntries, Rule, RuleContext, denial_code, describe_change};
+use super::{AdminChange, DeniedEntries, Rule, RuleContext, denial_code, describe_change};
 use crate::api::describe_topic_partitions::has_valid_cursor;
 use crate::api::list_offsets::CONSUMER_REPLICA_ID;
-use crate::api::metadata::{INTERNAL_TOPICS, RequestedTopics, requested_topics, topic_error};
+use crate::api::metadata::{INTERNAL_TOPICS, RequestedTopics, is_for_all_topics, requested_topics, topic_error};
 use crate::api::{deduplicate_by, list_offsets, offset_for_leader_epoch};
 
 const DENIED: ErrorCode = ErrorCode::TopicAuthorizationFailed;
 
 /// What must happen to the topics of a Metadata response.
 pub(in crate::api) enum MetadataTopics {
-    /// The request is for all topics, so those that are denied are omitted.
-    Filter,
+    /// The request was for all topics, so those that have been deleted since it was authorized are removed.
+    OmitMissing,
     /// The errors of the denied topics are added.
     Add(Vec<MetadataResponseTopic>),
-    /// All topics are denied. In version 0 the handler takes the empty list for all topics, so these replace its own.
-    Replace(Vec<MetadataResponseTopic>),
 }
 
 impl Rule for MetadataRequest {
     type Denied = MetadataTopics;
 
+    fn selects_all_topics(&self, version: i16) -> bool {
+        is_for_all_topics(self.topics.as_deref(), version)
+    }
+
+    /// Lists the allowed topics in a request for all topics, so that the handler does no work for the others.
     fn authorize(&mut self, access: &RuleContext<'_>) -> Result<MetadataTopics, MetadataResponse> {
         let mut allowed = Vec::new();
         let mut denied = Vec::new();
         match requested_topics(self.topics.as_deref(), access.version) {
             // The handler rejects an invalid request.
             None => return Ok(MetadataTopics::Add(denied)),
-            Some(RequestedTopics::All) => return Ok(MetadataTopics::Filter),
+            Some(RequestedTopics::All) => {
+                let topics = access.image.topics_by_name();
+                let visible = topics.filter(|topic| access.is_allowed(Describe, Topic, &topic.name));
+                self.topics = Some(visible.map(|topic| named_topic(topic.name.clone())).collect());
+                self.allow_auto_topic_creation = false;
+                return Ok(MetadataTopics::OmitMissing);
+            }
             Some(RequestedTopics::Ids(ids)) => {
                 for topic_id in ids {
                     let topic = access.image.topic(&topic_id);
@@ -73,30 +82,28 @@ impl Rule for MetadataRequest {
             Some(RequestedTopics::Names(names)) => {
                 let creates_topics = self.allow_auto_topic_creation && access.config.auto_create_topics;
                 for name in names {
-                    let error = || topic_error(Some(name.to_owned()), TopicId::ZERO, DENIED);
-                    if !access.authorize(Describe, Topic, name) {
-                        denied.push(error());
-                    } else if creates_topics && access.image.topic_named(name).is_none() && !may_create(access, name) {
-                        denied.push(MetadataResponseTopic { is_internal: INTERNAL_TOPICS.contains(&name), ..error() });
+                    let error = |name| topic_error(Some(name), TopicId::ZERO, DENIED);
+                    if !access.authorize(Describe, Topic, &name) {
+                        denied.push(error(name));
+                    } else if creates_topics && access.image.topic_named(&name).is_none() && !may_create(access, &name)
+                    {
+                        let is_internal = INTERNAL_TOPICS.contains(&name.as_str());
+                        denied.push(MetadataResponseTopic { is_internal, ..error(name) });
                     } else {
-                        allowed.push(MetadataRequestTopic { topic_id: TopicId::ZERO, name: Some(name.to_owned()) });
+                        allowed.push(named_topic(name));
                     }
                 }
             }
         }
-        let change = if allowed.is_empty() { MetadataTopics::Replace(denied) } else { MetadataTopics::Add(denied) };
         self.topics = Some(allowed);
-        Ok(change)
+        Ok(MetadataTopics::Add(denied))
     }
 
     fn complete(change: MetadataTopics, response: &mut MetadataResponse, access: &RuleContext<'_>) {
         access.restrict_operations(&mut response.cluster_authorized_operations, Cluster, CLUSTER_NAME);
         match change {
-            MetadataTopics::Filter => response
-                .topics
-                .retain(|topic| topic.name.as_ref().is_some_and(|name| access.is_allowed(Describe, Topic, name))),
+            MetadataTopics::OmitMissing => response.topics.retain(|topic| topic.error_code == ErrorCode::None.code()),
             MetadataTopics::Add(denied) => response.topics.extend(denied),
-            MetadataTopics::Replace(denied) => response.topics = denied,
         }
         for topic in &mut response.topics {
             let name = topic.name.as_deref().unwrap_or_default();
@@ -105,12 +112,20 @@ impl Rule for MetadataRequest {
     }
 }
 
+fn named_topic(name: String) -> MetadataRequestTopic {
+    MetadataRequestTopic { topic_id: TopicId::ZERO, name: Some(name) }
+}
+
 fn may_create(access: &RuleContext<'_>, topic: &str) -> bool {
     access.has_cluster_permission(Create) || access.authorize(Create, Topic, topic)
 }
 
 impl Rule for DescribeTopicPartitionsRequest {
     type Denied = DeniedEntries<DescribeTopicPartitionsResponseTopic>;
+
+    fn selects_all_topics(&self, _version: i16) -> bool {
+        self.topics.is_empty()
+    }
 
     /// Lists the allowed topics in the request, so that no denied topic fills a page or appears in a cursor.
     fn authorize(&mut self, access: &RuleContext<'_>) -> Result<Self::Denied, DescribeTopicPartitionsResponse> {
@@ -161,6 +176,10 @@ impl Rule for DescribeTopicPartitionsRequest {
 
 impl Rule for DescribeReplicasRequest {
     type Denied = DeniedReplicas;
+
+    fn selects_all_topics(&self, _version: i16) -> bool {
+        self.topics.is_none()
+    }
 
     /// Lists the allowed topics in a request for all topics, so that no denied topic counts towards `max_partitions`.
     fn authorize(&mut self, access: &RuleContext<'_>) -> Result<DeniedReplicas, DescribeReplicasResponse> {
@@ -280,7 +299,11 @@ impl Rule for DeleteRecordsRequest {
         denied.merge_into(&mut response.topics);
     }
 
-    fn admin_change(&self) -> Option<String> {
-        describe_change("requested the deletion of records of", self.topics.iter().map(|topic| &topic.name))
+    fn admin_change(&self) -> Option<AdminChange> {
+        let topics = self.topics.iter().map(|topic| {
+            let offsets: Vec<_> = topic.partitions.iter().map(|entry| (entry.partition_index, entry.offset)).collect();
+            format!("{} {offsets:?}", topic.name)
+        });
+        describe_change("requested the deletion of the records before (partition, offset) of", topics)
     }
 }

@@ -123,13 +123,8 @@ impl Rule for DescribeTransactionsRequest {
 impl Rule for ListTransactionsRequest {
     type Denied = ();
 
+    /// The handler hides the denied IDs itself, because it must do so before it matches the client's pattern.
     fn authorize(&mut self, _access: &RuleContext<'_>) -> Result<(), ListTransactionsResponse> {
         Ok(())
-    }
-
-    fn complete((): (), response: &mut ListTransactionsResponse, access: &RuleContext<'_>) {
-        response
-            .transaction_states
-            .retain(|state| access.is_allowed(Describe, TransactionalId, &state.transactional_id));
     }
 }

@@ -5,8 +5,10 @@
 //! `socket`), so no other async runtime is needed.
 //!
 //! The number of connections, the size of requests and all waits are bounded. Until a connection has sent an
-//! authenticated request, it has the time limit of an unauthenticated Kafka client and is closed after one response.
+//! authenticated request, it has a few seconds for each step and is closed after one response.
 //! After that it holds a slot. Scrapers and browsers have separate slots, and probes need none.
+//!
+//! A request without a token or a client certificate learns nothing unless its `Host` header is trusted.
 
 mod socket;
 #[cfg(test)]
@@ -17,6 +19,7 @@ use std::cell::OnceCell;
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io};
 
@@ -24,32 +27,41 @@ use bytes::Bytes;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Incoming;
 use hyper::header::{
-    ACCEPT, ALLOW, AUTHORIZATION, CACHE_CONTROL, CONNECTION, CONTENT_TYPE, HeaderValue, WWW_AUTHENTICATE,
+    ACCEPT, ALLOW, AUTHORIZATION, CACHE_CONTROL, CONNECTION, CONTENT_TYPE, HOST, HeaderValue, WWW_AUTHENTICATE,
 };
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode};
-use sakia_console::{Admission, BODY_BYTES_MAX, Console, HttpPeer};
+use sakia_config::BrokerConfig;
+use sakia_console::{Admission, BODY_BYTES_MAX, Console, HttpPeer, UNTRUSTED_HOST_MESSAGE, is_trusted_host};
 use sakia_io::sync::notify::Notify;
 use sakia_io::sync::select::{Either, either};
 use sakia_io::sync::semaphore::{Permit, Semaphore};
 use sakia_io::{Listener, LogRateLimiter, Stream, TaskPriority, now, sleep, spawn, yield_now};
 use sakia_metrics::{Format, Registry, WINDOW_TICKS};
-use sakia_network::offload::Offload;
+use sakia_network::rotating::Rotating;
 use sakia_network::tls::{HandshakeError, TlsAcceptor};
 use sakia_network::transport::Transport;
-use sakia_network::unauthenticated::UnauthenticatedConnections;
+use sakia_network::unauthenticated::{Attempt, UnauthenticatedConnections};
+use sakia_security::sasl::PeerText;
 use sakia_security::{Principal, Secret};
 
 use self::socket::HyperSocket;
 use self::token::TokenError;
 use super::status::NodeStatus;
 
-/// Maximum number of connections of scrapers, and separately of browsers and of peers that have yet to authenticate.
+/// Maximum number of connections of scrapers, and separately of peers that have yet to authenticate.
 const CONNECTIONS_MAX: usize = 64;
 
+/// Maximum number of connections that browsers keep open. Each browser opens up to six.
+const CONSOLE_CONNECTIONS_MAX: usize = 512;
+
+/// How long a peer that has yet to authenticate may take for each step of the TLS handshake, and for its request.
+const UNAUTHENTICATED_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// Maximum size of the request line and headers. hyper responds to a larger request with 431 and closes the connection.
-const HEADER_BYTES_MAX: usize = 16 << 10;
+/// A proxy for single sign-on adds cookies and tokens of many kilobytes.
+const HEADER_BYTES_MAX: usize = 64 << 10;
 
 /// A connection is closed after it has been idle, or has stalled in a request or response, for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -69,7 +81,7 @@ pub(super) struct HttpSecurity {
     /// Present for HTTPS.
     pub(super) tls: Option<TlsAcceptor>,
     /// `http.auth.token`.
-    pub(super) token: Option<Secret>,
+    pub(super) token: Option<Rotating<Secret>>,
 }
 
 /// Binds `address` and serves HTTP in background tasks of the current shard until that stops.
@@ -83,10 +95,9 @@ fn serve_on(listener: Listener, security: HttpSecurity, handler: HttpHandler) {
     let server = HttpServer {
         security,
         handler,
-        unauthenticated: UnauthenticatedConnections::with_capacity(CONNECTIONS_MAX),
+        unauthenticated: UnauthenticatedConnections::new(UNAUTHENTICATED_TIMEOUT),
         scraper_connections: Semaphore::new(CONNECTIONS_MAX),
-        console_connections: Semaphore::new(CONNECTIONS_MAX),
-        handshakes: Offload::default(),
+        console_connections: Semaphore::new(CONSOLE_CONNECTIONS_MAX),
         rejections: LogRateLimiter::default(),
     };
     spawn(TaskPriority::Background, run_accept_loop(listener, Rc::new(server))).detach();
@@ -119,6 +130,7 @@ async fn run_accept_loop(listener: Listener, server: Rc<HttpServer>) {
 enum Rejection {
     Handshake,
     Token(TokenError),
+    UntrustedHost,
     TooManyConnections,
 }
 
@@ -133,10 +145,9 @@ struct HttpConnection {
 struct HttpServer {
     security: HttpSecurity,
     handler: HttpHandler,
-    unauthenticated: UnauthenticatedConnections,
+    unauthenticated: Rc<UnauthenticatedConnections>,
     scraper_connections: Rc<Semaphore>,
     console_connections: Rc<Semaphore>,
-    handshakes: Offload,
     rejections: LogRateLimiter<Rejection>,
 }
 
@@ -144,8 +155,12 @@ impl HttpServer {
     async fn serve_connection(self: Rc<Self>, stream: Stream, id: u64) {
         let peer = stream.peer();
         let connection = HttpConnection { peer, permit: OnceCell::new(), admitted: Notify::default() };
-        let mut serving = Box::pin(self.serve_requests(stream, &connection));
-        match self.unauthenticated.run("HTTP", peer.ip(), id, either(&mut serving, connection.admitted.wait())).await {
+        if self.unauthenticated.count() >= CONNECTIONS_MAX {
+            self.unauthenticated.evict_one();
+        }
+        let attempt = self.unauthenticated.register(peer.ip(), id);
+        let mut serving = Box::pin(self.serve_requests(stream, &connection, &attempt));
+        match attempt.run(either(&mut serving, connection.admitted.wait())).await {
             Ok(Either::Left(())) => {}
             Ok(Either::Right(())) => serving.await,
             // Browsers open connections that they never use, so this is not worth a warning.
@@ -153,10 +168,10 @@ impl HttpServer {
         }
     }
 
-    async fn serve_requests(&self, stream: Stream, connection: &HttpConnection) {
+    async fn serve_requests(&self, stream: Stream, connection: &HttpConnection, attempt: &Attempt) {
         let (transport, principal) = match &self.security.tls {
             None => (Transport::plain(stream), Principal::anonymous()),
-            Some(acceptor) => match acceptor.accept(stream, &self.handshakes).await {
+            Some(acceptor) => match acceptor.accept(stream, attempt).await {
                 Ok(accepted) => accepted,
                 Err(HandshakeError::Disconnected) => return,
                 Err(HandshakeError::Plaintext) => {
@@ -188,16 +203,20 @@ impl HttpServer {
         connection: &HttpConnection,
         certificate: Option<&Principal>,
     ) -> Response<Bytes> {
-        let token = self.security.token.as_ref().map(|token| token::check(token, request.headers().get(AUTHORIZATION)));
+        let authorization = request.headers().get(AUTHORIZATION);
+        let token = self.security.token.as_ref().map(|token| token::check(&token.current(), authorization));
+        let has_token = token == Some(Ok(()));
+        let is_trusted = has_token || certificate.is_some() || is_trusted_host(request.headers(), &self.handler.config);
         let path = request.uri().path();
         let token_error = token.and_then(Result::err);
         if matches!(path, HEALTH | READY) {
-            return self.handler.handle(&request).await;
+            // A load balancer's probe may have any host name. It needs only the status, not the cause.
+            let response = self.handler.handle(&request).await;
+            return if is_trusted { response } else { response.map(|_| Bytes::new()) };
         }
         if path != METRICS
             && let Some(console) = &self.handler.console
         {
-            let has_token = token == Some(Ok(()));
             let peer = HttpPeer { address: connection.peer.ip(), certificate: certificate.cloned(), has_token };
             match console.admission(&request, &peer) {
                 Admission::NeedsToken => return self.challenge(token_error.unwrap_or(TokenError::Missing), connection),
@@ -213,6 +232,12 @@ impl HttpServer {
         }
         if let Some(error) = token_error {
             return self.challenge(error, connection);
+        }
+        if !is_trusted {
+            let host = request.headers().get(HOST).map(|host| String::from_utf8_lossy(host.as_bytes()));
+            let host = PeerText::from(host.as_deref().unwrap_or_default());
+            self.log(Rejection::UntrustedHost, connection, &format_args!("{host} is not in http.allowed.hosts"));
+            return text_response(StatusCode::MISDIRECTED_REQUEST, PLAIN_TEXT, format!("{UNTRUSTED_HOST_MESSAGE}\n"));
         }
         if !self.admit(connection, &self.scraper_connections) {
             let reason = format_args!("the limit of {CONNECTIONS_MAX} connections is reached");
@@ -250,6 +275,7 @@ impl HttpServer {
 }
 
 pub(super) struct HttpHandler {
+    pub(super) config: Arc<BrokerConfig>,
     pub(super) registry: Registry,
     pub(super) status: Rc<dyn NodeStatus>,
     /// `None` if `http.console.enable` is false.

@@ -30,8 +30,9 @@ fn handler(registry: Registry, token: Option<&Secret>) -> HttpHandler {
     let status = BrokerStatus::new(&config);
     status.image.borrow_mut().cluster_id = "some-cluster".to_owned();
     status.published_index.store(0, Ordering::Release);
-    let console = Console::new(Arc::new(config), &NodeSecurity::default(), status.clone());
-    HttpHandler { registry, status, console: Some(console) }
+    let config = Arc::new(config);
+    let console = Console::new(config.clone(), &NodeSecurity::default(), status.clone());
+    HttpHandler { config, registry, status, console: Some(console) }
 }
 
 /// An HTTP server on its own shard. The number of registered series controls the size of a scrape.
@@ -61,7 +62,7 @@ impl TestServer {
                     Listener::bind(SocketAddr::from(([127, 0, 0, 1], 0))).expect("failed to bind a free port");
                 address_sender.send(listener.local_addr()).expect("test should be waiting for the address");
                 let handler = handler(registry, token.as_ref());
-                serve_on(listener, HttpSecurity { tls: None, token }, handler);
+                serve_on(listener, HttpSecurity { tls: None, token: token.map(Rotating::new) }, handler);
                 stopped.wait().await;
             })
         };
@@ -94,6 +95,7 @@ impl Drop for TestServer {
     }
 }
 
+const END: &str = "Connection: close\r\n\r\n";
 const CLOSE: &str = "Host: x\r\nConnection: close\r\n\r\n";
 
 #[test]
@@ -214,11 +216,28 @@ fn probes_and_assets_need_no_token_and_hold_no_connection() {
     let server = TestServer::with_token(1, Some(Secret::new("s3cret")));
     let get = |path: &str| server.request(&format!("GET {path} HTTP/1.1\r\nHost: any.example\r\n\r\n"));
     assert!(get("/health").starts_with("HTTP/1.1 200") && get("/assets/console.css").starts_with("HTTP/1.1 200"));
-    let ready = get("/ready");
-    assert!(
-        ready.starts_with("HTTP/1.1 503") && ready.ends_with("not ready: opening the log directories\n"),
-        "{ready}"
-    );
+    assert!(get("/ready").starts_with("HTTP/1.1 503"));
+}
+
+#[test]
+fn unknown_host_name_learns_nothing_without_the_token() {
+    let server = TestServer::start(1);
+    let get = |path: &str, host: &str| server.request(&format!("GET {path} HTTP/1.1\r\nHost: {host}\r\n{END}"));
+    for host in ["evil.test", "evil.test:9644", "localhost.evil.test", "127.0.0.1.evil.test", "EVIL.TEST."] {
+        for path in ["/metrics", "/metrics?x", "/", "/topics"] {
+            let response = get(path, host);
+            assert!(response.starts_with("HTTP/1.1 421") && response.contains("http.allowed.hosts"), "{response}");
+        }
+        let ready = get("/ready", host);
+        assert!(ready.starts_with("HTTP/1.1 503") && ready.ends_with("\r\n\r\n"), "{ready}");
+    }
+    for host in ["localhost:9644", "10.0.0.1:9644", "[fd00::1]:9644", "sakia-1:9644"] {
+        assert!(get("/metrics", host).contains("sakia_test_total"), "{host}");
+        assert!(get("/ready", host).ends_with("not ready: opening the log directories\n"), "{host}");
+    }
+    let server = TestServer::with_token(1, Some(Secret::new("s3cret")));
+    let request = format!("GET /metrics HTTP/1.1\r\nHost: any.test\r\nAuthorization: Bearer s3cret\r\n{END}");
+    assert!(server.request(&request).contains("sakia_test_total"));
 }
 
 #[test]
@@ -241,8 +260,9 @@ fn silent_peers_are_closed_and_do_not_lock_out_a_scraper() {
     let broker = world.machine("broker");
     let scraper = world.machine("scraper");
     world.spawn_client(&broker, async {
-        let security = HttpSecurity { tls: None, token: Some(Secret::new("s3cret")) };
-        let handler = handler(Registry::new(), security.token.as_ref());
+        let token = Secret::new("s3cret");
+        let handler = handler(Registry::new(), Some(&token));
+        let security = HttpSecurity { tls: None, token: Some(Rotating::new(token)) };
         serve(SocketAddr::from(([0, 0, 0, 0], PORT)), security, handler).unwrap();
         std::future::pending::<()>().await;
     });

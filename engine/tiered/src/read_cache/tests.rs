@@ -1,4 +1,4 @@
-//! Tests with readers of one segment and a cache that fits two of its parts.
+//! Tests with readers of one segment and a cache that fits two of its parts, which are single blocks.
 //!
 //! They run in simulated time, where a GET takes a few milliseconds.
 
@@ -7,11 +7,12 @@ use std::path::Path;
 use sakia_io::sim::World;
 use sakia_io::{Signal, timeout};
 use sakia_metrics::Registry;
-use sakia_protocol::ids::{BrokerId, Offset, PartitionIndex};
-use sakia_remote::tiered::{RemoteSegmentMetadata, SegmentPart};
+use sakia_protocol::ids::{BrokerId, PartitionIndex};
+use sakia_remote::tiered::RemoteSegmentMetadata;
 use sakia_replica::shard::metrics::ReplicaMetrics;
 use sakia_store::SimulatedBucket;
 
+use super::entries::IDLE_TIME;
 use super::*;
 
 const RECORDS: &[u8] = b"123456789";
@@ -23,10 +24,14 @@ const NO_QUOTA: u64 = u64::MAX;
 
 struct Fixture {
     cache: Rc<RemoteReadCache>,
-    key: TopicIdPartition,
     remote: RemoteSegment,
     manifest: SegmentManifest,
-    attribution: Attribution,
+    requester: Requester,
+}
+
+/// Returns the offset of the only record in a part.
+fn offset(number: usize) -> Offset {
+    Offset::new(i64::try_from(number).unwrap())
 }
 
 impl Fixture {
@@ -38,7 +43,8 @@ impl Fixture {
         let broker = BrokerId::new(1);
         let segment =
             RemoteSegmentMetadata { id, base, next, epochs: Vec::new(), max_timestamp_ms: -1, length: 0, broker };
-        let parts = vec![SegmentPart { next, length: 9, crc32c: CRC, max_timestamp_ms: -1 }; 2 * MAX_QUEUED_DOWNLOADS];
+        let part = |number| SegmentPart { next: offset(number), length: 9, crc32c: CRC, max_timestamp_ms: -1 };
+        let parts = (1..=2 * MAX_QUEUED_DOWNLOADS).map(part).collect();
         let bucket = SimulatedBucket::new(1);
         let space = TieredKeySpace::new("tier", "one");
         (0..3).for_each(|number| bucket.overwrite(&space.part(&key, &segment, number), Bytes::from_static(RECORDS)));
@@ -57,10 +63,18 @@ impl Fixture {
         let counters = ReplicaMetrics::new(&Registry::new()).for_topic("cold").remote_reads;
         Self {
             cache,
-            key,
             remote: RemoteSegment { metadata: segment, manifest_length: 0 },
-            manifest: SegmentManifest { base, parts, epochs: Vec::new(), producers: Bytes::new(), aborted: Vec::new() },
-            attribution: Attribution {
+            manifest: SegmentManifest {
+                base,
+                parts,
+                epochs: Vec::new(),
+                producers: Bytes::new(),
+                aborted: Vec::new(),
+                blocks: Vec::new(),
+            },
+            requester: Requester {
+                key,
+                connection_id: Some(1),
                 client: Arc::new(RemoteClient::new("User:alice", "reader", None)),
                 topic: Arc::from("cold"),
                 topic_metrics: counters,
@@ -68,29 +82,36 @@ impl Fixture {
         }
     }
 
-    fn location(&self, number: usize) -> PartLocation<'_> {
-        PartLocation { key: &self.key, remote: &self.remote, manifest: &self.manifest, number }
-    }
-
     /// Requests a part that is not cached. Returns the signal that its callback raises.
     fn request(&self, number: usize) -> Signal {
         let signal = Signal::new();
-        let raised = signal.clone();
-        assert!(matches!(
-            self.cache.part(self.location(number), &self.attribution, move || raised.raise()),
-            CacheLookup::Pending
-        ));
-        assert!(self.cache.inner.borrow().bytes <= CAPACITY);
+        let wake = || -> WakeCallback {
+            let raised = signal.clone();
+            Box::new(move || raised.raise())
+        };
+        if let Some(lookup) = self.cache.extent(&self.requester, &self.remote, offset(number), wake()) {
+            assert!(matches!(lookup, CacheLookup::Pending));
+        } else {
+            let range = self.manifest.range_at(offset(number)..offset(number), 0).unwrap();
+            self.cache.request_range(&self.requester, &self.remote, &self.manifest, &range, Some(wake()));
+        }
+        assert!(self.cache.in_use() <= CAPACITY);
         signal
     }
 
+    fn lookup(&self, number: usize) -> Option<Rc<Extent>> {
+        match self.cache.extent(&self.requester, &self.remote, offset(number), Box::new(|| ())) {
+            Some(CacheLookup::Hit(extent)) => Some(extent),
+            _ => None,
+        }
+    }
+
     fn consume(&self, number: usize) {
-        self.consume_partly(number);
-        self.cache.release_part(self.remote.metadata.id, number);
+        self.cache.unpin(&self.requester, &self.lookup(number).unwrap());
     }
 
     fn consume_partly(&self, number: usize) {
-        assert!(matches!(self.cache.part(self.location(number), &self.attribution, || ()), CacheLookup::Hit(_)));
+        assert!(self.lookup(number).is_some());
     }
 
     async fn read(&self, number: usize) {
@@ -99,7 +120,7 @@ impl Fixture {
     }
 
     fn cached_parts(&self) -> [bool; 3] {
-        [0, 1, 2].map(|number| self.cache.contains_part(&self.remote, number))
+        [0, 1, 2].map(|number| self.lookup(number).is_some())
     }
 }
 
@@ -122,7 +143,7 @@ fn least_recently_used_part_is_evicted() {
         fixture.consume(0);
         fixture.read(2).await;
         assert_eq!(fixture.cached_parts(), [true, false, true]);
-        assert_eq!(fixture.attribution.topic_metrics.requests.value(), 3);
+        assert_eq!(fixture.requester.topic_metrics.requests.value(), 3);
     });
 }
 
@@ -131,8 +152,6 @@ fn queued_reader_is_woken_when_a_part_is_released() {
     run(async {
         let fixture = Fixture::new(NO_QUOTA);
         let [_, _, third] = [0, 1, 2].map(|number| fixture.request(number));
-        // A prefetch must not replace the queued reader's callback.
-        fixture.cache.prefetch_part(fixture.location(2), &fixture.attribution);
         assert!(!is_woken(&third, 10 * SOON).await, "unread parts are not evicted");
         fixture.consume(1);
         assert!(is_woken(&third, SOON).await);
@@ -146,13 +165,13 @@ fn unread_parts_become_evictable_and_queue_is_bounded() {
     run(async {
         let fixture = Fixture::new(NO_QUOTA);
         let signals: Vec<Signal> = (0..fixture.manifest.parts.len()).map(|number| fixture.request(number)).collect();
-        assert_eq!(fixture.cache.inner.borrow().queue.len(), MAX_QUEUED_DOWNLOADS);
-        assert!(!is_woken(&signals[2], UNREAD_PIN_TIME - SOON).await);
+        assert_eq!(fixture.cache.queue.borrow().len(), MAX_QUEUED_DOWNLOADS);
+        assert!(!is_woken(&signals[2], IDLE_TIME - SOON).await);
         let again = fixture.request(2);
         assert!(is_woken(&again, 3 * SOON).await);
         fixture.consume(2);
-        assert!(fixture.cache.inner.borrow().queue.is_empty());
-        assert_eq!(fixture.attribution.topic_metrics.requests.value(), 3, "abandoned requests are not downloaded");
+        assert!(fixture.cache.queue.borrow().is_empty());
+        assert_eq!(fixture.requester.topic_metrics.requests.value(), 3, "abandoned requests are not downloaded");
     });
 }
 
@@ -175,14 +194,15 @@ fn throttled_reader_is_woken_when_quota_allows() {
 fn partly_read_part_stays_pinned_between_fetches() {
     run(async {
         let fixture = Fixture::new(NO_QUOTA);
-        let [_, _, third] = [0, 1, 2].map(|number| fixture.request(number));
+        let _downloads = [0, 1].map(|number| fixture.request(number));
         for _ in 0..4 {
-            assert!(!is_woken(&third, PARTIAL_READ_PIN_TIME / 2).await);
+            assert!(!is_woken(&fixture.request(2), IDLE_TIME / 2).await);
             fixture.consume_partly(0);
             fixture.consume_partly(1);
         }
-        assert!(is_woken(&third, PARTIAL_READ_PIN_TIME + SOON).await, "the pins expire after the readers stop");
-        assert_eq!(fixture.attribution.topic_metrics.requests.value(), 3);
+        sleep(IDLE_TIME / 4).await;
+        assert!(is_woken(&fixture.request(2), IDLE_TIME).await, "the pins give way after the readers stop");
+        assert_eq!(fixture.requester.topic_metrics.requests.value(), 3);
     });
 }
 
@@ -193,9 +213,21 @@ fn quota_is_granted_in_request_order() {
         fixture.read(0).await;
         let first = fixture.request(2);
         while !is_woken(&first, Duration::from_millis(1)).await {
-            fixture.cache.prefetch_part(fixture.location(1), &fixture.attribution);
             fixture.request(1);
         }
         assert_eq!(fixture.cached_parts(), [true, false, true]);
+    });
+}
+
+#[test]
+fn seek_releases_only_the_pins_of_its_own_connection() {
+    run(async {
+        let fixture = Fixture::new(NO_QUOTA);
+        let [first, _] = [0, 1].map(|number| fixture.request(number));
+        assert!(is_woken(&first, SOON).await);
+        fixture.cache.unpin_all(&Requester { connection_id: Some(2), ..fixture.requester.clone() });
+        assert_eq!(fixture.cache.entries.borrow_mut().pinned_bytes(), CAPACITY);
+        fixture.cache.unpin_all(&fixture.requester);
+        assert!(is_woken(&fixture.request(2), SOON).await);
     });
 }

@@ -21,6 +21,7 @@ use sakia_metrics::Counter;
 use sakia_protocol::ids::{Offset, PartitionIndex, TopicIdPartition, Uuid};
 use sakia_remote::StoreError;
 use sakia_replica::coordinators::CoordinatorGeneration;
+use sakia_replica::coordinators::OperationCost;
 use sakia_replica::coordinators::group::GroupRuntime;
 use sakia_replica::replica_manager::ReplicaManager;
 use tracing::warn;
@@ -197,7 +198,7 @@ impl OffsetsTracker {
         loop {
             let _ = timeout(CHECK_INTERVAL.min(interval), self.requested.wait()).await;
             let request = self.request.take();
-            self.detect_changes(&mut states, request.as_ref().is_some_and(|request| request.is_repair));
+            self.detect_changes(&mut states, request.as_ref().is_some_and(|request| request.is_repair)).await;
             if let Some(request) = request {
                 self.respond(request, &mut states).await;
             }
@@ -209,11 +210,11 @@ impl OffsetsTracker {
         }
     }
 
-    fn detect_changes(&self, states: &mut BTreeMap<TopicIdPartition, BackupState>, is_repair: bool) {
+    async fn detect_changes(&self, states: &mut BTreeMap<TopicIdPartition, BackupState>, is_repair: bool) {
         let mut previous = std::mem::take(states);
         // Most partitions of a small cluster are never used.
         for key in self.groups.loaded_partitions().iter().filter(|key| self.log_end_offset(key) > Some(Offset::ZERO)) {
-            let latest = self.groups.read(key, GroupCoordinator::offset_changes);
+            let latest = self.groups.read(key, OperationCost::Constant, GroupCoordinator::offset_changes).await;
             let state = previous.remove(key).filter(|state| match state {
                 BackupState::Current(revision) => !is_repair && latest == Some(*revision),
                 BackupState::Outdated { .. } => true,
@@ -227,7 +228,8 @@ impl OffsetsTracker {
         let mut snapshots = Snapshots::new();
         let mut sent = Vec::new();
         for (key, _) in states.iter().filter(|(_, state)| matches!(state, BackupState::Outdated { .. })) {
-            let read = self.groups.read(key, |coordinator| (snapshot_of(coordinator), coordinator.offset_changes()));
+            let snapshot = |coordinator: &GroupCoordinator| (snapshot_of(coordinator), coordinator.offset_changes());
+            let read = self.groups.read(key, OperationCost::Scan, snapshot).await;
             if let Some(((generation, (records, changes)), end)) = read.zip(self.log_end_offset(key)) {
                 snapshots.insert(key.partition, (OffsetsVersion { epoch: generation.epoch, end }, records));
                 sent.push((*key, BackupState::Current((generation, changes))));

@@ -113,6 +113,12 @@ impl ObjectWriter {
 
         let metrics = &self.context.metrics;
         metrics.put_micros.record_time(finished_at - sent_at);
+        let to_ms = |duration: Duration| usize::try_from(duration.as_millis()).unwrap_or(usize::MAX);
+        let request_timeout = self.context.config.wal.request_timeout;
+        // A longer upload was retried, which the bucket's health reports.
+        if finished_at - sent_at < request_timeout {
+            metrics.timeout_limit.record(to_ms(finished_at - sent_at), to_ms(request_timeout));
+        }
         metrics.publish_micros.record_time(finished_at.as_duration().saturating_sub(oldest_at));
         Ok(())
     }

@@ -23,6 +23,7 @@ use crate::messages::SliceReadError;
 /// How long one read is retried.
 pub(crate) const READ_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// The time for a first attempt. It doubles whenever an attempt uses it up, so that a slow link makes progress too.
 pub(crate) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The initial delay between attempts.
@@ -123,9 +124,9 @@ pub(crate) async fn with_retries<T>(
     with_retries_and_timeout(ATTEMPT_TIMEOUT, deadline, attempt).await
 }
 
-/// Like [`with_retries`], but with a custom timeout for each attempt.
+/// Like [`with_retries`], but with a custom timeout for the first attempt.
 pub(super) async fn with_retries_and_timeout<T>(
-    attempt_timeout: Duration,
+    mut attempt_timeout: Duration,
     deadline: Instant,
     mut attempt: impl AsyncFnMut() -> Result<T, StoreError>,
 ) -> Result<T, StoreError> {
@@ -133,7 +134,11 @@ pub(super) async fn with_retries_and_timeout<T>(
     loop {
         let limit = (deadline - now()).min(attempt_timeout);
         let delay = backoff.next_delay();
-        match timeout(limit, attempt()).await.unwrap_or_else(|_| Err(StoreError::timeout(limit))) {
+        let result = timeout(limit, attempt()).await.unwrap_or_else(|_| {
+            attempt_timeout *= 2;
+            Err(StoreError::timeout(limit))
+        });
+        match result {
             Ok(value) => return Ok(value),
             Err(error @ (StoreError::NotFound | StoreError::OutOfRange { .. })) => return Err(error),
             Err(error) if now() + delay >= deadline => return Err(error),
@@ -222,5 +227,16 @@ mod tests {
             };
             world.block_on(&world.machine("one"), Duration::from_secs(60), test).expect("the test finishes in time");
         }
+    }
+
+    #[test]
+    fn request_that_outlasts_the_first_attempt_succeeds_later() {
+        let world = World::new(1);
+        let slow = async || {
+            sleep(3 * ATTEMPT_TIMEOUT / 2).await;
+            Ok(())
+        };
+        let retrying = async move { with_retries(now() + READ_TIMEOUT, slow).await };
+        assert_eq!(world.block_on(&world.machine("broker"), 2 * READ_TIMEOUT, retrying).unwrap(), Ok(()));
     }
 }

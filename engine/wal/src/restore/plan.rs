@@ -83,7 +83,7 @@ pub(super) async fn draft(
     let offsets = source.read_offsets(buckets, &mut planner.report).await?;
     let offsets = restore_offsets(offsets, planner.image.image(), &mut planner.report, wall_clock_ms());
     planner.seed_internal_topic(OFFSETS_TOPIC, offsets, options, |group_id, partitions| {
-        partition_for(group_id, i32::try_from(partitions).expect("bounded by TOPIC_PARTITIONS_MAX"))
+        partition_for(group_id, i32::try_from(partitions).expect("bounded by max.partitions.per.topic"))
     })?;
     let segment_events = std::mem::take(&mut planner.segment_events);
     planner.seed_internal_topic(TIER_METADATA_TOPIC, segment_events, options, metadata_partition_for)?;

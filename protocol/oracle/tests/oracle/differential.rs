@@ -111,7 +111,7 @@ fn explicit_defaults_reencode_like_reference_crate() {
         let private = matches!(
             (key, version),
             (ApiKey::Fetch, 17..)
-                | (ApiKey::BrokerRegistration | ApiKey::BrokerHeartbeat, _)
+                | (ApiKey::BrokerRegistration | ApiKey::BrokerHeartbeat | ApiKey::Envelope, _)
                 | (ApiKey::AlterPartition, 3)
         );
         if !UNSUPPORTED_BY_REFERENCE.contains(&(key, version)) && !private {

@@ -4,7 +4,7 @@
 //! precedence.
 //!
 //! Each request to the bucket is counted exactly once with its status class, even if the caller has stopped waiting.
-//! Token requests go to other hosts and are not counted, because they are not billed.
+//! Token requests belong to no attempt and are not counted, because they are not billed.
 
 use std::error::Error as _;
 use std::future::Future;
@@ -16,25 +16,22 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use http_body_util::BodyExt;
-use hyper::Uri;
 use hyper::header::RANGE;
 use hyper::http::response::Parts;
-use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
-use hyper_util::client::legacy::Client;
-use hyper_util::client::legacy::connect::HttpConnector as Sockets;
-use hyper_util::rt::{TokioExecutor, TokioTimer};
+use hyper_util::client::legacy::connect::capture_connection;
 use object_store::ClientOptions;
 use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpRequestBody, HttpResponse, HttpService,
 };
 use sakia_remote::cost::{StatusClass, StoreMetrics, Verb};
-use sakia_remote::limits::{CONNECT_TIMEOUT, CONNECTION_IDLE_MAX};
 use sakia_remote::request::StoreError;
 use tokio::time::timeout;
 use usize_cast::FromUsize;
 
 use super::CloudConfig;
 use crate::classify::{HttpFailure, classify, error_chain, locate_range, parse_unsatisfied_range, xml_element};
+use crate::credentials::Rejections;
+use crate::https::{self, HttpsClient};
 
 tokio::task_local! {
     /// The attempt on whose behalf the current task sends HTTP requests.
@@ -100,54 +97,38 @@ impl Drop for RequestGuard {
 /// Creates HTTP clients for `object_store`.
 #[derive(Debug)]
 pub(super) struct Connector {
-    bucket: Uri,
     attempt_timeout: Duration,
+    rejections: Arc<Rejections>,
 }
 
 impl Connector {
-    /// Creates a connector for the bucket whose base URL is `service`.
-    pub(super) fn new(service: &str, config: &CloudConfig) -> io::Result<Self> {
-        let bucket = service.parse().map_err(|error| io::Error::other(format!("invalid URL {service}: {error}")))?;
-        Ok(Self { bucket, attempt_timeout: config.attempt_timeout })
+    pub(super) fn new(config: &CloudConfig, rejections: Arc<Rejections>) -> Self {
+        Self { attempt_timeout: config.attempt_timeout, rejections }
     }
 }
 
 impl HttpConnector for Connector {
     fn connect(&self, _: &ClientOptions) -> object_store::Result<HttpClient> {
-        let mut sockets = Sockets::new();
-        sockets.enforce_http(false);
-        sockets.set_nodelay(true);
-        sockets.set_connect_timeout(Some(CONNECT_TIMEOUT));
-        let roots = HttpsConnectorBuilder::new().with_native_roots().map_err(|error| object_store::Error::Generic {
-            store: "TLS",
-            source: format!("{error}; install ca-certificates").into(),
-        })?;
-        let connector = roots.https_or_http().enable_http1().wrap_connector(sockets);
-        // Close idle connections before the store does.
-        let client = Client::builder(TokioExecutor::new())
-            .pool_timer(TokioTimer::new())
-            .pool_idle_timeout(CONNECTION_IDLE_MAX)
-            .build(connector);
         Ok(HttpClient::new(CountingHttpClient {
-            client,
-            bucket: self.bucket.clone(),
+            client: https::client(),
             attempt_timeout: self.attempt_timeout,
+            rejections: Arc::clone(&self.rejections),
         }))
     }
 }
 
 #[derive(Debug)]
 struct CountingHttpClient {
-    client: Client<HttpsConnector<Sockets>, HttpRequestBody>,
-    bucket: Uri,
+    client: HttpsClient<HttpRequestBody>,
     attempt_timeout: Duration,
+    rejections: Arc<Rejections>,
 }
 
 #[async_trait]
 impl HttpService for CountingHttpClient {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
-        let is_for_bucket = request.uri().authority() == self.bucket.authority();
-        let mut guard = is_for_bucket.then(|| RequestGuard { attempt: ATTEMPT.get(), class: StatusClass::NoResponse });
+        let attempt = ATTEMPT.try_with(Arc::clone).ok();
+        let mut guard = attempt.map(|attempt| RequestGuard { attempt, class: StatusClass::NoResponse });
         let requested = requested_range(&request);
         // One timeout covers the headers and the body, so a stalled body also fails the attempt.
         let response = timeout(self.attempt_timeout, self.exchange(request, &mut guard)).await.unwrap_or_else(|_| {
@@ -156,6 +137,9 @@ impl HttpService for CountingHttpClient {
         });
         if let Some(guard) = &guard {
             guard.attempt.record(classify_response(&response, guard.class, requested));
+            if response.as_ref().is_ok_and(|(head, _)| matches!(head.status.as_u16(), 401 | 403)) {
+                self.rejections.report();
+            }
         }
         response.map(|(head, body)| HttpResponse::from_parts(head, body.into()))
     }
@@ -164,10 +148,11 @@ impl HttpService for CountingHttpClient {
 impl CountingHttpClient {
     async fn exchange(
         &self,
-        request: HttpRequest,
+        mut request: HttpRequest,
         guard: &mut Option<RequestGuard>,
     ) -> Result<(Parts, Bytes), HttpError> {
-        let response = self.client.request(request).await;
+        let connection = capture_connection(&mut request);
+        let response = https::receive(self.client.request(request), &connection).await;
         let (head, body) = response.map_err(|error| HttpError::new(HttpErrorKind::Unknown, error))?.into_parts();
         if let Some(guard) = guard {
             guard.class = StatusClass::of(head.status.as_u16());

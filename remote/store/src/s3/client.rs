@@ -13,10 +13,9 @@ use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use aws_sdk_s3::config::retry::RetryConfig;
-use aws_sdk_s3::config::timeout::TimeoutConfig;
 use aws_sdk_s3::config::{
     BehaviorVersion, Credentials, IdentityCache, Region, RequestChecksumCalculation, ResponseChecksumValidation,
-    SharedHttpClient, StalledStreamProtectionConfig,
+    StalledStreamProtectionConfig,
 };
 use aws_sdk_s3::error::{ProvideErrorMetadata, SdkError};
 use aws_sdk_s3::operation::create_session::CreateSessionError;
@@ -25,15 +24,12 @@ use aws_sdk_s3::operation::list_objects_v2::ListObjectsV2Output;
 use aws_sdk_s3::operation::list_objects_v2::builders::ListObjectsV2FluentBuilder;
 use aws_sdk_s3::primitives::{ByteStream, SdkBody};
 use aws_sdk_s3::types::{Delete, ObjectIdentifier};
-use aws_smithy_http_client::Builder;
-use aws_smithy_http_client::tls::Provider;
-use aws_smithy_http_client::tls::rustls_provider::CryptoMode;
 use aws_smithy_types::base64;
 use bytes::{Bytes, BytesMut};
 use sakia_protocol::batch::crc;
 use sakia_remote::cost::{StatusClass, StoreMetrics, Verb};
 use sakia_remote::key::ObjectKey;
-use sakia_remote::limits::{CONCURRENT_DELETES_MAX, CONNECT_TIMEOUT, CONNECTION_IDLE_MAX};
+use sakia_remote::limits::CONCURRENT_DELETES_MAX;
 use sakia_remote::request::{CreateOnly, ListedObject, Listing, More, Put, StoreError};
 use sakia_remote::url::Addressing;
 use tokio::task::JoinSet;
@@ -41,9 +37,10 @@ use tracing::warn;
 use usize_cast::{FromUsize, IntoUsize};
 
 use super::body::shared_body;
+use super::credentials::CachingProvider;
 use super::directory::{Child, ChildPage, Walk};
 use super::encryption::RequiredEncryption;
-use super::{S3Config, S3Credentials, credentials as identity};
+use super::{S3Config, S3Credentials, http};
 use crate::classify::{HttpFailure, classify, error_chain, locate_range, parse_unsatisfied_range};
 use crate::threads::Client;
 use crate::walk_cache::WalkCache;
@@ -66,36 +63,34 @@ pub(super) struct S3Client {
     metrics: StoreMetrics,
     /// Ensures that the clock skew warning is logged only once.
     clock_skew_warning: Arc<Once>,
-    credentials_rejected: identity::RejectionFlag,
+    provider: CachingProvider,
 }
 
 impl S3Client {
-    pub(super) fn new(config: &S3Config, encryption: RequiredEncryption, metrics: StoreMetrics) -> Self {
-        let timeouts = TimeoutConfig::builder().connect_timeout(CONNECT_TIMEOUT).build();
-        let region = Region::new(config.url.region.clone());
+    pub(super) fn new(
+        config: &S3Config,
+        encryption: RequiredEncryption,
+        provider: CachingProvider,
+        metrics: StoreMetrics,
+    ) -> Self {
         let mut builder = aws_sdk_s3::Config::builder()
             .behavior_version(BehaviorVersion::latest())
-            .region(region.clone())
+            .region(Region::new(config.url.region.clone()))
             .force_path_style(config.url.addressing == Addressing::Path)
             .request_checksum_calculation(RequestChecksumCalculation::WhenRequired)
             .response_checksum_validation(ResponseChecksumValidation::WhenRequired)
             .retry_config(RetryConfig::disabled())
             .stalled_stream_protection(StalledStreamProtectionConfig::disabled())
-            .timeout_config(timeouts)
-            .http_client(http_client(config));
+            .http_client(http::client());
         if let Some(endpoint) = &config.url.endpoint {
             builder = builder.endpoint_url(endpoint);
         }
-        let credentials_rejected = identity::RejectionFlag::default();
         builder = match config.credentials.clone() {
             Some(S3Credentials { access_key, secret_key, session_token }) => {
                 builder.credentials_provider(Credentials::new(access_key, secret_key, session_token, None, "settings"))
             }
-            None => {
-                // The provider has its own cache, which it invalidates when the store rejects the credentials.
-                let search = identity::CachingProvider::new(region, tls_client(), credentials_rejected.clone());
-                builder.identity_cache(IdentityCache::no_cache()).credentials_provider(search)
-            }
+            // The provider has its own cache, which it refreshes in the background.
+            None => builder.identity_cache(IdentityCache::no_cache()).credentials_provider(provider.clone()),
         };
         Self {
             client: aws_sdk_s3::Client::from_conf(builder.build()),
@@ -108,7 +103,7 @@ impl S3Client {
             attempt_timeout: config.attempt_timeout,
             metrics,
             clock_skew_warning: Arc::new(Once::new()),
-            credentials_rejected,
+            provider,
         }
     }
 }
@@ -329,7 +324,7 @@ impl S3Client {
         };
         if let Some(session_error) = session_failure(&error) {
             // Session creation failed, so the request itself was never sent and is not counted.
-            self.credentials_rejected.observe(session_error.code());
+            self.provider.observe(session_error.code());
             let status = session_error.raw_response().map(|response| response.status().as_u16());
             let text = session_error.message().map_or_else(|| error_chain(session_error), ToOwned::to_owned);
             return Err(classify(HttpFailure { status, code: session_error.code(), text: &text }));
@@ -338,7 +333,7 @@ impl S3Client {
         let status = response.map(|response| response.status().as_u16());
         self.metrics.record_attempt(verb, status.map_or(StatusClass::NoResponse, StatusClass::of));
         let code = error.code();
-        self.credentials_rejected.observe(code);
+        self.provider.observe(code);
         if code == Some("RequestTimeTooSkewed") {
             self.clock_skew_warning.call_once(|| {
                 warn!(
@@ -372,21 +367,4 @@ fn session_failure<'a>(
     error: &'a (dyn std::error::Error + 'static),
 ) -> Option<&'a SdkError<CreateSessionError, RawResponse>> {
     std::iter::successors(Some(error), |error| error.source()).find_map(|error| error.downcast_ref())
-}
-
-fn http_client(config: &S3Config) -> SharedHttpClient {
-    if config.url.endpoint.as_ref().is_some_and(|endpoint| endpoint.starts_with("http://")) {
-        connections().build_http()
-    } else {
-        tls_client()
-    }
-}
-
-fn tls_client() -> SharedHttpClient {
-    connections().tls_provider(Provider::Rustls(CryptoMode::Ring)).build_https()
-}
-
-/// Returns a client builder that closes idle connections before the store does, which is after about 20 s.
-fn connections() -> Builder {
-    Builder::new().pool_idle_timeout(CONNECTION_IDLE_MAX)
 }

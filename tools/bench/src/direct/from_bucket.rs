@@ -14,6 +14,7 @@ use sakia_io::{ShardSpec, Spawner, ThreadSpawner};
 use sakia_protocol::fetch_view::Isolation;
 use sakia_protocol::ids::TopicIdPartition;
 use sakia_remote::cost::Verb;
+use sakia_remote::limits::ATTEMPT_TIMEOUT;
 use sakia_remote::request::StoreError;
 use sakia_store::direct::DirectReadItem;
 use sakia_store::open::{OpenedStore, open_all};
@@ -49,7 +50,7 @@ enum ReaderEvent {
 /// Opens the buckets of a `remote.wal.storage.url` value, with credentials from the environment.
 pub(crate) fn open(url: &str) -> Result<Vec<OpenedStore>, BenchError> {
     let variables: Vec<(String, String)> = std::env::vars().collect();
-    open_all(url, STORE_THREADS, &variables).map_err(|error| BenchError::invalid(error.to_string()))
+    open_all(url, STORE_THREADS, ATTEMPT_TIMEOUT, &variables).map_err(|error| BenchError::invalid(error.to_string()))
 }
 
 /// Reads every partition up to its high watermark.

@@ -38,6 +38,9 @@ listeners:
   controller: PLAINTEXT
 
 # The listener of the console, the metrics and the probes. It serves HTTPS if `config` has a key below `http.ssl.`.
+# Without a token, a scraper must use the IP address of a pod, as the ServiceMonitors do, or a name that
+# `http.allowed.hosts` in `config` lists. The console then shows records only with
+# `http.console.anonymous.records.enable`.
 http:
   # The name of a Secret whose key `token` becomes `http.auth.token`.
   tokenSecret: ""

@@ -340,6 +340,6 @@ mod tests {
         }
         assert!(describe("remote.wal.adaptive.enable", false).unwrap().starts_with("Set remote.wal.adaptive.enable"));
         assert_eq!(describe("remote.wal.adaptive.enable", true), None);
-        assert!(describe("other", false).unwrap().starts_with("Adaptive replication avoids"));
+        assert!(describe("auto.create.topics.enable", false).unwrap().starts_with("Adaptive replication avoids"));
     }
 }

@@ -5,6 +5,7 @@
 
 mod environment;
 mod providers;
+mod rotation;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -20,11 +21,12 @@ use crate::error::CliError;
 use crate::host;
 pub(crate) use environment::is_config;
 use providers::Resolution;
+pub(crate) use rotation::SecretWatcher;
 
 pub(crate) type Properties = BTreeMap<String, String>;
 
 /// The arguments that configure a broker or controller.
-#[derive(Args)]
+#[derive(Args, Clone)]
 pub(crate) struct ConfigArgs {
     /// Config file in the format of server.properties; optional if variables such as KAFKA_NODE_ID set everything
     #[arg(long, value_name = "FILE")]
@@ -37,24 +39,24 @@ pub(crate) struct ConfigArgs {
 impl ConfigArgs {
     /// Reads and checks the configuration. Returns the config unless it has errors, and the problems with errors last.
     pub(crate) fn check(&self) -> Result<(Option<BrokerConfig>, Vec<Finding>), CliError> {
-        let mut sources = Sources::read(self.config.as_deref())?;
+        let (sources, resolution) = self.resolve(self.read_file()?)?;
+        Ok(sources.check(resolution))
+    }
+
+    fn read_file(&self) -> Result<Sources, CliError> {
+        Ok(self.config.as_deref().map(Sources::read_file).transpose()?.unwrap_or_default())
+    }
+
+    /// Adds the environment and the overrides to the values of the config file, and replaces the placeholders.
+    fn resolve(&self, mut sources: Sources) -> Result<(Sources, Resolution), CliError> {
+        let variables = variables();
+        environment::apply(&mut sources, &variables)?;
         for text in &self.overrides {
             let (name, value) = key_value("--override", text)?;
             sources.set(name.trim(), value.trim(), Origin::Override);
         }
-        let Resolution { provided, errors: mut problems, security_errors, .. } =
-            providers::resolve(&mut sources.properties, &variables());
-        problems.append(&mut sources.warnings);
-        let mut config = check_config(host::detect(), &sources.properties, &provided, &mut problems);
-        for error in security_errors {
-            // The only warning about a security key with a placeholder is that it has no effect.
-            if !problems.iter().any(|other| other.key == error.key && other.severity == Severity::Warning) {
-                problems.retain(|other| other.key != error.key);
-                problems.push(error);
-                config = None;
-            }
-        }
-        Ok((config, sources.locate(problems)))
+        let resolution = providers::resolve(&mut sources.properties, &variables);
+        Ok((sources, resolution))
     }
 }
 
@@ -98,7 +100,7 @@ pub(crate) fn rejection(findings: &[Finding]) -> CliError {
 }
 
 /// The value of each key, and the source that has set it last.
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct Sources {
     properties: Properties,
     origins: BTreeMap<String, Origin>,
@@ -131,6 +133,22 @@ impl Sources {
     fn set(&mut self, name: &str, value: &str, origin: Origin) {
         self.properties.insert(name.to_owned(), value.to_owned());
         self.origins.insert(name.to_owned(), origin);
+    }
+
+    /// Returns the config unless it has errors, and the problems with errors last.
+    fn check(mut self, resolution: Resolution) -> (Option<BrokerConfig>, Vec<Finding>) {
+        let Resolution { provided, errors: mut problems, security_errors, .. } = resolution;
+        problems.append(&mut self.warnings);
+        let mut config = check_config(host::detect(), &self.properties, &provided, &mut problems);
+        for error in security_errors {
+            // The only warning about a security key with a placeholder is that it has no effect.
+            if !problems.iter().any(|other| other.key == error.key && other.severity == Severity::Warning) {
+                problems.retain(|other| other.key != error.key);
+                problems.push(error);
+                config = None;
+            }
+        }
+        (config, self.locate(problems))
     }
 
     fn locate(&self, mut problems: Vec<ConfigProblem>) -> Vec<Finding> {

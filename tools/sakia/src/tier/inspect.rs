@@ -25,13 +25,16 @@ use sakia_store::open::OpenedStore;
 use sakia_store::ownership::exclusive_since_ms;
 use sakia_store::pages::list_all;
 use sakia_tiered::rebuild::SegmentFinder;
-use sakia_tiered::{PREFETCH_PARTS, RemoteSegment, SegmentCatalog, with_retry};
+use sakia_tiered::{RemoteSegment, SegmentCatalog, with_retry};
 
 use super::{ClusterSnapshot, TieredPartition, name_of};
 use crate::error::CliError;
 use crate::output::OutputFormat;
 use crate::progress::{Progress, Unit};
 use crate::store::{block_on_shard, open};
+
+/// The number of parts that are downloaded at once to verify their checksums.
+const CONCURRENT_PART_READS: usize = 4;
 
 /// The age after which an object without finished metadata counts as abandoned. A younger one may belong to an upload
 /// in progress.
@@ -321,7 +324,7 @@ impl Inspector {
             let name = self.space.manifest(&known.key, &tiered.metadata);
             let bytes = read(&*self.store, &name, tiered.manifest_length).await?;
             let Some(contents) = bytes.as_ref().and_then(SegmentManifest::decode) else { continue };
-            for some in self.parts(&known.key, tiered, contents).chunks(PREFETCH_PARTS) {
+            for some in self.parts(&known.key, tiered, contents).chunks(CONCURRENT_PART_READS) {
                 let begin = |(name, part): &(ObjectKey, SegmentPart)| {
                     spawn(TaskPriority::Background, has_valid_checksum(self.store.clone(), name.clone(), *part))
                 };
@@ -412,6 +415,7 @@ mod tests {
             epochs,
             producers,
             aborted: Vec::new(),
+            blocks: Vec::new(),
         };
         let segment = RemoteSegmentMetadata {
             id: id(1),

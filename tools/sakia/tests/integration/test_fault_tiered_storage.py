@@ -362,8 +362,8 @@ class TestWhileReadsOfOneTopicHang:
                     latencies.append(time.monotonic() - sent_at)
                 time.sleep(0.01)
         reading.result()
-        keys = [get.key for get in cluster.requests("GET", cluster.key_part("large"), started)]
-        assert len(keys) <= 1.2 * len(set(keys))
+        ranges = [(get.key, get.range) for get in cluster.requests("GET", cluster.key_part("large"), started)]
+        assert len(ranges) <= 1.2 * len(set(ranges))
         assert sorted(latencies)[len(latencies) * 99 // 100] <= latency_bound(0.2)
 
     def test_lookup_that_needs_the_store_times_out(self, cluster, hanging_lookup):

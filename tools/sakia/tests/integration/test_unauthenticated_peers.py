@@ -32,10 +32,10 @@ FLOOD_CONNECTIONS = 10_000
 MUTATED_EXCHANGES = 20_000
 MUTATION_BATCH = 50
 
-# The broker's shard and the controller each keep 1,024 unauthenticated connections, and the HTTP listener keeps 64.
+# A flood may take as much memory as this many connections with full buffers.
 UNAUTHENTICATED_MAX = 1024
 CONNECTION_BYTES_MAX = 64 << 10
-# The broker's limit of 5 s does not include the time in the listen backlog.
+# The broker's limit of 7 s does not include the time in the listen backlog.
 LIFETIME_MAX = 10
 LATENCY_MAX = 3
 # The broker's shard and the controller each log five causes and five counts per second.
@@ -45,7 +45,7 @@ HTTP_TOKEN = "token-of-the-http-listener"
 HTTP_REQUEST = b"GET /metrics HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer wrong\r\nAccept: */*\r\n\r\n"
 SASL_HANDSHAKE = encode_request("SaslHandshake", 1, mechanism="PLAIN")
 PLAIN_MESSAGE = f"\0{USER}\0{PASSWORD}".encode()
-# Each of these is a few bytes short of the largest message that the broker accepts from an unauthenticated peer.
+# Each of these is a few bytes short of a message of 16 KiB, or of 8 KiB for HTTP.
 HALF_TLS_RECORD = struct.pack(">BHHI", 22, 0x301, 16_000, 0x01_00_3E_7C) + bytes(15_900)
 HALF_SASL_FRAME = struct.pack(">i", 16_384) + bytes(16_300)
 HALF_HTTP_REQUEST = b"GET / HTTP/1.1\r\nCookie: " + b"x" * 8000
@@ -167,7 +167,7 @@ def test_stalled_and_oversized_handshakes_are_closed(target):
         "slow raw message": (raw_handshake + struct.pack(">i", 1000), bytes(1000)),
         "repeated unsupported ApiVersions": (struct.pack(">ihhihb", 11, 18, 999, 1, -1, 0) * 2000, b""),
     }
-    for size in (16_385, 100 << 20, 2**31 - 1, -1):
+    for size in (524_289, 100 << 20, 2**31 - 1, -1):
         for name, start in {"first": b"", "second": SASL_HANDSHAKE, "raw": raw_handshake}.items():
             sasl_attacks[f"{name} frame of {size} bytes"] = (start + struct.pack(">i", size) + bytes(50_000), b"")
     http_attacks = {

@@ -10,20 +10,21 @@ use crate::steps::{cargo, root};
 const CRATES: &[(&str, &[&str])] = &[
     ("sakia-metrics", &[]),
     ("sakia-rate-limiter", &[]),
+    ("sakia-crypto", &[]),
     ("sakia-protocol", &["sakia-metrics"]),
     ("sakia-io", &["sakia-metrics", "sakia-rate-limiter"]),
     // No I/O.
     ("sakia-remote", &["sakia-protocol", "sakia-rate-limiter"]),
     ("sakia-metadata", &["sakia-protocol"]),
     ("sakia-coordinator", &["sakia-protocol"]),
-    ("sakia-security", &["sakia-metadata", "sakia-rate-limiter"]),
+    ("sakia-security", &["sakia-crypto", "sakia-metadata", "sakia-rate-limiter"]),
     ("sakia-config", &["sakia-remote", "sakia-security"]),
     ("sakia-replication", &["sakia-metadata", "sakia-remote"]),
     ("sakia-admin", &["sakia-config"]),
     // I/O.
     ("sakia-log", &["sakia-io", "sakia-protocol"]),
     ("sakia-network", &["sakia-io", "sakia-security"]),
-    ("sakia-store", &["sakia-io", "sakia-remote"]),
+    ("sakia-store", &["sakia-crypto", "sakia-io", "sakia-remote"]),
     ("sakia-controller", &["sakia-config", "sakia-network"]),
     ("sakia-console", &["sakia-admin", "sakia-network"]),
     ("sakia-replica", &["sakia-controller", "sakia-coordinator", "sakia-log", "sakia-replication", "sakia-store"]),
@@ -39,7 +40,7 @@ const CRATES: &[(&str, &[&str])] = &[
     ("sakia-benches", &["sakia-engine"]),
     ("sakia-bucket", &["sakia-store"]),
     ("sakia", &["sakia-bench", "sakia-bucket", "sakia-engine"]),
-    ("sakia-perf", &["sakia-bench", "sakia-bucket"]),
+    ("sakia-perf", &["sakia-bench", "sakia-bucket", "sakia-codegen"]),
     ("xtask", &[]),
 ];
 

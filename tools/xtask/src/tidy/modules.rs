@@ -19,6 +19,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "metrics",
             "placement",
             "lru",
+            "pacing",
         ],
     ),
 ];

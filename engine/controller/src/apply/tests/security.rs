@@ -6,7 +6,7 @@ use sakia_metadata::scram::{ScramChange, ScramCredential, ScramMechanism};
 use sakia_protocol::ids::ControllerEpoch;
 
 use super::*;
-use crate::limits::{SECURITY_CHANGE_BYTES_MAX, SECURITY_ENTRIES_MAX};
+use crate::limits::SECURITY_CHANGE_BYTES_MAX;
 
 fn acl(name: &str) -> AclBinding {
     AclBinding {
@@ -99,7 +99,7 @@ fn initial_users_do_not_return_after_the_last_user_is_deleted() {
 
 #[test]
 fn number_and_size_of_acls_are_bounded() {
-    let is_too_many = |result| matches!(result, Err(CommandError::TooMany { .. }));
+    let is_too_many = |result| matches!(result, Err(CommandError::TooMany { .. } | CommandError::LimitExceeded { .. }));
     let mut cluster = Cluster::with_brokers(0);
     let large = |name: &str| create([acl(&name.repeat(SECURITY_CHANGE_BYTES_MAX - 100))]);
     assert!(is_too_many(cluster.apply(large("aa"))));
@@ -108,7 +108,9 @@ fn number_and_size_of_acls_are_bounded() {
     assert!(is_too_many(cluster.apply(large("c"))));
 
     let mut cluster = Cluster::with_brokers(0);
-    cluster.image.acls = Arc::new((0..SECURITY_ENTRIES_MAX).map(|number| acl(&format!("{number:06}"))).collect());
+    cluster.image.acls = Arc::new(
+        (0..ClusterLimit::SecurityEntries.initial_value()).map(|number| acl(&format!("{number:06}"))).collect(),
+    );
     assert!(is_too_many(cluster.apply(create([acl("a")]))));
     cluster.apply(AlterAcls { deleted: vec![acl("000000")], created: vec![acl("a")] }).unwrap();
 }

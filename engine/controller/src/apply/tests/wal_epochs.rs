@@ -2,7 +2,6 @@
 
 use super::*;
 use crate::election::is_unclean;
-use crate::limits::WAL_EPOCHS_MAX;
 
 fn with_object_topic() -> Cluster {
     let mut cluster = Cluster::with_brokers(3);
@@ -334,12 +333,12 @@ fn empty_and_tiered_wal_epochs_are_pruned() {
     assert_eq!(lead(&mut cluster, 20, 9).0, [0, 10, 20], "the first WAL epoch is only partly tiered");
     assert_eq!(lead(&mut cluster, 30, 10).0, [10, 20, 30]);
     assert_eq!(lead(&mut cluster, 40, 35).0, [30, 40]);
-    let max = i64::try_from(WAL_EPOCHS_MAX).unwrap();
+    let max = i64::try_from(ClusterLimit::WalEpochsPerPartition.initial_value()).unwrap();
     for start in 41..39 + max {
         assert_eq!(lead(&mut cluster, start, 35).1, []);
     }
     let full = lead(&mut cluster, 40 + max, 35).1;
-    assert!(matches!(full[..], [(0, CommandError::TooMany { .. })]), "{full:?}");
+    assert!(matches!(full[..], [(0, CommandError::LimitExceeded { .. })]), "{full:?}");
     assert_eq!(lead(&mut cluster, 40 + max, 41).1, [], "tiering frees entries in the list");
 }
 

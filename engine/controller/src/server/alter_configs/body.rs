@@ -17,10 +17,11 @@ pub trait AlterConfigsBody: Request {
     /// Returns whether the request must not change anything.
     fn is_validate_only(&self) -> bool;
 
-    fn resources(&self) -> Vec<AlterConfigsResource>;
+    /// Removes all resources from the request.
+    fn take_resources(&mut self) -> impl Iterator<Item = AlterConfigsResource>;
 
-    /// Calls `is_kept` once per resource, in order, and removes those for which it returns `false`.
-    fn retain(&mut self, is_kept: impl FnMut() -> bool);
+    /// Adds a resource that [`Self::take_resources`] has returned.
+    fn push(&mut self, resource: AlterConfigsResource);
 
     fn response(results: Vec<AlterConfigsResourceResponse>) -> Self::Response;
 
@@ -34,12 +35,12 @@ impl AlterConfigsBody for IncrementalAlterConfigsRequest {
         self.validate_only
     }
 
-    fn resources(&self) -> Vec<AlterConfigsResource> {
-        self.resources.clone()
+    fn take_resources(&mut self) -> impl Iterator<Item = AlterConfigsResource> {
+        self.resources.drain(..)
     }
 
-    fn retain(&mut self, mut is_kept: impl FnMut() -> bool) {
-        self.resources.retain(|_| is_kept());
+    fn push(&mut self, resource: AlterConfigsResource) {
+        self.resources.push(resource);
     }
 
     fn response(responses: Vec<AlterConfigsResourceResponse>) -> Self::Response {
@@ -58,18 +59,18 @@ impl AlterConfigsBody for AlterConfigsRequest {
         self.validate_only
     }
 
-    fn resources(&self) -> Vec<AlterConfigsResource> {
+    fn take_resources(&mut self) -> impl Iterator<Item = AlterConfigsResource> {
         let set = |legacy::AlterableConfig { name, value }| AlterableConfig { name, config_operation: SET, value };
-        let convert = |legacy::AlterConfigsResource { resource_type, resource_name, configs }| AlterConfigsResource {
-            resource_type,
-            resource_name,
-            configs: configs.into_iter().map(set).collect(),
+        let convert = move |legacy::AlterConfigsResource { resource_type, resource_name, configs }| {
+            AlterConfigsResource { resource_type, resource_name, configs: configs.into_iter().map(set).collect() }
         };
-        self.resources.iter().cloned().map(convert).collect()
+        self.resources.drain(..).map(convert)
     }
 
-    fn retain(&mut self, mut is_kept: impl FnMut() -> bool) {
-        self.resources.retain(|_| is_kept());
+    fn push(&mut self, AlterConfigsResource { resource_type, resource_name, configs }: AlterConfigsResource) {
+        let configs =
+            configs.into_iter().map(|AlterableConfig { name, value, .. }| legacy::AlterableConfig { name, value });
+        self.resources.push(legacy::AlterConfigsResource { resource_type, resource_name, configs: configs.collect() });
     }
 
     fn response(results: Vec<AlterConfigsResourceResponse>) -> Self::Response {

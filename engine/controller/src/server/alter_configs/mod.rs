@@ -1,17 +1,19 @@
 //! Handles AlterConfigs and IncrementalAlterConfigs. The rules for brokers and loggers are in `nodes`.
 //!
-//! This handler checks that the resulting config is valid, with Kafka's checks in Kafka's order. It alters one resource
+//! This handler checks that the resulting config is valid, with Kafka's checks in Kafka's order. It commits one batch
 //! at a time, because two changes that are valid separately may be invalid together.
 
 mod body;
 mod nodes;
 
+use std::collections::BTreeMap;
+
 use sakia_config::{
     BROKER_KEYS, BrokerConfig, ResourceType, TOPIC_KEYS, TopicConfig, ValueType, find_key, is_sensitive,
 };
-use sakia_io::yield_now;
+use sakia_io::maybe_yield;
 use sakia_metadata::Image;
-use sakia_metadata::acl::AclOperation;
+use sakia_metadata::acl::{self, AclOperation};
 use sakia_metadata::image::{ConfigResource, Configs, PartitionImage, TopicImage, WalAck};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::messages::incremental_alter_configs::{
@@ -23,9 +25,9 @@ use super::create_topics::{
     check_brokers_support_object_ack, check_object_ack_allowed, check_object_ack_is_tiered, check_tiering_allowed,
 };
 use super::security::authorize_config_resource;
+use super::topic_batches::commit_next_batch;
 use super::{
-    AdminContext, ApiError, ConfigManager, TOPICS_PER_REQUEST_MAX, duplicates, error_fields, invalid_config,
-    invalid_request,
+    AdminContext, ApiError, ClientAccess, ConfigManager, duplicates, error_fields, invalid_config, invalid_request,
 };
 use crate::apply::{apply_changes, check_topic_name};
 use crate::command::{ConfigChange, ConfigOperation, SetConfigs};
@@ -54,78 +56,124 @@ impl OtherKeys {
     }
 }
 
+/// A resource of the request, and whether it may be planned.
+type AdmittedResource = (AlterConfigsResource, Result<(), ApiError>);
+
+/// What a change of one resource adds to the logs.
+struct ChangeSummary {
+    /// The kind of the resource.
+    target: &'static str,
+    changes: Vec<String>,
+}
+
 pub(super) async fn handle<R: AlterConfigsBody>(
     context: &AdminContext<'_>,
     configs: &ConfigManager,
-    body: R,
+    mut body: R,
 ) -> R::Response {
-    let resources = body.resources();
+    let controller = context.controller;
     let other_keys = OtherKeys::of::<R>();
     let validate_only = body.is_validate_only();
-    drop(body);
+    let authorize = |operation, kind, name: &str| context.authorize(operation, kind, name);
+    // As in Kafka, the log levels of a controller need ClusterAction.
+    let resources = admit(&mut body, authorize, AclOperation::ClusterAction).await;
     // Log levels belong to the process, so a controller alters them even without a quorum.
     let is_logger = |resource: &AlterConfigsResource| resource.resource_type == ResourceType::BrokerLogger.to_wire();
-    let active = if resources.iter().all(is_logger) { Ok(()) } else { context.controller.ensure_active().await };
-    let too_many = resources.len() > TOPICS_PER_REQUEST_MAX;
-    let duplicated = duplicates(resources.iter().map(resource_key));
+    let needs_quorum = resources.iter().any(|(resource, admitted)| admitted.is_ok() && !is_logger(resource));
+    let active = if needs_quorum { controller.ensure_active().await } else { Ok(()) };
+    // MirrorMaker periodically sends the unchanged configs of all its topics. They stay out of the log, but only a
+    // controller that still leads the quorum can know that nothing changes.
+    let is_leader = needs_quorum && active.is_ok() && !validate_only && controller.verify_leadership().await;
+    let mut plan_resource = |(resource, admitted): &AdmittedResource| {
+        admitted.clone()?;
+        if is_logger(resource) {
+            nodes::alter_loggers(configs.at_startup().node_id, resource, other_keys, validate_only)?;
+            if !validate_only {
+                context.audit(format_args!("altered the log levels of node {}", resource.resource_name));
+            }
+            return Ok((None, None));
+        }
+        active.clone()?;
+        context.check_deadline(None)?;
+        let command = plan(&configs.current(), &controller.image(), resource, other_keys)?;
+        let events = controller.dry_run(&command.clone().into())?.events;
+        if validate_only || (events.is_empty() && is_leader) {
+            return Ok((None, None));
+        }
+        let summary = summarize(&command);
+        Ok((Some(command.into()), Some(summary)))
+    };
     let mut responses = Vec::with_capacity(resources.len());
-    for resource in resources {
-        // An unchanged resource never waits, so yield to keep a large request from delaying broker heartbeats.
-        yield_now().await;
-        let altered = match &active {
-            Err(rejection) if !is_logger(&resource) => Err(rejection.clone().into()),
-            _ if too_many => Err(invalid_request("too many resources in one request")),
-            _ if duplicated.contains(&resource_key(&resource)) => Err(invalid_request("duplicate resource in request")),
-            _ => alter_resource(context, configs, &resource, other_keys, validate_only).await,
-        };
-        responses.push(result(resource, altered));
+    let mut finish = |(resource, _): AdmittedResource, altered: Result<Option<ChangeSummary>, ApiError>| {
+        if let Ok(Some(ChangeSummary { target, changes })) = &altered {
+            let name = &resource.resource_name;
+            info!(name, changes = changes.len(), "altered {target} config");
+            context.audit(format_args!("altered the config of {target} {name}: {}", changes.join(", ")));
+        }
+        context.audit_if_unknown(&altered, format_args!("altered the config of {}", resource.resource_name));
+        responses.push(result(resource, altered.map(drop)));
+    };
+    let mut resources = resources.into_iter();
+    while resources.len() > 0 {
+        // Other requests get their turn between the batches of a large one.
+        let _guard = if needs_quorum { Some(configs.lock().await) } else { None };
+        commit_next_batch(controller, &mut resources, &mut plan_resource, &mut finish).await;
+    }
+    // Commands must follow a new default by the time that the client gets its response.
+    if needs_quorum
+        && !validate_only
+        && let Err(error) = configs.publish_cluster_defaults().await
+    {
+        let brokers = responses.iter_mut().filter(|it| it.resource_type == ResourceType::Broker.to_wire());
+        for response in brokers.filter(|it| it.error_code == ErrorCode::None.code()) {
+            (response.error_code, response.error_message) = error_fields::<()>(Err(error.clone().into()));
+        }
     }
     R::response(responses)
 }
 
-async fn alter_resource(
-    context: &AdminContext<'_>,
-    configs: &ConfigManager,
-    resource: &AlterConfigsResource,
-    other_keys: OtherKeys,
-    validate_only: bool,
-) -> Result<(), ApiError> {
-    let name = &resource.resource_name;
-    let authorize = |operation, kind, name: &str| context.authorize(operation, kind, name);
-    match ResourceType::from_wire(resource.resource_type) {
-        // As in Kafka, the log levels of a controller need ClusterAction.
-        Some(kind @ ResourceType::BrokerLogger) => {
-            authorize_config_resource(&authorize, AclOperation::ClusterAction, kind, name)?;
-            nodes::alter_loggers(configs.at_startup().node_id, resource, other_keys, validate_only)?;
-            if !validate_only {
-                context.audit(format_args!("altered the log levels of node {name}"));
+/// Takes the resources out of a request, and makes the checks that precede those of their content. `logger_operation`
+/// is what the client needs on the cluster to alter log levels.
+async fn admit(
+    body: &mut impl AlterConfigsBody,
+    authorize: impl Fn(AclOperation, acl::ResourceType, &str) -> bool,
+    logger_operation: AclOperation,
+) -> Vec<AdmittedResource> {
+    let duplicate = || Err(invalid_request("duplicate resource in request"));
+    let mut positions = BTreeMap::new();
+    let mut admitted: Vec<AdmittedResource> = Vec::new();
+    for resource in body.take_resources() {
+        maybe_yield().await;
+        let key = (resource.resource_type, resource.resource_name.clone());
+        let first = *positions.entry(key).or_insert(admitted.len());
+        let outcome = admitted.get_mut(first).map_or(Ok(()), |(_, outcome)| {
+            *outcome = duplicate();
+            duplicate()
+        });
+        admitted.push((resource, outcome));
+    }
+    for (resource, outcome) in admitted.iter_mut().filter(|(_, outcome)| outcome.is_ok()) {
+        maybe_yield().await;
+        let name = &resource.resource_name;
+        *outcome = match ResourceType::from_wire(resource.resource_type) {
+            Some(kind @ ResourceType::BrokerLogger) => {
+                authorize_config_resource(&authorize, logger_operation, kind, name)
             }
-            return Ok(());
-        }
-        Some(kind) => authorize_config_resource(&authorize, AclOperation::AlterConfigs, kind, name)?,
-        None => return Err(invalid_request(format!("unknown resource type {}", resource.resource_type))),
+            Some(kind) => authorize_config_resource(&authorize, AclOperation::AlterConfigs, kind, name),
+            None => Err(invalid_request(format!("unknown resource type {}", resource.resource_type))),
+        };
     }
-    let guard = configs.lock().await;
-    let command = plan(&configs.current(), &context.controller.image(), resource, other_keys)?;
-    let events = context.controller.dry_run(&command.clone().into())?.events;
-    // MirrorMaker periodically sends the unchanged configs of all its topics. They stay out of the log, but only a
-    // controller that still leads the quorum can know that nothing changes.
-    if validate_only || (events.is_empty() && context.controller.verify_leadership().await) {
-        return Ok(());
-    }
+    admitted
+}
+
+fn summarize(command: &SetConfigs) -> ChangeSummary {
     let target = match command.resource {
         ConfigResource::Cluster => "cluster default",
         ConfigResource::Broker(_) => "broker",
         ConfigResource::Topic(_) => "topic",
         ConfigResource::Group(_) => "group",
     };
-    let changes: Vec<_> = command.changes.iter().map(describe_change).collect();
-    context.controller.propose_if_valid(command).await?;
-    info!(name, changes = changes.len(), "altered {target} config");
-    context.audit(format_args!("altered the config of {target} {name}: {}", changes.join(", ")));
-    drop(guard);
-    // Elections must follow a new default by the time that the client gets its response.
-    Ok(configs.publish_cluster_defaults().await?)
+    ChangeSummary { target, changes: command.changes.iter().map(describe_change).collect() }
 }
 
 /// Describes a change for the audit log, without a sensitive value.
@@ -137,10 +185,6 @@ fn describe_change(ConfigChange { name, operation, value }: &ConfigChange) -> St
         ConfigOperation::Append => format!("{name}+={value}"),
         ConfigOperation::Subtract => format!("{name}-={value}"),
     }
-}
-
-fn resource_key(resource: &AlterConfigsResource) -> (i8, String) {
-    (resource.resource_type, resource.resource_name.clone())
 }
 
 /// Validates one resource of the request and converts it into a command.

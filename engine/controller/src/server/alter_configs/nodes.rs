@@ -7,6 +7,7 @@
 use sakia_config::{
     DynamicBrokerConfig, DynamicScope, LoggerError, Loggers, MIN_INSYNC_REPLICAS, ResourceType, broker_list_default,
 };
+use sakia_io::maybe_yield;
 use sakia_metadata::Image;
 use sakia_metadata::acl::{self, AclOperation};
 use sakia_metadata::image::Configs;
@@ -16,11 +17,10 @@ use sakia_protocol::ids::BrokerId;
 use sakia_protocol::messages::incremental_alter_configs::{AlterConfigsResource, AlterConfigsResourceResponse};
 use tracing::warn;
 
-use super::{AlterConfigsBody, DELETE, OtherKeys, SET, check_entries, parse_changes, resource_key, result};
+use super::{AlterConfigsBody, DELETE, OtherKeys, SET, admit, check_entries, parse_changes, result};
 use crate::apply::apply_changes;
 use crate::command::{ConfigChange, ConfigOperation, SetConfigs};
-use crate::server::security::authorize_config_resource;
-use crate::server::{ApiError, TOPICS_PER_REQUEST_MAX, duplicates, invalid_config, invalid_request};
+use crate::server::{ApiError, invalid_config, invalid_request};
 
 /// Does a broker's part of a request, and removes the resources that this settles from `body`. `stored` returns the
 /// values that the metadata log has for a scope, and `authorize` checks a permission of the client.
@@ -32,15 +32,9 @@ pub async fn preprocess_alter_configs<R: AlterConfigsBody>(
     stored: impl Fn(DynamicScope) -> Configs,
     authorize: impl Fn(AclOperation, acl::ResourceType, &str) -> bool,
 ) -> Vec<Option<AlterConfigsResourceResponse>> {
-    let resources = body.resources();
     let other_keys = OtherKeys::of::<R>();
     let node_id = config.current().node_id;
-    let too_many = resources.len() > TOPICS_PER_REQUEST_MAX;
-    let duplicated = duplicates(resources.iter().map(resource_key));
-    let check_access = || authorize_config_resource(&authorize, AclOperation::AlterConfigs, ResourceType::Broker, "");
     let check_broker = async |resource: &AlterConfigsResource| -> Result<(), ApiError> {
-        // The errors of the validation would reveal parts of the broker's config.
-        check_access()?;
         check_entries(&resource.configs)?;
         let scope = parse_scope(&resource.resource_name)?;
         if scope != DynamicScope::Cluster {
@@ -54,21 +48,24 @@ pub async fn preprocess_alter_configs<R: AlterConfigsBody>(
         }
         NodeSecurity::check_stores(&security).await.map_err(invalid_request)
     };
-    let mut results = Vec::with_capacity(resources.len());
-    for resource in resources {
+    let mut results = Vec::new();
+    for (resource, admitted) in admit(body, authorize, AclOperation::AlterConfigs).await {
+        maybe_yield().await;
         let outcome = match ResourceType::from_wire(resource.resource_type) {
-            // The controller rejects these.
-            _ if too_many || duplicated.contains(&resource_key(&resource)) => None,
-            Some(ResourceType::BrokerLogger) => Some(
-                check_access().and_then(|()| alter_loggers(node_id, &resource, other_keys, body.is_validate_only())),
-            ),
+            _ if admitted.is_err() => Some(admitted),
+            Some(ResourceType::BrokerLogger) => {
+                Some(alter_loggers(node_id, &resource, other_keys, body.is_validate_only()))
+            }
             Some(ResourceType::Broker) => check_broker(&resource).await.err().map(Err),
             _ => None,
         };
-        results.push(outcome.map(|outcome| result(resource, outcome)));
+        if let Some(outcome) = outcome {
+            results.push(Some(result(resource, outcome)));
+        } else {
+            results.push(None);
+            body.push(resource);
+        }
     }
-    let mut is_forwarded = results.iter().map(Option::is_none);
-    body.retain(|| is_forwarded.next() == Some(true));
     results
 }
 
@@ -128,7 +125,7 @@ pub(super) fn plan(
     {
         return Err(ApiError::with_message(ErrorCode::BrokerIdNotRegistered, format!("no node has the ID {id}")));
     }
-    changes.iter_mut().for_each(|change| change.name = scope.stored_name(&change.name).to_owned());
+    changes.iter_mut().for_each(|change| change.name = scope.stored_name(&change.name));
     Ok(SetConfigs { resource: scope.resource(), changes })
 }
 
@@ -166,11 +163,11 @@ fn check_is_this_node(node_id: BrokerId, name: &str) -> Result<(), ApiError> {
 
 #[cfg(test)]
 mod tests {
-    use std::pin::pin;
     use std::sync::Arc;
-    use std::task::{Context, Poll, Waker};
+    use std::time::Duration;
 
     use sakia_config::UNCLEAN_ELECTION;
+    use sakia_io::sim::World;
     use sakia_protocol::messages::incremental_alter_configs::{AlterableConfig, IncrementalAlterConfigsRequest};
 
     use super::super::APPEND;
@@ -224,14 +221,15 @@ mod tests {
             resource(ResourceType::Broker, "77", ("log.retention.ms", SET, "1")),
         ];
         let mut body = IncrementalAlterConfigsRequest { resources, validate_only: true };
-        let results = {
-            let preprocess = preprocess_alter_configs(&mut body, &config, |_| Configs::new(), |_, _, _: &str| true);
-            let polled = pin!(preprocess).poll(&mut Context::from_waker(Waker::noop()));
-            let Poll::Ready(results) = polled else { panic!("only changed stores need I/O") };
-            results
+        body.resources.push(resource(ResourceType::Topic, "denied", ("retention.ms", SET, "1")));
+        let preprocess = async move {
+            let authorize = |_, _, name: &str| name != "denied";
+            (preprocess_alter_configs(&mut body, &config, |_| Configs::new(), authorize).await, body)
         };
+        let world = World::new(1);
+        let (results, body) = world.block_on(&world.machine("broker"), Duration::from_secs(1), preprocess).unwrap();
         let codes: Vec<_> = results.into_iter().map(|result| result.map(|it| it.error_code)).collect();
-        assert_eq!(codes, [Some(42), None, Some(0), None, Some(42)]);
+        assert_eq!(codes, [Some(42), None, Some(0), None, Some(42), Some(29)]);
         assert_eq!(body.resources.iter().map(|it| it.resource_name.as_str()).collect::<Vec<_>>(), ["orders", ""]);
     }
 }

@@ -1,14 +1,13 @@
 //! Handles CreateAcls, DeleteAcls and DescribeAcls. The changes of one request are atomic.
 
+use std::any::Any;
 use std::collections::BTreeSet;
 
-use sakia_io::yield_now;
+use sakia_io::{maybe_yield, yield_now};
 use sakia_metadata::Image;
 use sakia_metadata::acl::{AclBinding, AclOperation, Acls, CLUSTER_NAME, PatternType, Permission, ResourceType};
 use sakia_network::connection::{Request, Response};
-use sakia_protocol::api::ApiKey;
 use sakia_protocol::api::error::ErrorCode;
-use sakia_protocol::codec::{Decode, decode_leading};
 use sakia_protocol::messages::create_acls::{AclCreation, AclCreationResult, CreateAclsRequest, CreateAclsResponse};
 use sakia_protocol::messages::delete_acls::{
     DeleteAclsFilter, DeleteAclsFilterResult, DeleteAclsMatchingAcl, DeleteAclsRequest, DeleteAclsResponse,
@@ -30,24 +29,20 @@ const MATCHED_BYTES_MAX: usize = 32 << 20;
 /// An upper bound on the size of an ACL in a response, apart from its names.
 const ACL_OVERHEAD_BYTES: usize = 32;
 
-/// Checks that `request` is not an ACL request with the code 0 (`UNKNOWN`), which Kafka treats as malformed.
+/// Checks that the decoded `body` is not an ACL request with the code 0 (`UNKNOWN`), which Kafka treats as malformed.
 ///
 /// # Errors
 /// Returns the response that closes the connection.
-pub fn check_acl_codes(request: &Request) -> Result<(), Response> {
-    fn check<R: Decode>(request: &Request, is_unknown: impl Fn(R) -> bool) -> bool {
-        decode_leading(&request.body(), request.api_version).is_ok_and(|(body, _)| is_unknown(body))
-    }
+pub fn check_acl_codes(request: &Request, body: &dyn Any) -> Result<(), Response> {
     let in_filter = |it: AclFilter<'_>| [it.resource_type, it.pattern_type, it.operation, it.permission].contains(&0);
     let in_creation =
         |it: &AclCreation| [it.resource_type, it.resource_pattern_type, it.operation, it.permission_type].contains(&0);
-    let has_unknown_code = match request.api_key {
-        ApiKey::CreateAcls => check(request, |body: CreateAclsRequest| body.creations.iter().any(in_creation)),
-        ApiKey::DeleteAcls => {
-            check(request, |body: DeleteAclsRequest| body.filters.iter().any(|it| in_filter(deletion_filter(it))))
-        }
-        ApiKey::DescribeAcls => check(request, |body: DescribeAclsRequest| in_filter(description_filter(&body))),
-        _ => false,
+    let has_unknown_code = if let Some(body) = body.downcast_ref::<CreateAclsRequest>() {
+        body.creations.iter().any(in_creation)
+    } else if let Some(body) = body.downcast_ref::<DeleteAclsRequest>() {
+        body.filters.iter().any(|it| in_filter(deletion_filter(it)))
+    } else {
+        body.downcast_ref::<DescribeAclsRequest>().is_some_and(|body| in_filter(description_filter(body)))
     };
     if has_unknown_code {
         Err(Response::Close(format!("invalid {} request: a code is UNKNOWN", request.api_key.name())))
@@ -96,22 +91,23 @@ pub(crate) async fn create(
         // Kafka fails the whole request with this code.
         return Err(ErrorCode::UnknownServerError.into());
     }
-    let existing = context.controller.image().acls.clone();
     let mut created = BTreeSet::new();
     let mut results = Vec::with_capacity(creations.len());
     for creation in creations {
+        maybe_yield().await;
         results.push(match parse_creation(creation) {
             Ok(acl) => {
-                if !existing.contains(&acl) {
+                if !context.controller.image().acls.contains(&acl) {
                     created.insert(acl);
                 }
                 AclCreationResult { error_code: 0, error_message: Some(String::new()) }
             }
-            Err(ApiError { code, message }) => AclCreationResult { error_code: code.code(), error_message: message },
+            Err(ApiError { code, message, .. }) => {
+                AclCreationResult { error_code: code.code(), error_message: message }
+            }
         });
         check_change_count(created.len())?;
     }
-    drop(existing);
     alter_acls(context, AlterAcls { deleted: Vec::new(), created: created.into_iter().collect() }).await?;
     Ok(CreateAclsResponse { throttle_time_ms: 0, results })
 }
@@ -148,9 +144,11 @@ async fn alter_acls(context: &AdminContext<'_>, command: AlterAcls) -> Result<()
         let is_leader = context.controller.verify_leadership().await;
         return if is_leader { Ok(()) } else { Err(ErrorCode::NotController.into()) };
     }
-    context.controller.propose_if_valid(command.clone()).await?;
+    let proposal = command.clone().into();
+    context.controller.dry_run(&proposal)?;
     for (verb, acls) in [("created", &command.created), ("deleted", &command.deleted)] {
         for acl in acls {
+            maybe_yield().await;
             let AclBinding { resource_type, resource_name, pattern_type, principal, host, operation, .. } = acl;
             context.audit(format_args!(
                 "{verb} ACL: {:?} {operation:?} for {principal} from {host} on {pattern_type:?} \
@@ -159,6 +157,7 @@ async fn alter_acls(context: &AdminContext<'_>, command: AlterAcls) -> Result<()
             ));
         }
     }
+    context.controller.propose(proposal).await?;
     Ok(())
 }
 

@@ -20,7 +20,8 @@ use crate::Controller;
 use crate::server::apis::{Api, Rule};
 use crate::server::{ApiError, handle_unsupported};
 
-const CLUSTER_DENIED: &str = "Cluster authorization failed.";
+/// Kafka's message for `CLUSTER_AUTHORIZATION_FAILED`.
+pub const CLUSTER_DENIED: &str = "Cluster authorization failed.";
 
 const NO_AUTHORIZER: &str =
     "The broker has an authorizer, but the controller has none. Set authorizer.class.name on the controllers too.";
@@ -46,7 +47,7 @@ impl Authorization {
     }
 
     /// Checks that the controller serves the request and that its sender may use the API. The error is the response.
-    pub(crate) fn admit(&self, controller: &Controller, request: &Request) -> Result<(), Response> {
+    pub(crate) async fn admit(&self, controller: &Controller, request: &Request) -> Result<(), Response> {
         let api = Api::of(request).ok_or_else(|| handle_unsupported(request))?;
         if !self.control.is_enabled() {
             return Ok(());
@@ -66,20 +67,20 @@ impl Authorization {
             self.warn_about_node(request, is_ready);
         }
         Err(if is_ready {
-            reject(request, ErrorCode::ClusterAuthorizationFailed, CLUSTER_DENIED)
+            reject(request, ErrorCode::ClusterAuthorizationFailed, CLUSTER_DENIED).await
         } else {
-            reject(request, ErrorCode::NotController, "This controller has not loaded its metadata yet.")
+            reject(request, ErrorCode::NotController, "This controller has not loaded its metadata yet.").await
         })
     }
 
     /// Rejects a request that a broker with an authorizer has forwarded to this controller, which has none.
-    pub(super) fn reject_without_authorizer(&self, request: &Request) -> Response {
+    pub(super) async fn reject_without_authorizer(&self, request: &Request) -> Response {
         if let Some(requests) = self.node_denials.record(1, now().as_duration()) {
             warn!(api = request.api_key.name(), requests, "rejected a forwarded request. {NO_AUTHORIZER}");
         }
         match Api::of(request).map(|api| api.rule) {
             Some(Rule::Cluster(_, reject) | Rule::PerEntry(reject)) => {
-                reject(request, ErrorCode::ClusterAuthorizationFailed, NO_AUTHORIZER)
+                reject(request, ErrorCode::ClusterAuthorizationFailed, NO_AUTHORIZER).await
             }
             Some(Rule::Open) | None => handle_unsupported(request),
         }

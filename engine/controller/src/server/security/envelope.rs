@@ -16,6 +16,7 @@ use tracing::debug;
 
 use super::Authorization;
 use crate::Controller;
+use crate::server::apis::is_alteration;
 use crate::server::{FORWARDED_APIS, decode};
 
 /// `handle_inner` handles the forwarded request once it has been admitted.
@@ -31,8 +32,8 @@ pub(crate) async fn handle(
         Err(close) => return close,
     };
     let body = match serve_inner(controller, authorization, request, envelope, handle_inner).await {
-        Ok(response) => EnvelopeResponse { response_data: Some(response), error_code: ErrorCode::None.code() },
-        Err(error) => EnvelopeResponse { response_data: None, error_code: error.code() },
+        Ok(response) => response,
+        Err(error) => EnvelopeResponse { error_code: error.code(), ..Default::default() },
     };
     match encode_response(ApiKey::Envelope, api_version, correlation_id, &body) {
         Ok(frame) => Response::Frame(vec![frame]),
@@ -40,26 +41,30 @@ pub(crate) async fn handle(
     }
 }
 
-/// Returns the header and body of the response.
 async fn serve_inner(
     controller: &Controller,
     authorization: &Authorization,
     outer: Request,
     envelope: EnvelopeRequest,
     handle_inner: impl AsyncFnOnce(&Request) -> Response,
-) -> Result<Bytes, ErrorCode> {
+) -> Result<EnvelopeResponse, ErrorCode> {
     let client = ForwardedClient::from_envelope(&envelope)?;
     let lacks_authorizer = client.needs_authorizer() && !authorization.access_control().is_enabled();
     let request = client.unwrap_request(outer, envelope.request_data, FORWARDED_APIS)?;
     // Only the active controller is certain to have the latest ACLs.
     controller.ensure_active().await.map_err(|_| ErrorCode::NotController)?;
-    let response = match authorization.admit(controller, &request) {
-        Ok(()) if lacks_authorizer => authorization.reject_without_authorizer(&request),
+    let response = match authorization.admit(controller, &request).await {
+        Ok(()) if lacks_authorizer => authorization.reject_without_authorizer(&request).await,
         Ok(()) => handle_inner(&request).await,
         Err(response) => response,
     };
     match response {
-        Response::Frame(parts) => Ok(Bytes::from(parts.concat()).slice(LENGTH_BYTES..)),
+        Response::Frame(parts) => Ok(EnvelopeResponse {
+            response_data: Some(Bytes::from(parts.concat()).slice(LENGTH_BYTES..)),
+            error_code: ErrorCode::None.code(),
+            // An error such as TOPIC_ALREADY_EXISTS also tells the client about a change.
+            metadata_index: if is_alteration(request.api_key) { controller.commit_index().get() } else { 0 },
+        }),
         // The connection stays open, because it carries the requests of all clients of a broker.
         Response::Close(reason) => {
             debug!(reason, "rejected a forwarded request");

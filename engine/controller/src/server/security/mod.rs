@@ -13,6 +13,7 @@ pub(super) mod quotas;
 pub(super) mod scram;
 
 pub use acls::{check_acl_codes, describe_acls};
+pub use authorization::CLUSTER_DENIED;
 pub(super) use authorization::{Authorization, authorize_config_resource};
 pub(super) use initial_users::InitialUsers;
 pub use quotas::describe_client_quotas;

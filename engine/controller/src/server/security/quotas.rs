@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use sakia_io::maybe_yield;
 use sakia_metadata::Image;
 use sakia_metadata::client_quota::{EntityName, QuotaChange, QuotaEntity, QuotaKind, QuotaValue};
 use sakia_protocol::api::error::ErrorCode;
@@ -104,14 +105,17 @@ pub(crate) async fn alter(
     body: &AlterClientQuotasRequest,
 ) -> Result<AlterClientQuotasResponse, ApiError> {
     context.controller.ensure_active().await?;
-    check_change_count(body.entries.iter().map(|entry| entry.ops.len().max(1)).sum())?;
-    let outcomes = parse_alterations(&body.entries);
+    check_change_count(body.entries.iter().map(|entry| entry.ops.len().max(entry.entity.len() / 2).max(1)).sum())?;
+    let outcomes = parse_alterations(&body.entries).await;
     let changes: Vec<_> = outcomes.values().flatten().flatten().cloned().collect();
     if !body.validate_only && !changes.is_empty() {
-        context.controller.propose_if_valid(AlterClientQuotas { changes }).await?;
+        let command = AlterClientQuotas { changes }.into();
+        context.controller.dry_run(&command)?;
         for change in outcomes.values().flatten().flatten() {
+            maybe_yield().await;
             audit(context, change);
         }
+        context.controller.propose(command).await?;
     }
     let result = |(components, outcome): (Components, _)| {
         let (error_code, error_message) = error_fields(outcome);
@@ -134,9 +138,10 @@ fn audit(context: &AdminContext<'_>, QuotaChange { entity, kind, value }: &Quota
     }
 }
 
-fn parse_alterations(alterations: &[QuotaAlteration]) -> Outcomes {
+async fn parse_alterations(alterations: &[QuotaAlteration]) -> Outcomes {
     let mut outcomes = Outcomes::new();
     for QuotaAlteration { entity, ops } in alterations {
+        maybe_yield().await;
         let components: Components = entity.iter().map(|it| (it.entity_type.clone(), it.entity_name.clone())).collect();
         let outcome = if outcomes.contains_key(&components) {
             Err(invalid_request("The request alters this entity more than once."))

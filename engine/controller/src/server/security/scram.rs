@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use sakia_io::yield_now;
+use sakia_io::maybe_yield;
 use sakia_metadata::Image;
+use sakia_metadata::cluster_limit::ClusterLimit;
 use sakia_metadata::scram::{ScramChange, ScramCredential, ScramCredentials, ScramMechanism};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::messages::alter_user_scram_credentials::{
@@ -18,7 +19,7 @@ use sakia_security::sasl::scram::{MAX_ITERATIONS, MIN_ITERATIONS, derive_credent
 
 use super::{check_change_count, check_name_length};
 use crate::command::AlterScramCredentials;
-use crate::limits::{SCRAM_SALT_BYTES_MAX, SECURITY_ENTRIES_MAX};
+use crate::limits::SCRAM_SALT_BYTES_MAX;
 use crate::server::{AdminContext, ApiError, error_fields};
 
 /// The change or the error of each user in a request.
@@ -30,7 +31,7 @@ pub fn describe_user_scram_credentials(
     image: &Image,
 ) -> DescribeUserScramCredentialsResponse {
     let users = body.users.unwrap_or_default();
-    if users.len() > SECURITY_ENTRIES_MAX {
+    if users.len() > ClusterLimit::SecurityEntries.initial_value().max(image.scram_credentials.len()) {
         let error_message = Some("The request names more users than a cluster can have.".to_owned());
         let error_code = ErrorCode::InvalidRequest.code();
         return DescribeUserScramCredentialsResponse { error_code, error_message, ..Default::default() };
@@ -59,7 +60,7 @@ pub fn describe_user_scram_credentials(
                 return DescribeUserScramCredentialsResult { user, error_code: 0, error_message, credential_infos };
             }
         };
-        let ApiError { code, message } = ApiError::with_message(error, format!("{message}: {user}"));
+        let ApiError { code, message, .. } = ApiError::with_message(error, format!("{message}: {user}"));
         let error_code = code.code();
         DescribeUserScramCredentialsResult { user, error_code, error_message: message, credential_infos: Vec::new() }
     };
@@ -75,20 +76,23 @@ pub(crate) async fn alter(
     check_change_count(body.deletions.len() + body.upsertions.len())?;
     let mut outcomes = Outcomes::new();
     for deletion in &body.deletions {
+        maybe_yield().await;
         record(&mut outcomes, &deletion.name, parse_deletion(deletion, &context.controller.image().scram_credentials));
     }
     for upsertion in &body.upsertions {
         record(&mut outcomes, &upsertion.name, parse_upsertion(upsertion));
-        // Deriving the keys of many users must not delay broker heartbeats.
-        yield_now().await;
+        maybe_yield().await;
     }
     let changes: Vec<_> = outcomes.values().flatten().cloned().collect();
     if !changes.is_empty() {
-        context.controller.propose_if_valid(AlterScramCredentials { changes }).await?;
-    }
-    for ScramChange { user, mechanism, credential } in outcomes.values().flatten() {
-        let verb = if credential.is_some() { "set" } else { "deleted" };
-        context.audit(format_args!("{verb} the {} credential of user {user}", mechanism.name()));
+        let command = AlterScramCredentials { changes }.into();
+        context.controller.dry_run(&command)?;
+        for ScramChange { user, mechanism, credential } in outcomes.values().flatten() {
+            maybe_yield().await;
+            let verb = if credential.is_some() { "set" } else { "deleted" };
+            context.audit(format_args!("{verb} the {} credential of user {user}", mechanism.name()));
+        }
+        context.controller.propose(command).await?;
     }
     let result = |(user, outcome)| {
         let (error_code, error_message) = error_fields(outcome);

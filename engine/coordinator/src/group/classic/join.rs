@@ -10,11 +10,11 @@ use bytes::Bytes;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::messages::join_group::{JoinGroupRequest, JoinGroupRequestProtocol, JoinGroupResponse};
 
-use super::member::{Member, WaitingJoin};
+use super::member::{Member, WaitingJoin, join_bytes};
 use super::{ClassicGroup, State, fail_waiting_requests};
 use crate::Ticket;
 use crate::group::context::{AppendCompletion, GroupContext, Replacement};
-use crate::group::limits::{MEMBER_ID_PREFIX_BYTES_MAX, MEMBERS_MAX, NEW_MEMBER_JOIN_TIMEOUT, PROTOCOLS_MAX};
+use crate::group::limits::{MEMBER_ID_PREFIX_BYTES_MAX, NEW_MEMBER_JOIN_TIMEOUT, PROTOCOLS_MAX};
 use crate::group::request::{GroupResponse, join_error_response};
 use crate::state_machine::millis;
 
@@ -72,6 +72,8 @@ impl ClassicGroup {
             attempt.reject(ErrorCode::GroupMaxSizeReached, context);
         } else if !self.supports_protocols(&attempt.request) {
             attempt.reject(ErrorCode::InconsistentGroupProtocol, context);
+        } else if !context.has_memory_for(self.growth(&attempt)) {
+            attempt.reject(ErrorCode::CoordinatorNotAvailable, context);
         } else if !attempt.request.member_id.is_empty() {
             self.join_known(attempt, context);
         } else {
@@ -96,7 +98,21 @@ impl ClassicGroup {
         let known = self.members.contains_key(&request.member_id)
             || self.pending_members.contains_key(&request.member_id)
             || (request.member_id.is_empty() && request.group_instance_id.as_ref().is_some_and(is_known_instance));
-        known || self.members.len() + self.pending_members.len() < context.config.group_size_max.min(MEMBERS_MAX)
+        if known {
+            return true;
+        }
+        let size = self.members.len() + self.pending_members.len();
+        context.config.gauges.classic_group_size.record(size, context.config.group_size_max);
+        size < context.config.group_size_max
+    }
+
+    /// Returns the memory that the request needs beyond that of the member which it updates or replaces.
+    fn growth(&self, JoinAttempt { client_id, request, .. }: &JoinAttempt) -> usize {
+        let instance_id = request.group_instance_id.as_deref();
+        let member_id = instance_id.and_then(|id| self.static_members.get(id)).unwrap_or(&request.member_id);
+        let known_bytes = self.members.get(member_id).map_or(0, Member::join_bytes);
+        let type_bytes = if self.members.is_empty() { request.protocol_type.len() } else { 0 };
+        type_bytes + join_bytes(client_id, instance_id, &request.protocols).saturating_sub(known_bytes)
     }
 
     /// Returns whether the protocol type matches the group's and all members support one of the request's protocols.

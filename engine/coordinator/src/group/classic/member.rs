@@ -9,6 +9,16 @@ use sakia_protocol::messages::join_group::{JoinGroupRequestProtocol, JoinGroupRe
 
 use crate::Ticket;
 use crate::group::subscription;
+use crate::memory::NAME_BYTES;
+
+/// The estimated memory for a member, apart from its strings and protocols.
+const MEMBER_BYTES: usize = 512;
+
+/// Estimates the memory for what a member has sent with `JoinGroup`.
+pub(crate) fn join_bytes(client_id: &str, instance_id: Option<&str>, protocols: &[JoinGroupRequestProtocol]) -> usize {
+    let protocols = protocols.iter().map(|protocol| 2 * NAME_BYTES + protocol.name.len() + protocol.metadata.len());
+    MEMBER_BYTES + client_id.len() + 2 * instance_id.map_or(0, str::len) + protocols.sum::<usize>()
+}
 
 /// A pending `JoinGroup` request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -39,6 +49,10 @@ pub(crate) struct Member {
 }
 
 impl Member {
+    pub(crate) fn join_bytes(&self) -> usize {
+        join_bytes(&self.client_id, self.instance_id.as_deref(), &self.protocols)
+    }
+
     /// Renews the member's session.
     pub(crate) fn touch(&mut self, now: Duration) {
         self.deadline = Some(now + self.session_timeout);

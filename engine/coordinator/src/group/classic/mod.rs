@@ -34,6 +34,10 @@ use crate::group::limits::EMPTY_JOIN_BACKOFF;
 use crate::group::membership::{CommitApi, Committer, OffsetExpiry};
 use crate::group::records::{GroupMetadata, GroupRecord, MemberMetadata};
 use crate::group::request::{GroupResponse, join_error_response};
+use crate::memory::names_bytes;
+
+/// The estimated memory for the maps of a group that has members.
+const MEMBER_MAPS_BYTES: usize = 2560;
 
 /// The states of a classic group, named as in Kafka.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -99,6 +103,9 @@ pub struct ClassicGroup {
     pub(crate) sync_deadline: Option<Duration>,
     /// Whether this generation's assignment is being written to the log.
     pub(crate) is_storing: bool,
+    /// The size of the latest assignment. It stays charged while members leave and rebalances fail, so that an
+    /// assignment of the same size fits even if the budget is full.
+    pub(crate) assignment_bytes: usize,
     pub(crate) state_since_ms: i64,
 }
 
@@ -117,6 +124,7 @@ impl ClassicGroup {
         group.state = if persisted.members.is_empty() { State::Empty } else { State::Stable };
         for member in persisted.members {
             group.last_member_order += 1;
+            group.assignment_bytes += member.assignment.len();
             if let Some(instance) = &member.instance_id {
                 group.static_members.insert(instance.clone(), member.member_id.clone());
             }
@@ -171,6 +179,14 @@ impl ClassicGroup {
 
     pub fn size(&self) -> usize {
         self.members.len()
+    }
+
+    /// Estimates the memory for the members.
+    pub(crate) fn bytes(&self) -> usize {
+        let members = self.members.iter().map(|(id, member)| id.len() + member.join_bytes());
+        let maps = if self.members.is_empty() { 0 } else { MEMBER_MAPS_BYTES };
+        let names = self.pending_members.keys().chain(&self.protocol_type).chain(&self.protocol);
+        maps + members.sum::<usize>() + self.assignment_bytes + names_bytes(names)
     }
 
     /// Returns whether the group has no members, pending members or past generations.
@@ -271,7 +287,10 @@ impl ClassicGroup {
             self.sync_deadline = None;
             self.leader = None;
             self.protocol = None;
+            // An emptied map keeps its allocation until it is cleared.
+            self.members.clear();
             self.static_members.clear();
+            self.assignment_bytes = 0;
             self.generation = self.generation.checked_add(1).unwrap_or(1);
             self.set_state(State::Empty, context);
             let record = self.record(&context.group_id, None);
@@ -373,13 +392,13 @@ impl ClassicGroup {
         if let Some(instance) = &member.instance_id {
             self.static_members.remove(instance);
         }
-        if self.leader.as_deref() == Some(member_id) {
-            self.leader = self.members.iter().min_by_key(|(_, member)| member.order).map(|(id, _)| id.clone());
-        }
     }
 
     /// Starts a rebalance after members were removed, or completes the join phase if they were the last ones missing.
     pub(crate) fn after_removal(&mut self, context: &mut GroupContext<'_>) {
+        if self.leader.as_ref().is_some_and(|leader| !self.members.contains_key(leader)) {
+            self.leader = self.members.iter().min_by_key(|(_, member)| member.order).map(|(id, _)| id.clone());
+        }
         match self.state {
             State::Stable | State::CompletingRebalance => self.prepare_rebalance(context),
             State::PreparingRebalance => self.complete_if_all_joined(context),

@@ -61,6 +61,11 @@ impl ClassicGroup {
         // Copy the assignments, so that they do not keep the whole request buffer in memory.
         let own = of_members.map(|entry| (entry.member_id, Bytes::copy_from_slice(&entry.assignment)));
         let assignments: BTreeMap<String, Bytes> = own.collect();
+        let bytes: usize = assignments.values().map(Bytes::len).sum();
+        if !context.has_memory_for(bytes.saturating_sub(self.assignment_bytes)) {
+            self.complete_assignment(self.generation, assignments, Err(ErrorCode::CoordinatorNotAvailable), context);
+            return;
+        }
         let record = self.record(&context.group_id, Some(&assignments));
         let completion = AppendCompletion::Assign { generation: self.generation, assignments };
         context.append(vec![record], completion);
@@ -93,9 +98,15 @@ impl ClassicGroup {
                 responses.push((ticket, member.assignment.clone()));
             }
         }
+        self.count_assignments();
         for (ticket, assignment) in responses {
             context.respond(ticket, self.sync_response(assignment));
         }
+    }
+
+    /// Updates the memory estimate after every member was given its assignment.
+    pub(crate) fn count_assignments(&mut self) {
+        self.assignment_bytes = self.members.values().map(|member| member.assignment.len()).sum();
     }
 
     fn sync_response(&self, assignment: Bytes) -> GroupResponse {

@@ -14,7 +14,7 @@ use sakia_protocol::messages::sync_group::{SyncGroupRequest, SyncGroupResponse};
 use super::classic_protocol::{read_subscription, write_assignment};
 use super::heartbeat::ClientIdentity;
 use super::member::{ClassicMetadata, ConsumerMember, ConsumerMemberMetadata, MemberState};
-use super::{CONSUMER, ConsumerGroup, GroupUpdate};
+use super::{CONSUMER, ConsumerGroup, GroupUpdate, MEMBER_BYTES};
 use crate::group::classic::join::copy_protocols;
 use crate::group::limits::{CONSUMER_ID_BYTES_MAX, MEMBER_METADATA_BYTES_MAX, PROTOCOLS_MAX};
 use crate::group::request::join_error_response;
@@ -57,10 +57,9 @@ impl ConsumerGroup {
         let preferred = &request.protocols[0];
         let subscription =
             read_subscription(&preferred.metadata, update.topics).map_err(|_| ErrorCode::UnknownServerError)?;
-
-        update.may_downgrade = instance_id.is_some_and(|instance_id| self.static_members.contains_key(instance_id));
-        self.admit(&member_id, if is_new { instance_id } else { None }, update);
-        let known = &self.members[&member_id].metadata;
+        let previous = self.known_metadata(&member_id, instance_id);
+        let nothing = ConsumerMemberMetadata::default();
+        let known = previous.unwrap_or(&nothing);
         let session_timeout = millis(request.session_timeout_ms);
         let metadata = ConsumerMemberMetadata {
             instance_id: request.group_instance_id.clone().or_else(|| known.instance_id.clone()),
@@ -77,6 +76,11 @@ impl ConsumerGroup {
             assignor: known.assignor.clone(),
             classic: Some(ClassicMetadata { session_timeout, protocols: copy_protocols(request.protocols.clone()) }),
         };
+        let member_bytes = if previous.is_some() { 0 } else { MEMBER_BYTES + member_id.len() };
+        update.check_memory(member_bytes + metadata.bytes().saturating_sub(known.bytes()))?;
+
+        update.may_downgrade = instance_id.is_some_and(|instance_id| self.static_members.contains_key(instance_id));
+        self.admit(&member_id, if is_new { instance_id } else { None }, update);
         self.advance(&member_id, Some(metadata), Some(&subscription.owned), update);
         let member = self.member_mut(&member_id);
         member.renew_session(update.clock.now, update.config.session_timeout);

@@ -56,7 +56,7 @@ fn read_partitions(r: &mut Reader<'_>, catalog: &TopicCatalog) -> Result<Partiti
     for _ in 0..r.count(6)? {
         let name = r.str()?;
         let indexes = r.array::<i32>(0)?;
-        if let Some(topic) = catalog.source.topic(name) {
+        if let Some(topic) = catalog.source().topic(name) {
             partitions.extend(of_topic(topic.id, indexes.into_iter().filter(|index| *index < topic.partitions)));
         }
     }
@@ -66,7 +66,7 @@ fn read_partitions(r: &mut Reader<'_>, catalog: &TopicCatalog) -> Result<Partiti
 /// Encodes an assignment in the version of the member's subscription. Deleted topics are left out.
 pub(super) fn write_assignment(partitions: &Partitions, subscription: &Bytes, catalog: &TopicCatalog) -> Bytes {
     let named = by_topic(partitions).into_iter();
-    let topics: Vec<_> = named.filter_map(|(id, indexes)| Some((catalog.source.topic_name(id)?, indexes))).collect();
+    let topics: Vec<_> = named.filter_map(|(id, indexes)| Some((catalog.source().topic_name(id)?, indexes))).collect();
     let write = || -> Result<Bytes, WireError> {
         let mut w = Writer::new();
         w.i16(Reader::new(subscription).i16().map_or(0, |version| version.clamp(0, VERSION_MAX)));

@@ -34,7 +34,7 @@ pub(super) fn describe(group: &ConsumerGroup, update: &GroupUpdate<'_>) -> Descr
 /// Lists partitions by topic. Deleted topics are left out.
 fn assignment(partitions: &Partitions, catalog: &TopicCatalog) -> Assignment {
     let topics = by_topic(partitions).into_iter().filter_map(|(topic_id, partitions)| {
-        Some(TopicPartitions { topic_id, topic_name: catalog.source.topic_name(topic_id)?, partitions })
+        Some(TopicPartitions { topic_id, topic_name: catalog.source().topic_name(topic_id)?, partitions })
     });
     Assignment { topic_partitions: topics.collect() }
 }

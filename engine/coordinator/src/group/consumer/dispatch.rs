@@ -24,7 +24,7 @@ use crate::group::classic::ClassicGroup;
 use crate::group::classic::sync_error_response;
 use crate::group::context::{AppendCompletion, GroupContext};
 use crate::group::coordinator::{GroupCoordinator, new_context};
-use crate::group::limits::{BARRIER_RETRY_BACKOFF, GROUPS_MAX};
+use crate::group::limits::BARRIER_RETRY_BACKOFF;
 use crate::group::membership::{Group, Membership};
 use crate::group::records::GroupRecord;
 use crate::group::request::{Effects, GroupRequest, GroupRequestBody, GroupResponse, join_error_response};
@@ -139,17 +139,15 @@ impl GroupCoordinator {
                 }))
             }
             GroupRequestBody::ConsumerHeartbeat(request) => {
-                let rejection = match check_assignor(request, &self.topics.source.consumer_config(group_id)) {
+                let rejection = match check_assignor(request, &self.topics.source().consumer_config(group_id)) {
                     Err(rejection) => rejection,
                     Ok(()) if is_consumer_group => return None,
                     Ok(()) if request.member_epoch > JOIN_EPOCH && group.is_none() => {
                         Rejection::new(ErrorCode::GroupIdNotFound, format!("Consumer group {group_id} not found."))
                     }
                     Ok(()) if request.member_epoch != JOIN_EPOCH => Rejection::unknown_group(group_id, group.is_some()),
-                    Ok(()) if group.is_some() || self.groups.len() < GROUPS_MAX => return None,
-                    Ok(()) => {
-                        Rejection::new(ErrorCode::CoordinatorNotAvailable, "The coordinator has too many groups.")
-                    }
+                    Ok(()) if group.is_some() || self.has_memory_for_new_group(group_id) => return None,
+                    Ok(()) => Rejection::out_of_memory(),
                 };
                 Some(GroupResponse::ConsumerHeartbeat(rejection.into_heartbeat_response()))
             }
@@ -220,7 +218,7 @@ impl GroupCoordinator {
         let mut deadlines = Vec::new();
         for (group_id, group) in &mut self.groups {
             let Membership::Consumer(group) = &mut group.membership else { continue };
-            let session_timeout = self.topics.source.consumer_config(group_id).session_timeout;
+            let session_timeout = self.topics.source().consumer_config(group_id).session_timeout;
             group.members.values_mut().for_each(|member| member.restart_timeouts(clock.now, session_timeout));
             deadlines.extend(group.next_deadline().map(|deadline| (group_id.clone(), deadline)));
         }
@@ -241,7 +239,9 @@ fn new_update<'a>(context: &GroupContext<'a>) -> GroupUpdate<'a> {
     GroupUpdate {
         group_id: context.group_id.clone(),
         clock: context.clock,
-        config: context.topics.source.consumer_config(&context.group_id),
+        config: context.topics.source().consumer_config(&context.group_id),
+        broker_config: context.config,
+        group_bytes: context.group_bytes,
         topics: context.topics,
         principal: None,
         records: Vec::new(),
@@ -252,7 +252,7 @@ fn new_update<'a>(context: &GroupContext<'a>) -> GroupUpdate<'a> {
 
 fn handle(
     membership: &mut Membership,
-    GroupRequest { client_id, client_host, principal, member_uuid, body }: GroupRequest,
+    GroupRequest { client_id, client_host, principal, member_uuid, body, .. }: GroupRequest,
     update: &mut GroupUpdate<'_>,
     context: &mut GroupContext<'_>,
 ) -> GroupResponse {
@@ -264,7 +264,7 @@ fn handle(
             if request.member_id.is_empty() && request.member_epoch == JOIN_EPOCH {
                 request.member_id = member_uuid.to_string();
             }
-            GroupResponse::ConsumerHeartbeat(match accept_heartbeat(membership, &request, update, context) {
+            GroupResponse::ConsumerHeartbeat(match accept_heartbeat(membership, &request, &client, update, context) {
                 Ok(group) => group.heartbeat(request, client, update),
                 Err(rejection) => rejection.into_heartbeat_response(),
             })
@@ -298,14 +298,15 @@ fn handle(
 fn accept_heartbeat<'a>(
     membership: &'a mut Membership,
     request: &ConsumerGroupHeartbeatRequest,
+    client: &ClientIdentity,
     update: &mut GroupUpdate<'_>,
     context: &mut GroupContext<'_>,
 ) -> Result<&'a mut ConsumerGroup, Rejection> {
     match membership {
-        Membership::Consumer(group) => group.check_heartbeat(request, update)?,
+        Membership::Consumer(group) => group.check_heartbeat(request, client, update)?,
         Membership::Classic(classic) => {
             let group = migration::upgraded(classic, update)?;
-            group.check_heartbeat(request, update)?;
+            group.check_heartbeat(request, client, update)?;
             migration::upgrade(classic, &group, update, context);
             *membership = Membership::Consumer(group);
         }

@@ -9,8 +9,9 @@ use sakia_protocol::messages::consumer_group_heartbeat::{
 
 use super::member::{AssignedPartitions, ConsumerMemberMetadata, CurrentAssignment, Partitions, by_topic, of_topic};
 use super::metadata::EffectiveGroupConfig;
-use super::{ConsumerGroup, GroupUpdate, Rejection};
+use super::{ConsumerGroup, GroupUpdate, MEMBER_BYTES, Rejection};
 use crate::group::limits::{CONSUMER_ID_BYTES_MAX, MEMBER_METADATA_BYTES_MAX};
+use crate::memory::names_bytes;
 use crate::state_machine::to_millis;
 
 pub(super) const JOIN_EPOCH: i32 = 0;
@@ -82,6 +83,7 @@ impl ConsumerGroup {
     pub(super) fn check_heartbeat(
         &self,
         request: &ConsumerGroupHeartbeatRequest,
+        client: &ClientIdentity,
         update: &GroupUpdate<'_>,
     ) -> Result<(), Rejection> {
         let member_id = request.member_id.as_str();
@@ -95,7 +97,27 @@ impl ConsumerGroup {
         } else if let Some(instance_id) = instance_id {
             self.check_instance_is_released(member_id, instance_id)?;
         }
-        self.subscriptions.validate_regex(request.subscribed_topic_regex.as_deref().unwrap_or_default())
+        self.subscriptions.validate_regex(request.subscribed_topic_regex.as_deref().unwrap_or_default())?;
+        update.check_memory(self.growth(request, client))
+    }
+
+    /// Returns the memory that the fields of a request need beyond those that they replace.
+    fn growth(&self, request: &ConsumerGroupHeartbeatRequest, client: &ClientIdentity) -> usize {
+        let nothing = ConsumerMemberMetadata::default();
+        let known = self.known_metadata(&request.member_id, request.instance_id.as_deref());
+        let member_bytes = if known.is_some() { 0 } else { MEMBER_BYTES + request.member_id.len() };
+        let known = known.unwrap_or(&nothing);
+        let texts = [
+            (Some(&client.client_id), Some(&known.client_id)),
+            (request.instance_id.as_ref(), known.instance_id.as_ref()),
+            (request.rack_id.as_ref(), known.rack_id.as_ref()),
+            (request.subscribed_topic_regex.as_ref(), Some(&known.regex)),
+        ];
+        let len = |text: Option<&String>| text.map_or(0, String::len);
+        let text_bytes: usize = texts.into_iter().map(|(new, old)| len(new).saturating_sub(len(old))).sum();
+        let names = request.subscribed_topic_names.as_ref();
+        let topic_bytes = names.map_or(0, |names| names_bytes(names).saturating_sub(names_bytes(&known.topics)));
+        member_bytes + text_bytes + topic_bytes
     }
 
     /// A classic member never announces that it leaves, so it can always be replaced. The owner itself may join again,

@@ -68,7 +68,7 @@ impl ReplayedGroups {
 impl ReplayedGroup {
     /// Builds the group. If corruption or a failed append has lost records, the group repairs itself with a new epoch.
     fn restore(self, group_id: &str, topics: &TopicCatalog, clock: Clock) -> ConsumerGroup {
-        let session_timeout = topics.source.consumer_config(group_id).session_timeout;
+        let session_timeout = topics.source().consumer_config(group_id).session_timeout;
         let mut group = ConsumerGroup::new(0);
         (group.assignment_epoch, group.assigned_ms) = self.assignment_epoch.unwrap_or((group.epoch, 0));
         group.epoch = self.epoch.map_or(group.epoch, |(epoch, _)| epoch);

@@ -8,6 +8,8 @@ use sakia_protocol::ids::{PartitionIndex, TopicId, TopicIdPartition};
 use sakia_protocol::messages::join_group::JoinGroupRequestProtocol;
 
 use super::records::ConsumerGroupRecord;
+use crate::group::classic::member::join_bytes;
+use crate::memory::names_bytes;
 use crate::state_machine::millis;
 
 pub type Partitions = BTreeSet<TopicIdPartition>;
@@ -35,6 +37,13 @@ pub struct ConsumerMemberMetadata {
 }
 
 impl ConsumerMemberMetadata {
+    /// Estimates the memory for the metadata, which is zero for the default.
+    pub(super) fn bytes(&self) -> usize {
+        let ids = [&self.instance_id, &self.rack_id].into_iter().flatten().chain([&self.client_id, &self.regex]);
+        let protocols = self.classic.as_ref().map_or(0, |classic| join_bytes("", None, &classic.protocols));
+        ids.map(String::len).sum::<usize>() + names_bytes(&self.topics) + protocols
+    }
+
     pub(super) fn rebalance_timeout(&self) -> Duration {
         millis(self.rebalance_timeout_ms)
     }

@@ -6,7 +6,7 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::fmt;
 use std::net::IpAddr;
-use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use sakia_protocol::ids::{PartitionIndex, TopicId, TopicIdPartition};
@@ -16,10 +16,10 @@ use super::assignor::Assignor;
 /// The number of topic changes that are remembered. A group that has missed more reads all topics again.
 pub(crate) const TOPIC_CHANGES_MAX: usize = 4096;
 
-/// The host's current view of the cluster.
+/// The host's view of the cluster, which includes at least the changes that the host has reported.
 ///
 /// The host calls [`crate::group::GroupCoordinator::on_topic_changed`] after a topic was created, extended or deleted.
-pub trait MetadataSource {
+pub trait MetadataSource: Send + Sync {
     fn topic(&self, name: &str) -> Option<TopicMetadata>;
 
     fn topic_name(&self, id: TopicId) -> Option<String>;
@@ -29,8 +29,8 @@ pub trait MetadataSource {
     /// Returns the broker's config for consumer groups with the overrides of one group.
     fn consumer_config(&self, group_id: &str) -> EffectiveGroupConfig;
 
-    /// Returns a value that changes whenever the ACLs change.
-    fn acl_version(&self) -> u64;
+    /// Returns a value that changes whenever the ACLs change, or `None` if there is no authorizer.
+    fn acl_version(&self) -> Option<u64>;
 
     /// Returns those of `topics` that a client may not describe.
     fn denied_topics(&self, principal: &ClientPrincipal, topics: &BTreeSet<String>) -> BTreeSet<String>;
@@ -62,7 +62,7 @@ pub struct EffectiveGroupConfig {
     /// The maximum number of members (`group.consumer.max.size`).
     pub max_size: usize,
     /// The assignors that members may ask for. The first is the default (`group.consumer.assignors`).
-    pub assignors: Rc<[Assignor]>,
+    pub assignors: Arc<[Assignor]>,
     /// Whether a classic group with members may become a consumer group (`group.consumer.migration.policy`).
     pub allows_upgrade: bool,
     /// Whether a consumer group with members may become a classic group (`group.consumer.migration.policy`).
@@ -70,16 +70,21 @@ pub struct EffectiveGroupConfig {
 }
 
 /// A [`MetadataSource`] and the names of the topics that changed most recently.
+#[derive(Default)]
 pub(crate) struct TopicCatalog {
-    pub(super) source: Rc<dyn MetadataSource>,
+    source: Option<Arc<dyn MetadataSource>>,
     changed: VecDeque<String>,
     /// The number of changes so far.
     version: u64,
 }
 
 impl TopicCatalog {
-    pub(crate) fn new(source: Rc<dyn MetadataSource>) -> Self {
-        Self { source, changed: VecDeque::new(), version: 0 }
+    pub(crate) fn set_source(&mut self, source: Option<Arc<dyn MetadataSource>>) {
+        self.source = source;
+    }
+
+    pub(super) fn source(&self) -> &dyn MetadataSource {
+        self.source.as_deref().expect("the host sets the metadata before each call")
     }
 
     pub(crate) fn note_change(&mut self, topic: &str) {
@@ -101,12 +106,12 @@ impl TopicCatalog {
     }
 
     pub(crate) fn topic_id(&self, name: &str) -> Option<TopicId> {
-        self.source.topic(name).map(|topic| topic.id)
+        self.source().topic(name).map(|topic| topic.id)
     }
 
     /// Looks up a partition by topic name and index.
     pub(super) fn partition(&self, topic: &str, index: i32) -> Option<TopicIdPartition> {
-        let topic = self.source.topic(topic).filter(|topic| index < topic.partitions)?;
+        let topic = self.source().topic(topic).filter(|topic| index < topic.partitions)?;
         Some(TopicIdPartition { topic_id: topic.id, partition: PartitionIndex::from_wire(index)? })
     }
 }

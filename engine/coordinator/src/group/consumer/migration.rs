@@ -38,7 +38,7 @@ pub(super) fn upgraded(classic: &ClassicGroup, update: &GroupUpdate<'_>) -> Resu
     if classic.protocol_type.as_deref() != Some(CONSUMER) {
         return Err(reject("the group does not use the consumer embedded protocol."));
     }
-    if classic.members.len() > update.max_size() {
+    if classic.members.len() > update.config.max_size {
         return Err(reject("the group size exceeds the consumer group maximum size."));
     }
     let mut group = ConsumerGroup::new(classic.generation);
@@ -152,6 +152,7 @@ pub(super) fn downgrade(group: &ConsumerGroup, update: &mut GroupUpdate<'_>, max
         let subscription = member.metadata(&protocol);
         member.assignment = write_assignment(&owned, &subscription, update.topics);
     }
+    classic.count_assignments();
     classic.protocol = Some(protocol);
     let record = classic.record(&update.group_id, None);
     if record.value().ok()??.len() > DOWNGRADE_BYTES_MAX {

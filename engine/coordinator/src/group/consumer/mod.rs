@@ -35,9 +35,11 @@ use self::metadata::{EffectiveGroupConfig, TopicCatalog};
 use self::reconciliation::Reconciliation;
 use self::records::ConsumerGroupRecord;
 use self::subscriptions::Subscriptions;
-use super::limits::MEMBERS_MAX;
 use super::membership::{CommitApi, Committer};
 use super::records::GroupRecord;
+use super::request::GroupConfig;
+use crate::memory::NAME_BYTES;
+use crate::state_machine::exceeds_step;
 use crate::{AppendNumber, Clock};
 
 pub use heartbeat::validate_heartbeat;
@@ -50,6 +52,15 @@ const INITIAL_EPOCH: i32 = 1;
 
 /// The first version of `OffsetCommit` that can carry a member epoch.
 const MEMBER_EPOCH_COMMIT_VERSION: i16 = 9;
+
+/// The estimated memory for the maps of a group that has members.
+const MEMBER_MAPS_BYTES: usize = 5120;
+
+/// The estimated memory for a member, apart from its ID, its metadata and its partitions.
+const MEMBER_BYTES: usize = 1536;
+
+/// The estimated memory for a partition in a target, in an assignment and in the map of owners.
+const PARTITION_BYTES: usize = 140;
 
 /// The states of a consumer group, named as in Kafka.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -100,6 +111,10 @@ impl Rejection {
     fn new(code: ErrorCode, message: impl Into<String>) -> Self {
         Self { code, message: message.into() }
     }
+
+    fn out_of_memory() -> Self {
+        Self::new(ErrorCode::CoordinatorNotAvailable, "The broker has reached memory.coordinator.bytes.")
+    }
 }
 
 impl From<Rejection> for ErrorCode {
@@ -113,6 +128,9 @@ struct GroupUpdate<'a> {
     group_id: String,
     clock: Clock,
     config: EffectiveGroupConfig,
+    broker_config: &'a GroupConfig,
+    /// The group's memory before the operation.
+    group_bytes: usize,
     topics: &'a TopicCatalog,
     /// The sender of the request, if there is one and the broker has an authorizer.
     principal: Option<metadata::ClientPrincipal>,
@@ -127,8 +145,13 @@ impl GroupUpdate<'_> {
         self.records.push(GroupRecord::Consumer { group_id: self.group_id.clone(), record });
     }
 
-    fn max_size(&self) -> usize {
-        self.config.max_size.min(MEMBERS_MAX)
+    /// Checks that the group may grow by `bytes`.
+    fn check_memory(&self, bytes: usize) -> Result<(), Rejection> {
+        if self.broker_config.memory.admits_growth(self.group_bytes, bytes) {
+            Ok(())
+        } else {
+            Err(Rejection::out_of_memory())
+        }
     }
 }
 
@@ -147,9 +170,18 @@ pub struct ConsumerGroup {
     /// The number of members that have each partition assigned or pending revocation. It can exceed 1 only if a classic
     /// group's leader assigned a partition twice, or if records were lost.
     owners: BTreeMap<TopicIdPartition, usize>,
+    /// The size of the target before members left it. Its memory stays charged until the next target is computed, so
+    /// that the remaining members can take over even if the budget is full.
+    reserved_partitions: usize,
     subscriptions: Subscriptions,
     /// The group's latest append, which responses wait for.
     last_append: Option<AppendNumber>,
+}
+
+/// Returns the size of the state that it takes to resolve a topic name and to assign the topic's partitions.
+pub(super) fn subscription_bytes(name: &str, topics: &TopicCatalog) -> usize {
+    let partitions = topics.source().topic(name).map_or(0, |topic| usize::try_from(topic.partitions).unwrap_or(0));
+    NAME_BYTES + name.len() + partitions * PARTITION_BYTES
 }
 
 impl ConsumerGroup {
@@ -164,6 +196,7 @@ impl ConsumerGroup {
             members: BTreeMap::new(),
             static_members: BTreeMap::new(),
             owners: BTreeMap::new(),
+            reserved_partitions: 0,
             subscriptions,
             last_append: None,
         }
@@ -183,6 +216,45 @@ impl ConsumerGroup {
 
     pub(super) fn is_empty(&self) -> bool {
         self.members.is_empty()
+    }
+
+    pub(super) fn size(&self) -> usize {
+        self.members.len()
+    }
+
+    /// Estimates the memory for the members. A partition counts in full as soon as it is in a target.
+    pub(super) fn bytes(&self) -> usize {
+        let maps = if self.members.is_empty() { 0 } else { MEMBER_MAPS_BYTES };
+        let members: usize = self.members.keys().map(|id| MEMBER_BYTES + id.len()).sum();
+        let partitions = self.target_size().max(self.owners.len());
+        maps + members + partitions * PARTITION_BYTES + self.subscriptions.bytes()
+    }
+
+    /// Returns the number of partitions in the latest target, including those of members that have left since.
+    fn target_size(&self) -> usize {
+        self.members.values().map(|member| member.target.len()).sum::<usize>().max(self.reserved_partitions)
+    }
+
+    /// Returns the size of the state that a rebalance processes, or `None` if it may be too much for a cheap step.
+    pub(super) fn rebalance_bytes(&self, topics: &TopicCatalog) -> Option<usize> {
+        let bytes = self.bytes();
+        if self.subscriptions.has_patterns() || exceeds_step([bytes]) {
+            return None;
+        }
+        let changes = self.subscriptions.missed_changes(topics) * NAME_BYTES;
+        let subscribed = self.subscriptions.names().map(|name| subscription_bytes(name, topics));
+        Some(subscribed.fold(bytes + changes, usize::saturating_add))
+    }
+
+    /// Returns the size of the state that a heartbeat without changes reads, or `None` if the heartbeat may resolve
+    /// subscriptions, compute a target or reconcile its member.
+    pub(super) fn steady_heartbeat_bytes(&self, member_id: &str, topics: &TopicCatalog) -> Option<usize> {
+        let Some(member) = self.members.get(member_id) else { return Some(0) };
+        let is_steady = self.assignment_epoch == self.epoch
+            && self.metadata_hash == Some(self.subscriptions.hash())
+            && self.subscriptions.is_current(topics)
+            && member.current.is_reconciled_to(self.assignment_epoch);
+        is_steady.then(|| member.metadata.topics.len() * NAME_BYTES)
     }
 
     /// Returns the topics that the members subscribe to by name or by regular expression.
@@ -276,12 +348,22 @@ impl ConsumerGroup {
     }
 
     fn check_capacity(&self, member_id: &str, update: &GroupUpdate<'_>) -> Result<(), Rejection> {
-        let max_size = update.max_size();
-        if self.members.len() < max_size || self.members.contains_key(member_id) {
+        if self.members.contains_key(member_id) {
+            return Ok(());
+        }
+        let max_size = update.config.max_size;
+        update.broker_config.gauges.consumer_group_size.record(self.members.len(), max_size);
+        if self.members.len() < max_size {
             return Ok(());
         }
         let message = format!("The consumer group has reached its maximum capacity of {max_size} members.");
         Err(Rejection::new(ErrorCode::GroupMaxSizeReached, message))
+    }
+
+    /// Returns the metadata of the member that a request updates or, as a static member, replaces.
+    fn known_metadata(&self, member_id: &str, instance_id: Option<&str>) -> Option<&ConsumerMemberMetadata> {
+        let owner = instance_id.and_then(|instance_id| self.static_members.get(instance_id));
+        self.members.get(owner.map_or(member_id, String::as_str)).map(|member| &member.metadata)
     }
 
     /// Makes a joining client a member unless it is one already. A static member inherits the subscription and the
@@ -314,11 +396,18 @@ impl ConsumerGroup {
 
     /// Removes members, releases their partitions and starts a new epoch.
     fn remove_members(&mut self, member_ids: &[String], update: &mut GroupUpdate<'_>) {
+        self.reserved_partitions = self.target_size();
         for member_id in member_ids {
             let Some(member) = self.members.remove(member_id) else { continue };
             self.release_metadata(member_id, &member.metadata);
             self.release_partitions(&member.current);
             ConsumerGroupRecord::member_tombstones(member_id).into_iter().for_each(|record| update.write(record));
+        }
+        if self.members.is_empty() {
+            // An emptied map keeps its allocation until it is cleared.
+            self.members.clear();
+            self.owners.clear();
+            self.reserved_partitions = 0;
         }
         if !member_ids.is_empty() {
             update.may_downgrade = true;
@@ -337,7 +426,7 @@ impl ConsumerGroup {
             return false;
         }
         let previous = std::mem::replace(&mut self.member_mut(member_id).metadata, metadata.clone());
-        // Adding before releasing keeps an unchanged regular expression compiled and resolved.
+        // Adding before releasing keeps an unchanged regular expression resolved.
         self.subscriptions.add(&metadata, update.topics);
         self.release_metadata(member_id, &previous);
         self.static_members.extend(metadata.instance_id.clone().map(|instance| (instance, member_id.to_owned())));
@@ -393,12 +482,17 @@ impl ConsumerGroup {
         }
     }
 
-    /// Computes the target assignment of the group epoch, at most once per assignment interval (KIP-1263).
+    /// Computes the target assignment of the group epoch, at most once per assignment interval (KIP-1263). The
+    /// group keeps its previous target while there is no memory for a larger one.
     fn update_target(&mut self, update: &mut GroupUpdate<'_>) {
         // The absolute difference keeps a clock that was set back from delaying the assignment.
         let elapsed = Duration::from_millis(update.clock.wall_ms.abs_diff(self.assigned_ms));
         if self.assignment_epoch == self.epoch || (self.assigned_ms != 0 && elapsed < update.config.assignment_interval)
         {
+            return;
+        }
+        let added = self.subscriptions.partition_count().saturating_sub(self.target_size());
+        if update.check_memory(added * PARTITION_BYTES).is_err() {
             return;
         }
         let subscribers = self.members.iter().map(|(member_id, member)| Subscriber {
@@ -417,6 +511,7 @@ impl ConsumerGroup {
                 member.target = target;
             }
         }
+        self.reserved_partitions = 0;
         self.assignment_epoch = self.epoch;
         self.assigned_ms = update.clock.wall_ms;
         update.write(self.assignment_epoch_record());

@@ -3,13 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::Hasher;
 
-use regex_lite::Regex;
 use sakia_protocol::api::error::ErrorCode;
 use siphasher::sip::SipHasher13;
 
 use super::Rejection;
 use super::member::ConsumerMemberMetadata;
 use super::metadata::{ClientPrincipal, TopicCatalog, TopicMetadata};
+use crate::memory::names_bytes;
 use crate::pattern::compile_full_match;
 
 #[derive(Clone, Debug, Default)]
@@ -25,13 +25,18 @@ pub(super) struct Subscriptions {
     version: u64,
     /// Whether a name or pattern was added or removed since the last refresh.
     is_stale: bool,
+    /// The estimated memory for the metadata of all members.
+    member_bytes: usize,
+    /// The estimated memory for the maps above, as of the last refresh.
+    resolved_bytes: usize,
 }
 
 /// A regular expression that members subscribe to.
+///
+/// It is compiled again for each use, because its compiled form can take megabytes and topics rarely change. An
+/// expression from the log that is not valid for this broker matches nothing.
 #[derive(Clone, Debug)]
 struct Pattern {
-    /// `None` if an expression from the log is not valid for this broker, in which case it matches nothing.
-    regex: Option<Regex>,
     members: usize,
     matches: BTreeSet<String>,
     /// The matches that the ACLs hide from the group.
@@ -41,13 +46,26 @@ struct Pattern {
 }
 
 impl Pattern {
-    fn is_match(&self, topic: &str) -> bool {
-        self.regex.as_ref().is_some_and(|regex| regex.is_match(topic))
+    fn match_all_topics(&mut self, expression: &str, catalog: &TopicCatalog) {
+        let Ok(regex) = compile_full_match(expression) else { return };
+        self.matches = catalog.source().topic_names(&|topic| regex.is_match(topic)).into_iter().collect();
+        self.acl_version = None;
     }
 
-    fn match_all_topics(&mut self, catalog: &TopicCatalog) {
-        self.matches = catalog.source.topic_names(&|topic| self.is_match(topic)).into_iter().collect();
-        self.acl_version = None;
+    /// Returns whether any of the changed topics matches.
+    fn match_changes(&mut self, expression: &str, changes: &BTreeSet<&String>, catalog: &TopicCatalog) -> bool {
+        let Ok(regex) = compile_full_match(expression) else { return false };
+        let mut has_matched = false;
+        for topic in changes.iter().filter(|topic| regex.is_match(topic)) {
+            if catalog.source().topic(topic).is_some() {
+                self.matches.insert((*topic).clone());
+            } else {
+                self.matches.remove(*topic);
+            }
+            self.acl_version = None;
+            has_matched = true;
+        }
+        has_matched
     }
 
     fn allowed_matches(&self) -> impl Iterator<Item = &String> {
@@ -72,6 +90,7 @@ impl Subscriptions {
         if self.names.is_empty() && self.patterns.is_empty() {
             self.version = catalog.version();
         }
+        self.member_bytes += member.bytes();
         for topic in &member.topics {
             let members = self.names.entry(topic.clone()).or_default();
             *members += 1;
@@ -80,16 +99,16 @@ impl Subscriptions {
         if let Some(pattern) = self.patterns.get_mut(&member.regex) {
             pattern.members += 1;
         } else if !member.regex.is_empty() {
-            let regex = compile_full_match(&member.regex).ok();
             let mut pattern =
-                Pattern { regex, members: 1, matches: BTreeSet::new(), denied: BTreeSet::new(), acl_version: None };
-            pattern.match_all_topics(catalog);
+                Pattern { members: 1, matches: BTreeSet::new(), denied: BTreeSet::new(), acl_version: None };
+            pattern.match_all_topics(&member.regex, catalog);
             self.patterns.insert(member.regex.clone(), pattern);
             self.is_stale = true;
         }
     }
 
     pub(super) fn remove(&mut self, member: &ConsumerMemberMetadata) {
+        self.member_bytes -= member.bytes();
         for topic in &member.topics {
             let members = self.names.get_mut(topic).expect("every subscribed name is counted");
             *members -= 1;
@@ -110,42 +129,63 @@ impl Subscriptions {
     /// Catches up with changed subscriptions and changed topics. It takes constant time if there are none.
     pub(super) fn refresh(&mut self, catalog: &TopicCatalog) {
         match catalog.changes_since(self.version) {
-            Some(changes) => changes.for_each(|topic| self.apply_change(topic, catalog)),
+            Some(changes) => self.apply_changes(&changes.collect(), catalog),
             None => {
-                self.patterns.values_mut().for_each(|pattern| pattern.match_all_topics(catalog));
+                self.patterns.iter_mut().for_each(|(expression, it)| it.match_all_topics(expression, catalog));
                 self.is_stale = true;
             }
         }
         self.version = catalog.version();
         if std::mem::take(&mut self.is_stale) {
-            self.topics = self.names().filter_map(|name| Some((name.clone(), catalog.source.topic(name)?))).collect();
+            self.topics = self.names().filter_map(|name| Some((name.clone(), catalog.source().topic(name)?))).collect();
             self.hash = hash(&self.topics);
+            let matches = self.patterns.values().flat_map(|pattern| pattern.matches.iter().chain(&pattern.denied));
+            let keys = self.names.keys().chain(self.patterns.keys()).chain(self.topics.keys());
+            self.resolved_bytes = names_bytes(keys.chain(matches));
         }
+    }
+
+    /// Returns whether neither [`Self::refresh`] nor [`Self::hide_denied_matches`] has anything to do.
+    pub(super) fn is_current(&self, catalog: &TopicCatalog) -> bool {
+        let acl_version = catalog.source().acl_version();
+        // Without an authorizer, no pattern ever has a version.
+        let has_current_acls = |pattern: &Pattern| pattern.acl_version == acl_version;
+        !self.is_stale && self.version == catalog.version() && self.patterns.values().all(has_current_acls)
+    }
+
+    pub(super) fn has_patterns(&self) -> bool {
+        !self.patterns.is_empty()
+    }
+
+    /// Returns the number of topic changes that the next refresh reads.
+    pub(super) fn missed_changes(&self, catalog: &TopicCatalog) -> usize {
+        catalog.changes_since(self.version).map_or(0, Iterator::count)
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.member_bytes + self.resolved_bytes
     }
 
     /// Hides the matches that `principal` may not describe. As in Kafka, the first member that sends a request after a
     /// change of the matches or the ACLs decides for the whole group.
     pub(super) fn hide_denied_matches(&mut self, principal: &ClientPrincipal, catalog: &TopicCatalog) {
         self.refresh(catalog);
-        let acl_version = Some(catalog.source.acl_version());
+        let acl_version = catalog.source().acl_version();
         for pattern in self.patterns.values_mut().filter(|pattern| pattern.acl_version != acl_version) {
-            let denied = catalog.source.denied_topics(principal, &pattern.matches);
+            let denied = catalog.source().denied_topics(principal, &pattern.matches);
             self.is_stale |= denied != pattern.denied;
             pattern.denied = denied;
             pattern.acl_version = acl_version;
         }
     }
 
-    fn apply_change(&mut self, topic: &str, catalog: &TopicCatalog) {
-        self.is_stale |= self.names.contains_key(topic);
-        for pattern in self.patterns.values_mut().filter(|pattern| pattern.is_match(topic)) {
-            if catalog.source.topic(topic).is_some() {
-                pattern.matches.insert(topic.to_owned());
-            } else {
-                pattern.matches.remove(topic);
-            }
-            pattern.acl_version = None;
-            self.is_stale = true;
+    fn apply_changes(&mut self, changes: &BTreeSet<&String>, catalog: &TopicCatalog) {
+        if changes.is_empty() {
+            return;
+        }
+        self.is_stale |= changes.iter().any(|topic| self.names.contains_key(*topic));
+        for (expression, pattern) in &mut self.patterns {
+            self.is_stale |= pattern.match_changes(expression, changes, catalog);
         }
     }
 

@@ -8,24 +8,44 @@ use sakia_protocol::messages::offset_commit::{
 };
 use sakia_protocol::transaction::TxnResult;
 
-use super::{CommittedOffset, LoggedOffset, OffsetQuery};
+use super::transaction::pending_key_bytes;
+use super::{CommittedOffset, LoggedOffset, OFFSET_BYTES, OffsetQuery};
 use crate::group::context::{AppendCompletion, GroupContext};
 use crate::group::coordinator::{GroupCoordinator, group_error};
-use crate::group::limits::{GROUPS_MAX, OFFSETS_PER_GROUP_MAX};
+use crate::group::limits::COMMIT_BYTES_MAX;
 use crate::group::membership::{CommitApi, Committer, Group};
 use crate::group::records::GroupRecord;
 use crate::group::request::{Effects, GroupRequestBody, GroupResponse, commit_error_response};
+use crate::memory::StateCharge;
 use crate::{AppendKind, AppendNumber, Clock, Ticket};
 
 /// The retention time with which a client selects `offsets.retention.minutes`.
 const DEFAULT_RETENTION: i64 = -1;
 
+/// The size of an offset's record, apart from its strings.
+const RECORD_BYTES: usize = 64;
+
+/// The length up to which the metadata of an existing offset may vary even if the coordinator's memory is full.
+const SHORT_METADATA_BYTES: usize = 64;
+
+/// Returns the size of each record that a commit asks for.
+pub(crate) fn commit_sizes(request: &OffsetCommitRequest) -> impl Iterator<Item = usize> {
+    request.topics.iter().flat_map(|topic| {
+        let key_bytes = request.group_id.len() + topic.name.len();
+        let metadata = topic.partitions.iter().map(|entry| entry.committed_metadata.as_ref().map_or(0, String::len));
+        metadata.map(move |metadata_bytes| RECORD_BYTES + key_bytes + metadata_bytes)
+    })
+}
+
 /// An offset commit whose records are being written to the log.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub(crate) struct PendingCommit {
     ticket: Ticket,
     response: OffsetCommitResponse,
     pub(crate) commits: Vec<(String, i32, CommittedOffset)>,
+    pub(crate) record_bytes: usize,
+    /// The memory that the offsets will add to the group, so that concurrent commits cannot all count on it.
+    _growth: StateCharge,
     /// The producer, if the commit is part of a transaction.
     pub(super) transaction: Option<ProducerId>,
     /// The result of that transaction, if the runtime has reported its marker before this commit.
@@ -68,12 +88,8 @@ impl GroupCoordinator {
 
     /// Checks that the commit is within the limits, and that its group exists or may be created.
     fn admit_commit(&self, request: &OffsetCommitRequest, api: CommitApi) -> Result<(), ErrorCode> {
-        let count: usize = request.topics.iter().map(|topic| topic.partitions.len()).sum();
-        if count > OFFSETS_PER_GROUP_MAX {
+        if commit_sizes(request).sum::<usize>() > COMMIT_BYTES_MAX {
             return Err(ErrorCode::InvalidCommitOffsetSize);
-        }
-        if api == CommitApi::TxnOffsetCommit && !self.transactions.has_capacity_for(count) {
-            return Err(ErrorCode::CoordinatorNotAvailable);
         }
         if self.groups.contains_key(&request.group_id) {
             return Ok(());
@@ -81,7 +97,7 @@ impl GroupCoordinator {
         match (request.generation_id_or_member_epoch, api) {
             (0.., CommitApi::OffsetCommit { version: 9.. }) => Err(ErrorCode::GroupIdNotFound),
             (0.., _) => Err(ErrorCode::IllegalGeneration),
-            _ if self.groups.len() >= GROUPS_MAX => Err(ErrorCode::CoordinatorNotAvailable),
+            _ if !self.has_memory_for_new_group(&request.group_id) => Err(ErrorCode::CoordinatorNotAvailable),
             _ => Ok(()),
         }
     }
@@ -105,7 +121,7 @@ impl GroupCoordinator {
         for query in waiting_fetches {
             effects.extend(query.run(&self.groups, &mut self.pending, position));
         }
-        self.remove_group_if_unused(group_id);
+        self.count_or_remove_group(group_id);
         effects
     }
 
@@ -114,7 +130,7 @@ impl GroupCoordinator {
         if result.is_ok() {
             for group_id in self.transactions.apply_marker(marker, number, &mut self.groups, &mut self.pending) {
                 self.offset_changes += 1;
-                self.remove_group_if_unused(&group_id);
+                self.count_or_remove_group(&group_id);
             }
         }
         Effects::respond(ticket, GroupResponse::CompleteTxn(result.err().unwrap_or(ErrorCode::None)))
@@ -156,8 +172,10 @@ impl GroupCoordinator {
         group.offsets.insert(topic, partition, offset, transaction);
     }
 
-    fn remove_group_if_unused(&mut self, group_id: &str) {
-        if self.groups.get(group_id).is_some_and(Group::is_unused) && !self.pending.has_group(group_id) {
+    fn count_or_remove_group(&mut self, group_id: &str) {
+        let Some(group) = self.groups.get_mut(group_id) else { return };
+        self.usage.update(group_id, group);
+        if group.is_unused() && !self.pending.has_group(group_id) {
             self.remove_group(group_id);
         }
     }
@@ -171,13 +189,20 @@ impl Group {
         kind: AppendKind,
         context: &mut GroupContext<'_>,
     ) {
+        let transaction = if let AppendKind::Transactional { producer, .. } = kind { Some(producer.id) } else { None };
+        let mut growth = context.config.memory.empty_charge();
         let mut commits = Vec::new();
         let mut response = OffsetCommitResponse::default();
         for topic in &request.topics {
             let mut partitions = Vec::with_capacity(topic.partitions.len());
             for entry in &topic.partitions {
                 let partition_index = entry.partition_index;
-                let error = match self.validate_offset(topic, entry, request.retention_time_ms, context) {
+                let validated = validate_offset(topic, entry, request.retention_time_ms, context);
+                let admitted = validated.and_then(|committed| {
+                    let offset = (topic.name.as_str(), partition_index, &committed);
+                    self.charge_offset(offset, transaction.is_some(), &mut growth, context).map(|()| committed)
+                });
+                let error = match admitted {
                     Ok(committed) => {
                         commits.push((topic.name.clone(), partition_index, committed));
                         ErrorCode::None
@@ -202,40 +227,72 @@ impl Group {
             committed: Some(committed.clone()),
         });
         let records = records.collect();
-        let transaction = if let AppendKind::Transactional { producer, .. } = kind { Some(producer.id) } else { None };
-        let commit =
-            PendingCommit { ticket, response, commits, transaction, result: None, waiting_fetches: Vec::new() };
+        let commit = PendingCommit {
+            ticket,
+            response,
+            commits,
+            record_bytes: commit_sizes(request).sum(),
+            _growth: growth,
+            transaction,
+            result: None,
+            waiting_fetches: Vec::new(),
+        };
         context.append_as(kind, records, AppendCompletion::Commit(commit));
     }
 
-    fn validate_offset(
+    /// Adds the memory that an offset needs to `growth`. An offset that replaces another needs none.
+    fn charge_offset(
         &self,
-        topic: &OffsetCommitRequestTopic,
-        entry: &OffsetCommitRequestPartition,
-        retention_ms: i64,
+        (topic, partition, committed): (&str, i32, &CommittedOffset),
+        is_transactional: bool,
+        growth: &mut StateCharge,
         context: &GroupContext<'_>,
-    ) -> Result<CommittedOffset, ErrorCode> {
-        let metadata = entry.committed_metadata.clone().unwrap_or_default();
-        // Despite the name of the config, Kafka limits the length of a Java string.
-        if metadata.encode_utf16().count() > context.config.offset_metadata_bytes_max {
-            return Err(ErrorCode::OffsetMetadataTooLarge);
+    ) -> Result<(), ErrorCode> {
+        let group_id = &context.group_id;
+        let whole_bytes = OFFSET_BYTES + group_id.len() + topic.len() + committed.metadata.len();
+        let lasting_bytes = self.offsets.get(topic, partition).map_or(whole_bytes, |known| {
+            committed.metadata.len().saturating_sub(known.metadata.len().max(SHORT_METADATA_BYTES))
+        });
+        let bytes = if is_transactional { whole_bytes + pending_key_bytes(group_id, topic) } else { lasting_bytes };
+        // Memory that the end of the transaction releases may come from the reserve, whatever the size of the group.
+        let owner_bytes = if lasting_bytes == 0 { 0 } else { context.group_bytes + growth.bytes() };
+        if !context.config.memory.admits_growth(owner_bytes, bytes) {
+            return Err(ErrorCode::CoordinatorNotAvailable);
         }
-        if !self.offsets.has_capacity_for(&topic.name, entry.partition_index) {
-            return Err(ErrorCode::InvalidCommitOffsetSize);
-        }
-        let committed_ms = context.clock.wall_ms;
-        Ok(CommittedOffset {
-            offset: entry.committed_offset,
-            leader_epoch: entry.committed_leader_epoch,
-            metadata,
-            committed_ms,
-            expires_ms: (retention_ms != DEFAULT_RETENTION).then(|| committed_ms.saturating_add(retention_ms)),
-            topic_id: topic.topic_id,
-        })
+        growth.resize(growth.bytes() + bytes);
+        Ok(())
     }
 }
 
+fn validate_offset(
+    topic: &OffsetCommitRequestTopic,
+    entry: &OffsetCommitRequestPartition,
+    retention_ms: i64,
+    context: &GroupContext<'_>,
+) -> Result<CommittedOffset, ErrorCode> {
+    let metadata = entry.committed_metadata.clone().unwrap_or_default();
+    // Despite the name of the config, Kafka limits the length of a Java string.
+    let length = metadata.encode_utf16().count();
+    context.config.gauges.offset_metadata_bytes.record(length, context.config.offset_metadata_bytes_max + 1);
+    if length > context.config.offset_metadata_bytes_max {
+        return Err(ErrorCode::OffsetMetadataTooLarge);
+    }
+    let committed_ms = context.clock.wall_ms;
+    Ok(CommittedOffset {
+        offset: entry.committed_offset,
+        leader_epoch: entry.committed_leader_epoch,
+        metadata,
+        committed_ms,
+        expires_ms: (retention_ms != DEFAULT_RETENTION).then(|| committed_ms.saturating_add(retention_ms)),
+        topic_id: topic.topic_id,
+    })
+}
+
 impl PendingCommit {
+    pub(crate) fn has_waiting_fetches(&self) -> bool {
+        !self.waiting_fetches.is_empty()
+    }
+
     /// Responds to the commit, and fails the fetches that still wait for it.
     pub(crate) fn respond(mut self, result: Result<(), ErrorCode>) -> Effects {
         let mut effects = Effects::default();

@@ -76,7 +76,7 @@ impl Offsets {
                 is_first || repeats <= REPEATED_PARTITIONS_MAX
             });
             let partitions = admitted.map(|index| {
-                entry(*index, stored.and_then(|stored| stored.get(index)), topic.topic_id, require_stable)
+                entry(*index, stored.and_then(|it| it.get(index)).map(Box::as_ref), topic.topic_id, require_stable)
             });
             let partitions = partitions.collect();
             OffsetFetchResponseTopics { name: topic.name.clone(), topic_id: topic.topic_id, partitions }

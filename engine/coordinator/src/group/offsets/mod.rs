@@ -12,19 +12,25 @@ mod commit;
 mod fetch;
 mod transaction;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use sakia_protocol::ids::{ProducerId, TopicId};
 use sakia_protocol::transaction::TxnResult;
 
-use super::limits::OFFSETS_PER_GROUP_MAX;
 use super::membership::Group;
 use crate::AppendNumber;
 
-pub(super) use commit::PendingCommit;
+pub(super) use commit::{PendingCommit, commit_sizes};
 pub(super) use fetch::OffsetQuery;
 pub(super) use transaction::OpenTransactions;
+
+/// The estimated memory for an offset, apart from its strings.
+const OFFSET_BYTES: usize = 160;
+
+/// The estimated memory for the map of a group's topics, and for the map of each topic's partitions.
+const TOPICS_BYTES: usize = 400;
+const TOPIC_BYTES: usize = 240;
 
 /// A committed offset with its metadata. The client's values are stored without interpretation, even if negative.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -71,7 +77,7 @@ struct LoggedOffset {
 struct PartitionOffsets {
     committed: Option<LoggedOffset>,
     /// The latest offset of each open transaction.
-    pending: BTreeMap<ProducerId, LoggedOffset>,
+    pending: BTreeMap<ProducerId, Box<LoggedOffset>>,
 }
 
 impl PartitionOffsets {
@@ -79,19 +85,42 @@ impl PartitionOffsets {
         self.committed.as_ref().map(|logged| &logged.value)
     }
 
-    /// Makes `offset` the committed offset unless that has a later record.
-    fn commit(&mut self, offset: LoggedOffset) {
+    /// Makes `offset` the committed offset unless that has a later record. Returns the one that is superseded.
+    fn commit(&mut self, offset: LoggedOffset) -> Option<LoggedOffset> {
         if self.committed.as_ref().is_none_or(|committed| committed.position <= offset.position) {
-            self.committed = Some(offset);
+            self.committed.replace(offset)
+        } else {
+            Some(offset)
         }
+    }
+}
+
+/// The number of committed and pending offsets of a group, and the size of their topic names and metadata.
+#[derive(Clone, Debug, Default)]
+struct StoredOffsets {
+    count: usize,
+    text_bytes: usize,
+}
+
+impl StoredOffsets {
+    fn add(&mut self, topic: &str, offset: &LoggedOffset) {
+        self.count += 1;
+        self.text_bytes += topic.len() + offset.value.metadata.len();
+    }
+
+    fn remove(&mut self, topic: &str, offset: &LoggedOffset) {
+        self.count -= 1;
+        self.text_bytes -= topic.len() + offset.value.metadata.len();
     }
 }
 
 /// The committed and pending offsets of one group, by topic and partition.
 #[derive(Clone, Debug, Default)]
 pub struct Offsets {
-    topics: BTreeMap<String, BTreeMap<i32, PartitionOffsets>>,
+    /// The offsets are boxed, because a map allocates room for eleven values even if it has one.
+    topics: BTreeMap<String, BTreeMap<i32, Box<PartitionOffsets>>>,
     count: usize,
+    stored: StoredOffsets,
 }
 
 impl Offsets {
@@ -114,6 +143,22 @@ impl Offsets {
         self.entries().filter_map(|(topic, partition, offsets)| Some((topic, partition, offsets.committed()?)))
     }
 
+    /// Estimates the memory for the offsets. Each is charged with the whole key of its record, which bounds the memory
+    /// for its tombstone and its backup too.
+    pub(super) fn bytes(&self, group_id: &str) -> usize {
+        let maps = if self.topics.is_empty() { 0 } else { TOPICS_BYTES + self.topics.len() * TOPIC_BYTES };
+        maps + self.stored.count * (OFFSET_BYTES + group_id.len()) + self.stored.text_bytes
+    }
+
+    /// Returns the size of the topic names and the metadata of all offsets.
+    pub(super) fn text_bytes(&self) -> usize {
+        self.stored.text_bytes
+    }
+
+    pub(super) fn has_any_topic(&self, topics: &BTreeSet<String>) -> bool {
+        self.topics.keys().any(|topic| topics.contains(topic))
+    }
+
     /// Returns whether a partition has a committed or pending offset.
     pub(super) fn contains(&self, topic: &str, partition: i32) -> bool {
         self.partition(topic, partition).is_some()
@@ -127,8 +172,10 @@ impl Offsets {
     /// Applies a tombstone.
     pub(super) fn remove(&mut self, topic: &str, partition: i32) {
         let Some(partitions) = self.topics.get_mut(topic) else { return };
-        if partitions.remove(&partition).is_some() {
+        if let Some(offsets) = partitions.remove(&partition) {
             self.count -= 1;
+            offsets.committed.iter().for_each(|offset| self.stored.remove(topic, offset));
+            offsets.pending.values().for_each(|offset| self.stored.remove(topic, offset));
         }
         if partitions.is_empty() {
             self.topics.remove(topic);
@@ -150,8 +197,12 @@ impl Offsets {
                 is_other_topic && value.committed_ms <= committed_until_ms
             };
             for (partition, offsets) in partitions {
-                offsets.committed.take_if(|offset| is_orphan(offset));
-                offsets.pending.retain(|_, offset| !is_orphan(offset));
+                if let Some(offset) = offsets.committed.take_if(|offset| is_orphan(offset)) {
+                    self.stored.remove(topic, &offset);
+                }
+                for (_, offset) in offsets.pending.extract_if(.., |_, offset| is_orphan(offset)) {
+                    self.stored.remove(topic, &offset);
+                }
                 if offsets.committed.is_none() && offsets.pending.is_empty() {
                     emptied.push((topic.clone(), *partition));
                 }
@@ -163,13 +214,24 @@ impl Offsets {
 
     /// Applies an offset record, which is pending if it is part of a transaction.
     fn insert(&mut self, topic: String, partition: i32, offset: LoggedOffset, transaction: Option<ProducerId>) {
-        let offsets = self.topics.entry(topic).or_default().entry(partition).or_insert_with(|| {
+        self.stored.add(&topic, &offset);
+        let partitions = match self.topics.get_mut(&topic) {
+            Some(partitions) => partitions,
+            None => self.topics.entry(topic.clone()).or_default(),
+        };
+        let offsets = partitions.entry(partition).or_insert_with(|| {
             self.count += 1;
-            PartitionOffsets::default()
+            Box::default()
         });
-        let Some(producer) = transaction else { return offsets.commit(offset) };
-        if offsets.pending.get(&producer).is_none_or(|pending| pending.position <= offset.position) {
-            offsets.pending.insert(producer, offset);
+        let superseded = match transaction {
+            None => offsets.commit(offset),
+            Some(producer) if offsets.pending.get(&producer).is_none_or(|it| it.position <= offset.position) => {
+                offsets.pending.insert(producer, Box::new(offset)).map(|offset| *offset)
+            }
+            Some(_) => Some(offset),
+        };
+        if let Some(offset) = superseded {
+            self.stored.remove(&topic, &offset);
         }
     }
 
@@ -189,8 +251,16 @@ impl Offsets {
         if offsets.pending.get(&producer).is_some_and(|pending| pending.position > position) {
             return false;
         }
-        if let (Some(offset), TxnResult::Commit) = (offsets.pending.remove(&producer), result) {
-            offsets.commit(offset);
+        let discarded = match (offsets.pending.remove(&producer), result) {
+            (Some(offset), TxnResult::Commit) => offsets.commit(*offset),
+            (offset, _) => offset.map(|offset| *offset),
+        };
+        if let Some(offset) = discarded {
+            self.stored.remove(topic, &offset);
+        }
+        if offsets.pending.is_empty() {
+            // An emptied map keeps its allocation.
+            offsets.pending = BTreeMap::new();
         }
         if offsets.committed.is_none() && offsets.pending.is_empty() {
             self.remove(topic, partition);
@@ -199,17 +269,13 @@ impl Offsets {
     }
 
     fn partition(&self, topic: &str, partition: i32) -> Option<&PartitionOffsets> {
-        self.topics.get(topic)?.get(&partition)
+        self.topics.get(topic)?.get(&partition).map(Box::as_ref)
     }
 
     fn entries(&self) -> impl Iterator<Item = (&str, i32, &PartitionOffsets)> {
         self.topics.iter().flat_map(|(topic, partitions)| {
-            partitions.iter().map(|(partition, offsets)| (topic.as_str(), *partition, offsets))
+            partitions.iter().map(|(partition, offsets)| (topic.as_str(), *partition, &**offsets))
         })
-    }
-
-    fn has_capacity_for(&self, topic: &str, partition: i32) -> bool {
-        self.count < OFFSETS_PER_GROUP_MAX || self.contains(topic, partition)
     }
 }
 

@@ -11,37 +11,51 @@ use sakia_protocol::ids::ProducerId;
 use sakia_protocol::transaction::{TransactionVersion, TxnMarker};
 
 use crate::group::context::PendingAppends;
-use crate::group::limits::PENDING_OFFSETS_MAX;
 use crate::group::membership::Group;
 use crate::group::request::{Append, Effects, GroupResponse};
+use crate::memory::StateCharge;
 use crate::{AppendKind, AppendNumber, Ticket};
 
 /// A group, topic and partition.
 type OffsetKey = (String, String, i32);
 
+/// Estimates the memory for an [`OffsetKey`] and for the map that holds the pending offset.
+pub(super) fn pending_key_bytes(group_id: &str, topic: &str) -> usize {
+    320 + group_id.len() + topic.len()
+}
+
 /// The transactions that have offsets in the coordinator's partition.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct OpenTransactions {
     /// Where each producer has pending offsets. A key remains until the marker even if its offset is deleted.
     keys: BTreeMap<ProducerId, BTreeSet<OffsetKey>>,
-    key_count: usize,
+    key_charge: StateCharge,
     /// The markers that are being written, each with the request that waits for it.
     markers: BTreeMap<AppendNumber, (Ticket, TxnMarker)>,
 }
 
 impl OpenTransactions {
-    pub(super) fn has_capacity_for(&self, offsets: usize) -> bool {
-        self.key_count + offsets <= PENDING_OFFSETS_MAX
+    pub(crate) fn new(key_charge: StateCharge) -> Self {
+        Self { keys: BTreeMap::new(), key_charge, markers: BTreeMap::new() }
+    }
+
+    /// Estimates the size of the pending offsets that the marker in the append `number` applies to.
+    pub(crate) fn marker_bytes(&self, number: AppendNumber) -> usize {
+        let keys = self.markers.get(&number).and_then(|(_, marker)| self.keys.get(&marker.producer.id));
+        keys.map_or(0, |keys| keys.len() * pending_key_bytes("", ""))
     }
 
     pub(super) fn insert(&mut self, producer: ProducerId, group_id: &str, topic: &str, partition: i32) {
         let key = (group_id.to_owned(), topic.to_owned(), partition);
-        self.key_count += usize::from(self.keys.entry(producer).or_default().insert(key));
+        if self.keys.entry(producer).or_default().insert(key) {
+            self.key_charge.resize(self.key_charge.bytes() + pending_key_bytes(group_id, topic));
+        }
     }
 
     fn take(&mut self, producer: ProducerId) -> BTreeSet<OffsetKey> {
         let keys = self.keys.remove(&producer).unwrap_or_default();
-        self.key_count -= keys.len();
+        let bytes: usize = keys.iter().map(|(group_id, topic, _)| pending_key_bytes(group_id, topic)).sum();
+        self.key_charge.resize(self.key_charge.bytes() - bytes);
         keys
     }
 

@@ -195,7 +195,7 @@ fn topic_deletion_removes_its_offsets() {
     let mut harness = Harness::new();
     commit(&mut harness, "t", "", -1);
     commit(&mut harness, "u", "", -1);
-    let effects = harness.coordinator.on_topic_deleted("t", harness.clock());
+    let effects = harness.coordinator.on_topics_deleted(&["t".to_owned()].into(), harness.clock());
     harness.process(effects);
     harness.restart();
     assert_eq!(harness.group().offsets.len(), 1);
@@ -214,7 +214,7 @@ fn in_flight_commit_is_discarded_by_group_topic_or_offset_deletion() {
                 harness.send(GroupRequestBody::Delete { group_id: GROUP.to_owned() });
             }
             "topic" => {
-                let effects = harness.coordinator.on_topic_deleted("t", harness.clock());
+                let effects = harness.coordinator.on_topics_deleted(&["t".to_owned()].into(), harness.clock());
                 harness.process(effects);
             }
             _ => {

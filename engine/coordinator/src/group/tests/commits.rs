@@ -7,7 +7,7 @@ use sakia_protocol::messages::offset_fetch::{
     OffsetFetchRequestGroup, OffsetFetchRequestTopics, OffsetFetchResponsePartitions,
 };
 
-use super::super::limits::{OFFSET_METADATA_BYTES_MAX, OFFSETS_PER_GROUP_MAX, REPEATED_PARTITIONS_MAX};
+use super::super::limits::{COMMIT_BYTES_MAX, OFFSET_METADATA_BYTES_MAX, REPEATED_PARTITIONS_MAX};
 use super::*;
 
 pub(super) fn entry(partition: i32, offset: i64, metadata: &str) -> OffsetCommitRequestPartition {
@@ -210,7 +210,7 @@ fn commit_with_too_many_partitions_is_rejected() {
     let mut harness = Harness::new();
     let ticket = harness.send(GroupRequestBody::Commit {
         version: 8,
-        request: commit_request("", -1, vec![entry(0, 1, ""); OFFSETS_PER_GROUP_MAX + 1]),
+        request: commit_request("", -1, vec![entry(0, 1, ""); COMMIT_BYTES_MAX / 64]),
     });
     assert!(codes(&mut harness, ticket).iter().all(|(_, code)| *code == ErrorCode::InvalidCommitOffsetSize));
     assert!(harness.coordinator.is_empty() && harness.log.is_empty());

@@ -191,7 +191,7 @@ fn waiting_join_fails_when_the_coordinator_resigns() {
     harness.stable_pair();
     let waiting = harness.join_new();
     let coordinator =
-        std::mem::replace(&mut harness.coordinator, GroupCoordinator::new(GroupConfig::default(), FakeMetadata::new()));
+        std::mem::replace(&mut harness.coordinator, new_coordinator(GroupConfig::default(), FakeMetadata::new()));
     let effects = coordinator.resign();
     harness.process(effects);
     assert_eq!(error(&harness.expect_join(waiting)), ErrorCode::NotCoordinator);

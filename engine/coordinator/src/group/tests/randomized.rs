@@ -223,7 +223,7 @@ fn random_operations_keep_invariants_and_get_one_response_each() {
             }
             let coordinator = std::mem::replace(
                 &mut workload.harness.coordinator,
-                GroupCoordinator::new(GroupConfig::default(), FakeMetadata::new()),
+                new_coordinator(GroupConfig::default(), FakeMetadata::new()),
             );
             let effects = coordinator.resign();
             workload.harness.responses.extend(effects.responses);

@@ -10,7 +10,6 @@ use sakia_protocol::transaction::{TransactionVersion, TxnMarker, TxnProducer, Tx
 use super::admin::{delete, delete_offset};
 use super::commits::{codes, commit, commit_request, entry, fetch, offset};
 use super::*;
-use crate::group::limits::{OFFSETS_PER_GROUP_MAX, PENDING_OFFSETS_MAX};
 
 const UNSTABLE: Result<i64, ErrorCode> = Err(ErrorCode::UnstableOffsetCommit);
 const WEEK_MS: u64 = 7 * 24 * 60 * 60 * 1000;
@@ -192,7 +191,7 @@ fn resignation_fails_commits_markers_and_waiting_fetches() {
     let fetch = harness.send_stable_fetch();
     let marker = harness.send_marker(1, Commit);
     let coordinator =
-        std::mem::replace(&mut harness.coordinator, GroupCoordinator::new(GroupConfig::default(), FakeMetadata::new()));
+        std::mem::replace(&mut harness.coordinator, new_coordinator(GroupConfig::default(), FakeMetadata::new()));
     harness.process(coordinator.resign());
     assert_eq!(codes(&mut harness, commit), [(0, ErrorCode::NotCoordinator)]);
     assert_eq!(harness.expect_offset(fetch), Err(ErrorCode::NotCoordinator));
@@ -225,7 +224,7 @@ fn deletion_discards_pending_offsets_and_those_in_flight() {
         |harness| assert_eq!(delete(harness), ErrorCode::None),
         |harness| assert_eq!(delete_offset(harness, "t"), (ErrorCode::None, Some(ErrorCode::None))),
         |harness| {
-            let effects = harness.coordinator.on_topic_deleted("t", harness.clock());
+            let effects = harness.coordinator.on_topics_deleted(&["t".to_owned()].into(), harness.clock());
             harness.process(effects);
         },
     ];
@@ -265,21 +264,6 @@ fn pending_offset_prevents_expiry_of_its_partition_and_group() {
         harness.expire();
         assert!(harness.coordinator.is_empty());
     }
-}
-
-#[test]
-fn pending_offsets_are_bounded_until_a_transaction_ends() {
-    let mut harness = Harness::new();
-    let entries = |count: usize| (0..).take(count).map(|partition| entry(partition, 1, "")).collect();
-    for id in (1..).take(PENDING_OFFSETS_MAX / OFFSETS_PER_GROUP_MAX) {
-        harness.send_txn_request(id, commit_request("", -1, entries(OFFSETS_PER_GROUP_MAX)));
-    }
-    let ticket = harness.send_txn_commit(0, 9);
-    assert_eq!(codes(&mut harness, ticket), [(0, ErrorCode::CoordinatorNotAvailable)]);
-    assert_eq!(commit(&mut harness, "", -1, 5), ErrorCode::None);
-    harness.send_marker(1, Abort);
-    let ticket = harness.send_txn_commit(0, 9);
-    assert_eq!(codes(&mut harness, ticket), [(0, ErrorCode::None)]);
 }
 
 /// Compacts a log of one key without open transactions, by keeping only the last record that was not aborted.

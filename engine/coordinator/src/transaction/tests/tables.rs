@@ -4,7 +4,7 @@
 //! epoch, `other` for another producer ID, or `new` for no producer. A cell has the response, followed by the next
 //! state if a record is written. The response is an error code such as `E90`, the returned epoch, or `ok`.
 
-use super::super::coordinator::{ID_BYTES_MAX, IDS_MAX};
+use super::super::coordinator::ID_BYTES_MAX;
 use super::super::entry::PARK_TIMEOUT;
 use super::super::metadata::PARTITIONS_MAX;
 use super::*;
@@ -195,15 +195,6 @@ fn init_validates_the_id_and_the_timeout() {
     }
     assert!(harness.coordinator.is_empty());
     assert_eq!(harness.call(init_with(&"x".repeat(ID_BYTES_MAX), 1, None)), issued(new_producer(0)));
-}
-
-#[test]
-fn full_coordinator_rejects_only_new_ids() {
-    let mut log: Vec<_> = (1..IDS_MAX).map(|number| idle_record(&number.to_string(), producer(0))).collect();
-    log.push(idle_record(ID, producer(5)));
-    let mut harness = Harness::load(log);
-    assert_eq!(harness.call(init_with("new", 1, None)), rejected(ErrorCode::CoordinatorNotAvailable));
-    assert_eq!(harness.call(init(None)), issued(producer(6)));
 }
 
 #[test]

@@ -16,7 +16,7 @@ use crate::instant::Instant;
 use crate::sim::disk::image::os_error;
 use crate::sim::network::{MachineId, Waiter};
 
-/// The combined capacity of the send buffer, the receive buffer and the bytes in flight.
+/// The combined capacity of the send buffer, the receive buffer and the bytes in flight, unless it is widened.
 pub(crate) const WINDOW_BYTES: usize = 512 * 1024;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -68,6 +68,7 @@ pub(crate) struct End {
     pub(crate) machine_id: MachineId,
     pub(crate) address: SocketAddr,
     pub(crate) inbound: Pipe,
+    window_bytes: usize,
     /// The `errno` that all further operations on this end fail with. Bytes that have already arrived can still be read
     /// first.
     pub(crate) broken: Option<i32>,
@@ -103,7 +104,8 @@ impl Connection {
 
     /// Returns how many more bytes this side can send before its peer must read.
     pub(crate) fn send_window(&self, side: Side) -> usize {
-        WINDOW_BYTES.saturating_sub(self.end(side.other()).inbound.unread)
+        let receiver = self.end(side.other());
+        receiver.window_bytes.saturating_sub(receiver.inbound.unread)
     }
 
     pub(crate) fn is_closed(&self) -> bool {
@@ -117,6 +119,7 @@ impl End {
             machine_id,
             address,
             inbound: Pipe::default(),
+            window_bytes: WINDOW_BYTES,
             broken: None,
             closed: false,
             write_shutdown: false,
@@ -147,6 +150,12 @@ impl End {
             (0, None, false) => None,
             (received, ..) => Some(Ok(received)),
         }
+    }
+
+    /// Makes the window hold at least `bytes`, and returns the number of bytes that have arrived.
+    pub(crate) fn widen_window(&mut self, bytes: usize) -> usize {
+        self.window_bytes = self.window_bytes.max(bytes);
+        self.inbound.arrived.iter().map(Bytes::len).sum()
     }
 
     pub(crate) fn has_unread(&self) -> bool {

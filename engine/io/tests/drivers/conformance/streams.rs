@@ -76,6 +76,21 @@ pub async fn echo_returns_every_byte(test_env: TestEnv) {
     sending.await;
 }
 
+pub async fn kernel_collects_more_than_its_default_window(test_env: TestEnv) {
+    let (_listener, client, server) = pair(&test_env).await;
+    let sent = bytes_of(1_000_000, 1);
+    assert_eq!(server.buffer_in_kernel(sent.len()), 0);
+    let to_send = sent.clone();
+    let _sending = spawn(TaskPriority::Foreground, async move { client.send(to_send).await.unwrap() });
+    let arrival = async {
+        while server.buffer_in_kernel(sent.len()) < sent.len() {
+            sleep(Duration::from_millis(1)).await;
+        }
+    };
+    timeout(Duration::from_secs(10), arrival).await.unwrap();
+    assert!(receive_exactly(&server, sent.len()).await == sent);
+}
+
 pub async fn many_connections_echo_at_once(test_env: TestEnv) {
     let listener = Listener::bind(test_env.address).unwrap();
     let address = listener.local_addr();

@@ -1,23 +1,24 @@
-//! Blocking HTTP requests to an identity provider. Nothing here may run on a shard.
+//! Blocking HTTP requests to an identity provider. They must not run on a shard.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
+use sakia_io::blocking;
 use sakia_security::Secret;
 use sakia_security::config::TlsConfig;
 use sakia_security::sasl::PeerText;
-use sakia_security::tls::trusted_certificates;
+use sakia_security::tls::{TruststoreReport, trusted_certificates};
 use serde_json::Value;
 use ureq::http::Response;
 use ureq::tls::{Certificate, RootCerts};
 use ureq::{Agent, Body};
 
 use super::OAuthError;
-use crate::tls::read_tls_inputs_blocking;
+use crate::tls::{log_skipped_entries, read_tls_inputs_blocking};
 
 /// The time limit of a request, from the name lookup to the end of the response.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) const RESPONSE_BYTES_MAX: u64 = 1 << 20;
 
@@ -48,6 +49,17 @@ pub(super) fn redact(url: &str) -> String {
     format!("{scheme}://{}", rest.rsplit_once('@').map_or(rest, |(_, after_user)| after_user))
 }
 
+/// Logs the unusable entries of the truststore for `url`. A store that cannot be read fails the request instead.
+pub(super) async fn log_skipped_truststore_entries(url: &str, tls: &TlsConfig) {
+    if !url.starts_with("https:") {
+        return;
+    }
+    let tls = tls.clone();
+    if let Ok(report) = blocking(move || TruststoreReport::new(&tls, &read_tls_inputs_blocking(&tls)?)).await {
+        log_skipped_entries(&redact(url), &report);
+    }
+}
+
 fn new_agent(url: &str, tls: &TlsConfig) -> Result<Agent, OAuthError> {
     let roots = if url.starts_with("https:") {
         trusted_certificates(tls, &read_tls_inputs_blocking(tls)?)?
@@ -55,7 +67,7 @@ fn new_agent(url: &str, tls: &TlsConfig) -> Result<Agent, OAuthError> {
         Vec::new()
     };
     let tls = ureq::tls::TlsConfig::builder()
-        .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::ring::default_provider()))
+        .unversioned_rustls_crypto_provider(Arc::new(sakia_crypto::provider()))
         .root_certs(RootCerts::from(roots.iter().map(|root| Certificate::from_der(root.as_ref()).to_owned())))
         .build();
     // A redirect could lead from HTTPS to HTTP.

@@ -106,6 +106,9 @@ impl NodeToken {
             let file = Self::File(path.clone());
             return file.current().await.map(|_| file);
         }
+        if let TokenSource::ClientCredentials { url, tls, .. } = source {
+            http::log_skipped_truststore_entries(url, tls).await;
+        }
         let FetchedToken { token, refresh_after } = fetch_on_blocking_pool(source.clone()).await?;
         let token = Arc::new(Mutex::new(token));
         let refresh = run_refresh_loop(source.clone(), Arc::downgrade(&token), refresh_after);

@@ -1,7 +1,7 @@
 //! The first authentication of a connection.
 
 use super::*;
-use crate::authentication::SASL_FRAME_BYTES_MAX;
+use crate::unauthenticated::EXCESS_BYTES_MAX;
 
 #[test]
 fn every_mechanism_sets_the_principal_with_both_handshake_versions() {
@@ -90,6 +90,18 @@ fn pipelined_request_is_served_only_after_a_successful_authentication() {
 }
 
 #[test]
+fn unsupported_api_versions_can_be_repeated_only_a_few_times() {
+    simulate(async {
+        let _server = Server::start(None).await;
+        let mut client = RawClient::connect().await;
+        for is_answered in [true, true, true, true, false] {
+            client.send(&[frame(&ApiVersionsRequest::default(), 1)]).await;
+            assert_eq!(client.next_frame().await.is_some(), is_answered);
+        }
+    });
+}
+
+#[test]
 fn api_versions_can_be_repeated_only_after_an_error() {
     simulate(async {
         let _server = Server::start(None).await;
@@ -111,8 +123,8 @@ fn api_versions_can_be_repeated_only_after_an_error() {
 fn oversized_frames_are_rejected_at_once_and_stalled_clients_within_seconds() {
     simulate(async {
         let server = Server::start(None).await;
-        let limit = u32::try_from(SASL_FRAME_BYTES_MAX).unwrap();
-        for (length, seconds) in [(limit + 1, 0), (u32::MAX, 0), (limit, 5)] {
+        let limit = u32::try_from(FRAME_BYTES_MAX).unwrap();
+        for (length, seconds) in [(limit + 1, 0), (u32::MAX, 0), (limit, AUTHENTICATION_TIMEOUT.as_secs())] {
             let started_at = now();
             let mut client = RawClient::connect().await;
             client.send(&[Bytes::copy_from_slice(&length.to_be_bytes())]).await;
@@ -165,7 +177,7 @@ fn signing_keys_follow_the_jwks_at_a_limited_rate_and_survive_a_failed_refresh()
 #[test]
 fn unauthenticated_connections_at_the_connection_limit_give_way_but_authenticated_ones_do_not() {
     simulate(async {
-        let _server = Server::start(None).await;
+        let server = Server::start(None).await;
         let config = plain("alice", PASSWORD);
         let mut stalled = Vec::new();
         let mut served = Vec::new();
@@ -177,9 +189,62 @@ fn unauthenticated_connections_at_the_connection_limit_give_way_but_authenticate
             served.push(RawClient::authenticated(&config).await);
         }
         assert!(now() - started_at < Duration::from_secs(2), "the stalled connections have not timed out");
+        assert_eq!(server.usage("max.connections"), 99);
         assert_eq!(RawClient::connect().await.next_frame().await, None);
+        assert_eq!(server.usage("max.connections"), 99, "the limit never counts as reached");
         for client in &mut served {
             assert_eq!(client.principal().await.unwrap(), "User:alice");
         }
+    });
+}
+
+#[test]
+fn deadline_is_renewed_by_each_step_but_not_by_bytes_or_failed_requests() {
+    simulate(async {
+        let server = Server::start(None).await;
+        let pause = AUTHENTICATION_TIMEOUT * 9 / 10;
+        let mut slow = RawClient::connect().await;
+        let authenticate = frame(&plain_request("alice", PASSWORD), 1);
+        let steps = [frame(&ApiVersionsRequest::default(), 0), frame(&handshake_request("PLAIN"), 1), authenticate];
+        for step in steps.clone() {
+            sleep(pause).await;
+            slow.send(&[step]).await;
+            slow.next_frame().await.unwrap();
+        }
+        assert_eq!(slow.principal().await.unwrap(), "User:alice");
+        assert!((89..=90).contains(&server.usage("connection.authentication.timeout.ms")));
+
+        for no_step in [steps[0].slice(..6), frame(&ApiVersionsRequest::default(), 1)] {
+            let started_at = now();
+            let mut client = RawClient::connect().await;
+            sleep(pause).await;
+            client.send(&[no_step]).await;
+            while client.next_frame().await.is_some() {}
+            assert_eq!((now() - started_at).as_secs(), AUTHENTICATION_TIMEOUT.as_secs());
+        }
+    });
+}
+
+#[test]
+fn large_token_is_accepted_while_stalled_large_frames_evict_each_other() {
+    simulate(async {
+        let server = Server::start(Some(Duration::from_mins(1))).await;
+        let length = u32::try_from(FRAME_BYTES_MAX).unwrap().to_be_bytes();
+        let partial = [Bytes::copy_from_slice(&length), vec![0; FRAME_BYTES_MAX - 1].into()];
+        let mut stalled = Vec::new();
+        for _ in 0..EXCESS_BYTES_MAX / FRAME_BYTES_MAX + 20 {
+            let client = RawClient::connect().await;
+            client.send(&partial).await;
+            stalled.push(client);
+        }
+        assert_eq!(server.metric("failed_authentication_total").await, 20);
+
+        let claims = json!({"sub": "alice", "iat": 0, "exp": i32::MAX, "groups": "g".repeat(330_000)});
+        let token = sign(1, &claims);
+        let mut client = RawClient::connect().await;
+        for _authentication_and_renewal in 0..2 {
+            assert_eq!(client.authenticate(&oauthbearer(), Some(&token)).await.unwrap().error_code, 0);
+        }
+        assert_eq!(server.usage("sasl.server.max.receive.size"), 83);
     });
 }

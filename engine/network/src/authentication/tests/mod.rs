@@ -2,6 +2,7 @@
 
 mod listener;
 mod mutated_frames;
+mod rotation;
 mod sessions;
 
 use std::cell::{Cell, RefCell};
@@ -43,6 +44,8 @@ use crate::node_security::NodeSecurity;
 use crate::request_memory::RequestMemory;
 
 const CONNECTIONS_MAX: usize = 100;
+const AUTHENTICATION_TIMEOUT: Duration = Duration::from_secs(8);
+const FRAME_BYTES_MAX: usize = 512 << 10;
 const PASSWORD: &str = "correct horse";
 const FAILURE_DELAY: Duration = Duration::from_millis(100);
 const METADATA_VERSION: i16 = 2;
@@ -67,9 +70,12 @@ fn jwks(id: u8) -> Vec<u8> {
 
 /// Returns a token for `alice`.
 fn token(key_id: u8, expires_at_ms: i64) -> Secret {
+    sign(key_id, &json!({"sub": "alice", "iat": 0, "exp": expires_at_ms / 1000}))
+}
+
+fn sign(key_id: u8, claims: &serde_json::Value) -> Secret {
     let header = json!({"alg": "EdDSA", "kid": key_id.to_string()});
-    let claims = json!({"sub": "alice", "iat": 0, "exp": expires_at_ms / 1000});
-    let message = [header, claims].map(|part| BASE64_URL_SAFE_NO_PAD.encode(part.to_string())).join(".");
+    let message = [&header, claims].map(|part| BASE64_URL_SAFE_NO_PAD.encode(part.to_string())).join(".");
     let signature = BASE64_URL_SAFE_NO_PAD.encode(signing_key(key_id).sign(message.as_bytes()));
     Secret::new(format!("{message}.{signature}"))
 }
@@ -104,6 +110,7 @@ fn server_config(session_lifetime: Option<Duration>) -> SaslServerConfig {
             ..JwtValidatorConfig::default()
         }),
         failure_delay: FAILURE_DELAY,
+        max_frame_bytes: FRAME_BYTES_MAX,
         ..SaslServerConfig::default()
     };
     let lifetimes = Mechanism::enabled_in(&config).filter_map(|it| Some((it.to_string(), session_lifetime?))).collect();
@@ -157,6 +164,7 @@ impl RequestHandler for PrincipalHandler {
 struct Server {
     handler: Rc<PrincipalHandler>,
     registry: Registry,
+    security: NodeSecurity,
 }
 
 impl Server {
@@ -167,17 +175,26 @@ impl Server {
         handler.credentials.replace(Some(CREDENTIALS.clone()));
         let security = NodeSecurity::load(&security_config(session_lifetime), &registry).await.unwrap();
         let config = AcceptorConfig {
-            limits: ConnectionLimits { max_request_bytes: 1 << 20, idle_timeout: Duration::from_mins(10) },
+            limits: ConnectionLimits {
+                max_request_bytes: 1 << 20,
+                idle_timeout: Duration::from_mins(10),
+                authentication_timeout: AUTHENTICATION_TIMEOUT,
+            },
             request_memory: RequestMemory::new(64 << 20),
             connection_policy: Box::new(|| quota_tests::policy(CONNECTIONS_MAX, Default::default())),
-            connection_quotas: quota_tests::quotas(),
+            connection_quotas: quota_tests::quotas().with_gauge(registry.limits().gauge("max.connections")),
             next_connection_id: Arc::default(),
             metrics: None,
         };
         let listener = Listener::bind(SocketAddr::from(([0, 0, 0, 0], 9092))).unwrap();
         let accepting = Acceptor::new(handler.clone(), config).run(listener, security.listener("SASL"));
         spawn(TaskPriority::Foreground, accepting).detach();
-        Self { handler, registry }
+        Self { handler, registry, security }
+    }
+
+    /// Returns the highest use of a limit in percent, since the previous call for any limit.
+    fn usage(&self, setting: &str) -> u8 {
+        self.registry.limits().take_peaks().into_iter().find(|(name, _)| *name == setting).unwrap().1
     }
 
     /// Returns one of Kafka's socket server metrics, after the server has finished closing connections.

@@ -74,6 +74,18 @@ fn reauthentication_keeps_the_order_of_pipelined_requests() {
 }
 
 #[test]
+fn slow_reauthentication_succeeds() {
+    simulate(async {
+        let _server = Server::start(Some(LIFETIME)).await;
+        let mut client = RawClient::authenticated(&plain("alice", PASSWORD)).await;
+        client.call(&handshake_request("PLAIN"), 1).await.unwrap();
+        sleep(5 * AUTHENTICATION_TIMEOUT).await;
+        assert_eq!(client.call(&plain_request("alice", PASSWORD), 2).await.unwrap().error_code, 0);
+        assert_eq!(client.principal().await.unwrap(), "User:alice");
+    });
+}
+
+#[test]
 fn reauthentication_rejects_another_user_another_mechanism_other_requests_and_a_deleted_user() {
     simulate(async {
         let server = Server::start(Some(LIFETIME)).await;

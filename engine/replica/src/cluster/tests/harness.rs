@@ -349,6 +349,7 @@ async fn run_broker(config: Arc<BrokerConfig>, inbox: Receiver<ControlMessage>, 
         is_stalled: Rc::default(),
         handoff_lock: HandoffLock::default(),
         placement_metrics: PlacementMetrics::new(&sakia_metrics::Registry::new()),
+        registry: Registry::new(),
     })
     .await;
     CleanShutdownMarker { broker_epoch: stopped.broker_epoch }.write(&log_dir).await.unwrap();
@@ -402,6 +403,10 @@ async fn fake_shard(
             }
             ClusterUpdate::PauseAndDrain { reply } => {
                 observed.lock().unwrap().leadership_transfers += 1;
+                let _ = reply.send(());
+                continue;
+            }
+            ClusterUpdate::Barrier { reply } => {
                 let _ = reply.send(());
                 continue;
             }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use sakia_controller::limits::CLUSTER_PARTITIONS_MAX;
+use sakia_controller::limits::ADMIN_ENTRIES_MAX;
 use sakia_metadata::image::{BrokerState, ConfigResource};
 use sakia_metadata::store_capability::{OBJECT_ACK_FEATURE, ObjectAckSupport, STORE_PROBE_FEATURE};
 use sakia_network::forwarded_client::ForwardedClient;
@@ -456,7 +456,7 @@ fn describe_quorum_rejects_a_repeated_partition() {
 #[test]
 fn elect_leaders_rejects_more_partitions_than_a_cluster_can_have() {
     let cluster = Cluster::new(13);
-    let requested = TopicPartitions { topic: "orders".to_owned(), partitions: vec![0; CLUSTER_PARTITIONS_MAX + 1] };
+    let requested = TopicPartitions { topic: "orders".to_owned(), partitions: vec![0; ADMIN_ENTRIES_MAX + 1] };
     let response = cluster
         .call_controller(ElectLeadersRequest { topic_partitions: Some(vec![requested]), ..Default::default() }, 2);
     assert_eq!((response.error_code, response.replica_election_results.len()), (ErrorCode::InvalidRequest.code(), 0));

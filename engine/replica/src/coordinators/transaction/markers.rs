@@ -8,7 +8,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use sakia_coordinator::transaction::WriteMarkers;
-use sakia_io::{Backoff, TaskPriority, now, sleep, spawn};
+use sakia_io::{Backoff, TaskPriority, maybe_yield, now, sleep, spawn};
 use sakia_metadata::Image;
 use sakia_network::peer::PeerClient;
 use sakia_protocol::api::error::ErrorCode;
@@ -21,6 +21,7 @@ use tracing::{debug, warn};
 
 use super::{TransactionRuntime, group_by_topic};
 use crate::coordinators::runtime::CoordinatorId;
+use crate::coordinators::step::OperationCost;
 
 /// The version of WriteTxnMarkers that coordinators send.
 const REQUEST_VERSION: i16 = 2;
@@ -32,15 +33,43 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_BACKOFF_MIN: Duration = Duration::from_millis(20);
 const RETRY_BACKOFF_MAX: Duration = Duration::from_secs(1);
 
-/// How long markers may be missing before a warning is logged, once per transaction.
+/// How long markers may be missing before a warning is logged, once per task.
 const WARNING_DELAY: Duration = Duration::from_secs(60);
+
+/// The number of partitions whose markers one task sends. A larger transaction has several tasks.
+const PARTITIONS_PER_TASK: usize = 1024;
 
 /// A topic name and a partition index.
 type NamedPartition = (String, i32);
 
-/// Retries until every partition has its marker or the coordinator is superseded, and then informs the coordinator.
-pub(super) async fn write_markers(runtime: Rc<TransactionRuntime>, coordinator: CoordinatorId, command: WriteMarkers) {
-    let mut missing: BTreeSet<NamedPartition> = command.partitions.iter().cloned().collect();
+/// Writes the marker of every partition, and then informs the coordinator unless it has been superseded.
+pub(super) async fn write_markers(
+    runtime: Rc<TransactionRuntime>,
+    coordinator: CoordinatorId,
+    mut command: WriteMarkers,
+) {
+    let mut partitions = std::mem::take(&mut command.partitions).into_iter();
+    let mut tasks = Vec::new();
+    while partitions.len() > 0 {
+        let missing = partitions.by_ref().take(PARTITIONS_PER_TASK).collect();
+        tasks.push(spawn(TaskPriority::Foreground, write_part(runtime.clone(), coordinator, command.clone(), missing)));
+        maybe_yield().await;
+    }
+    let cost = if tasks.len() > 1 { OperationCost::Unbounded } else { OperationCost::Constant };
+    for task in tasks {
+        task.await;
+    }
+    let WriteMarkers { transactional_id, marker, .. } = command;
+    runtime.update(coordinator, cost, move |machine, clock| machine.markers_written(&transactional_id, marker, clock));
+}
+
+/// Retries until every partition in `missing` has its marker or the coordinator is superseded.
+async fn write_part(
+    runtime: Rc<TransactionRuntime>,
+    coordinator: CoordinatorId,
+    command: WriteMarkers,
+    mut missing: BTreeSet<NamedPartition>,
+) {
     let mut backoff = Backoff::new(RETRY_BACKOFF_MIN, RETRY_BACKOFF_MAX);
     let mut warn_at = Some(now() + WARNING_DELAY);
     while runtime.is_current(coordinator) {
@@ -54,11 +83,7 @@ pub(super) async fn write_markers(runtime: Rc<TransactionRuntime>, coordinator: 
                 missing.remove(&finished);
             }
         }
-        let Some((topic, partition)) = missing.first() else {
-            let WriteMarkers { transactional_id, marker, .. } = command;
-            return runtime
-                .update(coordinator, |machine, clock| machine.markers_written(&transactional_id, marker, clock));
-        };
+        let Some((topic, partition)) = missing.first() else { return };
         if warn_at.take_if(|deadline| now() >= *deadline).is_some() {
             warn!(
                 transactional_id = command.transactional_id,

@@ -8,19 +8,29 @@ mod markers;
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::time::Duration;
 
 use sakia_config::BrokerConfig;
 use sakia_config::internal_topics::TRANSACTION_STATE_TOPIC;
+use sakia_coordinator::StateBudget;
 use sakia_coordinator::transaction::{TransactionCoordinator, TransactionCoordinatorConfig, WriteMarkers};
-use sakia_io::{TaskPriority, spawn};
+use sakia_io::{TaskPriority, sleep, spawn};
 use sakia_protocol::ids::{LeaderEpoch, TopicIdPartition};
+use tracing::info;
 
 use super::metrics::CoordinatorMetrics;
 use super::runtime::{CoordinatorHost, CoordinatorId, CoordinatorRuntime};
+use super::step::OperationCost;
 use crate::partition::Partition;
 use crate::replica_manager::{PeerPool, ReplicaListener};
 
 pub use client::TransactionClient;
+
+/// How long an append may take to commit. Its request then gets an error that clients retry.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The interval at which idle transactional IDs are evicted while the memory for coordinators is almost full.
+const EVICTION_INTERVAL: Duration = Duration::from_secs(30);
 
 pub type TransactionRuntime = CoordinatorRuntime<TransactionHost>;
 
@@ -32,11 +42,11 @@ pub struct TransactionHost {
 }
 
 impl TransactionHost {
-    pub fn new(config: &BrokerConfig) -> Self {
+    pub fn new(config: &BrokerConfig, memory: StateBudget) -> Self {
         let max_timeout = config.transactions.max_timeout;
         let id_expiration = config.transactions.id_expiration;
         let peers = PeerPool::new(format!("sakia-txn-markers-{}", config.node_id), TaskPriority::Foreground);
-        Self { config: TransactionCoordinatorConfig { max_timeout, id_expiration }, peers }
+        Self { config: TransactionCoordinatorConfig { max_timeout, id_expiration, memory }, peers }
     }
 }
 
@@ -50,6 +60,10 @@ impl CoordinatorHost for TransactionHost {
 
     fn new_coordinator(&self, epoch: LeaderEpoch) -> TransactionCoordinator {
         TransactionCoordinator::new(self.config.clone(), epoch.get())
+    }
+
+    fn commit_timeout(&self) -> Duration {
+        COMMIT_TIMEOUT
     }
 
     fn execute(runtime: &Rc<TransactionRuntime>, coordinator: CoordinatorId, command: WriteMarkers) {
@@ -68,15 +82,40 @@ impl ReplicaListener for TransactionRuntime {
 }
 
 impl TransactionRuntime {
-    /// Updates this shard's gauges. `shard` is the label value.
+    /// Returns the memory for the state of all transaction coordinators of the broker.
+    pub fn broker_state_bytes(&self) -> usize {
+        self.host.config.memory.transaction_bytes()
+    }
+
+    /// Lets idle transactional IDs expire early before new ones would be rejected.
+    pub async fn run_eviction_loop(self: Rc<Self>) {
+        loop {
+            sleep(EVICTION_INTERVAL).await;
+            if !self.host.config.memory.should_evict_ids() {
+                continue;
+            }
+            self.update_all(OperationCost::Scan, |coordinator, clock| {
+                let effects = coordinator.evict_idle_ids(clock);
+                let ids: usize = effects.appends.iter().map(|append| append.records.len()).sum();
+                if ids > 0 {
+                    info!(ids, "expiring idle transactional IDs early; raise memory.coordinator.bytes to keep them");
+                }
+                effects
+            });
+        }
+    }
+
+    /// Updates this shard's gauges, unless a coordinator is busy. `shard` is the label value.
     pub fn publish_metrics(&self, metrics: &CoordinatorMetrics, shard: &str) {
         let mut ids = 0;
         let mut open = 0;
-        self.for_each(|coordinator| {
+        let is_complete = self.for_each(|coordinator| {
             ids += coordinator.len();
             open += coordinator.count_open();
         });
-        metrics.publish_transactions(shard, ids, open);
+        if is_complete {
+            metrics.publish_transactions(shard, ids, open);
+        }
     }
 }
 

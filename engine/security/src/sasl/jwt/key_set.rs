@@ -1,22 +1,41 @@
 //! The signing keys of a JSON Web Key Set (RFC 7517).
 
+use std::collections::BTreeSet;
+
 use jsonwebtoken::jwk::{AlgorithmParameters, EllipticCurve, Jwk, KeyAlgorithm, KeyOperations, PublicKeyUse};
-use jsonwebtoken::{Algorithm, DecodingKey};
+use jsonwebtoken::{Algorithm, DecodingKey, DecodingKeyKind};
 use serde_json::Value;
 
 use super::JwtError;
+use super::provider::without_leading_zeros;
+use crate::sasl::PeerText;
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum KeySetError {
     #[error("the document is not a JSON object with a 'keys' array")]
     Malformed,
-    #[error("the document has no RSA, P-256, P-384 or Ed25519 signing key")]
-    NoSigningKey,
+    #[error("the document has no RSA, P-256, P-384 or Ed25519 signing key{}", describe_first(.0))]
+    NoSigningKey(Vec<SkippedKey>),
+}
+
+fn describe_first(skipped: &[SkippedKey]) -> String {
+    skipped.first().map_or_else(String::new, |key| format!("; the key {} is skipped because {}", key.id, key.reason))
+}
+
+/// An entry of a key set that cannot verify tokens.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct SkippedKey {
+    /// The key ID, which is empty if there is none.
+    pub id: PeerText,
+    pub reason: &'static str,
 }
 
 /// The public keys that may sign tokens. The default is empty and rejects every token.
 #[derive(Default, Debug)]
-pub struct KeySet(Vec<SigningKey>);
+pub struct KeySet {
+    keys: Vec<SigningKey>,
+    skipped: Vec<SkippedKey>,
+}
 
 #[derive(Debug)]
 struct SigningKey {
@@ -31,13 +50,31 @@ impl KeySet {
     pub fn parse(document: &[u8]) -> Result<Self, KeySetError> {
         let document: Value = serde_json::from_slice(document).map_err(|_| KeySetError::Malformed)?;
         let entries = document.get("keys").and_then(Value::as_array).ok_or(KeySetError::Malformed)?;
-        let keys: Vec<SigningKey> = entries.iter().filter_map(SigningKey::parse).collect();
-        if keys.is_empty() { Err(KeySetError::NoSigningKey) } else { Ok(Self(keys)) }
+        let mut set = Self::default();
+        for entry in entries {
+            match SigningKey::parse(entry) {
+                Ok(key) => set.keys.push(key),
+                Err(reason) => {
+                    let id = entry.get("kid").and_then(Value::as_str).unwrap_or_default().into();
+                    set.skipped.push(SkippedKey { id, reason });
+                }
+            }
+        }
+        if set.keys.is_empty() { Err(KeySetError::NoSigningKey(set.skipped)) } else { Ok(set) }
+    }
+
+    /// Returns the ID of each usable key, which is empty if it has none.
+    pub fn ids(&self) -> BTreeSet<&str> {
+        self.keys.iter().map(|key| key.id.as_deref().unwrap_or_default()).collect()
+    }
+
+    pub fn skipped(&self) -> &[SkippedKey] {
+        &self.skipped
     }
 
     /// Selects one key, so that a token never costs more than one signature verification.
     pub(super) fn select(&self, id: Option<&str>, algorithm: Algorithm) -> Result<&DecodingKey, JwtError> {
-        let mut suitable = self.0.iter().filter(|candidate| {
+        let mut suitable = self.keys.iter().filter(|candidate| {
             candidate.key.family() == algorithm.family()
                 && candidate.algorithm.is_none_or(|only| only == KeyAlgorithm::from(algorithm))
         });
@@ -53,8 +90,9 @@ impl KeySet {
 }
 
 impl SigningKey {
-    fn parse(entry: &Value) -> Option<Self> {
-        let jwk: Jwk = serde_json::from_value(entry.clone()).ok()?;
+    /// Returns the key, or the reason that it is unusable.
+    fn parse(entry: &Value) -> Result<Self, &'static str> {
+        let jwk: Jwk = serde_json::from_value(entry.clone()).map_err(|_| "it is malformed or of an unknown type")?;
         let is_supported = match &jwk.algorithm {
             AlgorithmParameters::RSA(_) => true,
             AlgorithmParameters::EllipticCurve(key) => matches!(key.curve, EllipticCurve::P256 | EllipticCurve::P384),
@@ -63,10 +101,18 @@ impl SigningKey {
         };
         let is_for_signatures = jwk.common.public_key_use.as_ref().is_none_or(|it| *it == PublicKeyUse::Signature);
         let may_verify = jwk.common.key_operations.as_ref().is_none_or(|it| it.contains(&KeyOperations::Verify));
-        if !is_supported || !is_for_signatures || !may_verify {
-            return None;
+        if !is_for_signatures || !may_verify {
+            return Err("it is not meant for signatures");
         }
-        let key = DecodingKey::from_jwk(&jwk).ok()?;
-        Some(Self { id: jwk.common.key_id, algorithm: jwk.common.key_algorithm, key })
+        if !is_supported {
+            return Err("it is not an RSA, P-256, P-384 or Ed25519 key");
+        }
+        let key = DecodingKey::from_jwk(&jwk).map_err(|_| "its parameters are malformed")?;
+        if let DecodingKeyKind::RsaModulusExponent { n, .. } = key.kind()
+            && !(256..=1024).contains(&without_leading_zeros(n).len())
+        {
+            return Err("its RSA modulus does not have 2048 to 8192 bits");
+        }
+        Ok(Self { id: jwk.common.key_id, algorithm: jwk.common.key_algorithm, key })
     }
 }

@@ -12,7 +12,7 @@ use jsonwebtoken::errors::ErrorKind;
 use jsonwebtoken::{AlgorithmFamily, Validation};
 use serde_json::{Map, Value};
 
-pub use key_set::{KeySet, KeySetError};
+pub use key_set::{KeySet, KeySetError, SkippedKey};
 
 use super::{Authenticated, PeerText};
 use crate::config::JwtValidatorConfig;

@@ -71,6 +71,6 @@ fn curve_algorithm(algorithm: Algorithm) -> Option<&'static dyn VerificationAlgo
 }
 
 /// Some identity providers publish integers with a sign byte, which ring rejects.
-fn without_leading_zeros(integer: &[u8]) -> &[u8] {
+pub(super) fn without_leading_zeros(integer: &[u8]) -> &[u8] {
     &integer[integer.iter().take_while(|byte| **byte == 0).count()..]
 }

@@ -80,7 +80,8 @@ fn every_algorithm_accepts_an_independent_signature_and_rejects_changed_claims()
         assert_eq!(validate(&forged, &keys, &config, NOW_MS), Err(JwtError::WrongSignature), "{algorithm}");
     }
     let weak = vectors["token_of_1024_bit_key"].as_str().unwrap();
-    assert_eq!(validate(weak, &keys, &config, NOW_MS), Err(JwtError::WrongSignature));
+    assert!(matches!(validate(weak, &keys, &config, NOW_MS), Err(JwtError::UnknownKey(_))));
+    assert!(matches!(keys.skipped(), [key] if key.reason.contains("2048")));
 }
 
 #[test]
@@ -118,8 +119,10 @@ fn key_set_skips_keys_that_cannot_verify_signatures() {
     let mut for_encryption = jwk(1);
     for_encryption["use"] = json!("enc");
     let unusable = [for_encryption, json!({"kty": "oct", "k": "c2VjcmV0"}), json!({"kty": "new"}), json!(7)];
-    assert_eq!(parse_keys(&unusable).unwrap_err(), KeySetError::NoSigningKey);
-    assert!(parse_keys(&[&unusable[..], &[jwk(2)]].concat()).is_ok());
+    let error = parse_keys(&unusable).unwrap_err().to_string();
+    assert!(error.contains("key-1") && error.ends_with("it is not meant for signatures"), "{error}");
+    let keys = parse_keys(&[&unusable[..], &[jwk(2)]].concat()).unwrap();
+    assert_eq!((keys.ids(), keys.skipped().len()), (["key-2"].into(), unusable.len()));
     assert_eq!(KeySet::parse(b"<html>").unwrap_err(), KeySetError::Malformed);
 }
 

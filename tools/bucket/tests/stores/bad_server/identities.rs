@@ -1,5 +1,5 @@
-//! Tests of the AWS credential chain when no static credentials are configured: container, instance metadata and web
-//! identity providers.
+//! Tests of the AWS credential chain when no static credentials are configured: container, instance metadata, web
+//! identity, process and SSO providers.
 //!
 //! Environment variables are per process, so each case re-executes this test binary to read an object.
 
@@ -122,6 +122,47 @@ fn uses_web_identity_credentials() {
     assert_signed(&requests[1], "web");
 }
 
+/// Creates a home directory with the given files below `.aws`.
+fn home_with(name: &str, files: &[(&str, &str)]) -> String {
+    let home = format!("{}/{name}", env!("CARGO_TARGET_TMPDIR"));
+    std::fs::create_dir_all(format!("{home}/.aws/sso/cache")).expect("a writable directory");
+    for (file, text) in files {
+        std::fs::write(format!("{home}/.aws/{file}"), text).expect("a writable directory");
+    }
+    home
+}
+
+#[test]
+fn uses_the_credential_process_of_a_profile() {
+    if read_if_child() {
+        return;
+    }
+    let keys = r#"{"Version":1,"AccessKeyId":"process","SecretAccessKey":"secret","SessionToken":"token-of-process"}"#;
+    let config = "[profile broker]\ncredential_process = /bin/cat $HOME/.aws/keys\n";
+    let home = home_with("process-home", &[("config", config), ("keys", keys)]);
+    let variables = [("HOME", home.as_str()), ("AWS_PROFILE", "broker"), ("PATH", "/bin:/usr/bin")];
+    assert_signed(&requests_of_child("uses_the_credential_process_of_a_profile", &[], &variables)[0], "process");
+}
+
+#[test]
+fn uses_the_sso_session_of_a_profile() {
+    if read_if_child() {
+        return;
+    }
+    let config = "[default]\nsso_session = company\nsso_account_id = 123456789012\nsso_role_name = broker\n\
+                  [sso-session company]\nsso_region = us-east-1\nsso_start_url = https://company.example/start\n";
+    // `aws sso login` names this file after the SHA-1 hash of the session's name.
+    let cache = "sso/cache/71b21161ffa1e6516bcc072aaf5ef38cbe85b511.json";
+    let token = format!(r#"{{"accessToken":"logged-in","expiresAt":"{ENDS}"}}"#);
+    let home = home_with("sso-home", &[("config", config), (cache, &token)]);
+    let keys = r#""accessKeyId":"sso","secretAccessKey":"secret","sessionToken":"token-of-sso""#;
+    let role = response("200 OK", CLOSE, &format!(r#"{{"roleCredentials":{{{keys},"expiration":4070908800000}}}}"#));
+    let variables = [("HOME", home.as_str()), ("AWS_ENDPOINT_URL_SSO", "@")];
+    let requests = requests_of_child("uses_the_sso_session_of_a_profile", &[role], &variables);
+    assert!(requests[0].contains("x-amz-sso_bearer_token: logged-in"), "{}", requests[0]);
+    assert_signed(&requests[1], "sso");
+}
+
 /// The credentials are far from expiry. `AccessDenied` is what S3 returns for a revoked session.
 #[test]
 fn rejected_credentials_are_refreshed_immediately() {
@@ -141,7 +182,7 @@ fn rejected_credentials_are_refreshed_immediately() {
 /// The rejection may be spurious, and the credential provider must not be queried for every request.
 #[test]
 fn rejected_credentials_are_kept_if_refresh_fails() {
-    if read_if_child_after(2) {
+    if read_if_child_after(1) {
         return;
     }
     let responses =

@@ -118,7 +118,7 @@ sakia/{{ .Release.Namespace }}/{{ .Release.Name }}
   {{- $config = merge $config (dict
     "listeners" "CLIENT://:9092,INTERNAL://:9094"
     "inter.broker.listener.name" "INTERNAL"
-    "http.console.allowed.hosts" (printf "%[1]s.%[2]s,%[1]s.%[2]s.svc,%[1]s.%[3]s" $name $namespace $domain)
+    "http.allowed.hosts" (printf "%[1]s.%[2]s,%[1]s.%[2]s.svc,%[1]s.%[3]s" $name $namespace $domain)
     "offsets.topic.replication.factor" $replicas
     "remote.log.metadata.topic.replication.factor" $replicas
     "transaction.state.log.replication.factor" $replicas

@@ -1,5 +1,6 @@
 """Runs Apache Kafka from the jars that ../java/pom.xml declares."""
 
+import signal
 import subprocess
 
 from support.environment import child_environment
@@ -39,12 +40,65 @@ class KafkaBroker:
         # The last -Xmx option wins. The log cleaner alone allocates 128 MiB.
         command = [*JAVA, "-Xmx1g", *java_options, "kafka.Kafka", properties]
         self.process = sandbox.spawn(f"kafka-{port}", command, JAVA_VARIABLES)
-        wait_for("Apache Kafka to start", self._is_ready, START_TIMEOUT, OSError)
+        _wait_until_ready(self.process, self.address, START_TIMEOUT)
 
-    def _is_ready(self):
-        self.process.assert_running()
-        with Connection(self.address) as client:
-            return client.metadata([], response_timeout=START_TIMEOUT)["brokers"]
+
+class KafkaCluster:
+    """Apache Kafka with the brokers 1 to 3, of which the first is also the controller. The sandbox stops it.
+
+    `broker_config(node, path)` returns the keys of a broker that keeps its data below `path`.
+    """
+
+    brokers = (1, 2, 3)
+
+    def __init__(self, sandbox, broker_config):
+        require_kafka_jars()
+        self._sandbox, self._base_port = sandbox, sandbox.reserve_ports()
+        self._properties, self._processes = {}, {}
+        controller = f"127.0.0.1:{self._base_port}"
+        for node in self.brokers:
+            name = f"kafka-{self._base_port + node}"
+            config = {
+                "node.id": node,
+                "process.roles": "broker,controller" if node == 1 else "broker",
+                "listeners": f"PLAINTEXT://{self.address(node)}" + (f",CONTROLLER://{controller}" if node == 1 else ""),
+                "controller.listener.names": "CONTROLLER",
+                "controller.quorum.voters": f"1@{controller}",
+                "metadata.log.dir": sandbox.path / name / "metadata",
+                "log.cleaner.dedupe.buffer.size": 2 << 20,
+                "log.initial.task.delay.ms": 0,
+                **broker_config(node, sandbox.path / name),
+            }
+            path = self._properties[node] = sandbox.write_properties(name, config)
+            run_java("kafka.tools.StorageTool", "format", "--cluster-id", CLUSTER_ID, "--config", path)
+            self.start(node)
+        self.wait_until_ready()
+
+    def address(self, node):
+        return f"127.0.0.1:{self._base_port + node}"
+
+    def pid(self, node):
+        return self._processes[node].pid
+
+    def start(self, node):
+        path = self._properties[node]
+        self._processes[node] = self._sandbox.spawn(path.stem, [*JAVA, "kafka.Kafka", path], JAVA_VARIABLES)
+
+    def wait_until_ready(self):
+        for node, process in self._processes.items():
+            _wait_until_ready(process, self.address(node), len(self.brokers) * START_TIMEOUT)
+
+    def stop_node(self, node, timeout):
+        self._processes[node].stop(signal.SIGTERM, timeout)
+
+
+def _wait_until_ready(process, address, timeout):
+    def is_ready():
+        process.assert_running()
+        with Connection(address) as client:
+            return client.metadata([], response_timeout=timeout)["brokers"]
+
+    wait_for("Apache Kafka to start", is_ready, timeout, OSError)
 
 
 def run_java(main_class, *args):

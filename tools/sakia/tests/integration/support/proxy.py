@@ -154,7 +154,7 @@ class IdlePolicy:
 
 
 # A finished request. `status` is None if it got no response, and `length` is the size of the response body.
-LoggedRequest = collections.namedtuple("LoggedRequest", "time source verb key status length")
+LoggedRequest = collections.namedtuple("LoggedRequest", "time source verb key status length range")
 
 
 class Proxy:
@@ -253,14 +253,14 @@ class Proxy:
     async def _handle(self, source, message, store, reader):
         verb, key = verb_and_key(message.start_line)
         request = Request(source, verb, key, message, self.random, store, self.credentials, reader)
-        status, length = None, 0
+        status, length, byte_range = None, 0, message.header("range")
         try:
             rule = next((rule for rule in self.rules if rule.matches(request)), None)
             response = await (rule.fault(request) if rule else request.forward())
             status, length = response.status, len(response.body)
             return response
         finally:
-            self.history.append(LoggedRequest(time.monotonic(), source, verb, key, status, length))
+            self.history.append(LoggedRequest(time.monotonic(), source, verb, key, status, length, byte_range))
             self.forwarded[verb] += request.is_forwarded
             self.billed[source, verb] += request.is_forwarded or status is not None
 

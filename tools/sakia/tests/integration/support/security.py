@@ -25,19 +25,20 @@ def openssl(*args):
 class CertificateAuthority:
     """A private CA with its files in `directory`. `certificate` is the PEM file to trust."""
 
-    def __init__(self, directory, name="ca"):
+    def __init__(self, directory, name="ca", key_options=NEW_KEY):
         directory.mkdir(parents=True, exist_ok=True)
+        self.key_options = key_options
         self.directory = directory
         self.key, self.certificate = directory / f"{name}.key", directory / f"{name}.crt"
         files = ("-keyout", self.key, "-out", self.certificate)
-        openssl("req", "-x509", *NEW_KEY, "-nodes", "-subj", f"/CN={name}", "-days", 2, *files)
+        openssl("req", "-x509", *key_options, "-nodes", "-subj", f"/CN={name}", "-days", 2, *files)
 
     def issue(self, name, key_password=None, hosts="DNS:localhost,IP:127.0.0.1"):
         """Returns the PEM files of a key and of a certificate for `CN=name` that is valid for `hosts`."""
         key, certificate = self.directory / f"{name}.key", self.directory / f"{name}.crt"
         encryption = ("-passout", f"pass:{key_password}") if key_password else ("-nodes",)
         openssl(
-            *("req", "-x509", *NEW_KEY, *encryption, "-subj", f"/CN={name}", "-days", 2),
+            *("req", "-x509", *self.key_options, *encryption, "-subj", f"/CN={name}", "-days", 2),
             *("-CA", self.certificate, "-CAkey", self.key, "-keyout", key, "-out", certificate),
             *("-addext", "basicConstraints=CA:FALSE", "-addext", f"subjectAltName={hosts}"),
         )

@@ -103,7 +103,7 @@ fn group_config_sets_the_size_and_the_intervals() {
     let mut harness = Harness::new();
     let config =
         EffectiveGroupConfig { max_size: 2, assignment_interval: ms(1000), ..harness.metadata.consumer_config(GROUP) };
-    harness.metadata.config.replace(config);
+    *harness.metadata.config.lock().unwrap() = config;
     assert_eq!(harness.consumer_heartbeat(joining("a")).heartbeat_interval_ms, 5000);
     assert_eq!(harness.accepted(joining("b")), (2, Some(vec![])));
     assert_eq!(harness.rejected(joining("c")), ErrorCode::GroupMaxSizeReached);
@@ -166,7 +166,7 @@ fn regex_matches_whole_names_and_is_applied_only_to_changed_topics() {
     assert_eq!(harness.accepted(matching(r"t|u-\d", joining("a"))), (2, Some(vec![0, 1, 2, 3, 0])));
     harness.set_topic("u-2", 5, 2);
     assert_eq!(harness.accepted(heartbeat("a", 2)), (3, Some(vec![0, 1, 2, 3, 0, 0, 1])));
-    assert_eq!(harness.metadata.scans.get(), 1);
+    assert_eq!(*harness.metadata.scans.lock().unwrap(), 1);
     harness.set_topic("u-3", 6, 1);
     (0..TOPIC_CHANGES_MAX).for_each(|_| harness.set_topic("other", 9, 1));
     assert_eq!(harness.accepted(heartbeat("a", 3)), (4, Some(vec![0, 1, 2, 3, 0, 0, 1, 0])));
@@ -178,7 +178,7 @@ fn regex_matches_whole_names_and_is_applied_only_to_changed_topics() {
 #[test]
 fn regex_does_not_match_topics_that_the_acls_hide() {
     let mut harness = Harness::new();
-    harness.metadata.denied.borrow_mut().extend(["u-1".to_owned(), "u-2".to_owned()]);
+    harness.metadata.denied.lock().unwrap().extend(["u-1".to_owned(), "u-2".to_owned()]);
     harness.set_topic("u-1", 2, 1);
     let (epoch, assigned) = harness.accepted(matching(r"t|u-\d", joining("a")));
     assert_eq!(assigned, Some(vec![0, 1, 2, 3]));
@@ -187,6 +187,6 @@ fn regex_does_not_match_topics_that_the_acls_hide() {
     harness.restart();
     let (epoch, assigned) = harness.accepted(heartbeat("a", epoch));
     assert_eq!(assigned, None);
-    harness.metadata.denied.borrow_mut().insert("t".to_owned());
+    harness.metadata.denied.lock().unwrap().insert("t".to_owned());
     assert_eq!(harness.accepted(heartbeat("a", epoch)).1, Some(vec![]));
 }

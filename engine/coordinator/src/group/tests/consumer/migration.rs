@@ -64,9 +64,9 @@ fn failed_upgrade_leaves_the_classic_group_unchanged() {
     assert!(harness.consumer_heartbeat(joining("a")).error_message.unwrap().contains("custom assignor"));
     let (mut harness, _) = Harness::classic_consumer(None);
     assert_eq!(harness.rejected(heartbeat("a", 1)), ErrorCode::GroupIdNotFound);
-    harness.metadata.config.borrow_mut().max_size = 1;
+    harness.metadata.config.lock().unwrap().max_size = 1;
     assert_eq!(harness.rejected(joining("a")), ErrorCode::GroupMaxSizeReached);
-    harness.metadata.config.borrow_mut().allows_upgrade = false;
+    harness.metadata.config.lock().unwrap().allows_upgrade = false;
     assert_eq!(harness.rejected(joining("a")), ErrorCode::GroupIdNotFound);
     assert_eq!(harness.state(), (State::Stable, 1));
 }
@@ -82,13 +82,13 @@ fn upgrade_fails_pending_requests_of_the_classic_group() {
 #[test]
 fn classic_members_stay_in_a_consumer_group_if_downgrades_are_disabled() {
     let (mut harness, classic) = Harness::classic_consumer(None);
-    harness.metadata.config.borrow_mut().allows_downgrade = false;
+    harness.metadata.config.lock().unwrap().allows_downgrade = false;
     harness.accepted(joining("z"));
     assert_eq!(harness.rejoin(&classic, &[]), (2, vec![0, 1]));
     assert_eq!(harness.leave("z", None), ErrorCode::None);
     assert_eq!(harness.heartbeat(&classic, None, 2), ErrorCode::RebalanceInProgress);
     assert_eq!(harness.rejoin(&classic, &[]), (3, vec![0, 1, 2, 3]));
-    harness.metadata.config.borrow_mut().allows_upgrade = false;
+    harness.metadata.config.lock().unwrap().allows_upgrade = false;
     let ticket = harness.join_new();
     assert_eq!(error(&harness.expect_join(ticket)), ErrorCode::InconsistentGroupProtocol);
 }
@@ -139,11 +139,12 @@ fn static_member_changes_its_protocol_without_a_rebalance() {
 #[test]
 fn empty_group_changes_its_type_under_any_policy() {
     let (mut harness, classic) = Harness::classic_consumer(None);
-    harness.metadata.config.replace_with(|config| EffectiveGroupConfig {
+    let config = EffectiveGroupConfig {
         allows_upgrade: false,
         allows_downgrade: false,
-        ..config.clone()
-    });
+        ..harness.metadata.consumer_config(GROUP)
+    };
+    *harness.metadata.config.lock().unwrap() = config;
     harness.leave(&classic, None);
     harness.accepted(joining("a"));
     harness.accepted(heartbeat("a", -1));

@@ -6,8 +6,8 @@ mod offsets;
 mod randomized;
 mod storage;
 
-use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Mutex;
 
 use sakia_protocol::codec::{Reader, Writer};
 use sakia_protocol::ids::TopicId;
@@ -26,64 +26,64 @@ const TOPIC_ID: TopicId = Uuid::from_bytes([1; 16]);
 
 /// Topics and a config that tests can change.
 pub(super) struct FakeMetadata {
-    topics: RefCell<BTreeMap<String, TopicMetadata>>,
-    config: RefCell<EffectiveGroupConfig>,
+    topics: Mutex<BTreeMap<String, TopicMetadata>>,
+    config: Mutex<EffectiveGroupConfig>,
     /// How often all topics were read.
-    scans: Cell<usize>,
+    scans: Mutex<usize>,
     /// The topics that the ACLs hide. Tests only add to them.
-    denied: RefCell<BTreeSet<String>>,
+    denied: Mutex<BTreeSet<String>>,
 }
 
 impl FakeMetadata {
-    pub(super) fn new() -> Rc<Self> {
+    pub(super) fn new() -> Arc<Self> {
         let config = EffectiveGroupConfig {
             session_timeout: ms(45_000),
             heartbeat_interval: ms(5000),
             assignment_interval: Duration::ZERO,
             max_size: usize::MAX,
-            assignors: Rc::new([Assignor::Uniform, Assignor::Range]),
+            assignors: Arc::new([Assignor::Uniform, Assignor::Range]),
             allows_upgrade: true,
             allows_downgrade: true,
         };
         let topics = BTreeMap::from([("t".to_owned(), TopicMetadata { id: TOPIC_ID, partitions: 4 })]);
-        Rc::new(Self {
-            topics: RefCell::new(topics),
-            config: RefCell::new(config),
-            scans: Cell::new(0),
-            denied: RefCell::default(),
+        Arc::new(Self {
+            topics: Mutex::new(topics),
+            config: Mutex::new(config),
+            scans: Mutex::new(0),
+            denied: Mutex::default(),
         })
     }
 }
 
 impl MetadataSource for FakeMetadata {
     fn topic(&self, name: &str) -> Option<TopicMetadata> {
-        self.topics.borrow().get(name).copied()
+        self.topics.lock().unwrap().get(name).copied()
     }
 
     fn topic_name(&self, id: TopicId) -> Option<String> {
-        self.topics.borrow().iter().find(|(_, topic)| topic.id == id).map(|(name, _)| name.clone())
+        self.topics.lock().unwrap().iter().find(|(_, topic)| topic.id == id).map(|(name, _)| name.clone())
     }
 
     fn topic_names(&self, predicate: &dyn Fn(&str) -> bool) -> Vec<String> {
-        self.scans.set(self.scans.get() + 1);
-        self.topics.borrow().keys().filter(|name| predicate(name)).cloned().collect()
+        *self.scans.lock().unwrap() += 1;
+        self.topics.lock().unwrap().keys().filter(|name| predicate(name)).cloned().collect()
     }
 
     fn consumer_config(&self, _group_id: &str) -> EffectiveGroupConfig {
-        self.config.borrow().clone()
+        self.config.lock().unwrap().clone()
     }
 
-    fn acl_version(&self) -> u64 {
-        u64::from_usize(self.denied.borrow().len())
+    fn acl_version(&self) -> Option<u64> {
+        Some(u64::from_usize(self.denied.lock().unwrap().len()))
     }
 
     fn denied_topics(&self, _principal: &ClientPrincipal, topics: &BTreeSet<String>) -> BTreeSet<String> {
-        topics & &*self.denied.borrow()
+        topics & &*self.denied.lock().unwrap()
     }
 }
 
 /// A heartbeat that reports no changes.
-fn heartbeat(member_id: &str, member_epoch: i32) -> ConsumerGroupHeartbeatRequest {
+pub(super) fn heartbeat(member_id: &str, member_epoch: i32) -> ConsumerGroupHeartbeatRequest {
     let group_id = GROUP.to_owned();
     let member_id = member_id.to_owned();
     ConsumerGroupHeartbeatRequest { group_id, member_id, member_epoch, ..Default::default() }
@@ -101,7 +101,7 @@ fn owning(member_id: &str, member_epoch: i32, partitions: &[i32]) -> ConsumerGro
     }
 }
 
-fn joining(member_id: &str) -> ConsumerGroupHeartbeatRequest {
+pub(super) fn joining(member_id: &str) -> ConsumerGroupHeartbeatRequest {
     owning(member_id, 0, &[])
 }
 
@@ -158,14 +158,14 @@ impl Harness {
     }
 
     /// Sends a heartbeat that must succeed. Returns the member epoch and the indexes of the assigned partitions.
-    fn accepted(&mut self, request: ConsumerGroupHeartbeatRequest) -> (i32, Option<Vec<i32>>) {
+    pub(super) fn accepted(&mut self, request: ConsumerGroupHeartbeatRequest) -> (i32, Option<Vec<i32>>) {
         let response = self.consumer_heartbeat(request);
         assert_eq!(response.error_code, 0, "{response:?}");
         let topics = response.assignment.map(|assignment| assignment.topic_partitions.into_iter());
         (response.member_epoch, topics.map(|topics| topics.flat_map(|topic| topic.partitions).collect()))
     }
 
-    fn rejected(&mut self, request: ConsumerGroupHeartbeatRequest) -> ErrorCode {
+    pub(super) fn rejected(&mut self, request: ConsumerGroupHeartbeatRequest) -> ErrorCode {
         ErrorCode::from_wire(self.consumer_heartbeat(request).error_code)
     }
 
@@ -179,15 +179,15 @@ impl Harness {
 
     /// Creates, extends or, with no partitions, deletes a topic. Every byte of its ID is `id`.
     pub(super) fn set_topic(&mut self, name: &str, id: u8, partitions: i32) {
-        self.metadata.topics.borrow_mut().remove(name);
+        self.metadata.topics.lock().unwrap().remove(name);
         let topic =
             (partitions > 0).then(|| (name.to_owned(), TopicMetadata { id: Uuid::from_bytes([id; 16]), partitions }));
-        self.metadata.topics.borrow_mut().extend(topic);
+        self.metadata.topics.lock().unwrap().extend(topic);
         self.coordinator.on_topic_changed(name);
     }
 
     /// Forms a stable group in epoch 3, in which `a` owns partitions 0 and 1, and `b` owns 2 and 3.
-    fn stable_consumers() -> Self {
+    pub(super) fn stable_consumers() -> Self {
         let mut harness = Self::new();
         assert_eq!(harness.accepted(joining("a")), (2, Some(vec![0, 1, 2, 3])));
         assert_eq!(harness.accepted(joining("b")), (3, Some(vec![])));

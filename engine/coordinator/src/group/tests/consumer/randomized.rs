@@ -156,12 +156,13 @@ struct Workload {
 impl Workload {
     fn new(seed: u64) -> Self {
         let mut harness = Harness::new();
-        harness.metadata.config.replace_with(|config| EffectiveGroupConfig {
+        let config = EffectiveGroupConfig {
             session_timeout: ms(SESSION_MS),
             assignment_interval: ms(seed % 2 * 1000),
             allows_downgrade: !seed.is_multiple_of(5),
-            ..config.clone()
-        });
+            ..harness.metadata.consumer_config(GROUP)
+        };
+        *harness.metadata.config.lock().unwrap() = config;
         harness.pause_appends();
         harness.set_topic("t", 1, 12);
         let clients = vec![Client::default(); 4];
@@ -270,7 +271,7 @@ impl Workload {
         if self.random.below(2) == 0 {
             self.harness.replace_log(self.harness.compacted_log());
         }
-        let empty = GroupCoordinator::new(GroupConfig::default(), self.harness.metadata.clone());
+        let empty = new_coordinator(GroupConfig::default(), self.harness.metadata.clone());
         let resigned = std::mem::replace(&mut self.harness.coordinator, empty).resign();
         self.harness.responses.extend(resigned.responses);
         self.harness.restart();

@@ -1,0 +1,142 @@
+"""Resident memory stays within 1.25 times `memory.budget.bytes` while clients send the most expensive requests."""
+
+import struct
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from support.broker import BrokerUnderTest
+from support.cluster import ServerCluster
+from support.process import MIB
+from support.protocol import batches
+from support.protocol.client import APIS_BY_NAME, CLOSED, TIMED_OUT, encode_frame
+from support.protocol.errors import NONE, REQUEST_TIMED_OUT
+from support.security import STANDARD_AUTHORIZER
+
+ENTRIES = 262_000
+TIMEOUT = 300
+
+
+def start_broker(sandbox, budget_mib, config=None):
+    defaults = {"memory.budget.bytes": budget_mib * MIB, "shards": 1, "broker.session.timeout.ms": 30_000}
+    return BrokerUnderTest(ServerCluster(sandbox, defaults | (config or {})).start_all())
+
+
+def assert_within_budget(broker, budget_mib):
+    peak_mib = broker.process.peak_resident_bytes() // MIB
+    print(f"peak resident memory: {peak_mib} MiB")
+    assert peak_mib <= 1.25 * budget_mib
+
+
+def encode_topics(topics):
+    """Encodes pairs of a name and its encoded partitions. The generic encoder is too slow for this many."""
+    parts = [struct.pack(">i", len(topics))]
+    for name, partitions in topics:
+        parts += [struct.pack(">h", len(name)), name.encode(), struct.pack(">i", len(partitions)), *partitions]
+    return b"".join(parts)
+
+
+def fetch_frame(topics):
+    """Encodes a Fetch request that waits for five seconds."""
+    topics = [(name, [struct.pack(">iqi", index, 0, MIB) for index in indexes]) for name, indexes in topics]
+    return encode_frame(APIS_BY_NAME["Fetch"], 4, struct.pack(">iiiib", -1, 5000, 1, MIB, 0) + encode_topics(topics))
+
+
+def produce_frame(topics):
+    topics = [(name, [struct.pack(">ii", index, len(data)) + data for index, data in rows]) for name, rows in topics]
+    return encode_frame(APIS_BY_NAME["Produce"], 3, struct.pack(">hhi", -1, -1, 60_000) + encode_topics(topics))
+
+
+def send_concurrently(broker, frame, clients):
+    def exchange(_):
+        with broker.connect(timeout=TIMEOUT) as client:
+            client.send(frame)
+            assert client.receive() not in (CLOSED, TIMED_OUT)
+
+    with ThreadPoolExecutor(clients) as pool:
+        list(pool.map(exchange, range(clients)))
+
+
+FETCHES = {
+    "unknown_partitions": lambda topic: [(topic, range(ENTRIES))],
+    "unknown_topics": lambda topic: [(topic, [0]), *((f"t{number}", [0]) for number in range(ENTRIES))],
+    "long_name": lambda topic: [(topic, [0]), ("x" * 32_000, range(ENTRIES))],
+}
+
+
+@pytest.mark.parametrize("case", FETCHES)
+def test_fetches_with_many_rejected_partitions(sandbox, case):
+    broker = start_broker(sandbox, 256)
+    send_concurrently(broker, fetch_frame(FETCHES[case](broker.new_topic("idle"))), clients=12)
+    assert_within_budget(broker, 256)
+
+
+def test_fetches_with_many_denied_partitions(sandbox):
+    config = {"authorizer.class.name": STANDARD_AUTHORIZER, "allow.everyone.if.no.acl.found": "true"}
+    broker = start_broker(sandbox, 256, config)
+    topic = broker.new_topic("idle")
+    broker.cluster.admin("acl", "create", "--principal", "bob", "--operation", "read", "--topic", "secret")
+    send_concurrently(broker, fetch_frame([(topic, [0]), ("secret", range(ENTRIES))]), clients=12)
+    assert_within_budget(broker, 256)
+
+
+PRODUCES = {
+    "tiny_batches": lambda topic: [(topic, [(0, batches.valid_batch(1, value=b""))] * ENTRIES)],
+    "empty_batches": lambda topic: [(topic, [(0, b"")] * ENTRIES)],
+    "unknown_topics": lambda _: [(f"t{number}", [(0, b"")]) for number in range(ENTRIES)],
+}
+
+
+@pytest.mark.parametrize("case", PRODUCES)
+def test_produce_requests_with_many_entries(sandbox, case):
+    broker = start_broker(sandbox, 256)
+    send_concurrently(broker, produce_frame(PRODUCES[case](broker.new_topic("wide"))), clients=4)
+    assert_within_budget(broker, 256)
+
+
+def test_short_lived_idempotent_producers(sandbox):
+    """30,000 producers write one batch to each of 32 partitions. A producer that is active meanwhile stays known."""
+    broker = start_broker(sandbox, 128, {"producer.id.eviction.idle.ms": 1000})
+    topic = broker.new_topic("flooded", partitions=32)
+
+    def write(client, producers):
+        """Sends the batches of several producers at once, and repeats the request if any of them was rejected."""
+        data = [batches.valid_batch(1, producer=producer, epoch=0, sequence=0) for producer in producers]
+        frame = produce_frame([(topic, [(index, batch) for batch in data for index in range(32)])])
+        for _ in range(100):
+            client.send(frame)
+            entries = client.receive()[14 + len(topic) : -4]
+            codes = {code for _, code, _, _ in struct.iter_unpack(">ihqq", entries)}
+            if codes == {NONE}:
+                return
+            assert codes <= {NONE, REQUEST_TIMED_OUT}
+        pytest.fail("the producers were locked out")
+
+    with broker.connect(timeout=TIMEOUT) as client:
+        for sequence, first in enumerate(range(1, 30_001, 100)):
+            batch = batches.valid_batch(1, producer=0, epoch=0, sequence=sequence)
+            offset = client.produce(topic, batch)["base"]
+            write(client, range(first, first + 100))
+            assert client.produce(topic, batch)["base"] == offset, "the retry was appended again"
+    assert_within_budget(broker, 128)
+
+
+def encode_names(count, length, suffix=b""):
+    names = (struct.pack(">h", length) + b"%0*d" % (length, number) + suffix for number in range(count))
+    return struct.pack(">i", count) + b"".join(names)
+
+
+# Each request has almost the 65,536 elements that a budget of 128 MiB allows.
+LISTS = {
+    "metadata": lambda: ("Metadata", 4, encode_names(65_000, 127) + b"\0"),
+    "metadata_long_names": lambda: ("Metadata", 4, encode_names(250, 32_000) + b"\0"),
+    "list_offsets": lambda: ("ListOffsets", 1, b"\xff" * 4 + encode_names(32_000, 127, struct.pack(">iiq", 1, 0, -1))),
+}
+
+
+@pytest.mark.parametrize("case", LISTS)
+def test_requests_with_the_most_elements(sandbox, case):
+    broker = start_broker(sandbox, 128, {"shards": 2})
+    api, version, body = LISTS[case]()
+    send_concurrently(broker, encode_frame(APIS_BY_NAME[api], version, body), clients=12)
+    assert_within_budget(broker, 128)
