@@ -6,11 +6,12 @@ import pytest
 
 from differential.authorization import cases as authorization
 from differential.authorization.matrix import Matrix
+from differential.cluster import ClusterRunner, ThreeBrokerCluster, broker_config
 from differential.compare import describe
 from differential.registry import load_areas
 from differential.runner import Runner, SingleBrokerCluster, advertised_versions
 from support.environment import REPOSITORY
-from support.kafka_broker import KafkaBroker
+from support.kafka_broker import KafkaBroker, KafkaCluster
 
 AREAS = load_areas()
 
@@ -25,6 +26,11 @@ def runner(module_sandbox, sakia_address, request):
     return Runner(request.config.option.kafka or KafkaBroker(module_sandbox).address, sakia_address)
 
 
+@pytest.fixture(scope="module")
+def cluster_runner(module_sandbox):
+    return ClusterRunner(KafkaCluster(module_sandbox, broker_config), ThreeBrokerCluster(module_sandbox).start_all())
+
+
 def test_every_deliberate_difference_is_documented():
     page = (REPOSITORY / "docs/COMPATIBILITY.md").read_text()
     documented = set(re.findall(r"\(`([a-z0-9-]+)`\)", page))
@@ -36,7 +42,7 @@ def test_every_advertised_version_has_a_scenario(sakia_address):
     advertised = advertised_versions(sakia_address)
     missing = {(api, version) for api, versions in advertised.items() for version in versions}
     for area in AREAS.values():
-        for scenario in area.scenarios:
+        for scenario in () if area.is_clustered else area.scenarios:
             missing -= {(scenario.api, version) for version in scenario.versions(advertised)}
     assert not sorted(missing)
 
@@ -55,7 +61,7 @@ def test_responses_match_kafka(name, sandbox, request):
         sakia = SingleBrokerCluster(sandbox, area.config).start_all()
         runner = Runner(KafkaBroker(sandbox, area.config).address, sakia.address(1))
     else:
-        runner = request.getfixturevalue("runner")
+        runner = request.getfixturevalue("cluster_runner" if area.is_clustered else "runner")
     responses_before = runner.responses
     differences = [
         difference

@@ -49,11 +49,12 @@ class Deliberate(NamedTuple):
 class Area:
     """The declarations of one module in areas/, which must name it `area`.
 
-    An area with a `config` runs against brokers of its own, which have these additional keys.
+    An area with a `config` runs against brokers of its own, which have these additional keys. One that `is_clustered`
+    runs against three brokers, and its scenarios get a `ClusterSession`.
     """
 
-    def __init__(self, config=None):
-        self.config = config
+    def __init__(self, config=None, is_clustered=False):
+        self.config, self.is_clustered = config, is_clustered
         self.scenarios, self.deliberate_differences = [], []
 
     def scenario(self, api, first=0, last=None):

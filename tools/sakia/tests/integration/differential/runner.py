@@ -54,11 +54,18 @@ class Runner:
         self.addresses = (kafka_address, sakia_address)
         self.advertised = advertised_versions(sakia_address)
         self.responses = 0
+        # The threads outlive the scenarios, because a broker that a scenario restarts dies with its parent thread.
+        self._pool = ThreadPoolExecutor()
         # The names must be new even if an earlier run has used the same Kafka broker.
         run = secrets.token_hex(3)
         self._prefixes = (f"d{run}-{number:04}-" for number in itertools.count())
-        for address in self.addresses:
-            self._load_coordinators(Session(address, next(self._prefixes)))
+        for session in self._sessions():
+            self._load_coordinators(session)
+
+    def _sessions(self):
+        """Returns a new session with Kafka and one with Sakia."""
+        prefix = next(self._prefixes)
+        return [Session(address, prefix) for address in self.addresses]
 
     def _load_coordinators(self, session):
         """Creates the internal topics and waits for their coordinators, so that no scenario sees them loading."""
@@ -75,9 +82,7 @@ class Runner:
 
     def run(self, scenario, version):
         """Returns the differences in one version of a scenario."""
-        prefix = next(self._prefixes)
-        with ThreadPoolExecutor() as pool:
-            runs = [pool.submit(_record, scenario, version, Session(address, prefix)) for address in self.addresses]
+        runs = [self._pool.submit(_record, scenario, version, session) for session in self._sessions()]
         (kafka, kafka_failure), (sakia, sakia_failure) = (run.result() for run in runs)
         if kafka_failure:
             raise kafka_failure

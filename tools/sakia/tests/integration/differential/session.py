@@ -143,7 +143,12 @@ class Session:
         topics = self.prepare("Metadata", 12, {"topics": None})["topics"]
         if names := [topic["name"] for topic in topics if topic["name"].startswith(self.prefix)]:
             self.prepare("DeleteTopics", 5, {"topic_names": names, "timeout_ms": 60_000})
-        self._connection.close()
+        self.disconnect()
+
+    def disconnect(self):
+        if self._connection:
+            self._connection.close()
+            self._connection = None
 
     def _connect(self):
         connection = Connection(self.address)
@@ -186,8 +191,7 @@ class Session:
             self._connection.send(frame)
             response = _receive(self._connection, api, version)
         if isinstance(response, str):
-            self._connection.close()
-            self._connection = None
+            self.disconnect()
         return response
 
 

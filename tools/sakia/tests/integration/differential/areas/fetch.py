@@ -18,7 +18,6 @@ area.deliberate("unknown-isolation-level", "ListOffsets", ".*error_code", "isola
 area.deliberate("negative-max-bytes", "Fetch", f"{ERROR_CODE}|{RECORDS}", "max_bytes=(min|-)")
 area.deliberate("zero-topic-id", "Fetch", "error_code", "topic_id=zero", kafka=-1, sakia=0)
 area.deliberate("max-bytes-per-shard", "Fetch", RECORDS, r"two, \d+ bytes in total")
-area.deliberate("long-name-in-session", "Fetch", "error_code", "topics.topic=(too )?long", kafka=0, sakia=70)
 area.deliberate("deleted-topic-in-session", "Fetch", ERROR_CODE, "changing_topics: (deleted|created again)", sakia=100)
 area.deliberate("deleted-max-timestamp", "ListOffsets", "topics.partitions.*", "emptied, timestamp -3", sakia=-1)
 area.deliberate("negative-epoch", "OffsetForLeaderEpoch", "topics.partitions.*", r"\.leader_epoch=(min|-2)", sakia=-1)
