@@ -23,7 +23,8 @@ use sakia_bench::error::BenchError;
 
 use crate::options::{Options, repository, target_dir};
 use crate::scenarios::{
-    attribution, behind, compaction, compare, console, cost, e2e, failover, offsets, security, tier, transactions,
+    attribution, behind, compaction, compare, console, cost, e2e, failover, fairness, offsets, security, tier,
+    transactions,
 };
 
 /// Benchmark whole clusters on this machine, which should be otherwise idle
@@ -60,6 +61,8 @@ enum Scenario {
     Failover,
     /// Measure the pages of the console with 20,000 partitions, and their effect on produce latency
     Console,
+    /// Measure a producer's latency and the broker's memory beside the most expensive request of each API
+    Fairness(fairness::FairnessArgs),
     /// Measure the cost of TLS, against Apache Kafka, and of 10,000 ACLs, and the accuracy of quotas
     Security(security::SecurityArgs),
 }
@@ -85,6 +88,7 @@ fn run(Cli { scenario, options }: &Cli) -> Result<(), BenchError> {
         Scenario::Attribution => ("attribution", attribution::run(options)?),
         Scenario::Security(args) => ("security", security::run(args, options)?),
         Scenario::Console => ("console", console::run(options)?),
+        Scenario::Fairness(args) => ("fairness", fairness::run(args, options)?),
         Scenario::Compaction => return compaction::run(options),
         Scenario::Transactions => return transactions::run(options),
         Scenario::Offsets => return offsets::run(options),

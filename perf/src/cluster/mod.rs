@@ -16,7 +16,7 @@ use sakia_bench::error::BenchError;
 use sakia_client::{Bootstrap, BrokerAddress, Client, Connector};
 
 pub(crate) use self::kafka::KafkaJars;
-pub(crate) use self::security::{ClientSecurity, SASL_USER};
+pub(crate) use self::security::{ClientSecurity, GUEST_USER, SASL_PASSWORD, SASL_USER};
 pub(crate) use self::topic::Topic;
 use crate::cpu::{self, CpuSets};
 use crate::options::Options;

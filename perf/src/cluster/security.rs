@@ -11,6 +11,11 @@ use crate::process::write_file;
 /// The user of the load generator with [`ClientSecurity::Sasl`].
 pub(crate) const SASL_USER: &str = "load";
 
+/// A second user, to whom no scenario grants anything.
+pub(crate) const GUEST_USER: &str = "guest";
+
+pub(crate) const SASL_PASSWORD: &str = "perf";
+
 const PLAIN_MODULE: &str = "org.apache.kafka.common.security.plain.PlainLoginModule required";
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -48,10 +53,11 @@ impl ClientSecurity {
                 (broker, trust + "ssl.cipher.suites=TLS_AES_256_GCM_SHA384\n")
             }
             Self::Sasl => {
-                let login = format!("{PLAIN_MODULE} username=\"{SASL_USER}\" password=\"perf\"");
+                let login = format!("{PLAIN_MODULE} username=\"{SASL_USER}\" password=\"{SASL_PASSWORD}\"");
                 let broker = format!(
                     "sasl.enabled.mechanisms=PLAIN\nsasl.mechanism.inter.broker.protocol=PLAIN\n\
-                     listener.name.sasl_plaintext.plain.sasl.jaas.config={login} user_{SASL_USER}=\"perf\";\n"
+                     listener.name.sasl_plaintext.plain.sasl.jaas.config={login} \
+                     user_{SASL_USER}=\"{SASL_PASSWORD}\" user_{GUEST_USER}=\"{SASL_PASSWORD}\";\n"
                 );
                 (broker, format!("sasl.mechanism=PLAIN\nsasl.jaas.config={login};\n"))
             }

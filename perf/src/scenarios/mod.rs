@@ -8,6 +8,7 @@ pub(crate) mod console;
 pub(crate) mod cost;
 pub(crate) mod e2e;
 pub(crate) mod failover;
+pub(crate) mod fairness;
 pub(crate) mod offsets;
 pub(crate) mod security;
 pub(crate) mod tier;
