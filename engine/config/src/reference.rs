@@ -75,7 +75,7 @@ fn describe(kind: ConfigType) -> String {
         ConfigType::Bytes { min, max } => range("bytes", min, max),
         ConfigType::Double { min, max: f64::MAX } => format!("number, at least {min}"),
         ConfigType::Double { min, max } => format!("number, {min} to {max}"),
-        ConfigType::ListOf(items) => format!("list of `{}`", items.join("` and `")),
+        ConfigType::ListOf(items) => format!("list of `{}`", items.join("`, `")),
         ConfigType::Dollars => "US dollars".to_owned(),
         ConfigType::Boolean => "boolean".to_owned(),
         ConfigType::String => "string".to_owned(),

@@ -375,7 +375,7 @@ pub(crate) static UNSUPPORTED_BROKER_KEYS: UnsupportedKeys = UnsupportedKeys {
             ],
         ),
         ("Two-phase commit is not supported.", &["transaction.two.phase.commit.enable"]),
-        ("It stands in for `node.id`, and must be equal if both are set.", &["broker.id"]),
+        ("It is used only in place of a missing `node.id`, and must otherwise equal it.", &["broker.id"]),
         ("As in Kafka 4, ZooKeeper is not used. See `controller.quorum.voters`.", &["zookeeper.connect"]),
     ],
     rejected: &[

@@ -30,7 +30,7 @@ use sakia_protocol::ids::{BrokerEpoch, BrokerId, ControllerEpoch, MetadataIndex,
 use crate::apply::{Decision, decide};
 use crate::command::{ActivateController, Command, FenceBroker, Proposal, RegisterBroker};
 use crate::error::CommandError;
-use crate::limits::{CONCURRENT_ADMIN_CHANGES_MAX, CONCURRENT_FENCES_MAX};
+use crate::limits::{CONCURRENT_ADMIN_CHANGES_MAX, CONCURRENT_FENCES_MAX, PROPOSAL_BYTES_MAX};
 use crate::network::Network;
 use crate::node_types::{CommitStats, Committed, ControllerConfig, OpenError, ProposeError, RaftFuture};
 use crate::peers::Peers;
@@ -150,7 +150,7 @@ impl Controller {
     /// A [`ProposeError`] if this node is not active, the command is rejected or the outcome is unknown.
     pub async fn propose(&self, command: impl Into<Command>) -> Result<Committed, ProposeError> {
         let command = command.into();
-        // The epoch is that in which the caller has validated the command.
+        // The caller has validated the command in this epoch, so it must not be proposed in a later one.
         let epoch = self.active_epoch().ok_or_else(|| self.not_active())?;
         let _permit = if command.is_admin_change() { Some(self.0.admin_changes.acquire_one().await) } else { None };
         if self.active_epoch() != Some(epoch) {
@@ -339,6 +339,9 @@ impl Controller {
         Box::pin(async move {
             let proposal = Proposal { controller_epoch, wall_clock_ms: wall_clock_ms(), command };
             let bytes = ProposalBytes(proposal.encode());
+            if bytes.0.len() > PROPOSAL_BYTES_MAX {
+                return Err(CommandError::TooMany { resource: "bytes in one change", max: PROPOSAL_BYTES_MAX }.into());
+            }
             let started = now();
             let written = timeout(self.0.config.propose_timeout, self.0.raft.client_write(bytes)).await;
             let response = written.map_err(|_| ProposeError::Unknown)?.map_err(|error| match error {

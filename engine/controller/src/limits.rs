@@ -34,7 +34,7 @@ pub const SECURITY_NAME_BYTES_MAX: usize = 4_096;
 pub const SCRAM_SALT_BYTES_MAX: usize = 256;
 /// The maximum number of ACLs, credentials or quotas that one request changes. Kafka has the same limit.
 pub const SECURITY_CHANGES_MAX: usize = 10_000;
-/// The maximum total size of the names in those changes, which keeps their command below [`LOG_RECORD_BYTES_MAX`].
+/// The maximum total size of the names in those changes, which keeps their command below [`PROPOSAL_BYTES_MAX`].
 pub const SECURITY_CHANGE_BYTES_MAX: usize = 8 << 20;
 /// The number of producer IDs in a block, as in Kafka.
 pub const PRODUCER_ID_BLOCK: i64 = 1_000;
@@ -54,6 +54,8 @@ pub const ENTRIES_PER_SNAPSHOT: u64 = 20_000;
 pub const RETAINED_ENTRIES: u64 = 5_000;
 /// The maximum size of a metadata log record. A larger record indicates a bug or corruption.
 pub const LOG_RECORD_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// The maximum size of an encoded proposal. The rest of a log record is reserved for the header of the entry.
+pub const PROPOSAL_BYTES_MAX: usize = LOG_RECORD_BYTES_MAX - 1024;
 /// The size at which a metadata log write stops accepting jobs. Remaining jobs go into the next write.
 pub const LOG_WRITE_BYTES_SOFT_MAX: usize = 4 * 1024 * 1024;
 /// The maximum number of jobs that the log writer dequeues at once.

@@ -155,7 +155,7 @@ pub enum ProposeError {
     /// command.
     #[error("the outcome of the command is unknown")]
     Unknown,
-    /// The command was committed but rejected by validation.
+    /// The command is invalid, and has changed nothing.
     #[error(transparent)]
     Rejected(#[from] CommandError),
     /// The metadata log has failed, and the process must exit.

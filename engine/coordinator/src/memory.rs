@@ -3,8 +3,8 @@
 //! Each coordinator estimates the size of its state and holds a [`StateCharge`] for it. A request that would add state
 //! asks the budget first. A charge itself never fails, so a partition can always be loaded.
 //!
-//! The last eighth of the budget is reserved for small groups and IDs that exist already. They can therefore still
-//! rebalance and run transactions after another client has used up the rest.
+//! The last eighth of the budget is reserved for groups and IDs that exist already. They can therefore still rebalance
+//! and run transactions after another client has used up the rest.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -57,6 +57,13 @@ impl StateBudget {
     pub(crate) fn admits_growth(&self, owner_bytes: usize, bytes: usize) -> bool {
         let is_small = owner_bytes + bytes <= self.max_bytes / 128;
         self.admits(bytes, if is_small { self.max_bytes } else { self.unreserved_bytes() })
+    }
+
+    /// Returns whether a group that has `group_bytes` may add `bytes` for its members or their assignments.
+    ///
+    /// Even a large group may use the first half of the reserve, because it cannot consume without an assignment.
+    pub(crate) fn admits_rebalance(&self, group_bytes: usize, bytes: usize) -> bool {
+        self.used_bytes() + bytes <= self.max_bytes - self.max_bytes / 16 || self.admits_growth(group_bytes, bytes)
     }
 
     fn admits(&self, bytes: usize, limit: usize) -> bool {
@@ -132,7 +139,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reserve_is_only_for_small_existing_owners() {
+    fn reserve_is_only_for_small_existing_owners_and_for_rebalances() {
         let limits = Limits::default();
         let budget = StateBudget::new(128_000, limits.gauge("key"));
         let mut charge = budget.empty_charge();
@@ -141,6 +148,7 @@ mod tests {
         assert_eq!(limits.take_peaks(), [("key", 0)]);
         assert!(!budget.admits_new(1) && !budget.admits_growth(901, 100));
         assert_eq!(limits.take_peaks(), [("key", 100)]);
+        assert!(budget.admits_rebalance(100_000, 8000) && !budget.admits_rebalance(100_000, 8001));
         charge.resize(128_000);
         assert!(!budget.admits_growth(0, 1));
         drop(charge);

@@ -36,7 +36,7 @@ use sakia_metadata::scram::ScramCredentials;
 use sakia_metrics::{GaugeGuard, LimitGauge};
 use sakia_protocol::api::ApiKey;
 use sakia_protocol::api::error::ErrorCode;
-use sakia_protocol::codec::Reader;
+use sakia_protocol::codec::{Reader, WireError};
 use sakia_protocol::header::{LENGTH_BYTES, RequestHeader};
 use sakia_security::Principal;
 
@@ -232,7 +232,7 @@ impl RequestStats {
     }
 
     /// Adds the error codes that were counted in `other`.
-    pub fn merge_errors(&self, other: Self) {
+    pub(crate) fn merge_errors(&self, other: Self) {
         for (code, count) in other.errors.into_inner() {
             *self.errors.borrow_mut().entry(code).or_default() += count;
         }
@@ -260,6 +260,14 @@ pub enum SendPriority {
 }
 
 impl Response {
+    /// Returns the response that sends `frame`, or that closes the connection if encoding has failed.
+    pub fn encoded(api_key: ApiKey, frame: Result<Bytes, WireError>) -> Self {
+        match frame {
+            Ok(frame) => Self::Frame(vec![frame]),
+            Err(error) => Self::Close(format!("failed to encode the {} response: {error}", api_key.name())),
+        }
+    }
+
     /// Returns the number of bytes to send.
     pub fn length(&self) -> usize {
         match self {
@@ -575,12 +583,16 @@ async fn read_requests<H: RequestHandler>(
     let state = H::ConnectionState::default();
     loop {
         let bytes = frames.next_frame_bytes().await?;
-        if !H::IS_CONCURRENT
-            && bytes > BASE_BUFFER_BYTES
-            && (frames.next_api_key().await? != ApiKey::Produce.key() || handler_memory.has_barrier())
-        {
-            parser.announce_next_request();
-            connection.wait_for_responses().await;
+        if !H::IS_CONCURRENT && bytes > BASE_BUFFER_BYTES {
+            let api_key = frames.next_api_key().await?;
+            let is_produce = api_key == ApiKey::Produce.key();
+            if !is_produce && let Err(error) = handler_memory.check_request_size(bytes) {
+                return Err(CloseReason::Rejected(format!("request of {bytes} bytes with API key {api_key}: {error}")));
+            }
+            if !is_produce || handler_memory.has_barrier() {
+                parser.announce_next_request();
+                connection.wait_for_responses().await;
+            }
         }
         connection.wait_for_capacity(bytes).await;
         let mut unmuted_at = Instant::START;

@@ -9,13 +9,15 @@
 //! | --- | --- | --- | --- |
 //! | Small | Up to `SMALL_BYTES_MAX` | Not reserved, so it neither waits nor takes a lock | On the shard |
 //! | Regular | Up to `REGULAR_BYTES_MAX` | One half of the budget | On the shard |
-//! | Large | More | The other half | On the blocking pool |
+//! | Large | More | Three eighths | On the blocking pool |
+//!
+//! Regular and large requests of other brokers use the remaining eighth, because clients' requests wait for them.
 //!
 //! As with request memory, a pool grants a reservation of any size while it is not exhausted.
 //!
 //! # Invariants
 //! Together, these rule out a deadlock.
-//! - A request that holds memory waits only for the large pool, and only if it holds nothing of that.
+//! - A request that holds memory waits only to move from the regular pool to the large one.
 //! - Responses are sent in order, so a request reserves nothing while an earlier one of its connection could still
 //!   have to wait for memory. Only Produce is known not to, because it reserves its memory when it is started.
 
@@ -25,6 +27,7 @@ mod tests;
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
+use std::net::IpAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -35,9 +38,10 @@ use bytes::Bytes;
 use sakia_io::{release_free_memory, sleep};
 use sakia_metrics::{LimitGauge, Limits};
 use sakia_protocol::api::ApiKey;
-use sakia_protocol::codec::{Decode, REQUEST_ELEMENTS_MAX, Reader, WireError};
+use sakia_protocol::codec::{BYTES_PER_ELEMENT, Decode, Encode, REQUEST_ELEMENTS_MAX, Reader, WireError};
+use sakia_protocol::header::{encode_response, encode_response_within};
 
-use crate::connection::Request;
+use crate::connection::{Request, RequestStats, Response};
 use crate::offload::Offload;
 use crate::request_memory::{Pool, Reservation};
 
@@ -61,6 +65,8 @@ pub struct HandlerMemory {
     capacity_bytes: usize,
     regular: Arc<Pool>,
     large: Arc<Pool>,
+    brokers: Arc<Pool>,
+    capacity_gauge: LimitGauge,
     elements_max: usize,
     elements_gauge: LimitGauge,
 }
@@ -71,10 +77,17 @@ impl HandlerMemory {
         Self {
             capacity_bytes,
             regular: Pool::new(capacity_bytes / 2),
-            large: Pool::new(capacity_bytes / 2),
+            large: Pool::new(capacity_bytes / 8 * 3),
+            brokers: Pool::new(capacity_bytes / 8),
+            capacity_gauge: limits.gauge("memory.handler.bytes"),
             elements_max,
             elements_gauge: limits.gauge("socket.request.max.elements"),
         }
+    }
+
+    /// Any client can exceed the limit at will, so the gauge stays below it and health is not degraded.
+    fn record_elements(&self, elements: usize) {
+        self.elements_gauge.record(elements.min(self.elements_max - 1), self.elements_max);
     }
 
     fn pool_for(&self, bytes: usize) -> &Arc<Pool> {
@@ -142,7 +155,19 @@ impl ConnectionMemory {
         if api_key != ApiKey::Produce {
             self.barrier.set(position);
         }
-        MemoryAccount { connection: self.clone(), position, barrier, estimate: Cell::new(0) }
+        let connection = self.clone();
+        MemoryAccount { connection, position, barrier, estimate: Cell::new(0), is_from_broker: Cell::new(false) }
+    }
+
+    /// Rejects a request that has more bytes, apart from records, than `socket.request.max.elements` allows in strings.
+    pub(crate) fn check_request_size(&self, bytes: usize) -> Result<(), WireError> {
+        let memory = &self.resources.memory;
+        let elements = bytes / BYTES_PER_ELEMENT;
+        if elements <= memory.elements_max {
+            return Ok(());
+        }
+        memory.record_elements(elements);
+        Err(WireError::TooManyElements)
     }
 
     /// Replaces the estimate of a request with the size of its response. Returns whether that is counted.
@@ -176,6 +201,16 @@ impl ConnectionMemory {
     /// Returns whether other requests wait for memory that this connection holds.
     pub(crate) fn is_contended(&self) -> bool {
         self.reservations.borrow().values().any(Reservation::has_waiters)
+    }
+
+    /// Reports that the connection is about to be closed, because its client is slow and others wait for its memory.
+    pub(crate) fn report_slow_client(&self) {
+        let HandlerMemory { regular, large, brokers, capacity_gauge, .. } = &self.resources.memory;
+        capacity_gauge.record_reached();
+        // One pool can block another, because requests wait for the large pool with memory of the regular one.
+        for pool in [regular, large, brokers] {
+            pool.reorder_waiters();
+        }
     }
 
     /// Releases the memory of a request whose response has been sent.
@@ -213,6 +248,7 @@ pub struct MemoryAccount {
     /// The position of the request that must be complete before this one reserves anything.
     barrier: u64,
     estimate: Cell<usize>,
+    is_from_broker: Cell<bool>,
 }
 
 impl Drop for MemoryAccount {
@@ -226,28 +262,29 @@ impl Drop for MemoryAccount {
 }
 
 impl MemoryAccount {
-    async fn grow(&self, bytes: usize) {
+    async fn grow(&self, bytes: usize, client: IpAddr) {
         let total = self.estimate.get().saturating_add(bytes);
         if total > SMALL_BYTES_MAX {
             // Boxing keeps this future out of the state of small requests.
-            Box::pin(self.reserve(total)).await;
+            Box::pin(self.reserve(total, client)).await;
         }
         self.estimate.set(total);
     }
 
-    async fn reserve(&self, total: usize) {
+    async fn reserve(&self, total: usize, client: IpAddr) {
         let ConnectionMemory { resources, reservations, .. } = &*self.connection;
-        let HandlerMemory { regular, large, .. } = &resources.memory;
+        let HandlerMemory { regular, large, brokers, .. } = &resources.memory;
         self.connection.running.borrow_mut().insert(self.position);
         self.connection.wait_until_completed(self.barrier).await;
         let (pool, bytes) = match reservations.borrow_mut().get_mut(&self.position) {
+            None if self.is_from_broker.get() => (brokers, total),
             None => (resources.memory.pool_for(total), total),
-            Some(held) if held.is_from(large) => return held.resize(total.max(held.bytes())),
+            Some(held) if !held.is_from(regular) => return held.resize(total.max(held.bytes())),
             Some(held) if total <= REGULAR_BYTES_MAX && !regular.is_exhausted() => return held.resize(total),
             // The minimum limits the number of requests that are in the large pool, where they grow without waiting.
             Some(_) => (large, total.max(REGULAR_BYTES_MAX)),
         };
-        let reservation = pool.reserve(bytes, &resources.used_bytes).await;
+        let reservation = pool.reserve(bytes, &resources.used_bytes, Some(client)).await;
         reservations.borrow_mut().insert(self.position, reservation);
     }
 
@@ -271,7 +308,13 @@ impl Request {
     ///
     /// A Produce handler may call this only while it is being started.
     pub async fn reserve_memory(&self, bytes: usize) {
-        self.memory.grow(bytes).await;
+        self.memory.grow(bytes, self.peer.ip()).await;
+    }
+
+    /// Makes this request reserve its memory from the pool of brokers. Call it before decoding, and only after checking
+    /// that the peer may act as a broker. The handler must not wait for any request that needs handler memory.
+    pub fn use_broker_memory(&self) {
+        self.memory.is_from_broker.set(true);
     }
 
     /// Makes this request large, for a response that can be huge and whose size is unknown until it has been built.
@@ -329,7 +372,39 @@ impl Request {
 
     /// Runs work that grows with the request: at once, or on the blocking pool if [`Self::is_large`].
     pub async fn run_sized<T: Send + 'static>(&self, call: impl FnOnce() -> T + Send + 'static) -> T {
-        if self.is_large() { self.run_blocking(call).await } else { call() }
+        self.run_blocking_if(self.is_large(), call).await
+    }
+
+    /// Like [`Self::run_sized`], for work whose size is not that of the whole request.
+    pub async fn run_blocking_if<T: Send + 'static>(
+        &self,
+        is_large: bool,
+        call: impl FnOnce() -> T + Send + 'static,
+    ) -> T {
+        if is_large { self.run_blocking(call).await } else { call() }
+    }
+
+    /// Encodes the response, and calls `record_errors` with it. For a response with many elements, both happen on the
+    /// blocking pool, where it is also dropped.
+    pub async fn respond_with<T: Encode + Send + 'static>(
+        &self,
+        body: T,
+        record_errors: fn(&T, &RequestStats),
+    ) -> Response {
+        let Self { api_key, api_version, correlation_id, .. } = *self;
+        let frame = encode_response_within(api_key, api_version, correlation_id, &body, INLINE_ELEMENTS_MAX);
+        if frame != Err(WireError::TooManyElements) {
+            record_errors(&body, &self.stats);
+            return Response::encoded(api_key, frame);
+        }
+        let encode = move || {
+            let stats = RequestStats::default();
+            record_errors(&body, &stats);
+            (encode_response(api_key, api_version, correlation_id, &body), stats)
+        };
+        let (frame, stats) = self.run_blocking(encode).await;
+        self.stats.merge_errors(stats);
+        Response::encoded(api_key, frame)
     }
 
     /// Decodes the body, and reserves [`ELEMENT_BYTES`] for each of its elements. Also returns the number of bytes that
@@ -342,11 +417,11 @@ impl Request {
     /// [`WireError::TooManyElements`] above `socket.request.max.elements`, or any other error from [`Decode::decode`].
     pub async fn decode<T: Decode + Send + 'static>(&self) -> Result<(T, usize), WireError> {
         let resources = &self.memory.connection.resources;
-        let HandlerMemory { elements_max, elements_gauge, .. } = &resources.memory;
+        let memory = &resources.memory;
         let version = self.api_version;
         let earlier = self.reserved_memory();
         // Every element takes at least one byte.
-        let possible = (self.frame.len() - self.body_start).min(*elements_max);
+        let possible = (self.frame.len() - self.body_start).min(memory.elements_max);
         for limit in [SMALL_BYTES_MAX / ELEMENT_BYTES, INLINE_ELEMENTS_MAX, possible] {
             let limit = limit.min(possible);
             self.reserve_memory(limit * ELEMENT_BYTES).await;
@@ -358,15 +433,23 @@ impl Request {
             };
             let elements = decoded.as_ref().map_or(0, |decoded| decoded.elements);
             self.shrink_memory(earlier + elements * ELEMENT_BYTES);
-            elements_gauge.record(elements, *elements_max);
+            memory.record_elements(elements);
             if !matches!(decoded, Err(WireError::TooManyElements)) {
                 return decoded.map(|decoded| (decoded.body, decoded.trailing_bytes));
             }
         }
-        if possible == *elements_max {
-            elements_gauge.record_reached();
+        if possible == memory.elements_max {
+            memory.record_elements(possible);
         }
         Err(WireError::TooManyElements)
+    }
+
+    /// Checks the size of a Produce request without its records. Other requests are checked before they are read.
+    ///
+    /// # Errors
+    /// [`WireError::TooManyElements`] if `bytes` amounts to more than `socket.request.max.elements`.
+    pub fn check_size(&self, bytes: usize) -> Result<(), WireError> {
+        self.memory.connection.check_request_size(bytes)
     }
 }
 

@@ -1,4 +1,4 @@
-//! Runs the expensive steps of authentication outside the shard.
+//! A queue for expensive work that cannot yield, and therefore runs outside the shard.
 
 use std::rc::Rc;
 
@@ -7,7 +7,7 @@ use sakia_io::{TaskPriority, blocking, oneshot, spawn};
 
 /// Runs calls on the blocking pool, one at a time and in order.
 ///
-/// A flood of handshakes therefore adds at most one call per listener and shard to the queue of the pool.
+/// A flood of one kind of work, such as handshakes, therefore adds at most one call to the queue of the pool.
 pub struct Offload {
     slots: Rc<Semaphore>,
 }

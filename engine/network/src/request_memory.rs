@@ -14,11 +14,13 @@
 //! pool therefore still succeeds, and a pool exceeds its capacity by at most one request.
 //!
 //! # Invariants
-//! - A pool has waiters only while it is exhausted. They are served in FIFO order, except after a stall.
+//! - A pool has waiters only while it is exhausted. They are served in FIFO order, until a stall reorders them.
 //! - A connection that waits holds no reservation other than a read-ahead buffer, and those take at most two thirds of
 //!   a pool. Waiting connections can therefore never hold all the memory that they are waiting for.
 
-use std::collections::VecDeque;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, VecDeque};
+use std::net::IpAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -102,12 +104,12 @@ impl RequestMemory {
 
     /// Reserves `bytes`, waiting while the general pool of `class` is exhausted. This method is cancel safe.
     pub(crate) async fn reserve(&self, class: RequestClass, bytes: usize) -> Reservation {
-        self.pools(class).general.reserve(bytes, &self.account).await
+        self.pools(class).general.reserve(bytes, &self.account, None).await
     }
 
     /// Like [`Self::reserve`], for a request that is in the socket's buffer.
     pub(crate) async fn reserve_for_arrived(&self, class: RequestClass, bytes: usize) -> Reservation {
-        self.pools(class).arrived.reserve(bytes, &self.account).await
+        self.pools(class).arrived.reserve(bytes, &self.account, None).await
     }
 
     /// Returns whether `reservation` came from [`Self::reserve_for_arrived`] for `class`.
@@ -134,9 +136,13 @@ pub(crate) struct Pool {
 struct PoolState {
     used_bytes: usize,
     waiters: VecDeque<Waiter>,
+    next_ticket: u64,
 }
 
 struct Waiter {
+    /// The position of the waiter in the order of arrival.
+    ticket: u64,
+    client: Option<IpAddr>,
     bytes: usize,
     account: Arc<AtomicUsize>,
     grant: OneshotSender<Reservation>,
@@ -148,7 +154,14 @@ impl Pool {
     }
 
     /// Reserves `bytes` and adds them to `account`, waiting while the pool is exhausted. This method is cancel safe.
-    pub(crate) async fn reserve(self: &Arc<Self>, bytes: usize, account: &Arc<AtomicUsize>) -> Reservation {
+    ///
+    /// `client` matters only to [`Self::reorder_waiters`].
+    pub(crate) async fn reserve(
+        self: &Arc<Self>,
+        bytes: usize,
+        account: &Arc<AtomicUsize>,
+        client: Option<IpAddr>,
+    ) -> Reservation {
         let granted = {
             let mut state = self.lock();
             if state.used_bytes < self.capacity_bytes {
@@ -159,7 +172,9 @@ impl Pool {
                 state.waiters.retain(|waiter| !waiter.grant.is_closed());
             }
             let (grant, granted) = oneshot();
-            state.waiters.push_back(Waiter { bytes, account: account.clone(), grant });
+            let ticket = state.next_ticket;
+            state.next_ticket += 1;
+            state.waiters.push_back(Waiter { ticket, client, bytes, account: account.clone(), grant });
             granted
         };
         granted.await.expect("the pool outlives its waiters")
@@ -172,6 +187,19 @@ impl Pool {
 
     pub(crate) fn is_exhausted(&self) -> bool {
         self.lock().used_bytes >= self.capacity_bytes
+    }
+
+    /// Reorders the queue after a holder has stalled, because each of the waiters that came with it may stall too.
+    ///
+    /// The clients with the fewest waiters go first, and among those the newest waiters. Later ones join at the back.
+    pub(crate) fn reorder_waiters(&self) {
+        let waiters = &mut self.lock().waiters;
+        waiters.retain(|waiter| !waiter.grant.is_closed());
+        let mut counts: BTreeMap<Option<IpAddr>, usize> = BTreeMap::new();
+        for waiter in &*waiters {
+            *counts.entry(waiter.client).or_default() += 1;
+        }
+        waiters.make_contiguous().sort_by_cached_key(|waiter| (counts[&waiter.client], Reverse(waiter.ticket)));
     }
 
     fn lock(&self) -> MutexGuard<'_, PoolState> {
@@ -216,6 +244,10 @@ impl Reservation {
         self.bytes
     }
 
+    pub(crate) fn pool(&self) -> &Pool {
+        &self.pool
+    }
+
     pub(crate) fn is_from(&self, pool: &Arc<Pool>) -> bool {
         Arc::ptr_eq(&self.pool, pool)
     }
@@ -223,16 +255,6 @@ impl Reservation {
     /// Changes the size of the reservation without waiting.
     pub(crate) fn resize(&mut self, bytes: usize) {
         *self = self.pool.charge(bytes, &self.account);
-    }
-
-    /// Moves the newest waiter of the pool to the front. After a stall, the oldest ones are likely to have stalled too.
-    pub(crate) fn promote_newest_waiter(&self) {
-        let waiters = &mut self.pool.lock().waiters;
-        while let Some(waiter) = waiters.pop_back() {
-            if !waiter.grant.is_closed() {
-                return waiters.push_front(waiter);
-            }
-        }
     }
 
     /// Returns whether any connection is waiting for the pool of this reservation.
@@ -276,6 +298,22 @@ mod tests {
         assert_eq!(memory.used_bytes(), 1);
         drop(third);
         assert_eq!(memory.used_bytes(), 0, "a grant that was never claimed is released");
+    }
+
+    #[test]
+    fn stall_puts_clients_with_few_waiters_first_and_then_the_newest_waiters() {
+        let pool = Pool::new(1);
+        let account = Arc::default();
+        let mut holder = pool.charge(1, &account);
+        let reserve = |host: u8| Box::pin(pool.reserve(1, &account, Some(IpAddr::from([10, 0, 0, host]))));
+        let mut waiters = [1, 2, 1, 1].map(reserve);
+        assert!(waiters.iter_mut().all(|waiter| poll(waiter.as_mut()).is_none()));
+        for next in [1, 3, 2, 0] {
+            pool.reorder_waiters();
+            drop(holder);
+            holder = poll(waiters[next].as_mut()).expect("this waiter is next");
+        }
+        assert!(!holder.has_waiters());
     }
 
     #[test]

@@ -8,6 +8,7 @@ use sakia_io::sync::semaphore::Semaphore;
 use sakia_metadata::acl::{AclOperation, ResourceType};
 use sakia_network::access_control::AccessControl;
 use sakia_network::connection::Request;
+use sakia_network::offload::Offload;
 use sakia_network::remote_read_throttle::RemoteReadThrottle;
 use sakia_protocol::produce_view::ProduceView;
 use sakia_replica::coordinators::group::GroupRuntime;
@@ -35,6 +36,8 @@ pub struct ApiContext {
     pub(super) groups: Rc<GroupRuntime>,
     pub(super) transactions: Rc<TransactionRuntime>,
     pub(super) txn_client: TransactionClient,
+    /// Matches the patterns of ListTransactions, so that the blocking calls of other APIs never queue behind them.
+    pub(super) pattern_matching: Offload,
     pub(super) zones: ZoneResolver,
 
     pub(super) metrics: Arc<ApiMetrics>,
@@ -57,8 +60,6 @@ pub struct ApiContext {
     pub(super) validation: ValidationResources,
     /// An empty view whose allocations the next produce request reuses.
     pub(super) spare_produce_view: Cell<ProduceView>,
-    /// Bounds the DescribeMetrics requests that this shard has given to the blocking pool.
-    pub(super) metrics_renders: Rc<Semaphore>,
 }
 
 impl ApiContext {
@@ -89,6 +90,7 @@ impl ApiContext {
             ),
             producer_metrics: ProducerMetrics::new(metrics.producers.clone(), replicas.id.index()),
             txn_client: TransactionClient::new(replicas.clone()),
+            pattern_matching: Offload::default(),
             zones: ZoneResolver::new(replicas.clone()),
             traffic: ClientTraffic::new(replicas.clone(), &metrics),
             replicas,
@@ -104,7 +106,6 @@ impl ApiContext {
             overdrawn_response_bytes: response_bytes / 2 * 3,
             validation: ValidationResources::new(),
             spare_produce_view: Cell::default(),
-            metrics_renders: Semaphore::new(super::describe_metrics::RENDERS_PER_SHARD_MAX),
         }
     }
 

@@ -97,7 +97,8 @@ async fn start_deletion(
     }
     let offset = match entry.offset {
         HIGH_WATERMARK => None,
-        // Another negative offset is out of range, which only a leader that may delete records reports.
+        // As in Kafka, the leader and the cleanup policy are checked before the range. Another negative offset is
+        // therefore passed on as one that is above every high watermark.
         offset => Some(Offset::from_wire(offset).unwrap_or(Offset::new(i64::MAX))),
     };
     let message = |reply| ReplicaMessage::DeleteRecords { key, offset, max_wait, reply };

@@ -12,7 +12,7 @@ use sakia_protocol::header::{LENGTH_BYTES, encode_response_header};
 use sakia_protocol::messages::describe_configs::{DescribeConfigsRequest, DescribeConfigsResult};
 use sakia_replica::shard::MetadataCache;
 
-use super::{ApiContext, decode, to_response};
+use super::{ApiContext, decode};
 
 pub(super) async fn handle(context: Rc<ApiContext>, mut request: Request) -> Response {
     let body: DescribeConfigsRequest = match decode(&request).await {
@@ -24,7 +24,7 @@ pub(super) async fn handle(context: Rc<ApiContext>, mut request: Request) -> Res
     request.reserve_memory(estimate_described_bytes(&body, topic_count)).await;
     let frame = build_frame(&context, &request, &body).await;
     request.run_sized(move || drop(body)).await;
-    to_response(&request, frame)
+    Response::encoded(request.api_key, frame)
 }
 
 /// Encodes each result as soon as it has been built, because it takes several times as much memory until then.

@@ -15,10 +15,7 @@ use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::messages::describe_metrics::{DescribeMetricsRequest, DescribeMetricsResponse, MetricHistory};
 use sakia_replica::metrics::history::HistoryExcerpt;
 
-use super::{ApiContext, run_blocking};
-
-/// The number of requests of one shard that use the blocking pool at a time. Further requests wait.
-pub(super) const RENDERS_PER_SHARD_MAX: usize = 2;
+use super::ApiContext;
 
 /// A larger page fails with MESSAGE_TOO_LARGE, because the sums over a truncated one would be wrong.
 const PAGE_BYTES_MAX: usize = 32 << 20;
@@ -64,13 +61,13 @@ async fn describe(
             if length.is_zero() { HistoryExcerpt::default() } else { metrics.history.read(length, step, is_selected) };
         Ok::<_, ErrorCode>((page, topics, history))
     };
-    let (mut page, topics, history) = run_blocking(&context.metrics_renders, read).await?;
+    let (mut page, topics, history) = request.run_blocking(read).await?;
     let time = now();
     let timestamp_ms = wall_clock_ms();
     request.reserve_memory(2 * page.len()).await;
     let hidden = denied_topics(context, request, topics).await;
     if !hidden.is_empty() {
-        page = run_blocking(&context.metrics_renders, move || hide_topics(&page, &hidden)).await;
+        page = request.run_blocking(move || hide_topics(&page, &hidden)).await;
     }
     let ages = history.times.iter().map(|point| i64::try_from((time - *point).as_millis()).unwrap_or(i64::MAX));
     Ok(DescribeMetricsResponse {

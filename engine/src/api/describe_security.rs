@@ -11,7 +11,7 @@ use sakia_protocol::messages::describe_user_scram_credentials::{
     DescribeUserScramCredentialsRequest, DescribeUserScramCredentialsResponse,
 };
 
-use super::ApiContext;
+use super::{ApiContext, offload_with_image_if};
 
 pub(super) async fn acls(context: &ApiContext, request: &Request, body: DescribeAclsRequest) -> DescribeAclsResponse {
     let config = context.config.clone();
@@ -45,6 +45,5 @@ async fn scan<T: Send + 'static>(
     describe: impl FnOnce(&Image) -> T + Send + 'static,
 ) -> T {
     request.reserve_memory(context.replicas.with_image(count) * ELEMENT_BYTES).await;
-    let image = context.replicas.metadata().snapshot();
-    request.run_sized(move || describe(&image)).await
+    offload_with_image_if(request.is_large(), context, request, describe).await
 }

@@ -179,15 +179,12 @@ async fn decode<T: Send + 'static>(
     convert: impl FnOnce(FetchView) -> T + Send + 'static,
 ) -> Result<T, WireError> {
     let Request { body_start, api_version, .. } = *request;
-    let decode = move |frame: &bytes::Bytes| {
-        let mut view = FetchView::default();
-        view.decode(frame, body_start, api_version).map(|()| convert(view))
-    };
-    if request.frame.len() <= INLINE_DECODE_BYTES_MAX {
-        return decode(&request.frame);
-    }
     let frame = request.frame.clone();
-    request.run_blocking(move || decode(&frame)).await
+    let decode = move || {
+        let mut view = FetchView::default();
+        view.decode(&frame, body_start, api_version).map(|()| convert(view))
+    };
+    request.run_blocking_if(request.frame.len() > INLINE_DECODE_BYTES_MAX, decode).await
 }
 
 /// Responds to a fetch with a replica ID whose sender may not act as a replica.

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeSet;
 
+use sakia_controller::limits::TOPIC_NAME_LEN_MAX;
 use sakia_network::connection::Request;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::codec::WireError;
@@ -22,9 +23,6 @@ pub(super) const SMALL_FETCH_BYTES_MAX: usize = 16 << 10;
 
 /// The number of unknown or denied partitions that a request may add to a session.
 const SESSION_REJECTIONS_MAX: usize = 1024;
-
-/// The length of the longest valid topic name. Longer ones would make the lookups of a session slow.
-const TOPIC_NAME_BYTES_MAX: usize = 249;
 
 /// A request whose unknown and denied partitions are kept out of its session.
 pub(super) struct ScreenedFetch {
@@ -67,7 +65,8 @@ impl ScreenedFetch {
             if rejected > 0 {
                 rejected_topics += 1;
                 rejected_partitions += rejected;
-                has_oversized_name |= matches!(entry.topic, TopicRef::Name(name) if name.len() > TOPIC_NAME_BYTES_MAX);
+                // Long names would make the lookups of a session slow.
+                has_oversized_name |= matches!(entry.topic, TopicRef::Name(name) if name.len() > TOPIC_NAME_LEN_MAX);
             }
             topics.push(topic);
         }

@@ -146,8 +146,8 @@ async fn handle<R: Forwarded>(context: Rc<ApiContext>, request: Request) -> Resp
 
 /// Forwards a request that this broker has authorized.
 ///
-/// A request that is too large closes the client's connection. It could otherwise break the connection to the
-/// controller, which all requests of this broker share: even a one-byte entry can produce a whole error message.
+/// A request that is too large closes the client's connection. Entries are limited as well as bytes, because even a
+/// one-byte entry can produce a whole error message.
 pub(super) async fn relay<R>(context: &ApiContext, request: &Request, entry_count: usize, timeout_ms: i32) -> Response
 where
     R: ErrorResponse<Response: ErrorCodes> + Delegated,

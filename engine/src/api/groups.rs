@@ -23,11 +23,10 @@ use sakia_replica::coordinators::{CoordinatorRequest, led_partitions};
 
 use super::authorization::supported_operations;
 use super::find_coordinator::offsets_partition;
-use super::large_work::offload_if;
 use super::repeats::respond_to_each;
 use super::{ApiContext, deduplicate_by};
 
-/// The size up to which the state that a coordinator returns needs no reservation of its own.
+/// The size up to which a coordinator's response is built without reserving handler memory for it.
 const UNRESERVED_RESPONSE_BYTES: usize = 4096;
 
 pub(super) async fn handle_join(context: &ApiContext, request: &Request, body: JoinGroupRequest) -> JoinGroupResponse {
@@ -91,10 +90,10 @@ pub(super) async fn call_coordinator(context: &ApiContext, request: &Request, bo
 }
 
 async fn reject(request: &Request, body: GroupRequestBody, error: ErrorCode) -> GroupResponse {
-    offload_if(is_large(request, &body), request, move || body.error_response(error)).await
+    request.run_blocking_if(is_large(request, &body), move || body.error_response(error)).await
 }
 
-/// A large request that names many groups has a small body for each.
+/// Returns whether `body` is too large for the shard. It may be only one of the many groups of a large `request`.
 fn is_large(request: &Request, body: &GroupRequestBody) -> bool {
     match body {
         GroupRequestBody::FetchOffsets { request, .. } => {
@@ -147,7 +146,7 @@ pub(super) async fn call_coordinator_at(
     let is_large = is_large(request, &body);
     let awaits_members = matches!(body, GroupRequestBody::Join { .. } | GroupRequestBody::Sync(_));
     let prepare = move || (body.error_response(ErrorCode::CoordinatorNotAvailable), body);
-    let (unavailable, body) = offload_if(is_large, request, prepare).await;
+    let (unavailable, body) = request.run_blocking_if(is_large, prepare).await;
     let sent = send_to_coordinator(context, request, key, body, UNRESERVED_RESPONSE_BYTES).await;
     if awaits_members {
         // Clients choose how long a rebalance takes, so it must not keep handler memory from other requests.
@@ -158,7 +157,7 @@ pub(super) async fn call_coordinator_at(
         request.reserve_memory(bytes).await;
         response = request.wait_for(send_to_coordinator(context, request, key, *body, usize::MAX).await).await;
     }
-    offload_if(is_large, request, move || response.unwrap_or(unavailable)).await
+    request.run_blocking_if(is_large, move || response.unwrap_or(unavailable)).await
 }
 
 pub(super) fn is_leader(context: &ApiContext, key: TopicIdPartition) -> bool {

@@ -30,7 +30,6 @@ mod fetch_screening;
 mod find_coordinator;
 mod forward;
 mod groups;
-mod large_work;
 mod limited_producer;
 mod list_config_resources;
 mod list_offsets;
@@ -54,23 +53,20 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use sakia_controller::apply::check_topic_name;
 use sakia_controller::server::FORWARDED_APIS;
-use sakia_io::sync::semaphore::Semaphore;
-use sakia_io::{TaskPriority, blocking, oneshot, spawn};
 use sakia_metadata::Image;
 use sakia_metadata::image::TopicImage;
 use sakia_metadata::scram::ScramCredentials;
 use sakia_metrics::{Gauge, GaugeGuard};
 use sakia_network::authentication::reject_sasl_request;
-use sakia_network::connection::{CompletedRequest, LocalFuture, Request, RequestHandler, RequestStats, Response};
-use sakia_network::handler_memory::{HandlerResources, INLINE_ELEMENTS_MAX};
+use sakia_network::connection::{CompletedRequest, LocalFuture, Request, RequestHandler, Response};
+use sakia_network::handler_memory::HandlerResources;
 use sakia_network::metrics::SocketTraffic;
 use sakia_protocol::api::ApiKey;
 use sakia_protocol::api::error::ErrorCode;
-use sakia_protocol::codec::{Encode, WireError};
-use sakia_protocol::header::{encode_response, encode_response_within};
+use sakia_protocol::codec::Encode;
+use sakia_protocol::header::encode_response;
 use sakia_protocol::ids::{PartitionIndex, TopicIdPartition};
 use sakia_protocol::messages::alter_configs::AlterConfigsRequest;
 use sakia_protocol::messages::incremental_alter_configs::IncrementalAlterConfigsRequest;
@@ -160,7 +156,8 @@ const UNADVERTISED: &[(ApiKey, i16, i16)] = &[
     (ApiKey::DescribeReplicas, 0, 0),
 ];
 
-/// The estimated memory of an entry that a response has in addition to those of its request, including its encoding.
+/// The estimated memory for one topic or partition in a response, including its encoding. Decoding reserves memory only
+/// for what a request lists, so a handler reserves this amount for each entry that it adds from the metadata.
 const ENTRY_BYTES: usize = 256;
 
 /// Dispatches the requests of one shard's client connections to their handlers and records request metrics.
@@ -338,17 +335,18 @@ fn ready(response: Response) -> LocalFuture<Response> {
     Box::pin(std::future::ready(response))
 }
 
-/// Runs `call` on the blocking pool once `permits` has a permit. A separate task holds the permit, because the call
-/// continues if the connection closes.
-async fn run_blocking<T: Send + 'static>(permits: &Rc<Semaphore>, call: impl FnOnce() -> T + Send + 'static) -> T {
-    let permit = permits.acquire_one().await;
-    let (sender, result) = oneshot();
-    spawn(TaskPriority::Foreground, async move {
-        let _ = sender.send(blocking(call).await);
-        drop(permit);
-    })
-    .detach();
-    result.await.expect("the task runs for as long as the shard")
+/// Like [`Request::run_blocking_if`], for a step that reads the metadata image.
+async fn offload_with_image_if<T: Send + 'static>(
+    is_large: bool,
+    context: &ApiContext,
+    request: &Request,
+    step: impl FnOnce(&Image) -> T + Send + 'static,
+) -> T {
+    if !is_large {
+        return context.replicas.with_image(step);
+    }
+    let image = context.replicas.metadata().snapshot();
+    request.run_blocking(move || step(&image)).await
 }
 
 fn unsupported(request: &Request) -> Response {
@@ -403,30 +401,11 @@ fn resolve_partition(topic: &TopicImage, index: i32) -> Result<TopicIdPartition,
 /// Encodes a response on the shard and records its error codes. If its size has no low bound, use [`respond_with`].
 fn respond<T: Encode + ErrorCodes>(request: &Request, body: &T) -> Response {
     body.record_errors(&request.stats);
-    to_response(request, encode_response(request.api_key, request.api_version, request.correlation_id, body))
+    let frame = encode_response(request.api_key, request.api_version, request.correlation_id, body);
+    Response::encoded(request.api_key, frame)
 }
 
 /// Like [`respond`], but a large response is encoded and dropped on the blocking pool.
 async fn respond_with<T: Encode + ErrorCodes + Send + 'static>(request: &Request, body: T) -> Response {
-    let Request { api_key, api_version, correlation_id, .. } = *request;
-    let frame = encode_response_within(api_key, api_version, correlation_id, &body, INLINE_ELEMENTS_MAX);
-    if frame != Err(WireError::TooManyElements) {
-        body.record_errors(&request.stats);
-        return to_response(request, frame);
-    }
-    let encode = move || {
-        let stats = RequestStats::default();
-        body.record_errors(&stats);
-        (encode_response(api_key, api_version, correlation_id, &body), stats)
-    };
-    let (frame, stats) = request.run_blocking(encode).await;
-    request.stats.merge_errors(stats);
-    to_response(request, frame)
-}
-
-fn to_response(request: &Request, frame: Result<Bytes, WireError>) -> Response {
-    match frame {
-        Ok(frame) => Response::Frame(vec![frame]),
-        Err(error) => Response::Close(format!("failed to encode the {} response: {error}", request.api_key.name())),
-    }
+    request.respond_with(body, T::record_errors).await
 }

@@ -29,9 +29,8 @@ use sakia_protocol::topic_ref::TopicRef;
 use sakia_protocol::transaction::{TransactionVersion, TxnMarker};
 
 use super::groups::{call_coordinator, is_leader, send_to_coordinator};
-use super::large_work::offload_with_image_if;
 use super::repeats::respond_to_each;
-use super::{ApiContext, find_topic, resolve_partition};
+use super::{ApiContext, find_topic, offload_with_image_if, resolve_partition};
 
 /// The first version of OffsetCommit and of OffsetFetch that identifies topics by ID.
 pub(super) const TOPIC_IDS_VERSION: i16 = 10;

@@ -258,12 +258,15 @@ async fn admit(context: &ApiContext, request: &Request) -> Result<ProduceView, W
     let entries = view.partition_count() + view.topics().len();
     let partitions = view.topics().flat_map(|topic| topic.partitions());
     let record_bytes: usize = partitions.map(|partition| partition.records_bytes().len()).sum();
+    let entry_bytes = request.frame.len() - record_bytes;
+    request.check_size(entry_bytes)?;
     // The response repeats the topic names, first as strings and then encoded.
-    let bytes = entries * ELEMENT_BYTES + 2 * (request.frame.len() - record_bytes);
+    let bytes = entries * ELEMENT_BYTES + 2 * entry_bytes;
     if entries <= SMALL_VIEW_ENTRIES_MAX {
         request.reserve_memory(bytes).await;
         return Ok(view);
     }
+    // A large view is not kept during the wait, because no budget covers it yet.
     recycle(context, view);
     request.reserve_memory(bytes).await;
     decode(context, request).await
@@ -271,16 +274,10 @@ async fn admit(context: &ApiContext, request: &Request) -> Result<ProduceView, W
 
 async fn decode(context: &ApiContext, request: &Request) -> Result<ProduceView, WireError> {
     let Request { body_start, api_version, .. } = *request;
-    if request.frame.len() <= INLINE_DECODE_BYTES_MAX {
-        let mut view = context.spare_produce_view.take();
-        return view.decode(&request.frame, body_start, api_version).map(|()| view);
-    }
     let frame = request.frame.clone();
-    let decode = move || {
-        let mut view = ProduceView::default();
-        view.decode(&frame, body_start, api_version).map(|()| view)
-    };
-    request.run_blocking(decode).await
+    let mut view = context.spare_produce_view.take();
+    let decode = move || view.decode(&frame, body_start, api_version).map(|()| view);
+    request.run_blocking_if(request.frame.len() > INLINE_DECODE_BYTES_MAX, decode).await
 }
 
 fn recycle(context: &ApiContext, mut view: ProduceView) {
@@ -338,9 +335,7 @@ async fn dispatch_batches(
                 Box::pin(dispatcher.send(&mut pending)).await;
                 validator.record_unknown_cost();
             }
-            if validator.is_check_due() {
-                validator.maybe_pause().await;
-            }
+            validator.maybe_yield().await;
             let not_leader = Err(PartitionError::code(ErrorCode::NotLeaderOrFollower));
             let entries = &mut pending.topics.last_mut().expect("the topic was just added").partition_responses;
             entries.push(partition_response(partition.index(), not_leader));
@@ -379,9 +374,7 @@ async fn dispatch_batches(
         pending.reject_all(view.partition_count(), code).await;
     }
     dispatcher.send(&mut pending).await;
-    if validator.is_check_due() {
-        validator.maybe_pause().await;
-    }
+    validator.maybe_yield().await;
     pending
 }
 

@@ -7,37 +7,24 @@
 //! Waiting does not reorder batches, because the connection does not start its next request in the meantime.
 
 use std::rc::Rc;
-use std::time::Duration;
 
 use sakia_config::{BrokerConfig, TopicConfig};
 use sakia_io::sync::semaphore::Semaphore;
-use sakia_io::{Instant, LogRateLimiter, TaskPriority, now, oneshot, sleep, spawn, wall_clock_ms};
+use sakia_io::{LogRateLimiter, TaskPriority, maybe_yield, now, oneshot, spawn, wall_clock_ms};
 use sakia_log::limits::PRODUCED_BATCH_BYTES_MAX;
+use sakia_network::offload::Offload;
 use sakia_protocol::batch::{
     BatchError, CheckLimits, CheckedBatch, CompressionLevel, Conversion, FramedBatch, INLINE_DECOMPRESSION_BYTES_MAX,
     NullKeys, TimestampRule, TimestampType, ValidatedBatch,
 };
 use sakia_replica::partition::messages::PartitionError;
 
-use super::run_blocking;
-
-/// Validation that runs this long without yielding is throttled. Only unusual batches reach it: a megabyte of small
-/// records takes a few milliseconds.
-///
-/// The request then sleeps for as long as it ran. Such requests sleep one at a time on each shard, so together they use
-/// at most half of its CPU time.
-const SLOW_VALIDATION_THRESHOLD: Duration = Duration::from_millis(20);
-const _: () = assert!(VALIDATION_TIME_SLICE.as_millis() < SLOW_VALIDATION_THRESHOLD.as_millis());
-
-/// How long a request may validate batches before it yields to the shard's other tasks.
-const VALIDATION_TIME_SLICE: Duration = Duration::from_millis(2);
-
 /// How many bytes of uncompressed batches are validated between two readings of the clock. They take well under a
 /// millisecond.
 const VALIDATION_CLOCK_INTERVAL_BYTES: usize = 64 << 10;
 
-/// The uncompressed size up to which the shard converts a batch itself. That takes about as long as one time slice with
-/// gzip, and much less with the other codecs.
+/// The uncompressed size up to which the shard converts a batch itself. That takes about 2 ms with gzip, and much
+/// less with the other codecs.
 const INLINE_CONVERSION_BYTES_MAX: usize = 64 << 10;
 
 /// The largest batch that the shard validates itself. Only a topic with a raised `max.message.bytes` accepts more.
@@ -49,10 +36,8 @@ const CONVERTED_BYTES_MAX: usize = 16 << 20;
 
 /// The state that the produce requests of one shard share.
 pub(super) struct ValidationResources {
-    /// Serializes the pauses of requests that are slow to validate, which limits their combined CPU share.
-    pause_permit: Rc<Semaphore>,
     /// Allows one call on the blocking pool, which bounds the memory of the codecs and the delay of other calls.
-    blocking_permit: Rc<Semaphore>,
+    offload: Offload,
     converted_memory: Rc<Semaphore>,
     rejection_log_limiter: LogRateLimiter,
 }
@@ -60,8 +45,7 @@ pub(super) struct ValidationResources {
 impl ValidationResources {
     pub(super) fn new() -> Self {
         Self {
-            pause_permit: Semaphore::new(1),
-            blocking_permit: Semaphore::new(1),
+            offload: Offload::default(),
             converted_memory: Semaphore::new(CONVERTED_BYTES_MAX),
             rejection_log_limiter: LogRateLimiter::default(),
         }
@@ -132,14 +116,13 @@ pub(super) enum DeferredWork {
 /// Validates the batches of one request, and lets the shard's other tasks run in between.
 pub(super) struct BatchValidator<'a> {
     resources: &'a ValidationResources,
-    slice_start: Instant,
     /// The bytes that were validated since the clock was last read.
     unchecked_bytes: usize,
 }
 
 impl<'a> BatchValidator<'a> {
     pub(super) fn new(resources: &'a ValidationResources) -> Self {
-        Self { resources, slice_start: now(), unchecked_bytes: 0 }
+        Self { resources, unchecked_bytes: 0 }
     }
 
     /// Validates a batch of `bytes` as far as that is possible without waiting.
@@ -185,9 +168,8 @@ impl<'a> BatchValidator<'a> {
         let conversion = match work {
             DeferredWork::Convert(conversion) => conversion,
             DeferredWork::Validate(batch) => {
-                let validation =
-                    run_blocking(&resources.blocking_permit, move || batch.validate(&rules.limits, rules.target));
-                match self.wait_for(validation).await? {
+                let validation = resources.offload.run(move || batch.validate(&rules.limits, rules.target));
+                match validation.await? {
                     ValidatedBatch::Unchanged(batch) => return Ok(batch),
                     ValidatedBatch::Convert(conversion) => conversion,
                 }
@@ -196,13 +178,13 @@ impl<'a> BatchValidator<'a> {
         let memory = &resources.converted_memory;
         let estimate = conversion.uncompressed_len().min(rules.limits.batch_bytes_max);
         if memory.has_waiters() || memory.acquired() + estimate > CONVERTED_BYTES_MAX {
-            self.wait_for(dispatch()).await;
+            dispatch().await;
         }
-        let mut permit = self.wait_for(memory.acquire(estimate, estimate)).await;
+        let mut permit = memory.acquire(estimate, estimate).await;
         let batch = if conversion.uncompressed_len() <= INLINE_CONVERSION_BYTES_MAX {
             conversion.run()?
         } else {
-            self.wait_for(run_blocking(&resources.blocking_permit, move || conversion.run())).await?
+            resources.offload.run(move || conversion.run()).await?
         };
         permit.resize(batch.len());
         // Another shard may drop the batch, but only this one can release the permit.
@@ -220,33 +202,11 @@ impl<'a> BatchValidator<'a> {
         self.unchecked_bytes += VALIDATION_CLOCK_INTERVAL_BYTES;
     }
 
-    /// Returns whether [`Self::maybe_pause`] must be called. Check this between validations and after the last one.
-    pub(super) fn is_check_due(&self) -> bool {
-        self.unchecked_bytes >= VALIDATION_CLOCK_INTERVAL_BYTES
-    }
-
-    /// Pauses if the request has used up its time slice.
-    ///
-    /// Even the short pause is a sleep, because a task that only yields can run again before the shard polls for I/O.
-    pub(super) async fn maybe_pause(&mut self) {
-        self.unchecked_bytes = 0;
-        let elapsed = now() - self.slice_start;
-        if elapsed >= SLOW_VALIDATION_THRESHOLD {
-            let _permit = self.resources.pause_permit.acquire_one().await;
-            sleep(elapsed).await;
-        } else if elapsed >= VALIDATION_TIME_SLICE {
-            sleep(Duration::from_nanos(1)).await;
-        } else {
-            return;
+    /// Yields if the task has used up its time slice. Call this between validations and after the last one.
+    pub(super) async fn maybe_yield(&mut self) {
+        if self.unchecked_bytes >= VALIDATION_CLOCK_INTERVAL_BYTES {
+            self.unchecked_bytes = 0;
+            maybe_yield().await;
         }
-        self.slice_start = now();
-    }
-
-    /// Waits for `future` without counting the wait towards the time slice.
-    async fn wait_for<T>(&mut self, future: impl Future<Output = T>) -> T {
-        let start = now();
-        let output = future.await;
-        self.slice_start = self.slice_start + (now() - start);
-        output
     }
 }

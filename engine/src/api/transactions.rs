@@ -7,10 +7,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use sakia_config::internal_topics::{OFFSETS_TOPIC, TRANSACTION_STATE_TOPIC, is_internal};
 use sakia_coordinator::transaction::{IdPattern, ListFilter, TransactionRequest, TransactionResponse};
-use sakia_io::{maybe_yield, oneshot};
+use sakia_io::{maybe_yield, now, oneshot};
 use sakia_metadata::Image;
 use sakia_metadata::acl::{AclOperation, ResourceType};
 use sakia_network::access_control::Access;
@@ -37,9 +38,8 @@ use sakia_replica::coordinators::{CoordinatorRequest, coordinator_partition, led
 
 use super::authorization::admit;
 use super::find_coordinator::offsets_partition;
-use super::large_work::{offload_if, offload_with_image_if};
 use super::repeats::respond_to_each;
-use super::{ApiContext, ready, resolve_partition};
+use super::{ApiContext, offload_with_image_if, ready, resolve_partition};
 
 /// The first version of AddPartitionsToTxn that brokers send. It can have several transactions.
 pub(super) const ADD_PARTITIONS_BROKER_VERSION: i16 = 4;
@@ -47,6 +47,9 @@ pub(super) const ADD_PARTITIONS_BROKER_VERSION: i16 = 4;
 /// The size of the transactional IDs that one call on the blocking pool matches against a pattern. The most expensive
 /// pattern needs a few dozen milliseconds for them.
 const MATCHED_BYTES_PER_CALL: usize = 4096;
+
+/// How long ListTransactions may match its pattern before it gives up its memory to the requests that wait for it.
+const MATCHING_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 /// Represents a negative producer ID or epoch in InitProducerId. No transactional ID ever has this producer.
 const UNKNOWN_PRODUCER: TxnProducer = TxnProducer { id: ProducerId::new(i64::MAX), epoch: ProducerEpoch::new(0) };
@@ -172,7 +175,7 @@ pub(super) async fn start_add_partitions(context: Rc<ApiContext>, mut request: R
                     topic_results(distinct, codes)
                 }
             };
-            let topic_results = offload_if(is_large, &request, build).await;
+            let topic_results = request.run_blocking_if(is_large, build).await;
             maybe_yield().await;
             if is_from_broker {
                 response.results_by_transaction.push(AddPartitionsToTxnResult { transactional_id, topic_results });
@@ -354,20 +357,31 @@ pub(super) async fn list(
         return Ok(failed(code));
     }
     if let Some(pattern) = pattern {
-        transaction_states = retain_matches(request, transaction_states, pattern).await;
+        let Some(matches) = retain_matches(context, request, transaction_states, pattern).await else {
+            // This is the only error after which the Java admin client repeats the request.
+            return Ok(failed(ErrorCode::CoordinatorLoadInProgress));
+        };
+        transaction_states = matches;
     }
     Ok(ListTransactionsResponse { unknown_state_filters, transaction_states, ..Default::default() })
 }
 
 /// Matches in short calls, so that other requests get their turns and a closed connection ends the work.
+///
+/// A slow pattern can take minutes. Returns `None` if it would keep other requests waiting for handler memory.
 async fn retain_matches(
+    context: &ApiContext,
     request: &Request,
     listed: Vec<ListedTransaction>,
     pattern: Arc<IdPattern>,
-) -> Vec<ListedTransaction> {
+) -> Option<Vec<ListedTransaction>> {
+    let started = now();
     let mut remaining = listed.into_iter();
     let mut matches = Vec::new();
     while remaining.len() > 0 {
+        if now() - started > MATCHING_GRACE_PERIOD && request.is_memory_contended() {
+            return None;
+        }
         let pattern = pattern.clone();
         let match_some = move || {
             let mut bytes = 0;
@@ -381,9 +395,9 @@ async fn retain_matches(
             }
             (remaining, matches)
         };
-        (remaining, matches) = request.run_blocking(match_some).await;
+        (remaining, matches) = context.pattern_matching.run(match_some).await;
     }
-    matches
+    Some(matches)
 }
 
 /// Passes a request to the coordinator's shard. The returned future yields `None` if that shard has stopped.

@@ -19,11 +19,10 @@ use sakia_protocol::messages::txn_offset_commit::{
 };
 use sakia_protocol::transaction::{TransactionVersion, TxnProducer, VerificationGuard};
 
-use super::ApiContext;
 use super::groups::{call_coordinator_at, locate_coordinator};
-use super::large_work::offload_with_image_if;
 use super::offsets::{committed_topics, merge_commit, resolve_commit};
 use super::txn_verification::verify_partition;
+use super::{ApiContext, offload_with_image_if};
 
 /// The first version whose clients understand `TRANSACTION_ABORTABLE`.
 const ABORTABLE_VERSION: i16 = 4;

@@ -363,15 +363,15 @@ pub(super) async fn run(start: ShardStart) {
     }
 }
 
-/// Returns a function that reads the current connection limits. Like the static `max.connections`, a dynamic one leaves
-/// half of the process's file descriptors to the logs. The inter-broker listener may take a quarter of that half.
+/// Returns a function that reads the current connection limits. Like the static `max.connections`, a dynamic one is at
+/// most five eighths of the open file limit. The inter-broker listener may take another sixteenth.
 fn connection_policy(replicas: Rc<ReplicaManager>) -> Box<dyn Fn() -> ConnectionPolicy> {
-    let available = open_files_limit().and_then(|limit| usize::try_from(limit / 2).ok()).unwrap_or(usize::MAX);
+    let available = open_files_limit().and_then(|limit| usize::try_from(limit / 8 * 5).ok()).unwrap_or(usize::MAX);
     Box::new(move || {
         let config = replicas.current_config();
         ConnectionPolicy {
             max_connections: config.max_connections.min(available),
-            max_connections_with_protected: available.saturating_add(available / 4),
+            max_connections_with_protected: available.saturating_add(available / 10),
             protected_listener: (config.listeners.len() > 1).then(|| config.inter_broker_listener.clone()),
             config: config.connection_quotas.clone(),
             client_quotas: replicas.with_image(|image| image.client_quotas.clone()),

@@ -4,10 +4,12 @@
 use std::time::Duration;
 
 use sakia_config::ResourceType;
-use sakia_io::{TaskPriority, now, sleep};
+use sakia_io::{TaskPriority, now, sleep, spawn};
 use sakia_network::peer::{PeerAddress, PeerClient};
 use sakia_protocol::api::Request;
 use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::ids::Uuid;
+use sakia_protocol::messages::add_raft_voter::{AddRaftVoterRequest, VoterListener};
 use sakia_protocol::messages::alter_client_quotas::AlterClientQuotasRequest;
 use sakia_protocol::messages::api_versions::ApiVersionsRequest;
 use sakia_protocol::messages::create_partitions::{CreatePartitionsRequest, CreatePartitionsTopic};
@@ -146,6 +148,27 @@ fn change_is_confirmed_within_the_timeout_even_if_the_broker_cannot_apply_it() {
         assert_eq!(create(&broker, &["orders".to_owned()], 2_000).await, [0]);
         assert!(now() - started_at < Duration::from_secs(2));
         assert_eq!(count_partitions(&broker).await, 0);
+    });
+}
+
+#[test]
+fn slow_forwarded_request_does_not_delay_others() {
+    let cluster = Cluster::started(35, &ClusterSpec::default());
+    cluster.world.run_for(Duration::from_secs(2));
+    run(&cluster, async |_| {
+        // The controller waits five seconds for this node to appear.
+        let request = AddRaftVoterRequest {
+            timeout_ms: TIMEOUT_MS,
+            voter_id: 77,
+            voter_directory_id: Uuid::from_bytes([7; 16]),
+            listeners: vec![VoterListener { name: "CONTROLLER".to_owned(), host: "absent".to_owned(), port: 9093 }],
+            ..Default::default()
+        };
+        let broker = connect("az1", 9092);
+        let slow = spawn(TaskPriority::Foreground, async move { call(&broker, &request, 0).await });
+        sleep(Duration::from_secs(1)).await;
+        assert_eq!(create(&connect("az1", 9092), &["orders".to_owned()], 2_000).await, [0]);
+        assert!(!slow.is_finished());
     });
 }
 

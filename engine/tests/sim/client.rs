@@ -48,7 +48,7 @@ use crate::client_config::ClientConfig;
 use crate::history::TopicPartition;
 
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
-const PORT: u16 = 9092;
+pub const PORT: u16 = 9092;
 
 /// The reason a request failed.
 #[derive(Debug)]

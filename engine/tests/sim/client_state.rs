@@ -138,6 +138,20 @@ fn burst_of_producers_is_rejected_until_the_earlier_ones_are_idle() {
 }
 
 #[test]
+fn leader_keeps_active_producers_that_outgrow_the_capacity() {
+    let cluster = start("memory.client.state.bytes", "1048576");
+    run(&cluster, async |kafka| {
+        produce(&kafka, "flooded", (1000..5000).map(|id| batch(id, 0))).await;
+        let offset = produce(&kafka, "flooded", (1000..5000).map(|id| batch(id, 1))).await[0].base_offset;
+        sleep(2 * SECOND).await;
+        assert_eq!(append(&kafka, "flooded", 1000, 1).await, offset, "the retry is a duplicate");
+        let entries = produce(&kafka, "flooded", [batch(5000, 0)]).await;
+        assert_eq!(entries[0].error_code, ErrorCode::RequestTimedOut.code());
+        append(&kafka, "quiet", 1, 0).await;
+    });
+}
+
+#[test]
 fn follower_with_less_memory_than_its_leader_evicts_active_producers() {
     let mut cluster = start("memory.client.state.bytes", "16777216");
     cluster.stop_broker(1);

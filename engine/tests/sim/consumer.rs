@@ -149,11 +149,12 @@ impl Consumer {
             }
             code => {
                 debug!(consumer = self.name, code = code.name(), from, offset, "fetch rejected");
-                let is_leader = view.leader == Some(from);
+                // The position is committed, so a follower that lacks it must not call it out of range either.
                 assert!(
-                    code != ErrorCode::OffsetOutOfRange || !is_leader,
-                    "{}: leader {from} (epoch {}) reported at {:?} that offset {offset} is out of range",
+                    code != ErrorCode::OffsetOutOfRange,
+                    "{}: broker {from} (leader {:?}, epoch {}) reported at {:?} that offset {offset} is out of range",
                     self.name,
+                    view.leader,
                     view.leader_epoch,
                     now().as_duration()
                 );

@@ -88,7 +88,7 @@ fn restart_with_corrupt_log(seed: u64, min_insync: &'static str, corrupt: impl F
 
 #[test]
 fn killed_broker_with_truncated_log_does_not_become_leader() {
-    for seed in 1..=4 {
+    for seed in sample_seeds(1..=4) {
         for min_insync in ["1", "2"] {
             restart_with_corrupt_log(seed, min_insync, |bytes| bytes.truncate(bytes.len() / 2));
         }
@@ -97,7 +97,7 @@ fn killed_broker_with_truncated_log_does_not_become_leader() {
 
 #[test]
 fn killed_broker_with_corrupt_log_does_not_become_leader() {
-    for seed in 5..=8 {
+    for seed in sample_seeds(5..=8) {
         for min_insync in ["1", "2"] {
             restart_with_corrupt_log(seed, min_insync, |bytes| {
                 let middle = bytes.len() / 2;

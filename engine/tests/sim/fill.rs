@@ -189,8 +189,8 @@ fn move_under_load_copies_only_the_untiered_records_and_those_from_the_bucket() 
 /// and no later write pushes them into tiered storage.
 #[test]
 fn idle_partition_fills_from_the_bucket_after_leader_changes_and_restarts() {
-    for configs in [&[TIERED, &ACK_MODES[..1]].concat()[..], &[TIERED, &ACK_MODES[1..]].concat(), &[], &ACK_MODES[1..]]
-    {
+    let tiered = [[TIERED, &ACK_MODES[..1]].concat(), [TIERED, &ACK_MODES[1..]].concat()];
+    for configs in sample_cases([&tiered[0][..], &tiered[1], &[], &ACK_MODES[1..]]) {
         let mut fixture = Fixture::new(3, 1, &[&[1, 2]], configs, &[]);
         fixture.write(600);
         for _ in 0..2 {
@@ -282,7 +282,7 @@ fn broker_with_a_wiped_disk_fills_from_the_buckets() {
 
 #[test]
 pub fn replica_that_starts_at_the_end_of_tiered_storage_can_lead() {
-    for mode in ACK_MODES {
+    for mode in sample_cases(ACK_MODES) {
         let mut fixture = Fixture::new(8, 1, &[&[1]], &[TIERED, &[mode]].concat(), &[]);
         fixture.write(1800);
         fixture.world.run_for(4 * SECOND);

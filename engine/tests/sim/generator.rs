@@ -91,6 +91,7 @@ impl Scenario {
             churn,
             commits,
             sends_corrupt_batches: damages,
+            has_greedy_clients: false,
             runs_elections: elects,
             ack_switch_topic: None,
             is_planned: false,

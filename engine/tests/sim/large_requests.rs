@@ -2,15 +2,18 @@
 
 use std::time::Duration;
 
+use sakia_io::{Stream, TaskPriority, now, sleep, spawn};
 use sakia_network::peer::PeerClient;
-use sakia_protocol::api::Request;
 use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::api::{ApiKey, Request};
+use sakia_protocol::header::{RequestHeader, encode_request};
 use sakia_protocol::list_offsets::LATEST;
 use sakia_protocol::messages::delete_records::{DeleteRecordsPartition, DeleteRecordsRequest, DeleteRecordsTopic};
 use sakia_protocol::messages::describe_configs::{DescribeConfigsRequest, DescribeConfigsResource};
 use sakia_protocol::messages::describe_log_dirs::{DescribableLogDirTopic, DescribeLogDirsRequest};
 use sakia_protocol::messages::list_offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic};
 use sakia_protocol::messages::metadata::{MetadataRequest, MetadataRequestTopic};
+use sakia_protocol::messages::write_txn_markers::{WritableTxnMarker, WritableTxnMarkerTopic, WriteTxnMarkersRequest};
 
 use crate::authorization::run;
 use crate::cluster::{Cluster, ClusterSpec};
@@ -21,7 +24,8 @@ const COUNT: i32 = 6000;
 const UNKNOWN: i16 = ErrorCode::UnknownTopicOrPartition.code();
 
 fn start() -> Cluster {
-    let configs = [("socket.request.max.elements", "10000".to_owned())].into_iter().collect();
+    let configs = [("socket.request.max.elements", "10000"), ("memory.handler.bytes", "1048576")];
+    let configs = configs.into_iter().map(|(key, value)| (key, value.to_owned())).collect();
     let mut cluster = Cluster::new(35, &ClusterSpec { brokers: 1, shards: 2, configs, ..ClusterSpec::default() });
     cluster.start_missing();
     run(&cluster, async |admin| admin.create_topic(TOPIC, 2, 1, &[]).await);
@@ -72,6 +76,40 @@ fn responses_are_complete_and_in_order_and_their_memory_is_released() {
 }
 
 #[test]
+fn requests_of_brokers_do_not_wait_for_the_memory_that_clients_hold() {
+    run(&start(), async |admin| {
+        let peer = admin.any_peer();
+        let address = peer.address().clone();
+        let topic = |number: i32| MetadataRequestTopic { name: Some(format!("{number:0100}")), ..Default::default() };
+        let topics = Some((0..5000).map(topic).collect());
+        let metadata = MetadataRequest { topics, allow_auto_topic_creation: false, ..Default::default() };
+        let header = RequestHeader { api_key: ApiKey::Metadata, api_version: 12, correlation_id: 1, client_id: None };
+        let frames = encode_request(&header, &metadata).unwrap().repeat(16);
+        // This client reads no response, so it exhausts the pool of large requests for five seconds.
+        let _slow_client = spawn(TaskPriority::Foreground, async move {
+            let stream = Stream::connect(&address.host, address.port).await.unwrap();
+            let _ = stream.send(frames.into()).await;
+            sleep(TIMEOUT).await;
+        });
+        sleep(Duration::from_secs(1)).await;
+
+        let list_offsets = |replica_id: i32| {
+            let entry = |partition_index| ListOffsetsPartition { partition_index, ..Default::default() };
+            let topic = ListOffsetsTopic { name: "missing".to_owned(), partitions: (0..COUNT).map(entry).collect() };
+            ListOffsetsRequest { replica_id, topics: vec![topic], ..Default::default() }
+        };
+        let topic = WritableTxnMarkerTopic { name: "missing".to_owned(), partition_indexes: (0..COUNT).collect() };
+        let markers = vec![WritableTxnMarker { topics: vec![topic], ..Default::default() }];
+        let sent_at = now();
+        call(&peer, &WriteTxnMarkersRequest { markers }, 1).await;
+        call(&peer, &list_offsets(2), 7).await;
+        assert!(now() - sent_at < Duration::from_secs(2));
+        call(&peer, &list_offsets(-1), 7).await;
+        assert!(now() - sent_at > Duration::from_secs(2), "the request of a client waits");
+    });
+}
+
+#[test]
 fn many_entries_and_long_names_both_count_towards_the_limit() {
     run(&start(), async |admin| {
         for (count, name_bytes, is_served) in [(10_000, 1, true), (10_001, 1, false), (50, 32_000, false)] {
@@ -82,7 +120,7 @@ fn many_entries_and_long_names_both_count_towards_the_limit() {
                 ..Default::default()
             };
             assert_eq!(admin.any_peer().call(&request, 12, TIMEOUT).await.is_ok(), is_served, "{count} names");
-            sakia_io::sleep(Duration::from_secs(2)).await;
+            sleep(Duration::from_secs(2)).await;
         }
     });
 }

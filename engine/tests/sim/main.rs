@@ -23,6 +23,7 @@
 //! | `scenario` | Runs a workload with a timeline of faults. |
 //! | `generator`, `scenario_builder` | Build a scenario from a seed, or by hand. |
 //! | `config_changes` | Adds changes of broker configs to a scenario. |
+//! | `greedy_clients` | Adds small memory pools, and clients that send wide requests or do not read. |
 //! | `reassignment_faults` | Adds reassignments to scenarios, and checks that they finish. |
 //! | `power_outages` | Cuts the power of all nodes while segments are tiered. |
 //! | `odd_timestamps` | Adds records with odd timestamps, and checks that they expire. |
@@ -90,6 +91,7 @@ mod fill;
 mod follower_catch_up;
 mod format_levels;
 mod generator;
+mod greedy_clients;
 mod group_workload;
 mod history;
 mod idle_cost;

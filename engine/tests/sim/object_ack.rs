@@ -569,7 +569,7 @@ pub fn count_objects(cluster: &Cluster, dir: &str) -> usize {
 
 #[test]
 pub fn lagging_replica_leads_after_retention_deleted_objects() {
-    for seed in 1..=3 {
+    for seed in sample_seeds(1..=3) {
         let configs = vec![
             ("remote.wal.retention.ms", "2000".to_owned()),
             ("log.retention.check.interval.ms", "500".to_owned()),

@@ -17,6 +17,7 @@ use crate::producer::{self, Workload};
 use crate::reassignment_faults::{ongoing, wait_until_reassigned};
 use crate::scenario::{COORDINATOR_TOPICS, Fault, Scenario, Step, TIERED_TOPIC};
 use crate::scenario_builder::{Load, MinIsr, ScenarioBuilder};
+use crate::seeds::sample_cases;
 use crate::txn_scenarios::{quiet, run_seeds, with_transactions};
 
 const MS: Duration = Duration::from_millis(1);
@@ -228,7 +229,8 @@ fn log_of_a_replica_that_was_removed_while_down_is_deleted() {
 
 #[test]
 fn log_of_a_removed_replica_is_not_reused_if_a_full_disk_leaves_it_in_place() {
-    for (is_added_while_down, is_restarted) in [(false, false), (false, true), (true, false), (true, true)] {
+    let cases = [(false, false), (false, true), (true, false), (true, true)];
+    for (is_added_while_down, is_restarted) in sample_cases(cases) {
         let mut fixture = Fixture::start(2, ClusterSpec::default());
         let has_old_log = fixture.mark_log(1);
         fixture.cluster.crash_broker(1, Crash::Kill);

@@ -253,15 +253,46 @@ const SIXTY_PARTITIONS: Topic = Topic {
     shards: 1,
 };
 
-#[test]
-fn replay_of_sixty_partitions_downloads_each_byte_once() {
-    let topic = SIXTY_PARTITIONS;
+/// Reads half of the topic with one consumer, and then with a slow consumer for each partition. The partitions, the
+/// cache and the first consumer are those of [`SIXTY_PARTITIONS`], divided by `divisor`.
+fn check_replay(divisor: u8) {
+    let partitions = SIXTY_PARTITIONS.partitions / i32::from(divisor);
+    let scaled = |bytes: usize| bytes / usize::from(divisor);
+    let topic = Topic { partitions, cache_bytes: scaled(SIXTY_PARTITIONS.cache_bytes), ..SIXTY_PARTITIONS };
     let cluster = topic.start();
-    let replay = Reader::new(0..60, 64 * KIB, 640 * KIB, 30 * MIB);
+    let replay = Reader::new(0..partitions, 64 * KIB, scaled(640 * KIB), scaled(30 * MIB));
+    let replay = Reader { max_bytes: scaled(replay.max_bytes), ..replay };
     let rate = check("one replay", &cluster, topic, vec![replay.clone()], 48 * KIB);
     assert!(rate > 0.9 * replay.bytes_per_second as f64, "the consumer is not held back: {rate}");
     let slow = Reader::new(0..1, 64 * KIB, 10 * KIB, 512 * KIB);
-    check("sixty slow consumers", &cluster, topic, one_per_partition(60, &slow), 32 * KIB);
+    check("slow consumers", &cluster, topic, one_per_partition(partitions, &slow), 32 * KIB);
+}
+
+#[test]
+fn replay_of_twelve_partitions_downloads_each_byte_once() {
+    check_replay(5);
+}
+
+#[test]
+fn replay_of_sixty_partitions_downloads_each_byte_once() {
+    check_replay(1);
+}
+
+#[test]
+#[ignore = "writes 2.4 GB in the simulator; use a release build"]
+fn replay_at_full_scale_downloads_each_byte_once() {
+    let sixty =
+        Topic { partition_bytes: 10 * MIB, segment_bytes: 10 * MIB, cache_bytes: 100 * MIB, ..SIXTY_PARTITIONS };
+    let large_batches = Topic { batch_bytes: 1_000_000, segment_bytes: 10_000_000, shards: 4, ..sixty };
+    let wide = Topic { partitions: 300, partition_bytes: 2 * MIB, segment_bytes: 2 * MIB, ..sixty };
+    let wide_large_batches = Topic { batch_bytes: 1_000_000, segment_bytes: 2_000_000, shards: 4, ..wide };
+    for topic in [sixty, large_batches, wide, wide_large_batches] {
+        let cluster = topic.start();
+        let replay = Reader::new(0..topic.partitions, MIB, 10_000_000, 450 * MIB);
+        check("one replay", &cluster, topic, vec![replay], 256 * KIB);
+        let slow = Reader::new(0..1, MIB, 160 * KIB, 8 * MIB);
+        check("slow consumers", &cluster, topic, one_per_partition(topic.partitions, &slow), 128 * KIB);
+    }
 }
 
 #[test]
@@ -339,5 +370,5 @@ fn fast_consumer_gets_parallel_gets_of_large_ranges() {
     cluster.tier.change_faults(|faults| faults.extra_latency = Duration::from_millis(175));
     let rate = check("fast consumer", &cluster, topic, vec![Reader::new(0..1, MIB, FAST, 128 * MIB)], 3 * MIB / 2);
     // A GET takes about 200 ms. The window is still growing at the end of this short read.
-    assert!(rate > (3 * MIB * 5) as f64, "{rate}");
+    assert!(rate > 22e6, "{rate}");
 }

@@ -150,6 +150,19 @@ fn follower_that_cannot_reach_its_leader_judges_no_position() {
 }
 
 #[test]
+fn follower_that_has_left_the_isr_unknowingly_judges_no_position() {
+    let fixture = Fixture::new(&[1, 2], "replica", &[]);
+    let cluster = &fixture.cluster;
+    for other in [&cluster.brokers[0], &cluster.controllers[0]] {
+        cluster.world.network().partition(&cluster.brokers[1].machine, &other.machine);
+    }
+    // This takes less time than the follower's fetch needs to time out.
+    fixture.write(Acks::All);
+    assert_eq!(fixture.fetch_error(2, 12, 2 * RECORDS), ErrorCode::OffsetNotAvailable);
+    assert_eq!(fixture.fetch(2, 12, 2 * RECORDS, 0).diverging_epoch.end_offset, -1);
+}
+
+#[test]
 fn uncommitted_records_are_in_range_but_visible_only_to_tools() {
     let configs = [("broker.session.timeout.ms", "120000"), ("replica.lag.time.max.ms", "120000")];
     let mut fixture = Fixture::new(&[1, 2, 3], "replica", &configs);

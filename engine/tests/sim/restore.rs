@@ -30,6 +30,7 @@ use crate::history::{Acks, History, TopicPartition};
 use crate::object_ack::count_objects;
 use crate::producer::{self, Workload};
 use crate::security_admin::{AUTHORIZER, SecurityMetadata};
+use crate::seeds::sample_cases;
 use crate::tier::TIERED_TOPIC_CONFIGS;
 use crate::trace::capture_warnings;
 use crate::txn_client::{TRANSACTION_CONFIGS, TxnClient};
@@ -794,7 +795,7 @@ fn backups_follow_changes_and_are_bounded() {
 #[test]
 fn records_after_unneeded_objects_of_a_closed_stream_are_restored() {
     // The longer stream takes more than one listing.
-    for (seed, unneeded_objects) in [(1, 20), (2, 1100)] {
+    for (seed, unneeded_objects) in sample_cases([(1, 20), (2, 1100)]) {
         let mut fixture = stream_with_unneeded_prefix(seed, unneeded_objects);
         fixture.lose_everything();
         let report = fixture.restore_and_start();
@@ -804,7 +805,7 @@ fn records_after_unneeded_objects_of_a_closed_stream_are_restored() {
 
 #[test]
 fn closed_stream_without_a_checkpoint_is_collected_once_no_object_is_needed() {
-    for (seed, unneeded_objects) in [(1, 20), (2, 1100)] {
+    for (seed, unneeded_objects) in sample_cases([(1, 20), (2, 1100)]) {
         let fixture = stream_with_unneeded_prefix(seed, unneeded_objects);
         fixture.run(|kafka| async move { kafka.delete_topic("kept").await });
         let is_collected = || count_objects(&fixture.cluster, "/gapless/1/") == 0;

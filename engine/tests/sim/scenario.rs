@@ -30,8 +30,8 @@ use crate::unresponsive_brokers::LastingFault;
 use crate::volumes::VolumeChange;
 use crate::wal_checker::WalChecker;
 use crate::{
-    ack_switches, checks, compaction_checker, corruption, elections, odd_timestamps, offset_commits, prefix_checker,
-    producer, progress_checker, shard_moves, topic_churn, topic_creator, txn_workload,
+    ack_switches, checks, compaction_checker, corruption, elections, greedy_clients, odd_timestamps, offset_commits,
+    prefix_checker, producer, progress_checker, shard_moves, topic_churn, topic_creator, txn_workload,
 };
 
 /// Minimum duration of the workload, and the period in which random faults start.
@@ -176,6 +176,8 @@ pub struct Scenario {
     pub commits: bool,
     /// Whether a client sends corrupt batches continuously.
     pub sends_corrupt_batches: bool,
+    /// Whether other clients continuously send wide requests, or leave responses unread.
+    pub has_greedy_clients: bool,
     /// Whether preferred leader elections are triggered continuously.
     pub runs_elections: bool,
     /// The topic whose `remote.wal.ack` is toggled continuously.
@@ -226,6 +228,9 @@ pub fn run_and_keep_cluster(seed: u64, scenario: &Scenario, start_load: impl FnO
     }
     if scenario.sends_corrupt_batches {
         run.start_corrupt_producer();
+    }
+    if scenario.has_greedy_clients {
+        greedy_clients::start(&run);
     }
     if scenario.spec.shards > 1 {
         run.start_shard_moves(scenario.spec.shards);

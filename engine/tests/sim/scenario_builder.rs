@@ -78,6 +78,7 @@ impl ScenarioBuilder {
                 churn: None,
                 commits: false,
                 sends_corrupt_batches: false,
+                has_greedy_clients: false,
                 runs_elections: false,
                 ack_switch_topic: None,
                 is_planned: false,

@@ -1,6 +1,7 @@
 //! Random scenarios, one per seed. Every fourth seed runs a case of the failover matrix, and every eighth adds a tiered
 //! topic. Independently of that, half of the seeds add transactions, and half add a compacted topic.
 //! Half of them have the default replication settings, with which brokers switch between the bucket and the network.
+//! A quarter have small memory pools, and clients that exhaust them.
 //! Every seed varies the settings of its clients, adds a consumer group, and checks that all clients make progress.
 //!
 //! `SAKIA_SIM_SEEDS` sets the number of seeds (default 50) and `SAKIA_SIM_START` the first one (default 1). No other
@@ -14,10 +15,10 @@ use crate::scenario::{self, Scenario, Simulation};
 
 /// Seeds that run in addition to the configured range. Add every seed that exposes a bug.
 ///
-/// The initial entries did not expose a bug. They cover each kind of scenario once: random faults (1), the failover
-/// matrix (4) and tiered storage (6). Seed 773 expires tombstones twice, the second time with a lower bound, and seed
-/// 100290 just after a roll. In seed 101653, a read replica deletes a log and creates it again.
-const REGRESSION_SEEDS: &[u64] = &[1, 4, 6, 773, 100_290, 101_653];
+/// Seed 14 exposed no bug, but combines tiered storage with greedy clients. Seed 773 expires tombstones twice, the
+/// second time with a lower bound, and seed 100290 just after a roll. In seed 101653, a read replica deletes a log and
+/// creates it again.
+const REGRESSION_SEEDS: &[u64] = &[14, 773, 100_290, 101_653];
 
 /// Returns all `cases` in the long tier. The gate runs one of them, which it selects like a seed.
 pub fn sample_cases<T>(cases: impl IntoIterator<Item = T>) -> impl Iterator<Item = T> {
@@ -38,6 +39,7 @@ fn run(seed: u64) -> u64 {
             let scenario = scenario.with_random_power_outages(seed).with_random_odd_timestamps(seed);
             let scenario = scenario.with_random_bucket_loss(seed).with_random_quorum_changes(seed);
             let scenario = scenario.with_random_backups(seed).with_random_default_replication(seed);
+            let scenario = scenario.with_random_greedy_clients(seed);
             // These depend on the faults above, and add topics that would not survive a power outage.
             if scenario.has_power_outage() {
                 return scenario;

@@ -70,9 +70,8 @@ fn follower_rate_is_shared_by_all_leaders() {
 
 #[test]
 fn changed_rate_and_removed_throttle_apply_at_once() {
-    for (path, (broker, name, replicas)) in
-        PATHS.into_iter().flat_map(|path| [(path, (1, LEADER_RATE, "0:1")), (path, (3, FOLLOWER_RATE, "0:3"))])
-    {
+    let cases = PATHS.into_iter().flat_map(|path| [(path, (1, LEADER_RATE, "0:1")), (path, (3, FOLLOWER_RATE, "0:3"))]);
+    for (path, (broker, name, replicas)) in sample_cases(cases) {
         let list = if name == LEADER_RATE { LEADER_REPLICAS } else { FOLLOWER_REPLICAS };
         let mut fixture = Fixture::new(3, 1, &[&[1], &[1]], &[path, (list, replicas)], &[]);
         fixture.write(2000);

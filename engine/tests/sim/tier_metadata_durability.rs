@@ -11,6 +11,7 @@ use sakia_remote::tiered::TIER_METADATA_TOPIC;
 
 use crate::checks;
 use crate::client::KafkaClient;
+use crate::seeds::sample_cases;
 use crate::tier::Fixture;
 use crate::volumes::accept_loss;
 
@@ -57,7 +58,7 @@ fn assert_records_survive_disk_loss(mut fixture: Fixture, seed: u64, intervene: 
 
 #[test]
 fn records_survive_disk_loss_of_last_in_sync_metadata_replica() {
-    for (brokers, seed) in ["2", "2", "3"].into_iter().zip(1..) {
+    for (brokers, seed) in sample_cases(["2", "2", "3"].into_iter().zip(1..)) {
         assert_records_survive_disk_loss(start_with_object_acks(seed, brokers), seed, |_| {});
     }
 }

@@ -19,6 +19,7 @@ use sakia_tiered::SegmentCatalog;
 
 use crate::client::KafkaClient;
 use crate::history::Acks;
+use crate::seeds::sample_cases;
 use crate::tier::Fixture;
 use crate::{checks, producer};
 
@@ -82,16 +83,15 @@ fn crash_after_any_copy_step_leaves_no_gap_overlap_or_orphan() {
         Step::Verified,
         Step::CopyFinishedPublished,
     ];
-    for (step, seed) in steps.into_iter().zip(1..) {
+    for (step, seed) in sample_cases(steps.into_iter().zip(1..)) {
         kill_after(step, seed);
     }
 }
 
 #[test]
 fn crash_after_any_deletion_step_leaves_no_gap_overlap_or_orphan() {
-    for (step, seed) in
-        [Step::DeleteStartedPublished, Step::ObjectsDeleted, Step::DeleteFinishedPublished].into_iter().zip(1..)
-    {
+    let steps = [Step::DeleteStartedPublished, Step::ObjectsDeleted, Step::DeleteFinishedPublished];
+    for (step, seed) in sample_cases(steps.into_iter().zip(1..)) {
         kill_after(step, seed);
     }
 }

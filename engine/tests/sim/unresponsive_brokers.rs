@@ -12,6 +12,7 @@ use crate::history::{Acks, History, TopicPartition};
 use crate::impaired_leaders::SECOND;
 use crate::producer::{self, Workload};
 use crate::scenario::{Scenario, Simulation, Step, Topic};
+use crate::seeds::sample_cases;
 use crate::{checks, deployment, trace};
 
 /// Separates the random stream of this module from that of the rest of a seed's scenario.
@@ -161,7 +162,7 @@ fn unresponsive_leader_is_replaced_once_and_leads_again_after_it_has_recovered()
         (LastingFault::Disk(DiskHang::Unresponsive), "replica", "sakia_broker_stalled"),
         (LastingFault::CutOff, "replica", "sakia_unreachable_brokers"),
     ];
-    for (fault, ack, gauge) in cases {
+    for (fault, ack, gauge) in sample_cases(cases) {
         let mut test = Fixture::start(ack);
         fault.inject(&test.cluster, 0);
         assert_eq!(test.count_fencings(FAILOVER_BOUND), 1, "{fault:?}");

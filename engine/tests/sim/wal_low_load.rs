@@ -18,6 +18,7 @@ use usize_cast::IntoUsize;
 use crate::client::{KafkaClient, check_error_code};
 use crate::cluster::{Cluster, ClusterSpec};
 use crate::history::TopicPartition;
+use crate::seeds::sample_cases;
 use crate::{checks, producer};
 
 const MS: Duration = Duration::from_millis(1);
@@ -242,7 +243,7 @@ const SATURATING: Load = Load { pause: MS, ..PIPELINED };
 
 #[test]
 fn limited_producer_runs_at_the_speed_of_direct_replication_until_its_rate_fits() {
-    for partitions in [1, 8] {
+    for partitions in sample_cases([1, 8]) {
         let direct = Fixture::new(partitions, &[DIRECT], SATURATING).measure(SECOND);
         let fixture = Fixture::new(partitions, &[ADAPTIVE], SATURATING);
         fixture.measure(3 * SECOND);
@@ -286,7 +287,7 @@ fn bill_never_exceeds_that_of_direct_replication() {
         patterns.extend([100, 600].map(|length| vec![(burst, length * MS), (steady(200_000), 2 * SECOND)]));
     }
     patterns.extend([2000, 16_000, 64_000].map(|batch_bytes| vec![(Load { batch_bytes, ..SATURATING }, SECOND)]));
-    for pattern in patterns {
+    for pattern in sample_cases(patterns) {
         let fixture = Fixture::new(1, &[ADAPTIVE], steady(200_000));
         let mut cost = 0.0;
         let mut direct_cost = 0.0;

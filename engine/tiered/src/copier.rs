@@ -12,7 +12,7 @@ use bytes::Bytes;
 use sakia_io::{blocking, now, random_bytes, sleep, wall_clock_ms};
 use sakia_log::retention::is_far_ahead;
 use sakia_log::{AtLeastOne, ClosedSegment, has_transactional_batch};
-use sakia_protocol::batch::{ScanEnd, StoredBatch, crc, headers, scan};
+use sakia_protocol::batch::{ScanEnd, crc, headers, scan};
 use sakia_protocol::ids::{LeaderEpoch, Offset, Uuid};
 use sakia_remote::limits::{TIER_BLOCK_BYTES_MIN, TIER_BLOCKS_PER_SEGMENT, TIER_PART_BYTES};
 use sakia_remote::request::{CreateOnly, Put};
@@ -222,7 +222,6 @@ fn validate_part(
     block_bytes: usize,
 ) -> Result<(SegmentPart, Vec<SegmentPart>), ScanEnd> {
     let empty = SegmentPart { next, length: 0, crc32c: 0, max_timestamp_ms: -1 };
-    let mut part = empty;
     let mut block = empty;
     let mut blocks = Vec::new();
     for chunk in chunks {
@@ -234,24 +233,45 @@ fn validate_part(
             if block.length > 0 && block.length.into_usize() + batch.bytes.len() > block_bytes {
                 blocks.push(std::mem::replace(&mut block, empty));
             }
-            append_batch(&mut block, &batch);
-            append_batch(&mut part, &batch);
+            block.next = batch.header.next_offset();
+            block.length += u32::try_from(batch.bytes.len()).expect("a batch is smaller than 2 GiB");
+            block.crc32c = crc::append(block.crc32c, batch.bytes);
+            block.max_timestamp_ms = block.max_timestamp_ms.max(batch.header.max_timestamp_ms);
         }
     }
     blocks.push(SegmentPart { next, ..block });
-    Ok((SegmentPart { next, ..part }, blocks))
-}
-
-fn append_batch(entry: &mut SegmentPart, batch: &StoredBatch<'_>) {
-    entry.next = batch.header.next_offset();
-    entry.length += u32::try_from(batch.bytes.len()).expect("a batch is smaller than 2 GiB");
-    entry.crc32c = crc::append(entry.crc32c, batch.bytes);
-    entry.max_timestamp_ms = entry.max_timestamp_ms.max(batch.header.max_timestamp_ms);
+    let mut part = empty;
+    for block in &blocks {
+        part.length += block.length;
+        part.crc32c = crc::combine(part.crc32c, block.crc32c, block.length.into_usize());
+        part.max_timestamp_ms = part.max_timestamp_ms.max(block.max_timestamp_ms);
+    }
+    Ok((part, blocks))
 }
 
 #[cfg(test)]
 mod tests {
+    use sakia_protocol::batch::{BatchBuilder, Compression, NewRecord, TimestampSource};
+    use sakia_remote::tiered::has_valid_checksums;
+
     use super::*;
+
+    #[test]
+    fn part_and_its_blocks_describe_the_same_batches() {
+        let batch = |(base, timestamp_ms): (i64, i64)| {
+            let mut batch = BatchBuilder::new(Compression::None);
+            batch.push(NewRecord { timestamp_ms, key: None, value: Some(b"value"), headers: &[] });
+            let batch = batch.build();
+            batch.place(Offset::new(base), LeaderEpoch::new(1), TimestampSource::FromRecords).to_bytes()
+        };
+        let chunks = [(0, 5), (1, 9), (2, 7)].map(batch);
+        let (part, blocks) = validate_part(&chunks, Offset::new(4), 2 * chunks[0].len()).unwrap();
+        assert_eq!((part.next.get(), part.max_timestamp_ms), (4, 9));
+        assert_eq!(blocks.iter().map(|block| block.next.get()).collect::<Vec<_>>(), [2, 4]);
+        let bytes = chunks.concat();
+        assert!(has_valid_checksums(&bytes, &[part]));
+        assert!(has_valid_checksums(&bytes, &blocks));
+    }
 
     #[test]
     fn segment_lists_only_the_epochs_of_its_own_records() {

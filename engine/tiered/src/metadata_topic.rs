@@ -95,6 +95,7 @@ impl MetadataTopic {
     /// Consumes the events of this shard's partitions until the shard stops, and creates the topic if it is missing.
     pub(crate) async fn run_consumer(self: Rc<Self>) {
         let mut create_backoff = Backoff::new(RETRY_BACKOFF, MAX_CREATE_BACKOFF);
+        let mut round: usize = 0;
         loop {
             let partitions = self.partitions.using_tiered_storage();
             if partitions.is_empty() {
@@ -113,10 +114,11 @@ impl MetadataTopic {
                 sleep(create_backoff.next_delay()).await;
                 continue;
             };
+            round += 1;
             let started = now();
             let mut fetches = Vec::new();
             for (leader, assignment) in by_leader {
-                fetches.push(spawn(TaskPriority::Background, self.clone().fetch_events(leader, assignment)));
+                fetches.push(spawn(TaskPriority::Background, self.clone().fetch_events(leader, assignment, round)));
             }
             let mut all_succeeded = true;
             for fetch in fetches {
@@ -160,7 +162,7 @@ impl MetadataTopic {
     }
 
     /// Sends one fetch to one leader and applies the events. Returns whether every assigned partition was read.
-    async fn fetch_events(self: Rc<Self>, leader: Option<BrokerId>, assignment: Assignment) -> bool {
+    async fn fetch_events(self: Rc<Self>, leader: Option<BrokerId>, assignment: Assignment, round: usize) -> bool {
         let Some(peer) = leader.and_then(|leader| self.consumer_connections.client(&self.replicas, leader)) else {
             return false;
         };
@@ -175,11 +177,10 @@ impl MetadataTopic {
             partition_max_bytes: FETCH_MAX_BYTES,
             ..FetchPartition::default()
         });
-        let topic = FetchTopic {
-            topic: TIER_METADATA_TOPIC.to_owned(),
-            partitions: entries.collect(),
-            ..FetchTopic::default()
-        };
+        // The first partition may fill the response, so the order changes in each round.
+        let mut partitions: Vec<FetchPartition> = entries.collect();
+        partitions.rotate_left(round % assignment.len());
+        let topic = FetchTopic { topic: TIER_METADATA_TOPIC.to_owned(), partitions, ..FetchTopic::default() };
         let request = FetchRequest {
             replica_id: -1,
             max_wait_ms: i32::try_from(FETCH_MAX_WAIT.as_millis()).expect("the wait in milliseconds fits in i32"),

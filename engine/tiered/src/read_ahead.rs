@@ -29,8 +29,8 @@ const WINDOW_BYTES_MAX: usize = 32 << 20;
 /// The number of extents and unknown segments that one read looks ahead. It bounds the GETs for small segments.
 const STEPS_MAX: usize = 16;
 
-/// A shard keeps one cursor for this many bytes of its read cache, which is more than the cache has blocks. A consumer
-/// whose cursor was evicted gets no read-ahead.
+/// A shard keeps at most one cursor for this many bytes of its read cache. A consumer whose cursor was evicted loses
+/// its read-ahead.
 const CACHE_BYTES_PER_CURSOR: usize = 4 << 10;
 
 /// For how long after a long pause a consumer is expected to pause again.
@@ -140,7 +140,7 @@ impl ReadCursors {
 }
 
 /// Pins the first `window` bytes of the records in `offsets`, and starts to download those that are missing while the
-/// cache has space to spare. Returns how many bytes of the window have records.
+/// cache has space to spare. Returns the size of those records, which is at most `window`.
 ///
 /// A GET is as large as a fetch or half of the window, and is not sent until all of it fits into the window.
 pub(crate) fn read_ahead(

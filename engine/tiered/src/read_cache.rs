@@ -12,7 +12,7 @@
 //! - Bytes are returned only if their checksum is correct.
 //! - They count as lost only if the store reports their object missing or returns corrupt bytes twice.
 //! - The extents of a segment do not overlap.
-//! - The cache exceeds its capacity only to hold a single larger batch or manifest.
+//! - The cache exceeds its capacity by at most one batch or manifest that is larger than half of it.
 
 mod entries;
 
@@ -27,7 +27,7 @@ use bytes::Bytes;
 use sakia_io::{RateLimiter, TaskPriority, blocking, now, sleep, spawn};
 use sakia_protocol::ids::{Offset, TopicIdPartition, Uuid};
 use sakia_remote::limits::TIER_PART_BYTES;
-use sakia_remote::tiered::{AbortedTxn, PartRange, SegmentManifest, SegmentPart, TieredKeySpace};
+use sakia_remote::tiered::{AbortedTxn, PartRange, SegmentManifest, SegmentPart, TieredKeySpace, has_valid_checksums};
 use sakia_remote::{ObjectKey, StoreError};
 use sakia_replica::cluster::stores::StoreHandle;
 use sakia_replica::partition::messages::RemoteClient;
@@ -46,7 +46,7 @@ use crate::with_retry;
 /// How long an entry stays pinned without being used.
 pub(crate) const PIN_TIME: Duration = Duration::from_secs(30);
 
-/// One byte in this many is reserved for the downloads that readers cannot do without.
+/// A quarter of the cache is reserved for the downloads without which a fetch would be empty.
 const RESERVE_DIVISOR: usize = 4;
 
 /// A cache holds at least this many GETs of the largest size.
@@ -202,10 +202,10 @@ impl RemoteReadCache {
         self.max_bytes.saturating_sub(entries.pinned_bytes()) / (RESERVE_DIVISOR + entries.loading_count())
     }
 
-    /// Whether a reader that holds `held_bytes` may download `length` more bytes that it could do without.
+    /// Whether a reader that holds `held_bytes` may download `length` more bytes before it needs them.
     ///
-    /// A reader may hold twice the spare space that is left. A lone reader thus gets half of the cache, and many
-    /// readers get equal shares, of which those that need less leave the rest to the others.
+    /// Spare space is the part of the cache that is neither pinned nor reserved. A reader may hold twice as much as
+    /// remains spare, so a single reader gets half of the cache and many readers get equal shares.
     pub fn has_spare(&self, requester: &Requester, held_bytes: usize, length: usize) -> bool {
         let pinned = self.entries.borrow_mut().pinned_bytes();
         let spare = self.unreserved_bytes().saturating_sub(pinned + length);
@@ -256,7 +256,7 @@ impl RemoteReadCache {
         Some(manifest)
     }
 
-    /// Looks up the extent that contains `offset`, and [pins](Self::pin) it. Returns `None` if nobody has requested it.
+    /// Looks up the extent that contains `offset`, and [pins](Self::pin) it. Returns `None` on a cache miss.
     pub fn extent(
         &self,
         requester: &Requester,
@@ -444,7 +444,7 @@ impl RemoteReadCache {
     }
 
     /// Reserves cache space for a download and, for an extent, charges the quota. Returns `false` if either is
-    /// exhausted. A download that exceeds the capacity is admitted into an empty cache.
+    /// exhausted.
     fn admit(&self, download: &Download) -> bool {
         let at = now().as_duration();
         if !download.is_manifest() && !self.quota.throttle_time(at).is_zero() {
@@ -455,11 +455,18 @@ impl RemoteReadCache {
         let reserve_used = entries.pinned_bytes().saturating_sub(self.unreserved_bytes());
         // Waiting for space is backpressure. The limit is reached only when records are evicted before they are read.
         self.metrics.cache_limit.record(reserve_used.min(reserve.saturating_sub(1)), reserve);
-        let Some(was_pinned) = entries.shrink_to(self.max_bytes.saturating_sub(download.size())) else { return false };
+        let size = download.size();
+        let shrunk = entries.shrink_to(self.max_bytes.saturating_sub(size)).or_else(|| {
+            // One very large entry is held in addition to the capacity. It would otherwise block the queue, first while
+            // it waits for an almost empty cache, and then until it has been read.
+            let largest = entries.largest_pinned_size().max(size);
+            if largest > self.max_bytes / 2 { entries.shrink_to(self.max_bytes + largest - size) } else { None }
+        });
+        let Some(was_pinned) = shrunk else { return false };
         if was_pinned {
             self.metrics.cache_limit.record_reached();
         }
-        entries.update(download.key, |entry| entry.size = download.size());
+        entries.update(download.key, |entry| entry.size = size);
         if !download.is_manifest() {
             self.quota.record(download.bytes.len(), at);
         }
@@ -601,13 +608,6 @@ impl RemoteReadCache {
         let offsets = download.offsets.clone();
         Ok(EntryState::Extent(Rc::new(Extent { segment, offsets, bytes, aborted: download.aborted.clone() })))
     }
-}
-
-fn has_valid_checksums(mut bytes: &[u8], blocks: &[SegmentPart]) -> bool {
-    let is_valid = |block: &SegmentPart| {
-        bytes.split_off(..block.length.into_usize()).is_some_and(|bytes| block.matches_checksum(bytes))
-    };
-    blocks.iter().all(is_valid) && bytes.is_empty()
 }
 
 #[cfg(test)]

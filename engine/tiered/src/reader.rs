@@ -217,7 +217,10 @@ impl<'a> SegmentReader<'a> {
             // The records for one fetch may span several small segments.
             let space = fetch.bytes_max.saturating_sub(fetch.claimed_bytes());
             let demand = cursor.fetch_bytes().min(self.cache.max_get_bytes()).min(space);
-            let ahead = read_ahead(self, offsets, cursor.window_bytes().max(demand), cursor.fetch_bytes());
+            // The first partition's records are about to be returned, so the window can begin after them.
+            let awaited = if fetch.claimed_bytes() == 0 { pending.min(demand) } else { 0 };
+            let window = (awaited + cursor.window_bytes()).max(demand);
+            let ahead = read_ahead(self, offsets, window, cursor.fetch_bytes());
             pending = pending.max(ahead.min(demand));
         }
         fetch.pending_bytes.set(fetch.pending_bytes.get() + pending);

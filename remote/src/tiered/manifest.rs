@@ -106,10 +106,12 @@ impl Binary for SegmentManifest {
     }
 }
 
-impl SegmentPart {
-    pub fn matches_checksum(&self, bytes: &[u8]) -> bool {
-        crc32c::crc32c(bytes) == self.crc32c
-    }
+/// Returns whether `bytes` consists of exactly these blocks, each with its checksum.
+pub fn has_valid_checksums(mut bytes: &[u8], blocks: &[SegmentPart]) -> bool {
+    let is_valid = |block: &SegmentPart| {
+        bytes.split_off(..block.length.into_usize()).is_some_and(|bytes| crc32c::crc32c(bytes) == block.crc32c)
+    };
+    blocks.iter().all(is_valid) && bytes.is_empty()
 }
 
 impl AbortedTxn {
@@ -121,6 +123,14 @@ impl AbortedTxn {
 impl SegmentManifest {
     fn all_blocks(&self) -> &[SegmentPart] {
         if self.blocks.is_empty() { &self.parts } else { &self.blocks }
+    }
+
+    /// Returns the blocks of one of this manifest's parts.
+    pub fn blocks_of(&self, part: &SegmentPart) -> &[SegmentPart] {
+        let all = self.all_blocks();
+        let end_of = |part: &SegmentPart| all.partition_point(|block| block.next <= part.next);
+        let previous = self.parts.iter().rfind(|earlier| earlier.next < part.next);
+        &all[previous.map_or(0, end_of)..end_of(part)]
     }
 
     /// Returns the block with the first record at or after `offsets.start`, and as many of the part's following blocks
@@ -238,6 +248,14 @@ mod tests {
         assert_eq!(range(with_blocks(), 34, 99, 0), Some((1, 5..9, 30..35)));
         assert_eq!(range(with_blocks(), 40, 99, 99), None);
         assert_eq!(range(contents(), 34, 99, 0), Some((1, 0..9, 20..35)));
+    }
+
+    #[test]
+    fn finds_blocks_of_each_part() {
+        let manifest = with_blocks();
+        for (part, blocks) in manifest.parts.iter().zip([0..1, 1..4, 4..5]) {
+            assert_eq!(manifest.blocks_of(part), &manifest.blocks[blocks]);
+        }
     }
 
     #[test]

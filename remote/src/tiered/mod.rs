@@ -12,7 +12,7 @@ pub mod manifest;
 
 pub use event::{CopiedSizes, RemoteLogEvent, RemoteSegmentMetadata, SegmentState, SegmentUpdate};
 pub use key::TieredKeySpace;
-pub use manifest::{AbortedTxn, PartRange, SegmentManifest, SegmentPart};
+pub use manifest::{AbortedTxn, PartRange, SegmentManifest, SegmentPart, has_valid_checksums};
 
 /// The internal topic that holds the metadata of remote log segments.
 pub const TIER_METADATA_TOPIC: &str = "__remote_log_metadata";

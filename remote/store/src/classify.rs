@@ -118,7 +118,7 @@ fn transport_advice(failure: HttpFailure<'_>) -> Option<&'static str> {
         None if mentions(&["corrupt message", "tls", "handshake"]) => {
             Some("the TLS handshake failed; check whether `endpoint` must begin with http:// instead of https://")
         }
-        None if mentions(&["connection refused", "unreachable", "no route", "tcp connect error"]) => {
+        None if mentions(&["connection refused", "tcp connect error", "connect timeout"]) => {
             Some("check the host and port in the `endpoint` parameter of the URL, and that the store is running")
         }
         None => None,
@@ -260,6 +260,7 @@ mod tests {
         let cases = [
             ("dns error: failed to lookup address information", "DNS"),
             ("tcp connect error: Connection refused (os error 111)", "store is running"),
+            ("client error (Connect): connect timeout after 3s", "store is running"),
             ("invalid peer certificate: UnknownIssuer", "SSL_CERT_FILE"),
             ("received corrupt message of type InvalidContentType", "http://"),
         ];

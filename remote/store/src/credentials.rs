@@ -21,6 +21,9 @@ use crate::classify::error_chain;
 const REFRESH_DELAY_MIN: Duration = Duration::from_secs(1);
 const REFRESH_DELAY_MAX: Duration = Duration::from_mins(15);
 
+/// How often credentials without an expiry are loaded.
+const RELOAD_INTERVAL: Duration = Duration::from_secs(30);
+
 /// The maximum time between attempts after a failure. The backoff starts at [`REFRESH_DELAY_MIN`].
 const RETRY_BACKOFF_MAX: Duration = Duration::from_secs(10);
 
@@ -38,8 +41,10 @@ pub(crate) type SourceError = Box<dyn Error + Send + Sync>;
 pub(crate) trait CredentialSource: Send + 'static {
     type Credentials: Clone + Send + Sync + 'static;
 
-    /// How often credentials without a known expiry are loaded.
-    const RELOAD_INTERVAL: Duration;
+    /// Returns the time from a successful load until the next one.
+    fn reload_delay(expiry: Option<SystemTime>) -> Duration {
+        expiry.map_or(RELOAD_INTERVAL, |expiry| refresh_delay(expiry, SystemTime::now()))
+    }
 
     /// Returns credentials and their expiry. If the previous ones were rejected, the source must bypass its caches.
     fn load(
@@ -153,7 +158,7 @@ async fn run_refresh_loop<S: CredentialSource>(
                     info!(bucket, "loaded the credentials of a bucket after earlier failures");
                 }
                 backoff = REFRESH_DELAY_MIN;
-                expiry.map_or(S::RELOAD_INTERVAL, |expiry| refresh_delay(expiry, SystemTime::now()))
+                S::reload_delay(expiry)
             }
             Err(error) => {
                 let error = CredentialsUnavailable(error_chain(&*error));
@@ -199,8 +204,6 @@ mod tests {
     /// Each load takes the next outcome from the test, and hangs until there is one.
     impl CredentialSource for mpsc::Receiver<Outcome> {
         type Credentials = &'static str;
-
-        const RELOAD_INTERVAL: Duration = Duration::from_hours(1);
 
         async fn load(&mut self, _: bool) -> Outcome {
             self.recv().await.unwrap()

@@ -3,16 +3,17 @@
 //! It trusts the CAs of the operating system, or those in `SSL_CERT_FILE` and `SSL_CERT_DIR`. A thread reads them
 //! again periodically, so a running broker follows a rotated CA bundle.
 
-use std::io;
+use std::pin::Pin;
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
-use hyper::Response;
-use hyper::body::{Body, Incoming};
-use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
-use hyper_util::client::legacy::connect::{CaptureConnection, HttpConnector};
-use hyper_util::client::legacy::{Client, ResponseFuture};
-use hyper_util::rt::{TokioExecutor, TokioTimer};
+use hyper::Uri;
+use hyper::body::Body;
+use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder, MaybeHttpsStream};
+use hyper_util::client::legacy::Client;
+use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{Resumption, verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
@@ -20,7 +21,9 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::{ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
 use sakia_remote::limits::{CONNECT_TIMEOUT, CONNECTION_IDLE_MAX};
+use tokio::net::TcpStream;
 use tokio::time::timeout;
+use tower_service::Service;
 use tracing::{info, warn};
 
 /// The time between two reads of the trusted certificates.
@@ -36,7 +39,7 @@ static TRUST: LazyLock<Mutex<Trust>> = LazyLock::new(|| {
     Mutex::new(trust)
 });
 
-pub(crate) type HttpsClient<B> = Client<HttpsConnector<HttpConnector>, B>;
+pub(crate) type HttpsClient<B> = Client<TimeoutConnector, B>;
 
 /// Returns a client for `http://` and `https://` URLs, with a connection pool of its own.
 pub(crate) fn client<B: Body<Data: Send> + Send>() -> HttpsClient<B> {
@@ -59,22 +62,32 @@ pub(crate) fn client<B: Body<Data: Send> + Send>() -> HttpsClient<B> {
     Client::builder(TokioExecutor::new())
         .pool_timer(TokioTimer::new())
         .pool_idle_timeout(CONNECTION_IDLE_MAX)
-        .build(connector.wrap_connector(sockets))
+        .build(TimeoutConnector(connector.wrap_connector(sockets)))
 }
 
-/// Waits for `response`, but fails if its request has no connection within [`CONNECT_TIMEOUT`]. The timeout of the
-/// sockets covers neither DNS nor the TLS handshake.
-pub(crate) async fn receive(
-    mut response: ResponseFuture,
-    connection: &CaptureConnection,
-) -> io::Result<Response<Incoming>> {
-    if let Ok(outcome) = timeout(CONNECT_TIMEOUT, &mut response).await {
-        return outcome.map_err(io::Error::other);
+/// Applies [`CONNECT_TIMEOUT`] to DNS, TCP and the TLS handshake together. A timeout on the request would not suffice,
+/// because the pool continues to connect in the background if the request gets another connection first.
+#[derive(Clone, Debug)]
+pub(crate) struct TimeoutConnector(HttpsConnector<HttpConnector>);
+
+impl Service<Uri> for TimeoutConnector {
+    type Response = MaybeHttpsStream<TokioIo<TcpStream>>;
+    type Error = Box<dyn std::error::Error + Send + Sync>;
+    type Future = Pin<Box<dyn Future<Output = Result<Self::Response, Self::Error>> + Send>>;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
+        self.0.poll_ready(context)
     }
-    if connection.connection_metadata().is_none() {
-        return Err(io::Error::new(io::ErrorKind::TimedOut, format!("connecting timed out after {CONNECT_TIMEOUT:?}")));
+
+    fn call(&mut self, uri: Uri) -> Self::Future {
+        let connecting = self.0.call(uri);
+        Box::pin(async move {
+            match timeout(CONNECT_TIMEOUT, connecting).await {
+                Ok(outcome) => outcome,
+                Err(_) => Err(format!("connect timeout after {CONNECT_TIMEOUT:?}").into()),
+            }
+        })
     }
-    response.await.map_err(io::Error::other)
 }
 
 struct Trust {

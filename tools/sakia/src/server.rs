@@ -76,6 +76,7 @@ pub(crate) fn run(args: &ServerArgs) -> Result<(), CliError> {
         sakia_io::preflight(dirs).map_err(CliError::preflight)?;
     }
     let pinning = config.has_role(ProcessRole::Broker).then(|| pinning::apply(&mut config)).transpose()?;
+    sakia_io::limit_free_memory(config.memory.budget_bytes / 64);
     let lowered = limit_connections(&mut config);
     let _ports = listeners::prepare(&mut config)?;
     let config = Arc::new(config);
@@ -233,17 +234,17 @@ fn wait(events: &Receiver<ServerEvent>, progress: &ShutdownProgress, stop: impl 
     }
 }
 
-/// Limits connections to half of the open file limit, so that idle clients cannot use up the descriptors that logs
-/// need. Returns a warning if this lowers `max.connections`.
+/// Limits connections to five eighths of the open file limit, so that idle clients cannot use up the descriptors that
+/// logs need. Returns a warning if this lowers `max.connections`.
 fn limit_connections(config: &mut BrokerConfig) -> Option<String> {
     let limit = sakia_io::open_files_limit()?;
-    let available = (limit / 2).into_usize();
+    let available = (limit / 8 * 5).into_usize();
     let requested = config.max_connections;
     config.max_connections = requested.min(available);
     (requested > available).then(|| {
         format!(
             "lowered max.connections from {requested} to {available}: the open file limit is {limit} (`ulimit -n`, or \
-                 LimitNOFILE in systemd), and half of it is reserved for logs"
+                 LimitNOFILE in systemd), and three eighths of it are reserved for logs"
         )
     })
 }

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use crate::steps::{Step, Steps, cargo};
 
-/// The number of random simulator scenarios in the gate.
-const GATE_SEEDS: u64 = 12;
+/// The number of random simulator scenarios in the gate. Any eight consecutive seeds include every kind of scenario.
+const GATE_SEEDS: u64 = 8;
 
 /// The gate draws its random scenarios from the seeds up to this one.
 const GATE_SEED_MAX: u64 = 10_000;
@@ -19,22 +19,29 @@ const FULL_FUZZ_FRAMES: u64 = 1_000_000;
 /// The name of the simulator test that runs one random scenario per seed.
 const RANDOM_SCENARIOS: &str = "seeds::random_scenarios";
 
-/// The slowest simulator tests and modules. Only the long tier runs them, but every fourth random scenario is a case of
-/// the failover matrix.
+/// The slowest tests and modules. Only the long tier runs them, but every fourth random scenario is a case of the
+/// failover matrix.
 const SLOW_TESTS: &[&str] = &[
+    "admin_changes::changes_of_a_thousand_topics_take_few_log_entries",
     "backfill::objects_of_lost_leader_are_kept_until_their_records_are_deleted",
     "failover_matrix::",
     "follower_catch_up::follower_catches_up_on_ten_minutes_in_seconds_and_reads_each_object_once",
     "follower_catch_up::follower_down_for_an_hour_fetches_only_oldest_records_directly",
     "liveness::",
+    "object_ack::records_evicted_during_bucket_outage_are_uploaded_from_disk",
+    "power_outages::transactions_survive_power_outages",
     "read_replicas::consumers_fall_back_to_leader_while_read_replica_is_unavailable",
     "read_replicas::late_read_replica_skips_old_records",
     "remote_read_amplification::consumers_that_seek_pause_or_share_a_partition_waste_little",
     "remote_read_amplification::fast_consumer_gets_parallel_gets_of_large_ranges",
     "remote_read_amplification::hundreds_of_partitions_with_small_batches_share_a_small_cache",
+    "remote_read_amplification::replay_of_sixty_partitions_downloads_each_byte_once",
     "remote_read_amplification::small_cache_on_several_shards_serves_any_fetch_size",
+    "seeds::scenarios_with_default_replication_switch_in_both_directions_and_for_a_limited_producer",
+    "store::tests::last_segment_truncated_at_any_byte_yields_prefix",
     "targeted_scenarios::",
     "tier::failed_copy_keeps_local_segment_and_is_logged_and_retried",
+    "tls::tests::storms::storm_from_one_address_drains_steadily",
 ];
 
 /// The time after which a single test counts as hung, in the gate and in the long tier.
@@ -72,7 +79,7 @@ pub(crate) fn build(steps: &mut Steps) -> bool {
 }
 
 pub(crate) fn unit_tests(steps: &mut Steps) {
-    let tests = cargo_test().args(["--lib", "--bins"]).env("SAKIA_SIM_SAMPLE", commit_number());
+    let tests = without_slow_tests(cargo_test().args(["--lib", "--bins"])).env("SAKIA_SIM_SAMPLE", commit_number());
     steps.tests("unit tests", tests.test_timeout(GATE_TEST_TIMEOUT));
 }
 
@@ -81,9 +88,13 @@ pub(crate) fn gate(steps: &mut Steps) {
     let sample = commit_number();
     let start = 1 + sample % (GATE_SEED_MAX - GATE_SEEDS);
     println!("random scenarios use seeds {start}..{}; SAKIA_SIM_SAMPLE={sample}", start + GATE_SEEDS);
-    let tests = cargo_test().args(["--tests", "--"]).args(SLOW_TESTS.iter().flat_map(|test| ["--skip", test]));
+    let tests = without_slow_tests(cargo_test().arg("--tests"));
     let tests = with_seeds(tests, start, GATE_SEEDS).env("SAKIA_SIM_SAMPLE", sample);
     steps.tests("Rust tests", tests.test_timeout(GATE_TEST_TIMEOUT));
+}
+
+fn without_slow_tests(step: Step) -> Step {
+    step.arg("--").args(SLOW_TESTS.iter().flat_map(|test| ["--skip", test]))
 }
 
 /// Runs every test except those of the simulator, with all of its seeds and cases.

@@ -314,8 +314,9 @@ pub(super) const GENERAL_KEYS: &[ConfigKey] = &[
         "",
         Effect::Set(|c, v| c.memory.request_elements_max = v.optional_usize().unwrap_or(c.memory.request_elements_max)),
         "The number of topics, partitions and other list entries that one request may have, where every 128 bytes of \
-         a string count as one more. A request with more closes its connection. The default is one for every 2 KiB \
-         of `memory.budget.bytes`, up to 1,000,000.",
+         a string count as one more. It also limits the size of a request, apart from records, to 128 bytes per \
+         entry. A request with more closes its connection. The default is one for every 2 KiB of \
+         `memory.budget.bytes`, up to 1,000,000.",
     )
     .on_any_node(),
     key(
@@ -993,9 +994,9 @@ pub(super) const GENERAL_KEYS: &[ConfigKey] = &[
         "120000",
         Effect::Set(|c, v| c.transactions.producer_id_eviction_idle = v.millis()),
         "How long a producer must have been idle before a partition may forget it because \
-         `memory.client.state.bytes` is scarce. A later retry would be appended again. Until then, new producers of \
-         the partitions with the most state are slowed down instead. The default is the Java client's \
-         `delivery.timeout.ms`.",
+         `memory.client.state.bytes` is scarce, or because it has 65,536 producers. A later retry would be appended \
+         again. Until then, new producers of the partitions with the most state are slowed down instead. The default \
+         is the Java client's `delivery.timeout.ms`.",
     ),
     key(
         "transaction.partition.verification.enable",
@@ -1226,7 +1227,7 @@ pub(super) const GENERAL_KEYS: &[ConfigKey] = &[
         "7000",
         Effect::Set(|c, v| c.authentication_timeout = v.millis()),
         "How long a client may take for each step of its TLS handshake and SASL authentication. The time for which it \
-         waits for this node does not count.",
+         waits for this node does not count. During a reconnect storm, a step may take up to four times as long.",
     )
     .on_any_node(),
     key(

@@ -38,7 +38,7 @@ struct AcceptedCommands {
 impl AcceptedCommands {
     fn add(&mut self, image: &Image, index: MetadataIndex, command: &Command) -> Result<Vec<Event>, CommandError> {
         let Some(topic_id) = command.topic_id().filter(|topic_id| !self.topics.contains(topic_id)) else {
-            return Err(CommandError::InvalidRequest { reason: "each command of a batch must concern another topic" });
+            return Err(CommandError::InvalidRequest { reason: "the commands of a batch must name distinct topics" });
         };
         let events = evaluate(image, index, command)?.events;
         let new_partitions = self.new_partitions + command.new_partition_count();

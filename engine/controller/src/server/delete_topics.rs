@@ -103,7 +103,8 @@ async fn admit(
     version: i16,
     body: &mut DeleteTopicsRequest,
 ) -> Vec<(DeleteTopicState, Resolved)> {
-    let DeleteTopicsRequest { topic_names, topics, .. } = std::mem::take(body);
+    let topic_names = std::mem::take(&mut body.topic_names);
+    let topics = std::mem::take(&mut body.topics);
     let count = topic_names.len() + topics.len();
     let named = |name: String| DeleteTopicState { name: Some(name), topic_id: Uuid::ZERO };
     let topics = topic_names.into_iter().map(named).chain(topics);

@@ -5,7 +5,6 @@ use std::future::{Future, ready};
 use std::rc::Rc;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use sakia_io::sync::notify::Notify;
 use sakia_io::sync::semaphore::Semaphore;
 use sakia_io::{Instant, TaskPriority, now, spawn};
@@ -14,11 +13,11 @@ use sakia_metadata::acl::AclOperation;
 use sakia_metadata::scram::ScramCredentials;
 use sakia_network::authentication::reject_sasl_request;
 use sakia_network::connection::{LocalFuture, Request, RequestHandler, Response};
-use sakia_network::handler_memory::{HandlerResources, INLINE_ELEMENTS_MAX};
+use sakia_network::handler_memory::HandlerResources;
 use sakia_protocol::api::ApiKey;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::codec::{Decode, Encode, WireError, decode_leading};
-use sakia_protocol::header::{encode_response, encode_response_within};
+use sakia_protocol::header::encode_response;
 use sakia_protocol::messages::alter_configs::AlterConfigsRequest;
 use sakia_protocol::messages::api_versions::{ApiVersion, ApiVersionsRequest, ApiVersionsResponse};
 use sakia_protocol::messages::incremental_alter_configs::IncrementalAlterConfigsRequest;
@@ -227,7 +226,7 @@ where
         };
     }
     match decode_within_budget(request).await {
-        Ok(body) => respond_with(request, handler(body).await).await,
+        Ok(body) => request.respond_with(handler(body).await, |_, _| ()).await,
         Err(close) => close,
     }
 }
@@ -268,7 +267,7 @@ pub(super) fn reject<'a, R: ErrorResponse>(
         match decode_within_budget::<R>(request).await {
             Ok(body) => {
                 let response = request.run_sized(move || body.error_response(error.code(), Some(message))).await;
-                respond_with(request, response).await
+                request.respond_with(response, |_, _| ()).await
             }
             Err(close) => close,
         }
@@ -299,25 +298,8 @@ fn accept_body<R: 'static>(request: &Request, decoded: Result<(R, usize), WireEr
     Ok(body)
 }
 
-/// Like [`respond`], but a large response is encoded and dropped on the blocking pool.
-async fn respond_with(request: &Request, body: impl Encode + Send + 'static) -> Response {
-    let Request { api_key, api_version, correlation_id, .. } = *request;
-    let mut frame = encode_response_within(api_key, api_version, correlation_id, &body, INLINE_ELEMENTS_MAX);
-    if frame == Err(WireError::TooManyElements) {
-        frame = request.run_blocking(move || encode_response(api_key, api_version, correlation_id, &body)).await;
-    }
-    to_response(request, frame)
-}
-
 pub(super) fn respond(request: &Request, version: i16, body: &impl Encode) -> Response {
-    to_response(request, encode_response(request.api_key, version, request.correlation_id, body))
-}
-
-fn to_response(request: &Request, frame: Result<Bytes, WireError>) -> Response {
-    match frame {
-        Ok(frame) => Response::Frame(vec![frame]),
-        Err(error) => Response::Close(format!("failed to encode the {} response: {error}", request.api_key.name())),
-    }
+    Response::encoded(request.api_key, encode_response(request.api_key, version, request.correlation_id, body))
 }
 
 /// Handles an unsupported request or version. ApiVersions gets a version 0 response with the supported range, which

@@ -101,8 +101,9 @@ pub use security::{
     CLUSTER_DENIED, check_acl_codes, describe_acls, describe_client_quotas, describe_user_scram_credentials,
 };
 
-/// The number of connections that a controller accepts for each of `max.brokers`. A broker needs four.
-const CONNECTIONS_PER_BROKER: usize = 5;
+/// The number of connections that a controller accepts for each of `max.brokers`. A broker opens three for its own
+/// requests, and up to eight for admin requests.
+const CONNECTIONS_PER_BROKER: usize = 12;
 
 /// The maximum number of admin requests in progress. Further ones wait.
 const ADMIN_REQUESTS_MAX: usize = 1_024;

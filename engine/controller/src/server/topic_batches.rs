@@ -5,7 +5,6 @@
 use std::collections::BTreeMap;
 
 use sakia_io::maybe_yield;
-use sakia_protocol::binary;
 
 use super::ApiError;
 use crate::command::TopicBatch;
@@ -15,7 +14,7 @@ use crate::{Command, Controller};
 const BATCH_ENTRIES_MAX: usize = 250;
 /// Counts all partitions of the affected topics, because brokers revisit each of them.
 const BATCH_PARTITIONS_SOFT_MAX: usize = 2_500;
-const BATCH_BYTES_SOFT_MAX: usize = 256 << 10;
+const BATCH_CONFIG_BYTES_SOFT_MAX: usize = 256 << 10;
 
 /// Calls `plan` for each entry of a request, commits the commands that it returns, and passes the outcomes to `finish`
 /// in request order. An entry without a command succeeds as it is.
@@ -33,7 +32,7 @@ pub(super) async fn commit_in_batches<Entry, Plan>(
     }
 }
 
-/// Does one step of [`commit_in_batches`].
+/// Like [`commit_in_batches`], but takes only as many entries as fit into one batch.
 pub(super) async fn commit_next_batch<Entry, Plan>(
     controller: &Controller,
     entries: &mut impl Iterator<Item = Entry>,
@@ -69,12 +68,14 @@ struct PendingBatch {
     /// A command for anything but a topic. It needs a log entry of its own, and ends the batch.
     other: Option<(usize, Command)>,
     partitions: usize,
-    bytes: usize,
+    config_bytes: usize,
 }
 
 impl PendingBatch {
     fn is_full(&self) -> bool {
-        self.other.is_some() || self.partitions >= BATCH_PARTITIONS_SOFT_MAX || self.bytes >= BATCH_BYTES_SOFT_MAX
+        self.other.is_some()
+            || self.partitions >= BATCH_PARTITIONS_SOFT_MAX
+            || self.config_bytes >= BATCH_CONFIG_BYTES_SOFT_MAX
     }
 
     fn push(&mut self, controller: &Controller, position: usize, command: Command) {
@@ -84,7 +85,12 @@ impl PendingBatch {
         };
         let existing = controller.image().topic(&topic_id).map_or(0, |topic| topic.partitions.len());
         self.partitions += existing + command.new_partition_count();
-        self.bytes += binary::encode(&command).len();
+        let config_bytes: usize = match &command {
+            Command::CreateTopic(topic) => topic.configs.iter().map(|(name, value)| name.len() + value.len()).sum(),
+            Command::SetConfigs(set) => set.changes.iter().map(|change| change.name.len() + change.value.len()).sum(),
+            _ => 0,
+        };
+        self.config_bytes += config_bytes;
         self.topics.push((position, command));
     }
 

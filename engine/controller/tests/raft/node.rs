@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use sakia_controller::command::{CreateTopic, DeleteTopic, RegisterBroker, UpdateFeatures};
+use sakia_controller::limits::LOG_RECORD_BYTES_MAX;
 use sakia_controller::{
     CommandError, Controller, ControllerConfig, Endpoint, Heartbeat, OpenError, PeerError, PeerMessage,
     PeerResponseFuture, Peers, ProposeError, TargetState,
@@ -112,6 +113,18 @@ fn new_node_activates_within_a_second_and_generates_cluster_id() {
         assert_eq!(image.controller_id, Some(BrokerId::new(3)));
         assert_eq!(controller.leader(), Some(BrokerId::new(3)));
         assert!(!image.incarnation.is_zero());
+    });
+}
+
+#[test]
+fn command_that_does_not_fit_into_a_log_record_is_rejected() {
+    run(1, async {
+        let controller = active().await;
+        join(&controller, 1, 1).await;
+        let oversized = CreateTopic { name: "x".repeat(LOG_RECORD_BYTES_MAX), ..topic(1) };
+        let outcome = controller.propose(oversized).await;
+        assert!(matches!(outcome, Err(ProposeError::Rejected(CommandError::TooMany { .. }))));
+        controller.propose(topic(1)).await.unwrap();
     });
 }
 

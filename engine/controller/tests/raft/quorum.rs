@@ -16,7 +16,7 @@ use sakia_controller::command::{CreateTopic, RegisterBroker, UnfenceBroker};
 use sakia_controller::{
     Controller, ControllerConfig, Endpoint, OpenError, PeerError, PeerMessage, PeerResponseFuture, Peers, ProposeError,
 };
-use sakia_io::sim::{Client, Crash, Machine, World, run_seeds};
+use sakia_io::sim::{Client, Crash, Machine, World, run_seeds, sample_seeds};
 use sakia_io::{Listener, Stream, TaskPriority, fs, sleep, spawn, timeout};
 use sakia_metadata::Event;
 use sakia_metadata::image::Configs;
@@ -476,7 +476,7 @@ fn fault_run(seed: u64) -> u64 {
 
 #[test]
 fn random_faults_lose_no_acknowledged_command() {
-    run_seeds(1..=20, |seed| {
+    run_seeds(sample_seeds(1..=20), |seed| {
         fault_run(seed);
     });
 }

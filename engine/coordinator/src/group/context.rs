@@ -177,9 +177,9 @@ impl GroupContext<'_> {
         self.clock.now
     }
 
-    /// Returns whether the group may grow by `bytes`.
+    /// Returns whether the group's members and assignments may grow by `bytes`.
     pub(super) fn has_memory_for(&self, bytes: usize) -> bool {
-        self.config.memory.admits_growth(self.group_bytes, bytes)
+        self.config.memory.admits_rebalance(self.group_bytes, bytes)
     }
 
     pub(super) fn respond(&mut self, ticket: Ticket, response: GroupResponse) {

@@ -83,12 +83,8 @@ impl GroupCoordinator {
         self.groups.is_empty()
     }
 
-    /// Adds this coordinator's groups and committed offsets to `counts`.
-    pub fn count(&self, counts: &mut GroupCounts) {
-        for (state, count) in &self.usage.counts.by_state {
-            *counts.by_state.entry(*state).or_default() += count;
-        }
-        counts.offsets += self.usage.counts.offsets;
+    pub fn counts(&self) -> &GroupCounts {
+        &self.usage.counts
     }
 
     /// Returns the group ID, topic, partition and value of every committed offset.

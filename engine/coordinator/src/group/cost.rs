@@ -1,7 +1,7 @@
 //! Estimates how many bytes of state and request data a step of the group coordinator processes.
 //!
 //! Heartbeats, commits and fetches of ordinary size stay below the limit for a step on a shard. So do the rebalances
-//! of small groups that subscribe by name. The time to match a regular expression is unknown, so it is unbounded.
+//! of small groups that subscribe by name. A step that may match a regular expression always exceeds the limit.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ use crate::{AppendNumber, Step};
 
 const UNBOUNDED: usize = usize::MAX;
 
-/// The cost of each member in the search for a group's next deadline, with which every step on the group ends.
+/// The cost of visiting one member. Every step on a group visits all members to find the group's next deadline.
 const MEMBER_VISIT_BYTES: usize = 16;
 
 pub(super) fn is_expensive(coordinator: &GroupCoordinator, step: Step<'_, GroupRequest>) -> bool {
@@ -33,7 +33,7 @@ pub(super) fn is_expensive(coordinator: &GroupCoordinator, step: Step<'_, GroupR
     }
 }
 
-/// Estimates the memory for a response, as far as the size of its request does not explain it.
+/// Estimates the size of the stored state that the response to a request copies.
 pub(super) fn response_bytes(coordinator: &GroupCoordinator, body: &GroupRequestBody) -> usize {
     match body {
         GroupRequestBody::List { .. } => coordinator.usage.bytes() / 4,

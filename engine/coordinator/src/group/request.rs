@@ -39,7 +39,7 @@ pub struct GroupRequest {
     pub principal: Option<ClientPrincipal>,
     /// A random UUID, unique to this request, that becomes part of any new member ID.
     pub member_uuid: Uuid,
-    /// The size up to which the sender has memory for the state that it reads. See [`GroupResponse::NeedsMemory`].
+    /// The memory that the sender has for the response. A request that needs more gets [`GroupResponse::NeedsMemory`].
     pub response_bytes_max: usize,
     /// The API-specific part of the request.
     pub body: GroupRequestBody,
@@ -244,7 +244,7 @@ pub struct GroupConfig {
     pub gauges: GroupLimitGauges,
 }
 
-/// Receive the use of the limits in [`GroupConfig`], and of `group.consumer.max.size`.
+/// The gauges for the use of the limits in [`GroupConfig`], and of `group.consumer.max.size`.
 #[derive(Clone, Debug, Default)]
 pub struct GroupLimitGauges {
     pub classic_group_size: LimitGauge,

@@ -6,7 +6,7 @@ use super::membership::{Group, GroupState};
 use crate::memory::StateCharge;
 
 /// The numbers of groups and committed offsets.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct GroupCounts {
     pub by_state: BTreeMap<GroupState, usize>,
     pub offsets: usize,

@@ -43,7 +43,7 @@ use job::{Backend, FinishedJob, Job, SendBuffers, Timeout, WriteBuffers};
 use socket::RawAddress;
 use sys::fd_index;
 pub(crate) use sys::schedule_as_bulk;
-pub use sys::{raise_open_files_limit, release_free_memory, set_thread_cpus};
+pub use sys::{limit_free_memory, raise_open_files_limit, release_free_memory, set_thread_cpus};
 
 /// The origin of the monotonic clock that all shards of the process share.
 static START: OnceLock<StdInstant> = OnceLock::new();

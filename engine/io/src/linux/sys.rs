@@ -37,6 +37,22 @@ pub fn release_free_memory() {
     }
 }
 
+/// Makes the allocator return blocks of at least `block_bytes` to the OS when they are freed, and keep at most twice as
+/// much at the end of each arena. glibc would otherwise raise both limits, to 32 and 64 MiB, after one large request.
+pub fn limit_free_memory(block_bytes: usize) {
+    #[cfg(target_env = "gnu")]
+    {
+        let block_bytes = libc::c_int::try_from(block_bytes.min(32 << 20)).expect("32 MiB fit into an int");
+        // SAFETY: The calls have no preconditions. They only set parameters of the allocator, under its lock.
+        unsafe {
+            libc::mallopt(libc::M_MMAP_THRESHOLD, block_bytes);
+            libc::mallopt(libc::M_TRIM_THRESHOLD, 2 * block_bytes);
+        }
+    }
+    #[cfg(not(target_env = "gnu"))]
+    let _ = block_bytes;
+}
+
 /// Calls a closure with a borrowed descriptor wrapped as a `std::fs::File`.
 pub(super) fn with_file<R>(fd: BorrowedFd<'_>, action: impl FnOnce(&File) -> R) -> R {
     // SAFETY: The descriptor is borrowed for the whole call, and `ManuallyDrop` prevents it from being closed.

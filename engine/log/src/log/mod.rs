@@ -410,6 +410,7 @@ impl Log {
     /// Starts leadership in `epoch`. The epoch is added to the leader epoch cache on its first append.
     pub fn begin_epoch(&self, epoch: LeaderEpoch) {
         self.0.epochs.borrow_mut().begin(epoch);
+        self.0.producers.borrow_mut().state.is_leader = true;
     }
 
     // Appends
@@ -470,6 +471,7 @@ impl Log {
         let before = self.log_end_offset();
         check_continues(before, self.latest_epoch(), batches, gap_policy)?;
         self.0.epochs.borrow_mut().leading = None;
+        self.0.producers.borrow_mut().state.is_leader = false;
         let context = AppendContext { now_ms: wall_clock_ms(), now: now(), is_replicated: true };
         let appended = walk(batches).try_for_each(|batch| self.append(&batch.header, batch.head, batch.body, context));
         self.0.writer.on_appended();
@@ -706,12 +708,13 @@ impl Log {
     }
 
     /// Returns how a leader must slow down the producer of a client's batch. That is necessary only if the log does not
-    /// know the producer yet, and the memory for producer state is scarce.
+    /// know the producer yet, and either the log or its shard has too many producers.
     pub fn throttle_new_producer(&self, batch: &BatchHeader) -> Option<ProducerThrottle> {
-        let memory = &self.0.resources.producer_memory;
-        let producer = batch.producer.filter(|producer| memory.is_scarce() && producer.base_sequence.is_some())?;
-        let is_known = self.with_producers(|producers| producers.producer(producer.id).is_some());
-        if is_known { None } else { memory.throttle(self.producer_bytes()) }
+        let producer = batch.producer.filter(|producer| producer.base_sequence.is_some())?;
+        let mut producers = self.0.producers.borrow_mut();
+        let throttle = self.0.resources.producer_memory.admit(&self.0.health.id, &mut producers.state, producer.id);
+        self.0.producer_share.resize(producers.state.bytes());
+        throttle
     }
 
     pub(crate) fn producer_bytes(&self) -> usize {

@@ -7,20 +7,26 @@
 //! | --- | --- |
 //! | above 3/4 | Idle producers are evicted. The first batch of a new producer is acknowledged with a delay. |
 //! | above 15/16 | New producers are rejected with a retriable error. |
-//! | above 1 | Active producers are evicted too. Followers cannot reject producers, so this is the only hard bound. |
+//! | above 1 | Followers evict active producers too, because they cannot reject new ones. |
+//! | above 4 | So do leaders. Only markers and the batches of coordinators, which are not rejected, get this far. |
 //!
-//! All of this applies only to the logs that hold more than a fair share, so a flood of producers does not affect
-//! other partitions. Producers that have been idle for much longer are evicted from any log.
+//! All of this applies only to the logs that hold more than a fair share, so that a flood of producers spares other
+//! partitions. Producers that have been idle for much longer are evicted from any log.
 
 use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
 use sakia_io::sync::notify::Notify;
-use sakia_io::{Instant, maybe_yield, now, sleep, timeout};
+use sakia_io::{Instant, LogRateLimiter, maybe_yield, now, timeout};
 use sakia_metrics::LimitGauge;
+use sakia_protocol::ids::ProducerId;
+use tracing::warn;
 
+use super::ProducerState;
 use crate::Log;
+use crate::health::LogId;
+use crate::limits::PRODUCER_IDS_RETAINED;
 
 /// The longest delay of a new producer's response. The producer must be able to retry a rejected batch while the leader
 /// still holds back its later ones.
@@ -30,13 +36,14 @@ pub const NEW_PRODUCER_DELAY_MAX: Duration = Duration::from_secs(3);
 /// minutes, long after the Java client and librdkafka have both stopped retrying.
 const LONG_IDLE_FACTOR: u32 = 10;
 
-/// How often idle producers are looked for while memory is scarce.
+/// The interval between eviction passes while memory is scarce.
 const EVICTION_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The shortest pause between two eviction passes. It matters if open transactions exceed the capacity.
-const EVICTION_PAUSE_MIN: Duration = Duration::from_millis(10);
+/// The multiple of the capacity above which leaders evict active producers. It allows for a second batch from every
+/// producer that was admitted with one.
+const OVERDRAFT_FACTOR: usize = 4;
 
-/// How a leader must treat the first batch of a producer while memory is scarce.
+/// How a leader must treat the first batch of a producer when it has too many.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ProducerThrottle {
     /// How long the response must be held back.
@@ -49,16 +56,24 @@ pub struct ProducerMemory {
     /// `producer.id.eviction.idle.ms`.
     min_idle: Duration,
     in_use: Cell<usize>,
-    /// The size to which the last eviction pass has tried to shrink the largest logs' state.
+    /// The size of a log's state above which its new producers are throttled. Each eviction pass sets it.
     fair_share: Cell<usize>,
     grown: Notify,
     gauge: LimitGauge,
+    log_limiter: LogRateLimiter,
 }
 
 impl ProducerMemory {
     pub fn new(capacity_bytes: usize, min_idle: Duration, gauge: LimitGauge) -> Rc<Self> {
-        let fair_share = Cell::new(usize::MAX);
-        Rc::new(Self { capacity_bytes, min_idle, in_use: Cell::new(0), fair_share, grown: Notify::default(), gauge })
+        Rc::new(Self {
+            capacity_bytes,
+            min_idle,
+            in_use: Cell::new(0),
+            fair_share: Cell::new(usize::MAX),
+            grown: Notify::default(),
+            gauge,
+            log_limiter: LogRateLimiter::default(),
+        })
     }
 
     pub fn unlimited() -> Rc<Self> {
@@ -74,12 +89,30 @@ impl ProducerMemory {
         self.gauge.record(self.in_use(), self.capacity_bytes);
     }
 
-    pub(crate) fn is_scarce(&self) -> bool {
+    fn is_scarce(&self) -> bool {
         self.in_use() > self.sixteenths(12)
     }
 
+    /// Returns how the leader of `log` must treat a batch of producer `id`. This may evict idle producers from `state`.
+    pub(crate) fn admit(&self, log: &LogId, state: &mut ProducerState, id: ProducerId) -> Option<ProducerThrottle> {
+        if (!self.is_scarce() && state.len() < PRODUCER_IDS_RETAINED) || state.entries.contains_key(&id) {
+            return None;
+        }
+        if state.admit_new_producer(second_before(self.min_idle)) {
+            return self.throttle(state.bytes());
+        }
+        if let Some(rejected) = self.log_limiter.record(1, now().as_duration()) {
+            warn!(
+                topic = %log.topic, partition = %log.key.partition, producers = state.len(), rejected,
+                "rejecting new producers because the partition has too many active ones. Reuse producers, add \
+                 partitions, or lower producer.id.eviction.idle.ms"
+            );
+        }
+        Some(ProducerThrottle { delay: NEW_PRODUCER_DELAY_MAX, is_rejected: true })
+    }
+
     /// Returns how to treat a new producer of a log whose state takes `log_bytes`.
-    pub(crate) fn throttle(&self, log_bytes: usize) -> Option<ProducerThrottle> {
+    fn throttle(&self, log_bytes: usize) -> Option<ProducerThrottle> {
         if !self.is_scarce() || log_bytes <= self.fair_share.get() {
             return None;
         }
@@ -96,23 +129,29 @@ impl ProducerMemory {
     pub async fn run_eviction_loop(self: Rc<Self>, logs: impl Fn() -> Vec<Log>) {
         loop {
             self.wait_until_above(self.sixteenths(12)).await;
-            let started_at = now();
             self.evict(&logs()).await;
-            sleep(EVICTION_PAUSE_MIN.max(now() - started_at)).await;
-            let _ = timeout(EVICTION_INTERVAL, self.wait_until_above(self.capacity_bytes)).await;
+            // What this pass could not evict must not start the next one early.
+            let urgent_bytes = self.capacity_bytes.max(self.in_use() + self.sixteenths(1));
+            let _ = timeout(EVICTION_INTERVAL, self.wait_until_above(urgent_bytes)).await;
         }
     }
 
     async fn evict(&self, logs: &[Log]) {
-        let idle_since = |idle: Duration| to_second(now()).saturating_sub(whole_seconds(idle));
-        evict_from(logs, 0, idle_since(self.min_idle * LONG_IDLE_FACTOR)).await;
-        let sizes = || logs.iter().map(Log::producer_bytes).collect();
-        self.fair_share.set(fair_share(sizes(), self.sixteenths(11)));
-        evict_from(logs, self.fair_share.get(), idle_since(self.min_idle)).await;
+        let share_of = |count| fair_share(logs.iter().map(Log::producer_bytes).collect(), self.sixteenths(count));
+        evict_from(logs, 0, second_before(self.min_idle * LONG_IDLE_FACTOR)).await;
+        let share = share_of(11);
+        evict_from(logs, share, second_before(self.min_idle)).await;
         if self.in_use() > self.capacity_bytes {
             self.gauge.record_reached();
-            evict_from(logs, fair_share(sizes(), self.sixteenths(14)), u32::MAX).await;
+            let followers: Vec<Log> =
+                logs.iter().filter(|log| !log.with_producers(|state| state.is_leader)).cloned().collect();
+            evict_from(&followers, share_of(14), u32::MAX).await;
         }
+        if self.in_use() / OVERDRAFT_FACTOR > self.capacity_bytes {
+            evict_from(logs, share_of(14), u32::MAX).await;
+        }
+        // If each log could still grow to its share, floods of one log after another would add up.
+        self.fair_share.set(if self.in_use() > self.capacity_bytes { share_of(1) } else { share });
     }
 
     async fn wait_until_above(&self, bytes: usize) {
@@ -147,11 +186,12 @@ fn fair_share(mut sizes: Vec<usize>, mut total: usize) -> usize {
 }
 
 pub(super) fn to_second(time: Instant) -> u32 {
-    whole_seconds(time.as_duration())
+    u32::try_from(time.as_duration().as_secs()).unwrap_or(u32::MAX)
 }
 
-fn whole_seconds(duration: Duration) -> u32 {
-    u32::try_from(duration.as_secs()).unwrap_or(u32::MAX)
+/// Returns the second of the monotonic clock that was current `age` ago.
+fn second_before(age: Duration) -> u32 {
+    to_second(Instant::from_duration(now().as_duration().saturating_sub(age)))
 }
 
 /// The part of the memory that one log uses.

@@ -42,7 +42,9 @@ pub(crate) use memory::ProducerMemoryShare;
 pub use memory::{NEW_PRODUCER_DELAY_MAX, ProducerMemory, ProducerThrottle};
 use stored::{FULL_PRODUCER_BYTES, PRODUCER_BYTES, StoredProducer};
 
-use crate::limits::{OPEN_TRANSACTIONS_MAX, PRODUCER_IDS_MAX, PRODUCER_WINDOW_BATCHES};
+use crate::limits::{
+    OPEN_TRANSACTIONS_MAX, PRODUCER_IDS_ADMITTED, PRODUCER_IDS_MAX, PRODUCER_IDS_RETAINED, PRODUCER_WINDOW_BATCHES,
+};
 use crate::txn_index::AbortedTxn;
 
 /// Metadata of an appended batch, retained for duplicate detection.
@@ -198,6 +200,10 @@ pub struct ProducerState {
     open: BTreeMap<Offset, ProducerId>,
     /// The second at which the producers of the next batches count as active.
     clock: u32,
+    /// The `idle_since` of the last call of [`Self::admit_new_producer`] that searched for idle producers.
+    last_idle_since: u32,
+    /// Whether this broker leads the partition, and can thus reject new producers instead of evicting active ones.
+    pub(crate) is_leader: bool,
 }
 
 impl PartialEq for ProducerState {
@@ -342,7 +348,8 @@ impl ProducerState {
             }
             Some(compact) => compact.entry().into_owned(),
             None => {
-                if self.len() >= PRODUCER_IDS_MAX {
+                let producers_max = if self.is_leader { PRODUCER_IDS_MAX } else { PRODUCER_IDS_RETAINED };
+                if self.len() >= producers_max {
                     // Evicting in bulk amortizes the sort.
                     self.evict(self.bytes() / 8 * 7, u32::MAX);
                 }
@@ -352,6 +359,16 @@ impl ProducerState {
         let output = change(&mut entry);
         self.insert(producer.id, entry);
         output
+    }
+
+    /// Returns whether a leader may accept another producer. If there are many, it first evicts some that were last
+    /// active before the second `idle_since`.
+    fn admit_new_producer(&mut self, idle_since: u32) -> bool {
+        if self.len() >= PRODUCER_IDS_RETAINED && self.last_idle_since != idle_since {
+            self.last_idle_since = idle_since;
+            self.evict(self.bytes() / self.len() * (PRODUCER_IDS_RETAINED / 8 * 7), idle_since);
+        }
+        self.len() < PRODUCER_IDS_ADMITTED
     }
 
     /// Sets the time at which the producers of the next batches count as active.
@@ -643,11 +660,11 @@ mod tests {
         };
         let mut producers = ProducerState::default();
         let open = i64::try_from(OPEN_TRANSACTIONS_MAX).unwrap();
-        let bound = i64::try_from(PRODUCER_IDS_MAX).unwrap();
+        let bound = i64::try_from(PRODUCER_IDS_RETAINED).unwrap();
         for id in 0..=bound {
             producers.record(&if id < open { transactional(id) } else { batch(id, 0, 0, 1, id) }, None);
         }
-        assert!(producers.len() < PRODUCER_IDS_MAX);
+        assert!(producers.len() < PRODUCER_IDS_RETAINED);
         assert_eq!(code(producers.check(&transactional(bound + 1))), 89);
         assert_eq!(code(producers.check(&transactional(0))), 0);
         producers.evict(0, u32::MAX);
@@ -728,12 +745,25 @@ mod tests {
     #[test]
     fn least_recently_active_producers_are_evicted_at_limit() {
         let mut producers = ProducerState::default();
-        let bound = i64::try_from(PRODUCER_IDS_MAX).unwrap();
+        let bound = i64::try_from(PRODUCER_IDS_RETAINED).unwrap();
         for id in 0..=bound {
             producers.record(&batch(id, 0, 0, 1, id), None);
         }
-        assert!(producers.len() <= PRODUCER_IDS_MAX);
+        assert!(producers.len() <= PRODUCER_IDS_RETAINED);
         assert!(producers.producer(ProducerId::new(0)).is_none());
         assert!(producers.producer(ProducerId::new(bound)).is_some());
+    }
+
+    #[test]
+    fn leader_rejects_new_producers_at_limit_until_others_are_idle() {
+        let mut producers = ProducerState { is_leader: true, clock: 100, ..ProducerState::default() };
+        for id in 0..i64::try_from(PRODUCER_IDS_ADMITTED).unwrap() {
+            assert!(producers.admit_new_producer(100));
+            producers.record(&batch(id, 0, 0, 1, id), None);
+        }
+        assert!(!producers.admit_new_producer(100));
+        assert_eq!(producers.len(), PRODUCER_IDS_ADMITTED);
+        assert!(producers.admit_new_producer(101));
+        assert_eq!(producers.len(), PRODUCER_IDS_RETAINED / 8 * 7);
     }
 }

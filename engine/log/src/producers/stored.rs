@@ -8,8 +8,8 @@ use sakia_protocol::ids::{Offset, OffsetDelta, ProducerEpoch};
 
 use super::{BatchMetadata, ProducerEntry};
 
-/// The memory that every producer takes in the B-tree. Producer IDs arrive in ascending order, which leaves the nodes
-/// about half full.
+/// The memory that every producer takes in the B-tree, including inner nodes. An entry has 40 bytes, but ascending
+/// producer IDs and evictions leave the nodes about half full.
 pub(super) const PRODUCER_BYTES: usize = 88;
 const _: () = assert!(2 * (size_of::<i64>() + size_of::<StoredProducer>()) < PRODUCER_BYTES);
 

@@ -40,10 +40,12 @@ const READ_BYTES_MIN: usize = 512;
 /// How often a connection that holds reserved memory checks that it is still using it.
 const PROGRESS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// While other connections wait for memory, a connection is closed if it receives less than one of `PROGRESS_PARTS`
-/// parts of its frame within this many check intervals. At that rate, the frame would take over five minutes.
-const STALLED_CHECKS_MAX: u32 = 5;
+/// A connection makes progress each time that it has received the size of its frame divided by this.
 const PROGRESS_PARTS: usize = 64;
+
+/// While other connections wait for memory, a connection is closed if it makes no progress within this many check
+/// intervals. At that rate, its frame would take over five minutes.
+const STALLED_CHECKS_MAX: u32 = 5;
 
 /// Replaces `STALLED_CHECKS_MAX` for a frame that has counted as arrived.
 const ARRIVED_STALLED_CHECKS_MAX: u32 = 1;
@@ -52,8 +54,8 @@ const ARRIVED_STALLED_CHECKS_MAX: u32 = 1;
 const ARRIVAL_CHECK_INTERVAL_MIN: Duration = Duration::from_micros(500);
 const ARRIVAL_CHECK_INTERVAL_MAX: Duration = Duration::from_millis(100);
 
-/// The kernel collects at most `REGULAR_REQUEST_BYTES_MAX` of a frame. That much counts as the arrival of a frame of up
-/// to this size.
+/// The largest frame that can count as arrived. The kernel collects only `REGULAR_REQUEST_BYTES_MAX` of a frame, so a
+/// larger one counts as arrived once that much of it is there.
 const ARRIVED_FRAME_BYTES_MAX: usize = 16 << 20;
 
 /// A receive buffer together with its share of the budget.
@@ -317,7 +319,7 @@ impl<'a> FrameReader<'a> {
         let has_arrived = self.memory.is_for_arrived(self.class, reservation);
         let checks_max = if has_arrived { ARRIVED_STALLED_CHECKS_MAX } else { STALLED_CHECKS_MAX };
         if received < needed && self.progress.checks_since_progress > checks_max && reservation.has_waiters() {
-            reservation.promote_newest_waiter();
+            reservation.pool().reorder_waiters();
             return Err(CloseReason::Rejected(format!(
                 "the client stalled after {received} of the {needed} bytes of a request while other connections were \
                  waiting for request memory (queued.max.request.bytes)"

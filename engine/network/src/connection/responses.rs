@@ -136,7 +136,7 @@ impl<H: RequestHandler> ResponseWriter<'_, H> {
         let buffers = std::mem::take(&mut self.buffers);
         match either(self.connection.transport.send_all(buffers), wait_until_blocking_others(self.memory)).await {
             Either::Left(sent) => sent.map_err(|_| CloseReason::Disconnected)?,
-            Either::Right(()) => return Err(too_slow()),
+            Either::Right(()) => return Err(reject_slow_client(self.memory)),
         };
         let sent_at = now();
         for (InFlightRequest { label, position, bytes, arrived_at, stats }, length) in self.unsent.drain(..) {
@@ -202,7 +202,8 @@ async fn wait_until_blocking_others(memory: &ConnectionMemory) {
     }
 }
 
-fn too_slow() -> CloseReason {
+fn reject_slow_client(memory: &ConnectionMemory) -> CloseReason {
+    memory.report_slow_client();
     let reason = "the client was slow to read its responses while other requests waited for memory.handler.bytes";
     CloseReason::Rejected(reason.to_owned())
 }
@@ -232,7 +233,7 @@ async fn send_in_chunks(
         }
         let started_at = now();
         if started_at >= deadline && memory.is_contended() {
-            return Err(too_slow());
+            return Err(reject_slow_client(memory));
         }
         let mut sending = pin!(connection.transport.send_all(chunk));
         let sent = loop {
@@ -240,7 +241,7 @@ async fn send_in_chunks(
                 break sent;
             }
             if memory.is_contended() {
-                return Err(too_slow());
+                return Err(reject_slow_client(memory));
             }
             let stalled = now() - started_at;
             if stalled >= idle_timeout || (stalled >= SEND_STALL_TIMEOUT && permit.is_some_and(Permit::has_waiters)) {

@@ -326,6 +326,17 @@ fn hundreds_of_stalled_senders_do_not_delay_a_new_producer() {
 }
 
 #[test]
+fn senders_that_stall_late_in_large_requests_delay_only_large_requests_and_only_briefly() {
+    let fixture = Fixture::new(32 * MIB);
+    let _stalled: Vec<_> = (0..10).map(|_| fixture.stall(4 * MIB, 3 * MIB)).collect();
+    fixture.world.run_for(SECOND);
+    for (bytes, limit) in [(MIB, SECOND / 10), (4 * MIB, 3 * SECOND)] {
+        let (is_done, _producer) = fixture.send(ApiKey::Produce, vec![bytes]);
+        fixture.wait_for(&is_done, limit);
+    }
+}
+
+#[test]
 fn producer_on_a_slow_link_is_not_closed_while_others_wait() {
     let fixture = Fixture::new(0);
     let producer = fixture.world.spawn_client(&fixture.clients, async {

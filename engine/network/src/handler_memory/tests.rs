@@ -118,7 +118,7 @@ fn request_holds_its_elements_and_then_its_response_until_that_is_sent() {
             assert_eq!(resources.used_bytes(), expected);
             sleep(Duration::from_secs(60)).await;
             assert_eq!(resources.used_bytes(), 16 * MIB);
-            assert!(receive(&stream, 16 * MIB).await.is_some(), "a slow client is kept while nobody waits");
+            assert!(receive(&stream, 16 * MIB).await.is_some(), "a slow client is kept while no request waits");
             sleep(Duration::from_secs(1)).await;
             assert_eq!(resources.used_bytes(), 0);
         }
@@ -138,23 +138,43 @@ fn request_waits_only_for_those_of_its_own_size() {
 }
 
 #[test]
-fn too_many_elements_close_the_connection_and_reach_the_limit() {
+fn too_many_elements_close_the_connection_but_do_not_count_as_reaching_the_limit() {
     run(async |Fixture { resources, limits }| {
         assert!(receive(&send("", ELEMENTS_MAX * 9 / 10).await, 1).await.is_some());
-        assert_eq!(limits.take_peaks(), [("socket.request.max.elements", 90)]);
+        assert_eq!(limits.take_peaks(), [("memory.handler.bytes", 0), ("socket.request.max.elements", 90)]);
         assert_eq!(receive(&send("", ELEMENTS_MAX + 1).await, 1).await, None);
-        assert_eq!(limits.take_peaks(), [("socket.request.max.elements", 100)]);
+        assert_eq!(limits.take_peaks(), [("memory.handler.bytes", 0), ("socket.request.max.elements", 99)]);
         assert_eq!(resources.used_bytes(), 0);
     });
 }
 
 #[test]
 fn client_that_does_not_read_is_closed_once_another_waits() {
-    run(async |_| {
+    run(async |Fixture { limits, .. }| {
         let hog = send(&format!("respond={}", 16 * MIB), 1).await;
         assert!(receive(&send("", 5000).await, 1).await.is_some_and(|seconds| seconds <= 5));
         assert_eq!(receive(&hog, 16 * MIB).await, None);
+        assert_eq!(limits.take_peaks()[0], ("memory.handler.bytes", 100));
     });
+}
+
+#[test]
+fn request_does_not_wait_for_each_of_many_clients_that_do_not_read() {
+    // With 4,096 elements, the slow clients also exhaust the regular pool while they wait for the large one.
+    for (hog_elements, elements) in [(1, 5000), (4096, 1000)] {
+        run(move |_| async move {
+            let mut hogs = Vec::new();
+            for _ in 0..20 {
+                hogs.push(send(&format!("reserve={CAPACITY} respond={}", 16 * MIB), hog_elements).await);
+            }
+            let streams = [send("", elements).await, send("", elements).await, send("", elements).await];
+            let sent_at = now();
+            for stream in &streams {
+                assert!(receive(stream, 1).await.is_some());
+            }
+            assert!(now() - sent_at < Duration::from_secs(6));
+        });
+    }
 }
 
 #[test]
@@ -225,12 +245,13 @@ fn producer_that_does_not_read_its_small_responses_is_closed_once_another_waits(
 fn requests_that_outlive_their_connection_do_not_wait_for_finished_ones() {
     run(|fixture| async move {
         let connection = Rc::new(ConnectionMemory::new(fixture.resources.clone()));
+        let client = IpAddr::from([10, 0, 0, 1]);
         let [unsent, second, third] = [1, 2, 3].map(|position| connection.open(position, ApiKey::CreateTopics));
-        unsent.grow(CAPACITY).await;
+        unsent.grow(CAPACITY, client).await;
         drop(unsent);
         connection.close();
         for account in [second, third] {
-            account.grow(CAPACITY).await;
+            account.grow(CAPACITY, client).await;
             assert_eq!(fixture.resources.used_bytes(), CAPACITY);
         }
         assert_eq!(fixture.resources.used_bytes(), 0);

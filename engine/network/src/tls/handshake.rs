@@ -69,7 +69,12 @@ impl TlsAcceptor {
         socket.read_record(|bytes| attempt.record_buffers(bytes)).await?;
         // A queued connection keeps only its ClientHello.
         socket.incoming = BytesMut::from(&socket.incoming[..]);
-        let admission = attempt.wait_for_node(socket.unless_closed(attempt.admit_handshake())).await?;
+        let admit = async {
+            // The first record ends the first step, even if it is only a part of the ClientHello.
+            attempt.record_step();
+            socket.unless_closed(attempt.admit_handshake()).await
+        };
+        let admission = attempt.wait_for_node(admit).await?;
         // The box keeps the state of the remaining steps out of the connections that are queued.
         Box::pin(self.complete(socket, attempt, admission)).await
     }
@@ -81,10 +86,8 @@ impl TlsAcceptor {
         admission: HandshakeAdmission,
     ) -> Result<(Transport, Principal), HandshakeError> {
         let endpoint = self.0.current();
-        // The first record ends the first step, even if it is only a part of the ClientHello.
-        attempt.record_step();
         let mut step = attempt.wait_for_node(socket.advance(endpoint.accept()?, attempt.offload())).await?;
-        let slot = attempt.record_handshake_started(admission);
+        attempt.record_handshake_started(admission);
         let handshake = loop {
             let handshake = socket.send(step).await?;
             if handshake.is_complete() {
@@ -96,12 +99,11 @@ impl TlsAcceptor {
                 socket.advance(handshake, attempt.offload()).await
             };
             step = attempt.wait_for_node(advance).await?;
-            if !step.outgoing.is_empty() || step.handshake.is_complete() {
+            if step.result.is_ok() && (!step.outgoing.is_empty() || step.handshake.is_complete()) {
                 attempt.record_step();
             }
         };
         attempt.record_handshake_completed();
-        drop(slot);
         let principal = endpoint.principal(handshake.peer_certificate());
         let transport = socket.finish(handshake)?;
         match principal {

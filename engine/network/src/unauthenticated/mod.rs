@@ -41,8 +41,12 @@ const QUIET_ADDRESS_CONNECTIONS_MAX: usize = 16;
 /// The listener is flooded while this many more of its recent handshakes have been abandoned than completed.
 const FLOOD_HANDSHAKES_MIN: usize = 128;
 
-/// The time that a peer has for a step even during a flood, and after which it counts as stalled at a connection limit.
+/// A step that takes a peer this long is slow. No peer is treated as stalled sooner, even during a flood.
 const RESPONSE_TIME_MIN: Duration = Duration::from_secs(1);
+
+/// While other peers complete slow steps, a step may take this many times the timeout. A process that runs thousands of
+/// clients serves them one after another, so a late response on one connection predicts late responses on the others.
+const EXTENDED_TIMEOUT_FACTOR: u32 = 4;
 
 /// How often an extended deadline is checked, and how often a queued handshake looks for one to evict.
 const OVERDUE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -73,9 +77,9 @@ pub enum AbortReason {
 struct AddressQueues {
     /// Only the first connection waits for a handshake slot, so addresses take turns.
     admission: Rc<Semaphore>,
-    /// The same for the blocking pool.
+    /// Only the first connection waits for the blocking pool.
     processing: Rc<Semaphore>,
-    /// The same for the evaluation of SASL messages.
+    /// Only the first connection waits for the evaluation of its SASL message.
     sasl: Rc<Semaphore>,
 }
 
@@ -84,6 +88,8 @@ struct Entry {
     address: IpAddr,
     queues: Rc<AddressQueues>,
     timer: RefCell<StepTimer>,
+    /// Held from the start of the TLS handshake until it is complete or its deadline is extended.
+    handshake_slot: Cell<Option<Permit>>,
     excess_bytes: Cell<usize>,
     eviction: Cell<Option<AbortReason>>,
     evicted: Notify,
@@ -109,6 +115,8 @@ struct State {
     /// Rises with each handshake that is abandoned, and falls with each one that is completed.
     abandoned_handshakes: usize,
     last_abandoned_at: Instant,
+    /// Deadlines are extended until this time. Each slow step that is completed extends them by its own duration.
+    extended_until: Instant,
 }
 
 impl State {
@@ -190,6 +198,7 @@ impl UnauthenticatedConnections {
             address,
             queues,
             timer: RefCell::new(StepTimer::new(now())),
+            handshake_slot: Cell::new(None),
             excess_bytes: Cell::new(0),
             eviction: Cell::new(None),
             evicted: Notify::default(),
@@ -199,8 +208,8 @@ impl UnauthenticatedConnections {
         Attempt { connections: self.clone(), entry }
     }
 
-    /// Makes room at a connection limit. Returns `false` if there is no connection to evict. The connection closes when
-    /// its task next runs.
+    /// Evicts a connection because a connection limit is reached. Returns `false` if there is none. The connection
+    /// closes when its task next runs.
     pub fn evict_one(&self) -> bool {
         let mut state = self.state.borrow_mut();
         let Some(oldest) = state.all.oldest_of_busiest() else { return false };
@@ -237,8 +246,8 @@ impl UnauthenticatedConnections {
         }
     }
 
-    /// Spares a peer that has had no time to respond. Evictions count as abandoned handshakes, so a storm of distant
-    /// clients would otherwise keep the listener flooded, and none of them would succeed.
+    /// Evicts the oldest handshake of the busiest address, but only if it has stalled. An eviction counts as an
+    /// abandoned handshake, so evicting sooner would let a storm of distant clients keep the listener flooded.
     fn evict_stalled_handshake(&self) {
         let mut state = self.state.borrow_mut();
         // If most slots belong to handshakes that have yet to be started, an eviction gains nothing.
@@ -284,7 +293,7 @@ impl Attempt {
     }
 
     async fn wait_for_deadline(&self) -> AbortReason {
-        let Entry { id, address, timer, .. } = &*self.entry;
+        let Entry { id, address, timer, handshake_slot, .. } = &*self.entry;
         let timeout = self.connections.timeout;
         loop {
             let now = now();
@@ -292,7 +301,12 @@ impl Attempt {
             if now >= check_at {
                 let peer_time = timer.borrow().peer_time(now);
                 if peer_time >= timeout {
-                    return AbortReason::TimedOut(timeout);
+                    let is_extended = now < self.connections.state.borrow().extended_until;
+                    if !is_extended || peer_time >= timeout * EXTENDED_TIMEOUT_FACTOR {
+                        return AbortReason::TimedOut(timeout);
+                    }
+                    // Any peer can cause an extension, so it must not delay the handshakes that are queued.
+                    handshake_slot.set(None);
                 }
                 let is_queued = self.connections.state.borrow().queued.contains(*address, *id);
                 if self.connections.is_flooded() && (is_queued || peer_time >= RESPONSE_TIME_MIN) {
@@ -322,7 +336,11 @@ impl Attempt {
 
     /// Renews the deadline, because the latest message has completed a step. The number of steps must be bounded.
     pub(crate) fn record_step(&self) {
-        self.entry.timer.borrow_mut().start_next_step(now());
+        let now = now();
+        let peer_time = self.entry.timer.borrow_mut().start_next_step(now);
+        if peer_time >= RESPONSE_TIME_MIN {
+            self.update(|state| state.extended_until = state.extended_until.max(now + peer_time));
+        }
     }
 
     /// Returns how much of the timeout the peer has used in its slowest step.
@@ -355,20 +373,22 @@ impl Attempt {
         self.update(|state| state.queued.set(*address, *id, true));
         let _first_of_address = queues.admission.acquire_one().await;
         let slot = self.connections.acquire_handshake_slot(*address).await;
-        // The address's handshakes in progress go first. They must not wait for the next queue, so the turn is dropped.
+        // This lets the address's handshakes in progress go first. Holding the turn would block them during the wait
+        // for `first_steps`.
         drop(self.wait_for_turn().await);
         let turn = self.connections.first_steps.acquire_one().await;
         self.update(|state| state.queued.set(*address, *id, false));
         HandshakeAdmission { slot, _turn: turn }
     }
 
-    /// Records that the first message has been processed. Returns the slot, which the rest of the handshake holds.
-    pub(crate) fn record_handshake_started(&self, admission: HandshakeAdmission) -> Permit {
+    /// Records that the first message has been processed, which lets the next handshake start.
+    pub(crate) fn record_handshake_started(&self, admission: HandshakeAdmission) {
         self.update(|state| state.handshaking.set(self.entry.address, self.entry.id, true));
-        admission.slot
+        self.entry.handshake_slot.set(Some(admission.slot));
     }
 
     pub(crate) fn record_handshake_completed(&self) {
+        self.entry.handshake_slot.set(None);
         self.update(|state| {
             state.handshaking.set(self.entry.address, self.entry.id, false);
             state.abandoned_handshakes = state.abandoned_handshakes.saturating_sub(1);

@@ -46,10 +46,12 @@ impl StepTimer {
         self.is_paused = false;
     }
 
-    /// Starts the next step, as of the start of the latest pause.
-    pub(super) fn start_next_step(&mut self, now: Instant) {
-        self.longest_step = self.longest_step.max(self.peer_time(now));
+    /// Starts the next step, as of the start of the latest pause. Returns the peer's time for the completed one.
+    pub(super) fn start_next_step(&mut self, now: Instant) -> Duration {
+        let peer_time = self.peer_time(now);
+        self.longest_step = self.longest_step.max(peer_time);
         self.started_at = self.paused_at;
         self.paused_for = now - self.paused_at;
+        peer_time
     }
 }

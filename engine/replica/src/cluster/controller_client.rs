@@ -15,7 +15,8 @@ use bytes::Bytes;
 use sakia_config::{BrokerConfig, ControllerAddress};
 use sakia_controller::server::ENDPOINT_CONTROLLERS;
 use sakia_io::sync::select::{Either, either};
-use sakia_io::{Signal, TaskPriority, blocking};
+use sakia_io::sync::semaphore::Semaphore;
+use sakia_io::{Signal, TaskPriority, blocking, now};
 use sakia_metadata::Image;
 use sakia_network::forwarded_client::ForwardedClient;
 use sakia_network::peer::{PeerAddress, PeerClient, PeerConnector, RpcError};
@@ -70,6 +71,9 @@ const LARGE_RESPONSE_BYTES_MAX: usize = 1 << 30;
 /// A larger response for a client is inspected on the blocking pool, so that it does not delay heartbeats.
 const INLINE_RESPONSE_BYTES_MAX: usize = 256 << 10;
 
+/// The maximum number of admin requests that a broker has in flight to one controller. Further ones wait.
+const ADMIN_CONNECTIONS_MAX: usize = 8;
+
 /// Selects one of the connections to a controller. Requests on different channels do not delay each other.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Channel {
@@ -77,7 +81,7 @@ pub(super) enum Channel {
     Heartbeat,
     /// The long poll for metadata.
     Metadata,
-    /// Admin requests, most of them on behalf of clients.
+    /// Admin requests, most of them on behalf of clients. Each has a connection to itself while it is in flight.
     Admin,
     /// The broker's own requests, such as AlterPartition.
     Internal,
@@ -87,29 +91,66 @@ struct ControllerConnections {
     address: ControllerAddress,
     heartbeat: PeerClient,
     metadata: PeerClient,
-    admin: PeerClient,
     internal: PeerClient,
+    connect_admin: Box<dyn Fn() -> PeerClient>,
+    idle_admin: RefCell<Vec<PeerClient>>,
+    admin_permits: Rc<Semaphore>,
 }
 
 impl ControllerConnections {
     fn new(connector: &PeerConnector, broker: BrokerId, address: ControllerAddress) -> Self {
         let peer = |response_bytes_max| connect(connector, broker, &address, response_bytes_max);
+        let admin_connector = connector.clone();
+        let admin_address = address.clone();
+        let connect_admin = move || connect(&admin_connector, broker, &admin_address, LARGE_RESPONSE_BYTES_MAX);
         Self {
             heartbeat: peer(RESPONSE_BYTES_MAX),
             metadata: peer(LARGE_RESPONSE_BYTES_MAX),
-            admin: peer(LARGE_RESPONSE_BYTES_MAX),
             internal: peer(RESPONSE_BYTES_MAX),
+            connect_admin: Box::new(connect_admin),
+            idle_admin: RefCell::default(),
+            admin_permits: Semaphore::new(ADMIN_CONNECTIONS_MAX),
             address,
         }
     }
 
-    fn peer(&self, channel: Channel) -> &PeerClient {
-        match channel {
+    async fn call<R: Request>(
+        &self,
+        channel: Channel,
+        request: &R,
+        version: i16,
+        timeout: Duration,
+    ) -> Result<R::Response, RpcError> {
+        let peer = match channel {
             Channel::Heartbeat => &self.heartbeat,
             Channel::Metadata => &self.metadata,
-            Channel::Admin => &self.admin,
             Channel::Internal => &self.internal,
+            Channel::Admin => return self.call_admin(request, version, timeout).await,
+        };
+        peer.call(request, version, timeout).await
+    }
+
+    /// Sends an admin request on a connection that no other request is using. On a shared connection, a slow request
+    /// would delay all later responses, and one that times out would fail all others.
+    async fn call_admin<R: Request>(
+        &self,
+        request: &R,
+        version: i16,
+        limit: Duration,
+    ) -> Result<R::Response, RpcError> {
+        let deadline = now() + limit;
+        let Ok(_permit) = sakia_io::timeout(limit, self.admin_permits.acquire_one()).await else {
+            let ControllerAddress { host, port } = self.address.clone();
+            return Err(RpcError::TimedOut { host, port, limit });
+        };
+        let peer = self.idle_admin.borrow_mut().pop().unwrap_or_else(&self.connect_admin);
+        let result = peer.call(request, version, deadline - now()).await;
+        match &result {
+            // The controller may have crashed, in which case the idle connections are broken too.
+            Err(RpcError::Disconnected { .. } | RpcError::TimedOut { .. }) => self.idle_admin.borrow_mut().clear(),
+            _ => self.idle_admin.borrow_mut().push(peer),
         }
+        result
     }
 }
 
@@ -272,7 +313,7 @@ impl ControllerClient {
         R::Response: ControllerResponse,
     {
         let selected = self.selected.borrow().clone();
-        let call = selected.connections.peer(channel).call(request, version, timeout);
+        let call = selected.connections.call(channel, request, version, timeout);
         let result = selected.abort_on(&selected.deselected, call).await;
         let is_not_controller = result.as_ref().map(ControllerResponse::is_not_controller);
         self.maybe_fail_over(&selected, channel, is_not_controller);
@@ -294,11 +335,11 @@ impl ControllerClient {
         timeout: Duration,
     ) -> Result<ForwardOutcome, RpcError> {
         let selected = self.selected.borrow().clone();
-        let peer = &selected.connections.admin;
+        let connections = &selected.connections;
         let prefix = request.first_chunk::<4>().copied().unwrap_or_default();
         let exchange = async {
             match client.wrap(request.clone()) {
-                Ok(envelope) => peer.call(&envelope, 0, timeout).await.map(ForwardOutcome::from_envelope),
+                Ok(envelope) => connections.call_admin(&envelope, 0, timeout).await.map(ForwardOutcome::from_envelope),
                 Err(_) => Ok(ForwardOutcome::Rejected(ErrorCode::PrincipalDeserializationFailure)),
             }
         };

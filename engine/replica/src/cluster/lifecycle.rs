@@ -117,6 +117,8 @@ pub(super) struct BrokerLifecycle {
     /// Whether a heartbeat has failed, or a registration has reached no active controller, since the last successful
     /// heartbeat.
     is_heartbeat_failing: Cell<bool>,
+    /// When the last heartbeat was sent that found this broker unfenced.
+    unfenced_at: Cell<Option<Instant>>,
     /// The broker epoch and URL of each ownership marker that this broker has written. Heartbeats propose them.
     store_claims: RefCell<BTreeMap<StoreId, (BrokerEpoch, String)>>,
     /// Interrupts the registration and heartbeat loops when the broker has something new to send, or fails.
@@ -140,6 +142,7 @@ impl BrokerLifecycle {
             stall: Cell::new(None),
             unreachable_leaders: RefCell::default(),
             is_heartbeat_failing: Cell::new(false),
+            unfenced_at: Cell::new(None),
             store_claims: RefCell::default(),
             state_changed: Notify::default(),
             registered: Notify::default(),
@@ -203,6 +206,10 @@ impl BrokerLifecycle {
 
     pub(super) fn is_heartbeat_failing(&self) -> bool {
         self.is_heartbeat_failing.get()
+    }
+
+    pub(super) fn unfenced_at(&self) -> Option<Instant> {
+        self.unfenced_at.get()
     }
 
     /// Sets the impairments that heartbeats report, and sends one at once if they have changed.
@@ -578,7 +585,10 @@ impl BrokerLifecycle {
         let epoch = state.epoch;
         let error = match result {
             Ok(response) => match ErrorCode::from_wire(response.error_code) {
-                ErrorCode::None => return self.on_heartbeat_response(state, &response),
+                ErrorCode::None => {
+                    self.unfenced_at.set((!response.is_fenced).then_some(sent_at));
+                    return self.on_heartbeat_response(state, &response);
+                }
                 ErrorCode::StaleBrokerEpoch | ErrorCode::BrokerIdNotRegistered if self.is_stopping() => {
                     info!(
                         %broker, %epoch,

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use sakia_config::BrokerConfig;
 use sakia_controller::command::{FailedReplica, NewWalEpoch};
-use sakia_io::OneshotSender;
+use sakia_io::{Instant, OneshotSender};
 use sakia_metadata::{Event, Image};
 use sakia_network::forwarded_client::ForwardedClient;
 use sakia_protocol::api::error::ErrorCode;
@@ -32,8 +32,9 @@ pub enum ClusterUpdate {
     PauseAndDrain { reply: OneshotSender<()> },
     /// Accepts produce requests again after [`ClusterUpdate::PauseAndDrain`].
     Resume,
-    /// Responds whether the shard's disk operations have made progress since the previous check.
-    CheckProgress { reply: OneshotSender<bool> },
+    /// Responds whether the shard's disk operations have made progress since the previous check. `unfenced_at` is when
+    /// the broker sent the last heartbeat that found it unfenced.
+    CheckProgress { unfenced_at: Option<Instant>, reply: OneshotSender<bool> },
     /// Places or moves partitions.
     Placement(PlacementUpdate),
 }

@@ -63,7 +63,6 @@ use alter_partition::AlterPartitionManager;
 use auto_create::AutoTopicCreator;
 use context::ClusterContext;
 use controller_client::ControllerClient;
-use forward::Forwarder;
 use lifecycle::{BrokerLifecycle, LifecycleParams};
 use messages::{ClusterUpdate, CombinerUpdate, ControlMessage};
 use metadata_listener::MetadataListener;
@@ -153,7 +152,6 @@ pub async fn run(params: ClusterParams) -> ClusterExit {
         MetadataListener::new(context.clone(), lifecycle.clone(), strays.clone(), placement.clone(), params.combiner);
     let (producer_ids, allocator) = ProducerIdManager::new(context.clone());
     let topic_creator = Rc::new(AutoTopicCreator::new(context.clone()));
-    let forwarder = Forwarder::new(context.clone());
     let wal_epochs = Rc::new(WalEpochManager::new(context.clone()));
     let alter_partition = Rc::new(AlterPartitionManager::new(context.clone()));
     let image = context.image.clone();
@@ -185,7 +183,7 @@ pub async fn run(params: ClusterParams) -> ClusterExit {
                 wal_epochs.set_stream_floor(broker_epoch, floor, reply);
             }
             ControlMessage::Forward { frame, client, timeout, reply } => {
-                forwarder.forward(frame, client, timeout, reply)
+                forward::start(context.clone(), frame, client, timeout, reply)
             }
             ControlMessage::AutoCreateTopics { names, requester, reply } => {
                 topic_creator.submit(names, requester, reply)

@@ -34,7 +34,8 @@ pub(super) async fn run(context: Rc<ClusterContext>, lifecycle: Rc<BrokerLifecyc
     let mut watchers = Vec::new();
     for (number, shard) in context.shards.iter().enumerate() {
         let stall_time = StallTime::default();
-        watchers.push(spawn(TaskPriority::Foreground, watch_shard(shard.clone(), stall_time.clone())));
+        let watcher = watch_shard(shard.clone(), lifecycle.clone(), stall_time.clone());
+        watchers.push(spawn(TaskPriority::Foreground, watcher));
         threads.push((format!("shard-{number}"), stall_time));
     }
     loop {
@@ -63,11 +64,12 @@ pub(super) async fn run(context: Rc<ClusterContext>, lifecycle: Rc<BrokerLifecyc
 }
 
 /// Resets `stall_time` whenever the shard reports progress.
-async fn watch_shard(shard: Sender<ClusterUpdate>, stall_time: StallTime) {
+async fn watch_shard(shard: Sender<ClusterUpdate>, lifecycle: Rc<BrokerLifecycle>, stall_time: StallTime) {
     loop {
         sleep(CHECK_INTERVAL).await;
+        let unfenced_at = lifecycle.unfenced_at();
         // A shard closes its mailbox only when the process is exiting.
-        if shard.request(|reply| ClusterUpdate::CheckProgress { reply }).await != Some(false) {
+        if shard.request(|reply| ClusterUpdate::CheckProgress { unfenced_at, reply }).await != Some(false) {
             stall_time.set(Duration::ZERO);
         }
     }

@@ -130,6 +130,7 @@ impl MetadataSource for ImageMetadata {
 
 impl CoordinatorHost for GroupHost {
     type Machine = GroupCoordinator;
+    type Counts = GroupCounts;
 
     const TOPIC: &'static str = OFFSETS_TOPIC;
 
@@ -138,6 +139,10 @@ impl CoordinatorHost for GroupHost {
 
     fn new_coordinator(&self, _epoch: LeaderEpoch) -> GroupCoordinator {
         GroupCoordinator::new(self.config.clone())
+    }
+
+    fn counts(coordinator: &GroupCoordinator) -> GroupCounts {
+        coordinator.counts().clone()
     }
 
     fn begin_step(&self, coordinator: &mut GroupCoordinator) {
@@ -216,12 +221,15 @@ impl GroupRuntime {
         }
     }
 
-    /// Updates this shard's metrics, unless a coordinator is busy. `shard` is the label value.
+    /// Updates this shard's metrics. `shard` is the label value.
     pub fn publish_metrics(&self, metrics: &CoordinatorMetrics, shard: &str) {
         self.host.config.memory.record_use();
         let mut counts = GroupCounts::default();
-        if !self.for_each(|coordinator| coordinator.count(&mut counts)) {
-            return;
+        for GroupCounts { by_state, offsets } in self.counts() {
+            counts.offsets += offsets;
+            for (state, count) in by_state {
+                *counts.by_state.entry(state).or_default() += count;
+            }
         }
         metrics.publish_groups(shard, &counts, &self.host.published.borrow(), self.host.rebalances.take());
         self.host.published.replace(counts);

@@ -42,6 +42,9 @@ const QUEUE_PRUNE_INTERVAL: usize = 64;
 pub trait CoordinatorHost: Sized + 'static {
     type Machine: StateMachine;
 
+    /// What the metrics report about one coordinator.
+    type Counts: Clone;
+
     /// The internal topic that stores the coordinators' state.
     const TOPIC: &'static str;
 
@@ -51,10 +54,13 @@ pub trait CoordinatorHost: Sized + 'static {
 
     fn new_coordinator(&self, epoch: LeaderEpoch) -> Self::Machine;
 
-    /// Lends a coordinator what it needs for one step.
+    /// Returns the counts of a coordinator, without scanning its state.
+    fn counts(coordinator: &Self::Machine) -> Self::Counts;
+
+    /// Gives a coordinator what it needs for one step.
     fn begin_step(&self, _coordinator: &mut Self::Machine) {}
 
-    /// Takes back what [`Self::begin_step`] has lent. It may be called on any thread.
+    /// Takes back what [`Self::begin_step`] has given. It may be called on any thread.
     fn end_step(_coordinator: &mut Self::Machine) {}
 
     /// Returns how long an append may take to commit before it is reported to the coordinator as failed.
@@ -91,24 +97,31 @@ pub struct CoordinatorGeneration {
 }
 
 /// A partition that this shard leads.
-struct LedPartition<M: StateMachine> {
+struct LedPartition<H: CoordinatorHost> {
     id: CoordinatorId,
     epoch: LeaderEpoch,
-    phase: Phase<M>,
+    phase: Phase<H>,
 }
 
-enum Phase<M: StateMachine> {
-    Loading,
-    Idle(M),
-    /// A task has taken the coordinator to work through these events. The requests of open connections, the appends in
-    /// flight and the changes of topics bound their number.
-    Busy(VecDeque<CoordinatorEvent<M>>),
-}
-
-impl<M: StateMachine> Phase<M> {
-    fn idle(&self) -> Option<&M> {
-        if let Self::Idle(coordinator) = self { Some(coordinator) } else { None }
+impl<H: CoordinatorHost> LedPartition<H> {
+    /// Returns the coordinator's next deadline if it is idle. The task of a busy coordinator fires its timers itself.
+    fn idle_deadline(&self) -> Option<Duration> {
+        if let Phase::Idle(coordinator) = &self.phase { coordinator.next_deadline() } else { None }
     }
+}
+
+enum Phase<H: CoordinatorHost> {
+    Loading,
+    Idle(H::Machine),
+    /// A task has taken the coordinator to work through the backlog.
+    Busy(Backlog<H>),
+}
+
+struct Backlog<H: CoordinatorHost> {
+    /// The requests of open connections, the appends in flight and the changes of topics bound the number of events.
+    events: VecDeque<CoordinatorEvent<H::Machine>>,
+    /// The coordinator's counts before the step that is running.
+    counts: H::Counts,
 }
 
 fn clock() -> Clock {
@@ -123,7 +136,7 @@ pub struct CoordinatorRuntime<H: CoordinatorHost> {
     pub(super) replicas: Rc<ReplicaManager>,
     /// The runtimes of all shards, by shard number.
     shards: Arc<[Sender<CoordinatorRequest<H::Machine>>]>,
-    partitions: RefCell<BTreeMap<TopicIdPartition, LedPartition<H::Machine>>>,
+    partitions: RefCell<BTreeMap<TopicIdPartition, LedPartition<H>>>,
     /// The requests that a coordinator has not responded to yet.
     pending_responses: RefCell<BTreeMap<Ticket, OneshotSender<Response<H>>>>,
     next_ticket: Cell<u64>,
@@ -224,8 +237,8 @@ impl<H: CoordinatorHost> CoordinatorRuntime<H> {
             Phase::Loading => {}
             Phase::Idle(coordinator) => self.discard(coordinator),
             // The task that has the coordinator discards it.
-            Phase::Busy(events) => {
-                for event in events {
+            Phase::Busy(backlog) => {
+                for event in backlog.events {
                     if let CoordinatorEvent::Request(ticket, request) = event {
                         self.respond([(ticket, H::Machine::error_response(&request, ErrorCode::NotCoordinator))]);
                     }
@@ -248,11 +261,15 @@ impl<H: CoordinatorHost> CoordinatorRuntime<H> {
         self.partitions.borrow().get(&id.key).is_some_and(|led| led.id == id)
     }
 
-    /// Calls `read` with every coordinator that is in service. Returns `false` if it has missed one that is busy.
-    pub(super) fn for_each(&self, read: impl FnMut(&H::Machine)) -> bool {
+    /// Returns the counts of every coordinator that is in service.
+    pub(super) fn counts(&self) -> Vec<H::Counts> {
         let partitions = self.partitions.borrow();
-        partitions.values().filter_map(|led| led.phase.idle()).for_each(read);
-        !partitions.values().any(|led| matches!(led.phase, Phase::Busy(_)))
+        let counts = partitions.values().filter_map(|led| match &led.phase {
+            Phase::Loading => None,
+            Phase::Idle(coordinator) => Some(H::counts(coordinator)),
+            Phase::Busy(backlog) => Some(backlog.counts.clone()),
+        });
+        counts.collect()
     }
 
     /// Returns the partitions whose coordinator is in service.
@@ -307,10 +324,9 @@ impl<H: CoordinatorHost> CoordinatorRuntime<H> {
         let mut partitions = self.partitions.borrow_mut();
         let Some(led) = partitions.get_mut(&id.key).filter(|led| led.id == id) else { return };
         if let Phase::Idle(coordinator) = &mut led.phase {
-            let clock = clock();
             self.host.begin_step(coordinator);
-            if !event.is_expensive(coordinator, clock.now) {
-                let outcome = event.run(coordinator, clock);
+            if !event.is_expensive(coordinator) {
+                let outcome = event.run(coordinator, clock());
                 H::end_step(coordinator);
                 self.schedule_timer(coordinator);
                 drop(partitions);
@@ -329,21 +345,21 @@ impl<H: CoordinatorHost> CoordinatorRuntime<H> {
     fn enqueue(self: &Rc<Self>, id: CoordinatorId, event: CoordinatorEvent<H::Machine>) {
         let mut partitions = self.partitions.borrow_mut();
         let Some(led) = partitions.get_mut(&id.key).filter(|led| led.id == id) else { return };
-        let mut events = match std::mem::replace(&mut led.phase, Phase::Loading) {
+        let mut backlog = match std::mem::replace(&mut led.phase, Phase::Loading) {
             Phase::Loading => return,
-            Phase::Busy(events) => events,
+            Phase::Busy(backlog) => backlog,
             Phase::Idle(coordinator) => {
+                let counts = H::counts(&coordinator);
                 spawn(TaskPriority::Foreground, self.clone().run_queue(id, coordinator)).detach();
-                VecDeque::new()
+                Backlog { events: VecDeque::new(), counts }
             }
         };
-        events.push_back(event);
-        if events.len().is_multiple_of(QUEUE_PRUNE_INTERVAL)
-            && matches!(events.back(), Some(CoordinatorEvent::Request(..)))
-        {
-            events.retain(|event| !self.forget_if_abandoned(event));
+        let is_request = matches!(event, CoordinatorEvent::Request(..));
+        backlog.events.push_back(event);
+        if is_request && backlog.events.len().is_multiple_of(QUEUE_PRUNE_INTERVAL) {
+            backlog.events.retain(|event| !self.forget_if_abandoned(event));
         }
-        led.phase = Phase::Busy(events);
+        led.phase = Phase::Busy(backlog);
     }
 
     /// Returns whether the event is a request whose sender no longer waits.
@@ -356,20 +372,24 @@ impl<H: CoordinatorHost> CoordinatorRuntime<H> {
     /// Runs the queued steps of a coordinator, and returns it to its partition when there are no more.
     async fn run_queue(self: Rc<Self>, id: CoordinatorId, mut coordinator: H::Machine) {
         let mut has_queued_timer = false;
-        while let Some(event) = self.with_queue(id, VecDeque::pop_front).flatten() {
-            has_queued_timer &= !matches!(event, CoordinatorEvent::Timer);
+        while let Some(event) = self.with_backlog(id, |backlog| backlog.events.pop_front()).flatten() {
+            if matches!(event, CoordinatorEvent::Timer(_)) {
+                has_queued_timer = false;
+            }
             let outcome;
             (coordinator, outcome) = self.run_step(coordinator, event).await;
             if let Some(outcome) = self.respond_or_reload(id, outcome) {
                 self.apply_yielding(id, outcome).await;
             }
-            // The timer follows the heartbeats that have waited, so the delay does not expire their sessions.
-            if !has_queued_timer && coordinator.next_deadline().is_some_and(|it| it <= now().as_duration()) {
-                self.with_queue(id, |events| {
-                    has_queued_timer = !events.is_empty();
-                    events.extend(has_queued_timer.then_some(CoordinatorEvent::Timer));
-                });
-            }
+            let is_timer_due = coordinator.next_deadline().is_some_and(|deadline| deadline <= now().as_duration());
+            self.with_backlog(id, |backlog| {
+                backlog.counts = H::counts(&coordinator);
+                // The timer loop skips busy coordinators, so a queue that never drains would delay timers indefinitely.
+                if is_timer_due && !has_queued_timer && !backlog.events.is_empty() {
+                    backlog.events.push_back(CoordinatorEvent::Timer(clock()));
+                    has_queued_timer = true;
+                }
+            });
             maybe_yield().await;
         }
         if !self.is_current(id) {
@@ -380,13 +400,9 @@ impl<H: CoordinatorHost> CoordinatorRuntime<H> {
         partitions.get_mut(&id.key).expect("the coordinator is current").phase = Phase::Idle(coordinator);
     }
 
-    fn with_queue<T>(
-        &self,
-        id: CoordinatorId,
-        access: impl FnOnce(&mut VecDeque<CoordinatorEvent<H::Machine>>) -> T,
-    ) -> Option<T> {
+    fn with_backlog<T>(&self, id: CoordinatorId, access: impl FnOnce(&mut Backlog<H>) -> T) -> Option<T> {
         match self.partitions.borrow_mut().get_mut(&id.key).filter(|led| led.id == id) {
-            Some(LedPartition { phase: Phase::Busy(events), .. }) => Some(access(events)),
+            Some(LedPartition { phase: Phase::Busy(backlog), .. }) => Some(access(backlog)),
             _ => None,
         }
     }
@@ -397,21 +413,18 @@ impl<H: CoordinatorHost> CoordinatorRuntime<H> {
         event: CoordinatorEvent<H::Machine>,
     ) -> (H::Machine, StepOutcome<H::Machine>) {
         self.host.begin_step(&mut coordinator);
-        let started = clock();
-        let is_expensive = event.is_expensive(&coordinator, started.now);
-        let is_timer = matches!(event, CoordinatorEvent::Timer);
+        let is_expensive = event.is_expensive(&coordinator);
         let run = move |clock| {
             let outcome = event.run(&mut coordinator, clock);
             H::end_step(&mut coordinator);
             (coordinator, outcome)
         };
         if !is_expensive {
-            return run(started);
+            return run(clock());
         }
         let _permit = self.blocking_steps.acquire_one().await;
-        // A timer must not expire the sessions whose heartbeats have queued behind it while it waited for the permit.
-        let clock = if is_timer { started } else { clock() };
-        blocking(move || run(clock)).await
+        let started = clock();
+        blocking(move || run(started)).await
     }
 
     async fn apply_yielding(self: &Rc<Self>, id: CoordinatorId, outcome: StepOutcome<H::Machine>) {
@@ -488,8 +501,7 @@ impl<H: CoordinatorHost> CoordinatorRuntime<H> {
     /// Fires the coordinators' timers as they expire.
     pub async fn run_timer_loop(self: Rc<Self>) {
         loop {
-            let mut deadline = None;
-            self.for_each(|coordinator| deadline = deadline.into_iter().chain(coordinator.next_deadline()).min());
+            let deadline = self.partitions.borrow().values().filter_map(LedPartition::idle_deadline).min();
             self.timer.set(deadline);
             match deadline {
                 None => self.deadline_changed.wait().await,
@@ -499,12 +511,10 @@ impl<H: CoordinatorHost> CoordinatorRuntime<H> {
                 }
             }
             let now = now().as_duration();
-            let is_due = |led: &&LedPartition<H::Machine>| {
-                led.phase.idle().and_then(StateMachine::next_deadline).is_some_and(|deadline| deadline <= now)
-            };
+            let is_due = |led: &&LedPartition<H>| led.idle_deadline().is_some_and(|deadline| deadline <= now);
             let due: Vec<CoordinatorId> = self.partitions.borrow().values().filter(is_due).map(|led| led.id).collect();
             for id in due {
-                self.submit(id, CoordinatorEvent::Timer);
+                self.submit(id, CoordinatorEvent::Timer(clock()));
                 maybe_yield().await;
             }
         }

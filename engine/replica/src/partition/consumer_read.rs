@@ -166,7 +166,7 @@ impl ConsumerRead<'_> {
 
     fn check_fetch_offset(&self, fetch_offset: Offset) -> Result<(), ErrorCode> {
         let log = self.partition.log();
-        if !self.has_committed_records() && fetch_offset > self.partition.readable_end().max(log.log_start_offset()) {
+        if fetch_offset > self.partition.readable_end().max(log.log_start_offset()) && !self.has_committed_records() {
             // The leader may have the offset. On OFFSET_OUT_OF_RANGE, some consumers would skip or repeat records.
             return Err(ErrorCode::OffsetNotAvailable);
         }
@@ -176,7 +176,7 @@ impl ConsumerRead<'_> {
 
     /// Returns whether this replica has everything that a consumer can have read, so that it can judge its position.
     fn has_committed_records(&self) -> bool {
-        self.partition.follower().is_none_or(|follower| follower.has_committed_records())
+        self.partition.follower().is_none_or(|follower| follower.has_committed_records(&self.partition.replica))
     }
 
     /// Reads records that are not backfilled yet from the remote WAL. The WAL has no transaction index, so a

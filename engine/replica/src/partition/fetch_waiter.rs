@@ -6,13 +6,30 @@
 //!
 //! Invariant: a partition that has changed since it was last read is in the waiter's set, or has been taken from it.
 
+use std::cell::Cell;
 use std::future::poll_fn;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::task::{Poll, Waker};
 
+thread_local! {
+    static LAST_WAITER_NUMBER: Cell<u64> = const { Cell::new(0) };
+}
+
 /// The set of partitions that a fetch has to read, identified by their indexes in its session. Clones share the set.
-#[derive(Clone, Default)]
-pub struct FetchWaiter(Arc<Mutex<Changes>>);
+#[derive(Clone)]
+pub struct FetchWaiter {
+    /// Orders the waiters of a partition. Their addresses alone would make simulations differ from run to run.
+    number: u64,
+    changes: Arc<Mutex<Changes>>,
+}
+
+impl Default for FetchWaiter {
+    fn default() -> Self {
+        let number = LAST_WAITER_NUMBER.get() + 1;
+        LAST_WAITER_NUMBER.set(number);
+        Self { number, changes: Arc::default() }
+    }
+}
 
 #[derive(Default)]
 struct Changes {
@@ -68,7 +85,7 @@ impl FetchWaiter {
 
     fn lock(&self) -> MutexGuard<'_, Changes> {
         // The set is valid after any partial update, so poisoning is ignored.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.changes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -85,32 +102,44 @@ enum Reported {
 struct Subscription {
     /// A subscription ends when its waiter is dropped.
     waiter: Weak<Mutex<Changes>>,
+    waiter_number: u64,
     index: usize,
     reported: Reported,
 }
 
-/// The fetches that are subscribed to one partition. Each has a connection or a cached session, which bounds them.
+/// The fetches that are subscribed to one partition, sorted by the number and address of their waiters. Each has a
+/// connection or a cached session, which bounds them.
 #[derive(Default)]
 pub(super) struct FetchSubscribers(Vec<Subscription>);
 
 impl FetchSubscribers {
     /// Reports the partition's next change to `waiter` under `index`.
     pub(super) fn subscribe(&mut self, waiter: &FetchWaiter, index: usize) {
-        if let Some(subscription) = self.find(waiter) {
-            subscription.index = index;
-            subscription.reported = Reported::Nothing;
-            return;
+        match self.search(waiter) {
+            Ok(position) => {
+                self.0[position].index = index;
+                self.0[position].reported = Reported::Nothing;
+            }
+            Err(position) => {
+                let subscription = Subscription {
+                    waiter: Arc::downgrade(&waiter.changes),
+                    waiter_number: waiter.number,
+                    index,
+                    reported: Reported::Nothing,
+                };
+                self.0.insert(position, subscription);
+                if self.0.len() == self.0.capacity() {
+                    self.0.retain(|subscription| subscription.waiter.strong_count() > 0);
+                    self.0.reserve(self.0.len());
+                }
+            }
         }
-        if self.0.len() >= self.0.capacity() {
-            self.0.retain(|subscription| subscription.waiter.strong_count() > 0);
-        }
-        self.0.push(Subscription { waiter: Arc::downgrade(&waiter.0), index, reported: Reported::Nothing });
     }
 
     /// Reports nothing to `waiter` until it subscribes again.
     pub(super) fn suspend(&mut self, waiter: &FetchWaiter) {
-        if let Some(subscription) = self.find(waiter) {
-            subscription.reported = Reported::Woken;
+        if let Ok(position) = self.search(waiter) {
+            self.0[position].reported = Reported::Woken;
         }
     }
 
@@ -129,15 +158,16 @@ impl FetchSubscribers {
             if subscription.reported >= level {
                 return subscription.waiter.strong_count() > 0;
             }
-            let Some(waiter) = subscription.waiter.upgrade() else { return false };
+            let Some(changes) = subscription.waiter.upgrade() else { return false };
             subscription.reported = level;
-            notify(&FetchWaiter(waiter), subscription.index);
+            notify(&FetchWaiter { number: subscription.waiter_number, changes }, subscription.index);
             true
         });
     }
 
-    fn find(&mut self, waiter: &FetchWaiter) -> Option<&mut Subscription> {
-        self.0.iter_mut().find(|subscription| subscription.waiter.as_ptr() == Arc::as_ptr(&waiter.0))
+    fn search(&self, waiter: &FetchWaiter) -> Result<usize, usize> {
+        let key = (waiter.number, Arc::as_ptr(&waiter.changes));
+        self.0.binary_search_by_key(&key, |subscription| (subscription.waiter_number, subscription.waiter.as_ptr()))
     }
 }
 
@@ -187,7 +217,8 @@ mod tests {
     fn change_wakes_every_consumer_of_a_large_fleet() {
         let mut subscribers = FetchSubscribers::default();
         let waiters: Vec<FetchWaiter> = (0..5000).map(|_| FetchWaiter::default()).collect();
-        waiters.iter().for_each(|waiter| subscribers.subscribe(waiter, 0));
+        waiters.iter().rev().chain(&waiters).for_each(|waiter| subscribers.subscribe(waiter, 0));
+        assert_eq!(subscribers.0.len(), waiters.len());
         assert!(waiters.iter().all(|waiter| take(waiter) == (false, vec![])), "the partition is idle");
         subscribers.wake_all();
         assert!(waiters.iter().all(|waiter| take(waiter) == (true, vec![0])));

@@ -169,11 +169,12 @@ impl Follower {
     }
 
     /// Returns whether this replica has every committed record, because the leader waits for it before it commits one.
-    pub(super) fn has_committed_records(&self) -> bool {
+    pub(super) fn has_committed_records(&self, replica: &LocalReplica) -> bool {
         self.status.is_in_isr
             && !self.is_cut_off
             && self.status.wal_ack == WalAck::Replica
             && self.state.reported_high_watermark().is_some_and(|committed| committed <= self.state.written_offset())
+            && !replica.context.may_have_missed_isr_change()
     }
 
     /// Returns `false` from the start of a truncation until it has succeeded.

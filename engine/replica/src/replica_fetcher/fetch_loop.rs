@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sakia_io::sync::select::{Either, either};
-use sakia_io::{Instant, Task, TaskPriority, now, sleep, sleep_until, spawn, timeout, with_jitter};
+use sakia_io::{Instant, Task, TaskPriority, maybe_yield, now, sleep, sleep_until, spawn, timeout, with_jitter};
 use sakia_network::peer::{PeerAddress, PeerClient, RpcError};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::binary::DecodeError;
@@ -61,6 +61,9 @@ const RECONNECT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Interval between warnings about a leader that cannot be reached.
 const UNREACHABLE_LOG_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The maximum number of results in one message. A shard yields only between messages.
+const RESULTS_PER_MESSAGE_MAX: usize = 256;
 
 type ResultsByShard = BTreeMap<ShardId, Vec<FollowerFetchResult>>;
 
@@ -344,7 +347,13 @@ fn add_result(by_shard: &mut ResultsByShard, fetch_state: &PartitionFetchState, 
 
 async fn deliver(fetcher: &Fetcher, by_shard: ResultsByShard) {
     for (owner, results) in by_shard {
-        fetcher.replicas.deliver(owner, ReplicaMessage::FetchResults(results)).await;
+        let mut results = results.into_iter();
+        while results.len() > RESULTS_PER_MESSAGE_MAX {
+            let part = results.by_ref().take(RESULTS_PER_MESSAGE_MAX).collect();
+            fetcher.replicas.deliver(owner, ReplicaMessage::FetchResults(part)).await;
+            maybe_yield().await;
+        }
+        fetcher.replicas.deliver(owner, ReplicaMessage::FetchResults(results.collect())).await;
     }
 }
 

@@ -113,7 +113,7 @@ impl ReplicaManager {
             if throttle.is_rejected {
                 partition.metrics().failed_produce_requests.increment();
                 // Every client retries after this error, and none changes its producer epoch.
-                let message = "The broker has no memory for another producer (memory.client.state.bytes).";
+                let message = "The broker has too many active producers. Retry later.";
                 let code = ErrorCode::RequestTimedOut;
                 self.producer_order.record_new_producer_rejection(pending.key, batch.header().producer, code, now());
                 produce.set_result(*index, Err(PartitionError::with_message(code, message)));

@@ -18,7 +18,7 @@ use sakia_protocol::ids::{ProducerEpoch, ProducerId, TopicIdPartition};
 /// The maximum number of tracked producers per shard. Further producers may get `OUT_OF_ORDER_SEQUENCE_NUMBER`.
 const TRACKED_PRODUCERS_MAX: usize = 10_000;
 
-/// Rejected new producers are tracked only below this count, so that a flood of them leaves room for the others.
+/// Rejected new producers are tracked only below this count, so that a flood of them does not fill the map.
 const TRACKED_NEW_PRODUCERS_MAX: usize = TRACKED_PRODUCERS_MAX / 2;
 
 /// How long the guard waits for a rejected batch to be retried. Clients retry within a second (`retry.backoff.max.ms`).
@@ -106,7 +106,7 @@ impl ProducerOrderGuard {
             return;
         }
         drop(rejected);
-        if self.has_room(TRACKED_PRODUCERS_MAX, now) {
+        if self.has_capacity(TRACKED_PRODUCERS_MAX, now) {
             let first = RejectedBatch { epoch, sequence, code, until: now + RETRY_WINDOW };
             self.rejected.borrow_mut().insert((key, id), first);
             self.all_expire_at.set(now + RETRY_WINDOW);
@@ -121,7 +121,7 @@ impl ProducerOrderGuard {
         code: ErrorCode,
         now: Instant,
     ) {
-        if self.has_room(TRACKED_NEW_PRODUCERS_MAX, now) {
+        if self.has_capacity(TRACKED_NEW_PRODUCERS_MAX, now) {
             self.record_rejection(key, producer, code, now);
         } else {
             self.untracked.borrow_mut().insert(key, now + RETRY_WINDOW);
@@ -146,7 +146,7 @@ impl ProducerOrderGuard {
         sequence > 0 && !is_in_log(BatchProducer { id, epoch, base_sequence: Some(sequence - 1) })
     }
 
-    fn has_room(&self, producers_max: usize, now: Instant) -> bool {
+    fn has_capacity(&self, producers_max: usize, now: Instant) -> bool {
         let mut rejected = self.rejected.borrow_mut();
         if rejected.len() >= producers_max && now >= self.next_sweep_at.get() {
             self.next_sweep_at.set(now + SWEEP_INTERVAL);

@@ -35,7 +35,8 @@ impl ReplicaManager {
                 let _ = reply.send(());
             }
             ClusterUpdate::PauseAndDrain { reply } => self.transfer_all_leaderships(reply),
-            ClusterUpdate::CheckProgress { reply } => {
+            ClusterUpdate::CheckProgress { unfenced_at, reply } => {
+                self.context.unfenced_at.set(unfenced_at);
                 // The control thread stops waiting when the process is exiting.
                 let _ = reply.send(poll_disk_progress());
             }

@@ -8,8 +8,8 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use sakia_config::{BrokerConfig, RetentionLimits, TopicCompactionConfig, TopicConfig};
-use sakia_io::LogRateLimiter;
 use sakia_io::sync::semaphore::Semaphore;
+use sakia_io::{Instant, LogRateLimiter, now};
 use sakia_log::cleaner::CompactionConfig;
 use sakia_log::index::IndexConfig;
 use sakia_log::retention::RetentionConfig;
@@ -40,6 +40,8 @@ pub struct ShardContext {
     pub(crate) wal_totals: WalTotals,
     pub(crate) metadata: MetadataCache,
     pub lifecycle: Lifecycle,
+    /// When the broker sent the last heartbeat that found it unfenced, as far as this shard knows.
+    pub(crate) unfenced_at: Cell<Option<Instant>>,
     tail_memory: Rc<TailMemory>,
     pub(crate) producer_memory: Rc<ProducerMemory>,
     open_files: Rc<OpenFiles>,
@@ -89,6 +91,7 @@ impl ShardContext {
             metrics,
             metadata: MetadataCache::new(config.clone()),
             lifecycle: Lifecycle::default(),
+            unfenced_at: Cell::new(None),
             tail_memory: Rc::new(TailMemory::new(config.memory.tail_bytes / shard_count)),
             open_files: Rc::new(OpenFiles::new(open_segments_max() / shard_count)),
             search_permit: Semaphore::new(1),
@@ -104,6 +107,13 @@ impl ShardContext {
             last_generation: Cell::new(0),
             config,
         }
+    }
+
+    /// Returns whether the broker has been out of contact with the controller for long enough to have left an ISR,
+    /// through fencing or lag, without having received that change.
+    pub(crate) fn may_have_missed_isr_change(&self) -> bool {
+        let removal_time = self.config.session_timeout.min(self.config.replica.max_lag);
+        self.unfenced_at.get().is_none_or(|unfenced_at| now() >= unfenced_at + removal_time)
     }
 
     /// Returns a generation that no partition of this shard has had, not even a deleted one with the same key (R7).
@@ -189,11 +199,11 @@ fn jittered_segment_age(topic: &TopicConfig) -> Duration {
     }
 }
 
-/// Returns how many segment files the broker keeps open. The other half of its descriptors is left to connections,
-/// journals and operations in flight.
+/// Returns how many segment files the broker keeps open. The other descriptors are left to connections, journals and
+/// operations in flight.
 fn open_segments_max() -> usize {
     static OPEN_FILES_LIMIT: LazyLock<Option<u64>> = LazyLock::new(sakia_io::open_files_limit);
-    OPEN_FILES_LIMIT.and_then(|limit| usize::try_from(limit / 2).ok()).unwrap_or(OPEN_SEGMENTS_DEFAULT)
+    OPEN_FILES_LIMIT.and_then(|limit| usize::try_from(limit / 4).ok()).unwrap_or(OPEN_SEGMENTS_DEFAULT)
 }
 
 /// Whether the shard is giving up its leaderships or stopping.

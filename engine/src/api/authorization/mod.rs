@@ -5,8 +5,8 @@
 //! elsewhere. An API without either does not compile. Produce and Fetch have borrowed views instead of decoded bodies,
 //! and their rules are the functions in `records`.
 //!
-//! Without an authorizer, no rule runs. The rule of a large request or response runs on the blocking pool, with a
-//! snapshot of the metadata image, so rules are plain loops that need not yield.
+//! Without an authorizer, no rule runs. The rule of a large request runs on the blocking pool, with a snapshot of the
+//! metadata image, so rules are plain loops that need not yield.
 
 mod cluster;
 mod delegated;
@@ -26,11 +26,13 @@ use sakia_metadata::acl::{AclOperation, CLUSTER_NAME, ResourceType};
 use sakia_network::access_control::Access;
 use sakia_network::connection::{LocalFuture, Request, Response};
 use sakia_network::handler_memory::{ELEMENT_BYTES, INLINE_ELEMENTS_MAX};
+use sakia_protocol::api::ApiKey;
 use sakia_protocol::api::error::ErrorCode;
-use sakia_protocol::codec::{Decode, Encode, WireError, Writer, decode_leading};
+use sakia_protocol::codec::{Decode, Reader, WireError, decode_leading};
 use sakia_security::authorizer::OperationSet;
 
 use super::errors::ErrorCodes;
+use super::transactions::ADD_PARTITIONS_BROKER_VERSION;
 use super::{ApiContext, log_trailing_bytes, respond_with};
 
 pub(super) use delegated::Delegated;
@@ -138,7 +140,7 @@ impl<R: Rule> Responder<R> {
     /// Lets the rule complete the handler's response, and encodes it.
     pub(super) async fn respond(self, context: &ApiContext, request: &Request, mut response: R::Response) -> Response {
         let Some(denied) = self.0 else { return respond_with(request, response).await };
-        if request.is_large() || has_many_elements(&response, request.api_version) {
+        if request.is_large() {
             let complete = move |access: Option<&RuleContext<'_>>| {
                 R::complete(denied, &mut response, access.expect("only an authorizer denies anything"));
                 response
@@ -150,10 +152,20 @@ impl<R: Rule> Responder<R> {
     }
 }
 
-fn has_many_elements(response: &impl Encode, version: i16) -> bool {
-    let mut writer = Writer::new();
-    writer.limit_elements(INLINE_ELEMENTS_MAX);
-    response.encode(&mut writer, version) == Err(WireError::TooManyElements)
+/// Returns whether a request is one that brokers send to each other, and whether its sender may act as a broker.
+///
+/// Such a request must not wait for the memory of clients. A transactional Produce, for example, keeps its memory until
+/// another broker has verified its partitions.
+fn is_from_broker(context: &ApiContext, request: &Request) -> bool {
+    let is_broker_request = match request.api_key {
+        ApiKey::WriteTxnMarkers => true,
+        ApiKey::AddPartitionsToTxn => request.api_version >= ADD_PARTITIONS_BROKER_VERSION,
+        // The replica ID is the first field in every version.
+        ApiKey::ListOffsets => Reader::new(&request.body()).i32().is_ok_and(|replica_id| replica_id >= 0),
+        _ => false,
+    };
+    is_broker_request
+        && apply(context, request, |access| access.has_cluster_permission(AclOperation::ClusterAction)).unwrap_or(true)
 }
 
 /// Decodes a request within the handler memory budget, releases its frame, and returns the part that is authorized.
@@ -161,11 +173,14 @@ fn has_many_elements(response: &impl Encode, version: i16) -> bool {
 /// # Errors
 /// Returns the final response if the request is malformed or denied as a whole.
 pub(super) async fn admit<R: Rule>(context: &ApiContext, request: &mut Request) -> Result<(R, Responder<R>), Response> {
+    if is_from_broker(context, request) {
+        request.use_broker_memory();
+    }
     let mut body: R = decode_body(request).await?;
     request.release_frame();
     if context.access_control.is_enabled() && body.selects_all_topics(request.api_version) {
         let (topics, partitions) = context.replicas.with_image(|image| (image.topics().len(), image.partition_count()));
-        // If the handler made the request large, it would wait with memory that regular requests need.
+        // A request that will become large does so now, so that it does not wait with memory of the regular pool.
         if topics * ELEMENT_BYTES + partitions * super::ENTRY_BYTES > INLINE_ELEMENTS_MAX * ELEMENT_BYTES {
             request.reserve_for_listing().await;
         }

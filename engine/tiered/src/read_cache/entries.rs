@@ -14,8 +14,8 @@ use sakia_replica::lru::LruOrder;
 
 use super::{Extent, PIN_TIME, WakeCallback};
 
-/// After this time without use, a pinned entry gives way to a download that a reader is waiting for. A queued download
-/// that has not been requested again is dropped.
+/// After this time without use, a pinned entry may be evicted for a download that a reader is waiting for, and a queued
+/// download is dropped.
 pub(super) const IDLE_TIME: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -99,6 +99,11 @@ impl Entries {
                 None => return self.bytes - self.unpinned_bytes,
             }
         }
+    }
+
+    /// Returns the size of the largest pinned entry. It visits every entry.
+    pub fn largest_pinned_size(&self) -> usize {
+        self.by_key.values().filter(|entry| entry.is_pinned).map(|entry| entry.size).max().unwrap_or(0)
     }
 
     pub fn get(&self, key: CacheKey) -> Option<&Entry> {

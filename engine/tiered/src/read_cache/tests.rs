@@ -176,6 +176,21 @@ fn unread_parts_become_evictable_and_queue_is_bounded() {
 }
 
 #[test]
+fn part_larger_than_the_cache_does_not_block_the_queue() {
+    run(async {
+        let mut fixture = Fixture::new(NO_QUOTA);
+        fixture.manifest.parts[3].length = u32::try_from(2 * CAPACITY).unwrap();
+        let Fixture { cache, remote, manifest, requester } = &fixture;
+        for (number, queued) in [(0, 0), (3, 0), (1, 0), (2, 1)] {
+            let range = manifest.range_at(offset(number)..offset(number), 0).unwrap();
+            cache.request_range(requester, remote, manifest, &range, None);
+            assert_eq!(cache.queue.borrow().len(), queued, "after part {number}");
+        }
+        assert_eq!(cache.in_use(), 3 * CAPACITY);
+    });
+}
+
+#[test]
 fn throttled_reader_is_woken_when_quota_allows() {
     run(async {
         // The quota allows one part per second.

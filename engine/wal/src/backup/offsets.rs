@@ -20,9 +20,8 @@ use sakia_io::{
 use sakia_metrics::Counter;
 use sakia_protocol::ids::{Offset, PartitionIndex, TopicIdPartition, Uuid};
 use sakia_remote::StoreError;
-use sakia_replica::coordinators::CoordinatorGeneration;
-use sakia_replica::coordinators::OperationCost;
 use sakia_replica::coordinators::group::GroupRuntime;
+use sakia_replica::coordinators::{CoordinatorGeneration, OperationCost};
 use sakia_replica::replica_manager::ReplicaManager;
 use tracing::warn;
 

@@ -13,6 +13,13 @@ use tracing::warn;
 
 use crate::credentials::{CredentialCache, CredentialSource, Rejections, SourceError};
 
+/// How long a token is assumed to stay valid after its provider has returned it. The providers do not reveal the
+/// expiry, but they try to renew a token that has less time left than this, and fail if they cannot.
+const ASSUMED_VALIDITY: Duration = Duration::from_mins(5);
+
+/// The time between two loads. They are cheap, because a provider caches its token until a renewal is due.
+const POLL_INTERVAL: Duration = Duration::from_secs(10);
+
 type Provider<C> = Arc<dyn CredentialProvider<Credential = C>>;
 
 /// Returns a provider that refreshes in the background. `build` creates the underlying provider, and is called again
@@ -43,20 +50,29 @@ struct RebuildingSource<C> {
 impl<C: Send + Sync + 'static> CredentialSource for RebuildingSource<C> {
     type Credentials = Arc<C>;
 
-    /// The providers do not reveal the expiry, but they respond from their own cache until a renewal is due.
-    const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
+    fn reload_delay(_: Option<SystemTime>) -> Duration {
+        POLL_INTERVAL
+    }
 
     async fn load(&mut self, was_rejected: bool) -> Result<(Arc<C>, Option<SystemTime>), SourceError> {
         let key_files = self.key_files.clone();
         let contents = tokio::task::spawn_blocking(move || read_all(&key_files)).await?;
-        if was_rejected || contents != self.contents {
+        let is_changed = contents != self.contents;
+        if was_rejected || is_changed {
             self.contents = contents;
-            match (self.build)() {
-                Ok(provider) => self.provider = provider,
+            let built = (self.build)();
+            match built {
+                Ok(provider) => {
+                    // A rejection may have had another cause, so it must not cost a token that cannot be replaced.
+                    if is_changed || provider.get_credential().await.is_ok() {
+                        self.provider = provider;
+                    }
+                }
                 Err(error) => warn!(%error, "failed to read the changed key of a bucket; keeping the previous one"),
             }
         }
-        Ok((self.provider.get_credential().await?, None))
+        let credential = self.provider.get_credential().await?;
+        Ok((credential, Some(SystemTime::now() + ASSUMED_VALIDITY)))
     }
 }
 
@@ -93,5 +109,28 @@ mod tests {
         assert_eq!(*load(), "second");
         std::fs::remove_file(&path).unwrap();
         assert_eq!(*load(), "second");
+    }
+
+    #[derive(Debug)]
+    struct UnavailableProvider;
+
+    #[async_trait]
+    impl CredentialProvider for UnavailableProvider {
+        type Credential = String;
+
+        async fn get_credential(&self) -> object_store::Result<Arc<String>> {
+            Err(object_store::Error::Generic { store: "", source: "down".into() })
+        }
+    }
+
+    #[test]
+    fn token_has_an_expiry_and_outlasts_a_rejection_during_an_outage() {
+        let build = || -> object_store::Result<Provider<String>> { Ok(Arc::new(UnavailableProvider)) };
+        let provider = Arc::new(StaticCredentialProvider::new("first".to_owned()));
+        let mut source = RebuildingSource { provider, build: Box::new(build), key_files: vec![], contents: vec![] };
+        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+        let (token, expiry) = runtime.block_on(source.load(true)).unwrap();
+        assert_eq!(*token, "first");
+        assert!(expiry.is_some());
     }
 }

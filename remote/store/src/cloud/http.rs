@@ -18,7 +18,6 @@ use bytes::Bytes;
 use http_body_util::BodyExt;
 use hyper::header::RANGE;
 use hyper::http::response::Parts;
-use hyper_util::client::legacy::connect::capture_connection;
 use object_store::ClientOptions;
 use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpRequestBody, HttpResponse, HttpService,
@@ -148,11 +147,10 @@ impl HttpService for CountingHttpClient {
 impl CountingHttpClient {
     async fn exchange(
         &self,
-        mut request: HttpRequest,
+        request: HttpRequest,
         guard: &mut Option<RequestGuard>,
     ) -> Result<(Parts, Bytes), HttpError> {
-        let connection = capture_connection(&mut request);
-        let response = https::receive(self.client.request(request), &connection).await;
+        let response = self.client.request(request).await;
         let (head, body) = response.map_err(|error| HttpError::new(HttpErrorKind::Unknown, error))?.into_parts();
         if let Some(guard) = guard {
             guard.class = StatusClass::of(head.status.as_u16());

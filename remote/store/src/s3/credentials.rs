@@ -1,11 +1,10 @@
 //! Loads AWS credentials when no static ones are configured.
 //!
 //! Credentials come from the SDK's default chain: the environment, profiles (including `credential_process` and SSO),
-//! web identity, container and instance metadata. The chain is built anew for each load, so it reads all its files
-//! again.
+//! web identity, container and instance metadata. Each load builds a new chain, which reads all its files again.
 
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use aws_config::default_provider::credentials::DefaultCredentialsChain;
 use aws_config::provider_config::ProviderConfig;
@@ -60,8 +59,6 @@ struct DefaultChain {
 
 impl CredentialSource for DefaultChain {
     type Credentials = Credentials;
-
-    const RELOAD_INTERVAL: Duration = Duration::from_secs(30);
 
     async fn load(&mut self, _was_rejected: bool) -> Result<(Credentials, Option<SystemTime>), SourceError> {
         let config =

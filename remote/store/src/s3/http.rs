@@ -32,7 +32,7 @@ impl Connector {
     async fn send(self, request: HttpRequest) -> Result<HttpResponse, ConnectorError> {
         let mut request = request.try_into_http1x().map_err(|error| ConnectorError::user(error.into()))?;
         let connection = capture_connection(&mut request);
-        let response = https::receive(self.client.request(request), &connection);
+        let response = self.client.request(request);
         let response = match self.read_timeout {
             Some(limit) => {
                 tokio::time::timeout(limit, response).await.map_err(|error| ConnectorError::timeout(error.into()))?

@@ -18,7 +18,7 @@ use sakia_admin::format;
 use sakia_io::{Task, TaskPriority, spawn, wall_clock_ms};
 use sakia_protocol::ids::{TopicIdPartition, Uuid};
 use sakia_remote::request::ListedObject;
-use sakia_remote::tiered::{SegmentManifest, SegmentPart, TieredKeySpace};
+use sakia_remote::tiered::{SegmentManifest, SegmentPart, TieredKeySpace, has_valid_checksums};
 use sakia_remote::{ObjectKey, StoreError};
 use sakia_store::ObjectStore;
 use sakia_store::open::OpenedStore;
@@ -303,7 +303,7 @@ impl Inspector {
             return Ok(vec![(name.clone(), unindexed_or(DifferenceKind::Corrupt { segment }))]);
         };
         let missing =
-            self.parts(key, tiered, contents).into_iter().filter(|(name, part)| !is_present(name, part.length));
+            self.parts(key, tiered, &contents).into_iter().filter(|(name, part)| !is_present(name, part.length));
         Ok(missing.map(|(name, _)| (name, DifferenceKind::Missing { segment })).collect())
     }
 
@@ -311,22 +311,23 @@ impl Inspector {
         &self,
         key: &TopicIdPartition,
         tiered: &RemoteSegment,
-        contents: SegmentManifest,
+        contents: &SegmentManifest,
     ) -> Vec<(ObjectKey, SegmentPart)> {
-        let parts = contents.parts.into_iter().enumerate();
+        let parts = contents.parts.iter().copied().enumerate();
         parts.map(|(number, part)| (self.space.part(key, &tiered.metadata, number), part)).collect()
     }
 
-    /// Returns the parts whose checksums do not match. `check_partition` reports all other problems.
+    /// Returns the parts with a block whose checksum is wrong. `check_partition` reports all other problems.
     async fn check_records(&self, known: &KnownSegments) -> Result<Vec<Difference>, StoreError> {
         let mut differences = Vec::new();
         for tiered in &known.finished {
             let name = self.space.manifest(&known.key, &tiered.metadata);
             let bytes = read(&*self.store, &name, tiered.manifest_length).await?;
             let Some(contents) = bytes.as_ref().and_then(SegmentManifest::decode) else { continue };
-            for some in self.parts(&known.key, tiered, contents).chunks(CONCURRENT_PART_READS) {
+            for some in self.parts(&known.key, tiered, &contents).chunks(CONCURRENT_PART_READS) {
                 let begin = |(name, part): &(ObjectKey, SegmentPart)| {
-                    spawn(TaskPriority::Background, has_valid_checksum(self.store.clone(), name.clone(), *part))
+                    let blocks = contents.blocks_of(part).to_vec();
+                    spawn(TaskPriority::Background, verify_part(self.store.clone(), name.clone(), blocks))
                 };
                 let tasks: Vec<Task<Result<bool, StoreError>>> = some.iter().map(begin).collect();
                 for (task, (name, _)) in tasks.into_iter().zip(some) {
@@ -372,12 +373,14 @@ async fn read(store: &dyn ObjectStore, name: &ObjectKey, length: u32) -> Result<
     }
 }
 
-async fn has_valid_checksum(
+/// Returns `false` if a fetch would reject one of the part's blocks as corrupt.
+async fn verify_part(
     store: Rc<dyn ObjectStore>,
     name: ObjectKey,
-    part: SegmentPart,
+    blocks: Vec<SegmentPart>,
 ) -> Result<bool, StoreError> {
-    Ok(read(&*store, &name, part.length).await?.is_none_or(|bytes| part.matches_checksum(&bytes)))
+    let length: u32 = blocks.iter().map(|block| block.length).sum();
+    Ok(read(&*store, &name, length).await?.is_none_or(|bytes| has_valid_checksums(&bytes, &blocks)))
 }
 
 /// Returns the age of an object. The store's clock may be ahead, so negative ages become zero.

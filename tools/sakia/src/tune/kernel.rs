@@ -21,8 +21,8 @@ const HUGE_PAGE_DEFRAG: Check = Check {
 
 const OPEN_FILES: Check = Check {
     name: "open-file-limit",
-    why: "A broker uses half of the limit for segment files and lowers max.connections to the other half. A service \
-          has its own limits, which can differ from this shell's.",
+    why: "A broker uses a quarter of the limit for segment files and lowers max.connections to five eighths. A \
+          service has its own limits, which can differ from this shell's.",
 };
 
 const LOCKED_MEMORY: Check = Check {

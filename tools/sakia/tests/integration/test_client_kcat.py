@@ -65,6 +65,7 @@ def cluster(module_sandbox):
     return cluster
 
 
+@pytest.mark.full
 @pytest.mark.serial
 def test_records_are_replicated_efficiently_through_the_remote_wal(sandbox):
     cluster = start_cluster(sandbox)

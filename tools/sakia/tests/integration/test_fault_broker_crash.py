@@ -39,11 +39,10 @@ FAULTS = [
     "pause",
     "leader and controller",
 ]
-# The gate spreads the kinds of faults over the three acknowledgement modes.
+# The gate spreads the kinds of faults over the two acknowledgement modes.
 GATE_FAULTS = {
-    "replica": ["leader", "all", "leader twice"],
-    "object": ["leader", "both brokers"],
-    "alternating": ["pause", "leader and controller"],
+    "replica": ["leader", "all", "pause"],
+    "object": ["leader and controller", "both brokers"],
 }
 
 
@@ -114,7 +113,7 @@ def run_round(cluster, producer, rng, fault):
         pytest.param("replica", 10, {}, marks=pytest.mark.kill_rounds, id="replica"),
         pytest.param("replica", 10, DEFAULT_REPLICATION, marks=pytest.mark.full, id="defaults"),
         pytest.param("object", 6, {}, id="object"),
-        pytest.param("alternating", 6, {}, id="alternating"),
+        pytest.param("alternating", 6, {}, marks=pytest.mark.full, id="alternating"),
     ],
 )
 def test_no_acknowledged_record_is_lost(sandbox, pytestconfig, ack_mode, rounds, config):
@@ -128,7 +127,7 @@ def test_no_acknowledged_record_is_lost(sandbox, pytestconfig, ack_mode, rounds,
     producer = BackgroundProducer(cluster, TOPIC, PARTITIONS, RATE)
 
     faults = itertools.islice(itertools.cycle(FAULTS), pytestconfig.option.kill_rounds or rounds)
-    for number, fault in enumerate(scaled(faults, gate=GATE_FAULTS[ack_mode])):
+    for number, fault in enumerate(scaled(faults, gate=GATE_FAULTS.get(ack_mode))):
         if ack_mode == "alternating":
             set_ack_mode(cluster, ["object", "replica"][number % 2])
         run_round(cluster, producer, rng, fault)

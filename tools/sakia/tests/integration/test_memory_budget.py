@@ -1,5 +1,6 @@
 """Resident memory stays within 1.25 times `memory.budget.bytes` while clients send the most expensive requests."""
 
+import contextlib
 import struct
 from concurrent.futures import ThreadPoolExecutor
 
@@ -91,6 +92,17 @@ PRODUCES = {
 def test_produce_requests_with_many_entries(sandbox, case):
     broker = start_broker(sandbox, 256)
     send_concurrently(broker, produce_frame(PRODUCES[case](broker.new_topic("wide"))), clients=4)
+    assert_within_budget(broker, 256)
+
+
+@pytest.mark.parametrize("encode, entry", [(fetch_frame, 0), (produce_frame, (0, b""))], ids=["fetch", "produce"])
+def test_request_that_consists_of_long_names_is_rejected(sandbox, encode, entry):
+    """The response would repeat all 96 MB."""
+    broker = start_broker(sandbox, 256)
+    with broker.connect(timeout=TIMEOUT) as client:
+        with contextlib.suppress(ConnectionError):
+            client.send(encode([(f"{number:032000}", [entry]) for number in range(3000)]))
+        assert client.receive() is CLOSED
     assert_within_budget(broker, 256)
 
 

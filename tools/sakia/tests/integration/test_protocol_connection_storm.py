@@ -30,6 +30,15 @@ STORM_SECONDS_MAX = 180
 PAUSE_SECONDS_MAX = 10
 PRODUCE_SECONDS_MAX = 1
 CONNECTION_BYTES_MAX = 32 << 10
+# The broker lowers max.connections to five eighths of its open file limit.
+OPEN_MAX = resource.getrlimit(resource.RLIMIT_NOFILE)[1] // 8 * 5 - 100
+
+
+def unverified_context():
+    """Verifying the broker's certificate would only slow down the clients."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    return context
 
 
 @functools.cache
@@ -97,8 +106,6 @@ class Storm:
         self.clients = [Client(context) for _ in range(CLIENTS)]
         self.served_at, self.retries, self.open = [], 0, []
         self.hello_turn, self.handshake_turn = asyncio.Lock(), asyncio.Lock()
-        # The broker lowers max.connections to half of its open file limit. Clients beyond that leave once served.
-        self.open_max = resource.getrlimit(resource.RLIMIT_NOFILE)[1] // 2 - 100
 
     async def run(self):
         try:
@@ -123,7 +130,7 @@ class Storm:
                 await asyncio.sleep(0)
                 client = Client(self.context)
         self.served_at.append(time.monotonic())
-        if len(self.open) < self.open_max:
+        if len(self.open) < OPEN_MAX:
             self.open.append(client)
         else:
             client.close()
@@ -147,11 +154,7 @@ def test_all_clients_of_a_storm_are_served(sandbox, listener, addresses):
     listeners = SecureListeners(sandbox)
     node = SecureNode(sandbox, listeners).start_all()
     create_scram_users(node.address(1))
-    context = None
-    if listener == "SASL_SSL":
-        # Verifying the broker's certificate would only slow down the clients.
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context = unverified_context() if listener == "SASL_SSL" else None
     sources = [f"127.1.{number // 250}.{number % 250 + 1}" for number in range(addresses)]
     storm, stopped = Storm(listeners.address(listener), context, sources), threading.Event()
 
@@ -183,3 +186,25 @@ def test_all_clients_of_a_storm_are_served(sandbox, listener, addresses):
     assert storm.retries <= 3 * CLIENTS
     assert produce_seconds <= PRODUCE_SECONDS_MAX
     assert growth <= CLIENTS * CONNECTION_BYTES_MAX
+
+
+@pytest.mark.full
+def test_clients_of_one_busy_process_are_served_without_retries(sandbox):
+    """These clients do not take turns, so each one waits for all the others between two of its steps."""
+    listeners = SecureListeners(sandbox)
+    create_scram_users(SecureNode(sandbox, listeners).start_all().address(1))
+    address, context = parse_address(listeners.address("SASL_SSL")), unverified_context()
+
+    async def connect():
+        reader, writer = await asyncio.open_connection(*address)
+        with contextlib.closing(Client(context)) as client:
+            client.reader, client.writer = reader, writer
+            while not client.advance_handshake():
+                await client.round_trip()
+            await log_in(client.call)
+
+    async def connect_all():
+        async with asyncio.timeout(STORM_SECONDS_MAX):
+            await asyncio.gather(*(connect() for _ in range(min(CLIENTS, OPEN_MAX))))
+
+    asyncio.run(connect_all())

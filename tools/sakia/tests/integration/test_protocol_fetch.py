@@ -120,8 +120,10 @@ def test_offset_inside_a_batch_returns_the_whole_batch(broker):
 def test_concurrent_large_fetches_respect_max_bytes(any_broker):
     """Twenty clients each fetch 10 MiB of 40 MB. Responses and memory exceed that by at most one batch each."""
     broker = any_broker
-    # A shard returns less while many responses are in flight. With two shards, nine are full before that happens.
-    min_full_responses = 20 if isinstance(broker.cluster, DevCluster) else 9
+    # The shards share 192 MiB of response memory, and a response gets at most a quarter of what its shard has left. A
+    # shard therefore returns full responses at least until it has less than 40 MiB.
+    shards = 1 if isinstance(broker.cluster, DevCluster) else 2
+    min_full_responses = (192 // shards - 40) // 10 + 1
     min_full_bytes = (10 << 20) - 2 * 600_000
     topic = broker.new_topic("wide", partitions=40)
     with broker.connect() as client:

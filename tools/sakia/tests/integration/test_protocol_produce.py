@@ -30,7 +30,7 @@ from support.protocol.errors import (
     UNKNOWN_TOPIC_OR_PARTITION,
     UNSUPPORTED_COMPRESSION_TYPE,
 )
-from support.scale import latency_bound
+from support.scale import latency_bound, scaled
 from support.wait import wait_for
 
 pytestmark = pytest.mark.timed
@@ -605,13 +605,14 @@ def test_number_of_gzip_members_is_limited(broker):
 
 
 def test_long_validation_does_not_block_the_shard(broker):
-    """The shard serves other clients between the 20 batches of 300,000 records in one request."""
+    """The shard serves other clients between the 20 large batches of one request."""
+    count = scaled(300_000, gate=100_000)
     topic, other = broker.new_topic("long", partitions=20), broker.new_topic("beside")
     large_batch = batch(
-        gzip.compress(b"".join(record(index, None, None) for index in range(300_000))),
+        gzip.compress(b"".join(record(index, None, None) for index in range(count))),
         attributes=1,
-        count=300_000,
-        last_delta=299_999,
+        count=count,
+        last_delta=count - 1,
     )
     with broker.connect(timeout=60) as large_client, broker.connect() as client:
         started = time.monotonic()

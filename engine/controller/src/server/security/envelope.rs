@@ -65,7 +65,7 @@ async fn serve_inner(
             // An error such as TOPIC_ALREADY_EXISTS also tells the client about a change.
             metadata_index: if is_alteration(request.api_key) { controller.commit_index().get() } else { 0 },
         }),
-        // The connection stays open, because it carries the requests of all clients of a broker.
+        // The connection stays open, because the broker would otherwise fail over to another controller.
         Response::Close(reason) => {
             debug!(reason, "rejected a forwarded request");
             Err(ErrorCode::UnsupportedVersion)

@@ -145,9 +145,9 @@ impl GroupUpdate<'_> {
         self.records.push(GroupRecord::Consumer { group_id: self.group_id.clone(), record });
     }
 
-    /// Checks that the group may grow by `bytes`.
+    /// Checks that the group's members and assignments may grow by `bytes`.
     fn check_memory(&self, bytes: usize) -> Result<(), Rejection> {
-        if self.broker_config.memory.admits_growth(self.group_bytes, bytes) {
+        if self.broker_config.memory.admits_rebalance(self.group_bytes, bytes) {
             Ok(())
         } else {
             Err(Rejection::out_of_memory())

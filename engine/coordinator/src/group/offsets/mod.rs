@@ -117,7 +117,7 @@ impl StoredOffsets {
 /// The committed and pending offsets of one group, by topic and partition.
 #[derive(Clone, Debug, Default)]
 pub struct Offsets {
-    /// The offsets are boxed, because a map allocates room for eleven values even if it has one.
+    /// The offsets are boxed, because a map allocates space for eleven values even if it has one.
     topics: BTreeMap<String, BTreeMap<i32, Box<PartitionOffsets>>>,
     count: usize,
     stored: StoredOffsets,

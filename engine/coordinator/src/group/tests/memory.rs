@@ -141,6 +141,17 @@ fn remaining_member_takes_over_the_partitions_while_the_memory_is_full() {
 }
 
 #[test]
+fn large_group_gets_its_partitions_after_offsets_have_filled_the_memory() {
+    let filled = || {
+        let mut harness = Harness::with_budget(BUDGET_BYTES);
+        assert_eq!(harness.commit_all(offsets(GROUP, 0..10_000, "")), FULL);
+        harness
+    };
+    assert_eq!(filled().accepted(joining("a")).1, Some(vec![0, 1, 2, 3]));
+    filled().stable_pair();
+}
+
+#[test]
 fn classic_assignment_of_the_previous_size_fits_while_the_memory_is_full() {
     let mut harness = Harness::with_budget(BUDGET_BYTES);
     let (leader, follower) = harness.stable_pair();

@@ -20,7 +20,7 @@ const COOLDOWN: Duration = Duration::from_secs(10);
 /// The lowest refresh interval. A lower setting is raised to it.
 const REFRESH_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
-/// The highest refresh interval of a file. Reading one is cheap, and a key that is removed from it must soon be void.
+/// The highest refresh interval of a file. Reading one is cheap, and a removed key should soon be rejected.
 const FILE_REFRESH_INTERVAL_MAX: Duration = Duration::from_mins(1);
 
 /// The time between attempts after a refresh has failed, unless the refresh interval is shorter.

@@ -94,9 +94,9 @@ fn unsupported_api_versions_can_be_repeated_only_a_few_times() {
     simulate(async {
         let _server = Server::start(None).await;
         let mut client = RawClient::connect().await;
-        for is_answered in [true, true, true, true, false] {
+        for gets_response in [true, true, true, true, false] {
             client.send(&[frame(&ApiVersionsRequest::default(), 1)]).await;
-            assert_eq!(client.next_frame().await.is_some(), is_answered);
+            assert_eq!(client.next_frame().await.is_some(), gets_response);
         }
     });
 }
@@ -222,6 +222,26 @@ fn deadline_is_renewed_by_each_step_but_not_by_bytes_or_failed_requests() {
             while client.next_frame().await.is_some() {}
             assert_eq!((now() - started_at).as_secs(), AUTHENTICATION_TIMEOUT.as_secs());
         }
+    });
+}
+
+#[test]
+fn deadline_is_extended_up_to_a_limit_while_a_busy_process_works_through_its_connections() {
+    simulate(async {
+        let _server = Server::start(None).await;
+        let started_at = now();
+        let mut stalled = RawClient::connect().await;
+        let mut clients = Vec::new();
+        for _ in 0..6 {
+            clients.push(RawClient::connect().await);
+        }
+        sleep(AUTHENTICATION_TIMEOUT * 3 / 4).await;
+        for client in &mut clients {
+            assert_eq!(client.authenticate(&plain("alice", PASSWORD), None).await.unwrap().error_code, 0);
+            sleep(AUTHENTICATION_TIMEOUT / 2).await;
+        }
+        assert_eq!(stalled.next_frame().await, None);
+        assert_eq!((now() - started_at).as_secs(), 4 * AUTHENTICATION_TIMEOUT.as_secs());
     });
 }
 

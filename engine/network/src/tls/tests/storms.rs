@@ -223,6 +223,22 @@ fn peers_have_time_to_respond_even_during_a_flood() {
 }
 
 #[test]
+fn handshakes_with_an_extended_deadline_release_their_slots() {
+    let fixture = Fixture::new();
+    let _neglected = fixture.flood(&fixture.clients, HANDSHAKES_MAX, SECOND / 10_000, PARTIAL_HELLO.into());
+    fixture.run(async {
+        let slow = Stream::connect("broker", PORT).await.unwrap();
+        sleep(AUTHENTICATION_TIMEOUT * 7 / 8).await;
+        slow.send(PARTIAL_HELLO.into()).await.unwrap();
+        sleep(3 * SECOND).await;
+    });
+    assert!(fixture.connect_time(&fixture.clients) < SECOND / 10);
+    assert_eq!(fixture.failures(), 0);
+    fixture.world.run_for(AUTHENTICATION_TIMEOUT);
+    assert_eq!(fixture.failures(), HANDSHAKES_MAX, "the extension has ended");
+}
+
+#[test]
 fn stalled_large_records_are_evicted_at_the_memory_limit() {
     let fixture = Fixture::new();
     let partial = [&[22, 3, 1, 0x40, 0][..], &[0; 16_000]].concat();

@@ -174,8 +174,7 @@ fn client_request_is_forwarded_to_the_controller_unchanged() {
     assert!(again.topics[0].error_message.is_some());
 }
 
-/// An error message that quotes such a name must be truncated. Otherwise the response could not be encoded, and the
-/// controller would close the connection that all of the broker's forwarded requests share.
+/// An error message that quotes such a name must be truncated. Otherwise the response could not be encoded.
 #[test]
 fn error_for_a_config_name_of_maximum_length_can_be_encoded() {
     let cluster = Cluster::new(12);
@@ -187,6 +186,19 @@ fn error_for_a_config_name_of_maximum_length_can_be_encoded() {
     let result = forward(&cluster, &one, 7, &request).topics.remove(0);
     assert_eq!(result.error_code, ErrorCode::InvalidConfig.code());
     assert!(result.error_message.is_some_and(|message| message.contains("ää")));
+}
+
+#[test]
+fn deletion_of_many_topics_may_take_the_whole_timeout() {
+    let cluster = Cluster::new(14);
+    let (one, _two) = cluster.two_brokers();
+    let topic_names: Vec<_> = (0..751).map(|number| format!("topic-{number}")).collect();
+    cluster.create_topics(topic_names.iter().map(|name| default_topic(name)).collect());
+    // The fourth batch starts after more than the minimum timeout of one second.
+    cluster.controller.disk().slow(Duration::from_millis(400));
+    let request = DeleteTopicsRequest { topic_names, timeout_ms: 30_000, ..Default::default() };
+    let responses = forward(&cluster, &one, 5, &request).responses;
+    assert_eq!(responses.iter().filter(|response| response.error_code == 0).count(), 751);
 }
 
 /// Alters one config of the topic `orders`.

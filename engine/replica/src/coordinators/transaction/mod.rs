@@ -53,6 +53,9 @@ impl TransactionHost {
 impl CoordinatorHost for TransactionHost {
     type Machine = TransactionCoordinator;
 
+    /// The numbers of transactional IDs and of open transactions.
+    type Counts = (usize, usize);
+
     const TOPIC: &'static str = TRANSACTION_STATE_TOPIC;
 
     /// If the coordinator sent commit markers for a decision that is then lost, its successor would abort the rest.
@@ -60,6 +63,10 @@ impl CoordinatorHost for TransactionHost {
 
     fn new_coordinator(&self, epoch: LeaderEpoch) -> TransactionCoordinator {
         TransactionCoordinator::new(self.config.clone(), epoch.get())
+    }
+
+    fn counts(coordinator: &TransactionCoordinator) -> (usize, usize) {
+        (coordinator.len(), coordinator.count_open())
     }
 
     fn commit_timeout(&self) -> Duration {
@@ -105,17 +112,12 @@ impl TransactionRuntime {
         }
     }
 
-    /// Updates this shard's gauges, unless a coordinator is busy. `shard` is the label value.
+    /// Updates this shard's gauges. `shard` is the label value.
     pub fn publish_metrics(&self, metrics: &CoordinatorMetrics, shard: &str) {
-        let mut ids = 0;
-        let mut open = 0;
-        let is_complete = self.for_each(|coordinator| {
-            ids += coordinator.len();
-            open += coordinator.count_open();
-        });
-        if is_complete {
-            metrics.publish_transactions(shard, ids, open);
-        }
+        let counts = self.counts();
+        let ids = counts.iter().map(|(ids, _)| ids).sum();
+        let open = counts.iter().map(|(_, open)| open).sum();
+        metrics.publish_transactions(shard, ids, open);
     }
 }
 
