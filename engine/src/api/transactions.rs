@@ -18,6 +18,7 @@ use sakia_network::access_control::Access;
 use sakia_network::connection::{LocalFuture, Request, Response};
 use sakia_network::handler_memory::{ELEMENT_BYTES, INLINE_ELEMENTS_MAX};
 use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::codec::BYTES_PER_ELEMENT;
 use sakia_protocol::ids::{ProducerEpoch, ProducerId, TopicIdPartition};
 use sakia_protocol::messages::add_offsets_to_txn::{AddOffsetsToTxnRequest, AddOffsetsToTxnResponse};
 use sakia_protocol::messages::add_partitions_to_txn::{
@@ -147,7 +148,7 @@ pub(super) async fn start_add_partitions(context: Rc<ApiContext>, mut request: R
     let mut pending = Vec::with_capacity(transactions.len());
     for transaction in transactions {
         maybe_yield().await;
-        let is_large = has_many_partitions(&transaction.topics);
+        let is_large = has_many_elements(&transaction.topics);
         let check = move |image: &Image| {
             let distinct = distinct_partitions(&transaction.topics);
             (check_partitions(image, &distinct, is_from_broker), distinct, transaction)
@@ -164,7 +165,7 @@ pub(super) async fn start_add_partitions(context: Rc<ApiContext>, mut request: R
         let mut response = AddPartitionsToTxnResponse::default();
         for (AddPartitionsToTxnTransaction { transactional_id, topics, .. }, is_added, distinct, codes) in pending {
             let codes = request.wait_for(codes).await;
-            let is_large = has_many_partitions(&topics);
+            let is_large = has_many_elements(&topics);
             let knows_producer_fenced = request.api_version >= 2;
             let build = move || {
                 let mut codes = codes.into_iter().map(|code| wire_code(code, knows_producer_fenced));
@@ -187,8 +188,9 @@ pub(super) async fn start_add_partitions(context: Rc<ApiContext>, mut request: R
     })
 }
 
-fn has_many_partitions(topics: &[AddPartitionsToTxnTopic]) -> bool {
-    topics.iter().map(|topic| 1 + topic.partitions.len()).sum::<usize>() > INLINE_ELEMENTS_MAX
+fn has_many_elements(topics: &[AddPartitionsToTxnTopic]) -> bool {
+    let elements = |topic: &AddPartitionsToTxnTopic| 1 + topic.name.len() / BYTES_PER_ELEMENT + topic.partitions.len();
+    topics.iter().map(elements).sum::<usize>() > INLINE_ELEMENTS_MAX
 }
 
 /// Sorts the topics and their partitions, and removes repetitions. A name can be long, so it is neither copied nor
