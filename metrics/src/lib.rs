@@ -3,7 +3,7 @@
 //! A [`Registry`] contains metric families. A family has a name, a help text, a type and label names, and contains one
 //! series per combination of label values. Each module declares its families with [`declare_metrics!`], and keeps
 //! handles to their series ([`Counter`], [`Gauge`] or [`Histogram`]). A [`Scrape`] renders all families incrementally,
-//! and [`samples`] parses the result.
+//! and [`samples`] parses the result. [`Limits`] collects how close the process comes to its configurable limits.
 //!
 //! - Recording never fails and costs one atomic addition, or two for a histogram. It takes no lock, except that a
 //!   [precise](Description::precise) histogram has its own lock, which a scrape holds while copying it.

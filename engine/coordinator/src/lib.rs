@@ -4,6 +4,8 @@
 //! coordinator runtime passes it to that partition's [`StateMachine`]. Each call returns [`Effects`]: responses to
 //! send, and records to append. A response that depends on records is produced only after they are committed.
 //!
+//! The [`StateBudget`] in `memory` bounds the state of all coordinators of a broker.
+//!
 //! This code performs no I/O. The caller supplies the time and random IDs with each call.
 
 pub mod group;

@@ -1,7 +1,8 @@
 //! The cluster metadata image and the events that change it.
 //!
 //! The controller produces [`Event`]s, and every broker applies them to its own [`Image`]. This crate performs no
-//! I/O and knows nothing about Raft. [`feature`] defines the level that determines which formats a cluster writes.
+//! I/O and knows nothing about Raft. [`feature`] defines the level that determines which formats a cluster writes,
+//! and [`cluster_limit`] bounds the size of the metadata.
 
 pub mod acl;
 pub mod client_quota;

@@ -40,11 +40,11 @@ use sakia_protocol::codec::{Reader, WireError};
 use sakia_protocol::header::{LENGTH_BYTES, RequestHeader};
 use sakia_security::Principal;
 
-use crate::access_control::Quoted;
 use crate::authentication::{Admission, SaslListener, Session};
 use crate::close_log::CloseLog;
 use crate::handler_memory::{ConnectionMemory, HandlerResources, MemoryAccount};
 use crate::metrics::AuthenticationMetrics;
+use crate::quoted::Quoted;
 use crate::remote_read_throttle::RemoteReadThrottle;
 use crate::request_memory::RequestMemory;
 use crate::tls::TlsAcceptor;

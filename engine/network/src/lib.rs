@@ -6,10 +6,11 @@
 //! Responses that were read from tiered storage are paced by the [`remote_read_throttle`]. [`peer`] is the client that
 //! sends requests to other brokers and controllers.
 //!
-//! Both sides use a [`transport`], which is plaintext or [`tls`]. [`node_security`] holds their credentials.
+//! Both sides use a [`transport`], which is plaintext or [`tls`]. [`node_security`] holds their credentials, which
+//! [`rotating`] makes replaceable while the process runs.
 //!
-//! On a secured listener, [`authentication`] runs SASL before the first request. [`access_control`] authorizes
-//! requests and writes the audit log.
+//! On a secured listener, [`authentication`] runs SASL before the first request, and [`unauthenticated`] bounds what a
+//! connection can hold until then. [`access_control`] authorizes requests and writes the audit log.
 //!
 //! This crate understands frames and request headers. It knows nothing about partitions or replication.
 
@@ -25,6 +26,7 @@ pub mod metrics;
 pub mod node_security;
 pub mod offload;
 pub mod peer;
+mod quoted;
 pub mod remote_read_throttle;
 pub mod request_memory;
 pub mod rotating;

@@ -8,7 +8,7 @@
 //! | 3 | [`replica_manager`], [`cluster`] | a shard's partitions; the broker's session with the controller |
 //! | 2 | [`partition`] | one replica: its log, role and delayed operations |
 //! | 1 | [`shard`] | what all partitions of a shard share |
-//! | 0 | [`metrics`], [`placement`], [`lru`] | shared metrics; the shard of each partition; the order of eviction |
+//! | 0 | [`metrics`], [`placement`], [`lru`], [`pacing`] | shared metrics; shard assignment; eviction order; yielding |
 //!
 //! A lower layer reaches a higher one only through a queue or a trait that it owns. The crates `sakia-wal` and
 //! `sakia-tiered` attach to a partition in the same way.

@@ -6,6 +6,7 @@
 //!
 //! The `simulated` store is enabled by the `sim` feature. The `s3`, `file` and `cloud` (GCS and Azure) stores are
 //! enabled by the features of the same names and run on dedicated store threads. The `open` module selects one by URL.
+//! The `s3` and `cloud` stores share the HTTP client in `https`, and `credentials` renews their credentials.
 
 pub mod classify;
 #[cfg(feature = "cloud")]

@@ -262,6 +262,13 @@ impl StateMachine for GroupCoordinator {
             group.timer = group.membership.next_deadline();
             self.timers.extend(group.timer.map(|timer| (timer, group_id.clone())));
         }
+        // Regular expressions get only the memory that the stored state of all groups has left.
+        for (group_id, group) in &mut self.groups {
+            if let Membership::Consumer(consumer) = &mut group.membership {
+                consumer.resolve_subscriptions(&self.topics, &self.config.memory);
+                self.usage.update(group_id, group);
+            }
+        }
         self.delete_orphaned_offsets(i64::MAX, clock)
     }
 

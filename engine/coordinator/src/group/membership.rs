@@ -199,14 +199,16 @@ impl Membership {
     pub(super) fn subscribed_topics(&self) -> Option<BTreeSet<String>> {
         match self {
             Self::Classic(group) => group.subscribed_topics(),
-            Self::Consumer(group) => Some(group.subscribed_topics()),
+            Self::Consumer(group) => group.subscribed_topics(),
         }
     }
 
     pub(super) fn offset_expiry(&self) -> OffsetExpiry {
         match self {
             Self::Classic(group) => group.offset_expiry(),
-            Self::Consumer(group) => OffsetExpiry::SinceCommit { subscribed: group.subscribed_topics() },
+            Self::Consumer(group) => group
+                .subscribed_topics()
+                .map_or(OffsetExpiry::Never, |subscribed| OffsetExpiry::SinceCommit { subscribed }),
         }
     }
 

@@ -1,6 +1,7 @@
 //! The group coordinator, which manages the membership, assignments and committed offsets of consumer groups.
 //!
 //! A [`GroupCoordinator`] owns the groups of one partition of `__consumer_offsets` and stores them as [`records`].
+//! `usage` keeps their totals for the metrics and the memory budget, and `cost` estimates the work of a step.
 
 mod admin;
 pub mod classic;

@@ -18,8 +18,8 @@ use tracing::info;
 
 use crate::connection::Request;
 use crate::metrics::AuthorizationMetrics;
-pub(crate) use audit::Quoted;
-use audit::{DenialLimiter, QUOTED_BYTES_MAX, parts};
+use crate::quoted::{QUOTED_BYTES_MAX, Quoted, parts};
+use audit::DenialLimiter;
 
 /// The number of denials of a check on the blocking pool that are kept for the audit log. The others are counted.
 const DEFERRED_DENIALS_MAX: usize = 20;

@@ -2,7 +2,8 @@
 //!
 //! `stores` decodes keystores and truststores, `verifier` decides which certificates to accept, and `endpoint` builds
 //! rustls configs from both. A [`Handshake`] ends in a [`TlsConnection`], which encrypts and decrypts application data.
-//! `principal_mapper` derives a principal from a client certificate.
+//! `principal_mapper` derives a principal from a client certificate. `truststore_report` finds the entries of a
+//! truststore that have no effect.
 
 mod connection;
 mod der;
@@ -21,5 +22,5 @@ pub use endpoint::{ClientEndpoint, ServerEndpoint, TlsEndpoint, client_config, s
 pub use error::{StoreError, TlsConfigError, describe_error};
 pub use handshake::Handshake;
 pub use principal_mapper::NoMatchingRule;
-pub use stores::{TlsInputs, store_paths, trusted_certificates};
-pub use truststore_report::{SkippedEntry, TruststoreReport};
+pub use stores::{SkippedEntry, TlsInputs, store_paths, trusted_certificates};
+pub use truststore_report::TruststoreReport;

@@ -16,7 +16,6 @@ use x509_parser::oid_registry::OID_KEY_TYPE_EC_PUBLIC_KEY;
 
 use super::der::{self, BIT_STRING, EXPLICIT, INTEGER, OBJECT_IDENTIFIER, OCTET_STRING, SEQUENCE};
 use super::error::{StoreError, TlsConfigError, format_date};
-use super::truststore_report::SkippedEntry;
 use crate::Secret;
 use crate::config::{StoreSource, TlsConfig};
 
@@ -56,6 +55,14 @@ pub fn trusted_certificates(
     inputs: &TlsInputs,
 ) -> Result<Vec<CertificateDer<'static>>, TlsConfigError> {
     truststore_entries(config, inputs).map(|(certificates, _)| certificates)
+}
+
+/// An entry of a truststore that is not used.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct SkippedEntry {
+    /// The subject of a certificate, or the label of a PEM block.
+    pub name: String,
+    pub reason: &'static str,
 }
 
 /// The certificates that a store marks as trusted, and its other entries.

@@ -8,16 +8,8 @@ use x509_parser::public_key::PublicKey;
 
 use super::der;
 use super::error::TlsConfigError;
-use super::stores::{TlsInputs, truststore_entries};
+use super::stores::{SkippedEntry, TlsInputs, truststore_entries};
 use crate::config::TlsConfig;
-
-/// An entry of a truststore that is not used.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct SkippedEntry {
-    /// The subject of a certificate, or the label of a PEM block.
-    pub name: String,
-    pub reason: &'static str,
-}
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct TruststoreReport {

@@ -1,7 +1,7 @@
 //! Collects the configuration of a process from a file, the environment and the command line, and checks it.
 //!
 //! Later sources take precedence: the file, the [`environment`], then `--override`. The placeholders of Kafka's config
-//! [`providers`] are resolved in the result.
+//! [`providers`] are resolved in the result. `rotation` reads the files behind them again while a node runs.
 
 mod environment;
 mod providers;

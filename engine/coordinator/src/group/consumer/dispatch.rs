@@ -19,6 +19,7 @@ use sakia_protocol::messages::heartbeat::HeartbeatResponse;
 use super::describe::describe;
 use super::heartbeat::{ClientIdentity, JOIN_EPOCH, check_assignor};
 use super::records::ConsumerGroupRecord;
+use super::subscriptions::MatchMemory;
 use super::{ConsumerGroup, GroupUpdate, Rejection, migration};
 use crate::group::classic::ClassicGroup;
 use crate::group::classic::sync_error_response;
@@ -242,6 +243,7 @@ fn new_update<'a>(context: &GroupContext<'a>) -> GroupUpdate<'a> {
         config: context.topics.source().consumer_config(&context.group_id),
         broker_config: context.config,
         group_bytes: context.group_bytes,
+        match_memory: MatchMemory::new(&context.config.memory),
         topics: context.topics,
         principal: None,
         records: Vec::new(),

@@ -56,7 +56,8 @@ impl ReplayedGroups {
         });
     }
 
-    /// Returns the groups by ID. Every member gets a full session timeout and a full rebalance timeout.
+    /// Returns the groups by ID. Every member gets a full session timeout and a full rebalance timeout. The caller
+    /// must then call [`ConsumerGroup::resolve_subscriptions`].
     pub(crate) fn finish(self, topics: &TopicCatalog, clock: Clock) -> impl Iterator<Item = (String, ConsumerGroup)> {
         self.0.into_iter().map(move |(group_id, replayed)| {
             let group = replayed.restore(&group_id, topics, clock);
@@ -93,8 +94,9 @@ impl ReplayedGroup {
             group.metadata_hash = None;
             group.assigned_ms = 0;
         }
-        group.subscriptions.refresh(topics);
-        group.verify_target();
+        for member in group.members.values() {
+            group.subscriptions.restore_matches(member, topics);
+        }
         group
     }
 }

@@ -13,6 +13,7 @@ use super::member::{
     AssignedPartitions, ClassicMetadata, ConsumerMember, ConsumerMemberMetadata, CurrentAssignment, MemberState,
     Partitions,
 };
+use super::subscriptions::MatchMemory;
 use super::{CONSUMER, ConsumerEvent, ConsumerGroup, ConsumerState, GroupUpdate, Rejection};
 use crate::CoordinatorRecord;
 use crate::group::classic::member::Member;
@@ -46,7 +47,7 @@ pub(super) fn upgraded(classic: &ClassicGroup, update: &GroupUpdate<'_>) -> Resu
         let member = upgraded_member(member, classic, update).map_err(reject)?;
         group.insert_member(member_id.clone(), member, update.topics);
     }
-    group.subscriptions.refresh(update.topics);
+    group.subscriptions.refresh(update.topics, &mut MatchMemory::new(&update.broker_config.memory));
     group.metadata_hash = (classic.state == State::Stable).then(|| group.subscriptions.hash());
     group.verify_target();
     Ok(group)

@@ -34,11 +34,11 @@ use self::member::{ConsumerMember, ConsumerMemberMetadata, CurrentAssignment};
 use self::metadata::{EffectiveGroupConfig, TopicCatalog};
 use self::reconciliation::Reconciliation;
 use self::records::ConsumerGroupRecord;
-use self::subscriptions::Subscriptions;
+use self::subscriptions::{MatchMemory, Subscriptions};
 use super::membership::{CommitApi, Committer};
 use super::records::GroupRecord;
 use super::request::GroupConfig;
-use crate::memory::NAME_BYTES;
+use crate::memory::{NAME_BYTES, StateBudget};
 use crate::state_machine::exceeds_step;
 use crate::{AppendNumber, Clock};
 
@@ -131,6 +131,7 @@ struct GroupUpdate<'a> {
     broker_config: &'a GroupConfig,
     /// The group's memory before the operation.
     group_bytes: usize,
+    match_memory: MatchMemory<'a>,
     topics: &'a TopicCatalog,
     /// The sender of the request, if there is one and the broker has an authorizer.
     principal: Option<metadata::ClientPrincipal>,
@@ -257,9 +258,15 @@ impl ConsumerGroup {
         is_steady.then(|| member.metadata.topics.len() * NAME_BYTES)
     }
 
-    /// Returns the topics that the members subscribe to by name or by regular expression.
-    pub(super) fn subscribed_topics(&self) -> BTreeSet<String> {
-        self.subscriptions.names().cloned().collect()
+    /// Returns the topics that the members subscribe to by name or by regular expression, if all are known.
+    pub(super) fn subscribed_topics(&self) -> Option<BTreeSet<String>> {
+        self.subscriptions.is_complete().then(|| self.subscriptions.names().cloned().collect())
+    }
+
+    /// Resolves the subscriptions of a group that was loaded, and checks its targets against them.
+    pub(super) fn resolve_subscriptions(&mut self, topics: &TopicCatalog, budget: &StateBudget) {
+        self.subscriptions.refresh(topics, &mut MatchMemory::new(budget));
+        self.verify_target();
     }
 
     /// Checks that the sender may commit offsets for the partitions.
@@ -472,7 +479,7 @@ impl ConsumerGroup {
 
     /// Increments the group epoch if the caller has changed the subscriptions or if a subscribed topic has changed.
     fn update_epoch(&mut self, has_subscription_changed: bool, update: &mut GroupUpdate<'_>) {
-        self.subscriptions.refresh(update.topics);
+        self.subscriptions.refresh(update.topics, &mut update.match_memory);
         let hash = Some(self.subscriptions.hash());
         if has_subscription_changed || self.metadata_hash != hash {
             self.epoch = self.epoch.saturating_add(1);
@@ -536,6 +543,7 @@ impl ConsumerGroup {
     ) -> bool {
         let has_subscription_changed = metadata.is_some_and(|metadata| self.set_metadata(member_id, metadata, update));
         if let Some(principal) = &update.principal {
+            self.subscriptions.refresh(update.topics, &mut update.match_memory);
             self.subscriptions.hide_denied_matches(principal, update.topics);
         }
         self.update_epoch(has_subscription_changed, update);

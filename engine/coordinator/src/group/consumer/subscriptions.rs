@@ -7,10 +7,39 @@ use sakia_protocol::api::error::ErrorCode;
 use siphasher::sip::SipHasher13;
 
 use super::Rejection;
-use super::member::ConsumerMemberMetadata;
+use super::member::{ConsumerMember, ConsumerMemberMetadata};
 use super::metadata::{ClientPrincipal, TopicCatalog, TopicMetadata};
-use crate::memory::names_bytes;
+use crate::memory::{NAME_BYTES, StateBudget, StateCharge, names_bytes};
 use crate::pattern::compile_full_match;
+
+/// Estimates the memory for a match, whose name is also among the resolved or the denied topics.
+fn match_bytes(topic: &str) -> usize {
+    2 * (NAME_BYTES + topic.len())
+}
+
+/// The memory for a match with the longest topic name.
+const MATCH_BYTES_MAX: usize = 2 * (NAME_BYTES + 249);
+
+/// Charges the matches that one operation adds, because the group itself is counted only after the operation.
+pub(super) struct MatchMemory<'a> {
+    budget: &'a StateBudget,
+    charge: StateCharge,
+    /// The size of the group's subscriptions, which decides whether they may use the reserve.
+    owner_bytes: usize,
+    /// A refusal lasts for the operation, so that no match is added after the ACLs have been applied.
+    is_full: bool,
+}
+
+impl<'a> MatchMemory<'a> {
+    pub(super) fn new(budget: &'a StateBudget) -> Self {
+        Self { budget, charge: budget.empty_charge(), owner_bytes: 0, is_full: false }
+    }
+
+    fn admits_match(&mut self) -> bool {
+        self.is_full |= !self.budget.admits_growth(self.owner_bytes + self.charge.bytes(), MATCH_BYTES_MAX);
+        !self.is_full
+    }
+}
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Subscriptions {
@@ -35,10 +64,12 @@ pub(super) struct Subscriptions {
 ///
 /// It is compiled again for each use, because its compiled form can take megabytes and topics rarely change. An
 /// expression from the log that is not valid for this broker matches nothing.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 struct Pattern {
     members: usize,
     matches: BTreeSet<String>,
+    /// Whether `matches` has every matching topic. If not, a refresh matches all topics as soon as there is memory.
+    is_complete: bool,
     /// The matches that the ACLs hide from the group.
     denied: BTreeSet<String>,
     /// The version of the ACLs for which `denied` was computed, or `None` if the matches have changed since.
@@ -46,19 +77,41 @@ struct Pattern {
 }
 
 impl Pattern {
-    fn match_all_topics(&mut self, expression: &str, catalog: &TopicCatalog) {
+    fn add_match(&mut self, topic: &str, memory: &mut MatchMemory<'_>) {
+        if self.matches.contains(topic) {
+            return;
+        }
+        if memory.admits_match() {
+            memory.charge.resize(memory.charge.bytes() + match_bytes(topic));
+            self.matches.insert(topic.to_owned());
+        } else {
+            self.is_complete = false;
+        }
+    }
+
+    fn match_all_topics(&mut self, expression: &str, catalog: &TopicCatalog, memory: &mut MatchMemory<'_>) {
+        self.is_complete = true;
         let Ok(regex) = compile_full_match(expression) else { return };
-        self.matches = catalog.source().topic_names(&|topic| regex.is_match(topic)).into_iter().collect();
+        self.matches.retain(|topic| catalog.source().topic(topic).is_some());
+        for topic in catalog.source().topic_names(&|topic| regex.is_match(topic)) {
+            self.add_match(&topic, memory);
+        }
         self.acl_version = None;
     }
 
     /// Returns whether any of the changed topics matches.
-    fn match_changes(&mut self, expression: &str, changes: &BTreeSet<&String>, catalog: &TopicCatalog) -> bool {
+    fn match_changes(
+        &mut self,
+        expression: &str,
+        changes: &BTreeSet<&String>,
+        catalog: &TopicCatalog,
+        memory: &mut MatchMemory<'_>,
+    ) -> bool {
         let Ok(regex) = compile_full_match(expression) else { return false };
         let mut has_matched = false;
         for topic in changes.iter().filter(|topic| regex.is_match(topic)) {
             if catalog.source().topic(topic).is_some() {
-                self.matches.insert((*topic).clone());
+                self.add_match(topic, memory);
             } else {
                 self.matches.remove(*topic);
             }
@@ -99,11 +152,20 @@ impl Subscriptions {
         if let Some(pattern) = self.patterns.get_mut(&member.regex) {
             pattern.members += 1;
         } else if !member.regex.is_empty() {
-            let mut pattern =
-                Pattern { members: 1, matches: BTreeSet::new(), denied: BTreeSet::new(), acl_version: None };
-            pattern.match_all_topics(&member.regex, catalog);
-            self.patterns.insert(member.regex.clone(), pattern);
+            self.patterns.insert(member.regex.clone(), Pattern { members: 1, ..Pattern::default() });
             self.is_stale = true;
+        }
+    }
+
+    /// Adds the matches in the target of a loaded member, so that it keeps its partitions even if the budget is full.
+    pub(super) fn restore_matches(&mut self, member: &ConsumerMember, catalog: &TopicCatalog) {
+        let Some(pattern) = self.patterns.get_mut(&member.metadata.regex) else { return };
+        let Ok(regex) = compile_full_match(&member.metadata.regex) else { return };
+        let ids: BTreeSet<_> = member.target.iter().map(|partition| partition.topic_id).collect();
+        let names = ids.into_iter().filter_map(|id| catalog.source().topic_name(id));
+        for topic in names.filter(|topic| regex.is_match(topic)) {
+            self.resolved_bytes += match_bytes(&topic);
+            pattern.matches.insert(topic);
         }
     }
 
@@ -126,12 +188,19 @@ impl Subscriptions {
         }
     }
 
-    /// Catches up with changed subscriptions and changed topics. It takes constant time if there are none.
-    pub(super) fn refresh(&mut self, catalog: &TopicCatalog) {
+    /// Catches up with changed subscriptions and changed topics, as far as there is memory for new matches.
+    pub(super) fn refresh(&mut self, catalog: &TopicCatalog, memory: &mut MatchMemory<'_>) {
+        memory.owner_bytes = self.bytes();
         match catalog.changes_since(self.version) {
-            Some(changes) => self.apply_changes(&changes.collect(), catalog),
+            Some(changes) => self.apply_changes(&changes.collect(), catalog, memory),
             None => {
-                self.patterns.iter_mut().for_each(|(expression, it)| it.match_all_topics(expression, catalog));
+                self.patterns.values_mut().for_each(|pattern| pattern.is_complete = false);
+                self.is_stale = true;
+            }
+        }
+        for (expression, pattern) in &mut self.patterns {
+            if !pattern.is_complete && memory.admits_match() {
+                pattern.match_all_topics(expression, catalog, memory);
                 self.is_stale = true;
             }
         }
@@ -149,8 +218,12 @@ impl Subscriptions {
     pub(super) fn is_current(&self, catalog: &TopicCatalog) -> bool {
         let acl_version = catalog.source().acl_version();
         // Without an authorizer, no pattern ever has a version.
-        let has_current_acls = |pattern: &Pattern| pattern.acl_version == acl_version;
-        !self.is_stale && self.version == catalog.version() && self.patterns.values().all(has_current_acls)
+        let is_current = |pattern: &Pattern| pattern.is_complete && pattern.acl_version == acl_version;
+        !self.is_stale && self.version == catalog.version() && self.patterns.values().all(is_current)
+    }
+
+    pub(super) fn is_complete(&self) -> bool {
+        self.patterns.values().all(|pattern| pattern.is_complete)
     }
 
     pub(super) fn has_patterns(&self) -> bool {
@@ -169,7 +242,6 @@ impl Subscriptions {
     /// Hides the matches that `principal` may not describe. As in Kafka, the first member that sends a request after a
     /// change of the matches or the ACLs decides for the whole group.
     pub(super) fn hide_denied_matches(&mut self, principal: &ClientPrincipal, catalog: &TopicCatalog) {
-        self.refresh(catalog);
         let acl_version = catalog.source().acl_version();
         for pattern in self.patterns.values_mut().filter(|pattern| pattern.acl_version != acl_version) {
             let denied = catalog.source().denied_topics(principal, &pattern.matches);
@@ -179,13 +251,13 @@ impl Subscriptions {
         }
     }
 
-    fn apply_changes(&mut self, changes: &BTreeSet<&String>, catalog: &TopicCatalog) {
+    fn apply_changes(&mut self, changes: &BTreeSet<&String>, catalog: &TopicCatalog, memory: &mut MatchMemory<'_>) {
         if changes.is_empty() {
             return;
         }
         self.is_stale |= changes.iter().any(|topic| self.names.contains_key(*topic));
         for (expression, pattern) in &mut self.patterns {
-            self.is_stale |= pattern.match_changes(expression, changes, catalog);
+            self.is_stale |= pattern.match_changes(expression, changes, catalog, memory);
         }
     }
 

@@ -129,6 +129,63 @@ fn subscriptions_and_targets_need_memory() {
     assert!(harness.used_bytes() < BUDGET_BYTES / 10);
 }
 
+fn joining_with_pattern(group_id: &str, member_id: &str, pattern: &str) -> ConsumerGroupHeartbeatRequest {
+    ConsumerGroupHeartbeatRequest {
+        group_id: group_id.to_owned(),
+        subscribed_topic_names: None,
+        subscribed_topic_regex: Some(pattern.to_owned()),
+        ..joining(member_id)
+    }
+}
+
+#[test]
+fn matches_of_many_patterns_stay_within_the_budget() {
+    for groups in [1, 20] {
+        let mut harness = Harness::with_budget(BUDGET_BYTES);
+        let (epoch, _) = harness.accepted(joining_with_pattern(GROUP, "a", "t|u"));
+        let join_all = |harness: &mut Harness| {
+            for number in 0..20 {
+                let group_id = format!("large-{}", number % groups);
+                harness.accepted(joining_with_pattern(&group_id, &number.to_string(), &format!("x.*|{number}")));
+            }
+        };
+        join_all(&mut harness);
+        // Each of the 20 patterns has 62 kB of matches.
+        (10..210).for_each(|id| harness.set_topic(&format!("{id:x>249}"), id, 1));
+        join_all(&mut harness);
+        assert!((BUDGET_BYTES / 4..=BUDGET_BYTES).contains(&harness.used_bytes()));
+        if groups == 1 {
+            harness.set_topic("u", 2, 1);
+            assert_eq!(harness.accepted(heartbeat("a", epoch)), (epoch + 1, Some(vec![0, 1, 2, 3, 0])));
+        }
+
+        // The previous coordinator releases its memory before the next one loads.
+        harness.coordinator = GroupCoordinator::new(harness.coordinator.config.clone());
+        harness.restart();
+        assert!((BUDGET_BYTES / 4..=BUDGET_BYTES).contains(&harness.used_bytes()));
+    }
+}
+
+#[test]
+fn pattern_keeps_its_partitions_while_the_memory_is_full_and_catches_up_afterwards() {
+    let limits = Limits::default();
+    let memory = StateBudget::new(BUDGET_BYTES, limits.gauge("memory"));
+    let mut others = memory.empty_charge();
+    let mut harness = Harness::with(GroupConfig { memory, ..GroupConfig::default() });
+    let (epoch, _) = harness.accepted(joining_with_pattern(GROUP, "a", "t|u"));
+    others.resize(BUDGET_BYTES);
+    harness.set_topic("u", 2, 1);
+    assert_eq!(harness.accepted(heartbeat("a", epoch)), (epoch, None));
+    assert_eq!(limits.take_peaks(), [("memory", 100)]);
+    harness.restart();
+    assert_eq!(harness.accepted(heartbeat("a", epoch)), (epoch, None));
+    assert_eq!(harness.coordinator.groups[GROUP].membership.subscribed_topics(), None);
+
+    drop(others);
+    assert!(harness.is_expensive(GroupRequestBody::ConsumerHeartbeat(heartbeat("a", epoch))));
+    assert_eq!(harness.accepted(heartbeat("a", epoch)), (epoch + 1, Some(vec![0, 1, 2, 3, 0])));
+}
+
 #[test]
 fn remaining_member_takes_over_the_partitions_while_the_memory_is_full() {
     let mut harness = Harness::with_budget(BUDGET_BYTES);
