@@ -93,6 +93,11 @@ impl DynamicScope {
         if is_published { format!("{STORED_PREFIX}{name}") } else { name.to_owned() }
     }
 
+    /// Reverses [`Self::stored_name`].
+    pub fn key_name(stored_name: &str) -> &str {
+        if is_stored_name(stored_name) { &stored_name[STORED_PREFIX.len()..] } else { stored_name }
+    }
+
     /// Checks the rules for one value that are the same on every node.
     ///
     /// Kafka accepts any unknown key, because a plugin might read it. So does Sakia, unless the name is that of a

@@ -20,8 +20,8 @@ use openraft::{Config, Raft, SnapshotPolicy};
 use sakia_io::sync::select::{Either, either};
 use sakia_io::sync::semaphore::Semaphore;
 use sakia_io::{
-    Instant, Signal, Task, TaskPriority, fs, now, poll_disk_progress, random_bytes, sleep, spawn, timeout,
-    wall_clock_ms,
+    Instant, LogRateLimiter, Signal, Task, TaskPriority, fs, now, poll_disk_progress, random_bytes, sleep, spawn,
+    timeout, wall_clock_ms,
 };
 use sakia_metadata::event::Event;
 use sakia_metadata::image::{BrokerImage, Image};
@@ -76,6 +76,7 @@ pub(crate) struct Node {
     pub(crate) startup_commit_index: Cell<Option<u64>>,
     commits: Cell<CommitStats>,
     admin_changes: Rc<Semaphore>,
+    limit_log_limiter: LogRateLimiter,
     failed: Signal,
     tasks: RefCell<Vec<Task<()>>>,
     writer_task: RefCell<Option<Task<()>>>,
@@ -124,6 +125,7 @@ impl Controller {
             startup_commit_index: Cell::new(None),
             commits: Cell::default(),
             admin_changes: Semaphore::new(CONCURRENT_ADMIN_CHANGES_MAX),
+            limit_log_limiter: LogRateLimiter::default(),
             failed: Signal::new(),
             tasks: RefCell::new(Vec::new()),
             writer_task: RefCell::new(Some(writer_task)),
@@ -162,7 +164,13 @@ impl Controller {
     /// Evaluates a command against the current image without proposing it.
     pub(crate) fn dry_run(&self, command: &Command) -> Result<Decision, CommandError> {
         let image = self.image();
-        decide(&image, MetadataIndex::new(image.index.get() + 1), command)
+        let decision = decide(&image, MetadataIndex::new(image.index.get() + 1), command);
+        if let Err(error @ CommandError::LimitExceeded { .. }) = &decision
+            && let Some(count) = self.0.limit_log_limiter.record(1, now().as_duration())
+        {
+            tracing::warn!(count, "rejected a change of the cluster's metadata: {error}");
+        }
+        decision
     }
 
     /// Like [`Self::propose`], but keeps a command out of the log if the current image already rejects it.

@@ -18,8 +18,8 @@ use tracing_subscriber::registry::LookupSpan;
 use crate::output::OutputFormat;
 
 /// The log filter if `RUST_LOG` is not set. At warn level, openraft logs every failed message to a controller that is
-/// down. At info level, the AWS SDK logs every credential refresh.
-const DEFAULT_LOG_FILTER: &str = "info,openraft=error,aws_config=warn";
+/// down. The AWS SDK logs every failed attempt to load credentials, which the store reports itself.
+const DEFAULT_LOG_FILTER: &str = "info,openraft=error,aws_config=error";
 
 /// Starts to log, with levels that IncrementalAlterConfigs can change.
 pub(crate) fn init(format: OutputFormat) {

@@ -77,6 +77,10 @@ pub(crate) fn run(args: &ServerArgs) -> Result<(), CliError> {
     }
     let pinning = config.has_role(ProcessRole::Broker).then(|| pinning::apply(&mut config)).transpose()?;
     sakia_io::limit_free_memory(config.memory.budget_bytes / 64);
+    if config.has_role(ProcessRole::Controller) {
+        // The first of openraft's histograms builds shared tables, which would stall the controller's thread.
+        drop(base2histogram::Histogram::<()>::new());
+    }
     let lowered = limit_connections(&mut config);
     let _ports = listeners::prepare(&mut config)?;
     let config = Arc::new(config);

@@ -51,6 +51,9 @@ const REGISTRATION_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// The maximum number of distinct errors that are logged for one registration.
 const LOGGED_ERRORS_MAX: usize = 32;
 
+/// For this long, an unreachable controller is not logged, because it may have been started together with this broker.
+const CONTROLLER_STARTUP_TIME: Duration = Duration::from_secs(2);
+
 /// The heartbeat interval while the broker is waiting to be unfenced or to be allowed to shut down.
 const FAST_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -357,6 +360,7 @@ impl BrokerLifecycle {
         let broker = self.context.broker_id();
         let controller = &self.context.controller;
         let mut logged = BTreeSet::new();
+        let quiet_until = now() + CONTROLLER_STARTUP_TIME;
         loop {
             match self.process_state.get() {
                 ProcessState::Running => {}
@@ -386,7 +390,8 @@ impl BrokerLifecycle {
                 self.is_heartbeat_failing.set(true);
             }
             // The attempts rotate among the controllers, so comparing with the last error alone would log every one.
-            if logged.len() < LOGGED_ERRORS_MAX && logged.insert(error.to_string()) {
+            let is_expected = matches!(error, RequestError::Rpc(_)) && now() < quiet_until;
+            if !is_expected && logged.len() < LOGGED_ERRORS_MAX && logged.insert(error.to_string()) {
                 let advice = match error {
                     RequestError::Rpc(_) => {
                         "; check that the controllers are running, and their addresses in controller.quorum.*"

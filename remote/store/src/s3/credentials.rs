@@ -71,6 +71,9 @@ impl CredentialSource for DefaultChain {
 }
 
 fn no_credentials_message(error: &CredentialsError) -> String {
+    if !matches!(error, CredentialsError::CredentialsNotLoaded(_)) {
+        return format!("failed to load the AWS credentials for the bucket: {}", error_chain(error));
+    }
     let advice =
         "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, configure a profile, or attach a role to this instance";
     format!("no AWS credentials found for the bucket; {advice}: {}", error_chain(error))

@@ -10,6 +10,7 @@ import hmac
 import itertools
 import random
 import resource
+import socket
 import ssl
 import threading
 import time
@@ -30,6 +31,7 @@ STORM_SECONDS_MAX = 180
 PAUSE_SECONDS_MAX = 10
 PRODUCE_SECONDS_MAX = 1
 CONNECTION_BYTES_MAX = 32 << 10
+IP_BIND_ADDRESS_NO_PORT = 24
 # The broker lowers max.connections to five eighths of its open file limit.
 OPEN_MAX = resource.getrlimit(resource.RLIMIT_NOFILE)[1] // 8 * 5 - 100
 
@@ -55,6 +57,17 @@ class Client:
         self.reader = self.writer = None
         if self.tls:
             self.advance_handshake()
+
+    async def connect(self, address, source):
+        with contextlib.ExitStack() as on_failure:
+            sock = on_failure.enter_context(socket.socket())
+            # A port that `bind` chooses would be unusable for all other addresses, even for a minute after the close.
+            sock.setsockopt(socket.IPPROTO_IP, IP_BIND_ADDRESS_NO_PORT, 1)
+            sock.bind((source, 0))
+            sock.setblocking(False)
+            await asyncio.get_running_loop().sock_connect(sock, address)
+            on_failure.pop_all()
+        self.reader, self.writer = await asyncio.open_connection(sock=sock)
 
     def advance_handshake(self):
         with contextlib.suppress(ssl.SSLWantReadError):
@@ -136,7 +149,7 @@ class Storm:
             client.close()
 
     async def connect(self, client, source, timeout):
-        client.reader, client.writer = await asyncio.open_connection(*self.address, local_addr=(source, 0))
+        await client.connect(self.address, source)
         is_complete = not client.tls
         while not is_complete:
             await client.round_trip()
@@ -196,9 +209,8 @@ def test_clients_of_one_busy_process_are_served_without_retries(sandbox):
     address, context = parse_address(listeners.address("SASL_SSL")), unverified_context()
 
     async def connect():
-        reader, writer = await asyncio.open_connection(*address)
         with contextlib.closing(Client(context)) as client:
-            client.reader, client.writer = reader, writer
+            await client.connect(address, "127.0.0.1")
             while not client.advance_handshake():
                 await client.round_trip()
             await log_in(client.call)

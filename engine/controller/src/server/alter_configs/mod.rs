@@ -9,7 +9,7 @@ mod nodes;
 use std::collections::BTreeMap;
 
 use sakia_config::{
-    BROKER_KEYS, BrokerConfig, ResourceType, TOPIC_KEYS, TopicConfig, ValueType, find_key, is_sensitive,
+    BROKER_KEYS, BrokerConfig, DynamicScope, ResourceType, TOPIC_KEYS, TopicConfig, ValueType, find_key, is_sensitive,
 };
 use sakia_io::maybe_yield;
 use sakia_metadata::Image;
@@ -108,7 +108,8 @@ pub(super) async fn handle<R: AlterConfigsBody>(
         if let Ok(Some(ChangeSummary { target, changes })) = &altered {
             let name = &resource.resource_name;
             info!(name, changes = changes.len(), "altered {target} config");
-            context.audit(format_args!("altered the config of {target} {name}: {}", changes.join(", ")));
+            let separator = if name.is_empty() { "" } else { " " };
+            context.audit(format_args!("altered the config of {target}{separator}{name}: {}", changes.join(", ")));
         }
         context.audit_if_unknown(&altered, format_args!("altered the config of {}", resource.resource_name));
         responses.push(result(resource, altered.map(drop)));
@@ -178,6 +179,7 @@ fn summarize(command: &SetConfigs) -> ChangeSummary {
 
 /// Describes a change for the audit log, without a sensitive value.
 fn describe_change(ConfigChange { name, operation, value }: &ConfigChange) -> String {
+    let name = DynamicScope::key_name(name);
     let value = if is_sensitive(name, value) { "[hidden]" } else { value.as_str() };
     match operation {
         ConfigOperation::Set => format!("{name}={value}"),

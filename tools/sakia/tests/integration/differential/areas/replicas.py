@@ -13,6 +13,7 @@ from differential.registry import Area
 from differential.session import START_MS, has_no_errors
 from support.protocol import batches
 from support.protocol.client import EARLIEST, LATEST
+from support.protocol.errors import OFFSET_OUT_OF_RANGE
 from support.wait import wait_for
 
 area = Area(is_clustered=True)
@@ -99,6 +100,10 @@ def wait_for_size(session, topic, size, *brokers):
 
     for broker in brokers:
         session.at(broker).prepare("DescribeLogDirs", 5, log_dirs_request(topic), until=has_size)
+
+
+def is_out_of_range(response):
+    return response["responses"][0]["partitions"][0]["error_code"] == OFFSET_OUT_OF_RANGE
 
 
 def without_controller(response):
@@ -244,6 +249,9 @@ def deleted_topic(session, version):
     inspect(session, "deleted", topic, offsets=(0,))
     write_elsewhere(session, "deleted", topic)
     created = session.replicated_topic(2, 3, name=topic.name)
+    # A follower of Sakia judges a consumer's offset only after its first response from the leader.
+    beyond_end = fetch_request(topic_entry(created, {0: 9}))
+    session.at(3).prepare("Fetch", FETCH, beyond_end, until=is_out_of_range)
     inspect(session, "created again", created, offsets=(0, 9))
     session.call_each("fetch by the old ID", "Fetch", FETCH, fetch_request(topic_entry(topic, {0: 0})))
     session.call_each("produce by the old ID", "Produce", PRODUCE, produce_request(topic))
