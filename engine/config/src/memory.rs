@@ -108,6 +108,12 @@ pub(crate) fn default_budget(host: HostResources) -> usize {
     (host.memory_bytes / 4).max(on_small_machine)
 }
 
+/// Returns the default of `message.max.decompressed.bytes`. Every shard may need that much memory at once for each of
+/// validation, a search by timestamp and compaction.
+pub(crate) fn default_decompressed_bytes(budget_bytes: usize, shards: usize) -> usize {
+    (budget_bytes / 8 / shards.max(1)).clamp(16 << 20, 256 << 20)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -139,6 +145,15 @@ mod tests {
         assert_eq!(elements(&[("memory.budget.bytes", "1024MiB")]), 524_288);
         assert_eq!(elements(&[("memory.budget.bytes", "8192MiB")]), 1_000_000);
         assert_eq!(elements(&[("memory.budget.bytes", "128MiB"), ("socket.request.max.elements", "99000")]), 99_000);
+    }
+
+    #[test]
+    fn limit_on_decompression_follows_the_budget_and_the_shards_unless_it_is_set() {
+        let limit_mib = |pairs: &[(&str, &str)]| read(pairs).unwrap().max_decompressed_bytes >> 20;
+        for (budget, shards, expected) in [("128MiB", "4", 16), ("1280MiB", "2", 80), ("8192MiB", "2", 256)] {
+            assert_eq!(limit_mib(&[("memory.budget.bytes", budget), ("shards", shards)]), expected);
+        }
+        assert_eq!(limit_mib(&[("memory.budget.bytes", "128MiB"), ("message.max.decompressed.bytes", "99MiB")]), 99);
     }
 
     #[test]

@@ -31,9 +31,21 @@ pub(crate) fn compile_full_match(pattern: &str) -> Result<Regex, PatternError> {
     build(&format!(r"\A(?:{pattern})\z"))
 }
 
+/// Returns how many bytes a valid pattern matches in a few dozen milliseconds at worst.
+pub(crate) fn bytes_per_step(pattern: &str) -> usize {
+    const SMALL_PATTERN_FACTOR: usize = 32;
+    let is_small = RegexBuilder::new(pattern).size_limit(PATTERN_BYTES_MAX / SMALL_PATTERN_FACTOR).build().is_ok();
+    if is_small { SMALL_PATTERN_FACTOR << 12 } else { 1 << 12 }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn ordinary_pattern_is_matched_in_fewer_steps_than_an_expensive_one() {
+        assert_eq!(["payments-[0-9]+-.*", "(?:.*){300}y"].map(bytes_per_step), [128 << 10, 4 << 10]);
+    }
 
     #[test]
     fn expensive_patterns_are_rejected() {

@@ -30,7 +30,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use sakia_io::sync::notify::Notify;
 use sakia_io::sync::select::Either;
-use sakia_io::sync::semaphore::Permit;
 use sakia_io::{Instant, attribute_stall, now, should_yield, sleep_until, timeout, yield_now};
 use sakia_metadata::scram::ScramCredentials;
 use sakia_metrics::{GaugeGuard, LimitGauge};
@@ -47,6 +46,7 @@ use crate::metrics::AuthenticationMetrics;
 use crate::quoted::Quoted;
 use crate::remote_read_throttle::RemoteReadThrottle;
 use crate::request_memory::RequestMemory;
+use crate::response_memory::ResponsePermit;
 use crate::tls::TlsAcceptor;
 use crate::transport::Transport;
 pub(crate) use frames::describe_foreign_protocol;
@@ -243,7 +243,7 @@ pub enum Response {
     /// A complete frame, including its length prefix, as a list of buffers.
     Frame(Vec<Bytes>),
     /// A complete frame that holds a memory permit until it has been sent. It is sent in chunks.
-    BudgetedFrame(Vec<Bytes>, Permit, SendPriority),
+    BudgetedFrame(Vec<Bytes>, ResponsePermit, SendPriority),
     /// No response is sent, as for a produce request with `acks=0`.
     NoResponse,
     /// The connection is closed, and the reason is logged.

@@ -29,6 +29,7 @@ pub mod peer;
 mod quoted;
 pub mod remote_read_throttle;
 pub mod request_memory;
+pub mod response_memory;
 pub mod rotating;
 pub mod tls;
 pub mod transport;

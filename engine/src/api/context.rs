@@ -4,12 +4,12 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
 
-use sakia_io::sync::semaphore::Semaphore;
 use sakia_metadata::acl::{AclOperation, ResourceType};
 use sakia_network::access_control::AccessControl;
 use sakia_network::connection::Request;
 use sakia_network::offload::Offload;
 use sakia_network::remote_read_throttle::RemoteReadThrottle;
+use sakia_network::response_memory::ResponseMemory;
 use sakia_protocol::produce_view::ProduceView;
 use sakia_replica::coordinators::group::GroupRuntime;
 use sakia_replica::coordinators::transaction::{TransactionClient, TransactionRuntime};
@@ -54,9 +54,7 @@ pub struct ApiContext {
     /// Kafka needs no such budget because it sends from the page cache. Grants shrink as the budget runs low. When it
     /// is exhausted, a fetch waits up to its `max_wait_ms` and then returns a single batch, so that slow clients cannot
     /// starve healthy ones.
-    pub(super) response_memory: Rc<Semaphore>,
-    /// The use of `response_memory` from which a fetch no longer gets even a single batch, unless that is small.
-    pub(super) overdrawn_response_bytes: usize,
+    pub(super) response_memory: Rc<ResponseMemory>,
     pub(super) validation: ValidationResources,
     /// An empty view whose allocations the next produce request reuses.
     pub(super) spare_produce_view: Cell<ProduceView>,
@@ -93,6 +91,7 @@ impl ApiContext {
             pattern_matching: Offload::default(),
             zones: ZoneResolver::new(replicas.clone()),
             traffic: ClientTraffic::new(replicas.clone(), &metrics),
+            response_memory: ResponseMemory::new(response_bytes, metrics.response_bytes.clone()),
             replicas,
             groups,
             transactions,
@@ -102,8 +101,6 @@ impl ApiContext {
             quotas,
             has_tiered_storage: tiered.is_some(),
             remote_read_throttle: tiered.map(TieredStorage::throttle).unwrap_or_default(),
-            response_memory: Semaphore::new(response_bytes),
-            overdrawn_response_bytes: response_bytes / 2 * 3,
             validation: ValidationResources::new(),
             spare_produce_view: Cell::default(),
         }
@@ -131,6 +128,6 @@ impl ApiContext {
 
     /// Returns the number of bytes that this shard's fetch responses have reserved.
     pub(crate) fn response_bytes_in_use(&self) -> usize {
-        self.response_memory.acquired()
+        self.response_memory.semaphore.acquired()
     }
 }

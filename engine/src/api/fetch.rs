@@ -18,6 +18,7 @@ use sakia_log::AtLeastOne;
 use sakia_metrics::GaugeGuard;
 use sakia_network::connection::{LocalFuture, Request, Response, SendPriority};
 use sakia_network::handler_memory::ELEMENT_BYTES;
+use sakia_network::response_memory::ResponsePermit;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::codec::WireError;
 use sakia_protocol::fetch_response::{
@@ -277,7 +278,8 @@ async fn handle_consumer_fetch(
             if let Some(throttle) = &throttle {
                 throttle.charge(bytes);
             }
-            Response::BudgetedFrame(pieces, permit, priority)
+            let memory = context.response_memory.clone();
+            Response::BudgetedFrame(pieces, ResponsePermit { permit, memory }, priority)
         }
         other => other,
     }
@@ -337,9 +339,7 @@ async fn wait_for_records(
             reads.iter().fold(0, |sum: usize, read| sum.saturating_add(read.bytes_max)).min(limits.bytes_max);
         let mut permit = acquire_response_memory(context, request, requested_bytes, limits.deadline).await;
         let is_memory_limited = permit.amount() < requested_bytes;
-        let is_overdrawn =
-            |permit: &Permit| context.response_memory.acquired() - permit.amount() >= context.overdrawn_response_bytes;
-        let may_exceed = !is_overdrawn(&permit);
+        let may_exceed = !context.response_memory.check_overdrawn(&permit);
         let granted_bytes = if may_exceed { permit.amount() } else { permit.amount().max(SMALL_RESPONSE_BYTES_MAX) };
         let bytes_max = if is_memory_limited { granted_bytes.min(limits.bytes_max) } else { limits.bytes_max };
         let expired = now() >= limits.deadline;
@@ -351,9 +351,9 @@ async fn wait_for_records(
         results.extend(rejected);
         let bytes: usize = results.iter().map(|result| result.data.record_bytes()).sum();
         // Other fetches may have overdrawn the memory during the read.
-        if bytes > permit.amount().max(SMALL_RESPONSE_BYTES_MAX) && is_overdrawn(&permit) {
+        if bytes > permit.amount().max(SMALL_RESPONSE_BYTES_MAX) && context.response_memory.check_overdrawn(&permit) {
             results.iter_mut().for_each(withhold_records);
-            return (results, context.response_memory.empty_permit());
+            return (results, context.response_memory.semaphore.empty_permit());
         }
         let is_remote_read_pending = !failed && results.iter().any(|result| result.status == ReadStatus::RemotePending);
         if is_remote_read_pending && !needs_remote_read {
@@ -412,12 +412,12 @@ async fn acquire_response_memory(
     deadline: Instant,
 ) -> Permit {
     if requested_bytes == 0 {
-        return context.response_memory.empty_permit();
+        return context.response_memory.semaphore.empty_permit();
     }
-    let granted = context.response_memory.acquire(requested_bytes, MEMORY_GRANT_BYTES_MIN);
+    let granted = context.response_memory.semaphore.acquire(requested_bytes, MEMORY_GRANT_BYTES_MIN);
     match timeout(deadline - now(), either(granted, request.wait_for_memory_contention())).await {
         Ok(Either::Left(permit)) => permit,
-        Ok(Either::Right(())) | Err(Elapsed) => context.response_memory.empty_permit(),
+        Ok(Either::Right(())) | Err(Elapsed) => context.response_memory.semaphore.empty_permit(),
     }
 }
 

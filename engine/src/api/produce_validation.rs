@@ -1,8 +1,9 @@
 //! Validates produced batches and converts them to their topic's codec, without stalling the shard.
 //!
-//! An ordinary batch is validated at once. The size of a compressed batch does not bound its cost, so validation starts
-//! with a low limit on the decompressed size, and is repeated on the blocking pool if the batch reaches that limit. All
-//! but small conversions run there too. See docs/design/compression.md.
+//! An ordinary batch is validated at once. The size of a batch says little about its cost, so validation starts with
+//! low limits on the decompressed size and on the number of records plus headers. If the batch exceeds them, it is
+//! repeated on the blocking pool, first with medium limits and then with the full ones. All but small conversions run
+//! there too. See docs/design/compression.md.
 //!
 //! Waiting does not reorder batches, because the connection does not start its next request in the meantime.
 
@@ -14,8 +15,8 @@ use sakia_io::{LogRateLimiter, TaskPriority, maybe_yield, now, oneshot, spawn, w
 use sakia_log::limits::PRODUCED_BATCH_BYTES_MAX;
 use sakia_network::offload::Offload;
 use sakia_protocol::batch::{
-    BatchError, CheckLimits, CheckedBatch, CompressionLevel, Conversion, FramedBatch, INLINE_DECOMPRESSION_BYTES_MAX,
-    NullKeys, TimestampRule, TimestampType, ValidatedBatch,
+    BatchError, CheckLimits, CheckedBatch, CompressionLevel, Conversion, FramedBatch, INLINE_BATCH_ELEMENTS_MAX,
+    INLINE_DECOMPRESSION_BYTES_MAX, NullKeys, TimestampRule, TimestampType, ValidatedBatch,
 };
 use sakia_replica::partition::messages::PartitionError;
 
@@ -30,14 +31,20 @@ const INLINE_CONVERSION_BYTES_MAX: usize = 64 << 10;
 /// The largest batch that the shard validates itself. Only a topic with a raised `max.message.bytes` accepts more.
 const INLINE_VALIDATION_BYTES_MAX: usize = 2 << 20;
 
+/// The limits of the first validation on the blocking pool.
+const MEDIUM_DECOMPRESSION_BYTES_MAX: usize = 16 << 20;
+const MEDIUM_ELEMENTS_MAX: usize = 1_000_000;
+
 /// The memory per shard for converted batches that have not been appended yet. At the limit, requests that need a
 /// conversion wait. A larger batch waits until it is the only one.
 const CONVERTED_BYTES_MAX: usize = 16 << 20;
 
 /// The state that the produce requests of one shard share.
 pub(super) struct ValidationResources {
-    /// Allows one call on the blocking pool, which bounds the memory of the codecs and the delay of other calls.
-    offload: Offload,
+    /// Each queue allows one call on the blocking pool, which bounds the memory of the codecs and the delay of other
+    /// calls. There are two so that a batch within the medium limits never waits for one that takes seconds.
+    medium_queue: Offload,
+    large_queue: Offload,
     converted_memory: Rc<Semaphore>,
     rejection_log_limiter: LogRateLimiter,
 }
@@ -45,7 +52,8 @@ pub(super) struct ValidationResources {
 impl ValidationResources {
     pub(super) fn new() -> Self {
         Self {
-            offload: Offload::default(),
+            medium_queue: Offload::default(),
+            large_queue: Offload::default(),
             converted_memory: Semaphore::new(CONVERTED_BYTES_MAX),
             rejection_log_limiter: LogRateLimiter::default(),
         }
@@ -54,7 +62,7 @@ impl ValidationResources {
     /// Logs why a batch is invalid, and returns the error for the response.
     pub(super) fn reject(&self, topic: &str, partition: i32, error: BatchError) -> PartitionError {
         let mut reason = error.message.into_owned();
-        if error.exceeds_decompression_limit {
+        if error.exceeds_work_limit {
             reason += "; send smaller batches, or raise message.max.decompressed.bytes on the broker";
         }
         if let Some(count) = self.rejection_log_limiter.record(1, now().as_duration()) {
@@ -94,10 +102,26 @@ impl BatchRules {
         let limits = CheckLimits {
             batch_bytes_max: topic.max_batch_bytes.min(PRODUCED_BATCH_BYTES_MAX),
             decompressed_bytes_max: broker.max_decompressed_bytes,
+            elements_max: usize::MAX,
             timestamps,
             null_keys: if topic.cleanup_policy.has_compact() { NullKeys::Rejected } else { NullKeys::Allowed },
         };
         Self { limits, target: topic.compression.target() }
+    }
+
+    /// Validates `batch`, or returns `None` if it exceeds `decompressed_bytes_max` or `elements_max`.
+    fn try_validate(
+        &self,
+        batch: &FramedBatch,
+        decompressed_bytes_max: usize,
+        elements_max: usize,
+    ) -> Option<Result<ValidatedBatch, BatchError>> {
+        let decompressed_bytes_max = decompressed_bytes_max.min(self.limits.decompressed_bytes_max);
+        let limits = CheckLimits { decompressed_bytes_max, elements_max, ..self.limits };
+        match batch.clone().validate(&limits, self.target) {
+            Err(error) if error.exceeds_work_limit => None,
+            validated => Some(validated),
+        }
     }
 }
 
@@ -130,15 +154,16 @@ impl<'a> BatchValidator<'a> {
         if bytes > INLINE_VALIDATION_BYTES_MAX {
             return Validation::Deferred(DeferredWork::Validate(batch));
         }
-        let validated = if batch.is_compressed() {
+        if batch.is_compressed() {
             self.record_unknown_cost();
-            let decompressed_bytes_max = rules.limits.decompressed_bytes_max.min(INLINE_DECOMPRESSION_BYTES_MAX);
-            match batch.clone().validate(&CheckLimits { decompressed_bytes_max, ..rules.limits }, rules.target) {
-                Err(error) if error.exceeds_decompression_limit => {
-                    return Validation::Deferred(DeferredWork::Validate(batch));
-                }
-                validated => validated,
-            }
+        }
+        // A record or header takes at least two bytes, so a small uncompressed batch needs no second attempt.
+        let validated = if batch.is_compressed() || bytes / 2 > INLINE_BATCH_ELEMENTS_MAX {
+            let Some(validated) = rules.try_validate(&batch, INLINE_DECOMPRESSION_BYTES_MAX, INLINE_BATCH_ELEMENTS_MAX)
+            else {
+                return Validation::Deferred(DeferredWork::Validate(batch));
+            };
+            validated
         } else {
             batch.validate(&rules.limits, rules.target)
         };
@@ -165,11 +190,19 @@ impl<'a> BatchValidator<'a> {
     ) -> Result<CheckedBatch, BatchError> {
         self.record_unknown_cost();
         let resources = self.resources;
+        let mut queue = &resources.medium_queue;
         let conversion = match work {
             DeferredWork::Convert(conversion) => conversion,
             DeferredWork::Validate(batch) => {
-                let validation = resources.offload.run(move || batch.validate(&rules.limits, rules.target));
-                match validation.await? {
+                let copy = batch.clone();
+                let attempt = move || rules.try_validate(&copy, MEDIUM_DECOMPRESSION_BYTES_MAX, MEDIUM_ELEMENTS_MAX);
+                let validated = if let Some(validated) = queue.run(attempt).await {
+                    validated
+                } else {
+                    queue = &resources.large_queue;
+                    queue.run(move || batch.validate(&rules.limits, rules.target)).await
+                };
+                match validated? {
                     ValidatedBatch::Unchanged(batch) => return Ok(batch),
                     ValidatedBatch::Convert(conversion) => conversion,
                 }
@@ -184,7 +217,7 @@ impl<'a> BatchValidator<'a> {
         let batch = if conversion.uncompressed_len() <= INLINE_CONVERSION_BYTES_MAX {
             conversion.run()?
         } else {
-            resources.offload.run(move || conversion.run()).await?
+            queue.run(move || conversion.run()).await?
         };
         permit.resize(batch.len());
         // Another shard may drop the batch, but only this one can release the permit.

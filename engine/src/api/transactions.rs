@@ -45,10 +45,6 @@ use super::{ApiContext, offload_with_image_if, ready, resolve_partition};
 /// The first version of AddPartitionsToTxn that brokers send. It can have several transactions.
 pub(super) const ADD_PARTITIONS_BROKER_VERSION: i16 = 4;
 
-/// The size of the transactional IDs that one call on the blocking pool matches against a pattern. The most expensive
-/// pattern needs a few dozen milliseconds for them.
-const MATCHED_BYTES_PER_CALL: usize = 4096;
-
 /// How long ListTransactions may match its pattern before it gives up its memory to the requests that wait for it.
 const MATCHING_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
@@ -387,7 +383,7 @@ async fn retain_matches(
         let pattern = pattern.clone();
         let match_some = move || {
             let mut bytes = 0;
-            while bytes < MATCHED_BYTES_PER_CALL
+            while bytes < pattern.bytes_per_step()
                 && let Some(transaction) = remaining.next()
             {
                 bytes += transaction.transactional_id.len();

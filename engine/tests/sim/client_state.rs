@@ -275,3 +275,38 @@ fn consumers_that_do_not_read_cannot_each_hold_a_batch() {
     assert!((2 << 20..4 << 20).contains(&bytes), "{bytes} bytes");
     drop(streams);
 }
+
+#[test]
+fn slow_consumers_are_closed_early_only_if_they_overdraw_the_response_memory() {
+    // Each response holds 900 KB of the 2 MiB.
+    for (clients, is_overdrawn) in [(3, false), (8, true)] {
+        let cluster = start("memory.response.bytes", "2097152");
+        let streams = run(&cluster, async move |kafka| {
+            let address = kafka.peer(1).unwrap().address().clone();
+            kafka.send("flooded", &plain_batch(900_000)).await;
+            let header = RequestHeader { api_key: ApiKey::Fetch, api_version: 11, correlation_id: 1, client_id: None };
+            let request =
+                FetchRequest { max_wait_ms: 0, session_epoch: -1, ..waiting_fetch(vec![topic("flooded", 0..1, 1)]) };
+            let frame = encode_request(&header, &request).unwrap();
+            let mut streams = Vec::new();
+            for _ in 0..clients {
+                let stream = Stream::connect(&address.host, address.port).await.expect("the broker is up");
+                stream.send(frame.repeat(8).into()).await.expect("the requests should be sent");
+                streams.push(stream);
+                sleep(SECOND / 10).await;
+            }
+            let has_records = async || {
+                let response = fetch(&kafka, &request).await;
+                response.responses[0].partitions[0].records.as_ref().is_some_and(|records| !records.is_empty())
+            };
+            assert_eq!(has_records().await, !is_overdrawn);
+            sleep(12 * SECOND).await;
+            assert!(has_records().await);
+            streams
+        });
+        let usage: f64 = cluster.brokers[0].parsed_metric("sakia_limit_usage_ratio", "memory.response.bytes");
+        assert_eq!(usage >= 1.0, is_overdrawn);
+        assert!(pool_bytes(&cluster, 0, "responses") > 2 << 20, "the other slow consumers should stay connected");
+        drop(streams);
+    }
+}

@@ -68,6 +68,8 @@ pub struct CheckLimits {
     pub batch_bytes_max: usize,
     /// The maximum size of the records of a compressed batch after decompression.
     pub decompressed_bytes_max: usize,
+    /// The maximum number of records plus headers. The time that parsing takes depends on it more than on the size.
+    pub elements_max: usize,
     pub timestamps: TimestampRule,
     pub null_keys: NullKeys,
 }

@@ -26,8 +26,9 @@ pub struct BatchError {
     /// Up to [`RECORD_ERRORS_MAX`] records that violate a rule of the topic, in batch order. Empty if the batch was
     /// rejected for another reason.
     pub records: Vec<RecordValidationError>,
-    /// Whether validation stopped at the limit on the decompressed size. The batch may be valid under a higher limit.
-    pub exceeds_decompression_limit: bool,
+    /// Whether validation stopped at the limit on the decompressed size or on the elements. The batch may be valid
+    /// under higher limits.
+    pub exceeds_work_limit: bool,
     /// Whether the response includes the message. Kafka sends one only with record errors, and for a first batch whose
     /// length or magic is impossible. The decompression limit gets one too, because its error code alone would point to
     /// `max.message.bytes`.
@@ -39,13 +40,7 @@ pub const RECORD_ERRORS_MAX: usize = 100;
 
 impl BatchError {
     pub(super) fn new(code: ErrorCode, message: impl Into<Cow<'static, str>>) -> Self {
-        Self {
-            code,
-            message: message.into(),
-            records: Vec::new(),
-            exceeds_decompression_limit: false,
-            is_message_sent: false,
-        }
+        Self { code, message: message.into(), records: Vec::new(), exceeds_work_limit: false, is_message_sent: false }
     }
 
     pub(super) fn corrupt(message: impl Into<Cow<'static, str>>) -> Self {

@@ -48,6 +48,7 @@ pub use header::{
 };
 pub use placed::{CheckedBatch, PlacedBatch, TimestampSource};
 pub use record::{Header, Headers, HeadersIter, Record};
+pub use record_parser::INLINE_BATCH_ELEMENTS_MAX;
 pub use records::{BatchRecords, PlacedRecord, RecordsError, RecordsIter, find_record, for_each_record};
 pub use rewrite::{RecordSelection, write_empty_batch};
 pub use scan::{Scan, ScanEnd, StoredBatch, check_replicated, headers, scan, slice_crc};

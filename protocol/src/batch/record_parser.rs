@@ -21,6 +21,8 @@ use super::cursor::{read_varint, read_varlong};
 pub(super) enum RecordParseError {
     /// The compressed stream is corrupt or exceeds the size limit.
     Stream(DecompressError),
+    /// The batch declares more records and headers than the caller allows.
+    TooManyElements,
     /// The batch ends inside a record or contains fewer records than its header declares.
     EndOfBatch,
     /// Bytes follow the last record.
@@ -54,8 +56,15 @@ pub(super) struct RecordSummary {
     pub(super) has_key: bool,
 }
 
-/// Parses the next record, skipping over its key, value and headers.
-pub(super) fn parse_record<S: RecordSource>(source: &mut S) -> Result<RecordSummary, RecordParseError> {
+/// The number of records plus headers up to which a latency-sensitive thread parses a batch itself. That takes a few
+/// milliseconds at most.
+pub const INLINE_BATCH_ELEMENTS_MAX: usize = 32_768;
+
+/// Parses the next record, skipping over its key, value and headers. Its headers are deducted from `headers_left`.
+pub(super) fn parse_record<S: RecordSource>(
+    source: &mut S,
+    headers_left: &mut usize,
+) -> Result<RecordSummary, RecordParseError> {
     let len = usize::try_from(varint(source)?).map_err(|_| RecordParseError::Record("negative record length"))?;
     source.begin_record(len)?;
     source.byte()?;
@@ -63,17 +72,18 @@ pub(super) fn parse_record<S: RecordSource>(source: &mut S) -> Result<RecordSumm
     let offset_delta = varint(source)?;
     let has_key = skip_nullable(source)?;
     skip_nullable(source)?;
-    skip_headers(source)?;
+    skip_headers(source, headers_left)?;
     source.end_record()?;
     Ok(RecordSummary { timestamp_delta, offset_delta, has_key })
 }
 
-fn skip_headers<S: RecordSource>(source: &mut S) -> Result<(), RecordParseError> {
+fn skip_headers<S: RecordSource>(source: &mut S, headers_left: &mut usize) -> Result<(), RecordParseError> {
     let count = usize::try_from(varint(source)?).map_err(|_| RecordParseError::Record("negative header count"))?;
     // A header takes at least two bytes. Checking the count up front prevents a long loop on malicious input.
     if count > source.remaining_in_record() / 2 {
         return Err(RecordParseError::Record("header count exceeds the record size"));
     }
+    *headers_left = headers_left.checked_sub(count).ok_or(RecordParseError::TooManyElements)?;
     for _ in 0..count {
         let key_len = usize::try_from(varint(source)?).map_err(|_| RecordParseError::Record("null header key"))?;
         source.skip(key_len)?;

@@ -23,6 +23,8 @@ pub enum RecordsError {
     Header(#[from] HeaderError),
     #[error(transparent)]
     Decompress(#[from] DecompressError),
+    #[error("batch has too many records and headers")]
+    TooManyElements,
     /// A record is malformed, or bytes follow the last record.
     #[error("malformed record: {0}")]
     Malformed(#[from] MalformedRecord),
@@ -149,20 +151,22 @@ fn resolve_deltas(
 /// the batch at the start of `bytes`. The decompressed records are never all in memory.
 ///
 /// # Errors
-/// A [`RecordsError`] if the batch is malformed or exceeds `output_len_max` before such a record.
+/// A [`RecordsError`] if the batch is malformed or exceeds `output_len_max`, or `elements_max` records plus headers,
+/// before such a record.
 pub fn find_record(
     bytes: &[u8],
     output_len_max: usize,
+    elements_max: usize,
     timestamp_ms: i64,
     start: Offset,
 ) -> Result<Option<(i64, Offset)>, RecordsError> {
     let (header, body) = split_batch(bytes)?;
     match header.compression() {
         _ if header.record_count == 0 => Ok(None),
-        Compression::None => find_in(SliceSource::new(body), &header, timestamp_ms, start),
+        Compression::None => find_in(SliceSource::new(body), &header, elements_max, timestamp_ms, start),
         codec => {
             let source = DecompressingSource::new(Decompressor::new(codec, body, output_len_max)?);
-            find_in(source, &header, timestamp_ms, start)
+            find_in(source, &header, elements_max, timestamp_ms, start)
         }
     }
 }
@@ -170,14 +174,18 @@ pub fn find_record(
 fn find_in(
     mut source: impl RecordSource,
     header: &BatchHeader,
+    elements_max: usize,
     min_timestamp_ms: i64,
     start: Offset,
 ) -> Result<Option<(i64, Offset)>, RecordsError> {
+    let mut headers_left =
+        elements_max.checked_sub(header.record_count as usize).ok_or(RecordsError::TooManyElements)?;
     for _ in 0..header.record_count {
         let position = source.position();
         let malformed = |reason| RecordsError::Malformed(MalformedRecord { position, reason });
-        let record = parse_record(&mut source).map_err(|error| match error {
+        let record = parse_record(&mut source, &mut headers_left).map_err(|error| match error {
             RecordParseError::Stream(error) => RecordsError::Decompress(error),
+            RecordParseError::TooManyElements => RecordsError::TooManyElements,
             RecordParseError::EndOfBatch | RecordParseError::TrailingBytes => malformed("unexpected end of input"),
             RecordParseError::Record(reason) => malformed(reason),
         })?;

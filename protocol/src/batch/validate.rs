@@ -37,8 +37,10 @@ pub(super) fn validate_records<S: RecordSource>(
     let mut max_timestamp_ms = NO_TIMESTAMP_MS;
     let mut has_consecutive_offsets = true;
     let mut violations = RuleViolations::default();
+    let headers_left = limits.elements_max.checked_sub(header.record_count as usize);
+    let mut headers_left = headers_left.ok_or_else(|| to_batch_error(RecordParseError::TooManyElements, 0))?;
     for index in 0..header.record_count {
-        let shape = parse_record(&mut source).map_err(|parse_error| to_batch_error(parse_error, index))?;
+        let shape = parse_record(&mut source, &mut headers_left).map_err(|error| to_batch_error(error, index))?;
         has_consecutive_offsets &= i64::from(shape.offset_delta) == i64::from(index);
         match validate_record(&shape, header, limits) {
             Ok(timestamp_ms) => max_timestamp_ms = max_timestamp_ms.max(timestamp_ms),
@@ -99,7 +101,7 @@ impl RuleViolations {
             let message = format!("{} records have been rejected, see record errors", self.count).into();
             (ErrorCode::InvalidRecord, message)
         };
-        BatchError { code, message, records: self.records, exceeds_decompression_limit: false, is_message_sent: true }
+        BatchError { code, message, records: self.records, exceeds_work_limit: false, is_message_sent: true }
     }
 }
 
@@ -117,9 +119,13 @@ impl RuleViolation {
 pub(super) fn to_batch_error(parse_error: RecordParseError, index: u32) -> BatchError {
     match parse_error {
         RecordParseError::Stream(error @ DecompressError::TooLarge { .. }) => BatchError {
-            exceeds_decompression_limit: true,
+            exceeds_work_limit: true,
             is_message_sent: true,
             ..BatchError::new(ErrorCode::MessageTooLarge, error.to_string())
+        },
+        RecordParseError::TooManyElements => BatchError {
+            exceeds_work_limit: true,
+            ..BatchError::new(ErrorCode::MessageTooLarge, "batch has too many records and headers")
         },
         RecordParseError::Stream(error) => BatchError::invalid(error.to_string()),
         RecordParseError::EndOfBatch => BatchError::invalid(format!("batch is truncated in record {index}")),

@@ -536,11 +536,15 @@ pub(super) const GENERAL_KEYS: &[ConfigKey] = &[
     key(
         "message.max.decompressed.bytes",
         bytes(1024, 1 << 30),
-        "268435456",
-        Effect::Set(|c, v| c.max_decompressed_bytes = v.usize()),
+        "",
+        Effect::Set(|c, v| {
+            let default = memory::default_decompressed_bytes(c.memory.budget_bytes, c.shards);
+            c.max_decompressed_bytes = v.optional_usize().unwrap_or(default);
+        }),
         "The maximum size of the records in a produced batch after decompression, which protects against \
          decompression bombs. A larger batch gets `MESSAGE_TOO_LARGE`. Stored batches remain readable if this is \
-         lowered.",
+         lowered. The default is an eighth of `memory.budget.bytes` divided by the number of shards, but at least \
+         16 MiB and at most 256 MiB.",
     )
     .cluster_wide(),
     key(

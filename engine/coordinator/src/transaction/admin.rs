@@ -9,7 +9,7 @@ use sakia_protocol::messages::describe_transactions::{self, TopicData};
 use sakia_protocol::messages::list_transactions::{ListTransactionsRequest, ListedTransaction};
 
 use super::metadata::{TransactionMetadata, TransactionState};
-use crate::pattern::compile_full_match;
+use crate::pattern::{bytes_per_step, compile_full_match};
 
 /// The states that Kafka accepts in a filter, although it never lists a transaction in them.
 const TRANSIENT_STATE_NAMES: [&str; 2] = ["Dead", "PrepareEpochFence"];
@@ -19,7 +19,10 @@ const TRANSIENT_STATE_NAMES: [&str; 2] = ["Dead", "PrepareEpochFence"];
 /// Compiling it takes milliseconds, and matching it microseconds per byte. The caller therefore does both outside the
 /// shards, and matches only the IDs that the client may describe.
 #[derive(Debug)]
-pub struct IdPattern(Regex);
+pub struct IdPattern {
+    regex: Regex,
+    bytes_per_step: usize,
+}
 
 impl IdPattern {
     /// Compiles the pattern of `request`, if it has one.
@@ -27,13 +30,20 @@ impl IdPattern {
     /// # Errors
     /// `INVALID_REGULAR_EXPRESSION` if the pattern is malformed or too large.
     pub fn new(request: &ListTransactionsRequest) -> Result<Option<Self>, ErrorCode> {
-        let pattern = request.transactional_id_pattern.as_deref().filter(|pattern| !pattern.is_empty());
-        let regex = pattern.map(compile_full_match).transpose().map_err(|_| ErrorCode::InvalidRegularExpression)?;
-        Ok(regex.map(Self))
+        let Some(pattern) = request.transactional_id_pattern.as_deref().filter(|pattern| !pattern.is_empty()) else {
+            return Ok(None);
+        };
+        let regex = compile_full_match(pattern).map_err(|_| ErrorCode::InvalidRegularExpression)?;
+        Ok(Some(Self { regex, bytes_per_step: bytes_per_step(pattern) }))
+    }
+
+    /// Returns the size of the IDs that the caller may match before it must give other requests a turn.
+    pub fn bytes_per_step(&self) -> usize {
+        self.bytes_per_step
     }
 
     pub fn is_match(&self, transactional_id: &str) -> bool {
-        self.0.is_match(transactional_id)
+        self.regex.is_match(transactional_id)
     }
 }
 

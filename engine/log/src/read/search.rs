@@ -10,7 +10,8 @@ use std::rc::Rc;
 use sakia_io::blocking;
 use sakia_io::sync::semaphore::Semaphore;
 use sakia_protocol::batch::{
-    DECOMPRESSED_BYTES_MAX, DecompressError, INLINE_DECOMPRESSION_BYTES_MAX, RecordsError, find_record, headers,
+    DECOMPRESSED_BYTES_MAX, DecompressError, INLINE_BATCH_ELEMENTS_MAX, INLINE_DECOMPRESSION_BYTES_MAX, RecordsError,
+    find_record, headers,
 };
 use sakia_protocol::ids::Offset;
 
@@ -132,11 +133,20 @@ impl<'a> TimestampSearch<'a> {
     ) -> Result<Found, (Offset, RecordsError)> {
         let start = self.log_start_offset();
         for batch in headers(batches).filter(|batch| batch.header.max_timestamp_ms >= timestamp_ms) {
-            let mut found = find_record(batch.bytes, INLINE_DECOMPRESSION_BYTES_MAX, timestamp_ms, start);
-            if matches!(found, Err(RecordsError::Decompress(DecompressError::TooLarge { .. }))) {
+            let mut found = find_record(
+                batch.bytes,
+                INLINE_DECOMPRESSION_BYTES_MAX,
+                INLINE_BATCH_ELEMENTS_MAX,
+                timestamp_ms,
+                start,
+            );
+            if let Err(RecordsError::Decompress(DecompressError::TooLarge { .. }) | RecordsError::TooManyElements) =
+                found
+            {
                 let _permit = self.permit.acquire_one().await;
                 let bytes = batch.bytes.to_vec();
-                found = blocking(move || find_record(&bytes, DECOMPRESSED_BYTES_MAX, timestamp_ms, start)).await;
+                found = blocking(move || find_record(&bytes, DECOMPRESSED_BYTES_MAX, usize::MAX, timestamp_ms, start))
+                    .await;
             }
             if let Some(found) = found.map_err(|error| (batch.header.base_offset, error))? {
                 return Ok(Some(found));

@@ -10,21 +10,22 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use sakia_io::sync::select::{Either, either};
-use sakia_io::sync::semaphore::Permit;
 use sakia_io::{Instant, now, sleep, sleep_until, timeout, yield_to_io};
 use sakia_protocol::api::ApiKey;
 use usize_cast::FromUsize;
 
 use super::{CloseReason, CompletedRequest, Connection, InFlightRequest, RequestHandler, Response, SendPriority};
 use crate::handler_memory::ConnectionMemory;
+use crate::response_memory::ResponsePermit;
 
 /// A client that accepts no chunk of a response for this long is disconnected if other requests are waiting for the
 /// memory that the response holds. Otherwise the limit is `connections.max.idle.ms`, as in Kafka, because a consumer
 /// may be busy processing earlier records.
 const SEND_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// While other requests wait for the handler memory that a connection holds, its client must accept a chunk within this
-/// time, and the whole response within `CONTENDED_SEND_TIMEOUT`. Those requests cannot proceed without the memory.
+/// While other requests cannot proceed without the memory that a connection holds, its client must accept a chunk
+/// within this time, and the whole response within `CONTENDED_SEND_TIMEOUT`. That is the case while they wait for
+/// handler memory, and while the response memory is overdrawn.
 const CONTENDED_STALL_TIMEOUT: Duration = Duration::from_secs(5);
 const CONTENDED_SEND_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -118,7 +119,7 @@ impl<H: RequestHandler> ResponseWriter<'_, H> {
     /// Counts a response against the handler memory budget, and returns whether it is large enough for that.
     fn count_response(&self, request: &InFlightRequest, response: &Response, length: usize) -> bool {
         let mut bytes = match response {
-            Response::BudgetedFrame(_, permit, _) => length.saturating_sub(permit.amount()),
+            Response::BudgetedFrame(_, held, _) => length.saturating_sub(held.permit.amount()),
             _ => length,
         };
         if request.label.api_key == ApiKey::Fetch {
@@ -208,6 +209,21 @@ fn reject_slow_client(memory: &ConnectionMemory) -> CloseReason {
     CloseReason::Rejected(reason.to_owned())
 }
 
+fn reject_slow_consumer(held: &ResponsePermit) -> CloseReason {
+    held.memory.gauge.record_reached();
+    let reason = "the client was slow to read its responses while other fetches needed memory.response.bytes";
+    CloseReason::Rejected(reason.to_owned())
+}
+
+/// Fails if other requests cannot proceed without the memory that a slow client holds.
+fn check_contention(memory: &ConnectionMemory, permit: Option<&ResponsePermit>) -> Result<(), CloseReason> {
+    match permit {
+        _ if memory.is_contended() => Err(reject_slow_client(memory)),
+        Some(held) if held.memory.is_denying_fetches() => Err(reject_slow_consumer(held)),
+        _ => Ok(()),
+    }
+}
+
 /// Sends a response that counts against a memory budget, one chunk at a time.
 ///
 /// The send is abandoned if the client accepts no chunk for the idle timeout, or is too slow while other requests wait
@@ -217,7 +233,7 @@ async fn send_in_chunks(
     memory: &ConnectionMemory,
     buffers: Vec<Bytes>,
     priority: &SendPriority,
-    permit: Option<&Permit>,
+    permit: Option<&ResponsePermit>,
 ) -> Result<(), CloseReason> {
     let idle_timeout = connection.limits.idle_timeout;
     let deadline = now() + CONTENDED_SEND_TIMEOUT;
@@ -232,19 +248,20 @@ async fn send_in_chunks(
             }
         }
         let started_at = now();
-        if started_at >= deadline && memory.is_contended() {
-            return Err(reject_slow_client(memory));
+        if started_at >= deadline {
+            check_contention(memory, permit)?;
         }
         let mut sending = pin!(connection.transport.send_all(chunk));
         let sent = loop {
             if let Ok(sent) = timeout(CONTENDED_STALL_TIMEOUT.min(idle_timeout), sending.as_mut()).await {
                 break sent;
             }
-            if memory.is_contended() {
-                return Err(reject_slow_client(memory));
-            }
+            check_contention(memory, permit)?;
             let stalled = now() - started_at;
-            if stalled >= idle_timeout || (stalled >= SEND_STALL_TIMEOUT && permit.is_some_and(Permit::has_waiters)) {
+            if let Some(held) = permit.filter(|held| stalled >= SEND_STALL_TIMEOUT && held.permit.has_waiters()) {
+                return Err(reject_slow_consumer(held));
+            }
+            if stalled >= idle_timeout {
                 let reason = format!("the client did not read its response for {} s", stalled.as_secs());
                 return Err(CloseReason::Rejected(reason));
             }

@@ -4,14 +4,15 @@ use std::sync::Arc;
 
 use bytes::BytesMut;
 use sakia_io::sim::{Client, Machine, World};
-use sakia_io::sync::semaphore::Semaphore;
 use sakia_io::{Listener, Stream, sleep};
+use sakia_metrics::LimitGauge;
 use sakia_protocol::header::{LENGTH_BYTES, encode_request};
 
 use super::responses::SEND_CHUNK_BYTES;
 use super::*;
 use crate::acceptor::{Acceptor, AcceptorConfig};
 use crate::connection_quotas::tests as quota_tests;
+use crate::response_memory::ResponseMemory;
 
 /// A handler that responds to every request with this many bytes.
 struct LargeResponseHandler(usize);
@@ -22,9 +23,10 @@ impl RequestHandler for LargeResponseHandler {
     crate::connection::without_sasl!();
 
     async fn start(self: &Rc<Self>, _request: Request, (): &()) -> LocalFuture<Response> {
+        let memory = ResponseMemory::new(self.0, LimitGauge::default());
         let response = Response::BudgetedFrame(
             vec![Bytes::from(vec![7; self.0])],
-            Semaphore::new(self.0).empty_permit(),
+            ResponsePermit { permit: memory.semaphore.empty_permit(), memory },
             SendPriority::Normal,
         );
         Box::pin(std::future::ready(response))

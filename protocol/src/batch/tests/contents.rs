@@ -90,7 +90,9 @@ fn batch_without_records_must_have_an_empty_body() {
 fn find_record_applies_both_bounds() {
     for codec in Compression::ALL {
         let batch = three_records(BatchBuilder::new(codec));
-        let find = |timestamp_ms, start| find_record(batch.bytes(), 1 << 20, timestamp_ms, Offset::new(start)).unwrap();
+        let find = |timestamp_ms, start| {
+            find_record(batch.bytes(), 1 << 20, usize::MAX, timestamp_ms, Offset::new(start)).unwrap()
+        };
         assert_eq!(find(NOW + 1, 0), Some((NOW + 5, Offset::new(1))));
         assert_eq!(find(NOW, 2), Some((NOW + 9, Offset::new(2))));
         assert_eq!(find(NOW + 10, 0), None);

@@ -47,7 +47,7 @@ fn size_limit_applies_to_the_converted_batch() {
         assert!(convert(sent.bytes(), &CheckLimits { batch_bytes_max: len, ..LIMITS }, codec).is_ok());
         for batch_bytes_max in [sent.len(), len - 1] {
             let error = convert(sent.bytes(), &CheckLimits { batch_bytes_max, ..LIMITS }, codec).unwrap_err();
-            assert_eq!((error.code, error.exceeds_decompression_limit), (ErrorCode::MessageTooLarge, false));
+            assert_eq!((error.code, error.exceeds_work_limit), (ErrorCode::MessageTooLarge, false));
         }
     }
 }

@@ -305,7 +305,7 @@ fn decompressed_size_has_an_absolute_limit() {
         let batch = batch_with_body(codec, 1, &body);
         assert!(check(&batch, &CheckLimits { decompressed_bytes_max: body.len(), ..LIMITS }).is_ok(), "{codec:?}");
         let error = rejected_with_limits(&batch, &CheckLimits { decompressed_bytes_max: body.len() - 1, ..LIMITS });
-        assert_eq!((error.code, error.exceeds_decompression_limit), (ErrorCode::MessageTooLarge, true), "{codec:?}");
+        assert_eq!((error.code, error.exceeds_work_limit), (ErrorCode::MessageTooLarge, true), "{codec:?}");
     }
     // This raw Snappy block declares an uncompressed size of 4 GiB.
     let mut stated = batch_with_body(Compression::Snappy, 1, b"").to_vec();
@@ -314,6 +314,35 @@ fn decompressed_size_has_an_absolute_limit() {
     let length = i32::try_from(stated.len() - LENGTH_END).unwrap();
     set(&mut stated, at::LENGTH, length.to_be_bytes());
     assert_eq!(rejected(&edited(&Bytes::from(stated), |_| {})).code, ErrorCode::MessageTooLarge);
+}
+
+#[test]
+fn records_and_headers_count_towards_the_element_limit() {
+    use crate::batch::{RecordsError, find_record};
+    use crate::ids::Offset;
+
+    // Each record has a null key, a null value and two empty headers.
+    let body: Vec<u8> = (0..3).flat_map(|delta| record(delta, &[0x01, 0x01, 0x04, 0, 0, 0, 0])).collect();
+    for codec in Compression::ALL {
+        let batch = batch_with_body(codec, 3, &body);
+        let search = |elements_max| find_record(&batch, 1 << 20, elements_max, i64::MAX, Offset::new(0));
+        assert!(check(&batch, &CheckLimits { elements_max: 9, ..LIMITS }).is_ok(), "{codec:?}");
+        assert!(matches!(search(9), Ok(None)), "{codec:?}");
+        for elements_max in [2, 8] {
+            assert!(rejected_with_limits(&batch, &CheckLimits { elements_max, ..LIMITS }).exceeds_work_limit);
+            assert!(matches!(search(elements_max), Err(RecordsError::TooManyElements)), "{codec:?}");
+        }
+    }
+}
+
+#[test]
+fn element_limit_applies_before_the_elements_are_parsed() {
+    // The first batch has no records, and the two headers in the second have null keys.
+    for (count, body) in [(3, Vec::new()), (1, record(0, &[0x01, 0x01, 0x04, 1, 1, 1, 1]))] {
+        let batch = batch_with_body(Compression::None, count, &body);
+        assert!(rejected_with_limits(&batch, &CheckLimits { elements_max: 2, ..LIMITS }).exceeds_work_limit);
+        assert_eq!(rejected(&batch).code, ErrorCode::InvalidRecord);
+    }
 }
 
 #[test]

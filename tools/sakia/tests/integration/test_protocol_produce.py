@@ -271,13 +271,14 @@ def test_errors_have_the_fields_that_kafka_sends(broker):
 
 
 def test_decompressed_size_has_an_absolute_limit(broker):
+    """The default is 160 MiB here: an eighth of the memory budget, for one shard."""
     topic = broker.new_topic("zeros")
     with broker.connect(timeout=60) as client, broker.process.memory_growth_below(48):
         checker, start_ms = ProduceChecker(client, topic), now_ms()
-        for offset, mebibytes in enumerate((2, 255)):
+        for offset, mebibytes in enumerate((2, 159)):
             checker.assert_accepted(mebibytes, batches.zeros_batch(mebibytes << 20, timestamp=start_ms + offset))
             assert client.list_offset(topic, start_ms + offset)["offset"] == offset
-        entry = checker.assert_rejected("257 MiB", batches.zeros_batch(257 << 20), {MESSAGE_TOO_LARGE}, 9)
+        entry = checker.assert_rejected("161 MiB", batches.zeros_batch(161 << 20), {MESSAGE_TOO_LARGE}, 9)
         assert "message.max.decompressed.bytes" in entry["message"]
 
 

@@ -25,6 +25,7 @@ class SingleBrokerCluster(ServerCluster):
             # Two shards, so that requests are split and their results merged.
             "shards": 2,
             "memory.budget.bytes": 1280 << 20,
+            "message.max.decompressed.bytes": 256 << 20,
             "broker.session.timeout.ms": 30_000,
             "offsets.topic.replication.factor": 1,
             "offsets.topic.num.partitions": 2,
