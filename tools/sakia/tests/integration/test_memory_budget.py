@@ -1,6 +1,7 @@
 """Resident memory stays within 1.25 times `memory.budget.bytes` while clients send the most expensive requests."""
 
 import contextlib
+import re
 import struct
 from concurrent.futures import ThreadPoolExecutor
 
@@ -11,7 +12,7 @@ from support.cluster import ServerCluster
 from support.process import MIB
 from support.protocol import batches
 from support.protocol.client import APIS_BY_NAME, CLOSED, TIMED_OUT, encode_frame
-from support.protocol.errors import NONE, REQUEST_TIMED_OUT
+from support.protocol.errors import MESSAGE_TOO_LARGE, NONE, REQUEST_TIMED_OUT
 from support.security import STANDARD_AUTHORIZER
 
 ENTRIES = 262_000
@@ -27,6 +28,12 @@ def assert_within_budget(broker, budget_mib):
     peak_mib = broker.process.peak_resident_bytes() // MIB
     print(f"peak resident memory: {peak_mib} MiB")
     assert peak_mib <= 1.25 * budget_mib
+
+
+def assert_no_long_stall(broker):
+    """A shard that never yields in these requests stalls for hundreds of milliseconds."""
+    stalls = re.findall(r"stalled its thread.* Produce request.* elapsed=(?:\d{3}\.\d+m|[\d.]+)s", broker.process.log())
+    assert stalls == []
 
 
 def encode_topics(topics):
@@ -93,6 +100,25 @@ def test_produce_requests_with_many_entries(sandbox, case):
     broker = start_broker(sandbox, 256)
     send_concurrently(broker, produce_frame(PRODUCES[case](broker.new_topic("wide"))), clients=4)
     assert_within_budget(broker, 256)
+    assert_no_long_stall(broker)
+
+
+def test_batches_that_expand_to_millions_of_headers(sandbox):
+    broker = start_broker(sandbox, 128)
+    count = 6_000_000
+    record = batches.record(0, headers=batches.varint(count) + bytes(2 * count))
+    batch = batches.batch(batches.gzipped(record), attributes=1, count=1, last_delta=0)
+    send_concurrently(broker, produce_frame([(broker.new_topic("headers"), [(0, batch)] * 3)]), clients=12)
+    assert_within_budget(broker, 128)
+    assert_no_long_stall(broker)
+
+
+def test_limit_on_decompression_follows_the_budget(sandbox):
+    broker = start_broker(sandbox, 128)
+    topic = broker.new_topic("zeros")
+    with broker.connect(timeout=TIMEOUT) as client:
+        assert client.produce(topic, batches.zeros_batch(15 << 20))["error"] == NONE
+        assert client.produce(topic, batches.zeros_batch(200 << 20))["error"] == MESSAGE_TOO_LARGE
 
 
 @pytest.mark.parametrize("encode, entry", [(fetch_frame, 0), (produce_frame, (0, b""))], ids=["fetch", "produce"])
