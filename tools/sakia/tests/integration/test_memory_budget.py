@@ -32,8 +32,8 @@ def assert_within_budget(broker, budget_mib):
 
 def assert_no_long_stall(broker):
     """A shard that never yields in these requests stalls for hundreds of milliseconds."""
-    stalls = re.findall(r"stalled its thread.* Produce request.* elapsed=(?:\d{3}\.\d+m|[\d.]+)s", broker.process.log())
-    assert stalls == []
+    log = broker.cluster.log(1)
+    assert re.findall(r"stalled its thread.* Produce request.* elapsed=(?:\d{3}\.\d+m|[\d.]+)s", log) == []
 
 
 def encode_topics(topics):

@@ -53,10 +53,13 @@ class Client:
 
     def __init__(self, context):
         self.incoming, self.outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
-        self.tls = context and context.wrap_bio(self.incoming, self.outgoing)
-        self.reader = self.writer = None
-        if self.tls:
-            self.advance_handshake()
+        self.tls = self.reader = self.writer = None
+        if context:
+            self.start_tls(context)
+
+    def start_tls(self, context):
+        self.tls = context.wrap_bio(self.incoming, self.outgoing)
+        self.advance_handshake()
 
     async def connect(self, address, source):
         with contextlib.ExitStack() as on_failure:
@@ -209,8 +212,9 @@ def test_clients_of_one_busy_process_are_served_without_retries(sandbox):
     address, context = parse_address(listeners.address("SASL_SSL")), unverified_context()
 
     async def connect():
-        with contextlib.closing(Client(context)) as client:
+        with contextlib.closing(Client(None)) as client:
             await client.connect(address, "127.0.0.1")
+            client.start_tls(context)
             while not client.advance_handshake():
                 await client.round_trip()
             await log_in(client.call)
