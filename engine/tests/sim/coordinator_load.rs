@@ -94,8 +94,9 @@ fn pattern_is_matched_only_against_the_ids_that_the_client_may_describe() {
         };
         let alice = connect("alice").await;
         list(&alice, "").await;
-        // Each call on the blocking pool takes simulated time, so the time shows how many IDs were matched.
-        let (count, all_matched) = list(&admin.any_peer(), "39.x*").await;
+        // Each call on the blocking pool takes simulated time, so the time shows how many IDs were matched. Both
+        // patterns are large, so that a call matches only a few IDs.
+        let (count, all_matched) = list(&admin.any_peer(), "39.x*|y{300}").await;
         assert_eq!(count, 11);
         let (count, none_matched) = list(&alice, "(?:.*){300}y").await;
         assert_eq!(count, 0);
