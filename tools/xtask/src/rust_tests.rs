@@ -25,8 +25,10 @@ const SLOW_TESTS: &[&str] = &[
     "admin_changes::changes_of_a_thousand_topics_take_few_log_entries",
     "backfill::objects_of_lost_leader_are_kept_until_their_records_are_deleted",
     "failover_matrix::",
+    "follower_catch_up::catch_up_of_hundreds_of_partitions_uses_only_remote_wal",
     "follower_catch_up::follower_catches_up_on_ten_minutes_in_seconds_and_reads_each_object_once",
     "follower_catch_up::follower_down_for_an_hour_fetches_only_oldest_records_directly",
+    "idle_cost::idle_cluster_stops_polling_the_bucket",
     "liveness::",
     "object_ack::records_evicted_during_bucket_outage_are_uploaded_from_disk",
     "power_outages::transactions_survive_power_outages",
@@ -40,8 +42,13 @@ const SLOW_TESTS: &[&str] = &[
     "seeds::scenarios_with_default_replication_switch_in_both_directions_and_for_a_limited_producer",
     "store::tests::last_segment_truncated_at_any_byte_yields_prefix",
     "targeted_scenarios::",
+    "throttles::exhausted_throttle_delays_neither_in_sync_replicas_nor_producers",
+    "tier::copy_with_truncated_part_is_discarded",
     "tier::failed_copy_keeps_local_segment_and_is_logged_and_retried",
+    "tier::interrupted_copies_and_deletions_leave_no_gaps_overlaps_or_orphans",
+    "tier_events::segment_discarded_during_next_copy_is_copied_again",
     "tls::tests::storms::storm_from_one_address_drains_steadily",
+    "wal_cleanup::all_objects_are_deleted_after_their_topics",
 ];
 
 /// The time after which a single test counts as hung, in the gate and in the long tier.
