@@ -119,9 +119,11 @@ const RESTRICTIVE: &[&str] = &[
     "max.connection.creation.rate=min",
     "max.connections=min",
     "max.message.bytes=min",
+    "max.partitions=min",
     "message.max.bytes=min",
     "message.timestamp.before.max.ms=min",
     "num.partitions=max",
+    "offsets.commit.timeout.ms=min",
     "offsets.topic.replication.factor=max",
     "offsets.topic.segment.bytes=min",
     "producer_byte_rate=min",
@@ -207,6 +209,8 @@ fn cases() -> Vec<Case> {
     }
     QuotaKind::ALL.into_iter().for_each(|kind| add(Scope::Quota, kind.key(), Some(quota_bounds(kind))));
     cases.retain(|case| !TOO_SLOW.contains(&case.label.as_str()));
+    // A new broker beyond this limit is meant to exit. A limit that is lowered later must stop no broker.
+    cases.retain(|case| case.label != "max.brokers=min" || case.scope != Scope::Properties);
     cases
 }
 

@@ -103,18 +103,22 @@ impl Simulation {
 }
 
 impl KafkaClient {
-    /// Requests a reassignment or a cancellation until the controller responds, and returns the partition's error.
+    /// Requests a reassignment or a cancellation until its outcome is known, and returns the partition's error.
     pub async fn reassign(&self, (name, index): &TopicPartition, replicas: Option<Vec<i32>>) -> ErrorCode {
         let partitions = vec![ReassignablePartition { partition_index: *index, replicas }];
         let topics = vec![ReassignableTopic { name: name.clone(), partitions }];
         let request = AlterPartitionReassignmentsRequest { timeout_ms: 2000, topics, ..Default::default() };
         loop {
-            match self.any_peer().call(&request, 1, REQUEST_TIMEOUT).await {
-                Ok(response) if response.error_code == 0 => {
-                    return ErrorCode::from_wire(response.responses[0].partitions[0].error_code);
+            if let Ok(response) = self.any_peer().call(&request, 1, REQUEST_TIMEOUT).await
+                && response.error_code == 0
+            {
+                let code = ErrorCode::from_wire(response.responses[0].partitions[0].error_code);
+                // A controller that loses its leadership does not know whether its last change was committed.
+                if code != ErrorCode::RequestTimedOut {
+                    return code;
                 }
-                _ => sleep(RETRY_DELAY).await,
             }
+            sleep(RETRY_DELAY).await;
         }
     }
 
