@@ -215,7 +215,7 @@ mutation_tests! {
 
     detects_trusted_boot_id:
         TrustBootId within 400 seeds of Random(with_volume_faults),
-        expected_failures [BATCH_LOST, TWO_VALUES, COMMITTED_AS, RECORD_LOST, "is out of range"];
+        expected_failures [BATCH_LOST, TWO_VALUES, COMMITTED_AS, RECORD_LOST, ENDS_BELOW, "is out of range"];
 
     detects_election_of_missing_log:
         ElectMissingLog within 100 seeds of Random(with_volume_faults),
