@@ -10,6 +10,9 @@ use usize_cast::IntoUsize;
 use crate::codec::{Reader, WireError};
 use crate::ids::TopicId;
 
+/// The maximum length of a topic name. As in Kafka, it keeps the name of a partition directory within 255 bytes.
+pub const TOPIC_NAME_LEN_MAX: usize = 249;
+
 /// A borrowed topic name or a topic ID.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum TopicRef<'a> {

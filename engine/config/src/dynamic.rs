@@ -31,8 +31,8 @@ const STORED_PREFIX: &str = "dynamic.";
 
 /// Returns the keys on which the outcome of a command depends, which every voter must compute from the log alone.
 ///
-/// The cluster default with such a key's own name holds the value in effect. The active controller derives it from all
-/// of its sources.
+/// The active controller derives the value in effect from its static config and the operator's cluster default, and
+/// writes it to the log as a cluster default without [`STORED_PREFIX`].
 fn published_keys() -> impl Iterator<Item = &'static str> {
     ClusterLimit::ALL.into_iter().map(ClusterLimit::key).chain([UNCLEAN_ELECTION])
 }

@@ -26,8 +26,6 @@ pub const CONFIG_ENTRIES_MAX: usize = 500;
 pub const TEXT_BYTES_MAX: usize = 32 * 1024;
 /// The maximum number of listeners, log directories or features in a registration.
 pub const REGISTRATION_ITEMS_MAX: usize = 64;
-/// The maximum length of a topic name. As in Kafka, the partition directory's name must fit file system limits.
-pub const TOPIC_NAME_LEN_MAX: usize = 249;
 /// The maximum size in bytes of one name in an ACL, a SCRAM credential or a quota entity.
 pub const SECURITY_NAME_BYTES_MAX: usize = 4_096;
 /// The maximum size in bytes of the salt of a SCRAM credential. Clients use about 32 bytes.

@@ -15,6 +15,7 @@
 //! simulation can therefore be replayed from its seed. `unsafe` is allowed only in `memory` and `linux`.
 
 mod blocking;
+mod descriptors;
 mod disk_progress;
 pub mod driver;
 mod executor;
@@ -42,6 +43,7 @@ mod task;
 mod time;
 
 pub use blocking::blocking;
+pub use descriptors::DescriptorBudget;
 pub use disk_progress::poll_disk_progress;
 pub use file::{File, OpenOptions};
 pub use instant::Instant;
@@ -55,7 +57,7 @@ pub use memory::{Arena, ArenaFull, BLOCK, BlockLease, ChunkWriter, Lease, ReadBu
 pub use net::{Listener, Stream};
 pub use oneshot::{OneshotReceiver, OneshotSender, oneshot};
 pub use poll_monitor::{attribute_stall, maybe_yield, should_yield, take_longest_poll};
-pub use preflight::{IoUringError, PreflightError, open_files_limit, preflight, write_remedy};
+pub use preflight::{IoUringError, PreflightError, preflight, write_remedy};
 pub use sakia_rate_limiter::RateLimiter;
 pub use shard::{
     DriverSpawner, Shard, ShardHandle, ShardMain, ShardSpec, ShardStatus, Spawner, ThreadSpawner, with_bulk_threads,

@@ -118,7 +118,7 @@ pub fn preflight(log_dirs: &[PathBuf]) -> Result<(), PreflightError> {
 }
 
 /// Returns the process's limit on open file descriptors, or `None` if it is unlimited or unknown.
-pub fn open_files_limit() -> Option<u64> {
+pub(crate) fn open_files_limit() -> Option<u64> {
     let limits = fs::read_to_string("/proc/self/limits").unwrap_or_default();
     soft_limit(&limits, "Max open files").and_then(|limit| limit.parse().ok())
 }

@@ -62,6 +62,8 @@ pub fn shard_name() -> Option<String> {
 }
 
 /// A future that completes at a deadline. It is `Send`, but must stay on the shard that first polled it.
+///
+/// If the deadline has passed at the first poll, it completes without yielding. Use `yield_now` to let other tasks run.
 #[must_use = "a sleep does nothing unless awaited"]
 pub struct Sleep {
     deadline: Instant,

@@ -16,6 +16,7 @@ use std::path::{Path, PathBuf};
 use sakia_io::fs;
 use sakia_io::fs::DirLock;
 use sakia_protocol::ids::{PartitionIndex, TopicId};
+use sakia_protocol::topic_ref::TOPIC_NAME_LEN_MAX;
 
 use crate::checkpoint::{
     BootId, CleanShutdownMarker, FAILED_FILE, HIGH_WATERMARK_FILE, LOG_START_FILE, OffsetCheckpoint, PARTITION_FILE,
@@ -24,8 +25,6 @@ use crate::checkpoint::{
 use crate::files::{create_dir_durably, read_or_warn, remove_if_exists};
 use crate::{RecoveryInfo, ShutdownKind, journal};
 
-/// The longest topic name that Kafka allows. Names of deleted and stray directories are shortened to this length.
-const TOPIC_LEN_MAX: usize = 249;
 pub(crate) const DELETE_SUFFIX: &str = "-delete";
 const STRAY_SUFFIX: &str = "-stray";
 
@@ -50,7 +49,7 @@ impl PartitionDir {
         let canonical = partition == "0" || !partition.starts_with('0');
         let digits = !partition.is_empty() && partition.bytes().all(|byte| byte.is_ascii_digit());
         let legal = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'_' | b'-');
-        let named = (1..=TOPIC_LEN_MAX).contains(&topic.len()) && topic.bytes().all(legal);
+        let named = (1..=TOPIC_NAME_LEN_MAX).contains(&topic.len()) && topic.bytes().all(legal);
         let partition = PartitionIndex::from_wire(partition.parse().ok()?)?;
         (canonical && digits && named).then(|| Self { topic: topic.to_owned(), partition })
     }
@@ -83,7 +82,7 @@ impl StrayDir {
 pub(crate) fn suffixed_name(partition: &PartitionDir, number: u64, suffix: &str) -> String {
     let suffix = format!("-{}.{number:016x}{suffix}", partition.partition);
     let mut name = partition.topic.clone();
-    name.truncate(TOPIC_LEN_MAX - suffix.len());
+    name.truncate(TOPIC_NAME_LEN_MAX - suffix.len());
     name + &suffix
 }
 

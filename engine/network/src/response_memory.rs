@@ -28,7 +28,7 @@ impl ResponseMemory {
         self.was_overdrawn.get()
     }
 
-    /// Returns whether fetches are being denied their batch. A huge response that is in nobody's way does not count.
+    /// Returns whether fetches are being denied their batch. A huge response that delays no other does not count.
     pub(crate) fn is_denying_fetches(&self) -> bool {
         self.was_overdrawn.get() && self.semaphore.acquired() >= self.overdrawn_bytes
     }

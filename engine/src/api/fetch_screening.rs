@@ -6,13 +6,12 @@
 
 use std::collections::BTreeSet;
 
-use sakia_controller::limits::TOPIC_NAME_LEN_MAX;
 use sakia_network::connection::Request;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::codec::WireError;
 use sakia_protocol::fetch_response::{FetchResponseWriter, FetchedPartition};
 use sakia_protocol::fetch_view::FetchView;
-use sakia_protocol::topic_ref::TopicRef;
+use sakia_protocol::topic_ref::{TOPIC_NAME_LEN_MAX, TopicRef};
 use sakia_replica::pacing::pace;
 
 use super::authorization::authorize_read;

@@ -25,6 +25,7 @@ use sakia_protocol::messages::metadata::{
     MetadataResponseTopic,
 };
 use sakia_replica::cluster::messages::{ControlMessage, TopicRequester};
+use sakia_replica::pacing::pace;
 use sakia_replica::partition::has_read_replicas;
 
 use super::authorization::supported_operations;
@@ -211,6 +212,7 @@ impl TopicDescriber<'_> {
             RequestedTopics::All => {
                 for topic in self.image.topics_by_name() {
                     topics.push(self.describe(topic).await);
+                    maybe_yield().await;
                 }
             }
             RequestedTopics::Names(names) => {
@@ -254,7 +256,7 @@ impl TopicDescriber<'_> {
                 entry.isr_nodes.extend(read_replicas);
             }
             partitions.push(entry);
-            maybe_yield().await;
+            pace(partitions.len()).await;
         }
         MetadataResponseTopic {
             error_code: ErrorCode::None.code(),

@@ -10,7 +10,7 @@ use std::time::Duration;
 use sakia_config::BrokerConfig;
 use sakia_coordinator::StateBudget;
 use sakia_io::{
-    Listener, OneshotSender, Receiver, Sender, Signal, TaskPriority, attribute_stall, open_files_limit, should_yield,
+    DescriptorBudget, Listener, OneshotSender, Receiver, Sender, Signal, TaskPriority, attribute_stall, should_yield,
     sleep, spawn, yield_now,
 };
 use sakia_network::acceptor::{Acceptor, AcceptorConfig};
@@ -363,15 +363,15 @@ pub(super) async fn run(start: ShardStart) {
     }
 }
 
-/// Returns a function that reads the current connection limits. Like the static `max.connections`, a dynamic one is at
-/// most five eighths of the open file limit. The inter-broker listener may take another sixteenth.
+/// Returns a function that reads the current connection limits. Like the static `max.connections`, a dynamic one is
+/// capped by the open file limit.
 fn connection_policy(replicas: Rc<ReplicaManager>) -> Box<dyn Fn() -> ConnectionPolicy> {
-    let available = open_files_limit().and_then(|limit| usize::try_from(limit / 8 * 5).ok()).unwrap_or(usize::MAX);
+    let budget = DescriptorBudget::of_process();
     Box::new(move || {
         let config = replicas.current_config();
         ConnectionPolicy {
-            max_connections: config.max_connections.min(available),
-            max_connections_with_protected: available.saturating_add(available / 10),
+            max_connections: config.max_connections.min(budget.connections),
+            max_connections_with_protected: budget.connections + budget.inter_broker_connections,
             protected_listener: (config.listeners.len() > 1).then(|| config.inter_broker_listener.clone()),
             config: config.connection_quotas.clone(),
             client_quotas: replicas.with_image(|image| image.client_quotas.clone()),

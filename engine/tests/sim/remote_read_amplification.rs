@@ -279,7 +279,6 @@ fn replay_of_sixty_partitions_downloads_each_byte_once() {
 }
 
 #[test]
-#[ignore = "writes 2.4 GB in the simulator; use a release build"]
 fn replay_at_full_scale_downloads_each_byte_once() {
     let sixty =
         Topic { partition_bytes: 10 * MIB, segment_bytes: 10 * MIB, cache_bytes: 100 * MIB, ..SIXTY_PARTITIONS };

@@ -16,7 +16,7 @@ use sakia_engine::server::{
     BrokerStart, ControllerStart, ExitReason, ServerHandle, ShutdownProgress, StoreFactory, start_broker,
     start_combined, start_controller,
 };
-use sakia_io::{ThreadSpawner, with_bulk_threads};
+use sakia_io::{DescriptorBudget, ThreadSpawner, with_bulk_threads};
 use sakia_metadata::store_capability::ObjectAckSupport;
 use sakia_metrics::Registry;
 use sakia_replica::cluster::object_ack::store_capabilities::StoreCapabilities;
@@ -24,7 +24,6 @@ use sakia_store::ObjectStore;
 use sakia_store::open::OpenedStore;
 use sakia_tiered::TieredStoreFactory;
 use tracing::{info, warn};
-use usize_cast::IntoUsize;
 
 use crate::error::CliError;
 use crate::properties::{ConfigArgs, SecretWatcher};
@@ -78,8 +77,7 @@ pub(crate) fn run(args: &ServerArgs) -> Result<(), CliError> {
     let pinning = config.has_role(ProcessRole::Broker).then(|| pinning::apply(&mut config)).transpose()?;
     sakia_io::limit_free_memory(config.memory.budget_bytes / 64);
     if config.has_role(ProcessRole::Controller) {
-        // The first of openraft's histograms builds shared tables, which would stall the controller's thread.
-        drop(base2histogram::Histogram::<()>::new());
+        sakia_controller::warm_up();
     }
     let lowered = limit_connections(&mut config);
     let _ports = listeners::prepare(&mut config)?;
@@ -238,17 +236,16 @@ fn wait(events: &Receiver<ServerEvent>, progress: &ShutdownProgress, stop: impl 
     }
 }
 
-/// Limits connections to five eighths of the open file limit, so that idle clients cannot use up the descriptors that
+/// Limits connections to their share of the open file limit, so that idle clients cannot use up the descriptors that
 /// logs need. Returns a warning if this lowers `max.connections`.
 fn limit_connections(config: &mut BrokerConfig) -> Option<String> {
-    let limit = sakia_io::open_files_limit()?;
-    let available = (limit / 8 * 5).into_usize();
+    let DescriptorBudget { limit, connections: available, .. } = DescriptorBudget::of_process();
     let requested = config.max_connections;
     config.max_connections = requested.min(available);
     (requested > available).then(|| {
         format!(
             "lowered max.connections from {requested} to {available}: the open file limit is {limit} (`ulimit -n`, or \
-                 LimitNOFILE in systemd), and three eighths of it are reserved for logs"
+             LimitNOFILE in systemd), and three eighths of it are reserved for logs"
         )
     })
 }

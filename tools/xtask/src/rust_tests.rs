@@ -37,6 +37,7 @@ const SLOW_TESTS: &[&str] = &[
     "remote_read_amplification::consumers_that_seek_pause_or_share_a_partition_waste_little",
     "remote_read_amplification::fast_consumer_gets_parallel_gets_of_large_ranges",
     "remote_read_amplification::hundreds_of_partitions_with_small_batches_share_a_small_cache",
+    "remote_read_amplification::replay_at_full_scale_downloads_each_byte_once",
     "remote_read_amplification::replay_of_sixty_partitions_downloads_each_byte_once",
     "remote_read_amplification::small_cache_on_several_shards_serves_any_fetch_size",
     "seeds::scenarios_with_default_replication_switch_in_both_directions_and_for_a_limited_producer",

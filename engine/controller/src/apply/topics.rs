@@ -10,12 +10,13 @@ use sakia_metadata::event::{Event, PartitionsAdded, TopicCreated, TopicDeleted};
 use sakia_metadata::image::{BrokerImage, Configs, Image, PartitionImage, TopicImage, WalAck};
 use sakia_metadata::leader_ranking::LeaderRanking;
 use sakia_protocol::ids::BrokerId;
+use sakia_protocol::topic_ref::TOPIC_NAME_LEN_MAX;
 
 use super::check_limit;
 use crate::command::{CreatePartitions, CreateTopic, DeleteTopic};
 use crate::election::{Brokers, initial_partition_state};
 use crate::error::CommandError;
-use crate::limits::{CONFIG_ENTRIES_MAX, REPLICAS_MAX, TEXT_BYTES_MAX, TOPIC_NAME_LEN_MAX};
+use crate::limits::{CONFIG_ENTRIES_MAX, REPLICAS_MAX, TEXT_BYTES_MAX};
 
 pub(super) const NAME_COLLISION: CommandError = CommandError::InvalidTopic {
     reason: "it collides with an existing topic, because '.' and '_' are equivalent in metric names",

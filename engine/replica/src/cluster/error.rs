@@ -26,7 +26,11 @@ pub(super) enum FatalError {
     InconsistentClusterId { log_dirs: String, cluster_id: String },
     #[error("partitions are assigned to this node.id; a read replica needs a node.id without assigned partitions")]
     ReadReplicaHasAssignments,
-    #[error("the controller rejected the registration with {}; check the listeners, rack and features", .0.name())]
+    #[error(
+        "the controller rejected the registration with {}; check this broker's listeners, rack and features, and \
+         whether the cluster has reached max.brokers",
+        .0.name()
+    )]
     RegistrationRejected(ErrorCode),
     #[error(
         "the cluster has finalized a level of sakia.version that this release does not support; upgrade this broker"

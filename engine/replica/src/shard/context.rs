@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use sakia_config::{BrokerConfig, RetentionLimits, TopicCompactionConfig, TopicConfig};
 use sakia_io::sync::semaphore::Semaphore;
-use sakia_io::{Instant, LogRateLimiter, now};
+use sakia_io::{DescriptorBudget, Instant, LogRateLimiter, now};
 use sakia_log::cleaner::CompactionConfig;
 use sakia_log::index::IndexConfig;
 use sakia_log::retention::RetentionConfig;
@@ -29,9 +29,6 @@ use super::outgoing::OutgoingQueue;
 use super::replication_quota::ReplicationQuotas;
 use super::upload_queue::UploadQueue;
 use crate::placement::ShardId;
-
-/// The number of open segment files if the process has no limit on descriptors.
-const OPEN_SEGMENTS_DEFAULT: usize = 1 << 19;
 
 pub struct ShardContext {
     pub(crate) shard_id: ShardId,
@@ -199,11 +196,10 @@ fn jittered_segment_age(topic: &TopicConfig) -> Duration {
     }
 }
 
-/// Returns how many segment files the broker keeps open. The other descriptors are left to connections, journals and
-/// operations in flight.
+/// Returns how many segment files the broker keeps open.
 fn open_segments_max() -> usize {
-    static OPEN_FILES_LIMIT: LazyLock<Option<u64>> = LazyLock::new(sakia_io::open_files_limit);
-    OPEN_FILES_LIMIT.and_then(|limit| usize::try_from(limit / 4).ok()).unwrap_or(OPEN_SEGMENTS_DEFAULT)
+    static BUDGET: LazyLock<DescriptorBudget> = LazyLock::new(DescriptorBudget::of_process);
+    BUDGET.segments
 }
 
 /// Whether the shard is giving up its leaderships or stopping.

@@ -8,7 +8,8 @@
 //! authenticated request, it has a few seconds for each step and is closed after one response.
 //! After that it holds a slot. Scrapers and browsers have separate slots, and probes need none.
 //!
-//! A request without a token or a client certificate learns nothing unless its `Host` header is trusted.
+//! To prevent DNS rebinding, a request without a token or a client certificate gets metrics and console pages only if
+//! its `Host` header is trusted.
 
 mod socket;
 #[cfg(test)]

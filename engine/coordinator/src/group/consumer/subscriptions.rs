@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::Hasher;
 
 use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::topic_ref::TOPIC_NAME_LEN_MAX;
 use siphasher::sip::SipHasher13;
 
 use super::Rejection;
@@ -18,7 +19,7 @@ fn match_bytes(topic: &str) -> usize {
 }
 
 /// The memory for a match with the longest topic name.
-const MATCH_BYTES_MAX: usize = 2 * (NAME_BYTES + 249);
+const MATCH_BYTES_MAX: usize = 2 * (NAME_BYTES + TOPIC_NAME_LEN_MAX);
 
 /// Charges the matches that one operation adds, because the group itself is counted only after the operation.
 pub(super) struct MatchMemory<'a> {
@@ -26,7 +27,7 @@ pub(super) struct MatchMemory<'a> {
     charge: StateCharge,
     /// The size of the group's subscriptions, which decides whether they may use the reserve.
     owner_bytes: usize,
-    /// A refusal lasts for the operation, so that no match is added after the ACLs have been applied.
+    /// Once set, this stays set for the operation, so that no match is added after the ACLs have been applied.
     is_full: bool,
 }
 
