@@ -263,6 +263,8 @@ pub trait Driver {
     fn buffer_in_kernel(&mut self, stream: &Handle, bytes: usize) -> usize;
     /// Returns monotonic time. In production, all shards of a process share one clock.
     fn now(&self) -> Instant;
+    /// Returns a monotonic clock with which a blocking call can measure its own duration.
+    fn blocking_clock(&self) -> fn() -> Instant;
     fn wall_clock_ms(&self) -> i64;
     fn fill_random(&mut self, bytes: &mut [u8]);
     /// Returns where and for how long the driver's thread has run, or `None` if it has no thread of its own.

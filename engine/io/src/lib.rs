@@ -66,6 +66,6 @@ pub use signal::Signal;
 pub use sync::backoff::Backoff;
 pub use task::{Task, TaskPriority, spawn, try_join_bounded, yield_now, yield_to_io};
 pub use time::{
-    Elapsed, Sleep, fill_random, idle_time, in_shard, now, random_bytes, random_u64, shard_name, sleep, sleep_until,
-    thread_usage, timeout, wall_clock_ms, with_jitter,
+    Elapsed, Sleep, blocking_clock, fill_random, idle_time, in_shard, now, random_bytes, random_u64, shard_name, sleep,
+    sleep_until, thread_usage, timeout, wall_clock_ms, with_jitter,
 };

@@ -13,6 +13,12 @@ pub fn now() -> Instant {
     current().now()
 }
 
+/// Returns a clock that a call on the blocking pool may read. Its instants are comparable only with each other, and
+/// only within one call.
+pub fn blocking_clock() -> fn() -> Instant {
+    current().driver(|driver| driver.blocking_clock())
+}
+
 /// Returns the total time that the current shard has spent parked. This includes the I/O that the kernel performs
 /// on the shard's thread in the system call that parks it.
 pub fn idle_time() -> Duration {

@@ -313,6 +313,11 @@ impl Image {
         self.topics.ids_by_name.values().map(|id| self.topics.by_id.get(id).expect("each name belongs to a topic"))
     }
 
+    /// Returns the topic names that are not less than `first`, in ascending order.
+    pub fn topic_names_from(&self, first: String) -> impl Iterator<Item = &String> {
+        self.topics.ids_by_name.range(first..).map(|(name, _)| name)
+    }
+
     pub fn topic(&self, id: &TopicId) -> Option<&Arc<TopicImage>> {
         self.topics.by_id.get(id)
     }

@@ -48,6 +48,10 @@ pub use sys::{limit_free_memory, raise_open_files_limit, release_free_memory, se
 /// The origin of the monotonic clock that all shards of the process share.
 static START: OnceLock<StdInstant> = OnceLock::new();
 
+fn monotonic_now() -> Instant {
+    Instant::from_duration(START.get_or_init(StdInstant::now).elapsed())
+}
+
 struct LinuxDriver<B> {
     backend: B,
     /// Open descriptors, indexed by descriptor number, which is also the handle number.
@@ -409,7 +413,11 @@ impl<B: Backend> Driver for LinuxDriver<B> {
     }
 
     fn now(&self) -> Instant {
-        Instant::from_duration(START.get_or_init(StdInstant::now).elapsed())
+        monotonic_now()
+    }
+
+    fn blocking_clock(&self) -> fn() -> Instant {
+        monotonic_now
     }
 
     fn wall_clock_ms(&self) -> i64 {

@@ -3,11 +3,12 @@
 //! Blocking closures run, and abandoned operations are dropped, only while the state is not borrowed, because both can
 //! wake tasks on other shards.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::io;
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use crate::driver::{Completion, Driver, Handle, Op, OpId, Outcome, Unpark, Wait};
 use crate::instant::Instant;
@@ -54,6 +55,13 @@ impl Driver for SimDriver {
 
     fn now(&self) -> Instant {
         self.state.borrow().now
+    }
+
+    /// Simulated time stands still during a blocking call, so this clock advances whenever it is read.
+    fn blocking_clock(&self) -> fn() -> Instant {
+        const TICK: Duration = Duration::from_micros(10);
+        thread_local!(static ELAPSED: Cell<Duration> = const { Cell::new(Duration::ZERO) });
+        || Instant::from_duration(ELAPSED.replace(ELAPSED.get() + TICK))
     }
 
     fn wall_clock_ms(&self) -> i64 {

@@ -3,7 +3,7 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::rc::Rc;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use sakia_config::internal_topics::OFFSETS_TOPIC;
@@ -15,7 +15,7 @@ use sakia_coordinator::group::consumer::metadata::{
 };
 use sakia_coordinator::group::{GroupConfig, GroupCoordinator, GroupCounts};
 use sakia_coordinator::{Effects, StateBudget};
-use sakia_io::sleep;
+use sakia_io::{Instant, blocking_clock, sleep};
 use sakia_metadata::Image;
 use sakia_metadata::acl::{AclOperation, ResourceType};
 use sakia_metrics::LimitGauge;
@@ -29,6 +29,9 @@ use super::runtime::{CoordinatorHost, CoordinatorId, CoordinatorRuntime};
 use super::step::OperationCost;
 use crate::partition::Partition;
 use crate::replica_manager::{ReplicaListener, ReplicaManager};
+
+/// The time that one step may spend on regular expressions, while the other groups of its partition wait.
+const MATCH_TIME_MAX: Duration = Duration::from_millis(50);
 
 pub type GroupRuntime = CoordinatorRuntime<GroupHost>;
 
@@ -83,6 +86,9 @@ struct ImageMetadata {
     defaults: ConsumerGroupConfig,
     assignors: Arc<[Assignor]>,
     acl_version: u64,
+    clock: fn() -> Instant,
+    /// The time limit starts when it is first checked, so that it excludes the wait for the blocking pool.
+    match_deadline: OnceLock<Instant>,
 }
 
 impl MetadataSource for ImageMetadata {
@@ -95,8 +101,13 @@ impl MetadataSource for ImageMetadata {
         self.image.topic(&id).map(|topic| topic.name.clone())
     }
 
-    fn topic_names(&self, predicate: &dyn Fn(&str) -> bool) -> Vec<String> {
-        self.image.topics().map(|topic| &topic.name).filter(|name| predicate(name)).cloned().collect()
+    fn topic_names_from(&self, first: &str) -> Box<dyn Iterator<Item = String> + '_> {
+        Box::new(self.image.topic_names_from(first.to_owned()).cloned())
+    }
+
+    fn has_time_to_match(&self) -> bool {
+        let now = (self.clock)();
+        now < *self.match_deadline.get_or_init(|| now + MATCH_TIME_MAX)
     }
 
     fn consumer_config(&self, group_id: &str) -> EffectiveGroupConfig {
@@ -156,6 +167,8 @@ impl CoordinatorHost for GroupHost {
             defaults: self.replicas.current_config().groups.consumer.clone(),
             assignors: self.assignors.clone(),
             acl_version: self.acl_version.get(),
+            clock: blocking_clock(),
+            match_deadline: OnceLock::new(),
         })));
     }
 

@@ -95,7 +95,7 @@ impl ReplayedGroup {
             group.assigned_ms = 0;
         }
         for member in group.members.values() {
-            group.subscriptions.restore_matches(member, topics);
+            group.subscriptions.restore_matches(member, group.assignment_epoch == group.epoch, topics);
         }
         group
     }

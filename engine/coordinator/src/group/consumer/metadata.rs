@@ -24,7 +24,12 @@ pub trait MetadataSource: Send + Sync {
 
     fn topic_name(&self, id: TopicId) -> Option<String>;
 
-    fn topic_names(&self, predicate: &dyn Fn(&str) -> bool) -> Vec<String>;
+    /// Returns the topic names that are not less than `first`, in ascending order.
+    fn topic_names_from(&self, first: &str) -> Box<dyn Iterator<Item = String> + '_>;
+
+    /// Returns whether the current step may match a regular expression against one more name. Once this is false, it
+    /// stays false for the step, and each group continues at its next heartbeat.
+    fn has_time_to_match(&self) -> bool;
 
     /// Returns the broker's config for consumer groups with the overrides of one group.
     fn consumer_config(&self, group_id: &str) -> EffectiveGroupConfig;

@@ -266,6 +266,7 @@ impl ConsumerGroup {
     /// Resolves the subscriptions of a group that was loaded, and checks its targets against them.
     pub(super) fn resolve_subscriptions(&mut self, topics: &TopicCatalog, budget: &StateBudget) {
         self.subscriptions.refresh(topics, &mut MatchMemory::new(budget));
+        self.subscriptions.take_late_changes();
         self.verify_target();
     }
 
@@ -481,7 +482,8 @@ impl ConsumerGroup {
     fn update_epoch(&mut self, has_subscription_changed: bool, update: &mut GroupUpdate<'_>) {
         self.subscriptions.refresh(update.topics, &mut update.match_memory);
         let hash = Some(self.subscriptions.hash());
-        if has_subscription_changed || self.metadata_hash != hash {
+        let has_late_changes = self.subscriptions.take_late_changes();
+        if has_subscription_changed || has_late_changes || self.metadata_hash != hash {
             self.epoch = self.epoch.saturating_add(1);
             self.metadata_hash = hash;
             update.write(self.epoch_record());

@@ -1,5 +1,6 @@
 //! The union of the subscriptions of a group's members, resolved to topics.
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::Hasher;
 
@@ -9,7 +10,7 @@ use siphasher::sip::SipHasher13;
 
 use super::Rejection;
 use super::member::{ConsumerMember, ConsumerMemberMetadata};
-use super::metadata::{ClientPrincipal, TopicCatalog, TopicMetadata};
+use super::metadata::{ClientPrincipal, MetadataSource, TopicCatalog, TopicMetadata};
 use crate::memory::{NAME_BYTES, StateBudget, StateCharge, names_bytes};
 use crate::pattern::compile_full_match;
 
@@ -55,6 +56,9 @@ pub(super) struct Subscriptions {
     version: u64,
     /// Whether a name or pattern was added or removed since the last refresh.
     is_stale: bool,
+    /// Whether deferred matching has changed the topics of a member. The hash misses that if other members subscribe
+    /// to the same topics.
+    has_late_changes: bool,
     /// The estimated memory for the metadata of all members.
     member_bytes: usize,
     /// The estimated memory for the maps above, as of the last refresh.
@@ -69,8 +73,9 @@ pub(super) struct Subscriptions {
 struct Pattern {
     members: usize,
     matches: BTreeSet<String>,
-    /// Whether `matches` has every matching topic. If not, a refresh matches all topics as soon as there is memory.
-    is_complete: bool,
+    /// The name from which a refresh continues to match topics, or `None` if `matches` has every matching topic.
+    /// From this name on, `matches` may lack topics, and may have some that were restored without being matched.
+    resume_from: Option<String>,
     /// The matches that the ACLs hide from the group.
     denied: BTreeSet<String>,
     /// The version of the ACLs for which `denied` was computed, or `None` if the matches have changed since.
@@ -78,46 +83,83 @@ struct Pattern {
 }
 
 impl Pattern {
-    fn add_match(&mut self, topic: &str, memory: &mut MatchMemory<'_>) {
+    fn new() -> Self {
+        Self { resume_from: Some(String::new()), ..Self::default() }
+    }
+
+    fn is_complete(&self) -> bool {
+        self.resume_from.is_none()
+    }
+
+    fn is_deferred(&self, topic: &str) -> bool {
+        self.resume_from.as_deref().is_some_and(|first| first <= topic)
+    }
+
+    /// Leaves the topics whose names are not less than `first` to a later refresh.
+    fn defer_from(&mut self, first: &str) {
+        if !self.is_deferred(first) {
+            self.resume_from = Some(first.to_owned());
+        }
+    }
+
+    /// Returns whether the match is new and there was memory for it.
+    fn add_match(&mut self, topic: &str, memory: &mut MatchMemory<'_>) -> bool {
         if self.matches.contains(topic) {
-            return;
+            return false;
         }
-        if memory.admits_match() {
-            memory.charge.resize(memory.charge.bytes() + match_bytes(topic));
-            self.matches.insert(topic.to_owned());
-        } else {
-            self.is_complete = false;
+        if !memory.admits_match() {
+            self.defer_from(topic);
+            return false;
         }
+        memory.charge.resize(memory.charge.bytes() + match_bytes(topic));
+        self.matches.insert(topic.to_owned())
     }
 
-    fn match_all_topics(&mut self, expression: &str, catalog: &TopicCatalog, memory: &mut MatchMemory<'_>) {
-        self.is_complete = true;
-        let Ok(regex) = compile_full_match(expression) else { return };
-        self.matches.retain(|topic| catalog.source().topic(topic).is_some());
-        for topic in catalog.source().topic_names(&|topic| regex.is_match(topic)) {
-            self.add_match(&topic, memory);
-        }
+    /// Matches the deferred topics until the step's time or the memory is used up. Returns whether that has added or
+    /// removed the match of an existing topic.
+    fn match_deferred(&mut self, expression: &str, source: &dyn MetadataSource, memory: &mut MatchMemory<'_>) -> bool {
+        let Some(first) = self.resume_from.take() else { return false };
         self.acl_version = None;
+        let Ok(regex) = compile_full_match(expression) else { return !std::mem::take(&mut self.matches).is_empty() };
+        if first.is_empty() {
+            // The group may have missed deletions. Otherwise `match_changes` has applied them.
+            self.matches.retain(|topic| source.topic(topic).is_some());
+        }
+        let mut has_changed = false;
+        for topic in source.topic_names_from(&first) {
+            if !self.is_complete() || !source.has_time_to_match() {
+                self.defer_from(&topic);
+                break;
+            }
+            has_changed |=
+                if regex.is_match(&topic) { self.add_match(&topic, memory) } else { self.matches.remove(&topic) };
+        }
+        has_changed
     }
 
-    /// Returns whether any of the changed topics matches.
+    /// Applies changes, each of which says whether its topic exists. Returns whether any of the topics matches.
     fn match_changes(
         &mut self,
         expression: &str,
-        changes: &BTreeSet<&String>,
-        catalog: &TopicCatalog,
+        changes: &[(&String, bool)],
+        source: &dyn MetadataSource,
         memory: &mut MatchMemory<'_>,
     ) -> bool {
-        let Ok(regex) = compile_full_match(expression) else { return false };
+        let regex = LazyCell::new(|| compile_full_match(expression));
         let mut has_matched = false;
-        for topic in changes.iter().filter(|topic| regex.is_match(topic)) {
-            if catalog.source().topic(topic).is_some() {
-                self.add_match(topic, memory);
-            } else {
-                self.matches.remove(*topic);
+        for &(topic, exists) in changes {
+            if !exists {
+                has_matched |= self.matches.remove(topic);
+            } else if self.matches.contains(topic) {
+                has_matched = true;
+            } else if self.is_deferred(topic) || !source.has_time_to_match() {
+                self.defer_from(topic);
+            } else if regex.as_ref().is_ok_and(|regex| regex.is_match(topic)) {
+                has_matched |= self.add_match(topic, memory);
             }
+        }
+        if has_matched {
             self.acl_version = None;
-            has_matched = true;
         }
         has_matched
     }
@@ -153,18 +195,19 @@ impl Subscriptions {
         if let Some(pattern) = self.patterns.get_mut(&member.regex) {
             pattern.members += 1;
         } else if !member.regex.is_empty() {
-            self.patterns.insert(member.regex.clone(), Pattern { members: 1, ..Pattern::default() });
+            self.patterns.insert(member.regex.clone(), Pattern { members: 1, ..Pattern::new() });
             self.is_stale = true;
         }
     }
 
-    /// Adds the matches in the target of a loaded member, so that it keeps its partitions even if the budget is full.
-    pub(super) fn restore_matches(&mut self, member: &ConsumerMember, catalog: &TopicCatalog) {
+    /// Assumes that a loaded member's pattern matches those of its topics that it does not name, so that it keeps its
+    /// partitions until there is time and memory to match them. An outdated target may reflect an earlier subscription.
+    pub(super) fn restore_matches(&mut self, member: &ConsumerMember, is_target_current: bool, catalog: &TopicCatalog) {
         let Some(pattern) = self.patterns.get_mut(&member.metadata.regex) else { return };
-        let Ok(regex) = compile_full_match(&member.metadata.regex) else { return };
-        let ids: BTreeSet<_> = member.target.iter().map(|partition| partition.topic_id).collect();
+        let partitions = member.current.assigned.keys().chain(member.target.iter().filter(|_| is_target_current));
+        let ids: BTreeSet<_> = partitions.map(|partition| partition.topic_id).collect();
         let names = ids.into_iter().filter_map(|id| catalog.source().topic_name(id));
-        for topic in names.filter(|topic| regex.is_match(topic)) {
+        for topic in names.filter(|topic| !member.metadata.topics.contains(topic)) {
             self.resolved_bytes += match_bytes(&topic);
             pattern.matches.insert(topic);
         }
@@ -189,19 +232,19 @@ impl Subscriptions {
         }
     }
 
-    /// Catches up with changed subscriptions and changed topics, as far as there is memory for new matches.
+    /// Catches up with changed subscriptions and changed topics, as far as the step's time and the memory allow.
     pub(super) fn refresh(&mut self, catalog: &TopicCatalog, memory: &mut MatchMemory<'_>) {
         memory.owner_bytes = self.bytes();
         match catalog.changes_since(self.version) {
             Some(changes) => self.apply_changes(&changes.collect(), catalog, memory),
             None => {
-                self.patterns.values_mut().for_each(|pattern| pattern.is_complete = false);
+                self.patterns.values_mut().for_each(|pattern| pattern.defer_from(""));
                 self.is_stale = true;
             }
         }
         for (expression, pattern) in &mut self.patterns {
-            if !pattern.is_complete && memory.admits_match() {
-                pattern.match_all_topics(expression, catalog, memory);
+            if !pattern.is_complete() && memory.admits_match() && catalog.source().has_time_to_match() {
+                self.has_late_changes |= pattern.match_deferred(expression, catalog.source(), memory);
                 self.is_stale = true;
             }
         }
@@ -215,16 +258,21 @@ impl Subscriptions {
         }
     }
 
+    /// Returns whether the group needs a new epoch although its hash may be unchanged, and resets that.
+    pub(super) fn take_late_changes(&mut self) -> bool {
+        std::mem::take(&mut self.has_late_changes)
+    }
+
     /// Returns whether neither [`Self::refresh`] nor [`Self::hide_denied_matches`] has anything to do.
     pub(super) fn is_current(&self, catalog: &TopicCatalog) -> bool {
         let acl_version = catalog.source().acl_version();
         // Without an authorizer, no pattern ever has a version.
-        let is_current = |pattern: &Pattern| pattern.is_complete && pattern.acl_version == acl_version;
+        let is_current = |pattern: &Pattern| pattern.is_complete() && pattern.acl_version == acl_version;
         !self.is_stale && self.version == catalog.version() && self.patterns.values().all(is_current)
     }
 
     pub(super) fn is_complete(&self) -> bool {
-        self.patterns.values().all(|pattern| pattern.is_complete)
+        self.patterns.values().all(Pattern::is_complete)
     }
 
     pub(super) fn has_patterns(&self) -> bool {
@@ -257,8 +305,13 @@ impl Subscriptions {
             return;
         }
         self.is_stale |= changes.iter().any(|topic| self.names.contains_key(*topic));
+        if !self.has_patterns() {
+            return;
+        }
+        let source = catalog.source();
+        let changes: Vec<_> = changes.iter().map(|&topic| (topic, source.topic(topic).is_some())).collect();
         for (expression, pattern) in &mut self.patterns {
-            self.is_stale |= pattern.match_changes(expression, changes, catalog, memory);
+            self.is_stale |= pattern.match_changes(expression, &changes, source, memory);
         }
     }
 

@@ -157,6 +157,60 @@ fn group_follows_its_topic_when_it_grows_and_is_deleted_and_recreated() {
     assert_eq!(harness.accepted(heartbeat("a", 4)), (5, Some(vec![0])));
 }
 
+/// Gives the following steps the time to match this many names, together.
+fn allow_matches(harness: &Harness, names: usize) {
+    // A scan checks the time once before it compiles the pattern.
+    *harness.metadata.time_checks_left.lock().unwrap() = names + 1;
+}
+
+#[test]
+fn regex_that_runs_out_of_time_continues_at_the_next_heartbeats() {
+    let mut harness = Harness::new();
+    (2..6).for_each(|id| harness.set_topic(&format!("u-{id}"), id, 1));
+    allow_matches(&harness, 2);
+    assert_eq!(harness.accepted(matching("u-.*", joining("a"))), (2, Some(vec![0])));
+    assert_eq!(harness.accepted(heartbeat("a", 2)), (2, None));
+    allow_matches(&harness, 2);
+    assert_eq!(harness.accepted(heartbeat("a", 2)), (3, Some(vec![0; 3])));
+    assert_eq!(harness.coordinator.groups[GROUP].membership.subscribed_topics(), None);
+    allow_matches(&harness, 1);
+    assert_eq!(harness.accepted(heartbeat("a", 3)), (4, Some(vec![0; 4])));
+    assert_eq!(harness.coordinator.groups[GROUP].membership.subscribed_topics().unwrap().len(), 4);
+}
+
+#[test]
+fn late_match_starts_an_epoch_even_if_another_member_subscribes_to_its_topic() {
+    let mut harness = Harness::new();
+    harness.accepted(joining("a"));
+    allow_matches(&harness, 0);
+    let request = ConsumerGroupHeartbeatRequest { subscribed_topic_names: None, ..matching("t", joining("b")) };
+    let (epoch, _) = harness.accepted(request);
+    allow_matches(&harness, 1);
+    assert_eq!(harness.accepted(heartbeat("b", epoch)).0, epoch + 1);
+}
+
+#[test]
+fn topic_changes_without_time_to_match_them_are_not_lost() {
+    let mut harness = Harness::new();
+    harness.set_topic("u-2", 2, 1);
+    assert_eq!(harness.accepted(matching("u-.*", joining("a"))), (2, Some(vec![0])));
+    harness.set_topic("u-1", 3, 1);
+    *harness.metadata.time_checks_left.lock().unwrap() = 0;
+    assert_eq!(harness.accepted(heartbeat("a", 2)), (2, None));
+    allow_matches(&harness, 3);
+    assert_eq!(harness.accepted(heartbeat("a", 2)), (3, Some(vec![0, 0])));
+}
+
+#[test]
+fn loaded_member_keeps_its_partitions_without_time_to_match_its_regex() {
+    let mut harness = Harness::new();
+    harness.set_topic("u-1", 2, 2);
+    assert_eq!(harness.accepted(matching("u-.*", joining("a"))), (2, Some(vec![0, 1])));
+    *harness.metadata.time_checks_left.lock().unwrap() = 0;
+    harness.restart();
+    assert_eq!(harness.accepted(heartbeat("a", 2)), (2, None));
+}
+
 #[test]
 fn regex_matches_whole_names_and_is_applied_only_to_changed_topics() {
     let mut harness = Harness::new();

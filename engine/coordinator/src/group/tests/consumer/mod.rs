@@ -30,6 +30,8 @@ pub(super) struct FakeMetadata {
     config: Mutex<EffectiveGroupConfig>,
     /// How often all topics were read.
     scans: Mutex<usize>,
+    /// How many more times `has_time_to_match` returns true.
+    time_checks_left: Mutex<usize>,
     /// The topics that the ACLs hide. Tests only add to them.
     denied: Mutex<BTreeSet<String>>,
 }
@@ -50,6 +52,7 @@ impl FakeMetadata {
             topics: Mutex::new(topics),
             config: Mutex::new(config),
             scans: Mutex::new(0),
+            time_checks_left: Mutex::new(usize::MAX),
             denied: Mutex::default(),
         })
     }
@@ -64,9 +67,16 @@ impl MetadataSource for FakeMetadata {
         self.topics.lock().unwrap().iter().find(|(_, topic)| topic.id == id).map(|(name, _)| name.clone())
     }
 
-    fn topic_names(&self, predicate: &dyn Fn(&str) -> bool) -> Vec<String> {
+    fn topic_names_from(&self, first: &str) -> Box<dyn Iterator<Item = String> + '_> {
         *self.scans.lock().unwrap() += 1;
-        self.topics.lock().unwrap().keys().filter(|name| predicate(name)).cloned().collect()
+        let topics = self.topics.lock().unwrap();
+        let names: Vec<String> = topics.keys().filter(|name| name.as_str() >= first).cloned().collect();
+        Box::new(names.into_iter())
+    }
+
+    fn has_time_to_match(&self) -> bool {
+        let mut left = self.time_checks_left.lock().unwrap();
+        left.checked_sub(1).map(|fewer| *left = fewer).is_some()
     }
 
     fn consumer_config(&self, _group_id: &str) -> EffectiveGroupConfig {
