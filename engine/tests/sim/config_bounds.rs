@@ -209,7 +209,8 @@ fn cases() -> Vec<Case> {
     }
     QuotaKind::ALL.into_iter().for_each(|kind| add(Scope::Quota, kind.key(), Some(quota_bounds(kind))));
     cases.retain(|case| !TOO_SLOW.contains(&case.label.as_str()));
-    // A new broker beyond this limit is meant to exit. A limit that is lowered later must stop no broker.
+    // A static `max.brokers=1` makes the second broker exit, so it has a test of its own. The dynamic case remains,
+    // because lowering the limit must stop no broker.
     cases.retain(|case| case.label != "max.brokers=min" || case.scope != Scope::Properties);
     cases
 }
@@ -408,6 +409,18 @@ fn workload_reaches_compaction_retention_tiering_and_the_remote_wal() {
         async move { [kafka.offset("expiring", 0, EARLIEST).await, kafka.offset("tiered", 0, EARLIEST_LOCAL).await] };
     let starts = cluster.world.block_on(&cluster.client_machine, STEP_TIMEOUT, starts).expect("the client timed out");
     assert!(starts.iter().all(|start| matches!(start, Ok(1..))), "{starts:?}");
+}
+
+#[test]
+fn only_the_broker_beyond_max_brokers_exits() {
+    let mut cluster = new_cluster();
+    for node in cluster.brokers.iter_mut().chain(&mut cluster.controllers) {
+        node.set_properties(&[("max.brokers", "1")]);
+    }
+    cluster.start_missing();
+    cluster.world.run_for(STEP_TIMEOUT);
+    assert_eq!(cluster.brokers.iter().filter(|broker| broker.is_dead()).count(), 1);
+    assert!(!cluster.controllers[0].is_dead());
 }
 
 /// The number of a case is its seed, so `SAKIA_SIM_SEED` repeats one.

@@ -10,6 +10,7 @@ use sakia_metadata::acl::ResourceType::TransactionalId;
 use sakia_network::peer::PeerClient;
 use sakia_protocol::api::Request;
 use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::messages::consumer_group_heartbeat::ConsumerGroupHeartbeatRequest;
 use sakia_protocol::messages::init_producer_id::InitProducerIdRequest;
 use sakia_protocol::messages::list_transactions::ListTransactionsRequest;
 use sakia_protocol::messages::offset_commit::{
@@ -94,8 +95,8 @@ fn pattern_is_matched_only_against_the_ids_that_the_client_may_describe() {
         };
         let alice = connect("alice").await;
         list(&alice, "").await;
-        // Each call on the blocking pool takes simulated time, so the time shows how many IDs were matched. Both
-        // patterns are large, so that a call matches only a few IDs.
+        // Each call on the blocking pool takes simulated time, so the time shows how many IDs were matched. A call
+        // matches only a few IDs if the compiled pattern is large, so the first pattern is padded with `y{300}`.
         let (count, all_matched) = list(&admin.any_peer(), "39.x*|y{300}").await;
         assert_eq!(count, 11);
         let (count, none_matched) = list(&alice, "(?:.*){300}y").await;
@@ -103,6 +104,51 @@ fn pattern_is_matched_only_against_the_ids_that_the_client_may_describe() {
         assert!(none_matched * 2 < all_matched, "{none_matched:?} and {all_matched:?}");
         add_acls(&admin, "alice", &[(Allow, Describe, TransactionalId, &long_id(391))]).await;
         assert_eq!(list(&alice, "39.x*").await.0, 1);
+    });
+}
+
+#[test]
+fn regex_subscription_is_matched_over_several_heartbeats_and_survives_a_restart() {
+    // The simulated clock lets one step match about 50 names.
+    const TOPICS: usize = 120;
+    let mut cluster = start(64 << 20);
+    // Sends a heartbeat with all fields, and returns the next one, which owns the assigned partitions.
+    let heartbeat = async |client: &KafkaClient, request: ConsumerGroupHeartbeatRequest| loop {
+        sleep(SECOND * 2).await;
+        let Ok(response) = client.any_peer().call(&request, 1, SECOND).await else { continue };
+        if let Some(assignment) = response.assignment {
+            let topic_partitions = Some(assignment.topic_partitions);
+            break ConsumerGroupHeartbeatRequest { member_epoch: response.member_epoch, topic_partitions, ..request };
+        }
+    };
+    let owned = |request: &ConsumerGroupHeartbeatRequest| request.topic_partitions.as_ref().map_or(0, Vec::len);
+    let mut request = ConsumerGroupHeartbeatRequest {
+        group_id: "regex".to_owned(),
+        member_id: "member".to_owned(),
+        rebalance_timeout_ms: 60_000,
+        subscribed_topic_regex: Some("events-.*".to_owned()),
+        topic_partitions: Some(Vec::new()),
+        ..Default::default()
+    };
+    let mut request = run(&cluster, async move |admin| {
+        for number in 0..TOPICS {
+            admin.create_topic(&format!("events-{number}"), 1, 1, &[]).await;
+        }
+        request = heartbeat(&admin, request).await;
+        assert!((1..TOPICS).contains(&owned(&request)), "the first step assigned {} topics", owned(&request));
+        for _ in 0..3 {
+            request = heartbeat(&admin, request).await;
+        }
+        assert_eq!(owned(&request), TOPICS);
+        request
+    });
+    cluster.crash_broker(0, Crash::Kill);
+    cluster.start_missing();
+    run(&cluster, async move |admin| {
+        for _ in 0..4 {
+            request = heartbeat(&admin, request).await;
+            assert_eq!(owned(&request), TOPICS);
+        }
     });
 }
 

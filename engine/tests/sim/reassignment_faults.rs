@@ -104,6 +104,7 @@ impl Simulation {
 
 impl KafkaClient {
     /// Requests a reassignment or a cancellation until its outcome is known, and returns the partition's error.
+    /// `REQUEST_TIMED_OUT` is retried: the controller lost its leadership, and the change may not have been committed.
     pub async fn reassign(&self, (name, index): &TopicPartition, replicas: Option<Vec<i32>>) -> ErrorCode {
         let partitions = vec![ReassignablePartition { partition_index: *index, replicas }];
         let topics = vec![ReassignableTopic { name: name.clone(), partitions }];
@@ -113,7 +114,6 @@ impl KafkaClient {
                 && response.error_code == 0
             {
                 let code = ErrorCode::from_wire(response.responses[0].partitions[0].error_code);
-                // A controller that loses its leadership does not know whether its last change was committed.
                 if code != ErrorCode::RequestTimedOut {
                     return code;
                 }

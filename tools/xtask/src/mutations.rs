@@ -41,14 +41,15 @@ pub(crate) fn run(steps: &mut Steps) {
     let apply =
         git_apply().args(patches()).current_dir(&scratch).env("GIT_CEILING_DIRECTORIES", target_dir().display());
     if steps.run("apply mutations", apply) {
-        // The patches enable a cargo feature in the lowest crate, so the mutated artifacts never replace regular ones.
+        // Every patched crate depends on the one with this feature, so mutated artifacts never replace regular ones.
         let tests = optimized_simulator().args(["--features", "sakia-protocol/mutations"]);
         let tests = tests.args(["--", "mutations::", "--nocapture"]).env("CARGO_TARGET_DIR", target_dir().display());
         steps.tests("mutation tests", tests.current_dir(&scratch).test_timeout(LONG_TEST_TIMEOUT));
     }
 }
 
-/// Replaces `destination` with a copy of all files that Git does not ignore.
+/// Replaces `destination` with a copy of all files that Git does not ignore. The copies keep their modification times,
+/// so that cargo does not rebuild the crates that both trees share.
 fn copy_working_tree(destination: &Path) -> io::Result<()> {
     if destination.exists() {
         fs::remove_dir_all(destination)?;
@@ -57,7 +58,9 @@ fn copy_working_tree(destination: &Path) -> io::Result<()> {
     for file in files.lines().filter(|file| root().join(file).is_file()) {
         let copy = destination.join(file);
         fs::create_dir_all(copy.parent().expect("the file is below the destination"))?;
-        fs::copy(root().join(file), copy)?;
+        let original = root().join(file);
+        fs::copy(&original, &copy)?;
+        fs::File::open(copy)?.set_modified(original.metadata()?.modified()?)?;
     }
     Ok(())
 }

@@ -59,7 +59,7 @@ impl Driver for SimDriver {
 
     /// Simulated time stands still during a blocking call, so this clock advances whenever it is read.
     fn blocking_clock(&self) -> fn() -> Instant {
-        const TICK: Duration = Duration::from_micros(10);
+        const TICK: Duration = Duration::from_millis(1);
         thread_local!(static ELAPSED: Cell<Duration> = const { Cell::new(Duration::ZERO) });
         || Instant::from_duration(ELAPSED.replace(ELAPSED.get() + TICK))
     }

@@ -202,6 +202,34 @@ fn topic_changes_without_time_to_match_them_are_not_lost() {
 }
 
 #[test]
+fn changing_topics_do_not_restart_an_unfinished_scan() {
+    let mut harness = Harness::new();
+    (2..6).for_each(|id| harness.set_topic(&format!("u-{id}"), id, 1));
+    allow_matches(&harness, 3);
+    assert_eq!(harness.accepted(matching("u-.*", joining("a"))), (2, Some(vec![0; 2])));
+    // The new topic precedes the names that are left, and takes the time of one match.
+    harness.set_topic("a", 9, 1);
+    allow_matches(&harness, 3);
+    assert_eq!(harness.accepted(heartbeat("a", 2)), (3, Some(vec![0; 4])));
+}
+
+#[test]
+fn loaded_member_does_not_get_the_target_of_its_previous_regex() {
+    let mut harness = Harness::new();
+    harness.set_topic("u-1", 2, 2);
+    harness.accepted(joining("a"));
+    assert_eq!(harness.accepted(matching("t", joining("b"))), (3, Some(vec![])));
+    // The assignment interval keeps the old target, in which `b` is to get two partitions of `t`.
+    harness.metadata.config.lock().unwrap().assignment_interval = Duration::from_secs(5);
+    let request = Request { subscribed_topic_regex: Some("u-.*".to_owned()), ..heartbeat("b", 3) };
+    assert_eq!(harness.accepted(request).0, 3);
+    harness.metadata.config.lock().unwrap().assignment_interval = Duration::ZERO;
+    *harness.metadata.time_checks_left.lock().unwrap() = 0;
+    harness.restart();
+    assert_eq!(harness.accepted(heartbeat("a", 2)).1.unwrap_or(vec![0, 1, 2, 3]), [0, 1, 2, 3]);
+}
+
+#[test]
 fn loaded_member_keeps_its_partitions_without_time_to_match_its_regex() {
     let mut harness = Harness::new();
     harness.set_topic("u-1", 2, 2);
