@@ -56,8 +56,8 @@ pub(super) struct Subscriptions {
     version: u64,
     /// Whether a name or pattern was added or removed since the last refresh.
     is_stale: bool,
-    /// Whether deferred matching has changed the topics of a member. The hash misses that if other members subscribe
-    /// to the same topics.
+    /// Whether deferred matching or the ACLs have changed the topics of a member. The hash misses that if other members
+    /// subscribe to the same topics.
     has_late_changes: bool,
     /// The estimated memory for the metadata of all members.
     member_bytes: usize,
@@ -292,8 +292,11 @@ impl Subscriptions {
     /// change of the matches or the ACLs decides for the whole group.
     pub(super) fn hide_denied_matches(&mut self, principal: &ClientPrincipal, catalog: &TopicCatalog) {
         let acl_version = catalog.source().acl_version();
+        let has_several_patterns = self.patterns.len() > 1;
+        let may_be_shared = |topic: &String| has_several_patterns || self.names.contains_key(topic);
         for pattern in self.patterns.values_mut().filter(|pattern| pattern.acl_version != acl_version) {
             let denied = catalog.source().denied_topics(principal, &pattern.matches);
+            self.has_late_changes |= denied.symmetric_difference(&pattern.denied).any(may_be_shared);
             self.is_stale |= denied != pattern.denied;
             pattern.denied = denied;
             pattern.acl_version = acl_version;

@@ -258,6 +258,17 @@ fn regex_matches_whole_names_and_is_applied_only_to_changed_topics() {
 }
 
 #[test]
+fn topic_that_the_acls_hide_from_a_regex_moves_to_a_member_that_names_it() {
+    let mut harness = Harness::new();
+    harness.accepted(joining("a"));
+    assert_eq!(harness.accepted(matching("t", joining("b"))), (3, Some(vec![])));
+    assert_eq!(harness.accepted(heartbeat("a", 2)), (2, Some(vec![0, 1])));
+    assert_eq!(harness.accepted(owning("a", 2, &[0, 1])).0, 3);
+    harness.metadata.denied.lock().unwrap().insert("t".to_owned());
+    assert_eq!(harness.accepted(heartbeat("a", 3)), (4, Some(vec![0, 1, 2, 3])));
+}
+
+#[test]
 fn regex_does_not_match_topics_that_the_acls_hide() {
     let mut harness = Harness::new();
     harness.metadata.denied.lock().unwrap().extend(["u-1".to_owned(), "u-2".to_owned()]);
