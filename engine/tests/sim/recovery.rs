@@ -216,6 +216,23 @@ fn directory_of_topic_deleted_while_down_becomes_stray_and_expires() {
 }
 
 #[test]
+fn unassigned_directory_without_topic_id_is_deleted_only_if_it_is_empty() {
+    let mut cluster = Cluster::started(5, &ClusterSpec::default());
+    create(&cluster, "orders");
+    checks::wait_full_isr(&cluster, &[("orders".to_owned(), 0)]);
+    let creating = async {
+        for dir in ["orders-1", "deleted-0", "foreign-0/files"] {
+            fs::create_dir_all(format!("{LOG_DIR}/{dir}").as_ref()).await.expect("disk operation should succeed");
+        }
+    };
+    cluster.world.block_on(&cluster.brokers[1].machine, MINUTE, creating).expect("the disk should respond");
+    restart(&mut cluster, 1);
+    cluster.world.run_for(Duration::from_secs(10));
+    let found = ["orders", "deleted", "foreign"].map(|topic| list_log_dir(&cluster, 1, topic)).concat();
+    assert_eq!(found, ["orders-0", "foreign-0"]);
+}
+
+#[test]
 fn broker_starts_although_its_disk_is_too_full_to_rename_a_stray_directory() {
     let mut cluster = Cluster::started(5, &ClusterSpec::default());
     create(&cluster, "orders");
