@@ -151,9 +151,12 @@ impl Reader<'_> {
 }
 
 /// Waits until a replica has the whole log and its cleaner has nothing left to do. Returns the log.
+///
+/// Any progress renews the deadline, because a throttled cleaner with a tiny key map needs hundreds of passes.
 fn wait_until_compacted(cluster: &Cluster, history: &History, node: &Node, tp: &TopicPartition) -> ReplicaLog {
     let end = checks::high_watermarks(cluster, std::slice::from_ref(tp))[tp];
-    let deadline = cluster.world.now() + RECOVERY_TIMEOUT;
+    let mut deadline = cluster.world.now();
+    let mut last_problem = String::new();
     loop {
         let log = checks::read_replica_log(node, tp).expect("an assigned replica should have a log");
         let problem = if log.end.max(log.active_segment) < end {
@@ -162,6 +165,10 @@ fn wait_until_compacted(cluster: &Cluster, history: &History, node: &Node, tp: &
             log.incomplete.clone().or_else(|| find_obsolete_record(history, &log))
         };
         let Some(problem) = problem else { return log };
+        if problem != last_problem {
+            deadline = cluster.world.now() + RECOVERY_TIMEOUT;
+            last_problem.clone_from(&problem);
+        }
         assert!(
             cluster.world.now() < deadline,
             "{tp:?} on broker {} was not compacted: {problem}; its active segment begins at {}\n{}",
