@@ -24,7 +24,7 @@ pub trait MetadataSource: Send + Sync {
 
     fn topic_name(&self, id: TopicId) -> Option<String>;
 
-    /// Returns the topic names that are not less than `first`, in ascending order.
+    /// Returns the topic names from `first` on, in ascending order.
     fn topic_names_from(&self, first: &str) -> Box<dyn Iterator<Item = String> + '_>;
 
     /// Returns whether the current step may match a regular expression against one more name. Once this is false, it

@@ -266,7 +266,8 @@ impl ConsumerGroup {
     /// Resolves the subscriptions of a group that was loaded, and checks its targets against them.
     pub(super) fn resolve_subscriptions(&mut self, topics: &TopicCatalog, budget: &StateBudget) {
         self.subscriptions.refresh(topics, &mut MatchMemory::new(budget));
-        self.subscriptions.take_late_changes();
+        // Every match is new to a loaded group, but `verify_target` finds those that its targets do not reflect.
+        self.subscriptions.take_needs_new_epoch();
         self.verify_target();
     }
 
@@ -482,8 +483,8 @@ impl ConsumerGroup {
     fn update_epoch(&mut self, has_subscription_changed: bool, update: &mut GroupUpdate<'_>) {
         self.subscriptions.refresh(update.topics, &mut update.match_memory);
         let hash = Some(self.subscriptions.hash());
-        let has_late_changes = self.subscriptions.take_late_changes();
-        if has_subscription_changed || has_late_changes || self.metadata_hash != hash {
+        let needs_new_epoch = self.subscriptions.take_needs_new_epoch();
+        if has_subscription_changed || needs_new_epoch || self.metadata_hash != hash {
             self.epoch = self.epoch.saturating_add(1);
             self.metadata_hash = hash;
             update.write(self.epoch_record());

@@ -58,7 +58,7 @@ pub(super) struct Subscriptions {
     is_stale: bool,
     /// Whether deferred matching or the ACLs have changed the topics of a member. The hash misses that if other members
     /// subscribe to the same topics.
-    has_late_changes: bool,
+    needs_new_epoch: bool,
     /// The estimated memory for the metadata of all members.
     member_bytes: usize,
     /// The estimated memory for the maps above, as of the last refresh.
@@ -69,7 +69,7 @@ pub(super) struct Subscriptions {
 ///
 /// It is compiled again for each use, because its compiled form can take megabytes and topics rarely change. An
 /// expression from the log that is not valid for this broker matches nothing.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 struct Pattern {
     members: usize,
     matches: BTreeSet<String>,
@@ -83,8 +83,15 @@ struct Pattern {
 }
 
 impl Pattern {
+    /// Returns the pattern of one member, with all topics still to be matched.
     fn new() -> Self {
-        Self { resume_from: Some(String::new()), ..Self::default() }
+        Self {
+            members: 1,
+            matches: BTreeSet::new(),
+            resume_from: Some(String::new()),
+            denied: BTreeSet::new(),
+            acl_version: None,
+        }
     }
 
     fn is_complete(&self) -> bool {
@@ -95,7 +102,7 @@ impl Pattern {
         self.resume_from.as_deref().is_some_and(|first| first <= topic)
     }
 
-    /// Leaves the topics whose names are not less than `first` to a later refresh.
+    /// Leaves the topics from `first` on to a later refresh.
     fn defer_from(&mut self, first: &str) {
         if !self.is_deferred(first) {
             self.resume_from = Some(first.to_owned());
@@ -127,7 +134,7 @@ impl Pattern {
         }
         let mut has_changed = false;
         for topic in source.topic_names_from(&first) {
-            if !self.is_complete() || !source.has_time_to_match() {
+            if memory.is_full || !source.has_time_to_match() {
                 self.defer_from(&topic);
                 break;
             }
@@ -195,7 +202,7 @@ impl Subscriptions {
         if let Some(pattern) = self.patterns.get_mut(&member.regex) {
             pattern.members += 1;
         } else if !member.regex.is_empty() {
-            self.patterns.insert(member.regex.clone(), Pattern { members: 1, ..Pattern::new() });
+            self.patterns.insert(member.regex.clone(), Pattern::new());
             self.is_stale = true;
         }
     }
@@ -244,7 +251,7 @@ impl Subscriptions {
         }
         for (expression, pattern) in &mut self.patterns {
             if !pattern.is_complete() && memory.admits_match() && catalog.source().has_time_to_match() {
-                self.has_late_changes |= pattern.match_deferred(expression, catalog.source(), memory);
+                self.needs_new_epoch |= pattern.match_deferred(expression, catalog.source(), memory);
                 self.is_stale = true;
             }
         }
@@ -259,8 +266,8 @@ impl Subscriptions {
     }
 
     /// Returns whether the group needs a new epoch although its hash may be unchanged, and resets that.
-    pub(super) fn take_late_changes(&mut self) -> bool {
-        std::mem::take(&mut self.has_late_changes)
+    pub(super) fn take_needs_new_epoch(&mut self) -> bool {
+        std::mem::take(&mut self.needs_new_epoch)
     }
 
     /// Returns whether neither [`Self::refresh`] nor [`Self::hide_denied_matches`] has anything to do.
@@ -296,7 +303,7 @@ impl Subscriptions {
         let may_be_shared = |topic: &String| has_several_patterns || self.names.contains_key(topic);
         for pattern in self.patterns.values_mut().filter(|pattern| pattern.acl_version != acl_version) {
             let denied = catalog.source().denied_topics(principal, &pattern.matches);
-            self.has_late_changes |= denied.symmetric_difference(&pattern.denied).any(may_be_shared);
+            self.needs_new_epoch |= denied.symmetric_difference(&pattern.denied).any(may_be_shared);
             self.is_stale |= denied != pattern.denied;
             pattern.denied = denied;
             pattern.acl_version = acl_version;
