@@ -10,7 +10,7 @@
 //! `delete.retention.ms`. Topics therefore have a retention that outlasts the run, and [`expire_tombstones`] lets it
 //! pass at moments when no replica can miss anything.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -152,11 +152,12 @@ impl Reader<'_> {
 
 /// Waits until a replica has the whole log and its cleaner has nothing left to do. Returns the log.
 ///
-/// Any progress renews the deadline, because a throttled cleaner with a tiny key map needs hundreds of passes.
+/// Each new problem counts as progress and renews the deadline, because a throttled cleaner with a tiny key map needs
+/// hundreds of passes. A replica that cycles through the same states still fails.
 fn wait_until_compacted(cluster: &Cluster, history: &History, node: &Node, tp: &TopicPartition) -> ReplicaLog {
     let end = checks::high_watermarks(cluster, std::slice::from_ref(tp))[tp];
     let mut deadline = cluster.world.now();
-    let mut last_problem = String::new();
+    let mut seen_problems = BTreeSet::new();
     loop {
         let log = checks::read_replica_log(node, tp).expect("an assigned replica should have a log");
         let problem = if log.end.max(log.active_segment) < end {
@@ -165,9 +166,8 @@ fn wait_until_compacted(cluster: &Cluster, history: &History, node: &Node, tp: &
             log.incomplete.clone().or_else(|| find_obsolete_record(history, &log))
         };
         let Some(problem) = problem else { return log };
-        if problem != last_problem {
+        if seen_problems.insert(problem.clone()) {
             deadline = cluster.world.now() + RECOVERY_TIMEOUT;
-            last_problem.clone_from(&problem);
         }
         assert!(
             cluster.world.now() < deadline,

@@ -126,7 +126,6 @@ impl Pattern {
     /// removed the match of an existing topic.
     fn match_deferred(&mut self, expression: &str, source: &dyn MetadataSource, memory: &mut MatchMemory<'_>) -> bool {
         let Some(first) = self.resume_from.take() else { return false };
-        self.acl_version = None;
         let Ok(regex) = compile_full_match(expression) else { return !std::mem::take(&mut self.matches).is_empty() };
         if first.is_empty() {
             // The group may have missed deletions. Otherwise `match_changes` has applied them.
@@ -140,6 +139,9 @@ impl Pattern {
             }
             has_changed |=
                 if regex.is_match(&topic) { self.add_match(&topic, memory) } else { self.matches.remove(&topic) };
+        }
+        if has_changed {
+            self.acl_version = None;
         }
         has_changed
     }

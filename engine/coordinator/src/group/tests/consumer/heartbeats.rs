@@ -214,6 +214,20 @@ fn changing_topics_do_not_restart_an_unfinished_scan() {
 }
 
 #[test]
+fn unfinished_scan_applies_the_acls_only_when_it_finds_a_match() {
+    let mut harness = Harness::new();
+    (2..6).for_each(|id| harness.set_topic(&format!("u-{id}"), id, 1));
+    allow_matches(&harness, 2);
+    assert_eq!(harness.accepted(matching("t|u-5", joining("a"))).0, 2);
+    let acl_checks = [2, 1].map(|matches| {
+        allow_matches(&harness, matches);
+        harness.accepted(heartbeat("a", 2));
+        *harness.metadata.acl_checks.lock().unwrap()
+    });
+    assert_eq!(acl_checks, [1, 2]);
+}
+
+#[test]
 fn loaded_member_does_not_get_the_target_of_its_previous_regex() {
     let mut harness = Harness::new();
     harness.set_topic("u-1", 2, 2);

@@ -34,6 +34,8 @@ pub(super) struct FakeMetadata {
     time_checks_left: Mutex<usize>,
     /// The topics that the ACLs hide. Tests only add to them.
     denied: Mutex<BTreeSet<String>>,
+    /// How often the ACLs were applied.
+    acl_checks: Mutex<usize>,
 }
 
 impl FakeMetadata {
@@ -54,6 +56,7 @@ impl FakeMetadata {
             scans: Mutex::new(0),
             time_checks_left: Mutex::new(usize::MAX),
             denied: Mutex::default(),
+            acl_checks: Mutex::new(0),
         })
     }
 }
@@ -88,6 +91,7 @@ impl MetadataSource for FakeMetadata {
     }
 
     fn denied_topics(&self, _principal: &ClientPrincipal, topics: &BTreeSet<String>) -> BTreeSet<String> {
+        *self.acl_checks.lock().unwrap() += 1;
         topics & &*self.denied.lock().unwrap()
     }
 }
