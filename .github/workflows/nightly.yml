@@ -16,7 +16,8 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [lint, rust, simulator, seeds, mutations, fuzz, protocol, clients, faults, stores, tools, features, soak]
+        part:
+          [lint, rust, simulator, seeds, mutations, fuzz, protocol, clients, faults, stores, tools, features, cpu, soak]
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-go@v5

@@ -1,9 +1,11 @@
 //! Reads CPU time from `/proc`, and divides the CPUs between a broker and the load generator.
 
 use std::fs;
+use std::path::Path;
 use std::process::Command;
 
 use sakia_bench::error::BenchError;
+use sakia_bench::schedstat::ThreadTimes;
 use sakia_config::CpuList;
 
 use crate::process::{list_dir, output_of};
@@ -14,25 +16,33 @@ const TICKS_PER_SECOND: f64 = 100.0;
 /// Returns the CPU seconds that a process has used, including its io_uring workers. A missing process has used none.
 pub(crate) fn process_seconds(pid: u32) -> f64 {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    parse_stat(&stat).map_or(0.0, |(_, seconds)| seconds)
+    parse_stat(&stat).unwrap_or_default()
 }
 
 /// Returns the CPU seconds of those threads of a process whose name starts with one of `prefixes`.
 pub(crate) fn thread_seconds(pid: u32, prefixes: &[&str]) -> f64 {
     let seconds = list_dir(format!("/proc/{pid}/task").as_ref()).filter_map(|task| {
-        let stat = fs::read_to_string(task.join("stat")).ok()?;
-        let (name, seconds) = parse_stat(&stat)?;
-        prefixes.iter().any(|prefix| name.starts_with(prefix)).then_some(seconds)
+        let name = fs::read_to_string(task.join("comm")).ok()?;
+        prefixes.iter().any(|prefix| name.starts_with(prefix)).then(|| task_seconds(&task))
     });
     seconds.sum()
 }
 
-/// Returns the name and the CPU seconds in a `stat` file. The name can contain any character, so fields are counted
-/// from its closing parenthesis: `utime` is the 12th and `stime` the 13th.
-fn parse_stat(stat: &str) -> Option<(&str, f64)> {
-    let (name, fields) = stat.split_once('(')?.1.rsplit_once(')')?;
+pub(crate) fn this_thread_seconds() -> f64 {
+    task_seconds(Path::new("/proc/thread-self"))
+}
+
+/// Returns the CPU seconds of the thread with this directory in `/proc`.
+fn task_seconds(task: &Path) -> f64 {
+    ThreadTimes::read(task).unwrap_or_default().running.as_secs_f64()
+}
+
+/// Returns the CPU seconds in a `stat` file. The process's name can contain any character, so fields are counted from
+/// its closing parenthesis: `utime` is the 12th and `stime` the 13th.
+fn parse_stat(stat: &str) -> Option<f64> {
+    let (_, fields) = stat.rsplit_once(')')?;
     let mut ticks = fields.split_whitespace().skip(11).map(|field| field.parse::<f64>().ok());
-    Some((name, (ticks.next()?? + ticks.next()??) / TICKS_PER_SECOND))
+    Some((ticks.next()?? + ticks.next()??) / TICKS_PER_SECOND)
 }
 
 /// The clock ticks of all CPUs, and those among them that the hypervisor gave to other virtual machines.
@@ -105,6 +115,13 @@ pub(crate) fn pin_this_process(cpus: &str) -> Result<(), BenchError> {
     output_of(Command::new("taskset").args(["--cpu-list", "--pid", cpus, &pid])).map(drop)
 }
 
+/// Lets the calling thread, and those that it starts, run only while no other thread wants their CPU.
+pub(crate) fn deprioritize_this_thread() -> Result<(), BenchError> {
+    let task = fs::read_link("/proc/thread-self")
+        .map_err(|error| BenchError::with_context("failed to read the thread ID from /proc", error))?;
+    output_of(Command::new("chrt").args(["--idle", "--pid", "0"]).args(task.file_name())).map(drop)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -112,7 +129,7 @@ mod tests {
     #[test]
     fn stat_with_parentheses_in_the_name_is_parsed() {
         let stat = "77 (a) b (c)) S 1 77 77 0 -1 4194560 1 2 3 4 150 50 7 8 20 0 9 0 12345 999424 256";
-        assert_eq!(parse_stat(stat), Some(("a) b (c)", 2.0)));
+        assert_eq!(parse_stat(stat), Some(2.0));
         assert_eq!(parse_stat("77 (a) S 1"), None);
     }
 

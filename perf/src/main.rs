@@ -23,8 +23,8 @@ use sakia_bench::error::BenchError;
 
 use crate::options::{Options, repository, target_dir};
 use crate::scenarios::{
-    attribution, behind, compaction, compare, console, cost, e2e, failover, fairness, offsets, security, tier,
-    transactions,
+    attribution, behind, compaction, compare, console, cost, cpu_regression, e2e, failover, fairness, offsets, reads,
+    security, shards, tier, transactions,
 };
 
 /// Benchmark whole clusters on this machine, which should be otherwise idle
@@ -41,6 +41,12 @@ struct Cli {
 enum Scenario {
     /// Compare the throughput, latency and CPU time of Sakia and a warm Apache Kafka
     Compare(compare::CompareArgs),
+    /// Fail if the CPU time per request exceeds the recorded baseline
+    Cpu(cpu_regression::CpuArgs),
+    /// Measure a catch-up from the disk, its effect on producers, and five groups that read the tail
+    Reads,
+    /// Compare the CPU time of four shards with one, and the throughput of epoll with io_uring
+    Shards,
     /// Measure the latency that the remote WAL adds to the object store's own latency
     E2e(e2e::E2eArgs),
     /// Estimate the monthly cost of a broker, with and without WAL compression
@@ -81,6 +87,8 @@ fn run(Cli { scenario, options }: &Cli) -> Result<(), BenchError> {
     process::handle_signals()?;
     let (name, runs) = match scenario {
         Scenario::Compare(args) => ("compare", compare::run(args, options)?),
+        Scenario::Reads => ("reads", reads::run(options)?),
+        Scenario::Shards => ("shards", shards::run(options)?),
         Scenario::E2e(args) => ("e2e", e2e::run(args, options)?),
         Scenario::Cost => ("cost", cost::run(options)?),
         Scenario::Behind => ("behind", behind::run(options)?),
@@ -89,6 +97,7 @@ fn run(Cli { scenario, options }: &Cli) -> Result<(), BenchError> {
         Scenario::Security(args) => ("security", security::run(args, options)?),
         Scenario::Console => ("console", console::run(options)?),
         Scenario::Fairness(args) => ("fairness", fairness::run(args, options)?),
+        Scenario::Cpu(args) => return cpu_regression::run(args, options),
         Scenario::Compaction => return compaction::run(options),
         Scenario::Transactions => return transactions::run(options),
         Scenario::Offsets => return offsets::run(options),

@@ -95,6 +95,21 @@ pub(crate) fn measure_beside(
     })
 }
 
+/// Runs a load over and over until `stop` is set, and returns the runs.
+pub(crate) fn repeat_until(options: &RunOptions, stop: &Arc<AtomicBool>) -> Result<Vec<RunResult>, BenchError> {
+    let options = RunOptions { interrupt: Arc::clone(stop), ..options.clone() };
+    let mut runs = Vec::new();
+    while !stop.load(Ordering::Relaxed) {
+        match sakia_bench::run(&options, &mut |_| {}) {
+            Ok(run) => runs.push(run),
+            // A run that is stopped may fail for having measured nothing.
+            Err(_) if stop.load(Ordering::Relaxed) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(runs)
+}
+
 /// Creates the topic of a workload, and runs the workload to write its records.
 pub(crate) fn fill(cluster: &mut Cluster, workload: &Workload) -> Result<Topic, BenchError> {
     let topic = cluster.create_topic_for(workload, &[])?;

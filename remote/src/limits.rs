@@ -3,8 +3,12 @@
 use std::time::Duration;
 
 /// The default number of queued record bytes that triggers an upload (`…combiner.task.upload.bytes`). The object is
-/// frozen as soon as a PUT slot is free.
-pub const UPLOAD_BYTES: usize = 512 * 1024;
+/// frozen as soon as a PUT slot is free. Only a full object does not wait for its window, so objects grow with the load
+/// and the PUT rate stays the same.
+pub const UPLOAD_BYTES: usize = OBJECT_BYTES_MAX;
+
+/// The size of the objects of a busy broker, for estimates and tests that have no load to go by.
+pub const TYPICAL_OBJECT_BYTES: usize = 512 * 1024;
 
 /// The maximum record bytes that an object accumulates while no PUT slot is free. Further ranges go into the next
 /// object.
@@ -90,7 +94,6 @@ pub const SYNCED_DIRS_MAX: usize = 4096;
 /// directory. Directories are read again to list the keys beyond it.
 pub const WALK_KEYS_MAX: usize = 100_000;
 
-const _: () = assert!(UPLOAD_BYTES <= OBJECT_BYTES_MAX, "the upload threshold must not exceed the object size limit");
 const _: () = assert!(OBJECT_BYTES_MAX < QUEUE_BYTES_MAX, "the queue must hold at least one full object");
 const _: () = assert!(LIST_KEYS_MAX <= WALK_KEYS_MAX, "one walk must be able to fill a page");
 const _: () =

@@ -10,6 +10,12 @@ pub(crate) const SHARDS_MAX: u8 = 64;
 /// The upper bound of `remote.wal.store.threads`.
 pub(crate) const STORE_THREADS_MAX: u8 = 16;
 
+/// With fewer CPUs than this, the defaults run a shard on each of them and pin nothing.
+pub(crate) const PINNING_CPUS_MIN: usize = 4;
+
+/// From this number of CPUs on, the defaults leave two to the combiner, which is a whole core on a machine with SMT.
+const COMBINER_CORE_CPUS_MIN: usize = 16;
+
 /// By default, there is at most one shard for this much of the memory budget. Shards divide every pool among
 /// themselves, so a container with a memory limit but no CPU limit would otherwise get many shards with tiny pools.
 const BUDGET_BYTES_PER_SHARD_MIN: usize = 256 << 20;
@@ -49,8 +55,6 @@ pub(crate) fn set_io_driver(config: &mut BrokerConfig, value: Value<'_>) {
 
 /// Sets the number of shards. The memory budget and `shard.cpus` must be set already.
 pub(crate) fn parse_shards(config: &mut BrokerConfig, values: &ConfigValues) -> Result<(), ConfigError> {
-    let store_keys = ["remote.log.wal.storage.system.enable", "remote.log.storage.system.enable"];
-    let has_store = store_keys.iter().any(|name| values.get(name).is_true());
     config.shards = match (values.get("shards").usize_unless_auto(), &config.shard_cpus) {
         (Some(shards), ShardCpus::List(cpus)) if shards != cpus.len() => {
             let expected = format!("must list one CPU per shard; list {shards}, or set shards=auto");
@@ -58,16 +62,27 @@ pub(crate) fn parse_shards(config: &mut BrokerConfig, values: &ConfigValues) -> 
         }
         (Some(shards), _) => shards,
         (None, ShardCpus::List(cpus)) => cpus.len(),
-        (None, _) => default_shards(config.host.cpus, config.memory.budget_bytes, has_store),
+        (None, _) => default_shards(config, values),
     };
     Ok(())
 }
 
-/// Leaves a quarter of the CPUs to the store threads and the combiner. Without an object store, it leaves an eighth to
-/// the control thread and the kernel's I/O workers.
-fn default_shards(cpus: usize, budget_bytes: usize, has_store: bool) -> usize {
-    let reserved = if has_store { cpus / 4 } else { cpus / 8 };
-    (cpus - reserved).min(budget_bytes / BUDGET_BYTES_PER_SHARD_MIN).clamp(1, SHARDS_MAX.into())
+/// Leaves a quarter of the CPUs to the store threads, and one or two more to the combiner. Without an object store, it
+/// leaves an eighth to the control thread and the kernel's I/O workers.
+///
+/// The result does not depend on whether the shards are pinned, which can differ from one start to the next.
+fn default_shards(config: &BrokerConfig, values: &ConfigValues) -> usize {
+    let cpus = config.host.cpus;
+    let reserved = if cpus < PINNING_CPUS_MIN {
+        0
+    } else if values.get("remote.log.wal.storage.system.enable").is_true() {
+        cpus / 4 + if cpus < COMBINER_CORE_CPUS_MIN { 1 } else { 2 }
+    } else if values.get("remote.log.storage.system.enable").is_true() {
+        cpus / 4
+    } else {
+        (cpus / 8).max(1)
+    };
+    (cpus - reserved).min(config.memory.budget_bytes / BUDGET_BYTES_PER_SHARD_MIN).clamp(1, SHARDS_MAX.into())
 }
 
 /// Returns the default of `remote.wal.store.threads`: the CPUs that [`default_shards`] leaves to them.
@@ -90,8 +105,8 @@ mod tests {
     #[test]
     fn default_thread_counts_follow_the_cpus() {
         let cpus = [1, 2, 4, 16, 64, 192];
-        assert_eq!(cpus.map(|cpus| threads(cpus, 512, &[]).0), [1, 2, 4, 14, 56, 64]);
-        assert_eq!(cpus.map(|cpus| threads(cpus, 512, &WAL)), [(1, 1), (2, 1), (3, 1), (12, 4), (48, 16), (64, 16)]);
+        assert_eq!(cpus.map(|cpus| threads(cpus, 512, &[]).0), [1, 2, 3, 14, 56, 64]);
+        assert_eq!(cpus.map(|cpus| threads(cpus, 512, &WAL)), [(1, 1), (2, 1), (2, 1), (10, 4), (46, 16), (64, 16)]);
     }
 
     #[test]

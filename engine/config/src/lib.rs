@@ -51,7 +51,9 @@ pub use broker::{BrokerConfig, ProcessRole};
 pub use compaction::{CleanerConfig, CleanupPolicy, TopicCompactionConfig};
 pub use compression::TopicCompressionConfig;
 pub use consumer_group::{AssignorKind, ConsumerGroupConfig, MigrationPolicy};
-pub use cpu::{Cpu, CpuLayout, CpuList, CpuListError, CpuTopology, LayoutWarning, ShardCpus};
+pub use cpu::{
+    Cpu, CpuLayout, CpuList, CpuListError, CpuTopology, LayoutWarning, Neighbors, ShardCpus, UnpinnedReason,
+};
 pub use describe::{ConfigDescriber, ConfigEntry, ConfigSource, ConfigSynonym, ResourceType, ValueType};
 pub use dynamic::{
     DynamicBrokerConfig, DynamicConfigError, DynamicScope, DynamicValues, SkippedValue, broker_list_default,

@@ -5,7 +5,7 @@ use std::time::Duration;
 use sakia_remote::cost::Prices;
 use sakia_remote::cost::model::UploadSettings;
 use sakia_remote::cost::rate_limit::PutRateLimitConfig;
-use sakia_remote::limits::OBJECT_BYTES_MAX;
+use sakia_remote::limits::{OBJECT_BYTES_MAX, UPLOAD_BYTES};
 use sakia_remote::url::zones;
 
 use crate::values::{first_error, invalid, missing};
@@ -61,6 +61,11 @@ pub struct WalConfig {
 }
 
 impl WalConfig {
+    /// A partition may fill only half of the queue, so an object must be due well before that.
+    pub(crate) fn default_upload_bytes(&self) -> usize {
+        UPLOAD_BYTES.min(self.queue_bytes / 4)
+    }
+
     /// Returns the longest time that an upload may be delayed to save requests (R12).
     pub fn max_upload_delay(&self) -> Duration {
         self.fallback_after / 4
@@ -183,6 +188,14 @@ mod tests {
         assert_eq!(range(("memory.budget.bytes", "1073741824")), (4, 12));
         assert_eq!(range(("memory.budget.bytes", "68719476736")), (4, 64));
         assert_eq!(range(("remote.wal.log.manager.combiner.thread.pool.size", "20")), (20, 20));
+    }
+
+    #[test]
+    fn objects_are_due_before_one_partition_has_filled_its_share_of_the_queue() {
+        let upload_bytes = |pair| read(&[pair]).unwrap().wal.upload_bytes;
+        assert_eq!(upload_bytes(("memory.budget.bytes", "1073741824")), 8 << 20);
+        assert_eq!(upload_bytes(("memory.budget.bytes", "167772160")), 4 << 20);
+        assert_eq!(upload_bytes(("remote.wal.log.manager.combiner.queue.size", "1048576")), 256 << 10);
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use crate::preflight::open_files_limit;
 
-/// The number of descriptors that each use may have open.
+/// The division of the open file limit among connections and files.
 ///
 /// The remaining sixteenth of the limit is left to journals, object stores and operations in flight.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -53,7 +53,7 @@ pub use linux::selection::{
 pub use linux::{limit_free_memory, raise_open_files_limit, release_free_memory, set_thread_cpus};
 pub use log_rate_limiter::LogRateLimiter;
 pub use mailbox::{Closed, Receiver, Sender, TrySendError, mailbox};
-pub use memory::{Arena, ArenaFull, BLOCK, BlockLease, ChunkWriter, Lease, ReadBuffer};
+pub use memory::{Arena, ArenaFull, BLOCK, BlockLease, ChunkWriter, Lease, ReadBuffer, start_prefault_thread};
 pub use net::{Listener, Stream};
 pub use oneshot::{OneshotReceiver, OneshotSender, oneshot};
 pub use poll_monitor::{attribute_stall, maybe_yield, should_yield, take_longest_poll};

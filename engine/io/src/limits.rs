@@ -8,11 +8,13 @@ pub const RUN_TASKS_MAX: usize = 128;
 pub const RUN_TIME_MAX: Duration = Duration::from_micros(500);
 /// The time for which one poll of a task may run before `maybe_yield` yields.
 pub const TASK_TIME_SLICE: Duration = Duration::from_micros(500);
-/// `maybe_yield` also yields after this many calls in one poll. Simulated time stands still during a poll, so this is
-/// how the simulator reaches the yields.
+/// `maybe_yield` also yields after this many calls in one poll. Simulated time does not advance during a poll, so
+/// this is how the simulator reaches the yields.
 pub const TASK_STEPS_MAX: u32 = 1024;
 /// A poll that uses the CPU for this long is logged as a stall.
 pub const STALL_THRESHOLD: Duration = Duration::from_millis(25);
+/// After a buffered write has taken [`STALL_THRESHOLD`], a shard leaves such writes to a pool for about this long.
+pub const WRITE_OFFLOAD_PERIOD: Duration = Duration::from_secs(5);
 /// When both priorities have ready tasks, one background task runs after this many foreground tasks.
 pub const FOREGROUND_PER_BACKGROUND: usize = 8;
 
@@ -50,6 +52,12 @@ pub const MAPPED_BYTES_MIN: usize = 256 << 10;
 pub const READ_BYTES_MAX: usize = 1 << 30;
 /// The number of free 2 MiB regions that an arena always keeps. Further regions are returned to the OS.
 pub const FREE_REGIONS_MAX: usize = 8;
+/// The most regions that an arena has prefaulted ahead of their use. An arena that grows faster faults in its own.
+pub const PREFAULTED_REGIONS_MAX: usize = 4;
+/// The capacity of the prefault thread's queue. When it is full, an arena requests its region again later.
+pub const PREFAULT_QUEUE_MAX: usize = 256;
+const _: () =
+    assert!(PREFAULTED_REGIONS_MAX <= FREE_REGIONS_MAX, "an arena must keep the regions that it has requested");
 
 /// The minimum open-file limit for a broker's connections, segments and indexes. The broker does not start with less.
 pub const OPEN_FILES_MIN: u64 = 4096;

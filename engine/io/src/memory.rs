@@ -17,6 +17,8 @@
     reason = "the kernel and other threads read the filled part of a chunk while its owner appends to it"
 )]
 
+mod prefault;
+
 use std::alloc::{Layout, alloc, dealloc, handle_alloc_error};
 use std::collections::{BTreeMap, BTreeSet};
 use std::marker::PhantomData;
@@ -29,6 +31,7 @@ use bytes::Bytes;
 use usize_cast::{FromUsize, IntoUsize};
 
 use crate::limits::{FREE_REGIONS_MAX, MAPPED_BYTES_MIN};
+pub use prefault::start_prefault_thread;
 
 /// The block size for direct I/O. File positions, lengths and buffer addresses are aligned to it.
 pub const BLOCK: usize = 4096;
@@ -69,6 +72,8 @@ struct PoolState {
     free_regions_max: usize,
     /// The lowest number of free regions since the last call to `release_unused`.
     unused_regions: usize,
+    /// The number of regions that the prefault thread has yet to deliver, or `None` if the pool does not use it.
+    prefaults_pending: Option<usize>,
 }
 
 impl Arena {
@@ -79,8 +84,7 @@ impl Arena {
     }
 
     /// Creates an arena that keeps up to `spare_bytes` of freed memory mapped until [`Self::release_unused`] finds it
-    /// unused. The first write to a new region stalls the thread while the kernel clears 2 MiB, which can take
-    /// milliseconds in a virtual machine.
+    /// unused, so that a load that varies does not fault the same memory in again.
     pub fn with_spare(budget_bytes: usize, spare_bytes: usize) -> Arena {
         let state = PoolState {
             in_use: 0,
@@ -88,8 +92,20 @@ impl Arena {
             regions: BTreeMap::new(),
             free_regions_max: FREE_REGIONS_MAX.max(spare_bytes / REGION),
             unused_regions: 0,
+            prefaults_pending: None,
         };
         Arena(Arc::new(Pool { budget: budget_bytes, state: Mutex::new(state) }))
+    }
+
+    /// Keeps a few regions ready ahead of their use, starting with one now, so that the caller does not stall while the
+    /// arena grows. It has no effect before [`start_prefault_thread`].
+    #[must_use]
+    pub fn prefaulted(self) -> Arena {
+        let mut state = self.0.lock();
+        state.prefaults_pending.get_or_insert(0);
+        prefault::replenish(&self.0, &mut state);
+        drop(state);
+        self
     }
 
     /// Allocates an empty chunk of `len` bytes, which must be a multiple of `BLOCK`.
@@ -137,7 +153,7 @@ impl Pool {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn allocate(&self, len: usize) -> Result<NonNull<u8>, ArenaFull> {
+    fn allocate(self: &Arc<Self>, len: usize) -> Result<NonNull<u8>, ArenaFull> {
         let mut state = self.lock();
         if len > self.budget.saturating_sub(state.in_use) {
             return Err(ArenaFull { budget: self.budget, in_use: state.in_use, requested: len });
@@ -145,6 +161,7 @@ impl Pool {
         let address = if len > REGION { state.map(len) } else { state.split(order_of(len)) };
         state.in_use += len;
         state.unused_regions = state.unused_regions.min(state.free[ORDERS - 1].len());
+        prefault::replenish(self, &mut state);
         Ok(NonNull::new(std::ptr::with_exposed_provenance_mut(address)).expect("mapping address is not null"))
     }
 

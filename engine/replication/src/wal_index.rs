@@ -107,6 +107,20 @@ struct PartitionSlices {
     slices: VecDeque<Entry>,
 }
 
+impl PartitionSlices {
+    /// Returns the number of leading exact slices for which `is_before` holds.
+    ///
+    /// Insertions and the fetches of followers that keep up concern the newest slices, so those are tried first. With
+    /// many partitions, each step of a binary search is a cache miss.
+    fn count_slices(&self, is_before: impl Fn(&IndexedSlice) -> bool) -> usize {
+        const NEWEST_SLICES: usize = 8;
+        match self.slices.iter().rev().take(NEWEST_SLICES).position(|entry| is_before(&entry.slice)) {
+            Some(later) => self.slices.len() - later,
+            None => self.slices.partition_point(|entry| is_before(&entry.slice)),
+        }
+    }
+}
+
 /// An entry in the shard's insertion-order queue. Entries of truncated slices stay until they reach the front.
 #[derive(Clone, Copy, Debug)]
 struct Arrival {
@@ -175,7 +189,7 @@ impl WalIndex {
             self.evict_to_budget();
             return if is_inserted { InsertResult::Inserted } else { InsertResult::Overlapping };
         }
-        let position = partition.slices.partition_point(|entry| entry.slice.base < slice.base);
+        let position = partition.count_slices(|known| known.base < slice.base);
         let before = position.checked_sub(1).map(|before| partition.slices[before].slice);
         let after = partition.slices.get(position).map(|after| after.slice);
         let overlaps = |known: &IndexedSlice| known.base < slice.next && slice.base < known.next;
@@ -204,7 +218,8 @@ impl WalIndex {
     fn compact_oldest(&mut self) {
         let Some(oldest) = self.arrivals.pop_front() else { return };
         let Some(partition) = self.partitions.get_mut(&oldest.key) else { return };
-        let position = partition.slices.partition_point(|entry| entry.slice.base < oldest.base);
+        // Unless PUTs finished out of order, this is the partition's first slice.
+        let position = partition.slices.iter().take_while(|entry| entry.slice.base < oldest.base).count();
         if partition.slices.get(position).is_some_and(|entry| entry.stamp == oldest.stamp) {
             for entry in partition.slices.drain(..=position) {
                 partition.compact.insert(&entry.slice, &mut self.compact, oldest.at);
@@ -272,7 +287,7 @@ impl WalIndex {
     /// Iterates over the slices that end after `from`, in offset order.
     fn slices_from(&self, key: TopicIdPartition, from: Offset) -> impl Iterator<Item = IndexedSlice> {
         self.partitions.get(&key).into_iter().flat_map(move |partition| {
-            let first = partition.slices.partition_point(|entry| entry.slice.next <= from);
+            let first = partition.count_slices(|slice| slice.next <= from);
             let exact = partition.slices.range(first..).map(|entry| entry.slice);
             partition.compact.slices_from(from, &self.compact).chain(exact)
         })

@@ -244,6 +244,8 @@ fn node_properties(id: usize, protocol: &str, port: u16, controller_port: u16, l
 fn sakia_properties(spec: &ClusterSpec, http_port: u16, bucket_port: u16) -> String {
     // The default budget grows with the machine's memory, and its caches would then serve reads that should miss.
     let mut properties = format!("http.port={http_port}\nmemory.budget.bytes={}\n", 4_u64 << 30);
+    // The brokers share the machine, so they would pin their shards to the same CPUs.
+    properties += "shard.cpus=none\n";
     if spec.bucket_get_latency.is_some() {
         let query = format!("endpoint=http://127.0.0.1:{bucket_port}&region=us-east-1&path-style=true");
         // Each scenario measures one path: only topics with `REMOTE_WAL` use the bucket, and they do so at any load.

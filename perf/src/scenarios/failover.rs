@@ -67,7 +67,7 @@ pub(crate) fn run(options: &Options) -> Result<(), BenchError> {
         write_to(survivor, moving)?;
         wait_until_in_sync()?;
         let seconds = started.elapsed().as_secs_f64();
-        AtMost(15.0).print(&format!("{mode}: clean restart until all are in sync"), seconds, "s");
+        AtMost(10.0).print(&format!("{mode}: clean restart until all are in sync"), seconds, "s");
         println!("{mode}: the shutdown took {stopped_after:.1?} of that");
     }
     Ok(())

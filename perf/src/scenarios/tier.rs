@@ -4,7 +4,6 @@
 //! compared with what the bucket would deliver if four of these GETs were always in flight. Then the latency of single
 //! records is measured in trials that alternate between having a reader of tiered storage and having none.
 
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use sakia_bench::error::BenchError;
@@ -19,7 +18,7 @@ use crate::options::Options;
 use crate::process::wait_until;
 use crate::results::Target::{AtLeast, AtMost};
 use crate::results::{mb_per_second, p99_ms, print_run};
-use crate::runner::{Trial, fill, measure, measure_beside, run_options, run_trials, workload};
+use crate::runner::{Trial, fill, measure, measure_beside, repeat_until, run_options, run_trials, workload};
 
 const GET_LATENCY: Duration = Duration::from_millis(100);
 /// The number of parallel GETs with which a consumer must keep up. Its read-ahead starts with fewer and grows to eight.
@@ -64,18 +63,8 @@ impl TieredCluster {
 
     /// Runs a workload while a consumer reads the tiered topic over and over.
     fn measure_beside_reader(&mut self, label: &str, load: &Workload, topic: &Topic) -> Result<RunResult, BenchError> {
-        let mut reader = run_options(&self.cluster, &self.reader, &self.topic);
-        measure_beside(&mut self.cluster, label, load, topic, |stop| {
-            reader.interrupt = stop.clone();
-            loop {
-                let result = sakia_bench::run(&reader, &mut |_| {});
-                // A reader that is stopped may fail for having measured nothing.
-                if stop.load(Ordering::Relaxed) {
-                    return Ok(());
-                }
-                result?;
-            }
-        })
+        let reader = run_options(&self.cluster, &self.reader, &self.topic);
+        measure_beside(&mut self.cluster, label, load, topic, |stop| repeat_until(&reader, stop).map(drop))
     }
 }
 

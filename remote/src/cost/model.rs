@@ -394,8 +394,11 @@ mod tests {
         let at = |mib: f64| objects(Workload::new(mib * MIB, 1), &settings());
         assert_eq!(at(10.0 / 1024.0), (10.0, ObjectCut::Request));
         assert_eq!(at(30.0), (100.0, ObjectCut::Interval));
-        assert_eq!(at(400.0), (800.0, ObjectCut::Size));
-        assert_eq!(at(2000.0), (1800.0, ObjectCut::Concurrency));
+        assert_eq!(at(400.0), (100.0, ObjectCut::Interval));
+        assert_eq!(at(2000.0), (250.0, ObjectCut::Size));
+        let small = UploadSettings { upload_bytes: 512 << 10, ..settings() };
+        assert_eq!(objects(Workload::new(400.0 * MIB, 1), &small), (800.0, ObjectCut::Size));
+        assert_eq!(objects(Workload::new(2000.0 * MIB, 1), &small), (1800.0, ObjectCut::Concurrency));
         assert_eq!(objects(Workload { streams: 2, ..Workload::new(30.0 * MIB, 1) }, &settings()).0, 200.0);
     }
 

@@ -1,7 +1,8 @@
 //! An object store for Amazon S3, S3 Express One Zone and S3-compatible services.
 //!
-//! Requests run on store threads and use the AWS SDK, which also creates and refreshes the sessions that S3 Express
-//! requires. If no static credentials are configured, they are loaded from the SDK's default provider chain.
+//! Requests run on store threads. PUTs and GETs are sent with hyper, and all others with the AWS SDK, which also
+//! creates the sessions that S3 Express requires. If no static credentials are configured, they are loaded from the
+//! SDK's default provider chain.
 
 mod body;
 mod client;
@@ -9,6 +10,8 @@ mod credentials;
 mod directory;
 mod encryption;
 mod http;
+mod signer;
+mod transfer;
 
 use std::time::Duration;
 use std::{fmt, io};

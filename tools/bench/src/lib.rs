@@ -4,18 +4,22 @@
 //! - [`run`] takes a workload through its phases and returns a [`result::RunResult`]. `perf` calls it directly.
 //! - [`load`] runs the producers and consumers, on threads of its own.
 //! - [`report`] compares results in an HTML page.
+//! - [`sweep`] starts local brokers with different settings, and finds the highest rate of each.
 //! - [`interrupt`] lets a signal end a run early.
 //! - `direct` reads topics from the bucket instead of the brokers.
 
 pub mod cli;
 mod direct;
 pub mod error;
+pub mod executor;
 pub mod interrupt;
 pub mod load;
 pub mod report;
 pub mod result;
 mod runner;
+pub mod schedstat;
 mod settings;
+pub mod sweep;
 mod units;
 pub mod workload;
 

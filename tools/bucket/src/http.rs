@@ -80,7 +80,7 @@ impl RequestHandler {
             response = self.maybe_corrupt_body(response).await;
         }
         let latency = if verb == Verb::Put { self.put_latency } else { self.get_latency };
-        tokio::time::sleep_until(arrived + latency).await;
+        sleep_until(arrived + latency).await;
         if verb == Verb::Put {
             self.fault.wait_while(Fault::LosePutReply).await;
         }
@@ -167,6 +167,19 @@ impl RequestHandler {
         self.fault.set(mode);
         tracing::info!(mode = mode.name(), "changed the injected bucket fault");
         json_response(&json!({ "mode": mode.name() }))
+    }
+}
+
+/// Tokio's timers are up to 2 ms late, which would add a quarter to the default latencies. A short wait therefore
+/// sleeps on a thread.
+async fn sleep_until(deadline: Instant) {
+    const PRECISE_WAIT_MAX: Duration = Duration::from_millis(20);
+    let remaining = move || deadline.saturating_duration_since(Instant::now());
+    if remaining() > PRECISE_WAIT_MAX {
+        tokio::time::sleep_until(deadline).await;
+    } else if !remaining().is_zero() {
+        // This fails only while the server is stopping.
+        let _ = tokio::task::spawn_blocking(move || std::thread::sleep(remaining())).await;
     }
 }
 

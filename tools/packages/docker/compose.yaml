@@ -42,6 +42,7 @@ x-config: &config
   SAKIA_MIN_INSYNC_REPLICAS: "2"
   # The nodes share one machine, so they must not size themselves for all of it.
   SAKIA_SHARDS: "1"
+  SAKIA_SHARD_CPUS: none
   SAKIA_MEMORY_BUDGET_BYTES: 512MiB
   SAKIA_REMOTE_WAL_STORAGE_URL: s3://sakia-wal/wal?endpoint=http://bucket:9000&region=us-east-1&path-style=true
   # The bucket imitates the latency of S3 Express One Zone, so the cost reports use its prices.

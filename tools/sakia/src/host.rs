@@ -6,12 +6,21 @@ use std::str::FromStr;
 
 use sakia_config::{CpuList, CpuTopology, HostResources};
 
+/// The target of `/proc/self/ns/pid` outside containers. Linux gives its initial namespaces fixed inode numbers.
+const INITIAL_PID_NAMESPACE: &str = "pid:[4026531836]";
+
 /// Returns the resources of this machine, limited by the process's CPU affinity and cgroups.
 pub(crate) fn detect() -> HostResources {
     // The standard library takes the affinity mask and the CPU quotas of both cgroup versions into account.
     let cpus = std::thread::available_parallelism().map_or(1, NonZero::get);
     let memory_bytes = memory_limit(&read_file);
     HostResources { cpus, memory_bytes: memory_bytes.unwrap_or(HostResources::REFERENCE.memory_bytes) }
+}
+
+/// Returns whether this process has its own PID namespace. Unlike marker files, that is common to all container
+/// runtimes, and is absent from a virtual machine that was built from a container image.
+pub(crate) fn is_in_container() -> bool {
+    std::fs::read_link("/proc/self/ns/pid").is_ok_and(|namespace| namespace != Path::new(INITIAL_PID_NAMESPACE))
 }
 
 /// Reads a file of this machine, for the functions that tests give other files.

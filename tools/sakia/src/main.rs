@@ -50,6 +50,7 @@ use sakia_bench::error::BenchError;
 use crate::connection::{ClientArgs, ConnectionArgs};
 use crate::error::CliError;
 use crate::output::OutputFormat;
+use crate::properties::ConfigArgs;
 
 #[derive(Parser)]
 #[command(name = "sakia", version, about = "A Kafka-protocol broker whose followers replicate through an object store")]
@@ -95,7 +96,7 @@ enum Command {
     Profile(connection::profile::ProfileCommand),
     /// Measure the throughput and latency of any Kafka-protocol cluster
     #[command(subcommand)]
-    Bench(sakia_bench::cli::BenchCommand<ClientArgs>),
+    Bench(sakia_bench::cli::BenchCommand<ClientArgs, ConfigArgs>),
     /// Inspect a partition's log
     #[command(subcommand)]
     Log(log_dump::LogCommand),

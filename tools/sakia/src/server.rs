@@ -76,6 +76,10 @@ pub(crate) fn run(args: &ServerArgs) -> Result<(), CliError> {
     }
     let pinning = config.has_role(ProcessRole::Broker).then(|| pinning::apply(&mut config)).transpose()?;
     sakia_io::limit_free_memory(config.memory.budget_bytes / 64);
+    if config.has_role(ProcessRole::Broker) {
+        sakia_io::start_prefault_thread()
+            .map_err(|error| CliError::invalid(format!("failed to start the prefault thread: {error}")))?;
+    }
     if config.has_role(ProcessRole::Controller) {
         sakia_controller::warm_up();
     }

@@ -1,13 +1,13 @@
 //! Opens the object stores of a process from their URLs and the environment, and probes their capabilities.
 
-use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::Duration;
 
+pub(crate) use sakia_bench::executor::block_on_shard;
 use sakia_config::BrokerConfig;
-use sakia_io::{ShardSpec, Spawner, ThreadSpawner, random_u64};
+use sakia_io::random_u64;
 use sakia_metadata::store_capability::ObjectAckSupport;
 use sakia_remote::cost::Purpose;
 use sakia_remote::key::ObjectKey;
@@ -110,20 +110,4 @@ fn probe_one(url: &str, store: &ThreadedStore, prefix: &str) -> bool {
         }
         thread::sleep(PROBE_RETRY_DELAY);
     }
-}
-
-/// Runs a future on a temporary shard and returns its result.
-pub(crate) fn block_on_shard<T, F>(make: impl FnOnce() -> F + Send + 'static) -> Result<T, CliError>
-where
-    T: Send + 'static,
-    F: Future<Output = T> + 'static,
-{
-    let (sender, result) = mpsc::channel();
-    let spec = ShardSpec { name: "tool".to_owned(), cpu: None };
-    let main = Box::new(move || -> Pin<Box<dyn Future<Output = ()>>> {
-        let future = make();
-        Box::pin(async move { sender.send(future.await).expect("the caller is waiting") })
-    });
-    ThreadSpawner.start(spec, main).map_err(CliError::failed)?.join();
-    result.recv().map_err(|_| CliError::failed("the shard exited without a result"))
 }

@@ -15,7 +15,7 @@ use std::time::{Instant, SystemTime};
 use clap::ValueEnum;
 
 use crate::steps::{Counts, Step, Steps, target_dir};
-use crate::{clippy, fuzz, integration, mutations, rust_tests};
+use crate::{clippy, fuzz, integration, mutations, perf, rust_tests};
 
 /// The number of random scenarios in the `seeds` part.
 const SEEDS: u64 = 1000;
@@ -46,6 +46,8 @@ pub(crate) enum Part {
     Tools,
     /// All other integration tests.
     Features,
+    /// The CPU time per request, compared with a recorded baseline.
+    Cpu,
     /// Twenty minutes of transactions and other load, with faults.
     Soak,
 }
@@ -87,6 +89,7 @@ impl Part {
             Self::Protocol | Self::Clients | Self::Faults | Self::Stores | Self::Tools | Self::Features => {
                 integration::full_length(steps, |file| Self::of_file(file) == self);
             }
+            Self::Cpu => perf(steps, &["cpu"]),
             Self::Soak => integration::run_exclusive(steps, "--soak-minutes=20"),
         }
     }
@@ -173,6 +176,6 @@ mod tests {
     fn the_nightly_workflow_runs_every_part() {
         let workflow = fs::read_to_string(root().join(".github/workflows/nightly.yml")).unwrap();
         let parts: Vec<String> = Part::value_variants().iter().map(|part| part.name()).collect();
-        assert!(workflow.contains(&format!("part: [{}]", parts.join(", "))));
+        assert!(workflow.contains(&format!("[{}]", parts.join(", "))));
     }
 }

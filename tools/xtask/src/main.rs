@@ -12,6 +12,7 @@ mod steps;
 mod tidy;
 mod timeouts;
 
+use std::ffi::OsStr;
 use std::process::ExitCode;
 
 use clap::Parser;
@@ -122,11 +123,7 @@ fn main() -> ExitCode {
         Task::Kill { rounds } => integration::run_exclusive(steps, &format!("--kill-rounds={rounds}")),
         Task::Soak { cases: true, .. } => integration::run_exclusive(steps, "--soak-cases"),
         Task::Soak { minutes, .. } => integration::run_exclusive(steps, &format!("--soak-minutes={minutes}")),
-        Task::Perf { args } => {
-            if steps.run("build", cargo(["build", "--release", "--workspace"])) {
-                steps.run("perf", Step::new(target_dir().join("release/sakia-perf")).args(args));
-            }
-        }
+        Task::Perf { args } => perf(steps, &args),
     }
     steps.finish()
 }
@@ -135,6 +132,12 @@ fn check_sources(steps: &mut Steps) {
     steps.check("tidy", tidy::violations);
     steps.check("mutation patches", mutations::check_patches_apply);
     steps.run("rustfmt", cargo(["fmt", "--all", "--check"]));
+}
+
+fn perf(steps: &mut Steps, args: &[impl AsRef<OsStr>]) {
+    if steps.run("build", cargo(["build", "--release", "--workspace"])) {
+        steps.run("perf", Step::new(target_dir().join("release/sakia-perf")).args(args));
+    }
 }
 
 /// Clippy shares almost nothing with the test build, so the gate leaves it to `check` and the long tier.

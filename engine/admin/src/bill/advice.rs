@@ -1,7 +1,7 @@
 //! Explains a bill in words: its verdict, what it leaves out, and what to change if the remote WAL loses money.
 
 use sakia_remote::cost::{CostCategory, GIB, MONTH_SECONDS, PricedStore, Purpose, ZoneRelation};
-use sakia_remote::limits::{OBJECT_BYTES_MAX, UPLOAD_BYTES};
+use sakia_remote::limits::{OBJECT_BYTES_MAX, TYPICAL_OBJECT_BYTES};
 
 use super::{Amount, Bill, NEGLIGIBLE_DOLLARS, Quantity, VERDICT_BYTES_MIN, Verdict};
 use crate::format;
@@ -192,7 +192,7 @@ impl Bill {
                 (needed_interval * 1000.0).ceil()
             ));
         }
-        if needed_size > UPLOAD_BYTES as f64 {
+        if needed_size > TYPICAL_OBJECT_BYTES as f64 {
             advice.push(format!(
                 "Keep remote.wal.log.manager.combiner.task.upload.bytes above {needed_size:.0} bytes, because objects \
                  are cut at that size."

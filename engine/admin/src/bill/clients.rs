@@ -4,7 +4,7 @@
 
 use sakia_metrics::{OTHER, Sample};
 use sakia_remote::cost::{CostCategory, GIB};
-use sakia_remote::limits::UPLOAD_BYTES;
+use sakia_remote::limits::TYPICAL_OBJECT_BYTES;
 use serde::Serialize;
 
 use super::readers::Reader;
@@ -114,10 +114,10 @@ impl Bill {
         self.dollars(CostCategory::Records).share(self.get(&Quantity::BypassedCrossZone), all_bytes)
     }
 
-    /// Returns how much less those records would have cost in objects of the default size. Smaller ones save less.
+    /// Returns how much less those records would have cost in objects of a typical size. Smaller ones save less.
     pub(super) fn bypass_saving(&self) -> Amount {
         let Some(prices) = self.wal_prices() else { return Amount::default() };
-        let per_byte = |requests_1000: f64, gib: f64| requests_1000 / 1000.0 / UPLOAD_BYTES as f64 + gib / GIB;
+        let per_byte = |requests_1000: f64, gib: f64| requests_1000 / 1000.0 / TYPICAL_OBJECT_BYTES as f64 + gib / GIB;
         let uploads = self.get(&Quantity::Bypassed) * per_byte(prices.puts_1000, prices.written_gib);
         let downloads = self.get(&Quantity::BypassedCrossZone) * per_byte(prices.gets_1000, prices.read_gib);
         (self.bypass_cost() - uploads - downloads).at_least_zero()

@@ -23,6 +23,8 @@ const HEADROOM: f64 = 1.02;
 pub enum Scale {
     /// The axis includes zero, and both ends are round numbers.
     Linear,
+    /// Like [`Self::Linear`], with ticks only at whole numbers.
+    Count,
     /// The axis includes zero, and ends where the data ends.
     Tight,
     /// The axis is logarithmic if a linear one would flatten the small values.
@@ -61,10 +63,11 @@ impl Axis {
                 let ticks = powers.flat_map(|power| factors.iter().map(move |factor| factor * power));
                 (range, ticks.filter(|tick| *tick <= end).collect())
             }
-            Scale::Linear | Scale::Tight | Scale::Auto => {
+            Scale::Linear | Scale::Count | Scale::Tight | Scale::Auto => {
                 let start = min.min(0.0);
                 let end = if max - start < RESOLUTION { 1.0 } else { max * HEADROOM };
                 let step = round_up((end - start) / LINEAR_STEPS);
+                let step = if scale == Scale::Count { step.max(1.0) } else { step };
                 let rounded = (start / step).floor() * step..(end / step).ceil() * step;
                 let range = if scale == Scale::Tight { start..end } else { rounded };
                 (range.clone(), multiples(step, range).collect())

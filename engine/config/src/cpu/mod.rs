@@ -4,7 +4,7 @@ mod layout;
 mod list;
 mod topology;
 
-pub use layout::{CpuLayout, LayoutWarning, ShardCpus};
+pub use layout::{CpuLayout, LayoutWarning, Neighbors, ShardCpus, UnpinnedReason};
 pub(crate) use layout::{parse_combiner_cpu, parse_shard_cpus};
 pub use list::{CpuList, CpuListError};
 pub use topology::{Cpu, CpuTopology};

@@ -393,13 +393,14 @@ pub(super) const GENERAL_KEYS: &[ConfigKey] = &[
     key(
         "shard.cpus",
         ConfigType::List,
-        "none",
+        "auto",
         Effect::Parse(cpu::parse_shard_cpus),
-        "The CPUs to pin the shards to: `none`, `auto`, or a list with one CPU per shard such as `0-3,8,10-11`. \
-         `auto` takes physical cores before their SMT siblings and spreads the shards evenly over the NUMA nodes. Use \
-         it only if the broker has the CPUs of its affinity mask to itself. It does not pin the shards if a cgroup \
-         quota is lower than that mask. The broker's other threads avoid the CPUs of pinned shards if one CPU per \
-         store thread remains.",
+        "The CPUs to pin the shards to: `auto`, `dedicated`, `none`, or a list with one CPU per shard such as \
+         `0-3,8,10-11`. `auto` pins them if the broker [appears to have its CPUs to \
+         itself](operations/cpu-pinning.md), and otherwise logs why not. `dedicated` states that it does, for \
+         example in the only container of a machine. Both take physical cores before their SMT siblings and spread \
+         the shards evenly over the NUMA nodes. The broker's other threads avoid the CPUs of pinned shards if one CPU \
+         per store thread remains.",
     ),
     key(
         "shards",
@@ -407,16 +408,19 @@ pub(super) const GENERAL_KEYS: &[ConfigKey] = &[
         "auto",
         Effect::Parse(host::parse_shards),
         "The number of shards. Each shard is a thread that owns a share of the broker's connections and partitions. \
-         `auto` is the number of CPUs that the process may use (affinity and cgroup quota), less a quarter of them if \
-         the remote WAL or tiered storage is enabled and less an eighth otherwise, with at most one shard per 256 MiB \
-         of `memory.budget.bytes`. If `shard.cpus` is a list, `auto` is one shard per listed CPU.",
+         `auto` is the number of CPUs that the process may use (affinity and cgroup quota), with at most one shard per \
+         256 MiB of `memory.budget.bytes`. From 4 CPUs on, it leaves some to the other threads: a quarter if the \
+         remote WAL or tiered storage is enabled, and otherwise an eighth but at least one. With the remote WAL, it \
+         leaves one more to the combiner, or two from 16 CPUs on. If `shard.cpus` is a list, `auto` is one shard per \
+         listed CPU.",
     ),
     key(
         "combiner.cpu",
         ConfigType::String,
         "",
         Effect::Parse(cpu::parse_combiner_cpu),
-        "The CPU to pin the combiner thread to, which uploads WAL objects. By default, it is not pinned.",
+        "The CPU to pin the combiner thread to, which uploads WAL objects. By default, it gets a CPU of its own if \
+         `shard.cpus=auto` or `dedicated` pins the shards and a CPU is left, and is otherwise not pinned.",
     ),
     // Topic creation and topic defaults
     key(
@@ -1415,14 +1419,6 @@ pub(super) const GENERAL_KEYS: &[ConfigKey] = &[
     )
     .cluster_wide(),
     key(
-        "remote.wal.log.manager.combiner.task.upload.bytes",
-        bytes(4096, 8 << 20),
-        "524288",
-        Effect::Set(|c, v| c.wal.upload_bytes = v.usize()),
-        "The size at which a WAL object is uploaded without waiting for the end of the interval.",
-    )
-    .cluster_wide(),
-    key(
         "remote.wal.log.manager.combiner.queue.size",
         bytes(1 << 20, 1 << 40),
         "",
@@ -1430,6 +1426,16 @@ pub(super) const GENERAL_KEYS: &[ConfigKey] = &[
         "The maximum number of bytes that wait to be uploaded. At the limit, followers fall back to direct \
          replication. These bytes count towards `memory.tail.bytes`. The default is 10% of `memory.budget.bytes`.",
     ),
+    key(
+        "remote.wal.log.manager.combiner.task.upload.bytes",
+        bytes(4096, 8 << 20),
+        "",
+        Effect::Set(|c, v| c.wal.upload_bytes = v.optional_usize().unwrap_or(c.wal.default_upload_bytes())),
+        "The size at which a WAL object is uploaded without waiting for the end of the interval. A smaller size costs \
+         more requests at high throughput, but each takes less time. The default is 8 MiB, or a quarter of \
+         `remote.wal.log.manager.combiner.queue.size` if that is less.",
+    )
+    .cluster_wide(),
     key(
         "remote.wal.log.manager.combiner.thread.pool.size",
         int(1, PUTS_IN_FLIGHT_MAX),

@@ -3,8 +3,9 @@
 //! A driver queues a call with its operation ID. A pool thread runs the call, puts the result in the driver's inbox and
 //! signals the driver's eventfd.
 //!
-//! File system calls, deletions of directories, DNS lookups and the closures of `blocking` each have a pool of up to
-//! [`MAX_THREADS`] threads. A file system call that had to wait for the others would look like a disk that hangs.
+//! File system calls, throttled writes, deletions of directories, DNS lookups and the closures of `blocking` each have
+//! a pool of up to [`MAX_THREADS`] threads. A file system call that had to wait for the others would look like a disk
+//! that hangs.
 
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs};
@@ -69,6 +70,7 @@ pub(super) struct Inbox {
 
 static BLOCKING_POOL: LazyLock<ThreadPool> = LazyLock::new(|| ThreadPool::new("blocking", *MAX_THREADS));
 static FILE_SYSTEM_POOL: LazyLock<ThreadPool> = LazyLock::new(|| ThreadPool::new("file-system", *MAX_THREADS));
+static WRITE_POOL: LazyLock<ThreadPool> = LazyLock::new(|| ThreadPool::new("writing", *MAX_THREADS));
 static DELETION_POOL: LazyLock<ThreadPool> = LazyLock::new(|| ThreadPool::new("deleting", *MAX_THREADS));
 static RESOLVER_POOL: LazyLock<ThreadPool> = LazyLock::new(|| ThreadPool::new("resolving", *MAX_THREADS));
 
@@ -119,6 +121,10 @@ impl Inbox {
 
 pub(super) fn submit_file_call(inbox: &Arc<Inbox>, id: OpId, run: impl FnOnce() -> BlockingResult + Send + 'static) {
     FILE_SYSTEM_POOL.submit(inbox.track(id, OnShutdown::Wait, run));
+}
+
+pub(super) fn submit_write(inbox: &Arc<Inbox>, id: OpId, run: impl FnOnce() -> BlockingResult + Send + 'static) {
+    WRITE_POOL.submit(inbox.track(id, OnShutdown::Wait, run));
 }
 
 pub(super) fn submit_deletion(inbox: &Arc<Inbox>, id: OpId, run: impl FnOnce() -> BlockingResult + Send + 'static) {

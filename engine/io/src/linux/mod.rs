@@ -12,6 +12,7 @@
 #![expect(unsafe_code, reason = "the driver makes system calls, which read and write memory by address")]
 
 mod blocking_pool;
+mod buffered_write;
 mod epoll;
 mod fs_calls;
 mod job;
@@ -24,12 +25,11 @@ mod thread_pool;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read};
 use std::net::{IpAddr, SocketAddr};
-use std::os::fd::{AsFd, AsRawFd, IntoRawFd, OwnedFd, RawFd};
-use std::os::unix::fs::FileExt;
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, IntoRawFd, OwnedFd, RawFd};
 use std::sync::{Arc, OnceLock};
 use std::time::{Instant as StdInstant, SystemTime, UNIX_EPOCH};
 
-use bytes::BufMut;
+use bytes::{BufMut, Bytes};
 use usize_cast::{FromUsize, IntoUsize};
 
 use crate::driver::{
@@ -39,6 +39,7 @@ use crate::instant::Instant;
 use crate::memory::{Arena, BLOCK};
 
 use blocking_pool::{BlockingResult, FinishedCall, Inbox};
+use buffered_write::BufferedWriter;
 use job::{Backend, FinishedJob, Job, SendBuffers, Timeout, WriteBuffers};
 use socket::RawAddress;
 use sys::fd_index;
@@ -67,6 +68,7 @@ struct LinuxDriver<B> {
     finished_jobs: Vec<FinishedJob>,
     random: RandomBytes,
     bounce_arena: Arena,
+    buffered_writer: BufferedWriter,
 }
 
 struct OpenFd {
@@ -108,6 +110,7 @@ impl<B: Backend> LinuxDriver<B> {
             finished_jobs: Vec::new(),
             random: RandomBytes::new()?,
             bounce_arena: Arena::new(0),
+            buffered_writer: BufferedWriter::default(),
         })
     }
 
@@ -136,6 +139,19 @@ impl<B: Backend> LinuxDriver<B> {
 
     fn run_file_call(&mut self, id: OpId, call: impl FnOnce() -> BlockingResult + Send + 'static) {
         blocking_pool::submit_file_call(&self.inbox, id, call);
+    }
+
+    /// Returns the result of the write, unless it was left to the pool.
+    fn write_buffered(&self, id: OpId, fd: BorrowedFd<'_>, bytes: Bytes, position: u64) -> Option<io::Result<()>> {
+        if self.buffered_writer.should_offload(monotonic_now().as_duration())
+            && let Ok(fd) = fd.try_clone_to_owned()
+        {
+            let writer = self.buffered_writer.clone();
+            let write = move || BlockingResult::Done(writer.write(&fd.into(), &bytes, position));
+            blocking_pool::submit_write(&self.inbox, id, write);
+            return None;
+        }
+        Some(sys::with_file(fd, |file| self.buffered_writer.write(file, &bytes, position)))
     }
 
     fn is_cancelled(&self, id: OpId) -> bool {
@@ -343,10 +359,9 @@ impl<B: Backend> Driver for LinuxDriver<B> {
                 self.backend.start(id, Job::Write { fd: fd.as_raw_fd(), file, source, position, in_flight });
             }
             Op::WriteBuffered { file, bytes, position } => {
-                // The write is normally just a copy into cached pages. On ext4, io_uring would pass it to a worker
-                // thread, which costs a third of the broker's throughput with small batches.
-                let written = sys::with_file(self.opened(&file).fd.as_fd(), |file| file.write_all_at(&bytes, position));
-                self.finish(id, Outcome::Done(written));
+                if let Some(written) = self.write_buffered(id, self.opened(&file).fd.as_fd(), bytes, position) {
+                    self.finish(id, Outcome::Done(written));
+                }
             }
             Op::Sync { file } => self.backend.start(id, Job::Sync { fd: self.fd(&file), _handle: file }),
             Op::Allocate { file, len } => {
@@ -537,6 +552,27 @@ mod tests {
         }
         drop(closed);
         assert!(matches!(completions[..], [Completion { outcome: Outcome::Connected(_), .. }]));
+        driver.stop();
+    }
+
+    #[test]
+    fn buffered_write_runs_on_the_pool_after_a_slow_one() {
+        let path = std::env::temp_dir().join(format!("sakia-buffered-write-{}", std::process::id()));
+        let file = std::fs::File::create(&path).unwrap();
+        let mut driver = LinuxDriver::<ring::Ring>::new().unwrap();
+        let id = OpId::new(0, 1);
+        driver.write_buffered(id, file.as_fd(), "on the shard".into(), 0).unwrap().unwrap();
+        driver.buffered_writer.record(Duration::ZERO, Duration::MAX / 2);
+        assert!(driver.write_buffered(id, file.as_fd(), "pool!".into(), 7).is_none());
+        drop(file);
+        let mut completions = Vec::new();
+        let limit = driver.now() + Duration::from_secs(20);
+        while completions.is_empty() && driver.now() < limit {
+            driver.turn(Wait::Until(limit), &mut completions);
+        }
+        assert!(matches!(completions[..], [Completion { outcome: Outcome::Done(Ok(())), .. }]));
+        assert_eq!(std::fs::read_to_string(&path).unwrap(), "on the pool!");
+        std::fs::remove_file(path).unwrap();
         driver.stop();
     }
 

@@ -152,3 +152,31 @@ fn spare_regions_are_reused_and_released_once_they_stay_unused() {
     assert_eq!((arena.release_unused(), mapped()), (true, 20));
     assert_eq!((arena.release_unused(), mapped()), (false, FREE_REGIONS_MAX));
 }
+
+#[test]
+fn prefaulted_arena_has_resident_regions_ready_in_proportion_to_its_use_and_within_its_budget() {
+    start_prefault_thread().unwrap();
+    let ready_regions = |arena: &Arena| {
+        let deadline = std::time::Instant::now() + std::time::Duration::from_secs(30);
+        while arena.0.lock().prefaults_pending != Some(0) {
+            assert!(std::time::Instant::now() < deadline, "the regions were not delivered");
+            std::thread::yield_now();
+        }
+        let ready = arena.0.lock().free[ORDERS - 1].clone();
+        for &address in &ready {
+            let mut pages = [0_u8; REGION / BLOCK];
+            // SAFETY: `pages` has a byte for each page of the region, which is mapped.
+            unsafe { libc::mincore(std::ptr::with_exposed_provenance_mut(address), REGION, pages.as_mut_ptr()) };
+            assert_eq!(pages[0] & 1, 1, "the region is not resident");
+        }
+        ready.len()
+    };
+    let arena = Arena::new(8 * REGION).prefaulted();
+    let mut chunks = Vec::new();
+    let mut ready = vec![ready_regions(&arena)];
+    for _ in 0..8 {
+        chunks.push(arena.chunk(REGION).unwrap());
+        ready.push(ready_regions(&arena));
+    }
+    assert_eq!(ready, [1, 2, 4, 4, 4, 3, 2, 1, 0]);
+}

@@ -57,7 +57,7 @@ impl Driver for SimDriver {
         self.state.borrow().now
     }
 
-    /// Simulated time stands still during a blocking call, so this clock advances whenever it is read.
+    /// Simulated time does not advance during a blocking call, so this clock advances whenever it is read.
     fn blocking_clock(&self) -> fn() -> Instant {
         const TICK: Duration = Duration::from_millis(1);
         thread_local!(static ELAPSED: Cell<Duration> = const { Cell::new(Duration::ZERO) });

@@ -70,7 +70,7 @@ struct CachedChunk {
 impl TailMemory {
     pub fn new(capacity_bytes: usize) -> Self {
         Self {
-            arena: Arena::with_spare(capacity_bytes, SPARE_BYTES_MAX),
+            arena: Arena::with_spare(capacity_bytes, SPARE_BYTES_MAX).prefaulted(),
             overflow: Arena::new(usize::MAX),
             capacity_bytes,
             active: RefCell::default(),

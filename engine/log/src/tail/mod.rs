@@ -222,7 +222,7 @@ impl Tail {
 
     /// Returns the batches after `from`, with their end, for each chunk that has any.
     fn batches_after(&self, from: LogPosition) -> impl Iterator<Item = (LogPosition, &[u8])> {
-        let first = self.chunks.partition_point(|chunk| chunk.next <= from.offset);
+        let first = self.first_ending_after(from.offset);
         self.chunks.range(first..).map(move |chunk| {
             let start = if chunk.first < from.offset { from.position.since(chunk.position) } else { chunk.carried };
             (chunk.end(), &chunk.writer.as_slice()[start..])
@@ -315,7 +315,16 @@ impl Tail {
         if offset < self.first()? {
             return None;
         }
-        self.chunks.get(self.chunks.partition_point(|chunk| chunk.next <= offset))
+        self.chunks.get(self.first_ending_after(offset))
+    }
+
+    /// Returns the index of the first chunk that ends after `offset`, or the number of chunks if there is none.
+    fn first_ending_after(&self, offset: Offset) -> usize {
+        match self.chunks.back() {
+            // Commits and readers that keep up need the last chunk, and touch no other.
+            Some(last) if (last.first..last.next).contains(&offset) => self.chunks.len() - 1,
+            _ => self.chunks.partition_point(|chunk| chunk.next <= offset),
+        }
     }
 
     /// Returns the index of the oldest chunk with unwritten data, or the number of chunks if there is none.

@@ -3,7 +3,6 @@
 
 use std::convert::Infallible;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use aws_sdk_s3::primitives::SdkBody;
@@ -18,17 +17,13 @@ const SMALL_PART_BYTES: usize = 8 << 10;
 /// The maximum size of such a frame.
 const COPIED_FRAME_BYTES_MAX: usize = 64 << 10;
 
-/// Creates a body that the SDK can recreate if it sends the request again.
 pub(super) fn shared_body(parts: Vec<Bytes>) -> SdkBody {
-    let parts: Arc<[Bytes]> = parts.into();
-    SdkBody::retryable(move || {
-        let remaining = parts.iter().map(|part| u64::from_usize(part.len())).sum();
-        SdkBody::from_body_1_x(SharedBody { parts: Arc::clone(&parts), next: 0, remaining })
-    })
+    let remaining = parts.iter().map(|part| u64::from_usize(part.len())).sum();
+    SdkBody::from_body_1_x(SharedBody { parts, next: 0, remaining })
 }
 
 struct SharedBody {
-    parts: Arc<[Bytes]>,
+    parts: Vec<Bytes>,
     next: usize,
     remaining: u64,
 }
@@ -88,7 +83,7 @@ mod tests {
         let parts: Vec<Bytes> = (0..).zip(lengths).map(|(fill, length)| vec![fill; length].into()).collect();
         let expected = parts.concat();
         let remaining = u64::from_usize(expected.len());
-        let mut body = SharedBody { parts: parts.clone().into(), next: 0, remaining };
+        let mut body = SharedBody { parts: parts.clone(), next: 0, remaining };
         let frames: Vec<Bytes> = std::iter::from_fn(|| body.next_frame()).collect();
         assert_eq!(frames.iter().map(Bytes::len).collect::<Vec<_>>(), [65_000, 5000, 8192, 5, 100_000, 16]);
         assert_eq!(frames.concat(), expected);

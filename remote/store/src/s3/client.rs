@@ -1,47 +1,41 @@
-//! Executes single request attempts through the AWS SDK.
+//! Executes single request attempts: listings and deletes with the AWS SDK, and the others with [`TransferClient`].
 //!
 //! SDK retries are disabled, so each HTTP request is counted once. If a store does not support batch deletes, each key
-//! takes its own counted request. The `CreateSession` request that the SDK sends to S3 Express every five minutes is
-//! not counted.
+//! takes its own counted request. The `CreateSession` requests that S3 Express needs are not counted.
 //!
-//! The SDK corrects its signing time from the previous response, so a skewed host clock costs one rejected attempt.
-//! Payloads are signed or checksummed only if the URL enables it, because objects contain their own checksums.
+//! The signing time is corrected from the store's responses, so a skewed host clock costs one rejected attempt.
 
 use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use aws_sdk_s3::config::retry::RetryConfig;
 use aws_sdk_s3::config::{
     BehaviorVersion, Credentials, IdentityCache, Region, RequestChecksumCalculation, ResponseChecksumValidation,
-    StalledStreamProtectionConfig,
+    SharedCredentialsProvider, StalledStreamProtectionConfig,
 };
 use aws_sdk_s3::error::{ProvideErrorMetadata, SdkError};
 use aws_sdk_s3::operation::create_session::CreateSessionError;
-use aws_sdk_s3::operation::get_object::GetObjectOutput;
 use aws_sdk_s3::operation::list_objects_v2::ListObjectsV2Output;
 use aws_sdk_s3::operation::list_objects_v2::builders::ListObjectsV2FluentBuilder;
-use aws_sdk_s3::primitives::{ByteStream, SdkBody};
 use aws_sdk_s3::types::{Delete, ObjectIdentifier};
-use aws_smithy_types::base64;
-use bytes::{Bytes, BytesMut};
-use sakia_protocol::batch::crc;
+use bytes::Bytes;
 use sakia_remote::cost::{StatusClass, StoreMetrics, Verb};
 use sakia_remote::key::ObjectKey;
 use sakia_remote::limits::CONCURRENT_DELETES_MAX;
-use sakia_remote::request::{CreateOnly, ListedObject, Listing, More, Put, StoreError};
+use sakia_remote::request::{ListedObject, Listing, More, Put, StoreError};
 use sakia_remote::url::Addressing;
 use tokio::task::JoinSet;
-use tracing::warn;
-use usize_cast::{FromUsize, IntoUsize};
 
-use super::body::shared_body;
 use super::credentials::CachingProvider;
 use super::directory::{Child, ChildPage, Walk};
 use super::encryption::RequiredEncryption;
+use super::signer::RequestSigner;
+use super::transfer::TransferClient;
 use super::{S3Config, S3Credentials, http};
-use crate::classify::{HttpFailure, classify, error_chain, locate_range, parse_unsatisfied_range};
+use crate::classify::{HttpFailure, classify, error_chain};
+use crate::https;
 use crate::threads::Client;
 use crate::walk_cache::WalkCache;
 
@@ -51,19 +45,14 @@ type RawResponse = aws_sdk_s3::config::http::HttpResponse;
 #[derive(Clone)]
 pub(super) struct S3Client {
     client: aws_sdk_s3::Client,
+    transfers: Arc<TransferClient>,
     bucket: String,
-    sends_checksum: bool,
-    signs_payload: bool,
-    encryption: RequiredEncryption,
     /// Whether the store has rejected a batch delete, so that keys must be deleted individually.
     deletes_individually: Arc<AtomicBool>,
     /// The listings in progress. Only directory buckets need this cache.
     walks: Option<Arc<WalkCache<Walk>>>,
     attempt_timeout: Duration,
     metrics: StoreMetrics,
-    /// Ensures that the clock skew warning is logged only once.
-    clock_skew_warning: Arc<Once>,
-    provider: CachingProvider,
 }
 
 impl S3Client {
@@ -73,6 +62,7 @@ impl S3Client {
         provider: CachingProvider,
         metrics: StoreMetrics,
     ) -> Self {
+        let http = https::client();
         let mut builder = aws_sdk_s3::Config::builder()
             .behavior_version(BehaviorVersion::latest())
             .region(Region::new(config.url.region.clone()))
@@ -81,29 +71,28 @@ impl S3Client {
             .response_checksum_validation(ResponseChecksumValidation::WhenRequired)
             .retry_config(RetryConfig::disabled())
             .stalled_stream_protection(StalledStreamProtectionConfig::disabled())
-            .http_client(http::client());
+            .http_client(http::sdk_client(http.clone()));
         if let Some(endpoint) = &config.url.endpoint {
             builder = builder.endpoint_url(endpoint);
         }
-        builder = match config.credentials.clone() {
-            Some(S3Credentials { access_key, secret_key, session_token }) => {
-                builder.credentials_provider(Credentials::new(access_key, secret_key, session_token, None, "settings"))
-            }
-            // The provider has its own cache, which it refreshes in the background.
-            None => builder.identity_cache(IdentityCache::no_cache()).credentials_provider(provider.clone()),
+        let credentials = match config.credentials.clone() {
+            Some(S3Credentials { access_key, secret_key, session_token }) => SharedCredentialsProvider::new(
+                Credentials::new(access_key, secret_key, session_token, None, "settings"),
+            ),
+            None => SharedCredentialsProvider::new(provider.clone()),
         };
+        // The provider has its own cache, which it refreshes in the background.
+        builder = builder.identity_cache(IdentityCache::no_cache()).credentials_provider(credentials.clone());
+        let client = aws_sdk_s3::Client::from_conf(builder.build());
+        let signer = RequestSigner::new(config.url.clone(), client.clone(), credentials, provider);
         Self {
-            client: aws_sdk_s3::Client::from_conf(builder.build()),
+            client,
+            transfers: Arc::new(TransferClient::new(config, http, signer, encryption)),
             bucket: config.url.bucket.clone(),
-            sends_checksum: config.url.sends_checksum,
-            signs_payload: config.url.signs_payload,
-            encryption,
             deletes_individually: Arc::default(),
             walks: config.url.is_directory_bucket().then(Arc::default),
             attempt_timeout: config.attempt_timeout,
             metrics,
-            clock_skew_warning: Arc::new(Once::new()),
-            provider,
         }
     }
 }
@@ -114,46 +103,11 @@ impl Client for S3Client {
     }
 
     async fn put(&self, put: Put) -> Result<(), StoreError> {
-        let length = put.length();
-        let checksum = self.sends_checksum.then(|| {
-            let crc = put.parts.iter().fold(0, |crc, part| crc::append(crc, part));
-            base64::encode(crc.to_be_bytes())
-        });
-        // Signing hashes the payload first, which requires one contiguous buffer.
-        let body =
-            if self.signs_payload { SdkBody::from(Bytes::from(put.parts.concat())) } else { shared_body(put.parts) };
-        let mut request = self
-            .encryption
-            .apply(self.client.put_object())?
-            .bucket(&self.bucket)
-            .key(put.key.as_str())
-            .content_length(i64::try_from(length).expect("an object is shorter than 2^63"))
-            .set_checksum_crc32_c(checksum)
-            .body(ByteStream::new(body));
-        if put.create_only == CreateOnly::Yes {
-            request = request.if_none_match("*");
-        }
-        self.metrics.record_sent(length);
-        let request = request.customize();
-        let request = if self.signs_payload { request } else { request.disable_payload_signing() };
-        let outcome = tokio::time::timeout(self.attempt_timeout, request.send()).await;
-        self.encryption.verify(&self.finish_attempt(Verb::Put, outcome)?)
+        self.transfers.put(put, &self.metrics).await
     }
 
     async fn get(&self, key: ObjectKey, range: Range<u64>) -> Result<Bytes, StoreError> {
-        let header = format!("bytes={}-{}", range.start, range.end - 1);
-        let request = self.client.get_object().bucket(&self.bucket).key(key.as_str()).range(header);
-        // One deadline covers the headers and the body, so a stalled body also fails the attempt.
-        let deadline = tokio::time::Instant::now() + self.attempt_timeout;
-        let outcome = tokio::time::timeout_at(deadline, request.send()).await;
-        let output = match self.finish_attempt(Verb::Get, outcome) {
-            Err(StoreError::OutOfRange { length, .. }) => {
-                return Err(StoreError::OutOfRange { requested: range.end, length });
-            }
-            other => other?,
-        };
-        let body = tokio::time::timeout_at(deadline, self.read_body(output, range)).await;
-        body.unwrap_or_else(|_| Err(StoreError::timeout(self.attempt_timeout)))
+        self.transfers.get(&key, range, &self.metrics).await
     }
 
     async fn delete(&self, keys: Vec<ObjectKey>) -> Result<(), StoreError> {
@@ -279,32 +233,6 @@ impl S3Client {
         self.finish_attempt(Verb::List, outcome)
     }
 
-    async fn read_body(&self, output: GetObjectOutput, requested: Range<u64>) -> Result<Bytes, StoreError> {
-        let content_length = output.content_length().and_then(|length| u64::try_from(length).ok());
-        let body_range = locate_range(&requested, output.content_range(), content_length)?;
-        let length = (requested.end - requested.start).into_usize();
-        let mut skip = body_range.start.into_usize();
-        let mut bytes = BytesMut::with_capacity(length);
-        let mut body = output.body;
-        while bytes.len() < length {
-            let Some(frame) = body.next().await else { break };
-            let frame = frame.map_err(|error| StoreError::InvalidResponse {
-                reason: format!("response body was interrupted: {error}"),
-            })?;
-            self.metrics.record_received(u64::from_usize(frame.len()));
-            let skipped = skip.min(frame.len());
-            skip -= skipped;
-            let rest = &frame[skipped..];
-            bytes.extend_from_slice(&rest[..rest.len().min(length - bytes.len())]);
-        }
-        if bytes.len() < length {
-            return Err(StoreError::InvalidResponse {
-                reason: format!("received {} bytes for range {requested:?}", bytes.len()),
-            });
-        }
-        Ok(bytes.freeze())
-    }
-
     /// Counts the attempt and converts an SDK error into a [`StoreError`].
     fn finish_attempt<T, E: ProvideErrorMetadata + std::error::Error + 'static>(
         &self,
@@ -324,29 +252,15 @@ impl S3Client {
         };
         if let Some(session_error) = session_failure(&error) {
             // Session creation failed, so the request itself was never sent and is not counted.
-            self.provider.observe(session_error.code());
+            self.transfers.signer.observe_error(session_error.code());
             let status = session_error.raw_response().map(|response| response.status().as_u16());
             let text = session_error.message().map_or_else(|| error_chain(session_error), ToOwned::to_owned);
             return Err(classify(HttpFailure { status, code: session_error.code(), text: &text }));
         }
-        let response = error.raw_response();
-        let status = response.map(|response| response.status().as_u16());
+        let status = error.raw_response().map(|response| response.status().as_u16());
         self.metrics.record_attempt(verb, status.map_or(StatusClass::NoResponse, StatusClass::of));
         let code = error.code();
-        self.provider.observe(code);
-        if code == Some("RequestTimeTooSkewed") {
-            self.clock_skew_warning.call_once(|| {
-                warn!(
-                    "the local clock differs from the bucket's clock by several minutes; signing requests with \
-                     the bucket's time from now on. Synchronize the local clock"
-                );
-            });
-        }
-        if status == Some(416) {
-            let total = response.and_then(|response| response.headers().get("content-range"));
-            let length = total.and_then(parse_unsatisfied_range);
-            return Err(StoreError::OutOfRange { requested: 0, length });
-        }
+        self.transfers.signer.observe_error(code);
         let text = error.message().map_or_else(|| error_chain(&error), ToOwned::to_owned);
         Err(classify(HttpFailure { status, code, text: &text }))
     }

@@ -17,6 +17,7 @@ use sakia_remote::url::S3Url;
 use super::http;
 use crate::classify::error_chain;
 use crate::credentials::{CredentialCache, CredentialSource, Rejections, SourceError};
+use crate::https;
 
 /// Supplies the SDK with cached credentials. Clones share the cache.
 #[derive(Clone, Debug)]
@@ -27,7 +28,7 @@ pub(super) struct CachingProvider {
 
 impl CachingProvider {
     pub(super) fn new(url: &S3Url) -> Self {
-        let chain = DefaultChain { region: Region::new(url.region.clone()), http: http::client() };
+        let chain = DefaultChain { region: Region::new(url.region.clone()), http: http::sdk_client(https::client()) };
         let rejections = Arc::<Rejections>::default();
         Self { cache: Arc::new(CredentialCache::new(&url.bucket, chain, Arc::clone(&rejections))), rejections }
     }

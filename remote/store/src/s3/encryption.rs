@@ -6,11 +6,10 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use aws_sdk_s3::operation::put_object::PutObjectOutput;
-use aws_sdk_s3::operation::put_object::builders::PutObjectFluentBuilder;
-use aws_sdk_s3::types::ServerSideEncryption;
 use sakia_remote::request::StoreError;
 use sakia_remote::url::Encryption;
+
+use super::signer::Headers;
 
 /// The encryption that a store's URL requires. Clones share their state.
 #[derive(Clone)]
@@ -25,24 +24,24 @@ impl RequiredEncryption {
     }
 
     /// Adds the headers to a request, unless the store is known to ignore them.
-    pub(super) fn apply(&self, request: PutObjectFluentBuilder) -> Result<PutObjectFluentBuilder, StoreError> {
-        let Some(setting) = &self.setting else { return Ok(request) };
+    pub(super) fn apply(&self, headers: &mut Headers) -> Result<(), StoreError> {
+        let Some(setting) = &self.setting else { return Ok(()) };
         if self.is_ignored_by_store.load(Ordering::Relaxed) {
             return Err(not_confirmed(setting));
         }
-        let request = request.server_side_encryption(ServerSideEncryption::from(setting.algorithm()));
-        Ok(match setting {
-            Encryption::S3 => request,
-            Encryption::Kms { key_id, bucket_key } => {
-                request.set_ssekms_key_id(key_id.clone()).set_bucket_key_enabled(*bucket_key)
-            }
-        })
+        headers.push(("x-amz-server-side-encryption", setting.algorithm().to_owned()));
+        if let Encryption::Kms { key_id, bucket_key } = setting {
+            headers.extend(key_id.clone().map(|id| ("x-amz-server-side-encryption-aws-kms-key-id", id)));
+            headers
+                .extend(bucket_key.map(|is_on| ("x-amz-server-side-encryption-bucket-key-enabled", is_on.to_string())));
+        }
+        Ok(())
     }
 
     /// Checks the algorithm in a response. The key is not compared, because the response has the ARN of an alias's key.
-    pub(super) fn verify(&self, response: &PutObjectOutput) -> Result<(), StoreError> {
+    pub(super) fn verify(&self, algorithm: Option<&str>) -> Result<(), StoreError> {
         let Some(setting) = &self.setting else { return Ok(()) };
-        if response.server_side_encryption().is_some_and(|applied| applied.as_str() == setting.algorithm()) {
+        if algorithm == Some(setting.algorithm()) {
             return Ok(());
         }
         self.is_ignored_by_store.store(true, Ordering::Relaxed);

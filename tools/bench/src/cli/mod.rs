@@ -2,9 +2,9 @@
 //!
 //! Progress goes to standard error and the summary to standard output, unless `--json` needs it for the result.
 
-mod options;
-mod progress;
-mod summary;
+pub(crate) mod options;
+pub(crate) mod progress;
+pub(crate) mod summary;
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write};
@@ -25,6 +25,7 @@ use crate::interrupt::watch_signals;
 use crate::report::{self, ReportArgs};
 use crate::runner::{self, Event, RunOptions, Setup};
 use crate::settings::{Draft, Mode, Settings, bundled};
+use crate::sweep::{self, HostSelection, SweepArgs};
 
 const PRODUCE_EXAMPLES: &str = "\
 Examples:
@@ -86,7 +87,7 @@ Examples:
 
 /// Subcommands of `sakia bench`.
 #[derive(Subcommand)]
-pub enum BenchCommand<C: ClusterSelection> {
+pub enum BenchCommand<C: ClusterSelection, H: HostSelection> {
     /// Measure the throughput and the acknowledgement latency of producers
     #[command(args = options::for_mode(Mode::Produce), after_help = PRODUCE_EXAMPLES)]
     Produce(ProducingArgs<C>),
@@ -96,6 +97,14 @@ pub enum BenchCommand<C: ClusterSelection> {
     /// Measure the latency from producers to consumers
     #[command(args = options::for_mode(Mode::EndToEnd), after_help = E2E_EXAMPLES)]
     E2e(ProducingArgs<C>),
+    /// Find the best shard count, pinning and store threads for this host, by measuring local brokers
+    #[command(args = sweep::workload_options(), after_help = sweep::EXAMPLES)]
+    Sweep {
+        #[command(flatten)]
+        args: SweepArgs,
+        #[command(flatten)]
+        host: H,
+    },
     /// Write an HTML page that compares the results of runs
     #[command(after_help = REPORT_EXAMPLES)]
     Report(ReportArgs),
@@ -164,7 +173,7 @@ pub struct ConsumeArgs<C: ClusterSelection> {
 ///
 /// # Errors
 /// Fails if the run fails, or if `--verify` finds a violation or cannot check every record.
-pub fn run(command: BenchCommand<impl ClusterSelection>, print: Print) -> Result<(), BenchError> {
+pub fn run(command: BenchCommand<impl ClusterSelection, impl HostSelection>, print: Print) -> Result<(), BenchError> {
     match command {
         BenchCommand::Produce(args) => measure(&args.run, Mode::Produce, args.p99, print),
         BenchCommand::E2e(args) => measure(&args.run, Mode::EndToEnd, args.p99, print),
@@ -172,6 +181,7 @@ pub fn run(command: BenchCommand<impl ClusterSelection>, print: Print) -> Result
         BenchCommand::Consume(ConsumeArgs { run, direct: Some(url), read_committed }) => {
             read_bucket(&run, &url, read_committed, print)
         }
+        BenchCommand::Sweep { args, host } => sweep::run(&args, host.inspect()?, print),
         BenchCommand::Report(args) => report::run(&args, print),
         BenchCommand::Workloads { name, json } => print_workloads(name.as_deref(), json, print),
     }
@@ -184,7 +194,7 @@ fn measure(
     print: Print,
 ) -> Result<(), BenchError> {
     let options = args.resolve(mode, find_max)?;
-    args.json_file().map(check_writable).transpose()?;
+    args.json_file().map(|path| check_writable("--json", path)).transpose()?;
     let result = {
         let mut progress =
             Progress::new(find_max.is_none().then(|| options.workload.warmup + options.workload.duration));
@@ -209,7 +219,7 @@ fn read_bucket(
     let isolation = if read_committed { Isolation::ReadCommitted } else { Isolation::ReadUncommitted };
     let mut options = args.resolve(Mode::Consume, None)?;
     let compares = std::mem::take(&mut options.workload.verify);
-    args.json_file().map(check_writable).transpose()?;
+    args.json_file().map(|path| check_writable("--json", path)).transpose()?;
     let buckets = direct::open(url)?;
     let setup = {
         let mut progress = Progress::new(None);
@@ -274,11 +284,11 @@ fn parse_metrics_url(text: &str) -> Result<String, &'static str> {
 }
 
 /// Checks that a file can be written, without changing it or leaving it behind.
-fn check_writable(path: &Path) -> Result<(), BenchError> {
+pub(crate) fn check_writable(option: &str, path: &Path) -> Result<(), BenchError> {
     let existed = path.symlink_metadata().is_ok();
     let opened = OpenOptions::new().append(true).create(true).open(path);
     let checked = opened.and_then(|_| if existed { Ok(()) } else { fs::remove_file(path) });
-    checked.map_err(|error| BenchError::invalid(format!("cannot write the --json file {}: {error}", path.display())))
+    checked.map_err(|error| BenchError::invalid(format!("cannot write the {option} file {}: {error}", path.display())))
 }
 
 fn print_workloads(name: Option<&str>, is_json: bool, print: Print) -> Result<(), BenchError> {
@@ -313,7 +323,7 @@ mod tests {
     #[derive(Parser)]
     struct Cli {
         #[command(subcommand)]
-        command: BenchCommand<AnyCluster>,
+        command: BenchCommand<AnyCluster, NoHost>,
     }
 
     #[derive(Args)]
@@ -329,7 +339,16 @@ mod tests {
         }
     }
 
-    fn parse(line: &str) -> Result<BenchCommand<AnyCluster>, clap::Error> {
+    #[derive(Args)]
+    struct NoHost;
+
+    impl HostSelection for NoHost {
+        fn inspect(&self) -> Result<sweep::Host, BenchError> {
+            unreachable!("the tests only parse")
+        }
+    }
+
+    fn parse(line: &str) -> Result<BenchCommand<AnyCluster, NoHost>, clap::Error> {
         Cli::try_parse_from(line.split_whitespace()).map(|cli| cli.command)
     }
 
@@ -354,6 +373,7 @@ mod tests {
             "bench produce --p99 5ms",
             "bench e2e --find-max --p99 5ms --rate 1MB/s",
             "bench consume --direct s3://b --group g",
+            "bench sweep --log-dirs d --p99 5ms --rate 1MB/s",
             "bench produce --metrics localhost:9644",
         ] {
             assert!(parse(line).is_err(), "{line}");

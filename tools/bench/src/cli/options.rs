@@ -5,7 +5,7 @@ use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
 use crate::settings::{Draft, KEYS, Mode, Section, Settings, ValueKind};
 
 /// Returns an option for each setting that applies to a command, with the command's default in its help.
-pub(super) fn for_mode(mode: Mode) -> Vec<Arg> {
+pub(crate) fn for_mode(mode: Mode) -> Vec<Arg> {
     let defaults = Draft::new(mode);
     let options = KEYS.iter().filter(|key| defaults.uses(key)).map(|key| {
         let default = if key.kind == ValueKind::Flag { None } else { (key.get)(&defaults) };

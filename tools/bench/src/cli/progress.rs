@@ -16,14 +16,14 @@ use crate::units::{format_latency, to_f64, to_u64};
 const LOG_INTERVAL: Duration = Duration::from_millis(4500);
 
 /// The progress display. Dropping it erases the bar.
-pub(super) struct Progress {
+pub(crate) struct Progress {
     bar: ProgressBar,
     last_logged: Option<Instant>,
 }
 
 impl Progress {
     /// `length` is the time that the load will take at most, if that is known.
-    pub(super) fn new(length: Option<Duration>) -> Self {
+    pub(crate) fn new(length: Option<Duration>) -> Self {
         let template = if length.is_some() { "[{bar:16}] {wide_msg}" } else { "{wide_msg}" };
         let style = ProgressStyle::with_template(template).expect("the template is valid").progress_chars("=> ");
         let bar = ProgressBar::new(length.unwrap_or_default().as_secs().max(1)).with_style(style);
@@ -33,7 +33,7 @@ impl Progress {
     pub(super) fn show(&mut self, event: Event<'_>) {
         match event {
             Event::Prepared(cluster, workload) => self.print(&summary::plan(cluster, workload)),
-            Event::Filled(0) => {}
+            Event::Filled(0) | Event::UnthrottledMeasured => {}
             Event::Filled(bytes) => self.update(format!("writing the backlog: {}", format::bytes(to_f64(bytes)))),
             Event::Sampled(point) => {
                 self.bar.set_position(to_u64(point.seconds));
@@ -45,12 +45,16 @@ impl Progress {
         }
     }
 
+    pub(crate) fn set_elapsed(&self, elapsed: Duration) {
+        self.bar.set_position(elapsed.as_secs());
+    }
+
     /// Prints lines that stay. A closed standard error must not end the run.
-    fn print(&self, lines: &str) {
+    pub(crate) fn print(&self, lines: &str) {
         let _ = self.bar.suspend(|| io::stderr().write_all(lines.as_bytes()));
     }
 
-    fn update(&mut self, line: String) {
+    pub(crate) fn update(&mut self, line: String) {
         if !self.bar.is_hidden() {
             self.bar.set_message(line);
         } else if self.last_logged.is_none_or(|logged| logged.elapsed() >= LOG_INTERVAL) {

@@ -37,7 +37,7 @@ pub(super) fn plan(cluster: &ClusterInfo, workload: &Workload) -> String {
     text + "\n"
 }
 
-pub(super) fn rate_step(step: &RateStep) -> String {
+pub(crate) fn rate_step(step: &RateStep) -> String {
     format!(
         "tried {}: {}, p99 {}, {}",
         format::byte_rate(to_f64(step.target_bytes_per_second)),

@@ -22,6 +22,7 @@ use super::stats::ThreadStats;
 use super::watchdog::Heartbeat;
 use super::{cluster, lock, produce};
 use crate::error::BenchError;
+use crate::schedstat::ThreadTimes;
 
 /// glommio locks this much memory three times for disk I/O, which the load generator does not use.
 const IO_MEMORY_BYTES: usize = 64 << 10;
@@ -35,8 +36,8 @@ pub(super) struct WorkerState {
     pub thread_count: usize,
     pub heartbeat: Heartbeat,
     stats: Mutex<ThreadStats>,
-    /// The file in `/proc` that begins with the thread's CPU time in nanoseconds.
-    schedstat: OnceLock<PathBuf>,
+    /// The thread's directory in `/proc`.
+    task: OnceLock<PathBuf>,
 }
 
 impl WorkerState {
@@ -50,8 +51,7 @@ impl WorkerState {
 
     /// Returns the CPU time of the thread, or zero if it is unknown.
     pub(super) fn cpu_time(&self) -> Duration {
-        let text = self.schedstat.get().and_then(|path| fs::read_to_string(path).ok()).unwrap_or_default();
-        Duration::from_nanos(text.split(' ').next().and_then(|nanos| nanos.parse().ok()).unwrap_or(0))
+        self.task.get().and_then(|task| ThreadTimes::read(task)).unwrap_or_default().running
     }
 }
 
@@ -134,9 +134,9 @@ pub(super) fn spawn(load: Arc<LoadContext>, thread: Arc<WorkerState>) -> Result<
 }
 
 fn run_executor(worker: &Worker) -> Result<(), BenchError> {
-    let schedstat = fs::read_link("/proc/thread-self").map(|task| Path::new("/proc").join(task).join("schedstat"));
-    if let Some(path) = schedstat.ok().filter(|path| path.exists()) {
-        worker.thread.schedstat.get_or_init(|| path);
+    let task = fs::read_link("/proc/thread-self").map(|task| Path::new("/proc").join(task));
+    if let Some(path) = task.ok().filter(|task| ThreadTimes::read(task).is_some()) {
+        worker.thread.task.get_or_init(|| path);
     } else {
         let warning = "the load generator's CPU time is unknown, because /proc/thread-self/schedstat does not exist";
         worker.load.control.warn("cpu", warning.to_owned());

@@ -13,23 +13,23 @@ use crate::result::{IntervalSummary, RunResult, SeriesPoint, StreamSummary};
 use crate::units::to_f64;
 
 const TIME_AXIS: (&str, Scale) = ("Time since the warm-up ended (s)", Scale::Tight);
-const THROUGHPUT_AXIS: (&str, Scale) = ("Throughput (MB/s)", Scale::Linear);
+pub(crate) const THROUGHPUT_AXIS: (&str, Scale) = ("Throughput (MB/s)", Scale::Linear);
 const LATENCY_AXIS: (&str, Scale) = ("Latency (ms)", Scale::Auto);
 const P99_AXIS: (&str, Scale) = ("p99 latency (ms)", Scale::Auto);
-const CPU_AXIS: (&str, Scale) = ("CPU (cores)", Scale::Linear);
+pub(crate) const CPU_AXIS: (&str, Scale) = ("CPU (cores)", Scale::Linear);
 
 /// The percentile chart ends at 99.999%, and has this many points per nine.
 const NINES_MAX: f64 = 5.0;
 const POINTS_PER_NINE: f64 = 20.0;
 
 #[derive(Serialize)]
-pub(super) struct Figure {
+pub(crate) struct Figure {
     title: String,
     /// How to read the chart.
     note: String,
     svg: String,
     /// The legend, if that of the surrounding section does not apply.
-    legend: Vec<RunName>,
+    pub(crate) legend: Vec<RunName>,
 }
 
 /// The records that were produced, or those that were consumed.
@@ -111,7 +111,7 @@ pub(super) fn workload(runs: &[Run<'_>]) -> Vec<Figure> {
     figures
 }
 
-fn figure(title: &str, note: &str, chart: &LineChart) -> Option<Figure> {
+pub(crate) fn figure(title: &str, note: &str, chart: &LineChart) -> Option<Figure> {
     chart.to_svg().map(|svg| Figure { title: title.to_owned(), note: note.to_owned(), svg, legend: Vec::new() })
 }
 
@@ -208,7 +208,7 @@ fn operating_point(result: &RunResult) -> Option<(f64, f64)> {
 }
 
 /// Adds markers and a line through them.
-fn add_curve(chart: &mut LineChart, color: usize, mut markers: Vec<Marker>) {
+pub(crate) fn add_curve(chart: &mut LineChart, color: usize, mut markers: Vec<Marker>) {
     markers.sort_by(|a, b| a.point.0.total_cmp(&b.point.0));
     let points = markers.iter().filter(|marker| !marker.is_hollow).map(|marker| (marker.point.0, Some(marker.point.1)));
     chart.lines.push(Line { color, is_thin: true, points: points.collect() });

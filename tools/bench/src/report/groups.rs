@@ -64,7 +64,7 @@ pub(super) fn all_runs<'a>(groups: &'a [Group<'a>]) -> impl Iterator<Item = &'a 
 }
 
 /// Returns the items without repetitions, in the order of their first occurrences.
-pub(super) fn distinct<T: PartialEq>(items: impl IntoIterator<Item = T>) -> Vec<T> {
+pub(crate) fn distinct<T: PartialEq>(items: impl IntoIterator<Item = T>) -> Vec<T> {
     let mut seen = Vec::new();
     for item in items {
         if !seen.contains(&item) {

@@ -5,7 +5,7 @@ use sakia_admin::format;
 use crate::result::{Latency, RunResult, StreamSummary};
 use crate::units::to_f64;
 
-pub(super) const MB: f64 = 1e6;
+pub(crate) const MB: f64 = 1e6;
 const GB: f64 = 1e9;
 
 /// A number that can be computed from a result.

@@ -1,4 +1,4 @@
-//! Assembles the HTML page from `page.html` and `page.css`.
+//! Assembles the HTML page from `head.html`, `page.html` and `page.css`.
 
 use minijinja::{Environment, UndefinedBehavior};
 use sakia_admin::chart::{self, PALETTE};
@@ -14,7 +14,7 @@ use crate::error::BenchError;
 /// The variables of the template.
 #[derive(Serialize)]
 struct Page {
-    style_sheet: String,
+    title: &'static str,
     subtitle: String,
     notices: Vec<Notice>,
     /// A single run has nothing to be compared with, so its main numbers take the place of the overview charts.
@@ -40,7 +40,7 @@ struct Section {
 pub(super) fn render(groups: &[Group<'_>]) -> Result<String, BenchError> {
     let is_single_run = all_runs(groups).count() == 1;
     let page = Page {
-        style_sheet: style_sheet(),
+        title: "Benchmark report",
         subtitle: subtitle(groups),
         notices: tables::notices(groups),
         key_numbers: if is_single_run { tables::measure(measures::OVERVIEW, all_runs(groups)) } else { Vec::new() },
@@ -49,13 +49,20 @@ pub(super) fn render(groups: &[Group<'_>]) -> Result<String, BenchError> {
         sections: sections(groups),
         environments: tables::environments(groups),
     };
+    fill_template(include_str!("page.html"), page)
+}
+
+/// Renders `head.html`, which needs the variables `title` and `subtitle`, followed by the template `body`.
+pub(crate) fn fill_template(body: &str, variables: impl Serialize) -> Result<String, BenchError> {
+    let template = include_str!("head.html").to_owned() + body;
     let mut engine = Environment::new();
+    engine.add_global("style_sheet", style_sheet());
     engine.set_undefined_behavior(UndefinedBehavior::Strict);
     engine.set_trim_blocks(true);
     engine.set_lstrip_blocks(true);
     // The extension of the name turns on HTML escaping.
     engine
-        .render_named_str("page.html", include_str!("page.html"), page)
+        .render_named_str("page.html", &template, variables)
         .map_err(|error| BenchError::Failed(format!("failed to render the report: {error}")))
 }
 

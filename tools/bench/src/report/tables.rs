@@ -15,9 +15,9 @@ use crate::units::to_f64;
 const LISTED_PAUSES_MAX: usize = 5;
 
 #[derive(Clone, PartialEq, Serialize)]
-pub(super) struct RunName {
-    name: String,
-    pub(super) color: usize,
+pub(crate) struct RunName {
+    pub(crate) name: String,
+    pub(crate) color: usize,
 }
 
 impl RunName {
@@ -176,10 +176,10 @@ fn describe_environment(result: &RunResult) -> [String; 4] {
 
 /// Something that the reader must know to interpret some runs.
 #[derive(Serialize)]
-pub(super) struct Notice {
-    is_failure: bool,
-    text: String,
-    runs: Vec<String>,
+pub(crate) struct Notice {
+    pub(crate) is_failure: bool,
+    pub(crate) text: String,
+    pub(crate) runs: Vec<String>,
 }
 
 /// Returns the notices of all runs, with failures first. Runs with the same notice share it.

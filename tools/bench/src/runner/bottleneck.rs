@@ -7,8 +7,8 @@ use super::rate_search::SUSTAINED_FRACTION;
 use crate::units::{format_latency, to_f64};
 use crate::workload::{Acks, ProducerSpec, Workload};
 
-/// The utilization from which a generator thread counts as saturated.
-const SATURATED_UTILIZATION: f64 = 0.9;
+/// The utilization from which a thread counts as saturated.
+pub(crate) const SATURATED_UTILIZATION: f64 = 0.9;
 
 /// Requests count as waiting in the cluster if their median latency is at least this multiple of the lowest latency.
 const QUEUEING_FACTOR: f64 = 4.0;

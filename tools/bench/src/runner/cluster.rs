@@ -13,7 +13,7 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(60);
 const REPLICATION_FACTOR_MAX: u16 = 3;
 
 /// [`ByteLimit::Auto`] is the free space divided by this.
-const FREE_SPACE_DIVISOR: u64 = 5;
+pub(crate) const FREE_SPACE_DIVISOR: u64 = 5;
 /// The value of [`ByteLimit::Auto`] if no broker reports its free space, which requires Kafka 3.3 (KIP-827).
 const FALLBACK_BYTE_LIMIT: u64 = 10_000_000_000;
 

@@ -6,7 +6,7 @@ use std::num::NonZero;
 use crate::result::MachineInfo;
 
 /// Reads the description from `/proc`. What cannot be read stays empty.
-pub(super) fn describe() -> MachineInfo {
+pub(crate) fn describe() -> MachineInfo {
     let read = |path| fs::read_to_string(path).unwrap_or_default();
     let cpuinfo = read("/proc/cpuinfo");
     let meminfo = read("/proc/meminfo");

@@ -7,7 +7,7 @@ mod bottleneck;
 mod broker_usage;
 mod cluster;
 mod group;
-mod machine;
+pub(crate) mod machine;
 mod phase;
 mod rate_search;
 mod sampler;
@@ -21,7 +21,9 @@ use sakia_admin::format;
 use sakia_client::Bootstrap;
 use sakia_client::metrics::{MetricsSource, MissingReason};
 
+pub(crate) use self::bottleneck::SATURATED_UTILIZATION;
 use self::broker_usage::UsageMonitor;
+pub(crate) use self::cluster::FREE_SPACE_DIVISOR;
 use self::cluster::{Cluster, Topics};
 use self::group::Group;
 use self::phase::stream_summary;
@@ -43,6 +45,10 @@ const IDLE_PROBE_TIME: Duration = Duration::from_millis(200);
 
 /// A catch-up read that is shorter than this gets a warning.
 const CATCH_UP_TIME_MIN: Duration = Duration::from_millis(250);
+
+pub(crate) const INCOMPLETE_WARNING: &str = "The search is incomplete, so a steady rate above the result may exist.";
+pub(crate) const BYTE_LIMIT_WARNING: &str =
+    "The run ended early to protect the brokers' disks. Raise --max-bytes to let it write more.";
 
 #[derive(Clone, Debug)]
 pub struct RunOptions {
@@ -67,6 +73,8 @@ pub(crate) enum Event<'a> {
     /// This many bytes of the backlog have been written.
     Filled(u64),
     Sampled(&'a SeriesPoint),
+    /// The search has measured its upper bound.
+    UnthrottledMeasured,
     RateTried(&'a RateStep),
     /// The measurement has ended, and the requests in flight and the verification are being completed.
     Stopping,
@@ -283,6 +291,9 @@ fn find_max(
     result: &mut RunResult,
 ) -> Result<Measured, BenchError> {
     let unthrottled = sampler.measure()?;
+    if sampler.timeline.early_end.is_none() {
+        (sampler.observer)(Event::UnthrottledMeasured);
+    }
     let mut search = RateSearch::new(to_u64(unthrottled.phase.produced_per_second()), p99_limit);
     // A limit of the generator at the highest rate is also the upper bound of the search.
     let limits = bottleneck::warnings(sampler.workload, &unthrottled.phase, sampler.timeline.lowest_latency_us);
@@ -316,7 +327,7 @@ fn find_max(
     let limit = exact_duration(p99_limit);
     result.settings.insert("p99".to_owned(), limit.clone());
     if sampler.timeline.early_end.is_some() {
-        result.warnings.push("The search is incomplete, so a steady rate above the result may exist.".to_owned());
+        result.warnings.push(INCOMPLETE_WARNING.to_owned());
     } else if !has_steady_rate {
         result.warnings.push(format!("No rate met the p99 limit of {limit}. The summary shows the lowest rate tried."));
     } else if result.rate_steps.iter().all(|step| step.is_steady) {
@@ -326,7 +337,6 @@ fn find_max(
 }
 
 fn early_end_warnings(workload: &Workload, measured: &Measured, timeline: &Timeline) -> impl Iterator<Item = String> {
-    const DISK: &str = "The run ended early to protect the brokers' disks. Raise --max-bytes to let it write more.";
     const WARMUP: &str = "The run ended during the warm-up, so the summary shows the warm-up.";
     const SHORT: &str = "The consumers caught up too quickly for a precise measurement. Give them a larger backlog.";
     const EMPTY: &str = "The consumers read no records. Check that the topics have records, and that others write to \
@@ -334,7 +344,11 @@ fn early_end_warnings(workload: &Workload, measured: &Measured, timeline: &Timel
     let is_empty = workload.producer.is_none() && measured.phase.consumed.records == 0;
     let is_short = timeline.early_end == Some(EarlyEnd::CaughtUp) && measured.phase.elapsed < CATCH_UP_TIME_MIN;
     let is_disk_limit = timeline.early_end == Some(EarlyEnd::ByteLimit) && workload.max_bytes == ByteLimit::Auto;
-    let warnings =
-        [(is_disk_limit, DISK), (measured.is_warmup, WARMUP), (is_empty, EMPTY), (is_short && !is_empty, SHORT)];
+    let warnings = [
+        (is_disk_limit, BYTE_LIMIT_WARNING),
+        (measured.is_warmup, WARMUP),
+        (is_empty, EMPTY),
+        (is_short && !is_empty, SHORT),
+    ];
     warnings.into_iter().filter(|(applies, _)| *applies).map(|(_, warning)| warning.to_owned())
 }

@@ -66,8 +66,7 @@ impl Workload {
     }
 
     fn from_settings(settings: &Settings) -> Result<Self, BenchError> {
-        let has = |section| KEYS.iter().any(|key| key.section == section && settings.values.contains_key(key.name));
-        let mut draft = Draft::new(match (has(Section::Producers), has(Section::Consumers)) {
+        let mut draft = Draft::new(match (settings.has(Section::Producers), settings.has(Section::Consumers)) {
             (_, false) => Mode::Produce,
             (false, true) => Mode::Consume,
             (true, true) => Mode::EndToEnd,
@@ -97,6 +96,11 @@ impl Settings {
         self.values.entry(key.name).or_default().push(value);
     }
 
+    /// Returns whether a key of `section` is set.
+    pub(crate) fn has(&self, section: Section) -> bool {
+        KEYS.iter().any(|key| key.section == section && self.values.contains_key(key.name))
+    }
+
     /// Reads a bundled workload or, if none has this name, a workload file.
     pub(crate) fn load(name: &str) -> Result<Self, BenchError> {
         if let Ok(bundled) = bundled::find(name) {
@@ -109,7 +113,7 @@ impl Settings {
         Self::parse(name, &text)
     }
 
-    fn parse(file: &str, text: &str) -> Result<Self, BenchError> {
+    pub(crate) fn parse(file: &str, text: &str) -> Result<Self, BenchError> {
         let table: toml::Table = text.parse().map_err(|error: toml::de::Error| {
             let start = error.span().map_or(0, |span| span.start);
             let line = 1 + text.bytes().take(start).filter(|byte| *byte == b'\n').count();

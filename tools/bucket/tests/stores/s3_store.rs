@@ -153,6 +153,17 @@ fn multi_buffer_put_supports_ranged_gets() {
 }
 
 #[test]
+fn keys_with_reserved_characters_are_signed_and_stored_unchanged() {
+    let server = Server::new();
+    for store in [server.store(), s3::open(&server.express()).expect("threads should start")] {
+        let name = "p/a b+c%2F?d#é~*&=";
+        wait(store.put(put(name, &parts(), CreateOnly::Yes))).expect("created");
+        assert_eq!(wait(store.get(&key(name), 0..100_000)), Ok(parts()[0].clone()));
+        assert_eq!(wait(store.list("p/", None)).expect("listed").objects[0].key, key(name));
+    }
+}
+
+#[test]
 fn put_supports_checksum_and_signed_payload() {
     let server = Server::new();
     let mut config = server.config();
@@ -385,8 +396,8 @@ fn put_and_get_take_at_least_configured_latency() {
 #[test]
 fn express_session_is_reused_and_renewed_before_expiry() {
     let mut server = Server::new();
-    // Clients renew a session ten seconds before it expires.
-    server.start(Duration::from_millis(10_800), ([127, 0, 0, 1], 0).into());
+    // Clients renew a session a minute before it expires. They know the store's time to a second.
+    server.start(Duration::from_secs(63), ([127, 0, 0, 1], 0).into());
     let store = s3::open(&server.express()).expect("threads should start");
     wait(async {
         store.put(put("p/a", &parts(), CreateOnly::Yes)).await.expect("created");

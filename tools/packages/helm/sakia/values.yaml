@@ -72,9 +72,11 @@ brokers:
   # name, which resolves only inside Kubernetes.
   advertisedHost: ""
   # A broker sizes its shards and its memory budget for the limits. Without a limit, it assumes the whole machine.
+  # It pins its shards if the kubelet's static CPU manager gives it exclusive CPUs. For that, keep the requests equal to
+  # the limits, and ask for a whole number of at least 4 CPUs. See docs/operations/cpu-pinning.md.
   resources:
-    requests: {cpu: 2, memory: 4Gi}
-    limits: {cpu: 2, memory: 4Gi}
+    requests: {cpu: 4, memory: 4Gi}
+    limits: {cpu: 4, memory: 4Gi}
   storage:
     # The class must provide ext4 or XFS, and have `volumeBindingMode: WaitForFirstConsumer`.
     className: ""

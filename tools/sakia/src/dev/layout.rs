@@ -172,7 +172,7 @@ impl Layout {
         let url = self.storage_url();
         let partitions = self.partitions.to_string();
         let tier = url.replacen("/dev?", "/dev-tier?", 1);
-        let texts: [(&str, &str); 23] = [
+        let texts: [(&str, &str); 24] = [
             ("controller.quorum.voters", &voters),
             ("controller.listener.names", "CONTROLLER"),
             ("num.partitions", &partitions),
@@ -186,6 +186,7 @@ impl Layout {
             ("group.initial.rebalance.delay.ms", "0"),
             // The defaults assume that a broker has the machine to itself.
             ("shards", "1"),
+            ("shard.cpus", "none"),
             ("memory.budget.bytes", "1280MiB"),
             ("remote.wal.storage.url", &url),
             // Even a single record passes through the bucket, as in KIP-1176.

@@ -22,7 +22,7 @@ use std::{fs, thread};
 
 use clap::Args;
 use sakia_client::{Connector, Scraper};
-use sakia_config::{BrokerConfig, CpuLayout};
+use sakia_config::{BrokerConfig, CpuLayout, Neighbors};
 use sakia_io::DriverKind;
 use serde_json::json;
 
@@ -240,7 +240,8 @@ fn check_brokers(layout: &Layout, args: &DevArgs) -> Result<String, CliError> {
     let (config, _) = BrokerConfig::for_host(host::detect(), &texts).map_err(CliError::invalid)?;
     io_driver::select(&config)?;
     let (topology, allowed) = host::cpus(&host::read_file);
-    let cpus = CpuLayout::plan(&config, &topology, &allowed).map_err(CliError::invalid)?;
+    let neighbors = Neighbors { are_hidden: host::is_in_container(), has_broker: true };
+    let cpus = CpuLayout::plan(&config, &topology, &allowed, neighbors).map_err(CliError::invalid)?;
     Ok(banner::describe_shards(config.shards, &cpus))
 }
 

@@ -9,6 +9,7 @@ use super::*;
 /// The commands that never connect to a broker or controller. All others need the connection arguments.
 const OFFLINE: &[&str] = &[
     "bench report",
+    "bench sweep",
     "bench workloads",
     "bucket",
     "cluster restore",
@@ -30,7 +31,7 @@ const OFFLINE: &[&str] = &[
 /// with any other name needs `--yes`, so the author of a new command has to decide.
 const HARMLESS: &str = "add alter bucket bundle check claim clients completion consume create describe dev dump e2e \
     explain health list metrics model move-partition partitions produce report selftest server set settings shards \
-    show status use verify workloads";
+    show status sweep use verify workloads";
 
 /// Returns the commands without subcommands, by their path such as `topic create`.
 fn leaves() -> BTreeMap<String, Command> {

@@ -15,6 +15,8 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use java_properties::{LineContent, PropertiesIter};
+use sakia_bench::error::BenchError;
+use sakia_bench::sweep::{Host, HostSelection};
 use sakia_config::{BrokerConfig, ConfigProblem, Severity, check_config, check_keys};
 
 use crate::error::CliError;
@@ -57,6 +59,16 @@ impl ConfigArgs {
         }
         let resolution = providers::resolve(&mut sources.properties, &variables);
         Ok((sources, resolution))
+    }
+}
+
+impl HostSelection for ConfigArgs {
+    fn inspect(&self) -> Result<Host, BenchError> {
+        let properties =
+            read(self.config.as_deref(), &self.overrides).map_err(|error| BenchError::invalid(error.to_string()))?;
+        let config_variables = variables().into_iter().map(|(name, _)| name).filter(|name| is_config(name)).collect();
+        let (topology, allowed) = host::cpus(&host::read_file);
+        Ok(Host { cpus: topology.restricted_to(&allowed), resources: host::detect(), properties, config_variables })
     }
 }
 

@@ -10,6 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use sakia_io::{random_u64, sleep};
 use sakia_remote::key::{ObjectKey, normalize_prefix};
+use sakia_remote::limits::{TIER_PART_BYTES, TYPICAL_OBJECT_BYTES};
 use sakia_remote::request::{CreateOnly, Put, StoreError};
 use sakia_store::conformance::{Check, ConformanceSuite};
 use sakia_store::open::{OpenError, open};
@@ -24,7 +25,7 @@ use crate::properties::variables;
 use crate::store::{TOOL_ATTEMPT_TIMEOUT, block_on_shard};
 
 /// The object sizes of a lightly loaded broker, of a busy broker, and of tiered storage.
-const TYPICAL_OBJECT_BYTES: [usize; 3] = [16 << 10, 512 << 10, sakia_remote::limits::TIER_PART_BYTES];
+const OBJECT_SIZES: [usize; 3] = [16 << 10, TYPICAL_OBJECT_BYTES, TIER_PART_BYTES];
 
 /// The bounds of one measurement, which limit the cost of a run.
 const OBJECTS_MAX: u64 = 2048;
@@ -165,7 +166,7 @@ impl BucketTest {
     }
 
     async fn measure_speed(&self, scenario: &Scenario, result: &mut BucketResult) -> Result<(), StoreError> {
-        let sizes: BTreeSet<usize> = TYPICAL_OBJECT_BYTES.into_iter().chain([scenario.object_bytes()]).collect();
+        let sizes: BTreeSet<usize> = OBJECT_SIZES.into_iter().chain([scenario.object_bytes()]).collect();
         for object_bytes in sizes.into_iter().take_while(|_| !self.limit.is_interrupted()) {
             let (puts, gets) = self.put_and_get(object_bytes, 1).await?;
             let put = Latency::of(puts.latencies);
@@ -173,7 +174,7 @@ impl BucketTest {
             result.latencies.push(ObjectLatency { object_bytes, put, get });
         }
         if !self.limit.is_interrupted() {
-            let object_bytes = scenario.wal.upload_bytes;
+            let object_bytes = scenario.object_bytes().max(TYPICAL_OBJECT_BYTES);
             let requests_in_flight = scenario.wal.max_puts_in_flight;
             let (puts, gets) = self.put_and_get(object_bytes, requests_in_flight).await?;
             result.throughput = Some(BucketThroughput {

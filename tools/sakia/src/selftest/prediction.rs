@@ -214,7 +214,9 @@ mod tests {
     #[test]
     fn object_size_follows_the_interval_the_size_limit_and_the_put_rate_limit() {
         assert_eq!(scenario(30, &[]).object_bytes(), 300_000);
-        assert_eq!(scenario(300, &[]).object_bytes(), 512 << 10);
+        assert_eq!(scenario(300, &[]).object_bytes(), 3_000_000);
+        let size_limit = ("remote.wal.log.manager.combiner.task.upload.bytes", "524288");
+        assert_eq!(scenario(300, &[size_limit]).object_bytes(), 512 << 10);
         // Hedged requests use 2% of the limit.
         assert_eq!(scenario(30, &[("remote.wal.put.rate.max", "20")]).object_bytes(), 1_530_000);
         assert_eq!(scenario(1, &[("remote.wal.put.rate.max", "1")]).object_bytes(), 250_000);

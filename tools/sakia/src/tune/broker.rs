@@ -1,12 +1,11 @@
 //! Works out how a broker should run on the host, with the code that the broker itself uses at startup.
 //!
-//! The recommendation is for a host that the broker has to itself: the broker's defaults, and pinned shards if that
-//! leaves CPUs for its other threads. A setting in the config file takes precedence, because only the operator knows
-//! what else runs on the host.
+//! The recommendation is what the broker chooses by itself if no other broker runs on the host. A broker that runs now
+//! is not counted, because it is probably the one that is being tuned. A setting in the config file takes precedence.
 
 use std::path::{Path, PathBuf};
 
-use sakia_config::{BrokerConfig, CpuLayout, CpuList, CpuTopology, HostResources, IoDriverChoice, ProcessRole};
+use sakia_config::{BrokerConfig, CpuLayout, CpuTopology, HostResources, IoDriverChoice, Neighbors, ProcessRole};
 
 use super::root::Root;
 use crate::error::CliError;
@@ -52,17 +51,13 @@ impl BrokerPlan {
         };
 
         let has_config_file = configured.is_some();
-        let mut properties = configured.unwrap_or_else(assumed_broker);
-        let is_pinning_configured = properties.contains_key("shard.cpus");
-        properties.entry("shard.cpus".to_owned()).or_insert_with(|| "auto".to_owned());
+        let properties = configured.unwrap_or_else(assumed_broker);
         let (config, _) = BrokerConfig::for_host(host, &properties).map_err(CliError::invalid)?;
         if !config.has_role(ProcessRole::Broker) {
             return Err(CliError::invalid("--config must be a broker's file; for a controller, use --log-dir"));
         }
-        let mut layout = CpuLayout::plan(&config, &topology, &allowed).map_err(CliError::invalid)?;
-        if !is_pinning_configured && layout.other_threads.iter().any(|cpu| layout.shards.contains(cpu)) {
-            layout.shards = CpuList::default();
-        }
+        let neighbors = Neighbors { are_hidden: root.is_this_machine() && host::is_in_container(), has_broker: false };
+        let layout = CpuLayout::plan(&config, &topology, &allowed, neighbors).map_err(CliError::invalid)?;
 
         let mut recommended = Properties::new();
         if memory_bytes.is_some() {
@@ -71,6 +66,7 @@ impl BrokerPlan {
                 let cpus = if layout.shards.is_empty() { "none".to_owned() } else { layout.shards.to_string() };
                 recommended.insert("shards".to_owned(), config.shards.to_string());
                 recommended.insert("shard.cpus".to_owned(), cpus);
+                recommended.extend(layout.combiner.map(|cpu| ("combiner.cpu".to_owned(), cpu.to_string())));
             }
         }
         let log_dirs = if has_config_file { config.log_dirs } else { Vec::new() };

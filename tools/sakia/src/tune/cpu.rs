@@ -28,6 +28,9 @@ pub(super) fn check_topology(plan: &BrokerPlan) -> Finding {
     if plan.usable_cpus < topology.cpus().len() {
         observed += &format!("; the affinity mask or the cgroup's quota allows {}", plan.usable_cpus);
     }
+    if let Some(reason) = plan.layout.unpinned_reason {
+        observed += &format!("; the shards are not pinned, because {reason}");
+    }
     let warnings: Vec<String> = plan.layout.warnings.iter().map(ToString::to_string).collect();
     if warnings.is_empty() {
         return TOPOLOGY.finding(Status::Ok, observed);

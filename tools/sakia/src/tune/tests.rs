@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use clap::Parser;
-use sakia_config::{BrokerConfig, CpuLayout, CpuList, HostResources};
+use sakia_config::{BrokerConfig, CpuLayout, CpuList, HostResources, Neighbors};
 
 use super::finding::Status;
 use super::state::WriteResult;
@@ -217,7 +217,10 @@ fn two_socket_host_is_inspected_without_changing_it() {
     ];
     assert_eq!(inspection.summary(), expected);
     assert!(inspection.fix("locked-memory-limit").contains("LimitMEMLOCK=32M"), "64 rings take more than 8 MiB");
-    assert_eq!(inspection.settings(), "memory.budget.bytes=128897MiB\nshard.cpus=0-63\nshards=64\n");
+    assert_eq!(
+        inspection.settings(),
+        "combiner.cpu=127\nmemory.budget.bytes=128897MiB\nshard.cpus=0-62,64\nshards=64\n"
+    );
     assert!(tree.snapshot() == before && !tree.path(STATE_FILE).parent().unwrap().exists());
 }
 
@@ -226,7 +229,8 @@ fn recorded_virtual_machine_is_inspected() {
     let inspection = Tree::new(VIRTUAL_MACHINE).inspect(&["--log-dir", "/var/lib/sakia"]);
     let expected = [
         "Ok io-uring: Linux 7.3 does not disable io_uring; not tested because of --root",
-        "Ok cpu-topology: 2 CPUs, 2 cores, 1 package, 1 NUMA node",
+        "Ok cpu-topology: 2 CPUs, 2 cores, 1 package, 1 NUMA node; the shards are not pinned, because the broker has \
+         fewer than 4 CPUs, which its threads use best by sharing them",
         "Unknown cpu-governor: the kernel does not control the frequency, as in most virtual machines",
         "Ok huge-pages: madvise (enabled)",
         "ShouldChange huge-page-defrag: madvise (defrag)",
@@ -243,7 +247,7 @@ fn recorded_virtual_machine_is_inspected() {
 }
 
 #[test]
-fn broker_accepts_the_recommended_settings_without_warnings() {
+fn recommended_settings_give_the_default_layout_without_warnings() {
     for description in [TWO_SOCKET, VIRTUAL_MACHINE] {
         let tree = Tree::new(description);
         let root = tree.root();
@@ -255,7 +259,9 @@ fn broker_accepts_the_recommended_settings_without_warnings() {
         let (config, ignored) = BrokerConfig::for_host(resources, &properties).unwrap();
         assert!(ignored.is_empty());
         assert_eq!(config.memory.budget_bytes >> 20, (resources.memory_bytes / 4) >> 20);
-        assert_eq!(CpuLayout::plan(&config, &topology, &allowed).unwrap().warnings, []);
+        let plan = |config| CpuLayout::plan(config, &topology, &allowed, Neighbors::default()).unwrap();
+        let (defaults, _) = BrokerConfig::for_host(resources, &broker::assumed_broker()).unwrap();
+        assert_eq!(plan(&config), CpuLayout { unpinned_reason: None, warnings: Vec::new(), ..plan(&defaults) });
     }
 }
 
@@ -264,7 +270,10 @@ fn config_file_supplies_the_log_directories_and_keeps_its_settings() {
     let tree = Tree::new(TWO_SOCKET);
     let inspect = |settings: &str| tree.inspect(&["--config", &tree.config(settings)]);
     let inspection = inspect("shards=8\nmemory.budget.bytes=16GiB\n");
-    assert_eq!(inspection.settings(), "memory.budget.bytes=16384MiB\nshard.cpus=0-3,32-35\nshards=8\n");
+    assert_eq!(
+        inspection.settings(),
+        "combiner.cpu=127\nmemory.budget.bytes=16384MiB\nshard.cpus=0-3,32-35\nshards=8\n"
+    );
     assert!(inspection.first("file-system").observed.ends_with("/mnt/raid)"));
     assert_eq!(inspection.first("locked-memory-limit").status, Status::Ok);
     assert!(inspect("shard.cpus=0,64\n").fix("cpu-topology").contains("share a physical core"));
@@ -334,7 +343,7 @@ fn irqs_are_left_to_irqbalance_and_to_the_kernel() {
     let tree = Tree::new(TWO_SOCKET);
     let inspect = || tree.inspect(&["--log-dir", "/mnt/ssd"]);
     tree.add("/proc/911/comm = irqbalance");
-    assert!(inspect().fix("irq-affinity").contains("IRQBALANCE_BANNED_CPULIST=0-63"));
+    assert!(inspect().fix("irq-affinity").contains("IRQBALANCE_BANNED_CPULIST=0-62,64"));
     assert_eq!(inspect().first("irq-affinity").changes, []);
     tree.add(&format!("read-only {AHCI_AFFINITY} = 0-31,64-95"));
     assert_eq!(inspect().first("irq-affinity").observed, "the kernel manages the IRQs of sda (1 in all)");
@@ -383,7 +392,7 @@ fn repeated_apply_keeps_the_original_values() {
     tree.apply();
     assert_eq!(
         [GOVERNOR, HUGE_PAGES, AHCI_AFFINITY].map(|path| tree.setting(path)),
-        ["performance", "madvise", "64-95"]
+        ["performance", "madvise", "65-95"]
     );
     assert!(tree.apply().applied.unwrap().writes.is_empty());
     tree.revert();

@@ -50,9 +50,9 @@ fn objects_are_cut_by_the_settings_of_the_broker() {
         let estimate: Value = serde_json::from_slice(&output.stdout).expect("JSON");
         format!("{:.0} {}", estimate["objects_per_second"].as_f64().expect("a number"), estimate["object_cut"])
     };
-    assert_eq!(objects(&[]), r#"800 "size""#);
-    assert_eq!(objects(&["--upload-bytes", "8MiB"]), r#"100 "interval""#);
-    assert_eq!(objects(&["--put-rate-max", "204"]), r#"200 "put_limit""#);
+    assert_eq!(objects(&[]), r#"100 "interval""#);
+    assert_eq!(objects(&["--upload-bytes", "512KiB"]), r#"800 "size""#);
+    assert_eq!(objects(&["--upload-bytes", "512KiB", "--put-rate-max", "204"]), r#"200 "put_limit""#);
     assert!(model(&["--kip"]).status.success());
 }
 

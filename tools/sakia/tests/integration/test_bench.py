@@ -220,3 +220,28 @@ def test_verify_passes_across_the_crash_of_a_leader(sandbox, cluster):
     assert result["brokers"]["cpu_seconds"] > 0 and any("CPU time" in warning for warning in result["warnings"])
     wait_until_created_topics_are_deleted(cluster)
     cluster.restart(leader)
+
+
+def test_sweep_prints_the_finished_trials_and_cleans_up_after_ctrl_c(sandbox):
+    drive = sandbox.path / "drive"
+    drive.mkdir()
+    (drive / "other").touch()
+    result_path = sandbox.path / "sweep.json"
+    report = sandbox.path / "sweep.html"
+    options = ("--log-dirs", drive, "--p99", "5s", "--shards", 1, "--store-threads", 1, "--budget", "36s")
+    with result_path.open("w") as output:
+        command = [binary("sakia"), "bench", "sweep", *options, *SMALL_WINDOW, "--json", "--report", report]
+        process = sandbox.spawn("sweep", command, stdout=output)
+
+    def second_broker_has_data():
+        process.assert_running()
+        return re.search(r"trial 1 of 2 .*: (≥ )?[\d.]+ .?B/s\n", process.log()) and list(drive.glob("*/data/*"))
+
+    wait_for("the second trial", second_broker_has_data, 60)
+    assert process.stop(signal.SIGINT, 60) == 0, process.log()
+    result = json.loads(result_path.read_text())
+    (trial,) = result["trials"]
+    assert result["interrupted"] and result["best"] == 0 and trial["busiest_thread"]
+    assert trial["properties"] == {"shards": "1", "shard.cpus": "none", "remote.wal.store.threads": "1"}
+    assert "Throughput against shards" in report.read_text()
+    assert [path.name for path in drive.iterdir()] == ["other"]

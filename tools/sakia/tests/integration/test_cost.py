@@ -62,6 +62,7 @@ def assert_model_matches_ledger(cluster, config, batch, count, before_each, tole
 def test_model_bill_and_missing_broker(sandbox):
     # With the longest interval, the size cuts the objects even on a slow machine.
     config = NO_FALLBACK | {INTERVAL: 1_000, "remote.wal.price.list": "auto", "backup.interval.ms": 0}
+    config["remote.wal.log.manager.combiner.task.upload.bytes"] = UPLOAD_BYTES
     cluster, batch, count = start(sandbox, config), batch_of(100_000), 180
 
     def wait_for_due_uploads(number, _, uploaded):

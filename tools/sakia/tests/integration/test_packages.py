@@ -120,7 +120,7 @@ def test_single_node_and_tools_run_under_the_seccomp_profile(sandbox):
 @pytest.mark.full
 @pytest.mark.parametrize("driver", ["io_uring", "epoll"])
 def test_development_cluster_runs_under_the_seccomp_profile(sandbox, driver):
-    overrides = ["--override", f"io.driver={driver}", "--override", "shard.cpus=auto"]
+    overrides = ["--override", f"io.driver={driver}", "--override", "shard.cpus=dedicated"]
     dev = ContainerHost(sandbox, ["dev"]).start("dev", ["dev", *overrides])
     wait_until_succeeds(dev, "sakia", "cluster", "health")
     produce(dev)

@@ -6,7 +6,7 @@ import pathlib
 import pytest
 
 from support import messages
-from support.cluster import CommandError, ServerCluster
+from support.cluster import START_TIMEOUT, CommandError, ServerCluster
 from support.environment import missing_prerequisite
 from support.protocol import batches
 from support.wait import wait_for
@@ -33,13 +33,14 @@ def test_layout_is_applied_logged_and_shown(sandbox):
     cluster = ServerCluster(sandbox, {"memory.budget.bytes": "256MiB"})
     cluster.start(3)
     cluster.start(1, {"shards": "auto", "shard.cpus": f"{cpu}-{cpu}"})
-    cluster.start(2, {"shards": 2})
+    wait_for("broker 1 to claim its CPUs", lambda: messages.SHARDS_PINNED in cluster.log(1), START_TIMEOUT)
+    cluster.start(2, {"shards": 2, "shard.cpus": "auto"})
     cluster.wait_until_ready()
     with cluster.connect() as client:
         client.create_topic_and_wait("orders", [[1, 2]] * PARTITIONS)
         assert client.produce("orders", batches.valid_batch())["error"] == 0
 
-    assert messages.SHARDS_PINNED in cluster.log(1) and f"shard_cpus={cpu} " in cluster.log(1)
+    assert f"shard_cpus={cpu} " in cluster.log(1)
     assert messages.SHARDS_NOT_PINNED in cluster.log(2)
     threads = thread_cpus(cluster.pid(1))
     assert ("shard-0", {cpu}) in threads

@@ -162,6 +162,10 @@ fn put_responses_are_classified() {
         (error("501 N", "", "NotImplemented"), "Rejected"),
         ("HTTP/1.1 garbage\r\n\r\n".to_owned(), "Unknown"),
         (String::new(), "Unknown"),
+        (error("200 OK", "", "InternalError"), "Unknown"),
+        (response("200 OK", "", "<Error xmlns=\"s3\"><Code>SlowDown</Code></Error>"), "Transient"),
+        ("HTTP/1.1 400 B\r\ncontent-length: 100\r\n\r\n<?xml".to_owned(), "Unknown"),
+        ("HTTP/1.1 200 OK\r\ncontent-length: 100\r\n\r\n<?xml".to_owned(), "Unknown"),
     ];
     for (canned, expected) in cases {
         let server = MockServer::new(vec![canned.clone()]);
@@ -282,6 +286,33 @@ fn clock_skew_is_corrected_after_one_rejection() {
     wait(store.put(put())).expect("signed with the store's time");
     let received = server.requests();
     assert!(received[1].contains("x-amz-date: 20350101t"), "{}", received[1]);
+}
+
+#[test]
+fn implausible_time_of_the_store_is_ignored() {
+    let skewed = error("403 F", "connection: close\r\ndate: Fri, 31 Dec 9999 23:59:59 GMT\r\n", "RequestTimeTooSkewed");
+    let server = MockServer::new(vec![skewed]);
+    let store = server.store();
+    for _ in 0..2 {
+        assert!(matches!(wait(store.put(put())), Err(StoreError::Transient { .. })));
+    }
+    assert!(server.requests()[1].contains("x-amz-date: 2"));
+}
+
+#[test]
+fn redirect_is_not_followed() {
+    let elsewhere = MockServer::new(vec![response("200 OK", "", BODY)]);
+    let location = format!("connection: close\r\nlocation: http://{}/bucket/p/a\r\n", elsewhere.address);
+    for status in ["301 M", "307 T"] {
+        let store = MockServer::new(vec![response(status, &location, "")]).store();
+        for result in [wait(store.put(put())), wait(store.get(&ObjectKey::new("p/a"), 2..6)).map(drop)] {
+            assert!(
+                matches!(&result, Err(StoreError::Rejected { reason }) if reason.contains("`region`")),
+                "{result:?}"
+            );
+        }
+    }
+    assert!(elsewhere.requests().is_empty());
 }
 
 #[test]

@@ -124,6 +124,10 @@ sakia/{{ .Release.Namespace }}/{{ .Release.Name }}
     "transaction.state.log.replication.factor" $replicas
     "transaction.state.log.min.isr" $minIsr
   ) -}}
+  {{- /* A pod without a CPU limit runs in the kubelet's shared pool, which looks like an exclusive cpuset to it. */ -}}
+  {{- if not (($values.brokers.resources).limits).cpu -}}
+    {{- $_ := set $config "shard.cpus" "none" -}}
+  {{- end -}}
   {{- if $walUrl -}}
     {{- $_ := set $config "remote.wal.storage.url" $walUrl -}}
   {{- end -}}

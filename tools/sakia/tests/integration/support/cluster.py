@@ -351,6 +351,8 @@ class ServerCluster(Cluster):
             "transaction.state.log.replication.factor": 2,
             "transaction.state.log.min.isr": 1,
             "broker.session.timeout.ms": 3000,
+            # The brokers share the machine with each other, with the clients and with other tests.
+            **({"shard.cpus": "none"} if role == "broker" else {}),
             **self.config,
         }
 

@@ -14,7 +14,7 @@ FOREIGN_CLUSTER_PATTERN = r"refused|another cluster"
 # Broker log: startup
 EPOLL_FALLBACK = "falling back to the slower epoll driver"
 SHARDS_PINNED = "shards are pinned to"
-SHARDS_NOT_PINNED = "shards are not pinned"
+SHARDS_NOT_PINNED = "shards are not pinned to CPUs, because"
 
 # Broker log: connections
 BAD_CONNECTION_CLOSED = "closed a connection"

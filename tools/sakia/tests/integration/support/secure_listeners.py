@@ -121,4 +121,5 @@ class SecureNode(ServerCluster):
             "offsets.topic.replication.factor": 1,
             "default.replication.factor": 1,
             "shards": 1,
+            "shard.cpus": "none",
         }

@@ -1,0 +1,123 @@
+//! The `reads` scenario: measures a catch-up from the disk, five groups that read the tail, and the latency of a
+//! producer and a tailing consumer with and without a catch-up beside them.
+//!
+//! The broker has one CPU. Its tail memory is a small part of the backlog, so a catch-up reads nearly all of it from
+//! the disk, also when it is repeated.
+
+use std::thread;
+
+use sakia_bench::error::BenchError;
+use sakia_bench::result::{RunResult, StreamSummary};
+use sakia_bench::workload::Workload;
+
+use crate::cluster::{Cluster, ClusterSpec, Product, Topic};
+use crate::cpu::{CpuSets, deprioritize_this_thread, pin_this_process};
+use crate::metrics::Metrics;
+use crate::options::Options;
+use crate::results::Target::AtMost;
+use crate::results::{latency_ms, mb_per_cpu_second, mb_per_second, median_by, megabytes, p99_ms, print_run};
+use crate::runner::{Trial, fill, measure, measure_beside, repeat_until, run_options, run_trials, workload};
+
+const GROUPS: usize = 5;
+const BROKER_CONFIGS: &[&str] =
+    &["memory.tail.bytes=134217728", "offsets.topic.replication.factor=1", "group.initial.rebalance.delay.ms=0"];
+
+pub(crate) fn run(options: &Options) -> Result<Vec<RunResult>, BenchError> {
+    let cpus = CpuSets::detect()?;
+    pin_this_process(&cpus.others)?;
+    let spec = ClusterSpec { pinning: Some(cpus), ..ClusterSpec::without_bucket(Product::Sakia, 1, BROKER_CONFIGS) };
+    let mut cluster = Cluster::start(&spec, options)?;
+    let backlog = fill(&mut cluster, &workload("catch-up-fill", options)?)?;
+    let mut runs = vec![catch_up(&mut cluster, &backlog, options)?];
+    runs.push(read_tail_with_groups(&mut cluster, options)?);
+    runs.extend(produce_beside_catch_up(&mut cluster, &backlog, options)?);
+    Ok(runs)
+}
+
+fn catch_up(cluster: &mut Cluster, backlog: &Topic, options: &Options) -> Result<RunResult, BenchError> {
+    let reader = workload("catch-up", options)?;
+    let mut turns = Vec::new();
+    for _ in 0..options.full_or_quick(5, 1) {
+        cluster.settle()?;
+        let before = Metrics::read(&cluster.brokers)?;
+        let run = measure(cluster, "Catch-up reads", &reader, backlog)?;
+        turns.push((run, Metrics::read(&cluster.brokers)?.since(&before)));
+    }
+    let (run, metrics) = median_by(turns, |(run, _)| mb_per_second(run));
+    print_run(&run);
+    // The load generator measures no latency without a producer. Nearly all requests of this run are fetches.
+    let p99 = metrics.quantile_ms("kafka_network_requestmetrics_totaltime_seconds", 0.99);
+    let disk_percent = metrics.get("sakia_read_cache_disk_bytes_total") / 1e6 / megabytes(&run) * 100.0;
+    println!(
+        "    {:.2} CPU seconds per GB, {disk_percent:.0} % from the disk, p99 of the broker's request time {p99:.1} ms",
+        1000.0 / mb_per_cpu_second(&run)
+    );
+    Ok(run)
+}
+
+/// Returns a run with the throughput of all groups, and the latency of the one that runs with the producer.
+fn read_tail_with_groups(cluster: &mut Cluster, options: &Options) -> Result<RunResult, BenchError> {
+    let load = workload("tailing-group", options)?;
+    let topic = cluster.create_topic_for(&load, &[])?;
+    let mut readers = Vec::new();
+    for number in 1..GROUPS {
+        let mut reader = Workload { producer: None, ..load.clone() };
+        reader.consumer.as_mut().expect("the workload has consumers").group = Some(format!("reader-{number}"));
+        readers.push(run_options(cluster, &reader, &topic));
+    }
+    cluster.settle()?;
+    let run = thread::scope(|scope| {
+        let threads: Vec<_> =
+            readers.iter().map(|reader| scope.spawn(|| sakia_bench::run(reader, &mut |_| {}))).collect();
+        let mut run = measure(cluster, &format!("{GROUPS} groups read the tail"), &load, &topic)?;
+        let total = run.consume.get_or_insert_default();
+        for thread in threads {
+            let group = thread.join().expect("a reader does not panic")?.consume.unwrap_or_default();
+            add_throughput(total, &group);
+        }
+        Ok::<_, BenchError>(run)
+    })?;
+    cluster.delete_topic(&topic)?;
+    print_run(&run);
+    println!("    {:.2} CPU seconds per GB read, including the writes", 1000.0 / mb_per_cpu_second(&run));
+    Ok(run)
+}
+
+fn add_throughput(total: &mut StreamSummary, part: &StreamSummary) {
+    total.records += part.records;
+    total.bytes += part.bytes;
+    total.records_per_second += part.records_per_second;
+    total.bytes_per_second += part.bytes_per_second;
+}
+
+/// Returns the median runs without and with a catch-up.
+fn produce_beside_catch_up(
+    cluster: &mut Cluster,
+    backlog: &Topic,
+    options: &Options,
+) -> Result<[RunResult; 2], BenchError> {
+    let load = workload("latency", options)?;
+    let topic = cluster.create_topic_for(&load, &[])?;
+    let reader = run_options(cluster, &workload("catch-up", options)?, backlog);
+    let producer_p99_ms = |run: &RunResult| latency_ms(run.produce.as_ref(), |latency| latency.p99_us);
+    let mut passes = Vec::new();
+    let (medians, increase) = run_trials(options.full_or_quick(7, 1), producer_p99_ms, |trial| match trial {
+        Trial::Control(_) => measure(cluster, "Latency at 20 MB per second / alone", &load, &topic),
+        Trial::Test => {
+            measure_beside(cluster, "Latency at 20 MB per second / beside a catch-up", &load, &topic, |stop| {
+                // The reader can saturate the CPU that it shares with the clients whose latency is measured.
+                deprioritize_this_thread()?;
+                passes.extend(repeat_until(&reader, stop)?);
+                Ok(())
+            })
+        }
+    })?;
+    for run in &medians {
+        println!("{:<58} producer p99 {:.2} ms, consumer p99 {:.2} ms", run.label, producer_p99_ms(run), p99_ms(run));
+    }
+    let read_mb: f64 = passes.iter().map(megabytes).sum();
+    let read_seconds: f64 = passes.iter().map(|pass| pass.duration_seconds).sum();
+    println!("    the catch-up read {:.0} MB/s", read_mb / read_seconds);
+    AtMost(10.0).print("increase of the producer's p99, beyond the noise", increase * 100.0, "%");
+    Ok(medians)
+}

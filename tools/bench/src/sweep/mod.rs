@@ -1,0 +1,181 @@
+//! `sakia bench sweep`: finds the best shard count, pinning and store threads for this host by measurement.
+//!
+//! - `plan` chooses the combinations, divides the CPUs, and fits the trials into the time and the disk space.
+//! - `trial` measures one combination with the rate search of `--find-max`. `broker` runs its processes in the
+//!   directories and the bucket prefix of `scratch`, and `threads` finds the thread that saturated.
+//! - `result` chooses the best trial and formats the summary, and `report` writes the HTML page.
+//!
+//! A sweep writes and deletes only below names that it has created, and its brokers never join or read another cluster.
+
+mod broker;
+mod plan;
+mod report;
+mod result;
+mod scratch;
+mod threads;
+mod trial;
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::PathBuf;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use clap::builder::{PossibleValuesParser, RangedU64ValueParser, TypedValueParser};
+use clap::{Arg, Args};
+use sakia_admin::format::{self, quantity};
+use sakia_admin::parse;
+use sakia_config::{CpuTopology, HostResources};
+
+use self::broker::Bucket;
+use self::plan::Plan;
+use self::result::SweepResult;
+use crate::cli::progress::Progress;
+use crate::cli::{Print, check_writable, options};
+use crate::error::BenchError;
+use crate::interrupt::watch_signals;
+use crate::settings::{Mode, Settings};
+
+pub(crate) const EXAMPLES: &str = "\
+Each trial runs a broker in new subdirectories of --log-dirs, and deletes them afterwards. The sweep
+chooses the rate, the duration and the replication factor, whatever the workload file says.
+
+Examples:
+  # Find the best shard count and pinning for two drives.
+  sakia bench sweep --log-dirs /mnt/a,/mnt/b --p99 20ms
+  # Upload to a bucket, which adds the store threads to the search.
+  sakia bench sweep --log-dirs /mnt/a --p99 100ms --bucket s3://my-wal/scratch --report sweep.html
+  # Compare two shard counts under a bundled workload.
+  sakia bench sweep --log-dirs /mnt/a --p99 50ms --shards 4,8 --pinning on --budget 2m \\
+      --workload omb-100-partitions";
+
+type Properties = BTreeMap<String, String>;
+
+/// This machine, and the broker config that the user has given.
+pub struct Host {
+    /// The CPUs in the affinity mask of this process.
+    pub cpus: CpuTopology,
+    pub resources: HostResources,
+    pub properties: Properties,
+    /// The environment variables that would configure a broker. `properties` already has their values.
+    pub config_variables: Vec<String>,
+}
+
+/// The arguments that configure a broker. The binary supplies those of `sakia server`.
+pub trait HostSelection: Args {
+    /// Inspects the machine, and reads the config that the arguments name.
+    ///
+    /// # Errors
+    /// [`BenchError::Invalid`] if the config is unreadable or invalid.
+    fn inspect(&self) -> Result<Host, BenchError>;
+}
+
+/// The arguments of `sakia bench sweep`, apart from the broker's config.
+#[derive(Args)]
+pub struct SweepArgs {
+    /// Existing directories on the drives to measure, one per drive
+    #[arg(long, value_name = "DIR,…", value_delimiter = ',', required = true)]
+    log_dirs: Vec<PathBuf>,
+    /// Limit on the p99 latency: of producing, or from end to end if the workload has consumers
+    #[arg(long, value_name = "TIME", value_parser = parse::duration)]
+    p99: Duration,
+    /// Workload file in TOML, or the name of a bundled workload; options override its keys
+    #[arg(short, long, value_name = "FILE|NAME")]
+    workload: Option<String>,
+    /// Shard counts to try [default: up to five that suit the CPUs]
+    #[arg(long, value_name = "N,…", value_delimiter = ',')]
+    #[arg(value_parser = RangedU64ValueParser::<usize>::new().range(1..=64))]
+    shards: Vec<usize>,
+    /// Whether to pin the shards and the combiner to CPUs
+    #[arg(long, value_name = "on|off,…", value_delimiter = ',', default_value = "off,on")]
+    #[arg(value_parser = PossibleValuesParser::new(["on", "off"]).map(|value| value == "on"))]
+    pinning: Vec<bool>,
+    /// Store thread counts to try; without --bucket, this selects the bundled bucket [default: two that suit the CPUs]
+    #[arg(long, value_name = "N,…", value_delimiter = ',')]
+    #[arg(value_parser = RangedU64ValueParser::<usize>::new().range(1..=16))]
+    store_threads: Vec<usize>,
+    /// Upload every record to a temporary prefix below this URL, or to a local `sakia bucket` [default: no uploads]
+    #[arg(long, value_name = "URL|bundled")]
+    bucket: Option<String>,
+    /// Time limit for all trials together; a longer one measures each rate for longer
+    #[arg(long, value_name = "TIME", default_value = "10m", value_parser = parse::duration)]
+    budget: Duration,
+    /// Write an HTML report to this file
+    #[arg(long, value_name = "FILE")]
+    report: Option<PathBuf>,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    settings: Settings,
+}
+
+/// Returns the options for those settings of a workload that a sweep leaves to the user.
+pub(crate) fn workload_options() -> Vec<Arg> {
+    const EXCLUDED: &str = "duration warmup verify topic client-rack replication-factor rate rack-aware";
+    let mut options = options::for_mode(Mode::Produce);
+    options.retain(|option| !EXCLUDED.split(' ').any(|name| option.get_id() == name));
+    options.extend(options::for_mode(Mode::EndToEnd).into_iter().filter(|option| option.get_id() == "consumers"));
+    let with_help = |option: Arg| match option.get_id().as_str() {
+        "threads" => option.help("Threads that generate load [default: one per CPU of the load generator]"),
+        "partitions" => option.help("Partitions per topic [default: 4 per shard of the largest trial, at least 12]"),
+        "connections" => option.help("Number of producers [default: 2 per shard of the largest trial, at least 4]"),
+        "consumers" => option.help("Number of consumers that share the partitions [default: none]"),
+        _ => option,
+    };
+    options.into_iter().map(with_help).collect()
+}
+
+/// Runs a sweep and prints its result.
+///
+/// # Errors
+/// [`BenchError::Invalid`] if the sweep cannot start, and [`BenchError::Failed`] if no trial finds a rate.
+pub(crate) fn run(args: &SweepArgs, host: Host, print: Print) -> Result<(), BenchError> {
+    let started = Instant::now();
+    args.report.as_deref().map(|path| check_writable("--report", path)).transpose()?;
+    crate::load::check_io_uring()?;
+    let plan = Plan::new(args, host, scratch::least_free_bytes(&args.log_dirs)?)?;
+    let bucket = Bucket::open(args)?;
+    let mut result = SweepResult::new(&plan, &bucket);
+    let interrupt = watch_signals().map_err(|error| BenchError::with_context("failed to handle signals", error))?;
+
+    let mut progress = Progress::new(Some(args.budget));
+    let count = plan.combinations.len();
+    let step = format::duration(plan.workload.warmup + plan.workload.duration);
+    progress.print(&format!("{} on {}, {step} per rate\n", quantity(count, "trial"), plan.host.cpus));
+    for (index, combination) in plan.combinations.iter().enumerate() {
+        // The time that a trial does not need goes to the later ones.
+        let remaining = args.budget.saturating_sub(started.elapsed());
+        let deadline = Instant::now() + remaining / u32::try_from(count - index).unwrap_or(u32::MAX);
+        let name = format!("trial {} of {count} ({combination})", index + 1);
+        let trial = trial::run(&plan, combination, &bucket, deadline, &interrupt, &mut |status| {
+            progress.set_elapsed(started.elapsed());
+            progress.update(format!("{name}: {status}"));
+        });
+        result.warnings.extend(bucket.empty().err().map(|error| error.to_string()));
+        if interrupt.load(Ordering::Relaxed) {
+            result.interrupted = true;
+            break;
+        }
+        progress.print(&format!("{name}: {}\n", trial.outcome()));
+        result.add(trial);
+    }
+    drop(progress);
+
+    // A failure of one output does not suppress the other.
+    let saved = args.report.as_ref().map_or(Ok(()), |path| {
+        fs::write(path, report::render(&result)?)
+            .map_err(|error| BenchError::with_context(format!("failed to write {}", path.display()), error))
+    });
+    if args.json {
+        print(&(serde_json::to_string(&result).expect("a result can be represented in JSON") + "\n"))?;
+    } else {
+        print(&result.to_text())?;
+    }
+    saved?;
+    match result.best {
+        Some(_) => Ok(()),
+        None if result.interrupted => Err(BenchError::new("interrupted before a trial had found a rate")),
+        None => Err(BenchError::new("no trial found a rate within the p99 limit")),
+    }
+}

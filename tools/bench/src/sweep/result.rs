@@ -1,0 +1,303 @@
+//! The result of a sweep, which `--json` prints, the choice of the best trial, and the summary as text.
+
+use std::collections::BTreeMap;
+use std::time::SystemTime;
+
+use sakia_admin::format;
+use serde::Serialize;
+
+use super::Properties;
+use super::broker::Bucket;
+use super::plan::{Combination, Plan};
+use super::threads::BusyThread;
+use crate::report::Notice;
+use crate::result::{MachineInfo, RateStep};
+use crate::runner::machine;
+use crate::settings;
+use crate::units::{exact_duration, format_latency, to_f64};
+
+/// Rates within this fraction of the highest one count as equal. The search alone is precise only to 5%.
+const NOISE_FRACTION: f64 = 0.07;
+
+pub(super) const COLUMNS: [&str; 7] =
+    ["shards", "pinning", "store threads", "throughput", "p99", "broker cores", "saturated thread"];
+
+/// The measurement of one combination.
+#[derive(Serialize)]
+pub(super) struct Trial {
+    #[serde(flatten)]
+    pub(super) combination: Combination,
+    /// The broker config that selects the combination.
+    pub(super) properties: Properties,
+    /// Whether the broker also ran on the CPUs of the load generator.
+    shares_cpus: bool,
+    /// The highest steady rate.
+    pub(super) steady: Option<RateStep>,
+    /// The broker's CPU use at that rate.
+    pub(super) broker_cores: Option<f64>,
+    /// The busiest thread at the lowest rate that was not steady, or at the unthrottled rate if all were steady.
+    pub(super) busiest_thread: Option<BusyThread>,
+    /// The rates that were tried, in order.
+    rate_steps: Vec<RateStep>,
+    /// Whether the search had enough time and disk space. If not, a higher steady rate may exist.
+    pub(super) is_complete: bool,
+    pub(super) failure: Option<String>,
+    pub(super) warnings: Vec<String>,
+}
+
+impl Trial {
+    pub(super) fn new(combination: Combination, shares_cpus: bool) -> Self {
+        Self {
+            combination,
+            properties: Properties::new(),
+            shares_cpus,
+            steady: None,
+            broker_cores: None,
+            busiest_thread: None,
+            rate_steps: Vec::new(),
+            is_complete: true,
+            failure: None,
+            warnings: Vec::new(),
+        }
+    }
+
+    /// The search bisects, so each steady rate is the highest so far, and each other rate is the lowest of its kind.
+    pub(super) fn add_step(&mut self, step: RateStep, busiest: Option<BusyThread>) {
+        if step.is_steady {
+            self.steady = Some(step.clone());
+        } else {
+            self.busiest_thread = busiest;
+        }
+        self.rate_steps.push(step);
+    }
+
+    /// Returns the highest steady rate in bytes per second, unless the trial failed.
+    pub(super) fn rate(&self) -> Option<f64> {
+        if self.failure.is_some() {
+            return None;
+        }
+        // Acknowledgements for the previous rate can lift the measured rate above the target.
+        self.steady.as_ref().map(|step| step.bytes_per_second.min(to_f64(step.target_bytes_per_second)))
+    }
+
+    pub(super) fn outcome(&self) -> String {
+        match self.rate() {
+            Some(rate) if self.is_complete => format::byte_rate(rate),
+            Some(rate) => format!("≥ {}", format::byte_rate(rate)),
+            None if self.failure.is_some() => "failed".to_owned(),
+            None => "no steady rate".to_owned(),
+        }
+    }
+
+    /// Returns the values of [`COLUMNS`].
+    pub(super) fn cells(&self) -> [String; 7] {
+        let saturated = self.busiest_thread.as_ref().map(|thread| {
+            let utilization = format!("{:.0}%", thread.utilization * 100.0);
+            if thread.is_saturated() {
+                format!("{} ({utilization})", thread.name)
+            } else {
+                format!("none: latency-bound ({} at {utilization})", thread.name)
+            }
+        });
+        let cells = [
+            Some(self.combination.shards.to_string()),
+            Some(if self.combination.is_pinned { "on" } else { "off" }.to_owned()),
+            self.combination.store_threads.map(|threads| threads.to_string()),
+            Some(self.outcome()),
+            self.steady.as_ref().map(|step| format_latency(to_f64(step.p99_us))),
+            self.broker_cores.map(|cores| format!("{cores:.2}")),
+            saturated,
+        ];
+        cells.map(|cell| cell.unwrap_or_else(|| "–".to_owned()))
+    }
+
+    /// Returns the reasons to distrust the rate.
+    fn caveats(&self) -> impl Iterator<Item = &str> {
+        const SHARED: &str = "The broker shared CPUs with the load generator, because this machine has too few.";
+        const INCOMPLETE: &str = "The search ran out of time or disk space, so a higher steady rate may exist.";
+        const GENERATOR: &str = "The load generator was saturated, so the broker may be able to do more.";
+        const BUCKET: &str = "The bundled bucket was saturated. Measure with your own bucket.";
+        const STARVED: &str = "The busiest thread often waited for a CPU, which other threads or programs were using.";
+        let saturated = self.busiest_thread.as_ref().filter(|thread| thread.is_saturated());
+        let is_limit = |name: &str| saturated.is_some_and(|thread| thread.name == name);
+        let caveats = [
+            (self.shares_cpus && self.failure.is_none(), SHARED),
+            (!self.shares_cpus && self.busiest_thread.as_ref().is_some_and(BusyThread::is_starved), STARVED),
+            (!self.is_complete, INCOMPLETE),
+            (is_limit("load generator"), GENERATOR),
+            (is_limit("bundled bucket"), BUCKET),
+        ];
+        let caveats = caveats.into_iter().filter(|(applies, _)| *applies).map(|(_, text)| text);
+        caveats.chain(self.warnings.iter().map(String::as_str))
+    }
+}
+
+#[derive(Serialize)]
+pub(super) struct SweepResult {
+    /// The start of the sweep in RFC 3339 format.
+    pub(super) started_at: String,
+    pub(super) machine: MachineInfo,
+    /// The workload with the keys and values of a workload file, and `p99`.
+    pub(super) settings: BTreeMap<String, String>,
+    /// What the trials have and have not exercised.
+    pub(super) scope: Vec<String>,
+    pub(super) trials: Vec<Trial>,
+    /// The index of the trial with the fewest threads among those whose rate is within the noise of the highest.
+    pub(super) best: Option<usize>,
+    /// Whether a signal ended the sweep early. The trial that was running is left out.
+    pub(super) interrupted: bool,
+    pub(super) warnings: Vec<String>,
+}
+
+impl SweepResult {
+    pub(super) fn new(plan: &Plan, bucket: &Bucket) -> Self {
+        let mut settings = settings::describe(&plan.workload);
+        settings.remove("rate");
+        settings.insert("p99".to_owned(), exact_duration(plan.p99_limit));
+        Self {
+            started_at: humantime::format_rfc3339_seconds(SystemTime::now()).to_string(),
+            machine: machine::describe(),
+            settings,
+            scope: scope(plan, bucket),
+            trials: Vec::new(),
+            best: None,
+            interrupted: false,
+            warnings: Vec::new(),
+        }
+    }
+
+    pub(super) fn add(&mut self, trial: Trial) {
+        self.trials.push(trial);
+        let highest = self.trials.iter().filter_map(Trial::rate).fold(0.0, f64::max);
+        let is_fastest = |trial: &Trial| trial.rate().is_some_and(|rate| rate >= highest * (1.0 - NOISE_FRACTION));
+        let cost = |Combination { shards, is_pinned, store_threads }| (shards + store_threads.unwrap_or(0), is_pinned);
+        let fastest = self.trials.iter().enumerate().filter(|(_, trial)| is_fastest(trial));
+        self.best = fastest.min_by_key(|(_, trial)| cost(trial.combination)).map(|(index, _)| index);
+    }
+
+    /// Returns a sentence about the best trial, and its config in the format of `server.properties`.
+    pub(super) fn recommendation(&self) -> Option<(String, String)> {
+        let best = &self.trials[self.best?];
+        let mut reason = format!("{} with a p99 within {}.", best.outcome(), self.settings["p99"]);
+        if self.trials.iter().any(|trial| trial.rate() > best.rate()) {
+            reason += &format!(" No trial was more than {} faster.", format::percent(NOISE_FRACTION));
+        }
+        Some((reason, best.properties.iter().map(|(key, value)| format!("{key}={value}\n")).collect()))
+    }
+
+    /// Returns the failures and then the warnings. Trials with the same notice share it.
+    pub(super) fn notices(&self) -> Vec<Notice> {
+        let mut by_text: BTreeMap<(bool, &str), Vec<String>> = BTreeMap::new();
+        for trial in &self.trials {
+            let failure = trial.failure.as_deref().map(|text| (false, text));
+            for key in failure.into_iter().chain(trial.caveats().map(|text| (true, text))) {
+                by_text.entry(key).or_default().push(trial.combination.to_string());
+            }
+        }
+        let interrupted = self.interrupted.then_some("The sweep was interrupted, so some trials are missing.");
+        for text in self.warnings.iter().map(String::as_str).chain(interrupted) {
+            by_text.insert((true, text), Vec::new());
+        }
+        let notice = |((is_warning, text), runs): ((bool, &str), _)| Notice {
+            is_failure: !is_warning,
+            text: text.to_owned(),
+            runs,
+        };
+        by_text.into_iter().map(notice).collect()
+    }
+
+    pub(super) fn to_text(&self) -> String {
+        let row = |[shards, pinning, threads, rate, p99, cores, saturated]: [String; 7]| {
+            format!("{shards:>6}  {pinning:7}  {threads:>13}  {rate:>14}  {p99:>8}  {cores:>12}  {saturated}\n")
+        };
+        let mut text = format!("\n{}", row(COLUMNS.map(str::to_owned)));
+        text.extend(self.trials.iter().map(|trial| row(trial.cells())));
+        text.push('\n');
+        text.extend(self.scope.iter().map(|note| format::wrap("note     ", note)));
+        for Notice { is_failure, text: notice, runs } in self.notices() {
+            let trials = if runs.is_empty() { String::new() } else { format!("[{}]", runs.join("; ")) };
+            text += &format::wrap(if is_failure { "failure  " } else { "warning  " }, &format!("{notice} {trials}"));
+        }
+        if let Some((reason, properties)) = self.recommendation() {
+            text += &format!("\n# Best: {reason}\n{properties}");
+        }
+        text
+    }
+}
+
+fn scope(plan: &Plan, bucket: &Bucket) -> Vec<String> {
+    let uploads = "It uploaded every record, with remote.wal.ack=object,";
+    let store = match bucket {
+        Bucket::None => {
+            "It uploaded nothing, so the combiner and the store threads were idle; see --bucket.".to_owned()
+        }
+        Bucket::Bundled => format!(
+            "{uploads} to the bundled bucket, which has no TLS and shares the first drive and the generator's CPUs."
+        ),
+        Bucket::External(scratch) => format!("{uploads} to {}.", scratch.url),
+    };
+    let mut notes = vec![
+        format!("Each trial ran one broker, so replication and downloads were not measured. {store}"),
+        format!("The broker had the CPUs {}, and the load generator had {}.", plan.cpus.broker, plan.cpus.generator),
+    ];
+    if plan.host.resources.cpus < plan.host.cpus.cpus().len() {
+        let quota = format::quantity(plan.host.resources.cpus, "CPU");
+        notes.push(format!("The broker and the load generator shared a cgroup quota of {quota}."));
+    }
+    if !plan.ignored_keys.is_empty() {
+        notes.push(format!("The trials did not use these keys of your config: {}.", plan.ignored_keys.join(", ")));
+    }
+    notes
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+    use crate::sweep::plan::tests::plan;
+
+    fn step(megabytes: u32, is_steady: bool) -> RateStep {
+        let target_bytes_per_second = u64::from(megabytes) * 1_000_000;
+        RateStep { target_bytes_per_second, bytes_per_second: to_f64(target_bytes_per_second), p99_us: 0, is_steady }
+    }
+
+    fn busy(name: &str, utilization: f64) -> Option<BusyThread> {
+        Some(BusyThread { name: name.to_owned(), utilization, waiting: 0.0 })
+    }
+
+    /// Returns a sweep of one and two shards, each without and with pinning. For 0, a trial fails at a high rate.
+    pub(in crate::sweep) fn sweep(megabytes: [u32; 4]) -> SweepResult {
+        let plan = plan(2, 2, "");
+        let mut result = SweepResult::new(&plan, &Bucket::None);
+        for (combination, megabytes) in plan.combinations.iter().zip(megabytes) {
+            let mut trial = Trial::new(*combination, plan.cpus.is_shared(combination.shards));
+            trial.properties = plan.cpus.properties(combination).unwrap();
+            trial.failure = (megabytes == 0).then(|| "<crash>".to_owned());
+            trial.add_step(step(if megabytes == 0 { 9000 } else { megabytes }, true), None);
+            result.add(trial);
+        }
+        result
+    }
+
+    #[test]
+    fn difference_within_the_noise_goes_to_the_cheaper_combination() {
+        let rates = [[95, 96, 100, 99], [90, 96, 100, 99], [50, 50, 80, 100], [0, 50, 0, 40], [0; 4]];
+        assert_eq!(rates.map(|rates| sweep(rates).best), [Some(0), Some(1), Some(3), Some(1), None]);
+    }
+
+    #[test]
+    fn saturated_thread_is_that_of_the_lowest_rate_that_was_not_steady() {
+        let mut trial = Trial::new(Combination { shards: 1, is_pinned: false, store_threads: None }, false);
+        trial.add_step(step(100, false), busy("combiner", 0.97));
+        trial.add_step(step(50, true), busy("shard-0", 0.3));
+        assert_eq!(trial.cells()[6], "combiner (97%)");
+        trial.add_step(step(75, false), busy("shard-0", 0.5));
+        assert_eq!([&trial.cells()[3], &trial.cells()[6]], ["50 MB/s", "none: latency-bound (shard-0 at 50%)"]);
+    }
+
+    #[test]
+    fn summary_reports_failures_and_shared_cpus_and_ends_with_the_properties() {
+        let text = sweep([0, 96, 100, 99]).to_text();
+        assert!(text.contains("failure  <crash> [1 shard, not pinned]") && text.contains("shared CPUs"), "{text}");
+        assert!(text.ends_with("faster.\nshard.cpus=0\nshards=1\n"), "{text}");
+    }
+}

@@ -1,0 +1,141 @@
+//! Measures one combination before a deadline.
+//!
+//! The rate search runs on a thread of its own and reports each step. The calling thread watches the deadline, the
+//! signals and the broker, so that neither a hung nor a crashed broker can hold up the sweep.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{self, RecvTimeoutError, Sender};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use sakia_admin::format;
+
+use super::broker::{Bucket, LocalBroker};
+use super::plan::{Combination, Plan};
+use super::result::Trial;
+use super::threads::{BusyThread, BusyTimes, ProcessIds};
+use crate::cli::summary;
+use crate::error::BenchError;
+use crate::result::{RateStep, RunResult};
+use crate::runner::{self, Event, RunOptions};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The time before the deadline at which the search is asked to stop.
+const STOP_MARGIN: Duration = Duration::from_secs(2);
+/// How long a search may take to stop. The rest of [`STOP_MARGIN`] is for deleting the data.
+const STOP_TIMEOUT: Duration = Duration::from_millis(1500);
+
+enum SearchEvent {
+    /// The unthrottled rate has been measured, with this as the busiest thread.
+    Unthrottled(Option<BusyThread>),
+    RateTried(RateStep, Option<BusyThread>),
+    Ended(Result<Box<RunResult>, BenchError>),
+}
+
+/// Runs a trial and removes its processes and directories. A failure becomes part of the result. `show` is called
+/// regularly with what the trial is doing.
+pub(super) fn run(
+    plan: &Plan,
+    combination: &Combination,
+    bucket: &Bucket,
+    deadline: Instant,
+    interrupt: &AtomicBool,
+    show: &mut dyn FnMut(&str),
+) -> Trial {
+    let mut trial = Trial::new(*combination, plan.cpus.is_shared(combination.shards));
+    let is_due = || interrupt.load(Ordering::Relaxed) || Instant::now() + STOP_MARGIN >= deadline;
+    trial.failure = measure(plan, bucket, &is_due, show, &mut trial).err().map(|error| error.to_string());
+    trial
+}
+
+fn measure(
+    plan: &Plan,
+    bucket: &Bucket,
+    is_due: &dyn Fn() -> bool,
+    show: &mut dyn FnMut(&str),
+    trial: &mut Trial,
+) -> Result<(), BenchError> {
+    trial.properties = plan.cpus.properties(&trial.combination)?;
+    let cpus = plan.cpus.of_broker(trial.combination.shards);
+    let mut local = LocalBroker::start(plan, &cpus, &trial.properties, bucket, &mut || {
+        show("starting the broker");
+        thread::sleep(POLL_INTERVAL);
+        if is_due() { Err(BenchError::new("the broker was not ready in time; raise --budget")) } else { Ok(()) }
+    })?;
+
+    let stop = Arc::new(AtomicBool::new(false));
+    let options = RunOptions {
+        bootstrap: local.bootstrap(),
+        workload: plan.workload.clone(),
+        label: trial.combination.to_string(),
+        find_max: Some(plan.p99_limit),
+        metrics_urls: Vec::new(),
+        interrupt: Arc::clone(&stop),
+    };
+    let ids = ProcessIds { broker: local.broker.id(), bucket: local.bucket.as_ref().map(|bucket| bucket.id()) };
+    let (sender, events) = mpsc::channel();
+    // If the search is abandoned, it ends through its own timeouts once the broker is gone.
+    thread::spawn(move || search(&options, ids, &sender));
+
+    let mut status = "measuring the unthrottled rate".to_owned();
+    let mut stopped_at = None;
+    loop {
+        show(&status);
+        let event = events.recv_timeout(POLL_INTERVAL);
+        if let Err(error) = local.check_running() {
+            stop.store(true, Ordering::Relaxed);
+            return Err(error);
+        }
+        match event {
+            Ok(SearchEvent::Unthrottled(busiest)) => trial.busiest_thread = busiest,
+            Ok(SearchEvent::RateTried(step, busiest)) => {
+                status = summary::rate_step(&step);
+                trial.add_step(step, busiest);
+            }
+            Ok(SearchEvent::Ended(result)) => {
+                add_details(trial, *result?);
+                return Ok(());
+            }
+            Err(RecvTimeoutError::Disconnected) => return Err(BenchError::new("the load generator panicked")),
+            Err(RecvTimeoutError::Timeout) => {}
+        }
+        if is_due() {
+            stop.store(true, Ordering::Relaxed);
+            trial.is_complete = false;
+            if stopped_at.get_or_insert_with(Instant::now).elapsed() >= STOP_TIMEOUT {
+                return Ok(());
+            }
+        }
+    }
+}
+
+fn search(options: &RunOptions, ids: ProcessIds, events: &Sender<SearchEvent>) {
+    // A send fails only if the search has been abandoned.
+    let send = |event| drop(events.send(event));
+    let mut warmed_up = BusyTimes::read(ids);
+    let result = runner::run_observed(options, &mut |event| {
+        let busiest = || BusyTimes::read(ids).busiest_since(&warmed_up);
+        match event {
+            Event::UnthrottledMeasured => send(SearchEvent::Unthrottled(busiest())),
+            Event::RateTried(step) => send(SearchEvent::RateTried(step.clone(), busiest())),
+            Event::Sampled(point) if point.is_warmup => warmed_up = BusyTimes::read(ids),
+            _ => {}
+        }
+    });
+    send(SearchEvent::Ended(result.map(Box::new)));
+}
+
+/// Adds what is known only at the end of the search. The run's figures are those of its highest steady rate.
+fn add_details(trial: &mut Trial, run: RunResult) {
+    if trial.steady.is_some() {
+        trial.broker_cores = run.brokers.map(|usage| usage.cpu_seconds / run.duration_seconds);
+    }
+    if !run.errors.is_empty() {
+        let names: Vec<String> = run.errors.into_keys().collect();
+        trial.warnings.push(format!("The clients received {}.", format::list(&names)));
+    }
+    trial.is_complete = !run.warnings.iter().any(|warning| warning == runner::INCOMPLETE_WARNING);
+    // The other warnings of a run refer to its summary, or to limits that the busiest thread already shows.
+    trial.warnings.extend(run.warnings.into_iter().filter(|warning| warning == runner::BYTE_LIMIT_WARNING));
+}
