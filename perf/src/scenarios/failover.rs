@@ -1,4 +1,4 @@
-//! The `failover` scenario: measures the failure and the clean restart of a broker that leads half of 20,000 partitions.
+//! The `failover` scenario: measures the failure and clean restart of a broker that leads half of 20,000 partitions.
 //!
 //! A partition counts as available once it has acknowledged a write with `acks=all`.
 

@@ -1,7 +1,7 @@
 //! Development and CI tasks, run as `cargo xtask <task>`. See `cargo xtask --help`.
 //!
-//! `steps` runs commands and reports their time and results. `rust_tests`, `integration`, `mutations` and `fuzz` are the
-//! kinds of tests, `long_tier` divides them into parts, and `tidy` checks the structure of the repository.
+//! `steps` runs commands and reports their time and results. `rust_tests`, `integration`, `mutations` and `fuzz` are
+//! the kinds of tests, `long_tier` divides them into parts, and `tidy` checks the structure of the repository.
 
 mod fuzz;
 mod integration;

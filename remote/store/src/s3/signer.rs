@@ -25,6 +25,7 @@ use sakia_remote::key::ObjectKey;
 use sakia_remote::request::StoreError;
 use sakia_remote::url::{Addressing, S3Url};
 use tokio::sync::{Mutex, OnceCell, watch};
+use tokio::time::{Instant, timeout};
 use tracing::warn;
 
 use super::credentials::CachingProvider;
@@ -35,6 +36,10 @@ const KEY_ESCAPES: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remov
 
 /// This long before a session expires, one request creates the next while the others continue to use it.
 const SESSION_RENEWAL_MARGIN: Duration = Duration::from_mins(1);
+
+/// The longest time for which such a renewal delays its request, and the time until the next attempt.
+const RENEWAL_TIMEOUT: Duration = Duration::from_millis(250);
+const RENEWAL_BACKOFF: Duration = Duration::from_secs(5);
 
 /// This long before a session expires, no request uses it any more.
 const SESSION_EXPIRY_MARGIN: Duration = Duration::from_secs(10);
@@ -55,8 +60,9 @@ pub(super) struct RequestSigner {
     provider: CachingProvider,
     endpoint: OnceCell<BucketEndpoint>,
     session: watch::Sender<Option<Credentials>>,
-    /// Held while a session is created, so that concurrent requests share the new one.
-    renewal_lock: Mutex<()>,
+    /// When a session was last renewed early. The lock is held while a session is created, so that concurrent requests
+    /// share the new one.
+    last_renewal: Mutex<Option<Instant>>,
     /// The store's time minus the local time, in seconds.
     clock_offset: AtomicI64,
     clock_skew_warning: Once,
@@ -85,7 +91,7 @@ impl RequestSigner {
             provider,
             endpoint: OnceCell::new(),
             session: watch::Sender::new(None),
-            renewal_lock: Mutex::new(()),
+            last_renewal: Mutex::new(None),
             clock_offset: AtomicI64::new(0),
             clock_skew_warning: Once::new(),
         }
@@ -144,18 +150,16 @@ impl RequestSigner {
         }
     }
 
-    /// Replaces the credentials or the session if the error code of a response blames them.
+    /// Reloads the credentials, or warns about the local clock, if the error code of a response blames them.
     pub(super) fn observe_error(&self, code: Option<&str>) {
         self.provider.observe(code);
-        match code {
-            Some("ExpiredToken" | "InvalidToken") => drop(self.session.send_replace(None)),
-            Some("RequestTimeTooSkewed") => self.clock_skew_warning.call_once(|| {
+        if code == Some("RequestTimeTooSkewed") {
+            self.clock_skew_warning.call_once(|| {
                 warn!(
                     "the local clock differs from the bucket's clock by several minutes; signing requests with \
                      the bucket's time from now on. Synchronize the local clock"
                 );
-            }),
-            _ => {}
+            });
         }
     }
 
@@ -166,21 +170,27 @@ impl RequestSigner {
     }
 
     async fn session(&self) -> Result<Credentials, StoreError> {
-        let _renewal_guard = match (self.renewal_lock.try_lock(), self.session_valid_for(SESSION_EXPIRY_MARGIN)) {
-            (Ok(guard), _) => guard,
-            (Err(_), Some(current)) => return Ok(current),
-            (Err(_), None) => self.renewal_lock.lock().await,
-        };
-        if let Some(current) = self.session_valid_for(SESSION_RENEWAL_MARGIN) {
+        if let Some(current) = self.session_valid_for(SESSION_EXPIRY_MARGIN) {
+            if self.session_valid_for(SESSION_RENEWAL_MARGIN).is_none()
+                && let Ok(mut last_renewal) = self.last_renewal.try_lock()
+                && last_renewal.is_none_or(|at| at.elapsed() >= RENEWAL_BACKOFF)
+            {
+                *last_renewal = Some(Instant::now());
+                // A failure is reported once the current session has expired.
+                let _ = timeout(RENEWAL_TIMEOUT, self.create_session()).await;
+            }
             return Ok(current);
         }
-        match self.create_session().await {
-            Ok(created) => {
-                self.session.send_replace(Some(created.clone()));
-                Ok(created)
-            }
-            Err(error) => self.session_valid_for(SESSION_EXPIRY_MARGIN).ok_or(error),
+        let _guard = self.last_renewal.lock().await;
+        match self.session_valid_for(SESSION_EXPIRY_MARGIN) {
+            Some(created_meanwhile) => Ok(created_meanwhile),
+            None => self.create_session().await,
         }
+    }
+
+    /// Makes the next request create a session, because the store has rejected the current one.
+    pub(super) fn discard_session(&self) {
+        self.session.send_replace(None);
     }
 
     fn session_valid_for(&self, duration: Duration) -> Option<Credentials> {
@@ -195,9 +205,12 @@ impl RequestSigner {
             classify(HttpFailure { status, code: error.code(), text: &text })
         })?;
         let created = output.credentials.and_then(|credentials| Credentials::try_from(credentials).ok());
-        created.ok_or_else(|| StoreError::InvalidResponse {
-            reason: "the response to CreateSession has no valid credentials".to_owned(),
-        })
+        let Some(created) = created else {
+            let reason = "the response to CreateSession has no valid credentials".to_owned();
+            return Err(StoreError::InvalidResponse { reason });
+        };
+        self.session.send_replace(Some(created.clone()));
+        Ok(created)
     }
 }
 

@@ -115,6 +115,9 @@ impl TransferClient {
     fn classify(&self, status: StatusCode, message: &str) -> StoreError {
         let code = xml_element(message, "Code");
         self.signer.observe_error(code);
+        if matches!(code, Some("ExpiredToken" | "InvalidToken")) {
+            self.signer.discard_session();
+        }
         let text = xml_element(message, "Message").or(status.canonical_reason()).unwrap_or_default();
         classify(HttpFailure { status: Some(status.as_u16()), code, text })
     }

@@ -152,7 +152,8 @@ pub(crate) fn run(args: &SweepArgs, host: Host, print: Print) -> Result<(), Benc
             progress.set_elapsed(started.elapsed());
             progress.update(format!("{name}: {status}"));
         });
-        result.warnings.extend(bucket.empty().err().map(|error| error.to_string()));
+        // Each deletion also covers what an earlier one has left, so only the last failure matters.
+        result.warnings = Vec::from_iter(bucket.empty().err().map(|error| error.to_string()));
         if interrupt.load(Ordering::Relaxed) {
             result.interrupted = true;
             break;

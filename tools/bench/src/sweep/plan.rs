@@ -174,7 +174,7 @@ fn combinations(args: &SweepArgs, cpus: &CpuDivision, quota_cpus: usize) -> Vec<
     let broker_cpus = cpus.broker.len().min(quota_cpus);
     let mut shard_counts: BTreeSet<usize> = args.shards.iter().copied().collect();
     if shard_counts.is_empty() {
-        // As in a broker's own default, the combiner and the store threads get a quarter of the CPUs.
+        // The combiner and the store threads get a quarter of the broker's CPUs.
         let most = if args.uploads() { broker_cpus - broker_cpus / 4 } else { broker_cpus };
         // A second shard is worth a trial even if it shares its CPU with the generator.
         let most = most.clamp(quota_cpus.min(2), 64);

@@ -170,7 +170,8 @@ impl SweepResult {
         self.trials.push(trial);
         let highest = self.trials.iter().filter_map(Trial::rate).fold(0.0, f64::max);
         let is_fastest = |trial: &Trial| trial.rate().is_some_and(|rate| rate >= highest * (1.0 - NOISE_FRACTION));
-        let cost = |Combination { shards, is_pinned, store_threads }| (shards + store_threads.unwrap_or(0), is_pinned);
+        // Noise must not turn pinning off, which is the broker's default.
+        let cost = |Combination { shards, is_pinned, store_threads }| (shards + store_threads.unwrap_or(0), !is_pinned);
         let fastest = self.trials.iter().enumerate().filter(|(_, trial)| is_fastest(trial));
         self.best = fastest.min_by_key(|(_, trial)| cost(trial.combination)).map(|(index, _)| index);
     }
@@ -280,7 +281,7 @@ pub(super) mod tests {
 
     #[test]
     fn difference_within_the_noise_goes_to_the_cheaper_combination() {
-        let rates = [[95, 96, 100, 99], [90, 96, 100, 99], [50, 50, 80, 100], [0, 50, 0, 40], [0; 4]];
+        let rates = [[96, 90, 100, 99], [96, 95, 100, 99], [50, 50, 80, 100], [0, 50, 0, 40], [0; 4]];
         assert_eq!(rates.map(|rates| sweep(rates).best), [Some(0), Some(1), Some(3), Some(1), None]);
     }
 
