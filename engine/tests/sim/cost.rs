@@ -171,8 +171,8 @@ fn model_matches_when_the_interval_cuts_objects() {
 }
 
 #[test]
-fn model_matches_when_the_default_size_cuts_objects() {
-    two_brokers(&[]).assert_model_matches(100_000, 1500, one_follower(), ObjectCut::Size);
+fn model_matches_when_the_size_limit_cuts_objects() {
+    two_brokers(&[(UPLOAD_BYTES, "524288")]).assert_model_matches(100_000, 1500, one_follower(), ObjectCut::Size);
 }
 
 #[test]
