@@ -89,7 +89,7 @@ impl File {
 
     /// Writes all of `bytes` at any `position` through the page cache. The file must not be open for direct I/O.
     ///
-    /// This is a system call on the shard's thread, unless a recent one was slow because the kernel throttles writers.
+    /// This is a system call on the shard's thread, unless the kernel throttles writers or a recent write was slow.
     ///
     /// Once the write has completed, the data survives a crash of the process. If the write fails or the future is
     /// dropped, any subset of the data may have been written.

@@ -21,7 +21,7 @@ pub struct DirEntry {
     pub is_dir: bool,
     /// The file size in bytes, or 0 for a directory.
     pub len: u64,
-    /// The time of a file's last modification, in milliseconds since the Unix epoch.
+    /// The time of a file's last modification, in milliseconds since the Unix epoch, or 0 for a directory.
     pub modified_ms: i64,
 }
 

@@ -13,8 +13,11 @@ pub const TASK_TIME_SLICE: Duration = Duration::from_micros(500);
 pub const TASK_STEPS_MAX: u32 = 1024;
 /// A poll that uses the CPU for this long is logged as a stall.
 pub const STALL_THRESHOLD: Duration = Duration::from_millis(25);
-/// After a buffered write has taken [`STALL_THRESHOLD`], a shard leaves such writes to a pool for about this long.
+/// A shard leaves its buffered writes to a pool for about this long after one has taken [`STALL_THRESHOLD`], or after
+/// the kernel was last seen to throttle writers.
 pub const WRITE_OFFLOAD_PERIOD: Duration = Duration::from_secs(5);
+/// How often the host's dirty pages are compared with the level at which the kernel throttles writers.
+pub const DIRTY_PAGES_SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 /// When both priorities have ready tasks, one background task runs after this many foreground tasks.
 pub const FOREGROUND_PER_BACKGROUND: usize = 8;
 

@@ -68,6 +68,8 @@ struct PoolState {
     free: [BTreeSet<usize>; ORDERS],
     /// The address and length of every mapping that this pool owns.
     regions: BTreeMap<usize, usize>,
+    /// The total length of `regions`.
+    mapped_bytes: usize,
     /// The number of free regions above which a region is unmapped as soon as it becomes free.
     free_regions_max: usize,
     /// The lowest number of free regions since the last call to `release_unused`.
@@ -90,6 +92,7 @@ impl Arena {
             in_use: 0,
             free: Default::default(),
             regions: BTreeMap::new(),
+            mapped_bytes: 0,
             free_regions_max: FREE_REGIONS_MAX.max(spare_bytes / REGION),
             unused_regions: 0,
             prefaults_pending: None,
@@ -103,8 +106,7 @@ impl Arena {
     pub fn prefaulted(self) -> Arena {
         let mut state = self.0.lock();
         state.prefaults_pending.get_or_insert(0);
-        prefault::replenish(&self.0, &mut state);
-        drop(state);
+        prefault::replenish(&self.0, state);
         self
     }
 
@@ -161,7 +163,7 @@ impl Pool {
         let address = if len > REGION { state.map(len) } else { state.split(order_of(len)) };
         state.in_use += len;
         state.unused_regions = state.unused_regions.min(state.free[ORDERS - 1].len());
-        prefault::replenish(self, &mut state);
+        prefault::replenish(self, state);
         Ok(NonNull::new(std::ptr::with_exposed_provenance_mut(address)).expect("mapping address is not null"))
     }
 
@@ -214,14 +216,20 @@ impl PoolState {
 
     fn map(&mut self, len: usize) -> usize {
         let address = map_region(len);
-        self.regions.insert(address, len);
+        self.add_mapping(address, len);
         address
+    }
+
+    fn add_mapping(&mut self, address: usize, len: usize) {
+        self.regions.insert(address, len);
+        self.mapped_bytes += len;
     }
 
     /// # Safety
     /// No part of the region at `address` may be in use or in a free list.
     unsafe fn unmap(&mut self, address: usize) {
         let len = self.regions.remove(&address).expect("region was already unmapped");
+        self.mapped_bytes -= len;
         // SAFETY: `regions` contains only this pool's mappings, and the caller guarantees that this one is unused.
         unsafe { unmap(address, len) };
     }

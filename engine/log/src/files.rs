@@ -40,8 +40,17 @@ pub(crate) async fn read_or_warn<T, E: std::fmt::Display>(
     decode: impl FnOnce(&[u8]) -> Result<T, E>,
 ) -> io::Result<Option<T>> {
     let Some(bytes) = read_if_exists(path).await? else { return Ok(None) };
-    let decoded = decode(&bytes).inspect_err(|parse_error| {
+    Ok(decode_or_warn(path, &bytes, decode))
+}
+
+/// Decodes the contents of the file at `path`. Returns `None` if it is corrupt, and logs that.
+pub(crate) fn decode_or_warn<T, E: std::fmt::Display>(
+    path: &Path,
+    bytes: &[u8],
+    decode: impl FnOnce(&[u8]) -> Result<T, E>,
+) -> Option<T> {
+    let decoded = decode(bytes).inspect_err(|parse_error| {
         tracing::warn!(file = %path.display(), %parse_error, "state file is corrupt; rebuilding it");
     });
-    Ok(decoded.ok())
+    decoded.ok()
 }

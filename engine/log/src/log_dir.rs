@@ -179,6 +179,7 @@ impl LogDir {
             high_watermark: self.high_watermarks.offsets.get(&key).copied(),
             has_failed: self.has_failed,
             is_assumed_intact: false,
+            is_topic_id_verified: false,
         }
     }
 

@@ -30,6 +30,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use sakia_io::sync::notify::Notify;
 use sakia_io::sync::select::Either;
+use sakia_io::sync::semaphore::Semaphore;
 use sakia_io::{Instant, attribute_stall, now, should_yield, sleep_until, timeout, yield_now};
 use sakia_metadata::scram::ScramCredentials;
 use sakia_metrics::{GaugeGuard, LimitGauge};
@@ -252,8 +253,12 @@ pub enum Response {
 
 /// The priority at which a fetch response is sent.
 pub enum SendPriority {
-    /// The records come from the local log, and latency matters.
+    /// The records come from the tail, and latency matters.
     Normal,
+    /// The records come from local segments, so the consumer is catching up. The shard sends one chunk of all such
+    /// responses between two checks for I/O, which delays other requests equally however many consumers are behind.
+    /// They take turns at the shard's semaphore, which has one permit.
+    Background(Rc<Semaphore>),
     /// The records come from tiered storage, and only throughput matters. They are sent in small chunks, and the
     /// shard's other work runs between chunks.
     Throttled(Rc<RemoteReadThrottle>),

@@ -4,6 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
 
+use sakia_io::sync::semaphore::Semaphore;
 use sakia_metadata::acl::{AclOperation, ResourceType};
 use sakia_network::access_control::AccessControl;
 use sakia_network::connection::Request;
@@ -49,6 +50,8 @@ pub struct ApiContext {
     pub(super) has_tiered_storage: bool,
     /// Delays responses served from an object store while the shard handles produce or replication traffic.
     pub(super) remote_read_throttle: Rc<RemoteReadThrottle>,
+    /// Orders the sends to consumers that are behind the tail.
+    pub(super) catch_up_turn: Rc<Semaphore>,
     /// Bounds this shard's fetch responses to consumers, while they are being read or sent.
     ///
     /// Kafka needs no such budget because it sends from the page cache. Grants shrink as the budget runs low. When it
@@ -101,6 +104,7 @@ impl ApiContext {
             quotas,
             has_tiered_storage: tiered.is_some(),
             remote_read_throttle: tiered.map(TieredStorage::throttle).unwrap_or_default(),
+            catch_up_turn: Semaphore::new(1),
             validation: ValidationResources::new(),
             spare_produce_view: Cell::default(),
         }

@@ -260,6 +260,8 @@ async fn handle_consumer_fetch(
     }
     let priority = if results.iter().any(|result| result.status == ReadStatus::FromTieredStorage) {
         SendPriority::Throttled(context.remote_read_throttle.clone())
+    } else if results.iter().any(|result| result.is_cold) {
+        SendPriority::Background(context.catch_up_turn.clone())
     } else {
         SendPriority::Normal
     };

@@ -11,18 +11,22 @@ use std::sync::Arc;
 
 use sakia_config::BrokerConfig;
 use sakia_controller::server::METADATA_LOG_DIR;
+use sakia_io::sync::join::join_all;
 use sakia_io::{Signal, random_bytes, wall_clock_ms};
 use sakia_log::checkpoint::MetadataCheckpoint;
 use sakia_log::future_log::{apply_move_checkpoint, recover_future_logs};
-use sakia_log::inventory;
 use sakia_log::log_dir::{self, LogDir, PartitionDir};
-use sakia_protocol::ids::{BrokerEpoch, TopicIdPartition, Uuid};
+use sakia_log::{RecoveryInfo, inventory};
+use sakia_protocol::ids::{BrokerEpoch, TopicId, TopicIdPartition, Uuid};
 use sakia_replica::shard::log_dir::{LogDirContents, LogDirOrigin, LogDirState, LogDirs};
 use tracing::{error, warn};
 
 use super::error::ServerError;
 use super::log_dir::{BrokerLogDir, lock};
 use super::log_dir_identity::{self, DirIdentity};
+
+/// The number of partition directories that are read at once at startup.
+const CONCURRENT_READS_MAX: usize = 64;
 
 pub(super) struct OpenedLogDirs {
     /// The state that is shared with the shards. It includes the directories that could not be opened.
@@ -203,17 +207,28 @@ async fn read_contents(dir: &LogDir, directory_id: Option<Uuid>, log_dir_count: 
 }
 
 async fn read_partitions(dir: &LogDir, contents: &mut LogDirContents) -> io::Result<()> {
+    let mut partitions = log_dir::partitions(dir.path()).await?;
     // The metadata log of a combined node is named like a partition, but belongs to the controller.
-    for partition in log_dir::partitions(dir.path()).await?.into_iter().filter(|dir| dir.name() != METADATA_LOG_DIR) {
-        let path = dir.path().join(partition.name());
-        if let Some(topic_id) = log_dir::read_topic_id(&path).await? {
-            contents.topic_ids.insert(partition.clone(), topic_id);
+    partitions.retain(|partition| partition.name() != METADATA_LOG_DIR);
+    for batch in partitions.chunks(CONCURRENT_READS_MAX) {
+        let results = join_all(batch.iter().map(|partition| read_partition(dir, partition))).await;
+        for (partition, result) in batch.iter().zip(results) {
+            let (topic_id, recovery_info) = result?;
+            if let Some(topic_id) = topic_id {
+                contents.topic_ids.insert(partition.clone(), topic_id);
+            }
+            contents.partitions.insert(partition.clone(), recovery_info);
         }
-        let mut recovery_info = dir.recovery_info(&partition);
-        apply_move_checkpoint(&path, &mut recovery_info).await?;
-        contents.partitions.insert(partition, recovery_info);
     }
     Ok(())
+}
+
+async fn read_partition(dir: &LogDir, partition: &PartitionDir) -> io::Result<(Option<TopicId>, RecoveryInfo)> {
+    let path = dir.path().join(partition.name());
+    let topic_id = log_dir::read_topic_id(&path).await?;
+    let mut recovery_info = dir.recovery_info(partition);
+    apply_move_checkpoint(&path, &mut recovery_info).await?;
+    Ok((topic_id, recovery_info))
 }
 
 /// Marks as stray the logs that the broker has created again elsewhere while their log directory was missing.

@@ -357,6 +357,7 @@ pub(super) async fn run(start: ShardStart) {
         }
     };
     if let StopMode::Clean(progress, reply) = mode {
+        shard.fetchers.stop();
         shard.replicas.close(reconciling, &progress).await;
         let log_dirs = 0..start.log_dirs.all().len();
         let _ = reply.send(log_dirs.map(|log_dir| shard.replicas.checkpoint_state(log_dir)).collect());

@@ -171,6 +171,21 @@ fn model_matches_when_the_interval_cuts_objects() {
 }
 
 #[test]
+fn objects_grow_with_the_load_so_that_the_put_rate_stays_the_same() {
+    let fixture = two_brokers(&[]);
+    let cluster = &fixture.cluster;
+    fixture.start_producer(100_000, 1500);
+    cluster.world.run_for(SECOND / 5);
+    let before = cluster.bucket.ledger();
+    cluster.world.run_for(SECOND / 2);
+    let ledger = cluster.bucket.ledger().since(&before);
+    let bytes_per_second = 2 * ledger.sent_bytes;
+    let puts_per_second = 2 * ledger.attempts(Verb::Put);
+    assert!(bytes_per_second > 135_000_000, "only {bytes_per_second} of 150 MB per second were uploaded");
+    assert!((90..=110).contains(&puts_per_second), "{puts_per_second} PUTs per second");
+}
+
+#[test]
 fn model_matches_when_the_size_limit_cuts_objects() {
     two_brokers(&[(UPLOAD_BYTES, "524288")]).assert_model_matches(100_000, 1500, one_follower(), ObjectCut::Size);
 }

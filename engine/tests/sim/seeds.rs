@@ -13,7 +13,7 @@ use usize_cast::FromUsize;
 use crate::failover_matrix;
 use crate::scenario::{self, Scenario, Simulation};
 
-/// Seeds that run in addition to the configured range. Add every seed that exposes a bug.
+/// Seeds that run in addition to the configured range, one of them in the gate. Add every seed that exposes a bug.
 ///
 /// Seed 14 exposed no bug, but combines tiered storage with greedy clients. Seed 773 expires tombstones twice, the
 /// second time with a lower bound, and seed 100290 just after a roll. In seed 101653, a read replica deletes a log and
@@ -62,7 +62,7 @@ fn random_scenarios_never_lose_duplicate_or_reorder_records() {
     let check = |seed: u64| {
         run(seed);
     };
-    for &seed in REGRESSION_SEEDS {
+    for &seed in sample_cases(REGRESSION_SEEDS) {
         if !seeds.contains(&seed) {
             run_seeds(seed..=seed, check);
         }

@@ -6,13 +6,14 @@ mod kafka;
 mod security;
 mod topic;
 
-use std::net::{Ipv4Addr, TcpListener, TcpStream};
+use std::net::{Ipv4Addr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 use std::{slice, thread};
 
 use sakia_bench::error::BenchError;
+use sakia_bench::ports::free_ports;
 use sakia_client::{Bootstrap, BrokerAddress, Client, Connector};
 
 pub(crate) use self::kafka::KafkaJars;
@@ -271,19 +272,6 @@ pub(crate) fn sakia_command(options: &Options, args: &[&str]) -> Result<Command,
     let mut command = Command::new(binary);
     command.args(args).env("AWS_ACCESS_KEY_ID", "sakia").env("AWS_SECRET_ACCESS_KEY", "sakia-secret");
     Ok(command)
-}
-
-/// Returns distinct ports on which nothing listens.
-fn free_ports<const N: usize>() -> Result<[u16; N], BenchError> {
-    let failed = |error| BenchError::with_context("failed to find a free port", error);
-    let mut ports = [0; N];
-    let mut listeners = Vec::new();
-    for port in &mut ports {
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).map_err(failed)?;
-        *port = listener.local_addr().map_err(failed)?.port();
-        listeners.push(listener);
-    }
-    Ok(ports)
 }
 
 /// Returns the number of live brokers that the broker at `address` reports.

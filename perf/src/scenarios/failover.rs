@@ -51,12 +51,8 @@ pub(crate) fn run(options: &Options) -> Result<(), BenchError> {
         let leaders: usize = moving.values().map(BTreeSet::len).sum();
         AtMost(5.0).print(&format!("{mode}: failover of {leaders} leaders"), fenced_at.elapsed().as_secs_f64(), "s");
 
-        let wait_until_in_sync = || {
-            let is_degraded = |partition: &MetadataResponsePartition| partition.isr_nodes.len() < 2;
-            wait_until("all replicas are in sync", || Ok(select(survivor, &topics, is_degraded)?.is_empty()))
-        };
         cluster.brokers[0].process.restart()?;
-        wait_until_in_sync()?;
+        wait_until_in_sync(survivor, &topics)?;
         cluster.client()?.call(&ElectLeadersRequest::default())?;
         write_to(&addresses[0], moving.clone())?;
 
@@ -65,10 +61,21 @@ pub(crate) fn run(options: &Options) -> Result<(), BenchError> {
         let stopped_after = started.elapsed();
         cluster.brokers[0].process.restart()?;
         write_to(survivor, moving)?;
-        wait_until_in_sync()?;
+        wait_until_in_sync(survivor, &topics)?;
         let seconds = started.elapsed().as_secs_f64();
         AtMost(10.0).print(&format!("{mode}: clean restart until all are in sync"), seconds, "s");
         println!("{mode}: the shutdown took {stopped_after:.1?} of that");
+    }
+    Ok(())
+}
+
+/// Waits until one response of the broker at `address` shows all replicas in sync.
+///
+/// Polling the metadata of all topics would take CPU time from the brokers, so this first waits for each topic in turn.
+fn wait_until_in_sync(address: &BrokerAddress, topics: &[String]) -> Result<(), BenchError> {
+    let is_degraded = |partition: &MetadataResponsePartition| partition.isr_nodes.len() < 2;
+    for polled in topics.chunks(1).chain([topics]) {
+        wait_until("all replicas are in sync", || Ok(select(address, polled, is_degraded)?.is_empty()))?;
     }
     Ok(())
 }

@@ -113,7 +113,9 @@ fn produce_beside_catch_up(
         }
     })?;
     for run in &medians {
-        println!("{:<58} producer p99 {:.2} ms, consumer p99 {:.2} ms", run.label, producer_p99_ms(run), p99_ms(run));
+        let median = latency_ms(run.produce.as_ref(), |latency| latency.p50_us);
+        let p99 = producer_p99_ms(run);
+        println!("{:<58} producer p50 {median:.2} ms, p99 {p99:.2} ms, consumer p99 {:.2} ms", run.label, p99_ms(run));
     }
     let read_mb: f64 = passes.iter().map(megabytes).sum();
     let read_seconds: f64 = passes.iter().map(|pass| pass.duration_seconds).sum();

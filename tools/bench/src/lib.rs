@@ -14,6 +14,7 @@ pub mod error;
 pub mod executor;
 pub mod interrupt;
 pub mod load;
+pub mod ports;
 pub mod report;
 pub mod result;
 mod runner;

@@ -26,8 +26,8 @@ pub struct RunResult {
     pub settings: BTreeMap<String, String>,
     /// The measured time, without the warm-up.
     pub duration_seconds: f64,
-    /// Whether Ctrl-C ended the run early.
-    pub interrupted: bool,
+    /// Absent if the run lasted as long as planned.
+    pub early_end: Option<EarlyEnd>,
     /// The latency is from a record's intended send time to its acknowledgement.
     pub produce: Option<StreamSummary>,
     /// The latency is from a record's intended send time to its arrival. It is absent without a producer.
@@ -46,6 +46,18 @@ pub struct RunResult {
     pub brokers: Option<BrokerUsage>,
     /// Reasons to distrust the result, such as a saturated load generator.
     pub warnings: Vec<String>,
+}
+
+/// The reason why a run ended before its time.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum EarlyEnd {
+    /// Ctrl-C or the caller ended the run.
+    Interrupted,
+    /// The consumers reached the end of the backlog.
+    CaughtUp,
+    /// The producers reached `--max-bytes`.
+    ByteLimit,
 }
 
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]

@@ -79,6 +79,8 @@ pub(crate) fn run(args: &ServerArgs) -> Result<(), CliError> {
     if config.has_role(ProcessRole::Broker) {
         sakia_io::start_prefault_thread()
             .map_err(|error| CliError::invalid(format!("failed to start the prefault thread: {error}")))?;
+        sakia_io::start_dirty_page_monitor()
+            .map_err(|error| CliError::invalid(format!("failed to start the dirty page monitor: {error}")))?;
     }
     if config.has_role(ProcessRole::Controller) {
         sakia_controller::warm_up();

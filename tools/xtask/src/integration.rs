@@ -73,11 +73,16 @@ impl Binary {
     }
 }
 
-/// Runs the smoke tests of the gate.
-pub(crate) fn smoke_tests(steps: &mut Steps) {
-    if prepare(steps, Binary::Test) {
-        run_files(steps, SMOKE_FILES, || pytest(Binary::Test));
-    }
+/// Whether tests share the machine or need it to themselves.
+#[derive(Clone, Copy)]
+pub(crate) enum Scheduling {
+    Parallel,
+    Serial,
+}
+
+/// Runs smoke tests of the gate. The clients must be installed and the Rust tests must be built.
+pub(crate) fn smoke_tests(steps: &mut Steps, scheduling: Scheduling) {
+    run_files(steps, SMOKE_FILES, scheduling, || pytest(Binary::Test));
 }
 
 /// Runs the files for whose names `is_selected` returns true, at full length.
@@ -85,7 +90,9 @@ pub(crate) fn full_length(steps: &mut Steps, is_selected: impl Fn(&str) -> bool)
     if prepare(steps, Binary::Release) {
         install_npm_packages(steps);
         let files: Vec<String> = test_files().into_iter().filter(|file| is_selected(file)).collect();
-        run_files(steps, &files, || pytest(Binary::Release).arg("--full"));
+        for scheduling in [Scheduling::Parallel, Scheduling::Serial] {
+            run_files(steps, &files, scheduling, || pytest(Binary::Release).arg("--full"));
+        }
     }
 }
 
@@ -117,19 +124,36 @@ pub(crate) fn test_files() -> Vec<String> {
     files
 }
 
-/// Runs the parallel tests in `files`, and then those that need the machine to themselves.
-fn run_files(steps: &mut Steps, files: &[impl AsRef<Path>], pytest: impl Fn() -> Step) {
-    let paths = || files.iter().map(|file| Path::new(SUITE).join(file));
-    for (name, markers, workers) in [("parallel", "not serial", WORKERS), ("serial", "serial", "0")] {
-        let selection = || pytest().args(paths()).args(["-m", markers]);
-        if selection().args(["--collect-only", "-q"]).exit_code() != Some(NO_TESTS_COLLECTED) {
-            steps.tests(&format!("integration tests, {name}"), selection().args(["-n", workers]));
-        }
+/// Runs the parallel or the serial tests in `files`, if there are any.
+fn run_files(steps: &mut Steps, files: &[impl AsRef<Path>], scheduling: Scheduling, pytest: impl Fn() -> Step) {
+    let (name, markers, workers) = match scheduling {
+        Scheduling::Parallel => ("parallel", "not serial", WORKERS),
+        Scheduling::Serial => ("serial", "serial", "0"),
+    };
+    let selection = || pytest().args(files.iter().map(|file| Path::new(SUITE).join(file))).args(["-m", markers]);
+    if selection().args(["--collect-only", "-q"]).exit_code() != Some(NO_TESTS_COLLECTED) {
+        steps.tests(&format!("integration tests, {name}"), selection().args(["-n", workers]));
     }
 }
 
 /// Installs the clients and builds the binary. Returns whether the suite can run.
 fn prepare(steps: &mut Steps, binary: Binary) -> bool {
+    let mut is_built = false;
+    let has_clients = install_clients_during(steps, |steps| is_built = binary.build(steps));
+    has_clients && is_built
+}
+
+/// Installs the clients while `build` runs. Returns whether they are installed.
+pub(crate) fn install_clients_during(steps: &mut Steps, build: impl FnOnce(&mut Steps)) -> bool {
+    let mut has_clients = false;
+    steps.concurrently(build, |steps| has_clients = install_clients(steps));
+    // Dirty pages from the build would otherwise delay the brokers' syncs by seconds.
+    Step::new("sync").succeeds();
+    has_clients
+}
+
+/// Returns false without the Python packages. Without Kafka's jars, only the tests that need them are skipped.
+fn install_clients(steps: &mut Steps) -> bool {
     if !install_python_packages(steps) {
         return false;
     }
@@ -140,10 +164,7 @@ fn prepare(steps: &mut Steps, binary: Binary) -> bool {
     } else {
         steps.skip("install Kafka's tools", "install the system packages maven and default-jdk-headless");
     }
-    let is_built = binary.build(steps);
-    // Dirty pages from the build would otherwise delay the brokers' syncs by seconds.
-    Step::new("sync").succeeds();
-    is_built
+    true
 }
 
 fn install_python_packages(steps: &mut Steps) -> bool {

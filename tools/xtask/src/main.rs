@@ -17,7 +17,7 @@ use std::process::ExitCode;
 
 use clap::Parser;
 
-use crate::integration::Binary;
+use crate::integration::{Binary, Scheduling};
 use crate::long_tier::Part;
 use crate::steps::{Step, Steps, cargo, root, target_dir};
 
@@ -27,6 +27,8 @@ use crate::steps::{Step, Steps, cargo, root, target_dir};
 enum Task {
     /// Run tidy, rustfmt, clippy and the unit tests. Use this before a commit.
     Check,
+    /// Build the tests of the gate and install their Python and Java clients, but do not run them.
+    Build,
     /// Run the test gate: tidy, rustfmt, the Rust tests, the simulator, and real clients against real processes.
     Test {
         /// Instead, run these parts of the long tier, or all of them.
@@ -99,13 +101,10 @@ fn main() -> ExitCode {
             clippy(steps);
             rust_tests::unit_tests(steps);
         }
-        Task::Test { full: None } => {
-            check_sources(steps);
-            if rust_tests::build(steps) {
-                rust_tests::gate(steps);
-                integration::smoke_tests(steps);
-            }
+        Task::Build => {
+            integration::install_clients_during(steps, |steps| _ = rust_tests::build(steps));
         }
+        Task::Test { full: None } => gate(steps),
         Task::Test { full: Some(parts) } => long_tier::run(steps, &parts),
         Task::Tidy => steps.check("tidy", tidy::violations),
         Task::Docs => {
@@ -126,6 +125,26 @@ fn main() -> ExitCode {
         Task::Perf { args } => perf(steps, &args),
     }
     steps.finish()
+}
+
+fn gate(steps: &mut Steps) {
+    check_sources(steps);
+    let mut is_built = false;
+    let has_clients = integration::install_clients_during(steps, |steps| is_built = rust_tests::build(steps));
+    if !is_built {
+        return;
+    }
+    let real_time_tests = |steps: &mut Steps| {
+        rust_tests::unit_tests(steps);
+        rust_tests::crate_tests(steps);
+        if has_clients {
+            integration::smoke_tests(steps, Scheduling::Parallel);
+        }
+    };
+    steps.concurrently(real_time_tests, rust_tests::simulator_tests);
+    if has_clients {
+        integration::smoke_tests(steps, Scheduling::Serial);
+    }
 }
 
 fn check_sources(steps: &mut Steps) {

@@ -1,11 +1,12 @@
 //! Builds and runs the Rust tests: unit tests, integration tests of single crates, and the simulator.
 //!
 //! The commands select the whole workspace, so that cargo resolves the same features and all of them share one build.
-//! Only long runs of the simulator have a second build, which is optimized.
+//! A package may be excluded only if that changes no features. Only long runs of the simulator have a second build,
+//! which is optimized.
 
 use std::time::Duration;
 
-use crate::steps::{Step, Steps, cargo};
+use crate::steps::{Step, Steps, cargo, root};
 
 /// The number of random simulator scenarios in the gate. Any eight consecutive seeds include every kind of scenario.
 const GATE_SEEDS: u64 = 8;
@@ -23,17 +24,23 @@ const RANDOM_SCENARIOS: &str = "seeds::random_scenarios";
 /// failover matrix.
 const SLOW_TESTS: &[&str] = &[
     "admin_changes::changes_of_a_thousand_topics_take_few_log_entries",
+    "api::limited_producer::tests::producers_whose_rate_fits_stay_on_the_bucket",
     "backfill::objects_of_lost_leader_are_kept_until_their_records_are_deleted",
+    "connection::tests::hundreds_of_stalled_senders_do_not_delay_a_new_producer",
     "failover_matrix::",
     "follower_catch_up::catch_up_of_hundreds_of_partitions_uses_only_remote_wal",
     "follower_catch_up::follower_catches_up_on_ten_minutes_in_seconds_and_reads_each_object_once",
     "follower_catch_up::follower_down_for_an_hour_fetches_only_oldest_records_directly",
+    "idle_cost::groups_that_commit_unchanged_offsets_cause_no_requests",
     "idle_cost::idle_cluster_stops_polling_the_bucket",
+    "leadership_transfer::planned_transfer_loses_no_acks_1_records",
     "liveness::",
+    "object_ack::producer_state_of_unacknowledged_batches_survives_full_restart",
     "object_ack::records_evicted_during_bucket_outage_are_uploaded_from_disk",
     "power_outages::transactions_survive_power_outages",
     "read_replicas::consumers_fall_back_to_leader_while_read_replica_is_unavailable",
     "read_replicas::late_read_replica_skips_old_records",
+    "read_replicas::read_replica_without_bucket_access_falls_back_to_direct_replication",
     "remote_read_amplification::consumers_that_seek_pause_or_share_a_partition_waste_little",
     "remote_read_amplification::fast_consumer_gets_parallel_gets_of_large_ranges",
     "remote_read_amplification::hundreds_of_partitions_with_small_batches_share_a_small_cache",
@@ -49,8 +56,14 @@ const SLOW_TESTS: &[&str] = &[
     "tier::interrupted_copies_and_deletions_leave_no_gaps_overlaps_or_orphans",
     "tier_events::segment_discarded_during_next_copy_is_copied_again",
     "tls::tests::storms::storm_from_one_address_drains_steadily",
+    "txn_scenarios::aborted_transactions_stay_hidden_on_read_replicas",
     "wal_cleanup::all_objects_are_deleted_after_their_topics",
+    "wal_low_load::adaptive_topic_switches_once_in_each_direction_of_a_ramp_and_never_costs_more",
+    "wal_low_load::limited_producer_runs_at_the_speed_of_direct_replication_until_its_rate_fits",
 ];
+
+/// Only the long tier builds and runs the tests of this package, which need a second implementation of the protocol.
+const SLOW_PACKAGE: &str = "sakia-protocol-oracle";
 
 /// The time after which a single test counts as hung, in the gate and in the long tier.
 const GATE_TEST_TIMEOUT: Duration = Duration::from_mins(5);
@@ -61,7 +74,18 @@ const SEED_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns `cargo test` for the whole workspace.
 pub(crate) fn cargo_test() -> Step {
+    // Cargo rebuilds nothing when the wrapper changes, and prefers a developer's own `RUSTC_WRAPPER`.
     keep_freed_memory(cargo(["test", "--workspace", "--no-fail-fast"]))
+        .env("CARGO_BUILD_RUSTC_WRAPPER", root().join("tools/xtask/rustc-wrapper.sh").display())
+}
+
+fn cargo_unit_tests() -> Step {
+    cargo_test().args(["--lib", "--bins"])
+}
+
+/// Returns `cargo test` for all other tests except the simulator's, which are the only other tests of `sakia-engine`.
+fn cargo_crate_tests() -> Step {
+    cargo_test().args(["--exclude", "sakia-engine", "--test", "*", "--examples"])
 }
 
 /// Returns `cargo test` for the simulator in the release profile, with debug assertions and overflow checks.
@@ -81,35 +105,38 @@ fn keep_freed_memory(step: Step) -> Step {
         .env("MALLOC_MMAP_THRESHOLD_", 1_000_000_000)
 }
 
-/// Builds all tests, and with them the `sakia` binary. Returns whether that succeeded.
+/// Builds the tests of the gate, and with them the `sakia` binary. Returns whether that succeeded.
 pub(crate) fn build(steps: &mut Steps) -> bool {
-    steps.run("build tests", cargo_test().args(["--tests", "--no-run"]))
+    steps.run("build tests", cargo_test().args(["--exclude", SLOW_PACKAGE, "--tests", "--no-run"]))
 }
 
 pub(crate) fn unit_tests(steps: &mut Steps) {
-    let tests = without_slow_tests(cargo_test().args(["--lib", "--bins"])).env("SAKIA_SIM_SAMPLE", commit_number());
-    steps.tests("unit tests", tests.test_timeout(GATE_TEST_TIMEOUT));
+    steps.tests("unit tests", sampled(cargo_unit_tests()));
 }
 
-/// Runs every test except the slow ones, with a sample of its seeds and cases.
-pub(crate) fn gate(steps: &mut Steps) {
+pub(crate) fn crate_tests(steps: &mut Steps) {
+    steps.tests("tests of single crates", sampled(cargo_crate_tests()));
+}
+
+/// Runs the simulator tests of the gate at the lowest priority. They run in virtual time, so they can use the CPU time
+/// that other tests leave idle.
+pub(crate) fn simulator_tests(steps: &mut Steps) {
     let sample = commit_number();
     let start = 1 + sample % (GATE_SEED_MAX - GATE_SEEDS);
     println!("random scenarios use seeds {start}..{}; SAKIA_SIM_SAMPLE={sample}", start + GATE_SEEDS);
-    let tests = without_slow_tests(cargo_test().arg("--tests"));
-    let tests = with_seeds(tests, start, GATE_SEEDS).env("SAKIA_SIM_SAMPLE", sample);
-    steps.tests("Rust tests", tests.test_timeout(GATE_TEST_TIMEOUT));
+    let tests = cargo_test().args(["--test", "sim", "--config", "target.'cfg(unix)'.runner = 'nice -n 19'"]);
+    steps.tests("simulator tests", with_seeds(sampled(tests), start, GATE_SEEDS));
 }
 
-fn without_slow_tests(step: Step) -> Step {
-    step.arg("--").args(SLOW_TESTS.iter().flat_map(|test| ["--skip", test]))
+/// Skips the slow tests, and gives the others a sample of their seeds and cases.
+fn sampled(tests: Step) -> Step {
+    let tests = tests.args(["--exclude", SLOW_PACKAGE, "--"]).args(SLOW_TESTS.iter().flat_map(|test| ["--skip", test]));
+    tests.env("SAKIA_SIM_SAMPLE", commit_number()).test_timeout(GATE_TEST_TIMEOUT)
 }
 
 /// Runs every test except those of the simulator, with all of its seeds and cases.
 pub(crate) fn full_length(steps: &mut Steps) {
-    let unit_tests = cargo_test().args(["--lib", "--bins"]);
-    let crate_tests = cargo_test().args(["--exclude", "sakia-engine", "--test", "*"]);
-    for (name, tests) in [("unit tests", unit_tests), ("tests of single crates", crate_tests)] {
+    for (name, tests) in [("unit tests", cargo_unit_tests()), ("tests of single crates", cargo_crate_tests())] {
         let tests = tests.env("SAKIA_SIM_ALL", 1).env("SAKIA_FUZZ_FRAMES", FULL_FUZZ_FRAMES);
         steps.tests(name, tests.test_timeout(LONG_TEST_TIMEOUT));
     }

@@ -244,6 +244,25 @@ impl Steps {
         counts
     }
 
+    /// Runs two sequences of steps at the same time, and waits for both.
+    pub(crate) fn concurrently(
+        &mut self,
+        foreground: impl FnOnce(&mut Self),
+        background: impl FnOnce(&mut Self) + Send,
+    ) {
+        let started = Instant::now();
+        let seconds_before = self.seconds;
+        let mut other = Self::default();
+        thread::scope(|scope| {
+            scope.spawn(|| background(&mut other));
+            foreground(self);
+        });
+        self.seconds = seconds_before + started.elapsed().as_secs_f64();
+        self.total.add(other.total);
+        self.summary.extend(other.summary.iter().map(|line| format!("{line} (in the background)")));
+        self.failures.extend(other.failures);
+    }
+
     /// Prints the summary.
     pub(crate) fn finish(&self) -> ExitCode {
         println!("\n{}\n{:<28} {:>7.1} s", self.summary.join("\n"), "total", self.seconds);
@@ -326,6 +345,15 @@ mod tests {
         let script = "echo 'test slow::test has been running for over 60 seconds'; sleep 600; exit $?";
         steps.tests("hung", Step::new("sh").args(["-c", script]).test_timeout(Duration::from_secs(61)));
         assert_eq!(steps.failures, ["hung: error: slow::test timed out"]);
+    }
+
+    #[test]
+    fn a_failure_in_the_background_fails_the_run() {
+        let mut steps = Steps::default();
+        let failing = Step::new("sh").args(["-c", "echo 'error: lost a record'; exit 1"]);
+        steps.concurrently(|steps| steps.check("good", Vec::new), |steps| steps.tests("bad", failing));
+        assert_eq!(steps.total, Counts { passed: 1, failed: 1, skipped: 0 });
+        assert_eq!(steps.failures, ["bad: error: lost a record"]);
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Explains a bill in words: its verdict, what it leaves out, and what to change if the remote WAL loses money.
 
 use sakia_remote::cost::{CostCategory, GIB, MONTH_SECONDS, PricedStore, Purpose, ZoneRelation};
-use sakia_remote::limits::{OBJECT_BYTES_MAX, TYPICAL_OBJECT_BYTES};
+use sakia_remote::limits::OBJECT_BYTES_MAX;
 
 use super::{Amount, Bill, NEGLIGIBLE_DOLLARS, Quantity, VERDICT_BYTES_MIN, Verdict};
 use crate::format;
@@ -11,6 +11,9 @@ pub(super) const INTERVAL_MAX: f64 = 0.25;
 
 /// The manifest is a large part of a smaller object, so an extrapolation from it would overstate the break-even size.
 const REPRESENTATIVE_OBJECT_BYTES: f64 = 2048.0;
+
+/// Each of a broker's two streams uploads about one object per interval, unless the upload size cuts its objects.
+const OBJECTS_PER_INTERVAL_MAX: f64 = 2.5;
 
 const ADAPTIVE: &str = "Set remote.wal.adaptive.enable=true on the topics that have it off. Brokers then replicate \
                         them directly whenever that is cheaper.";
@@ -184,18 +187,20 @@ impl Bill {
         // Objects are further apart than the interval if records do not arrive in each one. Idle time is included, so
         // the advice errs on the long side.
         let spacing = MONTH_SECONDS * f64::from(self.uploading_brokers) / objects;
-        let needed_interval = spacing.max(interval) * growth;
-        if needed_interval <= INTERVAL_MAX {
+        let is_cut_by_size = interval / spacing > OBJECTS_PER_INTERVAL_MAX;
+        let fill_time = if is_cut_by_size { spacing } else { spacing.max(interval) };
+        let needed_interval = fill_time * growth;
+        if (interval..=INTERVAL_MAX).contains(&needed_interval) {
             advice.push(format!(
                 "Raise remote.wal.log.manager.combiner.task.interval.ms to {:.0} ms, so that the objects grow large \
                  enough at the average throughput. acks=all waits up to that long for the upload.",
                 (needed_interval * 1000.0).ceil()
             ));
         }
-        if needed_size > TYPICAL_OBJECT_BYTES as f64 {
+        if is_cut_by_size {
             advice.push(format!(
-                "Keep remote.wal.log.manager.combiner.task.upload.bytes above {needed_size:.0} bytes, because objects \
-                 are cut at that size."
+                "Raise remote.wal.log.manager.combiner.task.upload.bytes above {needed_size:.0} bytes, because objects \
+                 reach its current value before the interval ends."
             ));
         }
         advice

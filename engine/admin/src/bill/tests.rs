@@ -110,6 +110,20 @@ fn loss_names_the_break_even_point_and_an_interval_that_reaches_it() {
 }
 
 #[test]
+fn larger_upload_size_is_advised_only_if_it_cuts_the_objects() {
+    let advice = |prices, object_bytes, seconds: &str| {
+        let page = page(prices, 60.0, object_bytes, "other").replace("seconds_total 60", seconds);
+        Bill::new(&[BrokerUsage::parse(&page)]).advice().concat()
+    };
+    // The broker uploads ten objects per interval.
+    let cut = advice(&S3_EXPRESS_ONE_ZONE, 10_000.0, "seconds_total 6");
+    assert!(cut.contains("upload.bytes above") && !cut.contains("interval.ms"), "{cut}");
+    let expensive = Prices { puts_1000: 0.01, ..S3_EXPRESS_ONE_ZONE };
+    let large = advice(&expensive, 100_000.0, "seconds_total 60");
+    assert!(large.contains("interval.ms") && !large.contains("upload.bytes"), "{large}");
+}
+
+#[test]
 fn longer_interval_is_advised_only_if_requests_are_much_of_the_buckets_cost() {
     let remedy = |object_bytes| Bill::new(&[usage(60.0, object_bytes, "other")]).lines().remove(1).remedy;
     assert!(remedy(300_000.0).unwrap().starts_with("$300.67 of it is for requests. A longer"));

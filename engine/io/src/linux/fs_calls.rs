@@ -1,5 +1,7 @@
 //! The blocking implementations of path-based file system calls. They run on the blocking pool.
 
+use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::fs::{self, File, TryLockError};
 use std::io::{self, Write};
 use std::os::fd::OwnedFd;
@@ -33,12 +35,22 @@ pub(super) fn open(path: &Path, options: OpenOptions) -> io::Result<OpenedFile> 
 /// Returns whether the block device requires data to stay unchanged during a write. Unknown devices, such as network
 /// and overlay file systems, are assumed to require it.
 fn needs_stable_writes(device: u64) -> bool {
+    thread_local! {
+        /// The settings of the known devices. Reading one costs more than opening a segment.
+        static BY_DEVICE: RefCell<BTreeMap<u64, bool>> = RefCell::default();
+    }
+    if let Some(is_needed) = BY_DEVICE.with_borrow(|known| known.get(&device).copied()) {
+        return is_needed;
+    }
     let major = libc::major(device);
     let minor = libc::minor(device);
     let block = format!("/sys/dev/block/{major}:{minor}");
     let candidates = ["queue/stable_writes", "../queue/stable_writes"];
     let setting = candidates.iter().find_map(|name| fs::read_to_string(Path::new(&block).join(name)).ok());
-    setting.is_none_or(|text| text.trim() != "0")
+    let Some(setting) = setting else { return true };
+    let is_needed = setting.trim() != "0";
+    BY_DEVICE.with_borrow_mut(|known| known.insert(device, is_needed));
+    is_needed
 }
 
 pub(super) fn call(call: FsCall) -> BlockingResult {
@@ -87,13 +99,16 @@ fn list_dir(path: &Path) -> io::Result<Vec<DirEntry>> {
         let entry = entry?;
         let name = entry.file_name().into_string();
         let name = name.map_err(|name| io::Error::new(io::ErrorKind::InvalidData, format!("{name:?} is not UTF-8")))?;
+        // The listing has the type of each entry, which saves a system call per partition of a log directory.
+        if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
+            entries.push(DirEntry { name, is_dir: true, len: 0, modified_ms: 0 });
+            continue;
+        }
         match entry.metadata() {
             Ok(metadata) => {
-                let is_dir = metadata.is_dir();
-                let len = if is_dir { 0 } else { metadata.len() };
                 let modified_ms =
                     metadata.mtime().saturating_mul(1000).saturating_add(metadata.mtime_nsec() / 1_000_000);
-                entries.push(DirEntry { name, is_dir, len, modified_ms });
+                entries.push(DirEntry { name, is_dir: metadata.is_dir(), len: metadata.len(), modified_ms });
             }
             // The entry was removed after it was listed.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}

@@ -40,6 +40,7 @@ use crate::memory::{Arena, BLOCK};
 
 use blocking_pool::{BlockingResult, FinishedCall, Inbox};
 use buffered_write::BufferedWriter;
+pub use buffered_write::start_dirty_page_monitor;
 use job::{Backend, FinishedJob, Job, SendBuffers, Timeout, WriteBuffers};
 use socket::RawAddress;
 use sys::fd_index;
@@ -143,15 +144,20 @@ impl<B: Backend> LinuxDriver<B> {
 
     /// Returns the result of the write, unless it was left to the pool.
     fn write_buffered(&self, id: OpId, fd: BorrowedFd<'_>, bytes: Bytes, position: u64) -> Option<io::Result<()>> {
-        if self.buffered_writer.should_offload(monotonic_now().as_duration())
+        let now = monotonic_now().as_duration();
+        if self.buffered_writer.should_offload(now)
             && let Ok(fd) = fd.try_clone_to_owned()
         {
             let writer = self.buffered_writer.clone();
-            let write = move || BlockingResult::Done(writer.write(&fd.into(), &bytes, position));
+            let write = move || {
+                // The time in the pool's queue says nothing about the kernel, so it does not count.
+                let now = monotonic_now().as_duration();
+                BlockingResult::Done(writer.write(&fd.into(), &bytes, position, now))
+            };
             blocking_pool::submit_write(&self.inbox, id, write);
             return None;
         }
-        Some(sys::with_file(fd, |file| self.buffered_writer.write(file, &bytes, position)))
+        Some(sys::with_file(fd, |file| self.buffered_writer.write(file, &bytes, position, now)))
     }
 
     fn is_cancelled(&self, id: OpId) -> bool {

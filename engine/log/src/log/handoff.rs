@@ -53,6 +53,7 @@ impl Log {
             partial_block: writer.partial_block(),
             durability: flusher.durability(),
             has_journal_entries: writer.has_journal_entries(),
+            is_active_segment_untouched: false,
             backfill_since_ms: backfill.since_ms(),
             epochs: epochs.borrow().clone(),
             producers: producers.borrow().clone(),

@@ -338,12 +338,16 @@ impl Log {
         flusher.finalize_below(end.offset).await?;
         drop(write_guard);
         if end.position > Position::ZERO {
-            let file = store.truncate_file(end).await?;
             if small_segment == SmallSegment::LeaveUnsynced && end.position.in_file() <= SMALL_SEGMENT_BYTES {
+                if !store.is_active_segment_untouched.get() {
+                    store.truncate_file(end).await?;
+                    // Without an index, which may predate a truncation, the next start scans the whole segment.
+                    store.remove_file(&store.path(FileKind::OffsetIndex, end.segment)).await?;
+                }
                 store.segments_mut().close_files();
-                // Without an index, which may predate a truncation, the next start scans the whole segment.
-                return store.remove_file(&store.path(FileKind::OffsetIndex, end.segment)).await;
+                return Ok(());
             }
+            let file = store.truncate_file(end).await?;
             store.sync_file(&file, end.segment).await?;
             store.write_indexes(end.segment, None).await?;
         }

@@ -193,6 +193,7 @@ impl Log {
         let segments = state.segments.iter().map(Segment::without_file).collect();
         let segments = LogSegments::new(segments, state.log_start_offset, state.log_end_offset);
         let store = Rc::new(SegmentStore::new(health.clone(), segments, &resources));
+        store.is_active_segment_untouched.set(state.is_active_segment_untouched);
         let backfill = Rc::new(Backfill::new(store.clone(), state.backfill_since_ms));
         let flusher = Rc::new(LogFlusher::new(store.clone(), epochs.clone(), state.durability));
         flusher.set_limits(&config);

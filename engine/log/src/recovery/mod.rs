@@ -23,7 +23,7 @@ use std::path::Path;
 use sakia_io::{Arena, BLOCK, File, OpenOptions, fs, wall_clock_ms};
 use sakia_protocol::batch::{BatchHeader, HEADER_LEN};
 use sakia_protocol::epoch_cache::{EPOCH_FILE, EpochCache};
-use sakia_protocol::ids::{Offset, TopicIdPartition};
+use sakia_protocol::ids::{Offset, TopicId, TopicIdPartition};
 use usize_cast::FromUsize;
 
 use crate::backfill::{BACKFILL_FILE, read_backfill_marker};
@@ -32,7 +32,9 @@ use crate::cleaner::CleanerState;
 use crate::cleaner::checkpoint::{CLEANER_CHECKPOINT_FILE, read_first_dirty};
 use crate::cleaner::swap::{complete_swap, parse_swap_name};
 use crate::epochs::LeaderEpochs;
-use crate::files::{create_dir_durably, read_if_exists, read_or_warn, remove_if_exists, sync_parent_dir};
+use crate::files::{
+    create_dir_durably, decode_or_warn, read_if_exists, read_or_warn, remove_if_exists, sync_parent_dir,
+};
 use crate::index::SegmentIndex;
 use crate::journal::RECORDS_LOST_FILE;
 use crate::limits::{BATCH_BYTES_MAX, SCAN_BYTES, SMALL_SEGMENT_BYTES, TAIL_CHUNK_BYTES_MAX};
@@ -70,6 +72,8 @@ pub struct RecoveryInfo {
     pub has_failed: bool,
     /// Whether the controller assumes that this replica is intact. If so, a log that has lost data fails to open.
     pub is_assumed_intact: bool,
+    /// Whether the caller has just read the log's topic id from the directory, so that recovery need not.
+    pub is_topic_id_verified: bool,
 }
 
 /// How the previous process that used a log directory ended.
@@ -93,6 +97,8 @@ pub(crate) struct LogState {
     pub(crate) partial_block: Vec<u8>,
     pub(crate) durability: Durability,
     pub(crate) has_journal_entries: bool,
+    /// Whether the file of the active segment is known to have neither padding nor an offset index.
+    pub(crate) is_active_segment_untouched: bool,
     pub(crate) backfill_since_ms: Option<i64>,
     pub(crate) epochs: LeaderEpochs,
     pub(crate) producers: ProducerStateManager,
@@ -108,6 +114,7 @@ impl LogState {
             partial_block: Vec::new(),
             durability: Durability::below(synced.min(offsets.end)),
             has_journal_entries: false,
+            is_active_segment_untouched: false,
             backfill_since_ms: None,
             epochs: LeaderEpochs::default(),
             producers: ProducerStateManager::new(ProducerState::default(), offsets.end),
@@ -128,6 +135,8 @@ struct DirListing {
     txn_indexes: Vec<Offset>,
     /// The base offset of the newest segment that has an offset index.
     newest_offset_index: Option<Offset>,
+    /// The contents of the leader epoch checkpoint.
+    epoch_file: Option<Vec<u8>>,
     has_cleaner_checkpoint: bool,
     is_backfilling: bool,
     /// Whether the replay of the journal was incomplete.
@@ -173,16 +182,8 @@ pub(super) async fn recover(
     mut info: RecoveryInfo,
 ) -> Result<LogState, LogError> {
     let failed = |error: io::Error| LogError::from_open_error(dir, &error);
-    if !fs::exists(dir).await.map_err(failed)? {
-        create_dir_durably(dir).await.map_err(failed)?;
-    }
-    let topic_file = dir.join(PARTITION_FILE);
-    match read_or_warn(&topic_file, decode_topic_id).await.map_err(failed)? {
-        Some(found) if found != key.topic_id => {
-            return Err(LogError::TopicIdMismatch { dir: dir.to_owned(), found, expected: key.topic_id });
-        }
-        Some(_) => {}
-        None => fs::replace_file(&topic_file, encode_topic_id(key.topic_id)).await.map_err(failed)?,
+    if !info.is_topic_id_verified {
+        claim_dir(dir, key.topic_id).await?;
     }
 
     let found = list_partition_dir(dir).await.map_err(failed)?;
@@ -200,6 +201,22 @@ pub(super) async fn recover(
         state.cleaner = CleanerState::new(read_first_dirty(dir, state.log_end_offset).await.map_err(failed)?);
     }
     Ok(state)
+}
+
+/// Creates a partition directory and its topic id file if necessary. Fails if it belongs to another topic.
+async fn claim_dir(dir: &Path, topic_id: TopicId) -> Result<(), LogError> {
+    let failed = |error: io::Error| LogError::from_open_error(dir, &error);
+    if !fs::exists(dir).await.map_err(failed)? {
+        create_dir_durably(dir).await.map_err(failed)?;
+    }
+    let topic_file = dir.join(PARTITION_FILE);
+    match read_or_warn(&topic_file, decode_topic_id).await.map_err(failed)? {
+        Some(found) if found != topic_id => {
+            Err(LogError::TopicIdMismatch { dir: dir.to_owned(), found, expected: topic_id })
+        }
+        Some(_) => Ok(()),
+        None => fs::replace_file(&topic_file, encode_topic_id(topic_id)).await.map_err(failed),
+    }
 }
 
 /// Lists segments and snapshots. After a crash, this completes a swap of the cleaner, and removes temporary files and
@@ -231,6 +248,7 @@ async fn list_partition_dir(dir: &Path) -> io::Result<DirListing> {
             }
             None if name == RECORDS_LOST_FILE => found.may_have_lost_records = true,
             None if name == CLEANER_CHECKPOINT_FILE => found.has_cleaner_checkpoint = true,
+            None if name == EPOCH_FILE => found.epoch_file = read_if_exists(&dir.join(name)).await?,
             None if name == BACKFILL_FILE => found.is_backfilling = true,
             None if LEFTOVER_SUFFIXES.iter().any(|suffix| name.ends_with(suffix)) => {
                 remove_if_exists(&dir.join(name)).await?;
@@ -381,7 +399,8 @@ impl Recovery<'_> {
     }
 
     async fn verify(&self) -> io::Result<ScanResult> {
-        let epochs = read_or_warn(&self.dir.join(EPOCH_FILE), EpochCache::decode).await?;
+        let decode = |bytes| decode_or_warn(&self.dir.join(EPOCH_FILE), bytes, EpochCache::decode);
+        let epochs = self.listing.epoch_file.as_deref().and_then(decode);
         let mut depth = if epochs.is_some() { ScanDepth::Resume } else { ScanDepth::All };
         loop {
             let epochs =
@@ -416,6 +435,7 @@ impl Recovery<'_> {
                 break;
             }
             if let Some(last) = scanned.last_mut() {
+                last.last_read = None;
                 last.snapshot_at_end = scanner.replay(*base).map(|replay| snapshot::encode(&replay.producers.state));
             }
             let index = index.take().unwrap_or_else(|| SegmentIndex::new(*base));
@@ -571,11 +591,11 @@ impl Recovery<'_> {
         };
 
         let block = active.end.block();
-        let partial = active.file.read(block.in_file(), active.end.since(block)).await?.to_vec();
+        let partial = active.read(block, active.end.since(block)).await?.to_vec();
         assert_eq!(partial.len(), active.end.in_block(), "the last block was readable during the scan");
         let mut first_timestamp_ms = None;
         if active.end > Position::ZERO {
-            let head = active.file.read(0, HEADER_LEN).await?;
+            let head = active.read(Position::ZERO, HEADER_LEN).await?;
             first_timestamp_ms =
                 BatchHeader::parse(&head).ok().map(|batch| batch.max_timestamp_ms).filter(|ms| *ms >= 0);
         }
@@ -606,6 +626,7 @@ impl Recovery<'_> {
         let end = verified.end;
         let mut state = LogState::new(start..end, segments, synced);
         state.partial_block = partial;
+        state.is_active_segment_untouched = self.listing.newest_offset_index < Some(active.base);
         state.epochs.cache = verified.epochs;
         state.epochs.cache.truncate_from_start(start.min(first));
         state.producers = verified.replay.producers;
@@ -645,8 +666,8 @@ impl Recovery<'_> {
         let is_prefix = |existing: &[u8]| {
             EpochCache::decode(existing).is_ok_and(|older| verified.epochs.entries().starts_with(older.entries()))
         };
-        let is_sufficient = match read_if_exists(&path).await? {
-            Some(existing) => existing == epochs || (is_active_rescanned && is_prefix(&existing)),
+        let is_sufficient = match &self.listing.epoch_file {
+            Some(existing) => *existing == epochs || (is_active_rescanned && is_prefix(existing)),
             None => is_active_rescanned,
         };
         if is_sufficient { Ok(()) } else { fs::replace_file(&path, epochs).await }
@@ -750,6 +771,7 @@ mod tests {
                 batches: 1,
                 stopped: ScanStop::AtEnd,
                 snapshot_at_end: None,
+                last_read: None,
             });
         }
         let epochs = EpochCache::default();

@@ -8,6 +8,7 @@ use std::io;
 use std::ops::Range;
 use std::path::Path;
 
+use bytes::Bytes;
 use sakia_io::File;
 use sakia_protocol::batch::{BatchHeader, HEADER_LEN, ScanEnd, scan};
 use sakia_protocol::epoch_cache::EpochCache;
@@ -41,6 +42,21 @@ pub(super) struct ScannedSegment {
     pub(super) stopped: ScanStop,
     /// The producer snapshot at the segment's end, if another segment follows and the producer state was known.
     pub(super) snapshot_at_end: Option<Vec<u8>>,
+    /// The position and the bytes of the scan's last read, unless another segment follows.
+    pub(super) last_read: Option<(Position, Bytes)>,
+}
+
+impl ScannedSegment {
+    /// Reads a part of the valid batches. The scan's last read usually covers it, which saves a disk access.
+    pub(super) async fn read(&self, position: Position, len: usize) -> io::Result<Bytes> {
+        if let Some((start, bytes)) = &self.last_read
+            && *start <= position
+            && position.since(*start) + len <= bytes.len()
+        {
+            return Ok(bytes.slice(position.since(*start)..).slice(..len));
+        }
+        self.file.read(position.in_file(), len).await
+    }
 }
 
 /// The starting point from which the scan rebuilds the producer state.
@@ -81,8 +97,10 @@ impl<'a> Scanner<'a> {
         let limit = Position::from_len(file_len).unwrap_or(Position::MAX);
         let mut len = SCAN_BYTES;
         let mut batches = 0;
+        let mut last_read;
         let stopped = loop {
             let bytes = file.read(at.in_file(), len.min(limit.since(at))).await?;
+            last_read = Some((at, bytes.clone()));
             let (taken, end) = self.process_batches(&bytes, base, at, &mut index, &mut batches);
             at = at.advance(taken);
             match end {
@@ -103,7 +121,7 @@ impl<'a> Scanner<'a> {
                 Err(stopped) => break stopped,
             }
         };
-        Ok(ScannedSegment { base, file, file_len, end: at, index, batches, stopped, snapshot_at_end: None })
+        Ok(ScannedSegment { base, file, file_len, end: at, index, batches, stopped, snapshot_at_end: None, last_read })
     }
 
     /// Processes the valid batches at the start of `bytes`. Returns their total size and the reason for stopping.

@@ -3,7 +3,7 @@
 //! A failed read affects only its caller. A failed write is reported to [`LogHealth`], which takes the log offline
 //! unless the disk is merely full.
 
-use std::cell::{Ref, RefCell, RefMut};
+use std::cell::{Cell, Ref, RefCell, RefMut};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
@@ -35,6 +35,9 @@ pub(crate) struct SegmentStore {
     pub(crate) open_lock: LocalMutex,
     /// Has the shard close the files and drop the indexes once they are no longer used.
     pub(crate) activity: Activity,
+    /// Whether recovery left the active segment without padding and offset index, and no segment has been opened for
+    /// writing since.
+    pub(crate) is_active_segment_untouched: Cell<bool>,
     open_files: Rc<OpenFiles>,
     sync_micros: sakia_metrics::Histogram,
     corruption_log_limiter: LogRateLimiter<(Offset, u32)>,
@@ -48,6 +51,7 @@ impl SegmentStore {
             maintenance_lock: LocalMutex::default(),
             open_lock: LocalMutex::default(),
             activity: Activity::new(resources.memory.clone()),
+            is_active_segment_untouched: Cell::new(false),
             open_files: resources.open_files.clone(),
             sync_micros: resources.journal.metrics.sync_micros.clone(),
             corruption_log_limiter: corruption_log_limiter(),
@@ -79,6 +83,7 @@ impl SegmentStore {
 
     /// Returns a segment's file for writing, creating it on the first write.
     pub(crate) async fn open_for_write(self: &Rc<Self>, base: Offset) -> Result<File, LogError> {
+        self.is_active_segment_untouched.set(false);
         if let Some(file) = self.segments().get(base).and_then(|segment| segment.file.clone()) {
             return Ok(file);
         }

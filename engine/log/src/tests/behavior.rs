@@ -1202,3 +1202,26 @@ fn unsynced_close_keeps_records_epochs_and_producers_across_power_losses() {
         }
     }
 }
+
+#[test]
+fn restart_of_a_small_idle_log_reads_its_segment_once_and_does_not_write_it() {
+    let site = TestMachine::new(1);
+    site.run(async {
+        let resources = resources(1 << 20);
+        let journal = resources.journal.clone();
+        let dir = PARTITION_DIR.as_ref();
+        let log = Log::open(dir, "orders", key(), small_segments(), resources, crashed()).await.unwrap();
+        append(&log, &batch(3, 2000, 0)).await;
+        log.close_unsynced().await.unwrap();
+        journal.close().await.unwrap();
+    });
+    let disk = site.machine.disk();
+    disk.take_read_counts();
+    disk.fail_writes(sakia_io::sim::DiskFault { path_contains: ".log".to_owned(), times: u64::MAX, error: 5 });
+    site.run(async {
+        let log = open(small_segments(), closed()).await;
+        assert_eq!(log.log_end_offset(), offset(3));
+        log.close_unsynced().await.unwrap();
+    });
+    assert_eq!(disk.take_read_counts().operations, 1);
+}

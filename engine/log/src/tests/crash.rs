@@ -95,6 +95,7 @@ async fn open_watched(ledger: &Shared<Ledger>) -> Log {
             high_watermark: ledger.high_watermark.map(Offset::new),
             has_failed: false,
             is_assumed_intact: true,
+            is_topic_id_verified: false,
         }
     };
     let log = open(small_segments(), recovery_info).await;

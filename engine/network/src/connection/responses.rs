@@ -240,13 +240,7 @@ async fn send_in_chunks(
     let chunk_bytes =
         if matches!(priority, SendPriority::Throttled(_)) { REMOTE_SEND_CHUNK_BYTES } else { SEND_CHUNK_BYTES };
     for chunk in chunks(buffers, chunk_bytes) {
-        if let SendPriority::Throttled(others) = priority {
-            yield_to_io().await;
-            while let Some(until) = others.paused_until(now()) {
-                sleep_until(until).await;
-                yield_to_io().await;
-            }
-        }
+        wait_for_turn(priority).await;
         let started_at = now();
         if started_at >= deadline {
             check_contention(memory, permit)?;
@@ -270,6 +264,25 @@ async fn send_in_chunks(
         connection.last_active_at.set(now());
     }
     Ok(())
+}
+
+/// Waits until the next chunk of a response with this priority may be sent.
+async fn wait_for_turn(priority: &SendPriority) {
+    match priority {
+        SendPriority::Normal => {}
+        SendPriority::Background(turn) => {
+            // Other tasks that yield share one queue with this one, and must not wait behind every consumer.
+            let _turn = turn.acquire_one().await;
+            yield_to_io().await;
+        }
+        SendPriority::Throttled(throttle) => {
+            yield_to_io().await;
+            while let Some(until) = throttle.paused_until(now()) {
+                sleep_until(until).await;
+                yield_to_io().await;
+            }
+        }
+    }
 }
 
 /// Splits and merges buffers into chunks of at most `chunk_bytes`, without copying.

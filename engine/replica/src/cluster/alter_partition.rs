@@ -151,7 +151,8 @@ impl AlterPartitionManager {
             debug!(code = code.name(), "the controller rejected an AlterPartition request");
             return fail_all(code);
         }
-        let codes: BTreeMap<_, _> = proposals.keys().map(|key| (*key, partition_error(&response, key))).collect();
+        let mut codes: BTreeMap<_, _> = fail_all(ErrorCode::UnknownServerError);
+        codes.extend(partition_errors(&response).filter(|(key, _)| proposals.contains_key(key)));
         for (key, code) in codes.iter().filter(|(_, code)| !code.is_none()) {
             debug!(partition = %key, code = code.name(), "the controller rejected a partition change");
         }
@@ -210,11 +211,13 @@ fn build_failure_request(broker: BrokerId, epoch: BrokerEpoch, replicas: &[Faile
     AlterPartitionRequest { broker_id: broker.get(), broker_epoch: epoch.get(), topics: topics.collect() }
 }
 
-fn partition_error(response: &AlterPartitionResponse, key: &TopicIdPartition) -> ErrorCode {
-    let topics = response.topics.iter().filter(|topic| topic.topic_id == key.topic_id);
-    let mut results = topics.flat_map(|topic| &topic.partitions);
-    let result = results.find(|result| PartitionIndex::from_wire(result.partition_index) == Some(key.partition));
-    result.map_or(ErrorCode::UnknownServerError, |result| ErrorCode::from_wire(result.error_code))
+fn partition_errors(response: &AlterPartitionResponse) -> impl Iterator<Item = (TopicIdPartition, ErrorCode)> {
+    response.topics.iter().flat_map(|topic| {
+        topic.partitions.iter().filter_map(|result| {
+            let partition = PartitionIndex::from_wire(result.partition_index)?;
+            Some((TopicIdPartition { topic_id: topic.topic_id, partition }, ErrorCode::from_wire(result.error_code)))
+        })
+    })
 }
 
 #[cfg(test)]

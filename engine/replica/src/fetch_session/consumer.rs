@@ -173,7 +173,7 @@ impl ConsumerSession {
     /// Returns the bytes that count towards `fetch.min.bytes`. As in Kafka, these are the bytes that each partition has
     /// for the consumer up to its own limit, which whole batches rarely reach, and an older segment is always enough.
     pub fn available_bytes(&self, results: &[ConsumerReadResult]) -> usize {
-        let available = |ConsumerReadResult { data, status }: &ConsumerReadResult| match status {
+        let available = |ConsumerReadResult { data, status, .. }: &ConsumerReadResult| match status {
             ReadStatus::FromOlderSegment => usize::MAX,
             ReadStatus::Partial | ReadStatus::Withheld => {
                 let limit = self.partitions[&data.request_index].params.partition_max_bytes;
@@ -187,7 +187,7 @@ impl ConsumerSession {
     /// Ends an attempt after which the fetch waits. Records are dropped, and the next attempt reads them again.
     pub async fn defer(&mut self, results: Vec<ConsumerReadResult>) {
         self.mark_unfinished(&results);
-        for (position, ConsumerReadResult { data, status }) in results.into_iter().enumerate() {
+        for (position, ConsumerReadResult { data, status, .. }) in results.into_iter().enumerate() {
             pace(position).await;
             if !data.records.is_empty() {
                 let counted = self.counted_bytes.entry(data.request_index).or_default();

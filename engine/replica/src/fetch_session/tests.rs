@@ -49,7 +49,7 @@ fn data(read: &PartitionRead, high_watermark: i64, has_records: bool) -> FetchPa
 }
 
 fn caught_up(read: &PartitionRead) -> ConsumerReadResult {
-    ConsumerReadResult { data: data(read, 0, false), status: ReadStatus::CaughtUp }
+    ConsumerReadResult::new(data(read, 0, false), ReadStatus::CaughtUp)
 }
 
 fn request(session_id: i32, session_epoch: i32, partitions: Range<i32>) -> FetchRequest {
@@ -183,10 +183,7 @@ fn partitions_take_turns_when_a_response_holds_only_one() {
         let mut is_full = false;
         let fetched = broker.fetch_with(&request(id, epoch, if epoch == 1 { 0..3 } else { 0..0 }), |read| {
             let fits = !std::mem::replace(&mut is_full, true);
-            ConsumerReadResult {
-                data: data(read, 9, fits),
-                status: if fits { ReadStatus::Complete } else { ReadStatus::Withheld },
-            }
+            ConsumerReadResult::new(data(read, 9, fits), if fits { ReadStatus::Complete } else { ReadStatus::Withheld })
         });
         fetched.unwrap().read[0]
     });

@@ -197,10 +197,10 @@ impl ConsumerRead<'_> {
     fn read_tiered(&self, bounds: ReadBounds) -> ControlFlow<ConsumerReadResult, Offset> {
         Break(match self.partition.remote_log().read(self.remote, bounds) {
             RemoteRead::ContinueLocally(offset) => return Continue(offset),
-            RemoteRead::Records { records, aborted } => ConsumerReadResult {
-                data: FetchPartitionData { records, aborted_transactions: aborted, ..self.offsets() },
-                status: ReadStatus::FromTieredStorage,
-            },
+            RemoteRead::Records { records, aborted } => ConsumerReadResult::new(
+                FetchPartitionData { records, aborted_transactions: aborted, ..self.offsets() },
+                ReadStatus::FromTieredStorage,
+            ),
             RemoteRead::Pending => self.empty(ReadStatus::RemotePending),
             RemoteRead::Withheld => self.empty(ReadStatus::Withheld),
             RemoteRead::LeaderOnly => self.redirect_to_leader_or(ErrorCode::KafkaStorageError),
@@ -251,7 +251,7 @@ impl ConsumerRead<'_> {
         } else {
             ReadStatus::Complete
         };
-        ConsumerReadResult { data: FetchPartitionData { records: records.bytes, ..self.offsets() }, status }
+        ConsumerReadResult::new(FetchPartitionData { records: records.bytes, ..self.offsets() }, status)
     }
 
     /// Sends the consumer back to the leader. One without a rack gets an error that makes it refresh its metadata.
@@ -276,7 +276,7 @@ impl ConsumerRead<'_> {
     }
 
     fn empty(&self, status: ReadStatus) -> ConsumerReadResult {
-        ConsumerReadResult { data: self.offsets(), status }
+        ConsumerReadResult::new(self.offsets(), status)
     }
 
     fn error(&self, code: ErrorCode) -> ConsumerReadResult {

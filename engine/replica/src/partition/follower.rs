@@ -493,6 +493,7 @@ impl Follower {
             fallback_until: state.fallback_until(),
             has_pending_write: fetch_offset < state.log_end_offset(),
             is_throttled: self.is_throttled(),
+            is_in_isr: self.status.is_in_isr,
         };
         replica.context.fetcher_updates.push(state.leader(), FetcherMessage::Follow(fetch_state));
     }

@@ -210,6 +210,8 @@ impl FetchPartitionData {
 pub struct ConsumerReadResult {
     pub data: FetchPartitionData,
     pub status: ReadStatus,
+    /// Whether the records come from a local segment file, because the consumer is behind the tail.
+    pub is_cold: bool,
 }
 
 /// How a consumer's read affects when and how the response is sent.
@@ -235,6 +237,10 @@ pub enum ReadStatus {
 }
 
 impl ConsumerReadResult {
+    pub fn new(data: FetchPartitionData, status: ReadStatus) -> Self {
+        Self { data, status, is_cold: false }
+    }
+
     /// Returns whether the consumer has to act on this result, so that the fetch must not wait for more records.
     pub fn must_respond_now(&self) -> bool {
         self.data.error != ErrorCode::None
@@ -246,7 +252,7 @@ impl ConsumerReadResult {
 
 impl From<FetchPartitionData> for ConsumerReadResult {
     fn from(data: FetchPartitionData) -> Self {
-        Self { data, status: ReadStatus::Complete }
+        Self::new(data, ReadStatus::Complete)
     }
 }
 

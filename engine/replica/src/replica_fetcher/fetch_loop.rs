@@ -193,8 +193,8 @@ async fn run_session(fetcher: &Rc<Fetcher>, peer: Rc<PeerClient>) -> SessionEnd 
             if full {
                 pending::<()>().await;
             }
-            // A partition needs a new fetch when its backoff ends, because the waiting fetch does not include it.
-            either(fetcher.state_changed.wait(), wait_for_backoff(fetcher)).await
+            // The waiting fetch includes neither the partitions that are backing off nor those that were added.
+            either(fetcher.state_changed.wait(), wait_for_deadline(fetcher)).await
         };
         match either(&mut first.response, has_updates).await {
             Either::Left(response) => {
@@ -229,9 +229,9 @@ async fn run_session(fetcher: &Rc<Fetcher>, peer: Rc<PeerClient>) -> SessionEnd 
     }
 }
 
-/// Waits until the earliest backoff ends.
-async fn wait_for_backoff(fetcher: &Fetcher) {
-    let first = fetcher.partitions.borrow().next_backoff_end();
+/// Waits until the earliest backoff ends or added partitions are due.
+async fn wait_for_deadline(fetcher: &Fetcher) {
+    let first = fetcher.partitions.borrow().next_deadline();
     match first {
         Some(until) => sleep_until(until).await,
         None => pending().await,
@@ -244,7 +244,7 @@ async fn wait_for_backoff(fetcher: &Fetcher) {
 /// broker is not registered, because the leader accepts replica state only with a broker epoch (R11).
 fn send_fetch(fetcher: &Fetcher, connection: &mut LeaderConnection) -> bool {
     let mut partitions = fetcher.partitions.borrow_mut();
-    partitions.end_backoffs(now());
+    partitions.expire_deadlines(now());
     partitions.pause_throttled(now(), || fetcher.replicas.context().follower_throttle_time());
     let Some(replica_epoch) = fetcher.replicas.metadata().broker_epoch() else { return false };
     if !partitions.has_active_partition() {
@@ -260,7 +260,7 @@ fn send_fetch(fetcher: &Fetcher, connection: &mut LeaderConnection) -> bool {
         if fetcher.needs_resend.take() {
             fetcher.sessions_started.set(fetcher.sessions_started.get() + 1);
         }
-        let session = ReplicaFetchSession::new(&mut partitions);
+        let session = ReplicaFetchSession::new(&mut partitions, now());
         topics = session.topics(bytes_max);
         connection.session = Rc::new(RefCell::new(session));
     }

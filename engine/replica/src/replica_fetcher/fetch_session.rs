@@ -8,6 +8,7 @@
 
 use std::sync::Arc;
 
+use sakia_io::Instant;
 use sakia_protocol::ids::{LeaderEpoch, Offset, OffsetDelta, TopicIdPartition};
 use sakia_protocol::messages::fetch::{FetchPartition, FetchTopic};
 use sakia_remote::wal::fetch_tags::{FollowerFetchState, PartitionDelta, WatermarkUpdate};
@@ -37,8 +38,8 @@ pub(super) struct SessionEntry {
 
 impl ReplicaFetchSession {
     /// Starts a session with the state that the standard partition entries of a Fetch request can express.
-    pub(super) fn new(partitions: &mut FetchedPartitions) -> Self {
-        partitions.on_full_fetch();
+    pub(super) fn new(partitions: &mut FetchedPartitions, now: Instant) -> Self {
+        partitions.on_full_fetch(now);
         let session_entry = |entry: &FetchedPartition| SessionEntry {
             fetch_state: PartitionFetchState { fallback_until: None, ..entry.fetch_state.clone() },
             is_backing_off: false,
@@ -51,8 +52,8 @@ impl ReplicaFetchSession {
         }
     }
 
-    /// Returns whether the session can continue: the partitions, generations and leader epochs are unchanged, and no
-    /// fetch offset has decreased.
+    /// Returns whether the session can continue: its partitions, generations and leader epochs are unchanged, no fetch
+    /// offset has decreased, and no added partition is due.
     pub(super) fn matches(&self, partitions: &FetchedPartitions) -> bool {
         !self.entries.is_empty() && !partitions.needs_full_fetch()
     }
@@ -60,7 +61,8 @@ impl ReplicaFetchSession {
     /// Returns the changes since the last fetch and marks them as sent. The caller must send them or end the session.
     pub(super) fn changes(&mut self, partitions: &mut FetchedPartitions) -> Vec<PartitionDelta> {
         let change = |entry: &FetchedPartition| {
-            let index = self.index_of(&entry.fetch_state.key).expect("the session matches the fetched partitions");
+            // An added partition waits for the next session.
+            let index = self.index_of(&entry.fetch_state.key)?;
             self.recipients[index].on_written(entry.fetch_state.fetch_offset);
             self.entries[index].change(u32::try_from(index).expect("a session's partition count fits in u32"), entry)
         };
@@ -146,7 +148,6 @@ fn active_state(fetch_state: &PartitionFetchState) -> FollowerFetchState {
 mod tests {
     use std::time::Duration;
 
-    use sakia_io::Instant;
     use sakia_io::sim::Random;
     use sakia_protocol::ids::{PartitionIndex, Uuid};
 
@@ -169,7 +170,12 @@ mod tests {
             fallback_until: None,
             has_pending_write: false,
             is_throttled: false,
+            is_in_isr: false,
         }
+    }
+
+    fn at_micros(micros: u64) -> Instant {
+        Instant::from_duration(Duration::from_micros(micros))
     }
 
     /// Decodes the first request's partition entries as the leader does.
@@ -196,11 +202,11 @@ mod tests {
     }
 
     /// Applies a random change to one of a few partitions.
-    fn mutate(entries: &mut FetchedPartitions, random: &mut Random) {
+    fn mutate(entries: &mut FetchedPartitions, random: &mut Random, now: Instant) {
         let number = i32::try_from(random.within(0..12)).expect("the number fits in i32");
         let fresh = entry(number, random.within(0..1 << 40));
         let known = entries.iter().map(|entry| entry.fetch_state.clone()).find(|known| known.key == fresh.key);
-        let Some(mut fetch_state) = known else { return entries.follow(fresh) };
+        let Some(mut fetch_state) = known else { return entries.follow(fresh, now) };
         let key = fetch_state.key;
         let generation = fetch_state.generation;
         let above = |offset: Offset, by| offset.advance(OffsetDelta::new(by));
@@ -213,7 +219,7 @@ mod tests {
             5 => fetch_state.fallback_until = Some(above(fetch_state.fetch_offset, 7)),
             6 => fetch_state.fallback_until = None,
             7 => return entries.back_off(key, generation, Instant::from_duration(Duration::ZERO)),
-            8 => return entries.end_backoffs(Instant::from_duration(Duration::from_secs(9))),
+            8 => return entries.expire_deadlines(Instant::from_duration(Duration::from_secs(9))),
             9 => return entries.expect_write(&key, generation),
             10 => fetch_state.has_pending_write = !fetch_state.has_pending_write,
             _ => {
@@ -221,7 +227,7 @@ mod tests {
                 fetch_state.fetch_offset = above(fetch_state.fetch_offset, delta);
             }
         }
-        entries.follow(fetch_state);
+        entries.follow(fetch_state, now);
     }
 
     #[test]
@@ -232,9 +238,11 @@ mod tests {
             let mut follower = ReplicaFetchSession::default();
             let mut leader = LeaderSession::default();
             for number in 1..60 {
-                mutate(&mut entries, &mut random);
+                let now = at_micros(200 * number);
+                mutate(&mut entries, &mut random, now);
+                entries.expire_deadlines(now);
                 if !follower.matches(&entries) {
-                    follower = ReplicaFetchSession::new(&mut entries);
+                    follower = ReplicaFetchSession::new(&mut entries, now);
                     leader = LeaderSession::begin(received(&follower), number);
                 }
                 let changes = follower.changes(&mut entries);
@@ -244,7 +252,9 @@ mod tests {
                     continue;
                 }
                 leader.apply_changes(number, &changes).expect("the leader accepts the changes");
-                for (session_entry, entry) in leader.partitions().iter().zip(entries.iter()) {
+                let (in_session, added): (Vec<_>, Vec<_>) =
+                    entries.iter().partition(|entry| follower.find(&entry.fetch_state.key).is_some());
+                for (session_entry, entry) in leader.partitions().iter().zip(&in_session) {
                     let is_paused = entry.backoff_until.is_some();
                     assert_eq!(
                         (session_entry.key, session_entry.end),
@@ -259,10 +269,14 @@ mod tests {
                     );
                 }
                 let is_writing = entries.iter().any(|entry| entry.fetch_state.has_pending_write);
-                assert_eq!(entries.expects_more_updates(), is_writing, "seed {seed}");
+                assert_eq!(entries.expects_more_updates(), is_writing || !added.is_empty(), "seed {seed}");
                 let first_backoff_end = entries.iter().filter_map(|entry| entry.backoff_until).min();
-                assert_eq!(entries.next_backoff_end(), first_backoff_end, "seed {seed}");
-                assert_eq!(leader.partitions().len(), entries.iter().count(), "seed {seed}");
+                if added.is_empty() {
+                    assert_eq!(entries.next_deadline(), first_backoff_end, "seed {seed}");
+                } else {
+                    assert!(entries.next_deadline().is_some_and(|at| at <= now + Duration::from_millis(2)));
+                }
+                assert_eq!(leader.partitions().len(), in_session.len(), "seed {seed}");
                 for index in 0..leader.partitions().len() {
                     let committed = leader.partitions()[index].end;
                     let start = leader.partitions()[index].state.log_start.expect("the log start offset was sent");
@@ -280,10 +294,43 @@ mod tests {
     }
 
     #[test]
+    fn partitions_that_are_added_in_bulk_share_full_fetches() {
+        let mut entries = FetchedPartitions::default();
+        let mut session = ReplicaFetchSession::default();
+        let mut fetch = |entries: &mut FetchedPartitions, now| {
+            entries.expire_deadlines(now);
+            if session.matches(entries) {
+                return 0;
+            }
+            session = ReplicaFetchSession::new(entries, now);
+            session.entries.len()
+        };
+        let mut now = at_micros(0);
+        let mut listed = 0;
+        for number in 0..1000 {
+            now = now + Duration::from_micros(200);
+            entries.follow(entry(number, 1), now);
+            listed += fetch(&mut entries, now);
+        }
+        assert!(listed < 4000, "full fetches listed {listed} partitions");
+
+        let due_at = entries.next_deadline().expect("the last partitions are waiting");
+        assert!(due_at <= now + Duration::from_millis(50));
+        assert_eq!(fetch(&mut entries, due_at), 1000);
+        entries.follow(entry(0, 2), due_at);
+        assert_eq!(fetch(&mut entries, due_at), 1000, "a new generation does not wait");
+        let later = due_at + Duration::from_millis(100);
+        entries.follow(entry(1000, 1), later);
+        assert_eq!(fetch(&mut entries, later), 1001, "a single addition does not wait");
+        entries.follow(PartitionFetchState { is_in_isr: true, ..entry(1001, 1) }, later);
+        assert_eq!(fetch(&mut entries, later), 1002, "a replica in the ISR does not wait");
+    }
+
+    #[test]
     fn changes_that_do_not_match_the_session_are_rejected() {
         let mut entries = FetchedPartitions::default();
-        (0..3).for_each(|number| entries.follow(entry(number, 1)));
-        let mut follower = ReplicaFetchSession::new(&mut entries);
+        (0..3).for_each(|number| entries.follow(entry(number, 1), at_micros(0)));
+        let mut follower = ReplicaFetchSession::new(&mut entries, at_micros(0));
         let mut leader = LeaderSession::begin(received(&follower), 7);
         let change =
             |index, offset_delta| PartitionDelta { index, offset_delta: OffsetDelta::new(offset_delta), state: None };

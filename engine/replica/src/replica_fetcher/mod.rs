@@ -20,7 +20,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use sakia_io::sync::notify::Notify;
-use sakia_io::{Sender, Task, TaskPriority, spawn};
+use sakia_io::{Sender, Task, TaskPriority, now, spawn};
 use sakia_metrics::Counter;
 use sakia_protocol::ids::{BrokerId, TopicIdPartition};
 
@@ -94,12 +94,17 @@ impl ReplicaFetcherManager {
     pub fn handle(&self, FetcherUpdate { leader, message }: FetcherUpdate) {
         let fetcher = self.fetcher_for(leader);
         match message {
-            FetcherMessage::Follow(fetch_state) => fetcher.partitions.borrow_mut().follow(fetch_state),
+            FetcherMessage::Follow(fetch_state) => fetcher.partitions.borrow_mut().follow(fetch_state, now()),
             FetcherMessage::Unfollow { key, generation } => fetcher.partitions.borrow_mut().unfollow(&key, generation),
             FetcherMessage::NewSession => fetcher.needs_new_session.set(true),
             FetcherMessage::Resend => fetcher.needs_resend.set(true),
         }
         fetcher.state_changed.notify();
+    }
+
+    /// Ends all fetch sessions, so that the leaders do not keep serving a shard that is closing its logs.
+    pub fn stop(&self) {
+        self.by_leader.take();
     }
 
     fn fetcher_for(&self, leader: BrokerId) -> Rc<Fetcher> {

@@ -18,6 +18,14 @@ const MAX_PARTITION_BACKOFF: Duration = Duration::from_secs(1);
 /// The longest pause of throttled partitions before the quota is checked again, so that a new rate soon applies.
 const MAX_THROTTLE_PAUSE: Duration = Duration::from_millis(200);
 
+/// Both brokers visit every partition for a full fetch. While replicas outside the ISR keep being added, the next one
+/// therefore waits this long per partition of the previous one, up to a limit.
+const FULL_FETCH_INTERVAL_PER_PARTITION: Duration = Duration::from_micros(100);
+const MAX_FULL_FETCH_INTERVAL: Duration = Duration::from_secs(1);
+
+/// That wait ends early once no partition has been added for this long.
+const ADDITION_LINGER: Duration = Duration::from_millis(50);
+
 /// A partition that a fetcher fetches, and its backoff after errors.
 pub(super) struct FetchedPartition {
     pub(super) fetch_state: PartitionFetchState,
@@ -39,6 +47,12 @@ pub(super) struct FetchedPartitions {
     pending_writes: usize,
     /// Set by a change that an incremental fetch cannot express.
     needs_full_fetch: bool,
+    /// When the partitions that were added since the last full fetch cause the next one. The session continues without
+    /// them until then, which tells the leader nothing about them. No other change may wait, because every fetch
+    /// confirms the fetch offsets of its session (R10).
+    additions_due_at: Option<Instant>,
+    /// The end of the interval after the last full fetch.
+    paced_until: Option<Instant>,
 }
 
 impl FetchedPartitions {
@@ -52,10 +66,10 @@ impl FetchedPartitions {
     }
 
     /// Adds a partition or replaces its state, unless the state belongs to an earlier generation.
-    pub(super) fn follow(&mut self, fetch_state: PartitionFetchState) {
+    pub(super) fn follow(&mut self, fetch_state: PartitionFetchState, now: Instant) {
         let key = fetch_state.key;
         let backoff = Backoff::new(INITIAL_PARTITION_BACKOFF, MAX_PARTITION_BACKOFF);
-        let PartitionFetchState { has_pending_write, is_throttled, .. } = fetch_state;
+        let PartitionFetchState { has_pending_write, is_throttled, is_in_isr, .. } = fetch_state;
         match self.entries.get_mut(&key) {
             Some(entry) if entry.fetch_state.generation > fetch_state.generation => return,
             Some(entry) if entry.fetch_state.generation == fetch_state.generation => {
@@ -71,11 +85,17 @@ impl FetchedPartitions {
                     }
                 }
             }
-            // A new generation ends the backoff, because the failed fetch belonged to the previous one.
+            // A new generation ends the backoff, because the failed fetch belonged to the previous one. Removing the
+            // previous one also ends the session.
             _ => {
                 self.remove(&key);
                 self.entries.insert(key, FetchedPartition { fetch_state, backoff_until: None, backoff });
-                self.needs_full_fetch = true;
+                if is_in_isr {
+                    self.needs_full_fetch = true;
+                } else {
+                    let paced_until = self.paced_until.unwrap_or(now);
+                    self.additions_due_at = Some(paced_until.min(now + ADDITION_LINGER));
+                }
             }
         }
         if is_throttled {
@@ -112,7 +132,7 @@ impl FetchedPartitions {
 
     /// Returns whether more updates are imminent: a write is pending, or the set of partitions is changing.
     pub(super) fn expects_more_updates(&self) -> bool {
-        self.pending_writes > 0 || self.needs_full_fetch
+        self.pending_writes > 0 || self.needs_full_fetch || self.additions_due_at.is_some()
     }
 
     /// Pauses a partition until its backoff ends or its generation changes.
@@ -147,11 +167,14 @@ impl FetchedPartitions {
         }
     }
 
-    pub(super) fn next_backoff_end(&self) -> Option<Instant> {
-        self.backoffs.first().map(|(until, _)| *until)
+    /// Returns the earliest time at which [`Self::expire_deadlines`] has something to do.
+    pub(super) fn next_deadline(&self) -> Option<Instant> {
+        self.backoffs.first().map(|(until, _)| *until).into_iter().chain(self.additions_due_at).min()
     }
 
-    pub(super) fn end_backoffs(&mut self, now: Instant) {
+    /// Ends the backoffs that have expired, and requests a full fetch if added partitions have waited long enough.
+    pub(super) fn expire_deadlines(&mut self, now: Instant) {
+        self.needs_full_fetch |= self.additions_due_at.take_if(|due_at| *due_at <= now).is_some();
         while let Some(&(_, key)) = self.backoffs.first().filter(|(until, _)| *until <= now) {
             self.backoffs.pop_first();
             self.entries.get_mut(&key).expect("a removed partition has no backoff").backoff_until = None;
@@ -164,16 +187,19 @@ impl FetchedPartitions {
         self.backoffs.len() < self.entries.len()
     }
 
-    /// Returns whether a partition was added or removed, or has changed its generation or leader epoch or lowered its
-    /// fetch offset, since the last call of [`Self::on_full_fetch`].
+    /// Returns whether added partitions are due, or a partition was removed or has changed its generation or leader
+    /// epoch or lowered its fetch offset, since the last call of [`Self::on_full_fetch`].
     pub(super) fn needs_full_fetch(&self) -> bool {
         self.needs_full_fetch
     }
 
     /// Records the start of a session. All partitions count as changed, because the standard partition entries of its
     /// first fetch express only part of their state.
-    pub(super) fn on_full_fetch(&mut self) {
+    pub(super) fn on_full_fetch(&mut self, now: Instant) {
         self.needs_full_fetch = false;
+        self.additions_due_at = None;
+        let interval = FULL_FETCH_INTERVAL_PER_PARTITION * u32::try_from(self.entries.len()).unwrap_or(u32::MAX);
+        self.paced_until = Some(now + interval.min(MAX_FULL_FETCH_INTERVAL));
         self.changed = self.entries.keys().copied().collect();
     }
 

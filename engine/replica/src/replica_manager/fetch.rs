@@ -32,13 +32,15 @@ impl ReplicaManager {
             if let Some(waiter) = &waiter {
                 partition.replica().add_consumer_waiter(waiter, read.request_index);
             }
-            if partition.is_cold_read(read) {
+            let is_cold = partition.is_cold_read(read);
+            if is_cold {
                 prefetches.advance_to(index, &reads, bytes_max, &self.partitions).await;
             }
             let limit = read.bytes_max.min(bytes_max);
-            let result = ConsumerRead { partition: &partition, read, consumer: &consumer, remote: &remote }
+            let mut result = ConsumerRead { partition: &partition, read, consumer: &consumer, remote: &remote }
                 .run(limit, at_least_one)
                 .await;
+            result.is_cold = is_cold && !result.data.records.is_empty();
             count_fetch(&partition, &result.data);
             let len = result.data.record_bytes();
             if len > 0 {

@@ -158,7 +158,9 @@ impl LogManager {
             return Err(LogError::DiskFull(format!("{} is a stray log that could not be renamed yet", path.display())));
         }
         let recovery_info = match read_topic_id(&path).await.map_err(open_error)? {
-            Some(topic_id) if topic_id == key.topic_id => Some(self.recovery_info(log_dir, dir, key)),
+            Some(topic_id) if topic_id == key.topic_id => {
+                Some(RecoveryInfo { is_topic_id_verified: true, ..self.recovery_info(log_dir, dir, key) })
+            }
             Some(topic_id) => {
                 wait_for_release(TopicIdPartition { topic_id, ..key }).await?;
                 // The directory still exists if its topic was deleted while this broker was not running.

@@ -49,6 +49,8 @@ pub struct PartitionFetchState {
     pub has_pending_write: bool,
     /// Whether the partition must not be fetched while the broker exceeds `follower.replication.throttled.rate`.
     pub is_throttled: bool,
+    /// Whether the replica is in the ISR, so that producers wait for its fetches.
+    pub is_in_isr: bool,
 }
 
 /// A [`FetcherMessage`] addressed to the shard that runs the fetcher for `leader`.
@@ -71,7 +73,7 @@ enum Subject {
 /// The updates that a shard has not yet sent to replica fetchers.
 #[derive(Default)]
 pub(crate) struct FetcherUpdateQueue {
-    updates: RefCell<BTreeMap<(BrokerId, Subject), FetcherMessage>>,
+    updates: RefCell<BTreeMap<BrokerId, BTreeMap<Subject, FetcherMessage>>>,
     pushed: Notify,
 }
 
@@ -83,7 +85,7 @@ impl FetcherUpdateQueue {
             FetcherMessage::NewSession => Subject::Session,
             FetcherMessage::Resend => Subject::Resend,
         };
-        self.updates.borrow_mut().insert((leader, subject), message);
+        self.updates.borrow_mut().entry(leader).or_default().insert(subject, message);
         self.pushed.notify();
     }
 
@@ -99,15 +101,17 @@ impl FetcherUpdateQueue {
 
     /// Returns `false` if some updates stay queued because a mailbox is full.
     fn try_send_all(&self, fetchers: &[Sender<FetcherUpdate>], placement: &Placement) -> bool {
-        let mut unsent = BTreeMap::new();
-        for ((leader, subject), message) in self.updates.take() {
+        let mut is_done = true;
+        for (&leader, updates) in self.updates.borrow_mut().iter_mut() {
             let mailbox = &fetchers[placement.fetcher(leader).index()];
-            if let Err(TrySendError::Full(update)) = mailbox.try_send(FetcherUpdate { leader, message }) {
-                unsent.insert((leader, subject), update.message);
+            while let Some((subject, message)) = updates.pop_first() {
+                if let Err(TrySendError::Full(update)) = mailbox.try_send(FetcherUpdate { leader, message }) {
+                    updates.insert(subject, update.message);
+                    is_done = false;
+                    break;
+                }
             }
         }
-        let is_done = unsent.is_empty();
-        self.updates.replace(unsent);
         is_done
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! Every deadline in these tests expires before the first sweep, which would hide a missed one.
 
-use sakia_metadata::event::ConfigsSet;
+use sakia_metadata::event::{BrokerStateChanged, ConfigsSet};
 use sakia_metadata::image::ConfigResource;
 use sakia_replication::limits::{ISR_CANDIDATE_LAG_MAX, ISR_PROPOSAL_TIMEOUT, TRANSFER_DRAIN_TIMEOUT};
 
@@ -57,6 +57,41 @@ fn idle_partition_is_visited_only_by_the_sweep() {
     let settled = metric_after(&harness, 31_000, VISITS);
     assert!((1..=4).contains(&settled), "{settled} visits");
     assert_eq!(metric_after(&harness, 240_000, VISITS) - settled, 4);
+}
+
+#[test]
+fn partition_of_a_fenced_follower_is_not_read_again_until_it_is_unfenced() {
+    const READS: &str = "kafka_server_brokertopicmetrics_totalfetchrequests_total";
+    let mut harness = Harness::new(2, LogDirState::new("/data".into()));
+    let broker = harness.broker.clone();
+    let key = partition_on_shard(1, 1);
+    let other_broker =
+        |state| Event::from(BrokerStateChanged { broker: OTHER_BROKER, broker_epoch: BrokerEpoch::new(1), state });
+    harness.run(async move {
+        let created = create_topic(key, partition_image(LOCAL_BROKER, 1, 0, &[LOCAL_BROKER]));
+        broker.send_image(&[0, 1], &[created, other_broker(BrokerState::Fenced)]).await;
+        broker.produce(key, 1, Acks::Leader).await.expect("produce failed");
+    });
+    harness.world.spawn_client(&harness.machine, async move {
+        let peer = client();
+        for number in 1..100 {
+            let fetch = follower_fetch(key, number, i64::from(number == 2));
+            peer.call(&fetch, 17, Duration::from_secs(5)).await.unwrap();
+        }
+    });
+    let reads = metric_after(&harness, 1_000, READS);
+    assert!(reads > 0);
+    assert_eq!(metric_after(&harness, 5_100, READS), reads);
+
+    let broker = harness.broker.clone();
+    let mut control = harness.control.take().unwrap();
+    harness.run(async move {
+        let unfenced = now();
+        broker.send_delta(1, 3, vec![other_broker(BrokerState::Active)]).await;
+        let (proposal, _reply) = next_proposal(&mut control).await;
+        assert_on_time(unfenced, Duration::ZERO);
+        assert_eq!(proposal.isr.len(), 2);
+    });
 }
 
 #[test]

@@ -238,7 +238,7 @@ pub(crate) fn read(
     mut bounds: ReadBounds,
 ) -> ConsumerReadResult {
     let data = partition.replica().empty_fetch_data(request_index);
-    let mut result = ConsumerReadResult { data, status: ReadStatus::FromOlderSegment };
+    let mut result = ConsumerReadResult::new(data, ReadStatus::FromOlderSegment);
     let state = wal.state(&partition.key());
     if let Some(state) = &state
         && let Some(backfill) = &*state.backfill.borrow()

@@ -10,12 +10,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use aws_sdk_s3::config::interceptors::AfterDeserializationInterceptorContextRef;
 use aws_sdk_s3::config::retry::RetryConfig;
 use aws_sdk_s3::config::{
-    BehaviorVersion, Credentials, IdentityCache, Region, RequestChecksumCalculation, ResponseChecksumValidation,
-    SharedCredentialsProvider, StalledStreamProtectionConfig,
+    BehaviorVersion, ConfigBag, Credentials, IdentityCache, Intercept, Region, RequestChecksumCalculation,
+    ResponseChecksumValidation, RuntimeComponents, SharedCredentialsProvider, StalledStreamProtectionConfig,
 };
-use aws_sdk_s3::error::{ProvideErrorMetadata, SdkError};
+use aws_sdk_s3::error::{BoxError, ProvideErrorMetadata, SdkError};
 use aws_sdk_s3::operation::create_session::CreateSessionError;
 use aws_sdk_s3::operation::list_objects_v2::ListObjectsV2Output;
 use aws_sdk_s3::operation::list_objects_v2::builders::ListObjectsV2FluentBuilder;
@@ -34,12 +35,10 @@ use super::encryption::RequiredEncryption;
 use super::signer::RequestSigner;
 use super::transfer::TransferClient;
 use super::{S3Config, S3Credentials, http};
-use crate::classify::{HttpFailure, classify, error_chain};
+use crate::classify::{HttpFailure, classify};
 use crate::https;
 use crate::threads::Client;
 use crate::walk_cache::WalkCache;
-
-type RawResponse = aws_sdk_s3::config::http::HttpResponse;
 
 /// The S3 client of one store thread.
 #[derive(Clone)]
@@ -122,7 +121,7 @@ impl Client for S3Client {
         let attempt = self.client.delete_objects().bucket(&self.bucket).delete(delete).send();
         let outcome = tokio::time::timeout(self.attempt_timeout, attempt).await;
         let status = match &outcome {
-            Ok(Err(error)) => error.raw_response().map(|response| response.status().as_u16()),
+            Ok(Err(error)) => http::status_of(error),
             Ok(Ok(_)) | Err(_) => None,
         };
         let result = self.finish_attempt(Verb::Delete, outcome);
@@ -229,7 +228,8 @@ impl S3Client {
     }
 
     async fn page(&self, request: ListObjectsV2FluentBuilder) -> Result<ListObjectsV2Output, StoreError> {
-        let outcome = tokio::time::timeout(self.attempt_timeout, request.bucket(&self.bucket).send()).await;
+        let attempt = request.bucket(&self.bucket).customize().interceptor(ListingEndCheck).send();
+        let outcome = tokio::time::timeout(self.attempt_timeout, attempt).await;
         self.finish_attempt(Verb::List, outcome)
     }
 
@@ -237,7 +237,7 @@ impl S3Client {
     fn finish_attempt<T, E: ProvideErrorMetadata + std::error::Error + 'static>(
         &self,
         verb: Verb,
-        outcome: Result<Result<T, SdkError<E, RawResponse>>, tokio::time::error::Elapsed>,
+        outcome: Result<Result<T, SdkError<E>>, tokio::time::error::Elapsed>,
     ) -> Result<T, StoreError> {
         let error = match outcome {
             Ok(Ok(output)) => {
@@ -252,17 +252,34 @@ impl S3Client {
         };
         if let Some(session_error) = session_failure(&error) {
             // Session creation failed, so the request itself was never sent and is not counted.
-            self.transfers.signer.observe_error(session_error.code());
-            let status = session_error.raw_response().map(|response| response.status().as_u16());
-            let text = session_error.message().map_or_else(|| error_chain(session_error), ToOwned::to_owned);
-            return Err(classify(HttpFailure { status, code: session_error.code(), text: &text }));
+            return Err(self.transfers.signer.classify_sdk_error(session_error));
         }
-        let status = error.raw_response().map(|response| response.status().as_u16());
-        self.metrics.record_attempt(verb, status.map_or(StatusClass::NoResponse, StatusClass::of));
-        let code = error.code();
-        self.transfers.signer.observe_error(code);
-        let text = error.message().map_or_else(|| error_chain(&error), ToOwned::to_owned);
-        Err(classify(HttpFailure { status, code, text: &text }))
+        self.metrics.record_attempt(verb, http::status_of(&error).map_or(StatusClass::NoResponse, StatusClass::of));
+        Err(self.transfers.signer.classify_sdk_error(&error))
+    }
+}
+
+/// Fails a listing whose XML document is cut off, which the SDK would accept as a listing with fewer keys. HTTP does
+/// not reveal the loss if the response has no length, or if a proxy has computed the length from what it received.
+#[derive(Debug)]
+struct ListingEndCheck;
+
+impl Intercept for ListingEndCheck {
+    fn name(&self) -> &'static str {
+        "ListingEndCheck"
+    }
+
+    fn read_after_deserialization(
+        &self,
+        context: &AfterDeserializationInterceptorContextRef<'_>,
+        _: &RuntimeComponents,
+        _: &mut ConfigBag,
+    ) -> Result<(), BoxError> {
+        let body = context.response().body().bytes().unwrap_or_default();
+        if context.output_or_error().is_ok() && !String::from_utf8_lossy(body).contains("</ListBucketResult>") {
+            return Err("the listing is cut off".into());
+        }
+        Ok(())
     }
 }
 
@@ -277,8 +294,6 @@ fn listed(output: &ListObjectsV2Output) -> impl Iterator<Item = ListedObject> {
 }
 
 /// Returns the `CreateSession` error in the source chain of `error`, if there is one.
-fn session_failure<'a>(
-    error: &'a (dyn std::error::Error + 'static),
-) -> Option<&'a SdkError<CreateSessionError, RawResponse>> {
+fn session_failure<'a>(error: &'a (dyn std::error::Error + 'static)) -> Option<&'a SdkError<CreateSessionError>> {
     std::iter::successors(Some(error), |error| error.source()).find_map(|error| error.downcast_ref())
 }

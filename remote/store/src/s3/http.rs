@@ -7,10 +7,10 @@ use aws_smithy_runtime_api::client::http::{
     HttpConnector, HttpConnectorFuture, SharedHttpClient, SharedHttpConnector, http_client_fn,
 };
 use aws_smithy_runtime_api::client::orchestrator::{HttpRequest, HttpResponse};
-use aws_smithy_runtime_api::client::result::ConnectorError;
+use aws_smithy_runtime_api::client::result::{ConnectorError, SdkError};
 use aws_smithy_types::body::SdkBody;
 use hyper::body::Incoming;
-use hyper::{Request, Response};
+use hyper::{Method, Request, Response};
 use hyper_util::client::legacy::Error;
 use hyper_util::client::legacy::connect::capture_connection;
 
@@ -22,14 +22,22 @@ pub(super) async fn send(
     mut request: Request<SdkBody>,
 ) -> Result<Response<Incoming>, Error> {
     let connection = capture_connection(&mut request);
+    let is_put = request.method() == Method::PUT;
     let response = client.request(request).await?;
+    // A store may reject a PUT without reading its body, and MinIO then closes the connection without announcing it.
+    let is_rejected_put = is_put && !response.status().is_success();
     // AWS recommends a new connection after a server error, because it is likely to reach another server.
-    if response.status().is_server_error()
+    if (is_rejected_put || response.status().is_server_error())
         && let Some(connection) = &*connection.connection_metadata()
     {
         connection.poison();
     }
     Ok(response)
+}
+
+/// Returns the HTTP status of a failed SDK request, or `None` if no response arrived.
+pub(super) fn status_of<E>(error: &SdkError<E, HttpResponse>) -> Option<u16> {
+    error.raw_response().map(|response| response.status().as_u16())
 }
 
 pub(super) fn sdk_client(client: HttpsClient<SdkBody>) -> SharedHttpClient {

@@ -2,16 +2,19 @@
 //!
 //! The SDK's endpoint rules decide the URL and the scope of the signature. If they call for an S3 Express session, the
 //! SDK creates it. Signatures and sessions go by the store's clock, as its responses report it.
+//!
+//! Sessions are not kept in a [`CredentialCache`](crate::credentials::CredentialCache), which goes by the local clock
+//! and protects its source with backoffs of many seconds. A request that has no valid session must get one at once.
 
 use std::ops::Range;
-use std::sync::Once;
 use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::{Arc, Once};
 use std::time::{Duration, SystemTime};
 
 use aws_credential_types::Credentials;
 use aws_credential_types::provider::{ProvideCredentials, SharedCredentialsProvider};
 use aws_sdk_s3::config::endpoint::{DefaultResolver, Params, ResolveEndpoint};
-use aws_sdk_s3::error::ProvideErrorMetadata;
+use aws_sdk_s3::error::{ProvideErrorMetadata, SdkError};
 use aws_sigv4::http_request::{
     PayloadChecksumKind, PercentEncodingMode, SignableBody, SignableRequest, SigningSettings, UriPathNormalizationMode,
     sign,
@@ -29,17 +32,17 @@ use tokio::time::{Instant, timeout};
 use tracing::warn;
 
 use super::credentials::CachingProvider;
+use super::http::status_of;
 use crate::classify::{HttpFailure, classify, error_chain};
 
 /// The characters of a key that are escaped in its URL.
 const KEY_ESCAPES: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~').remove(b'/');
 
-/// This long before a session expires, one request creates the next while the others continue to use it.
+/// A request that finds its session this close to expiry starts to create the next one in the background.
 const SESSION_RENEWAL_MARGIN: Duration = Duration::from_mins(1);
 
-/// The longest time for which such a renewal delays its request, and the time until the next attempt.
-const RENEWAL_TIMEOUT: Duration = Duration::from_millis(250);
-const RENEWAL_BACKOFF: Duration = Duration::from_secs(5);
+/// The minimum time between two background renewals, and the time limit of each, so that they never overlap.
+const SESSION_RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// This long before a session expires, no request uses it any more.
 const SESSION_EXPIRY_MARGIN: Duration = Duration::from_secs(10);
@@ -60,8 +63,8 @@ pub(super) struct RequestSigner {
     provider: CachingProvider,
     endpoint: OnceCell<BucketEndpoint>,
     session: watch::Sender<Option<Credentials>>,
-    /// When a session was last renewed early. The lock is held while a session is created, so that concurrent requests
-    /// share the new one.
+    /// When the latest background renewal began. A request that has no valid session holds the lock while it creates
+    /// one, so that concurrent requests share it.
     last_renewal: Mutex<Option<Instant>>,
     /// The store's time minus the local time, in seconds.
     clock_offset: AtomicI64,
@@ -102,7 +105,7 @@ impl RequestSigner {
     /// # Errors
     /// If the URL has no valid endpoint, or if no credentials or no session are available.
     pub(super) async fn sign(
-        &self,
+        self: &Arc<Self>,
         method: Method,
         key: &ObjectKey,
         headers: &Headers,
@@ -163,21 +166,32 @@ impl RequestSigner {
         }
     }
 
+    /// Converts the failure of an SDK request, and observes its error code.
+    pub(super) fn classify_sdk_error<E>(&self, error: &SdkError<E>) -> StoreError
+    where
+        E: ProvideErrorMetadata + std::error::Error + 'static,
+    {
+        self.observe_error(error.code());
+        let text = error.message().map_or_else(|| error_chain(error), ToOwned::to_owned);
+        classify(HttpFailure { status: status_of(error), code: error.code(), text: &text })
+    }
+
     fn store_time(&self) -> SystemTime {
         let offset = self.clock_offset.load(Ordering::Relaxed);
         let distance = Duration::from_secs(offset.unsigned_abs());
         if offset < 0 { SystemTime::now() - distance } else { SystemTime::now() + distance }
     }
 
-    async fn session(&self) -> Result<Credentials, StoreError> {
+    async fn session(self: &Arc<Self>) -> Result<Credentials, StoreError> {
         if let Some(current) = self.session_valid_for(SESSION_EXPIRY_MARGIN) {
             if self.session_valid_for(SESSION_RENEWAL_MARGIN).is_none()
                 && let Ok(mut last_renewal) = self.last_renewal.try_lock()
-                && last_renewal.is_none_or(|at| at.elapsed() >= RENEWAL_BACKOFF)
+                && last_renewal.is_none_or(|at| at.elapsed() >= SESSION_RENEWAL_INTERVAL)
             {
                 *last_renewal = Some(Instant::now());
-                // A failure is reported once the current session has expired.
-                let _ = timeout(RENEWAL_TIMEOUT, self.create_session()).await;
+                let signer = Arc::clone(self);
+                // If all renewals fail, the first request after the expiry tries again and reports the error.
+                tokio::spawn(timeout(SESSION_RENEWAL_INTERVAL, async move { signer.create_session().await }));
             }
             return Ok(current);
         }
@@ -198,12 +212,8 @@ impl RequestSigner {
     }
 
     async fn create_session(&self) -> Result<Credentials, StoreError> {
-        let output = self.sdk.create_session().bucket(&self.url.bucket).send().await.map_err(|error| {
-            self.observe_error(error.code());
-            let text = error.message().map_or_else(|| error_chain(&error), ToOwned::to_owned);
-            let status = error.raw_response().map(|response| response.status().as_u16());
-            classify(HttpFailure { status, code: error.code(), text: &text })
-        })?;
+        let request = self.sdk.create_session().bucket(&self.url.bucket);
+        let output = request.send().await.map_err(|error| self.classify_sdk_error(&error))?;
         let created = output.credentials.and_then(|credentials| Credentials::try_from(credentials).ok());
         let Some(created) = created else {
             let reason = "the response to CreateSession has no valid credentials".to_owned();

@@ -6,6 +6,7 @@
 //! Payloads are signed or checksummed only if the URL enables it, because objects contain their own checksums.
 
 use std::ops::Range;
+use std::sync::Arc;
 use std::time::Duration;
 
 use aws_sigv4::http_request::SignableBody;
@@ -35,7 +36,7 @@ const MESSAGE_BYTES_MAX: usize = 64 << 10;
 /// Sends the PUT and GET requests of one store thread.
 pub(super) struct TransferClient {
     http: HttpsClient<SdkBody>,
-    pub(super) signer: RequestSigner,
+    pub(super) signer: Arc<RequestSigner>,
     encryption: RequiredEncryption,
     sends_checksum: bool,
     signs_payload: bool,
@@ -51,7 +52,7 @@ impl TransferClient {
     ) -> Self {
         Self {
             http,
-            signer,
+            signer: Arc::new(signer),
             encryption,
             sends_checksum: config.url.sends_checksum,
             signs_payload: config.url.signs_payload,

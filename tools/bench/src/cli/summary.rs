@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use sakia_admin::format::{self, quantity};
 
-use crate::result::{ClusterInfo, RateStep, RunResult, StreamSummary, Verification};
+use crate::result::{ClusterInfo, EarlyEnd, RateStep, RunResult, StreamSummary, Verification};
 use crate::settings::{self, KEYS, Section};
 use crate::units::{format_latency, to_f64};
 use crate::workload::Workload;
@@ -63,7 +63,7 @@ pub(super) fn result(result: &RunResult) -> String {
     let records = format::count(to_f64(total.records));
     let bytes = format::bytes(to_f64(total.bytes));
     let seconds = result.duration_seconds;
-    let interrupted = if result.interrupted { ", interrupted" } else { "" };
+    let interrupted = if result.early_end == Some(EarlyEnd::Interrupted) { ", interrupted" } else { "" };
     entry(&mut text, "measured", &format!("{records} records, {bytes} in {seconds:.1} s{interrupted}"));
 
     let cores = |cpu_seconds: f64| cpu_seconds / seconds.max(f64::EPSILON);

@@ -8,7 +8,7 @@ use serde::Serialize;
 use super::figures::warmup_seconds;
 use super::groups::{Group, Run, all_runs, distinct};
 use super::measures::{self, Measure};
-use crate::result::{RunResult, Verification};
+use crate::result::{EarlyEnd, RunResult, Verification};
 use crate::units::to_f64;
 
 /// The number of pauses that the notice of a run describes.
@@ -229,7 +229,7 @@ fn failure(result: &RunResult) -> Option<String> {
 
 fn warnings(result: &RunResult) -> Vec<String> {
     let mut warnings = result.warnings.clone();
-    if result.interrupted {
+    if result.early_end == Some(EarlyEnd::Interrupted) {
         warnings.push("The run was interrupted before its planned end.".to_owned());
     }
     if !result.pauses.is_empty() {

@@ -28,10 +28,10 @@ use self::cluster::{Cluster, Topics};
 use self::group::Group;
 use self::phase::stream_summary;
 use self::rate_search::RateSearch;
-use self::sampler::{EarlyEnd, Measured, Sampler, Timeline};
+use self::sampler::{Measured, Sampler, Timeline};
 use crate::error::BenchError;
 use crate::load::{Load, check_io_uring};
-use crate::result::{ClusterInfo, FORMAT_VERSION, RateStep, RunResult, SeriesPoint};
+use crate::result::{ClusterInfo, EarlyEnd, FORMAT_VERSION, RateStep, RunResult, SeriesPoint};
 use crate::settings::{self, Mode};
 use crate::units::{exact_duration, to_f64, to_u64};
 use crate::workload::{Backlog, ByteLimit, Workload};
@@ -45,10 +45,6 @@ const IDLE_PROBE_TIME: Duration = Duration::from_millis(200);
 
 /// A catch-up read that is shorter than this gets a warning.
 const CATCH_UP_TIME_MIN: Duration = Duration::from_millis(250);
-
-pub(crate) const INCOMPLETE_WARNING: &str = "The search is incomplete, so a steady rate above the result may exist.";
-pub(crate) const BYTE_LIMIT_WARNING: &str =
-    "The run ended early to protect the brokers' disks. Raise --max-bytes to let it write more.";
 
 #[derive(Clone, Debug)]
 pub struct RunOptions {
@@ -145,7 +141,7 @@ pub(crate) fn run_observed(options: &RunOptions, observer: Observer<'_>) -> Resu
 
     let phase = &measured.phase;
     result.duration_seconds = phase.elapsed.as_secs_f64();
-    result.interrupted = timeline.early_end == Some(EarlyEnd::Interrupted);
+    result.early_end = timeline.early_end;
     result.produce = workload.producer.is_some().then(|| stream_summary(&phase.produced, phase.elapsed));
     result.consume = workload.consumer.is_some().then(|| stream_summary(&phase.consumed, phase.elapsed));
     result.generator_cpu_seconds = phase.cpu.as_secs_f64();
@@ -327,7 +323,7 @@ fn find_max(
     let limit = exact_duration(p99_limit);
     result.settings.insert("p99".to_owned(), limit.clone());
     if sampler.timeline.early_end.is_some() {
-        result.warnings.push(INCOMPLETE_WARNING.to_owned());
+        result.warnings.push("The search is incomplete, so a steady rate above the result may exist.".to_owned());
     } else if !has_steady_rate {
         result.warnings.push(format!("No rate met the p99 limit of {limit}. The summary shows the lowest rate tried."));
     } else if result.rate_steps.iter().all(|step| step.is_steady) {
@@ -337,6 +333,7 @@ fn find_max(
 }
 
 fn early_end_warnings(workload: &Workload, measured: &Measured, timeline: &Timeline) -> impl Iterator<Item = String> {
+    const DISK: &str = "The run ended early to protect the brokers' disks. Raise --max-bytes to let it write more.";
     const WARMUP: &str = "The run ended during the warm-up, so the summary shows the warm-up.";
     const SHORT: &str = "The consumers caught up too quickly for a precise measurement. Give them a larger backlog.";
     const EMPTY: &str = "The consumers read no records. Check that the topics have records, and that others write to \
@@ -344,11 +341,7 @@ fn early_end_warnings(workload: &Workload, measured: &Measured, timeline: &Timel
     let is_empty = workload.producer.is_none() && measured.phase.consumed.records == 0;
     let is_short = timeline.early_end == Some(EarlyEnd::CaughtUp) && measured.phase.elapsed < CATCH_UP_TIME_MIN;
     let is_disk_limit = timeline.early_end == Some(EarlyEnd::ByteLimit) && workload.max_bytes == ByteLimit::Auto;
-    let warnings = [
-        (is_disk_limit, BYTE_LIMIT_WARNING),
-        (measured.is_warmup, WARMUP),
-        (is_empty, EMPTY),
-        (is_short && !is_empty, SHORT),
-    ];
+    let warnings =
+        [(is_disk_limit, DISK), (measured.is_warmup, WARMUP), (is_empty, EMPTY), (is_short && !is_empty, SHORT)];
     warnings.into_iter().filter(|(applies, _)| *applies).map(|(_, warning)| warning.to_owned())
 }

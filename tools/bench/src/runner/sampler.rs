@@ -10,21 +10,13 @@ use super::phase::{Phase, interval_summary};
 use super::{Event, Observer};
 use crate::error::BenchError;
 use crate::load::{Interval, Load};
-use crate::result::SeriesPoint;
+use crate::result::{EarlyEnd, SeriesPoint};
 use crate::workload::Workload;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How often the end of the run is checked for. This limits the precision of the duration of a catch-up read.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
-
-/// The reason why a run ended before its time.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum EarlyEnd {
-    Interrupted,
-    CaughtUp,
-    ByteLimit,
-}
 
 /// What is recorded over the whole run, including warm-ups.
 pub(super) struct Timeline {

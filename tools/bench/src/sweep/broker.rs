@@ -4,19 +4,21 @@
 //! process dies first, they stop because their standard input is closed.
 
 use std::fs::{self, File};
-use std::io;
-use std::net::{Ipv4Addr, TcpListener, TcpStream};
+use std::net::{Ipv4Addr, TcpStream};
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
+use std::thread;
 
 use sakia_client::{Bootstrap, BrokerAddress, Scraper};
 use sakia_config::CpuList;
+use sakia_remote::limits::ATTEMPT_TIMEOUT;
 
-use super::plan::Plan;
+use super::plan::{Combination, Plan};
 use super::scratch::{ScratchDirs, ScratchPrefix};
 use super::{Properties, SweepArgs};
 use crate::error::BenchError;
+use crate::ports::free_ports;
 
 /// The store to which the brokers upload.
 pub(super) enum Bucket {
@@ -40,6 +42,15 @@ impl Bucket {
         let Self::External(scratch) = self else { return Ok(()) };
         let context = format!("Failed to delete the objects below {}", scratch.url);
         scratch.delete_objects().map_err(|error| BenchError::with_context(context, error))
+    }
+
+    /// Like [`Self::empty`], but first waits for the PUTs of the last broker, which a store can complete after the
+    /// broker has been killed.
+    pub(super) fn close(self) -> Result<(), BenchError> {
+        if let Self::External(_) = self {
+            thread::sleep(ATTEMPT_TIMEOUT);
+        }
+        self.empty()
     }
 }
 
@@ -70,17 +81,15 @@ impl LocalBroker {
     /// wait by failing. Afterwards, the calling thread and the threads that it starts run on the CPUs of the generator.
     pub(super) fn start(
         plan: &Plan,
-        cpus: &CpuList,
-        combination: &Properties,
+        combination: &Combination,
         bucket: &Bucket,
         pause: &mut dyn FnMut() -> Result<(), BenchError>,
     ) -> Result<Self, BenchError> {
         let dirs = ScratchDirs::create(&plan.log_dirs)?;
-        let [port, controller_port, http_port, bucket_port] =
-            free_ports().map_err(|error| BenchError::with_context("failed to find free ports", error))?;
+        let [port, controller_port, http_port, bucket_port] = free_ports()?;
         let mut properties = plan.properties.clone();
         properties.extend(identity(port, controller_port));
-        properties.extend(combination.clone());
+        properties.extend(combination.properties());
         let mut set = |key: &str, value: &str| properties.insert(key.to_owned(), value.to_owned());
         let log_dirs: Vec<String> = dirs.paths().iter().map(|dir| dir.join("data").display().to_string()).collect();
         set("log.dirs", &log_dirs.join(","));
@@ -117,7 +126,7 @@ impl LocalBroker {
         for variable in &plan.host.config_variables {
             server.env_remove(variable);
         }
-        let broker = Process::start("broker", server, cpus, &dirs)?;
+        let broker = Process::start("broker", server, &plan.cpus.of_broker(combination), &dirs)?;
         let mut started = Self { broker, bucket: bundled, _dirs: dirs, port, http_port };
         move_to(&plan.cpus.generator)?;
         while !started.is_ready() {
@@ -139,18 +148,6 @@ impl LocalBroker {
     pub(super) fn check_running(&mut self) -> Result<(), BenchError> {
         self.bucket.iter_mut().chain([&mut self.broker]).try_for_each(Process::check_running)
     }
-}
-
-/// Returns ports that were free a moment ago. They differ, because all are bound at the same time.
-fn free_ports<const N: usize>() -> io::Result<[u16; N]> {
-    let mut ports = [0; N];
-    let mut listeners = Vec::new();
-    for port in &mut ports {
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
-        *port = listener.local_addr()?.port();
-        listeners.push(listener);
-    }
-    Ok(ports)
 }
 
 fn sakia(subcommand: &str) -> Result<Command, BenchError> {

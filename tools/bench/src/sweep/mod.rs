@@ -82,7 +82,7 @@ pub struct SweepArgs {
     /// Workload file in TOML, or the name of a bundled workload; options override its keys
     #[arg(short, long, value_name = "FILE|NAME")]
     workload: Option<String>,
-    /// Shard counts to try [default: up to five that suit the CPUs]
+    /// Shard counts to try [default: the broker's default, and up to four smaller ones]
     #[arg(long, value_name = "N,…", value_delimiter = ',')]
     #[arg(value_parser = RangedU64ValueParser::<usize>::new().range(1..=64))]
     shards: Vec<usize>,
@@ -152,8 +152,8 @@ pub(crate) fn run(args: &SweepArgs, host: Host, print: Print) -> Result<(), Benc
             progress.set_elapsed(started.elapsed());
             progress.update(format!("{name}: {status}"));
         });
-        // Each deletion also covers what an earlier one has left, so only the last failure matters.
-        result.warnings = Vec::from_iter(bucket.empty().err().map(|error| error.to_string()));
+        // The deletion at the end covers what this one leaves, and reports a failure.
+        let _ = bucket.empty();
         if interrupt.load(Ordering::Relaxed) {
             result.interrupted = true;
             break;
@@ -161,6 +161,8 @@ pub(crate) fn run(args: &SweepArgs, host: Host, print: Print) -> Result<(), Benc
         progress.print(&format!("{name}: {}\n", trial.outcome()));
         result.add(trial);
     }
+    progress.update("cleaning up".to_owned());
+    result.warnings.extend(bucket.close().err().map(|error| error.to_string()));
     drop(progress);
 
     // A failure of one output does not suppress the other.

@@ -6,7 +6,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use sakia_admin::format::{self, quantity};
-use sakia_config::{BrokerConfig, CpuList, CpuTopology};
+use sakia_config::{
+    BrokerConfig, CpuLayout, CpuList, CpuTopology, HostResources, LayoutWarning, Neighbors, UnpinnedReason,
+};
 use serde::Serialize;
 use usize_cast::FromUsize;
 
@@ -43,9 +45,20 @@ pub(super) struct Combination {
     pub(super) is_pinned: bool,
     /// `None` if nothing is uploaded.
     pub(super) store_threads: Option<usize>,
+    /// Whether the broker also needs the CPUs of the load generator.
+    pub(super) shares_cpus: bool,
 }
 
 impl Combination {
+    /// Returns the broker config that selects this combination. The broker chooses the CPUs within its affinity mask,
+    /// so the config also suits a broker that has the whole host.
+    pub(super) fn properties(&self) -> Properties {
+        let cpus = if self.is_pinned { "dedicated" } else { "none" };
+        let mut pairs = vec![("shards", self.shards.to_string()), ("shard.cpus", cpus.to_owned())];
+        pairs.extend(self.store_threads.map(|threads| ("remote.wal.store.threads", threads.to_string())));
+        pairs.into_iter().map(|(key, value)| (key.to_owned(), value)).collect()
+    }
+
     /// Describes everything but the number of shards.
     pub(super) fn variant(&self) -> String {
         let pinning = if self.is_pinned { "pinned" } else { "not pinned" };
@@ -81,36 +94,25 @@ impl CpuDivision {
         Self { all: all.clone(), broker, generator: cpus_where(true) }
     }
 
-    /// Returns the CPUs of a broker. It also gets those of the generator if its own are too few for its shards.
-    pub(super) fn of_broker(&self, shards: usize) -> CpuList {
-        if shards <= self.broker.len() { self.broker.clone() } else { self.all.online() }
+    /// Returns the affinity mask of a trial's broker.
+    pub(super) fn of_broker(&self, combination: &Combination) -> CpuList {
+        if combination.shares_cpus { self.all.online() } else { self.broker.clone() }
     }
 
-    pub(super) fn is_shared(&self, shards: usize) -> bool {
-        self.of_broker(shards).iter().any(|cpu| self.generator.contains(cpu))
+    /// Returns whether a broker can run, and pin its shards if it is to, without the CPUs of the generator.
+    fn can_separate(&self, config: &BrokerConfig) -> bool {
+        self.broker != self.generator
+            && config.shards <= self.broker.len()
+            && self.find_pinning_obstacle(config, &self.broker).is_none()
     }
 
-    /// Returns the broker config that selects a combination.
-    pub(super) fn properties(&self, combination: &Combination) -> Result<Properties, BenchError> {
-        let Combination { shards, is_pinned, store_threads } = *combination;
-        let mut pairs = vec![("shards", shards.to_string())];
-        pairs.extend(store_threads.map(|threads| ("remote.wal.store.threads", threads.to_string())));
-        if is_pinned {
-            let usable = self.all.restricted_to(&self.of_broker(shards));
-            let pinned = usable.restricted_to(&usable.select(shards));
-            if pinned.cpus().len() < shards {
-                let cpus = quantity(pinned.cpus().len(), "CPU");
-                return Err(BenchError::new(format!("cannot pin {shards} shards to {cpus}")));
-            }
-            pairs.push(("shard.cpus", pinned.online().to_string()));
-            let spare = usable.cpus().iter().find(|cpu| pinned.cpus().iter().all(|shard| shard.core != cpu.core));
-            if let (Some(cpu), Some(_)) = (spare, store_threads) {
-                pairs.push(("combiner.cpu", cpu.id.to_string()));
-            }
-        } else {
-            pairs.push(("shard.cpus", "none".to_owned()));
-        }
-        Ok(pairs.into_iter().map(|(key, value)| (key.to_owned(), value)).collect())
+    /// Returns why a broker with the affinity mask `allowed` would not pin its shards despite `shard.cpus=dedicated`.
+    fn find_pinning_obstacle(&self, config: &BrokerConfig, allowed: &CpuList) -> Option<UnpinnedReason> {
+        let layout = CpuLayout::plan(config, &self.all, allowed, Neighbors::default());
+        layout.expect("the config names no CPU").warnings.into_iter().find_map(|warning| match warning {
+            LayoutWarning::NotPinned(reason) => Some(reason),
+            _ => None,
+        })
     }
 }
 
@@ -118,6 +120,10 @@ pub(super) struct Plan {
     pub(super) host: Host,
     pub(super) cpus: CpuDivision,
     pub(super) combinations: Vec<Combination>,
+    /// The reasons why a broker on this host would not pin the combinations that were left out.
+    pub(super) pinning_obstacles: Vec<UnpinnedReason>,
+    /// The number of shards that a broker with the whole host chooses by itself.
+    pub(super) default_shards: usize,
     pub(super) log_dirs: Vec<PathBuf>,
     /// The load of every trial. Its warm-up and duration apply to each rate.
     pub(super) workload: Workload,
@@ -131,20 +137,36 @@ pub(super) struct Plan {
 impl Plan {
     /// `free_bytes` is the free space of the fullest log directory.
     pub(super) fn new(args: &SweepArgs, host: Host, free_bytes: u64) -> Result<Self, BenchError> {
+        let prefixes = || INHERITED_KEYS.split(' ').chain(INHERITED_WAL_KEYS.split(' '));
+        let (mut properties, ignored): (Properties, Properties) =
+            host.properties.clone().into_iter().partition(|(key, _)| prefixes().any(|start| key.starts_with(start)));
         let cpus = CpuDivision::new(&host.cpus);
-        let combinations = combinations(args, &cpus, host.resources.cpus);
-        let shards_max = combinations.iter().map(|combination| combination.shards).max().unwrap_or(1);
+        let broker_resources = HostResources { cpus: cpus.broker.len().min(host.resources.cpus), ..host.resources };
+        let defaults = broker_config(args, host.resources, properties.clone())?;
+        let fitting_shards = broker_config(args, broker_resources, properties.clone())?.shards;
+
+        let mut combinations = Vec::new();
+        let mut pinning_obstacles = Vec::new();
+        for combination in candidates(args, defaults.shards, fitting_shards, broker_resources.cpus) {
+            let selected = properties.clone().into_iter().chain(combination.properties()).collect();
+            let config = broker_config(args, host.resources, selected)?;
+            match cpus.find_pinning_obstacle(&config, &host.cpus.online()) {
+                None => combinations.push(Combination { shares_cpus: !cpus.can_separate(&config), ..combination }),
+                Some(reason) if pinning_obstacles.contains(&reason) => {}
+                Some(reason) => pinning_obstacles.push(reason),
+            }
+        }
+        let Some(shards_max) = combinations.iter().map(|combination| combination.shards).max() else {
+            return Err(BenchError::Invalid(format!("--pinning on is impossible, because {}", pinning_obstacles[0])));
+        };
         let mut workload = workload(args, shards_max, cpus.generator.len())?;
         let step = step_time(args.budget, combinations.len())?;
         workload.warmup = step / 4;
         workload.duration = step - workload.warmup;
         settings::validate(&workload, true)?;
 
-        let prefixes = || INHERITED_KEYS.split(' ').chain(INHERITED_WAL_KEYS.split(' '));
-        let (mut properties, ignored): (Properties, Properties) =
-            host.properties.clone().into_iter().partition(|(key, _)| prefixes().any(|start| key.starts_with(start)));
         let partitions = u64::from_usize(workload.topics.count) * u64::from(workload.topics.partitions);
-        let journals = u64::from_usize(shards_max) * journal_bytes(&properties)?;
+        let journals = u64::from_usize(shards_max * defaults.journal_bytes);
         properties.extend(retention(free_bytes, journals, partitions)?);
         // Retention does not bound the objects of the bundled bucket in time, or a topic with a retention of its own.
         let has_own_retention = ["retention.bytes", "segment.bytes", "internal.segment.bytes", "cleanup.policy"]
@@ -153,9 +175,18 @@ impl Plan {
         if workload.max_bytes == ByteLimit::Auto && !has_own_retention && !args.uses_bundled_bucket() {
             workload.max_bytes = ByteLimit::Unlimited;
         }
-        let log_dirs = args.log_dirs.clone();
-        let ignored_keys = ignored.into_keys().collect();
-        Ok(Self { host, cpus, combinations, log_dirs, workload, p99_limit: args.p99, properties, ignored_keys })
+        Ok(Self {
+            host,
+            cpus,
+            combinations,
+            pinning_obstacles,
+            default_shards: defaults.shards,
+            log_dirs: args.log_dirs.clone(),
+            workload,
+            p99_limit: args.p99,
+            properties,
+            ignored_keys: ignored.into_keys().collect(),
+        })
     }
 }
 
@@ -169,17 +200,29 @@ impl SweepArgs {
     }
 }
 
-/// `quota_cpus` is the number of CPUs that the cgroup and the affinity mask allow.
-fn combinations(args: &SweepArgs, cpus: &CpuDivision, quota_cpus: usize) -> Vec<Combination> {
-    let broker_cpus = cpus.broker.len().min(quota_cpus);
+/// Returns the config of a trial's broker with these properties, as far as it concerns threads and journals.
+fn broker_config(
+    args: &SweepArgs,
+    resources: HostResources,
+    mut properties: Properties,
+) -> Result<BrokerConfig, BenchError> {
+    properties.extend(super::broker::identity(0, 1));
+    if args.uploads() {
+        properties.insert("remote.wal.storage.url".to_owned(), "s3://sweep".to_owned());
+    }
+    let (config, _) =
+        BrokerConfig::for_host(resources, &properties).map_err(|error| BenchError::invalid(error.to_string()))?;
+    Ok(config)
+}
+
+/// Returns every combination of the values to try. A broker chooses `default_shards` if it has the whole host, and
+/// `fitting_shards` if it has the `broker_cpus` that the generator leaves to it.
+fn candidates(args: &SweepArgs, default_shards: usize, fitting_shards: usize, broker_cpus: usize) -> Vec<Combination> {
     let mut shard_counts: BTreeSet<usize> = args.shards.iter().copied().collect();
     if shard_counts.is_empty() {
-        // The combiner and the store threads get a quarter of the broker's CPUs.
-        let most = if args.uploads() { broker_cpus - broker_cpus / 4 } else { broker_cpus };
-        // A second shard is worth a trial even if it shares its CPU with the generator.
-        let most = most.clamp(quota_cpus.min(2), 64);
-        let smaller = (0..6).rev().map(|exponent| 1 << exponent).filter(|shards| *shards < most);
-        shard_counts = std::iter::once(most).chain(smaller).take(DEFAULT_SHARD_COUNTS).collect();
+        shard_counts = [default_shards, fitting_shards].into();
+        let smaller = (0..6).rev().map(|exponent| 1 << exponent).filter(|shards| *shards < fitting_shards);
+        shard_counts.extend(smaller.take(DEFAULT_SHARD_COUNTS - shard_counts.len()));
     }
     let mut store_threads: BTreeSet<Option<usize>> = args.store_threads.iter().copied().map(Some).collect();
     if store_threads.is_empty() {
@@ -194,6 +237,7 @@ fn combinations(args: &SweepArgs, cpus: &CpuDivision, quota_cpus: usize) -> Vec<
                 shards,
                 is_pinned,
                 store_threads,
+                shares_cpus: false,
             }));
         }
     }
@@ -240,15 +284,6 @@ fn step_time(budget: Duration, trials: usize) -> Result<Duration, BenchError> {
     Ok(Duration::from_millis(100) * tenths)
 }
 
-/// Checks the inherited keys, and returns the size of one journal.
-fn journal_bytes(inherited: &Properties) -> Result<u64, BenchError> {
-    let mut properties = inherited.clone();
-    properties.extend(super::broker::identity(0, 1));
-    let (config, _) =
-        BrokerConfig::from_properties(&properties).map_err(|error| BenchError::invalid(error.to_string()))?;
-    Ok(u64::from_usize(config.journal_bytes))
-}
-
 /// Returns the retention that keeps the journals and the partitions within a fifth of the free space.
 fn retention(free_bytes: u64, journal_bytes: u64, partitions: u64) -> Result<Properties, BenchError> {
     // A partition retains two segments and writes a third. The fourth is for what arrives between two checks.
@@ -274,7 +309,6 @@ fn retention(free_bytes: u64, journal_bytes: u64, partitions: u64) -> Result<Pro
 #[cfg(test)]
 pub(super) mod tests {
     use clap::Parser;
-    use sakia_config::HostResources;
 
     use super::*;
 
@@ -309,45 +343,52 @@ pub(super) mod tests {
         plan_on(host(cores, cpus), options).unwrap()
     }
 
-    fn properties(plan: &Plan) -> Vec<String> {
-        let text = |combination| match plan.cpus.properties(combination) {
-            Ok(properties) => properties.iter().map(|(key, value)| format!("{key}={value} ")).collect(),
-            Err(error) => error.to_string(),
-        };
-        plan.combinations.iter().map(text).collect()
+    /// Describes each trial, with the affinity mask of its broker.
+    fn trials(plan: &Plan) -> Vec<String> {
+        let describe = |combination| format!("{combination} on {}", plan.cpus.of_broker(combination));
+        plan.combinations.iter().map(describe).collect()
     }
 
     #[test]
-    fn default_shard_counts_follow_the_cpus() {
+    fn shard_counts_follow_the_cpus_and_end_with_the_brokers_default() {
         let shards = |cores, cpus, options: &str| -> Vec<usize> {
-            let plan = plan(cores, cpus, &format!("--pinning on {options}"));
+            let plan = plan(cores, cpus, &format!("--pinning off {options}"));
+            assert_eq!(plan.combinations.last().unwrap().shards, plan.default_shards);
             plan.combinations.iter().map(|combination| combination.shards).collect()
         };
-        assert_eq!([shards(1, 1, ""), shards(2, 2, ""), shards(8, 8, "")], [&[1][..], &[1, 2], &[1, 2, 4, 6]]);
-        assert_eq!(shards(32, 64, ""), [4, 8, 16, 32, 48]);
-        assert_eq!(shards(8, 16, "--store-threads 2"), [1, 2, 4, 8, 9]);
+        assert_eq!([shards(1, 1, ""), shards(2, 2, ""), shards(8, 8, "")], [&[1][..], &[1, 2], &[1, 2, 4, 5, 7]]);
+        assert_eq!(shards(32, 64, ""), [8, 16, 32, 42, 56]);
+        assert_eq!(shards(8, 16, "--store-threads 2"), [1, 2, 4, 8, 10]);
     }
 
     #[test]
-    fn generator_gets_whole_cores_and_the_combiner_a_spare_one() {
-        let plan = plan(4, 8, "--shards 2,4 --pinning on --store-threads 1");
-        assert_eq!([plan.cpus.broker.to_string(), plan.cpus.generator.to_string()], ["0-2,4-6", "3,7"]);
+    fn generator_keeps_whole_cores_unless_the_broker_needs_them() {
+        let smt = plan(4, 8, "--shards 4,5 --store-threads 2");
+        assert_eq!(smt.cpus.generator.to_string(), "3,7");
         let expected = [
-            "combiner.cpu=2 remote.wal.store.threads=1 shard.cpus=0-1 shards=2 ",
-            "remote.wal.store.threads=1 shard.cpus=0-2,4 shards=4 ",
+            "4 shards, not pinned, 2 store threads on 0-2,4-6",
+            "4 shards, pinned, 2 store threads on 0-2,4-6",
+            "5 shards, not pinned, 2 store threads on 0-2,4-6",
+            "5 shards, pinned, 2 store threads on 0-7",
         ];
-        assert_eq!(properties(&plan), expected);
+        assert_eq!(trials(&smt), expected);
+        assert!(plan(1, 2, "").combinations.iter().all(|combination| combination.shares_cpus));
     }
 
     #[test]
-    fn small_machine_shares_its_cpus() {
-        let two = plan(2, 2, "--shards 3,2");
-        assert_eq!([1, 2].map(|shards| two.cpus.is_shared(shards)), [false, true]);
+    fn combination_that_the_broker_would_not_pin_is_left_out() {
+        let small = plan(2, 2, "");
         assert_eq!(
-            properties(&two)[1..],
-            ["shard.cpus=0-1 shards=2 ", "shard.cpus=none shards=3 ", "cannot pin 3 shards to 2 CPUs"]
+            trials(&small),
+            ["1 shard, not pinned on 0", "1 shard, pinned on 0-1", "2 shards, not pinned on 0-1"]
         );
-        assert!(plan(1, 2, "").cpus.is_shared(1));
+        assert_eq!(small.pinning_obstacles, [UnpinnedReason::TooFewCpus { needed: 3, cpus: 2 }]);
+
+        // The quota covers the CPUs of a trial's broker, but not those of a broker with the whole host.
+        let mut limited = host(8, 8);
+        limited.resources.cpus = 6;
+        let error = plan_on(limited, "--pinning on").err().unwrap().to_string();
+        assert!(error.contains("quota covers only 6 of 8 CPUs"), "{error}");
     }
 
     #[test]
@@ -370,8 +411,8 @@ pub(super) mod tests {
         assert_eq!([workload.warmup, workload.duration], [1, 3].map(Duration::from_secs));
         let workload = plan(32, 64, "--shards 16").workload;
         assert_eq!((workload.topics.partitions, workload.threads, workload.consumer.is_some()), (64, 16, false));
-        let error = plan_on(host(2, 2), "--budget 47s").err().unwrap().to_string();
-        assert!(error.contains("at least 48s for 4 trials"), "{error}");
+        let error = plan_on(host(2, 2), "--budget 35s").err().unwrap().to_string();
+        assert!(error.contains("at least 36s for 3 trials"), "{error}");
     }
 
     #[test]

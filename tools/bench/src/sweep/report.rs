@@ -61,7 +61,7 @@ mod tests {
     #[test]
     fn page_has_the_chart_and_the_properties_and_escapes_failures() {
         let page = render(&sweep([0, 50, 100, 99])).unwrap();
-        for part in ["Throughput against shards", "<svg", "shard.cpus=0-1\nshards=2", "&lt;crash&gt;"] {
+        for part in ["Throughput against shards", "<svg", "shard.cpus=dedicated\nshards=4", "&lt;crash&gt;"] {
             assert!(page.contains(part), "{part} is missing in\n{page}");
         }
         assert!(!render(&sweep([0; 4])).unwrap().contains("<svg"));

@@ -28,9 +28,7 @@ pub(super) struct Trial {
     #[serde(flatten)]
     pub(super) combination: Combination,
     /// The broker config that selects the combination.
-    pub(super) properties: Properties,
-    /// Whether the broker also ran on the CPUs of the load generator.
-    shares_cpus: bool,
+    properties: Properties,
     /// The highest steady rate.
     pub(super) steady: Option<RateStep>,
     /// The broker's CPU use at that rate.
@@ -46,11 +44,10 @@ pub(super) struct Trial {
 }
 
 impl Trial {
-    pub(super) fn new(combination: Combination, shares_cpus: bool) -> Self {
+    pub(super) fn new(combination: Combination) -> Self {
         Self {
             combination,
-            properties: Properties::new(),
-            shares_cpus,
+            properties: combination.properties(),
             steady: None,
             broker_cores: None,
             busiest_thread: None,
@@ -113,16 +110,17 @@ impl Trial {
 
     /// Returns the reasons to distrust the rate.
     fn caveats(&self) -> impl Iterator<Item = &str> {
-        const SHARED: &str = "The broker shared CPUs with the load generator, because this machine has too few.";
+        const SHARED: &str = "The broker shared CPUs with the load generator, so it may be able to do more.";
         const INCOMPLETE: &str = "The search ran out of time or disk space, so a higher steady rate may exist.";
         const GENERATOR: &str = "The load generator was saturated, so the broker may be able to do more.";
         const BUCKET: &str = "The bundled bucket was saturated. Measure with your own bucket.";
         const STARVED: &str = "The busiest thread often waited for a CPU, which other threads or programs were using.";
         let saturated = self.busiest_thread.as_ref().filter(|thread| thread.is_saturated());
         let is_limit = |name: &str| saturated.is_some_and(|thread| thread.name == name);
+        let shares_cpus = self.combination.shares_cpus;
         let caveats = [
-            (self.shares_cpus && self.failure.is_none(), SHARED),
-            (!self.shares_cpus && self.busiest_thread.as_ref().is_some_and(BusyThread::is_starved), STARVED),
+            (shares_cpus && self.failure.is_none(), SHARED),
+            (!shares_cpus && self.busiest_thread.as_ref().is_some_and(BusyThread::is_starved), STARVED),
             (!self.is_complete, INCOMPLETE),
             (is_limit("load generator"), GENERATOR),
             (is_limit("bundled bucket"), BUCKET),
@@ -171,7 +169,8 @@ impl SweepResult {
         let highest = self.trials.iter().filter_map(Trial::rate).fold(0.0, f64::max);
         let is_fastest = |trial: &Trial| trial.rate().is_some_and(|rate| rate >= highest * (1.0 - NOISE_FRACTION));
         // Noise must not turn pinning off, which is the broker's default.
-        let cost = |Combination { shards, is_pinned, store_threads }| (shards + store_threads.unwrap_or(0), !is_pinned);
+        let cost =
+            |Combination { shards, is_pinned, store_threads, .. }| (shards + store_threads.unwrap_or(0), !is_pinned);
         let fastest = self.trials.iter().enumerate().filter(|(_, trial)| is_fastest(trial));
         self.best = fastest.min_by_key(|(_, trial)| cost(trial.combination)).map(|(index, _)| index);
     }
@@ -240,7 +239,9 @@ fn scope(plan: &Plan, bucket: &Bucket) -> Vec<String> {
     let mut notes = vec![
         format!("Each trial ran one broker, so replication and downloads were not measured. {store}"),
         format!("The broker had the CPUs {}, and the load generator had {}.", plan.cpus.broker, plan.cpus.generator),
+        format!("By default, a broker with the whole host runs {}.", format::quantity(plan.default_shards, "shard")),
     ];
+    notes.extend(plan.pinning_obstacles.iter().map(|reason| format!("Pinned trials were left out, because {reason}.")));
     if plan.host.resources.cpus < plan.host.cpus.cpus().len() {
         let quota = format::quantity(plan.host.resources.cpus, "CPU");
         notes.push(format!("The broker and the load generator shared a cgroup quota of {quota}."));
@@ -256,7 +257,7 @@ pub(super) mod tests {
     use super::*;
     use crate::sweep::plan::tests::plan;
 
-    fn step(megabytes: u32, is_steady: bool) -> RateStep {
+    pub(in crate::sweep) fn step(megabytes: u32, is_steady: bool) -> RateStep {
         let target_bytes_per_second = u64::from(megabytes) * 1_000_000;
         RateStep { target_bytes_per_second, bytes_per_second: to_f64(target_bytes_per_second), p99_us: 0, is_steady }
     }
@@ -265,13 +266,12 @@ pub(super) mod tests {
         Some(BusyThread { name: name.to_owned(), utilization, waiting: 0.0 })
     }
 
-    /// Returns a sweep of one and two shards, each without and with pinning. For 0, a trial fails at a high rate.
+    /// Returns a sweep of two and four shards, each without and with pinning. For 0, a trial fails at a high rate.
     pub(in crate::sweep) fn sweep(megabytes: [u32; 4]) -> SweepResult {
-        let plan = plan(2, 2, "");
+        let plan = plan(5, 5, "--shards 2,4");
         let mut result = SweepResult::new(&plan, &Bucket::None);
         for (combination, megabytes) in plan.combinations.iter().zip(megabytes) {
-            let mut trial = Trial::new(*combination, plan.cpus.is_shared(combination.shards));
-            trial.properties = plan.cpus.properties(combination).unwrap();
+            let mut trial = Trial::new(*combination);
             trial.failure = (megabytes == 0).then(|| "<crash>".to_owned());
             trial.add_step(step(if megabytes == 0 { 9000 } else { megabytes }, true), None);
             result.add(trial);
@@ -287,7 +287,7 @@ pub(super) mod tests {
 
     #[test]
     fn saturated_thread_is_that_of_the_lowest_rate_that_was_not_steady() {
-        let mut trial = Trial::new(Combination { shards: 1, is_pinned: false, store_threads: None }, false);
+        let mut trial = Trial::new(plan(2, 2, "").combinations[0]);
         trial.add_step(step(100, false), busy("combiner", 0.97));
         trial.add_step(step(50, true), busy("shard-0", 0.3));
         assert_eq!(trial.cells()[6], "combiner (97%)");
@@ -298,7 +298,7 @@ pub(super) mod tests {
     #[test]
     fn summary_reports_failures_and_shared_cpus_and_ends_with_the_properties() {
         let text = sweep([0, 96, 100, 99]).to_text();
-        assert!(text.contains("failure  <crash> [1 shard, not pinned]") && text.contains("shared CPUs"), "{text}");
-        assert!(text.ends_with("faster.\nshard.cpus=0\nshards=1\n"), "{text}");
+        assert!(text.contains("failure  <crash> [2 shards, not pinned]") && text.contains("shared CPUs"), "{text}");
+        assert!(text.ends_with("faster.\nshard.cpus=dedicated\nshards=2\n"), "{text}");
     }
 }

@@ -17,7 +17,7 @@ use super::result::Trial;
 use super::threads::{BusyThread, BusyTimes, ProcessIds};
 use crate::cli::summary;
 use crate::error::BenchError;
-use crate::result::{RateStep, RunResult};
+use crate::result::{EarlyEnd, RateStep, RunResult};
 use crate::runner::{self, Event, RunOptions};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -43,7 +43,7 @@ pub(super) fn run(
     interrupt: &AtomicBool,
     show: &mut dyn FnMut(&str),
 ) -> Trial {
-    let mut trial = Trial::new(*combination, plan.cpus.is_shared(combination.shards));
+    let mut trial = Trial::new(*combination);
     let is_due = || interrupt.load(Ordering::Relaxed) || Instant::now() + STOP_MARGIN >= deadline;
     trial.failure = measure(plan, bucket, &is_due, show, &mut trial).err().map(|error| error.to_string());
     trial
@@ -56,9 +56,7 @@ fn measure(
     show: &mut dyn FnMut(&str),
     trial: &mut Trial,
 ) -> Result<(), BenchError> {
-    trial.properties = plan.cpus.properties(&trial.combination)?;
-    let cpus = plan.cpus.of_broker(trial.combination.shards);
-    let mut local = LocalBroker::start(plan, &cpus, &trial.properties, bucket, &mut || {
+    let mut local = LocalBroker::start(plan, &trial.combination, bucket, &mut || {
         show("starting the broker");
         thread::sleep(POLL_INTERVAL);
         if is_due() { Err(BenchError::new("the broker was not ready in time; raise --budget")) } else { Ok(()) }
@@ -93,10 +91,7 @@ fn measure(
                 status = summary::rate_step(&step);
                 trial.add_step(step, busiest);
             }
-            Ok(SearchEvent::Ended(result)) => {
-                add_details(trial, *result?);
-                return Ok(());
-            }
+            Ok(SearchEvent::Ended(result)) => return finish(trial, result, stopped_at.is_some()),
             Err(RecvTimeoutError::Disconnected) => return Err(BenchError::new("the load generator panicked")),
             Err(RecvTimeoutError::Timeout) => {}
         }
@@ -127,7 +122,16 @@ fn search(options: &RunOptions, ids: ProcessIds, events: &Sender<SearchEvent>) {
 }
 
 /// Adds what is known only at the end of the search. The run's figures are those of its highest steady rate.
-fn add_details(trial: &mut Trial, run: RunResult) {
+fn finish(trial: &mut Trial, result: Result<Box<RunResult>, BenchError>, was_stopped: bool) -> Result<(), BenchError> {
+    let run = match result {
+        Ok(run) => run,
+        // The rates that were steady before the deadline remain valid.
+        Err(error) if was_stopped && trial.steady.is_some() => {
+            trial.warnings.push(format!("The load failed while it was being stopped: {error}."));
+            return Ok(());
+        }
+        Err(error) => return Err(error),
+    };
     if trial.steady.is_some() {
         trial.broker_cores = run.brokers.map(|usage| usage.cpu_seconds / run.duration_seconds);
     }
@@ -135,7 +139,40 @@ fn add_details(trial: &mut Trial, run: RunResult) {
         let names: Vec<String> = run.errors.into_keys().collect();
         trial.warnings.push(format!("The clients received {}.", format::list(&names)));
     }
-    trial.is_complete = !run.warnings.iter().any(|warning| warning == runner::INCOMPLETE_WARNING);
-    // The other warnings of a run refer to its summary, or to limits that the busiest thread already shows.
-    trial.warnings.extend(run.warnings.into_iter().filter(|warning| warning == runner::BYTE_LIMIT_WARNING));
+    trial.is_complete = run.early_end.is_none();
+    if run.early_end == Some(EarlyEnd::ByteLimit) {
+        trial.warnings.push("The search reached --max-bytes. Raise it to let a trial write more.".to_owned());
+    }
+    // The run's own warnings refer to its summary, or to limits that the busiest thread already shows.
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::sweep::plan::tests::plan;
+    use crate::sweep::result::tests::step;
+
+    fn trial(is_steady: bool) -> Trial {
+        let mut trial = Trial::new(plan(2, 2, "").combinations[0]);
+        trial.add_step(step(50, is_steady), None);
+        trial
+    }
+
+    #[test]
+    fn error_at_the_deadline_keeps_a_steady_rate() {
+        let survives = |is_steady, was_stopped| {
+            finish(&mut trial(is_steady), Err(BenchError::new("timed out")), was_stopped).is_ok()
+        };
+        assert_eq!([survives(true, true), survives(true, false), survives(false, true)], [true, false, false]);
+    }
+
+    #[test]
+    fn rate_of_a_search_that_ended_early_is_a_lower_bound() {
+        for (early_end, outcome) in [(None, "50 MB/s"), (Some(EarlyEnd::ByteLimit), "≥ 50 MB/s")] {
+            let mut trial = trial(true);
+            finish(&mut trial, Ok(Box::new(RunResult { early_end, ..RunResult::default() })), false).unwrap();
+            assert_eq!(trial.outcome(), outcome);
+        }
+    }
 }

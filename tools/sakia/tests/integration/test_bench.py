@@ -73,7 +73,7 @@ def cluster(module_sandbox):
 
 def test_produce_reports_everything_and_deletes_its_topic(cluster):
     result = bench(cluster, "produce", *SMALL_WINDOW, "--warmup", "1s", "--duration", "2s", "--label", "a run")
-    assert (result["command"], result["label"], result["interrupted"]) == ("produce", "a run", False)
+    assert (result["command"], result["label"], result["early_end"]) == ("produce", "a run", None)
     assert (result["cluster"]["product"], result["cluster"]["brokers"]) == ("Sakia", 2)
     assert result["cluster"]["version"] == result["tool_version"]
     assert all(result["machine"].values()) and result["generator_cpu_seconds"] > 0
@@ -201,7 +201,7 @@ def test_paused_broker_shows_in_p99_and_ctrl_c_saves_the_result(sandbox, cluster
         time.sleep(1)
     wait_for_more_records(cluster, topic, leader, 250)
     result = run.interrupt()
-    assert result["interrupted"] and result["produce"]["latency"]["p99_us"] > 500_000
+    assert result["early_end"] == "interrupted" and result["produce"]["latency"]["p99_us"] > 500_000
     assert re.search(messages.BENCH_MEASURED_PATTERN, run.process.log())
     wait_until_created_topics_are_deleted(cluster)
 

@@ -1,13 +1,18 @@
-"""The remote WAL on third-party object stores: SeaweedFS (S3) and Azurite (Azure Blob Storage)."""
+"""The remote WAL on third-party object stores: SeaweedFS and MinIO (S3), and Azurite (Azure Blob Storage)."""
+
+import json
+import ssl
 
 import pytest
 from confluent_kafka import Producer, TopicPartition
 
-from support import confluent, messages, replication
-from support.cluster import BROKERS, RemoteWalCluster, aws_variables, run_binary
-from support.object_stores import Azurite, SeaweedFS
+from support import confluent, messages, replication, s3_faults
+from support.cluster import BROKERS, RemoteWalCluster, aws_variables, run_binary, s3_url
+from support.object_stores import Azurite, MinIO, SeaweedFS
+from support.proxy import Proxy, Rule
 from support.records import total_value_bytes
 from support.scale import scaled
+from support.security import CertificateAuthority
 from support.wait import wait_for
 
 pytestmark = [pytest.mark.timed, pytest.mark.slow]
@@ -22,6 +27,18 @@ CONFIG = {
 }
 # A slow GET is hedged with a second one, which happens more often when tests share the machine.
 MAX_GETS_PER_OBJECT = scaled(1.1, gate=2)
+S3_STORES = ["seaweedfs", pytest.param("minio", marks=pytest.mark.full)]
+# Each fault, and a part of the error that it must cause.
+FAULTS = {
+    "slow_down": (s3_faults.error(503, "SlowDown"), "transient failure: 503 SlowDown"),
+    "internal_error": (s3_faults.error(500, "InternalError"), "outcome unknown: 500 InternalError"),
+    "wrong_signature": (s3_faults.corrupt_signature, "request rejected: 403 SignatureDoesNotMatch"),
+    "permanent_redirect": (s3_faults.error(301, "PermanentRedirect", location="/moved"), "request rejected: 301"),
+    "temporary_redirect": (s3_faults.error(307, "TemporaryRedirect", location="/moved"), "request rejected: 307"),
+    "dead_connection": (s3_faults.reset, "outcome unknown"),
+    "lost_response": (s3_faults.drop_response, "outcome unknown"),
+    "short_body": (s3_faults.truncate_body, "error reading a body"),
+}
 
 
 @pytest.fixture(scope="module")
@@ -30,13 +47,40 @@ def seaweedfs(module_sandbox):
 
 
 @pytest.fixture(scope="module")
+def minio(module_sandbox):
+    return MinIO(module_sandbox)
+
+
+@pytest.fixture(scope="module")
 def azurite(module_sandbox):
     return Azurite(module_sandbox)
 
 
-@pytest.fixture(params=["seaweedfs", pytest.param("azurite", marks=pytest.mark.full)])
+@pytest.fixture(params=[*S3_STORES, pytest.param("azurite", marks=pytest.mark.full)])
 def store(request):
     return request.getfixturevalue(request.param)
+
+
+@pytest.fixture(params=S3_STORES)
+def s3_store(request):
+    return request.getfixturevalue(request.param)
+
+
+def selftest_through_proxy(sandbox, store, scheme, rules=(), parameters=""):
+    """Runs the conformance suite, asserts that it leaves no objects, and returns the errors of the failed checks."""
+    ca = CertificateAuthority(sandbox.path / "tls")
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(ca.pem_keystore("proxy"))
+    port, prefix = sandbox.reserve_ports(), sandbox.path.name
+    url = s3_url(port, prefix).replace("http:", f"{scheme}:") + parameters
+    variables = store.variables | {"SSL_CERT_FILE": str(ca.certificate)}
+    proxy = Proxy(store.port, {0: port}, store.CREDENTIALS, sandbox.seed, tls if scheme == "https" else None)
+    with proxy, proxy.injecting(*rules):
+        result = run_binary("sakia", "selftest", "--bucket", url, "--duration", "1ms", "--json", variables=variables)
+    report = json.loads(result.stdout)
+    assert [error for error in report["errors"] if "failed the conformance check" not in error] == []
+    assert store.list_objects(prefix) == []
+    return {check["check"]: check["error"] for check in report["buckets"][0]["conformance"] if check["error"]}
 
 
 def new_cluster(sandbox, store, prefix):
@@ -65,6 +109,31 @@ def test_store_passes_the_conformance_suite(store):
     result = run_binary("sakia", *args, variables=store.variables)
     assert result.returncode == 0, result.stdout + result.stderr
     assert store.list_objects("suite") == []
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("parameters", ["", "&checksum=crc32c&sign-payload=true"], ids=["default", "verified_payload"])
+def test_conformance_suite_passes_over_https(sandbox, s3_store, parameters):
+    assert selftest_through_proxy(sandbox, s3_store, "https", parameters=parameters) == {}
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("scheme", ["http", "https"])
+@pytest.mark.parametrize(("fault", "expected"), FAULTS.values(), ids=FAULTS)
+def test_fault_fails_only_the_request_that_it_hits(sandbox, s3_store, scheme, fault, expected):
+    """Hits one request of each kind, on a connection from the pool. The same clients must pass the other checks."""
+    # The suite never retries these requests, and a check ends at its first failure.
+    rules = {
+        "conditional writes": Rule(fault, "DELETE", max_per_key=1),
+        "concurrent conditional writes": Rule(fault, "GET", "/race/"),
+        "listing": Rule(fault, "PUT", "/list/0/00000"),
+        "deletion": Rule(fault, "LIST", max_per_key=1),
+    }
+    errors = selftest_through_proxy(sandbox, s3_store, scheme, rules.values())
+    assert errors.keys() == rules.keys(), errors
+    for check, rule in rules.items():
+        assert errors[check].startswith(f"{rule.verb} failed") and expected in errors[check], errors
+        assert rule.hits == 1, check
 
 
 def test_followers_replicate_through_the_store_and_objects_expire(sandbox, store):

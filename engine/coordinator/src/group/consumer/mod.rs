@@ -266,7 +266,9 @@ impl ConsumerGroup {
     /// Resolves the subscriptions of a group that was loaded, and checks its targets against them.
     pub(super) fn resolve_subscriptions(&mut self, topics: &TopicCatalog, budget: &StateBudget) {
         self.subscriptions.refresh(topics, &mut MatchMemory::new(budget));
-        // Every match is new to a loaded group, but `verify_target` finds those that its targets do not reflect.
+        // Every match is new to a loaded group, so a match alone starts no epoch. `verify_target` requests one if a
+        // partition is unassigned or wrongly assigned. It does not check the balance, so a member whose match adds
+        // only partitions that others already own gets none of them until the next epoch.
         self.subscriptions.take_needs_new_epoch();
         self.verify_target();
     }

@@ -201,6 +201,9 @@ impl Leader {
             self.state.on_broker_change(broker, if is_offline { None } else { live.get(&broker).copied() });
         }
         replica.mark_fetches();
+        if self.state.followers().iter().any(|follower| self.may_join_isr(follower)) {
+            replica.wake_replica_fetches();
+        }
     }
 
     /// See [`Partition::append_as_leader`](super::Partition::append_as_leader).

@@ -23,7 +23,7 @@ use super::{Leader, isr};
 use crate::partition::messages::{NextRead, PartitionRead, ReplicaFetchParams};
 use crate::partition::{LocalReplica, clock};
 
-/// How often a partition is read without having changed, while its follower is missing records or is not in the ISR.
+/// How often a partition is read without having changed, while its follower is missing records or may join the ISR.
 /// Among other things, this repeats an ISR expansion that the controller has rejected.
 pub(crate) const UNSETTLED_READ_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -142,8 +142,7 @@ impl Leader {
         let context = &replica.context;
         let log_end_offset = replica.log.log_end_offset();
         let follower = self.state.progress(broker);
-        let may_join_isr = follower.is_some() && !self.state.isr().contains(&broker);
-        if fetch_offset >= log_end_offset && !may_join_isr {
+        if fetch_offset >= log_end_offset && !follower.is_some_and(|follower| self.may_join_isr(follower)) {
             return NextRead::OnChange;
         }
         let in_flight = follower.or_else(|| self.read_replicas.progress(broker)).and_then(FollowerProgress::in_flight);
@@ -167,6 +166,11 @@ impl Leader {
         } else {
             NextRead::At(read_at)
         }
+    }
+
+    /// Returns whether a follower is outside the ISR, and online on a broker that is active in the epoch of its fetches.
+    pub(super) fn may_join_isr(&self, follower: &FollowerProgress) -> bool {
+        follower.live_epoch().is_some() && !self.state.isr().contains(&follower.broker)
     }
 
     pub(in crate::partition) fn on_references_sent(

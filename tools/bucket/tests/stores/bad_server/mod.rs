@@ -21,6 +21,7 @@ use sakia_store::s3::{S3Config, S3Credentials};
 use sakia_store::{ObjectStore, ThreadedStore, s3};
 
 const BODY: &str = "0123456789";
+const EXPRESS_BUCKET: &str = "bucket--use1-az1--x-s3";
 
 struct MockServer {
     address: SocketAddr,
@@ -48,17 +49,21 @@ impl MockServer {
     }
 
     fn store(&self) -> ThreadedStore {
-        let url = format!("s3://bucket/p?endpoint=http://{}", self.address);
-        let credentials = S3Credentials { access_key: "a".to_owned(), secret_key: "b".to_owned(), session_token: None };
-        let StorageUrl::S3(url) = StorageUrl::parse(&url).expect("valid") else { panic!("{url}") };
-        let mut config = S3Config::new(url, credentials);
-        config.attempt_timeout = Duration::from_secs(1);
-        s3::open(&config).expect("threads should start")
+        open("bucket", self.address)
     }
 
     fn requests(&self) -> Vec<String> {
         self.requests.lock().expect("not poisoned").clone()
     }
+}
+
+fn open(bucket: &str, address: SocketAddr) -> ThreadedStore {
+    let url = format!("s3://{bucket}/p?endpoint=http://{address}");
+    let credentials = S3Credentials { access_key: "a".to_owned(), secret_key: "b".to_owned(), session_token: None };
+    let StorageUrl::S3(url) = StorageUrl::parse(&url).expect("valid") else { panic!("{url}") };
+    let mut config = S3Config::new(url, credentials);
+    config.attempt_timeout = Duration::from_secs(1);
+    s3::open(&config).expect("threads should start")
 }
 
 fn read_request(stream: &mut TcpStream) -> Option<String> {
@@ -278,6 +283,71 @@ fn empty_page_does_not_end_listing() {
 }
 
 #[test]
+fn listing_that_is_cut_off_is_not_mistaken_for_a_shorter_one() {
+    let cut = "<ListBucketResult><IsTruncated>false</IsTruncated><Contents><Key>p/a</Key></Contents>";
+    for canned in [response("200 OK", "", cut), format!("HTTP/1.1 200 OK\r\n\r\n{cut}")] {
+        let result = wait(MockServer::new(vec![canned]).store().list("p/", None));
+        assert!(matches!(&result, Err(StoreError::Unknown { reason, .. }) if reason.contains("cut off")), "{result:?}");
+    }
+}
+
+/// Returns a response to `CreateSession`. The session expires at the time `expiry` of 1 January 2035.
+fn session(token: &str, expiry: &str) -> String {
+    let body = format!(
+        "<CreateSessionResult><Credentials><AccessKeyId>a</AccessKeyId><SecretAccessKey>b</SecretAccessKey>\
+         <SessionToken>{token}</SessionToken><Expiration>2035-01-01T{expiry}Z</Expiration>\
+         </Credentials></CreateSessionResult>"
+    );
+    response("200 OK", "connection: close\r\n", &body)
+}
+
+#[test]
+fn rejected_session_is_replaced_for_the_next_request() {
+    let expired = error("400 B", "connection: close\r\n", "ExpiredToken");
+    let created = response("200 OK", "", "");
+    let server = MockServer::new(vec![session("first", "10:00:00"), expired, session("second", "10:00:00"), created]);
+    let store = open(EXPRESS_BUCKET, server.address);
+    assert!(matches!(wait(store.put(put())), Err(StoreError::Transient { .. })));
+    wait(store.put(put())).expect("created");
+    assert!(server.requests()[3].contains("x-amz-s3session-token: second"));
+}
+
+#[test]
+fn requests_continue_while_a_session_is_renewed() {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
+    let store = open(EXPRESS_BUCKET, listener.local_addr().expect("bound"));
+    // By the server's clock, the first session always has 30 s left. The server responds to the renewal only after it
+    // has received another PUT, and only PUTs of the second session succeed.
+    std::thread::spawn(move || {
+        let headers = "connection: close\r\ndate: Mon, 01 Jan 2035 10:00:00 GMT\r\n";
+        let mut first_session = Some(session("first", "10:00:30"));
+        let mut renewal = None;
+        for mut stream in listener.incoming().flatten() {
+            let Some(request) = read_request(&mut stream) else { continue };
+            let canned = if request.contains("?session") {
+                let Some(canned) = first_session.take() else {
+                    renewal = Some(stream);
+                    continue;
+                };
+                canned
+            } else if request.contains("x-amz-s3session-token: second") {
+                response("200 OK", headers, "")
+            } else {
+                error("503 S", headers, "SlowDown")
+            };
+            let _ = stream.write_all(canned.as_bytes());
+            if let Some(mut renewal) = renewal.take() {
+                let _ = renewal.write_all(session("second", "10:05:00").as_bytes());
+            }
+        }
+    });
+    let began = Instant::now();
+    while let Err(error) = wait(store.put(put())) {
+        assert!(began.elapsed() < Duration::from_secs(20), "the session is not renewed: {error}");
+    }
+}
+
+#[test]
 fn clock_skew_is_corrected_after_one_rejection() {
     let skewed = error("403 F", "connection: close\r\ndate: Mon, 01 Jan 2035 10:00:00 GMT\r\n", "RequestTimeTooSkewed");
     let server = MockServer::new(vec![skewed, response("200 OK", "etag: \"x\"\r\n", "")]);
@@ -313,6 +383,26 @@ fn redirect_is_not_followed() {
         }
     }
     assert!(elsewhere.requests().is_empty());
+}
+
+#[test]
+fn connection_is_not_reused_after_a_failed_put() {
+    for failure in [error("412 P", "", "PreconditionFailed"), error("500 I", "", "InternalError")] {
+        let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
+        let store = open("bucket", listener.local_addr().expect("bound"));
+        // The first connection stays open, but a second request on it would get no response.
+        let server = std::thread::spawn(move || {
+            [failure, response("200 OK", "", "")].map(|canned| {
+                let (mut stream, _) = listener.accept().expect("a connection");
+                read_request(&mut stream).expect("a request");
+                stream.write_all(canned.as_bytes()).expect("sent");
+                stream
+            })
+        });
+        wait(store.put(put())).expect_err("not a success");
+        assert_eq!(wait(store.put(put())), Ok(()));
+        server.join().expect("the server does not panic");
+    }
 }
 
 #[test]

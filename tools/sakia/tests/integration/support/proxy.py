@@ -158,9 +158,13 @@ LoggedRequest = collections.namedtuple("LoggedRequest", "time source verb key st
 
 
 class Proxy:
-    """A context manager that runs the proxy in a thread. `ports` maps node IDs to the ports to listen on."""
+    """A context manager that runs the proxy in a thread. `ports` maps node IDs to the ports to listen on.
 
-    def __init__(self, store_port, ports, credentials, seed):
+    With an `ssl.SSLContext` in `tls`, the proxy serves HTTPS.
+    """
+
+    def __init__(self, store_port, ports, credentials, seed, tls=None):
+        self.tls = tls
         self.store_port = store_port
         self.ports = ports
         self.credentials = credentials
@@ -200,7 +204,8 @@ class Proxy:
             def serve(reader, writer, source=source):
                 return self._serve(source, reader, writer)
 
-            self.servers.append(await asyncio.start_server(serve, "127.0.0.1", port, limit=MAX_HEADER_BYTES))
+            server = await asyncio.start_server(serve, "127.0.0.1", port, limit=MAX_HEADER_BYTES, ssl=self.tls)
+            self.servers.append(server)
 
     @contextlib.contextmanager
     def injecting(self, *rules):
@@ -229,6 +234,7 @@ class Proxy:
                     return
         except ResetConnection:
             writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, NO_LINGER)
+            writer.transport.abort()
         except (ConnectionError, asyncio.IncompleteReadError, asyncio.CancelledError):
             pass  # The client or the store has disconnected, or the proxy is shutting down.
         finally:

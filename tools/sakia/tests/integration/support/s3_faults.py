@@ -90,10 +90,19 @@ def round_robin(*faults):
 
 
 async def truncate_body(request):
-    """Sends half of the response body and closes the connection."""
+    """Sends half of the response body and closes the connection. An empty body is announced as one byte."""
     response = await request.forward()
+    if not response.body:
+        response = response.with_headers(content_length=1)
     response.truncate_at = len(response.body) // 2
     return response
+
+
+async def corrupt_signature(request):
+    """Forwards the request with a wrong signature."""
+    authorization = re.sub("(?<=Signature=).*", "0" * 64, request.message.header("authorization"))
+    request.message = request.message.with_headers(authorization=authorization)
+    return await request.forward()
 
 
 async def flip_bit(request):
