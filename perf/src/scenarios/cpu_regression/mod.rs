@@ -6,8 +6,9 @@
 //! - Only the time for which single threads ran is counted. The time that they waited for a CPU or a disk is not.
 //! - All processes share one CPU, because the cost of waking another one depends on the hypervisor.
 //! - No load lets requests queue up, because a broker handles a queue more cheaply the longer it is.
-//! - The loads take turns, and the cheapest turn counts, because interference adds CPU time.
-//! - The result is divided by the CPU time of a `calibration`, which cancels most of the speed of the machine.
+//! - Each turn is divided by the CPU time of the `calibration` just before it, which cancels most of the speed of the
+//!   machine at that moment.
+//! - The loads take turns, and the median turn counts.
 
 mod calibration;
 
@@ -26,13 +27,14 @@ use crate::metrics::Metrics;
 use crate::options::{Options, repository};
 use crate::process::write_file;
 use crate::results::Target::AtMost;
+use crate::results::median_by;
 use crate::runner::{measure, producer, take_turns, workload};
 
 const BASELINE_FILE: &str = "perf/cpu-baseline.json";
 /// How far a cost may exceed its baseline. The margin is wide because it has to cover what the calibration does not
 /// cancel, such as other guests' use of the CPU's caches. Smaller regressions still fail once they have added up.
 const TOLERANCE_PERCENT: f64 = 25.0;
-const TURNS: u8 = 5;
+const TURNS: u8 = 7;
 const TURN_DURATION: Duration = Duration::from_secs(2);
 
 /// The arguments of `cpu`.
@@ -118,11 +120,11 @@ fn measure_costs(options: &Options) -> Result<Costs, BenchError> {
     })?;
     let mut costs = Costs::new();
     for (case, turns) in CASES.iter().zip(turns) {
-        let calibration = turns.iter().map(|turn| turn.calibration).fold(f64::INFINITY, f64::min);
         for (index, figure) in case.figures.iter().enumerate() {
-            let seconds = turns.iter().map(|turn| turn.figures[index]).fold(f64::INFINITY, f64::min);
+            let median = median_by(turns.iter().collect(), |turn| turn.figures[index] / turn.calibration);
+            let seconds = median.figures[index];
             let name = format!("{}: {}", case.title, figure.name);
-            let cost = seconds / calibration;
+            let cost = seconds / median.calibration;
             println!("{name:<58} {:>7.2} µs {cost:>8.3} calibration rounds", seconds * 1e6);
             costs.insert(name, (cost * 1e3).round() / 1e3);
         }
