@@ -199,3 +199,22 @@ fn invalid_deletions_are_rejected_and_offline_replica_does_not_block() {
     let followed = cluster.world.run_until(MINUTE, |_| start_on_disk(&cluster, follower, &tp) == end);
     followed.expect("the restarted follower should adopt the leader's log start offset");
 }
+
+/// No later batch moves the follower forward, and with `min.insync.replicas=2` none can be written without it.
+#[test]
+fn lagging_follower_rejoins_the_isr_after_the_records_that_it_missed_are_deleted() {
+    const DIRECT: &[(&str, &str)] = &[("remote.wal.storage.enable", "false")];
+    let end = 2 * i64::try_from(RECORDS).expect("value fits the target type");
+    for (configs, before) in [(DIRECT, end), (DIRECT, end - 1), (DIRECT, end - 4), (&[], end)] {
+        let (mut cluster, tp) = start_with_records(10, configs);
+        let follower = 1 - checks::leader_of(&cluster, &tp);
+        cluster.crash_broker(follower, Crash::Kill);
+        write(&cluster, &tp, "w1");
+        assert_eq!(delete(&cluster, &tp, before), (ErrorCode::None, before));
+        cluster.start_broker(follower);
+        checks::wait_full_isr(&cluster, std::slice::from_ref(&tp));
+        write(&cluster, &tp, "w2");
+        cluster.crash_broker(1 - follower, Crash::Kill);
+        assert_eq!(start(&cluster, &tp), (before, [ErrorCode::OffsetOutOfRange, ErrorCode::None]), "{configs:?}");
+    }
+}

@@ -123,7 +123,8 @@ impl AlterPartitionManager {
             }
             let codes = self.send_request(batch.proposals).await;
             for (keys, reply) in batch.replies {
-                // A partition without a code was sent in an earlier request, because its submission was split.
+                // A partition without a code was sent in an earlier request, because its submission was split. Its
+                // proposal stays pending until the metadata or the leader's timeout resolves it.
                 let code_of = |key: &TopicIdPartition| codes.get(key).copied().unwrap_or(ErrorCode::None);
                 // The shard may no longer be waiting for the results.
                 let _ = reply.send(keys.iter().map(|key| (*key, code_of(key))).collect());

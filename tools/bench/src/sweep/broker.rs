@@ -40,7 +40,7 @@ impl Bucket {
     /// Deletes the objects that trials have left in an external bucket.
     pub(super) fn empty(&self) -> Result<(), BenchError> {
         let Self::External(scratch) = self else { return Ok(()) };
-        let context = format!("Failed to delete the objects below {}", scratch.url);
+        let context = format!("failed to delete the objects below {}", scratch.url);
         scratch.delete_objects().map_err(|error| BenchError::with_context(context, error))
     }
 

@@ -90,7 +90,8 @@ pub struct SweepArgs {
     #[arg(long, value_name = "on|off,…", value_delimiter = ',', default_value = "off,on")]
     #[arg(value_parser = PossibleValuesParser::new(["on", "off"]).map(|value| value == "on"))]
     pinning: Vec<bool>,
-    /// Store thread counts to try; without --bucket, this selects the bundled bucket [default: two that suit the CPUs]
+    /// Store thread counts to try; without --bucket, this selects the bundled bucket [default: the broker's default,
+    /// and one other]
     #[arg(long, value_name = "N,…", value_delimiter = ',')]
     #[arg(value_parser = RangedU64ValueParser::<usize>::new().range(1..=16))]
     store_threads: Vec<usize>,
@@ -121,6 +122,10 @@ pub(crate) fn workload_options() -> Vec<Arg> {
         "partitions" => option.help("Partitions per topic [default: 4 per shard of the largest trial, at least 12]"),
         "connections" => option.help("Number of producers [default: 2 per shard of the largest trial, at least 4]"),
         "consumers" => option.help("Number of consumers that share the partitions [default: none]"),
+        "max-bytes" => option.help(
+            "End each trial after writing this much: a size, `unlimited`, or `auto`, which is a fifth of the free disk \
+             with the bundled bucket or a topic's own retention, and otherwise unlimited [default: auto]",
+        ),
         _ => option,
     };
     options.into_iter().map(with_help).collect()
@@ -129,7 +134,8 @@ pub(crate) fn workload_options() -> Vec<Arg> {
 /// Runs a sweep and prints its result.
 ///
 /// # Errors
-/// [`BenchError::Invalid`] if the sweep cannot start, and [`BenchError::Failed`] if no trial finds a rate.
+/// [`BenchError::Invalid`] if the sweep cannot start, and [`BenchError::Failed`] if no trial finds a rate or if the
+/// objects in the bucket cannot be deleted.
 pub(crate) fn run(args: &SweepArgs, host: Host, print: Print) -> Result<(), BenchError> {
     let started = Instant::now();
     args.report.as_deref().map(|path| check_writable("--report", path)).transpose()?;
@@ -143,26 +149,27 @@ pub(crate) fn run(args: &SweepArgs, host: Host, print: Print) -> Result<(), Benc
     let count = plan.combinations.len();
     let step = format::duration(plan.workload.warmup + plan.workload.duration);
     progress.print(&format!("{} on {}, {step} per rate\n", quantity(count, "trial"), plan.host.cpus));
+    if let Bucket::External(scratch) = &bucket {
+        progress.print(&format!("uploading to the temporary prefix {}\n", scratch.url));
+    }
     for (index, combination) in plan.combinations.iter().enumerate() {
         // The time that a trial does not need goes to the later ones.
         let remaining = args.budget.saturating_sub(started.elapsed());
         let deadline = Instant::now() + remaining / u32::try_from(count - index).unwrap_or(u32::MAX);
-        let name = format!("trial {} of {count} ({combination})", index + 1);
+        let name = format!("trial {} of {count}", index + 1);
         let trial = trial::run(&plan, combination, &bucket, deadline, &interrupt, &mut |status| {
             progress.set_elapsed(started.elapsed());
             progress.update(format!("{name}: {status}"));
         });
-        // The deletion at the end covers what this one leaves, and reports a failure.
-        let _ = bucket.empty();
         if interrupt.load(Ordering::Relaxed) {
             result.interrupted = true;
             break;
         }
-        progress.print(&format!("{name}: {}\n", trial.outcome()));
+        progress.print(&format!("{name} ({combination}): {}\n", trial.outcome()));
         result.add(trial);
+        // The deletion at the end covers what this one leaves, and reports a failure.
+        let _ = bucket.empty();
     }
-    progress.update("cleaning up".to_owned());
-    result.warnings.extend(bucket.close().err().map(|error| error.to_string()));
     drop(progress);
 
     // A failure of one output does not suppress the other.
@@ -170,15 +177,21 @@ pub(crate) fn run(args: &SweepArgs, host: Host, print: Print) -> Result<(), Benc
         fs::write(path, report::render(&result)?)
             .map_err(|error| BenchError::with_context(format!("failed to write {}", path.display()), error))
     });
-    if args.json {
-        print(&(serde_json::to_string(&result).expect("a result can be represented in JSON") + "\n"))?;
+    let printed = if args.json {
+        print(&(serde_json::to_string(&result).expect("a result can be represented in JSON") + "\n"))
     } else {
-        print(&result.to_text())?;
-    }
+        print(&result.to_text())
+    };
+    // Closing takes seconds, in which a second Ctrl-C ends the process, so it follows the outputs.
+    bucket.close()?;
+    printed?;
     saved?;
     match result.best {
         Some(_) => Ok(()),
         None if result.interrupted => Err(BenchError::new("interrupted before a trial had found a rate")),
+        None if result.trials.iter().all(|trial| trial.failure.is_some()) => {
+            Err(BenchError::new("all trials failed; the result lists the reasons"))
+        }
         None => Err(BenchError::new("no trial found a rate within the p99 limit")),
     }
 }

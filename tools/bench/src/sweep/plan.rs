@@ -45,7 +45,7 @@ pub(super) struct Combination {
     pub(super) is_pinned: bool,
     /// `None` if nothing is uploaded.
     pub(super) store_threads: Option<usize>,
-    /// Whether the broker also needs the CPUs of the load generator.
+    /// Whether the broker also gets the CPUs of the load generator, because it or its pinned variant needs them.
     pub(super) shares_cpus: bool,
 }
 
@@ -120,10 +120,12 @@ pub(super) struct Plan {
     pub(super) host: Host,
     pub(super) cpus: CpuDivision,
     pub(super) combinations: Vec<Combination>,
-    /// The reasons why a broker on this host would not pin the combinations that were left out.
-    pub(super) pinning_obstacles: Vec<UnpinnedReason>,
+    /// The reason why a broker on this host would not pin the first combination that was left out.
+    pub(super) pinning_obstacle: Option<UnpinnedReason>,
     /// The number of shards that a broker with the whole host chooses by itself.
     pub(super) default_shards: usize,
+    /// The number of store threads that such a broker chooses, or `None` if nothing is uploaded.
+    pub(super) default_store_threads: Option<usize>,
     pub(super) log_dirs: Vec<PathBuf>,
     /// The load of every trial. Its warm-up and duration apply to each rate.
     pub(super) workload: Workload,
@@ -137,6 +139,9 @@ pub(super) struct Plan {
 impl Plan {
     /// `free_bytes` is the free space of the fullest log directory.
     pub(super) fn new(args: &SweepArgs, host: Host, free_bytes: u64) -> Result<Self, BenchError> {
+        if args.p99.is_zero() {
+            return Err(BenchError::invalid("--p99 must be greater than zero"));
+        }
         let prefixes = || INHERITED_KEYS.split(' ').chain(INHERITED_WAL_KEYS.split(' '));
         let (mut properties, ignored): (Properties, Properties) =
             host.properties.clone().into_iter().partition(|(key, _)| prefixes().any(|start| key.starts_with(start)));
@@ -146,18 +151,24 @@ impl Plan {
         let fitting_shards = broker_config(args, broker_resources, properties.clone())?.shards;
 
         let mut combinations = Vec::new();
-        let mut pinning_obstacles = Vec::new();
-        for combination in candidates(args, defaults.shards, fitting_shards, broker_resources.cpus) {
+        let mut pinning_obstacle = None;
+        for combination in candidates(args, defaults.shards, fitting_shards, defaults.wal.store_threads) {
             let selected = properties.clone().into_iter().chain(combination.properties()).collect();
             let config = broker_config(args, host.resources, selected)?;
             match cpus.find_pinning_obstacle(&config, &host.cpus.online()) {
                 None => combinations.push(Combination { shares_cpus: !cpus.can_separate(&config), ..combination }),
-                Some(reason) if pinning_obstacles.contains(&reason) => {}
-                Some(reason) => pinning_obstacles.push(reason),
+                Some(reason) => pinning_obstacle = pinning_obstacle.or(Some(reason)),
             }
         }
+        // Two trials that differ only in pinning are comparable only on the same CPUs.
+        let planned = combinations.clone();
+        for combination in &mut combinations {
+            let pinned_and_sharing = Combination { is_pinned: true, shares_cpus: true, ..*combination };
+            combination.shares_cpus |= planned.contains(&pinned_and_sharing);
+        }
         let Some(shards_max) = combinations.iter().map(|combination| combination.shards).max() else {
-            return Err(BenchError::Invalid(format!("--pinning on is impossible, because {}", pinning_obstacles[0])));
+            let reason = pinning_obstacle.expect("only an obstacle to pinning leaves out a combination");
+            return Err(BenchError::Invalid(format!("--pinning on is impossible, because {reason}")));
         };
         let mut workload = workload(args, shards_max, cpus.generator.len())?;
         let step = step_time(args.budget, combinations.len())?;
@@ -179,8 +190,9 @@ impl Plan {
             host,
             cpus,
             combinations,
-            pinning_obstacles,
+            pinning_obstacle,
             default_shards: defaults.shards,
+            default_store_threads: args.uploads().then_some(defaults.wal.store_threads),
             log_dirs: args.log_dirs.clone(),
             workload,
             p99_limit: args.p99,
@@ -215,9 +227,14 @@ fn broker_config(
     Ok(config)
 }
 
-/// Returns every combination of the values to try. A broker chooses `default_shards` if it has the whole host, and
-/// `fitting_shards` if it has the `broker_cpus` that the generator leaves to it.
-fn candidates(args: &SweepArgs, default_shards: usize, fitting_shards: usize, broker_cpus: usize) -> Vec<Combination> {
+/// Returns every combination of the values to try. A broker chooses `default_shards` and `default_store_threads` if it
+/// has the whole host, and `fitting_shards` if it has the CPUs that the generator leaves to it.
+fn candidates(
+    args: &SweepArgs,
+    default_shards: usize,
+    fitting_shards: usize,
+    default_store_threads: usize,
+) -> Vec<Combination> {
     let mut shard_counts: BTreeSet<usize> = args.shards.iter().copied().collect();
     if shard_counts.is_empty() {
         shard_counts = [default_shards, fitting_shards].into();
@@ -226,7 +243,7 @@ fn candidates(args: &SweepArgs, default_shards: usize, fitting_shards: usize, br
     }
     let mut store_threads: BTreeSet<Option<usize>> = args.store_threads.iter().copied().map(Some).collect();
     if store_threads.is_empty() {
-        let most = (broker_cpus / 4).clamp(2, 16);
+        let most = default_store_threads.max(2);
         store_threads = if args.uploads() { [Some(most / 2), Some(most)].into() } else { [None].into() };
     }
     let pinning: BTreeSet<bool> = args.pinning.iter().copied().collect();
@@ -362,16 +379,35 @@ pub(super) mod tests {
     }
 
     #[test]
+    fn store_thread_counts_include_the_brokers_default() {
+        for (cpus, expected) in [(2, [Some(1), Some(2)]), (16, [Some(2), Some(4)])] {
+            let plan = plan(cpus, cpus, "--shards 1 --pinning off --bucket bundled");
+            let counts: Vec<_> = plan.combinations.iter().map(|combination| combination.store_threads).collect();
+            assert_eq!(counts, expected);
+            assert!(counts.contains(&plan.default_store_threads));
+        }
+    }
+
+    #[test]
+    fn p99_limit_of_zero_is_rejected() {
+        let args = Cli::parse_from(["sweep", "--log-dirs", "/d", "--p99", "0ms"]).args;
+        let error = Plan::new(&args, host(2, 2), 100 << 30).err().unwrap().to_string();
+        assert!(error.contains("--p99"), "{error}");
+    }
+
+    #[test]
     fn generator_keeps_whole_cores_unless_the_broker_needs_them() {
         let smt = plan(4, 8, "--shards 4,5 --store-threads 2");
         assert_eq!(smt.cpus.generator.to_string(), "3,7");
         let expected = [
             "4 shards, not pinned, 2 store threads on 0-2,4-6",
             "4 shards, pinned, 2 store threads on 0-2,4-6",
-            "5 shards, not pinned, 2 store threads on 0-2,4-6",
+            "5 shards, not pinned, 2 store threads on 0-7",
             "5 shards, pinned, 2 store threads on 0-7",
         ];
         assert_eq!(trials(&smt), expected);
+        let unpinned = plan(4, 8, "--shards 5 --store-threads 2 --pinning off");
+        assert_eq!(trials(&unpinned), ["5 shards, not pinned, 2 store threads on 0-2,4-6"]);
         assert!(plan(1, 2, "").combinations.iter().all(|combination| combination.shares_cpus));
     }
 
@@ -380,9 +416,9 @@ pub(super) mod tests {
         let small = plan(2, 2, "");
         assert_eq!(
             trials(&small),
-            ["1 shard, not pinned on 0", "1 shard, pinned on 0-1", "2 shards, not pinned on 0-1"]
+            ["1 shard, not pinned on 0-1", "1 shard, pinned on 0-1", "2 shards, not pinned on 0-1"]
         );
-        assert_eq!(small.pinning_obstacles, [UnpinnedReason::TooFewCpus { needed: 3, cpus: 2 }]);
+        assert_eq!(small.pinning_obstacle, Some(UnpinnedReason::TooFewCpus { needed: 3, cpus: 2 }));
 
         // The quota covers the CPUs of a trial's broker, but not those of a broker with the whole host.
         let mut limited = host(8, 8);

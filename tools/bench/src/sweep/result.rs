@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::SystemTime;
 
 use sakia_admin::format;
+use sakia_config::CpuList;
 use serde::Serialize;
 
 use super::Properties;
@@ -18,6 +19,10 @@ use crate::units::{exact_duration, format_latency, to_f64};
 
 /// Rates within this fraction of the highest one count as equal. The search alone is precise only to 5%.
 const NOISE_FRACTION: f64 = 0.07;
+
+/// Precedes the properties of a sweep without uploads, whose shards can leave no CPUs for the store threads.
+const NO_STORE_COMMENT: &str =
+    "# For a broker without an object store. If yours has one, run the sweep with --bucket.\n";
 
 pub(super) const COLUMNS: [&str; 7] =
     ["shards", "pinning", "store threads", "throughput", "p99", "broker cores", "saturated thread"];
@@ -39,6 +44,8 @@ pub(super) struct Trial {
     rate_steps: Vec<RateStep>,
     /// Whether the search had enough time and disk space. If not, a higher steady rate may exist.
     pub(super) is_complete: bool,
+    /// Whether `--max-bytes` is the reason why the search is incomplete.
+    pub(super) reached_max_bytes: bool,
     pub(super) failure: Option<String>,
     pub(super) warnings: Vec<String>,
 }
@@ -53,6 +60,7 @@ impl Trial {
             busiest_thread: None,
             rate_steps: Vec::new(),
             is_complete: true,
+            reached_max_bytes: false,
             failure: None,
             warnings: Vec::new(),
         }
@@ -93,7 +101,7 @@ impl Trial {
             if thread.is_saturated() {
                 format!("{} ({utilization})", thread.name)
             } else {
-                format!("none: latency-bound ({} at {utilization})", thread.name)
+                format!("none ({} at {utilization})", thread.name)
             }
         });
         let cells = [
@@ -111,7 +119,8 @@ impl Trial {
     /// Returns the reasons to distrust the rate.
     fn caveats(&self) -> impl Iterator<Item = &str> {
         const SHARED: &str = "The broker shared CPUs with the load generator, so it may be able to do more.";
-        const INCOMPLETE: &str = "The search ran out of time or disk space, so a higher steady rate may exist.";
+        const OUT_OF_TIME: &str = "The search ran out of time, so a higher steady rate may exist.";
+        const MAX_BYTES: &str = "The search reached --max-bytes, so a higher steady rate may exist.";
         const GENERATOR: &str = "The load generator was saturated, so the broker may be able to do more.";
         const BUCKET: &str = "The bundled bucket was saturated. Measure with your own bucket.";
         const STARVED: &str = "The busiest thread often waited for a CPU, which other threads or programs were using.";
@@ -121,7 +130,8 @@ impl Trial {
         let caveats = [
             (shares_cpus && self.failure.is_none(), SHARED),
             (!shares_cpus && self.busiest_thread.as_ref().is_some_and(BusyThread::is_starved), STARVED),
-            (!self.is_complete, INCOMPLETE),
+            (!self.is_complete && !self.reached_max_bytes, OUT_OF_TIME),
+            (self.reached_max_bytes, MAX_BYTES),
             (is_limit("load generator"), GENERATOR),
             (is_limit("bundled bucket"), BUCKET),
         ];
@@ -140,11 +150,14 @@ pub(super) struct SweepResult {
     /// What the trials have and have not exercised.
     pub(super) scope: Vec<String>,
     pub(super) trials: Vec<Trial>,
-    /// The index of the trial with the fewest threads among those whose rate is within the noise of the highest.
+    /// The index of the best trial. Among those whose rate is within the noise of the highest, it is closest to the
+    /// default number of store threads, and then has the fewest shards.
     pub(super) best: Option<usize>,
     /// Whether a signal ended the sweep early. The trial that was running is left out.
     pub(super) interrupted: bool,
-    pub(super) warnings: Vec<String>,
+    /// `None` if nothing is uploaded.
+    #[serde(skip)]
+    default_store_threads: Option<usize>,
 }
 
 impl SweepResult {
@@ -160,7 +173,7 @@ impl SweepResult {
             trials: Vec::new(),
             best: None,
             interrupted: false,
-            warnings: Vec::new(),
+            default_store_threads: plan.default_store_threads,
         }
     }
 
@@ -168,9 +181,12 @@ impl SweepResult {
         self.trials.push(trial);
         let highest = self.trials.iter().filter_map(Trial::rate).fold(0.0, f64::max);
         let is_fastest = |trial: &Trial| trial.rate().is_some_and(|rate| rate >= highest * (1.0 - NOISE_FRACTION));
-        // Noise must not turn pinning off, which is the broker's default.
-        let cost =
-            |Combination { shards, is_pinned, store_threads, .. }| (shards + store_threads.unwrap_or(0), !is_pinned);
+        // Noise must not turn pinning off, which is the broker's default. Nor must it take away store threads, which
+        // also serve the downloads that no trial measures.
+        let default_store_threads = self.default_store_threads.unwrap_or(0);
+        let cost = |Combination { shards, is_pinned, store_threads, .. }| {
+            (default_store_threads.abs_diff(store_threads.unwrap_or(0)), shards, !is_pinned)
+        };
         let fastest = self.trials.iter().enumerate().filter(|(_, trial)| is_fastest(trial));
         self.best = fastest.min_by_key(|(_, trial)| cost(trial.combination)).map(|(index, _)| index);
     }
@@ -182,7 +198,12 @@ impl SweepResult {
         if self.trials.iter().any(|trial| trial.rate() > best.rate()) {
             reason += &format!(" No trial was more than {} faster.", format::percent(NOISE_FRACTION));
         }
-        Some((reason, best.properties.iter().map(|(key, value)| format!("{key}={value}\n")).collect()))
+        let mut properties = String::new();
+        if best.combination.store_threads.is_none() {
+            properties.push_str(NO_STORE_COMMENT);
+        }
+        properties.extend(best.properties.iter().map(|(key, value)| format!("{key}={value}\n")));
+        Some((reason, properties))
     }
 
     /// Returns the failures and then the warnings. Trials with the same notice share it.
@@ -194,9 +215,13 @@ impl SweepResult {
                 by_text.entry(key).or_default().push(trial.combination.to_string());
             }
         }
-        let interrupted = self.interrupted.then_some("The sweep was interrupted, so some trials are missing.");
-        for text in self.warnings.iter().map(String::as_str).chain(interrupted) {
-            by_text.insert((true, text), Vec::new());
+        for runs in by_text.values_mut() {
+            if runs.len() > 1 && runs.len() == self.trials.len() {
+                *runs = vec!["all trials".to_owned()];
+            }
+        }
+        if self.interrupted {
+            by_text.insert((true, "The sweep was interrupted, so some trials are missing."), Vec::new());
         }
         let notice = |((is_warning, text), runs): ((bool, &str), _)| Notice {
             is_failure: !is_warning,
@@ -236,12 +261,23 @@ fn scope(plan: &Plan, bucket: &Bucket) -> Vec<String> {
         ),
         Bucket::External(scratch) => format!("{uploads} to {}.", scratch.url),
     };
+    let name_cpus = |cpus: &CpuList| if cpus.len() == 1 { format!("CPU {cpus}") } else { format!("CPUs {cpus}") };
     let mut notes = vec![
         format!("Each trial ran one broker, so replication and downloads were not measured. {store}"),
-        format!("The broker had the CPUs {}, and the load generator had {}.", plan.cpus.broker, plan.cpus.generator),
+        format!(
+            "The load generator ran on {}. The broker ran on {}, or on all CPUs in the trials that shared them.",
+            name_cpus(&plan.cpus.generator),
+            name_cpus(&plan.cpus.broker)
+        ),
         format!("By default, a broker with the whole host runs {}.", format::quantity(plan.default_shards, "shard")),
     ];
-    notes.extend(plan.pinning_obstacles.iter().map(|reason| format!("Pinned trials were left out, because {reason}.")));
+    if let Some(threads) = plan.default_store_threads {
+        let threads = format::quantity(threads, "store thread");
+        notes.push(format!("Followers' downloads need store threads too, so a tie goes to the default of {threads}."));
+    }
+    if let Some(reason) = &plan.pinning_obstacle {
+        notes.push(format!("Some pinned trials were left out, because {reason}."));
+    }
     if plan.host.resources.cpus < plan.host.cpus.cpus().len() {
         let quota = format::quantity(plan.host.resources.cpus, "CPU");
         notes.push(format!("The broker and the load generator shared a cgroup quota of {quota}."));
@@ -286,19 +322,44 @@ pub(super) mod tests {
     }
 
     #[test]
+    fn tie_goes_to_the_default_number_of_store_threads() {
+        let plan = plan(16, 16, "--shards 2 --pinning off --store-threads 1,4,8");
+        let mut result = SweepResult::new(&plan, &Bucket::Bundled);
+        for combination in &plan.combinations {
+            let mut trial = Trial::new(*combination);
+            trial.add_step(step(100, true), None);
+            result.add(trial);
+        }
+        assert_eq!(result.recommendation().unwrap().1, "remote.wal.store.threads=4\nshard.cpus=none\nshards=2\n");
+    }
+
+    #[test]
+    fn byte_limit_in_every_trial_causes_one_short_warning() {
+        let mut result = sweep([100; 4]);
+        for trial in &mut result.trials {
+            trial.is_complete = false;
+            trial.reached_max_bytes = true;
+        }
+        let mut notices = result.notices();
+        notices.retain(|notice| notice.text.starts_with("The search"));
+        assert_eq!(notices.len(), 1);
+        assert_eq!(notices[0].runs, ["all trials"]);
+    }
+
+    #[test]
     fn saturated_thread_is_that_of_the_lowest_rate_that_was_not_steady() {
         let mut trial = Trial::new(plan(2, 2, "").combinations[0]);
         trial.add_step(step(100, false), busy("combiner", 0.97));
         trial.add_step(step(50, true), busy("shard-0", 0.3));
         assert_eq!(trial.cells()[6], "combiner (97%)");
         trial.add_step(step(75, false), busy("shard-0", 0.5));
-        assert_eq!([&trial.cells()[3], &trial.cells()[6]], ["50 MB/s", "none: latency-bound (shard-0 at 50%)"]);
+        assert_eq!([&trial.cells()[3], &trial.cells()[6]], ["50 MB/s", "none (shard-0 at 50%)"]);
     }
 
     #[test]
     fn summary_reports_failures_and_shared_cpus_and_ends_with_the_properties() {
         let text = sweep([0, 96, 100, 99]).to_text();
         assert!(text.contains("failure  <crash> [2 shards, not pinned]") && text.contains("shared CPUs"), "{text}");
-        assert!(text.ends_with("faster.\nshard.cpus=dedicated\nshards=2\n"), "{text}");
+        assert!(text.ends_with(&format!("faster.\n{NO_STORE_COMMENT}shard.cpus=dedicated\nshards=2\n")), "{text}");
     }
 }

@@ -140,9 +140,7 @@ fn finish(trial: &mut Trial, result: Result<Box<RunResult>, BenchError>, was_sto
         trial.warnings.push(format!("The clients received {}.", format::list(&names)));
     }
     trial.is_complete = run.early_end.is_none();
-    if run.early_end == Some(EarlyEnd::ByteLimit) {
-        trial.warnings.push("The search reached --max-bytes. Raise it to let a trial write more.".to_owned());
-    }
+    trial.reached_max_bytes = run.early_end == Some(EarlyEnd::ByteLimit);
     // The run's own warnings refer to its summary, or to limits that the busiest thread already shows.
     Ok(())
 }

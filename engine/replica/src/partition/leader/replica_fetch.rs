@@ -63,10 +63,13 @@ impl Leader {
             // The replica would start at the local log start offset, and lose the earlier records if it were elected.
             return Err(Rejection::Error(ErrorCode::OffsetNotAvailable));
         }
+        let log_end_offset = log.log_end_offset();
+        // A follower below the log start offset skips ahead when it receives the next batch. If all records have been
+        // deleted, there is none, so it has to reset its log.
+        let is_empty = log.log_start_offset() >= log_end_offset;
+        let start = if is_empty { log_end_offset } else { log.first_segment_base_offset() };
         let checked = log.with_epochs(|epochs| {
-            let leader_log =
-                LeaderLog { start: log.first_segment_base_offset(), log_end_offset: log.log_end_offset(), epochs };
-            check_fetch(fetch, &self.state, leader_log).map_err(Rejection::Invalid)
+            check_fetch(fetch, &self.state, LeaderLog { start, log_end_offset, epochs }).map_err(Rejection::Invalid)
         })?;
         match self.state.on_follower_fetch(&checked, now) {
             FetchOutcome::Accepted { high_watermark } => {
@@ -168,7 +171,7 @@ impl Leader {
         }
     }
 
-    /// Returns whether a follower is outside the ISR, and online on a broker that is active in the epoch of its fetches.
+    /// Returns whether a follower is outside the ISR, and online on a broker that is active in its fetches' epoch.
     pub(super) fn may_join_isr(&self, follower: &FollowerProgress) -> bool {
         follower.live_epoch().is_some() && !self.state.isr().contains(&follower.broker)
     }
