@@ -7,12 +7,14 @@ use sakia_io::sim::{Crash, sample_seeds};
 use sakia_log::checkpoint::{LOG_START_FILE, OffsetCheckpoint};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::PartitionIndex;
-use sakia_protocol::list_offsets::EARLIEST;
+use sakia_protocol::list_offsets::{EARLIEST, LATEST};
+use sakia_protocol::transaction::TransactionVersion;
 
-use crate::client::{FetchParams, KafkaClient};
+use crate::client::{FetchParams, IsolationLevel, KafkaClient};
 use crate::cluster::{Cluster, ClusterSpec, LOG_DIR};
 use crate::history::{Acks, History, TopicPartition};
 use crate::producer::Workload;
+use crate::txn_client::{TRANSACTION_CONFIGS, TxnClient};
 use crate::{checks, producer};
 
 const MINUTE: Duration = Duration::from_secs(60);
@@ -20,7 +22,9 @@ const RECORDS: u64 = 300;
 
 /// Starts a cluster with a topic that has [`RECORDS`] records on both brokers.
 fn start_with_records(seed: u64, configs: &'static [(&'static str, &'static str)]) -> (Cluster, TopicPartition) {
-    let cluster = Cluster::started(seed, &ClusterSpec::default());
+    let mut spec = ClusterSpec::default();
+    spec.configs.extend(TRANSACTION_CONFIGS.map(|(name, value)| (name, value.to_owned())));
+    let cluster = Cluster::started(seed, &spec);
     let kafka = KafkaClient::new("admin", &cluster.hosts());
     let creating = async move { kafka.create_topic("orders", 1, 2, configs).await };
     cluster.world.block_on(&cluster.client_machine, MINUTE, creating).expect("topic creation timed out");
@@ -217,4 +221,32 @@ fn lagging_follower_rejoins_the_isr_after_the_records_that_it_missed_are_deleted
         cluster.crash_broker(1 - follower, Crash::Kill);
         assert_eq!(start(&cluster, &tp), (before, [ErrorCode::OffsetOutOfRange, ErrorCode::None]), "{configs:?}");
     }
+}
+
+#[test]
+fn follower_that_skips_a_deleted_marker_does_not_keep_the_transaction_open() {
+    let (mut cluster, tp) = start_with_records(11, &[("remote.wal.storage.enable", "false")]);
+    let kafka = KafkaClient::new("transacting", &cluster.hosts());
+    let partition = tp.clone();
+    let opening = async move {
+        let mut client = TxnClient::init(kafka, "app", TransactionVersion::V2, MINUTE / 4).await?;
+        client.send(&partition, &["value".into()]).await
+    };
+    cluster.world.block_on(&cluster.client_machine, MINUTE, opening).expect("the transaction timed out").unwrap();
+    let follower = 1 - checks::leader_of(&cluster, &tp);
+    cluster.crash_broker(follower, Crash::Kill);
+    // The coordinator aborts the transaction.
+    cluster.world.run_for(MINUTE);
+    write(&cluster, &tp, "w1");
+    let end = 2 * i64::try_from(RECORDS).expect("value fits the target type") + 2;
+    assert_eq!(delete(&cluster, &tp, end - 10), (ErrorCode::None, end - 10));
+
+    cluster.start_broker(follower);
+    checks::wait_full_isr(&cluster, std::slice::from_ref(&tp));
+    cluster.crash_broker(1 - follower, Crash::Kill);
+    assert_eq!(start(&cluster, &tp).0, end - 10);
+    let kafka = KafkaClient::new("reading", &cluster.hosts());
+    let reading = async move { kafka.offset_with_isolation("orders", 0, LATEST, IsolationLevel::ReadCommitted).await };
+    let last_stable = cluster.world.block_on(&cluster.client_machine, MINUTE, reading).expect("request timed out");
+    assert_eq!(last_stable.ok(), Some(end));
 }

@@ -216,7 +216,7 @@ impl Follower {
             }
             FetchedData::Diverging { epoch, end } => self.on_diverging_epoch(replica, EpochEndOffset { epoch, end }),
             // After an unclean election, the leader's log may even end below the start of this one.
-            FetchedData::OutOfRange { log_end_offset: leader_end, .. } if leader_end < replica.log.log_end_offset() => {
+            FetchedData::OutOfRange { fetch_offset, log_end_offset: leader_end, .. } if leader_end < fetch_offset => {
                 Some(Truncation::To(leader_end))
             }
             FetchedData::OutOfRange { log_start_offset, local_log_start_offset, tiered_end_offset, .. } => {
@@ -289,6 +289,12 @@ impl Follower {
         self.record_copied(replica, records.len(), Source::Leader);
         if let Some(offset) = self.maybe_skip_ahead(replica, len, last.next) {
             return Some(Truncation::FullyAndStartAt(offset));
+        }
+        // A log that skips deleted records starts again, because they may have ended its open transactions.
+        if let Some(restart_offset) = self.state.leader_log_start().map(|log_start| log_start.min(first.base))
+            && restart_offset > replica.log.log_end_offset()
+        {
+            return Some(Truncation::FullyAndStartAt(restart_offset));
         }
         let slice = FetchedSlice {
             generation: replica.generation(),

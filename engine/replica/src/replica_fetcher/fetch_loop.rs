@@ -457,8 +457,13 @@ async fn fetch_log_bounds(fetcher: &Fetcher, peer: &PeerClient, states: &[Partit
             continue;
         };
         let tiered_end_offset = last_tiered.get(key).map(|last| last.next());
-        let data =
-            FetchedData::OutOfRange { log_start_offset, local_log_start_offset, tiered_end_offset, log_end_offset };
+        let data = FetchedData::OutOfRange {
+            fetch_offset: fetch_state.fetch_offset,
+            log_start_offset,
+            local_log_start_offset,
+            tiered_end_offset,
+            log_end_offset,
+        };
         add_result(&mut by_shard, fetch_state, data);
     }
     if unknown > 0 {

@@ -64,8 +64,8 @@ impl Leader {
             return Err(Rejection::Error(ErrorCode::OffsetNotAvailable));
         }
         let log_end_offset = log.log_end_offset();
-        // A follower below the log start offset skips ahead when it receives the next batch. If all records have been
-        // deleted, there is none, so it has to reset its log.
+        // A follower below the log start offset resets its log when it receives the next batch. If all records have
+        // been deleted, there is none, so its fetch must be out of range.
         let is_empty = log.log_start_offset() >= log_end_offset;
         let start = if is_empty { log_end_offset } else { log.first_segment_base_offset() };
         let checked = log.with_epochs(|epochs| {
