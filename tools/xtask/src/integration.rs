@@ -138,18 +138,23 @@ fn run_files(steps: &mut Steps, files: &[impl AsRef<Path>], scheduling: Scheduli
 
 /// Installs the clients and builds the binary. Returns whether the suite can run.
 fn prepare(steps: &mut Steps, binary: Binary) -> bool {
-    let mut is_built = false;
-    let has_clients = install_clients_during(steps, |steps| is_built = binary.build(steps));
-    has_clients && is_built
+    let prepared = install_clients_during(steps, |steps| binary.build(steps));
+    prepared.is_built && prepared.has_clients
 }
 
-/// Installs the clients while `build` runs. Returns whether they are installed.
-pub(crate) fn install_clients_during(steps: &mut Steps, build: impl FnOnce(&mut Steps)) -> bool {
-    let mut has_clients = false;
-    steps.concurrently(build, |steps| has_clients = install_clients(steps));
+#[derive(Default)]
+pub(crate) struct Prepared {
+    pub(crate) is_built: bool,
+    pub(crate) has_clients: bool,
+}
+
+/// Installs the clients while `build` runs, which returns whether it succeeded.
+pub(crate) fn install_clients_during(steps: &mut Steps, build: impl FnOnce(&mut Steps) -> bool) -> Prepared {
+    let mut prepared = Prepared::default();
+    steps.concurrently(|steps| prepared.is_built = build(steps), |steps| prepared.has_clients = install_clients(steps));
     // Dirty pages from the build would otherwise delay the brokers' syncs by seconds.
     Step::new("sync").succeeds();
-    has_clients
+    prepared
 }
 
 /// Returns false without the Python packages. Without Kafka's jars, only the tests that need them are skipped.

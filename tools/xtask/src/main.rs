@@ -17,7 +17,7 @@ use std::process::ExitCode;
 
 use clap::Parser;
 
-use crate::integration::{Binary, Scheduling};
+use crate::integration::{Binary, Prepared, Scheduling};
 use crate::long_tier::Part;
 use crate::steps::{Step, Steps, cargo, root, target_dir};
 
@@ -102,7 +102,7 @@ fn main() -> ExitCode {
             rust_tests::unit_tests(steps);
         }
         Task::Build => {
-            integration::install_clients_during(steps, |steps| _ = rust_tests::build(steps));
+            integration::install_clients_during(steps, rust_tests::build);
         }
         Task::Test { full: None } => gate(steps),
         Task::Test { full: Some(parts) } => long_tier::run(steps, &parts),
@@ -129,8 +129,7 @@ fn main() -> ExitCode {
 
 fn gate(steps: &mut Steps) {
     check_sources(steps);
-    let mut is_built = false;
-    let has_clients = integration::install_clients_during(steps, |steps| is_built = rust_tests::build(steps));
+    let Prepared { is_built, has_clients } = integration::install_clients_during(steps, rust_tests::build);
     if !is_built {
         return;
     }

@@ -6,8 +6,8 @@
 //! - Only the time for which single threads ran is counted. The time that they waited for a CPU or a disk is not.
 //! - All processes share one CPU, because the cost of waking another one depends on the hypervisor.
 //! - No load lets requests queue up, because a broker handles a queue more cheaply the longer it is.
-//! - Each turn is divided by the CPU time of the `calibration` just before it, which cancels most of the speed of the
-//!   machine at that moment.
+//! - The CPU time of each turn is divided by that of the `calibration` just before it, which cancels most of the speed
+//!   of the machine at that moment.
 //! - The loads take turns, and the median turn counts.
 
 mod calibration;

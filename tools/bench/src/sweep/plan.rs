@@ -160,12 +160,7 @@ impl Plan {
                 Some(reason) => pinning_obstacle = pinning_obstacle.or(Some(reason)),
             }
         }
-        // Two trials that differ only in pinning are comparable only on the same CPUs.
-        let planned = combinations.clone();
-        for combination in &mut combinations {
-            let pinned_and_sharing = Combination { is_pinned: true, shares_cpus: true, ..*combination };
-            combination.shares_cpus |= planned.contains(&pinned_and_sharing);
-        }
+        use_same_cpus_with_and_without_pinning(&mut combinations);
         let Some(shards_max) = combinations.iter().map(|combination| combination.shards).max() else {
             let reason = pinning_obstacle.expect("only an obstacle to pinning leaves out a combination");
             return Err(BenchError::Invalid(format!("--pinning on is impossible, because {reason}")));
@@ -259,6 +254,16 @@ fn candidates(
         }
     }
     combinations
+}
+
+/// Gives the generator's CPUs to each trial whose pinned variant needs them. Two trials that differ only in pinning are
+/// comparable only on the same CPUs.
+fn use_same_cpus_with_and_without_pinning(combinations: &mut [Combination]) {
+    let size = |combination: &Combination| (combination.shards, combination.store_threads);
+    let sharing: BTreeSet<_> = combinations.iter().filter(|combination| combination.shares_cpus).map(size).collect();
+    for combination in combinations {
+        combination.shares_cpus = sharing.contains(&size(combination));
+    }
 }
 
 /// Returns the user's workload, with defaults that can keep `shards` busy, as a load for one new broker.

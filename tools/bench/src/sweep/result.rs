@@ -12,7 +12,7 @@ use super::broker::Bucket;
 use super::plan::{Combination, Plan};
 use super::threads::BusyThread;
 use crate::report::Notice;
-use crate::result::{MachineInfo, RateStep};
+use crate::result::{EarlyEnd, MachineInfo, RateStep};
 use crate::runner::machine;
 use crate::settings;
 use crate::units::{exact_duration, format_latency, to_f64};
@@ -42,10 +42,8 @@ pub(super) struct Trial {
     pub(super) busiest_thread: Option<BusyThread>,
     /// The rates that were tried, in order.
     rate_steps: Vec<RateStep>,
-    /// Whether the search had enough time and disk space. If not, a higher steady rate may exist.
-    pub(super) is_complete: bool,
-    /// Whether `--max-bytes` is the reason why the search is incomplete.
-    pub(super) reached_max_bytes: bool,
+    /// Set if the search ran out of time or disk space, in which case a higher steady rate may exist.
+    pub(super) early_end: Option<EarlyEnd>,
     pub(super) failure: Option<String>,
     pub(super) warnings: Vec<String>,
 }
@@ -59,8 +57,7 @@ impl Trial {
             broker_cores: None,
             busiest_thread: None,
             rate_steps: Vec::new(),
-            is_complete: true,
-            reached_max_bytes: false,
+            early_end: None,
             failure: None,
             warnings: Vec::new(),
         }
@@ -87,7 +84,7 @@ impl Trial {
 
     pub(super) fn outcome(&self) -> String {
         match self.rate() {
-            Some(rate) if self.is_complete => format::byte_rate(rate),
+            Some(rate) if self.early_end.is_none() => format::byte_rate(rate),
             Some(rate) => format!("≥ {}", format::byte_rate(rate)),
             None if self.failure.is_some() => "failed".to_owned(),
             None => "no steady rate".to_owned(),
@@ -130,8 +127,8 @@ impl Trial {
         let caveats = [
             (shares_cpus && self.failure.is_none(), SHARED),
             (!shares_cpus && self.busiest_thread.as_ref().is_some_and(BusyThread::is_starved), STARVED),
-            (!self.is_complete && !self.reached_max_bytes, OUT_OF_TIME),
-            (self.reached_max_bytes, MAX_BYTES),
+            (self.early_end == Some(EarlyEnd::Interrupted), OUT_OF_TIME),
+            (self.early_end == Some(EarlyEnd::ByteLimit), MAX_BYTES),
             (is_limit("load generator"), GENERATOR),
             (is_limit("bundled bucket"), BUCKET),
         ];
@@ -150,8 +147,8 @@ pub(super) struct SweepResult {
     /// What the trials have and have not exercised.
     pub(super) scope: Vec<String>,
     pub(super) trials: Vec<Trial>,
-    /// The index of the best trial. Among those whose rate is within the noise of the highest, it is closest to the
-    /// default number of store threads, and then has the fewest shards.
+    /// The index of the best trial. Rates within the noise of the highest one are a tie. The tie goes to the trial
+    /// whose number of store threads is closest to the default, then to fewer shards, and then to pinned shards.
     pub(super) best: Option<usize>,
     /// Whether a signal ended the sweep early. The trial that was running is left out.
     pub(super) interrupted: bool,
@@ -337,8 +334,7 @@ pub(super) mod tests {
     fn byte_limit_in_every_trial_causes_one_short_warning() {
         let mut result = sweep([100; 4]);
         for trial in &mut result.trials {
-            trial.is_complete = false;
-            trial.reached_max_bytes = true;
+            trial.early_end = Some(EarlyEnd::ByteLimit);
         }
         let mut notices = result.notices();
         notices.retain(|notice| notice.text.starts_with("The search"));

@@ -97,7 +97,7 @@ fn measure(
         }
         if is_due() {
             stop.store(true, Ordering::Relaxed);
-            trial.is_complete = false;
+            trial.early_end = Some(EarlyEnd::Interrupted);
             if stopped_at.get_or_insert_with(Instant::now).elapsed() >= STOP_TIMEOUT {
                 return Ok(());
             }
@@ -139,8 +139,7 @@ fn finish(trial: &mut Trial, result: Result<Box<RunResult>, BenchError>, was_sto
         let names: Vec<String> = run.errors.into_keys().collect();
         trial.warnings.push(format!("The clients received {}.", format::list(&names)));
     }
-    trial.is_complete = run.early_end.is_none();
-    trial.reached_max_bytes = run.early_end == Some(EarlyEnd::ByteLimit);
+    trial.early_end = run.early_end;
     // The run's own warnings refer to its summary, or to limits that the busiest thread already shows.
     Ok(())
 }
