@@ -71,8 +71,8 @@ pub enum ReplicaFetchError {
 /// The state of the leader's log against which a fetch is validated.
 #[derive(Clone, Copy, Debug)]
 pub struct LeaderLog<'a> {
-    /// The base offset of the first local batch. Followers copy whole batches, even if the log start offset is inside
-    /// one.
+    /// The base offset of the first local batch, or the log end offset if the log is empty. Followers copy whole
+    /// batches, even if the log start offset is inside one.
     pub start: Offset,
     /// The log end offset. A follower may have written records that the leader has appended but not yet written (R1).
     pub log_end_offset: Offset,

@@ -22,7 +22,14 @@ const RECORDS: u64 = 300;
 
 /// Starts a cluster with a topic that has [`RECORDS`] records on both brokers.
 fn start_with_records(seed: u64, configs: &'static [(&'static str, &'static str)]) -> (Cluster, TopicPartition) {
-    let mut spec = ClusterSpec::default();
+    start_cluster_with_records(seed, ClusterSpec::default(), configs)
+}
+
+fn start_cluster_with_records(
+    seed: u64,
+    mut spec: ClusterSpec,
+    configs: &'static [(&'static str, &'static str)],
+) -> (Cluster, TopicPartition) {
     spec.configs.extend(TRANSACTION_CONFIGS.map(|(name, value)| (name, value.to_owned())));
     let cluster = Cluster::started(seed, &spec);
     let kafka = KafkaClient::new("admin", &cluster.hosts());
@@ -221,6 +228,30 @@ fn lagging_follower_rejoins_the_isr_after_the_records_that_it_missed_are_deleted
         cluster.crash_broker(1 - follower, Crash::Kill);
         assert_eq!(start(&cluster, &tp), (before, [ErrorCode::OffsetOutOfRange, ErrorCode::None]), "{configs:?}");
     }
+}
+
+#[test]
+fn follower_that_resets_its_log_does_not_wait_for_the_records_that_it_dropped() {
+    const DIRECT: &[(&str, &str)] = &[("remote.wal.storage.enable", "false")];
+    let mut spec = ClusterSpec::default();
+    // After this time, the leader sends unconfirmed records again by itself.
+    spec.configs.push(("remote.wal.fallback.after.ms", "25000".to_owned()));
+    let (mut cluster, tp) = start_cluster_with_records(12, spec, DIRECT);
+    // The partitions of this topic keep the follower's fetch session open.
+    let kafka = KafkaClient::new("admin", &cluster.hosts());
+    let creating = async move { kafka.create_topic("idle", 2, 2, DIRECT).await };
+    cluster.world.block_on(&cluster.client_machine, MINUTE, creating).expect("topic creation timed out");
+    let follower = 1 - checks::leader_of(&cluster, &tp);
+    cluster.crash_broker(follower, Crash::Kill);
+    write(&cluster, &tp, "w1");
+    let before = 2 * i64::try_from(RECORDS).expect("value fits the target type") - 8;
+    assert_eq!(delete(&cluster, &tp, before), (ErrorCode::None, before));
+
+    cluster.start_broker(follower);
+    let started_at = cluster.world.now();
+    checks::wait_full_isr(&cluster, std::slice::from_ref(&tp));
+    let waited = cluster.world.now() - started_at;
+    assert!(waited < Duration::from_secs(10), "the follower rejoined the ISR after {waited:?}");
 }
 
 #[test]

@@ -294,7 +294,7 @@ impl Follower {
         if let Some(restart_offset) = self.state.leader_log_start().map(|log_start| log_start.min(first.base))
             && restart_offset > replica.log.log_end_offset()
         {
-            return Some(Truncation::FullyAndStartAt(restart_offset));
+            return Some(self.restart_log_at(replica, restart_offset));
         }
         let slice = FetchedSlice {
             generation: replica.generation(),
@@ -305,6 +305,20 @@ impl Follower {
             bytes: records,
         };
         self.offer(replica, slice, Source::Leader)
+    }
+
+    /// Returns the truncation that lets the log continue with the records at `offset`. The caller drops those records,
+    /// so the leader must send them again.
+    fn restart_log_at(&self, replica: &LocalReplica, offset: Offset) -> Truncation {
+        info!(
+            topic = %replica.topic,
+            partition = %replica.key.partition,
+            log_end_offset = %replica.log.log_end_offset(),
+            %offset,
+            "resetting the log, because the leader's records do not continue it"
+        );
+        replica.context.fetcher_updates.push(self.state.leader(), FetcherMessage::Resend);
+        Truncation::FullyAndStartAt(offset)
     }
 
     /// Accounts for `bytes` of directly replicated records that end at `end`. If a read replica has received too much
@@ -385,7 +399,7 @@ impl Follower {
     /// Appends a slice if it continues the log, and buffers it otherwise.
     fn offer(&mut self, replica: &LocalReplica, slice: FetchedSlice, source: Source) -> Option<Truncation> {
         if let Some(base_offset) = straddling_batch_offset(&replica.log, &slice.bytes) {
-            return Some(Truncation::FullyAndStartAt(base_offset));
+            return Some(self.restart_log_at(replica, base_offset));
         }
         match self.state.offer(slice) {
             OfferResult::Append(slice) => self.append_in_order(replica, slice, source),

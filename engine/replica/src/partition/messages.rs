@@ -385,7 +385,7 @@ pub enum FetchedData {
     /// The fetch offset is outside the leader's local log. The variant has the leader's offsets. A new replica
     /// also gets this result below the end of the records in tiered storage (R29).
     OutOfRange {
-        /// The follower's offset before it requested the others. Its log may have grown since then.
+        /// The follower's fetch offset when it requested the leader's offsets. Its log may have grown since then.
         fetch_offset: Offset,
         log_start_offset: Offset,
         local_log_start_offset: Offset,

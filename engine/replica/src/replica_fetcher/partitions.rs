@@ -47,9 +47,8 @@ pub(super) struct FetchedPartitions {
     pending_writes: usize,
     /// Set by a change that an incremental fetch cannot express.
     needs_full_fetch: bool,
-    /// When the partitions that were added since the last full fetch cause the next one. The session continues without
-    /// them until then, which tells the leader nothing about them. No other change may wait, because every fetch
-    /// confirms the fetch offsets of its session (R10).
+    /// The deadline for a full fetch that includes the newly added partitions. Only additions may wait: every fetch
+    /// confirms the fetch offsets of all partitions in its session (R10), and these are not in the session yet.
     additions_due_at: Option<Instant>,
     /// The end of the interval after the last full fetch.
     paced_until: Option<Instant>,

@@ -25,7 +25,8 @@ pub enum FetcherMessage {
     Unfollow { key: TopicIdPartition, generation: u64 },
     /// Starts a new fetch session. The follower has dropped data that the leader sends only once per session.
     NewSession,
-    /// Makes the leader send again what was in flight to a partition's previous shard, without reconnecting.
+    /// Makes the leader send again what was in flight, without reconnecting. It takes effect with the next full fetch,
+    /// so it suits a partition that begins a new generation, such as after a move to another shard or a reset.
     Resend,
 }
 

@@ -171,7 +171,8 @@ impl Leader {
         }
     }
 
-    /// Returns whether a follower is outside the ISR, and online on a broker that is active in its fetches' epoch.
+    /// Returns whether a follower outside the ISR is eligible for it: the replica is online, and its broker is active
+    /// with the broker epoch that its fetches carry.
     pub(super) fn may_join_isr(&self, follower: &FollowerProgress) -> bool {
         follower.live_epoch().is_some() && !self.state.isr().contains(&follower.broker)
     }
