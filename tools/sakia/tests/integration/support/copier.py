@@ -1,8 +1,10 @@
 """An exactly-once application, which copies records between topics as a member of a consumer group."""
 
 import random
+import threading
+from concurrent.futures import Future
 
-from confluent_kafka import Consumer, KafkaException, Producer, TopicPartition
+from confluent_kafka import Consumer, KafkaError, KafkaException, Producer, TopicPartition
 
 from support.confluent import close_consumer
 from support.workload import BackgroundTask
@@ -11,6 +13,30 @@ MAX_RECORDS_PER_TRANSACTION = 1_000
 ABORT_PROBABILITY = 0.05
 # How long one attempt of a transactional call may take, in seconds.
 CALL_TIMEOUT = 5
+# After this many seconds, a call that has ignored its timeout is abandoned together with its producer.
+STUCK_CALL_TIMEOUT = 20
+
+
+def abandon_if_stuck(call):
+    """Returns a variant of `call` that raises a fatal error if it takes longer than STUCK_CALL_TIMEOUT."""
+
+    def bounded(*args):
+        outcome = Future()
+
+        def run():
+            try:
+                outcome.set_result(call(*args))
+            except Exception as error:
+                outcome.set_exception(error)
+
+        thread = threading.Thread(target=run, daemon=True)
+        thread.start()
+        thread.join(STUCK_CALL_TIMEOUT)
+        if not outcome.done():
+            raise KafkaException(KafkaError(KafkaError._TIMED_OUT, f"{call.__name__} is stuck", fatal=True))
+        return outcome.result()
+
+    return bounded
 
 
 class ExactlyOnceCopier(BackgroundTask):
@@ -97,7 +123,10 @@ class ExactlyOnceCopier(BackgroundTask):
         try:
             for message in self._messages:
                 producer.produce(self._target, message.value(), partition=message.partition())
-            self._retry(producer.send_offsets_to_transaction, offsets, consumer.consumer_group_metadata())
+            # librdkafka can wait forever for the group coordinator, whatever the timeout
+            # (https://github.com/confluentinc/librdkafka/issues/5456).
+            send_offsets = abandon_if_stuck(producer.send_offsets_to_transaction)
+            self._retry(send_offsets, offsets, consumer.consumer_group_metadata())
             if self._rng.random() >= ABORT_PROBABILITY:
                 self._retry(producer.commit_transaction)
                 self.commits += 1
