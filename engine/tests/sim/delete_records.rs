@@ -19,13 +19,14 @@ use crate::{checks, producer};
 
 const MINUTE: Duration = Duration::from_secs(60);
 const RECORDS: u64 = 300;
+const DIRECT: &[(&str, &str)] = &[("remote.wal.storage.enable", "false")];
 
 /// Starts a cluster with a topic that has [`RECORDS`] records on both brokers.
 fn start_with_records(seed: u64, configs: &'static [(&'static str, &'static str)]) -> (Cluster, TopicPartition) {
-    start_cluster_with_records(seed, ClusterSpec::default(), configs)
+    start_from_spec(seed, ClusterSpec::default(), configs)
 }
 
-fn start_cluster_with_records(
+fn start_from_spec(
     seed: u64,
     mut spec: ClusterSpec,
     configs: &'static [(&'static str, &'static str)],
@@ -214,7 +215,6 @@ fn invalid_deletions_are_rejected_and_offline_replica_does_not_block() {
 /// No later batch moves the follower forward, and with `min.insync.replicas=2` none can be written without it.
 #[test]
 fn lagging_follower_rejoins_the_isr_after_the_records_that_it_missed_are_deleted() {
-    const DIRECT: &[(&str, &str)] = &[("remote.wal.storage.enable", "false")];
     let end = 2 * i64::try_from(RECORDS).expect("value fits the target type");
     for (configs, before) in [(DIRECT, end), (DIRECT, end - 1), (DIRECT, end - 4), (&[], end)] {
         let (mut cluster, tp) = start_with_records(10, configs);
@@ -232,31 +232,33 @@ fn lagging_follower_rejoins_the_isr_after_the_records_that_it_missed_are_deleted
 
 #[test]
 fn follower_that_resets_its_log_does_not_wait_for_the_records_that_it_dropped() {
-    const DIRECT: &[(&str, &str)] = &[("remote.wal.storage.enable", "false")];
-    let mut spec = ClusterSpec::default();
-    // After this time, the leader sends unconfirmed records again by itself.
-    spec.configs.push(("remote.wal.fallback.after.ms", "25000".to_owned()));
-    let (mut cluster, tp) = start_cluster_with_records(12, spec, DIRECT);
-    // The partitions of this topic keep the follower's fetch session open.
-    let kafka = KafkaClient::new("admin", &cluster.hosts());
-    let creating = async move { kafka.create_topic("idle", 2, 2, DIRECT).await };
-    cluster.world.block_on(&cluster.client_machine, MINUTE, creating).expect("topic creation timed out");
-    let follower = 1 - checks::leader_of(&cluster, &tp);
-    cluster.crash_broker(follower, Crash::Kill);
-    write(&cluster, &tp, "w1");
-    let before = 2 * i64::try_from(RECORDS).expect("value fits the target type") - 8;
-    assert_eq!(delete(&cluster, &tp, before), (ErrorCode::None, before));
+    let end = 2 * i64::try_from(RECORDS).expect("value fits the target type");
+    // The log starts at a batch boundary, and then inside a batch.
+    for before in [end - 8, end - 6] {
+        let mut spec = ClusterSpec::default();
+        // After this time, the leader sends unconfirmed records again by itself.
+        spec.configs.push(("remote.wal.fallback.after.ms", "25000".to_owned()));
+        let (mut cluster, tp) = start_from_spec(12, spec, DIRECT);
+        // The partitions of this topic keep the follower's fetch session open.
+        let kafka = KafkaClient::new("admin", &cluster.hosts());
+        let creating = async move { kafka.create_topic("idle", 2, 2, DIRECT).await };
+        cluster.world.block_on(&cluster.client_machine, MINUTE, creating).expect("topic creation timed out");
+        let follower = 1 - checks::leader_of(&cluster, &tp);
+        cluster.crash_broker(follower, Crash::Kill);
+        write(&cluster, &tp, "w1");
+        assert_eq!(delete(&cluster, &tp, before), (ErrorCode::None, before));
 
-    cluster.start_broker(follower);
-    let started_at = cluster.world.now();
-    checks::wait_full_isr(&cluster, std::slice::from_ref(&tp));
-    let waited = cluster.world.now() - started_at;
-    assert!(waited < Duration::from_secs(10), "the follower rejoined the ISR after {waited:?}");
+        cluster.start_broker(follower);
+        let started_at = cluster.world.now();
+        checks::wait_full_isr(&cluster, std::slice::from_ref(&tp));
+        let waited = cluster.world.now() - started_at;
+        assert!(waited < Duration::from_secs(10), "log start {before}: rejoined the ISR after {waited:?}");
+    }
 }
 
 #[test]
 fn follower_that_skips_a_deleted_marker_does_not_keep_the_transaction_open() {
-    let (mut cluster, tp) = start_with_records(11, &[("remote.wal.storage.enable", "false")]);
+    let (mut cluster, tp) = start_with_records(11, DIRECT);
     let kafka = KafkaClient::new("transacting", &cluster.hosts());
     let partition = tp.clone();
     let opening = async move {

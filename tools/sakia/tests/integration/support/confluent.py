@@ -3,6 +3,7 @@
 import contextlib
 import threading
 import time
+from concurrent.futures import Future, wait
 
 from confluent_kafka import Consumer, KafkaError, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
@@ -13,11 +14,24 @@ PARTITIONS = 6
 CLOSE_TIMEOUT = 20
 
 
+def run_abandonable(call, timeout):
+    """Runs `call` in a daemon thread, and returns its Future once it is done or `timeout` seconds have passed."""
+    outcome = Future()
+
+    def run():
+        try:
+            outcome.set_result(call())
+        except Exception as error:
+            outcome.set_exception(error)
+
+    threading.Thread(target=run, daemon=True).start()
+    wait([outcome], timeout)
+    return outcome
+
+
 def close_consumer(consumer):
     """Closes a consumer with a timeout, because librdkafka 2.x can deadlock on its own lock after a leader change."""
-    closing = threading.Thread(target=consumer.close, daemon=True)
-    closing.start()
-    closing.join(CLOSE_TIMEOUT)
+    run_abandonable(consumer.close, CLOSE_TIMEOUT)
 
 
 @contextlib.contextmanager

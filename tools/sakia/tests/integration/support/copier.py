@@ -1,12 +1,10 @@
 """An exactly-once application, which copies records between topics as a member of a consumer group."""
 
 import random
-import threading
-from concurrent.futures import Future
 
 from confluent_kafka import Consumer, KafkaError, KafkaException, Producer, TopicPartition
 
-from support.confluent import close_consumer
+from support.confluent import close_consumer, run_abandonable
 from support.workload import BackgroundTask
 
 MAX_RECORDS_PER_TRANSACTION = 1_000
@@ -21,17 +19,7 @@ def abandon_if_stuck(call):
     """Returns a variant of `call` that raises a fatal error if it takes longer than STUCK_CALL_TIMEOUT."""
 
     def bounded(*args):
-        outcome = Future()
-
-        def run():
-            try:
-                outcome.set_result(call(*args))
-            except Exception as error:
-                outcome.set_exception(error)
-
-        thread = threading.Thread(target=run, daemon=True)
-        thread.start()
-        thread.join(STUCK_CALL_TIMEOUT)
+        outcome = run_abandonable(lambda: call(*args), STUCK_CALL_TIMEOUT)
         if not outcome.done():
             raise KafkaException(KafkaError(KafkaError._TIMED_OUT, f"{call.__name__} is stuck", fatal=True))
         return outcome.result()
