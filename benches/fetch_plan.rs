@@ -138,7 +138,7 @@ fn slice(sequence: u64, number: i32, base: i64) -> IndexedSlice {
     let object = ObjectReference {
         bucket: 0,
         broker: LEADER,
-        broker_epoch: BROKER_EPOCH,
+        stream_epoch: BROKER_EPOCH,
         sequence,
         object_length: 109_000,
         manifest_length: 8_160,

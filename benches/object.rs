@@ -135,7 +135,7 @@ fn freeze(space: &KeySpace, ranges: &[ReadyRange]) -> FrozenObject {
     let identity = ObjectIdentity {
         object_id: Uuid::from_bytes([9; 16]),
         bucket: 0,
-        stream: StreamId { broker: BrokerId::new(1), broker_epoch: BrokerEpoch::new(7) },
+        stream: StreamId { broker: BrokerId::new(1), stream_epoch: BrokerEpoch::new(7) },
         sequence: 1,
         created_at_ms: 1_000_000,
         metadata_index: MetadataIndex::new(5),

@@ -1,12 +1,12 @@
 //! The key layout of the remote WAL.
 //!
 //! ```text
-//! <prefix>/<cluster incarnation>/wal/<broker>/<broker epoch>/<sequence, 20 digits>
-//! <prefix>/<cluster incarnation>/gapless/<broker>/<broker epoch>/<number, 20 digits, a slash before the last three>
+//! <prefix>/<cluster incarnation>/wal/<broker>/<stream epoch>/<sequence, 20 digits>
+//! <prefix>/<cluster incarnation>/gapless/<broker>/<stream epoch>/<number, 20 digits, a slash before the last three>
 //! <prefix>/<cluster incarnation>/label
 //! ```
-//! Each broker process, identified by broker ID and broker epoch, owns one *stream* of sequence numbers. The keys of a
-//! stream sort by sequence number, so a listing returns objects in the order in which they were written.
+//! A *stream* of sequence numbers belongs to one broker process, and is identified by the broker ID and a stream epoch.
+//! Its keys sort by sequence number, so a listing returns objects in the order in which they were written.
 //!
 //! Sequenced WAL streams are stored under `gapless/`. They can be long and are read while a partition has no leader, so
 //! their keys are grouped into directories of 1,000 objects for stores that can only list whole directories.
@@ -66,12 +66,12 @@ pub const SEQUENCED_BASE: u64 = 1 << 63;
 /// continuing from them could overflow the sequence number.
 const SEQUENCED_OBJECTS_MAX: u64 = SEQUENCED_BASE / 2;
 
-/// Identifies the WAL stream of one broker process.
+/// Identifies a WAL stream.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct StreamId {
     pub broker: BrokerId,
-    /// The broker epoch of the writing process.
-    pub broker_epoch: BrokerEpoch,
+    /// The broker epoch of the writing process, or a later metadata index if it has replaced its stream (R31).
+    pub stream_epoch: BrokerEpoch,
 }
 
 /// Normalizes a configured prefix so that it is either empty or ends with one slash.
@@ -113,7 +113,7 @@ impl KeySpace {
 
     /// Returns the key prefix of one sequenced stream.
     pub fn sequenced_prefix(&self, stream: StreamId) -> String {
-        format!("{}{}/", self.sequenced_broker_prefix(stream.broker), stream.broker_epoch)
+        format!("{}{}/", self.sequenced_broker_prefix(stream.broker), stream.stream_epoch)
     }
 
     /// Returns the key prefix of all sequenced streams of one broker.
@@ -158,7 +158,7 @@ impl KeySpace {
 
     /// Returns the key prefix of one regular (not sequenced) stream.
     pub fn stream_prefix(&self, stream: StreamId) -> String {
-        format!("{}{}/", self.broker_prefix(stream.broker), stream.broker_epoch)
+        format!("{}{}/", self.broker_prefix(stream.broker), stream.stream_epoch)
     }
 
     /// Returns the key prefix of a broker's regular streams across all broker epochs.
@@ -184,8 +184,8 @@ impl KeySpace {
 
 fn parse_stream<'a>(parts: &mut impl Iterator<Item = &'a str>) -> Option<StreamId> {
     let broker = BrokerId::from_wire(parts.next()?.parse().ok()?)?;
-    let broker_epoch = BrokerEpoch::from_wire(parts.next()?.parse().ok()?)?;
-    Some(StreamId { broker, broker_epoch })
+    let stream_epoch = BrokerEpoch::from_wire(parts.next()?.parse().ok()?)?;
+    Some(StreamId { broker, stream_epoch })
 }
 
 #[cfg(test)]
@@ -193,11 +193,11 @@ mod tests {
     use super::*;
 
     fn stream() -> StreamId {
-        StreamId { broker: BrokerId::new(7), broker_epoch: BrokerEpoch::new(4711) }
+        StreamId { broker: BrokerId::new(7), stream_epoch: BrokerEpoch::new(4711) }
     }
 
     #[test]
-    fn key_has_prefix_incarnation_broker_epoch_and_padded_sequence() {
+    fn key_has_prefix_incarnation_stream_epoch_and_padded_sequence() {
         let key = KeySpace::new("/some/prefix/", "inc1").wal_object(stream(), 42);
         assert_eq!(key.as_str(), "some/prefix/inc1/wal/7/4711/00000000000000000042");
         assert_eq!(KeySpace::new("", "inc1").wal_object(stream(), 0).as_str(), "inc1/wal/7/4711/00000000000000000000");

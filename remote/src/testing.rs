@@ -47,7 +47,7 @@ pub fn followed_by(mut range: ReadyRange, brokers: &[i32]) -> ReadyRange {
 }
 
 pub fn stream() -> StreamId {
-    StreamId { broker: BrokerId::new(1), broker_epoch: BrokerEpoch::new(77) }
+    StreamId { broker: BrokerId::new(1), stream_epoch: BrokerEpoch::new(77) }
 }
 
 pub fn space() -> KeySpace {

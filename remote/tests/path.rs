@@ -134,7 +134,7 @@ fn freeze(packer: &mut Packer, now: Duration, slots: usize, objects: &mut Vec<Fr
     let identity = ObjectIdentity {
         object_id: Uuid::from_bytes(u128::from(sequence).to_be_bytes()),
         bucket: 0,
-        stream: StreamId { broker: BrokerId::new(1), broker_epoch: BrokerEpoch::new(8) },
+        stream: StreamId { broker: BrokerId::new(1), stream_epoch: BrokerEpoch::new(8) },
         sequence,
         created_at_ms: 0,
         metadata_index: MetadataIndex::ZERO,

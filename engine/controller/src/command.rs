@@ -354,8 +354,8 @@ pub struct AssignMetadataPartition {
 pub struct OpenWalEpoch {
     /// The leader that sends the request.
     pub broker: BrokerId,
-    /// The leader's broker epoch, which identifies its WAL stream.
-    pub broker_epoch: BrokerEpoch,
+    /// The epoch of the leader's current sequenced WAL stream.
+    pub stream_epoch: BrokerEpoch,
     /// The cluster incarnation in the stream's object keys.
     pub incarnation: Uuid,
     /// The number of the bucket that stores the stream.
@@ -366,11 +366,12 @@ pub struct OpenWalEpoch {
 /// Permits deletion of the oldest objects in a broker's sequenced WAL stream (R16).
 ///
 /// The command is rejected once the broker is fenced. A broker that seals the stream can therefore distinguish deleted
-/// objects from objects that were never written.
+/// objects from objects that were never written. A stream epoch above the current one replaces the stream (R31).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SetStreamFloor {
     pub broker: BrokerId,
     pub broker_epoch: BrokerEpoch,
+    pub stream_epoch: BrokerEpoch,
     /// The sequence number of the first object to retain.
     pub floor: u64,
 }
@@ -574,8 +575,8 @@ binary_struct!(OfflineReassignment { key, partition_epoch, replicas });
 binary_struct!(ReassignOfflinePartitions { partitions });
 binary_struct!(FailedReplica { key, partition_epoch, failure });
 binary_struct!(FailReplicas { broker, broker_epoch, replicas });
-binary_struct!(SetStreamFloor { broker, broker_epoch, floor });
-binary_struct!(OpenWalEpoch { broker, broker_epoch, incarnation, bucket, wal_epochs });
+binary_struct!(SetStreamFloor { broker, broker_epoch, stream_epoch, floor });
+binary_struct!(OpenWalEpoch { broker, stream_epoch, incarnation, bucket, wal_epochs });
 binary_struct!(AlterAcls { deleted, created });
 binary_struct!(AlterScramCredentials { changes });
 binary_struct!(CreateInitialScramUsers { changes });

@@ -51,7 +51,7 @@ impl<'a> Brokers<'a> {
     /// Returns whether the process that opened `wal_epoch` is unfenced, in which case it keeps the partition (R15).
     fn is_owner_unfenced(&self, wal_epoch: &WalEpoch) -> bool {
         let found = self.get(wal_epoch.broker);
-        found.is_some_and(|(epoch, state)| epoch == wal_epoch.broker_epoch && state != BrokerState::Fenced)
+        found.is_some_and(|(epoch, state)| epoch <= wal_epoch.stream_epoch && state != BrokerState::Fenced)
     }
 
     fn handicap(&self, broker: BrokerId, wal_ack: WalAck, is_tiered: bool) -> Handicap {

@@ -145,13 +145,13 @@ pub struct ProducerIdsAllocated {
     pub count: i64,
 }
 
-/// The objects of a sequenced WAL stream below `floor` may now be deleted (R16).
+/// The objects of a sequenced WAL stream below `floor` may now be deleted (R16). A new stream epoch replaces the
+/// broker's stream (R31).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StreamFloorSet {
     /// The broker that writes the stream.
     pub broker: BrokerId,
-    /// The broker epoch that identifies the stream.
-    pub broker_epoch: BrokerEpoch,
+    pub stream_epoch: BrokerEpoch,
     /// The sequence number of the first object to retain.
     pub floor: u64,
 }
@@ -264,7 +264,7 @@ binary_struct!(MetadataPartitionAssigned { broker, partition });
 binary_struct!(ProducerIdsAllocated { broker, broker_epoch, first, count });
 binary_struct!(StoreClaimed { store, claim });
 binary_struct!(ImpairmentsChanged { broker, impairments });
-binary_struct!(StreamFloorSet { broker, broker_epoch, floor });
+binary_struct!(StreamFloorSet { broker, stream_epoch, floor });
 binary_struct!(FeatureLevelSet { name, level });
 binary_struct!(VotersChanged { voters });
 binary_struct!(AclsChanged { deleted, created });

@@ -61,7 +61,7 @@ pub struct Image {
     /// The first producer ID that has not been allocated.
     pub next_producer_id: i64,
     /// For each sequenced WAL stream, the sequence number below which objects may be deleted at any time (R16). A
-    /// stream gets its entry with its first WAL epoch.
+    /// stream gets its entry with its first WAL epoch, or when it replaces another one (R31).
     pub stream_floors: BTreeMap<(BrokerId, BrokerEpoch), u64>,
     /// The features for which a level has been finalized. See [`Image::format_level`].
     pub features: BTreeMap<String, i16>,
@@ -271,8 +271,8 @@ pub struct WalEpoch {
     pub bucket: u8,
     /// The leader that writes the stream.
     pub broker: BrokerId,
-    /// The broker epoch that identifies the stream.
-    pub broker_epoch: BrokerEpoch,
+    /// The leader's [stream epoch](Image::stream_epoch).
+    pub stream_epoch: BrokerEpoch,
     /// The cluster incarnation when the WAL epoch was opened, which is part of the object keys.
     pub incarnation: Uuid,
     /// The sequence number of the first object that may contain records of this WAL epoch.
@@ -349,6 +349,19 @@ impl Image {
     /// Returns the broker's registration if `epoch` is its current broker epoch.
     pub fn broker_at(&self, id: BrokerId, epoch: BrokerEpoch) -> Option<&BrokerImage> {
         self.brokers.get(&id).filter(|broker| broker.epoch == epoch)
+    }
+
+    /// Returns the epoch of a registered broker's current sequenced WAL stream. It is the broker epoch until the broker
+    /// replaces its stream, and always lower than the broker's next epoch (R31).
+    pub fn stream_epoch(&self, id: BrokerId) -> Option<BrokerEpoch> {
+        let broker_epoch = self.brokers.get(&id)?.epoch;
+        let streams = self.stream_floors.range((id, broker_epoch)..).take_while(|((broker, _), _)| *broker == id);
+        Some(streams.last().map_or(broker_epoch, |((_, stream_epoch), _)| *stream_epoch))
+    }
+
+    /// Returns whether the broker has replaced a sequenced WAL stream in its current broker epoch (R31).
+    pub fn has_replaced_stream(&self, id: BrokerId) -> bool {
+        self.stream_epoch(id) != self.brokers.get(&id).map(|broker| broker.epoch)
     }
 
     /// Returns the brokers that can lead partitions, ordered by ID.
@@ -468,7 +481,9 @@ impl Image {
             }
             Event::ProducerIdsAllocated(event) => self.next_producer_id = event.next(),
             Event::StreamFloorSet(event) => {
-                self.stream_floors.insert((event.broker, event.broker_epoch), event.floor);
+                if self.stream_floors.insert((event.broker, event.stream_epoch), event.floor).is_none() {
+                    self.prune_stream_floors(event.broker);
+                }
             }
             Event::StoreClaimed(event) => {
                 self.stores.insert(event.store, event.claim.clone());
@@ -512,11 +527,11 @@ impl Image {
     /// Removes the floors of the broker's old streams that hold no partition's latest WAL epoch. Such streams will
     /// never be sealed, so their floors are not needed. This includes the streams of unregistered brokers.
     fn prune_stream_floors(&mut self, broker: BrokerId) {
-        let current_epoch = self.brokers.get(&broker).map(|broker| broker.epoch);
+        let current_epoch = self.stream_epoch(broker);
         let mut retained = std::mem::take(&mut self.stream_floors);
         retained.retain(|stream, _| {
             let is_last = |partition: &PartitionImage| {
-                partition.wal_epochs.last().is_some_and(|last| (last.broker, last.broker_epoch) == *stream)
+                partition.wal_epochs.last().is_some_and(|last| (last.broker, last.stream_epoch) == *stream)
             };
             (stream.0 != broker && self.brokers.contains_key(&stream.0))
                 || Some(stream.1) == current_epoch
@@ -701,7 +716,7 @@ binary_struct!(IsrMember { broker, broker_epoch });
 binary_struct!(Reassignment { adding, removing, original, added_at });
 binary_struct!(TopicImage { id, name, configs, partitions });
 binary_enum!(WalAck { Replica = 0, Object = 1 });
-binary_struct!(WalEpoch { bucket, broker, broker_epoch, incarnation, first_object, leader_epoch, start, end });
+binary_struct!(WalEpoch { bucket, broker, stream_epoch, incarnation, first_object, leader_epoch, start, end });
 binary_struct!(PartitionImage {
     replicas,
     isr,

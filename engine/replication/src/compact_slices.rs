@@ -22,6 +22,7 @@ use std::time::Duration;
 use sakia_protocol::binary::{Cursor, put_uvarint};
 use sakia_protocol::ids::{BrokerId, LeaderEpoch, Offset, OffsetDelta};
 use sakia_remote::ObjectReference;
+use sakia_remote::key::SEQUENCED_BASE;
 use usize_cast::FromUsize;
 
 use super::wal_index::IndexedSlice;
@@ -40,8 +41,9 @@ const NEWEST_OBJECTS: usize = 64;
 #[derive(Debug)]
 pub(super) struct CompactObjects {
     me: BrokerId,
-    /// The most recently added object. All other entries share its bucket and WAL stream (R13).
-    newest: Option<ObjectReference>,
+    /// The most recently added objects of the plain and of the sequenced stream. Every entry shares its bucket and its
+    /// stream epoch with the one of its kind (R13).
+    newest: [Option<ObjectReference>; 2],
     /// The number of the oldest entry. Entries are numbered from 1 in insertion order.
     first: u64,
     entries: VecDeque<CompactObject>,
@@ -63,7 +65,7 @@ impl CompactObjects {
     /// Creates an empty table. It holds only this broker's objects, because a leader refers only to objects that it
     /// wrote.
     pub(super) fn new(me: BrokerId) -> Self {
-        Self { me, newest: None, first: 1, entries: VecDeque::new(), blocks: 0 }
+        Self { me, newest: [None; 2], first: 1, entries: VecDeque::new(), blocks: 0 }
     }
 
     pub(super) fn count(&self) -> usize {
@@ -88,13 +90,13 @@ impl CompactObjects {
 
     /// Returns an entry number greater than `after` for an object, adding an entry if there is none.
     fn number(&mut self, object: ObjectReference, after: u64, at: Duration) -> u64 {
-        let is_same_stream =
-            |newest: ObjectReference| newest.bucket == object.bucket && newest.stream() == object.stream();
-        if !self.newest.is_some_and(is_same_stream) {
-            // The broker has re-registered and leads in new epochs, so its earlier objects are never referenced again.
+        let previous = self.newest[stream_index(object.sequence)].replace(object);
+        if previous.is_some_and(|previous| previous.bucket != object.bucket || previous.stream() != object.stream()) {
+            // The broker has a new stream, which is rare. The entries of the previous one could not be told apart.
             self.evict(self.entries.len());
+            self.newest = [None; 2];
+            self.newest[stream_index(object.sequence)] = Some(object);
         }
-        self.newest = Some(object);
         let known = self.entries.iter().rev().take(NEWEST_OBJECTS).position(|known| known.sequence == object.sequence);
         let known = known.map(|back| self.last() - u64::from_usize(back));
         if let Some(number) = known.filter(|number| *number > after) {
@@ -119,8 +121,19 @@ impl CompactObjects {
         let position = usize::try_from(number.checked_sub(self.first)?).ok()?;
         let CompactObject { sequence, object_length, manifest_length, manifest_crc32c, .. } =
             *self.entries.get(position)?;
-        Some(ObjectReference { sequence, object_length, manifest_length, manifest_crc32c, ..self.newest? })
+        Some(ObjectReference {
+            sequence,
+            object_length,
+            manifest_length,
+            manifest_crc32c,
+            ..self.newest[stream_index(sequence)]?
+        })
     }
+}
+
+/// Returns the position in [`CompactObjects::newest`] for an object with this sequence number.
+fn stream_index(sequence: u64) -> usize {
+    usize::from(sequence >= SEQUENCED_BASE)
 }
 
 /// Shrinks a queue that is less than a quarter full. The index's budget counts only entries, so a partition that was

@@ -8,7 +8,8 @@
 //! After the proposal, nothing is appended until the outcome is known: either the controller rejects it, or the leader
 //! sees a new partition epoch, after which it can no longer be applied.
 //!
-//! A leader transfers the partition to itself when its WAL epoch must end before a follower can be removed (R27).
+//! A leader transfers the partition to itself when its WAL epoch must end, because a follower is being removed (R27) or
+//! because its broker has replaced the stream (R31).
 //!
 //! A leader that cannot reach its bucket commits nothing with `remote.wal.ack=object`. It therefore waits only until the
 //! successor has its whole log, and ends its WAL epoch after the last uploaded record. The high watermark stays there
@@ -20,7 +21,6 @@ use sakia_protocol::ids::{BrokerId, Offset};
 
 use super::leader::{IsrProposal, LeaderState, ProposalKind};
 use super::limits::{TRANSFER_CATCH_UP_TIMEOUT, TRANSFER_DRAIN_TIMEOUT, TRANSFER_LAG_MAX};
-use super::object_ack::AckRule;
 use super::progress::FollowerProgress;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -73,7 +73,7 @@ impl LeaderState {
         }
     }
 
-    /// Lets the transfer in progress complete without the outstanding uploads, because the bucket is unreachable.
+    /// Lets the transfer in progress complete without the outstanding uploads, because they may never succeed.
     pub fn skip_uploads_in_transfer(&mut self) {
         if let Some(transfer) = &mut self.transfer {
             transfer.skips_uploads = true;
@@ -112,8 +112,8 @@ impl LeaderState {
             }
             TransferStage::Proposed => return None,
         }
-        let end = match self.ack_rule() {
-            AckRule::Objects { uploaded_offset } if transfer.skips_uploads => uploaded_offset,
+        let end = match self.ack_rule().uploaded_offset() {
+            Some(uploaded_offset) if transfer.skips_uploads => uploaded_offset,
             _ => log_end_offset,
         };
         // In object ack mode, the successor may be behind the high watermark.

@@ -89,7 +89,7 @@ mod tests {
         let object = |sequence| ObjectReference {
             bucket: 0,
             broker: BrokerId::new(1),
-            broker_epoch: BrokerEpoch::new(1),
+            stream_epoch: BrokerEpoch::new(1),
             sequence,
             object_length,
             manifest_length: 141,

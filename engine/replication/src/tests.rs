@@ -101,7 +101,7 @@ fn object(sequence: u64) -> ObjectReference {
     ObjectReference {
         bucket: 0,
         broker: ME,
-        broker_epoch: registration(ME),
+        stream_epoch: registration(ME),
         sequence,
         object_length: 100_000,
         manifest_length: 141,

@@ -38,6 +38,7 @@ use crate::scenario::{self, Scenario};
 use crate::scenario_builder::ScenarioBuilder;
 use crate::targeted_scenarios;
 use crate::txn_scenarios;
+use crate::zone_loss;
 
 thread_local! {
     /// Set while a panic on this thread is expected, so that its message is not printed.
@@ -398,6 +399,14 @@ mutation_tests! {
     detects_ignored_unreachable_leader:
         IgnoreUnreachableLeaders within 120 seeds of Random(with_unresponsive_broker),
         expected_failures ["writes did not resume"];
+
+    detects_wal_epoch_that_ends_above_its_uploads:
+        EndWalEpochAboveUploads within 20 seeds of Targeted(zone_loss::zone_loss_under_load),
+        expected_failures [MISSING_FROM_WAL, PRODUCERS_STALLED];
+
+    detects_leader_that_stays_in_replaced_stream:
+        StayInReplacedStream within 20 seeds of Targeted(zone_loss::zone_loss_under_load),
+        expected_failures [PRODUCERS_STALLED];
 
     detects_cleaning_past_stable_offset:
         CleanPastStableOffset within 20 seeds of Targeted(compaction_scenarios::transactions),

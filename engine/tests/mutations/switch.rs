@@ -118,6 +118,10 @@ pub enum Mutation {
     IgnoreStalls,
     /// Liveness: The controller ignores that followers cannot reach their leader.
     IgnoreUnreachableLeaders,
+    /// R31: A leader ends its WAL epoch in a replaced stream at its log end offset, above the uploaded records.
+    EndWalEpochAboveUploads,
+    /// R31: A leader does not notice that the stream of its WAL epoch was replaced.
+    StayInReplacedStream,
     /// I12: The cleaner passes the last stable offset, so records of open transactions supersede others.
     CleanPastStableOffset,
     /// I12: Records of aborted transactions enter the key map.

@@ -452,7 +452,7 @@ pub fn validate_object(bytes: &Bytes) -> Result<Vec<SliceBytes>, String> {
     let object = ObjectReference {
         bucket: 0,
         broker: stream.broker,
-        broker_epoch: stream.broker_epoch,
+        stream_epoch: stream.stream_epoch,
         sequence,
         object_length: length,
         manifest_length: prelude.manifest_length,

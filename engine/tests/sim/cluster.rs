@@ -583,6 +583,9 @@ fn properties(pairs: &[(&str, &str)], spec: &ClusterSpec) -> BTreeMap<String, St
 /// A value for `remote.wal.storage.url` with one bucket in each of the first two zones.
 pub const TWO_BUCKETS: &str = "az1=s3://sakia-az1/wal,az2=s3://sakia-az2/wal";
 
+/// The same for three zones.
+pub const THREE_BUCKETS: &str = "az1=s3://sakia-az1/wal,az2=s3://sakia-az2/wal,az3=s3://sakia-az3/wal";
+
 const DEFAULT_CONFIGS: &[(&str, &str)] = &[
     // The checkers read the whole journal, so it is kept small.
     ("log.journal.bytes", "524288"),

@@ -231,7 +231,7 @@ fn last_leader_restores_lost_records_from_large_slow_bucket() {
     let broker = BrokerId::new(cluster.brokers[leader].id);
     let filling = async move {
         let space = key_space(&bucket);
-        let stream = StreamId { broker, broker_epoch: BrokerEpoch::new(0) };
+        let stream = StreamId { broker, stream_epoch: BrokerEpoch::new(0) };
         for number in 0..30_000 {
             bucket.overwrite(&space.wal_object(stream, number), Bytes::from_static(b"an older object"));
         }

@@ -7,7 +7,7 @@ use sakia_io::sim::{Random, sample_seeds};
 use sakia_store::simulated::Availability;
 
 use crate::client::KafkaClient;
-use crate::cluster::{Cluster, ClusterSpec, TWO_BUCKETS};
+use crate::cluster::{Cluster, ClusterSpec};
 use crate::history::{Acks, History, TopicPartition};
 use crate::producer::Workload;
 use crate::scenario::{Fault, Scenario, Step};
@@ -141,17 +141,6 @@ fn leadership_stays_while_no_broker_can_reach_the_bucket() {
         test.assert_writes_resume(2 * SECOND);
         test.finish();
     }
-}
-
-/// The successor has the whole log, so it does not need the bucket that has failed.
-#[test]
-fn leader_whose_zonal_bucket_has_failed_hands_over_to_another_zone() {
-    let test = Fixture::start(5, 2, &[("remote.wal.storage.url", TWO_BUCKETS)]);
-    let leader = test.leader();
-    test.cluster.buckets[leader].change_faults(|faults| faults.availability = Availability::Denied);
-    test.assert_writes_resume(HANDOVER_BOUND);
-    test.assert_leader_stays(1 - leader, 8);
-    test.finish();
 }
 
 /// The uploads that the first leader abandoned complete around the time of the transfer. The later leaders then have

@@ -99,7 +99,7 @@ fn objects_of_another_cluster_are_kept_and_reported_once() {
     cluster.world.run_for(SEVERAL_SCANS);
     let name = Uuid::from_bytes([7; 16]).to_string();
     let other = KeySpace::new("wal", &name);
-    let stream = StreamId { broker: BrokerId::new(1), broker_epoch: BrokerEpoch::new(5) };
+    let stream = StreamId { broker: BrokerId::new(1), stream_epoch: BrokerEpoch::new(5) };
     let keys = [other.wal_object(stream, SEQUENCED_BASE), other.wal_object(stream, 0), other.label()];
     let bucket = cluster.bucket.clone();
     let writing = async move { keys.iter().for_each(|key| bucket.overwrite(key, Bytes::from_static(b"000"))) };

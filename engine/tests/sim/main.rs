@@ -29,6 +29,7 @@
 //! | `odd_timestamps` | Adds records with odd timestamps, and checks that they expire. |
 //! | `membership` | Adds, removes and replaces controllers. |
 //! | `unresponsive_brokers` | Hangs a disk or cuts off a leader, and checks that writes resume meanwhile. |
+//! | `zone_loss` | Takes down the bucket of a zone, with or without its broker. |
 //! | `volumes` | Remounts volumes, and starts nodes without them. |
 //! | `path_steps` | Aligns a fault with a step of the write path. |
 //! | `trace` | Prints or captures log output. |
@@ -162,3 +163,4 @@ mod wal_checker;
 mod wal_cleanup;
 mod wal_low_load;
 mod wal_metadata;
+mod zone_loss;

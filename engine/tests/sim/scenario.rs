@@ -97,6 +97,8 @@ pub enum Fault {
     Delay(Endpoint, Endpoint, Range<Duration>),
     BucketDown,
     BucketDownFor(usize),
+    /// Makes the bucket of one zone hang or reject requests. The other faults of buckets affect the first zone.
+    ZonalBucket(usize, Availability),
     /// Makes this many of the broker's next WAL objects appear missing.
     HideNext(usize, u64),
     LosePutReplies(u32),
@@ -690,6 +692,7 @@ impl Simulation {
                     faults.partitioned_clients.insert(name);
                 });
             }
+            Fault::ZonalBucket(zone, state) => cluster.buckets[*zone].change_faults(|f| f.availability = *state),
             Fault::HideNext(number, count) => self.hide_next(*number, *count),
             Fault::LosePutReplies(count) => cluster.bucket.change_faults(|f| f.next_lost_put_responses = *count),
             Fault::Conflicts(count) => cluster.bucket.change_faults(|f| f.next_conflicts = *count),
@@ -750,6 +753,7 @@ impl Simulation {
             Fault::Pause(number) => cluster.brokers[*number].machine.resume(),
             Fault::BucketDown => cluster.bucket.change_faults(|faults| faults.availability = Availability::Up),
             Fault::BucketDownFor(_) => cluster.bucket.change_faults(|faults| faults.partitioned_clients.clear()),
+            Fault::ZonalBucket(zone, _) => cluster.buckets[*zone].change_faults(|f| f.availability = Availability::Up),
             Fault::HideNext(..) => {
                 cluster.buckets.iter().for_each(|bucket| bucket.change_faults(|faults| faults.hidden.clear()));
             }

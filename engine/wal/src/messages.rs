@@ -81,8 +81,8 @@ pub enum CombinerMessage {
 pub struct WalMetadataRecord {
     /// The number of the bucket that holds the object.
     pub bucket: u8,
-    /// The epoch of the broker registration that wrote the object.
-    pub broker_epoch: BrokerEpoch,
+    /// The stream of the object.
+    pub stream_epoch: BrokerEpoch,
     pub sequence: u64,
     pub event: WalObjectEvent,
 }

@@ -15,7 +15,7 @@ pub struct OpenWalEpochRequest {
     /// Identifies the sequenced WAL stream, together with `broker_id`.
     ///
     /// Present in all versions.
-    pub broker_epoch: i64,
+    pub stream_epoch: i64,
     /// Present in all versions.
     pub incarnation_id: Uuid,
     /// The index of the bucket that stores the stream.
@@ -31,7 +31,7 @@ impl Decode for OpenWalEpochRequest {
         r.set_form(ApiKey::OpenWalEpoch.form(version)?);
         let out = Self {
             broker_id: r.i32()?,
-            broker_epoch: r.i64()?,
+            stream_epoch: r.i64()?,
             incarnation_id: r.uuid()?,
             bucket: r.i8()?,
             wal_epochs: r.array(version)?,
@@ -45,7 +45,7 @@ impl Encode for OpenWalEpochRequest {
     fn encode(&self, w: &mut Writer, version: i16) -> Result<(), WireError> {
         w.set_form(ApiKey::OpenWalEpoch.form(version)?);
         w.i32(self.broker_id);
-        w.i64(self.broker_epoch);
+        w.i64(self.stream_epoch);
         w.uuid(self.incarnation_id);
         w.i8(self.bucket);
         w.array(&self.wal_epochs, version)?;

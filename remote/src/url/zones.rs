@@ -56,6 +56,16 @@ pub fn write_order(buckets: &[ZonedUrl<'_>], zone: Option<&str>) -> Vec<u8> {
     own.into_iter().chain(others).map(|(number, _)| number).collect()
 }
 
+/// Like [`write_order`], for uploads that acknowledge writes. These start with the next zone and end with the broker's
+/// own, so that its disk and its bucket are not lost together (R31).
+pub fn sequenced_write_order(buckets: &[ZonedUrl<'_>], zone: Option<&str>) -> Vec<u8> {
+    let mut order: Vec<u8> = (0..).take(buckets.len()).collect();
+    if let Some(own) = buckets.iter().position(|bucket| bucket.zone == zone) {
+        order.rotate_left(own + 1);
+    }
+    order
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -76,6 +86,13 @@ mod tests {
         assert_eq!(write_order(&buckets, Some("az2")), [1, 0, 2]);
         assert_eq!(write_order(&buckets, Some("az9")), [0, 1, 2]);
         assert_eq!(write_order(&buckets, None), [0, 1, 2]);
+    }
+
+    #[test]
+    fn acknowledging_uploads_prefer_the_next_zone() {
+        let buckets = split("az1=s3://one,az2=s3://two,az3=s3://three").expect("read");
+        let orders = [Some("az1"), Some("az2"), Some("az3"), None].map(|zone| sequenced_write_order(&buckets, zone));
+        assert_eq!(orders, [[1, 2, 0], [2, 0, 1], [0, 1, 2], [0, 1, 2]]);
     }
 
     #[test]

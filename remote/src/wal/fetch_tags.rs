@@ -273,7 +273,7 @@ mod tests {
             object: ObjectReference {
                 bucket: 1,
                 broker: BrokerId::new(2),
-                broker_epoch: BrokerEpoch::new(0x0102_0304),
+                stream_epoch: BrokerEpoch::new(0x0102_0304),
                 sequence,
                 object_length: 5000,
                 manifest_length: 141,

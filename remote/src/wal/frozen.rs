@@ -70,7 +70,7 @@ impl FrozenObject {
         let reference = ObjectReference {
             bucket: identity.bucket,
             broker: identity.stream.broker,
-            broker_epoch: identity.stream.broker_epoch,
+            stream_epoch: identity.stream.stream_epoch,
             sequence: identity.sequence,
             object_length: u32::try_from(length).expect("below OBJECT_LENGTH_MAX"),
             manifest_length: prelude.manifest_length,

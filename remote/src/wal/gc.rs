@@ -138,7 +138,7 @@ impl GcPlanner {
         if stream.broker != self.stream.broker {
             return active.contains(&stream.broker).then(|| self.space.broker_prefix(stream.broker));
         }
-        let is_ahead = (stream.broker_epoch, sequence) >= (self.stream.broker_epoch, self.deleted_below);
+        let is_ahead = (stream.stream_epoch, sequence) >= (self.stream.stream_epoch, self.deleted_below);
         is_ahead.then(|| self.space.stream_prefix(stream))
     }
 }
@@ -177,7 +177,7 @@ mod tests {
     const HOUR_MS: i64 = 3_600_000;
 
     fn stream(broker: i32, epoch: i64) -> StreamId {
-        StreamId { broker: BrokerId::new(broker), broker_epoch: BrokerEpoch::new(epoch) }
+        StreamId { broker: BrokerId::new(broker), stream_epoch: BrokerEpoch::new(epoch) }
     }
 
     fn planner() -> GcPlanner {

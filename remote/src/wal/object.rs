@@ -114,7 +114,7 @@ pub enum ObjectError {
 struct Manifest {
     object_id: [u8; 16],
     broker: i32,
-    broker_epoch: i64,
+    stream_epoch: i64,
     sequence: u64,
     created_at_ms: i64,
     metadata_index: i64,
@@ -205,7 +205,7 @@ fn to_archive(head: &ObjectHead) -> Manifest {
     Manifest {
         object_id: *head.object_id.as_bytes(),
         broker: head.stream.broker.get(),
-        broker_epoch: head.stream.broker_epoch.get(),
+        stream_epoch: head.stream.stream_epoch.get(),
         sequence: head.sequence,
         created_at_ms: head.created_at_ms,
         metadata_index: head.metadata_index.get(),
@@ -294,7 +294,7 @@ impl HeadView<'_> {
         if self.manifest.broker.to_native() < 0 {
             return invalid("broker is negative");
         }
-        if self.manifest.broker_epoch.to_native() < 0 {
+        if self.manifest.stream_epoch.to_native() < 0 {
             return invalid("broker epoch is negative");
         }
         if self.manifest.metadata_index.to_native() < 0 {
@@ -346,7 +346,7 @@ impl HeadView<'_> {
     pub fn stream(&self) -> StreamId {
         StreamId {
             broker: BrokerId::new(self.manifest.broker.to_native()),
-            broker_epoch: BrokerEpoch::new(self.manifest.broker_epoch.to_native()),
+            stream_epoch: BrokerEpoch::new(self.manifest.stream_epoch.to_native()),
         }
     }
 

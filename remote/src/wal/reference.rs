@@ -3,7 +3,7 @@
 //! After an upload completes, the leader adds the reference to its WAL index and includes it in fetch responses. The
 //! encoding is big-endian, like the Kafka protocol:
 //! ```text
-//! bucket u8 · broker i32 · broker_epoch i64 · sequence u64 · object_length u32 · manifest_length u32 · get_end u32 ·
+//! bucket u8 · broker i32 · stream_epoch i64 · sequence u64 · object_length u32 · manifest_length u32 · get_end u32 ·
 //! manifest_crc32c u32 · excluded: count uvarint, u32 each (indexes of slices that are not in the leader's log)
 //! ```
 //! Decoding guarantees that `get_end` lies after the head and within the object, and that the bucket index is below
@@ -23,7 +23,7 @@ pub struct ObjectReference {
     pub bucket: u8,
     pub broker: BrokerId,
     /// The broker epoch of the writing process.
-    pub broker_epoch: BrokerEpoch,
+    pub stream_epoch: BrokerEpoch,
     pub sequence: u64,
     /// The length of the whole object in bytes.
     pub object_length: u32,
@@ -34,7 +34,7 @@ pub struct ObjectReference {
 
 impl ObjectReference {
     pub fn stream(&self) -> StreamId {
-        StreamId { broker: self.broker, broker_epoch: self.broker_epoch }
+        StreamId { broker: self.broker, stream_epoch: self.stream_epoch }
     }
 
     pub fn key(&self, space: &KeySpace) -> ObjectKey {
@@ -73,7 +73,7 @@ impl Binary for ReferencedObject {
         assert!(self.get_end <= self.object.object_length, "the referenced range must lie within the object");
         self.object.bucket.put(out);
         self.object.broker.put(out);
-        self.object.broker_epoch.put(out);
+        self.object.stream_epoch.put(out);
         self.object.sequence.put(out);
         self.object.object_length.put(out);
         self.object.manifest_length.put(out);
@@ -88,7 +88,7 @@ impl Binary for ReferencedObject {
     fn take(input: &mut Cursor<'_>) -> Result<Self, DecodeError> {
         let bucket: u8 = input.read()?;
         let broker = input.read()?;
-        let broker_epoch = input.read()?;
+        let stream_epoch = input.read()?;
         let sequence = input.read()?;
         let object_length: u32 = input.read()?;
         let manifest_length: u32 = input.read()?;
@@ -104,7 +104,7 @@ impl Binary for ReferencedObject {
             return Err(DecodeError::Invalid("object length"));
         }
         let object =
-            ObjectReference { bucket, broker, broker_epoch, sequence, object_length, manifest_length, manifest_crc32c };
+            ObjectReference { bucket, broker, stream_epoch, sequence, object_length, manifest_length, manifest_crc32c };
         if get_end <= object.head_length() || get_end > object_length {
             return Err(DecodeError::Invalid("get end"));
         }

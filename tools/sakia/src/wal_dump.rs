@@ -92,7 +92,7 @@ fn to_json(head: &HeadView<'_>) -> Value {
     json!({
         "object_id": head.object_id().to_string(),
         "broker": head.stream().broker.get(),
-        "broker_epoch": head.stream().broker_epoch.get(),
+        "stream_epoch": head.stream().stream_epoch.get(),
         "sequence": head.sequence(),
         "created_at_ms": head.created_at_ms(),
         "metadata_index": head.metadata_index().get(),
@@ -133,7 +133,7 @@ fn to_text(head: &HeadView<'_>) -> String {
         "object {} of broker {}, broker epoch {}, id {}, {} bytes, {}\n{}",
         head.sequence(),
         stream.broker,
-        stream.broker_epoch,
+        stream.stream_epoch,
         head.object_id(),
         head.prelude().object_length,
         quantity(head.slice_count(), "slice"),

@@ -86,6 +86,7 @@ const SLOW_TESTS: &[&str] = &[
     "wal_cleanup::all_objects_are_deleted_after_their_topics",
     "wal_low_load::adaptive_topic_switches_once_in_each_direction_of_a_ramp_and_never_costs_more",
     "wal_low_load::limited_producer_runs_at_the_speed_of_direct_replication_until_its_rate_fits",
+    "zone_loss::slow::",
 ];
 
 /// Only the long tier builds and runs the tests of this package, which need a second implementation of the protocol.

@@ -101,6 +101,14 @@ pub const TIERED_LOG_GAPS: Check = Check {
     message: "Partitions have tiered offsets that are in no known remote segment, and consumers cannot read them",
     fix: "Leaders look for the segments in the store. If this persists, run `sakia tier repair`.",
 };
+pub const LOST_WAL_OBJECTS: Check = Check {
+    id: "lost_wal_objects",
+    severity: Unhealthy,
+    message: "Partitions are closed, because their WAL bucket has lost objects or is not the one that they wrote to",
+    fix: "Correct remote.wal.storage.url, or restore the objects. If they are gone for good, continue with the leaders' \
+          logs: run the `sakia store claim` command in the broker's log, if there is one, and then `sakia cluster \
+          elect TOPIC --partition N --unclean`. docs/operations/recovery.md says what that can lose.",
+};
 pub const UNDER_REPLICATED_PARTITIONS: Check = Check {
     id: "under_replicated_partitions",
     severity: Degraded,
@@ -164,6 +172,12 @@ pub const FALLBACK: Check = Check {
     severity: Healthy,
     message: "Partitions have fallen back to direct replication, which may cross zones",
     fix: "This ends when the bucket and the followers keep up. sakia_wal_fallbacks_total has the reasons.",
+};
+pub const SINGLE_ZONE_ACKNOWLEDGEMENT: Check = Check {
+    id: "single_zone_acknowledgement",
+    severity: Healthy,
+    message: "Topics with remote.wal.ack=object may not survive the loss of a zone, with its brokers and its bucket",
+    fix: "Use a bucket that spans zones, or list a working bucket for each broker.rack in remote.wal.storage.url.",
 };
 pub const ZONES_WITHOUT_LEADER: Check = Check {
     id: "zones_without_leader",

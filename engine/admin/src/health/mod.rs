@@ -41,6 +41,8 @@ const STORE_UNAVAILABLE: &str = "sakia_store_unavailable";
 const STORE_FOREIGN: &str = "sakia_store_foreign";
 pub(crate) const FALLBACK_PARTITIONS: &str = "sakia_wal_fallback_partitions";
 const TIER_GAPS: &str = "sakia_tier_partitions_with_gaps";
+const RECOVERY_BLOCKED: &str = "sakia_wal_recovery_blocked";
+const SINGLE_ZONE: &str = "sakia_wal_single_zone_acknowledgement";
 const LIMIT_USAGE: &str = "sakia_limit_usage_ratio";
 
 /// A voter that has not been in sync with the active controller for longer than this is reported.
@@ -66,6 +68,8 @@ pub const METRICS: &[&str] = &[
     STORE_FOREIGN,
     FALLBACK_PARTITIONS,
     TIER_GAPS,
+    RECOVERY_BLOCKED,
+    SINGLE_ZONE,
     LIMIT_USAGE,
 ];
 
@@ -245,6 +249,11 @@ impl Health {
                     self.add(checks::OFFLINE_REPLICA_LOGS, counted())
                 }
                 TIER_GAPS => self.add(checks::TIERED_LOG_GAPS, counted()),
+                RECOVERY_BLOCKED => {
+                    let partition = format!("{}-{}", sample.label("topic"), sample.label("partition"));
+                    self.add(checks::LOST_WAL_OBJECTS, partition);
+                }
+                SINGLE_ZONE => self.add(checks::SINGLE_ZONE_ACKNOWLEDGEMENT, broker()),
                 LATE_TRANSACTIONS => self.add(checks::HANGING_TRANSACTIONS, counted()),
                 FULL_LOG_DIRS => self.add(checks::NO_SPACE, counted()),
                 STALLED => self.add(checks::STALLED_BROKERS, broker()),

@@ -171,7 +171,8 @@ impl<'a> Restart<'a> {
 /// When a broker that has used its sequenced stream is fenced, the next leader seals the stream or another broker
 /// collects it. The broker must register again to get a new broker epoch and a new stream.
 fn is_epoch_retired(image: &Image, broker: BrokerId, existing: &BrokerImage) -> bool {
-    existing.is_fenced() && image.stream_floors.contains_key(&(broker, existing.epoch))
+    let has_floor = |stream_epoch| image.stream_floors.contains_key(&(broker, stream_epoch));
+    existing.is_fenced() && image.stream_epoch(broker).is_some_and(has_floor)
 }
 
 fn remove_from_isrs(image: &Image, brokers: &Brokers<'_>, broker: BrokerId) -> Vec<Event> {

@@ -95,7 +95,7 @@ fn evaluate(image: &Image, index: MetadataIndex, command: &Command) -> Result<De
         Command::OpenWalEpoch(command) => object_ack::open(image, command),
         Command::ReassignOfflinePartitions(command) => Ok(object_ack::reassign_offline(image, command)),
         Command::SwitchAckMode(command) => object_ack::switch(image, command),
-        Command::SetStreamFloor(command) => object_ack::set_floor(image, command).map(Into::into),
+        Command::SetStreamFloor(command) => object_ack::set_floor(image, index, command).map(Into::into),
         Command::UpdateFeatures(command) => features::update(image, command).map(Into::into),
         Command::SetConfigs(command) => configs::set(image, command).map(Into::into),
         Command::AllocateProducerIds(command) => allocate_producer_ids(image, command).map(Into::into),

@@ -11,7 +11,7 @@
 use sakia_metadata::cluster_limit::ClusterLimit;
 use sakia_metadata::event::{Event, StreamFloorSet};
 use sakia_metadata::image::{Image, LeaderRecovery, PartitionImage, WalAck, WalEpoch};
-use sakia_protocol::ids::{BrokerId, Offset};
+use sakia_protocol::ids::{BrokerId, MetadataIndex, Offset};
 
 use super::brokers::require_broker;
 use super::partitions::{check_epochs, decide_each, find_partition, partition_changed};
@@ -25,16 +25,18 @@ use crate::election::Brokers;
 use crate::error::CommandError;
 
 pub(super) fn open(image: &Image, command: &OpenWalEpoch) -> Result<Decision, CommandError> {
-    let OpenWalEpoch { broker, broker_epoch, incarnation, ref wal_epochs, .. } = *command;
-    let registration = image.broker_at(broker, broker_epoch).filter(|registration| !registration.is_fenced());
-    registration.ok_or(CommandError::StaleBrokerEpoch { broker })?;
+    let OpenWalEpoch { broker, stream_epoch, incarnation, ref wal_epochs, .. } = *command;
+    let is_unfenced = image.brokers.get(&broker).is_some_and(|registration| !registration.is_fenced());
+    if !is_unfenced || image.stream_epoch(broker) != Some(stream_epoch) {
+        return Err(CommandError::StaleBrokerEpoch { broker });
+    }
     if incarnation != image.incarnation {
         return Err(CommandError::InvalidRequest { reason: "the WAL stream belongs to a different incarnation" });
     }
     let mut decision = decide_each(wal_epochs, |new| new.key, |new| open_one(image, command, new));
     // The floor records that the stream is in use, even after all of its WAL epochs are gone (R15).
-    if !decision.events.is_empty() && !image.stream_floors.contains_key(&(broker, broker_epoch)) {
-        decision.events.push(Event::StreamFloorSet(StreamFloorSet { broker, broker_epoch, floor: 0 }));
+    if !decision.events.is_empty() && !image.stream_floors.contains_key(&(broker, stream_epoch)) {
+        decision.events.push(Event::StreamFloorSet(StreamFloorSet { broker, stream_epoch, floor: 0 }));
     }
     Ok(decision)
 }
@@ -49,14 +51,25 @@ pub(super) fn reassign_offline(image: &Image, command: &ReassignOfflinePartition
     decide_each(&command.partitions, |reassignment| reassignment.key, |reassignment| reassign_one(image, reassignment))
 }
 
-pub(super) fn set_floor(image: &Image, command: &SetStreamFloor) -> Result<Vec<Event>, CommandError> {
-    let SetStreamFloor { broker, broker_epoch, floor } = *command;
-    let registration = image.broker_at(broker, broker_epoch).filter(|registration| !registration.is_fenced());
-    registration.ok_or(CommandError::StaleBrokerEpoch { broker })?;
-    let current = image.stream_floors.get(&(broker, broker_epoch)).copied().unwrap_or(0);
+pub(super) fn set_floor(
+    image: &Image,
+    index: MetadataIndex,
+    command: &SetStreamFloor,
+) -> Result<Vec<Event>, CommandError> {
+    let SetStreamFloor { broker, broker_epoch, stream_epoch, floor } = *command;
+    let is_unfenced = image.broker_at(broker, broker_epoch).is_some_and(|registration| !registration.is_fenced());
+    let current_stream = image.stream_epoch(broker);
+    if !is_unfenced || Some(stream_epoch) < current_stream {
+        return Err(CommandError::StaleBrokerEpoch { broker });
+    }
+    if stream_epoch.get() >= index.get() {
+        // The broker's next registration could get the same number (R31).
+        return Err(CommandError::InvalidRequest { reason: "the stream epoch is not an earlier metadata index" });
+    }
     // A delayed request must not lower the floor, because the objects below it may already be deleted.
-    let raised = (floor > current).then_some(Event::StreamFloorSet(StreamFloorSet { broker, broker_epoch, floor }));
-    Ok(raised.into_iter().collect())
+    let is_raised = floor > image.stream_floors.get(&(broker, stream_epoch)).copied().unwrap_or(0);
+    let has_changed = is_raised || Some(stream_epoch) != current_stream;
+    Ok(has_changed.then_some(StreamFloorSet { broker, stream_epoch, floor }.into()).into_iter().collect())
 }
 
 fn open_one(image: &Image, command: &OpenWalEpoch, new: &NewWalEpoch) -> Result<Option<Event>, CommandError> {
@@ -102,7 +115,7 @@ fn open_one(image: &Image, command: &OpenWalEpoch, new: &NewWalEpoch) -> Result<
     partition.wal_epochs.push(WalEpoch {
         bucket: command.bucket,
         broker: command.broker,
-        broker_epoch: command.broker_epoch,
+        stream_epoch: command.stream_epoch,
         incarnation: command.incarnation,
         first_object: new.first_object,
         leader_epoch: new.leader_epoch,

@@ -77,11 +77,12 @@ fn transfer_one(image: &Image, broker: BrokerId, transfer: &LeadershipTransfer) 
     check_epochs(broker, leader_epoch, partition_epoch, before)?;
     let brokers = Brokers::current(image);
     let rules = ElectionConfig::of(image, topic);
-    // A leader may succeed itself only to complete the removal of followers, which starts a new leader epoch (R27).
+    // A leader may succeed itself only to complete the removal of followers (R27), or to leave a replaced stream (R31).
     let completes_removal = before.is_reassignment_caught_up()
         && before.replicas.iter().any(|replica| before.is_removing(*replica))
         && !before.is_removing(broker);
-    if (to == broker && !completes_removal) || !before.in_isr(to) || brokers.candidate(to).is_none() {
+    let may_succeed_itself = completes_removal || image.has_replaced_stream(broker);
+    if (to == broker && !may_succeed_itself) || !before.in_isr(to) || brokers.candidate(to).is_none() {
         return Err(CommandError::IneligibleReplica { broker: to });
     }
     let mut updated = before.clone();
@@ -91,7 +92,13 @@ fn transfer_one(image: &Image, broker: BrokerId, transfer: &LeadershipTransfer) 
         wal_epoch.end = Some(end);
     }
     let after = next_partition_state(&updated, PartitionTrigger::TransferLeader { to }, &brokers, rules);
-    Ok(after.map(|partition| partition_changed(key, partition)))
+    // The transfer ends the leader epoch even if it changes nothing else.
+    let partition = PartitionImage {
+        leader_epoch: leader_epoch.next(),
+        partition_epoch: partition_epoch.next(),
+        ..after.unwrap_or(updated)
+    };
+    Ok(Some(partition_changed(key, partition)))
 }
 
 fn fail_one(image: &Image, broker: BrokerId, replica: &FailedReplica) -> Result<Option<Event>, CommandError> {

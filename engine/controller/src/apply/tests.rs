@@ -1025,7 +1025,10 @@ fn random_command(rng: &mut TestRng, image: &Image) -> Command {
         }
         .into(),
         19 | 20 => random_wal_epoch(rng, image, some_key, broker).into(),
-        21 => SetStreamFloor { broker, broker_epoch, floor: rng.below(50) }.into(),
+        21 => {
+            let stream_epoch = if rng.below(2) == 0 { broker_epoch } else { BrokerEpoch::new(image.index.get()) };
+            SetStreamFloor { broker, broker_epoch, stream_epoch, floor: rng.below(50) }.into()
+        }
         22 => {
             let value = if rng.below(2) == 0 { "object" } else { "replica" }.to_owned();
             let change = ConfigChange { name: "remote.wal.ack".to_owned(), operation: ConfigOperation::Set, value };
@@ -1047,8 +1050,8 @@ fn random_wal_epoch(rng: &mut TestRng, image: &Image, key: TopicIdPartition, oth
         log_start: Offset::ZERO,
         tiered_end_offset: Offset::ZERO,
     };
-    let broker_epoch = image.brokers.get(&broker).map_or(BrokerEpoch::ZERO, |found| found.epoch);
-    OpenWalEpoch { broker, broker_epoch, incarnation: image.incarnation, bucket: 1, wal_epochs: vec![wal_epoch] }
+    let stream_epoch = image.stream_epoch(broker).unwrap_or(BrokerEpoch::ZERO);
+    OpenWalEpoch { broker, stream_epoch, incarnation: image.incarnation, bucket: 1, wal_epochs: vec![wal_epoch] }
 }
 
 fn random_switch(rng: &mut TestRng, image: &Image, key: TopicIdPartition, otherwise: BrokerId) -> SwitchAckMode {
@@ -1093,7 +1096,8 @@ fn check_invariants(before: &Image, after: &Image, index: MetadataIndex) {
         let Some(old) = before.partition(&key).filter(|_| before.topic(&key.topic_id).is_some()) else { continue };
         assert!(partition.leader_epoch >= old.leader_epoch && partition.partition_epoch >= old.partition_epoch);
         let holds = |wal_epoch: &&WalEpoch| {
-            after.broker_at(wal_epoch.broker, wal_epoch.broker_epoch).is_some_and(|found| !found.is_fenced())
+            let owner = after.brokers.get(&wal_epoch.broker);
+            owner.is_some_and(|owner| owner.epoch <= wal_epoch.stream_epoch && !owner.is_fenced())
         };
         let gave = |wal_epoch: &&WalEpoch| {
             partition.wal_epochs.iter().any(|now| now.start == wal_epoch.start && now.end.is_some())

@@ -4,7 +4,7 @@
 //! deletes old objects. Both commands are validated in log order, when they are applied.
 
 use sakia_protocol::api::error::ErrorCode;
-use sakia_protocol::ids::{LeaderEpoch, Offset, PartitionIndex, TopicIdPartition};
+use sakia_protocol::ids::{BrokerEpoch, LeaderEpoch, Offset, PartitionIndex, TopicIdPartition};
 use sakia_protocol::messages::open_wal_epoch;
 use sakia_protocol::messages::open_wal_epoch::{OpenWalEpochRequest, OpenWalEpochResponse};
 use sakia_protocol::messages::stream_floor::{StreamFloorRequest, StreamFloorResponse};
@@ -18,13 +18,13 @@ pub(super) async fn open_wal_epoch(
     controller: &Controller,
     body: &OpenWalEpochRequest,
 ) -> Result<OpenWalEpochResponse, ApiError> {
-    let (broker, broker_epoch) = parse_sender(body.broker_id, body.broker_epoch)?;
+    let (broker, stream_epoch) = parse_sender(body.broker_id, body.stream_epoch)?;
     let wal_epochs: Option<Vec<NewWalEpoch>> = body.wal_epochs.iter().map(parse_wal_epoch).collect();
     let wal_epochs = wal_epochs.ok_or(ErrorCode::InvalidRequest)?;
     let bucket = u8::try_from(body.bucket).map_err(|_| ErrorCode::InvalidRequest)?;
     controller.ensure_active().await?;
     let mut wal_epoch_error_codes = vec![ErrorCode::None.code(); wal_epochs.len()];
-    let command = OpenWalEpoch { broker, broker_epoch, incarnation: body.incarnation_id, bucket, wal_epochs };
+    let command = OpenWalEpoch { broker, stream_epoch, incarnation: body.incarnation_id, bucket, wal_epochs };
     for (index, error) in controller.propose(command).await?.rejected {
         debug!(%broker, index, "rejected WAL epoch: {error}");
         wal_epoch_error_codes[index] = error.code().code();
@@ -37,9 +37,10 @@ pub(super) async fn set_stream_floor(
     body: &StreamFloorRequest,
 ) -> Result<StreamFloorResponse, ApiError> {
     let (broker, broker_epoch) = parse_sender(body.broker_id, body.broker_epoch)?;
+    let stream_epoch = BrokerEpoch::from_wire(body.stream_epoch).ok_or(ErrorCode::InvalidRequest)?;
     let floor = u64::try_from(body.floor).map_err(|_| ErrorCode::InvalidRequest)?;
     controller.ensure_active().await?;
-    controller.propose(SetStreamFloor { broker, broker_epoch, floor }).await?;
+    controller.propose(SetStreamFloor { broker, broker_epoch, stream_epoch, floor }).await?;
     Ok(StreamFloorResponse::default())
 }
 

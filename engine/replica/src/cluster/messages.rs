@@ -67,9 +67,9 @@ pub enum ControlMessage {
     },
     /// Proposes a WAL epoch that starts at `position` (R14). An accepted epoch arrives as a metadata event.
     OpenWalEpoch { position: WalStreamPosition, wal_epoch: NewWalEpoch, reply: OneshotSender<ErrorCode> },
-    /// Requests permission to delete the objects numbered below `floor` from the sequenced WAL stream of `broker_epoch`
-    /// (R16).
-    SetStreamFloor { broker_epoch: BrokerEpoch, floor: u64, reply: OneshotSender<ErrorCode> },
+    /// Requests permission to delete the objects numbered below `floor` from a sequenced WAL stream (R16). A new
+    /// `stream_epoch` replaces the stream of the registration with `broker_epoch` (R31).
+    SetStreamFloor { broker_epoch: BrokerEpoch, stream_epoch: BrokerEpoch, floor: u64, reply: OneshotSender<ErrorCode> },
     /// Forwards a client's request frame unchanged to the controller. Responds with the response frame once the
     /// shards see its change, or with `None` if the request failed or timed out.
     Forward { frame: Bytes, client: ForwardedClient, timeout: Duration, reply: OneshotSender<Option<Bytes>> },
@@ -80,7 +80,7 @@ pub enum ControlMessage {
         requester: Option<TopicRequester>,
         reply: OneshotSender<Vec<(String, ErrorCode)>>,
     },
-    /// Reports that the sequenced WAL stream of `broker_epoch` has been fenced: another writer's object occupies the
+    /// Reports that a WAL stream of `broker_epoch` has been fenced: another writer's object occupies the
     /// key of its next object. The broker obtains a new epoch (R13).
     StreamFenced { broker_epoch: BrokerEpoch },
     /// Reports that a log has lost data although `broker_epoch` was registered as a clean restart. The broker registers
@@ -107,8 +107,7 @@ pub enum ControlMessage {
 pub struct WalStreamPosition {
     /// The index of the bucket that holds the stream.
     pub bucket: u8,
-    /// The registration of the broker that writes the stream.
-    pub broker_epoch: BrokerEpoch,
+    pub stream_epoch: BrokerEpoch,
     /// The cluster incarnation, which is part of the stream's object keys.
     pub incarnation: Uuid,
     /// The sequence number of the next object.

@@ -179,8 +179,8 @@ pub async fn run(params: ClusterParams) -> ClusterExit {
             ControlMessage::OpenWalEpoch { position, wal_epoch, reply } => {
                 wal_epochs.submit(position, wal_epoch, reply)
             }
-            ControlMessage::SetStreamFloor { broker_epoch, floor, reply } => {
-                wal_epochs.set_stream_floor(broker_epoch, floor, reply);
+            ControlMessage::SetStreamFloor { broker_epoch, stream_epoch, floor, reply } => {
+                wal_epochs.set_stream_floor(broker_epoch, stream_epoch, floor, reply);
             }
             ControlMessage::Forward { frame, client, timeout, reply } => {
                 forward::start(context.clone(), frame, client, timeout, reply)

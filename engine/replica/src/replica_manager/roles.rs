@@ -158,6 +158,11 @@ impl ReplicaManager {
             // A broker leads only while it is registered and unfenced.
             Event::BrokerRegistered(event) if event.broker == self.config.node_id => self.keys_in_image(),
             Event::BrokerStateChanged(event) if event.broker == self.config.node_id => self.keys_in_image(),
+            // The leaders must leave a stream that has been replaced (R31).
+            Event::StreamFloorSet(event) if event.broker == self.config.node_id && event.floor == 0 => {
+                let is_replaced = self.with_image(|image| image.has_replaced_stream(event.broker));
+                if is_replaced { self.keys_in_image() } else { Vec::new() }
+            }
             _ => Vec::new(),
         }
     }

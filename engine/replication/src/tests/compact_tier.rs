@@ -203,8 +203,31 @@ fn compact_tier_keeps_only_objects_of_current_broker_epoch() {
     for sequence in 40..60 {
         let base = i64::try_from(sequence).expect("should fit in i64") * 10;
         let written = slice(sequence, base, base + 10);
-        let object = ObjectReference { broker_epoch: BrokerEpoch::new(500), ..written.object };
+        let object = ObjectReference { stream_epoch: BrokerEpoch::new(500), ..written.object };
         index.insert(key(), 1, IndexedSlice { object, ..written }, log_range, ms(0));
     }
     assert_eq!(index.next_indexed_offset(key(), at(0)), Some(at(400)));
+}
+
+#[test]
+fn compact_tier_keeps_objects_of_two_streams_in_different_buckets() {
+    let epochs = one_epoch();
+    let log_range = LocalLogRange { local_start: Offset::ZERO, log_end_offset: at(1000), epochs: &epochs };
+    let mut index = WalIndex::new(ME, 4096);
+    index.open(key(), 1);
+    let mut objects = Vec::new();
+    for sequence in 0..40 {
+        let base = i64::try_from(sequence).expect("should fit in i64") * 10;
+        let written = slice(sequence, base, base + 10);
+        let sequenced = ObjectReference {
+            bucket: written.object.bucket + 1,
+            stream_epoch: BrokerEpoch::new(500),
+            sequence: sakia_remote::key::SEQUENCED_BASE + sequence,
+            ..written.object
+        };
+        let object = if sequence % 2 == 0 { written.object } else { sequenced };
+        index.insert(key(), 1, IndexedSlice { object, ..written }, log_range, ms(0));
+        objects.push(object);
+    }
+    assert_eq!(index.references_from(key(), at(0)).map(|slice| slice.object).collect::<Vec<_>>(), objects);
 }

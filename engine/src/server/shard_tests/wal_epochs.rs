@@ -1,18 +1,22 @@
-//! Tests of WAL epochs that a leader opens while acks=all is still acknowledged by replicas (R19). Each test acts as
-//! the controller and the combiner.
+//! Tests of WAL epochs, most of which a leader opens while acks=all is still acknowledged by replicas (R19). Each test
+//! acts as the controller and the combiner.
 
 use sakia_controller::command::NewWalEpoch;
 use sakia_metadata::event::ConfigsSet;
 use sakia_metadata::image::{ConfigResource, WalEpoch};
+use sakia_remote::ObjectReference;
+use sakia_remote::key::SEQUENCED_BASE;
 use sakia_replica::cluster::messages::WalStreamPosition;
+use sakia_replica::partition::messages::PublishedSlice;
 use sakia_replica::replica_manager::messages::ReplicaMessage;
-use sakia_replication::ProposalKind;
+use sakia_replication::{IndexedSlice, ProposalKind};
+use sakia_wal::messages::RemoteWalMessage;
 
 use super::*;
 
 /// The WAL stream position at which every WAL epoch in these tests starts.
 const STREAM_POSITION: WalStreamPosition =
-    WalStreamPosition { bucket: 0, broker_epoch: BrokerEpoch::new(1), incarnation: Uuid::ZERO, first_object: 0 };
+    WalStreamPosition { bucket: 0, stream_epoch: BrokerEpoch::new(1), incarnation: Uuid::ZERO, first_object: 0 };
 
 /// Returns a partition whose leader and only replica is this broker.
 fn leader_partition(partition_epoch: i32, wal_epochs: Vec<WalEpoch>) -> PartitionImage {
@@ -38,7 +42,7 @@ fn recorded_wal_epoch(wal_epoch: &NewWalEpoch) -> WalEpoch {
     WalEpoch {
         bucket: STREAM_POSITION.bucket,
         broker: LOCAL_BROKER,
-        broker_epoch: STREAM_POSITION.broker_epoch,
+        stream_epoch: STREAM_POSITION.stream_epoch,
         incarnation: STREAM_POSITION.incarnation,
         first_object: wal_epoch.first_object,
         leader_epoch: wal_epoch.leader_epoch,
@@ -135,4 +139,50 @@ fn delete_records_succeeds_while_wal_epoch_waits_for_object_store() {
             at(2)
         );
     });
+}
+
+/// The combiner uploads to another stream if a leader has repeated its request after the stream was replaced (R31).
+#[test]
+fn only_the_stream_of_the_wal_epoch_acknowledges_records() {
+    for (stream_epoch, expected) in [(1, Ok(())), (2, Err(ErrorCode::RequestTimedOut))] {
+        let (combiner, mut combiner_inbox) = mailbox(16);
+        let harness = Harness::with_combiner(Some(combiner), 2, LogDirState::new("/data".into()));
+        let broker = harness.broker.clone();
+        let key = partition_on_shard(1, 1);
+        let publisher = broker.clone();
+        let publish = async move {
+            while let Some(message) = combiner_inbox.recv().await {
+                let CombinerMessage::UploadSequenced(batch) = message else { continue };
+                let range = &batch.ranges[0];
+                let object = ObjectReference {
+                    bucket: 0,
+                    broker: LOCAL_BROKER,
+                    stream_epoch: BrokerEpoch::new(stream_epoch),
+                    sequence: SEQUENCED_BASE,
+                    object_length: 200,
+                    manifest_length: 100,
+                    manifest_crc32c: 0,
+                };
+                let (base, next, leader_epoch) = (range.base, range.next, range.leader_epoch);
+                let slice = IndexedSlice { object, start: 100, end: 200, base, next, leader_epoch, raw_length: 100 };
+                let published = vec![PublishedSlice { key, generation: range.generation, slice }];
+                publisher.send(1, ShardMessage::RemoteWal(RemoteWalMessage::Published(published))).await;
+            }
+        };
+        harness.run(async move {
+            spawn(TaskPriority::Foreground, publish).detach();
+            let wal_epoch = recorded_wal_epoch(&NewWalEpoch {
+                key,
+                leader_epoch: LeaderEpoch::new(1),
+                first_object: 0,
+                start: at(0),
+                log_start: at(0),
+                tiered_end_offset: at(0),
+            });
+            let record = PartitionImage { wal_ack: WalAck::Object, ..leader_partition(0, vec![wal_epoch]) };
+            broker.send_image(&[0, 1], &[create_topic(key, record), set_wal_ack(key, "object")]).await;
+            let outcome = broker.produce(key, 1, Acks::All).await;
+            assert_eq!(outcome.map(drop).map_err(|error| error.code), expected);
+        });
+    }
 }

@@ -1,4 +1,4 @@
-//! Selects the bucket that a broker writes to after it has registered (R13).
+//! Selects the bucket of a broker's plain stream after the broker has registered (R13).
 //!
 //! The broker prefers the bucket in its own zone, and accepts any other once that bucket has been unwritable for
 //! [`LOCAL_BUCKET_TIMEOUT`]. It never selects a bucket that is not known to belong to the cluster. Followers use direct
@@ -74,7 +74,8 @@ fn in_write_order(context: &CombinerContext) -> impl Iterator<Item = &Rc<Bucket>
     context.config.wal.write_order.iter().map(|index| &context.buckets[usize::from(*index)])
 }
 
-async fn check_label(bucket: &Bucket, space: &KeySpace) -> Result<(), LabelError> {
+/// Creates or verifies the label, which also shows that the bucket is writable.
+pub(crate) async fn check_label(bucket: &Bucket, space: &KeySpace) -> Result<(), LabelError> {
     let timed_out = |_| Err(LabelError::Store(StoreError::timeout(LABEL_TIMEOUT)));
     timeout(LABEL_TIMEOUT, create_or_verify(&*bucket.probe_store, space, bucket.index)).await.unwrap_or_else(timed_out)
 }

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicI64, Ordering};
 
 use sakia_config::{BrokerConfig, WalConfig};
 use sakia_io::{Receiver, Sender};
+use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::{BrokerEpoch, MetadataIndex, Uuid};
 use sakia_remote::StoreError;
 use sakia_remote::key::{KeySpace, StreamId};
@@ -25,6 +26,7 @@ use crate::metrics::RemoteWalMetrics;
 /// The broker's registration with the controller, which determines the keys of the objects that it writes.
 #[derive(Clone)]
 pub(crate) struct Registration {
+    /// The plain stream and the first sequenced stream, whose epoch is the broker epoch.
     pub stream: StreamId,
     /// The incarnation of the cluster.
     pub incarnation: Uuid,
@@ -32,6 +34,12 @@ pub(crate) struct Registration {
     pub space: KeySpace,
     /// An earlier incarnation for which this broker's log directory holds data that the controller has lost.
     pub previous_incarnation: Option<Uuid>,
+}
+
+impl Registration {
+    pub fn broker_epoch(&self) -> BrokerEpoch {
+        self.stream.stream_epoch
+    }
 }
 
 pub(crate) struct CombinerContext {
@@ -85,7 +93,7 @@ impl CombinerContext {
         incarnation: Uuid,
         previous_incarnation: Option<Uuid>,
     ) -> Registration {
-        let stream = StreamId { broker: self.config.node_id, broker_epoch };
+        let stream = StreamId { broker: self.config.node_id, stream_epoch: broker_epoch };
         let registration =
             Registration { stream, incarnation, space: self.space_of(incarnation), previous_incarnation };
         *self.registration.borrow_mut() = Some(registration.clone());
@@ -119,6 +127,14 @@ impl CombinerContext {
     /// Returns the index of the last metadata log entry that this broker has applied.
     pub fn metadata_index(&self) -> MetadataIndex {
         MetadataIndex::new(self.metadata_index.load(Ordering::Acquire).max(0))
+    }
+
+    /// Commits the floor of a sequenced stream of the current registration (R16). Returns `None` if the broker has not
+    /// registered or is shutting down.
+    pub async fn set_stream_floor(&self, stream: StreamId, floor: u64) -> Option<ErrorCode> {
+        let broker_epoch = self.registration()?.broker_epoch();
+        let stream_epoch = stream.stream_epoch;
+        self.control.request(|reply| ControlMessage::SetStreamFloor { broker_epoch, stream_epoch, floor, reply }).await
     }
 
     /// Sends records to the writer of `__remote_wal_log_metadata` (R24).

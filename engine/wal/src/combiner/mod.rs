@@ -6,6 +6,7 @@
 //! | component | responsibility |
 //! | --- | --- |
 //! | `Uploader` | Combines record batches from all shards into WAL objects and uploads them. |
+//! | `BucketFailover` | Keeps the sequenced stream in a bucket that works, if there is one per zone. |
 //! | `Downloader` | Downloads WAL objects for followers. |
 //! | `WalRecovery`, `WalReplayer` | Find and read the records that a new leader is missing. |
 //! | `WalGc` | Writes WAL checkpoints and deletes objects that are no longer needed. |
@@ -15,7 +16,7 @@
 
 mod adaptive;
 pub(super) mod bucket;
-mod bucket_selection;
+pub(super) mod bucket_selection;
 pub(super) mod context;
 mod keepalive;
 pub(super) mod object_writer;
@@ -23,18 +24,20 @@ pub(super) mod plain_stream;
 pub(super) mod slots;
 pub(super) mod uploader;
 
+use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::AtomicI64;
 
 use sakia_config::BrokerConfig;
 use sakia_io::sync::select::{Either, either};
-use sakia_io::{OneshotSender, Receiver, Sender, TaskPriority, spawn, timeout};
+use sakia_io::{OneshotSender, Receiver, Sender, Task, TaskPriority, spawn, timeout};
 use sakia_store::ObjectStore;
 
 use super::cost_meter;
 use super::downloader::Downloader;
 use super::gc::WalGc;
+use super::object_ack::bucket_failover::BucketFailover;
 use super::object_ack::replay::WalReplayer;
 use super::recovery::WalRecovery;
 use crate::messages::{CombinerMessage, RemoteWalMessage};
@@ -76,6 +79,8 @@ struct Combiner {
     recovery: Rc<WalRecovery>,
     replayer: Rc<WalReplayer>,
     gc: Rc<WalGc>,
+    /// The bucket failover of the current registration.
+    failover: Cell<Option<Task<()>>>,
 }
 
 /// Runs the combiner until it receives [`CombinerMessage::Stop`] or all senders are dropped.
@@ -99,7 +104,7 @@ pub async fn run(start: CombinerArgs, stores: Vec<Rc<dyn ObjectStore>>) {
         tasks.push(spawn(TaskPriority::Background, keepalive::run(context.clone(), bucket.clone())));
     }
 
-    let combiner = Combiner { context, uploader, downloader, recovery, replayer, gc };
+    let combiner = Combiner { context, uploader, downloader, recovery, replayer, gc, failover: Cell::default() };
     let stop_reply = combiner.serve(&mut inbox).await;
     combiner.uploader.shut_down().await;
     drop(tasks);
@@ -151,7 +156,12 @@ impl Combiner {
             CombinerMessage::ReadSlice { slice, reply } => self.recovery.start_slice_read(slice, reply),
             CombinerMessage::Cluster(CombinerUpdate::Registered { broker_epoch, incarnation, lost_incarnation }) => {
                 let registration = self.context.register(broker_epoch, incarnation, lost_incarnation);
-                self.uploader.restart_streams(registration);
+                self.uploader.restart_streams(registration.clone());
+                if self.context.buckets.len() > 1 {
+                    let stream = self.uploader.sequenced.clone();
+                    let failover = BucketFailover::new(self.context.clone(), stream, self.gc.clone(), registration);
+                    self.failover.set(Some(spawn(TaskPriority::Foreground, failover.run())));
+                }
                 self.gc.on_membership_change();
             }
             CombinerMessage::Cluster(CombinerUpdate::ActiveBrokers(brokers)) => self.gc.set_active_brokers(brokers),

@@ -84,15 +84,13 @@ impl PlainStream {
         *self.open.borrow_mut() = None;
     }
 
-    /// Closes the stream because another writer uses the keys of its registration, and asks the control thread to
-    /// register the broker again (R13). Downloads are not affected.
-    pub fn fence(&self, id: StreamId) {
-        if self.open.borrow_mut().take_if(|open| open.id == id).is_none() {
-            // Another upload has already fenced the stream, or the broker has registered again.
-            return;
-        }
+    /// Closes the stream because another writer uses the keys of the current registration, and asks the control thread
+    /// to register the broker again (R13). Downloads are not affected.
+    pub fn fence(&self) {
+        self.close();
+        let Some(registration) = self.context.registration() else { return };
         let control = self.context.control.clone();
-        let message = ControlMessage::StreamFenced { broker_epoch: id.broker_epoch };
+        let message = ControlMessage::StreamFenced { broker_epoch: registration.broker_epoch() };
         spawn(TaskPriority::Foreground, async move {
             // Sending fails only while the process is exiting.
             let _ = control.send(message).await;
@@ -252,7 +250,10 @@ impl PlainStream {
             }
             Err(error @ PutError::Fenced { .. }) => {
                 error!(%error, "WAL stream was fenced; using direct replication until the broker has registered again");
-                self.fence(object.reference().stream());
+                // Another upload may have fenced the stream already, or the broker may have registered again.
+                if self.open.borrow().as_ref().is_some_and(|open| open.id == object.reference().stream()) {
+                    self.fence();
+                }
             }
         }
     }
@@ -277,7 +278,7 @@ impl PlainStream {
         };
         let created = |(sequence, head)| WalMetadataRecord {
             bucket: reference.bucket,
-            broker_epoch: reference.broker_epoch,
+            stream_epoch: reference.stream_epoch,
             sequence,
             event: WalObjectEvent::Created(head),
         };

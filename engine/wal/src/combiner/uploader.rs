@@ -74,16 +74,18 @@ impl Uploader {
     pub(super) fn restart_streams(self: &Rc<Self>, registration: Registration) {
         self.plain.close();
         self.sequenced.close();
-        self.context.buckets.iter().for_each(|bucket| bucket.handle.set_has_streams(false));
         spawn(TaskPriority::Foreground, self.clone().open_streams(registration)).detach();
     }
 
     async fn open_streams(self: Rc<Self>, registration: Registration) {
         let Some(bucket) = select_bucket(&self.context, &registration, &self.selection_log).await else { return };
         let Registration { stream, incarnation, space, .. } = registration;
-        self.context.buckets.iter().for_each(|other| other.handle.set_has_streams(other.index == bucket.index));
         info!(url = bucket.handle.url(), prefix = space.stream_prefix(stream), "opened WAL stream");
-        self.sequenced.open(StreamLocation { bucket: bucket.clone(), space: space.clone(), id: stream }, incarnation);
+        // With several buckets, `bucket_failover` places the sequenced stream.
+        if self.context.buckets.len() == 1 {
+            let location = StreamLocation { bucket: bucket.clone(), space: space.clone(), id: stream };
+            self.sequenced.open(location, incarnation);
+        }
         self.plain.open(bucket.clone(), space.clone(), stream);
         self.writer.notify.notify();
         check_other_buckets(&self.context, &space, &bucket).await;

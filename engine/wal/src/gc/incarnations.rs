@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
-use sakia_io::sleep;
+use sakia_io::{now, sleep};
 use sakia_protocol::ids::Uuid;
 use sakia_remote::key::normalize_prefix;
 use sakia_remote::request::StoreError;
@@ -29,6 +29,9 @@ const PASS_INTERVAL: Duration = Duration::from_hours(1);
 
 /// The interval at which the task checks whether the broker has registered and has verified its buckets.
 const REGISTRATION_POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The interval at which the task checks whether the bucket has lost its ownership marker.
+const OWNERSHIP_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The incarnations whose objects this cluster may read.
 struct LiveIncarnations {
@@ -54,7 +57,11 @@ pub(super) async fn run(context: Rc<CombinerContext>, bucket: Rc<Bucket>) {
         if let Err(error) = result {
             debug!(url = bucket.handle.url(), %error, "failed to renew the labels of a WAL bucket; retrying later");
         }
-        sleep(PASS_INTERVAL.min(context.config.wal.retention)).await;
+        // A bucket that has been emptied needs its label again as soon as an operator has claimed it.
+        let next_pass_at = now() + PASS_INTERVAL.min(context.config.wal.retention);
+        while bucket.handle.is_owned() && now() < next_pass_at {
+            sleep(OWNERSHIP_POLL_INTERVAL.min(next_pass_at - now())).await;
+        }
     }
 }
 

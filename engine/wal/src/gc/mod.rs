@@ -125,7 +125,7 @@ impl WalGc {
     pub(super) fn report_deleted(&self, bucket: &Bucket, objects: impl Iterator<Item = (StreamId, u64)>) {
         let records = objects.map(|(stream, sequence)| WalMetadataRecord {
             bucket: bucket.index,
-            broker_epoch: stream.broker_epoch,
+            stream_epoch: stream.stream_epoch,
             sequence,
             event: WalObjectEvent::Deleted,
         });

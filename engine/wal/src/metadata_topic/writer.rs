@@ -36,7 +36,7 @@ const WHOLE_OBJECT: [u8; 4] = 0u32.to_be_bytes();
 pub(crate) fn report_discarded(wal: &RemoteWal, slices: Vec<IndexedSlice>) {
     let records = slices.into_iter().map(|IndexedSlice { object, end, .. }| WalMetadataRecord {
         bucket: object.bucket,
-        broker_epoch: object.broker_epoch,
+        stream_epoch: object.stream_epoch,
         sequence: object.sequence,
         event: WalObjectEvent::SliceDiscarded(end),
     });
@@ -73,7 +73,7 @@ pub(crate) fn append(wal: &RemoteWal, key: TopicIdPartition, records: &[WalMetad
             WalObjectEvent::SliceDiscarded(end) => (KIND_DELETED, binary::encode(&vec![*end]).into()),
         };
         let mut key = vec![kind, record.bucket];
-        record.broker_epoch.put(&mut key);
+        record.stream_epoch.put(&mut key);
         record.sequence.put(&mut key);
         batch.push(NewRecord { timestamp_ms, key: Some(&key), value: Some(&value), headers: &[] });
     }

@@ -345,7 +345,7 @@ mod tests {
         let run = |start, end: Option<i64>| WalEpoch {
             bucket: 0,
             broker: BrokerId::new(1),
-            broker_epoch: BrokerEpoch::new(1),
+            stream_epoch: BrokerEpoch::new(1),
             incarnation: Uuid::ZERO,
             first_object: 0,
             leader_epoch: LeaderEpoch::new(1),

@@ -2,8 +2,8 @@
 //!
 //! For the open stream, a task periodically collects the log states from the shards and writes a checkpoint. It then
 //! reads the heads of the oldest objects, asks the shards whether their slices are still needed, commits the new stream
-//! floor on the controller, and deletes the objects below it. A second, slower task cleans up the closed streams of
-//! earlier registrations and of inactive brokers.
+//! floor on the controller, and deletes the objects below it. A second, slower task cleans up the broker's earlier
+//! streams and those of inactive brokers.
 //!
 //! # Invariants
 //! - Objects are deleted in order, so only a prefix of a stream is ever missing.
@@ -18,7 +18,7 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
-use sakia_io::{TaskPriority, now, oneshot, sleep, spawn};
+use sakia_io::{TaskPriority, now, sleep, spawn};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::TopicIdPartition;
 use sakia_remote::key::{KeySpace, SEQUENCED_BASE, StreamId};
@@ -27,7 +27,6 @@ use sakia_remote::request::{CreateOnly, ListedObject, Listing, Put};
 use sakia_remote::wal::object_ack::seal::SEAL_LENGTH;
 use sakia_remote::wal::object_ack::stream_checkpoint::encode;
 use sakia_remote::{ObjectKey, StoreError};
-use sakia_replica::cluster::messages::ControlMessage;
 use sakia_store::label::modified_ms;
 
 use super::stream::{SequencedStream, StreamLocation};
@@ -207,10 +206,7 @@ impl SequencedGc {
         let deletable = self.deletable_prefix(stream, candidates.clone()).await?;
         let Some(last) = deletable.last() else { return Ok(0) };
         let floor = last + 1;
-        let (reply, response) = oneshot();
-        let request = ControlMessage::SetStreamFloor { broker_epoch: stream.id.broker_epoch, floor, reply };
-        self.context.control.send(request).await.map_err(|_| GcError::ShuttingDown)?;
-        match response.await.unwrap_or(ErrorCode::NetworkException) {
+        match self.context.set_stream_floor(stream.id, floor).await.ok_or(GcError::ShuttingDown)? {
             ErrorCode::None => {}
             code => return Err(GcError::FloorRejected(code)),
         }
@@ -410,6 +406,9 @@ mod tests {
     use sakia_store::ObjectStore;
     use sakia_store::SimulatedBucket;
 
+    use sakia_io::oneshot;
+    use sakia_replica::cluster::messages::ControlMessage;
+
     use super::*;
     use crate::combiner::{CombinerArgs, run};
     use crate::messages::{CombinerMessage, UploadBatch};
@@ -508,7 +507,7 @@ mod tests {
         /// Creates `count` objects with one record each.
         fn new(bucket: &SimulatedBucket, count: u64) -> Self {
             let space = KeySpace::new("p", &Uuid::ZERO.to_string());
-            let id = StreamId { broker: BrokerId::new(1), broker_epoch: BrokerEpoch::new(0) };
+            let id = StreamId { broker: BrokerId::new(1), stream_epoch: BrokerEpoch::new(0) };
             let closed = Self { bucket: bucket.clone(), space, id };
             let bytes = Bytes::from(object().0.put().parts.concat());
             (0..count).for_each(|number| bucket.overwrite(&closed.object(number), bytes.clone()));

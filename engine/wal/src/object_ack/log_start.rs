@@ -41,8 +41,8 @@ pub(crate) async fn commit(wal: Rc<RemoteWal>, partition: Rc<Partition>) -> Resu
         return Ok(());
     }
     let Some(&current) = record.current_wal_epoch() else { return Ok(()) };
-    let WalEpoch { bucket, broker_epoch, incarnation, first_object, leader_epoch, start, .. } = current;
-    let position = WalStreamPosition { bucket, broker_epoch, incarnation, first_object };
+    let WalEpoch { bucket, stream_epoch, incarnation, first_object, leader_epoch, start, .. } = current;
+    let position = WalStreamPosition { bucket, stream_epoch, incarnation, first_object };
     let epoch = NewWalEpoch { key, leader_epoch, first_object, start, log_start, tiered_end_offset: retained_from };
     match request_epoch(&wal, position, epoch).await {
         ErrorCode::None => Ok(()),

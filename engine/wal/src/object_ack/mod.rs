@@ -6,6 +6,7 @@
 //! | module | runs on | responsibility |
 //! | --- | --- | --- |
 //! | `stream` | combiner thread | writes the sequenced stream, and publishes its objects in order (R18) |
+//! | `bucket_failover` | combiner thread | moves that stream between the buckets of the zones (R31) |
 //! | `disk_upload` | shard | uploads records that are no longer in memory (R18) |
 //! | `ack_switch` | shard | changes the ack mode of a live leader (R19) |
 //! | `recovery` | shard | restores a new leader's log from earlier WAL epochs and opens the next one (R14, R17) |
@@ -20,6 +21,7 @@
 
 pub(super) mod ack_switch;
 pub(super) mod backfill;
+pub(super) mod bucket_failover;
 pub(super) mod disk_upload;
 pub(super) mod gc;
 pub(super) mod log_start;

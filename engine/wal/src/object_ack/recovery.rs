@@ -118,8 +118,13 @@ pub(crate) fn start(wal: Rc<RemoteWal>, partition: Rc<Partition>, record: Box<Pa
         let opener = EpochOpener { wal: &wal, state: &state, partition: &partition, record: &record };
         let mut last_logged = String::new();
         let mut backoff = Backoff::new(INITIAL_RETRY_BACKOFF, MAX_RETRY_BACKOFF);
+        let labels = [partition.topic(), &partition.key().partition.to_string()];
         while opener.is_still_opening() {
-            if let Err(error) = opener.open().await.map_err(|error| error.to_string()) {
+            if let Err(error) = opener.open().await {
+                if matches!(&error, WalRecoveryError::Scan(error) if error.is_data_loss()) {
+                    wal.metrics.lost_objects.with(&labels).set(1);
+                }
+                let error = error.to_string();
                 if error != last_logged && opener.is_still_opening() {
                     warn!(
                         topic = partition.topic(), partition = %partition.key().partition, %error,
@@ -127,9 +132,10 @@ pub(crate) fn start(wal: Rc<RemoteWal>, partition: Rc<Partition>, record: Box<Pa
                     );
                     last_logged = error;
                 }
-                sleep(backoff.next_delay()).await;
+                let _ = opener.while_opening(sleep(backoff.next_delay())).await;
             }
         }
+        wal.metrics.lost_objects.remove(&labels);
         state.recovered_epoch.set(None);
         partition.end_recovery();
         wal.replicas.request_reconcile(partition.key());
@@ -258,6 +264,20 @@ impl EpochOpener<'_> {
             && !is_coordinator_topic(self.partition.topic())
     }
 
+    /// Returns the latest leader epoch whose leader is known to have had every record of this log.
+    ///
+    /// That is the epoch of the last record, unless this leadership began with a transfer, which verified the log (R15).
+    /// The difference matters if the WAL epochs since that record are in a bucket that has failed (R31).
+    fn matched_epoch(&self) -> Option<LeaderEpoch> {
+        let incarnation = self.wal.replicas.with_image(|image| image.incarnation);
+        let transferred = self.record.wal_epochs.last().filter(|last| {
+            last.end.is_some()
+                && last.leader_epoch.next() == self.record.leader_epoch
+                && last.incarnation == incarnation
+        });
+        self.partition.log().latest_epoch().max(transferred.map(|last| last.leader_epoch))
+    }
+
     fn missing_object_policy(&self) -> MissingDataPolicy {
         match self.record.recovery {
             LeaderRecovery::Recovered => MissingDataPolicy::Wait,
@@ -295,7 +315,7 @@ impl EpochOpener<'_> {
         let log = self.partition.log();
         // Records below this offset are no longer readable, so they need not match.
         let floor = first.max(self.record.log_start).max(log.log_start_offset());
-        let mut at = divergence_offset(&self.record.wal_epochs, log.latest_epoch(), log.log_end_offset()).max(floor);
+        let mut at = divergence_offset(&self.record.wal_epochs, self.matched_epoch(), log.log_end_offset()).max(floor);
         let prefix = self.compare_tiered_prefix(first).await?;
         if at > log.log_end_offset() || prefix == TieredPrefix::Diverges {
             at = self.reset_log(at).await?;
@@ -371,7 +391,7 @@ impl EpochOpener<'_> {
         };
         // A leader that could not reach its bucket has passed on records beyond the end of its WAL epoch (R15).
         let start = self.record.wal_epochs.last().and_then(|last| last.end).map_or(start, |end| end.min(start));
-        let has_stale_tail = log.latest_epoch() < self.record.wal_epochs.last().map(|epoch| epoch.leader_epoch);
+        let has_stale_tail = self.matched_epoch() < self.record.wal_epochs.last().map(|epoch| epoch.leader_epoch);
         if has_stale_tail {
             self.truncate_to(end).await?;
         }
@@ -556,7 +576,7 @@ impl EpochOpener<'_> {
     /// Returns the sequence number below which objects of the last WAL epoch's stream may have been deleted (R16).
     fn stream_floor(&self) -> u64 {
         let Some(last) = self.record.wal_epochs.last() else { return 0 };
-        let stream = (last.broker, last.broker_epoch);
+        let stream = (last.broker, last.stream_epoch);
         self.wal.replicas.with_image(|image| image.stream_floors.get(&stream).copied().unwrap_or(0))
     }
 
@@ -615,7 +635,7 @@ mod tests {
         let run = |epoch, start| WalEpoch {
             bucket: 0,
             broker: BrokerId::new(1),
-            broker_epoch: BrokerEpoch::new(1),
+            stream_epoch: BrokerEpoch::new(1),
             incarnation: Uuid::ZERO,
             first_object: 0,
             leader_epoch: LeaderEpoch::new(epoch),

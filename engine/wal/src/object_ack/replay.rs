@@ -59,7 +59,7 @@ struct StreamKey {
 
 impl StreamKey {
     fn of(epoch: &WalEpoch) -> Self {
-        let id = StreamId { broker: epoch.broker, broker_epoch: epoch.broker_epoch };
+        let id = StreamId { broker: epoch.broker, stream_epoch: epoch.stream_epoch };
         Self { bucket: epoch.bucket, incarnation: epoch.incarnation, id }
     }
 }
@@ -217,7 +217,8 @@ impl WalReplayer {
         if request.range != ReplayRange::SinceCheckpoint {
             return Ok(None);
         }
-        for stream in request.wal_epochs.iter().rev().map(StreamKey::of) {
+        // The bucket of a WAL epoch without missing records may be unavailable.
+        for ((stream, _), _) in plan_replays(0, request).into_iter().rev() {
             let states = match checkpoints.entry(stream) {
                 Entry::Occupied(cached) => cached.into_mut(),
                 Entry::Vacant(entry) => entry.insert(self.locate(stream)?.latest_checkpoint().await?.1.logs),
@@ -262,7 +263,7 @@ impl WalReplayer {
         let mut pending: BTreeSet<TopicIdPartition> = replays.keys().copied().collect();
         let is_start_deleted = sealed_at.is_none()
             && recent.first().is_none_or(|first| first.number > covers)
-            && (covers == 0 || stream.has_nothing_below(covers).await?);
+            && stream.shows_collection_below(covers).await?;
         let mut objects = stream.read_heads(recent, replays, &mut pending, policy).await?;
         if is_start_deleted {
             // The stream has ended, and garbage collection has gone beyond its last checkpoint.
@@ -443,6 +444,14 @@ impl StreamLocation {
         }
     }
 
+    /// Returns whether garbage collection explains that the objects up to the checkpoint that `covers` them are gone.
+    ///
+    /// A stream that has left no checkpoint, object or seal may as well be in a bucket that has come back empty. Its
+    /// records must then count as missing, or every replica would delete them.
+    async fn shows_collection_below(&self, covers: u64) -> Result<bool, WalReadError> {
+        if covers > 0 { self.has_nothing_below(covers).await } else { Ok(!self.list_page(0).await?.0.is_empty()) }
+    }
+
     /// Returns whether the stream has no objects below `number`. Garbage collection deletes only from the start of a
     /// stream, so it cannot explain a gap that has older objects below it.
     async fn has_nothing_below(&self, number: u64) -> Result<bool, WalReadError> {
@@ -563,11 +572,12 @@ fn newest_object_to_read(last: u64, space: &KeySpace, stream: StreamId, resume_a
 }
 
 /// Returns whether a checkpointed log state describes a non-empty prefix of the log that `epochs` define. It does not
-/// if a later leader epoch starts below the state's end offset.
+/// if a later leader epoch starts, or a transfer has ended the last WAL epoch, below the state's end offset.
 fn is_valid_prefix(epochs: &[WalEpoch], state: &LogState) -> bool {
     let latest = state.epochs.last().map(|(leader_epoch, _)| *leader_epoch);
     let next = epochs.iter().find(|epoch| Some(epoch.leader_epoch) > latest);
-    state.start < state.end && next.is_none_or(|next| state.end <= next.start)
+    let end = next.map(|next| next.start).or_else(|| epochs.last()?.end);
+    state.start < state.end && end.is_none_or(|end| state.end <= end)
 }
 
 /// Returns the position at which sealing starts: the first number at or above `covers` that has no object.
@@ -639,7 +649,7 @@ mod tests {
         let world = World::new(1);
         let bucket = SimulatedBucket::new(1);
         let test = async move {
-            let id = StreamId { broker: BrokerId::new(1), broker_epoch: BrokerEpoch::new(1) };
+            let id = StreamId { broker: BrokerId::new(1), stream_epoch: BrokerEpoch::new(1) };
             let client = connect(&bucket);
             let stream = StreamLocation { bucket: client, space: KeySpace::new("p", "i"), id };
             assert_eq!(stream.latest_checkpoint().await, Ok((0, Checkpoint::default())));
@@ -656,7 +666,7 @@ mod tests {
         let world = World::new(1);
         let bucket = SimulatedBucket::new(1);
         let test = async move {
-            let id = StreamId { broker: BrokerId::new(1), broker_epoch: BrokerEpoch::new(1) };
+            let id = StreamId { broker: BrokerId::new(1), stream_epoch: BrokerEpoch::new(1) };
             let client = connect(&bucket);
             let stream = StreamLocation { bucket: client, space: KeySpace::new("p", "i"), id };
             let mut corrupt = encode(&Checkpoint::default()).to_vec();
@@ -675,7 +685,7 @@ mod tests {
         let world = World::new(1);
         let bucket = SimulatedBucket::new(1);
         let test = async move {
-            let id = StreamId { broker: BrokerId::new(1), broker_epoch: BrokerEpoch::new(1) };
+            let id = StreamId { broker: BrokerId::new(1), stream_epoch: BrokerEpoch::new(1) };
             let client = connect(&bucket);
             let stream = StreamLocation { bucket: client.clone(), space: KeySpace::new("p", "i"), id };
             bucket.overwrite(&stream.space.checkpoint(id, 7), encode(&Checkpoint::default()));
@@ -730,11 +740,11 @@ mod tests {
     }
 
     #[test]
-    fn checkpointed_log_state_is_rejected_if_a_later_epoch_starts_below_its_end() {
+    fn checkpointed_log_state_is_rejected_if_its_wal_epoch_ends_below_it() {
         let wal_epoch = |epoch, start| WalEpoch {
             bucket: 0,
             broker: BrokerId::new(1),
-            broker_epoch: BrokerEpoch::new(1),
+            stream_epoch: BrokerEpoch::new(1),
             incarnation: Uuid::ZERO,
             first_object: 0,
             leader_epoch: LeaderEpoch::new(epoch),
@@ -754,12 +764,21 @@ mod tests {
             [true, false, true]
         );
         assert!(!is_valid_prefix(3, 90, 90), "the state of an empty log saves no reads");
+
+        let transferred = [WalEpoch { end: Some(Offset::new(40)), ..wal_epoch(1, 0) }];
+        let state = |end| LogState {
+            end: Offset::new(end),
+            start: Offset::ZERO,
+            epochs: vec![(LeaderEpoch::new(1), Offset::ZERO)],
+            producers: Bytes::new(),
+        };
+        assert_eq!([40, 41].map(|end| super::is_valid_prefix(&transferred, &state(end))), [true, false]);
     }
 
     #[test]
     fn replay_resumes_only_within_the_same_stream() {
         let space = KeySpace::new("p", "i");
-        let stream = |epoch| StreamId { broker: BrokerId::new(1), broker_epoch: BrokerEpoch::new(epoch) };
+        let stream = |epoch| StreamId { broker: BrokerId::new(1), stream_epoch: BrokerEpoch::new(epoch) };
         let resume_at = |epoch, number| space.wal_object(stream(epoch), SEQUENCED_BASE + number);
         let newest = |resume_at: Option<ObjectKey>| newest_object_to_read(5000, &space, stream(7), resume_at.as_ref());
         assert_eq!([newest(None), newest(Some(resume_at(7, 1200)))], [5000, 1200]);

@@ -59,15 +59,17 @@ pub(crate) fn referenced_incarnations(replicas: &ReplicaManager) -> BTreeSet<Uui
     })
 }
 
-/// Returns whether the writer of `stream` is fenced or gone, and every WAL epoch in the stream has a successor.
+/// Returns whether the writer of `stream` is fenced, is gone or has replaced it, and every WAL epoch in the stream has a
+/// successor.
 pub(crate) fn is_stream_superseded(replicas: &ReplicaManager, stream: StreamId) -> bool {
     let ends_in_stream = |epochs: &[WalEpoch]| epochs.last().is_some_and(|epoch| is_in_stream(epoch, stream));
     replicas.with_image(|image| {
-        image.broker_at(stream.broker, stream.broker_epoch).is_none_or(|writer| writer.is_fenced())
+        let is_replaced = image.stream_epoch(stream.broker) != Some(stream.stream_epoch);
+        (is_replaced || image.brokers[&stream.broker].is_fenced())
             && !image.partitions().any(|(_, record)| ends_in_stream(&record.wal_epochs))
     })
 }
 
 fn is_in_stream(epoch: &WalEpoch, stream: StreamId) -> bool {
-    (epoch.broker, epoch.broker_epoch) == (stream.broker, stream.broker_epoch)
+    (epoch.broker, epoch.stream_epoch) == (stream.broker, stream.stream_epoch)
 }

@@ -85,14 +85,16 @@ pub(crate) struct SequencedStream {
     /// Whether a task is publishing objects. Only one task may do so at a time, to preserve the order.
     is_publishing: Cell<bool>,
     usage: Cell<SequencedWalUsage>,
-    /// The total size of the objects that this process has published and not yet deleted.
+    /// The total size of the published objects of the open stream that have not been deleted yet.
     stored_bytes: Cell<u64>,
 }
 
-/// The state of the stream under one registration.
+/// The state of the stream in one stream epoch.
 struct OpenStream {
     location: StreamLocation,
     incarnation: Uuid,
+    /// Whether the broker is replacing the stream, so that new WAL epochs must wait for the next one (R31).
+    is_retiring: bool,
     /// The number of the next object to be created.
     next: u64,
     /// All objects below this number have been uploaded and published.
@@ -158,11 +160,13 @@ impl SequencedStream {
         })
     }
 
-    /// Opens the stream of a new registration and responds to the leaders that are waiting for it.
+    /// Opens a new stream and responds to the leaders that are waiting for it. The previous one must have been closed.
     pub fn open(&self, location: StreamLocation, incarnation: Uuid) {
+        location.bucket.handle.set_has_sequenced_stream(true);
         *self.open.borrow_mut() = Some(OpenStream {
             location,
             incarnation,
+            is_retiring: false,
             next: 0,
             published: 0,
             checkpointed: 0,
@@ -175,9 +179,20 @@ impl SequencedStream {
         self.complete_pending_epochs();
     }
 
+    /// Makes new WAL epochs wait for the next stream. Uploads continue until this one is closed.
+    pub fn retire(&self) {
+        if let Some(open) = self.open.borrow_mut().as_mut() {
+            open.is_retiring = true;
+        }
+    }
+
     /// Closes the stream and releases the memory reserved for the ranges that will never be published.
     pub fn close(&self) {
         let open = self.open.take();
+        self.stored_bytes.set(0);
+        if let Some(open) = &open {
+            open.location.bucket.handle.set_has_sequenced_stream(false);
+        }
         for range in self.packer.borrow_mut().take_expired(Duration::MAX) {
             self.context.bucket_state.release(range.bytes.len());
         }
@@ -209,7 +224,7 @@ impl SequencedStream {
 
     fn complete_pending_epochs(&self) {
         let mut open = self.open.borrow_mut();
-        let Some(open) = open.as_mut() else { return };
+        let Some(open) = open.as_mut().filter(|open| !open.is_retiring) else { return };
         for (key, generation, reply) in self.pending_epochs.take() {
             open.wal_epochs.insert(key, generation);
             // Ranges that an earlier leadership abandoned must not appear in the objects of this WAL epoch.
@@ -219,7 +234,7 @@ impl SequencedStream {
             // The receiver is gone if the leadership has ended.
             let _ = reply.send(WalStreamPosition {
                 bucket: open.location.bucket.index,
-                broker_epoch: open.location.id.broker_epoch,
+                stream_epoch: open.location.id.stream_epoch,
                 incarnation: open.incarnation,
                 first_object: open.next,
             });
@@ -323,7 +338,7 @@ impl SequencedStream {
         if is_open {
             error!(%error, "sequenced WAL stream was fenced; registering the broker again");
             self.close();
-            self.plain.fence(id);
+            self.plain.fence();
         }
     }
 
@@ -332,7 +347,7 @@ impl SequencedStream {
         let reference = object.reference();
         match self.open.borrow_mut().as_mut().filter(|open| open.location.id == reference.stream()) {
             Some(open) => drop(open.unpublished.insert(reference.sequence - SEQUENCED_BASE, object)),
-            // The stream was closed during the upload, so its leaderships have ended.
+            // The stream was closed during the upload, so nothing in it is acknowledged any more.
             None => return self.release_memory(&object),
         }
         if self.is_publishing.replace(true) {
@@ -346,7 +361,7 @@ impl SequencedStream {
             self.writer.publish(&object).await;
             self.context.send_metadata_records(vec![WalMetadataRecord {
                 bucket: reference.bucket,
-                broker_epoch: reference.broker_epoch,
+                stream_epoch: reference.stream_epoch,
                 sequence: reference.sequence,
                 event: WalObjectEvent::Created(object.head().clone()),
             }]);

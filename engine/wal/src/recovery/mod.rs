@@ -60,6 +60,13 @@ pub enum WalReadError {
     BackfillDataLoss(MissingData),
 }
 
+impl WalReadError {
+    /// Returns whether a recovery needs an operator, because the bucket has lost some or all of its objects.
+    pub(crate) fn is_data_loss(&self) -> bool {
+        matches!(self, Self::DataLoss(_) | Self::Label(LabelError::Unlabeled { .. }))
+    }
+}
+
 /// Data that must be in the bucket, but is not.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum MissingData {

@@ -58,7 +58,7 @@ pub fn object_at(sequence: u64, base: Offset) -> (FrozenObject, Bytes) {
     let identity = ObjectIdentity {
         object_id: Uuid::from_bytes([2; 16]),
         bucket: 0,
-        stream: StreamId { broker: BrokerId::new(1), broker_epoch: BrokerEpoch::new(1) },
+        stream: StreamId { broker: BrokerId::new(1), stream_epoch: BrokerEpoch::new(1) },
         sequence,
         created_at_ms: 0,
         metadata_index: MetadataIndex::ZERO,

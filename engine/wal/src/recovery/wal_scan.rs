@@ -312,7 +312,7 @@ mod tests {
         let bucket = SimulatedBucket::new(1);
         let test = async move {
             let space = KeySpace::new("p", "i");
-            let stream = StreamId { broker: BrokerId::new(1), broker_epoch: BrokerEpoch::new(1) };
+            let stream = StreamId { broker: BrokerId::new(1), stream_epoch: BrokerEpoch::new(1) };
             for sequence in 0..2500 {
                 bucket.overwrite(&space.wal_object(stream, sequence), Bytes::from_static(b"an object"));
             }

@@ -40,7 +40,7 @@ impl ImageBuilder {
 
         let mut image = Image::default();
         // A broker epoch is a metadata index, and identifies a stream even without its incarnation.
-        let last_index = backup.index.get().max(wal.last_broker_epoch.map_or(0, BrokerEpoch::get));
+        let last_index = backup.index.get().max(wal.last_stream_epoch.map_or(0, BrokerEpoch::get));
         image.index = MetadataIndex::new(last_index + i64::from(LOST_EPOCHS_MAX));
         image.cluster_id.clone_from(&backup.cluster_id);
         image.controller_epoch = backup.controller_epoch;

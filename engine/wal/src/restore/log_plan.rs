@@ -116,7 +116,7 @@ impl LogPlan {
             self.wal_epochs.push(WalEpoch {
                 bucket: range.stream.bucket,
                 broker: range.stream.broker,
-                broker_epoch: range.stream.broker_epoch,
+                stream_epoch: range.stream.stream_epoch,
                 incarnation: range.stream.incarnation,
                 first_object: range.first_object,
                 leader_epoch: range.last_epoch(),

@@ -202,7 +202,7 @@ impl<'a> Planner<'a> {
             wal_epochs.push(WalEpoch {
                 bucket: 0,
                 broker: BrokerId::ZERO,
-                broker_epoch: BrokerEpoch::ZERO,
+                stream_epoch: BrokerEpoch::ZERO,
                 incarnation: self.source.image.incarnation,
                 first_object: 0,
                 leader_epoch: LeaderEpoch::new(partition.leader_epoch.get() - 1),
@@ -211,7 +211,7 @@ impl<'a> Planner<'a> {
             });
         }
         let has_corrupt_object = |epoch: &WalEpoch| {
-            let id = StreamId { broker: epoch.broker, broker_epoch: epoch.broker_epoch };
+            let id = StreamId { broker: epoch.broker, stream_epoch: epoch.stream_epoch };
             self.wal.corrupt.iter().any(|(stream, _)| stream.id() == id)
         };
         if wal_epochs.iter().any(has_corrupt_object) {

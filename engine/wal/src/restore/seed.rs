@@ -33,7 +33,7 @@ pub(super) struct StreamAddress {
     pub(super) bucket: u8,
     pub(super) incarnation: Uuid,
     pub(super) broker: BrokerId,
-    pub(super) broker_epoch: BrokerEpoch,
+    pub(super) stream_epoch: BrokerEpoch,
 }
 
 /// Contiguous slices of one leader epoch in a plain WAL stream.
@@ -84,7 +84,7 @@ impl Seed {
 
 impl StreamAddress {
     pub(super) fn id(self) -> StreamId {
-        StreamId { broker: self.broker, broker_epoch: self.broker_epoch }
+        StreamId { broker: self.broker, stream_epoch: self.stream_epoch }
     }
 }
 
@@ -126,7 +126,7 @@ impl BackupObject for Seed {
 }
 
 binary_struct!(Seed { log_start, local_start, epochs, producers, records, wal });
-binary_struct!(StreamAddress { bucket, incarnation, broker, broker_epoch });
+binary_struct!(StreamAddress { bucket, incarnation, broker, stream_epoch });
 binary_struct!(WalSlices { stream, leader_epoch, slices });
 binary_struct!(SliceLocation { object, index, base, next, start, end, crc32c, codec, raw_length });
 
@@ -145,7 +145,7 @@ mod tests {
             bucket: 1,
             incarnation: Uuid::from_bytes([0xaa; 16]),
             broker: BrokerId::new(2),
-            broker_epoch: BrokerEpoch::new(3),
+            stream_epoch: BrokerEpoch::new(3),
         };
         let seed = Seed {
             log_start: Offset::new(10),

@@ -62,8 +62,8 @@ pub(super) struct WalContents {
     pub(super) unknown_topics: BTreeSet<TopicId>,
     /// The objects of sequenced streams whose heads are corrupt.
     pub(super) corrupt: Vec<(StreamAddress, ObjectKey)>,
-    /// The highest broker epoch of any stream.
-    pub(super) last_broker_epoch: Option<BrokerEpoch>,
+    /// The highest epoch of any stream.
+    pub(super) last_stream_epoch: Option<BrokerEpoch>,
     /// The bucket and the key at which each unsealed stream ends.
     open_ends: Vec<(BucketLocation, ObjectKey)>,
     plain_slices: usize,
@@ -152,8 +152,8 @@ impl Scanner<'_> {
                 }
             }
         }
-        let epochs = streams.keys().map(|id| id.broker_epoch);
-        self.contents.last_broker_epoch = epochs.chain(self.contents.last_broker_epoch).max();
+        let epochs = streams.keys().map(|id| id.stream_epoch);
+        self.contents.last_stream_epoch = epochs.chain(self.contents.last_stream_epoch).max();
         Ok(streams)
     }
 
@@ -220,8 +220,8 @@ impl Scanner<'_> {
         Ok(())
     }
 
-    fn address(&self, StreamId { broker, broker_epoch }: StreamId) -> StreamAddress {
-        StreamAddress { bucket: self.bucket_index, incarnation: self.incarnation, broker, broker_epoch }
+    fn address(&self, StreamId { broker, stream_epoch }: StreamId) -> StreamAddress {
+        StreamAddress { bucket: self.bucket_index, incarnation: self.incarnation, broker, stream_epoch }
     }
 
     /// Records that a slice exists, and returns the summary of its partition if the image has that partition.

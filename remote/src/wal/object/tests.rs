@@ -20,7 +20,7 @@ fn head() -> ObjectHead {
     let first = u64::from(head_length(2));
     ObjectHead {
         object_id: Uuid::from_bytes([0xab; 16]),
-        stream: StreamId { broker: BrokerId::new(1), broker_epoch: BrokerEpoch::new(0x1122_3344_5566) },
+        stream: StreamId { broker: BrokerId::new(1), stream_epoch: BrokerEpoch::new(0x1122_3344_5566) },
         sequence: 42,
         created_at_ms: 1_700_000_000_456,
         metadata_index: MetadataIndex::new(17),

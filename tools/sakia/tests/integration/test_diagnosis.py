@@ -3,6 +3,7 @@
 The commands are those of docs/operations/troubleshooting.md and docs/operations/buckets.md.
 """
 
+import json
 import re
 import resource
 import subprocess
@@ -16,6 +17,7 @@ from support.environment import binary, child_environment
 from support.ports import reserve_port_block
 from support.protocol import batches
 from support.wait import wait_for
+from support.workload import BackgroundProducer, verify_producer
 from test_server_startup import EXIT_USAGE, failing_store, start_lone_broker
 
 
@@ -141,4 +143,36 @@ def test_mistyped_prefix_is_noticed_and_a_deliberate_move_is_possible(sandbox):
     assert "without its markers" in store_command("delete", old_url, markers, "--yes").stderr
     remaining = [entry["directory"] for entry in cluster.cli("store", "list", old_url)]
     assert remaining == [name for name in directories if name != incarnation]
+    cluster.stop()
+
+
+@pytest.mark.full
+def test_health_names_the_commands_that_recover_from_an_empty_bucket(sandbox):
+    """Follows docs/operations/recovery.md."""
+    config = {"remote.wal.object.allow.untiered": "true"}
+    cluster = EmbeddedBucketCluster(sandbox, config).start_all()
+    cluster.create_topic("ledger", 2, {"remote.wal.ack": "object"})
+    producer = BackgroundProducer(cluster, "ledger", 2, rate=200)
+    producer.wait_for_acks(400)
+    producer.finish()
+
+    def closed_partitions():
+        report = json.loads(run_binary("sakia", "cluster", "health", "--json", "-b", cluster.bootstrap).stdout)
+        findings = [finding for finding in report["findings"] if finding["check"] == "lost_wal_objects"]
+        return sorted(name for finding in findings for name in finding["affected"])
+
+    for node in cluster.brokers:
+        cluster.kill(node)
+    cluster.storage_url = s3_url(cluster.base_port, "emptied")
+    for node in cluster.brokers:
+        cluster.start(node)
+    wait_for("health to list the partitions", lambda: closed_partitions() == ["ledger-0", "ledger-1"], 40)
+
+    assert store_command("claim", *re.search(messages.CLAIM_COMMAND_PATTERN, cluster.log(1)).groups()).returncode == 0
+    time.sleep(10)
+    for name in closed_partitions():
+        cluster.admin("cluster", "elect", "ledger", "--partition", name.removeprefix("ledger-"), "--unclean", "--yes")
+    wait_for("the partitions to open", lambda: not closed_partitions(), 20)
+    cluster.wait_for_isr(["ledger"])
+    verify_producer(cluster, producer)
     cluster.stop()

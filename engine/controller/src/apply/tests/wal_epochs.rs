@@ -14,7 +14,7 @@ impl Cluster {
         let leader = self.partition().leader.unwrap_or(id(1));
         OpenWalEpoch {
             broker: leader,
-            broker_epoch: self.epoch(leader.get()),
+            stream_epoch: self.image.stream_epoch(leader).unwrap(),
             incarnation: self.image.incarnation,
             bucket: 2,
             wal_epochs: vec![NewWalEpoch {
@@ -73,11 +73,11 @@ fn only_current_leader_opens_wal_epoch_and_only_once() {
         cluster.apply(command).map(|decision| decision.rejected.into_iter().next().map(|(_, error)| error))
     };
     let epoch = cluster.epoch(2);
-    let not_leader = rejection(&mut cluster, &|wal_epoch| (wal_epoch.broker, wal_epoch.broker_epoch) = (id(2), epoch));
+    let not_leader = rejection(&mut cluster, &|wal_epoch| (wal_epoch.broker, wal_epoch.stream_epoch) = (id(2), epoch));
     assert!(matches!(not_leader, Ok(Some(CommandError::InvalidRequest { .. }))));
     let later = rejection(&mut cluster, &|wal_epoch| wal_epoch.wal_epochs[0].leader_epoch = LeaderEpoch::new(1));
     assert_eq!(later, Ok(Some(CommandError::NotController)));
-    let stale = rejection(&mut cluster, &|wal_epoch| wal_epoch.broker_epoch = BrokerEpoch::new(1));
+    let stale = rejection(&mut cluster, &|wal_epoch| wal_epoch.stream_epoch = BrokerEpoch::new(1));
     assert_eq!(stale, Err(CommandError::StaleBrokerEpoch { broker: id(1) }));
     let other_incarnation = rejection(&mut cluster, &|wal_epoch| wal_epoch.incarnation = Uuid::from_bytes([77; 16]));
     assert!(matches!(other_incarnation, Err(CommandError::InvalidRequest { .. })));
@@ -234,7 +234,7 @@ fn stream_floor_is_monotonic_frozen_by_fencing_and_removed_with_last_wal_epoch()
     cluster.open(0);
     let broker = id(1);
     let broker_epoch = cluster.epoch(1);
-    let floor = |floor| SetStreamFloor { broker, broker_epoch, floor };
+    let floor = |floor| SetStreamFloor { broker, broker_epoch, stream_epoch: broker_epoch, floor };
     let known = |cluster: &Cluster| cluster.image.stream_floors.get(&(broker, broker_epoch)).copied();
     let set = cluster.apply(floor(5)).unwrap().events;
     cluster.apply(floor(3)).unwrap();
@@ -248,6 +248,41 @@ fn stream_floor_is_monotonic_frozen_by_fencing_and_removed_with_last_wal_epoch()
     cluster.open(10);
     cluster.apply(registration(1, 9)).unwrap();
     assert_eq!(known(&cluster), None);
+}
+
+#[test]
+fn replaced_stream_takes_no_wal_epochs_and_keeps_its_floor_while_it_may_be_sealed() {
+    let mut cluster = with_object_topic();
+    cluster.open(0);
+    let broker = id(1);
+    let broker_epoch = cluster.epoch(1);
+    let stale = Err(CommandError::StaleBrokerEpoch { broker });
+    let set_floor = |stream_epoch, floor| SetStreamFloor { broker, broker_epoch, stream_epoch, floor };
+    let latest_index = |cluster: &Cluster| BrokerEpoch::new(cluster.image.index.get());
+    let floors = |cluster: &Cluster| cluster.image.stream_floors.values().copied().collect::<Vec<_>>();
+    cluster.apply(set_floor(broker_epoch, 5)).unwrap();
+    let future = BrokerEpoch::new(cluster.image.index.get() + 1);
+    assert!(matches!(cluster.apply(set_floor(future, 0)), Err(CommandError::InvalidRequest { .. })));
+
+    let in_old_stream = cluster.open_wal_epoch_command(0);
+    let second = latest_index(&cluster);
+    cluster.apply(set_floor(second, 0)).unwrap();
+    assert_eq!((cluster.image.stream_epoch(broker), floors(&cluster)), (Some(second), vec![5, 0]));
+    assert_eq!(cluster.apply(in_old_stream), stale);
+    assert_eq!(cluster.apply(set_floor(broker_epoch, 9)), stale);
+
+    cluster.apply(cluster.transfer_leadership(1)).unwrap();
+    assert_eq!((cluster.leader(), cluster.leader_epoch(), cluster.isr()), (Some(1), 1, vec![1, 2]));
+    cluster.open(10);
+    cluster.apply(set_floor(second, 3)).unwrap();
+    cluster.apply(set_floor(latest_index(&cluster), 0)).unwrap();
+    assert_eq!(floors(&cluster), [3, 0], "no successor will seal the first stream");
+
+    cluster.apply(ControlledShutdown { broker, broker_epoch }).unwrap();
+    assert_eq!(cluster.leader(), Some(1), "the owner of an open WAL epoch leads until it is fenced");
+    cluster.fence(1);
+    assert_eq!(cluster.leader(), Some(2));
+    assert_eq!(cluster.apply(UnfenceBroker { broker, broker_epoch }), stale);
 }
 
 #[test]

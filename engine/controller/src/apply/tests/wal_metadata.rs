@@ -55,7 +55,8 @@ fn replicated_partitions_keep_their_replicas() {
 #[test]
 fn nothing_of_an_unregistered_broker_remains_after_another_has_joined() {
     let mut cluster = cluster_with_topic([&[1], &[2], &[3]]);
-    cluster.apply(SetStreamFloor { broker: id(2), broker_epoch: cluster.epoch(2), floor: 5 }).unwrap();
+    let broker_epoch = cluster.epoch(2);
+    cluster.apply(SetStreamFloor { broker: id(2), broker_epoch, stream_epoch: broker_epoch, floor: 5 }).unwrap();
     cluster.apply(RemoveBroker { broker: id(2) }).unwrap();
     assert_eq!((leaders(&cluster), cluster.image.stream_floors.len()), (vec![1, 3, 3], 0));
     cluster.apply(registration(8, 8)).unwrap();

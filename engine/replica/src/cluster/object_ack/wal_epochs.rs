@@ -2,8 +2,8 @@
 //! floor of the sequenced WAL stream (R16).
 //!
 //! One request to open WAL epochs is in flight at a time, and the next one batches everything submitted meanwhile. An
-//! epoch is proposed only for the stream of the current broker epoch. Accepted epochs reach the shards as metadata
-//! events, so the error codes only decide whether to retry.
+//! epoch is proposed only for the latest stream of the current broker epoch. Accepted epochs reach the shards as
+//! metadata events, so the error codes only decide whether to retry.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -69,9 +69,11 @@ impl WalEpochManager {
     pub(in crate::cluster) async fn run(self: Rc<Self>) {
         loop {
             self.not_empty.wait().await;
-            let broker_epoch = self.context.broker_epoch();
+            let batch = self.next_batch();
+            let stream_epochs = batch.iter().map(|pending| pending.position.stream_epoch);
+            let latest = self.context.broker_epoch().and_then(|broker_epoch| stream_epochs.chain([broker_epoch]).max());
             let (current, stale): (Vec<_>, Vec<_>) =
-                self.next_batch().into_iter().partition(|pending| Some(pending.position.broker_epoch) == broker_epoch);
+                batch.into_iter().partition(|pending| Some(pending.position.stream_epoch) == latest);
             for pending in stale {
                 let _ = pending.reply.send(ErrorCode::StaleBrokerEpoch);
             }
@@ -83,11 +85,11 @@ impl WalEpochManager {
         }
     }
 
-    /// Requests the controller's permission to delete the objects numbered below `floor` from the sequenced WAL stream
-    /// of `broker_epoch`.
+    /// Requests the controller's permission to delete the objects numbered below `floor` from a sequenced WAL stream.
     pub(in crate::cluster) fn set_stream_floor(
         &self,
         broker_epoch: BrokerEpoch,
+        stream_epoch: BrokerEpoch,
         floor: u64,
         reply: OneshotSender<ErrorCode>,
     ) {
@@ -96,6 +98,7 @@ impl WalEpochManager {
             let request = StreamFloorRequest {
                 broker_id: context.broker_id().get(),
                 broker_epoch: broker_epoch.get(),
+                stream_epoch: stream_epoch.get(),
                 floor: object_number_to_wire(floor),
             };
             let result = context.controller.call(Channel::Internal, &request, 0, ALTER_PARTITION_TIMEOUT).await;
@@ -144,7 +147,7 @@ fn build_request(broker: BrokerId, batch: &[PendingWalEpoch]) -> Option<OpenWalE
     };
     Some(OpenWalEpochRequest {
         broker_id: broker.get(),
-        broker_epoch: stream.broker_epoch.get(),
+        stream_epoch: stream.stream_epoch.get(),
         incarnation_id: stream.incarnation,
         bucket: i8::try_from(stream.bucket).expect("bucket numbers are below BUCKETS_MAX"),
         wal_epochs: batch.iter().map(entry).collect(),

@@ -1,7 +1,7 @@
 //! Checks that one object store belongs to the cluster and accepts this broker's writes.
 //!
-//! A store is checked at startup, after a failed request, when another broker reports a failure, and then every second
-//! until it passes. A healthy cluster sends no further requests for this.
+//! A store is checked at startup, after a failed request, when another broker reports a failure or the store's zone
+//! loses its brokers, and then every second until it passes. A healthy cluster sends no further requests for this.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -58,11 +58,21 @@ pub(super) struct StoreChecker {
     proposed: Option<ObjectKey>,
     /// The impairments of the other brokers at the last poll.
     peers: BTreeMap<BrokerId, Impairments>,
+    /// Whether the store's zone had no active broker at the last poll.
+    was_zone_down: bool,
 }
 
 impl StoreChecker {
     pub(super) fn new(store: Rc<MonitoredStore>, context: Rc<ClusterContext>, lifecycle: Rc<BrokerLifecycle>) -> Self {
-        Self { log: ProblemLog::new(store.clone()), store, context, lifecycle, proposed: None, peers: BTreeMap::new() }
+        Self {
+            log: ProblemLog::new(store.clone()),
+            store,
+            context,
+            lifecycle,
+            proposed: None,
+            peers: BTreeMap::new(),
+            was_zone_down: true,
+        }
     }
 
     pub(super) async fn run(mut self) {
@@ -90,6 +100,7 @@ impl StoreChecker {
                 sleep(if is_waiting && !needs_probe { STARTUP_POLL_INTERVAL } else { POLL_INTERVAL }).await;
                 reported = store.handle.take_failure().or(reported);
                 needs_probe |= self.has_peer_failed() || reported.is_some();
+                needs_probe |= self.has_zone_failed();
                 if self.expectation() != expectation || (needs_probe && now() - started_at >= RECHECK_INTERVAL) {
                     break;
                 }
@@ -116,6 +127,13 @@ impl StoreChecker {
         let has_failed = peers.iter().any(|(broker, impairments)| self.peers.get(broker) != Some(impairments));
         self.peers = peers;
         has_failed
+    }
+
+    /// Returns whether the store's zone has lost its last active broker since the last call. An idle broker may have to
+    /// take over from there, and must first find out whether its bucket was lost too.
+    fn has_zone_failed(&mut self) -> bool {
+        let is_down = self.store.is_zone_down(&self.context.image.borrow());
+        !std::mem::replace(&mut self.was_zone_down, is_down) && is_down
     }
 
     async fn check(&mut self, expectation: &Expectation, needs_probe: bool) -> Result<(), Problem> {

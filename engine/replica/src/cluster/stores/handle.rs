@@ -33,8 +33,8 @@ struct State {
     status: StoreStatus,
     /// The latest failure since the last check.
     failure: Option<StoreError>,
-    /// Whether the broker's WAL streams are in this bucket.
-    has_streams: bool,
+    /// Whether the broker's sequenced WAL stream is in this bucket.
+    has_sequenced_stream: bool,
 }
 
 impl StoreHandle {
@@ -76,13 +76,13 @@ impl StoreHandle {
         self.lock().failure = Some(error.clone());
     }
 
-    /// Records whether the broker's WAL streams are in this bucket.
-    pub fn set_has_streams(&self, has_streams: bool) {
-        self.lock().has_streams = has_streams;
+    /// Records whether the broker's sequenced WAL stream is in this bucket.
+    pub fn set_has_sequenced_stream(&self, has_sequenced_stream: bool) {
+        self.lock().has_sequenced_stream = has_sequenced_stream;
     }
 
-    pub(super) fn has_streams(&self) -> bool {
-        self.lock().has_streams
+    pub(super) fn has_sequenced_stream(&self) -> bool {
+        self.lock().has_sequenced_stream
     }
 
     pub(super) fn take_failure(&self) -> Option<StoreError> {

@@ -13,11 +13,13 @@ use std::time::Duration;
 
 use sakia_config::BrokerConfig;
 use sakia_io::{Instant, TaskPriority, now, sleep, spawn};
+use sakia_metadata::Image;
+use sakia_metadata::image::WalAck;
 use sakia_metadata::impairment::Impairments;
 use sakia_metadata::store_claim::StoreId;
 use sakia_metrics::{Gauge, Gauges, declare_metrics, metric};
 use sakia_remote::cost::Purpose;
-use sakia_remote::url::zones;
+use sakia_remote::url::{StorageUrl, zones};
 use sakia_store::ObjectStore;
 
 use super::context::ClusterContext;
@@ -39,6 +41,8 @@ pub struct MonitoredStore {
     id: StoreId,
     client: Rc<dyn ObjectStore>,
     prefix: String,
+    /// The zone for which `remote.wal.storage.url` lists the bucket, if it has one per zone.
+    zone: Option<String>,
     pub handle: StoreHandle,
 }
 
@@ -47,7 +51,12 @@ impl MonitoredStore {
     pub fn wal(config: &BrokerConfig, clients: &[Rc<dyn ObjectStore>], prefix: &str) -> Vec<Self> {
         let urls = zones::split(&config.wal.url).expect("the config has been validated");
         let buckets = (0..).zip(urls.iter().zip(clients));
-        buckets.map(|(index, (url, client))| Self::new(StoreId::Wal(index), url.url, &**client, prefix)).collect()
+        buckets
+            .map(|(index, (url, client))| Self {
+                zone: url.zone.map(str::to_owned),
+                ..Self::new(StoreId::Wal(index), url.url, &**client, prefix)
+            })
+            .collect()
     }
 
     /// Describes the store of `remote.log.storage.url`.
@@ -58,7 +67,18 @@ impl MonitoredStore {
     fn new(id: StoreId, url: &str, client: &dyn ObjectStore, prefix: &str) -> Self {
         // The two kinds of store publish their request counts separately, so they cannot share a purpose.
         let purpose = if id == StoreId::Tiered { Purpose::Tier } else { Purpose::Probe };
-        Self { id, client: client.with_purpose(purpose), prefix: prefix.to_owned(), handle: StoreHandle::new(url) }
+        Self {
+            id,
+            client: client.with_purpose(purpose),
+            prefix: prefix.to_owned(),
+            zone: None,
+            handle: StoreHandle::new(url),
+        }
+    }
+
+    /// Returns whether the bucket has a zone, and no broker there is active.
+    fn is_zone_down(&self, image: &Image) -> bool {
+        self.zone.is_some() && !image.brokers.values().any(|broker| broker.is_active() && broker.rack == self.zone)
     }
 }
 
@@ -80,6 +100,9 @@ declare_metrics! {
         stalled: Gauge = metric("sakia_broker_stalled"),
         /// Unfenced brokers from which this broker has failed to fetch, and that it still cannot reach.
         unreachable_brokers: Gauge = metric("sakia_unreachable_brokers"),
+        /// 1 while a topic has `remote.wal.ack=object`, and this broker's disk and the bucket that acknowledges its
+        /// writes may be lost with one zone.
+        single_zone: Gauge = metric("sakia_wal_single_zone_acknowledgement"),
     }
 }
 
@@ -107,7 +130,12 @@ impl StoreMonitor {
             [&self.metrics.unavailable, &self.metrics.foreign].map(|family| family.with(&[&store.id.name()]))
         };
         let gauges: Vec<[Gauge; 2]> = self.stores.iter().map(gauges).collect();
+        let rack = context.config.rack.as_deref();
+        let exposed: Vec<_> = self.stores.iter().filter(|store| self.may_share_zone(store, rack)).cloned().collect();
         loop {
+            let is_single_zone = exposed.iter().any(|bucket| bucket.handle.has_sequenced_stream())
+                && context.image.borrow().topics().any(|topic| topic.wal_ack() == WalAck::Object);
+            self.metrics.single_zone.set(i64::from(is_single_zone));
             let mut impairments = Impairments::NONE;
             for (store, [unavailable, foreign]) in self.stores.iter().zip(&gauges) {
                 let status = store.handle.status();
@@ -132,6 +160,16 @@ impl StoreMonitor {
         }
     }
 
+    /// Returns whether a zone can take both `bucket` and the disk of a broker in `rack` with it, or leave no other bucket.
+    fn may_share_zone(&self, bucket: &MonitoredStore, rack: Option<&str>) -> bool {
+        let Some(zone) = bucket.zone.as_deref() else {
+            return StorageUrl::parse(bucket.handle.url()).is_ok_and(|url| url.is_zonal());
+        };
+        // A rack that the list does not name may be another name for any of its zones.
+        let is_rack_listed = rack.is_some() && self.stores.iter().any(|store| store.zone.as_deref() == rack);
+        !is_rack_listed || rack == Some(zone)
+    }
+
     /// Detects what a check cannot, such as a network that drops only large requests.
     fn is_stream_stalled(&mut self) -> bool {
         let previous = self.upload_progress;
@@ -147,7 +185,7 @@ impl StoreMonitor {
         if buckets().any(StoreHandle::is_foreign) {
             return true;
         }
-        match buckets().find(|bucket| bucket.has_streams()) {
+        match buckets().find(|bucket| bucket.has_sequenced_stream()) {
             Some(bucket) => bucket.is_unusable(),
             None => buckets().next().is_some() && buckets().all(StoreHandle::is_unusable),
         }

@@ -137,7 +137,7 @@ impl Leader {
             redirects: RedirectTracker::default(),
         };
         leader.fills.update(record);
-        leader.transfers.update(record);
+        leader.transfers.update(record, leader.is_stream_replaced(replica));
         // This may lower the high watermark to the written offset. A stale one must not acknowledge new records.
         replica.reset_high_watermark(leader.state.high_watermark());
         leader.schedule_wal_epoch_backlog(replica);
@@ -170,8 +170,8 @@ impl Leader {
             self.state.on_broker_change(*broker, replica.context.metadata.live_broker_epoch(*broker));
         }
         self.replicas_before_reassignment = record.reassignment.as_ref().map(|ongoing| ongoing.original.len());
-        self.transfers.update(record);
         self.wal_epoch = WalEpochProgress::reconcile(self.wal_epoch, record);
+        self.transfers.update(record, self.is_stream_replaced(replica));
         let rule = ack_rule(self.wal_epoch, record, &replica.config());
         if rule.description() != self.state.ack_rule().description() {
             let partition = replica.key.partition;

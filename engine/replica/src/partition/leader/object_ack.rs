@@ -14,7 +14,7 @@
 use sakia_config::TopicConfig;
 use sakia_log::{LeasedBatches, Log};
 use sakia_metadata::image::{PartitionImage, WalAck};
-use sakia_protocol::ids::Offset;
+use sakia_protocol::ids::{BrokerEpoch, Offset};
 use sakia_replication::{AckRule, AckSwitch, IndexedSlice, UploadProgress, UploadTarget, UploadTargetStatus};
 use tracing::info;
 use usize_cast::IntoUsize;
@@ -35,6 +35,8 @@ pub struct WalEpochProgress {
     pub enqueued_end: Offset,
     /// The size of the ranges that are enqueued but not durable.
     bytes_in_flight: usize,
+    /// The stream that the metadata names for the WAL epoch.
+    stream_epoch: BrokerEpoch,
     phase: Phase,
 }
 
@@ -76,6 +78,7 @@ impl WalEpochProgress {
                 durable_end: opened.start,
                 enqueued_end: opened.start,
                 bytes_in_flight: 0,
+                stream_epoch: opened.stream_epoch,
                 phase: if record.wal_ack == WalAck::Object { Phase::Open } else { Phase::CatchingUp },
             }),
             (Some(closed), None) => {
@@ -146,6 +149,13 @@ impl Leader {
     /// Returns whether acks=all waits for the bucket, and no follower has a copy of the log.
     pub fn is_sole_replica_with_object_ack(&self) -> bool {
         self.wal_epoch.is_some_and(WalEpochProgress::is_open) && self.state.followers().is_empty()
+    }
+
+    /// Returns whether the broker has abandoned the stream of the WAL epoch, so that no more of it is uploaded (R31).
+    pub(super) fn is_stream_replaced(&self, replica: &LocalReplica) -> bool {
+        let context = &replica.context;
+        let current = || context.metadata.with_image(|image| image.stream_epoch(context.config.node_id));
+        self.wal_epoch.is_some_and(|epoch| Some(epoch.stream_epoch) < current())
     }
 
     /// Returns the size of this partition's ranges that the bucket has yet to acknowledge.
@@ -274,7 +284,9 @@ impl Leader {
 
     /// Handles a slice that is durable together with everything before it in the sequenced stream.
     pub(super) fn on_sequenced_slice_durable(&mut self, replica: &LocalReplica, slice: &IndexedSlice) {
-        let Some(epoch) = &mut self.wal_epoch else { return };
+        // A successor looks for the records only in the stream that the metadata names (R31).
+        let is_in_stream = |epoch: &&mut WalEpochProgress| epoch.stream_epoch == slice.object.stream_epoch;
+        let Some(epoch) = self.wal_epoch.as_mut().filter(is_in_stream) else { return };
         assert!(
             slice.base == epoch.durable_end,
             "slices of a WAL epoch must be published without gaps: {} after {}",
@@ -323,6 +335,7 @@ mod tests {
             durable_end: Offset::new(durable_end),
             enqueued_end: Offset::new(enqueued_end),
             bytes_in_flight: 0,
+            stream_epoch: BrokerEpoch::ZERO,
             phase,
         }
     }

@@ -18,25 +18,33 @@ use crate::partition::{LocalReplica, clock};
 /// The minimum time between two transfers for a reassignment. A transfer that fails has paused appends meanwhile.
 const REASSIGNMENT_TRANSFER_INTERVAL: Duration = Duration::from_secs(5);
 
+/// The minimum time between two transfers that leave a replaced stream. Nothing is acknowledged until one succeeds.
+const STREAM_TRANSFER_INTERVAL: Duration = Duration::from_millis(200);
+
 /// Starts a leader's transfers and proposes their successors.
 ///
 /// A reassignment waits for a transfer if it removes the leader's replica, or removes a follower while the leader's WAL
-/// epoch is open (R27). That transfer is derived from the partition record rather than requested by an event, so it is
-/// repeated until it succeeds.
+/// epoch is open (R27). A WAL epoch in a replaced stream needs one too (R31). These transfers are derived from the
+/// metadata rather than requested by an event, so they are repeated until they succeed.
 #[derive(Default)]
 pub(super) struct TransferScheduler {
-    /// While a reassignment waits: its target replicas in order of preference, or only the leader itself if it stays.
+    /// While a transfer is needed: the target replicas in order of preference, or only the leader itself if it stays.
     successors: Option<Vec<BrokerId>>,
-    /// The time of the next attempt for the reassignment.
+    /// The time of the next attempt of that transfer.
     due_at: Duration,
+    is_stream_replaced: bool,
 }
 
 impl TransferScheduler {
-    /// Derives from a partition record whether a reassignment waits for a transfer.
-    pub(super) fn update(&mut self, record: &PartitionImage) {
-        if let Some(leader) = record.leader
+    /// Derives from the metadata whether a transfer is needed.
+    pub(super) fn update(&mut self, record: &PartitionImage, is_stream_replaced: bool) {
+        if is_stream_replaced {
+            let successors = Some(record.leader.into_iter().collect());
+            *self = Self { successors, due_at: Duration::ZERO, is_stream_replaced };
+        } else if let Some(leader) = record.leader
             && record.is_reassignment_caught_up()
         {
+            self.is_stream_replaced = false;
             self.successors =
                 Some(if record.is_removing(leader) { record.target_replicas().to_vec() } else { vec![leader] });
         } else {
@@ -87,7 +95,12 @@ impl TransferScheduler {
             && let Some(to) = successors.iter().find(|broker| state.is_eligible_successor(**broker))
         {
             state.request_transfer(*to, now);
-            self.due_at = now + REASSIGNMENT_TRANSFER_INTERVAL;
+            let interval =
+                if self.is_stream_replaced { STREAM_TRANSFER_INTERVAL } else { REASSIGNMENT_TRANSFER_INTERVAL };
+            self.due_at = now + interval;
+        }
+        if self.is_stream_replaced {
+            state.skip_uploads_in_transfer();
         }
         let Some(proposal) = state.poll_transfer(replica.log.log_end_offset(), now) else { return };
         if let ProposalKind::Leader(LeadershipTransfer { to, end }) = proposal.kind {

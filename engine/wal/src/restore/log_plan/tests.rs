@@ -21,7 +21,7 @@ fn segment(offsets: Range<i64>, epochs: &[(i32, i64)]) -> RemoteSegment {
 }
 
 fn stream(broker: i32) -> StreamAddress {
-    StreamAddress { bucket: 0, incarnation: Uuid::ZERO, broker: BrokerId::new(broker), broker_epoch: BrokerEpoch::ZERO }
+    StreamAddress { bucket: 0, incarnation: Uuid::ZERO, broker: BrokerId::new(broker), stream_epoch: BrokerEpoch::ZERO }
 }
 
 fn sequenced(broker: i32, epochs: &[(i32, i64)], end: i64) -> SequencedRange {

@@ -87,10 +87,10 @@ class ThreeZoneCluster(RemoteWalCluster):
         self.start_bucket()
         return super().start_all()
 
-    def create_topic(self, topic, partitions, config=None):
-        """Creates a topic with three replicas, and waits until they are in sync."""
+    def create_topic(self, topic, partitions, config=None, replicas=3):
+        """Creates a topic, and waits until its replicas are in sync."""
         with self.connect(self.brokers[0]) as client:
-            assert client.create_topic(topic, [], config, partitions, replicas=3)[0] == 0
+            assert client.create_topic(topic, [], config, partitions, replicas=replicas)[0] == 0
         self.wait_until_in_sync([topic])
 
     def wait_until_in_sync(self, topics, timeout=60):
