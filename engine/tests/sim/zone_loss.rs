@@ -39,8 +39,8 @@ impl Scenario {
         self.with_zone_loss(random)
     }
 
-    /// Gives each zone a bucket, and takes one of them down until about the time at which a broker leaves it. The zone's
-    /// broker may fail with it, and the leaving one around that time.
+    /// Gives each zone a bucket, and takes one of them down until about the time at which a broker leaves it. The
+    /// zone's broker may fail with it, and the leaving one around that time.
     fn with_zone_loss(mut self, random: &mut Random) -> Self {
         let zones = self.spec.brokers;
         self.spec.configs.push(("remote.wal.storage.url", if zones == 2 { TWO_BUCKETS } else { THREE_BUCKETS }.into()));
@@ -112,7 +112,7 @@ impl Fixture {
         self.cluster.spawn_awaited(&self.history, running);
     }
 
-    /// Writes to every partition with new producers, because the existing ones may be waiting for a request to time out.
+    /// Writes to every partition with new producers, because the existing ones may be waiting for a timeout.
     #[track_caller]
     fn assert_writable(&self, name: &str, hosts: &[String], within: Duration) {
         let write = |tp: &TopicPartition| {

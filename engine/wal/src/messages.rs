@@ -41,6 +41,8 @@ pub enum RemoteWalMessage {
     AreSlicesDeletable { slices: ObjectSlices, reply: OneshotSender<bool> },
     /// Asks whether no partition has its latest WAL epoch in the stream, in which case no leader will seal it.
     IsStreamSuperseded { stream: StreamId, reply: OneshotSender<bool> },
+    /// Asks whether any WAL epoch is in the stream.
+    IsStreamReferenced { stream: StreamId, reply: OneshotSender<bool> },
     /// Asks for the cluster incarnations that WAL epochs refer to.
     ReferencedIncarnations { reply: OneshotSender<BTreeSet<Uuid>> },
     /// Asks for the state of the leader logs that are in a sequenced stream and on no other broker's disk (R21).

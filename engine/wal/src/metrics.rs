@@ -43,7 +43,7 @@ declare_metrics! {
         /// Moves of the stream of `remote.wal.ack=object` topics to another bucket, after a failure or a recovery.
         pub bucket_switches: Counter = metric("sakia_wal_bucket_switches_total"),
         /// 1 while the leader of a partition cannot finish its recovery, because the bucket has lost objects.
-        pub lost_objects: Gauges = metric("sakia_wal_recovery_blocked").labels(&["topic", "partition"]),
+        pub recovery_blocked: Gauges = metric("sakia_wal_recovery_blocked").labels(&["topic", "partition"]),
         /// WAL metadata records that could not be written to __remote_wal_log_metadata.
         pub metadata_records_dropped: Counter = metric("sakia_wal_metadata_dropped_total"),
         /// WAL objects downloaded for followers.

@@ -130,6 +130,9 @@ impl RemoteWal {
             RemoteWalMessage::IsStreamSuperseded { stream, reply } => {
                 let _ = reply.send(shard_queries::is_stream_superseded(replicas, stream));
             }
+            RemoteWalMessage::IsStreamReferenced { stream, reply } => {
+                let _ = reply.send(shard_queries::is_stream_referenced(replicas, stream));
+            }
             RemoteWalMessage::ReferencedIncarnations { reply } => {
                 let _ = reply.send(shard_queries::referenced_incarnations(replicas));
             }

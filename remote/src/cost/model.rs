@@ -261,6 +261,12 @@ pub struct BrokerMachine {
     pub disk_hours: f64,
 }
 
+impl BrokerMachine {
+    fn disk_cost(&self, bytes_per_second: f64, hours: f64) -> f64 {
+        hours * 3600.0 * bytes_per_second / GIB * self.disk_gib_month
+    }
+}
+
 const KIP_BYTES_PER_SECOND: f64 = 112.0 * GIB / 3600.0;
 
 /// The traffic of the KIP-1176 table: 112 GiB per hour, one object every 10 ms, and one follower in another zone.
@@ -342,13 +348,43 @@ pub fn replication_costs(traffic: &Traffic, prices: &Prices) -> CostEstimate {
 /// Returns the monthly cost of the instance, of a disk for the records that the broker leads, and of replication.
 pub fn estimate(traffic: &Traffic, machine: &BrokerMachine, prices: &Prices) -> CostEstimate {
     let instance = machine.instance_hour * MONTH_SECONDS / 3600.0;
-    let disk = |hours: f64| hours * 3600.0 * traffic.record_bytes / GIB * machine.disk_gib_month;
+    let disk = |hours| machine.disk_cost(traffic.record_bytes, hours);
     let mut lines = vec![
         LineItem { name: "instance", direct: instance, remote_wal: instance },
         LineItem { name: "disk", direct: disk(machine.disk_hours_direct), remote_wal: disk(machine.disk_hours) },
     ];
     lines.extend(replication_costs(traffic, prices).lines);
     CostEstimate { lines }
+}
+
+/// What a workload saves without its followers, which `remote.wal.ack=object` makes possible, in dollars per month.
+#[derive(Clone, Copy, PartialEq, Debug)]
+pub struct OneReplicaSaving {
+    /// The followers' downloads, less what consumers pay more if they have read from followers. It can be negative.
+    pub traffic: f64,
+    /// The followers' disks, which [`estimate`] does not include.
+    pub disks: f64,
+}
+
+impl OneReplicaSaving {
+    pub fn of(
+        workload: &Workload,
+        clients: Clients,
+        settings: &UploadSettings,
+        machine: &BrokerMachine,
+        prices: &Prices,
+    ) -> Self {
+        let traffic_cost = |workload: &Workload| {
+            let mut costs = replication_costs(&workload.traffic(settings, prices), prices);
+            costs.lines.extend(clients.costs(workload, prices));
+            costs.total().remote_wal
+        };
+        let alone = Workload { followers: 0, cross_zone_followers: 0, follower_brokers: 0, streams: 1, ..*workload };
+        Self {
+            traffic: traffic_cost(workload) - traffic_cost(&alone),
+            disks: f64::from(workload.followers) * machine.disk_cost(workload.bytes_per_second, machine.disk_hours),
+        }
+    }
 }
 
 #[cfg(test)]
@@ -358,6 +394,18 @@ mod tests {
     use crate::limits::UPLOAD_BYTES;
 
     const MIB: f64 = 1024.0 * 1024.0;
+
+    #[test]
+    fn one_replica_saves_downloads_and_disks_but_makes_rack_aware_consumers_cross_zones() {
+        let saving = |rack_aware_consumers| {
+            let clients = Clients { zones: 3, rack_aware_producers: false, consumer_groups: 1, rack_aware_consumers };
+            let workload = Workload::new(30.0 * MIB, 2);
+            OneReplicaSaving::of(&workload, clients, &settings(), &KIP_MACHINE, &S3_EXPRESS_ONE_ZONE)
+        };
+        // Each follower reads 75,938 GiB for $45.56 in 259 million GETs for $7.78, and stores 1,266 GiB for $101.25.
+        assert_eq!([saving(false).traffic.round(), saving(false).disks.floor()], [107.0, 202.0]);
+        assert_eq!((saving(false).traffic - saving(true).traffic).floor(), 1012.0);
+    }
 
     /// The broker's defaults, without hedging.
     fn settings() -> UploadSettings {

@@ -295,7 +295,7 @@ impl HeadView<'_> {
             return invalid("broker is negative");
         }
         if self.manifest.stream_epoch.to_native() < 0 {
-            return invalid("broker epoch is negative");
+            return invalid("stream epoch is negative");
         }
         if self.manifest.metadata_index.to_native() < 0 {
             return invalid("metadata index is negative");

@@ -19,10 +19,9 @@ use crate::wal::object::{PRELUDE_LENGTH, head_length};
 /// Identifies a WAL object and carries the values that are needed to verify its head.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct ObjectReference {
-    /// The index of the bucket, which is fixed for a broker epoch (R13).
+    /// The index of the bucket, which is fixed for a stream (R13).
     pub bucket: u8,
     pub broker: BrokerId,
-    /// The broker epoch of the writing process.
     pub stream_epoch: BrokerEpoch,
     pub sequence: u64,
     /// The length of the whole object in bytes.

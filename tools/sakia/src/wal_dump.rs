@@ -130,7 +130,7 @@ fn to_text(head: &HeadView<'_>) -> String {
         row([&key.topic_id, &key.partition, &leader_epoch, &offsets, &bytes, &codec.name(), &crc, &max_timestamp_ms])
     });
     format!(
-        "object {} of broker {}, broker epoch {}, id {}, {} bytes, {}\n{}",
+        "object {} of broker {}, stream epoch {}, id {}, {} bytes, {}\n{}",
         head.sequence(),
         stream.broker,
         stream.stream_epoch,

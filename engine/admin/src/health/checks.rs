@@ -105,9 +105,10 @@ pub const LOST_WAL_OBJECTS: Check = Check {
     id: "lost_wal_objects",
     severity: Unhealthy,
     message: "Partitions are closed, because their WAL bucket has lost objects or is not the one that they wrote to",
-    fix: "Correct remote.wal.storage.url, or restore the objects. If they are gone for good, continue with the leaders' \
-          logs: run the `sakia store claim` command in the broker's log, if there is one, and then `sakia cluster \
-          elect TOPIC --partition N --unclean`. docs/operations/recovery.md says what that can lose.",
+    fix: "Correct remote.wal.storage.url, or restore the objects. If they are gone for good, continue with the \
+          leaders' logs: run the `sakia store claim` command in the broker's log, if there is one, and `sakia cluster \
+          elect TOPIC --partition N --unclean`. Then upload the records again. docs/operations/recovery.md has the \
+          steps, and says what they can lose.",
 };
 pub const UNDER_REPLICATED_PARTITIONS: Check = Check {
     id: "under_replicated_partitions",

@@ -1380,8 +1380,8 @@ pub(super) const GENERAL_KEYS: &[ConfigKey] = &[
          volume that all brokers mount at that path. For one bucket per zone, use \
          `az1=s3://bucket1/prefix,az2=s3://bucket2/prefix`, in the same order on all brokers and with new buckets \
          added last. A broker reads from all of them. It writes to the bucket of its `broker.rack`, and for \
-         `remote.wal.ack=object` to that of the next zone. If the store \
-         requires it, add `&checksum=crc32c` to have each upload verified (0.1 ms of CPU time per MiB) or \
+         `remote.wal.ack=object` to that of the next zone. If the store requires it, add `&checksum=crc32c` to have \
+         each upload verified (0.1 ms of CPU time per MiB) or \
          `&sign-payload=true` to sign request bodies (12 ms per MiB on CPUs without SHA instructions). `&sse=AES256` \
          or `&sse=aws:kms` requests [server-side encryption](security/encryption-at-rest.md).",
     ),

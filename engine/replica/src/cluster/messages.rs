@@ -69,7 +69,13 @@ pub enum ControlMessage {
     OpenWalEpoch { position: WalStreamPosition, wal_epoch: NewWalEpoch, reply: OneshotSender<ErrorCode> },
     /// Requests permission to delete the objects numbered below `floor` from a sequenced WAL stream (R16). A new
     /// `stream_epoch` replaces the stream of the registration with `broker_epoch` (R31).
-    SetStreamFloor { broker_epoch: BrokerEpoch, stream_epoch: BrokerEpoch, floor: u64, reply: OneshotSender<ErrorCode> },
+    SetStreamFloor {
+        broker_epoch: BrokerEpoch,
+        /// Identifies the stream.
+        stream_epoch: BrokerEpoch,
+        floor: u64,
+        reply: OneshotSender<ErrorCode>,
+    },
     /// Forwards a client's request frame unchanged to the controller. Responds with the response frame once the
     /// shards see its change, or with `None` if the request failed or timed out.
     Forward { frame: Bytes, client: ForwardedClient, timeout: Duration, reply: OneshotSender<Option<Bytes>> },

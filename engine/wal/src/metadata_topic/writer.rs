@@ -4,7 +4,7 @@
 //! one, and when it finds that a slice is no longer part of any log. All integers are big-endian.
 //!
 //! ```text
-//! key              kind u8 (0: created, 1: slices deleted) · bucket u8 · broker epoch i64 · sequence u64
+//! key              kind u8 (0: created, 1: slices deleted) · bucket u8 · stream epoch i64 · sequence u64
 //! value of kind 0  prelude and manifest of the object
 //! value of kind 1  count u32 · end position of each slice in the object, u32 each (count 0: the whole object)
 //! ```

@@ -1,8 +1,8 @@
 //! Keeps the sequenced stream in the best bucket that works, if the cluster has a bucket per zone (R31).
 //!
-//! The best bucket is that of the next zone, and the broker's own is the last resort. A stream cannot change buckets, so
-//! the broker replaces it: it commits a new stream epoch, abandons the uploads in flight, and starts again at object 0.
-//! The leaders learn of this from the metadata, and upload what they have not acknowledged again.
+//! The best bucket is that of the next zone, and the broker's own is the last resort. A stream cannot change buckets,
+//! so the broker replaces it: it commits a new stream epoch, abandons the uploads in flight, and starts again at object
+//! 0. The leaders learn of this from the metadata, and upload what they have not acknowledged again.
 //!
 //! The task sends no requests to find out which buckets work. It reads the results of their checkers.
 
@@ -35,7 +35,7 @@ const FAILBACK_DELAY_MAX: Duration = Duration::from_mins(10);
 /// The interval at which the task reads the results of the checkers, and repeats a request to the controller.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The interval at which a starting broker looks whether the ownership of a bucket has been verified.
+/// The interval at which a starting broker checks whether the ownership of a bucket has been verified.
 const OWNERSHIP_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The delay after none of the candidates was writable.

@@ -11,6 +11,8 @@
 //!   controller has committed. A broker that seals the stream can therefore always find its end.
 //! - The objects of a closed stream that no checkpoint covers are deleted only when none of them is needed. Above the
 //!   last checkpoint, a restore or a late seal takes the first missing object for the end of the stream.
+//! - A stream that a WAL epoch names keeps a checkpoint or all of its objects. Recovery can therefore tell a collected
+//!   stream from a bucket that has come back empty.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -281,7 +283,9 @@ impl SequencedGc {
         let now_ms = modified_ms(&*bucket.gc_store, space).await?;
         let newest = objects.iter().map(|object| object.modified_ms).max();
         let age_ms = now_ms.zip(newest).map_or(0, |(now_ms, newest)| now_ms.saturating_sub(newest));
-        if age_ms > i64::try_from(SEAL_RETENTION.as_millis()).expect("the retention is one day") {
+        if age_ms > i64::try_from(SEAL_RETENTION.as_millis()).expect("the retention is one day")
+            && !self.is_stream_referenced(*id).await
+        {
             bucket.gc_store.delete(objects.iter().map(|object| object.key.clone()).collect()).await?;
         }
         Ok(0)
@@ -294,7 +298,7 @@ impl SequencedGc {
         let (covers, _) = stream.latest_checkpoint().await?;
         let (covered, uncovered) = deletable.split_at(deletable.partition_point(|number| *number < covers));
         self.delete_objects(stream, covered).await?;
-        if uncovered.is_empty() {
+        if uncovered.is_empty() || (covers == 0 && self.is_stream_referenced(stream.id).await) {
             return Ok(covered.len());
         }
         let rest = stream.list(last + 1..u64::MAX).await?;
@@ -363,6 +367,12 @@ impl SequencedGc {
             self.gc.report_deleted(&stream.bucket, chunk.iter().map(|number| (stream.id, SEQUENCED_BASE + number)));
         }
         Ok(())
+    }
+
+    /// Returns whether a WAL epoch may name the stream.
+    async fn is_stream_referenced(&self, stream: StreamId) -> bool {
+        let request = |reply| RemoteWalMessage::IsStreamReferenced { stream, reply };
+        self.context.shards[0].request(request).await != Some(false)
     }
 
     /// Returns whether no broker will write to the stream, or depend on sealing it, any more.
@@ -473,6 +483,7 @@ mod tests {
                             let _ = reply.send(is_free(slices.stream));
                         }
                         RemoteWalMessage::IsStreamSuperseded { reply, .. } => drop(reply.send(true)),
+                        RemoteWalMessage::IsStreamReferenced { reply, .. } => drop(reply.send(false)),
                         RemoteWalMessage::LogStates { reply } => drop(reply.send(CheckpointLogStates::new())),
                         _ => {}
                     }

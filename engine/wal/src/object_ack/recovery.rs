@@ -122,7 +122,7 @@ pub(crate) fn start(wal: Rc<RemoteWal>, partition: Rc<Partition>, record: Box<Pa
         while opener.is_still_opening() {
             if let Err(error) = opener.open().await {
                 if matches!(&error, WalRecoveryError::Scan(error) if error.is_data_loss()) {
-                    wal.metrics.lost_objects.with(&labels).set(1);
+                    wal.metrics.recovery_blocked.with(&labels).set(1);
                 }
                 let error = error.to_string();
                 if error != last_logged && opener.is_still_opening() {
@@ -135,7 +135,7 @@ pub(crate) fn start(wal: Rc<RemoteWal>, partition: Rc<Partition>, record: Box<Pa
                 let _ = opener.while_opening(sleep(backoff.next_delay())).await;
             }
         }
-        wal.metrics.lost_objects.remove(&labels);
+        wal.metrics.recovery_blocked.remove(&labels);
         state.recovered_epoch.set(None);
         partition.end_recovery();
         wal.replicas.request_reconcile(partition.key());
@@ -266,9 +266,10 @@ impl EpochOpener<'_> {
 
     /// Returns the latest leader epoch whose leader is known to have had every record of this log.
     ///
-    /// That is the epoch of the last record, unless this leadership began with a transfer, which verified the log (R15).
-    /// The difference matters if the WAL epochs since that record are in a bucket that has failed (R31).
+    /// That is the epoch of the last record, unless this leadership began with a transfer, which verified the log
+    /// (R15). The difference matters if the WAL epochs since that record are in a bucket that has failed (R31).
     fn matched_epoch(&self) -> Option<LeaderEpoch> {
+        // A restore also sets the end of a WAL epoch, but verifies no log.
         let incarnation = self.wal.replicas.with_image(|image| image.incarnation);
         let transferred = self.record.wal_epochs.last().filter(|last| {
             last.end.is_some()

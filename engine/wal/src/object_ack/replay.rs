@@ -261,9 +261,12 @@ impl WalReplayer {
             handle_missing(policy, MissingData::Object(stream.object_key(number)))?;
         }
         let mut pending: BTreeSet<TopicIdPartition> = replays.keys().copied().collect();
+        // A stream that was collected while a WAL epoch names it has a checkpoint (R22). Without one, the bucket may
+        // have come back empty, and every replica would delete the records if they counted as collected.
         let is_start_deleted = sealed_at.is_none()
             && recent.first().is_none_or(|first| first.number > covers)
-            && stream.shows_collection_below(covers).await?;
+            && covers > 0
+            && stream.has_nothing_below(covers).await?;
         let mut objects = stream.read_heads(recent, replays, &mut pending, policy).await?;
         if is_start_deleted {
             // The stream has ended, and garbage collection has gone beyond its last checkpoint.
@@ -442,14 +445,6 @@ impl StreamLocation {
                 return Ok(entries);
             }
         }
-    }
-
-    /// Returns whether garbage collection explains that the objects up to the checkpoint that `covers` them are gone.
-    ///
-    /// A stream that has left no checkpoint, object or seal may as well be in a bucket that has come back empty. Its
-    /// records must then count as missing, or every replica would delete them.
-    async fn shows_collection_below(&self, covers: u64) -> Result<bool, WalReadError> {
-        if covers > 0 { self.has_nothing_below(covers).await } else { Ok(!self.list_page(0).await?.0.is_empty()) }
     }
 
     /// Returns whether the stream has no objects below `number`. Garbage collection deletes only from the start of a

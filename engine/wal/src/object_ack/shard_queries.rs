@@ -59,14 +59,21 @@ pub(crate) fn referenced_incarnations(replicas: &ReplicaManager) -> BTreeSet<Uui
     })
 }
 
-/// Returns whether the writer of `stream` is fenced, is gone or has replaced it, and every WAL epoch in the stream has a
-/// successor.
+/// Returns whether the writer of `stream` is fenced, is gone or has replaced it, and every WAL epoch in the stream
+/// has a successor.
 pub(crate) fn is_stream_superseded(replicas: &ReplicaManager, stream: StreamId) -> bool {
     let ends_in_stream = |epochs: &[WalEpoch]| epochs.last().is_some_and(|epoch| is_in_stream(epoch, stream));
     replicas.with_image(|image| {
         let is_replaced = image.stream_epoch(stream.broker) != Some(stream.stream_epoch);
         (is_replaced || image.brokers[&stream.broker].is_fenced())
             && !image.partitions().any(|(_, record)| ends_in_stream(&record.wal_epochs))
+    })
+}
+
+/// Returns whether any partition has a WAL epoch in `stream`.
+pub(crate) fn is_stream_referenced(replicas: &ReplicaManager, stream: StreamId) -> bool {
+    replicas.with_image(|image| {
+        image.partitions().any(|(_, record)| record.wal_epochs.iter().any(|epoch| is_in_stream(epoch, stream)))
     })
 }
 

@@ -10,7 +10,8 @@ use clap::builder::PossibleValuesParser;
 use sakia_admin::format;
 use sakia_config::{ConfigValues, WalConfig};
 use sakia_remote::cost::model::{
-    BrokerMachine, Clients, KIP_MACHINE, KIP_PRICES, KIP_TRAFFIC, LineItem, ObjectCut, Workload, estimate,
+    BrokerMachine, Clients, KIP_MACHINE, KIP_PRICES, KIP_TRAFFIC, LineItem, ObjectCut, OneReplicaSaving, Workload,
+    estimate,
 };
 use sakia_remote::cost::{Prices, price_list};
 use sakia_remote::url::{StorageUrl, UrlError, zones};
@@ -209,6 +210,7 @@ pub(super) fn run(args: &ModelArgs) -> Result<(), CliError> {
     let mut break_even = None;
     let mut client_costs = Vec::new();
     let mut remedies = Vec::new();
+    let mut one_replica = None;
     let mut values = None;
     let (traffic, machine, prices) = if args.kip {
         (KIP_TRAFFIC, KIP_MACHINE, KIP_PRICES)
@@ -223,6 +225,7 @@ pub(super) fn run(args: &ModelArgs) -> Result<(), CliError> {
         remedies = client_remedies(clients, &workload, &wal.prices);
         let MachineArgs { disk_hours, instance_hour, disk_gib_month } = args.machine;
         let machine = BrokerMachine { instance_hour, disk_gib_month, disk_hours_direct: disk_hours, disk_hours };
+        one_replica = Some(OneReplicaSaving::of(&workload, clients, &settings, &machine, &wal.prices));
         (workload.traffic(&settings, &wal.prices), machine, wal.prices)
     };
     let mut costs = estimate(&traffic, &machine, &prices);
@@ -237,6 +240,7 @@ pub(super) fn run(args: &ModelArgs) -> Result<(), CliError> {
         "dollars_per_month": costs.lines.iter().map(line).collect::<Value>(),
         "total": line(&total),
         "remedies": remedies,
+        "one_replica_saving": one_replica.map(|saving| json!({ "traffic": saving.traffic, "disks": saving.disks })),
         "saving_percent": costs.saving_percent(),
         "break_even_mib_per_second": break_even.map(|rate| rate / MIB),
         "object_mib": traffic.object_size / MIB,
@@ -260,7 +264,8 @@ pub(super) fn run(args: &ModelArgs) -> Result<(), CliError> {
         };
         let switches = values.and_then(|values| describe_switches(&values, verdict == "saves"));
         let switches = switches.map(|text| text + "\n").unwrap_or_default();
-        let remedies: String = remedies.iter().map(|remedy| format::wrap("  - ", remedy)).collect();
+        let one_replica = one_replica.map(describe_one_replica);
+        let remedies: String = remedies.iter().chain(&one_replica).map(|remedy| format::wrap("  - ", remedy)).collect();
         format!(
             "{}{remedies}\nThe remote WAL {verdict} {} per month ({:.1}% of the total).{break_even}\n{switches}\
              The broker uploads {:.1} objects of {} per second; {cut_description}.\n\
@@ -295,6 +300,16 @@ fn client_remedies(clients: Clients, workload: &Workload, prices: &Prices) -> Ve
         }
     }
     remedies
+}
+
+fn describe_one_replica(OneReplicaSaving { traffic, disks }: OneReplicaSaving) -> String {
+    let effect = if traffic < 0.0 { "more, because consumers must cross zones" } else { "less" };
+    format!(
+        "With one replica and remote.wal.ack=object, the remote WAL's total is {} {effect}. That also saves the \
+         followers' disks, which cost {} and are not in the table.",
+        format::dollars(traffic.abs()),
+        format::dollars(disks),
+    )
 }
 
 /// Returns the identifier and the explanation of a rule.

@@ -56,7 +56,9 @@ def test_writes_resume_without_a_zone_and_nothing_is_lost(sandbox, has_zonal_buc
     with cluster.network.cut_off(zone):
         started = time.monotonic()
         others = [node for node in cluster.brokers if cluster.zone(node) != zone]
-        outages = {ack: wait_for_writes(cluster, [f"probe-{ack}"], PARTITIONS, others) - started for ack in available_acks}
+        outages = {
+            ack: wait_for_writes(cluster, [f"probe-{ack}"], PARTITIONS, others) - started for ack in available_acks
+        }
         print(f"writes resumed after {outages} s")
         for producer in producers:
             if producer.topic.removeprefix("outside-") in available_acks:

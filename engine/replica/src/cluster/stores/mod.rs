@@ -160,7 +160,7 @@ impl StoreMonitor {
         }
     }
 
-    /// Returns whether a zone can take both `bucket` and the disk of a broker in `rack` with it, or leave no other bucket.
+    /// Returns whether `bucket` may be in the zone of a broker in `rack`, or is the only bucket and in one zone.
     fn may_share_zone(&self, bucket: &MonitoredStore, rack: Option<&str>) -> bool {
         let Some(zone) = bucket.zone.as_deref() else {
             return StorageUrl::parse(bucket.handle.url()).is_ok_and(|url| url.is_zonal());
