@@ -53,8 +53,8 @@ pub struct WalConfig {
     pub allow_zonal: bool,
     /// Whether topics may use `remote.wal.ack=object` without tiered storage.
     pub allow_untiered: bool,
-    /// `remote.wal.object.move.after.ms`, or `None` if offline partitions are never reassigned.
-    pub offline_reassignment_delay: Option<Duration>,
+    /// `remote.wal.object.move.after.ms`, or `None` if no partition gets a stand-in.
+    pub move_after: Option<Duration>,
     pub put_limit: PutRateLimitConfig,
     /// The prices of the WAL's object store and of cross-zone traffic.
     pub prices: Prices,

@@ -52,7 +52,7 @@ pub enum Command {
     OpenWalEpoch(OpenWalEpoch),
     SetStreamFloor(SetStreamFloor),
     SwitchAckMode(SwitchAckMode),
-    ReassignOfflinePartitions(ReassignOfflinePartitions),
+    TakeOverPartitions(TakeOverPartitions),
     ClaimStore(ClaimStore),
     SetImpairments(SetImpairments),
     ReplaceImpairedLeaders(ReplaceImpairedLeaders),
@@ -428,22 +428,22 @@ pub struct PartitionReassignment {
     pub replicas: Option<Vec<BrokerId>>,
 }
 
-/// Reassigns object-acknowledged partitions that have no live replica (R21).
+/// Has other brokers take over object-acknowledged partitions that have no live replica (R32).
 ///
-/// The new leader recovers the log from the object store. Each reassignment is accepted or rejected independently.
+/// The new leader recovers the log from the object store. Each takeover is accepted or rejected independently.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ReassignOfflinePartitions {
-    pub partitions: Vec<OfflineReassignment>,
+pub struct TakeOverPartitions {
+    pub partitions: Vec<Takeover>,
 }
 
-/// The new replica assignment of one offline partition.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct OfflineReassignment {
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Takeover {
     pub key: TopicIdPartition,
-    /// The partition epoch on which the reassignment is based.
+    /// The partition epoch on which the decision is based.
     pub partition_epoch: PartitionEpoch,
-    /// The new replicas. The first one becomes the leader.
-    pub replicas: Vec<BrokerId>,
+    pub broker: BrokerId,
+    /// Whether the broker, which must be the stand-in, replaces an assigned replica. Otherwise it becomes the stand-in.
+    pub is_permanent: bool,
 }
 
 /// Records that some of a broker's replicas are offline or have lost their logs (R3, R6).
@@ -571,8 +571,8 @@ binary_struct!(AckModeSwitch { key, leader_epoch, partition_epoch, to, log_start
 binary_struct!(SwitchAckMode { broker, broker_epoch, switches });
 binary_struct!(PartitionReassignment { key, replicas });
 binary_struct!(ReassignPartitions { allow_replication_factor_change, partitions });
-binary_struct!(OfflineReassignment { key, partition_epoch, replicas });
-binary_struct!(ReassignOfflinePartitions { partitions });
+binary_struct!(Takeover { key, partition_epoch, broker, is_permanent });
+binary_struct!(TakeOverPartitions { partitions });
 binary_struct!(FailedReplica { key, partition_epoch, failure });
 binary_struct!(FailReplicas { broker, broker_epoch, replicas });
 binary_struct!(SetStreamFloor { broker, broker_epoch, stream_epoch, floor });
@@ -602,7 +602,7 @@ binary_kinds!(Command {
     OpenWalEpoch = 17,
     SetStreamFloor = 18,
     SwitchAckMode = 19,
-    ReassignOfflinePartitions = 20,
+    TakeOverPartitions = 20,
     FailReplicas = 21,
     UpdateFeatures = 22,
     ReassignPartitions = 23,

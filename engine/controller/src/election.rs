@@ -19,7 +19,7 @@ use sakia_metadata::impairment::Handicap;
 use sakia_metadata::leader_ranking::LeaderRanking;
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, MetadataIndex, Offset, Uuid};
 
-use crate::apply::reassignments;
+use crate::apply::{reassignments, takeovers};
 
 /// A view of the brokers that includes the change made by the entry being applied.
 #[derive(Clone)]
@@ -135,8 +135,15 @@ pub(crate) enum PartitionTrigger {
         isr: Vec<IsrMember>,
         recovery: LeaderRecovery,
     },
-    /// Leadership moves to this broker, which the caller has verified to be an active ISR member.
+    /// Leadership moves to this broker, which the caller has verified to be an active ISR member. The leader epoch
+    /// ends even if that is the leader itself.
     TransferLeader {
+        to: BrokerId,
+        /// Whether the leader vouches that `to` needs no other replica's log (R33).
+        may_remove_followers: bool,
+    },
+    /// This active broker becomes the leader and the only ISR member, and recovers the log from the remote WAL (R32).
+    TakeOver {
         to: BrokerId,
     },
     /// The log entry at `index` requests these replicas, which have already been validated.
@@ -160,6 +167,7 @@ pub(crate) fn next_partition_state(
     let mut lost_log = None;
     // Even an unchanged ISR bumps the partition epoch, to invalidate the leader's earlier proposals (R11).
     let is_isr_proposal = matches!(trigger, PartitionTrigger::AlterIsr { .. });
+    let may_remove_followers = matches!(trigger, PartitionTrigger::TransferLeader { may_remove_followers: true, .. });
     match trigger {
         PartitionTrigger::BrokersChanged { without } => {
             after.isr.retain(|member| Some(member.broker) != without);
@@ -206,7 +214,12 @@ pub(crate) fn next_partition_state(
             after.isr = isr;
             after.recovery = recovery;
         }
-        PartitionTrigger::TransferLeader { to } => target = Some(to),
+        PartitionTrigger::TransferLeader { to, .. } => target = Some(to),
+        PartitionTrigger::TakeOver { to } => {
+            takeovers::add_stand_in(&mut after, to);
+            after.isr = brokers.candidate(to).into_iter().collect();
+            target = Some(to);
+        }
         PartitionTrigger::Reassign { target, index } => reassignments::set_target(&mut after, target, index),
         PartitionTrigger::ConfigChanged => {}
     }
@@ -217,18 +230,18 @@ pub(crate) fn next_partition_state(
     elect(before, &mut after, target, last_known, brokers, rules);
     after.last_known_leader = if after.leader.is_none() { last_known } else { None };
     update_restart_state(&mut after, lost_log, rules);
-    let keeps_leader_epoch = after.leader == before.leader && before.unsealed_wal_epoch().is_some();
-    reassignments::complete_if_ready(&mut after, !keeps_leader_epoch);
-    if after == *before && !is_isr_proposal {
+    // In object mode, an ISR member may have no records at all, and the bucket may have lost some (R33).
+    let relies_on_bucket = after.wal_ack == WalAck::Object && !after.wal_epochs.is_empty();
+    reassignments::complete_if_ready(&mut after, may_remove_followers || !relies_on_bucket);
+    if after == *before && !is_isr_proposal && target.is_none() {
         return None;
     }
-    if after.leader != before.leader {
+    if after.leader != before.leader || target.is_some() {
         after.leader_epoch = before.leader_epoch.next();
     }
-    // A removed replica deletes its log, so its earlier fetches must not count if it is added again (R27). An open WAL
-    // epoch cannot outlast its leader epoch, so a removal that was not deferred keeps both.
+    // A removed replica deletes its log, so its earlier fetches must not count if it is added again (R27).
     let is_replica_removed = before.replicas.iter().any(|broker| !after.replicas.contains(broker));
-    if is_replica_removed && !keeps_leader_epoch {
+    if is_replica_removed {
         after.leader_epoch = before.leader_epoch.next();
     }
     after.partition_epoch = before.partition_epoch.next();

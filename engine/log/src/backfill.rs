@@ -1,7 +1,8 @@
 //! Backfill of records that precede the first local segment and exist only in the remote WAL.
 //!
 //! The caller announces the missing range with `begin_backfill`, resets the log to start after it, adds segments from
-//! newest to oldest with `prepend_segment`, and ends with `try_finish_backfill`.
+//! newest to oldest with `prepend_segment`, and ends with `try_finish_backfill`. The backfill of a tiered log ends
+//! where tiered storage has the rest.
 //!
 //! Segments are prepended atomically, so the local log never has a gap. If retention deletes the first segment, the
 //! missing records expire with it. A marker file preserves the log start offset in case no checkpoint does. Without it,
@@ -27,10 +28,10 @@ use crate::files::read_or_warn;
 use crate::index::SegmentIndex;
 use crate::retention::RetentionConfig;
 use crate::segment::{FileKind, Position, Segment, indexed};
-use crate::segments::{SegmentStore, write_index};
+use crate::segments::{SegmentStore, list_snapshots, write_index};
 use crate::tail::LogWriter;
 use crate::walk::walk;
-use crate::{LogError, ReplicaAppendError};
+use crate::{LogError, LogReset, ReplicaAppendError, snapshot};
 
 pub(super) const BACKFILL_FILE: &str = "older-in-bucket";
 
@@ -112,10 +113,18 @@ impl Backfill {
         Ok(())
     }
 
-    pub(crate) async fn try_finish(&self) -> Result<bool, LogError> {
+    pub(crate) async fn try_finish(&self, tiered: Option<&LogReset>) -> Result<bool, LogError> {
         let _maintenance = self.store.lock_for_maintenance().await?;
-        if self.is_needed() {
+        let first_base = self.store.segments().first_base();
+        if self.is_needed() && tiered.is_none_or(|tiered| tiered.at < first_base) {
             return Ok(false);
+        }
+        let oldest_snapshot = self.store.offline_on_error(list_snapshots(self.store.dir()).await)?.first().copied();
+        if let Some(LogReset { at, producers: Some(producers), .. }) = tiered
+            && oldest_snapshot.is_some_and(|oldest| (first_base..oldest).contains(at))
+        {
+            // The snapshots and transaction indexes of the backfilled segments are built from this one.
+            self.store.replace_file(&self.store.path(FileKind::Snapshot, *at), snapshot::encode(producers)).await?;
         }
         self.store.remove_file(&self.store.dir().join(BACKFILL_FILE)).await?;
         self.store.sync_dir().await?;

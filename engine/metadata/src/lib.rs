@@ -19,6 +19,7 @@ pub mod restore;
 pub mod scram;
 pub mod store_capability;
 pub mod store_claim;
+mod takeover;
 
 pub use event::Event;
 pub use image::Image;

@@ -34,8 +34,8 @@ impl PartitionImage {
 
     /// Returns whether a reassignment is in progress whose target replicas are sufficiently in sync to complete it.
     ///
-    /// As in Kafka, the ISR must contain every new replica and at least one target replica. If there are fewer new
-    /// replicas than removed ones, it must contain every target replica. A return to the original replicas is a
+    /// As in Kafka, the ISR must contain every new replica and at least one target replica. If the replication
+    /// factor decreases, it must contain every target replica. A return to the original replicas is a
     /// cancellation, which requires only that no acknowledged record is lost.
     pub fn is_reassignment_caught_up(&self) -> bool {
         let Some(reassignment) = &self.reassignment else { return false };
@@ -44,7 +44,7 @@ impl PartitionImage {
         if reassignment.adding.is_empty() && target.len() == reassignment.original.len() {
             return self.can_revert_reassignment();
         }
-        let shrinks = reassignment.adding.len() < reassignment.removing.len();
+        let shrinks = target.len() < reassignment.original.len();
         let required = if shrinks { target } else { &reassignment.adding };
         target.iter().any(in_isr) && required.iter().all(in_isr)
     }

@@ -11,9 +11,12 @@
 //! A leader transfers the partition to itself when its WAL epoch must end, because a follower is being removed (R27) or
 //! because its broker has replaced the stream (R31).
 //!
-//! A leader that cannot reach its bucket commits nothing with `remote.wal.ack=object`. It therefore waits only until the
-//! successor has its whole log, and ends its WAL epoch after the last uploaded record. The high watermark stays there
-//! until the outcome is known, even if more uploads complete. The successor uploads the remaining records.
+//! In a *takeover*, the successor is outside the ISR and recovers the log from the remote WAL (R32). The leader waits
+//! until its whole log is uploaded and a WAL checkpoint has its state.
+//!
+//! A leader that cannot reach its bucket commits nothing with `remote.wal.ack=object`. It therefore waits only until
+//! the successor has its whole log, and ends its WAL epoch after the last uploaded record. The high watermark stays
+//! there until the outcome is known, even if more uploads complete. The successor uploads the remaining records.
 
 use std::time::Duration;
 
@@ -48,14 +51,28 @@ pub(super) struct TransferState {
     since: Duration,
     /// Whether the transfer proceeds without the uploads that are outstanding.
     skips_uploads: bool,
+    /// `None` unless the transfer is a takeover.
+    checkpoint: Option<CheckpointStage>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum CheckpointStage {
+    Needed,
+    Requested,
+    Finished,
+}
+
+impl TransferState {
+    fn new(to: BrokerId, stage: TransferStage, since: Duration) -> Self {
+        Self { to, stage, since, skips_uploads: false, checkpoint: None }
+    }
 }
 
 impl LeaderState {
     /// Starts a transfer to `to`, unless one is already in progress.
     pub fn request_transfer(&mut self, to: BrokerId, now: Duration) {
         if self.transfer.is_none() {
-            self.transfer =
-                Some(TransferState { to, stage: TransferStage::Requested, since: now, skips_uploads: false });
+            self.transfer = Some(TransferState::new(to, TransferStage::Requested, now));
         }
     }
 
@@ -68,13 +85,64 @@ impl LeaderState {
         if let Some(to) = successor
             && !self.is_draining()
         {
-            self.transfer =
-                Some(TransferState { to, stage: TransferStage::Draining, since: now, skips_uploads: false });
+            self.transfer = Some(TransferState::new(to, TransferStage::Draining, now));
         }
     }
 
-    /// Lets the transfer in progress complete without the outstanding uploads, because they may never succeed.
+    /// Stops appends immediately and starts a takeover by `to`. Returns `false` if appends are already stopped for
+    /// another transfer, or if `to` may not take over.
+    pub fn start_takeover(&mut self, to: BrokerId, now: Duration) -> bool {
+        let may_start = !self.is_draining() && self.may_take_over(to);
+        if may_start {
+            let checkpoint = Some(CheckpointStage::Needed);
+            self.transfer = Some(TransferState { checkpoint, ..TransferState::new(to, TransferStage::Draining, now) });
+        }
+        may_start
+    }
+
+    /// A transfer to an ISR member tells the successor that its log has been verified, so a takeover must not name one.
+    fn may_take_over(&self, broker: BrokerId) -> bool {
+        !self.ack_rule().waits_for_replicas() && !self.isr().contains(&broker)
+    }
+
+    /// Returns whether a takeover needs a WAL checkpoint that has not been requested yet. The caller must request it,
+    /// and call [`Self::on_checkpoint_finished`] when it has been written or has failed.
+    pub fn take_checkpoint_request(&mut self) -> bool {
+        self.advance_checkpoint(CheckpointStage::Needed, CheckpointStage::Requested)
+    }
+
+    pub fn on_checkpoint_finished(&mut self) {
+        self.advance_checkpoint(CheckpointStage::Requested, CheckpointStage::Finished);
+    }
+
+    fn advance_checkpoint(&mut self, from: CheckpointStage, to: CheckpointStage) -> bool {
+        let Some(transfer) = self.transfer.as_mut().filter(|transfer| transfer.checkpoint == Some(from)) else {
+            return false;
+        };
+        transfer.checkpoint = Some(to);
+        true
+    }
+
+    /// Ends a takeover that has not been proposed yet, so that appends resume.
+    pub fn abort_takeover(&mut self) {
+        self.transfer.take_if(|transfer| transfer.checkpoint.is_some() && transfer.stage != TransferStage::Proposed);
+    }
+
+    /// Returns the successor if a takeover is in progress.
+    pub fn takeover_successor(&self) -> Option<BrokerId> {
+        self.transfer.filter(|transfer| transfer.checkpoint.is_some()).map(|transfer| transfer.to)
+    }
+
+    /// Returns whether a transfer is in progress that the controller would not replace with an equivalent election if
+    /// this broker stopped now. That is a takeover, or a transfer after which this broker uploads records again.
+    pub fn must_finish_transfer(&self) -> bool {
+        self.takeover_successor().is_some() || self.transfer.is_some_and(|transfer| transfer.to == self.me)
+    }
+
+    /// Lets the transfer in progress complete without the outstanding uploads, because they may never succeed. A
+    /// takeover is aborted instead, because its successor has no other source for those records.
     pub fn skip_uploads_in_transfer(&mut self) {
+        self.abort_takeover();
         if let Some(transfer) = &mut self.transfer {
             transfer.skips_uploads = true;
         }
@@ -99,12 +167,15 @@ impl LeaderState {
     pub fn poll_transfer(&mut self, log_end_offset: Offset, now: Duration) -> Option<IsrProposal> {
         let transfer = self.transfer?;
         let waited = now.saturating_sub(transfer.since);
+        let is_takeover = transfer.checkpoint.is_some();
+        let is_eligible =
+            if is_takeover { self.may_take_over(transfer.to) } else { self.is_eligible_successor(transfer.to) };
         match transfer.stage {
             TransferStage::Requested if self.is_ready_for_transfer(transfer.to, now) => {
                 self.transfer = Some(TransferState { stage: TransferStage::Draining, since: now, ..transfer });
             }
             TransferStage::Requested if waited < TRANSFER_CATCH_UP_TIMEOUT => return None,
-            TransferStage::Draining if waited < TRANSFER_DRAIN_TIMEOUT && self.is_eligible_successor(transfer.to) => {}
+            TransferStage::Draining if waited < TRANSFER_DRAIN_TIMEOUT && is_eligible => {}
             // The transfer is aborted and this broker remains the leader. The controller may request it again.
             TransferStage::Requested | TransferStage::Draining => {
                 self.transfer = None;
@@ -119,7 +190,11 @@ impl LeaderState {
         // In object ack mode, the successor may be behind the high watermark.
         let has_all =
             || self.progress(transfer.to).and_then(FollowerProgress::end).is_some_and(|end| end >= log_end_offset);
-        let is_committed = self.high_watermark() >= end && (transfer.to == self.me || has_all());
+        let is_successor_ready = match transfer.checkpoint {
+            Some(stage) => stage == CheckpointStage::Finished,
+            None => transfer.to == self.me || has_all(),
+        };
+        let is_committed = self.high_watermark() >= end && is_successor_ready;
         if !is_committed || self.is_isr_pending() {
             return None;
         }

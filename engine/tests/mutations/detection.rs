@@ -36,6 +36,7 @@ use crate::recovery;
 use crate::restore;
 use crate::scenario::{self, Scenario};
 use crate::scenario_builder::ScenarioBuilder;
+use crate::takeovers;
 use crate::targeted_scenarios;
 use crate::txn_scenarios;
 use crate::zone_loss;
@@ -407,6 +408,28 @@ mutation_tests! {
     detects_leader_that_stays_in_replaced_stream:
         StayInReplacedStream within 20 seeds of Targeted(zone_loss::zone_loss_under_load),
         expected_failures [PRODUCERS_STALLED];
+
+    detects_tiering_during_backfill:
+        TierDuringBackfill within 1 seeds of Test(takeovers::slow::nothing_is_tiered_before_the_backfill_has_finished),
+        expected_failures ["is stuck at offset"];
+
+    detects_follower_of_backfilling_leader:
+        FollowBackfillingLeader within 1 seeds of Test(fill::move_waits_for_the_backfill_of_its_leader),
+        expected_failures ["the new replica is missing the oldest records"];
+
+    detects_ignored_markers_during_backfill:
+        IgnoreLaterMarkers within 1 seeds of
+            Test(read_committed::consumer_reads_only_committed_records_during_a_backfill),
+        expected_failures ["from offset"];
+
+    detects_unverified_log_after_takeover:
+        TrustLogAfterTakeover within 1 seeds of Test(takeovers::slow::successor_outside_the_isr_verifies_its_log),
+        expected_failures [TWO_VALUES, COMMITTED_AS];
+
+    detects_replica_removed_at_takeover:
+        RemoveReplicaAtTakeover within 1 seeds of
+            Test(takeovers::slow::move_keeps_the_old_replica_while_the_bucket_is_missing_its_records),
+        expected_failures ["the only copy was deleted"];
 
     detects_cleaning_past_stable_offset:
         CleanPastStableOffset within 20 seeds of Targeted(compaction_scenarios::transactions),

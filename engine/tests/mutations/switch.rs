@@ -122,6 +122,16 @@ pub enum Mutation {
     EndWalEpochAboveUploads,
     /// R31: A leader does not notice that the stream of its WAL epoch was replaced.
     StayInReplacedStream,
+    /// R21: A leader copies segments to tiered storage before its backfill has finished.
+    TierDuringBackfill,
+    /// R21: A leader that is backfilling lets a new replica start at its first local segment.
+    FollowBackfillingLeader,
+    /// R21: A transaction whose marker is beyond the fetched records counts as committed during a backfill.
+    IgnoreLaterMarkers,
+    /// R32: The successor of a takeover assumes that its log matches that of the previous leader.
+    TrustLogAfterTakeover,
+    /// R33: A takeover completes a reassignment.
+    RemoveReplicaAtTakeover,
     /// I12: The cleaner passes the last stable offset, so records of open transactions supersede others.
     CleanPastStableOffset,
     /// I12: Records of aborted transactions enter the key map.

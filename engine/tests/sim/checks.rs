@@ -294,9 +294,9 @@ pub fn assigned<'a>(cluster: &'a Cluster, tp: &TopicPartition) -> Vec<&'a Node> 
 /// Waits until the logs of all assigned replicas end at the high watermark, and returns them. Panics on timeout, for
 /// example if a log is missing.
 fn wait_for_replicas(cluster: &Cluster, tp: &TopicPartition) -> Vec<(i32, ReplicaLog)> {
-    let assigned = assigned(cluster, tp);
+    // A leader that has taken over may be about to remove a replica.
     let read = || -> Option<Vec<(i32, ReplicaLog)>> {
-        assigned.iter().map(|node| Some((node.id, read_replica_log(node, tp)?))).collect()
+        assigned(cluster, tp).iter().map(|node| Some((node.id, read_replica_log(node, tp)?))).collect()
     };
     let mut end = 0;
     for _ in 0..100 {

@@ -278,7 +278,7 @@ fn follower_that_skips_a_deleted_marker_does_not_keep_the_transaction_open() {
     checks::wait_full_isr(&cluster, std::slice::from_ref(&tp));
     cluster.crash_broker(1 - follower, Crash::Kill);
     assert_eq!(start(&cluster, &tp).0, end - 10);
-    let kafka = KafkaClient::new("reading", &cluster.hosts());
+    let kafka = KafkaClient::new("reading", &cluster.hosts()[follower..=follower]);
     let reading = async move { kafka.offset_with_isolation("orders", 0, LATEST, IsolationLevel::ReadCommitted).await };
     let last_stable = cluster.world.block_on(&cluster.client_machine, MINUTE, reading).expect("request timed out");
     assert_eq!(last_stable.ok(), Some(end));

@@ -244,7 +244,10 @@ fn time_and_bytes_of_a_move_with_object_acks_do_not_grow_with_the_log() {
             copied
         });
         for copied in [small, large] {
-            copied.assert_from_buckets();
+            // A sole replica is taken over instead of being copied.
+            if from.len() > 1 {
+                copied.assert_from_buckets();
+            }
             assert!(copied.from_buckets < 600_000 && copied.elapsed < 3 * SECOND, "{small:?} and {large:?}");
         }
         assert!(large.elapsed < small.elapsed + SECOND, "{small:?} and {large:?}");
@@ -287,11 +290,17 @@ pub fn replica_that_starts_at_the_end_of_tiered_storage_can_lead() {
         fixture.write(1800);
         fixture.world.run_for(4 * SECOND);
         let offsets = |fixture: &Fixture| [EARLIEST, 0, LATEST_TIERED, LATEST].map(|query| fixture.tier.offset(query));
-        let before = offsets(&fixture);
+        let mut before = offsets(&fixture);
+        let untiered = before[2] + 1;
         fixture.move_to(&[3]);
+        if mode.1 == "object" {
+            // The backfill continues after the move. Its segments are closed, so they are tiered at once.
+            fixture.world.run_for(3 * SECOND);
+            before[2] = before[3] - 1;
+        }
         for _ in 0..2 {
             let after = (offsets(&fixture), fixture.tier.offset(EARLIEST_LOCAL));
-            assert_eq!(after, (before, before[2] + 1), "{mode:?}: the new leader has other offsets");
+            assert_eq!(after, (before, untiered), "{mode:?}: the new leader has other offsets");
             fixture.tier.read_all(FetchSource::Leader);
             fixture.tier.cluster.crash_broker(2, Crash::Kill);
             fixture.tier.cluster.start_broker(2);
@@ -383,7 +392,7 @@ pub fn unclean_leader_recovers_the_records_behind_fill_objects() {
 
 /// A leader that is still restoring its older records from the remote WAL must not let a replica start after them.
 #[test]
-fn move_waits_for_the_backfill_of_its_leader() {
+pub fn move_waits_for_the_backfill_of_its_leader() {
     let configs = [("remote.wal.object.move.after.ms", "2000"), ("remote.wal.retention.ms", "2000")];
     let topic_configs = [ACK_MODES[1], ("internal.segment.bytes", "50000")];
     let mut fixture = Fixture::new(12, 1, &[&[1]], &topic_configs, &configs);
@@ -394,10 +403,13 @@ fn move_waits_for_the_backfill_of_its_leader() {
     fixture.world.run_for(2 * SECOND);
     assert!(fixture.tier.offset(EARLIEST_LOCAL) > 100, "the backfill should be in progress");
     let leader = checks::leader_of(&fixture, &fixture.partitions[0]);
-    fixture.reassign(&fixture.partitions[0], &[fixture.brokers[3 - leader].id]);
+    let [kept, added] = [leader, 3 - leader].map(|number| fixture.brokers[number].id);
+    fixture.reassign(&fixture.partitions[0], &[added, kept]);
     fixture.world.run_for(2 * SECOND);
     fixture.bucket.change_faults(|faults| faults.extra_latency = Duration::ZERO);
     fixture.wait_for_moves();
-    assert_eq!([EARLIEST, EARLIEST_LOCAL].map(|query| fixture.tier.offset(query)), [0, 0]);
+    fixture.move_to(&[added]);
+    let starts = [EARLIEST, EARLIEST_LOCAL].map(|query| fixture.tier.offset(query));
+    assert_eq!(starts, [0, 0], "the new replica is missing the oldest records");
     fixture.finish();
 }

@@ -140,6 +140,7 @@ mod shards;
 mod smoke;
 mod store_ownership;
 mod stored_log;
+mod takeovers;
 mod targeted_scenarios;
 mod throttles;
 mod tier;

@@ -102,6 +102,12 @@ fn restore_objects(cluster: &Cluster, taken: Vec<(ObjectKey, Bytes)>) {
     cluster.world.block_on(&cluster.client_machine, MINUTE, putting).expect("task should complete immediately");
 }
 
+/// Deletes the checkpoints, so that a leader without a log has to read all objects before it serves.
+pub fn remove_checkpoints(cluster: &Cluster) {
+    let keys = cluster.bucket.keys();
+    keys.iter().filter(|key| key.as_str().contains("/checkpoint-")).for_each(|key| cluster.bucket.remove(key));
+}
+
 /// Flips a bit in a stored object.
 fn corrupt(cluster: &Cluster, key: ObjectKey, byte: usize) {
     let mut content = cluster.bucket.object(&key).expect("file or object should exist").to_vec();
@@ -157,6 +163,7 @@ fn assert_unclean_recovery_from_missing_object(seed: u64) {
     let (missing, key) = lose_object(&cluster);
     assert_eq!(elect_unclean(&cluster, &tp), ErrorCode::ElectionNotNeeded, "seed {seed}: the partition has a leader");
     wipe(&mut cluster, 0);
+    remove_checkpoints(&cluster);
     cluster.start_broker(0);
     let mut end = None;
     let messages = trace::capture_warnings(|| end = wait_for_high_watermark(&cluster, &tp, MINUTE));
@@ -201,6 +208,7 @@ fn assert_unclean_recovery_from_corrupt_object(byte: impl Fn(usize) -> usize) {
     let length = cluster.bucket.object(&key).expect("file or object should exist").len();
     corrupt(&cluster, key, byte(length));
     wipe(&mut cluster, 0);
+    remove_checkpoints(&cluster);
     cluster.start_broker(0);
     assert_eq!(
         wait_for_high_watermark(&cluster, &tp, MINUTE),
@@ -257,6 +265,7 @@ fn backfill_blocked_by_missing_object_completes_after_delete_records() {
         let after = write(&cluster, &tp, "w1", 100);
         let local = || checks::read_replica_log(&cluster.brokers[0], &tp).expect("replica should have a log").values;
         assert_eq!(local(), after, "seed {seed}: the backfill should be blocked");
+        assert_eq!(cluster.metric("sakia_wal_backfill_blocked", ""), 1, "seed {seed}");
         let kafka = KafkaClient::new("deleting", &cluster.hosts());
         let deleted = tp.clone();
         let deleting = async move { kafka.delete_records(&deleted, missing.end).await };
@@ -266,7 +275,7 @@ fn backfill_blocked_by_missing_object_completes_after_delete_records() {
         cluster.world.run_for(6 * MINUTE);
         let expected: BTreeMap<i64, Bytes> =
             before.into_iter().filter(|(at, _)| *at >= missing.end).chain(after).collect();
-        assert_eq!(local(), expected, "seed {seed}");
+        assert_eq!((local(), cluster.metric("sakia_wal_backfill_blocked", "")), (expected, 0), "seed {seed}");
     }
 }
 
@@ -372,6 +381,7 @@ fn replica_truncates_records_discarded_by_unclean_election() {
     let whole = 1 - checks::leader_of(&cluster, &tp);
     cluster.crash_broker(whole, Crash::Kill);
     wipe(&mut cluster, 1 - whole);
+    remove_checkpoints(&cluster);
     cluster.start_broker(1 - whole);
     assert_eq!(wait_for_high_watermark(&cluster, &tp, MINUTE), None);
     assert_eq!(elect_unclean(&cluster, &tp), ErrorCode::None);

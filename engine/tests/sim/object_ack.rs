@@ -536,8 +536,10 @@ fn both_ack_modes_share_upload_slots_without_starvation() {
             let writer = producer::run(kafka, history.clone(), writing, cluster.world.random());
             cluster.spawn_awaited(&history, writer);
         }
-        cluster.world.run_for(Duration::from_secs(3));
+        // The first checkpoint, which does not use a slot either, comes later.
+        cluster.world.run_for(ms(750));
         let most = concurrent_puts();
+        cluster.world.run_for(ms(2250));
         assert!(most.iter().all(|most| *most <= slots), "{most:?} concurrent PUTs exceed {slots} slots");
         let acknowledged = |tp: &TopicPartition| history.with(tp, |partition| partition.acknowledged);
         let [replicas, objects] = partitions.map(|partitions| partitions.iter().map(acknowledged).sum::<usize>());

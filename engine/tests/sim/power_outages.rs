@@ -52,9 +52,9 @@ impl Scenario {
         self
     }
 
-    /// Sets `flush.messages=1` wherever replicas acknowledge writes. That includes the topics of the coordinators, unless
-    /// the brokers sync them because a topic has object acknowledgement.
-    fn with_synced_replicas(mut self) -> Self {
+    /// Sets `flush.messages=1` wherever replicas acknowledge writes. That includes the topics of the coordinators,
+    /// unless the brokers sync them because a topic has object acknowledgement.
+    pub fn with_synced_replicas(mut self) -> Self {
         if self.internal_topics.is_empty() && (self.commits || self.group.is_some() || !self.transactions.is_empty()) {
             let topic = |name: &str| Topic { name: name.to_owned(), partitions: 2, replicas: 2, configs: Vec::new() };
             self.internal_topics = COORDINATOR_TOPICS.map(topic).into();
@@ -78,7 +78,7 @@ impl Scenario {
 }
 
 impl Topic {
-    fn set(&mut self, name: &'static str, value: &str) {
+    pub fn set(&mut self, name: &'static str, value: &str) {
         self.configs.retain(|(other, _)| *other != name);
         self.configs.push((name, value.to_owned()));
     }

@@ -301,8 +301,8 @@ fn replica_that_starts_after_the_tiered_segments_knows_their_transactions() {
 }
 
 #[test]
-fn consumer_waits_for_the_backfill_of_transactions() {
-    let configs = [("remote.wal.object.move.after.ms", "5000"), ("remote.wal.retention.ms", "2000")];
+pub fn consumer_reads_only_committed_records_during_a_backfill() {
+    let configs = [("remote.wal.retention.ms", "2000")];
     let mut fixture = Fixture::new(spec(3, &configs), 1, &[("remote.wal.ack", "object")]);
     let expected = fixture.write();
     fixture.cluster.world.run_for(15 * SECOND);
@@ -310,8 +310,15 @@ fn consumer_waits_for_the_backfill_of_transactions() {
     let lost = fixture.leader();
     fixture.cluster.crash_broker(lost, Crash::PowerLoss);
     assert_eq!(fixture.offset(LATEST), expected.last_stable, "the WAL checkpoint has the open transaction");
-    assert!(fixture.offset(EARLIEST_LOCAL) > expected.last_stable / 2, "the backfill should be in progress");
-    fixture.check(fixture.leader(), &expected);
+    // The backfill has time to restore a few segments, which have no transaction indexes yet.
+    let leader = fixture.leader();
+    while fixture.offset(EARLIEST_LOCAL) > expected.last_stable * 2 / 3 {
+        fixture.cluster.world.run_for(SECOND / 20);
+    }
+    crate::takeovers::pause_backfill(&fixture.cluster.brokers[leader]);
+    fixture.cluster.bucket.change_faults(|faults| faults.extra_latency = Duration::ZERO);
+    fixture.check(leader, &expected);
+    assert!(fixture.offset(EARLIEST_LOCAL) > 0, "the backfill should still be in progress");
 }
 
 #[test]

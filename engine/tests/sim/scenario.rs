@@ -25,6 +25,7 @@ use crate::membership::{self, QuorumChange};
 use crate::path_steps::PathStep;
 use crate::prefix_checker::PrefixChecker;
 use crate::producer::Workload;
+use crate::takeovers::Exit;
 use crate::txn_workload::{Application, TxnLoad, TxnPartitions};
 use crate::unresponsive_brokers::LastingFault;
 use crate::volumes::VolumeChange;
@@ -154,6 +155,8 @@ pub enum Step {
     ChangeQuorum(QuorumChange),
     /// Heals all faults, keeps the leader of this partition from working, and checks that writes resume meanwhile.
     InjectLasting(usize, LastingFault),
+    /// Ends the process of whichever broker leads this partition, and starts the others.
+    EndLeader(TopicPartition, Exit),
 }
 
 /// The complete description of a run.
@@ -260,6 +263,7 @@ pub fn run_and_keep_cluster(seed: u64, scenario: &Scenario, start_load: impl FnO
             Step::Reassign(tp, target) => run.start_reassignment(tp, target.clone()),
             Step::ChangeQuorum(change) => run.change_quorum(*change),
             Step::InjectLasting(number, fault) => run.inject_lasting(*number, *fault),
+            Step::EndLeader(tp, exit) => run.end_leader(tp, *exit),
             Step::ChangeVolume(number, change) => run.change_volume(*number, *change),
             Step::WriteOddTimestamps(topic) => odd_timestamps::start(&run, topic),
             Step::WaitFor(step, leader) => step.wait_for(&run, *leader),
@@ -391,6 +395,15 @@ impl Simulation {
         let topics = scenario.topics.iter().filter(|topic| topic.policy().is_compacted());
         let compacted = topics.map(|topic| topic.name.clone()).chain(COORDINATOR_TOPICS.map(str::to_owned)).collect();
         let checker = PrefixChecker::new(disks, permanent_topics).with_compacted_topics(compacted);
+        // A stand-in deletes its log when it returns a partition, and the replica does if the stand-in keeps it.
+        let may_be_taken_over = |topic: &&Topic| {
+            let uses_object_acks = topic.uses_object_acks() || scenario.ack_switch_topic.as_ref() == Some(&topic.name);
+            uses_object_acks && usize::try_from(topic.replicas).is_ok_and(|replicas| replicas < scenario.spec.brokers)
+        };
+        for tp in scenario.topics.iter().filter(may_be_taken_over).flat_map(Topic::topic_partitions) {
+            checker.on_reassignment(&tp, &[]);
+            self.history.reassigned.borrow_mut().insert(tp);
+        }
         self.history.prefix_checker.replace(Some(checker));
         let history = self.history.clone();
         self.cluster.world.spawn_client(&self.cluster.client_machine, async move {
@@ -627,7 +640,7 @@ impl Simulation {
         }
     }
 
-    fn crash(&mut self, number: usize, crash: Crash) {
+    pub fn crash(&mut self, number: usize, crash: Crash) {
         self.on_broker_exit(number, crash);
         self.cluster.crash_broker(number, crash);
     }
@@ -641,7 +654,7 @@ impl Simulation {
         }
     }
 
-    fn inject(&mut self, fault: &Fault) {
+    pub fn inject(&mut self, fault: &Fault) {
         let cluster = &mut self.cluster;
         match fault {
             Fault::Kill(number) => self.crash(*number, Crash::Kill),

@@ -40,8 +40,9 @@ fn run(seed: u64) -> u64 {
             let scenario = scenario.with_random_bucket_loss(seed).with_random_quorum_changes(seed);
             let scenario = scenario.with_random_backups(seed).with_random_default_replication(seed);
             let scenario = scenario.with_random_greedy_clients(seed).with_random_zone_loss(seed);
+            let scenario = scenario.with_random_takeovers(seed);
             // These depend on the faults above, and add topics that would not survive a power outage.
-            if scenario.has_power_outage() {
+            if scenario.has_power_outage() || scenario.has_takeovers() {
                 return scenario;
             }
             scenario.with_random_volume_faults(seed).with_random_unresponsive_broker(seed)

@@ -106,6 +106,8 @@ fn partition_that_cannot_recover_its_log_counts_as_offline() {
     // segments.
     fixture.cluster.lose_disk(0);
     fixture.cluster.lose_disk(1);
+    // A leader that can start from a checkpoint serves clients, although it cannot backfill.
+    crate::missing_objects::remove_checkpoints(&fixture.cluster);
     fixture.cluster.start_missing();
     accept_metadata_loss(&fixture);
     fixture.cluster.world.run_for(30 * SECOND);

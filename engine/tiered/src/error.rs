@@ -1,6 +1,7 @@
 //! Errors of the tasks that copy and delete remote segments.
 
 use sakia_log::LogError;
+use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::batch::ScanEnd;
 use sakia_remote::{ObjectKey, StoreError};
 
@@ -25,6 +26,8 @@ pub(crate) enum TieringError {
     Verification { prefix: String },
     #[error("failed to checkpoint the new log start offset")]
     Checkpoint,
+    #[error("failed to record the new log start offset on the controller: {}", .0.name())]
+    LogStartCommit(ErrorCode),
     #[error("failed to encode a remote segment metadata event: {0}")]
     Encode(#[source] Box<dyn std::error::Error + Send + Sync>),
     #[error("timed out publishing an event to __remote_log_metadata")]

@@ -2,7 +2,8 @@
 //!
 //! A deletion publishes `DELETE_SEGMENT_STARTED`, deletes the objects, and publishes `DELETE_SEGMENT_FINISHED`.
 //!
-//! Invariant: the new log start offset is checkpointed before any segment below it is deleted.
+//! Invariant: the new log start offset is checkpointed before any segment below it is deleted. In object mode, it is
+//! also recorded in the cluster metadata first, where a leader without a log finds it (R22).
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -60,9 +61,13 @@ pub(crate) async fn delete_expired_segments(task: &LeaderTask) -> Result<(), Tie
             && (is_disabled || remote.metadata.next <= log.log_start_offset() || is_diverged(remote))
     };
     let expired: Vec<_> = state.catalog.borrow().readable().filter(is_expired).cloned().collect();
-    if !expired.is_empty() && !state.partition.log_dir().write_checkpoint().await {
+    if expired.is_empty() {
+        return Ok(());
+    }
+    if !state.partition.log_dir().write_checkpoint().await {
         return Err(TieringError::Checkpoint);
     }
+    state.partition.commit_log_start().await.map_err(TieringError::LogStartCommit)?;
     for remote in expired {
         task.check_leader()?;
         delete_segment(task, &remote).await?;

@@ -133,10 +133,14 @@ impl TieredPartition {
         let log = self.log();
         let generation = self.generation();
         let is_ready = self.partition.is_leader() && self.partition.is_tiered() && self.is_metadata_loaded();
-        if !is_ready || log.needs_backfill() {
+        if !is_ready {
             return None;
         }
-        let local_start = log.local_log_start_offset();
+        let mut local_start = log.local_log_start_offset();
+        if log.needs_backfill() {
+            // The remote WAL has the records after the last remote segment.
+            local_start = local_start.min(self.copied_end()?);
+        }
         let mut end = match self.gap_free_end.get() {
             Some((checked_in, end)) if checked_in == generation => end.max(log.log_start_offset()),
             _ => log.log_start_offset(),

@@ -176,6 +176,11 @@ impl TieredStorage {
         self.partitions.get(partition).is_some_and(|state| state.is_deleted_below(offset))
     }
 
+    /// Whether a remote segment that ended at or after `end` has been deleted.
+    pub fn has_deleted(&self, partition: &Partition, end: Offset) -> bool {
+        self.partitions.get(partition).is_some_and(|state| state.catalog.borrow().has_deleted(end))
+    }
+
     /// Returns the segment with the highest end offset among those of the latest leader epoch. Returns `None` if the
     /// topic is not tiered or the metadata is not loaded.
     pub fn newest_segment(&self, partition: &Partition) -> Option<Rc<RemoteSegment>> {

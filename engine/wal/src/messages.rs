@@ -45,7 +45,7 @@ pub enum RemoteWalMessage {
     IsStreamReferenced { stream: StreamId, reply: OneshotSender<bool> },
     /// Asks for the cluster incarnations that WAL epochs refer to.
     ReferencedIncarnations { reply: OneshotSender<BTreeSet<Uuid>> },
-    /// Asks for the state of the leader logs that are in a sequenced stream and on no other broker's disk (R21).
+    /// Asks for the state of the leader logs that are in a sequenced stream (R21).
     LogStates { reply: OneshotSender<CheckpointLogStates> },
     /// Asks which of these partitions belong to deleted topics. The shard has led them, so its image once had them.
     DeletedPartitions { partitions: Vec<TopicIdPartition>, reply: OneshotSender<Vec<TopicIdPartition>> },
@@ -72,6 +72,8 @@ pub enum CombinerMessage {
     /// Begins a WAL epoch for the partition's ranges with a generation above `generation`. The response is the current
     /// position of the sequenced stream, and is delayed until that stream is open.
     BeginWalEpoch { key: TopicIdPartition, generation: u64, reply: OneshotSender<WalStreamPosition> },
+    /// Writes a checkpoint of the sequenced stream now, unless the latest one covers all objects (R32).
+    WriteCheckpoint { reply: OneshotSender<()> },
     /// A change of this broker's registration or of the set of active brokers.
     Cluster(CombinerUpdate),
     /// Stops the combiner after the plain stream's in-flight uploads have finished.
@@ -168,19 +170,22 @@ pub struct ReplayRequest {
     pub range: ReplayRange,
     /// The object at which an earlier replay stopped. Newer objects of its stream need not be read again.
     pub resume_at: Option<ObjectKey>,
+    /// Whether the oldest objects may have been deleted because their records were tiered. Otherwise all records from
+    /// `from` on must be in the WAL (R22).
+    pub may_be_tiered: bool,
     pub on_missing: MissingDataPolicy,
     pub reply: OneshotSender<Result<WalEpochScanResult, WalReadError>>,
 }
 
 /// Selects the records that a replay returns. One response holds a bounded number of slices.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum ReplayRange {
     /// The oldest records that fit in one response.
     Oldest,
     /// The newest records that fit in one response.
     Newest,
-    /// The records after the latest checkpointed state of the log, or the oldest records if there is none (R21).
-    SinceCheckpoint,
+    /// No records, but the latest checkpointed state of the log if it ends above the first offset (R21).
+    Checkpoint,
 }
 
 /// What a replay does when the store confirms that required data is missing or corrupt.

@@ -44,6 +44,9 @@ declare_metrics! {
         pub bucket_switches: Counter = metric("sakia_wal_bucket_switches_total"),
         /// 1 while the leader of a partition cannot finish its recovery, because the bucket has lost objects.
         pub recovery_blocked: Gauges = metric("sakia_wal_recovery_blocked").labels(&["topic", "partition"]),
+        /// 1 while the leader of a partition cannot restore its older records, because the remote WAL and tiered
+        /// storage do not account for them.
+        pub backfill_blocked: Gauges = metric("sakia_wal_backfill_blocked").labels(&["topic", "partition"]),
         /// WAL metadata records that could not be written to __remote_wal_log_metadata.
         pub metadata_records_dropped: Counter = metric("sakia_wal_metadata_dropped_total"),
         /// WAL objects downloaded for followers.

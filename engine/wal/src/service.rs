@@ -6,19 +6,24 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use std::ops::Range;
+use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use sakia_io::sync::notify::Notify;
 use sakia_io::sync::semaphore::Semaphore;
 use sakia_io::{LogRateLimiter, Sender};
 use sakia_log::ReadBounds;
 use sakia_metadata::image::PartitionImage;
+use sakia_protocol::fetch_response::AbortedTransaction;
 use sakia_protocol::ids::{LeaderEpoch, Offset, TopicIdPartition};
 use sakia_remote::wal::scan::LocatedSlice;
 use sakia_replica::partition::Partition;
 use sakia_replica::partition::hooks::{LogStartCommit, WalHooks};
 use sakia_replica::partition::messages::ConsumerReadResult;
+use sakia_replica::partition::remote_reader::{RemoteOffsetQuery, RemoteOffsetResult};
 use sakia_replica::replica_manager::messages::ReplicaMessage;
 use sakia_replica::replica_manager::{ReplicaListener, ReplicaManager};
 use sakia_replication::IndexedSlice;
@@ -29,9 +34,10 @@ use crate::backup::MetadataBackupClient;
 use crate::messages::{CombinerMessage, RemoteWalMessage};
 use crate::metadata_topic::writer;
 use crate::metrics::RemoteWalMetrics;
-use crate::object_ack::backfill::Backfill;
+use crate::object_ack::backfill::BackfillState;
+use crate::object_ack::backfill::reader::BackfillCache;
 use crate::object_ack::log_states::LogStateCollector;
-use crate::object_ack::{ack_switch, backfill, log_start, recovery, shard_queries};
+use crate::object_ack::{ack_switch, backfill, log_start, log_states, recovery, shard_queries};
 use crate::slice_reader::{LostSlice, SliceReader, WalRecoveryError};
 use crate::unclean_recovery;
 
@@ -48,6 +54,7 @@ pub struct RemoteWal {
     pub(crate) backups: Option<MetadataBackupClient>,
     /// Limits how many logs are backfilled at once.
     pub(crate) backfill_permits: Rc<Semaphore>,
+    pub(crate) backfill_cache: BackfillCache,
     /// Whether a task is expiring WAL epochs. The next retention pass does not start a second one.
     pub(crate) is_expiring_epochs: Cell<bool>,
     log_states: LogStateCollector,
@@ -71,7 +78,7 @@ pub(crate) struct PartitionWalState {
     pub(crate) disk_read_errors: LogRateLimiter,
     /// The leader epoch for which unclean recovery has finished.
     pub(crate) recovered_epoch: Cell<Option<LeaderEpoch>>,
-    pub(crate) backfill: RefCell<Option<Backfill>>,
+    pub(crate) backfill: BackfillState,
 }
 
 impl RemoteWal {
@@ -89,6 +96,7 @@ impl RemoteWal {
             slice_reader: SliceReader::new(combiner),
             backups,
             backfill_permits: Semaphore::new(backfill::MAX_CONCURRENT_BACKFILLS),
+            backfill_cache: BackfillCache::new(),
             is_expiring_epochs: Cell::default(),
             log_states: LogStateCollector::default(),
             partitions: RefCell::default(),
@@ -206,7 +214,24 @@ impl WalHooks for RemoteWal {
         index: usize,
         bounds: ReadBounds,
     ) -> ConsumerReadResult {
-        backfill::read(&self, partition, index, bounds)
+        backfill::reader::read(&self, partition, index, bounds)
+    }
+
+    fn find_aborted(self: Rc<Self>, partition: &Rc<Partition>, records: &[Bytes]) -> Option<Vec<AbortedTransaction>> {
+        backfill::transactions::find_aborted(&self, partition, records)
+    }
+
+    fn search_backfill<'a>(
+        &'a self,
+        partition: &'a Partition,
+        offsets: Range<Offset>,
+        query: RemoteOffsetQuery<'a>,
+    ) -> Pin<Box<dyn Future<Output = RemoteOffsetResult> + 'a>> {
+        Box::pin(backfill::reader::offset_for_timestamp(self, partition, offsets, query))
+    }
+
+    fn checkpoint_for_takeover(self: Rc<Self>, partition: &Rc<Partition>) {
+        log_states::checkpoint_for_takeover(self, partition.clone());
     }
 
     fn maybe_switch_ack_mode(self: Rc<Self>, partition: &Rc<Partition>) {
@@ -226,8 +251,10 @@ impl ReplicaListener for RemoteWal {
     /// The state of a partition does not move with it, so none may be needed.
     fn is_ready_to_move(&self, partition: &Partition) -> bool {
         self.state(&partition.key()).is_none_or(|state| {
-            !(state.is_opening_epoch.get() || state.is_epoch_pending.get() || state.is_uploading_from_disk.get())
-                && state.backfill.borrow().is_none()
+            !(state.is_opening_epoch.get()
+                || state.is_epoch_pending.get()
+                || state.is_uploading_from_disk.get()
+                || state.backfill.is_running.get())
         })
     }
 

@@ -57,10 +57,26 @@ pub(crate) enum WalRecoveryError {
     RemoteSegmentUnknown(Offset),
     #[error("the remote segment metadata has not been read completely")]
     RemoteMetadataIncomplete,
-    #[error("no WAL object holds the missing records")]
+    #[error(
+        "no WAL object holds the missing records; start a replica that has them, or delete them with DeleteRecords"
+    )]
     RecordsNotFound,
     #[error("no batch of the WAL slice ends at offset {0}")]
     NoBatchBoundary(Offset),
+    #[error("the batch at offset {0} cannot be decoded")]
+    CorruptBatch(Offset),
+}
+
+impl WalRecoveryError {
+    /// Returns whether records are missing, so that retries alone are unlikely to help.
+    pub(crate) fn is_missing_records(&self) -> bool {
+        match self {
+            Self::Scan(error) => error.is_data_loss(),
+            Self::Slice(error) => error.is_lost(),
+            Self::RecordsNotFound | Self::RemoteSegmentUnknown(_) => true,
+            _ => false,
+        }
+    }
 }
 
 /// A slice whose object is missing or corrupt.

@@ -188,10 +188,14 @@ pub struct ReplicaDescription {
     ///
     /// Present in all versions, nullable.
     pub direct_replication_reason: Option<String>,
+    /// Whether some records below the local log start offset may be only in the remote WAL.
+    ///
+    /// Present in all versions.
+    pub is_backfilling: bool,
 }
 
 impl Decode for ReplicaDescription {
-    const SIZE_MIN: usize = 59;
+    const SIZE_MIN: usize = 60;
 
     fn decode(r: &mut Reader<'_>, _version: i16) -> Result<Self, WireError> {
         let out = Self {
@@ -205,6 +209,7 @@ impl Decode for ReplicaDescription {
             local_bytes: r.i64()?,
             tiered_bytes: r.i64()?,
             direct_replication_reason: r.nullable_string()?,
+            is_backfilling: r.bool()?,
         };
         r.skip_tagged()?;
         Ok(out)
@@ -223,6 +228,7 @@ impl Encode for ReplicaDescription {
         w.i64(self.local_bytes);
         w.i64(self.tiered_bytes);
         w.nullable_string(self.direct_replication_reason.as_deref())?;
+        w.bool(self.is_backfilling);
         w.no_tagged();
         Ok(())
     }

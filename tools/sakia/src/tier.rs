@@ -22,6 +22,7 @@ use sakia_protocol::batch::for_each_record;
 use sakia_protocol::epoch_cache::EpochCache;
 use sakia_protocol::ids::{Offset, TopicId, TopicIdPartition};
 use sakia_protocol::list_offsets::{EARLIEST, EARLIEST_LOCAL};
+use sakia_protocol::messages::describe_replicas::{DescribeReplicasRequest, ReplicaSelection};
 use sakia_protocol::messages::fetch::FetchRequest;
 use sakia_protocol::messages::list_offsets::ListOffsetsRequest;
 use sakia_protocol::messages::metadata::{MetadataResponse, MetadataResponsePartition, MetadataResponseTopic};
@@ -247,9 +248,15 @@ fn read_events(
     }
 }
 
-/// Returns the log start offset and the leader's local log start offset.
+/// Returns the log start offset and the leader's local log start offset, between which all records must be tiered.
+/// They are unknown without a leader, and while the leader is restoring records from the remote WAL.
 fn starts(routing: &Routing, tier: &TieredPartition) -> Result<(Option<i64>, Option<i64>), CliError> {
     let Some(mut leader) = leader_of(routing, tier)? else { return Ok((None, None)) };
+    let selection = ReplicaSelection { name: tier.topic.clone(), partitions: Some(vec![tier.key.partition.get()]) };
+    let request = DescribeReplicasRequest { topics: Some(vec![selection]), max_partitions: 1, ..Default::default() };
+    if leader.describe_replicas(&request)?.iter().flat_map(|topic| &topic.partitions).any(|it| it.is_backfilling) {
+        return Ok((None, None));
+    }
     Ok((offset_at(&mut leader, tier, EARLIEST)?, offset_at(&mut leader, tier, EARLIEST_LOCAL)?))
 }
 

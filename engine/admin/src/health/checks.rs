@@ -110,6 +110,13 @@ pub const LOST_WAL_OBJECTS: Check = Check {
           elect TOPIC --partition N --unclean`. Then upload the records again. docs/operations/recovery.md has the \
           steps, and says what they can lose.",
 };
+pub const BLOCKED_BACKFILLS: Check = Check {
+    id: "blocked_backfills",
+    severity: Unhealthy,
+    message: "Partitions accept writes, but their leaders cannot restore older records, and tier and delete nothing",
+    fix: "The leader logs `failed to backfill` with the reason. Start a broker that has the records, restore the \
+          objects, run `sakia tier repair` if segment metadata is lost, or give the records up with `sakia topic trim`.",
+};
 pub const UNDER_REPLICATED_PARTITIONS: Check = Check {
     id: "under_replicated_partitions",
     severity: Degraded,

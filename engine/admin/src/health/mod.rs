@@ -42,6 +42,7 @@ const STORE_FOREIGN: &str = "sakia_store_foreign";
 pub(crate) const FALLBACK_PARTITIONS: &str = "sakia_wal_fallback_partitions";
 const TIER_GAPS: &str = "sakia_tier_partitions_with_gaps";
 const RECOVERY_BLOCKED: &str = "sakia_wal_recovery_blocked";
+const BACKFILL_BLOCKED: &str = "sakia_wal_backfill_blocked";
 const SINGLE_ZONE: &str = "sakia_wal_single_zone_acknowledgement";
 const LIMIT_USAGE: &str = "sakia_limit_usage_ratio";
 
@@ -69,6 +70,7 @@ pub const METRICS: &[&str] = &[
     FALLBACK_PARTITIONS,
     TIER_GAPS,
     RECOVERY_BLOCKED,
+    BACKFILL_BLOCKED,
     SINGLE_ZONE,
     LIMIT_USAGE,
 ];
@@ -232,6 +234,7 @@ impl Health {
         let broker = || format!("broker {id}");
         for sample in samples(page).filter(|sample| sample.value > 0.0) {
             let counted = || format!("{} on broker {id}", sample.value);
+            let partition = || format!("{}-{}", sample.label("topic"), sample.label("partition"));
             let store = || format!("{} from broker {id}", sample.label("store"));
             match sample.family {
                 BROKER_STATE
@@ -249,10 +252,8 @@ impl Health {
                     self.add(checks::OFFLINE_REPLICA_LOGS, counted())
                 }
                 TIER_GAPS => self.add(checks::TIERED_LOG_GAPS, counted()),
-                RECOVERY_BLOCKED => {
-                    let partition = format!("{}-{}", sample.label("topic"), sample.label("partition"));
-                    self.add(checks::LOST_WAL_OBJECTS, partition);
-                }
+                RECOVERY_BLOCKED => self.add(checks::LOST_WAL_OBJECTS, partition()),
+                BACKFILL_BLOCKED => self.add(checks::BLOCKED_BACKFILLS, partition()),
                 SINGLE_ZONE => self.add(checks::SINGLE_ZONE_ACKNOWLEDGEMENT, broker()),
                 LATE_TRANSACTIONS => self.add(checks::HANGING_TRANSACTIONS, counted()),
                 FULL_LOG_DIRS => self.add(checks::NO_SPACE, counted()),

@@ -1463,11 +1463,11 @@ pub(super) const GENERAL_KEYS: &[ConfigKey] = &[
         "remote.wal.object.move.after.ms",
         ms(-1, I64),
         "300000",
-        Effect::Set(|c, v| c.wal.offline_reassignment_delay = v.optional_millis()),
-        "How long a partition with `remote.wal.ack=object` may have no live replica before the controller reassigns \
-         it to another broker, which recovers it from the object store. -1 disables this.",
+        Effect::Set(|c, v| c.wal.move_after = v.optional_millis()),
+        "When a partition with `remote.wal.ack=object` loses its last live replica, another broker stands in at once. \
+         It keeps the partition if no replica has returned after this time. With -1, no broker stands in.",
     )
-    .on_controllers(),
+    .on_both(),
     key(
         "remote.wal.object.allow.zonal",
         ConfigType::Boolean,

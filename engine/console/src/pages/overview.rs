@@ -148,7 +148,11 @@ fn problem(Finding { check, affected }: &Finding) -> Problem {
         }
         "tiered_log_gaps" => "/topics",
         "hanging_transactions" => "/groups",
-        "unavailable_stores" | "foreign_stores" | "lost_wal_objects" | "single_zone_acknowledgement" => "/wal",
+        "unavailable_stores"
+        | "foreign_stores"
+        | "lost_wal_objects"
+        | "blocked_backfills"
+        | "single_zone_acknowledgement" => "/wal",
         _ => "/brokers",
     };
     Problem { check: *check, affected: format::list(affected), page }

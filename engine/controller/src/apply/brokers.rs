@@ -9,7 +9,7 @@ use sakia_metadata::image::{BrokerImage, BrokerState, Image, IsrMember};
 use sakia_metadata::read_replica::is_read_replica;
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, MetadataIndex, Uuid};
 
-use super::{check_limit, update_partitions, wal_metadata};
+use super::{check_limit, takeovers, update_partitions, wal_metadata};
 use crate::command::{
     AssignMetadataPartition, ControlledShutdown, FenceBroker, RegisterBroker, RemoveBroker, UnfenceBroker,
 };
@@ -91,6 +91,9 @@ pub(super) fn unfence(image: &Image, command: &UnfenceBroker) -> Result<Vec<Even
     let brokers = Brokers::with(image, command.broker, command.broker_epoch, BrokerState::Active);
     let mut events = vec![state_changed_event(command.broker, command.broker_epoch, BrokerState::Active)];
     events.extend(update_partitions(image, &brokers, |partition| {
+        if takeovers::replaces_new_leader(partition, command.broker) {
+            return Some(PartitionTrigger::TakeOver { to: command.broker });
+        }
         let is_leaderless = partition.leader.is_none() && partition.replicas.contains(&command.broker);
         is_leaderless.then_some(PartitionTrigger::BrokersChanged { without: None })
     }));

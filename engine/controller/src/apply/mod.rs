@@ -13,6 +13,7 @@ mod partitions;
 pub(crate) mod reassignments;
 mod security;
 mod store_failures;
+pub(crate) mod takeovers;
 mod topic_batch;
 mod topics;
 mod wal_metadata;
@@ -93,7 +94,7 @@ fn evaluate(image: &Image, index: MetadataIndex, command: &Command) -> Result<De
         Command::SetImpairments(command) => store_failures::set_impairments(image, command).map(Into::into),
         Command::ReplaceImpairedLeaders(command) => Ok(store_failures::replace_leaders(image, command)),
         Command::OpenWalEpoch(command) => object_ack::open(image, command),
-        Command::ReassignOfflinePartitions(command) => Ok(object_ack::reassign_offline(image, command)),
+        Command::TakeOverPartitions(command) => Ok(takeovers::take_over(image, index, command)),
         Command::SwitchAckMode(command) => object_ack::switch(image, command),
         Command::SetStreamFloor(command) => object_ack::set_floor(image, index, command).map(Into::into),
         Command::UpdateFeatures(command) => features::update(image, command).map(Into::into),

@@ -15,12 +15,8 @@ use sakia_protocol::ids::{BrokerId, MetadataIndex, Offset};
 
 use super::brokers::require_broker;
 use super::partitions::{check_epochs, decide_each, find_partition, partition_changed};
-use super::reassignments::replace_replicas;
 use super::{Decision, check_limit};
-use crate::command::{
-    AckModeSwitch, NewWalEpoch, OfflineReassignment, OpenWalEpoch, ReassignOfflinePartitions, SetStreamFloor,
-    SwitchAckMode,
-};
+use crate::command::{AckModeSwitch, NewWalEpoch, OpenWalEpoch, SetStreamFloor, SwitchAckMode};
 use crate::election::Brokers;
 use crate::error::CommandError;
 
@@ -45,10 +41,6 @@ pub(super) fn switch(image: &Image, command: &SwitchAckMode) -> Result<Decision,
     let SwitchAckMode { broker, broker_epoch, ref switches } = *command;
     require_broker(image, broker, broker_epoch)?;
     Ok(decide_each(switches, |switch| switch.key, |switch| switch_one(image, broker, switch)))
-}
-
-pub(super) fn reassign_offline(image: &Image, command: &ReassignOfflinePartitions) -> Decision {
-    decide_each(&command.partitions, |reassignment| reassignment.key, |reassignment| reassign_one(image, reassignment))
 }
 
 pub(super) fn set_floor(
@@ -198,35 +190,4 @@ fn switch_one(image: &Image, broker: BrokerId, switch: &AckModeSwitch) -> Result
     }
     partition.partition_epoch = before.partition_epoch.next();
     Ok(Some(partition_changed(switch.key, partition)))
-}
-
-fn reassign_one(image: &Image, reassignment: &OfflineReassignment) -> Result<Option<Event>, CommandError> {
-    let (_, before) = find_partition(image, &reassignment.key)?;
-    if reassignment.partition_epoch != before.partition_epoch {
-        return Err(CommandError::InvalidUpdateVersion);
-    }
-    if before.leader.is_some() {
-        return Err(CommandError::ElectionNotNeeded);
-    }
-    if before.wal_ack == WalAck::Replica {
-        return Err(CommandError::InvalidRequest {
-            reason: "a partition with remote.wal.ack=replica cannot be recovered from the object store",
-        });
-    }
-    let unknown =
-        CommandError::InvalidAssignment { reason: "the first replica is not an active broker or is a read replica" };
-    let is_replica =
-        |broker: &&BrokerId| image.brokers.get(broker).is_some_and(|registration| !registration.is_read_replica());
-    let first = reassignment.replicas.first().filter(is_replica);
-    let leader = first.and_then(|&first| Brokers::current(image).candidate_for(before, first)).ok_or(unknown)?;
-    let mut partition = before.clone();
-    replace_replicas(&mut partition, reassignment.replicas.clone());
-    partition.isr = vec![leader];
-    partition.elr.clear();
-    partition.wiped_replicas.retain(|broker| *broker != leader.broker);
-    partition.last_known_leader = None;
-    partition.leader = Some(leader.broker);
-    partition.leader_epoch = before.leader_epoch.next();
-    partition.partition_epoch = before.partition_epoch.next();
-    Ok(Some(partition_changed(reassignment.key, partition)))
 }

@@ -4,12 +4,12 @@
 //! `AlterPartition` is validated with Kafka's checks, in Kafka's order, including KIP-903. This module performs no I/O.
 
 use sakia_metadata::event::{Event, LeaderTransferRequested, PartitionChanged};
-use sakia_metadata::image::{BrokerImage, Image, LeaderRecovery, PartitionImage, TopicImage};
+use sakia_metadata::image::{BrokerImage, Image, LeaderRecovery, PartitionImage, TopicImage, WalEpoch};
 use sakia_protocol::ids::{BrokerId, LeaderEpoch, PartitionEpoch, TopicIdPartition};
 
-use super::Decision;
 use super::brokers::require_broker;
 use super::object_ack::force_unclean_recovery;
+use super::{Decision, takeovers};
 use crate::command::{
     AlterPartition, ElectLeaders, ElectionType, FailReplicas, FailedReplica, IsrChange, LeadershipTransfer,
     ReplicaFailure, TransferLeadership,
@@ -82,23 +82,25 @@ fn transfer_one(image: &Image, broker: BrokerId, transfer: &LeadershipTransfer) 
         && before.replicas.iter().any(|replica| before.is_removing(*replica))
         && !before.is_removing(broker);
     let may_succeed_itself = completes_removal || image.has_replaced_stream(broker);
-    if (to == broker && !may_succeed_itself) || !before.in_isr(to) || brokers.candidate(to).is_none() {
+    if (to == broker && !may_succeed_itself) || brokers.candidate(to).is_none() {
         return Err(CommandError::IneligibleReplica { broker: to });
     }
+    let trigger = if before.in_isr(to) {
+        // A leader must leave a replaced stream at once, even if its log is incomplete.
+        let is_replaced = |epoch: &WalEpoch| Some(epoch.stream_epoch) != image.stream_epoch(broker);
+        let leaves_stream = to == broker && before.current_wal_epoch().is_some_and(is_replaced);
+        PartitionTrigger::TransferLeader { to, may_remove_followers: !leaves_stream }
+    } else {
+        takeovers::checked_trigger(image, before, to)?
+    };
     let mut updated = before.clone();
     // The sender keeps using its WAL stream for other partitions, so the stream is not sealed. The sender reports the
     // end of the WAL epoch instead.
     if let Some(wal_epoch) = updated.wal_epochs.last_mut().filter(|wal_epoch| wal_epoch.leader_epoch == leader_epoch) {
         wal_epoch.end = Some(end);
     }
-    let after = next_partition_state(&updated, PartitionTrigger::TransferLeader { to }, &brokers, rules);
-    // The transfer ends the leader epoch even if it changes nothing else.
-    let partition = PartitionImage {
-        leader_epoch: leader_epoch.next(),
-        partition_epoch: partition_epoch.next(),
-        ..after.unwrap_or(updated)
-    };
-    Ok(Some(partition_changed(key, partition)))
+    let after = next_partition_state(&updated, trigger, &brokers, rules);
+    Ok(after.map(|partition| partition_changed(key, partition)))
 }
 
 fn fail_one(image: &Image, broker: BrokerId, replica: &FailedReplica) -> Result<Option<Event>, CommandError> {
@@ -189,7 +191,14 @@ fn elect_one(image: &Image, key: &TopicIdPartition, election: ElectionType) -> R
             Ok(Some(LeaderTransferRequested { key: *key, leader_epoch: before.leader_epoch, to }.into()))
         }
         ElectionType::Unclean => {
-            if let Some(after) = force_unclean_recovery(before) {
+            if let Some(mut after) = force_unclean_recovery(before) {
+                let has_more_records =
+                    |to: &&BrokerId| takeovers::replaces_new_leader(before, **to) && brokers.candidate(**to).is_some();
+                if let Some(&to) = before.replicas.iter().find(has_more_records) {
+                    let rules = ElectionConfig::of(image, topic);
+                    let taken_over = next_partition_state(before, PartitionTrigger::TakeOver { to }, &brokers, rules);
+                    after = PartitionImage { recovery: after.recovery, ..taken_over.unwrap_or(after) };
+                }
                 return Ok(Some(partition_changed(*key, after)));
             }
             if before.leader.is_some() {

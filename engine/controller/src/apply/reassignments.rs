@@ -73,7 +73,8 @@ pub(crate) fn set_target(partition: &mut PartitionImage, target: Vec<BrokerId>, 
 /// Completes the partition's reassignment if its target replicas have caught up.
 ///
 /// A leader is never removed, because only it knows which records it has acknowledged. It transfers its leadership to a
-/// target replica first (R15). Unless `may_remove_followers` is set, their removal waits for a transfer too (R27).
+/// target replica first (R15). Unless `may_remove_followers` is set, their removal waits for a transfer too (R27,
+/// R33).
 pub(crate) fn complete_if_ready(partition: &mut PartitionImage, may_remove_followers: bool) {
     let must_stay = |broker: &BrokerId| {
         partition.is_removing(*broker) && (!may_remove_followers || partition.leader == Some(*broker))
@@ -85,7 +86,7 @@ pub(crate) fn complete_if_ready(partition: &mut PartitionImage, may_remove_follo
 }
 
 /// Ends any reassignment, sets the replicas, and removes all other brokers from the partition's lists.
-pub(super) fn replace_replicas(partition: &mut PartitionImage, replicas: Vec<BrokerId>) {
+fn replace_replicas(partition: &mut PartitionImage, replicas: Vec<BrokerId>) {
     partition.isr.retain(|member| replicas.contains(&member.broker));
     for brokers in [
         &mut partition.elr,

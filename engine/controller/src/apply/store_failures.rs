@@ -42,19 +42,19 @@ fn replace_one(image: &Image, replacement: &LeaderReplacement) -> Result<Option<
         return Err(CommandError::FencedLeaderEpoch);
     }
     let brokers = Brokers::current(image);
-    let successor = if before.replicas.contains(&to) { brokers.candidate_for(before, to) } else { None };
-    let successor = successor.ok_or(CommandError::IneligibleReplica { broker: to })?;
+    if !before.replicas.contains(&to) || brokers.candidate_for(before, to).is_none() {
+        return Err(CommandError::IneligibleReplica { broker: to });
+    }
     if !before.is_offline() {
         // The leader performs the transfer, because only it knows which records it has acknowledged (R15).
         return Ok(Some(LeaderTransferRequested { key, leader_epoch, to }.into()));
     }
     // The leader has not opened a WAL epoch, so it has acknowledged nothing and any replica can repeat its recovery.
-    let mut updated = before.clone();
-    if !before.in_isr(to) {
-        updated.isr = vec![successor];
-        updated.elr.clear();
-    }
-    let trigger = PartitionTrigger::TransferLeader { to };
-    let after = next_partition_state(&updated, trigger, &brokers, ElectionConfig::of(image, topic));
+    let trigger = if before.in_isr(to) {
+        PartitionTrigger::TransferLeader { to, may_remove_followers: false }
+    } else {
+        PartitionTrigger::TakeOver { to }
+    };
+    let after = next_partition_state(before, trigger, &brokers, ElectionConfig::of(image, topic));
     Ok(after.map(|partition| partition_changed(key, partition)))
 }

@@ -27,6 +27,7 @@ mod leader_racks;
 mod reassignments;
 mod restarts;
 mod security;
+mod takeovers;
 mod topic_batches;
 mod wal_epochs;
 mod wal_metadata;

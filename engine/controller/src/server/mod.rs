@@ -13,7 +13,7 @@
 //!
 //! A handler is a function that receives the [`Controller`], or an `AdminContext` if it acts for a client. State that
 //! outlives a request belongs to a type of its own, such as `ConfigManager` or `InitialUsers`, and only the handlers
-//! that use it receive it. `impaired_leaders` and `offline_reassignment` are background tasks.
+//! that use it receive it. `impaired_leaders` and `takeovers` are background tasks.
 //!
 //! A change is acknowledged only after it has been committed and applied, so it survives a controller crash.
 //! `topic_batches` commits those of many topics together. Admin requests run at background priority and yield. The
@@ -41,12 +41,12 @@ mod metadata_stream;
 mod metrics;
 mod mutation_quota;
 mod object_ack;
-mod offline_reassignment;
 mod peers;
 mod producer_ids;
 mod reassignments;
 mod registration;
 mod security;
+mod takeovers;
 mod topic_batches;
 mod voters;
 
@@ -208,10 +208,9 @@ pub async fn run(process: ControllerProcess) -> Result<(), ControllerError> {
     let rebalance_task = process_config
         .leader_rebalance_interval
         .map(|interval| spawn(Background, elect_leaders::run_rebalance_loop(controller.clone(), interval)));
-    let reassignment_task = process_config
-        .wal
-        .offline_reassignment_delay
-        .map(|delay| spawn(Background, offline_reassignment::run(controller.clone(), delay)));
+    let takeover_task = process_config.wal.move_after.map(|move_after| {
+        spawn(Background, takeovers::run(controller.clone(), process_config.session_timeout, move_after))
+    });
     let impairment_task = spawn(Background, impaired_leaders::run(controller.clone()));
     let defaults_task = spawn(Background, configs.clone().run_cluster_defaults_loop());
     let quorum_tasks = [
@@ -227,7 +226,7 @@ pub async fn run(process: ControllerProcess) -> Result<(), ControllerError> {
         },
         Err(error) => Err(error),
     };
-    drop((metrics_task, usage_task, rebalance_task, reassignment_task, defaults_task, impairment_task, quorum_tasks));
+    drop((metrics_task, usage_task, rebalance_task, takeover_task, defaults_task, impairment_task, quorum_tasks));
     running_controller.borrow_mut().take();
     controller.shutdown().await;
     result

@@ -675,9 +675,10 @@ impl Log {
             .await
     }
 
-    /// Returns whether a local record may have a timestamp. The result is exact after a search for the largest one.
-    pub fn may_have_timestamps(&self) -> bool {
-        self.0.store.segments().iter().any(|segment| segment.max_timestamp.is_some() || !segment.max_timestamp_known)
+    /// Returns the largest timestamp (ms) of the local records, committed or not. The result is exact after a search
+    /// for the largest one, which loads the timestamps of all segments.
+    pub fn max_timestamp_ms(&self) -> Option<i64> {
+        self.0.store.segments().iter().filter_map(|segment| Some(segment.max_timestamp?.timestamp_ms)).max()
     }
 
     // Producers and transactions
@@ -828,8 +829,10 @@ impl Log {
 
     /// Ends the backfill if no records are missing, and returns whether it did. The check is needed because retention
     /// may have deleted a segment since the last one was prepended.
-    pub async fn try_finish_backfill(&self) -> Result<bool, LogError> {
-        self.0.backfill.try_finish().await
+    ///
+    /// `tiered` is the state at the end of the records that are in tiered storage, which do not count as missing.
+    pub async fn try_finish_backfill(&self, tiered: Option<&LogReset>) -> Result<bool, LogError> {
+        self.0.backfill.try_finish(tiered).await
     }
 }
 

@@ -869,10 +869,10 @@ fn backfill_restores_earlier_records_across_restart() {
             "the original has not been backfilled yet"
         );
         let [first, ..] = older();
-        assert!(!log.try_finish_backfill().await.unwrap());
+        assert!(!log.try_finish_backfill(None).await.unwrap());
         log.prepend_segment(vec![first]).await.unwrap();
         assert!(!log.needs_backfill());
-        assert!(log.try_finish_backfill().await.unwrap());
+        assert!(log.try_finish_backfill(None).await.unwrap());
         let all = read_all(&log).await;
         let expected: Vec<u8> = older().iter().flat_map(|batch| batch.to_vec()).collect();
         assert!(all.starts_with(&expected));

@@ -5,7 +5,7 @@
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::rc::Rc;
 
-use sakia_log::{AtLeastOne, LogError, LogRead, ReadBounds, ReaderKind, has_transactional_batch};
+use sakia_log::{AtLeastOne, LogError, LogRead, ReadBounds, ReaderKind};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::fetch_response::AbortedTransaction;
 use sakia_protocol::fetch_view::Isolation;
@@ -35,10 +35,16 @@ impl ConsumerRead<'_> {
             Break(result) => return result,
         };
         if bounds.from < log.local_log_start_offset() {
+            let mut tiered_bounds = bounds;
             if log.needs_backfill() {
-                return self.read_backfill(bounds);
+                match self.partition.remote_log().known_untiered_offset() {
+                    // The fetch is woken when the segment metadata has been loaded.
+                    None => return self.empty(ReadStatus::RemotePending),
+                    Some(untiered) if bounds.from >= untiered => return self.read_backfill(bounds),
+                    Some(untiered) => tiered_bounds.below = bounds.below.min(untiered),
+                }
             }
-            match self.read_tiered(bounds) {
+            match self.read_tiered(tiered_bounds) {
                 Continue(local_offset) => bounds.from = local_offset,
                 Break(result) => return result,
             }
@@ -179,17 +185,23 @@ impl ConsumerRead<'_> {
         self.partition.follower().is_none_or(|follower| follower.has_committed_records(&self.partition.replica))
     }
 
-    /// Reads records that are not backfilled yet from the remote WAL. The WAL has no transaction index, so a
-    /// `read_committed` consumer that reaches a transaction waits until the backfill has finished.
+    /// Reads records that are not backfilled yet from the remote WAL.
     fn read_backfill(&self, bounds: ReadBounds) -> ConsumerReadResult {
         let Some(wal) = self.partition.replica.hooks.wal.get() else {
             return FetchPartitionData::error(self.read.request_index, ErrorCode::NotLeaderOrFollower).into();
         };
         let result = wal.read_backfill(self.partition, self.read.request_index, bounds);
-        let has_transactions = || result.data.records.iter().any(|batches| has_transactional_batch(batches));
-        if self.consumer.isolation == Isolation::ReadCommitted && has_transactions() {
+        if self.consumer.isolation == Isolation::ReadCommitted { self.add_aborted_from_markers(result) } else { result }
+    }
+
+    /// Adds the aborted transactions to records that have no transaction index during a backfill, or withholds the
+    /// records until their markers have been read.
+    fn add_aborted_from_markers(&self, mut result: ConsumerReadResult) -> ConsumerReadResult {
+        let wal = self.partition.replica.hooks.wal.get();
+        let Some(aborted) = wal.and_then(|wal| wal.find_aborted(self.partition, &result.data.records)) else {
             return self.empty(ReadStatus::RemotePending);
-        }
+        };
+        result.data.aborted_transactions = aborted;
         result
     }
 
@@ -211,11 +223,17 @@ impl ConsumerRead<'_> {
     async fn read_local(&self, bounds: ReadBounds) -> Result<ConsumerReadResult, LogError> {
         let log = self.partition.log();
         let ReadBounds { from, below, bytes_max, at_least_one } = bounds;
+        let read_uncommitted = async || {
+            let records = log.read_cached(ReaderKind::Consumer, from, below, bytes_max, at_least_one).await;
+            records.map(|records| self.records_result(bounds, records))
+        };
         if self.consumer.isolation == Isolation::ReadUncommitted {
-            let records = log.read_cached(ReaderKind::Consumer, from, below, bytes_max, at_least_one).await?;
-            return Ok(self.records_result(bounds, records));
+            return read_uncommitted().await;
         }
-        let (records, aborted) = log.read_committed(from, below, bytes_max, at_least_one).await?;
+        let (records, aborted) = match log.read_committed(from, below, bytes_max, at_least_one).await {
+            Err(LogError::AwaitingBackfill) => return Ok(self.add_aborted_from_markers(read_uncommitted().await?)),
+            read => read?,
+        };
         let mut result = self.records_result(bounds, records);
         let aborted =
             aborted.iter().map(|txn| AbortedTransaction { producer_id: txn.producer_id, first_offset: txn.first });
@@ -227,8 +245,6 @@ impl ConsumerRead<'_> {
         match error {
             // The local segment has just been deleted. The next attempt reads it from tiered storage.
             LogError::InTieredStorage { .. } => self.empty(ReadStatus::RemotePending),
-            // The end of the backfill wakes the fetch.
-            LogError::AwaitingBackfill => self.empty(ReadStatus::RemotePending),
             // A read replica may delete a segment, or reset its log, during a read.
             _ if self.partition.replica.context.is_read_replica() => self.redirect_from_read_replica("unreadable"),
             // No error code moves every client to the leader: librdkafka stays with its replica on all of them except

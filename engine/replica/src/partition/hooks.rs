@@ -4,17 +4,21 @@
 //! its shard has stopped. Every caller then takes the safe choice: no leadership begins and no ack mode changes.
 
 use std::cell::OnceCell;
+use std::ops::Range;
 use std::pin::Pin;
 use std::rc::{Rc, Weak};
 
+use bytes::Bytes;
 use sakia_log::ReadBounds;
 use sakia_metadata::image::PartitionImage;
 use sakia_protocol::api::error::ErrorCode;
+use sakia_protocol::fetch_response::AbortedTransaction;
+use sakia_protocol::ids::Offset;
 use sakia_replication::IndexedSlice;
 
 use super::Partition;
 use super::messages::ConsumerReadResult;
-use super::remote_reader::RemoteReader;
+use super::remote_reader::{RemoteOffsetQuery, RemoteOffsetResult, RemoteReader};
 
 /// The services that the partitions of one shard call.
 #[derive(Default)]
@@ -64,6 +68,21 @@ pub trait WalHooks {
     /// Serves a consumer from records that have not been restored yet. Never waits.
     fn read_backfill(self: Rc<Self>, partition: &Rc<Partition>, index: usize, bounds: ReadBounds)
     -> ConsumerReadResult;
+
+    /// Returns the aborted transactions that overlap `records` while a backfill leaves the log without transaction
+    /// indexes. Returns `None` if some markers have to be read first, after which the partition's fetches are woken.
+    fn find_aborted(self: Rc<Self>, partition: &Rc<Partition>, records: &[Bytes]) -> Option<Vec<AbortedTransaction>>;
+
+    /// Finds the first record that matches `query` among `offsets`, which have not been restored yet.
+    fn search_backfill<'a>(
+        &'a self,
+        partition: &'a Partition,
+        offsets: Range<Offset>,
+        query: RemoteOffsetQuery<'a>,
+    ) -> Pin<Box<dyn Future<Output = RemoteOffsetResult> + 'a>>;
+
+    /// Has a WAL checkpoint written once the leader's log is committed, and then continues its takeover (R32).
+    fn checkpoint_for_takeover(self: Rc<Self>, partition: &Rc<Partition>);
 
     /// Takes a leader's next step towards the configured ack mode (R19).
     fn maybe_switch_ack_mode(self: Rc<Self>, partition: &Rc<Partition>);

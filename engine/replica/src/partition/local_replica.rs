@@ -212,7 +212,7 @@ impl LocalReplica {
 
     /// Returns a future that completes when the whole log is committed or the leadership ends, or `None` if the log is
     /// already committed. The caller must have checked that this replica is the leader.
-    pub(crate) fn watch_log_committed(&self) -> Option<OneshotReceiver<()>> {
+    pub fn watch_log_committed(&self) -> Option<OneshotReceiver<()>> {
         let end = self.log.log_end_offset();
         if self.has_reached(AckCondition::Committed, end) {
             return None;

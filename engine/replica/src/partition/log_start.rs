@@ -52,8 +52,7 @@ impl Partition {
             return Err(PartitionError::code(ErrorCode::KafkaStorageError));
         }
         let replicated = async {
-            let commit = replica.hooks.wal.get().ok_or_else(not_leader)?.commit_log_start(self);
-            commit.await.map_err(PartitionError::code)?;
+            self.commit_log_start().await.map_err(PartitionError::code)?;
             loop {
                 let low_watermark =
                     self.leader().ok_or_else(not_leader)?.state.low_watermark(replica.log.log_start_offset());
@@ -64,6 +63,15 @@ impl Partition {
             }
         };
         timeout(max_wait, replicated).await.unwrap_or_else(|_| Err(PartitionError::code(ErrorCode::RequestTimedOut)))
+    }
+
+    /// Records the log start offset in the cluster metadata if the log is in the remote WAL.
+    ///
+    /// # Errors
+    /// `NOT_LEADER_OR_FOLLOWER` if this replica is not the leader, and `REQUEST_TIMED_OUT` if the controller has not
+    /// confirmed the change.
+    pub async fn commit_log_start(self: &Rc<Self>) -> Result<(), ErrorCode> {
+        self.replica.hooks.wal.get().ok_or(ErrorCode::NotLeaderOrFollower)?.commit_log_start(self).await
     }
 
     /// Advances a follower's log start offset to that of its leader, but not beyond its own high watermark.

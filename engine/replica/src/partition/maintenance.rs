@@ -38,6 +38,9 @@ impl Partition {
         }
         self.with_leader(|leader, replica| leader.run_maintenance(replica, now.as_duration()));
         if let Some(wal) = wal.get() {
+            if self.with_leader(|leader, _| leader.state.take_checkpoint_request()) == Some(true) {
+                wal.clone().checkpoint_for_takeover(self);
+            }
             wal.maybe_switch_ack_mode(self);
         }
         if self.flush_deadline().is_some_and(|at| at <= now) {

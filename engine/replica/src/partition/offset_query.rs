@@ -10,6 +10,7 @@ use sakia_protocol::list_offsets::{
 use super::Partition;
 use super::messages::{OffsetQuery, OffsetQueryResult, OffsetRequester, PartitionError, RemoteLookupParams};
 use super::read_error_code;
+use super::remote_reader::{RemoteOffsetQuery, RemoteOffsetResult};
 
 pub(crate) struct OffsetLookup<'a> {
     pub(crate) partition: &'a Partition,
@@ -89,10 +90,8 @@ impl OffsetLookup<'_> {
         search: &RemoteLookupParams,
     ) -> OffsetQueryResult {
         let log = self.partition.log();
-        if log.needs_backfill() {
-            // The match may be among the records that are still being backfilled. Clients retry.
-            return error(ErrorCode::OffsetNotAvailable);
-        }
+        // The local search may miss the segments that a backfill adds while it runs.
+        let backfill_end = log.needs_backfill().then(|| log.first_segment_base_offset());
         // The local log is searched first, so that a segment that is deleted meanwhile is found in tiered storage.
         let below = self.visible_end(requester);
         let local = log.offset_for_timestamp(query, below).await;
@@ -100,12 +99,12 @@ impl OffsetLookup<'_> {
             (TimestampQuery::At(timestamp_ms), _) => Some(timestamp_ms),
             // A remote record with the same timestamp comes first and wins.
             (TimestampQuery::Max, Ok(Some((max_timestamp_ms, _)))) => Some(*max_timestamp_ms),
-            (TimestampQuery::Max, Ok(None)) if !log.may_have_timestamps() => Some(0),
-            // As in Kafka, there is no result while the local record with the largest timestamp is uncommitted.
-            (TimestampQuery::Max, _) => None,
+            // As in Kafka, there is no result while the record with the largest timestamp is uncommitted.
+            (TimestampQuery::Max, Ok(None)) => Some(log.max_timestamp_ms().unwrap_or(0)),
+            (TimestampQuery::Max, Err(_)) => None,
         };
         let remote = match min_remote_timestamp_ms {
-            Some(timestamp_ms) => self.partition.remote_log().offset_for_timestamp(query, timestamp_ms, search).await,
+            Some(timestamp_ms) => self.search_older_records(query, timestamp_ms, backfill_end, search).await,
             None => Ok(None),
         };
         match (remote, local) {
@@ -122,6 +121,28 @@ impl OffsetLookup<'_> {
                 OffsetQueryResult::Error(PartitionError::with_message(read_error_code(&error), error.to_string()))
             }
         }
+    }
+
+    /// Searches the records below the local log: those that await backfill below `backfill_end`, and tiered ones.
+    async fn search_older_records(
+        &self,
+        query: TimestampQuery,
+        mut min_timestamp_ms: i64,
+        backfill_end: Option<Offset>,
+        search: &RemoteLookupParams,
+    ) -> RemoteOffsetResult {
+        let remote_log = self.partition.remote_log();
+        let mut in_wal = None;
+        if let Some(end) = backfill_end {
+            let wal = self.partition.replica.hooks.wal.get().ok_or(ErrorCode::NotLeaderOrFollower)?;
+            let start = remote_log.known_untiered_offset().ok_or(ErrorCode::OffsetNotAvailable)?;
+            let lookup = RemoteOffsetQuery { query, min_timestamp_ms, timeout: search.timeout, client: None };
+            in_wal = wal.search_backfill(self.partition, start..end, lookup).await?;
+        }
+        if let (TimestampQuery::Max, Some((timestamp_ms, _))) = (query, in_wal) {
+            min_timestamp_ms = timestamp_ms;
+        }
+        Ok(remote_log.offset_for_timestamp(query, min_timestamp_ms, search).await?.or(in_wal))
     }
 
     fn offset_result(&self, timestamp: Option<i64>, offset: Option<Offset>) -> OffsetQueryResult {

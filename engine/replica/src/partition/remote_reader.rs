@@ -172,13 +172,18 @@ impl<'a> RemoteLog<'a> {
         copied.max(self.replica.log.log_start_offset())
     }
 
-    /// The first offset whose WAL objects must be kept.
+    /// Like [`Self::first_untiered_offset`], but `None` until the metadata of a tiered log has been loaded.
+    pub fn known_untiered_offset(&self) -> Option<Offset> {
+        (!self.is_tiered() || self.is_metadata_loaded()).then(|| self.first_untiered_offset())
+    }
+
+    /// The offset below which tiered storage replaces the WAL objects.
     ///
     /// A WAL object survives the loss of any disk, so a remote segment replaces it only if the segment's metadata does
     /// too. If the metadata partition has a single replica, WAL objects are kept until retention deletes their records.
-    pub fn wal_retained_from(&self) -> Offset {
+    pub fn durably_tiered_end(&self) -> Offset {
         let is_metadata_replicated = self.reader().is_some_and(|reader| reader.is_metadata_replicated(self.replica));
-        if is_metadata_replicated { self.first_untiered_offset() } else { self.replica.log.log_start_offset() }
+        if self.is_tiered() && is_metadata_replicated { self.confirmed_copied_end() } else { Offset::ZERO }
     }
 
     /// The offset below which retention may delete local segments.

@@ -115,7 +115,7 @@ impl Partition {
             Truncation::FullyAndStartAt(offset) => {
                 log.truncate_fully_and_start_at(offset).await?;
                 if log.is_backfilling() {
-                    log.try_finish_backfill().await?;
+                    log.try_finish_backfill(None).await?;
                 }
             }
             Truncation::Reset(reset) => log.reset(*reset).await?,

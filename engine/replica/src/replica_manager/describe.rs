@@ -110,6 +110,7 @@ fn describe_replica(partition: &Partition, shard: ShardId) -> ReplicaDescription
             .leader()
             .and_then(|leader| leader.direct_replication_reason(partition.replica()))
             .map(|reason| reason.id().to_owned()),
+        is_backfilling: log.needs_backfill(),
     }
 }
 

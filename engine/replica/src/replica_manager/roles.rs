@@ -11,11 +11,12 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
+use std::time::Duration;
 
 use sakia_io::{OneshotSender, TaskPriority, maybe_yield, poll_disk_progress, sleep, spawn};
 use sakia_log::LogError;
 use sakia_metadata::event::ConfigsSet;
-use sakia_metadata::image::{ConfigResource, PartitionImage};
+use sakia_metadata::image::{ConfigResource, PartitionImage, WalAck};
 use sakia_metadata::{Event, Image};
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, LeaderEpoch, MetadataIndex, TopicIdPartition};
 use tracing::error;
@@ -25,6 +26,9 @@ use super::target_role::TargetRole;
 use super::{ReplicaListener, ReplicaManager};
 use crate::cluster::messages::{ClusterUpdate, ControlMessage};
 use crate::partition::Partition;
+
+/// How often a shard that is giving up its leaderships checks whether they have drained.
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 impl ReplicaManager {
     pub fn apply_cluster_update(self: &Rc<Self>, update: ClusterUpdate) {
@@ -41,7 +45,12 @@ impl ReplicaManager {
                 let _ = reply.send(poll_disk_progress());
             }
             ClusterUpdate::Placement(update) => self.mover.apply(update),
-            ClusterUpdate::Resume => self.context.lifecycle.end_leadership_transfer(),
+            ClusterUpdate::Resume => {
+                self.context.lifecycle.end_leadership_transfer();
+                // The replicas that were taken over have not followed their new leaders yet.
+                self.queue_owned(self.keys_in_image());
+                self.reconcile_queue.wake();
+            }
         }
     }
 
@@ -184,21 +193,39 @@ impl ReplicaManager {
     ///
     /// Responds once everything that was appended is committed, so that not even acks=1 records are lost. The
     /// controller elects leaders for the partitions that are still led here when the broker leaves.
-    fn transfer_all_leaderships(&self, reply: OneshotSender<()>) {
+    fn transfer_all_leaderships(self: &Rc<Self>, reply: OneshotSender<()>) {
         self.context.lifecycle.begin_leadership_transfer();
-        let partitions = self.partitions();
-        for partition in &partitions {
-            partition.with_leader(|leader, replica| leader.relinquish_leadership(replica));
-        }
-        let leaders = partitions.iter().filter(|partition| partition.is_leader());
-        let commits: Vec<_> = leaders.filter_map(|partition| partition.replica().watch_log_committed()).collect();
+        let mut draining: Vec<_> = self.partitions().into_iter().map(|partition| (partition, None)).collect();
+        let manager = self.clone();
+        let mut poll = move || {
+            draining.retain_mut(|(partition, relinquished)| !manager.poll_drain(partition, relinquished));
+            draining.is_empty()
+        };
+        let mut is_drained = poll();
         spawn(TaskPriority::Foreground, async move {
-            for commit in commits {
-                let _ = commit.await;
+            while !is_drained && !reply.is_closed() {
+                sleep(DRAIN_POLL_INTERVAL).await;
+                is_drained = poll();
             }
             let _ = reply.send(());
         })
         .detach();
+    }
+
+    /// Starts to transfer the partition unless that was done in its current leader epoch, which `relinquished` records.
+    /// Returns whether the broker may stop as far as this partition is concerned.
+    ///
+    /// A leader that is replacing its WAL stream passes through a recovery with records that are not committed (R31).
+    fn poll_drain(&self, partition: &Partition, relinquished: &mut Option<LeaderEpoch>) -> bool {
+        let Some(epoch) = partition.leader_epoch() else {
+            let has_uncommitted = partition.high_watermark() < partition.log().log_end_offset();
+            let will_lead = || matches!(self.target_role(&partition.key()), TargetRole::Leader { .. });
+            return !has_uncommitted || partition.log().is_offline() || !will_lead();
+        };
+        if relinquished.replace(epoch) != Some(epoch) {
+            partition.with_leader(|leader, replica| leader.relinquish_leadership(replica));
+        }
+        partition.leader().is_none_or(|leader| leader.is_drained(partition.replica()))
     }
 
     /// Reconciles queued partitions, and stores the index of each fully applied image in `applied_index`. Returns when
@@ -323,7 +350,11 @@ impl ReplicaManager {
         let Some(partition) = self.open_partition(key).await? else { return Ok(()) };
         self.partitions.listeners.notify(|listener| listener.on_resign_leadership(key));
         partition.wait_for_truncation().await;
-        if !partition.is_recovering() {
+        let was_taken_over = record.wal_ack == WalAck::Object && !record.in_isr(self.config.node_id);
+        if was_taken_over && self.context.lifecycle.is_transferring_leadership() {
+            // A stand-in would return the partition as soon as this replica had caught up.
+            partition.go_offline();
+        } else if !partition.is_recovering() {
             partition.become_follower(record, leader);
         }
         Ok(())

@@ -38,6 +38,7 @@ use super::cost_meter;
 use super::downloader::Downloader;
 use super::gc::WalGc;
 use super::object_ack::bucket_failover::BucketFailover;
+use super::object_ack::checkpointer::Checkpointer;
 use super::object_ack::replay::WalReplayer;
 use super::recovery::WalRecovery;
 use crate::messages::{CombinerMessage, RemoteWalMessage};
@@ -78,6 +79,7 @@ struct Combiner {
     downloader: Rc<Downloader>,
     recovery: Rc<WalRecovery>,
     replayer: Rc<WalReplayer>,
+    checkpointer: Rc<Checkpointer>,
     gc: Rc<WalGc>,
     /// The bucket failover of the current registration.
     failover: Cell<Option<Task<()>>>,
@@ -94,17 +96,20 @@ pub async fn run(start: CombinerArgs, stores: Vec<Rc<dyn ObjectStore>>) {
     let recovery = WalRecovery::new(context.clone());
     let replayer = WalReplayer::new(context.clone(), uploader.sequenced.clone());
     let gc = WalGc::new(context.clone(), uploader.plain.clone());
+    let checkpointer = Checkpointer::new(context.clone(), uploader.sequenced.clone());
     let cost_meter = cost_meter::run(context.clone(), uploader.clone(), stores[0].metrics());
 
     // Dropping the handles cancels the tasks.
     let mut tasks = gc.spawn_tasks(uploader.sequenced.clone());
     tasks.push(spawn(TaskPriority::Background, recovery.clone().run_scan_loop()));
+    tasks.push(spawn(TaskPriority::Foreground, checkpointer.clone().run(gc.clone())));
     tasks.push(spawn(TaskPriority::Background, cost_meter));
     for bucket in &context.buckets {
         tasks.push(spawn(TaskPriority::Background, keepalive::run(context.clone(), bucket.clone())));
     }
 
-    let combiner = Combiner { context, uploader, downloader, recovery, replayer, gc, failover: Cell::default() };
+    let combiner =
+        Combiner { context, uploader, downloader, recovery, replayer, checkpointer, gc, failover: Cell::default() };
     let stop_reply = combiner.serve(&mut inbox).await;
     combiner.uploader.shut_down().await;
     drop(tasks);
@@ -150,6 +155,7 @@ impl Combiner {
             CombinerMessage::BeginWalEpoch { key, generation, reply } => {
                 self.uploader.sequenced.begin_wal_epoch(key, generation, reply);
             }
+            CombinerMessage::WriteCheckpoint { reply } => self.checkpointer.request(reply),
             CombinerMessage::Download(objects) => self.downloader.start_downloads(objects),
             CombinerMessage::Replay(request) => self.replayer.enqueue_replay(request),
             CombinerMessage::Scan(request) => self.recovery.enqueue_scan(request),

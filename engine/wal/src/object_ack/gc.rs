@@ -1,9 +1,8 @@
-//! Writes checkpoints of the sequenced WAL stream and deletes objects that are no longer needed (R16, R21, R22).
+//! Deletes the objects of sequenced WAL streams that are no longer needed (R16, R22).
 //!
-//! For the open stream, a task periodically collects the log states from the shards and writes a checkpoint. It then
-//! reads the heads of the oldest objects, asks the shards whether their slices are still needed, commits the new stream
-//! floor on the controller, and deletes the objects below it. A second, slower task cleans up the broker's earlier
-//! streams and those of inactive brokers.
+//! For the open stream, a task periodically reads the heads of the oldest objects, asks the shards whether their slices
+//! are still needed, commits the new stream floor on the controller, and deletes the objects below it. A second, slower
+//! task cleans up the broker's earlier streams and those of inactive brokers.
 //!
 //! # Invariants
 //! - Objects are deleted in order, so only a prefix of a stream is ever missing.
@@ -23,20 +22,20 @@ use std::time::Duration;
 use sakia_io::{TaskPriority, now, sleep, spawn};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::ids::TopicIdPartition;
+use sakia_remote::ObjectKey;
 use sakia_remote::key::{KeySpace, SEQUENCED_BASE, StreamId};
 use sakia_remote::limits::{DELETE_KEYS_MAX, LIST_KEYS_MAX};
-use sakia_remote::request::{CreateOnly, ListedObject, Listing, Put};
+use sakia_remote::request::{ListedObject, Listing};
 use sakia_remote::wal::object_ack::seal::SEAL_LENGTH;
-use sakia_remote::wal::object_ack::stream_checkpoint::encode;
-use sakia_remote::{ObjectKey, StoreError};
 use sakia_store::label::modified_ms;
 
+use super::checkpointer::checkpoint_interval;
 use super::stream::{SequencedStream, StreamLocation};
 use crate::combiner::bucket::Bucket;
 use crate::combiner::context::CombinerContext;
 use crate::gc::schedule::ListingSchedule;
 use crate::gc::{GcError, WalGc};
-use crate::messages::{CheckpointLogStates, ObjectSlices, RemoteWalMessage};
+use crate::messages::{ObjectSlices, RemoteWalMessage};
 use crate::recovery::reader::{CONCURRENT_HEAD_READS, HeadReadError, READ_TIMEOUT, read_object_head};
 
 /// The minimum age at which the seals of an otherwise empty stream are deleted. A writer that was paused for longer
@@ -44,12 +43,9 @@ use crate::recovery::reader::{CONCURRENT_HEAD_READS, HeadReadError, READ_TIMEOUT
 const SEAL_RETENTION: Duration = Duration::from_hours(24);
 
 /// The interval between passes over closed streams, while there are any. It is long because LIST requests cost money.
-/// While a pass deletes whole pages of objects, the next one follows after [`CHECKPOINT_INTERVAL`].
+/// While a pass deletes whole pages of objects, the next one follows after [`BACKLOG_INTERVAL`].
 const CLOSED_STREAMS_INTERVAL: Duration = Duration::from_mins(10);
-
-/// The interval between checkpoints of the open stream, each of which is followed by a deletion pass. A new leader has
-/// to read all objects that were written after the last checkpoint.
-const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(10);
+const BACKLOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The outcome of one pass over all closed streams.
 #[derive(Default)]
@@ -70,7 +66,7 @@ impl PassSummary {
     }
 }
 
-/// Checkpoints and collects sequenced streams, on the combiner thread.
+/// Collects sequenced streams, on the combiner thread.
 pub(crate) struct SequencedGc {
     context: Rc<CombinerContext>,
     sequenced: Rc<SequencedStream>,
@@ -86,20 +82,21 @@ impl SequencedGc {
         Rc::new(Self { context, sequenced, gc, oldest_needed: RefCell::default() })
     }
 
-    /// Periodically checkpoints the stream that this broker is writing and deletes its oldest objects.
+    /// Periodically deletes the oldest objects of the stream that this broker is writing.
     pub async fn run_open_stream_loop(self: Rc<Self>) {
-        // A short retention time needs equally frequent passes.
-        let interval = CHECKPOINT_INTERVAL.min(self.context.config.wal.retention / 2);
         loop {
-            sleep(interval).await;
-            if let Err(error) = self.checkpoint_and_collect(interval).await {
-                self.gc.log_failure(&error);
+            sleep(checkpoint_interval(&self.context)).await;
+            while let Some((stream, numbers)) = self.sequenced.deletion_candidates() {
+                let deleted = self.collect_oldest(&stream, numbers).await;
+                if deleted.inspect_err(|error| self.gc.log_failure(error)).unwrap_or(0) < LIST_KEYS_MAX {
+                    break;
+                }
             }
         }
     }
 
-    /// Periodically cleans up closed streams. This is a separate task so that it cannot delay checkpoints: there may be
-    /// many such streams, each with a page of heads to read.
+    /// Periodically cleans up closed streams. This is a separate task so that it cannot delay the open stream:
+    /// there may be many such streams, each with a page of heads to read.
     pub async fn run_closed_streams_loop(self: Rc<Self>) {
         let interval = CLOSED_STREAMS_INTERVAL.min(self.context.config.wal.retention);
         let mut delay = interval;
@@ -113,57 +110,12 @@ impl SequencedGc {
             let started_at = now().as_duration();
             let PassSummary { deleted_max, has_streams, first_error } = self.collect_closed_streams().await;
             // A full page may be followed by another one.
-            delay = if deleted_max < LIST_KEYS_MAX { interval } else { interval.min(CHECKPOINT_INTERVAL) };
+            delay = if deleted_max < LIST_KEYS_MAX { interval } else { interval.min(BACKLOG_INTERVAL) };
             match first_error {
                 Some(error) => self.gc.log_failure(&error),
                 None => schedule.record(has_streams, started_at),
             }
         }
-    }
-
-    /// Writes a checkpoint, then deletes objects until `interval` has passed and the next checkpoint is due.
-    async fn checkpoint_and_collect(&self, interval: Duration) -> Result<(), GcError> {
-        self.write_checkpoint().await?;
-        let started_at = now();
-        while let Some((stream, numbers)) = self.sequenced.deletion_candidates() {
-            if self.collect_oldest(&stream, numbers).await? == 0 || now() - started_at >= interval {
-                break;
-            }
-        }
-        Ok(())
-    }
-
-    async fn write_checkpoint(&self) -> Result<(), GcError> {
-        if !self.sequenced.needs_checkpoint() {
-            return Ok(());
-        }
-        self.refresh_log_states().await;
-        let Some(checkpoint) = self.sequenced.pending_checkpoint() else { return Ok(()) };
-        let StreamLocation { bucket, space, id } = checkpoint.location;
-        let key = space.checkpoint(id, checkpoint.covers);
-        let put = Put { key, parts: vec![encode(&checkpoint.contents)], create_only: CreateOnly::Yes };
-        match bucket.gc_store.put(put).await {
-            // An existing checkpoint comes from an attempt whose response was lost, and is equally valid.
-            Ok(()) | Err(StoreError::AlreadyExists) => self.sequenced.mark_checkpointed(id, checkpoint.covers),
-            Err(error) => return Err(error.into()),
-        }
-        if checkpoint.previous > 0 {
-            // A failure is harmless, because readers use the latest checkpoint.
-            let _ = bucket.gc_store.delete(vec![space.checkpoint(id, checkpoint.previous)]).await;
-        }
-        Ok(())
-    }
-
-    /// Collects from the shards the states of the logs that the next leader may have no copy of.
-    async fn refresh_log_states(&self) {
-        let mut reported = CheckpointLogStates::new();
-        for shard in self.context.shards.iter() {
-            let states = shard.request(|reply| RemoteWalMessage::LogStates { reply }).await;
-            // A shard does not respond during shutdown. The previous states are kept in that case.
-            let Some(states) = states else { return };
-            reported.extend(states);
-        }
-        self.sequenced.update_log_states(reported);
     }
 
     /// Removes the partitions of deleted topics from future checkpoints.
@@ -411,6 +363,7 @@ mod tests {
     use sakia_io::{Receiver, Sender, mailbox};
     use sakia_metrics::Registry;
     use sakia_protocol::ids::{BrokerEpoch, BrokerId, Offset, PartitionIndex, Uuid};
+    use sakia_remote::wal::object_ack::stream_checkpoint::encode;
     use sakia_replica::cluster::messages::CombinerUpdate;
     use sakia_replica::shard::bucket_state::BucketState;
     use sakia_store::ObjectStore;
@@ -421,7 +374,7 @@ mod tests {
 
     use super::*;
     use crate::combiner::{CombinerArgs, run};
-    use crate::messages::{CombinerMessage, UploadBatch};
+    use crate::messages::{CheckpointLogStates, CombinerMessage, UploadBatch};
     use crate::metrics::RemoteWalMetrics;
     use crate::recovery::test_support::{broker_config, object, range_at};
 
@@ -571,7 +524,7 @@ mod tests {
             let closed = ClosedStream::new(&bucket, 2500);
             let mut harness = Harness::start(&bucket, 1).await;
             harness.spawn_shard(|_| true);
-            sleep(CLOSED_STREAMS_INTERVAL + CHECKPOINT_INTERVAL * 5).await;
+            sleep(CLOSED_STREAMS_INTERVAL + BACKLOG_INTERVAL * 5).await;
             assert!(closed.numbers().is_empty());
         };
         world.block_on(&world.machine("one"), Duration::from_hours(1), test).expect("the test finishes in time");

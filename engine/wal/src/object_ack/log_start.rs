@@ -1,8 +1,8 @@
 //! Keeps the log start offset in the cluster metadata up to date, and expires WAL epochs that are no longer needed.
 //!
 //! WAL objects keep deleted records until the objects themselves are deleted, and they may be the only copy of a log.
-//! The metadata therefore records where the log starts, so that recovery does not restore deleted records (R17). The
-//! same request lets the controller drop old WAL epochs, whose objects can then be garbage collected (R22).
+//! The metadata therefore records where the log starts, so that recovery does not restore deleted records (R17). Only
+//! then may their objects be garbage collected (R22). The same request lets the controller drop old WAL epochs.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -33,24 +33,24 @@ pub(crate) async fn commit(wal: Rc<RemoteWal>, partition: Rc<Partition>) -> Resu
         sleep(PENDING_EPOCH_POLL_INTERVAL).await;
     }
     let log_start = partition.log().log_start_offset();
-    let retained_from = partition.remote_log().wal_retained_from();
+    let tiered_end_offset = partition.remote_log().durably_tiered_end();
     let record = wal.replicas.with_image(|image| image.partition(&key).cloned());
     let record = record.filter(|record| partition.is_leader_in(record.leader_epoch));
     let record = record.ok_or(ErrorCode::NotLeaderOrFollower)?;
-    if record.log_start >= log_start && !has_expired_epoch(&record, retained_from) {
+    if record.log_start >= log_start && !has_expired_epoch(&record, tiered_end_offset) {
         return Ok(());
     }
     let Some(&current) = record.current_wal_epoch() else { return Ok(()) };
     let WalEpoch { bucket, stream_epoch, incarnation, first_object, leader_epoch, start, .. } = current;
     let position = WalStreamPosition { bucket, stream_epoch, incarnation, first_object };
-    let epoch = NewWalEpoch { key, leader_epoch, first_object, start, log_start, tiered_end_offset: retained_from };
+    let epoch = NewWalEpoch { key, leader_epoch, first_object, start, log_start, tiered_end_offset };
     match request_epoch(&wal, position, epoch).await {
         ErrorCode::None => Ok(()),
         _ => Err(ErrorCode::RequestTimedOut),
     }
 }
 
-/// Starts removing the WAL epochs whose records are all deleted or in tiered storage from the metadata.
+/// Starts releasing the WAL objects of deleted records, and the WAL epochs whose records are all deleted or tiered.
 ///
 /// Failures are retried after the next retention pass.
 pub(crate) fn expire_epochs(wal: Rc<RemoteWal>) {
@@ -59,7 +59,7 @@ pub(crate) fn expire_epochs(wal: Rc<RemoteWal>) {
     }
     spawn(TaskPriority::Background, async move {
         let mut partitions = wal.replicas.partitions();
-        partitions.retain(|partition| can_expire_epoch(&wal, partition));
+        partitions.retain(|partition| can_release_objects(&wal, partition));
         if !partitions.is_empty() && wal.replicas.logs.write_checkpoints(&partitions).await {
             // A failed broker leaves many WAL epochs behind. Concurrent requests share one metadata log entry.
             let spawn_commit = |partition| spawn(TaskPriority::Background, commit(wal.clone(), partition));
@@ -72,16 +72,19 @@ pub(crate) fn expire_epochs(wal: Rc<RemoteWal>) {
     .detach();
 }
 
-/// Returns whether this broker leads the partition and no longer needs its oldest WAL epoch.
-fn can_expire_epoch(wal: &RemoteWal, partition: &Partition) -> bool {
-    let retained_from = partition.remote_log().wal_retained_from();
+/// Returns whether this broker leads the partition, and the metadata retains WAL objects that it no longer needs.
+fn can_release_objects(wal: &RemoteWal, partition: &Partition) -> bool {
+    let tiered_end = partition.remote_log().durably_tiered_end();
+    let log_start = partition.log().log_start_offset();
+    let retains_too_much = |record: &PartitionImage| {
+        let has_deleted_untiered = log_start > record.log_start.max(tiered_end);
+        (has_deleted_untiered && record.current_wal_epoch().is_some()) || has_expired_epoch(record, tiered_end)
+    };
     partition.is_leader()
-        && wal.replicas.with_image(|image| {
-            image.partition(&partition.key()).is_some_and(|record| has_expired_epoch(record, retained_from))
-        })
+        && wal.replicas.with_image(|image| image.partition(&partition.key()).is_some_and(retains_too_much))
 }
 
-/// Returns whether the oldest WAL epoch ends at or below `retained_from`.
-fn has_expired_epoch(record: &PartitionImage, retained_from: Offset) -> bool {
-    record.wal_epochs.get(1).is_some_and(|next| next.start <= retained_from)
+/// Returns whether all records of the oldest WAL epoch are below `tiered_end` or the recorded log start offset.
+fn has_expired_epoch(record: &PartitionImage, tiered_end: Offset) -> bool {
+    record.wal_epochs.get(1).is_some_and(|next| next.start <= tiered_end.max(record.log_start))
 }

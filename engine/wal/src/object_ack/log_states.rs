@@ -2,13 +2,21 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
 
+use sakia_io::{TaskPriority, spawn, timeout};
 use sakia_log::Log;
 use sakia_protocol::ids::{Offset, TopicIdPartition};
 use sakia_remote::wal::object_ack::stream_checkpoint::LogState;
+use sakia_replica::partition::Partition;
 use sakia_replica::replica_manager::ReplicaManager;
 
-use crate::messages::CheckpointLogStates;
+use crate::RemoteWal;
+use crate::messages::{CheckpointLogStates, CombinerMessage};
+
+/// How long a takeover waits for its checkpoint. Without it, the successor has to read more objects.
+const TAKEOVER_CHECKPOINT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The maximum encoded size of one log's state in a WAL checkpoint, which is enough for a few thousand producers. A
 /// larger state is omitted.
@@ -19,8 +27,7 @@ pub(super) const LOG_STATE_BYTES: usize = 256 << 10;
 pub(crate) struct LogStateCollector(RefCell<BTreeMap<TopicIdPartition, (u64, CheckpointTracker)>>);
 
 impl LogStateCollector {
-    /// Returns the log states for the next WAL checkpoint. It covers the led partitions whose only other copy is the
-    /// WAL, because they have no followers and no tiered storage.
+    /// Returns the log states for the next WAL checkpoint. It covers the led partitions in object mode.
     pub(crate) fn collect(&self, replicas: &ReplicaManager) -> CheckpointLogStates {
         let mut trackers = self.0.borrow_mut();
         trackers.retain(|key, (generation, _)| {
@@ -28,25 +35,42 @@ impl LogStateCollector {
         });
         let mut states = CheckpointLogStates::new();
         for partition in replicas.partitions() {
-            let is_sole_replica = partition.leader().is_some_and(|leader| leader.is_sole_replica_with_object_ack());
-            if is_sole_replica
-                && !partition.uses_tiered_storage()
-                && let Some(epoch) = partition.with_leader(|leader, _| leader.wal_epoch()).flatten()
-            {
+            if let Some(uploaded_offset) = partition.leader().and_then(|leader| leader.uploaded_offset()) {
                 let (_, tracker) = trackers
                     .entry(partition.key())
                     .or_insert_with(|| (partition.generation(), CheckpointTracker::default()));
-                states.insert(partition.key(), tracker.next_state(partition.log(), epoch.durable_end));
+                states.insert(partition.key(), tracker.next_state(partition.log(), uploaded_offset));
             }
         }
         states
     }
 
-    /// Forgets a partition that leaves the shard. If it returns, it must report its state again, because the combiner
-    /// drops the state if it polls the shards during a move.
+    /// Forgets a partition that leaves the shard.
     pub(crate) fn remove(&self, key: &TopicIdPartition) {
         self.0.borrow_mut().remove(key);
     }
+}
+
+/// Has the final state of a leader's log written to a checkpoint, and then lets its takeover continue (R32).
+pub(crate) fn checkpoint_for_takeover(wal: Rc<RemoteWal>, partition: Rc<Partition>) {
+    if snapshot(partition.log()).encoded_length() > LOG_STATE_BYTES {
+        // The partition would be offline while the successor downloads all untiered records.
+        partition.with_leader(|leader, _| leader.abort_takeover());
+        return;
+    }
+    let generation = partition.generation();
+    let committed = partition.replica().watch_log_committed();
+    spawn(TaskPriority::Foreground, async move {
+        if let Some(committed) = committed {
+            let _ = committed.await;
+        }
+        let written = wal.slice_reader.request(|reply| CombinerMessage::WriteCheckpoint { reply });
+        let _ = timeout(TAKEOVER_CHECKPOINT_TIMEOUT, written).await;
+        if partition.generation() == generation {
+            partition.with_leader(|leader, replica| leader.on_checkpoint_finished(replica));
+        }
+    })
+    .detach();
 }
 
 /// Chooses the log states for WAL checkpoints. A state qualifies only once all of its records are in the bucket.

@@ -13,8 +13,9 @@
 //! | `replay` | combiner thread | seals the streams of earlier leaders and finds their slices (R16, R17) |
 //! | `backfill` | shard | restores older records while a leader that started from a checkpoint serves clients (R21) |
 //! | `log_start` | shard | records the log start offset in the metadata and expires WAL epochs (R17, R22) |
-//! | `gc` | combiner thread | writes checkpoints and deletes the objects that are no longer needed (R16, R21, R22) |
-//! | `log_states`, `shard_queries` | shard | tell `gc` what to checkpoint, and which objects are still needed |
+//! | `checkpointer` | combiner thread | writes the checkpoints of the open stream (R21) |
+//! | `gc` | combiner thread | deletes the objects that are no longer needed (R16, R22) |
+//! | `log_states`, `shard_queries` | shard | report what to checkpoint, and which objects are still needed |
 //!
 //! What lower layers contribute is in a module of the same name: `partition::leader::object_ack` enqueues a leader's
 //! ranges and advances its high watermark, and `cluster::object_ack` talks to the controller.
@@ -22,6 +23,7 @@
 pub(super) mod ack_switch;
 pub(super) mod backfill;
 pub(super) mod bucket_failover;
+pub(super) mod checkpointer;
 pub(super) mod disk_upload;
 pub(super) mod gc;
 pub(super) mod log_start;

@@ -2,8 +2,8 @@
 //!
 //! A new leader first truncates its log to what the earlier WAL epochs hold and appends the records that it is missing.
 //! It then asks the controller to open its own WAL epoch. Once that epoch is in the metadata image, the partition is
-//! reconciled again and the leader accepts writes. A sole replica that has lost its log starts from the latest WAL
-//! checkpoint instead, and backfills the older records while it leads (see [`super::backfill`]).
+//! reconciled again and the leader accepts writes. A leader without a log starts from the latest WAL checkpoint
+//! instead, and backfills the older records while it leads (see [`super::backfill`]).
 //!
 //! When the WAL is the only record of what was acknowledged, no produced batch is appended before the WAL epoch is in
 //! the metadata. Recovery never skips records that the WAL should hold, unless the election was unclean. In that case
@@ -23,7 +23,6 @@ use sakia_protocol::epoch_cache::EpochCache;
 use sakia_protocol::ids::{LeaderEpoch, Offset, Uuid};
 use sakia_remote::wal::object::SliceHeader;
 use sakia_remote::wal::object_ack::epoch_scan::WalEpochScanResult;
-use sakia_remote::wal::object_ack::stream_checkpoint::LogState;
 use sakia_remote::wal::scan::LocatedSlice;
 use sakia_replica::cluster::messages::{ControlMessage, WalStreamPosition};
 use sakia_replica::partition::remote_reader::RemoteAuxState;
@@ -232,7 +231,7 @@ impl EpochOpener<'_> {
             first_object: position.first_object,
             start,
             log_start: log.log_start_offset(),
-            tiered_end_offset: self.partition.remote_log().wal_retained_from(),
+            tiered_end_offset: self.partition.remote_log().durably_tiered_end(),
         };
         match request_epoch(self.wal, position, epoch).await {
             ErrorCode::None => {}
@@ -252,22 +251,12 @@ impl EpochOpener<'_> {
         }
     }
 
-    /// Returns whether the log may start at a WAL checkpoint and backfill the older records later.
-    ///
-    /// This is not allowed with other replicas, which would also miss those records and might be elected. Neither is it
-    /// for a topic that a coordinator replays from the start.
-    fn can_start_from_checkpoint(&self) -> bool {
-        self.partition.log().bytes() == 0
-            && self.record.replicas.len() == 1
-            && self.record.recovery == LeaderRecovery::Recovered
-            && !self.partition.uses_tiered_storage()
-            && !is_coordinator_topic(self.partition.topic())
-    }
-
     /// Returns the latest leader epoch whose leader is known to have had every record of this log.
     ///
     /// That is the epoch of the last record, unless this leadership began with a transfer, which verified the log
     /// (R15). The difference matters if the WAL epochs since that record are in a bucket that has failed (R31).
+    ///
+    /// A takeover verifies nothing. Unlike a transfer, it leaves the previous leader a replica outside the ISR.
     fn matched_epoch(&self) -> Option<LeaderEpoch> {
         // A restore also sets the end of a WAL epoch, but verifies no log.
         let incarnation = self.wal.replicas.with_image(|image| image.incarnation);
@@ -275,6 +264,7 @@ impl EpochOpener<'_> {
             last.end.is_some()
                 && last.leader_epoch.next() == self.record.leader_epoch
                 && last.incarnation == incarnation
+                && (self.record.in_isr(last.broker) || !self.record.replicas.contains(&last.broker))
         });
         self.partition.log().latest_epoch().max(transferred.map(|last| last.leader_epoch))
     }
@@ -292,18 +282,25 @@ impl EpochOpener<'_> {
     async fn scan_wal(
         &self,
         from: Offset,
+        range: ReplayRange,
         before: Option<&LocatedSlice>,
     ) -> Result<WalEpochScanResult, WalRecoveryError> {
-        let range = if self.can_start_from_checkpoint() { ReplayRange::SinceCheckpoint } else { ReplayRange::Oldest };
         let wal_epochs = &self.record.wal_epochs;
         let wal_epochs =
             before.map_or_else(|| wal_epochs.clone(), |slice| wal_epochs_below(wal_epochs, slice.header.base));
         let resume_at = before.map(|slice| slice.object.key.clone());
         let request = |reply| {
-            let key = self.partition.key();
-            let floor = self.stream_floor();
-            let on_missing = self.missing_object_policy();
-            CombinerMessage::Replay(ReplayRequest { key, wal_epochs, floor, from, range, resume_at, on_missing, reply })
+            CombinerMessage::Replay(ReplayRequest {
+                key: self.partition.key(),
+                wal_epochs,
+                floor: self.stream_floor(),
+                from,
+                range,
+                resume_at,
+                may_be_tiered: self.partition.is_tiered(),
+                on_missing: self.missing_object_policy(),
+                reply,
+            })
         };
         self.while_opening(self.wal.slice_reader.request(request)).await??.map_err(WalRecoveryError::Scan)
     }
@@ -317,6 +314,7 @@ impl EpochOpener<'_> {
         // Records below this offset are no longer readable, so they need not match.
         let floor = first.max(self.record.log_start).max(log.log_start_offset());
         let mut at = divergence_offset(&self.record.wal_epochs, self.matched_epoch(), log.log_end_offset()).max(floor);
+        at = self.skip_to_checkpoint(at).await?;
         let prefix = self.compare_tiered_prefix(first).await?;
         if at > log.log_end_offset() || prefix == TieredPrefix::Diverges {
             at = self.reset_log(at).await?;
@@ -329,7 +327,7 @@ impl EpochOpener<'_> {
         // The new WAL epoch starts at `start`, and the log matches the WAL up to `end`.
         let (start, end) = loop {
             let before = marks.pop();
-            let found = match self.scan_wal(at, before.as_ref()).await {
+            let found = match self.scan_wal(at, ReplayRange::Oldest, before.as_ref()).await {
                 Ok(found) if found.gap.is_none() => found,
                 // Tiered storage may hold the records that the WAL is missing.
                 incomplete => match self.reset_after_newest_remote_segment(at).await? {
@@ -340,11 +338,6 @@ impl EpochOpener<'_> {
                     None => incomplete?,
                 },
             };
-            if found.first_available.is_none()
-                && let Some(checkpoint) = &found.checkpoint_state
-            {
-                at = self.reset_to_checkpoint(checkpoint).await?;
-            }
             if before.is_some() && found.first_available.is_some() {
                 // Only a scan of the whole range can distinguish deleted records from missing ones.
                 marks.clear();
@@ -353,7 +346,7 @@ impl EpochOpener<'_> {
             if let Some(begin) = found.first_available {
                 at = self.reset_log(begin).await?;
                 if at > begin {
-                    // The log now starts after a remote segment, so a shorter scan is enough.
+                    // The log now starts after a remote segment or at a checkpoint, so a shorter scan is enough.
                     continue;
                 }
             }
@@ -449,10 +442,12 @@ impl EpochOpener<'_> {
         Ok(())
     }
 
-    /// Discards the whole log and restarts it at `at`, or after the remote segment that holds the preceding record.
+    /// Discards the whole log and restarts it at `at`, after the remote segment that holds the preceding record, or at
+    /// a later WAL checkpoint.
     ///
     /// Returns the new log end offset.
     async fn reset_log(&self, at: Offset) -> Result<Offset, WalRecoveryError> {
+        let had_records = self.partition.log().bytes() > 0;
         let start = self.partition.log().log_start_offset().max(self.record.log_start);
         let mut initial_state = self.tiered_initial_state(start, at).await?;
         if let Some(reset) = &mut initial_state {
@@ -467,12 +462,26 @@ impl EpochOpener<'_> {
         }
         let at = initial_state.as_ref().map_or(at, |reset| reset.at);
         self.truncate(initial_state.map_or(Truncation::FullyAndStartAt(at), Truncation::Reset)).await?;
-        Ok(at)
+        // A log that was empty before has had its chance to start from a checkpoint.
+        if had_records { self.skip_to_checkpoint(at).await } else { Ok(at) }
     }
 
-    /// Restarts the log in the state that a WAL checkpoint recorded, and returns the new log end offset.
-    async fn reset_to_checkpoint(&self, checkpoint: &LogState) -> Result<Offset, WalRecoveryError> {
+    /// Restarts an empty log in the state that the latest WAL checkpoint recorded, if that is beyond `at` (R21).
+    ///
+    /// Returns the offset from which the log continues.
+    async fn skip_to_checkpoint(&self, at: Offset) -> Result<Offset, WalRecoveryError> {
         let log = self.partition.log();
+        // A coordinator reads its whole log before it serves anyway.
+        let is_coordinator = is_coordinator_topic(self.partition.topic());
+        if log.bytes() > 0 || self.record.recovery == LeaderRecovery::Recovering || is_coordinator {
+            return Ok(at);
+        }
+        let checkpoint = match self.scan_wal(at, ReplayRange::Checkpoint, None).await {
+            Ok(WalEpochScanResult { checkpoint_state: Some(checkpoint), .. }) => checkpoint,
+            // The records of a bucket that has failed may be in tiered storage.
+            Ok(_) | Err(WalRecoveryError::Scan(_)) => return Ok(at),
+            Err(error) => return Err(error),
+        };
         let producers = snapshot::decode(&checkpoint.producers, checkpoint.end)
             .map_err(|error| WalRecoveryError::CorruptCheckpoint(error.into()))?;
         let epochs = checkpoint.epochs.iter().copied().collect();
@@ -529,7 +538,9 @@ impl EpochOpener<'_> {
     /// replica may have diverged during them.
     async fn compare_tiered_prefix(&self, below: Offset) -> Result<TieredPrefix, WalRecoveryError> {
         let log = self.partition.log();
-        if below <= log.log_start_offset().max(self.record.log_start) || !self.partition.is_tiered() {
+        // A log under backfill has the leader epochs of a checkpoint, and need not wait for tiered storage.
+        let is_tiered = self.partition.is_tiered() && !log.is_backfilling();
+        if below <= log.log_start_offset().max(self.record.log_start) || !is_tiered {
             return Ok(TieredPrefix::Matches);
         }
         if log.latest_epoch() >= self.record.wal_epochs.first().map(|epoch| epoch.leader_epoch) {

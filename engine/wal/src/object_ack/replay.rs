@@ -71,6 +71,7 @@ struct ReplayGroup {
     buckets: BTreeSet<u8>,
     /// The stream of the last WAL epoch, which may have to be sealed.
     last_stream: Option<StreamKey>,
+    range: ReplayRange,
     policy: MissingDataPolicy,
 }
 
@@ -78,7 +79,7 @@ impl ReplayGroup {
     fn of(request: &ReplayRequest) -> Self {
         let streams: Vec<StreamKey> = plan_replays(0, request).into_iter().map(|((stream, _), _)| stream).collect();
         let buckets = streams.iter().map(|stream| stream.bucket).collect();
-        Self { buckets, last_stream: streams.last().copied(), policy: request.on_missing }
+        Self { buckets, last_stream: streams.last().copied(), range: request.range, policy: request.on_missing }
     }
 }
 
@@ -87,7 +88,7 @@ impl ReplayGroup {
 type PassKey = (StreamKey, usize);
 
 /// The log states in the latest checkpoint of each stream that a batch has read so far.
-type CheckpointCache = BTreeMap<StreamKey, LogStates>;
+type CheckpointCache = BTreeMap<StreamKey, Result<LogStates, WalReadError>>;
 
 struct EpochReplay {
     /// The position of the request in its batch.
@@ -99,6 +100,7 @@ struct EpochReplay {
     floor: u64,
     /// Whether the end offset of the epoch is still unknown, so that its stream must be sealed.
     needs_seal: bool,
+    may_be_tiered: bool,
     /// The object at which an earlier replay stopped. Newer objects of its stream need not be read again.
     resume_at: Option<ObjectKey>,
     scan: WalEpochScan,
@@ -157,20 +159,19 @@ impl WalReplayer {
                 return;
             }
             self.replays.borrow_mut().insert(group.clone(), Vec::new());
-            self.replay_batch(requests, group.policy).await;
+            if group.range == ReplayRange::Checkpoint {
+                self.find_log_states(requests).await;
+            } else {
+                self.replay_batch(requests, group.policy).await;
+            }
         }
     }
 
-    async fn replay_batch(&self, mut requests: Vec<ReplayRequest>, policy: MissingDataPolicy) {
+    async fn replay_batch(&self, requests: Vec<ReplayRequest>, policy: MissingDataPolicy) {
         let mut passes: BTreeMap<PassKey, EpochReplays> = BTreeMap::new();
-        let mut checkpoints = CheckpointCache::new();
-        let mut log_states = Vec::new();
-        for (index, request) in requests.iter_mut().enumerate() {
-            log_states.push(self.skip_to_checkpoint(request, &mut checkpoints).await);
-            if log_states[index].is_ok() {
-                for (pass, replay) in plan_replays(index, request) {
-                    passes.entry(pass).or_default().insert(request.key, replay);
-                }
+        for (index, request) in requests.iter().enumerate() {
+            for (pass, replay) in plan_replays(index, request) {
+                passes.entry(pass).or_default().insert(request.key, replay);
             }
         }
         let mut results: Vec<Result<BTreeMap<usize, WalEpochScanResult>, WalReadError>> =
@@ -193,10 +194,8 @@ impl WalReplayer {
                 }
             }
         }
-        for ((request, epochs), log_state) in requests.into_iter().zip(results).zip(log_states) {
-            let response = log_state.and_then(|state| {
-                Ok(WalEpochScanResult { checkpoint_state: state, ..merge_epochs(epochs?, request.from) })
-            });
+        for (request, epochs) in requests.into_iter().zip(results) {
+            let response = epochs.map(|epochs| merge_epochs(epochs, request.from));
             // The receiver is gone if the leadership has ended.
             let _ = request.reply.send(response);
         }
@@ -207,25 +206,32 @@ impl WalReplayer {
         Ok(StreamLocation { bucket, space: self.context.space_of(stream.incarnation), id: stream.id })
     }
 
-    /// If the request asks for it, advances its start offset to the newest checkpoint that has a usable state of the
-    /// log, and returns that state.
-    async fn skip_to_checkpoint(
+    async fn find_log_states(&self, requests: Vec<ReplayRequest>) {
+        let mut checkpoints = CheckpointCache::new();
+        for request in requests {
+            let found = self.find_log_state(&request, &mut checkpoints).await;
+            let response = found.map(|checkpoint_state| WalEpochScanResult { checkpoint_state, ..Default::default() });
+            // The receiver is gone if the leadership has ended.
+            let _ = request.reply.send(response);
+        }
+    }
+
+    /// Returns the newest checkpointed state of the log that ends above the start offset of the request.
+    async fn find_log_state(
         &self,
-        request: &mut ReplayRequest,
+        request: &ReplayRequest,
         checkpoints: &mut CheckpointCache,
     ) -> Result<Option<LogState>, WalReadError> {
-        if request.range != ReplayRange::SinceCheckpoint {
-            return Ok(None);
-        }
         // The bucket of a WAL epoch without missing records may be unavailable.
         for ((stream, _), _) in plan_replays(0, request).into_iter().rev() {
             let states = match checkpoints.entry(stream) {
                 Entry::Occupied(cached) => cached.into_mut(),
-                Entry::Vacant(entry) => entry.insert(self.locate(stream)?.latest_checkpoint().await?.1.logs),
+                Entry::Vacant(entry) => {
+                    entry.insert(self.locate(stream)?.latest_checkpoint().await.map(|(_, checkpoint)| checkpoint.logs))
+                }
             };
             let is_usable = |state: &&LogState| state.end > request.from && is_valid_prefix(&request.wal_epochs, state);
-            if let Some(state) = states.get(&request.key).filter(is_usable) {
-                request.from = state.end;
+            if let Some(state) = states.as_ref().map_err(Clone::clone)?.get(&request.key).filter(is_usable) {
                 return Ok(Some(state.clone()));
             }
         }
@@ -476,7 +482,7 @@ impl StreamLocation {
 }
 
 fn mark_older_deleted(replays: &mut EpochReplays, pending: &BTreeSet<TopicIdPartition>) {
-    for (_, replay) in replays.iter_mut().filter(|(key, _)| pending.contains(key)) {
+    for (_, replay) in replays.iter_mut().filter(|(key, replay)| replay.may_be_tiered && pending.contains(key)) {
         replay.scan.mark_older_deleted();
     }
 }
@@ -547,6 +553,7 @@ fn plan_replays(request_index: usize, request: &ReplayRequest) -> Vec<(PassKey, 
             first_object: epoch.first_object,
             floor: if end.is_none() { request.floor } else { 0 },
             needs_seal: end.is_none(),
+            may_be_tiered: request.may_be_tiered,
             resume_at: request.resume_at.clone(),
             scan: if request.range == ReplayRange::Newest {
                 WalEpochScan::newest(range)
@@ -599,14 +606,7 @@ fn first_missing(mut numbers: Range<u64>, entries: &[StreamEntry]) -> Option<u64
 /// If the start of an epoch has been garbage collected, the epochs before it are dropped. No slices are added after a
 /// gap, or after a partial result whose remainder the next replay will find.
 fn merge_epochs(epochs: BTreeMap<usize, WalEpochScanResult>, from: Offset) -> WalEpochScanResult {
-    let mut merged = WalEpochScanResult {
-        checkpoint_state: None,
-        end: from,
-        first_available: None,
-        slices: Vec::new(),
-        resume_points: Vec::new(),
-        gap: None,
-    };
+    let mut merged = WalEpochScanResult { end: from, ..WalEpochScanResult::default() };
     for epoch in epochs.into_values() {
         if epoch.first_available.is_some() {
             merged = epoch;
@@ -715,14 +715,7 @@ mod tests {
         let wal_epoch = |end, slices: &[(i64, i64)]| {
             let end = Offset::new(end);
             let slices = slices.iter().map(slice).collect();
-            WalEpochScanResult {
-                checkpoint_state: None,
-                end,
-                first_available: None,
-                slices,
-                resume_points: Vec::new(),
-                gap: None,
-            }
+            WalEpochScanResult { end, slices, ..WalEpochScanResult::default() }
         };
         let merged = |first: &[(i64, i64)]| {
             let result =

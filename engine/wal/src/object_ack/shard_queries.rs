@@ -1,9 +1,10 @@
 //! Handles the queries that the combiner thread sends to a shard before it deletes objects of a sequenced WAL stream
 //! (R22).
 //!
-//! Such objects may be the only copy of acknowledged records. A slice is deletable only if retention has removed its
-//! records, tiered storage holds them, or its topic is deleted. A partition that is absent from the metadata image
-//! counts as deleted only if the image is at least as recent as the one that the object's writer had.
+//! Such objects may be the only copy of acknowledged records. A slice is deletable only if it is below the log start
+//! offset in the metadata, tiered storage holds its records, or its topic is deleted. A partition that is absent from
+//! the metadata image counts as deleted only if the image is at least as recent as the one that the object's writer
+//! had.
 
 use std::collections::BTreeSet;
 
@@ -18,21 +19,23 @@ use crate::messages::ObjectSlices;
 /// Returns whether none of the slices is needed any more.
 pub(crate) fn are_deletable(replicas: &ReplicaManager, slices: &ObjectSlices) -> bool {
     slices.end_offsets.iter().all(|(key, end)| {
-        // `None` if the partition has no WAL epoch in this stream. Otherwise, whether this broker is a replica.
-        let is_replica = |image: &Image| {
+        // `None` if the partition has no WAL epoch in this stream. Otherwise, its recorded log start offset and whether
+        // this broker is a replica.
+        let assignment = |image: &Image| {
             let record = image.partition(key)?;
             let has_epoch = record.wal_epochs.iter().any(|epoch| is_in_stream(epoch, slices.stream));
-            has_epoch.then(|| record.replicas.contains(&replicas.config.node_id))
+            has_epoch.then(|| (record.log_start, record.replicas.contains(&replicas.config.node_id)))
         };
-        match replicas.with_image(is_replica) {
+        match replicas.with_image(assignment) {
             // The topic was deleted or the WAL epoch has expired, unless the image is too old to know either of them.
             None => replicas.with_image(|image| image.index >= slices.metadata_index),
-            // A read replica cannot decide, because its log may start later than the leader's.
-            Some(is_replica) => {
+            Some((log_start, _)) if log_start >= *end => true,
+            // A read replica cannot decide, because it may not know the leader epochs of the remote segments.
+            Some((_, is_replica)) => {
                 is_replica
                     && replicas
                         .partition(key)
-                        .is_some_and(|partition| partition.remote_log().wal_retained_from() >= *end)
+                        .is_some_and(|partition| partition.remote_log().durably_tiered_end() >= *end)
             }
         }
     })

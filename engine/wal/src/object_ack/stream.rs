@@ -19,6 +19,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use sakia_config::WalConfig;
+use sakia_io::sync::notify::Notify;
 use sakia_io::{Backoff, OneshotSender, TaskPriority, now, sleep, spawn};
 use sakia_protocol::ids::{TopicIdPartition, Uuid};
 use sakia_remote::cost::SequencedWalUsage;
@@ -30,7 +31,7 @@ use sakia_remote::{FrozenObject, ObjectKey};
 use sakia_replica::cluster::messages::WalStreamPosition;
 use sakia_store::upload::{PutError, ResendReason};
 use tracing::{debug, error};
-use usize_cast::IntoUsize;
+use usize_cast::{FromUsize, IntoUsize};
 
 use crate::combiner::bucket::Bucket;
 use crate::combiner::context::CombinerContext;
@@ -43,6 +44,13 @@ use crate::messages::{CheckpointLogStates, UploadBatch, WalMetadataRecord, WalOb
 /// without a local log must then download all of the partition's records before it serves requests.
 const CHECKPOINT_LOGS_BYTES: usize = 4 << 20;
 const _: () = assert!(super::log_states::LOG_STATE_BYTES <= CHECKPOINT_LOGS_BYTES);
+
+/// A checkpoint is due early once this many objects, or this many bytes, have been published since the last one.
+const CHECKPOINT_BACKLOG_OBJECTS: u64 = 128;
+const CHECKPOINT_BACKLOG_BYTES: u64 = 32 << 20;
+
+/// Those objects must also be this many times as large as the last checkpoint, which limits the cost of checkpoints.
+const CHECKPOINT_BACKLOG_RATIO: u64 = 32;
 
 /// The initial delay before an upload starts again after it has exhausted its retries.
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);
@@ -84,6 +92,8 @@ pub(crate) struct SequencedStream {
     retry_queue: RefCell<VecDeque<Upload>>,
     /// Whether a task is publishing objects. Only one task may do so at a time, to preserve the order.
     is_publishing: Cell<bool>,
+    /// Notified when a checkpoint is due early.
+    checkpoint_backlog: Notify,
     usage: Cell<SequencedWalUsage>,
     /// The total size of the published objects of the open stream that have not been deleted yet.
     stored_bytes: Cell<u64>,
@@ -101,6 +111,10 @@ struct OpenStream {
     published: u64,
     /// All objects below this number are covered by the latest checkpoint.
     checkpointed: u64,
+    /// The size of the published objects that the latest checkpoint does not cover.
+    uncheckpointed_bytes: u64,
+    /// The size of the latest checkpoint.
+    checkpoint_bytes: u64,
     /// All objects below this number have been deleted.
     deleted: u64,
     /// Uploaded objects that cannot be published until an earlier upload has succeeded.
@@ -110,13 +124,15 @@ struct OpenStream {
     wal_epochs: BTreeMap<TopicIdPartition, u64>,
     /// The last published slice of each partition.
     last_slices: LastSlices,
-    /// The log states of the partitions that this broker leads and that have no replica on another disk.
+    /// The latest log state of each partition. It outlasts the leadership, because the successor starts from it.
     log_states: LogStates,
 }
 
 impl OpenStream {
-    fn needs_checkpoint(&self) -> bool {
-        self.published > self.checkpointed
+    fn has_checkpoint_backlog(&self) -> bool {
+        let objects = self.published - self.checkpointed;
+        (objects >= CHECKPOINT_BACKLOG_OBJECTS || self.uncheckpointed_bytes >= CHECKPOINT_BACKLOG_BYTES)
+            && self.uncheckpointed_bytes >= CHECKPOINT_BACKLOG_RATIO * self.checkpoint_bytes
     }
 }
 
@@ -135,6 +151,8 @@ pub(crate) struct PendingCheckpoint {
     pub contents: Checkpoint,
     /// The number of objects that the previous checkpoint covers, or 0 if there is none.
     pub previous: u64,
+    /// The size of the objects that it does not cover, but this one does.
+    covered_bytes: u64,
 }
 
 // The upload path.
@@ -155,6 +173,7 @@ impl SequencedStream {
             pending_epochs: RefCell::default(),
             retry_queue: RefCell::default(),
             is_publishing: Cell::default(),
+            checkpoint_backlog: Notify::default(),
             usage: Cell::default(),
             stored_bytes: Cell::default(),
         })
@@ -170,6 +189,8 @@ impl SequencedStream {
             next: 0,
             published: 0,
             checkpointed: 0,
+            uncheckpointed_bytes: 0,
+            checkpoint_bytes: 0,
             deleted: 0,
             unpublished: BTreeMap::new(),
             wal_epochs: BTreeMap::new(),
@@ -377,6 +398,10 @@ impl SequencedStream {
             open.last_slices.insert(slice.header.key, LastSlice { object: open.published, end: slice.header.next });
         }
         open.published += 1;
+        open.uncheckpointed_bytes += u64::from(object.reference().object_length);
+        if open.has_checkpoint_backlog() {
+            self.checkpoint_backlog.notify();
+        }
         Some(object)
     }
 
@@ -389,34 +414,42 @@ impl SequencedStream {
 
 // Bookkeeping for checkpoints, garbage collection and cost metrics.
 impl SequencedStream {
-    /// Returns whether objects have been published since the last checkpoint.
-    pub fn needs_checkpoint(&self) -> bool {
-        self.open.borrow().as_ref().is_some_and(OpenStream::needs_checkpoint)
-    }
-
-    /// Returns the next checkpoint, or `None` if none is needed.
-    pub fn pending_checkpoint(&self) -> Option<PendingCheckpoint> {
-        let open = self.open.borrow();
-        let open = open.as_ref().filter(|open| open.needs_checkpoint())?;
-        Some(PendingCheckpoint {
-            location: open.location.clone(),
-            covers: open.published,
-            contents: Checkpoint { last: open.last_slices.clone(), logs: open.log_states.clone() },
-            previous: open.checkpointed,
-        })
-    }
-
-    /// Updates the log states for the next checkpoint. `reported` must contain the reports of all shards.
-    pub fn update_log_states(&self, reported: CheckpointLogStates) {
-        if let Some(open) = self.open.borrow_mut().as_mut() {
-            merge_log_states(&mut open.log_states, reported);
+    /// Waits until so much has been published that the next checkpoint is due early.
+    pub async fn wait_for_checkpoint_backlog(&self) {
+        while !self.open.borrow().as_ref().is_some_and(OpenStream::has_checkpoint_backlog) {
+            self.checkpoint_backlog.wait().await;
         }
     }
 
-    /// Records that a checkpoint covering the first `covers` objects is durable.
-    pub fn mark_checkpointed(&self, id: StreamId, covers: u64) {
-        if let Some(open) = self.open.borrow_mut().as_mut().filter(|open| open.location.id == id) {
-            open.checkpointed = open.checkpointed.max(covers);
+    /// Returns the next checkpoint without its log states, or `None` if the latest one covers all published objects.
+    pub fn pending_checkpoint(&self) -> Option<PendingCheckpoint> {
+        let open = self.open.borrow();
+        let open = open.as_ref().filter(|open| open.published > open.checkpointed)?;
+        Some(PendingCheckpoint {
+            location: open.location.clone(),
+            covers: open.published,
+            contents: Checkpoint { last: open.last_slices.clone(), logs: LogStates::new() },
+            previous: open.checkpointed,
+            covered_bytes: open.uncheckpointed_bytes,
+        })
+    }
+
+    /// Applies the reports of all shards, and returns the log states for the next checkpoint.
+    pub fn update_log_states(&self, reported: CheckpointLogStates) -> LogStates {
+        let mut open = self.open.borrow_mut();
+        let Some(open) = open.as_mut() else { return LogStates::new() };
+        merge_log_states(&mut open.log_states, reported);
+        open.log_states.clone()
+    }
+
+    /// Records that a checkpoint of `length` bytes is durable.
+    pub fn mark_checkpointed(&self, checkpoint: &PendingCheckpoint, length: usize) {
+        if self.is_writing_to(&checkpoint.location)
+            && let Some(open) = self.open.borrow_mut().as_mut()
+        {
+            open.checkpointed = checkpoint.covers;
+            open.uncheckpointed_bytes = open.uncheckpointed_bytes.saturating_sub(checkpoint.covered_bytes);
+            open.checkpoint_bytes = u64::from_usize(length);
         }
     }
 
@@ -433,6 +466,7 @@ impl SequencedStream {
             for key in deleted {
                 open.wal_epochs.remove(key);
                 open.last_slices.remove(key);
+                open.log_states.remove(key);
             }
         }
     }
@@ -467,17 +501,22 @@ impl SequencedStream {
     }
 }
 
-/// Applies the shards' reports to `states`. Partitions that are no longer reported are removed, and states that do not
-/// fit in [`CHECKPOINT_LOGS_BYTES`] are omitted.
+/// Applies the shards' reports to `states`, and removes those that do not fit in [`CHECKPOINT_LOGS_BYTES`]. The states
+/// of partitions that are no longer led here go first, and then the largest ones.
 fn merge_log_states(states: &mut LogStates, reported: CheckpointLogStates) {
-    states.retain(|key, _| reported.contains_key(key));
+    let led: BTreeSet<TopicIdPartition> = reported.keys().copied().collect();
     states.extend(reported.into_iter().filter_map(|(key, state)| Some((key, state?))));
-    let mut budget = CHECKPOINT_LOGS_BYTES;
-    states.retain(|_, state| {
-        let remaining = budget.checked_sub(state.encoded_length());
-        budget = remaining.unwrap_or(budget);
-        remaining.is_some()
-    });
+    let mut sizes: Vec<_> =
+        states.iter().map(|(key, state)| (!led.contains(key), state.encoded_length(), *key)).collect();
+    sizes.sort_unstable();
+    let mut total = 0;
+    for (_, length, key) in sizes {
+        if total + length <= CHECKPOINT_LOGS_BYTES {
+            total += length;
+        } else {
+            states.remove(&key);
+        }
+    }
 }
 
 #[cfg(test)]
@@ -489,7 +528,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn log_state_keeps_its_checkpoint_space_while_it_is_reported() {
+    fn log_state_outlasts_its_leadership_until_its_space_is_needed() {
         let key = |number| TopicIdPartition { topic_id: Uuid::ZERO, partition: PartitionIndex::new(number) };
         let log = |bytes| LogState {
             end: Offset::new(9),
@@ -505,6 +544,7 @@ mod tests {
         };
         assert_eq!(report([(key(0), Some(log(large)))].into()), [key(0)]);
         assert_eq!(report([(key(0), None), (key(1), Some(log(large)))].into()), [key(0)]);
-        assert_eq!(report([(key(1), Some(log(large)))].into()), [key(1)]);
+        assert_eq!(report([(key(2), Some(log(100)))].into()), [key(0), key(2)]);
+        assert_eq!(report([(key(1), Some(log(large)))].into()), [key(1), key(2)]);
     }
 }

@@ -63,7 +63,7 @@ pub enum WalReadError {
 impl WalReadError {
     /// Returns whether a recovery needs an operator, because the bucket has lost some or all of its objects.
     pub(crate) fn is_data_loss(&self) -> bool {
-        matches!(self, Self::DataLoss(_) | Self::Label(LabelError::Unlabeled { .. }))
+        matches!(self, Self::DataLoss(_) | Self::BackfillDataLoss(_) | Self::Label(LabelError::Unlabeled { .. }))
     }
 }
 

@@ -47,9 +47,9 @@ pub struct WalEpochScan {
 }
 
 /// The slices of a WAL epoch that lie beyond a log's end offset.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct WalEpochScanResult {
-    /// The checkpointed log state at which the scan started, if it did not start at the requested offset.
+    /// The checkpointed state of the log, if that was requested instead of slices.
     pub checkpoint_state: Option<LogState>,
     pub end: Offset,
     /// The first available offset, if it is above the requested one.

@@ -59,7 +59,7 @@ pub type LogStates = BTreeMap<TopicIdPartition, LogState>;
 pub struct Checkpoint {
     /// The last slice of every partition that has appeared in the stream.
     pub last: LastSlices,
-    /// The log states of the partitions that only one broker stores on disk.
+    /// The latest state of each log that has a WAL epoch in the stream, as far as they fit.
     pub logs: LogStates,
 }
 

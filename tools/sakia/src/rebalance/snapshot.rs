@@ -119,7 +119,9 @@ impl Snapshot {
                 if let Some(ongoing) = ongoing.remove(&key) {
                     ids.extend(&ongoing.replicas);
                     replicas = ongoing.replicas.iter().copied().filter(|id| !ongoing.removing.contains(id)).collect();
-                    is_pinned |= ongoing.adding.iter().any(|id| is_down(id) && role(*id) == Role::Keep);
+                    let is_awaited = |id: &i32| is_down(id) && role(*id) == Role::Keep;
+                    // A stand-in is being removed, and waits for any of the assigned replicas.
+                    is_pinned |= ongoing.adding.iter().any(is_awaited) || replicas.iter().all(is_awaited);
                     snapshot.ongoing.insert(snapshot.cluster.partitions.len(), ongoing);
                 }
                 ids.extend(&replicas);

@@ -221,7 +221,7 @@ impl<'a> RepairPlan<'a> {
                         let reason = if local_start.is_some() {
                             "the leader does not have them"
                         } else {
-                            "the partition has no leader"
+                            "the partition has no leader, or its leader is backfilling"
                         };
                         let line = format!("{broken}; offsets {base}..{next} cannot be read: {reason}{other_replicas}");
                         self.unreadable.push(line);

@@ -85,7 +85,7 @@ fn with_earlier_local_starts(before: &ClusterSnapshot, latest: ClusterSnapshot) 
 /// Reports offsets that are neither in tiered storage nor on the leader's disk, and that are not known to be deleted.
 fn gaps(tier: &TieredPartition) -> Vec<String> {
     let Some((start, local_start)) = tier.start.zip(tier.local_start) else {
-        return vec![format!("{}: the partition currently has no leader", tier.name())];
+        return vec![format!("{}: the partition currently has no leader, or its leader is backfilling", tier.name())];
     };
     let is_deleted = |end: i64| Offset::from_wire(end).is_some_and(|end| tier.index.has_deleted(end));
     let mut messages = Vec::new();

@@ -161,8 +161,11 @@ fn offline_object_ack_partition_moves_at_once() {
     cluster.open(0);
     cluster.fence(1);
     cluster.reassign(&[2]);
-    cluster.assert_replicas(&[2], &[], &[]);
     assert_eq!((cluster.leader(), cluster.partition().wal_epochs.len()), (Some(2), 1));
+    cluster.assert_replicas(&[2, 1], &[2], &[1]);
+    cluster.open(0);
+    cluster.apply(cluster.transfer_leadership(2)).unwrap();
+    cluster.assert_replicas(&[2], &[], &[]);
 }
 
 #[test]

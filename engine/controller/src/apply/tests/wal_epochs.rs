@@ -393,28 +393,3 @@ fn leader_prunes_older_wal_epochs_once_they_are_tiered() {
     assert_eq!(report(&mut cluster, 30), (1, vec![(1, 30)]));
     assert_eq!(report(&mut cluster, 31), (0, vec![(1, 30)]));
 }
-
-#[test]
-fn offline_partition_is_reassigned_to_active_broker() {
-    let mut cluster = with_object_topic();
-    cluster.open(0);
-    let reassign = |cluster: &Cluster, replicas: &[i32]| {
-        let replicas = replicas.iter().map(|broker| id(*broker)).collect();
-        let reassignment =
-            OfflineReassignment { key: key(0), partition_epoch: cluster.partition().partition_epoch, replicas };
-        ReassignOfflinePartitions { partitions: vec![reassignment] }
-    };
-    let early = cluster.apply(reassign(&cluster, &[3, 1])).unwrap();
-    assert_eq!(early.rejected, [(0, CommandError::ElectionNotNeeded)]);
-    cluster.fence(1);
-    cluster.fence(2);
-    let dead = cluster.apply(reassign(&cluster, &[1, 3])).unwrap();
-    assert!(matches!(dead.rejected[..], [(0, CommandError::InvalidAssignment { .. })]));
-    let late = reassign(&cluster, &[3, 1]);
-    cluster.apply(late.clone()).unwrap();
-    assert_eq!((cluster.leader(), cluster.isr(), cluster.leader_epoch()), (Some(3), vec![3], 3));
-    assert_eq!(cluster.partition().replicas, [id(3), id(1)]);
-    assert_eq!(cluster.apply(late).unwrap().rejected, [(0, CommandError::InvalidUpdateVersion)]);
-    cluster.open(20);
-    assert_eq!(cluster.starts(), [(0, 0), (3, 20)], "the new leader recovers from the previous WAL epoch");
-}

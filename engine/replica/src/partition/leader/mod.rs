@@ -340,6 +340,27 @@ impl Leader {
         self.transfers.start_to_any(&mut self.state, replica);
     }
 
+    /// Returns whether the broker may stop without losing a record or leaving the partition without a leader.
+    pub(crate) fn is_drained(&self, replica: &LocalReplica) -> bool {
+        replica.high_watermark() >= replica.log.log_end_offset() && !self.state.must_finish_transfer()
+    }
+
+    /// Continues a takeover whose WAL checkpoint has been written, or has failed.
+    pub fn on_checkpoint_finished(&mut self, replica: &LocalReplica) {
+        self.state.on_checkpoint_finished();
+        self.transfers.poll(&mut self.state, replica, clock());
+    }
+
+    /// Ends a takeover because no WAL checkpoint can hold the state of the log.
+    pub fn abort_takeover(&mut self) {
+        self.state.abort_takeover();
+    }
+
+    /// Lets a reassignment remove followers before the backfill has finished, because the remote WAL has all records.
+    pub fn on_backfill_verified(&mut self) {
+        self.transfers.is_backfill_verified = true;
+    }
+
     /// Shrinks the ISR, continues a leadership transfer, and abandons uploads that take too long.
     pub(super) fn run_maintenance(&mut self, replica: &LocalReplica, now: Duration) {
         self.direct_replication.log_ended_episodes(replica, now);

@@ -146,9 +146,9 @@ impl Leader {
         self.wal_epoch
     }
 
-    /// Returns whether acks=all waits for the bucket, and no follower has a copy of the log.
-    pub fn is_sole_replica_with_object_ack(&self) -> bool {
-        self.wal_epoch.is_some_and(WalEpochProgress::is_open) && self.state.followers().is_empty()
+    /// Returns the offset below which the bucket has the log, or `None` if acks=all does not wait for the bucket.
+    pub fn uploaded_offset(&self) -> Option<Offset> {
+        self.state.ack_rule().uploaded_offset()
     }
 
     /// Returns whether the broker has abandoned the stream of the WAL epoch, so that no more of it is uploaded (R31).

@@ -55,6 +55,9 @@ impl Leader {
         let log = &replica.log;
         let context = &replica.context;
         let now = clock();
+        if self.transfers.maybe_start_move(&fetch, &mut self.state, replica, now) {
+            return Err(Rejection::Error(ErrorCode::OffsetNotAvailable));
+        }
         let is_new = self.fills.contains(params.broker);
         // A replica that was elected and failed during its recovery is no longer new, but may have as few records.
         let is_below_local_log =

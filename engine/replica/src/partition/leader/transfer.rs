@@ -1,4 +1,5 @@
-//! Planned transfer of leadership to another in-sync replica (R15).
+//! Planned transfer of leadership to another in-sync replica (R15), or to a broker that takes over from the remote WAL
+//! (R32).
 //!
 //! A transfer starts when the controller asks for another leader, a reassignment removes this replica, or this broker
 //! shuts down. The leader stops accepting writes, waits until its successor has the whole log, and proposes the
@@ -6,11 +7,12 @@
 
 use std::time::Duration;
 
+use sakia_io::Instant;
 use sakia_metadata::image::PartitionImage;
 use sakia_metadata::impairment::Impairments;
 use sakia_metadata::leader_ranking::LeaderRanking;
 use sakia_protocol::ids::BrokerId;
-use sakia_replication::{LeaderState, LeadershipTransfer, ProposalKind};
+use sakia_replication::{LeaderState, LeadershipTransfer, ProposalKind, ReplicaFetch};
 use tracing::debug;
 
 use crate::partition::{LocalReplica, clock};
@@ -33,22 +35,35 @@ pub(super) struct TransferScheduler {
     /// The time of the next attempt of that transfer.
     due_at: Duration,
     is_stream_replaced: bool,
+    /// The broker to which a reassignment moves the only replica, while that broker may take over without a copy.
+    move_target: Option<BrokerId>,
+    /// Whether a move has begun a takeover in this leader epoch. If that fails, the log is copied instead.
+    has_tried_move: bool,
+    /// Whether the remote WAL is known to have every record that the log has yet to backfill (R33).
+    pub(super) is_backfill_verified: bool,
 }
 
 impl TransferScheduler {
     /// Derives from the metadata whether a transfer is needed.
     pub(super) fn update(&mut self, record: &PartitionImage, is_stream_replaced: bool) {
+        self.is_stream_replaced = is_stream_replaced;
+        self.move_target = match record.target_replicas() {
+            [target] if record.wiped_replicas.contains(target) && record.original_replicas().len() == 1 => {
+                Some(*target)
+            }
+            _ => None,
+        };
         if is_stream_replaced {
-            let successors = Some(record.leader.into_iter().collect());
-            *self = Self { successors, due_at: Duration::ZERO, is_stream_replaced };
+            self.successors = Some(record.leader.into_iter().collect());
+            self.due_at = Duration::ZERO;
         } else if let Some(leader) = record.leader
             && record.is_reassignment_caught_up()
         {
-            self.is_stream_replaced = false;
             self.successors =
                 Some(if record.is_removing(leader) { record.target_replicas().to_vec() } else { vec![leader] });
         } else {
-            *self = Self::default();
+            self.successors = None;
+            self.due_at = Duration::ZERO;
         }
     }
 
@@ -74,8 +89,51 @@ impl TransferScheduler {
                 ))
             };
             state.transfer_for_shutdown(rank, now);
+            let allows_stand_ins = replica.context.config.wal.move_after.is_some();
+            if allows_stand_ins
+                && !state.is_draining()
+                && !state.ack_rule().waits_for_replicas()
+                && let Some(successor) = image.choose_successor(&replica.key)
+            {
+                start_takeover(successor, state, replica, now);
+            }
         });
         self.begin(state, replica, now);
+    }
+
+    /// Returns whether the sender of `fetch` is to take over the partition, which begins now if its broker is ready.
+    ///
+    /// It must not receive any records meanwhile, because only an empty log can start from a WAL checkpoint.
+    pub(super) fn maybe_start_move(
+        &mut self,
+        fetch: &ReplicaFetch,
+        state: &mut LeaderState,
+        replica: &LocalReplica,
+        now: Duration,
+    ) -> bool {
+        if state.takeover_successor() == Some(fetch.broker) {
+            return true;
+        }
+        let has_empty_log = fetch.last_fetched_epoch.is_none();
+        if self.move_target != Some(fetch.broker)
+            || !has_empty_log
+            || self.has_tried_move
+            || state.ack_rule().waits_for_replicas()
+        {
+            return false;
+        }
+        let metadata = &replica.context.metadata;
+        if metadata.live_broker_epoch(fetch.broker).is_none() {
+            return true;
+        }
+        // Only this replica can serve the records that are in an unavailable bucket.
+        let is_wal_readable = metadata.with_image(|image| {
+            image.partition(&replica.key).is_some_and(|record| {
+                image.can_read_wal(record, fetch.broker) && image.can_read_wal(record, replica.context.config.node_id)
+            })
+        });
+        self.has_tried_move = true;
+        is_wal_readable && start_takeover(fetch.broker, state, replica, now)
     }
 
     /// Takes the first step of a transfer that was just started.
@@ -90,9 +148,12 @@ impl TransferScheduler {
 
     /// Proposes the successor if a transfer is in progress and the successor is ready.
     pub(super) fn poll(&mut self, state: &mut LeaderState, replica: &LocalReplica, now: Duration) {
+        // The followers that a transfer to this broker removes may have the only copies of older records.
+        let needs_followers = replica.log.needs_backfill() && !self.is_backfill_verified && !self.is_stream_replaced;
         if let Some(successors) = &self.successors
             && self.due_at <= now
             && let Some(to) = successors.iter().find(|broker| state.is_eligible_successor(**broker))
+            && !(needs_followers && *to == replica.context.config.node_id)
         {
             state.request_transfer(*to, now);
             let interval =
@@ -111,4 +172,10 @@ impl TransferScheduler {
         }
         replica.propose(proposal);
     }
+}
+
+/// Starts a takeover, and has the partition visited at once to request the checkpoint. Returns whether it has started.
+fn start_takeover(to: BrokerId, state: &mut LeaderState, replica: &LocalReplica, now: Duration) -> bool {
+    replica.maintenance.schedule(Instant::from_duration(now));
+    state.start_takeover(to, now)
 }

@@ -135,6 +135,7 @@ fn metrics_and_log_directories_reveal_problems() {
         ("sakia_limit_usage_ratio{setting=\"a.max\"} 0.8", "healthy; near_limits a.max on broker 2 (80%)"),
         ("sakia_limit_usage_ratio{setting=\"a.max\"} 1", "degraded; reached_limits a.max on broker 2"),
         ("sakia_wal_recovery_blocked{topic=\"orders\",partition=\"3\"} 1", "unhealthy; lost_wal_objects orders-3"),
+        ("sakia_wal_backfill_blocked{topic=\"orders\",partition=\"3\"} 1", "unhealthy; blocked_backfills orders-3"),
         ("sakia_wal_single_zone_acknowledgement 1", "healthy; single_zone_acknowledgement broker 2"),
         ("sakia_wal_fallback_partitions 4", "healthy; fallback_partitions 4 on broker 2"),
         (

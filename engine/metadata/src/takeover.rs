@@ -1,0 +1,67 @@
+//! Chooses the broker that takes over a partition in object mode when no in-sync replica can lead it (R32).
+//!
+//! The controller makes this choice after it has fenced a broker, and a leader makes it when its broker shuts down.
+
+use sakia_protocol::ids::{BrokerId, TopicIdPartition};
+
+use crate::image::{BrokerImage, Image, PartitionImage};
+use crate::impairment::Impairments;
+use crate::leader_ranking::LeaderRanking;
+use crate::store_capability::{OBJECT_ACK_FEATURE, required_level};
+use crate::store_claim::StoreId;
+
+impl PartitionImage {
+    /// Returns the leader if it is a *stand-in*: a broker that leads only until an assigned replica is in sync again.
+    pub fn stand_in(&self) -> Option<BrokerId> {
+        self.leader.filter(|leader| self.is_removing(*leader) && !self.original_replicas().contains(leader))
+    }
+
+    /// Returns whether the leader has served the partition since any other broker did, possibly in an earlier epoch.
+    pub fn has_leader_opened_last_wal_epoch(&self) -> bool {
+        self.wal_epochs.last().is_some_and(|last| Some(last.broker) == self.leader)
+    }
+}
+
+impl Image {
+    /// Returns whether `broker` may lead the partition, although it is not in sync or has no replica at all.
+    pub fn can_take_over(&self, partition: &PartitionImage, broker: BrokerId) -> bool {
+        let Some(registration) = self.brokers.get(&broker).filter(|found| found.is_active()) else { return false };
+        if partition.replicas.contains(&broker) {
+            // Its stores were checked when it was assigned, and it may not have reported their level since a restart.
+            return !partition.offline_replicas.contains(&broker);
+        }
+        let level = registration.features.get(OBJECT_ACK_FEATURE).map_or(0, |levels| levels.max);
+        !registration.is_read_replica()
+            && !self.is_cordoned(broker)
+            && level >= required_level(partition.target_replicas().len())
+    }
+
+    /// Returns whether `broker` can reach the buckets of all WAL epochs of the partition.
+    pub fn can_read_wal(&self, partition: &PartitionImage, broker: BrokerId) -> bool {
+        let impairments = self.impairments_of(broker);
+        partition
+            .wal_epochs
+            .iter()
+            .all(|epoch| !impairments.intersects(Impairments::of_store(StoreId::Wal(epoch.bucket))))
+    }
+
+    /// Returns the best broker outside the ISR to take over the partition, or `None` if there is none.
+    ///
+    /// A replica is preferred, because it may have most of the log. The partitions of a topic take turns among the
+    /// other brokers, which therefore share the load of a broker that has stopped.
+    pub fn choose_successor(&self, key: &TopicIdPartition) -> Option<BrokerId> {
+        let topic = self.topic(&key.topic_id)?;
+        let partition = self.partition(key)?;
+        let is_candidate =
+            |(id, _): &(&BrokerId, &BrokerImage)| !partition.in_isr(**id) && self.can_take_over(partition, **id);
+        let mut candidates: Vec<BrokerId> = self.brokers.iter().filter(is_candidate).map(|(id, _)| *id).collect();
+        let turn = usize::from(key.topic_id.as_bytes()[0]) + key.partition.index();
+        let turn = turn.checked_rem(candidates.len())?;
+        candidates.rotate_left(turn);
+        let ranking = LeaderRanking::new(self, &topic.configs);
+        candidates.into_iter().min_by_key(|broker| {
+            let handicap = self.handicap(*broker, topic, partition.wal_ack);
+            (handicap, !partition.replicas.contains(broker), ranking.rank(*broker))
+        })
+    }
+}

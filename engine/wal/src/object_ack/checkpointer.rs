@@ -1,0 +1,119 @@
+//! Writes the checkpoints of the open sequenced stream (R21).
+//!
+//! A new leader reads every object that was written after the latest checkpoint, and one without a log also downloads
+//! their records before it serves. Checkpoints therefore follow the traffic: a busy broker writes them more often.
+
+use std::cell::RefCell;
+use std::collections::VecDeque;
+use std::rc::Rc;
+use std::time::Duration;
+
+use sakia_io::sync::notify::Notify;
+use sakia_io::sync::select::either;
+use sakia_io::{Instant, OneshotSender, now, sleep, timeout};
+use sakia_remote::request::{CreateOnly, Put};
+use sakia_remote::wal::object_ack::stream_checkpoint::encode;
+use sakia_remote::{ObjectKey, StoreError};
+
+use super::stream::{SequencedStream, StreamLocation};
+use crate::combiner::bucket::Bucket;
+use crate::combiner::context::CombinerContext;
+use crate::gc::WalGc;
+use crate::messages::{CheckpointLogStates, RemoteWalMessage};
+
+/// The longest time between two checkpoints of a stream that is being written.
+const CHECKPOINT_INTERVAL_MAX: Duration = Duration::from_secs(10);
+
+/// The shortest such time, unless a takeover is waiting. Each checkpoint makes the shards encode producer state.
+const CHECKPOINT_INTERVAL_MIN: Duration = Duration::from_millis(250);
+
+/// How long a checkpoint outlives the next one, because a new leader may just have listed it.
+const SUPERSEDED_RETENTION: Duration = Duration::from_secs(2);
+
+/// Returns the longest time between two checkpoints. Only objects that a checkpoint covers are deleted, so a short
+/// retention time needs equally frequent checkpoints.
+pub(super) fn checkpoint_interval(context: &CombinerContext) -> Duration {
+    CHECKPOINT_INTERVAL_MAX.min(context.config.wal.retention / 2)
+}
+
+pub(crate) struct Checkpointer {
+    context: Rc<CombinerContext>,
+    stream: Rc<SequencedStream>,
+    /// The leaders that wait for the next checkpoint, at most one per partition.
+    waiters: RefCell<Vec<OneshotSender<()>>>,
+    has_waiters: Notify,
+    /// The checkpoints to delete, oldest first, with the times at which they were superseded.
+    superseded: RefCell<VecDeque<(Instant, Rc<Bucket>, ObjectKey)>>,
+}
+
+impl Checkpointer {
+    pub fn new(context: Rc<CombinerContext>, stream: Rc<SequencedStream>) -> Rc<Self> {
+        let waiters = RefCell::default();
+        Rc::new(Self { context, stream, waiters, has_waiters: Notify::default(), superseded: RefCell::default() })
+    }
+
+    /// Responds once a checkpoint covers all objects that have been published, or has failed.
+    pub fn request(&self, reply: OneshotSender<()>) {
+        let mut waiters = self.waiters.borrow_mut();
+        waiters.retain(|waiter| !waiter.is_closed());
+        waiters.push(reply);
+        self.has_waiters.notify();
+    }
+
+    pub async fn run(self: Rc<Self>, gc: Rc<WalGc>) {
+        let interval = checkpoint_interval(&self.context);
+        loop {
+            let is_due = async {
+                sleep(CHECKPOINT_INTERVAL_MIN).await;
+                self.stream.wait_for_checkpoint_backlog().await;
+            };
+            let _ = timeout(interval, either(is_due, self.has_waiters.wait())).await;
+            let waiters = self.waiters.take();
+            if let Err(error) = self.write_checkpoint().await {
+                gc.log_failure(&error.into());
+            }
+            for waiter in waiters {
+                let _ = waiter.send(());
+            }
+            self.delete_superseded().await;
+        }
+    }
+
+    async fn write_checkpoint(&self) -> Result<(), StoreError> {
+        // The objects are counted before the states are collected. If a state is out of date because its log has
+        // records in flight, their object is then not covered, and another checkpoint follows.
+        let Some(mut checkpoint) = self.stream.pending_checkpoint() else { return Ok(()) };
+        let Some(reported) = self.collect_log_states().await else { return Ok(()) };
+        checkpoint.contents.logs = self.stream.update_log_states(reported);
+        let StreamLocation { bucket, space, id } = &checkpoint.location;
+        let bytes = encode(&checkpoint.contents);
+        let length = bytes.len();
+        let key = space.checkpoint(*id, checkpoint.covers);
+        match bucket.gc_store.put(Put { key, parts: vec![bytes], create_only: CreateOnly::Yes }).await {
+            // An existing checkpoint comes from an attempt whose response was lost, and is equally valid.
+            Ok(()) | Err(StoreError::AlreadyExists) => self.stream.mark_checkpointed(&checkpoint, length),
+            Err(error) => return Err(error),
+        }
+        if checkpoint.previous > 0 {
+            self.superseded.borrow_mut().push_back((now(), bucket.clone(), space.checkpoint(*id, checkpoint.previous)));
+        }
+        Ok(())
+    }
+
+    /// Returns `None` if a shard does not respond, because the broker is shutting down.
+    async fn collect_log_states(&self) -> Option<CheckpointLogStates> {
+        let mut reported = CheckpointLogStates::new();
+        for shard in self.context.shards.iter() {
+            reported.extend(shard.request(|reply| RemoteWalMessage::LogStates { reply }).await?);
+        }
+        Some(reported)
+    }
+
+    async fn delete_superseded(&self) {
+        let pop = || self.superseded.borrow_mut().pop_front_if(|(at, ..)| now() - *at >= SUPERSEDED_RETENTION);
+        while let Some((_, bucket, key)) = pop() {
+            // A failure is harmless, because readers use the latest checkpoint.
+            let _ = bucket.gc_store.delete(vec![key]).await;
+        }
+    }
+}
