@@ -23,6 +23,9 @@ pub enum CommandError {
     PreferredLeaderNotAvailable,
     #[error("Eligible topic partition leaders are not available.")]
     EligibleLeadersNotAvailable,
+    /// An unclean election would give up records that a replica may still have.
+    #[error("broker {broker} is down and may have the missing records; start it, or unregister it to give them up")]
+    ReplicaWithLogIsDown { broker: BrokerId },
     /// A member of the proposed ISR is fenced, is shutting down or has a different broker epoch.
     #[error("broker {broker} is not eligible to join the ISR")]
     IneligibleReplica { broker: BrokerId },
@@ -98,7 +101,9 @@ impl CommandError {
             Self::FencedLeaderEpoch => ErrorCode::FencedLeaderEpoch,
             Self::StaleBrokerEpoch { .. } => ErrorCode::StaleBrokerEpoch,
             Self::PreferredLeaderNotAvailable => ErrorCode::PreferredLeaderNotAvailable,
-            Self::EligibleLeadersNotAvailable => ErrorCode::EligibleLeadersNotAvailable,
+            Self::EligibleLeadersNotAvailable | Self::ReplicaWithLogIsDown { .. } => {
+                ErrorCode::EligibleLeadersNotAvailable
+            }
             Self::ElectionNotNeeded => ErrorCode::ElectionNotNeeded,
             Self::NoReassignmentInProgress => ErrorCode::NoReassignmentInProgress,
             Self::InvalidUpdateVersion => ErrorCode::InvalidUpdateVersion,

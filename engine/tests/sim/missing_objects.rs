@@ -264,7 +264,9 @@ fn backfill_blocked_by_missing_object_completes_after_delete_records() {
         assert_eq!(wait_for_high_watermark(&cluster, &tp, MINUTE), Some(end_of(&before)), "seed {seed}");
         let after = write(&cluster, &tp, "w1", 100);
         let local = || checks::read_replica_log(&cluster.brokers[0], &tp).expect("replica should have a log").values;
-        assert_eq!(local(), after, "seed {seed}: the backfill should be blocked");
+        let expected: BTreeMap<i64, Bytes> =
+            before.into_iter().filter(|(at, _)| *at >= missing.end).chain(after).collect();
+        assert!(local() == expected, "seed {seed}: the backfill should stop at the missing records");
         assert_eq!(cluster.metric("sakia_wal_backfill_blocked", ""), 1, "seed {seed}");
         let kafka = KafkaClient::new("deleting", &cluster.hosts());
         let deleted = tp.clone();
@@ -272,10 +274,10 @@ fn backfill_blocked_by_missing_object_completes_after_delete_records() {
         let response =
             cluster.world.block_on(&cluster.client_machine, MINUTE, deleting).expect("request should complete");
         assert_eq!(response.expect("request should complete").error_code, 0, "seed {seed}");
-        cluster.world.run_for(6 * MINUTE);
-        let expected: BTreeMap<i64, Bytes> =
-            before.into_iter().filter(|(at, _)| *at >= missing.end).chain(after).collect();
+        cluster.world.run_for(Duration::from_secs(5));
         assert_eq!((local(), cluster.metric("sakia_wal_backfill_blocked", "")), (expected, 0), "seed {seed}");
+        let log = checks::read_replica_log(&cluster.brokers[0], &tp).expect("replica should have a log");
+        assert!(log.incomplete.is_none(), "seed {seed}: the backfill should have finished");
     }
 }
 

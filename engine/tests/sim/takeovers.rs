@@ -368,6 +368,26 @@ pub mod slow {
     }
 
     #[test]
+    fn switch_to_replica_mode_waits_until_no_stand_in_leads() {
+        let mut fixture = start(1, &[("remote.wal.object.move.after.ms", "8000")]);
+        fixture.alter("min.insync.replicas", "2");
+        let home = leader(&fixture);
+        fixture.cluster.world.run_for(2 * SECOND);
+        fixture.cluster.stop_broker(home);
+        fixture.alter("remote.wal.ack", "replica");
+        fixture.cluster.world.run_for(3 * SECOND);
+        assert_eq!(ongoing(&fixture.cluster).len(), 1);
+        assert!(write_one(&fixture, Some(home), 0) < SECOND);
+        fixture.cluster.world.run_for(8 * SECOND);
+        assert!(ongoing(&fixture.cluster).is_empty());
+        fixture.cluster.bucket.change_faults(|faults| faults.extra_latency = 2 * SECOND);
+        assert!(write_one(&fixture, Some(home), 0) < SECOND, "the write should not wait for the bucket");
+        fixture.cluster.bucket.change_faults(|faults| faults.extra_latency = Duration::ZERO);
+        fixture.cluster.start_broker(home);
+        fixture.finish();
+    }
+
+    #[test]
     fn first_broker_of_a_restarting_cluster_takes_nothing_over() {
         let mut fixture = start(1, &[]);
         let home = leader(&fixture);
@@ -404,14 +424,17 @@ pub mod slow {
         fixture.finish();
     }
 
+    fn is_sequenced_object(key: &ObjectKey) -> bool {
+        key.as_str().contains("/gapless/") && !key.as_str().contains("/checkpoint-")
+    }
+
     /// Starts an untiered partition, and removes the first objects of its stream while that stays open.
     fn start_with_lost_objects() -> (Fixture, Vec<(ObjectKey, Bytes)>) {
         let topic = [("remote.wal.ack", "object"), ("remote.storage.enable", "false"), ("local.retention.bytes", "-2")];
         let fixture = Fixture::with_replicas(1, 3, 1, &topic, &[("remote.wal.retention.ms", "2000")]);
         fixture.cluster.world.run_for(3 * SECOND);
         let bucket = &fixture.cluster.bucket;
-        let is_object = |key: &ObjectKey| key.as_str().contains("/gapless/") && !key.as_str().contains("/checkpoint-");
-        let keys = bucket.keys().into_iter().filter(is_object);
+        let keys = bucket.keys().into_iter().filter(is_sequenced_object);
         let lost: Vec<_> = keys.filter_map(|key| Some((key.clone(), bucket.object(&key)?))).collect();
         lost.iter().for_each(|(key, _)| bucket.remove(key));
         fixture.cluster.world.run_for(3 * SECOND);
@@ -443,6 +466,41 @@ pub mod slow {
         wait_until_reassigned(&fixture.cluster, std::slice::from_ref(&fixture.tp));
         assert_eq!((leader(&fixture), fixture.offset(EARLIEST)), (home, 0));
         fixture.finish();
+    }
+
+    /// The second stand-in starts from a checkpoint beyond the end of the replica's log.
+    #[test]
+    fn replica_returns_through_a_stand_in_whose_backfill_is_blocked() {
+        for is_corrupt in [false, true] {
+            let topic =
+                [("remote.wal.ack", "object"), ("remote.storage.enable", "false"), ("local.retention.bytes", "-2")];
+            let mut fixture = Fixture::with_replicas(1, 3, 1, &topic, &[]);
+            fixture.cluster.world.run_for(4 * SECOND);
+            let bucket = fixture.cluster.bucket.clone();
+            let key = bucket.keys().into_iter().filter(is_sequenced_object).nth(5).expect("records were written");
+            let mut object = bucket.object(&key).expect("the key was listed").to_vec();
+            *object.last_mut().expect("an object is not empty") ^= 1;
+            let damaging =
+                async move { if is_corrupt { bucket.overwrite(&key, object.into()) } else { bucket.remove(&key) } };
+            fixture
+                .cluster
+                .world
+                .block_on(&fixture.cluster.client_machine, SECOND, damaging)
+                .expect("it does not wait");
+
+            let home = leader(&fixture);
+            fixture.cluster.stop_broker(home);
+            fixture.cluster.world.run_for(3 * SECOND);
+            let first_stand_in = leader(&fixture);
+            fixture.cluster.stop_broker(first_stand_in);
+            fixture.cluster.world.run_for(3 * SECOND);
+            assert_backfilling(&fixture);
+            fixture.cluster.start_broker(home);
+            wait_until_reassigned(&fixture.cluster, std::slice::from_ref(&fixture.tp));
+            fixture.cluster.start_broker(first_stand_in);
+            assert_eq!((leader(&fixture), fixture.offset(EARLIEST)), (home, 0));
+            fixture.finish();
+        }
     }
 
     /// The broker stops while it is leaving a failed bucket, with acks=1 records that no bucket has (R31).

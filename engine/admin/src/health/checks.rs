@@ -106,16 +106,18 @@ pub const LOST_WAL_OBJECTS: Check = Check {
     severity: Unhealthy,
     message: "Partitions are closed, because their WAL bucket has lost objects or is not the one that they wrote to",
     fix: "Correct remote.wal.storage.url, or restore the objects. If they are gone for good, continue with the \
-          leaders' logs: run the `sakia store claim` command in the broker's log, if there is one, and `sakia cluster \
-          elect TOPIC --partition N --unclean`. Then upload the records again. docs/operations/recovery.md has the \
-          steps, and says what they can lose.",
+          replicas' logs: start every broker that is down, run the `sakia store claim` command in the broker's log, \
+          if there is one, and `sakia cluster elect TOPIC --partition N --unclean`. Then upload the records again. \
+          docs/operations/recovery.md has the steps, and says what they can lose.",
 };
 pub const BLOCKED_BACKFILLS: Check = Check {
     id: "blocked_backfills",
     severity: Unhealthy,
     message: "Partitions accept writes, but their leaders cannot restore older records, and tier and delete nothing",
-    fix: "The leader logs `failed to backfill` with the reason. Start a broker that has the records, restore the \
-          objects, run `sakia tier repair` if segment metadata is lost, or give the records up with `sakia topic trim`.",
+    fix: "The leader logs `failed to backfill` with the reason. Start a broker that has the records, and \
+          cancel any reassignment that is removing it with `kafka-reassign-partitions.sh --cancel`. Otherwise restore \
+          the objects, run `sakia tier repair` if segment metadata is lost, or give the records up with `sakia topic \
+          trim`.",
 };
 pub const UNDER_REPLICATED_PARTITIONS: Check = Check {
     id: "under_replicated_partitions",
@@ -204,7 +206,8 @@ pub const REASSIGNMENTS: Check = Check {
     id: "reassignments",
     severity: Healthy,
     message: "Partitions are being reassigned",
-    fix: "Wait for them. If they make no progress, check the throttles and the target brokers.",
+    fix: "Wait for them. If they make no progress, check the throttles and the target brokers. A partition with \
+          remote.wal.ack=object is also listed while another broker stands in for a replica that is down.",
 };
 pub const NO_METRICS: Check = Check {
     id: "no_metrics",

@@ -192,12 +192,14 @@ fn elect_one(image: &Image, key: &TopicIdPartition, election: ElectionType) -> R
         }
         ElectionType::Unclean => {
             if let Some(mut after) = force_unclean_recovery(before) {
-                let has_more_records =
-                    |to: &&BrokerId| takeovers::replaces_new_leader(before, **to) && brokers.candidate(**to).is_some();
-                if let Some(&to) = before.replicas.iter().find(has_more_records) {
+                let mut with_log =
+                    before.replicas.iter().copied().filter(|id| takeovers::replaces_new_leader(before, *id));
+                if let Some(to) = with_log.clone().find(|id| brokers.candidate(*id).is_some()) {
                     let rules = ElectionConfig::of(image, topic);
                     let taken_over = next_partition_state(before, PartitionTrigger::TakeOver { to }, &brokers, rules);
                     after = PartitionImage { recovery: after.recovery, ..taken_over.unwrap_or(after) };
+                } else if let Some(broker) = with_log.find(|id| image.brokers.contains_key(id)) {
+                    return Err(CommandError::ReplicaWithLogIsDown { broker });
                 }
                 return Ok(Some(partition_changed(*key, after)));
             }

@@ -11,6 +11,7 @@ use sakia_protocol::ids::{Offset, TopicIdPartition};
 use sakia_remote::wal::object_ack::stream_checkpoint::LogState;
 use sakia_replica::partition::Partition;
 use sakia_replica::replica_manager::ReplicaManager;
+use tracing::warn;
 
 use crate::RemoteWal;
 use crate::messages::{CheckpointLogStates, CombinerMessage};
@@ -18,8 +19,8 @@ use crate::messages::{CheckpointLogStates, CombinerMessage};
 /// How long a takeover waits for its checkpoint. Without it, the successor has to read more objects.
 const TAKEOVER_CHECKPOINT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The maximum encoded size of one log's state in a WAL checkpoint, which is enough for a few thousand producers. A
-/// larger state is omitted.
+/// The maximum encoded size of one log's state in a WAL checkpoint, which is enough for about 1,100 active
+/// producers. A larger state is omitted.
 pub(super) const LOG_STATE_BYTES: usize = 256 << 10;
 
 /// What each leader of a shard has contributed to WAL checkpoints, with the generation of its leadership.
@@ -39,7 +40,7 @@ impl LogStateCollector {
                 let (_, tracker) = trackers
                     .entry(partition.key())
                     .or_insert_with(|| (partition.generation(), CheckpointTracker::default()));
-                states.insert(partition.key(), tracker.next_state(partition.log(), uploaded_offset));
+                states.insert(partition.key(), tracker.next_state(&partition, uploaded_offset));
             }
         }
         states
@@ -80,14 +81,15 @@ struct CheckpointTracker {
     last_end: Option<Offset>,
     /// A state from the previous call whose records were not all in the bucket yet.
     candidate: Option<LogState>,
+    /// The number of producers with which the state was too large. It is not encoded again until there are fewer.
+    too_many_producers: Option<usize>,
 }
 
 impl CheckpointTracker {
-    fn next_state(&mut self, log: &Log, durable_end: Offset) -> Option<LogState> {
+    fn next_state(&mut self, partition: &Partition, durable_end: Offset) -> Option<LogState> {
         let is_durable = |state: &LogState| state.end <= durable_end;
         let previous = self.candidate.take().filter(is_durable);
-        let current = (self.last_end != Some(log.log_end_offset())).then(|| snapshot(log));
-        let state = match current.filter(|state| state.encoded_length() <= LOG_STATE_BYTES) {
+        let state = match self.changed_state(partition) {
             Some(current) if is_durable(&current) => Some(current),
             // The current state of a busy log is never durable yet, but it will be by the next call.
             current => {
@@ -97,6 +99,28 @@ impl CheckpointTracker {
         };
         self.last_end = state.as_ref().map(|state| state.end).or(self.last_end);
         state
+    }
+
+    /// Returns the current state, unless it is unchanged or too large.
+    fn changed_state(&mut self, partition: &Partition) -> Option<LogState> {
+        let log = partition.log();
+        let producers = log.producer_ids();
+        let is_too_large = self.too_many_producers.is_some_and(|too_many| producers >= too_many);
+        if is_too_large || self.last_end == Some(log.log_end_offset()) {
+            return None;
+        }
+        let state = snapshot(log);
+        if state.encoded_length() <= LOG_STATE_BYTES {
+            return Some(state);
+        }
+        if self.too_many_producers.replace(producers).is_none() {
+            warn!(
+                topic = partition.topic(), partition = %partition.key().partition, producers,
+                "the producer state is too large for WAL checkpoints, so a takeover has to download more records; \
+                 reuse producers, or lower producer.id.expiration.ms"
+            );
+        }
+        None
     }
 }
 

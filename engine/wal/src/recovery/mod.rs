@@ -56,7 +56,7 @@ pub enum WalReadError {
     #[error("{0}; an unclean leader election lets the partition continue without this data")]
     DataLoss(MissingData),
     /// The leader is serving the partition, but cannot restore its older records.
-    #[error("{0}; delete the records up to the gap with DeleteRecords to continue without this data")]
+    #[error("{0}; if no other replica has these records, delete the records up to the gap with DeleteRecords")]
     BackfillDataLoss(MissingData),
 }
 

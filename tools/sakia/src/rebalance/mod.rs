@@ -135,8 +135,9 @@ fn check_drained(snapshot: &Snapshot, id: i32) -> Result<(), CliError> {
     let remaining = snapshot.partitions_on(id);
     let Some(first) = remaining.first() else { return Ok(()) };
     let remedy = if first.is_pinned {
-        "it has no leader or is moving to a broker that is down. Start the brokers that it needs, cancel its \
-             reassignment, elect an unclean leader or delete the topic, and run this command again"
+        "it is waiting for a broker that is down. Start that broker, or decommission it first if this one stands in \
+         for it. Otherwise cancel the reassignment, elect an unclean leader or delete the topic. Then run this command \
+         again"
     } else {
         "run this command again"
     };

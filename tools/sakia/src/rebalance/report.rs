@@ -123,7 +123,7 @@ fn warnings(cluster: &Cluster, moves: &[Move]) -> Vec<String> {
     let pinned = cluster.partitions.iter().filter(|partition| partition.is_pinned);
     if let Some(first) = pinned.clone().next() {
         warnings.push(format!(
-            "{} partitions, such as {}-{}, cannot move: they have no leader, or are moving to a broker that is down",
+            "{} partitions, such as {}-{}, cannot move: they have no leader, or wait for a broker that is down",
             pinned.count(),
             first.topic,
             first.index

@@ -82,6 +82,18 @@ fn unclean_election_returns_the_partition_from_a_new_leader_that_cannot_recover(
 }
 
 #[test]
+fn unclean_election_waits_for_a_replica_that_is_down_until_it_is_unregistered() {
+    let mut cluster = with_sole_replica();
+    cluster.fence(1);
+    cluster.take_over(3, false);
+    let decision = cluster.apply(ElectLeaders { election: ElectionType::Unclean, partitions: vec![key(0)] }).unwrap();
+    assert_eq!(decision.rejected, [(0, CommandError::ReplicaWithLogIsDown { broker: id(1) })]);
+    cluster.apply(RemoveBroker { broker: id(1) }).unwrap();
+    cluster.elect_uncleanly();
+    assert_eq!((cluster.leader(), cluster.partition().recovery), (Some(3), LeaderRecovery::Recovering));
+}
+
+#[test]
 fn permanent_takeover_replaces_the_replica() {
     let mut cluster = with_sole_replica();
     cluster.fence(1);

@@ -93,11 +93,16 @@ impl BackfillTask {
         let topic = self.partition.topic();
         let index = self.partition.key().partition;
         let labels = [topic, &index.to_string()];
+        let first_local = || Some(self.partition.log().first_segment_base_offset());
+        let mut blocked_at = None;
         while let Err(error) = self.restore().await
             && self.is_leader()
         {
             if error.is_missing_records() {
                 self.wal.metrics.backfill_blocked.with(&labels).set(1);
+                if blocked_at != first_local() && self.restore_above_loss().await.is_ok() {
+                    blocked_at = first_local();
+                }
             }
             let log_start_offset = self.partition.log().log_start_offset();
             warn!(topic, partition = %index, %log_start_offset, %error, "failed to backfill from the WAL; retrying");
@@ -105,6 +110,11 @@ impl BackfillTask {
             // Sleep in short steps, so that the next leadership on this broker can start its own backfill promptly.
             while self.is_leader() && now() < until {
                 sleep(INITIAL_RETRY_BACKOFF).await;
+                if self.partition.log().log_start_offset() != log_start_offset {
+                    // An operator may have deleted the records that cannot be restored.
+                    self.wal.metrics.backfill_blocked.remove(&labels);
+                    break;
+                }
             }
         }
         self.wal.metrics.backfill_blocked.remove(&labels);
@@ -153,7 +163,9 @@ impl BackfillTask {
         while log.is_backfilling() {
             self.check_leader()?;
             match self.missing_offsets() {
-                Some(missing) if !missing.is_empty() => oldest_restored = self.restore_newest(oldest_restored).await?,
+                Some(missing) if !missing.is_empty() => {
+                    oldest_restored = self.restore_newest(Offset::ZERO, oldest_restored).await?;
+                }
                 Some(missing) if self.try_finish(missing.start).await? => {}
                 _ => sleep(POLL_INTERVAL).await,
             }
@@ -162,6 +174,28 @@ impl BackfillTask {
             topic = self.partition.topic(), partition = %self.partition.key().partition,
             local_log_start_offset = %log.local_log_start_offset(), "finished backfill from the WAL"
         );
+        Ok(())
+    }
+
+    /// Restores the records above those that the WAL has lost, so that a replica that has the lost ones can follow.
+    ///
+    /// It finds the boundary by bisection, because a corrupt object does not show which offsets it held.
+    async fn restore_above_loss(&self) -> Result<(), WalRecoveryError> {
+        let mut fails_from = Offset::ZERO;
+        let mut oldest_restored = None;
+        while let Some(missing) = self.missing_offsets() {
+            fails_from = fails_from.max(missing.start);
+            let middle = Offset::new(fails_from.get().midpoint(missing.end.get()));
+            if middle <= fails_from {
+                break;
+            }
+            match self.restore_newest(middle, oldest_restored.clone()).await {
+                Ok(None) => break,
+                Ok(restored) => oldest_restored = restored,
+                Err(error) if error.is_missing_records() => fails_from = middle,
+                Err(error) => return Err(error),
+            }
+        }
         Ok(())
     }
 
@@ -180,13 +214,21 @@ impl BackfillTask {
         Ok(log.try_finish_backfill(tiered.as_deref()).await?)
     }
 
-    /// Restores as many of the newest missing records as one scan finds. `previous` and the result are the oldest slice
-    /// that has been restored.
-    async fn restore_newest(&self, previous: Option<LocatedSlice>) -> Result<Option<LocatedSlice>, WalRecoveryError> {
+    /// Restores as many of the newest missing records from offset `from` on as one scan finds. `previous` and the
+    /// result are the oldest slice that has been restored.
+    async fn restore_newest(
+        &self,
+        from: Offset,
+        previous: Option<LocatedSlice>,
+    ) -> Result<Option<LocatedSlice>, WalRecoveryError> {
         let log = self.partition.log();
+        let still_missing = || {
+            let missing = self.missing_offsets()?;
+            Some(missing.start.max(from)..missing.end).filter(|missing| !missing.is_empty())
+        };
         let _permit = self.wal.backfill_permits.acquire_one().await;
         self.check_leader()?;
-        let Some(missing) = self.missing_offsets().filter(|missing| !missing.is_empty()) else { return Ok(None) };
+        let Some(missing) = still_missing() else { return Ok(None) };
         let resume_at = previous.filter(|slice| slice.header.base == missing.end).map(|slice| slice.object.key);
         let mut slices = scan(&self.wal, &self.partition, missing.clone(), ReplayRange::Newest, resume_at).await?;
         self.check_leader()?;
@@ -195,7 +237,7 @@ impl BackfillTask {
         }
         let segment_bytes = self.partition.config().max_segment_bytes().into_usize().min(MAX_SEGMENT_BYTES);
         let mut oldest_restored = None;
-        while let Some(missing) = self.missing_offsets().filter(|missing| !missing.is_empty() && !slices.is_empty()) {
+        while let Some(missing) = still_missing().filter(|_| !slices.is_empty()) {
             let segment = slices.split_off(slices.len() - count_within(slices.iter().rev(), segment_bytes));
             let batches = read_slices(&self.wal, &segment, missing.clone()).await?;
             self.check_leader()?;
