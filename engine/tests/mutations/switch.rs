@@ -124,7 +124,8 @@ pub enum Mutation {
     StayInReplacedStream,
     /// R21: A leader copies segments to tiered storage before its backfill has finished.
     TierDuringBackfill,
-    /// R21: A leader that is backfilling lets a new replica start at its first local segment.
+    /// R21: A leader that is backfilling lets a new replica start at its first local segment, and the replica does not
+    /// wait for the earlier records to appear in tiered storage.
     FollowBackfillingLeader,
     /// R21: A transaction whose marker is beyond the fetched records counts as committed during a backfill.
     IgnoreLaterMarkers,

@@ -334,6 +334,38 @@ fn replay_does_not_restore_a_deleted_partition() {
 }
 
 #[test]
+fn only_a_directory_with_finished_files_and_no_topic_id_is_reported_as_data_loss() {
+    let cases = [
+        (None, false),
+        (Some("partition.metadata.new"), false),
+        (Some("partition.metadata"), true),
+        (Some("00000000000000000000.log"), true),
+    ];
+    for (file, is_lost) in cases {
+        let site = TestMachine::new(10);
+        site.run(async move {
+            let log = open_one(LogConfig::default()).await;
+            append(&log, &batch(2, 100, 0)).await;
+            log.discard().await;
+            delete_partition(Path::new("/data"), &PartitionDir::parse("orders-0").unwrap(), 1).await.unwrap();
+            sakia_io::fs::create_dir_all(&dir(0)).await.unwrap();
+            if let Some(file) = file {
+                sakia_io::fs::replace_file(&dir(0).join(file), Vec::new()).await.unwrap();
+            }
+        });
+        restart(&site, Crash::Kill);
+        site.run(async move {
+            let info = recovery_info(Crash::Kill);
+            let opened = Log::open(&dir(0), "orders", key(), LogConfig::default(), resources(MEMORY), info).await;
+            match opened {
+                Ok(log) => assert!(!is_lost && log.written_offset() == offset(0), "{file:?}"),
+                Err(error) => assert!(is_lost && matches!(error, LogError::DataLoss { .. }), "{file:?}: {error}"),
+            }
+        });
+    }
+}
+
+#[test]
 fn journals_of_several_shards_replay_into_one() {
     let site = TestMachine::new(11);
     site.run(async {
