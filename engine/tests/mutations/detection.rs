@@ -424,7 +424,7 @@ mutation_tests! {
 
     detects_unverified_log_after_takeover:
         TrustLogAfterTakeover within 1 seeds of Test(takeovers::slow::successor_outside_the_isr_verifies_its_log),
-        expected_failures [TWO_VALUES, COMMITTED_AS, "no leader is accepting writes"];
+        expected_failures [TWO_VALUES, COMMITTED_AS];
 
     detects_replica_removed_at_takeover:
         RemoveReplicaAtTakeover within 1 seeds of

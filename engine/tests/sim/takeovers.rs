@@ -18,7 +18,7 @@ use crate::cluster::Node;
 use crate::consumer::FetchSource;
 use crate::history::{Acks, TopicPartition};
 use crate::impaired_leaders::SECOND;
-use crate::producer::{self, Workload};
+use crate::producer::Workload;
 use crate::reassignment_faults::{ongoing, wait_until_reassigned};
 use crate::scenario::{Fault, Scenario, Simulation, Step, TIERED_TOPIC, Topic};
 use crate::scenario_builder::{Load, MinIsr, ScenarioBuilder};
@@ -30,6 +30,9 @@ const MINUTE: Duration = Duration::from_mins(1);
 const STREAM: u64 = 0x74_616b_656f_7672;
 
 const ENOSPC: i32 = 28;
+
+const BROKER_CONFIGS: [(&str, &str); 2] =
+    [("remote.wal.retention.ms", "4000"), ("remote.log.metadata.topic.replication.factor", "3")];
 
 const OFFLINE_PARTITIONS: &str = "kafka_controller_kafkacontroller_offlinepartitionscount";
 
@@ -126,8 +129,7 @@ pub fn tiered_takeovers(random: &mut Random) -> ScenarioBuilder {
 
 /// Starts three brokers and a continuously written, tiered partition in object mode.
 fn start(replicas: usize, configs: &[(&'static str, &'static str)]) -> Fixture {
-    let defaults = [("remote.wal.retention.ms", "4000"), ("remote.log.metadata.topic.replication.factor", "3")];
-    Fixture::with_replicas(1, 3, replicas, &[("remote.wal.ack", "object")], &[&defaults, configs].concat())
+    Fixture::with_replicas(1, 3, replicas, &[("remote.wal.ack", "object")], &[&BROKER_CONFIGS, configs].concat())
 }
 
 /// Waits until some records are only in tiered storage, and then writes for `duration` without tiering any more.
@@ -145,10 +147,7 @@ fn leader(fixture: &Fixture) -> usize {
 }
 
 fn start_acks_1_load(fixture: &Fixture) {
-    let workload = Workload::steady(&fixture.tp, "fast", Acks::Leader);
-    let kafka = KafkaClient::new("fast", &fixture.cluster.hosts());
-    let writing = producer::run(kafka, fixture.history.clone(), workload, fixture.cluster.world.random());
-    fixture.cluster.spawn_awaited(&fixture.history, writing);
+    fixture.start_producer(Workload::steady(&fixture.tp, "fast", Acks::Leader));
 }
 
 /// Keeps a broker from writing backfilled segments until its disk is healed.
@@ -404,9 +403,12 @@ pub mod slow {
     /// not truncated them yet when the stand-in shuts down and names it as the successor.
     #[test]
     pub fn successor_outside_the_isr_verifies_its_log() {
-        let mut fixture = start(1, &[]);
+        let mut fixture = Fixture::idle(1, 3, 1, &[("remote.wal.ack", "object")], &BROKER_CONFIGS);
         let home = leader(&fixture);
-        start_acks_1_load(&fixture);
+        // With one record per batch, the diverged log ends where a batch of the WAL starts, so the two would fit.
+        for (writer, acks) in [("safe", Acks::All), ("fast", Acks::Leader)] {
+            fixture.start_producer(Workload { records: 1..2, ..Workload::steady(&fixture.tp, writer, acks) });
+        }
         fixture.cluster.world.run_for(SECOND);
         fixture.cluster.bucket.change_faults(|faults| faults.availability = Availability::Denied);
         fixture.cluster.world.run_for(SECOND / 2);

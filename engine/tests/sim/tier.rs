@@ -82,6 +82,19 @@ impl Fixture {
         configs: &[(&'static str, &'static str)],
         broker_configs: &[(&'static str, &'static str)],
     ) -> Self {
+        let fixture = Self::idle(seed, brokers, replicas, configs, broker_configs);
+        fixture.write(&fixture.tp);
+        fixture
+    }
+
+    /// Like [`Self::with_replicas`], without a producer.
+    pub fn idle(
+        seed: u64,
+        brokers: usize,
+        replicas: usize,
+        configs: &[(&'static str, &'static str)],
+        broker_configs: &[(&'static str, &'static str)],
+    ) -> Self {
         let all_configs = [
             ("remote.log.storage.system.enable", "true"),
             ("remote.log.storage.url", "s3://sakia-cold/tier"),
@@ -103,16 +116,17 @@ impl Fixture {
         cluster.world.block_on(&cluster.client_machine, MINUTE, creating).expect("topic creation timed out");
         let tp = ("cold".to_owned(), 0);
         checks::wait_full_isr(&cluster, std::slice::from_ref(&tp));
-        let fixture = Self { cluster, history: History::new(), tp };
-        fixture.write(&fixture.tp);
-        fixture
+        Self { cluster, history: History::new(), tp }
     }
 
     /// Starts a continuous producer on a partition.
     pub fn write(&self, tp: &TopicPartition) {
-        let writing = Workload { value_bytes: 100..400, ..Workload::steady(tp, "w0", Acks::All) };
-        let kafka = KafkaClient::new("w0", &self.cluster.hosts());
-        let running = producer::run(kafka, self.history.clone(), writing, self.cluster.world.random());
+        self.start_producer(Workload { value_bytes: 100..400, ..Workload::steady(tp, "w0", Acks::All) });
+    }
+
+    pub fn start_producer(&self, workload: Workload) {
+        let kafka = KafkaClient::new(&workload.writer, &self.cluster.hosts());
+        let running = producer::run(kafka, self.history.clone(), workload, self.cluster.world.random());
         self.cluster.spawn_awaited(&self.history, running);
     }
 
