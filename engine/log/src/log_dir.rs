@@ -267,6 +267,16 @@ pub async fn read_topic_id(dir: &Path) -> io::Result<Option<TopicId>> {
     read_or_warn(&dir.join(PARTITION_FILE), decode_topic_id).await
 }
 
+/// Returns whether a partition directory has only files that [`crate::Log::open`] writes before the topic id. A crash
+/// during the creation of a log leaves such a directory, which has no records.
+pub async fn is_unclaimed(dir: &Path) -> io::Result<bool> {
+    let precedes_topic_id = |name: &str| match name.strip_suffix(fs::TEMP_FILE_SUFFIX) {
+        Some(unfinished) => unfinished == PARTITION_FILE || unfinished == journal::FENCE_FILE,
+        None => name == journal::FENCE_FILE,
+    };
+    Ok(fs::list_dir(dir).await?.iter().all(|entry| precedes_topic_id(&entry.name)))
+}
+
 /// The offset checkpoints of a log directory. They cover the partitions of all shards.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct Checkpoints {

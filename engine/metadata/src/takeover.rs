@@ -16,6 +16,11 @@ impl PartitionImage {
         self.leader.filter(|leader| self.is_removing(*leader) && !self.original_replicas().contains(leader))
     }
 
+    /// Returns whether the leader has taken the partition over, and was not a replica before the current reassignment.
+    pub fn is_led_by_new_replica(&self) -> bool {
+        self.leader.is_some_and(|leader| !self.original_replicas().contains(&leader))
+    }
+
     /// Returns whether the leader has served the partition since any other broker did, possibly in an earlier epoch.
     pub fn has_leader_opened_last_wal_epoch(&self) -> bool {
         self.wal_epochs.last().is_some_and(|last| Some(last.broker) == self.leader)

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use sakia_config::BrokerConfig;
 use sakia_controller::server::METADATA_LOG_DIR;
 use sakia_io::sync::join::join_all;
-use sakia_io::{Signal, random_bytes, wall_clock_ms};
+use sakia_io::{Signal, fs, random_bytes, wall_clock_ms};
 use sakia_log::checkpoint::MetadataCheckpoint;
 use sakia_log::future_log::{apply_move_checkpoint, recover_future_logs};
 use sakia_log::log_dir::{self, LogDir, PartitionDir};
@@ -216,11 +216,25 @@ async fn read_partitions(dir: &LogDir, contents: &mut LogDirContents) -> io::Res
             let (topic_id, recovery_info) = result?;
             if let Some(topic_id) = topic_id {
                 contents.topic_ids.insert(partition.clone(), topic_id);
+            } else if delete_if_unclaimed(&dir.path().join(partition.name())).await? {
+                continue;
             }
             contents.partitions.insert(partition.clone(), recovery_info);
         }
     }
     Ok(())
+}
+
+/// Deletes a partition directory that holds no log, and returns whether it was one. The inventory then decides whether
+/// the log was never created or is lost, as for any missing directory (R3).
+async fn delete_if_unclaimed(path: &Path) -> io::Result<bool> {
+    if !log_dir::is_unclaimed(path).await? {
+        return Ok(false);
+    }
+    if let Err(error) = fs::remove_dir_all(path).await {
+        warn!(dir = %path.display(), %error, "failed to delete an empty partition directory");
+    }
+    Ok(true)
 }
 
 async fn read_partition(dir: &LogDir, partition: &PartitionDir) -> io::Result<(Option<TopicId>, RecoveryInfo)> {

@@ -25,6 +25,7 @@ use crate::disk_full;
 use crate::fill;
 use crate::journal;
 use crate::leadership_transfer;
+use crate::log_dirs;
 use crate::object_ack;
 use crate::odd_timestamps;
 use crate::orphaned_streams;
@@ -421,6 +422,16 @@ mutation_tests! {
         IgnoreLaterMarkers within 1 seeds of
             Test(read_committed::consumer_reads_only_committed_records_during_a_backfill),
         expected_failures ["from offset"];
+
+    detects_log_discarded_before_recovery:
+        DiscardLogBeforeRecovery within 1 seeds of
+            Test(takeovers::slow::partly_backfilled_log_is_kept_until_the_next_leader_has_recovered),
+        expected_failures ["the log was discarded"];
+
+    detects_emptied_directory_taken_for_a_log:
+        TrustEmptiedDirectory within 1 seeds of
+            Test(log_dirs::last_isr_member_is_not_elected_for_a_log_whose_directory_was_emptied),
+        expected_failures ["the empty log was elected"];
 
     detects_unverified_log_after_takeover:
         TrustLogAfterTakeover within 1 seeds of Test(takeovers::slow::successor_outside_the_isr_verifies_its_log),

@@ -129,6 +129,10 @@ pub enum Mutation {
     FollowBackfillingLeader,
     /// R21: A transaction whose marker is beyond the fetched records counts as committed during a backfill.
     IgnoreLaterMarkers,
+    /// R21: A deposed leader discards its partly backfilled log while its successor may still fail to recover.
+    DiscardLogBeforeRecovery,
+    /// R3: An empty partition directory counts as an intact log.
+    TrustEmptiedDirectory,
     /// R32: The successor of a takeover assumes that its log matches that of the previous leader.
     TrustLogAfterTakeover,
     /// R33: A takeover completes a reassignment.

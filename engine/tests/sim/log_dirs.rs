@@ -216,6 +216,27 @@ fn last_isr_member_is_not_elected_for_logs_that_it_has_lost() {
 }
 
 #[test]
+pub fn last_isr_member_is_not_elected_for_a_log_whose_directory_was_emptied() {
+    let (mut cluster, partitions) = start(6, 1, 2, &[]);
+    let history = produce(&cluster, &partitions);
+    cluster.stop_clients(&history);
+    cluster.stop_broker(1);
+    let dir = cluster.brokers[0].partition_dir(&partitions[0]).expect("both brokers have every partition");
+    while_down(&mut cluster, 0, async move {
+        fs::remove_dir_all(dir.as_ref()).await?;
+        fs::create_dir_all(dir.as_ref()).await
+    });
+    cluster.start_broker(0);
+    cluster.world.run_for(2 * SECOND);
+    assert_eq!(view(&cluster, 0, &partitions[0]).leader, None, "the empty log was elected");
+    assert_eq!(view(&cluster, 0, &partitions[1]).leader, Some(1));
+    cluster.start_broker(1);
+    cluster.world.run_for(2 * SECOND);
+    crate::volumes::accept_loss(&cluster, &partitions[0]);
+    checks::finish(&mut cluster, &history, &[]);
+}
+
+#[test]
 fn only_replica_waits_for_a_drive_that_is_unreadable_at_startup() {
     let (mut cluster, partitions) = start(7, 1, 1, &[]);
     let history = produce(&cluster, &partitions);

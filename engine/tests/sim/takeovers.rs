@@ -473,7 +473,8 @@ pub mod slow {
     /// The second stand-in starts from a checkpoint beyond the end of the replica's log.
     #[test]
     fn replica_returns_through_a_stand_in_whose_backfill_is_blocked() {
-        for is_corrupt in [false, true] {
+        // The object is deleted, or a byte of its manifest or of its records is corrupt.
+        for corrupt_at in [None, Some(40), Some(usize::MAX)] {
             let topic =
                 [("remote.wal.ack", "object"), ("remote.storage.enable", "false"), ("local.retention.bytes", "-2")];
             let mut fixture = Fixture::with_replicas(1, 3, 1, &topic, &[]);
@@ -481,9 +482,12 @@ pub mod slow {
             let bucket = fixture.cluster.bucket.clone();
             let key = bucket.keys().into_iter().filter(is_sequenced_object).nth(5).expect("records were written");
             let mut object = bucket.object(&key).expect("the key was listed").to_vec();
-            *object.last_mut().expect("an object is not empty") ^= 1;
-            let damaging =
-                async move { if is_corrupt { bucket.overwrite(&key, object.into()) } else { bucket.remove(&key) } };
+            let damaging = async move {
+                let Some(position) = corrupt_at else { return bucket.remove(&key) };
+                let position = position.min(object.len() - 1);
+                object[position] ^= 1;
+                bucket.overwrite(&key, object.into());
+            };
             fixture
                 .cluster
                 .world
@@ -503,6 +507,29 @@ pub mod slow {
             assert_eq!((leader(&fixture), fixture.offset(EARLIEST)), (home, 0));
             fixture.finish();
         }
+    }
+
+    /// If the bucket never returned, that log would have the only copy of the newest records (R21).
+    #[test]
+    pub fn partly_backfilled_log_is_kept_until_the_next_leader_has_recovered() {
+        let mut fixture = start(1, &[("remote.wal.object.move.after.ms", "600000")]);
+        accumulate_untiered(&fixture, 3 * SECOND);
+        fixture.cluster.brokers.iter().for_each(pause_backfill);
+        let home = leader(&fixture);
+        fixture.cluster.stop_broker(home);
+        fixture.wait_for_more(1);
+        let stand_in = leader(&fixture);
+        assert_backfilling(&fixture);
+        let end = fixture.offset(LATEST);
+        fixture.cluster.bucket.change_faults(|faults| faults.availability = Availability::Denied);
+        fixture.cluster.crash_broker(stand_in, Crash::Kill);
+        fixture.cluster.world.run_for(15 * SECOND);
+        fixture.cluster.start_broker(stand_in);
+        fixture.cluster.world.run_for(5 * SECOND);
+        assert_ne!(leader(&fixture), stand_in);
+        let log = checks::read_replica_log(&fixture.cluster.brokers[stand_in], &fixture.tp);
+        assert!(log.is_some_and(|log| log.end >= end), "the log was discarded");
+        fixture.finish();
     }
 
     /// The broker stops while it is leaving a failed bucket, with acks=1 records that no bucket has (R31).

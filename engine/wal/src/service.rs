@@ -57,7 +57,7 @@ pub struct RemoteWal {
     pub(crate) backfill_cache: BackfillCache,
     /// Whether a task is expiring WAL epochs. The next retention pass does not start a second one.
     pub(crate) is_expiring_epochs: Cell<bool>,
-    log_states: LogStateCollector,
+    pub(crate) log_states: LogStateCollector,
     partitions: RefCell<BTreeMap<TopicIdPartition, Rc<PartitionWalState>>>,
 }
 

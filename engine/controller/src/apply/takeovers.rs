@@ -67,11 +67,10 @@ pub(crate) fn add_stand_in(partition: &mut PartitionImage, broker: BrokerId) {
 ///
 /// That leader has acknowledged nothing. If the bucket has lost objects, only the original replicas have their records.
 pub(super) fn replaces_new_leader(partition: &PartitionImage, broker: BrokerId) -> bool {
-    let original = partition.original_replicas();
     partition.wal_ack == WalAck::Object
-        && partition.leader.is_some_and(|leader| !original.contains(&leader))
+        && partition.is_led_by_new_replica()
         && !partition.has_leader_opened_last_wal_epoch()
-        && original.contains(&broker)
+        && partition.original_replicas().contains(&broker)
         && partition.replicas.contains(&broker)
         && !partition.wiped_replicas.contains(&broker)
         && !partition.offline_replicas.contains(&broker)

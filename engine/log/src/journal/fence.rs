@@ -25,7 +25,7 @@ use super::format::JournalId;
 use crate::files::read_if_exists;
 use crate::limits::JOURNAL_CLOSED_LOGS_MAX;
 
-const FENCE_FILE: &str = "journal-fence";
+pub(crate) const FENCE_FILE: &str = "journal-fence";
 
 /// The sequence of a journal's next record. Only the journal's shard writes it, so it has its own cache line.
 #[derive(Default)]

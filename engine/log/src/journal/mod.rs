@@ -37,6 +37,7 @@ use sakia_io::{File, OpenOptions, TaskPriority, fs, now, random_u64, sleep, spaw
 use sakia_protocol::ids::TopicIdPartition;
 use usize_cast::FromUsize;
 
+pub(crate) use fence::FENCE_FILE;
 pub(crate) use fence::Fence;
 pub use fence::JournalRegistry;
 pub(crate) use format::{Entry, RecordBuilder};

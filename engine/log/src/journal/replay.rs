@@ -19,9 +19,8 @@ use usize_cast::FromUsize;
 use super::Fence;
 use super::format::{JournalId, Record, valid_records};
 use crate::ShutdownKind;
-use crate::checkpoint::PARTITION_FILE;
 use crate::limits::{JOURNAL_RECORD_BYTES, JOURNAL_REPLAY_CONCURRENCY};
-use crate::log_dir::{PartitionDir, delete_dir, partitions, read_topic_id};
+use crate::log_dir::{PartitionDir, delete_dir, is_unclaimed, partitions, read_topic_id};
 use crate::segment::{FileKind, Position};
 
 /// Marks a partition directory whose log may be missing written records. Recovery removes it once the controller no
@@ -127,9 +126,8 @@ async fn replay_log(dir: PathBuf, topic_id: TopicId, journal: JournalId, mut seg
         Some(found) if found == topic_id => {}
         // The topic was deleted, and another one has its name.
         Some(_) => return Ok(()),
-        // The process ended while it created the log that replaces a deleted one. That log has no entries, because the
-        // topic id is written before anything else.
-        None if listing.iter().all(|entry| is_unfinished_topic_id_file(&entry.name)) => return Ok(()),
+        // The entries are those of a deleted log. If the files of a live one are gone, the inventory reports the loss.
+        None if is_unclaimed(&dir).await? => return Ok(()),
         None => return skip_unidentified(&dir).await,
     }
     let Some(first_replayable) = Fence::first_replayable(&dir, journal).await? else {
@@ -155,10 +153,6 @@ async fn replay_log(dir: PathBuf, topic_id: TopicId, journal: JournalId, mut seg
         }
     }
     if is_durable { fs::sync_dir(&dir).await } else { Ok(()) }
-}
-
-fn is_unfinished_topic_id_file(name: &str) -> bool {
-    name.strip_suffix(fs::TEMP_FILE_SUFFIX) == Some(PARTITION_FILE)
 }
 
 /// Writes extents to a segment, merging adjacent ones. The writes go through the page cache because they are not

@@ -338,6 +338,8 @@ fn only_a_directory_with_finished_files_and_no_topic_id_is_reported_as_data_loss
     let cases = [
         (None, false),
         (Some("partition.metadata.new"), false),
+        (Some("journal-fence.new"), false),
+        (Some("journal-fence"), false),
         (Some("partition.metadata"), true),
         (Some("00000000000000000000.log"), true),
     ];

@@ -28,7 +28,7 @@ use sakia_io::sync::local_mutex::LocalMutex;
 use sakia_io::sync::notify::Notify;
 use sakia_io::{fs, random_u64, sleep, wall_clock_ms};
 use sakia_log::DISK_FULL_RETRY_INTERVAL;
-use sakia_log::checkpoint::{METADATA_SEEN_FILE, MetadataCheckpoint, PARTITION_FILE};
+use sakia_log::checkpoint::{METADATA_SEEN_FILE, MetadataCheckpoint};
 use sakia_log::inventory::{self, Inventory};
 use sakia_log::log_dir::{PartitionDir, delete_partition, mark_stray, strays};
 use sakia_metadata::Image;
@@ -259,13 +259,8 @@ impl StrayCleaner {
 
     async fn mark_strays(&self, log_dir: &LogDirState, image: &Image) -> io::Result<()> {
         let seen = log_dir.at_startup.metadata_checkpoint.map(|checkpoint| checkpoint.index);
-        for dir in log_dir.at_startup.partitions.keys() {
-            let Some(&topic_id) = log_dir.at_startup.topic_ids.get(dir) else {
-                if let Err(error) = self.delete_if_unused(log_dir, dir, image).await {
-                    warn!(dir = dir.name(), %error, "failed to delete an empty partition directory");
-                }
-                continue;
-            };
+        // A directory without a topic id is kept, because it may not be the broker's.
+        for (dir, &topic_id) in &log_dir.at_startup.topic_ids {
             let key = TopicIdPartition { topic_id, partition: dir.partition };
             let action = if is_removed_replica(image, &self.context.config, &key, seen) {
                 info!(dir = dir.name(), "deleting the log of a replica that was moved to another broker");
@@ -288,22 +283,6 @@ impl StrayCleaner {
                 }
                 result => result?,
             }
-        }
-        Ok(())
-    }
-
-    /// Deletes a directory without a topic ID if it is empty and not assigned to this broker. A crash while a log is
-    /// being created leaves such a directory. One with other files is kept, because it may not be the broker's.
-    async fn delete_if_unused(&self, log_dir: &LogDirState, dir: &PartitionDir, image: &Image) -> io::Result<()> {
-        let config = self.context.dynamic_config.snapshot();
-        if image.topic_named(&dir.topic).is_some_and(|topic| !is_stray(image, &config, dir, topic.id)) {
-            return Ok(());
-        }
-        let path = log_dir.path.join(dir.name());
-        if fs::list_dir(&path).await?.iter().all(|entry| entry.name.starts_with(PARTITION_FILE)) {
-            info!(dir = dir.name(), "deleting an empty directory of a partition that is not assigned to this broker");
-            fs::remove_dir_all(&path).await?;
-            log_dir.on_dir_removed(dir);
         }
         Ok(())
     }

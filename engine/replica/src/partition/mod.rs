@@ -89,7 +89,7 @@ use std::time::Duration;
 use sakia_config::TopicConfig;
 use sakia_io::now;
 use sakia_log::{AppendOrigin, Log, LogError, LogListener};
-use sakia_metadata::image::PartitionImage;
+use sakia_metadata::image::{PartitionImage, WalAck};
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::batch::CheckedBatch;
 use sakia_protocol::ids::{BrokerEpoch, BrokerId, LeaderEpoch, Offset, TopicIdPartition};
@@ -255,6 +255,13 @@ impl Partition {
             && follower.state.leader() == leader
         {
             return follower.update(replica, record);
+        }
+        if replica.log.is_backfilling()
+            && record.wal_ack == WalAck::Object
+            && !record.has_leader_opened_last_wal_epoch()
+        {
+            // Until the new leader has recovered, this log may have records that the bucket has lost (R21).
+            return self.go_offline();
         }
         self.step_down();
         let follower = Follower::start(replica, record, leader);

@@ -46,7 +46,7 @@ impl LogStateCollector {
         states
     }
 
-    /// Forgets a partition that leaves the shard.
+    /// Forgets what a partition has contributed.
     pub(crate) fn remove(&self, key: &TopicIdPartition) {
         self.0.borrow_mut().remove(key);
     }
@@ -59,6 +59,8 @@ pub(crate) fn checkpoint_for_takeover(wal: Rc<RemoteWal>, partition: Rc<Partitio
         partition.with_leader(|leader, _| leader.abort_takeover());
         return;
     }
+    // The tracker may still take the state to be too large.
+    wal.log_states.remove(&partition.key());
     let generation = partition.generation();
     let committed = partition.replica().watch_log_committed();
     spawn(TaskPriority::Foreground, async move {
@@ -111,6 +113,7 @@ impl CheckpointTracker {
         }
         let state = snapshot(log);
         if state.encoded_length() <= LOG_STATE_BYTES {
+            self.too_many_producers = None;
             return Some(state);
         }
         if self.too_many_producers.replace(producers).is_none() {

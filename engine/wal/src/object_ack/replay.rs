@@ -177,12 +177,15 @@ impl WalReplayer {
         let mut results: Vec<Result<BTreeMap<usize, WalEpochScanResult>, WalReadError>> =
             requests.iter().map(|_| Ok(BTreeMap::new())).collect();
         for ((stream, _), mut replays) in passes {
+            let mut pending = replays.keys().copied().collect();
             let status = match self.locate(stream) {
-                Ok(stream) => self.replay_stream(&stream, &mut replays, policy).await,
+                Ok(stream) => self.replay_stream(&stream, &mut replays, &mut pending, policy).await,
                 Err(error) => Err(error),
             };
-            for replay in replays.into_values() {
-                let result = status.clone().and_then(|()| {
+            for (key, replay) in replays {
+                // An unreadable object does not concern the partitions whose slices are all in newer objects.
+                let status = if pending.contains(&key) { status.clone() } else { Ok(()) };
+                let result = status.and_then(|()| {
                     let epoch = replay.scan.finish();
                     epoch.gap.map_or(Ok(()), |gap| handle_missing(policy, MissingData::Offsets(gap)))?;
                     Ok(epoch)
@@ -239,11 +242,12 @@ impl WalReplayer {
     }
 
     /// Seals the stream if necessary, then reads its objects from newest to oldest until no WAL epoch can have more
-    /// slices in older objects.
+    /// slices in older objects. A partition is removed from `pending` as soon as all its slices have been found.
     async fn replay_stream(
         &self,
         stream: &StreamLocation,
         replays: &mut EpochReplays,
+        pending: &mut BTreeSet<TopicIdPartition>,
         policy: MissingDataPolicy,
     ) -> Result<(), WalReadError> {
         let started_at = now();
@@ -266,17 +270,16 @@ impl WalReplayer {
         if let Some(number) = sealed_at.and_then(|end| first_missing(covers..end, &recent)) {
             handle_missing(policy, MissingData::Object(stream.object_key(number)))?;
         }
-        let mut pending: BTreeSet<TopicIdPartition> = replays.keys().copied().collect();
         // A stream that was collected while a WAL epoch names it has a checkpoint (R22). Without one, the bucket may
         // have come back empty, and every replica would delete the records if they counted as collected.
         let is_start_deleted = sealed_at.is_none()
             && recent.first().is_none_or(|first| first.number > covers)
             && covers > 0
             && stream.has_nothing_below(covers).await?;
-        let mut objects = stream.read_heads(recent, replays, &mut pending, policy).await?;
+        let mut objects = stream.read_heads(recent, replays, pending, policy).await?;
         if is_start_deleted {
             // The stream has ended, and garbage collection has gone beyond its last checkpoint.
-            mark_older_deleted(replays, &pending);
+            mark_older_deleted(replays, pending);
         }
 
         // Read older objects. A partition that is absent from the checkpoint has no slices in them.
@@ -299,13 +302,13 @@ impl WalReplayer {
             if has_gap {
                 handle_missing(policy, MissingData::Objects { prefix: stream.prefix(), from, to: first })?;
             }
-            objects += stream.read_heads(page, replays, &mut pending, policy).await?;
+            objects += stream.read_heads(page, replays, pending, policy).await?;
             if has_gap {
                 break;
             }
             if first > from && stream.has_nothing_below(first).await? {
                 // Garbage collection has deleted all older objects.
-                mark_older_deleted(replays, &pending);
+                mark_older_deleted(replays, pending);
                 break;
             }
             below = from;

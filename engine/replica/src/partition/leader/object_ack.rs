@@ -134,11 +134,10 @@ impl WalEpochProgress {
 pub(super) fn ack_rule(wal_epoch: Option<WalEpochProgress>, record: &PartitionImage, config: &TopicConfig) -> AckRule {
     let Some(epoch) = wal_epoch.filter(|epoch| epoch.takes_appends()) else { return AckRule::Replicas };
     let uploaded_offset = epoch.durable_end;
-    let is_leader_new = record.leader.is_some_and(|leader| !record.original_replicas().contains(&leader));
     match (record.wal_ack, config.wal_ack) {
         (WalAck::Object, WalAck::Object) => AckRule::Objects { uploaded_offset },
         // A switch waits for the end of a takeover. Until then, the absent replica would count towards the minimum ISR.
-        (WalAck::Object, WalAck::Replica) if is_leader_new => AckRule::Objects { uploaded_offset },
+        (WalAck::Object, WalAck::Replica) if record.is_led_by_new_replica() => AckRule::Objects { uploaded_offset },
         (WalAck::Replica, _) if !epoch.is_open() => AckRule::Replicas,
         _ => AckRule::Both { uploaded_offset },
     }

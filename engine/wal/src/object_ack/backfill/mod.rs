@@ -93,24 +93,30 @@ impl BackfillTask {
         let topic = self.partition.topic();
         let index = self.partition.key().partition;
         let labels = [topic, &index.to_string()];
-        let first_local = || Some(self.partition.log().first_segment_base_offset());
+        let log = self.partition.log();
+        // The first local offset after the last search for the end of a loss, which is too expensive to repeat.
         let mut blocked_at = None;
-        while let Err(error) = self.restore().await
-            && self.is_leader()
-        {
+        while self.is_leader() {
+            let log_start_offset = log.log_start_offset();
+            let Err(error) = self.restore().await else { break };
+            if !self.is_leader() {
+                break;
+            }
+            warn!(topic, partition = %index, %log_start_offset, %error, "failed to backfill from the WAL; retrying");
             if error.is_missing_records() {
                 self.wal.metrics.backfill_blocked.with(&labels).set(1);
-                if blocked_at != first_local() && self.restore_above_loss().await.is_ok() {
-                    blocked_at = first_local();
+                if blocked_at != Some(log.first_segment_base_offset()) {
+                    match self.restore_above_loss().await {
+                        Ok(()) => blocked_at = Some(log.first_segment_base_offset()),
+                        Err(error) => debug!(topic, partition = %index, %error, "failed to backfill above the loss"),
+                    }
                 }
             }
-            let log_start_offset = self.partition.log().log_start_offset();
-            warn!(topic, partition = %index, %log_start_offset, %error, "failed to backfill from the WAL; retrying");
             let until = now() + backoff.next_delay();
             // Sleep in short steps, so that the next leadership on this broker can start its own backfill promptly.
             while self.is_leader() && now() < until {
                 sleep(INITIAL_RETRY_BACKOFF).await;
-                if self.partition.log().log_start_offset() != log_start_offset {
+                if log.log_start_offset() != log_start_offset {
                     // An operator may have deleted the records that cannot be restored.
                     self.wal.metrics.backfill_blocked.remove(&labels);
                     break;
