@@ -33,10 +33,15 @@ def fill(cluster, topic, untiered_megabytes):
     write(cluster, topic, 10)
     wait_for("a tiered segment", lambda: cluster.topic_metric("remotecopybytes_total", topic, cluster.brokers), 30)
     cluster.admin("config", "alter", topic, f"segment.bytes={2**31 - 1}")
-    write(cluster, topic, untiered_megabytes)
     leader = cluster.leader(topic)
-    assert cluster.segments(leader, topic)[-1].stat().st_size > untiered_megabytes * 900_000
-    return leader
+    missing = untiered_megabytes
+    # A busy machine falls short of the rate.
+    for _ in range(5):
+        write(cluster, topic, missing)
+        missing = untiered_megabytes - cluster.segments(leader, topic)[-1].stat().st_size // 1_000_000
+        if missing < untiered_megabytes / 10:
+            return leader
+    pytest.fail(f"the active segment is still {missing} MB too small")
 
 
 def read_whole_log(cluster, topic, brokers):
