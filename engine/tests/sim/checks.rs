@@ -254,6 +254,11 @@ fn align_tiered_replicas(replicas: &mut [(i32, ReplicaLog)], history: &History, 
 
 /// Returns the high watermark of each partition, retrying until its leader responds.
 pub fn high_watermarks(cluster: &Cluster, partitions: &[TopicPartition]) -> BTreeMap<TopicPartition, i64> {
+    list_offsets(cluster, partitions, LATEST)
+}
+
+/// Returns each leader's ListOffsets result for `timestamp`.
+pub fn list_offsets(cluster: &Cluster, partitions: &[TopicPartition], timestamp: i64) -> BTreeMap<TopicPartition, i64> {
     let kafka = KafkaClient::new("ends", &cluster.hosts());
     let targets = partitions.to_vec();
     let ends = cluster.world.block_on(&cluster.client_machine, RECOVERY_TIMEOUT, async move {
@@ -262,7 +267,7 @@ pub fn high_watermarks(cluster: &Cluster, partitions: &[TopicPartition]) -> BTre
             let index = usize::try_from(tp.1).expect("index is not negative");
             let end = loop {
                 let _ = kafka.refresh(&[&tp.0]).await;
-                match kafka.offset(&tp.0, index, LATEST).await {
+                match kafka.offset(&tp.0, index, timestamp).await {
                     Ok(end) => break end,
                     Err(_) => sleep(Duration::from_millis(50)).await,
                 }
@@ -271,7 +276,7 @@ pub fn high_watermarks(cluster: &Cluster, partitions: &[TopicPartition]) -> BTre
         }
         ends
     });
-    ends.unwrap_or_else(|stalled| panic!("failed to list the latest offsets: {stalled}"))
+    ends.unwrap_or_else(|stalled| panic!("failed to list offsets: {stalled}"))
 }
 
 /// Returns the brokers that are assigned a replica of the partition.

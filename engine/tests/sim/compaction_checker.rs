@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use sakia_protocol::batch::scan;
+use sakia_protocol::list_offsets::EARLIEST;
 use tracing::info;
 
 use crate::checks::{self, RECOVERY_TIMEOUT, ReplicaLog};
@@ -89,9 +90,13 @@ pub fn check(cluster: &Cluster, history: &Rc<History>, consumers: &[Rc<Consumer>
             }
         });
         let visible = log.values.iter().filter(|(_, value)| history.transactions.is_visible(value));
-        check(&who, log.first_segment, true, last_records(visible));
+        // A follower can still have a segment that its leader has deleted. As in Kafka, the last stable offset is never
+        // below the log start offset, so an open transaction can supersede the deleted records in that segment.
+        let log_start_offset = checks::list_offsets(cluster, std::slice::from_ref(tp), EARLIEST)[tp];
+        let start = log.first_segment.max(log_start_offset);
+        check(&who, start, true, last_records(visible));
         let source = FetchSource::Broker(node.id);
-        check_consumer(&checks::read_committed(cluster, history, tp, source, log.first_segment), true);
+        check_consumer(&checks::read_committed(cluster, history, tp, source, start), true);
     }
 }
 

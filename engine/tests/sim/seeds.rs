@@ -17,8 +17,9 @@ use crate::scenario::{self, Scenario, Simulation};
 ///
 /// Seed 14 exposed no bug, but combines tiered storage with greedy clients. Seed 773 expires tombstones twice, the
 /// second time with a lower bound, and seed 100290 just after a roll. In seed 101653, a read replica deletes a log and
-/// creates it again. In seed 600981, a broker is killed while it creates a log under the name of a deleted one.
-const REGRESSION_SEEDS: &[u64] = &[14, 773, 100_290, 101_653, 600_981];
+/// creates it again. In seed 600981, a broker is killed while it creates a log under the name of a deleted one. In
+/// seed 601629, a follower compacts a segment that is below its log start offset.
+const REGRESSION_SEEDS: &[u64] = &[14, 773, 100_290, 101_653, 600_981, 601_629];
 
 /// Returns all `cases` in the long tier. The gate runs one of them, which it selects like a seed.
 pub fn sample_cases<T>(cases: impl IntoIterator<Item = T>) -> impl Iterator<Item = T> {
