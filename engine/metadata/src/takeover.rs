@@ -13,7 +13,7 @@ use crate::store_claim::StoreId;
 impl PartitionImage {
     /// Returns the leader if it is a *stand-in*: a broker that leads only until an assigned replica is in sync again.
     pub fn stand_in(&self) -> Option<BrokerId> {
-        self.leader.filter(|leader| self.is_removing(*leader) && !self.original_replicas().contains(leader))
+        self.leader.filter(|leader| self.is_removing(*leader) && self.is_led_by_new_replica())
     }
 
     /// Returns whether the leader has taken the partition over, and was not a replica before the current reassignment.

@@ -19,7 +19,7 @@ use sakia_log::log_dir::{self, LogDir, PartitionDir};
 use sakia_log::{RecoveryInfo, inventory};
 use sakia_protocol::ids::{BrokerEpoch, TopicId, TopicIdPartition, Uuid};
 use sakia_replica::shard::log_dir::{LogDirContents, LogDirOrigin, LogDirState, LogDirs};
-use tracing::{error, warn};
+use tracing::{error, info, warn};
 
 use super::error::ServerError;
 use super::log_dir::{BrokerLogDir, lock};
@@ -231,8 +231,9 @@ async fn delete_if_unclaimed(path: &Path) -> io::Result<bool> {
     if !log_dir::is_unclaimed(path).await? {
         return Ok(false);
     }
-    if let Err(error) = fs::remove_dir_all(path).await {
-        warn!(dir = %path.display(), %error, "failed to delete an empty partition directory");
+    match fs::remove_dir_all(path).await {
+        Ok(()) => info!(dir = %path.display(), "deleted an empty partition directory"),
+        Err(error) => warn!(dir = %path.display(), %error, "failed to delete an empty partition directory"),
     }
     Ok(true)
 }

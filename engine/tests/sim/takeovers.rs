@@ -405,7 +405,7 @@ pub mod slow {
     pub fn successor_outside_the_isr_verifies_its_log() {
         let mut fixture = Fixture::idle(1, 3, 1, &[("remote.wal.ack", "object")], &BROKER_CONFIGS);
         let home = leader(&fixture);
-        // With one record per batch, the diverged log ends where a batch of the WAL starts, so the two would fit.
+        // With one record per batch, the WAL has a batch at the end of the diverged log, so offsets reveal nothing.
         for (writer, acks) in [("safe", Acks::All), ("fast", Acks::Leader)] {
             fixture.start_producer(Workload { records: 1..2, ..Workload::steady(&fixture.tp, writer, acks) });
         }

@@ -137,19 +137,7 @@ impl Fixture {
 
     /// Like [`Self::offset`], for any partition.
     pub fn offset_of(&self, tp: &TopicPartition, timestamp: i64) -> i64 {
-        let kafka = KafkaClient::new("asking", &self.cluster.hosts());
-        let (topic, partition) = tp.clone();
-        let partition = usize::try_from(partition).expect("index is not negative");
-        let result = self.cluster.world.block_on(&self.cluster.client_machine, MINUTE, async move {
-            loop {
-                let _ = kafka.refresh(&[&topic]).await;
-                match kafka.offset(&topic, partition, timestamp).await {
-                    Ok(offset) => return offset,
-                    Err(_) => sleep(Duration::from_millis(20)).await,
-                }
-            }
-        });
-        result.expect("leader should respond")
+        checks::list_offsets(&self.cluster, std::slice::from_ref(tp), timestamp)[tp]
     }
 
     /// Produces a batch, retrying until it is acknowledged. Returns its base offset.

@@ -22,7 +22,6 @@ const NO_TESTS_COLLECTED: i32 = 5;
 /// The files that the gate runs: one smoke test for each client and feature. The long tier runs all files.
 const SMOKE_FILES: &[&str] = &[
     "test_acls.py",
-    "test_app_streams.py",
     "test_cli_cluster.py",
     "test_client_confluent.py",
     "test_client_kcat.py",
@@ -38,7 +37,6 @@ const SMOKE_FILES: &[&str] = &[
     "test_protocol_produce.py",
     "test_read_committed.py",
     "test_read_replica.py",
-    "test_reassignment.py",
     "test_sasl.py",
     "test_server_startup.py",
     "test_tiered_storage.py",

@@ -126,7 +126,7 @@ async fn replay_log(dir: PathBuf, topic_id: TopicId, journal: JournalId, mut seg
         Some(found) if found == topic_id => {}
         // The topic was deleted, and another one has its name.
         Some(_) => return Ok(()),
-        // The entries are those of a deleted log. If the files of a live one are gone, the inventory reports the loss.
+        // The directory holds no log, so the entries are obsolete. If its log was lost, the inventory reports that.
         None if is_unclaimed(&dir).await? => return Ok(()),
         None => return skip_unidentified(&dir).await,
     }

@@ -334,7 +334,7 @@ fn replay_does_not_restore_a_deleted_partition() {
 }
 
 #[test]
-fn only_a_directory_with_finished_files_and_no_topic_id_is_reported_as_data_loss() {
+fn directory_without_a_topic_id_is_data_loss_only_if_it_has_files_of_a_log() {
     let cases = [
         (None, false),
         (Some("partition.metadata.new"), false),

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use sakia_io::{TaskPriority, spawn, timeout};
+use sakia_io::{LogRateLimiter, TaskPriority, now, spawn, timeout};
 use sakia_log::Log;
 use sakia_protocol::ids::{Offset, TopicIdPartition};
 use sakia_remote::wal::object_ack::stream_checkpoint::LogState;
@@ -59,7 +59,7 @@ pub(crate) fn checkpoint_for_takeover(wal: Rc<RemoteWal>, partition: Rc<Partitio
         partition.with_leader(|leader, _| leader.abort_takeover());
         return;
     }
-    // The tracker may still take the state to be too large.
+    // The tracker skips a state that was once too large until it has fewer producers, so it has to start afresh.
     wal.log_states.remove(&partition.key());
     let generation = partition.generation();
     let committed = partition.replica().watch_log_committed();
@@ -85,6 +85,7 @@ struct CheckpointTracker {
     candidate: Option<LogState>,
     /// The number of producers with which the state was too large. It is not encoded again until there are fewer.
     too_many_producers: Option<usize>,
+    size_log: LogRateLimiter,
 }
 
 impl CheckpointTracker {
@@ -116,7 +117,9 @@ impl CheckpointTracker {
             self.too_many_producers = None;
             return Some(state);
         }
-        if self.too_many_producers.replace(producers).is_none() {
+        if self.too_many_producers.replace(producers).is_none()
+            && self.size_log.record(1, now().as_duration()).is_some()
+        {
             warn!(
                 topic = partition.topic(), partition = %partition.key().partition, producers,
                 "the producer state is too large for WAL checkpoints, so a takeover has to download more records; \
