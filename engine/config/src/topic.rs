@@ -93,6 +93,8 @@ pub struct TopicConfig {
     pub wal_adaptive: bool,
     /// Whether `remote.wal.adaptive.priority` is `cost`.
     pub wal_prefers_cost: bool,
+    /// `remote.wal.relay.enable`.
+    pub wal_relay: bool,
     /// `remote.wal.ack`.
     pub wal_ack: WalAck,
     /// `remote.wal.compression.type`.

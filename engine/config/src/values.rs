@@ -129,6 +129,11 @@ impl ConfigValues {
         self.is_set(name) && !self.get(name).is_true()
     }
 
+    /// Returns whether the boolean key `name` has been set to `true`.
+    pub fn is_switched_on(&self, name: &str) -> bool {
+        self.is_set(name) && self.get(name).is_true()
+    }
+
     /// Returns the trimmed, non-empty items of a comma-separated list. As in Kafka, repeated items are dropped.
     pub(crate) fn list(&self, name: &str) -> impl Iterator<Item = &str> {
         let mut seen = BTreeSet::new();

@@ -62,7 +62,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 /// processed on its own.
 const REQUESTS_IN_FLIGHT_BYTES_MAX: usize = 32 << 20;
 
-/// The maximum number of in-flight requests per connection. At the limit, reading pauses, which applies TCP
+/// The default maximum number of in-flight requests per connection. At the limit, reading pauses, which applies TCP
 /// backpressure.
 pub const REQUESTS_IN_FLIGHT_MAX: usize = 32;
 
@@ -128,6 +128,22 @@ impl Request {
     pub fn release_frame(&mut self) {
         self.frame = Bytes::new();
         self.body_start = 0;
+    }
+
+    /// Returns a request of the same client that has no frame and does not belong to the connection, so its handler can
+    /// run in any order. It reserves no handler memory, so the caller must bound such requests.
+    pub fn detached(&self) -> Self {
+        Self {
+            client_id: self.client_id.clone(),
+            frame: Bytes::new(),
+            body_start: 0,
+            principal: self.principal.clone(),
+            listener: self.listener.clone(),
+            next_request_arrived: NextRequestSignal { arrivals: Rc::default(), position: 0 },
+            stats: Rc::default(),
+            memory: self.memory.detached(),
+            ..*self
+        }
     }
 
     /// Runs the work of this request in a task other than the connection's, so that a stall is attributed to it.
@@ -308,6 +324,11 @@ pub trait RequestHandler: 'static {
         None
     }
 
+    /// Returns the number of in-flight requests at which the connection stops reading.
+    fn in_flight_limit(&self, _state: &Self::ConnectionState) -> usize {
+        REQUESTS_IN_FLIGHT_MAX
+    }
+
     /// Responds to the ApiVersions request of a client that has yet to authenticate with SASL. No other request of such
     /// a client reaches the handler.
     fn api_versions(&self, request: &Request) -> Response;
@@ -460,11 +481,11 @@ impl Connection {
     }
 
     /// Waits until the in-flight limits admit a request of `bytes`.
-    async fn wait_for_capacity(&self, bytes: usize) {
+    async fn wait_for_capacity(&self, bytes: usize, requests_max: usize) {
         let has_capacity = || {
             let count = self.in_flight.borrow().len();
             let fits = self.in_flight_bytes.get() + bytes <= REQUESTS_IN_FLIGHT_BYTES_MAX;
-            count == 0 || (count < REQUESTS_IN_FLIGHT_MAX && fits)
+            count == 0 || (count < requests_max && fits)
         };
         self.block_reader_until(has_capacity).await;
     }
@@ -591,7 +612,8 @@ async fn read_requests<H: RequestHandler>(
         if !H::IS_CONCURRENT && bytes > BASE_BUFFER_BYTES {
             let api_key = frames.next_api_key().await?;
             let is_produce = api_key == ApiKey::Produce.key();
-            if !is_produce && let Err(error) = handler_memory.check_request_size(bytes) {
+            let has_records = is_produce || api_key == ApiKey::Relay.key();
+            if !has_records && let Err(error) = handler_memory.check_request_size(bytes) {
                 return Err(CloseReason::Rejected(format!("request of {bytes} bytes with API key {api_key}: {error}")));
             }
             if !is_produce || handler_memory.has_barrier() {
@@ -599,7 +621,7 @@ async fn read_requests<H: RequestHandler>(
                 connection.wait_for_responses().await;
             }
         }
-        connection.wait_for_capacity(bytes).await;
+        connection.wait_for_capacity(bytes, handler.in_flight_limit(&state)).await;
         let mut unmuted_at = Instant::START;
         if let Some(unmuted) = handler.wait_if_muted(&state) {
             unmuted.await;

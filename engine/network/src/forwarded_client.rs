@@ -1,4 +1,5 @@
-//! The identity that a node sends with a request that it forwards, in an Envelope (KIP-590) or a ConsoleEnvelope.
+//! The identity that a node sends with a request that it forwards, in an Envelope (KIP-590), a ConsoleEnvelope or
+//! a Relay request.
 //!
 //! The principal has Kafka's default encoding:
 //!

@@ -156,7 +156,13 @@ impl ConnectionMemory {
             self.barrier.set(position);
         }
         let connection = self.clone();
-        MemoryAccount { connection, position, barrier, estimate: Cell::new(0), is_from_broker: Cell::new(false) }
+        MemoryAccount {
+            connection,
+            position,
+            barrier,
+            estimate: Cell::new(0),
+            source: Cell::new(MemorySource::Clients),
+        }
     }
 
     /// Rejects a request that has more bytes, apart from records, than `socket.request.max.elements` allows in strings.
@@ -248,7 +254,16 @@ pub struct MemoryAccount {
     /// The position of the request that must be complete before this one reserves anything.
     barrier: u64,
     estimate: Cell<usize>,
-    is_from_broker: Cell<bool>,
+    source: Cell<MemorySource>,
+}
+
+/// Where a request gets its memory from.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum MemorySource {
+    Clients,
+    Brokers,
+    /// Something else bounds the request, so it reserves nothing.
+    Elsewhere,
 }
 
 impl Drop for MemoryAccount {
@@ -262,9 +277,15 @@ impl Drop for MemoryAccount {
 }
 
 impl MemoryAccount {
+    /// Returns an account that keeps an estimate but reserves nothing.
+    pub(crate) fn detached(&self) -> Self {
+        let connection = Rc::new(ConnectionMemory::new(self.connection.resources.clone()));
+        Self { connection, position: 1, barrier: 0, estimate: Cell::new(0), source: Cell::new(MemorySource::Elsewhere) }
+    }
+
     async fn grow(&self, bytes: usize, client: IpAddr) {
         let total = self.estimate.get().saturating_add(bytes);
-        if total > SMALL_BYTES_MAX {
+        if total > SMALL_BYTES_MAX && self.source.get() != MemorySource::Elsewhere {
             // Boxing keeps this future out of the state of small requests.
             Box::pin(self.reserve(total, client)).await;
         }
@@ -277,7 +298,7 @@ impl MemoryAccount {
         self.connection.running.borrow_mut().insert(self.position);
         self.connection.wait_until_completed(self.barrier).await;
         let (pool, bytes) = match reservations.borrow_mut().get_mut(&self.position) {
-            None if self.is_from_broker.get() => (brokers, total),
+            None if self.source.get() == MemorySource::Brokers => (brokers, total),
             None => (resources.memory.pool_for(total), total),
             Some(held) if !held.is_from(regular) => return held.resize(total.max(held.bytes())),
             Some(held) if total <= REGULAR_BYTES_MAX && !regular.is_exhausted() => return held.resize(total),
@@ -314,7 +335,9 @@ impl Request {
     /// Makes this request reserve its memory from the pool of brokers. Call it before decoding, and only after checking
     /// that the peer may act as a broker. The handler must not wait for any request that needs handler memory.
     pub fn use_broker_memory(&self) {
-        self.memory.is_from_broker.set(true);
+        if self.memory.source.get() == MemorySource::Clients {
+            self.memory.source.set(MemorySource::Brokers);
+        }
     }
 
     /// Makes this request large, for a response that can be huge and whose size is unknown until it has been built.

@@ -35,6 +35,7 @@ pub(super) struct ClientZone {
 pub(super) struct ConnectionZone {
     rack: RefCell<Option<Arc<str>>>,
     inferred: RefCell<Option<InferredZone>>,
+    is_relayed: bool,
 }
 
 /// The zone of requests without `client.rack`, and the inputs that can change while a connection is open.
@@ -45,6 +46,11 @@ struct InferredZone {
 }
 
 impl ConnectionZone {
+    /// Returns the state for a request from a relay. Its client has no zone, so the request is not relayed again.
+    pub(super) fn relayed() -> Self {
+        Self { is_relayed: true, ..Self::default() }
+    }
+
     fn declared(&self, rack: &str) -> Arc<str> {
         let mut cached = self.rack.borrow_mut();
         cached.take_if(|cached| **cached != *rack);
@@ -76,7 +82,9 @@ impl ZoneResolver {
 
     /// Returns the zone of a request's client. `rack` is the request's `client.rack`, which is empty if it has none.
     pub(super) fn resolve(&self, connection: &ConnectionZone, request: &Request, rack: &str) -> ClientZone {
-        let name = if rack.is_empty() {
+        let name = if connection.is_relayed {
+            None
+        } else if rack.is_empty() {
             connection.inferred(request, &self.replicas.current_config().zone_ranges)
         } else {
             Some(connection.declared(rack))

@@ -19,6 +19,7 @@ use sakia_replica::partition::messages::RemoteClient;
 use sakia_replica::replica_manager::ReplicaManager;
 use sakia_security::quota::QuotaManager;
 use sakia_tiered::TieredStorage;
+use sakia_wal::relay::Relay;
 
 use super::client_traffic::ClientTraffic;
 use super::client_zone::ZoneResolver;
@@ -40,6 +41,7 @@ pub struct ApiContext {
     /// Matches the patterns of ListTransactions, so that the blocking calls of other APIs never queue behind them.
     pub(super) pattern_matching: Offload,
     pub(super) zones: ZoneResolver,
+    pub(super) relay: Rc<Relay>,
 
     pub(super) metrics: Arc<ApiMetrics>,
     pub(super) producer_metrics: Rc<ProducerMetrics>,
@@ -71,6 +73,7 @@ impl ApiContext {
         metrics: Arc<ApiMetrics>,
         quotas: Arc<QuotaManager>,
         tiered: Option<&TieredStorage>,
+        relay: Rc<Relay>,
     ) -> Self {
         let response_bytes = replicas.config.memory.response_bytes / replicas.placement.shard_count();
         let response_bytes = response_bytes.max(CONSUMER_RESPONSE_BYTES_PER_SHARD_MIN);
@@ -96,6 +99,7 @@ impl ApiContext {
             traffic: ClientTraffic::new(replicas.clone(), &metrics),
             response_memory: ResponseMemory::new(response_bytes, metrics.response_bytes.clone()),
             replicas,
+            relay,
             groups,
             transactions,
             metrics,

@@ -149,6 +149,7 @@ errors! {
         PartitionProduceResponse: error_code;
     }
     remove_raft_voter { RemoveRaftVoterResponse: error_code; }
+    relay { RelayResponse: error_code; }
     sync_group { SyncGroupResponse: error_code; }
     txn_offset_commit {
         TxnOffsetCommitResponse: topics;

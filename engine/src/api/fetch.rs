@@ -25,6 +25,7 @@ use sakia_protocol::fetch_response::{
     DivergingEpoch, FetchResponseStart, FetchResponseWriter, FetchedPartition, NodeEndpoint,
 };
 use sakia_protocol::fetch_view::{FetchView, Isolation};
+use sakia_remote::cost::ZoneRelation;
 use sakia_replica::fetch_session::{
     ConsumerSession, FetchKind, FetchSessionCache, NO_SESSION_ID, ResponsePartition, is_full_fetch,
 };
@@ -39,8 +40,8 @@ use sakia_replica::replica_manager::messages::{ConsumerFetchRequest, ReplicaMess
 use super::authorization::{authorize_read, authorize_replica_fetch, review_session};
 use super::client_zone::ClientZone;
 use super::fetch_screening::{SMALL_FETCH_BYTES_MAX, ScreenedFetch};
-use super::{ApiContext, replica_fetch, resolve_partition, resolve_topic};
-use crate::quota::{ConnectionThrottle, FetchThrottle};
+use super::{ApiContext, relay, replica_fetch, resolve_partition, resolve_topic};
+use crate::quota::FetchThrottle;
 
 /// The upper bound on a consumer's `max_wait_ms`.
 const FETCH_WAIT_MAX: Duration = Duration::from_secs(600);
@@ -141,7 +142,7 @@ pub(super) fn start(context: Rc<ApiContext>, request: Request, state: super::Con
             None => {
                 let zone = context.zones.resolve(&state.zone, &request, view.rack_id());
                 context.traffic.fetch.record_request(zone.relation, &request);
-                let response = handle_consumer_fetch(&context, request, &state.throttle, &zone, view, limits).await;
+                let response = handle_consumer_fetch(&context, request, &state, &zone, view, limits).await;
                 context.traffic.fetch.record_response(zone.relation, &response);
                 response
             }
@@ -227,11 +228,12 @@ async fn begin_consumer_fetch(
 async fn handle_consumer_fetch(
     context: &ApiContext,
     mut request: Request,
-    connection: &Rc<ConnectionThrottle>,
+    state: &super::ConnectionState,
     zone: &ClientZone,
     view: FetchView,
     limits: FetchLimits,
 ) -> Response {
+    let connection = &state.throttle;
     let isolation = view.isolation();
     let begun = begin_consumer_fetch(context, &request, view).await;
     request.release_frame();
@@ -244,7 +246,11 @@ async fn handle_consumer_fetch(
     session.set_rack(rack.as_ref());
     let client = context.remote_client(connection, request);
     let is_leader_only = request.api_version < PREFERRED_REPLICA_FROM;
-    let params = ConsumerFetchParams { connection_id: request.connection_id, rack, client, isolation, is_leader_only };
+    // A Metadata request has no `client.rack`, so that does not affect the choice of relays.
+    let metadata_zone = context.zones.resolve(&state.zone, request, "").relation;
+    let may_use_relay = metadata_zone == ZoneRelation::Same;
+    let connection_id = request.connection_id;
+    let params = ConsumerFetchParams { connection_id, rack, client, isolation, is_leader_only, may_use_relay };
     let throttle = connection.limited_client(&context.quotas, &context.replicas, request);
     let throttle = throttle.and_then(|client| FetchThrottle::new(connection, client));
     let maybe_throttle = || throttle.as_ref().and_then(FetchThrottle::maybe_throttle);
@@ -266,6 +272,9 @@ async fn handle_consumer_fetch(
         SendPriority::Normal
     };
     let mut partitions = session.complete(results).await;
+    if metadata_zone != ZoneRelation::Unknown {
+        relay::remove_leader_hints(context, &mut partitions);
+    }
     context.traffic.record_fetched(zone.relation, request, &partitions);
     // Kafka lists the partitions that are unknown or denied last.
     partitions.sort_by_key(|entry| is_rejected_before_read(entry.data.error));
@@ -347,6 +356,11 @@ async fn wait_for_records(
         let expired = now() >= limits.deadline;
         let waiter = (!expired || kind != FetchKind::Sessionless).then_some(&session.waiter);
         let mut results = read_for_consumer(context, &reads, bytes_max, may_exceed, params, waiter).await;
+        if params.may_use_relay && results.iter().any(ConsumerReadResult::must_respond_now) {
+            let wait = limits.deadline - now();
+            // Boxing keeps this future out of the state of every other fetch.
+            Box::pin(relay::complete_reads(context, request, params, &reads, &mut results, bytes_max, wait)).await;
+        }
         let failed = results.iter().any(ConsumerReadResult::must_respond_now)
             || rejected.len() == session.len()
             || rejected.len() > *initially_unknown.get_or_insert(rejected.len());

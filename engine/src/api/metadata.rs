@@ -5,6 +5,9 @@
 //! `describe_topic_partitions`.
 //!
 //! A client sees only the brokers that advertise the listener to which it has connected.
+//!
+//! In a topic that uses relays, a client whose zone is known sees a broker in that zone as the leader, with the true
+//! leader epoch. Clients accept another leader in the same epoch from Metadata, so relays can change at any time.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,7 +22,7 @@ use sakia_metadata::image::{BrokerState, PartitionImage, TopicImage};
 use sakia_network::connection::Request;
 use sakia_network::forwarded_client::ForwardedClient;
 use sakia_protocol::api::error::ErrorCode;
-use sakia_protocol::ids::{BrokerId, TopicId};
+use sakia_protocol::ids::{BrokerId, PartitionIndex, TopicId, TopicIdPartition};
 use sakia_protocol::messages::metadata::{
     MetadataRequest, MetadataRequestTopic, MetadataResponse, MetadataResponseBroker, MetadataResponsePartition,
     MetadataResponseTopic,
@@ -27,8 +30,10 @@ use sakia_protocol::messages::metadata::{
 use sakia_replica::cluster::messages::{ControlMessage, TopicRequester};
 use sakia_replica::pacing::pace;
 use sakia_replica::partition::has_read_replicas;
+use sakia_wal::relay::routing::{ZoneRelays, is_admin_client};
 
 use super::authorization::supported_operations;
+use super::client_zone::ConnectionZone;
 use super::{ApiContext, ENTRY_BYTES, deduplicate_by, missing_topic_error};
 
 /// The first version in which a request can select topics by id. The two before it have the field but reject its use.
@@ -47,7 +52,12 @@ const AUTO_CREATED_TOPICS_MAX: usize = 1000;
 /// The topics that only brokers may write to. Metadata responses mark them as internal.
 pub(crate) const INTERNAL_TOPICS: &[&str] = &[OFFSETS_TOPIC, TRANSACTION_STATE_TOPIC, WAL_METADATA_TOPIC];
 
-pub(super) async fn handle(context: &ApiContext, request: &Request, body: MetadataRequest) -> MetadataResponse {
+pub(super) async fn handle(
+    context: &ApiContext,
+    request: &Request,
+    body: MetadataRequest,
+    zone: &ConnectionZone,
+) -> MetadataResponse {
     // The authorization rule lists the allowed topics, so after it an empty list means none even in version 0.
     let version = request.api_version.max(context.access_control.is_enabled().into());
     let topics = body.topics;
@@ -68,10 +78,13 @@ pub(super) async fn handle(context: &ApiContext, request: &Request, body: Metada
     let image = context.replicas.metadata().snapshot();
     let listener = &request.listener.name;
     let reachable = image.read_replicas().filter(|id| is_reachable(&image, *id, listener));
+    let is_admin = request.client_id.as_deref().is_some_and(is_admin_client);
+    let zone = if is_admin { None } else { context.zones.resolve(zone, request, "").name };
     let describer = TopicDescriber {
         context,
         request,
         image: &image,
+        relays: zone.map(|zone| ZoneRelays::new(&image, &zone, listener)),
         read_replicas: reachable.map(BrokerId::get).collect(),
         operations: supported_operations(body.include_topic_authorized_operations, ResourceType::Topic),
     };
@@ -195,6 +208,8 @@ struct TopicDescriber<'a> {
     context: &'a ApiContext,
     request: &'a Request,
     image: &'a Image,
+    /// `None` if the client sees the true leaders.
+    relays: Option<ZoneRelays>,
     /// The read replicas that the client can reach.
     read_replicas: Vec<i32>,
     /// The value of `topic_authorized_operations`.
@@ -248,9 +263,16 @@ impl TopicDescriber<'_> {
 
     async fn describe(&self, topic: &TopicImage) -> MetadataResponseTopic {
         let read_replicas = if self.has_read_replicas(topic) { &self.read_replicas[..] } else { &[] };
+        let relays = self.relays.as_ref().filter(|_| self.context.relay.is_enabled_for(topic));
         let mut partitions = Vec::with_capacity(topic.partitions.len());
         for (partition, index) in topic.partitions.iter().zip(0..) {
             let mut entry = describe_partition(self.request, self.image, partition, index);
+            let key = TopicIdPartition { topic_id: topic.id, partition: PartitionIndex::new(index) };
+            if entry.leader_id >= 0
+                && let Some(relay) = relays.and_then(|relays| relays.choose(self.image, &key, partition))
+            {
+                entry.leader_id = relay.get();
+            }
             entry.replica_nodes.extend(read_replicas);
             if partition.leader.is_some() {
                 entry.isr_nodes.extend(read_replicas);

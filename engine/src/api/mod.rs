@@ -42,6 +42,7 @@ mod placement;
 mod produce;
 mod produce_validation;
 mod producer_metrics;
+mod relay;
 mod repeats;
 mod replica_fetch;
 mod transactions;
@@ -60,7 +61,9 @@ use sakia_metadata::image::TopicImage;
 use sakia_metadata::scram::ScramCredentials;
 use sakia_metrics::{Gauge, GaugeGuard};
 use sakia_network::authentication::reject_sasl_request;
-use sakia_network::connection::{CompletedRequest, LocalFuture, Request, RequestHandler, Response};
+use sakia_network::connection::{
+    CompletedRequest, LocalFuture, REQUESTS_IN_FLIGHT_MAX, Request, RequestHandler, Response,
+};
 use sakia_network::handler_memory::HandlerResources;
 use sakia_network::metrics::SocketTraffic;
 use sakia_protocol::api::ApiKey;
@@ -72,6 +75,7 @@ use sakia_protocol::messages::alter_configs::AlterConfigsRequest;
 use sakia_protocol::messages::incremental_alter_configs::IncrementalAlterConfigsRequest;
 use sakia_protocol::topic_ref::TopicRef;
 use sakia_replica::fetch_session::ReplicaSessionSlot;
+use sakia_wal::relay::{LeaderSession, RelayConnection};
 use tracing::debug;
 
 use crate::api::metrics::RequestMetrics;
@@ -80,6 +84,7 @@ use authorization::{decode, serve, try_serve};
 use client_zone::ConnectionZone;
 use errors::ErrorCodes;
 use producer_metrics::ProducerConnection;
+use relay::serve_at_leaders;
 
 pub use context::ApiContext;
 
@@ -147,13 +152,14 @@ pub const SUPPORTED: &[(ApiKey, i16, i16)] = &[
     (ApiKey::RemoveRaftVoter, 0, 0),
 ];
 
-/// Sakia's own APIs on the client listener. ApiVersions omits them, because only Sakia's tools know them.
+/// Sakia's own APIs on the client listener. ApiVersions omits them, because only Sakia's brokers and tools know them.
 const UNADVERTISED: &[(ApiKey, i16, i16)] = &[
     (ApiKey::ConsoleEnvelope, 0, 0),
     (ApiKey::DescribeMetrics, 0, 0),
     (ApiKey::DescribePlacement, 0, 0),
     (ApiKey::MovePartition, 0, 0),
     (ApiKey::DescribeReplicas, 0, 0),
+    (ApiKey::Relay, 0, 0),
 ];
 
 /// The estimated memory for one topic or partition in a response, including its encoding. Decoding reserves memory only
@@ -193,6 +199,8 @@ pub struct ClientConnection {
     throttle: Rc<ConnectionThrottle>,
     producer: Rc<ProducerConnection>,
     zone: ConnectionZone,
+    relay: Rc<RelayConnection>,
+    leader_session: LeaderSession,
 }
 
 type ConnectionState = Rc<ClientConnection>;
@@ -215,6 +223,10 @@ impl RequestHandler for BrokerApi {
         let context = self.context.clone();
         let state = state.clone();
         Some(Box::pin(async move { state.throttle.wait_until_unmuted(&context.quotas, &context.replicas).await }))
+    }
+
+    fn in_flight_limit(&self, state: &ConnectionState) -> usize {
+        if state.relay.has_relayed() { relay::REQUESTS_IN_FLIGHT_MAX } else { REQUESTS_IN_FLIGHT_MAX }
     }
 
     fn api_versions(&self, request: &Request) -> Response {
@@ -274,13 +286,18 @@ async fn start(context: Rc<ApiContext>, request: Request, state: ConnectionState
     match key {
         ApiKey::Produce => {
             let zone = context.zones.resolve(&state.zone, &request, "").relation;
-            produce::start(context, request, &state.producer, zone).await
+            produce::start(context, request, &state, zone).await
         }
         ApiKey::Fetch => fetch::start(context, request, state),
-        ApiKey::ListOffsets => serve(context.clone(), request, async move |_: &ApiContext, request: &Request, body| {
-            list_offsets::handle(context, request, body, state).await
+        ApiKey::Relay => relay::start(context, request, state),
+        ApiKey::ListOffsets => {
+            serve_at_leaders(context.clone(), request, &state.clone(), async move |_: &_, request: &Request, body| {
+                Ok(list_offsets::handle(context, request, body, state).await)
+            })
+        }
+        ApiKey::Metadata => serve(context, request, async move |context: &ApiContext, request: &Request, body| {
+            metadata::handle(context, request, body, &state.zone).await
         }),
-        ApiKey::Metadata => serve(context, request, metadata::handle),
         ApiKey::OffsetCommit => serve(context, request, offsets::handle_commit),
         ApiKey::TxnOffsetCommit => serve(context, request, txn_offset_commit::handle),
         ApiKey::OffsetFetch => serve(context, request, offsets::handle_fetch),
@@ -296,17 +313,23 @@ async fn start(context: Rc<ApiContext>, request: Request, state: ConnectionState
         ApiKey::AddOffsetsToTxn => serve(context, request, transactions::add_offsets),
         ApiKey::EndTxn => serve(context, request, transactions::end_txn),
         ApiKey::WriteTxnMarkers => write_txn_markers::start(context, request).await,
-        ApiKey::DescribeProducers => try_serve(context, request, describe_producers::handle),
+        ApiKey::DescribeProducers => serve_at_leaders(context, request, &state, describe_producers::handle),
         ApiKey::DescribeTransactions => serve(context, request, transactions::describe),
         ApiKey::ListTransactions => try_serve(context, request, transactions::list),
-        ApiKey::OffsetForLeaderEpoch => serve(context, request, offset_for_leader_epoch::handle),
+        ApiKey::OffsetForLeaderEpoch => {
+            serve_at_leaders(context, request, &state, async |context: &_, request: &_, body| {
+                Ok(offset_for_leader_epoch::handle(context, request, body).await)
+            })
+        }
         ApiKey::DescribeConfigs => Box::pin(describe_configs::handle(context, request)),
         ApiKey::SaslHandshake | ApiKey::SaslAuthenticate => ready(reject_sasl_request(&request)),
         ApiKey::DescribeAcls => serve(context, request, describe_security::acls),
         ApiKey::DescribeUserScramCredentials => serve(context, request, describe_security::users),
         ApiKey::DescribeClientQuotas => serve(context, request, describe_security::quotas),
         ApiKey::ListConfigResources => serve(context, request, list_config_resources::handle),
-        ApiKey::DeleteRecords => serve(context, request, delete_records::handle),
+        ApiKey::DeleteRecords => serve_at_leaders(context, request, &state, async |context: &_, request: &_, body| {
+            Ok(delete_records::handle(context, request, body).await)
+        }),
         ApiKey::AlterReplicaLogDirs => serve(context, request, alter_replica_log_dirs::handle),
         ApiKey::DescribeLogDirs => serve(context, request, describe_log_dirs::handle),
         ApiKey::DescribeMetrics => serve(context, request, describe_metrics::handle),

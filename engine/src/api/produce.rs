@@ -9,6 +9,8 @@
 //! the next request is read. A rejected batch writes nothing and does not affect the other batches of the request.
 //! The wait for the transaction coordinator also precedes the next request, so it delays only the same connection.
 //!
+//! A relay first sends the batches for leaders in other zones to them, and skips those here (`relay`).
+//!
 //! A large request reserves handler memory for its entries, and is dispatched in parts, because a shard appends the
 //! batches of one append request without yielding.
 
@@ -45,9 +47,9 @@ use super::authorization::{DeniedTopics, authorize_produce, is_transactional};
 use super::limited_producer::RequestShape;
 use super::metadata::INTERNAL_TOPICS;
 use super::produce_validation::{BatchRules, BatchValidator, Validation};
-use super::producer_metrics::ProducerConnection;
+use super::relay::{self, RelayedProduce};
 use super::txn_verification::ProduceVerification;
-use super::{ApiContext, find_topic, log_trailing_bytes, ready, respond_with};
+use super::{ApiContext, ConnectionState, find_topic, log_trailing_bytes, ready, respond_with};
 
 /// The collected batches of a request are dispatched when they reach this number or size.
 const DISPATCH_BATCHES_MAX: usize = 512;
@@ -80,6 +82,9 @@ struct PendingProduce {
     shape: RequestShape,
     /// The slowest path that the response waits for.
     path: ReplicationPath,
+    relayed: Option<Box<RelayedProduce>>,
+    /// Whether the client may use relays, in which case it gets no hints about the leaders of their topics.
+    is_zone_known: bool,
 }
 
 impl PendingProduce {
@@ -200,48 +205,36 @@ impl Dispatcher<'_> {
 pub(super) async fn start(
     context: Rc<ApiContext>,
     mut request: Request,
-    connection: &Rc<ProducerConnection>,
+    state: &ConnectionState,
     zone: ZoneRelation,
 ) -> LocalFuture<Response> {
-    if !PRODUCE_VERSIONS.contains(&request.api_version) {
-        let reason = format!(
-            "Produce version {} is not supported; it is advertised only for compatibility with old clients",
-            request.api_version
-        );
-        return ready(Response::Close(reason));
-    }
     let view = match admit(&context, &request).await {
         Ok(view) => view,
-        Err(error) => {
-            let reason = format!("invalid Produce request version {}: {error}", request.api_version);
-            return ready(Response::Close(reason));
-        }
+        Err(error) => return ready(close(&request, error)),
     };
     context.traffic.record_produce(zone, &request, &view).await;
     log_trailing_bytes(&request, view.trailing());
+    let connection = &state.producer;
     let measured = connection.start(view.partition_count(), request.frame.len() - request.body_start);
     let denied = authorize_produce(&context, &request, &view).await;
-    let verification = match view.transactional_id() {
-        // Boxing keeps this future out of the state of every other request.
-        Some(id) => {
-            Box::pin(request.wait_for(ProduceVerification::run(&context, id, &view, &denied, request.api_version)))
-                .await
-                .map(Some)
-        }
-        // A request that is dispatched in parts must be rejected before the first one.
-        None if (view.partition_count() > DISPATCH_BATCHES_MAX || request.frame.len() > DISPATCH_BYTES_MAX)
-            && is_transactional(&view).await =>
-        {
-            Err(ErrorCode::TransactionalIdAuthorizationFailed)
-        }
-        None => Ok(None),
-    };
-    let shape = connection.detector.borrow().empty_shape();
+    let verification = verify(&context, &request, &view, &denied).await;
+    let mut shape = connection.detector.borrow().empty_shape();
     if shape.needs_direct_replication() {
         let recommended_batch_bytes = connection.detector.borrow().recommended_batch_bytes();
         context.traffic.record_direct(&request, &view, recommended_batch_bytes).await;
     }
-    let mut pending = dispatch_batches(&context, &view, &denied, request.api_version, verification, shape).await;
+    let mut relayed = None;
+    if zone == ZoneRelation::Same
+        && verification.is_ok()
+        && RelayedProduce::is_needed(&context, &view, &state.relay).await
+    {
+        // Boxing keeps this future out of the state of every other request.
+        let starting = RelayedProduce::start(&context, &request, &view, &denied, &state.relay, &mut shape);
+        relayed = Some(Box::new(Box::pin(starting).await));
+    }
+    let version = request.api_version;
+    let mut pending = dispatch_batches(&context, &view, &denied, version, verification, shape, relayed).await;
+    pending.is_zone_known = zone != ZoneRelation::Unknown;
     recycle(&context, view);
     request.release_frame();
     Box::pin(async move {
@@ -250,6 +243,64 @@ pub(super) async fn start(
         context.traffic.produce.record_response(zone, &response);
         response
     })
+}
+
+/// Like [`start`], for a request from a relay, which measures the client itself. The future also returns the slowest
+/// path that the response has waited for.
+pub(super) async fn start_relayed(
+    context: Rc<ApiContext>,
+    mut request: Request,
+    is_limited: bool,
+) -> LocalFuture<(Response, ReplicationPath)> {
+    let view = match admit(&context, &request).await {
+        Ok(view) => view,
+        Err(error) => return Box::pin(std::future::ready((close(&request, error), ReplicationPath::Direct))),
+    };
+    let denied = authorize_produce(&context, &request, &view).await;
+    let verification = verify(&context, &request, &view, &denied).await;
+    // Only a producer with `acks=all` waits for replication.
+    let shape = RequestShape::relayed(is_limited && view.acks() == Some(Acks::All));
+    let mut pending = dispatch_batches(&context, &view, &denied, request.api_version, verification, shape, None).await;
+    recycle(&context, view);
+    request.release_frame();
+    Box::pin(async move { (await_response(&context, &request, &mut pending).await, pending.path) })
+}
+
+/// Closes the connection of a request that cannot be decoded.
+fn close(request: &Request, error: WireError) -> Response {
+    let version = request.api_version;
+    Response::Close(if PRODUCE_VERSIONS.contains(&version) {
+        format!("invalid Produce request version {version}: {error}")
+    } else {
+        format!("Produce version {version} is not supported; it is advertised only for compatibility with old clients")
+    })
+}
+
+/// Verifies the partitions of a transactional request.
+///
+/// # Errors
+/// Returns the error that rejects the whole request.
+async fn verify(
+    context: &ApiContext,
+    request: &Request,
+    view: &ProduceView,
+    denied: &DeniedTopics,
+) -> Result<Option<ProduceVerification>, ErrorCode> {
+    match view.transactional_id() {
+        // Boxing keeps this future out of the state of every other request.
+        Some(id) => {
+            Box::pin(request.wait_for(ProduceVerification::run(context, id, view, denied, request.api_version)))
+                .await
+                .map(Some)
+        }
+        // A request that is dispatched in parts must be rejected before the first one.
+        None if (view.partition_count() > DISPATCH_BATCHES_MAX || request.frame.len() > DISPATCH_BYTES_MAX)
+            && is_transactional(view).await =>
+        {
+            Err(ErrorCode::TransactionalIdAuthorizationFailed)
+        }
+        None => Ok(None),
+    }
 }
 
 /// Decodes a request, and waits for the handler memory that it holds until its response has been sent.
@@ -292,6 +343,7 @@ async fn dispatch_batches(
     version: i16,
     verification: Result<Option<ProduceVerification>, ErrorCode>,
     shape: RequestShape,
+    relayed: Option<Box<RelayedProduce>>,
 ) -> PendingProduce {
     let mut pending = PendingProduce {
         acks: view.acks().unwrap_or(Acks::Leader),
@@ -303,6 +355,8 @@ async fn dispatch_batches(
         error_detail_bytes: 0,
         shape,
         path: ReplicationPath::Direct,
+        relayed,
+        is_zone_known: false,
     };
     let request_error = verification.as_ref().err().copied();
     let verification = verification.ok().flatten();
@@ -339,6 +393,10 @@ async fn dispatch_batches(
             let not_leader = Err(PartitionError::code(ErrorCode::NotLeaderOrFollower));
             let entries = &mut pending.topics.last_mut().expect("the topic was just added").partition_responses;
             entries.push(partition_response(partition.index(), not_leader));
+            if let Some(code) = pending.relayed.as_ref().and_then(|relayed| relayed.error(request_index)) {
+                pending.set_outcome(request_index, Err(PartitionError::code(code)));
+                continue;
+            }
             let admitted = target.as_ref().map_err(Clone::clone).and_then(|target| {
                 Ok((target, target.admit(context, partition.index(), &partition.records(), verification.as_ref())?))
             });
@@ -496,6 +554,30 @@ async fn add_log_start_offsets(context: &ApiContext, pending: &mut PendingProduc
     }
 }
 
+async fn add_relayed_results(
+    context: &ApiContext,
+    request: &Request,
+    pending: &mut PendingProduce,
+    relayed: &mut RelayedProduce,
+) {
+    let set_entry = |request_index, entry| {
+        *pending.entry_mut(request_index) = PartitionProduceResponse { current_leader: Default::default(), ..entry };
+    };
+    let path = relayed.wait_for_leaders(request, set_entry).await;
+    pending.path = pending.path.max(path);
+    relayed.finish(context, |request_index| ErrorCode::from_wire(pending.entry_mut(request_index).error_code)).await;
+}
+
+/// Removes the hints of KIP-951 for topics that use relays, because they could send the client to another zone.
+fn remove_leader_hints(context: &ApiContext, topics: &mut [TopicProduceResponse]) {
+    for topic in topics {
+        let named = if topic.topic_id.is_zero() { TopicRef::Name(&topic.name) } else { TopicRef::Id(topic.topic_id) };
+        if relay::is_enabled_for(context, named) {
+            topic.partition_responses.iter_mut().for_each(|entry| entry.current_leader = LeaderIdAndEpoch::default());
+        }
+    }
+}
+
 async fn await_response(context: &ApiContext, request: &Request, pending: &mut PendingProduce) -> Response {
     let mut count = 0;
     for receiver in std::mem::take(&mut pending.appends) {
@@ -509,16 +591,30 @@ async fn await_response(context: &ApiContext, request: &Request, pending: &mut P
             pending.set_append_outcome(result.request_index, result.key, result.outcome);
         }
     }
+    let mut relayed = pending.relayed.take();
+    if let Some(relayed) = &mut relayed {
+        Box::pin(add_relayed_results(context, request, pending, relayed)).await;
+    }
+    // As in Kafka, an error with acks=0 closes the connection, because that is the only way to notify the client.
+    let mut failure = None;
     if pending.acks == Acks::None {
-        // As in Kafka, an error closes the connection, because that is the only way to notify the client.
         let entries = pending.topics.iter().flat_map(|topic| &topic.partition_responses);
-        return match entries.map(|entry| ErrorCode::from_wire(entry.error_code)).find(|code| *code != ErrorCode::None) {
-            None => Response::NoResponse,
-            Some(code) => Response::Close(format!("produce request with acks=0 failed: {}", code.name())),
-        };
+        failure = entries.map(|entry| ErrorCode::from_wire(entry.error_code)).find(|code| *code != ErrorCode::None);
+    }
+    if let Some(relayed) = relayed {
+        failure = relayed.connection().check_failure(failure);
+    }
+    if let Some(code) = failure {
+        return Response::Close(format!("produce request with acks=0 failed: {}", code.name()));
+    }
+    if pending.acks == Acks::None {
+        return Response::NoResponse;
     }
     if !pending.needs_log_start.is_empty() {
         Box::pin(add_log_start_offsets(context, pending)).await;
+    }
+    if pending.is_zone_known && !pending.leaders.is_empty() {
+        remove_leader_hints(context, &mut pending.topics);
     }
     let leaders = context.replicas.metadata().endpoints(std::mem::take(&mut pending.leaders), &request.listener.name);
     let node_endpoints = leaders

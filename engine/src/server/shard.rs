@@ -37,6 +37,7 @@ use sakia_wal::backup::{
     BackupStoreFactory, BackupStores, MetadataBackupClient, MetadataBackupWriter, OffsetsBackupWriter, OffsetsTracker,
 };
 use sakia_wal::messages::CombinerMessage;
+use sakia_wal::relay::Relay;
 use sakia_wal::restore::RestoredLeaders;
 use sakia_wal::{RemoteWal, upload_queue};
 use tracing::error;
@@ -175,6 +176,7 @@ impl Shard {
             start.metrics.api.clone(),
             start.connection_quotas.manager().clone(),
             tiered.as_deref(),
+            Relay::new(replicas.clone(), mailboxes.combiner.clone(), start.metrics.remote_wal.clone()),
         ));
 
         Self {

@@ -459,6 +459,7 @@ fn consumer() -> Reader {
         client: None,
         isolation: Isolation::default(),
         is_leader_only: false,
+        may_use_relay: false,
     })
 }
 
@@ -1409,6 +1410,7 @@ fn cold_partitions_of_a_fetch_are_read_concurrently_within_the_response_limit() 
                 client: None,
                 isolation: Isolation::default(),
                 is_leader_only: false,
+                may_use_relay: false,
             },
             waiter: None,
             reply,
@@ -1452,6 +1454,7 @@ fn corrupt_follower_redirects_consumers_and_corrupt_leader_returns_error() {
                 client: None,
                 isolation: Isolation::default(),
                 is_leader_only: false,
+                may_use_relay: false,
             })
         };
         while broker.fetch(key, 1990, consumer(None)).await.records.is_empty() {

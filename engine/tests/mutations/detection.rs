@@ -34,6 +34,7 @@ use crate::read_committed;
 use crate::read_replicas;
 use crate::reassignments;
 use crate::recovery;
+use crate::relay;
 use crate::restore;
 use crate::scenario::{self, Scenario};
 use crate::scenario_builder::ScenarioBuilder;
@@ -441,6 +442,25 @@ mutation_tests! {
         RemoveReplicaAtTakeover within 1 seeds of
             Test(takeovers::slow::move_keeps_the_old_replica_while_the_bucket_is_missing_its_records),
         expected_failures ["the only copy was deleted"];
+
+    detects_ignored_relay_predecessor:
+        IgnoreRelayPredecessor within 1 seeds of
+            Test(relay::batches_without_a_producer_id_keep_their_order_while_the_bucket_fails),
+        expected_failures ["a batch has overtaken an earlier one"];
+
+    detects_request_of_other_relay_session:
+        AcceptRequestOfOtherSession within 1 seeds of Test(relay::forged_repeated_and_late_requests_append_nothing),
+        expected_failures ["a repeated request was appended"];
+
+    detects_immediate_route_change:
+        ChangeRouteAtOnce within 1 seeds of
+            Test(relay::batch_does_not_overtake_one_that_failed_with_an_earlier_session),
+        expected_failures ["a batch has overtaken a rejected one"];
+
+    detects_batch_relayed_past_rejected_one:
+        RelayPastRejectedBatch within 1 seeds of
+            Test(relay::batch_does_not_overtake_one_that_failed_with_an_earlier_session),
+        expected_failures ["a batch has overtaken a rejected one"];
 
     detects_cleaning_past_stable_offset:
         CleanPastStableOffset within 20 seeds of Targeted(compaction_scenarios::transactions),

@@ -137,6 +137,14 @@ pub enum Mutation {
     TrustLogAfterTakeover,
     /// R33: A takeover completes a reassignment.
     RemoveReplicaAtTakeover,
+    /// R35: A leader starts relayed requests in the order in which they arrive.
+    IgnoreRelayPredecessor,
+    /// R35: A leader runs a relayed request of an earlier session.
+    AcceptRequestOfOtherSession,
+    /// R36: A relay sends a batch to a new leader while earlier ones are on their way to the old one.
+    ChangeRouteAtOnce,
+    /// R36: A relay sends a batch although an earlier one of the same producer has failed.
+    RelayPastRejectedBatch,
     /// I12: The cleaner passes the last stable offset, so records of open transactions supersede others.
     CleanPastStableOffset,
     /// I12: Records of aborted transactions enter the key map.

@@ -440,7 +440,8 @@ fn check_bucket(cluster: &Cluster) {
             bad.map_or(Ok(slices.len()), |end| Err(end.to_string()))
         });
         let slices = checked.unwrap_or_else(|reason| panic!("{} is not a valid WAL object: {reason}", key.as_str()));
-        assert!(slices > 0, "WAL object {} is empty", key.as_str());
+        let is_relayed = read_head(&bytes).is_ok_and(|head| head.relayed_bytes() > 0);
+        assert!(slices > 0 || is_relayed, "WAL object {} is empty", key.as_str());
     }
 }
 

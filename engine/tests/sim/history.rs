@@ -93,6 +93,8 @@ pub struct History {
     pub should_stop: Cell<bool>,
     /// Whether all leader changes in this run are planned transfers. If so, acks=1 must not lose records either.
     pub only_planned_transfers: Cell<bool>,
+    /// Whether the producers name their zones, and so write through relays.
+    pub uses_relays: Cell<bool>,
     /// Number of clients that have not finished.
     pub running: Cell<usize>,
     /// Checks the disks after a durable acknowledgement.
@@ -108,6 +110,14 @@ pub struct History {
 impl History {
     pub fn new() -> Rc<Self> {
         Rc::new(Self::default())
+    }
+
+    /// Returns the client ID of a producer. If the run uses relays, the producers are spread over three zones.
+    pub fn client_id(&self, name: &str) -> String {
+        if !self.uses_relays.get() {
+            return name.to_owned();
+        }
+        format!("{name},az=az{}", name.bytes().map(usize::from).sum::<usize>() % 3 + 1)
     }
 
     /// Calls `read` with the history of a partition, creating it if necessary.

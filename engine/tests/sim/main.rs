@@ -124,6 +124,7 @@ mod reassignment_faults;
 mod reassignments;
 mod recovery;
 mod recovery_time;
+mod relay;
 mod remote_read_amplification;
 mod remote_reads;
 mod remote_wal_toggle;

@@ -357,7 +357,7 @@ pub async fn run_unacknowledged(kafka: Rc<KafkaClient>, history: Rc<History>, tp
             api_key: ApiKey::Produce,
             api_version: 13,
             correlation_id: 0,
-            client_id: Some("unacknowledged".into()),
+            client_id: Some(history.client_id("unacknowledged").into()),
         };
         let frame = encode_request(&header, &request).expect("request should encode");
         let sent = timeout(Duration::from_millis(500), open.send(frame)).await;

@@ -213,6 +213,7 @@ pub fn run_and_keep_cluster(seed: u64, scenario: &Scenario, start_load: impl FnO
     run.install_wal_checker(scenario);
     run.install_prefix_checker(scenario);
     run.history.only_planned_transfers.set(scenario.is_planned);
+    run.history.uses_relays.set(scenario.uses_relays());
     start_load(&mut run);
     run.start_keyed_load();
     run.start_transactions(&scenario.transactions);
@@ -427,14 +428,15 @@ impl Simulation {
                 value_bytes: 10..*random.pick(&[100, 300, 3000]),
                 ..Workload::steady(tp, &writer, acks)
             };
-            let kafka = KafkaClient::with_config(&writer, &hosts, self.client_configs.next_producer(&mut writing));
+            let config = self.client_configs.next_producer(&mut writing);
+            let kafka = KafkaClient::with_config(&self.history.client_id(&writer), &hosts, config);
             if let Some(segment_bytes) = self.segment_bytes.get(&tp.0) {
                 writing.limit_batch_bytes(*segment_bytes);
             }
             let running = producer::run(kafka, self.history.clone(), writing, random.fork());
             self.cluster.spawn_awaited(&self.history, running);
             if random.ratio(1, 6) {
-                let kafka = KafkaClient::new("unacknowledged", &hosts);
+                let kafka = KafkaClient::new(&self.history.client_id("unacknowledged"), &hosts);
                 let writer = format!("u{number}");
                 let running = producer::run_unacknowledged(kafka, self.history.clone(), tp.clone(), writer);
                 self.cluster.spawn_awaited(&self.history, running);
@@ -459,7 +461,7 @@ impl Simulation {
         if let Some(segment_bytes) = self.segment_bytes.get(&tp.0) {
             writing.limit_batch_bytes(*segment_bytes);
         }
-        let kafka = KafkaClient::new("limited", &self.cluster.hosts());
+        let kafka = KafkaClient::new(&self.history.client_id("limited"), &self.cluster.hosts());
         self.cluster.spawn_awaited(&self.history, producer::run(kafka, self.history.clone(), writing, random));
     }
 
@@ -471,7 +473,7 @@ impl Simulation {
             for (writer, pause_max) in [(format!("k{number}.busy"), 20), (format!("k{number}.idle"), 600)] {
                 let pause = Duration::from_millis(2)..Duration::from_millis(pause_max);
                 let writing = Workload { pause, ..Workload::steady(tp, &writer, Acks::All) };
-                let kafka = KafkaClient::new(&writer, &self.cluster.hosts());
+                let kafka = KafkaClient::new(&self.history.client_id(&writer), &self.cluster.hosts());
                 let running = producer::run(kafka, self.history.clone(), writing, random.fork());
                 self.cluster.spawn_awaited(&self.history, running);
             }
@@ -545,7 +547,7 @@ impl Simulation {
     }
 
     fn start_corrupt_producer(&self) {
-        let kafka = KafkaClient::new("damaging", &self.cluster.hosts());
+        let kafka = KafkaClient::new(&self.history.client_id("damaging"), &self.cluster.hosts());
         let random = self.cluster.world.random().fork();
         let on_response = |code| assert_ne!(code, ErrorCode::None, "a corrupt batch was accepted");
         let running = corruption::produce_corrupt_batches(

@@ -216,7 +216,7 @@ fn start_workload(run: &mut Simulation, load: &Load) {
                 value_bytes: load.value_bytes.clone(),
                 ..Workload::steady(&tp, &format!("w{number}.{writer}"), acks)
             };
-            let kafka = KafkaClient::new(&writing.writer, &hosts);
+            let kafka = KafkaClient::new(&run.history.client_id(&writing.writer), &hosts);
             let writing = producer::run(kafka, run.history.clone(), writing, random.fork());
             run.cluster.spawn_awaited(&run.history, async move {
                 sleep(delay).await;

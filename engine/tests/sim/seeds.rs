@@ -2,6 +2,7 @@
 //! topic. Independently of that, half of the seeds add transactions, and half add a compacted topic.
 //! Half of them have the default replication settings, with which brokers switch between the bucket and the network.
 //! A quarter have small memory pools, and clients that exhaust them.
+//! In three of seven, clients use relays.
 //! Every seed varies the settings of its clients, adds a consumer group, and checks that all clients make progress.
 //!
 //! `SAKIA_SIM_SEEDS` sets the number of seeds (default 50) and `SAKIA_SIM_START` the first one (default 1). No other
@@ -18,8 +19,9 @@ use crate::scenario::{self, Scenario, Simulation};
 /// Seed 14 exposed no bug, but combines tiered storage with greedy clients. Seed 773 expires tombstones twice, the
 /// second time with a lower bound, and seed 100290 just after a roll. In seed 101653, a read replica deletes a log and
 /// creates it again. In seed 600981, a broker is killed while it creates a log under the name of a deleted one. In
-/// seed 601629, a follower compacts a segment that is below its log start offset.
-const REGRESSION_SEEDS: &[u64] = &[14, 773, 100_290, 101_653, 600_981, 601_629];
+/// seed 601629, a follower compacts a segment that is below its log start offset. In seed 54, a batch is corrupted on its
+/// way from a relay. In seed 67, a relayed producer with `acks=0` reconnects while its batches are in the bucket.
+const REGRESSION_SEEDS: &[u64] = &[14, 54, 67, 773, 100_290, 101_653, 600_981, 601_629];
 
 /// Returns all `cases` in the long tier. The gate runs one of them, which it selects like a seed.
 pub fn sample_cases<T>(cases: impl IntoIterator<Item = T>) -> impl Iterator<Item = T> {
@@ -41,7 +43,7 @@ fn run(seed: u64) -> u64 {
             let scenario = scenario.with_random_bucket_loss(seed).with_random_quorum_changes(seed);
             let scenario = scenario.with_random_backups(seed).with_random_default_replication(seed);
             let scenario = scenario.with_random_greedy_clients(seed).with_random_zone_loss(seed);
-            let scenario = scenario.with_random_takeovers(seed);
+            let scenario = scenario.with_random_takeovers(seed).with_random_relays(seed);
             // These depend on the faults above, and add topics that would not survive a power outage.
             if scenario.has_power_outage() || scenario.has_takeovers() {
                 return scenario;

@@ -218,7 +218,7 @@ impl Application {
     async fn start_instance(&self) -> TxnClient {
         let id = self.transactional_id();
         loop {
-            let kafka = KafkaClient::new(&id, &self.hosts);
+            let kafka = KafkaClient::new(&self.history.client_id(&id), &self.hosts);
             match TxnClient::init(kafka, &id, self.load.version, self.load.timeout).await {
                 Ok(client) => return client,
                 Err(_) => sleep(20 * MS).await,
@@ -287,7 +287,7 @@ impl Application {
     fn send_with_delay(&mut self, txn: usize, tp: TopicPartition, values: Vec<Bytes>, batch: TxnBatch) {
         let longest = *self.random.pick(&[20 * MS, 100 * MS, 500 * MS]);
         let delay = self.random.duration(&(Duration::ZERO..longest));
-        let kafka = KafkaClient::new("delayed", &self.hosts);
+        let kafka = KafkaClient::new(&self.history.client_id("delayed"), &self.hosts);
         let history = self.history.clone();
         self.delayed_batches.push(spawn(TaskPriority::Foreground, async move {
             sleep(delay).await;

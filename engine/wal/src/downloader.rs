@@ -11,14 +11,13 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use sakia_io::{LogRateLimiter, TaskPriority, mailbox, now, sleep, spawn, timeout};
+use sakia_io::{LogRateLimiter, TaskPriority, mailbox, now, sleep, spawn};
 use sakia_protocol::ids::TopicIdPartition;
 use sakia_remote::StoreError;
 use sakia_remote::wal::get::{FollowerPosition, GetError, SelectedSlices, select_slices};
 use sakia_replica::partition::messages::{FetchedData, FollowerFetchResult};
 use sakia_replica::replica_fetcher::download::{DownloadRequest, SliceRecipient};
-use sakia_replication::{Admission, GetFailure, GetRetry, RetryDecision};
-use sakia_store::hedged::{HedgeOutcome, hedged};
+use sakia_replication::{GetFailure, GetRetry, RetryDecision};
 use tracing::warn;
 
 use crate::combiner::bucket::Bucket;
@@ -110,28 +109,10 @@ impl Downloader {
         let unavailable = |reason: &str| DownloadError::Store(StoreError::Transient { reason: reason.to_owned() });
         let space = self.context.space().ok_or_else(|| unavailable("the broker is not registered"))?;
         let bucket = self.context.bucket(request.object.object.bucket)?;
-        let sent_at = now();
-        if let Admission::Rejected { .. } = bucket.admit(sent_at.as_duration()) {
-            return Err(unavailable("the bucket's circuit breaker is open"));
-        }
         let key = request.object.object.key(&space);
         let length = u64::from(request.object.get_end);
-        // A hedged request would find the same missing or corrupt object. The caller decides whether to retry.
-        let is_final = |error: &StoreError| !matches!(error, StoreError::Transient { .. } | StoreError::Unknown { .. });
-        let get = hedged(&bucket.get_hedge, || bucket.download_store.get(&key, 0..length), is_final);
-        let timed_out = |_| (HedgeOutcome::Once, Err(StoreError::timeout(attempt_timeout)));
-        let (sent, result) = timeout(attempt_timeout, get).await.unwrap_or_else(timed_out);
-        if sent == HedgeOutcome::Twice {
-            metrics.hedged_requests.with(&["get"]).increment();
-        }
-        let finished_at = now();
-        match &result {
-            Ok(_) | Err(StoreError::NotFound | StoreError::OutOfRange { .. }) => bucket.record_success(),
-            Err(error) => bucket.record_failure(error),
-        }
-        let bytes = result?;
+        let bytes = bucket.hedged_get(|| bucket.download_store.get(&key, 0..length), attempt_timeout, metrics).await?;
         metrics.object_gets.increment();
-        metrics.get_micros.record_time(finished_at - sent_at);
 
         let position = |key: &TopicIdPartition| {
             let recipient = request.recipient(key)?;

@@ -18,6 +18,7 @@
 //! | [`gc`] | both | deletes WAL objects that are no longer needed |
 //! | [`metadata_topic`] | both | writes `__remote_wal_log_metadata` |
 //! | `cost_meter` | combiner thread | estimates the cost of object store requests |
+//! | [`relay`] | both | passes the requests of clients to leaders in other zones |
 //! | [`backup`] | shard | backs up the metadata image and the committed offsets |
 //! | [`restore`] | offline | rebuilds a cluster from its buckets |
 
@@ -33,6 +34,7 @@ pub mod metadata_topic;
 pub mod metrics;
 pub mod object_ack;
 pub mod recovery;
+pub mod relay;
 pub mod restore;
 mod service;
 mod slice_reader;

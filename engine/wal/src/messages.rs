@@ -22,6 +22,7 @@ use sakia_replication::IndexedSlice;
 
 use crate::downloaded_slices::DownloadedSlices;
 use crate::recovery::WalReadError;
+use crate::relay::{RelayUpload, RelayedRange};
 
 /// A message to the remote WAL service of a shard. All but `AppendMetadataRecords` come from the combiner thread.
 pub enum RemoteWalMessage {
@@ -59,6 +60,10 @@ pub enum CombinerMessage {
     /// Uploads adjacent ranges of one partition and leader epoch as a fill object (R30). The response is `None` if the
     /// upload has failed.
     UploadFill { ranges: Vec<ReadyRange>, reply: OneshotSender<Option<IndexedSlice>> },
+    /// Adds a produce request to the next object of the plain stream.
+    UploadRelayed(RelayUpload),
+    /// Downloads the relayed slices that another broker has for this one. The reply is dropped after a failure.
+    DownloadRelayed { range: RelayedRange, reply: OneshotSender<Bytes> },
     /// Reports the records of adaptive topics that a shard has replicated directly.
     DirectLoad(LoadSample),
     /// Downloads each object once and sends its slices to the shards that own their partitions.

@@ -5,6 +5,8 @@ use sakia_metrics::{
 };
 use sakia_replica::metrics::cost::CostMetrics;
 
+use crate::relay::RelayMetrics;
+
 /// Histogram bounds for object latencies, in microseconds. They are 0.25 ms apart in the range of fast stores, so that
 /// medians are precise.
 const LATENCY_BOUNDS_MICROS: &[u64] = &[
@@ -65,5 +67,6 @@ declare_metrics! {
         pub publish_micros: Histogram = latency("sakia_wal_publish_age_seconds"),
         pub timeout_limit: LimitGauge => |registry| registry.limits().gauge("remote.wal.storage.request.timeout.ms"),
         pub cost: CostMetrics,
+        pub relay: RelayMetrics,
     }
 }

@@ -228,6 +228,7 @@ api_keys! {
     20023 DescribeMetrics 0..=0 0
     20024 DescribeReplicas 0..=0 0
     20025 ConsoleEnvelope 0..=0 0
+    20026 Relay 0..=0 0
     20035 RaftAnnounce 0..=0 0
 }
 

@@ -65,6 +65,7 @@ pub mod offset_fetch;
 pub mod offset_for_leader_epoch;
 pub mod open_wal_epoch;
 pub mod produce;
+pub mod relay;
 pub mod remove_raft_voter;
 pub mod sasl_authenticate;
 pub mod sasl_handshake;
@@ -151,6 +152,7 @@ macro_rules! for_each_api {
             DescribeMetrics describe_metrics 0..=0, 0, DescribeMetricsRequest DescribeMetricsResponse;
             DescribeReplicas describe_replicas 0..=0, 0, DescribeReplicasRequest DescribeReplicasResponse;
             ConsoleEnvelope console_envelope 0..=0, 0, ConsoleEnvelopeRequest ConsoleEnvelopeResponse;
+            Relay relay 0..=0, 0, RelayRequest RelayResponse;
         }
     };
 }

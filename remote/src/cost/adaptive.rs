@@ -108,6 +108,16 @@ fn window_number(interval: Duration, at: Duration) -> u64 {
     u64::try_from(at.as_nanos() / interval.as_nanos()).expect("a window lasts at least a millisecond")
 }
 
+/// The relayed slices of one object. Each is read once, and would otherwise cross zones once.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub struct RelayedLoad {
+    /// The size of the slices that are uploaded only while that is cheaper, and the number of their leaders.
+    pub adaptive_bytes: u64,
+    pub adaptive_leaders: usize,
+    /// The size of the slices that are uploaded regardless of cost.
+    pub other_bytes: u64,
+}
+
 /// What the same records cost on each path, in dollars.
 #[derive(Clone, Copy, PartialEq, Default, Debug)]
 pub struct CostComparison {
@@ -195,10 +205,10 @@ impl AdaptivePolicy {
     }
 
     /// Takes the slices of an object of the plain stream that is about to be uploaded.
-    pub fn on_object(&mut self, slices: &[PlannedSlice], now: Duration) -> Option<ModeSwitch> {
+    pub fn on_object(&mut self, slices: &[PlannedSlice], relayed: RelayedLoad, now: Duration) -> Option<ModeSwitch> {
         let period = self.period_at(now);
         // Records that were enqueued before the uploads stopped are charged too.
-        let measured = self.config.measure(slices).unwrap_or_default();
+        let measured = self.config.measure(slices, relayed).unwrap_or_default();
         self.allowance = (self.allowance + measured.margin()).min(ALLOWANCE_PUTS_MAX * self.config.prices.puts(1));
         let costs = match &mut self.mode {
             Mode::Direct { samples, .. } => {
@@ -263,7 +273,7 @@ impl AdaptiveConfig {
     /// Prices the adaptive slices of an object before compression, or returns `None` if it has none.
     ///
     /// The PUT is free if other topics need the object anyway. A follower reads the object up to its last slice.
-    fn measure(&self, slices: &[PlannedSlice]) -> Option<CostComparison> {
+    fn measure(&self, slices: &[PlannedSlice], relayed: RelayedLoad) -> Option<CostComparison> {
         let mut end = 0;
         let mut bytes = 0;
         let mut cross_zone_bytes = 0;
@@ -275,11 +285,14 @@ impl AdaptiveConfig {
             cross_zone_bytes += slice.raw_length * u64::from_usize(followers);
             read_bytes.extend(slice.followers.iter().map(|follower| (*follower, bytes)));
         }
+        end += relayed.adaptive_bytes + relayed.other_bytes;
+        bytes += relayed.adaptive_bytes;
+        cross_zone_bytes += relayed.adaptive_bytes;
         let usage = BucketUsage {
             puts: if bytes == end { 1.0 } else { 0.0 },
-            gets: read_bytes.len() as f64,
+            gets: (read_bytes.len() + relayed.adaptive_leaders) as f64,
             written_bytes: bytes as f64,
-            read_bytes: read_bytes.values().sum::<u64>() as f64,
+            read_bytes: (read_bytes.values().sum::<u64>() + relayed.adaptive_bytes) as f64,
         };
         let direct = self.prices.cross_zone(cross_zone_bytes);
         (bytes > 0).then(|| CostComparison { remote_wal: self.price(&usage), direct })
@@ -351,11 +364,15 @@ mod tests {
                 let slices: Vec<_> =
                     slices.iter().filter(|(is_in, _)| *is_in).map(|(_, slice)| (*slice).clone()).collect();
                 let direct_cost = S3_EXPRESS_ONE_ZONE.cross_zone(u64::from_usize(direct));
-                let costs = self.policy.config.measure(&slices);
+                let costs = self.policy.config.measure(&slices, RelayedLoad::default());
                 self.paid += costs.map_or(direct_cost, |costs| costs.remote_wal);
                 self.direct_cost += costs.map_or(direct_cost, |costs| costs.direct);
                 let sample = (!self.is_uploading()).then(|| LoadSample::new(direct, 1, 1, INTERVAL, self.now));
-                let mut switch = if slices.is_empty() { None } else { self.policy.on_object(&slices, self.now) };
+                let mut switch = if slices.is_empty() {
+                    None
+                } else {
+                    self.policy.on_object(&slices, RelayedLoad::default(), self.now)
+                };
                 if let Some(ended) = sample.and_then(|sample| self.sample.merge(sample)) {
                     switch = self.policy.on_sample(ended, self.put_interval, self.now);
                 }
@@ -365,11 +382,25 @@ mod tests {
     }
 
     #[test]
+    fn relayed_slices_pay_for_a_put_only_if_nothing_else_needs_the_object() {
+        let break_even = |slices: &[PlannedSlice], other_bytes| {
+            (1..1000).find(|kilobytes| {
+                let relayed = RelayedLoad { adaptive_bytes: kilobytes * 1000, adaptive_leaders: 1, other_bytes };
+                config(S3_EXPRESS_ONE_ZONE).measure(slices, relayed).is_some_and(|it| it.remote_wal < it.direct)
+            })
+        };
+        assert_eq!(break_even(&[], 0), Some(78));
+        assert_eq!([break_even(&[slice(100, &[2], None)], 0), break_even(&[], 100)], [Some(3); 2]);
+    }
+
+    #[test]
     fn break_even_size_follows_the_prices_and_the_followers() {
         let break_even = |prices: Prices, followers: &[i32], cross_zone| {
             let config = config(prices);
             (1..1000).find(|kilobytes| {
-                let costs = config.measure(&[slice(kilobytes * 1000, followers, Some(cross_zone))]).unwrap();
+                let costs = config
+                    .measure(&[slice(kilobytes * 1000, followers, Some(cross_zone))], RelayedLoad::default())
+                    .unwrap();
                 costs.remote_wal < costs.direct
             })
         };

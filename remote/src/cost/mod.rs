@@ -192,6 +192,7 @@ impl CostCategory {
         match self {
             Self::Requests(Purpose::Wal) => "Uploading WAL objects",
             Self::Requests(Purpose::Follower) => "Followers downloading WAL objects",
+            Self::Requests(Purpose::Relay) => "Leaders downloading relayed records",
             Self::Requests(Purpose::Recovery) => "Recovering records from the remote WAL",
             Self::Requests(Purpose::Probe) => "Checking the bucket",
             Self::Requests(Purpose::Gc) => "Listing and deleting expired WAL objects",

@@ -248,6 +248,47 @@ impl Clients {
     }
 }
 
+/// What relays change for the producers of a workload, in dollars per broker and month.
+#[derive(Clone, Copy, PartialEq, Debug)]
+pub struct RelayEstimate {
+    /// The cross-zone traffic of producers without relays.
+    pub avoided: f64,
+    /// What the relayed slices add to the cost of the bucket.
+    pub bucket: f64,
+}
+
+impl RelayEstimate {
+    /// Prices the relayed slices of a broker that has as many producers as the others, and relays to `leaders` brokers.
+    ///
+    /// They share the objects of the broker's own partitions, so they add PUTs only if they fill those.
+    pub fn of(workload: &Workload, clients: Clients, leaders: u32, settings: &UploadSettings, prices: &Prices) -> Self {
+        let [producers, _] = clients.costs(workload, prices);
+        let local_zones = if clients.rack_aware_producers { clients.zones } else { 1 };
+        let bytes = workload.bytes_per_second * f64::from(clients.zones - local_zones) / f64::from(clients.zones);
+        let own = workload.traffic(settings, prices);
+        let all =
+            Workload { bytes_per_second: workload.bytes_per_second + bytes, ..*workload }.traffic(settings, prices);
+        let slices = bytes / workload.request_bytes;
+        let downloads = (all.objects * f64::from(leaders)).min(slices);
+        let added = Traffic {
+            objects: all.objects,
+            object_size: bytes / all.objects,
+            puts: all.puts - own.puts,
+            gets: downloads + (all.gets - own.gets),
+            lists: 0.0,
+            written_bytes: bytes * all.puts / all.objects,
+            read_bytes: bytes,
+            ..own
+        };
+        Self { avoided: producers.direct, bucket: replication_costs(&added, prices).total().remote_wal }
+    }
+
+    /// Returns the saving, which is negative if relays cost more than they avoid.
+    pub fn saving(self) -> f64 {
+        self.avoided - self.bucket
+    }
+}
+
 /// The instance and the disk of a broker. Prices are in US dollars.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct BrokerMachine {
@@ -405,6 +446,17 @@ mod tests {
         // Each follower reads 75,938 GiB for $45.56 in 259 million GETs for $7.78, and stores 1,266 GiB for $101.25.
         assert_eq!([saving(false).traffic.round(), saving(false).disks.floor()], [107.0, 202.0]);
         assert_eq!((saving(false).traffic - saving(true).traffic).floor(), 1012.0);
+    }
+
+    #[test]
+    fn relays_pay_for_transfer_and_downloads_but_not_for_puts() {
+        let relay = |rack_aware_producers| {
+            let clients = Clients { zones: 3, rack_aware_producers, consumer_groups: 1, rack_aware_consumers: true };
+            RelayEstimate::of(&Workload::new(30.0 * MIB, 2), clients, 2, &settings(), &S3_EXPRESS_ONE_ZONE)
+        };
+        // 50,625 GiB are written for $162.00, read for $30.38 in 518 million GETs for $15.55, and stored for $7.73.
+        assert_eq!([relay(false).avoided.floor(), relay(false).bucket.round()], [1012.0, 216.0]);
+        assert_eq!(relay(true).saving(), 0.0);
     }
 
     /// The broker's defaults, without hedging.

@@ -20,6 +20,8 @@ pub enum Purpose {
     Wal,
     /// Downloading WAL objects as a follower.
     Follower,
+    /// Downloading relayed slices as a leader.
+    Relay,
     /// Scanning the remote WAL for records that a new leader is missing.
     Recovery,
     /// Checking the capabilities of the bucket at startup.
@@ -36,9 +38,10 @@ pub enum Purpose {
 }
 
 impl Purpose {
-    pub const ALL: [Self; 9] = [
+    pub const ALL: [Self; 10] = [
         Self::Wal,
         Self::Follower,
+        Self::Relay,
         Self::Recovery,
         Self::Probe,
         Self::Gc,
@@ -53,6 +56,7 @@ impl Purpose {
         match self {
             Self::Wal => "wal",
             Self::Follower => "follower",
+            Self::Relay => "relay",
             Self::Recovery => "recovery",
             Self::Probe => "probe",
             Self::Gc => "gc",

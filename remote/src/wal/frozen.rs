@@ -9,7 +9,9 @@ use usize_cast::FromUsize;
 
 use crate::key::{KeySpace, ObjectKey, StreamId};
 use crate::request::{CreateOnly, Put};
-use crate::wal::object::{ObjectHead, ObjectId, SliceHeader, encode_fill_head, encode_head, head_length, read_prelude};
+use crate::wal::object::{
+    ObjectHead, ObjectId, SliceHeader, encode_fill_head, encode_head, encode_relay_head, head_length, read_prelude,
+};
 use crate::wal::pack::{BrokerSet, FrozenPlan, PlannedSlice};
 use crate::wal::reference::ObjectReference;
 
@@ -53,18 +55,23 @@ impl FrozenObject {
     /// Builds the object for `plan` by assigning slice positions and encoding the head.
     pub fn new(space: &KeySpace, identity: ObjectIdentity, plan: FrozenPlan) -> Self {
         let slices = assign_positions(&plan.slices);
-        let encode = if plan.is_fill { encode_fill_head } else { encode_head };
-        let head = encode(&ObjectHead {
+        let head = ObjectHead {
             object_id: identity.object_id,
             stream: identity.stream,
             sequence: identity.sequence,
             created_at_ms: identity.created_at_ms,
             metadata_index: identity.metadata_index,
             slices: slices.iter().map(|slice| slice.header).collect(),
-        });
+        };
+        let head = match plan.relayed.iter().map(Bytes::len).sum() {
+            0 if plan.is_fill => encode_fill_head(&head),
+            0 => encode_head(&head),
+            relayed_bytes => encode_relay_head(&head, u64::from_usize(relayed_bytes)),
+        };
         let prelude = read_prelude(&head).expect("a newly encoded head is valid");
         let mut parts = vec![head];
         parts.extend(plan.slices.into_iter().flat_map(|slice| slice.parts));
+        parts.extend(plan.relayed);
         let length: u64 = parts.iter().map(|part| u64::from_usize(part.len())).sum();
         assert_eq!(length, prelude.object_length, "the total length of the parts must match the prelude");
         let reference = ObjectReference {

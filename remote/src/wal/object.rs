@@ -5,17 +5,21 @@
 //! ```text
 //!  0  magic            8 bytes  "SAKIAWAL"
 //!  8  version          u16 = 1
-//! 10  flags            u16 = 0, or 2 in a fill object
+//! 10  flags            u16 = 0, 2 in a fill object, or 4 in an object with relayed slices
 //! 12  manifest_length  u32
 //! 16  manifest_crc32c  u32
 //! 20  object_length    u64
 //! 28  prelude_crc32c   u32      over bytes 0..28
 //! 32  manifest         rkyv: 81 bytes per slice, then 60 bytes of fixed fields
 //!     the record batches of each slice, in manifest order
+//!     the relayed slices, if the flags are 4
 //! ```
-//! [`read_head`] guarantees that the slices are contiguous from the end of the manifest to the end of the object, that
-//! each has `base < next`, and that no ID or offset is negative. The compressed slices of an object decompress to at
-//! most `OBJECT_BYTES_MAX` bytes in total.
+//! [`read_head`] guarantees that the slices are contiguous from the end of the manifest to the end of the object or to
+//! its relayed slices, that each has `base < next`, and that no ID or offset is negative. The compressed slices of an
+//! object decompress to at most `OBJECT_BYTES_MAX` bytes in total.
+//!
+//! A *relayed slice* is a produce request on its way to a leader. The manifest does not list it, so no reader can take
+//! it for a part of a log (R34). An object with relayed slices need not have any other.
 
 use bytes::{Bytes, BytesMut};
 use rkyv::rancor;
@@ -37,6 +41,9 @@ pub const PRELUDE_LENGTH: u32 = 32;
 
 /// The flags of a fill object. A seal has the flags 1.
 const FILL_FLAGS: u16 = 2;
+
+/// The flags of an object that ends with relayed slices.
+const RELAY_FLAGS: u16 = 4;
 
 pub(crate) const MANIFEST_FIXED_LENGTH: u32 = 60;
 pub(crate) const SLICE_ENTRY_LENGTH: u32 = 81;
@@ -153,20 +160,25 @@ pub fn head_length(slices: usize) -> u32 {
 /// # Panics
 /// If the slices violate the format's invariants, which indicates a bug in the caller.
 pub fn encode_head(head: &ObjectHead) -> Bytes {
-    encode_head_with_flags(head, 0)
+    encode_head_with_flags(head, 0, 0)
+}
+
+/// Like [`encode_head`], for an object that ends with `relayed_bytes` of relayed slices.
+pub(crate) fn encode_relay_head(head: &ObjectHead, relayed_bytes: u64) -> Bytes {
+    encode_head_with_flags(head, RELAY_FLAGS, relayed_bytes)
 }
 
 /// Like [`encode_head`], for a fill object (see [`Prelude::is_fill`]).
 pub(crate) fn encode_fill_head(head: &ObjectHead) -> Bytes {
     assert_eq!(head.slices.len(), 1, "a fill object has one slice");
-    encode_head_with_flags(head, FILL_FLAGS)
+    encode_head_with_flags(head, FILL_FLAGS, 0)
 }
 
-fn encode_head_with_flags(head: &ObjectHead, flags: u16) -> Bytes {
-    assert!(!head.slices.is_empty(), "an object has at least one slice");
-    let object_length = head.slices.last().map_or(0, |slice| slice.end);
-    assert!(object_length <= OBJECT_LENGTH_MAX, "an object has at most {OBJECT_LENGTH_MAX} bytes");
+fn encode_head_with_flags(head: &ObjectHead, flags: u16, relayed_bytes: u64) -> Bytes {
+    assert!(!head.slices.is_empty() || relayed_bytes > 0, "an object has at least one slice");
     let length = head_length(head.slices.len());
+    let object_length = head.slices.last().map_or(u64::from(length), |slice| slice.end) + relayed_bytes;
+    assert!(object_length <= OBJECT_LENGTH_MAX, "an object has at most {OBJECT_LENGTH_MAX} bytes");
     let manifest = rkyv::to_bytes::<rancor::Error>(&to_archive(head)).expect("serializing integers cannot fail");
     assert_eq!(manifest.len() + 32, length.into_usize(), "the manifest length must match head_length");
 
@@ -224,6 +236,8 @@ pub struct Prelude {
     /// Whether this is a *fill object*, whose only slice a leader has copied from its log for a new replica. The slice
     /// may be older than those of earlier objects in the stream, and may belong to an earlier leader epoch (R30).
     pub is_fill: bool,
+    /// Whether relayed slices follow those that the manifest lists.
+    pub has_relayed_slices: bool,
 }
 
 /// Decodes and validates the prelude only.
@@ -241,7 +255,7 @@ pub fn read_prelude(bytes: &[u8]) -> Result<Prelude, ObjectError> {
     }
     let version = u16::from_le_bytes(array(prelude, 8));
     let flags = u16::from_le_bytes(array(prelude, 10));
-    if version != VERSION || !matches!(flags, 0 | FILL_FLAGS) {
+    if version != VERSION || !matches!(flags, 0 | FILL_FLAGS | RELAY_FLAGS) {
         return Err(ObjectError::Version { version, flags });
     }
     let manifest_length = u32::from_le_bytes(array(prelude, 12));
@@ -250,7 +264,9 @@ pub fn read_prelude(bytes: &[u8]) -> Result<Prelude, ObjectError> {
         return Err(ObjectError::Lengths { manifest_length, object_length });
     }
     let manifest_crc32c = u32::from_le_bytes(array(prelude, 16));
-    Ok(Prelude { manifest_length, manifest_crc32c, object_length, is_fill: flags == FILL_FLAGS })
+    let is_fill = flags == FILL_FLAGS;
+    let has_relayed_slices = flags == RELAY_FLAGS;
+    Ok(Prelude { manifest_length, manifest_crc32c, object_length, is_fill, has_relayed_slices })
 }
 
 fn array<const N: usize>(bytes: &[u8; 32], at: usize) -> [u8; N] {
@@ -301,7 +317,8 @@ impl HeadView<'_> {
             return invalid("metadata index is negative");
         }
         let slices_max = if self.prelude.is_fill { 1 } else { OBJECT_SLICES_MAX };
-        if !(1..=slices_max).contains(&self.manifest.slices.len()) {
+        let slices_min = if self.prelude.has_relayed_slices { 0 } else { 1 };
+        if !(slices_min..=slices_max).contains(&self.manifest.slices.len()) {
             return invalid("number of slices is out of range");
         }
         if head_length(self.manifest.slices.len()) != self.prelude.manifest_length + PRELUDE_LENGTH {
@@ -324,10 +341,11 @@ impl HeadView<'_> {
         if usize::try_from(expanded).is_ok_and(|expanded| expanded > OBJECT_BYTES_MAX) {
             return Err(ObjectError::Manifest { reason: "decompressed slices would exceed the object size limit" });
         }
-        if position != self.prelude.object_length {
-            return Err(ObjectError::Manifest { reason: "slices do not extend to the end of the object" });
+        match (position < self.prelude.object_length, self.prelude.has_relayed_slices) {
+            (true, false) => Err(ObjectError::Manifest { reason: "slices do not extend to the end of the object" }),
+            (false, true) => Err(ObjectError::Manifest { reason: "slices leave no space for the relayed slices" }),
+            _ => Ok(()),
         }
-        Ok(())
     }
 
     pub fn prelude(&self) -> Prelude {
@@ -360,6 +378,12 @@ impl HeadView<'_> {
 
     pub fn metadata_index(&self) -> MetadataIndex {
         MetadataIndex::new(self.manifest.metadata_index.to_native())
+    }
+
+    /// Returns the total length of the relayed slices.
+    pub fn relayed_bytes(&self) -> u64 {
+        let listed_end = self.manifest.slices.last().map_or(self.head_length().into(), |slice| slice.end.to_native());
+        self.prelude.object_length - listed_end
     }
 
     pub fn slice_count(&self) -> usize {

@@ -14,6 +14,7 @@
 //! - A range is never split, so neither is a batch. Adjacent ranges of one partition are merged into one slice.
 //! - Slices are ordered by follower set, then by topic ID and partition, which keeps the data for one follower
 //!   together.
+//! - Relayed slices make an object due like any others. Their queue belongs to the caller, who adds them to the plan.
 
 mod merge;
 pub mod window;
@@ -149,8 +150,10 @@ impl PlannedSlice {
 /// The contents of the next WAL object.
 #[derive(Debug)]
 pub struct FrozenPlan {
-    /// The slices in the order in which they will appear in the object. The list is never empty.
+    /// The slices in the order in which they will appear in the object.
     pub slices: Vec<PlannedSlice>,
+    /// The buffers of the relayed slices, which follow the others. There is at least one slice of either kind.
+    pub relayed: Vec<Bytes>,
     /// The total record bytes of all slices, before compression.
     pub bytes: u64,
     /// The time at which the oldest range was enqueued.
@@ -167,8 +170,16 @@ impl FrozenPlan {
     pub fn fill(ranges: Vec<ReadyRange>, now: Duration) -> Self {
         let slices = merge::slices(ranges);
         assert_eq!(slices.len(), 1, "the ranges of a fill object must form one slice");
-        Self { bytes: slices[0].length, slices, oldest_at: now, is_fill: true }
+        Self { bytes: slices[0].length, slices, relayed: Vec::new(), oldest_at: now, is_fill: true }
     }
+}
+
+/// The relayed slices that wait for an object.
+#[derive(Clone, Copy, Debug)]
+pub struct RelayBacklog {
+    pub bytes: usize,
+    /// The time at which the oldest one was enqueued.
+    pub oldest_at: Duration,
 }
 
 /// A broker's queue of ranges that are waiting to be packed into WAL objects.
@@ -178,6 +189,7 @@ pub struct Packer {
     queue: VecDeque<ReadyRange>,
     queued_bytes: usize,
     bytes_by_partition: BTreeMap<TopicIdPartition, usize>,
+    relay_backlog: Option<RelayBacklog>,
     latest: Duration,
     delayed_until: Duration,
     window: BatchingWindow,
@@ -197,6 +209,7 @@ impl Packer {
             queue: VecDeque::new(),
             queued_bytes: 0,
             bytes_by_partition: BTreeMap::new(),
+            relay_backlog: None,
             latest: Duration::ZERO,
             delayed_until: Duration::ZERO,
             window: BatchingWindow::new(config.interval),
@@ -244,14 +257,26 @@ impl Packer {
         EnqueueResult::Accepted
     }
 
+    /// Counts the arrival of a relayed slice in the batching window. Returns the time at which it counts as enqueued.
+    pub fn on_relayed_slice(&mut self, now: Duration) -> Duration {
+        self.latest = self.latest.max(now);
+        self.window.on_enqueued(1, self.latest);
+        self.latest
+    }
+
+    /// Sets the relayed slices that wait. The caller must add at least one of them to the next plan.
+    pub fn set_relay_backlog(&mut self, backlog: Option<RelayBacklog>) {
+        self.relay_backlog = backlog;
+    }
+
     /// Returns the time until the next object is due, which is zero if it is due now, or `None` if the queue is empty.
     pub fn due(&self, now: Duration) -> Option<Duration> {
-        let oldest = self.queue.front()?.offered_at;
-        if self.queued_bytes >= self.config.object_bytes_max || self.queue.len() >= OBJECT_SLICES_MAX {
+        let oldest = self.oldest_at()?;
+        if self.queued_bytes() >= self.config.object_bytes_max || self.queue.len() >= OBJECT_SLICES_MAX {
             // The object is full, so waiting would not save a PUT.
             return Some(Duration::ZERO);
         }
-        let due = if self.queued_bytes >= self.config.upload_bytes { oldest } else { self.window.due_at(oldest) };
+        let due = if self.queued_bytes() >= self.config.upload_bytes { oldest } else { self.window.due_at(oldest) };
         let delayed = self.delayed_until.min(oldest + self.config.delay_max);
         Some(due.max(delayed).saturating_sub(now))
     }
@@ -261,9 +286,9 @@ impl Packer {
         if slots_free == 0 || self.due(now)? > Duration::ZERO {
             return None;
         }
-        let oldest_at = self.queue.front()?.offered_at;
+        let oldest_at = self.oldest_at()?;
         self.window.on_frozen(now);
-        if self.queued_bytes < self.config.upload_bytes {
+        if self.queued_bytes() < self.config.upload_bytes {
             self.window.take_token(now);
         }
         let ranges = self.take_oldest();
@@ -271,17 +296,17 @@ impl Packer {
         let slices = merge::slices(ranges);
         let merged_bytes: u64 = slices.iter().map(|slice| slice.length).sum();
         assert_eq!(merged_bytes, bytes, "merging must preserve the total length");
-        Some(FrozenPlan { slices, bytes, oldest_at, is_fill: false })
+        Some(FrozenPlan { slices, relayed: Vec::new(), bytes, oldest_at, is_fill: false })
     }
 
-    /// Dequeues as many of the oldest ranges as fit into one object, and always at least one.
+    /// Dequeues as many of the oldest ranges as fit into one object, and at least one if there is any.
     fn take_oldest(&mut self) -> Vec<ReadyRange> {
         let mut bytes = 0;
         let fitting = self.queue.iter().take(OBJECT_SLICES_MAX).take_while(|range| {
             bytes += range.bytes.len();
             bytes <= self.config.object_bytes_max
         });
-        let count = fitting.count().max(1);
+        let count = fitting.count().max(1).min(self.queue.len());
         self.dequeue(count)
     }
 
@@ -324,17 +349,19 @@ impl Packer {
         self.delayed_until = until;
     }
 
+    /// Returns the size of the queued ranges and relayed slices.
     pub fn queued_bytes(&self) -> usize {
-        self.queued_bytes
+        self.queued_bytes + self.relay_backlog.map_or(0, |backlog| backlog.bytes)
     }
 
     pub fn queued_ranges(&self) -> usize {
         self.queue.len()
     }
 
-    /// Returns the time at which the oldest queued range was enqueued.
+    /// Returns the time at which the oldest queued range or relayed slice was enqueued.
     pub fn oldest_at(&self) -> Option<Duration> {
-        self.queue.front().map(|range| range.offered_at)
+        let range = self.queue.front().map(|range| range.offered_at);
+        range.into_iter().chain(self.relay_backlog.map(|backlog| backlog.oldest_at)).min()
     }
 }
 

@@ -98,6 +98,7 @@ fn to_json(head: &HeadView<'_>) -> Value {
         "metadata_index": head.metadata_index().get(),
         "object_length": prelude.object_length,
         "manifest_length": prelude.manifest_length,
+        "relayed_bytes": head.relayed_bytes(),
         "slices": head.slices().map(|slice| slice_to_json(&slice)).collect::<Vec<_>>(),
     })
 }
@@ -129,8 +130,12 @@ fn to_text(head: &HeadView<'_>) -> String {
         let SliceHeader { key, leader_epoch, codec, max_timestamp_ms, .. } = slice;
         row([&key.topic_id, &key.partition, &leader_epoch, &offsets, &bytes, &codec.name(), &crc, &max_timestamp_ms])
     });
+    let relayed = match head.relayed_bytes() {
+        0 => String::new(),
+        bytes => format!(", {bytes} bytes of relayed requests"),
+    };
     format!(
-        "object {} of broker {}, stream epoch {}, id {}, {} bytes, {}\n{}",
+        "object {} of broker {}, stream epoch {}, id {}, {} bytes, {}{relayed}\n{}",
         head.sequence(),
         stream.broker,
         stream.stream_epoch,

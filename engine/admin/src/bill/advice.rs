@@ -132,7 +132,7 @@ impl Bill {
     pub(super) fn object_requests(&self) -> Amount {
         let Some(prices) = self.wal_prices() else { return Amount::default() };
         let puts = self.get(&Quantity::WalPuts) * (prices.puts_1000 / 1000.0);
-        let gets = self.get(&Quantity::FollowerGets) * (prices.gets_1000 / 1000.0);
+        let gets = self.get(&Quantity::ObjectGets) * (prices.gets_1000 / 1000.0);
         puts + gets
     }
 
@@ -146,9 +146,9 @@ impl Bill {
         }
         // Requests are paid per object, and transfer and storage per byte. The rest does not depend on the load.
         let requests = self.object_requests().per_month;
-        let of_objects =
-            [CostCategory::Requests(Purpose::Wal), CostCategory::Requests(Purpose::Follower), CostCategory::WalStorage];
-        let of_objects: f64 = of_objects.map(|cause| self.dollars(cause).per_month).iter().sum();
+        let of_objects = [Purpose::Wal, Purpose::Follower, Purpose::Relay].map(CostCategory::Requests);
+        let of_objects = of_objects.into_iter().chain([CostCategory::WalStorage]);
+        let of_objects: f64 = of_objects.map(|cause| self.dollars(cause).per_month).sum();
         if self.avoided.per_month > of_objects {
             return vec![format!(
                 "The objects pay for themselves, but garbage collection and other requests add {} per month.",

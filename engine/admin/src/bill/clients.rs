@@ -8,7 +8,7 @@ use sakia_remote::limits::TYPICAL_OBJECT_BYTES;
 use serde::Serialize;
 
 use super::readers::Reader;
-use super::{Amount, Bill, Quantity};
+use super::{Amount, Bill, Quantity, Verdict};
 use crate::format;
 
 /// Why the records of a client cross zones.
@@ -116,11 +116,24 @@ impl Bill {
 
     /// Returns how much less those records would have cost in objects of a typical size. Smaller ones save less.
     pub(super) fn bypass_saving(&self) -> Amount {
-        let Some(prices) = self.wal_prices() else { return Amount::default() };
+        let cost = self.bucket_cost(self.get(&Quantity::Bypassed), self.get(&Quantity::BypassedCrossZone));
+        cost.map_or_else(Amount::default, |cost| (self.bypass_cost() - cost).at_least_zero())
+    }
+
+    /// Returns how much less the producers that cross zones would have cost with relays, in objects of a typical size.
+    /// Relays save only as long as the brokers' load pays for objects at all.
+    pub(super) fn relay_saving(&self) -> Amount {
+        let bytes = self.get(&Quantity::Bytes(CostCategory::Produce.name().to_owned()));
+        let cost = self.bucket_cost(bytes, bytes).filter(|_| self.verdict == Verdict::Saves);
+        cost.map_or_else(Amount::default, |cost| (self.dollars(CostCategory::Produce) - cost).at_least_zero())
+    }
+
+    /// Prices bytes in objects of a typical size, or returns `None` without a remote WAL.
+    fn bucket_cost(&self, uploaded: Amount, downloaded: Amount) -> Option<Amount> {
+        let prices = self.wal_prices()?;
         let per_byte = |requests_1000: f64, gib: f64| requests_1000 / 1000.0 / TYPICAL_OBJECT_BYTES as f64 + gib / GIB;
-        let uploads = self.get(&Quantity::Bypassed) * per_byte(prices.puts_1000, prices.written_gib);
-        let downloads = self.get(&Quantity::BypassedCrossZone) * per_byte(prices.gets_1000, prices.read_gib);
-        (self.bypass_cost() - uploads - downloads).at_least_zero()
+        let uploads = uploaded * per_byte(prices.puts_1000, prices.written_gib);
+        Some(uploads + downloaded * per_byte(prices.gets_1000, prices.read_gib))
     }
 }
 

@@ -11,6 +11,9 @@ const RACK_AWARE_SELECTOR: &str = "org.apache.kafka.common.replica.RackAwareRepl
 
 const ENDED: &str = "No change is needed: that traffic has stopped, so the average is falling.";
 
+const THROUGH_RELAYS: &str = "No producer writes to another zone now. Relays still send references and results across \
+                              zones, and the records that cannot take the bucket; see sakia_relay_direct_bytes_total.";
+
 /// Larger objects are advised if requests are at least this share of what the remote WAL costs.
 const REQUEST_SHARE_MIN: f64 = 1.0 / 3.0;
 
@@ -51,11 +54,12 @@ impl Bill {
             let is_worth_it = self.has_enough_traffic() && sakia.per_month >= NEGLIGIBLE_DOLLARS;
             BillLine { item, title, sakia, kafka, remedy: if is_worth_it { self.remedy(item) } else { None } }
         };
-        let kafka_replication = self.kafka_total().and(Some(replication + self.avoided));
+        let relayed = self.get(&Quantity::RelayedDollars);
+        let kafka_replication = self.kafka_total().and(Some(replication + self.get(&Quantity::AvoidedDollars)));
         vec![
             line(Item::Replication, "Replication across zones", replication, kafka_replication),
             line(Item::RemoteWal, "Remote WAL bucket", self.wal, Some(Amount::default())),
-            line(Item::Producers, "Producers across zones", producers, Some(producers)),
+            line(Item::Producers, "Producers across zones", producers, Some(producers + relayed)),
             line(Item::Consumers, "Consumers across zones", consumers, Some(consumers)),
             line(Item::Other, "Tiered storage and backups", other, Some(other)),
         ]
@@ -65,14 +69,11 @@ impl Bill {
         match item {
             Item::Replication => self.replication_remedy(),
             Item::RemoteWal => self.bucket_remedy(),
-            Item::Producers if !self.is_occurring(ClientCause::Produce) => Some(ENDED.to_owned()),
+            Item::Producers if !self.is_occurring(ClientCause::Produce) => {
+                Some(if self.has_relay_sessions { THROUGH_RELAYS } else { ENDED }.to_owned())
+            }
             Item::Consumers if !self.is_occurring(ClientCause::Fetch) => Some(ENDED.to_owned()),
-            Item::Producers => Some(
-                "Records without a key stay in their zone if the producer has partitioner.rack.aware=true and \
-                 client.rack (Java client 4.4, KIP-1123), and the topic has a leader in every zone. Records with a key \
-                 must go to their partition."
-                    .to_owned(),
-            ),
+            Item::Producers => Some(self.producer_remedy()),
             Item::Consumers if self.lacks_rack_aware_selector => Some(format!(
                 "Set replica.selector.class={RACK_AWARE_SELECTOR} on the brokers, so that consumers read in their own \
                  zone."
@@ -84,6 +85,20 @@ impl Bill {
             ),
             Item::Other => None,
         }
+    }
+
+    fn producer_remedy(&self) -> String {
+        let partitioner = "Records without a key stay in their zone if the producer has partitioner.rack.aware=true \
+                           and client.rack (Java client 4.4, KIP-1123), and the topic has a leader in every zone.";
+        let saving = self.relay_saving().per_month;
+        if saving < NEGLIGIBLE_DOLLARS {
+            return format!("{partitioner} Records with a key must go to their partition.");
+        }
+        format!(
+            "{partitioner} For any records and clients, remote.wal.relay.enable=true on their topics would save up to \
+             {} per month, and add one trip through the bucket to their latency.",
+            format::dollars(saving)
+        )
     }
 
     fn replication_remedy(&self) -> Option<String> {

@@ -5,7 +5,7 @@
 //! | Part | Sakia | Apache Kafka |
 //! | --- | --- | --- |
 //! | [`Bill::wal`]: requests, transfer and storage of WAL objects | paid | |
-//! | [`Bill::avoided`]: the records that replicas in other zones read from WAL objects | | paid |
+//! | [`Bill::avoided`]: the records that replicas and leaders in other zones read from WAL objects | | paid |
 //! | Clients in other zones, direct replication, fetch overhead, tiered storage, backups | paid | assumed the same |
 //!
 //! Leaders count the avoided bytes, so the two largest items of a partition, its PUTs and its saving, come from the
@@ -162,7 +162,7 @@ pub struct Bill {
     pub total: Amount,
     /// The part of `total` that exists only because of the remote WAL.
     pub wal: Amount,
-    /// What direct replication would have cost for the records that went through the remote WAL.
+    /// What the records that went through the remote WAL would have cost across zones, including the relayed ones.
     pub avoided: Amount,
     pub prices: Vec<PricesInUse>,
     pub seconds: MeasuredSeconds,
@@ -173,6 +173,7 @@ pub struct Bill {
     brokers_without_rack: usize,
     lacks_rack_aware_selector: bool,
     has_zone_map: bool,
+    has_relay_sessions: bool,
     /// Whether a topic that has records is uploaded regardless of cost, although it does not need the bucket.
     pub(crate) has_nonadaptive_topics: bool,
     uploading_brokers: u32,
@@ -232,7 +233,7 @@ impl Bill {
             verdict: Verdict::NotMeasured,
             total: dollars.map(|(_, amount)| *amount).sum(),
             wal: get(Quantity::WalDollars),
-            avoided: get(Quantity::AvoidedDollars),
+            avoided: get(Quantity::AvoidedDollars) + get(Quantity::RelayedDollars),
             prices: prices_in_use(&brokers),
             seconds: MeasuredSeconds {
                 shortest: seconds().reduce(f64::min).unwrap_or(0.0),
@@ -242,6 +243,7 @@ impl Bill {
             brokers_without_rack: brokers.iter().filter(|broker| !broker.has_rack).count(),
             lacks_rack_aware_selector: brokers.iter().any(|broker| !broker.has_rack_aware_selector),
             has_zone_map: brokers.iter().any(|broker| broker.has_zone_map),
+            has_relay_sessions: brokers.iter().any(|broker| broker.has_relay_sessions),
             has_nonadaptive_topics: brokers.iter().any(|broker| broker.has_nonadaptive_topics),
             uploading_brokers: brokers.iter().map(|broker| u32::from(broker.get(&Quantity::Objects) > 0.0)).sum(),
             upload_interval_seconds: brokers.iter().map(|broker| broker.upload_interval_seconds).fold(0.0, f64::max),
@@ -293,6 +295,7 @@ impl Bill {
         } else if -saving < negligible || !self.has_used_wal() {
             Verdict::Even
         } else if !is_replicated(ZoneRelation::Other)
+            && !has(Quantity::RelayedBytes)
             && (is_replicated(ZoneRelation::Same) || (has(Quantity::Objects) && !has(Quantity::References)))
         {
             Verdict::NoCrossZoneReplicas
@@ -346,9 +349,10 @@ impl Bill {
         is_known.then(|| (self.total - self.wal + self.avoided).at_least_zero())
     }
 
-    /// Returns the record bytes that replicas in other zones read from the remote WAL, before WAL compression.
+    /// Returns the record bytes that replicas and leaders in other zones read from the remote WAL, before WAL
+    /// compression.
     pub fn avoided_bytes(&self) -> Amount {
-        self.get(&Quantity::Replicated(ZoneRelation::Other))
+        self.get(&Quantity::Replicated(ZoneRelation::Other)) + self.get(&Quantity::RelayedBytes)
     }
 
     /// Returns the causes that have any usage, the most expensive first.
@@ -375,13 +379,14 @@ impl Bill {
     }
 
     /// Returns the topics that have used the remote WAL, ordered by name. The shares of topics that have been deleted
-    /// or have left a broker are in no row. The brokers' samples must include [`TOPIC_METRIC_PREFIXES`].
+    /// or have left a broker are in no row, and neither is that of relayed records. The brokers' samples must include
+    /// [`TOPIC_METRIC_PREFIXES`].
     pub fn topics(&self) -> Vec<TopicCost> {
         let names = self.quantities.keys().filter_map(|quantity| match quantity {
             Quantity::TopicUploaded(name) | Quantity::TopicAvoided(name) => Some(name),
             _ => None,
         });
-        let all_uploaded = self.get(&Quantity::SliceBytes);
+        let all_uploaded = self.get(&Quantity::SliceBytes) + self.get(&Quantity::RelayedBytes);
         let topic = |name: &String| {
             let uploaded_bytes = self.get(&Quantity::TopicUploaded(name.clone()));
             let wal = self.wal.share(uploaded_bytes, all_uploaded);

@@ -197,6 +197,27 @@ sakia_client_cross_zone_active{principal="User:a",client_id="large",topic="t",ca
 }
 
 #[test]
+fn relays_are_advised_where_the_bucket_pays_and_their_saving_is_in_the_producers_line() {
+    let crossing = r#"sakia_cost_dollars_total{cause="produce"} 0.02
+sakia_cross_zone_bytes_total{cause="produce"} 1073741824
+sakia_client_cross_zone_active{principal="User:a",client_id="in",topic="t",cause="produce"} 1
+"#;
+    let bill = |object_bytes, more: &str| {
+        Bill::new(&[BrokerUsage::parse(&(page(&S3_EXPRESS_ONE_ZONE, 60.0, object_bytes, "other") + more))])
+    };
+    let is_advised = |bill: Bill| bill.lines().remove(2).remedy.unwrap().contains("remote.wal.relay.enable");
+    assert!(is_advised(bill(300_000.0, crossing)) && !is_advised(bill(10_000.0, crossing)));
+    let relaying = crossing.replace("_active", "_unknown") + "sakia_relay_sessions{role=\"relay\"} 2\n";
+    assert!(bill(300_000.0, &relaying).lines().remove(2).remedy.unwrap().contains("sakia_relay_direct_bytes_total"));
+
+    let without = bill(300_000.0, "");
+    let with = bill(300_000.0, "sakia_cost_relayed_bytes_total 1073741824\nsakia_cost_relayed_dollars_total 0.02\n");
+    assert_close(with.saving().unwrap().so_far, without.saving().unwrap().so_far + 0.02);
+    assert_eq!((with.lines()[0].kafka, with.lines()[2].kafka.unwrap().so_far), (without.lines()[0].kafka, 0.02));
+    assert_close(with.lines().iter().map(|line| line.kafka.unwrap().so_far).sum(), with.kafka_total().unwrap().so_far);
+}
+
+#[test]
 fn clients_in_unknown_zones_are_bounded_but_not_billed() {
     let bill = direct(1.0, "sakia_client_bytes_total{cause=\"fetch\",zone=\"unknown\"} 10737418240\n");
     assert_eq!(bill.total, direct(1.0, "").total);

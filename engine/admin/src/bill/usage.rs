@@ -14,6 +14,7 @@ pub const METRIC_PREFIXES: &[&str] = &[
     "sakia_cost_",
     "sakia_cross_zone_bytes_total",
     "sakia_references_out_total",
+    "sakia_relay_sessions",
     "sakia_wal_bypassed_",
     "sakia_wal_nonadaptive_partitions",
     "sakia_wal_object",
@@ -51,9 +52,12 @@ pub(super) enum Quantity {
     Bytes(String),
     WalDollars,
     AvoidedDollars,
-    /// The requests that upload WAL objects and download them for followers.
+    /// The bytes of producers that went through relays and the bucket, and what they would have cost across zones.
+    RelayedBytes,
+    RelayedDollars,
+    /// The requests that upload WAL objects and download them for followers or from relays.
     WalPuts,
-    FollowerGets,
+    ObjectGets,
     Objects,
     ObjectBytes,
     References,
@@ -88,6 +92,7 @@ pub struct BrokerUsage {
     pub(super) has_rack_aware_selector: bool,
     pub(super) has_zone_map: bool,
     pub(super) has_nonadaptive_topics: bool,
+    pub(super) has_relay_sessions: bool,
     pub(super) attributes_reads: bool,
 }
 
@@ -114,6 +119,8 @@ impl BrokerUsage {
             "sakia_cost_dollars_total" => Quantity::Dollars(text("cause")),
             "sakia_cost_wal_dollars_total" => Quantity::WalDollars,
             "sakia_cost_avoided_dollars_total" => Quantity::AvoidedDollars,
+            "sakia_cost_relayed_bytes_total" => Quantity::RelayedBytes,
+            "sakia_cost_relayed_dollars_total" => Quantity::RelayedDollars,
             PUTS
             | GETS
             | "sakia_wal_head_requests_total"
@@ -143,8 +150,8 @@ impl BrokerUsage {
         let purpose = sample.label("purpose");
         if family == PUTS && purpose == Purpose::Wal.name() {
             *self.quantities.entry(Quantity::WalPuts).or_default() += value;
-        } else if family == GETS && purpose == Purpose::Follower.name() {
-            *self.quantities.entry(Quantity::FollowerGets).or_default() += value;
+        } else if family == GETS && [Purpose::Follower.name(), Purpose::Relay.name()].contains(&purpose) {
+            *self.quantities.entry(Quantity::ObjectGets).or_default() += value;
         }
     }
 
@@ -160,6 +167,7 @@ impl BrokerUsage {
             "sakia_cost_tracking" if item == "rack_aware_selector" => self.has_rack_aware_selector = value > 0.0,
             "sakia_cost_tracking" if item == "zone_map" => self.has_zone_map = value > 0.0,
             "sakia_wal_nonadaptive_partitions" => self.has_nonadaptive_topics |= value > 0.0,
+            "sakia_relay_sessions" => self.has_relay_sessions |= value > 0.0,
             CLIENT_ACTIVE if value > 0.0 => {
                 self.active_clients.extend(ClientCause::of(sample).map(|cause| (cause, reader_of(sample))));
             }

@@ -1371,6 +1371,14 @@ pub(super) const GENERAL_KEYS: &[ConfigKey] = &[
          if it is not cheaper (`cost`).",
     ),
     key(
+        "remote.wal.relay.enable",
+        ConfigType::Boolean,
+        "false",
+        Effect::TopicDefault,
+        "Whether producers by default write to a broker in their own zone, which passes their records to the leader \
+         through the remote WAL.",
+    ),
+    key(
         "remote.wal.storage.url",
         ConfigType::Url,
         "",

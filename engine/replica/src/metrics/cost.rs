@@ -35,7 +35,7 @@ declare_metrics! {
         /// The record bytes sent to followers in other zones.
         pub record_bytes: Counter => |registry| cross_zone_bytes(registry, CostCategory::Records),
         /// The bytes exchanged with producers in other zones.
-        produce_bytes: Counter => |registry| cross_zone_bytes(registry, CostCategory::Produce),
+        pub produce_bytes: Counter => |registry| cross_zone_bytes(registry, CostCategory::Produce),
         /// The bytes exchanged with consumers in other zones.
         fetch_bytes: Counter => |registry| cross_zone_bytes(registry, CostCategory::Fetch),
         /// Estimated cumulative cost in US dollars at the configured prices.
@@ -47,6 +47,10 @@ declare_metrics! {
         /// What direct replication would have cost for the records that replicas in other zones have read from the
         /// remote WAL. The saving is this minus `sakia_cost_wal_dollars_total`, summed over all brokers.
         avoided_dollars: Counter = dollars("sakia_cost_avoided_dollars_total"),
+        /// The bytes of produce requests that leaders in other zones have read from this relay's WAL objects.
+        pub relayed_bytes: Counter = metric("sakia_cost_relayed_bytes_total"),
+        /// What those bytes would have cost across zones. It adds to the saving like `sakia_cost_avoided_dollars_total`.
+        relayed_dollars: Counter = dollars("sakia_cost_relayed_dollars_total"),
         /// Length of the period that the cost counters cover.
         measured_micros: Counter = metric("sakia_cost_measured_seconds_total").unit(Unit::Millionth),
         /// Always 1. The label names the source of the prices of a store: `wal`, `tiered`, or `network` for cross-zone
@@ -149,13 +153,34 @@ impl CostMetrics {
 pub struct ReplicationCosts {
     ledger: CostLedger,
     started_at: Instant,
-    /// The avoided bytes that have been priced, and their cost.
-    avoided: (u64, f64),
+    replicated: AvoidedTraffic,
+    relayed: AvoidedTraffic,
+}
+
+/// The bytes that did not cross zones and have been priced, and what they would have cost.
+#[derive(Default)]
+struct AvoidedTraffic {
+    bytes: u64,
+    dollars: f64,
+}
+
+impl AvoidedTraffic {
+    fn publish(&mut self, bytes: &Counter, dollars: &Counter, prices: &Prices) {
+        let total_bytes = bytes.value();
+        self.dollars += prices.cross_zone(total_bytes.saturating_sub(self.bytes));
+        self.bytes = total_bytes;
+        advance_to(dollars, to_nanodollars(self.dollars));
+    }
 }
 
 impl ReplicationCosts {
     pub fn new(store: PricedStore) -> Self {
-        Self { ledger: CostLedger::new(store), started_at: now(), avoided: (0, 0.0) }
+        Self {
+            ledger: CostLedger::new(store),
+            started_at: now(),
+            replicated: AvoidedTraffic::default(),
+            relayed: AvoidedTraffic::default(),
+        }
     }
 
     /// Publishes the costs of `usage`, which covers the time since this value was created.
@@ -164,10 +189,8 @@ impl ReplicationCosts {
         metrics.publish_costs(&costs);
         let wal = costs.iter().filter(|(category, _)| category.is_caused_by_wal()).map(|(_, dollars)| dollars);
         advance_to(&metrics.wal_dollars, to_nanodollars(wal.sum()));
-        let bytes = metrics.avoided_bytes.value();
-        let (priced_bytes, dollars) = self.avoided;
-        self.avoided = (bytes, dollars + prices.cross_zone(bytes.saturating_sub(priced_bytes)));
-        advance_to(&metrics.avoided_dollars, to_nanodollars(self.avoided.1));
+        self.replicated.publish(&metrics.avoided_bytes, &metrics.avoided_dollars, prices);
+        self.relayed.publish(&metrics.relayed_bytes, &metrics.relayed_dollars, prices);
         let elapsed = now() - self.started_at;
         advance_to(&metrics.measured_micros, u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX));
     }

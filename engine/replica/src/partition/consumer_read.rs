@@ -67,7 +67,8 @@ impl ConsumerRead<'_> {
             }
             Err(code) => return Break(self.error(code)),
         }
-        if self.consumer.is_leader_only && !self.partition.is_leader() {
+        let is_relay = || self.consumer.may_use_relay && replica.config().wal_relay;
+        if self.consumer.is_leader_only && !self.partition.is_leader() && !is_relay() {
             return Break(self.error(ErrorCode::NotLeaderOrFollower));
         }
         let Some(fetch_offset) = Offset::from_wire(self.read.fetch_offset) else {

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use sakia_config::TopicConfig;
 use sakia_io::Lease;
 use sakia_metrics::label_value;
 use sakia_protocol::api::error::ErrorCode;
@@ -20,6 +21,7 @@ use sakia_replication::read_ahead::ReadAheadLimit;
 use sakia_replication::{GetFailure, IndexedSlice, SessionClock};
 use sakia_security::quota::Quota;
 
+use crate::shard::upload_queue::UploadQueue;
 use crate::shard::{MetadataCache, ReplicationQuota};
 
 pub use sakia_protocol::produce_view::Acks;
@@ -53,6 +55,28 @@ pub enum ReplicationPath {
     RemoteWal,
     /// Through the bucket, even if that throttles a producer.
     RemoteWalOnly,
+}
+
+impl ReplicationPath {
+    /// Returns the path for new records of a topic with `remote.wal.adaptive.enable`. `is_limited` says whether the
+    /// bucket would throttle one of their producers.
+    pub fn adaptive(config: &TopicConfig, is_limited: bool, uploads: &UploadQueue) -> Self {
+        let may_bypass = !config.wal_prefers_cost;
+        if may_bypass && is_limited {
+            Self::Bypassed
+        } else if !uploads.bucket.uploads_adaptive_topics() {
+            Self::Direct
+        } else if may_bypass {
+            Self::RemoteWal
+        } else {
+            Self::RemoteWalOnly
+        }
+    }
+
+    /// Returns whether records on this path pass through the bucket.
+    pub fn uses_bucket(self) -> bool {
+        self >= Self::RemoteWal
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -109,6 +133,8 @@ pub struct ConsumerFetchParams {
     pub isolation: Isolation,
     /// Whether the consumer predates fetching from followers (KIP-392), and so takes this broker for the leader.
     pub is_leader_only: bool,
+    /// Whether Metadata may have named this broker to the consumer as a relay, in which case a follower serves it.
+    pub may_use_relay: bool,
 }
 
 /// The parameters of a follower's fetch that apply to all of its partitions.

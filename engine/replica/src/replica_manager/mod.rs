@@ -44,6 +44,7 @@ pub use describe::{ReplicaQuery, merge_topic_replicas};
 pub use listener::ReplicaListener;
 pub use maintenance::PARTITIONS_PER_YIELD;
 pub use peers::PeerPool;
+pub use producer_order::ProducerOrderGuard;
 pub use shutdown::ShutdownProgress;
 
 use std::cell::Ref;
@@ -77,7 +78,6 @@ use log_manager::LogManager;
 use maintenance::Maintenance;
 use messages::{ReplicaMessage, ShardCheckpoint, respond_later};
 use mover::PartitionMover;
-use producer_order::ProducerOrderGuard;
 use reconcile_queue::ReconcileQueue;
 use registry::PartitionRegistry;
 use replica_failures::FailureReporter;

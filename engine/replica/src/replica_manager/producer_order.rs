@@ -40,7 +40,7 @@ struct RejectedBatch {
 
 /// Tracks the producers of one shard that have a rejected batch.
 #[derive(Default)]
-pub(super) struct ProducerOrderGuard {
+pub struct ProducerOrderGuard {
     rejected: RefCell<BTreeMap<(TopicIdPartition, ProducerId), RejectedBatch>>,
     /// The partitions that have rejected a new producer without tracking it, and until when its retry is expected.
     untracked: RefCell<BTreeMap<TopicIdPartition, Instant>>,
@@ -63,7 +63,7 @@ impl ProducerOrderGuard {
     /// Returns the error with which an earlier batch of this producer was rejected, if that batch is still missing.
     ///
     /// `is_in_log` reports whether the log has since received that batch from another leader.
-    pub(super) fn check(
+    pub fn check(
         &self,
         key: TopicIdPartition,
         producer: Option<BatchProducer>,
@@ -87,7 +87,8 @@ impl ProducerOrderGuard {
         is_at_or_after(sequence, first.sequence).then_some(first.code)
     }
 
-    pub(super) fn record_rejection(
+    /// Records that a batch was rejected, unless clients do not retry after `code`.
+    pub fn record_rejection(
         &self,
         key: TopicIdPartition,
         producer: Option<BatchProducer>,

@@ -68,7 +68,7 @@ impl UploadQueue {
     }
 
     /// Records a range that is not uploaded because direct replication is cheaper.
-    pub(crate) fn record_direct_load(&self, range: LoadSample) {
+    pub fn record_direct_load(&self, range: LoadSample) {
         if let Some(ended) = self.current_sample.borrow_mut().merge(range) {
             self.ended_sample.set(Some(ended));
             self.range_pushed.notify();

@@ -19,6 +19,7 @@ use sakia_protocol::messages::describe_user_scram_credentials::{
 };
 use sakia_protocol::messages::list_config_resources::{ListConfigResourcesRequest, ListConfigResourcesResponse};
 use sakia_protocol::messages::move_partition::{MovePartitionRequest, MovePartitionResponse};
+use sakia_protocol::messages::relay::{RelayRequest, RelayResponse};
 
 use super::{AdminChange, Rule, RuleContext, denial_code, describe_change};
 
@@ -46,6 +47,8 @@ cluster_rules! {
     DescribeMetricsRequest, DescribeMetricsResponse: Describe;
     DescribePlacementRequest, DescribePlacementResponse: ClusterAction;
     ListConfigResourcesRequest, ListConfigResourcesResponse: DescribeConfigs;
+    // The sender acts as any client that it names. Each request inside is authorized again, for that client.
+    RelayRequest, RelayResponse: ClusterAction;
 }
 
 impl Rule for DescribeClusterRequest {

@@ -158,7 +158,7 @@ impl<R: Rule> Responder<R> {
 /// another broker has verified its partitions.
 fn is_from_broker(context: &ApiContext, request: &Request) -> bool {
     let is_broker_request = match request.api_key {
-        ApiKey::WriteTxnMarkers => true,
+        ApiKey::WriteTxnMarkers | ApiKey::Relay => true,
         ApiKey::AddPartitionsToTxn => request.api_version >= ADD_PARTITIONS_BROKER_VERSION,
         // The replica ID is the first field in every version.
         ApiKey::ListOffsets => Reader::new(&request.body()).i32().is_ok_and(|replica_id| replica_id >= 0),

@@ -85,6 +85,11 @@ pub(super) struct RequestShape {
 }
 
 impl RequestShape {
+    /// Returns the shape of a request whose producer a relay has judged.
+    pub(super) fn relayed(is_limited: bool) -> Self {
+        Self { limited_partitions: if is_limited { u64::MAX } else { 0 }, ..Self::default() }
+    }
+
     pub(super) fn add_batch(&mut self, key: TopicIdPartition, bytes: usize, records: u32) {
         self.bytes += bytes;
         if bytes > 2 * self.largest_batch_bytes {

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use sakia_config::WalConfig;
 use sakia_io::{LogRateLimiter, now};
-use sakia_remote::cost::adaptive::{AdaptiveConfig, AdaptivePolicy, LoadSample, ModeSwitch};
+use sakia_remote::cost::adaptive::{AdaptiveConfig, AdaptivePolicy, LoadSample, ModeSwitch, RelayedLoad};
 use sakia_remote::wal::pack::FrozenPlan;
 use tracing::info;
 
 use super::context::CombinerContext;
 
-/// Decides whether the topics with `remote.wal.adaptive.enable` that this broker leads are uploaded.
+/// Decides whether the topics with `remote.wal.adaptive.enable` that this broker leads or relays are uploaded.
 pub(super) struct AdaptiveReplication {
     context: Rc<CombinerContext>,
     policy: RefCell<AdaptivePolicy>,
@@ -35,8 +35,8 @@ impl AdaptiveReplication {
         self.apply(self.policy.borrow_mut().on_sample(sample, put_interval, now().as_duration()));
     }
 
-    pub fn on_object(&self, plan: &FrozenPlan) {
-        self.apply(self.policy.borrow_mut().on_object(&plan.slices, now().as_duration()));
+    pub fn on_object(&self, plan: &FrozenPlan, relayed: RelayedLoad) {
+        self.apply(self.policy.borrow_mut().on_object(&plan.slices, relayed, now().as_duration()));
     }
 
     fn apply(&self, switch: Option<ModeSwitch>) {

@@ -7,15 +7,19 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use sakia_config::WalConfig;
-use sakia_io::{Instant, now};
+use sakia_io::{Instant, now, timeout};
 use sakia_remote::StoreError;
 use sakia_remote::cost::Purpose;
 use sakia_replica::cluster::stores::StoreHandle;
 use sakia_replica::shard::bucket_state::BucketState;
 use sakia_replication::{Admission, CircuitBreaker};
-use sakia_store::ObjectStore;
 use sakia_store::hedge::HedgePolicy;
+use sakia_store::hedged::{HedgeOutcome, hedged};
+use sakia_store::{ObjectStore, StoreFuture};
+
+use crate::metrics::RemoteWalMetrics;
 
 /// A WAL bucket. All `*_store` handles reach the same store and differ only in the `purpose` label under which their
 /// requests are counted.
@@ -26,6 +30,7 @@ pub(crate) struct Bucket {
     pub handle: StoreHandle,
     pub upload_store: Rc<dyn ObjectStore>,
     pub download_store: Rc<dyn ObjectStore>,
+    pub relay_store: Rc<dyn ObjectStore>,
     pub recovery_store: Rc<dyn ObjectStore>,
     pub gc_store: Rc<dyn ObjectStore>,
     pub probe_store: Rc<dyn ObjectStore>,
@@ -34,7 +39,7 @@ pub(crate) struct Bucket {
     pub last_used_at: Cell<Option<Instant>>,
     /// Decides when a slow PUT is sent a second time.
     pub put_hedge: RefCell<HedgePolicy>,
-    /// Decides when a slow GET for followers is sent a second time.
+    /// Decides when a slow GET for followers or of relayed slices is sent a second time.
     pub get_hedge: RefCell<HedgePolicy>,
     breaker: RefCell<CircuitBreaker>,
     /// Makes the state of the circuit breaker visible to the shards.
@@ -54,6 +59,7 @@ impl Bucket {
             handle,
             upload_store: store.with_purpose(Purpose::Wal),
             download_store: store.with_purpose(Purpose::Follower),
+            relay_store: store.with_purpose(Purpose::Relay),
             recovery_store: store.with_purpose(Purpose::Recovery),
             gc_store: store.with_purpose(Purpose::Gc),
             probe_store: store.with_purpose(Purpose::Probe),
@@ -73,6 +79,35 @@ impl Bucket {
     /// Returns whether the circuit breaker rejects all requests other than probes.
     pub fn is_breaker_open(&self) -> bool {
         self.breaker.borrow().is_open()
+    }
+
+    /// Sends the GET that `get` starts, and hedges it if it is slow. Updates the circuit breaker with the outcome.
+    ///
+    /// # Errors
+    /// The store's error, or [`StoreError::Transient`] if the circuit breaker is open. The caller decides whether to
+    /// retry.
+    pub async fn hedged_get(
+        &self,
+        get: impl Fn() -> StoreFuture<Bytes>,
+        limit: Duration,
+        metrics: &RemoteWalMetrics,
+    ) -> Result<Bytes, StoreError> {
+        let sent_at = now();
+        if let Admission::Rejected { .. } = self.admit(sent_at.as_duration()) {
+            return Err(StoreError::Transient { reason: "the bucket's circuit breaker is open".to_owned() });
+        }
+        // A hedged request would find the same missing or corrupt object.
+        let is_final = |error: &StoreError| !matches!(error, StoreError::Transient { .. } | StoreError::Unknown { .. });
+        let timed_out = |_| (HedgeOutcome::Once, Err(StoreError::timeout(limit)));
+        let (sent, result) = timeout(limit, hedged(&self.get_hedge, get, is_final)).await.unwrap_or_else(timed_out);
+        if sent == HedgeOutcome::Twice {
+            metrics.hedged_requests.with(&["get"]).increment();
+        }
+        match &result {
+            Ok(_) | Err(StoreError::NotFound | StoreError::OutOfRange { .. }) => self.record_success(),
+            Err(error) => self.record_failure(error),
+        }
+        result.inspect(|_| metrics.get_micros.record_time(now() - sent_at))
     }
 
     /// Records a conclusive response, which closes the circuit breaker.

@@ -8,6 +8,7 @@
 //! | `Uploader` | Combines record batches from all shards into WAL objects and uploads them. |
 //! | `BucketFailover` | Keeps the sequenced stream in a bucket that works, if there is one per zone. |
 //! | `Downloader` | Downloads WAL objects for followers. |
+//! | `RelayDownloader` | Downloads the produce requests that relays have uploaded for this broker. |
 //! | `WalRecovery`, `WalReplayer` | Find and read the records that a new leader is missing. |
 //! | `WalGc` | Writes WAL checkpoints and deletes objects that are no longer needed. |
 //! | `cost_meter` | Publishes cost metrics and adjusts the PUT rate limit to the budget. |
@@ -41,6 +42,7 @@ use super::object_ack::bucket_failover::BucketFailover;
 use super::object_ack::checkpointer::Checkpointer;
 use super::object_ack::replay::WalReplayer;
 use super::recovery::WalRecovery;
+use super::relay::RelayDownloader;
 use crate::messages::{CombinerMessage, RemoteWalMessage};
 use crate::metrics::RemoteWalMetrics;
 pub use bucket_selection::LOCAL_BUCKET_TIMEOUT;
@@ -77,6 +79,7 @@ struct Combiner {
     context: Rc<CombinerContext>,
     uploader: Rc<Uploader>,
     downloader: Rc<Downloader>,
+    relay_downloader: Rc<RelayDownloader>,
     recovery: Rc<WalRecovery>,
     replayer: Rc<WalReplayer>,
     checkpointer: Rc<Checkpointer>,
@@ -93,6 +96,7 @@ pub async fn run(start: CombinerArgs, stores: Vec<Rc<dyn ObjectStore>>) {
     let (context, mut inbox) = CombinerContext::new(start, &stores);
     let uploader = Uploader::new(&context);
     let downloader = Downloader::new(context.clone());
+    let relay_downloader = RelayDownloader::new(context.clone());
     let recovery = WalRecovery::new(context.clone());
     let replayer = WalReplayer::new(context.clone(), uploader.sequenced.clone());
     let gc = WalGc::new(context.clone(), uploader.plain.clone());
@@ -108,8 +112,17 @@ pub async fn run(start: CombinerArgs, stores: Vec<Rc<dyn ObjectStore>>) {
         tasks.push(spawn(TaskPriority::Background, keepalive::run(context.clone(), bucket.clone())));
     }
 
-    let combiner =
-        Combiner { context, uploader, downloader, recovery, replayer, checkpointer, gc, failover: Cell::default() };
+    let combiner = Combiner {
+        context,
+        uploader,
+        downloader,
+        relay_downloader,
+        recovery,
+        replayer,
+        checkpointer,
+        gc,
+        failover: Cell::default(),
+    };
     let stop_reply = combiner.serve(&mut inbox).await;
     combiner.uploader.shut_down().await;
     drop(tasks);
@@ -151,6 +164,8 @@ impl Combiner {
             CombinerMessage::Upload(batch) => self.uploader.enqueue_plain(batch),
             CombinerMessage::UploadSequenced(batch) => self.uploader.enqueue_sequenced(batch),
             CombinerMessage::UploadFill { ranges, reply } => self.uploader.plain.start_fill_upload(ranges, reply),
+            CombinerMessage::UploadRelayed(upload) => self.uploader.plain.enqueue_relayed(upload),
+            CombinerMessage::DownloadRelayed { range, reply } => self.relay_downloader.start(range, reply),
             CombinerMessage::DirectLoad(sample) => self.uploader.plain.on_direct_load(sample),
             CombinerMessage::BeginWalEpoch { key, generation, reply } => {
                 self.uploader.sequenced.begin_wal_epoch(key, generation, reply);

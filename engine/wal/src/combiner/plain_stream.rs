@@ -4,7 +4,8 @@
 //! Every range goes back to its shard exactly once, either as `Published` or as `Returned`. Followers receive returned
 //! ranges by direct replication (R12), so this stream may have gaps.
 //!
-//! Fill objects for new replicas share the stream's sequence numbers and retention, but not its queue (R30).
+//! Fill objects for new replicas share the stream's sequence numbers and retention, but not its queue (R30). Relayed
+//! slices have a queue of their own, and are appended to the next object (R34).
 //!
 //! While the bucket's circuit breaker is open, only single probe uploads are sent, and ranges that have waited for
 //! `remote.wal.fallback.after.ms` are returned.
@@ -36,6 +37,7 @@ use super::object_writer::{ObjectWriter, freeze};
 use super::slots::StreamKind;
 use crate::messages::{RemoteWalMessage, UploadBatch, WalMetadataRecord, WalObjectEvent};
 use crate::metadata_topic::ordering::ReorderBuffer;
+use crate::relay::{PackedSlices, RelayQueue, RelayUpload};
 
 /// The lower bound of the poll interval while uploads are blocked.
 const BLOCKED_POLL_INTERVAL_MIN: Duration = Duration::from_millis(5);
@@ -45,6 +47,7 @@ pub(crate) struct PlainStream {
     context: Rc<CombinerContext>,
     writer: Rc<ObjectWriter>,
     packer: RefCell<Packer>,
+    relayed: RefCell<RelayQueue>,
     adaptive: AdaptiveReplication,
     /// `None` until a bucket is selected, and after the stream was fenced.
     open: RefCell<Option<OpenStream>>,
@@ -65,6 +68,7 @@ impl PlainStream {
     pub(super) fn new(context: Rc<CombinerContext>, writer: Rc<ObjectWriter>, config: PackerConfig) -> Rc<Self> {
         Rc::new(Self {
             adaptive: AdaptiveReplication::new(context.clone()),
+            relayed: RefCell::new(RelayQueue::new(config.queue_bytes_max)),
             context,
             writer,
             packer: RefCell::new(Packer::new(config)),
@@ -118,6 +122,30 @@ impl PlainStream {
         self.return_ranges(rejected);
     }
 
+    /// Queues a relayed slice. Its sender forwards it directly at once if the bucket is unavailable.
+    pub(super) fn enqueue_relayed(&self, upload: RelayUpload) {
+        let Some(bucket) = self.open.borrow().as_ref().map(|open| open.bucket.clone()) else { return };
+        let mut packer = self.packer.borrow_mut();
+        let upload = if !bucket.is_breaker_open() {
+            upload
+        } else if packer.oldest_at().is_none() {
+            // Only an upload closes the circuit breaker, and this broker may have no records of its own for one.
+            upload.into_probe()
+        } else {
+            return;
+        };
+        let mut relayed = self.relayed.borrow_mut();
+        relayed.push(upload, packer.on_relayed_slice(now().as_duration()));
+        packer.set_relay_backlog(relayed.backlog());
+    }
+
+    /// Drops the relayed slices that were enqueued at or before `cutoff`, so that their senders forward them directly.
+    fn expire_relayed(&self, cutoff: Duration) {
+        let mut relayed = self.relayed.borrow_mut();
+        relayed.expire(cutoff);
+        self.packer.borrow_mut().set_relay_backlog(relayed.backlog());
+    }
+
     pub(super) fn reconfigure(&self, wal: &WalConfig) {
         self.packer.borrow_mut().set_batching(wal.upload_interval, wal.upload_bytes);
         self.adaptive.reconfigure(wal);
@@ -135,6 +163,7 @@ impl PlainStream {
     /// Returns the ranges that have waited for `remote.wal.fallback.after.ms` to their shards (R12).
     pub(super) fn expire(&self, at: Duration) {
         let Some(cutoff) = at.checked_sub(self.context.config.wal.fallback_after) else { return };
+        self.expire_relayed(cutoff);
         let expired = self.packer.borrow_mut().take_expired(cutoff);
         if !expired.is_empty() {
             let is_explained = self.context.buckets.iter().any(|bucket| bucket.handle.is_unusable());
@@ -147,6 +176,7 @@ impl PlainStream {
 
     /// Returns all queued ranges to their shards.
     pub(super) fn return_queued(&self) {
+        self.expire_relayed(Duration::MAX);
         let queued = self.packer.borrow_mut().take_expired(Duration::MAX);
         self.return_ranges(queued);
     }
@@ -167,15 +197,15 @@ impl PlainStream {
 
     /// Starts to upload the next object if one is due, and returns whether it did. A PUT slot must be free.
     pub(super) fn maybe_start_upload(self: &Rc<Self>) -> bool {
-        let Some(plan) = self.next_plan() else { return false };
+        let Some((plan, relayed)) = self.next_plan() else { return false };
         self.writer.slots.acquire(StreamKind::Plain);
         // The identity is assigned here, because another upload may fence the stream before the new task runs.
         let (bucket, space, identity) = self.next_identity();
-        spawn(TaskPriority::Foreground, self.clone().upload(bucket, space, identity, plan)).detach();
+        spawn(TaskPriority::Foreground, self.clone().upload(bucket, space, identity, plan, relayed)).detach();
         true
     }
 
-    fn next_plan(&self) -> Option<FrozenPlan> {
+    fn next_plan(&self) -> Option<(FrozenPlan, PackedSlices)> {
         let at = now().as_duration();
         let bucket = self.open.borrow().as_ref()?.bucket.clone();
         let mut packer = self.packer.borrow_mut();
@@ -186,10 +216,13 @@ impl PlainStream {
         if let Admission::Rejected { .. } = bucket.admit(at) {
             return None;
         }
-        let plan = packer.freeze(at, self.writer.slots.available())?;
+        let mut plan = packer.freeze(at, self.writer.slots.available())?;
+        let mut queue = self.relayed.borrow_mut();
+        let relayed = queue.pack_into(&mut plan);
+        packer.set_relay_backlog(queue.backlog());
         self.writer.record_attempt(at);
-        self.adaptive.on_object(&plan);
-        Some(plan)
+        self.adaptive.on_object(&plan, relayed.load());
+        Some((plan, relayed))
     }
 
     /// Allocates the next sequence number. The stream must be open.
@@ -204,13 +237,23 @@ impl PlainStream {
     }
 
     /// Uploads one object and reports the outcome to the shards.
-    async fn upload(self: Rc<Self>, bucket: Rc<Bucket>, space: KeySpace, identity: ObjectIdentity, plan: FrozenPlan) {
+    async fn upload(
+        self: Rc<Self>,
+        bucket: Rc<Bucket>,
+        space: KeySpace,
+        identity: ObjectIdentity,
+        plan: FrozenPlan,
+        relayed: PackedSlices,
+    ) {
         let oldest_at = plan.oldest_at;
         let object = freeze(&space, identity, plan).await;
         let result = self.writer.put(StreamKind::Plain, &bucket, &object, oldest_at).await;
         self.start_retention(&object);
         match result {
-            Ok(()) => self.writer.publish(&object).await,
+            Ok(()) => {
+                relayed.publish(object.reference());
+                self.writer.publish(&object).await;
+            }
             Err(_) => self.return_object(&object).await,
         }
         self.finish_upload(&object, result);

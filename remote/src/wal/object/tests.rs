@@ -154,6 +154,24 @@ fn distinguishes_unsupported_version_from_corruption() {
 }
 
 #[test]
+fn relayed_slices_follow_the_listed_ones_and_only_their_flag_allows_them() {
+    for head in [head(), ObjectHead { slices: Vec::new(), ..head() }] {
+        let listed_end = head.slices.last().map_or(u64::from(head_length(0)), |slice| slice.end);
+        let encoded = encode_relay_head(&head, 100);
+        let view = read_head(&encoded).unwrap();
+        assert_eq!((encoded[10], view.prelude().object_length, view.to_head()), (4, listed_end + 100, head));
+        let mut unmarked = encoded.to_vec();
+        unmarked[10] = 0;
+        recompute_checksums(&mut unmarked);
+        assert!(matches!(read_head(&unmarked), Err(ObjectError::Manifest { .. })));
+    }
+    let mut without_space = encode_head(&head()).to_vec();
+    without_space[10] = 4;
+    recompute_checksums(&mut without_space);
+    assert!(matches!(read_head(&without_space), Err(ObjectError::Manifest { .. })));
+}
+
+#[test]
 fn fill_object_differs_only_in_its_flags_and_has_one_slice() {
     let mut single = head();
     single.slices.truncate(1);

@@ -10,8 +10,8 @@ use clap::builder::PossibleValuesParser;
 use sakia_admin::format;
 use sakia_config::{ConfigValues, WalConfig};
 use sakia_remote::cost::model::{
-    BrokerMachine, Clients, KIP_MACHINE, KIP_PRICES, KIP_TRAFFIC, LineItem, ObjectCut, OneReplicaSaving, Workload,
-    estimate,
+    BrokerMachine, Clients, KIP_MACHINE, KIP_PRICES, KIP_TRAFFIC, LineItem, ObjectCut, OneReplicaSaving, RelayEstimate,
+    Workload, estimate,
 };
 use sakia_remote::cost::{Prices, price_list};
 use sakia_remote::url::{StorageUrl, UrlError, zones};
@@ -81,6 +81,12 @@ struct ClientArgs {
     /// Producers write only to leaders in their own zone (KIP-1123), which needs records without keys
     #[arg(long)]
     rack_aware_producers: bool,
+    /// Producers write to a relay in their own zone (remote.wal.relay.enable), which needs their zones to be known
+    #[arg(long)]
+    relay: bool,
+    /// Brokers in other zones to which a relay passes records [default: one per other zone]
+    #[arg(long, value_name = "BROKERS", value_parser = clap::value_parser!(u32).range(1..))]
+    relay_leaders: Option<u32>,
     /// Consumer groups, each of which reads every record
     #[arg(long, default_value = "1", value_name = "GROUPS")]
     consumer_groups: u32,
@@ -216,13 +222,26 @@ pub(super) fn run(args: &ModelArgs) -> Result<(), CliError> {
         (KIP_TRAFFIC, KIP_MACHINE, KIP_PRICES)
     } else {
         let workload = args.workload.workload()?;
-        let wal = wal_config(values.insert(args.settings.values()?))?;
+        let wal_values = &*values.insert(args.settings.values()?);
+        let wal = wal_config(wal_values)?;
         let settings = wal.upload_settings();
         break_even = workload.break_even(&settings, &wal.prices);
-        let ClientArgs { zones, rack_aware_producers, consumer_groups, rack_aware_consumers } = args.clients;
+        let ClientArgs { zones, rack_aware_producers, consumer_groups, rack_aware_consumers, .. } = args.clients;
         let clients = Clients { zones, rack_aware_producers, consumer_groups, rack_aware_consumers };
         client_costs.extend(clients.costs(&workload, &wal.prices));
-        remedies = client_remedies(clients, &workload, &wal.prices);
+        let has_relays = args.clients.relay || wal_values.is_switched_on("remote.wal.relay.enable");
+        // With relays, rack-aware producers have little left to save.
+        let rack_aware_producers = rack_aware_producers || has_relays;
+        remedies = client_remedies(Clients { rack_aware_producers, ..clients }, &workload, &wal.prices);
+        let leaders = args.clients.relay_leaders.unwrap_or(zones - 1);
+        let relay = RelayEstimate::of(&workload, clients, leaders, &settings, &wal.prices);
+        if has_relays {
+            client_costs[0].remote_wal = 0.0;
+            client_costs
+                .insert(1, LineItem { name: "relayed records in the bucket", direct: 0.0, remote_wal: relay.bucket });
+        } else {
+            remedies.extend(describe_relay(relay));
+        }
         let MachineArgs { disk_hours, instance_hour, disk_gib_month } = args.machine;
         let machine = BrokerMachine { instance_hour, disk_gib_month, disk_hours_direct: disk_hours, disk_hours };
         one_replica = Some(OneReplicaSaving::of(&workload, clients, &settings, &machine, &wal.prices));
@@ -300,6 +319,17 @@ fn client_remedies(clients: Clients, workload: &Workload, prices: &Prices) -> Ve
         }
     }
     remedies
+}
+
+/// Advises relays if they save money.
+fn describe_relay(relay: RelayEstimate) -> Option<String> {
+    (relay.saving() > 0.0).then(|| {
+        format!(
+            "With remote.wal.relay.enable=true, producers whose zone is known cost {} less, with or without keys, and \
+             wait for one more trip through the bucket. Add --relay to see that.",
+            format::dollars(relay.saving()),
+        )
+    })
 }
 
 fn describe_one_replica(OneReplicaSaving { traffic, disks }: OneReplicaSaving) -> String {

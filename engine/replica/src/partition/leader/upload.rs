@@ -111,16 +111,7 @@ impl Leader {
         if !self.is_adaptive(replica) {
             return ReplicationPath::RemoteWalOnly;
         }
-        let may_bypass = !replica.config().wal_prefers_cost;
-        if may_bypass && self.bypass_until.is_some() {
-            ReplicationPath::Bypassed
-        } else if !replica.context.uploads.bucket.uploads_adaptive_topics() {
-            ReplicationPath::Direct
-        } else if may_bypass {
-            ReplicationPath::RemoteWal
-        } else {
-            ReplicationPath::RemoteWalOnly
-        }
+        ReplicationPath::adaptive(&replica.config(), self.bypass_until.is_some(), &replica.context.uploads)
     }
 
     /// Returns the path that new records take.

@@ -26,6 +26,8 @@ class ThreeZoneCluster(RemoteWalCluster):
 
     def __init__(self, sandbox, config=None):
         super().__init__(sandbox, config=config)
+        # The process of each zone's bucket. The regional bucket has the key None.
+        self.buckets = {}
 
     @staticmethod
     def zone(node):
@@ -57,7 +59,7 @@ class ThreeZoneCluster(RemoteWalCluster):
     def start_bucket(self, zone=None):
         name, host = f"bucket-{zone}" if zone else "bucket", self.host(zone)
         options = ["--data", self.data_dir / name, "--host", host, "--port", self.base_port, "--input", "watched"]
-        self.sandbox.spawn(name, [binary("sakia"), "bucket", *options])
+        self.buckets[zone] = self.sandbox.spawn(name, [binary("sakia"), "bucket", *options])
         wait_for(f"{name} to start", lambda: http_get(self.base_port, "/_ledger", host), START_TIMEOUT, OSError)
 
     def add_broker(self, node):

@@ -1,0 +1,206 @@
+//! Relays: brokers that pass the requests of clients in their zone to leaders in other zones (docs/design/relay.md).
+//!
+//! Metadata names a relay as the leader. The relay adds each produce request to its next WAL object, and sends the
+//! leader a reference. The leader downloads the request and handles it like one that the client had sent to it, so it
+//! alone validates batches, checks sequences and assigns offsets. Whatever cannot take the bucket is sent directly.
+//!
+//! | module | runs on | responsibility |
+//! | --- | --- | --- |
+//! | [`routing`] | any shard | chooses the broker that a client takes for the leader |
+//! | `connection` | relay's shard | keeps the order of a client's batches when their destination changes (R36) |
+//! | `session` | relay's shard | delivers each request to one leader, through the bucket or directly |
+//! | `upload` | relay's combiner | appends relayed slices to WAL objects (R34) |
+//! | `request` | both | the format of a relayed request |
+//! | `leader` | leader's shard | receives the requests of a session, runs them and returns their results |
+//! | `sequencer` | leader's shard | starts each request once, and after its predecessor (R35) |
+//! | `download` | leader's combiner | downloads relayed slices |
+//!
+//! This module does not interpret requests. `engine/src/api/relay/` splits them by leader and merges the responses.
+
+mod connection;
+mod download;
+mod leader;
+mod request;
+pub mod routing;
+mod sequencer;
+mod session;
+mod upload;
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::{Rc, Weak};
+use std::sync::Arc;
+use std::time::Duration;
+
+use sakia_config::TopicConfig;
+use sakia_config::internal_topics::is_internal;
+use sakia_io::{Instant, LogRateLimiter, OneshotSender, Sender, TaskPriority, now, oneshot, spawn, timeout};
+use sakia_metadata::image::{BrokerImage, TopicImage};
+use sakia_metrics::{Counter, Counters, Gauges, declare_metrics, metric};
+use sakia_protocol::ids::{BrokerId, TopicIdPartition};
+use sakia_remote::cost::ZoneRelation;
+use sakia_replica::partition::messages::ReplicationPath;
+use sakia_replica::replica_manager::{PeerPool, ProducerOrderGuard, ReplicaManager};
+use tracing::warn;
+
+pub use connection::{RelayConnection, Route};
+pub(crate) use download::RelayDownloader;
+pub use download::RelayedRange;
+pub use leader::{LeaderSession, RelayedRequestHandler};
+pub use request::RelayedResponse;
+pub use session::{OutgoingRequest, RelaySession};
+pub use upload::RelayUpload;
+pub(crate) use upload::{PackedSlices, RelayQueue};
+
+use crate::messages::CombinerMessage;
+use crate::metrics::RemoteWalMetrics;
+
+/// How long a request waits for a session to open, counted from the start of the attempt. The wait delays the client's
+/// other partitions too, so it is short once an attempt has failed.
+const OPEN_WAIT: Duration = Duration::from_secs(2);
+const REOPEN_WAIT: Duration = Duration::from_millis(100);
+
+declare_metrics! {
+    pub struct RelayMetrics {
+        /// Bytes of produce requests that this relay has sent to leaders directly instead of through the bucket,
+        /// because that was cheaper (`adaptive`), because the bucket would have throttled their producer
+        /// (`limited_producer`), or because it was slow or unavailable (`fallback`).
+        direct_bytes: Counters = metric("sakia_relay_direct_bytes_total").labels(&["reason"]),
+        /// Open relay sessions in which this broker is the `relay` or the `leader`.
+        sessions: Gauges = metric("sakia_relay_sessions").labels(&["role"]),
+        /// Relay sessions that could not be opened or have failed. Their clients retry the unanswered requests.
+        session_failures: Counter = metric("sakia_relay_session_failures_total"),
+    }
+}
+
+/// The relay service of one shard, both for its own clients and as the leader for other relays.
+pub struct Relay {
+    replicas: Rc<ReplicaManager>,
+    /// `None` on a broker without the remote WAL.
+    combiner: Option<Sender<CombinerMessage>>,
+    metrics: Arc<RemoteWalMetrics>,
+    peers: PeerPool,
+    /// At most one entry per registered broker.
+    links: RefCell<BTreeMap<BrokerId, Link>>,
+    /// Its strong count is one more than the number of the shard's sessions as a leader.
+    leader_sessions: Rc<()>,
+    producer_order: ProducerOrderGuard,
+    failure_log: LogRateLimiter<BrokerId>,
+}
+
+/// A shard's relationship with one leader.
+enum Link {
+    Opening {
+        /// The time after which requests no longer wait.
+        deadline: Instant,
+        /// At most one per client connection. Dropping them ends their wait.
+        waiters: Vec<OneshotSender<()>>,
+    },
+    /// The session's task owns it.
+    Open(Weak<RelaySession>),
+    Failed,
+}
+
+impl Relay {
+    pub fn new(
+        replicas: Rc<ReplicaManager>,
+        combiner: Option<Sender<CombinerMessage>>,
+        metrics: Arc<RemoteWalMetrics>,
+    ) -> Rc<Self> {
+        let peers = PeerPool::new(format!("relay-{}", replicas.config.node_id), TaskPriority::Foreground);
+        Rc::new(Self {
+            peers: peers.with_sent_bytes_counter(metrics.cost.produce_bytes.clone()),
+            replicas,
+            combiner,
+            metrics,
+            links: RefCell::default(),
+            leader_sessions: Rc::default(),
+            producer_order: ProducerOrderGuard::default(),
+            failure_log: LogRateLimiter::default(),
+        })
+    }
+
+    /// Returns whether the clients of a topic use relays.
+    pub fn is_enabled_for(&self, topic: &TopicImage) -> bool {
+        self.combiner.is_some() && self.replicas.metadata().topic_config(topic).wal_relay && !is_internal(&topic.name)
+    }
+
+    /// Returns the leader to which this broker relays the requests for a partition of a topic that uses relays.
+    ///
+    /// It is `None` if the client should find another broker: the partition has no leader or one in this zone, or this
+    /// broker is fenced or shutting down.
+    pub fn remote_leader(&self, key: &TopicIdPartition) -> Option<BrokerId> {
+        let (leader, _) = self.replicas.metadata().leader_of(key)?;
+        let can_relay = self
+            .replicas
+            .with_image(|image| image.brokers.get(&self.replicas.config.node_id).is_some_and(routing::can_relay));
+        let is_remote = self.replicas.metadata().zone_of(leader) == ZoneRelation::Other;
+        (can_relay && is_remote && self.is_live(leader)).then_some(leader)
+    }
+
+    fn is_live(&self, broker: BrokerId) -> bool {
+        !self.replicas.with_image(|image| image.brokers.get(&broker).is_none_or(BrokerImage::is_fenced))
+    }
+
+    /// Returns the path to the leader for a topic's batches. `is_limited` says whether the bucket would throttle their
+    /// producer.
+    pub fn path(&self, config: &TopicConfig, is_limited: bool) -> ReplicationPath {
+        if config.wal_adaptive {
+            ReplicationPath::adaptive(config, is_limited, &self.replicas.context().uploads)
+        } else {
+            ReplicationPath::RemoteWalOnly
+        }
+    }
+
+    /// Returns the session with `leader`, which is opened if necessary, or `None` if the leader cannot be reached.
+    pub async fn session(self: &Rc<Self>, leader: BrokerId) -> Option<Rc<RelaySession>> {
+        let (waiter, attempt_finished) = oneshot();
+        let deadline = match self.links.borrow_mut().entry(leader).or_insert_with(|| self.open(leader, OPEN_WAIT)) {
+            Link::Open(session) => return session.upgrade(),
+            Link::Opening { deadline, .. } if *deadline <= now() => return None,
+            link => {
+                if matches!(link, Link::Failed) {
+                    *link = self.open(leader, REOPEN_WAIT);
+                }
+                let Link::Opening { deadline, waiters } = link else { unreachable!("the session is being opened") };
+                waiters.push(waiter);
+                *deadline
+            }
+        };
+        let _ = timeout(deadline - now(), attempt_finished).await;
+        match self.links.borrow().get(&leader) {
+            Some(Link::Open(session)) => session.upgrade(),
+            _ => None,
+        }
+    }
+
+    fn open(self: &Rc<Self>, leader: BrokerId, wait: Duration) -> Link {
+        spawn(TaskPriority::Foreground, self.clone().run_session(leader)).detach();
+        Link::Opening { deadline: now() + wait, waiters: Vec::new() }
+    }
+
+    /// Opens a session and runs it until it fails or has become idle.
+    async fn run_session(self: Rc<Self>, leader: BrokerId) {
+        let result = match RelaySession::open(self.clone(), leader).await {
+            Ok(session) => {
+                self.links.borrow_mut().insert(leader, Link::Open(Rc::downgrade(&session)));
+                session.run().await
+            }
+            Err(error) => Err(error),
+        };
+        let mut links = self.links.borrow_mut();
+        links.remove(&leader);
+        let Err(error) = result else { return };
+        links.insert(leader, Link::Failed);
+        links.retain(|id, link| !matches!(link, Link::Failed) || self.is_live(*id));
+        self.metrics.relay.session_failures.increment();
+        if let Some(failures) = self.failure_log.record_for(leader, 1, now().as_duration()) {
+            warn!(%leader, %error, failures, "relay session failed; clients retry their unanswered requests");
+        }
+    }
+
+    /// Returns the memory for the unanswered requests of one of the shard's `sessions` sessions in the same role.
+    fn window_bytes(&self, sessions: usize) -> usize {
+        self.replicas.config.memory.request_bytes / 2 / self.replicas.placement.shard_count() / sessions.max(1)
+    }
+}
