@@ -626,7 +626,7 @@ fn timestamp_lookup_is_charged_to_client_and_follower_bootstrap_to_broker() {
     let gets = read.attempts(Verb::Get) - 1;
     let received_bytes = read.received_bytes - 1;
     let of = |name: &str, label: &str| fixture.cluster.metric(&format!("kafka_server_{name}_total"), label);
-    let searches = "client_id=\"asking\"";
+    let searches = "client_id=\"ends\"";
     let bootstraps = "client_id=\"__broker__\"";
     assert_eq!(of("remote_fetch_requests", searches), 2, "expected one GET for the index and one for the first part");
     assert!(of("remote_fetch_requests", bootstraps) > 0);

@@ -381,6 +381,7 @@ mod tests {
         let expected = [
             ("wal", 1_130 + 3_200_000),
             ("follower", 30 + 300_000),
+            ("relay", 0),
             ("recovery", 0),
             ("probe", 0),
             ("gc", 0),
