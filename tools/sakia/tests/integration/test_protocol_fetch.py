@@ -275,10 +275,10 @@ def test_fetch_below_log_start_is_out_of_range(any_broker):
         topic = broker.new_topic("start", configs={"internal.segment.bytes": 30_000, "retention.bytes": 60_000})
         for _ in range(20):
             assert client.produce(topic, batches.valid_batch(5, value=bytes(2000)))["error"] == 0
-        start = wait_for(
-            "retention", lambda: client.list_offset(topic, EARLIEST)["offset"], check_interval_ms / 1000 * 4 + 10
-        )
-        assert start < 100, f"start {start}"
+        # Retention keeps three segments of two batches. It may also have run while the batches were produced.
+        start = 70
+        timeout = check_interval_ms / 1000 * 4 + 10
+        wait_for("retention", lambda: client.list_offset(topic, EARLIEST)["offset"] == start, timeout)
         for offset in (start - 1, 0):
             entry = client.fetch(topic, offset)
             assert is_out_of_range(entry), f"at {offset}, start {start}: {entry}"
