@@ -364,6 +364,11 @@ impl Image {
         self.stream_epoch(id) != self.brokers.get(&id).map(|broker| broker.epoch)
     }
 
+    /// Returns whether the broker is registered and not fenced.
+    pub fn is_live(&self, id: BrokerId) -> bool {
+        self.brokers.get(&id).is_some_and(|broker| !broker.is_fenced())
+    }
+
     /// Returns the brokers that can lead partitions, ordered by ID.
     pub fn active_brokers(&self) -> impl Iterator<Item = BrokerId> {
         self.brokers.iter().filter(|(_, broker)| broker.is_active() && !broker.is_read_replica()).map(|(id, _)| *id)

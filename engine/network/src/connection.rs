@@ -42,7 +42,7 @@ use sakia_security::Principal;
 
 use crate::authentication::{Admission, SaslListener, Session};
 use crate::close_log::CloseLog;
-use crate::handler_memory::{ConnectionMemory, HandlerResources, MemoryAccount};
+use crate::handler_memory::{ConnectionMemory, DetachedMemory, HandlerResources, MemoryAccount};
 use crate::metrics::AuthenticationMetrics;
 use crate::quoted::Quoted;
 use crate::remote_read_throttle::RemoteReadThrottle;
@@ -131,8 +131,8 @@ impl Request {
     }
 
     /// Returns a request of the same client that has no frame and does not belong to the connection, so its handler can
-    /// run in any order. It reserves no handler memory, so the caller must bound such requests.
-    pub fn detached(&self) -> Self {
+    /// run in any order. It reserves its handler memory from `budget`.
+    pub fn detached(&self, budget: &DetachedMemory) -> Self {
         Self {
             client_id: self.client_id.clone(),
             frame: Bytes::new(),
@@ -141,7 +141,7 @@ impl Request {
             listener: self.listener.clone(),
             next_request_arrived: NextRequestSignal { arrivals: Rc::default(), position: 0 },
             stats: Rc::default(),
-            memory: self.memory.detached(),
+            memory: self.memory.detached(budget),
             ..*self
         }
     }

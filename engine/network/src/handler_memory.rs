@@ -13,6 +13,8 @@
 //!
 //! Regular and large requests of other brokers use the remaining eighth, because clients' requests wait for them.
 //!
+//! A request that a relay has passed on belongs to no connection, and uses a [`DetachedMemory`] instead.
+//!
 //! As with request memory, a pool grants a reservation of any size while it is not exhausted.
 //!
 //! # Invariants
@@ -35,6 +37,7 @@ use std::task::{Poll, Waker};
 use std::time::Duration;
 
 use bytes::Bytes;
+use sakia_io::sync::semaphore::{Permit, Semaphore};
 use sakia_io::{release_free_memory, sleep};
 use sakia_metrics::{LimitGauge, Limits};
 use sakia_protocol::api::ApiKey;
@@ -122,6 +125,51 @@ impl Default for HandlerResources {
     }
 }
 
+/// One shard's budget for the requests that belong to no connection ([`Request::detached`]).
+///
+/// No limit on the requests in flight applies to them, so small ones reserve memory too. While the budget is exhausted,
+/// no further request gets memory, and only one that has some may grow. That request never waits again, and no other
+/// kind of request waits for this budget, so it cannot cause a deadlock.
+#[derive(Clone)]
+pub struct DetachedMemory {
+    capacity_bytes: usize,
+    bytes: Rc<Semaphore>,
+    /// Has one permit, for the request that may grow while the budget is exhausted.
+    overdraft: Rc<Semaphore>,
+}
+
+impl DetachedMemory {
+    pub fn new(capacity_bytes: usize) -> Self {
+        let capacity_bytes = capacity_bytes.max(1);
+        Self { capacity_bytes, bytes: Semaphore::new(capacity_bytes), overdraft: Semaphore::new(1) }
+    }
+}
+
+/// The share of one request in a [`DetachedMemory`].
+struct DetachedReservation {
+    budget: DetachedMemory,
+    permit: RefCell<Option<Permit>>,
+    overdraft: RefCell<Option<Permit>>,
+}
+
+impl DetachedReservation {
+    async fn grow_to(&self, bytes: usize) {
+        let budget = &self.budget;
+        if self.permit.borrow().is_none() {
+            self.permit.replace(Some(budget.bytes.acquire_one().await));
+        } else if budget.bytes.acquired() >= budget.capacity_bytes && self.overdraft.borrow().is_none() {
+            self.overdraft.replace(Some(budget.overdraft.acquire_one().await));
+        }
+        self.resize(bytes);
+    }
+
+    fn resize(&self, bytes: usize) {
+        if let Some(permit) = &mut *self.permit.borrow_mut() {
+            permit.resize(bytes);
+        }
+    }
+}
+
 /// The reservations of one connection. Its requests are identified by their positions, which start at 1.
 #[derive(Default)]
 pub(crate) struct ConnectionMemory {
@@ -155,14 +203,8 @@ impl ConnectionMemory {
         if api_key != ApiKey::Produce {
             self.barrier.set(position);
         }
-        let connection = self.clone();
-        MemoryAccount {
-            connection,
-            position,
-            barrier,
-            estimate: Cell::new(0),
-            source: Cell::new(MemorySource::Clients),
-        }
+        let source = RefCell::new(MemorySource::Clients);
+        MemoryAccount { connection: self.clone(), position, barrier, estimate: Cell::new(0), source }
     }
 
     /// Rejects a request that has more bytes, apart from records, than `socket.request.max.elements` allows in strings.
@@ -254,16 +296,15 @@ pub struct MemoryAccount {
     /// The position of the request that must be complete before this one reserves anything.
     barrier: u64,
     estimate: Cell<usize>,
-    source: Cell<MemorySource>,
+    source: RefCell<MemorySource>,
 }
 
 /// Where a request gets its memory from.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone)]
 enum MemorySource {
     Clients,
     Brokers,
-    /// Something else bounds the request, so it reserves nothing.
-    Elsewhere,
+    Detached(Rc<DetachedReservation>),
 }
 
 impl Drop for MemoryAccount {
@@ -277,15 +318,18 @@ impl Drop for MemoryAccount {
 }
 
 impl MemoryAccount {
-    /// Returns an account that keeps an estimate but reserves nothing.
-    pub(crate) fn detached(&self) -> Self {
+    /// Returns the account of another request, which reserves its memory from `budget`.
+    pub(crate) fn detached(&self, budget: &DetachedMemory) -> Self {
         let connection = Rc::new(ConnectionMemory::new(self.connection.resources.clone()));
-        Self { connection, position: 1, barrier: 0, estimate: Cell::new(0), source: Cell::new(MemorySource::Elsewhere) }
+        let reservation =
+            DetachedReservation { budget: budget.clone(), permit: RefCell::default(), overdraft: RefCell::default() };
+        let source = RefCell::new(MemorySource::Detached(Rc::new(reservation)));
+        Self { connection, position: 1, barrier: 0, estimate: Cell::new(0), source }
     }
 
     async fn grow(&self, bytes: usize, client: IpAddr) {
         let total = self.estimate.get().saturating_add(bytes);
-        if total > SMALL_BYTES_MAX && self.source.get() != MemorySource::Elsewhere {
+        if total > SMALL_BYTES_MAX || matches!(*self.source.borrow(), MemorySource::Detached(_)) {
             // Boxing keeps this future out of the state of small requests.
             Box::pin(self.reserve(total, client)).await;
         }
@@ -293,12 +337,16 @@ impl MemoryAccount {
     }
 
     async fn reserve(&self, total: usize, client: IpAddr) {
+        let source = self.source.borrow().clone();
+        if let MemorySource::Detached(reservation) = &source {
+            return reservation.grow_to(total).await;
+        }
         let ConnectionMemory { resources, reservations, .. } = &*self.connection;
         let HandlerMemory { regular, large, brokers, .. } = &resources.memory;
         self.connection.running.borrow_mut().insert(self.position);
         self.connection.wait_until_completed(self.barrier).await;
         let (pool, bytes) = match reservations.borrow_mut().get_mut(&self.position) {
-            None if self.source.get() == MemorySource::Brokers => (brokers, total),
+            None if matches!(source, MemorySource::Brokers) => (brokers, total),
             None => (resources.memory.pool_for(total), total),
             Some(held) if !held.is_from(regular) => return held.resize(total.max(held.bytes())),
             Some(held) if total <= REGULAR_BYTES_MAX && !regular.is_exhausted() => return held.resize(total),
@@ -314,6 +362,9 @@ impl MemoryAccount {
             return;
         }
         self.estimate.set(bytes);
+        if let MemorySource::Detached(reservation) = &*self.source.borrow() {
+            return reservation.resize(bytes);
+        }
         let mut reservations = self.connection.reservations.borrow_mut();
         if bytes <= SMALL_BYTES_MAX {
             reservations.remove(&self.position);
@@ -335,8 +386,9 @@ impl Request {
     /// Makes this request reserve its memory from the pool of brokers. Call it before decoding, and only after checking
     /// that the peer may act as a broker. The handler must not wait for any request that needs handler memory.
     pub fn use_broker_memory(&self) {
-        if self.memory.source.get() == MemorySource::Clients {
-            self.memory.source.set(MemorySource::Brokers);
+        let mut source = self.memory.source.borrow_mut();
+        if matches!(*source, MemorySource::Clients) {
+            *source = MemorySource::Brokers;
         }
     }
 

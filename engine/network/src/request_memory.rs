@@ -38,13 +38,18 @@ pub(crate) enum RequestClass {
     /// All other requests of regular size. They get an eighth of the budget, so that replica fetches and heartbeats are
     /// read even while producers wait.
     Other,
-    /// Requests of any type above `REGULAR_REQUEST_BYTES_MAX`. They get the remaining three eighths.
+    /// Requests above `REGULAR_REQUEST_BYTES_MAX`. They get the remaining three eighths.
     Large,
+    /// Relay requests of any size. They get an eighth in addition to the budget. A relay's clients hold their memory
+    /// until the leader reads these, so two brokers that relay to each other would deadlock on a shared pool.
+    Relay,
 }
 
 impl RequestClass {
     pub(crate) fn of(api_key: i16, frame_bytes: usize) -> Self {
-        if frame_bytes > REGULAR_REQUEST_BYTES_MAX {
+        if api_key == ApiKey::Relay.key() {
+            Self::Relay
+        } else if frame_bytes > REGULAR_REQUEST_BYTES_MAX {
             Self::Large
         } else if api_key == ApiKey::Produce.key() {
             Self::Produce
@@ -67,6 +72,7 @@ pub struct RequestMemory {
     produce: ClassPools,
     other: ClassPools,
     large: ClassPools,
+    relay: ClassPools,
     /// The bytes that were reserved through this handle and its clones.
     account: Arc<AtomicUsize>,
 }
@@ -76,7 +82,13 @@ impl RequestMemory {
     pub fn new(capacity_bytes: usize) -> Self {
         let pool = |sixteenths: usize| Pool::new(capacity_bytes / 16 * sixteenths);
         let pools = |general, arrived| ClassPools { general: pool(general), arrived: pool(arrived) };
-        Self { produce: pools(6, 2), other: pools(1, 1), large: pools(4, 2), account: Arc::default() }
+        Self {
+            produce: pools(6, 2),
+            other: pools(1, 1),
+            large: pools(4, 2),
+            relay: pools(1, 1),
+            account: Arc::default(),
+        }
     }
 
     /// Returns a handle to the same budget that counts its own reservations, for use by one shard.
@@ -90,7 +102,7 @@ impl RequestMemory {
     }
 
     pub fn used_bytes(&self) -> usize {
-        let classes = [&self.produce, &self.other, &self.large];
+        let classes = [&self.produce, &self.other, &self.large, &self.relay];
         classes.iter().map(|pools| pools.general.lock().used_bytes + pools.arrived.lock().used_bytes).sum()
     }
 
@@ -99,6 +111,7 @@ impl RequestMemory {
             RequestClass::Produce => &self.produce,
             RequestClass::Other => &self.other,
             RequestClass::Large => &self.large,
+            RequestClass::Relay => &self.relay,
         }
     }
 
@@ -281,6 +294,17 @@ mod tests {
         match future.poll(&mut Context::from_waker(Waker::noop())) {
             Poll::Ready(reservation) => Some(reservation),
             Poll::Pending => None,
+        }
+    }
+
+    #[test]
+    fn relay_request_does_not_wait_for_the_produce_requests_that_wait_for_it() {
+        let memory = RequestMemory::new(800);
+        for bytes in [5000, 2 * REGULAR_REQUEST_BYTES_MAX] {
+            let reserve = |key: ApiKey| poll(pin!(memory.reserve(RequestClass::of(key.key(), bytes), bytes)));
+            let _waiting_for_window = reserve(ApiKey::Produce).unwrap();
+            assert!(reserve(ApiKey::Produce).is_none());
+            assert!(reserve(ApiKey::Relay).is_some());
         }
     }
 

@@ -1,7 +1,7 @@
 //! The replication protocol as state machines: what is committed, what each replica is sent, and what it appends.
 //!
 //! Nothing here performs I/O or reads a clock. Callers pass the time as a duration since broker start. The rules cited
-//! as R1 to R33 are defined in `docs/design/replication.md`.
+//! as R1 to R36 are defined in `docs/design/replication.md`.
 //!
 //! # Leader
 //! - [`fetch_session`] expands an incremental replica fetch.

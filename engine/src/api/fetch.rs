@@ -252,7 +252,8 @@ async fn handle_consumer_fetch(
     let connection_id = request.connection_id;
     let params = ConsumerFetchParams { connection_id, rack, client, isolation, is_leader_only, may_use_relay };
     let throttle = connection.limited_client(&context.quotas, &context.replicas, request);
-    let throttle = throttle.and_then(|client| FetchThrottle::new(connection, client));
+    let throttle =
+        throttle.filter(|_| !request.stats.is_inter_broker()).and_then(|client| FetchThrottle::new(connection, client));
     let maybe_throttle = || throttle.as_ref().and_then(FetchThrottle::maybe_throttle);
     if let Some(throttle_time_ms) = maybe_throttle() {
         return throttled_response(context, request, kind, session, throttle_time_ms).await;
@@ -338,6 +339,8 @@ async fn wait_for_records(
 ) -> (Vec<ConsumerReadResult>, Permit) {
     let mut needs_remote_read = false;
     let mut initially_unknown = None;
+    // A relay that only checks an offset has no use for the batch that a consumer gets in any case (KIP-74).
+    let is_offset_check = limits.bytes_max == 0 && request.stats.is_inter_broker();
     loop {
         review_session(context, request, session).await;
         let (reads, rejected) = session
@@ -350,7 +353,7 @@ async fn wait_for_records(
             reads.iter().fold(0, |sum: usize, read| sum.saturating_add(read.bytes_max)).min(limits.bytes_max);
         let mut permit = acquire_response_memory(context, request, requested_bytes, limits.deadline).await;
         let is_memory_limited = permit.amount() < requested_bytes;
-        let may_exceed = !context.response_memory.check_overdrawn(&permit);
+        let may_exceed = !is_offset_check && !context.response_memory.check_overdrawn(&permit);
         let granted_bytes = if may_exceed { permit.amount() } else { permit.amount().max(SMALL_RESPONSE_BYTES_MAX) };
         let bytes_max = if is_memory_limited { granted_bytes.min(limits.bytes_max) } else { limits.bytes_max };
         let expired = now() >= limits.deadline;

@@ -351,7 +351,7 @@ pub(super) fn is_reachable(image: &Image, id: BrokerId, listener: &str) -> bool 
 
 /// Returns the leader of a partition, unless it is fenced or not registered.
 pub(super) fn live_leader(image: &Image, partition: &PartitionImage) -> Option<BrokerId> {
-    partition.leader.filter(|leader| image.brokers.get(leader).is_some_and(|broker| !broker.is_fenced()))
+    partition.leader.filter(|leader| image.is_live(*leader))
 }
 
 /// Returns the brokers that clients can connect to. As in Kafka, fenced brokers are omitted.

@@ -41,6 +41,7 @@ use sakia_replica::partition::messages::{
 };
 use sakia_replica::placement::{Access, ShardId};
 use sakia_replica::replica_manager::messages::{AppendBatch, AppendRequest, AppendResult, ReplicaMessage};
+use sakia_wal::relay::RelayConnection;
 use smallvec::SmallVec;
 
 use super::authorization::{DeniedTopics, authorize_produce, is_transactional};
@@ -83,8 +84,6 @@ struct PendingProduce {
     /// The slowest path that the response waits for.
     path: ReplicationPath,
     relayed: Option<Box<RelayedProduce>>,
-    /// Whether the client may use relays, in which case it gets no hints about the leaders of their topics.
-    is_zone_known: bool,
 }
 
 impl PendingProduce {
@@ -234,11 +233,11 @@ pub(super) async fn start(
     }
     let version = request.api_version;
     let mut pending = dispatch_batches(&context, &view, &denied, version, verification, shape, relayed).await;
-    pending.is_zone_known = zone != ZoneRelation::Unknown;
     recycle(&context, view);
     request.release_frame();
+    let relay_connection = state.relay.clone();
     Box::pin(async move {
-        let response = await_response(&context, &request, &mut pending).await;
+        let response = await_response(&context, &request, &mut pending, &relay_connection, zone).await;
         context.producer_metrics.complete(measured, pending.shape, pending.path, request.client_id.as_ref());
         context.traffic.produce.record_response(zone, &response);
         response
@@ -263,7 +262,10 @@ pub(super) async fn start_relayed(
     let mut pending = dispatch_batches(&context, &view, &denied, request.api_version, verification, shape, None).await;
     recycle(&context, view);
     request.release_frame();
-    Box::pin(async move { (await_response(&context, &request, &mut pending).await, pending.path) })
+    Box::pin(async move {
+        let connection = RelayConnection::default();
+        (await_response(&context, &request, &mut pending, &connection, ZoneRelation::Unknown).await, pending.path)
+    })
 }
 
 /// Closes the connection of a request that cannot be decoded.
@@ -356,7 +358,6 @@ async fn dispatch_batches(
         shape,
         path: ReplicationPath::Direct,
         relayed,
-        is_zone_known: false,
     };
     let request_error = verification.as_ref().err().copied();
     let verification = verification.ok().flatten();
@@ -578,7 +579,13 @@ fn remove_leader_hints(context: &ApiContext, topics: &mut [TopicProduceResponse]
     }
 }
 
-async fn await_response(context: &ApiContext, request: &Request, pending: &mut PendingProduce) -> Response {
+async fn await_response(
+    context: &ApiContext,
+    request: &Request,
+    pending: &mut PendingProduce,
+    connection: &RelayConnection,
+    zone: ZoneRelation,
+) -> Response {
     let mut count = 0;
     for receiver in std::mem::take(&mut pending.appends) {
         let results = match pending.acks {
@@ -591,9 +598,8 @@ async fn await_response(context: &ApiContext, request: &Request, pending: &mut P
             pending.set_append_outcome(result.request_index, result.key, result.outcome);
         }
     }
-    let mut relayed = pending.relayed.take();
-    if let Some(relayed) = &mut relayed {
-        Box::pin(add_relayed_results(context, request, pending, relayed)).await;
+    if let Some(mut relayed) = pending.relayed.take() {
+        Box::pin(add_relayed_results(context, request, pending, &mut relayed)).await;
     }
     // As in Kafka, an error with acks=0 closes the connection, because that is the only way to notify the client.
     let mut failure = None;
@@ -601,10 +607,7 @@ async fn await_response(context: &ApiContext, request: &Request, pending: &mut P
         let entries = pending.topics.iter().flat_map(|topic| &topic.partition_responses);
         failure = entries.map(|entry| ErrorCode::from_wire(entry.error_code)).find(|code| *code != ErrorCode::None);
     }
-    if let Some(relayed) = relayed {
-        failure = relayed.connection().check_failure(failure);
-    }
-    if let Some(code) = failure {
+    if let Some(code) = connection.check_failure(failure) {
         return Response::Close(format!("produce request with acks=0 failed: {}", code.name()));
     }
     if pending.acks == Acks::None {
@@ -613,7 +616,7 @@ async fn await_response(context: &ApiContext, request: &Request, pending: &mut P
     if !pending.needs_log_start.is_empty() {
         Box::pin(add_log_start_offsets(context, pending)).await;
     }
-    if pending.is_zone_known && !pending.leaders.is_empty() {
+    if zone != ZoneRelation::Unknown && !pending.leaders.is_empty() {
         remove_leader_hints(context, &mut pending.topics);
     }
     let leaders = context.replicas.metadata().endpoints(std::mem::take(&mut pending.leaders), &request.listener.name);

@@ -476,6 +476,10 @@ fn replica(number: u64) -> Reader {
     })
 }
 
+fn diverging_at(end: i64) -> FetchedData {
+    FetchedData::Diverging { epoch: epoch(0), end: at(end), leader_log_start_offset: Some(Offset::ZERO) }
+}
+
 #[test]
 fn follower_elected_during_truncation_appends_at_truncated_end() {
     let mut harness = Harness::new(1, LogDirState::new("/data".into()));
@@ -499,7 +503,7 @@ fn follower_elected_during_truncation_appends_at_truncated_end() {
         };
         assert_eq!(broker.fetch(key, 0, consumer()).await.high_watermark, Some(at(10)));
         disk.slow(Duration::from_millis(100));
-        broker.replicate(&fetch_state, FetchedData::Diverging { epoch: epoch(0), end: at(5) }).await;
+        broker.replicate(&fetch_state, diverging_at(5)).await;
         let becomes_leader =
             PartitionChanged { key, partition: partition_image(LOCAL_BROKER, 1, 1, &[LOCAL_BROKER, OTHER_BROKER]) };
         broker.send_delta(1, 3, vec![Event::from(becomes_leader)]).await;
@@ -530,7 +534,7 @@ fn checkpoint_after_truncation_does_not_exceed_log_end() {
         fetch_state = wait_until_written(&mut fetchers, at(10)).await;
         assert_eq!(broker.fetch(key, 0, consumer()).await.high_watermark, Some(at(10)));
         // The leader was elected uncleanly and has only half of the committed records.
-        broker.replicate(&fetch_state, FetchedData::Diverging { epoch: epoch(0), end: at(5) }).await;
+        broker.replicate(&fetch_state, diverging_at(5)).await;
         while fetch_state.fetch_offset > at(5) {
             fetch_state = next_fetch_state(&mut fetchers).await;
         }
@@ -556,7 +560,7 @@ fn follower_does_not_fetch_after_truncation_until_checkpoint_is_written() {
         broker.replicate_records(&fetch_state, records.into(), 5).await;
         fetch_state = wait_until_written(&mut fetchers, at(10)).await;
         is_stopping.set(true);
-        broker.replicate(&fetch_state, FetchedData::Diverging { epoch: epoch(0), end: at(5) }).await;
+        broker.replicate(&fetch_state, diverging_at(5)).await;
         let fetch_result = timeout(Duration::from_secs(5), next_fetch_state(&mut fetchers)).await;
         assert!(fetch_result.is_err(), "fetching must not resume while the checkpoint is stale");
     });
@@ -581,7 +585,7 @@ fn replica_corrupt_below_truncation_point_resets_only_when_not_electable() {
         // Wait until the batches have left the tail, and corrupt the length field of the first one.
         sleep(Duration::from_secs(15)).await;
         disk.corrupt("/data/orders-0/00000000000000000000.log", 8, &[0xff; 4]).unwrap();
-        broker.replicate(&fetch_state, FetchedData::Diverging { epoch: epoch(0), end: at(5) }).await;
+        broker.replicate(&fetch_state, diverging_at(5)).await;
         let fetch_result = timeout(Duration::from_secs(70), next_fetch_state(&mut fetchers)).await;
         assert!(fetch_result.is_err(), "an ISR member can be elected, so it must not reset its log");
         let eligible =

@@ -443,6 +443,26 @@ mutation_tests! {
             Test(takeovers::slow::move_keeps_the_old_replica_while_the_bucket_is_missing_its_records),
         expected_failures ["the only copy was deleted"];
 
+    detects_seal_of_vanished_stream:
+        SealVanishedStream within 1 seeds of
+            Test(zone_loss::slow::stand_in_does_not_take_the_stream_in_an_emptied_bucket_for_an_empty_one),
+        expected_failures ["the stand-in has not waited"];
+
+    detects_trust_in_backfilling_log:
+        TrustBackfillingLog within 1 seeds of
+            Test(takeovers::slow::partly_backfilled_log_is_compared_with_tiered_storage),
+        expected_failures [TWO_VALUES, COMMITTED_AS];
+
+    detects_stale_producers_of_leader:
+        LeaderKeepsStaleProducers within 1 seeds of
+            Test(read_committed::leader_forgets_a_transaction_whose_marker_was_deleted_while_it_was_away),
+        expected_failures ["a committed transaction is still open"];
+
+    detects_stale_producers_of_follower:
+        FollowerKeepsStaleProducers within 1 seeds of
+            Test(read_committed::follower_forgets_a_transaction_whose_marker_was_deleted_while_it_was_away),
+        expected_failures ["a committed transaction is still open"];
+
     detects_ignored_relay_predecessor:
         IgnoreRelayPredecessor within 1 seeds of
             Test(relay::batches_without_a_producer_id_keep_their_order_while_the_bucket_fails),

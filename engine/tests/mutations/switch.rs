@@ -137,6 +137,14 @@ pub enum Mutation {
     TrustLogAfterTakeover,
     /// R33: A takeover completes a reassignment.
     RemoveReplicaAtTakeover,
+    /// R16: A successor seals a stream that has neither a checkpoint nor its first object.
+    SealVanishedStream,
+    /// R17: A leader does not compare a partly backfilled log with tiered storage.
+    TrustBackfillingLog,
+    /// R17: A leader keeps the producer state of records that were replaced and then deleted.
+    LeaderKeepsStaleProducers,
+    /// R17: A follower keeps the producer state of records that were replaced and then deleted.
+    FollowerKeepsStaleProducers,
     /// R35: A leader starts relayed requests in the order in which they arrive.
     IgnoreRelayPredecessor,
     /// R35: A leader runs a relayed request of an earlier session.

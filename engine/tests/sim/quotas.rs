@@ -67,7 +67,7 @@ fn run<T: 'static>(cluster: &Cluster, client: impl AsyncFnOnce(Vec<String>) -> T
 }
 
 /// Sets or removes a quota, and waits until the brokers know it.
-async fn set_quota(hosts: &[String], entity: Entity, key: &str, value: Option<f64>) {
+pub async fn set_quota(hosts: &[String], entity: Entity, key: &str, value: Option<f64>) {
     let component = |(kind, name): &(&str, Option<&str>)| AlteredEntity {
         entity_type: (*kind).to_owned(),
         entity_name: name.map(str::to_owned),

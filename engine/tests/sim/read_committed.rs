@@ -8,7 +8,7 @@ use bytes::Bytes;
 use sakia_io::sim::Crash;
 use sakia_io::{TaskPriority, sleep, spawn};
 use sakia_protocol::api::error::ErrorCode;
-use sakia_protocol::batch::{BatchHeader, headers};
+use sakia_protocol::batch::{BatchBuilder, BatchHeader, Compression, headers};
 use sakia_protocol::ids::{PartitionIndex, TopicIdPartition};
 use sakia_protocol::list_offsets::{EARLIEST_LOCAL, LATEST};
 use sakia_protocol::messages::end_txn::EndTxnRequest;
@@ -18,11 +18,13 @@ use sakia_protocol::transaction::TransactionVersion::{self, V1, V2};
 use sakia_protocol::transaction::{TxnMarker, TxnResult};
 use sakia_remote::wal::read_committed::ReadCommittedFilter;
 use sakia_store::direct::{self, DirectReadItem};
+use sakia_store::simulated::Availability;
 
 use crate::checks;
-use crate::client::{ClientError, CoordinatorType, FetchParams, IsolationLevel, KafkaClient};
+use crate::client::{ClientError, CoordinatorType, FetchParams, IsolationLevel, KafkaClient, ProduceParams};
 use crate::cluster::{Cluster, ClusterSpec};
 use crate::history::TopicPartition;
+use crate::producer::encode;
 use crate::txn_client::{TRANSACTION_CONFIGS, TxnClient};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -319,6 +321,61 @@ pub fn consumer_reads_only_committed_records_during_a_backfill() {
     fixture.cluster.bucket.change_faults(|faults| faults.extra_latency = Duration::ZERO);
     fixture.check(leader, &expected);
     assert!(fixture.offset(EARLIEST_LOCAL) > 0, "the backfill should still be in progress");
+}
+
+/// A broker fails with an open transaction, followed by records that it has not uploaded. Its stand-in writes the marker
+/// in their place, and deletes its records below `deleted`. The broker returns as the leader or as a follower.
+fn return_after_marker_was_deleted(lost_records: usize, deleted: i64, is_elected: bool) {
+    let configs = [("log.retention.check.interval.ms", "500")];
+    let mut fixture = Fixture::new(spec(3, &configs), 1, &[("remote.wal.ack", "object")]);
+    let produce = |fixture: &Fixture, acks, batches| {
+        fixture.run(move |kafka| async move {
+            let (id, view) = kafka.partition(TOPIC, 0).await.expect("the topic exists");
+            let records = encode(BatchBuilder::new(Compression::None), &value());
+            for _ in 0..batches {
+                let batch = ProduceParams { topic: TOPIC, id, partition: 0, acks, records: &records };
+                let response = kafka.produce(view.leader.expect("it has a leader"), batch).await;
+                assert_eq!(response.expect("the leader responds").error_code, 0);
+            }
+        });
+    };
+    let commit = fixture.open_transaction();
+    let home = fixture.leader();
+    fixture.cluster.bucket.change_faults(|faults| faults.availability = Availability::Denied);
+    produce(&fixture, 1, lost_records);
+    fixture.cluster.crash_broker(home, Crash::Kill);
+    fixture.cluster.bucket.change_faults(|faults| faults.availability = Availability::Up);
+    fixture.end_transaction(commit);
+    fixture.cluster.world.run_for(5 * SECOND);
+    produce(&fixture, -1, 20);
+    let result = fixture.run(move |kafka| async move { kafka.delete_records(&tp(), deleted).await });
+    assert_eq!(result.expect("the leader responds").low_watermark, deleted);
+    fixture.cluster.world.run_for(3 * SECOND);
+    produce(&fixture, -1, 3);
+    if is_elected {
+        (0..3).for_each(|broker| fixture.cluster.crash_broker(broker, Crash::Kill));
+        fixture.cluster.world.run_for(3 * SECOND);
+        fixture.cluster.start_broker(home);
+        fixture.cluster.world.run_for(3 * SECOND);
+    }
+    fixture.cluster.start_missing();
+    fixture.cluster.world.run_for(10 * SECOND);
+    assert_eq!(fixture.leader(), home);
+    assert_eq!(fixture.offset(LATEST), 25, "a committed transaction is still open");
+}
+
+#[test]
+pub fn leader_forgets_a_transaction_whose_marker_was_deleted_while_it_was_away() {
+    for (lost_records, deleted) in [(40, 5), (40, 22), (16, 22), (21, 22)] {
+        return_after_marker_was_deleted(lost_records, deleted, true);
+    }
+}
+
+#[test]
+pub fn follower_forgets_a_transaction_whose_marker_was_deleted_while_it_was_away() {
+    for (lost_records, deleted) in [(40, 5), (40, 22), (16, 22), (21, 22)] {
+        return_after_marker_was_deleted(lost_records, deleted, false);
+    }
 }
 
 #[test]

@@ -28,6 +28,7 @@ use crate::checks;
 use crate::client::{FetchParams, KafkaClient, ProduceParams, REQUEST_TIMEOUT};
 use crate::cluster::{Cluster, ClusterSpec};
 use crate::producer::encode;
+use crate::quotas::set_quota;
 use crate::scenario::{Fault, RUN_DURATION, Scenario, Step};
 use crate::scenario_builder::{Load, MinIsr, ScenarioBuilder};
 
@@ -265,7 +266,7 @@ fn idempotent(id: i64, sequence: i32) -> Bytes {
 }
 
 #[test]
-fn relay_with_or_without_a_replica_answers_like_the_leader() {
+fn relay_with_or_without_a_replica_responds_like_the_leader() {
     for (relay, client_id) in [(2, "app,az=az2"), (3, "app,az=az3")] {
         let cluster = start(vec![vec![1, 2]], &[]);
         run(&cluster, client_id, async move |kafka| {
@@ -309,6 +310,35 @@ fn relay_with_or_without_a_replica_answers_like_the_leader() {
             }
         });
     }
+}
+
+#[test]
+fn leader_returns_no_records_to_a_relay_that_redirects_the_consumer() {
+    let cluster = start(vec![vec![1]], &[]);
+    run(&cluster, "app", async |kafka| pipeline(kafka, 0, 1, 500_000, MS).await);
+    let crossed = || cluster.metric("sakia_cross_zone_bytes_total", "produce");
+    let before = crossed();
+    run(&cluster, "app,az=az2", async |kafka| {
+        let (id, view) = kafka.partition(TOPIC, 0).await.expect("the topic exists");
+        let read =
+            FetchParams { id, partition: 0, offset: 0, leader_epoch: view.leader_epoch, bytes_max: 99, rack: "" };
+        assert_eq!(kafka.fetch(2, read).await.expect("the broker responds").preferred_read_replica, 1);
+    });
+    cluster.world.run_for(SECOND);
+    assert!((1..10_000).contains(&(crossed() - before)), "{before} and {} bytes", crossed());
+}
+
+#[test]
+fn fetch_quota_that_is_used_up_on_the_leader_does_not_fail_relayed_fetches() {
+    let cluster = start(vec![vec![1]], &[]);
+    let hosts = cluster.hosts();
+    run(&cluster, "app,az=az2", async move |kafka| {
+        pipeline(kafka.clone(), 0, 1, 100_000, MS).await;
+        set_quota(&hosts, &[("user", None)], "consumer_byte_rate", Some(1000.0)).await;
+        for broker in [1, 2] {
+            assert!(fetch_v10(&kafka, broker, 0).await.records.is_some_and(|records| records.len() > 100_000));
+        }
+    });
 }
 
 #[test]
@@ -359,14 +389,20 @@ pub fn batch_does_not_overtake_one_that_failed_with_an_earlier_session() {
 
 /// Returns a produce request of `User:alice` as a relay encodes it.
 fn relayed_produce(session_id: i64, request_id: i64) -> DirectRequest {
-    let partition_data = vec![PartitionProduceData { index: 0, records: Some(numbered(0, 9)) }];
+    relayed_batches(session_id, request_id, 0, vec![numbered(0, 9)])
+}
+
+/// Like [`relayed_produce`], for any number of batches for partition 0. A `predecessor_id` of 0 names none.
+fn relayed_batches(session_id: i64, request_id: i64, predecessor_id: i64, batches: Vec<Bytes>) -> DirectRequest {
+    let partition_data = batches.into_iter().map(|it| PartitionProduceData { index: 0, records: Some(it) }).collect();
     let topic_data = vec![TopicProduceData { name: TOPIC.to_owned(), partition_data, ..TopicProduceData::default() }];
-    let body = ProduceRequest { transactional_id: None, acks: -1, timeout_ms: 1000, topic_data };
+    let body = ProduceRequest { transactional_id: None, acks: -1, timeout_ms: 3000, topic_data };
     let header = RequestHeader { api_key: ApiKey::Produce, api_version: 9, correlation_id: 0, client_id: None };
     let frame = encode_request(&header, &body).expect("the request is small");
-    let ids = [session_id, request_id, 0].map(i64::to_be_bytes).concat();
+    let ids = [session_id, request_id, predecessor_id].map(i64::to_be_bytes).concat();
     let client = b"\x01\x10\0\0\x05User\x06alice\0\0\x05\x0a\0\0\x07\0";
-    DirectRequest { head: [&ids, &[0][..], &crc32c(&frame).to_be_bytes(), client].concat().into(), frame }
+    let head = Bytes::from([&ids, &[0][..], client].concat());
+    DirectRequest { request_id, crc32c: crc32c(&[&head[..], &frame].concat()).cast_signed(), head, frame }
 }
 
 async fn call(peer: &PeerClient, request: RelayRequest) -> RelayResponse {
@@ -387,7 +423,7 @@ pub fn forged_repeated_and_late_requests_append_nothing() {
         grant("broker", AclOperation::ClusterAction, ResourceType::Cluster, CLUSTER_NAME).await;
         let denied = call(&connect("alice").await, RelayRequest::default()).await;
         assert_eq!(denied.error_code, ErrorCode::ClusterAuthorizationFailed.code());
-        let direct = |session_id, request| RelayRequest { session_id, requests: vec![request], objects: Vec::new() };
+        let direct = |session_id, request| direct(session_id, vec![request]);
         let end = async || admin.offset(TOPIC, 0, LATEST).await.expect("the broker responds");
 
         let peer = connect("broker").await;
@@ -399,10 +435,8 @@ pub fn forged_repeated_and_late_requests_append_nothing() {
             let response = call(&peer, direct(session, relayed_produce(session, 2))).await;
             assert_eq!((end().await, response.results.len()), (1, results), "a repeated request was appended");
         }
-        let damaged = relayed_produce(session, 3);
-        let damaged =
-            DirectRequest { frame: [&damaged.frame[..damaged.frame.len() - 1], &[1]].concat().into(), ..damaged };
-        assert_eq!(call(&peer, direct(session, damaged)).await.unreadable_request_ids, [3]);
+        let corrupt = DirectRequest { crc32c: 0, ..relayed_produce(session, 3) };
+        assert_eq!(call(&peer, direct(session, corrupt)).await.unreadable_request_ids, [3]);
 
         let slices = vec![RelayedSlice { request_id: 3, start: 0, length: 50, crc32c: 0 }];
         let missing = RelayObject { broker_id: 1, sequence: 77, end: 50, slices, ..RelayObject::default() };
@@ -416,6 +450,91 @@ pub fn forged_repeated_and_late_requests_append_nothing() {
         assert_eq!(end().await, 1, "a repeated request was appended");
         assert_ne!(response.error_code, 0);
         assert_ne!(call(&peer, reference(RelayObject { end: i32::MAX, ..missing })).await.error_code, 0);
+    });
+}
+
+/// Gives the relayed requests of the only shard windows of 1 MiB, and the downloads of the broker as much.
+const SMALL_MEMORY: [(&str, &str); 5] = [
+    ("shards", "1"),
+    ("queued.max.request.bytes", "2097152"),
+    ("socket.request.max.bytes", "1048576"),
+    ("replica.lag.time.max.ms", "30000"),
+    ("broker.session.timeout.ms", "30000"),
+];
+
+/// Opens a session with the first broker, on a new connection.
+async fn open_session() -> (Rc<PeerClient>, i64) {
+    let peer = KafkaClient::new("relay", &["az1".to_owned()]).any_peer();
+    let session_id = call(&peer, RelayRequest::default()).await.session_id;
+    (peer, session_id)
+}
+
+fn direct(session_id: i64, requests: Vec<DirectRequest>) -> RelayRequest {
+    RelayRequest { session_id, requests, objects: Vec::new() }
+}
+
+#[test]
+fn sessions_share_one_bound_on_their_pending_requests() {
+    run(&start(vec![vec![1]], &SMALL_MEMORY), "app", async |_| {
+        // Each request waits for a predecessor that never arrives.
+        let send_stuck_request = async || {
+            let (peer, session) = open_session().await;
+            let stuck = relayed_batches(session, 2, 1, vec![numbered(0, 900_000)]);
+            (call(&peer, direct(session, vec![stuck])).await.error_code == 0).then_some(peer)
+        };
+        let mut peers = Vec::new();
+        for _ in 0..3 {
+            peers.push(send_stuck_request().await.expect("the request fits"));
+        }
+        assert!(send_stuck_request().await.is_none());
+        peers.pop();
+        sleep(SECOND).await;
+        assert!(send_stuck_request().await.is_some(), "a closed session has kept its memory");
+    });
+}
+
+#[test]
+fn small_request_that_decodes_into_much_memory_delays_the_next_one() {
+    let cluster = start(vec![vec![1, 2]], &SMALL_MEMORY);
+    cluster.brokers[1].machine.pause();
+    run(&cluster, "app", async |_| {
+        let (peer, session) = open_session().await;
+        // The first batch waits for the follower until it times out.
+        let mut batches = vec![Bytes::new(); 3000];
+        batches[0] = numbered(0, 9);
+        let large = relayed_batches(session, 1, 0, batches);
+        assert_eq!(call(&peer, direct(session, vec![large])).await.results.len(), 0);
+        let invalid = relayed_batches(session, 2, 0, vec![Bytes::new()]);
+        assert_eq!(call(&peer, direct(session, vec![invalid])).await.results.len(), 0);
+        sleep(2 * SECOND).await;
+        assert_eq!(call(&peer, direct(session, Vec::new())).await.results.len(), 2);
+    });
+}
+
+#[test]
+fn references_to_small_slices_of_large_ranges_start_a_bounded_number_of_downloads() {
+    let cluster = start(vec![vec![1]], &SMALL_MEMORY);
+    cluster.bucket.change_faults(|faults| faults.extra_latency = 100 * MS);
+    run(&cluster, "app", async |_| {
+        let (peer, session_id) = open_session().await;
+        let reference = |id| {
+            let slices = vec![RelayedSlice { request_id: id, start: 0, length: 1, crc32c: 0 }];
+            RelayObject { broker_id: 2, sequence: id, end: 512 << 10, slices, ..RelayObject::default() }
+        };
+        for round in 0..2 {
+            let objects = (1..=10).map(reference).collect();
+            let sent_at = now();
+            let mut response = call(&peer, RelayRequest { session_id, requests: Vec::new(), objects }).await;
+            let mut rejected = Vec::new();
+            while now() - sent_at < 100 * MS {
+                rejected.extend(response.unreadable_request_ids);
+                response = call(&peer, direct(session_id, Vec::new())).await;
+            }
+            rejected.sort_unstable();
+            assert_eq!(rejected, Vec::from_iter(3..=10), "round {round}");
+            sleep(SECOND).await;
+            call(&peer, direct(session_id, Vec::new())).await;
+        }
     });
 }
 

@@ -426,6 +426,66 @@ pub mod slow {
         fixture.finish();
     }
 
+    /// A stand-in fails during its backfill, with records that it never uploaded. It is elected again after the WAL
+    /// epoch that replaced them has been tiered and removed from the metadata.
+    #[test]
+    pub fn partly_backfilled_log_is_compared_with_tiered_storage() {
+        let configs = [("remote.log.metadata.topic.replication.factor", "4")];
+        let topic =
+            [("remote.wal.ack", "object"), ("remote.log.copy.disable", "true"), ("local.retention.bytes", "-2")];
+        let mut fixture = Fixture::idle(1, 4, 1, &topic, &configs);
+        let write = |fixture: &Fixture, tp: &TopicPartition, writer: &str, acks, records_max| {
+            let workload = Workload { records: 1..2, records_max, ..Workload::steady(tp, writer, acks) };
+            fixture.start_producer(workload);
+            fixture.cluster.world.run_for(4 * SECOND);
+        };
+        let tp = fixture.tp.clone();
+        let kafka = KafkaClient::new("admin", &fixture.cluster.hosts());
+        let creating = async move { kafka.create_topic("pinned", 4, 1, &[("remote.wal.ack", "object")]).await };
+        fixture.cluster.world.block_on(&fixture.cluster.client_machine, MINUTE, creating).expect("it is created");
+        // These records keep the later objects of each broker from being collected.
+        for index in 0..4 {
+            write(&fixture, &("pinned".to_owned(), index), &format!("pin{index}"), Acks::All, 1);
+        }
+        write(&fixture, &tp, "a", Acks::All, 100);
+        fixture.cluster.world.run_for(10 * SECOND);
+
+        fixture.cluster.brokers.iter().for_each(pause_backfill);
+        let home = leader(&fixture);
+        fixture.cluster.crash_broker(home, Crash::Kill);
+        write(&fixture, &tp, "b", Acks::All, 1);
+        let stale = leader(&fixture);
+        fixture.cluster.bucket.change_faults(|faults| faults.availability = Availability::Denied);
+        fixture.start_producer(Workload {
+            records: 30..31,
+            records_max: 30,
+            ..Workload::steady(&tp, "lost", Acks::Leader)
+        });
+        fixture.cluster.world.run_for(SECOND / 2);
+        fixture.cluster.crash_broker(stale, Crash::Kill);
+        fixture.cluster.bucket.change_faults(|faults| faults.availability = Availability::Up);
+        fixture.cluster.brokers.iter().for_each(|node| node.machine.disk().heal());
+        write(&fixture, &tp, "c", Acks::All, 10);
+
+        let restarted = leader(&fixture);
+        fixture.cluster.stop_broker(restarted);
+        fixture.cluster.start_broker(restarted);
+        fixture.alter("remote.log.copy.disable", "false");
+        write(&fixture, &tp, "d", Acks::All, 150);
+        fixture.cluster.world.run_for(15 * SECOND);
+        assert!(fixture.offset(LATEST_TIERED) > 111);
+
+        (0..4).for_each(|number| fixture.cluster.crash_broker(number, Crash::Kill));
+        fixture.cluster.world.run_for(3 * SECOND);
+        fixture.cluster.start_broker(stale);
+        fixture.cluster.world.run_for(3 * SECOND);
+        (0..4).filter(|number| *number != home).for_each(|number| fixture.cluster.start_if_down(number));
+        fixture.cluster.world.run_for(5 * SECOND);
+        assert_eq!(leader(&fixture), stale);
+        fixture.read_all(FetchSource::Leader);
+        fixture.finish();
+    }
+
     fn is_sequenced_object(key: &ObjectKey) -> bool {
         key.as_str().contains("/gapless/") && !key.as_str().contains("/checkpoint-")
     }

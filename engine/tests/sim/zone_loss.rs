@@ -4,6 +4,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use sakia_io::sim::{Crash, Random};
+use sakia_protocol::api::error::ErrorCode;
 use sakia_store::simulated::Availability;
 
 use crate::checks;
@@ -217,7 +218,7 @@ fn single_zonal_bucket_and_unlisted_racks_are_reported() {
 }
 
 /// The gate skips these tests.
-mod slow {
+pub mod slow {
     use super::*;
     use crate::missing_objects::elect_unclean;
 
@@ -321,6 +322,28 @@ mod slow {
         test.cluster.world.block_on(&test.cluster.client_machine, 60 * SECOND, deleting).expect("deletion timed out");
         let is_collected = || crate::object_ack::count_sequenced_objects(&test.cluster) == 0;
         assert!(test.cluster.poll_until(FAILOVER_BOUND, is_collected), "{:?}", test.writers());
+    }
+
+    /// The operator skips the first step of docs/operations/recovery.md, before or after the first periodic checkpoint.
+    #[test]
+    pub fn stand_in_does_not_take_the_stream_in_an_emptied_bucket_for_an_empty_one() {
+        for age in [Duration::ZERO, 12 * SECOND] {
+            let configs = [("remote.wal.storage.url", "s3://wal/wal"), ("remote.wal.retention.ms", "600000")];
+            let mut test = Fixture::start(1, &configs);
+            test.assert_writable("before", &test.cluster.hosts(), FAILOVER_BOUND);
+            test.cluster.world.run_for(age);
+            test.cluster.crash_broker(0, Crash::Kill);
+            let bucket = test.cluster.bucket.clone();
+            bucket.keys().iter().filter(|key| key.as_str().contains("/gapless/1/")).for_each(|key| bucket.remove(key));
+            test.cluster.world.run_for(10 * SECOND);
+            assert_eq!(test.cluster.metric(BLOCKED, "topic=\"ledger\""), 1, "the stand-in has not waited: {age:?}");
+
+            test.cluster.start_broker(0);
+            test.cluster.world.run_for(3 * SECOND);
+            assert_eq!(elect_unclean(&test.cluster, &test.partitions[0]), ErrorCode::None);
+            test.assert_writable("after", &test.cluster.hosts(), FAILOVER_BOUND);
+            test.finish();
+        }
     }
 
     /// Follows docs/operations/recovery.md, and then loses every disk to show that the bucket has the logs again.

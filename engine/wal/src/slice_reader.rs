@@ -53,7 +53,10 @@ pub(crate) enum WalRecoveryError {
     Backup(StoreError),
     #[error("a WAL checkpoint is corrupt: {0}")]
     CorruptCheckpoint(Box<dyn std::error::Error>),
-    #[error("no remote segment metadata for the records below offset {0}; `sakia tier repair` can rebuild it")]
+    #[error(
+        "no remote segment metadata for the records below offset {0}; if they were tiered, `sakia tier repair` can \
+         rebuild it, and otherwise the WAL bucket has lost them"
+    )]
     RemoteSegmentUnknown(Offset),
     #[error("the remote segment metadata has not been read completely")]
     RemoteMetadataIncomplete,

@@ -45,16 +45,22 @@ impl Encode for RelayRequest {
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct DirectRequest {
     /// Present in all versions.
+    pub request_id: i64,
+    /// Of the head and the frame.
+    ///
+    /// Present in all versions.
+    pub crc32c: i32,
+    /// Present in all versions.
     pub head: Bytes,
     /// Present in all versions.
     pub frame: Bytes,
 }
 
 impl Decode for DirectRequest {
-    const SIZE_MIN: usize = 3;
+    const SIZE_MIN: usize = 15;
 
     fn decode(r: &mut Reader<'_>, _version: i16) -> Result<Self, WireError> {
-        let out = Self { head: r.bytes()?, frame: r.bytes()? };
+        let out = Self { request_id: r.i64()?, crc32c: r.i32()?, head: r.bytes()?, frame: r.bytes()? };
         r.skip_tagged()?;
         Ok(out)
     }
@@ -62,6 +68,8 @@ impl Decode for DirectRequest {
 
 impl Encode for DirectRequest {
     fn encode(&self, w: &mut Writer, _version: i16) -> Result<(), WireError> {
+        w.i64(self.request_id);
+        w.i32(self.crc32c);
         w.bytes(&self.head)?;
         w.bytes(&self.frame)?;
         w.no_tagged();
@@ -165,11 +173,11 @@ pub struct RelayResponse {
     pub error_code: i16,
     /// Present in all versions.
     pub session_id: i64,
-    /// The memory that the session's unanswered requests may take.
+    /// The memory that the session's requests in flight may take.
     ///
     /// Present in all versions.
     pub window_bytes: i32,
-    /// The slices that the leader could not download. The relay sends them directly.
+    /// The requests that have not arrived intact. The relay sends them directly.
     ///
     /// Present in all versions.
     pub unreadable_request_ids: Vec<i64>,

@@ -77,6 +77,8 @@ const SLOW_TESTS: &[&str] = &[
     "orphaned_streams::corrupt_object_does_not_block_collection_of_",
     "power_outages::tiered_records_survive_power_outages",
     "power_outages::transactions_survive_power_outages",
+    "read_committed::follower_forgets_a_transaction_",
+    "read_committed::leader_forgets_a_transaction_",
     "read_replicas::consumers_fall_back_to_leader_while_read_replica_is_unavailable",
     "read_replicas::late_read_replica_skips_old_records",
     "read_replicas::read_replica_consumers_see_consistent_log_under_faults",

@@ -214,7 +214,9 @@ impl Follower {
             FetchedData::Slice { object, header, bytes, is_fill } => {
                 self.on_slice(replica, object, &header, bytes, is_fill)
             }
-            FetchedData::Diverging { epoch, end } => self.on_diverging_epoch(replica, EpochEndOffset { epoch, end }),
+            FetchedData::Diverging { epoch, end, leader_log_start_offset } => {
+                self.on_diverging_epoch(replica, EpochEndOffset { epoch, end }, leader_log_start_offset)
+            }
             // After an unclean election, the leader's log may even end below the start of this one.
             FetchedData::OutOfRange { fetch_offset, log_end_offset: leader_end, .. } if leader_end < fetch_offset => {
                 Some(Truncation::To(leader_end))
@@ -382,18 +384,30 @@ impl Follower {
         truncation
     }
 
-    fn on_diverging_epoch(&self, replica: &LocalReplica, diverging: EpochEndOffset) -> Option<Truncation> {
+    fn on_diverging_epoch(
+        &self,
+        replica: &LocalReplica,
+        diverging: EpochEndOffset,
+        leader_log_start_offset: Option<Offset>,
+    ) -> Option<Truncation> {
         let log_end_offset = replica.log.log_end_offset();
-        let Some(offset) = replica.log.with_epochs(|epochs| truncation_offset(epochs, log_end_offset, diverging))
-        else {
+        let offset = replica.log.with_epochs(|epochs| truncation_offset(epochs, log_end_offset, diverging));
+        // The leader no longer knows the epochs of its deleted records, so the logs may diverge further down. The
+        // producer state would then keep transactions open whose markers this log has never received.
+        let kept = replica.log.log_start_offset()..offset.unwrap_or(log_end_offset);
+        let keeps_only_deleted = leader_log_start_offset.is_some_and(|start| kept.end <= start);
+        // The log start offset that the leader has seen may be out of date, so even an empty log must start again.
+        let must_restart = keeps_only_deleted && (offset.is_none() || !kept.is_empty());
+        let restart = must_restart.then_some(Truncation::FullyAndStartAt(kept.end));
+        let Some(truncation) = restart.or(offset.map(Truncation::To)) else {
             self.update_fetcher(replica);
             return None;
         };
         info!(
-            topic = %replica.topic, partition = %replica.key.partition, %log_end_offset, %offset,
+            topic = %replica.topic, partition = %replica.key.partition, %log_end_offset, %truncation,
             "truncating log where it diverges from the leader"
         );
-        Some(Truncation::To(offset))
+        Some(truncation)
     }
 
     /// Appends a slice if it continues the log, and buffers it otherwise.

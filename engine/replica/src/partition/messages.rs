@@ -407,7 +407,7 @@ pub enum FetchedData {
     /// A slice that was downloaded from a WAL object and validated. `is_fill` marks a fill object (R30).
     Slice { object: ObjectReference, header: SliceHeader, bytes: Bytes, is_fill: bool },
     /// The follower's log diverges from the leader's and must be truncated (KIP-595).
-    Diverging { epoch: LeaderEpoch, end: Offset },
+    Diverging { epoch: LeaderEpoch, end: Offset, leader_log_start_offset: Option<Offset> },
     /// The fetch offset is outside the leader's local log. The variant has the leader's offsets. A new replica
     /// also gets this result below the end of the records in tiered storage (R29).
     OutOfRange {

@@ -379,7 +379,8 @@ fn partition_result(fetcher: &Fetcher, fetch_state: &PartitionFetchState, entry:
     if let (Some(epoch), Some(end)) = (LeaderEpoch::from_wire(diverging.epoch), Offset::from_wire(diverging.end_offset))
     {
         back_off(fetcher, fetch_state);
-        return Some(FetchedData::Diverging { epoch, end });
+        let leader_log_start_offset = Offset::from_wire(entry.log_start_offset);
+        return Some(FetchedData::Diverging { epoch, end, leader_log_start_offset });
     }
     let records = entry.records?;
     fetcher.partitions.borrow_mut().expect_write(&fetch_state.key, fetch_state.generation);

@@ -1,7 +1,7 @@
 //! Completes the reads of a consumer that takes this broker for the leader, if the local replica cannot serve them.
 //!
 //! The consumer is sent to the leader as its preferred read replica (KIP-392). The leader is asked first, because a
-//! consumer accepts `OFFSET_OUT_OF_RANGE` only from its supposed leader, and would otherwise be redirected for ever. A
+//! consumer accepts `OFFSET_OUT_OF_RANGE` only from its supposed leader, and would otherwise be redirected forever. A
 //! consumer that cannot follow a redirect gets the leader's records through the relay.
 
 use std::collections::BTreeMap;
@@ -61,7 +61,8 @@ pub(in crate::api) async fn complete_reads(
     }
     let needs_records = params.is_leader_only;
     let share = bytes_max.saturating_sub(local_bytes) / by_leader.len().max(1);
-    let share = if needs_records { share.min(FETCH_BYTES_MAX) } else { 0 };
+    // With a limit of zero, the leader only checks the offset. With any other, it returns at least one batch.
+    let share = if needs_records { share.clamp((local_bytes == 0).into(), FETCH_BYTES_MAX) } else { 0 };
     let wait = if needs_records && local_bytes == 0 { wait.min(FETCH_WAIT_MAX) } else { Duration::ZERO };
     let mut sent = Vec::new();
     for (leader, reads) in &by_leader {
@@ -93,7 +94,8 @@ pub(in crate::api) async fn complete_reads(
     }
 }
 
-/// Returns whether a follower or a broker without a replica has sent the consumer away, or may have judged it wrongly.
+/// Returns whether a follower or a broker without a replica has redirected or rejected the consumer. A
+/// follower's log may lag, so only the leader can decide that an offset is out of range.
 fn needs_leader(data: &FetchPartitionData) -> bool {
     data.preferred_replica.is_some()
         || matches!(

@@ -1,7 +1,7 @@
 //! The request handlers' part of relaying (docs/design/relay.md). The sessions are in [`sakia_wal::relay`].
 //!
 //! On the relay, `produce` sends batches to their leaders before the local ones are appended. All other requests are
-//! handled locally first, and `fetch` and `queries` ask the leaders about what the local replicas could not answer. On
+//! handled locally first, and `fetch` and `queries` forward the entries that the local replicas could not serve. On
 //! the leader, this module handles Relay requests, and runs the requests in them as if their clients had sent them.
 
 mod fetch;
@@ -63,6 +63,8 @@ async fn start_relayed(context: Rc<ApiContext>, request: Request, is_limited: bo
             RelayedResponse { frame: without_length(response), path }
         });
     }
+    // The relay applies the client's fetch quota.
+    request.stats.mark_inter_broker();
     let state = Rc::new(ClientConnection { zone: ConnectionZone::relayed(), ..ClientConnection::default() });
     let response = super::start(context, request, state).await;
     Box::pin(async { RelayedResponse { frame: without_length(response.await), path: ReplicationPath::Direct } })

@@ -35,8 +35,27 @@ struct TrackedBatch {
     key: TopicIdPartition,
     producer: Option<BatchProducer>,
     route: Route,
-    /// The error of a batch that does not take its route, or that of a relayed one for which no result arrives.
+    /// `None` if the local handler takes the batch. Otherwise the client gets this error, unless a leader's result
+    /// replaces it.
     error: Option<ErrorCode>,
+}
+
+/// A [`Route`] with the session that it names.
+#[derive(Clone)]
+enum Destination {
+    Local,
+    Leader(Rc<RelaySession>),
+    Unreachable,
+}
+
+impl Destination {
+    fn route(&self) -> Route {
+        match self {
+            Self::Local => Route::Local,
+            Self::Leader(session) => Route::Session(session.id()),
+            Self::Unreachable => Route::Unreachable,
+        }
+    }
 }
 
 /// The batches for one leader.
@@ -95,26 +114,19 @@ impl RelayedProduce {
         shape: &mut RequestShape,
     ) -> Self {
         let candidates = candidates(context, view, denied, connection, shape.needs_direct_replication()).await;
-        let sessions = wait_for_routes(context, request, connection, &candidates).await;
+        let destinations = wait_for_destinations(context, request, connection, &candidates).await;
         let mut batches = Vec::with_capacity(candidates.len());
         let mut parts: BTreeMap<i64, Part> = BTreeMap::new();
-        for (position, (candidate, (route, session))) in candidates.into_iter().zip(sessions).enumerate() {
+        for (position, (candidate, destination)) in candidates.into_iter().zip(destinations).enumerate() {
             pace(position).await;
-            let Candidate { request_index, key, records, path, topic_name } = candidate;
-            let header = BatchHeader::parse(&records).ok();
+            let Candidate { request_index, key, .. } = candidate;
+            let header = BatchHeader::parse(&candidate.records).ok();
             let producer = header.and_then(|header| header.producer);
+            let route = destination.route();
             let mut error = connection.begin(&context.relay, key, producer, route);
-            if let (None, Some(session), Some(path)) = (error, session, path) {
-                shape.add_batch(key, records.len(), header.map_or(0, |header| header.record_count));
-                let new_part =
-                    |_: &i64| Part { session: session.clone(), topics: Vec::new(), request_indexes: Vec::new(), path };
-                parts.entry(session.id()).or_insert_with_key(new_part).push(
-                    request_index,
-                    &topic_name,
-                    key,
-                    records,
-                    path,
-                );
+            if let (None, Destination::Leader(session)) = (error, destination) {
+                shape.add_batch(key, candidate.records.len(), header.map_or(0, |header| header.record_count));
+                parts.entry(session.id()).or_insert_with(|| Part::new(session)).push(candidate);
                 error = Some(ErrorCode::NotLeaderOrFollower);
             }
             batches.push(TrackedBatch { request_index, key, producer, route, error });
@@ -148,7 +160,7 @@ impl RelayedProduce {
         }
     }
 
-    /// Returns the provisional error of a batch that must not be appended locally.
+    /// Returns `None` if a batch is to be appended locally, and otherwise its error until a leader's result arrives.
     pub(in crate::api) fn error(&self, request_index: usize) -> Option<ErrorCode> {
         let position = self.batches.binary_search_by_key(&request_index, |batch| batch.request_index).ok()?;
         self.batches[position].error
@@ -166,7 +178,7 @@ impl RelayedProduce {
             let Some(RelayedResponse { frame: Some(frame), path }) = request.wait_for(response).await else { continue };
             slowest = slowest.max(path);
             let entries = if frame.is_empty() {
-                // The request has acks=0, so nobody sees these entries.
+                // The request has acks=0, so the client never sees these entries.
                 vec![PartitionProduceResponse::default(); request_indexes.len()]
             } else {
                 let topics = decode_response::<ProduceRequest>(&frame, request.api_version).map(|body| body.responses);
@@ -187,31 +199,24 @@ impl RelayedProduce {
             self.connection.finish(&context.relay, batch.key, batch.producer, code_of(batch.request_index));
         }
     }
-
-    pub(in crate::api) fn connection(&self) -> &RelayConnection {
-        &self.connection
-    }
 }
 
 impl Part {
-    fn push(
-        &mut self,
-        request_index: usize,
-        topic: &str,
-        key: TopicIdPartition,
-        records: Bytes,
-        path: ReplicationPath,
-    ) {
+    fn new(session: Rc<RelaySession>) -> Self {
+        Self { session, topics: Vec::new(), request_indexes: Vec::new(), path: ReplicationPath::Direct }
+    }
+
+    fn push(&mut self, Candidate { request_index, key, records, path, topic_name }: Candidate) {
         let data = PartitionProduceData { index: key.partition.get(), records: Some(records) };
         match self.topics.last_mut().filter(|last| last.topic_id == key.topic_id) {
             Some(last) => last.partition_data.push(data),
             None => {
-                let name = topic.to_owned();
+                let name = topic_name.to_string();
                 self.topics.push(TopicProduceData { name, topic_id: key.topic_id, partition_data: vec![data] });
             }
         }
         self.request_indexes.push(request_index);
-        self.path = self.path.max(path);
+        self.path = self.path.max(path.unwrap_or(ReplicationPath::Direct));
     }
 }
 
@@ -259,38 +264,36 @@ async fn candidates(
     candidates
 }
 
-/// Returns the route and the session of each batch, once no earlier batch of its partition is on another route (R36).
-async fn wait_for_routes(
+/// Returns the destination of each batch, once no earlier batch of its partition is on another route (R36).
+async fn wait_for_destinations(
     context: &ApiContext,
     request: &Request,
     connection: &RelayConnection,
     candidates: &[Candidate],
-) -> Vec<(Route, Option<Rc<RelaySession>>)> {
+) -> Vec<Destination> {
     loop {
         // A request may repeat a partition, and its leader may change meanwhile.
         let mut leaders: BTreeMap<TopicIdPartition, Option<BrokerId>> = BTreeMap::new();
-        let mut sessions: BTreeMap<BrokerId, Option<Rc<RelaySession>>> = BTreeMap::new();
-        let mut routes = Vec::with_capacity(candidates.len());
+        let mut by_leader = BTreeMap::from([(None, Destination::Local)]);
+        let mut destinations = Vec::with_capacity(candidates.len());
         for Candidate { key, path, .. } in candidates {
-            pace(routes.len()).await;
+            pace(destinations.len()).await;
             let leader = *leaders.entry(*key).or_insert_with(|| path.and_then(|_| context.relay.remote_leader(key)));
-            if let Some(leader) = leader.filter(|leader| !sessions.contains_key(leader)) {
-                sessions.insert(leader, context.relay.session(leader).await);
+            if let Some(id) = leader
+                && !by_leader.contains_key(&leader)
+            {
+                let session = context.relay.session(id).await;
+                by_leader.insert(leader, session.map_or(Destination::Unreachable, Destination::Leader));
             }
-            let session = leader.and_then(|leader| sessions[&leader].clone());
-            let route = match (leader, &session) {
-                (None, _) => Route::Local,
-                (Some(_), None) => Route::Unreachable,
-                (Some(_), Some(session)) => Route::Session(session.id()),
-            };
-            if connection.current_route(key).is_some_and(|current| current != route) {
+            let destination = &by_leader[&leader];
+            if connection.current_route(key).is_some_and(|current| current != destination.route()) {
                 break;
             }
-            routes.push((route, session));
+            destinations.push(destination.clone());
         }
-        if routes.len() == candidates.len() {
-            return routes;
+        if destinations.len() == candidates.len() {
+            return destinations;
         }
-        request.wait_for(connection.wait_for_answer()).await;
+        request.wait_for(connection.wait_for_drained_partition()).await;
     }
 }

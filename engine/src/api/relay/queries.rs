@@ -1,7 +1,8 @@
 //! Forwards the entries of ListOffsets, OffsetForLeaderEpoch, DeleteRecords and DescribeProducers to their leaders.
 //!
 //! The request is handled locally first. The entries that fail with `NOT_LEADER_OR_FOLLOWER` are then sent to their
-//! leaders, whose answers replace them. An entry keeps that error if its leader cannot be reached.
+//! leaders, whose results replace them. An entry keeps that error if its leader cannot be reached. So does one
+//! that repeats a partition, because a small request could otherwise make the leader return any amount of data.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -30,13 +31,13 @@ pub(in crate::api) trait LeaderQuery: Rule + Clone {
     /// A partition's entry in the response.
     type Entry;
 
-    /// Returns whether the sender wants the answer of the leader, rather than that of this broker.
+    /// Returns whether the sender wants the result of the leader, rather than that of this replica.
     fn is_for_leader(&self) -> bool;
 
     fn topics(&self) -> impl Iterator<Item = &str>;
 
-    /// Returns the request for some of its partitions.
-    fn select(&self, partitions: &PartitionSet) -> Self;
+    /// Returns the request for the first entries of some of its partitions.
+    fn select(&self, partitions: PartitionSet) -> Self;
 
     /// Returns the topic, the partition index and the error code of each entry, and the entry itself.
     fn entries(response: &mut Self::Response) -> impl Iterator<Item = (&str, i32, i16, &mut Self::Entry)>;
@@ -61,12 +62,12 @@ macro_rules! leader_queries {
                 self.topics.iter().map(|topic| topic.$name.as_str())
             }
 
-            fn select(&self, partitions: &PartitionSet) -> Self {
+            fn select(&self, mut partitions: PartitionSet) -> Self {
                 let mut selected = self.clone();
                 selected.topics.retain_mut(|topic| {
-                    let Some(indexes) = partitions.get(&topic.$name) else { return false };
-                    topic.$partitions.retain(|entry| Some(entry).map($index).is_some_and(|it| indexes.contains(&it)));
-                    true
+                    let Some(indexes) = partitions.get_mut(&topic.$name) else { return false };
+                    topic.$partitions.retain(|entry| Some(entry).map($index).is_some_and(|it| indexes.remove(&it)));
+                    !topic.$partitions.is_empty()
                 });
                 selected
             }
@@ -108,7 +109,7 @@ leader_queries! {
     }
 }
 
-/// Like [`try_serve`], and has the leaders answer the entries for which this broker is the client's relay.
+/// Like [`try_serve`], and forwards to the leaders the entries for which this broker is the client's relay.
 pub(in crate::api) fn serve_at_leaders<Q: LeaderQuery>(
     context: Rc<ApiContext>,
     request: Request,
@@ -121,7 +122,7 @@ pub(in crate::api) fn serve_at_leaders<Q: LeaderQuery>(
         let copy = is_relayed.then(|| body.clone());
         let mut response = handler(context, request, body).await?;
         if let Some(body) = copy {
-            Box::pin(ask_leaders(context, request, &body, &mut response)).await;
+            Box::pin(forward_to_leaders(context, request, &body, &mut response)).await;
         }
         Ok(response)
     })
@@ -137,31 +138,34 @@ async fn has_relayed_topic(context: &ApiContext, body: &impl LeaderQuery) -> boo
     false
 }
 
-async fn ask_leaders<Q: LeaderQuery>(context: &ApiContext, request: &Request, body: &Q, response: &mut Q::Response) {
+async fn forward_to_leaders<Q: LeaderQuery>(
+    context: &ApiContext,
+    request: &Request,
+    body: &Q,
+    response: &mut Q::Response,
+) {
     let mut by_leader: BTreeMap<BrokerId, PartitionSet> = BTreeMap::new();
-    let mut rejected: BTreeMap<(String, i32), Vec<&mut Q::Entry>> = BTreeMap::new();
+    let mut rejected: BTreeMap<(String, i32), &mut Q::Entry> = BTreeMap::new();
     for (position, (name, index, code, entry)) in Q::entries(response).enumerate() {
         pace(position).await;
         if code == ErrorCode::NotLeaderOrFollower.code()
             && let Some(leader) = remote_leader(context, name, index)
         {
             by_leader.entry(leader).or_default().entry(name.to_owned()).or_default().insert(index);
-            rejected.entry((name.to_owned(), index)).or_default().push(entry);
+            rejected.entry((name.to_owned(), index)).or_insert(entry);
         }
     }
-    // The leader answers a repeated partition in the same order, and entries are taken from the end.
-    rejected.values_mut().for_each(|entries| entries.reverse());
     let mut sent = Vec::new();
     for (leader, partitions) in by_leader {
         let entries = partitions.values().map(|indexes| 1 + indexes.len()).sum();
-        let part = outgoing(request, &body.select(&partitions), request.api_version, entries);
+        let part = outgoing(request, &body.select(partitions), request.api_version, entries);
         sent.push(send(context, leader, part).await);
     }
     for sent in sent {
-        let Some(mut answer) = request.wait_for(receive::<Q>(sent, request.api_version)).await else { continue };
-        for (position, (name, index, _, entry)) in Q::entries(&mut answer).enumerate() {
+        let Some(mut result) = request.wait_for(receive::<Q>(sent, request.api_version)).await else { continue };
+        for (position, (name, index, _, entry)) in Q::entries(&mut result).enumerate() {
             pace(position).await;
-            if let Some(local) = rejected.get_mut(&(name.to_owned(), index)).and_then(Vec::pop) {
+            if let Some(local) = rejected.remove(&(name.to_owned(), index)) {
                 std::mem::swap(local, entry);
             }
         }

@@ -39,7 +39,7 @@ pub(crate) struct Bucket {
     pub last_used_at: Cell<Option<Instant>>,
     /// Decides when a slow PUT is sent a second time.
     pub put_hedge: RefCell<HedgePolicy>,
-    /// Decides when a slow GET for followers or of relayed slices is sent a second time.
+    /// Decides when a slow GET is sent a second time, both for replication and for relayed slices.
     pub get_hedge: RefCell<HedgePolicy>,
     breaker: RefCell<CircuitBreaker>,
     /// Makes the state of the circuit breaker visible to the shards.

@@ -11,7 +11,6 @@ use std::time::Duration;
 use sakia_io::sync::notify::Notify;
 use sakia_io::sync::select::either;
 use sakia_io::{Instant, OneshotSender, now, sleep, timeout};
-use sakia_remote::request::{CreateOnly, Put};
 use sakia_remote::wal::object_ack::stream_checkpoint::encode;
 use sakia_remote::{ObjectKey, StoreError};
 
@@ -88,15 +87,9 @@ impl Checkpointer {
         let StreamLocation { bucket, space, id } = &checkpoint.location;
         let bytes = encode(&checkpoint.contents);
         let length = bytes.len();
-        let key = space.checkpoint(*id, checkpoint.covers);
-        match bucket.gc_store.put(Put { key, parts: vec![bytes], create_only: CreateOnly::Yes }).await {
-            // An existing checkpoint comes from an attempt whose response was lost, and is equally valid.
-            Ok(()) | Err(StoreError::AlreadyExists) => self.stream.mark_checkpointed(&checkpoint, length),
-            Err(error) => return Err(error),
-        }
-        if checkpoint.previous > 0 {
-            self.superseded.borrow_mut().push_back((now(), bucket.clone(), space.checkpoint(*id, checkpoint.previous)));
-        }
+        checkpoint.location.put_checkpoint(checkpoint.covers, bytes).await?;
+        self.stream.mark_checkpointed(&checkpoint, length);
+        self.superseded.borrow_mut().push_back((now(), bucket.clone(), space.checkpoint(*id, checkpoint.previous)));
         Ok(())
     }
 

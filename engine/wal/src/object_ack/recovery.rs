@@ -311,13 +311,19 @@ impl EpochOpener<'_> {
     /// this offset are kept, and are the first to be uploaded.
     async fn restore_log(&self, first: Offset) -> Result<Offset, WalRecoveryError> {
         let log = self.partition.log();
-        // Records below this offset are no longer readable, so they need not match.
+        // The WAL has no records below this offset.
         let floor = first.max(self.record.log_start).max(log.log_start_offset());
-        let mut at = divergence_offset(&self.record.wal_epochs, self.matched_epoch(), log.log_end_offset()).max(floor);
-        at = self.skip_to_checkpoint(at).await?;
-        let prefix = self.compare_tiered_prefix(first).await?;
+        let divergence = divergence_offset(&self.record.wal_epochs, self.matched_epoch(), log.log_end_offset());
+        let mut at = self.skip_to_checkpoint(divergence.max(floor)).await?;
+        let is_from_checkpoint = at > divergence.max(floor);
+        // A log that has just started from a checkpoint has the right leader epochs, and need not wait for tiering.
+        let prefix = if is_from_checkpoint { TieredPrefix::Matches } else { self.compare_tiered_prefix(first).await? };
+        // Deleted records need not match for consumers, but the producer state was built from them.
+        let mut is_state_in_doubt =
+            !is_from_checkpoint && self.may_diverge_in_deleted_records(divergence, floor, prefix);
         if at > log.log_end_offset() || prefix == TieredPrefix::Diverges {
             at = self.reset_log(at).await?;
+            is_state_in_doubt = false;
         }
         // Deleted records stay deleted, whichever leader deleted them.
         let deleted = if prefix == TieredPrefix::Deleted { first } else { Offset::ZERO };
@@ -333,11 +339,19 @@ impl EpochOpener<'_> {
                 incomplete => match self.reset_after_newest_remote_segment(at).await? {
                     Some(further) => {
                         at = further;
+                        is_state_in_doubt = false;
                         continue;
                     }
                     None => incomplete?,
                 },
             };
+            // One matching record shows that all earlier ones match too.
+            if std::mem::take(&mut is_state_in_doubt)
+                && found.slices.first().is_none_or(|slice| self.matching_end(at, slice) == at)
+            {
+                at = self.reset_log(at).await?;
+                continue;
+            }
             if before.is_some() && found.first_available.is_some() {
                 // Only a scan of the whole range can distinguish deleted records from missing ones.
                 marks.clear();
@@ -402,6 +416,23 @@ impl EpochOpener<'_> {
         }
     }
 
+    /// Returns whether the log has records below `floor` that a later leader may have replaced and then deleted.
+    fn may_diverge_in_deleted_records(&self, divergence: Offset, floor: Offset, prefix: TieredPrefix) -> bool {
+        let is_floor_deleted = floor <= self.record.log_start || prefix == TieredPrefix::Deleted;
+        // The WAL epochs that show where such a log diverges have been removed from the metadata.
+        let predates_wal_epochs = self.matched_epoch() < self.record.wal_epochs.first().map(|epoch| epoch.leader_epoch);
+        self.partition.log().log_start_offset() < floor
+            && is_floor_deleted
+            && (divergence < floor || predates_wal_epochs)
+    }
+
+    /// Returns how far the log, which matches the WAL up to `at`, also matches `slice`.
+    fn matching_end(&self, at: Offset, slice: &LocatedSlice) -> Offset {
+        let log = self.partition.log();
+        let SliceHeader { leader_epoch, next, .. } = slice.header;
+        log.with_epochs(|epochs| matching_end_offset(epochs, log.log_end_offset(), at, leader_epoch, next))
+    }
+
     /// Continues the log, which matches the WAL up to `at`, with `slices`.
     ///
     /// Returns the offset up to which the log matches afterwards, and the first required slice that is lost.
@@ -412,9 +443,8 @@ impl EpochOpener<'_> {
     ) -> Result<(Offset, Option<LostSlice>), WalRecoveryError> {
         let log = self.partition.log();
         let first_missing = slices.iter().position(|slice| {
-            let SliceHeader { leader_epoch, next, .. } = slice.header;
-            at = log.with_epochs(|epochs| matching_end_offset(epochs, log.log_end_offset(), at, leader_epoch, next));
-            at < next
+            at = self.matching_end(at, slice);
+            at < slice.header.next
         });
         let Some(first) = first_missing else { return Ok((at, None)) };
         self.truncate_to(at).await?;
@@ -534,18 +564,20 @@ impl EpochOpener<'_> {
 
     /// Compares the local records below an offset with tiered storage.
     ///
-    /// If the topic was switched to `remote.wal.ack=object`, the WAL says nothing about earlier leader epochs, and this
+    /// The WAL says nothing about leader epochs that are tiered or precede a switch to `remote.wal.ack=object`, and this
     /// replica may have diverged during them.
     async fn compare_tiered_prefix(&self, below: Offset) -> Result<TieredPrefix, WalRecoveryError> {
         let log = self.partition.log();
-        // A log under backfill has the leader epochs of a checkpoint, and need not wait for tiered storage.
-        let is_tiered = self.partition.is_tiered() && !log.is_backfilling();
-        if below <= log.log_start_offset().max(self.record.log_start) || !is_tiered {
+        if below <= log.log_start_offset().max(self.record.log_start) || !self.partition.is_tiered() {
             return Ok(TieredPrefix::Matches);
         }
         if log.latest_epoch() >= self.record.wal_epochs.first().map(|epoch| epoch.leader_epoch) {
             // A replica with a record of the first WAL epoch followed that leader and matches it below. No remote
             // segment has to be read, so this works while tiered storage is unavailable.
+            if log.is_backfilling() {
+                // The backfill finds out which earlier records still exist.
+                return Ok(TieredPrefix::Matches);
+            }
             let is_known =
                 self.await_remote_metadata(|| self.partition.remote_log().is_metadata_loaded().then_some(()));
             is_known.await?.ok_or(WalRecoveryError::RemoteMetadataIncomplete)?;

@@ -253,16 +253,18 @@ impl WalReplayer {
         let started_at = now();
         stream.verify_bucket().await?;
         let floor = replays.values().map(|replay| replay.floor).max().unwrap_or(0);
-        let (mut covers, Checkpoint { last: last_slices, .. }) = stream.latest_checkpoint().await?;
+        let needs_seal = replays.values().any(|replay| replay.needs_seal);
+        let checkpoint = stream.find_latest_checkpoint().await?;
+        // Sealing would take a stream that has vanished for one that was never written (R16).
+        if needs_seal && floor == 0 && checkpoint.is_none() && stream.has_nothing_below(1).await? {
+            handle_missing(policy, MissingData::Stream { prefix: stream.prefix() })?;
+        }
+        let (mut covers, Checkpoint { last: last_slices, .. }) = checkpoint.unwrap_or_default();
         if covers < floor {
             handle_missing(policy, MissingData::Checkpoint { prefix: stream.prefix(), covers: floor })?;
             covers = floor;
         }
-        let sealed_at = if replays.values().any(|replay| replay.needs_seal) {
-            Some(self.seal_stream(stream, covers).await?)
-        } else {
-            None
-        };
+        let sealed_at = if needs_seal { Some(self.seal_stream(stream, covers).await?) } else { None };
 
         // Read the objects that the checkpoint does not cover.
         let mut recent = stream.list(covers..u64::MAX).await?;
@@ -400,12 +402,16 @@ impl StreamLocation {
         Ok(count - entries.len())
     }
 
-    /// Returns the latest valid checkpoint and the number of objects that it covers, or an empty checkpoint if there is
-    /// none.
+    /// Like [`Self::find_latest_checkpoint`], but returns an empty checkpoint if there is none.
+    pub(super) async fn latest_checkpoint(&self) -> Result<(u64, Checkpoint), WalReadError> {
+        Ok(self.find_latest_checkpoint().await?.unwrap_or_default())
+    }
+
+    /// Returns the latest valid checkpoint and the number of objects that it covers.
     ///
     /// A corrupt checkpoint can be skipped, because the objects hold the same information unless they have been
     /// deleted.
-    pub(super) async fn latest_checkpoint(&self) -> Result<(u64, Checkpoint), WalReadError> {
+    async fn find_latest_checkpoint(&self) -> Result<Option<(u64, Checkpoint)>, WalReadError> {
         let prefix = self.space.checkpoint_prefix(self.id);
         let mut checkpoints = Vec::new();
         let mut pages = Pages::new(&*self.bucket.recovery_store, &prefix);
@@ -415,11 +421,11 @@ impl StreamLocation {
         }
         for listed in checkpoints.iter().rev() {
             if let Some(checkpoint) = self.read_checkpoint(listed).await? {
-                return Ok(checkpoint);
+                return Ok(Some(checkpoint));
             }
             warn!(checkpoint = %listed.key, "skipping corrupt WAL checkpoint; recovery has to read more objects");
         }
-        Ok((0, Checkpoint::default()))
+        Ok(None)
     }
 
     /// Returns `None` if the checkpoint is corrupt. It is downloaded twice before that, in case it was corrupted in

@@ -73,10 +73,14 @@ pub(crate) fn is_stream_superseded(replicas: &ReplicaManager, stream: StreamId) 
     })
 }
 
-/// Returns whether any partition has a WAL epoch in `stream`.
+/// Returns whether any partition has a WAL epoch in `stream`, or may still open the first one.
 pub(crate) fn is_stream_referenced(replicas: &ReplicaManager, stream: StreamId) -> bool {
     replicas.with_image(|image| {
-        image.partitions().any(|(_, record)| record.wal_epochs.iter().any(|epoch| is_in_stream(epoch, stream)))
+        // A broker that has never opened a WAL epoch can be unfenced, and relies on its first checkpoint (R16).
+        let is_unused = image.stream_epoch(stream.broker) == Some(stream.stream_epoch)
+            && !image.stream_floors.contains_key(&(stream.broker, stream.stream_epoch));
+        is_unused
+            || image.partitions().any(|(_, record)| record.wal_epochs.iter().any(|epoch| is_in_stream(epoch, stream)))
     })
 }
 

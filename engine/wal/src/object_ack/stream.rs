@@ -11,6 +11,8 @@
 //! - An upload is retried until it succeeds or the stream is closed. It delays all later objects, of which there are
 //!   fewer than the most PUT slots that a broker can have, but it releases its slot during each backoff.
 //! - Only ranges that belong to a WAL epoch of the open stream are accepted.
+//! - No WAL epoch begins before the stream has a checkpoint. The first one is empty, and only shows that the stream
+//!   exists (R16).
 
 use std::cell::{Cell, Ref, RefCell};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -18,16 +20,18 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use sakia_config::WalConfig;
 use sakia_io::sync::notify::Notify;
-use sakia_io::{Backoff, OneshotSender, TaskPriority, now, sleep, spawn};
+use sakia_io::{Backoff, OneshotSender, TaskPriority, now, sleep, spawn, timeout};
 use sakia_protocol::ids::{TopicIdPartition, Uuid};
 use sakia_remote::cost::SequencedWalUsage;
 use sakia_remote::key::{KeySpace, SEQUENCED_BASE, StreamId};
+use sakia_remote::request::{CreateOnly, Put};
 use sakia_remote::wal::frozen::ObjectIdentity;
-use sakia_remote::wal::object_ack::stream_checkpoint::{Checkpoint, LastSlice, LastSlices, LogStates};
+use sakia_remote::wal::object_ack::stream_checkpoint::{Checkpoint, LastSlice, LastSlices, LogStates, encode};
 use sakia_remote::wal::pack::{EnqueueResult, FrozenPlan, Packer, PackerConfig};
-use sakia_remote::{FrozenObject, ObjectKey};
+use sakia_remote::{FrozenObject, ObjectKey, StoreError};
 use sakia_replica::cluster::messages::WalStreamPosition;
 use sakia_store::upload::{PutError, ResendReason};
 use tracing::{debug, error};
@@ -39,6 +43,7 @@ use crate::combiner::object_writer::{ObjectWriter, freeze};
 use crate::combiner::plain_stream::PlainStream;
 use crate::combiner::slots::StreamKind;
 use crate::messages::{CheckpointLogStates, UploadBatch, WalMetadataRecord, WalObjectEvent};
+use crate::recovery::reader::ATTEMPT_TIMEOUT;
 
 /// The maximum total size of the log states in one checkpoint. Partitions that do not fit are omitted, and a new leader
 /// without a local log must then download all of the partition's records before it serves requests.
@@ -75,6 +80,16 @@ impl StreamLocation {
     pub fn prefix(&self) -> String {
         self.space.sequenced_prefix(self.id)
     }
+
+    /// Writes the encoded checkpoint that covers the objects below number `covers`.
+    pub async fn put_checkpoint(&self, covers: u64, bytes: Bytes) -> Result<(), StoreError> {
+        let put = Put { key: self.space.checkpoint(self.id, covers), parts: vec![bytes], create_only: CreateOnly::Yes };
+        match self.bucket.gc_store.put(put).await {
+            // An existing checkpoint comes from an attempt whose response was lost, and is equally valid.
+            Err(StoreError::AlreadyExists) => Ok(()),
+            result => result,
+        }
+    }
 }
 
 /// Queues, uploads and publishes the ranges of topics whose writes are acknowledged by the object store.
@@ -99,12 +114,21 @@ pub(crate) struct SequencedStream {
     stored_bytes: Cell<u64>,
 }
 
+/// The progress of a stream's first checkpoint. It is written on demand, because most brokers never begin a WAL epoch.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum FirstCheckpoint {
+    NotNeeded,
+    Writing,
+    Durable,
+}
+
 /// The state of the stream in one stream epoch.
 struct OpenStream {
     location: StreamLocation,
     incarnation: Uuid,
     /// Whether the broker is replacing the stream, so that new WAL epochs must wait for the next one (R31).
     is_retiring: bool,
+    first_checkpoint: FirstCheckpoint,
     /// The number of the next object to be created.
     next: u64,
     /// All objects below this number have been uploaded and published.
@@ -149,7 +173,7 @@ pub(crate) struct PendingCheckpoint {
     pub location: StreamLocation,
     pub covers: u64,
     pub contents: Checkpoint,
-    /// The number of objects that the previous checkpoint covers, or 0 if there is none.
+    /// The number of objects that the previous checkpoint covers.
     pub previous: u64,
     /// The size of the objects that it does not cover, but this one does.
     covered_bytes: u64,
@@ -180,12 +204,13 @@ impl SequencedStream {
     }
 
     /// Opens a new stream and responds to the leaders that are waiting for it. The previous one must have been closed.
-    pub fn open(&self, location: StreamLocation, incarnation: Uuid) {
+    pub fn open(self: &Rc<Self>, location: StreamLocation, incarnation: Uuid) {
         location.bucket.handle.set_has_sequenced_stream(true);
         *self.open.borrow_mut() = Some(OpenStream {
             location,
             incarnation,
             is_retiring: false,
+            first_checkpoint: FirstCheckpoint::NotNeeded,
             next: 0,
             published: 0,
             checkpointed: 0,
@@ -237,15 +262,27 @@ impl SequencedStream {
     }
 
     /// Begins a WAL epoch. The response is the position at or after which all of the epoch's objects will be written.
-    /// It is delayed until the stream is open.
-    pub fn begin_wal_epoch(&self, key: TopicIdPartition, generation: u64, reply: OneshotSender<WalStreamPosition>) {
+    /// It is delayed until the stream is open and has a checkpoint.
+    pub fn begin_wal_epoch(
+        self: &Rc<Self>,
+        key: TopicIdPartition,
+        generation: u64,
+        reply: OneshotSender<WalStreamPosition>,
+    ) {
         self.pending_epochs.borrow_mut().push((key, generation, reply));
         self.complete_pending_epochs();
     }
 
-    fn complete_pending_epochs(&self) {
+    fn complete_pending_epochs(self: &Rc<Self>) {
         let mut open = self.open.borrow_mut();
         let Some(open) = open.as_mut().filter(|open| !open.is_retiring) else { return };
+        if open.first_checkpoint == FirstCheckpoint::NotNeeded && !self.pending_epochs.borrow().is_empty() {
+            open.first_checkpoint = FirstCheckpoint::Writing;
+            spawn(TaskPriority::Foreground, self.clone().write_first_checkpoint(open.location.clone())).detach();
+        }
+        if open.first_checkpoint != FirstCheckpoint::Durable {
+            return;
+        }
         for (key, generation, reply) in self.pending_epochs.take() {
             open.wal_epochs.insert(key, generation);
             // Ranges that an earlier leadership abandoned must not appear in the objects of this WAL epoch.
@@ -260,6 +297,23 @@ impl SequencedStream {
                 first_object: open.next,
             });
         }
+    }
+
+    async fn write_first_checkpoint(self: Rc<Self>, location: StreamLocation) {
+        let mut backoff = Backoff::new(RETRY_BACKOFF, RETRY_BACKOFF_MAX);
+        loop {
+            let result = timeout(ATTEMPT_TIMEOUT, location.put_checkpoint(0, encode(&Checkpoint::default()))).await;
+            if !self.is_writing_to(&location) {
+                return;
+            }
+            match result.unwrap_or_else(|_| Err(StoreError::timeout(ATTEMPT_TIMEOUT))) {
+                Ok(()) => break,
+                Err(error) => location.bucket.handle.report_failure(&error),
+            }
+            sleep(backoff.next_jittered_delay()).await;
+        }
+        self.open.borrow_mut().as_mut().expect("the stream is open").first_checkpoint = FirstCheckpoint::Durable;
+        self.complete_pending_epochs();
     }
 
     /// Queues the ranges that belong to a current WAL epoch. Other ranges come from a leadership or a stream that has

@@ -74,6 +74,8 @@ pub enum MissingData {
     Offsets(WalGap),
     #[error("the checkpoint that covers the first {covers} objects of {prefix} is missing")]
     Checkpoint { prefix: String, covers: u64 },
+    #[error("{prefix} has neither a checkpoint nor its first object")]
+    Stream { prefix: String },
     #[error("object {0} is missing")]
     Object(ObjectKey),
     #[error("objects {from}..{to} of {prefix} are missing")]

@@ -4,7 +4,7 @@
 //! a relay, the next batch may go elsewhere without the client noticing: to a new leader, to a new session after a
 //! failure, or to the local replica. Two rules restore what clients expect:
 //!
-//! - All unanswered batches of a partition have the same [`Route`]. A batch for another route waits for them.
+//! - All pending batches of a partition have the same [`Route`]. A batch for another route waits for them.
 //! - After a batch of an idempotent producer was rejected, so are its successors, until it is retried.
 
 use std::cell::{Cell, RefCell};
@@ -33,12 +33,12 @@ pub enum Route {
 /// What a relay keeps for one client connection. The limits on its requests in flight bound the entries.
 #[derive(Default)]
 pub struct RelayConnection {
-    /// The route and the number of each partition's unanswered batches.
+    /// The route and the number of each partition's pending batches.
     in_flight: RefCell<BTreeMap<TopicIdPartition, (Route, usize)>>,
-    answered: Notify,
+    /// Notified when a partition has no more pending batches.
+    drained: Notify,
     /// The session ID and the request ID of the last produce request for each leader.
     last_requests: RefCell<BTreeMap<BrokerId, (i64, i64)>>,
-    has_relayed: Cell<bool>,
     /// The error of a request with `acks=0`, for which the connection is about to be closed.
     failure: Cell<Option<ErrorCode>>,
 }
@@ -46,23 +46,23 @@ pub struct RelayConnection {
 impl RelayConnection {
     /// Returns whether a produce request of the connection has ever been relayed.
     pub fn has_relayed(&self) -> bool {
-        self.has_relayed.get()
+        !self.last_requests.borrow().is_empty()
     }
 
-    /// Returns the route of the partition's unanswered batches, if there are any.
+    /// Returns the route of the partition's pending batches, if there are any.
     pub fn current_route(&self, key: &TopicIdPartition) -> Option<Route> {
         self.in_flight.borrow().get(key).map(|(route, _)| *route)
     }
 
-    /// Waits until another batch has been answered. It may return early.
-    pub async fn wait_for_answer(&self) {
-        self.answered.wait().await;
+    /// Waits until the last pending batch of any partition has finished. It may return early.
+    pub async fn wait_for_drained_partition(&self) {
+        self.drained.wait().await;
     }
 
     /// Registers a batch. Returns the error with which it must be rejected instead of taking its route, if any.
     ///
     /// # Panics
-    /// If the partition has unanswered batches on another route.
+    /// If the partition has pending batches on another route.
     pub fn begin(
         &self,
         relay: &Relay,
@@ -86,15 +86,15 @@ impl RelayConnection {
         entry.get_mut().1 -= 1;
         if entry.get().1 == 0 {
             entry.remove();
-            self.answered.notify();
+            self.drained.notify();
         }
     }
 
     /// Takes the error of a finished request with `acks=0`, if it has one. Returns the error for which the connection
     /// must be closed now.
     ///
-    /// The connection accepts no more batches after such an error, but stays open until the relayed ones have been
-    /// answered. The batches of the client's next connection could otherwise overtake them.
+    /// The connection accepts no more batches after such an error, but stays open until the relayed ones have
+    /// finished. The batches of the client's next connection could otherwise overtake them.
     pub fn check_failure(&self, error: Option<ErrorCode>) -> Option<ErrorCode> {
         self.failure.set(self.failure.get().or(error));
         self.failure.get().filter(|_| self.in_flight.borrow().is_empty())
@@ -102,7 +102,6 @@ impl RelayConnection {
 
     /// Makes a request the last one for `leader`. Returns the previous one if it belongs to the same session.
     pub(super) fn replace_last_request(&self, leader: BrokerId, session_id: i64, request_id: i64) -> Option<i64> {
-        self.has_relayed.set(true);
         let (session, request) = self.last_requests.borrow_mut().insert(leader, (session_id, request_id))?;
         (session == session_id).then_some(request)
     }

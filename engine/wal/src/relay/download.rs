@@ -5,12 +5,15 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use sakia_io::{OneshotSender, TaskPriority, spawn};
 use sakia_protocol::ids::{BrokerEpoch, BrokerId};
-use sakia_protocol::messages::relay::RelayObject;
+use sakia_protocol::messages::relay::{RelayObject, RelayedSlice};
 use sakia_remote::StoreError;
 use sakia_remote::key::StreamId;
 use tracing::debug;
@@ -54,38 +57,82 @@ impl RelayedRange {
         let sequence = u64::try_from(object.sequence).ok()?;
         Some(Self { bucket: object.bucket.cast_unsigned(), stream, sequence, start, end })
     }
+
+    /// Returns the bytes of `slice` within this range, or `None` if it does not lie in it.
+    pub(super) fn position_of(self, slice: &RelayedSlice) -> Option<Range<usize>> {
+        let start = usize::try_from(slice.start).ok()?;
+        let end = start + usize::try_from(slice.length).ok()?;
+        (end <= self.len()).then_some(start..end)
+    }
+
+    const fn len(self) -> usize {
+        self.end - self.start
+    }
 }
 
 pub(super) fn position_to_wire(position: usize) -> i32 {
     i32::try_from(position).expect("an object has at most OBJECT_LENGTH_MAX bytes")
 }
 
-/// The downloads in flight. The windows of the sessions bound them.
+/// The downloads of one broker.
 pub(crate) struct RelayDownloader {
     context: Rc<CombinerContext>,
     in_flight: RefCell<BTreeMap<RelayedRange, Vec<OneshotSender<Bytes>>>>,
+    /// The size of the ranges that are being downloaded, or of which a shard still holds a slice. The windows do not
+    /// bound it, because a range also has the slices of other sessions.
+    used_bytes: Arc<AtomicUsize>,
+}
+
+/// A range that counts in [`RelayDownloader::used_bytes`] until it is dropped.
+struct CountedRange {
+    bytes: Bytes,
+    counted_bytes: usize,
+    used_bytes: Arc<AtomicUsize>,
+}
+
+impl AsRef<[u8]> for CountedRange {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
+impl Drop for CountedRange {
+    fn drop(&mut self) {
+        self.used_bytes.fetch_sub(self.counted_bytes, Ordering::Relaxed);
+    }
 }
 
 impl RelayDownloader {
     pub fn new(context: Rc<CombinerContext>) -> Rc<Self> {
-        Rc::new(Self { context, in_flight: RefCell::default() })
+        Rc::new(Self { context, in_flight: RefCell::default(), used_bytes: Arc::default() })
     }
 
-    /// Sends the bytes of `range` to `reply`, or drops it if they cannot be read within `remote.wal.fallback.after.ms`.
+    /// Sends the bytes of `range` to `reply`. Drops it instead if the downloads take half of
+    /// `queued.max.request.bytes` already, or if the bytes cannot be read within `remote.wal.fallback.after.ms`.
     pub fn start(self: &Rc<Self>, range: RelayedRange, reply: OneshotSender<Bytes>) {
         let mut in_flight = self.in_flight.borrow_mut();
-        let replies = in_flight.entry(range).or_default();
-        replies.push(reply);
-        if replies.len() == 1 {
-            spawn(TaskPriority::Foreground, self.clone().download(range)).detach();
+        if let Some(replies) = in_flight.get_mut(&range) {
+            replies.push(reply);
+        } else if self.used_bytes.load(Ordering::Relaxed) < self.context.config.memory.request_bytes / 2 {
+            in_flight.insert(range, vec![reply]);
+            self.used_bytes.fetch_add(range.len(), Ordering::Relaxed);
+            let used_bytes = self.used_bytes.clone();
+            let buffer = CountedRange { bytes: Bytes::new(), counted_bytes: range.len(), used_bytes };
+            spawn(TaskPriority::Foreground, self.clone().download(range, buffer)).detach();
         }
     }
 
-    async fn download(self: Rc<Self>, range: RelayedRange) {
+    async fn download(self: Rc<Self>, range: RelayedRange, mut buffer: CountedRange) {
         let result = self.get(range).await;
         let replies = self.in_flight.borrow_mut().remove(&range).expect("only this task removes the entry");
         match result {
-            Ok(bytes) => replies.into_iter().for_each(|reply| drop(reply.send(bytes.clone()))),
+            Ok(bytes) => {
+                buffer.bytes = bytes;
+                let bytes = Bytes::from_owner(buffer);
+                for reply in replies {
+                    let _ = reply.send(bytes.clone());
+                }
+            }
             Err(error) => debug!(?range, %error, "failed to download relayed slices"),
         }
     }

@@ -5,20 +5,22 @@
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use sakia_io::sync::notify::Notify;
 use sakia_io::sync::select::either;
+use sakia_io::sync::semaphore::{Permit, Semaphore};
 use sakia_io::{TaskPriority, maybe_yield, now, random_u64, spawn, timeout, yield_now};
 use sakia_metrics::GaugeGuard;
 use sakia_network::connection::{LocalFuture, Request};
-use sakia_network::handler_memory::ELEMENT_BYTES;
+use sakia_network::handler_memory::{DetachedMemory, ELEMENT_BYTES};
 use sakia_protocol::api::ApiKey;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::batch::crc::crc32c;
-use sakia_protocol::messages::relay::{RelayObject, RelayRequest, RelayResponse, RelayResult, RelayedSlice};
+use sakia_protocol::messages::relay::{RelayRequest, RelayResponse, RelayResult, RelayedSlice};
 use sakia_replica::partition::messages::ReplicationPath;
 use tracing::warn;
 
@@ -52,19 +54,52 @@ pub trait RelayedRequestHandler {
     fn start(self: Rc<Self>, request: Request, is_limited: bool) -> LocalFuture<LocalFuture<RelayedResponse>>;
 }
 
-/// Something that no correct relay sends. It ends the session.
+/// The reason for which the leader ends a session. A correct relay causes only `Memory`, and only under overload.
 #[derive(Debug, thiserror::Error)]
-enum ProtocolError {
+enum SessionError {
     #[error("a request is malformed or belongs to another session")]
     Request,
     #[error("a reference is out of range")]
     Reference,
     #[error("a Relay request has over {CALL_ENTRIES_MAX} requests or references")]
     Entries,
-    #[error("the unanswered requests exceed the window")]
-    Window,
+    #[error("the relayed requests exceed this shard's share of queued.max.request.bytes")]
+    Memory,
     #[error(transparent)]
     Sequence(#[from] SequenceError),
+}
+
+/// The memory that all sessions of one shard share, including those that have ended while their requests still run.
+pub(super) struct LeaderMemory {
+    /// Counts the requests that are being downloaded, wait or run, and the results that have not been sent.
+    pending: Rc<Semaphore>,
+    pending_bytes_max: usize,
+    /// Bounds the decoded requests, which can be many times as large as their frames.
+    handlers: DetachedMemory,
+    /// Each session holds a clone.
+    sessions: Rc<()>,
+}
+
+impl LeaderMemory {
+    /// `windows_bytes` is the sum of the windows that the shard grants.
+    pub fn new(windows_bytes: usize, max_request_bytes: usize) -> Self {
+        // Relays learn late that their windows have shrunk, and a request may be larger than a window.
+        let pending_bytes_max = 2 * windows_bytes + max_request_bytes;
+        let pending = Semaphore::new(pending_bytes_max);
+        Self { pending, pending_bytes_max, handlers: DetachedMemory::new(windows_bytes), sessions: Rc::default() }
+    }
+
+    /// Reserves memory for a request or a result of `bytes`. It never waits, because the memory may be held by requests
+    /// whose predecessors have yet to be received.
+    fn reserve(&self, bytes: usize) -> Result<Permit, SessionError> {
+        let mut permit = self.pending.empty_permit();
+        permit.resize(bytes + ELEMENT_BYTES);
+        if self.pending.acquired() > self.pending_bytes_max { Err(SessionError::Memory) } else { Ok(permit) }
+    }
+
+    fn session_count(&self) -> usize {
+        Rc::strong_count(&self.sessions) - 1
+    }
 }
 
 /// The session of one connection from a relay, if it has opened any.
@@ -110,25 +145,25 @@ impl Drop for LeaderSession {
     }
 }
 
+/// A slice that is being downloaded.
+struct ExpectedSlice {
+    slice: RelayedSlice,
+    /// The bytes of the slice within the downloaded range.
+    position: Range<usize>,
+    memory: Permit,
+}
+
 struct ArrivedRequest {
     head: RequestHead,
     frame: Bytes,
-}
-
-impl ArrivedRequest {
-    fn decode(bytes: &Bytes) -> Result<Self, ProtocolError> {
-        let (head, frame) = RequestHead::decode(bytes).ok_or(ProtocolError::Request)?;
-        Ok(Self { head, frame })
-    }
+    memory: Permit,
 }
 
 #[derive(Default)]
 struct OpenState {
     sequencer: Sequencer<ArrivedRequest>,
-    /// The size of the requests that are being downloaded, wait or run, and of the results that have not been sent.
-    unanswered_bytes: usize,
-    results: VecDeque<RelayResult>,
-    unreadable_request_ids: Vec<i64>,
+    results: VecDeque<(RelayResult, Permit)>,
+    unreadable: Vec<(i64, Permit)>,
 }
 
 struct Session {
@@ -147,11 +182,11 @@ impl Session {
     fn new(relay: Rc<Relay>, handler: Rc<dyn RelayedRequestHandler>, request: &Request) -> Rc<Self> {
         let gauge = GaugeGuard::new(&relay.metrics.relay.sessions.with(&["leader"]));
         Rc::new(Self {
-            _counted: (relay.leader_sessions.clone(), gauge),
+            _counted: (relay.leader_memory.sessions.clone(), gauge),
+            template: request.detached(&relay.leader_memory.handlers),
             relay,
             handler,
             id: (random_u64() | 1).cast_signed(),
-            template: request.detached(),
             state: RefCell::new(Some(OpenState::default())),
             changed: Notify::default(),
         })
@@ -166,89 +201,73 @@ impl Session {
         self.changed.notify();
     }
 
-    fn fail(&self, error: &ProtocolError) {
+    fn fail(&self, error: &SessionError) {
         let own_id = self.relay.replicas.config.node_id;
         if self.relay.failure_log.record_for(own_id, 1, now().as_duration()).is_some() {
-            warn!(peer = %self.template.peer, %error, "closing an invalid relay session");
+            warn!(peer = %self.template.peer, %error, "closing a relay session; its clients retry their pending requests");
         }
         self.close();
     }
 
-    fn receive(self: &Rc<Self>, body: RelayRequest) -> Result<(), ProtocolError> {
+    fn receive(self: &Rc<Self>, body: RelayRequest) -> Result<(), SessionError> {
         let slices: usize = body.objects.iter().map(|object| object.slices.len()).sum();
         if body.requests.len().max(slices) > CALL_ENTRIES_MAX {
-            return Err(ProtocolError::Entries);
+            return Err(SessionError::Entries);
         }
+        let memory = &self.relay.leader_memory;
         for request in body.requests {
-            let checksum = crc32c(&request.frame);
+            let permit = memory.reserve(request.head.len() + request.frame.len())?;
             // The copy releases the Relay request's memory, which replica fetches share.
-            let request = ArrivedRequest::decode(&Bytes::from([request.head, request.frame].concat()))?;
-            if request.head.frame_crc32c == checksum {
-                self.accept(request)?;
-            } else {
-                self.report_unreadable(request.head.request_id);
-            }
+            let bytes = Bytes::from([request.head, request.frame].concat());
+            self.accept(request.request_id, request.crc32c, Some(bytes), permit)?;
         }
         for object in body.objects {
-            let range = RelayedRange::from_wire(&object).ok_or(ProtocolError::Reference)?;
-            let mut bytes = 0;
-            for slice in &object.slices {
-                bytes +=
-                    usize::try_from(slice.length).ok().filter(|length| *length > 0).ok_or(ProtocolError::Reference)?;
+            let range = RelayedRange::from_wire(&object).ok_or(SessionError::Reference)?;
+            let mut slices = Vec::with_capacity(object.slices.len());
+            for slice in object.slices {
+                let position = range.position_of(&slice).ok_or(SessionError::Reference)?;
+                slices.push(ExpectedSlice { memory: memory.reserve(position.len())?, position, slice });
             }
-            if bytes == 0 || bytes > range.end - range.start {
-                return Err(ProtocolError::Reference);
+            if slices.is_empty() {
+                return Err(SessionError::Reference);
             }
-            self.charge(bytes)?;
-            spawn(TaskPriority::Foreground, self.clone().download(range, object, bytes)).detach();
+            spawn(TaskPriority::Foreground, self.clone().download(range, slices)).detach();
         }
         Ok(())
     }
 
-    /// Counts bytes as unanswered. The window shrinks when other sessions open, so only its largest size is enforced.
-    fn charge(&self, bytes: usize) -> Result<(), ProtocolError> {
-        let bytes_max = 2 * self.relay.window_bytes(1) + self.relay.replicas.config.max_request_bytes;
-        let total = self.with_state(|state| {
-            state.unanswered_bytes += bytes;
-            state.unanswered_bytes
-        });
-        if total.is_some_and(|total| total > bytes_max) { Err(ProtocolError::Window) } else { Ok(()) }
-    }
-
-    async fn download(self: Rc<Self>, range: RelayedRange, object: RelayObject, charged_bytes: usize) {
+    async fn download(self: Rc<Self>, range: RelayedRange, slices: Vec<ExpectedSlice>) {
         let message = |reply| CombinerMessage::DownloadRelayed { range, reply };
         let downloaded = async { self.relay.combiner.as_ref()?.request(message).await }.await;
-        self.with_state(|state| state.unanswered_bytes -= charged_bytes);
-        for slice in &object.slices {
-            match downloaded.as_ref().and_then(|bytes| verify_slice(bytes, slice)) {
-                Some(bytes) => {
-                    if let Err(error) = ArrivedRequest::decode(&bytes).and_then(|request| self.accept(request)) {
-                        return self.fail(&error);
-                    }
-                }
-                None => self.report_unreadable(slice.request_id),
+        for ExpectedSlice { slice, position, memory } in slices {
+            let bytes = downloaded.as_ref().filter(|all| position.end <= all.len()).map(|all| all.slice(position));
+            if let Err(error) = self.accept(slice.request_id, slice.crc32c, bytes, memory) {
+                return self.fail(&error);
             }
             maybe_yield().await;
         }
     }
 
-    /// Asks the relay to send a request again.
-    fn report_unreadable(&self, request_id: i64) {
-        self.with_state(|state| state.unreadable_request_ids.push(request_id));
-        self.changed.notify();
-    }
-
-    /// Starts a request, unless it has to wait for its predecessor.
-    fn accept(self: &Rc<Self>, ArrivedRequest { head, frame }: ArrivedRequest) -> Result<(), ProtocolError> {
+    /// Starts a request, unless it has to wait for its predecessor. If its bytes are missing or do not match
+    /// `checksum`, the relay is asked to send it again.
+    fn accept(
+        self: &Rc<Self>,
+        id: i64,
+        checksum: i32,
+        bytes: Option<Bytes>,
+        memory: Permit,
+    ) -> Result<(), SessionError> {
+        let Some(bytes) = bytes.filter(|bytes| crc32c(bytes) == checksum.cast_unsigned()) else {
+            self.with_state(|state| state.unreadable.push((id, memory)));
+            self.changed.notify();
+            return Ok(());
+        };
+        let (head, frame) = RequestHead::decode(&bytes).ok_or(SessionError::Request)?;
         if head.session_id != self.id {
-            return Err(ProtocolError::Request);
+            return Err(SessionError::Request);
         }
         let RequestHead { request_id, predecessor_id, .. } = head;
-        if self.with_state(|state| state.sequencer.has_arrived(request_id)) != Some(false) {
-            return Ok(());
-        }
-        self.charge(frame.len() + ELEMENT_BYTES)?;
-        let request = ArrivedRequest { head, frame };
+        let request = ArrivedRequest { head, frame, memory };
         let ready = self.with_state(|state| state.sequencer.on_arrived(request_id, predecessor_id, request));
         if let Some(request) = ready.transpose()?.flatten() {
             self.spawn_request(request);
@@ -261,12 +280,12 @@ impl Session {
         spawn(TaskPriority::Foreground, running).detach();
     }
 
-    async fn run(self: Rc<Self>, ArrivedRequest { head, frame }: ArrivedRequest) {
+    async fn run(self: Rc<Self>, ArrivedRequest { head, frame, memory }: ArrivedRequest) {
         if self.state.borrow().is_none() {
             return;
         }
-        let bytes = frame.len() + ELEMENT_BYTES;
-        let response = match head.client.unwrap_request(self.template.detached(), frame, RELAYED_APIS) {
+        let outer = self.template.detached(&self.relay.leader_memory.handlers);
+        let response = match head.client.unwrap_request(outer, frame, RELAYED_APIS) {
             Ok(request) => Some(self.handler.clone().start(request, head.is_limited).await),
             Err(_) => None,
         };
@@ -278,16 +297,16 @@ impl Session {
             None => RelayedResponse { frame: None, path: ReplicationPath::Direct },
         };
         let result = response.into_result(head.request_id);
-        self.with_state(|state| state.unanswered_bytes -= bytes);
-        if let Err(error) = self.charge(result_bytes(&result)) {
-            return self.fail(&error);
-        }
-        self.with_state(|state| state.results.push_back(result));
+        drop(memory);
+        match self.relay.leader_memory.reserve(result.response_data.as_ref().map_or(0, Bytes::len)) {
+            Ok(memory) => self.with_state(|state| state.results.push_back((result, memory))),
+            Err(error) => return self.fail(&error),
+        };
         self.changed.notify();
     }
 
     async fn wait_for_results(&self) {
-        let is_empty = |state: &mut OpenState| state.results.is_empty() && state.unreadable_request_ids.is_empty();
+        let is_empty = |state: &mut OpenState| state.results.is_empty() && state.unreadable.is_empty();
         while self.with_state(is_empty) == Some(true) {
             self.changed.wait().await;
         }
@@ -296,39 +315,26 @@ impl Session {
     }
 
     fn take_response(&self) -> RelayResponse {
-        let window_bytes = self.relay.window_bytes(Rc::strong_count(&self.relay.leader_sessions) - 1);
+        let window_bytes = self.relay.window_bytes(self.relay.leader_memory.session_count());
         let response = self.with_state(|state| {
             let mut results = Vec::new();
             let mut bytes = 0;
             while bytes < RESPONSE_BYTES_MAX
-                && let Some(result) = state.results.pop_front()
+                && let Some((result, memory)) = state.results.pop_front()
             {
-                bytes += result_bytes(&result);
+                bytes += memory.amount();
                 results.push(result);
             }
-            state.unanswered_bytes -= bytes;
             RelayResponse {
                 error_code: ErrorCode::None.code(),
                 session_id: self.id,
                 window_bytes: i32::try_from(window_bytes).unwrap_or(i32::MAX),
-                unreadable_request_ids: std::mem::take(&mut state.unreadable_request_ids),
+                unreadable_request_ids: state.unreadable.drain(..).map(|(id, _)| id).collect(),
                 results,
             }
         });
         response.unwrap_or_else(|| error_response(ErrorCode::InvalidRequest))
     }
-}
-
-fn result_bytes(result: &RelayResult) -> usize {
-    size_of::<RelayResult>() + result.response_data.as_ref().map_or(0, Bytes::len)
-}
-
-/// Returns the bytes of a slice, or `None` if they are missing or corrupt.
-fn verify_slice(downloaded: &Bytes, slice: &RelayedSlice) -> Option<Bytes> {
-    let start = usize::try_from(slice.start).ok()?;
-    let position = start..start + usize::try_from(slice.length).ok()?;
-    let is_intact = crc32c(downloaded.get(position.clone())?) == slice.crc32c.cast_unsigned();
-    is_intact.then(|| downloaded.slice(position))
 }
 
 fn error_response(code: ErrorCode) -> RelayResponse {

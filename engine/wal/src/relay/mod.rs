@@ -2,7 +2,7 @@
 //!
 //! Metadata names a relay as the leader. The relay adds each produce request to its next WAL object, and sends the
 //! leader a reference. The leader downloads the request and handles it like one that the client had sent to it, so it
-//! alone validates batches, checks sequences and assigns offsets. Whatever cannot take the bucket is sent directly.
+//! alone validates batches, checks sequences and assigns offsets. A request that cannot use the bucket is sent directly.
 //!
 //! | module | runs on | responsibility |
 //! | --- | --- | --- |
@@ -34,8 +34,10 @@ use std::time::Duration;
 
 use sakia_config::TopicConfig;
 use sakia_config::internal_topics::is_internal;
-use sakia_io::{Instant, LogRateLimiter, OneshotSender, Sender, TaskPriority, now, oneshot, spawn, timeout};
-use sakia_metadata::image::{BrokerImage, TopicImage};
+use sakia_io::{
+    Instant, LogRateLimiter, OneshotReceiver, OneshotSender, Sender, TaskPriority, now, oneshot, spawn, timeout,
+};
+use sakia_metadata::image::TopicImage;
 use sakia_metrics::{Counter, Counters, Gauges, declare_metrics, metric};
 use sakia_protocol::ids::{BrokerId, TopicIdPartition};
 use sakia_remote::cost::ZoneRelation;
@@ -52,12 +54,15 @@ pub use session::{OutgoingRequest, RelaySession};
 pub use upload::RelayUpload;
 pub(crate) use upload::{PackedSlices, RelayQueue};
 
+use leader::LeaderMemory;
+
 use crate::messages::CombinerMessage;
 use crate::metrics::RemoteWalMetrics;
 
-/// How long a request waits for a session to open, counted from the start of the attempt. The wait delays the client's
-/// other partitions too, so it is short once an attempt has failed.
+/// How long requests wait for a session to open, counted from the start of the attempt.
 const OPEN_WAIT: Duration = Duration::from_secs(2);
+
+/// Replaces `OPEN_WAIT` after a failure. It is short because the wait delays the client's other partitions too.
 const REOPEN_WAIT: Duration = Duration::from_millis(100);
 
 declare_metrics! {
@@ -68,7 +73,7 @@ declare_metrics! {
         direct_bytes: Counters = metric("sakia_relay_direct_bytes_total").labels(&["reason"]),
         /// Open relay sessions in which this broker is the `relay` or the `leader`.
         sessions: Gauges = metric("sakia_relay_sessions").labels(&["role"]),
-        /// Relay sessions that could not be opened or have failed. Their clients retry the unanswered requests.
+        /// Relay sessions that could not be opened or have failed. Their clients retry the pending requests.
         session_failures: Counter = metric("sakia_relay_session_failures_total"),
     }
 }
@@ -82,8 +87,9 @@ pub struct Relay {
     peers: PeerPool,
     /// At most one entry per registered broker.
     links: RefCell<BTreeMap<BrokerId, Link>>,
-    /// Its strong count is one more than the number of the shard's sessions as a leader.
-    leader_sessions: Rc<()>,
+    /// The memory for the pending requests of all sessions in which the shard has the same role.
+    windows_bytes: usize,
+    leader_memory: LeaderMemory,
     producer_order: ProducerOrderGuard,
     failure_log: LogRateLimiter<BrokerId>,
 }
@@ -108,13 +114,15 @@ impl Relay {
         metrics: Arc<RemoteWalMetrics>,
     ) -> Rc<Self> {
         let peers = PeerPool::new(format!("relay-{}", replicas.config.node_id), TaskPriority::Foreground);
+        let windows_bytes = replicas.config.memory.request_bytes / 2 / replicas.placement.shard_count();
         Rc::new(Self {
+            leader_memory: LeaderMemory::new(windows_bytes, replicas.config.max_request_bytes),
             peers: peers.with_sent_bytes_counter(metrics.cost.produce_bytes.clone()),
             replicas,
             combiner,
             metrics,
             links: RefCell::default(),
-            leader_sessions: Rc::default(),
+            windows_bytes,
             producer_order: ProducerOrderGuard::default(),
             failure_log: LogRateLimiter::default(),
         })
@@ -131,15 +139,13 @@ impl Relay {
     /// broker is fenced or shutting down.
     pub fn remote_leader(&self, key: &TopicIdPartition) -> Option<BrokerId> {
         let (leader, _) = self.replicas.metadata().leader_of(key)?;
-        let can_relay = self
-            .replicas
-            .with_image(|image| image.brokers.get(&self.replicas.config.node_id).is_some_and(routing::can_relay));
-        let is_remote = self.replicas.metadata().zone_of(leader) == ZoneRelation::Other;
-        (can_relay && is_remote && self.is_live(leader)).then_some(leader)
-    }
-
-    fn is_live(&self, broker: BrokerId) -> bool {
-        !self.replicas.with_image(|image| image.brokers.get(&broker).is_none_or(BrokerImage::is_fenced))
+        if self.replicas.metadata().zone_of(leader) != ZoneRelation::Other {
+            return None;
+        }
+        self.replicas.with_image(|image| {
+            let can_relay = image.brokers.get(&self.replicas.config.node_id).is_some_and(routing::can_relay);
+            (can_relay && image.is_live(leader)).then_some(leader)
+        })
     }
 
     /// Returns the path to the leader for a topic's batches. `is_limited` says whether the bucket would throttle their
@@ -154,22 +160,28 @@ impl Relay {
 
     /// Returns the session with `leader`, which is opened if necessary, or `None` if the leader cannot be reached.
     pub async fn session(self: &Rc<Self>, leader: BrokerId) -> Option<Rc<RelaySession>> {
-        let (waiter, attempt_finished) = oneshot();
-        let deadline = match self.links.borrow_mut().entry(leader).or_insert_with(|| self.open(leader, OPEN_WAIT)) {
-            Link::Open(session) => return session.upgrade(),
-            Link::Opening { deadline, .. } if *deadline <= now() => return None,
-            link => {
-                if matches!(link, Link::Failed) {
-                    *link = self.open(leader, REOPEN_WAIT);
-                }
-                let Link::Opening { deadline, waiters } = link else { unreachable!("the session is being opened") };
-                waiters.push(waiter);
-                *deadline
-            }
-        };
-        let _ = timeout(deadline - now(), attempt_finished).await;
+        if let Some((deadline, attempt_finished)) = self.join_attempt(leader) {
+            let _ = timeout(deadline - now(), attempt_finished).await;
+        }
         match self.links.borrow().get(&leader) {
             Some(Link::Open(session)) => session.upgrade(),
+            _ => None,
+        }
+    }
+
+    /// Starts to open a session if necessary. Returns until when, and for what, the caller should wait.
+    fn join_attempt(self: &Rc<Self>, leader: BrokerId) -> Option<(Instant, OneshotReceiver<()>)> {
+        let mut links = self.links.borrow_mut();
+        let link = links.entry(leader).or_insert_with(|| self.open(leader, OPEN_WAIT));
+        if matches!(link, Link::Failed) {
+            *link = self.open(leader, REOPEN_WAIT);
+        }
+        match link {
+            Link::Opening { deadline, waiters } if now() < *deadline => {
+                let (waiter, attempt_finished) = oneshot();
+                waiters.push(waiter);
+                Some((*deadline, attempt_finished))
+            }
             _ => None,
         }
     }
@@ -192,15 +204,15 @@ impl Relay {
         links.remove(&leader);
         let Err(error) = result else { return };
         links.insert(leader, Link::Failed);
-        links.retain(|id, link| !matches!(link, Link::Failed) || self.is_live(*id));
+        links.retain(|id, link| !matches!(link, Link::Failed) || self.replicas.with_image(|image| image.is_live(*id)));
         self.metrics.relay.session_failures.increment();
         if let Some(failures) = self.failure_log.record_for(leader, 1, now().as_duration()) {
-            warn!(%leader, %error, failures, "relay session failed; clients retry their unanswered requests");
+            warn!(%leader, %error, failures, "relay session failed; clients retry their pending requests");
         }
     }
 
-    /// Returns the memory for the unanswered requests of one of the shard's `sessions` sessions in the same role.
+    /// Returns the window of one session if the shard has `sessions` of them in the same role.
     fn window_bytes(&self, sessions: usize) -> usize {
-        self.replicas.config.memory.request_bytes / 2 / self.replicas.placement.shard_count() / sessions.max(1)
+        self.windows_bytes / sessions.max(1)
     }
 }

@@ -1,15 +1,19 @@
 //! The format of a relayed request, which is the same in a WAL object and in a Relay request.
 //!
 //! ```text
-//! head:  session_id i64 · request_id i64 · predecessor_id i64, or 0 · is_limited bool · frame_crc32c u32 · the client,
+//! head:  session_id i64 · request_id i64 · predecessor_id i64, or 0 · is_limited bool · the client,
 //!        as the body of an Envelope request (KIP-590) without request data
 //! frame: a Kafka request, with its length prefix and header
 //! ```
 //! Integers are big-endian. Request IDs start at 1 in each session. The leader chooses the session ID at random, so a
 //! reference cannot make it run a request of any other session (R35).
+//!
+//! The Relay request has the CRC-32C of both parts. With it, the leader distinguishes corruption in transit, after which
+//! the relay sends the request again, from an invalid batch of the client.
 
 use bytes::Bytes;
 use sakia_network::forwarded_client::ForwardedClient;
+use sakia_protocol::batch::crc;
 use sakia_protocol::codec::{Decode, Encode, Form, Reader, WireError, Writer};
 use sakia_protocol::messages::envelope::EnvelopeRequest;
 use sakia_protocol::messages::relay::RelayResult;
@@ -27,8 +31,6 @@ pub(super) struct RequestHead {
     pub predecessor_id: Option<i64>,
     /// Whether the bucket would throttle the producer.
     pub is_limited: bool,
-    /// The checksum of the frame, by which the leader tells damage on the way from a batch that the client got wrong.
-    pub frame_crc32c: u32,
     pub client: ForwardedClient,
 }
 
@@ -41,7 +43,6 @@ impl RequestHead {
         writer.i64(self.request_id);
         writer.i64(self.predecessor_id.unwrap_or(0));
         writer.bool(self.is_limited);
-        writer.i32(self.frame_crc32c.cast_signed());
         self.client.wrap(Bytes::new())?.encode(&mut writer, 0)?;
         Ok(writer.into_bytes())
     }
@@ -54,12 +55,28 @@ impl RequestHead {
         let request_id = reader.i64().ok()?;
         let predecessor_id = Some(reader.i64().ok()?).filter(|id| *id != 0);
         let is_limited = reader.bool().ok()?;
-        let frame_crc32c = reader.i32().ok()?.cast_unsigned();
         let client = ForwardedClient::from_envelope(&EnvelopeRequest::decode(&mut reader, 0).ok()?).ok()?;
         reader.set_form(Form::Plain);
         let frame = reader.bytes().ok()?;
         reader.end().ok()?;
-        Some((Self { session_id, request_id, predecessor_id, is_limited, frame_crc32c, client }, frame))
+        Some((Self { session_id, request_id, predecessor_id, is_limited, client }, frame))
+    }
+}
+
+/// A relayed request as it is sent.
+#[derive(Clone)]
+pub(super) struct EncodedRequest {
+    pub head: Bytes,
+    pub frame: Bytes,
+}
+
+impl EncodedRequest {
+    pub fn len(&self) -> usize {
+        self.head.len() + self.frame.len()
+    }
+
+    pub fn crc32c(&self) -> u32 {
+        crc::append(crc::crc32c(&self.head), &self.frame)
     }
 }
 
@@ -100,12 +117,12 @@ mod tests {
             client_host_address: Bytes::copy_from_slice(&Ipv4Addr::new(10, 0, 0, 7).octets()),
         };
         let client = ForwardedClient::from_envelope(&envelope).unwrap();
-        RequestHead { session_id: 9, request_id: 3, predecessor_id: Some(2), is_limited: true, frame_crc32c: 7, client }
+        RequestHead { session_id: 9, request_id: 3, predecessor_id: Some(2), is_limited: true, client }
     }
 
     fn golden() -> Vec<u8> {
         let ids = [9_i64, 3, 2].map(i64::to_be_bytes).concat();
-        [&ids, &b"\x01\0\0\0\x07\x01\x0e"[..], PRINCIPAL, b"\x05\x0a\0\0\x07\0"].concat()
+        [&ids, &b"\x01\x01\x0e"[..], PRINCIPAL, b"\x05\x0a\0\0\x07\0"].concat()
     }
 
     #[test]

@@ -35,7 +35,7 @@ impl<T> Default for Sequencer<T> {
 }
 
 impl<T> Sequencer<T> {
-    pub fn has_arrived(&self, id: i64) -> bool {
+    fn has_arrived(&self, id: i64) -> bool {
         id < self.first_missing || self.arrived_ahead.contains(&id)
     }
 

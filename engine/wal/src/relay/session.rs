@@ -1,11 +1,12 @@
 //! A relay's session with one leader, which all clients of a shard share.
 //!
-//! The session delivers each request once: as a reference after its upload, or directly if the upload or the leader's
-//! download fails. It keeps the request until the leader has returned the result. One Relay request is always in
-//! flight, and the leader answers it with whichever results are ready, so a slow request delays no other client.
+//! The session sends the leader a reference to each request after its upload, or the request itself if the upload or
+//! the leader's download fails. It keeps the request until the leader has returned the result. At least one Relay
+//! request is always in flight, and its response has whichever results are ready, so a slow request delays no other
+//! client.
 //!
-//! A session lives and dies with its connection. When it fails, all of its unanswered requests fail, and the leader
-//! accepts no more of them. Nothing is retried here, because only a client knows whether a retry is safe.
+//! A session ends when its connection fails. All of its pending requests then fail, and the leader starts no more of
+//! them. They are not retried in another session, because only a client knows whether a retry is safe.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
@@ -20,7 +21,6 @@ use sakia_metrics::GaugeGuard;
 use sakia_network::forwarded_client::ForwardedClient;
 use sakia_network::peer::{PeerClient, RpcError};
 use sakia_protocol::api::error::ErrorCode;
-use sakia_protocol::batch::crc;
 use sakia_protocol::ids::BrokerId;
 use sakia_protocol::messages::relay::{DirectRequest, RelayObject, RelayRequest, RelayResponse, RelayedSlice};
 use sakia_remote::cost::adaptive::LoadSample;
@@ -28,19 +28,21 @@ use sakia_replica::partition::messages::ReplicationPath;
 use usize_cast::FromUsize;
 
 use super::download::{RelayedRange, position_to_wire};
-use super::request::{RelayedResponse, RequestHead};
+use super::request::{EncodedRequest, RelayedResponse, RequestHead};
 use super::upload::{RELAYED_BYTES_MAX, RelayUpload, UploadedSlice};
 use super::{Relay, RelayConnection};
 use crate::messages::CombinerMessage;
 
-/// How long the leader may take to answer a Relay request. It does so within a second, even without any results.
+/// How long the leader may take to respond to a Relay request. It does so within a second, even without results.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The most Relay requests in flight. Further references and direct requests are collected meanwhile.
 const CALLS_MAX: usize = 16;
 
-/// The most direct requests and references in one Relay request, and the size at which it takes no more of the former.
+/// The most direct requests, and the most references, in one Relay request.
 pub(super) const CALL_ENTRIES_MAX: usize = 1024;
+
+/// The most bytes of direct requests in one Relay request. A larger request is sent alone.
 const CALL_BYTES_MAX: usize = 1 << 20;
 
 /// How often a session checks whether its leader has been fenced, and how long it stays open without requests.
@@ -76,30 +78,26 @@ pub(super) enum SessionError {
 
 /// A request whose result has not arrived.
 struct PendingRequest {
-    /// The head and the frame.
-    parts: [Bytes; 2],
-    /// What the request takes of the window.
-    charged_bytes: usize,
-    /// The path that the request is on, or `None` if it has no records.
-    path: Option<ReplicationPath>,
+    encoded: EncodedRequest,
+    crc32c: i32,
+    /// The request's share of the window.
+    window_bytes: usize,
+    /// Becomes `Direct` if the request falls back from the bucket.
+    path: ReplicationPath,
     reply: OneshotSender<RelayedResponse>,
-}
-
-impl PendingRequest {
-    fn len(&self) -> usize {
-        self.parts.iter().map(Bytes::len).sum()
-    }
 }
 
 #[derive(Default)]
 struct SessionState {
     last_request_id: i64,
     pending: BTreeMap<i64, PendingRequest>,
-    /// The sum of what the pending requests take, and the limit that the leader has granted.
-    charged_bytes: usize,
+    /// The part of the window that the pending requests use.
+    used_bytes: usize,
+    /// The size of the window that the leader has granted.
     granted_bytes: usize,
-    /// The pending requests that are ready to be sent.
+    /// The IDs of the requests that the next Relay requests carry.
     direct: VecDeque<i64>,
+    /// The references that the next Relay requests carry.
     uploaded: VecDeque<(RelayedRange, RelayedSlice)>,
     calls_in_flight: usize,
     /// The time until which requests avoid the bucket.
@@ -149,10 +147,9 @@ impl RelaySession {
     pub async fn send(self: &Rc<Self>, request: OutgoingRequest<'_>) -> OneshotReceiver<RelayedResponse> {
         let OutgoingRequest { client, frame, handler_bytes, produce } = request;
         let (reply, response) = oneshot();
-        let charged_bytes = frame.len() + handler_bytes;
-        let frame_crc32c = crc::crc32c(&frame);
-        let _turn = self.admission.acquire_one().await;
-        while !self.has_space_for(charged_bytes) {
+        let window_bytes = frame.len() + handler_bytes;
+        let _admitted = self.admission.acquire_one().await;
+        while !self.has_space_for(window_bytes) {
             self.window_freed.wait().await;
         }
         let mut state = self.state.borrow_mut();
@@ -160,22 +157,26 @@ impl RelaySession {
             return response;
         }
         let request_id = state.last_request_id + 1;
-        let path = produce.map(|(_, path)| path);
-        let is_limited = path == Some(ReplicationPath::Bypassed);
-        let mut head =
-            RequestHead { session_id: self.id, request_id, predecessor_id: None, is_limited, frame_crc32c, client };
-        // The principal is the same for all requests of a connection, so none names a predecessor that was not sent.
-        if let Some((connection, _)) = produce {
-            head.predecessor_id = connection.replace_last_request(self.leader, self.id, request_id);
-        }
+        let predecessor_id =
+            produce.and_then(|(connection, _)| connection.replace_last_request(self.leader, self.id, request_id));
+        let path = produce.map_or(ReplicationPath::Direct, |(_, path)| path);
+        let is_limited = path == ReplicationPath::Bypassed;
+        let head = RequestHead { session_id: self.id, request_id, predecessor_id, is_limited, client };
+        // Only a principal can fail to encode. All requests of its connection then fail here, so the leader never waits
+        // for a predecessor that was not sent.
         let Ok(head) = head.encode() else { return response };
-        let crc32c = crc::combine(crc::crc32c(&head), frame_crc32c, frame.len());
+        let encoded = EncodedRequest { head, frame };
+        let crc32c = encoded.crc32c().cast_signed();
         state.last_request_id = request_id;
         state.last_used_at = now();
-        state.charged_bytes += charged_bytes;
-        state.pending.insert(request_id, PendingRequest { parts: [head, frame], charged_bytes, path, reply });
+        state.used_bytes += window_bytes;
+        state.pending.insert(request_id, PendingRequest { encoded, crc32c, window_bytes, path, reply });
         drop(state);
-        self.dispatch(request_id, crc32c);
+        if produce.is_some() {
+            self.dispatch_produce(request_id);
+        } else {
+            self.send_directly(request_id, None);
+        }
         response
     }
 
@@ -183,41 +184,49 @@ impl RelaySession {
     fn has_space_for(&self, bytes: usize) -> bool {
         let state = self.state.borrow();
         let window_bytes = state.granted_bytes.min(self.relay.window_bytes(self.relay.links.borrow().len()));
-        state.pending.is_empty() || state.charged_bytes + bytes <= window_bytes
+        state.pending.is_empty() || state.used_bytes + bytes <= window_bytes
     }
 
-    /// Sends a new request on its path. `crc32c` is the checksum of its head and frame.
-    fn dispatch(self: &Rc<Self>, id: i64, crc32c: u32) {
+    /// Sends a new produce request on its path.
+    fn dispatch_produce(self: &Rc<Self>, id: i64) {
         let state = self.state.borrow();
         let request = &state.pending[&id];
-        let bytes = request.len();
+        let bytes = request.encoded.len();
         let reason = match request.path {
-            None => None,
-            Some(ReplicationPath::Bypassed) => Some("limited_producer"),
-            Some(ReplicationPath::Direct) => {
+            ReplicationPath::Bypassed => "limited_producer",
+            ReplicationPath::Direct => {
                 let replicas = &self.relay.replicas;
-                let sample =
-                    LoadSample::new(bytes, 1, 1, replicas.current_config().wal.upload_interval, now().as_duration());
-                replicas.context().uploads.record_direct_load(sample);
-                Some("adaptive")
+                let interval = replicas.current_config().wal.upload_interval;
+                replicas.context().uploads.record_direct_load(LoadSample::new(
+                    bytes,
+                    1,
+                    1,
+                    interval,
+                    now().as_duration(),
+                ));
+                "adaptive"
             }
-            Some(_) if now() < state.fallback_until || bytes > RELAYED_BYTES_MAX => Some("fallback"),
-            Some(path) => {
-                let upload = self.clone().upload(id, request.parts.clone(), crc32c, path == ReplicationPath::RemoteWal);
+            _ if now() < state.fallback_until || bytes > RELAYED_BYTES_MAX => "fallback",
+            path => {
+                let is_adaptive = path == ReplicationPath::RemoteWal;
+                let upload = self.clone().upload(id, request.encoded.clone(), request.crc32c, is_adaptive);
                 return spawn(TaskPriority::Foreground, upload).detach();
             }
         };
         drop(state);
-        self.send_directly(id, reason);
+        self.send_directly(id, Some(reason));
     }
 
+    /// Enqueues a request for the next Relay request. `reason` is the label under which its bytes are counted.
     fn send_directly(&self, id: i64, reason: Option<&'static str>) {
         let mut state = self.state.borrow_mut();
         let Some(request) = state.pending.get_mut(&id) else { return };
         if let Some(reason) = reason {
-            self.relay.metrics.relay.direct_bytes.with(&[reason]).add(u64::from_usize(request.len()));
+            self.relay.metrics.relay.direct_bytes.with(&[reason]).add(u64::from_usize(request.encoded.len()));
         }
-        request.path.take_if(|path| path.uses_bucket());
+        if request.path.uses_bucket() {
+            request.path = ReplicationPath::Direct;
+        }
         state.direct.push_back(id);
         self.changed.notify();
     }
@@ -229,15 +238,14 @@ impl RelaySession {
         self.send_directly(id, Some("fallback"));
     }
 
-    async fn upload(self: Rc<Self>, request_id: i64, parts: [Bytes; 2], crc32c: u32, is_adaptive: bool) {
+    async fn upload(self: Rc<Self>, request_id: i64, request: EncodedRequest, crc32c: i32, is_adaptive: bool) {
         let leader = self.leader;
-        let message = |reply| CombinerMessage::UploadRelayed(RelayUpload { leader, parts, is_adaptive, reply });
+        let message = |reply| CombinerMessage::UploadRelayed(RelayUpload { leader, request, is_adaptive, reply });
         let uploaded = async { self.relay.combiner.as_ref()?.request(message).await };
         let uploaded = timeout(self.relay.replicas.config.wal.fallback_after, uploaded).await;
         let Ok(Some(UploadedSlice { range, position })) = uploaded else { return self.fall_back(request_id) };
         let start = position_to_wire(position.start);
-        let slice =
-            RelayedSlice { request_id, start, length: position_to_wire(position.len()), crc32c: crc32c.cast_signed() };
+        let slice = RelayedSlice { request_id, start, length: position_to_wire(position.len()), crc32c };
         self.state.borrow_mut().uploaded.push_back((range, slice));
         self.changed.notify();
     }
@@ -264,7 +272,7 @@ impl RelaySession {
         let mut state = self.state.borrow_mut();
         if let Some(error) = state.error.take() {
             Some(Err(error))
-        } else if !self.relay.is_live(self.leader) {
+        } else if !self.relay.replicas.with_image(|image| image.is_live(self.leader)) {
             Some(Err(SessionError::LeaderGone))
         } else {
             (state.pending.is_empty() && now() >= state.last_used_at + IDLE_TIMEOUT).then_some(Ok(()))
@@ -285,13 +293,13 @@ impl RelaySession {
             && let Some(id) = state.direct.pop_front()
         {
             let Some(request) = state.pending.get(&id) else { continue };
-            if bytes > 0 && bytes + request.len() > CALL_BYTES_MAX {
+            if bytes > 0 && bytes + request.encoded.len() > CALL_BYTES_MAX {
                 state.direct.push_front(id);
                 break;
             }
-            bytes += request.len();
-            let [head, frame] = request.parts.clone();
-            requests.push(DirectRequest { head, frame });
+            bytes += request.encoded.len();
+            let EncodedRequest { head, frame } = request.encoded.clone();
+            requests.push(DirectRequest { request_id: id, crc32c: request.crc32c, head, frame });
         }
         let mut objects: BTreeMap<RelayedRange, RelayObject> = BTreeMap::new();
         for (range, slice) in state.uploaded.drain(..state.uploaded.len().min(CALL_ENTRIES_MAX)) {
@@ -322,12 +330,12 @@ impl RelaySession {
         for result in response.results {
             received_bytes += RESULT_OVERHEAD_BYTES + result.response_data.as_ref().map_or(0, Bytes::len);
             let Some(request) = state.pending.remove(&result.request_id) else { continue };
-            state.charged_bytes -= request.charged_bytes;
-            if request.path.is_some_and(ReplicationPath::uses_bucket) {
-                cost.relayed_bytes.add(u64::from_usize(request.parts[1].len()));
+            state.used_bytes -= request.window_bytes;
+            if request.path.uses_bucket() {
+                cost.relayed_bytes.add(u64::from_usize(request.encoded.frame.len()));
             }
             let mut response = RelayedResponse::from_result(result);
-            response.path = response.path.max(request.path.unwrap_or_default());
+            response.path = response.path.max(request.path);
             let _ = request.reply.send(response);
         }
         cost.produce_bytes.add(u64::from_usize(received_bytes));

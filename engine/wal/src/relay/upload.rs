@@ -17,15 +17,15 @@ use sakia_remote::wal::reference::ObjectReference;
 use usize_cast::{FromUsize, IntoUsize};
 
 use super::download::RelayedRange;
+use super::request::EncodedRequest;
 
 /// The most bytes of relayed slices in one object. A larger request is sent directly.
 pub(super) const RELAYED_BYTES_MAX: usize = OBJECT_BYTES_MAX;
 
-/// A produce request that a session wants in the bucket.
+/// A produce request that a session has enqueued for upload.
 pub struct RelayUpload {
     pub(super) leader: BrokerId,
-    /// The head and the frame.
-    pub(super) parts: [Bytes; 2],
+    pub(super) request: EncodedRequest,
     /// Whether the request is uploaded only while that is cheaper than sending it directly.
     pub(super) is_adaptive: bool,
     pub(super) reply: OneshotSender<UploadedSlice>,
@@ -40,12 +40,13 @@ pub(super) struct UploadedSlice {
 
 impl RelayUpload {
     fn len(&self) -> usize {
-        self.parts.iter().map(Bytes::len).sum()
+        self.request.len()
     }
 
     /// Makes the session send the request directly, and returns a slice that only tests whether the bucket works.
     pub(crate) fn into_probe(self) -> Self {
-        Self { parts: [Bytes::from_static(&[0]), Bytes::new()], reply: oneshot().0, ..self }
+        let request = EncodedRequest { head: Bytes::from_static(&[0]), frame: Bytes::new() };
+        Self { request, reply: oneshot().0, ..self }
     }
 }
 
@@ -91,7 +92,8 @@ impl RelayQueue {
         }
         self.bytes -= bytes;
         uploads.sort_by_key(|upload| upload.leader);
-        plan.relayed = uploads.iter().flat_map(|upload| upload.parts.clone()).filter(|part| !part.is_empty()).collect();
+        let parts = uploads.iter().flat_map(|upload| [&upload.request.head, &upload.request.frame]);
+        plan.relayed = parts.filter(|part| !part.is_empty()).cloned().collect();
         PackedSlices(uploads)
     }
 }
@@ -112,7 +114,7 @@ impl PackedSlices {
         }
     }
 
-    /// Tells each session where its slices are in `object`, which must be durable.
+    /// Sends each session the positions of its slices in `object`, which must be durable.
     pub fn publish(self, object: ObjectReference) {
         let length_of = |slices: &[RelayUpload]| slices.iter().map(RelayUpload::len).sum::<usize>();
         let mut slices = self.0;

@@ -81,7 +81,7 @@ struct ClientArgs {
     /// Producers write only to leaders in their own zone (KIP-1123), which needs records without keys
     #[arg(long)]
     rack_aware_producers: bool,
-    /// Producers write to a relay in their own zone (remote.wal.relay.enable), which needs their zones to be known
+    /// Assume that every producer names its zone and writes to a relay there (remote.wal.relay.enable)
     #[arg(long)]
     relay: bool,
     /// Brokers in other zones to which a relay passes records [default: one per other zone]
@@ -146,7 +146,8 @@ impl WorkloadArgs {
         let follower_brokers = self.follower_brokers.unwrap_or(followers);
         if followers == 0 {
             return Err(CliError::invalid(
-                "a partition without followers is not replicated, so there is nothing to compare",
+                "a partition without followers is not replicated, so there is nothing to compare; with \
+                 --followers 2, the last lines show what one replica would save",
             ));
         }
         if follower_brokers < followers {

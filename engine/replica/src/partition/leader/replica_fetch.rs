@@ -5,13 +5,14 @@ use std::ops::Range;
 use std::time::Duration;
 
 use sakia_config::internal_topics::is_internal;
-use sakia_log::LogRead;
+use sakia_log::{Log, LogRead};
 use sakia_protocol::api::error::ErrorCode;
-use sakia_protocol::ids::{BrokerId, Offset};
+use sakia_protocol::ids::{BrokerId, LeaderEpoch, Offset};
 use sakia_remote::wal::direct_replication::DirectReplicationReason;
 use sakia_remote::wal::fetch_tags::FetchPreference;
 use sakia_replication::fetch_plan::{FetchPlanContext, check_fetch, first_missing_object, plan};
 use sakia_replication::read_ahead::ReadAheadLimit;
+use sakia_replication::truncation::EpochEndOffset;
 use sakia_replication::{
     DeliveryMode, FallbackReason, FetchOutcome, FetchPlan, FillStart, FollowerProgress, LeaderLog, ReplicaFetch,
     ReplicaFetchError, ResponseBudget,
@@ -74,6 +75,12 @@ impl Leader {
         let checked = log.with_epochs(|epochs| {
             check_fetch(fetch, &self.state, LeaderLog { start, log_end_offset, epochs }).map_err(Rejection::Invalid)
         })?;
+        if let Some(epoch) = unverifiable_epoch(&fetch, log) {
+            return Err(Rejection::Invalid(ReplicaFetchError::Diverging(EpochEndOffset {
+                epoch,
+                end: fetch.fetch_offset,
+            })));
+        }
         match self.state.on_follower_fetch(&checked, now) {
             FetchOutcome::Accepted { high_watermark } => {
                 self.state.set_follower_session(params.broker, &params.session);
@@ -239,4 +246,14 @@ impl Leader {
             Some(DirectReplicationReason::BrokerDisabled)
         }
     }
+}
+
+/// Returns the last epoch of a follower whose records have all been deleted here, if the leader has forgotten that
+/// epoch. It cannot tell whether a later leader replaced them, so the follower must discard its producer state (R17).
+fn unverifiable_epoch(fetch: &ReplicaFetch, log: &Log) -> Option<LeaderEpoch> {
+    let has_only_deleted_records =
+        fetch.fetch_offset <= log.log_start_offset() && fetch.log_start.is_some_and(|start| start < fetch.fetch_offset);
+    let last_epoch = fetch.last_fetched_epoch.filter(|_| has_only_deleted_records)?;
+    let first_known = log.with_epochs(|epochs| epochs.entries().first().map(|entry| entry.epoch));
+    first_known.is_none_or(|first| last_epoch < first).then_some(last_epoch)
 }
