@@ -73,6 +73,8 @@ pub(super) struct FetchLimits {
     pub(super) bytes_max: usize,
     bytes_min: usize,
     pub(super) deadline: Instant,
+    /// Whether the request has a `client.rack`, and so comes from a client that follows a preferred read replica.
+    pub(super) has_rack: bool,
 }
 
 impl FetchLimits {
@@ -81,13 +83,13 @@ impl FetchLimits {
         let bytes_max = usize::try_from(view.max_bytes()).unwrap_or(0);
         let bytes_max = if view.replica().is_some() { bytes_max } else { bytes_max.min(consumer_bytes_max) };
         let bytes_min = usize::try_from(view.min_bytes()).unwrap_or(0).min(bytes_max);
-        Self { bytes_max, bytes_min, deadline: now() + wait }
+        Self { bytes_max, bytes_min, deadline: now() + wait, has_rack: !view.rack_id().is_empty() }
     }
 
     /// Lowers the size limit, and the minimum with it.
     fn capped(self, bytes_max: usize) -> Self {
         let bytes_max = self.bytes_max.min(bytes_max.max(1));
-        Self { bytes_max, bytes_min: self.bytes_min.min(bytes_max), deadline: self.deadline }
+        Self { bytes_max, bytes_min: self.bytes_min.min(bytes_max), ..self }
     }
 }
 
@@ -360,9 +362,9 @@ async fn wait_for_records(
         let waiter = (!expired || kind != FetchKind::Sessionless).then_some(&session.waiter);
         let mut results = read_for_consumer(context, &reads, bytes_max, may_exceed, params, waiter).await;
         if params.may_use_relay && results.iter().any(ConsumerReadResult::must_respond_now) {
-            let wait = limits.deadline - now();
+            let limits = limits.capped(bytes_max);
             // Boxing keeps this future out of the state of every other fetch.
-            Box::pin(relay::complete_reads(context, request, params, &reads, &mut results, bytes_max, wait)).await;
+            Box::pin(relay::complete_reads(context, request, params, &reads, &mut results, limits)).await;
         }
         let failed = results.iter().any(ConsumerReadResult::must_respond_now)
             || rejected.len() == session.len()

@@ -254,7 +254,7 @@ fn stalled_partition_delays_no_other_client_of_the_session() {
 async fn fetch_v10(kafka: &KafkaClient, from: i32, fetch_offset: i64) -> PartitionData {
     let partitions = vec![FetchPartition { fetch_offset, partition_max_bytes: 1 << 20, ..FetchPartition::default() }];
     let topics = vec![FetchTopic { topic: TOPIC.to_owned(), partitions, ..FetchTopic::default() }];
-    let request = FetchRequest { topics, max_wait_ms: 500, min_bytes: 1, ..FetchRequest::default() };
+    let request = FetchRequest { topics, max_wait_ms: 500, min_bytes: 1, max_bytes: 1000, ..FetchRequest::default() };
     let peer = kafka.peer(from).expect("the broker is known");
     peer.call(&request, 10, REQUEST_TIMEOUT).await.expect("the broker responds").responses[0].partitions[0].clone()
 }
@@ -267,9 +267,9 @@ fn idempotent(id: i64, sequence: i32) -> Bytes {
 
 #[test]
 fn relay_with_or_without_a_replica_responds_like_the_leader() {
-    for (relay, client_id) in [(2, "app,az=az2"), (3, "app,az=az3")] {
+    for (relay, zone) in [(2, "az2"), (3, "az3")] {
         let cluster = start(vec![vec![1, 2]], &[]);
-        run(&cluster, client_id, async move |kafka| {
+        run(&cluster, &format!("app,az={zone}"), async move |kafka| {
             assert_eq!(leaders(&kafka).await, [Some(relay)]);
             let (producer, _) = kafka.producer_id().await.expect("the broker responds");
             for (sequence, offset) in [(0, 0), (1, 1), (1, 1), (2, 2), (9, -1)] {
@@ -294,18 +294,18 @@ fn relay_with_or_without_a_replica_responds_like_the_leader() {
             assert_eq!(described.topics[0].partitions[0].active_producers[0].last_sequence, 2);
 
             let (id, view) = kafka.partition(TOPIC, 0).await.expect("the topic exists");
-            let fetch = async |offset| {
+            let fetch = async |offset, rack| {
                 let read =
-                    FetchParams { id, partition: 0, offset, leader_epoch: view.leader_epoch, bytes_max: 99, rack: "" };
+                    FetchParams { id, partition: 0, offset, leader_epoch: view.leader_epoch, bytes_max: 99, rack };
                 kafka.fetch(relay, read).await.expect("the broker responds")
             };
             let has_records = |entry: &PartitionData| entry.records.as_ref().is_some_and(|it| !it.is_empty());
-            let entry = fetch(1).await;
+            let entry = fetch(1, zone).await;
             let expected = if relay == 2 { (0, -1, true) } else { (0, 1, false) };
             assert_eq!((entry.error_code, entry.preferred_read_replica, has_records(&entry)), expected);
-            assert!(has_records(&fetch_v10(&kafka, relay, 1).await));
+            assert!(has_records(&fetch(1, "").await) && has_records(&fetch_v10(&kafka, relay, 1).await));
             for offset in [0, 4] {
-                assert_eq!(fetch(offset).await.error_code, ErrorCode::OffsetOutOfRange.code());
+                assert_eq!(fetch(offset, zone).await.error_code, ErrorCode::OffsetOutOfRange.code());
                 assert_eq!(fetch_v10(&kafka, relay, offset).await.error_code, ErrorCode::OffsetOutOfRange.code());
             }
         });
@@ -321,7 +321,7 @@ fn leader_returns_no_records_to_a_relay_that_redirects_the_consumer() {
     run(&cluster, "app,az=az2", async |kafka| {
         let (id, view) = kafka.partition(TOPIC, 0).await.expect("the topic exists");
         let read =
-            FetchParams { id, partition: 0, offset: 0, leader_epoch: view.leader_epoch, bytes_max: 99, rack: "" };
+            FetchParams { id, partition: 0, offset: 0, leader_epoch: view.leader_epoch, bytes_max: 99, rack: "az2" };
         assert_eq!(kafka.fetch(2, read).await.expect("the broker responds").preferred_read_replica, 1);
     });
     cluster.world.run_for(SECOND);
@@ -385,6 +385,42 @@ pub fn batch_does_not_overtake_one_that_failed_with_an_earlier_session() {
         let codes = producing.take().expect("the producer has finished");
         assert_eq!(codes, [ErrorCode::NotLeaderOrFollower.code(); 2], "a batch has overtaken a rejected one");
     }
+}
+
+/// Their producer has given up on the batches, and may have written newer values of their keys since.
+#[test]
+fn relay_that_was_suspended_does_not_send_the_batches_that_it_has_or_finds() {
+    let cluster = start(vec![vec![1]], &[]);
+    let kafka = KafkaClient::new("app,az=az2", &["az2".to_owned()]);
+    let producing = cluster.world.spawn_client(&cluster.client_machine, async move {
+        let start = now();
+        pipeline(kafka.clone(), 0, 1, 9, MS).await;
+        sleep(start + 499 * MS - now()).await;
+        let held = spawn(TaskPriority::Foreground, produce(kafka.clone(), 2, 0, numbered(1, 9)));
+        sleep(100 * MS).await;
+        [produce(kafka, 2, 0, numbered(2, 9)).await.error_code, held.await.error_code]
+    });
+    cluster.world.run_for(500 * MS);
+    cluster.brokers[1].machine.pause();
+    cluster.world.run_for(3 * SECOND / 2);
+    cluster.brokers[1].machine.resume();
+    cluster.world.run_for(2 * SECOND);
+    assert_eq!(producing.take(), Some([ErrorCode::NotLeaderOrFollower.code(); 2]));
+    run(&cluster, "app,az=az2", async |kafka| {
+        pipeline(kafka.clone(), 0, 1, 9, MS).await;
+        assert_eq!(kafka.offset(TOPIC, 0, LATEST).await.ok(), Some(2));
+    });
+}
+
+#[test]
+fn relay_requests_stay_within_a_small_request_size_limit() {
+    let cluster = start(vec![vec![1]], &[("socket.request.max.bytes", "60000")]);
+    // All requests fall back at about the same time.
+    cluster.bucket.change_faults(|faults| faults.availability = Availability::Down);
+    run(&cluster, "app,az=az2", async |kafka| {
+        pipeline(kafka.clone(), 0, 200, 16_000, Duration::ZERO).await;
+        pipeline(kafka, 0, 3, 59_000, Duration::ZERO).await;
+    });
 }
 
 /// Returns a produce request of `User:alice` as a relay encodes it.
@@ -491,6 +527,28 @@ fn sessions_share_one_bound_on_their_pending_requests() {
         sleep(SECOND).await;
         assert!(send_stuck_request().await.is_some(), "a closed session has kept its memory");
     });
+}
+
+#[test]
+fn fetched_batches_that_exceed_the_bound_fail_only_their_fetches() {
+    let cluster = start(vec![vec![1]], &SMALL_MEMORY);
+    run(&cluster, "app", async |kafka| pipeline(kafka, 0, 1, 1_000_000, MS).await);
+    let sizes = run(&cluster, "app", async |_| {
+        let fetch = |_| {
+            spawn(TaskPriority::Foreground, async {
+                let kafka = KafkaClient::new("app,az=az2", &["az2".to_owned()]);
+                leaders(&kafka).await;
+                fetch_v10(&kafka, 2, 0).await.records.map_or(0, |records| records.len())
+            })
+        };
+        let mut sizes = Vec::new();
+        for fetching in Vec::from_iter((0..12).map(fetch)) {
+            sizes.push(fetching.await);
+        }
+        sizes
+    });
+    assert!(sizes.iter().any(|size| *size > 1_000_000), "{sizes:?}");
+    assert_eq!(cluster.metric("sakia_relay_session_failures_total", ""), 0);
 }
 
 #[test]

@@ -3,13 +3,17 @@
 //! A broker evicts the series of clients at its limit, so the rows share out the totals of the bill by their bytes.
 
 use sakia_metrics::{OTHER, Sample};
-use sakia_remote::cost::{CostCategory, GIB};
+use sakia_remote::cost::{CostCategory, GIB, MONTH_SECONDS};
 use sakia_remote::limits::TYPICAL_OBJECT_BYTES;
 use serde::Serialize;
 
 use super::readers::Reader;
 use super::{Amount, Bill, Quantity, Verdict};
 use crate::format;
+
+/// The factor by which relays multiply the objects of a bursty load. Each burst is uploaded by its relay, and then
+/// reaches the leaders from several zones at different times.
+const RELAY_OBJECTS_FACTOR_MAX: f64 = 4.0;
 
 /// Why the records of a client cross zones.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
@@ -120,12 +124,16 @@ impl Bill {
         cost.map_or_else(Amount::default, |cost| (self.bypass_cost() - cost).at_least_zero())
     }
 
-    /// Returns how much less the producers that cross zones would have cost with relays, in objects of a typical size.
-    /// Relays save only as long as the brokers' load pays for objects at all.
-    pub(super) fn relay_saving(&self) -> Amount {
+    /// Returns how much less the producers that cross zones would cost with relays, which may be negative. Relays save
+    /// only as long as the brokers' load pays for objects at all.
+    pub(super) fn relay_saving_per_month(&self) -> f64 {
         let bytes = self.get(&Quantity::Bytes(CostCategory::Produce.name().to_owned()));
-        let cost = self.bucket_cost(bytes, bytes).filter(|_| self.verdict == Verdict::Saves);
-        cost.map_or_else(Amount::default, |cost| (self.dollars(CostCategory::Produce) - cost).at_least_zero())
+        let pays = self.verdict == Verdict::Saves && self.uploading_brokers > 0;
+        let Some(cost) = self.bucket_cost(bytes, bytes).filter(|_| pays) else { return 0.0 };
+        // Relayed records need objects of their own in the upload intervals that have none yet.
+        let intervals = f64::from(self.uploading_brokers) * MONTH_SECONDS / self.upload_interval_seconds;
+        let growth = (intervals / self.get(&Quantity::Objects).per_month).clamp(1.0, RELAY_OBJECTS_FACTOR_MAX);
+        (self.dollars(CostCategory::Produce) - cost).per_month - self.object_requests().per_month * (growth - 1.0)
     }
 
     /// Prices bytes in objects of a typical size, or returns `None` without a remote WAL.

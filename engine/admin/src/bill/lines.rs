@@ -11,6 +11,8 @@ const RACK_AWARE_SELECTOR: &str = "org.apache.kafka.common.replica.RackAwareRepl
 
 const ENDED: &str = "No change is needed: that traffic has stopped, so the average is falling.";
 
+const BESIDE_RELAYS: &str = "Other producers use relays. These follow with their next metadata refresh if their topics \
+                             have remote.wal.relay.enable=true.";
 const THROUGH_RELAYS: &str = "No producer writes to another zone now. Relays still send references and results across \
                               zones, and the records that cannot take the bucket; see sakia_relay_direct_bytes_total.";
 
@@ -55,7 +57,7 @@ impl Bill {
             BillLine { item, title, sakia, kafka, remedy: if is_worth_it { self.remedy(item) } else { None } }
         };
         let relayed = self.get(&Quantity::RelayedDollars);
-        let kafka_replication = self.kafka_total().and(Some(replication + self.get(&Quantity::AvoidedDollars)));
+        let kafka_replication = self.kafka_total().and(Some(replication + self.avoided - relayed));
         vec![
             line(Item::Replication, "Replication across zones", replication, kafka_replication),
             line(Item::RemoteWal, "Remote WAL bucket", self.wal, Some(Amount::default())),
@@ -90,12 +92,15 @@ impl Bill {
     fn producer_remedy(&self) -> String {
         let partitioner = "Records without a key stay in their zone if the producer has partitioner.rack.aware=true \
                            and client.rack (Java client 4.4, KIP-1123), and the topic has a leader in every zone.";
-        let saving = self.relay_saving().per_month;
+        if self.has_relay_sessions {
+            return format!("{partitioner} {BESIDE_RELAYS}");
+        }
+        let saving = self.relay_saving_per_month();
         if saving < NEGLIGIBLE_DOLLARS {
             return format!("{partitioner} Records with a key must go to their partition.");
         }
         format!(
-            "{partitioner} For any records and clients, remote.wal.relay.enable=true on their topics would save up to \
+            "{partitioner} For any records and clients, remote.wal.relay.enable=true on their topics would save about \
              {} per month, and add one trip through the bucket to their latency.",
             format::dollars(saving)
         )

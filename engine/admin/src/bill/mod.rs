@@ -233,7 +233,7 @@ impl Bill {
             verdict: Verdict::NotMeasured,
             total: dollars.map(|(_, amount)| *amount).sum(),
             wal: get(Quantity::WalDollars),
-            avoided: get(Quantity::AvoidedDollars) + get(Quantity::RelayedDollars),
+            avoided: get(Quantity::AvoidedDollars),
             prices: prices_in_use(&brokers),
             seconds: MeasuredSeconds {
                 shortest: seconds().reduce(f64::min).unwrap_or(0.0),

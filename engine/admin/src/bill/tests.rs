@@ -207,13 +207,25 @@ sakia_client_cross_zone_active{principal="User:a",client_id="in",topic="t",cause
     };
     let is_advised = |bill: Bill| bill.lines().remove(2).remedy.unwrap().contains("remote.wal.relay.enable");
     assert!(is_advised(bill(300_000.0, crossing)) && !is_advised(bill(10_000.0, crossing)));
+    let bursty =
+        (page(&S3_EXPRESS_ONE_ZONE, 60.0, 300_000.0, "other") + crossing).replace("seconds 0.01", "seconds 0.002");
+    assert!(!is_advised(Bill::new(&[BrokerUsage::parse(&bursty)])), "relays would fill the idle upload intervals");
+    let switching = bill(300_000.0, &format!("{crossing}sakia_relay_sessions{{role=\"relay\"}} 2\n"));
+    assert!(switching.lines().remove(2).remedy.unwrap().contains("next metadata refresh"));
     let relaying = crossing.replace("_active", "_unknown") + "sakia_relay_sessions{role=\"relay\"} 2\n";
     assert!(bill(300_000.0, &relaying).lines().remove(2).remedy.unwrap().contains("sakia_relay_direct_bytes_total"));
 
     let without = bill(300_000.0, "");
-    let with = bill(300_000.0, "sakia_cost_relayed_bytes_total 1073741824\nsakia_cost_relayed_dollars_total 0.02\n");
+    let with = bill(
+        300_000.0,
+        "sakia_cost_relayed_bytes_total 1073741824
+sakia_cost_relayed_dollars_total 0.02
+sakia_cost_avoided_dollars_total 0.02
+",
+    );
     assert_close(with.saving().unwrap().so_far, without.saving().unwrap().so_far + 0.02);
-    assert_eq!((with.lines()[0].kafka, with.lines()[2].kafka.unwrap().so_far), (without.lines()[0].kafka, 0.02));
+    assert_close(with.lines()[0].kafka.unwrap().so_far, without.lines()[0].kafka.unwrap().so_far);
+    assert_close(with.lines()[2].kafka.unwrap().so_far, 0.02);
     assert_close(with.lines().iter().map(|line| line.kafka.unwrap().so_far).sum(), with.kafka_total().unwrap().so_far);
 }
 

@@ -51,6 +51,7 @@ pub(super) enum Quantity {
     Requests(String),
     Bytes(String),
     WalDollars,
+    /// It includes `RelayedDollars`.
     AvoidedDollars,
     /// The bytes of producers that went through relays and the bucket, and what they would have cost across zones.
     RelayedBytes,

@@ -44,12 +44,12 @@ declare_metrics! {
         wal_dollars: Counter = dollars("sakia_cost_wal_dollars_total"),
         /// The record bytes that replicas in other zones have read from the remote WAL.
         avoided_bytes: Counter => |registry| wal_replicated_bytes(registry, ZoneRelation::Other),
-        /// What direct replication would have cost for the records that replicas in other zones have read from the
-        /// remote WAL. The saving is this minus `sakia_cost_wal_dollars_total`, summed over all brokers.
+        /// The cross-zone cost that the records in the remote WAL have avoided, for replicas and for relayed producers.
+        /// The saving is this minus `sakia_cost_wal_dollars_total`, summed over all brokers.
         avoided_dollars: Counter = dollars("sakia_cost_avoided_dollars_total"),
         /// The bytes of produce requests that leaders in other zones have read from this relay's WAL objects.
         pub relayed_bytes: Counter = metric("sakia_cost_relayed_bytes_total"),
-        /// What those bytes would have cost across zones. It adds to the saving like `sakia_cost_avoided_dollars_total`.
+        /// The part of `sakia_cost_avoided_dollars_total` that is due to relays.
         relayed_dollars: Counter = dollars("sakia_cost_relayed_dollars_total"),
         /// Length of the period that the cost counters cover.
         measured_micros: Counter = metric("sakia_cost_measured_seconds_total").unit(Unit::Millionth),
@@ -165,11 +165,12 @@ struct AvoidedTraffic {
 }
 
 impl AvoidedTraffic {
-    fn publish(&mut self, bytes: &Counter, dollars: &Counter, prices: &Prices) {
+    /// Prices the bytes that are new in `bytes`, and returns the total in dollars.
+    fn update(&mut self, bytes: &Counter, prices: &Prices) -> f64 {
         let total_bytes = bytes.value();
         self.dollars += prices.cross_zone(total_bytes.saturating_sub(self.bytes));
         self.bytes = total_bytes;
-        advance_to(dollars, to_nanodollars(self.dollars));
+        self.dollars
     }
 }
 
@@ -189,8 +190,10 @@ impl ReplicationCosts {
         metrics.publish_costs(&costs);
         let wal = costs.iter().filter(|(category, _)| category.is_caused_by_wal()).map(|(_, dollars)| dollars);
         advance_to(&metrics.wal_dollars, to_nanodollars(wal.sum()));
-        self.replicated.publish(&metrics.avoided_bytes, &metrics.avoided_dollars, prices);
-        self.relayed.publish(&metrics.relayed_bytes, &metrics.relayed_dollars, prices);
+        let replicated = self.replicated.update(&metrics.avoided_bytes, prices);
+        let relayed = self.relayed.update(&metrics.relayed_bytes, prices);
+        advance_to(&metrics.avoided_dollars, to_nanodollars(replicated + relayed));
+        advance_to(&metrics.relayed_dollars, to_nanodollars(relayed));
         let elapsed = now() - self.started_at;
         advance_to(&metrics.measured_micros, u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX));
     }

@@ -1,12 +1,13 @@
 //! Completes the reads of a consumer that takes this broker for the leader, if the local replica cannot serve them.
 //!
-//! The consumer is sent to the leader as its preferred read replica (KIP-392). The leader is asked first, because a
-//! consumer accepts `OFFSET_OUT_OF_RANGE` only from its supposed leader, and would otherwise be redirected forever. A
-//! consumer that cannot follow a redirect gets the leader's records through the relay.
+//! A consumer with `client.rack` is sent to the leader as its preferred read replica (KIP-392). The leader is asked
+//! first, because a consumer accepts `OFFSET_OUT_OF_RANGE` only from its supposed leader, and would otherwise be
+//! redirected forever. Any other consumer may ignore a redirect, so it gets the leader's records through the relay.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use sakia_io::now;
 use sakia_network::connection::Request;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::fetch_response::AbortedTransaction;
@@ -23,6 +24,7 @@ use sakia_wal::relay::OutgoingRequest;
 
 use super::{is_enabled_for, outgoing, receive, send};
 use crate::api::ApiContext;
+use crate::api::fetch::FetchLimits;
 
 /// The version of the fetches that a relay sends. It identifies topics by ID.
 const FETCH_VERSION: i16 = 15;
@@ -33,16 +35,14 @@ const FETCH_BYTES_MAX: usize = 1 << 20;
 /// How long a leader waits for records. The consumer's other partitions are not watched meanwhile.
 const FETCH_WAIT_MAX: Duration = Duration::from_millis(100);
 
-/// Replaces the results that only the leader can give. The response may still take `bytes_max` bytes of records, and
-/// may wait for `wait`.
+/// Replaces the results that only the leader can give.
 pub(in crate::api) async fn complete_reads(
     context: &ApiContext,
     request: &Request,
     params: &ConsumerFetchParams,
     reads: &[PartitionRead],
     results: &mut [ConsumerReadResult],
-    bytes_max: usize,
-    wait: Duration,
+    limits: FetchLimits,
 ) {
     let local_bytes: usize = results.iter().map(|result| result.data.record_bytes()).sum();
     let mut unserved: BTreeMap<usize, &mut ConsumerReadResult> =
@@ -59,11 +59,12 @@ pub(in crate::api) async fn complete_reads(
             by_leader.entry(leader).or_default().push(read);
         }
     }
-    let needs_records = params.is_leader_only;
-    let share = bytes_max.saturating_sub(local_bytes) / by_leader.len().max(1);
+    let needs_records = !limits.has_rack;
+    let share = limits.bytes_max.saturating_sub(local_bytes) / by_leader.len().max(1);
     // With a limit of zero, the leader only checks the offset. With any other, it returns at least one batch.
     let share = if needs_records { share.clamp((local_bytes == 0).into(), FETCH_BYTES_MAX) } else { 0 };
-    let wait = if needs_records && local_bytes == 0 { wait.min(FETCH_WAIT_MAX) } else { Duration::ZERO };
+    let wait =
+        if needs_records && local_bytes == 0 { FETCH_WAIT_MAX.min(limits.deadline - now()) } else { Duration::ZERO };
     let mut sent = Vec::new();
     for (leader, reads) in &by_leader {
         let fetch =

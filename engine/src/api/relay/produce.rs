@@ -26,8 +26,8 @@ use crate::api::authorization::DeniedTopics;
 use crate::api::limited_producer::RequestShape;
 use crate::api::{ApiContext, find_topic, resolve_partition, resolve_topic};
 
-/// What a Relay request may need in addition to the request in it. It covers the longest principal.
-const RELAY_OVERHEAD_BYTES: usize = 64 << 10;
+/// What a Relay request may need in addition to the request in it and the principal of its client.
+const RELAY_OVERHEAD_BYTES: usize = 256;
 
 /// A batch whose order the connection keeps.
 struct TrackedBatch {
@@ -147,7 +147,8 @@ impl RelayedProduce {
             timeout_ms: view.timeout_ms(),
             topic_data: topics,
         };
-        let fits = |it: &OutgoingRequest<'_>| it.frame.len() + RELAY_OVERHEAD_BYTES <= context.config.max_request_bytes;
+        let overhead = RELAY_OVERHEAD_BYTES + request.principal.as_str().len();
+        let fits = |it: &OutgoingRequest<'_>| it.frame.len() + overhead <= context.config.max_request_bytes;
         match outgoing(request, &body, request.api_version, entries).filter(fits) {
             Some(outgoing) => {
                 let outgoing = OutgoingRequest { produce: Some((&self.connection, path)), ..outgoing };

@@ -74,6 +74,8 @@ pub(super) struct LeaderMemory {
     /// Counts the requests that are being downloaded, wait or run, and the results that have not been sent.
     pending: Rc<Semaphore>,
     pending_bytes_max: usize,
+    /// The part of that which results may fill, so that they leave the windows free for requests.
+    results_bytes_max: usize,
     /// Bounds the decoded requests, which can be many times as large as their frames.
     handlers: DetachedMemory,
     /// Each session holds a clone.
@@ -84,17 +86,32 @@ impl LeaderMemory {
     /// `windows_bytes` is the sum of the windows that the shard grants.
     pub fn new(windows_bytes: usize, max_request_bytes: usize) -> Self {
         // Relays learn late that their windows have shrunk, and a request may be larger than a window.
-        let pending_bytes_max = 2 * windows_bytes + max_request_bytes;
+        let results_bytes_max = windows_bytes + max_request_bytes;
+        let pending_bytes_max = results_bytes_max + windows_bytes;
         let pending = Semaphore::new(pending_bytes_max);
-        Self { pending, pending_bytes_max, handlers: DetachedMemory::new(windows_bytes), sessions: Rc::default() }
+        Self {
+            pending,
+            pending_bytes_max,
+            results_bytes_max,
+            handlers: DetachedMemory::new(windows_bytes),
+            sessions: Rc::default(),
+        }
     }
 
-    /// Reserves memory for a request or a result of `bytes`. It never waits, because the memory may be held by requests
-    /// whose predecessors have yet to be received.
+    /// Reserves memory for a request of `bytes`. It never waits, because the memory may be held by requests whose
+    /// predecessors have yet to be received.
     fn reserve(&self, bytes: usize) -> Result<Permit, SessionError> {
         let mut permit = self.pending.empty_permit();
         permit.resize(bytes + ELEMENT_BYTES);
         if self.pending.acquired() > self.pending_bytes_max { Err(SessionError::Memory) } else { Ok(permit) }
+    }
+
+    /// Makes the memory of a request that of its result of `bytes`. Returns `false` if the result does not fit.
+    fn reuse_for_result(&self, memory: &mut Permit, bytes: usize) -> bool {
+        let needed = bytes + ELEMENT_BYTES;
+        let fits = needed <= memory.amount() || self.pending.acquired() + needed <= self.results_bytes_max;
+        memory.resize(if fits { needed } else { ELEMENT_BYTES });
+        fits
     }
 
     fn session_count(&self) -> usize {
@@ -280,7 +297,7 @@ impl Session {
         spawn(TaskPriority::Foreground, running).detach();
     }
 
-    async fn run(self: Rc<Self>, ArrivedRequest { head, frame, memory }: ArrivedRequest) {
+    async fn run(self: Rc<Self>, ArrivedRequest { head, frame, mut memory }: ArrivedRequest) {
         if self.state.borrow().is_none() {
             return;
         }
@@ -296,12 +313,10 @@ impl Session {
             Some(response) => response.await,
             None => RelayedResponse { frame: None, path: ReplicationPath::Direct },
         };
-        let result = response.into_result(head.request_id);
-        drop(memory);
-        match self.relay.leader_memory.reserve(result.response_data.as_ref().map_or(0, Bytes::len)) {
-            Ok(memory) => self.with_state(|state| state.results.push_back((result, memory))),
-            Err(error) => return self.fail(&error),
-        };
+        let mut result = response.into_result(head.request_id);
+        // A fetch can return a batch of any size. If that does not fit, only its consumer has to retry.
+        result.response_data.take_if(|data| !self.relay.leader_memory.reuse_for_result(&mut memory, data.len()));
+        self.with_state(|state| state.results.push_back((result, memory)));
         self.changed.notify();
     }
 

@@ -9,6 +9,7 @@
 //! | [`routing`] | any shard | chooses the broker that a client takes for the leader |
 //! | `connection` | relay's shard | keeps the order of a client's batches when their destination changes (R36) |
 //! | `session` | relay's shard | delivers each request to one leader, through the bucket or directly |
+//! | `pause` | relay's shard | keeps a relay that was suspended from sending abandoned requests (R36) |
 //! | `upload` | relay's combiner | appends relayed slices to WAL objects (R34) |
 //! | `request` | both | the format of a relayed request |
 //! | `leader` | leader's shard | receives the requests of a session, runs them and returns their results |
@@ -20,6 +21,7 @@
 mod connection;
 mod download;
 mod leader;
+mod pause;
 mod request;
 pub mod routing;
 mod sequencer;
@@ -55,6 +57,7 @@ pub use upload::RelayUpload;
 pub(crate) use upload::{PackedSlices, RelayQueue};
 
 use leader::LeaderMemory;
+use pause::PauseDetector;
 
 use crate::messages::CombinerMessage;
 use crate::metrics::RemoteWalMetrics;
@@ -90,6 +93,7 @@ pub struct Relay {
     /// The memory for the pending requests of all sessions in which the shard has the same role.
     windows_bytes: usize,
     leader_memory: LeaderMemory,
+    pauses: Rc<PauseDetector>,
     producer_order: ProducerOrderGuard,
     failure_log: LogRateLimiter<BrokerId>,
 }
@@ -117,6 +121,7 @@ impl Relay {
         let windows_bytes = replicas.config.memory.request_bytes / 2 / replicas.placement.shard_count();
         Rc::new(Self {
             leader_memory: LeaderMemory::new(windows_bytes, replicas.config.max_request_bytes),
+            pauses: PauseDetector::new(replicas.config.session_timeout),
             peers: peers.with_sent_bytes_counter(metrics.cost.produce_bytes.clone()),
             replicas,
             combiner,
@@ -160,6 +165,9 @@ impl Relay {
 
     /// Returns the session with `leader`, which is opened if necessary, or `None` if the leader cannot be reached.
     pub async fn session(self: &Rc<Self>, leader: BrokerId) -> Option<Rc<RelaySession>> {
+        if self.pauses.is_resuming() {
+            return None;
+        }
         if let Some((deadline, attempt_finished)) = self.join_attempt(leader) {
             let _ = timeout(deadline - now(), attempt_finished).await;
         }

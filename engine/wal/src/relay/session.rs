@@ -42,8 +42,11 @@ const CALLS_MAX: usize = 16;
 /// The most direct requests, and the most references, in one Relay request.
 pub(super) const CALL_ENTRIES_MAX: usize = 1024;
 
-/// The most bytes of direct requests in one Relay request. A larger request is sent alone.
+/// The size of a Relay request, unless half of `socket.request.max.bytes` is less. A larger request is sent alone.
 const CALL_BYTES_MAX: usize = 1 << 20;
+
+/// The most that a reference, or a direct request apart from its head and frame, adds to a Relay request.
+const CALL_ENTRY_BYTES_MAX: usize = 64;
 
 /// How often a session checks whether its leader has been fenced, and how long it stays open without requests.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -70,6 +73,8 @@ pub struct OutgoingRequest<'a> {
 pub(super) enum SessionError {
     #[error("the leader is fenced or not registered")]
     LeaderGone,
+    #[error("this broker was suspended, so its clients may have abandoned their requests")]
+    Suspended,
     #[error(transparent)]
     Rpc(#[from] RpcError),
     #[error("the leader has responded with {}", .0.name())]
@@ -272,6 +277,8 @@ impl RelaySession {
         let mut state = self.state.borrow_mut();
         if let Some(error) = state.error.take() {
             Some(Err(error))
+        } else if self.relay.pauses.is_resuming() {
+            Some(Err(SessionError::Suspended))
         } else if !self.relay.replicas.with_image(|image| image.is_live(self.leader)) {
             Some(Err(SessionError::LeaderGone))
         } else {
@@ -287,22 +294,25 @@ impl RelaySession {
             return None;
         }
         state.calls_in_flight += 1;
+        let bytes_max = CALL_BYTES_MAX.min(self.relay.replicas.config.max_request_bytes / 2);
         let mut requests = Vec::new();
         let mut bytes = 0;
         while requests.len() < CALL_ENTRIES_MAX
             && let Some(id) = state.direct.pop_front()
         {
             let Some(request) = state.pending.get(&id) else { continue };
-            if bytes > 0 && bytes + request.encoded.len() > CALL_BYTES_MAX {
+            let entry_bytes = request.encoded.len() + CALL_ENTRY_BYTES_MAX;
+            if bytes > 0 && bytes + entry_bytes > bytes_max {
                 state.direct.push_front(id);
                 break;
             }
-            bytes += request.encoded.len();
+            bytes += entry_bytes;
             let EncodedRequest { head, frame } = request.encoded.clone();
             requests.push(DirectRequest { request_id: id, crc32c: request.crc32c, head, frame });
         }
         let mut objects: BTreeMap<RelayedRange, RelayObject> = BTreeMap::new();
-        for (range, slice) in state.uploaded.drain(..state.uploaded.len().min(CALL_ENTRIES_MAX)) {
+        let references_max = CALL_ENTRIES_MAX.min(bytes_max.saturating_sub(bytes) / CALL_ENTRY_BYTES_MAX);
+        for (range, slice) in state.uploaded.drain(..state.uploaded.len().min(references_max)) {
             objects.entry(range).or_insert_with(|| range.to_wire()).slices.push(slice);
         }
         Some(RelayRequest { session_id: self.id, requests, objects: objects.into_values().collect() })

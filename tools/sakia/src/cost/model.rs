@@ -219,6 +219,7 @@ pub(super) fn run(args: &ModelArgs) -> Result<(), CliError> {
     let mut remedies = Vec::new();
     let mut one_replica = None;
     let mut values = None;
+    let mut has_relays = false;
     let (traffic, machine, prices) = if args.kip {
         (KIP_TRAFFIC, KIP_MACHINE, KIP_PRICES)
     } else {
@@ -230,7 +231,7 @@ pub(super) fn run(args: &ModelArgs) -> Result<(), CliError> {
         let ClientArgs { zones, rack_aware_producers, consumer_groups, rack_aware_consumers, .. } = args.clients;
         let clients = Clients { zones, rack_aware_producers, consumer_groups, rack_aware_consumers };
         client_costs.extend(clients.costs(&workload, &wal.prices));
-        let has_relays = args.clients.relay || wal_values.is_switched_on("remote.wal.relay.enable");
+        has_relays = args.clients.relay || wal_values.is_switched_on("remote.wal.relay.enable");
         // With relays, rack-aware producers have little left to save.
         let rack_aware_producers = rack_aware_producers || has_relays;
         remedies = client_remedies(Clients { rack_aware_producers, ..clients }, &workload, &wal.prices);
@@ -240,7 +241,8 @@ pub(super) fn run(args: &ModelArgs) -> Result<(), CliError> {
             client_costs[0].remote_wal = 0.0;
             client_costs
                 .insert(1, LineItem { name: "relayed records in the bucket", direct: 0.0, remote_wal: relay.bucket });
-        } else {
+        } else if break_even.is_some_and(|rate| workload.bytes_per_second >= rate) {
+            // Below that rate, brokers replicate directly, and relays would send their records directly too.
             remedies.extend(describe_relay(relay));
         }
         let MachineArgs { disk_hours, instance_hour, disk_gib_month } = args.machine;
@@ -279,17 +281,19 @@ pub(super) fn run(args: &ModelArgs) -> Result<(), CliError> {
         let break_even = match break_even {
             _ if args.kip => String::new(),
             Some(_) if !prices.has_store_prices() => " The store has no prices, so its cost is not counted.".to_owned(),
+            Some(rate) if has_relays => format!(" Without relays, it breaks even at {}/s.", format::bytes(rate)),
             Some(rate) => format!(" It breaks even at {}/s.", format::bytes(rate)),
             None => " With these settings, it does not save money at high throughput.".to_owned(),
         };
         let switches = values.and_then(|values| describe_switches(&values, verdict == "saves"));
         let switches = switches.map(|text| text + "\n").unwrap_or_default();
+        let relayed = if has_relays { " but not those for relayed records" } else { "" };
         let one_replica = one_replica.map(describe_one_replica);
         let remedies: String = remedies.iter().chain(&one_replica).map(|remedy| format::wrap("  - ", remedy)).collect();
         format!(
             "{}{remedies}\nThe remote WAL {verdict} {} per month ({:.1}% of the total).{break_even}\n{switches}\
              The broker uploads {:.1} objects of {} per second; {cut_description}.\n\
-             That takes {:.1} PUTs and {:.1} GETs per second, including hedged requests.\n\
+             That takes {:.1} PUTs and {:.1} GETs per second, including hedged requests{relayed}.\n\
              Prices: {}\n",
             table_with_numbers(&["dollars per broker and month", "Apache Kafka", "remote WAL"], 1..3, rows),
             format::dollars((total.direct - total.remote_wal).abs()),

@@ -177,8 +177,9 @@ def test_zone_without_broker_and_admin_clients_use_true_leaders(cluster):
 
 @pytest.mark.parametrize("start_offset", [10, 1_000], ids=["below_log_start", "above_log_end"])
 @pytest.mark.parametrize("reset", ["earliest", "latest"])
-def test_librdkafka_resets_offset_at_relay_without_replica(cluster, reset, start_offset):
-    topic, log_start, log_end = f"reset-{reset}-{start_offset}", 40, 100
+@pytest.mark.parametrize("rack", [ZONE, ""], ids=["redirected", "through_relay"])
+def test_librdkafka_resets_offset_at_relay_without_replica(cluster, rack, reset, start_offset):
+    topic, log_start, log_end = f"reset-{rack}-{reset}-{start_offset}", 40, 100
     cluster.create_assigned_topic(topic, [[2, 3]])
     produce_through_relay(cluster, topic, range(log_end))
     # This client ID does not look like that of an admin client, so DeleteRecords is relayed too.
@@ -189,7 +190,7 @@ def test_librdkafka_resets_offset_at_relay_without_replica(cluster, reset, start
 
     fetched = 'sakia_client_bytes_total{cause="fetch",zone="same"}'
     fetched_before = cluster.relay_metric(fetched)
-    config |= {"auto.offset.reset": reset, "enable.partition.eof": True}
+    config |= {"auto.offset.reset": reset, "enable.partition.eof": True, "client.rack": rack}
     with open_consumer(cluster.bootstrap, topic, config) as consumer:
 
         def read_to_end():
@@ -211,7 +212,7 @@ def test_librdkafka_resets_offset_at_relay_without_replica(cluster, reset, start
         assert read_to_end() == [log_end - 1]
 
         if reset == "earliest":
-            # By now the relay has redirected the consumer to the true leader, which the consumer takes for a follower.
+            # By now, a consumer with a rack has been redirected to the true leader, which it takes for a follower.
             consumer.seek(TopicPartition(topic, 0, start_offset))
             assert read_to_end() == list(range(log_start, log_end))
     wait_for("the relay to count fetches", lambda: cluster.relay_metric(fetched) > fetched_before, 10)
