@@ -161,7 +161,9 @@ impl Consumer {
                 return false;
             }
         }
-        self.history.on_high_watermark(from, &self.tp, response.high_watermark);
+        if !self.may_be_relayed() {
+            self.history.on_high_watermark(from, &self.tp, response.high_watermark);
+        }
         let records = response.records.clone().unwrap_or_default();
         let next = self.history.on_fetch(&self.tp, &self.name, offset, response.high_watermark, &records);
         if self.isolation == IsolationLevel::ReadCommitted {
@@ -175,6 +177,11 @@ impl Consumer {
         true
     }
 
+    /// Returns whether a response may describe the leader's log, and not that of the broker that has sent it.
+    fn may_be_relayed(&self) -> bool {
+        self.history.uses_relays.get() && matches!(self.source, FetchSource::Zone(_)) && !self.kafka.config.sends_rack
+    }
+
     /// Passes the records that are not aborted to the application, and checks that the response is stable.
     fn receive_committed(&self, broker: i32, from: i64, response: &PartitionData, records: &[u8]) {
         let who = format!("{} (fetching {from} from broker {broker})", self.name);
@@ -183,7 +190,8 @@ impl Consumer {
         assert!(stable <= high_watermark, "{who} received last stable offset {stable} of {high_watermark}");
         let mut listed = response.aborted_transactions.clone().unwrap_or_default();
         let mut aborted = BTreeSet::new();
-        let has_restarted = self.history.transactions.restarted_brokers.borrow().contains(&broker);
+        let may_have_served = |id: &i32| *id == broker || self.may_be_relayed();
+        let has_restarted = self.history.transactions.restarted_brokers.borrow().iter().any(may_have_served);
         for batch in scan(records) {
             let base = batch.header.base_offset.get();
             let last = batch.header.last_offset().get();

@@ -510,6 +510,19 @@ fn direct(session_id: i64, requests: Vec<DirectRequest>) -> RelayRequest {
 }
 
 #[test]
+fn request_that_arrives_after_its_relay_may_have_timed_out_appends_nothing() {
+    run(&start(vec![vec![1]], &[]), "app", async |kafka| {
+        let (peer, session) = open_session().await;
+        for (id, delay, is_rejected) in [(1, 3 * SECOND, false), (2, 5 * SECOND, true)] {
+            sleep(delay).await;
+            let response = call(&peer, direct(session, vec![relayed_produce(session, id)])).await;
+            assert_eq!(response.error_code != 0, is_rejected);
+            assert_eq!(kafka.offset(TOPIC, 0, LATEST).await.ok(), Some(1));
+        }
+    });
+}
+
+#[test]
 fn sessions_share_one_bound_on_their_pending_requests() {
     run(&start(vec![vec![1]], &SMALL_MEMORY), "app", async |_| {
         // Each request waits for a predecessor that never arrives.

@@ -21,7 +21,7 @@ use crate::scenario::{self, Scenario, Simulation};
 /// creates it again. In seed 600981, a broker is killed while it creates a log under the name of a deleted one. In
 /// seed 601629, a follower compacts a segment that is below its log start offset. In seed 54, a batch is corrupted on its
 /// way from a relay. In seed 67, a relayed producer with `acks=0` reconnects while its batches are in the bucket.
-const REGRESSION_SEEDS: &[u64] = &[14, 54, 67, 773, 100_290, 101_653, 600_981, 601_629];
+const REGRESSION_SEEDS: &[u64] = &[14, 54, 67, 773, 4190, 100_290, 101_653, 600_981, 601_629, 810_147];
 
 /// Returns all `cases` in the long tier. The gate runs one of them, which it selects like a seed.
 pub fn sample_cases<T>(cases: impl IntoIterator<Item = T>) -> impl Iterator<Item = T> {

@@ -3,7 +3,7 @@
 //! A session belongs to one connection. Once that has closed, no further request of the session starts, so a reference
 //! that is late or is repeated elsewhere has no effect (R35).
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::rc::Rc;
@@ -13,7 +13,7 @@ use bytes::Bytes;
 use sakia_io::sync::notify::Notify;
 use sakia_io::sync::select::either;
 use sakia_io::sync::semaphore::{Permit, Semaphore};
-use sakia_io::{TaskPriority, maybe_yield, now, random_u64, spawn, timeout, yield_now};
+use sakia_io::{Instant, TaskPriority, maybe_yield, now, random_u64, spawn, timeout, yield_now};
 use sakia_metrics::GaugeGuard;
 use sakia_network::connection::{LocalFuture, Request};
 use sakia_network::handler_memory::{DetachedMemory, ELEMENT_BYTES};
@@ -28,7 +28,7 @@ use super::Relay;
 use super::download::RelayedRange;
 use super::request::{RelayedResponse, RequestHead};
 use super::sequencer::{SequenceError, Sequencer};
-use super::session::CALL_ENTRIES_MAX;
+use super::session::{CALL_ENTRIES_MAX, CALL_TIMEOUT};
 use crate::messages::CombinerMessage;
 
 /// The requests that a client sends to the leader of a partition.
@@ -44,6 +44,10 @@ const RELAYED_APIS: &[ApiKey] = &[
 /// How long a Relay request waits for results. The empty response shows the relay that the leader is alive.
 const POLL_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// The longest time between two Relay requests of a session. A later one may have been held up in the network until its
+/// relay timed out, and would then overtake the requests of the next session. A second is allowed for normal delays.
+const SILENCE_MAX: Duration = CALL_TIMEOUT.saturating_sub(Duration::from_secs(1));
+
 /// The size at which a response takes no more results.
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
 
@@ -54,9 +58,11 @@ pub trait RelayedRequestHandler {
     fn start(self: Rc<Self>, request: Request, is_limited: bool) -> LocalFuture<LocalFuture<RelayedResponse>>;
 }
 
-/// The reason for which the leader ends a session. A correct relay causes only `Memory`, and only under overload.
+/// The reason for which the leader ends a session. A correct relay causes only `Late` and `Memory`.
 #[derive(Debug, thiserror::Error)]
 enum SessionError {
+    #[error("no Relay request has arrived for {SILENCE_MAX:?}, so the relay may have abandoned the session")]
+    Late,
     #[error("a request is malformed or belongs to another session")]
     Request,
     #[error("a reference is out of range")]
@@ -192,6 +198,7 @@ struct Session {
     /// `None` once the session has failed or its connection has closed.
     state: RefCell<Option<OpenState>>,
     changed: Notify,
+    last_received_at: Cell<Instant>,
     _counted: (Rc<()>, GaugeGuard),
 }
 
@@ -206,6 +213,7 @@ impl Session {
             id: (random_u64() | 1).cast_signed(),
             state: RefCell::new(Some(OpenState::default())),
             changed: Notify::default(),
+            last_received_at: Cell::new(now()),
         })
     }
 
@@ -227,6 +235,9 @@ impl Session {
     }
 
     fn receive(self: &Rc<Self>, body: RelayRequest) -> Result<(), SessionError> {
+        if now() - self.last_received_at.replace(now()) > SILENCE_MAX {
+            return Err(SessionError::Late);
+        }
         let slices: usize = body.objects.iter().map(|object| object.slices.len()).sum();
         if body.requests.len().max(slices) > CALL_ENTRIES_MAX {
             return Err(SessionError::Entries);

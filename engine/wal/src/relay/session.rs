@@ -34,7 +34,7 @@ use super::{Relay, RelayConnection};
 use crate::messages::CombinerMessage;
 
 /// How long the leader may take to respond to a Relay request. It does so within a second, even without results.
-const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The most Relay requests in flight. Further references and direct requests are collected meanwhile.
 const CALLS_MAX: usize = 16;
