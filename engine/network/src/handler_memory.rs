@@ -132,7 +132,6 @@ impl Default for HandlerResources {
 /// kind of request waits for this budget, so it cannot cause a deadlock.
 #[derive(Clone)]
 pub struct DetachedMemory {
-    capacity_bytes: usize,
     bytes: Rc<Semaphore>,
     /// Has one permit, for the request that may grow while the budget is exhausted.
     overdraft: Rc<Semaphore>,
@@ -140,8 +139,7 @@ pub struct DetachedMemory {
 
 impl DetachedMemory {
     pub fn new(capacity_bytes: usize) -> Self {
-        let capacity_bytes = capacity_bytes.max(1);
-        Self { capacity_bytes, bytes: Semaphore::new(capacity_bytes), overdraft: Semaphore::new(1) }
+        Self { bytes: Semaphore::new(capacity_bytes.max(1)), overdraft: Semaphore::new(1) }
     }
 }
 
@@ -157,7 +155,7 @@ impl DetachedReservation {
         let budget = &self.budget;
         if self.permit.borrow().is_none() {
             self.permit.replace(Some(budget.bytes.acquire_one().await));
-        } else if budget.bytes.acquired() >= budget.capacity_bytes && self.overdraft.borrow().is_none() {
+        } else if budget.bytes.acquired() >= budget.bytes.capacity() && self.overdraft.borrow().is_none() {
             self.overdraft.replace(Some(budget.overdraft.acquire_one().await));
         }
         self.resize(bytes);

@@ -40,8 +40,10 @@ pub(crate) enum RequestClass {
     Other,
     /// Requests above `REGULAR_REQUEST_BYTES_MAX`. They get the remaining three eighths.
     Large,
-    /// Relay requests of any size. They get an eighth in addition to the budget. A relay's clients hold their memory
-    /// until the leader reads these, so two brokers that relay to each other would deadlock on a shared pool.
+    /// Relay requests of any size. Their pool is an eighth as large as the budget, and is not part of it.
+    ///
+    /// A client's request keeps its memory on the relay until the leader has read the Relay request for it. With one
+    /// pool for both, two brokers that relay to each other could each fill it with requests that wait for the other.
     Relay,
 }
 

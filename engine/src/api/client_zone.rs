@@ -51,6 +51,10 @@ impl ConnectionZone {
         Self { is_relayed: true, ..Self::default() }
     }
 
+    pub(super) fn is_relayed(&self) -> bool {
+        self.is_relayed
+    }
+
     fn declared(&self, rack: &str) -> Arc<str> {
         let mut cached = self.rack.borrow_mut();
         cached.take_if(|cached| **cached != *rack);

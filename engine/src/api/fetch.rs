@@ -73,8 +73,8 @@ pub(super) struct FetchLimits {
     pub(super) bytes_max: usize,
     bytes_min: usize,
     pub(super) deadline: Instant,
-    /// Whether the request has a `client.rack`, and so comes from a client that follows a preferred read replica.
-    pub(super) has_rack: bool,
+    /// Whether the first batch is returned even if it exceeds `bytes_max` (KIP-74).
+    may_exceed: bool,
 }
 
 impl FetchLimits {
@@ -83,7 +83,7 @@ impl FetchLimits {
         let bytes_max = usize::try_from(view.max_bytes()).unwrap_or(0);
         let bytes_max = if view.replica().is_some() { bytes_max } else { bytes_max.min(consumer_bytes_max) };
         let bytes_min = usize::try_from(view.min_bytes()).unwrap_or(0).min(bytes_max);
-        Self { bytes_max, bytes_min, deadline: now() + wait, has_rack: !view.rack_id().is_empty() }
+        Self { bytes_max, bytes_min, deadline: now() + wait, may_exceed: true }
     }
 
     /// Lowers the size limit, and the minimum with it.
@@ -233,10 +233,11 @@ async fn handle_consumer_fetch(
     state: &super::ConnectionState,
     zone: &ClientZone,
     view: FetchView,
-    limits: FetchLimits,
+    mut limits: FetchLimits,
 ) -> Response {
     let connection = &state.throttle;
     let isolation = view.isolation();
+    let has_client_rack = !view.rack_id().is_empty();
     let begun = begin_consumer_fetch(context, &request, view).await;
     request.release_frame();
     let request = &request;
@@ -249,13 +250,20 @@ async fn handle_consumer_fetch(
     let client = context.remote_client(connection, request);
     let is_leader_only = request.api_version < PREFERRED_REPLICA_FROM;
     // A Metadata request has no `client.rack`, so that does not affect the choice of relays.
-    let metadata_zone = context.zones.resolve(&state.zone, request, "").relation;
+    let metadata_zone =
+        if has_client_rack { context.zones.resolve(&state.zone, request, "").relation } else { zone.relation };
     let may_use_relay = metadata_zone == ZoneRelation::Same;
     let connection_id = request.connection_id;
-    let params = ConsumerFetchParams { connection_id, rack, client, isolation, is_leader_only, may_use_relay };
-    let throttle = connection.limited_client(&context.quotas, &context.replicas, request);
-    let throttle =
-        throttle.filter(|_| !request.stats.is_inter_broker()).and_then(|client| FetchThrottle::new(connection, client));
+    let params =
+        ConsumerFetchParams { connection_id, rack, client, isolation, is_leader_only, may_use_relay, has_client_rack };
+    let throttle = if state.zone.is_relayed() {
+        // A relay that only checks an offset has no use for a batch. It also applies the client's quota itself.
+        limits.may_exceed = limits.bytes_max > 0;
+        None
+    } else {
+        let client = connection.limited_client(&context.quotas, &context.replicas, request);
+        client.and_then(|client| FetchThrottle::new(connection, client))
+    };
     let maybe_throttle = || throttle.as_ref().and_then(FetchThrottle::maybe_throttle);
     if let Some(throttle_time_ms) = maybe_throttle() {
         return throttled_response(context, request, kind, session, throttle_time_ms).await;
@@ -341,8 +349,6 @@ async fn wait_for_records(
 ) -> (Vec<ConsumerReadResult>, Permit) {
     let mut needs_remote_read = false;
     let mut initially_unknown = None;
-    // A relay that only checks an offset has no use for the batch that a consumer gets in any case (KIP-74).
-    let is_offset_check = limits.bytes_max == 0 && request.stats.is_inter_broker();
     loop {
         review_session(context, request, session).await;
         let (reads, rejected) = session
@@ -355,7 +361,7 @@ async fn wait_for_records(
             reads.iter().fold(0, |sum: usize, read| sum.saturating_add(read.bytes_max)).min(limits.bytes_max);
         let mut permit = acquire_response_memory(context, request, requested_bytes, limits.deadline).await;
         let is_memory_limited = permit.amount() < requested_bytes;
-        let may_exceed = !is_offset_check && !context.response_memory.check_overdrawn(&permit);
+        let may_exceed = limits.may_exceed && !context.response_memory.check_overdrawn(&permit);
         let granted_bytes = if may_exceed { permit.amount() } else { permit.amount().max(SMALL_RESPONSE_BYTES_MAX) };
         let bytes_max = if is_memory_limited { granted_bytes.min(limits.bytes_max) } else { limits.bytes_max };
         let expired = now() >= limits.deadline;

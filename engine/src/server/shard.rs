@@ -94,6 +94,7 @@ pub(super) struct ShardStart {
 struct Shard {
     replicas: Rc<ReplicaManager>,
     remote_wal: Rc<RemoteWal>,
+    relay: Rc<Relay>,
     tiered: Option<Rc<TieredStorage>>,
     fetchers: Rc<ReplicaFetcherManager>,
     groups: Rc<GroupRuntime>,
@@ -169,6 +170,7 @@ impl Shard {
             MetadataBackupWriter::start(replicas.clone(), stores, interval, backup_metrics)
         });
         let restored_leaders = RestoredLeaders::new(replicas.clone(), remote_wal.clone(), backup_stores);
+        let relay = Relay::new(replicas.clone(), mailboxes.combiner.clone(), start.metrics.remote_wal.clone());
         let api = Rc::new(ApiContext::new(
             replicas.clone(),
             groups.clone(),
@@ -176,12 +178,13 @@ impl Shard {
             start.metrics.api.clone(),
             start.connection_quotas.manager().clone(),
             tiered.as_deref(),
-            Relay::new(replicas.clone(), mailboxes.combiner.clone(), start.metrics.remote_wal.clone()),
+            relay.clone(),
         ));
 
         Self {
             replicas,
             remote_wal,
+            relay,
             tiered,
             fetchers,
             groups,
@@ -203,6 +206,7 @@ impl Shard {
         self.replicas.start(mailboxes.to_shards(ShardMessage::Fetcher));
         if let Some(combiner) = &mailboxes.combiner {
             upload_queue::start(&self.remote_wal, combiner.clone());
+            spawn(TaskPriority::Foreground, self.relay.clone().run_pause_detection_loop()).detach();
         }
         spawn(TaskPriority::Foreground, self.groups.clone().run_timer_loop()).detach();
         spawn(TaskPriority::Foreground, self.transactions.clone().run_timer_loop()).detach();

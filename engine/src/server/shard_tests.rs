@@ -371,6 +371,16 @@ impl TestBroker {
     }
 
     async fn fetch(&self, key: TopicIdPartition, offset: i64, reader: Reader) -> FetchPartitionData {
+        self.fetch_after_epoch(key, offset, None, reader).await
+    }
+
+    async fn fetch_after_epoch(
+        &self,
+        key: TopicIdPartition,
+        offset: i64,
+        last_fetched_epoch: Option<LeaderEpoch>,
+        reader: Reader,
+    ) -> FetchPartitionData {
         let shard = Placement::new(2).owner(&key).index();
         let read = PartitionRead {
             request_index: 0,
@@ -380,7 +390,7 @@ impl TestBroker {
                 Reader::Consumer(_) => None,
                 Reader::Replica(_) => Some(epoch(1)),
             },
-            last_fetched_epoch: None,
+            last_fetched_epoch,
             log_start_offset: Some(at(0)),
             bytes_max: 1 << 20,
             counted_bytes: 0,
@@ -460,6 +470,7 @@ fn consumer() -> Reader {
         isolation: Isolation::default(),
         is_leader_only: false,
         may_use_relay: false,
+        has_client_rack: false,
     })
 }
 
@@ -1415,6 +1426,7 @@ fn cold_partitions_of_a_fetch_are_read_concurrently_within_the_response_limit() 
                 isolation: Isolation::default(),
                 is_leader_only: false,
                 may_use_relay: false,
+                has_client_rack: false,
             },
             waiter: None,
             reply,
@@ -1459,6 +1471,7 @@ fn corrupt_follower_redirects_consumers_and_corrupt_leader_returns_error() {
                 isolation: Isolation::default(),
                 is_leader_only: false,
                 may_use_relay: false,
+                has_client_rack: false,
             })
         };
         while broker.fetch(key, 1990, consumer(None)).await.records.is_empty() {
@@ -1523,6 +1536,36 @@ fn consumer_receives_diverging_epoch_immediately() {
         }
         assert_eq!(reported, [(1, 4), (1, 4), (3, 7), (-1, -1), (-1, -1)], "the last two positions do not diverge");
     });
+}
+
+#[test]
+fn deleted_epoch_makes_a_follower_diverge_only_before_its_first_accepted_fetch() {
+    for has_fetched in [false, true] {
+        let config = BrokerConfig { retention_check_interval: Duration::from_millis(100), ..test_config() };
+        let harness = Harness::with_config(config, None, 1, LogDirState::new("/data".into()));
+        let broker = harness.broker.clone();
+        let key = partition_on_shard(1, 1);
+        harness.run(async move {
+            broker.send_image(&[1], &[create_topic(key, partition_image(LOCAL_BROKER, 0, 0, &[LOCAL_BROKER]))]).await;
+            broker.produce(key, 4, Acks::All).await.expect("produce failed");
+            let next_epoch = PartitionChanged { key, partition: partition_image(LOCAL_BROKER, 1, 1, &[LOCAL_BROKER]) };
+            broker.send_delta(1, 3, vec![Event::from(next_epoch)]).await;
+            sleep(Duration::from_secs(1)).await;
+            let fetch = async |number| broker.fetch_after_epoch(key, 4, Some(epoch(0)), replica(number)).await;
+            if has_fetched {
+                let accepted = fetch(1).await;
+                assert_eq!((accepted.error, accepted.diverging_epoch), (ErrorCode::None, None));
+            }
+            let partitions = vec![DeleteRecordsPartition { partition_index: 0, offset: 4 }];
+            let topics = vec![DeleteRecordsTopic { name: TOPIC.to_owned(), partitions }];
+            let request = DeleteRecordsRequest { topics, timeout_ms: 1000 };
+            client().call(&request, 2, Duration::from_secs(5)).await.expect("the broker responds");
+            sleep(Duration::from_secs(1)).await;
+            // The log forgets its last epoch only when the next one has a record.
+            broker.produce(key, 1, Acks::Leader).await.expect("produce failed");
+            assert_eq!(fetch(2).await.diverging_epoch, (!has_fetched).then_some((epoch(0), at(4))));
+        });
+    }
 }
 
 /// Builds a follower's fetch request for one partition. The first request of the session names the partition, and later

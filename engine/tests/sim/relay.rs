@@ -413,6 +413,26 @@ fn relay_that_was_suspended_does_not_send_the_batches_that_it_has_or_finds() {
 }
 
 #[test]
+fn relay_that_was_suspended_before_its_first_relayed_request_does_not_send_it() {
+    let cluster = start(vec![vec![1]], &[]);
+    let kafka = KafkaClient::new("app,az=az2", &["az2".to_owned()]);
+    let producing = cluster.world.spawn_client(&cluster.client_machine, async move {
+        let start = now();
+        leaders(&kafka).await;
+        // This opens the connection without relaying anything.
+        produce(kafka.clone(), 2, 7, numbered(0, 9)).await;
+        sleep(start + 600 * MS - now()).await;
+        produce(kafka, 2, 0, numbered(0, 9)).await.error_code
+    });
+    cluster.world.run_for(500 * MS);
+    cluster.brokers[1].machine.pause();
+    cluster.world.run_for(3 * SECOND / 2);
+    cluster.brokers[1].machine.resume();
+    cluster.world.run_for(2 * SECOND);
+    assert_eq!(producing.take(), Some(ErrorCode::NotLeaderOrFollower.code()));
+}
+
+#[test]
 fn relay_requests_stay_within_a_small_request_size_limit() {
     let cluster = start(vec![vec![1]], &[("socket.request.max.bytes", "60000")]);
     // All requests fall back at about the same time.
@@ -580,6 +600,24 @@ fn small_request_that_decodes_into_much_memory_delays_the_next_one() {
         sleep(2 * SECOND).await;
         assert_eq!(call(&peer, direct(session, Vec::new())).await.results.len(), 2);
     });
+}
+
+#[test]
+fn waiting_request_does_not_start_after_its_relay_may_have_timed_out() {
+    let cluster = start(vec![vec![1, 2]], &SMALL_MEMORY);
+    cluster.brokers[1].machine.pause();
+    run(&cluster, "app", async |_| {
+        let (peer, session) = open_session().await;
+        // Each request takes all handler memory and waits three seconds for the follower, so the fourth is due at six.
+        let mut batches = vec![Bytes::new(); 3000];
+        batches[0] = numbered(0, 9);
+        let requests = (1..=4).map(|id| relayed_batches(session, id, id - 1, batches.clone())).collect();
+        call(&peer, direct(session, requests)).await;
+        sleep(10 * SECOND).await;
+    });
+    cluster.brokers[1].machine.resume();
+    cluster.world.run_for(5 * SECOND);
+    assert_eq!(run(&cluster, "app", async |kafka| kafka.offset(TOPIC, 0, LATEST).await.ok()), Some(3));
 }
 
 #[test]

@@ -456,11 +456,9 @@ pub mod slow {
         write(&fixture, &tp, "b", Acks::All, 1);
         let stale = leader(&fixture);
         fixture.cluster.bucket.change_faults(|faults| faults.availability = Availability::Denied);
-        fixture.start_producer(Workload {
-            records: 30..31,
-            records_max: 30,
-            ..Workload::steady(&tp, "lost", Acks::Leader)
-        });
+        // A single large batch would be truncated as a whole at the start of the first remaining WAL epoch.
+        let lost = Workload { records: 5..6, records_max: 30, ..Workload::steady(&tp, "lost", Acks::Leader) };
+        fixture.start_producer(lost);
         fixture.cluster.world.run_for(SECOND / 2);
         fixture.cluster.crash_broker(stale, Crash::Kill);
         fixture.cluster.bucket.change_faults(|faults| faults.availability = Availability::Up);

@@ -62,7 +62,7 @@ pub enum CombinerMessage {
     UploadFill { ranges: Vec<ReadyRange>, reply: OneshotSender<Option<IndexedSlice>> },
     /// Adds a produce request to the next object of the plain stream.
     UploadRelayed(RelayUpload),
-    /// Downloads the relayed slices that another broker has for this one. The reply is dropped after a failure.
+    /// Downloads the produce requests that a relay has uploaded for this leader. The reply is dropped after a failure.
     DownloadRelayed { range: RelayedRange, reply: OneshotSender<Bytes> },
     /// Reports the records of adaptive topics that a shard has replicated directly.
     DirectLoad(LoadSample),

@@ -11,8 +11,8 @@ const RACK_AWARE_SELECTOR: &str = "org.apache.kafka.common.replica.RackAwareRepl
 
 const ENDED: &str = "No change is needed: that traffic has stopped, so the average is falling.";
 
-const BESIDE_RELAYS: &str = "Other producers use relays. These follow with their next metadata refresh if their topics \
-                             have remote.wal.relay.enable=true.";
+const BESIDE_RELAYS: &str = "Some producers already use relays. The rest switch at their next metadata refresh if their \
+                             topics have remote.wal.relay.enable=true.";
 const THROUGH_RELAYS: &str = "No producer writes to another zone now. Relays still send references and results across \
                               zones, and the records that cannot take the bucket; see sakia_relay_direct_bytes_total.";
 

@@ -22,8 +22,7 @@ use crate::error::CommandError;
 
 pub(super) fn open(image: &Image, command: &OpenWalEpoch) -> Result<Decision, CommandError> {
     let OpenWalEpoch { broker, stream_epoch, incarnation, ref wal_epochs, .. } = *command;
-    let is_unfenced = image.brokers.get(&broker).is_some_and(|registration| !registration.is_fenced());
-    if !is_unfenced || image.stream_epoch(broker) != Some(stream_epoch) {
+    if !image.is_live(broker) || image.stream_epoch(broker) != Some(stream_epoch) {
         return Err(CommandError::StaleBrokerEpoch { broker });
     }
     if incarnation != image.incarnation {

@@ -82,6 +82,10 @@ impl Semaphore {
         Permit { semaphore: self.clone(), amount: 0 }
     }
 
+    pub fn capacity(&self) -> usize {
+        self.capacity
+    }
+
     /// Returns the number of units that permits hold.
     pub fn acquired(&self) -> usize {
         self.state.borrow().acquired

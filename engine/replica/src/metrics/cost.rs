@@ -165,7 +165,8 @@ struct AvoidedTraffic {
 }
 
 impl AvoidedTraffic {
-    /// Prices the bytes that are new in `bytes`, and returns the total in dollars.
+    /// Adds the counter's increase since the last call at the current price, and returns the total in dollars. A change
+    /// of the price therefore does not affect earlier traffic.
     fn update(&mut self, bytes: &Counter, prices: &Prices) -> f64 {
         let total_bytes = bytes.value();
         self.dollars += prices.cross_zone(total_bytes.saturating_sub(self.bytes));

@@ -394,14 +394,18 @@ impl Follower {
         let offset = replica.log.with_epochs(|epochs| truncation_offset(epochs, log_end_offset, diverging));
         // The leader no longer knows the epochs of its deleted records, so the logs may diverge further down. The
         // producer state would then keep transactions open whose markers this log has never received.
-        let kept = replica.log.log_start_offset()..offset.unwrap_or(log_end_offset);
-        let keeps_only_deleted = leader_log_start_offset.is_some_and(|start| kept.end <= start);
-        // The log start offset that the leader has seen may be out of date, so even an empty log must start again.
-        let must_restart = keeps_only_deleted && (offset.is_none() || !kept.is_empty());
-        let restart = must_restart.then_some(Truncation::FullyAndStartAt(kept.end));
-        let Some(truncation) = restart.or(offset.map(Truncation::To)) else {
-            self.update_fetcher(replica);
-            return None;
+        let is_deleted_below = |end: Offset| leader_log_start_offset.is_some_and(|start| end <= start);
+        let truncation = match offset {
+            Some(end) if is_deleted_below(end) && replica.log.log_start_offset() < end => {
+                Truncation::FullyAndStartAt(end)
+            }
+            Some(end) => Truncation::To(end),
+            // The log start offset that the leader has seen may be out of date, so even an empty log must start again.
+            None if is_deleted_below(log_end_offset) => Truncation::FullyAndStartAt(log_end_offset),
+            None => {
+                self.update_fetcher(replica);
+                return None;
+            }
         };
         info!(
             topic = %replica.topic, partition = %replica.key.partition, %log_end_offset, %truncation,

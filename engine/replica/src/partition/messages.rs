@@ -135,6 +135,8 @@ pub struct ConsumerFetchParams {
     pub is_leader_only: bool,
     /// Whether Metadata may have named this broker to the consumer as a relay, in which case a follower serves it.
     pub may_use_relay: bool,
+    /// Whether the request has a `client.rack`, and so comes from a client that follows a preferred read replica.
+    pub has_client_rack: bool,
 }
 
 /// The parameters of a follower's fetch that apply to all of its partitions.

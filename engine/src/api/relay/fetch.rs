@@ -59,7 +59,7 @@ pub(in crate::api) async fn complete_reads(
             by_leader.entry(leader).or_default().push(read);
         }
     }
-    let needs_records = !limits.has_rack;
+    let needs_records = !params.has_client_rack;
     let share = limits.bytes_max.saturating_sub(local_bytes) / by_leader.len().max(1);
     // With a limit of zero, the leader only checks the offset. With any other, it returns at least one batch.
     let share = if needs_records { share.clamp((local_bytes == 0).into(), FETCH_BYTES_MAX) } else { 0 };
@@ -85,8 +85,6 @@ pub(in crate::api) async fn complete_reads(
                 None => FetchPartitionData::error(read.request_index, ErrorCode::NotLeaderOrFollower),
             };
             if !needs_records {
-                data.records.clear();
-                data.aborted_transactions.clear();
                 data.preferred_replica = (data.error.is_none() && data.diverging_epoch.is_none()).then_some(leader);
             }
             let result = unserved.get_mut(&read.request_index).expect("only unserved reads are relayed");

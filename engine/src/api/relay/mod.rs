@@ -63,7 +63,7 @@ async fn start_relayed(context: Rc<ApiContext>, request: Request, is_limited: bo
             RelayedResponse { frame: without_length(response), path }
         });
     }
-    // The relay applies the client's fetch quota.
+    // The relay applies the client's quotas.
     request.stats.mark_inter_broker();
     let state = Rc::new(ClientConnection { zone: ConnectionZone::relayed(), ..ClientConnection::default() });
     let response = super::start(context, request, state).await;

@@ -122,7 +122,8 @@ impl PlainStream {
         self.return_ranges(rejected);
     }
 
-    /// Queues a relayed slice. Its sender forwards it directly at once if the bucket is unavailable.
+    /// Queues a relayed slice for the next object. If the bucket is unavailable, the slice's reply is dropped, which
+    /// makes its session send the request to the leader directly.
     pub(super) fn enqueue_relayed(&self, upload: RelayUpload) {
         let Some(bucket) = self.open.borrow().as_ref().map(|open| open.bucket.clone()) else { return };
         let mut packer = self.packer.borrow_mut();

@@ -60,7 +60,7 @@ pub trait RelayedRequestHandler {
 
 /// The reason for which the leader ends a session. A correct relay causes only `Late` and `Memory`.
 #[derive(Debug, thiserror::Error)]
-enum SessionError {
+enum CloseReason {
     #[error("no Relay request has arrived for {SILENCE_MAX:?}, so the relay may have abandoned the session")]
     Late,
     #[error("a request is malformed or belongs to another session")]
@@ -79,8 +79,8 @@ enum SessionError {
 pub(super) struct LeaderMemory {
     /// Counts the requests that are being downloaded, wait or run, and the results that have not been sent.
     pending: Rc<Semaphore>,
-    pending_bytes_max: usize,
-    /// The part of that which results may fill, so that they leave the windows free for requests.
+    /// A result may be larger than its request only while `pending` stays below this. The rest of its capacity is kept
+    /// for the requests that the granted windows allow.
     results_bytes_max: usize,
     /// Bounds the decoded requests, which can be many times as large as their frames.
     handlers: DetachedMemory,
@@ -91,13 +91,11 @@ pub(super) struct LeaderMemory {
 impl LeaderMemory {
     /// `windows_bytes` is the sum of the windows that the shard grants.
     pub fn new(windows_bytes: usize, max_request_bytes: usize) -> Self {
-        // Relays learn late that their windows have shrunk, and a request may be larger than a window.
+        // Correct relays can exceed `windows_bytes` in two ways. A new session shrinks the other windows, which their
+        // relays learn only from the next response. A request that is larger than a window is sent anyway.
         let results_bytes_max = windows_bytes + max_request_bytes;
-        let pending_bytes_max = results_bytes_max + windows_bytes;
-        let pending = Semaphore::new(pending_bytes_max);
         Self {
-            pending,
-            pending_bytes_max,
+            pending: Semaphore::new(results_bytes_max + windows_bytes),
             results_bytes_max,
             handlers: DetachedMemory::new(windows_bytes),
             sessions: Rc::default(),
@@ -106,14 +104,15 @@ impl LeaderMemory {
 
     /// Reserves memory for a request of `bytes`. It never waits, because the memory may be held by requests whose
     /// predecessors have yet to be received.
-    fn reserve(&self, bytes: usize) -> Result<Permit, SessionError> {
+    fn reserve(&self, bytes: usize) -> Result<Permit, CloseReason> {
         let mut permit = self.pending.empty_permit();
         permit.resize(bytes + ELEMENT_BYTES);
-        if self.pending.acquired() > self.pending_bytes_max { Err(SessionError::Memory) } else { Ok(permit) }
+        if self.pending.acquired() > self.pending.capacity() { Err(CloseReason::Memory) } else { Ok(permit) }
     }
 
-    /// Makes the memory of a request that of its result of `bytes`. Returns `false` if the result does not fit.
-    fn reuse_for_result(&self, memory: &mut Permit, bytes: usize) -> bool {
+    /// Resizes the permit of a completed request to hold its response of `bytes`. If there is not enough memory for
+    /// that, it returns `false`, and the permit covers only a result without a response.
+    fn try_resize_for_response(&self, memory: &mut Permit, bytes: usize) -> bool {
         let needed = bytes + ELEMENT_BYTES;
         let fits = needed <= memory.amount() || self.pending.acquired() + needed <= self.results_bytes_max;
         memory.resize(if fits { needed } else { ELEMENT_BYTES });
@@ -226,7 +225,7 @@ impl Session {
         self.changed.notify();
     }
 
-    fn fail(&self, error: &SessionError) {
+    fn fail(&self, error: &CloseReason) {
         let own_id = self.relay.replicas.config.node_id;
         if self.relay.failure_log.record_for(own_id, 1, now().as_duration()).is_some() {
             warn!(peer = %self.template.peer, %error, "closing a relay session; its clients retry their pending requests");
@@ -234,30 +233,35 @@ impl Session {
         self.close();
     }
 
-    fn receive(self: &Rc<Self>, body: RelayRequest) -> Result<(), SessionError> {
-        if now() - self.last_received_at.replace(now()) > SILENCE_MAX {
-            return Err(SessionError::Late);
+    fn may_be_abandoned(&self) -> bool {
+        now() - self.last_received_at.get() > SILENCE_MAX
+    }
+
+    fn receive(self: &Rc<Self>, body: RelayRequest) -> Result<(), CloseReason> {
+        if self.may_be_abandoned() {
+            return Err(CloseReason::Late);
         }
+        self.last_received_at.set(now());
         let slices: usize = body.objects.iter().map(|object| object.slices.len()).sum();
         if body.requests.len().max(slices) > CALL_ENTRIES_MAX {
-            return Err(SessionError::Entries);
+            return Err(CloseReason::Entries);
         }
         let memory = &self.relay.leader_memory;
         for request in body.requests {
             let permit = memory.reserve(request.head.len() + request.frame.len())?;
-            // The copy releases the Relay request's memory, which replica fetches share.
+            // A slice would keep the whole Relay request in memory until the last request in it has completed.
             let bytes = Bytes::from([request.head, request.frame].concat());
             self.accept(request.request_id, request.crc32c, Some(bytes), permit)?;
         }
         for object in body.objects {
-            let range = RelayedRange::from_wire(&object).ok_or(SessionError::Reference)?;
+            let range = RelayedRange::from_wire(&object).ok_or(CloseReason::Reference)?;
             let mut slices = Vec::with_capacity(object.slices.len());
             for slice in object.slices {
-                let position = range.position_of(&slice).ok_or(SessionError::Reference)?;
+                let position = range.position_of(&slice).ok_or(CloseReason::Reference)?;
                 slices.push(ExpectedSlice { memory: memory.reserve(position.len())?, position, slice });
             }
             if slices.is_empty() {
-                return Err(SessionError::Reference);
+                return Err(CloseReason::Reference);
             }
             spawn(TaskPriority::Foreground, self.clone().download(range, slices)).detach();
         }
@@ -284,15 +288,15 @@ impl Session {
         checksum: i32,
         bytes: Option<Bytes>,
         memory: Permit,
-    ) -> Result<(), SessionError> {
+    ) -> Result<(), CloseReason> {
         let Some(bytes) = bytes.filter(|bytes| crc32c(bytes) == checksum.cast_unsigned()) else {
             self.with_state(|state| state.unreadable.push((id, memory)));
             self.changed.notify();
             return Ok(());
         };
-        let (head, frame) = RequestHead::decode(&bytes).ok_or(SessionError::Request)?;
+        let (head, frame) = RequestHead::decode(&bytes).ok_or(CloseReason::Request)?;
         if head.session_id != self.id {
-            return Err(SessionError::Request);
+            return Err(CloseReason::Request);
         }
         let RequestHead { request_id, predecessor_id, .. } = head;
         let request = ArrivedRequest { head, frame, memory };
@@ -312,6 +316,9 @@ impl Session {
         if self.state.borrow().is_none() {
             return;
         }
+        if self.may_be_abandoned() {
+            return self.fail(&CloseReason::Late);
+        }
         let outer = self.template.detached(&self.relay.leader_memory.handlers);
         let response = match head.client.unwrap_request(outer, frame, RELAYED_APIS) {
             Ok(request) => Some(self.handler.clone().start(request, head.is_limited).await),
@@ -326,7 +333,11 @@ impl Session {
         };
         let mut result = response.into_result(head.request_id);
         // A fetch can return a batch of any size. If that does not fit, only its consumer has to retry.
-        result.response_data.take_if(|data| !self.relay.leader_memory.reuse_for_result(&mut memory, data.len()));
+        if let Some(data) = &result.response_data
+            && !self.relay.leader_memory.try_resize_for_response(&mut memory, data.len())
+        {
+            result.response_data = None;
+        }
         self.with_state(|state| state.results.push_back((result, memory)));
         self.changed.notify();
     }

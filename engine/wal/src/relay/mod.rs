@@ -93,7 +93,7 @@ pub struct Relay {
     /// The memory for the pending requests of all sessions in which the shard has the same role.
     windows_bytes: usize,
     leader_memory: LeaderMemory,
-    pauses: Rc<PauseDetector>,
+    pauses: PauseDetector,
     producer_order: ProducerOrderGuard,
     failure_log: LogRateLimiter<BrokerId>,
 }
@@ -133,6 +133,11 @@ impl Relay {
         })
     }
 
+    /// Watches for suspensions of the process. A broker with the remote WAL runs it for as long as the shard runs.
+    pub async fn run_pause_detection_loop(self: Rc<Self>) {
+        self.pauses.run().await;
+    }
+
     /// Returns whether the clients of a topic use relays.
     pub fn is_enabled_for(&self, topic: &TopicImage) -> bool {
         self.combiner.is_some() && self.replicas.metadata().topic_config(topic).wal_relay && !is_internal(&topic.name)
@@ -165,7 +170,7 @@ impl Relay {
 
     /// Returns the session with `leader`, which is opened if necessary, or `None` if the leader cannot be reached.
     pub async fn session(self: &Rc<Self>, leader: BrokerId) -> Option<Rc<RelaySession>> {
-        if self.pauses.is_resuming() {
+        if self.pauses.check_resuming() {
             return None;
         }
         if let Some((deadline, attempt_finished)) = self.join_attempt(leader) {

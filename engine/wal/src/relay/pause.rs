@@ -7,47 +7,44 @@
 //! Missed heartbeats would show a pause too, but also an outage of the controllers, which relays must outlast.
 
 use std::cell::Cell;
-use std::rc::Rc;
 use std::time::Duration;
 
-use sakia_io::{Instant, TaskPriority, now, sleep, spawn};
+use sakia_io::{Instant, now, sleep};
 
 pub(super) struct PauseDetector {
     /// The shortest pause after which the broker may have been fenced.
     pause_min: Duration,
     /// How often the detector reads the clock, and how long the shard gets to read the requests in its sockets.
     interval: Duration,
-    /// `None` until the shard first relays a request.
-    checked_at: Cell<Option<Instant>>,
+    checked_at: Cell<Instant>,
     resuming_until: Cell<Instant>,
 }
 
 impl PauseDetector {
     /// `session_timeout` is `broker.session.timeout.ms`, which is at least two heartbeat intervals.
-    pub fn new(session_timeout: Duration) -> Rc<Self> {
-        Rc::new(Self {
+    pub fn new(session_timeout: Duration) -> Self {
+        Self {
             pause_min: session_timeout / 2,
             interval: session_timeout / 10,
-            checked_at: Cell::default(),
+            checked_at: Cell::new(now()),
             resuming_until: Cell::default(),
-        })
+        }
     }
 
-    /// Returns whether such a pause has just ended. The first call starts the task that watches the clock.
-    pub fn is_resuming(self: &Rc<Self>) -> bool {
+    /// Reads the clock, and returns whether such a pause has just ended. [`Self::run`] must be running, or an idle
+    /// period is taken for a pause.
+    pub fn check_resuming(&self) -> bool {
         let at = now();
-        match self.checked_at.replace(Some(at)) {
-            None => spawn(TaskPriority::Foreground, self.clone().run()).detach(),
-            Some(previous) if at - previous >= self.pause_min => self.resuming_until.set(at + self.interval),
-            Some(_) => {}
+        if at - self.checked_at.replace(at) >= self.pause_min {
+            self.resuming_until.set(at + self.interval);
         }
         at < self.resuming_until.get()
     }
 
-    async fn run(self: Rc<Self>) {
+    pub async fn run(&self) {
         loop {
             sleep(self.interval).await;
-            self.is_resuming();
+            self.check_resuming();
         }
     }
 }

@@ -277,7 +277,7 @@ impl RelaySession {
         let mut state = self.state.borrow_mut();
         if let Some(error) = state.error.take() {
             Some(Err(error))
-        } else if self.relay.pauses.is_resuming() {
+        } else if self.relay.pauses.check_resuming() {
             Some(Err(SessionError::Suspended))
         } else if !self.relay.replicas.with_image(|image| image.is_live(self.leader)) {
             Some(Err(SessionError::LeaderGone))

@@ -75,7 +75,10 @@ impl Leader {
         let checked = log.with_epochs(|epochs| {
             check_fetch(fetch, &self.state, LeaderLog { start, log_end_offset, epochs }).map_err(Rejection::Invalid)
         })?;
-        if let Some(epoch) = unverifiable_epoch(&fetch, log) {
+        // A follower whose fetch was accepted has a matching log, and may already be acknowledging later records. A
+        // response that made it truncate could arrive after that.
+        let is_verified = self.state.progress(params.broker).is_some_and(|follower| follower.end().is_some());
+        if !is_verified && let Some(epoch) = unverifiable_epoch(&fetch, log) {
             return Err(Rejection::Invalid(ReplicaFetchError::Diverging(EpochEndOffset {
                 epoch,
                 end: fetch.fetch_offset,
