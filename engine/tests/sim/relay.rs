@@ -27,6 +27,7 @@ use crate::authorization::{AUTHORIZER_CONFIGS, add_acls, add_users_listener, con
 use crate::checks;
 use crate::client::{FetchParams, KafkaClient, ProduceParams, REQUEST_TIMEOUT};
 use crate::cluster::{Cluster, ClusterSpec};
+use crate::corruption::batch_corrupter;
 use crate::producer::encode;
 use crate::quotas::set_quota;
 use crate::scenario::{Fault, RUN_DURATION, Scenario, Step};
@@ -257,6 +258,23 @@ async fn fetch_v10(kafka: &KafkaClient, from: i32, fetch_offset: i64) -> Partiti
     let request = FetchRequest { topics, max_wait_ms: 500, min_bytes: 1, max_bytes: 1000, ..FetchRequest::default() };
     let peer = kafka.peer(from).expect("the broker is known");
     peer.call(&request, 10, REQUEST_TIMEOUT).await.expect("the broker responds").responses[0].partitions[0].clone()
+}
+
+#[test]
+fn relay_does_not_pass_on_records_that_were_corrupted_on_their_way_from_the_leader() {
+    let cluster = start(vec![vec![1]], &[]);
+    run(&cluster, "app", async |kafka| pipeline(kafka, 0, 1, 9, MS).await);
+    for (per_mille, expected) in [(1000, ErrorCode::NotLeaderOrFollower), (0, ErrorCode::None)] {
+        let corrupter = batch_corrupter(per_mille, cluster.world.random(), Rc::default());
+        let network = cluster.world.network();
+        network.corrupt_one_way(&cluster.brokers[0].machine, &cluster.brokers[1].machine, Some(corrupter));
+        let fetched = run(&cluster, "app,az=az2", async |kafka| {
+            leaders(&kafka).await;
+            fetch_v10(&kafka, 2, 0).await
+        });
+        assert_eq!(fetched.error_code, expected.code());
+        assert_eq!(fetched.records.is_some_and(|records| !records.is_empty()), expected == ErrorCode::None);
+    }
 }
 
 fn idempotent(id: i64, sequence: i32) -> Bytes {
