@@ -354,9 +354,11 @@ impl Recovery<'_> {
                     end = %verified.end,
                     %start,
                     file = LOG_START_FILE,
-                    "checkpointed log start offset is beyond the log end offset; using the first segment instead"
+                    "checkpointed log start offset is beyond the log end offset; using the oldest known offset instead"
                 );
-                self.info.log_start = None;
+                // The leader epochs also cover the records that are in tiered storage.
+                let first = self.listing.segments[0].0;
+                self.info.log_start = verified.epochs.entries().first().map(|oldest| oldest.start.min(first));
                 return self.apply_scan_result(verified).await;
             }
             tracing::warn!(
@@ -616,12 +618,9 @@ impl Recovery<'_> {
         let first = segments[0].base;
         let start = match self.deleted_records {
             DeletedRecords::Discarded => self.info.log_start.map_or(first, |start| start.max(first)),
-            // Without a checkpoint, the start of the oldest cached leader epoch is the best estimate of the log start
-            // offset.
-            DeletedRecords::InTieredStorage => {
-                let oldest = verified.epochs.entries().first().map_or(first, |oldest| oldest.start.min(first));
-                self.info.log_start.unwrap_or(oldest)
-            }
+            // Only the checkpoint shows that tiered records were deleted. An estimate that is too high would make this
+            // replica delete them once it leads.
+            DeletedRecords::InTieredStorage => self.info.log_start.unwrap_or(Offset::ZERO),
         };
         let end = verified.end;
         let mut state = LogState::new(start..end, segments, synced);

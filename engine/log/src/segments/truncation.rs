@@ -84,11 +84,12 @@ impl SegmentStore {
     /// Replaces the segments at the base offsets `old`, which are in ascending order, with an empty one at `at`.
     ///
     /// The log shrinks from both ends towards the new segment. Recovery scans only from the recovery point, and would
-    /// not notice a gap below it.
+    /// not notice a gap below it. `had_records` is whether the old segments hold any batch.
     pub(crate) async fn reset_files(
         self: &Rc<Self>,
         at: Offset,
         old: &[Offset],
+        had_records: bool,
         snapshot: Option<Vec<u8>>,
         epochs: Vec<u8>,
     ) -> Result<(), LogError> {
@@ -103,11 +104,24 @@ impl SegmentStore {
         if let Some(snapshot) = snapshot {
             self.replace_file(&self.path(FileKind::Snapshot, at), snapshot).await?;
         }
-        let file = self.truncate_file(LogPosition::start_of(at)).await?;
-        self.sync_file(&file, at).await?;
-        self.sync_dir().await?;
-        self.replace_file(&self.dir().join(EPOCH_FILE), epochs).await?;
+        let epoch_file = self.dir().join(EPOCH_FILE);
+        if had_records && !earlier.is_empty() {
+            // After a crash, recovery would keep the earlier records, which the new epochs may not describe.
+            self.create_empty_segment(at).await?;
+            self.replace_file(&epoch_file, epochs).await?;
+        } else {
+            // Recovery accepts the new segment as soon as it exists, and cannot rebuild the epochs below it.
+            self.replace_file(&epoch_file, epochs).await?;
+            self.create_empty_segment(at).await?;
+        }
         self.remove_segments(earlier.iter().filter(|base| **base != at)).await
+    }
+
+    /// Durably creates or empties the file of the segment at `base`.
+    async fn create_empty_segment(self: &Rc<Self>, base: Offset) -> Result<(), LogError> {
+        let file = self.truncate_file(LogPosition::start_of(base)).await?;
+        self.sync_file(&file, base).await?;
+        self.sync_dir().await
     }
 
     /// Makes the file of a segment end at `end`, and returns it. A failure takes the log offline.

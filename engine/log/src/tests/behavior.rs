@@ -931,6 +931,38 @@ fn crash_during_reset_leaves_no_gap() {
     }
 }
 
+/// The log of a new replica restarts after the tiered records, before its log start offset has been checkpointed.
+#[test]
+fn crash_during_or_after_reset_keeps_tiered_records_and_their_epochs() {
+    let tiered = || LogConfig { deleted_records: DeletedRecords::InTieredStorage, ..small_segments() };
+    for (has_epochs, crash) in [true, false].into_iter().flat_map(|it| [(it, Crash::Kill), (it, Crash::PowerLoss)]) {
+        for operations in 0.. {
+            let site = TestMachine::new(operations);
+            let client = site.world.spawn_client(&site.machine, async move {
+                let log = open(tiered(), closed()).await;
+                let epochs = if has_epochs { EpochCache::of(&[(0, 0)]) } else { EpochCache::default() };
+                log.reset(LogReset { at: offset(30), start: Offset::ZERO, epochs, producers: None }).await.unwrap();
+                append(&log, &batch(1, 10, 0)).await;
+                log.flush().await.unwrap();
+            });
+            site.world.run_until(LIMIT, |world| world.operations() >= operations || client.is_done()).unwrap();
+            let is_done = client.is_done();
+            site.machine.crash(crash);
+            site.machine.power_on();
+            site.run(async move {
+                let log = open(tiered(), crashed()).await;
+                assert_eq!(log.log_start_offset(), Offset::ZERO, "{crash:?} after {operations} operations");
+                let expected = (has_epochs && log.log_end_offset() >= offset(30)).then_some(epoch(0));
+                let found = log.with_epochs(|epochs| epochs.epoch_at(Offset::ZERO));
+                assert_eq!(found, expected, "{crash:?} after {operations} operations");
+            });
+            if is_done {
+                break;
+            }
+        }
+    }
+}
+
 async fn retain(log: &Log, retention: RetentionConfig, older: DeletedRecords, now_ms: i64) -> (Offset, bool) {
     log.update_config(LogConfig { retention, deleted_records: older, ..small_segments() });
     (log.apply_retention(now_ms, log.written_offset()).await.unwrap(), log.needs_backfill())
