@@ -32,9 +32,9 @@ FLOOD_CONNECTIONS = 10_000
 MUTATED_EXCHANGES = 20_000
 MUTATION_BATCH = 50
 
-# A flood may take as much memory as this many connections with full buffers.
-UNAUTHENTICATED_MAX = 1024
-CONNECTION_BYTES_MAX = 64 << 10
+# On a fast machine, all connections of a flood are open at once. Each may hold 4 KiB, and 1,024 of them a handshake.
+# Without the limits on buffers and handshakes, each would hold at least 16 KiB.
+GROWTH_BYTES_MAX = FLOOD_CONNECTIONS * (4 << 10) + 1024 * (48 << 10)
 # The broker's limit of 7 s does not include the time in the listen backlog.
 LIFETIME_MAX = 10
 LATENCY_MAX = 3
@@ -128,7 +128,7 @@ def staying_healthy(target):
     growth = monitor.peak_resident_bytes() - resident
     print(f"\n{seconds:.1f} s: RSS {resident / MIB:.0f} MiB + {growth / MIB:.1f} MiB, {len(lines)} log lines")
     print(f"{len(latencies)} rounds of clients, the slowest in {max(latencies):.2f} s")
-    assert growth <= UNAUTHENTICATED_MAX * CONNECTION_BYTES_MAX
+    assert growth <= GROWTH_BYTES_MAX
     assert max(latencies) <= LATENCY_MAX
     assert len(lines) <= LOG_LINES_PER_SECOND_MAX * (seconds + 1)
     assert [line for line in lines if " ERROR " in line or PASSWORD in line or len(line) > 1000] == []

@@ -102,8 +102,13 @@ def wait_for_size(session, topic, size, *brokers):
         session.at(broker).prepare("DescribeLogDirs", 5, log_dirs_request(topic), until=has_size)
 
 
-def is_out_of_range(response):
-    return response["responses"][0]["partitions"][0]["error_code"] == OFFSET_OUT_OF_RANGE
+def wait_until_in_sync(session, topic):
+    """Waits until broker 3 knows that it has all committed records. Only then does it reject a consumer's position."""
+
+    def is_out_of_range(response):
+        return response["responses"][0]["partitions"][0]["error_code"] == OFFSET_OUT_OF_RANGE
+
+    session.at(3).prepare("Fetch", FETCH, fetch_request(topic_entry(topic, {0: 99})), until=is_out_of_range)
 
 
 def without_controller(response):
@@ -249,9 +254,7 @@ def deleted_topic(session, version):
     inspect(session, "deleted", topic, offsets=(0,))
     write_elsewhere(session, "deleted", topic)
     created = session.replicated_topic(2, 3, name=topic.name)
-    # A follower of Sakia judges a consumer's offset only after its first response from the leader.
-    beyond_end = fetch_request(topic_entry(created, {0: 9}))
-    session.at(3).prepare("Fetch", FETCH, beyond_end, until=is_out_of_range)
+    wait_until_in_sync(session, created)
     inspect(session, "created again", created, offsets=(0, 9))
     session.call_each("fetch by the old ID", "Fetch", FETCH, fetch_request(topic_entry(topic, {0: 0})))
     session.call_each("produce by the old ID", "Produce", PRODUCE, produce_request(topic))
@@ -566,9 +569,11 @@ def stopped_broker(session, version):
             session.call(f"{label}: rack of the stopped broker", "Fetch", FETCH, request)
         reassign_to_stopped_broker(session, reassigned)
         elect_empty_replica(session, unclean)
+    session.settle(unclean.name, isr_nodes=[2, 3])
     for label, topic in topics.items():
         replicas = session.partitions(topic.name)[0]["replica_nodes"]
         session.settle(topic.name, isr_nodes=sorted(replicas))
+        wait_until_in_sync(session, topic)
         inspect(session, f"{label}, restarted", topic, offsets=(3, 4, 12))
 
 
