@@ -4,7 +4,6 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
 
-use sakia_io::LogRateLimiter;
 use sakia_io::sync::semaphore::Semaphore;
 use sakia_metadata::acl::{AclOperation, ResourceType};
 use sakia_network::access_control::AccessControl;
@@ -12,7 +11,6 @@ use sakia_network::connection::Request;
 use sakia_network::offload::Offload;
 use sakia_network::remote_read_throttle::RemoteReadThrottle;
 use sakia_network::response_memory::ResponseMemory;
-use sakia_protocol::ids::BrokerId;
 use sakia_protocol::produce_view::ProduceView;
 use sakia_replica::coordinators::group::GroupRuntime;
 use sakia_replica::coordinators::transaction::{TransactionClient, TransactionRuntime};
@@ -44,8 +42,6 @@ pub struct ApiContext {
     pub(super) pattern_matching: Offload,
     pub(super) zones: ZoneResolver,
     pub(super) relay: Rc<Relay>,
-    /// Limits the warnings about corrupt records from each leader of relayed fetches.
-    pub(super) corrupt_fetch_log: LogRateLimiter<BrokerId>,
 
     pub(super) metrics: Arc<ApiMetrics>,
     pub(super) producer_metrics: Rc<ProducerMetrics>,
@@ -104,7 +100,6 @@ impl ApiContext {
             response_memory: ResponseMemory::new(response_bytes, metrics.response_bytes.clone()),
             replicas,
             relay,
-            corrupt_fetch_log: LogRateLimiter::default(),
             groups,
             transactions,
             metrics,

@@ -78,12 +78,14 @@ pub(super) struct FetchLimits {
 }
 
 impl FetchLimits {
-    fn new(view: &FetchView, consumer_bytes_max: usize) -> Self {
+    fn new(view: &FetchView, consumer_bytes_max: usize, is_relayed: bool) -> Self {
         let wait = Duration::from_millis(u64::try_from(view.max_wait_ms()).unwrap_or(0)).min(FETCH_WAIT_MAX);
         let bytes_max = usize::try_from(view.max_bytes()).unwrap_or(0);
         let bytes_max = if view.replica().is_some() { bytes_max } else { bytes_max.min(consumer_bytes_max) };
         let bytes_min = usize::try_from(view.min_bytes()).unwrap_or(0).min(bytes_max);
-        Self { bytes_max, bytes_min, deadline: now() + wait, may_exceed: true }
+        // A relay sends a limit of zero if it only checks an offset, and then has no use for a batch.
+        let may_exceed = !is_relayed || bytes_max > 0;
+        Self { bytes_max, bytes_min, deadline: now() + wait, may_exceed }
     }
 
     /// Lowers the size limit, and the minimum with it.
@@ -134,7 +136,7 @@ pub(super) fn start(context: Rc<ApiContext>, request: Request, state: super::Con
             ));
         }
         super::log_trailing_bytes(&request, view.trailing());
-        let limits = FetchLimits::new(&view, context.config.max_fetch_bytes);
+        let limits = FetchLimits::new(&view, context.config.max_fetch_bytes, state.zone.is_relayed());
         match view.replica() {
             Some(_) if !is_follower => Box::pin(deny_replica_fetch(&context, &request, view)).await,
             Some(replica) => {
@@ -233,7 +235,7 @@ async fn handle_consumer_fetch(
     state: &super::ConnectionState,
     zone: &ClientZone,
     view: FetchView,
-    mut limits: FetchLimits,
+    limits: FetchLimits,
 ) -> Response {
     let connection = &state.throttle;
     let isolation = view.isolation();
@@ -257,8 +259,7 @@ async fn handle_consumer_fetch(
     let params =
         ConsumerFetchParams { connection_id, rack, client, isolation, is_leader_only, may_use_relay, has_client_rack };
     let throttle = if state.zone.is_relayed() {
-        // A relay that only checks an offset has no use for a batch. It also applies the client's quota itself.
-        limits.may_exceed = limits.bytes_max > 0;
+        // The relay applies the client's quota.
         None
     } else {
         let client = connection.limited_client(&context.quotas, &context.replicas, request);

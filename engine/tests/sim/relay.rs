@@ -11,7 +11,7 @@ use sakia_network::peer::PeerClient;
 use sakia_protocol::api::ApiKey;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::batch::crc::crc32c;
-use sakia_protocol::batch::{BatchBuilder, BatchProducer, Compression};
+use sakia_protocol::batch::{BatchBuilder, BatchProducer, Compression, scan};
 use sakia_protocol::header::{RequestHeader, encode_request};
 use sakia_protocol::ids::{ProducerEpoch, ProducerId};
 use sakia_protocol::list_offsets::{EARLIEST, LATEST};
@@ -22,11 +22,12 @@ use sakia_protocol::messages::produce::{
 };
 use sakia_protocol::messages::relay::{DirectRequest, RelayObject, RelayRequest, RelayResponse, RelayedSlice};
 use sakia_store::simulated::{Availability, Faults};
+use usize_cast::FromUsize;
 
 use crate::authorization::{AUTHORIZER_CONFIGS, add_acls, add_users_listener, connect};
 use crate::checks;
 use crate::client::{FetchParams, KafkaClient, ProduceParams, REQUEST_TIMEOUT};
-use crate::cluster::{Cluster, ClusterSpec};
+use crate::cluster::{Cluster, ClusterSpec, LOG_DIR};
 use crate::corruption::batch_corrupter;
 use crate::producer::encode;
 use crate::quotas::set_quota;
@@ -275,6 +276,29 @@ fn relay_does_not_pass_on_records_that_were_corrupted_on_their_way_from_the_lead
         assert_eq!(fetched.error_code, expected.code());
         assert_eq!(fetched.records.is_some_and(|records| !records.is_empty()), expected == ErrorCode::None);
     }
+}
+
+#[test]
+fn relayed_consumer_gets_the_same_records_as_a_direct_one_from_a_corrupt_log() {
+    let mut cluster = start(vec![vec![1]], &[]);
+    run(&cluster, "app", async |kafka| pipeline(kafka, 0, 100, 9, 10 * MS).await);
+    // After a clean shutdown, startup validates only the end of a log.
+    cluster.stop_broker(0);
+    let disk = cluster.brokers[0].machine.disk();
+    let path = format!("{LOG_DIR}/{TOPIC}-0/{:020}.log", 0);
+    let last_value_byte = scan(&disk.content(&path).unwrap()).nth(3).unwrap().position - 2;
+    disk.corrupt(&path, u64::from_usize(last_value_byte), b"!").unwrap();
+    cluster.start_broker(0);
+    checks::wait_full_isr(&cluster, &[(TOPIC.to_owned(), 0)]);
+    cluster.world.run_for(SECOND);
+    let [direct, relayed] = [("app", 1), ("app,az=az2", 2)].map(|(client_id, broker)| {
+        run(&cluster, client_id, async move |kafka| {
+            leaders(&kafka).await;
+            fetch_v10(&kafka, broker, 0).await.records.unwrap_or_default()
+        })
+    });
+    assert_eq!(direct[last_value_byte], b'!');
+    assert_eq!(relayed, direct);
 }
 
 fn idempotent(id: i64, sequence: i32) -> Bytes {
@@ -626,7 +650,8 @@ fn waiting_request_does_not_start_after_its_relay_may_have_timed_out() {
     cluster.brokers[1].machine.pause();
     run(&cluster, "app", async |_| {
         let (peer, session) = open_session().await;
-        // Each request takes all handler memory and waits three seconds for the follower, so the fourth is due at six.
+        // Each request takes all handler memory and waits three seconds for the follower. The fourth request therefore
+        // gets its turn after six seconds, when its relay may have timed out.
         let mut batches = vec![Bytes::new(); 3000];
         batches[0] = numbered(0, 9);
         let requests = (1..=4).map(|id| relayed_batches(session, id, id - 1, batches.clone())).collect();

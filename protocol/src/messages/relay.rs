@@ -222,6 +222,10 @@ pub struct RelayResult {
     ///
     /// Present in all versions, nullable.
     pub response_data: Option<Bytes>,
+    /// Of the response data, or 0 without any.
+    ///
+    /// Present in all versions.
+    pub crc32c: i32,
     /// 0 direct, 1 direct for a limited producer, 2 through the bucket, 3 only through the bucket.
     ///
     /// Present in all versions.
@@ -229,10 +233,15 @@ pub struct RelayResult {
 }
 
 impl Decode for RelayResult {
-    const SIZE_MIN: usize = 11;
+    const SIZE_MIN: usize = 15;
 
     fn decode(r: &mut Reader<'_>, _version: i16) -> Result<Self, WireError> {
-        let out = Self { request_id: r.i64()?, response_data: r.nullable_bytes()?, replication_path: r.i8()? };
+        let out = Self {
+            request_id: r.i64()?,
+            response_data: r.nullable_bytes()?,
+            crc32c: r.i32()?,
+            replication_path: r.i8()?,
+        };
         r.skip_tagged()?;
         Ok(out)
     }
@@ -242,6 +251,7 @@ impl Encode for RelayResult {
     fn encode(&self, w: &mut Writer, _version: i16) -> Result<(), WireError> {
         w.i64(self.request_id);
         w.nullable_bytes(self.response_data.as_deref())?;
+        w.i32(self.crc32c);
         w.i8(self.replication_path);
         w.no_tagged();
         Ok(())

@@ -11,7 +11,7 @@ use super::readers::Reader;
 use super::{Amount, Bill, Quantity, Verdict};
 use crate::format;
 
-/// The factor by which relays multiply the objects of a bursty load. Each burst is uploaded by its relay, and then
+/// An estimate of how many times more objects a bursty load needs with relays. A relay uploads each burst, which then
 /// reaches the leaders from several zones at different times.
 const RELAY_OBJECTS_FACTOR_MAX: f64 = 4.0;
 

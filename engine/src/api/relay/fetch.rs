@@ -10,7 +10,6 @@ use std::time::Duration;
 use sakia_io::now;
 use sakia_network::connection::Request;
 use sakia_protocol::api::error::ErrorCode;
-use sakia_protocol::batch::check_replicated;
 use sakia_protocol::fetch_response::AbortedTransaction;
 use sakia_protocol::fetch_view::Isolation;
 use sakia_protocol::ids::{BrokerId, LeaderEpoch, Offset, ProducerId};
@@ -22,7 +21,6 @@ use sakia_replica::partition::messages::{
     ConsumerFetchParams, ConsumerReadResult, FetchPartitionData, PartitionRead, ReadStatus,
 };
 use sakia_wal::relay::OutgoingRequest;
-use tracing::warn;
 
 use super::{is_enabled_for, outgoing, receive, send};
 use crate::api::ApiContext;
@@ -83,8 +81,8 @@ pub(in crate::api) async fn complete_reads(
         for (position, read) in reads.into_iter().enumerate() {
             pace(position).await;
             let mut data = match entries.remove(&(read.key.topic_id, read.key.partition.get())) {
-                Some(entry) if verify_records(context, leader, &entry) => from_leader(read.request_index, entry),
-                _ => FetchPartitionData::error(read.request_index, ErrorCode::NotLeaderOrFollower),
+                Some(entry) => from_leader(read.request_index, entry),
+                None => FetchPartitionData::error(read.request_index, ErrorCode::NotLeaderOrFollower),
             };
             if !needs_records {
                 data.preferred_replica = (data.error.is_none() && data.diverging_epoch.is_none()).then_some(leader);
@@ -131,16 +129,6 @@ fn fetch_request(reads: &[&PartitionRead], isolation: Isolation, bytes_max: usiz
         topics: topics.collect(),
         ..FetchRequest::default()
     }
-}
-
-/// Returns whether the records have arrived intact. A consumer would fail on a corrupt batch instead of retrying.
-fn verify_records(context: &ApiContext, leader: BrokerId, entry: &PartitionData) -> bool {
-    let records = entry.records.as_deref().unwrap_or_default();
-    let Some(error) = check_replicated(records).find_map(Result::err) else { return true };
-    if let Some(fetches) = context.corrupt_fetch_log.record_for(leader, 1, now().as_duration()) {
-        warn!(%leader, %error, fetches, "received invalid records for a relayed fetch; the consumer retries");
-    }
-    false
 }
 
 fn from_leader(request_index: usize, entry: PartitionData) -> FetchPartitionData {

@@ -102,8 +102,8 @@ impl LeaderMemory {
         }
     }
 
-    /// Reserves memory for a request of `bytes`. It never waits, because the memory may be held by requests whose
-    /// predecessors have yet to be received.
+    /// Reserves memory for a request of `bytes`, or fails. Waiting could deadlock, because the requests that hold the
+    /// memory may themselves be waiting for a predecessor that has not been received yet.
     fn reserve(&self, bytes: usize) -> Result<Permit, CloseReason> {
         let mut permit = self.pending.empty_permit();
         permit.resize(bytes + ELEMENT_BYTES);
@@ -327,17 +327,17 @@ impl Session {
         if let Some(successor) = self.with_state(|state| state.sequencer.on_started(head.request_id)).flatten() {
             self.spawn_request(successor);
         }
-        let response = match response {
+        let mut response = match response {
             Some(response) => response.await,
             None => RelayedResponse { frame: None, path: ReplicationPath::Direct },
         };
-        let mut result = response.into_result(head.request_id);
         // A fetch can return a batch of any size. If that does not fit, only its consumer has to retry.
-        if let Some(data) = &result.response_data
-            && !self.relay.leader_memory.try_resize_for_response(&mut memory, data.len())
+        if let Some(frame) = &response.frame
+            && !self.relay.leader_memory.try_resize_for_response(&mut memory, frame.len())
         {
-            result.response_data = None;
+            response.frame = None;
         }
+        let result = response.into_result(head.request_id);
         self.with_state(|state| state.results.push_back((result, memory)));
         self.changed.notify();
     }

@@ -4,7 +4,8 @@
 //! original requests in its memory and its sockets, and does not know yet that it was fenced. A leader cannot tell them
 //! from new ones unless their producers are idempotent.
 //!
-//! Missed heartbeats would show a pause too, but also an outage of the controllers, which relays must outlast.
+//! The detector reads the clock instead of counting missed heartbeats. Heartbeats also fail while the controllers are
+//! down, and relays must keep working during such an outage.
 
 use std::cell::Cell;
 use std::time::Duration;

@@ -9,7 +9,8 @@
 //! reference cannot make it run a request of any other session (R35).
 //!
 //! The Relay request has the CRC-32C of both parts. With it, the leader distinguishes corruption in transit, after which
-//! the relay sends the request again, from an invalid batch of the client.
+//! the relay sends the request again, from an invalid batch of the client. A result has the CRC-32C of the response for
+//! the same reason: a consumer should retry after corruption in transit, but must learn of a corrupt batch in the log.
 
 use bytes::Bytes;
 use sakia_network::forwarded_client::ForwardedClient;
@@ -91,13 +92,20 @@ pub struct RelayedResponse {
 
 impl RelayedResponse {
     pub(super) fn into_result(self, request_id: i64) -> RelayResult {
-        RelayResult { request_id, response_data: self.frame, replication_path: self.path as i8 }
+        let crc32c = checksum(self.frame.as_ref());
+        RelayResult { request_id, response_data: self.frame, crc32c, replication_path: self.path as i8 }
     }
 
-    pub(super) fn from_result(result: RelayResult) -> Self {
+    /// Returns `None` if the response does not match its checksum.
+    pub(super) fn from_result(result: RelayResult) -> Option<Self> {
         let path = PATHS.into_iter().find(|path| *path as i8 == result.replication_path).unwrap_or_default();
-        Self { frame: result.response_data, path }
+        let is_intact = checksum(result.response_data.as_ref()) == result.crc32c;
+        is_intact.then_some(Self { frame: result.response_data, path })
     }
+}
+
+fn checksum(response: Option<&Bytes>) -> i32 {
+    response.map_or(0, |bytes| crc::crc32c(bytes).cast_signed())
 }
 
 #[cfg(test)]

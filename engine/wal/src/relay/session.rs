@@ -25,6 +25,7 @@ use sakia_protocol::ids::BrokerId;
 use sakia_protocol::messages::relay::{DirectRequest, RelayObject, RelayRequest, RelayResponse, RelayedSlice};
 use sakia_remote::cost::adaptive::LoadSample;
 use sakia_replica::partition::messages::ReplicationPath;
+use tracing::warn;
 use usize_cast::FromUsize;
 
 use super::download::{RelayedRange, position_to_wire};
@@ -56,7 +57,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 const FALLBACK_PERIOD_FACTOR: u32 = 5;
 
 /// The estimated size of a result or a response on the wire, apart from the client's response in it.
-const RESULT_OVERHEAD_BYTES: usize = 20;
+const RESULT_OVERHEAD_BYTES: usize = 24;
 
 /// A request for the leader.
 pub struct OutgoingRequest<'a> {
@@ -344,12 +345,21 @@ impl RelaySession {
             if request.path.uses_bucket() {
                 cost.relayed_bytes.add(u64::from_usize(request.encoded.frame.len()));
             }
-            let mut response = RelayedResponse::from_result(result);
+            let mut response = RelayedResponse::from_result(result).unwrap_or_else(|| self.on_corrupt_result());
             response.path = response.path.max(request.path);
             let _ = request.reply.send(response);
         }
         cost.produce_bytes.add(u64::from_usize(received_bytes));
         self.window_freed.notify();
+    }
+
+    /// Returns the response for a failed request, because the leader does not keep results that it has sent.
+    fn on_corrupt_result(&self) -> RelayedResponse {
+        let leader = self.leader;
+        if let Some(failures) = self.relay.failure_log.record_for(leader, 1, now().as_duration()) {
+            warn!(%leader, failures, "a relayed response was corrupted in transit; its client retries the request");
+        }
+        RelayedResponse { frame: None, path: ReplicationPath::Direct }
     }
 }
 
