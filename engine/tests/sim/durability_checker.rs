@@ -8,6 +8,9 @@
 //! producer receives the response.
 //!
 //! On a compacted topic, a disk also counts if the cleaner can have removed the batch from it.
+//!
+//! With object acks, a new leader acknowledges the retry of a batch that it has not yet backfilled. No disk needs to
+//! have that batch if `wal_checker` has found it in the remote WAL.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -38,7 +41,15 @@ impl DurabilityChecker {
     }
 
     /// Checks an acknowledged batch. Finding its last value is enough, because logs are written in order.
-    pub fn on_ack(&self, tp: &TopicPartition, base: i64, values: &[Bytes], acks: Acks, is_compacted: bool) {
+    pub fn on_ack(
+        &self,
+        tp: &TopicPartition,
+        base: i64,
+        values: &[Bytes],
+        acks: Acks,
+        is_compacted: bool,
+        is_in_wal: impl Fn() -> bool,
+    ) {
         let number = self.ack_count.get();
         self.ack_count.set(number + 1);
         let (Some(required), true) = (self.required.get(&tp.0), number.is_multiple_of(SAMPLE_INTERVAL)) else { return };
@@ -46,7 +57,9 @@ impl DurabilityChecker {
         let required = if acks == Acks::All { *required } else { 1 };
         let offset = base + i64::try_from(values.len()).expect("value fits the target type") - 1;
         let holders = self.disks.iter().filter(|machine| {
-            disk_contains(machine, tp, offset, last) || (is_compacted && is_below_active_segment(machine, tp, offset))
+            disk_contains(machine, tp, offset, last)
+                || (is_compacted && is_below_active_segment(machine, tp, offset))
+                || (awaits_backfill(machine, tp, offset) && is_in_wal())
         });
         let holders = holders.count();
         assert!(
@@ -63,6 +76,12 @@ fn is_below_active_segment(machine: &Machine, tp: &TopicPartition, offset: i64) 
     let journals = Journals::read(machine, LOG_DIR);
     let log = journals.log(&format!("{}-{}", tp.0, tp.1));
     log.is_some_and(|log| log.segments.last().is_some_and(|name| base_offset(name) > offset))
+}
+
+fn awaits_backfill(machine: &Machine, tp: &TopicPartition, offset: i64) -> bool {
+    let journals = Journals::read(machine, LOG_DIR);
+    let log = journals.log(&format!("{}-{}", tp.0, tp.1));
+    log.is_some_and(|log| log.is_backfilling && log.segments.first().is_some_and(|name| base_offset(name) > offset))
 }
 
 /// Returns whether the machine's disk has `value` at `offset`.

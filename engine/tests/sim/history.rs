@@ -145,7 +145,8 @@ impl History {
             if let Some(checker) = &*self.durability_checker.borrow() {
                 // A removed replica may delete its log before the response arrives.
                 let acks = if self.reassigned.borrow().contains(tp) { Acks::Leader } else { acks };
-                checker.on_ack(tp, base, values, acks, self.is_compacted(tp));
+                let is_in_wal = || self.wal_checker.borrow().as_ref().is_some_and(|it| it.has_batch(tp, base, values));
+                checker.on_ack(tp, base, values, acks, self.is_compacted(tp), is_in_wal);
             }
         }
         if let (Acks::All, Some(checker)) = (acks, &*self.wal_checker.borrow()) {

@@ -38,6 +38,8 @@ pub struct StoredLog<'a> {
     swaps: BTreeMap<String, String>,
     /// The names of the segment files, in offset order. A segment may exist only in the journal.
     pub segments: Vec<String>,
+    /// Whether records before the first segment are still to be copied from the remote WAL.
+    pub is_backfilling: bool,
 }
 
 impl Journals {
@@ -90,7 +92,9 @@ impl Journals {
         };
         let entries: Vec<&Entry> = self.entries.get(name).into_iter().flatten().filter(is_replayed).collect();
         segments.extend(entries.iter().map(|entry| entry.segment.clone()));
-        Some(StoredLog { machine: &self.machine, dir, entries, swaps, segments: segments.into_iter().collect() })
+        let segments = segments.into_iter().collect();
+        let is_backfilling = files.iter().any(|name| name == "older-in-bucket");
+        Some(StoredLog { machine: &self.machine, dir, entries, swaps, segments, is_backfilling })
     }
 }
 

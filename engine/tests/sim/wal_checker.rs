@@ -114,16 +114,20 @@ impl WalChecker {
         if !self.topics.contains(&tp.0) {
             return;
         }
-        let is_present = self.contains(tp.1, base, values) || {
-            self.streams.borrow_mut().discover();
-            self.contains(tp.1, base, values)
-        };
         assert!(
-            is_present,
+            self.has_batch(tp, base, values),
             "{tp:?} at offset {base} ({:?}) was acknowledged while missing from the remote WAL, at {:?}",
             values.first().map(|value| record_name(value)),
             now().as_duration()
         );
+    }
+
+    /// Returns whether the remote WAL holds `values` at the offsets from `base`.
+    pub fn has_batch(&self, tp: &TopicPartition, base: i64, values: &[Bytes]) -> bool {
+        self.contains(tp.1, base, values) || {
+            self.streams.borrow_mut().discover();
+            self.contains(tp.1, base, values)
+        }
     }
 
     fn contains(&self, partition: i32, base: i64, values: &[Bytes]) -> bool {
