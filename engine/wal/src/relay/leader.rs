@@ -21,7 +21,6 @@ use sakia_protocol::api::ApiKey;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::batch::crc::crc32c;
 use sakia_protocol::messages::relay::{RelayRequest, RelayResponse, RelayResult, RelayedSlice};
-use sakia_replica::partition::messages::ReplicationPath;
 use tracing::warn;
 
 use super::Relay;
@@ -329,7 +328,7 @@ impl Session {
         }
         let mut response = match response {
             Some(response) => response.await,
-            None => RelayedResponse { frame: None, path: ReplicationPath::Direct },
+            None => RelayedResponse::FAILED,
         };
         // A fetch can return a batch of any size. If that does not fit, only its consumer has to retry.
         if let Some(frame) = &response.frame

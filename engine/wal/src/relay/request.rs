@@ -83,14 +83,17 @@ impl EncodedRequest {
 
 /// The leader's response to a relayed request.
 pub struct RelayedResponse {
-    /// The header and body, without the length prefix. It is empty if the request has `acks=0` and has succeeded, and
-    /// `None` if the leader would have closed the client's connection.
+    /// The header and body, without the length prefix. It is empty if the request has `acks=0` and has succeeded. It
+    /// is `None` if the leader would have closed the client's connection, or if the response was too large or corrupt.
     pub frame: Option<Bytes>,
     /// The slowest path that the response has waited for.
     pub path: ReplicationPath,
 }
 
 impl RelayedResponse {
+    /// The outcome of a request that has no response, so that its client has to retry.
+    pub(super) const FAILED: Self = Self { frame: None, path: ReplicationPath::Direct };
+
     pub(super) fn into_result(self, request_id: i64) -> RelayResult {
         let crc32c = checksum(self.frame.as_ref());
         RelayResult { request_id, response_data: self.frame, crc32c, replication_path: self.path as i8 }

@@ -353,13 +353,13 @@ impl RelaySession {
         self.window_freed.notify();
     }
 
-    /// Returns the response for a failed request, because the leader does not keep results that it has sent.
+    /// Fails the request of a corrupt result. The leader cannot send the result again, because it has not kept it.
     fn on_corrupt_result(&self) -> RelayedResponse {
         let leader = self.leader;
         if let Some(failures) = self.relay.failure_log.record_for(leader, 1, now().as_duration()) {
             warn!(%leader, failures, "a relayed response was corrupted in transit; its client retries the request");
         }
-        RelayedResponse { frame: None, path: ReplicationPath::Direct }
+        RelayedResponse::FAILED
     }
 }
 

@@ -32,9 +32,10 @@ FLOOD_CONNECTIONS = 10_000
 MUTATED_EXCHANGES = 20_000
 MUTATION_BATCH = 50
 
+GROWTH_BYTES_MAX = 64 << 20
 # On a fast machine, all connections of a flood are open at once. Each may hold 4 KiB, and 1,024 of them a handshake.
 # Without the limits on buffers and handshakes, each would hold at least 16 KiB.
-GROWTH_BYTES_MAX = FLOOD_CONNECTIONS * (4 << 10) + 1024 * (48 << 10)
+FLOOD_GROWTH_BYTES_MAX = FLOOD_CONNECTIONS * (4 << 10) + 1024 * (48 << 10)
 # The broker's limit of 7 s does not include the time in the listen backlog.
 LIFETIME_MAX = 10
 LATENCY_MAX = 3
@@ -100,7 +101,7 @@ def target(sandbox):
 
 
 @contextlib.contextmanager
-def staying_healthy(target):
+def staying_healthy(target, growth_bytes_max=GROWTH_BYTES_MAX):
     """Asserts the properties in this module's description while the block attacks one listener at a time."""
     monitor, stopped = ProcessMonitor(target.pid(1)), threading.Event()
 
@@ -128,7 +129,7 @@ def staying_healthy(target):
     growth = monitor.peak_resident_bytes() - resident
     print(f"\n{seconds:.1f} s: RSS {resident / MIB:.0f} MiB + {growth / MIB:.1f} MiB, {len(lines)} log lines")
     print(f"{len(latencies)} rounds of clients, the slowest in {max(latencies):.2f} s")
-    assert growth <= GROWTH_BYTES_MAX
+    assert growth <= growth_bytes_max
     assert max(latencies) <= LATENCY_MAX
     assert len(lines) <= LOG_LINES_PER_SECOND_MAX * (seconds + 1)
     assert [line for line in lines if " ERROR " in line or PASSWORD in line or len(line) > 1000] == []
@@ -208,7 +209,7 @@ def test_flood_of_unauthenticated_connections(sandbox, listener, attack, config)
         "half-frame": (None, SASL_HANDSHAKE + HALF_SASL_FRAME),
         "encrypted-half-frame": (target.tls, SASL_HANDSHAKE + HALF_SASL_FRAME),
     }[attack]
-    with staying_healthy(target), StalledPeers() as peers:
+    with staying_healthy(target, FLOOD_GROWTH_BYTES_MAX), StalledPeers() as peers:
         for _ in range(FLOOD_CONNECTIONS):
             peers.add(listener, connect(target.addresses[listener], context), data)
         lifetimes = peers.wait()
