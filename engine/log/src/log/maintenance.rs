@@ -347,8 +347,7 @@ impl Log {
                 store.segments_mut().close_files();
                 return Ok(());
             }
-            let file = store.truncate_file(end).await?;
-            store.sync_file(&file, end.segment).await?;
+            store.truncate_file_durably(end).await?;
             store.write_indexes(end.segment, None).await?;
         }
         // A log that has never had records needs no state files.

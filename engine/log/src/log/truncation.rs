@@ -128,8 +128,9 @@ impl Log {
 
     async fn apply_reset(&self, reset: LogReset) -> Result<(), LogError> {
         let Parts { store, flusher, writer, reader, epochs, cleaner, .. } = &*self.0;
+        // A reader must not open the old file of a segment at `reset.at`, or the new segment would write to it.
+        let _opening = store.open_lock.lock().await;
         let snapshot = reset.producers.as_ref().map(snapshot::encode);
-        let had_records = self.bytes() > 0;
         writer.restart_at(LogPosition::start_of(reset.at), Vec::new());
         let old = store.segments_mut().reset(reset.start, reset.at, wall_clock_ms());
         flusher.reset_to(reset.at);
@@ -139,7 +140,7 @@ impl Log {
 
         self.debug_assert_offsets();
         cleaner.truncate(store, Offset::ZERO).await?;
-        store.reset_files(reset.at, &old, had_records, snapshot, reset.epochs.encode()).await
+        store.reset_files(reset.at, &old, snapshot, reset.epochs.encode()).await
     }
 
     fn replace_producers(&self, mut state: ProducerState, end: Offset, retained_end: Offset) {

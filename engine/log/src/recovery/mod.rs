@@ -339,7 +339,7 @@ impl Recovery<'_> {
         let log_start = self.info.log_start;
         let Some(verified) = verified else {
             let start = log_start.unwrap_or(Offset::ZERO);
-            if !self.listing.snapshots.is_empty() {
+            if !self.listing.snapshots.is_empty() || self.listing.epoch_file.is_some() {
                 // A reset was interrupted after it had removed the last segment.
                 self.remove_all_but(start).await?;
             }
@@ -354,11 +354,9 @@ impl Recovery<'_> {
                     end = %verified.end,
                     %start,
                     file = LOG_START_FILE,
-                    "checkpointed log start offset is beyond the log end offset; using the oldest known offset instead"
+                    "checkpointed log start offset is beyond the log end offset; ignoring it"
                 );
-                // The leader epochs also cover the records that are in tiered storage.
-                let first = self.listing.segments[0].0;
-                self.info.log_start = verified.epochs.entries().first().map(|oldest| oldest.start.min(first));
+                self.info.log_start = None;
                 return self.apply_scan_result(verified).await;
             }
             tracing::warn!(

@@ -75,53 +75,38 @@ impl SegmentStore {
         epochs: Vec<u8>,
     ) -> Result<(), LogError> {
         self.remove_snapshots_from(end.offset.next()).await?;
-        self.remove_segments(removed.iter().rev()).await?;
-        let file = self.truncate_file(end).await?;
-        self.sync_file(&file, end.segment).await?;
+        self.remove_segments(removed).await?;
+        self.truncate_file_durably(end).await?;
         self.replace_file(&self.dir().join(EPOCH_FILE), epochs).await
     }
 
     /// Replaces the segments at the base offsets `old`, which are in ascending order, with an empty one at `at`.
     ///
-    /// The log shrinks from both ends towards the new segment. Recovery scans only from the recovery point, and would
-    /// not notice a gap below it. `had_records` is whether the old segments hold any batch.
+    /// A crash leaves a prefix of the old log, no segment at all, or the new log with its state. The caller must hold
+    /// `open_lock`.
     pub(crate) async fn reset_files(
         self: &Rc<Self>,
         at: Offset,
         old: &[Offset],
-        had_records: bool,
         snapshot: Option<Vec<u8>>,
         epochs: Vec<u8>,
     ) -> Result<(), LogError> {
-        let (earlier, later) = old.split_at(old.partition_point(|base| *base <= at));
-        if let Some(first) = later.first() {
-            // Until these segments are gone, they need the producer state at their start.
-            self.remove_snapshots_from(first.next()).await?;
-            self.remove_segments(later.iter().rev()).await?;
-        }
+        // The old records go first, because the new epochs would hide where they diverge.
+        self.remove_segments(old).await?;
         self.remove_snapshots_from(Offset::ZERO).await?;
-        self.remove_file(&self.path(FileKind::TransactionIndex, at)).await?;
         if let Some(snapshot) = snapshot {
             self.replace_file(&self.path(FileKind::Snapshot, at), snapshot).await?;
         }
-        let epoch_file = self.dir().join(EPOCH_FILE);
-        if had_records && !earlier.is_empty() {
-            // After a crash, recovery would keep the earlier records, which the new epochs may not describe.
-            self.create_empty_segment(at).await?;
-            self.replace_file(&epoch_file, epochs).await?;
-        } else {
-            // Recovery accepts the new segment as soon as it exists, and cannot rebuild the epochs below it.
-            self.replace_file(&epoch_file, epochs).await?;
-            self.create_empty_segment(at).await?;
-        }
-        self.remove_segments(earlier.iter().filter(|base| **base != at)).await
+        self.replace_file(&self.dir().join(EPOCH_FILE), epochs).await?;
+        // The segment comes last, because recovery accepts any that exists and cannot rebuild the state below it.
+        self.truncate_file_durably(LogPosition::start_of(at)).await?;
+        self.sync_dir().await
     }
 
-    /// Durably creates or empties the file of the segment at `base`.
-    async fn create_empty_segment(self: &Rc<Self>, base: Offset) -> Result<(), LogError> {
-        let file = self.truncate_file(LogPosition::start_of(base)).await?;
-        self.sync_file(&file, base).await?;
-        self.sync_dir().await
+    /// Makes the file of a segment end at `end`, and syncs it. A failure takes the log offline.
+    pub(crate) async fn truncate_file_durably(self: &Rc<Self>, end: LogPosition) -> Result<(), LogError> {
+        let file = self.truncate_file(end).await?;
+        self.sync_file(&file, end.segment).await
     }
 
     /// Makes the file of a segment end at `end`, and returns it. A failure takes the log offline.
@@ -132,9 +117,9 @@ impl SegmentStore {
         Ok(file)
     }
 
-    /// Durably removes the segments at these base offsets, in this order.
-    async fn remove_segments(&self, bases: impl Iterator<Item = &Offset>) -> Result<(), LogError> {
-        for base in bases {
+    /// Durably removes the segments at these base offsets, which are in ascending order.
+    async fn remove_segments(&self, bases: &[Offset]) -> Result<(), LogError> {
+        for base in bases.iter().rev() {
             self.offline_on_error(remove_segment(self.dir(), *base).await)?;
         }
         self.sync_dir().await

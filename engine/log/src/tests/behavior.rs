@@ -931,6 +931,45 @@ fn crash_during_reset_leaves_no_gap() {
     }
 }
 
+/// With the new epochs, the old records would seem to match the leader's.
+#[test]
+fn crash_during_reset_never_leaves_diverging_records_with_the_new_epochs() {
+    for crash in [Crash::Kill, Crash::PowerLoss] {
+        for operations in 0.. {
+            let site = TestMachine::new(operations);
+            let recovery_point = shared(None);
+            let flushed = recovery_point.clone();
+            let client = site.world.spawn_client(&site.machine, async move {
+                let log = open(small_segments(), closed()).await;
+                append_in(&log, 9).await;
+                for number in 0..40 {
+                    append(&log, &batch(1, 1777, number)).await;
+                }
+                let point = log.flush().await.unwrap();
+                flushed.replace(Some(point));
+                let epochs = EpochCache::of(&[(3, 0)]);
+                log.reset(LogReset { at: offset(100), start: Offset::ZERO, epochs, producers: None }).await.unwrap();
+            });
+            site.world.run_until(LIMIT, |_| recovery_point.borrow().is_some()).unwrap();
+            let until = site.world.operations() + operations;
+            site.world.run_until(LIMIT, |world| world.operations() >= until || client.is_done()).unwrap();
+            if client.is_done() {
+                break;
+            }
+            site.machine.crash(crash);
+            site.machine.power_on();
+            site.run(async move {
+                let recovery_info = RecoveryInfo { recovery_point: recovery_point.take(), ..crashed() };
+                let log = open(small_segments(), recovery_info).await;
+                if log.bytes() > 0 {
+                    let found = log.with_epochs(|epochs| epochs.epoch_at(log.first_segment_base_offset()));
+                    assert_eq!(found, Some(epoch(9)), "{crash:?} after {operations} operations");
+                }
+            });
+        }
+    }
+}
+
 /// The log of a new replica restarts after the tiered records, before its log start offset has been checkpointed.
 #[test]
 fn crash_during_or_after_reset_keeps_tiered_records_and_their_epochs() {

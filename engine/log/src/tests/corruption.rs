@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use sakia_protocol::batch::{StoredBatch, TimestampSource, headers};
+use sakia_protocol::epoch_cache::EpochCache;
 use sakia_protocol::ids::{Offset, ProducerId};
 use usize_cast::FromUsize;
 
@@ -9,7 +10,10 @@ use super::harness::{
     PARTITION_DIR, TestMachine, append, batch, closed, crashed, epoch, key, offset, open, outline, produced, read_all,
     shared, small_segments, wait_until_written,
 };
-use crate::{AtLeastOne, Log, LogError, ReaderKind, RecoveryInfo, ShutdownKind, TimestampQuery};
+use crate::{
+    AtLeastOne, DeletedRecords, Log, LogConfig, LogError, LogReset, ReaderKind, RecoveryInfo, ShutdownKind,
+    TimestampQuery,
+};
 
 /// The observable state of a log, which a restart must preserve.
 struct ObservedState {
@@ -332,6 +336,23 @@ fn unconfirmed_log_start_offset_beyond_log_end_is_ignored() {
             before.assert_equals(&after, &format!("{recovery_info:?}"));
         }
     }
+}
+
+/// Neither the first segment nor the leader epochs show where the tiered records begin.
+#[test]
+fn tiered_log_with_log_start_offset_beyond_its_end_keeps_the_tiered_records() {
+    let tiered = || LogConfig { deleted_records: DeletedRecords::InTieredStorage, ..small_segments() };
+    TestMachine::new(4).run(async move {
+        let log = open(tiered(), closed()).await;
+        let epochs = EpochCache::default();
+        log.reset(LogReset { at: offset(30), start: Offset::ZERO, epochs, producers: None }).await.unwrap();
+        append(&log, &batch(1, 10, 0)).await;
+        log.close().await.unwrap();
+        drop(log);
+
+        let log = open(tiered(), RecoveryInfo { log_start: Some(offset(1_000_000)), ..closed() }).await;
+        assert_eq!((log.log_start_offset(), log.log_end_offset()), (Offset::ZERO, offset(31)));
+    });
 }
 
 /// Returns the offsets at which a read reports corruption, and checks that all other reads are correct.

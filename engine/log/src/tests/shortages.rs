@@ -13,6 +13,7 @@ use super::harness::{
 use crate::{AtLeastOne, Log, LogError};
 
 const EMFILE: i32 = 24;
+const FIRST_SEGMENT: &str = "00000000000000000000.log";
 const FIRST_INDEX: &str = "00000000000000000000.index";
 
 /// Opens a log of several segments, the first of which has lost its index.
@@ -85,6 +86,25 @@ fn index_that_was_rebuilt_during_a_reset_is_not_stored() {
             log.truncate_fully_and_start_at(offset(100)).await.unwrap();
             sleep(Duration::from_secs(1)).await;
             assert!(!fs::exists(&TestMachine::path(FIRST_INDEX)).await.unwrap(), "after {delay:?}");
+        });
+    }
+}
+
+/// The reader opens the old segment at offset 0, which the reset replaces with a new file of the same name.
+#[test]
+fn reader_during_a_reset_does_not_divert_appends_to_a_deleted_file() {
+    for delay in (0..40).map(|step| Duration::from_micros(100) * step) {
+        TestMachine::new(1).run(async move {
+            let log = open_without_index().await;
+            let reader = log.clone();
+            let read = spawn(TaskPriority::Foreground, async move {
+                sleep(delay).await;
+                // The segment may have been replaced by now.
+                let _ = reader.store().open_for_read(Offset::ZERO).await;
+            });
+            log.truncate_fully_and_start_at(Offset::ZERO).await.unwrap();
+            read.await;
+            assert!(fs::exists(&TestMachine::path(FIRST_SEGMENT)).await.unwrap(), "after {delay:?}");
         });
     }
 }
