@@ -395,7 +395,9 @@ impl Recovery<'_> {
             remove_if_exists(&FileKind::Snapshot.path(self.dir, *offset)).await?;
         }
         remove_if_exists(&FileKind::TransactionIndex.path(self.dir, start)).await?;
-        remove_if_exists(&self.dir.join(EPOCH_FILE)).await
+        remove_if_exists(&self.dir.join(EPOCH_FILE)).await?;
+        // A snapshot that reappeared after a power loss would give the new records the old producer state.
+        fs::sync_dir(self.dir).await
     }
 
     async fn verify(&self) -> io::Result<ScanResult> {
