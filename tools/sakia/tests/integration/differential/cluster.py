@@ -141,15 +141,19 @@ class ClusterSession(Session):
         latest = self.at(leader).prepare("ListOffsets", 7, request)["topics"][0]["partitions"][0]
         if latest["error_code"]:
             return latest["error_code"] == errors.OFFSET_NOT_AVAILABLE and len(self.running) < len(BROKERS)
-        entry = {
-            "partition": index,
-            "current_leader_epoch": partition["leader_epoch"],
-            "fetch_offset": latest["offset"],
-        }
-        request = {"topics": [{"topic": name, "partitions": [entry]}]}
         replicas = [self.at(broker) for broker in partition["isr_nodes"] if broker in self.running]
-        results = [replica.prepare("Fetch", 12, request)["responses"][0]["partitions"][0] for replica in replicas]
-        return has_no_errors(results) and all(result == results[0] for result in results)
+
+        def fetch_from_each(offset):
+            entry = {"partition": index, "current_leader_epoch": partition["leader_epoch"], "fetch_offset": offset}
+            request = {"topics": [{"topic": name, "partitions": [entry]}]}
+            return [replica.prepare("Fetch", 12, request)["responses"][0]["partitions"][0] for replica in replicas]
+
+        results = fetch_from_each(latest["offset"])
+        if not has_no_errors(results) or any(result != results[0] for result in results):
+            return False
+        # A follower of Sakia rejects a consumer's position only once it knows that it has all committed records.
+        beyond_end = fetch_from_each(latest["offset"] + 1_000_000)
+        return all(result["error_code"] == errors.OFFSET_OUT_OF_RANGE for result in beyond_end)
 
     def move(self, name, *replicas):
         """Reassigns all partitions of a topic, and makes the first replica their leader."""

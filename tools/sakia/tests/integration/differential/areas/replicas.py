@@ -13,7 +13,6 @@ from differential.registry import Area
 from differential.session import START_MS, has_no_errors
 from support.protocol import batches
 from support.protocol.client import EARLIEST, LATEST
-from support.protocol.errors import OFFSET_OUT_OF_RANGE
 from support.wait import wait_for
 
 area = Area(is_clustered=True)
@@ -100,15 +99,6 @@ def wait_for_size(session, topic, size, *brokers):
 
     for broker in brokers:
         session.at(broker).prepare("DescribeLogDirs", 5, log_dirs_request(topic), until=has_size)
-
-
-def wait_until_in_sync(session, topic):
-    """Waits until broker 3 knows that it has all committed records. Only then does it reject a consumer's position."""
-
-    def is_out_of_range(response):
-        return response["responses"][0]["partitions"][0]["error_code"] == OFFSET_OUT_OF_RANGE
-
-    session.at(3).prepare("Fetch", FETCH, fetch_request(topic_entry(topic, {0: 99})), until=is_out_of_range)
 
 
 def without_controller(response):
@@ -254,7 +244,6 @@ def deleted_topic(session, version):
     inspect(session, "deleted", topic, offsets=(0,))
     write_elsewhere(session, "deleted", topic)
     created = session.replicated_topic(2, 3, name=topic.name)
-    wait_until_in_sync(session, created)
     inspect(session, "created again", created, offsets=(0, 9))
     session.call_each("fetch by the old ID", "Fetch", FETCH, fetch_request(topic_entry(topic, {0: 0})))
     session.call_each("produce by the old ID", "Produce", PRODUCE, produce_request(topic))
@@ -573,7 +562,6 @@ def stopped_broker(session, version):
     for label, topic in topics.items():
         replicas = session.partitions(topic.name)[0]["replica_nodes"]
         session.settle(topic.name, isr_nodes=sorted(replicas))
-        wait_until_in_sync(session, topic)
         inspect(session, f"{label}, restarted", topic, offsets=(3, 4, 12))
 
 
