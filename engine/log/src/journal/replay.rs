@@ -138,8 +138,7 @@ async fn replay_log(dir: PathBuf, topic_id: TopicId, journal: JournalId, mut seg
         let is_deleted = first_segment.is_some_and(|first| *base < first);
         !extents.is_empty() && !is_deleted
     });
-    // A log that starts above offset 0 has a segment file before its first entry. Without one, the entries would follow
-    // lost records.
+    // A log that starts above offset 0 always has a segment file. Without one, the entries would follow lost records.
     if first_segment.is_none() && !segments.contains_key(&Offset::ZERO) {
         return Ok(());
     }

@@ -15,6 +15,7 @@ use crate::cleaner::swap::swap_files;
 use crate::epochs::LeaderEpochs;
 use crate::producers::ProducerState;
 use crate::producers::replay::producers_at;
+use crate::segments::reset::{commit_reset, complete_reset, may_be_committed};
 use crate::segments::{LogPosition, TruncationPoint};
 use crate::txn_index::TxnIndex;
 use crate::{LogError, snapshot};
@@ -114,6 +115,9 @@ impl Log {
     }
 
     /// Discards all local records and restarts the log after the records that are in tiered storage.
+    ///
+    /// # Errors
+    /// [`LogError::DiskFull`] if the new state cannot be written. The log is then unchanged.
     pub async fn reset(&self, reset: LogReset) -> Result<(), LogError> {
         assert!(reset.start <= reset.at, "log start offset must not exceed the log end offset");
         let Parts { health, store, writer, .. } = &*self.0;
@@ -121,6 +125,15 @@ impl Log {
         let _write_guard = writer.write_lock.lock().await;
         health.check_open()?;
         let guard = writer.begin_truncation().await?;
+        let snapshot = reset.producers.as_ref().map(snapshot::encode);
+        let committed = commit_reset(store.dir(), reset.at, &reset.epochs, snapshot).await;
+        if let Err(error) = store.offline_on_error(committed) {
+            if may_be_committed(store.dir(), reset.at).await {
+                return Err(health.fail_if_disk_full(error));
+            }
+            guard.end();
+            return Err(error);
+        }
         self.apply_reset(reset).await.map_err(|error| health.fail_if_disk_full(error))?;
         guard.end();
         Ok(())
@@ -128,19 +141,16 @@ impl Log {
 
     async fn apply_reset(&self, reset: LogReset) -> Result<(), LogError> {
         let Parts { store, flusher, writer, reader, epochs, cleaner, .. } = &*self.0;
-        // A reader must not open the old file of a segment at `reset.at`, or the new segment would write to it.
-        let _opening = store.open_lock.lock().await;
-        let snapshot = reset.producers.as_ref().map(snapshot::encode);
         writer.restart_at(LogPosition::start_of(reset.at), Vec::new());
-        let old = store.segments_mut().reset(reset.start, reset.at, wall_clock_ms());
+        store.segments_mut().reset(reset.start, reset.at, wall_clock_ms());
         flusher.reset_to(reset.at);
-        epochs.replace(LeaderEpochs::new(reset.epochs.clone()));
+        epochs.replace(LeaderEpochs::new(reset.epochs));
         self.replace_producers(reset.producers.unwrap_or_default(), reset.at, Offset::ZERO);
         reader.disk_reads.invalidate_all();
 
         self.debug_assert_offsets();
         cleaner.truncate(store, Offset::ZERO).await?;
-        store.reset_files(reset.at, &old, snapshot, reset.epochs.encode()).await
+        store.offline_on_error(complete_reset(store.dir(), reset.at).await)
     }
 
     fn replace_producers(&self, mut state: ProducerState, end: Offset, retained_end: Offset) {

@@ -42,6 +42,7 @@ use crate::producers::aborted::read_or_remove;
 use crate::producers::replay::Replay;
 use crate::producers::{ProducerState, ProducerStateManager, snapshot};
 use crate::segment::{FileKind, Position, Segment};
+use crate::segments::reset::{commit_reset, complete_reset, parse_reset_name};
 use crate::segments::{Durability, read_index, remove_segment, write_index};
 use crate::txn_index::{TxnIndex, UNBOUNDED};
 use crate::{DeletedRecords, LogError};
@@ -219,8 +220,8 @@ async fn claim_dir(dir: &Path, topic_id: TopicId) -> Result<(), LogError> {
     }
 }
 
-/// Lists segments and snapshots. After a crash, this completes a swap of the cleaner, and removes temporary files and
-/// orphaned indexes.
+/// Lists segments and snapshots. After a crash, this completes a swap of the cleaner or a reset, and removes temporary
+/// files and orphaned indexes.
 async fn list_partition_dir(dir: &Path) -> io::Result<DirListing> {
     let mut found = DirListing::default();
     let mut indexes = Vec::new();
@@ -228,6 +229,11 @@ async fn list_partition_dir(dir: &Path) -> io::Result<DirListing> {
     while let Some(offsets) = entries.iter().find_map(|entry| parse_swap_name(&entry.name)) {
         tracing::info!(dir = %dir.display(), from = %offsets.start, to = %offsets.end, "completing a segment swap");
         complete_swap(dir, &offsets).await?;
+        entries = fs::list_dir(dir).await?;
+    }
+    if let Some(at) = entries.iter().find_map(|entry| parse_reset_name(&entry.name)) {
+        tracing::info!(dir = %dir.display(), %at, "completing a log reset");
+        complete_reset(dir, at).await?;
         entries = fs::list_dir(dir).await?;
     }
     for entry in entries {
@@ -339,9 +345,9 @@ impl Recovery<'_> {
         let log_start = self.info.log_start;
         let Some(verified) = verified else {
             let start = log_start.unwrap_or(Offset::ZERO);
-            if !self.listing.snapshots.is_empty() || self.listing.epoch_file.is_some() {
-                // A reset was interrupted after it had removed the last segment.
-                self.remove_all_but(start).await?;
+            if !self.listing.snapshots.is_empty() {
+                // The segments are lost, so their producer state must not apply to new records.
+                self.reset(start).await?;
             }
             return self.create_empty(start).await;
         };
@@ -365,7 +371,7 @@ impl Recovery<'_> {
                 %start,
                 "log end offset is below the log start offset; resetting to an empty log"
             );
-            self.remove_all_but(start).await?;
+            self.reset(start).await?;
             return self.create_empty(start).await;
         }
         self.apply_scan_result(verified).await
@@ -384,20 +390,9 @@ impl Recovery<'_> {
         Ok(LogState::new(start..start, vec![segment], start))
     }
 
-    async fn remove_all_but(&self, start: Offset) -> io::Result<()> {
-        // Create the new segment before deleting the old ones, or a crash in between would lose the log start offset.
-        self.open(start, CREATE).await?;
-        fs::sync_dir(self.dir).await?;
-        for (base, _) in self.listing.segments.iter().rev().filter(|(base, _)| *base != start) {
-            remove_segment(self.dir, *base).await?;
-        }
-        for offset in &self.listing.snapshots {
-            remove_if_exists(&FileKind::Snapshot.path(self.dir, *offset)).await?;
-        }
-        remove_if_exists(&FileKind::TransactionIndex.path(self.dir, start)).await?;
-        remove_if_exists(&self.dir.join(EPOCH_FILE)).await?;
-        // A snapshot that reappeared after a power loss would give the new records the old producer state.
-        fs::sync_dir(self.dir).await
+    async fn reset(&self, at: Offset) -> io::Result<()> {
+        commit_reset(self.dir, at, &EpochCache::default(), None).await?;
+        complete_reset(self.dir, at).await
     }
 
     async fn verify(&self) -> io::Result<ScanResult> {
@@ -558,7 +553,11 @@ impl Recovery<'_> {
             );
             remove_if_exists(&FileKind::Snapshot.path(self.dir, *offset)).await?;
         }
-        if retained < self.listing.segments.len()
+        // A kill at the end of a reset leaves the deletion of the reset file unsynced.
+        let may_follow_reset =
+            self.info.last_shutdown != ShutdownKind::Clean && matches!(self.listing.segments[..], [(_, 0)]);
+        if may_follow_reset
+            || retained < self.listing.segments.len()
             || self.listing.snapshots.last().is_some_and(|offset| *offset > verified.end)
         {
             // Make the deletions durable, so that these files cannot reappear after new records are appended.

@@ -6,11 +6,13 @@
 //! | `store`, `open_files` | Opening, reading and deleting the files |
 //! | `flusher` | Syncs, finalization and the recovery point |
 //! | `truncation` | Removing the end of the files |
+//! | `reset` | Replacing all files with an empty segment |
 //! | `retention` | Which segments have expired |
 
 mod flusher;
 pub mod index;
 mod open_files;
+pub(crate) mod reset;
 pub mod retention;
 pub mod segment;
 mod store;
@@ -305,12 +307,10 @@ impl LogSegments {
         removed
     }
 
-    /// Replaces all segments with an empty one at `at`, and returns the base offsets of the old ones.
-    pub(crate) fn reset(&mut self, log_start_offset: Offset, at: Offset, now_ms: i64) -> Vec<Offset> {
-        let old = self.iter().map(|segment| segment.base).collect();
+    /// Replaces all segments with an empty one at `at`.
+    pub(crate) fn reset(&mut self, log_start_offset: Offset, at: Offset, now_ms: i64) {
         let empty = Self::new([Segment::new(at, now_ms)].into(), log_start_offset, at);
         *self = Self { truncations: self.truncations + 1, swaps: self.swaps, ..empty };
-        old
     }
 
     /// Replaces the segments from the base offset of `cleaned` up to `next`.

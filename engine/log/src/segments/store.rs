@@ -31,7 +31,7 @@ pub(crate) struct SegmentStore {
     /// Held while syncing, writing state files, or adding and removing segments.
     pub(crate) maintenance_lock: LocalMutex,
     /// Held while a segment is opened and its index is loaded. Concurrent readers therefore load or rebuild an index
-    /// once, and compaction or a reset can replace files without a reader pairing an old one with a new segment.
+    /// once, and the cleaner can replace files without a reader pairing an old one with a new one.
     pub(crate) open_lock: LocalMutex,
     /// Has the shard close the files and drop the indexes once they are no longer used.
     pub(crate) activity: Activity,

@@ -75,32 +75,12 @@ impl SegmentStore {
         epochs: Vec<u8>,
     ) -> Result<(), LogError> {
         self.remove_snapshots_from(end.offset.next()).await?;
-        self.remove_segments(removed).await?;
+        for base in removed.iter().rev() {
+            self.offline_on_error(remove_segment(self.dir(), *base).await)?;
+        }
+        self.sync_dir().await?;
         self.truncate_file_durably(end).await?;
         self.replace_file(&self.dir().join(EPOCH_FILE), epochs).await
-    }
-
-    /// Replaces the segments at the base offsets `old`, which are in ascending order, with an empty one at `at`.
-    ///
-    /// A crash leaves a prefix of the old log, no segment at all, or the new log with its state. The caller must hold
-    /// `open_lock`.
-    pub(crate) async fn reset_files(
-        self: &Rc<Self>,
-        at: Offset,
-        old: &[Offset],
-        snapshot: Option<Vec<u8>>,
-        epochs: Vec<u8>,
-    ) -> Result<(), LogError> {
-        // The old records go first, because the new epochs would hide where they diverge.
-        self.remove_segments(old).await?;
-        self.remove_snapshots_from(Offset::ZERO).await?;
-        if let Some(snapshot) = snapshot {
-            self.replace_file(&self.path(FileKind::Snapshot, at), snapshot).await?;
-        }
-        self.replace_file(&self.dir().join(EPOCH_FILE), epochs).await?;
-        // The segment comes last, because recovery accepts any that exists and cannot rebuild the state below it.
-        self.truncate_file_durably(LogPosition::start_of(at)).await?;
-        self.sync_dir().await
     }
 
     /// Makes the file of a segment end at `end`, and syncs it. A failure takes the log offline.
@@ -115,14 +95,6 @@ impl SegmentStore {
         let truncated = file.truncate(end.position.in_file()).await;
         truncated.map_err(|error| self.health.fail("truncation", &self.path(FileKind::Log, end.segment), &error))?;
         Ok(file)
-    }
-
-    /// Durably removes the segments at these base offsets, which are in ascending order.
-    async fn remove_segments(&self, bases: &[Offset]) -> Result<(), LogError> {
-        for base in bases.iter().rev() {
-            self.offline_on_error(remove_segment(self.dir(), *base).await)?;
-        }
-        self.sync_dir().await
     }
 
     async fn remove_snapshots_from(&self, from: Offset) -> Result<(), LogError> {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use sakia_io::sim::Crash;
-use sakia_io::{TaskPriority, spawn, wall_clock_ms};
+use sakia_io::{TaskPriority, fs, spawn, wall_clock_ms};
 use sakia_protocol::batch::{
     BatchBuilder, BatchHeader, Compression, NewRecord, ScanEnd, TimestampType, check_replicated, scan,
 };
@@ -19,7 +19,7 @@ use crate::index::{IndexConfig, OFFSET_ENTRY_BYTES};
 use crate::limits::SCAN_BYTES;
 use crate::producers::{ProducerError, ProducerState};
 use crate::retention::RetentionConfig;
-use crate::segment::RollConfig;
+use crate::segment::{FileKind, RollConfig};
 use crate::{
     AppendError, AppendKind, AtLeastOne, DeletedRecords, GapPolicy, Log, LogConfig, LogError, LogReset, RecoveryInfo,
     ReplicaAppendError, ShutdownKind, TimestampQuery,
@@ -894,10 +894,12 @@ async fn backfilling_log(dir: &str) -> Log {
     log
 }
 
-/// The log restarts below its first segment, at the base offset of a segment, inside one, or beyond its end.
+/// The log restarts below its first segment, at the base offset of a segment, inside one, at its end, or beyond it.
+/// The checkpointed recovery point can be that of the old log or of the new one.
 #[test]
-fn crash_during_reset_leaves_no_gap() {
-    for (at, crash) in [5, 38, 50, 100].into_iter().flat_map(|at| [(at, Crash::Kill), (at, Crash::PowerLoss)]) {
+fn crash_during_reset_leaves_the_old_log_or_the_new_one() {
+    let cases = [10, 38, 50, 70, 100].into_iter().flat_map(|at| [(at, Crash::Kill), (at, Crash::PowerLoss)]);
+    for (at, crash) in cases {
         for operations in 0.. {
             let site = TestMachine::new(operations);
             let recovery_point = shared(None);
@@ -906,66 +908,37 @@ fn crash_during_reset_leaves_no_gap() {
                 let log = backfilling_log(PARTITION_DIR).await;
                 let point = log.flush().await.unwrap();
                 flushed.replace(Some(point));
-                log.truncate_fully_and_start_at(offset(at)).await.unwrap();
+                let epochs = EpochCache::of(&[(3, 5)]);
+                let producers = Some(ProducerState::default());
+                log.reset(LogReset { at: offset(at), start: offset(5), epochs, producers }).await.unwrap();
             });
             site.world.run_until(LIMIT, |_| recovery_point.borrow().is_some()).unwrap();
             let until = site.world.operations() + operations;
             site.world.run_until(LIMIT, |world| world.operations() >= until || client.is_done()).unwrap();
-            if client.is_done() {
-                break;
-            }
+            let is_done = client.is_done();
             site.machine.crash(crash);
             site.machine.power_on();
             site.run(async move {
-                let recovery_info = RecoveryInfo { recovery_point: recovery_point.take(), ..crashed() };
-                let log = open(small_segments(), recovery_info).await;
-                let mut next = log.first_segment_base_offset();
-                while next < log.written_offset() {
-                    let read = log.read(next, log.written_offset(), 1, AtLeastOne::Yes).await;
-                    let base = read.ok().and_then(|read| read.base());
-                    assert_eq!(base, Some(next), "reset to {at}, {crash:?} after {operations} operations");
-                    next = next.next();
+                let recovery_point = if operations % 2 == 0 { recovery_point.take() } else { Some(offset(at)) };
+                let log = open(small_segments(), RecoveryInfo { recovery_point, ..crashed() }).await;
+                let context = format!("reset to {at}, {crash:?} after {operations} operations");
+                let offsets = log.first_segment_base_offset()..log.log_end_offset();
+                let epoch_at = |at| log.with_epochs(|epochs| epochs.epoch_at(offset(at)));
+                if is_done || offsets.is_empty() {
+                    assert_eq!((offsets, epoch_at(5)), (offset(at)..offset(at), Some(epoch(3))), "{context}");
+                    let snapshot = FileKind::Snapshot.path(PARTITION_DIR.as_ref(), offset(at));
+                    assert!(fs::exists(&snapshot).await.unwrap(), "{context}");
+                    return;
+                }
+                assert_eq!((offsets, epoch_at(30)), (offset(30)..offset(70), Some(epoch(0))), "{context}");
+                for next in (30..70).map(offset) {
+                    let read = log.read(next, offset(70), 1, AtLeastOne::Yes).await;
+                    assert_eq!(read.ok().and_then(|read| read.base()), Some(next), "{context}");
                 }
             });
-        }
-    }
-}
-
-/// With the new epochs, the old records would seem to match the leader's.
-#[test]
-fn crash_during_reset_never_leaves_diverging_records_with_the_new_epochs() {
-    for crash in [Crash::Kill, Crash::PowerLoss] {
-        for operations in 0.. {
-            let site = TestMachine::new(operations);
-            let recovery_point = shared(None);
-            let flushed = recovery_point.clone();
-            let client = site.world.spawn_client(&site.machine, async move {
-                let log = open(small_segments(), closed()).await;
-                append_in(&log, 9).await;
-                for number in 0..40 {
-                    append(&log, &batch(1, 1777, number)).await;
-                }
-                let point = log.flush().await.unwrap();
-                flushed.replace(Some(point));
-                let epochs = EpochCache::of(&[(3, 0)]);
-                log.reset(LogReset { at: offset(100), start: Offset::ZERO, epochs, producers: None }).await.unwrap();
-            });
-            site.world.run_until(LIMIT, |_| recovery_point.borrow().is_some()).unwrap();
-            let until = site.world.operations() + operations;
-            site.world.run_until(LIMIT, |world| world.operations() >= until || client.is_done()).unwrap();
-            if client.is_done() {
+            if is_done {
                 break;
             }
-            site.machine.crash(crash);
-            site.machine.power_on();
-            site.run(async move {
-                let recovery_info = RecoveryInfo { recovery_point: recovery_point.take(), ..crashed() };
-                let log = open(small_segments(), recovery_info).await;
-                if log.bytes() > 0 {
-                    let found = log.with_epochs(|epochs| epochs.epoch_at(log.first_segment_base_offset()));
-                    assert_eq!(found, Some(epoch(9)), "{crash:?} after {operations} operations");
-                }
-            });
         }
     }
 }

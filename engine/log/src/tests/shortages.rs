@@ -13,6 +13,7 @@ use super::harness::{
 use crate::{AtLeastOne, Log, LogError};
 
 const EMFILE: i32 = 24;
+const ENOSPC: i32 = 28;
 const FIRST_SEGMENT: &str = "00000000000000000000.log";
 const FIRST_INDEX: &str = "00000000000000000000.index";
 
@@ -90,7 +91,7 @@ fn index_that_was_rebuilt_during_a_reset_is_not_stored() {
     }
 }
 
-/// The reader opens the old segment at offset 0, which the reset replaces with a new file of the same name.
+/// The reader opens the file of the old segment at offset 0, and the new segment at that offset keeps it open.
 #[test]
 fn reader_during_a_reset_does_not_divert_appends_to_a_deleted_file() {
     for delay in (0..40).map(|step| Duration::from_micros(100) * step) {
@@ -107,6 +108,21 @@ fn reader_during_a_reset_does_not_divert_appends_to_a_deleted_file() {
             assert!(fs::exists(&TestMachine::path(FIRST_SEGMENT)).await.unwrap(), "after {delay:?}");
         });
     }
+}
+
+#[test]
+fn reset_on_a_full_disk_changes_nothing_and_can_be_repeated() {
+    let site = TestMachine::new(1);
+    let disk = site.machine.disk();
+    site.run(async move {
+        let log = open_without_index().await;
+        disk.fail_writes(DiskFault::all().on(".reset").with(ENOSPC));
+        assert!(matches!(log.truncate_fully_and_start_at(offset(100)).await, Err(LogError::DiskFull(_))));
+        assert!(read_all(&log).await.len() > 50_000);
+        disk.heal();
+        log.truncate_fully_and_start_at(offset(100)).await.unwrap();
+        assert_eq!(log.log_end_offset(), offset(100));
+    });
 }
 
 #[test]
