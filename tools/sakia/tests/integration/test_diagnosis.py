@@ -12,7 +12,7 @@ import time
 import pytest
 
 from support import messages
-from support.cluster import EmbeddedBucketCluster, aws_variables, run_binary, s3_url
+from support.cluster import CommandError, EmbeddedBucketCluster, aws_variables, run_binary, s3_url
 from support.environment import binary, child_environment
 from support.ports import reserve_port_block
 from support.protocol import batches
@@ -149,11 +149,14 @@ def test_mistyped_prefix_is_noticed_and_a_deliberate_move_is_possible(sandbox):
 @pytest.mark.full
 def test_health_names_the_commands_that_recover_from_an_empty_bucket(sandbox):
     """Follows docs/operations/recovery.md."""
-    config = {"remote.wal.object.allow.untiered": "true"}
+    config = {"remote.wal.object.allow.untiered": "true", "metrics.partitions.enable": "true"}
     cluster = EmbeddedBucketCluster(sandbox, config).start_all()
     cluster.create_topic("ledger", 2, {"remote.wal.ack": "object"})
     producer = BackgroundProducer(cluster, "ledger", 2, rate=200)
     producer.wait_for_acks(400)
+    # The last records reach only broker 2 and the bucket.
+    cluster.stop_node(1)
+    producer.wait_for_acks(100)
     producer.finish()
 
     def closed_partitions():
@@ -161,15 +164,27 @@ def test_health_names_the_commands_that_recover_from_an_empty_bucket(sandbox):
         findings = [finding for finding in report["findings"] if finding["check"] == "lost_wal_objects"]
         return sorted(name for finding in findings for name in finding["affected"])
 
-    for node in cluster.brokers:
-        cluster.kill(node)
+    def wait_until_leads(node):
+        def leads():
+            return all(partition["leader"] == node for partition in cluster.partitions("ledger", node))
+
+        wait_for(f"broker {node} to lead", leads, 30, CommandError)
+
+    cluster.kill(2)
     cluster.storage_url = s3_url(cluster.base_port, "emptied")
-    for node in cluster.brokers:
-        cluster.start(node)
+    cluster.start(1)
+    wait_until_leads(1)
+    cluster.start(2)
     wait_for("health to list the partitions", lambda: closed_partitions() == ["ledger-0", "ledger-1"], 40)
 
     assert store_command("claim", *re.search(messages.CLAIM_COMMAND_PATTERN, cluster.log(1)).groups()).returncode == 0
     time.sleep(10)
+    shorter, longer = (cluster.log_end_offsets(node, "ledger", 2) for node in cluster.brokers)
+    assert shorter[0] < longer[0] and shorter[1] < longer[1]
+    cluster.stop_node(1)
+    wait_until_leads(2)
+    cluster.start(1)
+    wait_for("health to list the partitions again", lambda: closed_partitions() == ["ledger-0", "ledger-1"], 40)
     for name in closed_partitions():
         cluster.admin("cluster", "elect", "ledger", "--partition", name.removeprefix("ledger-"), "--unclean", "--yes")
     wait_for("the partitions to open", lambda: not closed_partitions(), 20)
