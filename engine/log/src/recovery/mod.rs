@@ -122,6 +122,10 @@ impl LogState {
             cleaner: CleanerState::new(Offset::ZERO),
         }
     }
+
+    fn empty(start: Offset) -> Self {
+        Self::new(start..start, vec![Segment::new(start, wall_clock_ms())], start)
+    }
 }
 
 /// The segments and snapshots in a partition directory, sorted by offset.
@@ -233,6 +237,8 @@ async fn list_partition_dir(dir: &Path) -> io::Result<DirListing> {
     }
     if let Some(at) = entries.iter().find_map(|entry| parse_reset_name(&entry.name)) {
         tracing::info!(dir = %dir.display(), %at, "completing a log reset");
+        // The process may have been killed before the reset file was durable.
+        fs::sync_dir(dir).await?;
         complete_reset(dir, at).await?;
         entries = fs::list_dir(dir).await?;
     }
@@ -345,16 +351,16 @@ impl Recovery<'_> {
         let log_start = self.info.log_start;
         let Some(verified) = verified else {
             let start = log_start.unwrap_or(Offset::ZERO);
-            if !self.listing.snapshots.is_empty() {
-                // The segments are lost, so their producer state must not apply to new records.
-                self.reset(start).await?;
+            if self.listing.snapshots.is_empty() {
+                return self.create_empty(start).await;
             }
-            return self.create_empty(start).await;
+            // The segments are lost, so their producer state must not apply to new records.
+            return self.reset(start).await;
         };
         if let Some(start) = log_start.filter(|start| verified.end < *start) {
             // Trust the checkpointed log start offset only if the recovery point confirms it. Otherwise one corrupt
-            // number would discard valid records.
-            if self.info.recovery_point.is_none_or(|point| point < start) {
+            // number would discard valid records. After a reset to a lower offset, both describe the previous log.
+            if self.info.recovery_point.is_none_or(|point| point < start) || self.may_follow_reset(&verified) {
                 tracing::warn!(
                     dir = %self.dir.display(),
                     end = %verified.end,
@@ -371,28 +377,35 @@ impl Recovery<'_> {
                 %start,
                 "log end offset is below the log start offset; resetting to an empty log"
             );
-            self.reset(start).await?;
-            return self.create_empty(start).await;
+            return self.reset(start).await;
         }
         self.apply_scan_result(verified).await
+    }
+
+    /// Returns whether the previous process may have ended just after it reset the log. The only trace of a completed
+    /// reset is its result, which is a single segment without records.
+    fn may_follow_reset(&self, verified: &ScanResult) -> bool {
+        let is_empty = matches!(self.listing.segments[..], [(base, _)] if base == verified.end);
+        is_empty && self.info.last_shutdown != ShutdownKind::Clean
     }
 
     /// Creates an empty log at `start`. Unless `start` is 0, the segment file is created now, so that the offset is
     /// durable.
     async fn create_empty(&self, start: Offset) -> io::Result<LogState> {
-        let segment = Segment::new(start, wall_clock_ms());
         if start > Offset::ZERO {
             let file = self.open(start, CREATE).await?;
             file.truncate(0).await?;
             file.sync().await?;
             fs::sync_dir(self.dir).await?;
         }
-        Ok(LogState::new(start..start, vec![segment], start))
+        Ok(LogState::empty(start))
     }
 
-    async fn reset(&self, at: Offset) -> io::Result<()> {
-        commit_reset(self.dir, at, &EpochCache::default(), None).await?;
-        complete_reset(self.dir, at).await
+    /// Replaces the segments and the state files with an empty log at `start`.
+    async fn reset(&self, start: Offset) -> io::Result<LogState> {
+        commit_reset(self.dir, start, &EpochCache::default(), None).await?;
+        complete_reset(self.dir, start).await?;
+        Ok(LogState::empty(start))
     }
 
     async fn verify(&self) -> io::Result<ScanResult> {
@@ -553,10 +566,8 @@ impl Recovery<'_> {
             );
             remove_if_exists(&FileKind::Snapshot.path(self.dir, *offset)).await?;
         }
-        // A kill at the end of a reset leaves the deletion of the reset file unsynced.
-        let may_follow_reset =
-            self.info.last_shutdown != ShutdownKind::Clean && matches!(self.listing.segments[..], [(_, 0)]);
-        if may_follow_reset
+        // A process that is killed at the end of a reset has deleted the reset file, but has not synced the directory.
+        if self.may_follow_reset(&verified)
             || retained < self.listing.segments.len()
             || self.listing.snapshots.last().is_some_and(|offset| *offset > verified.end)
         {

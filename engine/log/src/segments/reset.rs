@@ -49,23 +49,23 @@ pub(crate) async fn may_be_committed(dir: &Path, at: Offset) -> bool {
     fs::exists(&reset_path(dir, at)).await.unwrap_or(true)
 }
 
-/// Completes a reset that has been committed. This can be repeated until it has removed the reset file.
+/// Completes a reset whose file is durable. This can be repeated until it has removed the reset file.
 pub(crate) async fn complete_reset(dir: &Path, at: Offset) -> io::Result<()> {
     let path = reset_path(dir, at);
     let state = fs::read_file(&path).await?;
     let mut parts = state.splitn(2, |byte| *byte == SNAPSHOT_SEPARATOR);
     let epochs = parts.next().unwrap_or_default();
     let snapshot = parts.next();
-    // The process may have been killed before the reset file was durable.
-    fs::sync_dir(dir).await?;
 
-    // An existing file is emptied and not replaced, because a reader may have opened it for the new segment.
+    // If an old segment has the same base offset, its file is emptied and kept. A concurrent read may already have
+    // opened it for the new segment, and appends would otherwise go through that handle to a deleted file.
     let options = OpenOptions { create: true, direct: true, write: true };
     let segment = File::open(&FileKind::Log.path(dir, at), options).await?;
     segment.truncate(0).await?;
     segment.sync().await?;
     let entries = fs::list_dir(dir).await?;
     let mut files: Vec<_> = entries.iter().filter_map(|entry| FileKind::parse(&entry.name)).collect();
+    // Deleting the oldest first means that the remaining segments never have a gap.
     files.sort_by_key(|(offset, _)| *offset);
     for (offset, kind) in files.into_iter().filter(|file| *file != (at, FileKind::Log)) {
         remove_if_exists(&kind.path(dir, offset)).await?;

@@ -20,10 +20,13 @@ use crate::limits::SCAN_BYTES;
 use crate::producers::{ProducerError, ProducerState};
 use crate::retention::RetentionConfig;
 use crate::segment::{FileKind, RollConfig};
+use crate::segments::reset::commit_reset;
 use crate::{
     AppendError, AppendKind, AtLeastOne, DeletedRecords, GapPolicy, Log, LogConfig, LogError, LogReset, RecoveryInfo,
     ReplicaAppendError, ShutdownKind, TimestampQuery,
 };
+
+const RESET_FILE: &str = "00000000000000000100.reset";
 
 #[test]
 fn log_append_time_sets_broker_timestamp_and_valid_checksum() {
@@ -894,12 +897,46 @@ async fn backfilling_log(dir: &str) -> Log {
     log
 }
 
-/// The log restarts below its first segment, at the base offset of a segment, inside one, at its end, or beyond it.
-/// The checkpointed recovery point can be that of the old log or of the new one.
+#[test]
+fn reset_file_has_the_epochs_and_then_the_snapshot() {
+    TestMachine::new(1).run(async {
+        backfilling_log(PARTITION_DIR).await;
+        for (snapshot, expected) in [(None, &b"0\n1\n3 5\n"[..]), (Some(vec![7, 0, 8]), b"0\n1\n3 5\n\0\x07\0\x08")] {
+            commit_reset(PARTITION_DIR.as_ref(), offset(100), &EpochCache::of(&[(3, 5)]), snapshot).await.unwrap();
+            assert_eq!(fs::read_file(&TestMachine::path(RESET_FILE)).await.unwrap(), expected);
+        }
+    });
+}
+
+/// The parts of the file become state files, which recovery validates and discards as it does after any corruption.
+#[test]
+fn corrupt_reset_file_still_discards_the_old_records() {
+    let cases = [(&b""[..], None), (b"0\n1\n3 x\n", None), (b"0\n1\n3 5\n\0no snapshot", Some(epoch(3)))];
+    for (contents, expected_epoch) in cases {
+        let site = TestMachine::new(1);
+        site.run(async move {
+            backfilling_log(PARTITION_DIR).await.flush().await.unwrap();
+            fs::replace_file(&TestMachine::path(RESET_FILE), contents.to_vec()).await.unwrap();
+        });
+        site.machine.crash(Crash::PowerLoss);
+        site.machine.power_on();
+        site.run(async move {
+            let log = open(small_segments(), crashed()).await;
+            assert_eq!(log.first_segment_base_offset()..log.log_end_offset(), offset(100)..offset(100));
+            assert_eq!(log.with_epochs(|epochs| epochs.epoch_at(offset(50))), expected_epoch);
+            assert!(!fs::exists(&TestMachine::path(RESET_FILE)).await.unwrap());
+        });
+    }
+}
+
+/// The log restarts at its start offset, below its first segment, at the base offset of a segment, inside one, at its
+/// end, or beyond it. It does so with or without epochs and a producer snapshot. The checkpointed recovery point can be
+/// that of the old log or of the new one.
 #[test]
 fn crash_during_reset_leaves_the_old_log_or_the_new_one() {
-    let cases = [10, 38, 50, 70, 100].into_iter().flat_map(|at| [(at, Crash::Kill), (at, Crash::PowerLoss)]);
-    for (at, crash) in cases {
+    let resets = [(5, false), (10, true), (38, true), (38, false), (50, true), (70, true), (100, true), (100, false)];
+    let cases = resets.into_iter().flat_map(|reset| [(reset, Crash::Kill), (reset, Crash::PowerLoss)]);
+    for ((at, has_state), crash) in cases {
         for operations in 0.. {
             let site = TestMachine::new(operations);
             let recovery_point = shared(None);
@@ -908,8 +945,8 @@ fn crash_during_reset_leaves_the_old_log_or_the_new_one() {
                 let log = backfilling_log(PARTITION_DIR).await;
                 let point = log.flush().await.unwrap();
                 flushed.replace(Some(point));
-                let epochs = EpochCache::of(&[(3, 5)]);
-                let producers = Some(ProducerState::default());
+                let epochs = if has_state { EpochCache::of(&[(3, 5)]) } else { EpochCache::default() };
+                let producers = has_state.then(ProducerState::default);
                 log.reset(LogReset { at: offset(at), start: offset(5), epochs, producers }).await.unwrap();
             });
             site.world.run_until(LIMIT, |_| recovery_point.borrow().is_some()).unwrap();
@@ -925,9 +962,10 @@ fn crash_during_reset_leaves_the_old_log_or_the_new_one() {
                 let offsets = log.first_segment_base_offset()..log.log_end_offset();
                 let epoch_at = |at| log.with_epochs(|epochs| epochs.epoch_at(offset(at)));
                 if is_done || offsets.is_empty() {
-                    assert_eq!((offsets, epoch_at(5)), (offset(at)..offset(at), Some(epoch(3))), "{context}");
+                    assert_eq!(offsets, offset(at)..offset(at), "{context}");
+                    assert_eq!(epoch_at(5), has_state.then_some(epoch(3)), "{context}");
                     let snapshot = FileKind::Snapshot.path(PARTITION_DIR.as_ref(), offset(at));
-                    assert!(fs::exists(&snapshot).await.unwrap(), "{context}");
+                    assert!(!has_state || fs::exists(&snapshot).await.unwrap(), "{context}");
                     return;
                 }
                 assert_eq!((offsets, epoch_at(30)), (offset(30)..offset(70), Some(epoch(0))), "{context}");

@@ -230,6 +230,27 @@ fn log_ending_below_log_start_offset_is_reset_durably() {
     });
 }
 
+/// After an unclean election, a follower truncates below its log start offset and crashes before the next checkpoint.
+/// If it restarted at the old log start offset, it would skip what the new leader has acknowledged below that.
+#[test]
+fn stale_checkpoint_does_not_undo_a_reset_to_a_lower_offset() {
+    for last_shutdown in [ShutdownKind::Killed, ShutdownKind::Crashed] {
+        let site = TestMachine::new(4);
+        site.run(async move {
+            let log = open(small_segments(), closed()).await;
+            log.truncate_fully_and_start_at(offset(100)).await.unwrap();
+            append(&log, &batch(70, 10, 0)).await;
+            let recovery_point = Some(log.flush().await.unwrap());
+            log.truncate(offset(50)).await.unwrap();
+            log.take_offline();
+
+            let stale = RecoveryInfo { last_shutdown, log_start: Some(offset(100)), recovery_point, ..crashed() };
+            let log = open(small_segments(), stale).await;
+            assert_eq!(log.log_start_offset()..log.log_end_offset(), offset(50)..offset(50));
+        });
+    }
+}
+
 /// Opens the log as a replica that is assumed intact, and returns the reported data loss. After a loss, also checks
 /// that the log opens without that assumption.
 fn reported_data_loss(site: &TestMachine, recovery_info: RecoveryInfo) -> Option<String> {

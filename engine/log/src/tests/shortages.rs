@@ -91,7 +91,8 @@ fn index_that_was_rebuilt_during_a_reset_is_not_stored() {
     }
 }
 
-/// The reader opens the file of the old segment at offset 0, and the new segment at that offset keeps it open.
+/// The old and the new segment both begin at offset 0, and so have the same file name. If a read opens that file during
+/// the reset, the new segment keeps the handle and appends through it.
 #[test]
 fn reader_during_a_reset_does_not_divert_appends_to_a_deleted_file() {
     for delay in (0..40).map(|step| Duration::from_micros(100) * step) {

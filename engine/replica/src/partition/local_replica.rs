@@ -46,6 +46,8 @@ pub struct LocalReplica {
     pub(crate) maintenance: MaintenanceEntry,
     /// The log start offset in the checkpoint file, while a higher one is being checkpointed.
     pub(super) checkpointed_log_start: Cell<Option<Offset>>,
+    /// Whether the checkpoint files describe an earlier log in this directory. The replica takes no role meanwhile.
+    pub(crate) has_stale_checkpoint: Cell<bool>,
     /// Grows with every append and read. The balancer derives the partition's load from its rate of growth.
     pub(crate) work: Cell<u64>,
     pub(super) metrics: TopicMetrics,
@@ -77,6 +79,7 @@ impl LocalReplica {
             delayed: RefCell::default(),
             maintenance: MaintenanceEntry::new(context.maintenance.clone(), key),
             checkpointed_log_start: Cell::new(None),
+            has_stale_checkpoint: Cell::new(false),
             work: Cell::new(0),
             context,
             hooks,

@@ -4,6 +4,7 @@
 //! before. What was read from the log directory at startup is therefore applied only to the log that it describes.
 
 use std::path::Path;
+use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -119,6 +120,7 @@ impl LogManager {
         if let Some(partition) = self.partitions.get(&key) {
             partition.update_config(config);
             self.partitions.listeners.notify(|listener| listener.on_config_applied(&partition));
+            overwrite_stale_checkpoint(&partition).await?;
             return Ok(Some(partition));
         }
         let opened = self.open_log(log_dir, &dir, key, &config, wait_for_release).await;
@@ -132,13 +134,12 @@ impl LogManager {
         let replica = LocalReplica::new(self.context.clone(), hooks, key, config, log, log_dir.clone(), high_watermark);
         let partition = Partition::new(replica);
         self.partitions.insert(&partition);
-        // A stale checkpoint entry must be overwritten before the log takes a role, or the next startup would apply it.
-        if recovery_info.is_none()
-            && may_have_stale_checkpoint(log_dir.state(), &dir)
-            && !log_dir.write_checkpoint().await
-        {
-            return Err(LogError::Closed);
-        }
+        partition.replica().has_stale_checkpoint.set(match recovery_info {
+            // The previous process has ended between a truncation and its checkpoint.
+            Some(info) => info.recovery_point.max(info.log_start) > Some(partition.log().log_end_offset()),
+            None => may_have_stale_checkpoint(log_dir.state(), &dir),
+        });
+        overwrite_stale_checkpoint(&partition).await?;
         Ok(Some(partition))
     }
 
@@ -347,6 +348,26 @@ fn may_have_stale_checkpoint(log_dir: &LogDirState, dir: &PartitionDir) -> bool 
     let deleted = log_dir.deleted_dirs.load(Ordering::Acquire);
     log_dir.deleted_dirs_checkpointed.load(Ordering::Acquire) < deleted
         || log_dir.at_startup.partitions.contains_key(dir)
+}
+
+/// Overwrites a stale checkpoint entry, which the next startup would otherwise apply to the records appended from now on.
+///
+/// This fails on a full disk instead of waiting, so that other partitions can take their roles and free space.
+async fn overwrite_stale_checkpoint(partition: &Partition) -> Result<(), LogError> {
+    let log_dir = partition.log_dir();
+    let is_stale = &partition.replica().has_stale_checkpoint;
+    let mut writing = pin!(log_dir.write_checkpoint());
+    while is_stale.get() {
+        match timeout(DISK_FULL_RETRY_INTERVAL, writing.as_mut()).await {
+            Ok(true) => is_stale.set(false),
+            Ok(false) => return Err(LogError::Closed),
+            Err(_) if log_dir.state().full.is_raised() => {
+                return Err(LogError::DiskFull("the checkpoint of the log is waiting for space".to_owned()));
+            }
+            Err(_) => {}
+        }
+    }
+    Ok(())
 }
 
 async fn delete_log(partition: &Partition) -> Result<(), LogError> {

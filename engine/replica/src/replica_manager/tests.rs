@@ -5,7 +5,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use sakia_io::sim::World;
+use sakia_io::sync::select::{Either, either};
 use sakia_io::{Signal, fs, mailbox};
+use sakia_log::RecoveryInfo;
 use sakia_log::log_dir::PartitionDir;
 use sakia_metadata::Event;
 use sakia_metadata::event::TopicCreated;
@@ -98,6 +100,37 @@ fn log_manager_registers_a_partition_for_as_long_as_its_directory_exists() {
         assert!(!fs::exists(dir).await.unwrap());
         assert_eq!(logs.partition_or_error(&KEY).err(), Some(ErrorCode::NotLeaderOrFollower));
     });
+}
+
+/// Otherwise the next startup would apply the old offsets to the records that are appended now.
+#[test]
+fn log_that_ends_below_its_checkpoint_opens_only_after_a_new_checkpoint() {
+    let beyond = Some(Offset::new(100));
+    for (recovery_point, log_start, is_stale) in [(None, None, false), (beyond, None, true), (None, beyond, true)] {
+        run(async move {
+            fs::create_dir_all(Path::new("/data")).await.unwrap();
+            let open = async |contents| {
+                let (checkpoints, mut requests) = mailbox::<OneshotSender<()>>(1);
+                let log_dirs = LogDirs::new(vec![LogDirState::with_contents("/data".into(), contents)], Signal::new());
+                let registry = Rc::new(PartitionRegistry::default());
+                let logs = LogManager::new(context(), registry.clone(), log_dirs, vec![checkpoints]);
+                let mut attempt = async || {
+                    let opening = logs.open_partition(KEY, async |_| unreachable!("the topic has no predecessor"));
+                    matches!(either(opening, requests.recv()).await, Either::Right(_))
+                };
+                let has_requested_checkpoint = attempt().await;
+                assert_eq!(attempt().await, has_requested_checkpoint, "a retry must not skip the checkpoint");
+                (registry.get(&KEY).unwrap(), has_requested_checkpoint)
+            };
+            let (partition, _) = open(LogDirContents::default()).await;
+            partition.log().truncate_fully_and_start_at(Offset::new(50)).await.unwrap();
+            partition.log().take_offline();
+            let info = RecoveryInfo { recovery_point, log_start, ..RecoveryInfo::default() };
+            let partitions = BTreeMap::from([(partition.replica().dir_name(), info)]);
+            let (_, has_requested_checkpoint) = open(LogDirContents { partitions, ..LogDirContents::default() }).await;
+            assert_eq!(has_requested_checkpoint, is_stale, "{info:?}");
+        });
+    }
 }
 
 #[test]
