@@ -22,7 +22,7 @@ use sakia_protocol::batch::{BatchHeader, for_each_record};
 
 use crate::cluster::LOG_DIR;
 use crate::history::{Acks, TopicPartition, record_name, record_text};
-use crate::stored_log::{Journals, base_offset};
+use crate::stored_log::{Journals, StoredLog, base_offset};
 
 /// Only one in this many acknowledgements is checked, because each check scans a segment from its start.
 const SAMPLE_INTERVAL: u64 = 32;
@@ -57,9 +57,12 @@ impl DurabilityChecker {
         let required = if acks == Acks::All { *required } else { 1 };
         let offset = base + i64::try_from(values.len()).expect("value fits the target type") - 1;
         let holders = self.disks.iter().filter(|machine| {
-            disk_contains(machine, tp, offset, last)
-                || (is_compacted && is_below_active_segment(machine, tp, offset))
-                || (awaits_backfill(machine, tp, offset) && is_in_wal())
+            let journals = Journals::read(machine, LOG_DIR);
+            let Some(log) = journals.log(&format!("{}-{}", tp.0, tp.1)) else { return false };
+            let begins_later = |segment: Option<&String>| segment.is_some_and(|name| base_offset(name) > offset);
+            let may_be_cleaned = is_compacted && begins_later(log.segments.last());
+            let awaits_backfill = log.is_backfilling && begins_later(log.segments.first());
+            log_contains(&log, offset, last) || may_be_cleaned || (awaits_backfill && is_in_wal())
         });
         let holders = holders.count();
         assert!(
@@ -72,22 +75,8 @@ impl DurabilityChecker {
     }
 }
 
-fn is_below_active_segment(machine: &Machine, tp: &TopicPartition, offset: i64) -> bool {
-    let journals = Journals::read(machine, LOG_DIR);
-    let log = journals.log(&format!("{}-{}", tp.0, tp.1));
-    log.is_some_and(|log| log.segments.last().is_some_and(|name| base_offset(name) > offset))
-}
-
-fn awaits_backfill(machine: &Machine, tp: &TopicPartition, offset: i64) -> bool {
-    let journals = Journals::read(machine, LOG_DIR);
-    let log = journals.log(&format!("{}-{}", tp.0, tp.1));
-    log.is_some_and(|log| log.is_backfilling && log.segments.first().is_some_and(|name| base_offset(name) > offset))
-}
-
-/// Returns whether the machine's disk has `value` at `offset`.
-fn disk_contains(machine: &Machine, tp: &TopicPartition, offset: i64, value: &Bytes) -> bool {
-    let journals = Journals::read(machine, LOG_DIR);
-    let Some(log) = journals.log(&format!("{}-{}", tp.0, tp.1)) else { return false };
+/// Returns whether the log has `value` at `offset`.
+fn log_contains(log: &StoredLog<'_>, offset: i64, value: &Bytes) -> bool {
     // File names are sorted and zero-padded, so they are in offset order.
     let segment = log.segments.iter().rfind(|name| base_offset(name) <= offset);
     let Some(segment) = segment else { return false };

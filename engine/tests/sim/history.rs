@@ -95,6 +95,8 @@ pub struct History {
     pub only_planned_transfers: Cell<bool>,
     /// Whether the producers name their zones, and so write through relays.
     pub uses_relays: Cell<bool>,
+    /// The hosts of the two brokers of each current fault that holds up traffic between brokers.
+    pub faulty_broker_links: RefCell<BTreeSet<[String; 2]>>,
     /// Number of clients that have not finished.
     pub running: Cell<usize>,
     /// Checks the disks after a durable acknowledgement.

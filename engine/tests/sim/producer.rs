@@ -337,15 +337,20 @@ fn record_sent(history: &History, tp: &TopicPartition, writer: &str, acks: Optio
 }
 
 /// Sends single records with acks=0 on a dedicated connection, without retries.
-pub async fn run_unacknowledged(kafka: Rc<KafkaClient>, history: Rc<History>, tp: TopicPartition, writer: String) {
-    let mut stream: Option<Stream> = None;
+///
+/// The records must stay in order across connections, with one exception (R35). If a connection to a relay ends while
+/// the network holds up the relay's requests, those can arrive after the records of the next connection. The producer
+/// then continues under another name, so that the order is checked separately.
+pub async fn run_unacknowledged(kafka: Rc<KafkaClient>, history: Rc<History>, tp: TopicPartition, name: String) {
+    let mut writer = name.clone();
+    let mut connection: Option<(String, Stream)> = None;
     let mut number = 0;
     while !history.should_stop.get() {
         sleep(Duration::from_millis(15)).await;
-        if stream.is_none() {
-            stream = connect(&kafka, &tp).await.ok();
+        if connection.is_none() {
+            connection = connect(&kafka, &tp).await.ok();
         }
-        let Some(open) = &stream else { continue };
+        let Some((host, stream)) = &connection else { continue };
         let Some(topic) = kafka.topic(&tp.0) else { continue };
         let records = encode(BatchBuilder::new(Compression::None), &[value(&writer, number, "", 40)]);
         number += 1;
@@ -360,18 +365,25 @@ pub async fn run_unacknowledged(kafka: Rc<KafkaClient>, history: Rc<History>, tp
             client_id: Some(history.client_id("unacknowledged").into()),
         };
         let frame = encode_request(&header, &request).expect("request should encode");
-        let sent = timeout(Duration::from_millis(500), open.send(frame)).await;
+        let sent = timeout(Duration::from_millis(500), stream.send(frame)).await;
         if !matches!(sent, Ok(Ok(()))) {
-            stream = None;
+            debug!(writer, number, host, "lost the connection of a producer with acks=0");
+            if history.uses_relays.get() && history.faulty_broker_links.borrow().iter().any(|link| link.contains(host))
+            {
+                writer = format!("{name}.{number}");
+            }
+            connection = None;
         }
     }
 }
 
-async fn connect(kafka: &KafkaClient, tp: &TopicPartition) -> Result<Stream, ClientError> {
+/// Connects to the broker that Metadata names as the leader. Also returns its host.
+async fn connect(kafka: &KafkaClient, tp: &TopicPartition) -> Result<(String, Stream), ClientError> {
     kafka.refresh(&[&tp.0]).await?;
     let index = usize::try_from(tp.1).expect("index is not negative");
     let (_, view) = kafka.partition(&tp.0, index).await?;
     let host = kafka.peer(view.leader.ok_or(ClientError::NoLeader)?)?.address().host.clone();
     let connecting = timeout(Duration::from_secs(1), Stream::connect(&host, 9092)).await;
-    connecting.ok().and_then(Result::ok).ok_or(ClientError::NoLeader)
+    let stream = connecting.ok().and_then(Result::ok).ok_or(ClientError::NoLeader)?;
+    Ok((host, stream))
 }

@@ -642,6 +642,16 @@ impl Simulation {
         }
     }
 
+    /// Returns the hosts of the brokers between which a fault holds up traffic, if it does.
+    fn broker_link(&self, fault: &Fault) -> Option<[String; 2]> {
+        let (Fault::Disconnect(one, other) | Fault::DisconnectOneWay(one, other) | Fault::Delay(one, other, _)) = fault
+        else {
+            return None;
+        };
+        let is_between_brokers = one != other && matches!((one, other), (Endpoint::Broker(_), Endpoint::Broker(_)));
+        is_between_brokers.then(|| [self.machine(*one).name(), self.machine(*other).name()])
+    }
+
     pub fn crash(&mut self, number: usize, crash: Crash) {
         self.on_broker_exit(number, crash);
         self.cluster.crash_broker(number, crash);
@@ -657,6 +667,7 @@ impl Simulation {
     }
 
     pub fn inject(&mut self, fault: &Fault) {
+        self.history.faulty_broker_links.borrow_mut().extend(self.broker_link(fault));
         let cluster = &mut self.cluster;
         match fault {
             Fault::Kill(number) => self.crash(*number, Crash::Kill),
@@ -741,6 +752,9 @@ impl Simulation {
     }
 
     fn heal(&mut self, fault: &Fault) {
+        if let Some(link) = self.broker_link(fault) {
+            self.history.faulty_broker_links.borrow_mut().remove(&link);
+        }
         let cluster = &mut self.cluster;
         match fault {
             Fault::Kill(_)

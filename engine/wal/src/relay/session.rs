@@ -353,7 +353,8 @@ impl RelaySession {
         self.window_freed.notify();
     }
 
-    /// Fails the request of a corrupt result. The leader cannot send the result again, because it has not kept it.
+    /// Fails a request whose result was corrupted in transit, so that its client retries. The relay cannot ask for the
+    /// result again, because the leader discards a result once it has sent it.
     fn on_corrupt_result(&self) -> RelayedResponse {
         let leader = self.leader;
         if let Some(failures) = self.relay.failure_log.record_for(leader, 1, now().as_duration()) {
