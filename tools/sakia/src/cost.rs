@@ -1,9 +1,11 @@
 //! `sakia cost`: estimates and explains object store and network costs.
 //!
 //! `model` predicts the monthly cost of a broker. `explain` compares the cost of running brokers with that of Apache
-//! Kafka, and `clients` attributes cross-zone traffic and tiered storage reads to clients.
+//! Kafka, and `estimate` does the reverse for a running Apache Kafka. `clients` attributes cross-zone traffic and tiered
+//! storage reads to clients.
 
 mod clients;
+mod estimate;
 mod explain;
 mod model;
 mod readings;
@@ -33,6 +35,14 @@ Examples:
   # Charge the costs to consumer groups.
   sakia cost clients --by-group")]
     Clients(clients::ClientsArgs),
+    /// Observe a running Apache Kafka, and predict whether Sakia would pay
+    #[command(after_help = "\
+Examples:
+  # Observe a cluster for 30 seconds. The requests are read-only.
+  sakia cost estimate -b kafka-1:9092
+  # Consumers already read in their own zone. Price S3 Standard, and write a page to pass on.
+  sakia cost estimate -b kafka-1:9092 --rack-aware-consumers --store s3 --html estimate.html")]
+    Estimate(Box<estimate::EstimateArgs>),
     /// Predict a broker's monthly cost with Apache Kafka and with the remote WAL
     #[command(after_help = "\
 Examples:
@@ -49,6 +59,7 @@ pub(crate) fn run(command: &CostCommand) -> Result<(), CliError> {
     match command {
         CostCommand::Explain(args) => explain::run(args),
         CostCommand::Clients(args) => clients::run(args),
+        CostCommand::Estimate(args) => estimate::run(args),
         CostCommand::Model(args) => model::run(args),
     }
 }

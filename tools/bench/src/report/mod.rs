@@ -23,7 +23,7 @@ use serde::Deserialize;
 pub(crate) use self::figures::{CPU_AXIS, Figure, THROUGHPUT_AXIS, add_curve, figure};
 pub(crate) use self::groups::distinct;
 pub(crate) use self::measures::MB;
-pub(crate) use self::page::fill_template;
+pub use self::page::fill_template;
 pub(crate) use self::tables::{Notice, RunName};
 use crate::error::BenchError;
 use crate::result::{FORMAT_VERSION, RunResult};

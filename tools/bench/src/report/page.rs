@@ -53,7 +53,10 @@ pub(super) fn render(groups: &[Group<'_>]) -> Result<String, BenchError> {
 }
 
 /// Renders `head.html`, which needs the variables `title` and `subtitle`, followed by the template `body`.
-pub(crate) fn fill_template(body: &str, variables: impl Serialize) -> Result<String, BenchError> {
+///
+/// # Errors
+/// [`BenchError::Failed`] if the template is invalid or uses an undefined variable.
+pub fn fill_template(body: &str, variables: impl Serialize) -> Result<String, BenchError> {
     let template = include_str!("head.html").to_owned() + body;
     let mut engine = Environment::new();
     engine.add_global("style_sheet", style_sheet());

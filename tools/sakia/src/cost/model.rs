@@ -97,7 +97,7 @@ struct ClientArgs {
 
 #[derive(Args)]
 #[command(next_help_heading = "Broker settings")]
-struct SettingArgs {
+pub(super) struct SettingArgs {
     /// Read the remote.wal.* settings, the bucket and the prices from this broker config file
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
@@ -168,7 +168,7 @@ impl WorkloadArgs {
 }
 
 impl SettingArgs {
-    fn values(&self) -> Result<ConfigValues, CliError> {
+    pub(super) fn values(&self) -> Result<ConfigValues, CliError> {
         let options = [
             ("price.list", self.store.clone()),
             ("log.manager.combiner.task.interval.ms", self.put_interval_ms.map(|ms| ms.to_string())),
@@ -183,7 +183,7 @@ impl SettingArgs {
     }
 }
 
-fn wal_config(values: &ConfigValues) -> Result<WalConfig, CliError> {
+pub(super) fn wal_config(values: &ConfigValues) -> Result<WalConfig, CliError> {
     let wal = WalConfig::from_values(values).map_err(CliError::invalid)?;
     check_buckets(&wal.url)
         .map_err(|error| CliError::invalid(format!("remote.wal.storage.url is invalid: {}", error.reason())))?;
