@@ -1,8 +1,8 @@
 //! `sakia cost`: estimates and explains object store and network costs.
 //!
 //! `model` predicts the monthly cost of a broker. `explain` compares the cost of running brokers with that of Apache
-//! Kafka, and `estimate` does the reverse for a running Apache Kafka. `clients` attributes cross-zone traffic and tiered
-//! storage reads to clients.
+//! Kafka. `estimate` observes a running Apache Kafka, and predicts what its load would cost on Sakia. `clients`
+//! attributes cross-zone traffic and tiered storage reads to clients.
 
 mod clients;
 mod estimate;

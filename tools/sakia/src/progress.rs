@@ -2,6 +2,7 @@
 //!
 //! A bar is drawn only on a terminal and never with `--json`, so scripts and log files do not see it.
 
+use std::thread;
 use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
@@ -28,6 +29,15 @@ pub(crate) struct Progress {
 }
 
 impl Progress {
+    /// Sleeps for `seconds`, and draws a bar meanwhile.
+    pub(crate) fn wait(format: OutputFormat, activity: &str, seconds: u64) {
+        let progress = Self::new(format, activity, Unit::Items, Some(seconds));
+        for _ in 0..seconds {
+            thread::sleep(Duration::from_secs(1));
+            progress.advance(1);
+        }
+    }
+
     /// Starts to draw. `activity` is a short phrase such as "verifying".
     pub(crate) fn new(format: OutputFormat, activity: &str, unit: Unit, total: Option<u64>) -> Self {
         let target = match format {

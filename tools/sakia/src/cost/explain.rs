@@ -1,8 +1,5 @@
 //! `sakia cost explain`: prints the [`Bill`] of running brokers.
 
-use std::thread;
-use std::time::Duration;
-
 use clap::Args;
 use sakia_admin::bill::{Amount, Bill, CLIENT_METRIC_PREFIXES, PricesInUse, TOPIC_METRIC_PREFIXES, TopicCost, Verdict};
 use sakia_admin::format;
@@ -13,7 +10,7 @@ use serde_json::{Value, json};
 use super::readings::{Readings, SourceArgs};
 use crate::error::CliError;
 use crate::output::{print, printable, row, table_with_numbers};
-use crate::progress::{Progress, Unit};
+use crate::progress::Progress;
 
 /// The number of clients that the report names. `sakia cost clients` lists all of them.
 const CLIENTS_MAX: usize = 10;
@@ -35,11 +32,7 @@ pub(super) fn run(args: &ExplainArgs) -> Result<(), CliError> {
     let prefixes = [CLIENT_METRIC_PREFIXES, if args.topics { TOPIC_METRIC_PREFIXES } else { &[] }].concat();
     let mut readings = args.source.read(&prefixes)?;
     if let Some(seconds) = args.seconds {
-        let progress = Progress::new(format, "measuring", Unit::Items, Some(seconds));
-        for _ in 0..seconds {
-            thread::sleep(Duration::from_secs(1));
-            progress.advance(1);
-        }
+        Progress::wait(format, "measuring", seconds);
         readings = args.source.read(&prefixes)?.since(&readings).require_any()?;
     }
     let bill = Bill::new(&readings.usages());

@@ -23,8 +23,8 @@ const BATCHES_IN_FLIGHT: f64 = 5.0;
 /// The default `batch.size` of the Java producer. A producer is assumed to allow at least this.
 const DEFAULT_BATCH_BYTES: f64 = 16_384.0;
 
-/// Fewer batches do not show how the producers of a partition share its rate. Producers of larger batches than a sample
-/// of this many holds are tuned already, and stay on the bucket.
+/// A partition is examined for throttled producers only if its sample has this many batches. Fewer do not show how its
+/// producers share its rate. This also excludes producers of large batches, which a broker keeps on the bucket.
 const JUDGED_BATCHES_MIN: u32 = 6;
 
 /// The commit latency is taken to be this multiple of the latency of a PUT request.
@@ -32,7 +32,7 @@ const PUT_LATENCY_DIVISOR: u32 = 5;
 
 pub(super) struct Prediction {
     pub zones: u32,
-    /// Whether the zones of the brokers had to be assumed.
+    /// Whether a broker has no `broker.rack`, so that the zones come from `--zones`.
     pub has_assumed_zones: bool,
     /// Sorted by their cost on Kafka, the highest first.
     pub topics: Vec<TopicEstimate>,
@@ -82,7 +82,8 @@ struct PartitionLoad<'a> {
     cross_zone_consumers: f64,
 }
 
-/// What one broker pays for each byte per second that it sends through the bucket.
+/// A broker's monthly cost of the bucket, divided by the produce rate of its partitions in bytes per second. Multiplying
+/// it by the rate of one partition gives that partition's share.
 #[derive(Clone, Copy)]
 struct BucketPrice {
     replication: f64,

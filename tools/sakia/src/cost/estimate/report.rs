@@ -17,9 +17,8 @@ use crate::output::{or_none, printable, row, table_with_numbers};
 /// A smaller saving, as a share of today's bill, is within the error of the estimate.
 const SAVING_MIN: f64 = 0.1;
 
-/// The most topics in the text, and in one sentence. JSON and HTML list all of them.
+/// The most topics in the table of the text output. JSON and HTML list all of them.
 const TOPIC_ROWS_MAX: usize = 20;
-const NAMED_TOPICS_MAX: usize = 5;
 
 const COLUMNS: [&str; 8] = ["topic", "produced", "batch", "keys", "groups", "Apache Kafka", "Sakia", "Sakia, tuned"];
 
@@ -61,7 +60,7 @@ pub(super) struct Total {
 
 impl EstimateReport {
     pub fn new(sample: &ClusterSample, assumed: &AssumedArgs, prediction: Prediction, prices: &Prices) -> Self {
-        // The sum of no `f64` is negative zero.
+        // `Iterator::sum` would return -0.0 if there are no topics, and JSON would show the sign.
         let sum = |of: fn(&TopicEstimate) -> f64| prediction.topics.iter().map(of).fold(0.0, |sum, next| sum + next);
         let total = Total {
             bytes_per_second: sum(|topic| topic.bytes_per_second),
@@ -258,10 +257,6 @@ fn assumptions(prediction: &Prediction, assumed: &AssumedArgs, prices: &Prices) 
 /// Names the most expensive of the matching topics, or returns `None` if there are none.
 fn name_topics(prediction: &Prediction, is_match: impl Fn(&TopicEstimate) -> bool) -> Option<String> {
     let topics = prediction.topics.iter().filter(|topic| is_match(topic));
-    let mut names: Vec<_> = topics.map(|topic| topic.topic.clone()).collect();
-    if names.len() > NAMED_TOPICS_MAX {
-        let others = names.split_off(NAMED_TOPICS_MAX).len();
-        names.push(quantity(others, "other topic"));
-    }
+    let names: Vec<_> = topics.map(|topic| topic.topic.clone()).collect();
     (!names.is_empty()).then(|| format::list(&names))
 }

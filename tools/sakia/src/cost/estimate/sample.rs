@@ -5,7 +5,6 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::thread;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -25,11 +24,13 @@ use crate::progress::{Progress, Unit};
 
 const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Batches are read from at most this many partitions of each topic, and of the cluster.
+/// The most partitions of one topic whose batches are fetched.
 const TOPIC_PARTITIONS_MAX: usize = 4;
+
+/// The most partitions of the whole cluster whose batches are fetched.
 const PARTITIONS_MAX: usize = 1024;
 
-/// How much is read from each of them. A larger first batch is returned whole (KIP-74).
+/// The most bytes that are fetched from one partition. A larger first batch is returned whole (KIP-74).
 const SAMPLED_BYTES_MAX: i32 = 1 << 20;
 
 /// What was observed of a cluster.
@@ -124,12 +125,7 @@ pub(super) fn observe(connection: &ConnectionArgs, duration: Duration) -> Result
 
     let groups_before = committed_offsets(connection, &mut warnings);
     let (started, before) = end_offsets(&mut cluster, &partitions, &mut warnings)?;
-    let progress = Progress::new(connection.output.format(), "observing", Unit::Items, Some(duration.as_secs()));
-    for _ in 0..duration.as_secs() {
-        thread::sleep(Duration::from_secs(1));
-        progress.advance(1);
-    }
-    drop(progress);
+    Progress::wait(connection.output.format(), "observing", duration.as_secs());
     let (ended, after) = end_offsets(&mut cluster, &partitions, &mut warnings)?;
     let seconds = (ended - started).as_secs_f64();
 

@@ -143,6 +143,15 @@ fn missing_racks_and_unreadable_batches_are_listed_as_assumptions() {
 }
 
 #[test]
+fn topics_that_a_setting_does_not_name_are_counted() {
+    let mut cluster = ClusterSample { topics: [].into(), ..three_zones(MB) };
+    for number in 0..9 {
+        cluster.topics.extend(three_zones(30.0 * MB).topics.into_values().map(|topic| (format!("t{number}"), topic)));
+    }
+    assert!(estimate(&cluster, &[]).settings[0].contains("on t0, t1, t2, t3, t4 and 4 more,"));
+}
+
+#[test]
 fn text_from_the_cluster_is_escaped() {
     let cluster = ClusterSample { warnings: vec!["<script>\x1b[2J".to_owned()], ..three_zones(MB) };
     let report = estimate(&cluster, &[]);
