@@ -11,7 +11,7 @@ from support.cluster import CommandError
 from support.environment import KAFKA_LIBS, REPOSITORY, missing_prerequisite, require_program
 
 JAVA_DIR = REPOSITORY / "tools/sakia/tests/java"
-TOOLS_JAR = "kafka-tools-4.3.1.jar"
+TOOLS_JAR = "kafka-tools-4.4.0.jar"
 CALL_TIMEOUT = 90
 JAVA = [
     "java",
