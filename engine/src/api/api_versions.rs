@@ -2,14 +2,19 @@
 //!
 //! Unlike other requests, it gets a response even if its version is unsupported. This module performs no I/O.
 
+use sakia_metadata::Image;
 use sakia_network::connection::{Request, Response};
 use sakia_protocol::api::ApiKey;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::header::encode_response;
+use sakia_protocol::ids::BrokerId;
 use sakia_protocol::messages::api_versions::{ApiVersion, ApiVersionsRequest, ApiVersionsResponse};
 
 use super::authorization::decode_flat;
 use super::{ApiContext, SUPPORTED, respond};
+
+/// The node ID of a request that does not name the broker that it is meant for.
+const NO_NODE: i32 = -1;
 
 pub(super) fn handle(context: &ApiContext, request: &Request) -> Response {
     let (_, min, max) = supported_range(ApiKey::ApiVersions);
@@ -18,12 +23,27 @@ pub(super) fn handle(context: &ApiContext, request: &Request) -> Response {
     }
     match decode_flat::<ApiVersionsRequest>(request) {
         Ok(body) => {
+            let node_id = context.config.node_id;
+            if let Err(error) = context.replicas.with_image(|image| check_destination(&body, image, node_id)) {
+                return respond(request, &build_response(std::iter::empty(), error));
+            }
             let format_levels = context.config.quorum.format_levels;
             let features = context.replicas.with_image(|image| image.describe_features(format_levels));
             respond(request, &describe_broker(features, &body, request.api_version))
         }
         Err(close) => close,
     }
+}
+
+/// Checks that the client has reached the broker that its metadata lists at this address (KIP-1242).
+fn check_destination(body: &ApiVersionsRequest, image: &Image, node_id: BrokerId) -> Result<(), ErrorCode> {
+    if body.cluster_id.is_some() != (body.node_id != NO_NODE) {
+        return Err(ErrorCode::InvalidRequest);
+    }
+    let Some(cluster_id) = &body.cluster_id else { return Ok(()) };
+    // A broker that has no metadata yet cannot tell that the cluster is another one.
+    let is_other_cluster = !image.cluster_id.is_empty() && *cluster_id != image.cluster_id;
+    if is_other_cluster || body.node_id != node_id.get() { Err(ErrorCode::RebootstrapRequired) } else { Ok(()) }
 }
 
 fn describe_broker(features: ApiVersionsResponse, body: &ApiVersionsRequest, version: i16) -> ApiVersionsResponse {
@@ -69,7 +89,6 @@ fn build_response(apis: impl Iterator<Item = (ApiKey, i16, i16)>, error: ErrorCo
 
 #[cfg(test)]
 mod tests {
-    use sakia_metadata::Image;
     use sakia_metadata::feature::FORMAT_LEVELS;
 
     use super::*;
@@ -79,7 +98,7 @@ mod tests {
         let client_software_version = "1.0".to_owned();
         describe_broker(
             Image::default().describe_features(FORMAT_LEVELS),
-            &ApiVersionsRequest { client_software_name, client_software_version },
+            &ApiVersionsRequest { client_software_name, client_software_version, ..Default::default() },
             version,
         )
     }
@@ -102,5 +121,22 @@ mod tests {
             assert_eq!(response(name, 2).error_code, 0, "{name}");
         }
         assert_eq!(response("apache-kafka-java.4", 3).error_code, 0);
+    }
+
+    #[test]
+    fn client_that_expects_another_broker_must_bootstrap_again() {
+        let mut image = Image::default();
+        image.cluster_id.push_str("ours");
+        for (cluster_id, node_id, expected) in [
+            (None, NO_NODE, Ok(())),
+            (Some("ours"), 1, Ok(())),
+            (Some("ours"), 2, Err(ErrorCode::RebootstrapRequired)),
+            (Some("other"), 1, Err(ErrorCode::RebootstrapRequired)),
+            (Some("ours"), NO_NODE, Err(ErrorCode::InvalidRequest)),
+            (None, 1, Err(ErrorCode::InvalidRequest)),
+        ] {
+            let body = ApiVersionsRequest { cluster_id: cluster_id.map(str::to_owned), node_id, ..Default::default() };
+            assert_eq!(check_destination(&body, &image, BrokerId::new(1)), expected, "{body:?}");
+        }
     }
 }

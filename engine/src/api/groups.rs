@@ -220,7 +220,7 @@ pub(super) async fn handle_delete_groups(
         let response =
             call_coordinator(context, request, GroupRequestBody::Delete { group_id: group_id.clone() }).await;
         let GroupResponse::Delete(error) = response else { continue };
-        results.push(DeletableGroupResult { group_id, error_code: error.code() });
+        results.push(DeletableGroupResult { group_id, error_code: error.code(), error_message: None });
     }
     DeleteGroupsResponse { results, ..DeleteGroupsResponse::default() }
 }

@@ -9,7 +9,7 @@ use sakia_coordinator::group::request::commit_error_response;
 use sakia_metadata::Image;
 use sakia_network::connection::Request;
 use sakia_protocol::api::error::ErrorCode;
-use sakia_protocol::ids::{TopicId, TopicIdPartition};
+use sakia_protocol::ids::TopicIdPartition;
 use sakia_protocol::messages::offset_commit::{
     OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic, OffsetCommitResponsePartition,
     OffsetCommitResponseTopic,
@@ -30,14 +30,18 @@ const ABORTABLE_VERSION: i16 = 4;
 /// The first version that adds the offsets partition to the transaction (KIP-890).
 const TRANSACTION_V2_VERSION: i16 = 5;
 
+/// The first version that identifies topics by ID, and has the same group errors as OffsetCommit (KIP-1319).
+pub(super) const TXN_TOPIC_IDS_VERSION: i16 = 6;
+
 pub(super) async fn handle(
     context: &ApiContext,
     request: &Request,
     mut txn: TxnOffsetCommitRequest,
 ) -> TxnOffsetCommitResponse {
+    let by_id = request.api_version >= TXN_TOPIC_IDS_VERSION;
     let resolve = move |image: &Image| {
         let mut body = take_commit(&mut txn);
-        (resolve_commit(image, &mut body, false), body, txn)
+        (resolve_commit(image, &mut body, by_id), body, txn)
     };
     let (unknown, body, txn) = offload_with_image_if(request.is_large(), context, request, resolve).await;
     let mut committed = Vec::new();
@@ -63,6 +67,7 @@ fn to_response(topics: Vec<OffsetCommitResponseTopic>, api_version: i16) -> TxnO
     };
     let topics = topics.into_iter().map(|topic| TxnOffsetCommitResponseTopic {
         name: topic.name,
+        topic_id: topic.topic_id,
         partitions: topic.partitions.into_iter().map(convert).collect(),
     });
     TxnOffsetCommitResponse { topics: topics.collect(), ..Default::default() }
@@ -92,7 +97,7 @@ fn take_commit(txn: &mut TxnOffsetCommitRequest) -> OffsetCommitRequest {
             committed_leader_epoch: entry.committed_leader_epoch,
             committed_metadata: entry.committed_metadata,
         });
-        OffsetCommitRequestTopic { name: topic.name, topic_id: TopicId::ZERO, partitions: partitions.collect() }
+        OffsetCommitRequestTopic { name: topic.name, topic_id: topic.topic_id, partitions: partitions.collect() }
     });
     OffsetCommitRequest {
         group_id: txn.group_id.clone(),
@@ -110,6 +115,9 @@ fn downgrade_error(error: ErrorCode, version: i16) -> ErrorCode {
         // Old Java producers treat this code as fatal (KAFKA-7296).
         ErrorCode::CoordinatorLoadInProgress if version < 2 => ErrorCode::CoordinatorNotAvailable,
         ErrorCode::TransactionAbortable if version < ABORTABLE_VERSION => ErrorCode::InvalidTxnState,
+        ErrorCode::GroupIdNotFound | ErrorCode::StaleMemberEpoch if version < TXN_TOPIC_IDS_VERSION => {
+            ErrorCode::IllegalGeneration
+        }
         other => other,
     }
 }
@@ -125,5 +133,12 @@ mod tests {
         assert_eq!(codes(ErrorCode::TransactionAbortable), [48, 48, 48, 120, 120]);
         assert_eq!(codes(ErrorCode::NotLeaderOrFollower), [16; 5]);
         assert_eq!(codes(ErrorCode::InvalidProducerEpoch), [47; 5]);
+    }
+
+    #[test]
+    fn unknown_group_and_stale_epoch_are_an_illegal_generation_before_version_6() {
+        for error in [ErrorCode::GroupIdNotFound, ErrorCode::StaleMemberEpoch] {
+            assert_eq!([5, 6].map(|version| downgrade_error(error, version)), [ErrorCode::IllegalGeneration, error]);
+        }
     }
 }

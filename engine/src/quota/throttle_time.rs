@@ -126,7 +126,7 @@ mod tests {
         check(ApiKey::Metadata, 0..=13, |throttle_time_ms| MetadataResponse { throttle_time_ms, ..Default::default() });
         check(ApiKey::Produce, 3..=13, |throttle_time_ms| ProduceResponse { throttle_time_ms, ..Default::default() });
         check(ApiKey::OffsetDelete, 0..=0, |ms| OffsetDeleteResponse { throttle_time_ms: ms, ..Default::default() });
-        check(ApiKey::ApiVersions, 0..=4, |ms| ApiVersionsResponse { throttle_time_ms: ms, ..Default::default() });
+        check(ApiKey::ApiVersions, 0..=5, |ms| ApiVersionsResponse { throttle_time_ms: ms, ..Default::default() });
     }
 
     #[test]

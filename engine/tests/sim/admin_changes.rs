@@ -179,8 +179,11 @@ fn changes_of_a_thousand_topics_take_few_log_entries() {
     run(&cluster, async |_| {
         let broker = connect("az1", 9092);
         let controller = connect("control", 9093);
-        let request =
-            ApiVersionsRequest { client_software_name: "test".to_owned(), client_software_version: "1".to_owned() };
+        let request = ApiVersionsRequest {
+            client_software_name: "test".to_owned(),
+            client_software_version: "1".to_owned(),
+            ..Default::default()
+        };
         let index = async || call(&controller, &request, 3).await.finalized_features_epoch;
         let mut names: Vec<_> = (0..1_000).map(|number| format!("topic.{number}")).collect();
         let first_index = index().await;

@@ -39,8 +39,11 @@ fn set_level(cluster: &Cluster, max_version_level: i16, upgrade_type: i8, valida
 
 /// Returns the finalized level of `sakia.version` and its epoch.
 fn finalized_level(cluster: &Cluster) -> (i16, i64) {
-    let request =
-        ApiVersionsRequest { client_software_name: "test".to_owned(), client_software_version: "1".to_owned() };
+    let request = ApiVersionsRequest {
+        client_software_name: "test".to_owned(),
+        client_software_version: "1".to_owned(),
+        ..Default::default()
+    };
     let response = call(cluster, request, 4);
     let feature = response.finalized_features.iter().find(|feature| feature.name == "sakia.version").unwrap();
     (feature.max_version_level, response.finalized_features_epoch)

@@ -17,7 +17,7 @@ use sakia_network::peer::{PeerClient, RpcError};
 use sakia_protocol::api::Request;
 use sakia_protocol::api::error::ErrorCode;
 use sakia_protocol::batch::{BatchBuilder, BatchProducer, Compression};
-use sakia_protocol::ids::{ProducerEpoch, ProducerId};
+use sakia_protocol::ids::{ProducerEpoch, ProducerId, TopicId};
 use sakia_protocol::messages::add_offsets_to_txn::AddOffsetsToTxnRequest;
 use sakia_protocol::messages::add_partitions_to_txn::{AddPartitionsToTxnRequest, AddPartitionsToTxnTopic};
 use sakia_protocol::messages::end_txn::EndTxnRequest;
@@ -197,6 +197,11 @@ impl TxnClient {
             committed_offset: offset,
             ..TxnOffsetCommitRequestPartition::default()
         };
+        // As in the Java producer, version 6 is used only if the topic's ID is already known.
+        let (version, topic_id) = match (self.version, self.kafka.topic(&tp.0)) {
+            (TransactionVersion::V2, Some(topic)) => (6, topic.id),
+            _ => (request_version(self.version, 4), TopicId::ZERO),
+        };
         let request = TxnOffsetCommitRequest {
             transactional_id: self.transactional_id.clone(),
             group_id: group.to_owned(),
@@ -204,10 +209,9 @@ impl TxnClient {
             producer_epoch: self.epoch,
             generation_id: member.generation,
             member_id: member.member_id.clone(),
-            topics: vec![TxnOffsetCommitRequestTopic { name: tp.0.clone(), partitions: vec![partition] }],
+            topics: vec![TxnOffsetCommitRequestTopic { name: tp.0.clone(), topic_id, partitions: vec![partition] }],
             ..TxnOffsetCommitRequest::default()
         };
-        let version = request_version(self.version, 4);
         self.call(Some(group), &request, version, |response| response.topics[0].partitions[0].error_code).await?;
         Ok(())
     }
@@ -357,9 +361,11 @@ fn produce_error(code: ErrorCode) -> TxnError {
 
 fn coordinator_error<R: Request>(code: ErrorCode) -> TxnError {
     match code {
-        ErrorCode::TransactionAbortable | ErrorCode::IllegalGeneration | ErrorCode::UnknownMemberId => {
-            TxnError::Abortable(code)
-        }
+        ErrorCode::TransactionAbortable
+        | ErrorCode::IllegalGeneration
+        | ErrorCode::UnknownMemberId
+        | ErrorCode::StaleMemberEpoch
+        | ErrorCode::GroupIdNotFound => TxnError::Abortable(code),
         ErrorCode::InvalidProducerEpoch
         | ErrorCode::ProducerFenced
         | ErrorCode::InvalidTxnState

@@ -1,6 +1,6 @@
 //! Kafka's error codes.
 //!
-//! Every code from -1 to 133 has a variant. Any other code, such as one sent by a newer peer, decodes as
+//! Every code from -1 to 136 has a variant. Any other code, such as one sent by a newer peer, decodes as
 //! `UnknownServerError`.
 
 use std::fmt;
@@ -197,6 +197,9 @@ error_codes! {
     131 StreamsInvalidTopologyEpoch "STREAMS_INVALID_TOPOLOGY_EPOCH"
     132 StreamsTopologyFenced "STREAMS_TOPOLOGY_FENCED"
     133 ShareSessionLimitReached "SHARE_SESSION_LIMIT_REACHED"
+    134 GroupDeletionFailed "GROUP_DELETION_FAILED"
+    135 StreamsTopologyDescriptionUpdateFailed "STREAMS_TOPOLOGY_DESCRIPTION_UPDATE_FAILED"
+    136 ControllerIdNotRegistered "CONTROLLER_ID_NOT_REGISTERED"
 }
 
 #[cfg(test)]
@@ -205,12 +208,12 @@ mod tests {
 
     #[test]
     fn error_codes_are_contiguous_and_round_trip() {
-        assert_eq!(ErrorCode::ALL.len(), 135);
+        assert_eq!(ErrorCode::ALL.len(), 138);
         for (code, error) in (-1..).zip(ErrorCode::ALL) {
             assert_eq!(error.code(), code);
             assert_eq!(ErrorCode::from_wire(code), *error);
         }
-        assert_eq!(ErrorCode::from_wire(134), ErrorCode::UnknownServerError);
+        assert_eq!(ErrorCode::from_wire(137), ErrorCode::UnknownServerError);
         assert_eq!(ErrorCode::from_wire(-2), ErrorCode::UnknownServerError);
         assert_eq!(ErrorCode::from_wire(6).name(), "NOT_LEADER_OR_FOLLOWER");
     }

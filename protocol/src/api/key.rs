@@ -1,6 +1,6 @@
 //! Kafka API keys and their version ranges.
 //!
-//! Every key of Kafka 4.2 is listed, so that logs can name any request that a client sends. Message types exist only
+//! Every key of Kafka 4.4 is listed, so that logs can name any request that a client sends. Message types exist only
 //! for the keys that have a file in `schema/`, and each listener decides which keys it advertises. Keys from 20000
 //! upwards are specific to Sakia and are used only on the controller listener.
 
@@ -140,7 +140,7 @@ api_keys! {
     15 DescribeGroups 0..=6 5
     16 ListGroups 0..=5 3
     17 SaslHandshake 0..=1 NEVER
-    18 ApiVersions 0..=4 3
+    18 ApiVersions 0..=5 3
     19 CreateTopics 2..=7 5
     20 DeleteTopics 1..=6 4
     21 DeleteRecords 0..=2 2
@@ -150,7 +150,7 @@ api_keys! {
     25 AddOffsetsToTxn 0..=4 3
     26 EndTxn 0..=5 3
     27 WriteTxnMarkers 1..=2 1
-    28 TxnOffsetCommit 0..=5 3
+    28 TxnOffsetCommit 0..=6 3
     29 DescribeAcls 1..=3 2
     30 CreateAcls 1..=3 2
     31 DeleteAcls 1..=3 2
@@ -164,7 +164,7 @@ api_keys! {
     39 RenewDelegationToken 1..=2 2
     40 ExpireDelegationToken 1..=2 2
     41 DescribeDelegationToken 1..=3 2
-    42 DeleteGroups 0..=2 2
+    42 DeleteGroups 0..=3 2
     43 ElectLeaders 0..=2 2
     44 IncrementalAlterConfigs 0..=1 1
     45 AlterPartitionReassignments 0..=1 0
@@ -210,11 +210,13 @@ api_keys! {
     85 WriteShareGroupState 0..=1 0
     86 DeleteShareGroupState 0..=0 0
     87 ReadShareGroupStateSummary 0..=1 0
-    88 StreamsGroupHeartbeat 0..=0 0
-    89 StreamsGroupDescribe 0..=0 0
+    88 StreamsGroupHeartbeat 0..=1 0
+    89 StreamsGroupDescribe 0..=1 0
     90 DescribeShareGroupOffsets 0..=1 0
     91 AlterShareGroupOffsets 0..=0 0
     92 DeleteShareGroupOffsets 0..=0 0
+    93 StreamsGroupTopologyDescriptionUpdate 0..=0 0
+    94 UnregisterController 0..=0 0
     20001 MetadataStream 0..=0 0
     20002 OpenWalEpoch 0..=0 0
     20003 StreamFloor 0..=0 0
@@ -238,15 +240,15 @@ mod tests {
 
     #[test]
     fn kafka_api_keys_are_contiguous_and_round_trip() {
-        for key in 0..=92 {
+        for key in 0..=94 {
             assert_eq!(ApiKey::from_wire(key).map(ApiKey::key), Some(key));
         }
-        assert_eq!(ApiKey::from_wire(93), None);
+        assert_eq!(ApiKey::from_wire(95), None);
         assert_eq!(ApiKey::from_wire(-1), None);
         for key in ApiKey::ALL {
             assert_eq!(ApiKey::from_wire(key.key()), Some(*key));
             assert!(key.versions().start() <= key.versions().end());
-            assert_eq!(key.is_private(), key.key() > 92);
+            assert_eq!(key.is_private(), key.key() > 94);
         }
     }
 

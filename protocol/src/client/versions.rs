@@ -9,6 +9,7 @@ fn last_version_with_topic_names(api: ApiKey) -> i16 {
     match api {
         ApiKey::Produce | ApiKey::Fetch => 12,
         ApiKey::OffsetCommit | ApiKey::OffsetFetch => 9,
+        ApiKey::TxnOffsetCommit => 5,
         _ => i16::MAX,
     }
 }

@@ -96,7 +96,7 @@ macro_rules! for_each_api {
             DescribeGroups describe_groups 0..=6, 5, DescribeGroupsRequest DescribeGroupsResponse;
             ListGroups list_groups 0..=5, 3, ListGroupsRequest ListGroupsResponse;
             SaslHandshake sasl_handshake 0..=1, 32767, SaslHandshakeRequest SaslHandshakeResponse;
-            ApiVersions api_versions 0..=4, 3, ApiVersionsRequest ApiVersionsResponse;
+            ApiVersions api_versions 0..=5, 3, ApiVersionsRequest ApiVersionsResponse;
             CreateTopics create_topics 2..=7, 5, CreateTopicsRequest CreateTopicsResponse;
             DeleteTopics delete_topics 1..=6, 4, DeleteTopicsRequest DeleteTopicsResponse;
             DeleteRecords delete_records 0..=2, 2, DeleteRecordsRequest DeleteRecordsResponse;
@@ -106,7 +106,7 @@ macro_rules! for_each_api {
             AddOffsetsToTxn add_offsets_to_txn 0..=4, 3, AddOffsetsToTxnRequest AddOffsetsToTxnResponse;
             EndTxn end_txn 0..=5, 3, EndTxnRequest EndTxnResponse;
             WriteTxnMarkers write_txn_markers 1..=2, 1, WriteTxnMarkersRequest WriteTxnMarkersResponse;
-            TxnOffsetCommit txn_offset_commit 0..=5, 3, TxnOffsetCommitRequest TxnOffsetCommitResponse;
+            TxnOffsetCommit txn_offset_commit 0..=6, 3, TxnOffsetCommitRequest TxnOffsetCommitResponse;
             DescribeAcls describe_acls 1..=3, 2, DescribeAclsRequest DescribeAclsResponse;
             CreateAcls create_acls 1..=3, 2, CreateAclsRequest CreateAclsResponse;
             DeleteAcls delete_acls 1..=3, 2, DeleteAclsRequest DeleteAclsResponse;
@@ -116,7 +116,7 @@ macro_rules! for_each_api {
             DescribeLogDirs describe_log_dirs 1..=5, 2, DescribeLogDirsRequest DescribeLogDirsResponse;
             SaslAuthenticate sasl_authenticate 0..=2, 2, SaslAuthenticateRequest SaslAuthenticateResponse;
             CreatePartitions create_partitions 0..=3, 2, CreatePartitionsRequest CreatePartitionsResponse;
-            DeleteGroups delete_groups 0..=2, 2, DeleteGroupsRequest DeleteGroupsResponse;
+            DeleteGroups delete_groups 0..=3, 2, DeleteGroupsRequest DeleteGroupsResponse;
             ElectLeaders elect_leaders 0..=2, 2, ElectLeadersRequest ElectLeadersResponse;
             IncrementalAlterConfigs incremental_alter_configs 0..=1, 1, IncrementalAlterConfigsRequest IncrementalAlterConfigsResponse;
             AlterPartitionReassignments alter_partition_reassignments 0..=1, 0, AlterPartitionReassignmentsRequest AlterPartitionReassignmentsResponse;

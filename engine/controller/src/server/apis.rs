@@ -43,7 +43,7 @@ pub const FORWARDED_APIS: &[ApiKey] = &[
 
 /// The requests that the controller listener serves. The rules are those of Kafka's controller.
 pub(super) const APIS: &[Api] = &[
-    open(ApiKey::ApiVersions, 0, 4),
+    open(ApiKey::ApiVersions, 0, 5),
     open(ApiKey::SaslHandshake, 0, 1),
     open(ApiKey::SaslAuthenticate, 0, 2),
     per_entry::<create_topics::CreateTopicsRequest>(2, 7),

@@ -142,7 +142,7 @@ impl Rule for DeleteGroupsRequest {
         Ok(DeniedEntries::take(
             &mut self.groups_names,
             |group_id| access.authorize(Delete, Group, group_id),
-            |group_id| DeletableGroupResult { group_id, error_code: denial_code(Group) },
+            |group_id| DeletableGroupResult { group_id, error_code: denial_code(Group), error_message: None },
         ))
     }
 

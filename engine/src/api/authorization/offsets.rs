@@ -26,12 +26,18 @@ use sakia_protocol::messages::txn_offset_commit::{
 
 use super::{AdminChange, DeniedEntries, Rule, RuleContext, denial_code, describe_change};
 use crate::api::offsets::{GROUP_ERROR_VERSION, GROUPS_VERSION, TOPIC_IDS_VERSION, fetch_error};
+use crate::api::txn_offset_commit::TXN_TOPIC_IDS_VERSION;
 
-/// Checks a topic of an OffsetCommit or OffsetFetch request. An unknown ID passes, because the handler rejects it.
+/// Checks a topic of an OffsetCommit or OffsetFetch request.
 fn authorize_topic(access: &RuleContext<'_>, operation: AclOperation, name: &str, id: &TopicId) -> bool {
     if access.version < TOPIC_IDS_VERSION {
         return access.authorize(operation, Topic, name);
     }
+    authorize_topic_id(access, operation, id)
+}
+
+/// Checks a topic that is identified by its ID. An unknown ID passes, because the handler rejects it.
+fn authorize_topic_id(access: &RuleContext<'_>, operation: AclOperation, id: &TopicId) -> bool {
     access.image.topic(id).is_none_or(|topic| access.authorize(operation, Topic, &topic.name))
 }
 
@@ -69,7 +75,11 @@ impl Rule for TxnOffsetCommitRequest {
             let partitions = topic.partitions.iter().map(|entry| entry.partition_index);
             let partitions =
                 partitions.map(|partition_index| TxnOffsetCommitResponsePartition { partition_index, error_code });
-            TxnOffsetCommitResponseTopic { partitions: partitions.collect(), name: topic.name }
+            TxnOffsetCommitResponseTopic {
+                partitions: partitions.collect(),
+                name: topic.name,
+                topic_id: topic.topic_id,
+            }
         };
         let allowed = access.require(Write, TransactionalId, &self.transactional_id);
         if let Err(error_code) = allowed.and_then(|()| access.require(Read, Group, &self.group_id)) {
@@ -78,7 +88,13 @@ impl Rule for TxnOffsetCommitRequest {
         }
         Ok(DeniedEntries::take(
             &mut self.topics,
-            |topic| access.authorize(Read, Topic, &topic.name),
+            |topic| {
+                if access.version >= TXN_TOPIC_IDS_VERSION {
+                    authorize_topic_id(access, Read, &topic.topic_id)
+                } else {
+                    access.authorize(Read, Topic, &topic.name)
+                }
+            },
             |topic| to_error(topic, denial_code(Topic)),
         ))
     }

@@ -17,11 +17,14 @@ const SEED: u64 = 0x5a61_6b69;
 const MESSAGES_PER_VERSION: usize = 200;
 
 /// The versions that `kafka-protocol` does not support: those not final in Kafka 4.1, and Sakia-specific APIs.
-const UNSUPPORTED_BY_REFERENCE: [(ApiKey, i16); 15] = [
+const UNSUPPORTED_BY_REFERENCE: [(ApiKey, i16); 18] = [
     (ApiKey::ListOffsets, 11),
     (ApiKey::OffsetCommit, 10),
     (ApiKey::OffsetFetch, 10),
+    (ApiKey::ApiVersions, 5),
     (ApiKey::WriteTxnMarkers, 2),
+    (ApiKey::TxnOffsetCommit, 6),
+    (ApiKey::DeleteGroups, 3),
     (ApiKey::DescribeLogDirs, 5),
     (ApiKey::AddRaftVoter, 1),
     (ApiKey::MetadataStream, 0),

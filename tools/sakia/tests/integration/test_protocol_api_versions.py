@@ -20,7 +20,7 @@ RESPONSE_TIME = latency_bound(2.0)
 # have an empty transactional ID.
 EXPECTED_ERRORS = {
     "DeleteTopics": {errors.UNKNOWN_TOPIC_OR_PARTITION},
-    "TxnOffsetCommit": {errors.UNKNOWN_TOPIC_OR_PARTITION},
+    "TxnOffsetCommit": {errors.UNKNOWN_TOPIC_OR_PARTITION, errors.UNKNOWN_TOPIC_ID},
     "AddPartitionsToTxn": {errors.NONE, errors.UNKNOWN_TOPIC_OR_PARTITION},
     "WriteTxnMarkers": {errors.UNKNOWN_TOPIC_OR_PARTITION},
     "AddOffsetsToTxn": {errors.INVALID_REQUEST},
@@ -115,7 +115,7 @@ def test_produce_below_version_3_is_rejected(broker):
 
 def test_unsupported_api_versions_request_gets_version_0_response(broker):
     """The response has UNSUPPORTED_VERSION and lists the supported versions of ApiVersions itself."""
-    for version in (5, 99, 32_767):
+    for version in (6, 99, 32_767):
         with broker.connect() as client:
             client.send(encode_frame(APIS_BY_NAME["ApiVersions"], version, b"\x05what\x02x\0", 12))
             data = client.receive(RESPONSE_TIME)

@@ -300,7 +300,7 @@ impl ConsumerGroup {
         if epoch == current.epoch || (epoch < current.epoch && partitions.all(is_owned)) {
             return Ok(());
         }
-        Err(if is_transactional { ErrorCode::IllegalGeneration } else { member.stale_epoch_error() })
+        Err(member.stale_epoch_error())
     }
 
     /// Checks that the sender is either a member in its current epoch or a client that does not claim to be a member.

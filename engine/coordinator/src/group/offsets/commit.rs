@@ -95,8 +95,8 @@ impl GroupCoordinator {
             return Ok(());
         }
         match (request.generation_id_or_member_epoch, api) {
-            (0.., CommitApi::OffsetCommit { version: 9.. }) => Err(ErrorCode::GroupIdNotFound),
-            (0.., _) => Err(ErrorCode::IllegalGeneration),
+            (0.., CommitApi::OffsetCommit { version: ..9 }) => Err(ErrorCode::IllegalGeneration),
+            (0.., _) => Err(ErrorCode::GroupIdNotFound),
             _ if !self.has_memory_for_new_group(&request.group_id) => Err(ErrorCode::CoordinatorNotAvailable),
             _ => Ok(()),
         }

@@ -207,7 +207,7 @@ fn member_is_validated_only_if_it_identifies_itself() {
         codes(harness, ticket)[0].1
     };
     let mut harness = Harness::new();
-    assert_eq!(txn_commit(&mut harness, "who", None, 1), ErrorCode::IllegalGeneration, "no such group");
+    assert_eq!(txn_commit(&mut harness, "who", None, 1), ErrorCode::GroupIdNotFound, "no such group");
     let joined = harness.join_static("", "i");
     let member_id = harness.expect_join(joined).member_id;
     assert_eq!(harness.state(), (State::CompletingRebalance, 1));

@@ -151,7 +151,8 @@ fn read_configs(client: &mut Client, id: i32) -> Result<Vec<(String, Properties)
 fn read_features(client: &mut Client) -> Result<Value, ClientError> {
     let client_software_name = "sakia".to_owned();
     let client_software_version = env!("CARGO_PKG_VERSION").to_owned();
-    let response = client.call(&ApiVersionsRequest { client_software_name, client_software_version })?;
+    let request = ApiVersionsRequest { client_software_name, client_software_version, ..Default::default() };
+    let response = client.call(&request)?;
     check(response.error_code, "features", None)?;
     let features = response.supported_features.iter().map(|it| {
         let finalized = response.finalized_features.iter().find(|finalized| finalized.name == it.name);

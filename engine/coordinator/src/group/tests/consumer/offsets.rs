@@ -49,8 +49,8 @@ fn transactional_commit_is_fenced_by_the_member_epoch_and_pending_until_its_mark
         ("a", 3, ErrorCode::None),
         ("a", 2, ErrorCode::None),
         ("", -1, ErrorCode::None),
-        ("b", 2, ErrorCode::IllegalGeneration),
-        ("a", 4, ErrorCode::IllegalGeneration),
+        ("b", 2, ErrorCode::StaleMemberEpoch),
+        ("a", 4, ErrorCode::StaleMemberEpoch),
         ("c", 3, ErrorCode::UnknownMemberId),
     ] {
         let mut harness = Harness::stable_consumers();

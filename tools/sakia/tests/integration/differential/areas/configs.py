@@ -128,6 +128,13 @@ def api_versions(session, version):
     labels = {"null": None, "empty": "", "space": "a b", "leading dash": "-a", "trailing dot": "a.", "one": "A"}
     values = {"client_software_name": labels, "client_software_version": {**labels, "plus": "1+2"}}
     session.vary("software", "ApiVersions", version, request, values)
+    if version < 5:
+        return
+    own_id = session.prepare("DescribeCluster", 0, {})["cluster_id"]
+    for node_id in (-1, 1, 2):
+        for label, cluster_id in {"this cluster": own_id, "other cluster": "other"}.items():
+            destination = {"cluster_id": cluster_id, "node_id": node_id}
+            session.call(f"node {node_id} of {label}", "ApiVersions", version, {**request, **destination})
 
 
 @area.scenario("DescribeConfigs")

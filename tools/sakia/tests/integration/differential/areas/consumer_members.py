@@ -4,6 +4,7 @@ import struct
 
 from differential.areas import groups as classic
 from differential.areas.consumer_groups import DESCRIBE, HEARTBEAT, new_group
+from differential.areas.offsets import Transaction, offsets
 from differential.normalize import unordered
 from differential.registry import Area
 from differential.session import has_no_errors
@@ -187,6 +188,20 @@ def offsets_of_consumer_group(session, version):
         session.call(f"fetch, {label}", "OffsetFetch", version, {"groups": [group]})
     deletion = {"group_id": member.group_id, "topics": [{"name": topic.name, "partitions": [{}]}]}
     session.call("delete subscribed", "OffsetDelete", 0, deletion)
+
+
+@area.scenario("TxnOffsetCommit", first=5)
+def transactional_offsets_of_consumer_group(session, version):
+    topic = session.topic(2)
+    member = Member(session, 1, [topic]).join()
+    for label, group_id, epoch in [
+        ("current epoch", member.group_id, member.epoch),
+        ("earlier epoch", member.group_id, member.epoch - 1),
+        ("later epoch", member.group_id, member.epoch + 1),
+        ("unknown group", session.name("group"), member.epoch),
+    ]:
+        request = Transaction(session, version, group_id).request(offsets(topic))
+        session.call(label, "TxnOffsetCommit", version, {**request, "member_id": member.id, "generation_id": epoch})
 
 
 @area.scenario(HEARTBEAT, first=1)

@@ -34,12 +34,11 @@ def transaction_requests(producer, group_id):
     """Returns a request of each API that only the coordinator of a producer can serve."""
     ids = {"transactional_id": producer.transactional_id, "producer_id": producer.id, "producer_epoch": producer.epoch}
     added = {**ids, "topics": [{"name": producer.topic.name, "partitions": [0]}]}
-    committed = [{"name": producer.topic.name, "partitions": offsets.offsets(producer.topic)[0]["partitions"]}]
     return {
         "InitProducerId": {**ids, "transaction_timeout_ms": 60_000},
         "AddPartitionsToTxn": {"transactions": [added], **{f"v3_and_below_{key}": added[key] for key in added}},
         "AddOffsetsToTxn": {**ids, "group_id": group_id},
-        "TxnOffsetCommit": {**ids, "group_id": group_id, "topics": committed},
+        "TxnOffsetCommit": {**ids, "group_id": group_id, "topics": offsets.offsets(producer.topic)},
         "EndTxn": {**ids, "committed": True},
         "DescribeTransactions": {"transactional_ids": [producer.transactional_id]},
         "ListTransactions": {},

@@ -126,7 +126,6 @@ class Transaction:
         return {name: response[name] for name in ("producer_id", "producer_epoch")}
 
     def request(self, topics, member=None):
-        topics = [{"name": topic["name"], "partitions": topic["partitions"]} for topic in topics]
         return {**(member.request() if member else {}), **self.producer, "group_id": self.group_id, "topics": topics}
 
     def commit_offsets(self, label, topics, member=None):

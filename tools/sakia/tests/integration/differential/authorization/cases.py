@@ -149,8 +149,8 @@ def add_offset_cases():
     groups = [{"group_id": name} for name in GROUPS[:2]]
     case("OffsetFetch", {"group_id": GROUP, "groups": groups}, "all topics", first=2, also=(8,))
     case("OffsetDelete", {"group_id": GROUP, "topics": by_name("name", partitions=[{"partition_index": 1}])})
-    commit = {"group_id": GROUP, "topics": by_name("name", partitions=offsets)}
-    case("TxnOffsetCommit", {"transactional_id": TRANSACTION, **UNKNOWN_PRODUCER, **commit})
+    commit = {"transactional_id": TRANSACTION, **UNKNOWN_PRODUCER, "group_id": GROUP}
+    case("TxnOffsetCommit", lambda it: {**commit, "topics": by_name_or_id(it, partitions=offsets)})
 
 
 def add_transaction_cases():

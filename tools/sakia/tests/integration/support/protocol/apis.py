@@ -90,7 +90,7 @@ _DEFINITIONS = [
      "mechanism:str",
      "error:i16 mechanisms:[str]"),
     (18, "ApiVersions", 3,
-     "software:str@3- software_version:str@3-",
+     "software:str@3- software_version:str@3- cluster:str?@5- node:i32=-1@5-",
      "error:i16 apis:[key:i16 min:i16 max:i16] throttle:i32@1-"),
     (19, "CreateTopics", 5,
      "topics:[name:str partitions:i32 replicas:i16 assignments:[index:i32 brokers:[i32]] configs:[name:str"
@@ -126,8 +126,8 @@ _DEFINITIONS = [
      "markers:[producer:i64 topics:[name:str partitions:[index:i32 error:i16]]]"),
     (28, "TxnOffsetCommit", 3,
      "transactional_id:str group:str producer:i64 epoch:i16 generation:i32=-1@3- member:str@3- instance:str?@3-"
-     " topics:[name:str partitions:[index:i32 offset:i64 leader_epoch:i32=-1@2- metadata:str?]]",
-     "throttle:i32 topics:[name:str partitions:[index:i32 error:i16]]"),
+     " topics:[name:str@-5 id:uuid@6- partitions:[index:i32 offset:i64 leader_epoch:i32=-1@2- metadata:str?]]",
+     "throttle:i32 topics:[name:str@-5 id:uuid@6- partitions:[index:i32 error:i16]]"),
     (29, "DescribeAcls", 2,
      ACL_FILTER,
      f"throttle:i32 error:i16 message:str? resources:[type:i8 name:str pattern:i8 acls:[{ACL_ENTRY}]]"),
@@ -160,7 +160,7 @@ _DEFINITIONS = [
      "throttle:i32 results:[name:str error:i16 message:str?]"),
     (42, "DeleteGroups", 2,
      "groups:[str]",
-     "throttle:i32 results:[group:str error:i16]"),
+     "throttle:i32 results:[group:str error:i16 message:str?@3-]"),
     (43, "ElectLeaders", 2,
      "election:i8@1- topics:[name:str partitions:[i32]]? timeout:i32=5000",
      "throttle:i32 error:i16@1- results:[topic:str partitions:[index:i32 error:i16 message:str?]]"),
