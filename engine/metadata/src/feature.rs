@@ -31,8 +31,8 @@ pub const FIXED_FEATURES: [(&str, i16); 5] = [
     ("eligible.leader.replicas.version", 1),
     ("group.version", 1),
     (KRAFT_FEATURE, 1),
-    // Level 30 is 4.3-IV0.
-    (METADATA_FEATURE, 30),
+    // Level 33 is 4.4-IV2.
+    (METADATA_FEATURE, 33),
     ("transaction.version", 2),
 ];
 

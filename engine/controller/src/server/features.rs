@@ -28,7 +28,7 @@ const UPGRADE: i8 = 1;
 const SAFE_DOWNGRADE: i8 = 2;
 const UNSAFE_DOWNGRADE: i8 = 3;
 
-/// The features of Kafka 4.3 that Sakia does not implement.
+/// The features of Kafka 4.4 that Sakia does not implement.
 const MISSING_FEATURES: [&str; 2] = ["share.version", "streams.version"];
 
 /// The delay after a failed attempt to finalize the level of a new cluster.
@@ -230,18 +230,18 @@ mod tests {
     #[test]
     fn release_upgrade_finalizes_the_latest_level() {
         let release = |metadata| [(METADATA_FEATURE, metadata), (KRAFT_FEATURE, 1), ("share.version", 1)];
-        assert_eq!(target(1, UPGRADE, &release(30)), Some(3));
-        assert_eq!(target(2, UPGRADE, &release(30)), Some(3));
-        assert_eq!(target(1, UPGRADE, &release(29)), None);
+        assert_eq!(target(1, UPGRADE, &release(33)), Some(3));
+        assert_eq!(target(2, UPGRADE, &release(33)), Some(3));
+        assert_eq!(target(1, UPGRADE, &release(30)), None);
     }
 
     #[test]
     fn kafka_features_accept_only_the_level_that_they_have() {
-        assert_eq!(target(1, UPGRADE, &[("metadata.version", 30), ("group.version", 1)]), Some(1));
+        assert_eq!(target(1, UPGRADE, &[("metadata.version", 33), ("group.version", 1)]), Some(1));
         assert_eq!(target(2, SAFE_DOWNGRADE, &[("share.version", 0)]), Some(2));
         assert_eq!(target(1, UPGRADE, &[(KRAFT_FEATURE, 1), (FORMAT_FEATURE, 2)]), Some(2));
         assert_eq!(target(1, UPGRADE, &[(FORMAT_FEATURE, 2), ("share.version", 1)]), None);
-        for change in [("transaction.version", 1), ("group.version", 0), ("metadata.version", 29), (KRAFT_FEATURE, 0)] {
+        for change in [("transaction.version", 1), ("group.version", 0), ("metadata.version", 30), (KRAFT_FEATURE, 0)] {
             assert_eq!(target(2, UNSAFE_DOWNGRADE, &[change]), None, "{change:?}");
         }
     }

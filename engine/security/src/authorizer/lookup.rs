@@ -1,10 +1,11 @@
 //! Finds the ACLs that match a requester and a resource.
 //!
-//! The ACLs are ordered by resource type, name, pattern type, principal and host. The ACLs of one pattern, principal
-//! and host are therefore adjacent, and one search finds them, however many other ACLs there are.
+//! The ACLs are ordered by resource type, name, pattern type, principal and host. The ACLs of one pattern and
+//! principal are therefore adjacent, and one search finds them, however many other ACLs there are.
 
 use std::net::IpAddr;
 
+use ipnet::IpNet;
 use sakia_metadata::acl::{AclBinding, AclOperation, Acls, PatternType, Permission, ResourceType, WILDCARD};
 
 use super::{OperationSet, Requester};
@@ -25,15 +26,17 @@ struct Matches {
 pub(super) struct AclLookup<'a> {
     acls: &'a Acls,
     principal: &'a str,
+    address: IpAddr,
     host: String,
-    /// The search key. Its operation and permission are the lowest ones.
+    /// The search key. Its host, operation and permission are the lowest ones.
     probe: AclBinding,
 }
 
 impl<'a> AclLookup<'a> {
     pub(super) fn new(acls: &'a Acls, requester: Requester<'a>, resource_type: ResourceType) -> Self {
         let probe = AclBinding::first_of(resource_type, "");
-        Self { acls, principal: requester.principal.as_str(), host: host_text(requester.address), probe }
+        let address = requester.address.to_canonical();
+        Self { acls, principal: requester.principal.as_str(), address, host: host_text(address), probe }
     }
 
     /// Returns the operations that the ACLs allow on a resource, or `None` if no ACL applies to the resource.
@@ -59,7 +62,7 @@ impl<'a> AclLookup<'a> {
             let is_allowed = acl.permission == Permission::Allow
                 && OperationSet::named_by(acl.operation).contains(operation)
                 && (acl.principal == self.principal || acl.principal == WILDCARD_PRINCIPAL)
-                && (acl.host == WILDCARD || acl.host == self.host);
+                && self.matches_host(&acl.host);
             is_allowed && !self.is_pattern_denied(acl, operation)
         })
     }
@@ -113,14 +116,20 @@ impl<'a> AclLookup<'a> {
         matches.has_acls = true;
         for principal in [self.principal, WILDCARD_PRINCIPAL] {
             principal.clone_into(&mut self.probe.principal);
-            for host in [self.host.as_str(), WILDCARD] {
-                host.clone_into(&mut self.probe.host);
-                let applies = |acl: &&AclBinding| has_pattern(acl) && acl.principal == principal && acl.host == host;
-                for acl in self.acls.range(&self.probe..).take_while(applies) {
+            let has_principal = |acl: &&AclBinding| has_pattern(acl) && acl.principal == principal;
+            for acl in self.acls.range(&self.probe..).take_while(has_principal) {
+                if self.matches_host(&acl.host) {
                     matches.add(acl);
                 }
             }
         }
+    }
+
+    /// Returns whether the host of an ACL is the wildcard, the requester's address or a range that contains it.
+    fn matches_host(&self, host: &str) -> bool {
+        host == WILDCARD
+            || host == self.host
+            || (host.contains('/') && parse_host_range(host).is_some_and(|range| range.contains(&self.address)))
     }
 
     /// Moves the search key before all ACLs of a pattern.
@@ -128,7 +137,6 @@ impl<'a> AclLookup<'a> {
         name.clone_into(&mut self.probe.resource_name);
         self.probe.pattern_type = pattern_type;
         self.probe.principal.clear();
-        self.probe.host.clear();
     }
 }
 
@@ -148,4 +156,12 @@ pub fn host_text(address: IpAddr) -> String {
         IpAddr::V4(address) => address.to_string(),
         IpAddr::V6(address) => address.segments().map(|group| format!("{group:x}")).join(":"),
     }
+}
+
+/// Parses the host of an ACL as an address range, such as `10.0.0.0/8`.
+///
+/// A range of IPv4 addresses in IPv6 form is invalid, because it would match no client.
+pub fn parse_host_range(host: &str) -> Option<IpNet> {
+    let range: IpNet = host.parse().ok()?;
+    (range.addr().to_canonical() == range.addr()).then_some(range)
 }

@@ -21,7 +21,7 @@ use crate::config::AuthorizerConfig;
 use cache::{DecisionCache, DecisionKey};
 use lookup::AclLookup;
 
-pub use lookup::host_text;
+pub use lookup::{host_text, parse_host_range};
 pub use operations::OperationSet;
 pub use watcher::AclWatcher;
 

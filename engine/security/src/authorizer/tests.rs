@@ -163,3 +163,28 @@ fn cache_distinguishes_more_keys_than_it_has_slots() {
 fn bit_sets_list_only_the_operations_of_the_resource_type() {
     assert_eq!([Topic, Group, Cluster].map(|kind| OperationSet::ALL.to_wire(kind)), [3576, 3400, 8096]);
 }
+
+#[test]
+fn address_range_allows_and_denies_the_addresses_in_it() {
+    let from = |host: &str, permission| AclBinding { host: host.to_owned(), ..acl(permission, Write, Literal, "t") };
+    let acls = [from("10.0.0.0/8", Allow), from("10.1.0.77/24", Deny), from("2001:db8::/32", Allow)];
+    let acls = Arc::new(Acls::from(acls));
+    let authorizer = Authorizer::new(AuthorizerConfig::default());
+    let principal = &Principal::user("a");
+    for (address, expected) in [
+        ("10.0.0.0", true),
+        ("::ffff:10.255.255.255", true),
+        ("11.0.0.0", false),
+        ("10.1.0.1", false),
+        ("::ffff:10.1.0.1", false),
+        ("2001:db8::1", true),
+        ("2001:db9::1", false),
+    ] {
+        let requester = Requester { principal, address: address.parse().unwrap() };
+        assert_eq!(authorizer.allowed_operations(&acls, requester, Topic, "t").contains(Write), expected, "{address}");
+        assert_eq!(authorizer.is_allowed_on_any(&acls, requester, Write, Topic), expected, "{address}");
+    }
+    for invalid in ["10.0.0.0/33", "10.0.0/8", "host/8", "::ffff:10.0.0.0/104"] {
+        assert_eq!(parse_host_range(invalid), None, "{invalid}");
+    }
+}

@@ -10,7 +10,7 @@ use clap::{Args, Subcommand};
 use sakia_admin::format::quantity;
 use sakia_metadata::acl::AclOperation::{All, Create, Describe, Read, Write};
 use sakia_metadata::acl::{AclBinding, AclOperation, CLUSTER_NAME, PatternType, Permission, ResourceType, WILDCARD};
-use sakia_security::authorizer::{OperationSet, host_text};
+use sakia_security::authorizer::{OperationSet, host_text, parse_host_range};
 use serde_json::{Value, json};
 
 use crate::ConnectionArgs;
@@ -82,7 +82,7 @@ pub(crate) struct AclArgs {
     /// Principal such as User:alice, a user name, or * for all users; may be repeated
     #[arg(long = "principal", value_name = "PRINCIPAL", value_parser = parse_principal)]
     principals: Vec<String>,
-    /// IP address from which the principal connects, or * for all; may be repeated
+    /// IP address or CIDR range from which the principal connects, or * for all; may be repeated
     #[arg(long = "host", value_name = "IP", value_parser = parse_host)]
     hosts: Vec<String>,
     /// Topic name, or * for all; may be repeated
@@ -138,10 +138,10 @@ fn parse_principal(text: &str) -> Result<String, &'static str> {
     }
 }
 
-/// Brokers compare the host of an ACL with the text of the client's address, so a host name would never match.
+/// Brokers compare the host of an ACL with the client's address, so a host name would never match.
 fn parse_host(text: &str) -> Result<String, &'static str> {
-    let is_valid = text == WILDCARD || text.parse::<IpAddr>().is_ok();
-    if is_valid { Ok(text.to_owned()) } else { Err("expected an IP address or *") }
+    let is_valid = text == WILDCARD || text.parse::<IpAddr>().is_ok() || parse_host_range(text).is_some();
+    if is_valid { Ok(text.to_owned()) } else { Err("expected an IP address, a range such as 10.0.0.0/8, or *") }
 }
 
 /// Spells an address as brokers do. Any other spelling of an IPv6 address would never match.
@@ -372,7 +372,12 @@ mod tests {
 
     #[test]
     fn hosts_are_spelled_as_brokers_compare_them() {
-        for (given, stored) in [("2001:DB8::1", "2001:db8:0:0:0:0:0:1"), ("::ffff:10.0.0.1", "10.0.0.1"), ("*", "*")] {
+        for (given, stored) in [
+            ("2001:DB8::1", "2001:db8:0:0:0:0:0:1"),
+            ("::ffff:10.0.0.1", "10.0.0.1"),
+            ("10.0.0.0/8", "10.0.0.0/8"),
+            ("*", "*"),
+        ] {
             let filter = parse(&format!("--principal a --deny --operation read --topic t --host {given}"));
             let acl = filter.acls.bindings().unwrap().remove(0);
             assert_eq!(acl.host, stored);

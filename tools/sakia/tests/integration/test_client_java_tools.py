@@ -198,7 +198,7 @@ def test_describe_and_alter_group_config(tool):
 def test_describe_features(tool):
     finalized = dict(re.findall(r"Feature: (\S+).*FinalizedVersionLevel: (\S+)", tool("FeatureCommand", "describe")))
     assert (
-        finalized.items() >= {"transaction.version": "2", "group.version": "1", "metadata.version": "4.3-IV0"}.items()
+        finalized.items() >= {"transaction.version": "2", "group.version": "1", "metadata.version": "4.4-IV2"}.items()
     )
 
 

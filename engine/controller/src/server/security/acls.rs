@@ -15,6 +15,7 @@ use sakia_protocol::messages::delete_acls::{
 use sakia_protocol::messages::describe_acls::{
     AclDescription, DescribeAclsRequest, DescribeAclsResource, DescribeAclsResponse,
 };
+use sakia_security::authorizer::parse_host_range;
 use sakia_security::config::SecurityConfig;
 
 use super::acl_filter::{ANY, AclFilter, MATCH};
@@ -184,6 +185,9 @@ fn parse_creation(creation: &AclCreation) -> Result<AclBinding, ApiError> {
         let message =
             format!("Could not parse principal from `{principal}`. Use the form type:name, as in User:alice.");
         return Err(invalid_request(message));
+    }
+    if host.is_empty() || (host.contains('/') && parse_host_range(host).is_none()) {
+        return Err(invalid_request(format!("Invalid host `{host}`. Use *, an address, or a range like 10.0.0.0/8.")));
     }
     Ok(acl)
 }

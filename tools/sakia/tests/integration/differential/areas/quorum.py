@@ -20,7 +20,7 @@ def update_features(session, version):
         session.call(label, "UpdateFeatures", version, {"timeout_ms": 5000, "feature_updates": entries, **fields})
 
     call("no updates")
-    call("current levels", ("group.version", 1), ("metadata.version", 30))
+    call("current levels", ("group.version", 1), ("metadata.version", 33))
     call("unknown feature", ("no.such.feature", 1))
     call("level too high", ("transaction.version", 99))
     call("negative level", ("transaction.version", -1))

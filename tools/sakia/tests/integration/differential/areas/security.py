@@ -76,6 +76,8 @@ def create_acls(session, version):
     session.vary("one ACL", "CreateAcls", version, {"creations": [acl(name)]}, values)
     mixed = [acl(name, resource_type=CLUSTER, resource_name="kafka-cluster"), acl(name, principal="alice"), acl(name)]
     session.call("valid and invalid", "CreateAcls", version, {"creations": mixed})
+    hosts = ("10.0.0.0/8", "10.0.0.1/24", "2001:db8::/32", "10.0.0.0/33", "10.0.0/8", "host/8", "/", "")
+    session.call("address ranges", "CreateAcls", version, {"creations": [acl(name, host=host) for host in hosts]})
     wait_for_metadata(session)
     everything = {"resource_type_filter": ANY, "pattern_type_filter": ANY, "operation": ANY, "permission_type": ANY}
     session.call("result", "DescribeAcls", version, everything | {"principal_filter": f"User:{name}"})
