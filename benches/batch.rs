@@ -27,6 +27,7 @@ fn validate_produced(bencher: Bencher, shape: Shape) {
     let limits = CheckLimits {
         batch_bytes_max: 2 << 20,
         decompressed_bytes_max: 64 << 20,
+        record_bytes_max: usize::MAX,
         elements_max: usize::MAX,
         timestamps: TimestampRule::within(1_000_000, 1_000_000, 1_000_000),
         null_keys: NullKeys::Allowed,

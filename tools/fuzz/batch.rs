@@ -11,6 +11,7 @@ use sakia_protocol::produce_view::PRODUCE_VERSIONS;
 const LIMITS: CheckLimits = CheckLimits {
     batch_bytes_max: 1 << 20,
     decompressed_bytes_max: 1 << 20,
+    record_bytes_max: usize::MAX,
     elements_max: usize::MAX,
     timestamps: TimestampRule::Within { earliest_ms: i64::MIN, latest_ms: i64::MAX },
     null_keys: NullKeys::Allowed,

@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use sakia_metadata::image::Configs;
 
-use crate::keys::Effect;
+use crate::keys::{Effect, INERT_GROUP_KEYS};
 use crate::values::{invalid, require_key, validate_value};
-use crate::{BrokerConfig, ConfigError, ConfigValues, GROUP_KEYS};
+use crate::{BrokerConfig, ConfigError, ConfigValues, GROUP_KEYS, find_key};
 
-/// The prefixes of Kafka's keys for the group types that Sakia does not implement.
-const UNSUPPORTED_PREFIXES: [&str; 2] = ["share.", "streams."];
+/// The prefixes of Kafka's keys for share groups, which Sakia does not implement.
+const UNSUPPORTED_PREFIXES: [&str; 2] = ["share.", "errors.deadletterqueue."];
 
 /// A server-side assignor.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -127,6 +127,10 @@ impl ConsumerGroupConfig {
     pub fn validate_overrides(&self, overrides: &Configs) -> Result<(), ConfigError> {
         let mut config = self.clone();
         for (name, value) in overrides {
+            if let Some(key) = find_key(INERT_GROUP_KEYS, name) {
+                validate_value(key, value)?;
+                continue;
+            }
             let (requested, (setting, range)) = config.setting_for(name, value)?;
             check_within(name, requested, range)?;
             *setting = requested;
@@ -137,7 +141,7 @@ impl ConsumerGroupConfig {
     /// Parses an override, and returns its value together with the field that it sets.
     fn setting_for(&mut self, name: &str, value: &str) -> Result<(Duration, Setting<'_>), ConfigError> {
         if UNSUPPORTED_PREFIXES.iter().any(|prefix| name.starts_with(prefix)) {
-            let reason = "Share groups and streams groups are not supported yet.";
+            let reason = "Share groups are not supported yet.";
             return Err(ConfigError::UnsupportedKey { name: name.to_owned(), reason });
         }
         let key = require_key(GROUP_KEYS, name)?;
@@ -235,6 +239,20 @@ mod tests {
         assert!(matches!(validate("share.isolation.level", "x"), Err(ConfigError::UnsupportedKey { .. })));
         let misspelled = validate("consumer.session.timeout", "50000");
         assert!(matches!(misspelled, Err(ConfigError::UnknownKey { nearest: SESSION, .. })));
+    }
+
+    #[test]
+    fn streams_keys_are_validated_and_described_but_have_no_effect() {
+        const STANDBYS: &str = "streams.num.standby.replicas";
+        let broker = read(&[]).unwrap();
+        let defaults = &broker.groups.consumer;
+        let overrides = configs(&[(STANDBYS, "1")]);
+        assert_eq!(defaults.validate_overrides(&overrides), Ok(()));
+        assert!(defaults.validate_overrides(&configs(&[(STANDBYS, "-1")])).is_err());
+        assert_eq!(defaults.with_overrides(&overrides), *defaults);
+        let entries = crate::ConfigDescriber::new(&broker).group(Some(&overrides));
+        let described: Vec<_> = entries.iter().filter(|entry| entry.name.starts_with("streams.")).collect();
+        assert_eq!((described.len(), described[0].value.as_deref()), (1, Some("1")));
     }
 
     #[test]

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use sakia_metadata::image::Configs;
 
 use crate::dynamic::find_broker_key;
-use crate::keys::{Effect, MIN_INSYNC_REPLICAS, UpdateMode};
+use crate::keys::{Effect, INERT_GROUP_KEYS, MIN_INSYNC_REPLICAS, UpdateMode};
 use crate::{
     BROKER_KEYS, BrokerConfig, ConfigKey, ConfigType, GROUP_KEYS, TOPIC_KEYS, TopicConfig, find_key, find_scoped_key,
     is_sensitive,
@@ -223,6 +223,8 @@ impl<'a> ConfigDescriber<'a> {
     pub fn topic(&self, overrides: &Configs, effective: &TopicConfig) -> Vec<ConfigEntry> {
         let describe = |key: &'static ConfigKey| {
             let inherited = match key.effect {
+                // A flag that no broker key supplies is off by default.
+                Effect::None if key.default.is_empty() => Some(false.to_string()),
                 Effect::None | Effect::Controller => Some(self.broker_value(key.default).to_owned()),
                 _ => effective.describe(key.name),
             };
@@ -256,7 +258,8 @@ impl<'a> ConfigDescriber<'a> {
             Some(value) => self.inheriting_entry(key, value, Some(ConfigSource::Group)),
             None => self.inheriting_entry(key, self.broker_value(key.default), None),
         };
-        GROUP_KEYS.iter().map(describe).collect()
+        let is_set = |key: &&ConfigKey| overrides.is_some_and(|overrides| overrides.contains_key(key.name));
+        GROUP_KEYS.iter().chain(INERT_GROUP_KEYS.iter().filter(is_set)).map(describe).collect()
     }
 
     pub fn broker(&self) -> Vec<ConfigEntry> {
@@ -395,7 +398,7 @@ mod tests {
         let entries = topic(&[], &[]);
         let defaults = read(&[]).unwrap().topic_defaults;
         // The columns are the name, the type, the default and the minimum of an integer that has no maximum.
-        for line in include_str!("../testdata/kafka-4.3.1-topic.txt").lines() {
+        for line in include_str!("../testdata/kafka-4.4.0-topic.txt").lines() {
             let [name, value_type, default, min] = line.split(' ').collect::<Vec<_>>()[..] else { panic!("{line}") };
             let Some(key) = find_key(TOPIC_KEYS, name) else { continue };
             assert_eq!(format!("{:?}", ValueType::of(key)), value_type, "{name}");

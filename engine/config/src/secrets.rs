@@ -5,6 +5,7 @@ use std::fmt;
 use std::ops::{Deref, DerefMut};
 
 use crate::dynamic::find_broker_key;
+use crate::keys::INERT_GROUP_KEYS;
 use crate::{ConfigType, GROUP_KEYS, TOPIC_KEYS, find_key, find_scoped_key};
 
 /// What is printed in place of a secret.
@@ -16,7 +17,9 @@ const CREDENTIAL_WORDS: [&str; 7] = ["secret", "password", "token", "credential"
 /// Returns whether the value of a broker, topic or group key must not be shown. As in Kafka, the value of a key that is
 /// not declared counts as a secret.
 pub fn is_sensitive(name: &str, value: &str) -> bool {
-    let key = find_broker_key(name).or_else(|| find_key(TOPIC_KEYS, name)).or_else(|| find_key(GROUP_KEYS, name));
+    let find_resource_key =
+        || [TOPIC_KEYS, GROUP_KEYS, INERT_GROUP_KEYS].into_iter().find_map(|keys| find_key(keys, name));
+    let key = find_broker_key(name).or_else(find_resource_key);
     match key.map(|key| key.config_type) {
         Some(ConfigType::Password) | None => true,
         Some(ConfigType::Url) => has_credentials(value),

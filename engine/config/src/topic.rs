@@ -75,6 +75,8 @@ pub struct TopicConfig {
     pub index_interval_bytes: u32,
     /// `max.message.bytes`.
     pub max_batch_bytes: usize,
+    /// `max.decompressed.message.bytes`.
+    pub max_record_bytes: usize,
     /// `min.insync.replicas`.
     pub min_insync_replicas: usize,
     /// `flush.messages`.
@@ -105,6 +107,10 @@ pub struct TopicConfig {
     pub remote_copy_disabled: bool,
     /// `remote.log.delete.on.disable`.
     pub remote_delete_on_disable: bool,
+    /// `remote.copy.lag.ms`. `None` selects the local retention time.
+    pub copy_lag: Option<Duration>,
+    /// `remote.copy.lag.bytes`. `None` selects the local retention size.
+    pub copy_lag_bytes: Option<u64>,
     /// `local.retention.ms`.
     pub local_retention: LocalRetention<Duration>,
     /// `local.retention.bytes`.
@@ -128,6 +134,7 @@ impl TopicConfig {
         config.validate_compaction()?;
         config.compression.validate()?;
         config.validate_tiering()?;
+        config.validate_copy_lag(overrides)?;
         Ok(config)
     }
 
@@ -183,6 +190,18 @@ impl TopicConfig {
         } else {
             self.retention_limits()
         }
+    }
+
+    /// Returns whether a closed segment is due for tiered storage, given the age of its latest record and the size of
+    /// the later segments.
+    ///
+    /// Local retention waits for the copy, so it caps the lag. With `remote.wal.ack=object` there is no lag, because a
+    /// segment that has not been copied prevents the deletion of all later WAL objects (R22).
+    pub fn is_copy_due(&self, age: Duration, later_bytes: u64) -> bool {
+        let local = self.local_retention_limits();
+        self.wal_ack == WalAck::Object
+            || [self.copy_lag, local.age].into_iter().flatten().any(|limit| age >= limit)
+            || [self.copy_lag_bytes, local.bytes].into_iter().flatten().any(|limit| later_bytes >= limit)
     }
 
     /// Returns whether the topic has, or may still have, segments in tiered storage.
@@ -263,6 +282,24 @@ impl TopicConfig {
             let expected = "requires local.retention.ms=-2 and local.retention.bytes=-2, because new segments exist \
                             only on local disk";
             return reject("remote.log.copy.disable", expected);
+        }
+        Ok(())
+    }
+
+    /// Checks that a copy lag that the topic itself sets is within local retention.
+    fn validate_copy_lag(&self, overrides: &BTreeMap<String, String>) -> Result<(), ConfigError> {
+        if !self.remote_storage_enabled {
+            return Ok(());
+        }
+        let local = self.local_retention_limits();
+        for (unit, is_too_large) in [
+            ("ms", self.copy_lag.is_some() && exceeds(self.copy_lag, local.age)),
+            ("bytes", self.copy_lag_bytes.is_some() && exceeds(self.copy_lag_bytes, local.bytes)),
+        ] {
+            let name = format!("remote.copy.lag.{unit}");
+            if is_too_large && let Some(value) = overrides.get(&name) {
+                return Err(invalid(&name, value, &format!("must be at most local.retention.{unit}, or -1")));
+            }
         }
         Ok(())
     }
@@ -391,6 +428,25 @@ mod tests {
     fn with_pairs(pairs: &[(&str, &str)]) -> Result<TopicConfig, ConfigError> {
         let configs = pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
         TopicConfig { tiered_storage_available: true, ..defaults() }.with_overrides(&configs.collect())
+    }
+
+    #[test]
+    fn segment_is_due_once_either_copy_lag_or_local_retention_is_reached() {
+        let tiered = |pairs: &[(&str, &str)]| {
+            let local = [("local.retention.ms", "9000"), ("local.retention.bytes", "900")];
+            with_pairs(&[&[("remote.storage.enable", "true")][..], &local[..], pairs].concat())
+        };
+        let is_due = |pairs: &[(&str, &str)], age_ms, later_bytes| {
+            tiered(pairs).unwrap().is_copy_due(Duration::from_millis(age_ms), later_bytes)
+        };
+        assert!(is_due(&[], 0, 0));
+        let both = [("remote.copy.lag.ms", "5000"), ("remote.copy.lag.bytes", "500")];
+        assert_eq!([is_due(&both, 4999, 499), is_due(&both, 5000, 0), is_due(&both, 0, 500)], [false, true, true]);
+        let most = [("remote.copy.lag.ms", "-1")];
+        assert_eq!([is_due(&most, 8999, 899), is_due(&most, 9000, 0), is_due(&most, 0, 900)], [false, true, true]);
+        assert!(is_due(&[most[0], ("remote.wal.ack", "object")], 0, 0));
+        assert!(tiered(&[("remote.copy.lag.ms", "9001")]).is_err());
+        assert!(tiered(&[("remote.copy.lag.bytes", "901")]).is_err());
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! The keys of Apache Kafka 4.3 that Sakia does not implement, grouped by reason.
+//! The keys of Apache Kafka 4.4 that Sakia does not implement, grouped by reason.
 //!
 //! Operators reuse their Kafka config files, so a key is accepted if ignoring it is safe. If an operator could rely on
 //! the key to protect data or to restrict access, only the value that matches Sakia's behavior is accepted.
@@ -81,9 +81,13 @@ pub(crate) static UNSUPPORTED_BROKER_KEYS: UnsupportedKeys = UnsupportedKeys {
         (
             "Share groups are not supported yet.",
             &[
+                "errors.deadletterqueue.auto.create.topics.enable",
+                "errors.deadletterqueue.topic.name.prefix",
                 "group.share.assignment.interval.ms",
+                "group.share.assignor.offload.enable",
                 "group.share.assignors",
                 "group.share.delivery.count.limit",
+                "group.share.dlq.manager.class.name",
                 "group.share.heartbeat.interval.ms",
                 "group.share.initialize.retry.interval.ms",
                 "group.share.max.assignment.interval.ms",
@@ -124,7 +128,10 @@ pub(crate) static UNSUPPORTED_BROKER_KEYS: UnsupportedKeys = UnsupportedKeys {
         (
             "Streams groups are not supported yet.",
             &[
+                "group.streams.acceptable.recovery.lag",
                 "group.streams.assignment.interval.ms",
+                "group.streams.assignor.offload.enable",
+                "group.streams.assignors",
                 "group.streams.heartbeat.interval.ms",
                 "group.streams.initial.rebalance.delay.ms",
                 "group.streams.max.assignment.interval.ms",
@@ -132,11 +139,17 @@ pub(crate) static UNSUPPORTED_BROKER_KEYS: UnsupportedKeys = UnsupportedKeys {
                 "group.streams.max.session.timeout.ms",
                 "group.streams.max.size",
                 "group.streams.max.standby.replicas",
+                "group.streams.max.warmup.replicas",
                 "group.streams.min.assignment.interval.ms",
                 "group.streams.min.heartbeat.interval.ms",
                 "group.streams.min.session.timeout.ms",
+                "group.streams.min.task.offset.interval.ms",
                 "group.streams.num.standby.replicas",
+                "group.streams.num.warmup.replicas",
+                "group.streams.rack.aware.assignment.tags",
                 "group.streams.session.timeout.ms",
+                "group.streams.task.offset.interval.ms",
+                "group.streams.topology.description.plugin.class",
             ],
         ),
         (
@@ -235,6 +248,7 @@ pub(crate) static UNSUPPORTED_BROKER_KEYS: UnsupportedKeys = UnsupportedKeys {
             "Sakia has no thread pools. Use `shards` to set the number of threads.",
             &[
                 "background.threads",
+                "group.consumer.assignor.offload.enable",
                 "group.coordinator.append.linger.ms",
                 "group.coordinator.background.threads",
                 "group.coordinator.cached.buffer.max.bytes",
@@ -360,6 +374,10 @@ pub(crate) static UNSUPPORTED_BROKER_KEYS: UnsupportedKeys = UnsupportedKeys {
         ),
         ("ACLs do not depend on the scope of a token.", &["sasl.oauthbearer.scope.claim.name"]),
         (
+            "A token's issuer is checked if one is expected. A token's audience, if it has one, must always be expected.",
+            &["sasl.oauthbearer.allow.unverified.audience", "sasl.oauthbearer.allow.unverified.issuer"],
+        ),
+        (
             "SASL uses fixed timeouts, backoff and limits.",
             &[
                 "sasl.login.connect.timeout.ms",
@@ -400,7 +418,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
-    use crate::keys::Effect;
+    use crate::keys::{Effect, INERT_GROUP_KEYS};
     use crate::{BROKER_KEYS, GROUP_KEYS, TOPIC_KEYS, find_key};
 
     #[test]
@@ -413,7 +431,7 @@ mod tests {
         let key_lines = section.lines().filter(|line| line.starts_with("  `"));
         let listed: BTreeSet<&str> = key_lines.flat_map(|line| line.split('`').skip(1).step_by(2)).collect();
 
-        let declared = BROKER_KEYS.iter().chain(TOPIC_KEYS).chain(GROUP_KEYS);
+        let declared = BROKER_KEYS.iter().chain(TOPIC_KEYS).chain(GROUP_KEYS).chain(INERT_GROUP_KEYS);
         let mut ignored: BTreeSet<&str> =
             declared.filter(|key| matches!(key.effect, Effect::None)).map(|key| key.name).collect();
         // This key takes effect before the config is built.
@@ -426,8 +444,8 @@ mod tests {
 
     #[test]
     fn every_kafka_key_is_either_supported_or_listed_as_unsupported() {
-        let broker = include_str!("../testdata/kafka-4.3.1-broker.txt");
-        let topic = include_str!("../testdata/kafka-4.3.1-topic.txt");
+        let broker = include_str!("../testdata/kafka-4.4.0-broker.txt");
+        let topic = include_str!("../testdata/kafka-4.4.0-topic.txt");
         assert!(broker.lines().count() > 30 && topic.lines().count() > 30, "a key list is incomplete");
         for name in broker.lines().filter_map(|line| line.split(' ').next()) {
             let is_supported = find_key(BROKER_KEYS, name).is_some();

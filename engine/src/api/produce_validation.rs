@@ -102,6 +102,7 @@ impl BatchRules {
         let limits = CheckLimits {
             batch_bytes_max: topic.max_batch_bytes.min(PRODUCED_BATCH_BYTES_MAX),
             decompressed_bytes_max: broker.max_decompressed_bytes,
+            record_bytes_max: topic.max_record_bytes,
             elements_max: usize::MAX,
             timestamps,
             null_keys: if topic.cleanup_policy.has_compact() { NullKeys::Rejected } else { NullKeys::Allowed },

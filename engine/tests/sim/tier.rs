@@ -783,6 +783,23 @@ fn copy_with_truncated_part_is_discarded() {
 }
 
 #[test]
+fn copy_lag_delays_the_copy_until_its_size_or_age_is_reached() {
+    for (name, value) in [("remote.copy.lag.bytes", "20000"), ("remote.copy.lag.ms", "2000")] {
+        let mut fixture = Fixture::new(1, 2, &[("local.retention.bytes", "-2"), ("remote.copy.lag.ms", "3600000")]);
+        // Each round writes at least 10 KB, so several segments are closed.
+        for _ in 0..8 {
+            fixture.wait_for_more(1);
+        }
+        fixture.cluster.world.run_for(5 * SECOND);
+        assert!(fixture.cluster.tiered_objects().is_empty(), "a segment was copied before its lag had passed");
+        fixture.alter(name, value);
+        let copied = fixture.cluster.world.run_until(MINUTE, |_| !fixture.cluster.tiered_objects().is_empty());
+        copied.unwrap_or_else(|stalled| panic!("nothing was copied with {name}={value}: {stalled}"));
+        fixture.finish();
+    }
+}
+
+#[test]
 fn tiered_storage_can_be_disabled_and_enabled_again() {
     let mut fixture = Fixture::new(1, 2, &[]);
     fixture.wait_for_local_start(100);

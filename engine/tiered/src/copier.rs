@@ -44,7 +44,8 @@ struct UploadedParts {
     has_transactions: bool,
 }
 
-/// Copies the next closed segment below the last stable offset. Returns `false` if there is none.
+/// Copies the next closed segment below the last stable offset. Returns `false` if there is none, or if
+/// `remote.copy.lag.*` delays it.
 pub(crate) async fn copy_next_segment(task: &LeaderTask) -> Result<bool, TieringError> {
     let state = &task.state;
     if !state.partition.config().is_remote_copy_enabled() {
@@ -53,6 +54,11 @@ pub(crate) async fn copy_next_segment(task: &LeaderTask) -> Result<bool, Tiering
     let from = state.first_uncopied_offset();
     let last_stable = state.partition.replica().last_stable_offset();
     let Some(segment) = state.log().next_closed_segment(from, last_stable) else { return Ok(false) };
+    let copied_before = state.copied_end();
+    if !is_due(state, segment).await? {
+        return Ok(false);
+    }
+    check_contiguous(state, copied_before)?;
     let base = from.max(segment.base);
     task.check_leader()?;
     if state.catalog.borrow().len() >= MAX_SEGMENTS_PER_PARTITION {
@@ -62,6 +68,18 @@ pub(crate) async fn copy_next_segment(task: &LeaderTask) -> Result<bool, Tiering
     metrics.remote_copy_requests.increment();
     copy_segment(task, segment, base).await.inspect_err(|_| metrics.remote_copy_errors.increment())?;
     Ok(true)
+}
+
+async fn is_due(state: &TieredPartition, segment: ClosedSegment) -> Result<bool, TieringError> {
+    let later_bytes = state.log().bytes_from(segment.next);
+    // Without a lag, the timestamp is not needed.
+    if state.partition.config().is_copy_due(Duration::ZERO, later_bytes) {
+        return Ok(true);
+    }
+    let largest_timestamp_ms = state.log().largest_timestamp_ms(segment.base).await?;
+    // As in Kafka, a timestamp in the future does not delay the copy.
+    let Ok(age_ms) = u64::try_from(wall_clock_ms().saturating_sub(largest_timestamp_ms)) else { return Ok(true) };
+    Ok(state.partition.config().is_copy_due(Duration::from_millis(age_ms), later_bytes))
 }
 
 async fn copy_segment(task: &LeaderTask, closed: ClosedSegment, base: Offset) -> Result<(), TieringError> {

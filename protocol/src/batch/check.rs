@@ -68,6 +68,8 @@ pub struct CheckLimits {
     pub batch_bytes_max: usize,
     /// The maximum size of the records of a compressed batch after decompression.
     pub decompressed_bytes_max: usize,
+    /// The maximum size of one record of a compressed batch, without its length (`max.decompressed.message.bytes`).
+    pub record_bytes_max: usize,
     /// The maximum number of records plus headers. The time that parsing takes depends on it more than on the size.
     pub elements_max: usize,
     pub timestamps: TimestampRule,
@@ -213,7 +215,11 @@ impl FramedBatch {
         } else {
             let stream = Decompressor::new(compression, body, limits.decompressed_bytes_max)
                 .map_err(|e| to_batch_error(RecordParseError::Stream(e), 0))?;
-            validate_records(DecompressingSource::new(stream), &header, limits)?
+            validate_records(
+                DecompressingSource::new(stream).with_record_limit(limits.record_bytes_max),
+                &header,
+                limits,
+            )?
         };
         if records.has_consecutive_offsets && target.is_none_or(|target| target.codec == compression) {
             return Ok(ValidatedBatch::Unchanged(CheckedBatch::new(self.bytes, header, records.max_timestamp_ms)));

@@ -193,11 +193,17 @@ pub(super) struct DecompressingSource<'a> {
     stream: Decompressor<'a>,
     /// The number of unread bytes in the current record, or `None` between records.
     remaining: Option<usize>,
+    record_bytes_max: usize,
 }
 
 impl<'a> DecompressingSource<'a> {
     pub(super) fn new(stream: Decompressor<'a>) -> Self {
-        Self { stream, remaining: None }
+        Self { stream, remaining: None, record_bytes_max: usize::MAX }
+    }
+
+    /// Rejects a record that declares more than `record_bytes_max`, before it is decompressed.
+    pub(super) fn with_record_limit(self, record_bytes_max: usize) -> Self {
+        Self { record_bytes_max, ..self }
     }
 
     fn fill(&mut self) -> Result<&[u8], RecordParseError> {
@@ -207,6 +213,9 @@ impl<'a> DecompressingSource<'a> {
 
 impl RecordSource for DecompressingSource<'_> {
     fn begin_record(&mut self, len: usize) -> Result<(), RecordParseError> {
+        if len > self.record_bytes_max {
+            return Err(RecordParseError::Record("size exceeds max.decompressed.message.bytes"));
+        }
         self.remaining = Some(len);
         Ok(())
     }

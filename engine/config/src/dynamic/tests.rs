@@ -61,13 +61,14 @@ fn every_dynamic_key_changes_the_typed_config_as_it_does_in_the_file() {
 
 #[test]
 fn update_modes_are_those_of_kafka_except_for_listeners_and_security() {
-    let modes = include_str!("../../testdata/kafka-4.3.1-dynamic.txt");
-    for name in include_str!("../../testdata/kafka-4.3.1-broker.txt").lines().chain(modes.lines()) {
+    let modes = include_str!("../../testdata/kafka-4.4.0-dynamic.txt");
+    for name in include_str!("../../testdata/kafka-4.4.0-broker.txt").lines().chain(modes.lines()) {
         let name = name.split(' ').next().unwrap();
         let kafka = modes.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')).unwrap_or("read-only");
         let mode = find_broker_key(name).map_or(UpdateMode::ReadOnly, |key| key.update_mode);
         let is_store = ["ssl.keystore.", "ssl.truststore.", "ssl.key."].iter().any(|store| name.starts_with(store));
-        let needs_restart = kafka == "per-broker" && name != CORDONED_LOG_DIRS && !is_store;
+        let is_inert = find_key(keys::INERT_DYNAMIC_KEYS, name).is_some();
+        let needs_restart = kafka == "per-broker" && name != CORDONED_LOG_DIRS && !is_store && !is_inert;
         assert_eq!(mode.name(), if needs_restart { "read-only" } else { kafka }, "{name}");
     }
 }
@@ -75,7 +76,12 @@ fn update_modes_are_those_of_kafka_except_for_listeners_and_security() {
 #[test]
 fn value_is_checked_for_its_update_mode_type_and_name() {
     let error = |scope: DynamicScope, name, value| scope.validate(name, value).err().map(|error| error.to_string());
-    for (name, value) in [("num.io.threads", "16"), ("plugin.secret", "x"), (CORDONED_LOG_DIRS, "*")] {
+    for (name, value) in [
+        ("num.io.threads", "16"),
+        ("sasl.kerberos.min.time.before.relogin", "58000"),
+        ("plugin.secret", "x"),
+        (CORDONED_LOG_DIRS, "*"),
+    ] {
         assert_eq!(error(NODE, name, value), None);
     }
     for (name, value, expected) in [

@@ -7,7 +7,7 @@ use sakia_metadata::cluster_limit::ClusterLimit;
 
 use super::{
     CLEANUP_POLICIES, COMPRESSION_TYPES, ConfigKey, ConfigType, Effect, GZIP_LEVELS, I16, I32, I64, LZ4_LEVELS, RATIO,
-    TIMESTAMP_TYPES, WAL_CODECS, WAL_PRIORITIES, ZSTD_LEVELS, bytes, int, key, ms,
+    RECORD_SIZES, TIMESTAMP_TYPES, WAL_CODECS, WAL_PRIORITIES, ZSTD_LEVELS, bytes, int, key, ms,
 };
 use crate::host::{self, SHARDS_MAX, STORE_THREADS_MAX};
 use crate::memory::{self, BUDGET_BYTES_MIN, MemoryConfig};
@@ -536,6 +536,14 @@ pub(super) const GENERAL_KEYS: &[ConfigKey] = &[
         Effect::TopicDefault,
         "The maximum size of a record batch. A batch must also fit in `socket.request.max.bytes`, and may never \
          exceed 120 MiB.",
+    ),
+    key(
+        "max.decompressed.message.bytes",
+        RECORD_SIZES,
+        "2147483639",
+        Effect::TopicDefault,
+        "The maximum size of one record of a compressed batch after decompression. Produce rejects a batch with a \
+         larger record. `message.max.decompressed.bytes` limits the whole batch.",
     ),
     key(
         "message.max.decompressed.bytes",
@@ -1851,6 +1859,23 @@ pub(super) const GENERAL_KEYS: &[ConfigKey] = &[
         "The price of storing one GiB in tiered storage for a month. The default is the list price.",
     )
     .cluster_wide(),
+    key(
+        "log.remote.copy.lag.ms",
+        ms(-1, I64),
+        "0",
+        Effect::TopicDefault,
+        "How long after its latest record a closed segment is copied to tiered storage, unless \
+         `log.remote.copy.lag.bytes` is reached first. 0 copies at once, and -1 uses `log.local.retention.ms`. It has no \
+         effect with `remote.wal.ack=object`.",
+    ),
+    key(
+        "log.remote.copy.lag.bytes",
+        bytes(-1, I64),
+        "-1",
+        Effect::TopicDefault,
+        "The size of the later segments at which a closed segment is copied to tiered storage, unless \
+         `log.remote.copy.lag.ms` is reached first. 0 copies at once, and -1 uses `log.local.retention.bytes`.",
+    ),
     key(
         "log.local.retention.ms",
         ms(-2, I64),

@@ -14,7 +14,7 @@ use crate::consumer_group::Setting;
 use crate::values::{Value, is_set};
 use crate::{BrokerConfig, CleanupPolicy, ConfigError, ConfigValues, ConsumerGroupConfig, ProcessRole, TopicConfig};
 pub use group::GROUP_KEYS;
-pub(crate) use inert::INERT_DYNAMIC_KEYS;
+pub(crate) use inert::{INERT_DYNAMIC_KEYS, INERT_GROUP_KEYS};
 pub use sakia_metadata::cordon::CORDONED_LOG_DIRS;
 pub use topic::TOPIC_KEYS;
 
@@ -286,6 +286,8 @@ const RATIO: ConfigType = ConfigType::Double { min: 0.0, max: 1.0 };
 const CLEANUP_POLICIES: ConfigType = ConfigType::ListOf(CleanupPolicy::ITEMS);
 const TIMESTAMP_TYPES: ConfigType = ConfigType::OneOf(&["CreateTime", "LogAppendTime"]);
 const COMPRESSION_TYPES: ConfigType = ConfigType::OneOf(&["producer", "uncompressed", "gzip", "snappy", "lz4", "zstd"]);
+/// Kafka's maximum is the size of the largest Java array.
+const RECORD_SIZES: ConfigType = bytes(1, I32 - 8);
 const GZIP_LEVELS: ConfigType = int(-1, 9);
 const LZ4_LEVELS: ConfigType = int(1, 17);
 const ZSTD_LEVELS: ConfigType = int(-131_072, 22);

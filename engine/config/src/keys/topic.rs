@@ -6,7 +6,7 @@ use sakia_protocol::batch::{Compression, TimestampType};
 
 use super::{
     CLEANUP_POLICIES, COMPRESSION_TYPES, ConfigKey, ConfigType, Effect, GZIP_LEVELS, I32, I64, LZ4_LEVELS, RATIO,
-    TIMESTAMP_TYPES, WAL_CODECS, WAL_PRIORITIES, ZSTD_LEVELS, bytes, int, key, ms,
+    RECORD_SIZES, TIMESTAMP_TYPES, WAL_CODECS, WAL_PRIORITIES, ZSTD_LEVELS, bytes, int, key, ms,
 };
 use crate::describe::format_double;
 use crate::values::Value;
@@ -149,12 +149,27 @@ pub static TOPIC_KEYS: &[ConfigKey] = &[
         "This has no effect, because small writes go to reused journal files, and segments grow in large writes.",
     ),
     key(
+        "errors.deadletterqueue.group.enable",
+        ConfigType::Boolean,
+        "",
+        Effect::None,
+        "This has no effect, because only share groups have dead-letter queues, and they are not supported yet.",
+    ),
+    key(
         "max.message.bytes",
         bytes(0, I32),
         "message.max.bytes",
         Effect::Topic { set: |c, v| c.max_batch_bytes = v.usize(), get: |c| c.max_batch_bytes.to_string() },
         "The maximum size of a record batch. A batch must also fit in `socket.request.max.bytes`, and may never \
          exceed 120 MiB.",
+    ),
+    key(
+        "max.decompressed.message.bytes",
+        RECORD_SIZES,
+        "max.decompressed.message.bytes",
+        Effect::Topic { set: |c, v| c.max_record_bytes = v.usize(), get: |c| c.max_record_bytes.to_string() },
+        "The maximum size of one record of a compressed batch after decompression. Produce rejects a batch with a \
+         larger record. `message.max.decompressed.bytes` limits the whole batch.",
     ),
     key(
         "min.insync.replicas",
@@ -293,6 +308,26 @@ pub static TOPIC_KEYS: &[ConfigKey] = &[
         },
         "Whether setting `remote.storage.enable=false` deletes the topic's remote segments and advances the log \
          start offset to the first local segment (KIP-950).",
+    ),
+    key(
+        "remote.copy.lag.ms",
+        ms(-1, I64),
+        "log.remote.copy.lag.ms",
+        Effect::Topic {
+            set: |c, v| c.copy_lag = v.optional_millis(),
+            get: |c| format_limit(c.copy_lag.map(|lag| lag.as_millis())),
+        },
+        "How long after its latest record a closed segment is copied to tiered storage, unless \
+         `remote.copy.lag.bytes` is reached first. 0 copies at once, and -1 uses `local.retention.ms`. It has no \
+         effect with `remote.wal.ack=object`.",
+    ),
+    key(
+        "remote.copy.lag.bytes",
+        bytes(-1, I64),
+        "log.remote.copy.lag.bytes",
+        Effect::Topic { set: |c, v| c.copy_lag_bytes = v.optional_u64(), get: |c| format_limit(c.copy_lag_bytes) },
+        "The size of the later segments at which a closed segment is copied to tiered storage, unless \
+         `remote.copy.lag.ms` is reached first. 0 copies at once, and -1 uses `local.retention.bytes`.",
     ),
     key(
         "local.retention.ms",

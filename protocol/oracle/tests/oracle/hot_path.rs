@@ -405,6 +405,7 @@ fn record_batches_interoperate_with_reference_crate() {
     let limits = CheckLimits {
         batch_bytes_max: 1 << 20,
         decompressed_bytes_max: 1 << 20,
+        record_bytes_max: usize::MAX,
         elements_max: usize::MAX,
         timestamps: TimestampRule::Replaced,
         null_keys: NullKeys::Allowed,

@@ -21,6 +21,7 @@ const NOW: i64 = 1_700_000_000_000;
 const LIMITS: CheckLimits = CheckLimits {
     batch_bytes_max: 1_048_588,
     decompressed_bytes_max: 64 << 20,
+    record_bytes_max: usize::MAX,
     elements_max: usize::MAX,
     timestamps: TimestampRule::Within { earliest_ms: NOW - 1_000_000, latest_ms: NOW + 3_600_000 },
     null_keys: NullKeys::Allowed,

@@ -365,3 +365,17 @@ fn corrupt_compressed_stream_is_invalid() {
         }
     }
 }
+
+#[test]
+fn record_size_limit_applies_only_to_compressed_batches() {
+    for codec in Compression::ALL {
+        let mut builder = BatchBuilder::new(codec);
+        builder.push(NewRecord { timestamp_ms: NOW, value: Some(&[7; 50]), ..NewRecord::default() });
+        let batch = builder.build();
+        // Each of the six other fields of the record takes one byte.
+        assert!(check(batch.bytes(), &CheckLimits { record_bytes_max: 56, ..LIMITS }).is_ok(), "{codec:?}");
+        let error = check(batch.bytes(), &CheckLimits { record_bytes_max: 55, ..LIMITS }).err();
+        let expected = (codec != Compression::None).then_some(ErrorCode::InvalidRecord);
+        assert_eq!(error.map(|error| error.code), expected, "{codec:?}");
+    }
+}

@@ -19,7 +19,7 @@ SET, DELETE, APPEND, SUBTRACT = range(4)
 POLICY, THROTTLED = "cleanup.policy", "leader.replication.throttled.replicas"
 SESSION, HEARTBEAT = "consumer.session.timeout.ms", "consumer.heartbeat.interval.ms"
 RETENTION = "log.retention.ms"
-KAFKA_TOPIC_KEYS = REPOSITORY / "engine/config/testdata/kafka-4.3.1-topic.txt"
+KAFKA_TOPIC_KEYS = REPOSITORY / "engine/config/testdata/kafka-4.4.0-topic.txt"
 # These are valid for some keys, and at or just beyond a bound of others.
 VALUES = [
     *map(str, (-(2**63), -3, -2, -1, 0, 1, 3, 4, 2**20 - 1, 2**20, 2**31 - 1, 2**31, 2**63 - 1, 2**63)),
@@ -51,6 +51,7 @@ OTHER_DEFAULTS = (
     r"broker\.heartbeat\.interval\.ms|group\.(consumer\.)?max\.size|max\.connections|config\.providers"
     r"|listener\.security\.protocol\.map|controller\.quorum\.bootstrap\.servers|follower\.fetch\.last\.tiered\.offset\.enable"
 )
+OMITTED = r"share|streams|errors\.deadletterqueue|consumer\.assignor"
 CONFIGS = r"(results|topics)\.configs"
 ALTER, CODE = "IncrementalAlterConfigs", r"responses\.error_code"
 
@@ -63,7 +64,7 @@ area.deliberate(
     "additional-keys", "DescribeConfigs|CreateTopics", CONFIGS, entry=r"/(remote\.wal|preferred)\.", kafka=ABSENT
 )
 area.deliberate("additional-keys", "DescribeConfigs", CONFIGS, entry="^4/1/", kafka=ABSENT)
-area.deliberate("omitted-keys", "DescribeConfigs", CONFIGS, entry=r"^4/1/|^32/\w+/(share|streams)\.", sakia=ABSENT)
+area.deliberate("omitted-keys", "DescribeConfigs", CONFIGS, entry=rf"^4/1/|^32/\w+/({OMITTED})\.", sakia=ABSENT)
 area.deliberate(
     "broker-defaults", "DescribeConfigs", CONFIGS + r"\..*", entry=f"^4/1/({LOCAL_KEYS}|{OTHER_DEFAULTS})(/|$)"
 )
@@ -203,6 +204,7 @@ def alter_group(session, version):
         *((SESSION, SET, value) for value in (" 50000", "44999", "60000", "60001", "0", "")),
         *((HEARTBEAT, SET, value) for value in ("4999", "15000", "15001")),
         *(("consumer.assignment.interval.ms", SET, value) for value in ("-1", "0", "15001")),
+        *(("streams.num.standby.replicas", SET, value) for value in ("1", "-1", "one")),
         *((SESSION, APPEND, "1"), (SESSION, DELETE, None), ("unknown", SET, "1"), ("unknown", DELETE, None)),
     ]
     for entry in steps:
@@ -231,6 +233,7 @@ def alter_broker(session, version):
         ("append to unknown", BROKER, "", [("plugin.key", APPEND, "1")]),
         ("thread pool", BROKER, "", [("num.io.threads", SET, "9")]),
         ("invalid thread pool", BROKER, "", [("num.io.threads", SET, "0")]),
+        ("Kerberos tuning", BROKER, "1", [("sasl.kerberos.min.time.before.relogin", SET, "58000")]),
         ("throttle", BROKER, "1", [("follower.replication.throttled.rate", SET, "0")]),
         ("negative throttle", BROKER, "1", [("follower.replication.throttled.rate", SET, "-1")]),
         ("cordon", BROKER, "1", [("cordoned.log.dirs", SET, "*")]),

@@ -229,6 +229,16 @@ def topic_rules(session, version):
             produce(session, f"{name}, {label}", version, topic, records)
 
 
+@area.scenario("Produce", first=12)
+def record_size_limit(session, version):
+    topic = session.topic(configs={"max.decompressed.message.bytes": 56})
+    for codec, name in CODEC_NAMES.items():
+        # Each of the six other fields of the record takes one byte.
+        for size in (50, 51):
+            records = batch([record(0, value=bytes(size), key=None)], codec)
+            produce(session, f"{name}, value of {size} bytes", version, topic, records)
+
+
 @area.scenario("Produce", first=3)
 def compressed_streams(session, version):
     topic = session.topic()
