@@ -374,7 +374,7 @@ pub(crate) static UNSUPPORTED_BROKER_KEYS: UnsupportedKeys = UnsupportedKeys {
         ),
         ("ACLs do not depend on the scope of a token.", &["sasl.oauthbearer.scope.claim.name"]),
         (
-            "A token's issuer is checked if one is expected. A token's audience, if it has one, must always be expected.",
+            "A token's issuer is checked if one is expected. A token with an unexpected audience is always rejected.",
             &["sasl.oauthbearer.allow.unverified.audience", "sasl.oauthbearer.allow.unverified.issuer"],
         ),
         (

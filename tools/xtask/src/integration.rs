@@ -11,7 +11,10 @@ use crate::steps::{Step, Steps, cargo, root, target_dir};
 
 const SUITE: &str = "tools/sakia/tests/integration";
 const REQUIREMENTS: &str = "tools/sakia/tests/integration/requirements.txt";
+/// The copy of the manifest from which a directory was installed.
+const STAMP: &str = "installed-from";
 const POM: &str = "tools/sakia/tests/java/pom.xml";
+const CONNECT_POM: &str = "tools/sakia/tests/java/connect-pom.xml";
 
 /// The number of pytest workers. The tests mostly wait, so it can exceed the number of CPUs.
 const WORKERS: &str = "3";
@@ -161,13 +164,22 @@ fn install_clients(steps: &mut Steps) -> bool {
         return false;
     }
     if Step::new("mvn").arg("--version").succeeds() {
-        let output = format!("-DoutputDirectory={}", kafka_libs().display());
-        let maven = Step::new("mvn").args(["-q", "-B", "-f", POM, "dependency:copy-dependencies", &output]);
-        install_once(steps, "install Kafka's tools", &kafka_libs(), POM, maven);
+        install_jars(steps, "install Kafka's tools", &kafka_libs(), POM);
+        install_jars(steps, "install Kafka Connect", &kafka_libs().join("connect"), CONNECT_POM);
     } else {
         steps.skip("install Kafka's tools", "install the system packages maven and default-jdk-headless");
     }
     true
+}
+
+fn install_jars(steps: &mut Steps, name: &str, dir: &Path, pom: &str) {
+    if !is_installed_from(dir, pom) {
+        // Maven would leave the jars of another version on the class path. The directory may not exist yet.
+        let _ = fs::remove_dir_all(dir);
+    }
+    let output = format!("-DoutputDirectory={}", dir.display());
+    let maven = Step::new("mvn").args(["-q", "-B", "-f", pom, "dependency:copy-dependencies", &output]);
+    install_once(steps, name, dir, pom, maven);
 }
 
 fn install_python_packages(steps: &mut Steps) -> bool {
@@ -196,17 +208,20 @@ fn install_npm_packages(steps: &mut Steps) {
     }
 }
 
+fn is_installed_from(dir: &Path, manifest: &str) -> bool {
+    let expected = fs::read(root().join(manifest)).unwrap_or_default();
+    fs::read(dir.join(STAMP)).is_ok_and(|installed| installed == expected)
+}
+
 /// Runs `install` unless `dir` was already installed from the current contents of `manifest`.
 fn install_once(steps: &mut Steps, name: &str, dir: &Path, manifest: &str, install: Step) -> bool {
-    let stamp = dir.join("installed-from");
-    let expected = fs::read(root().join(manifest)).unwrap_or_default();
-    if fs::read(&stamp).is_ok_and(|installed| installed == expected) {
+    if is_installed_from(dir, manifest) {
         return true;
     }
     let is_installed = steps.run(name, install);
     if is_installed {
         // Without the stamp, the next run only repeats the installation.
-        let _ = fs::write(stamp, expected);
+        let _ = fs::copy(root().join(manifest), dir.join(STAMP));
     }
     is_installed
 }

@@ -1865,8 +1865,8 @@ pub(super) const GENERAL_KEYS: &[ConfigKey] = &[
         "0",
         Effect::TopicDefault,
         "How long after its latest record a closed segment is copied to tiered storage, unless \
-         `log.remote.copy.lag.bytes` is reached first. 0 copies at once, and -1 uses `log.local.retention.ms`. It has no \
-         effect with `remote.wal.ack=object`.",
+         `log.remote.copy.lag.bytes` is reached first. 0 copies at once, and -1 uses `log.local.retention.ms`. It has \
+         no effect with `remote.wal.ack=object`.",
     ),
     key(
         "log.remote.copy.lag.bytes",

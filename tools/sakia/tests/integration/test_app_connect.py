@@ -5,7 +5,7 @@ import urllib.request
 
 import pytest
 
-from support.java_tools import spawn_java
+from support.java_tools import spawn_connect
 from support.process import START_TIMEOUT
 from support.wait import wait_for
 
@@ -39,7 +39,7 @@ class Worker:
         )
 
     def start(self):
-        self.process = spawn_java(self.sandbox, "org.apache.kafka.connect.cli.ConnectDistributed", self.properties)
+        self.process = spawn_connect(self.sandbox, "org.apache.kafka.connect.cli.ConnectDistributed", self.properties)
         self.wait_for("the worker to start", lambda: self.call("GET", "/health")["status"] == "healthy")
 
     def call(self, method, path, body=None):

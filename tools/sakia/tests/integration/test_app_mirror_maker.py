@@ -8,7 +8,7 @@ from confluent_kafka.admin import AdminClient, ConfigResource, NewTopic
 
 from support.confluent import open_consumer, poll_until
 from support.environment import REPOSITORY
-from support.java_tools import spawn_java
+from support.java_tools import spawn_connect
 from support.kafka_broker import KafkaBroker
 from support.wait import wait_for
 
@@ -64,7 +64,7 @@ def test_topics_and_group_offsets_are_migrated(sandbox, exactly_once):
         config |= {"sakia.exactly.once.source.support": "enabled", "dedicated.mode.enable.internal.rest": "true"}
         config["listeners"] = f"http://127.0.0.1:{sandbox.reserve_ports()}"
     properties = sandbox.write_properties("mirror-maker", config)
-    mirror = spawn_java(sandbox, "org.apache.kafka.connect.mirror.MirrorMaker", properties, "--clusters", "sakia")
+    mirror = spawn_connect(sandbox, "org.apache.kafka.connect.mirror.MirrorMaker", properties, "--clusters", "sakia")
     admin = AdminClient({"bootstrap.servers": cluster.bootstrap})
 
     def has_group_offsets():

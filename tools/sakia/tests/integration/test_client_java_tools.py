@@ -14,7 +14,7 @@ from support.wait import eventually, wait_for
 
 pytestmark = pytest.mark.slow
 
-CONFIG_COMMAND = "kafka.admin.ConfigCommand"
+CONFIG_COMMAND = "ConfigCommand"
 GROUP_COMMAND = "consumer.group.ConsumerGroupCommand"
 CONSOLE_CONSUMER = "consumer.ConsoleConsumer"
 PARTITIONS = 3

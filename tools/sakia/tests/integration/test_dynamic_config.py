@@ -5,7 +5,7 @@ import pytest
 from support.cluster import BROKERS, CONTROLLER, CommandError, ServerCluster
 from support.wait import wait_for
 
-CONFIG_COMMAND = "kafka.admin.ConfigCommand"
+CONFIG_COMMAND = "ConfigCommand"
 RETENTION = "log.retention.ms"
 
 

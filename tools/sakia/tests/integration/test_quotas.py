@@ -24,8 +24,8 @@ def create_topic_on_broker_1(cluster, topic):
 def set_quota(cluster, kafka_tools, client_id, quota):
     entity = ("--entity-type", "clients", "--entity-name", client_id)
     configs = kafka_tools.connected_to(cluster.address(1))
-    configs("kafka.admin.ConfigCommand", "--alter", "--add-config", quota, *entity)
-    wait_for("the quota", lambda: quota in configs("kafka.admin.ConfigCommand", "--describe", *entity), 30)
+    configs("ConfigCommand", "--alter", "--add-config", quota, *entity)
+    wait_for("the quota", lambda: quota in configs("ConfigCommand", "--describe", *entity), 30)
 
 
 def produce(cluster, topic, producers, records):

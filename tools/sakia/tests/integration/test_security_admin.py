@@ -11,7 +11,7 @@ CONFIG = {
     "authorizer.class.name": "org.apache.kafka.metadata.authorizer.StandardAuthorizer",
     "super.users": "User:ANONYMOUS",
 }
-CONFIG_COMMAND = "kafka.admin.ConfigCommand"
+CONFIG_COMMAND = "ConfigCommand"
 
 
 class OneBrokerCluster(ServerCluster):

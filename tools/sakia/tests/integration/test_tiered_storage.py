@@ -256,7 +256,7 @@ def test_disabling_tiering_requires_consent_and_drops_remote_segments(cluster, t
     with pytest.raises(CommandError, match=messages.DISABLE_TIERING_NEEDS_DELETE):
         cluster.admin("config", "alter", TOPIC, "remote.storage.enable=false", node=1)
     tool(
-        "kafka.admin.ConfigCommand",
+        "ConfigCommand",
         "--alter",
         "--entity-type",
         "topics",

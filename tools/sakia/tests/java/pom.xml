@@ -1,6 +1,6 @@
 <?xml version="1.0" encoding="UTF-8"?>
-<!-- Declares the jars of Apache Kafka 4.4.0. The integration tests run its tools against Sakia, and perf uses its broker
-     as the baseline. Nothing is compiled here: `mvn dependency:copy-dependencies` downloads the jars. -->
+<!-- Declares the jars of Apache Kafka 4.4.0. The integration tests run its tools against Sakia, and perf uses its
+     broker as the baseline. Nothing is compiled here: `mvn dependency:copy-dependencies` downloads the jars. -->
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>
   <groupId>sakia.tests</groupId>
@@ -9,8 +9,6 @@
   <packaging>pom</packaging>
   <properties>
     <kafka.version>4.4.0</kafka.version>
-    <!-- The connectors of 4.4.0 were not available. These run on the Connect API and runtime of kafka.version. -->
-    <connectors.version>4.3.1</connectors.version>
     <log4j.version>2.25.5</log4j.version>
   </properties>
   <dependencies>
@@ -18,10 +16,6 @@
     <dependency><groupId>org.apache.kafka</groupId><artifactId>kafka-tools</artifactId><version>${kafka.version}</version></dependency>
     <dependency><groupId>org.apache.kafka</groupId><artifactId>kafka-clients</artifactId><version>${kafka.version}</version></dependency>
     <dependency><groupId>org.apache.kafka</groupId><artifactId>kafka-streams</artifactId><version>${kafka.version}</version></dependency>
-    <dependency><groupId>org.apache.kafka</groupId><artifactId>connect-api</artifactId><version>${kafka.version}</version></dependency>
-    <dependency><groupId>org.apache.kafka</groupId><artifactId>connect-file</artifactId><version>${connectors.version}</version></dependency>
-    <dependency><groupId>org.apache.kafka</groupId><artifactId>connect-mirror</artifactId><version>${connectors.version}</version></dependency>
-    <dependency><groupId>org.apache.kafka</groupId><artifactId>connect-runtime</artifactId><version>${kafka.version}</version></dependency>
     <dependency><groupId>org.apache.logging.log4j</groupId><artifactId>log4j-core</artifactId><version>${log4j.version}</version></dependency>
     <dependency><groupId>org.apache.logging.log4j</groupId><artifactId>log4j-slf4j-impl</artifactId><version>${log4j.version}</version></dependency>
   </dependencies>

@@ -12,6 +12,7 @@ from support.environment import KAFKA_LIBS, REPOSITORY, missing_prerequisite, re
 
 JAVA_DIR = REPOSITORY / "tools/sakia/tests/java"
 TOOLS_JAR = "kafka-tools-4.4.0.jar"
+CONNECT_LIBS = KAFKA_LIBS / "connect"
 CALL_TIMEOUT = 90
 JAVA = [
     "java",
@@ -46,6 +47,19 @@ def spawn_java(sandbox, main_class, *args, variables=None):
     require_kafka_jars()
     name = str(main_class).removesuffix(".java").replace("/", ".").rsplit(".", 1)[-1]
     return sandbox.spawn(name, [*JAVA, main_class, *args], JAVA_VARIABLES | (variables or {}), subprocess.DEVNULL)
+
+
+def spawn_connect(sandbox, main_class, *args):
+    """Starts Kafka Connect or MirrorMaker 2 from the jars that connect-pom.xml declares."""
+    require_kafka_jars()
+    if not any(CONNECT_LIBS.glob("connect-mirror-*.jar")):
+        missing_prerequisite(
+            f"Kafka Connect is missing: mvn -f {JAVA_DIR / 'connect-pom.xml'} "
+            f"dependency:copy-dependencies -DoutputDirectory={CONNECT_LIBS}"
+        )
+    # The last class path on the command line applies.
+    command = [*JAVA, "-cp", f"{CONNECT_LIBS}/*", main_class, *args]
+    return sandbox.spawn(main_class.rsplit(".", 1)[-1], command, JAVA_VARIABLES, subprocess.DEVNULL)
 
 
 class KafkaTools:
